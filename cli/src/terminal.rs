@@ -64,9 +64,9 @@ pub(crate) fn wrap(text: &str, first: usize, rest: usize) -> Vec<String> {
     });
     let mut lines: Vec<String> = Vec::new();
     for word in words {
-        let room = if lines.len() == 1 { first } else { rest };
+        let available = if lines.len() == 1 { first } else { rest };
         match lines.last_mut() {
-            Some(line) if line.chars().count() + word.chars().count() < room => line.extend([" ", word]),
+            Some(line) if line.chars().count() + word.chars().count() < available => line.extend([" ", word]),
             _ => lines.push(word.to_owned()),
         }
     }

@@ -69,11 +69,11 @@ pub(crate) fn for_rules(options: &Labels, container: &BTreeMap<String, String>) 
             continue;
         }
         let needed = 2 + key.len() + value.len();
-        let is_room = labels.len() < MAX_LABELS && used + needed <= MAX_LABELS_BYTES;
+        let has_space = labels.len() < MAX_LABELS && used + needed <= MAX_LABELS_BYTES;
         if !is_label(key) || !is_label(value) {
             continue;
         }
-        if is_room {
+        if has_space {
             used += needed;
             labels.insert(key.clone(), value.clone());
         } else {

@@ -1,6 +1,6 @@
 //! Shares the proxy's room for connections, requests and memory among its clients.
 //!
-//! While there is room, admission only counts. At a limit, a newcomer takes the place of an idle connection, or of a
+//! While there is capacity, admission only counts. At a limit, a newcomer takes the place of an idle connection, or of a
 //! client that has more than it has. Only a newcomer that is itself among the largest users is refused.
 
 mod disk;
@@ -51,7 +51,7 @@ pub(crate) struct Clients {
     spooled_bytes: AtomicU64,
     by_client: Mutex<HashMap<IpAddr, Arc<ClientUsage>>>,
     roster: Roster<ConnectionPermit>,
-    rankings: Mutex<HashMap<Room, Ranking>>,
+    rankings: Mutex<HashMap<LimitedResource, Ranking>>,
     incidents: Incidents,
     pub(crate) refusals: Refusals,
     /// Starts the task that calls [`Self::check_memory`].
@@ -60,7 +60,7 @@ pub(crate) struct Clients {
 
 /// Something that clients compete for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-enum Room {
+enum LimitedResource {
     Connections,
     Requests,
     /// The requests to one service, by the identity of its pool.
@@ -94,7 +94,11 @@ impl Clients {
         let permit = Arc::new(ConnectionPermit::new(self, peer));
         let is_flooded = self.connections.load(Relaxed) > limits.max_connections + MAX_UNIDENTIFIED;
         if is_flooded
-            && !self.make_room(Room::Connections, Limit::Connections(limits.max_connections), Claim::from(&permit))
+            && !self.try_evict(
+                LimitedResource::Connections,
+                Limit::Connections(limits.max_connections),
+                Claim::from(&permit),
+            )
         {
             self.refusals.count(ConnectionLimit::Proxy, peer);
             return None;
@@ -112,16 +116,16 @@ impl Clients {
             self.refusals.count(ConnectionLimit::Client, usage.client.address);
             return false;
         }
-        self.find_room(permit, limits)
+        self.find_capacity(permit, limits)
     }
 
     /// The same for a proxy in front. It stands for many clients, so only the limits of the whole apply.
     pub(crate) fn admit_intermediary(&self, permit: &Arc<ConnectionPermit>, limits: &ProxyDefinition) -> bool {
         permit.is_intermediary.store(true, Relaxed);
-        self.find_room(permit, limits)
+        self.find_capacity(permit, limits)
     }
 
-    fn find_room(&self, permit: &Arc<ConnectionPermit>, limits: &ProxyDefinition) -> bool {
+    fn find_capacity(&self, permit: &Arc<ConnectionPermit>, limits: &ProxyDefinition) -> bool {
         let (limit, counted_as) = if self.connections.load(Relaxed) > limits.max_connections {
             (Limit::Connections(limits.max_connections), ConnectionLimit::Proxy)
         } else if self.lacks_descriptors() {
@@ -130,11 +134,11 @@ impl Clients {
             return true;
         };
 
-        let has_room = self.make_room(Room::Connections, limit, Claim::from(permit));
-        if !has_room {
+        let has_capacity = self.try_evict(LimitedResource::Connections, limit, Claim::from(permit));
+        if !has_capacity {
             self.refusals.count(counted_as, permit.client().address);
         }
-        has_room
+        has_capacity
     }
 
     /// Decides whether a request may go on.
@@ -146,22 +150,22 @@ impl Clients {
             return Err(Reason::ClientBusy);
         }
 
-        let has_room = if self.requests.load(Relaxed) > limits.max_connections * REQUESTS_PER_CONNECTION {
-            self.make_room(Room::Requests, Limit::Requests(limits.max_connections), Claim::from(permit))
+        let has_capacity = if self.requests.load(Relaxed) > limits.max_connections * REQUESTS_PER_CONNECTION {
+            self.try_evict(LimitedResource::Requests, Limit::Requests(limits.max_connections), Claim::from(permit))
         } else if self.lacks_descriptors() {
             let limit = Limit::Descriptors(self.max_descriptors);
-            self.make_room(Room::Requests, limit.clone(), Claim::from(permit))
-                || self.make_room(Room::Connections, limit, Claim::from(&permit.connection))
+            self.try_evict(LimitedResource::Requests, limit.clone(), Claim::from(permit))
+                || self.try_evict(LimitedResource::Connections, limit, Claim::from(&permit.connection))
         } else {
             true
         };
-        if has_room { Ok(()) } else { Err(Reason::ProxyBusy) }
+        if has_capacity { Ok(()) } else { Err(Reason::ProxyBusy) }
     }
 
     /// Tries to find a place for a request whose service has reached its `max_requests`.
-    pub(crate) fn make_room_at_service(&self, permit: &Arc<RequestPermit>, service: &str, max_requests: u32) -> bool {
+    pub(crate) fn try_evict_at_service(&self, permit: &Arc<RequestPermit>, service: &str, max_requests: u32) -> bool {
         let limit = Limit::Service { name: service.to_owned(), max_requests };
-        self.make_room(Room::Service(permit.pool_id.load(Relaxed)), limit, Claim::from(permit))
+        self.try_evict(LimitedResource::Service(permit.pool_id.load(Relaxed)), limit, Claim::from(permit))
     }
 
     /// Ends requests while they hold more memory than the budget, and returns when to check again.
@@ -201,23 +205,23 @@ impl Clients {
     }
 
     /// Ends another's connection or request in favour of a newcomer, if that is fair.
-    fn make_room(&self, room: Room, limit: Limit, newcomer: Claim) -> bool {
+    fn try_evict(&self, resource: LimitedResource, limit: Limit, newcomer: Claim) -> bool {
         let now_ms = now_ms();
         let mut rankings = self.rankings.lock();
-        let ranking = rankings.entry(room).or_default();
+        let ranking = rankings.entry(resource).or_default();
         if !ranking.is_current(now_ms) {
-            *ranking = Ranking::new(self.claims(room).into_iter().filter(|claim| !claim.is(&newcomer)), now_ms);
+            *ranking = Ranking::new(self.claims(resource).into_iter().filter(|claim| !claim.is(&newcomer)), now_ms);
         }
 
         self.incidents.note(limit, || ranking.largest_users(|count| count.to_string()));
-        ranking.make_room_for(newcomer)
+        ranking.evict_for(newcomer)
     }
 
-    fn claims(&self, room: Room) -> Vec<Claim> {
-        match room {
-            Room::Connections => self.roster.members().iter().map(Claim::from).collect(),
-            Room::Requests => self.requests_in_flight().iter().map(Claim::from).collect(),
-            Room::Service(pool_id) => {
+    fn claims(&self, resource: LimitedResource) -> Vec<Claim> {
+        match resource {
+            LimitedResource::Connections => self.roster.members().iter().map(Claim::from).collect(),
+            LimitedResource::Requests => self.requests_in_flight().iter().map(Claim::from).collect(),
+            LimitedResource::Service(pool_id) => {
                 let requests = self.requests_in_flight();
                 requests.iter().filter(|request| request.pool_id.load(Relaxed) == pool_id).map(Claim::from).collect()
             }

@@ -1,4 +1,4 @@
-//! A relay's two decisions: where a datagram goes, and whether its sender has room in the rate limit.
+//! A relay's two decisions: where a datagram goes, and whether its sender is within the rate limit.
 //!
 //! A relay keeps nothing for a pair. It knows only its own members, so nothing can go stale. Gossip decides with its live state, and
 //! workers with a [`RelayTable`]; both use [`forward`].

@@ -8,6 +8,10 @@ pub(crate) mod gossip_body {
     pub use crate::gossip::body::FEATURE_INDIRECT_PATHS as FEATURE_BYPASS;
 }
 
+pub(crate) mod gossip_chunks {
+    pub use crate::gossip::chunks::ChunkLimits as Room;
+}
+
 pub(crate) mod gossip_document {
     pub use crate::gossip::document::{ChunkHash as PieceHash, ChunkMessage as PieceMessage};
 }

@@ -61,8 +61,8 @@ pub fn split(
     while at < payload.len() {
         let header = if at == 0 { first_header } else { &later[..later_len] };
         // The MTU is at least 576 and a header at most 60, so every fragment carries at least 512 bytes.
-        let room = (mtu - header.len()) & !7;
-        let len = room.min(payload.len() - at);
+        let max_payload = (mtu - header.len()) & !7;
+        let len = max_payload.min(payload.len() - at);
         let is_last = at + len == payload.len();
         let fragment = &mut buffer[..header.len() + len];
         fragment[..header.len()].copy_from_slice(header);

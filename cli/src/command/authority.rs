@@ -23,7 +23,7 @@ use crate::units;
 /// The largest export read, in bytes.
 const MAX_EXPORT_BYTES: u64 = 1 << 20;
 /// The disk space reserved for an export, in bytes. An export lists every revoked host, up to 10,000.
-const EXPORT_ROOM: u64 = 256 << 10;
+const EXPORT_RESERVE_BYTES: u64 = 256 << 10;
 /// Advise against further exports once an issuer can admit no more than this many hosts.
 const LOW_CAPACITY: u64 = 32;
 /// How many digits of an authority's id the table shows; `cert show` prints all of them.
@@ -155,7 +155,7 @@ pub(super) fn read_export(file: &Path) -> Result<SecretText, ApiError> {
 fn create(path: &Path) -> Result<File, Failure> {
     let made = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
     let file = made.map_err(|error| cannot_write(path, &error))?;
-    match rustix::fs::fallocate(&file, FallocateFlags::KEEP_SIZE, 0, EXPORT_ROOM) {
+    match rustix::fs::fallocate(&file, FallocateFlags::KEEP_SIZE, 0, EXPORT_RESERVE_BYTES) {
         Err(error @ (Errno::NOSPC | Errno::DQUOT)) => Err(undone(path, cannot_write(path, &error.into()).into())),
         // Some file systems cannot preallocate space.
         _ => Ok(file),

@@ -1,4 +1,4 @@
-//! Repeats requests for which the daemon had no room, and paces all such repetitions.
+//! Repeats requests for which the daemon had no capacity, and paces all such repetitions.
 
 use std::time::{Duration, Instant};
 

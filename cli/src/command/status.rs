@@ -141,9 +141,9 @@ fn field(output: &mut Output, name: &str, value: &str) -> Result<(), Failure> {
 
 /// The field `fast path`. Its reason is a whole sentence, so it is broken into lines in a pipe too.
 fn fast_path_lines(fast_path: &FastPathStatus, width: usize) -> Vec<String> {
-    let room = width.saturating_sub(VALUES_AT);
+    let available = width.saturating_sub(VALUES_AT);
     let labels = std::iter::once("  fast path").chain(std::iter::repeat(""));
-    let lines = terminal::wrap(&fast_path_summary(fast_path), room, room);
+    let lines = terminal::wrap(&fast_path_summary(fast_path), available, available);
     labels.zip(lines).map(|(label, line)| format!("{label:<VALUES_AT$}{line}")).collect()
 }
 

@@ -24,7 +24,7 @@ impl Table {
         }
     }
 
-    /// Takes room from the widest columns until the table fits.
+    /// Takes space from the widest columns until the table fits.
     fn narrowed_widths(&self, width: usize) -> Option<Vec<usize>> {
         let mut widths = self.column_widths();
         let least = self.wrapped(&vec![SHORT_CELL; widths.len()]).column_widths();
@@ -55,7 +55,7 @@ impl Table {
     pub(crate) fn blocks(&self, width: usize) -> Vec<String> {
         let headers = &self.rows[0];
         let indent = headers.iter().map(String::len).max().unwrap_or(0) + GAP.len();
-        let room = width.saturating_sub(indent);
+        let available = width.saturating_sub(indent);
 
         let mut lines = Vec::new();
         for row in &self.rows[1..] {
@@ -64,7 +64,9 @@ impl Table {
             }
             for (header, cell) in headers.iter().zip(row) {
                 let labels = std::iter::once(header.as_str()).chain(std::iter::repeat(""));
-                lines.extend(labels.zip(wrap(cell, room, room)).map(|(label, text)| format!("{label:<indent$}{text}")));
+                lines.extend(
+                    labels.zip(wrap(cell, available, available)).map(|(label, text)| format!("{label:<indent$}{text}")),
+                );
             }
         }
         lines

@@ -13,7 +13,7 @@ use overlay_control::codes::Code;
 use overlay_wire::definition::{Key, Kind, VersionId};
 
 use crate::answers;
-use crate::support::{Answer, Daemon, code, no_room, stderr, stdout};
+use crate::support::{Answer, Daemon, code, no_capacity, stderr, stdout};
 
 const UNREACHED: &str = "could not reach h3";
 
@@ -146,7 +146,7 @@ fn write_is_repeated_only_if_it_was_not_handled() {
     let faulty = Response::DefinitionChanges(ChangeReport { faults: vec![fault], ..ChangeReport::default() });
 
     for (answer, attempts, exit, expected_text) in [
-        (Err(no_room()), 2, 0, ""),
+        (Err(no_capacity()), 2, 0, ""),
         (Err(refusal(Code::Busy)), 1, 1, "it is refused"),
         (Ok(vec![faulty]), 1, 5, "it is refused"),
         (Ok(Vec::new()), 1, 3, "the request may have been carried out"),

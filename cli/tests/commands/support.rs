@@ -37,7 +37,7 @@ impl Daemon {
                         Err(error) => vec![Reply::Error(error)],
                     };
                     let closes = match replies.first() {
-                        Some(Reply::Error(error)) => error.code == Code::BadFrame.name() || *error == no_room(),
+                        Some(Reply::Error(error)) => error.code == Code::BadFrame.name() || *error == no_capacity(),
                         Some(Reply::Ok(_)) => false,
                         None => true,
                     };
@@ -84,7 +84,7 @@ fn assessed(request: &Request, answer: &impl Fn(&Request) -> Answer) -> Answer {
 }
 
 /// The refusal of a daemon that has too many callers. It closes the connection afterwards.
-pub(crate) fn no_room() -> ApiError {
+pub(crate) fn no_capacity() -> ApiError {
     ApiError::new(Code::Busy, "too many connections are open", "", "")
 }
 

@@ -210,7 +210,7 @@ async fn serve<B: Backend>(
         let (request, release, _large_slot) =
             match receive(&mut stream, &header[..have], &server.limits, caller, right).await {
                 Ok(Received::Request { request, release, slot }) => (*request, release, slot),
-                Ok(Received::NoRoom(refusal)) => return send(&mut stream, Reply::Error(refusal)).await,
+                Ok(Received::OverQuota(refusal)) => return send(&mut stream, Reply::Error(refusal)).await,
                 Err(error) => {
                     // The stream cannot be trusted to be at a frame boundary any more: say why, then close.
                     if let Some(answer) = explain(&error) {
@@ -394,7 +394,7 @@ enum Received {
     /// A request, with its sender's release. A large one keeps its slot until it has been answered.
     Request { request: Box<Request>, release: Option<String>, slot: Option<Slot<u32>> },
     /// The refusal of a large request whose body was not read.
-    NoRoom(ApiError),
+    OverQuota(ApiError),
 }
 
 /// Receives the rest of a request whose header has `begun`.
@@ -415,7 +415,7 @@ async fn receive(
         if length > MAX_REQUEST_BYTES {
             match limits.admit_large_request(caller.uid, right) {
                 Ok(granted) => slot = Some(granted),
-                Err(refusal) => return Ok(Received::NoRoom(refusal)),
+                Err(refusal) => return Ok(Received::OverQuota(refusal)),
             }
         }
 

@@ -140,7 +140,7 @@ impl Correction {
     }
 }
 
-/// Reserves an address in the first subnet that has room. Returns `None` if there is no subnet.
+/// Reserves an address in the first subnet that has a free one. Returns `None` if there is no subnet.
 fn reserve_in_any(plumber: &mut Plumber, name: &str, subnets: &[Prefix]) -> Option<Result<IpAddr, PlumbingError>> {
     let mut failure = None;
     for subnet in subnets {

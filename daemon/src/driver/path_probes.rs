@@ -45,13 +45,13 @@ impl PathProbes {
         paths.rotate_left(self.next);
         let mut has_changed = false;
         let in_flight = paths.iter().filter(|path| path.is_checking).count();
-        let mut room = MAX_IN_FLIGHT.saturating_sub(in_flight).min(BEGUN);
+        let mut starts_left = MAX_IN_FLIGHT.saturating_sub(in_flight).min(BEGUN);
         for path in &paths {
-            let may_begin = room > 0;
+            let may_begin = starts_left > 0;
             self.next += usize::from(may_begin);
             if path.is_checking || may_begin {
                 let (before, has_sent, after) = path.advance(parts, every, now);
-                room -= usize::from(has_sent && !path.is_checking);
+                starts_left -= usize::from(has_sent && !path.is_checking);
                 has_changed |= before != after;
                 record(&parts.events, &path.member.name, before, after);
             }

@@ -47,7 +47,7 @@ impl Queries {
         Self { asked: HashMap::new(), last_nonce: unix_ms() << 16, quota, budget, answer }
     }
 
-    /// Notes a query, and returns the message to send. Without room, `done` is dropped.
+    /// Notes a query, and returns the message to send. Over the limit, `done` is dropped.
     pub(super) fn ask(&mut self, host: HostId, bytes: Vec<u8>, done: oneshot::Sender<Vec<u8>>) -> Option<QueryMessage> {
         self.asked.retain(|_, asked| !asked.done.is_closed());
         (self.asked.len() < ASKED).then(|| {

@@ -9,7 +9,7 @@ use overlay_wire::gossip::envelope::{MAX_DATAGRAM_BYTES, MAX_SENT_BYTES};
 
 use crate::net::gossip_sockets::GossipSockets;
 
-/// Room for one datagram with an address of choice.
+/// A buffer for one datagram with a chosen source address.
 pub(super) struct Sources(SendBatch);
 
 impl Default for Sources {

@@ -59,7 +59,7 @@ impl Record {
 struct Shelf {
     lines: BTreeMap<u64, Box<Record>>,
     numbers: HashMap<(Tuple, Arc<str>), u64>,
-    /// The number of the last line that was removed for lack of room.
+    /// The number of the last line that was removed for lack of space.
     forgotten: u64,
 }
 
@@ -106,7 +106,7 @@ impl Log {
             last_ms: now_ms,
         });
         self.last = (self.last + 1).max(now_ms * 1000);
-        let Some((shelf, (_, room))) = self.shelves.iter_mut().zip(SHELVES).find(|(_, (its, _))| *its == verdict)
+        let Some((shelf, (_, capacity))) = self.shelves.iter_mut().zip(SHELVES).find(|(_, (its, _))| *its == verdict)
         else {
             return;
         };
@@ -119,7 +119,7 @@ impl Log {
             record.service = record.service.take().or(old.service);
         }
         shelf.lines.insert(self.last, record);
-        if shelf.lines.len() > room
+        if shelf.lines.len() > capacity
             && let Some((number, oldest)) = shelf.lines.pop_first()
         {
             shelf.forgotten = number;

@@ -141,7 +141,7 @@ impl Recorder {
         is_running
     }
 
-    /// Records the workers' sightings and the queries of containers. `lost` flows found no room on their way here. It blocks.
+    /// Records the workers' sightings and the queries of containers. `lost` flows did not fit a queue on their way here. It blocks.
     pub(crate) fn handle_sightings(&self, batches: &[SightingBatch], lost: u64, lookups: &[NotedLookup]) {
         let mut state = self.lock();
         for purpose in PURPOSES {

@@ -297,8 +297,8 @@ async fn with_body(
             }
             if length > SMALL_BYTES && share.is_none() {
                 let message = "too many large request bodies are already in flight; try again later";
-                let room = memory.for_body(client, MAX_BODY_BYTES);
-                share = Some(room.ok_or_else(|| Refusal::new(StatusCode::TOO_MANY_REQUESTS, message))?);
+                let reserved = memory.for_body(client, MAX_BODY_BYTES);
+                share = Some(reserved.ok_or_else(|| Refusal::new(StatusCode::TOO_MANY_REQUESTS, message))?);
             }
             bytes.extend_from_slice(&chunk);
         }

@@ -191,7 +191,7 @@ fn large_answer_in_memory_leaves_no_room_for_another() {
         stream.write_all(request("GET /large", OURS, "").as_bytes()).await.expect("written");
         stream.read_u8().await.expect("it begins");
         assert_eq!(status(address, &request("GET /large", OURS, "")).await, "429");
-        // Only bodies above 16 KiB need room.
+        // Only bodies above 16 KiB need a share of the budget.
         assert_eq!(status(address, &request("PUT /eureka/body", OURS, &"x".repeat(16 * 1024))).await, "200");
         assert_eq!(status(address, &request("PUT /eureka/body", OURS, &"x".repeat(16 * 1024 + 1))).await, "429");
     });

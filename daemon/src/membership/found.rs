@@ -45,7 +45,7 @@ pub(crate) fn found(
             request.cluster
         )));
     }
-    check_room(&request.pool)?;
+    check_capacity(&request.pool)?;
     let mut pool = request.pool.clone();
     pool.sort_unstable();
     pool.dedup();
@@ -122,7 +122,7 @@ fn admit_founder(
 }
 
 /// Refuses a pool that has no subnet for a host in one of its families.
-fn check_room(pool: &[Prefix]) -> Result<(), ApiError> {
+fn check_capacity(pool: &[Prefix]) -> Result<(), ApiError> {
     let free = Slice::new(pool);
     for range in pool {
         let (family, len) = if range.is_ipv4() { (Family::V4, SUBNET_V4) } else { (Family::V6, SUBNET_V6) };

@@ -188,7 +188,7 @@ impl IssuerTask {
     fn publish(&self) {
         let view = self.issuer.as_ref().map(|issuer| IssuerView {
             exports: issuer.exports(),
-            room: issuer.room(),
+            capacity: issuer.room(),
             issued: issuer.issued().cloned().collect(),
             tokens: issuer.tokens(),
             tokens_in_use: issuer.tokens_in_use(),

@@ -22,7 +22,7 @@ pub(crate) struct IssuerView {
     /// How often the authority was exported from here.
     pub(crate) exports: u32,
     /// How many hosts it can still admit.
-    pub(crate) room: u64,
+    pub(crate) capacity: u64,
     /// The newest certificate of each host that it signed.
     pub(crate) issued: Vec<SignedCertificate>,
     pub(crate) tokens: Vec<TokenView>,

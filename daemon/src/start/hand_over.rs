@@ -170,7 +170,7 @@ pub(super) async fn give(
         end_sibling();
         durable::allow_writes();
         path.offloader.get().inspect(|fast_path| fast_path.resume());
-        // The successor's handshakes have taken room at the peers, and changed whose turn it is to renew a session.
+        // The successor's handshakes have used up capacity at the peers, and changed whose turn it is to renew a session.
         let _ = path.shared.handshakes.try_send(HandshakeMessage::RenewAll);
         running.must_stop = successor.must_stop;
         running.start_writers(process).await;

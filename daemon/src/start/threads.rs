@@ -140,7 +140,7 @@ impl Threads {
             saver.into_iter().for_each(|saver| saver.finish(saved));
         };
         let _ = tokio::task::spawn_blocking(ending).await;
-        // The port must be free for what comes next. The thread drains its queue all the time, so there is room.
+        // The port must be free for what comes next. The thread drains its queue all the time, so there is space.
         if packet_path.shared.handshakes.send_timeout(HandshakeMessage::Stop, STOP_WITHIN).is_ok() {
             let _ = tokio::task::spawn_blocking(move || handshakes.join()).await;
         }

@@ -46,7 +46,7 @@ pub(super) async fn accept(listener: std::net::TcpListener, local: Arc<Local>) {
             continue;
         };
         callers.retain(|caller| !caller.task.is_finished());
-        make_room(&mut callers);
+        evict_unknown(&mut callers);
         while let Some(at) = surplus(&Vec::from_iter(callers.iter().map(|caller| caller.progress.sealed()))) {
             callers.remove(at).task.abort();
         }
@@ -64,7 +64,7 @@ pub(super) async fn accept(listener: std::net::TcpListener, local: Arc<Local>) {
     }
 }
 
-fn make_room(callers: &mut Vec<Caller>) {
+fn evict_unknown(callers: &mut Vec<Caller>) {
     let strangers: Vec<usize> = (0..callers.len()).filter(|at| !callers[*at].progress.is_known()).collect();
     let from_there = |at: &&usize| strangers.iter().filter(|it| callers[**it].address == callers[**at].address).count();
     if strangers.len() >= MAX_STRANGERS

@@ -56,8 +56,8 @@ impl Device {
     /// The whole answer, wiped when dropped as it may hold secrets.
     pub(super) fn emit(&self) -> Zeroizing<String> {
         // Room for all of it from the start: a string that grows leaves copies of secrets behind.
-        let room = 256 + self.peers.iter().map(|peer| 512 + 64 * peer.subnets.len()).sum::<usize>();
-        let mut out = Zeroizing::new(String::with_capacity(room));
+        let capacity = 256 + self.peers.iter().map(|peer| 512 + 64 * peer.subnets.len()).sum::<usize>();
+        let mut out = Zeroizing::new(String::with_capacity(capacity));
         if let Some(key) = &self.private_key {
             line(&mut out, "private_key", format_args!("{}", Hex(key)));
         }

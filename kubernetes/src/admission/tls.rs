@@ -81,8 +81,8 @@ impl Server {
             let is_known = is_node(address);
             let of_source = sources.values().filter(|(other, _)| *other == address).count();
             let of_kind = sources.values().filter(|(_, was_known)| *was_known == is_known).count();
-            let room = if is_known { MAX_CONNECTIONS.0 } else { MAX_STRANGERS };
-            if of_kind >= room || of_source >= MAX_CONNECTIONS.1 {
+            let capacity = if is_known { MAX_CONNECTIONS.0 } else { MAX_STRANGERS };
+            if of_kind >= capacity || of_source >= MAX_CONNECTIONS.1 {
                 continue;
             }
             let (acceptor, answer) = (self.acceptor.clone(), answer.clone());

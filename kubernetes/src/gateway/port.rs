@@ -67,7 +67,7 @@ impl Port {
                 continue;
             };
             // A proxy takes the first controller that completes a handshake.
-            if self.feed.controller.feeder() == Feeder::Nobody || !self.has_room_for(from.ip()) {
+            if self.feed.controller.feeder() == Feeder::Nobody || !self.has_capacity_for(from.ip()) {
                 continue;
             }
 
@@ -83,7 +83,7 @@ impl Port {
         }
     }
 
-    fn has_room_for(&self, address: IpAddr) -> bool {
+    fn has_capacity_for(&self, address: IpAddr) -> bool {
         let connections = self.connections.borrow();
         let from_address = || connections.values().filter(|connection| connection.from == address);
         let is_peer = from_address().any(|connection| connection.is_peer);

@@ -49,12 +49,12 @@ impl Chooser {
     }
 }
 
-/// At most `room` disjoint ranges that cover as many of the first of these as they can. A new range thus never pushes out
+/// At most `capacity` disjoint ranges that cover as many of the first of these as they can. A new range thus never pushes out
 /// one that is in use.
-pub(super) fn fitting_ranges(oldest_first: &[Prefix], room: usize) -> Vec<Prefix> {
+pub(super) fn fitting_ranges(oldest_first: &[Prefix], capacity: usize) -> Vec<Prefix> {
     let mut widest = outermost(oldest_first.iter().copied());
     widest.sort_by_cached_key(|wide| oldest_first.iter().position(|range| wide.covers(range)));
-    widest.truncate(room);
+    widest.truncate(capacity);
     widest
 }
 

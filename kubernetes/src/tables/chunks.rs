@@ -17,20 +17,20 @@ pub(crate) const MAX_ENTRY_BYTES: usize = MAX_REQUEST_BYTES / 4 * 3;
 /// routes before it appears, and gives up its address before another one takes it.
 pub(crate) fn split(TableChanges { cluster, services, slices, mesh, .. }: TableChanges) -> Vec<TableChanges> {
     let mut chunks = ChunkBuilder::default();
-    chunks.with_room(json_bytes(&cluster)).cluster = cluster.clone();
+    chunks.chunk_for(json_bytes(&cluster)).cluster = cluster.clone();
     let (removed, present): (Vec<_>, Vec<_>) = services.into_iter().partition(|(_, service)| service.is_none());
     for entry in removed {
-        chunks.with_room(json_bytes(&entry)).services.extend([entry]);
+        chunks.chunk_for(json_bytes(&entry)).services.extend([entry]);
     }
     let (removed_slices, present_slices): (Vec<_>, Vec<_>) = slices.into_iter().partition(|(_, slice)| slice.is_none());
     for entry in present_slices.into_iter().chain(removed_slices) {
-        chunks.with_room(json_bytes(&entry)).slices.extend([entry]);
+        chunks.chunk_for(json_bytes(&entry)).slices.extend([entry]);
     }
     for entry in mesh {
-        chunks.with_room(json_bytes(&entry)).mesh.extend([entry]);
+        chunks.chunk_for(json_bytes(&entry)).mesh.extend([entry]);
     }
     for entry in present {
-        chunks.with_room(json_bytes(&entry)).services.extend([entry]);
+        chunks.chunk_for(json_bytes(&entry)).services.extend([entry]);
     }
     chunks.full.push(chunks.current);
     chunks.full
@@ -45,7 +45,7 @@ struct ChunkBuilder {
 
 impl ChunkBuilder {
     /// The chunk that an entry of this size goes into.
-    fn with_room(&mut self, bytes: usize) -> &mut TableChanges {
+    fn chunk_for(&mut self, bytes: usize) -> &mut TableChanges {
         if self.current_bytes + bytes > CHUNK_BYTES && self.current != TableChanges::default() {
             self.full.push(std::mem::take(&mut self.current));
             self.current_bytes = 0;

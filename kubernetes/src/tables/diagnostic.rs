@@ -128,9 +128,9 @@ impl ObjectDiagnostic {
                 format!("the Service {owner} has {shared} and keeps it"),
                 "give one of the two another port or address",
             ),
-            Self::TooManyAddresses(room) => (
+            Self::TooManyAddresses(capacity) => (
                 format!("some external addresses of {object} are left out"),
-                format!("with its number of ports and source ranges the limit is {room}"),
+                format!("with its number of ports and source ranges the limit is {capacity}"),
                 "split it into several objects",
             ),
             Self::SourceRange(text) => (

@@ -74,7 +74,7 @@ pub(crate) struct Fragments {
     datagrams: BTreeMap<Key, Datagram>,
     per_source: BTreeMap<IpAddr, u32>,
     pending_bytes: usize,
-    /// When the table was last scanned for room.
+    /// When the table was last scanned for free space.
     searched_ms: u64,
     freed: Vec<Freed>,
     /// Pending fragments that were dropped and not yet reported, by reason.

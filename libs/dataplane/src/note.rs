@@ -24,7 +24,7 @@ pub enum Stage {
     Flow,
     /// The packet filter.
     Policy,
-    /// Room in the flow table.
+    /// Capacity in the flow table.
     Table,
     /// The peer's MTU.
     Size,

@@ -47,7 +47,7 @@ impl<T> PendingQueue<T> {
         self.entries.is_empty()
     }
 
-    /// Whether a packet of this length would be accepted: there is room, and its address has not timed out.
+    /// Whether a packet of this length would be accepted: there is space, and its address has not timed out.
     #[must_use]
     pub fn has_room(&self, address: IpAddr, bytes: usize, now: Instant) -> bool {
         let has_place = match self.entries.get(&address) {

@@ -144,8 +144,8 @@ impl Tap {
         let length: usize = observation.parts.iter().map(|part| part.len()).sum();
         let mut bytes = Vec::with_capacity(length.min(self.snaplen));
         for part in observation.parts {
-            let room = self.snaplen - bytes.len();
-            bytes.extend_from_slice(&part[..part.len().min(room)]);
+            let space_left = self.snaplen - bytes.len();
+            bytes.extend_from_slice(&part[..part.len().min(space_left)]);
         }
         let packet = Packet {
             at: SystemTime::now(),

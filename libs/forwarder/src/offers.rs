@@ -32,8 +32,8 @@ impl Offers {
     #[cold]
     pub(crate) fn push(&self, flows: impl Iterator<Item = Tuple>) {
         let mut waiting = self.waiting.lock();
-        let room = MAX_OFFERS - waiting.0.len();
-        waiting.0.extend(flows.take(room));
+        let space_left = MAX_OFFERS - waiting.0.len();
+        waiting.0.extend(flows.take(space_left));
         drop(waiting);
         self.arrival.notify_one();
     }

@@ -86,7 +86,7 @@ impl Sibling {
         self.peers.load().get(&receiver).copied()
     }
 
-    /// Sends a parcel without waiting. Returns whether there was room.
+    /// Sends a parcel without waiting. Returns whether there was space.
     pub(crate) fn send(&self, parcel: Parcel<'_>) -> bool {
         let [a, b, c, d] = parcel.receiver.to_be_bytes();
         let head = [parcel.content as u8, parcel.tos, a, b, c, d];

@@ -51,10 +51,10 @@ pub fn inner_mtu(path: u16, overhead: u16, own: Mtu, theirs: Option<Mtu>) -> Mtu
 /// The MTU that TCP is clamped to over WireGuard. A peer pads packets up to its own MTU, `theirs` where that is known. If it takes
 /// the path for wider than it is, a full segment would not fit with its padding, so the segments must need none.
 #[must_use]
-pub fn tcp_mtu(inner: Mtu, room: u16, theirs: Option<Mtu>) -> Mtu {
+pub fn tcp_mtu(inner: Mtu, capacity: u16, theirs: Option<Mtu>) -> Mtu {
     let step = PADDING as u16;
     let padded = inner.get().checked_next_multiple_of(step).unwrap_or(u16::MAX);
-    let fits = theirs.map_or(padded, |theirs| padded.min(theirs.get())) <= room;
+    let fits = theirs.map_or(padded, |theirs| padded.min(theirs.get())) <= capacity;
     if fits { inner } else { Mtu::new(inner.get() / step * step).unwrap_or(inner) }
 }
 
@@ -101,7 +101,7 @@ mod tests {
     #[test]
     fn tcp_is_clamped_below_the_padding_only_where_that_would_not_fit() {
         let mtu = |bytes| Mtu::new(bytes).expect("in range");
-        for (inner, room, theirs, clamped) in [
+        for (inner, capacity, theirs, clamped) in [
             (1420, 1440, None, 1420),
             (1420, 1420, Some(1420), 1420),
             (1420, 1420, None, 1408),
@@ -109,7 +109,7 @@ mod tests {
             (1320, 1440, Some(1320), 1320),
             (576, 500, None, 576),
         ] {
-            assert_eq!(tcp_mtu(mtu(inner), room, theirs.map(mtu)).get(), clamped, "{inner} in {room}");
+            assert_eq!(tcp_mtu(mtu(inner), capacity, theirs.map(mtu)).get(), clamped, "{inner} in {capacity}");
         }
     }
 

@@ -1,7 +1,7 @@
 //! The WireGuard protocol engine: the only file that names `boringtun`, fenced in where the library trusts its caller.
 //!
 //! This wrapper adds the following to `noise::Tunn`:
-//! - output room is checked before each call (the library panics on short output);
+//! - output space is checked before each call (the library panics on short output);
 //! - counters at or above the protocol's limit are refused before decryption, and sending stops long before it;
 //! - a session is looked for, and its age checked, before sealing (the library would queue without an age limit);
 //! - low-order public keys are refused;

@@ -110,8 +110,9 @@ impl Limiter {
         let (count, cost) = (u64::from(count), u64::from(seconds));
         let rate = Rate { per_second: count, burst: limit.burst.map_or(count, |it| it.get().into()) * cost };
         let own = self.counts.entry(key.0).or_default();
-        let has_room = *own < MAX_BUCKETS.0 && self.buckets.len() < MAX_BUCKETS.1 || self.buckets.contains_key(&key);
-        let key = if has_room { key } else { (key.0, 0) };
+        let has_capacity =
+            *own < MAX_BUCKETS.0 && self.buckets.len() < MAX_BUCKETS.1 || self.buckets.contains_key(&key);
+        let key = if has_capacity { key } else { (key.0, 0) };
         let (bucket, full_ms) = self.buckets.entry(key).or_insert_with(|| {
             *own += 1;
             (TokenBucket::full(rate, now), now_ms)

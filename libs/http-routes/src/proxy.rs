@@ -80,7 +80,7 @@ pub struct ProxyDefinition {
     pub cache_size: Size,
     /// The most connections of clients. Twice as many requests may be under way.
     pub max_connections: u32,
-    /// The same for one client. By default a client may use all the room that others leave.
+    /// The same for one client. By default a client may use all the capacity that others leave.
     pub max_client_connections: u32,
     /// The time for which a client may stop reading a response.
     pub send_timeout: Span,

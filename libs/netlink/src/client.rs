@@ -7,7 +7,7 @@ use netlink_sys::{Socket, SocketAddr};
 
 use crate::message::{Message, Request, attribute, messages, number, text};
 
-/// The kernel fills the datagrams of a dump up to this size, if the reader offers the room.
+/// The kernel fills the datagrams of a dump up to this size, if the reader has a large enough buffer.
 const DATAGRAM_BYTES: usize = 32 << 10;
 /// The attribute of an error that holds its message.
 const NLMSGERR_ATTR_MSG: u16 = 1;

@@ -38,11 +38,11 @@ pub struct Space {
     pub aside: BTreeSet<IpAddr>,
     /// Networks whose blocks are never cut smaller.
     pub uncut: BTreeSet<String>,
-    /// Where room for a new address may come from. [`Self::give`] widens this when it has to.
+    /// Where space for a new address may come from. [`Self::give`] widens this when it has to.
     pub supply: Supply,
 }
 
-/// Where room for a new address may come from.
+/// Where space for a new address may come from.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Supply {
     /// Free blocks of the usual size.
@@ -268,8 +268,8 @@ impl Space {
         if let Some(address) = self.blocks_of(network).find_map(|block| self.lowest_free_of_both(&block, within)) {
             return Ok(Grant::of(address));
         }
-        let has_room = self.check_count(network, 1).is_ok();
-        let usual = self.candidates(own, pool).filter(|block| has_room && block.overlaps(within));
+        let has_capacity = self.check_count(network, 1).is_ok();
+        let usual = self.candidates(own, pool).filter(|block| has_capacity && block.overlaps(within));
         let whole = usual.filter(|block| self.is_free(own, block)).find_map(|block| {
             Some(Grant { carved: vec![block], ..Grant::of(self.lowest_free_of_both(&block, within)?) })
         });

@@ -36,10 +36,10 @@ impl fmt::Display for IpamOwner {
     }
 }
 
-/// Why a network cannot get more room. It is shown after the network's own [`Counts`].
+/// Why a network cannot get more address space. It is shown after the network's own [`Counts`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Shortage {
-    /// The network has all the room there is.
+    /// The network has all the address space there is.
     Full,
     /// Other networks hold this many addresses: their blocks, and the addresses taken in the default network.
     OtherNetworks(u64),

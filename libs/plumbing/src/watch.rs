@@ -209,7 +209,7 @@ fn watch_nft(
                     return;
                 }
             };
-            // Wait for room: the channel may be full of routing changes, which cause no check of nft.
+            // Wait for space: the channel may be full of routing changes, which cause no check of nft.
             if changes.send(change).await.is_err() {
                 return;
             }

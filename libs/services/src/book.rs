@@ -83,7 +83,7 @@ impl<K: Ord + Clone, V: Definable<K>> Book<K, V> {
         self.0.values().filter_map(|entry| Some((&entry.key, entry.timed.definition.as_ref()?, entry.timed.at_ms)))
     }
 
-    /// Writes a definition or a removal that is newer than what is known. Returns false if there is no room.
+    /// Writes a definition or a removal that is newer than what is known. Returns false if the store is full.
     pub fn write(&mut self, key: K, definition: Option<V>, now_ms: u64) -> bool {
         let at_ms = next_definition_time(self.0.get(&key).map_or(0, |known| known.timed.at_ms), now_ms);
         self.insert(Saved { key, timed: Timed { at_ms, definition }, is_own: true })

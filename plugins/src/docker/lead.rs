@@ -92,8 +92,8 @@ impl State {
 /// has an entry for each link that already has such routes: whether it is better, and its number of splits.
 fn splits(better: usize, lesser: usize, routed: &[(bool, u8)]) -> Option<u8> {
     // Leave room for the networks that have yet to join, in any order.
-    let room = usize::from(MAX_SPLITS).checked_sub(better)?;
-    let preferred = u8::try_from(lesser.min(room)).ok()?;
+    let available = usize::from(MAX_SPLITS).checked_sub(better)?;
+    let preferred = u8::try_from(lesser.min(available)).ok()?;
     let is_in_order = |splits: &u8| {
         routed.iter().all(|(is_better, theirs)| if *is_better { splits < theirs } else { splits > theirs })
     };

@@ -189,7 +189,7 @@ fn names(call: &Call, container: &Container, made: &AttachedLink, options: &Opti
     // podman ignores the container's `--dns` if a network names a server.
     let without_overlay = only(if has_own { Vec::new() } else { chosen.clone() });
 
-    // Resolvers read three servers, and the container's other networks need room too.
+    // Resolvers read three servers, and the container's other networks need entries too.
     let is_reached = |server: &IpAddr| made.lease.addresses.iter().any(|own| own.is_ipv4() == server.is_ipv4());
     let server = made.dns.servers.iter().copied().filter(is_reached).min_by_key(IpAddr::is_ipv6);
     let Some(server) = server.filter(|_| made.dns.enabled) else { return without_overlay };

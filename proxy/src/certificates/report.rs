@@ -18,7 +18,7 @@ use crate::tls::certificate::Certificate;
 
 /// The most names from files that are reported in full. Every member stores their state.
 const MAX_REPORTED_FILES: usize = 512;
-/// The room for further names, which are reported with only their expiry. It is enough for about 7,000.
+/// The space for further names, which are reported with only their expiry. It is enough for about 7,000.
 const MAX_FURTHER_BYTES: usize = 256 * 1024;
 /// The JSON of such an entry, without its name.
 const FURTHER_ENTRY_BYTES: usize = 14;

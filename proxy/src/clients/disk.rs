@@ -30,7 +30,7 @@ impl DiskShare {
         let clients = self.0.connection.clients;
         self.0.spooled_bytes.fetch_add(bytes, Relaxed);
         if clients.spooled_bytes.fetch_add(bytes, Relaxed) + bytes > DISK_BUDGET_BYTES {
-            make_room(clients);
+            free_space(clients);
         }
         if self.0.evicted.is_raised() { Err(Reason::ProxyBusy) } else { Ok(()) }
     }
@@ -43,7 +43,7 @@ impl Drop for DiskShare {
 }
 
 /// Requests that were ended already do not count, because their files are about to go.
-fn make_room(clients: &Clients) {
+fn free_space(clients: &Clients) {
     let mut claims = Vec::new();
     for request in clients.requests_in_flight().iter().filter(|request| !request.evicted.is_raised()) {
         let mut claim = Claim::from(request);

@@ -20,14 +20,14 @@ const SMALL_SHARE: usize = 8;
 /// The most clients that a report names.
 const MAX_NAMED: usize = 8;
 
-/// The room that one connection or request takes.
+/// The capacity that one connection or request takes.
 #[derive(Debug, Clone)]
 pub(super) struct Claim {
     owner: AllocationOwner,
     client: ClientId,
     group: Option<Group>,
     active_ms: u64,
-    /// 1, or its bytes if the room is memory.
+    /// 1, or its bytes if the resource is memory.
     pub(super) size: usize,
 }
 
@@ -92,7 +92,7 @@ impl Claim {
         (is_quiet && permit.active_ms.load(Relaxed) == self.active_ms).then_some(permit)
     }
 
-    /// Ends its owner, and returns whether that frees any room.
+    /// Ends its owner, and returns whether that frees any capacity.
     fn evict(&self) -> bool {
         let was_held = self.is_held();
         match &self.owner {
@@ -111,14 +111,14 @@ impl Claim {
     }
 }
 
-/// The users of one kind of room. In each of its lists, the last claim gives way first.
+/// The users of one resource. In each of its lists, the last claim gives way first.
 #[derive(Debug, Default)]
 pub(super) struct Ranking {
     made_ms: u64,
     shares: HashMap<IpAddr, Share>,
     by_size: BTreeSet<(usize, IpAddr)>,
     idle: Vec<Claim>,
-    /// The claims by which one group exceeds half of the room.
+    /// The claims by which one group exceeds half of the capacity.
     excess: Vec<Claim>,
 }
 
@@ -150,18 +150,18 @@ impl Ranking {
     }
 
     /// Evicts one claim for the newcomer's sake, and returns whether any had to give way.
-    pub(super) fn make_room_for(&mut self, newcomer: Claim) -> bool {
+    pub(super) fn evict_for(&mut self, newcomer: Claim) -> bool {
         let own_size = self.held_by(newcomer.client.address) + 1;
-        let has_room =
+        let has_evicted =
             self.evict_idle() || self.evict_larger_user(&newcomer, own_size) || self.evict_excess(&newcomer, own_size);
 
-        if has_room {
+        if has_evicted {
             self.change_share(newcomer.client.address, |share| {
                 share.size += newcomer.size;
                 share.claims.insert(0, newcomer);
             });
         }
-        has_room
+        has_evicted
     }
 
     /// Evicts a claim of the largest user if that has more than `size`, and returns the size of the claim.

@@ -1,7 +1,7 @@
 //! Keeps the memory of the requests in flight within a budget.
 //!
 //! Reserving every buffer that a request could fill would leave most of the budget unused. The proxy counts what
-//! requests really hold instead, and the more often the less room is left.
+//! requests really hold instead, and the more often the less memory is left.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;

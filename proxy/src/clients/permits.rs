@@ -24,7 +24,7 @@ type Admission = Arc<dyn std::any::Any + Send + Sync>;
 /// The daemon's name for the clients that are not in the cluster.
 const OUTSIDE_CLIENT: &str = "outside";
 
-/// The unit among which room is shared.
+/// The unit among which capacity is shared.
 #[derive(Debug, Clone)]
 pub(crate) struct ClientId {
     pub(super) address: IpAddr,

@@ -68,7 +68,7 @@ impl<C: Call<Answer = Done>> Reporter<C> {
     }
 
     pub(super) fn collect_metrics(&mut self) {
-        // While the daemon is away, counts stay in their series, where they take no more room.
+        // While the daemon is away, counts stay in their series, where they take no more space.
         if self.unsent_metrics.is_empty() {
             self.unsent_metrics = self.shared.observers.metrics.take();
             self.collected_at = Instant::now();

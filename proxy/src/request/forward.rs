@@ -89,7 +89,7 @@ fn admit_to_service(
     permit.pool_id.store(Arc::as_ptr(pool).addr(), Relaxed);
 
     if pool.in_flight.load(Relaxed) < max_requests.get()
-        || context.shared.clients.make_room_at_service(permit, &backend.name, max_requests.get())
+        || context.shared.clients.try_evict_at_service(permit, &backend.name, max_requests.get())
     {
         return Ok(());
     }

@@ -115,11 +115,11 @@ fn expand_all(
     context: &RequestContext<'_>,
     route: &Route,
 ) -> Result<Vec<HeaderEdit<HeaderValue>>, Reason> {
-    let mut room = MAX_EXPANDED_BYTES;
+    let mut remaining_bytes = MAX_EXPANDED_BYTES;
     let mut expanded = Vec::with_capacity(edits.len());
     for edit in edits {
         let bytes = variables::expand(&edit.value, context, route);
-        room = room.checked_sub(bytes.len()).ok_or(Reason::Malformed)?;
+        remaining_bytes = remaining_bytes.checked_sub(bytes.len()).ok_or(Reason::Malformed)?;
 
         let value = HeaderValue::from_bytes(bytes.trim_ascii()).map_err(|_| Reason::Malformed)?;
         expanded.push(HeaderEdit { name: edit.name.clone(), value, operation: edit.operation });

@@ -18,7 +18,7 @@ use crate::upstream::Ends;
 
 /// The start of a connection of HTTP/2 without TLS (RFC 9113, section 3.4).
 const PREFACE: &[u8] = b"PRI * HTTP/2.0";
-/// The room for each further read, enough for a usual TLS hello.
+/// The buffer space for each further read, enough for a usual TLS hello.
 const READ_BYTES: usize = 2048;
 
 /// A connection whose protocol is not known yet.
@@ -80,14 +80,14 @@ impl Opening {
         };
         self.buffered.drain(..length);
 
-        let has_room = match addresses {
+        let is_admitted = match addresses {
             Some((client, server)) => {
                 self.ends = Ends { client, server };
                 admit_public(self.shared, &self.permit, client.ip())
             }
             None => self.shared.clients.admit_intermediary(&self.permit, &self.shared.tables.load().settings),
         };
-        ensure!(has_room, "there is no capacity for the connection");
+        ensure!(is_admitted, "there is no capacity for the connection");
         Ok(())
     }
 }

@@ -90,14 +90,14 @@ impl Connections {
         }
     }
 
-    /// Finds a connection of HTTP/2 with room. The reference counts as one stream until it is dropped.
+    /// Finds a connection of HTTP/2 with spare capacity. The reference counts as one stream until it is dropped.
     pub(super) fn take_stream(&self, transport_id: u64, now_ms: u64) -> Option<Arc<Http2Connection>> {
         let mut all = self.multiplexed.lock();
         all.retain(|known| known.connection.is_open());
 
         let known = all
             .iter_mut()
-            .find(|known| known.transport_id == transport_id && known.connection.has_room_beside(known.in_flight()))?;
+            .find(|known| known.transport_id == transport_id && known.connection.has_capacity(known.in_flight()))?;
         known.used_ms = now_ms;
         Some(Arc::clone(&known.connection))
     }

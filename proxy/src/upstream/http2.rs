@@ -57,7 +57,7 @@ impl Http2Connection {
         !self.task.is_finished()
     }
 
-    pub(super) fn has_room_beside(&self, in_flight: usize) -> bool {
+    pub(super) fn has_capacity(&self, in_flight: usize) -> bool {
         in_flight < MAX_STREAMS && in_flight < self.sender.current_max_send_streams()
     }
 }

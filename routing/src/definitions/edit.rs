@@ -88,7 +88,7 @@ pub enum EditError {
     /// The name or the text is beyond its limit.
     #[error("{0} is too large")]
     TooLarge(Key),
-    /// The store has no room.
+    /// The store is full.
     #[error("all definitions together may take {} MiB", max_bytes >> 20)]
     Full {
         /// The limit.

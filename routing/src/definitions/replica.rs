@@ -102,9 +102,9 @@ impl Replica {
         let max_rank = now_ms.saturating_add(1 << 52);
         let replaced_bytes = self.definitions.entries_of(entry.key()).iter().filter(|known| entry.supersedes(known));
         let is_smaller = entry.bytes() <= replaced_bytes.map(|known| known.bytes()).sum();
-        let has_room = is_smaller || self.bytes + pending_bytes + entry.bytes() <= MAX_STORED_BYTES;
+        let has_space = is_smaller || self.bytes + pending_bytes + entry.bytes() <= MAX_STORED_BYTES;
 
-        has_room && entry.version().rank <= max_rank && !self.is_before_horizon(entry)
+        has_space && entry.version().rank <= max_rank && !self.is_before_horizon(entry)
     }
 
     /// Whether a signed version has replaced this one, so that merging it would change nothing.

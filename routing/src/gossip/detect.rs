@@ -64,7 +64,7 @@ struct Errands {
 
 impl Errands {
     /// Forgets those that have expired, and tells whether one more fits.
-    fn make_room(&mut self, now: Instant) -> bool {
+    fn make_space(&mut self, now: Instant) -> bool {
         while let Some(&(sent, nonce)) = self.by_age.first()
             && now.saturating_duration_since(sent) >= ERRAND_LIFE
         {
@@ -274,7 +274,7 @@ impl Detector {
             transport.outbox.counters.rate_limited += 1;
             return;
         }
-        if !self.errands.make_room(now) {
+        if !self.errands.make_space(now) {
             return;
         }
         let own_nonce = transport.rng.next_u64();
@@ -421,7 +421,7 @@ mod tests {
         let mut admitted = |errands: &mut Errands, target, attempts: usize, sent| {
             let admit = |nonce: &u64| {
                 let errand = Errand { requester, nonce: *nonce, target, sent };
-                errands.make_room(sent).then(|| errands.insert(*nonce, errand)).is_some()
+                errands.make_space(sent).then(|| errands.insert(*nonce, errand)).is_some()
             };
             nonces.by_ref().take(attempts).filter(admit).count()
         };

@@ -46,7 +46,7 @@ struct Fetch {
     /// When this host last had the whole document.
     since: Instant,
     /// Whether it fits into [`MAX_CHUNKS`]. Otherwise nothing is asked for.
-    has_room: bool,
+    has_space: bool,
     asked: BTreeSet<ChunkHash>,
     source: Option<HostId>,
     /// Requests since the last chunk arrived.
@@ -106,8 +106,8 @@ impl Documents {
         let mut chunks = before.map(|document| document.chunks).unwrap_or_default();
         chunks.extend(tree::build(0, known).1);
         self.held.insert(key, Document { head, chunks });
-        let has_room = key.owner == transport.host() || self.has_room_for(key);
-        let fetch = Fetch { since, has_room, asked: BTreeSet::new(), source: None, unanswered: 0, retry_at: now };
+        let has_space = key.owner == transport.host() || self.has_space_for(key);
+        let fetch = Fetch { since, has_space, asked: BTreeSet::new(), source: None, unanswered: 0, retry_at: now };
         self.fetches.insert(key, fetch);
         self.advance(transport, store, key, now)
     }
@@ -147,9 +147,9 @@ impl Documents {
         let mut due: Vec<RecordKey> =
             self.fetches.iter().filter(|(_, fetch)| fetch.retry_at <= now).map(|(key, _)| *key).collect();
         due.retain(|key| {
-            let has_room = self.fetches.get(key).is_some_and(|fetch| fetch.has_room) || self.has_room_for(*key);
+            let has_space = self.fetches.get(key).is_some_and(|fetch| fetch.has_space) || self.has_space_for(*key);
             let Some(fetch) = self.fetches.get_mut(key) else { return false };
-            fetch.has_room = has_room;
+            fetch.has_space = has_space;
             // The owner and other members take turns.
             fetch.source = other_source(transport, store, key.owner).filter(|_| fetch.source == Some(key.owner));
             self.advance(transport, store, *key, now)
@@ -174,12 +174,12 @@ impl Documents {
             owner: key.owner,
             kind: RecordKind(key.shard),
             since: fetch.since,
-            has_room: fetch.has_room,
+            has_room: fetch.has_space,
         })
     }
 
-    fn has_room_for(&self, key: RecordKey) -> bool {
-        let counts = |other: &RecordKey| *other == key || self.fetches.get(other).is_none_or(|fetch| fetch.has_room);
+    fn has_space_for(&self, key: RecordKey) -> bool {
+        let counts = |other: &RecordKey| *other == key || self.fetches.get(other).is_none_or(|fetch| fetch.has_space);
         let chunks = self.held.iter().filter(|(other, _)| counts(other)).map(|(_, it)| usize::from(it.head.count));
         key.shard == RecordKind::POLICY.0 || chunks.sum::<usize>() <= MAX_CHUNKS
     }
@@ -192,7 +192,7 @@ impl Documents {
         if has_index || document.chunks.len() > 2 * Shards::of(RecordKind(key.shard)).map_or(0, |most| most.in_all) {
             document.chunks.retain(|hash, _| needed.contains(hash));
         }
-        if !fetch.has_room {
+        if !fetch.has_space {
             fetch.retry_at = now + RETRY.1;
             return false;
         }

@@ -124,7 +124,7 @@ impl Sources {
         Self { common: Bucket::full(COMMON, now), each: BTreeMap::new(), next_sweep: now }
     }
 
-    /// Charges the source's budget and the shared one, if both have room.
+    /// Charges the source's budget and the shared one, if both have tokens left.
     fn take_both(&mut self, source: u128, now: Instant) -> bool {
         // Check the shared budget first, so that sources it rejects are never tracked, however many are forged.
         self.common.has(COMMON, 1, now) && self.take(source, now).unwrap_or(true) && self.common.take(COMMON, 1, now)

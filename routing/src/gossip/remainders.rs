@@ -37,7 +37,7 @@ impl<const KIND: u16> Table for RemainderTable<KIND> {
     }
 }
 
-/// The labels that fit a record. Those with keys in `first` get the room before the others.
+/// The labels that fit a record. Those with keys in `first` take precedence.
 pub(super) fn shorten_labels<'a>(
     labels: &'a Labels,
     first: &BTreeSet<String>,

@@ -129,7 +129,7 @@ impl Subscriptions {
 
     /// Subscribes a member to these addresses without sending their current data. Returns `false` if there are none, or no room.
     pub(super) fn enrol(&mut self, own: &impl Topic, member: HostId, addresses: &[IpAddr]) -> bool {
-        // Changes always find room, so this bounds what a member that never acknowledges can leave here.
+        // Changes are always queued, so this bounds what a member that never acknowledges can leave here.
         if addresses.is_empty() || self.unanswered.get(&member).is_some_and(|it| it.updates.len() >= MAX_RECEIVED) {
             return false;
         }

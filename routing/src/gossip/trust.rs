@@ -271,7 +271,7 @@ impl Trust {
     pub(super) fn handle_exclusions(&mut self, record: &Record) -> bool {
         let Ok(body) = AuthorityBody::decode(&record.body) else { return false };
         let is_genuine = body.fits_shard(record.key.shard)
-            && self.decisions.has_room_for(&body)
+            && self.decisions.has_space_for(&body)
             && self.key_of(record.key.owner).is_some_and(|key| is_signed_by(record, &key, &self.local.cluster));
         self.has_changed |= is_genuine && self.decisions.add(body);
         is_genuine

@@ -480,7 +480,7 @@ pub struct GossipCounters {
     pub unknown_message: u64,
     /// Records refused: unknown owner, signature, limits or body.
     pub records_refused: u64,
-    /// Labels refused because the signer does not own the address, because it is a host's own address, or for lack of room.
+    /// Labels refused because the signer does not own the address, because it is a host's own address, or for lack of space.
     pub identities_refused: u64,
     /// Datagrams dropped because the send queue was full.
     pub queue_full: u64,

@@ -414,7 +414,7 @@ impl Issuer {
         }
         request.allow.sort_unstable();
         request.allow.dedup();
-        ledger::make_room(next, unix_now)?;
+        ledger::make_space(next, unix_now)?;
         // Check now that a certificate with the longest name would fit, so that the joiner does not run into it.
         let name = request.name.as_deref().unwrap_or(LONGEST_NAME);
         // A predictable key could already have joined, and so be revoked or hold subnets.

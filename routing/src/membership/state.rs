@@ -104,14 +104,14 @@ pub(super) struct State {
 impl State {
     pub(super) fn encode(&self) -> Zeroizing<Vec<u8>> {
         // Allocate up front: a growing buffer would leave copies of the secret behind.
-        let room = 4096
+        let capacity = 4096
             + self.issued.len() * 512
             + self.tokens.values().map(|entry| 512 + entry.redeemed.len() * 24).sum::<usize>()
             + self.revoked.len() * 16
             + self.given.len() * 128
             + self.slice.free().count() * 20
             + self.freeing.len() * 32;
-        let mut out = Zeroizing::new(Vec::with_capacity(room));
+        let mut out = Zeroizing::new(Vec::with_capacity(capacity));
         out.extend_from_slice(MAGIC);
         out.push(FORMAT);
         out.extend_from_slice(&self.generation.to_be_bytes());

@@ -4,9 +4,12 @@ use std::collections::BTreeMap;
 
 use super::document::Shards;
 
+#[doc(hidden)]
+pub use crate::former_names::gossip_chunks::*;
+
 /// The capacity limits.
 #[derive(Clone, Copy, Debug)]
-pub struct Room {
+pub struct ChunkLimits {
     /// Bytes of entries in one chunk.
     pub bytes: usize,
     /// Entries in one chunk.
@@ -37,19 +40,20 @@ impl<P> Placed<P> {
     }
 }
 
-/// Distributes entries over chunks. An entry stays in its chunk as long as there is room, even if it changed: chunks
+/// Distributes entries over chunks. An entry stays in its chunk as long as there is space, even if it changed: chunks
 /// spread independently, so an entry that moves is briefly in neither. Only an entry in a document moves by itself, into a record that
-/// has room again, where older releases see it. The entries left out are the last by key among those that are new or have grown.
+/// has space again, where older releases see it. The entries left out are the last by key among those that are new or have grown.
 pub fn place<K: Ord + Clone, V: Eq + Clone>(
     previous: impl Iterator<Item = BTreeMap<K, V>>,
     desired: &BTreeMap<K, V>,
-    room: Room,
+    limits: ChunkLimits,
     len: impl Fn(&K, &V) -> usize,
 ) -> Placed<BTreeMap<K, V>> {
     let mut left: BTreeMap<&K, &V> = desired.iter().collect();
     let mut pieces: Vec<(BTreeMap<K, V>, usize)> = Vec::new();
-    let fits = |chunk: &BTreeMap<K, V>, used: usize, len: usize| used + len <= room.bytes && chunk.len() < room.entries;
-    for mut chunk in previous.take(room.pieces.in_all) {
+    let fits =
+        |chunk: &BTreeMap<K, V>, used: usize, len: usize| used + len <= limits.bytes && chunk.len() < limits.entries;
+    for mut chunk in previous.take(limits.pieces.in_all) {
         let mut changed = Vec::new();
         // An entry that appears in two chunks stays in the first.
         chunk.retain(|key, value| {
@@ -60,10 +64,10 @@ pub fn place<K: Ord + Clone, V: Eq + Clone>(
             }
             found.is_some()
         });
-        let (mut used, is_in_document) = (0, pieces.len() >= room.pieces.in_records);
+        let (mut used, is_in_document) = (0, pieces.len() >= limits.pieces.in_records);
         chunk.retain(|key, value| {
             let len = len(key, value);
-            let records = if is_in_document { &mut pieces[..room.pieces.in_records] } else { &mut [] };
+            let records = if is_in_document { &mut pieces[..limits.pieces.in_records] } else { &mut [] };
             let Some((record, taken)) = records.iter_mut().find(|(record, taken)| fits(record, *taken, len)) else {
                 used += len;
                 return true;
@@ -88,7 +92,7 @@ pub fn place<K: Ord + Clone, V: Eq + Clone>(
         let len = len(key, value);
         let at = match pieces.iter().position(|(chunk, used)| fits(chunk, *used, len)) {
             Some(at) => at,
-            None if pieces.len() < room.pieces.in_all && len <= room.bytes => {
+            None if pieces.len() < limits.pieces.in_all && len <= limits.bytes => {
                 pieces.push((BTreeMap::new(), 0));
                 pieces.len() - 1
             }
@@ -107,7 +111,7 @@ pub fn place<K: Ord + Clone, V: Eq + Clone>(
 mod tests {
     use super::*;
 
-    const ROOM: Room = Room { bytes: 100, entries: 8, pieces: Shards { in_records: 3, in_all: 4 } };
+    const LIMITS: ChunkLimits = ChunkLimits { bytes: 100, entries: 8, pieces: Shards { in_records: 3, in_all: 4 } };
 
     fn entries(count: u32) -> BTreeMap<u32, u32> {
         (0..count).map(|n| (n, 0)).collect()
@@ -115,25 +119,25 @@ mod tests {
 
     #[test]
     fn one_change_touches_one_piece() {
-        let Placed { pieces: before, left_out } = place(std::iter::empty(), &entries(20), ROOM, |_, _| 10);
+        let Placed { pieces: before, left_out } = place(std::iter::empty(), &entries(20), LIMITS, |_, _| 10);
         assert_eq!((before.len(), left_out), (3, 0));
         let mut desired = entries(20);
         desired.insert(9, 1);
-        let Placed { pieces: after, .. } = place(before.iter().cloned(), &desired, ROOM, |_, _| 10);
+        let Placed { pieces: after, .. } = place(before.iter().cloned(), &desired, LIMITS, |_, _| 10);
         assert_eq!(before.iter().zip(&after).filter(|(old, new)| old != new).count(), 1);
         assert_eq!(after.into_iter().flatten().collect::<BTreeMap<_, _>>(), desired);
     }
 
     #[test]
     fn changed_entry_moves_only_when_it_has_outgrown_its_piece() {
-        let Placed { pieces: before, .. } = place(std::iter::empty(), &entries(20), ROOM, |_, _| 10);
-        // There is room in the first chunk now.
+        let Placed { pieces: before, .. } = place(std::iter::empty(), &entries(20), LIMITS, |_, _| 10);
+        // There is space in the first chunk now.
         let mut desired = entries(20);
         desired.remove(&1);
         desired.insert(9, 1);
         let place_of_9 = |growth: usize| {
             let len = |_: &u32, value: &u32| 10 + *value as usize * growth;
-            let Placed { pieces: after, .. } = place(before.iter().cloned(), &desired, ROOM, len);
+            let Placed { pieces: after, .. } = place(before.iter().cloned(), &desired, LIMITS, len);
             after.iter().position(|chunk| chunk.contains_key(&9))
         };
         assert_eq!((place_of_9(0), place_of_9(25)), (Some(1), Some(2)));
@@ -141,15 +145,15 @@ mod tests {
 
     #[test]
     fn what_has_no_room_is_counted() {
-        let Placed { pieces, left_out } = place(std::iter::empty(), &entries(40), ROOM, |_, _| 10);
+        let Placed { pieces, left_out } = place(std::iter::empty(), &entries(40), LIMITS, |_, _| 10);
         assert_eq!((pieces.len(), left_out), (4, 8));
-        let Placed { pieces, left_out } = place(std::iter::empty(), &entries(1), ROOM, |_, _| 101);
+        let Placed { pieces, left_out } = place(std::iter::empty(), &entries(1), LIMITS, |_, _| 101);
         assert_eq!((pieces.len(), left_out), (0, 1));
     }
 
     #[test]
     fn entry_in_two_pieces_stays_in_one() {
-        let Placed { pieces, .. } = place([entries(2), entries(3)].into_iter(), &entries(3), ROOM, |_, _| 10);
+        let Placed { pieces, .. } = place([entries(2), entries(3)].into_iter(), &entries(3), LIMITS, |_, _| 10);
         assert_eq!(pieces.iter().map(BTreeMap::len).collect::<Vec<_>>(), [2, 1]);
     }
 }

@@ -1,4 +1,4 @@
-//! Documents: data that has no room in records. A signed DOCUMENT record names it by hash, and members fetch it in chunks.
+//! Documents: data that does not fit in records. A signed DOCUMENT record names it by hash, and members fetch it in chunks.
 //!
 //! A document continues the records of one kind: its chunks are the bodies of the shards from `first` on. Releases without documents
 //! relay the DOCUMENT record unread, and know only the shards before it.

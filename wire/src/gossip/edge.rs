@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::chunks::{self, Placed, Room};
+use super::chunks::{self, ChunkLimits, Placed};
 use super::document::Shards;
 use super::record::{MAX_BODY_BYTES, RecordKind};
 use super::services::{decode, encode, len_of};
@@ -47,8 +47,8 @@ pub trait Table {
         previous: Vec<BTreeMap<Self::Key, Self::Value>>,
         desired: &BTreeMap<Self::Key, Self::Value>,
     ) -> Placed<Vec<u8>> {
-        let room = Room { bytes: MAX_BODY_BYTES - 3, entries: usize::MAX, pieces: Self::SHARDS };
-        let placed = chunks::place(previous.into_iter(), desired, room, |key, value| len_of(&(key, value)));
+        let limits = ChunkLimits { bytes: MAX_BODY_BYTES - 3, entries: usize::MAX, pieces: Self::SHARDS };
+        let placed = chunks::place(previous.into_iter(), desired, limits, |key, value| len_of(&(key, value)));
         placed.map(|chunk| encode(VERSION, &chunk).ok().filter(|_| !chunk.is_empty()).unwrap_or_default())
     }
 }

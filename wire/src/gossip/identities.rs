@@ -170,7 +170,7 @@ impl IdentitiesBody {
         2 + self.groups.iter().map(group).sum::<usize>()
     }
 
-    fn has_room_for(&self, address: &IpAddr, labels: &Labels) -> bool {
+    fn has_space_for(&self, address: &IpAddr, labels: &Labels) -> bool {
         let (group, is_free) = match self.groups.get(labels) {
             Some(addresses) => (0, addresses.len() < MAX_ADDRESSES),
             None => (2 + labels_len(labels), self.groups.len() < MAX_GROUPS),
@@ -218,7 +218,7 @@ pub(super) fn address_len(address: &IpAddr) -> usize {
 }
 
 /// Splits a host's container labels into chunks. Unchanged entries stay in their chunk, so a change affects few
-/// records, unless they are in the document and a record has room again. All labels must [fit a record](fits_record).
+/// records, unless they are in the document and a record has space again. All labels must [fit a record](fits_record).
 pub fn place(previous: Vec<IdentitiesBody>, desired: &Identities) -> Placed<IdentitiesBody> {
     let mut left: Vec<_> = desired.iter().map(|(address, labels)| (*address, Some(labels))).collect();
     let mut homes: BTreeMap<IpAddr, usize> = BTreeMap::new();
@@ -231,7 +231,7 @@ pub fn place(previous: Vec<IdentitiesBody>, desired: &Identities) -> Placed<Iden
                 homes.entry(*address).or_insert(at);
                 return false;
             }
-            let record = records.iter_mut().find(|record| record.has_room_for(address, labels));
+            let record = records.iter_mut().find(|record| record.has_space_for(address, labels));
             record.map(|record| record.insert(*address, labels)).is_none()
         };
         chunk.groups.retain(|labels, addresses| {
@@ -242,11 +242,11 @@ pub fn place(previous: Vec<IdentitiesBody>, desired: &Identities) -> Placed<Iden
     }
     let mut left_out = 0;
     for (address, labels) in left.into_iter().filter_map(|(address, labels)| Some((address, labels?))) {
-        // Prefer its previous chunk, then one that already has its labels, then any with room.
+        // Prefer its previous chunk, then one that already has its labels, then any with space.
         let home = homes.get(&address).copied();
         let alike = pieces.iter().position(|chunk| chunk.groups.contains_key(labels));
         let at = home.into_iter().chain(alike).chain(0..pieces.len());
-        let at = at.into_iter().find(|at| pieces[*at].has_room_for(&address, labels));
+        let at = at.into_iter().find(|at| pieces[*at].has_space_for(&address, labels));
         match at {
             Some(at) => pieces[at].insert(address, labels),
             None if pieces.len() < SHARDS.in_all => {

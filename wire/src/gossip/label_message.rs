@@ -41,17 +41,17 @@ impl LabelMessage {
     /// Packs entries into as few updates as fit a datagram each.
     pub fn updates(version: u64, entries: impl IntoIterator<Item = (IpAddr, Option<Labels>)>) -> Vec<Self> {
         let mut parts: Vec<BTreeMap<IpAddr, Option<Labels>>> = Vec::new();
-        let mut room = 0;
+        let mut space_left = 0;
         for (address, labels) in entries {
             let len = address_len(&address) + 1 + labels.as_ref().map_or(0, |labels| 1 + labels_len(labels));
-            match parts.last_mut().filter(|part| len <= room && part.len() < MAX_ADDRESSES) {
+            match parts.last_mut().filter(|part| len <= space_left && part.len() < MAX_ADDRESSES) {
                 Some(part) => drop(part.insert(address, labels)),
                 None => {
                     parts.push(BTreeMap::from([(address, labels)]));
-                    room = MAX_MESSAGE_BYTES - UPDATE_HEAD_BYTES;
+                    space_left = MAX_MESSAGE_BYTES - UPDATE_HEAD_BYTES;
                 }
             }
-            room = room.saturating_sub(len);
+            space_left = space_left.saturating_sub(len);
         }
         parts.into_iter().map(|entries| Self::Update { version, entries }).collect()
     }

@@ -10,14 +10,14 @@ use std::net::IpAddr;
 use crate::codec::{DecodeError, Reader, put_ip};
 pub use crate::dns_label::{MAX_DOMAIN_NAME_BYTES, MAX_LABEL_BYTES, is_domain_name, is_label};
 use crate::gossip::body::BodyError;
-use crate::gossip::chunks::{self, Placed, Room};
+use crate::gossip::chunks::{self, ChunkLimits, Placed};
 use crate::gossip::document::Shards;
 use crate::gossip::record::{MAX_BODY_BYTES, RecordKind};
 
 const VERSION: u8 = 1;
 /// The maximum number of addresses per name in one record. A name with more is spread over several records.
 pub const MAX_NAME_ADDRESSES: usize = 8;
-/// The kinds of records that carry names. Both have the same room.
+/// The kinds of records that carry names. Both have the same capacity.
 pub const NAME_KINDS: [RecordKind; 2] = [RecordKind::NAMES, RecordKind::DOTTED_NAMES];
 const SHARDS: Shards = Shards::known(RecordKind::NAMES);
 /// The most names in one record: what fits with the shortest entries.
@@ -118,7 +118,7 @@ fn entry_len(name: &str, addresses: &[IpAddr]) -> usize {
 
 /// Splits a host's container names into chunks.
 pub fn place(mut previous: Vec<NamesBody>, desired: &ContainerNames) -> Placed<NamesBody> {
-    let room = Room { bytes: MAX_BODY_BYTES - 2, entries: MAX_NAMES, pieces: SHARDS };
+    let limits = ChunkLimits { bytes: MAX_BODY_BYTES - 2, entries: MAX_NAMES, pieces: SHARDS };
     let (mut first, mut further) = (Cow::Borrowed(desired), Vec::new());
     for (name, addresses) in desired.iter().filter(|(_, all)| !(1..=MAX_NAME_ADDRESSES).contains(&all.len())) {
         let mut parts = addresses.chunks(MAX_NAME_ADDRESSES).map(<[IpAddr]>::to_vec);
@@ -135,12 +135,12 @@ pub fn place(mut previous: Vec<NamesBody>, desired: &ContainerNames) -> Placed<N
     }
     let before = previous.into_iter().map(|chunk| chunk.names);
     let Placed { mut pieces, mut left_out } =
-        chunks::place(before, &first, room, |name, addresses| entry_len(name, addresses));
+        chunks::place(before, &first, limits, |name, addresses| entry_len(name, addresses));
     for &(name, ref addresses, stood) in &further {
         let fits = |chunk: &ContainerNames| {
             let used: usize = chunk.iter().map(|(name, addresses)| entry_len(name, addresses)).sum();
-            let has_room = used + entry_len(name, addresses) <= room.bytes && chunk.len() < room.entries;
-            has_room && !chunk.contains_key(name)
+            let has_space = used + entry_len(name, addresses) <= limits.bytes && chunk.len() < limits.entries;
+            has_space && !chunk.contains_key(name)
         };
         let stood = stood.filter(|at| pieces.get(*at).is_some_and(fits));
         let at = stood.or_else(|| pieces.iter().position(fits)).unwrap_or(pieces.len());

@@ -73,17 +73,17 @@ impl PodMessage {
     #[must_use]
     pub fn records(occasion: Occasion, version: u64, pieces: Vec<PodRecordChunk>) -> Vec<Self> {
         let mut parts: Vec<Vec<PodRecordChunk>> = Vec::new();
-        let mut room = 0;
+        let mut space_left = 0;
         for chunk in pieces {
             let len = chunk.encoded_len();
-            match parts.last_mut().filter(|part| len <= room && part.len() < MAX_ADDRESSES) {
+            match parts.last_mut().filter(|part| len <= space_left && part.len() < MAX_ADDRESSES) {
                 Some(part) => part.push(chunk),
                 None => {
                     parts.push(vec![chunk]);
-                    room = MAX_MESSAGE_BYTES - HEAD_BYTES;
+                    space_left = MAX_MESSAGE_BYTES - HEAD_BYTES;
                 }
             }
-            room = room.saturating_sub(len);
+            space_left = space_left.saturating_sub(len);
         }
         parts.into_iter().map(|pieces| Self::Records { occasion, version, pieces }).collect()
     }

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::codec::DecodeError;
 use crate::gossip::body::BodyError;
-use crate::gossip::chunks::{self, Placed, Room};
+use crate::gossip::chunks::{self, ChunkLimits, Placed};
 use crate::gossip::document::Shards;
 use crate::gossip::record::{MAX_BODY_BYTES, RecordKind};
 use crate::service::{Definition, Instance, OnFail, Span, is_service_name};
@@ -143,9 +143,9 @@ impl ServicesBody {
 
     /// Splits a host's instances into chunks, given the `previous` chunks published. Each must fit a record.
     pub fn place(previous: Vec<Self>, desired: &BTreeMap<String, Instance>) -> Placed<Self> {
-        let room = Room { bytes: ENTRY_BYTES, entries: usize::MAX, pieces: SERVICE_SHARDS };
+        let limits = ChunkLimits { bytes: ENTRY_BYTES, entries: usize::MAX, pieces: SERVICE_SHARDS };
         let previous = previous.into_iter().map(|chunk| chunk.instances);
-        chunks::place(previous, desired, room, |_, instance| len_of(instance)).map(|instances| Self { instances })
+        chunks::place(previous, desired, limits, |_, instance| len_of(instance)).map(|instances| Self { instances })
     }
 }
 
@@ -213,14 +213,14 @@ impl DefinitionsBody {
         desired: &BTreeMap<String, TimedDefinition>,
         copies: &BTreeSet<String>,
     ) -> Placed<Self> {
-        let room = Room { bytes: ENTRY_BYTES - 132, entries: usize::MAX, pieces: DEFINITION_SHARDS };
+        let limits = ChunkLimits { bytes: ENTRY_BYTES - 132, entries: usize::MAX, pieces: DEFINITION_SHARDS };
         let previous = previous.into_iter().map(|chunk| chunk.services);
         // The name is stored again for a copy, and again for a service that keeps connections.
         let times = |name: &str, said: &TimedDefinition| {
             1 + usize::from(copies.contains(name)) + usize::from(said.keeps_connections())
         };
         let len = |name: &String, said: &TimedDefinition| times(name, said) * len_of(name) + len_of(said);
-        let Placed { pieces, left_out } = chunks::place(previous, desired, room, len);
+        let Placed { pieces, left_out } = chunks::place(previous, desired, limits, len);
         let whole = |services: BTreeMap<String, TimedDefinition>| Self {
             place: HostZone::default(),
             copies: services.keys().filter(|name| copies.contains(*name)).cloned().collect(),

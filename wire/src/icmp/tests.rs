@@ -268,7 +268,7 @@ proptest! {
     #[test]
     fn answers_to_arbitrary_packets_are_valid_or_absent(
         mut bytes in proptest::collection::vec(any::<u8>(), 20..1400), v6: bool,
-        next in prop::sample::select(vec![0u8, 1, 6, 17, 44, 58, 60, 99]), room in 0usize..1400,
+        next in prop::sample::select(vec![0u8, 1, 6, 17, 44, 58, 60, 99]), capacity in 0usize..1400,
     ) {
         if v6 && bytes.len() >= 40 {
             (bytes[0], bytes[6]) = (0x60, next);
@@ -280,7 +280,7 @@ proptest! {
             bytes[2..4].copy_from_slice(&len.to_be_bytes());
         }
         if let Ok(headers) = Headers::parse(&bytes) {
-            let mut out = vec![0; room];
+            let mut out = vec![0; capacity];
             for error in ALL {
                 let len = build_error(&bytes, &headers, router(&headers), error, &mut out);
                 if len > 0 {

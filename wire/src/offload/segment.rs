@@ -148,10 +148,10 @@ impl Segments<&mut [u8]> {
     /// Shows `each` the segments in order, without copying their payloads: the headers of one overwrite the end of the one before.
     ///
     /// # Panics
-    /// When `room` is shorter than the headers.
+    /// When `scratch` is shorter than the headers.
     #[inline]
-    pub fn cut_in_place(self, room: &mut [u8], mut each: impl FnMut(&[u8]) -> ControlFlow<()>) {
-        let headers = &mut room[..self.layout.header_len];
+    pub fn cut_in_place(self, scratch: &mut [u8], mut each: impl FnMut(&[u8]) -> ControlFlow<()>) {
+        let headers = &mut scratch[..self.layout.header_len];
         headers.copy_from_slice(&self.packet[..self.layout.header_len]);
         for index in 0..self.layout.count {
             let segment = &mut self.packet[self.layout.place(index)];

@@ -17,7 +17,7 @@ use super::current::{Current, Daemon, to_json};
 use crate::command::Context;
 use crate::output::Failure;
 
-/// The room that a request needs beside its changes.
+/// The space that a request needs beside its changes.
 const ENVELOPE_BYTES: usize = 1024;
 
 /// Sends a request, and returns `None` if the daemon does not know it.

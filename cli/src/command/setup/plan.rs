@@ -97,7 +97,7 @@ impl Step {
             Self::Firewall { commands: lines, .. } | Self::Sites { changes: lines, .. } => return lines.clone(),
             Self::Join { .. } | Self::DockerDns => return Vec::new(),
             Self::Found { pool, .. } => {
-                match pool.iter().filter(|range| range.is_ipv4()).map(pool::room).sum::<u32>() {
+                match pool.iter().filter(|range| range.is_ipv4()).map(pool::host_capacity).sum::<u32>() {
                     0 => "the pool cannot be changed later",
                     hosts => &format!("the pool has subnets for {hosts} hosts, and cannot be changed later"),
                 }

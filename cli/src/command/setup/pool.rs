@@ -4,7 +4,7 @@ use overlay_wire::Prefix;
 
 /// The ranges that a pool is taken from. The second is for benchmarks (RFC 2544), and serves hosts that route all of the first.
 const SPACES: [&str; 2] = ["10.0.0.0/8", "198.18.0.0/15"];
-/// The lengths that are tried: room for 1,024 hosts, which is a cluster's limit, down to 256.
+/// The lengths that are tried: capacity for 1,024 hosts, which is a cluster's limit, down to 256.
 const LENGTHS: [u8; 3] = [14, 15, 16];
 /// The length of a host's subnet.
 const SUBNET_LENGTH: u8 = 24;
@@ -43,7 +43,7 @@ pub(super) fn spaces() -> [Prefix; 2] {
 }
 
 /// The number of hosts that a pool of IPv4 has subnets for.
-pub(super) fn room(pool: &Prefix) -> u32 {
+pub(super) fn host_capacity(pool: &Prefix) -> u32 {
     SUBNET_LENGTH.checked_sub(pool.len()).map_or(0, |bits| 1 << bits)
 }
 
@@ -95,7 +95,7 @@ mod tests {
         let mut used = Vec::new();
         while let Some(pool) = choose(&used) {
             assert!(ranges_in(defaults).all(|range| !range.overlaps(&pool)), "{pool}");
-            assert!(room(&pool) >= 256 && !pool.is_reserved(), "{pool}");
+            assert!(host_capacity(&pool) >= 256 && !pool.is_reserved(), "{pool}");
             used.push(pool);
         }
         assert!(used.len() > 8, "{used:?}");

@@ -135,7 +135,7 @@ mod tests {
         let listeners = &sockets.bound[0];
         let server = listeners.lanes[0].local_addr().unwrap();
         let client = |ip: &str| UdpSocket::bind((ip, 0)).unwrap();
-        // Several ports make no more room: only the address counts.
+        // Several ports add no capacity: only the address counts.
         let loud: Vec<_> = (0..64).map(|_| client("127.0.0.2")).collect();
         for number in 0..100_000 {
             loud[number % loud.len()].send_to(b"garbage", server).unwrap();

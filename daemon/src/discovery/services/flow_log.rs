@@ -55,19 +55,19 @@ pub(super) fn write(
 struct Batch {
     text: Vec<u8>,
     /// How many more lines fit.
-    room: usize,
+    lines_left: usize,
     lost: u64,
 }
 
 impl Batch {
     fn new(period: Duration) -> Self {
-        Self { text: Vec::new(), room: MAX_LINES_PER_SECOND * period.as_secs() as usize, lost: 0 }
+        Self { text: Vec::new(), lines_left: MAX_LINES_PER_SECOND * period.as_secs() as usize, lost: 0 }
     }
 
     fn push<T: Serialize>(&mut self, line: impl FnOnce() -> T) {
-        if self.room > 0 && serde_json::to_writer(&mut self.text, &line()).is_ok() {
+        if self.lines_left > 0 && serde_json::to_writer(&mut self.text, &line()).is_ok() {
             self.text.push(b'\n');
-            self.room -= 1;
+            self.lines_left -= 1;
         } else {
             self.lost += 1;
         }

@@ -85,7 +85,7 @@ pub enum RegistryError {
 /// The treatment of existing checks that a new registration of their instance omits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UnnamedChecks {
-    /// They stay if there is room, because they were registered separately.
+    /// They stay if they fit, because they were registered separately.
     Stay,
     /// They are removed: the registration is complete.
     Go,

@@ -77,7 +77,7 @@ pub(super) fn refresh(lookups: &mut Lookups, parts: &DriverParts, gossip: &mut G
 /// `node.endpoints` with addresses in place of its names. A name that has not resolved since the start stands for the
 /// public addresses with its port that were published `earlier`.
 pub(super) fn configured(config: &Config, lookups: &Lookups, earlier: &[SocketAddr]) -> Vec<SocketAddr> {
-    let mut room = MAX_ENDPOINTS.saturating_sub(config.node.endpoints.len());
+    let mut slots_left = MAX_ENDPOINTS.saturating_sub(config.node.endpoints.len());
     let mut all = Vec::new();
     for endpoint in config.own_endpoints() {
         let name = match endpoint {
@@ -94,8 +94,8 @@ pub(super) fn configured(config: &Config, lookups: &Lookups, earlier: &[SocketAd
             addresses = select(earlier.iter().copied().filter(fits));
         }
         addresses.retain(|address| !all.contains(address) && !config.node.endpoints.contains(address));
-        addresses.truncate(room);
-        room -= addresses.len();
+        addresses.truncate(slots_left);
+        slots_left -= addresses.len();
         all.extend(addresses);
     }
     all

@@ -245,29 +245,33 @@ fn mtu(config: &PlumbingConfig, context: &CheckContext) -> Check {
     let Some(narrow) = underlay.first() else {
         return Check::skipped(name, "no peer's address is known, so the path to peers is unknown");
     };
-    let room = narrow.mtu.saturating_sub(context.inputs.overhead);
+    let available = narrow.mtu.saturating_sub(context.inputs.overhead);
     if uses(config, Family::V6) && config.mtu < IPV6_MIN_MTU {
         let why = format!("the overlay MTU {} is below {IPV6_MIN_MTU}: the kernel has IPv6 off on it", config.mtu);
         let advice = format!("set mtu = {IPV6_MIN_MTU} or more under [overlay] and restart, or leave it out");
         return Check::advised(name, why, advice);
     }
-    if uses(config, Family::V6) && room < IPV6_MIN_MTU {
+    if uses(config, Family::V6) && available < IPV6_MIN_MTU {
         let why = format!(
-            "{} has MTU {}: {room} bytes remain inside, so IPv6 packets of {} to {IPV6_MIN_MTU} bytes go in two fragments",
+            "{} has MTU {}: {available} bytes remain inside, so IPv6 packets of {} to {IPV6_MIN_MTU} bytes go in two fragments",
             narrow.name,
             narrow.mtu,
-            room + 1
+            available + 1
         );
         let enough = IPV6_MIN_MTU + context.inputs.overhead;
         let advice = format!("ip link set {} mtu {enough}, or more, if the network carries it", narrow.name);
         return Check::advised(name, why, advice);
     }
-    if config.mtu > room {
+    if config.mtu > available {
         let why = format!(
-            "the overlay MTU {} is more than the {room} bytes that {} leaves: large packets are refused one by one",
+            "the overlay MTU {} is more than the {available} bytes that {} leaves: large packets are refused one by one",
             config.mtu, narrow.name
         );
-        return Check::advised(name, why, format!("set mtu = {room} under [overlay] and restart, or leave it out"));
+        return Check::advised(
+            name,
+            why,
+            format!("set mtu = {available} under [overlay] and restart, or leave it out"),
+        );
     }
     Check::ok(name, format!("the overlay MTU {} fits {} (MTU {})", config.mtu, narrow.name, narrow.mtu))
 }

@@ -112,7 +112,7 @@ impl MetricsPage {
             page.put(Metric::CertificateExpiry, &[], certificate.certificate.not_after as f64);
         }
         if let Some(issuer) = self.member_state.issuer.load().as_deref() {
-            page.count(Metric::IssuerRoom, &[], issuer.room);
+            page.count(Metric::IssuerRoom, &[], issuer.capacity);
 
             let now = crate::process::clock::unix_now();
             let relevant = issuer.tokens_in_use.iter().filter(|token| now < token.expires || token.end(now).is_some());

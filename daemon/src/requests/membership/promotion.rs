@@ -45,8 +45,8 @@ impl MembershipRequests {
 
         if promotion == Promotion::Issuer {
             self.send_authority(host, name).await?;
-            let room = self.member_state.issuer.load().as_ref().map_or(0, |issuer| issuer.room);
-            notes.push(format!("it got up to half of the free subnets; this host can admit {room} more hosts"));
+            let capacity = self.member_state.issuer.load().as_ref().map_or(0, |issuer| issuer.capacity);
+            notes.push(format!("it got up to half of the free subnets; this host can admit {capacity} more hosts"));
         }
         self.member_state.change_rights(|reply| RightsWork::Add(host, rights, reply)).await?;
 

@@ -69,10 +69,10 @@ impl ExposureReader {
 }
 
 impl ReportPage {
-    /// Takes about `room` bytes from an offset on. It is empty if the text has changed so that no character begins there.
-    pub(crate) fn of(whole: &str, offset: usize, room: usize) -> Self {
+    /// Takes about `max_bytes` bytes from an offset on. It is empty if the text has changed so that no character begins there.
+    pub(crate) fn of(whole: &str, offset: usize, max_bytes: usize) -> Self {
         let rest = whole.get(offset..).unwrap_or_default();
-        let end = (room..rest.len()).find(|end| rest.is_char_boundary(*end)).unwrap_or(rest.len());
+        let end = (max_bytes..rest.len()).find(|end| rest.is_char_boundary(*end)).unwrap_or(rest.len());
 
         let mut hasher = DefaultHasher::new();
         whole.hash(&mut hasher);

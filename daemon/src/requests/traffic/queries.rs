@@ -43,11 +43,11 @@ const WATCH_LABEL: (&str, &str) = ("watch", "flows");
 /// The longest deflated answer.
 const MAX_ANSWER: usize = MAX_CHUNKS * MAX_CHUNK_BYTES;
 /// The JSON that fits it even if it cannot be compressed, beside the answer's other fields.
-const SURE_ROOM: usize = MAX_ANSWER - MAX_CHUNK_BYTES;
+const SAFE_JSON_BYTES: usize = MAX_ANSWER - MAX_CHUNK_BYTES;
 /// The JSON of lines that is tried first. It usually shrinks to a tenth.
-const USUAL_ROOM: usize = 48 << 10;
+const USUAL_JSON_BYTES: usize = 48 << 10;
 /// The same for a part of a recording, which has very many lines that are alike.
-const LARGE_ROOM: usize = 384 << 10;
+const LARGE_JSON_BYTES: usize = 384 << 10;
 /// Gossip refunds the answers that it has asked for. So one of a recording counts as this many times smaller, and stays within the
 /// rate of a relay.
 const RECORDING_DISCOUNT: usize = 12;
@@ -162,7 +162,7 @@ impl MemberQueries {
             let _ = self.director.changes.send(Change::AskQuery(member.host, query.clone(), done)).await;
             if let Ok(Ok(bytes)) = tokio::time::timeout(ANSWER, answer).await {
                 self.pace.charge(member.host, bytes.len() / discount, Instant::now());
-                let text = DeflateDecoder::new(&bytes[..]).take((LARGE_ROOM + MAX_CHUNK_BYTES) as u64);
+                let text = DeflateDecoder::new(&bytes[..]).take((LARGE_JSON_BYTES + MAX_CHUNK_BYTES) as u64);
                 let answer: Result<T, String> = serde_json::from_reader(std::io::BufReader::new(text))
                     .map_err(|error| format!("its answer cannot be read: {error}"))?;
                 return answer.map_err(|why| why.chars().take(MAX_OUTPUT).collect());
@@ -266,14 +266,14 @@ impl MemberQueries {
         Ok(Box::pin(async move {
             match query {
                 MemberQuery::Flows(request) => {
-                    let answer = deflated(&this.own_page(request.clone(), USUAL_ROOM).await, Compression::fast());
+                    let answer = deflated(&this.own_page(request.clone(), USUAL_JSON_BYTES).await, Compression::fast());
                     if answer.len() <= MAX_ANSWER {
                         return answer;
                     }
-                    deflated(&this.own_page(request, SURE_ROOM).await, Compression::none())
+                    deflated(&this.own_page(request, SAFE_JSON_BYTES).await, Compression::none())
                 }
-                MemberQuery::Recording(action) => this.recording_answer(action, USUAL_ROOM).await,
-                MemberQuery::LargeRecording(action) => this.recording_answer(action, LARGE_ROOM).await,
+                MemberQuery::Recording(action) => this.recording_answer(action, USUAL_JSON_BYTES).await,
+                MemberQuery::LargeRecording(action) => this.recording_answer(action, LARGE_JSON_BYTES).await,
                 MemberQuery::AcceptAuthority(chunk) => {
                     let outcome = this.member_state.change_rights(|reply| RightsWork::Accept(host, chunk, reply)).await;
                     deflated(&Ok::<_, ()>(outcome), Compression::none())
@@ -288,16 +288,16 @@ impl MemberQueries {
         }))
     }
 
-    /// A deflated answer with up to `room` bytes of JSON, or as many as fit. It is made on a blocking thread.
-    async fn recording_answer(&self, action: RecordingAction, room: usize) -> Vec<u8> {
+    /// A deflated answer with up to `max_bytes` bytes of JSON, or as many as fit. It is made on a blocking thread.
+    async fn recording_answer(&self, action: RecordingAction, max_bytes: usize) -> Vec<u8> {
         let answer = self.with_recorder(action, move |recorder| {
-            let mut room = room;
+            let mut max_bytes = max_bytes;
             loop {
-                let answer = deflated(&recorder.handle(action, room), Compression::new(3));
-                if answer.len() <= MAX_ANSWER || room <= SURE_ROOM / 2 {
+                let answer = deflated(&recorder.handle(action, max_bytes), Compression::new(3));
+                if answer.len() <= MAX_ANSWER || max_bytes <= SAFE_JSON_BYTES / 2 {
                     return answer;
                 }
-                room = room / 10 * 9 * MAX_ANSWER / answer.len();
+                max_bytes = max_bytes / 10 * 9 * MAX_ANSWER / answer.len();
             }
         });
         answer.await.unwrap_or_else(|why| deflated(&Err::<(), _>(why), Compression::none()))
@@ -351,25 +351,25 @@ impl MemberQueries {
 
 /// A deflated answer with as much of a report as fits.
 fn report_answer(text: Result<String, String>, offset: usize) -> Vec<u8> {
-    let mut room = LARGE_ROOM / 2;
+    let mut max_bytes = LARGE_JSON_BYTES / 2;
     loop {
-        let answer = deflated(&text.as_ref().map(|text| ReportPage::of(text, offset, room)), Compression::new(3));
+        let answer = deflated(&text.as_ref().map(|text| ReportPage::of(text, offset, max_bytes)), Compression::new(3));
         if answer.len() <= MAX_ANSWER {
             return answer;
         }
-        room /= 2;
+        max_bytes /= 2;
     }
 }
 
 /// A deflated answer with as many counters as fit.
 fn counters_answer(mut counters: SiteCounters) -> Vec<u8> {
-    counters.truncate(USUAL_ROOM);
+    counters.truncate(USUAL_JSON_BYTES);
     let answer = deflated(&Ok::<_, ()>(&counters), Compression::fast());
     if answer.len() <= MAX_ANSWER {
         return answer;
     }
 
-    counters.truncate(SURE_ROOM);
+    counters.truncate(SAFE_JSON_BYTES);
     deflated(&Ok::<_, ()>(&counters), Compression::none())
 }
 
@@ -380,7 +380,7 @@ fn failing(checks: Vec<CheckInfo>) -> BTreeMap<String, String> {
     let mut bytes = 0;
     let fits = |entry: &(String, String)| {
         bytes += json(entry).len();
-        bytes <= SURE_ROOM
+        bytes <= SAFE_JSON_BYTES
     };
     outputs.take_while(fits).collect()
 }

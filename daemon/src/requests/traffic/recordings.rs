@@ -11,7 +11,7 @@ use crate::requests::traffic::queries::{MemberQueries, MemberQuery};
 /// The hosts that are asked at once.
 const AT_ONCE: usize = 32;
 /// The JSON of one part of this host's own recording, in bytes.
-const OWN_ROOM: usize = 2 << 20;
+const OWN_JSON_BYTES: usize = 2 << 20;
 
 /// Returns the answers in the order of the hosts' names.
 pub(crate) async fn ask(queries: &MemberQueries, own: &str, request: RecordingRequest) -> Vec<RecordingAnswer> {
@@ -23,7 +23,7 @@ pub(crate) async fn ask(queries: &MemberQueries, own: &str, request: RecordingRe
     let members = &members;
     let answers = futures_util::stream::iter(actions).map(|(host, action)| async move {
         let outcome = match members.get(host.as_str()) {
-            _ if host == own => queries.own_recording(action, OWN_ROOM).await,
+            _ if host == own => queries.own_recording(action, OWN_JSON_BYTES).await,
             // That feature came with 0.6.0 too.
             Some(member) if member.lacks(FEATURE_CLOSED_PORTS) => {
                 queries.ask(member, &MemberQuery::Recording(action)).await

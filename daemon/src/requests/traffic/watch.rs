@@ -80,8 +80,9 @@ pub(crate) async fn round(queries: &MemberQueries, own: &str, request: WatchRequ
         }
     };
     let (mut answered, bytes) = (HashMap::new(), AtomicUsize::new(0));
-    let has_room = |_: &String| ready(bytes.load(Relaxed) < MAX_LINES_BYTES && began.elapsed() < MAX_ROUND);
-    let mut pages = futures_util::stream::iter(names.clone()).take_while(has_room).map(ask).buffer_unordered(AT_ONCE);
+    let has_capacity = |_: &String| ready(bytes.load(Relaxed) < MAX_LINES_BYTES && began.elapsed() < MAX_ROUND);
+    let mut pages =
+        futures_util::stream::iter(names.clone()).take_while(has_capacity).map(ask).buffer_unordered(AT_ONCE);
     while let Some((host, page)) = pages.next().await {
         let gap = |why| FlowGap { host: host.clone(), why };
         let cursor = match page {

@@ -89,9 +89,9 @@ impl Deployment<'_> {
     fn rolling_update(&self, objects: &Objects) -> Value {
         let required = self.node_selector();
         let is_selected = |labels: &Entries| required.iter().all(|(name, value)| labels.get(name) == Some(value));
-        let makes_room =
+        let must_free_host_ports =
             !self.shape.host_ports.is_empty() && objects.nodes.iter().any(|node| is_selected(&node.meta.labels));
-        json!({ "maxSurge": 1, "maxUnavailable": u8::from(makes_room) })
+        json!({ "maxSurge": 1, "maxUnavailable": u8::from(must_free_host_ports) })
     }
 
     fn node_selector(&self) -> Entries {

@@ -162,7 +162,7 @@ struct Round<'a> {
     /// The Services that have each address in `externalIPs`.
     external: BTreeMap<IpAddr, Vec<&'a str>>,
     /// How many more addresses may be granted.
-    room: usize,
+    capacity: usize,
     /// By pool and family, free addresses in the order of their use, each with the place at which it was freed.
     free: BTreeMap<(&'a str, Family), FreeAddresses>,
 }
@@ -194,7 +194,7 @@ impl<'a> Round<'a> {
         }
         applicants.sort_by_key(|applicant| &applicant.claim.created);
         // The nodes announce every address in the pools, whoever has assigned it.
-        let room = MAX_ADDRESSES.saturating_sub(inputs.egress.len() + owners.len());
+        let capacity = MAX_ADDRESSES.saturating_sub(inputs.egress.len() + owners.len());
         (
             Self {
                 inputs,
@@ -202,7 +202,7 @@ impl<'a> Round<'a> {
                 assignees: BTreeMap::new(),
                 leaving: BTreeSet::new(),
                 external,
-                room,
+                capacity,
                 free: BTreeMap::new(),
             },
             applicants,
@@ -320,7 +320,7 @@ impl<'a> Round<'a> {
         if let Some((kind, name)) = self.owner(address) {
             return Err(Refusal::Taken(address, kind, name.to_owned()));
         }
-        if self.room == 0 { Err(Refusal::Limit) } else { Ok(()) }
+        if self.capacity == 0 { Err(Refusal::Limit) } else { Ok(()) }
     }
 
     /// The kind and the name of the object that has an address.
@@ -339,7 +339,7 @@ impl<'a> Round<'a> {
         if pools.is_empty() {
             return Err(Refusal::NoPool(family, wish.pool.clone()));
         }
-        if self.room == 0 {
+        if self.capacity == 0 {
             return Err(Refusal::Limit);
         }
         let mut firsts = Vec::new();
@@ -361,7 +361,7 @@ impl<'a> Round<'a> {
         let (mut free, mut seen) = (Vec::new(), BTreeSet::new());
         let all = ranges(pool, family).flat_map(|range| range.iter().take(SEARCHED));
         for address in
-            all.filter(|address| self.is_free(*address) && seen.insert(*address)).take(self.room + places.len())
+            all.filter(|address| self.is_free(*address) && seen.insert(*address)).take(self.capacity + places.len())
         {
             free.push((places.get(&address).copied(), address));
         }
@@ -382,7 +382,7 @@ impl<'a> Round<'a> {
     }
 
     fn grant(&mut self, applicant: &mut Applicant<'a>, address: IpAddr) {
-        self.room -= usize::from(self.owners.insert(address, applicant.key).is_none());
+        self.capacity -= usize::from(self.owners.insert(address, applicant.key).is_none());
         self.assignees.entry(address).or_default().push((applicant.key, applicant.claim));
         applicant.granted.push(address);
     }

@@ -111,7 +111,7 @@ fn policy_above_768_kib_is_closed() {
         whole(&mut store(&[], &[policy]))
     };
     let bytes = |tables: &PolicyTables| json_bytes(&*tables.policies["a/x"]);
-    let room = 768 * 1024 - bytes(&padded(0));
-    assert_eq!(bytes(&padded(room)), 768 * 1024);
-    assert_eq!(closed(&padded(room + 1)), ["a/x"]);
+    let capacity = 768 * 1024 - bytes(&padded(0));
+    assert_eq!(bytes(&padded(capacity)), 768 * 1024);
+    assert_eq!(closed(&padded(capacity + 1)), ["a/x"]);
 }

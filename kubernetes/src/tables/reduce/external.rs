@@ -53,11 +53,11 @@ impl Object<'_> {
         // Otherwise an address that is in both lists would get around the source ranges.
         addresses.retain(|address| balancer_addresses.binary_search(address).is_err());
         let balancer_sources = self.sources(diagnostics);
-        let room = MAX_PAIRS / port_count.max(1) / (1 + balancer_sources.as_ref().map_or(0, Vec::len));
-        if balancer_addresses.len() + addresses.len() > room {
-            diagnostics.push(ObjectDiagnostic::TooManyAddresses(room));
-            balancer_addresses.truncate(room);
-            addresses.truncate(room - balancer_addresses.len());
+        let capacity = MAX_PAIRS / port_count.max(1) / (1 + balancer_sources.as_ref().map_or(0, Vec::len));
+        if balancer_addresses.len() + addresses.len() > capacity {
+            diagnostics.push(ObjectDiagnostic::TooManyAddresses(capacity));
+            balancer_addresses.truncate(capacity);
+            addresses.truncate(capacity - balancer_addresses.len());
         }
         let external =
             External { node_ports, addresses, balancer_addresses, balancer_sources, traffic: self.traffic() };

@@ -317,7 +317,7 @@ pub struct ProxyState {
     /// The names that further certificate files cover, each with only its expiry, in Unix seconds.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub further_files: BTreeMap<String, u64>,
-    /// The number of certificates for which neither list has room.
+    /// The number of certificates for which neither list has space.
     pub unlisted_certificates: usize,
     /// Whether it can answer the DNS challenge.
     #[serde(skip_serializing_if = "std::ops::Not::not")]

@@ -29,13 +29,13 @@ impl RequestLog {
     pub fn add_figures(&mut self, figures: &[SiteFigure]) {
         for more in figures.iter().filter(|it| it.site.len() + it.service.len() < 512) {
             let key = (more.site.clone(), more.service.clone());
-            let has_room = self.figures.len() < MAX_FIGURES || self.figures.contains_key(&key);
+            let has_capacity = self.figures.len() < MAX_FIGURES || self.figures.contains_key(&key);
             let empty = |(site, service): &(String, String)| SiteFigure {
                 site: site.clone(),
                 service: service.clone(),
                 ..SiteFigure::default()
             };
-            self.figures.entry(if has_room { key } else { Default::default() }).or_insert_with_key(empty).add(more);
+            self.figures.entry(if has_capacity { key } else { Default::default() }).or_insert_with_key(empty).add(more);
         }
     }
 

@@ -478,12 +478,12 @@ impl Conntrack {
         recorder.note(|notes| notes.reached = Stage::Table);
         let original = if direction == Direction::Original { *key } else { key.reversed() };
         let source = original.source();
-        let is_proxy_with_room = || tables.proxies.contains(&packet.headers.src) && self.shares.allows_proxy(source);
-        if !self.shares.allows(source) && !is_proxy_with_room() {
+        let is_proxy_with_space = || tables.proxies.contains(&packet.headers.src) && self.shares.allows_proxy(source);
+        if !self.shares.allows(source) && !is_proxy_with_space() {
             // A gateway address stands for many clients, and one that floods must not lock the others out.
-            let has_room = shard.make_room_of(source, now, &self.shares)
+            let has_space = shard.evict_idle_from(source, now, &self.shares)
                 || tables.is_gateway_address(packet.headers.src) && shard.remove_unconnected_of(source, &self.shares);
-            if !has_room || !self.shares.allows(source) {
+            if !has_space || !self.shares.allows(source) {
                 return Admission::Drop(DropReason::SourceShare);
             }
         }

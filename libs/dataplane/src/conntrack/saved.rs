@@ -141,7 +141,7 @@ impl Conntrack {
             let mut shard = self.shards[self.shard_of(hash)].lock();
             // A flow may have been saved twice: it moved while it was written.
             let fits = shard.find(&entry.original, hash).is_none()
-                && shard.has_room()
+                && shard.has_space()
                 && self.shares.allows(entry.original.source());
             match fits.then(|| shard.insert(entry, hash, now, &self.shares)).flatten() {
                 Some(_) => restored.flows += 1,

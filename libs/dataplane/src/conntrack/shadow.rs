@@ -22,18 +22,18 @@ impl Conntrack {
                 let hash = key.symmetric_hash(&self.secret);
                 let mut real = self.shards[self.shard_of(hash)].lock();
                 let found = real.find(&key, hash).and_then(|(handle, _)| real.get(handle).map(|entry| entry.clone()));
-                let mut has_room = real.would_take_another(now);
+                let mut has_space = real.would_take_another(now);
                 // Either end may turn out to be the source of a new flow. If it has used up its share, an idle flow is
                 // evicted.
                 for source in [key.source(), key.reversed().source()] {
                     if !self.shares.allows(source) && real.has_resting(source, now) {
                         shares.remove(source);
-                        has_room = true;
+                        has_space = true;
                     }
                 }
-                let room = usize::from(has_room);
+                let space = usize::from(has_space);
                 drop(real);
-                let mut shard = Shard::new(room + usize::from(found.is_some()));
+                let mut shard = Shard::new(space + usize::from(found.is_some()));
                 if let Some(mut entry) = found {
                     if let Some(slot) = self.slot_of(&entry) {
                         entry.load_windows(slot);

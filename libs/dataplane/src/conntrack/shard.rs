@@ -122,7 +122,7 @@ impl Shard {
 
     /// Inserts a flow; when the shard is full an expired or unassured flow makes room.
     pub(super) fn insert(&mut self, mut entry: Entry, hash: u64, now: Tick, shares: &Shares) -> Option<Handle> {
-        if self.live >= self.capacity && !self.make_room(now, shares) {
+        if self.live >= self.capacity && !self.evict_oldest(now, shares) {
             return None;
         }
         if self.live >= self.index.len() / 2 {
@@ -163,7 +163,7 @@ impl Shard {
         }
     }
 
-    fn make_room(&mut self, now: Tick, shares: &Shares) -> bool {
+    fn evict_oldest(&mut self, now: Tick, shares: &Shares) -> bool {
         if self.first != NOWHERE {
             self.remove(self.first, shares);
             return true;
@@ -172,7 +172,7 @@ impl Shard {
     }
 
     /// Removes one of a source's idle datagram flows, with a bounded amount of work. Returns whether it found one.
-    pub(super) fn make_room_of(&mut self, source: [u64; 2], now: Tick, shares: &Shares) -> bool {
+    pub(super) fn evict_idle_from(&mut self, source: [u64; 2], now: Tick, shares: &Shares) -> bool {
         if self.restless == Some((source, now)) {
             return false;
         }
@@ -201,7 +201,7 @@ impl Shard {
         false
     }
 
-    /// Whether [`Self::make_room_of`] would find one.
+    /// Whether [`Self::evict_idle_from`] would find one.
     pub(super) fn has_resting(&self, source: [u64; 2], now: Tick) -> bool {
         let slots = self.entries.len();
         (0..SEARCH_OWN.min(slots)).any(|step| self.entries[(self.sweep + step) % slots].rests_of(source, now))
@@ -257,7 +257,7 @@ impl Shard {
     }
 
     /// Whether a flow fits without evicting another.
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_space(&self) -> bool {
         self.live < self.capacity
     }
 
@@ -266,7 +266,7 @@ impl Shard {
         if self.live < self.capacity || self.first != NOWHERE {
             return true;
         }
-        // As far as `make_room` would sweep.
+        // As far as `evict_oldest` would sweep.
         let slots = self.entries.len();
         let swept = (0..SEARCH.min(slots)).map(|step| &self.entries[(self.sweep + step) % slots]);
         swept.into_iter().any(|entry| entry.live && entry.expires <= now)

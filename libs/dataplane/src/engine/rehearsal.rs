@@ -122,7 +122,7 @@ fn trace_equals_reality_on_ten_thousand_random_packets() {
     let mut reasons = std::collections::BTreeMap::<Option<DropReason>, usize>::new();
     for seed in 0..24u64 {
         let mut dice = Dice(ChaCha8Rng::seed_from_u64(seed));
-        // Some worlds have a table so small that shares and room run out, some are too young to refuse mid-stream segments.
+        // Some worlds have a table so small that shares and capacity run out, some are too young to refuse mid-stream segments.
         let entries = if seed % 3 == 0 { 64 } else { 1024 };
         let mut world = World::fresh(&dice.rules(), Limits { conntrack_entries: entries });
         if seed % 2 == 0 {

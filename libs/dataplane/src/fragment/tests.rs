@@ -159,7 +159,7 @@ fn flood_searches_a_full_table_once_in_a_millisecond() {
         assert_eq!(fragments.remember(key(id), 1000), Ok(()));
     }
     assert_eq!(fragments.remember(key(4096), 2000), Err(DropReason::FragmentLimit));
-    // There would be room now.
+    // There would be space now.
     fragments.datagrams.get_mut(&key(0)).expect("it is remembered").deadline_ms = 2000;
     assert_eq!(fragments.remember(key(4096), 2000), Err(DropReason::FragmentLimit));
     assert_eq!(fragments.remember(key(4096), 2001), Ok(()));

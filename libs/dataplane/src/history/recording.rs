@@ -243,13 +243,13 @@ impl Recording {
         let between = flow.between.unwrap_or([from, to].map(|end| Prefix::host(end.address)));
         let from = self.table.place_of(from, MAX_END_BYTES / part)?;
         let of_source = self.by_source.get(&from).map_or(0, |counts| counts[class]);
-        let has_room = of_source < MAX_OF_SOURCE / part
+        let has_space = of_source < MAX_OF_SOURCE / part
             && self.totals[class] < MAX_FLOWS / part
             && self.table.recorded.flows.len() < MAX_FLOWS;
-        let to = self.table.place_of(to, if has_room { MAX_END_BYTES / part } else { 0 })?;
+        let to = self.table.place_of(to, if has_space { MAX_END_BYTES / part } else { 0 })?;
 
         let row =
-            self.table.insert(RecordedFlow { from, to, ..flow }, between, if has_room { MAX_PAIRS } else { 0 })?;
+            self.table.insert(RecordedFlow { from, to, ..flow }, between, if has_space { MAX_PAIRS } else { 0 })?;
         if !matches!(row, Row::Known(_)) {
             self.by_source.entry(from).or_default()[class] += 1;
             self.totals[class] += 1;

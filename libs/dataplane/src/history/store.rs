@@ -122,7 +122,7 @@ impl Store {
             RecordedFlow { defaults, ..RecordedFlow::new(tuple.protocol, tuple.dst_port, RecordedOutcome::Answered) },
             used,
         );
-        self.make_room(now);
+        self.evict_if_full(now);
     }
 
     pub(super) fn count_missed(&mut self, connections: u64, now: Instant) {
@@ -158,7 +158,7 @@ impl Store {
                 self.add(ends.each_ref(), row, used);
             }
         }
-        self.make_room(now);
+        self.evict_if_full(now);
     }
 
     pub(super) fn has_unresolved(&self) -> bool {
@@ -236,7 +236,7 @@ impl Store {
     }
 
     /// Frees an eighth of a store that is too full, so that the sorting is seldom needed.
-    fn make_room(&mut self, now: Instant) {
+    fn evict_if_full(&mut self, now: Instant) {
         if self.weight <= CAPACITY {
             return;
         }

@@ -79,7 +79,7 @@ pub fn suggest_in(
     let current = if let Scope::Project { current, .. } = scope { current } else { &around.current };
     let mut file = File::parse(current, &around.pool);
     let exceptions = exceptions(&file, recordings);
-    let place = file.make_room(scope, &exceptions);
+    let place = file.remove_replaced(scope, &exceptions);
 
     let mut lines = collect(recordings, scope, around, &file, place);
     let mut text = String::new();

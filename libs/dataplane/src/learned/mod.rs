@@ -86,7 +86,7 @@ pub struct LearnedFigures {
     pub entries: usize,
     /// How many pairs were new, or had expired, when an answer brought them.
     pub learned: u64,
-    /// How many pairs were evicted for lack of room.
+    /// How many pairs were evicted for lack of space.
     pub evicted: u64,
 }
 

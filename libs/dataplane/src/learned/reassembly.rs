@@ -133,8 +133,8 @@ impl Reassembly {
         self.bytes += stream.buffer.len();
         self.streams.insert(key, Stream { expires, packet: self.packets, ..stream });
         while self.streams.len() > MAX_STREAMS || self.bytes > MAX_BYTES {
-            let frees_room = |stream: &Stream| self.bytes <= MAX_BYTES || !stream.buffer.is_empty();
-            let candidates = self.streams.iter().filter(|(_, stream)| frees_room(stream));
+            let frees_space = |stream: &Stream| self.bytes <= MAX_BYTES || !stream.buffer.is_empty();
+            let candidates = self.streams.iter().filter(|(_, stream)| frees_space(stream));
             let Some((&idlest, _)) = candidates.min_by_key(|(_, stream)| stream.packet) else { return };
             self.remove(&idlest);
         }

@@ -31,7 +31,7 @@ use overlay_wire::packet::protocol;
 pub(crate) const SHARDS: usize = 16;
 /// The divisor of a shard's capacity that gives one client's quota.
 const SHARE: usize = 8;
-/// The same for all outside clients together. Anybody can be one, and local clients need room.
+/// The same for all outside clients together. Anybody can be one, and local clients need capacity.
 const OUTSIDE_SHARE: usize = 2;
 /// How long a connection waits for an outside client to complete the handshake, in milliseconds.
 const HANDSHAKE_MS: u64 = 60_000;
@@ -438,7 +438,7 @@ pub(crate) struct Shard {
     by_key: HashMap<NatKey, u32, Keyed>,
     clients: HashMap<IpAddr, u32, Keyed>,
     affinities: HashMap<(IpAddr, SocketAddr), (SocketAddr, u64), Keyed>,
-    /// When the affinities may next be searched for room.
+    /// When the affinities may next be searched for free space.
     affinity_search_ms: u64,
     /// How many flows are of clients outside the overlay.
     outside: usize,
@@ -501,9 +501,9 @@ impl Shard {
 
     pub(crate) fn add(&mut self, mut flow: Flow, used_ms: u64) -> Result<(), Full> {
         let client = flow.owner();
-        if !self.has_room(&flow) {
-            self.make_room(&flow, used_ms);
-            if !self.has_room(&flow) {
+        if !self.has_space(&flow) {
+            self.evict_for(&flow, used_ms);
+            if !self.has_space(&flow) {
                 return Err(Full::Table);
             }
         }
@@ -538,7 +538,7 @@ impl Shard {
         Ok(())
     }
 
-    fn has_room(&self, new: &Flow) -> bool {
+    fn has_space(&self, new: &Flow) -> bool {
         let held = self.clients.get(&new.owner()).copied().unwrap_or(0) as usize;
         self.len() < self.capacity && held < (self.capacity / SHARE).max(1) && !self.is_outside_full(new)
     }
@@ -550,7 +550,7 @@ impl Shard {
     /// Evicts flows that matter less than a new one, with a bounded amount of work: closed flows that only wait for
     /// late packets, datagram flows idle for seconds, and connections idle for hours. A client over its share evicts
     /// its own flows. Those of outside clients that have not completed the handshake go too.
-    fn make_room(&mut self, new: &Flow, now_ms: u64) {
+    fn evict_for(&mut self, new: &Flow, now_ms: u64) {
         let (is_full, is_outside_full) = (self.len() >= self.capacity, self.is_outside_full(new));
         for _ in 0..SWEEP.min(self.flows.len()) {
             let at = self.swept % self.flows.len();
@@ -562,7 +562,7 @@ impl Shard {
             if let Some(flow) = self.flows[at].as_mut().filter(|flow| is_evictable(flow)) {
                 flow.enter(Phase::Closing);
                 self.remove(at as u32);
-                if self.has_room(new) {
+                if self.has_space(new) {
                     return;
                 }
             }

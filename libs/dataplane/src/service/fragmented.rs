@@ -63,12 +63,12 @@ pub(super) struct Fragmented {
     datagrams: HashMap<Datagram, Known>,
     pending_bytes: usize,
     per_source: HashMap<IpAddr, u32>,
-    /// When the table was last scanned for room.
+    /// When the table was last scanned for free space.
     searched_ms: u64,
 }
 
 impl Fragmented {
-    /// Remembers the translation of a datagram's first fragment, if there is room.
+    /// Remembers the translation of a datagram's first fragment, if there is space.
     pub(super) fn remember(&mut self, headers: &Headers, ends: &Ends, now_ms: u64) {
         self.insert(headers, Known { ends: *ends, until_ms: now_ms + TIME_MS, first: First::Translated }, now_ms);
     }
@@ -108,20 +108,20 @@ impl Fragmented {
         }
         // Evict datagrams whose last fragment has passed first. This scans every entry, so do not repeat it for each
         // packet of a flood.
-        if !self.has_room(datagram.src) && self.searched_ms < now_ms {
+        if !self.has_space(datagram.src) && self.searched_ms < now_ms {
             self.searched_ms = now_ms;
             self.expire(now_ms + LATE_MS);
         }
-        let has_room = self.has_room(datagram.src);
-        if has_room {
+        let has_space = self.has_space(datagram.src);
+        if has_space {
             self.pending_bytes += known.first.bytes();
             *self.per_source.entry(datagram.src).or_default() += 1;
             self.datagrams.insert(datagram, known);
         }
-        has_room
+        has_space
     }
 
-    fn has_room(&self, source: IpAddr) -> bool {
+    fn has_space(&self, source: IpAddr) -> bool {
         let held = self.per_source.get(&source).copied().unwrap_or(0);
         self.datagrams.len() < MAX_DATAGRAMS && held < MAX_PER_SOURCE
     }

@@ -9,7 +9,7 @@ use overlay_wire::service::is_service_name;
 
 use crate::stored::{ParsedDefinitions, ParsedVersion, StoredText};
 
-/// The most removals in the older formats, whose room is limited. Older releases keep as many.
+/// The most removals in the older formats, whose capacity is limited. Older releases keep as many.
 const MAX_REMOVALS: usize = 1024;
 
 /// Whether an older release's version may be an update, rather than outdated or an echo of the active version.

@@ -110,9 +110,9 @@ impl MeshPlanner {
                 self.ports.insert(key, known);
             }
         }
-        let has_room = self.number_instances();
+        let has_capacity = self.number_instances();
         pools.values_mut().for_each(|instances| instances.retain(|it| self.numbers.contains_key(&it.address)));
-        plan.problems = problems(&plan.list, left_out, has_room);
+        plan.problems = problems(&plan.list, left_out, has_capacity);
         for Known { service, ends_ms, targets } in self.ports.values() {
             plan.services.push(service.clone());
             let (at, to) = (addresses(service).collect(), targets.keys().copied().collect());
@@ -162,10 +162,10 @@ fn scatter(instance: SocketAddr) -> u16 {
     ((bits.rotate_left(16) ^ u64::from(instance.port())).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 48) as u16
 }
 
-fn problems(list: &[MeshServiceInfo], left_out: Vec<(String, String)>, has_room: bool) -> Vec<Problem> {
+fn problems(list: &[MeshServiceInfo], left_out: Vec<(String, String)>, has_capacity: bool) -> Vec<Problem> {
     let problem =
         |what, why, next: &str| Problem { code: ProblemCode::MeshUnserved.into(), what, why, next: next.into() };
-    let crowded = (!has_room).then(|| {
+    let crowded = (!has_capacity).then(|| {
         let why = format!("the mesh has capacity for {MAX_INSTANCES}");
         problem("some instances get no requests".to_owned(), why, "take some services out of the mesh")
     });

@@ -52,8 +52,8 @@ impl Pairs {
     pub fn add(&mut self, more: &SiteFigure, now: Instant) {
         let find = |pairs: &[Pair], service: &str| pairs.binary_search_by(|it| (*it.service).cmp(service));
         let is_known = self.by_client.get(&more.site).is_some_and(|pairs| find(pairs, &more.service).is_ok());
-        let has_room = is_known || self.count < MAX_PAIRS && more.site.len() + more.service.len() < MAX_NAME_BYTES;
-        let (client, service) = if has_room { (&*more.site, &*more.service) } else { ("", "") };
+        let has_capacity = is_known || self.count < MAX_PAIRS && more.site.len() + more.service.len() < MAX_NAME_BYTES;
+        let (client, service) = if has_capacity { (&*more.site, &*more.service) } else { ("", "") };
         let pairs = self.by_client.entry(client.to_owned()).or_default();
         let at = find(pairs, service).unwrap_or_else(|at| {
             pairs.reserve_exact(1);

@@ -263,17 +263,17 @@ impl<'a> Reviewer<'a> {
     /// Checks the number and size of all definitions, as they would be. Removals always pass.
     fn check_limits(&mut self) {
         let now_ms = self.proposal.now_ms;
-        let takes_room = |content: &Content| content.text_at(now_ms).is_some() || content.trial_at(now_ms).is_some();
+        let takes_space = |content: &Content| content.text_at(now_ms).is_some() || content.trial_at(now_ms).is_some();
         let written = written(&self.review.edits);
-        let Some((last, _)) = written.iter().rfind(|(_, content)| takes_room(content)) else { return };
+        let Some((last, _)) = written.iter().rfind(|(_, content)| takes_space(content)) else { return };
         let last = Key::clone(last);
 
         let current = overlay_definitions::http_entries(&self.proposal.current)
             .map(|entry| (entry.key(), &entry.version().content));
-        let mut all: BTreeMap<&Key, &Content> = current.filter(|(_, content)| takes_room(content)).collect();
+        let mut all: BTreeMap<&Key, &Content> = current.filter(|(_, content)| takes_space(content)).collect();
         let count_before = all.len();
         all.extend(written);
-        all.retain(|_, content| takes_room(content));
+        all.retain(|_, content| takes_space(content));
 
         let has_older = self.here.view.members.iter().any(older::lacks_store);
         let text_bytes = |key: &Key, content: &Content| {

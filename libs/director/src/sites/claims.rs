@@ -52,7 +52,7 @@ pub(super) struct Claims {
     pub(super) displaced: BTreeMap<String, String>,
     /// A warning for each name that keeps a guard which no running label asks for.
     pub(super) kept_warnings: BTreeMap<String, Problem>,
-    pub(super) lacks_room_for_guards: bool,
+    pub(super) lacks_capacity_for_guards: bool,
     /// The kept guards that do not fit into the document for other hosts.
     pub(super) unpublished_guards: usize,
 }

@@ -70,7 +70,7 @@ impl KeptGuards {
             guards.iter_mut().for_each(|guard| guard.is_in_use = false);
         }
 
-        let mut room = self.room();
+        let mut capacity = self.free_capacity();
         let definers = here.definer_names();
         for (name, services) in labelled {
             let held = claims.held.get(name).map_or(&[][..], |claim| &claim.paths);
@@ -91,10 +91,10 @@ impl KeptGuards {
                     owners.guards_of(&claimants) != ClaimOptions::default() || owners.needs_its_delegation(name);
                 if needs_record
                     && (holds_path || serves_site)
-                    && room > 0
+                    && capacity > 0
                     && guards.iter().all(|guard| guard.owner() != owner)
                 {
-                    room -= 1;
+                    capacity -= 1;
                     let [service, host, path] = owner.map(str::to_owned);
                     guards.push(Guard {
                         service,
@@ -126,7 +126,7 @@ impl KeptGuards {
         for (name, guards) in &self.0 {
             add_to_claims(name, guards, claims, &owners);
         }
-        claims.lacks_room_for_guards = room == 0;
+        claims.lacks_capacity_for_guards = capacity == 0;
         claims.unpublished_guards = self.unpublished();
     }
 }

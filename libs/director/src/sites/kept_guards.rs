@@ -47,7 +47,7 @@ impl KeptGuards {
 
     /// Adds the guards that another host publishes.
     pub(super) fn adopt(&mut self, other: &Self, store: &Store) {
-        let mut room = self.room();
+        let mut free_capacity = self.free_capacity();
         for (name, guards) in &other.0 {
             let rank = forgotten_at(store, name);
             for theirs in guards.iter().filter(|guard| guard.since_rank >= rank) {
@@ -55,8 +55,8 @@ impl KeptGuards {
                 own.retain(|guard| guard.since_rank >= rank);
                 if let Some(guard) = own.iter_mut().find(|guard| guard.owner() == theirs.owner()) {
                     guard.options.add_guards(&theirs.options);
-                } else if room > 0 {
-                    room -= 1;
+                } else if free_capacity > 0 {
+                    free_capacity -= 1;
                     own.push(theirs.clone());
                 }
             }
@@ -111,7 +111,7 @@ impl KeptGuards {
         self.0.iter().flat_map(|(name, guards)| guards.iter().map(move |guard| (name, guard)))
     }
 
-    pub(super) fn room(&self) -> usize {
+    pub(super) fn free_capacity(&self) -> usize {
         MAX_GUARDS.saturating_sub(self.all().count())
     }
 }

@@ -138,9 +138,9 @@ impl<'a> Division<'a> {
             }
         }
 
-        let room = MAX_PATHS.saturating_sub(held.len());
+        let capacity = MAX_PATHS.saturating_sub(held.len());
         let beyond: BTreeSet<String> =
-            contests.keys().filter(|key| !held.contains_key(*key)).skip(room).cloned().collect();
+            contests.keys().filter(|key| !held.contains_key(*key)).skip(capacity).cloned().collect();
         contests.retain(|key, _| !beyond.contains(key));
         contests
     }

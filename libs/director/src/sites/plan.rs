@@ -444,7 +444,7 @@ impl Plan {
             self.report_invalid(key, fault);
         }
         let forget = || "`overlayctl site forget '*.DOMAIN'` drops those of containers that are gone".to_owned();
-        if claims.lacks_room_for_guards {
+        if claims.lacks_capacity_for_guards {
             let what = "the guards of further labels end when their containers stop".to_owned();
             self.report(ProblemCode::SiteUnguarded, what, "this host keeps as many as it can".to_owned(), forget());
         }

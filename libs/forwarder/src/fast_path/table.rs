@@ -158,7 +158,7 @@ impl Table {
         !self.flows.is_empty() && self.reviewed != self.programs.settings().generation.load(SeqCst)
     }
 
-    /// Gives the kernel those of the flows that are eligible and find room.
+    /// Gives the kernel those of the flows that are eligible and get a slot.
     pub(super) fn insert(&mut self, offers: &[Tuple], entry: Entry, now: Instant) {
         let basis = self.basis(now);
         if self.flows.is_empty() {

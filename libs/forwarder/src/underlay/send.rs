@@ -158,7 +158,7 @@ impl SendBatch {
         self.arena.get_mut(self.used..self.used + len)
     }
 
-    /// Takes the first `len` bytes of the room last reserved as a datagram.
+    /// Takes the first `len` bytes of the space last reserved as a datagram.
     #[inline]
     pub fn commit(&mut self, len: usize, destination: &Destination) {
         let start = self.used;
@@ -207,8 +207,8 @@ impl SendBatch {
 
     /// Adds a copied datagram; false when the batch is full.
     pub fn push(&mut self, bytes: &[u8], destination: &Destination, fragments: OuterFragments) -> bool {
-        let Some(room) = self.reserve(bytes.len()) else { return false };
-        room.copy_from_slice(bytes);
+        let Some(space) = self.reserve(bytes.len()) else { return false };
+        space.copy_from_slice(bytes);
         match fragments {
             OuterFragments::Never => self.commit(bytes.len(), destination),
             OuterFragments::Allowed => self.commit_alone(bytes.len(), destination, fragments),

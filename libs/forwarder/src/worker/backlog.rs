@@ -78,30 +78,30 @@ impl Backlog {
         // A packet that cannot be parsed is dropped when it leaves the queue, and counted there.
         let key = Headers::parse(&read[..len]).map_or_else(|_| QueueKey::default(), |headers| QueueKey::of(&headers));
         let packet = buffers.take_from(read, len);
-        self.used += packet.room();
+        self.used += packet.capacity();
         self.queue.push(key, weight(len, &vnet), QueuedPacket { key, packet, vnet });
     }
 
     fn pop(&mut self) -> Option<QueuedPacket> {
         let queued = self.queue.pop()?;
-        self.used -= queued.packet.room();
+        self.used -= queued.packet.capacity();
         Some(queued)
     }
 
     /// Drops packets until the backlog fits its memory. Returns how many.
-    fn make_room(&mut self, buffers: &mut Buffers, now: Instant) -> u64 {
+    fn evict_excess(&mut self, buffers: &mut Buffers, now: Instant) -> u64 {
         let mut dropped = 0;
         while self.used > MAX_BYTES
             && let Some(QueuedPacket { key, packet, vnet }) = self.queue.drop_longest()
         {
-            self.used -= packet.room();
+            self.used -= packet.capacity();
             dropped += count_of(packet.bytes().len(), &vnet);
             let source = key.source();
             let at = self.heavy_sources.iter().position(|heavy| heavy.source == source).unwrap_or_else(|| {
                 self.heavy_sources.push(HeavySource { source, lost: 0, at: now });
                 self.heavy_sources.len() - 1
             });
-            self.heavy_sources[at].lost += packet.room() as u64;
+            self.heavy_sources[at].lost += packet.capacity() as u64;
             self.heavy_sources[at].at = now;
             buffers.recycle(packet);
         }
@@ -169,7 +169,7 @@ impl Worker {
             match self.read_one(&mut buffer) {
                 Read::Packet(vnet, len) => {
                     self.backlog.push(&mut self.buffers, &mut buffer, len, vnet);
-                    dropped += self.backlog.make_room(&mut self.buffers, now);
+                    dropped += self.backlog.evict_excess(&mut self.buffers, now);
                 }
                 Read::Unusable => {}
                 Read::Nothing => break,

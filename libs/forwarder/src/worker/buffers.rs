@@ -24,7 +24,7 @@ impl PooledPacket {
     }
 
     /// Bytes of memory it takes.
-    pub(super) fn room(&self) -> usize {
+    pub(super) fn capacity(&self) -> usize {
         self.buffer.len()
     }
 }
@@ -35,19 +35,19 @@ pub(super) struct Buffers([Vec<Box<[u8]>>; 2]);
 
 impl Buffers {
     /// Bytes of memory that a packet of this length would take; `None` if it is longer than any.
-    pub(super) fn room_for(len: usize) -> Option<usize> {
+    pub(super) fn capacity_for(len: usize) -> Option<usize> {
         SIZES.into_iter().find(|size| len <= *size)
     }
 
-    fn take(&mut self, room: usize) -> Box<[u8]> {
-        let spare = self.0[usize::from(room > SIZES[0])].pop();
-        spare.unwrap_or_else(|| vec![0; room].into_boxed_slice())
+    fn take(&mut self, capacity: usize) -> Box<[u8]> {
+        let spare = self.0[usize::from(capacity > SIZES[0])].pop();
+        spare.unwrap_or_else(|| vec![0; capacity].into_boxed_slice())
     }
 
     /// Copies a packet, given in parts; `None` if it is longer than any.
     pub(super) fn copy<'a>(&mut self, parts: impl Iterator<Item = &'a [u8]> + Clone) -> Option<PooledPacket> {
         let len = parts.clone().map(<[u8]>::len).sum();
-        let mut buffer = self.take(Self::room_for(len)?);
+        let mut buffer = self.take(Self::capacity_for(len)?);
         let mut at = 0;
         for part in parts {
             buffer[at..at + part.len()].copy_from_slice(part);
@@ -69,7 +69,7 @@ impl Buffers {
 
     /// Returns a packet's buffer to the pool.
     pub(super) fn recycle(&mut self, packet: PooledPacket) {
-        let class = usize::from(packet.room() > SIZES[0]);
+        let class = usize::from(packet.capacity() > SIZES[0]);
         if self.0[class].len() < SPARE[class] {
             self.0[class].push(packet.buffer);
         }
@@ -88,7 +88,7 @@ mod tests {
             read.fill(7);
             let packet = buffers.take_from(&mut read, len);
             assert_eq!(packet.bytes(), vec![7; len]);
-            assert_eq!((read.len(), Some(packet.room())), (MAX_PACKET + 1, Buffers::room_for(len)));
+            assert_eq!((read.len(), Some(packet.capacity())), (MAX_PACKET + 1, Buffers::capacity_for(len)));
             buffers.recycle(packet);
             let copied = buffers.copy([&[3][..], &vec![4; len]].into_iter()).unwrap();
             assert_eq!((copied.bytes().len(), copied.bytes()[0]), (len + 1, 3));

@@ -112,7 +112,7 @@ impl DeferredQueue {
         self.is_due(now) && self.pairs[usize::from(pair_of(packet))] > 0
     }
 
-    /// Queues a copy of a packet. Returns whether there was room.
+    /// Queues a copy of a packet. Returns whether there was space.
     fn insert<'a>(
         &mut self,
         buffers: &mut Buffers,
@@ -121,14 +121,14 @@ impl DeferredQueue {
         vnet: VnetHeader,
         parts: impl Iterator<Item = &'a [u8]> + Clone,
     ) -> bool {
-        let room = Buffers::room_for(parts.clone().map(<[u8]>::len).sum());
-        if room.is_none_or(|room| self.used + room > MAX_BYTES) {
+        let capacity = Buffers::capacity_for(parts.clone().map(<[u8]>::len).sum());
+        if capacity.is_none_or(|capacity| self.used + capacity > MAX_BYTES) {
             return false;
         }
         let Some(packet) = buffers.copy(parts) else { return false };
         let pair = pair_of(packet.bytes());
         self.pairs[usize::from(pair)] += 1;
-        self.used += packet.room();
+        self.used += packet.capacity();
         self.number += 1;
         self.heap.push(DeferredPacket { leaves, number: self.number, pair, target, vnet, packet });
         true
@@ -140,7 +140,7 @@ impl DeferredQueue {
         }
         let entry = self.heap.pop()?;
         self.pairs[usize::from(entry.pair)] -= 1;
-        self.used -= entry.packet.room();
+        self.used -= entry.packet.capacity();
         Some(entry)
     }
 
@@ -152,7 +152,7 @@ impl DeferredQueue {
         }
     }
 
-    /// Puts back the packets that were set aside, once the underlay has room again.
+    /// Puts back the packets that were set aside, once the underlay has space again.
     pub(super) fn resume(&mut self) {
         self.heap.extend(self.aside.drain(..));
     }
@@ -291,7 +291,7 @@ mod tests {
         let (mut deferred, now) = (DeferredQueue::default(), Instant::now());
         let packet = vec![7; MAX_PACKET];
         let kept = (0..1000).filter(|_| insert(&mut deferred, now, &packet)).count();
-        assert_eq!(Some(kept), Buffers::room_for(MAX_PACKET).map(|room| (32 << 20) / room));
+        assert_eq!(Some(kept), Buffers::capacity_for(MAX_PACKET).map(|capacity| (32 << 20) / capacity));
         while deferred.pop_due(now).is_some() {}
         assert_eq!(deferred.used, 0);
         assert!(insert(&mut deferred, now, &packet));

@@ -181,7 +181,7 @@ impl Inbound {
             let (front, received) = self.arena.split_at_mut(UDP_AT);
             let datagram = &mut received[start..message.bytes.end.min(start + message.segment)];
             let (peer, at, len) = match unsealer.take(datagram, message, &mut front[self.used..], out) {
-                Some((peer, Packet::InRoom(len))) => {
+                Some((peer, Packet::InBuffer(len))) => {
                     self.used += len;
                     (peer, self.used - len, len)
                 }
@@ -322,11 +322,11 @@ impl Inbound {
             }
         };
         let start = self.used;
-        let Some(room) = self.arena.get_mut(start..start + inner.len()) else {
+        let Some(space) = self.arena.get_mut(start..start + inner.len()) else {
             self.shared.counters.add(PathDrop::Truncated, 1);
             return;
         };
-        room.copy_from_slice(inner);
+        space.copy_from_slice(inner);
         let (packets, len) = self.take_inner(start, inner.len(), index, tos, joining, Carrier::Raw(joined));
         self.used += len;
         let (counters, now_ms) = (&locked.path.peer.counters, self.shared.millis(now));
@@ -427,10 +427,10 @@ impl Worker {
     /// Delivers a packet that the predecessor has opened.
     pub(super) fn receive_opened(&mut self, peer: PeerIndex, tos: u8, packet: &[u8]) {
         let (snapshot, now) = (self.shared.snapshot.load(), Instant::now());
-        let (Some(path), Some(room)) = (snapshot.peer(peer), self.inbound.arena.get_mut(..packet.len())) else {
+        let (Some(path), Some(space)) = (snapshot.peer(peer), self.inbound.arena.get_mut(..packet.len())) else {
             return;
         };
-        room.copy_from_slice(packet);
+        space.copy_from_slice(packet);
         path.peer.counters.received(1, packet.len() as u64, self.shared.millis(now));
         self.refresh_services(now);
         self.inbound.take_inner(0, packet.len(), peer, tos, Joining::Off, Carrier::sealed_by(&path.peer));

@@ -54,7 +54,7 @@ impl PendingPacket {
 }
 
 impl Worker {
-    /// Queues a packet until the labels of `address` arrive. Without room it is denied, and not copied first.
+    /// Queues a packet until the labels of `address` arrive. If the queue is full, the packet is denied, and not copied first.
     #[cold]
     pub(super) fn wait_for_labels(
         &mut self,

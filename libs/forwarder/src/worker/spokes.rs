@@ -16,7 +16,7 @@ use super::context::BatchContext;
 use super::packet::{Segmentation, SuperPacket};
 use crate::counters::PathDrop;
 
-/// Room to make super-packets contiguous. One from a spoke to a spoke needs both buffers at once.
+/// Buffers to make super-packets contiguous. One from a spoke to a spoke needs both buffers at once.
 #[derive(Debug, Default)]
 pub(super) struct SpokeBuffers {
     received: Vec<u8>,

@@ -165,7 +165,7 @@ impl Transmitter {
         self.flush()
     }
 
-    /// Sends another pair's datagram on, behind a new header. Returns whether there was room.
+    /// Sends another pair's datagram on, behind a new header. Returns whether there was space.
     pub(super) fn relay(
         &mut self,
         (header, inner): (&[u8], &[u8]),
@@ -174,7 +174,7 @@ impl Transmitter {
     ) -> bool {
         let Some(outlet) = &mut self.udp[usize::from(destination.to.is_ipv6())] else { return false };
         let len = header.len() + inner.len();
-        let Some(out) = outlet.room(len, &self.shared) else { return false };
+        let Some(out) = outlet.reserve(len, &self.shared) else { return false };
         out[..header.len()].copy_from_slice(header);
         out[header.len()..].copy_from_slice(inner);
         outlet.batch.set_lane(None);
@@ -225,7 +225,7 @@ impl Transmitter {
                 checksum: options.checksum,
             });
             let header_len = header.map_or(0, |header| header.buffer_len());
-            let Some(out) = outlet.room(header_len + outgoing.longest(), &self.shared) else {
+            let Some(out) = outlet.reserve(header_len + outgoing.longest(), &self.shared) else {
                 self.shared.counters.add(PathDrop::UnderlayFull, (count - i) as u64);
                 break;
             };
@@ -326,7 +326,7 @@ impl Transmitter {
         }
     }
 
-    /// The sockets that have datagrams waiting, to poll for room.
+    /// The sockets that have datagrams waiting, to poll until they are writable.
     pub(super) fn blocked_sockets(&self) -> impl Iterator<Item = i32> + '_ {
         let raw = self.raw.iter().flatten();
         self.udp

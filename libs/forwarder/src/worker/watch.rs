@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use super::inbound::Ready;
 use super::polling::Polling;
 
-/// Descriptors that may wait for room at once: the UDP and raw sockets of both families, the lane's own, and the packet socket.
+/// Descriptors that may wait to become writable at once: the UDP and raw sockets of both families, the lane's own, and the packet socket.
 const MAX_OUTPUTS: usize = 11;
 /// Descriptors watched at most: the wake-up, the device, UDP and raw sockets.
 const MAX_EVENTS: usize = 10;

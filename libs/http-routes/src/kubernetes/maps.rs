@@ -30,11 +30,11 @@ pub fn users(data: &DataMap) -> Option<Vec<User>> {
 /// The headers in a ConfigMap; `None` if it is empty or large, or has files.
 #[must_use]
 pub fn headers(data: &DataMap) -> Option<Vec<(String, String)>> {
-    let mut room = MAX_HEADER_BYTES;
+    let mut remaining_bytes = MAX_HEADER_BYTES;
     let mut headers = Vec::new();
     for (name, value) in data {
         let value = value.as_deref().unwrap_or_default().trim();
-        room = room.checked_sub(name.len() + value.len())?;
+        remaining_bytes = remaining_bytes.checked_sub(name.len() + value.len())?;
         if name.contains('.') || value.contains('\n') {
             return None;
         }

@@ -153,7 +153,7 @@ fn address_that_rests_longest_is_given_where_nothing_else_is_left() {
     space.taken.insert("fd42:0:0:1::4".parse().unwrap(), IpamOwner::Cooling("short".into(), 0));
     let nobody = BTreeSet::new();
     let give = |space: &Space| space.give(&nobody, |space| space.allocate(DEFAULT_NETWORK, &[]));
-    // The other family has room, so its cooldowns continue.
+    // The other family has free addresses, so its cooldowns continue.
     assert_eq!(give(&space).unwrap().addresses, addresses(&["10.42.1.9", "fd42:0:0:1::5"]));
     let within = space.give(&nobody, |space| space.allocate_within(&"10.42.1.12/30".parse().unwrap()));
     assert_eq!(within.unwrap().addresses, addresses(&["10.42.1.12"]));

@@ -423,7 +423,7 @@ impl<'a> Reader<'a> {
             let check = host_check(node, format!("_service_{kind}:{}", instance.id), name, health, self.index);
             Check { output: output.to_owned(), ..check.of(instance) }
         };
-        // A record may have had no room for the check that fails.
+        // A record may have had no space for the check that fails.
         if instance.health > instance.checks.iter().map(|check| check.health).max().unwrap_or(Health::Passing) {
             checks.push(stand_in("health", "Other Checks", instance.health, "its host knows the reason"));
         }

@@ -2,7 +2,7 @@
 //!
 //! They are carried as metadata whose keys begin with `eureka.`, which hosts of every release pass on. Eureka's clients
 //! see the fields and not these pairs. Only values that differ from the defaults are stored, because a record has
-//! little room.
+//! little space.
 
 use std::collections::BTreeMap;
 

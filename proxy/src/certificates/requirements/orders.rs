@@ -57,7 +57,7 @@ impl<'a> Planner<'a> {
 
     pub(super) fn plan<'s>(&self, sites: Vec<&'s CompiledSite>, requirements: &mut Requirements<'s>) {
         for pattern in self.tables.delegations.keys().filter(|pattern| self.is_ordered_ahead(pattern)) {
-            // Without room, its claims report the fault.
+            // Without capacity, its claims report the fault.
             let _ = require(requirements, pattern, self.wildcard_requirement(None));
         }
 

@@ -91,7 +91,7 @@ struct IngressExchange<'a> {
 impl Customisation for IngressExchange<'_> {
     fn change_subrequest(&self, head: &mut Parts) -> Result<(), Reason> {
         let Subrequest { method, target, host, headers, .. } = self.settings;
-        let mut room = MAX_EXPANDED_BYTES;
+        let mut remaining_bytes = MAX_EXPANDED_BYTES;
 
         if let Some(method) = method {
             head.method = method.0.clone();
@@ -102,13 +102,13 @@ impl Customisation for IngressExchange<'_> {
             head.uri = target.parse().map_err(|_| Reason::BadPath)?;
         }
         if let Some(host) = host {
-            let host = header_value(&self.expand(host), &mut room)?;
+            let host = header_value(&self.expand(host), &mut remaining_bytes)?;
             Authority::try_from(host.as_bytes()).map_err(|_| Reason::BadHost)?;
             head.headers.insert(header::HOST, host);
         }
 
         for (name, text) in headers {
-            let value = header_value(&self.expand(text), &mut room)?;
+            let value = header_value(&self.expand(text), &mut remaining_bytes)?;
             forwarded::remove_alike(&mut head.headers, &[&name.0]);
             if !value.is_empty() {
                 head.headers.try_insert(&name.0, value).map_err(|_| Reason::Malformed)?;
@@ -123,10 +123,10 @@ impl Customisation for IngressExchange<'_> {
     }
 
     fn identity(&self, response: &HeaderMap) -> Result<HeaderMap, Reason> {
-        let mut room = MAX_EXPANDED_BYTES;
+        let mut remaining_bytes = MAX_EXPANDED_BYTES;
         let mut identity = HeaderMap::new();
         for (name, parts) in &self.settings.identity {
-            let value = header_value(&join(parts, response, |text| self.expand(text)), &mut room)?;
+            let value = header_value(&join(parts, response, |text| self.expand(text)), &mut remaining_bytes)?;
             if !value.is_empty() {
                 identity.try_insert(&name.0, value).map_err(|_| Reason::Malformed)?;
             }
@@ -169,8 +169,8 @@ fn join(parts: &[AuthTextPart], response: &HeaderMap, expand: impl Fn(&Text) -> 
     joined
 }
 
-/// `room` is the number of bytes that the values may still take.
-fn header_value(bytes: &[u8], room: &mut usize) -> Result<HeaderValue, Reason> {
-    *room = room.checked_sub(bytes.len()).ok_or(Reason::Malformed)?;
+/// `remaining_bytes` is the number of bytes that the values may still take.
+fn header_value(bytes: &[u8], remaining_bytes: &mut usize) -> Result<HeaderValue, Reason> {
+    *remaining_bytes = remaining_bytes.checked_sub(bytes.len()).ok_or(Reason::Malformed)?;
     HeaderValue::from_bytes(bytes.trim_ascii()).map_err(|_| Reason::Malformed)
 }

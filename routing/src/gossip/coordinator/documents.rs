@@ -1,4 +1,4 @@
-//! Publishes sharded data: in records as far as they have room, and in a document beyond that. Everything that does not reach all
+//! Publishes sharded data: in records as far as they have space, and in a document beyond that. Everything that does not reach all
 //! members is noted here, so that the driver can report it.
 
 use std::collections::BTreeMap;

@@ -174,17 +174,17 @@ impl KnownPods {
         self.nodes.remove(&host);
     }
 
-    /// Returns whether there was room.
+    /// Returns whether there was space.
     fn insert(&mut self, host: HostId, address: IpAddr, entry: Entry) -> bool {
         let node = self.nodes.entry(host).or_default();
         let bytes = node.bytes + entry.bytes;
         let common_bytes = self.common_bytes - beyond_share(node.bytes) + beyond_share(bytes);
-        let has_room = node.entries.len() < MAX_RECEIVED && bytes <= MAX_NODE_BYTES && common_bytes <= COMMON_BYTES;
-        if has_room {
+        let has_space = node.entries.len() < MAX_RECEIVED && bytes <= MAX_NODE_BYTES && common_bytes <= COMMON_BYTES;
+        if has_space {
             (node.bytes, self.common_bytes) = (bytes, common_bytes);
             node.entries.insert(address, entry);
         }
-        has_room
+        has_space
     }
 
     fn remove(&mut self, host: HostId, address: IpAddr) -> Option<Workload> {

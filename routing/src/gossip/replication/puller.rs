@@ -167,9 +167,9 @@ impl Puller {
             }
 
             let staged_bytes = self.staging.bytes();
-            let has_room = staged_bytes < MAX_STORED_BYTES && replica.admits(&entry, staged_bytes, now_ms);
+            let has_space = staged_bytes < MAX_STORED_BYTES && replica.admits(&entry, staged_bytes, now_ms);
             match authenticate(entry, host, replica, trust, &self.local.cluster) {
-                Some(entry) if has_room => {
+                Some(entry) if has_space => {
                     session.pull.note_progress(now);
                     session.free_datagrams = FREE_DATAGRAMS;
                     self.staging.insert(host, entry);

@@ -1,4 +1,4 @@
-//! Data beyond the room of records, which members fetch in chunks.
+//! Data that does not fit in records, which members fetch in chunks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -90,7 +90,7 @@ fn everything_at_once_reaches_every_member_despite_loss() {
     owner.publish_labels(&labels, now);
     owner.publish_services(&instances, now);
     owner.publish_definitions(&HostZone::default(), &definitions(2000), &BTreeSet::new(), now);
-    // Routes in further shards are ignored, and only take up room here.
+    // Routes in further shards are ignored, and only take up space here.
     for shard in 1..30 {
         owner.publish(
             overlay_wire::gossip::RecordKey { shard, ..owner.local.key(RecordKind::ROUTES) },

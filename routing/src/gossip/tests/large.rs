@@ -167,7 +167,7 @@ fn offers_remembered_for_a_member_are_bounded() {
     };
     let taken = (0..5000).filter(|n| offers.may_offer(&entry(*n), now)).count();
     assert_eq!(taken, 128);
-    // Later there is room again.
+    // Later there is capacity again.
     assert!(offers.may_offer(&entry(4999), now + SECOND * 2));
     assert!(offers.len() <= 128);
 }

@@ -32,8 +32,8 @@ pub(super) struct Decisions {
 }
 
 impl Decisions {
-    /// Whether a statement revokes or removes hosts, and there is room to remember that.
-    pub(super) fn has_room_for(&self, body: &AuthorityBody) -> bool {
+    /// Whether a statement revokes or removes hosts, and there is space to remember that.
+    pub(super) fn has_space_for(&self, body: &AuthorityBody) -> bool {
         match body {
             AuthorityBody::Revoked(_) => self.revoked.len() < MAX_REVOKED,
             AuthorityBody::Removed(_) => self.removed.records().count() < MAX_REMOVAL_RECORDS,

@@ -172,8 +172,8 @@ impl Lineage {
     }
 
     fn may_trust(&self, key: &IdentityPublic) -> bool {
-        let has_room = self.trusted.len() < MAX_TRUSTED && self.retired.len() < MAX_RETIRED;
-        self.trusted.contains(key) || has_room && !self.retired.contains(&ca_id(key))
+        let has_space = self.trusted.len() < MAX_TRUSTED && self.retired.len() < MAX_RETIRED;
+        self.trusted.contains(key) || has_space && !self.retired.contains(&ca_id(key))
     }
 
     fn trust(&mut self, key: IdentityPublic) {

@@ -25,7 +25,7 @@ enum End {
 }
 
 /// Makes room for one more token.
-pub(super) fn make_room(next: &mut State, unix_now: u64) -> Result<(), IssuerError> {
+pub(super) fn make_space(next: &mut State, unix_now: u64) -> Result<(), IssuerError> {
     next.tokens.retain(|_, entry| entry.expires.saturating_add(EXPIRED_KEPT_SECS) > unix_now);
     if next.tokens.len() < MAX_TOKENS {
         return Ok(());

@@ -10,7 +10,7 @@ use crate::membership::state::IssuerConfig;
 use crate::membership::{COOLDOWN_SECS, CaKey, RecoveryPlan};
 
 impl Issuer {
-    /// The most revocations that a recovery carries over. A thief may have filled the list, and the owner needs room.
+    /// The most revocations that a recovery carries over. A thief may have filled the list, and the owner needs space in it.
     pub const MAX_RECOVERED_REVOCATIONS: usize = MAX_REVOKED * 9 / 10;
 
     /// Makes an issuer with the whole pool, and certifies a plan's members as they were. Only the recovering host is an issuer.

@@ -183,7 +183,7 @@ fn two_issuers_of_one_export_share_its_part_and_their_revocations() {
     let pending = bench.issuer.export(b"passphrase", CHEAP, &[9; 40]).expect("room");
     let file = bench.issuer.commit(pending).expect("fresh");
     let mut twins = [10, 11].map(|n| (key(n).host_id(), Issuer::import(&file, b"passphrase").expect("right")));
-    let (mut members, room) = (Members::default(), twins[0].1.room());
+    let (mut members, capacity) = (Members::default(), twins[0].1.room());
     let unheard = twins.each_ref().map(|(_, issuer)| {
         let pending = issuer.admit(&key(1).public(), "h1", &request(1), NOW).expect("room");
         Issuer::restore(&issuer.state_bytes()).expect("whole").commit(pending).expect("fresh")
@@ -206,7 +206,7 @@ fn two_issuers_of_one_export_share_its_part_and_their_revocations() {
             members.take(signed);
         }
     }
-    assert_eq!(given.len() as u64, room, "together they give all of it");
+    assert_eq!(given.len() as u64, capacity, "together they give all of it");
     assert!(twins[0].1.twin() == Some(twins[1].0) && twins[1].1.twin() == Some(twins[0].0));
     let gone = [1, 2].map(|n| key(n).host_id());
     for ((_, issuer), host) in twins.iter_mut().zip(gone) {

@@ -56,10 +56,10 @@ fn gateways(hosts: &[u8]) -> Gateways {
 #[test]
 fn node_gets_its_name_and_exactly_its_subnets() {
     let (mut bench, node) = (bench(), node("n1", &["10.42.1.64/26"]));
-    let room = bench.issuer.room();
+    let capacity = bench.issuer.room();
     let certificate = join(&mut bench, &node, 1);
     assert_eq!(Node::of(&certificate, &bench.issuer.settings().pool), Some(node));
-    assert_eq!((certificate.grants.len(), certificate.rights, bench.issuer.room()), (1, Rights::NONE, room));
+    assert_eq!((certificate.grants.len(), certificate.rights, bench.issuer.room()), (1, Rights::NONE, capacity));
 }
 
 #[test]

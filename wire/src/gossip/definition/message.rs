@@ -15,7 +15,7 @@ pub const MAX_REQUESTS: usize = 48;
 pub const MAX_LISTED: usize = 48;
 /// The bytes of a version in one chunk.
 pub const CHUNK_BYTES: usize = 1024;
-/// The room for responses in one message.
+/// The space for responses in one message.
 const RESPONSE_BYTES: usize = 1100;
 /// The number of digits in the longest prefix.
 const MAX_DEPTH: u8 = 8;

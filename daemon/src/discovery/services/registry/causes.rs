@@ -14,7 +14,7 @@ use super::{Entry, Origin, Registry};
 
 /// How long a new instance may fail its checks without a word. Most servers need a moment to listen.
 const START_GRACE: Duration = Duration::from_secs(10);
-/// The longest cause. It shares the room of a record with the instance's tags and metadata.
+/// The longest cause. It shares the space in a record with the instance's tags and metadata.
 const MAX_CAUSE_CHARS: usize = 160;
 
 impl Registry {

@@ -348,9 +348,9 @@ proptest! {
                 // New data as far as the window allows, or a repetition of the oldest.
                 0..=3 => {
                     let len = i64::from(pick(&mut rng, &[1u16, 1448, 14_480, 40_000]));
-                    let room = unacked[dir] + real_window - next[dir];
-                    let (seq, len) = if room > 0 && !rng.next_u32().is_multiple_of(4) {
-                        let len = len.min(room);
+                    let space = unacked[dir] + real_window - next[dir];
+                    let (seq, len) = if space > 0 && !rng.next_u32().is_multiple_of(4) {
+                        let len = len.min(space);
                         next[dir] += len;
                         (next[dir] - len, len)
                     } else {

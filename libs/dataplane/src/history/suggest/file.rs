@@ -118,7 +118,7 @@ impl File {
     }
 
     /// Removes the lines that a suggestion replaces, and returns the place for its own.
-    pub(super) fn make_room(&mut self, scope: Scope<'_>, exceptions: &Exceptions) -> usize {
+    pub(super) fn remove_replaced(&mut self, scope: Scope<'_>, exceptions: &Exceptions) -> usize {
         let rule_lines = Vec::from_iter((0..self.lines.len()).filter(|at| self.lines[*at].rule.is_some()));
         let lines_of =
             |rules: &BTreeSet<usize>| BTreeSet::from_iter(rules.iter().filter_map(|it| rule_lines.get(*it).copied()));

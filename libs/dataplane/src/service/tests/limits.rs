@@ -4,12 +4,12 @@ use super::*;
 
 /// Opens a connection to the first of [`TWO`]; whether there was room for it.
 fn open(host: &mut Host, port: u16) -> bool {
-    let has_room = host.forward(&mut segment(CLIENT, port, VIP, 80, SYN, 1000, 0, 0)) == ForwardOutcome::Translated;
-    if has_room {
+    let has_space = host.forward(&mut segment(CLIENT, port, VIP, 80, SYN, 1000, 0, 0)) == ForwardOutcome::Translated;
+    if has_space {
         let mut answer = segment("10.42.2.5", 8080, CLIENT, port, SYN | ACK, 5000, 1001, 0);
         assert_eq!(host.backward(&mut answer), Back::Translated);
     }
-    has_room
+    has_space
 }
 
 #[test]

@@ -66,7 +66,7 @@ impl Receiver {
         let mut session = new_session();
         let handshake = session.respond(initiation)?;
 
-        self.make_room(lane);
+        self.evict_oldest(lane);
         let number = self.next_number();
         let response = Message::Response { lane, session: number, handshake };
         self.accepted.push(Accepted {
@@ -93,7 +93,7 @@ impl Receiver {
         self.accepted.clear();
     }
 
-    fn make_room(&mut self, lane: u8) {
+    fn evict_oldest(&mut self, lane: u8) {
         let newest_first = self.accepted.iter().enumerate().rev();
         if let Some((oldest, _)) = newest_first.filter(|(_, accepted)| accepted.lane == lane).nth(KEPT - 1) {
             self.accepted.remove(oldest);

@@ -26,8 +26,8 @@ use crate::worker::transmit::Transmitter;
 /// The place of an opened packet.
 #[derive(Debug)]
 pub(super) enum Packet {
-    /// At the start of the caller's room, with this length.
-    InRoom(usize),
+    /// At the start of the caller's buffer, with this length.
+    InBuffer(usize),
     /// Within its datagram.
     InPlace(Range<usize>),
 }
@@ -79,13 +79,13 @@ impl<'s> Unsealer<'s> {
         &mut self,
         datagram: &mut [u8],
         message: &UdpMessage,
-        room: &mut [u8],
+        buffer: &mut [u8],
         out: &mut Transmitter,
     ) -> Option<(&'s Peer, Packet)> {
         let (at, came) = if is_data(datagram) { (0, Came::Directly) } else { self.sort(datagram, message, out)? };
         let datagram = &mut datagram[at..];
         let Some(header) = DataHeader::parse(datagram) else {
-            return self.open_wireguard(datagram, came, message, room, out);
+            return self.open_wireguard(datagram, came, message, buffer, out);
         };
         let (peer, len) = self.open_aes(&header, (datagram, came), message)?;
         Some((peer, Packet::InPlace(at + lanes::HEADER_BYTES..at + lanes::HEADER_BYTES + len)))
@@ -156,14 +156,14 @@ impl<'s> Unsealer<'s> {
         datagram: &mut [u8],
         came: Came,
         message: &UdpMessage,
-        room: &mut [u8],
+        buffer: &mut [u8],
         out: &mut Transmitter,
     ) -> Option<(&'s Peer, Packet)> {
         let peer = self.sender(receiver_index(datagram).unwrap_or(0), datagram, message)?;
         let label = peer.take_label(datagram);
         let opened = match label.session {
-            Some(number) => self.open_in_lane(peer, number, datagram, room),
-            None => self.open_in_main_session(peer, datagram, came, room, out),
+            Some(number) => self.open_in_lane(peer, number, datagram, buffer),
+            None => self.open_in_main_session(peer, datagram, came, buffer, out),
         };
         let opened = opened.inspect_err(|error| self.shared.counters.add(drop_reason(*error), 1)).ok()?;
 
@@ -183,7 +183,7 @@ impl<'s> Unsealer<'s> {
             self.report_joined_lanes(peer);
         }
         self.uncounted.0 += 1;
-        (opened.len > 0).then_some((peer, Packet::InRoom(opened.len)))
+        (opened.len > 0).then_some((peer, Packet::InBuffer(opened.len)))
     }
 
     #[inline]
@@ -192,7 +192,7 @@ impl<'s> Unsealer<'s> {
         peer: &Peer,
         datagram: &[u8],
         came: Came,
-        room: &mut [u8],
+        buffer: &mut [u8],
         out: &mut Transmitter,
     ) -> Result<Opened, OpenError> {
         let now = self.context.now;
@@ -213,7 +213,7 @@ impl<'s> Unsealer<'s> {
         }
 
         let tunnel = locked.state.tunnel.as_mut().ok_or(OpenError::NoSession)?;
-        let opened = tunnel.open(datagram, room);
+        let opened = tunnel.open(datagram, buffer);
         if must_wait && opened.is_err() {
             tunnel.lanes.handle_forgery(now);
         }
@@ -233,7 +233,7 @@ impl<'s> Unsealer<'s> {
         peer: &Peer,
         number: NonZeroU8,
         datagram: &[u8],
-        room: &mut [u8],
+        buffer: &mut [u8],
     ) -> Result<Opened, OpenError> {
         self.context.unlock_peer();
         if self.lane.as_ref().is_none_or(|lane| lane.number != number) {
@@ -242,7 +242,7 @@ impl<'s> Unsealer<'s> {
             self.lane = session.map(|session| CachedLane { number, session: Arc::clone(session), path: state.path });
         }
 
-        self.lane.as_ref().ok_or(OpenError::NoSession)?.session.lock().open(datagram, room)
+        self.lane.as_ref().ok_or(OpenError::NoSession)?.session.lock().open(datagram, buffer)
     }
 
     /// Has the check answered that the last lane's session has just opened, if there is one.

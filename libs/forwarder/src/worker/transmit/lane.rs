@@ -72,7 +72,7 @@ impl Lane {
         let (family, count) = (usize::from(path.destination.to.is_ipv6()), outgoing.count());
         if let (Some(mut check), Some(like)) = (check, &listening[family])
             && let Some(outlet) = self.open_port(family, like)
-            && let Some(out) = outlet.room(HEADER_BYTES + inner_mtu + TAG_BYTES, shared)
+            && let Some(out) = outlet.reserve(HEADER_BYTES + inner_mtu + TAG_BYTES, shared)
         {
             out.fill(0);
             check.seal(out);
@@ -91,9 +91,9 @@ impl Lane {
         outlet.batch.set_lane(path.header.is_none().then_some(self.number));
         let (fragments, in_front) = (outgoing.fragments(inner_mtu), path.in_front().len());
         let (at, mut bytes) = (in_front + HEADER_BYTES, 0);
-        let room = at + padded(outgoing.longest(), inner_mtu) + TAG_BYTES;
+        let max_len = at + padded(outgoing.longest(), inner_mtu) + TAG_BYTES;
         for i in 0..count {
-            let Some(out) = outlet.room(room, shared) else {
+            let Some(out) = outlet.reserve(max_len, shared) else {
                 shared.counters.add(PathDrop::UnderlayFull, (count - i) as u64);
                 return (i as u64, bytes);
             };

@@ -85,12 +85,12 @@ impl Outgoing<'_> {
         }
     }
 
-    /// Shows `each` the packets without copying them. `room` holds the headers of a super-packet meanwhile.
+    /// Shows `each` the packets without copying them. `scratch` holds the headers of a super-packet meanwhile.
     #[inline]
-    pub(super) fn for_each(self, room: &mut [u8], mut each: impl FnMut(&[u8]) -> ControlFlow<()>) {
+    pub(super) fn for_each(self, scratch: &mut [u8], mut each: impl FnMut(&[u8]) -> ControlFlow<()>) {
         match self {
             Self::Packet(packet) => _ = each(packet),
-            Self::Segments(segments) => segments.cut_in_place(room, each),
+            Self::Segments(segments) => segments.cut_in_place(scratch, each),
         }
     }
 }

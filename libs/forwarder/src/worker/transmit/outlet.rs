@@ -24,7 +24,7 @@ impl Outlet {
 
     /// Room for one datagram, after a flush if the batch is full; `None` if the socket is full too.
     #[inline]
-    pub(super) fn room(&mut self, len: usize, shared: &Shared) -> Option<&mut [u8]> {
+    pub(super) fn reserve(&mut self, len: usize, shared: &Shared) -> Option<&mut [u8]> {
         if self.batch.reserve(len).is_none() {
             self.flush(shared);
         }

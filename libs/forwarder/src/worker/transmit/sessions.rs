@@ -156,7 +156,7 @@ impl Transmitter {
                 &self.scratch[..padded]
             };
 
-            let Some(out) = outlet.room(in_front + (padded + DATA_OVERHEAD).max(HANDSHAKE_MAX), &self.shared) else {
+            let Some(out) = outlet.reserve(in_front + (padded + DATA_OVERHEAD).max(HANDSHAKE_MAX), &self.shared) else {
                 self.shared.counters.add(PathDrop::UnderlayFull, count - packets);
                 return ControlFlow::Break(());
             };

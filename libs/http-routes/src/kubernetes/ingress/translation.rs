@@ -297,14 +297,14 @@ impl Translation {
     }
 
     fn add_aliases(&mut self, aliases: BTreeMap<&str, Alias<'_>>, hosts: &BTreeMap<String, CachedHost>) {
-        let mut room_by_namespace = BTreeMap::new();
+        let mut remaining_by_namespace = BTreeMap::new();
         for (name, Alias { host, ingress }) in aliases {
             let sites = &hosts[host].sites;
             let bytes = sites.http.text().len() + sites.https.text().len();
-            let room = room_by_namespace.entry(&ingress.namespace).or_insert(MAX_ALIAS_BYTES);
+            let remaining_bytes = remaining_by_namespace.entry(&ingress.namespace).or_insert(MAX_ALIAS_BYTES);
 
-            if bytes <= *room {
-                *room -= bytes;
+            if bytes <= *remaining_bytes {
+                *remaining_bytes -= bytes;
                 self.add_alias(name, sites);
             } else {
                 let consequence = "would copy more than 8 MiB of rules in its namespace, so some names are not served";

@@ -59,17 +59,17 @@ async fn path_without_its_final_slash_is_redirected_unless_it_has_a_rule() {
 async fn one_key_stays_with_one_pod_until_that_fails() {
     const REPEATS: usize = 7;
     let class = Class::plain(&[ingress("a.test/", &[("upstream-hash-by", "$arg_room")])]);
-    for room in 0..20 {
+    for remaining_bytes in 0..20 {
         for user in 0..REPEATS {
-            class.http(&format!("a.test/?user={user}&room={room}"), &[]).await;
+            class.http(&format!("a.test/?user={user}&room={remaining_bytes}"), &[]).await;
         }
         assert!(class.backends.iter().all(|backend| backend.requests().is_multiple_of(REPEATS)));
     }
     assert!(class.backends.iter().all(|backend| backend.requests() > 0));
 
     class.backends[0].kill().await;
-    for room in 0..20 {
-        assert_eq!(class.http(&format!("a.test/?room={room}"), &[]).await.verdict(), OK);
+    for remaining_bytes in 0..20 {
+        assert_eq!(class.http(&format!("a.test/?room={remaining_bytes}"), &[]).await.verdict(), OK);
     }
 }
 

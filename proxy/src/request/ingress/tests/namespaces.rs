@@ -1,4 +1,4 @@
-//! One namespace takes neither the requests nor the names of another, nor all the room in the proxies.
+//! One namespace takes neither the requests nor the names of another, nor all the capacity in the proxies.
 
 use super::*;
 
