@@ -16,10 +16,18 @@ pub(crate) mod health_doctor_context {
     pub use crate::health::doctor::context::{CheckContext as Facts, describe_route as route_words};
 }
 
+pub(crate) mod health_metrics {
+    pub use crate::health::metrics::HttpMetrics as HttpFigures;
+}
+
 pub(crate) mod state {
     pub use crate::state::host_info as host_facts;
 }
 
 pub(crate) mod state_host_info {
     pub use crate::state::host_info::StaticHostInfo as HostFacts;
+}
+
+pub(crate) mod storage_flows {
+    pub use crate::storage::flows::SaveMetrics as SaveFigures;
 }

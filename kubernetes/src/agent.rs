@@ -19,7 +19,7 @@ mod watches;
 use std::convert::Infallible;
 
 use overlay_control::ApiError;
-use overlay_control::api::ProgramFigures;
+use overlay_control::api::ProgramMetrics;
 use parking_lot::Mutex;
 
 use self::rollout::PodRollout;
@@ -55,9 +55,9 @@ pub(crate) async fn run(settings: Settings) -> Result<(), ApiError> {
     };
     let watcher = Watcher::new(client, state.problems.clone());
     let joining = join::run(settings.clone(), watcher.clone(), Daemon::new(&settings.socket));
-    let figures = || {
+    let metrics = || {
         let problems = state.problems.all().len() as u64;
-        state.rollout.is_ours().then(|| ProgramFigures { problems, ..api::figures() })
+        state.rollout.is_ours().then(|| ProgramMetrics { problems, ..api::metrics() })
     };
     state.store.lock().await_unmoved();
     let set_unmoved = |unmoved| state.change(|store| store.set_unmoved(unmoved));
@@ -66,7 +66,7 @@ pub(crate) async fn run(settings: Settings) -> Result<(), ApiError> {
         never = migration::follow(&watcher, set_unmoved) => match never {},
         never = network_list::run(&state, &list) => match never {},
         never = supply(&settings, &watcher, &state) => match never {},
-        never = Daemon::new(&settings.socket).send_figures(figures) => match never {},
+        never = Daemon::new(&settings.socket).send_metrics(metrics) => match never {},
         never = health::run(health::Ports::STANDARD, &state) => match never {},
         never = readiness::serve(listener, is_ready) => match never {},
     }

@@ -18,7 +18,7 @@ use overlay_wire::Prefix;
 use rand_core::{OsRng, RngCore as _};
 
 use self::courtesy::Courteous;
-pub(crate) use self::courtesy::figures;
+pub(crate) use self::courtesy::metrics;
 use crate::settings::{self, Settings};
 
 /// Where the init container leaves the URL that the kubelet uses.

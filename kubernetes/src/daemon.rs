@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use overlay_control::api::{ProgramFigures, call};
+use overlay_control::api::{ProgramMetrics, call};
 use overlay_control::client::{DEFAULT_TIMEOUT, answer};
 use overlay_control::frame::{
     self, FrameError, HEADER_BYTES, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, PROTOCOL_VERSION, Reply, ReplyFrame,
@@ -18,8 +18,8 @@ use tokio::sync::Mutex;
 
 /// How long an unused connection is kept: half of the time after which the daemon closes it.
 const IDLE_LIMIT: Duration = Duration::from_secs(30);
-/// How often figures are sent. The daemon shows them for 30 s.
-const FIGURES_EVERY: Duration = Duration::from_secs(5);
+/// How often metrics are sent. The daemon shows them for 30 s.
+const METRICS_EVERY: Duration = Duration::from_secs(5);
 
 /// The overlayd of this node. It connects when it needs to, and a clone has a connection of its own.
 #[derive(Debug)]
@@ -41,13 +41,13 @@ impl Daemon {
         Self { socket: socket.to_owned(), idle: Mutex::new(None) }
     }
 
-    /// Gives the daemon this program's figures for its page of metrics, whenever `figures` has any.
-    pub(crate) async fn send_figures(self, figures: impl Fn() -> Option<ProgramFigures>) -> Infallible {
+    /// Gives the daemon this program's metrics for its page of metrics, whenever `metrics` has any.
+    pub(crate) async fn send_metrics(self, metrics: impl Fn() -> Option<ProgramMetrics>) -> Infallible {
         loop {
-            tokio::time::sleep(FIGURES_EVERY).await;
-            if let Some(figures) = figures() {
+            tokio::time::sleep(METRICS_EVERY).await;
+            if let Some(metrics) = metrics() {
                 // Other tasks report a daemon that does not answer, and one of an older release has no use for them.
-                let _ = self.call(call::kubernetes::Figures(figures)).await;
+                let _ = self.call(call::kubernetes::Figures(metrics)).await;
             }
         }
     }

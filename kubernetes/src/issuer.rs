@@ -56,13 +56,13 @@ pub(crate) async fn run(settings: Settings) -> anyhow::Result<()> {
         move |request| review::answer(Arc::clone(&cluster), request)
     };
     let serving = server.serve(listener, |address| cluster.is_node_address(address), answer);
-    let figures = cluster.daemon.clone().send_figures(|| Some(cluster.figures()));
+    let metrics = cluster.daemon.clone().send_metrics(|| Some(cluster.metrics()));
     tokio::join!(
         cluster.watch_nodes(),
         serving,
         keep_lending(&cluster, &published),
         availability::run(&cluster),
-        figures
+        metrics
     );
     Ok(())
 }

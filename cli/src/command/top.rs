@@ -18,12 +18,12 @@ use crate::units;
 const MAX_ROWS: usize = 20;
 
 /// Counters by origin and service.
-type Figures = BTreeMap<(Origin, String), SiteFigure>;
+type StatsByRow = BTreeMap<(Origin, String), SiteFigure>;
 
 /// The counters at one moment. Those of a proxy that this host does not run are absent.
 struct Reading {
-    sites: Option<Figures>,
-    mesh: Option<Figures>,
+    sites: Option<StatsByRow>,
+    mesh: Option<StatsByRow>,
     at: Instant,
 }
 
@@ -79,7 +79,7 @@ fn read(context: &mut Context<'_>, args: &Top) -> Result<Reading, Failure> {
 }
 
 /// The rows that have had requests, the busiest first.
-fn rows(now: &Figures, before: Option<&Figures>, seconds: f64) -> Vec<Rates> {
+fn rows(now: &StatsByRow, before: Option<&StatsByRow>, seconds: f64) -> Vec<Rates> {
     let nothing = SiteFigure::default();
     let earlier = |key| before.and_then(|all| all.get(key)).unwrap_or(&nothing);
     let mut rows: Vec<Rates> = now.iter().filter_map(|(key, it)| rates(&key.0, it, earlier(key), seconds)).collect();

@@ -520,7 +520,7 @@ section! {
 }
 
 section! {
-    /// The page of figures for a collector.
+    /// The page of metrics for a collector.
     pub struct Metrics in "metrics" {
         /// Where it is served; `None`: nowhere.
         listen: Option<SocketAddr> {

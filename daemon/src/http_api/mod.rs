@@ -52,7 +52,7 @@ use crate::discovery::consul_agent::leave_to_agent;
 use crate::discovery::names::NameState;
 use crate::discovery::names::is_warmed_up;
 use crate::discovery::services::ServiceState;
-use crate::health::metrics::HttpFigures;
+use crate::health::metrics::HttpMetrics;
 use crate::process::descriptors::{Descriptors, Lifetime};
 use crate::process::halt::{Halt, halted};
 use crate::requests::{Api, MetricsPage, ServiceRequests};
@@ -81,7 +81,7 @@ pub(crate) struct HttpParts {
     pub(crate) director: Arc<DirectorHandle>,
     pub(crate) gossip_view: Arc<GossipView>,
     pub(crate) host_info: Arc<StaticHostInfo>,
-    pub(crate) http_figures: Arc<HttpFigures>,
+    pub(crate) http_metrics: Arc<HttpMetrics>,
     pub(crate) name_state: Arc<NameState>,
     pub(crate) packet_path: Arc<PacketPath>,
     pub(crate) plumbing: PlumbingHandle,
@@ -108,12 +108,12 @@ struct HttpState {
 #[derive(Debug)]
 struct WaitSlot {
     _permit: OwnedSemaphorePermit,
-    figures: Arc<HttpFigures>,
+    metrics: Arc<HttpMetrics>,
 }
 
 impl Drop for WaitSlot {
     fn drop(&mut self) {
-        self.figures.waiting.fetch_sub(1, Relaxed);
+        self.metrics.waiting.fetch_sub(1, Relaxed);
     }
 }
 
@@ -146,9 +146,9 @@ impl HttpState {
 
     fn wait_slot(&self) -> Result<WaitSlot, Refusal> {
         let permit = Arc::clone(&self.wait_slots).try_acquire_owned().map_err(|_| Refusal::too_many())?;
-        let figures = Arc::clone(&self.parts.http_figures);
-        figures.waiting.fetch_add(1, Relaxed);
-        Ok(WaitSlot { _permit: permit, figures })
+        let metrics = Arc::clone(&self.parts.http_metrics);
+        metrics.waiting.fetch_add(1, Relaxed);
+        Ok(WaitSlot { _permit: permit, metrics })
     }
 
     /// The catalogue, once the index of `part` differs from `known` or `wait` has passed.
@@ -289,7 +289,7 @@ async fn serve(
         let router = server::guarded(router.clone(), http_listener.local()?, memory.clone());
         let limits =
             if matches!(http_listener, HttpListener::Loopback(..)) { Limits::default() } else { Limits::few() };
-        let server = server::Server { http_listener, limits, figures: Arc::clone(&parts.http_figures) };
+        let server = server::Server { http_listener, limits, metrics: Arc::clone(&parts.http_metrics) };
         running.spawn(server.run(router, halt.clone()));
     }
     let notifying = async {

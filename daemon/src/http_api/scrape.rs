@@ -27,8 +27,8 @@ const OLDER_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 pub(super) fn routes() -> Router<Arc<HttpState>> {
     Router::new()
         .route("/v1/sd/prometheus", get(discover))
-        .route("/metrics", get(figures))
-        .route("/v1/agent/metrics", get(figures))
+        .route("/metrics", get(serve_metrics))
+        .route("/v1/agent/metrics", get(serve_metrics))
         .route("/healthz", get(async || "ok\n"))
         .route("/readyz", get(ready))
 }
@@ -44,7 +44,7 @@ async fn discover(State(http): State<Arc<HttpState>>, uri: Uri, pairs: Pairs) ->
 }
 
 /// Serves OpenMetrics if the client accepts it, and otherwise the Prometheus text format.
-async fn figures(State(http): State<Arc<HttpState>>, headers: HeaderMap) -> Response {
+async fn serve_metrics(State(http): State<Arc<HttpState>>, headers: HeaderMap) -> Response {
     let Some(page) = http.parts.metrics_page.page().await else {
         return StatusCode::SERVICE_UNAVAILABLE.into_response();
     };

@@ -28,7 +28,7 @@ use super::memory::{Memory, SMALL_BYTES, Share};
 use super::refusal::Refusal;
 use super::timely::Timely;
 use super::{MAX_WAITING, guest};
-use crate::health::metrics::HttpFigures;
+use crate::health::metrics::HttpMetrics;
 use crate::net::host_header::{RequestedHost, requested_host};
 use crate::process::halt::{Halt, halted};
 
@@ -109,23 +109,23 @@ fn files() -> usize {
 pub(super) struct Server {
     pub(super) http_listener: HttpListener,
     pub(super) limits: Limits,
-    pub(super) figures: Arc<HttpFigures>,
+    pub(super) metrics: Arc<HttpMetrics>,
 }
 
 impl Server {
     /// Serves until it is halted. Connections that are left then end with the runtime.
     pub(super) async fn run(self, router: Router, halt: watch::Receiver<Halt>) -> std::io::Result<()> {
         let permits = Arc::new(Semaphore::new(self.limits.connections));
-        let figures = Arc::clone(&self.figures);
+        let metrics = Arc::clone(&self.metrics);
         let watched = halt.clone();
         let router = router.layer(middleware::from_fn(move |request, next: Next| {
-            let (figures, halt) = (Arc::clone(&figures), watched.clone());
+            let (metrics, halt) = (Arc::clone(&metrics), watched.clone());
             async move {
                 let mut response: Response = next.run(request).await;
                 if *halt.borrow() != Halt::Not {
                     response.headers_mut().insert(header::CONNECTION, header::HeaderValue::from_static("close"));
                 }
-                figures.count(response.status());
+                metrics.count(response.status());
                 response
             }
         }));

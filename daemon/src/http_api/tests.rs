@@ -31,15 +31,15 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const NEVER: Duration = Duration::from_secs(3600);
 
 /// Serves a page, one that takes bodies, a large one and one that never answers; does some work, and ends.
-fn with_server<T>(limits: Limits, work: impl AsyncFnOnce(SocketAddr, Arc<HttpFigures>) -> T) -> T {
+fn with_server<T>(limits: Limits, work: impl AsyncFnOnce(SocketAddr, Arc<HttpMetrics>) -> T) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     runtime.block_on(async {
-        let figures = Arc::new(HttpFigures::default());
+        let metrics = Arc::new(HttpMetrics::default());
         let never = {
-            let figures = Arc::clone(&figures);
+            let metrics = Arc::clone(&metrics);
             async move || {
-                figures.waiting.fetch_add(1, Relaxed);
-                let _end = Ending(figures);
+                metrics.waiting.fetch_add(1, Relaxed);
+                let _end = Ending(metrics);
                 std::future::pending::<()>().await;
             }
         };
@@ -54,10 +54,10 @@ fn with_server<T>(limits: Limits, work: impl AsyncFnOnce(SocketAddr, Arc<HttpFig
         let server = Server {
             http_listener: HttpListener::Loopback(listener, per_client(usize::MAX), Scope::Registration),
             limits,
-            figures: Arc::clone(&figures),
+            metrics: Arc::clone(&metrics),
         };
         let running = tokio::spawn(server.run(guarded(router, address.ip(), Memory::new(MEMORY)), stopped));
-        let outcome = work(address, figures).await;
+        let outcome = work(address, metrics).await;
         let _ = stop.send(Halt::AtOnce);
         running.await.expect("the server ends when it is told").expect("it served");
         outcome
@@ -69,7 +69,7 @@ async fn length(body: Bytes) -> String {
 }
 
 /// Counts down when the request ends, however it does.
-struct Ending(Arc<HttpFigures>);
+struct Ending(Arc<HttpMetrics>);
 
 impl Drop for Ending {
     fn drop(&mut self) {
@@ -250,11 +250,11 @@ fn silent_connections_end() {
 
 #[test]
 fn request_ends_with_its_client() {
-    with_server(Limits::default(), async |address, figures| {
+    with_server(Limits::default(), async |address, metrics| {
         let mut stream = TcpStream::connect(address).await.expect("it listens");
         stream.write_all(request("GET /never", OURS, "").as_bytes()).await.expect("written");
         let until = async |count| {
-            while figures.waiting() != count {
+            while metrics.waiting() != count {
                 tokio::task::yield_now().await;
             }
         };
@@ -278,7 +278,7 @@ fn connections_are_those_of_the_manual_with_43_520_files_and_fewer_below() {
 
 #[test]
 fn connection_beyond_the_limit_is_served_when_another_ends() {
-    with_server(Limits { connections: 2, head: NEVER, ..Limits::default() }, async |address, figures| {
+    with_server(Limits { connections: 2, head: NEVER, ..Limits::default() }, async |address, metrics| {
         let mut held = Vec::new();
         for _ in 0..3 {
             let mut stream = TcpStream::connect(address).await.expect("it listens");
@@ -291,13 +291,13 @@ fn connection_beyond_the_limit_is_served_when_another_ends() {
             for _ in 0..1000 {
                 tokio::task::yield_now().await;
             }
-            while figures.waiting() < 2 {
+            while metrics.waiting() < 2 {
                 tokio::task::yield_now().await;
             }
         };
         tokio::select! {
             answer = &mut fourth => panic!("{answer} beyond the limit"),
-            () = watch => assert_eq!(figures.waiting(), 2),
+            () = watch => assert_eq!(metrics.waiting(), 2),
         }
         held.drain(..2);
         assert_eq!(tokio::time::timeout(TIMEOUT, fourth).await.expect("an answer"), "200");

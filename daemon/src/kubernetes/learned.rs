@@ -10,7 +10,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use overlay_dataplane::learned::{LearnedAddress, LearnedFigures, LearnedTable, LocalPod, Renewal, TrustedDns};
+use overlay_dataplane::learned::{LearnedAddress, LearnedStats, LearnedTable, LocalPod, Renewal, TrustedDns};
 use overlay_plumbing::lease::OwnLabels;
 use overlay_services::kubernetes::Tables;
 use overlay_wire::HostId;
@@ -125,22 +125,22 @@ impl LearnedTask {
 
     /// Returns only between two saves.
     async fn keep_saved(&self, table: &Arc<LearnedTable>, stop: &mut watch::Receiver<bool>) {
-        let (mut saved, mut saved_at) = (LearnedFigures::default(), Instant::now());
+        let (mut saved, mut saved_at) = (LearnedStats::default(), Instant::now());
         let (mut pause, mut has_failed, mut is_first) = (TICK, false, true);
         loop {
             tokio::select! {
                 _ = stop.changed() => return,
                 () = async { if pause > TICK { tokio::time::sleep(pause).await } else { beat(TICK).await } } => {}
             }
-            let (figures, start) = (table.figures(), Instant::now());
+            let (stats, start) = (table.figures(), Instant::now());
             if !self.packet_path.needs_learned_names() {
                 // An earlier run may have left one.
-                if (std::mem::take(&mut saved) != LearnedFigures::default()) | std::mem::take(&mut is_first) {
+                if (std::mem::take(&mut saved) != LearnedStats::default()) | std::mem::take(&mut is_first) {
                     self.file.remove();
                 }
-            } else if figures != saved || figures.entries > 0 && start >= saved_at + RENEW_EVERY {
+            } else if stats != saved || stats.entries > 0 && start >= saved_at + RENEW_EVERY {
                 match self.file.save_in_background(table).await {
-                    Ok(()) => (saved, saved_at, has_failed) = (figures, start, false),
+                    Ok(()) => (saved, saved_at, has_failed) = (stats, start, false),
                     Err(error) if !std::mem::replace(&mut has_failed, true) => warn_unsaved(&self.events, &error),
                     Err(_) => {}
                 }
@@ -224,7 +224,7 @@ impl LearnedFile {
     /// Saves the table once the workers have ended. A host that has learned nothing gets no file.
     pub(crate) async fn finish(&self, packet_path: &PacketPath, events: &EventLog) {
         let table = &packet_path.shared.learned;
-        if table.figures() != LearnedFigures::default()
+        if table.figures() != LearnedStats::default()
             && packet_path.needs_learned_names()
             && let Err(error) = self.save_in_background(table).await
         {

@@ -1,11 +1,11 @@
 //! Kubernetes, as far as the daemon is concerned: the tables that `overlay-kubernetes` sends, and their copy on disk.
 //! The daemon itself never talks to the API server.
 
-mod figures;
 mod file;
 mod history;
 mod kube_proxy;
 mod learned;
+mod metrics;
 mod policy_problems;
 mod state;
 mod task;

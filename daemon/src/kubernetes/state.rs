@@ -13,8 +13,8 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinError;
 
-use super::figures::NodeFigures;
 use super::kube_proxy::Process;
+use super::metrics::NodeMetrics;
 use super::{Restored, TableFile};
 use crate::storage::StateError;
 
@@ -42,7 +42,7 @@ pub(crate) struct KubernetesState {
     pub(crate) changed: watch::Sender<Option<SystemTime>>,
     /// The handler of each kind of Service traffic, if this host is a node. The task writes it.
     pub(crate) traffic: Mutex<Option<ServiceTraffic>>,
-    pub(crate) figures: Mutex<NodeFigures>,
+    pub(crate) metrics: Mutex<NodeMetrics>,
     /// The last report and its time; until the first one, the time of the start.
     report: Mutex<(Report, Instant)>,
 }
@@ -67,7 +67,7 @@ impl KubernetesState {
             receiver: Mutex::new(Receiver::restored(tables)),
             changed: watch::Sender::new(None),
             traffic: Mutex::new(None),
-            figures: Mutex::default(),
+            metrics: Mutex::default(),
             report: Mutex::new((Report { problems: Vec::new(), kube_proxy: Process::Unknown }, now)),
         }
     }

@@ -61,10 +61,10 @@ impl KubernetesRequests {
                 Ok(self.status())
             }
             KubernetesRequest::Figures(latest) => {
-                let (mut figures, now) = (self.state.figures.lock(), Instant::now());
-                figures.handle_program(latest, now);
+                let (mut metrics, now) = (self.state.metrics.lock(), Instant::now());
+                metrics.handle_program(latest, now);
                 let (drops, view) = (&self.history.packet_path.shared.pod_drops, self.gossip_view.view.load());
-                figures.collect_drops(drops, &view.identities, now);
+                metrics.collect_drops(drops, &view.identities, now);
                 Ok(done(false, Vec::new()))
             }
             KubernetesRequest::Status => Ok(self.status()),

@@ -15,7 +15,7 @@ use crate::discovery::services::ServiceState;
 use crate::edge::EdgeState;
 use crate::flow_watch::{FlowWatch, Recorder};
 use crate::health::events::EventLog;
-use crate::health::metrics::HttpFigures;
+use crate::health::metrics::HttpMetrics;
 use crate::health::problem_board::ProblemBoard;
 use crate::kubernetes::{FlowHistory, HistoryKeeper, KubernetesState, TableFile};
 use crate::membership::MembershipState;
@@ -74,7 +74,7 @@ use crate::state::host_info::StaticHostInfo;
 use crate::state::limits::Limits;
 use crate::state::packet_path::PacketPath;
 use crate::state::settings::Settings;
-use crate::storage::flows::SaveFigures;
+use crate::storage::flows::SaveMetrics;
 
 /// Every part of a running member. Only the code that starts tasks and handlers sees all of them.
 #[derive(Debug)]
@@ -98,8 +98,8 @@ pub(crate) struct Parts {
     pub(crate) mesh: Arc<MeshState>,
     pub(crate) coordinator: Arc<SharedCoordinator>,
     pub(crate) limits: Arc<Limits>,
-    pub(crate) http_figures: Arc<HttpFigures>,
-    pub(crate) flow_saves: Arc<SaveFigures>,
+    pub(crate) http_metrics: Arc<HttpMetrics>,
+    pub(crate) flow_saves: Arc<SaveMetrics>,
     pub(crate) upgrades: Arc<Upgrades>,
     pub(crate) events: EventLog,
     pub(crate) plumbing: PlumbingHandle,
@@ -124,7 +124,7 @@ impl Api {
             flow_saves,
             gossip_view,
             host_info,
-            http_figures,
+            http_metrics,
             kubernetes,
             limits,
             member_state,
@@ -261,7 +261,7 @@ impl Api {
             status_report
         };
         let metrics_page = handler! { MetricsPage:
-            edge, kubernetes, flow_history, flow_saves, gossip_view, host_info, http_figures, member_state, name_state,
+            edge, kubernetes, flow_history, flow_saves, gossip_view, host_info, http_metrics, member_state, name_state,
             packet_path, peer_table, plumbing, policy_state, service_state, settings, sites, mesh, coordinator,
             status_report
         };

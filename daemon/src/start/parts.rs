@@ -164,7 +164,7 @@ pub(super) fn assemble(process: &Process, config: Config, ingredients: Ingredien
         sites: Arc::new(sites),
         mesh: Arc::new(mesh),
         coordinator: Arc::new(SharedCoordinator::new(coordinator)),
-        http_figures: Arc::default(),
+        http_metrics: Arc::default(),
         flow_saves: Arc::default(),
         flow_history: Arc::default(),
         upgrades: Arc::clone(&process.upgrades),

@@ -217,7 +217,7 @@ impl Running {
         let mut servers = Vec::new();
         let http = serve_http(parts, (backend, descriptors), halted, &mut servers);
         let page = Arc::clone(&backend.metrics_page);
-        others.extend(figures(parts, descriptors).map(|server| tokio::spawn(server.run(page, stopped.clone()))));
+        others.extend(metrics_server(parts, descriptors).map(|server| tokio::spawn(server.run(page, stopped.clone()))));
         descriptors.close_unused();
         parts.coordinator.update(|coordinator| coordinator.handle_daemon_ports(descriptors.listening_ports()));
         servers.extend_from_slice(&self.names.servers);
@@ -375,7 +375,7 @@ fn serve_http(
         director: parts.director.clone(),
         gossip_view: parts.gossip_view.clone(),
         host_info: parts.host_info.clone(),
-        http_figures: parts.http_figures.clone(),
+        http_metrics: parts.http_metrics.clone(),
         name_state: parts.name_state.clone(),
         packet_path: parts.packet_path.clone(),
         plumbing: parts.plumbing.clone(),
@@ -398,7 +398,7 @@ fn serve_http(
 }
 
 /// Starts the metrics server. A failure is not fatal.
-fn figures(parts: &Parts, descriptors: &Descriptors) -> Option<metrics::Server> {
+fn metrics_server(parts: &Parts, descriptors: &Descriptors) -> Option<metrics::Server> {
     let address = parts.settings.config.load().metrics.listen?;
     match metrics::Server::bind(address, metrics::Deadlines::default(), descriptors) {
         Ok(server) => Some(server),

@@ -101,7 +101,7 @@ impl Threads {
             store: flow_store(parts),
             state_dir: parts.settings.config.load().paths.state_dir.clone(),
             table: Arc::clone(&parts.packet_path.conntrack),
-            figures: Arc::clone(&parts.flow_saves),
+            metrics: Arc::clone(&parts.flow_saves),
             events: parts.events.clone(),
             problem_board: Arc::clone(&parts.problem_board),
         });

@@ -8,7 +8,7 @@ use overlay_config::Config;
 use overlay_control::api::FastPathStatus;
 use overlay_dataplane::Conntrack;
 use overlay_dataplane::conntrack::Handover;
-use overlay_forwarder::fast_path::{Device, FastPath, Figures, Programs, remove_programs};
+use overlay_forwarder::fast_path::{Device, FastPath, FastPathStats, Programs, remove_programs};
 use overlay_forwarder::shared::SharedRef;
 use overlay_forwarder::snapshot::Snapshot;
 use overlay_wire::Mtu;
@@ -65,17 +65,17 @@ impl Offloader {
     }
 
     /// See [`FastPath::refresh`].
-    pub(crate) fn refresh(&self) -> Figures {
+    pub(crate) fn refresh(&self) -> FastPathStats {
         match &self.0 {
             Ok(fast_path) => fast_path.refresh(),
-            Err(reason) => Figures { failure: Some(reason.clone()), ..Figures::default() },
+            Err(reason) => FastPathStats { failure: Some(reason.clone()), ..FastPathStats::default() },
         }
     }
 }
 
 /// The fast path's entry in `status`.
-pub(crate) fn status(figures: &Figures, shared: &SharedRef) -> FastPathStatus {
-    let Figures { flows, limit, counters, failure, underlay_failure } = figures;
+pub(crate) fn status(stats: &FastPathStats, shared: &SharedRef) -> FastPathStatus {
+    let FastPathStats { flows, limit, counters, failure, underlay_failure } = stats;
     let captured = || shared.captures.is_active().then(|| "a capture is running, and sees every packet".to_owned());
     let full = || (flows >= limit).then(|| "it is full; raise limits.conntrack_entries for more capacity".to_owned());
     let restriction = || captured().or_else(full).or_else(|| underlay_failure.clone());

@@ -18,8 +18,11 @@ use blake2::{Blake2s256, Digest};
 use overlay_dataplane::{Conntrack, Cursor, FLOW_BYTES, Pass, Restored, SavedWhile};
 use overlay_wire::HostId;
 
-pub use saver::SaveFigures;
+pub use saver::SaveMetrics;
 pub(crate) use saver::{FlowSaver, SaverParts};
+
+#[doc(hidden)]
+pub use crate::former_names::storage_flows::*;
 
 mod saver;
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use overlay_dataplane::learned::LearnedFigures;
+use overlay_dataplane::learned::LearnedStats;
 use overlay_forwarder::peers::PeerKind;
 
 use super::link::{Frame, Link, LinkError, STEP_WITHIN, Table};
@@ -19,14 +19,14 @@ pub(super) const FEW_NAMES: usize = 1000;
 pub(super) struct Copy<'a> {
     path: &'a PacketPath,
     /// The state of the learned names when they were last sent.
-    names: LearnedFigures,
+    names: LearnedStats,
 }
 
 impl<'a> Copy<'a> {
     pub(super) fn begin(path: &'a PacketPath) -> Self {
         path.conntrack.begin_copy();
         path.shared.translator.begin_copy();
-        Self { path, names: LearnedFigures::default() }
+        Self { path, names: LearnedStats::default() }
     }
 
     /// Sends what has changed. Learned names wait for the next call if there are more than `most_names`.

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use hyper::header::RETRY_AFTER;
 use hyper::{Method, Request, Response};
-use overlay_control::api::ProgramFigures;
+use overlay_control::api::ProgramMetrics;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 use tower::Service;
@@ -21,12 +21,12 @@ const MAX_WAIT: Duration = Duration::from_secs(60);
 /// The requests of this process by verb, and how many have failed.
 static COUNTS: Mutex<(BTreeMap<&str, u64>, u64)> = Mutex::new((BTreeMap::new(), 0));
 
-/// The figures of this process, as far as they are about the API server.
-pub(crate) fn figures() -> ProgramFigures {
+/// The metrics of this process, as far as they are about the API server.
+pub(crate) fn metrics() -> ProgramMetrics {
     let (counted, failures) = &*COUNTS.lock();
     let count = |verb: &str| (verb.to_owned(), counted.get(verb).copied().unwrap_or(0));
     let requests = ["list", "stream", "watch", "get", "write"].map(count).into();
-    ProgramFigures { requests, failures: *failures, ..ProgramFigures::default() }
+    ProgramMetrics { requests, failures: *failures, ..ProgramMetrics::default() }
 }
 
 /// A client that waits as it was told.

@@ -18,13 +18,13 @@ pub(super) fn page(state: &State) -> Page {
     page.gauge("overlay_gateway_controller_problems", "Watches and writes that fail at present.")
         .sample(&[], report::problems(state).len());
 
-    let figures = api::figures();
+    let metrics = api::metrics();
     let mut requests = page.counter("overlay_gateway_api_requests_total", "Requests to the API server.");
-    for (verb, count) in &figures.requests {
+    for (verb, count) in &metrics.requests {
         requests.sample(&[("verb", verb)], count);
     }
     page.counter("overlay_gateway_api_failures_total", "Requests without a response, or with 429 or 5xx.")
-        .sample(&[], figures.failures);
+        .sample(&[], metrics.failures);
 
     add_proxies(&mut page, state);
     add_objects(&mut page, state);

@@ -85,7 +85,7 @@ async fn keep_true(cluster: &Cluster, pods: &RefCell<Pods>) {
             Err(error) if error.code == Code::NotRunning.name() => [(own.clone(), Network::Down)].into(),
             Ok(_) | Err(_) => BTreeMap::new(),
         };
-        cluster.figures.lock().unavailable_nodes = nodes.values().filter(|node| node.is_unavailable).count() as u64;
+        cluster.metrics.lock().unavailable_nodes = nodes.values().filter(|node| node.is_unavailable).count() as u64;
         let mut problems = Vec::new();
         let changes = tracker.changes(nodes.values(), (seen, &pods.borrow()), &own, Instant::now());
         for (node, network) in changes {

@@ -148,9 +148,9 @@ async fn keep_assigning(cluster: &Cluster, objects: &Objects) {
             continue;
         };
         {
-            let figures = &mut *cluster.figures.lock();
+            let metrics = &mut *cluster.metrics.lock();
             let waiting = plan.refusals.chunk_by(|(one, _), (other, _)| one == other).count() as u64;
-            (figures.waiting_services, figures.pools) = (waiting, plan.pools);
+            (metrics.waiting_services, metrics.pools) = (waiting, plan.pools);
         }
         let mut problems = Vec::new();
         for change in plan.changes {

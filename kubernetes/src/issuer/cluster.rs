@@ -8,7 +8,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{ConfigMap, Node};
 use kube::api::{Patch, PatchParams};
 use kube::{Api, Client};
-use overlay_control::api::{IssuerFigures, Problem, ProgramFigures};
+use overlay_control::api::{IssuerMetrics, Problem, ProgramMetrics};
 use overlay_control::{ApiError, Code};
 use overlay_wire::Prefix;
 use parking_lot::Mutex;
@@ -41,8 +41,8 @@ pub(super) struct Cluster {
     pub(super) events: Events,
     pub(super) problems: Problems,
     pub(super) watcher: Watcher,
-    /// The figures that the tasks keep for the page of metrics.
-    pub(super) figures: Mutex<IssuerFigures>,
+    /// The metrics that the tasks keep for the page of metrics.
+    pub(super) metrics: Mutex<IssuerMetrics>,
     /// Why no node can be admitted at present.
     pub(super) obstacle: Mutex<Option<ApiError>>,
     /// The pod ranges of the state that was lent last.
@@ -63,7 +63,7 @@ impl Cluster {
             events: Events::start(client.clone(), "overlay-issuer", &settings.node_name),
             watcher: Watcher::new(client.clone(), problems.clone()),
             problems,
-            figures: Mutex::default(),
+            metrics: Mutex::default(),
             obstacle: Mutex::new(Some(starting())),
             pod_ranges: Mutex::default(),
             admissions: Semaphore::new(ADMISSIONS),
@@ -102,9 +102,9 @@ impl Cluster {
         self.watcher.follower("watch Nodes").run(Collection::of::<Node>(), handle).await;
     }
 
-    pub(super) fn figures(&self) -> ProgramFigures {
-        let issuer = IssuerFigures { is_admitting: self.obstacle.lock().is_none(), ..self.figures.lock().clone() };
-        ProgramFigures { problems: self.problems.all().len() as u64, issuer: Some(issuer), ..api::figures() }
+    pub(super) fn metrics(&self) -> ProgramMetrics {
+        let issuer = IssuerMetrics { is_admitting: self.obstacle.lock().is_none(), ..self.metrics.lock().clone() };
+        ProgramMetrics { problems: self.problems.all().len() as u64, issuer: Some(issuer), ..api::metrics() }
     }
 
     /// All Nodes as they were last seen.

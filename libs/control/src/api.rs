@@ -72,8 +72,8 @@ pub use gateway::{
 };
 pub use gateway_report::{GatewayReport, ProxySetReport};
 pub use kubernetes::{
-    Handler, IssuerFigures, KubeProxy, KubeProxyMode, KubernetesRequest, KubernetesStatus, NetworkPolicyStatus,
-    ProgramFigures, ServiceTraffic,
+    Handler, IssuerMetrics, KubeProxy, KubeProxyMode, KubernetesRequest, KubernetesStatus, NetworkPolicyStatus,
+    ProgramMetrics, ServiceTraffic,
 };
 pub use limit::{LimitInfo, LimitRate, LimitRequest};
 pub use membership::{

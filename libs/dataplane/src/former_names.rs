@@ -8,6 +8,10 @@ pub(crate) mod history {
     pub use crate::history::describe_traffic as traffic_words;
 }
 
+pub(crate) mod learned {
+    pub use crate::learned::LearnedStats as LearnedFigures;
+}
+
 pub(crate) mod policy {
     pub use crate::policy::{DefaultReason as Grounds, HostDirection as HostWay, pod_policy as gates};
 }

@@ -1,5 +1,9 @@
 //! The names that public items had in earlier releases. Each module re-exports its part, hidden, so that outside programs keep compiling.
 
+pub(crate) mod fast_path {
+    pub use crate::fast_path::FastPathStats as Figures;
+}
+
 pub(crate) mod peers {
     pub use crate::peers::SendPath as Way;
 }

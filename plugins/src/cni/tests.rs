@@ -64,7 +64,7 @@ fn daemon_that_is_down_is_named_with_the_code_of_the_command() {
     }
 }
 
-/// The row `absent` of the containers' figures times the real program.
+/// The row `absent` of the containers' measurements times the real program.
 #[test]
 fn daemon_that_hangs_is_given_up_when_the_budget_is_spent() {
     assert!(BUDGET < Duration::from_secs(3));

@@ -113,7 +113,7 @@ pub struct NeighbourTable {
 }
 
 impl NeighbourTable {
-    /// Only the first network namespace shows these figures.
+    /// Only the first network namespace shows these numbers.
     fn read(family: &'static str, statistics: &str) -> Option<Self> {
         let limit =
             fs::read_to_string(format!("/proc/sys/net/{family}/neigh/default/gc_thresh3")).ok()?.trim().parse().ok()?;

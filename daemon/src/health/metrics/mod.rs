@@ -3,13 +3,16 @@
 //! Nothing here runs on the packet path: existing counters are read when the page is requested.
 
 pub mod definitions;
-mod http_figures;
+mod http_metrics;
 mod page;
 mod server;
 #[cfg(test)]
 mod tests;
 
 pub use definitions::{Definition, Kind, Metric};
-pub use http_figures::HttpFigures;
+pub use http_metrics::HttpMetrics;
 pub use page::{CONTENT_TYPE, Page};
 pub(crate) use server::{Deadlines, Server, Source};
+
+#[doc(hidden)]
+pub use crate::former_names::health_metrics::*;

@@ -22,7 +22,7 @@ use overlay_wire::policy::PolicySet;
 use crate::discovery::names::NameState;
 use crate::discovery::services::ServiceState;
 use crate::edge::EdgeState;
-use crate::health::metrics::{HttpFigures, Metric, Page, Source};
+use crate::health::metrics::{HttpMetrics, Metric, Page, Source};
 use crate::kubernetes::{FlowHistory, KubernetesState};
 use crate::membership::MembershipState;
 use crate::mesh::MeshState;
@@ -36,7 +36,7 @@ use crate::state::gossip_view::GossipView;
 use crate::state::host_info::StaticHostInfo;
 use crate::state::packet_path::PacketPath;
 use crate::state::settings::Settings;
-use crate::storage::flows::SaveFigures;
+use crate::storage::flows::SaveMetrics;
 
 /// The most Services of Kubernetes that have series, and the most endpoints of each.
 const MAX_KUBERNETES_SERVICES: usize = 250;
@@ -50,10 +50,10 @@ pub(crate) struct MetricsPage {
     pub(crate) mesh: Arc<MeshState>,
     pub(crate) coordinator: Arc<SharedCoordinator>,
     pub(crate) flow_history: Arc<FlowHistory>,
-    pub(crate) flow_saves: Arc<SaveFigures>,
+    pub(crate) flow_saves: Arc<SaveMetrics>,
     pub(crate) gossip_view: Arc<GossipView>,
     pub(crate) host_info: Arc<StaticHostInfo>,
-    pub(crate) http_figures: Arc<HttpFigures>,
+    pub(crate) http_metrics: Arc<HttpMetrics>,
     pub(crate) kubernetes: Arc<KubernetesState>,
     pub(crate) member_state: Arc<MembershipState>,
     pub(crate) name_state: Arc<NameState>,
@@ -141,9 +141,9 @@ impl MetricsPage {
 
     fn put_kubernetes(&self, page: &mut Page) {
         {
-            let (mut figures, now) = (self.kubernetes.figures.lock(), Instant::now());
-            figures.collect_drops(&self.packet_path.shared.pod_drops, &self.gossip_view.view.load().identities, now);
-            figures.put(page, now);
+            let (mut metrics, now) = (self.kubernetes.metrics.lock(), Instant::now());
+            metrics.collect_drops(&self.packet_path.shared.pod_drops, &self.gossip_view.view.load().identities, now);
+            metrics.put(page, now);
         }
         let status = self.kubernetes.policy_status();
         page.count(Metric::KubernetesPolicies, &["NetworkPolicy"], status.network_policies);
@@ -173,10 +173,10 @@ impl MetricsPage {
         page.count(Metric::DnsLearnedEvictions, &[], learned.evicted);
         let ports = self.plumbing.read(|plumber| plumber.published()).await.map_or(0, |ports| ports.len());
         page.count(Metric::PortsPublished, &[], ports as u64);
-        for (code, count) in self.http_figures.answered() {
+        for (code, count) in self.http_metrics.answered() {
             page.count(Metric::HttpRequests, &[code], count);
         }
-        page.count(Metric::HttpWaiting, &[], self.http_figures.waiting());
+        page.count(Metric::HttpWaiting, &[], self.http_metrics.waiting());
     }
 
     fn put_edge(&self, page: &mut Page) {

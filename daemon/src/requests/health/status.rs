@@ -256,9 +256,9 @@ impl StatusReport {
         let peers = self.peer_report.peers();
         let (mut problems, mut fallbacks) = self.problems_and_fallbacks();
         let plumbing = plumbing.map(|read| {
-            read.map(|(figures, problem)| {
+            read.map(|(stats, problem)| {
                 problems.extend(problem);
-                figures
+                stats
             })
         });
         let mut warnings = self.warnings();

@@ -10,12 +10,12 @@ pub(crate) struct SiteCounters {
     /// The Unix time of the reading by its host's clock, so that delays and caches do not distort rates.
     pub(crate) at_ms: u64,
     pub(crate) figures: Vec<SiteFigure>,
-    /// The number of figures that were left out.
+    /// The number of counters that were left out.
     pub(crate) more: usize,
 }
 
 impl SiteCounters {
-    /// Keeps the busiest figures that fit this much JSON.
+    /// Keeps the busiest counters that fit this much JSON.
     pub(super) fn truncate(&mut self, max_bytes: usize) {
         self.figures.sort_by_key(|figure| Reverse(figure.statuses.into_iter().fold(0, u64::saturating_add)));
 

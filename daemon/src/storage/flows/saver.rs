@@ -26,7 +26,7 @@ const PAUSE_PER_SAVE: u32 = 10;
 
 /// Metrics about saving flows.
 #[derive(Debug, Default)]
-pub struct SaveFigures {
+pub struct SaveMetrics {
     /// Saves that succeeded.
     pub saved: AtomicU64,
     /// Saves that did not.
@@ -69,7 +69,7 @@ pub(crate) struct SaverParts {
     /// The state directory, which the problem names.
     pub(crate) state_dir: PathBuf,
     pub(crate) table: Arc<Conntrack>,
-    pub(crate) figures: Arc<SaveFigures>,
+    pub(crate) metrics: Arc<SaveMetrics>,
     pub(crate) events: EventLog,
     pub(crate) problem_board: Arc<ProblemBoard>,
 }
@@ -107,15 +107,15 @@ impl SaverParts {
         let (took, is_saved) = (start.elapsed(), outcome.is_ok());
         match outcome {
             Ok(flows) => {
-                self.figures.saved.fetch_add(1, Relaxed);
-                self.figures.flows.store(flows as u64, Relaxed);
-                self.figures.took_us.store(took.as_micros() as u64, Relaxed);
+                self.metrics.saved.fetch_add(1, Relaxed);
+                self.metrics.flows.store(flows as u64, Relaxed);
+                self.metrics.took_us.store(took.as_micros() as u64, Relaxed);
                 if !self.problem_board.set(Reporter::Flows, None).is_empty() {
                     self.events.info("flows-saved", None, "flows are saved again");
                 }
             }
             Err(error) => {
-                self.figures.failed.fetch_add(1, Relaxed);
+                self.metrics.failed.fetch_add(1, Relaxed);
                 // Logged once, not every few seconds.
                 if self.problem_board.set(Reporter::Flows, [self.problem(error.to_string())]).is_empty() {
                     self.events.warn("flows-not-saved", None, error.to_string());

@@ -215,12 +215,12 @@ fn earlier_boot_and_a_clock_set_back_give_no_flows() {
     assert!(matches!(world.store.load(before), Ok(Loaded::EarlierBoot)));
 }
 
-fn saver_parts(world: &World, table: Arc<Conntrack>, figures: &Arc<SaveFigures>) -> SaverParts {
+fn saver_parts(world: &World, table: Arc<Conntrack>, metrics: &Arc<SaveMetrics>) -> SaverParts {
     SaverParts {
         store: world.store.clone(),
         state_dir: "state".into(),
         table,
-        figures: Arc::clone(figures),
+        metrics: Arc::clone(metrics),
         events: EventLog::default(),
         problem_board: Arc::default(),
     }
@@ -232,22 +232,22 @@ fn failed_save_leaves_the_last_file_and_is_told_once() {
     let before = world.bytes();
     let obstacle = world.path().with_extension("new");
     std::fs::create_dir(&obstacle).expect("writable");
-    let (figures, events) = (Arc::new(SaveFigures::default()), EventLog::default());
+    let (metrics, events) = (Arc::new(SaveMetrics::default()), EventLog::default());
     let board = Arc::new(ProblemBoard::default());
     let mut logged = events.subscribe();
     let save = || {
-        let parts = saver_parts(&world, filled(2), &figures);
+        let parts = saver_parts(&world, filled(2), &metrics);
         let saver = FlowSaver::start(SaverParts { events: events.clone(), problem_board: Arc::clone(&board), ..parts });
         saver.expect("a thread").finish(SavedWhile::Stopped);
     };
     save();
     save();
     assert_eq!(world.bytes(), before);
-    assert_eq!(figures.failed.load(Relaxed), 2);
+    assert_eq!(metrics.failed.load(Relaxed), 2);
     assert_eq!(board.of(&[Reporter::Flows]).len(), 1);
     std::fs::remove_dir(&obstacle).expect("there");
     save();
-    assert_eq!((figures.saved.load(Relaxed), figures.flows.load(Relaxed)), (1, 2));
+    assert_eq!((metrics.saved.load(Relaxed), metrics.flows.load(Relaxed)), (1, 2));
     assert!(board.of(&[Reporter::Flows]).is_empty());
     let kinds: Vec<String> = std::iter::from_fn(|| logged.try_recv().ok()).map(|event| event.kind).collect();
     assert_eq!(kinds, ["flows-not-saved", "flows-saved"]);
@@ -256,10 +256,10 @@ fn failed_save_leaves_the_last_file_and_is_told_once() {
 #[test]
 fn running_daemon_saves_by_itself() {
     let world = World::new();
-    let figures = Arc::new(SaveFigures::default());
-    let saver = FlowSaver::start(saver_parts(&world, filled(3), &figures));
+    let metrics = Arc::new(SaveMetrics::default());
+    let saver = FlowSaver::start(saver_parts(&world, filled(3), &metrics));
     let deadline = Instant::now() + Duration::from_secs(60);
-    while figures.saved.load(Relaxed) == 0 {
+    while metrics.saved.load(Relaxed) == 0 {
         assert!(Instant::now() < deadline, "nothing was saved");
         std::thread::park_timeout(Duration::from_millis(20));
     }

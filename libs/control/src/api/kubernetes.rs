@@ -47,8 +47,8 @@ requests! {
             #[serde(default)]
             kube_proxy: Option<KubeProxyMode>,
         } => changes: true; answer: KubernetesStatus,
-        /// Replaces the figures of the agent or the issuer on the page of metrics. They stay there for 30 seconds.
-        Figures(figures: ProgramFigures) => changes: true; answer: Done,
+        /// Replaces the metrics of the agent or the issuer on the daemon's page. They stay there for 30 seconds.
+        Figures(metrics: ProgramMetrics) => changes: true; answer: Done,
         /// The active tables.
         Status => changes: false; answer: KubernetesStatus,
         /// Judges the flows of the last hour under changed policies.
@@ -85,24 +85,24 @@ pub struct KubernetesStatus {
     pub pod: Option<String>,
 }
 
-/// The figures of the agent or the issuer. Neither has a port of its own, which two pods of one node would contend for.
+/// The metrics of the agent or the issuer. Neither has a port of its own, which two pods of one node would contend for.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct ProgramFigures {
+pub struct ProgramMetrics {
     /// Its requests to the API server so far, by verb.
     pub requests: BTreeMap<String, u64>,
     /// How many requests got no answer, or one that says that the server is failing or overloaded.
     pub failures: u64,
     /// How many problems it has.
     pub problems: u64,
-    /// The issuer's own figures; absent from the agent's.
-    pub issuer: Option<IssuerFigures>,
+    /// The issuer's own metrics; absent from the agent's.
+    pub issuer: Option<IssuerMetrics>,
 }
 
 /// The state of the cluster, as the issuer sees it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct IssuerFigures {
+pub struct IssuerMetrics {
     /// Whether it can admit nodes.
     pub is_admitting: bool,
     /// How many Nodes have the condition `NetworkUnavailable`.

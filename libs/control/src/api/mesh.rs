@@ -222,7 +222,7 @@ pub struct MeshFigure {
     pub counts: SiteFigure,
 }
 
-/// The `site` of the figures that a mesh proxy reports about a client.
+/// The `site` of the stats that a mesh proxy reports about a client.
 #[must_use]
 pub fn caller_key(side: Side, client: &str) -> String {
     format!("{} {client}", side.name())

@@ -7,7 +7,7 @@ use super::proxy::{RequestLine, SiteFigure};
 use super::site::Tapped;
 
 /// The most pairs of site and service that have counters.
-const MAX_FIGURES: usize = 16_384;
+const MAX_SERIES: usize = 16_384;
 /// The most requests that wait for a tap.
 const MAX_LINES: usize = 2048;
 /// How long proxies go on reporting requests after a tap has last asked.
@@ -26,10 +26,10 @@ pub struct RequestLog {
 
 impl RequestLog {
     /// Adds to the counters. Those that have no room count under an empty site.
-    pub fn add_figures(&mut self, figures: &[SiteFigure]) {
-        for more in figures.iter().filter(|it| it.site.len() + it.service.len() < 512) {
+    pub fn add_figures(&mut self, stats: &[SiteFigure]) {
+        for more in stats.iter().filter(|it| it.site.len() + it.service.len() < 512) {
             let key = (more.site.clone(), more.service.clone());
-            let has_capacity = self.figures.len() < MAX_FIGURES || self.figures.contains_key(&key);
+            let has_capacity = self.figures.len() < MAX_SERIES || self.figures.contains_key(&key);
             let empty = |(site, service): &(String, String)| SiteFigure {
                 site: site.clone(),
                 service: service.clone(),

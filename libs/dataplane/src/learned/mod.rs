@@ -33,6 +33,9 @@ use answer::Answer;
 use pod_names::{Bounds, PodNames, Provenance, Seconds};
 use reassembly::Reassembly;
 
+#[doc(hidden)]
+pub use crate::former_names::learned::*;
+
 /// The most pairs of a name and an address in the table. They take about 25 MB, or 60 MB with the longest names.
 pub const MAX_ENTRIES: usize = 131_072;
 /// The most pairs of one pod. A node with more than 32 pods divides [`MAX_ENTRIES`] evenly.
@@ -81,7 +84,7 @@ pub struct Renewal {
 
 /// The table's size and counters.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct LearnedFigures {
+pub struct LearnedStats {
     /// The pairs of a name and an address in it.
     pub entries: usize,
     /// How many pairs were new, or had expired, when an answer brought them.
@@ -332,9 +335,9 @@ impl LearnedTable {
 
     /// The table's size and counters.
     #[must_use]
-    pub fn figures(&self) -> LearnedFigures {
+    pub fn figures(&self) -> LearnedStats {
         let entries = self.scope.read().pods.values().map(|shard| shard.lock().names.len()).sum();
-        LearnedFigures { entries, learned: self.learned.load(Relaxed), evicted: self.evicted.load(Relaxed) }
+        LearnedStats { entries, learned: self.learned.load(Relaxed), evicted: self.evicted.load(Relaxed) }
     }
 
     /// Copies the entries of each pod that has any.

@@ -201,7 +201,7 @@ fn chain_in_any_order_gives_its_addresses_to_all_its_names_and_other_records_are
     ];
     node.tell(&response("web.example", &records));
     assert_eq!(node.names(WEB), ["edge.cdn", "middle.cdn", "web.example"]);
-    assert_eq!(node.table.figures(), LearnedFigures { entries: 3, learned: 3, evicted: 0 });
+    assert_eq!(node.table.figures(), LearnedStats { entries: 3, learned: 3, evicted: 0 });
 }
 
 #[test]
@@ -288,7 +288,7 @@ fn flood_evicts_neither_named_nor_used_entries_nor_those_of_another_pod() {
     node.flood("flood.test", 2 * MAX_POD_ENTRIES);
     assert_eq!([WEB, "192.0.2.2", "192.0.2.3"].map(|address| node.names(address).len()), [1, 1, 0]);
     assert_eq!(node.names_of(NEIGHBOUR, WEB, FlowAge::New), ["idle.test"]);
-    let LearnedFigures { entries, learned, evicted } = node.table.figures();
+    let LearnedStats { entries, learned, evicted } = node.table.figures();
     assert!(entries <= MAX_POD_ENTRIES + 1 && learned - evicted == entries as u64, "{entries} {learned} {evicted}");
 }
 

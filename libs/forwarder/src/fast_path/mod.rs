@@ -32,6 +32,9 @@ use next_hops::NextHops;
 pub use programs::Programs;
 use table::{Entry, Table};
 
+#[doc(hidden)]
+pub use crate::former_names::fast_path::*;
+
 /// How often flows are reviewed, unless that would take more than a twentieth of a processor.
 const REVIEW_EVERY: Duration = Duration::from_millis(250);
 const PAUSE_FACTOR: u32 = 19;
@@ -62,7 +65,7 @@ pub struct Device {
 
 /// The fast path's current state and counters.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Figures {
+pub struct FastPathStats {
     /// Flows in the kernel.
     pub flows: u64,
     /// Flows in the kernel at most.
@@ -271,14 +274,14 @@ impl FastPath {
 
     /// Brings the counters of flows, peers and services up to date, and says what the fast path does. With many flows the counters
     /// of services are those of the last review.
-    pub fn refresh(&self) -> Figures {
+    pub fn refresh(&self) -> FastPathStats {
         let table = &mut self.state.lock().table;
         if table.len() <= REVIEWED_AT_ONCE {
             table.review(Instant::now());
         } else {
             table.count_all(Instant::now());
         }
-        Figures {
+        FastPathStats {
             flows: table.running() as u64,
             limit: self.programs.capacity.into(),
             counters: table.counters.clone(),

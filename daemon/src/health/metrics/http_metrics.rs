@@ -4,14 +4,14 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 /// Counts of HTTP responses and blocking queries.
 #[derive(Debug, Default)]
-pub struct HttpFigures {
+pub struct HttpMetrics {
     /// Answers, by the first digit of their code: 2, 4, 5.
     answered: [AtomicU64; 3],
     /// Requests that wait for a change now.
     pub(crate) waiting: AtomicU64,
 }
 
-impl HttpFigures {
+impl HttpMetrics {
     /// Answers so far by kind of code.
     pub(crate) fn answered(&self) -> [(&'static str, u64); 3] {
         let [good, refused, failed] = &self.answered;

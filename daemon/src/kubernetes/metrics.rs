@@ -1,31 +1,31 @@
-//! The metrics that only a node has: the figures of its agent and the issuer, and drops by namespace.
+//! The metrics that only a node has: those of its agent and the issuer, and drops by namespace.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use overlay_control::api::ProgramFigures;
+use overlay_control::api::ProgramMetrics;
 use overlay_forwarder::pod_drops::{PodDrops, PodEnd};
 use overlay_routing::identities::Identities;
 use overlay_wire::kubernetes::POD_NAMESPACE_LABEL;
 
 use crate::health::metrics::{Metric, Page};
 
-/// A program sends its figures every five seconds. After this long it counts as gone.
+/// A program sends its metrics every five seconds. After this long it counts as gone.
 const STALE_AFTER: Duration = Duration::from_secs(30);
 /// The most series of drops. The one that has not grown for longest makes room.
 const MAX_DROP_SERIES: usize = 2000;
 
-/// The figures as they were last collected.
+/// The metrics as they were last collected.
 #[derive(Debug, Default)]
-pub(crate) struct NodeFigures {
-    programs: BTreeMap<&'static str, (ProgramFigures, Instant)>,
+pub(crate) struct NodeMetrics {
+    programs: BTreeMap<&'static str, (ProgramMetrics, Instant)>,
     /// The count and the time of the last drop, by namespace, direction and reason.
     drops: BTreeMap<(String, &'static str, &'static str), (u64, Instant)>,
 }
 
-impl NodeFigures {
-    pub(crate) fn handle_program(&mut self, figures: ProgramFigures, now: Instant) {
-        self.programs.insert(if figures.issuer.is_some() { "issuer" } else { "agent" }, (figures, now));
+impl NodeMetrics {
+    pub(crate) fn handle_program(&mut self, metrics: ProgramMetrics, now: Instant) {
+        self.programs.insert(if metrics.issuer.is_some() { "issuer" } else { "agent" }, (metrics, now));
     }
 
     /// Adds the latest drops to their namespaces. It must run often, because addresses pass from pod to pod.
@@ -49,13 +49,13 @@ impl NodeFigures {
             page.count(Metric::KubernetesDropped, &[namespace, direction, reason], *packets);
         }
         let fresh = self.programs.iter().filter(|(_, (_, at))| now.saturating_duration_since(*at) < STALE_AFTER);
-        for (program, (figures, _)) in fresh {
-            for (verb, count) in &figures.requests {
+        for (program, (metrics, _)) in fresh {
+            for (verb, count) in &metrics.requests {
                 page.count(Metric::KubernetesRequests, &[program, verb], *count);
             }
-            page.count(Metric::KubernetesFailures, &[program], figures.failures);
-            page.count(Metric::KubernetesProblems, &[program], figures.problems);
-            let Some(issuer) = &figures.issuer else { continue };
+            page.count(Metric::KubernetesFailures, &[program], metrics.failures);
+            page.count(Metric::KubernetesProblems, &[program], metrics.problems);
+            let Some(issuer) = &metrics.issuer else { continue };
             page.count(Metric::KubernetesAdmitting, &[], issuer.is_admitting.into());
             page.count(Metric::KubernetesUnavailable, &[], issuer.unavailable_nodes);
             page.count(Metric::KubernetesWaiting, &[], issuer.waiting_services);
