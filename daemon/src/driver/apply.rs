@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
 use overlay_director::elections::{Orders, Outcomes};
-use overlay_director::{Chore, Event, Input, Outputs, PolicyTrial, Step, coordinator};
+use overlay_director::{Chore, Event, Input, Outputs, PolicyValidation, Step, coordinator};
 use overlay_plumbing::{Desired, PlumbingHandle};
 use overlay_routing::gossip::GossipEvent;
 use overlay_routing::policy::PolicyRefusal;
@@ -149,7 +149,7 @@ impl Driver {
         }
     }
 
-    fn try_policy(&self, trial: PolicyTrial) {
+    fn try_policy(&self, trial: PolicyValidation) {
         let (plumbing, changes) = (self.parts.plumbing.clone(), self.parts.director.changes.clone());
         tokio::spawn(async move {
             let policy = Arc::clone(&trial.host_policy);

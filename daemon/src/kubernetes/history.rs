@@ -35,8 +35,8 @@ pub(crate) struct FlowHistory {
     observer: Mutex<Option<Observer>>,
     /// The observer's count of audited flows, by direction.
     audited: [AtomicU64; 2],
-    /// Held during a trial, which copies the history and compiles all policies twice.
-    pub(crate) trial: Arc<tokio::sync::Mutex<()>>,
+    /// Held during a dry run, which copies the history and compiles all policies twice.
+    pub(crate) dry_run_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl FlowHistory {

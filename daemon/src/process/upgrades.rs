@@ -48,7 +48,7 @@ struct State {
     has_partner: bool,
     took_over: Option<TakeOver>,
     failure: Option<ApiError>,
-    /// The last pod whose daemon has failed its trial, and why.
+    /// The last pod whose daemon has failed its probation, and why.
     barred_pod: Option<(String, ApiError)>,
 }
 
@@ -166,7 +166,7 @@ impl Upgrades {
         (state.has_partner, state.failure) = (false, Some(on_one_line(error)));
     }
 
-    /// Gives a pod no second trial. The kubelet would restart its daemon for ever, and each failure interrupts traffic.
+    /// Gives a pod no second probation. The kubelet would restart its daemon for ever, and each failure interrupts traffic.
     pub(crate) fn bar_pod(&self, pod: &str, error: &ApiError) {
         self.state.lock().barred_pod = Some((pod.to_owned(), error.clone()));
     }
@@ -174,7 +174,7 @@ impl Upgrades {
     /// Checks that the daemon of this pod may take over.
     ///
     /// # Errors
-    /// When it has failed a trial before.
+    /// When it has failed its probation before.
     pub(crate) fn check_pod(&self, pod: Option<&str>) -> Result<(), ApiError> {
         let state = self.state.lock();
         let Some((_, cause)) = state.barred_pod.as_ref().filter(|(barred, _)| Some(barred.as_str()) == pod) else {
@@ -190,7 +190,7 @@ impl Upgrades {
     }
 
     /// Notes that this daemon has taken the host over, and that its predecessor still watches.
-    pub(crate) fn begin_trial(&self, took_over: TakeOver) {
+    pub(crate) fn begin_probation(&self, took_over: TakeOver) {
         let mut state = self.state.lock();
         (state.has_partner, state.took_over) = (true, Some(took_over));
     }

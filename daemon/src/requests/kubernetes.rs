@@ -1,7 +1,7 @@
 //! Requests of `overlay-kubernetes`: tables and reports.
 
+pub(super) mod dry_run;
 mod issuer_state;
-pub(super) mod trial;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -69,7 +69,7 @@ impl KubernetesRequests {
             }
             KubernetesRequest::Status => Ok(self.status()),
             KubernetesRequest::Try(request) => {
-                crate::requests::kubernetes::trial::run(&self.history, &self.state, request).await
+                crate::requests::kubernetes::dry_run::run(&self.history, &self.state, request).await
             }
         }
     }

@@ -90,7 +90,7 @@ pub(super) async fn take(
         parts.events.warn("flows-not-restored", None, why);
     }
     driver.load(inheritance.state().await?);
-    // Handshakes that went to an outdated key or relay say nothing about this daemon. The trial still tests those members.
+    // Handshakes that went to an outdated key or relay say nothing about this daemon. The probation still tests those members.
     let view = parts.gossip_view.view.load_full();
     silent.retain(|member| handshake_path_to(*member, &view_before) == handshake_path_to(*member, &view));
     inheritance.excuse(&silent)?;

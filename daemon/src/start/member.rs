@@ -28,7 +28,7 @@ use crate::state::fast_path;
 use crate::storage::save_boot_epoch;
 use crate::take_over::{Caller, Plan, Successor};
 
-/// If the whole service stops during a trial, the predecessor commits within this time. It is then this daemon that says farewell.
+/// If the whole service stops during probation, the predecessor commits within this time. It is then this daemon that says farewell.
 const COMMITTED_WITHIN: Duration = Duration::from_secs(2);
 
 /// Runs this host as a member until it is told to stop, leaves, hands over, or a part of the daemon ends on its own.
@@ -54,7 +54,7 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
             (threads, TakeOver::default())
         }
     };
-    let trial = process.begin_trial(took_over)?;
+    let probation = process.begin_probation(took_over)?;
     parts.packet_path.offloader.get().inspect(|fast_path| fast_path.begin());
     let first_version = writers.boot_epoch.as_ref().map(|epoch| epoch.value).filter(|_| inheritance.is_some());
     let mut displaced = pin!(process.rivals.displaced(Arc::clone(&parts.gossip_view), driver.boot_epoch()));
@@ -63,10 +63,10 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
         start_writers(process, &mut running).await;
     }
     let proof = async {
-        let Some(trial) = trial else { return Ok(()) };
-        let members = inheritance.map_or_else(|| trial.reached.clone(), |inheritance| inheritance.reached());
-        trial.reach(&members, &parts.peer_table, &parts.gossip_view).await?;
-        trial.prove().await;
+        let Some(probation) = probation else { return Ok(()) };
+        let members = inheritance.map_or_else(|| probation.reached.clone(), |inheritance| inheritance.reached());
+        probation.reach(&members, &parts.peer_table, &parts.gossip_view).await?;
+        probation.prove().await;
         // If this fails, the next run's records are corrected when they come back from the members.
         let _ = first_version.map(|version| save_boot_epoch(&parts.settings.config.load().paths.state_dir, version));
         Ok(())
@@ -105,8 +105,8 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
             },
         }
     };
-    if let (End::Signal, Some(trial)) = (&end, process.on_trial()) {
-        let _ = tokio::time::timeout(COMMITTED_WITHIN, trial.committed()).await;
+    if let (End::Signal, Some(probation)) = (&end, process.on_probation()) {
+        let _ = tokio::time::timeout(COMMITTED_WITHIN, probation.committed()).await;
     }
     let reached = hand_over::reached(&parts);
     stop(process, running, plumbing_thread, &end).await;
@@ -149,9 +149,9 @@ async fn stop(process: &Process, running: Running, plumbing_thread: JoinHandle<(
         notify(&[NotifyState::Stopping]);
     }
     let how = if matches!(end, End::Replaced(..) | End::Displaced(_)) { Halt::Gently } else { Halt::AtOnce };
-    // The predecessor of a daemon on trial takes the host back.
+    // The predecessor of a daemon on probation takes the host back.
     let farewell = |driver: Driver| {
-        if process.on_trial().is_some() && !has_left { drop(driver.step_aside()) } else { driver.leave() }
+        if process.on_probation().is_some() && !has_left { drop(driver.step_aside()) } else { driver.leave() }
     };
     let threads = running.stop(how, farewell).await;
     process.descriptors.close_members();
@@ -198,7 +198,7 @@ enum End {
     Signal,
     /// This host left the cluster.
     Left,
-    /// A part of the daemon ended on its own, or the daemon failed its trial.
+    /// A part of the daemon ended on its own, or the daemon failed its probation.
     Failed(ApiError),
     /// Members follow a newer run of this identity.
     Displaced(Presence),
@@ -246,7 +246,7 @@ async fn supervise(process: &mut Process, running: &Running, mut left: watch::Re
                 }
             },
             // The caller is heard elsewhere, because this future may be dropped.
-            caller = next_caller(&process.door, process.trial.as_deref()), if running.has_writers() => {
+            caller = next_caller(&process.door, process.probation.as_deref()), if running.has_writers() => {
                 return End::Asked(caller);
             }
             // The sender lives in the parts, which outlive this.
@@ -258,14 +258,14 @@ async fn supervise(process: &mut Process, running: &Running, mut left: watch::Re
                 if let Some(cause) = running.threads.failure() {
                     return End::Failed(internal("a part of the daemon ended on its own", cause));
                 }
-                if now < ask_at && process.trial.as_ref().is_none_or(|trial| trial.is_committed()) {
+                if now < ask_at && process.probation.as_ref().is_none_or(|probation| probation.is_committed()) {
                     continue;
                 }
                 ask_at = now + ask_every;
 
                 // The watchdog is fed only while every loop responds.
                 let responds = parts.packet_path.workers.report().await.is_some();
-                process.trial.iter().for_each(|trial| trial.is_stuck.store(!responds, Relaxed));
+                process.probation.iter().for_each(|probation| probation.is_stuck.store(!responds, Relaxed));
                 if responds {
                     notify(&[NotifyState::Watchdog]);
                 }

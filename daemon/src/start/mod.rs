@@ -35,7 +35,7 @@ use crate::process::signals::{Signals, notify};
 use crate::process::upgrades::Upgrades;
 use crate::state::settings::{check_identities, load_text};
 use crate::storage::StateDir;
-use crate::take_over::{Aftermath, Caller, Door, Inheritance, Predecessor, Trial, report_failure};
+use crate::take_over::{Aftermath, Caller, Door, Inheritance, Predecessor, Probation, report_failure};
 
 pub use crate::process::upgrades::Afterwards;
 pub use removal::remove_plumbing;
@@ -76,8 +76,8 @@ pub(crate) struct Process {
     /// The run of a predecessor, until the start as a member takes it.
     inheritance: Option<Inheritance>,
     /// `None` for a daemon that never had a predecessor.
-    trial: Option<Arc<Trial>>,
-    /// Whether that trial has begun.
+    probation: Option<Arc<Probation>>,
+    /// Whether that probation has begun.
     is_tried: bool,
     /// Set when the host has been taken back from a successor.
     aftermath: Aftermath,
@@ -95,15 +95,20 @@ impl Process {
         load_text(&self.text, &self.config_path, self.layer().as_ref())
     }
 
-    /// The trial, while a predecessor can still take the host back.
-    fn on_trial(&self) -> Option<&Arc<Trial>> {
-        self.trial.as_ref().filter(|trial| !trial.is_committed())
+    /// The probation, while a predecessor can still take the host back.
+    fn on_probation(&self) -> Option<&Arc<Probation>> {
+        self.probation.as_ref().filter(|probation| !probation.is_committed())
     }
 
-    /// Begins the trial, if there is to be one. Returns it the first time.
-    fn begin_trial(&mut self, took_over: overlay_control::api::TakeOver) -> Result<Option<Arc<Trial>>, ApiError> {
-        let trial = self.trial.clone().filter(|_| !std::mem::replace(&mut self.is_tried, true));
-        trial.map(|trial| trial.begin(took_over, &self.upgrades, &self.descriptors).map(|()| trial)).transpose()
+    /// Begins the probation, if there is to be one. Returns it the first time.
+    fn begin_probation(
+        &mut self,
+        took_over: overlay_control::api::TakeOver,
+    ) -> Result<Option<Arc<Probation>>, ApiError> {
+        let probation = self.probation.clone().filter(|_| !std::mem::replace(&mut self.is_tried, true));
+        probation
+            .map(|probation| probation.begin(took_over, &self.upgrades, &self.descriptors).map(|()| probation))
+            .transpose()
     }
 
     /// The state to begin with.
@@ -112,10 +117,10 @@ impl Process {
     }
 }
 
-/// Waits for a process that wants to take over. None is heard during this daemon's own trial.
-async fn next_caller(door: &Door, trial: Option<&Trial>) -> Caller {
-    if let Some(trial) = trial {
-        trial.committed().await;
+/// Waits for a process that wants to take over. None is heard during this daemon's own probation.
+async fn next_caller(door: &Door, probation: Option<&Probation>) -> Caller {
+    if let Some(probation) = probation {
+        probation.committed().await;
     }
     door.next().await
 }
@@ -193,9 +198,9 @@ fn load_and_serve(
                 Server::bind(&config.paths.socket, Access::new(overlay_forwarder::device::own_uid()), &descriptors)
                     .map_err(|error| error.to_api())?;
             last_failure::clear(&config.paths.socket);
-            let (inheritance, trial) = offered.map_or((None, None), |mut offered| {
+            let (inheritance, probation) = offered.map_or((None, None), |mut offered| {
                 server.idle.lock().append(&mut offered.connections);
-                (offered.inheritance.take(), Some(Trial::new(offered)))
+                (offered.inheritance.take(), Some(Probation::new(offered)))
             });
             let mut process = Process {
                 config_path: config_path.to_owned(),
@@ -209,13 +214,13 @@ fn load_and_serve(
                 door: Door::open(&config.paths.socket, &descriptors)?,
                 descriptors,
                 inheritance,
-                trial,
+                probation,
                 is_tried: false,
                 aftermath: Aftermath::default(),
                 rivals: rivals::Rivals::default(),
             };
             let outcome = serve(&mut process).await;
-            predecessor.take_if(|_| process.on_trial().is_none());
+            predecessor.take_if(|_| process.on_probation().is_none());
             process.descriptors.close_all();
             if !matches!(outcome?, Next::HandedOver) || afterwards == Afterwards::Exit {
                 return Ok(());
@@ -279,7 +284,8 @@ async fn serve(process: &mut Process) -> Result<Next, ApiError> {
                     }
                     // After standby, a client is waiting to read the error. Otherwise the predecessor or the service manager gets it.
                     Err(error)
-                        if was_in_standby || needs_leave(&process.store, &error) && process.on_trial().is_none() =>
+                        if was_in_standby
+                            || needs_leave(&process.store, &error) && process.on_probation().is_none() =>
                     {
                         tracing::error!(code = error.code, why = %error.why, next = %error.next, "{}", error.what);
                         Next::Standby(Some(error))

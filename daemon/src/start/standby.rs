@@ -71,7 +71,7 @@ enum Overlap {
 /// Runs in standby until this host can start as a member or the daemon is told to stop.
 ///
 /// # Errors
-/// When a trial cannot begin. A refusal goes to the client that asked.
+/// When a probation cannot begin. A refusal goes to the client that asked.
 pub(crate) async fn serve(process: &mut Process, failure: Option<ApiError>) -> Result<Next, ApiError> {
     // A member that merely failed to start keeps its plumbing.
     let is_new = failure.is_none() && !process.store.keeps_plumbing();
@@ -91,8 +91,8 @@ pub(crate) async fn serve(process: &mut Process, failure: Option<ApiError>) -> R
         upgrades: Arc::clone(&process.upgrades),
         started: SystemTime::now(),
     });
-    if let Some(trial) = process.begin_trial(Default::default())? {
-        tokio::spawn(async move { trial.prove().await });
+    if let Some(probation) = process.begin_probation(Default::default())? {
+        tokio::spawn(async move { probation.prove().await });
     }
     let (stop, stopped) = watch::channel(Halt::Not);
     let mut successor = None;
@@ -118,7 +118,7 @@ pub(crate) async fn serve(process: &mut Process, failure: Option<ApiError>) -> R
                 }
                 break Next::Member;
             }
-            caller = next_caller(&process.door, process.trial.as_deref()) => {
+            caller = next_caller(&process.door, process.probation.as_deref()) => {
                 successor = Successor::greet(caller, &process.upgrades, &process.events).await;
                 if successor.is_some() {
                     break Next::HandedOver;

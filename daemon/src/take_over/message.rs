@@ -39,7 +39,7 @@ pub(super) enum Message {
     FlowsEnd(Vec<(u32, u32)>),
     /// Asks the predecessor to stop reading packets, and for the last flows and the last state.
     Switch,
-    /// Base. The successor runs, and its trial begins. It repeats this as long as all its threads respond.
+    /// Base. The successor runs, and its probation begins. It repeats this as long as all its threads respond.
     Alive,
     /// Base. The successor reaches the members that the predecessor did.
     Proven,

@@ -1,7 +1,7 @@
 //! Take-overs: a new daemon, the *successor*, gets the host from the running one, its *predecessor*, without losing a packet.
 //!
 //! The successor asks and the predecessor answers. Up to the *switch*, the predecessor carries all packets, and a failure costs
-//! nothing. From then on the successor is on *trial*, and if it fails, the predecessor starts again as after a crash.
+//! nothing. From then on the successor is on *probation*, and if it fails, the predecessor starts again as after a crash.
 //! `docs/internals/take-over.md` has the steps and the formats.
 
 mod door;
@@ -9,15 +9,15 @@ mod flows;
 mod link;
 mod message;
 mod predecessor;
+mod probation;
 mod shared_settings;
 mod successor;
 #[cfg(test)]
 mod tests;
-mod trial;
 
 pub(crate) use door::{Caller, Door};
 pub(crate) use message::Run;
 pub(crate) use predecessor::{Aftermath, Giver, Outcome, Plan, Successor};
+pub(crate) use probation::Probation;
 pub(crate) use shared_settings::{SharedSettings, note_joined};
 pub(crate) use successor::{Inheritance, Offered, Predecessor, report_failure};
-pub(crate) use trial::Trial;

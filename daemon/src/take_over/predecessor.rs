@@ -1,4 +1,4 @@
-//! The running daemon's side: it hands the host over, watches its successor's trial, and takes the host back if that fails.
+//! The running daemon's side: it hands the host over, watches its successor's probation, and takes the host back if that fails.
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -18,9 +18,9 @@ use super::door::Caller;
 use super::flows::{Copy, FEW_NAMES};
 use super::link::{Link, LinkError, STEP_WITHIN};
 use super::message::{Handing, Hello, Message, Offer, Run, common_version};
+use super::probation::{PROBATION, PROVEN_WITHIN_AFTER_RESTART};
 use super::shared_settings::SharedSettings;
 use super::successor::{CONNECTION, SIBLING};
-use super::trial::{PROVEN_WITHIN_AFTER_RESTART, TRIAL};
 use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::changes::saved_driver::{Occasion, SavedDriver};
 use crate::control_socket::Server;
@@ -39,7 +39,7 @@ const PREPARED_WITHIN: Duration = Duration::from_secs(45);
 const STARTED_WITHIN: Duration = Duration::from_secs(15);
 /// The longest that a whole take-over lasts, with the requests that are finished first.
 const OVER_WITHIN: Duration = Duration::from_secs(150);
-/// How long a successor on trial may be silent. It reports twice a second.
+/// How long a successor on probation may be silent. It reports twice a second.
 const SILENCE: Duration = Duration::from_secs(4);
 /// A predecessor that is told to stop opens its sessions' datagrams at least this long after the switch.
 const DRAIN: Duration = Duration::from_secs(1);
@@ -57,7 +57,7 @@ pub(crate) struct Successor {
     child: Option<i32>,
     upgrades: Arc<Upgrades>,
     events: EventLog,
-    /// When its trial began.
+    /// When its probation began.
     running_since: Option<Instant>,
     is_proven: bool,
     /// Whether this daemon has been told to stop.
@@ -75,7 +75,7 @@ pub(crate) enum Plan {
     StopFirst(String),
 }
 
-/// The end of a successor's trial.
+/// The end of a successor's probation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Outcome {
     Committed,
@@ -163,7 +163,7 @@ impl Successor {
         })
     }
 
-    /// Passes the locks and the control socket on, after everything else has stopped, and watches the trial.
+    /// Passes the locks and the control socket on, after everything else has stopped, and watches the probation.
     pub(crate) async fn replace_stopped(
         &mut self,
         why: String,
@@ -237,7 +237,7 @@ impl Successor {
         sent.map_err(|error| failure(WHAT, error))?.map_err(|error| error.to_api(WHAT))
     }
 
-    /// Watches the trial to its end, and calls `on_proof` once the successor serves everything. A signal to stop ends the trial early.
+    /// Watches the probation to its end, and calls `on_proof` once the successor serves everything. A signal to stop ends the probation early.
     pub(crate) async fn watch(&mut self, signals: &mut Signals, on_proof: impl FnOnce()) -> Outcome {
         let mut on_proof = Some(on_proof);
         let error = 'trial: loop {
@@ -259,7 +259,7 @@ impl Successor {
                 Err(error) => break 'trial error.to_api("the successor failed its probation"),
             }
             let lasted = self.running_since.get_or_insert_with(Instant::now).elapsed();
-            if self.is_proven && lasted >= TRIAL || self.must_stop && lasted >= DRAIN {
+            if self.is_proven && lasted >= PROBATION || self.must_stop && lasted >= DRAIN {
                 return self.commit();
             }
             if lasted > PROVEN_WITHIN_AFTER_RESTART + SILENCE {
@@ -356,7 +356,7 @@ impl Giver {
     }
 }
 
-/// A boot epoch above the versions that a successor reaches during its trial.
+/// A boot epoch above the versions that a successor reaches during its probation.
 fn least_epoch_after(state: &SavedDriver) -> u64 {
-    state.gossip.first_version().saturating_add(TRIAL.as_millis() as u64)
+    state.gossip.first_version().saturating_add(PROBATION.as_millis() as u64)
 }

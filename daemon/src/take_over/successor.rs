@@ -32,7 +32,7 @@ use crate::state::packet_path::PacketPath;
 pub(super) const SIBLING: &str = "sibling";
 pub(super) const CONNECTION: &str = "connection";
 
-/// How long the predecessor may take to finish its requests, or the trial of an earlier successor.
+/// How long the predecessor may take to finish its requests, or the probation of an earlier successor.
 const OFFER_WITHIN: Duration = Duration::from_secs(100);
 /// Flows are copied again while a round brings more than this, which is about 200 flows, but at most this often.
 const SMALL_ROUND_BYTES: usize = 32 << 10;

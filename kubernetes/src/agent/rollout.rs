@@ -12,7 +12,7 @@ enum Stage {
     /// The other pod's overlayd cannot hand over, so that pod has to end first.
     BesideOlder,
     /// This pod's overlayd has the node, but could still lose it.
-    OnTrial,
+    OnProbation,
     #[default]
     InCharge,
     /// This pod's overlayd has handed over.
@@ -38,28 +38,28 @@ impl PodRollout {
         let has_been_in_charge = matches!(*stage, Stage::InCharge | Stage::Over);
         *stage = match answer.as_ref().map(|status| status.pod.as_ref()) {
             Ok(Some(pod)) if pod == own && has_been_in_charge => Stage::InCharge,
-            Ok(Some(pod)) if pod == own => Stage::OnTrial,
+            Ok(Some(pod)) if pod == own => Stage::OnProbation,
             Ok(_) if has_been_in_charge => Stage::Over,
             Ok(Some(_)) => Stage::Waiting,
             Ok(None) => Stage::BesideOlder,
             // A daemon in standby does not say whose it is, and needs the reports that explain why it has not joined.
-            Err(error) if error.code == Code::NotMember.name() && !has_been_in_charge => Stage::OnTrial,
+            Err(error) if error.code == Code::NotMember.name() && !has_been_in_charge => Stage::OnProbation,
             Err(_) => *stage,
         };
     }
 
-    pub(super) fn is_on_trial(&self) -> bool {
-        *self.stage.lock() == Stage::OnTrial
+    pub(super) fn is_on_probation(&self) -> bool {
+        *self.stage.lock() == Stage::OnProbation
     }
 
     /// Takes note that no other daemon can take the node back.
-    pub(super) fn end_trial(&self) {
+    pub(super) fn end_probation(&self) {
         *self.stage.lock() = Stage::InCharge;
     }
 
     /// Whether this agent sends tables, reports and events.
     pub(super) fn is_ours(&self) -> bool {
-        matches!(*self.stage.lock(), Stage::OnTrial | Stage::InCharge)
+        matches!(*self.stage.lock(), Stage::OnProbation | Stage::InCharge)
     }
 
     /// Whether the node's other pod may end, which it does once this one is ready.
@@ -67,7 +67,7 @@ impl PodRollout {
         let why = match *self.stage.lock() {
             Stage::BesideOlder | Stage::InCharge | Stage::Over => return Ok(()),
             Stage::Waiting => "the overlayd in the node's other pod still carries the traffic",
-            Stage::OnTrial => "the overlayd in the node's other pod monitors it for ten seconds",
+            Stage::OnProbation => "the overlayd in the node's other pod monitors it for ten seconds",
         };
         let next = "if this lasts, see `kubectl -n overlay-system logs POD`, and `overlayctl status` in the other pod";
         Err(ApiError::new(Code::NotReady, "this pod's overlayd has not taken over yet", why, next))
@@ -91,7 +91,7 @@ mod tests {
         assert_eq!(after(&rollout, Some("b")), (true, false));
         assert_eq!(after(&rollout, Some("a")), (false, false), "the trial has failed");
         after(&rollout, Some("b"));
-        rollout.end_trial();
+        rollout.end_probation();
         assert_eq!(after(&rollout, Some("b")), (true, true));
         assert_eq!(after(&rollout, Some("c")), (false, true));
         assert_eq!(after(&rollout, Some("b")), (true, true), "its own successor has failed");

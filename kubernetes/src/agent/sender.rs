@@ -74,11 +74,11 @@ impl Sender<'_> {
         let answer = self.ask().await;
         let rollout = &self.state.rollout;
         rollout.note(&answer);
-        if rollout.is_on_trial()
+        if rollout.is_on_probation()
             && answer.is_ok()
             && self.daemon.call(call::UpgradeStatus).await.is_ok_and(|it| !it.is_under_way)
         {
-            rollout.end_trial();
+            rollout.end_probation();
         }
         match &answer {
             _ if !rollout.is_ours() => (self.position, self.reported) = (None, None),

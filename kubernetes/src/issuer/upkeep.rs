@@ -132,7 +132,7 @@ impl Upkeep<'_> {
     }
 
     /// Makes these nodes gateways for as many ranges as fit in their certificates, and returns those ranges. The space
-    /// depends on their names and subnets, so it is found by trial.
+    /// depends on their names and subnets, so it is found by trial and error.
     async fn certify(&self, hosts: &[HostId], all: &[Prefix], dns: Option<IpAddr>) -> Result<Vec<Prefix>, ApiError> {
         let mut ranges = fitting_ranges(all, MAX_GRANTS);
         loop {

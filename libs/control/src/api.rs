@@ -9,6 +9,7 @@ mod container_list;
 mod definition;
 mod device;
 mod dns;
+mod dry_run;
 mod edge;
 mod endpoint;
 mod engine;
@@ -37,7 +38,6 @@ mod service;
 mod site;
 mod status;
 mod trace;
-mod trial;
 mod upgrade;
 mod watch;
 
@@ -55,6 +55,7 @@ pub use device::{
     NewDevice,
 };
 pub use dns::{DnsRequest, DnsStatus};
+pub use dry_run::{DryRunEffect, DryRunRequest, DryRunResult, TriedFlow};
 pub use edge::{EdgeAddress, EdgePart, EdgeReport, EdgeRequest, EgressInfo};
 pub use endpoint::{
     CNI_OWNER, EndpointInfo, EndpointLease, EndpointRequest, EndpointState, EngineNetwork, LabelChange, MAX_POD_WAIT,
@@ -125,7 +126,6 @@ pub use status::{
     ControlState, DataState, FastPathStatus, FlowUse, Health, HostInfo, PeerKind, PeerStatus, Status, VersionInfo,
 };
 pub use trace::{MESH_STEP, REQUESTS_STEP, Trace, TraceOutcome, TraceReceiver, TraceRequest, TraceStep};
-pub use trial::{PolicyTrial, TrialEffect, TrialRequest, TriedFlow};
 pub use upgrade::{TakeOver, UpgradeStatus};
 pub use watch::{
     EndKind, FlowGap, FlowLine, FlowVerdict, WatchCursor, WatchFilter, WatchRequest, Watched, WatchedEnd, WatchedHosts,

@@ -5,7 +5,7 @@ pub(crate) mod egress {
 }
 
 pub(crate) mod history {
-    pub use crate::history::describe_traffic as traffic_words;
+    pub use crate::history::{NodeDryRun as Trial, describe_traffic as traffic_words};
 }
 
 pub(crate) mod learned {

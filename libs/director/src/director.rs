@@ -172,13 +172,13 @@ impl Director {
                 agenda.mark_if(before.proxies != now.proxies || before.ranges().ne(now.ranges()), Step::Routes);
                 return agenda.mark_if(before != *now, Step::ServiceTable);
             }
-            Input::PolicyTried(trial, outcome) => {
+            Input::PolicyTried(validation, outcome) => {
                 if outcome.is_ok() {
-                    // A rebuild during the trial may have given the kernel the old policy again.
+                    // A rebuild during the validation may have given the kernel the old policy again.
                     parts.installer.forget_plumbing();
                     agenda.mark(&[Step::Routes]);
                 }
-                parts.policy.handle_outcome(trial, outcome, out, now);
+                parts.policy.handle_outcome(validation, outcome, out, now);
                 &[Step::Policy]
             }
             // Members or a busy cluster can cause the rest at any rate, so it leaves the budget in effect.

@@ -13,7 +13,9 @@ pub(crate) mod networks {
 }
 
 pub(crate) mod root {
-    pub use crate::{ProxyRequirements as ProxyFacts, with_initial_pod_policy as with_first_gates};
+    pub use crate::{
+        PolicyValidation as PolicyTrial, ProxyRequirements as ProxyFacts, with_initial_pod_policy as with_first_gates,
+    };
 }
 
 pub(crate) mod sites {

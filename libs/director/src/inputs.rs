@@ -29,7 +29,7 @@ use parking_lot::Mutex;
 
 use crate::elections::Outcomes;
 use crate::mesh_requirements::MeshRequirements;
-use crate::{NameMemory, NodePolicies, PeerTable, PolicyState, PolicyTrial, ProxyRequirements};
+use crate::{NameMemory, NodePolicies, PeerTable, PolicyState, PolicyValidation, ProxyRequirements};
 
 /// How long a host needs after its start to hear from the members.
 pub(crate) const LISTENING_TIME: Duration = Duration::from_secs(5);
@@ -91,8 +91,8 @@ pub enum Input {
     Proxies(Arc<ProxyRequirements>),
     /// The requirements of its mesh proxy.
     Mesh(Arc<MeshRequirements>),
-    /// The kernel's answer to a trial.
-    PolicyTried(PolicyTrial, Result<(), PolicyRefusal>),
+    /// The kernel's answer to the validation of a policy.
+    PolicyTried(PolicyValidation, Result<(), PolicyRefusal>),
     /// Probes of a member's data path fail.
     DataPathLost(HostId),
     /// They do not fail.

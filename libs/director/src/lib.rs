@@ -50,7 +50,7 @@ pub use inputs::{Host, Input, Now, Start, host_addresses};
 pub use memory::privileged_hosts;
 pub use name_memory::NameMemory;
 pub use node_policies::NodePolicies;
-pub use outputs::{Census, Event, Outputs, PolicyState, PolicyStatuses, PolicyTrial};
+pub use outputs::{Census, Event, Outputs, PolicyState, PolicyStatuses, PolicyValidation};
 pub use overlay_definitions::older::edge::edge_imports;
 pub use overlay_definitions::stored::{StoredText, edge_key, is_configured};
 pub use peer_table::PeerTable;

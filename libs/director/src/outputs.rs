@@ -45,7 +45,7 @@ pub struct Outputs {
     /// The kernel's routes and rules. The host policy is another `Arc` only if the kernel has to be given it again.
     pub plumbing: Option<Desired>,
     /// Rules to try in the kernel after that.
-    pub trial: Option<PolicyTrial>,
+    pub trial: Option<PolicyValidation>,
     /// The state of gossip that goes with the snapshot.
     pub view: Option<Arc<View>>,
     /// The catalogue.
@@ -100,7 +100,7 @@ pub struct PolicyState {
 
 /// A revision that the kernel has to accept before the packet path gets it.
 #[derive(Debug)]
-pub struct PolicyTrial {
+pub struct PolicyValidation {
     /// The kernel's part of it.
     pub host_policy: Arc<HostPolicy>,
     pub(crate) rules: Rules,

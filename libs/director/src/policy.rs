@@ -26,7 +26,7 @@ use crate::pod_policy::PodPolicyManager;
 use crate::rules::{Known, Names, host_policy};
 use crate::services::Services;
 use crate::step_context::StepContext;
-use crate::{HostKind, Now, Outputs, PolicyState, PolicyStatuses, PolicyTrial, Step, View};
+use crate::{HostKind, Now, Outputs, PolicyState, PolicyStatuses, PolicyValidation, Step, View};
 
 /// The shortest pause before the step runs again by itself.
 const MIN_PAUSE: Duration = Duration::from_millis(10);
@@ -155,12 +155,12 @@ impl Policy {
         );
         self.is_trying = true;
         context.out.trial =
-            Some(PolicyTrial { host_policy: Arc::new(pod_policy.added_to(context, policy)), rules, parsed });
+            Some(PolicyValidation { host_policy: Arc::new(pod_policy.added_to(context, policy)), rules, parsed });
     }
 
     pub(crate) fn handle_outcome(
         &mut self,
-        trial: PolicyTrial,
+        trial: PolicyValidation,
         outcome: Result<(), PolicyRefusal>,
         out: &mut Outputs,
         now: Instant,

@@ -541,7 +541,7 @@ async fn hold(
             Some(Command::Apply(desired)) => _ = set_desired(plumber, desired, applied),
             Some(Command::Read(job)) => job(plumber, outputs).await,
             Some(Command::Hold(reply)) => _ = reply.send(()),
-            // No request is served meanwhile, so only a policy on trial waits here.
+            // No request is served meanwhile, so only a policy to validate waits here.
             Some(command @ (Command::Run(_) | Command::Prepare(..))) => waiting.push(command),
         }
     };
@@ -575,7 +575,7 @@ async fn prepare_batch(
     next
 }
 
-/// Sets only the parts that changed, so that new routes do not undo a policy on trial. Returns the scope of the reconcile that is due.
+/// Sets only the parts that changed, so that new routes do not undo a policy under validation. Returns the scope of the reconcile that is due.
 fn set_desired(plumber: &mut Plumber, desired: Desired, applied: &mut Option<Desired>) -> Scope {
     let has_new_routes = applied.as_ref().is_none_or(|applied| applied.routes != desired.routes);
     if has_new_routes {

@@ -13,7 +13,7 @@ const PUBLIC_AUTHORITIES: [&str; 5] = [LETS_ENCRYPT, "zerossl.com", GOOGLE, "ssl
 /// How widely an authority's certificates are trusted, as far as the URL of its directory tells.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Grade {
-    /// It is meant for trials, and no client trusts it.
+    /// It is meant for testing, and no client trusts it.
     Staging,
     Private,
     Public,

@@ -18,7 +18,7 @@ const LIFE_SPREAD: Duration = HOUR.saturating_mul(4);
 const UNKNOWN_AGE_SPREAD: Duration = HOUR;
 /// The age from which a replacement no longer waits for a moment that costs no packet.
 const OVERDUE: Duration = HOUR.saturating_mul(7 * 24);
-/// The time after each step of a take-over in which no replacement begins. It covers the timeouts and the trial.
+/// The time after each step of a take-over in which no replacement begins. It covers the timeouts and the probation.
 const HOLD: Duration = MINUTE.saturating_mul(2);
 
 /// A box key with its secret, which is wiped when it is dropped.

@@ -105,7 +105,7 @@ fn relays_to(transport: &mut Transport, host: HostId) -> Vec<HostId> {
 pub(super) fn try_path(transport: &mut Transport, host: HostId, path: Path, aim: Aim, now: Instant) {
     let nonce = transport.rng.next_u64();
     let Some(peer) = transport.peers.get_mut(&host) else { return };
-    peer.indirect.add_trial(CandidateProbe { nonce, path, sent: now, aim });
+    peer.indirect.add_probe(CandidateProbe { nonce, path, sent: now, aim });
     transport.send_on(host, &Message::PathProbe { nonce }, path);
 }
 
@@ -114,17 +114,17 @@ pub(super) fn handle_answer(
     transport: &mut Transport,
     host: HostId,
     found: IndirectPath,
-    trial: CandidateProbe,
+    probe: CandidateProbe,
     now: Instant,
 ) -> bool {
     let leads = transport.host() < host;
     let Some(peer) = transport.peers.get_mut(&host) else { return false };
-    let (round_trip, current) = (now.saturating_duration_since(trial.sent), peer.indirect.current());
+    let (round_trip, current) = (now.saturating_duration_since(probe.sent), peer.indirect.current());
     if let IndirectPath::Stream(stream) = found {
         peer.indirect.stream = Some(stream);
     }
     let is_recent = |at: Instant| now.saturating_duration_since(at) < DIRECT_GRACE;
-    let should_switch = match (current, trial.aim, found) {
+    let should_switch = match (current, probe.aim, found) {
         (None, ..) => peer.is_failing() && !peer.indirect.answered_directly.is_some_and(is_recent),
         (Some(current), ..) if current == found => false,
         // Only a stream lets the member relay for this host.
@@ -146,7 +146,7 @@ pub(super) fn handle_answer(
     if current.is_none() {
         punch::begin_search(peer, leads, now);
     }
-    peer.indirect.forget_trials();
+    peer.indirect.forget_probes();
     peer.indirect.in_use = Some((found, since));
     peer.indirect.next_compare = matches!(found, IndirectPath::Relay(_)).then_some(now + COMPARE_EVERY);
     (peer.validated_source, peer.probe, peer.rtt, peer.indirect.faster) = (None, None, Some(round_trip), None);

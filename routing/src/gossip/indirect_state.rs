@@ -7,10 +7,10 @@ use overlay_wire::HostId;
 use overlay_wire::relay::StreamId;
 use serde::{Deserialize, Serialize};
 
-/// How long the answer to a trial may take.
-const TRIAL_LIFE: Duration = Duration::from_secs(3);
-/// The most trials that await their answers, for one member.
-const MAX_TRIALS: usize = 32;
+/// How long the answer to a probe may take.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The most probes that await their answers, for one member.
+const MAX_PROBES: usize = 32;
 
 /// A path to a member through a relay or over TCP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,7 +42,7 @@ impl Path {
     }
 }
 
-/// The reason for a trial, which decides what its answer does.
+/// The reason for a probe, which decides what its answer does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Aim {
     /// The path in use does not answer, so the first other one that does is taken.
@@ -87,7 +87,7 @@ pub(super) struct IndirectPathState {
     /// The indirect path in use, and since when there has been one.
     pub(super) in_use: Option<(IndirectPath, Instant)>,
     pub(super) search: Search,
-    trials: Vec<CandidateProbe>,
+    probes: Vec<CandidateProbe>,
     /// A member that has just reached it, or relayed for it.
     pub(super) helper: Option<HostId>,
     /// The stream on which it has last answered or sent a path probe.
@@ -114,30 +114,30 @@ impl IndirectPathState {
 
     /// Stops using an indirect path. Returns whether there was one.
     pub(super) fn end(&mut self) -> bool {
-        (self.search, self.trials, self.next_compare, self.faster) = Default::default();
+        (self.search, self.probes, self.next_compare, self.faster) = Default::default();
         self.in_use.take().is_some()
     }
 
-    pub(super) fn forget_trials(&mut self) {
-        self.trials.clear();
+    pub(super) fn forget_probes(&mut self) {
+        self.probes.clear();
     }
 
-    pub(super) fn add_trial(&mut self, trial: CandidateProbe) {
-        self.trials.retain(|old| trial.sent.saturating_duration_since(old.sent) < TRIAL_LIFE);
-        if self.trials.len() >= MAX_TRIALS {
-            self.trials.remove(0);
+    pub(super) fn add_probe(&mut self, probe: CandidateProbe) {
+        self.probes.retain(|old| probe.sent.saturating_duration_since(old.sent) < PROBE_TIMEOUT);
+        if self.probes.len() >= MAX_PROBES {
+            self.probes.remove(0);
         }
-        self.trials.push(trial);
+        self.probes.push(probe);
     }
 
-    /// Whether a trial of this path began less than `gap` ago.
+    /// Whether a probe of this path began less than `gap` ago.
     pub(super) fn is_trying(&self, path: Path, gap: Duration, now: Instant) -> bool {
-        self.trials.iter().any(|trial| trial.path == path && now.saturating_duration_since(trial.sent) < gap)
+        self.probes.iter().any(|probe| probe.path == path && now.saturating_duration_since(probe.sent) < gap)
     }
 
-    /// Removes the trial that an answer on this path belongs to.
-    pub(super) fn take_trial(&mut self, nonce: u64, path: Path, now: Instant) -> Option<CandidateProbe> {
-        let at = self.trials.iter().position(|trial| trial.nonce == nonce && trial.path == path)?;
-        Some(self.trials.remove(at)).filter(|trial| now.saturating_duration_since(trial.sent) < TRIAL_LIFE)
+    /// Removes the probe that an answer on this path belongs to.
+    pub(super) fn take_probe(&mut self, nonce: u64, path: Path, now: Instant) -> Option<CandidateProbe> {
+        let at = self.probes.iter().position(|probe| probe.nonce == nonce && probe.path == path)?;
+        Some(self.probes.remove(at)).filter(|probe| now.saturating_duration_since(probe.sent) < PROBE_TIMEOUT)
     }
 }

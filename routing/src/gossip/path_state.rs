@@ -10,7 +10,7 @@ const SHUN: (Duration, Duration) = (Duration::from_secs(300), Duration::from_sec
 #[derive(Debug, Default)]
 pub(super) struct Paths {
     /// Path probes whose answers are awaited, at most one per address.
-    pub(super) trials: Vec<Trial>,
+    pub(super) probes: Vec<PendingPathProbe>,
     /// The preferred address, if we left it because it lost packets while another did not.
     pub(super) shunned: Option<Shunned>,
     /// When the preferred address is next probed, and the interval after that.
@@ -61,7 +61,7 @@ pub(super) struct Shunned {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Trial {
+pub(super) struct PendingPathProbe {
     pub(super) nonce: u64,
     pub(super) to: SocketAddr,
     pub(super) sent: Instant,

@@ -17,7 +17,7 @@ use overlay_wire::{HostId, Prefix};
 use rand_core::RngCore as _;
 
 use super::indirect_state::Path;
-use super::path_state::{Purpose, Trial};
+use super::path_state::{PendingPathProbe, Purpose};
 use super::peer::{MAX_CANDIDATES, Peer};
 use super::peers::Peers;
 use super::reflexive::{Reflexive, is_private};
@@ -25,7 +25,7 @@ use super::transport::Transport;
 use super::view::{Authority, GossipEvent, MemberState};
 
 /// How long the answer to a path probe may take.
-const TRIAL_LIFE: Duration = Duration::from_secs(3);
+const PATH_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How many consecutive answers the preferred address must give before we return to it.
 const RETURN_AFTER: u32 = 3;
 /// The initial and maximum interval between probes of a member's preferred address.
@@ -137,12 +137,12 @@ pub(super) fn note_data_path(transport: &mut Transport, member: HostId, found: D
 fn try_path(transport: &mut Transport, host: HostId, to: SocketAddr, purpose: Purpose, now: Instant) {
     let nonce = transport.rng.next_u64();
     let Some(peer) = transport.peers.get_mut(&host) else { return };
-    let trials = &mut peer.paths.trials;
-    trials.retain(|trial| trial.to != to && now.saturating_duration_since(trial.sent) < TRIAL_LIFE);
-    if trials.len() >= MAX_CANDIDATES {
-        trials.remove(0);
+    let probes = &mut peer.paths.probes;
+    probes.retain(|probe| probe.to != to && now.saturating_duration_since(probe.sent) < PATH_PROBE_TIMEOUT);
+    if probes.len() >= MAX_CANDIDATES {
+        probes.remove(0);
     }
-    trials.push(Trial { nonce, to, sent: now, purpose });
+    probes.push(PendingPathProbe { nonce, to, sent: now, purpose });
     transport.send_on(host, &Message::PathProbe { nonce }, Path::Direct(to));
 }
 
@@ -162,18 +162,18 @@ pub(super) fn handle_path_ack(
 ) -> bool {
     let leads = transport.host() < host;
     let Some(peer) = transport.peers.get_mut(&host).filter(|peer| peer.indirect.in_use.is_none()) else { return false };
-    let is_answered = |trial: &Trial| trial.nonce == nonce && trial.to == from;
-    let Some(at) = peer.paths.trials.iter().position(is_answered) else { return false };
-    let trial = peer.paths.trials[at];
-    if trial.purpose != Purpose::Detour && !leads && !peer.sees_us_at(observed) {
-        // Switching would make the member switch too. Keep the trial as if there had been no answer.
+    let is_answered = |probe: &PendingPathProbe| probe.nonce == nonce && probe.to == from;
+    let Some(at) = peer.paths.probes.iter().position(is_answered) else { return false };
+    let probe = peer.paths.probes[at];
+    if probe.purpose != Purpose::Detour && !leads && !peer.sees_us_at(observed) {
+        // Switching would make the member switch too. Keep the probe as if there had been no answer.
         return false;
     }
-    peer.paths.trials.remove(at);
-    if now.saturating_duration_since(trial.sent) >= TRIAL_LIFE {
+    peer.paths.probes.remove(at);
+    if now.saturating_duration_since(probe.sent) >= PATH_PROBE_TIMEOUT {
         return false;
     }
-    let proven = match trial.purpose {
+    let proven = match probe.purpose {
         Purpose::Detour | Purpose::FirstReturn => true,
         Purpose::Near => {
             (peer.paths.near, peer.paths.next_return, peer.paths.answers) = (Some(from), None, 0);
@@ -185,9 +185,9 @@ pub(super) fn handle_path_ack(
         }
     };
     if proven {
-        peer.paths.trials.clear();
+        peer.paths.probes.clear();
         let home = peer.preferred().filter(|home| peer.endpoint == Some(*home) && from != *home);
-        if let (Purpose::Detour, Some(home)) = (trial.purpose, home) {
+        if let (Purpose::Detour, Some(home)) = (probe.purpose, home) {
             peer.paths.shun(home, now);
         }
         use_path(transport, host, from, now);
@@ -272,7 +272,7 @@ fn probe_preferred(transport: &mut Transport, host: HostId, home: SocketAddr, no
             // The answer may be lost, so retry after one second, then two, four and so on.
             time.max(Duration::from_secs(1))
         } else {
-            if paths.trials.iter().any(|trial| trial.purpose == Purpose::Return) || paths.return_pause.is_zero() {
+            if paths.probes.iter().any(|probe| probe.purpose == Purpose::Return) || paths.return_pause.is_zero() {
                 // The last one was not answered, or this is the first.
                 paths.near.take_if(|_| !paths.return_pause.is_zero());
                 paths.answers = 0;
@@ -283,7 +283,7 @@ fn probe_preferred(transport: &mut Transport, host: HostId, home: SocketAddr, no
             paths.return_pause
         };
         paths.next_return = Some(now + pause);
-        paths.trials.retain(|trial| trial.purpose != Purpose::Return);
+        paths.probes.retain(|probe| probe.purpose != Purpose::Return);
     }
     try_path(transport, host, home, purpose, now);
 }

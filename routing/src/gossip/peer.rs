@@ -298,7 +298,7 @@ impl Peer {
         }
     }
 
-    /// When it next has something due: first contact, the deadline of a probe, the next round, a trial of another path.
+    /// When it next has something due: first contact, the deadline of a probe, the next round, a probe of another path.
     pub(super) fn due(&self) -> Option<Instant> {
         let round = if self.probe.is_some() { None } else { self.verification.next };
         [self.contact.next, self.probe.map(|probe| probe.deadline), round, self.indirect.due()]

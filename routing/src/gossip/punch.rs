@@ -148,7 +148,7 @@ fn punch(transport: &mut Transport, host: HostId, ttl: u8, now: Instant) {
 fn probe(transport: &mut Transport, host: HostId, to: SocketAddr, ttl: u8, now: Instant) {
     let nonce = transport.rng.next_u64();
     let Some(peer) = transport.peers.get_mut(&host) else { return };
-    peer.indirect.add_trial(CandidateProbe { nonce, path: Path::Direct(to), sent: now, aim: Aim::Return });
+    peer.indirect.add_probe(CandidateProbe { nonce, path: Path::Direct(to), sent: now, aim: Aim::Return });
     transport.send_with_ttl(host, &Message::PathProbe { nonce }, to, ttl);
 }
 

@@ -20,7 +20,7 @@ use crate::command::Context;
 use crate::output::{Outcome, Output};
 use report::Report;
 
-/// How long a daemon may take. It compiles all policies twice, and other trials may be ahead in its queue.
+/// How long a daemon may take. It compiles all policies twice, and other dry runs may be ahead in its queue.
 const DAEMON_TIMEOUT: Duration = Duration::from_secs(25);
 
 pub(super) fn run(output: &mut Output, args: &PolicyTry) -> Outcome {
@@ -50,7 +50,7 @@ pub(super) fn run_here(context: &mut Context<'_>) -> Outcome {
         ApiError::new(Code::Invalid, "standard input contains no policy change", error.to_string(), next)
     })?;
     context.client()?.set_timeout(DAEMON_TIMEOUT)?;
-    let trial = context.call(call::kubernetes::Try(request))?;
-    context.output.stream("kubernetes-policy-trial", &trial)?;
+    let dry_run = context.call(call::kubernetes::Try(request))?;
+    context.output.stream("kubernetes-policy-trial", &dry_run)?;
     Ok(exit::OK)
 }

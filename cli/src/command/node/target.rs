@@ -118,9 +118,9 @@ impl Target {
         let loaded = target.shell.run(". \"$work/sudo.sh\"")?;
         target.check(&loaded, "make a named pipe", "free up space in /tmp there")?;
 
-        let trial = target.step(&["true"])?;
-        if trial.code != exit::OK {
-            return Err(no_root(&last_lines(&trial.text)));
+        let probe = target.step(&["true"])?;
+        if probe.code != exit::OK {
+            return Err(no_root(&last_lines(&probe.text)));
         }
         Ok(target)
     }

@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use super::Problem;
 use super::answer::Done;
+use super::dry_run::{DryRunRequest, DryRunResult};
 use super::request_table::requests;
-use super::trial::{PolicyTrial, TrialRequest};
 use crate::time::Timestamp;
 
 requests! {
@@ -52,7 +52,7 @@ requests! {
         /// The active tables.
         Status => changes: false; answer: KubernetesStatus,
         /// Judges the flows of the last hour under changed policies.
-        Try(request: TrialRequest) => changes: false; answer: PolicyTrial,
+        Try(request: DryRunRequest) => changes: false; answer: DryRunResult,
     }
 }
 

@@ -13,6 +13,7 @@ use super::capture::{CaptureRequest, Captured};
 use super::definition::{ChangeReport, DefinitionList, DefinitionRequest, LostVersion, RunningTrial};
 use super::device::{DeviceAdded, DeviceList, DeviceRequest, DeviceTunnel};
 use super::dns::{DnsRequest, DnsStatus};
+use super::dry_run::DryRunResult;
 use super::edge::{EdgeReport, EdgeRequest};
 use super::endpoint::{EndpointInfo, EndpointLease, EndpointRequest, LabelChange};
 use super::engine::EngineReport;
@@ -42,7 +43,6 @@ use super::service::{CheckInfo, Choice, ServiceInfo, ServiceRequest, ServiceResp
 use super::site::{SiteDefinition, SiteDetail, SiteList, SiteRequest, Tapped};
 use super::status::{PeerStatus, Status, VersionInfo};
 use super::trace::{Trace, TraceRequest};
-use super::trial::PolicyTrial;
 use super::upgrade::UpgradeStatus;
 use super::watch::{WatchRequest, Watched, WatchedHosts};
 
@@ -368,7 +368,7 @@ requests! {
         /// The Kubernetes tables in effect.
         Kubernetes(KubernetesStatus),
         /// The effect of changed policies on the flows of this node.
-        PolicyTrial(PolicyTrial),
+        PolicyTrial(DryRunResult),
         /// Networks.
         Networks(Vec<NetworkInfo>),
         /// Addresses of this host.

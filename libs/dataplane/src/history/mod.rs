@@ -8,6 +8,7 @@
 //!   that only pass because a policy is on audit. [`try_policies`] shows them to other network policies.
 
 mod audit;
+mod dry_run;
 mod ends;
 mod interleave;
 mod naming;
@@ -20,7 +21,6 @@ mod suggest;
 mod table;
 #[cfg(test)]
 mod tests;
-mod trial;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -28,13 +28,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 pub use audit::AuditLine;
+pub use dry_run::{Effect, Finding, NodeDryRun, try_policies};
 pub use ends::{Profile, Side, describe_traffic};
 pub use naming::HostRecording;
 pub use recording::{Baseline, Described, Description, Recording, SCAN_INTERVAL};
 pub use replay::{Replay, Replayed, findings, replay, replay_all};
 pub use store::{Remembered, WINDOW};
 pub use suggest::{Scope, Suggestion, SuggestionContext, suggest, suggest_in};
-pub use trial::{Effect, Finding, Trial, try_policies};
 
 use crate::conntrack::{Conntrack, FlowSnapshot};
 use crate::flow_state::FlowState;

@@ -146,7 +146,7 @@ impl Node {
         self.step();
     }
 
-    fn trial(&mut self, key: &str, policy: Option<Policy>) -> Trial {
+    fn report(&mut self, key: &str, policy: Option<Policy>) -> NodeDryRun {
         self.step();
         let flows = self.observer.recall(self.world.now).flows;
         try_policies(&self.tables, [(key.into(), policy)].into(), BTreeMap::new(), flows)
@@ -156,7 +156,7 @@ impl Node {
         let describe = |Finding { flow, effect, .. }| {
             format!("{effect:?} {} {} {} x{}", flow.from, flow.to, flow.tuple.dst_port, flow.connections)
         };
-        let mut found: Vec<_> = self.trial(key, policy).findings.into_iter().map(describe).collect();
+        let mut found: Vec<_> = self.report(key, policy).findings.into_iter().map(describe).collect();
         found.sort();
         found
     }
@@ -197,9 +197,9 @@ fn closing_policy_forbids_only_the_flows_that_it_does_not_allow() {
     }
     let policy = ingress("db", vec![Party::Pods(app("scanner"))]);
     assert_eq!(node.tried("shop/db", Some(policy.clone())), ["Forbidden shop/web-* shop/db 5432 x2"]);
-    let trial = node.trial("shop/db", Some(audited(policy)));
-    assert_eq!(trial.findings[0].why, "NetworkPolicy shop/db isolates the pod, and no ingress rule allows it");
-    assert_eq!(trial.unchanged, 1);
+    let report = node.report("shop/db", Some(audited(policy)));
+    assert_eq!(report.findings[0].why, "NetworkPolicy shop/db isolates the pod, and no ingress rule allows it");
+    assert_eq!(report.unchanged, 1);
 }
 
 #[test]
@@ -208,7 +208,7 @@ fn denied_flow_is_newly_allowed_only_if_both_gates_open() {
     node.apply("shop/web", egress("web", Vec::new()));
     assert!(matches!(node.send(WEB, DB, 5432), Verdict::Drop(_)));
     assert_eq!(node.tried("shop/web", None), ["Allowed shop/web-* shop/db 5432 x1"]);
-    let opened = node.trial("shop/more", Some(egress("web", vec![Party::Pods(app("db"))])));
+    let opened = node.report("shop/more", Some(egress("web", vec![Party::Pods(app("db"))])));
     assert_eq!(opened.findings[0].why, "NetworkPolicy shop/more, egress rule 1 allows it");
     node.apply("shop/db", ingress("db", Vec::new()));
     assert_eq!(node.tried("shop/web", None), [""; 0]);
@@ -220,8 +220,8 @@ fn flows_that_the_overlays_rules_settle_are_not_affected() {
     node.apply("shop/web", egress("web", Vec::new()));
     node.send(SCANNER, DB, 53);
     node.send(WEB, DB, 80);
-    for trial in [node.trial("shop/web", None), node.trial("shop/db", Some(ingress("db", Vec::new())))] {
-        assert_eq!((trial.findings.len(), trial.decided_by_rules), (0, 2));
+    for report in [node.report("shop/web", None), node.report("shop/db", Some(ingress("db", Vec::new())))] {
+        assert_eq!((report.findings.len(), report.decided_by_rules), (0, 2));
     }
 }
 
@@ -260,8 +260,8 @@ fn pods_of_one_workload_stay_apart_for_an_ip_block() {
     node.send(WEB, DB, 5432);
     node.send(OTHER_WEB, DB, 5432);
     let block = Party::Block { range: prefix("10.42.1.5/32"), except: Vec::new() };
-    let trial = node.trial("shop/db", Some(ingress("db", vec![block])));
-    assert_eq!((trial.findings.len(), trial.findings[0].flow.tuple.src, trial.unchanged), (1, ip(OTHER_WEB), 1));
+    let report = node.report("shop/db", Some(ingress("db", vec![block])));
+    assert_eq!((report.findings.len(), report.findings[0].flow.tuple.src, report.unchanged), (1, ip(OTHER_WEB), 1));
 }
 
 #[test]
@@ -284,7 +284,7 @@ fn unknown_pod_is_asked_for_once_and_filled_in_unless_it_comes_late() {
         let mut node = Node::new("default members");
         node.send(WEB, "10.42.2.9", 80);
         let closing = || Some(ingress("late", Vec::new()));
-        assert_eq!(node.trial("shop/late", closing()).unknown_pods, 1);
+        assert_eq!(node.report("shop/late", closing()).unknown_pods, 1);
         assert_eq!(node.observer.poll_wanted(node.world.now), [ip("10.42.2.9")]);
         assert!(node.observer.poll_wanted(node.world.now).is_empty());
         node.wait(delay);
@@ -300,7 +300,7 @@ fn connection_from_another_node_is_listed_here_and_counted_there() {
     let mut node = Node::new("default members");
     node.send(DB, WEB, 80);
     assert_eq!(node.tried("shop/web", Some(ingress("web", Vec::new()))), ["Forbidden shop/db shop/web-* 80 x1"]);
-    assert_eq!(node.trial("shop/none", None).unchanged, 0);
+    assert_eq!(node.report("shop/none", None).unchanged, 0);
 }
 
 #[test]
@@ -348,7 +348,7 @@ fn scanning_pod_pushes_out_only_its_own_history_and_every_loss_is_counted() {
     let Recollection { flows, missed, .. } = node.observer.recall(node.world.now);
     assert!((store::CAPACITY / 2..=store::CAPACITY).contains(&flows.len()), "{}", flows.len());
     assert_eq!(flows.iter().map(|flow| flow.connections).sum::<u64>() + missed, 1 + 40 * 1501);
-    let findings = node.trial("shop/db", Some(ingress("db", Vec::new()))).findings;
+    let findings = node.report("shop/db", Some(ingress("db", Vec::new()))).findings;
     let first_of_web = findings[..4].iter().filter(|it| it.flow.tuple.src == ip(WEB));
     assert_eq!(first_of_web.map(|it| it.flow.connections).collect::<Vec<_>>(), [40, 1]);
 }

@@ -167,17 +167,17 @@ impl Gossip {
 
     fn handle_path_ack(&mut self, host: HostId, from: Path, answer: (u64, Option<SocketAddr>), now: Instant) {
         let (transport, (nonce, observed)) = (&mut self.transport, answer);
-        let trial = transport.peers.get_mut(&host).and_then(|peer| peer.indirect.take_trial(nonce, from, now));
-        match (from, trial) {
-            (Path::IndirectPath(found), Some(trial))
-                if indirect_path::handle_answer(transport, host, found, trial, now) =>
+        let probe = transport.peers.get_mut(&host).and_then(|peer| peer.indirect.take_probe(nonce, from, now));
+        match (from, probe) {
+            (Path::IndirectPath(found), Some(probe))
+                if indirect_path::handle_answer(transport, host, found, probe, now) =>
             {
                 self.member_answers(host, now);
                 spread::answer_wants(&mut self.transport, &self.store, host, now);
             }
             (Path::IndirectPath(_), _) => {}
-            (Path::Direct(from), Some(trial)) => {
-                let round_trip = now.saturating_duration_since(trial.sent);
+            (Path::Direct(from), Some(probe)) => {
+                let round_trip = now.saturating_duration_since(probe.sent);
                 if punch::handle_direct_answer(transport, host, from, round_trip, now) {
                     self.member_answers(host, now);
                 }

@@ -25,7 +25,7 @@ use serde_json::{Value, json};
 pub(super) use self::assessment::Assessment;
 use self::counterpart::{BUFFERING, LIMIT_STATUS, NGINX_PREFIX, Scope, UNDERSCORES};
 use self::installed::{Installed, merge};
-use self::listed::Trial;
+use self::listed::IngressDryRun;
 use self::origins::{Origin, Placement};
 use self::report::CHECK;
 pub(super) use self::report::Report;
@@ -72,7 +72,7 @@ struct Class<'a> {
 }
 
 impl Class<'_> {
-    fn translate(&self, settings: &Value, members: &[&Placement<'_>]) -> Trial {
+    fn translate(&self, settings: &Value, members: &[&Placement<'_>]) -> IngressDryRun {
         listed::translate(self.cluster, self.installed, settings, self.name, members)
     }
 
@@ -86,9 +86,9 @@ impl Class<'_> {
         let differences = self.origin.map_or(&[][..], |origin| &origin.counterpart.differences);
         let gaps = self.installed.gaps(self.name, &report.values["gateway"]["classes"][self.name]);
         for member in &self.members {
-            let (trial, settings) =
+            let (dry_run, settings) =
                 if is_served(member) { (&today, &self.installed.settings) } else { (&afterwards, settings) };
-            let mut assessment = Assessment::new(member, trial, &settings["classes"][self.name], differences);
+            let mut assessment = Assessment::new(member, dry_run, &settings["classes"][self.name], differences);
             if is_served(member) {
                 assessment.foresee(member.ingress, &afterwards);
                 note_gaps(&gaps, member.ingress, &mut assessment);

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use overlay_control::api::{ApiError, TrialRequest};
+use overlay_control::api::{ApiError, DryRunRequest};
 use overlay_control::codes::Code;
 use overlay_control::frame::MAX_REQUEST_BYTES;
 use overlay_formats::objects::{NodeObject, PolicyObject};
@@ -32,7 +32,7 @@ const MAX_QUOTED_LINES: usize = 10;
 
 #[derive(Debug, Default)]
 pub(super) struct Change {
-    pub(super) request: TrialRequest,
+    pub(super) request: DryRunRequest,
     /// The parts of the policies that would not be enforced as they are written.
     pub(super) warnings: Vec<String>,
 }

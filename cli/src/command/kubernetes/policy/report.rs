@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use overlay_control::Timestamp;
-use overlay_control::api::{PolicyTrial, TrialEffect, TriedFlow};
+use overlay_control::api::{DryRunEffect, DryRunResult, TriedFlow};
 use overlay_control::codes::exit;
 use serde::Serialize;
 
@@ -54,38 +54,38 @@ pub(super) struct Watch {
 }
 
 impl Report {
-    pub(super) fn merge(change: Change, answers: Answers<PolicyTrial>) -> Self {
+    pub(super) fn merge(change: Change, answers: Answers<DryRunResult>) -> Self {
         let mut policies = change.request.policies.values();
         let concerns_egress = policies.any(|policy| policy.as_ref().is_none_or(|policy| policy.egress.is_some()));
         let mut report = Self { warnings: change.warnings, concerns_egress, ..Self::default() };
         let mut alike: BTreeMap<_, Vec<TriedFlow>> = BTreeMap::new();
         for (node, answer) in answers {
-            let trial = match answer {
-                Ok(trial) => trial,
+            let dry_run = match answer {
+                Ok(dry_run) => dry_run,
                 Err(why) => {
                     report.unanswered.insert(node, why);
                     continue;
                 }
             };
-            report.unchanged = report.unchanged.saturating_add(trial.unchanged);
-            report.decided_by_rules = report.decided_by_rules.saturating_add(trial.decided_by_rules);
-            report.unknown_pods = report.unknown_pods.saturating_add(trial.unknown_pods);
+            report.unchanged = report.unchanged.saturating_add(dry_run.unchanged);
+            report.decided_by_rules = report.decided_by_rules.saturating_add(dry_run.decided_by_rules);
+            report.unknown_pods = report.unknown_pods.saturating_add(dry_run.unknown_pods);
             let watch = Watch {
-                watching_since: trial.watching_since,
-                watched_seconds: trial.watched_seconds,
-                not_remembered: trial.not_remembered,
-                not_listed: trial.not_listed,
+                watching_since: dry_run.watching_since,
+                watched_seconds: dry_run.watched_seconds,
+                not_remembered: dry_run.not_remembered,
+                not_listed: dry_run.not_listed,
             };
             report.nodes.insert(node, watch);
-            for flow in trial.flows {
+            for flow in dry_run.flows {
                 let key = [&flow.from, &flow.to, &flow.port, &flow.why].map(String::clone);
                 alike.entry((flow.effect, key)).or_default().push(flow);
             }
         }
         for ((effect, _), flows) in alike {
             let rows = match effect {
-                TrialEffect::Forbidden => &mut report.forbidden,
-                TrialEffect::Allowed => &mut report.allowed,
+                DryRunEffect::Forbidden => &mut report.forbidden,
+                DryRunEffect::Allowed => &mut report.allowed,
             };
             rows.extend(row(&flows));
         }

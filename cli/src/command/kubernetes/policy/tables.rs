@@ -1,4 +1,4 @@
-//! Prints the result of a trial for people. Rows that differ only in a port or an address are folded when there are many.
+//! Prints the result of a dry run for people. Rows that differ only in a port or an address are folded when there are many.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::counterpart::{Difference, Scope, entries};
-use super::listed::Trial;
+use super::listed::IngressDryRun;
 use super::origins::Placement;
 use super::patterns::Patterns;
 use crate::command::kubernetes::check::api::Ingress;
@@ -35,18 +35,18 @@ pub(crate) struct Assessment {
 }
 
 impl Assessment {
-    /// `class_values` is the entry of `gateway.classes` with which the trial ran.
+    /// `class_values` is the entry of `gateway.classes` that the dry run used.
     pub(super) fn new(
         placement: &Placement<'_>,
-        trial: &Trial,
+        dry_run: &IngressDryRun,
         class_values: &Value,
         differences: &[Difference],
     ) -> Self {
         let ingress = placement.ingress;
         let key = ingress.key();
-        let translated = trial.verdicts.get(&key).cloned().unwrap_or_default();
+        let translated = dry_run.verdicts.get(&key).cloned().unwrap_or_default();
         let named = named_objects(ingress, class_values);
-        let unread = trial.unread.keys().filter(|object| named.contains(&object.key));
+        let unread = dry_run.unread.keys().filter(|object| named.contains(&object.key));
 
         let mut assessment = Self {
             name: key.to_string(),
@@ -61,7 +61,7 @@ impl Assessment {
         for why in translated.differences().map(ToString::to_string).chain(placement.difference.clone()) {
             assessment.differs(why);
         }
-        if let Some(error) = &trial.settings_error {
+        if let Some(error) = &dry_run.settings_error {
             assessment.differs(format!("the controller does not start with the values of its class: {error}"));
         }
 
@@ -79,7 +79,7 @@ impl Assessment {
     }
 
     /// Adds the faults that a served Ingress gets from the printed values, or from the Ingresses that join its class.
-    pub(super) fn foresee(&mut self, ingress: &Ingress, afterwards: &Trial) {
+    pub(super) fn foresee(&mut self, ingress: &Ingress, afterwards: &IngressDryRun) {
         let Some(later) = afterwards.verdicts.get(&ingress.key()) else { return };
 
         let refusals = later.refusals.iter().map(|why| ("is refused", why.to_string()));

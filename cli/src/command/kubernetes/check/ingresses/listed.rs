@@ -29,7 +29,7 @@ const DEFAULT_DOMAIN: &str = "overlay.internal";
 
 /// The result of translating the Ingresses of one class.
 #[derive(Default)]
-pub(super) struct Trial {
+pub(super) struct IngressDryRun {
     pub(super) verdicts: BTreeMap<Key, Verdict>,
     /// The names that backends lead to, and that `gateway.externalNames` does not allow.
     pub(super) forbidden_names: BTreeSet<String>,
@@ -46,7 +46,7 @@ pub(super) fn translate(
     settings: &Value,
     class: &str,
     members: &[&Placement<'_>],
-) -> Trial {
+) -> IngressDryRun {
     let mut domains = AllowedDomains::deserialize(settings).unwrap_or_default();
     if domains.overlay_domain.is_empty() {
         domains.overlay_domain = DEFAULT_DOMAIN.to_owned();
@@ -56,7 +56,7 @@ pub(super) fn translate(
         named: &inputs.named,
         domains,
         classes: if class == MAIN_CLASS { installed.shared_classes.clone() } else { BTreeSet::new() },
-        trial: RefCell::default(),
+        dry_run: RefCell::default(),
     };
 
     let class_settings = class_settings(&settings["classes"][class]);
@@ -64,7 +64,7 @@ pub(super) fn translate(
     let objects: Vec<_> = members.iter().filter_map(|member| object_of(member, inputs)).collect();
     let translation =
         ingress::translate(&objects, &class_settings.unwrap_or_default(), &mut cluster, &mut IngressCache::default());
-    Trial { verdicts: translation.verdicts, settings_error, ..cluster.trial.into_inner() }
+    IngressDryRun { verdicts: translation.verdicts, settings_error, ..cluster.dry_run.into_inner() }
 }
 
 fn class_settings(values: &Value) -> Result<ClassSettings, String> {
@@ -95,7 +95,7 @@ struct ListedCluster<'a> {
     named: &'a NamedObjects,
     domains: AllowedDomains,
     classes: BTreeSet<&'a str>,
-    trial: RefCell<Trial>,
+    dry_run: RefCell<IngressDryRun>,
 }
 
 impl ListedCluster<'_> {
@@ -103,7 +103,7 @@ impl ListedCluster<'_> {
     fn data(&self, kind: Kind, key: &Key) -> Option<&Value> {
         let data = self.named.data(kind, key);
         if let Err(why) = data {
-            self.trial.borrow_mut().unread.insert(Reference { kind, key: key.clone() }, why.to_owned());
+            self.dry_run.borrow_mut().unread.insert(Reference { kind, key: key.clone() }, why.to_owned());
         }
         data.ok()
     }
@@ -126,7 +126,7 @@ impl Cluster for ListedCluster<'_> {
         let service = services.get(key).ok_or_else(|| ServiceError::NotFound(key.clone()))?;
         let resolved = service.resolve(key, port, Transport::Tcp, &self.domains);
         if let Err(ServiceError::ForbiddenName { name, .. }) = &resolved {
-            self.trial.borrow_mut().forbidden_names.insert(name.clone());
+            self.dry_run.borrow_mut().forbidden_names.insert(name.clone());
         }
         Ok(resolved?.pool)
     }

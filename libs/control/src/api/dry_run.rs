@@ -10,7 +10,7 @@ use crate::time::Timestamp;
 
 /// The change to try.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TrialRequest {
+pub struct DryRunRequest {
     /// Each replaces the policy with its key, and `None` removes it. They count as enforced even if they are on audit.
     pub policies: BTreeMap<String, Option<Policy>>,
     /// The nodes that they select. A daemon that knows the nodes already uses its own table.
@@ -22,7 +22,7 @@ pub struct TrialRequest {
 ///
 /// The numbers are connections. One between two nodes counts only on its source's node, so the numbers of all nodes can be added.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PolicyTrial {
+pub struct DryRunResult {
     /// The start of the node's history. The history is in memory, so a restart of overlayd empties it.
     pub watching_since: Timestamp,
     /// How far back the history reaches; an hour at most.
@@ -44,7 +44,7 @@ pub struct PolicyTrial {
 /// The effect of a change on a flow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum TrialEffect {
+pub enum DryRunEffect {
     /// It passes now, and would not.
     Forbidden,
     /// It does not pass now, and would.
@@ -55,7 +55,7 @@ pub enum TrialEffect {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TriedFlow {
     /// The effect on them.
-    pub effect: TrialEffect,
+    pub effect: DryRunEffect,
     /// `NAMESPACE/POD`, a pattern such as `shop/web-*` for the pods of a controller, or an address.
     pub from: String,
     /// The same for the destination.

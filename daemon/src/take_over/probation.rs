@@ -1,4 +1,4 @@
-//! The successor's trial: it shows that it lives and reaches the members, until its predecessor commits.
+//! The successor's probation: it shows that it lives and reaches the members, until its predecessor commits.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -22,7 +22,7 @@ use crate::process::upgrades::{Upgrades, failure};
 use crate::state::gossip_view::GossipView;
 
 /// How long a predecessor watches its successor.
-pub(super) const TRIAL: Duration = Duration::from_secs(10);
+pub(super) const PROBATION: Duration = Duration::from_secs(10);
 /// How long a successor may take to reach the members: one that has its sessions, and one that has started afresh.
 const PROVEN_WITHIN: Duration = Duration::from_secs(5);
 pub(super) const PROVEN_WITHIN_AFTER_RESTART: Duration = Duration::from_secs(15);
@@ -31,7 +31,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The state of a daemon that has a predecessor.
 #[derive(Debug)]
-pub(crate) struct Trial {
+pub(crate) struct Probation {
     link: Arc<Link>,
     /// The predecessor's release, and why it stopped first, if it did.
     software: String,
@@ -45,8 +45,8 @@ pub(crate) struct Trial {
     pub(crate) is_stuck: AtomicBool,
 }
 
-impl Trial {
-    /// Prepares the trial. This daemon may write from now on if its predecessor has stopped and can read what it writes.
+impl Probation {
+    /// Prepares the probation. This daemon may write from now on if its predecessor has stopped and can read what it writes.
     pub(crate) fn new(offered: Offered) -> Arc<Self> {
         let Offered { predecessor, software, state_formats, reached, stopped_because, .. } = offered;
         IS_MAIN_PROCESS.store(!predecessor.is_parent, Relaxed);
@@ -68,16 +68,16 @@ impl Trial {
         upgrades: &Arc<Upgrades>,
         descriptors: &Arc<Descriptors>,
     ) -> Result<(), ApiError> {
-        upgrades.begin_trial(TakeOver {
+        upgrades.begin_probation(TakeOver {
             from: self.software.clone(),
             restarted_because: self.stopped_because.clone(),
             ..took_over
         });
-        let (trial, upgrades, descriptors) = (Arc::clone(self), Arc::clone(upgrades), Arc::clone(descriptors));
+        let (probation, upgrades, descriptors) = (Arc::clone(self), Arc::clone(upgrades), Arc::clone(descriptors));
         // On a thread of its own, so that a daemon whose main thread hangs lets go of the host too.
         let await_verdict = move || {
             loop {
-                match trial.link.receive_message(TRIAL) {
+                match probation.link.receive_message(PROBATION) {
                     Err(LinkError::Silent(_)) => {}
                     // A predecessor that has died cannot take the host back.
                     Ok(Message::Commit) | Err(LinkError::Closed) => break,
@@ -95,13 +95,15 @@ impl Trial {
             durable::allow_writes();
             descriptors.own_files();
             upgrades.commit();
-            trial.is_committed.send_replace(true);
+            probation.is_committed.send_replace(true);
         };
         let thread = std::thread::Builder::new().name("trial".into());
         thread.spawn(await_verdict).map_err(|error| failure("the successor's probation cannot begin", error))?;
-        let trial = Arc::clone(self);
+        let probation = Arc::clone(self);
         tokio::spawn(async move {
-            while !trial.is_committed() && (trial.is_stuck.load(Relaxed) || trial.link.send(&Message::Alive).is_ok()) {
+            while !probation.is_committed()
+                && (probation.is_stuck.load(Relaxed) || probation.link.send(&Message::Alive).is_ok())
+            {
                 tokio::time::sleep(ALIVE_EVERY).await;
             }
         });
@@ -117,7 +119,7 @@ impl Trial {
         let _ = self.is_committed.subscribe().wait_for(|is_committed| *is_committed).await;
     }
 
-    /// Waits until data probes come back from these members, or the trial is over.
+    /// Waits until data probes come back from these members, or the probation is over.
     ///
     /// # Errors
     /// With the names of those that stay silent although they are not gone.
@@ -148,7 +150,7 @@ impl Trial {
 
     /// Tells the predecessor that all members are reached, and waits until this daemon may write state.
     pub(crate) async fn prove(&self) {
-        // If the predecessor is gone, the trial's thread commits.
+        // If the predecessor is gone, the probation's thread commits.
         let _ = self.link.send(&Message::Proven);
         if self.has_newer_formats {
             self.committed().await;

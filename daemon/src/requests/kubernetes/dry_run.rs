@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use overlay_control::api::{PolicyTrial, Response, TrialEffect, TrialRequest, TriedFlow};
+use overlay_control::api::{DryRunEffect, DryRunRequest, DryRunResult, Response, TriedFlow};
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::history::{Effect, Finding, Recollection, WINDOW, describe_traffic, try_policies};
 use overlay_wire::kubernetes::policy::PolicyTables;
@@ -18,9 +18,9 @@ const MAX_FLOWS: usize = 1000;
 pub(crate) async fn run(
     keeper: &HistoryKeeper,
     state: &KubernetesState,
-    request: TrialRequest,
+    request: DryRunRequest,
 ) -> Result<Response, ApiError> {
-    let guard = Arc::clone(&keeper.history.trial).lock_owned().await;
+    let guard = Arc::clone(&keeper.history.dry_run_lock).lock_owned().await;
     let recollection = keeper.recall().await;
     let tables = state.receiver.lock().tables().policy().cloned();
     let (Some(recollection), Some(tables)) = (recollection, tables) else {
@@ -39,11 +39,11 @@ pub(crate) async fn run(
     tokio::task::spawn_blocking(work).await.map_err(|error| internal("the policies could not be tried", error))
 }
 
-fn judge(tables: &PolicyTables, request: TrialRequest, recollection: Recollection) -> PolicyTrial {
+fn judge(tables: &PolicyTables, request: DryRunRequest, recollection: Recollection) -> DryRunResult {
     let Recollection { watched, flows, missed } = recollection;
-    let trial = try_policies(tables, request.policies, request.nodes, flows);
+    let dry_run = try_policies(tables, request.policies, request.nodes, flows);
     let (mut listed, mut not_listed) = (BTreeMap::<_, TriedFlow>::new(), 0);
-    for finding in trial.findings {
+    for finding in dry_run.findings {
         let (connections, flow) = (finding.flow.connections, tried_flow(finding));
         let key = (flow.effect, [&flow.from, &flow.to, &flow.port, &flow.why].map(String::clone));
         if let Some(known) = listed.get_mut(&key) {
@@ -57,13 +57,13 @@ fn judge(tables: &PolicyTables, request: TrialRequest, recollection: Recollectio
             not_listed += connections;
         }
     }
-    PolicyTrial {
+    DryRunResult {
         watching_since: SystemTime::now().checked_sub(watched).unwrap_or(SystemTime::UNIX_EPOCH).into(),
         watched_seconds: watched.min(WINDOW).as_secs(),
         flows: listed.into_values().collect(),
-        unchanged: trial.unchanged,
-        decided_by_rules: trial.decided_by_rules,
-        unknown_pods: trial.unknown_pods,
+        unchanged: dry_run.unchanged,
+        decided_by_rules: dry_run.decided_by_rules,
+        unknown_pods: dry_run.unknown_pods,
         not_remembered: missed,
         not_listed,
     }
@@ -72,8 +72,8 @@ fn judge(tables: &PolicyTables, request: TrialRequest, recollection: Recollectio
 fn tried_flow(Finding { flow, effect, why }: Finding) -> TriedFlow {
     TriedFlow {
         effect: match effect {
-            Effect::Forbidden => TrialEffect::Forbidden,
-            Effect::Allowed => TrialEffect::Allowed,
+            Effect::Forbidden => DryRunEffect::Forbidden,
+            Effect::Allowed => DryRunEffect::Allowed,
         },
         from: flow.from.to_string(),
         to: flow.to.to_string(),

@@ -39,7 +39,7 @@ pub struct Finding {
 ///
 /// The numbers are connections. One between two nodes counts only on its source's node, so the numbers of all nodes can be added.
 #[derive(Debug, Default)]
-pub struct Trial {
+pub struct NodeDryRun {
     /// The affected flows, interleaved by source namespace and pod so that the list can be truncated fairly.
     pub findings: Vec<Finding>,
     /// Flows whose outcome stays.
@@ -58,31 +58,31 @@ pub fn try_policies(
     mut policies: BTreeMap<String, Option<Policy>>,
     nodes: BTreeMap<String, SelectableNode>,
     flows: Vec<Remembered>,
-) -> Trial {
+) -> NodeDryRun {
     policies.values_mut().flatten().for_each(|policy| policy.audit = false);
     let domains = domains(tables.policies.values().map(AsRef::as_ref).chain(policies.values().flatten()));
     let nodes = nodes.into_iter().filter(|_| tables.nodes.is_empty()).map(|(name, node)| (name, Some(node))).collect();
     let mut changed = tables.clone();
     changed.apply(PolicyChanges { policies, nodes, ..PolicyChanges::default() });
     let mut versions = Versions { before: Judge::new(tables), after: Judge::new(&changed), domains };
-    let mut trial = Trial::default();
+    let mut dry_run = NodeDryRun::default();
     for flow in flows {
         let counts_here = flow.from.is_own() || matches!(flow.from, Side::Address(_));
         let counter = match versions.compare(&flow) {
             Comparison::Differs(effect, why) => {
-                trial.findings.push(Finding { flow, effect, why });
+                dry_run.findings.push(Finding { flow, effect, why });
                 continue;
             }
-            Comparison::Same => &mut trial.unchanged,
-            Comparison::UpToRules => &mut trial.decided_by_rules,
-            Comparison::UnknownPod => &mut trial.unknown_pods,
+            Comparison::Same => &mut dry_run.unchanged,
+            Comparison::UpToRules => &mut dry_run.decided_by_rules,
+            Comparison::UnknownPod => &mut dry_run.unknown_pods,
         };
         *counter += if counts_here { flow.connections } else { 0 };
     }
-    trial.findings.sort_by_key(|finding| Reverse(finding.flow.connections));
-    let findings = interleave_by_owner(trial.findings, |it| ((it.effect, it.flow.from.key()), 1));
-    trial.findings = interleave_by_owner(findings, |it| ((it.effect, it.flow.from.namespace().to_owned()), 1));
-    trial
+    dry_run.findings.sort_by_key(|finding| Reverse(finding.flow.connections));
+    let findings = interleave_by_owner(dry_run.findings, |it| ((it.effect, it.flow.from.key()), 1));
+    dry_run.findings = interleave_by_owner(findings, |it| ((it.effect, it.flow.from.namespace().to_owned()), 1));
+    dry_run
 }
 
 enum Comparison {
