@@ -9,7 +9,7 @@ use overlay_wire::{HostId, PeerIndex};
 use parking_lot::Mutex;
 
 /// The retired indexes that wait before one is used again. By then no packet, flow or table names it any more.
-const RESTING_INDEXES: usize = 1024;
+const COOLDOWN_INDEXES: usize = 1024;
 
 /// The peers, by kind and by index.
 #[derive(Debug, Default)]
@@ -34,7 +34,7 @@ impl PeerTable {
             return Arc::clone(peer.value());
         }
         let mut order = self.order.lock();
-        let reused = if order.retired.len() > RESTING_INDEXES { order.retired.pop_front() } else { None };
+        let reused = if order.retired.len() > COOLDOWN_INDEXES { order.retired.pop_front() } else { None };
         let index = reused.unwrap_or(PeerIndex(order.all.len() as u32));
         let receiver = loop {
             let candidate = random() >> 8;
@@ -97,6 +97,6 @@ mod tests {
             assert!(Arc::ptr_eq(&table.all_peers()[peer.index.0 as usize], &peer));
             table.retire(host);
         }
-        assert_eq!(table.all_peers().len(), RESTING_INDEXES + 1);
+        assert_eq!(table.all_peers().len(), COOLDOWN_INDEXES + 1);
     }
 }

@@ -65,7 +65,7 @@ pub(super) fn search_again(peer: &mut Peer, now: Instant) {
     }
 }
 
-fn is_resting(peer: &Peer, now: Instant) -> bool {
+fn is_in_cooldown(peer: &Peer, now: Instant) -> bool {
     peer.indirect.search.rests_until.is_some_and(|until| now < until)
 }
 
@@ -121,7 +121,7 @@ pub(super) fn handle_punch(
         transport.outbox.counters.rate_limited += 1;
         return;
     }
-    if is_resting(peer, now) {
+    if is_in_cooldown(peer, now) {
         return;
     }
     if !leads && peer.indirect.in_use.is_some() {
@@ -156,7 +156,7 @@ fn probe(transport: &mut Transport, host: HostId, to: SocketAddr, ttl: u8, now: 
 pub(super) fn handle_direct_datagram(transport: &mut Transport, host: HostId, from: SocketAddr, now: Instant) {
     let is_worth_it = |peer: &Peer| {
         peer.indirect.in_use.is_some()
-            && !is_resting(peer, now)
+            && !is_in_cooldown(peer, now)
             && peer.indirect.search.next_check.is_none()
             && !peer.indirect.is_trying(Path::Direct(from), STEP / 2, now)
     };
@@ -176,7 +176,7 @@ pub(super) fn handle_direct_answer(
     let Some(peer) = transport.peers.get_mut(&host) else { return false };
     let (Some((_, since)), is_failing) = (peer.indirect.in_use, peer.is_failing()) else { return false };
     let is_recent = |at: Instant| now.saturating_duration_since(at) < ANSWERS_LAST;
-    if is_resting(peer, now) && !is_failing {
+    if is_in_cooldown(peer, now) && !is_failing {
         return false;
     }
     let search = &mut peer.indirect.search;

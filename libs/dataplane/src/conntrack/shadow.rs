@@ -26,7 +26,7 @@ impl Conntrack {
                 // Either end may turn out to be the source of a new flow. If it has used up its share, an idle flow is
                 // evicted.
                 for source in [key.source(), key.reversed().source()] {
-                    if !self.shares.allows(source) && real.has_resting(source, now) {
+                    if !self.shares.allows(source) && real.has_idle_from(source, now) {
                         shares.remove(source);
                         has_space = true;
                     }

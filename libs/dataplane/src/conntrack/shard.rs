@@ -202,7 +202,7 @@ impl Shard {
     }
 
     /// Whether [`Self::evict_idle_from`] would find one.
-    pub(super) fn has_resting(&self, source: [u64; 2], now: Tick) -> bool {
+    pub(super) fn has_idle_from(&self, source: [u64; 2], now: Tick) -> bool {
         let slots = self.entries.len();
         (0..SEARCH_OWN.min(slots)).any(|step| self.entries[(self.sweep + step) % slots].rests_of(source, now))
     }

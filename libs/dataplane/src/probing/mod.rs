@@ -98,7 +98,7 @@ struct Sent {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 enum Stage {
     #[default]
-    Resting,
+    Idle,
     Size,
     Runs,
 }
@@ -143,7 +143,7 @@ impl PathProber {
     /// Whether a check is in progress.
     #[must_use]
     pub fn is_checking(&self) -> bool {
-        self.stage != Stage::Resting
+        self.stage != Stage::Idle
     }
 
     /// Records an answer. Late answers count as long as their check is still in progress.
@@ -159,19 +159,19 @@ impl PathProber {
         if self.path != Some(*path) {
             // The findings stay until the new check has its own: a wrong guess costs less than a black hole.
             (self.path, self.due, self.skip_runs, self.backoff) = (Some(*path), None, 0, 0);
-            self.enter(Stage::Resting);
+            self.enter(Stage::Idle);
         }
         if self.due.is_some_and(|due| now < due) {
             return None;
         }
         match self.stage {
-            Stage::Resting => self.enter(Stage::Size),
+            Stage::Idle => self.enter(Stage::Size),
             Stage::Size => self.judge_size(path),
             Stage::Runs => self.judge_runs(),
         }
         let known = self.known_size(path);
         let planned = match self.stage {
-            Stage::Resting => {
+            Stage::Idle => {
                 self.due = Some(now + pace.every);
                 return None;
             }
@@ -198,7 +198,7 @@ impl PathProber {
             None => {}
         }
         self.skip_runs = self.skip_runs.saturating_sub(1);
-        self.enter(if path.has_runs && self.skip_runs == 0 { Stage::Runs } else { Stage::Resting });
+        self.enter(if path.has_runs && self.skip_runs == 0 { Stage::Runs } else { Stage::Idle });
     }
 
     fn judge_runs(&mut self) {
@@ -211,7 +211,7 @@ impl PathProber {
                 (self.findings.runs, self.skip_runs) = (Runs::Spoiled, self.backoff);
             }
         }
-        self.enter(Stage::Resting);
+        self.enter(Stage::Idle);
     }
 
     /// Gives the probes of a round their sequence numbers, and remembers them.

@@ -76,7 +76,7 @@ pub(crate) enum Phase {
     Open,
     /// An answered datagram flow that has been idle for some seconds. It may resume, but does not count against the
     /// backend.
-    Resting,
+    Idle,
     /// Both ends have closed, or one has aborted.
     Closing,
 }
@@ -87,9 +87,9 @@ impl Phase {
     fn timeout_ms(self, protocol: u8, half_closed: bool) -> u64 {
         1000 * match (self, is_connection(protocol)) {
             (Self::Opening, _) => 30,
-            (Self::Open | Self::Resting, true) if half_closed => 3600,
-            (Self::Open | Self::Resting, true) => 24 * 3600,
-            (Self::Open | Self::Resting, false) => 180,
+            (Self::Open | Self::Idle, true) if half_closed => 3600,
+            (Self::Open | Self::Idle, true) => 24 * 3600,
+            (Self::Open | Self::Idle, false) => 180,
             (Self::Closing, true) => 120,
             (Self::Closing, false) => 1,
         }
@@ -376,7 +376,7 @@ impl Flow {
 
     pub(crate) fn touch(&mut self, now_ms: u64) {
         self.used_ms = now_ms;
-        if self.phase == Phase::Resting {
+        if self.phase == Phase::Idle {
             self.enter(Phase::Open);
         }
     }
@@ -655,7 +655,7 @@ impl Shard {
                 flow.enter(Phase::Closing);
                 self.remove(at as u32);
             } else if flow.phase == Phase::Open && flow.is_quiet(now_ms) {
-                flow.enter(Phase::Resting);
+                flow.enter(Phase::Idle);
             }
         }
     }

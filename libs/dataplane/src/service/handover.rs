@@ -63,7 +63,7 @@ impl Translator {
             let frontend = services.find_for(client.ip(), vip, flow.protocol);
             let is_known = flow.is_detour() || services.is_virtual(vip.ip()) || services.is_external(vip.ip());
             let is_here = context.tables.owners.lookup(client.ip()) == Some(&Route::Local);
-            let is_steady = matches!(flow.phase, Phase::Open | Phase::Resting) && flow.fins == 0;
+            let is_steady = matches!(flow.phase, Phase::Open | Phase::Idle) && flow.fins == 0;
             let is_eligible = found == Translation::None
                 && is_known
                 && (is_here || context.is_outside_client(client.ip()))

@@ -694,7 +694,7 @@ impl Translator {
         for part in 0..super::flows::SHARDS {
             let Some(shard) = self.flows.nth(part) else { break };
             let is_open =
-                |flow: &&Flow| matches!(flow.phase, Phase::Open | Phase::Resting) && flow.unacknowledged.is_none();
+                |flow: &&Flow| matches!(flow.phase, Phase::Open | Phase::Idle) && flow.unacknowledged.is_none();
             all.extend(shard.iter().filter(is_open).map(|flow| flow.to_saved(now_ms)));
         }
         all

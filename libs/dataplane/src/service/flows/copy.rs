@@ -19,7 +19,7 @@ const CHANGE_BYTES: usize = 124;
 const FLOW: u8 = 0;
 const REMOVAL: u8 = 1;
 const AFFINITY: u8 = 2;
-const PHASES: [Phase; 4] = [Phase::Opening, Phase::Open, Phase::Resting, Phase::Closing];
+const PHASES: [Phase; 4] = [Phase::Opening, Phase::Open, Phase::Idle, Phase::Closing];
 /// The marks. The lowest two bits say which ends have sent FIN.
 const FINS: u8 = 3;
 const OUTSIDE: u8 = 4;

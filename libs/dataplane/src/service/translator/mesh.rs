@@ -366,7 +366,7 @@ fn is_own_syn(flow: &Flow, headers: &Headers) -> bool {
     match flow.phase {
         Phase::Opening => true,
         Phase::Open => headers.tcp().is_some_and(|syn| acknowledged.wrapping_sub(syn.seq) <= FIRST_WINDOW_BYTES),
-        Phase::Resting | Phase::Closing => false,
+        Phase::Idle | Phase::Closing => false,
     }
 }
 
