@@ -12,6 +12,10 @@ pub(crate) mod gossip_chunks {
     pub use crate::gossip::chunks::ChunkLimits as Room;
 }
 
+pub(crate) mod gossip_definition_message {
+    pub use crate::gossip::definition::message::OfferAck as Receipt;
+}
+
 pub(crate) mod gossip_document {
     pub use crate::gossip::document::{ChunkHash as PieceHash, ChunkMessage as PieceMessage};
 }

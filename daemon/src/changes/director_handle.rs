@@ -90,7 +90,7 @@ pub enum StoreRequest {
     Sign(Vec<Edit>, oneshot::Sender<Result<Vec<Arc<Entry>>, EditError>>),
     /// Store signed versions, and reply once the director has acted on them.
     Commit(Vec<Arc<Entry>>, oneshot::Sender<()>),
-    /// Wait for the members' receipts, and reply with notes about those that are missing.
+    /// Wait for the members' acknowledgements, and reply with notes about those that are missing.
     AwaitReceipts(oneshot::Sender<Vec<String>>),
     /// This generation is on disk.
     Saved(u64),

@@ -16,7 +16,7 @@ use crate::state::definitions::Snapshot;
 #[derive(Default)]
 pub(super) struct StoreLink {
     awaits_lock: Option<oneshot::Sender<Definitions>>,
-    awaits_receipts: Option<oneshot::Sender<Vec<String>>>,
+    awaits_acks: Option<oneshot::Sender<Vec<String>>>,
     monitor: DefinitionMonitor,
 }
 
@@ -33,7 +33,7 @@ impl Driver {
                 self.gossip.commit_definitions(entries, now);
                 self.reply_after(&[Step::Catalogue], done, ());
             }
-            StoreRequest::AwaitReceipts(done) => self.io.store.awaits_receipts = Some(done),
+            StoreRequest::AwaitReceipts(done) => self.io.store.awaits_acks = Some(done),
             StoreRequest::Saved(generation) => self.gossip.handle_definitions_saved(generation, now),
             StoreRequest::Unsaved(generation) => self.gossip.handle_definitions_unsaved(generation, now),
             StoreRequest::Unconfirmed(done) => {
@@ -61,9 +61,9 @@ impl Driver {
             let _ = done.send(self.gossip.definitions().clone());
         }
 
-        if self.io.store.awaits_receipts.is_some()
+        if self.io.store.awaits_acks.is_some()
             && let Some(deliveries) = self.gossip.deliveries()
-            && let Some(done) = self.io.store.awaits_receipts.take()
+            && let Some(done) = self.io.store.awaits_acks.take()
         {
             let name_of = |host| self.gossip.member(host).map_or_else(|| host.to_string(), |member| member.name);
             let _ = done.send(delivery_notes(&deliveries, name_of));

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_control::api::{ProxyReport, Response, Tapped};
-use overlay_director::coordinator::{Coordinator, ProxyKind, Receipt};
+use overlay_director::coordinator::{Coordinator, ProxyKind, ReportAck};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
@@ -33,15 +33,15 @@ impl ProxyLink {
     pub(super) fn report(
         &self,
         report: ProxyReport,
-        handle: impl FnOnce(&mut Coordinator, ProxyReport) -> Receipt,
+        handle: impl FnOnce(&mut Coordinator, ProxyReport) -> ReportAck,
     ) -> Response {
         let has_lines = !report.lines.is_empty();
-        let receipt = self.coordinator.update(|coordinator| handle(coordinator, report));
+        let ack = self.coordinator.update(|coordinator| handle(coordinator, report));
         if has_lines {
             self.lines.notify_waiters();
         }
 
-        done(receipt == Receipt::StateMissing, Vec::new())
+        done(ack == ReportAck::StateMissing, Vec::new())
     }
 
     /// Reads the proxy's requests after `from`, and waits a moment if there are none.

@@ -27,9 +27,12 @@ use self::mesh::Mesh;
 pub use self::messages::{Action, HostState, Input, Job, JobResult, Publication, SavedMesh, WriteId};
 use self::round::{Feature as _, RoundContext, Rounds};
 use self::sites::Sites;
-pub use self::supervisor::{Demand, ProxyKind, ProxySupervisor, Receipt};
+pub use self::supervisor::{Demand, ProxyKind, ProxySupervisor, ReportAck};
 use crate::Now;
 use crate::sites::{Checkpoint, Resolved, SiteInputs};
+
+#[doc(hidden)]
+pub use crate::former_names::coordinator::*;
 
 /// The state machine for sites and the mesh.
 #[derive(Debug)]
@@ -112,7 +115,7 @@ impl Coordinator {
     }
 
     /// Takes a report from the proxy for sites.
-    pub fn handle_site_report(&mut self, report: ProxyReport) -> Receipt {
+    pub fn handle_site_report(&mut self, report: ProxyReport) -> ReportAck {
         self.sites.handle_report(report)
     }
 
@@ -123,7 +126,7 @@ impl Coordinator {
         report: ProxyReport,
         host: &HostState,
         now: Instant,
-    ) -> Receipt {
+    ) -> ReportAck {
         self.mesh.handle_report(addresses, report, host, now)
     }
 

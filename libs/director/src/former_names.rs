@@ -1,5 +1,9 @@
 //! The names that public items had in earlier releases. Each module re-exports its part, hidden, so that outside programs keep compiling.
 
+pub(crate) mod coordinator {
+    pub use crate::coordinator::ReportAck as Receipt;
+}
+
 pub(crate) mod devices {
     pub use crate::devices::DeviceReviewContext as Surroundings;
 }

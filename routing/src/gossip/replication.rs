@@ -21,7 +21,7 @@ use overlay_wire::gossip::Message;
 use overlay_wire::gossip::body::{FEATURE_DEFINITIONS, FEATURE_TRIALS};
 
 pub use self::delivery::Delivery;
-use self::delivery::{Deliveries, Receipts};
+use self::delivery::{Deliveries, PendingAcks};
 use self::lock::WriteLock;
 use self::puller::Puller;
 use self::server::{Holdings, Server};
@@ -67,7 +67,7 @@ pub(super) struct Replication {
     pub(super) replica: Replica,
     pub(super) editor: Editor,
     pub(super) deliveries: Deliveries,
-    pub(super) receipts: Receipts,
+    pub(super) acks: PendingAcks,
     pub(super) lock: WriteLock,
     pub(super) puller: Puller,
     pub(super) trials: TrialClock,
@@ -87,7 +87,7 @@ impl Replication {
             replica: Replica::default(),
             editor: Editor::default(),
             deliveries: Deliveries::default(),
-            receipts: Receipts::default(),
+            acks: PendingAcks::default(),
             lock: WriteLock::default(),
             puller: Puller::new(local),
             trials: TrialClock::default(),
@@ -116,7 +116,7 @@ impl Replication {
                 }
                 self.puller.handle_offer(&self.replica, host, digest, reply);
             }
-            DefinitionMessage::Receipt(number, receipt) => self.deliveries.handle_receipt(host, number, receipt),
+            DefinitionMessage::Receipt(number, ack) => self.deliveries.handle_ack(host, number, ack),
             DefinitionMessage::Requests(nonce, requests) => {
                 let holdings = Holdings { index: self.replica.index(), trials: &self.trials };
                 return self.server.respond(transport, holdings, host, nonce, &requests, now);
@@ -152,9 +152,9 @@ impl Replication {
             self.trials.forget_announcements();
         }
         while let Some(merged) = self.puller.poll_merged() {
-            self.receipts.owe(merged, self.replica.generation());
+            self.acks.owe(merged, self.replica.generation());
         }
-        self.receipts.send_due(transport);
+        self.acks.send_due(transport);
         self.deliveries.advance(transport, &self.replica, now);
 
         if self.announced == self.replica.generation() {

@@ -20,7 +20,7 @@ use super::queries::MemberQueries;
 use crate::changes::director_handle::Change;
 use crate::state::coordinator::SharedCoordinator;
 
-/// How long other hosts may take to report for an ordinary change. The change waits longer for their receipts.
+/// How long other hosts may take to report for an ordinary change. The change waits longer for their acknowledgements.
 const REPORT_TIME: Duration = Duration::from_secs(1);
 /// The same where the answer decides, and for a change that is only checked.
 const PATIENT_REPORT_TIME: Duration = Duration::from_secs(10);

@@ -1,4 +1,4 @@
-//! Carries out a change of definitions: lock, review, sign, save, commit, and wait for the members' receipts.
+//! Carries out a change of definitions: lock, review, sign, save, commit, and wait for the members' acknowledgements.
 //!
 //! A change is on this host's disk before it is active anywhere. So whatever a command has acknowledged outlasts a crash.
 //! The exception is a change of only the policy or grants, or the removal of a device: it may be needed to stop an attack,

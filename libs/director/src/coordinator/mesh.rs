@@ -14,7 +14,7 @@ use overlay_plumbing::attachment::LocalAttachments;
 use super::mesh_problems;
 use super::messages::{Action, HostState, Input, Job, SavedMesh};
 use super::round::{Due, Feature, RoundContext};
-use super::supervisor::{Demand, Phase, ProxyEndpoint, ProxyKind, ProxySupervisor, Receipt};
+use super::supervisor::{Demand, Phase, ProxyEndpoint, ProxyKind, ProxySupervisor, ReportAck};
 use crate::mesh::{MeshPlan, MeshPlanJob, MeshPlanner, MeshRequirements, Pairs, PlannedMesh};
 use crate::sites::MeshDefinitions;
 
@@ -118,13 +118,13 @@ impl Mesh {
         report: ProxyReport,
         host: &HostState,
         now: Instant,
-    ) -> Receipt {
+    ) -> ReportAck {
         // The proxy must not hand its rights to another container. A pod's endpoint has no fixed name.
         let is_node = host.config.node.is_kubernetes_node;
         let mut eligible = host.residents.iter().filter(|(name, _)| is_node || *name == MESH_NAME);
         let sender =
             eligible.find(|(_, attachment)| addresses.iter().any(|address| attachment.addresses.contains(address)));
-        let Some((name, attachment)) = sender else { return Receipt::StateMissing };
+        let Some((name, attachment)) = sender else { return ReportAck::StateMissing };
 
         if let Some((state, _)) = &report.state {
             self.failures = UpstreamFailure::bounded(&state.failures);

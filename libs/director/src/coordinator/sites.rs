@@ -17,7 +17,7 @@ use overlay_wire::gossip::sites::Parts;
 
 use super::messages::{Action, HostState, Input, Job, Publication, WriteId};
 use super::round::{Due, Feature, RoundContext};
-use super::supervisor::{Demand, Phase, ProxyEndpoint, ProxyKind, ProxySupervisor, Receipt};
+use super::supervisor::{Demand, Phase, ProxyEndpoint, ProxyKind, ProxySupervisor, ReportAck};
 use crate::ProxyRequirements;
 use crate::sites::{
     Checkpoint, LookupSchedule, MeshDefinitions, Plan, PlannedSites, Resolved, SiteInputs, has_claims, has_same_sites,
@@ -150,7 +150,7 @@ impl Sites {
         self.progress.has_updates |= self.lookups.handle_result(name, result);
     }
 
-    pub(super) fn handle_report(&mut self, report: ProxyReport) -> Receipt {
+    pub(super) fn handle_report(&mut self, report: ProxyReport) -> ReportAck {
         if let Some((state, _)) = &report.state {
             self.reported_state = bounded(state.clone());
         }

@@ -76,7 +76,7 @@ pub enum Demand {
 
 /// The reply to a proxy's report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Receipt {
+pub enum ReportAck {
     /// The daemon knows the proxy's state.
     Complete,
     /// The proxy must send its state with the next report.
@@ -176,7 +176,7 @@ impl ProxySupervisor {
     }
 
     /// Takes a report from the process at an endpoint. The report's metrics are left to the caller.
-    pub(super) fn handle_report(&mut self, name: &str, addresses: &[IpAddr], report: ProxyReport) -> Receipt {
+    pub(super) fn handle_report(&mut self, name: &str, addresses: &[IpAddr], report: ProxyReport) -> ReportAck {
         let index = self.find_or_add_process(name);
         let process = &mut self.processes[index];
         let before = process.current_endpoint();
@@ -202,7 +202,7 @@ impl ProxySupervisor {
         self.has_updates |= process.current_endpoint() != before;
         self.requests.add_lines(report.lines, report.lost_lines);
 
-        if process.has_reported_state { Receipt::Complete } else { Receipt::StateMissing }
+        if process.has_reported_state { ReportAck::Complete } else { ReportAck::StateMissing }
     }
 
     /// Counts the processes as stopped without waiting for their silence. One that is only known from the saved state may not have

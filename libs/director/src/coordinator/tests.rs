@@ -133,7 +133,7 @@ impl Driver {
         address
     }
 
-    fn report_mesh(&mut self, address: IpAddr, connections: u32) -> Receipt {
+    fn report_mesh(&mut self, address: IpAddr, connections: u32) -> ReportAck {
         self.coordinator.handle_mesh_report(&[address], serving(connections), &self.host, self.now.instant)
     }
 
@@ -407,11 +407,11 @@ fn tap_reaches_both_proxies_and_lapses_without_resending_the_sites() {
 fn mesh_report_from_another_endpoint_counts_only_in_kubernetes() {
     let mut driver = Driver::busy();
     let address = driver.attach("web", 9);
-    assert_eq!(driver.report_mesh(address, 0), Receipt::StateMissing);
+    assert_eq!(driver.report_mesh(address, 0), ReportAck::StateMissing);
     assert!(!driver.coordinator.supervisor(ProxyKind::Mesh).is_serving());
 
     Arc::make_mut(&mut driver.host.config).node.is_kubernetes_node = true;
-    assert_eq!(driver.report_mesh(address, 0), Receipt::Complete);
+    assert_eq!(driver.report_mesh(address, 0), ReportAck::Complete);
 }
 
 #[test]

@@ -9,7 +9,7 @@ use overlay_control::{ProblemCode, Timestamp, first_names};
 use overlay_routing::definitions::{Definitions, Entry};
 use overlay_routing::gossip::{Delivery, Gossip};
 use overlay_wire::HostId;
-use overlay_wire::definition::message::Receipt;
+use overlay_wire::definition::message::OfferAck;
 
 use crate::Now;
 
@@ -34,10 +34,10 @@ pub fn delivery_notes(deliveries: &BTreeMap<HostId, Delivery>, name_of: impl Fn(
     if let Some(hosts) = hosts_with(Delivery::Unconfirmed) {
         notes.push(format!("could not reach {hosts} in time; the change will be delivered as soon as possible"));
     }
-    if let Some(hosts) = hosts_with(Delivery::Confirmed(Receipt::Unsaved)) {
+    if let Some(hosts) = hosts_with(Delivery::Confirmed(OfferAck::Unsaved)) {
         notes.push(format!("{hosts} could not save the change, and would restart without it; check the disk there"));
     }
-    if let Some(hosts) = hosts_with(Delivery::Confirmed(Receipt::Refused)) {
+    if let Some(hosts) = hosts_with(Delivery::Confirmed(OfferAck::Refused)) {
         notes.push(format!("{hosts} did not accept all definitions; run `overlayctl status` there"));
     }
     notes

@@ -52,15 +52,15 @@ impl Gossip {
         self.advance_replication(now);
     }
 
-    /// Notes that a generation is on disk, so that authors get their receipts.
+    /// Notes that a generation is on disk, so that authors get their acks.
     pub fn handle_definitions_saved(&mut self, generation: u64, now: Instant) {
-        self.replication.receipts.saved = generation;
+        self.replication.acks.saved = generation;
         self.advance_replication(now);
     }
 
     /// Notes that a generation could not be written.
     pub fn handle_definitions_unsaved(&mut self, generation: u64, now: Instant) {
-        self.replication.receipts.unsaved = generation;
+        self.replication.acks.unsaved = generation;
         self.advance_replication(now);
     }
 

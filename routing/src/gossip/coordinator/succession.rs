@@ -28,7 +28,7 @@ impl Gossip {
     /// [`Self::hold_box_key`] first.
     pub fn save(&self, sent: &mut SentRecords, now: Instant) -> SavedGossip {
         let generation = self.definitions_generation();
-        let has_updates = generation > sent.definitions_generation.max(self.replication.receipts.saved);
+        let has_updates = generation > sent.definitions_generation.max(self.replication.acks.saved);
         sent.definitions_generation = generation;
 
         let mut records = Vec::new();

@@ -1,10 +1,10 @@
-//! Receipts: an author learns which members have stored its change, and a member confirms once it has written its disk.
+//! Acknowledgements: an author learns which members have stored its change, and a member confirms once it has written its disk.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
-use overlay_wire::definition::message::{DefinitionMessage, Receipt, Reply};
+use overlay_wire::definition::message::{DefinitionMessage, OfferAck, Reply};
 use rand_core::RngCore as _;
 
 use super::puller::Merged;
@@ -13,7 +13,7 @@ use crate::definitions::Replica;
 use crate::gossip::peer::Peer;
 use crate::gossip::transport::Transport;
 
-/// The time for which an author asks for receipts. Regular comparisons do the rest.
+/// The time for which an author asks for acks. Regular comparisons do the rest.
 const DELIVERY_TIME: Duration = Duration::from_secs(3);
 /// The pause between two batches of offers.
 const BATCH_INTERVAL: Duration = Duration::from_millis(100);
@@ -24,12 +24,12 @@ const BATCH_SIZE: usize = 128;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Delivery {
     /// The member has responded.
-    Confirmed(Receipt),
+    Confirmed(OfferAck),
     /// It seems reachable, but has not responded.
     Unconfirmed,
     /// It is not reachable.
     Unreachable,
-    /// It is reachable, and runs an older release that sends no receipts.
+    /// It is reachable, and runs an older release that sends no acks.
     Older,
 }
 
@@ -37,7 +37,7 @@ pub enum Delivery {
 #[derive(Default)]
 pub(in crate::gossip) struct Deliveries {
     number: u64,
-    receipts: BTreeMap<HostId, Receipt>,
+    acks: BTreeMap<HostId, OfferAck>,
     /// The members that have yet to confirm, in the order of their next offer.
     pending: VecDeque<HostId>,
     next_batch: Option<Instant>,
@@ -48,7 +48,7 @@ impl Deliveries {
     pub(in crate::gossip) fn begin(&mut self, transport: &mut Transport, now: Instant) {
         *self = Self {
             number: transport.rng.next_u64(),
-            receipts: BTreeMap::new(),
+            acks: BTreeMap::new(),
             pending: transport.peers.values().filter(|peer| takes_part(peer)).map(|peer| peer.host).collect(),
             next_batch: Some(now),
             deadline: Some(now + DELIVERY_TIME),
@@ -60,22 +60,22 @@ impl Deliveries {
     }
 
     pub(in crate::gossip) fn of(&self, peer: &Peer) -> Delivery {
-        match self.receipts.get(&peer.host) {
-            Some(receipt) => Delivery::Confirmed(*receipt),
+        match self.acks.get(&peer.host) {
+            Some(ack) => Delivery::Confirmed(*ack),
             None if !peer.state.is_reachable() => Delivery::Unreachable,
             None if is_older(peer) => Delivery::Older,
             None => Delivery::Unconfirmed,
         }
     }
 
-    pub(super) fn handle_receipt(&mut self, host: HostId, number: u64, receipt: Receipt) {
+    pub(super) fn handle_ack(&mut self, host: HostId, number: u64, ack: OfferAck) {
         if number != self.number {
             return;
         }
 
-        self.receipts.insert(host, receipt);
+        self.acks.insert(host, ack);
         // A member that refuses may be about to learn of this host's right.
-        if receipt != Receipt::Refused {
+        if ack != OfferAck::Refused {
             self.pending.retain(|pending| *pending != host);
         }
     }
@@ -104,7 +104,7 @@ impl Deliveries {
 
 /// The member's side.
 #[derive(Default)]
-pub(in crate::gossip) struct Receipts {
+pub(in crate::gossip) struct PendingAcks {
     owed: BTreeMap<HostId, Owed>,
     /// The newest generation on disk.
     pub(in crate::gossip) saved: u64,
@@ -118,9 +118,9 @@ struct Owed {
     generation: u64,
 }
 
-impl Receipts {
+impl PendingAcks {
     pub(super) fn owe(&mut self, merged: Merged, generation: u64) {
-        // A repeated offer must not postpone its receipt.
+        // A repeated offer must not postpone its ack.
         if self.owed.get(&merged.host).is_none_or(|owed| owed.merged.number != merged.number) {
             self.owed.insert(merged.host, Owed { merged, generation });
         }
@@ -128,17 +128,17 @@ impl Receipts {
 
     pub(super) fn send_due(&mut self, transport: &mut Transport) {
         self.owed.retain(|host, owed| {
-            let receipt = if owed.merged.has_refused {
-                Receipt::Refused
+            let ack = if owed.merged.has_refused {
+                OfferAck::Refused
             } else if owed.generation <= self.saved {
-                Receipt::Saved
+                OfferAck::Saved
             } else if owed.generation <= self.unsaved {
-                Receipt::Unsaved
+                OfferAck::Unsaved
             } else {
                 return true;
             };
 
-            send(transport, *host, DefinitionMessage::Receipt(owed.merged.number, receipt));
+            send(transport, *host, DefinitionMessage::Receipt(owed.merged.number, ack));
             false
         });
     }

@@ -26,7 +26,7 @@ const FREE_DATAGRAMS: usize = 2048;
 /// The longest round trip that timeouts allow for.
 const MAX_ROUND_TRIP: Duration = Duration::from_secs(1);
 
-/// An offer that has been dealt with, and whose sender wants a receipt.
+/// An offer that has been dealt with, and whose sender wants an ack.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Merged {
     pub(super) host: HostId,
@@ -39,8 +39,8 @@ pub(super) struct Merged {
 struct Demand {
     /// The digest that it has offered; `None` if its present one is unknown.
     digest: Option<Digest>,
-    /// The number of the receipt that it wants.
-    receipt: Option<u64>,
+    /// The number of the ack that it wants.
+    ack: Option<u64>,
     is_consultation: bool,
 }
 
@@ -112,10 +112,10 @@ impl Puller {
         match reply {
             Reply::Receipt(number) => {
                 demand.digest = Some(digest);
-                demand.receipt = Some(number);
+                demand.ack = Some(number);
             }
-            // This offer may be older than the one that asked for the receipt, so only a pull can tell.
-            _ if demand.receipt.is_some() && demand.digest != Some(digest) => demand.digest = None,
+            // This offer may be older than the one that asked for the ack, so only a pull can tell.
+            _ if demand.ack.is_some() && demand.digest != Some(digest) => demand.digest = None,
             _ => demand.digest = Some(digest),
         }
     }
@@ -235,7 +235,7 @@ impl Puller {
 
             if !demand.is_consultation && (is_same || pulled.is_some()) {
                 let has_refused = !is_same && pulled.is_some_and(|pulled| pulled.has_refused);
-                self.merged.extend(demand.receipt.map(|number| Merged { host, number, has_refused }));
+                self.merged.extend(demand.ack.map(|number| Merged { host, number, has_refused }));
             } else if self.may_start(replica, host) {
                 let session = Session {
                     pull: Pull::new(transport.rng.next_u32(), now),
@@ -301,7 +301,7 @@ impl Puller {
             self.lags.note_success(host, replica.signers());
         }
 
-        self.merged.extend(demand.receipt.map(|number| Merged { host, number, has_refused }));
+        self.merged.extend(demand.ack.map(|number| Merged { host, number, has_refused }));
         if let Some(digest) = demand.digest {
             self.pulled.insert(host, Pulled { digest, trust_epoch, at: now, has_refused });
         }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use overlay_wire::definition::message::{DefinitionMessage, Receipt, Reply, Subtree};
+use overlay_wire::definition::message::{DefinitionMessage, OfferAck, Reply, Subtree};
 use overlay_wire::definition::{Content, Key, Kind, Version};
 use overlay_wire::gossip::Message;
 use overlay_wire::gossip::body::FEATURE_DEFINITIONS;
@@ -110,7 +110,7 @@ fn member_without_rights_can_neither_forge_nor_bring_back() {
     }
 
     let deliveries = sim.nodes[2].gossip.deliveries().unwrap();
-    assert_eq!(deliveries[&sim.id(3)], Delivery::Confirmed(Receipt::Refused));
+    assert_eq!(deliveries[&sim.id(3)], Delivery::Confirmed(OfferAck::Refused));
 }
 
 #[test]
@@ -184,8 +184,8 @@ fn author_learns_who_has_saved_its_change() {
 
     let deliveries = sim.nodes[0].gossip.deliveries().unwrap();
     let expected = [
-        Delivery::Confirmed(Receipt::Saved),
-        Delivery::Confirmed(Receipt::Unsaved),
+        Delivery::Confirmed(OfferAck::Saved),
+        Delivery::Confirmed(OfferAck::Unsaved),
         Delivery::Unconfirmed,
         Delivery::Unreachable,
     ];

@@ -12,7 +12,7 @@ use overlay_director::Now;
 use overlay_routing::definitions::{Definitions, Entry};
 use overlay_routing::gossip::{Delivery, Gossip};
 use overlay_wire::HostId;
-use overlay_wire::definition::message::Receipt;
+use overlay_wire::definition::message::OfferAck;
 use overlay_wire::gossip::Record;
 use rand_chacha::ChaCha8Rng;
 use rand_core::SeedableRng as _;
@@ -310,7 +310,7 @@ impl DefinitionCluster {
         let is_named = |id: HostId| {
             deliveries
                 .get(&id)
-                .is_some_and(|delivery| !matches!(delivery, Delivery::Confirmed(Receipt::Saved) | Delivery::Older))
+                .is_some_and(|delivery| !matches!(delivery, Delivery::Confirmed(OfferAck::Saved) | Delivery::Older))
         };
 
         let mut confirmed_by = if command.is_saved { vec![author] } else { Vec::new() };

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use overlay_control::api::{MeshTables, PoolInstance, ProxyReport, ProxyState, ProxyTables, SiteText, pool_key};
-use overlay_director::coordinator::{Demand, Receipt};
+use overlay_director::coordinator::{Demand, ReportAck};
 
 /// The time from the daemon's signal to the first report.
 const START_TIME: Duration = Duration::from_millis(300);
@@ -80,7 +80,7 @@ pub(crate) struct ModelProxy {
 struct Process {
     table: Table,
     next_report: Instant,
-    last_receipt: Receipt,
+    last_receipt: ReportAck,
 }
 
 impl ModelProxy {
@@ -101,7 +101,8 @@ impl ModelProxy {
     pub(super) fn handle_signal(&mut self, demand: Demand, now: Instant) {
         if demand == Demand::Wanted && !self.is_broken && self.process.is_none() {
             let next_report = now + START_TIME;
-            self.process = Some(Process { table: Table::default(), next_report, last_receipt: Receipt::StateMissing });
+            self.process =
+                Some(Process { table: Table::default(), next_report, last_receipt: ReportAck::StateMissing });
         }
     }
 
@@ -122,11 +123,11 @@ impl ModelProxy {
     }
 
     /// Sends a report if one is due.
-    pub(super) fn report(&mut self, now: Instant, send: impl FnOnce(ProxyReport) -> Receipt) {
+    pub(super) fn report(&mut self, now: Instant, send: impl FnOnce(ProxyReport) -> ReportAck) {
         let Some(process) = self.process.as_mut().filter(|process| process.next_report <= now) else { return };
 
         let mut report = ProxyReport { connections: Some(0), ..ProxyReport::default() };
-        if process.last_receipt == Receipt::StateMissing {
+        if process.last_receipt == ReportAck::StateMissing {
             let state = ProxyState { is_serving: true, ports: [80, 443], ..ProxyState::default() };
             report.state = Some((state, Vec::new()));
         }

@@ -1,7 +1,7 @@
 //! Seeds about the cluster's definitions: files, versions, and the messages that replicate them.
 
 use overlay_wire::HostId;
-use overlay_wire::definition::message::{DefinitionMessage, Receipt, Reply, Request, Response, Subtree};
+use overlay_wire::definition::message::{DefinitionMessage, OfferAck, Reply, Request, Response, Subtree};
 use overlay_wire::definition::{Author, Branch, Content, Key, Kind, Signature, Trial, Version, VersionId};
 use overlay_wire::gossip::Message;
 
@@ -57,7 +57,7 @@ pub(super) fn messages() -> Vec<(&'static str, Vec<u8>)> {
     };
     vec![
         ("definitions-offer", encode(DefinitionMessage::Offer([1; 16], Reply::Receipt(2)))),
-        ("definitions-receipt", encode(DefinitionMessage::Receipt(2, Receipt::Saved))),
+        ("definitions-receipt", encode(DefinitionMessage::Receipt(2, OfferAck::Saved))),
         ("definitions-requests", encode(DefinitionMessage::Requests(1, vec![list, fetch]))),
         ("definitions-responses", encode(DefinitionMessage::Responses(1, responses))),
         ("definitions-lock", encode(DefinitionMessage::Lock(3))),

@@ -9,6 +9,9 @@ use serde::{Deserialize, Serialize};
 use super::{MALFORMED, VersionId, emit, parse};
 use crate::codec::{DecodeError, Reader};
 
+#[doc(hidden)]
+pub use crate::former_names::gossip_definition_message::*;
+
 /// The most requests in one message.
 pub const MAX_REQUESTS: usize = 48;
 /// A subtree with more ids than this is described by its children's digests.
@@ -94,13 +97,13 @@ pub enum Reply {
     None,
     /// The receiver's own offer, if its digest differs.
     Offer,
-    /// A receipt with this number, once the receiver has all that was offered.
+    /// An acknowledgement with this number, once the receiver has all that was offered.
     Receipt(u64),
 }
 
 /// A member's acknowledgement of offered definitions, with the outcome.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Receipt {
+pub enum OfferAck {
     /// They are on its disk.
     Saved,
     /// They are active, but it cannot write its disk.
@@ -115,7 +118,7 @@ pub enum DefinitionMessage {
     /// Gives the digest of all the sender's signed versions. A receiver with another digest fetches what it lacks.
     Offer(Digest, Reply),
     /// Confirms the offer with this number.
-    Receipt(u64, Receipt),
+    Receipt(u64, OfferAck),
     /// Carries a nonce and at most [`MAX_REQUESTS`] requests.
     Requests(u32, Vec<Request>),
     /// Carries that nonce, and some of the requests with their responses.

@@ -103,8 +103,8 @@ fn saved_proxy_counts_as_serving_and_is_asked_for_its_state() {
     let mut supervisor = ProxySupervisor::new(ProxyKind::Mesh, saved);
 
     assert!(supervisor.is_serving());
-    assert_eq!(supervisor.handle_report("proxy", &[], heartbeat()), Receipt::StateMissing);
-    assert_eq!(supervisor.handle_report("proxy", &[], full_report(Vec::new())), Receipt::Complete);
+    assert_eq!(supervisor.handle_report("proxy", &[], heartbeat()), ReportAck::StateMissing);
+    assert_eq!(supervisor.handle_report("proxy", &[], full_report(Vec::new())), ReportAck::Complete);
 }
 
 #[test]
