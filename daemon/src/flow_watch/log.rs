@@ -16,7 +16,7 @@ const SHELVES: [(FlowVerdict, usize); 3] =
 /// The longest rule or name that is kept, in characters.
 const MAX_TEXT: usize = 512;
 
-/// A sighting with its names.
+/// A flow event with its names.
 #[derive(Debug, Clone)]
 pub(super) struct Seen {
     pub(super) tuple: Tuple,

@@ -1,6 +1,6 @@
 //! The flows and drops that this host remembers for `flow watch` and the status page.
 //!
-//! Workers only fill their tables of sightings. Names and the text of rules are added here, on a blocking thread.
+//! Workers only fill their tables of flow events. Names and the text of rules are added here, on a blocking thread.
 
 mod describe;
 mod kept;
@@ -13,7 +13,7 @@ use std::sync::Arc;
 use overlay_control::Timestamp;
 use overlay_control::api::{FlowLine, FlowVerdict, WatchCursor, WatchFilter, WatchedEnd};
 use overlay_dataplane::policy::pod_policy::{CompiledPodPolicy, FlowAge};
-use overlay_dataplane::policy::{DecidedBy, DefaultReason, Ruled, Sighting, SightingBatch};
+use overlay_dataplane::policy::{DecidedBy, DefaultReason, FlowEventBatch, PacketEvent, Ruled};
 use overlay_dataplane::{Tables, Tuple, trace};
 use overlay_plumbing::ports::table::NAMES_PORT;
 use overlay_wire::packet::protocol::{ICMPV6, UDP};
@@ -69,8 +69,8 @@ impl FlowWatch {
         Naming { zone: self.name_state.zone.load_full(), identities, services: shared.services.load_full(), shared }
     }
 
-    /// Remembers the workers' sightings, and counts `lost` flows that did not fit a table or queue on their way here.
-    pub(crate) fn record(&self, batches: &[SightingBatch], lost: u64, tables: &Tables) {
+    /// Remembers the workers' flow events, and counts `lost` flows that did not fit a table or queue on their way here.
+    pub(crate) fn record(&self, batches: &[FlowEventBatch], lost: u64, tables: &Tables) {
         let (naming, now_ms, mut log) = (self.naming(), unix_ms(), self.log.lock());
         let seen = |tuple: &Tuple, verdict, why, count: u32| Seen {
             tuple: *tuple,
@@ -147,7 +147,7 @@ impl FlowWatch {
 }
 
 /// Describes a decision. `gates` are those at the start of its batch: policies may have changed since, or a pod may have ended.
-fn describe_rules(tables: &Tables, pod_policy: Option<&CompiledPodPolicy>, flow: &Sighting<Ruled>) -> String {
+fn describe_rules(tables: &Tables, pod_policy: Option<&CompiledPodPolicy>, flow: &PacketEvent<Ruled>) -> String {
     let (tuple, Ruled { decision, list, .. }) = (&flow.tuple, flow.fate);
     let earlier = |is_closed: bool| {
         let passage = pod_policy?.judge(tuple, FlowAge::New);

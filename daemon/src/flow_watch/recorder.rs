@@ -12,7 +12,7 @@ use std::time::Instant;
 use overlay_control::api::{Problem, RecordingAction};
 use overlay_control::{ProblemCode, Timestamp};
 use overlay_dataplane::history::{self, Baseline, Described, Description, HostRecording, Recording, SCAN_INTERVAL};
-use overlay_dataplane::policy::SightingBatch;
+use overlay_dataplane::policy::FlowEventBatch;
 use overlay_dataplane::policy::pod_policy::FlowAge;
 use overlay_dataplane::{CompiledPolicy, Tuple};
 use overlay_plumbing::PlumbingHandle;
@@ -141,8 +141,8 @@ impl Recorder {
         is_running
     }
 
-    /// Records the workers' sightings and the queries of containers. `lost` flows did not fit a queue on their way here. It blocks.
-    pub(crate) fn handle_sightings(&self, batches: &[SightingBatch], lost: u64, lookups: &[NotedLookup]) {
+    /// Records the workers' flow events and the queries of containers. `lost` flows did not fit a queue on their way here. It blocks.
+    pub(crate) fn handle_flow_events(&self, batches: &[FlowEventBatch], lost: u64, lookups: &[NotedLookup]) {
         let mut state = self.lock();
         for purpose in PURPOSES {
             if !state.kept(purpose).is_running() {

@@ -1,4 +1,4 @@
-//! Passes the workers' sightings to `flow watch`, a recording and a node's history, writes its audit log, and asks for the pods that it lacks.
+//! Passes the workers' flow events to `flow watch`, a recording and a node's history, writes its audit log, and asks for the pods that it lacks.
 //!
 //! The work is done on a blocking thread, because the director shares its thread with every task.
 
@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use overlay_dataplane::history::{AuditLine, Observer, Recollection};
-use overlay_dataplane::policy::SIGHTING_DELAY;
+use overlay_dataplane::policy::FLOW_EVENT_DELAY;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -70,18 +70,18 @@ enum Scan {
 impl HistoryKeeper {
     /// Runs until `stop` is set.
     pub(crate) async fn run(self, mut stop: watch::Receiver<bool>) {
-        let (mut had_pod_policy, mut has_sightings) = (false, false);
+        let (mut had_pod_policy, mut has_flow_events) = (false, false);
         loop {
             let has_pod_policy = self.packet_path.shared.snapshot.load().tables.policy.gates().is_some();
-            if has_pod_policy || had_pod_policy || has_sightings {
+            if has_pod_policy || had_pod_policy || has_flow_events {
                 self.step(Scan::WhenDue).await;
             }
             had_pod_policy = has_pod_policy;
-            has_sightings = tokio::select! {
+            has_flow_events = tokio::select! {
                 _ = stop.changed() => return,
                 () = self.packet_path.shared.sightings.arrival() => true,
                 // The pause keeps a flood of refused queries from taking a thread.
-                () = async { self.lookups.arrival.notified().await; sleep(SIGHTING_DELAY).await } => true,
+                () = async { self.lookups.arrival.notified().await; sleep(FLOW_EVENT_DELAY).await } => true,
                 () = beat(TICK) => false,
             };
         }
@@ -89,7 +89,7 @@ impl HistoryKeeper {
 
     /// Copies the history, with the flows up to this call. Returns `None` if this host has no pod policies.
     pub(crate) async fn recall(&self) -> Option<Recollection> {
-        sleep(2 * SIGHTING_DELAY).await;
+        sleep(2 * FLOW_EVENT_DELAY).await;
         let mut awaits_pods = self.step(Scan::Now).await;
         for _ in 0..POD_WAITS {
             if awaits_pods {
@@ -115,7 +115,7 @@ impl HistoryKeeper {
         let (lookups, lost_lookups) = self.lookups.take();
         self.flow_watch.record(&batches, lost, &snapshot.tables);
         self.flow_watch.record_refusals(&lookups, &snapshot.tables);
-        self.recorder.handle_sightings(&batches, lost + lost_lookups, &lookups);
+        self.recorder.handle_flow_events(&batches, lost + lost_lookups, &lookups);
         let Some(pod_policy) = snapshot.tables.policy.gates() else {
             *observer = None;
             return false;

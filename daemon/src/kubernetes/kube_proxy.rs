@@ -68,7 +68,7 @@ pub(super) struct Observer {
 
 impl Observer {
     /// The handler of each kind of traffic, and the problems of that split.
-    pub(super) fn handle_sighting(
+    pub(super) fn handle_observation(
         &mut self,
         process: Process,
         rules: Option<KubeProxyMode>,
@@ -134,7 +134,7 @@ mod tests {
             (Process::Running(Unknown), Some(Iptables), (Theirs, Theirs, Some(Iptables))),
             (Process::Absent, Some(Iptables), (Theirs, Ours, Some(Iptables))),
         ] {
-            let (traffic, problem) = Observer::default().handle_sighting(process, rules, Instant::now());
+            let (traffic, problem) = Observer::default().handle_observation(process, rules, Instant::now());
             assert_eq!((traffic.node, traffic.health_checks, traffic.kube_proxy.map(|it| it.mode)), expected);
             assert_eq!((traffic.pods, traffic.outside, problem), (Ours, traffic.node, None));
         }
@@ -143,8 +143,9 @@ mod tests {
     #[test]
     fn rules_are_a_problem_after_half_a_minute_without_their_process() {
         let (mut observer, start) = (Observer::default(), Instant::now());
-        let mut at =
-            |seconds, process, rules| observer.handle_sighting(process, rules, start + Duration::from_secs(seconds)).1;
+        let mut at = |seconds, process, rules| {
+            observer.handle_observation(process, rules, start + Duration::from_secs(seconds)).1
+        };
         assert_eq!(at(0, Process::Absent, Some(Nftables)), None);
         assert_eq!(at(20, Process::Running(Nftables), Some(Nftables)), None);
         assert_eq!(at(40, Process::Absent, Some(Nftables)), None);

@@ -82,7 +82,7 @@ impl KubernetesTask {
                 None => (Vec::from_iter(is_node.then(silent)), Process::Unknown),
             };
             if is_node {
-                let (traffic, problem) = observer.handle_sighting(process, finder.find(process).await, now);
+                let (traffic, problem) = observer.handle_observation(process, finder.find(process).await, now);
                 *self.state.traffic.lock() = Some(traffic);
                 problems.extend(problem);
             }

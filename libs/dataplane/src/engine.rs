@@ -16,7 +16,7 @@ use crate::fragment::{Fragments, Later};
 use crate::limiter::ReplyLimiter;
 use crate::note::{Notes, Recorder, Rehearsal, Silent, SizeNote, Stage};
 use crate::path::{Exit, Path, PathCache};
-use crate::policy::{Inspection, RuleEvent, RuleLog, SightingBatch, Tuple};
+use crate::policy::{FlowEventBatch, Inspection, RuleEvent, RuleLog, Tuple};
 use crate::rate::Load;
 use crate::reason::{Counters, DropReason};
 use crate::reply::{self, Answer};
@@ -438,25 +438,25 @@ impl Engine {
         self.log.offers.drain(..)
     }
 
-    /// Notes a dropped packet among the sightings.
+    /// Notes a dropped packet as a flow event.
     #[cold]
     pub fn note_drop(&mut self, headers: &Headers, reason: DropReason, now: Instant) {
         let (src_port, dst_port) = headers.ports().unwrap_or_default();
         let tuple = Tuple { src: headers.src, dst: headers.dst, protocol: headers.protocol, src_port, dst_port };
-        self.log.sightings.note_drop(&tuple, reason, now);
+        self.log.flow_events.note_drop(&tuple, reason, now);
     }
 
     /// Takes the new flows and the drops, once they are due.
     #[inline]
-    pub fn take_sightings(&mut self, now: Instant) -> Option<SightingBatch> {
-        self.log.sightings.take(now)
+    pub fn take_sightings(&mut self, now: Instant) -> Option<FlowEventBatch> {
+        self.log.flow_events.take(now)
     }
 
     /// When [`Engine::take_sightings`] will have something.
     #[inline]
     #[must_use]
     pub fn sightings_due_at(&self) -> Option<Instant> {
-        self.log.sightings.due_at()
+        self.log.flow_events.due_at()
     }
 
     /// Moves what rules with `log` or `audit` decided to `out`; returns how many events had no room since the last call.

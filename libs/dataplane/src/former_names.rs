@@ -13,7 +13,10 @@ pub(crate) mod learned {
 }
 
 pub(crate) mod policy {
-    pub use crate::policy::{DefaultReason as Grounds, HostDirection as HostWay, pod_policy as gates};
+    pub use crate::policy::{
+        DefaultReason as Grounds, FLOW_EVENT_DELAY as SIGHTING_DELAY, FlowEventBatch as SightingBatch,
+        HostDirection as HostWay, PacketEvent as Sighting, pod_policy as gates,
+    };
 }
 
 pub(crate) mod policy_pod_policy {

@@ -4,8 +4,16 @@ pub(crate) mod fast_path {
     pub use crate::fast_path::FastPathStats as Figures;
 }
 
+pub(crate) mod flow_events {
+    pub use crate::flow_events::FlowEventQueue as SightingQueue;
+}
+
 pub(crate) mod peers {
     pub use crate::peers::SendPath as Way;
+}
+
+pub(crate) mod root {
+    pub use crate::flow_events as sightings;
 }
 
 pub(crate) mod shared {

@@ -12,6 +12,7 @@ pub mod counters;
 pub mod device;
 mod ebpf;
 pub mod fast_path;
+pub mod flow_events;
 mod former_names;
 pub mod handshake;
 pub mod kernel;
@@ -29,7 +30,6 @@ pub mod pod_drops;
 pub mod probe;
 pub mod shared;
 pub mod sibling;
-pub mod sightings;
 pub mod sizes;
 pub mod snapshot;
 mod source_port;
@@ -39,3 +39,6 @@ mod tuntap;
 pub mod underlay;
 pub mod wireguard;
 pub mod worker;
+
+#[doc(hidden)]
+pub use crate::former_names::root::*;

@@ -188,7 +188,7 @@ pub struct Shared {
     /// The traffic of other pairs.
     pub relayed: Relayed,
     /// New flows and dropped packets.
-    pub sightings: crate::sightings::SightingQueue,
+    pub sightings: crate::flow_events::FlowEventQueue,
     /// The drops of a Kubernetes node's pods.
     pub pod_drops: crate::pod_drops::PodDrops,
     /// Flows for the kernel's fast path.

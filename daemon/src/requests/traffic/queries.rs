@@ -13,7 +13,7 @@ use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, stream};
 use overlay_control::api::{CheckInfo, RecordingAction};
 use overlay_control::{ApiError, Code};
-use overlay_dataplane::policy::SIGHTING_DELAY;
+use overlay_dataplane::policy::FLOW_EVENT_DELAY;
 use overlay_director::exposure::{HostReport, Reports};
 use overlay_routing::gossip::{CertificateStatus, MemberView};
 use overlay_wire::gossip::body::FEATURE_QUERIES;
@@ -321,14 +321,14 @@ impl MemberQueries {
         self.with_recorder(action, move |recorder| recorder.handle(action, max_bytes)).await?
     }
 
-    /// Works on a blocking thread, once the sightings that an action needs have arrived.
+    /// Works on a blocking thread, once the flow events that an action needs have arrived.
     async fn with_recorder<T: Send + 'static>(
         &self,
         action: RecordingAction,
         work: impl FnOnce(&Recorder) -> T + Send + 'static,
     ) -> Result<T, String> {
         if matches!(action, RecordingAction::Status | RecordingAction::ShadowStatus | RecordingAction::Stop) {
-            tokio::time::sleep(2 * SIGHTING_DELAY).await;
+            tokio::time::sleep(2 * FLOW_EVENT_DELAY).await;
         }
         let recorder = Arc::clone(&self.recorder);
         tokio::task::spawn_blocking(move || work(&recorder)).await.map_err(|_| "it is stopping".to_owned())

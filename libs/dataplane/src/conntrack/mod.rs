@@ -453,7 +453,7 @@ impl Conntrack {
             recorder.note(|notes| (notes.reached, notes.decision) = (Stage::Policy, Some(decision)));
             if R::IS_REAL {
                 tables.policy.record(&tuple, decision, log);
-                log.sightings.note(&tables.policy, &tuple, (decision, ends(direction, packet.path)), packet.now);
+                log.flow_events.note(&tables.policy, &tuple, (decision, ends(direction, packet.path)), packet.now);
             }
             if let Some(of) = decision.missing() {
                 return Admission::PendingLabels(of.of(&tuple));

@@ -1,6 +1,6 @@
 //! The flows that a host has seen, and the verdicts of other policies on them.
 //!
-//! All histories keep the workers' sightings in one kind of table. None of this runs on the packet path.
+//! All histories keep the workers' flow events in one kind of table. None of this runs on the packet path.
 //!
 //! - On request, any host keeps a [`Recording`] for days, and another of the flows that a shadow policy would refuse. [`suggest`]
 //!   makes rules of them, and [`replay`] shows them to the filter of another policy.
@@ -40,7 +40,7 @@ use crate::conntrack::{Conntrack, FlowSnapshot};
 use crate::flow_state::FlowState;
 use crate::path;
 use crate::policy::pod_policy::{CompiledPodPolicy, FlowAge};
-use crate::policy::{Decider, SightingBatch, Tuple};
+use crate::policy::{Decider, FlowEventBatch, Tuple};
 use crate::tables::{Route, Tables};
 use crate::verdict::Origin;
 use audit::Audit;
@@ -51,7 +51,7 @@ pub use crate::former_names::history::*;
 
 /// How often the flow table is searched for long connections, and the store for entries that are too old.
 const SCAN_EVERY: Duration = Duration::from_secs(60);
-/// The active time after which a connection counts as long. Shorter ones are covered by their sighting.
+/// The active time after which a connection counts as long. Shorter ones are covered by their flow event.
 const LONG: Duration = Duration::from_secs(5);
 /// The interval between requests for an unknown pod.
 const ASK_AGAIN_AFTER: Duration = Duration::from_secs(10);
@@ -87,27 +87,27 @@ impl Observer {
         Self { since: now, store: Store::new(now), audit: Audit::new(now), next_scan: now, asked: BTreeMap::new() }
     }
 
-    /// Records a worker's sightings. `gates` are those in effect.
-    pub fn handle_sightings(&mut self, batch: &SightingBatch, pod_policy: &CompiledPodPolicy, now: Instant) {
+    /// Records a worker's flow events. `gates` are those in effect.
+    pub fn handle_sightings(&mut self, batch: &FlowEventBatch, pod_policy: &CompiledPodPolicy, now: Instant) {
         let Some(earlier) = &batch.gates else { return };
         self.store.count_missed(batch.missed, now);
-        for sighting in &batch.sightings {
-            let tuple = &sighting.tuple;
-            self.store.insert([pod_policy, earlier], tuple, sighting.fate.decider, Count::Opened(sighting.count), now);
-            if sighting.fate.decider == Decider::Gates {
+        for event in &batch.sightings {
+            let tuple = &event.tuple;
+            self.store.insert([pod_policy, earlier], tuple, event.fate.decider, Count::Opened(event.count), now);
+            if event.fate.decider == Decider::Gates {
                 let has_ended = |address| pod_policy.pod(address).is_none() && earlier.pod(address).is_some();
                 let pod_policy = if has_ended(tuple.src) || has_ended(tuple.dst) { earlier } else { pod_policy };
-                self.audit.handle_new_flows(pod_policy, tuple, sighting.count, now);
+                self.audit.handle_new_flows(pod_policy, tuple, event.count, now);
             }
         }
     }
 
-    /// Counts connections whose sightings were lost on the way here.
+    /// Counts connections whose flow events were lost on the way here.
     pub fn handle_missed(&mut self, connections: u64, now: Instant) {
         self.store.count_missed(connections, now);
     }
 
-    /// Runs the work that is due. Call it about once a second, and after sightings.
+    /// Runs the work that is due. Call it about once a second, and after flow events.
     pub fn handle_timeout(&mut self, tables: &Tables, conntrack: &Conntrack, now: Instant) {
         let Some(pod_policy) = tables.policy.gates() else { return };
         self.store.resolve(pod_policy, now);

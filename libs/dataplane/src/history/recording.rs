@@ -1,7 +1,7 @@
 //! The kinds of flow that a host has seen since somebody asked for a recording, in bounded memory.
 //!
-//! A sighting says that a flow has begun, and is described at once, because its container may soon be gone. Only the flow table says
-//! whether it was answered, so the sighting waits for the next scan. Nothing is ever evicted.
+//! A flow event says that a flow has begun, and is described at once, because its container may soon be gone. Only the flow table says
+//! whether it was answered, so the event waits for the next scan. Nothing is ever evicted.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
@@ -17,7 +17,7 @@ use crate::conntrack::Conntrack;
 use crate::end::End;
 use crate::explain::direct;
 use crate::policy::domains::is_public;
-use crate::policy::{CompiledPolicy, DecidedBy, DefaultReason, LabelUse, SightingBatch, Tuple};
+use crate::policy::{CompiledPolicy, DecidedBy, DefaultReason, FlowEventBatch, LabelUse, Tuple};
 use crate::tables::Tables;
 
 /// The interval between scans. A closed connection stays in the flow table, and in the kernel's, for ten seconds.
@@ -30,7 +30,7 @@ const FAILURES_PART: usize = 4;
 const MAX_OF_SOURCE: usize = 16_384;
 /// The most rows of one kind of flow.
 const MAX_PAIRS: u8 = 16;
-/// The most sightings that wait for a scan.
+/// The most flow events that wait for a scan.
 const MAX_PENDING: usize = 8192;
 /// The time after which a flow counts as unanswered. A later answer is still recorded.
 const ANSWER_TIME: Duration = Duration::from_secs(1);
@@ -158,10 +158,10 @@ impl Recording {
     }
 
     /// Notes the flows that a worker has seen begin.
-    pub fn handle_sightings(&mut self, batch: &SightingBatch, describe: impl Fn(&Tuple) -> Described, now: Instant) {
+    pub fn handle_sightings(&mut self, batch: &FlowEventBatch, describe: impl Fn(&Tuple) -> Described, now: Instant) {
         self.table.recorded.coverage.missed += batch.missed;
-        for sighting in &batch.sightings {
-            let key = (kind_of(&sighting.tuple), !sighting.fate.decision.allows());
+        for event in &batch.sightings {
+            let key = (kind_of(&event.tuple), !event.fate.decision.allows());
             if self.pending.len() >= MAX_PENDING && !self.pending.contains_key(&key) {
                 // The scan still finds it if it is answered.
                 self.table.recorded.coverage.lacks_failures = true;
@@ -169,19 +169,19 @@ impl Recording {
             }
             let pending = match self.pending.entry(key) {
                 Entry::Occupied(known) => known.into_mut(),
-                Entry::Vacant(free) => match describe(&sighting.tuple) {
+                Entry::Vacant(free) => match describe(&event.tuple) {
                     Described::Exempt => continue,
                     described => free.insert(Pending { described, count: 0, since: now }),
                 },
             };
-            pending.count += u64::from(sighting.count);
+            pending.count += u64::from(event.count);
         }
     }
 
-    /// Records the answered flows of the table, and then the sightings that have had no answer.
+    /// Records the answered flows of the table, and then the flow events that have had no answer.
     pub fn scan(&mut self, conntrack: &Conntrack, describe: impl Fn(&Tuple) -> Described, now: Instant, unix_now: u64) {
         let coverage = &self.table.recorded.coverage;
-        // A shadow policy judges a flow when it begins. Only an older one that is still in use has had no sighting.
+        // A shadow policy judges a flow when it begins. Only an older one that is still in use has had no flow event.
         let watched = coverage.shadow.map(|_| Duration::from_secs(unix_now.saturating_sub(coverage.since)));
         let mut seen = HashSet::new();
         conntrack.visit_flows(now, |flow| {
@@ -265,7 +265,7 @@ impl Described {
         let detail = |it: &Description| it.ends.iter().map(|end| end.services.len() + end.domains.len()).sum::<usize>();
         match (&self, &earlier) {
             (Self::Unknown, _) => earlier,
-            // Only a sighting can tell that the flow was opened too late.
+            // Only a flow event can tell that the flow was opened too late.
             (_, Self::Known(before)) if before.ends[1].circumstance == Some(Circumstance::Expired) => earlier,
             (Self::Known(now), Self::Known(before)) if detail(now) < detail(before) => earlier,
             _ => self,

@@ -1,4 +1,4 @@
-//! Packets go through a real engine, and the observer gets its sightings.
+//! Packets go through a real engine, and the observer gets its flow events.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use overlay_wire::kubernetes::policy::{
 
 use super::*;
 use crate::policy::pod_policy::{LearnedNames, PodPolicyBuilder, Policies, Population};
-use crate::policy::{SIGHTING_DELAY, Tuple};
+use crate::policy::{FLOW_EVENT_DELAY, Tuple};
 use crate::testing::{ACK, H2, World, ip, prefix, segment, udp};
 use crate::verdict::Verdict;
 
@@ -128,7 +128,7 @@ impl Node {
 
     /// Does what the daemon does a moment later.
     fn step(&mut self) {
-        self.world.now += SIGHTING_DELAY;
+        self.world.now += FLOW_EVENT_DELAY;
         let World { tables, engine, now, .. } = &mut self.world;
         let pod_policy = tables.policy.gates().unwrap();
         if let Some(batch) = engine.take_sightings(*now) {
@@ -170,7 +170,7 @@ fn denied_flow_is_noted_with_its_rule_and_not_again_as_a_drop() {
     let headers = overlay_wire::packet::Headers::parse(&packet).unwrap();
     world.engine.note_drop(&headers, reason, world.now);
     world.engine.note_drop(&headers, crate::DropReason::RateLimit, world.now);
-    let batch = world.engine.take_sightings(world.now + SIGHTING_DELAY).unwrap();
+    let batch = world.engine.take_sightings(world.now + FLOW_EVENT_DELAY).unwrap();
     let rules: Vec<_> = batch.sightings.iter().map(|it| it.fate.decision.by).collect();
     let reasons: Vec<_> = batch.drops.iter().map(|it| it.fate).collect();
     assert_eq!((rules, reasons), (vec![crate::policy::DecidedBy::Rule(0)], vec![crate::DropReason::RateLimit]));
@@ -238,7 +238,7 @@ fn masked_flow_is_exempt_and_an_outside_client_is_not() {
 fn ended_pod_counts_as_it_was_and_its_namespace_as_it_is() {
     let mut node = Node::new("default members");
     node.send(SCANNER, DB, 5432);
-    // It ends before the worker hands over its sightings.
+    // It ends before the worker hands over its flow events.
     node.pods.remove(&ip(SCANNER));
     node.rebuild();
     node.step();

@@ -9,6 +9,7 @@ mod compile;
 mod default;
 mod devices;
 pub(crate) mod domains;
+mod flow_events;
 mod host;
 mod host_rule;
 mod labels;
@@ -27,7 +28,6 @@ mod selector;
 mod senders;
 mod served;
 mod shadow;
-mod sightings;
 mod survey;
 #[cfg(test)]
 mod tests;
@@ -47,6 +47,7 @@ use overlay_wire::policy::{Action, DefaultPolicy, PolicySet, PortRange, Rule, Se
 
 pub use default::DefaultReason;
 pub use devices::{DeviceAccess, DeviceTable, SITE_PORTS};
+pub use flow_events::{Decider, FLOW_EVENT_DELAY, FlowEventBatch, PacketEvent, Ruled};
 pub use host::{Guarded, HostDirection, HostPolicy};
 pub use host_rule::HostRule;
 pub use labels::LabelUse;
@@ -61,7 +62,6 @@ pub use selector::Addresses;
 pub use senders::{Destination, SenderRule, SenderRules};
 pub use served::Served;
 pub use shadow::Shadow;
-pub use sightings::{Decider, Ruled, SIGHTING_DELAY, Sighting, SightingBatch};
 
 use crate::end::End;
 use crate::reason::DropReason;

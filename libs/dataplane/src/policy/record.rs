@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use overlay_wire::policy::Action;
 
 use super::Tuple;
-use super::sightings::Sightings;
+use super::flow_events::FlowEventLog;
 use crate::introductions::Introductions;
 
 /// Events kept until they are taken.
@@ -65,7 +65,7 @@ pub(crate) struct RuleLog {
     events: Vec<RuleEvent>,
     suppressed: u64,
     pub(crate) introductions: Introductions,
-    pub(crate) sightings: Sightings,
+    pub(crate) flow_events: FlowEventLog,
     /// Flows that the kernel could carry.
     pub(crate) offers: Vec<Tuple>,
 }
@@ -76,7 +76,7 @@ impl RuleLog {
             events: Vec::with_capacity(MAX_EVENTS),
             suppressed: 0,
             introductions: Introductions::new(),
-            sightings: Sightings::new(),
+            flow_events: FlowEventLog::new(),
             offers: Vec::with_capacity(MAX_OFFERS),
         }
     }

@@ -1,4 +1,4 @@
-//! A candidate that is compiled beside the active policy. The packet path never asks it; its sightings are judged afterwards.
+//! A candidate that is compiled beside the active policy. The packet path never asks it; its flow events are judged afterwards.
 
 use std::net::IpAddr;
 use std::sync::Arc;

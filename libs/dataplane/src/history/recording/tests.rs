@@ -4,7 +4,7 @@ use super::*;
 use overlay_wire::policy::recorded::Role;
 
 use crate::history::{HostRecording, replay_all};
-use crate::policy::SIGHTING_DELAY;
+use crate::policy::FLOW_EVENT_DELAY;
 use crate::testing::{SYN, World, ip, segment};
 
 fn describe(tuple: &Tuple) -> Described {
@@ -28,7 +28,11 @@ fn flow_is_recorded_with_its_fate_even_if_its_container_is_gone_by_the_scan() {
     }
 
     let mut recording = Recording::default();
-    recording.handle_sightings(&world.engine.take_sightings(world.now + SIGHTING_DELAY).unwrap(), describe, world.now);
+    recording.handle_sightings(
+        &world.engine.take_sightings(world.now + FLOW_EVENT_DELAY).unwrap(),
+        describe,
+        world.now,
+    );
     for _ in 0..2 {
         recording.scan(world.engine.conntrack(), |_| Described::Unknown, world.now + SCAN_INTERVAL, 7);
     }

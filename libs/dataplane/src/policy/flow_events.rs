@@ -12,8 +12,8 @@ use super::{CompiledPolicy, DecidedBy, Decision, DefaultReason, Tuple};
 use crate::DropReason;
 use crate::end::End;
 
-/// How long sightings are collected before they are handed over.
-pub const SIGHTING_DELAY: Duration = Duration::from_millis(100);
+/// How long flow events are collected before they are handed over.
+pub const FLOW_EVENT_DELAY: Duration = Duration::from_millis(100);
 /// Different flows in one batch: 10,000 a second for each worker.
 const CAPACITY: usize = 1024;
 /// The index is at most half full, so a search takes few steps.
@@ -47,7 +47,7 @@ pub struct Ruled {
 
 /// Flows or packets that differ only in their source ports, and had the same outcome.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Sighting<Fate> {
+pub struct PacketEvent<Fate> {
     /// The first of them.
     pub tuple: Tuple,
     /// The decision, or the reason for the drop.
@@ -56,33 +56,33 @@ pub struct Sighting<Fate> {
     pub count: u32,
 }
 
-/// The flows and drops that one worker saw within [`SIGHTING_DELAY`].
+/// The flows and drops that one worker saw within [`FLOW_EVENT_DELAY`].
 #[derive(Debug, Default)]
-pub struct SightingBatch {
+pub struct FlowEventBatch {
     /// A node's pod policy at the first flow, which still includes pods that have since ended.
     pub gates: Option<Arc<CompiledPodPolicy>>,
     /// The new flows, allowed or not.
-    pub sightings: Vec<Sighting<Ruled>>,
+    pub sightings: Vec<PacketEvent<Ruled>>,
     /// How many more flows did not fit.
     pub missed: u64,
     /// The other packets that were dropped.
-    pub drops: Vec<Sighting<DropReason>>,
+    pub drops: Vec<PacketEvent<DropReason>>,
     /// How many more of those did not fit.
     pub missed_drops: u64,
 }
 
-impl SightingBatch {
+impl FlowEventBatch {
     /// How many flows it stands for.
     #[must_use]
     pub fn flows(&self) -> u64 {
-        self.missed + self.sightings.iter().map(|sighting| u64::from(sighting.count)).sum::<u64>()
+        self.missed + self.sightings.iter().map(|event| u64::from(event.count)).sum::<u64>()
     }
 }
 
-/// One worker's sightings.
+/// One worker's flow events.
 #[derive(Debug)]
-pub(crate) struct Sightings {
-    /// Set by the first sighting of a batch.
+pub(crate) struct FlowEventLog {
+    /// Set by the first flow event of a batch.
     due_at: Option<Instant>,
     pod_policy: Option<Arc<CompiledPodPolicy>>,
     flows: Box<Table<Ruled>>,
@@ -91,7 +91,7 @@ pub(crate) struct Sightings {
     denied: Option<DropReason>,
 }
 
-impl Sightings {
+impl FlowEventLog {
     pub(crate) fn new() -> Self {
         Self { due_at: None, pod_policy: None, flows: Table::new(), drops: Table::new(), denied: None }
     }
@@ -105,13 +105,13 @@ impl Sightings {
             self.pod_policy.clone_from(&policy.pod_policy);
         }
         self.denied = (!decision.allows()).then(|| decision.drop_reason());
-        self.due_at.get_or_insert_with(|| now + SIGHTING_DELAY);
+        self.due_at.get_or_insert_with(|| now + FLOW_EVENT_DELAY);
         self.flows.insert(tuple, Ruled { decision, list: policy.list(), decider });
     }
 
     pub(crate) fn note_drop(&mut self, tuple: &Tuple, reason: DropReason, now: Instant) {
         if self.denied.take() != Some(reason) {
-            self.due_at.get_or_insert_with(|| now + SIGHTING_DELAY);
+            self.due_at.get_or_insert_with(|| now + FLOW_EVENT_DELAY);
             self.drops.insert(tuple, reason);
         }
     }
@@ -123,10 +123,10 @@ impl Sightings {
 
     /// Takes the batch if it is due.
     #[inline]
-    pub(crate) fn take(&mut self, now: Instant) -> Option<SightingBatch> {
+    pub(crate) fn take(&mut self, now: Instant) -> Option<FlowEventBatch> {
         self.due_at.take_if(|due| *due <= now)?;
         let ((sightings, missed), (drops, missed_drops)) = (self.flows.take(), self.drops.take());
-        Some(SightingBatch { gates: self.pod_policy.take(), sightings, missed, drops, missed_drops })
+        Some(FlowEventBatch { gates: self.pod_policy.take(), sightings, missed, drops, missed_drops })
     }
 }
 
@@ -145,7 +145,7 @@ impl CompiledPolicy {
 
 #[derive(Debug)]
 struct Table<Fate> {
-    entries: Vec<Sighting<Fate>>,
+    entries: Vec<PacketEvent<Fate>>,
     /// The place of an entry plus one; zero in a free slot.
     index: [u16; SLOTS],
     by_source: [u16; SOURCES],
@@ -174,7 +174,7 @@ impl<Fate: Copy + Eq> Table<Fate> {
                     if used == CAPACITY || used >= CAPACITY / 2 && *own >= SOURCE_SHARE {
                         break;
                     }
-                    self.entries.push(Sighting { tuple: *tuple, fate, count: 1 });
+                    self.entries.push(PacketEvent { tuple: *tuple, fate, count: 1 });
                     (*slot, *own) = (used as u16 + 1, *own + 1);
                     return;
                 }
@@ -183,11 +183,11 @@ impl<Fate: Copy + Eq> Table<Fate> {
         self.missed += 1;
     }
 
-    fn take(&mut self) -> (Vec<Sighting<Fate>>, u64) {
-        let sightings = self.entries.clone();
+    fn take(&mut self) -> (Vec<PacketEvent<Fate>>, u64) {
+        let flow_events = self.entries.clone();
         self.entries.clear();
         (self.index, self.by_source) = ([0; SLOTS], [0; SOURCES]);
-        (sightings, std::mem::take(&mut self.missed))
+        (flow_events, std::mem::take(&mut self.missed))
     }
 }
 
