@@ -13,6 +13,9 @@ use crate::Prefix;
 use crate::policy::{is_label, is_name};
 use crate::service::{SpecError, is_service_name};
 
+#[doc(hidden)]
+pub use crate::former_names::edge::*;
+
 /// The most edge addresses of a cluster. Up to three hosts probe each of them three times a second.
 pub const MAX_ADDRESSES: usize = 256;
 /// The most hosts that a definition names.
@@ -205,7 +208,7 @@ pub fn is_announceable(address: IpAddr) -> bool {
 
 /// A host's part in an edge address that it could announce.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Stance {
+pub enum EdgeRole {
     /// It would take the address over.
     Standby,
     /// It announces the address.

@@ -1,5 +1,9 @@
 //! The names that public items had in earlier releases. Each module re-exports its part, hidden, so that outside programs keep compiling.
 
+pub(crate) mod edge {
+    pub use crate::edge::EdgeRole as Stance;
+}
+
 pub(crate) mod gossip {
     pub use crate::gossip::chunks as pieces;
 }
@@ -18,6 +22,10 @@ pub(crate) mod gossip_definition_message {
 
 pub(crate) mod gossip_document {
     pub use crate::gossip::document::{ChunkHash as PieceHash, ChunkMessage as PieceMessage};
+}
+
+pub(crate) mod gossip_edge {
+    pub use crate::gossip::edge::EdgeRoles as Stances;
 }
 
 pub(crate) mod gossip_message {

@@ -1,7 +1,7 @@
 //! Which record bodies are well formed.
 
 use overlay_wire::gossip::document::Shards;
-use overlay_wire::gossip::edge::{EdgeDefinitions, EgressSources, Stances, Table};
+use overlay_wire::gossip::edge::{EdgeDefinitions, EdgeRoles, EgressSources, Table};
 use overlay_wire::gossip::networks::MAX_NETWORK_SHARDS;
 use overlay_wire::gossip::{
     DefinitionsBody, HostBody, IdentitiesBody, NamesBody, NetworksBody, Record, RecordKind, RoutesBody, ServicesBody,
@@ -38,7 +38,7 @@ pub(super) fn is_valid_body(record: &Record) -> bool {
             usize::from(record.key.shard) < MAX_NETWORK_SHARDS
                 && (record.is_withdrawal() || NetworksBody::decode(&record.body).is_ok())
         }
-        RecordKind::EDGE_STANCES => is_chunk(record, Stances::decode),
+        RecordKind::EDGE_STANCES => is_chunk(record, EdgeRoles::decode),
         RecordKind::EGRESS_SOURCES => is_chunk(record, EgressSources::decode),
         RecordKind::EDGE_DEFINITIONS => is_chunk(record, EdgeDefinitions::decode),
         _ => true,

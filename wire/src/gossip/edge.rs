@@ -13,8 +13,11 @@ use super::document::Shards;
 use super::record::{MAX_BODY_BYTES, RecordKind};
 use super::services::{decode, encode, len_of};
 use crate::codec::DecodeError;
-use crate::edge::{EdgeDefinition, Purpose, Stance, is_announceable};
+use crate::edge::{EdgeDefinition, EdgeRole, Purpose, is_announceable};
 use crate::service::is_service_name;
+
+#[doc(hidden)]
+pub use crate::former_names::gossip_edge::*;
 
 const VERSION: u8 = 1;
 
@@ -55,14 +58,14 @@ pub trait Table {
 
 /// The edge addresses that a host could announce, and its part in each.
 #[derive(Debug)]
-pub struct Stances;
+pub struct EdgeRoles;
 
-impl Table for Stances {
+impl Table for EdgeRoles {
     const KIND: RecordKind = RecordKind::EDGE_STANCES;
     type Key = IpAddr;
-    type Value = Stance;
+    type Value = EdgeRole;
 
-    fn is_valid(address: &IpAddr, _: &Stance) -> bool {
+    fn is_valid(address: &IpAddr, _: &EdgeRole) -> bool {
         is_announceable(*address)
     }
 }
@@ -109,9 +112,9 @@ mod tests {
     #[test]
     fn all_addresses_of_a_cluster_fit_and_come_back() {
         let address = |n: usize| IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, n as u16]);
-        let desired = (0..MAX_ADDRESSES).map(|n| (address(n), Stance::Blocked { by: [2; 6] })).collect();
-        let Placed { pieces: bodies, left_out } = Stances::bodies(Vec::new(), &desired);
-        let read: BTreeMap<_, _> = bodies.iter().flat_map(|body| Stances::decode(body).unwrap()).collect();
+        let desired = (0..MAX_ADDRESSES).map(|n| (address(n), EdgeRole::Blocked { by: [2; 6] })).collect();
+        let Placed { pieces: bodies, left_out } = EdgeRoles::bodies(Vec::new(), &desired);
+        let read: BTreeMap<_, _> = bodies.iter().flat_map(|body| EdgeRoles::decode(body).unwrap()).collect();
         assert_eq!((read, left_out), (desired, 0));
     }
 
@@ -131,7 +134,7 @@ mod tests {
         #[test]
         fn any_bytes_decode_or_are_refused(rest in proptest::collection::vec(0u8..8, 0..48)) {
             let body = [&[VERSION][..], &rest].concat();
-            let _ = (Stances::decode(&body), EgressSources::decode(&body), EdgeDefinitions::decode(&body));
+            let _ = (EdgeRoles::decode(&body), EgressSources::decode(&body), EdgeDefinitions::decode(&body));
         }
     }
 }

@@ -20,9 +20,9 @@ use overlay_routing::gossip::{Gossip, GossipEvent, MemberView, Mirror};
 use overlay_routing::ownership::Owner;
 use overlay_services::edge::{AnnouncerStatus, Candidate, DefinitionKey, Placement, plan};
 use overlay_wire::definition::{Key, Kind};
-use overlay_wire::edge::{EdgeDefinition, Exit, Purpose, Stance};
+use overlay_wire::edge::{EdgeDefinition, EdgeRole, Exit, Purpose};
 use overlay_wire::gossip::body::FEATURE_NAT;
-use overlay_wire::gossip::edge::{EdgeDefinitions, EgressSources, Stances, Table as _, TimedEdgeDefinition};
+use overlay_wire::gossip::edge::{EdgeDefinitions, EdgeRoles, EgressSources, Table as _, TimedEdgeDefinition};
 use overlay_wire::{HostId, Prefix};
 use serde::{Deserialize, Serialize};
 
@@ -55,7 +55,7 @@ const PROMPT_ROUNDS: u8 = 2;
 /// A host's records about edge addresses.
 #[derive(Debug, Default, PartialEq)]
 struct Records {
-    stances: BTreeMap<IpAddr, Stance>,
+    stances: BTreeMap<IpAddr, EdgeRole>,
     sources: Sources,
     definitions: BTreeMap<DefinitionKey, TimedEdgeDefinition>,
 }
@@ -64,7 +64,7 @@ struct Records {
 struct Plan {
     desired: DesiredAddresses,
     rules: Vec<Rule>,
-    stances: BTreeMap<IpAddr, Stance>,
+    roles: BTreeMap<IpAddr, EdgeRole>,
     placements: BTreeMap<IpAddr, Placement>,
     choice: Choice,
     direct: BTreeSet<IpAddr>,
@@ -72,7 +72,7 @@ struct Plan {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct SavedEdge {
-    stances: BTreeMap<IpAddr, Stance>,
+    stances: BTreeMap<IpAddr, EdgeRole>,
     rivals: BTreeMap<IpAddr, u32>,
     owners: BTreeMap<IpAddr, [u8; 16]>,
     blocked: BTreeSet<IpAddr>,
@@ -115,7 +115,7 @@ impl Edge {
             context.agenda.mark_if(has_changed || self.mirror != Some(context.gossip.mirror()), Step::Edge);
         }
         if let GossipEvent::RecordChanged { key } = event
-            && [Stances::KIND, EgressSources::KIND, EdgeDefinitions::KIND].contains(&key.kind)
+            && [EdgeRoles::KIND, EgressSources::KIND, EdgeDefinitions::KIND].contains(&key.kind)
             && key.owner != context.gossip.host_id()
         {
             if key.kind == EgressSources::KIND { &mut self.changed_sources } else { &mut self.changed }
@@ -162,7 +162,7 @@ impl Edge {
         }
         for host in std::mem::take(&mut self.changed) {
             let records = self.members.entry(host).or_default();
-            records.stances = gossip.table_of::<Stances>(host);
+            records.stances = gossip.table_of::<EdgeRoles>(host);
             records.definitions = gossip.table_of::<EdgeDefinitions>(host);
         }
         if !self.changed_sources.is_empty() && self.sources_due.is_none_or(|due| due <= now) {
@@ -237,9 +237,9 @@ impl Edge {
         for (_, desired) in desired.usable.iter_mut().filter(|(it, _)| !inputs.edge_rules.addresses.contains(it)) {
             desired.obstacle.get_or_insert("its nft rules are not active on this host");
         }
-        let stances = self.own_stances(&desired, &inputs.elections, members);
+        let roles = self.own_roles(&desired, &inputs.elections, members);
         self.rivals = rivals(&inputs.elections);
-        let placements = self.placements(context.gossip.host_id(), &own_name, &desired, &stances, members);
+        let placements = self.placements(context.gossip.host_id(), &own_name, &desired, &roles, members);
         let blocked = placements.iter().filter(|(_, it)| it.blocked_by.is_some() && it.announcer.is_none());
         self.blocked = blocked.map(|(address, _)| *address).collect();
         if self.blocked != desired.blocked {
@@ -247,7 +247,7 @@ impl Edge {
         }
         let choice = self.choose_containers(context, &rules, view, pods);
         let plan =
-            Plan { direct: direct_destinations(context, &rules, members), desired, rules, stances, placements, choice };
+            Plan { direct: direct_destinations(context, &rules, members), desired, rules, roles, placements, choice };
 
         let reach = members.iter().filter(|it| it.state.is_reachable() && !services.lost.contains(&it.host)).count();
         context.out.elections = Some(plan.orders(context.gossip.host_id(), reach));
@@ -317,9 +317,9 @@ impl Edge {
             desired.usable.values_mut().for_each(|desired| desired.obstacle = desired.obstacle.or(Some(why)));
         }
         let Self { owners, members: records, .. } = self;
-        // A member whose link is down publishes neither the address nor a stance. One that stands by has given the address up.
+        // A member whose link is down publishes neither the address nor an edge role. One that stands by has given the address up.
         let stands_by =
-            |address, host| records.get(host).and_then(|it| it.stances.get(address)) == Some(&Stance::Standby);
+            |address, host| records.get(host).and_then(|it| it.stances.get(address)) == Some(&EdgeRole::Standby);
         let before = std::mem::take(owners);
         let kept =
             before.iter().filter(|(address, host)| desired.usable.contains_key(address) && !stands_by(*address, *host));
@@ -348,14 +348,14 @@ impl Edge {
         }
     }
 
-    fn own_stances(
+    fn own_roles(
         &self,
         desired: &DesiredAddresses,
         outcomes: &Outcomes,
         members: &[MemberView],
-    ) -> BTreeMap<IpAddr, Stance> {
+    ) -> BTreeMap<IpAddr, EdgeRole> {
         let term_of = |records: &Records, address| match records.stances.get(&address) {
-            Some(Stance::Announcing { term }) => Some(*term),
+            Some(EdgeRole::Announcing { term }) => Some(*term),
             _ => None,
         };
         // Only the hosts that may announce it count, or any member could use up the terms.
@@ -366,10 +366,10 @@ impl Edge {
         };
         let rivals = rivals(outcomes);
         let has_met_rival = |address| rivals.get(&address) > self.rivals.get(&address);
-        let stance = |(&address, outcome): (&IpAddr, &Outcome)| {
+        let role = |(&address, outcome): (&IpAddr, &Outcome)| {
             let hosts = &desired.usable.get(&address).filter(|desired| desired.obstacle.is_none())?.hosts;
-            let stance = match outcome {
-                Outcome::Own | Outcome::OnLink(_, AnnouncerStatus::Announcing { .. }) => Stance::Announcing {
+            let role = match outcome {
+                Outcome::Own | Outcome::OnLink(_, AnnouncerStatus::Announcing { .. }) => EdgeRole::Announcing {
                     term: match term_of(&self.own, address) {
                         // A new term makes the containers' hosts show their connections again.
                         Some(term) if has_met_rival(address) => next_term(address, hosts).max(term.saturating_add(1)),
@@ -377,13 +377,13 @@ impl Edge {
                         None => next_term(address, hosts),
                     },
                 },
-                Outcome::OnLink(_, AnnouncerStatus::Standby) => Stance::Standby,
-                Outcome::OnLink(_, AnnouncerStatus::Blocked(mac)) => Stance::Blocked { by: mac.0 },
+                Outcome::OnLink(_, AnnouncerStatus::Standby) => EdgeRole::Standby,
+                Outcome::OnLink(_, AnnouncerStatus::Blocked(mac)) => EdgeRole::Blocked { by: mac.0 },
                 Outcome::Unfit(_) => return None,
             };
-            Some((address, stance))
+            Some((address, role))
         };
-        outcomes.iter().filter_map(stance).collect()
+        outcomes.iter().filter_map(role).collect()
     }
 
     fn placements(
@@ -391,7 +391,7 @@ impl Edge {
         host: HostId,
         name: &str,
         desired: &DesiredAddresses,
-        stances: &BTreeMap<IpAddr, Stance>,
+        stances: &BTreeMap<IpAddr, EdgeRole>,
         members: &[MemberView],
     ) -> BTreeMap<IpAddr, Placement> {
         let mut candidates = vec![Candidate { host, name, is_reachable: true, stances }];
@@ -446,19 +446,19 @@ impl Edge {
     }
 
     fn publish(&mut self, context: &mut StepContext<'_>, plan: Plan, members: &[MemberView]) {
-        let (sources, stances, rules, now) = (plan.choice.sources(&plan.rules), plan.stances, &plan.rules, context.now);
+        let (sources, roles, rules, now) = (plan.choice.sources(&plan.rules), plan.roles, &plan.rules, context.now);
         if self.is_loaded || sources != self.own.sources {
             let gateways: Vec<HostId> = members.iter().filter(|it| is_gateway(rules, it)).map(|it| it.host).collect();
             context.gossip.publish_table::<EgressSources>(&sources, &gateways, now);
             self.own.sources = sources;
         }
-        if !self.is_loaded && stances == self.own.stances {
+        if !self.is_loaded && roles == self.own.stances {
             return;
         }
-        let announced = |stances: &BTreeMap<IpAddr, Stance>| -> BTreeSet<IpAddr> {
-            stances.iter().filter(|(_, it)| matches!(it, Stance::Announcing { .. })).map(|(it, _)| *it).collect()
+        let announced = |roles: &BTreeMap<IpAddr, EdgeRole>| -> BTreeSet<IpAddr> {
+            roles.iter().filter(|(_, it)| matches!(it, EdgeRole::Announcing { .. })).map(|(it, _)| *it).collect()
         };
-        let (before, after) = (announced(&self.own.stances), announced(&stances));
+        let (before, after) = (announced(&self.own.stances), announced(&roles));
         for address in after.difference(&before) {
             context.out.takeovers += 1;
             context.out.info("address-announced", Some(&address.to_string()), "this host answers for it");
@@ -469,8 +469,8 @@ impl Edge {
         let uses =
             |records: &Records| records.sources.values().flatten().any(|it| after.contains(it) && !before.contains(it));
         let waiting: Vec<HostId> = self.members.iter().filter(|(_, it)| uses(it)).map(|(host, _)| *host).collect();
-        context.gossip.publish_table::<Stances>(&stances, &waiting, now);
-        self.own.stances = stances;
+        context.gossip.publish_table::<EdgeRoles>(&roles, &waiting, now);
+        self.own.stances = roles;
     }
 }
 
@@ -510,7 +510,7 @@ impl Plan {
     fn egress_table(&self, context: &StepContext<'_>) -> EgressTable {
         let in_kernel = &context.inputs.edge_rules;
         let gateway = |container, address, exit: &Exit| {
-            if let Some(Stance::Announcing { .. }) = self.stances.get(&address) {
+            if let Some(EdgeRole::Announcing { .. }) = self.roles.get(&address) {
                 return if in_kernel.translates(container, address, exit) { Gateway::Here } else { Gateway::Missing };
             }
             let peer = self.announcer(address).and_then(|host| context.host.peers().member(host));

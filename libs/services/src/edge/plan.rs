@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use overlay_wire::HostId;
-use overlay_wire::edge::Stance;
+use overlay_wire::edge::EdgeRole;
 use overlay_wire::neighbour::Mac;
 use overlay_wire::prefix::to_bits;
 
@@ -21,7 +21,7 @@ pub struct Candidate<'a> {
     /// Whether it answers this host.
     pub is_reachable: bool,
     /// Its part in each address that it could announce.
-    pub stances: &'a BTreeMap<IpAddr, Stance>,
+    pub stances: &'a BTreeMap<IpAddr, EdgeRole>,
 }
 
 /// The announcer and standbys of an address.
@@ -68,21 +68,21 @@ pub fn plan(addresses: &[(IpAddr, &[String])], candidates: &[Candidate<'_>]) -> 
 fn gather(address: IpAddr, allowed: &[String], candidates: &[Candidate<'_>]) -> Placement {
     let (mut placement, mut newest) = (Placement::default(), None);
     for candidate in candidates.iter().filter(|it| allowed.is_empty() || allowed.iter().any(|name| name == it.name)) {
-        let Some(stance) = candidate.stances.get(&address) else { continue };
-        if let Stance::Announcing { term } = stance {
+        let Some(role) = candidate.stances.get(&address) else { continue };
+        if let EdgeRole::Announcing { term } = role {
             placement.term = placement.term.max(*term);
         }
         if !candidate.is_reachable {
             continue;
         }
-        match *stance {
-            Stance::Announcing { term } => {
+        match *role {
+            EdgeRole::Announcing { term } => {
                 let this = Some((term, Reverse(candidate.host)));
                 placement.rival = newest.min(this).map(|(_, Reverse(host))| host);
                 newest = newest.max(this);
             }
-            Stance::Standby => placement.standbys.push(candidate.host),
-            Stance::Blocked { by } => {
+            EdgeRole::Standby => placement.standbys.push(candidate.host),
+            EdgeRole::Blocked { by } => {
                 placement.standbys.push(candidate.host);
                 placement.blocked_by = Some(Mac(by));
             }
@@ -103,20 +103,20 @@ mod tests {
     use super::*;
 
     const NAMES: [&str; 3] = ["h0", "h1", "h2"];
-    const ON: Stance = Stance::Announcing { term: 1 };
+    const ON: EdgeRole = EdgeRole::Announcing { term: 1 };
 
     fn address(n: u8) -> IpAddr {
         [192, 0, 2, n].into()
     }
 
     /// Three hosts and six addresses.
-    fn placed(stance: impl Fn(u8, u8) -> Stance, down: Option<u8>, allowed: &[String]) -> Vec<Placement> {
-        let stances = [0, 1, 2].map(|host| (0..6).map(|n| (address(n), stance(host, n))).collect());
+    fn placed(role: impl Fn(u8, u8) -> EdgeRole, down: Option<u8>, allowed: &[String]) -> Vec<Placement> {
+        let roles = [0, 1, 2].map(|host| (0..6).map(|n| (address(n), role(host, n))).collect());
         let candidate = |host: u8| Candidate {
             host: HostId([host; 16]),
             name: NAMES[usize::from(host)],
             is_reachable: down != Some(host),
-            stances: &stances[usize::from(host)],
+            stances: &roles[usize::from(host)],
         };
         let addresses: Vec<_> = (0..6).map(|n| (address(n), allowed)).collect();
         plan(&addresses, &[2, 0, 1].map(candidate)).into_values().collect()
@@ -128,8 +128,8 @@ mod tests {
 
     #[test]
     fn new_addresses_and_those_of_a_failed_host_are_spread_evenly() {
-        assert_eq!(firsts(&placed(|_, _| Stance::Standby, None, &[])), [2, 2, 2]);
-        let all_on_first = |host, _| if host == 0 { ON } else { Stance::Standby };
+        assert_eq!(firsts(&placed(|_, _| EdgeRole::Standby, None, &[])), [2, 2, 2]);
+        let all_on_first = |host, _| if host == 0 { ON } else { EdgeRole::Standby };
         for down in [None, Some(0)] {
             assert_eq!(firsts(&placed(all_on_first, down, &[])), [0, 3, 3]);
         }
@@ -138,15 +138,15 @@ mod tests {
     #[test]
     fn address_is_surplus_only_while_a_move_evens_the_loads() {
         let surplus = |owners: [u8; 6]| {
-            let stance = |host, n: u8| if owners[usize::from(n)] == host { ON } else { Stance::Standby };
-            placed(stance, None, &[]).iter().any(|it| it.is_surplus)
+            let role = |host, n: u8| if owners[usize::from(n)] == host { ON } else { EdgeRole::Standby };
+            placed(role, None, &[]).iter().any(|it| it.is_surplus)
         };
         assert!(surplus([0, 0, 0, 1, 1, 1]) && surplus([0, 0, 0, 1, 1, 2]) && !surplus([0, 0, 1, 1, 2, 2]));
     }
 
     #[test]
     fn newest_claim_of_an_allowed_and_reachable_host_counts() {
-        let claims = |host, _| Stance::Announcing { term: u32::from(host) + 1 };
+        let claims = |host, _| EdgeRole::Announcing { term: u32::from(host) + 1 };
         let announcer = |down, allowed: &[String]| placed(claims, down, allowed)[0].announcer.map(|host| host.0[0]);
         assert_eq!([announcer(None, &[]), announcer(Some(2), &[])], [Some(2), Some(1)]);
         assert_eq!(announcer(None, &["h0".to_owned()]), Some(0));

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use overlay_wire::edge::Stance;
+use overlay_wire::edge::EdgeRole;
 use overlay_wire::gossip::body::FEATURE_DOCUMENTS;
 use overlay_wire::gossip::document::ChunkMessage;
-use overlay_wire::gossip::edge::{EgressSources, Stances};
+use overlay_wire::gossip::edge::{EdgeRoles, EgressSources};
 use overlay_wire::gossip::identities::{Identities, MAX_LABELS};
 use overlay_wire::gossip::names::ContainerNames;
 use overlay_wire::gossip::services::{HostZone, TimedDefinition};
@@ -81,11 +81,11 @@ fn everything_at_once_reaches_every_member_despite_loss() {
     let labels: Identities = (0..251).map(|n| (ip(n), routed(n))).collect();
     let instances: BTreeMap<_, _> = (0..2000).map(instance).collect();
     let sources = (0..251).map(|n| (ip(n), (0..40).map(|m| IpAddr::from([192, 0, 2, m])).collect())).collect();
-    let stances = (0..200).map(|n| (IpAddr::from([192, 0, 2, n + 1]), Stance::Standby)).collect();
+    let roles = (0..200).map(|n| (IpAddr::from([192, 0, 2, n + 1]), EdgeRole::Standby)).collect();
     let (now, host, owner) = (sim.now, sim.id(0), &mut sim.nodes[0].gossip);
     // These come first and have the highest keys, so later records displace them.
     owner.publish_table::<EgressSources>(&sources, &[], now);
-    owner.publish_table::<Stances>(&stances, &[], now);
+    owner.publish_table::<EdgeRoles>(&roles, &[], now);
     owner.publish_names(names(1004), now);
     owner.publish_labels(&labels, now);
     owner.publish_services(&instances, now);
@@ -109,7 +109,7 @@ fn everything_at_once_reaches_every_member_despite_loss() {
         let heard = &node.gossip.services()[&host];
         assert!(heard.instances.iter().eq(instances.values()) && heard.definitions == definitions(2000));
         assert!(
-            node.gossip.table_of::<EgressSources>(host) == sources && node.gossip.table_of::<Stances>(host) == stances
+            node.gossip.table_of::<EgressSources>(host) == sources && node.gossip.table_of::<EdgeRoles>(host) == roles
         );
     }
 }
