@@ -24,7 +24,7 @@ const HOST: &str = "/host";
 const DEBIAN_BIN_DIR: &str = "/usr/lib/cni";
 /// The name of the network list.
 pub(crate) const NETWORK_LIST: &str = "10-overlay.conflist";
-/// The reference plugin that containerd runs for every pod besides the network's own. Ours can stand in for it.
+/// The reference plugin that containerd runs for every pod besides the network's own. Ours can replace it.
 const LOOPBACK: &str = "loopback";
 /// The directory with the kubelet's kubeconfig.
 const KUBELET_DIR: &str = "/etc/kubernetes";

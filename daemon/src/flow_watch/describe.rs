@@ -74,10 +74,11 @@ impl Describer<'_> {
         })
     }
 
-    /// Describes a container's call to a published port, if the shadow policy refuses that sender. Rules see a stand-in otherwise.
+    /// Describes a container's call to a published port, if the shadow policy refuses that sender. Rules see a placeholder otherwise.
     pub(super) fn describe_masked(&self, flow: &ports::Flow) -> Option<(Described, Tuple)> {
-        let shadow =
-            self.shadow.filter(|it| it.is_stand_in(flow.seen_as) && self.own_labels.known.contains_key(&flow.from))?;
+        let shadow = self
+            .shadow
+            .filter(|it| it.is_snat_address(flow.seen_as) && self.own_labels.known.contains_key(&flow.from))?;
         let masked = to_port(flow.seen_as, flow.answers.ip(), flow.protocol, flow.answers.port());
         let refusal = shadow.foresee_masked(&masked, flow.from)?;
         let tuple = Tuple { src: flow.from, ..masked };
@@ -126,7 +127,7 @@ impl Describer<'_> {
         let others = self.links(address).into_iter().filter(|other| *other != address);
         let mut siblings = Vec::from_iter(others.map(|other| (other, self.naming.zone.network_of(other).to_owned())));
         siblings.sort_by(|one, other| one.1.cmp(&other.1));
-        let circumstance = self.tables.policy.is_stand_in(address).then_some(Circumstance::StandIn);
+        let circumstance = self.tables.policy.is_snat_address(address).then_some(Circumstance::StandIn);
         Some(RecordedEnd { siblings, circumstance, ..self.end(address)? })
     }
 

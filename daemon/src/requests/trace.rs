@@ -166,7 +166,7 @@ impl Tracer {
             // Hairpin: the backend is the sender, and the packet path masks the source.
             (None, Some((step, Some(backend)))) if backend.ip() == from => (vec![step], None),
             (None, Some((step, Some(backend)))) => {
-                let src = self.stand_in(&packet, backend).unwrap_or(from);
+                let src = self.masked_source(&packet, backend).unwrap_or(from);
                 let seen =
                     if src == from { String::new() } else { format!("; it sees {src}, as for a client from outside") };
                 let step = TraceStep { text: step.text + &seen, ..step };

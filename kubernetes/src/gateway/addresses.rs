@@ -15,7 +15,7 @@ use crate::endpoint_state::endpoint_state;
 /// The annotation of a Service whose proxies also listen at ports of their nodes.
 pub(super) const HOST_PORTS: &str = "overlay/host-ports";
 
-/// The outermost addresses. A Service that waits for its balancer has none, because DNS records would follow a stand-in.
+/// The outermost addresses. A Service that waits for its balancer has none, because DNS records would follow a temporary address.
 pub(super) fn of(objects: &Objects, proxies: &Key) -> Vec<LoadBalancerAddress> {
     // Somebody else's Service of the same name does not count.
     let Some(service) = objects.services.get(proxies).filter(|service| service.meta.is_of_proxies()) else {

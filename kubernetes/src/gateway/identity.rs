@@ -80,7 +80,7 @@ impl Identity {
         Blake2s256::digest(proof) == Blake2s256::digest(&self.proof)
     }
 
-    /// Waits until the Secret has another certificate. Controllers with different ones could not stand in for each other.
+    /// Waits until the Secret has another certificate. Controllers with different ones could not replace each other.
     pub(super) async fn replaced(&self, secrets: &Api<Secret>) -> anyhow::Error {
         loop {
             sleep(CHECK_EVERY).await;

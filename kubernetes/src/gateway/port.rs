@@ -32,7 +32,7 @@ const MAX_CONNECTIONS_PER_ADDRESS: usize = 4;
 /// The minimum time that a connection holds its slot, which limits the token reviews that one address can cause.
 const MIN_STAY: Duration = Duration::from_secs(1);
 /// The time after which a standby sends a proxy away to look for the leader. A dead leader's Lease has expired by then.
-const MAX_STAND_IN: Duration = Duration::from_secs(20);
+const MAX_FEED_WITHOUT_LEADER: Duration = Duration::from_secs(20);
 
 pub(super) struct Port {
     feed: Feed,
@@ -146,7 +146,7 @@ impl Port {
     /// A leader that lives out of this controller's reach needs the proxy's acknowledgements for the statuses.
     async fn stood_in_too_long(&self) {
         loop {
-            sleep(MAX_STAND_IN).await;
+            sleep(MAX_FEED_WITHOUT_LEADER).await;
             if self.feed.controller.state.borrow().role.misses_leader() {
                 return;
             }

@@ -3,3 +3,7 @@
 pub(crate) mod file {
     pub use crate::file::ClusterFileError as Mistake;
 }
+
+pub(crate) mod older_sites {
+    pub use crate::older::sites::add_placeholders as add_stand_ins;
+}

@@ -5,7 +5,7 @@
 //! | Part | Serves |
 //! | --- | --- |
 //! | [`services`], [`edge`], [`sites`] | The records and state files of releases up to 0.3.0 |
-//! | `keys`, `stand_in` | Proxies of 0.3.0 and 0.4.0, which do not know later keys. `proposal/older_hosts.rs` holds changes to what these say. |
+//! | `keys`, `placeholder` | Proxies of 0.3.0 and 0.4.0, which do not know later keys. `proposal/older_hosts.rs` holds changes to what these say. |
 //! | [`meaning`] | Definitions that were written under other defaults |
 //! | [`requests`], [`answers`] | Older programs on the control socket |
 //! | [`upgrade`] | The warnings for a host that leaves a release behind |
@@ -14,10 +14,10 @@ pub mod answers;
 pub mod edge;
 pub(crate) mod keys;
 pub mod meaning;
+pub(crate) mod placeholder;
 pub mod requests;
 pub mod services;
 pub mod sites;
-pub(crate) mod stand_in;
 #[cfg(test)]
 mod tests;
 mod timed;

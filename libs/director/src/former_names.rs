@@ -23,5 +23,7 @@ pub(crate) mod root {
 }
 
 pub(crate) mod sites {
-    pub use crate::sites::{GossipInputs as SiteNews, NameOwners as Holders, SiteContext as Surroundings};
+    pub use crate::sites::{
+        GossipInputs as SiteNews, NameOwners as Holders, SiteContext as Surroundings, add_placeholders as add_stand_ins,
+    };
 }

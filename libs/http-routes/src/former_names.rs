@@ -8,6 +8,10 @@ pub(crate) mod pem {
     pub use crate::pem::RequiredContents as Wanted;
 }
 
+pub(crate) mod root {
+    pub use crate::placeholder as stand_in;
+}
+
 pub(crate) mod rule {
     pub use crate::rule::LintPolicy as LikelyMistakes;
 }

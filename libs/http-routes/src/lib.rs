@@ -38,6 +38,7 @@ pub mod nginx;
 pub mod normalise;
 pub mod password;
 pub mod pem;
+pub mod placeholder;
 pub mod printable;
 pub mod proxy;
 pub mod proxy_protocol;
@@ -49,7 +50,6 @@ pub mod rewrite;
 pub mod rule;
 pub mod site;
 pub mod site_urls;
-pub mod stand_in;
 pub mod values;
 pub mod variables;
 
@@ -58,3 +58,6 @@ pub use reason::Reason;
 pub use rule::Rule;
 pub use site::Site;
 pub use values::Invalid;
+
+#[doc(hidden)]
+pub use crate::former_names::root::*;

@@ -146,7 +146,7 @@ pub(crate) fn is_unreserved(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_' | b'~')
 }
 
-/// Whether a byte may stand in a path as it is.
+/// Whether a byte may appear in a path as it is.
 pub(crate) fn is_plain(byte: u8) -> bool {
     is_unreserved(byte) || b"/!$&'()*+,;=:@[]".contains(&byte)
 }

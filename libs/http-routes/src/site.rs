@@ -275,7 +275,7 @@ impl Settings {
         self.private || self.visitors.is_empty()
     }
 
-    /// Whether it makes a demand on the client's TLS, so that plain HTTP cannot stand in for a missing certificate.
+    /// Whether it makes a demand on the client's TLS, so that plain HTTP cannot substitute for a missing certificate.
     #[must_use]
     pub fn needs_tls(&self) -> bool {
         self.client_ca.is_some() || self.min_tls.is_some()

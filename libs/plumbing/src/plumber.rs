@@ -432,7 +432,7 @@ impl Plumber {
         self.foreign_bridges.is_bridge(interface) && !self.foreign_bridges.transit().lans.contains(interface)
     }
 
-    /// Says whether the machines on an interface get a stand-in at this host's published ports, like its own containers.
+    /// Says whether the machines on an interface get a placeholder address at this host's published ports, like its own containers.
     #[must_use]
     pub fn masks_callers_on(&self, interface: &str) -> bool {
         self.foreign_bridges.is_bridge(interface) && !self.foreign_bridges.dns_blocked().contains(interface)

@@ -225,11 +225,11 @@ fn parse(path: &Path, bytes: &[u8]) -> Result<Vec<Publication>, PlumbingError> {
     Ok(file.ports)
 }
 
-/// The packet filter's view of the ports of a host with these overlay addresses and stand-ins.
+/// The packet filter's view of the ports of a host with these overlay and placeholder addresses.
 pub fn published<'a>(
     ports: impl Iterator<Item = &'a PublishedPort>,
     host_addresses: &[IpAddr],
-    stand_ins: Vec<IpAddr>,
+    placeholders: Vec<IpAddr>,
 ) -> Published {
     let mut targets: Vec<(Opening, bool)> = Vec::new();
     let mut leads = BTreeMap::new();
@@ -244,7 +244,7 @@ pub fn published<'a>(
             .filter(|own| own.is_ipv4() == port.target.is_ipv4() && port.host_ip.is_none_or(|ip| ip == **own));
         leads.extend(reached.map(|own| ((port.protocol.number(), *own, port.host_port), port.target)));
     }
-    Published::new(targets, leads.keys().copied().collect(), stand_ins).with_leads(leads)
+    Published::new(targets, leads.keys().copied().collect(), placeholders).with_leads(leads)
 }
 
 /// The host address of a request, checked: `None` for every address of the family.

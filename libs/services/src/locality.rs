@@ -42,7 +42,7 @@ pub fn shares_among<'a>(
         locality.prefer.iter().position(|near| distance.is_some_and(|distance| distance <= *near)).unwrap_or(furthest)
     };
     let declared = |member: &Member| level_at(distance(own, &here, &member.node, &place(&member.node)));
-    // Round trips stand in for zones only on a host that has none.
+    // Round trips replace zones only on a host that has none.
     let level = |member: &Member| match catalogue.distances.get(&member.node).filter(|_| here == HostZone::default()) {
         Some(Distance::Zone) => level_at(Some(Nearness::Zone)),
         Some(Distance::Region) => level_at(Some(Nearness::Region)),

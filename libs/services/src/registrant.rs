@@ -74,7 +74,7 @@ impl Registrant<'_> {
         let parts = written.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
         let (host, port) = parts.ok_or_else(|| format!("`{}` is not a host with a port", shown(written)))?;
         let host = if host.is_empty() { "localhost" } else { host };
-        let address = match (self.stand_in(host, instance), literal(host)?, self) {
+        let address = match (self.substitute_address(host, instance), literal(host)?, self) {
             (Some(address), ..) | (None, Some(address), _) => address,
             (None, None, Self::Host(machine)) => look_up(machine, host)?.unwrap_or(Ipv4Addr::LOCALHOST.into()),
             (None, None, Self::Container(own)) => return Err(format!("write the container's own address, {own}")),
@@ -85,14 +85,14 @@ impl Registrant<'_> {
     /// The URL of an HTTP check. Its host is replaced by an address if it would not reach the registrant from here.
     pub(crate) fn url(self, written: String, instance: &str) -> String {
         let Some((scheme, host, rest)) = split_url(&written) else { return written };
-        match self.stand_in(host, instance) {
+        match self.substitute_address(host, instance) {
             Some(address) => format!("{scheme}{}{rest}", url_host(address)),
             None => written,
         }
     }
 
     /// The address to check when `host` refers to the registrant but would not reach it from here.
-    fn stand_in(self, host: &str, instance: &str) -> Option<IpAddr> {
+    fn substitute_address(self, host: &str, instance: &str) -> Option<IpAddr> {
         let literal = literal(host).ok()?;
         match self {
             Self::Container(own) => {

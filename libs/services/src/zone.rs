@@ -195,7 +195,7 @@ impl Zone {
         Self::add(&mut self.local, &mut BTreeMap::new(), "ctr", name, addresses);
     }
 
-    /// Adds clients that get no short names, such as proxies: no container should stand in for the servers that they call.
+    /// Adds clients that get no short names, such as proxies: no container should shadow the servers that they call.
     pub fn add_outsiders(&mut self, addresses: &[IpAddr]) {
         self.outsiders.extend(addresses);
     }

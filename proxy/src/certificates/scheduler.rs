@@ -158,7 +158,7 @@ impl<R: Remote> Scheduler<R> {
 
         if let Some(wildcard) = &requirement.instead_of
             && subject.purpose == Purpose::FirstCertificate
-            && !self.may_stand_in_for(wildcard)
+            && !self.may_substitute_for(wildcard)
         {
             return false;
         }
@@ -171,7 +171,7 @@ impl<R: Remote> Scheduler<R> {
     }
 
     /// Whether one more name below a failing wildcard may get a certificate of its own.
-    fn may_stand_in_for(&self, wildcard: &str) -> bool {
+    fn may_substitute_for(&self, wildcard: &str) -> bool {
         let is_related = |(subject, requirement): (&Subject, &Requirement)| {
             subject.name == wildcard || requirement.instead_of.as_deref() == Some(wildcard)
         };

@@ -69,7 +69,7 @@ impl Passwords {
 
         // An unknown user is checked against another's hash, so that it takes as long as a known one.
         let user = users.iter().find(|user| user.name.as_bytes() == name);
-        let hash = &user.or(stand_in(users, name)).ok_or_else(unknown_user)?.hash;
+        let hash = &user.or(placeholder_user(users, name)).ok_or_else(unknown_user)?.hash;
         let key = digest::fingerprint(&[hash.as_bytes(), &credentials].concat());
 
         if !self.is_known(&key) {
@@ -133,7 +133,7 @@ impl Passwords {
 }
 
 /// The user whose hash an unknown name is checked against. Hashes differ in cost, so clients must not be able to predict it.
-fn stand_in<'a>(users: &'a [User], name: &[u8]) -> Option<&'a User> {
+fn placeholder_user<'a>(users: &'a [User], name: &[u8]) -> Option<&'a User> {
     let choice = digest::short(&[&users.first()?.hash, &String::from_utf8_lossy(name)]);
     users.get(choice as usize % users.len())
 }

@@ -9,7 +9,7 @@ use overlay_control::ProblemCode;
 use overlay_control::api::{FormerInstance, PoolInstance, PoolShares, Problem, ProxyTables, SiteText};
 use overlay_routes::backend_url::is_url;
 use overlay_routes::names::Names;
-use overlay_routes::{Invalid, ProxyDefinition, stand_in};
+use overlay_routes::{Invalid, ProxyDefinition, placeholder};
 use overlay_wire::gossip::sites::Subject;
 
 use super::devices::Devices;
@@ -91,7 +91,7 @@ impl Compiler {
     /// The pools are filled before the tables are returned, so a new site never lacks its instances.
     pub(crate) fn compile(&mut self, snapshot: ProxyTables, before: &Tables, now_ms: u64) -> Tables {
         let (name, text) = snapshot.proxy.unwrap_or_default();
-        let settings = ProxyDefinition::parse(stand_in::original(Subject::Proxy, &text).unwrap_or(&text));
+        let settings = ProxyDefinition::parse(placeholder::original(Subject::Proxy, &text).unwrap_or(&text));
         let what = "the proxy's newest settings are not active here";
         self.refused_settings =
             settings.as_ref().err().map(|why| problem(ProblemCode::SiteInvalid, what, why, UPGRADE));
@@ -133,7 +133,7 @@ impl Compiler {
         self.refused_sites.clear();
 
         for text in texts {
-            // A second text for a name is a stand-in, which only proxies of 0.3.0 need.
+            // A second text for a name is a placeholder, which only proxies of 0.3.0 need.
             if !seen.insert(&text.name) {
                 continue;
             }

@@ -23,7 +23,7 @@ const MARKER: &str = "#requests: ";
 const RENEW: &str = "renew";
 const RENEW_AS_COMMENT: &str = "#+renew";
 /// The name of the rule that older hosts enforce instead.
-const STAND_IN_NAME: &str = "needs-upgrade";
+const PLACEHOLDER_NAME: &str = "needs-upgrade";
 pub(super) const METHODS: &str = "any, or up to 32 methods in upper case, as in GET,HEAD";
 pub(super) const PATHS: &str =
     "up to 32 paths such as /items,/users/*/name, of letters, digits and -._~:@, where * is one whole segment";
@@ -149,18 +149,18 @@ pub struct RequestCheck {
 }
 
 /// The plain rule that an older host gets for a rule about requests. One on audit refuses nothing there either.
-fn stand_in(rule: &Rule) -> String {
+fn placeholder(rule: &Rule) -> String {
     let action = match (rule.options.audit, rule.action) {
         (false, _) => Action::Reject,
         (true, Action::Allow) => Action::Allow,
         (true, _) => return String::new(),
     };
-    let options = RuleOptions { name: Some(STAND_IN_NAME.to_owned()), ..RuleOptions::default() };
+    let options = RuleOptions { name: Some(PLACEHOLDER_NAME.to_owned()), ..RuleOptions::default() };
     format!("{} ", Rule { action, options, ..rule.clone() })
 }
 
 /// The rule that an older host gets for one with a domain or a project. It allows nothing, and refuses at least as much.
-fn wider_stand_in(rule: Rule) -> String {
+fn wider_placeholder(rule: Rule) -> String {
     let refuses = if rule.options.http.is_some() { !rule.options.audit } else { rule.action != Action::Allow };
     if !refuses {
         return String::new();
@@ -168,19 +168,19 @@ fn wider_stand_in(rule: Rule) -> String {
 
     let is_new = |end: &Selector| end.is_domain_or_project() || matches!(end, Selector::Device(_));
     let [from, to] = [rule.from, rule.to].map(|end| if is_new(&end) { Selector::Any } else { end });
-    stand_in(&Rule { from, to, options: RuleOptions::default(), ..rule })
+    placeholder(&Rule { from, to, options: RuleOptions::default(), ..rule })
 }
 
-fn stand_in_for(line: &str) -> Option<String> {
+fn placeholder_for(line: &str) -> Option<String> {
     let rule: Rule = line.split('#').next()?.parse().ok()?;
     if rule.names_domain_or_project() {
-        return Some(wider_stand_in(rule));
+        return Some(wider_placeholder(rule));
     }
     // An older host cannot read a rule about a device, and needs none: the device's own host enforces it.
     if rule.names_device() {
         return Some(String::new());
     }
-    rule.options.http.is_some().then(|| stand_in(&rule))
+    rule.options.http.is_some().then(|| placeholder(&rule))
 }
 
 /// Replaces the last word of a rule that has `renew`.
@@ -195,7 +195,7 @@ fn with_renewal_as<'a>(line: &'a str, present: &str, desired: &str) -> Cow<'a, s
 
 /// A line as it was written, from its published form.
 pub(super) fn written_line(line: &str) -> Cow<'_, str> {
-    let parts = line.split_once(MARKER).filter(|(before, rest)| stand_in_for(rest).is_some_and(|it| it == *before));
+    let parts = line.split_once(MARKER).filter(|(before, rest)| placeholder_for(rest).is_some_and(|it| it == *before));
     with_renewal_as(parts.map_or(line, |(_, written)| written), RENEW_AS_COMMENT, RENEW)
 }
 
@@ -204,7 +204,7 @@ pub(super) fn written_line(line: &str) -> Cow<'_, str> {
 pub fn published_text(text: &str) -> String {
     let publish = |line: &str| {
         let line = with_renewal_as(line, RENEW, RENEW_AS_COMMENT);
-        stand_in_for(&line).map_or_else(|| line.to_string(), |it| format!("{it}{MARKER}{line}"))
+        placeholder_for(&line).map_or_else(|| line.to_string(), |it| format!("{it}{MARKER}{line}"))
     };
     text.split_inclusive('\n').map(publish).collect()
 }

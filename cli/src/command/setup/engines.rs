@@ -53,7 +53,7 @@ pub(super) enum Connection {
 impl Engines {
     /// `dns_servers` is `None` until the host is a member.
     pub(super) fn survey(context: &Context<'_>, dns_servers: Option<&[IpAddr]>) -> Result<Self, ApiError> {
-        // podman's stand-in for the socket is a link.
+        // podman's replacement for the socket is a link.
         let has_socket = fs::symlink_metadata(DOCKER_SOCKET).is_ok_and(|socket| !socket.is_symlink());
         let has_docker = has_socket || DockerDns::of_host().is_of_snap() || programs::is_installed("dockerd");
         // Docker brings a containerd, which then has no containers of its own.

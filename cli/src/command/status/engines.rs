@@ -57,7 +57,7 @@ fn is_plugin_dead() -> bool {
 
 /// `symptom` is given as the reason if nothing else explains it.
 fn docker_without_plugin(symptom: &str) -> Option<Problem> {
-    // podman's stand-in for the socket is a link.
+    // podman's replacement for the socket is a link.
     fs::symlink_metadata(DOCKER_SOCKET).ok().filter(|socket| !socket.is_symlink())?;
     // While dockerd waits for the plugin at its start, it does not answer.
     let networks = listed_networks().unwrap_or_else(saved_networks);

@@ -260,13 +260,13 @@ impl Entry {
         // Maintenance lets open connections finish.
         instance.draining =
             self.draining || self.maintenance.is_some() || of_host.iter().any(|check| check.id == NODE_MAINTENANCE);
-        let stand_ins = [
+        let synthetic_checks = [
             (self.is_away, AWAY, "Container Not There"),
             (self.is_stranded, UNREACHABLE, "Address Outside The Host's Prefixes"),
             (self.listener == Some(Listener::Loopback), UNREACHABLE, "Listens On Loopback Only"),
             (self.maintenance.is_some(), MAINTENANCE, "Service Maintenance Mode"),
         ];
-        for (_, kind, name) in stand_ins.into_iter().filter(|(applies, ..)| *applies) {
+        for (_, kind, name) in synthetic_checks.into_iter().filter(|(applies, ..)| *applies) {
             let id = format!("{kind}{}", self.registration.id);
             instance.checks.push(CheckStatus { id, name: name.to_owned(), health: Health::Critical });
         }

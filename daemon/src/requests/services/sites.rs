@@ -249,7 +249,7 @@ impl SiteRequests {
         if tables.sites_revision == sites_revision {
             tables.sites = None;
         }
-        overlay_director::sites::add_stand_ins(&mut tables);
+        overlay_director::sites::add_placeholders(&mut tables);
         Some(tables)
     }
 

@@ -197,7 +197,7 @@ impl Tracer {
     }
 
     /// The address that a backend sees instead of the source, where a public address treats it as a client from outside.
-    pub(super) fn stand_in(&self, packet: &TracedPacket, backend: SocketAddr) -> Option<IpAddr> {
+    pub(super) fn masked_source(&self, packet: &TracedPacket, backend: SocketAddr) -> Option<IpAddr> {
         self.with_context(|context| {
             let frontend = context.services.find(SocketAddr::new(packet.dst, packet.dst_port), packet.protocol)?;
             let client = SocketAddr::new(packet.src, packet.src_port);

@@ -1,4 +1,4 @@
-//! The health checks over real connections on loopback, beside stand-ins for kube-proxy and for other programs.
+//! The health checks over real connections on loopback, beside mocks of kube-proxy and of other programs.
 
 use std::net::SocketAddr;
 

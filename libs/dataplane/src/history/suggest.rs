@@ -161,7 +161,7 @@ fn collect(
 
             let refusal = match of_above.decide(flow, ends) {
                 Verdict::Refused(Some(rule)) | Verdict::Unanswered(Some(rule)) => above.rules.get(rule as usize),
-                // A rule for the stand-in would open a closed port to every container.
+                // A rule for the SNAT address would open a closed port to every container.
                 Verdict::Unknown(Lack::Match(rule)) => {
                     above.rules.get(rule as usize).filter(|it| it.closes_published())
                 }

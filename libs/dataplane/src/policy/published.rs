@@ -24,7 +24,7 @@ pub struct Published {
     targets: Vec<Opening>,
     behind: Vec<Opening>,
     host: Vec<Opening>,
-    stand_ins: Vec<IpAddr>,
+    snat_addresses: Vec<IpAddr>,
     /// The targets of public addresses.
     exposed: Vec<Opening>,
     /// The target of each of `host`.
@@ -33,11 +33,11 @@ pub struct Published {
 
 impl Published {
     /// `targets` are the destinations of ports on this host, each with whether others besides the host can reach the
-    /// port. `host` are the same ports on the host's overlay addresses. `stand_ins` are the addresses that replace
+    /// port. `host` are the same ports on the host's overlay addresses. `snat_addresses` are the addresses that replace
     /// those of local containers which connect through the host's address or a service's.
     #[must_use]
-    pub fn new(mut targets: Vec<(Opening, bool)>, mut host: Vec<Opening>, mut stand_ins: Vec<IpAddr>) -> Self {
-        stand_ins.sort_unstable();
+    pub fn new(mut targets: Vec<(Opening, bool)>, mut host: Vec<Opening>, mut snat_addresses: Vec<IpAddr>) -> Self {
+        snat_addresses.sort_unstable();
         targets.sort_unstable();
         host.sort_unstable();
         let behind = targets.iter().filter(|(_, is_reached)| *is_reached).map(|(target, _)| *target).collect();
@@ -45,7 +45,7 @@ impl Published {
             targets: targets.into_iter().map(|(target, _)| target).collect(),
             behind,
             host,
-            stand_ins,
+            snat_addresses,
             exposed: Vec::new(),
             leads: BTreeMap::new(),
         }
@@ -79,7 +79,7 @@ impl Published {
 
     /// Whether an address stands in for clients that reach a local container through the host.
     pub(super) fn stands_in(&self, address: IpAddr) -> bool {
-        self.stand_ins.binary_search(&address).is_ok()
+        self.snat_addresses.binary_search(&address).is_ok()
     }
 
     /// Whether a published port admits the flow.
@@ -106,14 +106,14 @@ impl FromIterator<Self> for Published {
             all.targets.extend(host.targets);
             all.behind.extend(host.behind);
             all.host.extend(host.host);
-            all.stand_ins.extend(host.stand_ins);
+            all.snat_addresses.extend(host.snat_addresses);
             all.exposed.extend(host.exposed);
             all.leads.extend(host.leads);
         }
         for list in [&mut all.targets, &mut all.behind, &mut all.host, &mut all.exposed] {
             list.sort_unstable();
         }
-        all.stand_ins.sort_unstable();
+        all.snat_addresses.sort_unstable();
         all
     }
 }
@@ -126,7 +126,7 @@ impl CompiledPolicy {
         }
 
         let is_exposed = self.published.exposed.binary_search(&(tuple.protocol, tuple.dst, tuple.dst_port)).is_ok();
-        // The kernel has judged the clients behind a stand-in. On a node, Services lead to the same targets.
+        // The kernel has judged the clients behind an SNAT address. On a node, Services lead to the same targets.
         let is_exempt = is_exposed || from == End::Host || self.published.stands_in(tuple.src) || self.node.is_some();
         match self.closing_rule.filter(|_| !is_exempt) {
             None => Some(Decision { action: Action::Allow, by: DecidedBy::Default(DefaultReason::Published) }),

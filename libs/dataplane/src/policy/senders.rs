@@ -1,6 +1,6 @@
 //! The rules on the real sender of a call to a published port, where the kernel masks its address.
 //!
-//! The packet path sees such a call come from a stand-in, so the kernel asks these rules first. A rule matches the port as it was
+//! The packet path sees such a call come from an SNAT address, so the kernel asks these rules first. A rule matches the port as it was
 //! called, or its target. The first match decides: a refusal is final, and anything else leaves the call to the packet path.
 
 use std::net::{IpAddr, SocketAddr};
@@ -30,7 +30,7 @@ pub struct SenderRule {
     pub destination: Destination,
 }
 
-/// The comparisons for the calls behind one stand-in.
+/// The comparisons for the calls behind one SNAT address.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct SenderRules {
     /// First match first.
@@ -51,9 +51,10 @@ impl SenderRules {
             set.rules.iter().rposition(refuses).map(|at| at + 1)
         };
 
-        let stand_ins = |number| -> Vec<IpAddr> { ends.containers.iter().filter_map(|own| own.nth(number)).collect() };
-        let service_addresses = stand_ins(2);
-        let host_addresses = stand_ins(1);
+        let snat_addresses =
+            |number| -> Vec<IpAddr> { ends.containers.iter().filter_map(|own| own.nth(number)).collect() };
+        let service_addresses = snat_addresses(2);
+        let host_addresses = snat_addresses(1);
         for (number, rule) in (0u32..).zip(&set.rules[..length.unwrap_or(0)]) {
             if rule.leaves_connections() || is_suspended(rule, ends.hosts) {
                 continue;
@@ -78,17 +79,17 @@ impl SenderRules {
         both
     }
 
-    fn add(&mut self, sender: &Sender<'_>, stand_ins: &[IpAddr], targets: Addresses, called: &Addresses) {
+    fn add(&mut self, sender: &Sender<'_>, snat_addresses: &[IpAddr], targets: Addresses, called: &Addresses) {
         let Sender { number, rule, from, containers } = *sender;
-        let stand_in = stand_ins.iter().find(|address| from.contains(**address));
-        let (senders, action) = match (rule.action, &rule.from, stand_in) {
-            // A rule that names the stand-in's address is meant for everybody behind it. A wider one opens no closed port to them.
+        let snat_address = snat_addresses.iter().find(|address| from.contains(**address));
+        let (senders, action) = match (rule.action, &rule.from, snat_address) {
+            // A rule that names the SNAT address is meant for everybody behind it. A wider one opens no closed port to them.
             (Action::Allow, Selector::Prefix(named), Some(address))
                 if self.closing_rule.is_none() || *named == Prefix::host(*address) =>
             {
                 (Addresses::Prefixes(Prefix::truncating(*address, 0).into_iter().collect()), Action::Allow)
             }
-            // The packet path applies this refusal itself, after any exception that is made for the stand-in.
+            // The packet path applies this refusal itself, after any exception that is made for the SNAT address.
             (_, _, Some(_)) if self.closing_rule.is_none() => (from.clone(), Action::Allow),
             _ => (from.clone(), rule.action),
         };

@@ -39,18 +39,20 @@ impl CompiledPolicy {
     /// The refusal of a container's call to a published port, which the target sees as `masked`.
     #[must_use]
     pub fn foresee_masked(&self, masked: &Tuple, sender: IpAddr) -> Option<Decision> {
-        let of_stand_in = self.decide(masked, End::Member, End::Member);
+        let of_snat_address = self.decide(masked, End::Member, End::Member);
         let of_sender = self.decide(&Tuple { src: sender, ..*masked }, End::Member, End::Member);
         match of_sender.by {
-            DecidedBy::Rule(_) => (!of_sender.allows() && !of_stand_in.by.precedes(of_sender.by)).then_some(of_sender),
-            _ if matches!(of_stand_in.by, DecidedBy::Rule(_)) => None,
+            DecidedBy::Rule(_) => {
+                (!of_sender.allows() && !of_snat_address.by.precedes(of_sender.by)).then_some(of_sender)
+            }
+            _ if matches!(of_snat_address.by, DecidedBy::Rule(_)) => None,
             _ => self.closing_refusal(),
         }
     }
 
     /// Whether an address stands in for containers that call a published port.
     #[must_use]
-    pub fn is_stand_in(&self, address: IpAddr) -> bool {
+    pub fn is_snat_address(&self, address: IpAddr) -> bool {
         self.published.stands_in(address)
     }
 

@@ -101,8 +101,8 @@ fn choose(
         return Err(DropReason::NoBackend);
     };
     let sibling = context.sibling_towards(key.protocol, key.src, backend.address);
-    let stand_in = sibling.or_else(|| context.stand_in(frontend, key.src, backend.address));
-    let mask = mask(flows, context, backend, key, stand_in, now)?;
+    let snat_address = sibling.or_else(|| context.stand_in(frontend, key.src, backend.address));
+    let mask = mask(flows, context, backend, key, snat_address, now)?;
     if let Some(timeout) = frontend.affinity {
         let until = now.ms.saturating_add(u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX));
         flows.memory(client).remember(client, frontend.vip, backend.address, until, now.ms);
@@ -233,13 +233,13 @@ fn mask(
     context: NatContext<'_>,
     backend: &Backend,
     key: &NatKey,
-    stand_in: Option<IpAddr>,
+    snat_address: Option<IpAddr>,
     now: Now,
 ) -> Result<Option<SocketAddr>, DropReason> {
-    let client = stand_in.unwrap_or(key.src.ip());
+    let client = snat_address.unwrap_or(key.src.ip());
     let shown = if context.hides(key.protocol, SocketAddr::new(client, key.src.port()), backend) {
         context.services.mask(client).ok_or(DropReason::NoBackend)?
-    } else if stand_in.is_some() {
+    } else if snat_address.is_some() {
         client
     } else {
         let answers = NatKey { protocol: key.protocol, src: backend.address, dst: key.src };
@@ -371,9 +371,10 @@ pub(super) fn recheck(context: NatContext<'_>, flow: &mut Flow) -> Option<DropRe
     let is_hidden = flow.mask.is_some_and(|mask| mask.ip() != client.ip());
     let is_on_host = is_host(backend.ip()) || context.tables.policy.is_served_here(backend);
     if is_hidden && is_on_host && !is_host(client.ip()) {
-        let stand_in = context.services.gateway_address(client.ip()).filter(|_| context.is_outside_client(client.ip()));
+        let snat_address =
+            context.services.gateway_address(client.ip()).filter(|_| context.is_outside_client(client.ip()));
         let decision =
-            ask(context, flow.protocol, SocketAddr::new(stand_in.unwrap_or(client.ip()), client.port()), backend);
+            ask(context, flow.protocol, SocketAddr::new(snat_address.unwrap_or(client.ip()), client.port()), backend);
         if decision.missing().is_some() {
             return Some(DropReason::IdentityUnknown);
         }

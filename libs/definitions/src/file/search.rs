@@ -131,7 +131,7 @@ impl Search<'_> {
 
     /// Returns whether anything could be changed.
     fn repair_at(&mut self, location: Location<'_>) -> bool {
-        if let Some(value) = stand_in(location.missing)
+        if let Some(value) = dummy_value(location.missing)
             && let Some(parent) = self.table.descend(&location.steps)
             && parent.as_table().is_some()
         {
@@ -149,7 +149,7 @@ impl Search<'_> {
 }
 
 /// Returns a valid value for a required key.
-fn stand_in(key: &str) -> Option<Value> {
+fn dummy_value(key: &str) -> Option<Value> {
     match key {
         "to" | "host" | "hosts" | "via" => Some("any".into()),
         "address" | "addresses" => Some("192.0.2.1".into()),

@@ -69,7 +69,7 @@ pub struct Secrets<'a> {
 }
 
 impl Secrets<'_> {
-    /// Replaces the placeholders in a table. One without a value gets a stand-in, so that the other checks can run.
+    /// Replaces the placeholders in a table. One without a value gets a dummy value, so that the other checks can run.
     pub(super) fn fill(&self, key: &Key, table: &mut Node) -> Vec<ClusterFileError> {
         let slots = secret_slots(key, table);
         if slots.is_empty() {
@@ -86,7 +86,7 @@ impl Secrets<'_> {
 
             let value = self.check(&slot, variable, found).unwrap_or_else(|why| {
                 errors.push(ClusterFileError::new(slot.value.line, &slot.path, why));
-                slot.stand_in()
+                slot.dummy_value()
             });
             slot.set(table, value.into());
         }
@@ -99,7 +99,7 @@ impl Secrets<'_> {
         }
 
         match value {
-            None if self.in_force.is_none() => Ok(slot.stand_in()),
+            None if self.in_force.is_none() => Ok(slot.dummy_value()),
             None => Err(format!("the cluster does not have this secret; set the environment variable {variable}")),
             Some(value) if value.is_empty() => Err(format!("the environment variable {variable} is empty")),
             Some(value) if !slot.is_secret(value) => {
@@ -183,7 +183,7 @@ impl Slot {
         is_secret_name(field) || has_credentials(value) || !is_public && looks_like_token(value)
     }
 
-    fn stand_in(&self) -> &'static str {
+    fn dummy_value(&self) -> &'static str {
         if self.path.ends_with(".path") { "/" } else { "https://secret.invalid/" }
     }
 

@@ -16,7 +16,7 @@ use overlay_wire::definition::{Key, Kind};
 use serde_json::Value;
 
 use super::keys::{NORMALISE_PATHS, RETURN_URL, for_each_rule};
-use super::stand_in;
+use super::placeholder;
 
 /// The kinds that have keys with a changed default, and that 0.3.0 knew.
 const KINDS: [Kind; 3] = [Kind::SITE, Kind::DELEGATION, Kind::SERVICE_RULES];
@@ -129,5 +129,5 @@ fn proxies_have_chosen(store: &Definitions, kind: Kind, now_ms: u64) -> bool {
 /// Whether 0.3.0 cannot have written a text. It has then only carried it for a later release.
 fn has_later_key(key: &Key, text: &str) -> bool {
     text.contains(NORMALISE_PATHS)
-        || key.kind.subject().is_some_and(|subject| stand_in::newer_key(subject, &key.name, text).is_some())
+        || key.kind.subject().is_some_and(|subject| placeholder::newer_key(subject, &key.name, text).is_some())
 }

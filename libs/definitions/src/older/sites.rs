@@ -1,6 +1,6 @@
 //! Definitions in the formats of 0.3.0: the members' SITES documents, the list in the state file, and a proxy's sites.
 //!
-//! Each has a stand-in for a definition that 0.3.0 cannot read.
+//! Each has a placeholder for a definition that 0.3.0 cannot read.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,8 +16,11 @@ use overlay_wire::gossip::services::Timed;
 use overlay_wire::gossip::sites::{Entries, EntryKey, Subject};
 use serde::{Deserialize, Serialize};
 
+use super::placeholder;
 use super::requests::key_of;
-use super::stand_in;
+
+#[doc(hidden)]
+pub use crate::former_names::older_sites::*;
 
 /// How often versions that cannot be imported yet are looked at.
 const RETRY_MS: u64 = 5000;
@@ -129,22 +132,22 @@ pub fn copies(store: &Definitions, own: HostId, now_ms: u64) -> Vec<OlderEntry> 
 }
 
 /// Makes a proxy's tables fit both releases. Of two sites with one name, 0.3.0 takes the last, and others the first.
-pub fn add_stand_ins(tables: &mut ProxyTables) {
+pub fn add_placeholders(tables: &mut ProxyTables) {
     if let Some((name, text)) = &mut tables.proxy
-        && let Some(stand_in) = stand_in::for_older(Subject::Proxy, name, text)
-        && stand_in::original(Subject::Proxy, &stand_in).is_some()
+        && let Some(placeholder) = placeholder::for_older(Subject::Proxy, name, text)
+        && placeholder::original(Subject::Proxy, &placeholder).is_some()
     {
-        *text = stand_in;
+        *text = placeholder;
     }
 
     let Some(sites) = &mut tables.sites else { return };
-    let mut stand_ins = Vec::new();
+    let mut placeholders = Vec::new();
     for SiteText { name, text, scope } in &*sites {
-        if let Some(text) = stand_in::for_older(Subject::Site, name, text) {
-            stand_ins.push(SiteText { name: name.clone(), text, scope: scope.clone() });
+        if let Some(text) = placeholder::for_older(Subject::Site, name, text) {
+            placeholders.push(SiteText { name: name.clone(), text, scope: scope.clone() });
         }
     }
-    sites.extend(stand_ins);
+    sites.extend(placeholders);
 }
 
 /// Returns the bytes that a version takes in the document, which may exceed its own.
@@ -157,8 +160,8 @@ pub fn published_bytes(key: &Key, content: &Content) -> usize {
 fn for_older(subject: Subject, name: &str, content: &Content) -> Content {
     let mut content = content.clone();
     for text in texts(&mut content) {
-        if let Some(stand_in) = stand_in::for_older(subject, name, text) {
-            *text = stand_in;
+        if let Some(placeholder) = placeholder::for_older(subject, name, text) {
+            *text = placeholder;
         }
     }
     content
@@ -176,9 +179,9 @@ fn import(key: &EntryKey, timed: Timed<Content>, author: Author) -> Option<Impor
 
     let mut content = timed.definition.unwrap_or(REMOVAL);
     for text in texts(&mut content) {
-        match stand_in::original(key.0, text) {
+        match placeholder::original(key.0, text) {
             Some(original) => *text = original.to_owned(),
-            // An older host has edited the stand-in. That must not replace the definition.
+            // An older host has edited the placeholder. That must not replace the definition.
             None if is_closed(text) => return None,
             None => {}
         }

@@ -14,7 +14,7 @@ use serde_json::Value;
 use super::{Proposal, Review};
 use crate::older::keys::{needed_key_of_0_5, without_keys_of_0_5};
 use crate::older::sites::texts;
-use crate::older::{is_before_0_5, lacks_store, stand_in};
+use crate::older::{is_before_0_5, lacks_store, placeholder};
 
 /// Fits a review's edits of sites and the mesh to the members' releases.
 pub fn check(proposal: &Proposal, members: &[MemberView], review: &mut Review) {
@@ -71,7 +71,7 @@ fn ran_proxy(proposal: &Proposal, host: &str) -> bool {
     texts.flat_map(ProxyDefinition::parse).any(|proxy| proxy.hosts.iter().any(|it| it == host))
 }
 
-/// Leaves out the keys that 0.4.0 lacks, while a member runs it. That release reads the store itself, so it can get no stand-in.
+/// Leaves out the keys that 0.4.0 lacks, while a member runs it. That release reads the store itself, so it can get no placeholder.
 fn spare_0_4(proposal: &Proposal, members: &[MemberView], review: &mut Review) {
     let older = members.iter().filter(|member| is_before_0_5(member) && !lacks_store(member));
     let hosts = first_names(older.map(|member| &member.name));
@@ -122,14 +122,14 @@ fn check_0_3(proposal: &Proposal, members: &[MemberView], review: &mut Review) {
             if !changes_proxy && !edited.contains(&key) {
                 continue;
             }
-            let Some(newer) = stand_in::newer_key(subject, name, text) else { continue };
+            let Some(newer) = placeholder::newer_key(subject, name, text) else { continue };
             let hosts = older.serving(subject, text);
             if hosts.is_empty() {
                 continue;
             }
 
             let current = proposal.current.text(&key, proposal.now_ms);
-            if current.is_some_and(|current| stand_in::newer_key(subject, name, current).is_some()) {
+            if current.is_some_and(|current| placeholder::newer_key(subject, name, current).is_some()) {
                 closed.insert(name);
                 closing_hosts.extend(hosts);
             } else {

@@ -312,9 +312,9 @@ impl<'a> Cluster<'a> {
         let mut containers = Containers::default();
         for (address, name) in names {
             let place = self.place(address);
-            let is_stand_in = |host: &Host<'_>| [2, 3].iter().any(|it| host.numbered(*it, address) == Some(address));
-            let is_stand_in = place.host.is_some_and(|owner| is_stand_in(&self.hosts[&owner]));
-            if place.role != Role::Container || is_stand_in || of_devices.contains(&address) {
+            let is_placeholder = |host: &Host<'_>| [2, 3].iter().any(|it| host.numbered(*it, address) == Some(address));
+            let is_placeholder = place.host.is_some_and(|owner| is_placeholder(&self.hosts[&owner]));
+            if place.role != Role::Container || is_placeholder || of_devices.contains(&address) {
                 continue;
             }
 
@@ -334,6 +334,6 @@ fn published_on(host: &Host<'_>) -> Option<Published> {
     let is_own = |address| host.prefixes.iter().any(|prefix| prefix.contains(address));
     let ports = host.report?.published.iter().filter(|port| is_own(port.target.ip()));
     let addresses = host_addresses(host.prefixes);
-    let stand_ins = addresses.iter().filter_map(|address| host.numbered(2, *address)).collect();
-    Some(published(ports, &addresses, stand_ins))
+    let placeholders = addresses.iter().filter_map(|address| host.numbered(2, *address)).collect();
+    Some(published(ports, &addresses, placeholders))
 }

@@ -80,7 +80,7 @@ fn difference(new: &str, old: &str) -> Vec<String> {
     [only("+", new, old), only("-", old, new)].concat()
 }
 
-/// A stand-in for the daemon between local parties: it writes back each packet that it reads, until the test process ends.
+/// A substitute for the daemon between local parties: it writes back each packet that it reads, until the test process ends.
 pub(super) struct Bounce(Arc<AtomicU32>);
 
 impl Bounce {

@@ -419,17 +419,17 @@ impl<'a> Reader<'a> {
         let Member { node, instance, .. } = member;
         let mut checks: Vec<_> =
             instance.checks.iter().map(|check| check_of(node, instance, check, self.index)).collect();
-        let stand_in = |kind: &str, name, health, output: &str| {
+        let synthetic_check = |kind: &str, name, health, output: &str| {
             let check = host_check(node, format!("_service_{kind}:{}", instance.id), name, health, self.index);
             Check { output: output.to_owned(), ..check.of(instance) }
         };
         // A record may have had no space for the check that fails.
         if instance.health > instance.checks.iter().map(|check| check.health).max().unwrap_or(Health::Passing) {
-            checks.push(stand_in("health", "Other Checks", instance.health, "its host knows the reason"));
+            checks.push(synthetic_check("health", "Other Checks", instance.health, "its host knows the reason"));
         }
         // Consul has no draining state, but a client that asks for healthy instances must not get this one.
         if instance.draining && checks.iter().all(Check::is_passing) {
-            checks.push(stand_in(
+            checks.push(synthetic_check(
                 "draining",
                 "Draining",
                 Health::Critical,

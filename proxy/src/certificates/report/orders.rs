@@ -58,9 +58,9 @@ impl OrderReport<'_> {
 
         let mut required = Vec::from_iter(shared);
         required.sort_by_key(|(_, requirement)| requirement.share.is_some());
-        let stand_ins = in_use.iter().filter(|name| !shared.contains_key(*name));
+        let substitutes = in_use.iter().filter(|name| !shared.contains_key(*name));
 
-        let mut names = required.into_iter().map(|(name, _)| name).chain(stand_ins);
+        let mut names = required.into_iter().map(|(name, _)| name).chain(substitutes);
         for name in names.by_ref().take(MAX_ORDERED) {
             self.add_name(name, report);
         }

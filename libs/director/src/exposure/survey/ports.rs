@@ -61,7 +61,7 @@ impl Cluster<'_> {
         self.refusal_of_sender(flow, client).filter(|_| is_masked_port).unwrap_or_else(|| self.judge(flow))
     }
 
-    /// The refusal of the real sender behind a stand-in at a published port.
+    /// The refusal of the real sender behind a placeholder address at a published port.
     fn refusal_of_sender(&self, masked: Flow, sender: IpAddr) -> Option<Verdict> {
         let refusal = self.tables.policy.foresee_masked(&masked.tuple(), sender)?;
         Some(Verdict { is_open: false, by: Some(refusal.by), checks: Vec::new() })
@@ -96,8 +96,8 @@ impl Cluster<'_> {
             return Vec::new();
         }
         if from.host == Some(hosted.host) && is_container {
-            let Some(stand_in) = mask.or(host.numbered(2, at.ip())) else { return Vec::new() };
-            let masked = Flow { from: self.place(stand_in), ..direct };
+            let Some(placeholder) = mask.or(host.numbered(2, at.ip())) else { return Vec::new() };
+            let masked = Flow { from: self.place(placeholder), ..direct };
             return vec![
                 self.refusal_of_sender(masked, from.address).map_or_else(|| judged(masked), |it| (direct, it)),
             ];

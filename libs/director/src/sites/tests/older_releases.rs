@@ -1,6 +1,6 @@
 //! The documents and the state file that 0.3.0 reads and writes.
 
-use overlay_routes::{site, stand_in};
+use overlay_routes::{placeholder, site};
 
 use super::*;
 
@@ -54,7 +54,7 @@ fn older_host_gets_a_closed_stand_in_that_never_replaces_the_definition() {
     let mut entries = sites::parse(&document);
     let edited = entries.get_mut(&(Subject::Site, "s.test".to_owned())).unwrap();
     let text = edited.definition.as_mut().unwrap().text.as_mut().unwrap();
-    assert!(stand_in::is_closed(text));
+    assert!(placeholder::is_closed(text));
 
     *text = site::text(site::table(text).unwrap());
     edited.at_ms += 1;

@@ -1,4 +1,4 @@
-//! The values that stand in for an old controller, and what they cannot express.
+//! The values that replace an old controller, and what they cannot express.
 
 use overlay_routes::kubernetes::ingress::{ClassSettings, Fidelity};
 use serde::Deserialize as _;

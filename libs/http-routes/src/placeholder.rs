@@ -6,7 +6,7 @@ use serde_json::Deserializer;
 
 pub use crate::closed::{CLOSING_RULE, closed, is_closed, is_refusing};
 
-/// Returns the definition that a stand-in carries.
+/// Returns the definition that a placeholder carries.
 #[must_use]
 pub fn original(subject: Subject, text: &str) -> Option<&str> {
     let rest = text.strip_prefix(&format!(r#"{{"{}":"#, carrier_key(subject)?))?;
@@ -19,7 +19,7 @@ pub fn original(subject: Subject, text: &str) -> Option<&str> {
     rest.get(..values.byte_offset())
 }
 
-/// Returns the key under which a stand-in carries its definition. Its real value is never a table.
+/// Returns the key under which a placeholder carries its definition. Its real value is never a table.
 #[must_use]
 pub fn carrier_key(subject: Subject) -> Option<&'static str> {
     match subject {

@@ -1,14 +1,14 @@
-//! Stand-ins for the definitions that a host or a proxy of 0.3.0 cannot read.
+//! Placeholders for the definitions that a host or a proxy of 0.3.0 cannot read.
 //!
-//! That release keeps the previous version of such a definition, which may lack a guard. So it gets a stand-in in its own keys. That of
+//! That release keeps the previous version of such a definition, which may lack a guard. So it gets a placeholder in its own keys. That of
 //! a site is [closed](overlay_routes::closed).
 
 mod known_keys;
 
 use overlay_routes::closed::closed_table;
+use overlay_routes::placeholder::carrier_key;
+pub(super) use overlay_routes::placeholder::original;
 use overlay_routes::site;
-use overlay_routes::stand_in::carrier_key;
-pub(super) use overlay_routes::stand_in::original;
 use overlay_wire::gossip::sites::{MAX_TEXT_BYTES, Subject};
 use serde_json::json;
 
@@ -44,9 +44,9 @@ pub(super) fn for_older(subject: Subject, name: &str, text: &str) -> Option<Stri
 
     // Of two equal keys, 0.3.0 reads the second. The first carries the definition, for the day that host is upgraded.
     table.entry(carrier).or_insert(json!([]));
-    let stand_in = site::text(table);
-    let carrying = format!(r#"{{"{carrier}":{},{}"#, text.trim_start(), stand_in.strip_prefix('{')?);
-    Some(if carrying.len() <= MAX_TEXT_BYTES { carrying } else { stand_in })
+    let placeholder = site::text(table);
+    let carrying = format!(r#"{{"{carrier}":{},{}"#, text.trim_start(), placeholder.strip_prefix('{')?);
+    Some(if carrying.len() <= MAX_TEXT_BYTES { carrying } else { placeholder })
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The definitions that need a stand-in, and what a stand-in lets through.
+//! The definitions that need a placeholder, and what a placeholder lets through.
 
 use super::*;
 use overlay_routes::Site;
@@ -29,16 +29,16 @@ fn only_keys_and_values_that_came_later_are_newer() {
 #[test]
 fn closed_stand_in_admits_nobody_and_keeps_its_services() {
     let text = r#"{"hosts":"h2","min_tls":"1.3","rule":[{"path":"/api","to":"api"}],"to":"web"}"#;
-    let stand_in = for_older(Subject::Site, "a.test", text).unwrap();
-    assert_eq!(newer_key(Subject::Site, "a.test", &stand_in), None);
-    assert_eq!(original(Subject::Site, &stand_in), Some(text));
-    assert!(is_closed(&stand_in) && !is_closed(text));
+    let placeholder = for_older(Subject::Site, "a.test", text).unwrap();
+    assert_eq!(newer_key(Subject::Site, "a.test", &placeholder), None);
+    assert_eq!(original(Subject::Site, &placeholder), Some(text));
+    assert!(is_closed(&placeholder) && !is_closed(text));
 
-    let defined = Site::parse("a.test", &stand_in).unwrap();
+    let defined = Site::parse("a.test", &placeholder).unwrap();
     assert_eq!(defined.settings.hosts, ["h2"]);
     assert_eq!(defined.targets().len(), 2);
 
-    let claimed = Site::parse("a.test", &site::claimed(&stand_in, "blog", None).unwrap()).unwrap();
+    let claimed = Site::parse("a.test", &site::claimed(&placeholder, "blog", None).unwrap()).unwrap();
     let in_mesh = ServiceRules::parse("web", &closed(r#"{"respond":404}"#)).unwrap().site;
     for site in [defined, claimed, in_mesh] {
         let rule = &site.rules[site.find(&http::Request::get("/api").body(()).unwrap().into_parts().0).unwrap()];
@@ -54,9 +54,9 @@ fn keys_that_guard_nothing_are_left_out() {
         (Subject::Site, r#"{"normalise_paths":true,"to":"a"}"#, r#"{"rule":[],"to":"a"}"#),
         (Subject::Proxy, r#"{"hosts":["h1"],"keep_forwarded":true}"#, r#"{"hosts":["h1"]}"#),
     ] {
-        let stand_in = for_older(subject, "a", text).unwrap();
-        assert_eq!(site::text(site::table(&stand_in).unwrap()), expected);
-        assert_eq!(original(subject, &stand_in), Some(text));
+        let placeholder = for_older(subject, "a", text).unwrap();
+        assert_eq!(site::text(site::table(&placeholder).unwrap()), expected);
+        assert_eq!(original(subject, &placeholder), Some(text));
 
         assert_eq!(for_older(subject, "a", expected), None);
         assert_eq!(original(subject, expected), None);
