@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
 use overlay_director::elections::{Orders, Outcomes};
-use overlay_director::{Chore, Event, Input, Outputs, PolicyValidation, Step, coordinator};
+use overlay_director::{Event, Input, Outputs, PolicyValidation, Step, TimedTask, coordinator};
 use overlay_plumbing::{Desired, PlumbingHandle};
 use overlay_routing::gossip::GossipEvent;
 use overlay_routing::policy::PolicyRefusal;
@@ -63,7 +63,7 @@ impl Driver {
         }
         out.gossip.iter().for_each(|event| membership::cut_revoked(event, &self.parts));
         if let Some(at) = self.links.membership.end_iteration(&self.parts, &self.gossip, now) {
-            self.director.schedule(Chore::Save, at);
+            self.director.schedule(TimedTask::Save, at);
         }
         if !self.director.is_deferred(Step::Gates) {
             let taken = Some(self.io.plumbing.policies).filter(|number| *number == self.io.plumbing.policies_taken);

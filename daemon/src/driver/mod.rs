@@ -26,7 +26,7 @@ mod traces;
 
 use std::time::{Duration, Instant};
 
-use overlay_director::{Chore, Director, Host as _, Input, Now, PolicyState, SavedDirector, Start};
+use overlay_director::{Director, Host as _, Input, Now, PolicyState, SavedDirector, Start, TimedTask};
 use overlay_forwarder::shared::{Datagram, WorkerEvent};
 use overlay_routing::gossip::Gossip;
 use overlay_services::Watched;
@@ -148,7 +148,7 @@ impl Driver {
                 Some(event) = self.links.worker_events.recv() => self.handle_worker_event(event).await,
                 () = self.feeds.changed() => {}
                 () = underlay_changed.notified() => {
-                    self.director.schedule(Chore::ScanUnderlay, self.io.underlay.next_scan(Instant::now()));
+                    self.director.schedule(TimedTask::ScanUnderlay, self.io.underlay.next_scan(Instant::now()));
                 }
                 () = tokio::time::sleep_until(due.expect("chores repeat for ever").into()) => self.handle_timeout().await,
             }
@@ -206,21 +206,21 @@ impl Driver {
             }
             relays::order_streams(&self.gossip, &self.parts.gossip_view.streams);
         }
-        while let Some(chore) = self.director.poll_chore(now) {
-            match chore {
-                Chore::Probe => {
+        while let Some(task) = self.director.poll_chore(now) {
+            match task {
+                TimedTask::Probe => {
                     // First, so that the new echoes do not count as under way.
                     self.check_mtus_and_sizes();
                     echoes::probe(&self.parts, &mut self.gossip, &mut self.director, |_| true);
-                    self.director.schedule(Chore::Probe, towards_beat(BEAT, now));
+                    self.director.schedule(TimedTask::Probe, towards_beat(BEAT, now));
                     shortfalls::report(&self.parts, &self.gossip);
                     self.report_definitions();
                 }
-                Chore::CheckPaths => {
+                TimedTask::CheckPaths => {
                     echoes::probe_late(&self.parts, &mut self.gossip, &mut self.director);
                     self.check_mtus_and_sizes();
                 }
-                Chore::ScanUnderlay => {
+                TimedTask::ScanUnderlay => {
                     // The scan waits for the kernel, and gossip's probes must not wait with it.
                     self.run_iteration();
                     self.gossip.set_unix_time(unix_now(), Instant::now());
@@ -229,7 +229,7 @@ impl Driver {
                     self.feed_config();
                 }
                 // The iteration that follows finds it due.
-                Chore::Save => {}
+                TimedTask::Save => {}
             }
         }
     }
@@ -253,6 +253,6 @@ impl Driver {
     /// Checks the paths soon, because they are in use or in doubt.
     fn watch_paths(&mut self) {
         self.io.activity.is_idle = false;
-        self.director.schedule(Chore::CheckPaths, Instant::now() + WATCH_EVERY);
+        self.director.schedule(TimedTask::CheckPaths, Instant::now() + WATCH_EVERY);
     }
 }

@@ -16,7 +16,7 @@ const RESERVE: Duration = Duration::from_secs(2);
 const QUICK_PROBES_FOR: Duration = Duration::from_secs(5);
 /// How long after a probe its echo is looked for.
 const FIRST_CHECK_AFTER: Duration = Duration::from_millis(500);
-/// A chore that is less late than this keeps its rhythm.
+/// A timed task that is less late than this keeps its rhythm.
 const ON_TIME: Duration = Duration::from_millis(5);
 
 /// The steps of a recomputation. The first stale one runs next, and marks those that depend on what it has changed.
@@ -54,7 +54,7 @@ pub enum Step {
 
 /// Timed work that needs input or output, and is therefore the driver's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Chore {
+pub enum TimedTask {
     /// Probe the data path to every member.
     Probe,
     /// Probe the members that are late or lost, and ask for path MTUs. It comes half way between two probes, and the driver
@@ -69,7 +69,7 @@ pub enum Chore {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Timer {
     Step(Step),
-    Chore(Chore),
+    TimedTask(TimedTask),
 }
 
 #[derive(Debug)]
@@ -88,7 +88,9 @@ pub(crate) struct Agenda {
 
 impl Agenda {
     pub(crate) fn new(now: Instant) -> Self {
-        let deadlines = [Chore::Probe, Chore::CheckPaths, Chore::ScanUnderlay].map(|it| (Timer::Chore(it), now)).into();
+        let deadlines = [TimedTask::Probe, TimedTask::CheckPaths, TimedTask::ScanUnderlay]
+            .map(|it| (Timer::TimedTask(it), now))
+            .into();
         Self { started: now, deadlines, deferred: BTreeSet::new(), paid_off: now, is_urgent: true, has_drawn: false }
     }
 
@@ -120,12 +122,12 @@ impl Agenda {
         self.is_urgent = true;
     }
 
-    pub(crate) fn schedule(&mut self, chore: Chore, at: Instant) {
-        self.set(Timer::Chore(chore), at);
+    pub(crate) fn schedule(&mut self, task: TimedTask, at: Instant) {
+        self.set(Timer::TimedTask(task), at);
     }
 
-    pub(crate) fn cancel(&mut self, chore: Chore) {
-        self.deadlines.remove(&Timer::Chore(chore));
+    pub(crate) fn cancel(&mut self, task: TimedTask) {
+        self.deadlines.remove(&Timer::TimedTask(task));
     }
 
     pub(crate) fn poll_step(&mut self, now: Instant) -> Option<Step> {
@@ -137,20 +139,21 @@ impl Agenda {
         Some(step)
     }
 
-    pub(crate) fn poll_chore(&mut self, now: Instant) -> Option<Chore> {
-        let chore = self.due(now).find_map(|timer| if let Timer::Chore(chore) = timer { Some(chore) } else { None })?;
-        let due = self.deadlines.remove(&Timer::Chore(chore)).filter(|due| now < *due + ON_TIME).unwrap_or(now);
-        let period_ms = match chore {
-            Chore::Probe if now < self.started + QUICK_PROBES_FOR => 100,
-            Chore::Probe => 1_000,
-            Chore::ScanUnderlay => 10_000,
-            Chore::CheckPaths | Chore::Save => return Some(chore),
+    pub(crate) fn poll_task(&mut self, now: Instant) -> Option<TimedTask> {
+        let task =
+            self.due(now).find_map(|timer| if let Timer::TimedTask(task) = timer { Some(task) } else { None })?;
+        let due = self.deadlines.remove(&Timer::TimedTask(task)).filter(|due| now < *due + ON_TIME).unwrap_or(now);
+        let period_ms = match task {
+            TimedTask::Probe if now < self.started + QUICK_PROBES_FOR => 100,
+            TimedTask::Probe => 1_000,
+            TimedTask::ScanUnderlay => 10_000,
+            TimedTask::CheckPaths | TimedTask::Save => return Some(task),
         };
-        if chore == Chore::Probe {
-            self.schedule(Chore::CheckPaths, due + FIRST_CHECK_AFTER);
+        if task == TimedTask::Probe {
+            self.schedule(TimedTask::CheckPaths, due + FIRST_CHECK_AFTER);
         }
-        self.schedule(chore, due + Duration::from_millis(period_ms));
-        Some(chore)
+        self.schedule(task, due + Duration::from_millis(period_ms));
+        Some(task)
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {

@@ -25,7 +25,7 @@ use crate::routes::Routes;
 use crate::services::{self, SavedServices, Services};
 use crate::step_context::StepContext;
 use crate::zone::ZoneBuilder;
-use crate::{Chore, Host, Input, Now, Outputs, PolicyChange, Revision, Start, Step, host_addresses};
+use crate::{Host, Input, Now, Outputs, PolicyChange, Revision, Start, Step, TimedTask, host_addresses};
 
 /// The most steps of one recomputation. Each rarely runs more than twice, and the rest would stay due.
 const MAX_STEPS: usize = 100;
@@ -253,25 +253,25 @@ impl Director {
         self.agenda.end_iteration(began, took);
     }
 
-    /// When the next step or chore is due.
+    /// When the next step or timed task is due.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         self.agenda.poll_timeout()
     }
 
-    /// The next chore that is due.
-    pub fn poll_chore(&mut self, now: Instant) -> Option<Chore> {
-        self.agenda.poll_chore(now)
+    /// The next timed task that is due.
+    pub fn poll_chore(&mut self, now: Instant) -> Option<TimedTask> {
+        self.agenda.poll_task(now)
     }
 
-    /// Makes a chore due at a time, if not before.
-    pub fn schedule(&mut self, chore: Chore, at: Instant) {
-        self.agenda.schedule(chore, at);
+    /// Makes a timed task due at a time, if not before.
+    pub fn schedule(&mut self, task: TimedTask, at: Instant) {
+        self.agenda.schedule(task, at);
     }
 
     /// Skips the check of paths that follows a probe.
     pub fn skip_path_check(&mut self) {
-        self.agenda.cancel(Chore::CheckPaths);
+        self.agenda.cancel(TimedTask::CheckPaths);
     }
 
     /// Whether a stale step waits for the budget.

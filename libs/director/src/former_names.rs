@@ -18,7 +18,8 @@ pub(crate) mod networks {
 
 pub(crate) mod root {
     pub use crate::{
-        PolicyValidation as PolicyTrial, ProxyRequirements as ProxyFacts, with_initial_pod_policy as with_first_gates,
+        PolicyValidation as PolicyTrial, ProxyRequirements as ProxyFacts, TimedTask as Chore,
+        with_initial_pod_policy as with_first_gates,
     };
 }
 

@@ -43,7 +43,7 @@ mod step_context;
 mod view;
 mod zone;
 
-pub use agenda::{Chore, Step};
+pub use agenda::{Step, TimedTask};
 pub use director::{Director, SavedDirector};
 pub use edge::{EdgeReviewer, common_hosts};
 pub use inputs::{Host, Input, Now, Start, host_addresses};
