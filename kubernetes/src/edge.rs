@@ -60,7 +60,9 @@ impl Pool {
 }
 
 /// Divides pools into those in effect and those beyond the limit, each with its name and the oldest first.
-pub(crate) fn pools_in_force<'a>(pools: impl Iterator<Item = (&'a str, &'a Pool)>) -> [Vec<(&'a str, &'a Pool)>; 2] {
+pub(crate) fn split_active_pools<'a>(
+    pools: impl Iterator<Item = (&'a str, &'a Pool)>,
+) -> [Vec<(&'a str, &'a Pool)>; 2] {
     let mut pools: Vec<_> = pools.collect();
     pools.sort_by_key(|(name, pool)| (&pool.created, *name));
     let beyond = pools.split_off(pools.len().min(MAX_POOLS));

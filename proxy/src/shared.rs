@@ -95,7 +95,7 @@ impl Shared {
         })
     }
 
-    pub(crate) fn put_in_force(&self, tables: Arc<Tables>) {
+    pub(crate) fn activate(&self, tables: Arc<Tables>) {
         self.cache.resize(usize::try_from(tables.settings.cache_size.0).unwrap_or(usize::MAX));
 
         let listeners = &tables.listeners;

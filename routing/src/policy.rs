@@ -220,7 +220,7 @@ pub struct PolicyTracker {
     /// Trials replaced by a newer revision. Their timers keep running until it is active, which may never happen on
     /// this host.
     replaced: Vec<Revision>,
-    in_force: Option<Rules>,
+    active: Option<Rules>,
     before: Option<Rules>,
     refusal: Option<PolicyRefusal>,
     retry: Option<Instant>,
@@ -265,8 +265,8 @@ impl PolicyTracker {
         let refusal = newest.as_ref().and_then(|newest| newest.document.as_ref().err().cloned());
         let mut history = saved.history;
         history.drain(..history.len().saturating_sub(HISTORY));
-        let (in_force, before) = (saved.in_force, saved.before);
-        Self { newest, replaced, in_force, before, refusal, history, ..Self::default() }
+        let (active, before) = (saved.in_force, saved.before);
+        Self { newest, replaced, active, before, refusal, history, ..Self::default() }
     }
 
     /// The state to save.
@@ -277,7 +277,7 @@ impl PolicyTracker {
             newest: self.newest.as_ref().map(|newest| newest.policy.clone()),
             deadline: self.newest.as_ref().and_then(|newest| newest.ends),
             has_lapsed: self.has_lapsed(),
-            in_force: self.in_force.clone(),
+            in_force: self.active.clone(),
             before: self.before.clone(),
             history: self.history.clone(),
             replaced: self.replaced.iter().map(kept).collect(),
@@ -321,14 +321,14 @@ impl PolicyTracker {
     /// Without the time that is `left`, a trial ends as its document says.
     fn replace_newest(&mut self, policy: ClusterPolicy, left: Option<Duration>, unix_now: u64, now: Instant) {
         let document = read(&policy);
-        let in_force = self.in_force.as_ref();
-        let is_in_force = |trial: &Revision| in_force.is_some_and(|rules| trial.has(rules));
-        self.replaced.retain(is_in_force);
+        let active = self.active.as_ref();
+        let is_active = |trial: &Revision| active.is_some_and(|rules| trial.has(rules));
+        self.replaced.retain(is_active);
         // Its rules may be on their way into the kernel.
         self.replaced.extend(self.newest.take().filter(|newest| newest.trial().is_some()));
         // Never roll back to rules that were only on trial.
-        if !self.replaced.iter().any(is_in_force) {
-            self.before = self.in_force.clone();
+        if !self.replaced.iter().any(is_active) {
+            self.before = self.active.clone();
         }
         if let Ok(document) = &document {
             if document.trial.is_none() {
@@ -406,7 +406,7 @@ impl PolicyTracker {
             // If a trial's fallback rules cannot be parsed here, return to the rules that were active here before it.
             None => self.retry.is_none() && (self.refusal.is_none() || self.has_lapsed()),
         };
-        (is_due && self.in_force.as_ref() != Some(&desired)).then_some(desired)
+        (is_due && self.active.as_ref() != Some(&desired)).then_some(desired)
     }
 
     /// Handles the result of applying rules. An attempt that has since been superseded still determines what is in
@@ -417,7 +417,7 @@ impl PolicyTracker {
             Ok(()) => {
                 self.counters.applied += 1;
                 self.replaced.retain(|trial| trial.has(&rules));
-                self.in_force = Some(rules);
+                self.active = Some(rules);
             }
             Err(refusal) if is_desired => {
                 self.counters.refused += 1;
@@ -436,8 +436,8 @@ impl PolicyTracker {
 
     /// The expired trial whose rules are still active because this host cannot apply the newest revision.
     fn overdue(&self) -> Option<&Revision> {
-        let in_force = self.in_force.as_ref().filter(|_| self.refusal.is_some())?;
-        self.replaced.iter().find(|trial| trial.has_lapsed && trial.has(in_force))
+        let active = self.active.as_ref().filter(|_| self.refusal.is_some())?;
+        self.replaced.iter().find(|trial| trial.has_lapsed && trial.has(active))
     }
 
     /// The status to report to other members; `None` while an attempt is running or if there is no cluster-wide policy.
@@ -446,7 +446,7 @@ impl PolicyTracker {
         let ClusterPolicy { revision, hash, .. } = self.newest.as_ref()?.policy;
         let (outcome, reason) = match &self.refusal {
             Some(refusal) => (PolicyOutcome::Refused, refusal.to_string()),
-            None if self.in_force != self.desired() => return None,
+            None if self.active != self.desired() => return None,
             None if self.has_lapsed() => (PolicyOutcome::Lapsed, String::new()),
             None => (PolicyOutcome::Applied, String::new()),
         };
@@ -494,7 +494,7 @@ impl PolicyTracker {
                 rules.clone().map(|rules| PreviousPolicy { revision: newest.policy.revision, rules })
             }
             Err(_) => {
-                let rules = self.in_force.clone()?;
+                let rules = self.active.clone()?;
                 rules.text.map(|text| PreviousPolicy { revision: rules.revision, rules: text })
             }
         }
@@ -527,7 +527,7 @@ impl PolicyTracker {
     /// The active rules. If there are none, this host's own policy applies.
     #[must_use]
     pub fn in_force(&self) -> Option<&Rules> {
-        self.in_force.as_ref()
+        self.active.as_ref()
     }
 
     /// Why the desired rules are not active.

@@ -109,7 +109,7 @@ fn restore(context: &mut Context<'_>, choice: &LostChoice) -> Outcome {
     }
 
     let versions = chosen.iter().map(|version| version.lost.id).collect();
-    let replaces = chosen.iter().flat_map(|version| &version.overwritten_by).map(|in_force| in_force.id).collect();
+    let replaces = chosen.iter().flat_map(|version| &version.overwritten_by).map(|active| active.id).collect();
     let answer = context.call(call::definition::Restore { versions, replaces })?;
 
     if context.output.json {
@@ -127,7 +127,7 @@ fn restore(context: &mut Context<'_>, choice: &LostChoice) -> Outcome {
 fn print_loss(output: &mut Output, version: &LostVersion) -> Result<(), Failure> {
     let LostVersion { key, lost, overwritten_by } = version;
     let fields = match overwritten_by {
-        Some(in_force) => vec![("active (-)", origin(in_force)), ("lost (+)", origin(lost))],
+        Some(active) => vec![("active (-)", origin(active)), ("lost (+)", origin(lost))],
         None => vec![("only on this host (+)", origin(lost))],
     };
     output.fields(&key.to_string(), &fields)?;
@@ -155,7 +155,7 @@ fn difference_of(version: &LostVersion) -> Vec<Line> {
     };
 
     match (parse(overwritten_by.as_ref()), parse(Some(lost))) {
-        (Ok(in_force), Ok(lost)) => difference::of_definition(key, in_force.as_ref(), lost.as_ref()),
+        (Ok(active), Ok(lost)) => difference::of_definition(key, active.as_ref(), lost.as_ref()),
         _ => difference::of_texts("", &format!("# This release cannot read {key}.")),
     }
 }

@@ -16,7 +16,7 @@ use overlay_routes::Invalid;
 use overlay_wire::definition::{Key, Kind};
 use serde_json::{Value, json};
 
-use self::submission::{Accepted, Action, Effect, InForce, Pruned, Submission, Verdict};
+use self::submission::{Accepted, Action, ActiveDefinitions, Effect, Pruned, Submission, Verdict};
 use super::{Context, definition, mesh};
 use crate::args::{Apply, Diff};
 use crate::difference;
@@ -27,7 +27,7 @@ use crate::terminal::Style;
 const DIFFERENT: u8 = 1;
 
 pub(super) fn export(context: &mut Context<'_>) -> Outcome {
-    let InForce { definitions, on_trial, rights, mut notes, .. } = InForce::read(context)?;
+    let ActiveDefinitions { definitions, on_trial, rights, mut notes, .. } = ActiveDefinitions::read(context)?;
     let export = file::export_with_rights(&definitions, &on_trial, &rights);
 
     for (key, variables) in &export.secrets {

@@ -52,11 +52,11 @@ pub(super) fn status(context: &mut Context<'_>) -> Outcome {
     }
     let output = &mut *context.output;
     output.line(&headline(&status))?;
-    let in_force = match status.in_force {
+    let active = match status.in_force {
         0 => "this host's own policy".to_owned(),
         revision => format!("revision {revision}"),
     };
-    output.line(&format!("active here: {in_force}"))?;
+    output.line(&format!("active here: {active}"))?;
     show_hosts(context, &status.hosts)?;
     if !status.history.is_empty() {
         let mut table = Table::new(&["REVISION", "BY", "WHAT", "RULES", "SEEN"]);

@@ -96,7 +96,7 @@ pub(super) enum Start {
     /// An empty definition, as with `add`.
     Empty,
     /// The definition in effect, as with `set`.
-    InForce,
+    Active,
 }
 
 /// Returns the key for a name as the user has written it.

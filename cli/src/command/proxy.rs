@@ -43,7 +43,7 @@ pub(super) struct Home<'a> {
 pub(super) fn run(context: &mut Context<'_>, verb: Proxy) -> Outcome {
     match verb {
         Proxy::Add(args) => return define(context, Start::Empty, &args),
-        Proxy::Set(args) => return define(context, Start::InForce, &args),
+        Proxy::Set(args) => return define(context, Start::Active, &args),
         Proxy::Rm(RemoveArgs { name, trial }) => return definition::remove(context, Kind::PROXY, &name, &trial),
         Proxy::List => {
             let proxies = context.call(call::site::List)?.proxies;
@@ -86,7 +86,7 @@ fn define(context: &mut Context<'_>, start: Start, args: &ProxyArgs) -> Outcome 
     let text_with = |hosts: &[String], current: &Current| {
         let mut table = match start {
             Start::Empty => Keys::new(),
-            Start::InForce => current.parse(&key)?.ok_or_else(|| not_listed("proxy", &args.name))?,
+            Start::Active => current.parse(&key)?.ok_or_else(|| not_listed("proxy", &args.name))?,
         };
         definition::set_list(&mut table, "hosts", hosts);
         definition::set_list(&mut table, "public", &args.public);

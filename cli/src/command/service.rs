@@ -43,7 +43,7 @@ impl<'a> Shown<'a> {
 pub(super) fn service(context: &mut Context<'_>, verb: Service) -> Outcome {
     match verb {
         Service::Add(args) => change::define(context, Start::Empty, &args),
-        Service::Set(args) => change::define(context, Start::InForce, &args),
+        Service::Set(args) => change::define(context, Start::Active, &args),
         Service::Rm { name } => change::remove(context, &name),
         Service::List => {
             let (list, ports) = (context.call(call::service::List)?, mesh::ports(context));

@@ -16,7 +16,7 @@ use overlay_routes::site::{self, Source, Table as Keys};
 use overlay_wire::definition::{Key, Kind};
 use serde_json::{Value, json};
 
-use super::cluster_file::submission::{Action, InForce, Pruned, Submission};
+use super::cluster_file::submission::{Action, ActiveDefinitions, Pruned, Submission};
 use super::definition::{self, Settings, Start};
 use super::retry::retry_if_stale;
 use super::{Context, changes, mesh, not_listed};
@@ -28,7 +28,7 @@ use crate::units;
 pub(super) fn run(context: &mut Context<'_>, verb: Site) -> Outcome {
     match verb {
         Site::Add(args) => define(context, Start::Empty, &args),
-        Site::Set(args) => define(context, Start::InForce, &args),
+        Site::Set(args) => define(context, Start::Active, &args),
         Site::Rm(RemoveArgs { name, trial }) => definition::remove(context, Kind::SITE, &name, &trial),
         Site::Allow { name, hosts, settings } => allow(context, &name, &hosts, &settings),
         Site::Disallow(RemoveArgs { name, trial }) => definition::remove(context, Kind::DELEGATION, &name, &trial),
@@ -89,7 +89,7 @@ fn define(context: &mut Context<'_>, start: Start, args: &SiteArgs) -> Outcome {
     let code = definition::write(context, &key, &args.settings.trial, &done, |context, current| {
         let mut table = match start {
             Start::Empty => Keys::new(),
-            Start::InForce => current.parse(&key)?.ok_or_else(|| undefined(context, args))?,
+            Start::Active => current.parse(&key)?.ok_or_else(|| undefined(context, args))?,
         };
         if let Some(targets) = targets(&args.to) {
             table.insert("to".to_owned(), targets);
@@ -175,8 +175,8 @@ fn apply(context: &mut Context<'_>, file: &ClusterFile, prune: bool, trial: &Tri
     let warnings = mesh::warnings_for_file(context, &file.definitions)?;
 
     let report = retry_if_stale(context, |context| {
-        let in_force = InForce::read_sites(context)?;
-        submission.send(context, &in_force, file)
+        let active = ActiveDefinitions::read_sites(context)?;
+        submission.send(context, &active, file)
     })?;
     if let Some(fault) = report.faults.into_iter().next() {
         return Err(fault.error.into());

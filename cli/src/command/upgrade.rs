@@ -11,7 +11,7 @@ use overlay_definitions::older::upgrade::{self, UpgradedHost};
 use overlay_plugins::docker_install::DockerInstall;
 
 use super::Context;
-use super::cluster_file::submission::InForce;
+use super::cluster_file::submission::ActiveDefinitions;
 use crate::output::{Failure, Outcome};
 
 const UNIT: &str = "overlayd.service";
@@ -70,7 +70,7 @@ fn warnings(context: &mut Context<'_>) -> Result<Vec<String>, Failure> {
     let foreign = status.peers.into_iter().filter(|peer| peer.id.is_none());
 
     Ok(upgrade::warnings(&UpgradedHost {
-        definitions: InForce::read(context)?.into_definitions(),
+        definitions: ActiveDefinitions::read(context)?.into_definitions(),
         announced: status.host.announce,
         foreign_peers: foreign.map(|peer| (peer.name, peer.subnets)).collect(),
         has_docker: DockerInstall::is_installed(),

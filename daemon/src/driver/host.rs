@@ -72,7 +72,7 @@ pub(crate) struct DriverParts {
 impl DriverParts {
     /// Tells the fast path which configuration file and policy are active.
     pub(super) fn tell_fast_path_the_rules(&self) {
-        let policy = self.policy_state.in_force(&self.settings);
+        let policy = self.policy_state.active(&self.settings);
         self.packet_path.offloader.set_rules(&self.settings.file_text.lock(), &policy);
     }
 

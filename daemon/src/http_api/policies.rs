@@ -17,7 +17,7 @@ use super::refusal::{Refusal, json as answer};
 
 pub(super) fn routes() -> Router<Arc<HttpState>> {
     Router::new()
-        .route("/v1/overlay/policies", get(in_force).put(apply).delete(drop_all))
+        .route("/v1/overlay/policies", get(active).put(apply).delete(drop_all))
         .route("/v1/overlay/policies/cluster", get(cluster))
         .route("/v1/overlay/policies/confirm", put(confirm))
         .route("/v1/overlay/policies/learning", get(learning))
@@ -25,7 +25,7 @@ pub(super) fn routes() -> Router<Arc<HttpState>> {
 }
 
 /// The active rules on this host, with their text as it was written.
-async fn in_force(State(http): State<Arc<HttpState>>) -> Answer {
+async fn active(State(http): State<Arc<HttpState>>) -> Answer {
     let ControlResponse::Policy(view) = http.ask(Request::PolicyShow).await? else { return Err(unexpected().into()) };
     let mut object = json!(view);
     if view.cluster.is_some()

@@ -174,19 +174,19 @@ mod tests {
             let tables = serde_json::from_value(tables).unwrap();
             state.receiver.lock().handle_last_piece(Position { session, number: 0 }, tables).unwrap();
         };
-        let in_force = || Vec::from_iter(state.policies.borrow().tables.as_ref().unwrap().namespaces.keys().cloned());
+        let active = || Vec::from_iter(state.policies.borrow().tables.as_ref().unwrap().namespaces.keys().cloned());
         send(1, "saved");
         state.update_policies(async { send(2, "late") }).await.unwrap();
-        assert_eq!(in_force(), ["saved"]);
+        assert_eq!(active(), ["saved"]);
         let mut during_save = Vec::new();
         state
             .update_policies(async {
                 state.tables_to_write();
-                during_save = in_force();
+                during_save = active();
             })
             .await
             .unwrap();
-        assert_eq!([during_save, in_force()], [["saved"], ["late"]]);
+        assert_eq!([during_save, active()], [["saved"], ["late"]]);
         state.update_policies(async { panic!("nothing has changed") }).await.unwrap();
 
         // The file gets tables that never come into force, because the next request takes them back.

@@ -26,7 +26,7 @@ impl NamedHosts {
         let mut named = self.sites.plan.load().named_hosts.clone();
         let mut insert = |host: &str, place: String| named.entry(host.to_owned()).or_default().insert(place);
 
-        for (name, definition) in self.edge.book.lock().in_force() {
+        for (name, definition) in self.edge.book.lock().active() {
             for host in definition.hosts() {
                 insert(host, format!("the {} address of {name}", definition.purpose()));
             }
@@ -37,7 +37,7 @@ impl NamedHosts {
                 insert(host, format!("the egress address of {}", rule.name));
             }
         }
-        for host in privileged_hosts(&self.policy_state.in_force(&self.settings)) {
+        for host in privileged_hosts(&self.policy_state.active(&self.settings)) {
             insert(host, "the policy".to_owned());
         }
         named

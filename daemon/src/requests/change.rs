@@ -175,7 +175,7 @@ impl ConfigRequests {
     }
 
     pub(super) async fn policy_apply(&self, policy: Option<PolicySet>) -> Result<Response, ApiError> {
-        let before = self.policy_state.in_force(&self.settings);
+        let before = self.policy_state.active(&self.settings);
         if self.policy_state.state.load().rules.is_none() {
             let own = policy.clone().map_or_else(|| self.layer_editor.policy_of_file(), |it| Ok(Arc::new(it)))?;
             assess_own_policy(own).await?;
@@ -193,7 +193,7 @@ impl ConfigRequests {
             overlay_director::policy_warnings(&self.packet_path.shared.snapshot.load().tables.policy)
                 .map(ToString::to_string)
                 .collect();
-        notes.extend(lost_protection(&before, &self.policy_state.in_force(&self.settings)));
+        notes.extend(lost_protection(&before, &self.policy_state.active(&self.settings)));
         if let Some(cluster) = self.policy_state.state.load().tracker.in_force().filter(|rules| rules.text.is_some()) {
             let note =
                 format!("it is saved but not active: revision {} of the cluster's policy applies", cluster.revision);

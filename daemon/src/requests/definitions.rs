@@ -160,8 +160,8 @@ impl DefinitionRequests {
         let transaction = self.writer.begin().await?;
         let lost = find_lost(&transaction.current, versions)?;
 
-        let mut in_force = lost.iter().filter_map(|entry| transaction.current.current(entry.key()));
-        if let Some(unseen) = in_force.find(|entry| !replaces.contains(&entry.id())) {
+        let mut active = lost.iter().filter_map(|entry| transaction.current.current(entry.key()));
+        if let Some(unseen) = active.find(|entry| !replaces.contains(&entry.id())) {
             return Err(refusal(&EditError::Stale(unseen.key().clone())));
         }
 

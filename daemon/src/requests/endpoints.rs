@@ -25,7 +25,7 @@ use crate::requests::done;
 use crate::requests::endpoints::networks::NetworkRequests;
 use crate::requests::endpoints::pod_admission::PodAdmission;
 use crate::requests::lookup::containers;
-use crate::requests::policy::in_force::{InForce, Kernel};
+use crate::requests::policy::barrier::{Kernel, PolicyBarrier};
 use crate::requests::policy::limits::LimitRequests;
 use crate::state::gossip_view::GossipView;
 use crate::state::settings::Settings;
@@ -59,7 +59,7 @@ pub(crate) struct EndpointRequests {
     pub(super) settings: Arc<Settings>,
     pub(super) network_requests: Arc<NetworkRequests>,
     pub(super) rates: Arc<LimitRequests>,
-    pub(super) in_force: Arc<InForce>,
+    pub(super) policy_barrier: Arc<PolicyBarrier>,
     /// Holds back pods whose labels are not known.
     pub(super) admission: PodAdmission,
 }
@@ -89,8 +89,8 @@ impl EndpointRequests {
 
     /// Applies the labels of a new endpoint. A pod must not start with network policies that only the packet path has.
     async fn ready_for_packets(&self, lease: &Lease) -> Result<(), ApiError> {
-        let kernel = self.in_force.apply(Change::Labels).await?;
-        let snapshot = self.in_force.packet_path.shared.snapshot.load();
+        let kernel = self.policy_barrier.apply(Change::Labels).await?;
+        let snapshot = self.policy_barrier.packet_path.shared.snapshot.load();
         let pod_policy = snapshot.tables.policy.gates().filter(|pod_policy| !pod_policy.policies().is_empty());
         if kernel == Kernel::Refused && pod_policy.is_some() && lease.pod_uid.is_some() {
             return Err(ApiError::new(
@@ -145,7 +145,7 @@ impl EndpointRequests {
             self.service_state.registry.keep_attached(&attachments);
             self.director.call(Change::Services).await?;
         }
-        self.labels_in_force().await?;
+        self.await_labels_active().await?;
         self.rates.prune_limits().await;
         self.events.info("endpoint-detached", Some(name), "asked for");
         Ok(done(true, vec![format!("endpoint {name} is detached")]))
@@ -161,14 +161,14 @@ impl EndpointRequests {
         {
             return Ok(done(false, Vec::new()));
         }
-        self.labels_in_force().await?;
+        self.await_labels_active().await?;
         self.events.info("endpoint-labelled", Some(&name), "its labels were changed");
         Ok(done(true, Vec::new()))
     }
 
     /// Publishes the labels of this host's containers and waits until the packet path and the kernel enforce them.
-    async fn labels_in_force(&self) -> Result<(), ApiError> {
-        self.in_force.apply(Change::Labels).await.map(drop)
+    async fn await_labels_active(&self) -> Result<(), ApiError> {
+        self.policy_barrier.apply(Change::Labels).await.map(drop)
     }
 
     pub(super) async fn endpoint_list(&self) -> Result<Response, ApiError> {

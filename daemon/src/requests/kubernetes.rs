@@ -18,7 +18,7 @@ use crate::health::problem_board::{ProblemBoard, Reporter};
 use crate::kubernetes::{HistoryKeeper, KubernetesState, TableFile};
 use crate::process::errors::ended;
 use crate::requests::done;
-use crate::requests::policy::in_force::InForce;
+use crate::requests::policy::barrier::PolicyBarrier;
 use crate::state::gossip_view::GossipView;
 use crate::state::settings::Settings;
 
@@ -35,7 +35,7 @@ pub(crate) struct KubernetesRequests {
     pub(super) director: Arc<DirectorHandle>,
     pub(super) file: TableFile,
     pub(super) gossip_view: Arc<GossipView>,
-    pub(super) in_force: Arc<InForce>,
+    pub(super) policy_barrier: Arc<PolicyBarrier>,
     /// Keeps the flows that policies are tried on.
     pub(crate) history: HistoryKeeper,
     pub(super) problem_board: Arc<ProblemBoard>,
@@ -96,7 +96,8 @@ impl KubernetesRequests {
         self.state.changed.send_replace(Some(SystemTime::now()));
         // A separate task keeps running if the request times out.
         let policies = self.state.are_policies_behind().then(|| {
-            let (state, in_force, file) = (Arc::clone(&self.state), Arc::clone(&self.in_force), self.file.clone());
+            let (state, policy_barrier, file) =
+                (Arc::clone(&self.state), Arc::clone(&self.policy_barrier), self.file.clone());
             tokio::spawn(async move {
                 let save = async {
                     let state = Arc::clone(&state);
@@ -105,7 +106,7 @@ impl KubernetesRequests {
                         tokio::time::timeout(SAVE_WAIT, tokio::task::spawn_blocking(move || state.save(&file))).await;
                 };
                 state.update_policies(save).await.map_err(|_| ended("compiler of policies"))?;
-                in_force.apply(Change::Gates).await
+                policy_barrier.apply(Change::Gates).await
             })
         });
         self.director.call(Change::Kubernetes).await?;

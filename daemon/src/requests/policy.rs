@@ -1,7 +1,7 @@
 //! Requests about the packet filter: showing the policy, checking one, and testing a packet.
 
+pub(super) mod barrier;
 pub(super) mod cluster_policy;
-pub(super) mod in_force;
 pub(super) mod limits;
 pub(super) mod names_after;
 pub(super) mod policy_notes;
@@ -60,8 +60,8 @@ impl PolicyRequests {
         let [rules, default] = written;
         let origin = if rules.layer == OriginLayer::Default { default } else { rules };
         let cluster = self.policy_state.state.load();
-        let in_force = cluster.tracker.in_force().filter(|_| cluster.rules.is_some());
-        let policy = self.policy_state.in_force(&self.settings).as_ref().clone();
+        let active = cluster.tracker.in_force().filter(|_| cluster.rules.is_some());
+        let policy = self.policy_state.active(&self.settings).as_ref().clone();
         let snapshot = self.packet_path.shared.snapshot.load();
         let is_own = |end: &Selector| matches!(end, Selector::Prefix(it) if it.is_host() && snapshot.tables.local.host.contains(&it.addr()));
         let in_kernel = (1..).zip(&policy.rules).filter(|(_, rule)| is_own(&rule.from) || is_own(&rule.to));
@@ -70,14 +70,14 @@ impl PolicyRequests {
             policy,
             revision: self.packet_path.revision(),
             origin: match origin.layer {
-                _ if in_force.is_some() => "cluster",
+                _ if active.is_some() => "cluster",
                 OriginLayer::Default => "default",
                 OriginLayer::Membership => "membership",
                 OriginLayer::File => "file",
                 OriginLayer::Cli => "cli",
             }
             .to_owned(),
-            cluster: in_force.map(|rules| rules.revision),
+            cluster: active.map(|rules| rules.revision),
             hits: snapshot.tables.policy.hits(),
         })
     }

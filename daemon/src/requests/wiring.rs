@@ -45,8 +45,8 @@ use crate::requests::peers::PeerReport;
 use crate::requests::peers::ask::Prober;
 use crate::requests::peers::pings::PingRequests;
 use crate::requests::policy::PolicyRequests;
+use crate::requests::policy::barrier::PolicyBarrier;
 use crate::requests::policy::cluster_policy::ClusterPolicyRequests;
-use crate::requests::policy::in_force::InForce;
 use crate::requests::policy::limits::LimitRequests;
 use crate::requests::proxy_exits::ProxyExits;
 use crate::requests::proxy_link::ProxyLink;
@@ -175,11 +175,11 @@ impl Api {
             director, events, gossip_view, plumbing, settings, writer; correcting: Default::default()
         };
         let network_requests = handler! { NetworkRequests: defined_networks, director, events, gossip_view, plumbing };
-        let in_force = handler! { InForce: director, packet_path, plumbing; confirmed: Default::default() };
+        let policy_barrier = handler! { PolicyBarrier: director, packet_path, plumbing; confirmed: Default::default() };
         let engine_requests =
             Arc::new(crate::requests::endpoints::engines::EngineRequests::open(plumbing.clone(), settings));
         let endpoint_requests = handler! { EndpointRequests:
-            director, events, gossip_view, plumbing, service_state, settings, network_requests, rates, in_force;
+            director, events, gossip_view, plumbing, service_state, settings, network_requests, rates, policy_barrier;
             admission: PodAdmission::new(kubernetes.clone())
         };
         let policy_requests = handler! { PolicyRequests:
@@ -286,7 +286,7 @@ impl Api {
             flows,
             member_queries,
             kubernetes: KubernetesRequests {
-                in_force,
+                policy_barrier,
                 file: TableFile::new(member_state.store.directory(), host_info.id),
                 director: director.clone(),
                 gossip_view: gossip_view.clone(),

@@ -28,8 +28,8 @@ pub(crate) fn restore_policy(saved: SavedPolicy, definitions: &Definitions, now:
     }
 
     // Rules that this release cannot read were refused at once when they came, unless a newer release ran here.
-    let in_force = tracker.in_force().and_then(|rules| rules.text.as_deref());
-    let rules = in_force.and_then(|text| match read_rules(text) {
+    let active = tracker.in_force().and_then(|rules| rules.text.as_deref());
+    let rules = active.and_then(|text| match read_rules(text) {
         Ok(rules) => Some(Arc::new(rules)),
         Err(error) => {
             tracing::error!(cause = %error, "the cluster's policy that was active cannot be read");
@@ -49,7 +49,7 @@ pub(crate) struct ClusterPolicy {
 impl ClusterPolicy {
     /// The active policy: the cluster's if this host accepted one, or else its own.
     #[must_use]
-    pub(crate) fn in_force(&self, settings: &Settings) -> Arc<PolicySet> {
+    pub(crate) fn active(&self, settings: &Settings) -> Arc<PolicySet> {
         let cluster = self.state.load().rules.clone();
         cluster.unwrap_or_else(|| Arc::clone(&settings.config.load().policy))
     }

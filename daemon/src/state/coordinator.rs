@@ -61,9 +61,9 @@ impl SharedCoordinator {
 
     /// Waits until the definitions that were just written to the store are active.
     pub(crate) async fn apply_write(&self) -> Result<(), ApiError> {
-        let (reply, in_force) = oneshot::channel();
+        let (reply, applied) = oneshot::channel();
         self.update(|coordinator| self.writers.lock().insert(coordinator.handle_write(), reply));
-        in_force.await.map_err(|_| ended("planner of sites"))
+        applied.await.map_err(|_| ended("planner of sites"))
     }
 
     /// Replies to this write and all earlier ones.

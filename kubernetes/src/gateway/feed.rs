@@ -126,11 +126,11 @@ impl Feed {
         id: u64,
     ) -> io::Result<Refusal> {
         let mut has_updates = self.controller.has_updates.subscribe();
-        let mut in_force = None;
+        let mut active = None;
         let mut last_exchange = Instant::now();
         loop {
             has_updates.mark_unchanged();
-            let Some(PendingUpdate { update, snapshot, revision }) = self.next_update(account, id, in_force.as_ref())
+            let Some(PendingUpdate { update, snapshot, revision }) = self.next_update(account, id, active.as_ref())
             else {
                 return Ok(Refusal::UnknownAccount(account.key.clone()));
             };
@@ -143,7 +143,7 @@ impl Feed {
                 last_exchange = Instant::now();
             }
 
-            in_force = Some(snapshot);
+            active = Some(snapshot);
             self.controller.change(|state| {
                 let before = state.sessions.entry(account.key.clone()).or_default().insert(id, revision);
                 if before == Some(revision) { Stale::Nothing } else { Stale::Writes }
@@ -158,7 +158,7 @@ impl Feed {
     }
 
     /// Returns `None` if the account is not that of a set of proxies.
-    fn next_update(&self, account: &Account, id: u64, in_force: Option<&Published>) -> Option<PendingUpdate> {
+    fn next_update(&self, account: &Account, id: u64, active: Option<&Published>) -> Option<PendingUpdate> {
         let mut state = self.controller.state.borrow_mut();
         // Somebody else may have made an account of the same name.
         if state.objects.service_accounts.get(&account.key)?.meta.uid != account.uid {
@@ -173,11 +173,11 @@ impl Feed {
         }
 
         let update = GatewayUpdate {
-            settings: in_force.is_none().then(|| self.controller.settings.proxy_text(&account.key)),
+            settings: active.is_none().then(|| self.controller.settings.proxy_text(&account.key)),
             is_tapped: state.requests.is_tapped(),
             is_counted: state.counted_until.is_some(),
             max_silence_ms: state.role.silence.limit(Instant::now()).as_millis().try_into().ok(),
-            ..difference(in_force, &snapshot)
+            ..difference(active, &snapshot)
         };
         Some(PendingUpdate { update, snapshot, revision: state.revision })
     }
@@ -217,12 +217,12 @@ async fn exchange(
 }
 
 /// The update that takes a proxy from one snapshot to another. This is where rules become text.
-pub(super) fn difference(in_force: Option<&Published>, now: &Published) -> GatewayUpdate {
+pub(super) fn difference(active: Option<&Published>, now: &Published) -> GatewayUpdate {
     let nothing = Published::default();
-    let before = in_force.unwrap_or(&nothing);
+    let before = active.unwrap_or(&nothing);
     let mut update = GatewayUpdate::default();
 
-    if in_force.is_none() || before.plan.listeners != now.plan.listeners {
+    if active.is_none() || before.plan.listeners != now.plan.listeners {
         update.listeners = serde_json::to_string(&now.plan.listeners).ok();
     }
 

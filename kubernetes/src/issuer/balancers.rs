@@ -117,7 +117,7 @@ impl Objects {
     /// The next plan; `None` until every kind has been listed.
     fn plan(&self, allocator: &mut Allocator, nodes: &Nodes) -> Option<Plan> {
         let (pools, egress, services) = (self.pools.lock(), self.egress.lock(), self.services.lock());
-        let [pools, _] = edge::pools_in_force(pools.as_ref()?.iter().map(|(name, pool)| (name.as_str(), pool)));
+        let [pools, _] = edge::split_active_pools(pools.as_ref()?.iter().map(|(name, pool)| (name.as_str(), pool)));
         let inputs = AllocationInputs {
             pools,
             egress: owners(egress.as_ref()?.iter()),

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::list::List;
 use super::object::Reduce;
-use crate::edge::{API_VERSION, EgressRule, Pool, pools_in_force};
+use crate::edge::{API_VERSION, EgressRule, Pool, split_active_pools};
 use crate::tables::chunks::json_bytes;
 use crate::tables::limits::MAX_EGRESS_BYTES;
 use crate::tables::{Edge, Findings, Kind, ObjectDiagnostic};
@@ -58,7 +58,7 @@ impl EdgeLists {
 
     /// Fills the tables, the oldest object first, and tells `report` about each one that does not fit.
     fn combine(&self, mut report: impl FnMut(Kind, &str, ObjectDiagnostic)) -> Edge {
-        let [pools, beyond] = pools_in_force(self.pools.values().map(|(name, pool)| (name.as_str(), &**pool)));
+        let [pools, beyond] = split_active_pools(self.pools.values().map(|(name, pool)| (name.as_str(), &**pool)));
         beyond.iter().for_each(|(name, _)| report(POOL, name, ObjectDiagnostic::TooManyPools));
         let balancer_ranges = pools.iter().flat_map(|(_, pool)| &pool.ranges).copied().collect();
         let mut edge = Edge { balancer_ranges, ..Edge::default() };

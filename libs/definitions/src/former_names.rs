@@ -4,6 +4,10 @@ pub(crate) mod file {
     pub use crate::file::ClusterFileError as Mistake;
 }
 
+pub(crate) mod older_requests {
+    pub use crate::older::requests::active_definitions as in_force;
+}
+
 pub(crate) mod older_sites {
     pub use crate::older::sites::add_placeholders as add_stand_ins;
 }

@@ -72,7 +72,7 @@ impl Parts {
     fn run(&mut self, step: Step, context: &mut StepContext<'_>) {
         let Self { kubernetes, services, zone, pod_policy, routes, edge, installer, policy, extended, networks: _ } =
             self;
-        let mut in_force = || extended.of(policy.in_force(context.host_info), &context.inputs.proxies.rules);
+        let mut active_policy = || extended.of(policy.active(context.host_info), &context.inputs.proxies.rules);
         match step {
             Step::Labels => {
                 context.gossip.await_labels(&context.inputs.labels.awaited);
@@ -83,14 +83,14 @@ impl Parts {
             Step::Networks => NetworkFeed::publish(context),
             Step::Frontends => kubernetes.update_frontends(context),
             Step::Catalogue => {
-                let in_force = in_force();
-                services.assemble(context, kubernetes, &in_force);
+                let active_policy = active_policy();
+                services.assemble(context, kubernetes, &active_policy);
             }
             Step::Zone => zone.build(context, services, &routes.view.devices),
             Step::Gates => pod_policy.build(context),
             Step::Routes => {
-                let in_force = in_force();
-                routes.build(context, kubernetes, services, &in_force);
+                let active_policy = active_policy();
+                routes.build(context, kubernetes, services, &active_policy);
             }
             Step::Edge => edge.refresh(context, &routes.view, services, pod_policy.own_pods()),
             Step::ServiceTable => installer.service_table(context, services, kubernetes, edge),

@@ -25,6 +25,7 @@ pub(crate) mod root {
 
 pub(crate) mod sites {
     pub use crate::sites::{
-        GossipInputs as SiteNews, NameOwners as Holders, SiteContext as Surroundings, add_placeholders as add_stand_ins,
+        GossipInputs as SiteNews, NameOwners as Holders, SiteContext as Surroundings, active_definitions as in_force,
+        add_placeholders as add_stand_ins,
     };
 }

@@ -47,7 +47,7 @@ impl Policy {
     }
 
     /// The cluster's rules, or else this host's own.
-    pub(crate) fn in_force(&self, host_info: &LocalHostInfo) -> Arc<PolicySet> {
+    pub(crate) fn active(&self, host_info: &LocalHostInfo) -> Arc<PolicySet> {
         Arc::clone(self.rules.as_ref().unwrap_or(&host_info.config.policy))
     }
 

@@ -198,14 +198,14 @@ impl Plumber {
 
         self.reconcile_tables(scope, &attachments, &mut outcome);
         // Without the guard, forwarding would make the host a router.
-        if is_full && self.guards.are_in_force() {
+        if is_full && self.guards.are_active() {
             let (changes, problems) = self.settings.apply();
             outcome.changes.extend(changes);
             self.full_scope_problems.extend(problems);
         }
         self.reconcile_veths(&links, &unchecked, &mut outcome).await;
         self.reconcile_forwarding(scope, &links, &attachments, &mut outcome).await;
-        if is_full && self.guards.are_in_force() && !self.links.has_unguarded() {
+        if is_full && self.guards.are_active() && !self.links.has_unguarded() {
             self.remove_former(&mut outcome).await;
         }
 
@@ -406,7 +406,7 @@ impl Plumber {
 
     /// Returns the rules for edge addresses that the kernel has.
     pub(crate) fn edge_rules(&self) -> &Arc<EdgeRules> {
-        self.edge.in_force()
+        self.edge.active()
     }
 
     /// Returns the host's addresses outside the overlay.
@@ -701,7 +701,7 @@ impl Plumber {
     /// Returns all external ports of services that the kernel has.
     #[must_use]
     pub fn entrances(&self) -> Arc<crate::tables::external_ports::ExternalPorts> {
-        self.external.in_force()
+        self.external.active()
     }
 
     /// Returns the packet path's view of the published ports.

@@ -19,7 +19,7 @@ use crate::tls::certificate::{Bundle, Certificate};
 
 pub(super) struct Shelf {
     store: &'static Store,
-    in_force: Storage,
+    active: Storage,
     spare: Storage,
     /// The names whose files are out of date.
     unsaved: BTreeSet<String>,
@@ -30,7 +30,7 @@ impl Shelf {
     pub(super) fn new(store: &'static Store, storage: &Storage) -> Self {
         Self {
             store,
-            in_force: storage.subdirectory("shared"),
+            active: storage.subdirectory("shared"),
             spare: storage.subdirectory("spare"),
             unsaved: BTreeSet::new(),
             last_error: None,
@@ -39,7 +39,7 @@ impl Shelf {
 
     /// Adds the saved certificates that are missing from the store, or newer than its own.
     pub(super) fn load(&self) {
-        for bundle in [&self.in_force, &self.spare].into_iter().flat_map(Storage::load_all::<Bundle>) {
+        for bundle in [&self.active, &self.spare].into_iter().flat_map(Storage::load_all::<Bundle>) {
             let name = bundle.name.clone();
             let mut held = self.store.held(&name);
             let is_known = held.iter().any(|own| own.bundle.chain == bundle.chain || is_authority(&name));
@@ -108,7 +108,7 @@ impl Shelf {
         let useless: Vec<_> = self.store.shared.read().values().filter(is_useless).cloned().collect();
         for certificate in useless {
             self.store.shared.write().remove(&certificate.bundle.name);
-            self.in_force.remove(&Bundle::file_name(&certificate.bundle.name));
+            self.active.remove(&Bundle::file_name(&certificate.bundle.name));
         }
     }
 
@@ -118,7 +118,7 @@ impl Shelf {
 
     pub(super) fn problem(&self) -> Option<Problem> {
         let error = self.last_error.as_ref().filter(|_| !self.unsaved.is_empty())?;
-        Some(self.in_force.problem("a certificate is active but not saved", error))
+        Some(self.active.problem("a certificate is active but not saved", error))
     }
 
     fn save(&mut self, name: &str) {
@@ -138,7 +138,7 @@ impl Shelf {
         for other in others {
             self.spare.save(&spare_file(&other.bundle), &other.bundle)?;
         }
-        self.in_force.save(&Bundle::file_name(name), &best.bundle)?;
+        self.active.save(&Bundle::file_name(name), &best.bundle)?;
         self.spare.remove(&spare_file(&best.bundle));
         Ok(())
     }

@@ -130,7 +130,7 @@ impl MeshSubscriber {
         self.revision = update.revision;
 
         match self.compiler.compile(update, now_ms()) {
-            Ok(tables) => self.shared.put_in_force(Arc::new(tables)),
+            Ok(tables) => self.shared.activate(Arc::new(tables)),
             Err(error) => tracing::error!("the tables are not active: {error:#}"),
         }
         self.shared.board.wake();

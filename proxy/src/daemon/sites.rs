@@ -144,7 +144,7 @@ impl SitesSubscriber {
         let tables = self.compiler.compile(update, &self.shared.tables.load(), now_ms());
         let is_tapped = tables.is_tapped;
 
-        self.shared.put_in_force(Arc::new(tables));
+        self.shared.activate(Arc::new(tables));
         self.shared.board.change_state(|state| state.devices = devices);
         if is_tapped {
             self.shared.board.wake();

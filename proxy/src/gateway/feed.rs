@@ -128,7 +128,7 @@ impl Follower {
         let was_counted = shared.tables.load().is_counted;
 
         let tables = Arc::new(self.compiler.compile(update, &shared.tables.load(), now_ms()));
-        shared.put_in_force(Arc::clone(&tables));
+        shared.activate(Arc::clone(&tables));
         let port_problems = self.ports.follow(shared, &tables);
         shared.enter(Stage::Serving);
         self.compiler.sweep(now_ms());

@@ -112,7 +112,7 @@ impl Proxy {
     /// Applies an update from the controller, and returns the problems that the proxy then reports.
     pub(crate) fn update_gateway(&mut self, update: GatewayUpdate) -> Vec<String> {
         let tables = self.gateway_compiler.compile(update, &self.shared.tables.load(), now_ms());
-        self.shared.put_in_force(Arc::new(tables));
+        self.shared.activate(Arc::new(tables));
         self.gateway_compiler.problems().map(|problem| format!("{}: {}", problem.what, problem.why)).collect()
     }
 
@@ -235,7 +235,7 @@ impl Proxy {
         };
 
         let tables = self.site_compiler.compile(snapshot, &self.shared.tables.load(), now_ms());
-        self.shared.put_in_force(Arc::new(tables));
+        self.shared.activate(Arc::new(tables));
         assert_eq!(self.site_compiler.problems().next(), None);
     }
 
@@ -282,7 +282,7 @@ impl Proxy {
         };
 
         let tables = self.mesh_compiler.compile(snapshot, now_ms()).unwrap();
-        self.shared.put_in_force(Arc::new(tables));
+        self.shared.activate(Arc::new(tables));
         assert_eq!(self.mesh_compiler.problems().next(), None);
     }
 

@@ -22,7 +22,7 @@ impl LapsedGrants {
             let versions = definitions.entries_of(entry.key());
             let Some(lapsed) = versions.iter().find(|version| version.has_lapsed(LAPSED)) else { continue };
             let (text, action) = match entry.text_at(LAPSED) {
-                Some(in_force) => (Some(in_force), GrantAction::Give),
+                Some(active) => (Some(active), GrantAction::Give),
                 None => (lapsed.version().content.text.as_deref(), GrantAction::End),
             };
 

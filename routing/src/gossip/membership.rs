@@ -48,7 +48,7 @@ pub struct Introduction {
 /// Bases a membership on the certificate in the member's record. Returns `false` when there is no valid one.
 pub(super) fn fall_back_to_certificate(peers: &mut Peers, store: &Store, trust: &Trust, host: HostId) -> bool {
     let Some(certificate) = store.shown_certificate(host) else { return false };
-    let certificate = trust.certificate_in_force(host, certificate);
+    let certificate = trust.active_certificate(host, certificate);
     let verified = trust.verify(&certificate);
     let Some(peer) = peers.get_mut(&host) else { return false };
     if verified != Ok(peer.member.identity) {

@@ -620,7 +620,7 @@ impl Trust {
     }
 
     /// The certificate in effect for a member that presents this one.
-    pub(super) fn certificate_in_force(&self, host: HostId, shown: SignedCertificate) -> SignedCertificate {
+    pub(super) fn active_certificate(&self, host: HostId, shown: SignedCertificate) -> SignedCertificate {
         let counts = |reissued: &&SignedCertificate| {
             supersedes(&reissued.certificate, &shown.certificate)
                 && self.key_of(reissued.certificate.ca.as_owner()).is_some()

@@ -516,8 +516,8 @@ impl Issuer {
         grants.sort_unstable();
         grants.dedup();
         let serial = take_serial(next)?;
-        let in_force = self.heard.certificates.iter().find(|(member, _)| *member == host).map(|(_, held)| held);
-        let replaced = in_force.or(next.issued.get(&host)).map(|held| &held.certificate);
+        let active = self.heard.certificates.iter().find(|(member, _)| *member == host).map(|(_, held)| held);
+        let replaced = active.or(next.issued.get(&host)).map(|held| &held.certificate);
         let (not_before, not_after) = self.validity(replaced, unix_now);
         // Removals span the serials of lasting hosts, so a host that joins again as a short-lived one gets a new serial.
         let is_ephemeral = request.labels.contains_key(EPHEMERAL_LABEL);

@@ -35,7 +35,7 @@ fn with_first(now: Instant) -> PolicyTracker {
     tracker
 }
 
-fn in_force(tracker: &PolicyTracker) -> (u64, Option<&str>) {
+fn active(tracker: &PolicyTracker) -> (u64, Option<&str>) {
     tracker.in_force().map_or((0, None), |rules| (rules.revision, rules.text.as_deref()))
 }
 
@@ -52,7 +52,7 @@ fn newest_counts_once_it_is_in_force() {
     tracker.handle_policy(policy(4, &draft), NOW, now);
     assert_eq!(tracker.status(), None, "it is still being tried");
     take(&mut tracker, now);
-    assert_eq!(in_force(&tracker), (4, Some("default deny\n")));
+    assert_eq!(active(&tracker), (4, Some("default deny\n")));
     assert_eq!(outcome(&tracker), Some(PolicyOutcome::Applied));
     let draft = tracker.draft(PolicyMade::Applied, rules("default open"), None, NOW);
     tracker.handle_policy(policy(3, &draft), NOW, now);
@@ -67,7 +67,7 @@ fn trial_lapses_by_the_own_clock_and_a_confirmation_keeps_it() {
         let draft = tracker.draft(PolicyMade::Applied, rules("default deny"), Some(60), NOW);
         tracker.handle_policy(policy(2, &draft), NOW, now);
         take(&mut tracker, now);
-        assert_eq!(in_force(&tracker), (2, Some("default deny\n")));
+        assert_eq!(active(&tracker), (2, Some("default deny\n")));
         assert_eq!(tracker.poll_timeout(), Some(now + seconds(60)));
         if confirmed {
             let draft = tracker.draft(PolicyMade::Confirmed(2), rules("default deny"), None, NOW);
@@ -79,12 +79,12 @@ fn trial_lapses_by_the_own_clock_and_a_confirmation_keeps_it() {
         take(&mut tracker, now + seconds(60));
         if confirmed {
             assert_eq!(
-                (in_force(&tracker), outcome(&tracker)),
+                (active(&tracker), outcome(&tracker)),
                 ((3, Some("default deny\n")), Some(PolicyOutcome::Applied))
             );
         } else {
             assert_eq!(
-                (in_force(&tracker), outcome(&tracker)),
+                (active(&tracker), outcome(&tracker)),
                 ((1, Some("default open\n")), Some(PolicyOutcome::Lapsed))
             );
             assert_eq!(tracker.poll_timeout(), None);
@@ -104,7 +104,7 @@ fn host_that_was_away_goes_back_to_rules_it_never_saw_and_tries_nothing_old() {
         assert!(tracker.poll_timeout().is_none_or(|at| at <= now + seconds(60)));
         tracker.handle_timeout(NOW + late + 60, now + seconds(60));
         take(&mut tracker, now);
-        assert_eq!((in_force(&tracker), outcome(&tracker)), ((1, Some("default open\n")), Some(PolicyOutcome::Lapsed)));
+        assert_eq!((active(&tracker), outcome(&tracker)), ((1, Some("default open\n")), Some(PolicyOutcome::Lapsed)));
     }
     // A clock that is behind does not make it longer.
     let mut tracker = PolicyTracker::default();
@@ -121,7 +121,7 @@ fn trial_of_the_first_policy_goes_back_to_none() {
     take(&mut tracker, now);
     assert!(tracker.handle_timeout(NOW + 5, now + seconds(5)));
     take(&mut tracker, now);
-    assert_eq!((in_force(&tracker), outcome(&tracker)), ((0, None), Some(PolicyOutcome::Lapsed)));
+    assert_eq!((active(&tracker), outcome(&tracker)), ((0, None), Some(PolicyOutcome::Lapsed)));
 }
 
 #[test]
@@ -132,11 +132,11 @@ fn trial_after_a_trial_goes_back_to_what_was_proven() {
         let draft = tracker.draft(PolicyMade::Applied, rules(&format!("default deny # {revision}")), Some(10), NOW);
         tracker.handle_policy(policy(revision, &draft), NOW, now);
         take(&mut tracker, now);
-        assert_eq!(in_force(&tracker).0, revision);
+        assert_eq!(active(&tracker).0, revision);
     }
     tracker.handle_timeout(NOW + 10, now + seconds(10));
     take(&mut tracker, now);
-    assert_eq!(in_force(&tracker), (1, Some("default open\n")));
+    assert_eq!(active(&tracker), (1, Some("default open\n")));
     // The same applies if the previous trial has already lapsed.
     let draft = tracker.draft(PolicyMade::Applied, rules("default members"), Some(10), NOW);
     assert_eq!(draft.trial.and_then(|trial| trial.previous).map(|previous| previous.revision), Some(1));
@@ -154,12 +154,12 @@ fn what_cannot_be_read_or_installed_leaves_the_old_one() {
         let status = tracker.status().expect("it says so");
         assert_eq!((status.revision, status.outcome), (2, PolicyOutcome::Refused));
         assert!(!status.reason.is_empty());
-        assert_eq!(in_force(&tracker), (1, Some("default open\n")));
+        assert_eq!(active(&tracker), (1, Some("default open\n")));
         // The next good revision is applied.
         let draft = tracker.draft(PolicyMade::Applied, rules("default deny"), None, NOW);
         tracker.handle_policy(policy(3, &draft), NOW, now);
         take(&mut tracker, now);
-        assert_eq!((in_force(&tracker).0, outcome(&tracker)), (3, Some(PolicyOutcome::Applied)));
+        assert_eq!((active(&tracker).0, outcome(&tracker)), (3, Some(PolicyOutcome::Applied)));
     }
     let mut tracker = with_first(now);
     let draft = tracker.draft(PolicyMade::Applied, rules("default deny"), None, NOW);
@@ -167,11 +167,11 @@ fn what_cannot_be_read_or_installed_leaves_the_old_one() {
     let desired = tracker.poll_rules().expect("readable");
     tracker.handle_outcome(desired.clone(), Err(PolicyRefusal::System("no memory".to_owned())), now);
     assert_eq!((tracker.poll_rules(), outcome(&tracker)), (None, Some(PolicyOutcome::Refused)));
-    assert_eq!(in_force(&tracker).0, 1);
+    assert_eq!(active(&tracker).0, 1);
     tracker.handle_timeout(NOW + 30, now + seconds(30));
     assert_eq!(tracker.poll_rules(), Some(desired), "it is tried again");
     take(&mut tracker, now);
-    assert_eq!((in_force(&tracker).0, outcome(&tracker)), (2, Some(PolicyOutcome::Applied)));
+    assert_eq!((active(&tracker).0, outcome(&tracker)), (2, Some(PolicyOutcome::Applied)));
 }
 
 #[test]
@@ -182,7 +182,7 @@ fn trial_ends_in_time_where_the_revision_after_it_cannot_be_taken() {
         let draft = tracker.draft(PolicyMade::Applied, rules("default deny"), Some(60), NOW);
         tracker.handle_policy(policy(2, &draft), NOW, now);
         take(&mut tracker, now);
-        assert_eq!(in_force(&tracker).0, 2);
+        assert_eq!(active(&tracker).0, 2);
         tracker
     };
     // It cannot be parsed here, even after a restart.
@@ -194,7 +194,7 @@ fn trial_ends_in_time_where_the_revision_after_it_cannot_be_taken() {
         assert!(!tracker.handle_timeout(NOW + 59, now + seconds(59)));
         assert!(tracker.handle_timeout(NOW + end, now + seconds(end)));
         take(&mut tracker, now + seconds(end));
-        assert_eq!(in_force(&tracker), (1, Some("default open\n")));
+        assert_eq!(active(&tracker), (1, Some("default open\n")));
         assert_eq!((outcome(&tracker), tracker.poll_rules()), (Some(PolicyOutcome::Refused), None));
     }
     // The system refuses it, and then refuses the rollback too.
@@ -213,10 +213,10 @@ fn trial_ends_in_time_where_the_revision_after_it_cannot_be_taken() {
     tracker.handle_timeout(NOW + 90, now + seconds(90));
     refuse(&mut tracker, 3, 90);
     take(&mut tracker, now + seconds(90));
-    assert_eq!(in_force(&tracker).0, 1);
+    assert_eq!(active(&tracker).0, 1);
     tracker.handle_timeout(NOW + 120, now + seconds(120));
     take(&mut tracker, now + seconds(120));
-    assert_eq!((in_force(&tracker).0, tracker.poll_timeout()), (3, None));
+    assert_eq!((active(&tracker).0, tracker.poll_timeout()), (3, None));
     // The trial ends while the next revision is still being applied.
     let mut tracker = on_trial();
     let draft = tracker.draft(PolicyMade::Applied, rules("default members"), None, NOW);
@@ -227,14 +227,14 @@ fn trial_ends_in_time_where_the_revision_after_it_cannot_be_taken() {
     let told = [61, 62].map(|at| tracker.handle_timeout(NOW + at, now + seconds(at)));
     assert_eq!((told, tracker.counters().lapsed), ([true, false], 1));
     take(&mut tracker, now + seconds(62));
-    assert_eq!(in_force(&tracker).0, 1);
+    assert_eq!(active(&tracker).0, 1);
     // A confirmed trial stays active, whether or not the confirmation can be applied.
     let mut tracker = on_trial();
     let draft = tracker.draft(PolicyMade::Confirmed(2), rules("default deny"), None, NOW);
     tracker.handle_policy(policy(3, &draft), NOW + 50, now + seconds(50));
     refuse(&mut tracker, 3, 50);
     assert!(!tracker.handle_timeout(NOW + 60, now + seconds(60)));
-    assert_eq!((tracker.poll_rules(), in_force(&tracker).0), (None, 2));
+    assert_eq!((tracker.poll_rules(), active(&tracker).0), (None, 2));
 }
 
 #[test]
@@ -246,10 +246,10 @@ fn lapse_into_rules_that_cannot_be_read_takes_the_own_last_ones() {
     let document = PolicyDocument { made: PolicyMade::Applied, rules: rules("default deny"), trial };
     tracker.handle_policy(policy(3, &document), NOW, now);
     take(&mut tracker, now);
-    assert_eq!(in_force(&tracker).0, 3);
+    assert_eq!(active(&tracker).0, 3);
     tracker.handle_timeout(NOW + 10, now + seconds(10));
     take(&mut tracker, now);
-    assert_eq!((in_force(&tracker), outcome(&tracker)), ((1, Some("default open\n")), Some(PolicyOutcome::Refused)));
+    assert_eq!((active(&tracker), outcome(&tracker)), ((1, Some("default open\n")), Some(PolicyOutcome::Refused)));
 }
 
 #[test]
@@ -265,11 +265,11 @@ fn restart_keeps_rules_history_and_what_is_left_of_a_trial() {
     for (down, left) in [(0, 60), (20, 40 + ROUNDING_SECS), (60 + ROUNDING_SECS, 0), (5000, 0)] {
         let mut again = PolicyTracker::restore(saved.clone(), NOW + down, later);
         assert_eq!(again.save().history, saved.history);
-        assert_eq!(in_force(&again).0, 2, "before its clock is asked");
+        assert_eq!(active(&again).0, 2, "before its clock is asked");
         assert_eq!(again.poll_timeout(), Some(later + seconds(left)));
         assert_eq!(again.handle_timeout(NOW + down, later), left == 0);
         take(&mut again, later);
-        assert_eq!(in_force(&again).0, if left == 0 { 1 } else { 2 });
+        assert_eq!(active(&again).0, if left == 0 { 1 } else { 2 });
     }
     tracker.handle_timeout(NOW + 60, now + seconds(60));
     take(&mut tracker, now);
@@ -334,7 +334,7 @@ fn revision_that_cannot_have_been_reached_gives_way_to_any_other() {
         let draft = tracker.draft(PolicyMade::Applied, rules(word), None, unix);
         tracker.handle_policy(policy(revision, &draft), unix, now);
         take(tracker, now);
-        in_force(tracker).0
+        active(tracker).0
     };
     // Better than nothing: a host that knows no other policy uses these rules.
     assert_eq!(publish(&mut tracker, u64::MAX, "default open", NOW), u64::MAX);

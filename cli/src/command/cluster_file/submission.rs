@@ -44,7 +44,7 @@ pub(super) enum Verdict {
 
 /// The outcome for a file without errors.
 pub(super) struct Accepted {
-    pub(super) before: InForce,
+    pub(super) before: ActiveDefinitions,
     pub(super) desired: DefinitionSet,
     pub(super) effects: BTreeMap<Key, Effect>,
     /// The definitions that stay although the file lacks them.
@@ -83,7 +83,7 @@ impl Effect {
 }
 
 /// The definitions of the cluster that belong in its file.
-pub(crate) struct InForce {
+pub(crate) struct ActiveDefinitions {
     /// Those that this release can read.
     pub(super) definitions: DefinitionSet,
     pub(super) on_trial: Vec<Key>,
@@ -94,7 +94,7 @@ pub(crate) struct InForce {
     current: Current,
 }
 
-impl InForce {
+impl ActiveDefinitions {
     pub(crate) fn read(context: &mut Context<'_>) -> Result<Self, Failure> {
         let list = call_if_known(context, call::definition::Read { only: None })?.ok_or_else(older_daemon)?;
         let current = Current::new(Daemon::WithVersions, list.definitions);
@@ -107,7 +107,7 @@ impl InForce {
             Err(Failure::Api(error)) if error.code == Code::VersionSkew.name() => {
                 Ok(Self::new(definition::read_current(context, &[Key::new(Kind::SITE, "")])?, Vec::new(), Vec::new()))
             }
-            in_force => in_force,
+            active => active,
         }
     }
 
@@ -165,16 +165,16 @@ impl Submission {
     pub(crate) fn send(
         &self,
         context: &mut Context<'_>,
-        in_force: &InForce,
+        active: &ActiveDefinitions,
         file: &ClusterFile,
     ) -> Result<ChangeReport, Failure> {
-        let changes = self.changes(in_force, file);
+        let changes = self.changes(active, file);
         let mut report = match self.action {
             Action::Check => context.call(call::definition::Check(changes))?,
-            Action::Write => self.write(context, &in_force.current, changes)?,
+            Action::Write => self.write(context, &active.current, changes)?,
         };
 
-        let added = report.changed.iter().filter(|key| !in_force.definitions.contains_key(key));
+        let added = report.changed.iter().filter(|key| !active.definitions.contains_key(key));
         report.notes.extend(added.filter_map(|key| file.doubt(key)));
         Ok(report)
     }
@@ -199,29 +199,29 @@ impl Submission {
     }
 
     fn attempt(&self, context: &mut Context<'_>, text: &str) -> Result<Verdict, Failure> {
-        let in_force = InForce::read(context);
+        let active = ActiveDefinitions::read(context);
         // The daemon would close a connection that is idle while a large file is checked.
         context.disconnect();
 
-        let known = in_force.as_ref().ok().map(|in_force| &in_force.definitions);
+        let known = active.as_ref().ok().map(|active| &active.definitions);
         let file = ClusterFile::parse(text, Secrets { environment: &secret_variables(), in_force: known });
         if !file.mistakes.is_empty() {
-            let faults = in_force.map(|in_force| self.further_faults(context, &in_force, &file)).unwrap_or_default();
+            let faults = active.map(|active| self.further_faults(context, &active, &file)).unwrap_or_default();
             return Ok(refusal(&file, faults));
         }
 
-        let in_force = in_force?;
-        let mut report = self.send(context, &in_force, &file)?;
+        let active = active?;
+        let mut report = self.send(context, &active, &file)?;
         if !report.faults.is_empty() {
             return Ok(refusal(&file, report.faults));
         }
-        report.notes.extend(unrecorded_members(&in_force, &file));
+        report.notes.extend(unrecorded_members(&active, &file));
 
-        let effect = |key: &Key| (key.clone(), Effect::on(key, &in_force.definitions, &file.definitions));
+        let effect = |key: &Key| (key.clone(), Effect::on(key, &active.definitions, &file.definitions));
         Ok(Verdict::Accepted(Box::new(Accepted {
             effects: report.changed.iter().map(effect).collect(),
-            kept: in_force.missing_from(&file).filter(|key| !self.pruned.includes(key)).cloned().collect(),
-            before: in_force,
+            kept: active.missing_from(&file).filter(|key| !self.pruned.includes(key)).cloned().collect(),
+            before: active,
             desired: file.definitions,
             notes: report.notes,
             trial: report.trial,
@@ -232,30 +232,30 @@ impl Submission {
     fn further_faults(
         &self,
         context: &mut Context<'_>,
-        in_force: &InForce,
+        active: &ActiveDefinitions,
         file: &ClusterFile,
     ) -> Vec<DefinitionFault> {
         if file.definitions.is_empty() {
             return Vec::new();
         }
-        let report = context.call(call::definition::Check(self.changes(in_force, file)));
+        let report = context.call(call::definition::Check(self.changes(active, file)));
         context.output.drop_effects();
         report.map(|report| report.faults).unwrap_or_default()
     }
 
-    fn changes(&self, in_force: &InForce, file: &ClusterFile) -> ChangeSet {
-        let mut changes: Vec<_> = file.definitions.iter().map(|(key, desired)| in_force.change(key, desired)).collect();
-        let pruned = in_force.missing_from(file).filter(|key| self.pruned.includes(key));
-        changes.extend(pruned.map(|key| in_force.current.change(key, None)));
+    fn changes(&self, active: &ActiveDefinitions, file: &ClusterFile) -> ChangeSet {
+        let mut changes: Vec<_> = file.definitions.iter().map(|(key, desired)| active.change(key, desired)).collect();
+        let pruned = active.missing_from(file).filter(|key| self.pruned.includes(key));
+        changes.extend(pruned.map(|key| active.current.change(key, None)));
 
         ChangeSet { changes, trial_ms: self.trial.map(|trial| trial.as_millis() as u64), source: self.source }
     }
 }
 
 /// Returns the note for a file that records some hosts, but not all members.
-fn unrecorded_members(in_force: &InForce, file: &ClusterFile) -> Option<String> {
+fn unrecorded_members(active: &ActiveDefinitions, file: &ClusterFile) -> Option<String> {
     file.definitions.keys().find(|key| key.kind == Kind::HOST)?;
-    let members = in_force.definitions.keys().filter(|key| in_force.is_member(key) && !file.has(key));
+    let members = active.definitions.keys().filter(|key| active.is_member(key) && !file.has(key));
 
     let names = first_names(members.map(|key| &key.name));
     (!names.is_empty())

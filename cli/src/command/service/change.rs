@@ -122,8 +122,8 @@ impl ServiceEdit<'_> {
         let is_only_about_rules = args.mesh.are_given() && !args.are_about_definition() && !args.public.are_given();
         let before = match self.start {
             Start::Empty => None,
-            Start::InForce if is_only_about_rules => return Ok(Vec::new()),
-            Start::InForce => Some(self.definition_in_force(context, current)?),
+            Start::Active if is_only_about_rules => return Ok(Vec::new()),
+            Start::Active => Some(self.active_definition(context, current)?),
         };
 
         let mut changes = Vec::new();
@@ -134,7 +134,7 @@ impl ServiceEdit<'_> {
         }
 
         if args.public.are_given() {
-            let before = if self.start == Start::InForce { current.parse(&keys.public)? } else { None };
+            let before = if self.start == Start::Active { current.parse(&keys.public)? } else { None };
             let public = args.public.apply(&args.name, before)?;
             changes.push(current.change(&keys.public, public.as_ref().map(to_json)));
         }
@@ -142,7 +142,7 @@ impl ServiceEdit<'_> {
     }
 
     /// Returns the stored definition, or else the one that follows from the service's instances.
-    fn definition_in_force(&self, context: &mut Context<'_>, current: &Current) -> Result<Definition, Failure> {
+    fn active_definition(&self, context: &mut Context<'_>, current: &Current) -> Result<Definition, Failure> {
         if let Some(definition) = current.parse(&self.keys.service)? {
             return Ok(definition);
         }

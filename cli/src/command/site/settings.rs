@@ -16,7 +16,7 @@ use crate::table::Table;
 pub(super) fn run(context: &mut Context<'_>, verb: SharedSettings) -> Outcome {
     match verb {
         SharedSettings::Add(args) => define(context, Start::Empty, &args),
-        SharedSettings::Set(args) => define(context, Start::InForce, &args),
+        SharedSettings::Set(args) => define(context, Start::Active, &args),
         SharedSettings::Rm(RemoveArgs { name, trial }) => definition::remove(context, Kind::SETTINGS, &name, &trial),
         SharedSettings::List => list(context).map(|()| exit::OK),
         SharedSettings::Show { name } => show(context, &name).map(|()| exit::OK),
@@ -30,7 +30,7 @@ fn define(context: &mut Context<'_>, start: Start, args: &SharedSettingsArgs) ->
     definition::write(context, &key, &args.settings.trial, &format!("{key} is active"), |_, current| {
         let mut table = match start {
             Start::Empty => Keys::new(),
-            Start::InForce => current.parse(&key)?.ok_or_else(|| undefined(&args.name))?,
+            Start::Active => current.parse(&key)?.ok_or_else(|| undefined(&args.name))?,
         };
         definition::set_list(&mut table, "hosts", &args.hosts);
         Ok(Some(settings.apply(table)))

@@ -92,9 +92,9 @@ impl IssuerTask {
     /// Applies the ledger's certificates where members show older ones.
     pub(super) async fn publish_certificates(&self) {
         let Ok(issuer) = self.lent() else { return };
-        let (own, in_force) = (self.own_in_ledger(), self.member_state.certificate());
+        let (own, active) = (self.own_in_ledger(), self.member_state.certificate());
         let is_newer =
-            |own: &&SignedCertificate| in_force.iter().any(|held| own.certificate.serial > held.certificate.serial);
+            |own: &&SignedCertificate| active.iter().any(|held| own.certificate.serial > held.certificate.serial);
         // This host's own comes first, because members take the others only from an issuer.
         if let Some(own) = own.filter(is_newer) {
             self.send_to_director(MembershipChange::OwnCertificate(Box::new(own.clone()))).await;

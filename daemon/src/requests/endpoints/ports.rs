@@ -32,7 +32,7 @@ impl PortRequests {
                     .await
                     .map_err(ApiError::from)?;
                 if !gone.is_empty() {
-                    self.in_force().await?;
+                    self.await_active().await?;
                 }
                 for port in &gone {
                     self.events.info("port-unpublished", Some(&port.owner), port.to_string());
@@ -52,7 +52,7 @@ impl PortRequests {
             .await
             .map_err(|error| self.explain(error))?;
         // Wait even if no port is new: a caller that retries may not have waited for the first answer.
-        self.in_force().await?;
+        self.await_active().await?;
         for (port, _) in ports.iter().filter(|(_, is_new)| *is_new) {
             self.events.info("port-published", Some(&port.owner), port.to_string());
             // A burst of a thousand events would disconnect subscribers.
@@ -80,7 +80,7 @@ impl PortRequests {
     }
 
     /// Waits until the packet path has the plumbing's published ports.
-    async fn in_force(&self) -> Result<(), ApiError> {
+    async fn await_active(&self) -> Result<(), ApiError> {
         self.director.call(Change::Rebuild).await
     }
 }

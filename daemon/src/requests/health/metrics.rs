@@ -121,7 +121,7 @@ impl MetricsPage {
             }
             page.count(Metric::IssuerTokensEnding, &[], issuer.token_warnings(now).len() as u64);
         }
-        let policy = self.policy_state.in_force(&self.settings);
+        let policy = self.policy_state.active(&self.settings);
         page.put(Metric::PolicyInfo, &[&policy_hash(&policy)], 1.0);
         page.count(Metric::PolicyRules, &[], policy.rules.len() as u64);
         let cluster = self.policy_state.state.load();

@@ -242,12 +242,12 @@ impl StatusReport {
 
     pub(crate) async fn status(&self) -> Status {
         let config = self.settings.config.load();
-        let in_force = self.packet_path.shared.snapshot.load_full();
+        let active = self.packet_path.shared.snapshot.load_full();
         let plumbing = slow_disk::unless_stalled(self.plumbing.read(move |plumber| {
             let leases = plumber.endpoints();
             (
                 (leases.len(), plumber.shortcut_obstacle()),
-                super::other_links::problem(&in_force, leases, &plumber.residents()),
+                super::other_links::problem(&active, leases, &plumber.residents()),
             )
         }));
         let (report, (), plumbing) =

@@ -37,8 +37,8 @@ impl Area for HostArea {
 
     fn review<'a>(&'a self, proposal: &'a Proposal) -> AreaFuture<'a, Review> {
         Box::pin(async {
-            let in_force = self.member_requests.certificates_in_force();
-            let certificates: Vec<_> = in_force.iter().map(|(_, certificate)| certificate).collect();
+            let active = self.member_requests.active_certificates();
+            let certificates: Vec<_> = active.iter().map(|(_, certificate)| certificate).collect();
             let pool = &self.member_requests.settings.config.load_full().overlay.pool;
 
             let mut review = hosts::review(proposal, &self.member_requests.hosts());
@@ -109,7 +109,7 @@ impl MembershipRequests {
     /// Returns the rights that each member has. The cluster's file cannot grant them.
     pub(crate) fn rights(&self) -> BTreeMap<String, Vec<String>> {
         let mut all = BTreeMap::new();
-        for (_, certificate) in self.certificates_in_force() {
+        for (_, certificate) in self.active_certificates() {
             let rights = Rights(certificate.rights.0 & (Rights::ISSUER | Rights::POLICY).0);
             if rights != Rights::NONE {
                 all.insert(certificate.name, rights.names().map(str::to_owned).collect());
@@ -119,7 +119,7 @@ impl MembershipRequests {
     }
 
     fn hosts(&self) -> Hosts {
-        let certificates = self.certificates_in_force();
+        let certificates = self.active_certificates();
         hosts::members(
             certificates.iter().map(|(_, certificate)| certificate),
             &self.settings.config.load().overlay.pool,

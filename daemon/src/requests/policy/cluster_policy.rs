@@ -202,7 +202,7 @@ impl ClusterPolicyRequests {
 
     /// Returns the warnings about a proposal's rules.
     fn rule_notes(&self, proposal: &Proposal) -> Vec<String> {
-        let before = self.policy_state.in_force(&self.settings);
+        let before = self.policy_state.active(&self.settings);
         let text = proposal.changes.get(&stored::key()).and_then(Option::as_deref);
         let Some(Ok(file)) = text.map(str::parse::<PolicyFile>) else {
             return Vec::from_iter(lost_protection(&before, &self.settings.config.load().policy));
@@ -223,7 +223,7 @@ impl ClusterPolicyRequests {
             .map_or_else(|| self.settings.config.load().policy.clone(), Arc::new);
 
         let mut notes = self.policy_requests.policy_warnings(&policy);
-        notes.extend(lost_protection(&self.policy_state.in_force(&self.settings), &policy));
+        notes.extend(lost_protection(&self.policy_state.active(&self.settings), &policy));
         notes
     }
 
@@ -342,13 +342,13 @@ impl ClusterPolicyRequests {
         let Some(newest) = state.tracker.newest() else { return Vec::new() };
         let mut problems = Vec::from_iter(self.lagging_hosts());
         if let Some(refusal) = state.tracker.refusal() {
-            let in_force = match state.tracker.in_force().filter(|rules| rules.text.is_some()) {
+            let active = match state.tracker.in_force().filter(|rules| rules.text.is_some()) {
                 Some(rules) => format!("revision {} stays active", rules.revision),
                 None => "this host's own policy stays active".to_owned(),
             };
             problems.push(Problem {
                 code: ProblemCode::PolicyRefused.into(),
-                what: format!("revision {} of the cluster's policy is not active here: {in_force}", newest.revision),
+                what: format!("revision {} of the cluster's policy is not active here: {active}", newest.revision),
                 why: refusal.to_string(),
                 next: "bring overlayd here to the release of the host that published it, or publish rules that all \
                        hosts know; `overlayctl policy status` names the hosts"

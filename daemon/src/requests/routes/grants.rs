@@ -83,10 +83,10 @@ impl MembershipRequests {
     }
 
     pub(crate) fn grant_table(&self, definitions: &Definitions, now_ms: u64) -> GrantTable {
-        GrantTable::new(definitions, self.certificates_in_force(), &self.settings.config.load().overlay.pool, now_ms)
+        GrantTable::new(definitions, self.active_certificates(), &self.settings.config.load().overlay.pool, now_ms)
     }
 
-    pub(crate) fn certificates_in_force(&self) -> Vec<(HostId, Certificate)> {
+    pub(crate) fn active_certificates(&self) -> Vec<(HostId, Certificate)> {
         let view = self.gossip_view.view.load();
         let members = view
             .members
@@ -182,7 +182,7 @@ impl MembershipRequests {
 
     /// The members other than `member` that hold a grant of this very prefix.
     fn other_gateways(&self, member: HostId, prefix: Prefix) -> Vec<(HostId, String)> {
-        let mut owners = self.certificates_in_force();
+        let mut owners = self.active_certificates();
         owners.retain(|(host, held)| *host != member && held.grants.iter().any(|grant| grant.prefix() == prefix));
         owners.into_iter().map(|(host, held)| (host, held.name)).collect()
     }

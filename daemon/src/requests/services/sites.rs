@@ -94,9 +94,11 @@ impl SiteRequests {
             SiteRequest::Show { name } => self.show(&name),
             SiteRequest::Gateways { .. } | SiteRequest::Listeners => Ok(Response::GatewayWays(None)),
             SiteRequest::Report => Ok(Response::GatewayReport(None)),
-            SiteRequest::Read { only } => {
-                Ok(Response::SiteDefinitions(sites::in_force(&self.writer.current(), only.as_ref(), unix_ms())))
-            }
+            SiteRequest::Read { only } => Ok(Response::SiteDefinitions(sites::active_definitions(
+                &self.writer.current(),
+                only.as_ref(),
+                unix_ms(),
+            ))),
             SiteRequest::Write { changes, trial_ms } => self.write(changes, trial_ms).await,
             SiteRequest::Forget { name } => self.forget(&name).await,
             SiteRequest::Confirm => self.give_verdict(Verdict::Confirm).await,

@@ -44,7 +44,7 @@ impl ExposureReader {
             zone: self.name_state.zone.load_full(),
             plan: self.sites.plan.load_full(),
             definitions: self.definitions.current(),
-            policy: self.policy_state.in_force(&self.host_reader.settings),
+            policy: self.policy_state.active(&self.host_reader.settings),
             edge: self.edge.report.load_full(),
             now_ms: unix_ms(),
         }

@@ -173,7 +173,7 @@ impl DefinitionWriter {
         let mut notes = vec![format!("{done}: {}", first_names(keys.into_iter().map(name)))];
 
         let mut authors = BTreeSet::new();
-        let mut in_force = Vec::new();
+        let mut active = Vec::new();
         for edit in &edits {
             let Edit::EndTrial { key, version, .. } = edit else { continue };
             let mut versions = current.entries_of(key).iter().enumerate();
@@ -181,11 +181,11 @@ impl DefinitionWriter {
 
             let author = &tried.version().author;
             authors.extend((author.host != self.prober.host_info.id).then_some(&author.name));
-            in_force.extend((place == 0).then(|| edit.clone()));
+            active.extend((place == 0).then(|| edit.clone()));
         }
 
         for area in areas {
-            notes.extend(area.verdict_notes(current, &in_force).await?);
+            notes.extend(area.verdict_notes(current, &active).await?);
         }
         notes.extend((!authors.is_empty()).then(|| format!("that includes changes made on {}", first_names(authors))));
         Ok(Review { edits, faults: Vec::new(), notes })

@@ -64,7 +64,7 @@ impl Bed {
     }
 
     fn plan_from(&mut self, services: &BTreeMap<String, Claim>) -> Plan {
-        let [pools, _] = edge::pools_in_force(self.pools.iter().map(|(name, pool)| (name.as_str(), pool)));
+        let [pools, _] = edge::split_active_pools(self.pools.iter().map(|(name, pool)| (name.as_str(), pool)));
         let (egress, nodes) = (owners(self.egress.iter()), owners(self.nodes.iter()));
         self.allocator.plan(&AllocationInputs { pools, egress, nodes, services })
     }

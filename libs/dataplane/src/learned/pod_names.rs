@@ -185,10 +185,10 @@ impl PodNames {
     /// The answers for an address that are active, or else the expired ones.
     pub(super) fn answers(&self, address: IpAddr, now: Seconds) -> Answers {
         let entries = self.by_address.get(&address).map_or(&[][..], Vec::as_slice);
-        let is_in_force = |entry: &Entry| now <= entry.expires.max(entry.promised);
-        let are_expired = !entries.is_empty() && !entries.iter().any(is_in_force);
+        let is_active = |entry: &Entry| now <= entry.expires.max(entry.promised);
+        let are_expired = !entries.is_empty() && !entries.iter().any(is_active);
         let names = |is_asked| {
-            let counting = entries.iter().filter(|it| it.is_asked == is_asked && (are_expired || is_in_force(it)));
+            let counting = entries.iter().filter(|it| it.is_asked == is_asked && (are_expired || is_active(it)));
             let mut counting = Vec::from_iter(counting);
             counting.sort_by_key(|entry| std::cmp::Reverse(entry.answer));
             let mut names = Vec::from_iter(counting.into_iter().take(MAX_ASKED).map(|entry| entry.name.to_string()));

@@ -76,13 +76,13 @@ impl Secrets<'_> {
             return Vec::new();
         }
 
-        let in_force = self.in_force.and_then(|all| all.get(key)).map(|known| values(key, known)).unwrap_or_default();
+        let active = self.in_force.and_then(|all| all.get(key)).map(|known| values(key, known)).unwrap_or_default();
         let mut errors = Vec::new();
 
         for (exported_as, slot) in slots {
             let Some(variable) = placeholder(&slot.value) else { continue };
             // The slot's own name applies once an edited rule is active, or if the user has chosen the variable.
-            let found = self.environment.get(variable).or(in_force.get(variable)).or(in_force.get(&exported_as));
+            let found = self.environment.get(variable).or(active.get(variable)).or(active.get(&exported_as));
 
             let value = self.check(&slot, variable, found).unwrap_or_else(|why| {
                 errors.push(ClusterFileError::new(slot.value.line, &slot.path, why));

@@ -10,9 +10,9 @@ use overlay_routes::printable::steers_terminal;
 
 const EXAMPLE: &str = include_str!("../../../../examples/cluster.toml");
 
-fn read_with(text: &str, in_force: &DefinitionSet, environment: &[(&str, &str)]) -> ClusterFile {
+fn read_with(text: &str, active: &DefinitionSet, environment: &[(&str, &str)]) -> ClusterFile {
     let environment = environment.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect();
-    ClusterFile::parse(text, Secrets { environment: &environment, in_force: Some(in_force) })
+    ClusterFile::parse(text, Secrets { environment: &environment, in_force: Some(active) })
 }
 
 fn parse(text: &str) -> Result<DefinitionSet, Vec<Invalid>> {
@@ -284,7 +284,7 @@ fn long_name_with_many_rules_makes_no_huge_file() {
 
 #[test]
 fn secrets_stay_out_of_the_export_and_in_force() {
-    let in_force = valid(read(
+    let active = valid(read(
         r#"
         [mesh]
         otlp = "https://traces.test/v1?apiKey=hunter2"
@@ -298,9 +298,9 @@ fn secrets_stay_out_of_the_export_and_in_force() {
         "#,
     ));
 
-    let text = export(&in_force).text;
+    let text = export(&active).text;
     assert!(!text.contains("hunter2") && text.contains("public"), "{text}");
-    assert_eq!(valid(read_with(&text, &in_force, &[])), in_force);
+    assert_eq!(valid(read_with(&text, &active, &[])), active);
     assert_eq!(read(&text).mistakes.len(), 9);
 }
 

@@ -15,6 +15,9 @@ use overlay_wire::gossip::sites::{EntryKey, Subject};
 use super::meaning;
 use crate::definition::{Definition, key_named, refusal};
 
+#[doc(hidden)]
+pub use crate::former_names::older_requests::*;
+
 /// Returns the key of a subject's definition. A proxy's state has none.
 #[must_use]
 pub fn key_of(subject: Subject, name: &str) -> Option<Key> {
@@ -29,7 +32,7 @@ pub fn entry_key(key: &Key) -> Option<EntryKey> {
 
 /// Returns the definitions of sites and the mesh that are active, or only one of them.
 #[must_use]
-pub fn in_force(store: &Definitions, only: Option<&EntryKey>, now_ms: u64) -> Vec<SiteDefinition> {
+pub fn active_definitions(store: &Definitions, only: Option<&EntryKey>, now_ms: u64) -> Vec<SiteDefinition> {
     let only = only.map(|(subject, name)| key_of(*subject, name));
     let entries = crate::http_entries(store).filter(|entry| only.iter().all(|only| only.as_ref() == Some(entry.key())));
     entries

@@ -220,7 +220,7 @@ impl Sites {
         self.progress.inputs.as_ref().is_some_and(|inputs| inputs.has_heard_members)
     }
 
-    fn put_in_force(&mut self, mut plan: Plan, context: &mut RoundContext<'_>) {
+    fn activate(&mut self, mut plan: Plan, context: &mut RoundContext<'_>) {
         let tables = take(&mut plan.tables);
         if self.progress.is_plan_complete {
             self.lookups.handle_names(&plan.urls.lookups);
@@ -335,7 +335,7 @@ impl Feature for Sites {
 
     fn tell_proxy(&mut self, context: &mut RoundContext<'_>) {
         if let Some(plan) = self.progress.pending_plan.take() {
-            self.put_in_force(plan, context);
+            self.activate(plan, context);
         }
 
         // A tap begins and ends without a new plan.

@@ -196,7 +196,7 @@ impl Edge {
             context.agenda.mark_at(Step::Edge, at);
         }
         self.refresh_definitions(context, members);
-        let definitions = self.definitions_in_force(services);
+        let definitions = self.active_definitions(services);
         let (mut desired, rules) = {
             let receiver = context.host.kubernetes().lock();
             let tables = receiver.tables();
@@ -295,7 +295,7 @@ impl Edge {
     /// Returns the definitions with their names, the oldest first.
     ///
     /// A service whose definition is unreadable gets no public address here, because that would open its instances' own ports.
-    fn definitions_in_force(&self, services: &Services) -> Vec<(String, EdgeDefinition)> {
+    fn active_definitions(&self, services: &Services) -> Vec<(String, EdgeDefinition)> {
         let is_unreadable =
             |service: &str| services.definitions.unreadable.contains_key(&Key::new(Kind::SERVICE, service));
 

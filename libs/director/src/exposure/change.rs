@@ -93,14 +93,14 @@ pub fn assess(
     let plans = planning.map(|planning| plans(planning, context, &definitions));
     let [plan_before, plan_after] = plans.as_ref().map_or([&*context.plan; 2], <[Plan; 2]>::each_ref);
 
-    let in_force = State {
+    let active_state = State {
         definitions: &context.definitions,
         policy: &context.policy,
         devices: &context.host.view.devices,
         plan: plan_before,
     };
     let proposed = State { definitions: &definitions, policy: &policy, devices: &devices, plan: plan_after };
-    let before = Cluster::new(context, reports, in_force);
+    let before = Cluster::new(context, reports, active_state);
     let after = Cluster::new(context, reports, proposed);
 
     let has_new_policy = policy != context.policy;

@@ -130,7 +130,7 @@ pub(crate) struct Containers {
 }
 
 impl<'a> Cluster<'a> {
-    pub(crate) fn in_force(context: &'a ExposureContext, reports: &'a Reports) -> Self {
+    pub(crate) fn active(context: &'a ExposureContext, reports: &'a Reports) -> Self {
         let ExposureContext { definitions, policy, plan, host, .. } = context;
         Self::new(context, reports, State { definitions, policy, devices: &host.view.devices, plan })
     }

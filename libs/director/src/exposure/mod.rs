@@ -54,7 +54,7 @@ pub struct ExposureContext {
 /// Lists every entry point into the cluster.
 #[must_use]
 pub fn list(context: &ExposureContext, reports: &Reports) -> Exposure {
-    let cluster = Cluster::in_force(context, reports);
+    let cluster = Cluster::active(context, reports);
     let survey = Survey::of(&cluster);
 
     // Each host has judged its own ports, with its own policy and its own pods' network policies.
@@ -72,7 +72,7 @@ pub fn list(context: &ExposureContext, reports: &Reports) -> Exposure {
 /// Lists all that these addresses can reach.
 #[must_use]
 pub fn reach(context: &ExposureContext, reports: &Reports, sources: &[IpAddr]) -> Exposure {
-    let cluster = Cluster::in_force(context, reports);
+    let cluster = Cluster::active(context, reports);
     let ways = Survey::of(&cluster).entry_points_from(sources);
     let notes = unjudged_notes(context, reports).into_iter().chain(ingress_note(context)).collect();
     Exposure { ways, unanswered: reports.unanswered.clone(), notes }

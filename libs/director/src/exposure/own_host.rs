@@ -47,7 +47,7 @@ impl HostReport {
         };
 
         let alone = report.clone().alone(context);
-        report.ways = Survey::of(&Cluster::in_force(context, &alone)).host_port_entry_points();
+        report.ways = Survey::of(&Cluster::active(context, &alone)).host_port_entry_points();
         report.ways.extend(listeners(config));
         report
     }

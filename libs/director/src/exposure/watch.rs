@@ -31,7 +31,7 @@ impl OpeningWatch {
     pub fn update(&mut self, context: &ExposureContext, report: HostReport, is_complete: bool) -> Vec<EntryPoint> {
         let mut entry_points = report.ways.clone();
         let reports = report.alone(context);
-        let cluster = Cluster::in_force(context, &reports);
+        let cluster = Cluster::active(context, &reports);
         let survey = Survey::of(&cluster);
 
         let is_own = |address| context.host.snapshot.tables.is_own_container(address);

@@ -112,14 +112,14 @@ impl Reviewer<'_> {
     fn define(&mut self, key: &Key, definition: NetworkDefinition) {
         let Proposal { current, now_ms, .. } = self.proposal;
         let stored = current.current(key).and_then(|entry| options_of(entry, *now_ms));
-        let in_force = self.context.networks.get(&key.name).map(|network| &network.options);
+        let active = self.context.networks.get(&key.name).map(|network| &network.options);
 
         let NetworkDefinition { mode, internal, mut pool } = definition;
         pool.sort_unstable();
         pool.dedup();
-        let mut created_unix = stored.as_ref().or(in_force).map_or(now_ms / 1000, |known| known.created_unix);
+        let mut created_unix = stored.as_ref().or(active).map_or(now_ms / 1000, |known| known.created_unix);
         // Under its own date, a later version of the definition would open a network that its hosts have closed.
-        if current.current(key).is_none() && in_force.is_some_and(|options| options.internal && !internal) {
+        if current.current(key).is_none() && active.is_some_and(|options| options.internal && !internal) {
             created_unix = created_unix.saturating_add(1).max(now_ms / 1000);
         }
 
@@ -137,8 +137,8 @@ impl Reviewer<'_> {
         if let Err(error) = check_pool(&requested.pool, &self.context.overlay) {
             self.review.refuse(key, Some("pool"), error);
         }
-        if let Some(in_force) = in_force {
-            self.check_change(key, in_force, &requested);
+        if let Some(active) = active {
+            self.check_change(key, active, &requested);
         }
 
         let mut edit = self.proposal.edit(key, Some(stored_text(&requested)));
@@ -147,13 +147,13 @@ impl Reviewer<'_> {
             && let Some(Edit::Write { content: Content { trial: Some(trial), .. }, .. }) = &mut edit
             && trial.before.is_none()
         {
-            trial.before = in_force.map(stored_text);
+            trial.before = active.map(stored_text);
         }
         self.review.edits.extend(edit);
     }
 
-    fn check_change(&mut self, key: &Key, in_force: &NetworkOptions, requested: &NetworkOptions) {
-        if in_force.internal && !requested.internal {
+    fn check_change(&mut self, key: &Key, active: &NetworkOptions, requested: &NetworkOptions) {
+        if active.internal && !requested.internal {
             self.review.notes.push(match self.proposal.current.current(key) {
                 Some(_) => format!("this removes protection: {key} is no longer internal"),
                 None => format!("{key} stays internal until the hosts that made it so have left it"),
@@ -167,10 +167,10 @@ impl Reviewer<'_> {
             let next = format!("remove its containers there, and run `overlayctl network rm {}`", key.name);
             self.review.refuse(key, Some(field), ApiError::new(Code::Conflict, what, why, next));
         };
-        if requested.mode != in_force.mode {
+        if requested.mode != active.mode {
             refuse("mode");
         }
-        if requested.pool != in_force.pool {
+        if requested.pool != active.pool {
             refuse("pool");
         }
     }

@@ -78,10 +78,10 @@ fn change_to(
     tracker: &PolicyTracker,
 ) -> Result<Option<PolicyChange>, PolicyFileError> {
     let entry = proposal.current.current(&stored::key());
-    let in_force = entry.and_then(|entry| plain_policy(entry, tracker, proposal.now_ms));
+    let active = entry.and_then(|entry| plain_policy(entry, tracker, proposal.now_ms));
     let requested = text.map(canonical);
     if proposal.source == ChangeSource::File
-        && requested.as_deref().map(str::trim_end) == in_force.as_deref().map(str::trim_end)
+        && requested.as_deref().map(str::trim_end) == active.as_deref().map(str::trim_end)
     {
         if tracker.deadline().is_none() {
             return Ok(None);

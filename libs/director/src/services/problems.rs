@@ -25,11 +25,11 @@ pub(super) fn find(context: &StepContext<'_>, kubernetes: &Kubernetes, catalogue
 /// Services and instances of the file that this host's certificate does not allow. A service that is active as the file has it is no
 /// problem: a host that may define it says the same, as where all have one file.
 fn refused(services: &Services, catalogue: &Catalogue, has_right: bool, granted: Option<&str>) -> Vec<Problem> {
-    let is_in_force = |name: &str, definition: &Definition| {
+    let is_active = |name: &str, definition: &Definition| {
         let known = catalogue.services.get(name).filter(|service| service.author.is_some());
         known.is_some_and(|known| known.definition == *definition)
     };
-    let defined = services.definitions.iter().filter(|(name, said)| !has_right && !is_in_force(name, said));
+    let defined = services.definitions.iter().filter(|(name, said)| !has_right && !is_active(name, said));
     let defined: Vec<&str> = defined.map(|(name, _)| name.as_str()).collect();
     let instances = services.instances.iter().filter(|it| ungranted_name(granted, &it.service, &it.meta).is_some());
     let instances: Vec<&str> = instances.map(|instance| instance.id.as_str()).collect();

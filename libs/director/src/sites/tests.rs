@@ -284,8 +284,8 @@ fn member_without_the_right_defines_nothing_and_an_unreadable_site_is_closed() {
 
         assert_eq!(cluster.served("s.test"), expected);
         assert_eq!(cluster.codes().contains(&"SITE_INVALID".to_owned()), text.contains("later"));
-        let in_force = cluster.plan().site("s.test").unwrap().text;
-        assert_eq!(overlay_routes::placeholder::is_closed(&in_force), text.contains("later"));
+        let active = cluster.plan().site("s.test").unwrap().text;
+        assert_eq!(overlay_routes::placeholder::is_closed(&active), text.contains("later"));
     }
 }
 

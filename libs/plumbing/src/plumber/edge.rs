@@ -25,7 +25,7 @@ pub(super) struct Edge {
     bridges: BTreeSet<Mac>,
     /// The rules that were installed last, and those that can be relied on. After a failure, none can.
     installed: Arc<EdgeRules>,
-    in_force: Arc<EdgeRules>,
+    active: Arc<EdgeRules>,
     /// Whether the next installation replaces a predecessor's table with the same rules.
     is_inherited: bool,
 }
@@ -39,7 +39,7 @@ impl Edge {
             desired: None,
             bridges: BTreeSet::new(),
             installed: Arc::default(),
-            in_force: Arc::default(),
+            active: Arc::default(),
             is_inherited: false,
         }
     }
@@ -63,8 +63,8 @@ impl Edge {
     }
 
     /// Reports the rules for these addresses as in effect, because a predecessor has installed them.
-    pub(super) fn assume_in_force(&mut self, addresses: BTreeSet<IpAddr>) {
-        self.in_force = Arc::new(EdgeRules { addresses, ..EdgeRules::default() });
+    pub(super) fn assume_active(&mut self, addresses: BTreeSet<IpAddr>) {
+        self.active = Arc::new(EdgeRules { addresses, ..EdgeRules::default() });
     }
 
     /// Takes the desired rules for those of the predecessor, so that the first reconcile makes the kernel forget no flow.
@@ -76,8 +76,8 @@ impl Edge {
     }
 
     /// The rules that the kernel has.
-    pub(super) fn in_force(&self) -> &Arc<EdgeRules> {
-        &self.in_force
+    pub(super) fn active(&self) -> &Arc<EdgeRules> {
+        &self.active
     }
 
     /// Says whether the table has been installed but not listed yet.
@@ -109,7 +109,7 @@ impl Edge {
             None => return,
         };
         let Some(is_new) = is_new else {
-            self.in_force = Arc::default();
+            self.active = Arc::default();
             return;
         };
         // A table that was missing for a while has let flows begin with the host's address.
@@ -117,7 +117,7 @@ impl Edge {
         if is_new || !next.elsewhere.is_subset(&self.installed.elsewhere) || next.rivals != self.installed.rivals {
             self.forget_stale_flows(&next);
         }
-        (self.installed, self.in_force) = (Arc::clone(&next), next);
+        (self.installed, self.active) = (Arc::clone(&next), next);
     }
 
     /// The kernel translates a flow as it did its first packet. It would also judge a connection that comes back from another gateway

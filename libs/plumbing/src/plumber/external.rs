@@ -21,13 +21,13 @@ pub(super) struct External {
     desired: Option<(Arc<ExternalPorts>, String)>,
     /// The bridges that the script was written for.
     outward: BTreeSet<String>,
-    in_force: Arc<ExternalPorts>,
+    active: Arc<ExternalPorts>,
 }
 
 impl External {
     pub(super) fn new(config: Arc<PlumbingConfig>) -> Self {
         let table = Installation::new("install the ports of Services", vec![("inet", external_ports::table(&config))]);
-        Self { config, table, desired: None, outward: BTreeSet::new(), in_force: Arc::default() }
+        Self { config, table, desired: None, outward: BTreeSet::new(), active: Arc::default() }
     }
 
     /// Sets the ports for the next reconcile; `None` on a host that has none.
@@ -54,11 +54,11 @@ impl External {
         to: SocketAddr,
         host_addresses: &[IpAddr],
     ) -> Option<Destination> {
-        self.in_force.destination(protocol, to, host_addresses).cloned()
+        self.active.destination(protocol, to, host_addresses).cloned()
     }
 
-    pub(super) fn in_force(&self) -> Arc<ExternalPorts> {
-        Arc::clone(&self.in_force)
+    pub(super) fn active(&self) -> Arc<ExternalPorts> {
+        Arc::clone(&self.active)
     }
 
     /// Says whether the table has been installed but not listed yet.
@@ -82,10 +82,10 @@ impl External {
             return;
         };
         let result = self.table.ensure(script, scope.verification());
-        if result.is_ok() && !Arc::ptr_eq(ports, &self.in_force) {
-            forget_stale_flows(&self.in_force, ports, host_addresses);
-            forget_early_attempts(&self.in_force, ports);
-            self.in_force = Arc::clone(ports);
+        if result.is_ok() && !Arc::ptr_eq(ports, &self.active) {
+            forget_stale_flows(&self.active, ports, host_addresses);
+            forget_early_attempts(&self.active, ports);
+            self.active = Arc::clone(ports);
         }
         outcome.note_if_changed(result, || format!("installed the ports of Services in {name}"));
     }

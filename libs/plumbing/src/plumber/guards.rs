@@ -132,7 +132,7 @@ impl Guards {
     }
 
     /// Says whether the tables that every endpoint needs are active. An outdated host policy is enough, because it names no links.
-    pub(super) fn are_in_force(&self) -> bool {
+    pub(super) fn are_active(&self) -> bool {
         self.guard.is_up_to_date() && self.host_policy.is_installed()
     }
 
@@ -143,7 +143,7 @@ impl Guards {
 
     /// Says whether all tables that this endpoint needs are active.
     pub(super) fn cover(&self, lease: &Lease) -> bool {
-        self.are_in_force() && (lease.bridge.is_none() || self.bridge_guard.is_up_to_date())
+        self.are_active() && (lease.bridge.is_none() || self.bridge_guard.is_up_to_date())
     }
 
     /// Says whether a table has been installed but not listed yet.

@@ -11,7 +11,7 @@ impl Plumber {
     pub(crate) async fn survey(&mut self, edge_addresses: BTreeSet<IpAddr>) -> Reconciled {
         let mut outcome = Reconciled::default();
         self.routing.scan_host_networks(&mut outcome).await;
-        self.edge.assume_in_force(edge_addresses);
+        self.edge.assume_active(edge_addresses);
         outcome
     }
 

@@ -27,7 +27,7 @@ impl Book {
 
     /// The active definitions with their names, the oldest first.
     #[must_use]
-    pub fn in_force(&self) -> Vec<(String, EdgeDefinition)> {
+    pub fn active(&self) -> Vec<(String, EdgeDefinition)> {
         let mut entries: Vec<_> = self.definitions().collect();
         entries.sort_by_key(|(.., at_ms)| *at_ms);
         entries.into_iter().map(|((_, name), definition, _)| (name.clone(), definition.clone())).collect()

@@ -58,7 +58,7 @@ impl Tables {
         let serves = |it: &Endpoint| could_serve(it) && !(has_choice && is_down(it.address));
         let best = endpoints.iter().filter(|(_, it)| serves(it)).map(|(_, it)| it.state).min();
         let ready = endpoints.iter().map(|(_, it)| *it).filter(|it| it.state == EndpointState::Ready && serves(it));
-        let hint = (policy == TrafficPolicy::Cluster).then(|| hint_in_force(ready.map(|it| it.hints))).flatten();
+        let hint = (policy == TrafficPolicy::Cluster).then(|| active_hint(ready.map(|it| it.hints))).flatten();
         let is_preferred = |it: &Endpoint| hint.is_none_or(|hint| hint(it.hints) == Some(Hint::Here));
         let listed = endpoints.into_iter().filter(|(_, it)| port.protocol != ServiceProtocol::Udp || serves(it));
         listed
@@ -81,7 +81,7 @@ type HintKind = fn(Hints) -> Option<Hint>;
 
 /// The kind of hint that decides: the one for nodes, or else the one for zones. A kind counts only if every ready endpoint has
 /// it and one is meant for this node, so hints that are half written never leave a client without an endpoint.
-fn hint_in_force(ready: impl Iterator<Item = Hints> + Clone) -> Option<HintKind> {
+fn active_hint(ready: impl Iterator<Item = Hints> + Clone) -> Option<HintKind> {
     let ready = || ready.clone();
     let kinds: [HintKind; 2] = [|hints| hints.node, |hints| hints.zone];
     kinds

@@ -143,7 +143,7 @@ async fn site_of_a_later_release_is_closed_and_a_stand_in_is_ignored() {
         let snapshot = ProxyTables { sites: Some(sites.into()), domain: "inner".to_owned(), ..ProxyTables::default() };
 
         let tables = Compiler::default().compile(snapshot, &proxy.shared.tables.load(), 0);
-        proxy.shared.put_in_force(tables.into());
+        proxy.shared.activate(tables.into());
         assert_eq!(proxy.request("GET web", &[]).await.status(), status);
     }
 }

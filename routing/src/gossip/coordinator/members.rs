@@ -126,7 +126,7 @@ impl Gossip {
             peer.add_older_hints(hints);
             return true;
         }
-        let certificate = self.trust.certificate_in_force(host, certificate);
+        let certificate = self.trust.active_certificate(host, certificate);
         let (name, allow) = (certificate.certificate.name.clone(), certificate.certificate.grants.clone());
         let member = StaticMember { name, identity, endpoints: Vec::new(), allow };
         let mut peer = Peer::new(member, Authority::Certificate(Box::new(certificate)), now, now);

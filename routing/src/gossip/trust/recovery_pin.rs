@@ -100,8 +100,8 @@ impl RecoveryPin {
 
                 let Some(authority) = authority else { return Some(PinUpdate::Stored) };
                 let is_repeated = self.followed.replace(ca_id(&authority)) == Some(ca_id(&authority));
-                let is_in_force = is_repeated || lineage.descends_from(authority);
-                Some(if is_in_force { PinUpdate::Stored } else { PinUpdate::Recovered(authority) })
+                let is_active = is_repeated || lineage.descends_from(authority);
+                Some(if is_active { PinUpdate::Stored } else { PinUpdate::Recovered(authority) })
             }
             _ => None,
         }

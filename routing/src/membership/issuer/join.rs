@@ -196,8 +196,8 @@ impl Issuer {
 
     /// The marks that say how a joiner has come by its name. One that joins again under the same name keeps its own.
     fn name_rights(&self, request: &TokenRequest, host: HostId, name: &str, privileged: &BTreeSet<String>) -> Rights {
-        let in_force = self.heard.certificates.iter().find(|(member, _)| *member == host).map(|(_, held)| held);
-        let earlier = in_force.or(self.state().issued.get(&host)).map(|held| &held.certificate);
+        let active = self.heard.certificates.iter().find(|(member, _)| *member == host).map(|(_, held)| held);
+        let earlier = active.or(self.state().issued.get(&host)).map(|held| &held.certificate);
         match earlier.filter(|held| held.name == name) {
             _ if request.is_for_node() => Rights::NONE,
             _ if request.name.is_some() => Rights::NAME_GRANTED,

@@ -88,9 +88,9 @@ impl Issuer {
             }
         }
         // Another issuer may have changed the certificate while this request waited.
-        let in_force = self.heard.certificates.iter().find(|(member, _)| *member == host);
-        let in_force = in_force.map(|(_, signed)| &signed.certificate).filter(|known| supersedes(known, newest));
-        Ok((host, in_force.unwrap_or(newest).clone()))
+        let active = self.heard.certificates.iter().find(|(member, _)| *member == host);
+        let active = active.map(|(_, signed)| &signed.certificate).filter(|known| supersedes(known, newest));
+        Ok((host, active.unwrap_or(newest).clone()))
     }
 
     fn reissue(

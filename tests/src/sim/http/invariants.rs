@@ -9,7 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
-use overlay_director::sites::in_force;
+use overlay_director::sites::active_definitions;
 use overlay_wire::gossip::sites::{EntryKey, Subject};
 
 use super::daemon::Daemon;
@@ -96,7 +96,7 @@ impl Expected {
     fn check_definitions(&self, host: &Observed<'_>) -> Result<(), Broken> {
         let daemon = host.daemon();
         for (key, expected) in &self.targets {
-            let definition = in_force(&daemon.definitions, Some(key), host.now_ms).pop();
+            let definition = active_definitions(&daemon.definitions, Some(key), host.now_ms).pop();
             let found = definition.and_then(|definition| definition.text).map(|text| target(&text));
             if found.as_ref() != Some(expected) {
                 return Err(host.broken("S15", &format!("leads {key:?} to {found:?} instead of {expected}")));

@@ -181,8 +181,8 @@ impl Area for DefinedNetworks {
         let mut notes = Vec::new();
 
         let view = self.gossip_view.view.load();
-        let in_force = view.networks.iter().map(|(name, _)| name);
-        let undefined = first_names(in_force.filter(|name| view.networks.definition(name).is_none()));
+        let active = view.networks.iter().map(|(name, _)| name);
+        let undefined = first_names(active.filter(|name| view.networks.definition(name).is_none()));
         if !undefined.is_empty() {
             let why = "an engine, an older release or a host without the `policy` permission made them";
             let next = "`overlayctl network add NAME` on a host with that permission adopts one";

@@ -66,7 +66,7 @@ impl Area for GrantArea {
 
         // The active version counts for nothing if its member is gone, or has a wider grant.
         let name = GrantName::parse(entry.key())?;
-        let mut certificates = self.member_requests.certificates_in_force();
+        let mut certificates = self.member_requests.active_certificates();
         certificates.retain(|(_, certificate)| certificate.name == name.member);
         let config = self.member_requests.settings.config.load();
         let table = GrantTable::new(&current, certificates, &config.overlay.pool, now_ms);

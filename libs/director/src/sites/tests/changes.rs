@@ -27,7 +27,7 @@ fn file_is_stored_as_it_is_with_notes_and_changes_nothing_the_second_time() {
     }
 
     commit(&mut cluster.store, review, 0).unwrap();
-    assert_eq!(in_force(&cluster.store, None, 0), definitions);
+    assert_eq!(active_definitions(&cluster.store, None, 0), definitions);
     assert_eq!(cluster.review(file_of(definitions)).edits, []);
 }
 

@@ -25,7 +25,7 @@ pub(crate) enum Kernel {
 
 /// Follows a change from the director to the workers and the kernel.
 #[derive(Debug)]
-pub(crate) struct InForce {
+pub(crate) struct PolicyBarrier {
     pub(crate) director: Arc<DirectorHandle>,
     pub(crate) packet_path: Arc<PacketPath>,
     pub(crate) plumbing: PlumbingHandle,
@@ -33,7 +33,7 @@ pub(crate) struct InForce {
     pub(crate) confirmed: AtomicU64,
 }
 
-impl InForce {
+impl PolicyBarrier {
     /// Asks the director for a change, and returns once it applies to the next packet.
     pub(crate) async fn apply(&self, change: fn(oneshot::Sender<Option<u64>>) -> Change) -> Result<Kernel, ApiError> {
         for _ in 0..PLUMBING_TRIES {
