@@ -148,12 +148,12 @@ impl DeviceFeed {
             };
 
             if device.expires_unix.is_some() && expiry_time > unix_now {
-                context.agenda.mark_at(Step::Routes, context.now + WRONG_CLOCK_SLEEP);
+                context.scheduler.mark_at(Step::Routes, context.now + WRONG_CLOCK_SLEEP);
             } else if let Some(end) = device.expires_unix.filter(|_| state == DeviceState::Active) {
                 let remaining = Duration::from_secs(end).saturating_sub(Duration::from_millis(context.unix_ms));
                 // The device's own host closes the tunnel, so the others need not watch the clock as closely.
                 let longest = if is_here { MAX_SLEEP } else { MAX_SLEEP * 120 };
-                context.agenda.mark_at(Step::Routes, context.now + remaining.min(longest));
+                context.scheduler.mark_at(Step::Routes, context.now + remaining.min(longest));
             }
             by_name.insert(key.name.clone(), KnownDevice { device, host_name, is_here, state });
         }

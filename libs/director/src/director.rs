@@ -35,7 +35,7 @@ const MAX_STEPS: usize = 100;
 pub struct Director {
     host_info: LocalHostInfo,
     inputs: Inputs,
-    agenda: Agenda,
+    scheduler: Agenda,
     out: Outputs,
     parts: Parts,
 }
@@ -122,15 +122,15 @@ impl Director {
         let pod_policy = learned_names.map(PodPolicyManager::new).unwrap_or_default();
         let parts =
             Parts { services: Services::new(catalogue), pod_policy, policy: Policy::new(policy), ..Parts::default() };
-        let mut agenda = Agenda::new(at);
-        agenda.mark(&[Step::Labels, Step::Names, Step::Instances, Step::Frontends, Step::Catalogue]);
-        agenda.mark(&[Step::Networks, Step::Zone, Step::Routes, Step::Policy]);
-        Self { host_info, inputs: Inputs::default(), agenda, out: Outputs::default(), parts }
+        let mut scheduler = Agenda::new(at);
+        scheduler.mark(&[Step::Labels, Step::Names, Step::Instances, Step::Frontends, Step::Catalogue]);
+        scheduler.mark(&[Step::Networks, Step::Zone, Step::Routes, Step::Policy]);
+        Self { host_info, inputs: Inputs::default(), scheduler, out: Outputs::default(), parts }
     }
 
     /// Stores an input, and marks the steps that read it.
     pub fn handle_input(&mut self, input: Input, now: Instant) {
-        let Self { host_info, inputs, agenda, out, parts } = self;
+        let Self { host_info, inputs, scheduler, out, parts } = self;
         let stale: &[Step] = match input {
             Input::Config(config) => {
                 host_info.config = config;
@@ -138,16 +138,16 @@ impl Director {
             }
             Input::Openings(openings) => {
                 let has_mesh = inputs.mesh.ranges().next().is_some();
-                agenda.mark_if(has_mesh && inputs.openings.addresses != openings.addresses, Step::ServiceTable);
+                scheduler.mark_if(has_mesh && inputs.openings.addresses != openings.addresses, Step::ServiceTable);
                 inputs.openings = openings;
                 return self.handle_input(Input::Host, now);
             }
             Input::Host => {
-                agenda.mark_at(Step::Catalogue, now + services::GATHER);
+                scheduler.mark_at(Step::Catalogue, now + services::GATHER);
                 &[Step::Zone, Step::Routes]
             }
             Input::Registry => {
-                agenda.mark_at(Step::Catalogue, now + services::GATHER);
+                scheduler.mark_at(Step::Catalogue, now + services::GATHER);
                 &[Step::Instances]
             }
             Input::Remembered(saved) => {
@@ -158,59 +158,63 @@ impl Director {
             Input::Names(names) => store(&mut inputs.names, names, &[Step::Names, Step::Zone]),
             Input::Proxies(proxies) => {
                 let (before, now) = (replace(&mut inputs.proxies, proxies), &inputs.proxies);
-                agenda.mark_if(before.rules != now.rules || before.addresses != now.addresses, Step::Routes);
+                scheduler.mark_if(before.rules != now.rules || before.addresses != now.addresses, Step::Routes);
                 if before.listeners != now.listeners || before.public != now.public {
-                    agenda.mark(&[Step::Routes, Step::ServiceTable]);
+                    scheduler.mark(&[Step::Routes, Step::ServiceTable]);
                 }
-                agenda.mark_if(before.confirmed_devices != now.confirmed_devices, Step::Routes);
-                agenda.mark_if(before.names != now.names || before.private_names != now.private_names, Step::Zone);
-                agenda.mark_if(before.listed_names != now.listed_names, Step::Zone);
-                return agenda.mark_if(before.public != now.public, Step::Edge);
+                scheduler.mark_if(before.confirmed_devices != now.confirmed_devices, Step::Routes);
+                scheduler.mark_if(before.names != now.names || before.private_names != now.private_names, Step::Zone);
+                scheduler.mark_if(before.listed_names != now.listed_names, Step::Zone);
+                return scheduler.mark_if(before.public != now.public, Step::Edge);
             }
             Input::Mesh(mesh) => {
                 let (before, now) = (replace(&mut inputs.mesh, mesh), &inputs.mesh);
-                agenda.mark_if(before.proxies != now.proxies || before.ranges().ne(now.ranges()), Step::Routes);
-                return agenda.mark_if(before != *now, Step::ServiceTable);
+                scheduler.mark_if(before.proxies != now.proxies || before.ranges().ne(now.ranges()), Step::Routes);
+                return scheduler.mark_if(before != *now, Step::ServiceTable);
             }
             Input::PolicyTried(validation, outcome) => {
                 if outcome.is_ok() {
                     // A rebuild during the validation may have given the kernel the old policy again.
                     parts.installer.forget_plumbing();
-                    agenda.mark(&[Step::Routes]);
+                    scheduler.mark(&[Step::Routes]);
                 }
                 parts.policy.handle_outcome(validation, outcome, out, now);
                 &[Step::Policy]
             }
             // Members or a busy cluster can cause the rest at any rate, so it leaves the budget in effect.
             Input::Linked(linked) => {
-                return agenda.mark(store(&mut inputs.linked, linked, &[Step::Zone, Step::ServiceTable]));
+                return scheduler.mark(store(&mut inputs.linked, linked, &[Step::Zone, Step::ServiceTable]));
             }
             Input::Containers(containers) => {
                 let stale = store(&mut inputs.containers, containers, &[Step::Routes]);
                 let rules = parts.routes.snapshot.tables.policy.rules();
                 let mut ends = rules.iter().flat_map(|rule| [&rule.from, &rule.to]);
-                return agenda.mark(if ends.any(|end| matches!(end, Selector::Service(_))) { stale } else { &[] });
+                return scheduler.mark(if ends.any(|end| matches!(end, Selector::Service(_))) { stale } else { &[] });
             }
-            Input::Endpoints(endpoints) => return agenda.mark(store(&mut inputs.endpoints, endpoints, &[Step::Edge])),
-            Input::EdgeRules(rules) => return agenda.mark(store(&mut inputs.edge_rules, rules, &[Step::Edge])),
-            Input::Elections(outcomes) => return agenda.mark(store(&mut inputs.elections, outcomes, &[Step::Edge])),
-            Input::Kubernetes => return agenda.mark(&[Step::Frontends]),
+            Input::Endpoints(endpoints) => {
+                return scheduler.mark(store(&mut inputs.endpoints, endpoints, &[Step::Edge]));
+            }
+            Input::EdgeRules(rules) => return scheduler.mark(store(&mut inputs.edge_rules, rules, &[Step::Edge])),
+            Input::Elections(outcomes) => return scheduler.mark(store(&mut inputs.elections, outcomes, &[Step::Edge])),
+            Input::Kubernetes => return scheduler.mark(&[Step::Frontends]),
             Input::NodePolicies(policies) => {
                 inputs.policies = policies;
-                return agenda.defer(Step::Gates);
+                return scheduler.defer(Step::Gates);
             }
-            Input::Paths => return agenda.defer(Step::Routes),
-            Input::DataPathLost(host) => return agenda.mark_if(parts.services.lost.insert(host), Step::Catalogue),
-            Input::RoundTrip(host, took) => return agenda.mark_if(parts.services.measure(host, took), Step::Catalogue),
-            Input::DataPathFound(host) => return agenda.mark_if(parts.services.lost.remove(&host), Step::Catalogue),
+            Input::Paths => return scheduler.defer(Step::Routes),
+            Input::DataPathLost(host) => return scheduler.mark_if(parts.services.lost.insert(host), Step::Catalogue),
+            Input::RoundTrip(host, took) => {
+                return scheduler.mark_if(parts.services.measure(host, took), Step::Catalogue);
+            }
+            Input::DataPathFound(host) => return scheduler.mark_if(parts.services.lost.remove(&host), Step::Catalogue),
         };
         self.request(stale);
     }
 
     /// Has the next recomputation run these steps, and also those that wait for the budget.
     pub fn request(&mut self, steps: &[Step]) {
-        self.agenda.mark(steps);
-        self.agenda.hurry();
+        self.scheduler.mark(steps);
+        self.scheduler.hurry();
     }
 
     /// Commits a new revision of the cluster's policy at once. A driver that locks and saves first uses [`crate::policy_edit`].
@@ -223,25 +227,25 @@ impl Director {
         gossip: &mut Gossip,
         now: Now,
     ) -> Result<Revision, ApiError> {
-        self.parts.policy.handle_timeout(&mut self.agenda, &mut self.out, now);
-        self.agenda.hurry();
+        self.parts.policy.handle_timeout(&mut self.scheduler, &mut self.out, now);
+        self.scheduler.hurry();
         self.parts.policy.publish(request, gossip, now)
     }
 
     /// Takes gossip's events, and runs every step that is stale or due. Call [`Self::end_turn`] once the result is applied.
     pub fn recompute(&mut self, gossip: &mut Gossip, host: &dyn Host, now: Now) -> Outputs {
-        let Self { host_info, inputs, agenda, out, parts } = self;
+        let Self { host_info, inputs, scheduler, out, parts } = self;
         gossip.set_wall_clock(now.unix_ms, now.instant);
-        parts.policy.handle_timeout(agenda, out, now);
+        parts.policy.handle_timeout(scheduler, out, now);
         let mut context =
-            StepContext { host_info, inputs, host, now: now.instant, unix_ms: now.unix_ms, gossip, agenda, out };
+            StepContext { host_info, inputs, host, now: now.instant, unix_ms: now.unix_ms, gossip, scheduler, out };
         for _ in 0..MAX_STEPS {
             // A step that publishes causes events too.
             while let Some(event) = context.gossip.poll_event() {
                 parts.handle_event(&event, &mut context);
                 context.out.gossip.push(event);
             }
-            let Some(step) = context.agenda.poll_step(context.now) else { break };
+            let Some(step) = context.scheduler.poll_step(context.now) else { break };
             parts.run(step, &mut context);
             context.out.steps.insert(step);
         }
@@ -250,34 +254,34 @@ impl Director {
 
     /// Charges an iteration to the budget, if members caused it.
     pub fn end_turn(&mut self, began: Instant, took: Duration) {
-        self.agenda.end_iteration(began, took);
+        self.scheduler.end_iteration(began, took);
     }
 
     /// When the next step or timed task is due.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
-        self.agenda.poll_timeout()
+        self.scheduler.poll_timeout()
     }
 
     /// The next timed task that is due.
     pub fn poll_chore(&mut self, now: Instant) -> Option<TimedTask> {
-        self.agenda.poll_task(now)
+        self.scheduler.poll_task(now)
     }
 
     /// Makes a timed task due at a time, if not before.
     pub fn schedule(&mut self, task: TimedTask, at: Instant) {
-        self.agenda.schedule(task, at);
+        self.scheduler.schedule(task, at);
     }
 
     /// Skips the check of paths that follows a probe.
     pub fn skip_path_check(&mut self) {
-        self.agenda.cancel(TimedTask::CheckPaths);
+        self.scheduler.cancel(TimedTask::CheckPaths);
     }
 
     /// Whether a stale step waits for the budget.
     #[must_use]
     pub fn is_deferred(&self, step: Step) -> bool {
-        self.agenda.is_deferred(step)
+        self.scheduler.is_deferred(step)
     }
 
     /// The members whose data path is lost.

@@ -59,7 +59,7 @@ impl Installer {
             Some(table.on_node(addresses.unwrap_or_default()).with_mesh(mesh).with_linked(&context.inputs.linked));
         if self.own_ranges != services.table.ranges() || !Arc::ptr_eq(&self.node_ports, frontends.external_ports()) {
             (self.own_ranges, self.node_ports) = (services.table.ranges().to_vec(), frontends.external_ports().clone());
-            context.agenda.mark(&[Step::Plumbing]);
+            context.scheduler.mark(&[Step::Plumbing]);
         }
     }
 

@@ -61,13 +61,13 @@ impl Memory {
                     if heard_at <= context.now || confirmed_before.contains(&(selector.clone(), *host)) {
                         continue;
                     }
-                    context.agenda.mark_at(Step::Routes, heard_at);
+                    context.scheduler.mark_at(Step::Routes, heard_at);
                 }
                 hosts.insert(*host, prefixes.clone());
             }
             for (host, prefixes) in self.loaded.selectors.get(selector).into_iter().flatten() {
                 hosts.entry(*host).or_default().extend(prefixes);
-                context.agenda.mark_at(Step::Routes, context.host_info.listening_until);
+                context.scheduler.mark_at(Step::Routes, context.host_info.listening_until);
             }
         }
         selectors.retain(|_, hosts| !hosts.is_empty());

@@ -32,7 +32,9 @@ impl NetworkFeed {
 
         let current = context.gossip.definitions();
         let mirror = Some(context.gossip.mirror());
-        context.agenda.mark_if(mirror != self.mirror || !current.has_same(&self.seen, Kind::NETWORK), Step::Networks);
+        context
+            .scheduler
+            .mark_if(mirror != self.mirror || !current.has_same(&self.seen, Kind::NETWORK), Step::Networks);
         self.seen = current.clone();
         self.mirror = mirror;
     }

@@ -62,7 +62,7 @@ impl Policy {
             GossipEvent::MemberRevoked { .. } => self.read_statuses(context),
             _ => return,
         }
-        context.agenda.mark(&[Step::Policy]);
+        context.scheduler.mark(&[Step::Policy]);
     }
 
     /// Takes the current version. That of the event may be outdated, as when the saved store was loaded after it.
@@ -95,10 +95,10 @@ impl Policy {
     }
 
     /// Ends a trial whose time is over. The wall clock can jump, so this is asked in every iteration.
-    pub(crate) fn handle_timeout(&mut self, agenda: &mut Agenda, out: &mut Outputs, now: Now) {
+    pub(crate) fn handle_timeout(&mut self, scheduler: &mut Agenda, out: &mut Outputs, now: Now) {
         if self.tracker.handle_timeout(now.unix_ms / 1000, now.instant) {
             out.warn("policy-lapsed", None, "nobody confirmed the policy on trial: the previous one is active again");
-            agenda.mark(&[Step::Policy]);
+            scheduler.mark(&[Step::Policy]);
         }
     }
 
@@ -111,7 +111,7 @@ impl Policy {
         view: &View,
     ) {
         // A trial may have arrived in this iteration, after its end.
-        self.handle_timeout(context.agenda, context.out, Now { instant: context.now, unix_ms: context.unix_ms });
+        self.handle_timeout(context.scheduler, context.out, Now { instant: context.now, unix_ms: context.unix_ms });
         if !self.is_trying {
             self.try_in_kernel(context, services, pod_policy, view);
         }
@@ -121,7 +121,7 @@ impl Policy {
         }
         context.out.policy = Some(PolicyState { tracker: self.tracker.clone(), rules: self.rules.clone() });
         if let Some(due) = self.tracker.poll_timeout() {
-            context.agenda.mark_at(Step::Policy, due.max(context.now + MIN_PAUSE));
+            context.scheduler.mark_at(Step::Policy, due.max(context.now + MIN_PAUSE));
         }
     }
 

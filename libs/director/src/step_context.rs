@@ -17,7 +17,7 @@ pub(crate) struct StepContext<'a> {
     pub(crate) now: Instant,
     pub(crate) unix_ms: u64,
     pub(crate) gossip: &'a mut Gossip,
-    pub(crate) agenda: &'a mut Agenda,
+    pub(crate) scheduler: &'a mut Agenda,
     pub(crate) out: &'a mut Outputs,
 }
 

@@ -37,7 +37,7 @@ pub(crate) struct ZoneBuilder {
 impl ZoneBuilder {
     pub(crate) fn handle_event(event: &GossipEvent, context: &mut StepContext<'_>) {
         if concerns(event) {
-            context.agenda.defer(Step::Zone);
+            context.scheduler.defer(Step::Zone);
         }
     }
 

@@ -112,7 +112,7 @@ impl Edge {
     pub(crate) fn handle_event(&mut self, event: &GossipEvent, context: &mut StepContext<'_>) {
         if matches!(event, GossipEvent::DefinitionsChanged) {
             let has_changed = self.definitions.is_outdated(context.gossip.definitions());
-            context.agenda.mark_if(has_changed || self.mirror != Some(context.gossip.mirror()), Step::Edge);
+            context.scheduler.mark_if(has_changed || self.mirror != Some(context.gossip.mirror()), Step::Edge);
         }
         if let GossipEvent::RecordChanged { key } = event
             && [EdgeRoles::KIND, EgressSources::KIND, EdgeDefinitions::KIND].contains(&key.kind)
@@ -120,7 +120,7 @@ impl Edge {
         {
             if key.kind == EgressSources::KIND { &mut self.changed_sources } else { &mut self.changed }
                 .insert(key.owner);
-            context.agenda.mark_at(Step::Edge, context.now + GATHER);
+            context.scheduler.mark_at(Step::Edge, context.now + GATHER);
         }
     }
 
@@ -184,7 +184,7 @@ impl Edge {
     ) {
         // A public address must not come into force before its service's definition, which may close ports.
         if services.definitions.is_outdated(context.gossip.definitions()) {
-            return context.agenda.mark(&[Step::Catalogue, Step::Edge]);
+            return context.scheduler.mark(&[Step::Catalogue, Step::Edge]);
         }
 
         let config = &context.host_info.config;
@@ -193,7 +193,7 @@ impl Edge {
         let own_name = view.listed_name(&config.node.name);
         self.read_records(context.gossip, members, context.now);
         if let Some(at) = self.sources_due.filter(|_| !self.changed_sources.is_empty()) {
-            context.agenda.mark_at(Step::Edge, at);
+            context.scheduler.mark_at(Step::Edge, at);
         }
         self.refresh_definitions(context, members);
         let definitions = self.active_definitions(services);
@@ -211,7 +211,7 @@ impl Edge {
         desired.problems.extend(self.definitions.problem(ProblemCode::AddressInvalid));
         let is_in_use = !desired.usable.is_empty() || !desired.problems.is_empty() || !rules.is_empty();
         if is_in_use {
-            context.agenda.mark_at(Step::Edge, context.now + REFRESH_EVERY);
+            context.scheduler.mark_at(Step::Edge, context.now + REFRESH_EVERY);
         } else if self.kernel.is_none() && !self.is_loaded {
             return;
         }
@@ -228,10 +228,10 @@ impl Edge {
             .iter()
             .for_each(|proxy| public.add_proxy(proxy, &context.host_info.addresses, &mut desired));
         if public.exposed != self.public.exposed {
-            context.agenda.defer(Step::Routes);
+            context.scheduler.defer(Step::Routes);
         }
-        context.agenda.mark_if(!self.public.has_frontends_of(&public), Step::ServiceTable);
-        context.agenda.mark_if(public.external_ports != self.public.external_ports, Step::Plumbing);
+        context.scheduler.mark_if(!self.public.has_frontends_of(&public), Step::ServiceTable);
+        context.scheduler.mark_if(public.external_ports != self.public.external_ports, Step::Plumbing);
         self.public = public;
 
         for (_, desired) in desired.usable.iter_mut().filter(|(it, _)| !inputs.edge_rules.addresses.contains(it)) {
@@ -243,7 +243,7 @@ impl Edge {
         let blocked = placements.iter().filter(|(_, it)| it.blocked_by.is_some() && it.announcer.is_none());
         self.blocked = blocked.map(|(address, _)| *address).collect();
         if self.blocked != desired.blocked {
-            context.agenda.mark_at(Step::Edge, context.now + GATHER);
+            context.scheduler.mark_at(Step::Edge, context.now + GATHER);
         }
         let choice = self.choose_containers(context, &rules, view, pods);
         let plan =
@@ -253,8 +253,8 @@ impl Edge {
         context.out.elections = Some(plan.orders(context.gossip.host_id(), reach));
         let (kernel, table) =
             (is_in_use.then(|| Arc::new(plan.kernel_rules(context, view))), plan.egress_table(context));
-        context.agenda.mark_if(kernel != self.kernel, Step::Plumbing);
-        context.agenda.mark_if(table != self.table, Step::Snapshot);
+        context.scheduler.mark_if(kernel != self.kernel, Step::Plumbing);
+        context.scheduler.mark_if(table != self.table, Step::Snapshot);
         (self.kernel, self.table) = (kernel, table);
         self.prompt_clients(context, &plan);
         self.report(context, &plan, view);
@@ -277,7 +277,7 @@ impl Edge {
             if let Some(records) = self.members.get(&member.host)
                 && older::edge::import(&mut context.exchange(), &self.definitions, member, &records.definitions)
             {
-                context.agenda.mark_at(Step::Edge, context.now + EARLY_RETRY);
+                context.scheduler.mark_at(Step::Edge, context.now + EARLY_RETRY);
             }
         }
         has_changed |= self.definitions.refresh(context.gossip.definitions(), context.unix_ms);

@@ -94,12 +94,12 @@ impl Kubernetes {
         }
         let (pods, pool) = (&config.node.prefixes, &config.overlay.pool);
         let node = ThisNode { pods, pool, underlay_port: config.overlay.listen_port, down: Some(&self.avoided) };
-        context.agenda.mark_if(self.frontends.update(receiver.tables(), changed, node), Step::ServiceTable);
+        context.scheduler.mark_if(self.frontends.update(receiver.tables(), changed, node), Step::ServiceTable);
         // The overlay's own services may have to make room.
-        context.agenda.mark_if(ranges != self.frontends.ranges(), Step::Catalogue);
+        context.scheduler.mark_if(ranges != self.frontends.ranges(), Step::Catalogue);
         let before = std::mem::replace(&mut self.unmoved, receiver.tables().unmoved().map(<[Prefix]>::to_vec));
-        context.agenda.mark_if(before != self.unmoved, Step::Routes);
-        context.agenda.mark(&[Step::Edge]);
+        context.scheduler.mark_if(before != self.unmoved, Step::Routes);
+        context.scheduler.mark(&[Step::Edge]);
     }
 
     pub(crate) fn save(&self, now: Instant) -> SavedGateway {
@@ -127,13 +127,13 @@ impl Kubernetes {
             .iter()
             .filter(|it| it.state == MemberState::New)
             .partition(|it| it.since + FIRST_ANSWER <= context.now);
-        awaited.iter().for_each(|member| context.agenda.mark_at(Step::Catalogue, member.since + FIRST_ANSWER));
+        awaited.iter().for_each(|member| context.scheduler.mark_at(Step::Catalogue, member.since + FIRST_ANSWER));
         let silent = members.iter().filter(|it| it.state == MemberState::Down).chain(unheard).map(|it| it.host);
         let hosts: BTreeSet<HostId> = silent.chain(lost.iter().copied()).collect();
         let (rib, pool) = (context.gossip.rib(), &context.host_info.config.overlay.pool);
         let claims = rib.best().filter(|claim| matches!(claim.owner, Owner::Member(host) if hosts.contains(&host)));
         let down = claims.map(|claim| claim.prefix).filter(|it| pool.iter().any(|range| range.covers(it))).collect();
-        context.agenda.mark_if(std::mem::replace(&mut self.down, down) != self.down, Step::Frontends);
+        context.scheduler.mark_if(std::mem::replace(&mut self.down, down) != self.down, Step::Frontends);
     }
 
     /// Follows the certificates and the health of the gateways. `lost` are the members without a data path.
@@ -157,7 +157,7 @@ impl Kubernetes {
         let awaited = stopped.map(|it| it.since + RESTART_TIMEOUT).filter(|deadline| *deadline > context.now);
         self.awaited_until = awaited.or(self.awaited_until).filter(|deadline| *deadline > context.now);
         if let Some(deadline) = self.awaited_until {
-            context.agenda.mark_at(Step::Catalogue, deadline);
+            context.scheduler.mark_at(Step::Catalogue, deadline);
         }
         let is_awaited = |host| Some(host) == current && self.awaited_until.is_some();
         let answers = |host| is_awaited(host) || reachable.contains(&host) && !lost.contains(&host);
@@ -181,7 +181,7 @@ impl Kubernetes {
         }
         context.out.dns_gateway = Some(next.chosen.as_ref().or(all.first()).cloned());
         self.gateways = next;
-        context.agenda.mark(&[Step::Routes]);
+        context.scheduler.mark(&[Step::Routes]);
     }
 }
 

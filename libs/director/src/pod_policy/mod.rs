@@ -146,9 +146,9 @@ impl PodPolicyManager {
         if matches!(event, GossipEvent::PodsChanged) {
             self.remote_pods = RemotePods::Changed;
             if self.basis().is_some_and(Basis::needs_remote_pods) {
-                context.agenda.defer(Step::Gates);
+                context.scheduler.defer(Step::Gates);
             } else {
-                context.agenda.mark_at(Step::Gates, context.now + GATHER);
+                context.scheduler.mark_at(Step::Gates, context.now + GATHER);
             }
         }
     }
@@ -170,9 +170,9 @@ impl PodPolicyManager {
     pub(crate) fn build(&mut self, context: &mut StepContext<'_>) {
         let difference = self.update(context);
         self.has_new_decisions |= difference == Difference::Decisions;
-        context.agenda.mark_if(difference != Difference::None, Step::Snapshot);
-        context.agenda.mark_if(self.kernel.gated.is_none(), Step::Plumbing);
-        context.agenda.mark(&[Step::Edge]);
+        context.scheduler.mark_if(difference != Difference::None, Step::Snapshot);
+        context.scheduler.mark_if(self.kernel.gated.is_none(), Step::Plumbing);
+        context.scheduler.mark(&[Step::Edge]);
         context.out.census = Some(self.census.clone());
     }
 

@@ -54,21 +54,21 @@ pub(crate) struct Routes {
 impl Routes {
     pub(crate) fn handle_event(&mut self, event: &GossipEvent, context: &mut StepContext<'_>) {
         if matters(event) {
-            context.agenda.defer(Step::Routes);
+            context.scheduler.defer(Step::Routes);
         }
         match event {
             GossipEvent::EndpointChanged { host, endpoint } => _ = self.moved.insert(*host, *endpoint),
-            GossipEvent::MemberRevoked { .. } => context.agenda.hurry(),
+            GossipEvent::MemberRevoked { .. } => context.scheduler.hurry(),
             // The removal of a device must not wait for the budget.
             GossipEvent::DefinitionsChanged
                 if self.devices.is_outdated(context) || self.shadow.is_outdated(context) =>
             {
-                context.agenda.mark(&[Step::Routes])
+                context.scheduler.mark(&[Step::Routes])
             }
             GossipEvent::RecordChanged { key }
                 if key.kind == RecordKind::NAMES && self.memory.depends_on(key.owner) =>
             {
-                context.agenda.defer(Step::Routes)
+                context.scheduler.defer(Step::Routes)
             }
             _ => {}
         }
@@ -83,7 +83,7 @@ impl Routes {
     ) {
         let (config, members) = (&context.host_info.config, context.gossip.members());
         let devices = Arc::new(self.devices.refresh(context, &members));
-        context.agenda.mark_if(devices.served_here().ne(self.view.devices.served_here()), Step::Zone);
+        context.scheduler.mark_if(devices.served_here().ne(self.view.devices.served_here()), Step::Zone);
         let Built { mut snapshot, plain, learned, hosts } =
             builder::build(context, &member_inputs(context, &members), &devices, kubernetes);
         self.memory.update(context, &members, policy, &services.watched.catalogue);
@@ -153,7 +153,7 @@ impl Routes {
             devices,
         });
         context.out.view = Some(Arc::clone(&self.view));
-        context.agenda.mark(&[Step::Edge, Step::Snapshot, Step::Plumbing]);
+        context.scheduler.mark(&[Step::Edge, Step::Snapshot, Step::Plumbing]);
     }
 }
 

@@ -76,10 +76,10 @@ impl Services {
     pub(crate) fn handle_event(&self, event: &GossipEvent, context: &mut StepContext<'_>) {
         if matches!(event, GossipEvent::DefinitionsChanged) {
             let has_changed = self.definitions.is_outdated(context.gossip.definitions());
-            context.agenda.mark_if(has_changed || self.mirror.is_outdated(context.gossip), Step::Catalogue);
+            context.scheduler.mark_if(has_changed || self.mirror.is_outdated(context.gossip), Step::Catalogue);
         }
         if concerns(event) || matches!(event, GossipEvent::PathChanged { .. }) {
-            context.agenda.mark_at(Step::Catalogue, context.now + GATHER);
+            context.scheduler.mark_at(Step::Catalogue, context.now + GATHER);
         }
     }
 
@@ -96,7 +96,7 @@ impl Services {
         self.distances.retain(|host, _| known.contains(host));
         let restarting = || members.iter().filter(|member| is_restarting(member, now));
         let before = replace(&mut self.restarting, restarting().map(|member| member.name.clone()).collect());
-        context.agenda.mark_if(before != self.restarting, Step::Zone);
+        context.scheduler.mark_if(before != self.restarting, Step::Zone);
         kubernetes.follow_gateways(context, &members, &self.lost);
         kubernetes.follow_members(context, &members, &self.lost);
         let (ranges, has_heard_members) = (kubernetes.free_ranges(config), context.has_heard_members());
@@ -126,28 +126,30 @@ impl Services {
         catalogue.expired = self.tables.expired(balancer_ms);
         catalogue.down_prefixes = kubernetes.down.all().to_vec();
         if let Some(remaining) = self.tables.next_expiry(balancer_ms) {
-            context.agenda.mark_at(Step::Catalogue, now + remaining);
+            context.scheduler.mark_at(Step::Catalogue, now + remaining);
         }
 
         let catalogue = Arc::new(catalogue);
-        context.agenda.mark_if(replace(&mut self.served, context.host.served(&catalogue)) != self.served, Step::Routes);
+        context
+            .scheduler
+            .mark_if(replace(&mut self.served, context.host.served(&catalogue)) != self.served, Step::Routes);
         if has_heard_members {
             let mut problems = problems::find(context, kubernetes, &catalogue);
             problems.extend(self.definitions.problem(ProblemCode::ServiceRefused));
             context.out.service_problems = Some(problems);
         }
         if let Some(next) = self.watched.next(catalogue) {
-            context.agenda.mark_if(has_moved(policy, &self.watched.catalogue, &next.catalogue), Step::Routes);
-            context.agenda.mark(&[Step::Zone]);
+            context.scheduler.mark_if(has_moved(policy, &self.watched.catalogue, &next.catalogue), Step::Routes);
+            context.scheduler.mark(&[Step::Zone]);
             context.out.catalogue = Some(next.clone());
             self.watched = next;
         }
-        context.agenda.mark(&[Step::Edge]);
+        context.scheduler.mark(&[Step::Edge]);
         // New backends need the routes to their hosts.
-        context.agenda.hurry();
+        context.scheduler.hurry();
         let deadlines = restarting().map(|member| member.since + RESTART_TIME).chain(self.assembler.poll_timeout());
         for deadline in deadlines.chain((!has_heard_members).then_some(context.host_info.listening_until + GATHER)) {
-            context.agenda.mark_at(Step::Catalogue, deadline);
+            context.scheduler.mark_at(Step::Catalogue, deadline);
         }
     }
 
@@ -205,7 +207,7 @@ impl Services {
         });
         let [before, after] =
             [&self.table, &table].map(|table| (table.revision, table.has_heard_members, table.ranges()));
-        context.agenda.mark_if(before != after || bridged != self.bridged, Step::ServiceTable);
+        context.scheduler.mark_if(before != after || bridged != self.bridged, Step::ServiceTable);
         (self.table, self.bridged) = (table, bridged);
     }
 
