@@ -1,6 +1,6 @@
-//! A shared cache by RFC 9111, in bounded memory. It stores only what an answer allows explicitly, and never serves a stale answer.
+//! A shared cache by RFC 9111, in bounded memory. It stores only what a response allows explicitly, and never serves a stale response.
 //!
-//! An answer belongs to its scheme, host and target, and to the rule that fetched it. The least recently used target makes room.
+//! A response belongs to its scheme, host and target, and to the rule that fetched it. The least recently used target makes room.
 
 mod freshness;
 
@@ -16,14 +16,14 @@ use self::freshness::{Directives, date};
 use crate::matching::field;
 use crate::normalise::tokens;
 
-/// The most answers for one target.
+/// The most responses for one target.
 const MAX_VARIANTS: usize = 16;
 /// The estimated memory of an entry and of a header, beside their texts.
 const OVERHEAD_BYTES: (usize, usize) = (512, 128);
 /// The conditions that the cache answers itself.
 pub const CONDITIONS: [HeaderName; 2] = [header::IF_NONE_MATCH, header::IF_MODIFIED_SINCE];
 
-/// An answer in the cache.
+/// A response in the cache.
 #[derive(Debug, Clone)]
 pub struct Stored {
     /// Its status.
@@ -39,7 +39,7 @@ pub struct Stored {
     selected_by: Vec<(HeaderName, Option<Vec<u8>>)>,
 }
 
-/// Whether a request may be answered from the cache, or its answer be stored.
+/// Whether a request may be answered from the cache, or its response be stored.
 #[must_use]
 pub fn is_cacheable(method: &Method, request: &HeaderMap) -> bool {
     let others = [header::RANGE, header::IF_MATCH, header::IF_UNMODIFIED_SINCE];
@@ -54,7 +54,7 @@ fn detached(value: &HeaderValue) -> HeaderValue {
 }
 
 impl Stored {
-    /// An answer that still lacks its body.
+    /// A response that still lacks its body.
     #[must_use]
     pub fn new(
         rule: u64,
@@ -100,8 +100,8 @@ impl Stored {
 
     /// Its headers, brought up to date by a 304 (section 3.2).
     #[must_use]
-    pub fn updated(&self, answer: &HeaderMap) -> HeaderMap {
-        let (mut headers, mut updates) = (self.headers.clone(), answer.clone());
+    pub fn updated(&self, response: &HeaderMap) -> HeaderMap {
+        let (mut headers, mut updates) = (self.headers.clone(), response.clone());
         headers.remove(header::AGE);
         headers.remove(header::DATE);
         // These describe the stored bytes.
@@ -129,30 +129,30 @@ impl Stored {
     }
 }
 
-/// Whether the client has this answer already, by the conditions of its request (section 4.3.2).
+/// Whether the client has this response already, by the conditions of its request (section 4.3.2).
 #[must_use]
-pub fn is_unchanged(request: &HeaderMap, answer: &HeaderMap) -> bool {
+pub fn is_unchanged(request: &HeaderMap, response: &HeaderMap) -> bool {
     fn opaque(tag: &str) -> &str {
         tag.strip_prefix("W/").unwrap_or(tag)
     }
     if request.contains_key(header::IF_NONE_MATCH) {
-        let own = answer.get(header::ETAG).and_then(|tag| tag.to_str().ok()).map(opaque);
+        let own = response.get(header::ETAG).and_then(|tag| tag.to_str().ok()).map(opaque);
         return tokens(request, header::IF_NONE_MATCH).any(|tag| tag == "*" || Some(opaque(tag)) == own);
     }
-    let changed = date(answer, header::LAST_MODIFIED).or_else(|| date(answer, header::DATE));
+    let changed = date(response, header::LAST_MODIFIED).or_else(|| date(response, header::DATE));
     changed.zip(date(request, header::IF_MODIFIED_SINCE)).is_some_and(|(changed, known)| changed <= known)
 }
 
-/// The answers for one target.
+/// The responses for one target.
 #[derive(Debug, Default)]
 struct Variants {
     /// The newest comes last.
-    answers: Vec<Arc<Stored>>,
+    responses: Vec<Arc<Stored>>,
     used: u64,
     bytes: usize,
 }
 
-/// The stored answers, by URL.
+/// The stored responses, by URL.
 #[derive(Debug, Default)]
 pub struct Cache {
     entries: BTreeMap<Arc<str>, Variants>,
@@ -168,34 +168,35 @@ impl Cache {
         self.bytes
     }
 
-    /// The answer that fits a request, whether it is fresh or not.
+    /// The response that fits a request, whether it is fresh or not.
     pub fn find(&mut self, url: &str, rule: u64, request: &HeaderMap) -> Option<Arc<Stored>> {
         let variants = self.entries.get_mut(url)?;
         self.uses += 1;
         let key = self.by_use.remove(&std::mem::replace(&mut variants.used, self.uses))?;
         self.by_use.insert(self.uses, key);
-        variants.answers.iter().rfind(|stored| stored.fits(rule, request)).cloned()
+        variants.responses.iter().rfind(|stored| stored.fits(rule, request)).cloned()
     }
 
-    /// Stores an answer in place of the one for the same requests, within `capacity` bytes.
+    /// Stores a response in place of the one for the same requests, within `capacity` bytes.
     pub fn insert(&mut self, url: &str, stored: Arc<Stored>, capacity: usize) {
-        let mut answers = self.take(url);
-        answers.retain(|old| old.rule != stored.rule || old.selected_by != stored.selected_by);
-        answers.push(stored);
-        answers.drain(..answers.len().saturating_sub(MAX_VARIANTS));
-        let (url, bytes): (Arc<str>, _) = (url.into(), url.len() + answers.iter().map(|it| it.bytes()).sum::<usize>());
+        let mut responses = self.take(url);
+        responses.retain(|old| old.rule != stored.rule || old.selected_by != stored.selected_by);
+        responses.push(stored);
+        responses.drain(..responses.len().saturating_sub(MAX_VARIANTS));
+        let (url, bytes): (Arc<str>, _) =
+            (url.into(), url.len() + responses.iter().map(|it| it.bytes()).sum::<usize>());
         (self.uses, self.bytes) = (self.uses + 1, self.bytes + bytes);
         self.by_use.insert(self.uses, Arc::clone(&url));
-        self.entries.insert(url, Variants { answers, used: self.uses, bytes });
+        self.entries.insert(url, Variants { responses, used: self.uses, bytes });
         self.shrink(capacity);
     }
 
-    /// Removes the answers for a URL.
+    /// Removes the responses for a URL.
     pub fn remove(&mut self, url: &str) {
         self.take(url);
     }
 
-    /// Removes answers until the rest fits `capacity` bytes.
+    /// Removes responses until the rest fits `capacity` bytes.
     pub fn shrink(&mut self, capacity: usize) {
         while self.bytes > capacity
             && let Some((_, url)) = self.by_use.pop_first()
@@ -208,7 +209,7 @@ impl Cache {
         let Some(variants) = self.entries.remove(url) else { return Vec::new() };
         self.by_use.remove(&variants.used);
         self.bytes -= variants.bytes;
-        variants.answers
+        variants.responses
     }
 }
 
@@ -238,11 +239,11 @@ mod tests {
 
     fn stored(rule: u64, language: &str) -> Arc<Stored> {
         let request = head("GET /", &[("accept-language", language)]).headers;
-        let answer = head("GET /", &[("cache-control", "max-age=9"), ("vary", "Accept-Language")]).headers;
-        let freshness = Freshness::of((StatusCode::OK, &answer), freshness::Audience::Anybody, 0..0).unwrap();
+        let response = head("GET /", &[("cache-control", "max-age=9"), ("vary", "Accept-Language")]).headers;
+        let freshness = Freshness::of((StatusCode::OK, &response), freshness::Audience::Anybody, 0..0).unwrap();
         Arc::new(Stored {
             body: vec![0; 1000].into(),
-            ..Stored::new(rule, &request, (StatusCode::OK, &answer), freshness)
+            ..Stored::new(rule, &request, (StatusCode::OK, &response), freshness)
         })
     }
 

@@ -30,13 +30,13 @@ pub struct Cors {
     /// The headers that they may send; `*` allows all.
     #[serde(default)]
     pub headers: Vec<FieldValue>,
-    /// The headers of answers that they may read.
+    /// The headers of responses that they may read.
     #[serde(default)]
     pub expose: Vec<FieldValue>,
     /// Whether browsers send cookies with such requests.
     #[serde(default)]
     pub credentials: bool,
-    /// How long a browser may remember a preflight's answer.
+    /// How long a browser may remember a preflight's response.
     pub max_age: Option<Span>,
 }
 
@@ -60,12 +60,12 @@ impl Cors {
         self.origins.iter().any(fits).then(|| value.clone())
     }
 
-    /// The headers that only the answer to a preflight has.
+    /// The headers that only the response to a preflight has.
     #[must_use]
     pub fn preflight(&self, request: &HeaderMap) -> HeaderMap {
-        let mut answer = HeaderMap::new();
+        let mut response = HeaderMap::new();
         if self.allowed(request).is_none() {
-            return answer;
+            return response;
         }
         for (allowed, asked, name) in [
             (&self.methods, header::ACCESS_CONTROL_REQUEST_METHOD, header::ACCESS_CONTROL_ALLOW_METHODS),
@@ -73,25 +73,25 @@ impl Cors {
         ] {
             // Browsers take `*` literally when they send cookies.
             match allowed.iter().any(|it| it.0 == "*") {
-                true => answer.extend(request.get(asked).map(|asked| (name, asked.clone()))),
-                false => set_list(&mut answer, name, allowed),
+                true => response.extend(request.get(asked).map(|asked| (name, asked.clone()))),
+                false => set_list(&mut response, name, allowed),
             }
         }
-        answer.extend(self.max_age.map(|age| (header::ACCESS_CONTROL_MAX_AGE, age.duration().as_secs().into())));
-        answer
+        response.extend(self.max_age.map(|age| (header::ACCESS_CONTROL_MAX_AGE, age.duration().as_secs().into())));
+        response
     }
 
-    /// Marks an answer for an [allowed](Self::allowed) origin, or for none. The backend's own marks are replaced.
-    pub fn mark(&self, origin: Option<HeaderValue>, answer: &mut HeaderMap) {
-        answer.append(header::VARY, HeaderValue::from_static("origin"));
-        answer.remove(header::ACCESS_CONTROL_ALLOW_ORIGIN);
-        answer.remove(header::ACCESS_CONTROL_ALLOW_CREDENTIALS);
+    /// Marks a response for an [allowed](Self::allowed) origin, or for none. The backend's own marks are replaced.
+    pub fn mark(&self, origin: Option<HeaderValue>, response: &mut HeaderMap) {
+        response.append(header::VARY, HeaderValue::from_static("origin"));
+        response.remove(header::ACCESS_CONTROL_ALLOW_ORIGIN);
+        response.remove(header::ACCESS_CONTROL_ALLOW_CREDENTIALS);
         let Some(origin) = origin else { return };
-        answer.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+        response.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
         if self.credentials {
-            answer.insert(header::ACCESS_CONTROL_ALLOW_CREDENTIALS, HeaderValue::from_static("true"));
+            response.insert(header::ACCESS_CONTROL_ALLOW_CREDENTIALS, HeaderValue::from_static("true"));
         }
-        set_list(answer, header::ACCESS_CONTROL_EXPOSE_HEADERS, &self.expose);
+        set_list(response, header::ACCESS_CONTROL_EXPOSE_HEADERS, &self.expose);
     }
 }
 

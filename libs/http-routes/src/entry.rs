@@ -20,7 +20,7 @@ use crate::values::{Invalid, Target, Targets, read};
 pub struct Entry {
     /// The keys of a [`Rule`], without `to`.
     pub rule: Map<String, Value>,
-    /// The Services that get the requests. Without any, and without a redirect, the answer is 500.
+    /// The Services that get the requests. Without any, and without a redirect, the response is 500.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub backends: Vec<Backend>,
     /// The Services that get copies, each with its share in percent.
@@ -77,7 +77,7 @@ impl Entry {
         Ok(rule)
     }
 
-    /// The answer that all its requests get in place of a backend's.
+    /// The response that all its requests get in place of a backend's.
     #[must_use]
     pub fn refusal(&self) -> Option<Reason> {
         let responds_itself = self.rule.contains_key("redirect") || self.rule.contains_key("respond");
@@ -113,7 +113,7 @@ pub struct Backend {
     /// The changes to the headers of requests that only it gets.
     #[serde(skip_serializing_if = "Value::is_null")]
     pub request_headers: Value,
-    /// The same for its answers.
+    /// The same for its responses.
     #[serde(skip_serializing_if = "Value::is_null")]
     pub response_headers: Value,
 }
@@ -129,7 +129,7 @@ impl Backend {
         self.response_headers = serde_json::to_value(changes).expect("header names are strings");
     }
 
-    /// Its changes to the headers of requests and of answers.
+    /// Its changes to the headers of requests and of responses.
     ///
     /// # Errors
     /// When they are not valid.

@@ -1,4 +1,4 @@
-//! Which answers a shared cache may store, and for how long they are fresh (RFC 9111, sections 3, 4.2 and 5).
+//! Which responses a shared cache may store, and for how long they are fresh (RFC 9111, sections 3, 4.2 and 5).
 
 use std::ops::Range;
 use std::time::{Duration, UNIX_EPOCH};
@@ -16,7 +16,7 @@ const MAX_SECONDS: u64 = 1 << 31;
 pub enum Audience {
     /// The request was anonymous.
     Anybody,
-    /// The client has proved who it is, so the answer is personal unless it says otherwise.
+    /// The client has proved who it is, so the response is personal unless it says otherwise.
     User,
 }
 
@@ -63,7 +63,7 @@ pub(super) fn date(headers: &HeaderMap, name: HeaderName) -> Option<u64> {
     time.duration_since(UNIX_EPOCH).ok().map(|since| since.as_secs())
 }
 
-/// The age and the lifetime of a stored answer.
+/// The age and the lifetime of a stored response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Freshness {
     arrived_ms: u64,
@@ -73,7 +73,7 @@ pub struct Freshness {
 }
 
 impl Freshness {
-    /// The freshness of an answer to GET, which was under way during `asked_ms`, in Unix time. `None` if it must not be stored.
+    /// The freshness of a response to GET, which was under way during `asked_ms`, in Unix time. `None` if it must not be stored.
     #[must_use]
     pub fn of((status, headers): (StatusCode, &HeaderMap), audience: Audience, asked_ms: Range<u64>) -> Option<Self> {
         let directives = Directives::of(headers);
@@ -118,7 +118,7 @@ impl Freshness {
         HeaderValue::try_from(text).expect("a date is ASCII")
     }
 
-    /// Whether the answer is fresh enough for a request.
+    /// Whether the response is fresh enough for a request.
     pub(super) fn satisfies(&self, request: &HeaderMap, now_ms: u64) -> bool {
         let (wishes, age_ms) = (Directives::of(request), self.age_ms + now_ms.saturating_sub(self.arrived_ms));
         age_ms + wishes.seconds("min-fresh").unwrap_or(0) * 1000 < self.lifetime_ms
@@ -132,7 +132,7 @@ mod tests {
     use super::*;
     use crate::normalise::tests::head;
 
-    /// The seconds for which an answer is served.
+    /// The seconds for which a response is served.
     fn fresh_for(audience: Audience, fields: &[(&str, &str)]) -> Option<u64> {
         let freshness = Freshness::of((StatusCode::OK, &head("GET /", fields).headers), audience, 0..0)?;
         (0..100).find(|second| !freshness.satisfies(&HeaderMap::new(), second * 1000))
