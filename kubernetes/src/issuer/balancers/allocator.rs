@@ -89,33 +89,33 @@ impl Allocator {
     /// Plans the changes that these objects call for. Planning again from the same objects gives the same addresses.
     pub(super) fn plan(&mut self, inputs: &AllocationInputs<'_>) -> Plan {
         self.planned.retain(|key, (version, _)| inputs.services.get(key).is_some_and(|it| it.version == *version));
-        let (mut round, mut applicants) = Round::begin(inputs);
+        let (mut round, mut allocations) = Round::begin(inputs);
         let held =
-            applicants.iter().flat_map(|it| it.claim.assigned.iter().map(|address| (*address, it.key.to_owned())));
+            allocations.iter().flat_map(|it| it.claim.assigned.iter().map(|address| (*address, it.key.to_owned())));
         self.note_freed(held.collect());
-        let mut assignees: Vec<_> = applicants.iter_mut().collect();
+        let mut assignees: Vec<_> = allocations.iter_mut().collect();
         assignees.sort_by_cached_key(|it| self.settled.get(it.key) != it.claim.wish.as_ref());
-        assignees.iter_mut().for_each(|applicant| round.keep(applicant, &applicant.claim.ingress));
-        let kept = applicants.iter().filter(|it| !it.granted.is_empty() && it.released.is_empty());
+        assignees.iter_mut().for_each(|allocation| round.keep(allocation, &allocation.claim.ingress));
+        let kept = allocations.iter().filter(|it| !it.granted.is_empty() && it.released.is_empty());
         self.settled = kept.filter_map(|it| Some((it.key.to_owned(), it.claim.wish.clone()?))).collect();
-        for applicant in &mut applicants {
-            round.keep(applicant, self.planned.get(applicant.key).map_or(&[], |(_, addresses)| addresses));
+        for allocation in &mut allocations {
+            round.keep(allocation, self.planned.get(allocation.key).map_or(&[], |(_, addresses)| addresses));
         }
-        for applicant in &mut applicants {
-            round.grant_requested(applicant);
+        for allocation in &mut allocations {
+            round.grant_requested(allocation);
         }
         let former: BTreeSet<_> = self.former.iter().map(|(address, key)| (key.as_str(), *address)).collect();
         for (key, address) in former {
-            if let Some(applicant) = applicants.iter_mut().find(|it| it.key == key) {
-                round.restore(applicant, address);
+            if let Some(allocation) = allocations.iter_mut().find(|it| it.key == key) {
+                round.restore(allocation, address);
             }
         }
-        for applicant in &mut applicants {
-            round.grant_any(applicant, &self.freed);
+        for allocation in &mut allocations {
+            round.grant_any(allocation, &self.freed);
         }
         let (mut plan, is_automatic) = (Plan::default(), inputs.pools.iter().any(|(_, pool)| pool.is_automatic));
         plan.pools = inputs.pools.iter().map(|(name, pool)| ((*name).to_owned(), round.usage(pool))).collect();
-        for Applicant { key, claim, mut granted, released, refusals } in applicants {
+        for Applicant { key, claim, mut granted, released, refusals } in allocations {
             // Another controller may still serve a Service that does not ask for the overlay.
             let is_for_us = is_automatic || claim.wish.as_ref().is_some_and(|wish| wish.is_explicit);
             let is_told =
@@ -172,7 +172,7 @@ impl<'a> Round<'a> {
     fn begin(inputs: &'a AllocationInputs<'a>) -> (Self, Vec<Applicant<'a>>) {
         let is_pooled = |address: &IpAddr| inputs.pools.iter().any(|(_, pool)| pool.contains(*address));
         let (mut owners, mut external) = (BTreeMap::new(), BTreeMap::<_, Vec<_>>::new());
-        let (mut applicants, mut uses) = (Vec::new(), BTreeMap::<IpAddr, usize>::new());
+        let (mut allocations, mut uses) = (Vec::new(), BTreeMap::<IpAddr, usize>::new());
         inputs.services.values().flat_map(|claim| &claim.ingress).for_each(|it| *uses.entry(*it).or_default() += 1);
         // Another controller's address is taken over only if the Service can keep it. That controller would write it back.
         let is_adoptable = |address: &IpAddr| {
@@ -189,10 +189,10 @@ impl<'a> Round<'a> {
                 owners.extend(claim.ingress.iter().filter(|address| is_pooled(address)).map(|address| (*address, key)));
             } else {
                 let (granted, released, refusals) = Default::default();
-                applicants.push(Applicant { key, claim, granted, released, refusals });
+                allocations.push(Applicant { key, claim, granted, released, refusals });
             }
         }
-        applicants.sort_by_key(|applicant| &applicant.claim.created);
+        allocations.sort_by_key(|allocation| &allocation.claim.created);
         // The nodes announce every address in the pools, whoever has assigned it.
         let capacity = MAX_ADDRESSES.saturating_sub(inputs.egress.len() + owners.len());
         (
@@ -205,22 +205,22 @@ impl<'a> Round<'a> {
                 capacity,
                 free: BTreeMap::new(),
             },
-            applicants,
+            allocations,
         )
     }
 
     /// Lets a Service keep those of these addresses that it may still have.
-    fn keep(&mut self, applicant: &mut Applicant<'a>, addresses: &[IpAddr]) {
+    fn keep(&mut self, allocation: &mut Applicant<'a>, addresses: &[IpAddr]) {
         for &address in addresses {
-            if applicant.granted.contains(&address) {
+            if allocation.granted.contains(&address) {
                 continue;
             }
-            match self.objection_to_keeping(applicant, address) {
-                None => self.grant(applicant, address),
+            match self.objection_to_keeping(allocation, address) {
+                None => self.grant(allocation, address),
                 Some(why) => {
-                    let is_new = applicant.released.iter().all(|(other, _)| *other != address);
-                    if is_new && applicant.claim.ingress.contains(&address) {
-                        applicant.released.push((address, why));
+                    let is_new = allocation.released.iter().all(|(other, _)| *other != address);
+                    if is_new && allocation.claim.ingress.contains(&address) {
+                        allocation.released.push((address, why));
                     }
                     self.leaving.insert(address);
                 }
@@ -228,8 +228,8 @@ impl<'a> Round<'a> {
         }
     }
 
-    fn objection_to_keeping(&self, applicant: &Applicant<'a>, address: IpAddr) -> Option<String> {
-        let Some(wish) = &applicant.claim.wish else {
+    fn objection_to_keeping(&self, allocation: &Applicant<'a>, address: IpAddr) -> Option<String> {
+        let Some(wish) = &allocation.claim.wish else {
             return Some("the Service is no longer a load balancer of the overlay".to_owned());
         };
         let family = Family::of(address);
@@ -240,58 +240,58 @@ impl<'a> Round<'a> {
         if !wish.families.contains(&family) {
             return Some(Refusal::OtherFamily(address).why());
         }
-        if applicant.has(family) || requested.iter().any(|other| Family::of(*other) == family && *other != address) {
+        if allocation.has(family) || requested.iter().any(|other| Family::of(*other) == family && *other != address) {
             return Some("the Service asks for another address".to_owned());
         }
-        self.check(applicant.claim, wish, address).err().map(|refusal| refusal.why())
+        self.check(allocation.claim, wish, address).err().map(|refusal| refusal.why())
     }
 
-    fn grant_requested(&mut self, applicant: &mut Applicant<'a>) {
-        let Some(wish) = &applicant.claim.wish else { return };
+    fn grant_requested(&mut self, allocation: &mut Applicant<'a>) {
+        let Some(wish) = &allocation.claim.wish else { return };
         let requested = match self.requested(wish) {
             Ok(requested) => requested,
-            Err(refusal) => return applicant.refusals.push(refusal),
+            Err(refusal) => return allocation.refusals.push(refusal),
         };
         for &address in requested {
-            if applicant.granted.contains(&address) {
+            if allocation.granted.contains(&address) {
                 continue;
             }
-            let rival = self.external.get(&address).into_iter().flatten().find(|key| **key != applicant.key);
-            match (self.check(applicant.claim, wish, address), rival) {
-                (Err(refusal), _) => applicant.refusals.push(refusal),
-                (Ok(()), Some(key)) => applicant.refusals.push(Refusal::Taken(address, "Service", (*key).to_owned())),
+            let rival = self.external.get(&address).into_iter().flatten().find(|key| **key != allocation.key);
+            match (self.check(allocation.claim, wish, address), rival) {
+                (Err(refusal), _) => allocation.refusals.push(refusal),
+                (Ok(()), Some(key)) => allocation.refusals.push(Refusal::Taken(address, "Service", (*key).to_owned())),
                 (Ok(()), None) if self.leaving.contains(&address) => {}
-                (Ok(()), None) => self.grant(applicant, address),
+                (Ok(()), None) => self.grant(allocation, address),
             }
         }
     }
 
     /// Returns an address to the Service that had it, as after an error in its pool.
-    fn restore(&mut self, applicant: &mut Applicant<'a>, address: IpAddr) {
-        if self.is_free(address) && self.objection_to_keeping(applicant, address).is_none() {
-            self.grant(applicant, address);
+    fn restore(&mut self, allocation: &mut Applicant<'a>, address: IpAddr) {
+        if self.is_free(address) && self.objection_to_keeping(allocation, address).is_none() {
+            self.grant(allocation, address);
         }
     }
 
     /// Gives a Service an address in each family in which it has none and asks for none.
-    fn grant_any(&mut self, applicant: &mut Applicant<'a>, freed: &VecDeque<IpAddr>) {
-        let Some(wish) = &applicant.claim.wish else { return };
+    fn grant_any(&mut self, allocation: &mut Applicant<'a>, freed: &VecDeque<IpAddr>) {
+        let Some(wish) = &allocation.claim.wish else { return };
         let Ok(requested) = self.requested(wish) else { return };
         let mut without_pool = Vec::new();
         for &family in &wish.families {
-            if applicant.has(family) || requested.iter().any(|address| Family::of(*address) == family) {
+            if allocation.has(family) || requested.iter().any(|address| Family::of(*address) == family) {
                 continue;
             }
             match self.pick(wish, family, freed) {
-                Ok(address) => self.grant(applicant, address),
+                Ok(address) => self.grant(allocation, address),
                 Err(refusal @ Refusal::NoPool(..)) => without_pool.push(refusal),
-                Err(refusal) => applicant.refusals.push(refusal),
+                Err(refusal) => allocation.refusals.push(refusal),
             }
         }
         if !wish.is_flexible || without_pool.len() == wish.families.len() {
-            applicant.refusals.extend(without_pool);
+            allocation.refusals.extend(without_pool);
         }
-        applicant.refusals.dedup();
+        allocation.refusals.dedup();
     }
 
     /// The addresses that a Service asks for, unless it asks for something that makes no sense.
@@ -381,10 +381,10 @@ impl<'a> Round<'a> {
         (self.owners.keys().filter(|address| pool.contains(**address)).count() as u64, free.len() as u64)
     }
 
-    fn grant(&mut self, applicant: &mut Applicant<'a>, address: IpAddr) {
-        self.capacity -= usize::from(self.owners.insert(address, applicant.key).is_none());
-        self.assignees.entry(address).or_default().push((applicant.key, applicant.claim));
-        applicant.granted.push(address);
+    fn grant(&mut self, allocation: &mut Applicant<'a>, address: IpAddr) {
+        self.capacity -= usize::from(self.owners.insert(address, allocation.key).is_none());
+        self.assignees.entry(address).or_default().push((allocation.key, allocation.claim));
+        allocation.granted.push(address);
     }
 }
 
