@@ -7,7 +7,6 @@
 #![recursion_limit = "256"]
 #![forbid(unsafe_code)]
 
-mod board;
 mod certificates;
 mod clients;
 mod clock;
@@ -24,6 +23,7 @@ mod serve;
 mod shared;
 mod signal;
 mod socket;
+mod status;
 mod storage;
 mod stream;
 mod tables;

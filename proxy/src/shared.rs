@@ -13,12 +13,12 @@ use overlay_routes::site::TlsVersion;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::board::Board;
 use crate::certificates::Store;
 use crate::clients::Clients;
 use crate::clock::now_ms;
 use crate::filters::{Issuers, Passwords, SharedCache, injected_faults};
 use crate::observe::Observers;
+use crate::status::Board;
 use crate::tables::Tables;
 use crate::tables::admission;
 use crate::tickets::Tickets;
@@ -62,7 +62,7 @@ pub(crate) struct Shared {
     pub(crate) cache: SharedCache,
     pub(crate) observers: Observers,
     pub(crate) fetcher: Fetcher,
-    pub(crate) board: Board,
+    pub(crate) status: Board,
     stage: watch::Sender<Stage>,
     /// The same, for requests, which take no lock.
     stage_number: AtomicU8,
@@ -88,7 +88,7 @@ impl Shared {
             cache: SharedCache::default(),
             observers,
             fetcher,
-            board: Board::default(),
+            status: Board::default(),
             stage: watch::Sender::new(Stage::Starting),
             stage_number: AtomicU8::new(Stage::Starting as u8),
             has_successor: AtomicBool::new(false),

@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-use crate::board::problem;
+use crate::status::problem;
 
 const VERSION: u32 = 1;
 

@@ -21,7 +21,7 @@ use overlay_routes::proxy::{Acme, Challenge};
 pub(super) use self::fault::Fault;
 pub(super) use self::providers::{Api, Cloudflare, CloudflareLogin, Provider, Rfc2136, Webhook, WebhookMode};
 use self::variables::Variables;
-use crate::board::problem;
+use crate::status::problem;
 
 /// The file's name in the directory of certificates.
 pub(super) const FILE_NAME: &str = "acme.env";

@@ -37,7 +37,7 @@ use self::record::{Change, Record};
 use self::zone::{Location, Locator};
 use super::credentials::{Api, Credentials, Provider};
 use super::remote::Published;
-use crate::board::Board;
+use crate::status::Board;
 use crate::storage::Storage;
 use crate::tables::Tables;
 use crate::upstream::{Fetcher, Trust};
@@ -74,10 +74,10 @@ impl DnsSolver {
     }
 
     /// Follows the file of credentials, reports problems and removes used records, until it is dropped.
-    pub(super) async fn run(&self, tables: &ArcSwap<Tables>, board: &Board) {
+    pub(super) async fn run(&self, tables: &ArcSwap<Tables>, status: &Board) {
         let follow = async {
             loop {
-                self.refresh(&tables.load(), board);
+                self.refresh(&tables.load(), status);
                 sleep(TICK).await;
             }
         };
@@ -187,7 +187,7 @@ impl DnsSolver {
         }
     }
 
-    fn refresh(&self, tables: &Tables, board: &Board) {
+    fn refresh(&self, tables: &Tables, status: &Board) {
         let credentials = Credentials::read(&self.directory);
         if credentials.revision() != self.credentials_revision() {
             self.journal.retry_now();
@@ -195,7 +195,7 @@ impl DnsSolver {
         }
 
         let problems = credentials.problems(tables.settings.acme.as_ref());
-        board.set_problems("dns challenge", problems.into_iter().chain(self.journal.problems()));
+        status.set_problems("dns challenge", problems.into_iter().chain(self.journal.problems()));
         self.credentials.store(Arc::new(credentials));
         self.trust.store(Arc::new(Trust::new(None, Some(&tables.settings.hosts))));
     }

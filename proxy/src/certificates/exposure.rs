@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::inner::is_authority;
 use super::store::Store;
-use crate::board::{Board, problem};
+use crate::status::{Board, problem};
 use crate::storage::Storage;
 use crate::tables::Tables;
 
@@ -42,7 +42,7 @@ impl Exposure {
         names: impl Iterator<Item = &'a String>,
         store: &Store,
         tables: &Tables,
-        board: &Board,
+        status: &Board,
         now_ms: u64,
     ) {
         let certificates: Vec<_> = names.filter_map(|name| store.shared_certificate(name)).collect();
@@ -50,7 +50,7 @@ impl Exposure {
 
         let exposed_to: BTreeSet<&String> = bundles.clone().flat_map(|bundle| &bundle.known_to).collect();
         let exposed_to = exposed_to.into_iter().filter_map(|id| id.parse().ok()).take(ProxyState::MAX_KEY_HOLDERS);
-        board.change_state(|state| state.key_holders = exposed_to.collect());
+        status.change_state(|state| state.key_holders = exposed_to.collect());
 
         let mut latest = self.latest.clone();
         if latest.finished_ms.is_some_and(|finished_ms| now_ms.saturating_sub(finished_ms) >= SHOWN_MS) {
@@ -67,7 +67,7 @@ impl Exposure {
             latest.finished_ms.get_or_insert(now_ms);
         }
 
-        board.set_problems("exposure", latest.problem(&tables.name));
+        status.set_problems("exposure", latest.problem(&tables.name));
         if latest != self.latest {
             // The new certificates go to the same disk, and report its faults.
             let _ = self.storage.save(FILE, &latest);

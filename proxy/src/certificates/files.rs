@@ -15,7 +15,7 @@ use super::layout::Layout;
 use super::reading::{self, FileError, FilePair};
 use super::store::{CertificatesByName, DEFAULT};
 use super::watcher::{FileVersion, Watcher};
-use crate::board::problem;
+use crate::status::problem;
 use crate::storage::Storage;
 use crate::tls::certificate::{Bundle, Certificate};
 

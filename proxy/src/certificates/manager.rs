@@ -27,8 +27,8 @@ use super::requirements::{Requirements, SiteFault};
 use super::scheduler::Scheduler;
 use super::shelf::Shelf;
 use super::store::Store;
-use crate::board::Board;
 use crate::clock::unix_ms;
+use crate::status::Board;
 use crate::storage::Storage;
 use crate::tables::Tables;
 use crate::tls::certificate::{Certificate, INNER_AUTHORITY};
@@ -47,7 +47,7 @@ pub(super) struct Manager<R: Remote> {
     remote: Arc<R>,
     store: &'static Store,
     tables: &'static ArcSwap<Tables>,
-    board: &'static Board,
+    status: &'static Board,
     storage: Storage,
     files: Files,
     shelf: Shelf,
@@ -90,7 +90,7 @@ impl<R: Remote> Manager<R> {
         remote: R,
         store: &'static Store,
         tables: &'static ArcSwap<Tables>,
-        board: &'static Board,
+        status: &'static Board,
         storage: Storage,
         directory: PathBuf,
     ) -> Self {
@@ -99,13 +99,13 @@ impl<R: Remote> Manager<R> {
 
         let files = Files::open(directory, storage.clone());
         store.expected.store(Arc::new(files.expected()));
-        board.change_state(|state| state.key = remote.fingerprint().to_owned());
+        status.change_state(|state| state.key = remote.fingerprint().to_owned());
 
         let mut manager = Self {
             remote: Arc::clone(&remote),
             store,
             tables,
-            board,
+            status,
             files,
             shelf: Shelf::new(store, &storage),
             scheduler: Scheduler::new(remote, store, storage.clone()),
@@ -205,7 +205,7 @@ impl<R: Remote> Manager<R> {
 
         let is_needed = |name: &str| requirements.shared.contains_key(name) || requirements.in_use.contains(name);
         self.shelf.remove_expired(is_needed, now_ms);
-        self.exposure.update(self.needed.iter(), self.store, tables, self.board, now_ms);
+        self.exposure.update(self.needed.iter(), self.store, tables, self.status, now_ms);
         requirements
     }
 
@@ -250,14 +250,14 @@ impl<R: Remote> Manager<R> {
         let local = requirements.shared.keys().filter(|name| name.starts_with(LOCAL_AUTHORITY));
         let local: String = local.filter_map(|name| root_of(name)).collect();
         report.publish(
-            self.board,
+            self.status,
             root_of(INNER_AUTHORITY).map(|inner| inner + &self.local_authority.certificate + &local),
         );
 
         // Peers know this before the challenge is switched on, so they keep to their ranks from the first order.
         let by_dns = Acme { challenge: Challenge::Dns, ..tables.settings.acme.clone().unwrap_or_default() };
         let has_dns_provider = self.remote.can_order(&by_dns);
-        self.board.change_state(|state| state.has_dns_provider = has_dns_provider);
+        self.status.change_state(|state| state.has_dns_provider = has_dns_provider);
     }
 
     /// Starts to fetch those of a peer's certificates that may be better than this host's.

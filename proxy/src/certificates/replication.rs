@@ -11,7 +11,7 @@ use super::inner::is_authority;
 use super::peers::{self, MAX_NAMES, PEER_PORT};
 use super::ranking;
 use super::store::Store;
-use crate::board::problem;
+use crate::status::problem;
 use crate::tables::Tables;
 
 /// The delay after a failed fetch.

@@ -12,7 +12,7 @@ use overlay_routes::site::Source;
 pub(super) use self::orders::OrderReport;
 use super::requirements::{MAX_ORDERED, SiteFault};
 use super::store::CertificatesByName;
-use crate::board::{Board, MAX_SHOWN, problem};
+use crate::status::{Board, MAX_SHOWN, problem};
 use crate::tables::Tables;
 use crate::tls::certificate::Certificate;
 
@@ -155,10 +155,10 @@ impl Report {
         }
     }
 
-    pub(super) fn publish(self, board: &Board, authorities: Option<String>) {
-        board.set_problems("certificates", self.problems);
-        board.set_problems("wildcards", self.fallbacks);
-        board.change_state(|state| {
+    pub(super) fn publish(self, status: &Board, authorities: Option<String>) {
+        status.set_problems("certificates", self.problems);
+        status.set_problems("wildcards", self.fallbacks);
+        status.change_state(|state| {
             state.certificates = self.missing;
             state.certificates.extend(self.certificates);
             state.further_files = self.further_files;

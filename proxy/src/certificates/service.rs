@@ -19,7 +19,7 @@ use super::manager::Manager;
 use super::peers::{PeerChannel, PeerRequest, PeerResponse};
 use super::remote::{Published, Remote};
 use super::store::Store;
-use crate::board::Board;
+use crate::status::Board;
 use crate::storage::Storage;
 use crate::tables::Tables;
 use crate::upstream::{Fetcher, Trust};
@@ -30,7 +30,7 @@ pub(crate) struct Parts {
     pub(crate) store: &'static Store,
     pub(crate) tables: &'static ArcSwap<Tables>,
     pub(crate) fetcher: &'static Fetcher,
-    pub(crate) board: &'static Board,
+    pub(crate) status: &'static Board,
 }
 
 /// All background work on certificates.
@@ -47,7 +47,7 @@ impl CertificateService {
         let channel = Arc::new(PeerChannel::open(&storage)?);
         let solver = Arc::new(DnsSolver::open(&directory, &storage, parts.fetcher));
         let network = Network { channel: Arc::clone(&channel), fetcher: parts.fetcher, solver: Arc::clone(&solver) };
-        let manager = Manager::open(network, parts.store, parts.tables, parts.board, storage, directory);
+        let manager = Manager::open(network, parts.store, parts.tables, parts.status, storage, directory);
 
         Ok(Self { parts, channel, solver, manager })
     }
@@ -55,7 +55,7 @@ impl CertificateService {
     /// Runs until it is dropped.
     pub(crate) async fn run(self, peer_listener: TcpListener) {
         let peer_server = self.channel.serve(peer_listener, self.parts.store, self.parts.tables);
-        let solver = self.solver.run(self.parts.tables, self.parts.board);
+        let solver = self.solver.run(self.parts.tables, self.parts.status);
         tokio::join!(peer_server, solver, self.manager.run());
     }
 }

@@ -7,8 +7,8 @@ use overlay_control::api::Problem;
 use overlay_routes::ProxyDefinition;
 use parking_lot::Mutex;
 
-use crate::board::problem;
 use crate::clock::now_ms;
+use crate::status::problem;
 
 /// How long `status` shows a limit after it was last reached.
 const SHOWN_MS: u64 = 60_000;

@@ -103,12 +103,12 @@ impl Subscriber for MeshSubscriber {
         self.shared.tickets.sweep(now_ms);
 
         let local_pools = self.shared.tickets.local_pools.sweep(now_ms);
-        FailureReport::of_mesh(&self.shared.tables.load(), &local_pools, now_ms).publish(&self.shared.board);
+        FailureReport::of_mesh(&self.shared.tables.load(), &local_pools, now_ms).publish(&self.shared.status);
 
-        self.shared.board.set_problems("issuers", self.shared.issuers.problems());
-        self.shared.board.set_problems("warnings", self.shared.fallbacks());
+        self.shared.status.set_problems("issuers", self.shared.issuers.problems());
+        self.shared.status.set_problems("warnings", self.shared.fallbacks());
         let overload = self.shared.clients.problems(Deployment::Mesh, &self.shared.tables.load().settings);
-        self.shared.board.set_problems("clients", overload);
+        self.shared.status.set_problems("clients", overload);
     }
 }
 
@@ -133,8 +133,8 @@ impl MeshSubscriber {
             Ok(tables) => self.shared.activate(Arc::new(tables)),
             Err(error) => tracing::error!("the tables are not active: {error:#}"),
         }
-        self.shared.board.wake();
-        self.shared.board.set_problems("tables", self.compiler.problems());
+        self.shared.status.wake();
+        self.shared.status.set_problems("tables", self.compiler.problems());
 
         if !is_needed {
             self.handle_dismissal();

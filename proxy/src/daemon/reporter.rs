@@ -30,7 +30,7 @@ pub(crate) fn report<C: Call<Answer = Done> + 'static>(
     let reporter = Reporter::new(shared, socket, to_call);
     let handle = thread::Builder::new().name("reports".into()).spawn(move || reporter.run(is_last))?;
 
-    let _ = shared.board.reporter.set(handle.thread().clone());
+    let _ = shared.status.reporter.set(handle.thread().clone());
     Ok(handle)
 }
 
@@ -92,7 +92,7 @@ impl<C: Call<Answer = Done>> Reporter<C> {
     /// Says that the proxy runs, with its state if that has changed. Returns whether the daemon lacks the state.
     fn send_state(&mut self) -> Result<bool, ControlError> {
         let mut report = ProxyReport::default();
-        let state = self.shared.board.take();
+        let state = self.shared.status.take();
 
         // After an upgrade, the successor speaks for this host.
         if !self.shared.is_replaced() {
@@ -107,7 +107,7 @@ impl<C: Call<Answer = Done>> Reporter<C> {
             Err(_) => has_state,
         };
         if daemon_lacks_state {
-            self.shared.board.repeat();
+            self.shared.status.repeat();
         }
 
         response?;

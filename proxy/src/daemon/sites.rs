@@ -90,22 +90,22 @@ impl Subscriber for SitesSubscriber {
     fn sweep(&mut self) {
         self.compiler.sweep(now_ms());
 
-        let board = &self.shared.board;
+        let status = &self.shared.status;
         if self.shared.is_daemon_away.load(Relaxed) {
-            board.set_problems("tables", []);
-            FailureReport::default().publish(board);
+            status.set_problems("tables", []);
+            FailureReport::default().publish(status);
         } else {
-            board.set_problems("tables", self.compiler.problems());
+            status.set_problems("tables", self.compiler.problems());
             let tables = self.shared.tables.load();
             FailureReport::of_sites(&tables, now_ms())
                 .with_missing_keys(&tables, self.shared.issuers.without_keys())
-                .publish(board);
+                .publish(status);
         }
-        board.set_problems("issuers", self.shared.issuers.problems());
-        board.set_problems("warnings", self.shared.fallbacks());
+        status.set_problems("issuers", self.shared.issuers.problems());
+        status.set_problems("warnings", self.shared.fallbacks());
 
         let tables = self.shared.tables.load();
-        board.set_problems(
+        status.set_problems(
             "clients",
             self.shared.clients.problems(Deployment::Sites { proxy: &tables.name }, &tables.settings),
         );
@@ -145,9 +145,9 @@ impl SitesSubscriber {
         let is_tapped = tables.is_tapped;
 
         self.shared.activate(Arc::new(tables));
-        self.shared.board.change_state(|state| state.devices = devices);
+        self.shared.status.change_state(|state| state.devices = devices);
         if is_tapped {
-            self.shared.board.wake();
+            self.shared.status.wake();
         }
         self.origin.send_replace(origin);
     }
@@ -167,6 +167,6 @@ impl SitesSubscriber {
         self.saved_proxy = definitions.proxy;
 
         let problem = error.map(|error| self.storage.problem("the proxy's sites are active but not saved", &error));
-        self.shared.board.set_problems("saving", problem);
+        self.shared.status.set_problems("saving", problem);
     }
 }

@@ -263,7 +263,7 @@ fn state_is_sent_again_only_if_the_daemon_lacks_it() {
     let daemon = FakeDaemon::start();
     let shared = shared();
     let mut reporter = Reporter::new(shared, &daemon.socket, call::proxy::Report);
-    shared.board.change_state(|state| state.is_serving = true);
+    shared.status.change_state(|state| state.is_serving = true);
     reporter.report().unwrap_err();
 
     daemon.queue_acknowledgements(1);
@@ -281,7 +281,7 @@ fn state_is_sent_again_only_if_the_daemon_lacks_it() {
 fn replaced_proxy_reports_neither_state_nor_connections() {
     let daemon = FakeDaemon::start();
     let shared = shared();
-    shared.board.change_state(|state| state.is_serving = true);
+    shared.status.change_state(|state| state.is_serving = true);
     shared.enter(Stage::Replaced);
 
     daemon.queue_acknowledgements(1);

@@ -6,7 +6,7 @@ use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
 use overlay_routes::rule::Fault;
 
-use crate::board::{MAX_SHOWN, problem};
+use crate::status::{MAX_SHOWN, problem};
 use crate::tables::{CompiledSite, Tables};
 
 /// One fallback for each site or service that injects faults, in the order of their names.

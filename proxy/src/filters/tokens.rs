@@ -15,8 +15,8 @@ use parking_lot::Mutex;
 use ring::signature::{self, RsaPublicKeyComponents, UnparsedPublicKey};
 
 use super::refusal::Refusal;
-use crate::board::problem;
 use crate::clock::{now_ms, unix_ms};
+use crate::status::problem;
 use crate::upstream::{Fetcher, Trust};
 
 /// 2024-01-01. A clock before that has not been set since the machine booted.

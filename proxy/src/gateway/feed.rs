@@ -18,10 +18,10 @@ use tokio::runtime::Handle;
 
 use super::dial::{TlsStream, dial};
 use super::ports::Ports;
-use crate::board::MAX_SHOWN;
 use crate::clients::Deployment;
 use crate::clock::now_ms;
 use crate::shared::{Shared, Stage};
+use crate::status::MAX_SHOWN;
 use crate::tables::{FailureReport, GatewayCompiler};
 use crate::tls;
 
@@ -137,7 +137,7 @@ impl Follower {
         let overload = shared.clients.problems(Deployment::Gateway, &tables.settings);
         let problems = self.compiler.problems().chain(port_problems).chain(overload).chain(shared.issuers.problems());
         let problems: Vec<_> = problems.chain(shared.fallbacks()).chain(upstreams.problems).take(MAX_SHOWN).collect();
-        shared.board.set_problems("tables", problems.clone());
+        shared.status.set_problems("tables", problems.clone());
 
         // Counts from before the controller asked for them are discarded.
         let mut metrics = shared.observers.metrics.take();

@@ -64,7 +64,7 @@ async fn serve_until(
 ) {
     tokio::select! {
         () = stop => {}
-        () = exporter.run(&shared.fetcher, &shared.board, || shared.tables.load().collector()) => {}
+        () = exporter.run(&shared.fetcher, &shared.status, || shared.tables.load().collector()) => {}
     }
     if shared.has_reached(Stage::Serving) {
         // Other pods serve on, so busy clients are told in an answer to connect anew.

@@ -10,9 +10,9 @@ use tokio::net::TcpListener;
 use tokio::task::AbortHandle;
 
 use super::datagrams;
-use crate::board::problem;
 use crate::serve::{self, ListenerKind};
 use crate::shared::Shared;
+use crate::status::problem;
 use crate::tables::{PortKey, Tables};
 
 /// The task of each open port.

@@ -10,7 +10,7 @@ use overlay_control::api::RequestLine;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
-use crate::board::{Board, problem};
+use crate::status::{Board, problem};
 use crate::upstream::{Fetcher, Trust};
 
 const PARENT: &str = "traceparent";

@@ -29,13 +29,13 @@ use self::options::{Options, Role};
 use self::sockets::{HttpSockets, SiteSockets, Sockets};
 use self::successor::Successor;
 use self::watchdog::Watchdog;
-use crate::board::problem;
 use crate::certificates::{CertificateService, Parts};
 use crate::daemon::{self, Origin, Unneeded};
 use crate::gateway::{self, Controller};
 use crate::observe::{Exporter, Observers};
 use crate::serve;
 use crate::shared::{Shared, Stage};
+use crate::status::problem;
 use crate::storage::Storage;
 use crate::upstream::Fetcher;
 
@@ -239,13 +239,13 @@ impl Process<'_> {
 
         // Another pod gets the node's new connections, once the daemon has heard this.
         if is_pod {
-            shared.board.change_state(|state| state.is_serving = false);
+            shared.status.change_state(|state| state.is_serving = false);
             tokio::time::sleep(LAST_CONNECTIONS).await;
         }
 
         let is_replaced = successor.is_some() || is_pod;
         shared.enter(if is_replaced { Stage::Replaced } else { Stage::Stopping });
-        shared.board.change_state(|state| state.is_serving = false);
+        shared.status.change_state(|state| state.is_serving = false);
         drop(self.sockets);
 
         let timeout = if is_replaced { DRAIN_AFTER_UPGRADE } else { DRAIN_AFTER_STOP };
@@ -259,7 +259,7 @@ impl Process<'_> {
             store: &shared.certificates,
             tables: &shared.tables,
             fetcher: &shared.fetcher,
-            board: &shared.board,
+            status: &shared.status,
         };
         let certificates = CertificateService::open(
             parts,
@@ -279,8 +279,9 @@ impl Process<'_> {
     fn start_mesh(&self, exporter: Exporter) -> Result<()> {
         let shared = self.shared;
         let runtime = Builder::new_current_thread().enable_all().build()?;
-        let export =
-            move || runtime.block_on(exporter.run(&shared.fetcher, &shared.board, || shared.tables.load().collector()));
+        let export = move || {
+            runtime.block_on(exporter.run(&shared.fetcher, &shared.status, || shared.tables.load().collector()))
+        };
         std::thread::Builder::new().name("spans".into()).spawn(export)?;
         self.accept([0; 2])
     }
@@ -291,7 +292,7 @@ impl Process<'_> {
             tokio::spawn(serve::accept(shared, TcpListener::from_std(listener.try_clone()?)?, kind));
         }
         shared.enter(Stage::Serving);
-        shared.board.change_state(|state| {
+        shared.status.change_state(|state| {
             state.is_serving = true;
             state.ports = ports;
             state.listens_at = self.sockets.host_address();
@@ -311,7 +312,7 @@ impl Process<'_> {
         let unit = if self.options.role() == Role::Sites { PROXY_NAME } else { MESH_NAME };
         let what = "the proxy was not upgraded, and the old one keeps running";
         let next = format!("read `journalctl -u {unit}`, then `systemctl reload {unit}`");
-        self.shared.board.set_problems(
+        self.shared.status.set_problems(
             "upgrade",
             started.as_ref().err().map(|why| problem(ProblemCode::ProxyFault, what, format!("{why:#}"), next)),
         );
@@ -345,7 +346,7 @@ impl Reporter {
     /// Waits up to a second for the last report and the last lines of the access log.
     async fn finish(self, shared: &Shared) {
         self.is_ending.store(true, Relaxed);
-        shared.board.wake();
+        shared.status.wake();
 
         let written = async {
             while !self.thread.is_finished() || shared.observers.unwritten.load(Relaxed) > 0 {
@@ -374,7 +375,7 @@ fn run_background(
                 Err(error) => tracing::error!(%error, "certificates are not kept"),
             }
         };
-        tokio::join!(manage_certificates, exporter.run(&shared.fetcher, &shared.board, target));
+        tokio::join!(manage_certificates, exporter.run(&shared.fetcher, &shared.status, target));
     });
 }
 

@@ -15,7 +15,7 @@ use overlay_wire::gossip::sites::Subject;
 use super::devices::Devices;
 use super::site::CompiledSite;
 use super::{Listed, Tables};
-use crate::board::problem;
+use crate::status::problem;
 use crate::upstream::{Instance, Member, Pool};
 
 /// How long a pool that no site names any more keeps its instances, for the requests that have just chosen it.

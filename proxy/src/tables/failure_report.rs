@@ -13,7 +13,7 @@ use overlay_routes::{Reason, Rule};
 use super::Tables;
 use super::mesh::Mesh;
 use super::site::{Backend, CompiledSite};
-use crate::board::{Board, problem};
+use crate::status::{Board, problem};
 use crate::upstream::{Instance, Pool, printable};
 
 /// The failures of one proxy, in a stable order.
@@ -122,9 +122,9 @@ impl FailureReport {
     }
 
     /// Leaves it for the next report to the daemon.
-    pub(crate) fn publish(self, board: &Board) {
-        board.change_state(|state| state.failures = self.failures);
-        board.set_problems("upstreams", self.problems);
+    pub(crate) fn publish(self, status: &Board) {
+        status.change_state(|state| state.failures = self.failures);
+        status.set_problems("upstreams", self.problems);
     }
 
     fn collect<'a>(role: Role, sites: impl Iterator<Item = &'a Arc<CompiledSite>>, now_ms: u64) -> Self {

@@ -14,7 +14,7 @@ use overlay_routes::site::TlsVersion;
 
 use super::listeners::{GatewayListener, Keys, Listeners, PortKey};
 use super::{ClientAuth, CompiledSite, Compiler, Tables};
-use crate::board::problem;
+use crate::status::problem;
 use crate::tls::certificate::Certificate;
 use crate::upstream::Transports;
 use crate::{digest, tls};

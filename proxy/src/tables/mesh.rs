@@ -12,7 +12,7 @@ use overlay_routes::mesh::{self, ServiceRules};
 use super::Tables;
 use super::compiler::Compiler;
 use super::site::CompiledSite;
-use crate::board::problem;
+use crate::status::problem;
 use crate::upstream::Transports;
 
 const UPGRADE: &str = "if overlayd is newer than the proxy, run `systemctl reload overlay-mesh`";

@@ -11,8 +11,8 @@ use overlay_control::api::Problem;
 use parking_lot::Mutex;
 
 use super::failure::{Failure, Peer};
-use crate::board::problem;
 use crate::clock::now_ms;
+use crate::status::problem;
 
 /// The most sites that are listed with one kind of cause. Scanners without a certificate thus hide no expired one.
 const MAX_SITES_PER_CAUSE: usize = 3;

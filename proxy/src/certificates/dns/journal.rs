@@ -16,9 +16,9 @@ use tokio::time::Instant;
 
 use super::error::DnsError;
 use super::record::Record;
-use crate::board::{MAX_SHOWN, problem};
 use crate::clock::unix_ms;
 use crate::digest;
+use crate::status::{MAX_SHOWN, problem};
 use crate::storage::Storage;
 
 /// The wait before a record is removed whose creation got no response. The request may still be under way.

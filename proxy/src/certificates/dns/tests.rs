@@ -37,7 +37,7 @@ struct Host {
     settings: Acme,
     directory: TempDir,
     solver: Arc<DnsSolver>,
-    board: Arc<Board>,
+    status: Arc<Board>,
     process: JoinSet<()>,
 }
 
@@ -59,13 +59,13 @@ impl Host {
         let resolvers = ["192.0.2.54:53", RESOLVER].map(|address| Resolver(address.parse().unwrap())).into();
         let settings = Acme { challenge: Challenge::Dns, resolvers, ..Acme::default() };
         let solver = Arc::new(DnsSolver::open(directory.path(), &Storage::new(directory.path().into()), &FETCHER));
-        let mut host = Self { world, settings, directory, solver, board: Arc::default(), process: JoinSet::new() };
+        let mut host = Self { world, settings, directory, solver, status: Arc::default(), process: JoinSet::new() };
 
         let mut tables = Tables::default();
         tables.settings.acme = Some(host.settings.clone());
         let solver = Arc::clone(&host.solver);
-        let board = Arc::clone(&host.board);
-        host.process.spawn(async move { solver.run(&ArcSwap::from_pointee(tables), &board).await });
+        let status = Arc::clone(&host.status);
+        host.process.spawn(async move { solver.run(&ArcSwap::from_pointee(tables), &status).await });
         host
     }
 
@@ -87,8 +87,8 @@ impl Host {
     }
 
     fn problems(&self) -> String {
-        self.board.repeat();
-        self.board.take().unwrap().1.iter().map(|problem| format!("{problem:?}")).collect()
+        self.status.repeat();
+        self.status.take().unwrap().1.iter().map(|problem| format!("{problem:?}")).collect()
     }
 
     async fn assert_clean_after(&self, wait: Duration) {

@@ -8,7 +8,6 @@ use overlay_routes::proxy::Challenge;
 use overlay_routes::site::Source;
 
 use super::{Report, state};
-use crate::board::problem;
 use crate::certificates::backoff::{Backoff, Fallback};
 use crate::certificates::inner::is_authority;
 use crate::certificates::limits::{Limit, Scope};
@@ -16,6 +15,7 @@ use crate::certificates::public_pki::{self, Grade, WEEKLY_CERTIFICATES};
 use crate::certificates::requirements::{MAX_ORDERED, Requirements};
 use crate::certificates::store::Store;
 use crate::clock::unix_ms;
+use crate::status::problem;
 use crate::tables::Tables;
 use crate::tls::certificate::Certificate;
 

@@ -16,10 +16,10 @@ use tokio::task::JoinHandle;
 use super::authority::{AuthorityState, Fault};
 use super::network::{FakeRemote, Network};
 use super::{SITE, unix_s};
-use crate::board::Board;
 use crate::certificates::manager::Manager;
 use crate::certificates::{Store, ranking};
 use crate::clock::now_ms;
+use crate::status::Board;
 use crate::storage::Storage;
 use crate::tables::{Compiler, Tables};
 use crate::tls::certificate::{Certificate, pem};
@@ -99,7 +99,7 @@ impl Cluster {
 
         let host = &mut self.hosts[index];
         host.store = Box::leak(Box::default());
-        host.board = Box::leak(Box::default());
+        host.status = Box::leak(Box::default());
         self.network.lock().stores.insert(host.name.clone(), host.store);
 
         let remote = FakeRemote {
@@ -108,7 +108,8 @@ impl Cluster {
             network: Arc::clone(&self.network),
         };
         let storage = Storage::new(host.state_directory.path().to_owned());
-        let manager = Manager::open(remote, host.store, host.tables, host.board, storage, host.files.path().to_owned());
+        let manager =
+            Manager::open(remote, host.store, host.tables, host.status, storage, host.files.path().to_owned());
         host.task = Some(tokio::spawn(manager.run()));
     }
 
@@ -169,7 +170,7 @@ impl Cluster {
 
     fn gossip(&mut self) {
         for host in &mut self.hosts {
-            if let Some((state, problems)) = host.board.take() {
+            if let Some((state, problems)) = host.status.take() {
                 host.reported = state;
                 host.problems = problems;
             }
@@ -216,7 +217,7 @@ pub(super) struct Host {
     pub(super) state_directory: TempDir,
     files: TempDir,
     tables: &'static ArcSwap<Tables>,
-    pub(super) board: &'static Board,
+    pub(super) status: &'static Board,
     pub(super) task: Option<JoinHandle<()>>,
 }
 
@@ -232,7 +233,7 @@ impl Host {
             state_directory: tempfile::tempdir().unwrap(),
             files: tempfile::tempdir().unwrap(),
             tables: Box::leak(Box::default()),
-            board: Box::leak(Box::default()),
+            status: Box::leak(Box::default()),
             task: None,
         }
     }

@@ -183,12 +183,12 @@ async fn among_thousands_of_names_changes_apply_at_once_and_only_warnings_wait()
     sleep_secs(1).await;
     let host = &cluster.hosts[0];
     assert_eq!(host.chain(SITE), bundle.chain);
-    assert!(host.board.take().is_some());
+    assert!(host.status.take().is_some());
 
     sleep_secs(5).await;
-    assert!(host.board.take().is_none(), "no pass was made");
+    assert!(host.status.take().is_none(), "no pass was made");
 
     sleep_secs(5).await;
-    let (_, problems) = host.board.take().unwrap();
+    let (_, problems) = host.status.take().unwrap();
     assert!(problems[0].what.contains("expired at"));
 }
