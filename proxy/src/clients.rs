@@ -174,11 +174,11 @@ impl Clients {
         self.rankings.lock().retain(|_, ranking| ranking.is_current(now_ms));
 
         let budget_bytes = memory::budget_bytes(limits);
-        let census = memory::Census::take(self.requests_in_flight());
-        self.is_memory_short.store(census.is_short_of(budget_bytes), Relaxed);
+        let usage = memory::Census::take(self.requests_in_flight());
+        self.is_memory_short.store(usage.is_short_of(budget_bytes), Relaxed);
 
-        let interval = census.time_to_fill(budget_bytes);
-        census.enforce(budget_bytes, &self.incidents);
+        let interval = usage.time_to_fill(budget_bytes);
+        usage.enforce(budget_bytes, &self.incidents);
         interval
     }
 

@@ -144,8 +144,8 @@ impl Driver {
         if let Some(statuses) = out.policy_statuses.take() {
             parts.policy_state.heard.store(statuses);
         }
-        if let Some(census) = out.census.take() {
-            *parts.kubernetes.census.lock() = census;
+        if let Some(pod_stats) = out.census.take() {
+            *parts.kubernetes.pod_stats.lock() = pod_stats;
         }
     }
 

@@ -15,15 +15,15 @@ const PATIENCE: Duration = Duration::from_secs(5);
 const MAX_NAMED: usize = 4;
 
 /// Reports the pods of this node whose labels are missing or too large.
-pub(crate) fn pod_problems(census: &Census, now: Instant) -> Vec<Problem> {
-    let late = census.awaited.iter().filter(|(_, since)| now.saturating_duration_since(**since) >= PATIENCE);
+pub(crate) fn pod_problems(pod_stats: &Census, now: Instant) -> Vec<Problem> {
+    let late = pod_stats.awaited.iter().filter(|(_, since)| now.saturating_duration_since(**since) >= PATIENCE);
     let missing = listed(late.map(|(name, _)| name)).map(|pods| Problem {
         code: ProblemCode::KubernetesLabels.into(),
         what: format!("pods are cut off, because their network policies are not known: {pods}"),
         why: "the agent has not sent these pods or their namespaces; it cannot reach the API server, or they were deleted".to_owned(),
         next: "see whether `kubectl get pods -A` has them; if so, read `kubectl -n overlay-system logs POD -c agent`".to_owned(),
     });
-    let too_large = listed(census.too_large.iter()).map(|pods| Problem {
+    let too_large = listed(pod_stats.too_large.iter()).map(|pods| Problem {
         code: ProblemCode::KubernetesLabels.into(),
         what: format!("other nodes drop the flows of these pods wherever a network policy needs their labels: {pods}"),
         why: "each has more labels and named ports than one node tells another: 200 together, in at most 16 KiB"
@@ -77,11 +77,11 @@ mod tests {
     #[test]
     fn missing_labels_are_a_problem_only_after_a_while() {
         let start = Instant::now();
-        let mut census =
+        let mut pod_stats =
             Census { awaited: (0..6).map(|pod| (format!("a/{pod}"), start)).collect(), ..Census::default() };
-        assert_eq!(pod_problems(&census, start), []);
-        census.too_large.push("a/big".to_owned());
-        let [missing, too_large] = &pod_problems(&census, start + PATIENCE)[..] else { panic!("two problems") };
+        assert_eq!(pod_problems(&pod_stats, start), []);
+        pod_stats.too_large.push("a/big".to_owned());
+        let [missing, too_large] = &pod_problems(&pod_stats, start + PATIENCE)[..] else { panic!("two problems") };
         assert!(missing.what.ends_with(": a/0, a/1, a/2, a/3 and 2 more") && too_large.what.ends_with(": a/big"));
     }
 

@@ -37,7 +37,7 @@ pub(crate) struct KubernetesState {
     /// The policies of the save that began last. They can be newer than those in effect.
     written: Mutex<Option<Arc<PolicyTables>>>,
     /// The director's count of pods.
-    pub(crate) census: Mutex<Census>,
+    pub(crate) pod_stats: Mutex<Census>,
     /// When the tables last changed in this run.
     pub(crate) changed: watch::Sender<Option<SystemTime>>,
     /// The handler of each kind of Service traffic, if this host is a node. The task writes it.
@@ -63,7 +63,7 @@ impl KubernetesState {
             compiling: tokio::sync::Mutex::new(()),
             saving: Mutex::new(()),
             written: Mutex::new(tables.shared_policy()),
-            census: Mutex::default(),
+            pod_stats: Mutex::default(),
             receiver: Mutex::new(Receiver::restored(tables)),
             changed: watch::Sender::new(None),
             traffic: Mutex::new(None),
@@ -120,15 +120,15 @@ impl KubernetesState {
         let policies = self.policies.borrow().clone();
         let count =
             |is_it: fn(&Policy) -> bool| policies.compiled.all().iter().filter(|(_, it)| is_it(it)).count() as u64;
-        let census = self.census.lock();
+        let pod_stats = self.pod_stats.lock();
         NetworkPolicyStatus {
             enforced: policies.tables.is_some(),
             network_policies: count(|policy| policy.tier == Tier::Namespace),
             cluster_network_policies: count(|policy| policy.tier != Tier::Namespace),
             audited: count(|policy| policy.audit),
-            own_pods: census.own as u64,
-            awaited_pods: census.awaited.len() as u64,
-            remote_pods: census.remote as u64,
+            own_pods: pod_stats.own as u64,
+            awaited_pods: pod_stats.awaited.len() as u64,
+            remote_pods: pod_stats.remote as u64,
         }
     }
 

@@ -116,20 +116,20 @@ impl<T: PartialEq> List<T> {
         std::mem::take(&mut self.changed).into_iter().map(with_value).collect()
     }
 
-    /// Whether the objects in the scope of a census are those that it showed, or later ones.
+    /// Whether the objects in the scope of a listing are those that it showed, or later ones.
     ///
-    /// A watch shows changes in order. So it first comes to exactly the objects of the census, and leaves them only with a change
-    /// whose version is after the census.
-    pub(super) fn has_reached(&self, census: &Census) -> bool {
-        if self.position.zip(census.version.parse::<u128>().ok()).is_some_and(|(own, read)| own >= read) {
+    /// A watch shows changes in order. So it first comes to exactly the objects of the listing, and leaves them only with a change
+    /// whose version is after the listing.
+    pub(super) fn has_reached(&self, listing: &Census) -> bool {
+        if self.position.zip(listing.version.parse::<u128>().ok()).is_some_and(|(own, read)| own >= read) {
             return true;
         }
-        let own = match &census.scope {
+        let own = match &listing.scope {
             Scope::All => self.entries.range::<String, _>(..),
             // `0` follows `/` in ASCII.
             Scope::Namespace(name) => self.entries.range(format!("{name}/")..format!("{name}0")),
             Scope::Name(name) => self.entries.range(name.clone()..=name.clone()),
         };
-        self.is_complete && own.map(|(key, entry)| (key, &entry.version)).eq(&census.versions)
+        self.is_complete && own.map(|(key, entry)| (key, &entry.version)).eq(&listing.versions)
     }
 }

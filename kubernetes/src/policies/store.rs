@@ -132,12 +132,12 @@ impl PolicyStore {
     }
 
     /// Whether the store has what a consistent read has shown, or something later.
-    pub(crate) fn has_reached(&self, source: Source, census: &Census) -> bool {
+    pub(crate) fn has_reached(&self, source: Source, listing: &Census) -> bool {
         match source {
-            Source::Namespaces => self.namespaces.has_reached(census),
-            Source::NetworkPolicies => self.network_policies.has_reached(census),
-            Source::ClusterPolicies => self.cluster_policies.has_reached(census),
-            Source::EgressAddresses => self.edge.egress.has_reached(census),
+            Source::Namespaces => self.namespaces.has_reached(listing),
+            Source::NetworkPolicies => self.network_policies.has_reached(listing),
+            Source::ClusterPolicies => self.cluster_policies.has_reached(listing),
+            Source::EgressAddresses => self.edge.egress.has_reached(listing),
         }
     }
 

@@ -147,10 +147,10 @@ fn census_is_reached_by_the_same_objects_or_by_a_later_version() {
     let elsewhere = with(network_policy("x"), &["metadata", "namespace"], json!("shop-2"));
     let mut store = store(&[], &[at(3, network_policy("old")), at(4, network_policy("kept")), elsewhere]);
     let versions = [("shop/kept", "4"), ("shop/new", "11")].map(|(key, version)| (key.into(), version.into()));
-    let census = Census { scope: Scope::Namespace("shop".into()), versions: versions.into(), version: "20".into() };
+    let listing = Census { scope: Scope::Namespace("shop".into()), versions: versions.into(), version: "20".into() };
     let mut after = |update| {
         store.update_network_policies(update);
-        store.has_reached(Source::NetworkPolicies, &census)
+        store.has_reached(Source::NetworkPolicies, &listing)
     };
     assert!(!after(WatchUpdate::Bookmark("10".into())));
     assert!(!after(one(at(11, network_policy("new")))), "a deleted policy may allow too much");

@@ -39,7 +39,7 @@ pub(super) struct Census {
 
 impl Census {
     pub(super) fn take(requests: Vec<Arc<RequestPermit>>) -> Self {
-        let mut census = Self::default();
+        let mut usage = Self::default();
         for request in requests.iter().filter(|request| !request.evicted.is_raised()) {
             let spooled_bytes = request.spooled_bytes.load(Relaxed).min(SPOOL_MEMORY_BYTES as u64) as usize;
             let body_bytes = request.body_bytes() + spooled_bytes;
@@ -47,11 +47,11 @@ impl Census {
             // A head is kept for retries, and written once more for the instance.
             claim.size = REQUEST_BYTES + 2 * request.head_bytes + body_bytes;
 
-            census.body_bytes += body_bytes;
-            census.total_bytes += claim.size;
-            census.claims.push(claim);
+            usage.body_bytes += body_bytes;
+            usage.total_bytes += claim.size;
+            usage.claims.push(claim);
         }
-        census
+        usage
     }
 
     /// Whether bodies take so much that the windows of HTTP/2 should shrink.

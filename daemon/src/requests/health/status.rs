@@ -126,7 +126,7 @@ impl StatusReport {
         problems.extend(self.member_requests.grant_problems());
         problems.extend(self.cluster_requests.policy_problems());
         problems.extend(networks::problems(&self.gossip_view, &self.name_state, &self.settings));
-        problems.extend(pod_problems(&self.kubernetes.census.lock(), Instant::now()));
+        problems.extend(pod_problems(&self.kubernetes.pod_stats.lock(), Instant::now()));
         let snapshot = self.packet_path.shared.snapshot.load();
         if snapshot.tables.policy.gates().is_some_and(|pod_policy| !pod_policy.policies().is_empty()) {
             problems.extend(blanket_rule(snapshot.tables.policy.rules(), &snapshot.tables.local.pool));

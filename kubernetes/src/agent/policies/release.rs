@@ -56,10 +56,10 @@ pub(super) async fn run(client: &Client, state: &State, restarts: &Restarts) -> 
         state.until_policies(|store| !store.waiting().is_empty()).await;
         let pods = state.policies.borrow().waiting().clone();
         match read(client, &pods.values().collect()).await {
-            Ok(censuses) => {
+            Ok(listings) => {
                 state.problems.set(ACTION, Vec::new());
                 pause = FIRST_PAUSE;
-                if catch_up(state, restarts, &censuses).await {
+                if catch_up(state, restarts, &listings).await {
                     state.change_policies(|store| pods.keys().for_each(|uid| store.release(uid)));
                 }
             }
@@ -73,11 +73,11 @@ pub(super) async fn run(client: &Client, state: &State, restarts: &Restarts) -> 
 }
 
 /// Waits until the store has what the reads have shown. Returns whether it has.
-async fn catch_up(state: &State, restarts: &Restarts, censuses: &[(Source, Census)]) -> bool {
+async fn catch_up(state: &State, restarts: &Restarts, listings: &[(Source, Census)]) -> bool {
     let lagging = |store: &PolicyStore| -> BTreeSet<Source> {
-        censuses
+        listings
             .iter()
-            .filter(|(source, census)| !store.has_reached(*source, census))
+            .filter(|(source, listing)| !store.has_reached(*source, listing))
             .map(|(source, _)| *source)
             .collect()
     };
@@ -95,11 +95,11 @@ async fn catch_up(state: &State, restarts: &Restarts, censuses: &[(Source, Censu
 /// Reads the versions of everything that concerns the pods of these namespaces.
 async fn read(client: &Client, namespaces: &BTreeSet<&String>) -> kube::Result<Vec<(Source, Census)>> {
     let read_each = async |source, collection: Collection, scope: fn(String) -> Scope| {
-        let mut censuses = Vec::new();
+        let mut listings = Vec::new();
         for name in namespaces {
-            censuses.push((source, census(client, collection.clone(), scope((*name).clone())).await?));
+            listings.push((source, listing(client, collection.clone(), scope((*name).clone())).await?));
         }
-        kube::Result::<_>::Ok(censuses)
+        kube::Result::<_>::Ok(listings)
     };
     let (mut all, policies, cluster_policies, egress) = try_join4(
         read_each(Source::Namespaces, sources::namespaces(), Scope::Name),
@@ -116,7 +116,7 @@ async fn read(client: &Client, namespaces: &BTreeSet<&String>) -> kube::Result<V
 /// Reads a custom kind in the first of these versions that the server has. If it has none, there are no such objects.
 async fn read_first_served(client: &Client, versions: impl IntoIterator<Item = Collection>) -> kube::Result<Census> {
     for collection in versions {
-        match census(client, collection, Scope::All).await {
+        match listing(client, collection, Scope::All).await {
             Err(error) if api::status_code(&error) == Some(404) => {}
             outcome => return outcome,
         }
@@ -124,7 +124,7 @@ async fn read_first_served(client: &Client, versions: impl IntoIterator<Item = C
     Ok(Census { scope: Scope::All, versions: BTreeMap::new(), version: String::new() })
 }
 
-async fn census(client: &Client, collection: Collection, scope: Scope) -> kube::Result<Census> {
+async fn listing(client: &Client, collection: Collection, scope: Scope) -> kube::Result<Census> {
     let mut versions = BTreeMap::new();
     let note = |Stamped { metadata: Stamp { name, namespace, resource_version } }| {
         versions.insert(key_of(namespace.as_deref(), &name), resource_version);

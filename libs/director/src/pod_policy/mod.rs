@@ -38,7 +38,7 @@ pub(crate) struct PodPolicyManager {
     /// Whether a decision can have changed since the last snapshot.
     pub(crate) has_new_decisions: bool,
     kernel: KernelPart,
-    census: Census,
+    pod_stats: Census,
 }
 
 /// The sources of pod policies, apart from the pods of other nodes.
@@ -173,7 +173,7 @@ impl PodPolicyManager {
         context.scheduler.mark_if(difference != Difference::None, Step::Snapshot);
         context.scheduler.mark_if(self.kernel.gated.is_none(), Step::Plumbing);
         context.scheduler.mark(&[Step::Edge]);
-        context.out.census = Some(self.census.clone());
+        context.out.census = Some(self.pod_stats.clone());
     }
 
     fn update(&mut self, context: &mut StepContext<'_>) -> Difference {
@@ -208,7 +208,7 @@ impl PodPolicyManager {
             counts = (pod_count(own), pod_count(remote));
             (Arc::new(self.builder.build(&basis.policies, &population)), basis)
         });
-        (self.census.own, self.census.remote) = counts;
+        (self.pod_stats.own, self.pod_stats.remote) = counts;
         difference
     }
 
@@ -220,10 +220,10 @@ impl PodPolicyManager {
             Workload::Pod(pod) => Some(format!("{}/{}", pod.namespace, pod.name)),
             Workload::Other => None,
         };
-        let census = &mut self.census;
-        census.too_large = too_large.iter().filter_map(name).collect::<BTreeSet<_>>().into_iter().collect();
-        let since = |name: &String| (name.clone(), census.awaited.get(name).copied().unwrap_or(now));
-        census.awaited = own.awaited_names.iter().map(since).collect();
+        let pod_stats = &mut self.pod_stats;
+        pod_stats.too_large = too_large.iter().filter_map(name).collect::<BTreeSet<_>>().into_iter().collect();
+        let since = |name: &String| (name.clone(), pod_stats.awaited.get(name).copied().unwrap_or(now));
+        pod_stats.awaited = own.awaited_names.iter().map(since).collect();
     }
 }
 
