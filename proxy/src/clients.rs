@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
 
 pub(crate) use self::disk::{DISK_BUDGET_BYTES, DiskShare, SPOOL_MEMORY_BYTES};
-use self::fairness::{Claim, Ranking};
+use self::fairness::{Allocation, Ranking};
 pub(crate) use self::overload::Deployment;
 use self::overload::{Incidents, Limit};
 use self::permits::ClientUsage;
@@ -97,7 +97,7 @@ impl Clients {
             && !self.try_evict(
                 LimitedResource::Connections,
                 Limit::Connections(limits.max_connections),
-                Claim::from(&permit),
+                Allocation::from(&permit),
             )
         {
             self.refusals.count(ConnectionLimit::Proxy, peer);
@@ -134,7 +134,7 @@ impl Clients {
             return true;
         };
 
-        let has_capacity = self.try_evict(LimitedResource::Connections, limit, Claim::from(permit));
+        let has_capacity = self.try_evict(LimitedResource::Connections, limit, Allocation::from(permit));
         if !has_capacity {
             self.refusals.count(counted_as, permit.client().address);
         }
@@ -151,11 +151,11 @@ impl Clients {
         }
 
         let has_capacity = if self.requests.load(Relaxed) > limits.max_connections * REQUESTS_PER_CONNECTION {
-            self.try_evict(LimitedResource::Requests, Limit::Requests(limits.max_connections), Claim::from(permit))
+            self.try_evict(LimitedResource::Requests, Limit::Requests(limits.max_connections), Allocation::from(permit))
         } else if self.lacks_descriptors() {
             let limit = Limit::Descriptors(self.max_descriptors);
-            self.try_evict(LimitedResource::Requests, limit.clone(), Claim::from(permit))
-                || self.try_evict(LimitedResource::Connections, limit, Claim::from(&permit.connection))
+            self.try_evict(LimitedResource::Requests, limit.clone(), Allocation::from(permit))
+                || self.try_evict(LimitedResource::Connections, limit, Allocation::from(&permit.connection))
         } else {
             true
         };
@@ -165,7 +165,7 @@ impl Clients {
     /// Tries to find a place for a request whose service has reached its `max_requests`.
     pub(crate) fn try_evict_at_service(&self, permit: &Arc<RequestPermit>, service: &str, max_requests: u32) -> bool {
         let limit = Limit::Service { name: service.to_owned(), max_requests };
-        self.try_evict(LimitedResource::Service(permit.pool_id.load(Relaxed)), limit, Claim::from(permit))
+        self.try_evict(LimitedResource::Service(permit.pool_id.load(Relaxed)), limit, Allocation::from(permit))
     }
 
     /// Ends requests while they hold more memory than the budget, and returns when to check again.
@@ -205,25 +205,32 @@ impl Clients {
     }
 
     /// Ends another's connection or request in favour of a newcomer, if that is fair.
-    fn try_evict(&self, resource: LimitedResource, limit: Limit, newcomer: Claim) -> bool {
+    fn try_evict(&self, resource: LimitedResource, limit: Limit, newcomer: Allocation) -> bool {
         let now_ms = now_ms();
         let mut rankings = self.rankings.lock();
         let ranking = rankings.entry(resource).or_default();
         if !ranking.is_current(now_ms) {
-            *ranking = Ranking::new(self.claims(resource).into_iter().filter(|claim| !claim.is(&newcomer)), now_ms);
+            *ranking = Ranking::new(
+                self.allocations(resource).into_iter().filter(|allocation| !allocation.is(&newcomer)),
+                now_ms,
+            );
         }
 
         self.incidents.note(limit, || ranking.largest_users(|count| count.to_string()));
         ranking.evict_for(newcomer)
     }
 
-    fn claims(&self, resource: LimitedResource) -> Vec<Claim> {
+    fn allocations(&self, resource: LimitedResource) -> Vec<Allocation> {
         match resource {
-            LimitedResource::Connections => self.roster.members().iter().map(Claim::from).collect(),
-            LimitedResource::Requests => self.requests_in_flight().iter().map(Claim::from).collect(),
+            LimitedResource::Connections => self.roster.members().iter().map(Allocation::from).collect(),
+            LimitedResource::Requests => self.requests_in_flight().iter().map(Allocation::from).collect(),
             LimitedResource::Service(pool_id) => {
                 let requests = self.requests_in_flight();
-                requests.iter().filter(|request| request.pool_id.load(Relaxed) == pool_id).map(Claim::from).collect()
+                requests
+                    .iter()
+                    .filter(|request| request.pool_id.load(Relaxed) == pool_id)
+                    .map(Allocation::from)
+                    .collect()
             }
         }
     }

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use overlay_routes::Reason;
 
 use super::Clients;
-use super::fairness::{Claim, Ranking};
+use super::fairness::{Allocation, Ranking};
 use super::overload::Limit;
 use super::permits::RequestPermit;
 use crate::clock::now_ms;
@@ -44,15 +44,15 @@ impl Drop for DiskShare {
 
 /// Requests that were ended already do not count, because their files are about to go.
 fn free_space(clients: &Clients) {
-    let mut claims = Vec::new();
+    let mut allocations = Vec::new();
     for request in clients.requests_in_flight().iter().filter(|request| !request.evicted.is_raised()) {
-        let mut claim = Claim::from(request);
-        claim.size = request.spooled_bytes.load(Relaxed) as usize;
-        claims.extend((claim.size > 0).then_some(claim));
+        let mut allocation = Allocation::from(request);
+        allocation.size = request.spooled_bytes.load(Relaxed) as usize;
+        allocations.extend((allocation.size > 0).then_some(allocation));
     }
 
-    let mut total_bytes: u64 = claims.iter().map(|claim| claim.size as u64).sum();
-    let mut ranking = Ranking::new(claims.into_iter(), now_ms());
+    let mut total_bytes: u64 = allocations.iter().map(|allocation| allocation.size as u64).sum();
+    let mut ranking = Ranking::new(allocations.into_iter(), now_ms());
     clients.incidents.note(Limit::Disk, || ranking.largest_users(|bytes| format!("{} MiB", bytes.div_ceil(1 << 20))));
     while total_bytes > DISK_BUDGET_BYTES
         && let Some(freed_bytes) = ranking.evict_above(0)

@@ -22,7 +22,7 @@ const MAX_NAMED: usize = 8;
 
 /// The capacity that one connection or request takes.
 #[derive(Debug, Clone)]
-pub(super) struct Claim {
+pub(super) struct Allocation {
     owner: AllocationOwner,
     client: ClientId,
     group: Option<Group>,
@@ -46,7 +46,7 @@ enum Group {
     Site(usize),
 }
 
-impl From<&Arc<ConnectionPermit>> for Claim {
+impl From<&Arc<ConnectionPermit>> for Allocation {
     fn from(permit: &Arc<ConnectionPermit>) -> Self {
         let client = permit.client();
         let group = client.is_outsider().then_some(Group::Outsiders);
@@ -58,7 +58,7 @@ impl From<&Arc<ConnectionPermit>> for Claim {
     }
 }
 
-impl From<&Arc<RequestPermit>> for Claim {
+impl From<&Arc<RequestPermit>> for Allocation {
     fn from(permit: &Arc<RequestPermit>) -> Self {
         let client = permit.client();
         let group = if client.is_outsider() { Group::Outsiders } else { Group::Site(permit.site_id.load(Relaxed)) };
@@ -67,7 +67,7 @@ impl From<&Arc<RequestPermit>> for Claim {
     }
 }
 
-impl Claim {
+impl Allocation {
     pub(super) fn is(&self, other: &Self) -> bool {
         match (&self.owner, &other.owner) {
             (AllocationOwner::Connection(own), AllocationOwner::Connection(other)) => own.ptr_eq(other),
@@ -84,7 +84,7 @@ impl Claim {
         }
     }
 
-    /// Its connection, if that has been without a request since the claim was made.
+    /// Its connection, if that has been without a request since the allocation was made.
     fn idle_connection(&self) -> Option<Arc<ConnectionPermit>> {
         let AllocationOwner::Connection(permit) = &self.owner else { return None };
         let permit = permit.upgrade()?;
@@ -111,34 +111,36 @@ impl Claim {
     }
 }
 
-/// The users of one resource. In each of its lists, the last claim gives way first.
+/// The users of one resource. In each of its lists, the last allocation gives way first.
 #[derive(Debug, Default)]
 pub(super) struct Ranking {
     made_ms: u64,
     shares: HashMap<IpAddr, Share>,
     by_size: BTreeSet<(usize, IpAddr)>,
-    idle: Vec<Claim>,
-    /// The claims by which one group exceeds half of the capacity.
-    excess: Vec<Claim>,
+    idle: Vec<Allocation>,
+    /// The allocations by which one group exceeds half of the capacity.
+    excess: Vec<Allocation>,
 }
 
-/// One client's claims.
+/// One client's allocations.
 #[derive(Debug, Default)]
 struct Share {
     size: usize,
-    claims: Vec<Claim>,
+    allocations: Vec<Allocation>,
 }
 
 impl Ranking {
-    pub(super) fn new(claims: impl Iterator<Item = Claim>, now_ms: u64) -> Self {
-        let mut claims: Vec<Claim> = claims.filter(Claim::is_held).collect();
-        claims.sort_by_cached_key(|claim| (claim.idle_connection().is_some(), claim.size, Reverse(claim.active_ms)));
+    pub(super) fn new(allocations: impl Iterator<Item = Allocation>, now_ms: u64) -> Self {
+        let mut allocations: Vec<Allocation> = allocations.filter(Allocation::is_held).collect();
+        allocations.sort_by_cached_key(|allocation| {
+            (allocation.idle_connection().is_some(), allocation.size, Reverse(allocation.active_ms))
+        });
 
-        let mut ranking = Self { made_ms: now_ms, excess: excess_of_largest_group(&claims), ..Self::default() };
-        for claim in claims {
-            let share = ranking.shares.entry(claim.client.address).or_default();
-            share.size += claim.size;
-            share.claims.push(claim);
+        let mut ranking = Self { made_ms: now_ms, excess: excess_of_largest_group(&allocations), ..Self::default() };
+        for allocation in allocations {
+            let share = ranking.shares.entry(allocation.client.address).or_default();
+            share.size += allocation.size;
+            share.allocations.push(allocation);
         }
         ranking.by_size = ranking.shares.iter().map(|(address, share)| (share.size, *address)).collect();
         ranking.idle = ranking.idle_connections(now_ms);
@@ -149,8 +151,8 @@ impl Ranking {
         now_ms < self.made_ms + CURRENT_MS
     }
 
-    /// Evicts one claim for the newcomer's sake, and returns whether any had to give way.
-    pub(super) fn evict_for(&mut self, newcomer: Claim) -> bool {
+    /// Evicts one allocation for the newcomer's sake, and returns whether any had to give way.
+    pub(super) fn evict_for(&mut self, newcomer: Allocation) -> bool {
         let own_size = self.held_by(newcomer.client.address) + 1;
         let has_evicted =
             self.evict_idle() || self.evict_larger_user(&newcomer, own_size) || self.evict_excess(&newcomer, own_size);
@@ -158,24 +160,24 @@ impl Ranking {
         if has_evicted {
             self.change_share(newcomer.client.address, |share| {
                 share.size += newcomer.size;
-                share.claims.insert(0, newcomer);
+                share.allocations.insert(0, newcomer);
             });
         }
         has_evicted
     }
 
-    /// Evicts a claim of the largest user if that has more than `size`, and returns the size of the claim.
+    /// Evicts an allocation of the largest user if that has more than `size`, and returns the size of the allocation.
     pub(super) fn evict_above(&mut self, size: usize) -> Option<usize> {
         loop {
             let &(_, address) = self.by_size.last().filter(|(largest, _)| *largest > size)?;
-            let claim = self.change_share(address, |share| {
-                let claim = share.claims.pop()?;
-                share.size -= claim.size;
-                Some(claim)
+            let allocation = self.change_share(address, |share| {
+                let allocation = share.allocations.pop()?;
+                share.size -= allocation.size;
+                Some(allocation)
             })?;
 
-            if claim.evict() {
-                return Some(claim.size);
+            if allocation.evict() {
+                return Some(allocation.size);
             }
         }
     }
@@ -184,8 +186,8 @@ impl Ranking {
     pub(super) fn largest_users(&self, show_size: impl Fn(usize) -> String) -> String {
         let mut names = Vec::new();
         for (size, address) in self.by_size.iter().rev().take(MAX_NAMED) {
-            let claim = self.shares.get(address).and_then(|share| share.claims.first());
-            names.extend(claim.map(|claim| format!("{} ({})", claim.client, show_size(*size))));
+            let allocation = self.shares.get(address).and_then(|share| share.allocations.first());
+            names.extend(allocation.map(|allocation| format!("{} ({})", allocation.client, show_size(*size))));
         }
 
         if self.by_size.len() > MAX_NAMED {
@@ -194,19 +196,19 @@ impl Ranking {
         names.join(", ")
     }
 
-    /// The size of a client's share, without the short claims that have come and gone since the ranking was made.
+    /// The size of a client's share, without the short allocations that have come and gone since the ranking was made.
     fn held_by(&mut self, address: IpAddr) -> usize {
         self.change_share(address, |share| {
-            while share.claims.first().is_some_and(|claim| !claim.is_held()) {
-                share.size -= share.claims.remove(0).size;
+            while share.allocations.first().is_some_and(|allocation| !allocation.is_held()) {
+                share.size -= share.allocations.remove(0).size;
             }
             share.size
         })
     }
 
     fn evict_idle(&mut self) -> bool {
-        while let Some(claim) = self.idle.pop() {
-            if claim.idle_connection().is_some() && claim.evict() {
+        while let Some(allocation) = self.idle.pop() {
+            if allocation.idle_connection().is_some() && allocation.evict() {
                 return true;
             }
         }
@@ -214,21 +216,21 @@ impl Ranking {
     }
 
     /// Anybody can be an outsider, so one never ends the work of the cluster's own clients.
-    fn evict_larger_user(&mut self, newcomer: &Claim, own_size: usize) -> bool {
-        let largest = self.by_size.last().and_then(|(_, address)| self.shares.get(address)?.claims.first());
-        if newcomer.client.is_outsider() && largest.is_some_and(|claim| !claim.client.is_outsider()) {
+    fn evict_larger_user(&mut self, newcomer: &Allocation, own_size: usize) -> bool {
+        let largest = self.by_size.last().and_then(|(_, address)| self.shares.get(address)?.allocations.first());
+        if newcomer.client.is_outsider() && largest.is_some_and(|allocation| !allocation.client.is_outsider()) {
             return false;
         }
         self.evict_above(own_size).is_some()
     }
 
-    /// Only a small user may claim the place of a group's member. A large one could otherwise oust them one by one.
-    fn evict_excess(&mut self, newcomer: &Claim, own_size: usize) -> bool {
+    /// Only a small user may take the place of a group's member. A large one could otherwise oust them one by one.
+    fn evict_excess(&mut self, newcomer: &Allocation, own_size: usize) -> bool {
         if newcomer.client.is_outsider() || own_size * SMALL_SHARE > self.excess.len().max(SMALL_SHARE) {
             return false;
         }
-        while let Some(claim) = self.excess.pop_if(|claim| claim.group != newcomer.group) {
-            if claim.evict() {
+        while let Some(allocation) = self.excess.pop_if(|allocation| allocation.group != newcomer.group) {
+            if allocation.evict() {
                 return true;
             }
         }
@@ -247,32 +249,34 @@ impl Ranking {
     }
 
     /// The connections that have been silent for a while, and those on which a large user has just got a response.
-    fn idle_connections(&self, now_ms: u64) -> Vec<Claim> {
+    fn idle_connections(&self, now_ms: u64) -> Vec<Allocation> {
         let largest = self.by_size.last().map_or(0, |(size, _)| *size);
-        let is_large = |claim: &Claim| self.shares[&claim.client.address].size * 2 > largest;
+        let is_large = |allocation: &Allocation| self.shares[&allocation.client.address].size * 2 > largest;
 
         let mut idle = Vec::new();
-        for claim in self.shares.values().flat_map(|share| &share.claims) {
-            let Some(connection) = claim.idle_connection() else { continue };
-            if now_ms >= claim.active_ms + IDLE_MS || is_large(claim) && connection.has_had_request.load(Relaxed) {
-                idle.push(claim.clone());
+        for allocation in self.shares.values().flat_map(|share| &share.allocations) {
+            let Some(connection) = allocation.idle_connection() else { continue };
+            if now_ms >= allocation.active_ms + IDLE_MS
+                || is_large(allocation) && connection.has_had_request.load(Relaxed)
+            {
+                idle.push(allocation.clone());
             }
         }
-        idle.sort_by_cached_key(|claim| (is_large(claim), Reverse(claim.active_ms)));
+        idle.sort_by_cached_key(|allocation| (is_large(allocation), Reverse(allocation.active_ms)));
         idle
     }
 }
 
-fn excess_of_largest_group(claims: &[Claim]) -> Vec<Claim> {
+fn excess_of_largest_group(allocations: &[Allocation]) -> Vec<Allocation> {
     let mut counts = HashMap::<Group, usize>::new();
     let mut excess = Vec::new();
 
-    for claim in claims {
-        let Some(group) = claim.group else { continue };
+    for allocation in allocations {
+        let Some(group) = allocation.group else { continue };
         let count = counts.entry(group).or_default();
         *count += 1;
-        if *count > claims.len().div_ceil(2) {
-            excess.push(claim.clone());
+        if *count > allocations.len().div_ceil(2) {
+            excess.push(allocation.clone());
         }
     }
     excess

@@ -10,7 +10,7 @@ use std::time::Duration;
 use overlay_routes::ProxyDefinition;
 
 use super::disk::SPOOL_MEMORY_BYTES;
-use super::fairness::{Claim, Ranking};
+use super::fairness::{Allocation, Ranking};
 use super::overload::{Incidents, Limit};
 use super::permits::RequestPermit;
 use crate::clock::now_ms;
@@ -32,7 +32,7 @@ pub(super) fn budget_bytes(limits: &ProxyDefinition) -> usize {
 /// The memory of all requests at one moment.
 #[derive(Default)]
 pub(super) struct Census {
-    claims: Vec<Claim>,
+    allocations: Vec<Allocation>,
     body_bytes: usize,
     total_bytes: usize,
 }
@@ -43,13 +43,13 @@ impl Census {
         for request in requests.iter().filter(|request| !request.evicted.is_raised()) {
             let spooled_bytes = request.spooled_bytes.load(Relaxed).min(SPOOL_MEMORY_BYTES as u64) as usize;
             let body_bytes = request.body_bytes() + spooled_bytes;
-            let mut claim = Claim::from(request);
+            let mut allocation = Allocation::from(request);
             // A head is kept for retries, and written once more for the instance.
-            claim.size = REQUEST_BYTES + 2 * request.head_bytes + body_bytes;
+            allocation.size = REQUEST_BYTES + 2 * request.head_bytes + body_bytes;
 
             usage.body_bytes += body_bytes;
-            usage.total_bytes += claim.size;
-            usage.claims.push(claim);
+            usage.total_bytes += allocation.size;
+            usage.allocations.push(allocation);
         }
         usage
     }
@@ -69,13 +69,13 @@ impl Census {
         let in_mib = |bytes: usize| format!("{} MiB", bytes.div_ceil(1 << 20));
         if self.total_bytes <= budget_bytes {
             if self.is_short_of(budget_bytes) {
-                let rank = || Ranking::new(self.claims.into_iter(), now_ms()).largest_users(in_mib);
+                let rank = || Ranking::new(self.allocations.into_iter(), now_ms()).largest_users(in_mib);
                 incidents.note(Limit::Windows { budget_bytes }, rank);
             }
             return;
         }
 
-        let mut ranking = Ranking::new(self.claims.into_iter(), now_ms());
+        let mut ranking = Ranking::new(self.allocations.into_iter(), now_ms());
         incidents.note(Limit::Memory { budget_bytes }, || ranking.largest_users(in_mib));
 
         while self.total_bytes > budget_bytes
