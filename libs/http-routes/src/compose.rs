@@ -44,7 +44,7 @@ pub struct Composed {
 /// Composes a site. This cannot fail, or the name's requests would go to a wildcard: a faulty site refuses them instead.
 #[must_use]
 pub fn compose(recipe: &Recipe) -> Composed {
-    try_compose(recipe).unwrap_or_else(|closure| closed(recipe, closure))
+    try_compose(recipe).unwrap_or_else(|reason| closed(recipe, reason))
 }
 
 fn try_compose(recipe: &Recipe) -> Result<Composed, Closure> {
@@ -67,8 +67,8 @@ fn try_compose(recipe: &Recipe) -> Result<Composed, Closure> {
     remove_needless_groups(&mut rules);
 
     if is_passthrough(&table) {
-        if let Some(closure) = origins.iter().find_map(|origin| origin.closure.clone()) {
-            return Err(closure);
+        if let Some(reason) = origins.iter().find_map(|origin| origin.closure.clone()) {
+            return Err(reason);
         }
         let [mut only] = <[Table; 1]>::try_from(rules).map_err(|_| Closure::Passthrough)?;
         only.remove("name");
@@ -81,7 +81,7 @@ fn try_compose(recipe: &Recipe) -> Result<Composed, Closure> {
     Ok(Composed { site: Site::parse(&recipe.name, &text)?, text, origins })
 }
 
-fn closed(recipe: &Recipe, closure: Closure) -> Composed {
+fn closed(recipe: &Recipe, reason: Closure) -> Composed {
     let mut table = site::table(&recipe.base.text).unwrap_or_default();
     // Otherwise a certificate would be ordered for it.
     if is_passthrough(&table) {
@@ -102,7 +102,7 @@ fn closed(recipe: &Recipe, closure: Closure) -> Composed {
     let (text, site) = parse(site::text(table))
         .or_else(|_| parse(site::text(refusing_keys())))
         .expect("the refusing keys make a valid site");
-    Composed { text, site, origins: vec![Origin { settings: Vec::new(), closure: Some(closure) }] }
+    Composed { text, site, origins: vec![Origin { settings: Vec::new(), closure: Some(reason) }] }
 }
 
 /// Makes the whole name private if any label or set asks for it.

@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 
 use super::path::{IngressPath, Matching, PathKind};
 use super::settings::Settings;
-use super::snippet::{Action, Closure, Overlap, Precedence, Snippet, fixed_value};
+use super::snippet::{Action, Overlap, PathOverride, Precedence, Snippet, fixed_value};
 use super::verdict::Warning;
 use crate::forwarded;
 use crate::gateway::{ANY_HOST, OlderProxies, RouteRule};
@@ -47,18 +47,20 @@ impl Layout<'_> {
     /// The rules for the clients that use a scheme.
     pub(super) fn rules(&self, scheme: Scheme) -> Vec<RouteRule> {
         let Some(widest) = self.blocks.last() else { return Vec::new() };
-        let for_server = |closure: &Closure| {
-            let rule = Rule { name: Some("server-snippet".to_owned()), ..closure.rule() };
-            self.rewritten(closure, widest, scheme)
+        let for_server = |path_override: &PathOverride| {
+            let rule = Rule { name: Some("server-snippet".to_owned()), ..path_override.rule() };
+            self.rewritten(path_override, widest, scheme)
                 .unwrap_or_else(|| vec![self.finish(RouteRule::new(rule), widest, &Snippet::default())])
         };
 
         let mut rules = Vec::new();
-        let mut waiting = in_order(&self.server.closures).into_iter().peekable();
+        let mut waiting = in_order(&self.server.path_overrides).into_iter().peekable();
         let mut placed = Vec::new();
         for block in &self.blocks {
-            while let Some(closure) = waiting.next_if(|closure| self.comes_before(closure, block.path)) {
-                rules.extend(for_server(closure));
+            while let Some(path_override) =
+                waiting.next_if(|path_override| self.comes_before(path_override, block.path))
+            {
+                rules.extend(for_server(path_override));
             }
 
             let finish = |route| self.finish(route, block, &block.settings.location);
@@ -68,12 +70,13 @@ impl Layout<'_> {
                 }
             }
 
-            for closure in self.nested_closures(block) {
-                if !placed.contains(&(&block.ingress.namespace, closure)) {
-                    placed.push((&block.ingress.namespace, closure));
-                    let own = || finish(RouteRule::new(Rule { name: block.condition.name.clone(), ..closure.rule() }));
-                    for mut route in self.rewritten(closure, block, scheme).unwrap_or_else(|| vec![own()]) {
-                        route.nginx.get_or_insert_default().is_nested = closure.is_refusal();
+            for path_override in self.nested_closures(block) {
+                if !placed.contains(&(&block.ingress.namespace, path_override)) {
+                    placed.push((&block.ingress.namespace, path_override));
+                    let own =
+                        || finish(RouteRule::new(Rule { name: block.condition.name.clone(), ..path_override.rule() }));
+                    for mut route in self.rewritten(path_override, block, scheme).unwrap_or_else(|| vec![own()]) {
+                        route.nginx.get_or_insert_default().is_nested = path_override.is_refusal();
                         rules.push(route);
                     }
                 }
@@ -92,8 +95,12 @@ impl Layout<'_> {
     /// The cases in which requests find other rules than in nginx.
     pub(super) fn warnings(&self) -> Vec<(Key, Warning)> {
         let Some(widest) = self.blocks.last() else { return Vec::new() };
-        let unserved_by_server: Vec<_> =
-            self.server.closures.iter().filter_map(|closure| self.unserved(closure, widest)).collect();
+        let unserved_by_server: Vec<_> = self
+            .server
+            .path_overrides
+            .iter()
+            .filter_map(|path_override| self.unserved(path_override, widest))
+            .collect();
 
         let mut warnings = Vec::new();
         for (index, block) in self.blocks.iter().enumerate() {
@@ -112,22 +119,24 @@ impl Layout<'_> {
                 }
             }
 
-            let unserved = self.nested_closures(block).into_iter().filter_map(|closure| self.unserved(closure, block));
+            let unserved =
+                self.nested_closures(block).into_iter().filter_map(|path_override| self.unserved(path_override, block));
             unserved.chain(unserved_by_server.iter().cloned()).for_each(&mut warn);
 
             let longer_paths = self.blocks[..index].iter().filter(|longer| longer.has_namespace_of(block));
             let mut of_longer_paths =
                 longer_paths.flat_map(|longer| self.nested_closures(longer)).filter(|it| it.is_refusal());
-            let gets_foreign = of_longer_paths.any(|closure| !block.settings.location.closures.contains(closure));
-            let loses_in_nginx = |closure: &Closure| match (closure.precedence, self.matching) {
+            let gets_foreign =
+                of_longer_paths.any(|path_override| !block.settings.location.path_overrides.contains(path_override));
+            let loses_in_nginx = |path_override: &PathOverride| match (path_override.precedence, self.matching) {
                 (Precedence::Prefix { beats_expressions, .. }, Matching::Regex) => !beats_expressions,
                 // ingress-nginx adds an exact location for each prefix.
                 (Precedence::Regex, Matching::Text) => {
-                    block.path.kind == PathKind::Prefix && path != "/" && closure.matches(path)
+                    block.path.kind == PathKind::Prefix && path != "/" && path_override.matches(path)
                 }
                 _ => false,
             };
-            if gets_foreign && !self.is_exact(block.path) || self.server.closures.iter().any(loses_in_nginx) {
+            if gets_foreign && !self.is_exact(block.path) || self.server.path_overrides.iter().any(loses_in_nginx) {
                 warn(Warning::ClosesMore(path.clone()));
             }
         }
@@ -135,9 +144,9 @@ impl Layout<'_> {
     }
 
     /// The warning for a rewrite whose result no path serves.
-    fn unserved(&self, closure: &Closure, block: &Block<'_>) -> Option<Warning> {
-        let Action::Rewrite { path, .. } = &closure.action else { return None };
-        self.target_block(closure, block).is_none().then(|| Warning::UnservedRewrite(path.0.clone()))
+    fn unserved(&self, path_override: &PathOverride, block: &Block<'_>) -> Option<Warning> {
+        let Action::Rewrite { path, .. } = &path_override.action else { return None };
+        self.target_block(path_override, block).is_none().then(|| Warning::UnservedRewrite(path.0.clone()))
     }
 
     fn rules_of(&self, block: &Block<'_>, scheme: Scheme) -> Vec<RouteRule> {
@@ -151,19 +160,21 @@ impl Layout<'_> {
         match (&block.rules, self.closure_of_whole(block)) {
             (None, _) => vec![RouteRule { is_refused: true, ..RouteRule::new(condition) }],
             // Its own rule takes the requests, with the expression whose groups it may need.
-            (Some(_), Some(closure)) if !closure.is_refusal() && closure.precedence != Precedence::Everything => {
+            (Some(_), Some(path_override))
+                if !path_override.is_refusal() && path_override.precedence != Precedence::Everything =>
+            {
                 Vec::new()
             }
-            (Some(_), Some(closure)) => vec![RouteRule::new(closure.rule().with_match_of(condition))],
+            (Some(_), Some(path_override)) => vec![RouteRule::new(path_override.rule().with_match_of(condition))],
             (Some(rules), None) => rules.clone(),
         }
     }
 
-    /// The rules of a closure that rewrites, which are those of the path that serves the result.
-    fn rewritten(&self, closure: &Closure, block: &Block<'_>, scheme: Scheme) -> Option<Vec<RouteRule>> {
-        let Action::Rewrite { path, query, .. } = &closure.action else { return None };
-        let Rule { regex, .. } = closure.rule();
-        let Some(target_block) = self.target_block(closure, block) else {
+    /// The rules of a path override that rewrites, which are those of the path that serves the result.
+    fn rewritten(&self, path_override: &PathOverride, block: &Block<'_>, scheme: Scheme) -> Option<Vec<RouteRule>> {
+        let Action::Rewrite { path, query, .. } = &path_override.action else { return None };
+        let Rule { regex, .. } = path_override.rule();
+        let Some(target_block) = self.target_block(path_override, block) else {
             let rule = Rule { name: block.condition.name.clone(), regex, ..Rule::default() };
             return Some(vec![self.finish(
                 RouteRule { is_refused: true, ..RouteRule::new(rule) },
@@ -174,7 +185,7 @@ impl Layout<'_> {
 
         let mut rules = match (&target_block.rules, self.closure_of_whole(target_block)) {
             (Some(own), Some(whole))
-                if whole == closure && (scheme == Scheme::Https || !target_block.redirects_to_https) =>
+                if whole == path_override && (scheme == Scheme::Https || !target_block.redirects_to_https) =>
             {
                 own.clone()
             }
@@ -192,14 +203,14 @@ impl Layout<'_> {
     }
 
     /// The path whose rules serve a rewritten request. There is none if nginx would take a further step with it.
-    fn target_block<'b>(&'b self, closure: &Closure, block: &'b Block<'b>) -> Option<&'b Block<'b>> {
-        let Action::Rewrite { path, stays, .. } = &closure.action else { return None };
+    fn target_block<'b>(&'b self, path_override: &PathOverride, block: &'b Block<'b>) -> Option<&'b Block<'b>> {
+        let Action::Rewrite { path, stays, .. } = &path_override.action else { return None };
         let is_exact = |other: &&Block<'_>| self.is_exact(other.path);
         let target_block =
             if *stays { block } else { self.blocks_for(&path.0).find(is_exact).or(self.blocks_for(&path.0).next())? };
 
-        let mut others = self.server.closures.iter().chain(&target_block.settings.location.closures);
-        let is_taken = !stays && others.any(|other| other != closure && other.matches(&path.0));
+        let mut others = self.server.path_overrides.iter().chain(&target_block.settings.location.path_overrides);
+        let is_taken = !stays && others.any(|other| other != path_override && other.matches(&path.0));
         let Settings { rewrite_target, rule, .. } = target_block.settings;
         (!is_taken && rewrite_target.is_none() && rule.redirect.is_none()).then_some(target_block)
     }
@@ -208,36 +219,37 @@ impl Layout<'_> {
         path.kind == PathKind::Exact && self.matching != Matching::Regex
     }
 
-    /// Whether a closure of the server is tried before a path.
-    fn comes_before(&self, closure: &Closure, path: &IngressPath) -> bool {
-        let Precedence::Prefix { length, .. } = closure.precedence else { return true };
+    /// Whether a path override of the server is tried before a path.
+    fn comes_before(&self, path_override: &PathOverride, path: &IngressPath) -> bool {
+        let Precedence::Prefix { length, .. } = path_override.precedence else { return true };
         // The location of a `Prefix` ends in a slash.
         let wins_tie = matches!(path.kind, PathKind::Exact | PathKind::Prefix) && !path.path.ends_with('/');
         self.matching == Matching::Regex || length >= path.path.len() + usize::from(wins_tie)
     }
 
-    /// The closure that takes the place of a path's rules.
-    fn closure_of_whole<'b>(&'b self, block: &'b Block<'_>) -> Option<&'b Closure> {
-        let of_server =
-            in_order(&self.server.closures).into_iter().filter(|closure| closure.precedence <= Precedence::First);
-        of_server.chain(in_order(&block.settings.location.closures)).find(|closure| {
-            closure.precedence == Precedence::Everything
-                || self.is_exact(block.path) && closure.matches(&block.path.path)
+    /// The override that takes the place of a path's rules.
+    fn closure_of_whole<'b>(&'b self, block: &'b Block<'_>) -> Option<&'b PathOverride> {
+        let of_server = in_order(&self.server.path_overrides)
+            .into_iter()
+            .filter(|path_override| path_override.precedence <= Precedence::First);
+        of_server.chain(in_order(&block.settings.location.path_overrides)).find(|path_override| {
+            path_override.precedence == Precedence::Everything
+                || self.is_exact(block.path) && path_override.matches(&block.path.path)
         })
     }
 
-    /// The closures of a path's own snippets that take a part of its requests.
-    fn nested_closures<'b>(&self, block: &'b Block<'_>) -> Vec<&'b Closure> {
+    /// The overrides from a path's own snippets that take a part of its requests.
+    fn nested_closures<'b>(&self, block: &'b Block<'_>) -> Vec<&'b PathOverride> {
         if block.rules.is_none() {
             return Vec::new();
         }
-        let mut closures = in_order(&block.settings.location.closures);
-        closures.retain(|closure| {
-            closure.precedence != Precedence::Everything
-                && !(closure.is_refusal() && self.is_exact(block.path))
-                && closure.overlap(block.path, &block.condition) == Overlap::All
+        let mut path_overrides = in_order(&block.settings.location.path_overrides);
+        path_overrides.retain(|path_override| {
+            path_override.precedence != Precedence::Everything
+                && !(path_override.is_refusal() && self.is_exact(block.path))
+                && path_override.overlap(block.path, &block.condition) == Overlap::All
         });
-        closures
+        path_overrides
     }
 
     /// The expression for a `Prefix` such as `/app/` that must leave `/app` out, because a snippet closes that.
@@ -251,7 +263,8 @@ impl Layout<'_> {
             if other.path.path == short {
                 return other.settings.location.closes(short);
             }
-            other.has_namespace_of(block) && self.nested_closures(other).iter().any(|closure| closure.matches(short))
+            other.has_namespace_of(block)
+                && self.nested_closures(other).iter().any(|path_override| path_override.matches(short))
         };
         let next = self.blocks_for(short).find(|other| other.path.path != block.path.path);
         if !self.server.closes(short) && !next.is_some_and(closes) {
@@ -383,9 +396,9 @@ impl Block<'_> {
 }
 
 /// Expressions keep their written order, as do `return`, `if` and `rewrite`. Prefixes follow with the longest first.
-fn in_order(closures: &[Closure]) -> Vec<&Closure> {
-    let mut ordered = Vec::from_iter(closures);
-    ordered.sort_by_key(|closure| match closure.precedence {
+fn in_order(path_overrides: &[PathOverride]) -> Vec<&PathOverride> {
+    let mut ordered = Vec::from_iter(path_overrides);
+    ordered.sort_by_key(|path_override| match path_override.precedence {
         Precedence::Prefix { length, .. } => (Precedence::Regex, Some(Reverse(length))),
         Precedence::Everything => (Precedence::Server, None),
         other => (other, None),

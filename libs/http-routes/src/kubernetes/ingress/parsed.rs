@@ -61,7 +61,13 @@ impl Ingress {
             match path.condition(self.matching(path)) {
                 Err(refusal) => self.verdict.refuse(refusal),
                 Ok(condition) => {
-                    if self.settings.location.closures.iter().any(|it| it.overlap(path, &condition) == Overlap::Part) {
+                    if self
+                        .settings
+                        .location
+                        .path_overrides
+                        .iter()
+                        .any(|it| it.overlap(path, &condition) == Overlap::Part)
+                    {
                         let why = SnippetError::BeyondPath(path.path.clone()).to_string();
                         let annotation = "configuration-snippet".to_owned();
                         self.verdict.refuse(Refusal::UntranslatableSnippet { annotation, why });
@@ -77,7 +83,7 @@ impl Ingress {
     }
 
     fn closes_paths(&self) -> bool {
-        !self.settings.location.closures.is_empty() || !self.settings.server.closures.is_empty()
+        !self.settings.location.path_overrides.is_empty() || !self.settings.server.path_overrides.is_empty()
     }
 
     pub(super) fn redirects_www(&self) -> bool {

@@ -1,12 +1,12 @@
 //! Translates the snippets that change headers, close, redirect or rewrite paths, or only tune nginx. Any other directive may protect, so it is an error.
 
-mod closure;
 mod error;
+mod path_override;
 
 use http::HeaderValue;
 
-pub(super) use self::closure::{Action, Closure, Overlap, Precedence};
 pub(super) use self::error::SnippetError;
+pub(super) use self::path_override::{Action, Overlap, PathOverride, Precedence};
 use super::directives::Directive;
 use crate::nginx::{HeaderEdit, Operation};
 use crate::values::{Field, FieldValue};
@@ -36,7 +36,7 @@ pub(crate) struct Snippet {
     /// The backend's headers that clients do not get.
     pub(super) hidden_headers: Vec<Field>,
     pub(super) host: Option<Text>,
-    pub(super) closures: Vec<Closure>,
+    pub(super) path_overrides: Vec<PathOverride>,
 }
 
 impl Snippet {
@@ -44,12 +44,16 @@ impl Snippet {
     pub(super) fn add(&mut self, directive: &Directive, scope: Scope) -> Result<(), SnippetError> {
         let arguments: Vec<&str> = directive.arguments.iter().map(String::as_str).collect();
         match (directive.name.as_str(), &directive.block) {
-            ("location", Some(body)) => self.closures.push(Closure::of_location(directive, &arguments, body)?),
-            ("if", Some(body)) => self.closures.push(Closure::of_condition(directive, body, scope)?),
-            ("rewrite", None) => self.closures.push(Closure::of_rewrite(directive, &arguments, scope)?),
+            ("location", Some(body)) => {
+                self.path_overrides.push(PathOverride::of_location(directive, &arguments, body)?)
+            }
+            ("if", Some(body)) => self.path_overrides.push(PathOverride::of_condition(directive, body, scope)?),
+            ("rewrite", None) => self.path_overrides.push(PathOverride::of_rewrite(directive, &arguments, scope)?),
             (_, None) if only_tunes(directive) => {}
-            ("return", None) => self.closures.push(Closure::of_everything(directive)?),
-            ("deny", None) if scope == Scope::Location => self.closures.push(Closure::of_everything(directive)?),
+            ("return", None) => self.path_overrides.push(PathOverride::of_everything(directive)?),
+            ("deny", None) if scope == Scope::Location => {
+                self.path_overrides.push(PathOverride::of_everything(directive)?)
+            }
             // nginx does not inherit these, because ingress-nginx gives every location its own.
             ("proxy_set_header", None) if scope == Scope::Server => {}
             (name, None) => self.add_headers(name, &arguments)?,
@@ -68,13 +72,13 @@ impl Snippet {
         add_missing(&mut self.input_headers, &other.input_headers);
         add_missing(&mut self.response_headers, &other.response_headers);
         add_missing(&mut self.hidden_headers, &other.hidden_headers);
-        add_missing(&mut self.closures, &other.closures);
+        add_missing(&mut self.path_overrides, &other.path_overrides);
         self.check_size().map_err(|_| SnippetError::TooLongTogether(MAX_EFFECTS))
     }
 
-    /// Whether any of its closures matches a path.
+    /// Whether any of its path overrides matches a path.
     pub(super) fn closes(&self, path: &str) -> bool {
-        self.closures.iter().any(|closure| closure.matches(path))
+        self.path_overrides.iter().any(|path_override| path_override.matches(path))
     }
 
     /// All its changes to the headers of a request, in the order in which they are made.
@@ -84,7 +88,7 @@ impl Snippet {
 
     fn check_size(&self) -> Result<(), SnippetError> {
         let edits = self.input_headers.len() + self.request_headers.len() + self.response_headers.len();
-        if edits + self.hidden_headers.len() + self.closures.len() > MAX_EFFECTS {
+        if edits + self.hidden_headers.len() + self.path_overrides.len() > MAX_EFFECTS {
             return Err(SnippetError::TooLong(MAX_EFFECTS));
         }
         Ok(())

@@ -66,7 +66,7 @@ fn both_lists<T>(
 fn add_snippet(reader: &mut Reader<'_>, settings: &mut Settings, name: &str, text: &str, scope: Scope) {
     let has_other_access_rules = !settings.rule.sources.is_empty() || reader.has("satisfy");
     let snippet = if scope == Scope::Server { &mut settings.server } else { &mut settings.location };
-    let known_closures = snippet.closures.len();
+    let known_closures = snippet.path_overrides.len();
 
     let mut add = |directive: &Directive| match directive.name.as_str() {
         "deny" if has_other_access_rules || scope == Scope::Server => Err(SnippetError::AmbiguousDenial),
@@ -82,7 +82,7 @@ fn add_snippet(reader: &mut Reader<'_>, settings: &mut Settings, name: &str, tex
         Err(error) => vec![error.into()],
     };
 
-    if settings.is_passthrough && reader.is_own(name) && snippet.closures.len() > known_closures {
+    if settings.is_passthrough && reader.is_own(name) && snippet.path_overrides.len() > known_closures {
         faults.push(SnippetError::Passthrough);
     }
     if drops_connections(snippet, known_closures) {
@@ -98,6 +98,6 @@ fn add_snippet(reader: &mut Reader<'_>, settings: &mut Settings, name: &str, tex
 }
 
 fn drops_connections(snippet: &Snippet, from: usize) -> bool {
-    let mut responses = snippet.closures[from..].iter().filter_map(|closure| closure.rule().respond);
+    let mut responses = snippet.path_overrides[from..].iter().filter_map(|path_override| path_override.rule().respond);
     responses.any(|response| response.status == NO_RESPONSE)
 }

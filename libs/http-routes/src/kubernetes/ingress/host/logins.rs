@@ -8,7 +8,7 @@ use crate::gateway::{
 };
 use crate::kubernetes::ingress::annotations::auth::snippet::set_header;
 use crate::kubernetes::ingress::logins::{AuthService, Passwords, UserFormat};
-use crate::kubernetes::ingress::snippet::{Closure, Precedence};
+use crate::kubernetes::ingress::snippet::{PathOverride, Precedence};
 use crate::kubernetes::ingress::{Refusal, Warning};
 use crate::kubernetes::service::{PortRef, ServiceError};
 use crate::kubernetes::{Key, Pool, Source};
@@ -162,12 +162,12 @@ impl<'a> Builder<'a> {
     /// Whether snippets do something to the path of `auth-url` that a direct request to its Service cannot repeat.
     fn snippets_interfere(&self, main: &Location<'_>, serving: &Location<'_>, path: &str) -> bool {
         let snippet = &serving.ingress.settings.location;
-        let beats_path = |closure: &&Closure| match closure.precedence {
+        let beats_path = |path_override: &&PathOverride| match path_override.precedence {
             Precedence::Prefix { length, .. } => length >= serving.path.path.len(),
             _ => true,
         };
-        let mut of_server = self.server.iter().flat_map(|server| &server.closures).filter(beats_path);
-        if snippet.closes(path) || of_server.any(|closure| closure.matches(path)) {
+        let mut of_server = self.server.iter().flat_map(|server| &server.path_overrides).filter(beats_path);
+        if snippet.closes(path) || of_server.any(|path_override| path_override.matches(path)) {
             return true;
         }
 

@@ -18,13 +18,13 @@ use crate::values::Pattern;
 
 /// Paths whose requests get a fixed response, a redirect or a rewrite instead of their usual route.
 #[derive(Debug, Clone)]
-pub(crate) struct Closure {
+pub(crate) struct PathOverride {
     pub(crate) precedence: Precedence,
     pattern: Pattern,
     /// The text with which all its paths begin, and whether that is its only path.
     start: (String, bool),
     pub(crate) action: Action,
-    /// The directive as it was parsed, by which equal closures are known.
+    /// The directive as it was parsed, by which equal path overrides are known.
     source: Directive,
 }
 
@@ -67,7 +67,7 @@ pub(crate) enum Overlap {
     All,
 }
 
-impl Closure {
+impl PathOverride {
     pub(super) fn of_location(
         source: &Directive,
         arguments: &[&str],
@@ -153,9 +153,10 @@ impl Closure {
     ) -> Result<Self, SnippetError> {
         let (modifier, text) = paths;
         let start = if modifier.starts_with('~') { anchored_start(text) } else { (text.to_owned(), modifier == "=") };
-        let closure = Self { precedence, pattern: pattern(modifier, text)?, start, action, source: source.clone() };
-        RouteRule::new(closure.rule()).check().map_err(|_| SnippetError::Rewrite)?;
-        Ok(closure)
+        let path_override =
+            Self { precedence, pattern: pattern(modifier, text)?, start, action, source: source.clone() };
+        RouteRule::new(path_override.rule()).check().map_err(|_| SnippetError::Rewrite)?;
+        Ok(path_override)
     }
 
     pub(crate) fn is_refusal(&self) -> bool {
@@ -195,7 +196,7 @@ impl Closure {
     }
 }
 
-impl PartialEq for Closure {
+impl PartialEq for PathOverride {
     fn eq(&self, other: &Self) -> bool {
         self.source == other.source
     }
