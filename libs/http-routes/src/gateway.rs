@@ -88,7 +88,7 @@ impl Mode {
     }
 }
 
-/// The demand for certificates of clients.
+/// The requirement for client certificates.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientCheck {
     /// Their authorities, in PEM.

@@ -50,7 +50,7 @@ pub(super) struct Offer {
 }
 
 impl Offer {
-    /// Asks for the client certificate of one host, unless the listener has a demand of its own.
+    /// Asks for the client certificate of one host, unless the listener has a requirement of its own.
     pub(super) fn ask_for_host(&mut self, settings: &ServerSettings) {
         if self.client_auth_id.is_none() {
             self.config = settings.showing(Arc::clone(&self.certificate.key), self.group);

@@ -38,21 +38,21 @@ pub(crate) struct CompiledSite {
     /// The headers that any of its rules fills after authentication. Another rule may lead to a backend that trusts them.
     pub(crate) identity: Box<[HeaderName]>,
     pub(crate) client_auth: Option<Box<ClientAuth>>,
-    /// An Ingress's demand for client certificates.
+    /// An Ingress's requirement for client certificates.
     pub(crate) clients: Option<Box<HostClients>>,
     series: OnceLock<Arc<Series>>,
 }
 
-/// A demand for clients' certificates.
+/// A requirement for client certificates.
 #[derive(Debug)]
 pub(crate) struct ClientAuth {
     pub(crate) config: ServerSettings,
-    /// A hash of the authorities. A connection serves only requests whose demand has the same.
+    /// A hash of the authorities. A connection serves only requests whose requirement has the same.
     pub(crate) id: u64,
 }
 
 impl ClientAuth {
-    /// The id of a demand that accepts any certificate. Backends learn nothing of those.
+    /// The id of a requirement that accepts any certificate. Backends learn nothing of those.
     pub(crate) const UNVERIFIED: u64 = 0;
 }
 
@@ -135,8 +135,8 @@ impl CompiledSite {
         }
 
         let mut compiled = Self { falls_through, ..Self::of(name, digest::short(&[name, text]), site, plans.into()) };
-        if let Some(demand) = clients {
-            compiled.clients = Some(HostClients::new(*demand).context("auth-tls-secret")?.into());
+        if let Some(requirement) = clients {
+            compiled.clients = Some(HostClients::new(*requirement).context("auth-tls-secret")?.into());
             compiled.identity =
                 compiled.identity.into_iter().chain(CLIENT_HEADERS.map(HeaderName::from_static)).collect();
         }

@@ -1,7 +1,7 @@
 //! Verifies the client certificates of one host of a Gateway, with the depth and the revocation lists of nginx.
 //!
 //! The handshake only proves that the client has the key. Its chain is judged at the first request, and again whenever
-//! the demand changes, so a revocation also reaches open connections.
+//! the requirement changes, so a revocation also reaches open connections.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -25,11 +25,11 @@ use crate::digest;
 /// The most certificates of a chain that are considered. webpki allows six between the client's and the root.
 const MAX_CHAIN: usize = 8;
 
-/// A host's demand, ready to judge chains.
+/// A host's requirement, ready to judge chains.
 #[derive(Debug)]
 pub(crate) struct HostClients {
-    pub(crate) demand: ClientCertificates,
-    /// The settings that ask for a certificate, unless the demand is off. They resume no session.
+    pub(crate) requirement: ClientCertificates,
+    /// The settings that ask for a certificate, unless the requirement is off. They resume no session.
     pub(crate) config: Option<ServerSettings>,
     /// A hash of everything that a judgement depends on.
     id: u64,
@@ -54,10 +54,10 @@ pub(crate) struct ClientChain {
     judgement: Mutex<Option<Arc<Judgement>>>,
 }
 
-/// A client's certificate, as one demand sees it.
+/// A client's certificate, as one requirement sees it.
 #[derive(Debug)]
 pub(crate) struct Judgement {
-    demand_id: u64,
+    requirement_id: u64,
     pub(crate) failure: Option<Failure>,
     pub(crate) subject: String,
     pub(crate) issuer: String,
@@ -71,25 +71,25 @@ impl ClientChain {
 }
 
 impl HostClients {
-    pub(crate) fn new(demand: ClientCertificates) -> Result<Self> {
-        let listed = authorities(&demand.ca).map_err(|why| anyhow!(why))?;
+    pub(crate) fn new(requirement: ClientCertificates) -> Result<Self> {
+        let listed = authorities(&requirement.ca).map_err(|why| anyhow!(why))?;
         let verifier = TrustedClient::new(&listed)?;
-        let revocations = demand.crl.as_deref().map(read_revocations).transpose().context("ca.crl")?;
+        let revocations = requirement.crl.as_deref().map(read_revocations).transpose().context("ca.crl")?;
 
-        let config = (demand.verify != VerifyClient::Off).then(|| {
+        let config = (requirement.verify != VerifyClient::Off).then(|| {
             let possession_verifier = Arc::new(AnyClientWithKey(verifier.root_hint_subjects().to_vec()));
             ServerSettings::new(possession_verifier, TlsVersion::Tls12)
         });
-        let depth = demand.max_intermediates.to_string();
-        let id = digest::short(&[&demand.ca, demand.crl.as_deref().unwrap_or_default(), &depth]);
-        Ok(Self { demand, config, id, listed, verifier, revocations: revocations.unwrap_or_default() })
+        let depth = requirement.max_intermediates.to_string();
+        let id = digest::short(&[&requirement.ca, requirement.crl.as_deref().unwrap_or_default(), &depth]);
+        Ok(Self { requirement, config, id, listed, verifier, revocations: revocations.unwrap_or_default() })
     }
 
     /// Judges a chain; `None` if it is empty.
     pub(crate) fn judge(&self, chain: &ClientChain) -> Option<Arc<Judgement>> {
         let (own, offered) = chain.certificates.split_first()?;
         let mut known = chain.judgement.lock();
-        if known.as_ref().is_some_and(|judgement| judgement.demand_id == self.id) {
+        if known.as_ref().is_some_and(|judgement| judgement.requirement_id == self.id) {
             return known.clone();
         }
 
@@ -99,7 +99,7 @@ impl HostClients {
         });
         let names = parse(own).map(|leaf| (subject::rfc2253(leaf.subject()), subject::rfc2253(leaf.issuer())));
         let (subject, issuer) = names.unwrap_or_default();
-        *known = Some(Arc::new(Judgement { demand_id: self.id, failure, subject, issuer, der: own.clone() }));
+        *known = Some(Arc::new(Judgement { requirement_id: self.id, failure, subject, issuer, der: own.clone() }));
         known.clone()
     }
 
@@ -110,7 +110,7 @@ impl HostClients {
         let issuers: Vec<CertificateDer<'_>> = path.iter().skip(1).map(|issuer| issuer.as_raw().into()).collect();
         self.verifier.verify_client_cert(own, &issuers, now)?;
 
-        if issuers.len().saturating_sub(1) > self.demand.max_intermediates as usize {
+        if issuers.len().saturating_sub(1) > self.requirement.max_intermediates as usize {
             return Err(Failure::ChainTooLong.into());
         }
         Ok(self.check_revocations(&path, now)?)
@@ -129,7 +129,7 @@ impl HostClients {
         path
     }
 
-    /// Demands a current list from each issuer, as nginx does once there is any.
+    /// Requires a current list from each issuer, as nginx does once there is any.
     fn check_revocations(&self, path: &[X509Certificate<'_>], now: UnixTime) -> Result<(), Failure> {
         if self.revocations.is_empty() {
             return Ok(());

@@ -1,4 +1,4 @@
-//! One host's demand for client certificates, as the `auth-tls-*` annotations of ingress-nginx describe it.
+//! One host's requirement for client certificates, as the `auth-tls-*` annotations of ingress-nginx describe it.
 
 use std::fmt;
 
@@ -16,7 +16,7 @@ use crate::values::{FieldValue, Pattern};
 pub const CLIENT_HEADERS: [&str; 4] =
     ["ssl-client-verify", "ssl-client-subject-dn", "ssl-client-issuer-dn", "ssl-client-cert"];
 
-/// The demand of a site. Unlike a listener's, it lets the handshake succeed, and refuses requests.
+/// The requirement of a site. Unlike a listener's, it lets the handshake succeed, and refuses requests.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClientCertificates {
@@ -66,7 +66,7 @@ impl ClientCertificates {
         self.subject.as_ref().is_none_or(|pattern| pattern.0.is_match(subject))
     }
 
-    /// Whether both demands trust the same clients.
+    /// Whether both requirements trust the same clients.
     pub(crate) fn trusts_like(&self, other: &Self) -> bool {
         self.ca.trim() == other.ca.trim()
             && self.crl == other.crl

@@ -165,7 +165,7 @@ impl SiteRules {
         Self { falls_through: true, text: OnceLock::new(), ..self }
     }
 
-    /// The same site with a demand for client certificates, if there is one.
+    /// The same site with a requirement for client certificates, if there is one.
     #[must_use]
     pub fn with_clients(self, clients: Option<ClientCertificates>) -> Self {
         Self { clients: clients.map(Box::new), text: OnceLock::new(), ..self }

@@ -1,4 +1,4 @@
-//! Applies a host's demand for client certificates to a request, with the statuses and the headers of ingress-nginx.
+//! Applies a host's requirement for client certificates to a request, with the statuses and the headers of ingress-nginx.
 
 use std::sync::Arc;
 
@@ -14,8 +14,8 @@ use crate::tls::{Failure, HostClients, Judgement, Peer};
 
 /// Returns the headers that describe the client's certificate, if the request may pass.
 pub(super) fn check(context: &RequestContext<'_>, route: &Route, clients: &HostClients) -> Result<HeaderMap, Refusal> {
-    let demand = &clients.demand;
-    if context.caller.tls.is_none() && demand.is_required() {
+    let requirement = &clients.requirement;
+    if context.caller.tls.is_none() && requirement.is_required() {
         if is_open_over_http(route.rule(), route.plan().login.as_deref(), context.head.uri.path()) {
             return Ok(HeaderMap::new());
         }
@@ -26,15 +26,15 @@ pub(super) fn check(context: &RequestContext<'_>, route: &Route, clients: &HostC
     let failure = judgement.as_ref().map_or(Some(&Failure::NoCertificate), |judgement| judgement.failure.as_ref());
     match failure {
         None => {}
-        Some(Failure::NoCertificate) if demand.verify != VerifyClient::On => {}
-        Some(Failure::UnknownIssuer) if demand.verify == VerifyClient::OptionalNoCa => {}
-        Some(failure) => return Err(refusal(demand, failure)),
+        Some(Failure::NoCertificate) if requirement.verify != VerifyClient::On => {}
+        Some(Failure::UnknownIssuer) if requirement.verify == VerifyClient::OptionalNoCa => {}
+        Some(failure) => return Err(refusal(requirement, failure)),
     }
 
-    if !demand.admits_subject(judgement.as_ref().map_or("", |judgement| &judgement.subject)) {
+    if !requirement.admits_subject(judgement.as_ref().map_or("", |judgement| &judgement.subject)) {
         return Err(Refusal::new(Reason::CertificateDenied, "the subject does not match auth-tls-match-cn"));
     }
-    Ok(describe(demand, judgement.as_deref()))
+    Ok(describe(requirement, judgement.as_deref()))
 }
 
 /// Judges the connection's certificate, if it has one. It counts only for the host that the client has shown it to.
@@ -58,19 +58,19 @@ fn judge(
     Err(Refusal::new(response, "the handshake has not asked for this host's client certificate"))
 }
 
-fn refusal(demand: &ClientCertificates, failure: &Failure) -> Refusal {
+fn refusal(requirement: &ClientCertificates, failure: &Failure) -> Refusal {
     let cause = match failure {
-        Failure::UnknownIssuer => format!("{failure}; add its authority to the Secret {}", demand.origin),
+        Failure::UnknownIssuer => format!("{failure}; add its authority to the Secret {}", requirement.origin),
         _ => failure.explain(Peer::Client),
     };
-    let Some(page) = &demand.error_page else { return Refusal::new(Reason::BadCertificate, cause) };
+    let Some(page) = &requirement.error_page else { return Refusal::new(Reason::BadCertificate, cause) };
 
     let mut redirect = local_response_with(Reason::BadCertificate, header::LOCATION, page.0.clone());
     *redirect.status_mut() = StatusCode::FOUND;
     Refusal::new(redirect, cause)
 }
 
-fn describe(demand: &ClientCertificates, judgement: Option<&Judgement>) -> HeaderMap {
+fn describe(requirement: &ClientCertificates, judgement: Option<&Judgement>) -> HeaderMap {
     let [verify, subject, issuer, certificate] = CLIENT_HEADERS;
     let mut headers = HeaderMap::new();
     let mut set = |name: &'static str, text: &str| {
@@ -91,7 +91,7 @@ fn describe(demand: &ClientCertificates, judgement: Option<&Judgement>) -> Heade
     set(subject, &judgement.subject);
     set(issuer, &judgement.issuer);
 
-    if demand.passes_certificate {
+    if requirement.passes_certificate {
         let text = pem::encode("CERTIFICATE", &judgement.der);
         let escaped: String = form_urlencoded::byte_serialize(text.as_bytes()).collect();
         set(certificate, &escaped.replace('+', "%20"));

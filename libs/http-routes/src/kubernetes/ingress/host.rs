@@ -71,7 +71,7 @@ impl Host<'_> {
             refusals: Vec::new(),
             warnings: Vec::new(),
         };
-        builder.demand = builder.host_demand();
+        builder.demand = builder.host_requirement();
         builder.tls_donor = builder.tls_donor();
         builder.warn_of_idle_rewrites();
 

@@ -10,7 +10,7 @@ use crate::values::Field;
 pub(crate) struct Logins {
     pub(crate) passwords: Option<Passwords>,
     pub(crate) service: Option<AuthService>,
-    /// The demand for all paths of its hosts, also those of other Ingresses.
+    /// The requirement for all paths of its hosts, also those of other Ingresses.
     pub(crate) clients: Option<ClientDemand>,
     /// Whether an allowed address, a password or the service's permission is enough alone.
     pub(crate) satisfies_any: bool,
@@ -81,7 +81,7 @@ pub(crate) enum UserFormat {
 #[derive(Debug, Clone)]
 pub(crate) struct ClientDemand {
     pub(crate) secret: Reference,
-    /// The demand without the Secret's contents; `None` if one of its annotations is not valid.
+    /// The requirement without the Secret's contents; `None` if one of its annotations is not valid.
     pub(crate) terms: Option<ClientCertificates>,
 }
 

@@ -55,7 +55,7 @@ impl<'a> Builder<'a> {
             Some(Ok(UpstreamTls { secret: Some(secret), verified_name: None, .. })) => {
                 location.secret(secret).is_ok_and(|secret| self.cluster.authorities(&secret).is_ok())
             }
-            // A demand for verification holds even if it cannot be met.
+            // A requirement to verify holds even if it cannot be met.
             Some(_) => true,
         };
         let with_paths = self.locations.iter().filter(|location| location.has_backend());

@@ -14,7 +14,7 @@ use crate::kubernetes::service::{PortRef, ServiceError};
 use crate::kubernetes::{Key, Pool, Source};
 use crate::rule::User;
 
-/// The demand for client certificates that the oldest Ingress with `auth-tls-secret` makes for its host.
+/// The requirement for client certificates that the oldest Ingress with `auth-tls-secret` makes for its host.
 pub(super) struct HostDemand {
     ingress: Key,
     /// `None` if it cannot be used, which closes the host.
@@ -22,18 +22,18 @@ pub(super) struct HostDemand {
 }
 
 impl<'a> Builder<'a> {
-    pub(super) fn host_demand(&mut self) -> Option<HostDemand> {
+    pub(super) fn host_requirement(&mut self) -> Option<HostDemand> {
         let mut named =
             self.locations.iter().filter(|location| location.path.host != ANY_HOST && location.has_backend());
         let oldest = named.find(|location| location.ingress.settings.logins.clients.is_some())?;
-        let clients = self.own_demand(oldest);
+        let clients = self.own_requirement(oldest);
         Some(HostDemand { ingress: oldest.object.key.clone(), clients: self.accept(oldest, clients).flatten() })
     }
 
     /// Adds the logins of a path to its rule. It returns `None` if any is refused, after reporting all.
     pub(super) fn add_logins(&mut self, main: &Location<'_>, route: &mut RouteRule) -> Option<()> {
         let logins = &main.ingress.settings.logins;
-        let fits_host = self.check_demand(main);
+        let fits_host = self.check_requirement(main);
         let fits_host = self.accept(main, fits_host);
 
         if main.path.is_challenge() {
@@ -66,18 +66,18 @@ impl<'a> Builder<'a> {
         fits_host
     }
 
-    /// The demand of a location's own Ingress, if it has one with valid annotations.
-    fn own_demand(&self, location: &Location<'_>) -> Result<Option<ClientCertificates>, Refusal> {
-        let Some(demand) = &location.ingress.settings.logins.clients else { return Ok(None) };
-        let secret = demand.secret.key(location.object.key)?;
+    /// The requirement of a location's own Ingress, if it has one with valid annotations.
+    fn own_requirement(&self, location: &Location<'_>) -> Result<Option<ClientCertificates>, Refusal> {
+        let Some(requirement) = &location.ingress.settings.logins.clients else { return Ok(None) };
+        let secret = requirement.secret.key(location.object.key)?;
         let ca = self.cluster.authorities(&secret)?;
         let crl = self.cluster.revocations(&secret)?;
-        Ok(demand.terms.clone().map(|terms| ClientCertificates { origin: secret.to_string(), ca, crl, ..terms }))
+        Ok(requirement.terms.clone().map(|terms| ClientCertificates { origin: secret.to_string(), ca, crl, ..terms }))
     }
 
-    /// Checks that the host's demand protects a path at least as its own Ingress asks.
-    fn check_demand(&self, main: &Location<'_>) -> Result<(), Refusal> {
-        let own = self.own_demand(main)?;
+    /// Checks that the host's requirement protects a path at least as its own Ingress asks.
+    fn check_requirement(&self, main: &Location<'_>) -> Result<(), Refusal> {
+        let own = self.own_requirement(main)?;
         let Some(HostDemand { ingress, clients }) = &self.demand else {
             return if own.is_some() { Err(Refusal::CertificatesWithoutHost) } else { Ok(()) };
         };
@@ -96,7 +96,7 @@ impl<'a> Builder<'a> {
 
     /// Warns if a path that is not redirected needs a client certificate.
     pub(super) fn warn_of_plain_http(&mut self, main: &Location<'_>) {
-        let clients = self.demand.as_ref().and_then(|demand| demand.clients.as_ref());
+        let clients = self.demand.as_ref().and_then(|requirement| requirement.clients.as_ref());
         if clients.is_some_and(ClientCertificates::is_required) && !main.path.is_challenge() {
             let consequence = "closes plain HTTP too, which ingress-nginx serves without a certificate";
             self.warn(main, Warning::Differs { name: "auth-tls-secret".to_owned(), consequence });
