@@ -116,14 +116,14 @@ impl Server {
     }
 
     /// Serves until it is halted, and then finishes the running requests. The socket stays open for the next backend.
-    pub(crate) async fn run<B: Backend>(self: Arc<Self>, backend: Arc<B>, halt: watch::Receiver<Halt>) {
+    pub(crate) async fn run<B: Backend>(self: Arc<Self>, backend: Arc<B>, shutdown: watch::Receiver<Halt>) {
         // Clients are told the process that last called `listen`, and the plugins look whether that is busy. It may be a predecessor.
         let _ = socket2::SockRef::from(&self.listener).listen(i32::MAX);
         let mut connections = tokio::task::JoinSet::new();
         let how = loop {
             let accepted = tokio::select! {
                 biased;
-                how = halted(&halt) => break how,
+                how = halted(&shutdown) => break how,
                 Some(_) = connections.join_next() => continue,
                 accepted = self.accept() => accepted,
             };
@@ -154,10 +154,10 @@ impl Server {
                     continue;
                 }
             };
-            let (server, backend, halt) = (Arc::clone(&self), Arc::clone(&backend), halt.clone());
+            let (server, backend, shutdown) = (Arc::clone(&self), Arc::clone(&backend), shutdown.clone());
             connections.spawn(async move {
                 let _slot = slot;
-                if let Err(error) = serve(&server, stream, &*backend, (caller, right), &halt).await {
+                if let Err(error) = serve(&server, stream, &*backend, (caller, right), &shutdown).await {
                     tracing::debug!(%error, "control connection ended");
                 }
             });
@@ -190,13 +190,13 @@ async fn serve<B: Backend>(
     mut stream: UnixStream,
     backend: &B,
     (caller, right): (Caller, Right),
-    halt: &watch::Receiver<Halt>,
+    shutdown: &watch::Receiver<Halt>,
 ) -> Result<(), FrameError> {
     loop {
         let mut header = [0; HEADER_BYTES];
         let have = tokio::select! {
             biased;
-            how = halted(halt) => {
+            how = halted(shutdown) => {
                 if how == Halt::Gently {
                     server.idle.lock().push(stream.into_std()?.into());
                 }
@@ -232,7 +232,7 @@ async fn serve<B: Backend>(
                 | Request::Mesh(MeshRequest::Tap { .. })
         ) {
             let answer = tokio::select! {
-                _ = halted(halt) => return Ok(()),
+                _ = halted(shutdown) => return Ok(()),
                 answer = backend.handle(caller, request) => answer,
             };
             let reply = answer.map_or_else(Reply::Error, |response| Reply::Ok(Box::new(response)));
@@ -247,7 +247,7 @@ async fn serve<B: Backend>(
         if request == Request::EventsFollow {
             let events = backend.events();
             return tokio::select! {
-                _ = halted(halt) => Ok(()),
+                _ = halted(shutdown) => Ok(()),
                 followed = follow(&mut stream, events) => followed,
             };
         }
@@ -260,7 +260,7 @@ async fn serve<B: Backend>(
                 }
             };
             return tokio::select! {
-                _ = halted(halt) => Ok(()),
+                _ = halted(shutdown) => Ok(()),
                 captured = capture(&mut stream, batches) => captured,
             };
         }
@@ -270,7 +270,7 @@ async fn serve<B: Backend>(
             let admission = tokio::select! {
                 biased;
                 admission = server.limits.admit_writer(caller.uid) => admission,
-                _ = halted(halt) => Err(too_many_writers()),
+                _ = halted(shutdown) => Err(too_many_writers()),
             };
             match admission {
                 Ok(granted) => permit = Some(granted),

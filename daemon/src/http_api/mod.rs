@@ -101,7 +101,7 @@ struct HttpState {
     rendered: Rendered,
     warmed_up: watch::Sender<bool>,
     /// A halt ends blocking queries and event streams early.
-    halt: watch::Receiver<Halt>,
+    shutdown: watch::Receiver<Halt>,
 }
 
 /// The slot of one blocking query or event stream.
@@ -118,9 +118,9 @@ impl Drop for WaitSlot {
 }
 
 impl HttpState {
-    fn new(parts: Arc<HttpParts>, wait_slots: usize, halt: watch::Receiver<Halt>) -> Self {
+    fn new(parts: Arc<HttpParts>, wait_slots: usize, shutdown: watch::Receiver<Halt>) -> Self {
         Self {
-            halt,
+            shutdown,
             parts,
             waiters: Waiters::default(),
             wait_slots: Arc::new(Semaphore::new(wait_slots)),
@@ -165,7 +165,7 @@ impl HttpState {
     async fn unless_halted<T>(&self, waited: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             outcome = waited => Some(outcome),
-            _ = halted(&self.halt) => None,
+            _ = halted(&self.shutdown) => None,
         }
     }
 }
@@ -178,7 +178,7 @@ pub(crate) fn start(
     parts: &Arc<HttpParts>,
     address: SocketAddr,
     descriptors: &Descriptors,
-    halt: watch::Receiver<Halt>,
+    shutdown: watch::Receiver<Halt>,
 ) -> Result<(Vec<OwnServer>, JoinHandle<()>), Problem> {
     let problem = |error: std::io::Error| Problem {
         code: ProblemCode::HttpListen.into(),
@@ -198,7 +198,7 @@ pub(crate) fn start(
     let parts = Arc::clone(parts);
     let body = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let serve = |runtime: tokio::runtime::Runtime| runtime.block_on(serve(sockets, parts, MAX_WAITING, halt));
+        let serve = |runtime: tokio::runtime::Runtime| runtime.block_on(serve(sockets, parts, MAX_WAITING, shutdown));
         if let Err(error) = runtime.and_then(serve) {
             tracing::error!(cause = %error, "the HTTP server ended; services are not served by it until a restart");
         }
@@ -269,9 +269,9 @@ async fn serve(
     sockets: Sockets,
     parts: Arc<HttpParts>,
     wait_slots: usize,
-    halt: watch::Receiver<Halt>,
+    shutdown: watch::Receiver<Halt>,
 ) -> std::io::Result<()> {
-    let http = Arc::new(HttpState::new(parts, wait_slots, halt.clone()));
+    let http = Arc::new(HttpState::new(parts, wait_slots, shutdown.clone()));
     let parts = Arc::clone(&http.parts);
     let router = Router::new()
         .merge(consul::routes())
@@ -290,7 +290,7 @@ async fn serve(
         let limits =
             if matches!(http_listener, HttpListener::Loopback(..)) { Limits::default() } else { Limits::few() };
         let server = server::Server { http_listener, limits, metrics: Arc::clone(&parts.http_metrics) };
-        running.spawn(server.run(router, halt.clone()));
+        running.spawn(server.run(router, shutdown.clone()));
     }
     let notifying = async {
         tokio::join!(http.poll_warm_up(), http.waiters.run(&parts.service_state.catalogue));

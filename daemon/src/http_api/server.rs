@@ -114,15 +114,15 @@ pub(super) struct Server {
 
 impl Server {
     /// Serves until it is halted. Connections that are left then end with the runtime.
-    pub(super) async fn run(self, router: Router, halt: watch::Receiver<Halt>) -> std::io::Result<()> {
+    pub(super) async fn run(self, router: Router, shutdown: watch::Receiver<Halt>) -> std::io::Result<()> {
         let permits = Arc::new(Semaphore::new(self.limits.connections));
         let metrics = Arc::clone(&self.metrics);
-        let watched = halt.clone();
+        let watched = shutdown.clone();
         let router = router.layer(middleware::from_fn(move |request, next: Next| {
-            let (metrics, halt) = (Arc::clone(&metrics), watched.clone());
+            let (metrics, shutdown) = (Arc::clone(&metrics), watched.clone());
             async move {
                 let mut response: Response = next.run(request).await;
-                if *halt.borrow() != Halt::Not {
+                if *shutdown.borrow() != Halt::Not {
                     response.headers_mut().insert(header::CONNECTION, header::HeaderValue::from_static("close"));
                 }
                 metrics.count(response.status());
@@ -132,7 +132,7 @@ impl Server {
         loop {
             let accepted = tokio::select! {
                 biased;
-                how = halted(&halt) => {
+                how = halted(&shutdown) => {
                     if how == Halt::Gently {
                         let all = permits.acquire_many(self.limits.connections as u32);
                         let _ = tokio::time::timeout(FINISHED_WITHIN, all).await;
@@ -143,14 +143,14 @@ impl Server {
             };
             match accepted {
                 Ok((permit, (stream, client, slot))) => {
-                    let (router, limits, halt) = (router.clone(), self.limits, halt.clone());
+                    let (router, limits, shutdown) = (router.clone(), self.limits, shutdown.clone());
                     tokio::spawn(async move {
                         match stream {
                             Stream::Tcp(stream) => {
                                 listener::limit(&stream, limits.answer);
-                                connection(stream, client, router, limits, &halt).await;
+                                connection(stream, client, router, limits, &shutdown).await;
                             }
-                            Stream::Unix(stream) => connection(stream, client, router, limits, &halt).await,
+                            Stream::Unix(stream) => connection(stream, client, router, limits, &shutdown).await,
                         }
                         drop((permit, slot));
                     });
@@ -177,7 +177,7 @@ async fn connection<S: AsyncRead + AsyncWrite + Unpin>(
     client: Client,
     router: Router,
     limits: Limits,
-    halt: &watch::Receiver<Halt>,
+    shutdown: &watch::Receiver<Halt>,
 ) {
     let (client, router) = (Arc::new(client), TowerToHyperService::new(router));
     let service = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
@@ -192,7 +192,7 @@ async fn connection<S: AsyncRead + AsyncWrite + Unpin>(
         .serve_connection(TokioIo::new(Timely::new(stream, limits.answer)), service);
     let mut served = std::pin::pin!(served);
     let is_over = async {
-        halted(halt).await;
+        halted(shutdown).await;
         tokio::time::sleep(LAST_REQUEST_WITHIN).await;
     };
     let outcome = tokio::select! {

@@ -59,20 +59,20 @@ pub(super) struct Running {
 
 /// The DNS server.
 struct Names {
-    halt: watch::Sender<Halt>,
+    shutdown: watch::Sender<Halt>,
     thread: Option<JoinHandle<()>>,
     servers: Vec<OwnServer>,
 }
 
 /// The thread of the streams.
 struct Streams {
-    halt: watch::Sender<Halt>,
+    shutdown: watch::Sender<Halt>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Streams {
     fn start(parts: &Parts, descriptors: &Descriptors) -> Self {
-        let ((halt, halted), config) = (watch::channel(Halt::Not), parts.settings.config.load());
+        let ((shutdown, halted), config) = (watch::channel(Halt::Not), parts.settings.config.load());
         let listener = streams::open_listener(&config, descriptors).unwrap_or_else(|problem| {
             parts.problem_board.not_started(Reporter::Streams, problem);
             None
@@ -80,18 +80,18 @@ impl Streams {
         let board = Arc::clone(&parts.gossip_view.streams);
         let thread = streams::start(board, (parts.host_info.id, &config), listener, halted);
         let failed = |error: &_| tracing::error!(cause = %error, "nothing can be carried over TCP");
-        Self { halt, thread: thread.inspect_err(failed).ok() }
+        Self { shutdown, thread: thread.inspect_err(failed).ok() }
     }
 
     async fn stop(self) {
-        self.halt.send_replace(Halt::AtOnce);
+        self.shutdown.send_replace(Halt::AtOnce);
         join(self.thread).await;
     }
 }
 
 struct Writers {
     stop: watch::Sender<bool>,
-    halt: watch::Sender<Halt>,
+    shutdown: watch::Sender<Halt>,
     api: task::JoinHandle<()>,
     http: Option<JoinHandle<()>>,
     issuer: task::JoinHandle<Option<IssuerTask>>,
@@ -115,10 +115,11 @@ impl Running {
         (driver, threads): (Driver, Threads),
         inputs: WriterInputs,
     ) -> Self {
-        let ((stop_driver, stopped), (halt, halted)) = (watch::channel(false), watch::channel(Halt::Not));
+        let ((stop_driver, stopped), (shutdown, halted)) = (watch::channel(false), watch::channel(Halt::Not));
         let driver = tokio::spawn(driver.run(stopped));
         let mut servers = Vec::new();
-        let names = Names { thread: serve_names(&parts, &process.descriptors, halted, &mut servers), halt, servers };
+        let names =
+            Names { thread: serve_names(&parts, &process.descriptors, halted, &mut servers), shutdown, servers };
         let streams = Streams::start(&parts, &process.descriptors);
         Self {
             parts,
@@ -141,7 +142,7 @@ impl Running {
     /// Starts the writers, and lets the plumbing change the host. A server that cannot start becomes a problem.
     pub(super) async fn start_writers(&mut self, process: &Process) {
         let (parts, inputs, descriptors) = (&*self.parts, &mut self.inputs, &*process.descriptors);
-        let ((stop, stopped), (halt, halted)) = (watch::channel(false), watch::channel(Halt::Not));
+        let ((stop, stopped), (shutdown, halted)) = (watch::channel(false), watch::channel(Halt::Not));
         let (backend, directory) = (&inputs.backend, process.store.directory());
         self.threads.start_saving(parts);
         let (mut issuer, issuer_stopped) = (inputs.issuer.take(), stopped.clone());
@@ -234,13 +235,13 @@ impl Running {
             settings: parts.settings.clone(),
         });
         others.push(tokio::spawn(services::checks::run(check_parts, inputs.service_flows.clone(), stopped)));
-        self.writers = Some(Writers { stop, halt, api, http, issuer, others });
+        self.writers = Some(Writers { stop, shutdown, api, http, issuer, others });
     }
 
     /// Stops the writers, and waits until they have saved their state. At a gentle halt the requests under way are finished first.
     pub(super) async fn stop_writers(&mut self, how: Halt) {
-        let Some(Writers { stop, halt, api, http, issuer, others }) = self.writers.take() else { return };
-        halt.send_replace(how);
+        let Some(Writers { stop, shutdown, api, http, issuer, others }) = self.writers.take() else { return };
+        shutdown.send_replace(how);
         if how == Halt::AtOnce {
             stop.send_replace(true);
         }
@@ -267,7 +268,7 @@ impl Running {
         if let Some(driver) = self.stop_driver().await {
             farewell(driver);
         }
-        self.names.halt.send_replace(Halt::AtOnce);
+        self.names.shutdown.send_replace(Halt::AtOnce);
         self.stop_writers(how).await;
         join(self.names.thread).await;
         self.streams.stop().await;
@@ -278,7 +279,7 @@ impl Running {
     pub(super) async fn retire(mut self) -> Remains {
         let neighbours = self.stop_driver().await.and_then(Driver::step_aside);
         self.parts.packet_path.offloader.get().inspect(|fast_path| fast_path.stop());
-        self.streams.halt.send_replace(Halt::Gently);
+        self.streams.shutdown.send_replace(Halt::Gently);
         Remains { parts: self.parts, threads: self.threads, names: self.names, streams: self.streams, neighbours }
     }
 }
@@ -286,7 +287,7 @@ impl Running {
 impl Remains {
     /// Leaves new DNS queries and ARP requests to the successor.
     pub(super) fn stop_answering(&mut self) {
-        self.names.halt.send_replace(Halt::Gently);
+        self.names.shutdown.send_replace(Halt::Gently);
         self.neighbours = None;
     }
 
@@ -326,7 +327,7 @@ fn uapi(parts: &Parts, descriptors: &Descriptors) -> Option<crate::uapi::Server>
 fn serve_names(
     parts: &Parts,
     descriptors: &Descriptors,
-    halt: watch::Receiver<Halt>,
+    shutdown: watch::Receiver<Halt>,
     asked: &mut Vec<OwnServer>,
 ) -> Option<JoinHandle<()>> {
     if !parts.settings.config.load().dns.enabled {
@@ -344,7 +345,7 @@ fn serve_names(
             plumbing: parts.plumbing.clone(),
         },
     };
-    match names::start(name_parts, &parts.settings.config.load(), descriptors, halt) {
+    match names::start(name_parts, &parts.settings.config.load(), descriptors, shutdown) {
         Ok((servers, thread)) => {
             let _ = parts.name_state.served_at.set(servers.iter().map(|server| server.address.ip()).collect());
             asked.extend(servers);
@@ -367,7 +368,7 @@ fn serve_names(
 fn serve_http(
     parts: &Parts,
     (backend, descriptors): (&Arc<Api>, &Descriptors),
-    halt: watch::Receiver<Halt>,
+    shutdown: watch::Receiver<Halt>,
     asked: &mut Vec<OwnServer>,
 ) -> Option<JoinHandle<()>> {
     let address = parts.settings.config.load().services.http?;
@@ -385,7 +386,7 @@ fn serve_http(
         service_requests: Arc::clone(&backend.service_requests),
         metrics_page: Arc::clone(&backend.metrics_page),
     });
-    match http_api::start(&http_parts, address, descriptors, halt) {
+    match http_api::start(&http_parts, address, descriptors, shutdown) {
         Ok((servers, thread)) => {
             asked.extend(servers);
             Some(thread)

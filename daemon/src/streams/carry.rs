@@ -42,7 +42,7 @@ pub(super) struct Local {
     pub(super) port: u16,
     pub(super) mark: u32,
     pub(super) board: Arc<StreamBoard>,
-    pub(super) halt: watch::Receiver<Halt>,
+    pub(super) shutdown: watch::Receiver<Halt>,
 }
 
 /// This host's end of a stream.
@@ -131,9 +131,9 @@ async fn send<T>(
                 }
                 Message::Ping(Default::default())
             }
-            halt = halted(&local.halt), if may_move => {
+            shutdown = halted(&local.shutdown), if may_move => {
                 may_move = false;
-                if halt == Halt::Gently { Message::text(MOVE) } else { continue }
+                if shutdown == Halt::Gently { Message::text(MOVE) } else { continue }
             }
         };
         let waiting = std::iter::from_fn(|| udp.try_recv(&mut buffer).ok().map(|len| buffer[..len].to_vec()));

@@ -46,7 +46,7 @@ pub(super) async fn keep_streams(local: Arc<Local>) {
             kept.entry(key).or_insert_with(|| tokio::spawn(keep_stream(key, Arc::clone(&local))));
         }
         tokio::select! {
-            _ = halted(&local.halt) => return,
+            _ = halted(&local.shutdown) => return,
             _ = orders.changed() => {}
         }
     }
@@ -57,7 +57,7 @@ async fn keep_stream(desired: Key, local: Arc<Local>) {
     let (mut streams, mut pause) = (JoinSet::new(), PAUSE.0);
     loop {
         let orders = local.board.orders.borrow().clone();
-        let is_retired = *local.halt.borrow() != Halt::Not;
+        let is_retired = *local.shutdown.borrow() != Halt::Not;
         let Some(target) = orders.targets.iter().find(|it| key(it) == desired && !is_retired) else { break };
         let proxies = orders.proxy.iter().map(Some).chain([None]);
         let attempts: Vec<_> = proxies.flat_map(|proxy| target.addresses.iter().map(move |to| (proxy, *to))).collect();

@@ -38,7 +38,7 @@ pub(super) async fn accept(listener: std::net::TcpListener, local: Arc<Local>) {
     loop {
         let accepted = tokio::select! {
             biased;
-            _ = halted(&local.halt) => return,
+            _ = halted(&local.shutdown) => return,
             accepted = listener.accept() => accepted,
         };
         let Ok((tcp, from)) = accepted else {

@@ -66,15 +66,15 @@ pub(crate) fn start(
     board: Arc<StreamBoard>,
     (host, config): (HostId, &Config),
     listener: Option<TcpListener>,
-    mut halt: watch::Receiver<Halt>,
+    mut shutdown: watch::Receiver<Halt>,
 ) -> io::Result<JoinHandle<()>> {
     let (port, mark) = (config.overlay.listen_port, config.plumbing.mark_socket);
-    let local = Arc::new(Local { host, port, mark, board, halt: halt.clone() });
+    let local = Arc::new(Local { host, port, mark, board, shutdown: shutdown.clone() });
     let run = async move {
         tokio::spawn(dial::keep_streams(Arc::clone(&local)));
         listener.map(|listener| tokio::spawn(listen::accept(listener, Arc::clone(&local))));
         // A sender that is gone means the same.
-        let _ = halt.wait_for(|halt| *halt == Halt::AtOnce).await;
+        let _ = shutdown.wait_for(|shutdown| *shutdown == Halt::AtOnce).await;
         if local.board.count() > 0 {
             tokio::time::sleep(FAREWELL).await;
         }

@@ -78,7 +78,7 @@ pub(crate) fn start(
     parts: NameParts,
     config: &Config,
     descriptors: &Descriptors,
-    halt: watch::Receiver<Halt>,
+    shutdown: watch::Receiver<Halt>,
 ) -> std::io::Result<(Vec<OwnServer>, JoinHandle<()>)> {
     let mut sockets = sockets::Sockets::bind(&parts.addresses, descriptors)?;
     // Queries are redirected only to the overlay sockets, so list them before adding Consul's.
@@ -92,8 +92,9 @@ pub(crate) fn start(
     let body = move || {
         let local = tokio::task::LocalSet::new();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let serve =
-            |runtime: tokio::runtime::Runtime| runtime.block_on(local.run_until(server::serve(sockets, parts, halt)));
+        let serve = |runtime: tokio::runtime::Runtime| {
+            runtime.block_on(local.run_until(server::serve(sockets, parts, shutdown)))
+        };
         if let Err(error) = runtime.and_then(serve) {
             tracing::error!(cause = %error, "the DNS server stopped; queries are not answered until a restart");
         }

@@ -64,7 +64,7 @@ impl Beginnings {
 }
 
 /// Serves until it is halted.
-pub(super) async fn serve(sockets: Sockets, parts: NameParts, halt: watch::Receiver<Halt>) -> io::Result<()> {
+pub(super) async fn serve(sockets: Sockets, parts: NameParts, shutdown: watch::Receiver<Halt>) -> io::Result<()> {
     let state = Rc::new(State {
         outside: Outside::new(parts.clone()),
         parts,
@@ -84,7 +84,7 @@ pub(super) async fn serve(sockets: Sockets, parts: NameParts, halt: watch::Recei
         }
         readers.spawn_local(accept(Rc::clone(&state), TcpListener::from_std(listeners.listener)?));
     }
-    if halted(&halt).await == Halt::Gently {
+    if halted(&shutdown).await == Halt::Gently {
         readers.shutdown().await;
         // Every query and connection that is under way holds the state.
         let deadline = Instant::now() + PARTIAL;
