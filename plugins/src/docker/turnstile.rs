@@ -27,9 +27,9 @@ use super::dockerd::Dockerd;
 use queue::{ANY_NETWORK, Queue, includes};
 
 /// The longest wait for a container that has passed the barrier, while dockerd makes no call.
-const PASS_TIMEOUT: Duration = Duration::from_secs(10);
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The limit while it does. On a busy machine, the container waits for the one before it to be attached.
-const LONGEST_PASS: Duration = Duration::from_secs(600);
+const LONGEST_PERMIT: Duration = Duration::from_secs(600);
 /// How long to wait for dockerd to unlock a container before the queue is looked at again.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 
@@ -180,7 +180,7 @@ impl Turnstile {
 
         let answered = answer();
         let mut inner = self.inner.lock();
-        inner.renew_passes();
+        inner.renew_permits();
         inner.calls -= 1;
         inner.busy_since = inner.busy_since.filter(|_| inner.calls > 0);
         answered
@@ -253,13 +253,13 @@ impl Turnstile {
             let began = Instant::now();
             let probes: Vec<_> = obstacles.iter().map(|(container, _)| dockerd.probe(container)).collect();
             let mut has_ended = false;
-            for (probe, (container, pass)) in probes.into_iter().zip(&obstacles) {
+            for (probe, (container, permit)) in probes.into_iter().zip(&obstacles) {
                 let is_free =
                     probe.map(|probe| probe.is_answered_within(PROBE_TIMEOUT.saturating_sub(began.elapsed())));
                 let mut inner = self.inner.lock();
                 // A dockerd that cannot be asked is starting or stopping. If it is stopping, it starts no containers.
                 if is_free.unwrap_or(inner.phase != Phase::Starting) {
-                    inner.queue.end(container, *pass);
+                    inner.queue.end(container, *permit);
                     self.admit(&mut inner);
                     has_ended = true;
                 }
@@ -271,7 +271,7 @@ impl Turnstile {
     }
 
     fn admit(&self, inner: &mut Inner) {
-        inner.renew_passes();
+        inner.renew_permits();
         inner.queue.admit(Instant::now()).iter().for_each(|event| self.allow(event));
         if inner.queue.has_waiting() {
             self.has_waiting.notify_one();
@@ -287,7 +287,7 @@ impl Turnstile {
 }
 
 impl Inner {
-    fn renew_passes(&mut self) {
+    fn renew_permits(&mut self) {
         if let Some(since) = self.busy_since {
             self.queue.renew(since, Instant::now());
         }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use super::{LONGEST_PASS, PASS_TIMEOUT};
+use super::{LONGEST_PERMIT, PERMIT_TIMEOUT};
 
 /// Stands for all networks, among those of a container that is not known yet. No id looks like it.
 pub(super) const ANY_NETWORK: &str = "*";
@@ -17,7 +17,7 @@ pub(super) fn includes(networks: &BTreeSet<String>, network: &str) -> bool {
 #[derive(Debug)]
 pub(super) struct Queue<T> {
     waiting: Vec<Waiting<T>>,
-    passes: BTreeMap<String, Pass>,
+    permits: BTreeMap<String, Pass>,
     last_number: u64,
 }
 
@@ -31,7 +31,7 @@ struct Waiting<T> {
 
 #[derive(Debug)]
 struct Pass {
-    /// Tells this pass from a later one of the same container.
+    /// Tells this permit from a later one of the same container.
     number: u64,
     /// The networks in which the container has yet to be served.
     networks: BTreeSet<String>,
@@ -42,69 +42,74 @@ struct Pass {
 
 impl<T> Default for Queue<T> {
     fn default() -> Self {
-        Self { waiting: Vec::new(), passes: BTreeMap::new(), last_number: 0 }
+        Self { waiting: Vec::new(), permits: BTreeMap::new(), last_number: 0 }
     }
 }
 
 impl<T> Queue<T> {
-    /// Adds a container that has reached the barrier. dockerd does one thing at a time with it, so an earlier pass is over.
+    /// Adds a container that has reached the barrier. dockerd does one thing at a time with it, so an earlier permit is over.
     pub(super) fn arrive(&mut self, container: String, networks: BTreeSet<String>, call: T, now: Instant) {
-        self.passes.remove(&container);
+        self.permits.remove(&container);
         self.waiting.push(Waiting { container, networks, call, since: now });
     }
 
-    /// Gives a pass to each container that may go on, and returns their calls.
+    /// Gives a permit to each container that may go on, and returns their calls.
     pub(super) fn admit(&mut self, now: Instant) -> Vec<T> {
         let mut calls = Vec::new();
         for waiting in std::mem::take(&mut self.waiting) {
-            let blocks = |pass: &Pass| pass.holds_up(&waiting.networks, now);
-            if self.passes.values().any(blocks) {
+            let blocks = |permit: &Pass| permit.holds_up(&waiting.networks, now);
+            if self.permits.values().any(blocks) {
                 self.waiting.push(waiting);
                 continue;
             }
             self.last_number += 1;
             // Whoever has waited in vain is overdue at once, or a row of such waits would add up.
-            let awaited = self.passes.values().find(|pass| pass.holds_up(&waiting.networks, waiting.since));
+            let awaited = self.permits.values().find(|permit| permit.holds_up(&waiting.networks, waiting.since));
             let since = awaited.map_or(now, |overdue| overdue.since);
-            let pass = Pass { number: self.last_number, networks: waiting.networks, since, granted: since };
-            self.passes.insert(waiting.container, pass);
+            let permit = Pass { number: self.last_number, networks: waiting.networks, since, granted: since };
+            self.permits.insert(waiting.container, permit);
             calls.push(waiting.call);
         }
         calls
     }
 
-    /// Starts the timeouts of the passes again, except for those that had run out by `busy_since`.
+    /// Starts the timeouts of the permits again, except for those that had run out by `busy_since`.
     pub(super) fn renew(&mut self, busy_since: Instant, now: Instant) {
-        let is_valid = |pass: &&mut Pass| busy_since < pass.since + PASS_TIMEOUT && now < pass.granted + LONGEST_PASS;
-        self.passes.values_mut().filter(is_valid).for_each(|pass| pass.since = now);
+        let is_valid =
+            |permit: &&mut Pass| busy_since < permit.since + PERMIT_TIMEOUT && now < permit.granted + LONGEST_PERMIT;
+        self.permits.values_mut().filter(is_valid).for_each(|permit| permit.since = now);
     }
 
     pub(super) fn has_waiting(&self) -> bool {
         !self.waiting.is_empty()
     }
 
-    /// The containers that others wait for, each with the number of its pass.
+    /// The containers that others wait for, each with the number of its permit.
     pub(super) fn obstacles(&self, now: Instant) -> Vec<(String, u64)> {
-        let is_awaited = |pass: &Pass| self.waiting.iter().any(|waiting| pass.holds_up(&waiting.networks, now));
-        self.passes.iter().filter(|(_, pass)| is_awaited(pass)).map(|(id, pass)| (id.clone(), pass.number)).collect()
+        let is_awaited = |permit: &Pass| self.waiting.iter().any(|waiting| permit.holds_up(&waiting.networks, now));
+        self.permits
+            .iter()
+            .filter(|(_, permit)| is_awaited(permit))
+            .map(|(id, permit)| (id.clone(), permit.number))
+            .collect()
     }
 
     /// Whether a container may be asking for an address in a network. An overdue one still counts, because it may just be slow.
     pub(super) fn has_passed(&self, container: &str, network: &str) -> bool {
-        self.passes.get(container).is_some_and(|pass| includes(&pass.networks, network))
+        self.permits.get(container).is_some_and(|permit| includes(&permit.networks, network))
     }
 
     pub(super) fn served(&mut self, container: &str, network: &str) {
-        if let Some(pass) = self.passes.get_mut(container) {
-            pass.networks.remove(network);
+        if let Some(permit) = self.permits.get_mut(container) {
+            permit.networks.remove(network);
         }
-        self.passes.retain(|_, pass| !pass.networks.is_empty());
+        self.permits.retain(|_, permit| !permit.networks.is_empty());
     }
 
     /// Gives a container its networks, if they were not known when it arrived.
     pub(super) fn narrow(&mut self, container: &str, networks: &BTreeSet<String>) {
         let waiting = self.waiting.iter_mut().filter(|waiting| waiting.container == container);
-        let passed = self.passes.get_mut(container).map(|pass| &mut pass.networks);
+        let passed = self.permits.get_mut(container).map(|permit| &mut permit.networks);
         for known in waiting.map(|waiting| &mut waiting.networks).chain(passed) {
             if known.contains(ANY_NETWORK) {
                 known.clone_from(networks);
@@ -112,27 +117,27 @@ impl<T> Queue<T> {
         }
     }
 
-    /// Ends a pass, unless the container has a newer one.
+    /// Ends a permit, unless the container has a newer one.
     pub(super) fn end(&mut self, container: &str, number: u64) {
-        self.passes.retain(|id, pass| id != container || pass.number != number);
+        self.permits.retain(|id, permit| id != container || permit.number != number);
     }
 
-    /// Ends all passes, and returns the calls of all who wait.
+    /// Ends all permits, and returns the calls of all who wait.
     pub(super) fn clear(&mut self) -> Vec<T> {
-        self.passes.clear();
+        self.permits.clear();
         self.waiting.drain(..).map(|waiting| waiting.call).collect()
     }
 
-    /// Ends the passes of the containers that `is_over` chooses.
+    /// Ends the permits of the containers that `is_over` chooses.
     pub(super) fn end_where(&mut self, is_over: impl Fn(&str) -> bool) {
-        self.passes.retain(|id, _| !is_over(id));
+        self.permits.retain(|id, _| !is_over(id));
     }
 }
 
 impl Pass {
     fn holds_up(&self, networks: &BTreeSet<String>, now: Instant) -> bool {
         let is_rival = networks.iter().any(|network| network == ANY_NETWORK || includes(&self.networks, network));
-        is_rival && !self.networks.is_empty() && now < self.since + PASS_TIMEOUT
+        is_rival && !self.networks.is_empty() && now < self.since + PERMIT_TIMEOUT
     }
 }
 
@@ -203,11 +208,11 @@ mod tests {
         let began = Instant::now();
         let mut queue = queue(began, &[("slow", &["net"]), ("next", &["net"])]);
         queue.admit(began);
-        let released = (1..200).map(|step| began + PASS_TIMEOUT / 2 * step).find(|now| {
+        let released = (1..200).map(|step| began + PERMIT_TIMEOUT / 2 * step).find(|now| {
             queue.renew(began, *now);
             !queue.admit(*now).is_empty()
         });
-        assert_eq!(released, Some(began + LONGEST_PASS + PASS_TIMEOUT / 2));
+        assert_eq!(released, Some(began + LONGEST_PERMIT + PERMIT_TIMEOUT / 2));
     }
 
     #[test]
@@ -215,7 +220,7 @@ mod tests {
         let now = Instant::now();
         let mut queue = queue(now, &[("slow", &["net"]), ("next", &["net"]), ("last", &["net"])]);
         assert_eq!(queue.admit(now), ["slow"]);
-        assert_eq!(queue.admit(now + PASS_TIMEOUT), ["next", "last"]);
+        assert_eq!(queue.admit(now + PERMIT_TIMEOUT), ["next", "last"]);
         assert!(queue.has_passed("slow", "net"));
     }
 }
