@@ -573,8 +573,8 @@ fn limit<R: Recorder>(recorder: &mut R, input: &Input<'_>, path: &Path) -> Resul
     let load = Load::of(headers, segments);
     let checked =
         tables.rates.check((headers.src, headers.dst), peers(tables, headers, origin, path), load, R::IS_REAL, now);
-    checked.map_err(|(reason, place)| {
-        recorder.note(|notes| notes.limit = Some(place));
+    checked.map_err(|(reason, index)| {
+        recorder.note(|notes| notes.limit = Some(index));
         reason
     })
 }

@@ -169,8 +169,8 @@ pub(crate) fn describe_domains(tables: &Tables, tuple: &Tuple) -> String {
 #[must_use]
 pub fn describe_policy(tables: &Tables, tuple: &Tuple, by: DecidedBy) -> String {
     let is_allowing =
-        |place: u32| tables.policy.rules().get(place as usize).is_some_and(|it| it.action == Action::Allow);
-    let may_be_refusal = !matches!(by, DecidedBy::Rule(place) if is_allowing(place));
+        |index: u32| tables.policy.rules().get(index as usize).is_some_and(|it| it.action == Action::Allow);
+    let may_be_refusal = !matches!(by, DecidedBy::Rule(index) if is_allowing(index));
     let expiry = (may_be_refusal && tables.policy.has_domain_rules()).then(|| describe_expiry(tables, tuple));
     describe_decider(tables, tuple, by) + &expiry.flatten().unwrap_or_default()
 }
@@ -178,20 +178,20 @@ pub fn describe_policy(tables: &Tables, tuple: &Tuple, by: DecidedBy) -> String 
 /// Says that a flow is refused only because the answer for its destination has expired.
 fn describe_expiry(tables: &Tables, tuple: &Tuple) -> Option<String> {
     let (ends, labels) = tables.ends_of(tuple);
-    let place = tables.policy.expired_rule(tuple, ends, labels)?;
+    let index = tables.policy.expired_rule(tuple, ends, labels)?;
     let name = tables.policy.learned_about(tuple.src, tuple.dst).asked.into_iter().next()?;
-    let next = match tables.policy.rules().get(place as usize)?.options.renew {
+    let next = match tables.policy.rules().get(index as usize)?.options.renew {
         true => "it is renewed only while DNS still gives this address",
         false => "add `renew` to that rule for a client that looks it up only once",
     };
-    Some(format!("; rule {} allows {name}, but its answer has expired: {next}", place + 1))
+    Some(format!("; rule {} allows {name}, but its answer has expired: {next}", index + 1))
 }
 
 fn describe_decider(tables: &Tables, tuple: &Tuple, by: DecidedBy) -> String {
     match by {
-        DecidedBy::Rule(place) => match tables.policy.rules().get(place as usize) {
-            Some(rule) => format!("rule {}: {rule}", place + 1),
-            None => format!("rule {}", place + 1),
+        DecidedBy::Rule(index) => match tables.policy.rules().get(index as usize) {
+            Some(rule) => format!("rule {}: {rule}", index + 1),
+            None => format!("rule {}", index + 1),
         },
         DecidedBy::Default(reason @ (DefaultReason::Hosts | DefaultReason::Node | DefaultReason::Internal)) => {
             reason.to_string()
@@ -249,8 +249,8 @@ fn describe_size(tuple: &Tuple, notes: &Notes, verdict: Verdict) -> Option<Strin
 
 fn describe_rate(tables: &Tables, notes: &Notes, outcome: Outcome) -> Option<String> {
     match (outcome.reason(), notes.limit) {
-        (Some(reason), Some(place)) => {
-            let name = tables.rates.limits().get(place as usize).map_or("", |limit| limit.name());
+        (Some(reason), Some(index)) => {
+            let name = tables.rates.limits().get(index as usize).map_or("", |limit| limit.name());
             Some(format!("over the limit of {name} right now ({reason})"))
         }
         _ => Some("within the limits that are set right now".to_owned()),

@@ -132,9 +132,9 @@ fn trace_equals_reality_on_ten_thousand_random_packets() {
             world.tables.rates = limited(&world);
         }
         let mut last: Option<Vec<u8>> = None;
-        for place in 0..PACKETS {
+        for index in 0..PACKETS {
             world.now += Duration::from_millis(u64::from(
-                dice.of(&[1u32, 5, 20, 100, 40_000][..if place % 200 == 0 { 5 } else { 4 }]),
+                dice.of(&[1u32, 5, 20, 100, 40_000][..if index % 200 == 0 { 5 } else { 4 }]),
             ));
             if dice.below(60) == 0 {
                 world.set_policy(&dice.rules());
@@ -144,7 +144,7 @@ fn trace_equals_reality_on_ten_thousand_random_packets() {
             let mut packet = dice.packet(origin, last.as_deref());
             if dice.below(4) == 0 && seed % 3 == 0 {
                 // Many flows of one source.
-                let port = 2000 + place as u16;
+                let port = 2000 + index as u16;
                 packet = udp("10.42.1.5", port, "10.42.2.5", 53, 0);
             }
             let Ok(headers) = Headers::parse(&packet) else { continue };
@@ -160,9 +160,9 @@ fn trace_equals_reality_on_ten_thousand_random_packets() {
             assert_eq!(world.flows(), flows, "a rehearsal leaves the flows alone");
             assert_eq!(*world.engine.counters(), counters);
 
-            let context = format!("seed {seed}, packet {place}: {origin:?} {headers:?}, {dry_run:?}");
+            let context = format!("seed {seed}, packet {index}: {origin:?} {headers:?}, {dry_run:?}");
             // Deciding with and without notes must agree, so alternate between them.
-            let verdict = match (place % 3, origin) {
+            let verdict = match (index % 3, origin) {
                 (0, _) => {
                     let (verdict, notes) =
                         world.engine.explained(&world.tables, &query, &mut packet, world.now, &mut world.reply);

@@ -26,7 +26,7 @@ pub struct HostRecording {
 impl HostRecording {
     /// Each flow with its two ends.
     pub(super) fn flows(&self) -> impl Iterator<Item = (&RecordedFlow, [&RecordedEnd; 2])> {
-        let end = |place: u32| self.recorded.ends.get(place as usize);
+        let end = |index: u32| self.recorded.ends.get(index as usize);
         self.recorded.flows.iter().filter_map(move |flow| Some((flow, [end(flow.from)?, end(flow.to)?])))
     }
 }

@@ -139,14 +139,14 @@ fn recording(open: &World, tuple: &Tuple) -> [HostRecording; 1] {
 
 proptest! {
     #[test]
-    fn stricter_policy_permits_no_packet_and_no_query(before in policy(), added in rule(), place: Index) {
+    fn stricter_policy_permits_no_packet_and_no_query(before in policy(), added in rule(), index: Index) {
         let mut after = before.clone();
         let allows = Vec::from_iter((0..before.rules.len()).filter(|it| before.rules[*it].action == Action::Allow));
         let removed = match added.action {
             Action::Allow if allows.is_empty() => return Ok(()),
-            Action::Allow => Some(after.rules.remove(*place.get(&allows))),
+            Action::Allow => Some(after.rules.remove(*index.get(&allows))),
             _ => {
-                after.rules.insert(place.index(before.rules.len() + 1), added);
+                after.rules.insert(index.index(before.rules.len() + 1), added);
                 None
             }
         };

@@ -241,12 +241,12 @@ impl Recording {
     fn insert(&mut self, [from, to]: [&RecordedEnd; 2], flow: RecordedFlow) -> Option<()> {
         let (class, part) = if flow.fate.is_wanted() { (0, 1) } else { (1, FAILURES_PART) };
         let between = flow.between.unwrap_or([from, to].map(|end| Prefix::host(end.address)));
-        let from = self.table.place_of(from, MAX_END_BYTES / part)?;
+        let from = self.table.index_of(from, MAX_END_BYTES / part)?;
         let of_source = self.by_source.get(&from).map_or(0, |counts| counts[class]);
         let has_space = of_source < MAX_OF_SOURCE / part
             && self.totals[class] < MAX_FLOWS / part
             && self.table.recorded.flows.len() < MAX_FLOWS;
-        let to = self.table.place_of(to, if has_space { MAX_END_BYTES / part } else { 0 })?;
+        let to = self.table.index_of(to, if has_space { MAX_END_BYTES / part } else { 0 })?;
 
         let row =
             self.table.insert(RecordedFlow { from, to, ..flow }, between, if has_space { MAX_PAIRS } else { 0 })?;

@@ -81,7 +81,7 @@ pub fn findings(recordings: &[HostRecording], shadow: &PolicySet) -> Vec<Replaye
     lines.into_sorted()
 }
 
-/// The verdict on a recorded flow. A number is the place of the deciding rule; without one, the default decides.
+/// The verdict on a recorded flow. A number is the index of the deciding rule; without one, the default decides.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Verdict {
     Passes(Option<u32>),
@@ -96,7 +96,7 @@ pub(super) enum Verdict {
 /// A fact that a recording lacks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Lack {
-    /// Whether the rule at this place matches.
+    /// Whether the rule at this index matches.
     Match(u32),
     /// Whether a rule refuses the query of one of many containers.
     Query,
@@ -106,17 +106,17 @@ pub(super) enum Lack {
 
 impl Verdict {
     fn describe(self, policy: &PolicySet, to: &RecordedEnd) -> String {
-        let rule = |place: u32| Some(format!("rule {}: {}", place + 1, policy.rules.get(place as usize)?));
+        let rule = |index: u32| Some(format!("rule {}: {}", index + 1, policy.rules.get(index as usize)?));
         let decider =
-            |place: Option<u32>| place.and_then(rule).unwrap_or_else(|| format!("default {}", policy.default));
+            |index: Option<u32>| index.and_then(rule).unwrap_or_else(|| format!("default {}", policy.default));
         match self {
-            Self::Refused(place) if to.circumstance == Some(Circumstance::Expired) => {
-                format!("{}; it was called after its answer had expired, which needs `renew`", decider(place))
+            Self::Refused(index) if to.circumstance == Some(Circumstance::Expired) => {
+                format!("{}; it was called after its answer had expired, which needs `renew`", decider(index))
             }
-            Self::Passes(place) | Self::Refused(place) => decider(place),
-            Self::Unanswered(place) => format!("no DNS response; {}", decider(place)),
-            Self::Unknown(Lack::Match(place)) => {
-                format!("the recording lacks an address, alias or sender for {}", decider(Some(place)))
+            Self::Passes(index) | Self::Refused(index) => decider(index),
+            Self::Unanswered(index) => format!("no DNS response; {}", decider(index)),
+            Self::Unknown(Lack::Match(index)) => {
+                format!("the recording lacks an address, alias or sender for {}", decider(Some(index)))
             }
             Self::Unknown(Lack::Query) => "the recording lacks the address that sent the query".to_owned(),
             Self::Unknown(Lack::Resolver) => {
@@ -184,10 +184,10 @@ impl<'a> Judge<'a> {
         let lookups = Vec::from_iter(to.domains.iter().map(|name| filter.judge_lookup(source, name)));
         let is_refused = |lookup: &&Lookup| matches!(lookup, Lookup::Refused(_));
         let refusals = lookups.iter().filter(is_refused).count();
-        if let Some(Lookup::Refused(place)) = lookups.iter().find(is_refused)
+        if let Some(Lookup::Refused(index)) = lookups.iter().find(is_refused)
             && (refusals == lookups.len() || !is_detailed)
         {
-            return Verdict::Unanswered(*place);
+            return Verdict::Unanswered(*index);
         }
 
         let decision = if refusals == 0 {
@@ -197,13 +197,13 @@ impl<'a> Judge<'a> {
             let to = RecordedEnd { domains: answered.map(|(name, _)| name.clone()).collect(), ..to.clone() };
             filter.decide(flow, source, &filter.end(&to, FlowEnd::Destination, to_span, aliases))
         };
-        let place = if let DecidedBy::Rule(place) = decision.by { Some(place) } else { None };
+        let index = if let DecidedBy::Rule(index) = decision.by { Some(index) } else { None };
         match decision.by {
             DecidedBy::Labels { rule, .. } if to.role != Role::Name => Verdict::Unknown(Lack::Match(rule)),
-            _ if !decision.allows() && to.role != Role::Name => Verdict::Refused(place),
+            _ if !decision.allows() && to.role != Role::Name => Verdict::Refused(index),
             _ if lookups.contains(&Lookup::Undecided) => Verdict::Unknown(Lack::Query),
             _ if has_own_resolver && lookups.contains(&Lookup::Watched) => Verdict::Unknown(Lack::Resolver),
-            _ => Verdict::Passes(place.filter(|_| to.role != Role::Name)),
+            _ => Verdict::Passes(index.filter(|_| to.role != Role::Name)),
         }
     }
 }

@@ -136,25 +136,25 @@ impl Store {
 
     /// Fills in the pods that have become known, and gives up on those that stay unknown.
     pub(super) fn resolve(&mut self, pod_policy: &CompiledPodPolicy, now: Instant) {
-        for place in std::mem::take(&mut self.unresolved) {
-            if self.uses[place]
+        for index in std::mem::take(&mut self.unresolved) {
+            if self.uses[index]
                 .as_ref()
                 .is_none_or(|used| now.saturating_duration_since(used.last_seen) >= RESOLVE_WITHIN)
             {
                 continue;
             }
 
-            let row = self.table.recorded.flows[place];
+            let row = self.table.recorded.flows[index];
             let ends = self.table.ends(&row);
             let side = usize::from(!is_unknown_pod(ends[0]));
             let Some(known) = describe([pod_policy, pod_policy], ends[side].address).filter(|end| !is_unknown_pod(end))
             else {
-                self.unresolved.insert(place);
+                self.unresolved.insert(index);
                 continue;
             };
             let mut ends = ends.map(RecordedEnd::clone);
             ends[side] = RecordedEnd { domains: std::mem::take(&mut ends[side].domains), ..known };
-            if let Some(used) = self.uses[place].take() {
+            if let Some(used) = self.uses[index].take() {
                 self.add(ends.each_ref(), row, used);
             }
         }
@@ -167,7 +167,7 @@ impl Store {
 
     /// The addresses of unknown pods in recent flows, interleaved by source. There may be duplicates.
     pub(super) fn unknown(&self) -> impl Iterator<Item = IpAddr> {
-        let rows = self.unresolved.iter().map(|place| &self.table.recorded.flows[*place]);
+        let rows = self.unresolved.iter().map(|index| &self.table.recorded.flows[*index]);
         let ends =
             interleave_by_owner(rows.collect(), |row| (row.from, 1)).into_iter().flat_map(|row| self.table.ends(row));
         ends.filter(|end| is_unknown_pod(end)).map(|end| end.address)
@@ -207,18 +207,18 @@ impl Store {
     }
 
     fn add(&mut self, ends: [&RecordedEnd; 2], flow: RecordedFlow, used: RowUse) {
-        let [Some(from), Some(to)] = ends.map(|end| self.table.place_of(end, usize::MAX)) else { return };
+        let [Some(from), Some(to)] = ends.map(|end| self.table.index_of(end, usize::MAX)) else { return };
         let between = used.addresses.map(Prefix::host);
         let Some(row) = self.table.insert(RecordedFlow { from, to, ..flow }, between, MAX_PAIRS) else { return };
         if let Row::NewKind(_) = row {
             self.weight += weight(ends);
         }
         if ends.into_iter().any(is_unknown_pod) {
-            self.unresolved.insert(row.place());
+            self.unresolved.insert(row.index());
         }
 
         self.uses.resize_with(self.table.recorded.flows.len(), || None);
-        match &mut self.uses[row.place()] {
+        match &mut self.uses[row.index()] {
             Some(known) => known.add(&used),
             free => *free = Some(used),
         }

@@ -79,9 +79,9 @@ pub fn suggest_in(
     let current = if let Scope::Project { current, .. } = scope { current } else { &around.current };
     let mut file = File::parse(current, &around.pool);
     let exceptions = exceptions(&file, recordings);
-    let place = file.remove_replaced(scope, &exceptions);
+    let index = file.remove_replaced(scope, &exceptions);
 
-    let mut lines = collect(recordings, scope, around, &file, place);
+    let mut lines = collect(recordings, scope, around, &file, index);
     let mut text = String::new();
     let warnings = lines.generalise();
     notes.iter().chain(&warnings).for_each(|note| comment(&mut text, note));
@@ -90,7 +90,7 @@ pub fn suggest_in(
     if is_empty && matches!(scope, Scope::Missing) {
         text.clear();
     }
-    Suggestion { text: file.insert(place, &text, scope), allowed, warnings }
+    Suggestion { text: file.insert(index, &text, scope), allowed, warnings }
 }
 
 fn exceptions(file: &File, recordings: &[HostRecording]) -> Exceptions {
@@ -114,10 +114,10 @@ fn exceptions(file: &File, recordings: &[HostRecording]) -> Exceptions {
             if !is_entry_point && matches!(without, Verdict::Passes(_) | Verdict::Refused(None) | Verdict::Unneeded) {
                 continue;
             }
-            if let Verdict::Passes(Some(place)) = of_whole.decide(flow, ends) {
-                exceptions.all.insert(place as usize);
-                exceptions.ports.entry(place as usize).or_default().insert(flow.port);
-                exceptions.for_entry_points.extend(is_entry_point.then_some(place as usize));
+            if let Verdict::Passes(Some(index)) = of_whole.decide(flow, ends) {
+                exceptions.all.insert(index as usize);
+                exceptions.ports.entry(index as usize).or_default().insert(flow.port);
+                exceptions.for_entry_points.extend(is_entry_point.then_some(index as usize));
             }
             names.extend(ends[1].domains.iter().filter(|_| matches!(without, Verdict::Unanswered(_))));
         }
@@ -125,19 +125,19 @@ fn exceptions(file: &File, recordings: &[HostRecording]) -> Exceptions {
 
     let has_name =
         |to: &Selector| matches!(to, Selector::Domain(pattern) if names.iter().any(|it| domain::covers(pattern, it)));
-    exceptions.all.extend((0..whole.rules.len()).filter(|place| has_name(&whole.rules[*place].to)));
+    exceptions.all.extend((0..whole.rules.len()).filter(|index| has_name(&whole.rules[*index].to)));
     exceptions
 }
 
-/// Finds the flows that need a line at `place` in the file.
+/// Finds the flows that need a line at `index` in the file.
 fn collect(
     recordings: &[HostRecording],
     scope: Scope<'_>,
     around: &SuggestionContext,
     file: &File,
-    place: usize,
+    index: usize,
 ) -> Lines {
-    let above = file.policy(|at, line| at < place || line.closes_published());
+    let above = file.policy(|at, line| at < index || line.closes_published());
     let is_missing = matches!(scope, Scope::Missing);
     let without_lines = if is_missing { file.policy(|_, _| true) } else { scope.closed(&above) };
     let filters = [

@@ -18,12 +18,12 @@ const TEXT_BYTES: usize = 64;
 #[derive(Debug, Default)]
 pub(super) struct FlowTable {
     pub(super) recorded: Recorded,
-    /// The places of ends, by the fingerprint of what tells them apart.
-    end_places: HashMap<u64, u32>,
+    /// The indexes of ends, by the fingerprint of what tells them apart.
+    end_indexes: HashMap<u64, u32>,
     end_bytes: usize,
-    /// The places of rows, by the fingerprint of their kind and addresses.
-    row_places: HashMap<u64, u32>,
-    /// The number of rows of each kind, and the place of its last.
+    /// The indexes of rows, by the fingerprint of their kind and addresses.
+    row_indexes: HashMap<u64, u32>,
+    /// The number of rows of each kind, and the index of its last.
     kinds: HashMap<u64, (u8, u32)>,
 }
 
@@ -37,25 +37,25 @@ pub(super) enum Row {
 }
 
 impl Row {
-    pub(super) fn place(self) -> usize {
-        let (Self::Known(place) | Self::NewKind(place) | Self::NewPair(place)) = self;
-        place
+    pub(super) fn index(self) -> usize {
+        let (Self::Known(index) | Self::NewKind(index) | Self::NewPair(index)) = self;
+        index
     }
 }
 
 impl FlowTable {
-    /// The place of an end. A new one is added if all ends then have at most `max_bytes`.
-    pub(super) fn place_of(&mut self, end: &RecordedEnd, max_bytes: usize) -> Option<u32> {
+    /// The index of an end. A new one is added if all ends then have at most `max_bytes`.
+    pub(super) fn index_of(&mut self, end: &RecordedEnd, max_bytes: usize) -> Option<u32> {
         let id = identity(end);
-        if let Some(place) = self.end_places.get(&id) {
-            return Some(*place);
+        if let Some(index) = self.end_indexes.get(&id) {
+            return Some(*index);
         }
 
         let bytes = bytes_of(end);
         (self.end_bytes + bytes <= max_bytes).then(|| {
             self.end_bytes += bytes;
             self.recorded.ends.push(end.clone());
-            *self.end_places.entry(id).or_insert(self.recorded.ends.len() as u32 - 1)
+            *self.end_indexes.entry(id).or_insert(self.recorded.ends.len() as u32 - 1)
         })
     }
 
@@ -65,32 +65,32 @@ impl FlowTable {
         let id = fingerprint(&(kind, between));
         let rows = self.kinds.get(&kind).copied();
         let crowded = rows.filter(|(count, _)| *count >= max_rows).map(|(_, last)| last);
-        if let Some(place) = self.row_places.get(&id).copied().or(crowded).map(|it| it as usize) {
-            let [from, to] = self.between(&self.recorded.flows[place]);
+        if let Some(index) = self.row_indexes.get(&id).copied().or(crowded).map(|it| it as usize) {
+            let [from, to] = self.between(&self.recorded.flows[index]);
             let widened = [from.widened_to(&between[0]), to.widened_to(&between[1])];
-            let row = &mut self.recorded.flows[place];
+            let row = &mut self.recorded.flows[index];
             row.count = row.count.saturating_add(flow.count);
             if widened != [from, to] {
                 row.between = Some(widened);
             }
-            return Some(Row::Known(place));
+            return Some(Row::Known(index));
         }
         if max_rows == 0 {
             return None;
         }
 
-        let place = self.recorded.flows.len();
+        let index = self.recorded.flows.len();
         let row = RecordedFlow { between: None, ..flow };
         let between = (between != self.between(&row)).then_some(between);
         self.recorded.flows.push(RecordedFlow { between, ..row });
-        self.row_places.insert(id, place as u32);
-        self.kinds.insert(kind, (rows.map_or(0, |(count, _)| count) + 1, place as u32));
-        Some(if rows.is_none() { Row::NewKind(place) } else { Row::NewPair(place) })
+        self.row_indexes.insert(id, index as u32);
+        self.kinds.insert(kind, (rows.map_or(0, |(count, _)| count) + 1, index as u32));
+        Some(if rows.is_none() { Row::NewKind(index) } else { Row::NewPair(index) })
     }
 
     /// The two ends of one of the table's rows.
     pub(super) fn ends(&self, row: &RecordedFlow) -> [&RecordedEnd; 2] {
-        [row.from, row.to].map(|place| &self.recorded.ends[place as usize])
+        [row.from, row.to].map(|index| &self.recorded.ends[index as usize])
     }
 
     fn between(&self, row: &RecordedFlow) -> [Prefix; 2] {

@@ -316,7 +316,7 @@ impl PodNames {
         let mut order: Vec<(Worth, usize)> = worths.zip(0..).collect();
         order.select_nth_unstable(count - 1);
         let mut stays = vec![true; order.len()];
-        order.iter().take(count).for_each(|(_, place)| stays[*place] = false);
+        order.iter().take(count).for_each(|(_, index)| stays[*index] = false);
         let mut stays = stays.into_iter();
         self.retain(|_| stays.next().unwrap_or(true));
         self.evicted += count as u64;

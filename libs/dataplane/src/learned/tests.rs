@@ -428,7 +428,7 @@ proptest! {
         let mut bytes = response("web.example", &[("web.example", 30, "edge.cdn"), ("edge.cdn", 30, WEB)]);
         for (at, byte) in edits {
             match bytes.get_mut(at) {
-                Some(place) => *place = byte,
+                Some(index) => *index = byte,
                 None => bytes.truncate(byte.into()),
             }
         }

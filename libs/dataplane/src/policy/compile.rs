@@ -82,25 +82,25 @@ fn covers(earlier: (&Option<Addresses>, &Selector), later: (&Option<Addresses>, 
 pub(super) fn compile(rules: &[Rule], hosts: &impl HostResolver) -> (Matcher, Vec<Warning>) {
     let mut warnings = Vec::new();
     let mut live: Vec<Resolved<'_>> = Vec::with_capacity(rules.len());
-    for (number, (place, rule)) in (0u32..).zip(rules.iter().enumerate()) {
+    for (number, (index, rule)) in (0u32..).zip(rules.iter().enumerate()) {
         if is_suspended(rule, hosts) {
             continue;
         }
         let mut end = |selector: &Selector| match selector {
             Selector::Label { .. } | Selector::Domain(_) => Some(None),
-            other => resolve(other, place, hosts, &mut warnings).map(Some),
+            other => resolve(other, index, hosts, &mut warnings).map(Some),
         };
         let (Some(from), Some(to)) = (end(&rule.from), end(&rule.to)) else { continue };
         let resolved = Resolved { number, rule, from, to };
         if !resolved.has_family(true) && !resolved.has_family(false) {
-            warnings.push(Warning::Families { rule: place });
+            warnings.push(Warning::Families { rule: index });
             continue;
         }
         live.push(resolved);
     }
     if live.len() <= SHADOW_SEARCH_RULES {
-        for (place, later) in live.iter().enumerate() {
-            if let Some(earlier) = live[..place].iter().find(|earlier| earlier.shadows(later)) {
+        for (index, later) in live.iter().enumerate() {
+            if let Some(earlier) = live[..index].iter().find(|earlier| earlier.shadows(later)) {
                 warnings.push(Warning::Shadowed { rule: later.number as usize, by: earlier.number as usize });
             }
         }

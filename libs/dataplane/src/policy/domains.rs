@@ -59,11 +59,11 @@ impl DomainIndex {
     /// Indexes these rules, which come in their order; `None` if none has a domain.
     pub(super) fn new<'a>(rules: impl Iterator<Item = (u32, &'a Rule)>) -> Option<Self> {
         let (mut by_pattern, mut allowing, mut renewing) = (HashMap::<_, Vec<_>>::new(), Vec::new(), Vec::new());
-        for (place, rule) in rules {
+        for (position, rule) in rules {
             if let Selector::Domain(pattern) = &rule.to {
-                by_pattern.entry(pattern.trim_start_matches('*').to_owned()).or_default().push(place);
-                allowing.extend((rule.action == Action::Allow).then_some(place));
-                renewing.extend(rule.options.renew.then_some(place));
+                by_pattern.entry(pattern.trim_start_matches('*').to_owned()).or_default().push(position);
+                allowing.extend((rule.action == Action::Allow).then_some(position));
+                renewing.extend(rule.options.renew.then_some(position));
             }
         }
 
@@ -79,17 +79,17 @@ impl DomainIndex {
 
     /// The rules that match a destination with this name. Only a public address can be opened by one.
     pub(super) fn matching<'a>(&'a self, name: &'a str, is_public: bool) -> impl Iterator<Item = u32> {
-        self.covering(name).filter(move |place| is_public || !self.allowing.contains(*place))
+        self.covering(name).filter(move |position| is_public || !self.allowing.contains(*position))
     }
 
     /// Whether a rule asks for the addresses of this name to be renewed.
     pub(crate) fn renews(&self, name: &str) -> bool {
-        self.covering(name).any(|place| self.renewing.contains(place))
+        self.covering(name).any(|position| self.renewing.contains(position))
     }
 
     /// Whether a rule allows something by this name.
     pub(crate) fn allows(&self, name: &str) -> bool {
-        self.covering(name).any(|place| self.allowing.contains(place))
+        self.covering(name).any(|position| self.allowing.contains(position))
     }
 }
 
@@ -142,11 +142,11 @@ impl CompiledPolicy {
         if matches!(owners.lookup(tuple.src), Some(Route::Peer(_))) {
             return may_open.then(|| index.allowing.clone());
         }
-        let mut places = Vec::new();
+        let mut positions = Vec::new();
         learned.as_ref()?.visit(tuple.src, tuple.dst, age, &mut |name| {
-            places.extend(index.matching(name, may_open));
+            positions.extend(index.matching(name, may_open));
         });
-        Some(RuleBits::from_unsorted(places))
+        Some(RuleBits::from_unsorted(positions))
     }
 
     /// For how long the rules allow a container of this host the addresses of a name, if they do.
@@ -161,10 +161,11 @@ impl CompiledPolicy {
     /// The rule that would allow a refused flow, had the answer for its destination not expired.
     pub(crate) fn expired_rule(&self, tuple: &Tuple, ends: (End, End), labels: LabelUse) -> Option<u32> {
         let index = self.matcher.domains.as_ref()?;
-        let DecidedBy::Rule(place) = self.decide_aged(tuple, ends, labels, FlowAge::Established).by else {
+        let DecidedBy::Rule(position) = self.decide_aged(tuple, ends, labels, FlowAge::Established).by else {
             return None;
         };
-        (index.allowing.contains(place) && !self.decide_with(tuple, ends.0, ends.1, labels).allows()).then_some(place)
+        (index.allowing.contains(position) && !self.decide_with(tuple, ends.0, ends.1, labels).allows())
+            .then_some(position)
     }
 
     /// The decision of a policy that is not active, and for which no answer has been renewed. `decide` judges the flow at an age.
@@ -174,7 +175,7 @@ impl CompiledPolicy {
 
         let with_old_answers = decide(FlowAge::Established);
         let lasting = if is_expired { &index.renewing } else { &index.allowing };
-        if matches!(with_old_answers.by, DecidedBy::Rule(place) if lasting.contains(place)) {
+        if matches!(with_old_answers.by, DecidedBy::Rule(position) if lasting.contains(position)) {
             with_old_answers
         } else {
             as_new

@@ -12,7 +12,7 @@ use super::{DecidedBy, Decision, HostResolver, Tuple};
 /// A rule with its selectors resolved and narrowed to this host's containers.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct HostRule {
-    /// The rule's place in the policy, counted from 0.
+    /// The rule's index in the policy, counted from 0.
     pub number: u32,
     /// The action for a matching flow.
     pub action: Action,

@@ -119,13 +119,13 @@ impl fmt::Display for Tuple {
 /// The source of a decision.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum DecidedBy {
-    /// The rule at this place, counted from 0.
+    /// The rule at this index, counted from 0.
     Rule(u32),
     /// The default policy, for this reason.
     Default(DefaultReason),
     /// Nothing yet: whether this rule matches depends on labels that are not known here.
     Labels {
-        /// The rule's place, counted from 0.
+        /// The rule's index, counted from 0.
         rule: u32,
         /// The end whose labels are missing.
         of: FlowEnd,
@@ -212,7 +212,7 @@ pub enum Warning {
     /// No member has this name.
     #[error("rule {}: no member is named `{name}`, so the rule matches nothing", rule + 1)]
     UnknownHost {
-        /// The rule's place, counted from 0.
+        /// The rule's index, counted from 0.
         rule: usize,
         /// The name.
         name: String,
@@ -220,7 +220,7 @@ pub enum Warning {
     /// No host knows a network of this name.
     #[error("rule {}: there is no network `{name}`, so the rule matches nothing", rule + 1)]
     UnknownNetwork {
-        /// The rule's place, counted from 0.
+        /// The rule's index, counted from 0.
         rule: usize,
         /// The name.
         name: String,
@@ -228,7 +228,7 @@ pub enum Warning {
     /// No host knows a service of this name.
     #[error("rule {}: there is no service `{name}`, so the rule matches nothing", rule + 1)]
     UnknownService {
-        /// The rule's place, counted from 0.
+        /// The rule's index, counted from 0.
         rule: usize,
         /// The name.
         name: String,
@@ -236,7 +236,7 @@ pub enum Warning {
     /// There is no device of this name.
     #[error("rule {}: there is no device `{name}`, so the rule matches nothing", rule + 1)]
     UnknownDevice {
-        /// The rule's place, counted from 0.
+        /// The rule's index, counted from 0.
         rule: usize,
         /// The name.
         name: String,
@@ -244,15 +244,15 @@ pub enum Warning {
     /// Source and destination have no address family in common.
     #[error("rule {}: source and destination have no address family in common, so the rule matches nothing", rule + 1)]
     Families {
-        /// The rule's place, counted from 0.
+        /// The rule's index, counted from 0.
         rule: usize,
     },
     /// An earlier rule matches everything this one does.
     #[error("rule {}: never applies, because rule {} already matches all it matches", rule + 1, by + 1)]
     Shadowed {
-        /// The rule's place, counted from 0.
+        /// The rule's index, counted from 0.
         rule: usize,
-        /// The earlier rule's place, counted from 0.
+        /// The earlier rule's index, counted from 0.
         by: usize,
     },
 }
@@ -309,7 +309,7 @@ pub struct CompiledPolicy {
     warnings: Vec<Warning>,
     hits: record::Hits,
     published: Published,
-    /// The place of the line `published closed`.
+    /// The index of the line `published closed`.
     closing_rule: Option<u32>,
     served: Served,
     proxies: ProxyPorts,

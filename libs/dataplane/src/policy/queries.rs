@@ -39,7 +39,7 @@ pub enum QueryVerdict {
     Forward,
     /// Docker's resolver asks the container's.
     LeaveToEngine,
-    /// It gets no answer, because of the rule at this place, or else because of the default.
+    /// It gets no answer, because of the rule at this position, or else because of the default.
     Refuse(Option<u32>),
     /// The container's labels are not known yet.
     Undecided,
@@ -50,7 +50,7 @@ pub enum QueryVerdict {
 pub enum Lookup {
     /// No rule about a domain concerns the container.
     Unconcerned,
-    /// It gets no answer, because of the rule at this place, or else because of the default.
+    /// It gets no answer, because of the rule at this position, or else because of the default.
     Refused(Option<u32>),
     /// It may reach the outside, and no rule has this name.
     Open,
@@ -67,21 +67,21 @@ impl Lookup {
         match self {
             Self::Undecided => QueryVerdict::Undecided,
             _ if query.is_of_cluster => QueryVerdict::Forward,
-            Self::Refused(place) => QueryVerdict::Refuse(place),
+            Self::Refused(position) => QueryVerdict::Refuse(position),
             Self::Unconcerned | Self::Open if query.has_engine => QueryVerdict::LeaveToEngine,
             Self::Unconcerned | Self::Open | Self::Watched => QueryVerdict::Forward,
         }
     }
 }
 
-/// Those of the rules at these places that bear on every query; `None` if no rule can refuse one.
-pub(super) fn bearing_rules(places: impl Iterator<Item = u32>, rules: &[Rule]) -> Option<Arc<RuleBits>> {
+/// Those of the rules at these positions that bear on every query; `None` if no rule can refuse one.
+pub(super) fn bearing_rules(positions: impl Iterator<Item = u32>, rules: &[Rule]) -> Option<Arc<RuleBits>> {
     let (mut bearing, mut may_refuse) = (Vec::new(), false);
-    for (place, rule) in places.filter_map(|place| Some((place, rules.get(place as usize)?))) {
+    for (position, rule) in positions.filter_map(|position| Some((position, rules.get(position as usize)?))) {
         let closes = refuses_all(rule) && is_wide(&rule.to);
         may_refuse |= closes || matches!(rule.to, Selector::Domain(_));
         if closes || rule.action == Action::Allow && may_have_outside_name(&rule.to) {
-            bearing.push(place);
+            bearing.push(position);
         }
     }
     may_refuse.then(|| Arc::new(RuleBits::from_sorted(&bearing)))
@@ -142,8 +142,8 @@ impl CompiledPolicy {
             Vec::from_iter(sources.iter().map(|(address, rules)| self.say(*address, *rules, [&covering, bearing])));
         let lookup = says.iter().map(|say| say.lookup).max().unwrap_or(Lookup::Unconcerned);
         match says.iter().find_map(|say| say.closed_by) {
-            Some(place) if lookup == Lookup::Unconcerned && !says.iter().any(|say| say.may_need_names) => {
-                Lookup::Refused(Some(place))
+            Some(position) if lookup == Lookup::Unconcerned && !says.iter().any(|say| say.may_need_names) => {
+                Lookup::Refused(Some(position))
             }
             _ => lookup,
         }
@@ -154,13 +154,13 @@ impl CompiledPolicy {
         let mut say = Say { lookup: Lookup::Undecided, closed_by: None, may_need_names: false };
         let allowing = self.matcher.domains.as_ref().map(|index| &index.allowing);
         let allowed_domains = || allowing.into_iter().flat_map(|rules| source.among([rules; 2]));
-        if source.among(relevant).chain(allowed_domains()).any(|place| source.is_uncertain(place)) {
+        if source.among(relevant).chain(allowed_domains()).any(|position| source.is_uncertain(position)) {
             return say;
         }
 
         let has_allowed_domains = allowed_domains().next().is_some();
         let (mut is_open, mut is_named) = (false, false);
-        for (place, rule) in source.among(relevant).filter_map(|it| Some((it, self.set.rules.get(it as usize)?))) {
+        for (position, rule) in source.among(relevant).filter_map(|it| Some((it, self.set.rules.get(it as usize)?))) {
             let closes = !is_open && refuses_all(rule);
             // Up to release 0.5.0 a default route closed nothing, and containers that need their names keep them.
             let closes_outside = match &rule.to {
@@ -168,14 +168,14 @@ impl CompiledPolicy {
                 _ => closes,
             };
             match &rule.to {
-                Selector::Domain(_) if closes => return Say { lookup: Lookup::Refused(Some(place)), ..say },
+                Selector::Domain(_) if closes => return Say { lookup: Lookup::Refused(Some(position)), ..say },
                 _ if say.closed_by.is_some() => {}
                 Selector::Domain(_) if rule.action == Action::Allow => return Say { lookup: Lookup::Watched, ..say },
                 Selector::Domain(pattern) => is_named |= pattern != "*",
                 _ if closes_outside && has_allowed_domains => {
-                    return Say { lookup: Lookup::Refused(Some(place)), ..say };
+                    return Say { lookup: Lookup::Refused(Some(position)), ..say };
                 }
-                _ if closes_outside => say.closed_by = Some(place),
+                _ if closes_outside => say.closed_by = Some(position),
                 to if rule.action == Action::Allow => {
                     say.may_need_names = true;
                     is_open |= is_wide(to) && rule.options.http.is_none();

@@ -45,7 +45,7 @@ impl Hits {
 /// A decision by a rule with `log` or `audit`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RuleEvent {
-    /// The rule's place, counted from 0, in its list.
+    /// The rule's index, counted from 0, in its list.
     pub rule: u32,
     /// The id of that list: [`CompiledPolicy::list`](super::CompiledPolicy::list).
     pub list: u64,

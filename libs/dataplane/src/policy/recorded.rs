@@ -31,7 +31,7 @@ const SERVICE: &str = "service:";
 #[derive(Debug)]
 pub struct RecordedFilter {
     policy: CompiledPolicy,
-    /// The prefixes that rules have for their sources, and for their destinations, each with the rule's place.
+    /// The prefixes that rules have for their sources, and for their destinations, each with the rule's position.
     prefixes: [Vec<(u32, Prefix)>; 2],
 }
 
@@ -75,7 +75,7 @@ impl RecordedFilter {
             let numbered = (0..).zip(&set.rules);
             numbered
                 .filter_map(
-                    |(place, rule)| if let Selector::Prefix(it) = end(rule) { Some((place, *it)) } else { None },
+                    |(position, rule)| if let Selector::Prefix(it) = end(rule) { Some((position, *it)) } else { None },
                 )
                 .collect()
         };
@@ -99,7 +99,7 @@ impl RecordedFilter {
     ) -> FilteredEnd<'a> {
         let prefixes = self.prefixes[usize::from(side == FlowEnd::Destination)].iter().filter(|_| !span.is_host());
         let partial = prefixes.filter(|(_, prefix)| prefix.overlaps(&span) && !prefix.covers(&span));
-        let mut uncertain = Vec::from_iter(partial.map(|(place, _)| *place));
+        let mut uncertain = Vec::from_iter(partial.map(|(position, _)| *position));
         let mut named = self.named_rules(end, &end.network, side);
 
         let mut by_domain = Vec::new();
@@ -109,12 +109,12 @@ impl RecordedFilter {
         }
         let refusals = (0..).zip(self.policy.rules()).filter(|(_, rule)| rule.action != Action::Allow);
         if aliases.is_none() && !end.domains.is_empty() {
-            let may_be_alias =
-                refusals.filter(|(place, rule)| matches!(rule.to, Selector::Domain(_)) && !by_domain.contains(place));
-            uncertain.extend(may_be_alias.map(|(place, _)| place));
+            let may_be_alias = refusals
+                .filter(|(position, rule)| matches!(rule.to, Selector::Domain(_)) && !by_domain.contains(position));
+            uncertain.extend(may_be_alias.map(|(position, _)| position));
         } else if end.circumstance == Some(Circumstance::StandIn) {
             // The kernel applies refusals to the real sender, which is not recorded.
-            uncertain.extend(refusals.filter(|(_, rule)| rule.from != Selector::Any).map(|(place, _)| place));
+            uncertain.extend(refusals.filter(|(_, rule)| rule.from != Selector::Any).map(|(position, _)| position));
         }
 
         named.extend(&uncertain);
@@ -172,7 +172,7 @@ impl RecordedFilter {
             let end = container_of(source)?;
             let end = self.end(&end, FlowEnd::Source, Prefix::host(end.address), None);
             let is_own = |rule: &&Rule| rule.action == Action::Allow && [source, &Selector::Any].contains(&&rule.from);
-            let place = match self.judge_lookup(&end, UNNAMED) {
+            let position = match self.judge_lookup(&end, UNNAMED) {
                 Lookup::Unconcerned => "at the end".to_owned(),
                 // One that may reach the outside, and has no domains, is not meant to be confined to any names.
                 Lookup::Open if rules.iter().filter(is_own).any(|rule| matches!(rule.to, Selector::Domain(_))) => {
@@ -185,7 +185,7 @@ impl RecordedFilter {
             };
             let who = if *source == Selector::Any { "containers".to_owned() } else { source.to_string() };
             Some(format!(
-                "{who} can still send data out in DNS queries; `deny any from {source} to domain:*` {place} closes that"
+                "{who} can still send data out in DNS queries; `deny any from {source} to domain:*` {position} closes that"
             ))
         };
         sources.into_iter().filter_map(warning).collect()

@@ -34,7 +34,7 @@ struct Check<'a> {
 
 #[derive(Clone, Copy, Debug)]
 enum Source<'a> {
-    /// A rule's place, and the end whose unknown labels decide whether it matches.
+    /// A rule's index, and the end whose unknown labels decide whether it matches.
     Rule(u32, Option<FlowEnd>),
     /// The same for a NetworkPolicy's key.
     Policy(&'a str, Option<FlowEnd>),

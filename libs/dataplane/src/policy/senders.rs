@@ -35,7 +35,7 @@ pub struct SenderRule {
 pub struct SenderRules {
     /// First match first.
     pub rules: Vec<SenderRule>,
-    /// The place of the line `published closed`, which denies what none of them matches.
+    /// The index of the line `published closed`, which denies what none of them matches.
     pub closing_rule: Option<u32>,
 }
 
@@ -144,7 +144,7 @@ struct Sender<'a> {
 }
 
 pub(super) fn closing_rule(set: &PolicySet) -> Option<u32> {
-    (0u32..).zip(&set.rules).find(|(_, rule)| rule.closes_published()).map(|(place, _)| place)
+    (0u32..).zip(&set.rules).find(|(_, rule)| rule.closes_published()).map(|(index, _)| index)
 }
 
 /// The part of `addresses` that can lie outside this host's prefixes.
@@ -169,8 +169,8 @@ mod tests {
         let policy = HostPolicy::new(&rules.parse().unwrap(), &|_: &str| None, &["10.42.1.0/24".parse().unwrap()]);
         let called = Tuple { src: ip(sender), dst: ip("192.0.2.1"), protocol: 6, src_port: 40_000, dst_port: 8080 };
         let list = if target == NEAR { policy.near_senders() } else { policy.far_senders() };
-        let DecidedBy::Rule(place) = list.refusal(&called, target.parse().unwrap())?.by else { unreachable!() };
-        Some(place + 1)
+        let DecidedBy::Rule(index) = list.refusal(&called, target.parse().unwrap())?.by else { unreachable!() };
+        Some(index + 1)
     }
 
     #[test]

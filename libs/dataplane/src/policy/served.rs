@@ -31,11 +31,11 @@ impl Served {
                 && [Protocol::Any, Protocol::TCP].contains(&rule.protocol)
                 && !rule.names_device()
         };
-        for (place, rule) in set.rules.iter().enumerate().filter(|(_, rule)| allows_tcp(rule)) {
+        for (index, rule) in set.rules.iter().enumerate().filter(|(_, rule)| allows_tcp(rule)) {
             let is_named = |at: &SocketAddr| {
                 let address = || Addresses::Prefixes(vec![Prefix::host(at.ip())]);
                 rule.ports.iter().any(|range| range.contains(at.port()))
-                    && resolve(&rule.to, place, hosts, &mut Vec::new()).is_some_and(|to| to.covers(&address()))
+                    && resolve(&rule.to, index, hosts, &mut Vec::new()).is_some_and(|to| to.covers(&address()))
             };
             open.retain(|at| !is_named(at));
         }

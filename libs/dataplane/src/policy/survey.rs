@@ -22,7 +22,7 @@ impl CompiledPolicy {
     pub fn rules_between(&self, src: IpAddr, dst: IpAddr) -> impl Iterator<Item = &Rule> {
         let matches = self.matcher.lookup(&Tuple { src, dst, protocol: 0, src_port: 0, dst_port: 0 }, LabelUse::Count);
         let first = matches.first_between_ends(0);
-        self.rules_at(std::iter::successors(first, move |place| matches.first_between_ends(place + 1)))
+        self.rules_at(std::iter::successors(first, move |index| matches.first_between_ends(index + 1)))
     }
 
     /// The ports at which programs of this host have registered instances.
@@ -46,7 +46,7 @@ impl CompiledPolicy {
         &self.devices
     }
 
-    fn rules_at(&self, places: impl Iterator<Item = u32>) -> impl Iterator<Item = &Rule> {
-        places.filter_map(|place| self.set.rules.get(place as usize))
+    fn rules_at(&self, indexes: impl Iterator<Item = u32>) -> impl Iterator<Item = &Rule> {
+        indexes.filter_map(|index| self.set.rules.get(index as usize))
     }
 }

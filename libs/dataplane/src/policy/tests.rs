@@ -46,7 +46,7 @@ fn walk(set: &PolicySet, tuple: &Tuple) -> Option<u32> {
             && inside(&rule.from, tuple.src)
             && inside(&rule.to, tuple.dst)
     });
-    position.map(|place| u32::try_from(place).expect("few rules"))
+    position.map(|index| u32::try_from(index).expect("few rules"))
 }
 
 #[test]
@@ -68,7 +68,7 @@ fn first_match_decides_then_the_default() {
          default members",
     );
     let decide = |t: Tuple| policy.decide(&t, End::Member, End::Member);
-    let rule = |action, place| Decision { action, by: DecidedBy::Rule(place) };
+    let rule = |action, index| Decision { action, by: DecidedBy::Rule(index) };
     assert_eq!(decide(tuple("10.42.1.5", "10.42.2.9", 6, 22)), rule(Action::Deny, 0));
     assert_eq!(decide(tuple("10.42.3.5", "10.42.2.9", 6, 22)), rule(Action::Allow, 1));
     assert_eq!(decide(tuple("10.42.3.5", "10.42.2.9", 17, 22)), rule(Action::Reject, 2));
@@ -131,11 +131,11 @@ impl HostResolver for Everything {
 fn recompiled_rule_follows_a_name_that_moves() {
     for name in ["host:a", "net:a", "service:a"] {
         let mut compiled = policy(&format!("default open\ndeny any from any to {name}"));
-        for place in [None, Some("10.42.2.0/24"), Some("10.42.3.0/24"), Some("10.42.2.0/24"), None, None] {
-            compiled = compiled.recompile(&compiled.set, &Everything(place, Identities::default()));
+        for index in [None, Some("10.42.2.0/24"), Some("10.42.3.0/24"), Some("10.42.2.0/24"), None, None] {
+            compiled = compiled.recompile(&compiled.set, &Everything(index, Identities::default()));
             let decision = compiled.decide(&tuple("10.42.1.5", "10.42.2.5", 6, 80), End::Member, End::Member);
-            assert_eq!(decision.allows(), place != Some("10.42.2.0/24"), "{name} at {place:?}");
-            assert_eq!(compiled.warnings().is_empty(), place.is_some());
+            assert_eq!(decision.allows(), index != Some("10.42.2.0/24"), "{name} at {index:?}");
+            assert_eq!(compiled.warnings().is_empty(), index.is_some());
         }
     }
 }

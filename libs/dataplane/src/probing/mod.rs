@@ -80,7 +80,7 @@ pub type Round = Vec<Vec<Probe>>;
 /// The purpose of a probe.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Role {
-    /// It tests something; the number is its place in the round.
+    /// It tests something; the number is its index in the round.
     Test(u8),
     /// It should arrive even where the others cannot.
     Control,

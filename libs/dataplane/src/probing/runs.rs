@@ -10,7 +10,7 @@ const CLEAN_ROUNDS: u8 = 3;
 /// One round: a run of equal datagrams, one with a shorter last datagram, and as many single ones as the control. Kernels and cards
 /// cut the two shapes by different code. The short one has half the size, because a tail of a few bytes crashes some cards.
 pub(super) fn round(size: u16) -> Vec<Vec<(u16, Role)>> {
-    let probe = |place| (if place == 2 * LENGTH - 1 { size / 2 } else { size }, Role::Test(place));
+    let probe = |index| (if index == 2 * LENGTH - 1 { size / 2 } else { size }, Role::Test(index));
     let runs = [(0..LENGTH).map(probe).collect(), (LENGTH..2 * LENGTH).map(probe).collect()];
     runs.into_iter().chain((0..LENGTH).map(|_| vec![(size, Role::Control)])).collect()
 }
@@ -23,7 +23,7 @@ pub(super) fn verdict(sent: &[Sent], before: Runs) -> Runs {
     let [equal, tailed, proofs] = [0, 1, 2]
         .map(|part| rounds.iter().filter(|round| round.chunks(LENGTH.into()).nth(part).is_some_and(is_whole)).count());
     let worse = equal.min(tailed);
-    let has_arrived = |place| sent.iter().any(|sent| sent.role == Role::Test(place) && sent.is_answered);
+    let has_arrived = |index| sent.iter().any(|sent| sent.role == Role::Test(index) && sent.is_answered);
     let is_intact = match before {
         Runs::Spoiled => rounds.windows(CLEAN_ROUNDS.into()).any(|rounds| rounds.iter().all(|round| is_whole(round))),
         Runs::Untested | Runs::Intact => {

@@ -46,7 +46,7 @@ pub(super) fn round(sent: &[Sent], ceiling: u16, known: Option<u16>) -> Vec<Vec<
     let mut sizes: Vec<u16> = [ceiling].into_iter().chain(between).chain([good.saturating_add(1)]).collect();
     sizes.retain(|size| *size > good && *size <= ceiling);
     sizes.dedup();
-    let tests = sizes.into_iter().zip(0..).map(|(size, place)| (size, Role::Test(place)));
+    let tests = sizes.into_iter().zip(0..).map(|(size, index)| (size, Role::Test(index)));
     // The control goes last: a queue that overflows drops it too.
     tests.chain([(good, Role::Control)]).map(|probe| vec![probe]).collect()
 }

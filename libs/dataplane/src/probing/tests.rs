@@ -31,14 +31,14 @@ impl Bench {
         Self { prober: PathProber::default(), path: PATH, now: Instant::now(), lag: 0, in_flight: vec![], packets: 0 }
     }
 
-    /// Runs for some seconds. `arrives` gets a run and a place in it.
+    /// Runs for some seconds. `arrives` gets a run and an index in it.
     fn run(&mut self, seconds: u32, mut arrives: impl FnMut(&[Probe], usize) -> bool) -> Findings {
         for _ in 0..seconds * 4 {
             let pace = Pace { every: EVERY, round_trip: Duration::ZERO };
             for run in self.prober.handle_timeout(&self.path, pace, self.now).unwrap_or_default() {
                 self.packets += run.len();
-                let arrived = (0..run.len()).filter(|place| arrives(&run, *place));
-                self.in_flight.extend(arrived.map(|place| (self.lag, run[place].sequence)));
+                let arrived = (0..run.len()).filter(|index| arrives(&run, *index));
+                self.in_flight.extend(arrived.map(|index| (self.lag, run[index].sequence)));
             }
             self.in_flight.retain_mut(|(ticks, sequence)| {
                 if *ticks == 0 {
@@ -53,7 +53,7 @@ impl Bench {
 }
 
 fn up_to(mtu: u16) -> impl Fn(&[Probe], usize) -> bool {
-    move |run, place| run[place].size + PATH.overhead <= mtu
+    move |run, index| run[index].size + PATH.overhead <= mtu
 }
 
 /// Loses a share of all packets, by a seed.
@@ -86,7 +86,7 @@ fn path_that_narrows_and_widens_again_is_followed() {
 #[test]
 fn silent_member_changes_no_finding() {
     let mut bench = Bench::new();
-    let found = bench.run(10, |run, place| run.len() == 1 && up_to(1400)(run, place));
+    let found = bench.run(10, |run, index| run.len() == 1 && up_to(1400)(run, index));
     assert_eq!(found, Findings { path_mtu: Some(1400), runs: Runs::Spoiled });
     assert_eq!(bench.run(300, |_, _| false), found);
     assert!(bench.prober.sent.len() <= 12 * usize::from(MAX_ROUNDS));
@@ -97,8 +97,8 @@ fn every_way_to_spoil_a_run_is_found() {
     type Fault = fn(&[Probe], usize) -> bool;
     let faults: [(&str, Fault); 4] = [
         ("all are lost", |run, _| run.len() == 1),
-        ("only the first arrives", |_, place| place == 0),
-        ("a shorter last one is lost", |run, place| run[place].size == run[0].size),
+        ("only the first arrives", |_, index| index == 0),
+        ("a shorter last one is lost", |run, index| run[index].size == run[0].size),
         ("runs of one size are lost", |run, _| run.len() == 1 || run[run.len() - 1].size < run[0].size),
     ];
     for (name, fault) in faults {
@@ -109,8 +109,8 @@ fn every_way_to_spoil_a_run_is_found() {
 #[test]
 fn spoiled_runs_are_tried_ever_less_often_and_used_again_when_they_arrive() {
     let (mut bench, mut runs) = (Bench::new(), 0);
-    bench.run(1000, |run, place| {
-        runs += usize::from(run.len() > 1 && place == 0);
+    bench.run(1000, |run, index| {
+        runs += usize::from(run.len() > 1 && index == 0);
         run.len() == 1
     });
     // Two runs a round, and tries after 1, 2, 4, 8, 16, 32 and 32 checks.
@@ -122,8 +122,8 @@ fn spoiled_runs_are_tried_ever_less_often_and_used_again_when_they_arrive() {
 fn runs_that_arrive_only_now_and_then_are_given_up_and_stay_off() {
     let (mut bench, mut runs) = (Bench::new(), 0);
     // Both runs of every fourth round arrive.
-    let mut seldom = |run: &[Probe], place| {
-        runs += usize::from(run.len() > 1 && place == 0);
+    let mut seldom = |run: &[Probe], index| {
+        runs += usize::from(run.len() > 1 && index == 0);
         run.len() == 1 || (runs - 1) / 2 % 4 == 3
     };
     for seconds in [8, 30, 60, 120] {
@@ -147,7 +147,7 @@ fn one_large_probe_that_slips_through_widens_nothing() {
     bench.run(8, up_to(1400));
     for _ in 0..30 {
         let mut slips = || !std::mem::replace(&mut has_slipped, true);
-        assert_eq!(bench.run(1, |run, place| up_to(1400)(run, place) || slips()).path_mtu, Some(1400));
+        assert_eq!(bench.run(1, |run, index| up_to(1400)(run, index) || slips()).path_mtu, Some(1400));
     }
     assert!(has_slipped);
 }
@@ -155,7 +155,7 @@ fn one_large_probe_that_slips_through_widens_nothing() {
 #[test]
 fn new_path_is_probed_at_once() {
     let mut bench = Bench::new();
-    assert_ne!(bench.run(8, |run, place| run.len() == 1 && up_to(1400)(run, place)), HEALTHY);
+    assert_ne!(bench.run(8, |run, index| run.len() == 1 && up_to(1400)(run, index)), HEALTHY);
     bench.path.to = IpAddr::from([198, 51, 100, 2]);
     assert_eq!(bench.run(2, |_, _| true), HEALTHY);
 }

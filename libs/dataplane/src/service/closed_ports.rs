@@ -1,7 +1,7 @@
-//! The place where a successor continues the rotation of SNAT ports.
+//! The position where a successor continues the rotation of SNAT ports.
 //!
 //! A backend keeps a closed connection in TIME-WAIT for a minute, and makes a new one from the same port repeat its SYN. No release
-//! hands its place in the rotation over, and the table forgets some connections sooner than the backend. But the closed connections
+//! hands its position in the rotation over, and the table forgets some connections sooner than the backend. But the closed connections
 //! that it still has show roughly where the predecessor was.
 
 use crate::policy::pod_policy::TRANSLATOR_PORTS;
@@ -24,7 +24,7 @@ impl ClosedPorts {
         }
     }
 
-    /// A place early in the longest run of unused blocks, counted from the first SNAT port. `None` if no block is used, or all are.
+    /// A position early in the longest run of unused blocks, counted from the first SNAT port. `None` if no block is used, or all are.
     pub(super) fn next_port(self) -> Option<u16> {
         let is_used = |block: u16| self.0 & (1 << (block % BLOCKS)) != 0;
         let unused_after = |block: u16| (1..BLOCKS).take_while(|step| !is_used(block + step)).count() as u16;
@@ -42,7 +42,7 @@ mod tests {
     fn next_port(closed: impl IntoIterator<Item = u16>) -> Option<u16> {
         let mut ports = ClosedPorts::default();
         closed.into_iter().for_each(|port| ports.insert(port));
-        ports.next_port().map(|place| TRANSLATOR_PORTS.start + place)
+        ports.next_port().map(|position| TRANSLATOR_PORTS.start + position)
     }
 
     #[test]

@@ -26,9 +26,9 @@ struct Walk {
 impl Walk {
     /// The next place that this backend prefers.
     fn next(&mut self) -> usize {
-        let place = (self.offset + self.step * self.skip) % SIZE as u64;
+        let index = (self.offset + self.step * self.skip) % SIZE as u64;
         self.step += 1;
-        place as usize
+        index as usize
     }
 }
 
@@ -59,11 +59,11 @@ impl Maglev {
                     continue;
                 }
                 walk.credit -= heaviest;
-                let mut place = walk.next();
-                while table[place] != u16::MAX {
-                    place = walk.next();
+                let mut index = walk.next();
+                while table[index] != u16::MAX {
+                    index = walk.next();
                 }
-                table[place] = walk.backend;
+                table[index] = walk.backend;
                 filled += 1;
                 if filled == SIZE {
                     break;

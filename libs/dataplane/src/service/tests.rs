@@ -59,15 +59,15 @@ impl Host {
         let backends: Vec<Backend> = backends
             .iter()
             .enumerate()
-            .map(|(place, address)| Backend {
-                id: format!("web-{place}").into(),
+            .map(|(index, address)| Backend {
+                id: format!("web-{index}").into(),
                 address: at(address),
                 weight: 1,
-                draining: draining.contains(&place),
+                draining: draining.contains(&index),
                 drained_at: 0,
                 bridged: self.bridged,
                 host: Some(ip("10.42.2.1")),
-                state: Arc::clone(&self.states[place]),
+                state: Arc::clone(&self.states[index]),
             })
             .collect();
         let frontend = |kind| {
@@ -83,15 +83,15 @@ impl Host {
     fn serve_until(&mut self, backends: &[&str], drained_at: u64) {
         let revision = self.services.revision + 1;
         let states = &self.states;
-        let all = backends.iter().enumerate().map(|(place, address)| Backend {
-            id: format!("web-{place}").into(),
+        let all = backends.iter().enumerate().map(|(index, address)| Backend {
+            id: format!("web-{index}").into(),
             address: at(address),
             weight: 1,
             draining: true,
             drained_at,
             bridged: None,
             host: Some(ip("10.42.2.1")),
-            state: Arc::clone(&states[place]),
+            state: Arc::clone(&states[index]),
         });
         let vip = at(&format!("{VIP}:80"));
         let options = FrontendOptions::default();
@@ -329,13 +329,13 @@ fn draining_backend_keeps_its_flows_and_one_that_is_gone_does_not() {
     let (first, second) = (host.connect(1000), host.connect(1001));
     host.answer(first, 1000, SYN | ACK);
     host.answer(second, 1001, SYN | ACK);
-    let place = TWO.iter().position(|address| at(address) == first).expect("one of the two");
-    host.serve(&TWO, &with(Algorithm::RoundRobin), &[place], 2);
+    let index = TWO.iter().position(|address| at(address) == first).expect("one of the two");
+    host.serve(&TWO, &with(Algorithm::RoundRobin), &[index], 2);
     let mut data = segment(CLIENT, 1000, VIP, 80, ACK, 1001, 5001, 10);
     assert_eq!(host.forward(&mut data), ForwardOutcome::Translated);
     assert!((2000..2020).all(|port| host.connect(port) == second));
     // Now it leaves for good.
-    let rest = [TWO[1 - place]];
+    let rest = [TWO[1 - index]];
     assert_eq!(host.answer(first, 1000, ACK).0, Back::Translated);
     host.serve(&rest, &with(Algorithm::RoundRobin), &[], 3);
     assert_eq!(host.answer(first, 1000, ACK).0, Back::Dropped(DropReason::BackendGone));
@@ -564,8 +564,8 @@ fn client_keeps_its_backend_while_it_is_remembered_and_usable() {
         let mut host = Host::new(&TWO, &options);
         let first = host.connect(1000);
         assert!((1001..1100).all(|port| host.connect(port) == first), "{algorithm}");
-        let place = TWO.iter().position(|address| at(address) == first).expect("one of the two");
-        host.serve(&TWO, &options, &[place], 2);
+        let index = TWO.iter().position(|address| at(address) == first).expect("one of the two");
+        host.serve(&TWO, &options, &[index], 2);
         assert_ne!(host.connect(2000), first, "{algorithm}");
     }
 }

@@ -1,4 +1,4 @@
-//! The present file as lines, and the place in it for suggested ones.
+//! The present file as lines, and the position in it for suggested ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -64,7 +64,7 @@ impl Line {
     }
 }
 
-/// The user's `allow` rules that recorded flows need to get past the user's refusals, by their places among the rules.
+/// The user's `allow` rules that recorded flows need to get past the user's refusals, by their positions among the rules.
 #[derive(Debug, Default)]
 pub(super) struct Exceptions {
     pub(super) all: BTreeSet<usize>,
@@ -111,13 +111,13 @@ impl File {
         self.lines.iter().any(|line| line.closes_published() || line.ownership == Ownership::ClosesAll)
     }
 
-    /// The policy that has only some lines. `is_in` gets each with its place.
+    /// The policy that has only some lines. `is_in` gets each with its position.
     pub(super) fn policy(&self, is_in: impl Fn(usize, &Line) -> bool) -> PolicySet {
-        let lines = self.lines.iter().enumerate().filter(|(place, line)| is_in(*place, line));
+        let lines = self.lines.iter().enumerate().filter(|(position, line)| is_in(*position, line));
         PolicySet { default: self.default, rules: lines.filter_map(|(_, line)| line.rule.clone()).collect() }
     }
 
-    /// Removes the lines that a suggestion replaces, and returns the place for its own.
+    /// Removes the lines that a suggestion replaces, and returns the position for its own.
     pub(super) fn remove_replaced(&mut self, scope: Scope<'_>, exceptions: &Exceptions) -> usize {
         let rule_lines = Vec::from_iter((0..self.lines.len()).filter(|at| self.lines[*at].rule.is_some()));
         let lines_of =
@@ -142,10 +142,10 @@ impl File {
                 let former = self.lines.iter().position(is_own).unwrap_or(0);
                 let opens_port = |at, line: &Line| line.project.is_none() && entry_point_lines.contains(&at);
 
-                let former_places = self.retain(is_own, |_, line| is_refusal(line));
+                let former_positions = self.retain(is_own, |_, line| is_refusal(line));
                 let comes_first =
                     |(line, at): (&Line, usize)| opens_port(at, line) || is_refusal(line) && !line.closes_published();
-                self.after(self.lines.iter().zip(former_places).rposition(comes_first)).max(former)
+                self.after(self.lines.iter().zip(former_positions).rposition(comes_first)).max(former)
             }
             Scope::Missing => {
                 let is_refusal = |line: &Line| is_refusal(line) || line.ownership == Ownership::ClosesAll;
@@ -158,11 +158,11 @@ impl File {
         }
     }
 
-    /// The text with the suggested lines at a place, and with those that close the scope.
-    pub(super) fn insert(&self, place: usize, suggested: &str, scope: Scope<'_>) -> String {
+    /// The text with the suggested lines at a position, and with those that close the scope.
+    pub(super) fn insert(&self, position: usize, suggested: &str, scope: Scope<'_>) -> String {
         let join = |lines: &[Line]| String::from_iter(lines.iter().flat_map(|line| [&line.text, "\n"]));
-        let (above, below) = (join(&self.lines[..place]), join(&self.lines[place..]));
-        let is_new = |text: &&str| self.lines[..place].iter().all(|line| line.rule != text.parse().ok());
+        let (above, below) = (join(&self.lines[..position]), join(&self.lines[position..]));
+        let is_new = |text: &&str| self.lines[..position].iter().all(|line| line.rule != text.parse().ok());
         let closing = String::from_iter(closing_lines(scope).split_inclusive('\n').filter(is_new));
         let own = match scope {
             Scope::Missing if suggested.is_empty() => return above + &below,
@@ -174,7 +174,7 @@ impl File {
         Vec::from_iter(parts.into_iter().filter(|part| !part.is_empty())).join("\n\n") + "\n"
     }
 
-    /// Of the lines that are `replaced`, keeps only the rules that stay, with the comments above them. Returns the former places.
+    /// Of the lines that are `replaced`, keeps only the rules that stay, with the comments above them. Returns the former positions.
     fn retain(&mut self, replaced: impl Fn(&Line) -> bool, stays: impl Fn(usize, &Line) -> bool) -> Vec<usize> {
         let mut kept = Vec::new();
         let mut is_above_kept = false;
@@ -192,14 +192,14 @@ impl File {
         kept
     }
 
-    /// The place after a line, and after the project's part that it is in.
+    /// The position after a line, and after the project's part that it is in.
     fn after(&self, line: Option<usize>) -> usize {
         let Some(at) = line else { return 0 };
         let project = &self.lines[at].project;
         at + 1 + self.lines[at + 1..].iter().take_while(|line| project.is_some() && line.project == *project).count()
     }
 
-    /// The place before a line's comments, and before the project's part that it is in.
+    /// The position before a line's comments, and before the project's part that it is in.
     fn before(&self, at: usize) -> usize {
         let project = &self.lines[at].project;
         let belongs = |line: &&Line| if project.is_some() { line.project == *project } else { line.is_comment() };

@@ -21,7 +21,7 @@ static NONE: RuleBits = RuleBits::EMPTY;
 pub struct RuleRef {
     /// The policy's number, for [`Policies::policy`](super::Policies::policy).
     pub policy: u32,
-    /// The rule's place among the policy's rules for one direction, counted from 0.
+    /// The rule's index among the policy's rules for one direction, counted from 0.
     pub place: u32,
 }
 

@@ -49,7 +49,7 @@ fn container_that_can_reach_nothing_by_an_outside_name_gets_no_answers() {
 #[test]
 fn check_names_a_line_that_closes_dns_wherever_a_confined_container_keeps_it() {
     let warnings = |rules: &str| RecordedFilter::new(&rules.parse().unwrap()).open_dns_warnings();
-    for (rules, line, place) in [
+    for (rules, line, index) in [
         (vec!["default deny\n"], "deny any from any to domain:*\n", 1),
         (vec![LAN, CLOSED], "deny any from role=agent to domain:*\n", 2),
         (vec![DOMAIN, CLOCK, CLOSED], "deny any from role=agent to domain:*\n", 1),
@@ -58,7 +58,7 @@ fn check_names_a_line_that_closes_dns_wherever_a_confined_container_keeps_it() {
         assert!(warning.contains(&format!("`{}`", line.trim())), "{warning}");
         assert_eq!(warning.contains("before rule 2"), rules.contains(&CLOCK), "{warning}");
 
-        let closed = [&rules[..place], &[line], &rules[place..]].concat().concat();
+        let closed = [&rules[..index], &[line], &rules[index..]].concat().concat();
         assert_eq!(policy_with(&closed, identities(&[])).warnings(), []);
         assert!(
             matches!(verdict(&closed, query("secret.test")), QueryVerdict::Refuse(_)) && warnings(&closed).is_empty()

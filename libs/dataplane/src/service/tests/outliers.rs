@@ -19,9 +19,9 @@ fn spread(host: &mut Host, client: &str, ports: Range<u16>, refusing: &[&str]) -
         assert_eq!(host.forward(&mut syn), ForwardOutcome::Translated);
         let backend = ends(&syn).1;
         assert!(matches!(host.world.out(&mut syn), Verdict::Forward(_)));
-        let place = TWO.iter().position(|it| at(it) == backend).expect("one of the backends");
-        counts[place] += 1;
-        let flags = if refusing.contains(&TWO[place]) { RST | ACK } else { SYN | ACK };
+        let index = TWO.iter().position(|it| at(it) == backend).expect("one of the backends");
+        counts[index] += 1;
+        let flags = if refusing.contains(&TWO[index]) { RST | ACK } else { SYN | ACK };
         let mut answer = segment(&backend.ip().to_string(), backend.port(), client, port, flags, 5000, 1001, 0);
         assert_eq!(host.world.from(H2, &mut answer), Verdict::Deliver);
         host.backward(&mut answer);

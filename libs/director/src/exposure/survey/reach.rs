@@ -158,10 +158,10 @@ impl Survey<'_> {
         let hosts = cluster.hosts.values().flat_map(|host| host_addresses(host.prefixes));
         let devices = cluster.tunnels().filter(|it| it.role == Role::Device).map(|it| it.prefix.addr());
         let others = hosts.chain(devices).filter(|_| detail != Detail::OwnContainers).map(|it| cluster.place(it));
-        let places: Vec<Place> = containers.all.iter().map(|(place, _)| *place).chain(others).collect();
+        let parties: Vec<Place> = containers.all.iter().map(|(party, _)| *party).chain(others).collect();
 
         let mut groups: HashMap<Access, (Vec<String>, Vec<usize>)> = HashMap::new();
-        for (at, to) in places.iter().enumerate().filter(|(_, to)| from.has_path_to(**to)) {
+        for (at, to) in parties.iter().enumerate().filter(|(_, to)| from.has_path_to(**to)) {
             if detail == Detail::OwnContainers && to.host != Some(Owner::Local) {
                 continue;
             }
@@ -184,7 +184,7 @@ impl Survey<'_> {
 
         let mut entry_points = Vec::new();
         for (access, (description, members)) in groups {
-            let names = self.destination_names(from, &places, members, &access, detail);
+            let names = self.destination_names(from, &parties, members, &access, detail);
             entry_points.push(entry_point(&access, names, description));
         }
         if detail != Detail::OwnContainers {
@@ -204,7 +204,7 @@ impl Survey<'_> {
     fn destination_names(
         &self,
         from: Place,
-        places: &[Place],
+        parties: &[Place],
         members: Vec<usize>,
         access: &Access,
         detail: Detail,
@@ -213,7 +213,7 @@ impl Survey<'_> {
         let mut names = BTreeSet::new();
 
         for (network, all) in self.cluster.containers().by_network.iter().filter(|_| detail != Detail::OwnContainers) {
-            let mut callable = all.iter().filter(|at| from.has_path_to(places[**at])).peekable();
+            let mut callable = all.iter().filter(|at| from.has_path_to(parties[**at])).peekable();
             // A rule may well be about a small network's only container, and not about the next one.
             let is_about_network = all.len() > 8 || !matches!(access.by, Some(DecidedBy::Rule(_)));
             if is_about_network && callable.peek().is_some() && callable.all(|at| members.contains(at)) {
@@ -221,7 +221,7 @@ impl Survey<'_> {
                 all.iter().for_each(|at| _ = members.remove(at));
             }
         }
-        names.extend(members.into_iter().map(|at| self.cluster.name_at(places[at].address)));
+        names.extend(members.into_iter().map(|at| self.cluster.name_at(parties[at].address)));
 
         let more = names.len().saturating_sub(if detail == Detail::EntryPoint { MAX_DESTINATIONS } else { usize::MAX });
         let mut names: Vec<String> = names.into_iter().collect();
@@ -430,8 +430,8 @@ impl Survey<'_> {
         (!access.traffic.is_empty()).then(|| entry_point(&access, vec![cluster.name_at(to.address)], description))
     }
 
-    fn servers_of(&self, place: Place) -> &[(u8, u16)] {
-        place.host.and_then(|owner| self.cluster.hosts[&owner].report).map_or(&[], |report| &report.servers)
+    fn servers_of(&self, party: Place) -> &[(u8, u16)] {
+        party.host.and_then(|owner| self.cluster.hosts[&owner].report).map_or(&[], |report| &report.servers)
     }
 }
 
