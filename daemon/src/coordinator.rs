@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 pub(crate) use self::host::HostReader;
 pub(crate) use self::jobs::JobRunner;
 use crate::health::events::EventLog;
-use crate::health::problem_board::{ProblemBoard, Reporter};
+use crate::health::problem_table::{ProblemTable, Reporter};
 use crate::mesh::MeshState;
 use crate::process::clock::unix_ms;
 use crate::sites::SiteState;
@@ -36,7 +36,7 @@ pub(crate) struct CoordinatorTask {
     pub(crate) job_runner: Arc<JobRunner>,
     pub(crate) mesh: Arc<MeshState>,
     pub(crate) packet_path: Arc<PacketPath>,
-    pub(crate) problem_board: Arc<ProblemBoard>,
+    pub(crate) problem_table: Arc<ProblemTable>,
     pub(crate) settings: Arc<Settings>,
     pub(crate) sites: Arc<SiteState>,
 }
@@ -127,7 +127,7 @@ impl CoordinatorTask {
 
     /// Puts problems on the board, and logs those that are new there.
     fn report(&self, reporter: Reporter, event: &'static str, problems: &[Problem]) {
-        let before = self.problem_board.set(reporter, problems.iter().cloned());
+        let before = self.problem_table.set(reporter, problems.iter().cloned());
 
         for problem in problems {
             if before.iter().all(|known| known.what != problem.what) {

@@ -14,7 +14,7 @@ use tokio::sync::{Notify, watch};
 use super::contacts::{Contacts, SAVE_INTERVAL};
 use super::reservations::Reservations;
 use crate::discovery::services::ServiceState;
-use crate::health::problem_board::{ProblemBoard, Reporter};
+use crate::health::problem_table::{ProblemTable, Reporter};
 use crate::process::clock::unix_ms;
 use crate::state::gossip_view::GossipView;
 
@@ -25,7 +25,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) struct DeviceKeeper {
     pub(crate) contacts: Arc<Contacts>,
     pub(crate) gossip_view: Arc<GossipView>,
-    pub(crate) problem_board: Arc<ProblemBoard>,
+    pub(crate) problem_table: Arc<ProblemTable>,
     pub(crate) reservations: Arc<Reservations>,
     pub(crate) service_state: Arc<ServiceState>,
     /// Notified when there may be reservations without a definition.
@@ -85,7 +85,7 @@ impl DeviceKeeper {
                 .insert(key.name.clone(), Fault { why, next: "upgrade this host, or run `overlayctl device rm NAME`" });
         }
 
-        self.problem_board.set(Reporter::Devices, problems(&faults));
+        self.problem_table.set(Reporter::Devices, problems(&faults));
         faults
     }
 

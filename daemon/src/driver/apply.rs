@@ -18,7 +18,7 @@ use super::{Driver, instances, membership};
 use crate::changes::director_handle::Change;
 use crate::discovery::names::ClusterDns;
 use crate::edge::Neighbours;
-use crate::health::problem_board::Reporter;
+use crate::health::problem_table::Reporter;
 use crate::kubernetes::trusted_dns;
 use crate::mesh::FilterState;
 use crate::process::clock::unix_ms;
@@ -86,7 +86,7 @@ impl Driver {
                     .update(|coordinator| coordinator.handle_definitions(gossip.definitions(), gossip.mirror()));
             }
             GossipEvent::OwnIdentityElsewhere { .. } => {
-                self.parts.problem_board.set_duplicate_identity("another machine of this cluster");
+                self.parts.problem_table.set_duplicate_identity("another machine of this cluster");
             }
             _ => {}
         }

@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 
 use super::Driver;
 use crate::changes::director_handle::StoreRequest;
-use crate::health::problem_board::Reporter;
+use crate::health::problem_table::Reporter;
 use crate::process::clock::unix_ms;
 use crate::state::definitions::Snapshot;
 

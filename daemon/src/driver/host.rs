@@ -30,7 +30,7 @@ use crate::discovery::names::NameState;
 use crate::discovery::services::ServiceState;
 use crate::edge::EdgeState;
 use crate::health::events::EventLog;
-use crate::health::problem_board::{ProblemBoard, Reporter};
+use crate::health::problem_table::{ProblemTable, Reporter};
 use crate::kubernetes::KubernetesState;
 use crate::membership::MembershipState;
 use crate::mesh::MeshState;
@@ -61,7 +61,7 @@ pub(crate) struct DriverParts {
     pub(crate) peer_table: Arc<PeerTable>,
     pub(crate) plumbing: PlumbingHandle,
     pub(crate) policy_state: Arc<ClusterPolicy>,
-    pub(crate) problem_board: Arc<ProblemBoard>,
+    pub(crate) problem_table: Arc<ProblemTable>,
     pub(crate) service_state: Arc<ServiceState>,
     pub(crate) settings: Arc<Settings>,
     pub(crate) mesh: Arc<MeshState>,
@@ -78,7 +78,7 @@ impl DriverParts {
 
     /// Replaces a reporter's problems, and logs the new ones under their kind of event.
     pub(super) fn report(&self, reporter: Reporter, by_kind: &[(&str, Vec<Problem>)]) {
-        let known = self.problem_board.set(reporter, by_kind.iter().flat_map(|(_, problems)| problems.clone()));
+        let known = self.problem_table.set(reporter, by_kind.iter().flat_map(|(_, problems)| problems.clone()));
         for (kind, problems) in by_kind {
             for problem in problems.iter().filter(|problem| !known.contains(problem)) {
                 self.events.warn(kind, None, format!("{}: {}", problem.what, problem.why));

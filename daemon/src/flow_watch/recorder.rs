@@ -32,7 +32,7 @@ use super::describe::{Describer, Instances, to_port};
 use super::kept::KeptRecording;
 use crate::discovery::names::NotedLookup;
 use crate::discovery::services::ServiceState;
-use crate::health::problem_board::{ProblemBoard, Reporter};
+use crate::health::problem_table::{ProblemTable, Reporter};
 use crate::process::clock::unix_now;
 use crate::sites::SiteState;
 use crate::state::definitions::{DefinitionState, Snapshot};
@@ -54,7 +54,7 @@ pub(crate) struct Recorder {
     pub(crate) flow_watch: Arc<FlowWatch>,
     pub(crate) directory: Arc<StateDir>,
     pub(crate) plumbing: PlumbingHandle,
-    pub(crate) problem_board: Arc<ProblemBoard>,
+    pub(crate) problem_table: Arc<ProblemTable>,
     pub(crate) service_state: Arc<ServiceState>,
     pub(crate) settings: Arc<Settings>,
     pub(crate) sites: Arc<SiteState>,
@@ -137,7 +137,7 @@ impl Recorder {
         if !is_running.contains(&true) {
             state.filters = None;
         }
-        self.problem_board.set(Reporter::Recording, problem(&state));
+        self.problem_table.set(Reporter::Recording, problem(&state));
         is_running
     }
 

@@ -3,4 +3,4 @@
 pub mod doctor;
 pub mod events;
 pub mod metrics;
-pub(crate) mod problem_board;
+pub(crate) mod problem_table;

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use super::kube_proxy::{Observer, Process, RuleFinder};
 use super::state::silent;
 use super::{KubernetesState, TableFile};
-use crate::health::problem_board::{ProblemBoard, Reporter};
+use crate::health::problem_table::{ProblemTable, Reporter};
 use crate::membership::MembershipState;
 
 /// The shortest pause between two saves.
@@ -36,7 +36,7 @@ pub(crate) struct KubernetesTask {
     pub(crate) file: TableFile,
     /// The membership, whose certificate says whether this host is a node.
     pub(crate) member_state: Arc<MembershipState>,
-    pub(crate) problem_board: Arc<ProblemBoard>,
+    pub(crate) problem_table: Arc<ProblemTable>,
 }
 
 impl KubernetesTask {
@@ -86,7 +86,7 @@ impl KubernetesTask {
                 *self.state.traffic.lock() = Some(traffic);
                 problems.extend(problem);
             }
-            self.problem_board.set(Reporter::KubernetesAgent, problems);
+            self.problem_table.set(Reporter::KubernetesAgent, problems);
         }
     }
 
@@ -105,7 +105,7 @@ impl KubernetesTask {
                 next: error.next,
             }
         });
-        self.problem_board.set(Reporter::KubernetesFile, problem);
+        self.problem_table.set(Reporter::KubernetesFile, problem);
         outcome.is_ok()
     }
 }

@@ -45,7 +45,7 @@ use super::store::Store;
 use super::{token_ends, token_names};
 use crate::changes::director_handle::{Change, DirectorHandle, MembershipChange};
 use crate::health::events::EventLog;
-use crate::health::problem_board::{ProblemBoard, Reporter};
+use crate::health::problem_table::{ProblemTable, Reporter};
 use crate::membership::{MembershipState, NamedHosts};
 use crate::process::clock::{unix_ms, unix_now};
 use crate::state::definitions::DefinitionState;
@@ -68,7 +68,7 @@ pub(crate) struct IssuerTask {
     pub(crate) member_state: Arc<MembershipState>,
     pub(crate) named_hosts: NamedHosts,
     pub(crate) peer_table: Arc<PeerTable>,
-    pub(crate) problem_board: Arc<ProblemBoard>,
+    pub(crate) problem_table: Arc<ProblemTable>,
     pub(crate) settings: Arc<Settings>,
     pub(crate) store: Store,
     /// The issuer, where this host is one.
@@ -209,12 +209,12 @@ impl IssuerTask {
         let written = tokio::task::spawn_blocking(move || store.save_issuer(&state)).await;
         match written {
             Ok(Ok(())) => {
-                self.problem_board.set_unsaved(Reporter::Issuer, None);
+                self.problem_table.set_unsaved(Reporter::Issuer, None);
                 Ok(())
             }
             Ok(Err(error)) => {
                 let error = error.to_api();
-                self.problem_board.set_unsaved(Reporter::Issuer, Some(&error));
+                self.problem_table.set_unsaved(Reporter::Issuer, Some(&error));
                 Err(error)
             }
             Err(_) => Err(ApiError::new(Code::Internal, "the state was not written", "its thread ended", "try again")),

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use super::saved::SavedMembership;
 use super::store::Store;
 use crate::health::events::EventLog;
-use crate::health::problem_board::{ProblemBoard, Reporter};
+use crate::health::problem_table::{ProblemTable, Reporter};
 use crate::state::settings::Settings;
 use crate::storage::{BootEpoch, save_boot_epoch};
 
@@ -19,7 +19,7 @@ const RETRY: Duration = Duration::from_secs(2);
 /// Saves the newest value of `updates` until `stop` turns true.
 pub(crate) async fn keep(
     events: EventLog,
-    problem_board: Arc<ProblemBoard>,
+    problem_table: Arc<ProblemTable>,
     store: Store,
     mut updates: watch::Receiver<Option<SavedMembership>>,
     mut stop: watch::Receiver<bool>,
@@ -38,7 +38,7 @@ pub(crate) async fn keep(
         let written = tokio::task::spawn_blocking(move || writer.save(newest)).await;
         let error = written.ok().and_then(Result::err).map(|error| error.to_api());
         is_unwritten = error.is_some();
-        let before = problem_board.set_unsaved(Reporter::Keeper, error.as_ref());
+        let before = problem_table.set_unsaved(Reporter::Keeper, error.as_ref());
         if before.is_empty()
             && let Some(error) = &error
         {
@@ -50,14 +50,14 @@ pub(crate) async fn keep(
 /// Retries saving the boot epoch until it succeeds or `stop` turns true, and reports a problem meanwhile.
 pub(crate) async fn save_epoch(
     events: EventLog,
-    problem_board: Arc<ProblemBoard>,
+    problem_table: Arc<ProblemTable>,
     settings: Arc<Settings>,
     epoch: BootEpoch,
     mut stop: watch::Receiver<bool>,
 ) {
     let Some(error) = epoch.unsaved else { return };
     events.warn("state-not-saved", None, error.why.clone());
-    problem_board.set_unsaved(Reporter::Epoch, Some(&error));
+    problem_table.set_unsaved(Reporter::Epoch, Some(&error));
     loop {
         tokio::select! {
             biased;
@@ -67,7 +67,7 @@ pub(crate) async fn save_epoch(
         let directory = settings.config.load().paths.state_dir.clone();
         let written = tokio::task::spawn_blocking(move || save_boot_epoch(&directory, epoch.value)).await;
         if matches!(written, Ok(Ok(()))) {
-            problem_board.set_unsaved(Reporter::Epoch, None);
+            problem_table.set_unsaved(Reporter::Epoch, None);
             return;
         }
     }

@@ -14,7 +14,7 @@ use overlay_wire::Prefix;
 use overlay_wire::kubernetes::TableChanges;
 
 use crate::changes::director_handle::{Change, DirectorHandle};
-use crate::health::problem_board::{ProblemBoard, Reporter};
+use crate::health::problem_table::{ProblemTable, Reporter};
 use crate::kubernetes::{HistoryKeeper, KubernetesState, TableFile};
 use crate::process::errors::ended;
 use crate::requests::done;
@@ -38,7 +38,7 @@ pub(crate) struct KubernetesRequests {
     pub(super) policy_barrier: Arc<PolicyBarrier>,
     /// Keeps the flows that policies are tried on.
     pub(crate) history: HistoryKeeper,
-    pub(super) problem_board: Arc<ProblemBoard>,
+    pub(super) problem_table: Arc<ProblemTable>,
     pub(super) settings: Arc<Settings>,
     pub(super) state: Arc<KubernetesState>,
 }
@@ -78,7 +78,7 @@ impl KubernetesRequests {
     fn checked(&self, mut changes: TableChanges) -> TableChanges {
         if let Some(cluster) = &mut changes.cluster {
             let problems = remove_unusable(&mut cluster.service_ranges, &self.settings.config.load().overlay.pool);
-            self.problem_board.set(Reporter::KubernetesRanges, problems);
+            self.problem_table.set(Reporter::KubernetesRanges, problems);
         }
         changes
     }

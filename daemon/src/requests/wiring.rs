@@ -16,7 +16,7 @@ use crate::edge::EdgeState;
 use crate::flow_watch::{FlowWatch, Recorder};
 use crate::health::events::EventLog;
 use crate::health::metrics::HttpMetrics;
-use crate::health::problem_board::ProblemBoard;
+use crate::health::problem_table::ProblemTable;
 use crate::kubernetes::{FlowHistory, HistoryKeeper, KubernetesState, TableFile};
 use crate::membership::MembershipState;
 use crate::membership::NamedHosts;
@@ -90,7 +90,7 @@ pub(crate) struct Parts {
     pub(crate) definitions: Arc<DefinitionState>,
     pub(crate) director: Arc<DirectorHandle>,
     pub(crate) peer_table: Arc<PeerTable>,
-    pub(crate) problem_board: Arc<ProblemBoard>,
+    pub(crate) problem_table: Arc<ProblemTable>,
     pub(crate) kubernetes: Arc<KubernetesState>,
     pub(crate) flow_history: Arc<FlowHistory>,
     pub(crate) edge: Arc<EdgeState>,
@@ -133,7 +133,7 @@ impl Api {
             peer_table,
             plumbing,
             policy_state,
-            problem_board,
+            problem_table,
             service_state,
             settings,
             sites,
@@ -158,7 +158,7 @@ impl Api {
         let flows = handler! { FlowRequests: containers, director, gossip_view, packet_path };
         let flow_watch = Arc::new(FlowWatch::new(gossip_view.clone(), name_state.clone(), packet_path.clone()));
         let recorder = handler! { Recorder:
-            definitions, flow_watch, plumbing, problem_board, service_state, settings, sites;
+            definitions, flow_watch, plumbing, problem_table, service_state, settings, sites;
             directory: Arc::clone(member_state.store.directory()), state: Default::default(), changed: Default::default()
         };
         let host_reader = handler! { HostReader:
@@ -189,7 +189,7 @@ impl Api {
             writer, gossip_view, host_info, member_state, peer_table, policy_state, settings, policy_requests
         };
         let name_requests =
-            handler! { DnsRequests: host_info, name_state, packet_path, plumbing, problem_board, settings };
+            handler! { DnsRequests: host_info, name_state, packet_path, plumbing, problem_table, settings };
         let named_hosts = handler! { NamedHosts: edge, policy_state, settings, sites };
         let member_requests = handler! { MembershipRequests:
             director, gossip_view, host_info, member_state, named_hosts, peer_table, settings, member_queries, writer
@@ -207,7 +207,7 @@ impl Api {
         };
         let job_runner = handler! { JobRunner: director, kubernetes, mesh, sites };
         let coordinator_task = handler! { CoordinatorTask:
-            coordinator, events, host_reader, job_runner, mesh, packet_path, problem_board, settings, sites
+            coordinator, events, host_reader, job_runner, mesh, packet_path, problem_table, settings, sites
         };
         let mesh_requests = handler! { MeshRequests:
             coordinator, host_reader, mesh, packet_path; link: ProxyLink::new(ProxyKind::Mesh, coordinator)
@@ -224,7 +224,7 @@ impl Api {
             directory: member_state.store.directory().clone(), book: Default::default()
         };
         let device_keeper = handler! { DeviceKeeper:
-            contacts, gossip_view, problem_board, reservations, service_state; wake: Default::default()
+            contacts, gossip_view, problem_table, reservations, service_state; wake: Default::default()
         };
         let device_area = handler! { DeviceArea:
             device_keeper, gossip_view, host_info, member_state, plumbing, settings
@@ -253,11 +253,11 @@ impl Api {
         };
         let status_report = handler! { StatusReport:
             edge, gossip_view, host_info, kubernetes, member_state, name_state, packet_path, peer_table, plumbing,
-            problem_board, settings, sites, mesh, coordinator, cluster_requests, member_requests, peer_report, upgrades,
+            problem_table, settings, sites, mesh, coordinator, cluster_requests, member_requests, peer_report, upgrades,
             firewalls; engines: Arc::clone(&engine_requests), was_ready: Default::default()
         };
         let examiner = handler! { Examiner:
-            problem_board, gossip_view, host_info, packet_path, peer_table, settings, peer_report, prober,
+            problem_table, gossip_view, host_info, packet_path, peer_table, settings, peer_report, prober,
             status_report
         };
         let metrics_page = handler! { MetricsPage:
@@ -290,7 +290,7 @@ impl Api {
                 file: TableFile::new(member_state.store.directory(), host_info.id),
                 director: director.clone(),
                 gossip_view: gossip_view.clone(),
-                problem_board: problem_board.clone(),
+                problem_table: problem_table.clone(),
                 settings: settings.clone(),
                 state: kubernetes.clone(),
                 history: HistoryKeeper {

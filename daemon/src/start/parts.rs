@@ -157,7 +157,7 @@ pub(super) fn assemble(process: &Process, config: Config, ingredients: Ingredien
         }),
         director: Arc::new(DirectorHandle { changes, underlay_changed: Arc::default() }),
         peer_table: Arc::default(),
-        problem_board: Arc::default(),
+        problem_table: Arc::default(),
         limits: Arc::new(limits),
         definitions: Arc::new(definitions),
         edge: Arc::new(edge),

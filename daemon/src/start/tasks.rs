@@ -20,7 +20,7 @@ use crate::discovery::services::{self, ServiceFlowFile};
 use crate::driver::Driver;
 use crate::edge::Neighbours;
 use crate::health::metrics;
-use crate::health::problem_board::Reporter;
+use crate::health::problem_table::Reporter;
 use crate::http_api::HttpParts;
 use crate::kubernetes::{KubernetesTask, LearnedFile, LearnedTask, TableFile};
 use crate::membership::{IssuerTask, SavedMembership, keep, save_epoch};
@@ -74,7 +74,7 @@ impl Streams {
     fn start(parts: &Parts, descriptors: &Descriptors) -> Self {
         let ((shutdown, halted), config) = (watch::channel(Halt::Not), parts.settings.config.load());
         let listener = streams::open_listener(&config, descriptors).unwrap_or_else(|problem| {
-            parts.problem_board.not_started(Reporter::Streams, problem);
+            parts.problem_table.not_started(Reporter::Streams, problem);
             None
         });
         let board = Arc::clone(&parts.gossip_view.streams);
@@ -150,14 +150,14 @@ impl Running {
             issuer.as_mut()?.run(issuer_stopped).await;
             issuer
         });
-        let (events, board) = (&parts.events, &parts.problem_board);
+        let (events, board) = (&parts.events, &parts.problem_table);
         let keeper =
             keep(events.clone(), board.clone(), process.store.clone(), inputs.membership.clone(), stopped.clone());
         let kubernetes = KubernetesTask {
             state: parts.kubernetes.clone(),
             file: TableFile::new(directory, parts.host_info.id),
             member_state: parts.member_state.clone(),
-            problem_board: board.clone(),
+            problem_table: board.clone(),
         };
         let learned = LearnedTask {
             packet_path: parts.packet_path.clone(),
@@ -174,12 +174,12 @@ impl Running {
         let grants = GrantReconciler {
             events: events.clone(),
             member_requests: backend.member_requests.clone(),
-            problem_board: board.clone(),
+            problem_table: board.clone(),
         };
         let saver = DefinitionSaver {
             definitions: parts.definitions.clone(),
             director: parts.director.clone(),
-            problem_board: board.clone(),
+            problem_table: board.clone(),
         };
         let mut others = vec![
             tokio::spawn(moves.run(stopped.clone())),
@@ -230,7 +230,7 @@ impl Running {
         let check_parts = Arc::new(CheckParts {
             gossip_view: parts.gossip_view.clone(),
             packet_path: parts.packet_path.clone(),
-            problem_board: board.clone(),
+            problem_table: board.clone(),
             service_state: parts.service_state.clone(),
             settings: parts.settings.clone(),
         });
@@ -317,7 +317,7 @@ fn uapi(parts: &Parts, descriptors: &Descriptors) -> Option<crate::uapi::Server>
     match crate::uapi::Server::bind(&path, descriptors) {
         Ok(server) => Some(server),
         Err(problem) => {
-            parts.problem_board.not_started(Reporter::WgTools, problem);
+            parts.problem_table.not_started(Reporter::WgTools, problem);
             None
         }
     }
@@ -358,7 +358,7 @@ fn serve_names(
                 why: error.to_string(),
                 next: "restart overlayd; `dns.enabled = false` turns the server off".into(),
             };
-            parts.problem_board.not_started(Reporter::Names, problem);
+            parts.problem_table.not_started(Reporter::Names, problem);
             None
         }
     }
@@ -392,7 +392,7 @@ fn serve_http(
             Some(thread)
         }
         Err(problem) => {
-            parts.problem_board.not_started(Reporter::Http, problem);
+            parts.problem_table.not_started(Reporter::Http, problem);
             None
         }
     }
@@ -404,7 +404,7 @@ fn metrics_server(parts: &Parts, descriptors: &Descriptors) -> Option<metrics::S
     match metrics::Server::bind(address, metrics::Deadlines::default(), descriptors) {
         Ok(server) => Some(server),
         Err(problem) => {
-            parts.problem_board.not_started(Reporter::Metrics, problem);
+            parts.problem_table.not_started(Reporter::Metrics, problem);
             None
         }
     }

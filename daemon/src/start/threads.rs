@@ -103,7 +103,7 @@ impl Threads {
             table: Arc::clone(&parts.packet_path.conntrack),
             metrics: Arc::clone(&parts.flow_saves),
             events: parts.events.clone(),
-            problem_board: Arc::clone(&parts.problem_board),
+            problem_table: Arc::clone(&parts.problem_table),
         });
         let failed =
             |error: &_| parts.events.warn("flows-not-saved", None, format!("their thread cannot start: {error}"));

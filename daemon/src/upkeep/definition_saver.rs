@@ -8,7 +8,7 @@ use overlay_control::{ApiError, ProblemCode};
 use tokio::sync::watch;
 
 use crate::changes::director_handle::{Change, DirectorHandle, StoreRequest};
-use crate::health::problem_board::{ProblemBoard, Reporter};
+use crate::health::problem_table::{ProblemTable, Reporter};
 use crate::state::definitions::{DefinitionState, Snapshot};
 
 /// The pause after a failed write.
@@ -18,7 +18,7 @@ const RETRY: Duration = Duration::from_secs(2);
 pub(crate) struct DefinitionSaver {
     pub(crate) definitions: Arc<DefinitionState>,
     pub(crate) director: Arc<DirectorHandle>,
-    pub(crate) problem_board: Arc<ProblemBoard>,
+    pub(crate) problem_table: Arc<ProblemTable>,
 }
 
 impl DefinitionSaver {
@@ -57,7 +57,7 @@ impl DefinitionSaver {
             next: error.next.clone(),
         });
 
-        let before = self.problem_board.set(Reporter::DefinitionFile, problem);
+        let before = self.problem_table.set(Reporter::DefinitionFile, problem);
         if before.is_empty()
             && let Some(error) = failure
         {

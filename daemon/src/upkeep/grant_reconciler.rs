@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::changes::director_handle::{Change, MembershipChange};
 use crate::health::events::EventLog;
-use crate::health::problem_board::{ProblemBoard, Reporter};
+use crate::health::problem_table::{ProblemTable, Reporter};
 use crate::membership::IssuerRequest;
 use crate::process::clock::{unix_ms, unix_now};
 use crate::requests::MembershipRequests;
@@ -37,7 +37,7 @@ const REPORT_AFTER: Duration = Duration::from_secs(10);
 pub(crate) struct GrantReconciler {
     pub(crate) events: EventLog,
     pub(crate) member_requests: Arc<MembershipRequests>,
-    pub(crate) problem_board: Arc<ProblemBoard>,
+    pub(crate) problem_table: Arc<ProblemTable>,
 }
 
 /// The differences at the last check.
@@ -81,7 +81,7 @@ impl GrantReconciler {
 
         loop {
             if requests.writer.current().of_kind(Kind::GRANT).next().is_none() {
-                self.problem_board.set(Reporter::Grants, None);
+                self.problem_table.set(Reporter::Grants, None);
                 // The sender lives as long as the writer.
                 let _ = latest.changed().await;
                 continue;
@@ -91,7 +91,7 @@ impl GrantReconciler {
             let current = requests.writer.current();
             let has_caught_up = *requests.member_state.issuer_updates.borrow();
             if !has_caught_up || !requests.writer.has_right() {
-                self.problem_board.set(Reporter::Grants, None);
+                self.problem_table.set(Reporter::Grants, None);
                 continue;
             }
 
@@ -191,7 +191,7 @@ impl GrantReconciler {
             };
             problems.extend(backlog.differences.iter().map(|difference| pending(difference.version.key(), &why)));
         }
-        self.problem_board.set(Reporter::Grants, problems);
+        self.problem_table.set(Reporter::Grants, problems);
     }
 
     /// Carries out and stores the changes that members of an older release ask this issuer for.

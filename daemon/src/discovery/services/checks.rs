@@ -16,7 +16,7 @@ use super::check_queue::CheckQueue;
 use super::flow_file::Saving;
 use super::{ServiceFlowFile, flow_log, probe};
 use crate::discovery::services::ServiceState;
-use crate::health::problem_board::{ProblemBoard, Reporter};
+use crate::health::problem_table::{ProblemTable, Reporter};
 use crate::state::gossip_view::GossipView;
 use crate::state::packet_path::PacketPath;
 use crate::state::settings::Settings;
@@ -28,7 +28,7 @@ const SAVE_EVERY: Duration = Duration::from_secs(2);
 pub(crate) struct CheckParts {
     pub(crate) gossip_view: Arc<GossipView>,
     pub(crate) packet_path: Arc<PacketPath>,
-    pub(crate) problem_board: Arc<ProblemBoard>,
+    pub(crate) problem_table: Arc<ProblemTable>,
     pub(crate) service_state: Arc<ServiceState>,
     pub(crate) settings: Arc<Settings>,
 }
@@ -137,11 +137,11 @@ fn save_all(parts: &CheckParts, flows: &ServiceFlowFile, saving: &mut Saving) {
     parts.service_state.registry.explain_failures(Instant::now());
     parts.service_state.registry.flush();
     flows.save(&parts.packet_path.shared.translator, saving);
-    parts.problem_board.set(Reporter::Checks, denied_checks(parts));
+    parts.problem_table.set(Reporter::Checks, denied_checks(parts));
     let path = &parts.settings.config.load().services.flow_log;
     let failure =
         path.as_ref().and_then(|path| flow_log::write(&parts.gossip_view, &parts.packet_path, path, SAVE_EVERY).err());
-    let before = parts.problem_board.set(Reporter::FlowLog, failure.clone());
+    let before = parts.problem_table.set(Reporter::FlowLog, failure.clone());
     if let Some(problem) = failure.filter(|problem| !before.contains(problem)) {
         tracing::warn!(why = %problem.why, "{}", problem.what);
     }

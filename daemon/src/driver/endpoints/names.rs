@@ -18,7 +18,7 @@ use overlay_wire::gossip::endpoint_names::EndpointName;
 
 use super::lookup::{Lookups, PeerActivity, select};
 use crate::driver::DriverParts;
-use crate::health::problem_board::Reporter;
+use crate::health::problem_table::Reporter;
 use crate::net::nat64::Nat64;
 
 /// The most names that `status` lists one by one.
@@ -137,7 +137,7 @@ fn report(parts: &DriverParts, mut problems: Vec<Problem>) {
         last.what = format!("{}; the same goes for {more} more", last.what);
     }
 
-    let known = parts.problem_board.set(Reporter::EndpointNames, problems.clone());
+    let known = parts.problem_table.set(Reporter::EndpointNames, problems.clone());
     if let Some(first) = problems.first().filter(|_| known.is_empty()) {
         parts.events.warn("endpoint-unresolved", None, format!("{}: {}", first.what, first.why));
     }

@@ -10,7 +10,7 @@ use overlay_control::api::{DnsRequest, DnsStatus, Problem, Response};
 use overlay_plumbing::PlumbingHandle;
 
 use crate::discovery::names::NameState;
-use crate::health::problem_board::{ProblemBoard, Reporter};
+use crate::health::problem_table::{ProblemTable, Reporter};
 use crate::requests::done;
 use crate::state::host_info::StaticHostInfo;
 use crate::state::packet_path::PacketPath;
@@ -22,7 +22,7 @@ pub(crate) struct DnsRequests {
     pub(crate) name_state: Arc<NameState>,
     pub(crate) packet_path: Arc<PacketPath>,
     pub(crate) plumbing: PlumbingHandle,
-    pub(crate) problem_board: Arc<ProblemBoard>,
+    pub(crate) problem_table: Arc<ProblemTable>,
     pub(crate) settings: Arc<Settings>,
 }
 
@@ -53,7 +53,7 @@ impl DnsRequests {
         // An address may be missing, for example if IPv6 is off.
         let is_served =
             |address: &&IpAddr| self.name_state.served_at.get().is_none_or(|served| served.contains(address));
-        let enabled = self.problem_board.of(&[Reporter::Names]).is_empty() && config.dns.enabled;
+        let enabled = self.problem_table.of(&[Reporter::Names]).is_empty() && config.dns.enabled;
         let policy = &self.packet_path.shared.snapshot.load_full().tables.policy;
         let containers_here = self.plumbing.labels().borrow().clone();
         let unjudged =

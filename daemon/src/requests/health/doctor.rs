@@ -16,7 +16,7 @@ use overlay_plumbing::foreign_rules::RULE_CONFLICT;
 use overlay_wire::Encapsulation;
 
 use crate::health::doctor::{self, Reach, Transport};
-use crate::health::problem_board::ProblemBoard;
+use crate::health::problem_table::ProblemTable;
 use crate::requests::health::fallbacks;
 use crate::requests::health::status::StatusReport;
 use crate::requests::not_found;
@@ -51,7 +51,7 @@ pub(crate) struct Examiner {
     pub(crate) host_info: Arc<StaticHostInfo>,
     pub(crate) packet_path: Arc<PacketPath>,
     pub(crate) peer_table: Arc<PeerTable>,
-    pub(crate) problem_board: Arc<ProblemBoard>,
+    pub(crate) problem_table: Arc<ProblemTable>,
     pub(crate) settings: Arc<Settings>,
     pub(crate) peer_report: Arc<PeerReport>,
     pub(crate) prober: Arc<Prober>,
@@ -95,7 +95,7 @@ impl Examiner {
                 || config.peers.iter().any(|peer| plain(peer.kind.encapsulation())),
             overhead: self.largest_overhead(),
             reach: self.reach_of_all(),
-            duplicate_identity: self.problem_board.duplicate_identity(),
+            duplicate_identity: self.problem_table.duplicate_identity(),
             identity: Some(self.host_info.id),
             identity_file: (config.role == Role::Static).then(|| config.node.identity_file.clone()),
             ..doctor::Inputs::default()

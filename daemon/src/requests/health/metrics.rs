@@ -101,7 +101,7 @@ impl MetricsPage {
         page.put(Metric::DaemonStart, &[], started);
         page.put(Metric::DaemonReady, &[], if self.status_report.missing().is_empty() { 1.0 } else { 0.0 });
         for (kind, name, ..) in crate::driver::shortfalls::SUBJECTS {
-            page.count(Metric::DaemonUnpublished, &[name], self.status_report.problem_board.unpublished(kind) as u64);
+            page.count(Metric::DaemonUnpublished, &[name], self.status_report.problem_table.unpublished(kind) as u64);
         }
         let (problems, fallbacks) = self.status_report.problems_and_fallbacks();
         page.count(Metric::DaemonProblems, &[], problems.len() as u64);

@@ -26,7 +26,7 @@ use overlay_wire::Mtu;
 
 use crate::discovery::names::NameState;
 use crate::edge::EdgeState;
-use crate::health::problem_board::ProblemBoard;
+use crate::health::problem_table::ProblemTable;
 use crate::kubernetes::{KubernetesState, blanket_rule, pod_problems};
 use crate::membership::MembershipState;
 use crate::mesh::MeshState;
@@ -67,7 +67,7 @@ pub(crate) struct StatusReport {
     pub(crate) packet_path: Arc<PacketPath>,
     pub(crate) peer_table: Arc<PeerTable>,
     pub(crate) plumbing: PlumbingHandle,
-    pub(crate) problem_board: Arc<ProblemBoard>,
+    pub(crate) problem_table: Arc<ProblemTable>,
     pub(crate) upgrades: Arc<Upgrades>,
     pub(crate) settings: Arc<Settings>,
     pub(crate) cluster_requests: Arc<ClusterPolicyRequests>,
@@ -161,7 +161,7 @@ impl StatusReport {
                     .to_owned(),
             });
         }
-        if self.problem_board.duplicate_identity().is_some() {
+        if self.problem_table.duplicate_identity().is_some() {
             problems.push(Problem {
                 code: ProblemCode::IdentityCloned.into(),
                 what: "a copy of this host is running".to_owned(),
@@ -357,7 +357,7 @@ impl StatusReport {
 
     pub(crate) fn host_problems(&self) -> Vec<Problem> {
         let config = self.settings.config.load();
-        let mut problems = self.problem_board.all();
+        let mut problems = self.problem_table.all();
         problems.extend(crate::uapi::exposure());
         problems.extend(self.upgrades.problem());
         problems.extend(slow_disk::of_current_write(&config.paths.state_dir));

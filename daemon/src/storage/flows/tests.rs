@@ -16,7 +16,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::health::events::EventLog;
-use crate::health::problem_board::{ProblemBoard, Reporter};
+use crate::health::problem_table::{ProblemTable, Reporter};
 
 const HOST: HostId = HostId([7; 16]);
 
@@ -222,7 +222,7 @@ fn saver_parts(world: &World, table: Arc<Conntrack>, metrics: &Arc<SaveMetrics>)
         table,
         metrics: Arc::clone(metrics),
         events: EventLog::default(),
-        problem_board: Arc::default(),
+        problem_table: Arc::default(),
     }
 }
 
@@ -233,11 +233,11 @@ fn failed_save_leaves_the_last_file_and_is_told_once() {
     let obstacle = world.path().with_extension("new");
     std::fs::create_dir(&obstacle).expect("writable");
     let (metrics, events) = (Arc::new(SaveMetrics::default()), EventLog::default());
-    let board = Arc::new(ProblemBoard::default());
+    let board = Arc::new(ProblemTable::default());
     let mut logged = events.subscribe();
     let save = || {
         let parts = saver_parts(&world, filled(2), &metrics);
-        let saver = FlowSaver::start(SaverParts { events: events.clone(), problem_board: Arc::clone(&board), ..parts });
+        let saver = FlowSaver::start(SaverParts { events: events.clone(), problem_table: Arc::clone(&board), ..parts });
         saver.expect("a thread").finish(SavedWhile::Stopped);
     };
     save();

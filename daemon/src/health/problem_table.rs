@@ -67,7 +67,7 @@ pub(crate) enum Reporter {
 
 /// The problems that each reporter has now.
 #[derive(Debug, Default)]
-pub(crate) struct ProblemBoard {
+pub(crate) struct ProblemTable {
     problems: Mutex<BTreeMap<Reporter, Vec<Problem>>>,
     /// The location of another machine with this host's identity, and when it was last seen.
     duplicate_identity: Mutex<Option<(String, Instant)>>,
@@ -75,7 +75,7 @@ pub(crate) struct ProblemBoard {
     unpublished: Mutex<BTreeMap<RecordKind, usize>>,
 }
 
-impl ProblemBoard {
+impl ProblemTable {
     /// Replaces a reporter's problems, and returns those it had before.
     pub(crate) fn set(&self, reporter: Reporter, problems: impl IntoIterator<Item = Problem>) -> Vec<Problem> {
         let problems = problems.into_iter().collect();
