@@ -327,7 +327,7 @@ impl Director {
             gateway: kubernetes.save(now),
             services: services.save(host, now),
             zone: zone.clone(),
-            pods: pod_policy.roster.save(),
+            pods: pod_policy.pod_cache.save(),
             edge: edge.save(),
             revisions: installer.revisions,
         }
@@ -342,7 +342,7 @@ impl Director {
         let parts = &mut director.parts;
         parts.kubernetes.load(gateway, now);
         parts.services.load(services, host, now);
-        (parts.zone, parts.pod_policy.roster, parts.installer.revisions) = (zone, Roster::load(pods), revisions);
+        (parts.zone, parts.pod_policy.pod_cache, parts.installer.revisions) = (zone, Roster::load(pods), revisions);
         parts.edge = Edge::load(edge);
         director
     }

@@ -60,7 +60,7 @@ impl Driver {
 impl State {
     /// Whether a joining endpoint's container may have overlay networks that it has yet to join.
     pub(super) fn expects_more_links(&self, call: &EndpointCall, container: Option<&DockerContainer>) -> bool {
-        // The roster would not do, because dockerd has no event for connecting a stopped container.
+        // The inventory would not do, because dockerd has no event for connecting a stopped container.
         let Some(container) = container else { return true };
         let planned = self.networks.iter().filter(|(id, one)| !one.deleted && container.priority_in(id, one).is_some());
         planned.count() > 1 + self.siblings(&call.endpoint, &call.sandbox_key).count()

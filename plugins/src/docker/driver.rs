@@ -74,7 +74,7 @@ pub struct Driver {
     pub(super) unnamed: Mutex<bool>,
     pub(super) name_soon: Condvar,
     /// The containers to read again; `refresh_soon` signals a new one.
-    pub(super) stale_roster: Mutex<BTreeSet<Stale>>,
+    pub(super) stale_inventory: Mutex<BTreeSet<Stale>>,
     pub(super) refresh_soon: Condvar,
     /// The time until which dockerd is not queried while it is itself waiting for an answer.
     pub(super) silent_until: Mutex<Option<Instant>>,
@@ -99,7 +99,7 @@ impl Driver {
             has_refused: AtomicBool::new(true),
             unnamed: Mutex::new(false),
             name_soon: Condvar::new(),
-            stale_roster: Mutex::default(),
+            stale_inventory: Mutex::default(),
             refresh_soon: Condvar::new(),
             silent_until: Mutex::new(None),
         })

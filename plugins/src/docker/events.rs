@@ -118,14 +118,14 @@ impl Driver {
                 }
                 drop(state);
                 self.request_name_lookup();
-                self.request_roster_refresh(Stale::One(container));
+                self.request_inventory_refresh(Stale::One(container));
             }
-            Event::Changed(container) => self.request_roster_refresh(Stale::One(container)),
+            Event::Changed(container) => self.request_inventory_refresh(Stale::One(container)),
             Event::Connected => {
                 *self.silent_until.lock() = None;
                 self.turnstile.note_running();
                 self.dockerd.forget_layout();
-                self.request_roster_refresh(Stale::All);
+                self.request_inventory_refresh(Stale::All);
                 self.has_other_containers.store(true, Relaxed);
                 self.refresh_fitness(|_| true);
                 self.remember_images()?;

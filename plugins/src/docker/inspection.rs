@@ -235,7 +235,7 @@ impl Driver {
                 state.endpoints.iter().filter(|(_, one)| one.named && !one.deleted && one.requester.is_none());
             let described = running.filter_map(|(_, one)| {
                 let network = state.network(&one.network)?.cluster.name().unwrap_or(DEFAULT_NETWORK);
-                Some((state.roster.get(one.container.as_ref()?)?.clone(), network.to_owned()))
+                Some((state.inventory.get(one.container.as_ref()?)?.clone(), network.to_owned()))
             });
             described.collect()
         };

@@ -1,4 +1,4 @@
-//! A container's entry on the roster.
+//! A container's entry in the inventory.
 
 use std::collections::BTreeSet;
 
@@ -24,7 +24,7 @@ pub(super) struct Member {
     pub(super) gate: Option<BarrierFile>,
 }
 
-/// The part of the roster that has to be read again, the most urgent first.
+/// The part of the inventory that has to be read again, the most urgent first.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Stale {
     /// After a gap in dockerd's events.

@@ -291,7 +291,7 @@ impl Driver {
         }
         if dormant() != dormant_before {
             // Containers name their networks, so they may have been enrolled in another engine's.
-            self.request_roster_refresh(Stale::All);
+            self.request_inventory_refresh(Stale::All);
         }
         self.request_name_lookup();
         true

@@ -38,12 +38,12 @@ impl Driver {
         if let Some(name) = request.options.get(NAME_OPTION) {
             return match self.ask_unless_starting(|timeout| self.container(name, timeout)) {
                 Some(found) => found.ok()?.map(|found| User { container: found.id, identity: found.identity }),
-                None => self.requester_from_roster(network, Some(name)),
+                None => self.requester_from_inventory(network, Some(name)),
             };
         }
         let began = Instant::now();
         let Some(listed) = self.ask_unless_starting(|timeout| self.list_network(network, timeout)) else {
-            return self.requester_from_roster(network, None);
+            return self.requester_from_inventory(network, None);
         };
         let listed = listed.inspect_err(|error| eprintln!("a container is not recognised: {error}")).ok()?;
         // A busy dockerd is slow to answer about a container that is not locked, too.
@@ -75,11 +75,11 @@ impl Driver {
         }
     }
 
-    /// The requester while dockerd is starting, when it starts only containers that are on the roster.
-    fn requester_from_roster(&self, network: &str, name: Option<&str>) -> Option<User> {
+    /// The requester while dockerd is starting, when it starts only containers that are in the inventory.
+    fn requester_from_inventory(&self, network: &str, name: Option<&str>) -> Option<User> {
         let state = self.state.lock();
         let attached = state.attached(Some(network));
-        let possible = state.roster.iter().filter(|(id, member)| match name {
+        let possible = state.inventory.iter().filter(|(id, member)| match name {
             Some(name) => {
                 // The containers of another engine may have the same names.
                 let engine = state.network(network).and_then(|network| network.engine.as_deref());
@@ -97,7 +97,7 @@ impl Driver {
     /// The identities of the containers that are in a network or will join it when they start, by their ids.
     fn list_network(&self, network: &str, timeout: Duration) -> io::Result<BTreeMap<String, String>> {
         let mut name = self.state.lock().network(network).and_then(|known| known.name.clone());
-        // Until its first start, a container has only the network's name. The roster may not have asked for that yet.
+        // Until its first start, a container has only the network's name. The inventory may not have asked for that yet.
         if name.is_none() {
             name = self.dockerd.network(network, timeout)?.map(|known| known.name);
         }
@@ -138,9 +138,9 @@ impl Driver {
 }
 
 impl State {
-    /// The identities of the containers on the roster that are or were in a network, by their ids.
+    /// The identities of the containers in the inventory that are or were in a network, by their ids.
     fn candidates(&self, network: &str) -> BTreeMap<String, String> {
-        let known = self.roster.iter();
+        let known = self.inventory.iter();
         let known = known.filter(|(_, one)| one.networks.contains(network) || one.former_networks.contains(network));
         known.map(|(id, one)| (id.clone(), one.identity.clone())).collect()
     }
@@ -221,7 +221,7 @@ mod tests {
             let networks = BTreeSet::from([network.to_owned()]);
             let member =
                 Member { name: name.into(), identity: format!("docker/{name}"), networks, ..Member::default() };
-            driver.state.lock().roster.put(name, member).unwrap();
+            driver.state.lock().inventory.put(name, member).unwrap();
         }
         let identity = |network: &str, name: Option<&str>| {
             let options = name.map(|name| (NAME_OPTION.to_owned(), name.to_owned())).into_iter().collect();

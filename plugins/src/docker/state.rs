@@ -215,7 +215,7 @@ pub(super) struct State {
     pub(super) networks: Store<Network>,
     pub(super) endpoints: Store<Endpoint>,
     pub(super) images: Store<ImageLabels>,
-    pub(super) roster: Store<Member>,
+    pub(super) inventory: Store<Member>,
 }
 
 /// A file in a state directory that keeps the plugin from starting.
@@ -234,7 +234,7 @@ impl State {
             networks: Store::open(directory.join("networks"))?,
             endpoints: Store::open(directory.join("endpoints"))?,
             images: Store::open(directory.join("images"))?,
-            roster: Store::open_cache(directory.join("containers"))?,
+            inventory: Store::open_cache(directory.join("containers"))?,
         })
     }
 
@@ -260,7 +260,7 @@ impl State {
         let Some(Endpoint { container: Some(container), addresses, .. }) = self.endpoints.get(id).cloned() else {
             return;
         };
-        let Some(identity) = self.roster.get(&container).map(|member| member.identity.clone()) else { return };
+        let Some(identity) = self.inventory.get(&container).map(|member| member.identity.clone()) else { return };
         let user = User { container, identity };
         for address in addresses {
             if let Some(pool) = self.pool_of(address).cloned().filter(|_| self.user_of(address) != Some(&user)) {

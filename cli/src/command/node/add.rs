@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use super::interrupt::Interrupt;
 use super::package::{self, Package, VERSION};
-use super::plan::{JoinStatus, Plan, Roster, Source};
+use super::plan::{ClusterHosts, JoinStatus, Plan, Source};
 use super::shell::{Messages, Shell};
 use super::target::{SetupReport, Survey, Target};
 use super::{admission, ssh};
@@ -60,7 +60,7 @@ pub(super) fn run(context: &mut Context<'_>, args: &NodeAdd) -> Outcome {
         None => Source::Installed,
     };
     check_caller(context.output, args)?;
-    let roster = admission::roster(context)?;
+    let cluster_hosts = admission::cluster_hosts(context)?;
 
     let interrupt = Interrupt::catch()?;
     let messages = if context.output.json { Messages::InErrorsOnly } else { Messages::Shown };
@@ -70,16 +70,17 @@ pub(super) fn run(context: &mut Context<'_>, args: &NodeAdd) -> Outcome {
     let survey = target.survey()?;
     let membership = target.membership()?;
     let login_host = ssh::short_host(&args.destination);
-    let plan = Plan::decide(&survey, membership.as_ref(), &roster, source, args.member.name.as_deref(), login_host)?;
+    let plan =
+        Plan::decide(&survey, membership.as_ref(), &cluster_hosts, source, args.member.name.as_deref(), login_host)?;
 
     let recorded =
         if plan.join_status == JoinStatus::Member { setup::recorded_role(context, &plan.name)? } else { None };
     let role = if args.no_sites { SiteRole::Excluded } else { recorded.unwrap_or(SiteRole::Proxy) };
     context.disconnect();
 
-    let summary = Summary { name: plan.name.clone(), cluster: roster.cluster.clone(), ..Summary::default() };
+    let summary = Summary { name: plan.name.clone(), cluster: cluster_hosts.cluster.clone(), ..Summary::default() };
     let mut addition = Addition { args, interrupt, target, plan, role, summary };
-    addition.show_plan(context.output, &survey, &roster);
+    addition.show_plan(context.output, &survey, &cluster_hosts);
 
     if !args.steps.dry_run {
         if !addition.agrees("Go ahead?".to_owned())? {
@@ -111,11 +112,11 @@ fn check_caller(output: &Output, args: &NodeAdd) -> Result<(), ApiError> {
 }
 
 impl Addition<'_> {
-    fn show_plan(&mut self, output: &mut Output, survey: &Survey, roster: &Roster) {
+    fn show_plan(&mut self, output: &mut Output, survey: &Survey, cluster_hosts: &ClusterHosts) {
         let args = self.args;
-        let mut steps = self.plan.steps(survey, &roster.cluster);
+        let mut steps = self.plan.steps(survey, &cluster_hosts.cluster);
         steps.extend(setup_steps(args, survey));
-        if roster.has_proxy {
+        if cluster_hosts.has_proxy {
             let step = match self.role {
                 SiteRole::Proxy => "let it serve the domains from `setup`, on ports 80 and 443 if they are free",
                 SiteRole::InstancesOnly => {

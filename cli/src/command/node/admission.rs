@@ -9,7 +9,7 @@ use overlay_control::api::{ApiError, DataState, InviteRequest, PeerStatus, call}
 use overlay_control::codes::Code;
 use overlay_wire::HostId;
 
-use super::plan::Roster;
+use super::plan::ClusterHosts;
 use super::target::{SetupReport, Target};
 use crate::command::Context;
 use crate::output::Failure;
@@ -23,10 +23,10 @@ const CONTACT_TIMEOUT: Duration = Duration::from_secs(15);
 const CONTACT_POLL: Duration = Duration::from_millis(200);
 
 /// Fails unless this host is an issuer.
-pub(super) fn roster(context: &mut Context<'_>) -> Result<Roster, Failure> {
+pub(super) fn cluster_hosts(context: &mut Context<'_>) -> Result<ClusterHosts, Failure> {
     let tokens = ask(context, call::membership::TokenList)?;
     let status = ask(context, call::Status)?;
-    Ok(Roster {
+    Ok(ClusterHosts {
         cluster: status.host.cluster,
         answering: status.peers.iter().filter(|peer| peer.data == DataState::Up).filter_map(|peer| peer.id).collect(),
         has_proxy: !ask(context, call::site::List)?.proxies.is_empty(),

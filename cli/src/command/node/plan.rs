@@ -24,7 +24,7 @@ pub(super) enum Source {
 
 /// This issuer's knowledge of hosts.
 #[derive(Default)]
-pub(super) struct Roster {
+pub(super) struct ClusterHosts {
     pub(super) cluster: String,
     pub(super) has_proxy: bool,
     pub(super) certificates: Vec<CertificateInfo>,
@@ -34,7 +34,7 @@ pub(super) struct Roster {
     pub(super) answering: Vec<HostId>,
 }
 
-impl Roster {
+impl ClusterHosts {
     /// The member that has this name, unless it is the surveyed host.
     fn rival(&self, survey: &Survey, name: &str) -> Option<&CertificateInfo> {
         self.certificates.iter().find(|known| known.name == name && !known.is_revoked() && !holds(survey, known))
@@ -69,7 +69,7 @@ impl Plan {
     pub(super) fn decide(
         survey: &Survey,
         membership: Option<&Membership>,
-        roster: &Roster,
+        cluster_hosts: &ClusterHosts,
         source: Source,
         asked_name: Option<&str>,
         login_host: &str,
@@ -79,7 +79,7 @@ impl Plan {
             return Err(refusal(Code::Unsupported, "it does not run Linux with systemd or OpenRC", next));
         }
 
-        let join_status = join_status(survey, membership, roster)?;
+        let join_status = join_status(survey, membership, cluster_hosts)?;
         if let Some(path) = survey.kubernetes.as_ref().filter(|_| join_status != JoinStatus::Member) {
             let next = "install the Helm chart, as docs/guide/kubernetes.md describes";
             return Err(refusal(Code::Conflict, &format!("it is a Kubernetes node, since it has {path}"), next));
@@ -90,7 +90,11 @@ impl Plan {
                 check_original(survey, member, asked_name.unwrap_or(login_host))?;
                 kept_name(member, asked_name)?
             }
-            _ => free_name(survey, roster, asked_name.or(better_name(survey, roster, login_host).as_deref()))?,
+            _ => free_name(
+                survey,
+                cluster_hosts,
+                asked_name.or(better_name(survey, cluster_hosts, login_host).as_deref()),
+            )?,
         };
         Ok(Self { name, join_status, install: package(survey, source)? })
     }
@@ -119,7 +123,11 @@ impl Plan {
     }
 }
 
-fn join_status(survey: &Survey, membership: Option<&Membership>, roster: &Roster) -> Result<JoinStatus, ApiError> {
+fn join_status(
+    survey: &Survey,
+    membership: Option<&Membership>,
+    cluster_hosts: &ClusterHosts,
+) -> Result<JoinStatus, ApiError> {
     let Some(member) = membership else {
         if let Some(sign) = &survey.sign_of_copy {
             return Err(refusal(Code::AlreadyMember, &format!("it shares a member's state: {sign}"), ADVICE_FOR_COPY));
@@ -129,18 +137,18 @@ fn join_status(survey: &Survey, membership: Option<&Membership>, roster: &Roster
             let next = "start overlayd there and see `overlayctl status`; `overlayctl leave` ends that membership";
             return Err(refusal(Code::AlreadyMember, why, next));
         }
-        let is_known = roster.certificates.iter().any(|known| !known.is_revoked() && holds(survey, known));
+        let is_known = cluster_hosts.certificates.iter().any(|known| !known.is_revoked() && holds(survey, known));
         return Ok(if survey.identity.is_none() || is_known { JoinStatus::Outside } else { JoinStatus::OldIdentity });
     };
 
     // A host can take its identity along to another cluster, whose name may be the same.
-    let is_signed_here = roster.certificates.iter().any(|known| Some(&known.ca) == member.authority.as_ref());
+    let is_signed_here = cluster_hosts.certificates.iter().any(|known| Some(&known.ca) == member.authority.as_ref());
     let elsewhere = || {
         let why = format!("it is the member {} of another cluster, named {}", member.name, member.cluster);
         refusal(Code::AlreadyMember, &why, "to move it, run `overlayctl leave` there first")
     };
 
-    match roster.certificates.iter().find(|known| known.id == member.id) {
+    match cluster_hosts.certificates.iter().find(|known| known.id == member.id) {
         _ if !is_signed_here => Err(elsewhere()),
         Some(known) if known.own => {
             let next = "name another host; on a copy, run `overlayctl leave` first";
@@ -148,7 +156,7 @@ fn join_status(survey: &Survey, membership: Option<&Membership>, roster: &Roster
         }
         Some(known) if known.is_revoked() => Ok(JoinStatus::Removed),
         Some(known) if known.name == member.name => Ok(JoinStatus::Member),
-        None if roster.admitted.contains(&member.id) => Ok(JoinStatus::Removed),
+        None if cluster_hosts.admitted.contains(&member.id) => Ok(JoinStatus::Removed),
         _ => Err(elsewhere()),
     }
 }
@@ -172,9 +180,9 @@ fn kept_name(member: &Membership, asked: Option<&str>) -> Result<String, ApiErro
 }
 
 /// Machines from one image have one host name, so the name in the login or a number tells them apart.
-fn better_name(survey: &Survey, roster: &Roster, login_host: &str) -> Option<String> {
+fn better_name(survey: &Survey, cluster_hosts: &ClusterHosts, login_host: &str) -> Option<String> {
     let machine = label(&survey.hostname);
-    let is_taken = roster.rival(survey, &machine).is_some_and(|rival| roster.is_alive(rival));
+    let is_taken = cluster_hosts.rival(survey, &machine).is_some_and(|rival| cluster_hosts.is_alive(rival));
     if (is_taken || machine == "localhost") && login_host.starts_with(|c: char| c.is_ascii_lowercase()) {
         return Some(label(login_host));
     }
@@ -183,19 +191,19 @@ fn better_name(survey: &Survey, roster: &Roster, login_host: &str) -> Option<Str
     }
 
     let mut numbered = (2..=u16::MAX).map(|number| format!("{machine}-{number}"));
-    numbered.find(|name| roster.rival(survey, name).is_none())
+    numbered.find(|name| cluster_hosts.rival(survey, name).is_none())
 }
 
-fn free_name(survey: &Survey, roster: &Roster, asked: Option<&str>) -> Result<String, ApiError> {
+fn free_name(survey: &Survey, cluster_hosts: &ClusterHosts, asked: Option<&str>) -> Result<String, ApiError> {
     let name = asked.map_or_else(|| label(&survey.hostname), str::to_owned);
     if name.is_empty() || label(&name) != name {
         let why = format!("`{name}` is not 1 to {MAX_NAME} lower-case letters, digits and inner hyphens");
         return Err(refusal(Code::Invalid, &why, "choose a name with --name"));
     }
 
-    if let Some(rival) = roster.rival(survey, &name) {
+    if let Some(rival) = cluster_hosts.rival(survey, &name) {
         let mut next = "choose another with --name".to_owned();
-        if !roster.is_alive(rival) {
+        if !cluster_hosts.is_alive(rival) {
             next +=
                 &format!("; if it replaces that host, which does not answer, run `overlayctl node rm {name}` first");
         }
@@ -261,7 +269,7 @@ mod tests {
     const MEMBER_ID: HostId = HostId([2; 16]);
 
     /// A cluster with the live member `debian`.
-    fn roster() -> Roster {
+    fn cluster_hosts() -> ClusterHosts {
         let certificate = CertificateInfo {
             name: "debian".to_owned(),
             id: MEMBER_ID,
@@ -276,7 +284,7 @@ mod tests {
             state: "valid".to_owned(),
             own: false,
         };
-        Roster { certificates: vec![certificate], answering: vec![MEMBER_ID], ..Roster::default() }
+        ClusterHosts { certificates: vec![certificate], answering: vec![MEMBER_ID], ..ClusterHosts::default() }
     }
 
     fn membership() -> Membership {
@@ -284,7 +292,7 @@ mod tests {
     }
 
     fn name(survey: &Survey, membership: Option<&Membership>, login_host: &str) -> Result<String, ApiError> {
-        Plan::decide(survey, membership, &roster(), Source::Installed, None, login_host).map(|plan| plan.name)
+        Plan::decide(survey, membership, &cluster_hosts(), Source::Installed, None, login_host).map(|plan| plan.name)
     }
 
     fn debian(format: Option<Format>, version: Option<&str>) -> Survey {
@@ -318,10 +326,10 @@ mod tests {
     #[test]
     fn name_from_the_machine_is_tidied_and_a_given_one_is_checked() {
         let survey = Survey { hostname: "Web_1.example.org".to_owned(), ..Survey::default() };
-        let roster = Roster::default();
-        assert_eq!(free_name(&survey, &roster, None).unwrap(), "web-1");
+        let cluster_hosts = ClusterHosts::default();
+        assert_eq!(free_name(&survey, &cluster_hosts, None).unwrap(), "web-1");
         for bad in ["", "H2", "a.b", "-a", "a b", "é", "$(id)", &"x".repeat(64)] {
-            assert!(free_name(&survey, &roster, Some(bad)).is_err(), "{bad}");
+            assert!(free_name(&survey, &cluster_hosts, Some(bad)).is_err(), "{bad}");
         }
     }
 
@@ -332,7 +340,7 @@ mod tests {
         assert_eq!(name(&survey, None, "192").unwrap(), "debian-2");
         assert!(!name(&survey, None, "debian").unwrap_err().next.contains("node rm"));
 
-        let silent = Roster { answering: Vec::new(), ..roster() };
+        let silent = ClusterHosts { answering: Vec::new(), ..cluster_hosts() };
         assert!(free_name(&survey, &silent, None).unwrap_err().next.contains("node rm"));
     }
 

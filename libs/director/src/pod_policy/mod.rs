@@ -30,7 +30,7 @@ pub(crate) struct PodPolicyManager {
     /// The names that containers have looked up.
     pub(crate) learned: Option<Arc<dyn LearnedNames>>,
     builder: PodPolicyBuilder,
-    pub(crate) roster: Roster,
+    pub(crate) pod_cache: Roster,
     /// The pod policies in the snapshot, with what they were built from.
     built: Option<(Arc<CompiledPodPolicy>, Basis)>,
     /// Whether gossip knows other pods than the pod policies do.
@@ -179,7 +179,7 @@ impl PodPolicyManager {
     fn update(&mut self, context: &mut StepContext<'_>) -> Difference {
         let policies = &context.inputs.policies;
         let is_node = HostKind::in_gossip(context.gossip) == HostKind::Node;
-        let own = is_node.then(|| self.roster.join(&context.inputs.labels, policies));
+        let own = is_node.then(|| self.pod_cache.join(&context.inputs.labels, policies));
         if let Some(own) = &own {
             self.publish_pods(context, own);
         }

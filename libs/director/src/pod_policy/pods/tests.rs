@@ -53,8 +53,8 @@ fn sent(tables: Option<PolicyTables>) -> NodePolicies {
 }
 
 /// One word for each lease.
-fn joined(roster: &mut Roster, leases: &OwnLabels, policies: &NodePolicies) -> String {
-    let own = roster.join(leases, policies);
+fn joined(pod_cache: &mut Roster, leases: &OwnLabels, policies: &NodePolicies) -> String {
+    let own = pod_cache.join(leases, policies);
     if !own.need_pod_policy(policies) {
         return "no gates".to_owned();
     }
@@ -79,14 +79,14 @@ fn lease_finds_its_pod_by_uid_and_only_without_one_by_name() {
 
 #[test]
 fn deleted_pod_keeps_its_last_labels_as_long_as_its_lease() {
-    let (mut roster, both) = (Roster::default(), leases(&[claim(Some("1"), "web"), claim(None, "db")]));
+    let (mut pod_cache, both) = (Roster::default(), leases(&[claim(Some("1"), "web"), claim(None, "db")]));
     let state = |pods: &[(&str, &str, &str)]| sent(Some(with_policy(tables(pods))));
-    assert_eq!(joined(&mut roster, &both, &state(&[("1", "web", "a"), ("2", "db", "b")])), "other a b");
-    assert_eq!(joined(&mut roster, &both, &state(&[("1", "web", "c"), ("2", "db", "d")])), "other c d");
+    assert_eq!(joined(&mut pod_cache, &both, &state(&[("1", "web", "a"), ("2", "db", "b")])), "other a b");
+    assert_eq!(joined(&mut pod_cache, &both, &state(&[("1", "web", "c"), ("2", "db", "d")])), "other c d");
     let successors = state(&[("3", "web", "e"), ("4", "db", "f")]);
-    assert_eq!(joined(&mut roster, &both, &successors), "other c d");
-    assert_eq!(joined(&mut roster, &leases(&[]), &successors), "other");
-    assert!(roster.pods.is_empty());
+    assert_eq!(joined(&mut pod_cache, &both, &successors), "other c d");
+    assert_eq!(joined(&mut pod_cache, &leases(&[]), &successors), "other");
+    assert!(pod_cache.pods.is_empty());
 }
 
 #[test]

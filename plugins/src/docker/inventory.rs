@@ -24,16 +24,16 @@ const RELEASE_WITH_LATE_NETWORKING: u32 = 28;
 const RELEASE_WITH_NAMES: u32 = 29;
 
 impl Driver {
-    pub(super) fn request_roster_refresh(&self, stale: Stale) {
-        self.stale_roster.lock().insert(stale);
+    pub(super) fn request_inventory_refresh(&self, stale: Stale) {
+        self.stale_inventory.lock().insert(stale);
         self.refresh_soon.notify_one();
     }
 
-    /// Keeps the roster up to date. It has a thread of its own, because dockerd is slow to answer about a container that is starting.
-    pub(super) fn run_roster(&self) {
+    /// Keeps the inventory up to date. It has a thread of its own, because dockerd is slow to answer about a container that is starting.
+    pub(super) fn run_inventory(&self) {
         let mut overdue = Vec::new();
         loop {
-            let mut pending = self.stale_roster.lock();
+            let mut pending = self.stale_inventory.lock();
             // A container that hangs is asked about again only when all others are done.
             if pending.is_empty() {
                 pending.extend(overdue.drain(..));
@@ -65,7 +65,7 @@ impl Driver {
         if let Some(barrier_file) = layout.as_ref().ok().and_then(|layout| barrier_file_of(&id, layout)) {
             self.turnstile.expect(&id, barrier_file);
         }
-        self.request_roster_refresh(Stale::New(id));
+        self.request_inventory_refresh(Stale::New(id));
         layout.map(drop)
     }
 
@@ -77,7 +77,7 @@ impl Driver {
         let listed = self.enrol_listed(&format!("/containers/json?all=1&filters=%7B%22id%22%3A%5B%22{id}%22%5D%7D"));
 
         let state = self.state.lock();
-        self.turnstile.settle(id, state.roster.get(id).map(|member| member.networks.clone()).unwrap_or_default());
+        self.turnstile.settle(id, state.inventory.get(id).map(|member| member.networks.clone()).unwrap_or_default());
         self.turnstile.watch(state.to_watch());
         drop(state);
         listed.and_then(|_| self.remember_image_of(id))
@@ -85,9 +85,9 @@ impl Driver {
 
     /// Enrols all containers, and removes those that are gone.
     fn enrol_all(&self) -> io::Result<()> {
-        let known: BTreeSet<String> = self.state.lock().roster.iter().map(|(id, _)| id.clone()).collect();
+        let known: BTreeSet<String> = self.state.lock().inventory.iter().map(|(id, _)| id.clone()).collect();
         let listed = self.enrol_listed("/containers/json?all=1")?;
-        self.stale_roster.lock().extend(known.difference(&listed).cloned().map(Stale::One));
+        self.stale_inventory.lock().extend(known.difference(&listed).cloned().map(Stale::One));
         Ok(())
     }
 
@@ -106,13 +106,13 @@ impl Driver {
             let engine = self.dockerd.engine()?;
             let mut state = self.state.lock();
             if state
-                .roster
+                .inventory
                 .get(id)
                 .is_some_and(|member| state.is_only_in(member, |it| it.is_of_another(engine.as_deref())))
             {
                 return Ok(());
             }
-            state.roster.remove(id)?;
+            state.inventory.remove(id)?;
             self.turnstile.watch(state.to_watch());
             self.turnstile.forget(id);
             return Ok(());
@@ -129,7 +129,7 @@ impl Driver {
         let layout = self.dockerd.layout()?;
         let mut state = self.state.lock();
         let members = reported.iter().map(|one| (one.id, state.member(one, &layout)));
-        let changed: Vec<_> = members.filter(|(id, member)| member.as_ref() != state.roster.get(id)).collect();
+        let changed: Vec<_> = members.filter(|(id, member)| member.as_ref() != state.inventory.get(id)).collect();
 
         // Watching comes before the wait for the disk.
         let mut watched = state.to_watch();
@@ -141,13 +141,13 @@ impl Driver {
         self.turnstile.watch(watched);
 
         changed.into_iter().try_for_each(|(id, member)| match member {
-            Some(member) => state.roster.put(id, member),
-            None => state.roster.remove(id),
+            Some(member) => state.inventory.put(id, member),
+            None => state.inventory.remove(id),
         })
     }
 }
 
-/// The parts of dockerd's description of a container that the roster needs.
+/// The parts of dockerd's description of a container that the inventory needs.
 struct Reported<'a> {
     id: &'a str,
     name: &'a Value,
@@ -172,7 +172,7 @@ impl State {
         let own = self.networks.iter().filter(|(id, one)| !one.deleted && keys().any(|key| refers_to(key, id, one)));
         let networks: BTreeSet<String> = own.map(|(id, _)| id.clone()).collect();
 
-        let known = self.roster.get(reported.id);
+        let known = self.inventory.get(reported.id);
         let earlier = known.iter().flat_map(|known| known.networks.union(&known.former_networks));
         let is_former = |network: &&String| !networks.contains(*network) && self.network(network).is_some();
         let former_networks: BTreeSet<String> = earlier.filter(is_former).cloned().collect();
@@ -193,7 +193,7 @@ impl State {
     /// The containers that would ask for addresses if they were started.
     pub(super) fn to_watch(&self) -> BTreeMap<String, Watched> {
         let attached = self.attached(None);
-        let stopped = self.roster.iter().filter(|(id, _)| !attached.contains(id.as_str()));
+        let stopped = self.inventory.iter().filter(|(id, _)| !attached.contains(id.as_str()));
         stopped.filter_map(|(id, member)| member.watched().map(|watched| (id.clone(), watched))).collect()
     }
 
