@@ -86,7 +86,7 @@ impl Context<'_> {
     }
 
     /// Opens a separate connection, so that a stream can run alongside requests.
-    pub(crate) fn another(&self) -> Result<Client, Failure> {
+    pub(crate) fn new_client(&self) -> Result<Client, Failure> {
         Ok(Client::connect(&self.socket)?)
     }
 

@@ -92,7 +92,7 @@ async fn keep_lending(cluster: &Cluster, published: &Published) {
     loop {
         let outcome = lend_once(cluster, &mut vault, published).await;
         let error = outcome.err().unwrap_or_else(cluster::starting);
-        if cluster.obstacle.lock().replace(error.clone()).is_none() {
+        if cluster.blocker.lock().replace(error.clone()).is_none() {
             (pause, since) = (PAUSE.0, Instant::now());
         }
         let problem = admission::problem(error);
@@ -118,7 +118,7 @@ async fn lend_once(cluster: &Cluster, vault: &mut Vault, published: &Published) 
         None => found(cluster, &daemon, vault).await?,
     };
     let session = lend(cluster, &daemon, vault, state).await?;
-    *cluster.obstacle.lock() = None;
+    *cluster.blocker.lock() = None;
     cluster.problems.set("loan", Vec::new());
     tracing::info!(address = %published.address, "admitting nodes");
     tokio::select! {

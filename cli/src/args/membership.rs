@@ -69,7 +69,7 @@ pub(crate) struct Invite {
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub(crate) uses: u32,
     /// Make the hosts short-lived: one that stays silent for this long, as in 10m, is removed, and its subnet is free again.
-    #[arg(long, value_name = "TIME", value_parser = silence)]
+    #[arg(long, value_name = "TIME", value_parser = ephemeral_timeout)]
     pub(crate) ephemeral: Option<Duration>,
     /// How long the token is valid, as in 30m, 24h or 7d; a number alone means seconds.
     #[arg(long = "expires", alias = "ttl", value_name = "TIME", default_value = "1h", value_parser = ttl)]
@@ -96,7 +96,7 @@ pub(crate) struct Ttl {
 }
 
 /// A restart of the daemon must fit into it.
-fn silence(text: &str) -> Result<Duration, String> {
+fn ephemeral_timeout(text: &str) -> Result<Duration, String> {
     Some(lifetime(text)?).filter(|time| time.as_secs() >= 10).ok_or_else(|| "expected at least 10s".to_owned())
 }
 

@@ -36,7 +36,7 @@ impl Assessment {
             (true, true) => Ok(Self::Refuse),
             (true, false) => Ok(Self::Report),
             (false, false) => Ok(Self::Off),
-            (false, true) => Err(cannot_tell(
+            (false, true) => Err(cannot_assess(
                 "only diff, apply, changes, policy, site, proxy, device and service can tell what they open",
             )),
         }
@@ -47,7 +47,7 @@ impl Assessment {
 pub(super) fn send(context: &mut Context<'_>, request: Request) -> Result<Response, Failure> {
     let refuse_opening = context.assessment == Assessment::Refuse;
     if refuse_opening && request.is_change() && !request.can_be_assessed() {
-        return Err(cannot_tell("cannot determine what this command opens").into());
+        return Err(cannot_assess("cannot determine what this command opens").into());
     }
     if context.assessment == Assessment::Off || !request.can_be_assessed() {
         return retry::send(context, &request);
@@ -56,7 +56,9 @@ pub(super) fn send(context: &mut Context<'_>, request: Request) -> Result<Respon
     match retry::send(context, &Request::Assess { request: Box::new(request.clone()), refuse_opening }) {
         Err(Failure::Api(error)) if error.code == Code::BadFrame.name() => {
             if refuse_opening {
-                return Err(cannot_tell("only a daemon of release 0.6.0 or later can tell what a change opens").into());
+                return Err(
+                    cannot_assess("only a daemon of release 0.6.0 or later can tell what a change opens").into()
+                );
             }
             context.disconnect();
             context.assessment = Assessment::Off;
@@ -70,6 +72,6 @@ pub(super) fn send(context: &mut Context<'_>, request: Request) -> Result<Respon
     }
 }
 
-fn cannot_tell(why: &str) -> ApiError {
+fn cannot_assess(why: &str) -> ApiError {
     ApiError::new(Code::WouldOpen, "nothing was changed", why, "run the command without --refuse-opening")
 }

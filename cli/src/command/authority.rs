@@ -27,7 +27,7 @@ const EXPORT_RESERVE_BYTES: u64 = 256 << 10;
 /// Advise against further exports once an issuer can admit no more than this many hosts.
 const LOW_CAPACITY: u64 = 32;
 /// How many digits of an authority's id the table shows; `cert show` prints all of them.
-const AUTHORITY_SHOWN: usize = 8;
+const AUTHORITY_ID_DIGITS: usize = 8;
 
 pub(super) fn cert(context: &mut Context<'_>, verb: Cert) -> Outcome {
     match verb {
@@ -82,7 +82,7 @@ pub(super) fn ca(context: &mut Context<'_>, verb: Ca) -> Outcome {
             let out = create(&file)?;
             let Export { file: export, room } = context
                 .membership(call::membership::CaExport { passphrase })
-                .map_err(|failure| undone(&file, failure))?;
+                .map_err(|failure| remove_failed_export(&file, failure))?;
             write_whole(out, &file, export.reveal())?;
             if context.output.json {
                 context.output.object("ca-export", &serde_json::json!({ "file": file, "room": room }))?;
@@ -156,7 +156,9 @@ fn create(path: &Path) -> Result<File, Failure> {
     let made = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
     let file = made.map_err(|error| cannot_write(path, &error))?;
     match rustix::fs::fallocate(&file, FallocateFlags::KEEP_SIZE, 0, EXPORT_RESERVE_BYTES) {
-        Err(error @ (Errno::NOSPC | Errno::DQUOT)) => Err(undone(path, cannot_write(path, &error.into()).into())),
+        Err(error @ (Errno::NOSPC | Errno::DQUOT)) => {
+            Err(remove_failed_export(path, cannot_write(path, &error.into()).into()))
+        }
         // Some file systems cannot preallocate space.
         _ => Ok(file),
     }
@@ -165,11 +167,11 @@ fn create(path: &Path) -> Result<File, Failure> {
 /// Writes a line to disk. A file that lacks a part is removed, because it would look like a complete one.
 fn write_whole(mut out: File, path: &Path, line: &str) -> Result<(), Failure> {
     let written = out.write_all(line.as_bytes()).and_then(|()| out.write_all(b"\n")).and_then(|()| out.sync_all());
-    written.map_err(|error| undone(path, cannot_write(path, &error).into()))
+    written.map_err(|error| remove_failed_export(path, cannot_write(path, &error).into()))
 }
 
 /// Removes the file of an export that failed or is incomplete.
-fn undone(path: &Path, failure: Failure) -> Failure {
+fn remove_failed_export(path: &Path, failure: Failure) -> Failure {
     // If the removal fails, the original failure is still the one to report.
     let _ = std::fs::remove_file(path);
     failure
@@ -202,7 +204,7 @@ fn table(certificates: &[CertificateInfo]) -> Table {
             units::list(&labels(certificate)),
         ];
         if tells_authority {
-            row.push(certificate.ca.chars().take(AUTHORITY_SHOWN).collect());
+            row.push(certificate.ca.chars().take(AUTHORITY_ID_DIGITS).collect());
         }
         table.row(row);
     }

@@ -91,7 +91,7 @@ pub(super) fn run(context: &mut Context<'_>, args: &Capture) -> Outcome {
 
 /// Starts a capture on a separate connection.
 pub(super) fn begin(context: &mut Context<'_>, request: CaptureRequest) -> Result<Client, Failure> {
-    let mut client = context.another()?;
+    let mut client = context.new_client()?;
     client.call(call::Capture(request))?;
     Ok(client)
 }

@@ -81,7 +81,7 @@ fn list(context: &mut Context<'_>) -> Outcome {
         if index > 0 {
             output.line("")?;
         }
-        print_loss(output, version)?;
+        print_lost_version(output, version)?;
         print_advice(output, version)?;
     }
     Ok(exit::OK)
@@ -104,7 +104,7 @@ fn restore(context: &mut Context<'_>, choice: &LostChoice) -> Outcome {
     // The cluster keeps no copy of the replaced versions, so they are printed first, in case the answer is lost.
     if !context.output.json && !context.output.quiet {
         for version in &chosen {
-            print_loss(context.output, version)?;
+            print_lost_version(context.output, version)?;
         }
     }
 
@@ -124,7 +124,7 @@ fn restore(context: &mut Context<'_>, choice: &LostChoice) -> Outcome {
 }
 
 /// Prints a lost version as the difference that restoring it makes.
-fn print_loss(output: &mut Output, version: &LostVersion) -> Result<(), Failure> {
+fn print_lost_version(output: &mut Output, version: &LostVersion) -> Result<(), Failure> {
     let LostVersion { key, lost, overwritten_by } = version;
     let fields = match overwritten_by {
         Some(active) => vec![("active (-)", origin(active)), ("lost (+)", origin(lost))],

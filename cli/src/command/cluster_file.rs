@@ -65,7 +65,7 @@ pub(super) fn apply(context: &mut Context<'_>, args: &Apply) -> Outcome {
     let submission = Submission { action: Action::Write, pruned, trial: args.confirm, source: ChangeSource::File };
     let accepted = match submission.run(context, &args.file)? {
         Verdict::Accepted(accepted) => accepted,
-        Verdict::Refused(diagnostics) => return Ok(diagnostics::report(context.output, &args.file, &diagnostics)),
+        Verdict::RefusedFile(diagnostics) => return Ok(diagnostics::report(context.output, &args.file, &diagnostics)),
     };
 
     let mut notes = accepted.notes.clone();
@@ -115,7 +115,7 @@ fn compare(context: &mut Context<'_>, args: &Diff) -> Outcome {
     let submission = Submission { action: Action::Check, pruned, trial: None, source: ChangeSource::File };
     let mut accepted = match submission.run(context, &args.file)? {
         Verdict::Accepted(accepted) => accepted,
-        Verdict::Refused(diagnostics) => return Ok(diagnostics::report(context.output, &args.file, &diagnostics)),
+        Verdict::RefusedFile(diagnostics) => return Ok(diagnostics::report(context.output, &args.file, &diagnostics)),
     };
 
     let ended = first_names(
@@ -127,8 +127,8 @@ fn compare(context: &mut Context<'_>, args: &Diff) -> Outcome {
 
     accepted.effects.retain(|_, effect| *effect != Effect::Confirmed);
     accepted.effects.extend(accepted.kept.drain(..).map(|key| (key, Effect::Removed)));
-    let lasting = lasting_differences(&accepted);
-    accepted.effects.extend(lasting);
+    let remaining = remaining_differences(&accepted);
+    accepted.effects.extend(remaining);
 
     let code = if accepted.effects.is_empty() { exit::OK } else { DIFFERENT };
 
@@ -141,7 +141,7 @@ fn compare(context: &mut Context<'_>, args: &Diff) -> Outcome {
 }
 
 /// Returns the differences that `apply` would leave as they are, and only mention.
-fn lasting_differences(Accepted { before, desired, .. }: &Accepted) -> Vec<(Key, Effect)> {
+fn remaining_differences(Accepted { before, desired, .. }: &Accepted) -> Vec<(Key, Effect)> {
     let effect = |key: &Key, definition: &Definition| match (before.definitions.get(key), definition) {
         (Some(Definition::Host(member)), Definition::Host(host)) => {
             (!member.satisfies(host)).then_some(Effect::Changed)

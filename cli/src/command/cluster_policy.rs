@@ -132,7 +132,7 @@ fn write(context: &mut Context<'_>, request: impl Call<Answer = PolicyWritten>) 
     let until = Instant::now() + WAIT;
     let status = loop {
         let status = ask(context)?;
-        if let Err(failure) = overtaken(&written, &status) {
+        if let Err(failure) = check_not_superseded(&written, &status) {
             if !is_beneath_trial(context, &written, &status)? {
                 return Err(failure);
             }
@@ -180,7 +180,7 @@ fn is_beneath_trial(
 }
 
 /// When two changes race, every host picks the same winner. This reports the loss to the other.
-fn overtaken(written: &PolicyWritten, status: &ClusterPolicyStatus) -> Result<(), Failure> {
+fn check_not_superseded(written: &PolicyWritten, status: &ClusterPolicyStatus) -> Result<(), Failure> {
     if (status.revision, &status.hash) == (written.revision, &written.hash) {
         return Ok(());
     }

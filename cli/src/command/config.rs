@@ -22,7 +22,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: args::Config) -> Outcome {
         args::Config::Check { file } => {
             let path = file.unwrap_or_else(|| PathBuf::from(defaults::CONFIG_FILE));
             let config = Config::load(&path)?;
-            let note = closed_to_daemon(&path, &std::fs::read_to_string("/etc/passwd").unwrap_or_default());
+            let note = unreadable_warning(&path, &std::fs::read_to_string("/etc/passwd").unwrap_or_default());
             if context.output.json {
                 let (members, notes) = (config.members.len(), note.as_slice());
                 let value = serde_json::json!({ "file": path, "ok": true, "members": members, "notes": notes });
@@ -53,7 +53,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: args::Config) -> Outcome {
 }
 
 /// A warning if the file is unreadable to the daemon's user in the shipped unit, even though root can read it.
-fn closed_to_daemon(path: &Path, passwd: &str) -> Option<String> {
+fn unreadable_warning(path: &Path, passwd: &str) -> Option<String> {
     let mut ids = passwd.lines().find_map(|line| line.strip_prefix("overlay:"))?.split(':').skip(1);
     let (uid, gid): (u32, u32) = (ids.next()?.parse().ok()?, ids.next()?.parse().ok()?);
     let file = path.metadata().ok()?;
@@ -109,11 +109,11 @@ mod tests {
         let own = file.path().metadata().expect("it exists");
         let warns = |mode, uid: u32, gid: u32| {
             std::fs::set_permissions(file.path(), std::fs::Permissions::from_mode(mode)).expect("own file");
-            closed_to_daemon(file.path(), &format!("overlay:x:{uid}:{gid}::/:\n")).is_some()
+            unreadable_warning(file.path(), &format!("overlay:x:{uid}:{gid}::/:\n")).is_some()
         };
         let (uid, gid) = (own.uid(), own.gid());
         assert!(warns(0o600, uid + 1, gid) && warns(0o640, uid + 1, gid + 1));
         assert!(!warns(0o600, uid, gid) && !warns(0o640, uid + 1, gid) && !warns(0o644, uid + 1, gid + 1));
-        assert_eq!(closed_to_daemon(file.path(), "root:x:0:0::/:\n"), None);
+        assert_eq!(unreadable_warning(file.path(), "root:x:0:0::/:\n"), None);
     }
 }

@@ -16,11 +16,12 @@ impl Deferred {
     pub(super) fn start(command: &mut Command) -> io::Result<Self> {
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut shell = Self(command.process_group(0).spawn()?);
-        match shell.0.stdout.take().map(|mut said| said.read_exact(&mut [0])) {
+        match shell.0.stdout.take().map(|mut stdout| stdout.read_exact(&mut [0])) {
             Some(Ok(())) => Ok(shell),
             _ => {
-                let said = shell.0.stderr.take().and_then(|said| io::read_to_string(said).ok()).unwrap_or_default();
-                Err(io::Error::other(said.trim()))
+                let stdout =
+                    shell.0.stderr.take().and_then(|stdout| io::read_to_string(stdout).ok()).unwrap_or_default();
+                Err(io::Error::other(stdout.trim()))
             }
         }
     }

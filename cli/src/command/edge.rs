@@ -30,7 +30,7 @@ pub(super) fn edge(context: &mut Context<'_>, verb: Edge) -> Outcome {
                 let lines = [
                     ("announced by", announcer),
                     ("standbys", units::list(&standbys)),
-                    ("here", part(here)),
+                    ("here", role(here)),
                     ("note", note),
                 ];
                 output.text(&fields(&format!("{address}: the {purpose} address of {name}"), &lines))?;
@@ -89,7 +89,7 @@ pub(super) fn egress(context: &mut Context<'_>, verb: Egress) -> Outcome {
                 };
                 let chosen: Vec<String> = rule.chosen.iter().map(named).collect();
                 let lines = [
-                    ("chooses", chooses(rule)),
+                    ("chooses", selector_text(rule)),
                     ("to", destinations(&rule.exit)),
                     ("address", units::list(&rule.exit.addresses)),
                     ("gateway", gateway(rule, &report)),
@@ -174,8 +174,8 @@ fn fields(title: &str, lines: &[(&str, String)]) -> String {
     lines.iter().fold(format!("{title}\n"), |text, (name, value)| format!("{text}  {name:<12} {value}\n"))
 }
 
-fn part(part: EdgePart) -> String {
-    part.name().replace('_', " ")
+fn role(role: EdgePart) -> String {
+    role.name().replace('_', " ")
 }
 
 fn address_table(addresses: &[EdgeAddress]) -> Table {
@@ -187,7 +187,7 @@ fn address_table(addresses: &[EdgeAddress]) -> Table {
             it.name.clone(),
             it.announcer.clone().unwrap_or_default(),
             units::list(&it.standbys),
-            part(it.here),
+            role(it.here),
             it.note.clone(),
         ]);
     }
@@ -199,7 +199,7 @@ fn rule_table(report: &EdgeReport) -> Table {
     for rule in &report.egress {
         table.row(vec![
             rule.name.clone(),
-            chooses(rule),
+            selector_text(rule),
             destinations(&rule.exit),
             units::list(&rule.exit.addresses),
             gateway(rule, report),
@@ -210,7 +210,7 @@ fn rule_table(report: &EdgeReport) -> Table {
     table
 }
 
-fn chooses(rule: &EgressInfo) -> String {
+fn selector_text(rule: &EgressInfo) -> String {
     let Some(labels) = &rule.labels else { return "pods of its EgressAddress".to_owned() };
     units::list(&labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>())
 }

@@ -1,7 +1,7 @@
 //! `overlayctl init`, `invite`, `join`, `leave` and `token`.
 
+mod diagnosis;
 mod engines;
-mod silence;
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -31,7 +31,7 @@ use crate::units;
 /// How often to poll the daemon while this host becomes a member.
 const POLL: Duration = Duration::from_millis(50);
 /// How long the first host may take to start.
-const INIT_LIMIT: Duration = Duration::from_secs(10);
+const INIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for requests that involve other hosts. The daemon's own limit is 25 s.
 const REMOTE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The largest token file read, in bytes.
@@ -71,7 +71,7 @@ pub(super) fn init(context: &mut Context<'_>, args: Init) -> Outcome {
         }
     }
     engines::pool_warnings(&pool).iter().for_each(|warning| context.output.remark(warning));
-    await_member(context, INIT_LIMIT, Wait::Ready)?;
+    await_member(context, INIT_TIMEOUT, Wait::Ready)?;
     let next =
         "`overlayctl invite` makes a token for the next host, `overlayctl ca export FILE` a backup of the authority";
     report(context, &joined, next)
@@ -94,7 +94,7 @@ fn restore(context: &mut Context<'_>, backup: &Path, args: Init) -> Outcome {
     } else {
         joined(context, call::membership::RestoreLabelled { request, labels }, is_named)?
     };
-    await_member(context, INIT_LIMIT, Wait::Ready)?;
+    await_member(context, INIT_TIMEOUT, Wait::Ready)?;
 
     let pool = context.call(call::AddressList).map(|book| book.pool).unwrap_or_default();
     engines::pool_warnings(&pool).iter().for_each(|warning| context.output.remark(warning));
@@ -138,12 +138,12 @@ pub(super) fn leave(context: &mut Context<'_>, args: &Leave) -> Outcome {
 }
 
 /// The most hosts of one token that stay in the issuer's ledger.
-const MAX_LASTING_USES: u32 = 1024;
+const MAX_PERMANENT_HOSTS: u32 = 1024;
 
 pub(super) fn invite(context: &mut Context<'_>, args: Invite) -> Outcome {
     let Invite { uses, ephemeral, ttl, labels, subnets, name, allow_policy } = args;
-    if uses > MAX_LASTING_USES && ephemeral.is_none() {
-        let why = format!("a token admits at most {MAX_LASTING_USES} lasting hosts");
+    if uses > MAX_PERMANENT_HOSTS && ephemeral.is_none() {
+        let why = format!("a token admits at most {MAX_PERMANENT_HOSTS} lasting hosts");
         return Err(ApiError::new(Code::Usage, "--uses is too large", why, "lower it, or add --ephemeral").into());
     }
 
@@ -267,12 +267,12 @@ pub(super) fn read_token(text: &str) -> Result<SecretText, Failure> {
         let what = format!("cannot read the token from {}", text.trim_start_matches('@'));
         ApiError::new(Code::Io, what, error.to_string(), "check the path, or give the token itself")
     })?;
-    Ok(SecretText::new(tidy(&token)))
+    Ok(SecretText::new(clean_token(&token)))
 }
 
 /// Strips what editors, mail and terminals add to a token: a byte order mark, UTF-16 zero bytes, line breaks, quotes, and
 /// the notes that `invite` prints. The token's checksum catches any other damage.
-fn tidy(bytes: &[u8]) -> String {
+fn clean_token(bytes: &[u8]) -> String {
     let marks: [&[u8]; 3] = [b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff"];
     let bytes = marks.iter().find_map(|mark| bytes.strip_prefix(*mark)).unwrap_or(bytes);
     let text = String::from_utf8_lossy(bytes).replace('\0', "");
@@ -334,7 +334,7 @@ pub(super) fn await_member(context: &mut Context<'_>, limit: Duration, wait: Wai
             }
             // During the switch from standby to member, the connection is closed or the request arrives slightly too
             // early.
-            Err(Failure::Api(error)) if is_passing(&error) => context.disconnect(),
+            Err(Failure::Api(error)) if is_transient(&error) => context.disconnect(),
             Err(other) => return Err(other),
         }
         if Instant::now() >= end {
@@ -342,9 +342,9 @@ pub(super) fn await_member(context: &mut Context<'_>, limit: Duration, wait: Wai
         }
         thread::sleep(POLL);
     }
-    Err(silence::explain(context, limit, last.as_deref()).into())
+    Err(diagnosis::explain(context, limit, last.as_deref()).into())
 }
 
-fn is_passing(error: &ApiError) -> bool {
+fn is_transient(error: &ApiError) -> bool {
     matches!(Code::from_name(&error.code), Some(Code::NotRunning | Code::NotMember | Code::Timeout))
 }

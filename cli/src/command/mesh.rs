@@ -97,20 +97,20 @@ pub(super) fn summary(status: &MeshStatus) -> String {
 }
 
 /// The answer to a request about the mesh. A daemon of an older release does not understand it, and has no mesh.
-fn or_nothing<T: Default>(context: &mut Context<'_>, answer: Result<T, Failure>) -> T {
+fn or_default<T: Default>(context: &mut Context<'_>, answer: Result<T, Failure>) -> T {
     answer.inspect_err(|_| context.disconnect()).unwrap_or_default()
 }
 
 /// The ports that are in the mesh.
 pub(super) fn ports(context: &mut Context<'_>) -> Vec<MeshServiceInfo> {
     let answer = context.call(call::mesh::Status);
-    or_nothing(context, answer).services
+    or_default(context, answer).services
 }
 
 /// A service's rules for requests, if it has any.
 pub(super) fn rules(context: &mut Context<'_>, service: &str) -> Option<Draft> {
     let answer = Draft::find(context, Kind::SERVICE_RULES, service);
-    or_nothing(context, answer)
+    or_default(context, answer)
 }
 
 /// The warnings for a service, if its `rules` or its labels put it into the mesh.

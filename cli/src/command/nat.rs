@@ -66,7 +66,7 @@ fn publish(context: &mut Context<'_>, port: HostPort, target: &Target, owner: &s
             Err(failure) => {
                 // Publish in all families or none, but keep the ports that were already there.
                 for port in published.iter().filter(|port| !before.contains(port)) {
-                    let _ = context.call(call::nat::Unpublish(exactly(port)));
+                    let _ = context.call(call::nat::Unpublish(exact_selector(port)));
                 }
                 return Err(failure);
             }
@@ -139,7 +139,7 @@ fn best_link(context: &mut Context<'_>, mut links: Vec<EndpointInfo>) -> Result<
     Ok(links.into_iter().min_by_key(is_internal))
 }
 
-fn exactly(port: &PublishedPort) -> PortSelector {
+fn exact_selector(port: &PublishedPort) -> PortSelector {
     let any = if port.target.is_ipv4() { IpAddr::from([0; 4]) } else { IpAddr::from([0; 16]) };
     PortSelector {
         owner: Some(port.owner.clone()),

@@ -63,7 +63,7 @@ fn change(
 ) -> Outcome {
     let answer = match context.call(request) {
         // That daemon has closed the connection.
-        Err(Failure::Api(error)) if error.code == Code::BadFrame.name() => context.another()?.call(older)?,
+        Err(Failure::Api(error)) if error.code == Code::BadFrame.name() => context.new_client()?.call(older)?,
         answer => answer?,
     };
     context.print_change(answer, done)

@@ -73,7 +73,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: Plugin) -> Outcome {
 }
 
 /// Finds a program installed next to this one.
-fn beside(name: &str, next: String) -> Result<PathBuf, ApiError> {
+fn sibling_program(name: &str, next: String) -> Result<PathBuf, ApiError> {
     let here = std::env::current_exe()
         .and_then(std::fs::canonicalize)
         .map_err(|error| ApiError::new(Code::Io, "cannot determine this program's path", error.to_string(), next))?;
@@ -82,11 +82,11 @@ fn beside(name: &str, next: String) -> Result<PathBuf, ApiError> {
 
 pub(super) fn podman_plan(options: PodmanOptions) -> Result<PodmanInstall, ApiError> {
     let next = format!("link {} into podman's directory of plugins yourself, as `overlayd`", podman::PROGRAM);
-    Ok(PodmanInstall::new(beside(podman::PROGRAM, next)?, options.plugin_dir))
+    Ok(PodmanInstall::new(sibling_program(podman::PROGRAM, next)?, options.plugin_dir))
 }
 
 pub(super) fn docker_plan() -> Result<DockerInstall, ApiError> {
-    Ok(DockerInstall { program: beside(PROGRAM, format!("start {PROGRAM} yourself"))? })
+    Ok(DockerInstall { program: sibling_program(PROGRAM, format!("start {PROGRAM} yourself"))? })
 }
 
 /// Installs the Docker plugin. The file comes first, so that a conflict in it is found before anything has changed.
@@ -94,10 +94,10 @@ pub(super) fn docker_install(context: &mut Context<'_>, parts: DockerParts) -> R
     let mut changes = Vec::new();
     let file = docker_settings(&parts);
     if !parts.no_dns {
-        let (names, doubt) = names_for_docker(context)?;
+        let (names, warning) = names_for_docker(context)?;
         changes = file.install(&names)?;
         if !changes.is_empty() {
-            changes.extend(doubt);
+            changes.extend(warning);
         }
     }
     let needs_restart = !changes.is_empty();
@@ -148,9 +148,9 @@ fn names_for_docker(context: &mut Context<'_>) -> Result<(Names, Option<String>)
             ApiError::new(Code::Unsupported, "there is no DNS server to configure in dockerd", why, next).into()
         );
     };
-    let doubt = host_firewall::check(*first)?;
+    let warning = host_firewall::check(*first)?;
     // Addresses of the host; dockerd takes either family. Without a search list of its own it passes on the host's.
-    Ok((Names { servers: status.servers, search: Vec::new() }, doubt))
+    Ok((Names { servers: status.servers, search: Vec::new() }, warning))
 }
 
 fn docker_settings(parts: &DockerParts) -> DockerDns {
@@ -173,7 +173,7 @@ pub(super) fn plan(context: &Context<'_>, options: CniOptions) -> Result<CniInst
         None => cni_install::bin_dirs(Path::new(cni_install::CONTAINERD_CONFIG)),
     };
     Ok(CniInstall {
-        program: beside(PLUGIN, format!("link {PLUGIN} into {} yourself", bin_dirs[0].display()))?,
+        program: sibling_program(PLUGIN, format!("link {PLUGIN} into {} yourself", bin_dirs[0].display()))?,
         network: options.name,
         bin_dirs,
         conf_dir: options.conf_dir,

@@ -78,7 +78,7 @@ fn check(context: &mut Context<'_>, PolicyFile { policy, text, .. }: &PolicyFile
         Err(Failure::Api(error)) if is_absent(&error) => (warnings_without_names(policy), Some(error.what)),
         Err(failure) => return Err(failure),
     };
-    add_doubts(&mut notes, policy);
+    add_warnings(&mut notes, policy);
     notes.extend(RecordedFilter::new(policy).open_dns_warnings());
     notes.extend(size_warning(text));
     let (output, rules) = (&mut *context.output, policy.rules.len());
@@ -107,7 +107,7 @@ fn size_warning(text: &str) -> Option<String> {
 }
 
 /// Adds the warnings about misread words, unless the daemon gave them already. Older daemons do not.
-fn add_doubts(notes: &mut Vec<String>, policy: &PolicySet) {
+fn add_warnings(notes: &mut Vec<String>, policy: &PolicySet) {
     let given: BTreeSet<String> = notes.iter().cloned().collect();
     notes.extend(policy.doubts().iter().map(ToString::to_string).filter(|doubt| !given.contains(doubt)));
 }
@@ -129,7 +129,7 @@ fn apply_local(context: &mut Context<'_>, file: Option<&Path>) -> Outcome {
     };
     let Done { changed, mut notes } = context.call(call::PolicyApply { policy: policy.clone() })?;
     if let Some(policy) = &policy {
-        add_doubts(&mut notes, policy);
+        add_warnings(&mut notes, policy);
     }
     if context.output.json {
         context.output.object("change", &serde_json::json!({ "changed": changed, "notes": notes }))?;

@@ -212,8 +212,8 @@ fn own_proxy(context: &mut Context<'_>) -> Result<String, Failure> {
 }
 
 /// Makes the namespace if it is missing, and attaches it. It is safe to repeat.
-pub(super) fn attach(context: &mut Context<'_>, home: Home<'_>) -> Result<(), Failure> {
-    let Home { endpoint: name, netns, labels, settings } = home;
+pub(super) fn attach(context: &mut Context<'_>, container: Home<'_>) -> Result<(), Failure> {
+    let Home { endpoint: name, netns, labels, settings } = container;
     let namespace = Namespace::named(netns);
     if namespace.check().is_err() {
         ip_netns("add", netns)?;

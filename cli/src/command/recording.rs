@@ -18,11 +18,11 @@ use crate::output::{Failure, Outcome};
 use crate::table::Table;
 
 /// The hosts whose parts are fetched by one request.
-const HOSTS_AT_ONCE: usize = 64;
+const HOSTS_PER_REQUEST: usize = 64;
 /// The most ends and flows that are taken from one host. No genuine recording has so many.
 const MAX_ITEMS: usize = 200_000;
 /// Hosts that were told to start at once may differ by this many seconds.
-const SAME_TIME: u64 = 60;
+const MAX_START_SKEW_SECONDS: u64 = 60;
 
 fn ask_all(context: &mut Context<'_>, action: RecordingAction) -> Result<Vec<RecordingAnswer>, Failure> {
     context.call(call::Recording(RecordingRequest { hosts: Vec::new(), others: Some(action) }))
@@ -113,7 +113,7 @@ pub(super) fn fetch(context: &mut Context<'_>, shadow: Option<u64>) -> Result<Fe
     }
 
     while !open.is_empty() {
-        let asked = open.split_off(open.len().saturating_sub(HOSTS_AT_ONCE));
+        let asked = open.split_off(open.len().saturating_sub(HOSTS_PER_REQUEST));
         let next = |it: &HostRecording| {
             let (ends, flows) = (it.recorded.ends.len(), it.recorded.flows.len());
             if shadow.is_some() {
@@ -161,8 +161,14 @@ fn summarise(recordings: Vec<HostRecording>, mut gaps: Vec<String>) -> Result<Fe
 
     for HostRecording { host, recorded } in &recordings {
         let own = &recorded.coverage;
-        gaps.extend((own.since - since > SAME_TIME).then(|| format!("No record of {host} before {}", time(own.since))));
-        gaps.extend((until - own.until > SAME_TIME).then(|| format!("No record of {host} after {}", time(own.until))));
+        gaps.extend(
+            (own.since - since > MAX_START_SKEW_SECONDS)
+                .then(|| format!("No record of {host} before {}", time(own.since))),
+        );
+        gaps.extend(
+            (until - own.until > MAX_START_SKEW_SECONDS)
+                .then(|| format!("No record of {host} after {}", time(own.until))),
+        );
         gaps.extend(losses(own).into_iter().map(|loss| format!("No full record of {host}: {loss}")));
     }
     gaps.sort();

@@ -19,7 +19,7 @@ use super::Context;
 use crate::output::Outcome;
 
 /// The commands of this program. Each becomes a file of that name.
-const OWN: [&str; 21] = [
+const OWN_COMMANDS: [&str; 21] = [
     "version",
     "status",
     "status --json",
@@ -43,7 +43,7 @@ const OWN: [&str; 21] = [
     "mesh status",
 ];
 /// The commands of the host, with the names of their files.
-const OF_HOST: [(&str, &str); 8] = [
+const HOST_COMMANDS: [(&str, &str); 8] = [
     ("kernel", "uname -a"),
     ("links", "ip -details -statistics address"),
     ("routes-4", "ip -4 route show table all"),
@@ -65,12 +65,12 @@ pub(super) fn run(context: &mut Context<'_>, file: &Path) -> Outcome {
         ApiError::new(Code::Io, what, error.to_string(), "name a new file in a directory that you may write to")
     };
     let archive = OpenOptions::new().write(true).create_new(true).mode(0o600).open(file).map_err(failed)?;
-    let own = OWN.map(|words| {
+    let own = OWN_COMMANDS.map(|words| {
         let mut command = Command::new("/proc/self/exe");
         command.arg("--socket").arg(&context.socket).args(words.split(' '));
         (words.replace(" --", "-").replace(' ', "-"), command)
     });
-    let of_host = OF_HOST.map(|(name, words)| {
+    let of_host = HOST_COMMANDS.map(|(name, words)| {
         let (program, arguments) = words.split_once(' ').unwrap_or((words, ""));
         let mut command = Command::new(program);
         command.args(arguments.split(' '));
@@ -153,7 +153,7 @@ mod tests {
 
     #[test]
     fn every_own_command_exists() {
-        for words in OWN {
+        for words in OWN_COMMANDS {
             let line: Vec<_> = ["overlayctl"].into_iter().chain(words.split(' ')).map(Into::into).collect();
             assert!(crate::args::parse(&line).is_ok(), "{words}");
         }

@@ -14,7 +14,7 @@ use crate::output::Failure;
 /// The timeout of a change, and of any request about definitions. The daemon lets one wait for 20 s, and then run for 60 s.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(90);
 /// The time for which a change is tried again. Hundreds of others may be ahead of it.
-const CHANGE_PATIENCE: Duration = Duration::from_secs(15 * 60);
+const CHANGE_RETRY_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// The time after which the user is told about the wait.
 const SILENT_WAIT: Duration = Duration::from_secs(30);
 /// The upper bound of the first pause, which is about the duration of one change.
@@ -25,14 +25,14 @@ const MAX_WINDOW: Duration = Duration::from_secs(5);
 /// Exponential backoff with full jitter.
 pub(super) struct Backoff {
     started: Instant,
-    patience: Duration,
+    timeout: Duration,
     window: Duration,
     has_told_user: bool,
 }
 
 impl Backoff {
-    pub(super) fn new(patience: Duration) -> Self {
-        Self { started: Instant::now(), patience, window: FIRST_WINDOW, has_told_user: false }
+    pub(super) fn new(timeout: Duration) -> Self {
+        Self { started: Instant::now(), timeout, window: FIRST_WINDOW, has_told_user: false }
     }
 
     /// Closes the connection and waits for the next attempt. Fails with `refusal` once the time is up.
@@ -40,7 +40,7 @@ impl Backoff {
         context.disconnect();
 
         let waited = self.started.elapsed();
-        if waited >= self.patience {
+        if waited >= self.timeout {
             return Err(refusal);
         }
         if waited >= SILENT_WAIT && !self.has_told_user {
@@ -60,7 +60,7 @@ pub(super) fn retry_if_stale<T>(
     context: &mut Context<'_>,
     attempt: impl Fn(&mut Context<'_>) -> Result<T, Failure>,
 ) -> Result<T, Failure> {
-    let mut backoff = Backoff::new(CHANGE_PATIENCE);
+    let mut backoff = Backoff::new(CHANGE_RETRY_TIMEOUT);
     loop {
         match attempt(context) {
             Err(Failure::Api(error)) if error.code == Code::Stale.name() => backoff.pause(context, error)?,
@@ -75,14 +75,14 @@ pub(super) fn send(context: &mut Context<'_>, request: &Request) -> Result<Respo
         request.writes_definitions() || matches!(request, Request::Definition(_) | Request::Assess { .. });
     let is_slow = is_about_definitions || request.is_change() || matches!(request, Request::Exposure(_));
     let timeout = if is_slow { CHANGE_TIMEOUT } else { context.client()?.timeout() };
-    let mut backoff = Backoff::new(if is_about_definitions { CHANGE_PATIENCE } else { DEFAULT_TIMEOUT });
+    let mut backoff = Backoff::new(if is_about_definitions { CHANGE_RETRY_TIMEOUT } else { DEFAULT_TIMEOUT });
 
     loop {
         let client = context.client()?;
         client.set_timeout(timeout)?;
 
         match client.call(request.clone()) {
-            Err(ControlError::Api(refusal)) if was_turned_away(client, &refusal) => backoff.pause(context, refusal)?,
+            Err(ControlError::Api(refusal)) if was_overloaded(client, &refusal) => backoff.pause(context, refusal)?,
             Err(error @ (ControlError::Timeout(_) | ControlError::Closed | ControlError::Frame(_)))
                 if request.is_change() =>
             {
@@ -94,7 +94,7 @@ pub(super) fn send(context: &mut Context<'_>, request: &Request) -> Result<Respo
 }
 
 /// `BUSY` also stands for a full table, where waiting does not help. In that case the daemon keeps the connection open.
-fn was_turned_away(client: &mut Client, refusal: &ApiError) -> bool {
+fn was_overloaded(client: &mut Client, refusal: &ApiError) -> bool {
     refusal.code == Code::Busy.name() && matches!(client.call(call::Version), Err(ControlError::Closed))
 }
 

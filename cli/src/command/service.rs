@@ -79,8 +79,8 @@ pub(super) fn service(context: &mut Context<'_>, verb: Service) -> Outcome {
             }
             let mut table = Table::new(&["SERVICE", "COUNTS", "DOES NOT COUNT"]);
             for service in &list {
-                let losers: Vec<&str> = service.conflicts.iter().map(|said| said.host.as_str()).collect();
-                let winner = service.defined_by.as_ref().map(|said| said.host.clone()).unwrap_or_default();
+                let losers: Vec<&str> = service.conflicts.iter().map(|author| author.host.as_str()).collect();
+                let winner = service.defined_by.as_ref().map(|author| author.host.clone()).unwrap_or_default();
                 table.row(vec![service.name.clone(), winner, units::list(&losers)]);
             }
             context.output.table(&table, "all hosts agree")?;
@@ -145,10 +145,10 @@ fn show(context: &mut Context<'_>, shown: &Shown<'_>) -> Result<(), Failure> {
     notes.into_iter().for_each(|note| line("note", note.clone()));
     line(
         "defined by",
-        service.defined_by.as_ref().map_or("nobody: it has instances only".into(), |said| said.host.clone()),
+        service.defined_by.as_ref().map_or("nobody: it has instances only".into(), |author| author.host.clone()),
     );
     if !service.conflicts.is_empty() {
-        let hosts: Vec<&str> = service.conflicts.iter().map(|said| said.host.as_str()).collect();
+        let hosts: Vec<&str> = service.conflicts.iter().map(|author| author.host.as_str()).collect();
         line("conflict", format!("{} had a conflicting definition, which is ignored", units::list(&hosts)));
     }
     let ServiceInfo { opened, active, retried, limited, refused, .. } = service;
@@ -372,7 +372,7 @@ pub(super) fn check(context: &mut Context<'_>, verb: Check) -> Outcome {
     }
     let mut table = Table::new(&["CHECK", "SERVICE", "INSTANCE", "STATE", "WHAT", "SAID"]);
     for check in &checks {
-        let said = check.output.lines().next().unwrap_or_default().chars().take(60).collect();
+        let author = check.output.lines().next().unwrap_or_default().chars().take(60).collect();
         let state = check.health.name().to_owned();
         table.row(vec![
             check.id.clone(),
@@ -380,7 +380,7 @@ pub(super) fn check(context: &mut Context<'_>, verb: Check) -> Outcome {
             check.instance.clone(),
             state,
             check.name.clone(),
-            said,
+            author,
         ]);
     }
     context.output.table(&table, "no checks on this host")?;

@@ -22,7 +22,7 @@ use overlay_control::codes::{Code, exit};
 
 use self::plan::Step;
 use self::report::{Report, State};
-pub(super) use self::report::{print, say};
+pub(super) use self::report::{print, print_progress};
 use self::request::Request;
 pub(super) use self::sites::{SiteRole, extend_sites, recorded_role, runs_proxy, share_earlier_record};
 use self::survey::Survey;
@@ -48,12 +48,12 @@ pub(super) fn run(context: &mut Context<'_>, args: Setup) -> Outcome {
         report.decline_restart();
     }
 
-    let outcome = carry_out(context, &request, &mut report);
+    let outcome = execute(context, &request, &mut report);
     report.print_json(context.output);
     outcome
 }
 
-fn carry_out(context: &mut Context<'_>, request: &Request, report: &mut Report) -> Outcome {
+fn execute(context: &mut Context<'_>, request: &Request, report: &mut Report) -> Outcome {
     let SetupSteps { dry_run, yes, .. } = request.args.steps;
     let must_ask = !yes && report.has(State::Planned);
     if dry_run || must_ask || !context.output.quiet {
@@ -63,8 +63,8 @@ fn carry_out(context: &mut Context<'_>, request: &Request, report: &mut Report) 
     if dry_run {
         return Ok(exit::OK);
     }
-    if must_ask && !agree(context.output, report)? {
-        report::say(context.output, "nothing was changed");
+    if must_ask && !confirm(context.output, report)? {
+        report::print_progress(context.output, "nothing was changed");
         return Ok(exit::FAILED);
     }
 
@@ -75,7 +75,7 @@ fn carry_out(context: &mut Context<'_>, request: &Request, report: &mut Report) 
 }
 
 /// Asks for the plan, and separately for a restart of Docker. Both prompts come before the first change.
-fn agree(output: &Output, report: &mut Report) -> Result<bool, Failure> {
+fn confirm(output: &Output, report: &mut Report) -> Result<bool, Failure> {
     if output.json || !io::stdin().is_terminal() {
         let why = "setup asks before it changes the host, and can do so only on a terminal and without --json";
         let next = "read the plan, and add --yes to carry it out";

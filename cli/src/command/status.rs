@@ -20,9 +20,9 @@ const DETAILS: [&str; 5] = ["HANDSHAKE", "SENT", "RECEIVED", "MTU", "VERSION"];
 /// The columns that `status` leaves out, in this order, where the table would be too wide.
 const OPTIONAL: [&str; 3] = ["ENCAPSULATION", "SUBNET", "ENDPOINT"];
 /// The column at which the values of the overview begin.
-const VALUES_AT: usize = 14;
+const VALUE_COLUMN: usize = 14;
 /// The indentation of a problem's continued lines.
-const CONTINUED_AT: usize = 7;
+const CONTINUATION_INDENT: usize = 7;
 
 /// Whether the exit code reflects the health.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -136,15 +136,15 @@ fn overview(output: &mut Output, status: &Status) -> Result<(), Failure> {
 }
 
 fn field(output: &mut Output, name: &str, value: &str) -> Result<(), Failure> {
-    output.paragraph((Style::Plain, &format!("  {name:<11} ")), value, VALUES_AT)
+    output.paragraph((Style::Plain, &format!("  {name:<11} ")), value, VALUE_COLUMN)
 }
 
 /// The field `fast path`. Its reason is a whole sentence, so it is broken into lines in a pipe too.
 fn fast_path_lines(fast_path: &FastPathStatus, width: usize) -> Vec<String> {
-    let available = width.saturating_sub(VALUES_AT);
+    let available = width.saturating_sub(VALUE_COLUMN);
     let labels = std::iter::once("  fast path").chain(std::iter::repeat(""));
     let lines = terminal::wrap(&fast_path_summary(fast_path), available, available);
-    labels.zip(lines).map(|(label, line)| format!("{label:<VALUES_AT$}{line}")).collect()
+    labels.zip(lines).map(|(label, line)| format!("{label:<VALUE_COLUMN$}{line}")).collect()
 }
 
 fn fast_path_summary(fast_path: &FastPathStatus) -> String {
@@ -276,8 +276,8 @@ pub(super) fn warning(output: &mut Output, warning: &Problem) -> Result<(), Fail
 }
 
 fn explain(output: &mut Output, label: (Style, &str), problem: &Problem) -> Result<(), Failure> {
-    output.paragraph(label, &problem.what, CONTINUED_AT)?;
-    output.paragraph((Style::Heading, "  why: "), &problem.why, CONTINUED_AT)?;
+    output.paragraph(label, &problem.what, CONTINUATION_INDENT)?;
+    output.paragraph((Style::Heading, "  why: "), &problem.why, CONTINUATION_INDENT)?;
     // This line is often a command to copy, so it is never broken.
     output.styled(&[(Style::Heading, "  next: "), (Style::Plain, &problem.next)])
 }

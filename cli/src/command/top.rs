@@ -152,7 +152,7 @@ fn rates(origin: &Origin, now: &SiteFigure, before: &SiteFigure, seconds: f64) -
         .reasons
         .iter()
         .map(|(name, count)| (count.saturating_sub(before.reasons.get(name).map_or(0, |it| *it)), name));
-    let audited = |figure: &SiteFigure| figure.events.get("audited").copied().unwrap_or(0);
+    let audited = |stats: &SiteFigure| stats.events.get("audited").copied().unwrap_or(0);
     Some(Rates {
         origin: origin.clone(),
         service: now.service.clone(),

@@ -17,11 +17,11 @@ use crate::output::{Failure, Outcome};
 const UNIT: &str = "overlayd.service";
 const POLL: Duration = Duration::from_millis(100);
 /// Longer than all of the daemon's own deadlines for a take-over together.
-const OUTCOME_WITHIN: Duration = Duration::from_secs(120);
+const OUTCOME_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long no daemon may answer. The old one may have to wait for the new one to fail.
-const ABSENT_AT_MOST: Duration = Duration::from_secs(60);
+const NO_DAEMON_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the old daemon may take to end after it has handed over.
-const OLD_ENDS_WITHIN: Duration = Duration::from_secs(20);
+const OLD_EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) fn run(context: &mut Context<'_>) -> Outcome {
     let old = context.call(call::Version)?;
@@ -30,7 +30,7 @@ pub(super) fn run(context: &mut Context<'_>) -> Outcome {
         Err(Failure::Api(error)) => match Code::from_name(&error.code) {
             Some(Code::BadFrame | Code::VersionSkew) => restart(context, &old, "its release cannot hand over")?,
             Some(Code::RestartNeeded) => restart(context, &old, "its unit has changed")?,
-            Some(Code::TakeOver) => return Err(carries_on(&software(&old), error)),
+            Some(Code::TakeOver) => return Err(take_over_failed(&software(&old), error)),
             _ => return Err(error.into()),
         },
         Err(other) => return Err(other),
@@ -79,13 +79,13 @@ fn warnings(context: &mut Context<'_>) -> Result<Vec<String>, Failure> {
 
 /// Waits until another process has the host for good, or the old one reports a failure.
 fn await_successor(context: &mut Context<'_>, old_pid: u32) -> Result<UpgradeStatus, Failure> {
-    let deadline = Instant::now() + OUTCOME_WITHIN;
+    let deadline = Instant::now() + OUTCOME_TIMEOUT;
     while Instant::now() < deadline {
         thread::sleep(POLL);
-        match call_patiently(context, || call::UpgradeStatus)? {
+        match call_with_retries(context, || call::UpgradeStatus)? {
             UpgradeStatus { is_under_way: true, .. } => {}
             UpgradeStatus { pid, software, failure: Some(cause), .. } if pid == old_pid => {
-                return Err(carries_on(&software, cause));
+                return Err(take_over_failed(&software, cause));
             }
             UpgradeStatus { pid, .. } if pid == old_pid => {}
             UpgradeStatus { took_over: None, .. } => {
@@ -101,7 +101,7 @@ fn await_successor(context: &mut Context<'_>, old_pid: u32) -> Result<UpgradeSta
             new => return Ok(new),
         }
     }
-    let why = format!("it is still under way after {} s", OUTCOME_WITHIN.as_secs());
+    let why = format!("it is still under way after {} s", OUTCOME_TIMEOUT.as_secs());
     Err(ApiError::new(Code::Timeout, "the take-over did not finish", why, "see `journalctl -u overlayd`").into())
 }
 
@@ -113,7 +113,7 @@ fn let_systemd_adopt(pid: u32, old_pid: u32) {
     if systemctl(&["show", "--property=MainPID", "--value", UNIT]).ok() != Some(pid.to_string()) {
         return;
     }
-    let (deadline, old_parent) = (Instant::now() + OLD_ENDS_WITHIN, format!("\nPPid:\t{old_pid}\n"));
+    let (deadline, old_parent) = (Instant::now() + OLD_EXIT_TIMEOUT, format!("\nPPid:\t{old_pid}\n"));
     let is_child = || std::fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(|it| it.contains(&old_parent));
     while is_child() && Instant::now() < deadline {
         thread::sleep(POLL);
@@ -121,20 +121,20 @@ fn let_systemd_adopt(pid: u32, old_pid: u32) {
     let _ = systemctl(&["--no-ask-password", "daemon-reload"]);
 }
 
-fn carries_on(software: &str, cause: ApiError) -> Failure {
+fn take_over_failed(software: &str, cause: ApiError) -> Failure {
     let what = format!("the new overlayd did not take over, so {software} carries on");
     ApiError::new(Code::TakeOver, what, format!("{}: {}", cause.what, cause.why), cause.next).into()
 }
 
 /// Asks on a new connection each time, until a daemon answers.
-fn call_patiently<C: Call>(context: &mut Context<'_>, request: impl Fn() -> C) -> Result<C::Answer, Failure> {
-    let deadline = Instant::now() + ABSENT_AT_MOST;
+fn call_with_retries<C: Call>(context: &mut Context<'_>, request: impl Fn() -> C) -> Result<C::Answer, Failure> {
+    let deadline = Instant::now() + NO_DAEMON_TIMEOUT;
     loop {
         context.disconnect();
-        let is_passing =
+        let is_transient =
             |error: &ApiError| matches!(Code::from_name(&error.code), Some(Code::NotRunning | Code::Timeout));
         match context.call(request()) {
-            Err(Failure::Api(error)) if is_passing(&error) && Instant::now() < deadline => thread::sleep(POLL),
+            Err(Failure::Api(error)) if is_transient(&error) && Instant::now() < deadline => thread::sleep(POLL),
             outcome => return outcome,
         }
     }
@@ -151,7 +151,7 @@ fn restart(context: &mut Context<'_>, old: &VersionInfo, because: &str) -> Resul
         let what = format!("overlayd had to be restarted because {because}, and did not start");
         ApiError::new(Code::TakeOver, what, why, "see `overlayctl status` and `journalctl -u overlayd`")
     })?;
-    let new = call_patiently(context, || call::Version)?;
+    let new = call_with_retries(context, || call::Version)?;
     let took_over =
         TakeOver { from: software(old), restarted_because: Some(because.to_owned()), ..TakeOver::default() };
     Ok(UpgradeStatus { pid: new.pid, software: software(&new), took_over: Some(took_over), ..UpgradeStatus::default() })

@@ -227,8 +227,8 @@ fn without_the_network_requests_go_to_the_leader_and_packets_are_declined() {
         "kubernetes policy try -",
         "kubernetes remove --yes --image o:1",
     ] {
-        let said = stderr(&cluster.run(args));
-        assert!(said.contains("network.enabled=false"), "{args}: {said}");
+        let message = stderr(&cluster.run(args));
+        assert!(message.contains("network.enabled=false"), "{args}: {message}");
     }
 }
 

@@ -346,10 +346,10 @@ fn unwise_choices_succeed_with_a_warning() {
         ("network create shop", ""),
     ] {
         let output = daemon.ctl(&line.split(' ').collect::<Vec<_>>());
-        let said = stderr(&output);
+        let message = stderr(&output);
         assert!(
-            code(&output) == 0 && said.contains(warning) && said.is_empty() == warning.is_empty(),
-            "{line}: {said}"
+            code(&output) == 0 && message.contains(warning) && message.is_empty() == warning.is_empty(),
+            "{line}: {message}"
         );
     }
 }

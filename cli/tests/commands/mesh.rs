@@ -152,7 +152,7 @@ fn changes(command: &str, text: &str) -> (Vec<String>, String) {
 
 #[test]
 fn options_of_the_mesh_change_only_the_rules() {
-    for (command, expected, said) in [
+    for (command, expected, message) in [
         ("service set web --http", &[r#"web {"timeout":"2s"}"#][..], "active"),
         ("service set new --http --confirm 1m", &["new {} for 60000"], "there is no service new yet"),
         ("service set web --http-set fault.status=503 --http-unset timeout", &[r#"web {"fault":{"status":503}}"#], ""),
@@ -170,7 +170,7 @@ fn options_of_the_mesh_change_only_the_rules() {
     ] {
         let (changes, output) = changes(command, "[[rule]]\npath = '/a'\nto = 'b'");
         assert_eq!(changes, expected, "{command}: {output}");
-        assert!(output.contains(said), "{command}: {output}");
+        assert!(output.contains(message), "{command}: {output}");
     }
 }
 

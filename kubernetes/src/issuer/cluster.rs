@@ -44,7 +44,7 @@ pub(super) struct Cluster {
     /// The metrics that the tasks keep for the page of metrics.
     pub(super) metrics: Mutex<IssuerMetrics>,
     /// Why no node can be admitted at present.
-    pub(super) obstacle: Mutex<Option<ApiError>>,
+    pub(super) blocker: Mutex<Option<ApiError>>,
     /// The pod ranges of the state that was lent last.
     pub(super) pod_ranges: Mutex<Vec<Prefix>>,
     /// A permit for each concurrent admission.
@@ -64,7 +64,7 @@ impl Cluster {
             watcher: Watcher::new(client.clone(), problems.clone()),
             problems,
             metrics: Mutex::default(),
-            obstacle: Mutex::new(Some(starting())),
+            blocker: Mutex::new(Some(starting())),
             pod_ranges: Mutex::default(),
             admissions: Semaphore::new(ADMISSIONS),
             changed: Notify::new(),
@@ -103,7 +103,7 @@ impl Cluster {
     }
 
     pub(super) fn metrics(&self) -> ProgramMetrics {
-        let issuer = IssuerMetrics { is_admitting: self.obstacle.lock().is_none(), ..self.metrics.lock().clone() };
+        let issuer = IssuerMetrics { is_admitting: self.blocker.lock().is_none(), ..self.metrics.lock().clone() };
         ProgramMetrics { problems: self.problems.all().len() as u64, issuer: Some(issuer), ..api::metrics() }
     }
 

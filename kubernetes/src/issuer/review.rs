@@ -144,8 +144,8 @@ fn bearer(status: TokenReviewStatus, namespace: &str) -> Result<Bearer, String> 
 }
 
 async fn admit(cluster: &Cluster, bearer: &Bearer, host: Option<HostId>) -> Result<Answer, ApiError> {
-    if let Some(obstacle) = cluster.obstacle.lock().clone() {
-        return Err(ApiError { code: Code::NotReady.name().to_owned(), ..obstacle });
+    if let Some(blocker) = cluster.blocker.lock().clone() {
+        return Err(ApiError { code: Code::NotReady.name().to_owned(), ..blocker });
     }
     let _permit = try_acquire_permit(&cluster.admissions, &bearer.node)?;
     let pods = Api::<Pod>::namespaced(cluster.client.clone(), &cluster.settings.namespace);

@@ -16,7 +16,7 @@ use overlay_wire::codec::Reader;
 use overlay_wire::gossip::Record;
 use rand_core::{OsRng, RngCore as _};
 
-use super::{create, read_export, undone, write_whole};
+use super::{create, read_export, remove_failed_export, write_whole};
 use crate::args::{NewRecoveryKey, Recover};
 use crate::command::Context;
 use crate::command::passphrase::{self, Use};
@@ -24,7 +24,7 @@ use crate::output::{Failure, Outcome};
 use crate::table::Table;
 use crate::units;
 
-const GIVE_THE_FILE: &str = "give the file that `overlayctl ca recovery-key` wrote";
+const KEY_FILE_HINT: &str = "give the file that `overlayctl ca recovery-key` wrote";
 
 pub(super) fn new_key(context: &mut Context<'_>, args: &NewRecoveryKey) -> Outcome {
     let pinned = context.membership(call::membership::RecoveryKeyShow)?;
@@ -66,7 +66,9 @@ pub(super) fn new_key(context: &mut Context<'_>, args: &NewRecoveryKey) -> Outco
     };
     let mut notes = match context.membership(request) {
         Ok(answer) => answer.notes,
-        Err(Failure::Api(error)) if is_refusal(&error) => return Err(undone(&args.file, Failure::Api(error))),
+        Err(Failure::Api(error)) if is_refusal(&error) => {
+            return Err(remove_failed_export(&args.file, Failure::Api(error)));
+        }
         // The daemon may have announced the key all the same.
         Err(failure) => {
             context.output.warn(&format!(
@@ -135,9 +137,9 @@ fn open(
     passphrase_file: Option<&Path>,
     pinned: &RecoveryKeyInfo,
 ) -> Result<RecoveryKey, Failure> {
-    let text = read_export(file).map_err(|error| ApiError { next: GIVE_THE_FILE.to_owned(), ..error })?;
+    let text = read_export(file).map_err(|error| ApiError { next: KEY_FILE_HINT.to_owned(), ..error })?;
     let what = format!("cannot open {}", file.display());
-    let not_a_key = || ApiError::new(Code::Invalid, &what, "it is not a recovery key", GIVE_THE_FILE);
+    let not_a_key = || ApiError::new(Code::Invalid, &what, "it is not a recovery key", KEY_FILE_HINT);
     // Mail and editors break long lines and add byte order marks.
     let digits: String = text.reveal().chars().filter(|c| !c.is_whitespace() && *c != '\u{feff}').collect();
     let sealed = STANDARD.decode(digits).map_err(|_| not_a_key())?;
@@ -151,7 +153,7 @@ fn open(
         ExportError::Sealed => {
             ApiError::new(Code::Passphrase, &what, error.to_string(), "try again, or use another copy of the file")
         }
-        _ => ApiError::new(Code::Invalid, &what, error.to_string(), GIVE_THE_FILE),
+        _ => ApiError::new(Code::Invalid, &what, error.to_string(), KEY_FILE_HINT),
     })?;
 
     if pinned.key != Some(key.id()) {

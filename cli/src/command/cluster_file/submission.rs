@@ -39,7 +39,7 @@ pub(crate) enum Pruned {
 
 pub(super) enum Verdict {
     Accepted(Box<Accepted>),
-    Refused(Vec<ClusterFileError>),
+    RefusedFile(Vec<ClusterFileError>),
 }
 
 /// The outcome for a file without errors.
@@ -273,7 +273,7 @@ fn refusal(file: &ClusterFile, faults: Vec<DefinitionFault>) -> Verdict {
     }
 
     diagnostics.sort_by_key(|diagnostic| diagnostic.line);
-    Verdict::Refused(diagnostics)
+    Verdict::RefusedFile(diagnostics)
 }
 
 fn secret_variables() -> BTreeMap<String, String> {

@@ -56,7 +56,7 @@ pub(super) fn run(context: &mut Context<'_>, args: &DeviceAdd) -> Outcome {
         context.output.discard();
         let undo = call::device::Remove { name: args.name.clone(), public_key: Some(public_key) };
         let undo = vec![overlay_control::Call::into_request(undo)];
-        return Err(context.roll_back("device", &args.name, undo, unwritten(failure)));
+        return Err(context.roll_back("device", &args.name, undo, output_error(failure)));
     }
 
     for note in &added.notes {
@@ -154,7 +154,7 @@ fn print(output: &mut Output, args: &DeviceAdd, added: &DeviceAdded, file: &str)
 }
 
 /// Turns a failure of the output into an error. Unlike elsewhere a closed pipe is one too, because the key is lost.
-fn unwritten(failure: Failure) -> Failure {
+fn output_error(failure: Failure) -> Failure {
     let Failure::Output(error) = failure else { return failure };
     let why = format!("its file cannot be written: {error}");
     ApiError::new(Code::Io, NOT_ADDED, why, "check where standard output goes, and add it again").into()

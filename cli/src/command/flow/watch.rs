@@ -18,14 +18,14 @@ use crate::terminal::Style;
 /// The pause between two rounds.
 const PAUSE: Duration = Duration::from_millis(400);
 /// The past that `--once` shows by default.
-const USUAL_PAST: Duration = Duration::from_secs(300);
+const DEFAULT_LOOKBACK: Duration = Duration::from_secs(300);
 /// The past is gathered and sorted before it is printed, unless that takes longer or has more lines. On busy hosts it has no end.
-const GATHER_FOR: Duration = Duration::from_secs(20);
-const GATHER_LINES: usize = 100_000;
+const HISTORY_TIMEOUT: Duration = Duration::from_secs(20);
+const MAX_HISTORY_LINES: usize = 100_000;
 /// How long a daemon that restarts is waited for.
-const RETRY_FOR: Duration = Duration::from_secs(15);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 /// A gap is noted again once it has not been reported for this long. In a large cluster, a round leaves hosts out.
-const NOTED_FOR: Duration = Duration::from_secs(30);
+const GAP_NOTE_EXPIRY: Duration = Duration::from_secs(30);
 /// The hosts that a note names before it counts the rest.
 const MAX_NAMES: usize = 5;
 
@@ -37,7 +37,7 @@ pub(super) fn run(context: &mut Context<'_>, args: FlowWatch) -> Outcome {
     let (mut gathered, mut is_gathering) = (Watched::default(), true);
     while left > 0 {
         let round = match context.call(call::FlowWatch(Box::new(request.clone()))) {
-            Err(_) if answered.is_some_and(|at| at.elapsed() < RETRY_FOR) => {
+            Err(_) if answered.is_some_and(|at| at.elapsed() < RETRY_TIMEOUT) => {
                 context.disconnect();
                 std::thread::sleep(PAUSE);
                 continue;
@@ -49,7 +49,7 @@ pub(super) fn run(context: &mut Context<'_>, args: FlowWatch) -> Outcome {
         answered = Some(Instant::now());
         gathered.lines.extend(round.lines);
         gathered.gaps.extend(round.gaps);
-        is_gathering &= round.has_more && began.elapsed() < GATHER_FOR && gathered.lines.len() < GATHER_LINES;
+        is_gathering &= round.has_more && began.elapsed() < HISTORY_TIMEOUT && gathered.lines.len() < MAX_HISTORY_LINES;
         if is_gathering {
             continue;
         }
@@ -59,7 +59,7 @@ pub(super) fn run(context: &mut Context<'_>, args: FlowWatch) -> Outcome {
             gaps.push(FlowGap { host: "the cluster".to_owned(), why });
         }
         let gaps: BTreeSet<FlowGap> = gaps.into_iter().collect();
-        known.retain(|_, reported| reported.elapsed() < NOTED_FOR);
+        known.retain(|_, reported| reported.elapsed() < GAP_NOTE_EXPIRY);
         print_gaps(context.output, gaps.iter().filter(|gap| known.insert((*gap).clone(), Instant::now()).is_none()))?;
         lines.sort_by_key(|line| line.time.unix_ms());
         for line in lines.iter().take(usize::try_from(left).unwrap_or(usize::MAX)) {
@@ -94,7 +94,7 @@ fn request(args: FlowWatch) -> Result<WatchRequest, Failure> {
         (false, true) => WatchedHosts::All,
         (false, false) => WatchedHosts::Named(host),
     };
-    let back = args.since.or(args.once.then_some(USUAL_PAST)).unwrap_or_default();
+    let back = args.since.or(args.once.then_some(DEFAULT_LOOKBACK)).unwrap_or_default();
     let filter = WatchFilter { names, from, to, namespace, network, protocol, port, verdicts };
     Ok(WatchRequest { filter, hosts, back_ms: back.as_millis() as u64, cursors: Vec::new() })
 }

@@ -39,10 +39,10 @@ enum Parts {
 
 pub(super) fn run(output: &mut Output, args: &ClusterCheck) -> Outcome {
     let kubectl = Kubectl::new(&args.access);
-    let asked = if args.gateway_only { Parts::GatewayOnly } else { Parts::All };
-    let mut cluster = ClusterObjects::read(&gather(&kubectl, asked)?);
+    let requested = if args.gateway_only { Parts::GatewayOnly } else { Parts::All };
+    let mut cluster = ClusterObjects::read(&gather(&kubectl, requested)?);
     let mut report = assess(&mut cluster, |references| named::fetch(&kubectl, references));
-    let findings = judge(&cluster, asked, &mut report);
+    let findings = judge(&cluster, requested, &mut report);
 
     if args.print_values
         && let Some(why) = &report.incomplete
@@ -133,11 +133,11 @@ fn assess(cluster: &mut ClusterObjects, read: impl Fn(&[Reference]) -> Vec<Answe
 }
 
 /// Returns all findings but those about single Ingresses, and settles whether the values leave the network out.
-fn judge(cluster: &ClusterObjects, asked: Parts, report: &mut Report) -> Vec<Finding> {
+fn judge(cluster: &ClusterObjects, requested: Parts, report: &mut Report) -> Vec<Finding> {
     let check = "gateway-only";
     let mut findings = Vec::new();
 
-    if asked == Parts::All && !cluster.has_only_gateway() {
+    if requested == Parts::All && !cluster.has_only_gateway() {
         findings.extend(ranges::check(cluster));
         findings.extend(cluster::check(cluster));
         findings.extend(distribution::for_network(cluster, &mut report.values));
@@ -158,7 +158,7 @@ fn judge(cluster: &ClusterObjects, asked: Parts, report: &mut Report) -> Vec<Fin
         report.findings.insert(0, Finding::ok(check, "the cluster keeps its network plugin"));
     }
 
-    if asked == Parts::GatewayOnly || !report.is_empty() || cluster.has_only_gateway() {
+    if requested == Parts::GatewayOnly || !report.is_empty() || cluster.has_only_gateway() {
         report.findings.extend(distribution::for_gateway(cluster, &mut report.values));
     }
     findings.extend(report.findings.iter().cloned());

@@ -53,11 +53,11 @@ impl Kubectl {
 
     /// Runs a command and returns what it printed.
     pub(super) fn run(&self, args: &[&str]) -> Result<String, ApiError> {
-        self.feed(args, "")
+        self.run_with_input(args, "")
     }
 
     /// Runs a command with this standard input, and returns what it printed.
-    pub(super) fn feed(&self, args: &[&str], input: &str) -> Result<String, ApiError> {
+    pub(super) fn run_with_input(&self, args: &[&str], input: &str) -> Result<String, ApiError> {
         let mut child = self.spawn(args)?;
         let pipe = child.stdin.take();
         let output = std::thread::scope(|scope| {
@@ -68,9 +68,9 @@ impl Kubectl {
         if output.status.success() {
             return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
         }
-        let said = String::from_utf8_lossy(&output.stderr);
+        let stderr = String::from_utf8_lossy(&output.stderr);
         // kubectl prints its log lines before the error message.
-        let why = said.lines().rfind(|line| !line.trim().is_empty()).map_or(output.status.to_string(), str::to_owned);
+        let why = stderr.lines().rfind(|line| !line.trim().is_empty()).map_or(output.status.to_string(), str::to_owned);
         let (code, next) = if why.contains("Forbidden") || why.contains("Unauthorized") {
             (Code::Permission, "use an administrator's kubeconfig, with --kubeconfig FILE or --context NAME")
         } else {
@@ -104,14 +104,14 @@ impl Kubectl {
         std::thread::spawn(move || pipe.map(|mut pipe| pipe.write_all(&input)));
         let streams = [read_all(child.stdout.take()), read_all(child.stderr.take())];
         let read = streams.map(|stream| stream.recv_timeout(deadline.saturating_duration_since(Instant::now())));
-        let [Ok(printed), Ok(said)] = read else {
+        let [Ok(printed), Ok(stderr)] = read else {
             // It may have ended this very moment.
             let _ = (child.kill(), child.wait());
             return Ok((Vec::new(), Some(format!("there was no answer within {} s", limit.as_secs()))));
         };
         let status = child.wait().map_err(not_run)?;
-        let said = String::from_utf8_lossy(&said).trim().to_owned();
-        let failure = || if said.is_empty() { format!("kubectl ended with {status}") } else { said };
+        let stderr = String::from_utf8_lossy(&stderr).trim().to_owned();
+        let failure = || if stderr.is_empty() { format!("kubectl ended with {status}") } else { stderr };
         Ok((printed, (!status.success()).then(failure)))
     }
 
@@ -126,8 +126,8 @@ impl Kubectl {
         let mut command = Command::new("kubectl");
         command.args(&self.0).args(args).stdin(Stdio::null()).stdout(Stdio::inherit());
         let output = command.stderr(Stdio::piped()).output().map_err(not_run)?;
-        let said = String::from_utf8_lossy(&output.stderr);
-        for line in said.lines().filter(|line| !line.starts_with("command terminated with exit code")) {
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        for line in stderr.lines().filter(|line| !line.starts_with("command terminated with exit code")) {
             // If standard error is closed, there is nowhere left to report to.
             let _ = writeln!(std::io::stderr(), "{}", printable_lines(line));
         }

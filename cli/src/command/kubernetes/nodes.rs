@@ -81,7 +81,7 @@ pub(super) fn ask_each<T: DeserializeOwned + Send>(
     let next = AtomicUsize::new(0);
     let ask = |node: &str| {
         let printed = kubectl.attempt(&pods.command(node, args)?, input, TIMEOUT).map_err(|error| error.why)?;
-        let printed = printed.map_err(|said| reason(&said))?;
+        let printed = printed.map_err(|stderr| reason(&stderr))?;
         serde_json::from_slice(&printed).map_err(|error| format!("its answer cannot be read: {error}"))
     };
     let work = || {
@@ -125,10 +125,10 @@ fn failures<T>(answers: &Answers<T>) -> impl Iterator<Item = String> {
 }
 
 /// Finds the error of the node's overlayctl in kubectl's output, or else kubectl's own.
-pub(super) fn reason(said: &str) -> String {
-    match said.lines().find_map(|line| serde_json::from_str::<ApiError>(line).ok()) {
+pub(super) fn reason(stderr: &str) -> String {
+    match stderr.lines().find_map(|line| serde_json::from_str::<ApiError>(line).ok()) {
         Some(error) if error.code == Code::Usage.name() => "it runs a release that lacks this command".to_owned(),
         Some(error) => format!("{}: {}", error.what, error.why),
-        None => said.lines().next_back().unwrap_or_default().to_owned(),
+        None => stderr.lines().next_back().unwrap_or_default().to_owned(),
     }
 }

@@ -191,7 +191,7 @@ fn clear_nodes(
         .extend(silent.iter().map(|node| (name(node).to_owned(), "its kubelet is not responding".to_owned())));
     let send = |verb: &[&str], objects: Vec<Value>| {
         let list = json!({ "apiVersion": "v1", "kind": "List", "items": objects });
-        kubectl.feed(&[verb, &["--filename=-"]].concat(), &list.to_string())
+        kubectl.run_with_input(&[verb, &["--filename=-"]].concat(), &list.to_string())
     };
     send(&["apply", "--server-side", "--force-conflicts"], pods::prerequisites(ANNOTATION, installation))?;
 

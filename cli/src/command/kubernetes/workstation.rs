@@ -2,8 +2,8 @@
 //! in a controller of the gateway.
 
 mod gateway;
+mod locate;
 mod overview;
-mod place;
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -91,7 +91,7 @@ impl Cluster {
 
         let mut node = self.node.clone();
         for end in [&trace.from, &trace.to] {
-            node = node.map_or_else(|| place::node_of(&self.kubectl, end), |node| Ok(Some(node)))?;
+            node = node.map_or_else(|| locate::node_of(&self.kubectl, end), |node| Ok(Some(node)))?;
         }
         let node = node.as_deref().or(self.pods.first_node()).unwrap_or_default();
         output.remark(&format!("asking the node {node}"));
@@ -190,7 +190,8 @@ impl Cluster {
     fn ask_exposure(&self, command: &[&str]) -> Result<Exposure, String> {
         let ran = self.kubectl.output_within(command, &Arc::from([]), EXPOSURE_TIMEOUT);
         let (printed, failure) = ran.map_err(|error| error.why)?;
-        serde_json::from_slice(&printed).map_err(|error| failure.map_or(error.to_string(), |said| nodes::reason(&said)))
+        serde_json::from_slice(&printed)
+            .map_err(|error| failure.map_or(error.to_string(), |stderr| nodes::reason(&stderr)))
     }
 
     /// The node that may ask the others.

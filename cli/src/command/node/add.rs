@@ -18,7 +18,7 @@ use super::target::{SetupReport, Survey, Target};
 use super::{admission, ssh};
 use crate::args::NodeAdd;
 use crate::command::Context;
-use crate::command::setup::{self, SiteRole, print, say};
+use crate::command::setup::{self, SiteRole, print, print_progress};
 use crate::output::{Failure, Outcome, Output};
 use crate::terminal::Style;
 use crate::units;
@@ -83,8 +83,8 @@ pub(super) fn run(context: &mut Context<'_>, args: &NodeAdd) -> Outcome {
     addition.show_plan(context.output, &survey, &cluster_hosts);
 
     if !args.steps.dry_run {
-        if !addition.agrees("Go ahead?".to_owned())? {
-            say(context.output, "nothing was changed");
+        if !addition.confirm("Go ahead?".to_owned())? {
+            print_progress(context.output, "nothing was changed");
             return Ok(exit::FAILED);
         }
         addition.install(context.output, given)?;
@@ -147,7 +147,7 @@ impl Addition<'_> {
 
     fn install(&mut self, output: &mut Output, given: Option<Package>) -> Result<(), ApiError> {
         if let Some(format) = self.plan.install {
-            say(output, &format!("installing overlayd {VERSION}"));
+            print_progress(output, &format!("installing overlayd {VERSION}"));
             let package = given.map_or_else(|| Package::of_this_host(format), Ok);
             // Ctrl-C also ends the programs that pack.
             self.interrupt.check()?;
@@ -166,7 +166,7 @@ impl Addition<'_> {
             JoinStatus::Removed => self.target.leave()?,
         }
         self.target.start_daemon()?;
-        say(context.output, "joining");
+        print_progress(context.output, "joining");
 
         let name = self.plan.name.as_str();
         let seen_as = self.target.client.filter(|address| self.args.at.is_empty() && is_public_v4(*address));
@@ -198,7 +198,7 @@ impl Addition<'_> {
         let may_restart = match preview.steps.iter().find(|step| step.restarts_docker()) {
             Some(step) if !self.args.steps.no_restart => {
                 let effect = crate::output::printable_lines(&step.details.join("; "));
-                self.agrees(format!("Restart Docker on {name} ({effect})?")).map_err(unfinished)?
+                self.confirm(format!("Restart Docker on {name} ({effect})?")).map_err(unfinished)?
             }
             _ => false,
         };
@@ -220,7 +220,10 @@ impl Addition<'_> {
         for problem in &self.summary.problems {
             context.output.remark(&format!("see `overlayctl status` on {name}: {}", problem.what));
         }
-        say(context.output, &format!("{name} is a member of {}, and has passed its self-test.", self.summary.cluster));
+        print_progress(
+            context.output,
+            &format!("{name} is a member of {}, and has passed its self-test.", self.summary.cluster),
+        );
         if !context.output.json && !context.output.quiet {
             print(context.output, |output| setup::print_advice(output, &self.summary.reminders));
         }
@@ -259,13 +262,13 @@ impl Addition<'_> {
         Err(ApiError::new(Code::NotReady, what, "the proxy's definition has not reached it", next))
     }
 
-    fn agrees(&self, prompt: String) -> Result<bool, ApiError> {
+    fn confirm(&self, prompt: String) -> Result<bool, ApiError> {
         if self.args.steps.yes { Ok(true) } else { self.interrupt.ask(move || setup::ask(&prompt)) }
     }
 
     fn record(&mut self, output: &mut Output, report: SetupReport) {
         for step in report.steps.iter().filter(|step| step.is_done()) {
-            say(output, &format!("done: {}", step.what));
+            print_progress(output, &format!("done: {}", step.what));
         }
         for note in report.notes {
             self.note(output, format!("on {}: {note}", self.plan.name));

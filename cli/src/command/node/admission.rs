@@ -71,7 +71,7 @@ pub(super) fn admit(
     }
 
     let result = admitted
-        .and_then(|host| settle(context, target, host))
+        .and_then(|host| clean_up(context, target, host))
         .unwrap_or("this host's daemon could not clean up, so see `overlayctl token list` and `overlayctl cert list`");
     Err(ApiError { what: format!("{}; {result}", error.what), ..error }.into())
 }
@@ -84,7 +84,7 @@ fn withdraw(context: &mut Context<'_>, id: &str) -> Result<Option<HostId>, Failu
 }
 
 /// After a failure, forgets a host that was admitted and does not work. Returns a description of the result.
-fn settle(context: &mut Context<'_>, target: &mut Target, admitted: Option<HostId>) -> Result<&'static str, Failure> {
+fn clean_up(context: &mut Context<'_>, target: &mut Target, admitted: Option<HostId>) -> Result<&'static str, Failure> {
     let Some(host) = admitted else { return Ok("the host has not joined, and its token is withdrawn") };
 
     let is_member = match target.membership() {

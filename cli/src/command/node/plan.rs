@@ -36,7 +36,7 @@ pub(super) struct ClusterHosts {
 
 impl ClusterHosts {
     /// The member that has this name, unless it is the surveyed host.
-    fn rival(&self, survey: &Survey, name: &str) -> Option<&CertificateInfo> {
+    fn name_owner(&self, survey: &Survey, name: &str) -> Option<&CertificateInfo> {
         self.certificates.iter().find(|known| known.name == name && !known.is_revoked() && !holds(survey, known))
     }
 
@@ -71,7 +71,7 @@ impl Plan {
         membership: Option<&Membership>,
         cluster_hosts: &ClusterHosts,
         source: Source,
-        asked_name: Option<&str>,
+        requested_name: Option<&str>,
         login_host: &str,
     ) -> Result<Self, ApiError> {
         if !survey.is_supported {
@@ -87,13 +87,13 @@ impl Plan {
 
         let name = match membership {
             Some(member) if join_status == JoinStatus::Member => {
-                check_original(survey, member, asked_name.unwrap_or(login_host))?;
-                kept_name(member, asked_name)?
+                check_original(survey, member, requested_name.unwrap_or(login_host))?;
+                kept_name(member, requested_name)?
             }
             _ => free_name(
                 survey,
                 cluster_hosts,
-                asked_name.or(better_name(survey, cluster_hosts, login_host).as_deref()),
+                requested_name.or(better_name(survey, cluster_hosts, login_host).as_deref()),
             )?,
         };
         Ok(Self { name, join_status, install: package(survey, source)? })
@@ -170,9 +170,9 @@ fn check_original(survey: &Survey, member: &Membership, typed_name: &str) -> Res
     Err(refusal(Code::AlreadyMember, &format!("it may be a copy of the member {name}: {sign}"), &next))
 }
 
-fn kept_name(member: &Membership, asked: Option<&str>) -> Result<String, ApiError> {
+fn kept_name(member: &Membership, requested: Option<&str>) -> Result<String, ApiError> {
     let name = &member.name;
-    if asked.is_some_and(|asked| asked != name) {
+    if requested.is_some_and(|requested| requested != name) {
         let next = format!("leave out --name, or run `overlayctl node rm {name}` first");
         return Err(refusal(Code::Conflict, &format!("it is a member already, as {name}"), &next));
     }
@@ -182,7 +182,8 @@ fn kept_name(member: &Membership, asked: Option<&str>) -> Result<String, ApiErro
 /// Machines from one image have one host name, so the name in the login or a number tells them apart.
 fn better_name(survey: &Survey, cluster_hosts: &ClusterHosts, login_host: &str) -> Option<String> {
     let machine = label(&survey.hostname);
-    let is_taken = cluster_hosts.rival(survey, &machine).is_some_and(|rival| cluster_hosts.is_alive(rival));
+    let is_taken =
+        cluster_hosts.name_owner(survey, &machine).is_some_and(|name_owner| cluster_hosts.is_alive(name_owner));
     if (is_taken || machine == "localhost") && login_host.starts_with(|c: char| c.is_ascii_lowercase()) {
         return Some(label(login_host));
     }
@@ -191,19 +192,19 @@ fn better_name(survey: &Survey, cluster_hosts: &ClusterHosts, login_host: &str) 
     }
 
     let mut numbered = (2..=u16::MAX).map(|number| format!("{machine}-{number}"));
-    numbered.find(|name| cluster_hosts.rival(survey, name).is_none())
+    numbered.find(|name| cluster_hosts.name_owner(survey, name).is_none())
 }
 
-fn free_name(survey: &Survey, cluster_hosts: &ClusterHosts, asked: Option<&str>) -> Result<String, ApiError> {
-    let name = asked.map_or_else(|| label(&survey.hostname), str::to_owned);
+fn free_name(survey: &Survey, cluster_hosts: &ClusterHosts, requested: Option<&str>) -> Result<String, ApiError> {
+    let name = requested.map_or_else(|| label(&survey.hostname), str::to_owned);
     if name.is_empty() || label(&name) != name {
         let why = format!("`{name}` is not 1 to {MAX_NAME} lower-case letters, digits and inner hyphens");
         return Err(refusal(Code::Invalid, &why, "choose a name with --name"));
     }
 
-    if let Some(rival) = cluster_hosts.rival(survey, &name) {
+    if let Some(name_owner) = cluster_hosts.name_owner(survey, &name) {
         let mut next = "choose another with --name".to_owned();
-        if !cluster_hosts.is_alive(rival) {
+        if !cluster_hosts.is_alive(name_owner) {
             next +=
                 &format!("; if it replaces that host, which does not answer, run `overlayctl node rm {name}` first");
         }
@@ -223,7 +224,7 @@ fn label(hostname: &str) -> String {
 }
 
 fn package(survey: &Survey, source: Source) -> Result<Option<Format>, ApiError> {
-    if survey.version.as_deref().is_some_and(|version| numbers(version) >= numbers(VERSION)) {
+    if survey.version.as_deref().is_some_and(|version| version_numbers(version) >= version_numbers(VERSION)) {
         return Ok(None);
     }
 
@@ -251,7 +252,7 @@ fn package(survey: &Survey, source: Source) -> Result<Option<Format>, ApiError> 
     Ok(Some(format))
 }
 
-fn numbers(version: &str) -> Vec<u64> {
+fn version_numbers(version: &str) -> Vec<u64> {
     version.split(['.', '-', '+']).take(3).map_while(|number| number.parse().ok()).collect()
 }
 

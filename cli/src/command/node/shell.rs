@@ -202,8 +202,8 @@ impl Shell {
         self.interrupt.check()?;
 
         // A login shell may say why it refuses. Later output is only a part of some reply.
-        let said = if self.is_logged_in { messages } else { format!("{text}\n{messages}") };
-        Err(self.ended(&last_lines(&said)))
+        let printed = if self.is_logged_in { messages } else { format!("{text}\n{messages}") };
+        Err(self.ended(&last_lines(&printed)))
     }
 
     fn send_password(&mut self) -> Result<(), ApiError> {

@@ -12,7 +12,7 @@ use overlay_plugins::docker::ask_dockerd;
 use overlay_plugins::docker_dns::DockerDns;
 use overlay_plugins::docker_install::DockerInstall;
 
-use super::scratch::{ANSWER_WITHIN, exchange, repeat};
+use super::scratch::{ATTEMPT_TIMEOUT, exchange, repeat};
 use crate::args::PodmanOptions;
 use crate::command::{Context, plugin};
 use crate::output::Outcome;
@@ -76,7 +76,7 @@ impl Engine {
     }
 
     pub(super) fn test(self, target: &Target) -> Finding {
-        let (status, why) = match self.obstacle() {
+        let (status, why) = match self.blocker() {
             Some(why) => (FindingStatus::Skipped, why.to_owned()),
             None => self
                 .run_container(target)
@@ -92,7 +92,7 @@ impl Engine {
         Finding { check: format!("{}-container", self.name()), status, why, fix, undo: None }
     }
 
-    fn obstacle(self) -> Option<&'static str> {
+    fn blocker(self) -> Option<&'static str> {
         match self {
             Self::Docker if ask_dockerd("/version").is_none() => Some("dockerd is not running"),
             Self::Docker if DockerDns::awaits_restart() => Some("dockerd has yet to be restarted"),
@@ -108,8 +108,8 @@ impl Engine {
         script.args(target.port.map(|port| format!("--call={port}")));
         let output = script.stdin(Stdio::null()).process_group(0).output()?;
 
-        let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        let lines = said.lines().map(str::trim).filter(|line| !line.is_empty());
+        let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        let lines = printed.lines().map(str::trim).filter(|line| !line.is_empty());
         let complaint = lines.take(MAX_LINES).collect::<Vec<_>>().join("; ");
         Ok(match (output.status.code(), target.port) {
             (Some(0), Some(_)) => (FindingStatus::Ok, "it finds another container by name, and reaches it".to_owned()),
@@ -140,7 +140,7 @@ pub(crate) fn run_in_container(name: &str, port: Option<u16>) -> Outcome {
 }
 
 fn call(server: SocketAddr) -> io::Result<()> {
-    let mut stream = TcpStream::connect_timeout(&server, ANSWER_WITHIN)?;
-    stream.set_read_timeout(Some(ANSWER_WITHIN))?;
+    let mut stream = TcpStream::connect_timeout(&server, ATTEMPT_TIMEOUT)?;
+    stream.set_read_timeout(Some(ATTEMPT_TIMEOUT))?;
     exchange(&mut stream)
 }

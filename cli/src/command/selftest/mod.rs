@@ -17,7 +17,7 @@ use overlay_wire::service::Registration;
 use self::engines::{Engine, Target};
 pub(super) use self::engines::{connected_engines, run_in_container};
 use self::scratch::Scratch;
-pub(super) use self::scratch::{ANSWER_WITHIN, echo, exchange, repeat};
+pub(super) use self::scratch::{ATTEMPT_TIMEOUT, echo, exchange, repeat};
 use super::{Context, doctor};
 use crate::output::{Failure, Outcome};
 
@@ -95,7 +95,7 @@ impl Selftest<'_, '_> {
     }
 
     /// The step at which the daemons would stop a packet.
-    fn obstacle(&mut self, (to, protocol, size): Packet) -> Result<Option<TraceStep>, Failure> {
+    fn blocking_step(&mut self, (to, protocol, size): Packet) -> Result<Option<TraceStep>, Failure> {
         let (from, port, to) = (self.client.address.to_string(), to.port(), to.ip().to_string());
         let (protocol, source_port) = (Some(protocol), 49_152);
         let request = TraceRequest { from, to, protocol, source_port, port, size, may_fragment: false, send: false };
@@ -105,9 +105,9 @@ impl Selftest<'_, '_> {
     /// Notes a packet that got no answer, with its cause. If the policy forbids it, nothing is wrong. DNS queries are not traced,
     /// because the policy does not apply to them.
     fn fail(&mut self, check: &str, what: &str, packet: Option<Packet>) -> Result<(), Failure> {
-        let obstacle = packet.map_or(Ok(None), |packet| self.obstacle(packet))?;
+        let blocking_step = packet.map_or(Ok(None), |packet| self.blocking_step(packet))?;
         let problems = self.context.call(call::Status)?.problems;
-        let (status, cause, fix) = match (obstacle, suspect(problems)) {
+        let (status, cause, fix) = match (blocking_step, likely_cause(problems)) {
             (Some(step), _) => {
                 let status =
                     if step.outcome == TraceOutcome::Denied { FindingStatus::Skipped } else { FindingStatus::Bad };
@@ -259,7 +259,7 @@ impl Selftest<'_, '_> {
         let (status, why) = match listener.and_then(|it| Ok((it.local_addr()?, echo(it)))) {
             Err(error) => (FindingStatus::Bad, format!("cannot listen on this host's overlay address: {error}")),
             Ok((to, ())) => {
-                match self.obstacle((to, protocol::TCP, 0))?.filter(|it| it.outcome == TraceOutcome::Denied) {
+                match self.blocking_step((to, protocol::TCP, 0))?.filter(|it| it.outcome == TraceOutcome::Denied) {
                     None => {
                         (FindingStatus::Skipped, "it opens this host's ports, so there is no refusal to try".to_owned())
                     }
@@ -278,7 +278,7 @@ impl Selftest<'_, '_> {
 }
 
 /// The first of a host's problems that may be why a packet is lost, and its fix.
-pub(super) fn suspect(problems: Vec<Problem>) -> Option<(String, String)> {
+pub(super) fn likely_cause(problems: Vec<Problem>) -> Option<(String, String)> {
     let fits = |problem: &Problem| ProblemCode::from_name(&problem.code).is_none_or(ProblemCode::may_stop_traffic);
     let problem = problems.into_iter().find(fits)?;
     Some((format!("the host reports that {}: {}", problem.what, problem.why), problem.next))
@@ -296,7 +296,7 @@ mod tests {
             why: String::new(),
             next: (*code).to_owned(),
         };
-        let blamed = |codes: &[&str]| suspect(codes.iter().map(problem).collect()).map(|(_, next)| next);
+        let blamed = |codes: &[&str]| likely_cause(codes.iter().map(problem).collect()).map(|(_, next)| next);
         assert_eq!(blamed(&["METRICS_LISTEN", "NO_BACKUP", "PROXY_DOWN"]), None);
         for cause in ["DNS", "SYSCTL", "OF_A_NEWER_DAEMON"] {
             assert_eq!(blamed(&["CLOCK", cause]).as_deref(), Some(cause));

@@ -18,10 +18,10 @@ use crate::command::{Context, endpoint};
 use crate::output::Failure;
 
 /// How long one attempt waits for its answer.
-pub(crate) const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a check is repeated. The daemon needs a moment to apply a new container's names and service.
-const TRY_FOR: Duration = Duration::from_secs(5);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct Scratch {
     pub(super) name: String,
@@ -59,8 +59,8 @@ impl Scratch {
 
     /// Connects, and has a byte echoed.
     pub(super) fn connect(&self, to: SocketAddr) -> io::Result<TcpStream> {
-        let mut stream = self.namespace.enter(|| TcpStream::connect_timeout(&to, ANSWER_WITHIN)).flatten()?;
-        stream.set_read_timeout(Some(ANSWER_WITHIN))?;
+        let mut stream = self.namespace.enter(|| TcpStream::connect_timeout(&to, ATTEMPT_TIMEOUT)).flatten()?;
+        stream.set_read_timeout(Some(ATTEMPT_TIMEOUT))?;
         exchange(&mut stream).map(|()| stream)
     }
 
@@ -77,7 +77,7 @@ impl Scratch {
         }
         query.extend([0, 0, kind, 0, 1]);
         let socket = self.namespace.enter(|| UdpSocket::bind((self.address, 0))).flatten()?;
-        socket.set_read_timeout(Some(ANSWER_WITHIN))?;
+        socket.set_read_timeout(Some(ATTEMPT_TIMEOUT))?;
         socket.connect((server, 53))?;
         socket.send(&query)?;
         let mut answer = [0; 512];
@@ -107,7 +107,7 @@ impl Scratch {
             )?))
         };
         let (socket, mut answered) = (self.namespace.enter(open).flatten()?, BTreeSet::new());
-        socket.set_read_timeout(Some(ANSWER_WITHIN / 10))?;
+        socket.set_read_timeout(Some(ATTEMPT_TIMEOUT / 10))?;
         // The answers of one round must fit the socket's buffer.
         for round in targets.chunks(16) {
             for (address, size) in round {
@@ -116,7 +116,7 @@ impl Scratch {
                 // One that cannot be sent stays unanswered.
                 let _ = socket.send_to(&packet, (*address, 0));
             }
-            let deadline = Instant::now() + ANSWER_WITHIN;
+            let deadline = Instant::now() + ATTEMPT_TIMEOUT;
             while Instant::now() < deadline && round.iter().any(|(address, _)| !answered.contains(address)) {
                 answered.extend(socket.recv_from(&mut [0; 8]).map(|(_, from)| from.ip()));
             }
@@ -148,10 +148,10 @@ pub(crate) fn exchange(stream: &mut TcpStream) -> io::Result<()> {
 
 /// Repeats an attempt until it succeeds or the time is up.
 pub(crate) fn repeat<T>(mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
-    let deadline = Instant::now() + TRY_FOR;
+    let deadline = Instant::now() + RETRY_TIMEOUT;
     loop {
         match attempt() {
-            Err(_) if Instant::now() < deadline => std::thread::sleep(ANSWER_WITHIN / 10),
+            Err(_) if Instant::now() < deadline => std::thread::sleep(ATTEMPT_TIMEOUT / 10),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Err(io::Error::other("no answer")),
             outcome => return outcome,
         }

@@ -92,7 +92,7 @@ impl ServiceEdit<'_> {
                 changes.extend(rules.change(current)?);
             }
             if trial.is_none() {
-                changes.extend(self.lasting_changes(context, current)?);
+                changes.extend(self.permanent_changes(context, current)?);
             }
             Ok(changes)
         })?;
@@ -100,12 +100,12 @@ impl ServiceEdit<'_> {
         // A trial covers a whole set of changes, but `add --confirm` defines the service for good.
         if trial.is_some() && self.start == Start::Empty {
             let outcome =
-                definition::update(context, &keys, None, |context, current| self.lasting_changes(context, current));
-            let mut lasting = outcome.map_err(|failure| self.changed_in_part(failure))?;
-            lasting.notes.retain(|note| !updated.notes.contains(note));
-            updated.notes.extend(lasting.notes);
-            updated.changed.extend(lasting.changed);
-            updated.requested.extend(lasting.requested);
+                definition::update(context, &keys, None, |context, current| self.permanent_changes(context, current));
+            let mut permanent = outcome.map_err(|failure| self.changed_in_part(failure))?;
+            permanent.notes.retain(|note| !updated.notes.contains(note));
+            updated.notes.extend(permanent.notes);
+            updated.changed.extend(permanent.changed);
+            updated.requested.extend(permanent.requested);
         }
         Ok(updated)
     }
@@ -117,7 +117,11 @@ impl ServiceEdit<'_> {
     }
 
     /// Returns the changes of the definition and the public address, which are never on trial.
-    fn lasting_changes(&self, context: &mut Context<'_>, current: &Current) -> Result<Vec<DefinitionChange>, Failure> {
+    fn permanent_changes(
+        &self,
+        context: &mut Context<'_>,
+        current: &Current,
+    ) -> Result<Vec<DefinitionChange>, Failure> {
         let Self { keys, args, .. } = self;
         let is_only_about_rules = args.mesh.are_given() && !args.are_about_definition() && !args.public.are_given();
         let before = match self.start {
@@ -187,7 +191,7 @@ impl ServiceEdit<'_> {
         }
     }
 
-    /// The line of success for the lasting changes. For a new public address, that is the daemon's note about its announcer.
+    /// The line of success for the permanent changes. For a new public address, that is the daemon's note about its announcer.
     fn done(&self, updated: &Updated) -> Option<String> {
         let name = &self.args.name;
         if updated.changed.contains(&self.keys.public) {

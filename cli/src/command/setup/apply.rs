@@ -38,7 +38,7 @@ pub(super) fn all(context: &mut Context<'_>, request: &Request, report: &mut Rep
         }
 
         let notes = outcome.map_err(|failure| explain(step, failure))?;
-        report::say(context.output, &format!("done: {}", step.title()));
+        report::print_progress(context.output, &format!("done: {}", step.title()));
         notes.iter().for_each(|note| context.output.remark(note));
         report.notes.extend(notes);
     }
@@ -48,7 +48,7 @@ pub(super) fn all(context: &mut Context<'_>, request: &Request, report: &mut Rep
 /// Takes one step, and returns notes for the user.
 fn take(context: &mut Context<'_>, request: &Request, step: &Step) -> Result<Vec<String>, Failure> {
     match step {
-        Step::Found { cluster, pool } => found(context, request, cluster, pool)?,
+        Step::CreateCluster { cluster, pool } => create_cluster(context, request, cluster, pool)?,
         Step::Leave { .. } => leave(context)?,
         Step::Join { .. } => return join(context, request),
         Step::Firewall { web_ports, .. } => open_firewall(context, web_ports)?,
@@ -68,7 +68,7 @@ fn take(context: &mut Context<'_>, request: &Request, step: &Step) -> Result<Vec
     Ok(Vec::new())
 }
 
-fn found(context: &mut Context<'_>, request: &Request, cluster: &str, pool: &[Prefix]) -> Result<(), Failure> {
+fn create_cluster(context: &mut Context<'_>, request: &Request, cluster: &str, pool: &[Prefix]) -> Result<(), Failure> {
     let init = InitRequest {
         cluster: cluster.to_owned(),
         name: request.args.member.name.clone(),
@@ -125,7 +125,7 @@ fn open_firewall(context: &mut Context<'_>, web_ports: &[u16]) -> Result<(), Fai
         addresses: host.addresses.iter().map(ToString::to_string).collect(),
     };
 
-    for command in firewall::opening(&firewall::survey()?, &needs).commands {
+    for command in firewall::plan(&firewall::survey()?, &needs).commands {
         programs::run(&command)?;
     }
     Ok(())
@@ -134,7 +134,7 @@ fn open_firewall(context: &mut Context<'_>, web_ports: &[u16]) -> Result<(), Fai
 fn explain(step: &Step, failure: Failure) -> Failure {
     let Failure::Api(error) = failure else { return failure };
     let next = match step {
-        Step::Found { .. } | Step::Join { .. } => return error.into(),
+        Step::CreateCluster { .. } | Step::Join { .. } => return error.into(),
         // That advice names an option of the other command.
         Step::DockerDns => format!("for `overlayctl plugin docker install`: {}", error.next),
         _ => error.next,

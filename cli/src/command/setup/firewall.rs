@@ -123,20 +123,20 @@ pub(super) fn survey() -> Result<Vec<Firewall>, ApiError> {
     Ok(found)
 }
 
-pub(super) fn opening(firewalls: &[Firewall], needs: &Needs) -> Opening {
-    let mut opening = Opening::default();
+pub(super) fn plan(firewalls: &[Firewall], needs: &Needs) -> Opening {
+    let mut plan = Opening::default();
     for firewall in firewalls {
         match firewall {
-            Firewall::Ufw(ufw) => ufw.open(needs, &mut opening),
-            Firewall::Firewalld(firewalld) => firewalld.open(needs, &mut opening),
-            Firewall::Iptables(iptables) => iptables.open(needs, &mut opening),
-            Firewall::Other(chain) => opening.reminders.push(format!(
+            Firewall::Ufw(ufw) => ufw.open(needs, &mut plan),
+            Firewall::Firewalld(firewalld) => firewalld.open(needs, &mut plan),
+            Firewall::Iptables(iptables) => iptables.open(needs, &mut plan),
+            Firewall::Other(chain) => plan.reminders.push(format!(
                 "the firewall chain {chain} drops by default and is left alone; it must allow {}",
                 units::list(&needs.ports())
             )),
         }
     }
-    opening
+    plan
 }
 
 fn closed_input_chain(table: &ruleset::Table<'_>) -> Option<String> {

@@ -29,7 +29,7 @@ pub(super) struct Plan {
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    Found {
+    CreateCluster {
         cluster: String,
         pool: Vec<Prefix>,
     },
@@ -61,7 +61,7 @@ impl Step {
     /// Its name in JSON.
     pub(super) fn kind(&self) -> &'static str {
         match self {
-            Self::Found { .. } => "found",
+            Self::CreateCluster { .. } => "found",
             Self::Leave { .. } => "leave",
             Self::Join { .. } => "join",
             Self::Firewall { .. } => "firewall",
@@ -76,7 +76,7 @@ impl Step {
 
     pub(super) fn title(&self) -> String {
         match self {
-            Self::Found { cluster, pool } => {
+            Self::CreateCluster { cluster, pool } => {
                 format!("create the cluster {cluster} with the pool {}", units::list(pool))
             }
             Self::Leave { name } => format!("give up the membership as {name}, which the cluster has removed"),
@@ -96,7 +96,7 @@ impl Step {
         let line = match self {
             Self::Firewall { commands: lines, .. } | Self::Sites { changes: lines, .. } => return lines.clone(),
             Self::Join { .. } | Self::DockerDns => return Vec::new(),
-            Self::Found { pool, .. } => {
+            Self::CreateCluster { pool, .. } => {
                 match pool.iter().filter(|range| range.is_ipv4()).map(pool::host_capacity).sum::<u32>() {
                     0 => "the pool cannot be changed later",
                     hosts => &format!("the pool has subnets for {hosts} hosts, and cannot be changed later"),
@@ -120,7 +120,7 @@ impl Step {
 pub(super) fn make(request: &Request, survey: &Survey) -> Result<Plan, ApiError> {
     let mut plan = Plan::default();
     if let Some(removed) = &survey.removed {
-        check_return(request, removed)?;
+        check_rejoin(request, removed)?;
         plan.steps.push(Step::Leave { name: removed.name.clone() });
     }
     match &survey.member {
@@ -191,7 +191,7 @@ impl Plan {
         self.notes.extend(pool_warnings(&pool));
         self.notes.push("to join an existing cluster instead, add --join TOKEN".to_owned());
         let cluster = request.args.cluster.as_deref().unwrap_or(DEFAULT_CLUSTER).to_owned();
-        self.steps.push(Step::Found { cluster, pool });
+        self.steps.push(Step::CreateCluster { cluster, pool });
         Ok(())
     }
 
@@ -203,11 +203,11 @@ impl Plan {
         let needs =
             Needs { interface: survey.interface.clone(), listen_port: survey.listen_port, web_ports, addresses };
 
-        let opening = firewall::opening(&survey.firewalls, &needs);
-        self.notes.extend(opening.notes);
-        self.reminders.extend(opening.reminders);
-        if !opening.commands.is_empty() {
-            self.steps.push(Step::Firewall { commands: opening.commands, web_ports: needs.web_ports });
+        let firewall_plan = firewall::plan(&survey.firewalls, &needs);
+        self.notes.extend(firewall_plan.notes);
+        self.reminders.extend(firewall_plan.reminders);
+        if !firewall_plan.commands.is_empty() {
+            self.steps.push(Step::Firewall { commands: firewall_plan.commands, web_ports: needs.web_ports });
         }
     }
 
@@ -245,7 +245,7 @@ impl Plan {
 }
 
 /// Checks that a host which was removed can join its cluster again.
-fn check_return(request: &Request, removed: &Member) -> Result<(), ApiError> {
+fn check_rejoin(request: &Request, removed: &Member) -> Result<(), ApiError> {
     if request.invitation.is_none() {
         let why = "it is short-lived, and has stayed silent for too long or was retired";
         return Err(ApiError::new(Code::NotMember, "the cluster has removed this host", why, "add --join TOKEN"));
@@ -268,14 +268,15 @@ fn check_member(request: &Request, member: &Member) -> Result<(), ApiError> {
     let Member { name, cluster, pool, certificates, .. } = member;
     // The issuer tells short-lived hosts with one name apart.
     let own = certificates.iter().find(|certificate| certificate.own);
-    let is_named = |asked: &String| asked == name || own.is_some_and(|own| distinct_name(asked, own.id) == *name);
+    let is_named =
+        |requested: &String| requested == name || own.is_some_and(|own| distinct_name(requested, own.id) == *name);
 
     let args = &request.args;
     let is_same_pool =
         args.pool.iter().all(|range| pool.contains(range)) && pool.iter().all(|range| args.pool.contains(range));
-    let (flag, why) = if args.cluster.as_ref().is_some_and(|asked| asked != cluster) {
+    let (flag, why) = if args.cluster.as_ref().is_some_and(|requested| requested != cluster) {
         ("--cluster", format!("it is already a member of the cluster {cluster}"))
-    } else if args.member.name.as_ref().is_some_and(|asked| !is_named(asked)) {
+    } else if args.member.name.as_ref().is_some_and(|requested| !is_named(requested)) {
         ("--name", format!("it is already a member with the name {name}"))
     } else if !args.pool.is_empty() && !is_same_pool {
         ("--pool", format!("its cluster has the pool {}, which cannot be changed", units::list(pool)))

@@ -12,7 +12,7 @@ const SUBNET_LENGTH: u8 = 24;
 const MIN_NETWORK_LENGTH: u8 = 8;
 
 /// Other software's defaults inside [`SPACES`]. Those of Docker, Tailscale, Calico and most homes lie outside.
-const CUSTOMARY: [&str; 7] = [
+const COMMON_RANGES: [&str; 7] = [
     // Cloud networks, home routers, Docker Swarm, nerdctl, MicroK8s, Cilium and OpenVPN.
     "10.0.0.0/11",
     // Weave Net, k3s and RKE2.
@@ -31,7 +31,7 @@ const CUSTOMARY: [&str; 7] = [
 
 /// Returns the largest free pool, and among those the lowest.
 pub(super) fn choose(used: &[Prefix]) -> Option<Prefix> {
-    let customary = CUSTOMARY.map(constant);
+    let customary = COMMON_RANGES.map(constant);
     let is_free = |pool: &Prefix| !customary.iter().chain(used).any(|range| range.overlaps(pool));
 
     LENGTHS.into_iter().find_map(|length| spaces().into_iter().flat_map(|space| parts(space, length)).find(is_free))

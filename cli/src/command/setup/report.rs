@@ -113,7 +113,7 @@ impl Report {
 }
 
 /// Prints a line of progress at once, unless quiet or JSON.
-pub(crate) fn say(output: &mut Output, line: &str) {
+pub(crate) fn print_progress(output: &mut Output, line: &str) {
     print(output, |output| output.note(line));
 }
 

@@ -104,8 +104,8 @@ impl Survey {
         })
     }
 
-    fn of_standby(context: &mut Context<'_>, asked_pool: &[Prefix]) -> Result<Self, Failure> {
-        let mut survey = Self { used_ranges: used_ranges(asked_pool)?, ..Self::default() };
+    fn of_standby(context: &mut Context<'_>, requested_pool: &[Prefix]) -> Result<Self, Failure> {
+        let mut survey = Self { used_ranges: used_ranges(requested_pool)?, ..Self::default() };
         for setting in context.call(call::ConfigShow)? {
             match setting.key.as_str() {
                 "overlay.interface" => survey.interface = setting.value,
@@ -145,8 +145,8 @@ fn may_be_removed(context: &mut Context<'_>, status: &Status) -> Result<bool, Fa
     Ok(certificates.iter().any(|it| it.own && !it.is_revoked() && it.labels.contains_key(EPHEMERAL_LABEL)))
 }
 
-fn used_ranges(asked_pool: &[Prefix]) -> Result<Vec<Prefix>, ApiError> {
-    let candidates = [&pool::spaces(), asked_pool].concat();
+fn used_ranges(requested_pool: &[Prefix]) -> Result<Vec<Prefix>, ApiError> {
+    let candidates = [&pool::spaces(), requested_pool].concat();
     let matters = |range: &Prefix| candidates.iter().any(|candidate| candidate.overlaps(range));
 
     let mut used = engines::ranges();

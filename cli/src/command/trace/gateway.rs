@@ -17,14 +17,14 @@ pub(super) const SHOW_ENDPOINTS: &str = "see the Service's endpoints with `kubec
 /// Follows a request through the best of the Gateways that listen for it. Returns the instance, if it gets that far.
 pub(super) fn follow(
     tracer: &mut RequestTracer,
-    asked: &mut Asked,
+    traced: &mut Asked,
     checked: &Checked,
     mut all: Vec<GatewayRouting>,
 ) -> Option<SocketAddr> {
     let parse = |it: &GatewayRouting| {
         it.sites.iter().filter_map(|(name, text)| Some((name.clone(), SitePlan::parse(text).ok()?))).collect::<Vec<_>>()
     };
-    let takes_request = |site: &Site| site.route(&mut asked.head.clone(), &mut checked.clone(), asked.paths).is_ok();
+    let takes_request = |site: &Site| site.route(&mut traced.head.clone(), &mut checked.clone(), traced.paths).is_ok();
     let has_rule = |it: &GatewayRouting| parse(it).iter().any(|(_, (_, site))| takes_request(site));
     all.sort_by_cached_key(|it| (!has_rule(it), it.sites.first().is_none_or(|(name, _)| name.starts_with('*'))));
     let Some(chosen) = all.first() else {
@@ -52,7 +52,7 @@ pub(super) fn follow(
     tracer.add("gateway", if is_up { TraceOutcome::Pass } else { TraceOutcome::PathDown }, text, next);
     if chosen.is_passthrough {
         tracer.pass("certificate", "the instance presents its own".to_owned());
-    } else if is_up && asked.scheme == Scheme::Https {
+    } else if is_up && traced.scheme == Scheme::Https {
         let from = if chosen.secrets.is_empty() {
             "no Secret, so clients do not trust it".to_owned()
         } else {
@@ -61,13 +61,13 @@ pub(super) fn follow(
         tracer.pass("certificate", format!("from {from}"));
     }
     let sites = is_up.then(|| parse(chosen))?;
-    asked.paths = chosen.normalises_paths.into();
+    traced.paths = chosen.normalises_paths.into();
     let found = gateway::route(
         &sites,
         |(_, (plan, site))| (site, plan.falls_through),
-        &mut asked.head,
+        &mut traced.head,
         &mut checked.clone(),
-        asked.paths,
+        traced.paths,
     );
     let ((name, (plan, site)), _) = found.or_else(|| tracer.refuse("site", Reason::NoSite, "", None))?;
     tracer.pass("site", name.clone());
@@ -77,17 +77,17 @@ pub(super) fn follow(
         chosen.failures.iter().filter(|failure| failure.site == *name && chosen.pools.contains_key(&failure.service));
     tracer.note_failures(failures.cloned());
 
-    let to = through_plan(tracer, (asked, checked), (plan, site))?;
+    let to = through_plan(tracer, (traced, checked), (plan, site))?;
     tracer.instance(chosen.pools.get(&to), "", SHOW_ENDPOINTS.to_owned())
 }
 
 /// Names the logins of an Ingress that its rule does not show. The trace ends if the request cannot have a certificate.
-fn through_logins(tracer: &mut RequestTracer, asked: &Asked, plan: &SitePlan, at: usize, rule: &Rule) -> Option<()> {
+fn through_logins(tracer: &mut RequestTracer, traced: &Asked, plan: &SitePlan, at: usize, rule: &Rule) -> Option<()> {
     let login = plan.entries[at].login.as_deref();
     if let Some(clients) = &plan.clients {
-        if asked.scheme == Scheme::Https {
+        if traced.scheme == Scheme::Https {
             tracer.pass("client certificate", clients.to_string());
-        } else if clients.is_required() && !gateway::is_open_over_http(rule, login, asked.head.uri.path()) {
+        } else if clients.is_required() && !gateway::is_open_over_http(rule, login, traced.head.uri.path()) {
             return tracer.refuse(
                 "client certificate",
                 Reason::CertificateDenied,
@@ -98,7 +98,7 @@ fn through_logins(tracer: &mut RequestTracer, asked: &Asked, plan: &SitePlan, at
     }
 
     if let Some(ranges) = login.and_then(|login| login.satisfy_any.as_ref()) {
-        let enough = if is_in(ranges, asked.client) { "the client's address" } else { "any one login" };
+        let enough = if is_in(ranges, traced.client) { "the client's address" } else { "any one login" };
         tracer.pass("satisfy any", format!("{enough} is enough, in place of all that the next step lists"));
     }
     Some(())
@@ -107,25 +107,25 @@ fn through_logins(tracer: &mut RequestTracer, asked: &Asked, plan: &SitePlan, at
 /// Follows a request through the rules that routes have made. Returns the key of its pool.
 pub(super) fn through_plan(
     tracer: &mut RequestTracer,
-    (asked, checked): (&mut Asked, &Checked),
+    (traced, checked): (&mut Asked, &Checked),
     (plan, site): (&SitePlan, &Site),
 ) -> Option<String> {
-    let at = choose_rule(tracer, site, asked, checked)?;
+    let at = choose_rule(tracer, site, traced, checked)?;
     if let Some(reason) = plan.entries[at].refusal() {
         let cause = &plan.entries[at].closed_because;
         let more = if cause.is_empty() { String::new() } else { format!("The rule is closed: {cause}") };
         return tracer.refuse("rule", reason, &more, None);
     }
-    through_logins(tracer, asked, plan, at, &site.rules[at])?;
+    through_logins(tracer, traced, plan, at, &site.rules[at])?;
 
-    let sent = asked.head.uri.clone();
-    let to = serve(tracer, (asked, checked), (site, &site.rules[at]))?;
+    let sent = traced.head.uri.clone();
+    let to = serve(tracer, (traced, checked), (site, &site.rules[at]))?;
     if to.service.is_empty() {
         return tracer.refuse("service", Reason::NoBackend, "", None);
     }
 
     if let Some(query) = plan.entries[at].nginx.as_ref().and_then(|extras| extras.query.as_ref()) {
-        match query.apply(site.rules[at].regex.as_ref(), &sent, asked.head.uri.path()) {
+        match query.apply(site.rules[at].regex.as_ref(), &sent, traced.head.uri.path()) {
             Ok(target) => tracer.pass("query", format!("rewrite-target turns that into {target}")),
             Err(reason) => return tracer.refuse("query", reason, "", None),
         }

@@ -29,7 +29,7 @@ pub(super) fn connect(
 ) -> Result<Option<Trace>, Failure> {
     let host = host.trim_matches(['[', ']']).trim_end_matches('.');
     let mut refusal = None;
-    for to in meanings(context, &args.from, host) {
+    for to in candidate_names(context, &args.from, host) {
         match source::ask(context, packet(args, &args.from, (&to, port)).0) {
             Ok(mut trace) => {
                 let is_service = trace.steps.first().is_some_and(|it| [MESH_STEP, "service"].contains(&&*it.step));
@@ -47,7 +47,7 @@ pub(super) fn connect(
 }
 
 /// The names under which the daemon may know a host name, the likeliest first.
-fn meanings(context: &mut Context<'_>, client: &str, host: &str) -> Vec<String> {
+fn candidate_names(context: &mut Context<'_>, client: &str, host: &str) -> Vec<String> {
     if host.parse::<IpAddr>().is_ok() {
         return vec![host.to_owned()];
     }
@@ -73,19 +73,19 @@ pub(super) fn follow(
     head: Parts,
     mut connection: Trace,
 ) -> Result<Trace, Failure> {
-    let mut asked =
+    let mut traced =
         Asked { head, scheme: Scheme::Http, client: connection.from, is_inside: true, paths: Paths::default() };
     let mut trace = Trace {
         port: connection.port,
         names: connection.names.clone(),
         missing: connection.missing.clone().filter(|_| connection.steps.len() > 1),
-        ..begin(args, &asked, connection.to)
+        ..begin(args, &traced, connection.to)
     };
     let host = connection.steps.first().map(|step| step.host.clone()).unwrap_or_default();
     let mut tracer = RequestTracer::new(host);
     // A connection reaches the proxy only if an instance would admit it.
     if connection.outcome != TraceOutcome::Pass || connection.steps.first().is_none_or(|step| step.step != MESH_STEP) {
-        return Ok(tracer.carry(&mut asked, connection, trace));
+        return Ok(tracer.follow_packets(&mut traced, connection, trace));
     }
     tracer.steps.push(connection.steps.swap_remove(0));
     let tables = context.call(call::mesh::Tables)?;
@@ -95,14 +95,14 @@ pub(super) fn follow(
         Some(service) => {
             let failures = context.call(call::mesh::Status)?.failures;
             tracer.note_failures(failures.into_iter().filter(|failure| concerns(failure, service, &tables)));
-            route(&mut tracer, &mut asked, (&tables, service), namespace)
+            route(&mut tracer, &mut traced, (&tables, service), namespace)
         }
         None => tracer.refuse("rule", Reason::NotInMesh, "", None),
     };
     // The rule may lead to another pod than the connection did.
     trace.names.destination_pod = None;
     match instance {
-        Some(instance) => tracer.reach(context, (args, &mut asked), (connection.from, instance), trace),
+        Some(instance) => tracer.reach(context, (args, &mut traced), (connection.from, instance), trace),
         None => Ok(tracer.end(trace)),
     }
 }
@@ -116,39 +116,39 @@ fn concerns(failure: &UpstreamFailure, service: &MeshService, tables: &MeshTable
 /// Follows a request through the client's proxy. Returns its instance, if it gets that far.
 fn route(
     tracer: &mut RequestTracer,
-    asked: &mut Asked,
+    traced: &mut Asked,
     (tables, service): (&MeshTables, &MeshService),
     namespace: Option<&str>,
 ) -> Option<SocketAddr> {
     if let Some(Ok(settings)) = tables.settings.as_deref().map(mesh::settings) {
-        asked.paths = settings.normalise_paths;
+        traced.paths = settings.normalise_paths;
     }
 
     let checked =
-        normalise::framing(&mut asked.head).map_or_else(|reason| tracer.refuse("request", reason, "", None), Some)?;
+        normalise::framing(&mut traced.head).map_or_else(|reason| tracer.refuse("request", reason, "", None), Some)?;
     let (pool, next) = match &service.rules {
         MeshRules::Site(rules) => {
             let site = readable(tracer, Site::parse(&rules.name, &rules.text))?;
             let identity: Vec<_> = site.rules.iter().flat_map(Rule::identity_fields).cloned().collect();
-            forwarded::remove_alike(&mut asked.head.headers, &identity);
-            let rule = &site.rules[choose_rule(tracer, &site, asked, &checked)?];
+            forwarded::remove_alike(&mut traced.head.headers, &identity);
+            let rule = &site.rules[choose_rule(tracer, &site, traced, &checked)?];
             if let Some(auth) = &rule.forward_auth {
                 tracer.note_login(&auth.to.to_string(), tables.pools.get(&pool_key(&auth.to, &rules.scope)), "", &[]);
             }
-            let to = serve(tracer, (asked, &checked), (&site, rule))?;
+            let to = serve(tracer, (traced, &checked), (&site, rule))?;
             (pool_key(to, &rules.scope), format!("see `overlayctl service show {}`", to.service))
         }
         MeshRules::Plans(plans) => {
             let text = namespace.and_then(|it| plans.get(it)).or_else(|| plans.get(""));
             let text = text.or_else(|| tracer.refuse("rule", Reason::NoBackend, "", None))?;
             let (plan, site) = readable(tracer, SitePlan::parse(text))?;
-            (through_plan(tracer, (asked, &checked), (&plan, &site))?, SHOW_ENDPOINTS.to_owned())
+            (through_plan(tracer, (traced, &checked), (&plan, &site))?, SHOW_ENDPOINTS.to_owned())
         }
     };
     let mut instances = tables.pools.get(&pool).cloned().unwrap_or_default();
-    instances.retain(|it| it.address.is_ipv4() == asked.client.is_ipv4());
+    instances.retain(|it| it.address.is_ipv4() == traced.client.is_ipv4());
     // A path to another container is more informative than a hairpin.
-    instances.sort_by_key(|it| it.address.ip() == asked.client);
+    instances.sort_by_key(|it| it.address.ip() == traced.client);
     tracer.instance(Some(&instances), "", next)
 }
 

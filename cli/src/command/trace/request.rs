@@ -183,8 +183,8 @@ fn through_site(
         (_, None) => context.call(packet(args, &args.from, (&own.to_string(), port)))?.from,
     };
 
-    let mut asked = Asked { head, scheme, client, is_inside: cluster.has(client), paths: Paths::default() };
-    let mut trace = begin(args, &asked, own);
+    let mut traced = Asked { head, scheme, client, is_inside: cluster.has(client), paths: Paths::default() };
+    let mut trace = begin(args, &traced, own);
     match connection {
         Some(Connection::Traced(mut connection)) if connection.outcome != TraceOutcome::Pass => {
             let permit = connection.steps.last_mut().and_then(|step| step.permit.as_mut());
@@ -192,17 +192,17 @@ fn through_site(
                 *permit +=
                     "; that opens every private site, while `visitors` in place of `private` opens only this one";
             }
-            return Ok(tracer.carry(&mut asked, *connection, trace));
+            return Ok(tracer.follow_packets(&mut traced, *connection, trace));
         }
         Some(Connection::Traced(connection)) => {
             if let Some(arrival) = arrival::find(&connection, cluster.proxies) {
                 serving.retain(|(_, host)| host.name == arrival.host);
-                asked.client = arrival.client;
-                asked.is_inside = arrival.is_inner;
+                traced.client = arrival.client;
+                traced.is_inside = arrival.is_inner;
             }
             tracer.pass(
                 "connection",
-                format!("to {}, where the proxy sees {}", SocketAddr::new(connection.to, port), asked.client),
+                format!("to {}, where the proxy sees {}", SocketAddr::new(connection.to, port), traced.client),
             );
         }
         Some(Connection::Unknown(why)) => trace.missing = Some(format!("the path to the proxy, because {why}")),
@@ -220,34 +220,34 @@ fn through_site(
         );
         return Ok(tracer.end(trace));
     };
-    if tracer.steps.is_empty() && !asked.is_inside && cluster.lacks_own_proxy(proxy) {
+    if tracer.steps.is_empty() && !traced.is_inside && cluster.lacks_own_proxy(proxy) {
         let text =
             format!("{} does not run here, so only visitors who call another of its hosts are served", proxy.name);
         tracer.add("proxy", TraceOutcome::PathDown, text, Some("`overlayctl status` says why".to_owned()));
         return Ok(tracer.end(trace));
     }
     tracer.host.clone_from(&host.name);
-    if !asked.is_inside && cluster.admit_visitor(&mut tracer, scheme).is_none() {
+    if !traced.is_inside && cluster.admit_visitor(&mut tracer, scheme).is_none() {
         return Ok(tracer.end(trace));
     }
     tracer.pass("proxy", cluster.describe(proxy));
     let settings = read_settings(context, proxy).unwrap_or_default();
-    asked.paths = settings.normalise_paths;
+    traced.paths = settings.normalise_paths;
 
-    let peer = asked.client;
+    let peer = traced.client;
     let is_forwarded = is_in(&settings.trusted, peer);
-    if !asked.is_inside || is_forwarded {
+    if !traced.is_inside || is_forwarded {
         let Some(shown) = visitor::pass_private_sites(context, &mut tracer, detail) else {
             return Ok(tracer.end(trace));
         };
         detail = shown;
     }
-    if let Some(client) = receive_claims(&settings, &mut asked) {
-        tracer.pass("client", format!("{} is trusted, and speaks for {client}", asked.client));
-        asked.client = client;
+    if let Some(client) = receive_claims(&settings, &mut traced) {
+        tracer.pass("client", format!("{} is trusted, and speaks for {client}", traced.client));
+        traced.client = client;
     }
     if let Some(detail) = &mut detail {
-        if visitor::check_list(context, &mut tracer, detail, asked.client, is_forwarded).is_none() {
+        if visitor::check_list(context, &mut tracer, detail, traced.client, is_forwarded).is_none() {
             return Ok(tracer.end(trace));
         }
         dns_challenge::show(&mut tracer, &settings, detail);
@@ -256,9 +256,9 @@ fn through_site(
         }
         detail.refused_devices.retain(|device| device.addresses.contains(&peer));
     }
-    let ends = follow(&mut tracer, &mut asked, (checked, detail.as_deref()), host);
+    let ends = follow(&mut tracer, &mut traced, (checked, detail.as_deref()), host);
     match ends.filter(|_| tracer.reach_login(context, args).is_some()) {
-        Some(ends) => tracer.reach(context, (args, &mut asked), ends, trace),
+        Some(ends) => tracer.reach(context, (args, &mut traced), ends, trace),
         None => Ok(tracer.end(trace)),
     }
 }
@@ -278,11 +278,11 @@ fn read_text(context: &mut Context<'_>, kind: Kind, name: &str) -> Option<String
 }
 
 /// Removes the headers that the sender may not set, and returns the client that a trusted load balancer names.
-fn receive_claims(settings: &ProxyDefinition, asked: &mut Asked) -> Option<IpAddr> {
-    let headers = &mut asked.head.headers;
-    let is_trusted = is_in(&settings.trusted, asked.client);
+fn receive_claims(settings: &ProxyDefinition, traced: &mut Asked) -> Option<IpAddr> {
+    let headers = &mut traced.head.headers;
+    let is_trusted = is_in(&settings.trusted, traced.client);
     let names_client = is_trusted && headers.contains_key(forwarded::FOR);
-    let client = names_client.then(|| forwarded::origin(headers, asked.client, &settings.trusted).client);
+    let client = names_client.then(|| forwarded::origin(headers, traced.client, &settings.trusted).client);
 
     if is_trusted && settings.keep_forwarded {
         forwarded::remove_claims_except_forwarded(headers, &[]);
@@ -307,17 +307,17 @@ fn through_gateways(
             next,
         )
     })?;
-    let mut asked = Asked { head, scheme, client, is_inside: false, paths: Paths::default() };
+    let mut traced = Asked { head, scheme, client, is_inside: false, paths: Paths::default() };
     let mut tracer = RequestTracer::new(GATEWAY_CONTROLLER.to_owned());
-    let mut trace = begin(args, &asked, Ipv4Addr::UNSPECIFIED.into());
-    if [forwarded::FOR, forwarded::PROTO].iter().any(|name| asked.head.headers.contains_key(name)) {
+    let mut trace = begin(args, &traced, Ipv4Addr::UNSPECIFIED.into());
+    if [forwarded::FOR, forwarded::PROTO].iter().any(|name| traced.head.headers.contains_key(name)) {
         let text = "taken to be untrusted; behind a trusted balancer, trace its client's own address and URL";
         tracer.pass("client", text.to_owned());
     }
 
     let checked =
-        normalise::for_site(&mut asked.head).map_or_else(|reason| tracer.refuse("request", reason, "", None), Some);
-    if let Some(to) = checked.and_then(|checked| gateway::follow(&mut tracer, &mut asked, &checked, gateways)) {
+        normalise::for_site(&mut traced.head).map_or_else(|reason| tracer.refuse("request", reason, "", None), Some);
+    if let Some(to) = checked.and_then(|checked| gateway::follow(&mut tracer, &mut traced, &checked, gateways)) {
         (trace.to, trace.port) = (to.ip(), to.port());
         let next = format!("overlayctl trace NAMESPACE/PROXY-POD {} --port {}", to.ip(), to.port());
         trace.missing = Some(format!(
@@ -355,7 +355,7 @@ fn parse(args: &Words) -> Result<(Parts, Scheme), ApiError> {
 /// Follows a request through a proxy. Returns the ends of its connection to an instance, if it gets that far.
 fn follow(
     tracer: &mut RequestTracer,
-    asked: &mut Asked,
+    traced: &mut Asked,
     (checked, detail): (Result<Checked, Reason>, Option<&SiteDetail>),
     proxy: &ProxyHost,
 ) -> Option<(IpAddr, SocketAddr)> {
@@ -389,32 +389,32 @@ fn follow(
     {
         shared_settings(tracer, rule, origin)?;
     }
-    certificate(tracer, asked.scheme, &site, detail)?;
-    if let Some(lowest) = site.settings.min_tls.filter(|_| asked.scheme == Scheme::Https) {
+    certificate(tracer, traced.scheme, &site, detail)?;
+    if let Some(lowest) = site.settings.min_tls.filter(|_| traced.scheme == Scheme::Https) {
         tracer.pass("min_tls", format!("the client needs TLS {} or later", lowest.number()));
     }
     let identity = site.rules.iter().flat_map(Rule::identity_fields);
     let identity: Vec<_> = identity.filter(|name| !forwarded::is_credential(name)).cloned().collect();
-    forwarded::remove_alike(&mut asked.head.headers, &identity);
-    let at = choose_rule(tracer, &site, asked, &checked)?;
+    forwarded::remove_alike(&mut traced.head.headers, &identity);
+    let at = choose_rule(tracer, &site, traced, &checked)?;
     let rule = &site.rules[at];
     if let Some(origin) = detail.origins.get(at) {
         shared_settings(tracer, rule, origin)?;
     }
-    if detail.is_inner && !asked.is_inside && rule.sources.is_empty() && site.settings.visitors.is_empty() {
-        return tracer.deny(asked.client);
+    if detail.is_inner && !traced.is_inside && rule.sources.is_empty() && site.settings.visitors.is_empty() {
+        return tracer.deny(traced.client);
     }
-    visitor::confine(tracer, rule, &detail.refused_devices, "")?;
-    if let Some(pages) = visitor::login_pages(&site, rule).filter(|_| rule.authenticates_client(asked.client)) {
-        visitor::confine(tracer, pages, &detail.refused_devices, ", which has the login's pages")?;
+    visitor::check_refusals(tracer, rule, &detail.refused_devices, "")?;
+    if let Some(pages) = visitor::login_pages(&site, rule).filter(|_| rule.authenticates_client(traced.client)) {
+        visitor::check_refusals(tracer, pages, &detail.refused_devices, ", which has the login's pages")?;
     }
     if let Some(login) = rule.forward_auth.as_ref().map(|auth| auth.to.to_string())
-        && rule.authenticates_client(asked.client)
+        && rule.authenticates_client(traced.client)
     {
         let fault = detail.faults.get(&login).map_or("", String::as_str);
         tracer.note_login(&login, detail.pools.get(&login), fault, &proxy.addresses);
     }
-    let to = serve(tracer, (asked, &checked), (&site, rule))?;
+    let to = serve(tracer, (traced, &checked), (&site, rule))?;
     let show = if let Some(url) = to.url() {
         tracer.pass("url", url::describe(&url, &site, rule));
         format!("see `overlayctl status` on {}", proxy.name)

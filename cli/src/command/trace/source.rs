@@ -20,11 +20,11 @@ pub(super) fn ask(context: &mut Context<'_>, request: TraceRequest) -> Result<Tr
         Ok(source) if source == trace.from => Ok(trace),
         Ok(source) => ask(context, TraceRequest { from: source.to_string(), to: to.to_string(), ..request }),
         Err(error) => {
-            let doubt = format!(
+            let warning = format!(
                 "whether {} sends from {}: it has several links, and its routes cannot be queried ({error})",
                 request.from, trace.from
             );
-            trace.missing.get_or_insert(doubt);
+            trace.missing.get_or_insert(warning);
             Ok(trace)
         }
     }

@@ -20,7 +20,7 @@ use crate::output::Failure;
 use crate::units;
 
 /// The most rules that are shown beside the winner.
-const MAX_LOSERS: usize = 12;
+const MAX_OTHER_RULES: usize = 12;
 
 /// The steps so far, all on the proxy's host.
 pub(super) struct RequestTracer {
@@ -163,13 +163,13 @@ impl RequestTracer {
     pub(super) fn reach(
         self,
         context: &mut Context<'_>,
-        (args, asked): (&Words, &mut Asked),
+        (args, traced): (&Words, &mut Asked),
         (from, to): (IpAddr, SocketAddr),
         trace: Trace,
     ) -> Result<Trace, Failure> {
         let trace = Trace { to: to.ip(), port: to.port(), ..trace };
         match context.call(packet(args, &from.to_string(), (&to.ip().to_string(), to.port()))) {
-            Ok(packets) => Ok(self.carry(asked, *packets, trace)),
+            Ok(packets) => Ok(self.follow_packets(traced, *packets, trace)),
             // Only the hosts at the two ends can trace the packets.
             Err(Failure::Api(error)) if error.code == Code::Invalid.name() => {
                 let missing = Some(format!("the network path, because {}; {}", error.what, error.next));
@@ -180,12 +180,12 @@ impl RequestTracer {
     }
 
     /// Goes on with traced packets, and ends the trace. The instance's host judges the request before the last step delivers it.
-    pub(super) fn carry(mut self, asked: &mut Asked, mut packets: Trace, trace: Trace) -> Trace {
+    pub(super) fn follow_packets(mut self, traced: &mut Asked, mut packets: Trace, trace: Trace) -> Trace {
         let delivery = packets.steps.pop_if(|_| !packets.checks.is_empty() && packets.outcome == TraceOutcome::Pass);
         self.steps.extend(packets.steps);
         if let Some(delivery) = delivery {
             self.host.clone_from(&delivery.host);
-            if self.judge(&packets.checks, &mut asked.head).is_some() {
+            if self.check_l7_rules(&packets.checks, &mut traced.head).is_some() {
                 self.steps.push(delivery);
             }
         }
@@ -197,7 +197,7 @@ impl RequestTracer {
         })
     }
 
-    fn judge(&mut self, checks: &[RequestCheck], head: &mut Parts) -> Option<()> {
+    fn check_l7_rules(&mut self, checks: &[RequestCheck], head: &mut Parts) -> Option<()> {
         let mut checked =
             normalise::framing(head).map_or_else(|reason| self.refuse("request", reason, "", None), Some)?;
         let access = access::admit(checks, head, &mut checked, Paths::AsSent);
@@ -245,14 +245,14 @@ pub(super) fn packet(args: &Words, from: &str, (to, port): (&str, u16)) -> call:
 }
 
 /// A trace without steps.
-pub(super) fn begin(args: &Words, asked: &Asked, to: IpAddr) -> Trace {
+pub(super) fn begin(args: &Words, traced: &Asked, to: IpAddr) -> Trace {
     Trace {
-        packet: format!("{} {} from {}", asked.head.method, args.to, asked.client),
-        from: asked.client,
+        packet: format!("{} {} from {}", traced.head.method, args.to, traced.client),
+        from: traced.client,
         to,
         protocol: 6,
         source_port: args.sport,
-        port: asked.scheme.port(),
+        port: traced.scheme.port(),
         steps: Vec::new(),
         outcome: TraceOutcome::Pass,
         missing: None,
@@ -278,20 +278,20 @@ pub(super) struct Asked {
 /// Follows a request from its rule to the service that gets most such requests, and rewrites it as the rule does.
 pub(super) fn serve<'a>(
     tracer: &mut RequestTracer,
-    (asked, checked): (&mut Asked, &Checked),
+    (traced, checked): (&mut Asked, &Checked),
     (site, rule): (&Site, &'a Rule),
 ) -> Option<&'a Target> {
-    if !rule.admits(asked.client) {
+    if !rule.admits(traced.client) {
         if rule.name.as_deref() == Some(CLOSING_RULE) {
             let cause = "A later release has written the site, so it is closed here.";
             return tracer.refuse("source", Reason::Closed, cause, Some("an upgrade of this host".to_owned()));
         }
-        return tracer.deny(asked.client);
+        return tracer.deny(traced.client);
     }
-    if rule.cors.is_some() && cors::is_preflight(&asked.head) {
+    if rule.cors.is_some() && cors::is_preflight(&traced.head) {
         return tracer.refuse("cors", Reason::Preflight, "", None);
     }
-    filters(tracer, site, rule, asked.client);
+    filters(tracer, site, rule, traced.client);
     tracer.ask_login()?;
     // Without an instance of its own, the rule can only have failed at its login.
     if rule.respond.is_some() || rule.redirect.is_some() {
@@ -304,7 +304,7 @@ pub(super) fn serve<'a>(
         return None;
     }
     if let Some(redirect) = &rule.redirect {
-        let place = redirect.location(rule.matched(), (asked.scheme, checked), &asked.head.uri);
+        let place = redirect.location(rule.matched(), (traced.scheme, checked), &traced.head.uri);
         let place = place.map_or_else(|reason| tracer.refuse("redirect", reason, "", None), Some)?;
         tracer.pass(
             "redirect",
@@ -319,7 +319,7 @@ pub(super) fn serve<'a>(
     let target = rule
         .rewrite
         .as_ref()
-        .map_or(Ok(asked.head.uri.clone()), |rewrite| rewrite.apply(rule.matched(), &asked.head.uri));
+        .map_or(Ok(traced.head.uri.clone()), |rewrite| rewrite.apply(rule.matched(), &traced.head.uri));
     let target = target.map_or_else(|reason| tracer.refuse("rewrite", reason, "", None), Some)?;
     let total: u32 = rule.to.0.iter().map(|(_, weight)| weight).sum();
     let shares: Vec<String> = rule
@@ -331,7 +331,7 @@ pub(super) fn serve<'a>(
     let (to, _) = rule.to.0.iter().rev().max_by_key(|(_, weight)| *weight)?;
     let service = if shares.len() > 1 { format!("{}; following {to}", shares.join(", ")) } else { to.to_string() };
     tracer.pass("service", if site.settings.passthrough { service } else { format!("{service}, which gets {target}") });
-    asked.head.uri = target;
+    traced.head.uri = target;
     inject(tracer, rule).map(|()| to)
 }
 
@@ -356,17 +356,17 @@ fn inject(tracer: &mut RequestTracer, rule: &Rule) -> Option<()> {
 pub(super) fn choose_rule(
     tracer: &mut RequestTracer,
     site: &Site,
-    asked: &mut Asked,
+    traced: &mut Asked,
     checked: &Checked,
 ) -> Option<usize> {
-    let found = site.route(&mut asked.head, &mut checked.clone(), asked.paths);
+    let found = site.route(&mut traced.head, &mut checked.clone(), traced.paths);
     if let Err(reason) = found
         && reason != Reason::NoRule
     {
         return tracer.refuse("rule", reason, "", None);
     }
 
-    let head = &asked.head;
+    let head = &traced.head;
     let winner = found.ok().map(|at| &site.rules[at]);
     let losers = site.rules.iter().enumerate().filter(|(at, _)| found != Ok(*at));
     let mut losers: Vec<_> = losers.map(|(at, rule)| (at, rule, why_not(rule, winner, head))).collect();
@@ -376,11 +376,11 @@ pub(super) fn choose_rule(
         tracer.failures.retain(|failure| failure.rules.contains(&at));
         tracer.pass("rule", format!("{} wins: {}", site.rule_name(at), describe(&site.rules[at])));
     }
-    losers.iter().take(MAX_LOSERS).for_each(|(at, rule, (why, _))| {
+    losers.iter().take(MAX_OTHER_RULES).for_each(|(at, rule, (why, _))| {
         tracer.pass("other rule", format!("{} ({}): {why}", site.rule_name(*at), describe(rule)))
     });
-    if losers.len() > MAX_LOSERS {
-        tracer.pass("other rule", format!("{} more lose too", losers.len() - MAX_LOSERS));
+    if losers.len() > MAX_OTHER_RULES {
+        tracer.pass("other rule", format!("{} more lose too", losers.len() - MAX_OTHER_RULES));
     }
     found.ok().or_else(|| tracer.refuse("rule", Reason::NoRule, "", None))
 }

@@ -125,7 +125,12 @@ pub(super) fn login_pages<'a>(site: &'a Site, rule: &Rule) -> Option<&'a Rule> {
 }
 
 /// Ends the trace if one of the client's `refusals` is about a service of the rule. `role` describes that service.
-pub(super) fn confine(tracer: &mut RequestTracer, rule: &Rule, refusals: &[RefusedDevice], role: &str) -> Option<()> {
+pub(super) fn check_refusals(
+    tracer: &mut RequestTracer,
+    rule: &Rule,
+    refusals: &[RefusedDevice],
+    role: &str,
+) -> Option<()> {
     for (target, _) in &rule.to.0 {
         let refusal = refusals.iter().find(|refusal| refusal.service == target.to_string());
         let Some(RefusedDevice { name, addresses, instance, why, .. }) = refusal else { continue };

@@ -26,7 +26,7 @@ pub(crate) struct DesiredAddress {
     /// The hosts that may announce it; all if empty.
     pub(crate) hosts: Vec<String>,
     /// Why this host may not.
-    pub(crate) obstacle: Option<&'static str>,
+    pub(crate) blocker: Option<&'static str>,
     /// Whether its service has nothing to send clients to, on any host.
     pub(crate) is_unserved: bool,
 }
@@ -34,8 +34,8 @@ pub(crate) struct DesiredAddress {
 impl DesiredAddress {
     fn new(purpose: Purpose, name: &str, hosts: &[String], this_host: &str) -> Self {
         let is_named = hosts.is_empty() || hosts.iter().any(|host| host == this_host);
-        let (users, obstacle) = (vec![(purpose, name.to_owned())], (!is_named).then_some(NOT_NAMED));
-        Self { users, is_shareable: false, hosts: hosts.to_vec(), obstacle, is_unserved: false }
+        let (users, blocker) = (vec![(purpose, name.to_owned())], (!is_named).then_some(NOT_NAMED));
+        Self { users, is_shareable: false, hosts: hosts.to_vec(), blocker, is_unserved: false }
     }
 
     /// Whether it has a user of this kind.
@@ -54,7 +54,7 @@ impl DesiredAddress {
         let Some(common) = common_hosts(&self.hosts, hosts) else { return false };
         self.hosts = common;
         if !self.hosts.is_empty() && !self.hosts.iter().any(|host| host == this_host) {
-            self.obstacle.get_or_insert(NOT_NAMED);
+            self.blocker.get_or_insert(NOT_NAMED);
         }
         true
     }
@@ -147,7 +147,7 @@ impl DesiredAddresses {
                 let ready = endpoints.filter(|it| it.state == EndpointState::Ready);
                 let ready = ready.filter(|it| it.address.is_ipv4() == address.is_ipv4());
                 let is_local = ready.map(|it| it.is_local).max();
-                let obstacle = if cluster.is_excluded {
+                let blocker = if cluster.is_excluded {
                     Some("this node has the label node.kubernetes.io/exclude-from-external-load-balancers")
                 } else {
                     let lacks_endpoint = external.traffic == TrafficPolicy::Local && is_local != Some(true);
@@ -157,13 +157,12 @@ impl DesiredAddresses {
                 // The issuer lets Services share an address only if the same nodes can announce it for all of them.
                 if let Some(first) = self.usable.get_mut(address).filter(|first| first.has(Purpose::Public)) {
                     first.users.extend(users);
-                    (first.obstacle, first.is_unserved) =
-                        (first.obstacle.or(obstacle), first.is_unserved && is_unserved);
+                    (first.blocker, first.is_unserved) = (first.blocker.or(blocker), first.is_unserved && is_unserved);
                     continue;
                 }
                 self.insert(
                     *address,
-                    DesiredAddress { users, is_shareable: false, hosts: Vec::new(), obstacle, is_unserved },
+                    DesiredAddress { users, is_shareable: false, hosts: Vec::new(), blocker, is_unserved },
                     here,
                 );
             }
@@ -224,7 +223,7 @@ mod tests {
 
     #[test]
     fn node_stands_only_for_addresses_of_the_pools_and_with_local_only_with_an_endpoint() {
-        let obstacles = |is_local: bool| {
+        let blockers = |is_local: bool| {
             let tables = serde_json::json!({
                 "cluster": { "service_ranges": [], "balancer_ranges": ["192.0.2.80/28"] },
                 "services": { "a/web": { "addresses": [], "ports": [],
@@ -232,8 +231,8 @@ mod tests {
                 "slices": { "a/web-1": { "service": "a/web", "ports": [],
                     "endpoints": [{ "address": "10.42.1.5", "state": "ready", "is_local": is_local }] } },
             });
-            desired(&tables.to_string(), &[]).usable.values().map(|it| it.obstacle.is_some()).collect::<Vec<_>>()
+            desired(&tables.to_string(), &[]).usable.values().map(|it| it.blocker.is_some()).collect::<Vec<_>>()
         };
-        assert_eq!([obstacles(true), obstacles(false)], [[false], [true]]);
+        assert_eq!([blockers(true), blockers(false)], [[false], [true]]);
     }
 }

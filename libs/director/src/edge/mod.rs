@@ -235,7 +235,7 @@ impl Edge {
         self.public = public;
 
         for (_, desired) in desired.usable.iter_mut().filter(|(it, _)| !inputs.edge_rules.addresses.contains(it)) {
-            desired.obstacle.get_or_insert("its nft rules are not active on this host");
+            desired.blocker.get_or_insert("its nft rules are not active on this host");
         }
         let roles = self.own_roles(&desired, &inputs.elections, members);
         self.rivals = rivals(&inputs.elections);
@@ -314,7 +314,7 @@ impl Edge {
     fn find_obstacles(&mut self, context: &StepContext<'_>, desired: &mut DesiredAddresses, members: &[MemberView]) {
         if context.host.drops_forwarded() {
             let why = "another firewall drops what this host forwards: see `overlayctl status`";
-            desired.usable.values_mut().for_each(|desired| desired.obstacle = desired.obstacle.or(Some(why)));
+            desired.usable.values_mut().for_each(|desired| desired.blocker = desired.blocker.or(Some(why)));
         }
         let Self { owners, members: records, .. } = self;
         // A member whose link is down publishes neither the address nor an edge role. One that stands by has given the address up.
@@ -344,7 +344,7 @@ impl Edge {
         });
         // Another announcer would take the address away while its owner's link is down.
         for (_, desired) in desired.usable.iter_mut().filter(|(address, _)| owners.contains_key(address)) {
-            desired.obstacle.get_or_insert("another member has this address on an interface");
+            desired.blocker.get_or_insert("another member has this address on an interface");
         }
     }
 
@@ -367,7 +367,7 @@ impl Edge {
         let rivals = rivals(outcomes);
         let has_met_rival = |address| rivals.get(&address) > self.rivals.get(&address);
         let role = |(&address, outcome): (&IpAddr, &Outcome)| {
-            let hosts = &desired.usable.get(&address).filter(|desired| desired.obstacle.is_none())?.hosts;
+            let hosts = &desired.usable.get(&address).filter(|desired| desired.blocker.is_none())?.hosts;
             let role = match outcome {
                 Outcome::Own | Outcome::OnLink(_, AnnouncerStatus::Announcing { .. }) => EdgeRole::Announcing {
                     term: match term_of(&self.own, address) {
@@ -478,7 +478,7 @@ impl Plan {
     fn orders(&self, own: HostId, reach: usize) -> Orders {
         let byte = |count: usize| u8::try_from(count).unwrap_or(u8::MAX);
         let order = |(address, placement): (&IpAddr, &Placement)| {
-            let desired = self.desired.usable.get(address).filter(|desired| desired.obstacle.is_none())?;
+            let desired = self.desired.usable.get(address).filter(|desired| desired.blocker.is_none())?;
             let is_announcer = placement.announcer == Some(own);
             let ahead = placement.standbys.iter().take_while(|host| **host != own && !is_announcer).count();
             let is_surplus = is_announcer && placement.is_surplus && !desired.has(Purpose::Egress);

@@ -59,15 +59,15 @@ impl PublicPorts {
             if is_its && !is_blocked {
                 self.of_proxies.push(*address);
             }
-            let Some(desired) = desired.usable.get_mut(address).filter(|it| is_its && it.obstacle.is_none()) else {
+            let Some(desired) = desired.usable.get_mut(address).filter(|it| is_its && it.blocker.is_none()) else {
                 continue;
             };
             let Some(host) = own.iter().find(|own| own.is_ipv4() == address.is_ipv4()) else {
-                desired.obstacle = Some("this host has no overlay address of its family");
+                desired.blocker = Some("this host has no overlay address of its family");
                 continue;
             };
             let Some(ports) = proxy.ports else {
-                desired.obstacle = Some("the proxy does not run on this host");
+                desired.blocker = Some("the proxy does not run on this host");
                 continue;
             };
             for (public, port) in PUBLIC_PORTS.into_iter().zip(ports).filter(|_| !is_blocked) {
@@ -118,7 +118,7 @@ impl PublicPorts {
                     }
                     next.add(self, port, (at, Clients::InsideAtExternalAddress), |_| true);
                     let protocol = ServiceProtocol::ALL.into_iter().find(|it| it.number() == port.protocol);
-                    let Some(protocol) = protocol.filter(|_| desired.obstacle.is_none()) else { continue };
+                    let Some(protocol) = protocol.filter(|_| desired.blocker.is_none()) else { continue };
                     let clients = if is_local { Clients::Outside } else { Clients::OutsideMasked };
                     next.add(self, port, (port.vip, clients), serves);
                     let destination = Destination { address: port.vip, sources: None };
@@ -135,7 +135,7 @@ impl PublicPorts {
                 let counts = desired.users.len() == 1 || usable().next().is_some();
                 if is_local && counts && !usable().any(serves) {
                     desired
-                        .obstacle
+                        .blocker
                         .get_or_insert("its traffic is local, and none of its healthy containers is on this host");
                 }
             }

@@ -78,7 +78,7 @@ impl Reporting {
 const UNSERVED: &str = "the service has no healthy instance of this family";
 
 fn own_part(desired: &DesiredAddress, outcome: Option<&Outcome>) -> (EdgePart, String) {
-    match (desired.obstacle, outcome) {
+    match (desired.blocker, outcome) {
         (Some(why), _) => (EdgePart::NotACandidate, why.to_owned()),
         (None, None) => (EdgePart::NotACandidate, "this host is looking for its interface".to_owned()),
         (None, Some(Outcome::Unfit(why))) => (EdgePart::NotACandidate, why.clone()),

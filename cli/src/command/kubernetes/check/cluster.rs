@@ -222,12 +222,12 @@ fn issuer_node(cluster: &ClusterObjects) -> Finding {
     let check = "issuer-node";
     let labelled: Vec<&Node> =
         cluster.linux_nodes().filter(|node| node.metadata.labels.contains_key(CONTROL_PLANE)).collect();
-    let obstacle = |node: &Node| {
+    let blocker = |node: &Node| {
         let keeps_off = |taint: &&Taint| taint.effect != "PreferNoSchedule" && !TOLERATED.contains(&taint.key.as_str());
         let taint = node.spec.taints.iter().find(keeps_off)?;
         Some(format!("{} has the taint {}", node.name(), taint.key))
     };
-    let free: Vec<&str> = labelled.iter().filter(|node| obstacle(node).is_none()).map(|node| node.name()).collect();
+    let free: Vec<&str> = labelled.iter().filter(|node| blocker(node).is_none()).map(|node| node.name()).collect();
     if !free.is_empty() {
         return Finding::ok(check, format!("the issuer can run on {}", some_of(&free)));
     }
@@ -236,9 +236,9 @@ fn issuer_node(cluster: &ClusterObjects) -> Finding {
             format!("choose a node that may hold the authority's key: `kubectl label node NAME {CONTROL_PLANE}=`");
         return Status::Bad.because(check, "the issuer runs on a control plane node, and there is none", next);
     }
-    let obstacles: Vec<String> = labelled.iter().filter_map(|node| obstacle(node)).collect();
+    let blockers: Vec<String> = labelled.iter().filter_map(|node| blocker(node)).collect();
     let next = "bring the node back, or add a toleration to the chart's value issuer.tolerations";
-    Status::Bad.because(check, format!("no control plane node can run the issuer: {}", some_of(&obstacles)), next)
+    Status::Bad.because(check, format!("no control plane node can run the issuer: {}", some_of(&blockers)), next)
 }
 
 fn network_policies(cluster: &ClusterObjects) -> Finding {

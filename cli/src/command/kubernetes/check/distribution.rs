@@ -52,7 +52,7 @@ impl Preset {
     }
 
     /// The reason why the overlay would not work without it, unless it is installed so that it does.
-    fn obstacle(self, cluster: &ClusterObjects) -> Option<&'static str> {
+    fn blocker(self, cluster: &ClusterObjects) -> Option<&'static str> {
         let pod = cluster.own_pod();
         let mounts = |part| pod.is_some_and(|pod| pod.host_paths().any(|path| path.contains(part)));
         let finds_server = cluster.setting("OVERLAY_API_SERVER").is_some()
@@ -95,7 +95,7 @@ pub(super) fn for_network(cluster: &ClusterObjects, values: &mut Value) -> Optio
         options += &format!(" --set 'ranges.pods={{{range}}}'");
     }
 
-    match preset.obstacle(cluster) {
+    match preset.blocker(cluster) {
         Some(why) => Some(Status::Warning.because(preset.name(), why, format!("add `{options}` to `helm install`"))),
         None => (preset == Preset::Kind).then(|| Finding::ok("kind", format!("the nodes are kind's; use `{options}`"))),
     }

@@ -8,9 +8,9 @@ mod config_keys;
 mod config_map;
 mod controller;
 mod counterpart;
+mod dry_run;
 mod exposure;
 mod installed;
-mod listed;
 mod origins;
 mod patterns;
 mod report;
@@ -24,8 +24,8 @@ use serde_json::{Value, json};
 
 pub(super) use self::assessment::Assessment;
 use self::counterpart::{BUFFERING, LIMIT_STATUS, NGINX_PREFIX, Scope, UNDERSCORES};
+use self::dry_run::IngressDryRun;
 use self::installed::{Installed, merge};
-use self::listed::IngressDryRun;
 use self::origins::{Origin, Placement};
 use self::report::CHECK;
 pub(super) use self::report::Report;
@@ -73,7 +73,7 @@ struct Class<'a> {
 
 impl Class<'_> {
     fn translate(&self, settings: &Value, members: &[&Placement<'_>]) -> IngressDryRun {
-        listed::translate(self.cluster, self.installed, settings, self.name, members)
+        dry_run::translate(self.cluster, self.installed, settings, self.name, members)
     }
 
     /// `settings` is the chart's value `gateway` once the printed values are installed.
@@ -90,7 +90,7 @@ impl Class<'_> {
                 if is_served(member) { (&today, &self.installed.settings) } else { (&afterwards, settings) };
             let mut assessment = Assessment::new(member, dry_run, &settings["classes"][self.name], differences);
             if is_served(member) {
-                assessment.foresee(member.ingress, &afterwards);
+                assessment.add_predicted_faults(member.ingress, &afterwards);
                 note_gaps(&gaps, member.ingress, &mut assessment);
             }
             if self.installed.removed_classes.contains(self.name) {

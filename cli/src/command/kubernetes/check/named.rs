@@ -122,7 +122,7 @@ fn fetch_batch(kubectl: &Kubectl, batch: &[Reference]) -> Vec<Data> {
         let object = objects.find(|object| object["kind"] == kind.name() && full_name(object) == key.to_string());
         match (object, &failure) {
             (Some(object), _) => Ok(object["data"].clone()),
-            (None, Some(said)) => Err(line_about(said, key).to_owned()),
+            (None, Some(message)) => Err(line_about(message, key).to_owned()),
             (None, None) => Ok(Value::Null),
         }
     };
@@ -130,9 +130,9 @@ fn fetch_batch(kubectl: &Kubectl, batch: &[Reference]) -> Vec<Data> {
 }
 
 /// The line of kubectl's errors that names an object, or else the last one.
-fn line_about<'a>(said: &'a str, key: &Key) -> &'a str {
+fn line_about<'a>(message: &'a str, key: &Key) -> &'a str {
     let quoted = format!("\"{}\"", key.name);
-    said.lines().find(|line| line.contains(&quoted)).or(said.lines().last()).unwrap_or_default()
+    message.lines().find(|line| line.contains(&quoted)).or(message.lines().last()).unwrap_or_default()
 }
 
 /// Whether an object can have this name (RFC 1123).

@@ -9,7 +9,7 @@ pub(super) fn check(cluster: &ClusterObjects) -> Vec<Finding> {
     always.into_iter().chain(conditions(cluster)).collect()
 }
 
-fn set_it(key: &str, example: &str) -> String {
+fn setting_advice(key: &str, example: &str) -> String {
     format!("add `--set 'config.plumbing.{key}={{{example}}}'` to `helm install`; see docs/reference/kubernetes.md")
 }
 
@@ -64,7 +64,7 @@ fn routing(cluster: &ClusterObjects) -> Finding {
         "the API server at {} is on no node; if it routes to webhooks through one, it is dropped",
         some_of(&apart)
     );
-    Status::Warning.because(check, why, set_it("trusted_sources", &first.to_string()))
+    Status::Warning.because(check, why, setting_advice("trusted_sources", &first.to_string()))
 }
 
 fn link_local(cluster: &ClusterObjects) -> Finding {
@@ -77,7 +77,7 @@ fn link_local(cluster: &ClusterObjects) -> Finding {
         );
     };
     let why = format!("the nodes run on {cloud}, and pods will not reach its metadata service");
-    Status::Warning.because(check, why, format!("if they need it, {}", set_it("link_local", "169.254.169.254")))
+    Status::Warning.because(check, why, format!("if they need it, {}", setting_advice("link_local", "169.254.169.254")))
 }
 
 fn masquerading(cluster: &ClusterObjects) -> Finding {
@@ -87,7 +87,7 @@ fn masquerading(cluster: &ClusterObjects) -> Finding {
         return Finding::ok(check, "pods leave with their node's address, except to plumbing.masquerade_except");
     }
     let why = "ip-masq-agent runs, and the overlay also masquerades towards its nonMasqueradeCIDRs";
-    Status::Warning.because(check, why, set_it("masquerade_except", "RANGE"))
+    Status::Warning.because(check, why, setting_advice("masquerade_except", "RANGE"))
 }
 
 fn conditions(cluster: &ClusterObjects) -> Option<Finding> {

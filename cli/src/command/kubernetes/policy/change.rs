@@ -44,7 +44,7 @@ pub(super) fn read(kubectl: &Kubectl, args: &PolicyTry) -> Result<Change, ApiErr
     let ask = |verb: &[&str]| {
         let args: Vec<_> =
             verb.iter().copied().chain(["--filename=-", "--output=json"]).chain(namespace.as_deref()).collect();
-        let printed = kubectl.attempt(&args, &bytes, TIMEOUT)?.map_err(|said| refusal(&source, &said))?;
+        let printed = kubectl.attempt(&args, &bytes, TIMEOUT)?.map_err(|stderr| refusal(&source, &stderr))?;
         objects(&printed, &source)
     };
     // First without sending the objects, so that other kinds never reach the server and its webhooks.
@@ -139,8 +139,8 @@ fn check_kinds(objects: &[Value], source: &str) -> Result<(), ApiError> {
 }
 
 /// Explains kubectl's error about the file.
-fn refusal(source: &str, said: &str) -> ApiError {
-    let has = |args: &[&str]| args.iter().any(|word| said.contains(word));
+fn refusal(source: &str, stderr: &str) -> ApiError {
+    let has = |args: &[&str]| args.iter().any(|word| stderr.contains(word));
     let (code, next) = if has(&["no objects passed"]) {
         return empty(source);
     } else if has(&["no matches for kind \"ClusterNetworkPolicy\""]) {
@@ -164,7 +164,7 @@ fn refusal(source: &str, said: &str) -> ApiError {
     };
     // kubectl's log lines begin like `E0131 `.
     let is_log = |line: &str| line.get(1..5).is_some_and(|date| date.bytes().all(|byte| byte.is_ascii_digit()));
-    let lines = said.lines().filter(|line| !is_log(line) && !line.starts_with("Warning:")).take(MAX_QUOTED_LINES);
+    let lines = stderr.lines().filter(|line| !is_log(line) && !line.starts_with("Warning:")).take(MAX_QUOTED_LINES);
     let why = lines.map(|line| line.trim().trim_start_matches("* ")).collect::<Vec<_>>().join("; ");
     let why = why.replace(":; ", ": ").replace("STDIN", source);
     ApiError::new(code, format!("the policies in {source} cannot be tried"), why, next)

@@ -11,7 +11,7 @@ use crate::table::Table;
 use crate::units;
 
 /// The limit on similar rows before they are folded.
-const MAX_ALIKE: usize = 4;
+const MAX_SIMILAR_ROWS: usize = 4;
 /// The most rows of one table.
 const MAX_ROWS: usize = 200;
 /// The length of the nodes' flow history.
@@ -60,7 +60,7 @@ fn fold(rows: Vec<Row>, cell: fn(&mut Row) -> &mut String, may_fold: impl Fn(&st
         groups.entry((rest.from, rest.to, rest.port, rest.why, rest.names)).or_default().push(row);
     }
     let fold_group = |mut group: Vec<Row>| {
-        if group.len() > MAX_ALIKE {
+        if group.len() > MAX_SIMILAR_ROWS {
             group.sort_by_key(|row| Reverse(row.connections));
             let others = group.split_off(1);
             let first = &mut group[0];

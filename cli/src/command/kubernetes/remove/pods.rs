@@ -131,11 +131,11 @@ impl Progress {
         let status = &pod["status"];
         let state = &status["containerStatuses"][0]["state"];
         // The log comes before the error.
-        let said = |part: &Value| {
+        let describe = |part: &Value| {
             let last_line = text(&part["message"]).lines().rfind(|line| !line.trim().is_empty());
             last_line.or(part["reason"].as_str()).map(|line| line.trim_start_matches("error: ").to_owned())
         };
-        let why = said(&state["terminated"]).or_else(|| said(&state["waiting"])).or_else(|| said(status));
+        let why = describe(&state["terminated"]).or_else(|| describe(&state["waiting"])).or_else(|| describe(status));
         match (text(&status["phase"]), why) {
             ("Succeeded", _) => Self::Done,
             ("Failed", why) => Self::Failed(why.unwrap_or_else(|| format!("the pod {} failed", name(pod)))),

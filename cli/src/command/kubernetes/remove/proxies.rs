@@ -7,12 +7,12 @@ use crate::command::kubernetes::kubectl::Kubectl;
 use crate::command::kubernetes::objects::{items, list, name, text};
 
 const KINDS: &str = "deployments,services,serviceaccounts,poddisruptionbudgets";
-const OF_PROXIES: &str = "--selector=overlay.internal/proxy";
+const PROXY_SELECTOR: &str = "--selector=overlay.internal/proxy";
 const NO_ADDRESS: &str = r#"--patch={"status":{"loadBalancer":{"ingress":null}}}"#;
 
 /// The Services go last, so that a second attempt still knows their addresses.
 pub(super) fn delete(kubectl: &Kubectl) -> Result<(), ApiError> {
-    let services = kubectl.get(&["services", "--all-namespaces", OF_PROXIES])?;
+    let services = kubectl.get(&["services", "--all-namespaces", PROXY_SELECTOR])?;
     let ingresses = kubectl.get(&["ingresses.networking.k8s.io", "--all-namespaces", "--show-managed-fields"])?;
     for ingress in items(&ingresses).iter().filter(|ingress| has_our_address(ingress, items(&services))) {
         let object = format!("ingresses.networking.k8s.io/{}", name(ingress));
@@ -21,7 +21,7 @@ pub(super) fn delete(kubectl: &Kubectl) -> Result<(), ApiError> {
     }
 
     kubectl.run(&["delete", "ingressclasses", "--selector=overlay.internal/class", "--wait=false"])?;
-    kubectl.run(&["delete", KINDS, "--all-namespaces", OF_PROXIES, "--wait=false"])?;
+    kubectl.run(&["delete", KINDS, "--all-namespaces", PROXY_SELECTOR, "--wait=false"])?;
     Ok(())
 }
 

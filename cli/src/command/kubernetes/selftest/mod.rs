@@ -21,12 +21,12 @@ use super::nodes::{self, Pods};
 use super::objects::{DAEMON_SET, NAMESPACE, is_linux, items, list, name, some_of, text};
 use crate::args::ClusterAccess;
 use crate::command::doctor;
-use crate::command::selftest::suspect;
+use crate::command::selftest::likely_cause;
 use crate::output::{Outcome, Output};
 
 /// The failures whose cause is looked for. Each takes a few seconds.
 const MAX_EXPLAINED: usize = 10;
-const ASK_WITHIN: Duration = Duration::from_secs(15);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(super) fn run(output: &mut Output, access: &ClusterAccess, timeout: Duration) -> Outcome {
     let kubectl = Kubectl::new(&Kubectl::pin(access).unwrap_or_else(|_| access.clone()));
@@ -43,7 +43,7 @@ pub(super) fn run(output: &mut Output, access: &ClusterAccess, timeout: Duration
     let name = format!("overlay-selftest-{:06x}", OsRng.next_u32() >> 8);
     let selector = format!("--selector=app={name}");
     let removal = kubectl.defer(&["delete", objects::KINDS, "--namespace", NAMESPACE, &selector, "--wait=false"])?;
-    kubectl.feed(&["create", "--filename=-"], &objects::all(&name, &daemon_set).to_string())?;
+    kubectl.run_with_input(&["create", "--filename=-"], &objects::all(&name, &daemon_set).to_string())?;
     let mut test = Selftest {
         daemons: Pods::find(&kubectl)?,
         kubectl,
@@ -90,7 +90,7 @@ impl Selftest {
     fn ask<T: DeserializeOwned>(&self, node: &str, args: &[&str]) -> Result<T, String> {
         let command = self.daemons.command(node, &[&["--json"], args].concat())?;
         let (printed, failure) =
-            self.kubectl.output_within(&command, &Arc::from([]), ASK_WITHIN).map_err(|error| error.why)?;
+            self.kubectl.output_within(&command, &Arc::from([]), REQUEST_TIMEOUT).map_err(|error| error.why)?;
         serde_json::from_slice(&printed).map_err(|error| failure.unwrap_or_else(|| error.to_string()))
     }
 
@@ -151,7 +151,7 @@ impl Selftest {
             return Some((format!("on {}, {}", step.host, step.text), step.permit.clone()));
         }
         let problem = match self.ask::<Status>(node, &["status"]) {
-            Ok(status) => suspect(status.problems),
+            Ok(status) => likely_cause(status.problems),
             Err(why) => return Some((why, Some(format!("kubectl -n {NAMESPACE} get pods -o wide")))),
         };
         problem.map(|(cause, fix)| (cause, Some(fix))).or_else(|| {

@@ -9,7 +9,7 @@ use overlay_control::api::ApiError;
 use overlay_control::codes::{Code, exit};
 use serde::{Deserialize, Serialize};
 
-use crate::command::selftest::{ANSWER_WITHIN, echo, exchange, repeat};
+use crate::command::selftest::{ATTEMPT_TIMEOUT, echo, exchange, repeat};
 use crate::output::{Outcome, Output};
 
 /// The port that echoes TCP and UDP.
@@ -17,9 +17,9 @@ pub(super) const OPEN_PORT: u16 = 7007;
 /// The port that would echo TCP, if the NetworkPolicy let anybody in.
 pub(super) const CLOSED_PORT: u16 = 7008;
 /// The other pods are tried for this long at most. With the other checks, that is within the time that a node may take.
-const PEERS_FOR: Duration = Duration::from_secs(8);
+const PEERS_TIMEOUT: Duration = Duration::from_secs(8);
 /// Datagrams that are sent at once. Their answers must fit the socket's buffer.
-const AT_ONCE: usize = 32;
+const BATCH_SIZE: usize = 32;
 
 /// The things that each pod tries to reach.
 #[derive(Debug, Serialize, Deserialize)]
@@ -82,8 +82,8 @@ pub(in crate::command::kubernetes) fn probe(output: &mut Output) -> Outcome {
         let name = scope.spawn(|| repeat(|| resolves(&targets)).err().map(|error| error.to_string()));
         let failure = |at: &IpAddr| Some((*at, repeat(|| connect(*at, OPEN_PORT)).err()?.to_string()));
         let service_errors = targets.service.iter().filter_map(failure).collect();
-        let silent = unanswered(&others, mtu, PEERS_FOR);
-        let lost = unanswered(&silent, 0, 2 * ANSWER_WITHIN);
+        let silent = unanswered(&others, mtu, PEERS_TIMEOUT);
+        let lost = unanswered(&silent, 0, 2 * ATTEMPT_TIMEOUT);
         let narrow = silent.iter().copied().filter(|it| !lost.contains(it)).collect();
         // Only a pod whose open port answers can show a refusal.
         let reachable = others.iter().find(|it| !silent.contains(it)).filter(|it| connect(**it, OPEN_PORT).is_ok());
@@ -108,8 +108,8 @@ fn resolves(targets: &Targets) -> io::Result<()> {
 }
 
 fn connect(address: IpAddr, port: u16) -> io::Result<()> {
-    let mut stream = TcpStream::connect_timeout(&(address, port).into(), ANSWER_WITHIN)?;
-    stream.set_read_timeout(Some(ANSWER_WITHIN))?;
+    let mut stream = TcpStream::connect_timeout(&(address, port).into(), ATTEMPT_TIMEOUT)?;
+    stream.set_read_timeout(Some(ATTEMPT_TIMEOUT))?;
     exchange(&mut stream)
 }
 
@@ -117,9 +117,9 @@ fn connect(address: IpAddr, port: u16) -> io::Result<()> {
 fn unanswered(addresses: &[IpAddr], size: u16, limit: Duration) -> Vec<IpAddr> {
     let (mut silent, deadline) = (BTreeSet::from_iter(addresses.iter().copied()), Instant::now() + limit);
     let Ok(socket) = bind(UdpSocket::bind, 0) else { return addresses.to_vec() };
-    let _ = socket.set_read_timeout(Some(ANSWER_WITHIN / 20));
+    let _ = socket.set_read_timeout(Some(ATTEMPT_TIMEOUT / 20));
     while !silent.is_empty() && Instant::now() < deadline {
-        for round in Vec::from_iter(silent.iter().copied()).chunks(AT_ONCE) {
+        for round in Vec::from_iter(silent.iter().copied()).chunks(BATCH_SIZE) {
             for address in round {
                 let headers = if address.is_ipv4() { 28 } else { 48 };
                 // One that cannot be sent stays unanswered.

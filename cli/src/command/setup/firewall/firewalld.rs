@@ -53,21 +53,21 @@ impl Firewalld {
         Ok(Some(Self { saved, running, outer_zones, has_podman_containers }))
     }
 
-    pub(super) fn open(&self, needs: &Needs, opening: &mut Opening) {
+    pub(super) fn open(&self, needs: &Needs, plan: &mut Opening) {
         let unsaved = self.saved.missing(needs, &self.outer_zones);
         let inactive = self.running.missing(needs, &self.outer_zones);
-        opening.reminders.extend(unsaved.reminders);
+        plan.reminders.extend(unsaved.reminders);
         if unsaved.commands.is_empty() && inactive.commands.is_empty() {
             return;
         }
 
-        opening.commands.extend(unsaved.commands);
-        opening.commands.push("firewall-cmd --reload".to_owned());
-        self.restore_unsaved(opening);
+        plan.commands.extend(unsaved.commands);
+        plan.commands.push("firewall-cmd --reload".to_owned());
+        self.restore_unsaved(plan);
     }
 
     /// A reload drops all that was added without `--permanent`, such as the subnets of podman's running containers.
-    fn restore_unsaved(&self, opening: &mut Opening) {
+    fn restore_unsaved(&self, plan: &mut Opening) {
         for (name, lines) in &self.running.0 {
             let kind = if lines.iter().any(|line| line.starts_with("ingress-zones:")) { "policy" } else { "zone" };
             // A zone that is not saved is gone after the reload. Docker makes its own again.
@@ -76,23 +76,21 @@ impl Firewalld {
             }
             for (key, option) in ZONE_LISTS {
                 let unsaved = self.running.values(name, key).filter(|value| !self.saved.has(name, key, value));
-                opening
-                    .commands
+                plan.commands
                     .extend(unsaved.map(|value| format!("firewall-cmd --{kind}={name} --add-{option}={value}")));
             }
             for line in lines.iter().filter(|line| !self.saved.lines(name).contains(line)) {
                 if line.starts_with("port=") {
-                    opening.commands.push(format!("firewall-cmd --{kind}={name} --add-forward-port={line}"));
+                    plan.commands.push(format!("firewall-cmd --{kind}={name} --add-forward-port={line}"));
                 } else if line.starts_with("rule ") {
                     // It may be a ban with a timeout, which the listing does not show.
-                    opening
-                        .notes
+                    plan.notes
                         .push(format!("the reload of firewalld drops this rule of {name}, which is not saved: {line}"));
                 }
             }
         }
         if self.has_podman_containers {
-            opening.commands.push("podman network reload --all".to_owned());
+            plan.commands.push("podman network reload --all".to_owned());
         }
     }
 }
@@ -131,7 +129,7 @@ impl Settings {
     }
 
     fn missing(&self, needs: &Needs, outer_zones: &BTreeSet<String>) -> Opening {
-        let mut opening = Opening::default();
+        let mut plan = Opening::default();
         let mut options = Vec::new();
 
         for zone in outer_zones {
@@ -141,7 +139,7 @@ impl Settings {
                 // firewalld denies before it allows.
                 rules.sort_by_key(|(_, effect)| *effect != Effect::Closes);
 
-                if !opening.leave_to(port, &rules) {
+                if !plan.leave_to(port, &rules) {
                     options.push(format!("--zone={zone} --add-port={port}"));
                 }
             }
@@ -164,8 +162,8 @@ impl Settings {
             }
         }
 
-        opening.commands = options.iter().map(|words| format!("firewall-cmd --permanent {words}")).collect();
-        opening
+        plan.commands = options.iter().map(|words| format!("firewall-cmd --permanent {words}")).collect();
+        plan
     }
 }
 
@@ -235,9 +233,9 @@ mod tests {
             has_podman_containers: false,
         };
 
-        let mut opening = Opening::default();
-        firewalld.open(&sample_needs(), &mut opening);
-        opening.commands
+        let mut plan = Opening::default();
+        firewalld.open(&sample_needs(), &mut plan);
+        plan.commands
     }
 
     #[test]

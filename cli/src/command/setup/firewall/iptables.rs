@@ -68,34 +68,34 @@ impl Iptables {
         Some(Self { is_ipv4, running, saved: saved.filter(|(_, text)| text.contains("*filter")) })
     }
 
-    pub(super) fn open(&self, needs: &Needs, opening: &mut Opening) {
+    pub(super) fn open(&self, needs: &Needs, plan: &mut Opening) {
         let program = program(self.is_ipv4);
         let mut saved: Vec<String> = self.saved.iter().flat_map(|(_, text)| text.lines()).map(str::to_owned).collect();
         let running: Vec<String> = self.running.lines().map(str::to_owned).collect();
-        for rule in self.needed_rules(needs, opening) {
+        for rule in self.needed_rules(needs, plan) {
             let Some((chain, words)) = rule.split_once(' ') else { continue };
             if let Some((file, _)) = self.saved.as_ref().filter(|(_, text)| !text.contains(&rule)) {
                 let line = place(&saved, chain);
-                opening.commands.push(format!("sed -i '{}i -A {rule}' {file}", line + 1));
+                plan.commands.push(format!("sed -i '{}i -A {rule}' {file}", line + 1));
                 saved.insert(line, format!("-A {rule}"));
             }
             if !self.running.contains(&rule) {
                 let before = running[..place(&running, chain)].iter().filter_map(|line| rule_of(line, chain)).count();
-                opening.commands.push(format!("{program} -I {chain} {} {words}", before + 1));
+                plan.commands.push(format!("{program} -I {chain} {} {words}", before + 1));
             }
         }
         if self.saved.is_none() {
-            opening.reminders.push(format!("make the rules of {program} with the comment overlayd last across a reboot; no file of saved rules was found"));
+            plan.reminders.push(format!("make the rules of {program} with the comment overlayd last across a reboot; no file of saved rules was found"));
         }
     }
 
     /// The rules as `iptables -S` prints them, without their verb.
-    fn needed_rules(&self, needs: &Needs, opening: &mut Opening) -> Vec<String> {
+    fn needed_rules(&self, needs: &Needs, plan: &mut Opening) -> Vec<String> {
         let mut rules = Vec::new();
         for port in needs.ports() {
             let theirs = self.running.lines().filter(|line| line.starts_with("-A INPUT") && !line.ends_with(MARK));
             let effects: Vec<_> = theirs.filter_map(|line| Some((line, effect(line, port)?))).collect();
-            if !opening.leave_to(port, &effects) {
+            if !plan.leave_to(port, &effects) {
                 rules.push(format!("INPUT -p {0} -m {0} --dport {1} {MARK}", port.protocol, port.number));
             }
         }
@@ -187,24 +187,24 @@ mod tests {
 
     const CLOSED: &str = "-A INPUT -p tcp -m tcp --dport 22 -j ACCEPT\n-A INPUT -j REJECT\n-A FORWARD -j REJECT\n";
 
-    fn opening(running: &str, saved: &str) -> Opening {
-        let mut opening = Opening::default();
+    fn plan(running: &str, saved: &str) -> Opening {
+        let mut plan = Opening::default();
         let saved = Some((SAVED_V4[0], saved.to_owned()));
-        Iptables { is_ipv4: true, running: running.to_owned(), saved }.open(&sample_needs(), &mut opening);
-        opening
+        Iptables { is_ipv4: true, running: running.to_owned(), saved }.open(&sample_needs(), &mut plan);
+        plan
     }
 
     #[test]
     fn each_rule_is_saved_and_inserted_once() {
-        let commands = opening(CLOSED, CLOSED).commands;
+        let commands = plan(CLOSED, CLOSED).commands;
         assert_eq!(commands.len(), 12);
 
         let inserted = commands.iter().filter_map(|command| command.strip_prefix("iptables -I "));
         let appended =
             |rule: &str| format!("-A {}\n", rule.replace("INPUT 2", "INPUT").replace("FORWARD 1", "FORWARD"));
         let open: String = inserted.map(appended).chain([CLOSED.to_owned()]).collect();
-        assert_eq!(opening(&open, CLOSED).commands.len(), 6);
-        assert!(opening(&open, &open).commands.is_empty());
+        assert_eq!(plan(&open, CLOSED).commands.len(), 6);
+        assert!(plan(&open, &open).commands.is_empty());
     }
 
     #[test]
@@ -213,8 +213,7 @@ mod tests {
             let rules = format!(
                 "-A INPUT -s 192.0.2.9/32 -j DROP\n-A INPUT -j bans\n-A INPUT {last}\n-A bans -s 192.0.2.8/32 -j DROP\n-A rest -j DROP\n"
             );
-            let commands =
-                opening(&rules, &format!("*nat\n-A INPUT -j DROP\nCOMMIT\n*filter\n{rules}COMMIT\n")).commands;
+            let commands = plan(&rules, &format!("*nat\n-A INPUT -j DROP\nCOMMIT\n*filter\n{rules}COMMIT\n")).commands;
             assert!(commands[0].starts_with("sed -i '7i -A INPUT -p udp"), "{commands:?}");
             assert!(commands[1].starts_with("iptables -I INPUT 3 -p udp"), "{commands:?}");
         }
@@ -225,7 +224,7 @@ mod tests {
         for rule in
             ["-s 192.0.2.0/24 -p tcp -m multiport --dports 22,80 -j ACCEPT", "-p tcp -m tcp --dport 1:90 -j DROP"]
         {
-            let Opening { commands, reminders, .. } = opening(&format!("-A INPUT {rule}\n{CLOSED}"), CLOSED);
+            let Opening { commands, reminders, .. } = plan(&format!("-A INPUT {rule}\n{CLOSED}"), CLOSED);
             assert!(!commands.concat().contains("--dport 80 ") && reminders.len() == 1, "{rule}");
         }
     }

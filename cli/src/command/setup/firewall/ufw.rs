@@ -30,12 +30,12 @@ impl Ufw {
         Self { rules: rules.map(str::to_owned).collect(), status }
     }
 
-    pub(super) fn open(&self, needs: &Needs, opening: &mut Opening) {
+    pub(super) fn open(&self, needs: &Needs, plan: &mut Opening) {
         let mut needed = Vec::new();
         for port in needs.ports() {
             let rules: Vec<_> =
                 self.rules.iter().filter_map(|rule| Some((rule.as_str(), self.effect(rule, port)?))).collect();
-            if !opening.leave_to(port, &rules) {
+            if !plan.leave_to(port, &rules) {
                 needed.push(format!("allow {port}"));
             }
         }
@@ -43,7 +43,7 @@ impl Ufw {
         needed.extend(needs.addresses.iter().map(|address| format!("allow to {address}")));
 
         needed.retain(|rule| !self.rules.contains(rule));
-        opening.commands.extend(needed.iter().map(|rule| format!("ufw {rule} comment overlayd")));
+        plan.commands.extend(needed.iter().map(|rule| format!("ufw {rule} comment overlayd")));
     }
 
     fn effect(&self, rule: &str, port: Port) -> Option<Effect> {
@@ -86,18 +86,18 @@ mod tests {
 
     const STATUS: &str = "22/tcp (OpenSSH)  ALLOW IN  Anywhere\n80,443/tcp (Nginx Full (v6))  ALLOW IN  2001:db8::1";
 
-    fn opening(listing: &str) -> Opening {
-        let mut opening = Opening::default();
-        Ufw::parse(listing, STATUS.to_owned()).open(&sample_needs(), &mut opening);
-        opening
+    fn plan(listing: &str) -> Opening {
+        let mut plan = Opening::default();
+        Ufw::parse(listing, STATUS.to_owned()).open(&sample_needs(), &mut plan);
+        plan
     }
 
     #[test]
     fn run_that_was_cut_after_any_command_gets_the_rest() {
-        let all = opening("Added user rules (see 'ufw status' for running firewall):\n(None)").commands;
+        let all = plan("Added user rules (see 'ufw status' for running firewall):\n(None)").commands;
         assert_eq!(all.len(), 6);
         for done in 0..=all.len() {
-            let rest = opening(&all[..done].join("\n"));
+            let rest = plan(&all[..done].join("\n"));
             assert_eq!(rest.commands, all[done..]);
             assert!(rest.reminders.is_empty());
         }
@@ -120,7 +120,7 @@ mod tests {
             ("allow from 2001:db8::/80", true),
             ("allow 8080/tcp comment 'not 80 here'", true),
         ] {
-            let Opening { commands, reminders, .. } = opening(&format!("ufw {rule}"));
+            let Opening { commands, reminders, .. } = plan(&format!("ufw {rule}"));
             assert_eq!(commands.iter().any(|line| line.contains(" 80/tcp")), is_opened, "{rule}");
             assert_eq!(reminders.is_empty(), is_opened, "{rule}");
         }
@@ -128,7 +128,7 @@ mod tests {
 
     #[test]
     fn port_that_is_open_to_all_needs_no_rule_and_no_reminder() {
-        let opening = opening("ufw allow from 192.0.2.1 to any port 80\nufw allow 'Nginx Full'");
-        assert!(!opening.commands.concat().contains("/tcp") && opening.reminders.is_empty(), "{opening:?}");
+        let plan = plan("ufw allow from 192.0.2.1 to any port 80\nufw allow 'Nginx Full'");
+        assert!(!plan.commands.concat().contains("/tcp") && plan.reminders.is_empty(), "{plan:?}");
     }
 }

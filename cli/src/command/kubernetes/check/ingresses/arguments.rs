@@ -22,10 +22,10 @@ const HARMLESS: Patterns = Patterns(
      dynamic-configuration-retries maxmind-* v vmodule *stderr* log_* skip_* add_dir_header one_output",
 );
 
-pub(super) fn carry(controller: &Controller<'_>, named: &NamedObjects, class: &mut Counterpart) {
+pub(super) fn migrate(controller: &Controller<'_>, named: &NamedObjects, class: &mut Counterpart) {
     for (flag, value) in controller.arguments.iter().filter(|(_, value)| !value.is_empty()) {
         match flag.as_str() {
-            "configmap" => config_map::carry(controller, value, named, class),
+            "configmap" => config_map::migrate(controller, value, named, class),
             "default-ssl-certificate" => match controller.object(value) {
                 Some(secret) => class.values["defaultCertificate"] = json!(secret.to_string()),
                 None => class.differs(

@@ -6,13 +6,13 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::counterpart::{Difference, Scope, entries};
-use super::listed::IngressDryRun;
+use super::dry_run::IngressDryRun;
 use super::origins::Placement;
 use super::patterns::Patterns;
 use crate::command::kubernetes::check::api::Ingress;
 
 /// The annotations that name a Secret or a ConfigMap.
-const REFERRING: Patterns = Patterns("*-secret *set-headers *custom-headers");
+const REFERENCE_ANNOTATIONS: Patterns = Patterns("*-secret *set-headers *custom-headers");
 
 #[derive(Debug, Serialize)]
 pub(crate) struct Assessment {
@@ -79,7 +79,7 @@ impl Assessment {
     }
 
     /// Adds the faults that a served Ingress gets from the printed values, or from the Ingresses that join its class.
-    pub(super) fn foresee(&mut self, ingress: &Ingress, afterwards: &IngressDryRun) {
+    pub(super) fn add_predicted_faults(&mut self, ingress: &Ingress, afterwards: &IngressDryRun) {
         let Some(later) = afterwards.verdicts.get(&ingress.key()) else { return };
 
         let refusals = later.refusals.iter().map(|why| ("is refused", why.to_string()));
@@ -121,7 +121,7 @@ fn named_objects(ingress: &Ingress, class_values: &Value) -> Vec<Key> {
 
     let own = ingress.metadata.annotations.iter().map(|(name, value)| (name.as_str(), value.as_str()));
     let annotations = own.chain(entries(&class_values["annotations"]));
-    let annotated = annotations.filter(|(name, _)| REFERRING.contains(name)).map(|(_, value)| value.trim());
+    let annotated = annotations.filter(|(name, _)| REFERENCE_ANNOTATIONS.contains(name)).map(|(_, value)| value.trim());
 
     let key = |reference: &str| match reference.split_once('/') {
         Some((namespace, name)) => Key::new(namespace, name),

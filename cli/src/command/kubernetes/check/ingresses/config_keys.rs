@@ -25,7 +25,7 @@ const OFF_BY_DEFAULT: Patterns = Patterns(
      ssl-reject-handshake upstream-hash-by-subset use-port-in-redirects",
 );
 /// Switches that a class takes over. It knows more spellings than ingress-nginx, which ignores all but Go's.
-pub(super) const CARRIED_SWITCHES: Patterns = Patterns(
+pub(super) const MIGRATED_SWITCHES: Patterns = Patterns(
     "enable-brotli enable-underscores-in-headers force-ssl-redirect global-auth-always-set-cookie hsts
      hsts-include-subdomains hsts-preload ignore-invalid-headers proxy-ssl-location-only ssl-redirect use-gzip",
 );

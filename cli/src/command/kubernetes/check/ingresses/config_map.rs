@@ -6,7 +6,7 @@ use overlay_routes::ProxyDefinition;
 use overlay_routes::kubernetes::ingress::CONFIG_MAP_KEYS;
 use serde_json::{Value, json};
 
-use super::config_keys::{self, CARRIED_SWITCHES, TELEMETRY};
+use super::config_keys::{self, MIGRATED_SWITCHES, TELEMETRY};
 use super::controller::{Controller, parse_bool};
 use super::counterpart::{Counterpart, Scope, entries};
 use super::exposure::parse_range;
@@ -32,26 +32,26 @@ pub(super) fn read<'a>(
     })
 }
 
-pub(super) fn carry(controller: &Controller<'_>, reference: &str, named: &NamedObjects, class: &mut Counterpart) {
+pub(super) fn migrate(controller: &Controller<'_>, reference: &str, named: &NamedObjects, class: &mut Counterpart) {
     let data = read(controller, reference, named, class);
     let mut keys: Keys<'_> = entries(data).map(|(key, value)| (key, value.trim())).collect();
     keys.retain(|_, value| !value.is_empty());
 
     judge_restrictions(&mut keys, class);
-    carry_balancer(&mut keys, class);
+    migrate_balancer(&mut keys, class);
     if take_switch(&mut keys, "disable-access-log") | take_switch(&mut keys, "disable-http-access-log") {
         class.values["proxy"]["access_log"] = json!(false);
     }
     for (key, annotation) in [("add-headers", "response-headers"), ("proxy-set-headers", "request-headers")] {
         if let Some(reference) = keys.remove(key) {
-            carry_headers(key, annotation, read(controller, reference, named, class), class);
+            migrate_headers(key, annotation, read(controller, reference, named, class), class);
         }
     }
 
     // The other keys of a login mean nothing without its URL, so that comes first.
     match keys.remove("global-auth-url") {
         Some(url) => {
-            carry_key("global-auth-url", url, class);
+            migrate_key("global-auth-url", url, class);
             if url.starts_with("https://") {
                 class.leave_logins_unverified();
             }
@@ -62,7 +62,7 @@ pub(super) fn carry(controller: &Controller<'_>, reference: &str, named: &NamedO
     let mut telemetry = Vec::new();
     for (key, value) in keys {
         if !TELEMETRY.contains(key) {
-            carry_key(key, value, class);
+            migrate_key(key, value, class);
         } else if parse_bool(value) != Some(false) {
             telemetry.push(key);
         }
@@ -80,7 +80,7 @@ fn judge_restrictions(keys: &mut Keys<'_>, class: &mut Counterpart) {
         match allows_snippets {
             Some(true) => {}
             Some(false) => class.differs(scope, "its snippet applies, although allow-snippet-annotations is off"),
-            None => class.doubts(
+            None => class.may_differ(
                 scope,
                 "without allow-snippet-annotations, only old releases of ingress-nginx take its snippet",
             ),
@@ -95,23 +95,26 @@ fn judge_restrictions(keys: &mut Keys<'_>, class: &mut Counterpart) {
                 class.differs(scope, "it is served, although its snippet exceeds annotations-risk-level");
             }
         }
-        Some(_) => class.doubts(Scope::annotated(""), "annotations-risk-level may keep ingress-nginx from serving it"),
+        Some(_) => {
+            class.may_differ(Scope::annotated(""), "annotations-risk-level may keep ingress-nginx from serving it")
+        }
         None => {}
     }
     if keys.remove("annotation-value-word-blocklist").is_some() {
-        class.doubts(Scope::annotated(""), "annotation-value-word-blocklist may keep ingress-nginx from serving it");
+        class
+            .may_differ(Scope::annotated(""), "annotation-value-word-blocklist may keep ingress-nginx from serving it");
     }
 
     keys.remove("global-allowed-response-headers");
     let why = "ingress-nginx refuses its requests unless global-allowed-response-headers has all its custom-headers";
-    class.doubts(Scope::annotated("custom-headers"), why);
+    class.may_differ(Scope::annotated("custom-headers"), why);
 }
 
-fn carry_key(key: &str, value: &str, class: &mut Counterpart) {
-    if CARRIED_SWITCHES.contains(key) && parse_bool(value).is_none() {
+fn migrate_key(key: &str, value: &str, class: &mut Counterpart) {
+    if MIGRATED_SWITCHES.contains(key) && parse_bool(value).is_none() {
         let why =
             format!("{key} of the ConfigMap has a spelling that ingress-nginx rejects, so its default is assumed");
-        return class.doubts(Scope::All, why);
+        return class.may_differ(Scope::All, why);
     }
 
     let cause = match annotation_for(key).map(|name| class.annotate(name, value)) {
@@ -136,7 +139,7 @@ fn annotation_for(key: &str) -> Option<&str> {
 }
 
 /// Takes the headers one by one, so that an unusable one does not cost the others.
-fn carry_headers(key: &str, annotation: &str, headers: &Value, class: &mut Counterpart) {
+fn migrate_headers(key: &str, annotation: &str, headers: &Value, class: &mut Counterpart) {
     let mut lines = Vec::new();
     for (name, value) in entries(headers) {
         lines.push(format!("{name}: {}", value.trim().replace(['\r', '\n'], " ")));
@@ -148,7 +151,7 @@ fn carry_headers(key: &str, annotation: &str, headers: &Value, class: &mut Count
 }
 
 /// Carries over the keys that say how a load balancer in front names the client.
-fn carry_balancer(keys: &mut Keys<'_>, class: &mut Counterpart) {
+fn migrate_balancer(keys: &mut Keys<'_>, class: &mut Counterpart) {
     let uses_proxy_protocol = take_switch(keys, "use-proxy-protocol");
     let uses_forwarded = take_switch(keys, "use-forwarded-headers");
     let uses_real_ip = take_switch(keys, "enable-real-ip");

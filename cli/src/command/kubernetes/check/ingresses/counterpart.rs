@@ -108,7 +108,7 @@ impl Counterpart {
         self.differences.push(Difference { scope, why: why.into(), verdict: Fidelity::Different });
     }
 
-    pub(super) fn doubts(&mut self, scope: Scope, why: impl Into<String>) {
+    pub(super) fn may_differ(&mut self, scope: Scope, why: impl Into<String>) {
         self.differences.push(Difference { scope, why: why.into(), verdict: Fidelity::NotCompared });
     }
 

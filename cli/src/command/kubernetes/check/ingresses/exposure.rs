@@ -26,8 +26,8 @@ const EXCLUSIVE: Patterns = Patterns(
 /// The chart's default for `replicas`.
 const DEFAULT_REPLICAS: u64 = 2;
 
-pub(super) fn carry(controller: &Controller<'_>, services: &[Service], class: &mut Counterpart) {
-    carry_placement(controller, class);
+pub(super) fn migrate(controller: &Controller<'_>, services: &[Service], class: &mut Counterpart) {
+    migrate_placement(controller, class);
 
     let mut own: Vec<_> = services.iter().filter(|service| leads_to(service, controller)).collect();
     own.sort_by_key(|service| {
@@ -35,7 +35,7 @@ pub(super) fn carry(controller: &Controller<'_>, services: &[Service], class: &m
         (!is_exposed(service), !is_published)
     });
     if let Some((service, others)) = own.split_first() {
-        carry_service(service, class);
+        migrate_service(service, class);
         check_ports(service, controller, class);
         for other in others.iter().filter(|other| is_exposed(other)) {
             let why =
@@ -51,7 +51,7 @@ pub(super) fn carry(controller: &Controller<'_>, services: &[Service], class: &m
 }
 
 /// Chooses the Service of a class whose old one is not known. It may be private, so only the user gives it an outside address.
-pub(super) fn settle_type(installed_class: &Value, class: &mut Counterpart) {
+pub(super) fn choose_service_type(installed_class: &Value, class: &mut Counterpart) {
     if class.values["service"]["type"].is_string() {
         return;
     }
@@ -90,7 +90,7 @@ pub(super) fn service_of<'a>(ingresses: &[&Ingress], services: &'a [Service]) ->
     found.next().filter(|_| found.next().is_none())
 }
 
-pub(super) fn carry_service(service: &Service, class: &mut Counterpart) {
+pub(super) fn migrate_service(service: &Service, class: &mut Counterpart) {
     let spec = &service.spec;
     let mut values = json!({ "type": spec.kind() });
     let carried =
@@ -127,7 +127,7 @@ pub(super) fn carry_service(service: &Service, class: &mut Counterpart) {
 
     class.values["service"] = values;
     if spec.kind() == "LoadBalancer" {
-        carry_source_ranges(service, class);
+        migrate_source_ranges(service, class);
     }
     if !taken.is_empty() {
         let why = format!(
@@ -163,7 +163,7 @@ fn outside_addresses(service: &Service) -> impl Iterator<Item = &str> {
     service.status.addresses().chain(service.spec.external_ips.iter().map(String::as_str))
 }
 
-fn carry_source_ranges(service: &Service, class: &mut Counterpart) {
+fn migrate_source_ranges(service: &Service, class: &mut Counterpart) {
     let given = &service.spec.load_balancer_source_ranges;
     let mut ranges = Vec::new();
     for range in given {
@@ -202,7 +202,7 @@ fn check_host_ports(controller: &Controller<'_>, class: &mut Counterpart) -> boo
     true
 }
 
-fn carry_placement(controller: &Controller<'_>, class: &mut Counterpart) {
+fn migrate_placement(controller: &Controller<'_>, class: &mut Counterpart) {
     let pod = &controller.pod().spec;
     for (label, value) in pod.node_selector.iter().filter(|(label, _)| *label != "kubernetes.io/os") {
         class.values["nodeSelector"][label] = json!(value);

@@ -66,7 +66,7 @@ pub(super) fn find<'a>(cluster: &'a ClusterObjects, installed: &Installed<'a>) -
         if distribution::owner_of_web_ports(cluster).is_some() {
             exposure::avoid_balancer(&mut origin.counterpart);
         }
-        exposure::settle_type(&installed.settings["classes"][&origin.target], &mut origin.counterpart);
+        exposure::choose_service_type(&installed.settings["classes"][&origin.target], &mut origin.counterpart);
 
         if origin.target == MAIN_CLASS {
             origin.counterpart.values[REPLACES] = json!(origin.class());
@@ -221,9 +221,9 @@ fn default_classes(cluster: &ClusterObjects) -> impl Iterator<Item = &str> {
 
 fn counterpart_of_nginx(controller: &Controller<'_>, cluster: &ClusterObjects) -> Counterpart {
     let mut class = Counterpart::of_nginx(cluster);
-    arguments::carry(controller, &cluster.named, &mut class);
+    arguments::migrate(controller, &cluster.named, &mut class);
     match &cluster.services {
-        Ok(services) => exposure::carry(controller, services, &mut class),
+        Ok(services) => exposure::migrate(controller, services, &mut class),
         Err(why) => class.could_not_read("the controller's Service", why),
     }
     exposure::check_policies(controller, known(&cluster.network_policies), &mut class);
@@ -254,7 +254,7 @@ fn counterpart_of_class(origin: &Origin<'_>, cluster: &ClusterObjects) -> Counte
 
     let ingresses: Vec<_> = known(&cluster.ingresses).iter().filter(|ingress| origin.serves(ingress)).collect();
     if let Some(service) = exposure::service_of(&ingresses, known(&cluster.services)) {
-        exposure::carry_service(service, &mut class);
+        exposure::migrate_service(service, &mut class);
     }
     class
 }

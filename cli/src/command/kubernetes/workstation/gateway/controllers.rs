@@ -51,14 +51,14 @@ pub(super) fn examine(state: &ObservedGateway, findings: &mut Findings) -> Optio
 
     if ready == 0 {
         let what = "no controller is ready, so proxies receive no updates and new ones cannot start";
-        findings.outage("CONTROLLER_DOWN", what, workload.shortage());
+        findings.outage("CONTROLLER_DOWN", what, workload.shortage_cause());
     } else if ready < wanted {
         findings.problem(
             "PODS_MISSING",
             &format!("only {ready} of {wanted} controllers are ready"),
-            workload.shortage(),
+            workload.shortage_cause(),
         );
-    } else if let Some(cause) = workload.obstacle() {
+    } else if let Some(cause) = workload.blocker() {
         findings.problem("ROLLOUT_STUCK", "the rollout of the controllers is stuck; the old pods carry on", cause);
     }
 

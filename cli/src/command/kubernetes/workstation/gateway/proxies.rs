@@ -84,7 +84,7 @@ impl ProxySet {
         let shortage = if lacks_controller && workload.has_waiting_program() {
             Cause::new("new proxies wait for their routes, and no controller is ready", "bring a controller back first")
         } else {
-            workload.shortage()
+            workload.shortage_cause()
         };
 
         if *ready == 0 {
@@ -95,7 +95,7 @@ impl ProxySet {
                 &format!("only {ready} of {wanted} proxies of {owner} are ready"),
                 shortage,
             );
-        } else if workload.obstacle().is_some() {
+        } else if workload.blocker().is_some() {
             let what = format!("the rollout of the proxies of {owner} is stuck; the old pods carry on");
             findings.problem("ROLLOUT_STUCK", &what, shortage);
         }

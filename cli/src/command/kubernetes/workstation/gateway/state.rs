@@ -96,7 +96,7 @@ impl ControllerObjects {
 
         let args = ["exec", pod, "--namespace", NAMESPACE, "--", "overlayctl", "--json", "kubernetes", "gateway-here"];
         let printed = kubectl.attempt(&args, &Arc::from([]), REPORT_TIMEOUT).map_err(|error| no_report(&error.why))?;
-        let printed = printed.map_err(|said| no_report(&nodes::reason(&said)))?;
+        let printed = printed.map_err(|stderr| no_report(&nodes::reason(&stderr)))?;
         serde_json::from_slice(&printed).map_err(|error| no_report(&error.to_string()))
     }
 }

@@ -34,7 +34,7 @@ impl<'a> Workload<'a> {
     }
 
     /// The reason why new pods fail. Pods that are only starting give none.
-    pub(super) fn obstacle(&self) -> Option<Cause> {
+    pub(super) fn blocker(&self) -> Option<Cause> {
         if let Some(cause) = self.unready_pods().find_map(fault_of) {
             return Some(cause);
         }
@@ -46,16 +46,16 @@ impl<'a> Workload<'a> {
         }
 
         let is_overdue = condition(&self.deployment["status"], "Progressing")["status"] == "False";
-        is_overdue.then(|| self.delay())
+        is_overdue.then(|| self.delay_cause())
     }
 
     /// The reason why too few pods are ready.
-    pub(super) fn shortage(&self) -> Cause {
+    pub(super) fn shortage_cause(&self) -> Cause {
         if self.desired_replicas() == 0 {
             let next = command("scale --replicas=2 deployment", self.deployment);
             return Cause::new("the Deployment is scaled to 0", next);
         }
-        self.obstacle().unwrap_or_else(|| self.delay())
+        self.blocker().unwrap_or_else(|| self.delay_cause())
     }
 
     /// Whether a pod's program runs, but is not ready.
@@ -67,7 +67,7 @@ impl<'a> Workload<'a> {
         self.pods.iter().copied().filter(|pod| readiness(pod) != "True")
     }
 
-    fn delay(&self) -> Cause {
+    fn delay_cause(&self) -> Cause {
         let Some(pod) = self.unready_pods().next() else {
             return Cause::new("Kubernetes has not created all pods", command("describe deployment", self.deployment));
         };

@@ -49,7 +49,7 @@ pub(super) fn explain(context: &mut Context<'_>, limit: Duration, status: Option
 fn cause(context: &mut Context<'_>, status: &Status) -> Option<Cause> {
     let fatal = status.problems.iter().find(|problem| FATAL.contains(&problem.code.as_str()));
     let refused = refused_claims(context, status);
-    doubled_subnet(status, &refused).or_else(|| fatal.map(Cause::from)).or_else(|| {
+    duplicate_subnet(status, &refused).or_else(|| fatal.map(Cause::from)).or_else(|| {
         // A peer that gossip can reach is running, so its answers are more informative.
         let peer = status.peers.iter().min_by_key(|peer| (peer.control != ControlState::Up, peer.id.is_none()))?;
         let found = likeliest(ask_doctor(context, &peer.name), status.host.listen_port);
@@ -68,13 +68,13 @@ fn refused_claims(context: &mut Context<'_>, status: &Status) -> Vec<RouteEntry>
 }
 
 /// Whether another member has, or claims, a subnet of this host.
-fn doubled_subnet(status: &Status, refused: &[RouteEntry]) -> Option<Cause> {
+fn duplicate_subnet(status: &Status, refused: &[RouteEntry]) -> Option<Cause> {
     let why = status.host.prefixes.iter().find_map(|own| {
         if let Some(owner) = status.peers.iter().find(|peer| peer.subnets.contains(own)) {
             return Some(format!("this host was given {own}, which {} has already", owner.name));
         }
-        let rival = &refused.iter().find(|route| route.prefix == *own)?.owner;
-        Some(format!("two members claim this host's subnet {own} ({rival} claims {own}, which changes nothing)"))
+        let claimant = &refused.iter().find(|route| route.prefix == *own)?.owner;
+        Some(format!("two members claim this host's subnet {own} ({claimant} claims {own}, which changes nothing)"))
     })?;
     let next = format!(
         "run `overlayctl leave` here and `overlayctl node rm {}` on the issuer, then join with a new token",
@@ -84,11 +84,11 @@ fn doubled_subnet(status: &Status, refused: &[RouteEntry]) -> Option<Cause> {
 }
 
 fn ask_doctor(context: &mut Context<'_>, peer: &str) -> Vec<Finding> {
-    let asked = context.client().and_then(|client| {
+    let result = context.client().and_then(|client| {
         client.set_timeout(REMOTE_TIMEOUT)?;
         Ok(client.call(call::Doctor { mode: DoctorMode::Check, peer: Some(peer.to_owned()) })?)
     });
-    asked.unwrap_or_default()
+    result.unwrap_or_default()
 }
 
 /// Picks the likeliest cause. A local fault ranks above the silence that it causes, and a silent port above anything
