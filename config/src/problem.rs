@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 /// The `expected` text for a file that the reader may not open.
-const PERMITTED: &str = "a file that this user may read";
+const READABLE_FILE: &str = "a file that this user may read";
 
 /// The place of a value: a file and a line counted from 1.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -61,7 +61,7 @@ impl Problems {
     #[must_use]
     pub fn unreadable(path: &Path, error: &io::Error) -> Self {
         let expected = match error.kind() {
-            io::ErrorKind::PermissionDenied => PERMITTED,
+            io::ErrorKind::PermissionDenied => READABLE_FILE,
             io::ErrorKind::InvalidData => "a readable file of UTF-8 text",
             _ => "a readable file",
         };
@@ -73,7 +73,7 @@ impl Problems {
     /// The file that could not be read for lack of permission, if there is one.
     #[must_use]
     pub fn forbidden_file(&self) -> Option<&str> {
-        self.0.iter().find(|problem| problem.expected == PERMITTED).map(|problem| &*problem.place.file)
+        self.0.iter().find(|problem| problem.expected == READABLE_FILE).map(|problem| &*problem.place.file)
     }
 }
 

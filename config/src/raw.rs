@@ -191,7 +191,7 @@ fn member(source: &mut Source<'_>, mut section: Section<'_>) -> RawMember {
         place: section.place.clone(),
         name: section.text(source, "name", expect::NAME),
         identity: section.text(source, "identity", expect::KEY),
-        endpoint: section.text(source, "endpoint", expect::REACHED_AT),
+        endpoint: section.text(source, "endpoint", expect::ENDPOINT),
         allow: section.list(source, "allow", expect::GRANT),
         encapsulation: section.text(source, "encapsulation", expect::ENCAPSULATION),
     };
@@ -225,7 +225,7 @@ fn peer(source: &mut Source<'_>, mut section: Section<'_>) -> RawPeer {
             section.refuse(source, "preshared_key", INLINE_SECRET, expected);
             RawKind::Wireguard {
                 public_key: section.text(source, "public_key", expect::KEY),
-                endpoint: section.text(source, "endpoint", expect::REACHED_AT),
+                endpoint: section.text(source, "endpoint", expect::ENDPOINT),
                 preshared_key_file: section.path(source, "preshared_key_file"),
                 persistent_keepalive: section.integer(source, "persistent_keepalive", 0..=65_535),
             }
@@ -271,7 +271,7 @@ fn peer(source: &mut Source<'_>, mut section: Section<'_>) -> RawPeer {
 fn set(source: &mut Source<'_>, mut section: Section<'_>) -> RawSet {
     let set = RawSet {
         name: section.text(source, "name", expect::NAME),
-        endpoint: section.text(source, "endpoint", expect::REACHED_AT),
+        endpoint: section.text(source, "endpoint", expect::ENDPOINT),
         encapsulation: section.text(source, "encapsulation", expect::ENCAPSULATION),
     };
     if set.name.is_none() {

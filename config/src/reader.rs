@@ -317,7 +317,7 @@ impl<'t> Section<'t> {
 pub(crate) mod expect {
     pub(crate) const PREFIX: &str = "a prefix, as in \"10.42.1.0/24\" or \"fd42::/64\"";
     pub(crate) const NAME: &str = "1 to 63 lower-case letters, digits and hyphens, not at the ends";
-    pub(crate) const REACHED_AT: &str =
+    pub(crate) const ENDPOINT: &str =
         "ADDRESS:PORT or NAME:PORT, as in \"192.0.2.2:51821\", \"[2001:db8::2]:51821\" or \"h2.example.org:51821\"";
     pub(crate) const ENCAPSULATION: &str = "\"wireguard\", \"gre\" or \"ipip\"";
     pub(crate) const KEY: &str = "a public key: 44 characters of base64";

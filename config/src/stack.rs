@@ -34,7 +34,7 @@ fn join(main: &Path, files: &[PathBuf], read_text: Read) -> Result<String, Probl
         let mut source = Source::new(&name, &text);
         raw::read_file(&mut source);
         match text.parse::<Table>() {
-            Ok(table) => lay_over(&mut all, table),
+            Ok(table) => merge_tables(&mut all, table),
             Err(error) if source.problems.is_empty() => problems.push(Problem {
                 place: Location { file: name.as_str().into(), line: 0 },
                 key: String::new(),
@@ -49,10 +49,10 @@ fn join(main: &Path, files: &[PathBuf], read_text: Read) -> Result<String, Probl
     if problems.is_empty() { Ok(all.to_string()) } else { Err(Problems(problems)) }
 }
 
-fn lay_over(below: &mut Table, above: Table) {
+fn merge_tables(below: &mut Table, above: Table) {
     for (key, value) in above {
         match (below.get_mut(&key), value) {
-            (Some(Value::Table(below)), Value::Table(above)) => lay_over(below, above),
+            (Some(Value::Table(below)), Value::Table(above)) => merge_tables(below, above),
             (_, value) => drop(below.insert(key, value)),
         }
     }

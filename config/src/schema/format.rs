@@ -192,7 +192,7 @@ impl Format<Vec<SocketAddr>> for OwnAddresses {
         section: &mut Section<'_>,
         name: &'static str,
     ) -> Option<Written<Vec<SocketAddr>>> {
-        let list = section.list(source, name, expect::REACHED_AT)?;
+        let list = section.list(source, name, expect::ENDPOINT)?;
         let addresses = list.value.into_iter().filter_map(|element| match element.value {
             Endpoint::Address(address) => Some((address, element.place)),
             Endpoint::Name(_) => None,
