@@ -125,7 +125,7 @@ impl CoordinatorTask {
         }
     }
 
-    /// Puts problems on the board, and logs those that are new there.
+    /// Puts problems in the table, and logs those that are new there.
     fn report(&self, reporter: Reporter, event: &'static str, problems: &[Problem]) {
         let before = self.problem_table.set(reporter, problems.iter().cloned());
 

@@ -1,9 +1,9 @@
 //! This host's part in keeping devices connected: their addresses, their last contacts, and the task that looks after both.
 
 mod contacts;
-mod keeper;
 mod reservations;
+mod task;
 
 pub(crate) use self::contacts::Contacts;
-pub(crate) use self::keeper::DeviceKeeper;
 pub(crate) use self::reservations::{Reservations, device_of};
+pub(crate) use self::task::DeviceKeeper;

@@ -1,15 +1,21 @@
 //! The names that public items had in earlier releases. Each module re-exports its part, hidden, so that outside programs keep compiling.
 
-pub(crate) mod changes_asking {
-    pub use crate::changes::asking::MemberProbe as Question;
+pub(crate) mod changes {
+    pub use crate::changes::member_probes as asking;
 }
 
 pub(crate) mod changes_director_handle {
     pub use crate::changes::director_handle::GossipInputs as SiteNews;
 }
 
+pub(crate) mod changes_member_probes {
+    pub use crate::changes::member_probes::MemberProbe as Question;
+}
+
 pub(crate) mod health_doctor {
-    pub use crate::health::doctor::{CheckContext as Facts, context as facts, describe_route as route_words};
+    pub use crate::health::doctor::{
+        CheckContext as Facts, context as facts, describe_route as route_words, peer_findings as asked,
+    };
 }
 
 pub(crate) mod health_doctor_context {

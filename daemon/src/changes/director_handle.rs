@@ -17,7 +17,7 @@ use overlay_wire::gossip::{Labels, QueryMessage, Record, TraceAnswer, TracedPack
 use overlay_wire::membership::{CaId, IssuerBody, Regrant, SignedCertificate};
 use tokio::sync::{Notify, mpsc, oneshot};
 
-use crate::changes::asking::{MemberAnswer, MemberProbe};
+use crate::changes::member_probes::{MemberAnswer, MemberProbe};
 use crate::changes::saved_driver::{Occasion, SavedDriver};
 use crate::process::errors::ended;
 

@@ -1,6 +1,9 @@
 //! The channels that other tasks use to send changes and queries to the director.
 
-pub mod asking;
 pub mod director_handle;
 pub(crate) mod layer_editor;
+pub mod member_probes;
 pub mod saved_driver;
+
+#[doc(hidden)]
+pub use crate::former_names::changes::*;

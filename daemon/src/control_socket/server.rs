@@ -29,7 +29,7 @@ use super::loopback;
 use super::socket_file::{self, BindError};
 use crate::net::quota::Slot;
 use crate::process::descriptors::{Descriptors, Lifetime};
-use crate::process::halt::{Halt, halted};
+use crate::process::shutdown::{Halt, wait_for_shutdown};
 
 /// Timeout for each step of a request: receiving it, handling it, and sending the response.
 pub(super) const REQUEST_DEADLINE: Duration = Duration::from_secs(5);
@@ -123,7 +123,7 @@ impl Server {
         let how = loop {
             let accepted = tokio::select! {
                 biased;
-                how = halted(&shutdown) => break how,
+                how = wait_for_shutdown(&shutdown) => break how,
                 Some(_) = connections.join_next() => continue,
                 accepted = self.accept() => accepted,
             };
@@ -163,7 +163,7 @@ impl Server {
             });
         };
         // Dropping the set aborts the connections that are still running.
-        let deadline = if how == Halt::Gently { CHANGE_DEADLINE } else { DRAIN_DEADLINE };
+        let deadline = if how == Halt::Graceful { CHANGE_DEADLINE } else { DRAIN_DEADLINE };
         let _ = timeout(deadline, async { while connections.join_next().await.is_some() {} }).await;
     }
 }
@@ -196,8 +196,8 @@ async fn serve<B: Backend>(
         let mut header = [0; HEADER_BYTES];
         let have = tokio::select! {
             biased;
-            how = halted(shutdown) => {
-                if how == Halt::Gently {
+            how = wait_for_shutdown(shutdown) => {
+                if how == Halt::Graceful {
                     server.idle.lock().push(stream.into_std()?.into());
                 }
                 return Ok(());
@@ -232,7 +232,7 @@ async fn serve<B: Backend>(
                 | Request::Mesh(MeshRequest::Tap { .. })
         ) {
             let answer = tokio::select! {
-                _ = halted(shutdown) => return Ok(()),
+                _ = wait_for_shutdown(shutdown) => return Ok(()),
                 answer = backend.handle(caller, request) => answer,
             };
             let reply = answer.map_or_else(Reply::Error, |response| Reply::Ok(Box::new(response)));
@@ -247,7 +247,7 @@ async fn serve<B: Backend>(
         if request == Request::EventsFollow {
             let events = backend.events();
             return tokio::select! {
-                _ = halted(shutdown) => Ok(()),
+                _ = wait_for_shutdown(shutdown) => Ok(()),
                 followed = follow(&mut stream, events) => followed,
             };
         }
@@ -260,7 +260,7 @@ async fn serve<B: Backend>(
                 }
             };
             return tokio::select! {
-                _ = halted(shutdown) => Ok(()),
+                _ = wait_for_shutdown(shutdown) => Ok(()),
                 captured = capture(&mut stream, batches) => captured,
             };
         }
@@ -270,7 +270,7 @@ async fn serve<B: Backend>(
             let admission = tokio::select! {
                 biased;
                 admission = server.limits.admit_writer(caller.uid) => admission,
-                _ = halted(shutdown) => Err(too_many_writers()),
+                _ = wait_for_shutdown(shutdown) => Err(too_many_writers()),
             };
             match admission {
                 Ok(granted) => permit = Some(granted),

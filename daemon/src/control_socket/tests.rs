@@ -16,7 +16,7 @@ use super::server::REQUEST_DEADLINE;
 use super::socket_file::BindError;
 use super::{Access, Backend, Caller, NoBatches, Server};
 use crate::process::descriptors::Descriptors;
-use crate::process::halt::Halt;
+use crate::process::shutdown::Halt;
 
 struct Echo {
     events: broadcast::Sender<Event>,
@@ -55,12 +55,12 @@ fn with_server(access: Access, check: impl FnOnce(&std::path::Path, &broadcast::
     runtime.block_on(async {
         let descriptors = Descriptors::default();
         let server = Server::bind(&path, access, &descriptors).expect("the socket is free");
-        let (stop, stopped) = watch::channel(Halt::Not);
+        let (stop, stopped) = watch::channel(Halt::NotRequested);
         let (events, _) = broadcast::channel(4);
         let running = tokio::spawn(Arc::new(server).run(Arc::new(Echo { events: events.clone() }), stopped));
         let socket = path.clone();
         tokio::task::spawn_blocking(move || check(&socket, &events)).await.expect("the check holds");
-        stop.send(Halt::AtOnce).expect("the server still runs");
+        stop.send(Halt::Immediate).expect("the server still runs");
         running.await.expect("the server ends");
     });
     assert!(!path.exists(), "the socket file is removed");

@@ -39,7 +39,7 @@ pub(crate) struct Contacts {
     pub(crate) gossip_view: Arc<GossipView>,
     pub(crate) packet_path: Arc<PacketPath>,
     pub(crate) peer_table: Arc<PeerTable>,
-    pub(crate) book: Mutex<ContactBook>,
+    pub(crate) table: Mutex<ContactBook>,
 }
 
 #[derive(Debug, Default)]
@@ -87,13 +87,13 @@ impl Contacts {
 
     /// Returns the last contact, which may be one of an earlier run.
     pub(crate) fn last(&self, known: &KnownDevice) -> Option<Contact> {
-        let earlier = || self.book.lock().latest.get(&PublicKey(known.device.public_key)).copied();
+        let earlier = || self.table.lock().latest.get(&PublicKey(known.device.public_key)).copied();
         self.observe(known).or_else(earlier).filter(|_| known.is_here)
     }
 
     pub(crate) fn load(&self) {
         match self.read_file() {
-            Ok(saved) => *self.book.lock() = ContactBook { latest: saved.clone(), saved, has_failed_to_save: false },
+            Ok(saved) => *self.table.lock() = ContactBook { latest: saved.clone(), saved, has_failed_to_save: false },
             Err(error) => {
                 let message = format!("{DEVICE_CONTACTS} is not used, so devices reconnect by themselves: {error}");
                 self.events.warn("devices-not-restored", None, message);
@@ -124,18 +124,18 @@ impl Contacts {
         let entry = |known: &KnownDevice| Some((PublicKey(known.device.public_key), self.last(known)?));
         let devices: BTreeMap<_, _> = view.devices.by_name.values().filter_map(entry).collect();
 
-        self.book.lock().latest.clone_from(&devices);
-        if self.book.lock().is_saved(tolerance) {
+        self.table.lock().latest.clone_from(&devices);
+        if self.table.lock().is_saved(tolerance) {
             return;
         }
 
         let file = ContactFile { version: VERSION, devices };
         let outcome = self.write_file(&file).await;
 
-        let mut book = self.book.lock();
-        let had_failed = std::mem::replace(&mut book.has_failed_to_save, outcome.is_err());
+        let mut table = self.table.lock();
+        let had_failed = std::mem::replace(&mut table.has_failed_to_save, outcome.is_err());
         match outcome {
-            Ok(()) => book.saved = file.devices,
+            Ok(()) => table.saved = file.devices,
             Err(_) if had_failed => {}
             Err(error) => {
                 let message = format!("{DEVICE_CONTACTS} cannot be saved, so a restart stalls devices: {error}");

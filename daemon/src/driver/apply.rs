@@ -62,7 +62,7 @@ impl Driver {
             tracing::error!(%peer, "the peer's WireGuard key is a low-order point; no tunnel");
         }
         out.gossip.iter().for_each(|event| membership::cut_revoked(event, &self.parts));
-        if let Some(at) = self.links.membership.end_iteration(&self.parts, &self.gossip, now) {
+        if let Some(at) = self.channels.membership.end_iteration(&self.parts, &self.gossip, now) {
             self.director.schedule(TimedTask::Save, at);
         }
         if !self.director.is_deferred(Step::Gates) {
@@ -90,27 +90,27 @@ impl Driver {
             }
             _ => {}
         }
-        self.links.traces.handle_event(event, &self.parts.director);
-        if let Some((host, bytes)) = self.links.queries.awaited_chunk(event) {
+        self.channels.traces.handle_event(event, &self.parts.director);
+        if let Some((host, bytes)) = self.channels.queries.awaited_chunk(event) {
             self.gossip.refund_answer(host, bytes);
         }
-        if let Some((host, refusal)) = self.links.queries.handle_event(event, &self.parts.director) {
+        if let Some((host, refusal)) = self.channels.queries.handle_event(event, &self.parts.director) {
             self.gossip.send_query(host, refusal);
         }
         self.io.listeners.notify(event);
         let name = |host| self.gossip.member(host).map_or_else(|| host.to_string(), |member| member.name);
         // What a successor learns from its predecessor is not a change.
-        if !self.io.succession.is_muted {
+        if !self.io.take_over_state.is_muted {
             self.io.log.record(&self.parts.events, event, name, now);
         }
-        self.links.membership.handle_event(event, &self.parts, &self.gossip);
+        self.channels.membership.handle_event(event, &self.parts, &self.gossip);
     }
 
     fn apply_tables(&mut self, out: &mut Outputs) {
         let (parts, path) = (&self.parts, &self.parts.packet_path);
         if let Some(policy) = out.policy.take() {
             parts.policy_state.state.store(Arc::new(policy));
-            self.links.membership.must_save = true;
+            self.channels.membership.must_save = true;
         }
         if out.steps.contains(&Step::Frontends) {
             // A new endpoint of the DNS Service is trusted before it gets its first query.
@@ -207,8 +207,8 @@ impl Driver {
     }
 
     pub(super) fn order_elections(&mut self, orders: Orders) {
-        if self.io.succession.is_muted {
-            self.io.succession.orders = Some(orders);
+        if self.io.take_over_state.is_muted {
+            self.io.take_over_state.orders = Some(orders);
             return;
         }
         let (neighbours, outcomes) = (&mut self.io.neighbours, &self.feeds.outcomes);
@@ -218,9 +218,9 @@ impl Driver {
         if neighbours.is_none() && !orders.addresses.is_empty() {
             let mark = self.parts.settings.config.load().plumbing.mark_socket;
             let failed = |error: &_| tracing::warn!(cause = %error, "this host cannot announce edge addresses yet");
-            let tenures = self.io.succession.take_tenures();
+            let terms = self.io.take_over_state.take_terms();
             *neighbours =
-                Neighbours::start(self.gossip.host_id(), mark, outcomes.clone(), tenures).inspect_err(failed).ok();
+                Neighbours::start(self.gossip.host_id(), mark, outcomes.clone(), terms).inspect_err(failed).ok();
         }
         if let Some(neighbours) = neighbours {
             neighbours.order(orders);

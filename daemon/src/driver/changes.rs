@@ -13,8 +13,8 @@ use overlay_forwarder::shared::WorkerEvent;
 use tokio::sync::oneshot;
 
 use super::{Driver, announcements, endpoints, expired_members, foreign_prefixes, own_host, static_members};
-use crate::changes::asking::{MemberAnswer, MemberProbe};
 use crate::changes::director_handle::{Change, GossipInputs};
+use crate::changes::member_probes::{MemberAnswer, MemberProbe};
 use crate::process::clock::unix_ms;
 use crate::state::settings::check_identities;
 
@@ -66,7 +66,7 @@ impl Driver {
                 self.reply_after(&[], done, outcome);
             }
             Change::Membership(change) => {
-                if self.links.membership.handle_change(change, &self.parts, &mut self.gossip) {
+                if self.channels.membership.handle_change(change, &self.parts, &mut self.gossip) {
                     self.feed(Input::Host);
                 }
             }
@@ -84,10 +84,10 @@ impl Driver {
                 self.director.request(&[]);
             }
             Change::Member(host, answer) => _ = answer.send(self.gossip.member(host)),
-            Change::AskTrace(host, packet, answer) => self.links.traces.ask(&mut self.gossip, host, *packet, answer),
+            Change::AskTrace(host, packet, answer) => self.channels.traces.ask(&mut self.gossip, host, *packet, answer),
             Change::AnswerTrace(host, nonce, answer) => self.gossip.tell_trace(host, nonce, answer),
             Change::AskQuery(host, query, done) => {
-                if let Some(message) = self.links.queries.ask(host, query, done) {
+                if let Some(message) = self.channels.queries.ask(host, query, done) {
                     self.gossip.send_query(host, message);
                 }
             }

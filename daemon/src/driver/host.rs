@@ -97,7 +97,7 @@ impl Host for DriverParts {
     }
 
     fn edge_book(&self) -> &Mutex<Book> {
-        &self.edge.book
+        &self.edge.legacy_store
     }
 
     fn instances(&self) -> BTreeMap<String, Instance> {

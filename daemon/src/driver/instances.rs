@@ -7,12 +7,12 @@ use crate::discovery::services::{Homeless, Registry, Unreachable};
 
 pub(super) fn problems(registry: &Registry) -> Vec<Problem> {
     let closed = registry.unreachable().into_iter().map(|(id, why)| unreachable(&id, why));
-    registry.homeless().iter().map(without_container).chain(closed).collect()
+    registry.orphaned().iter().map(without_container).chain(closed).collect()
 }
 
 /// An instance gets no clients because its container has gone.
-fn without_container(homeless: &Homeless) -> Problem {
-    let Homeless { id, address, container } = homeless;
+fn without_container(orphaned: &Homeless) -> Problem {
+    let Homeless { id, address, container } = orphaned;
     Problem {
         code: ProblemCode::InstanceWithoutContainer.into(),
         what: format!("the instance {id} gets no connections"),
@@ -27,7 +27,7 @@ fn without_container(homeless: &Homeless) -> Problem {
 /// An instance gets no clients because none could connect to it.
 fn unreachable(id: &str, cause: Unreachable) -> Problem {
     let (why, next) = match cause {
-        Unreachable::Stranded(address) => (
+        Unreachable::OutOfPrefix(address) => (
             format!("its address {address} is no longer in this host's prefixes"),
             format!("register it again at its new address, or remove it with `overlayctl instance rm {id}`"),
         ),

@@ -89,10 +89,10 @@ pub(crate) fn enter(
     })
 }
 
-/// The driver's connection to the issuer's task, and to the keeper that writes the membership.
+/// The driver's connection to the issuer's task, and to the saver that writes the membership.
 pub(crate) struct MembershipLink {
     work: mpsc::Sender<Work>,
-    keeper: watch::Sender<Option<SavedMembership>>,
+    saver: watch::Sender<Option<SavedMembership>>,
     has_unsaved_changes: bool,
     /// Whether they must be saved in this iteration.
     pub(super) must_save: bool,
@@ -106,13 +106,13 @@ pub(crate) struct MembershipLink {
 }
 
 impl MembershipLink {
-    pub(crate) fn new(work: mpsc::Sender<Work>, keeper: watch::Sender<Option<SavedMembership>>) -> Self {
+    pub(crate) fn new(work: mpsc::Sender<Work>, saver: watch::Sender<Option<SavedMembership>>) -> Self {
         let now = Instant::now();
         let address_saves = TokenBucket::full(ADDRESS_SAVES, now);
-        let recovery_changes = keeper.borrow().as_ref().map_or(0, |saved| saved.recovery_changes);
+        let recovery_changes = saver.borrow().as_ref().map_or(0, |saved| saved.recovery_changes);
         Self {
             work,
-            keeper,
+            saver,
             has_unsaved_changes: false,
             must_save: false,
             next_save: now,
@@ -124,7 +124,7 @@ impl MembershipLink {
     }
 
     pub(super) fn saved(&self) -> watch::Ref<'_, Option<SavedMembership>> {
-        self.keeper.borrow()
+        self.saver.borrow()
     }
 
     /// Returns whether the membership has changed.
@@ -313,7 +313,7 @@ impl MembershipLink {
 
     fn save(&mut self, parts: &DriverParts, gossip: &Gossip) {
         // A host without a certificate has nothing to save.
-        let Some(mut saved) = self.keeper.borrow().clone() else { return };
+        let Some(mut saved) = self.saver.borrow().clone() else { return };
         saved.authorities = gossip.trusted().iter().map(|key| overlay_config::PublicKey(*key.as_bytes())).collect();
         if let Some(certificate) = gossip.certificate() {
             saved.certificate = Bytes(certificate.to_bytes());
@@ -325,7 +325,7 @@ impl MembershipLink {
         saved.recovery_changes = self.recovery_changes;
         saved.cluster_policy = parts.policy_state.state.load().tracker.save();
         publish(&parts.member_state, gossip);
-        self.keeper.send_if_modified(|newest| newest.replace(saved) != *newest);
+        self.saver.send_if_modified(|newest| newest.replace(saved) != *newest);
     }
 }
 
@@ -368,7 +368,7 @@ mod tests {
     use overlay_wire::{Encapsulation, Mtu};
 
     use super::*;
-    use crate::membership::found;
+    use crate::membership::create;
 
     fn key(host: u8) -> IdentityKey {
         IdentityKey::from_bytes(&[host; 32])
@@ -405,7 +405,7 @@ mod tests {
             policy: DefaultPolicy::Members,
             force: false,
         };
-        let (mut saved, mut issuer) = found(&request, &key(1), "h1", 51821).expect("a cluster");
+        let (mut saved, mut issuer) = create(&request, &key(1), "h1", 51821).expect("a cluster");
         let invitation = TokenRequest {
             uses: 1,
             ttl_secs: 60,

@@ -20,7 +20,7 @@ mod queries;
 mod relays;
 pub(crate) mod shortfalls;
 mod sources;
-mod succession;
+mod take_over_state;
 pub(crate) mod time_floor;
 mod traces;
 
@@ -37,21 +37,21 @@ pub(crate) use self::endpoints::{ANYWHERE, own_endpoints, publish_names};
 pub(crate) use self::host::DriverParts;
 pub(crate) use self::membership::{MembershipLink, enter, publish};
 pub(crate) use self::queries::Queries;
-pub(crate) use self::succession::tenures;
+pub(crate) use self::take_over_state::terms;
 pub(crate) use self::traces::Traces;
-use crate::changes::asking::Listeners;
 use crate::changes::director_handle::Change;
+use crate::changes::member_probes::Listeners;
 use crate::edge::Neighbours;
 use crate::net::gossip_sockets::GossipSockets;
-use crate::process::clock::{towards_beat, unix_ms, unix_now};
+use crate::process::clock::{towards_tick, unix_ms, unix_now};
 
 /// How many waiting datagrams join the one that woke the task.
 const DATAGRAMS_PER_BATCH: usize = 64;
 /// The interval at which paths are checked while they are in use or in doubt. A stream stalls until a smaller MTU is found, so this
 /// comes well before TCP backs off for long.
 const WATCH_EVERY: Duration = Duration::from_millis(250);
-/// The period of gossip and of the echoes. Both share the daemon's beat, so that an idle host wakes once for all of them.
-const BEAT: Duration = Duration::from_secs(1);
+/// The period of gossip and of the echoes. Both share the daemon's tick, so that an idle host wakes once for all of them.
+const TICK: Duration = Duration::from_secs(1);
 
 /// The driver's connections to the workers and the other tasks.
 pub(crate) struct Links {
@@ -68,7 +68,7 @@ pub(crate) struct Driver {
     director: Director,
     gossip: Gossip,
     parts: DriverParts,
-    links: Links,
+    channels: Links,
     feeds: feeds::Feeds,
     io: IoState,
 }
@@ -90,7 +90,7 @@ struct IoState {
     /// The requests that wait until the pod policies are active.
     pod_policy_requests: Vec<oneshot::Sender<Option<u64>>>,
     loop_reported_at: Option<Instant>,
-    succession: succession::Succession,
+    take_over_state: take_over_state::Succession,
     time_floor: time_floor::SavedTimeFloor,
 }
 
@@ -100,7 +100,7 @@ fn now() -> Now {
 
 impl Driver {
     /// `saved` is the director of a predecessor.
-    pub(crate) fn new(parts: DriverParts, gossip: Gossip, links: Links, saved: Option<SavedDirector>) -> Self {
+    pub(crate) fn new(parts: DriverParts, gossip: Gossip, channels: Links, saved: Option<SavedDirector>) -> Self {
         let start = Start {
             at: parts.packet_path.shared.start,
             config: parts.settings.config.load_full(),
@@ -115,7 +115,7 @@ impl Driver {
             None => Director::new(start),
         };
         director.handle_input(Input::Remembered(parts.policy_state.names.loaded.clone()), Instant::now());
-        Self { director, gossip, feeds: feeds::Feeds::new(&parts), parts, links, io: IoState::default() }
+        Self { director, gossip, feeds: feeds::Feeds::new(&parts), parts, channels, io: IoState::default() }
     }
 
     /// Gives the packet path its first tables. A worker that runs before that drops everything.
@@ -134,8 +134,8 @@ impl Driver {
             let due = self.gossip.poll_timeout().into_iter().chain(self.director.poll_timeout()).min();
             tokio::select! {
                 _ = stop.changed() => break,
-                Some(first) = self.links.datagrams.recv() => {
-                    let waiting = std::iter::from_fn(|| self.links.datagrams.try_recv().ok());
+                Some(first) = self.channels.datagrams.recv() => {
+                    let waiting = std::iter::from_fn(|| self.channels.datagrams.try_recv().ok());
                     for Datagram { from, local, bytes, .. } in [first].into_iter().chain(waiting.take(DATAGRAMS_PER_BATCH)) {
                         self.gossip.handle_datagram_to(local, from, &bytes, Instant::now());
                     }
@@ -144,15 +144,15 @@ impl Driver {
                         self.director.skip_path_check();
                     }
                 }
-                Some(change) = self.links.changes.recv() => self.handle_change(change),
-                Some(event) = self.links.worker_events.recv() => self.handle_worker_event(event).await,
+                Some(change) = self.channels.changes.recv() => self.handle_change(change),
+                Some(event) = self.channels.worker_events.recv() => self.handle_worker_event(event).await,
                 () = self.feeds.changed() => {}
                 () = underlay_changed.notified() => {
                     self.director.schedule(TimedTask::ScanUnderlay, self.io.underlay.next_scan(Instant::now()));
                 }
                 () = tokio::time::sleep_until(due.expect("chores repeat for ever").into()) => self.handle_timeout().await,
             }
-            if self.io.succession.is_retired {
+            if self.io.take_over_state.is_retired {
                 break;
             }
             self.run_iteration();
@@ -178,10 +178,10 @@ impl Driver {
     }
 
     fn transmit(&mut self) {
-        while !self.io.succession.is_muted
+        while !self.io.take_over_state.is_muted
             && let Some(transmit) = self.gossip.poll_transmit()
         {
-            self.io.sources.send(&self.links.sockets, &transmit);
+            self.io.sources.send(&self.channels.sockets, &transmit);
         }
     }
 
@@ -191,7 +191,7 @@ impl Driver {
 
     fn feed_config(&mut self) {
         let (config, streams) = (self.parts.settings.config.load_full(), &self.parts.gossip_view.streams);
-        relays::configure(&mut self.gossip, streams, &config, self.links.membership.saved().as_ref());
+        relays::configure(&mut self.gossip, streams, &config, self.channels.membership.saved().as_ref());
         self.feed(Input::Config(config));
         self.feed(Input::Endpoints(self.parts.gossip_view.own_endpoints.load().to_vec()));
     }
@@ -202,7 +202,7 @@ impl Driver {
             let begins_period = self.gossip.next_period() <= now;
             self.gossip.handle_timeout(now);
             if begins_period {
-                self.gossip.advance_next_period(towards_beat(BEAT, now));
+                self.gossip.advance_next_period(towards_tick(TICK, now));
             }
             relays::order_streams(&self.gossip, &self.parts.gossip_view.streams);
         }
@@ -212,7 +212,7 @@ impl Driver {
                     // First, so that the new echoes do not count as under way.
                     self.check_mtus_and_sizes();
                     echoes::probe(&self.parts, &mut self.gossip, &mut self.director, |_| true);
-                    self.director.schedule(TimedTask::Probe, towards_beat(BEAT, now));
+                    self.director.schedule(TimedTask::Probe, towards_tick(TICK, now));
                     shortfalls::report(&self.parts, &self.gossip);
                     self.report_definitions();
                 }

@@ -23,7 +23,7 @@ const PER_MEMBER: Duration = Duration::from_millis(100);
 /// The most concurrent checks. After a fault in a large cluster, some paths then recover early rather than all late.
 const MAX_IN_FLIGHT: usize = 32;
 /// The most checks started per iteration, which spreads them over time.
-const BEGUN: usize = 8;
+const MAX_STARTS: usize = 8;
 
 /// The next member to begin a check.
 #[derive(Debug, Default)]
@@ -45,7 +45,7 @@ impl PathProbes {
         paths.rotate_left(self.next);
         let mut has_changed = false;
         let in_flight = paths.iter().filter(|path| path.is_checking).count();
-        let mut starts_left = MAX_IN_FLIGHT.saturating_sub(in_flight).min(BEGUN);
+        let mut starts_left = MAX_IN_FLIGHT.saturating_sub(in_flight).min(MAX_STARTS);
         for path in &paths {
             let may_begin = starts_left > 0;
             self.next += usize::from(may_begin);

@@ -21,7 +21,7 @@ const AT_ONCE_OF_ONE: usize = 4;
 /// The queries that are answered: at most 3.2 MB a second, which leaves gossip its time.
 const QUERY_RATE: Rate = Rate { per_second: 200, burst: 200 };
 /// Own queries in flight, at most. Their answers fit the queue of gossip's datagrams.
-const ASKED: usize = 64;
+const MAX_PENDING: usize = 64;
 
 /// Works out the answer to a member's query. An `Err` is a refusal, which is ready at once and takes nothing from the limits.
 pub(crate) type AnswerQuery = Box<dyn Fn(HostId, &[u8]) -> Result<BoxFuture<'static, Vec<u8>>, Vec<u8>> + Send + Sync>;
@@ -33,7 +33,7 @@ struct Asked {
 }
 
 pub(crate) struct Queries {
-    asked: HashMap<u64, Asked>,
+    pending: HashMap<u64, Asked>,
     last_nonce: u64,
     quota: Quota<HostId>,
     budget: TokenBucket,
@@ -44,15 +44,15 @@ impl Queries {
     pub(crate) fn new(answer: AnswerQuery) -> Self {
         let (quota, budget) = (Quota::new(AT_ONCE, AT_ONCE_OF_ONE), TokenBucket::full(QUERY_RATE, Instant::now()));
         // A late answer to the previous run must match nothing.
-        Self { asked: HashMap::new(), last_nonce: unix_ms() << 16, quota, budget, answer }
+        Self { pending: HashMap::new(), last_nonce: unix_ms() << 16, quota, budget, answer }
     }
 
     /// Notes a query, and returns the message to send. Over the limit, `done` is dropped.
     pub(super) fn ask(&mut self, host: HostId, bytes: Vec<u8>, done: oneshot::Sender<Vec<u8>>) -> Option<QueryMessage> {
-        self.asked.retain(|_, asked| !asked.done.is_closed());
-        (self.asked.len() < ASKED).then(|| {
+        self.pending.retain(|_, pending| !pending.done.is_closed());
+        (self.pending.len() < MAX_PENDING).then(|| {
             self.last_nonce += 1;
-            self.asked.insert(self.last_nonce, Asked { host, answer_chunks: Vec::new(), done });
+            self.pending.insert(self.last_nonce, Asked { host, answer_chunks: Vec::new(), done });
             QueryMessage { nonce: self.last_nonce, part: QueryPart::Question, bytes }
         })
     }
@@ -86,19 +86,23 @@ impl Queries {
     pub(super) fn awaited_chunk(&self, event: &GossipEvent) -> Option<(HostId, usize)> {
         let GossipEvent::Query { host, message } = event else { return None };
         let QueryPart::Piece { index, .. } = message.part else { return None };
-        let asked = self.asked.get(&message.nonce).filter(|asked| asked.host == *host)?;
-        asked.answer_chunks.get(usize::from(index)).is_none_or(Option::is_none).then_some((*host, message.bytes.len()))
+        let pending = self.pending.get(&message.nonce).filter(|pending| pending.host == *host)?;
+        pending
+            .answer_chunks
+            .get(usize::from(index))
+            .is_none_or(Option::is_none)
+            .then_some((*host, message.bytes.len()))
     }
 
     fn handle_chunk(&mut self, host: HostId, message: &QueryMessage) {
         let QueryPart::Piece { index, count } = message.part else { return };
-        let Some(asked) = self.asked.get_mut(&message.nonce).filter(|asked| asked.host == host) else { return };
-        asked.answer_chunks.resize(count.into(), None);
-        if let Some(chunk) = asked.answer_chunks.get_mut(usize::from(index)) {
+        let Some(pending) = self.pending.get_mut(&message.nonce).filter(|pending| pending.host == host) else { return };
+        pending.answer_chunks.resize(count.into(), None);
+        if let Some(chunk) = pending.answer_chunks.get_mut(usize::from(index)) {
             *chunk = Some(message.bytes.clone());
         }
-        if asked.answer_chunks.iter().all(Option::is_some)
-            && let Some(Asked { answer_chunks, done, .. }) = self.asked.remove(&message.nonce)
+        if pending.answer_chunks.iter().all(Option::is_some)
+            && let Some(Asked { answer_chunks, done, .. }) = self.pending.remove(&message.nonce)
         {
             // The caller may have given up.
             let _ = done.send(answer_chunks.into_iter().flatten().flatten().collect());
@@ -123,15 +127,15 @@ mod tests {
 
     #[test]
     fn answer_is_joined_in_any_order_and_only_from_the_host_that_was_asked() {
-        let (asked, other) = (HostId([1; 16]), HostId([2; 16]));
+        let (pending, other) = (HostId([1; 16]), HostId([2; 16]));
         let (mut queries, (done, mut answer)) = (Queries::new(Box::new(|_, _| Err(Vec::new()))), oneshot::channel());
-        let nonce = queries.ask(asked, Vec::new(), done).unwrap().nonce;
+        let nonce = queries.ask(pending, Vec::new(), done).unwrap().nonce;
         let text: Vec<u8> = (0..3000).map(|number| (number % 251) as u8).collect();
         let parts = answer_chunks(nonce, &text);
         parts.iter().for_each(|chunk| queries.handle_chunk(other, chunk));
-        [2, 0, 0].into_iter().for_each(|index| queries.handle_chunk(asked, &parts[index]));
+        [2, 0, 0].into_iter().for_each(|index| queries.handle_chunk(pending, &parts[index]));
         assert!(answer.try_recv().is_err());
-        queries.handle_chunk(asked, &parts[1]);
-        assert_eq!((answer.try_recv().unwrap(), queries.asked.len()), (text, 0));
+        queries.handle_chunk(pending, &parts[1]);
+        assert_eq!((answer.try_recv().unwrap(), queries.pending.len()), (text, 0));
     }
 }

@@ -7,7 +7,7 @@ use crate::membership::SavedMembership;
 use crate::state::streams::{StreamBoard, StreamOrders};
 
 /// Applies the settings. The listener and the proxy through which this host has joined count too.
-pub(super) fn configure(gossip: &mut Gossip, board: &StreamBoard, config: &Config, saved: Option<&SavedMembership>) {
+pub(super) fn configure(gossip: &mut Gossip, table: &StreamBoard, config: &Config, saved: Option<&SavedMembership>) {
     let (relay, saved) = (&config.relay, saved.and_then(|saved| saved.stream.as_ref()));
     gossip.set_relay_settings(RelaySettings {
         label: relay.label.split_once('=').map(|(key, value)| (key.to_owned(), value.to_owned())),
@@ -19,11 +19,11 @@ pub(super) fn configure(gossip: &mut Gossip, board: &StreamBoard, config: &Confi
         listeners: relay.connect.iter().chain(saved.map(|saved| &saved.listener)).copied().collect(),
     });
     let proxy = relay.proxy.clone().or_else(|| saved?.proxy.as_ref()?.parse().ok()).or_else(Proxy::from_environment);
-    board.orders.send_if_modified(|orders| std::mem::replace(&mut orders.proxy, proxy) != orders.proxy);
+    table.orders.send_if_modified(|orders| std::mem::replace(&mut orders.proxy, proxy) != orders.proxy);
 }
 
-pub(super) fn order_streams(gossip: &Gossip, board: &StreamBoard) {
-    board.orders.send_if_modified(|StreamOrders { targets, .. }| {
+pub(super) fn order_streams(gossip: &Gossip, table: &StreamBoard) {
+    table.orders.send_if_modified(|StreamOrders { targets, .. }| {
         let has_changed = targets != gossip.wanted_streams();
         if has_changed {
             *targets = gossip.wanted_streams().to_vec();

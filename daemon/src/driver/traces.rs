@@ -14,10 +14,10 @@ use crate::net::quota::Quota;
 const AT_ONCE: usize = 8;
 const AT_ONCE_OF_ONE: usize = 2;
 /// The most trace requests in flight.
-const ASKED: usize = 64;
+const MAX_PENDING: usize = 64;
 
 pub(crate) struct Traces {
-    asked: Vec<(u64, oneshot::Sender<Option<TraceAnswer>>)>,
+    pending: Vec<(u64, oneshot::Sender<Option<TraceAnswer>>)>,
     quota: Quota<HostId>,
     answer: AnswerTrace,
 }
@@ -28,7 +28,7 @@ pub(crate) type AnswerTrace =
 
 impl Traces {
     pub(crate) fn new(answer: AnswerTrace) -> Self {
-        Self { asked: Vec::new(), quota: Quota::new(AT_ONCE, AT_ONCE_OF_ONE), answer }
+        Self { pending: Vec::new(), quota: Quota::new(AT_ONCE, AT_ONCE_OF_ONE), answer }
     }
 
     /// Asks a member, and replies when its answer arrives.
@@ -39,8 +39,8 @@ impl Traces {
         packet: TracedPacket,
         answer: oneshot::Sender<Option<TraceAnswer>>,
     ) {
-        self.asked.retain(|(_, answer)| !answer.is_closed());
-        if self.asked.len() >= ASKED {
+        self.pending.retain(|(_, answer)| !answer.is_closed());
+        if self.pending.len() >= MAX_PENDING {
             return;
         }
         // The member judges by labels, and has had no flow that would have brought them.
@@ -49,7 +49,7 @@ impl Traces {
             gossip.introduce_pod(host, address, Instant::now());
         }
         match gossip.ask_trace(host, packet, Instant::now()) {
-            Some(nonce) => self.asked.push((nonce, answer)),
+            Some(nonce) => self.pending.push((nonce, answer)),
             // The caller may be gone.
             None => drop(answer.send(None)),
         }
@@ -68,8 +68,8 @@ impl Traces {
                 });
             }
             GossipEvent::TraceAnswered { nonce, answer } => {
-                if let Some(at) = self.asked.iter().position(|(asked, _)| asked == nonce) {
-                    let (_, waiting) = self.asked.swap_remove(at);
+                if let Some(at) = self.pending.iter().position(|(pending, _)| pending == nonce) {
+                    let (_, waiting) = self.pending.swap_remove(at);
                     // The caller may have given up.
                     let _ = waiting.send(Some(answer.clone()));
                 }

@@ -30,7 +30,7 @@ pub(super) enum Attachment {
 }
 
 /// Finds the attachment of each address, by the routes of packets with the daemon's mark.
-pub(super) fn attachments(addresses: &[IpAddr], mark: u32) -> BTreeMap<IpAddr, Attachment> {
+pub(super) fn announce_links(addresses: &[IpAddr], mark: u32) -> BTreeMap<IpAddr, Attachment> {
     let mut interfaces = BTreeMap::new();
     let mut attachment = |address| match whereabouts(address, mark) {
         Whereabouts::Here => Attachment::Own,

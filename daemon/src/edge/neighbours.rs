@@ -23,7 +23,7 @@ use super::links::{self, Attachment, Spreader};
 /// The interval between scans of routes and interfaces.
 const SCAN_EVERY: Duration = Duration::from_secs(1);
 
-/// The addresses that a host announces: since when, and how many rivals it has met.
+/// The addresses that a host announces: since when, and how many conflicts it has met.
 pub(crate) type Tenures = BTreeMap<IpAddr, (Instant, u32)>;
 
 /// The state shared by the driver and both threads.
@@ -39,11 +39,11 @@ struct Shared {
 #[derive(Debug, Clone, Default)]
 struct Input {
     orders: Orders,
-    attachments: BTreeMap<IpAddr, Attachment>,
+    announce_links: BTreeMap<IpAddr, Attachment>,
     hand_over: Option<IpAddr>,
     is_stopping: bool,
     /// Whether another daemon on this host goes on announcing the addresses.
-    has_heir: bool,
+    has_successor: bool,
 }
 
 impl Shared {
@@ -54,7 +54,7 @@ impl Shared {
     }
 }
 
-/// The handle to the threads. Dropping it releases all addresses, unless they are left to an heir.
+/// The handle to the threads. Dropping it releases all addresses, unless they are left to a successor.
 #[derive(Debug)]
 pub(crate) struct Neighbours {
     shared: Arc<Shared>,
@@ -99,8 +99,8 @@ impl Neighbours {
     }
 
     /// Keeps the addresses from being released at the end, because another daemon on this host announces them.
-    pub(crate) fn leave_to_heir(&self) {
-        self.shared.input.lock().has_heir = true;
+    pub(crate) fn leave_to_successor(&self) {
+        self.shared.input.lock().has_successor = true;
     }
 
     /// Replaces the orders.
@@ -129,13 +129,13 @@ impl Drop for Neighbours {
 fn scan(shared: &Shared, mark: u32) {
     let mut spreader = Spreader::default();
     loop {
-        let Input { orders, attachments: before, is_stopping, .. } = shared.input.lock().clone();
+        let Input { orders, announce_links: before, is_stopping, .. } = shared.input.lock().clone();
         if is_stopping {
             return;
         }
-        let attachments = links::attachments(&orders.addresses.keys().copied().collect::<Vec<_>>(), mark);
-        if attachments != before {
-            shared.change(|input| input.attachments = attachments);
+        let announce_links = links::announce_links(&orders.addresses.keys().copied().collect::<Vec<_>>(), mark);
+        if announce_links != before {
+            shared.change(|input| input.announce_links = announce_links);
         }
         let surplus: Vec<IpAddr> = orders.addresses.iter().filter(|(_, it)| it.is_surplus).map(|(at, _)| *at).collect();
         if let Some(address) = spreader.choose(&surplus, Instant::now()) {
@@ -151,7 +151,7 @@ struct Elections {
     sockets: BTreeMap<(u32, bool), NeighbourSocket>,
     /// The outcomes, apart from the roles in them.
     fixed: Outcomes,
-    /// A predecessor's tenures, until the first scan. Its outcomes stay active until then.
+    /// A predecessor's terms, until the first scan. Its outcomes stay active until then.
     inherited: Option<Tenures>,
 }
 
@@ -166,7 +166,7 @@ impl Elections {
                     Input { hand_over: input.hand_over.take(), ..input.clone() }
                 };
                 if input.is_stopping {
-                    if !input.has_heir {
+                    if !input.has_successor {
                         self.announcer.set_candidacies(&BTreeMap::new(), 0, Instant::now());
                     }
                     return self.transmit();
@@ -193,7 +193,7 @@ impl Elections {
         let (mut candidacies, mut listening) = (BTreeMap::new(), BTreeMap::<_, Vec<IpAddr>>::new());
         self.fixed.clear();
         for (address, order) in &input.orders.addresses {
-            let outcome = match input.attachments.get(address) {
+            let outcome = match input.announce_links.get(address) {
                 None => continue,
                 Some(Attachment::Own) => Outcome::Own,
                 Some(Attachment::Nowhere(why)) => Outcome::Unfit(why.clone()),
@@ -218,9 +218,10 @@ impl Elections {
         }
         let now = Instant::now();
         self.announcer.set_candidacies(&candidacies, input.orders.reach, now);
-        for (address, (since, rivals)) in self.inherited.take_if(|_| !input.attachments.is_empty()).unwrap_or_default()
+        for (address, (since, conflicts)) in
+            self.inherited.take_if(|_| !input.announce_links.is_empty()).unwrap_or_default()
         {
-            self.announcer.resume(address, since, rivals, now);
+            self.announcer.resume(address, since, conflicts, now);
         }
         input.hand_over.into_iter().for_each(|address| self.announcer.release(address, now));
         // Send the release frames now, because their sockets may be closed next.

@@ -19,8 +19,8 @@ const VERSION: u16 = 1;
 #[derive(Debug)]
 pub(crate) struct EdgeState {
     /// The director's copy of the active definitions. It is saved for releases up to 0.3.0.
-    pub(crate) book: Mutex<Book>,
-    /// Whether the book has changed since it was saved.
+    pub(crate) legacy_store: Mutex<Book>,
+    /// Whether the legacy store has changed since it was saved.
     pub(crate) is_unsaved: AtomicBool,
     /// The director's last report.
     pub(crate) report: ArcSwap<EdgeReport>,
@@ -46,11 +46,11 @@ impl EdgeState {
             tracing::error!(cause = %error, "the saved edge addresses cannot be read; members will resend them");
             Vec::new()
         });
-        let book = Book::load(saved);
-        definitions.import(edge_imports(&book, host));
+        let legacy_store = Book::load(saved);
+        definitions.import(edge_imports(&legacy_store, host));
 
         Ok(Self {
-            book: Mutex::new(book),
+            legacy_store: Mutex::new(legacy_store),
             is_unsaved: AtomicBool::new(false),
             report: ArcSwap::default(),
             takeovers: AtomicU64::new(0),
@@ -58,11 +58,11 @@ impl EdgeState {
         })
     }
 
-    /// Saves the book. It waits for the disk.
+    /// Saves the legacy store. It waits for the disk.
     pub(crate) fn save(&self) {
         let mut file = self.file.lock();
-        let book = self.book.lock().clone();
-        if let Err(error) = store(file.as_mut(), &book) {
+        let legacy_store = self.legacy_store.lock().clone();
+        if let Err(error) = store(file.as_mut(), &legacy_store) {
             tracing::warn!(cause = %error, "the edge addresses are active but not saved yet");
             self.is_unsaved.store(true, Relaxed);
         }
@@ -76,7 +76,7 @@ impl EdgeState {
     }
 }
 
-fn store(file: Option<&mut Slots>, book: &Book) -> Result<(), StateError> {
-    let payload = serde_json::to_vec(&book.saved()).expect("definitions have only string keys");
+fn store(file: Option<&mut Slots>, legacy_store: &Book) -> Result<(), StateError> {
+    let payload = serde_json::to_vec(&legacy_store.saved()).expect("definitions have only string keys");
     file.map_or(Ok(()), |file| file.store(&payload))
 }

@@ -11,7 +11,7 @@ use overlay_dataplane::Tuple;
 use overlay_wire::packet::protocol::has_ports;
 
 /// Each verdict has its own lines, so that a port scan does not displace the flows. Together they take about 1.5 MiB.
-const SHELVES: [(FlowVerdict, usize); 3] =
+const CAPACITIES: [(FlowVerdict, usize); 3] =
     [(FlowVerdict::Allowed, 4096), (FlowVerdict::Denied, 1024), (FlowVerdict::Dropped, 512)];
 /// The longest rule or name that is kept, in characters.
 const MAX_TEXT: usize = 512;
@@ -65,8 +65,8 @@ struct Shelf {
 
 #[derive(Debug)]
 pub(super) struct Log {
-    /// In the order of [`SHELVES`].
-    shelves: [Shelf; 3],
+    /// In the order of [`CAPACITIES`].
+    partitions: [Shelf; 3],
     /// Names and rules, each stored once.
     texts: HashSet<Arc<str>>,
     /// The number of texts at which unused ones are removed.
@@ -81,7 +81,7 @@ pub(super) struct Log {
 impl Log {
     pub(super) fn new(now_ms: u64) -> Self {
         Self {
-            shelves: Default::default(),
+            partitions: Default::default(),
             texts: HashSet::new(),
             sweep_at: 0,
             last: now_ms * 1000,
@@ -106,25 +106,26 @@ impl Log {
             last_ms: now_ms,
         });
         self.last = (self.last + 1).max(now_ms * 1000);
-        let Some((shelf, (_, capacity))) = self.shelves.iter_mut().zip(SHELVES).find(|(_, (its, _))| *its == verdict)
+        let Some((partition, (_, capacity))) =
+            self.partitions.iter_mut().zip(CAPACITIES).find(|(_, (its, _))| *its == verdict)
         else {
             return;
         };
-        let earlier = shelf.numbers.insert(record.key(), self.last);
-        let earlier = earlier.filter(|number| shelf.lines.get(number).is_some_and(|old| old.has_ends_of(&record)));
-        if let Some(old) = earlier.and_then(|number| shelf.lines.remove(&number)) {
+        let earlier = partition.numbers.insert(record.key(), self.last);
+        let earlier = earlier.filter(|number| partition.lines.get(number).is_some_and(|old| old.has_ends_of(&record)));
+        if let Some(old) = earlier.and_then(|number| partition.lines.remove(&number)) {
             (record.first_ms, record.count) = (old.first_ms, old.count + count);
             record.names.iter_mut().zip(old.names).for_each(|(name, old)| *name = name.take().or(old));
             record.projects.iter_mut().zip(old.projects).for_each(|(own, old)| *own = own.take().or(old));
             record.service = record.service.take().or(old.service);
         }
-        shelf.lines.insert(self.last, record);
-        if shelf.lines.len() > capacity
-            && let Some((number, oldest)) = shelf.lines.pop_first()
+        partition.lines.insert(self.last, record);
+        if partition.lines.len() > capacity
+            && let Some((number, oldest)) = partition.lines.pop_first()
         {
-            shelf.forgotten = number;
-            if shelf.numbers.get(&oldest.key()) == Some(&number) {
-                shelf.numbers.remove(&oldest.key());
+            partition.forgotten = number;
+            if partition.numbers.get(&oldest.key()) == Some(&number) {
+                partition.numbers.remove(&oldest.key());
             }
         }
     }
@@ -173,13 +174,17 @@ impl Log {
 
     /// The time of the last selected line after this number that is no longer remembered.
     pub(super) fn forgotten_after(&self, after: u64, is_selected: impl Fn(FlowVerdict) -> bool) -> Option<u64> {
-        let selected = self.shelves.iter().zip(SHELVES).filter(|(_, (verdict, _))| is_selected(*verdict));
-        selected.map(|(shelf, _)| shelf.forgotten).max().filter(|number| *number > after).map(|number| number / 1000)
+        let selected = self.partitions.iter().zip(CAPACITIES).filter(|(_, (verdict, _))| is_selected(*verdict));
+        selected
+            .map(|(partition, _)| partition.forgotten)
+            .max()
+            .filter(|number| *number > after)
+            .map(|number| number / 1000)
     }
 
     /// The lines after a number, oldest first.
     pub(super) fn after(&self, after: u64) -> Vec<(u64, &Record)> {
-        let all = self.shelves.iter().flat_map(|shelf| shelf.lines.range(after.saturating_add(1)..));
+        let all = self.partitions.iter().flat_map(|partition| partition.lines.range(after.saturating_add(1)..));
         let mut lines: Vec<_> = all.map(|(number, record)| (*number, &**record)).collect();
         lines.sort_by_key(|(number, _)| *number);
         lines
@@ -215,7 +220,7 @@ mod tests {
         log.insert(seen(FlowVerdict::Allowed, (1, 80), None), 2);
         let before = log.end().after;
         (1..=u16::MAX).for_each(|port| log.insert(seen(FlowVerdict::Denied, (1, port), Some(&port.to_string())), 3));
-        assert_eq!((log.after(0).len(), log.shelves[1].numbers.len()), (1025, 1024));
+        assert_eq!((log.after(0).len(), log.partitions[1].numbers.len()), (1025, 1024));
         assert!(log.texts.len() < 2200, "{}", log.texts.len());
         assert!(log.forgotten_after(before, |_| true).is_some());
         assert_eq!(log.forgotten_after(before, |verdict| verdict == FlowVerdict::Allowed), None);

@@ -3,10 +3,10 @@
 //! Workers only fill their tables of flow events. Names and the text of rules are added here, on a blocking thread.
 
 mod describe;
-mod kept;
 mod log;
 mod naming;
 mod recorder;
+mod saved_recording;
 
 use std::sync::Arc;
 

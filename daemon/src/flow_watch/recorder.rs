@@ -29,7 +29,7 @@ use tokio::task::spawn_blocking;
 
 use super::FlowWatch;
 use super::describe::{Describer, Instances, to_port};
-use super::kept::KeptRecording;
+use super::saved_recording::KeptRecording;
 use crate::discovery::names::NotedLookup;
 use crate::discovery::services::ServiceState;
 use crate::health::problem_table::{ProblemTable, Reporter};
@@ -88,11 +88,11 @@ enum Purpose {
     Findings,
 }
 
-const PURPOSES: [Purpose; 2] = [Purpose::AllFlows, Purpose::Findings];
+const KINDS: [Purpose; 2] = [Purpose::AllFlows, Purpose::Findings];
 
 impl State {
-    fn kept(&mut self, purpose: Purpose) -> &mut KeptRecording {
-        if purpose == Purpose::AllFlows { &mut self.recording } else { &mut self.findings }
+    fn kept(&mut self, kind: Purpose) -> &mut KeptRecording {
+        if kind == Purpose::AllFlows { &mut self.recording } else { &mut self.findings }
     }
 }
 
@@ -125,13 +125,13 @@ impl Recorder {
     /// Returns for each purpose whether its recording still runs.
     fn step(&self, was_running: [bool; 2], is_stopping: bool) -> [bool; 2] {
         let mut state = self.lock();
-        let is_running = PURPOSES.map(|purpose| state.kept(purpose).is_running());
+        let is_running = KINDS.map(|kind| state.kept(kind).is_running());
         self.flow_watch.packet_path.is_recording.store(is_running.contains(&true), Relaxed);
-        for (purpose, (is_running, was_running)) in PURPOSES.into_iter().zip(is_running.into_iter().zip(was_running)) {
+        for (kind, (is_running, was_running)) in KINDS.into_iter().zip(is_running.into_iter().zip(was_running)) {
             if is_running || was_running {
-                self.scan(&mut state, purpose);
+                self.scan(&mut state, kind);
             }
-            state.kept(purpose).save(&self.directory, is_stopping || !is_running);
+            state.kept(kind).save(&self.directory, is_stopping || !is_running);
         }
 
         if !is_running.contains(&true) {
@@ -144,11 +144,11 @@ impl Recorder {
     /// Records the workers' flow events and the queries of containers. `lost` flows did not fit a queue on their way here. It blocks.
     pub(crate) fn handle_flow_events(&self, batches: &[FlowEventBatch], lost: u64, lookups: &[NotedLookup]) {
         let mut state = self.lock();
-        for purpose in PURPOSES {
-            if !state.kept(purpose).is_running() {
+        for kind in KINDS {
+            if !state.kept(kind).is_running() {
                 continue;
             }
-            self.with_describer(&mut state, purpose, |recording, describer| {
+            self.with_describer(&mut state, kind, |recording, describer| {
                 recording.coverage_mut().missed += lost;
                 for batch in batches {
                     recording.handle_sightings(batch, |tuple| describer.describe(tuple, FlowAge::New), Instant::now());
@@ -168,14 +168,14 @@ impl Recorder {
     pub(crate) fn handle(&self, action: RecordingAction, max_bytes: usize) -> Result<Option<Recorded>, String> {
         let (mut state, now) = (self.lock(), unix_now());
         let is_of_shadow = matches!(action, RecordingAction::ShadowStatus | RecordingAction::ShadowRead { .. });
-        let purpose = if is_of_shadow { Purpose::Findings } else { Purpose::AllFlows };
+        let kind = if is_of_shadow { Purpose::Findings } else { Purpose::AllFlows };
         let wants_latest =
             matches!(action, RecordingAction::Status | RecordingAction::ShadowStatus | RecordingAction::Stop);
-        if wants_latest && state.kept(purpose).is_running() {
-            self.scan(&mut state, purpose);
+        if wants_latest && state.kept(kind).is_running() {
+            self.scan(&mut state, kind);
         }
 
-        let kept = state.kept(purpose);
+        let kept = state.kept(kind);
         match action {
             RecordingAction::Start(seconds) => {
                 if !kept.is_running() {
@@ -249,9 +249,9 @@ impl Recorder {
         state
     }
 
-    fn scan(&self, state: &mut State, purpose: Purpose) {
+    fn scan(&self, state: &mut State, kind: Purpose) {
         let mut fault = None;
-        self.with_describer(state, purpose, |recording, describer| {
+        self.with_describer(state, kind, |recording, describer| {
             let now = unix_now();
             let describe = |tuple: &Tuple| describer.describe(tuple, FlowAge::Established);
             recording.scan(&self.flow_watch.packet_path.conntrack, describe, Instant::now(), now);
@@ -285,7 +285,7 @@ impl Recorder {
                 record(described, &tuple, RecordedOutcome::Needed);
             }
         });
-        state.kept(purpose).scan_fault = fault;
+        state.kept(kind).scan_fault = fault;
     }
 
     /// The flows that this host's checks and proxy, and the cluster's devices, are set up to make.
@@ -331,15 +331,15 @@ impl Recorder {
             .collect()
     }
 
-    fn with_describer(&self, state: &mut State, purpose: Purpose, work: impl FnOnce(&mut Recording, &Describer<'_>)) {
+    fn with_describer(&self, state: &mut State, kind: Purpose, work: impl FnOnce(&mut Recording, &Describer<'_>)) {
         let State { recording, findings, filters, .. } = state;
-        let Some(recording) = &mut if purpose == Purpose::AllFlows { recording } else { findings }.recording else {
+        let Some(recording) = &mut if kind == Purpose::AllFlows { recording } else { findings }.recording else {
             return;
         };
         let snapshot = self.flow_watch.packet_path.shared.snapshot.load_full();
         let tables = &snapshot.tables;
         // The director compiles a new shadow policy a moment after it has arrived.
-        if purpose == Purpose::Findings
+        if kind == Purpose::Findings
             && tables.policy.shadow().map(|it| it.revision) != recording.recorded().coverage.shadow
         {
             return;
@@ -375,7 +375,7 @@ impl Recorder {
         let describer = Describer {
             tables,
             baseline,
-            shadow: shadow.as_ref().filter(|_| purpose == Purpose::Findings),
+            shadow: shadow.as_ref().filter(|_| kind == Purpose::Findings),
             resolvers: &self.flow_watch.name_state.upstreams.servers(),
             docker_containers: LazyCell::new(&docker_containers),
             naming: self.flow_watch.naming(),

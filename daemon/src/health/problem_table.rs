@@ -1,4 +1,4 @@
-//! The board on which tasks record their current problems for `status` and `doctor`.
+//! The table in which tasks record their current problems for `status` and `doctor`.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -32,7 +32,7 @@ pub(crate) enum Reporter {
     /// Saving the issuer's state.
     Issuer,
     /// Saving the membership.
-    Keeper,
+    MembershipSaver,
     /// Saving the boot epoch.
     Epoch,
     /// The services of this host.

@@ -15,7 +15,7 @@ use axum::extract::{FromRequestParts, Request};
 use axum::http::StatusCode;
 use axum::http::request::Parts;
 
-use super::guest::{self, By};
+use super::container_access::{self, By};
 use super::refusal::Refusal;
 use crate::control_socket::access::{Access, Right};
 use overlay_forwarder::netlink::{TcpSocket, tcp_socket};
@@ -175,9 +175,11 @@ pub(super) fn may_ask(request: &Request) -> Result<(), Refusal> {
         Some(Client::User(user)) if user.is_by_file && matches!(user.right(), Right::Proxy | Right::Mesh) => {
             Err(Refusal::new(StatusCode::FORBIDDEN, "the proxy's user may only watch its tables and report"))
         }
-        Some(Client::User(_)) if guest::is_read(request.method()) => Ok(()),
+        Some(Client::User(_)) if container_access::is_read(request.method()) => Ok(()),
         Some(Client::User(_)) => may_change(request),
-        Some(Client::Container { .. }) if guest::is_read(request.method()) => guest::may_read(request.uri().path()),
+        Some(Client::Container { .. }) if container_access::is_read(request.method()) => {
+            container_access::may_read(request.uri().path())
+        }
         Some(Client::Container { .. }) => may_change(request),
         None => Err(Refusal::new(StatusCode::FORBIDDEN, "only this host and its containers are answered")),
     }
@@ -192,7 +194,9 @@ pub(super) fn may_change(request: &Request) -> Result<(), Refusal> {
             Scope::Registration => may_change_over_loopback(request.uri().path()),
             Scope::All => Ok(()),
         },
-        Some(Client::Container { may_register, .. }) => guest::may_write(request.uri().path(), *may_register),
+        Some(Client::Container { may_register, .. }) => {
+            container_access::may_write(request.uri().path(), *may_register)
+        }
         _ => Err(Refusal::new(StatusCode::FORBIDDEN, message)),
     }
 }

@@ -16,11 +16,11 @@ use overlay_wire::service::Health;
 use serde_json::Value;
 
 use super::HttpState;
-use super::asked::Pairs;
 use super::consul::text;
-use super::guest::By;
+use super::consul_query::Pairs;
+use super::container_access::By;
 use super::refusal::{Refusal, json as answer};
-use super::rendered::Key;
+use super::response_cache::Key;
 use crate::changes::director_handle::Change;
 use crate::discovery::services::UnnamedChecks;
 
@@ -80,7 +80,7 @@ async fn list(
     let kind = if wants_json(headers) { "application/json" } else { "application/xml" };
     let path = format!("{kind} {}", uri.path());
     let key = Key { path, filter: Filter::default(), index: watched.index(&Part::All) };
-    let body = http.rendered.get(key, || match kind {
+    let body = http.response_cache.get(key, || match kind {
         "application/json" => text(&(forms.json)(&found)),
         _ => (forms.xml)(&found).into_bytes(),
     });

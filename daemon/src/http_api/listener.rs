@@ -61,16 +61,16 @@ impl HttpListener {
                     return Ok((Stream::Unix(stream), Client::User(User::by_file(right)), slot));
                 }
             },
-            Self::Overlay(listener, parts, guests) => loop {
+            Self::Overlay(listener, parts, containers) => loop {
                 let (stream, peer) = listener.accept().await?;
                 let address = peer.ip().to_canonical();
                 // The host's users may connect here too, but only to read: redirection hides their socket from the owner lookup.
                 if parts.host_info.addresses.contains(&address) {
                     return Ok((Stream::Tcp(stream), Client::User(User::with(Right::Read)), None));
                 }
-                // The source address was checked when the packet left the container. Strangers and containers over quota are disconnected.
-                let is_guest = parts.packet_path.shared.snapshot.load().tables.is_own_container(address);
-                if let Some(slot) = is_guest.then(|| guests.take(ClientId::Container(address))).flatten() {
+                // The source address was checked when the packet left the container. Unknown clients and containers over quota are disconnected.
+                let is_container = parts.packet_path.shared.snapshot.load().tables.is_own_container(address);
+                if let Some(slot) = is_container.then(|| containers.take(ClientId::Container(address))).flatten() {
                     let may_register = parts.settings.config.load().services.containers == ContainerAccess::Register;
                     return Ok((Stream::Tcp(stream), Client::Container { address, may_register }, Some(slot)));
                 }
@@ -115,22 +115,24 @@ mod tests {
     #[test]
     fn container_has_so_many_connections_and_takes_none_from_others() {
         let [one, other] = [4, 5].map(|last| ClientId::Container([10, 42, 1, last].into()));
-        let guests = per_client(16);
-        let mut held: Vec<ClientSlot> = (0..100).filter_map(|_| guests.take(one)).collect();
+        let containers = per_client(16);
+        let mut held: Vec<ClientSlot> = (0..100).filter_map(|_| containers.take(one)).collect();
         assert_eq!(held.len(), 16);
-        assert!(guests.take(one).is_none() && guests.take(other).is_some());
+        assert!(containers.take(one).is_none() && containers.take(other).is_some());
         held.pop();
-        assert!(guests.take(one).is_some());
+        assert!(containers.take(one).is_some());
         drop(held);
-        assert!(guests.is_unused());
+        assert!(containers.is_unused());
     }
 
     #[test]
     fn few_containers_leave_most_places_to_the_others() {
         let limits = Limits { connections: 4352, ..Limits::few() };
-        let guests = per_client(limits.of_one());
+        let containers = per_client(limits.of_one());
         let all_of = |last: u8| {
-            (0..limits.connections).filter_map(|_| guests.take(ClientId::Container([10, 42, 1, last].into()))).collect()
+            (0..limits.connections)
+                .filter_map(|_| containers.take(ClientId::Container([10, 42, 1, last].into())))
+                .collect()
         };
         let held: Vec<Vec<ClientSlot>> = (1..=3).map(all_of).collect();
         let count: usize = held.iter().map(Vec::len).sum();

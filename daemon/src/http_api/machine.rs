@@ -15,7 +15,7 @@ use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 use tokio::runtime::Handle;
 
 use super::HttpState;
-use super::guest::By;
+use super::container_access::By;
 use super::refusal::Refusal;
 use crate::changes::director_handle::Change;
 use crate::discovery::services::UnnamedChecks;

@@ -3,14 +3,14 @@
 //! The server has its own thread. Thousands of blocking queries, and the burst of responses when a change arrives,
 //! therefore cost at most one processor and delay neither gossip nor the packet path. It listens on loopback and on a
 //! socket file, and anyone who can connect may read. Write access is decided as on the control socket (`caller.rs`),
-//! and writes take the same path as those from the command line. This host's containers are admitted too (`guest.rs`),
+//! and writes take the same path as those from the command line. This host's containers are admitted too (`container_access.rs`),
 //! as far as the configuration allows.
 
-mod asked;
 mod caller;
 mod consul;
+mod consul_query;
+mod container_access;
 mod eureka;
-mod guest;
 mod listener;
 mod machine;
 mod memory;
@@ -19,15 +19,15 @@ mod overview;
 mod page;
 mod policies;
 mod refusal;
-mod rendered;
+mod response_cache;
 mod scrape;
 mod server;
 mod sites;
 #[cfg(test)]
 mod tests;
-mod timely;
 mod unsupported;
 mod waiters;
+mod write_timeout;
 
 use std::net::{SocketAddr, TcpListener};
 use std::os::unix::net::UnixListener;
@@ -54,7 +54,7 @@ use crate::discovery::names::is_warmed_up;
 use crate::discovery::services::ServiceState;
 use crate::health::metrics::HttpMetrics;
 use crate::process::descriptors::{Descriptors, Lifetime};
-use crate::process::halt::{Halt, halted};
+use crate::process::shutdown::{Halt, wait_for_shutdown};
 use crate::requests::{Api, MetricsPage, ServiceRequests};
 use crate::state::gossip_view::GossipView;
 use crate::state::host_info::StaticHostInfo;
@@ -63,7 +63,7 @@ use crate::state::settings::Settings;
 use listener::{HttpListener, per_client};
 use memory::Memory;
 use refusal::Refusal;
-use rendered::Rendered;
+use response_cache::Rendered;
 use server::Limits;
 use waiters::Waiters;
 
@@ -98,7 +98,7 @@ struct HttpState {
     parts: Arc<HttpParts>,
     waiters: Waiters,
     wait_slots: Arc<Semaphore>,
-    rendered: Rendered,
+    response_cache: Rendered,
     warmed_up: watch::Sender<bool>,
     /// A halt ends blocking queries and event streams early.
     shutdown: watch::Receiver<Halt>,
@@ -124,7 +124,7 @@ impl HttpState {
             parts,
             waiters: Waiters::default(),
             wait_slots: Arc::new(Semaphore::new(wait_slots)),
-            rendered: Rendered::default(),
+            response_cache: Rendered::default(),
             warmed_up: watch::Sender::new(false),
         }
     }
@@ -157,15 +157,15 @@ impl HttpState {
         let now = view.load();
         let Some(known) = known.filter(|known| now.index(part) == *known) else { return Ok(now) };
         let _slot = self.wait_slot()?;
-        self.unless_halted(self.waiters.wait(view, part, known, wait)).await;
+        self.unless_shut_down(self.waiters.wait(view, part, known, wait)).await;
         Ok(view.load())
     }
 
     /// Waits for something, but not beyond a halt.
-    async fn unless_halted<T>(&self, waited: impl Future<Output = T>) -> Option<T> {
+    async fn unless_shut_down<T>(&self, waited: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             outcome = waited => Some(outcome),
-            _ = halted(&self.shutdown) => None,
+            _ = wait_for_shutdown(&self.shutdown) => None,
         }
     }
 }
@@ -246,7 +246,7 @@ impl Sockets {
     }
 
     fn listeners(self, parts: &Arc<HttpParts>) -> std::io::Result<Vec<HttpListener>> {
-        let guests = per_client(Limits::few().of_one());
+        let containers = per_client(Limits::few().of_one());
         let users = per_client(Limits::default().of_user());
         let is_open = parts.settings.config.load().services.changes_over_loopback;
         let scope = if is_open { caller::Scope::All } else { caller::Scope::Registration };
@@ -259,7 +259,7 @@ impl Sockets {
         }
         for listener in self.overlay {
             let listener = tokio::net::TcpListener::from_std(listener)?;
-            all.push(HttpListener::Overlay(listener, Arc::clone(parts), guests.clone()));
+            all.push(HttpListener::Overlay(listener, Arc::clone(parts), containers.clone()));
         }
         Ok(all)
     }

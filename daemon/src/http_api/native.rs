@@ -21,8 +21,8 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 use tokio::sync::broadcast::error::RecvError;
 
-use super::asked::Pairs;
-use super::guest::By;
+use super::consul_query::Pairs;
+use super::container_access::By;
 use super::refusal::{Native, Refusal, json as answer};
 use super::{HttpState, WaitSlot};
 use crate::control_socket::{Backend as _, Caller};
@@ -257,7 +257,7 @@ async fn events(State(http): State<Arc<HttpState>>) -> Answer {
     let next = async |mut stream: Stream| {
         let text = match stream.ready.pop_front() {
             Some(text) => text,
-            None => match stream.http.unless_halted(tokio::time::timeout(SIGN_EVERY, stream.events.recv())).await? {
+            None => match stream.http.unless_shut_down(tokio::time::timeout(SIGN_EVERY, stream.events.recv())).await? {
                 Ok(Ok(event)) => event_bytes(&event),
                 Ok(Err(RecvError::Lagged(count))) => format!("event: lost\ndata: {{\"count\":{count}}}\n\n").into(),
                 Ok(Err(RecvError::Closed)) => return None,

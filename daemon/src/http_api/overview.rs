@@ -18,7 +18,7 @@ use overlay_wire::kubernetes::pod_of;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::asked::Pairs;
+use super::consul_query::Pairs;
 use super::native::{Answer, read, unexpected, value};
 use super::refusal::{Refusal, json as answer};
 use super::{HttpState, caller};

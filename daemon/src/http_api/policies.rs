@@ -11,7 +11,7 @@ use overlay_control::api::{PolicyRequest, Request, Response as ControlResponse};
 use serde_json::json;
 
 use super::HttpState;
-use super::asked::Pairs;
+use super::consul_query::Pairs;
 use super::native::{Answer, read, unexpected, value};
 use super::refusal::{Refusal, json as answer};
 

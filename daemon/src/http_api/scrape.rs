@@ -15,10 +15,10 @@ use overlay_services::prometheus::{TargetFilter, targets};
 use serde_json::json;
 
 use super::HttpState;
-use super::asked::Pairs;
 use super::consul::text;
+use super::consul_query::Pairs;
 use super::refusal::{Native, json as answer};
-use super::rendered::Key;
+use super::response_cache::Key;
 use crate::health::metrics::{CONTENT_TYPE, Source as _};
 
 /// The content type of the Prometheus text format.
@@ -39,7 +39,7 @@ async fn discover(State(http): State<Arc<HttpState>>, uri: Uri, pairs: Pairs) ->
         TargetFilter { services: pairs.all("service"), tags: pairs.all("tag"), passing: pairs.is_set("passing") };
     let watched = http.parts.service_state.catalogue.load();
     let key = Key { path: uri.to_string(), filter: Filter::default(), index: watched.index(&Part::All) };
-    let body = http.rendered.get(key, || text(&targets(&watched.catalogue, &selection)));
+    let body = http.response_cache.get(key, || text(&targets(&watched.catalogue, &selection)));
     ([(header::CONTENT_TYPE, "application/json")], body).into_response()
 }
 

@@ -26,11 +26,11 @@ use super::caller::{Client, container, is_by_file, may_ask};
 use super::listener::{self, ClientSlot, HttpListener, Stream};
 use super::memory::{Memory, SMALL_BYTES, Share};
 use super::refusal::Refusal;
-use super::timely::Timely;
-use super::{MAX_WAITING, guest};
+use super::write_timeout::Timely;
+use super::{MAX_WAITING, container_access};
 use crate::health::metrics::HttpMetrics;
 use crate::net::host_header::{RequestedHost, requested_host};
-use crate::process::halt::{Halt, halted};
+use crate::process::shutdown::{Halt, wait_for_shutdown};
 
 const MAX_BODY_BYTES: usize = 512 * 1024;
 const MAX_HEAD_BYTES: usize = 16 * 1024;
@@ -122,7 +122,7 @@ impl Server {
             let (metrics, shutdown) = (Arc::clone(&metrics), watched.clone());
             async move {
                 let mut response: Response = next.run(request).await;
-                if *shutdown.borrow() != Halt::Not {
+                if *shutdown.borrow() != Halt::NotRequested {
                     response.headers_mut().insert(header::CONNECTION, header::HeaderValue::from_static("close"));
                 }
                 metrics.count(response.status());
@@ -132,8 +132,8 @@ impl Server {
         loop {
             let accepted = tokio::select! {
                 biased;
-                how = halted(&shutdown) => {
-                    if how == Halt::Gently {
+                how = wait_for_shutdown(&shutdown) => {
+                    if how == Halt::Graceful {
                         let all = permits.acquire_many(self.limits.connections as u32);
                         let _ = tokio::time::timeout(FINISHED_WITHIN, all).await;
                     }
@@ -192,7 +192,7 @@ async fn connection<S: AsyncRead + AsyncWrite + Unpin>(
         .serve_connection(TokioIo::new(Timely::new(stream, limits.answer)), service);
     let mut served = std::pin::pin!(served);
     let is_over = async {
-        halted(shutdown).await;
+        wait_for_shutdown(shutdown).await;
         tokio::time::sleep(LAST_REQUEST_WITHIN).await;
     };
     let outcome = tokio::select! {
@@ -240,7 +240,7 @@ fn check(local: IpAddr, request: &Request) -> Result<(), Refusal> {
             return Err(Refusal::new(StatusCode::BAD_REQUEST, "a request must name exactly one host"));
         }
     }
-    if !guest::is_read(request.method()) && is_of_a_page(request.headers()) {
+    if !container_access::is_read(request.method()) && is_of_a_page(request.headers()) {
         return Err(Refusal::new(StatusCode::FORBIDDEN, "cross-origin requests may not make changes"));
     }
     may_ask(request)
@@ -274,7 +274,7 @@ async fn with_body(
     client: Option<IpAddr>,
 ) -> Result<(Request, Option<Share>), Refusal> {
     let (parts, mut body) = request.into_parts();
-    let needs_body = !guest::is_read(&parts.method);
+    let needs_body = !container_access::is_read(&parts.method);
     let too_large = || {
         let message = format!("a body has at most {MAX_BODY_BYTES} bytes");
         Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, message)

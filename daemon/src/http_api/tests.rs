@@ -19,7 +19,7 @@ use super::memory::Memory;
 use super::server::{Limits, Server, guarded};
 use super::*;
 use crate::control_socket::access::Right;
-use crate::process::halt::Halt;
+use crate::process::shutdown::Halt;
 
 /// Memory for large bodies and answers: two at once are too many.
 const MEMORY: usize = 1024 * 1024;
@@ -50,7 +50,7 @@ fn with_server<T>(limits: Limits, work: impl AsyncFnOnce(SocketAddr, Arc<HttpMet
             .route("/never", get(never));
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("bound");
-        let (stop, stopped) = watch::channel(Halt::Not);
+        let (stop, stopped) = watch::channel(Halt::NotRequested);
         let server = Server {
             http_listener: HttpListener::Loopback(listener, per_client(usize::MAX), Scope::Registration),
             limits,
@@ -58,7 +58,7 @@ fn with_server<T>(limits: Limits, work: impl AsyncFnOnce(SocketAddr, Arc<HttpMet
         };
         let running = tokio::spawn(server.run(guarded(router, address.ip(), Memory::new(MEMORY)), stopped));
         let outcome = work(address, metrics).await;
-        let _ = stop.send(Halt::AtOnce);
+        let _ = stop.send(Halt::Immediate);
         running.await.expect("the server ends when it is told").expect("it served");
         outcome
     })

@@ -17,7 +17,7 @@ use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::discovery::names::Lookups;
 use crate::flow_watch::{FlowWatch, Recorder};
 use crate::health::events::EventLog;
-use crate::process::clock::beat;
+use crate::process::clock::aligned_tick;
 use crate::state::packet_path::PacketPath;
 
 /// The longest time between two steps.
@@ -82,7 +82,7 @@ impl HistoryKeeper {
                 () = self.packet_path.shared.sightings.arrival() => true,
                 // The pause keeps a flood of refused queries from taking a thread.
                 () = async { self.lookups.arrival.notified().await; sleep(FLOW_EVENT_DELAY).await } => true,
-                () = beat(TICK) => false,
+                () = aligned_tick(TICK) => false,
             };
         }
     }
@@ -104,8 +104,8 @@ impl HistoryKeeper {
 
     /// Returns whether pods are still awaited.
     async fn step(&self, scan: Scan) -> bool {
-        let keeper = self.clone();
-        spawn_blocking(move || keeper.step_blocking(scan)).await.unwrap_or(false)
+        let task = self.clone();
+        spawn_blocking(move || task.step_blocking(scan)).await.unwrap_or(false)
     }
 
     fn step_blocking(&self, scan: Scan) -> bool {

@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 
 use crate::discovery::names::OwnLookups;
 use crate::health::events::EventLog;
-use crate::process::clock::beat;
+use crate::process::clock::aligned_tick;
 use crate::state::packet_path::PacketPath;
 use crate::storage::flows::BootTime;
 use crate::storage::{StateDir, StateError};
@@ -110,7 +110,7 @@ impl LearnedTask {
                     Some(())
                 });
             }
-            beat(TICK).await;
+            aligned_tick(TICK).await;
         }
     }
 
@@ -119,7 +119,7 @@ impl LearnedTask {
             let path = Arc::clone(&self.packet_path);
             let _ =
                 tokio::task::spawn_blocking(move || path.shared.learned.sweep(&path.conntrack, Instant::now())).await;
-            beat(SWEEP_EVERY).await;
+            aligned_tick(SWEEP_EVERY).await;
         }
     }
 
@@ -130,7 +130,7 @@ impl LearnedTask {
         loop {
             tokio::select! {
                 _ = stop.changed() => return,
-                () = async { if pause > TICK { tokio::time::sleep(pause).await } else { beat(TICK).await } } => {}
+                () = async { if pause > TICK { tokio::time::sleep(pause).await } else { aligned_tick(TICK).await } } => {}
             }
             let (stats, start) = (table.figures(), Instant::now());
             if !self.packet_path.needs_learned_names() {

@@ -10,13 +10,13 @@ use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 use overlay_wire::policy::{Action, Protocol, Rule, Selector};
 
 /// How long a pod's labels may be missing before it is a problem. The agent needs a moment after a restart.
-const PATIENCE: Duration = Duration::from_secs(5);
+const LABEL_GRACE: Duration = Duration::from_secs(5);
 /// The most pods that one problem names.
 const MAX_NAMED: usize = 4;
 
 /// Reports the pods of this node whose labels are missing or too large.
 pub(crate) fn pod_problems(pod_stats: &Census, now: Instant) -> Vec<Problem> {
-    let late = pod_stats.awaited.iter().filter(|(_, since)| now.saturating_duration_since(**since) >= PATIENCE);
+    let late = pod_stats.awaited.iter().filter(|(_, since)| now.saturating_duration_since(**since) >= LABEL_GRACE);
     let missing = listed(late.map(|(name, _)| name)).map(|pods| Problem {
         code: ProblemCode::KubernetesLabels.into(),
         what: format!("pods are cut off, because their network policies are not known: {pods}"),
@@ -81,7 +81,7 @@ mod tests {
             Census { awaited: (0..6).map(|pod| (format!("a/{pod}"), start)).collect(), ..Census::default() };
         assert_eq!(pod_problems(&pod_stats, start), []);
         pod_stats.too_large.push("a/big".to_owned());
-        let [missing, too_large] = &pod_problems(&pod_stats, start + PATIENCE)[..] else { panic!("two problems") };
+        let [missing, too_large] = &pod_problems(&pod_stats, start + LABEL_GRACE)[..] else { panic!("two problems") };
         assert!(missing.what.ends_with(": a/0, a/1, a/2, a/3 and 2 more") && too_large.what.ends_with(": a/big"));
     }
 

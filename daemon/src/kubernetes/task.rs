@@ -44,7 +44,7 @@ impl KubernetesTask {
     pub(crate) async fn run(self, mut stop: watch::Receiver<bool>) {
         let (mut saved, mut next_save) = (None, Instant::now());
         let (mut finder, mut observer) = (RuleFinder::default(), Observer::default());
-        let mut tick = crate::process::clock::beats(MIN_PAUSE);
+        let mut tick = crate::process::clock::ticker(MIN_PAUSE);
         let mut is_first = true;
         let mut policies = self.state.policies.subscribe();
         let (mut has_unsaved_policies, mut next_policy_save) = (false, next_save);

@@ -24,7 +24,7 @@ use super::store::Store;
 
 const FILE: &str = "last-start.json";
 /// The most members that are asked.
-const MAX_WITNESSES: usize = 8;
+const MAX_TARGETS: usize = 8;
 /// The interval at which queries are repeated.
 const ROUND: Duration = Duration::from_millis(300);
 /// The rounds of a check, and those of a machine that has not changed when no member takes it to be up.
@@ -116,7 +116,7 @@ impl CopyCheck {
     pub(crate) async fn ask(&self, boot_epoch: u64) -> Presence {
         let mut seed = [0; 32];
         OsRng.fill_bytes(&mut seed);
-        let mut check = PresenceCheck::new(&self.identity, self.cluster, boot_epoch, &self.witnesses(), seed);
+        let mut check = PresenceCheck::new(&self.identity, self.cluster, boot_epoch, &self.targets(), seed);
         let sockets =
             [self.socket(Ipv4Addr::UNSPECIFIED.into()).await, self.socket(Ipv6Addr::UNSPECIFIED.into()).await];
         for round in 0..ROUNDS {
@@ -165,7 +165,7 @@ impl CopyCheck {
         )
     }
 
-    fn witnesses(&self) -> Vec<Witness> {
+    fn targets(&self) -> Vec<Witness> {
         let own = self.identity.public();
         let saved = self.store.saved_membership();
         let certified = saved.iter().flat_map(|saved| &saved.peers).filter_map(|peer| {
@@ -180,16 +180,16 @@ impl CopyCheck {
             .iter()
             .map(|member| Witness { identity: member.identity, endpoints: member.endpoints.clone() });
 
-        let mut witnesses: Vec<Witness> = certified
+        let mut targets: Vec<Witness> = certified
             .chain(configured)
             .filter(|member| member.identity != own && !member.endpoints.is_empty())
             .collect();
-        witnesses.sort_by_cached_key(|_| OsRng.next_u32());
-        witnesses.truncate(MAX_WITNESSES);
+        targets.sort_by_cached_key(|_| OsRng.next_u32());
+        targets.truncate(MAX_TARGETS);
         let former =
             self.last.iter().flat_map(|last| &last.endpoints).filter(|endpoint| !self.now.endpoints.contains(endpoint));
-        witnesses.push(Witness { identity: own, endpoints: former.copied().collect() });
-        witnesses
+        targets.push(Witness { identity: own, endpoints: former.copied().collect() });
+        targets
     }
 
     async fn socket(&self, any: IpAddr) -> Option<UdpSocket> {

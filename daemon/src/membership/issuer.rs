@@ -40,7 +40,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::issuer_state;
 use super::messages::{IssuerRequest, IssuerView, RightsWork, Unrenewed, Work};
-use super::refusals::{clock_doubted, followed, left_to, not_issuer, private_only, refused, retired};
+use super::refusals::{clock_suspect, followed, left_to, not_issuer, private_only, refused, retired};
 use super::store::Store;
 use super::{token_ends, token_names};
 use crate::changes::director_handle::{Change, DirectorHandle, MembershipChange};
@@ -101,7 +101,7 @@ impl IssuerTask {
         self.publish_tokens().await;
         let mut updates = self.member_state.issuer_updates.subscribe();
         updates.mark_changed();
-        let mut follow_timer = crate::process::clock::beats(FOLLOW_EVERY);
+        let mut follow_timer = crate::process::clock::ticker(FOLLOW_EVERY);
         let mut is_first = true;
         loop {
             let work = tokio::select! {
@@ -279,13 +279,13 @@ impl IssuerTask {
 
     /// Fails while the clock is suspect, since gossip then ignores new hosts: most certificates seem outside their validity, and this
     /// host's own is not fresh.
-    fn clock_is_believed(&self) -> Result<(), ApiError> {
+    fn check_clock_trusted(&self) -> Result<(), ApiError> {
         let (now, identity) = (unix_now(), *self.identity.public().as_bytes());
         let held = self.member_state.certificate();
         // A certificate signed a moment ago may not be active yet.
         let signed = self.issuer()?.issued().find(|signed| signed.certificate.identity == identity);
         let is_new = held.iter().chain(signed).any(|own| own.certificate.is_new_at(now));
-        if is_new || !self.member_state.is_clock_suspect.load(Relaxed) { Ok(()) } else { Err(clock_doubted()) }
+        if is_new || !self.member_state.is_clock_suspect.load(Relaxed) { Ok(()) } else { Err(clock_suspect()) }
     }
 
     fn names(&self) -> BTreeMap<String, HostId> {
@@ -297,7 +297,7 @@ impl IssuerTask {
     }
 
     /// Tells the issuer what it must know before it makes or redeems a token.
-    fn brief_issuer(&mut self) {
+    fn update_issuer(&mut self) {
         if let Some(issuer) = &mut self.issuer {
             issuer.set_reservations(overlay_definitions::hosts::reservations(&self.definitions.current(), unix_ms()));
             issuer.set_time_floor(self.member_state.time_floor.load(Relaxed));
@@ -319,7 +319,7 @@ impl IssuerTask {
 
     async fn join(&mut self, from: JoinOrigin, datagram: &[u8]) {
         if self.issuer.as_ref().is_some_and(|issuer| issuer.may_allocate(datagram)) {
-            self.brief_issuer();
+            self.update_issuer();
         }
         let Some(own) = self.member_state.certificate() else { return };
         let (names, endpoints) = (self.names(), self.endpoints());
@@ -418,7 +418,7 @@ impl IssuerTask {
             // The requester has not seen the newest certificate, and asks again if that one is not what it wants.
             return Ok(());
         }
-        self.clock_is_believed()?;
+        self.check_clock_trusted()?;
         let pending = self.signer()?.regrant(&held, prefix, action, unix_now()).map_err(|error| refused(&error))?;
         self.reissue(pending).await?;
         let kind = match action {
@@ -440,7 +440,7 @@ impl IssuerTask {
         if held.certificate.is_name_granted() {
             return Ok(Response::Done { changed: false, notes: Vec::new() });
         }
-        self.clock_is_believed()?;
+        self.check_clock_trusted()?;
         let pending =
             self.signer()?.renew_with(&held, Rights::NAME_GRANTED, unix_now()).map_err(|error| refused(&error))?;
         self.reissue(pending).await?;
@@ -554,9 +554,9 @@ impl IssuerTask {
     }
 
     async fn invite(&mut self, request: InviteRequest) -> Result<Response, ApiError> {
-        self.brief_issuer();
+        self.update_issuer();
         let issuer = self.signer()?;
-        self.clock_is_believed()?;
+        self.check_clock_trusted()?;
         let (mut endpoints, mut helpers) = (self.endpoints(), self.gossip_view.join_helpers());
         helpers.truncate(MAX_ISSUER_ENDPOINTS.saturating_sub(endpoints.len()).max(1));
         endpoints.truncate(MAX_ISSUER_ENDPOINTS - helpers.len());

@@ -20,7 +20,7 @@ use overlay_wire::{Encapsulation, HostId, Prefix};
 use rand_core::OsRng;
 use zeroize::Zeroizing;
 
-use super::found::{SUBNET_V4, SUBNET_V6};
+use super::create::{SUBNET_V4, SUBNET_V6};
 use super::leave::leave;
 use super::store::Store;
 
@@ -31,7 +31,7 @@ const MAX_STATE_BYTES: usize = 740_000;
 /// How many nodes a new issuer contacts first. They tell it about the others.
 const SEEDS: usize = 16;
 /// How to make the issuer create the cluster again.
-const FOUND_AGAIN: &str = "`kubectl -n overlay-system patch secret overlay-authority -p '{\"data\":null}'` creates the cluster \
+const CREATE_AGAIN: &str = "`kubectl -n overlay-system patch secret overlay-authority -p '{\"data\":null}'` creates the cluster \
                            again; nodes follow by themselves, and other members have to join again";
 
 pub(crate) fn answer(response: NodeMembershipResponse) -> Response {
@@ -58,7 +58,11 @@ pub(crate) fn to_save(number: u64, state: &[u8]) -> Result<NodeMembershipRespons
 ///
 /// # Errors
 /// When the ranges do not make a pool, or the one for outside members overlaps a network of this host.
-pub(crate) async fn found(pod_ranges: &[Prefix], outside: &[Prefix], config: &Config) -> Result<Response, ApiError> {
+pub(crate) async fn create_cluster(
+    pod_ranges: &[Prefix],
+    outside: &[Prefix],
+    config: &Config,
+) -> Result<Response, ApiError> {
     let networks = HostNetworks::now(&config.overlay.interface, config.plumbing.group).await?;
     if let Some((range, network)) = outside.iter().find_map(|range| Some((range, networks.overlap(range)?))) {
         return Err(ApiError::new(
@@ -109,7 +113,7 @@ pub(crate) fn restore(state: &SecretText) -> Result<Issuer, ApiError> {
     bytes.and_then(|bytes| Issuer::restore(&bytes)).map_err(|error| {
         let (code, next) = match error {
             StateError::Newer(_) => (Code::StateNewer, "use the image that wrote it, or a newer one".to_owned()),
-            StateError::Damaged => (Code::StateDamaged, format!("restore it from a backup; otherwise {FOUND_AGAIN}")),
+            StateError::Damaged => (Code::StateDamaged, format!("restore it from a backup; otherwise {CREATE_AGAIN}")),
         };
         ApiError::new(code, "the Secret overlay-authority cannot be used", error.to_string(), next)
     })
@@ -176,7 +180,7 @@ pub(crate) fn node_refused(name: &str, error: &IssuerError) -> ApiError {
         IssuerError::OutsidePool(subnet) => (
             format!("its podCIDR {subnet} lies outside the pod ranges that the overlay was created with"),
             format!(
-                "create the Node again with another podCIDR; or set OVERLAY_POD_RANGES and restart the issuer, then {FOUND_AGAIN}"
+                "create the Node again with another podCIDR; or set OVERLAY_POD_RANGES and restart the issuer, then {CREATE_AGAIN}"
             ),
         ),
         IssuerError::Grant(GrantRefusal::Held { prefix, member }) => (
@@ -187,7 +191,7 @@ pub(crate) fn node_refused(name: &str, error: &IssuerError) -> ApiError {
             "a member outside the cluster has its name".to_owned(),
             format!("`kubectl -n overlay-system exec deployment/overlay-issuer -- overlayctl node rm {name}`"),
         ),
-        IssuerError::Full("revoked hosts") => (error.to_string(), FOUND_AGAIN.to_owned()),
+        IssuerError::Full("revoked hosts") => (error.to_string(), CREATE_AGAIN.to_owned()),
         _ => (error.to_string(), "see the log of deployment/overlay-issuer; the node keeps trying".to_owned()),
     };
     ApiError::new(Code::JoinRefused, format!("the issuer refuses the node {name}"), why, next)
@@ -199,7 +203,7 @@ pub(crate) fn retired() -> ApiError {
         Code::Conflict,
         "the Secret overlay-authority cannot be used",
         "its key was retired by `overlayctl ca rotate --finish`, so it is from an older backup",
-        format!("restore a later backup of it; otherwise {FOUND_AGAIN}"),
+        format!("restore a later backup of it; otherwise {CREATE_AGAIN}"),
     )
 }
 

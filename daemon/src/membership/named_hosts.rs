@@ -26,7 +26,7 @@ impl NamedHosts {
         let mut named = self.sites.plan.load().named_hosts.clone();
         let mut insert = |host: &str, place: String| named.entry(host.to_owned()).or_default().insert(place);
 
-        for (name, definition) in self.edge.book.lock().active() {
+        for (name, definition) in self.edge.legacy_store.lock().active() {
             for host in definition.hosts() {
                 insert(host, format!("the {} address of {name}", definition.purpose()));
             }

@@ -89,7 +89,7 @@ pub(super) fn private_only(endpoints: &[SocketAddr]) -> Option<String> {
     })
 }
 
-pub(super) fn clock_doubted() -> ApiError {
+pub(super) fn clock_suspect() -> ApiError {
     ApiError::new(
         Code::NotReady,
         "the issuer does not trust its clock",

@@ -30,7 +30,7 @@ pub(crate) struct MembershipState {
     pub(crate) trusted: ArcSwap<Vec<IdentityPublic>>,
     /// Every host known to be revoked.
     pub(crate) revoked: ArcSwap<BTreeSet<HostId>>,
-    /// Rival keys, and the recovery key.
+    /// Conflicting keys, and the recovery key.
     pub(crate) authority: ArcSwap<AuthorityView>,
     /// Whether this host's clock must be wrong.
     pub(crate) is_clock_suspect: AtomicBool,

@@ -1,4 +1,4 @@
-//! The wall clock, and the beat that periodic tasks share.
+//! The wall clock, and the tick that periodic tasks share.
 
 use std::sync::OnceLock;
 use std::time::{Duration, SystemTime};
@@ -19,26 +19,26 @@ pub fn unix_now() -> u64 {
     unix_ms() / 1000
 }
 
-/// Sleeps until the next multiple of a period, which is at most that long. All tasks on this beat cost an idle daemon one wake-up.
-pub(crate) async fn beat(period: Duration) {
-    tokio::time::sleep_until(next_beat(period, Instant::now())).await;
+/// Sleeps until the next multiple of a period, which is at most that long. All tasks on this tick cost an idle daemon one wake-up.
+pub(crate) async fn aligned_tick(period: Duration) {
+    tokio::time::sleep_until(next_tick(period, Instant::now())).await;
 }
 
 /// The same as an interval, for a loop that also waits for other things.
-pub(crate) fn beats(period: Duration) -> Interval {
-    let mut interval = tokio::time::interval_at(next_beat(period, Instant::now()), period);
+pub(crate) fn ticker(period: Duration) -> Interval {
+    let mut interval = tokio::time::interval_at(next_tick(period, Instant::now()), period);
     interval.set_missed_tick_behavior(MissedTickBehavior::Skip);
     interval
 }
 
-/// The time at which a task of this period that has just run should run again, so that it comes to share the beat.
+/// The time at which a task of this period that has just run should run again, so that it comes to share the tick.
 ///
-/// A task that is off the beat catches up in steps, because a short period would take answers under way for lost.
-pub(crate) fn towards_beat(period: Duration, now: std::time::Instant) -> std::time::Instant {
-    next_beat(period, now.into()).into_std().max(now + period * 3 / 4)
+/// A task that is off the tick catches up in steps, because a short period would take answers under way for lost.
+pub(crate) fn towards_tick(period: Duration, now: std::time::Instant) -> std::time::Instant {
+    next_tick(period, now.into()).into_std().max(now + period * 3 / 4)
 }
 
-fn next_beat(period: Duration, now: Instant) -> Instant {
+fn next_tick(period: Duration, now: Instant) -> Instant {
     static FIRST: OnceLock<Instant> = OnceLock::new();
     let into_period = now.saturating_duration_since(*FIRST.get_or_init(|| now)).as_nanos() % period.as_nanos();
     now + period - Duration::from_nanos(into_period as u64)
@@ -51,26 +51,26 @@ mod tests {
     #[test]
     fn tasks_that_begin_apart_wake_together() {
         let second = Duration::from_secs(1);
-        let first = next_beat(2 * second, Instant::now() + second);
+        let first = next_tick(2 * second, Instant::now() + second);
         for later in [0, 1, 999] {
-            assert_eq!(next_beat(second, first + Duration::from_millis(later)), first + second);
+            assert_eq!(next_tick(second, first + Duration::from_millis(later)), first + second);
         }
-        assert_eq!(next_beat(2 * second, first + second), first + 2 * second);
+        assert_eq!(next_tick(2 * second, first + second), first + 2 * second);
     }
 
     #[test]
     fn task_off_the_beat_joins_it_and_never_waits_longer_than_its_period() {
         let second = Duration::from_secs(1);
-        let beat = next_beat(second, Instant::now() + second).into_std();
+        let aligned_tick = next_tick(second, Instant::now() + second).into_std();
 
         for late_ms in [1, 260, 999] {
-            let mut now = beat + Duration::from_millis(late_ms);
+            let mut now = aligned_tick + Duration::from_millis(late_ms);
             for _ in 0..4 {
-                let next = towards_beat(second, now);
+                let next = towards_tick(second, now);
                 assert!((second * 3 / 4..=second).contains(&(next - now)));
                 now = next;
             }
-            assert_eq!((now - beat).subsec_nanos(), 0, "{late_ms} ms late");
+            assert_eq!((now - aligned_tick).subsec_nanos(), 0, "{late_ms} ms late");
         }
     }
 }

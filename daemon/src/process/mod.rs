@@ -3,11 +3,11 @@
 pub mod clock;
 pub(crate) mod descriptors;
 pub(crate) mod errors;
-pub(crate) mod halt;
 pub(crate) mod last_good;
 pub(crate) mod logging;
 pub(crate) mod memory;
 pub mod release;
+pub(crate) mod shutdown;
 pub(crate) mod signals;
 mod unit;
 pub(crate) mod upgrades;

@@ -54,8 +54,9 @@ fn settings(directories: &[&Path], name: &str) -> Vec<String> {
         files.retain(|file| file.extension().is_some_and(|extension| extension == "conf"));
         files.sort();
         for text in [directory.join(name)].iter().chain(&files).filter_map(|file| fs::read_to_string(file).ok()) {
-            let said = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with(['#', ';']));
-            lines.extend(said.map(str::to_owned));
+            let directives =
+                text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with(['#', ';']));
+            lines.extend(directives.map(str::to_owned));
         }
     }
     lines

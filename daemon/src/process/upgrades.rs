@@ -33,7 +33,7 @@ pub(crate) struct Upgrades {
     /// The path of this program at the start, which an upgrade gives a new file.
     program: Option<PathBuf>,
     config_path: PathBuf,
-    afterwards: Afterwards,
+    after_hand_over: Afterwards,
     unit: Option<Unit>,
     state: Mutex<State>,
 }
@@ -53,9 +53,9 @@ struct State {
 }
 
 impl Upgrades {
-    pub(crate) fn new(config_path: &Path, afterwards: Afterwards) -> Self {
+    pub(crate) fn new(config_path: &Path, after_hand_over: Afterwards) -> Self {
         let (program, config_path) = (std::env::current_exe().ok(), config_path.to_owned());
-        Self { program, config_path, afterwards, unit: Unit::own(), state: Mutex::default() }
+        Self { program, config_path, after_hand_over, unit: Unit::own(), state: Mutex::default() }
     }
 
     pub(crate) fn status(&self) -> UpgradeStatus {
@@ -112,7 +112,7 @@ impl Upgrades {
         if !may_take_over(caller) {
             return refusal(Code::Permission, "only root and the daemon's user may replace it", "use sudo");
         }
-        if self.afterwards == Afterwards::Linger || std::process::id() == 1 {
+        if self.after_hand_over == Afterwards::Linger || std::process::id() == 1 {
             let next =
                 "start a second container with `overlayd --take-over --linger`; in Kubernetes, roll the DaemonSet out";
             return refusal(Code::Unsupported, "a successor in this container would end with it", next);

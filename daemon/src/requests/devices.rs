@@ -36,7 +36,7 @@ const UNCHANGED: &str = "nothing was changed";
 pub(crate) struct DeviceRequests {
     pub(crate) contacts: Arc<Contacts>,
     pub(crate) device_area: Arc<DeviceArea>,
-    pub(crate) device_keeper: Arc<DeviceKeeper>,
+    pub(crate) device_task: Arc<DeviceKeeper>,
     pub(crate) events: EventLog,
     pub(crate) gossip_view: Arc<GossipView>,
     pub(crate) host_info: Arc<StaticHostInfo>,
@@ -70,9 +70,9 @@ impl DeviceRequests {
             return Err(ApiError::new(Code::Conflict, format!("{key} exists already"), why, next));
         }
 
-        // If this request fails or is abandoned, the keeper gets the lock next and releases the addresses.
+        // If this request fails or is abandoned, the device task gets the lock next and releases the addresses.
         let changing = self.reservations.changing.lock().await;
-        self.device_keeper.wake.notify_one();
+        self.device_task.wake.notify_one();
         let device = Device {
             host: self.host_info.id,
             public_key: public_key.0,

@@ -19,9 +19,9 @@ use crate::health::events::EventLog;
 
 /// How long other hosts may take to report.
 const REPORT_TIME: Duration = Duration::from_secs(6);
-/// The time for which changes are gathered before the next look for new entry points.
+/// The time for which changes are gathered before the next scan for new entry points.
 const GATHER: Duration = Duration::from_secs(1);
-/// The most entry points of one look that get an event each.
+/// The most entry points of one scan that get an event each.
 const MAX_EVENTS: usize = 20;
 
 #[derive(Debug)]
@@ -89,7 +89,7 @@ impl ExposureRequests {
             loop {
                 let started = Instant::now();
                 let is_planned = reader.sites.tables.borrow().revision != 0;
-                known = self.look(known, is_planned).await.unwrap_or_default();
+                known = self.scan(known, is_planned).await.unwrap_or_default();
                 // In a large cluster this takes at most a twentieth of a core.
                 tokio::time::sleep(started.elapsed() * 20).await;
 
@@ -107,7 +107,7 @@ impl ExposureRequests {
         }
     }
 
-    async fn look(&self, mut known: OpeningWatch, is_planned: bool) -> Result<OpeningWatch, ApiError> {
+    async fn scan(&self, mut known: OpeningWatch, is_planned: bool) -> Result<OpeningWatch, ApiError> {
         let context = self.exposure_reader.exposure_context();
         let report = self.exposure_reader.report(context.clone()).await?;
         let (opened, known) = on_thread(move || (known.update(&context, report, is_planned), known)).await?;

@@ -89,7 +89,7 @@ pub(crate) struct Api {
     pub(crate) edge_requests: Arc<EdgeRequests>,
     pub(crate) endpoint_requests: Arc<EndpointRequests>,
     pub(crate) engine_requests: Arc<EngineRequests>,
-    pub(crate) examiner: Arc<Examiner>,
+    pub(crate) doctor_runner: Arc<Examiner>,
     pub(crate) exposure: Arc<ExposureRequests>,
     pub(crate) flows: Arc<FlowRequests>,
     pub(crate) kubernetes: KubernetesRequests,
@@ -252,7 +252,7 @@ impl Api {
                 .map(Response::Ping)
                 .ok_or_else(|| not_found("ping", &id.to_string(), "overlayctl ping PEER")),
             Request::WaitReady => Ok(self.status_report.ready()),
-            Request::Doctor { mode, peer } => self.examiner.doctor(mode, peer).await,
+            Request::Doctor { mode, peer } => self.doctor_runner.doctor(mode, peer).await,
             // The server follows events and packets itself; this opens the stream.
             Request::EventsFollow | Request::Capture(_) => Ok(Response::Done { changed: false, notes: Vec::new() }),
             Request::EventList => Ok(Response::Events(self.events.history())),

@@ -31,7 +31,7 @@ use crate::state::packet_path::PacketPath;
 use crate::state::settings::Settings;
 use overlay_wire::definition::Key;
 
-/// The outcome of a call to this host that its kernel leads elsewhere.
+/// The outcome of a call to this host that its kernel redirects.
 #[derive(Debug)]
 pub(crate) enum OwnPort {
     /// A rule refuses its real sender.
@@ -39,7 +39,7 @@ pub(crate) enum OwnPort {
     /// It reaches a server of the daemon, for this reason.
     Served(&'static str),
     /// It goes on to the packet path in this form.
-    Led(Tuple),
+    Redirected(Tuple),
 }
 
 /// Answers requests about the active policy.
@@ -136,12 +136,12 @@ impl PolicyRequests {
         let is_own = |address| route_to((address, 9).into(), mark).is_ok_and(|route| route.source == address);
         let own_port = at_own_port(called).await;
         let snapshot = self.packet_path.shared.snapshot.load();
-        let tuple = if let Some(OwnPort::Led(led)) = own_port { led } else { called };
+        let tuple = if let Some(OwnPort::Redirected(redirected)) = own_port { redirected } else { called };
         let mut steps = explain(&snapshot.tables, &tuple, is_own);
         let step = |stage, outcome, detail, decided_by| Step { stage, outcome, detail, decided_by };
         match own_port {
-            Some(OwnPort::Led(led)) => {
-                steps.insert(0, step(Stage::Path, Outcome::Pass, format!("the port is published: {led}"), None));
+            Some(OwnPort::Redirected(redirected)) => {
+                steps.insert(0, step(Stage::Path, Outcome::Pass, format!("the port is published: {redirected}"), None));
             }
             Some(OwnPort::Served(why)) => steps = vec![step(Stage::Policy, Outcome::Pass, why.to_owned(), None)],
             Some(OwnPort::Refused(refusal)) => {

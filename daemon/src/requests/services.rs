@@ -216,8 +216,8 @@ impl ServiceRequests {
                 ejected: state.is_some_and(|state| state.is_ejected(now_ms)),
             }
         };
-        let said = |author: &Author| SaidBy { host: author.node.to_string(), at_ms: author.at_ms };
-        let public = match self.edge_requests.state.book.lock().get(Purpose::Public, &service.name) {
+        let to_author = |author: &Author| SaidBy { host: author.node.to_string(), at_ms: author.at_ms };
+        let public = match self.edge_requests.state.legacy_store.lock().get(Purpose::Public, &service.name) {
             Some(EdgeDefinition::Public(public)) => Some(public.clone()),
             _ => None,
         };
@@ -227,8 +227,8 @@ impl ServiceRequests {
             vips: service.vips.clone(),
             ports: service.ports.clone(),
             definition: service.definition.clone(),
-            defined_by: service.author.as_ref().map(said),
-            conflicts: service.rivals.iter().map(said).collect(),
+            defined_by: service.author.as_ref().map(to_author),
+            conflicts: service.rivals.iter().map(to_author).collect(),
             instances: service.members.iter().map(instance).collect(),
             opened: counts.opened.load(Relaxed),
             active: frontends.iter().map(|frontend| u64::from(frontend.state.active.load(Relaxed))).sum(),

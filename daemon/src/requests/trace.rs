@@ -131,12 +131,12 @@ impl Tracer {
         };
         // A service's address is translated on its client's host, and a foreign peer has one only as a spoke.
         let is_translated = !matches!(self.owner(from), Some(Owner::Foreign(_)));
-        let lead = self.lead(&packet).filter(|_| is_translated);
-        let backend = lead.as_ref().and_then(|(_, backend)| *backend);
-        let led = arrival.as_ref().and_then(|arrival| arrival.led).map(|led| led.dst);
-        let reached = if arrival.is_some() { led } else { backend.map(|backend| backend.ip()) };
+        let backend_step = self.backend_step(&packet).filter(|_| is_translated);
+        let backend = backend_step.as_ref().and_then(|(_, backend)| *backend);
+        let translated = arrival.as_ref().and_then(|arrival| arrival.translated).map(|translated| translated.dst);
+        let reached = if arrival.is_some() { translated } else { backend.map(|backend| backend.ip()) };
         let addresses: Vec<IpAddr> =
-            [from, to].into_iter().chain(backend.map(|backend| backend.ip())).chain(led).collect();
+            [from, to].into_iter().chain(backend.map(|backend| backend.ip())).chain(translated).collect();
         tokio::join!(
             label_lookup::fetch(&self.director, &self.gossip_view, addresses.clone()),
             label_lookup::fetch_pods(&self.director, &self.packet_path, &addresses),
@@ -145,16 +145,16 @@ impl Tracer {
         let filter = backend.and_then(|backend| self.service_filter(&packet, backend));
         let mut last = packet;
         let mesh_entry = self.mesh_step(&packet).filter(|_| arrival.is_none() && is_translated);
-        let (mut steps, mut missing) = match (arrival, lead) {
+        let (mut steps, mut missing) = match (arrival, backend_step) {
             _ if mesh_entry.as_ref().is_some_and(|step| step.outcome != TraceOutcome::Pass) => (Vec::new(), None),
             // The rules of a service without instances may lead to others.
             (None, Some((_, None))) if mesh_entry.is_some() => {
                 (Vec::new(), Some("the rest depends on the request; give `overlayctl trace` its URL".to_owned()))
             }
-            (Some(edge::Arrival { steps, led: None, missing }), _) => (steps, missing),
-            (Some(edge::Arrival { steps, led: Some(led), .. }), _) => {
-                let (rest, missing) = self.both_parts(&led, &leases).await?;
-                last = led;
+            (Some(edge::Arrival { steps, translated: None, missing }), _) => (steps, missing),
+            (Some(edge::Arrival { steps, translated: Some(translated), .. }), _) => {
+                let (rest, missing) = self.both_parts(&translated, &leases).await?;
+                last = translated;
                 ([steps, rest].concat(), missing)
             }
             (None, None) => {
@@ -170,15 +170,15 @@ impl Tracer {
                 let seen =
                     if src == from { String::new() } else { format!("; it sees {src}, as for a client from outside") };
                 let step = TraceStep { text: step.text + &seen, ..step };
-                let led = self.with_sibling(gossip::TracedPacket {
+                let translated = self.with_sibling(gossip::TracedPacket {
                     src,
                     dst: backend.ip(),
                     dst_port: backend.port(),
                     ..packet
                 });
-                let (mut steps, missing) = self.both_parts(&led, &leases).await?;
+                let (mut steps, missing) = self.both_parts(&translated, &leases).await?;
                 steps.insert(0, step);
-                last = led;
+                last = translated;
                 (steps, missing)
             }
         };
@@ -357,7 +357,7 @@ impl Tracer {
                         .find_peer(&PeerKind::Member(host))
                         .map_or(PeerIndex(u32::MAX), |peer| peer.index);
                     path.extend(self.part(packet, Part::Destination(peer), leases));
-                    self.stop_stranger(packet, &mut path).await;
+                    self.stop_peer_packet(packet, &mut path).await;
                 }
                 Ok((path, missing))
             }
@@ -370,7 +370,7 @@ impl Tracer {
                 let missing =
                     format!("{name} is a foreign peer and cannot be asked: the part before this host is not known");
                 let mut path = self.part(packet, Part::Destination(peer), leases);
-                self.stop_stranger(packet, &mut path).await;
+                self.stop_peer_packet(packet, &mut path).await;
                 Ok((path, Some(missing)))
             }
             (Some(Owner::Member(host)), _) => Err(ApiError::new(
@@ -382,7 +382,7 @@ impl Tracer {
             (_, target) => {
                 let mut path = self.part(packet, Part::Source, leases);
                 if self.sender(packet.src) == sender::Sender::Spoke {
-                    self.stop_stranger(packet, &mut path).await;
+                    self.stop_peer_packet(packet, &mut path).await;
                 }
                 let mut missing = None;
                 if path.last().is_some_and(|step| step.outcome == TraceOutcome::Pass) {
@@ -656,7 +656,7 @@ impl Tracer {
         let pods = label_lookup::fetch_pods(&self.director, &self.packet_path, &ends);
         let _ = tokio::join!(tokio::time::timeout(ANSWER / 2, pods), self.firewalls.refresh());
         let mut path = self.part(packet, part, &leases);
-        self.stop_stranger(packet, &mut path).await;
+        self.stop_peer_packet(packet, &mut path).await;
         answer::emit(&path)
     }
 

@@ -168,7 +168,7 @@ impl Api {
             handler! { ExposureReader: definitions, edge, host_reader, name_state, policy_state, sites };
         let member_queries = handler! { MemberQueries:
             coordinator, director, flow_watch, gossip_view, member_state, recorder, exposure_reader, service_state;
-            pace: Default::default(), outputs: Default::default(), counters: Default::default()
+            pacer: Default::default(), outputs: Default::default(), counters: Default::default()
         };
         let rates = handler! { LimitRequests: containers, director, limits, packet_path, plumbing };
         let defined_networks = handler! { DefinedNetworks:
@@ -221,16 +221,16 @@ impl Api {
         };
         let contacts = handler! { Contacts:
             events, gossip_view, packet_path, peer_table;
-            directory: member_state.store.directory().clone(), book: Default::default()
+            directory: member_state.store.directory().clone(), table: Default::default()
         };
-        let device_keeper = handler! { DeviceKeeper:
+        let device_task = handler! { DeviceKeeper:
             contacts, gossip_view, problem_table, reservations, service_state; wake: Default::default()
         };
         let device_area = handler! { DeviceArea:
-            device_keeper, gossip_view, host_info, member_state, plumbing, settings
+            device_task, gossip_view, host_info, member_state, plumbing, settings
         };
         let device_requests = handler! { DeviceRequests:
-            contacts, device_area, device_keeper, events, gossip_view, host_info, name_requests, reservations,
+            contacts, device_area, device_task, events, gossip_view, host_info, name_requests, reservations,
             settings, writer
         };
         let areas: Vec<Arc<dyn Area>> = vec![
@@ -256,7 +256,7 @@ impl Api {
             problem_table, settings, sites, mesh, coordinator, cluster_requests, member_requests, peer_report, upgrades,
             firewalls; engines: Arc::clone(&engine_requests), was_ready: Default::default()
         };
-        let examiner = handler! { Examiner:
+        let doctor_runner = handler! { Examiner:
             problem_table, gossip_view, host_info, packet_path, peer_table, settings, peer_report, prober,
             status_report
         };
@@ -281,7 +281,7 @@ impl Api {
             edge_requests,
             endpoint_requests,
             engine_requests,
-            examiner,
+            doctor_runner,
             exposure: handler! { ExposureRequests: events, member_queries, exposure_reader, tracer; survey_lock: Arc::default() },
             flows,
             member_queries,

@@ -147,22 +147,22 @@ pub(super) struct Assembled {
     pub(super) left: watch::Receiver<bool>,
 }
 
-/// Opens the device, the sockets and the state, and builds the first tables. With an inheritance, nothing on the host changes.
+/// Opens the device, the sockets and the state, and builds the first tables. With an inherited run, nothing on the host changes.
 ///
 /// # Errors
 /// When an essential resource is missing; the host is as it was then.
 pub(super) async fn assemble_member(
     process: &mut Process,
     config: Config,
-    mut inheritance: Option<&mut Inheritance>,
+    mut inherited_run: Option<&mut Inheritance>,
 ) -> Result<Assembled, ApiError> {
     check_identities(&config)?;
     let mut shared_settings =
         SharedSettings::of(&config).ok_or_else(|| internal("a member cannot start", "it has no cluster"))?;
-    let (identity, aftermath) = (identity(&config)?, std::mem::take(&mut process.aftermath));
-    let run = inheritance.as_ref().map(|inheritance| &inheritance.run);
+    let (identity, take_back_state) = (identity(&config)?, std::mem::take(&mut process.take_back_state));
+    let run = inherited_run.as_ref().map(|inherited_run| &inherited_run.run);
     let keys = run.map_or_else(|| wireguard_keys(&config), |run| Ok(Keys::from_secret(*run.wireguard_secret)))?;
-    let least_epoch = process.rivals.least_epoch(unix_ms()).max(aftermath.least_epoch);
+    let least_epoch = process.duplicates.least_epoch(unix_ms()).max(take_back_state.least_epoch);
     let new_epoch = || storage::next_boot_epoch(&config.paths.state_dir, least_epoch);
     let boot_epoch = run.is_none().then(new_epoch).transpose()?;
     let membership = process.store.saved_membership();
@@ -188,17 +188,17 @@ pub(super) async fn assemble_member(
     let kubernetes = restored_kubernetes(process, identity.public().host_id(), &events);
     let (sites, site_checkpoint) =
         SiteState::open(process.store.directory(), &definitions, &author).map_err(|error| error.to_api())?;
-    let beginning = match run {
+    let start_mode = match run {
         Some(run) => Beginning::Held(run.edge_addresses.clone()),
         None => Beginning::Reconcile(Box::new(remembered_host_policy(process, &config, &policy, &kubernetes, &sites)?)),
     };
-    let (plumbing, plumbing_thread) = start_plumbing(&config, mtu, beginning, &kubernetes, queue, found).await?;
+    let (plumbing, plumbing_thread) = start_plumbing(&config, mtu, start_mode, &kubernetes, queue, found).await?;
     let kernel_tunnels = check_kernel_tunnels(&config, &plumbing, queue, found).await?;
 
     let (change, changes) = mpsc::channel(64);
     let (leave, left) = watch::channel(false);
     let (work, works) = mpsc::channel(WORK_QUEUE);
-    let (keeper, membership) = watch::channel(membership);
+    let (saver, membership) = watch::channel(membership);
     // Timers start here: the plumbing may have been slow, and no member could be heard meanwhile.
     let start = Instant::now();
     let service_flows =
@@ -208,7 +208,7 @@ pub(super) async fn assemble_member(
     let (packet_path, worker_inboxes) = packet_path(&config, mtu, shared, workers, tables_start(start, run))?;
     let limits = Limits::open(process.store.directory()).map_err(|error| error.to_api())?;
     let (mesh, saved_mesh) = MeshState::open(process.store.directory()).map_err(|error| error.to_api())?;
-    let ingredients = Ingredients {
+    let part_inputs = Ingredients {
         packet_path,
         identity: identity.public(),
         keys: keys.clone(),
@@ -233,16 +233,16 @@ pub(super) async fn assemble_member(
         plumbing: plumbing.clone(),
         kubernetes,
     };
-    let parts = Arc::new(assemble(process, config, ingredients));
+    let parts = Arc::new(assemble(process, config, part_inputs));
     let backend = Arc::new(Api::new(&parts));
-    let mut saved = match &mut inheritance {
-        Some(inheritance) => Some(inheritance.state().await?),
+    let mut saved = match &mut inherited_run {
+        Some(inherited_run) => Some(inherited_run.state().await?),
         None => None,
     };
     let inherited_epoch =
         || BootEpoch { value: saved.as_ref().map_or(0, |it| it.gossip.first_version()), unsaved: None };
     let boot_epoch = boot_epoch.unwrap_or_else(inherited_epoch);
-    let inputs = DirectorInputs { boot_epoch: boot_epoch.value, datagrams, worker_events, changes, work, keeper };
+    let inputs = DirectorInputs { boot_epoch: boot_epoch.value, datagrams, worker_events, changes, work, saver };
     let started = issuer(&parts, &identity, works).and_then(|issuer| {
         let gossip = gossip(&parts, identity, &inputs, issuer.issuer.is_some(), saved.as_ref())?;
         let director = saved.as_mut().and_then(|saved| saved.director.take());
@@ -258,7 +258,7 @@ pub(super) async fn assemble_member(
             // Flows and learned names are restored before the first packet.
             restore_flows(&parts);
             learned_file(&parts).restore(&parts.packet_path.shared.learned, &parts.events);
-            driver.resume_tenures(aftermath.tenures);
+            driver.resume_terms(take_back_state.terms);
             driver.begin();
         }
     }
@@ -277,7 +277,7 @@ fn tables_start(start: Instant, run: Option<&Run>) -> Instant {
 async fn start_plumbing(
     config: &Config,
     mtu: Mtu,
-    beginning: Beginning,
+    start_mode: Beginning,
     kubernetes: &KubernetesState,
     queue: &Queue,
     found: Found,
@@ -286,7 +286,7 @@ async fn start_plumbing(
     ranges.extend(overlay_wire::mesh::ticket_ranges());
     ranges.sort_unstable();
     ranges.dedup();
-    let started = overlay_plumbing::start_with_services(plumbing_config(config, mtu), beginning, ranges).await;
+    let started = overlay_plumbing::start_with_services(plumbing_config(config, mtu), start_mode, ranges).await;
     let (plumbing, first, thread) = started.map_err(|error| {
         remove_device(queue, found);
         plumbing_error(&error)
@@ -501,7 +501,7 @@ struct DirectorInputs {
     worker_events: mpsc::Receiver<overlay_forwarder::shared::WorkerEvent>,
     changes: mpsc::Receiver<Change>,
     work: mpsc::Sender<Work>,
-    keeper: watch::Sender<Option<SavedMembership>>,
+    saver: watch::Sender<Option<SavedMembership>>,
 }
 
 /// Starts gossip with this host's membership and routes: as a new run, or as the one that a predecessor has saved.
@@ -516,7 +516,7 @@ fn gossip(
     let endpoints = match saved.filter(|_| config.detects_endpoints()) {
         Some(saved) => saved.endpoints.clone(),
         None => {
-            let earlier = inputs.keeper.borrow().as_ref().and_then(|saved| saved.endpoints_of(identity.host_id()));
+            let earlier = inputs.saver.borrow().as_ref().and_then(|saved| saved.endpoints_of(identity.host_id()));
             own_endpoints(&config, &earlier.unwrap_or_default(), &parts.kubernetes.underlay())
         }
     };
@@ -544,7 +544,7 @@ fn gossip(
     publish_names(&mut gossip, &config, now);
     gossip.set_expired_members(expired_members(&config), now);
     gossip.raise_time_floor(crate::driver::time_floor::load(parts.member_state.store.directory()));
-    if let Some(membership) = inputs.keeper.borrow().as_ref() {
+    if let Some(membership) = inputs.saver.borrow().as_ref() {
         enter(&mut gossip, membership, is_issuer, now)?;
         publish(&parts.member_state, &gossip);
     }
@@ -593,8 +593,8 @@ fn driver(
     }));
     let members = Arc::clone(&api.member_queries);
     let queries = Queries::new(Box::new(move |host, query| members.answer(host, query)));
-    let DirectorInputs { datagrams, worker_events, changes, work, keeper, .. } = inputs;
-    let (sockets, membership) = (sockets.gossip()?, MembershipLink::new(work, keeper));
+    let DirectorInputs { datagrams, worker_events, changes, work, saver, .. } = inputs;
+    let (sockets, membership) = (sockets.gossip()?, MembershipLink::new(work, saver));
     Ok(Driver::new(
         parts,
         gossip,

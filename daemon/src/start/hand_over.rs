@@ -20,7 +20,7 @@ use super::threads::{ThreadInputs, Threads};
 use super::{Afterwards, Arrival, Next, Process, locks};
 use crate::driver::Driver;
 use crate::process::descriptors::Descriptors;
-use crate::process::halt::Halt;
+use crate::process::shutdown::Halt;
 use crate::process::upgrades::failure;
 use crate::requests::Parts;
 use crate::take_over::{Giver, Inheritance, Offered, Outcome, Predecessor, Run, Successor};
@@ -28,15 +28,15 @@ use crate::take_over::{Giver, Inheritance, Offered, Outcome, Predecessor, Run, S
 /// How long a predecessor waits for a moment without requests. After that, those under way are finished and new ones wait.
 const QUIET_WITHIN: Duration = Duration::from_secs(3);
 
-/// Gets the locks, from a predecessor if there is one. Returns its offer, and leaves a handle to it in `witness`.
+/// Gets the locks, from a predecessor if there is one. Returns its offer, and leaves a handle to it in `failure_reporter`.
 ///
 /// # Errors
 /// When another daemon keeps the host.
 pub(super) async fn claim(
     config: &Config,
-    (arrival, afterwards): (Arrival, Afterwards),
+    (arrival, after_hand_over): (Arrival, Afterwards),
     descriptors: &Descriptors,
-    witness: &mut Option<Predecessor>,
+    failure_reporter: &mut Option<Predecessor>,
 ) -> Result<Option<Offered>, ApiError> {
     let (runtime_dir, state_dir) = (&config.paths.runtime_dir, &config.paths.state_dir);
     locks::directory(runtime_dir)?;
@@ -46,7 +46,7 @@ pub(super) async fn claim(
     let (mut found, mut has_waited) = (find()?, false);
     loop {
         if let Some(predecessor) = found {
-            *witness = Some(predecessor.witness());
+            *failure_reporter = Some(predecessor.failure_reporter());
             durable::forbid_writes();
             let offered = predecessor.ask(config, descriptors).await?;
             return locks::lock(paths, descriptors).await.map(|()| Some(offered));
@@ -57,7 +57,7 @@ pub(super) async fn claim(
         };
         // The daemon that holds the locks may have been starting.
         found = find()?;
-        match (error.code == Code::AlreadyRunning.name(), arrival, afterwards) {
+        match (error.code == Code::AlreadyRunning.name(), arrival, after_hand_over) {
             (true, ..) if found.is_some() => {}
             (true, Arrival::TakeOver, Afterwards::Exit) => {
                 let why = "it cannot hand over: its release is 0.2.0 or older, or it has another control socket";
@@ -79,21 +79,21 @@ pub(super) async fn claim(
 pub(super) async fn take(
     process: &mut Process,
     (parts, driver): (&Parts, &mut Driver),
-    inheritance: &mut Inheritance,
+    inherited_run: &mut Inheritance,
     (mut ports, inputs): (Ports, ThreadInputs),
 ) -> Result<(Threads, TakeOver), ApiError> {
     let view_before = parts.gossip_view.view.load_full();
-    let mut silent = inheritance.make_sessions(&parts.peer_table, ports.sockets.first()).await?;
-    let refused = inheritance.copy_flows(&parts.packet_path).await?;
+    let mut silent = inherited_run.make_sessions(&parts.peer_table, ports.sockets.first()).await?;
+    let refused = inherited_run.copy_flows(&parts.packet_path).await?;
     if refused > 0 {
         let why = format!("{refused} flows do not fit in the new tables; raise limits.conntrack_entries");
         parts.events.warn("flows-not-restored", None, why);
     }
-    driver.load(inheritance.state().await?);
+    driver.load(inherited_run.state().await?);
     // Handshakes that went to an outdated key or relay say nothing about this daemon. The probation still tests those members.
     let view = parts.gossip_view.view.load_full();
     silent.retain(|member| handshake_path_to(*member, &view_before) == handshake_path_to(*member, &view));
-    inheritance.excuse(&silent)?;
+    inherited_run.check_unreached(&silent)?;
     if process.signals.stop().now_or_never().is_some() {
         return Err(failure("the successor was told to stop", "a signal came before the switch"));
     }
@@ -101,7 +101,8 @@ pub(super) async fn take(
     ports.grow(&parts.settings.config.load(), inputs.worker_inboxes.len(), &process.descriptors)?;
     let encapsulator = ports.sockets.encapsulator.clone();
     let (threads, barrier) = Threads::start(parts, ports, inputs)?;
-    let (took_over, last) = inheritance.switch((&parts.packet_path, &parts.peer_table), move || barrier.open()).await?;
+    let (took_over, last) =
+        inherited_run.switch((&parts.packet_path, &parts.peer_table), move || barrier.open()).await?;
     let _ = parts.packet_path.shared.handshakes.try_send(HandshakeMessage::Confirm);
     tracing::info!(
         pause_us = took_over.pause_us,
@@ -139,14 +140,14 @@ pub(super) fn reached(parts: &Parts) -> Vec<HostId> {
 }
 
 /// Gives a running member to a successor. Returns the member if the successor has failed before the switch.
-pub(super) async fn give(
+pub(super) async fn hand_over_running(
     process: &mut Process,
     mut running: Running,
     (mut successor, version): (Successor, u16),
 ) -> Result<Next, Box<Running>> {
     let _ = tokio::time::timeout(QUIET_WITHIN, process.server.quiet()).await;
     let (parts, path) = (Arc::clone(&running.parts), Arc::clone(&running.parts.packet_path));
-    running.stop_writers(Halt::Gently).await;
+    running.stop_writers(Halt::Graceful).await;
     running.threads.stop_saving().await;
     // A plumbing thread that has ended changes nothing either.
     let _ = parts.plumbing.hold().await;
@@ -160,13 +161,13 @@ pub(super) async fn give(
         workers: running.shared_settings.workers,
         edge_addresses: parts.plumbing.edge_rules().borrow().addresses.clone(),
     };
-    let giver = Giver { packet_path: Arc::clone(&path), director: Arc::clone(&parts.director) };
+    let source = Giver { packet_path: Arc::clone(&path), director: Arc::clone(&parts.director) };
     let sockets = (&*process.descriptors, &*process.server);
-    let (aftermath, served) =
-        successor.serve((version, run, reached(&parts)), giver, sockets, &mut process.signals).await;
+    let (take_back_state, served) =
+        successor.serve((version, run, reached(&parts)), source, sockets, &mut process.signals).await;
     let end_sibling = || path.shared.sibling.swap(None).inspect(|sibling| sibling.close());
-    let Some(aftermath) = aftermath else {
-        successor.dismiss(&served.err().unwrap_or_else(|| failure("the hand-over failed", "it ended early"))).await;
+    let Some(take_back_state) = take_back_state else {
+        successor.terminate(&served.err().unwrap_or_else(|| failure("the hand-over failed", "it ended early"))).await;
         end_sibling();
         durable::allow_writes();
         path.offloader.get().inspect(|fast_path| fast_path.resume());
@@ -178,19 +179,19 @@ pub(super) async fn give(
     };
     process.descriptors.share_files();
     process.server.idle.lock().clear();
-    let mut remains = running.retire().await;
+    let mut retired = running.retire().await;
     let outcome = match served {
-        Ok(()) => successor.watch(&mut process.signals, || remains.stop_answering()).await,
+        Ok(()) => successor.watch(&mut process.signals, || retired.stop_answering()).await,
         Err(error) => successor.take_back(&error).await,
     };
     end_sibling();
-    remains.end(outcome).await;
-    process.aftermath = aftermath;
+    retired.end(outcome).await;
+    process.take_back_state = take_back_state;
     Ok(after(outcome, &successor))
 }
 
 /// Lets a successor replace a daemon that has stopped everything, for this reason.
-pub(super) async fn give_stopped(
+pub(super) async fn hand_over_stopped(
     process: &mut Process,
     mut successor: Successor,
     why: String,

@@ -22,13 +22,13 @@ use crate::changes::director_handle::Change;
 use crate::driver::Driver;
 use crate::kubernetes::TableFile;
 use crate::process::errors::internal;
-use crate::process::halt::Halt;
+use crate::process::shutdown::Halt;
 use crate::process::signals::{SignalAction, monotonic, notify};
 use crate::state::fast_path;
 use crate::storage::save_boot_epoch;
 use crate::take_over::{Caller, Plan, Successor};
 
-/// If the whole service stops during probation, the predecessor commits within this time. It is then this daemon that says farewell.
+/// If the whole service stops during probation, the predecessor commits within this time. It is then this daemon that announces the stop.
 const COMMITTED_WITHIN: Duration = Duration::from_secs(2);
 
 /// Runs this host as a member until it is told to stop, leaves, hands over, or a part of the daemon ends on its own.
@@ -36,16 +36,16 @@ const COMMITTED_WITHIN: Duration = Duration::from_secs(2);
 /// # Errors
 /// When an essential resource is missing; the host is as it was then.
 pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next, ApiError> {
-    let mut inheritance = process.inheritance.take();
-    if let Err(refusal) = process.rivals.check_start(&config, &process.store).await
-        && inheritance.is_none()
+    let mut inherited_run = process.inherited_run.take();
+    if let Err(refusal) = process.duplicates.check_start(&config, &process.store).await
+        && inherited_run.is_none()
     {
         return Ok(yield_identity(process, refusal));
     }
     let Assembled { parts, shared_settings, mut driver, ports, threads, writers, plumbing_thread, left } =
-        assemble_member(process, config, inheritance.as_mut()).await?;
-    let (threads, took_over) = match &mut inheritance {
-        Some(inheritance) => hand_over::take(process, (&parts, &mut driver), inheritance, (ports, threads)).await?,
+        assemble_member(process, config, inherited_run.as_mut()).await?;
+    let (threads, took_over) = match &mut inherited_run {
+        Some(inherited_run) => hand_over::take(process, (&parts, &mut driver), inherited_run, (ports, threads)).await?,
         None => {
             // A successor that has failed may have left its program.
             let _ = ports.sockets.encapsulator.as_ref().map(|encapsulator| encapsulator.attach());
@@ -56,15 +56,15 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
     };
     let probation = process.begin_probation(took_over)?;
     parts.packet_path.offloader.get().inspect(|fast_path| fast_path.begin());
-    let first_version = writers.boot_epoch.as_ref().map(|epoch| epoch.value).filter(|_| inheritance.is_some());
-    let mut displaced = pin!(process.rivals.displaced(Arc::clone(&parts.gossip_view), driver.boot_epoch()));
+    let first_version = writers.boot_epoch.as_ref().map(|epoch| epoch.value).filter(|_| inherited_run.is_some());
+    let mut displaced = pin!(process.duplicates.displaced(Arc::clone(&parts.gossip_view), driver.boot_epoch()));
     let mut running = Running::start(process, (Arc::clone(&parts), shared_settings), (driver, threads), writers);
-    if inheritance.is_none() {
+    if inherited_run.is_none() {
         start_writers(process, &mut running).await;
     }
     let proof = async {
         let Some(probation) = probation else { return Ok(()) };
-        let members = inheritance.map_or_else(|| probation.reached.clone(), |inheritance| inheritance.reached());
+        let members = inherited_run.map_or_else(|| probation.reached.clone(), |inherited_run| inherited_run.reached());
         probation.reach(&members, &parts.peer_table, &parts.gossip_view).await?;
         probation.prove().await;
         // If this fails, the next run's records are corrected when they come back from the members.
@@ -86,23 +86,25 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
                 presence = &mut displaced => End::Displaced(presence),
             },
         };
-        let End::Asked(caller) = next else { break next };
+        let End::TakeOverRequested(caller) = next else { break next };
         let Some(successor) = Successor::greet(caller, &process.upgrades, &process.events).await else { continue };
         let successor = Box::new(successor);
         let has_device = has_queue(&parts.settings.config.load().overlay.interface, &process.descriptors);
         match successor.plan(&running.shared_settings) {
-            Err(refusal) => successor.dismiss(&refusal).await,
+            Err(refusal) => successor.terminate(&refusal).await,
             Ok(Plan::StopFirst(why)) => break End::Replaced(successor, why),
             Ok(_) if !has_device => {
                 break End::Replaced(successor, "the TUN device was recreated in the meantime".to_owned());
             }
-            Ok(Plan::SideBySide(version)) => match hand_over::give(process, running, (*successor, version)).await {
-                Ok(next) => {
-                    process.text.clone_from(&parts.settings.file_text.lock());
-                    return Ok(next);
+            Ok(Plan::SideBySide(version)) => {
+                match hand_over::hand_over_running(process, running, (*successor, version)).await {
+                    Ok(next) => {
+                        process.text.clone_from(&parts.settings.file_text.lock());
+                        return Ok(next);
+                    }
+                    Err(resumed) => running = *resumed,
                 }
-                Err(resumed) => running = *resumed,
-            },
+            }
         }
     };
     if let (End::Signal, Some(probation)) = (&end, process.on_probation()) {
@@ -112,9 +114,9 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
     stop(process, running, plumbing_thread, &end).await;
     process.text.clone_from(&parts.settings.file_text.lock());
     Ok(match end {
-        End::Signal | End::Asked(_) => Next::Stop,
+        End::Signal | End::TakeOverRequested(_) => Next::Stop,
         End::Left => Next::Standby(None),
-        End::Displaced(presence) => match process.rivals.reclaim(presence) {
+        End::Displaced(presence) => match process.duplicates.reclaim(presence) {
             Ok(()) => Next::TakeBack,
             Err(refusal) => yield_identity(process, refusal),
         },
@@ -122,7 +124,7 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
         End::Replaced(successor, why) => {
             // The parts hold the device and the ports, which the successor is about to open.
             drop(parts);
-            hand_over::give_stopped(process, *successor, why, reached).await
+            hand_over::hand_over_stopped(process, *successor, why, reached).await
         }
     })
 }
@@ -134,7 +136,7 @@ fn yield_identity(process: &Process, refusal: ApiError) -> Next {
 
 async fn start_writers(process: &Process, running: &mut Running) {
     running.start_writers(process).await;
-    process.rivals.note_started();
+    process.duplicates.note_started();
     crate::process::last_good::save(&running.parts.settings.file_text.lock());
     running.parts.events.info("started", None, format!("overlayd {} is up", crate::process::release::software()));
     notify(&[NotifyState::Ready]);
@@ -148,12 +150,12 @@ async fn stop(process: &Process, running: Running, plumbing_thread: JoinHandle<(
     if matches!(end, End::Signal | End::Failed(_)) {
         notify(&[NotifyState::Stopping]);
     }
-    let how = if matches!(end, End::Replaced(..) | End::Displaced(_)) { Halt::Gently } else { Halt::AtOnce };
+    let how = if matches!(end, End::Replaced(..) | End::Displaced(_)) { Halt::Graceful } else { Halt::Immediate };
     // The predecessor of a daemon on probation takes the host back.
-    let farewell = |driver: Driver| {
+    let announce_stop = |driver: Driver| {
         if process.on_probation().is_some() && !has_left { drop(driver.step_aside()) } else { driver.leave() }
     };
-    let threads = running.stop(how, farewell).await;
+    let threads = running.stop(how, announce_stop).await;
     process.descriptors.close_members();
     // Containers outlive the daemon: tables, links and routes stay, and the next start finds everything in place.
     parts.packet_path.workers.stop(leaves);
@@ -182,7 +184,7 @@ async fn stop(process: &Process, running: Running, plumbing_thread: JoinHandle<(
         let _ = TableFile::new(parts.member_state.store.directory(), parts.host_info.id).remove();
         stop_plumbing(&parts.plumbing).await;
         let _ = tokio::task::spawn_blocking(move || plumbing_thread.join()).await;
-    } else if how == Halt::Gently {
+    } else if how == Halt::Graceful {
         // A held thread ends without removing anything.
         let _ = parts.plumbing.hold().await;
         let _ = parts.plumbing.stop().await;
@@ -203,7 +205,7 @@ enum End {
     /// Members follow a newer run of this identity.
     Displaced(Presence),
     /// A process wants to take over.
-    Asked(Caller),
+    TakeOverRequested(Caller),
     /// A successor needs this daemon to stop first, for this reason.
     Replaced(Box<Successor>, String),
 }
@@ -215,7 +217,7 @@ impl End {
             Self::Left => "this host leaves the cluster",
             Self::Failed(error) => &error.why,
             Self::Displaced(_) => "members follow a newer run of this identity, from a copy of this host",
-            Self::Asked(_) | Self::Replaced(..) => "a successor takes over",
+            Self::TakeOverRequested(_) | Self::Replaced(..) => "a successor takes over",
         }
     }
 }
@@ -228,7 +230,7 @@ fn watchdog_interval() -> Duration {
 
 /// Waits for a signal to stop, for a successor, for this host to leave, or for a part to end on its own. Feeds the watchdog.
 async fn supervise(process: &mut Process, running: &Running, mut left: watch::Receiver<bool>) -> End {
-    let (parts, mut check) = (&*running.parts, crate::process::clock::beats(Duration::from_secs(1)));
+    let (parts, mut check) = (&*running.parts, crate::process::clock::ticker(Duration::from_secs(1)));
     let (mut ask_at, ask_every) = (tokio::time::Instant::now(), watchdog_interval());
     let mut firewall = parts.plumbing.firewall_changes();
     if running.must_stop {
@@ -246,8 +248,8 @@ async fn supervise(process: &mut Process, running: &Running, mut left: watch::Re
                 }
             },
             // The caller is heard elsewhere, because this future may be dropped.
-            caller = next_caller(&process.door, process.probation.as_deref()), if running.has_writers() => {
-                return End::Asked(caller);
+            caller = next_caller(&process.hand_over_listener, process.probation.as_deref()), if running.has_writers() => {
+                return End::TakeOverRequested(caller);
             }
             // The sender lives in the parts, which outlive this.
             Ok(_) = left.wait_for(|left| *left) => return End::Left,

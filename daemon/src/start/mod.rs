@@ -3,6 +3,7 @@
 //! signals last through both.
 
 mod assembly;
+mod duplicates;
 mod first_policy;
 mod hand_over;
 mod locks;
@@ -10,7 +11,6 @@ mod member;
 mod parts;
 mod ports;
 mod removal;
-mod rivals;
 mod sockets;
 pub(crate) mod standby;
 mod tasks;
@@ -72,16 +72,16 @@ pub(crate) struct Process {
     pub(crate) upgrades: Arc<Upgrades>,
     /// The locks, and the sockets that a successor gets.
     descriptors: Arc<Descriptors>,
-    door: Door,
+    hand_over_listener: Door,
     /// The run of a predecessor, until the start as a member takes it.
-    inheritance: Option<Inheritance>,
+    inherited_run: Option<Inheritance>,
     /// `None` for a daemon that never had a predecessor.
     probation: Option<Arc<Probation>>,
     /// Whether that probation has begun.
-    is_tried: bool,
+    has_probation_begun: bool,
     /// Set when the host has been taken back from a successor.
-    aftermath: Aftermath,
-    rivals: rivals::Rivals,
+    take_back_state: Aftermath,
+    duplicates: duplicates::Rivals,
 }
 
 impl Process {
@@ -105,7 +105,7 @@ impl Process {
         &mut self,
         took_over: overlay_control::api::TakeOver,
     ) -> Result<Option<Arc<Probation>>, ApiError> {
-        let probation = self.probation.clone().filter(|_| !std::mem::replace(&mut self.is_tried, true));
+        let probation = self.probation.clone().filter(|_| !std::mem::replace(&mut self.has_probation_begun, true));
         probation
             .map(|probation| probation.begin(took_over, &self.upgrades, &self.descriptors).map(|()| probation))
             .transpose()
@@ -118,11 +118,11 @@ impl Process {
 }
 
 /// Waits for a process that wants to take over. None is heard during this daemon's own probation.
-async fn next_caller(door: &Door, probation: Option<&Probation>) -> Caller {
+async fn next_caller(hand_over_listener: &Door, probation: Option<&Probation>) -> Caller {
     if let Some(probation) = probation {
         probation.committed().await;
     }
-    door.next().await
+    hand_over_listener.next().await
 }
 
 /// The daemon's next state.
@@ -146,19 +146,19 @@ pub(crate) enum Next {
 ///
 /// # Errors
 /// When an essential resource is missing; the error is then left beside the control socket for `overlayctl`.
-pub fn run(config_path: &Path, arrival: Arrival, afterwards: Afterwards) -> Result<(), ApiError> {
+pub fn run(config_path: &Path, mode: Arrival, after_hand_over: Afterwards) -> Result<(), ApiError> {
     let mut predecessor = None;
     let text = Config::text_or_empty(config_path).map_err(|problems| config_error(config_path, &problems));
     let socket = Config::socket_of(text.as_deref().unwrap_or_default());
-    let served = text.and_then(|text| load_and_serve((config_path, text), (arrival, afterwards), &mut predecessor));
+    let served = text.and_then(|text| load_and_serve((config_path, text), (mode, after_hand_over), &mut predecessor));
     let Err(error) = served else { return Ok(()) };
-    let unasked = || Predecessor::find(&socket).ok().flatten().filter(|_| arrival == Arrival::TakeOver);
+    let unasked = || Predecessor::find(&socket).ok().flatten().filter(|_| mode == Arrival::TakeOver);
     if let Some(predecessor) = predecessor.or_else(unasked) {
         // It carries on, and a rollout stops here.
         report_failure(&predecessor, &error);
     } else if let Some(text) = last_good::instead_of(config_path, &error) {
         eprintln!("warning: starting with the last good settings, because of this\n{error}");
-        return load_and_serve((config_path, text), (arrival, afterwards), &mut None);
+        return load_and_serve((config_path, text), (mode, after_hand_over), &mut None);
     }
     // The failure of a second daemon says nothing about the one that listens there.
     if UnixStream::connect(&socket).is_err() {
@@ -173,7 +173,7 @@ pub fn run(config_path: &Path, arrival: Arrival, afterwards: Afterwards) -> Resu
 
 fn load_and_serve(
     (config_path, mut text): (&Path, String),
-    (mut arrival, afterwards): (Arrival, Afterwards),
+    (mut mode, after_hand_over): (Arrival, Afterwards),
     predecessor: &mut Option<Predecessor>,
 ) -> Result<(), ApiError> {
     let state_dir = Config::state_dir_of(&text, config_path);
@@ -185,22 +185,22 @@ fn load_and_serve(
         .enable_all()
         .build()
         .map_err(|error| internal("the task runtime cannot start", error))?;
-    let upgrades = Arc::new(Upgrades::new(config_path, afterwards));
+    let upgrades = Arc::new(Upgrades::new(config_path, after_hand_over));
     runtime.block_on(async {
         let (mut signals, events) = (Signals::take()?, EventLog::default());
         loop {
             let descriptors = Arc::new(Descriptors::default());
             let offered = tokio::select! {
-                offered = hand_over::claim(&config, (arrival, afterwards), &descriptors, predecessor) => offered?,
+                offered = hand_over::claim(&config, (mode, after_hand_over), &descriptors, predecessor) => offered?,
                 () = signals.stop() => return Ok(()),
             };
             let server =
                 Server::bind(&config.paths.socket, Access::new(overlay_forwarder::device::own_uid()), &descriptors)
                     .map_err(|error| error.to_api())?;
             last_failure::clear(&config.paths.socket);
-            let (inheritance, probation) = offered.map_or((None, None), |mut offered| {
+            let (inherited_run, probation) = offered.map_or((None, None), |mut offered| {
                 server.idle.lock().append(&mut offered.connections);
-                (offered.inheritance.take(), Some(Probation::new(offered)))
+                (offered.inherited_run.take(), Some(Probation::new(offered)))
             });
             let mut process = Process {
                 config_path: config_path.to_owned(),
@@ -211,22 +211,22 @@ fn load_and_serve(
                 signals,
                 events: events.clone(),
                 upgrades: Arc::clone(&upgrades),
-                door: Door::open(&config.paths.socket, &descriptors)?,
+                hand_over_listener: Door::open(&config.paths.socket, &descriptors)?,
                 descriptors,
-                inheritance,
+                inherited_run,
                 probation,
-                is_tried: false,
-                aftermath: Aftermath::default(),
-                rivals: rivals::Rivals::default(),
+                has_probation_begun: false,
+                take_back_state: Aftermath::default(),
+                duplicates: duplicates::Rivals::default(),
             };
             let outcome = serve(&mut process).await;
             predecessor.take_if(|_| process.on_probation().is_none());
             process.descriptors.close_all();
-            if !matches!(outcome?, Next::HandedOver) || afterwards == Afterwards::Exit {
+            if !matches!(outcome?, Next::HandedOver) || after_hand_over == Afterwards::Exit {
                 return Ok(());
             }
             tracing::info!("this daemon waits to be stopped, and takes the host back if no other is left");
-            (text, signals, arrival) = (process.text, process.signals, Arrival::Alone);
+            (text, signals, mode) = (process.text, process.signals, Arrival::Alone);
         }
     })
 }
@@ -315,7 +315,7 @@ mod tests {
     use overlay_wire::policy::DefaultPolicy;
 
     use super::*;
-    use crate::membership::found;
+    use crate::membership::create;
 
     #[test]
     fn membership_of_another_identity_is_left_in_standby() {
@@ -333,7 +333,7 @@ mod tests {
             force: false,
         };
         let identity = IdentityKey::from_bytes(&[7; 32]);
-        let (saved, _issuer) = found(&request, &identity, "h1", 51821).expect("a cluster");
+        let (saved, _issuer) = create(&request, &identity, "h1", 51821).expect("a cluster");
         store.save(saved).expect("room");
         assert!(needs_leave(&store, &error(Code::Identity)));
         assert!(!needs_leave(&store, &error(Code::PortInUse)), "the service manager tries again");

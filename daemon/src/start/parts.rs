@@ -67,7 +67,7 @@ pub(super) struct Ingredients {
 }
 
 /// The parts as they are before the director has published anything.
-pub(super) fn assemble(process: &Process, config: Config, ingredients: Ingredients) -> Parts {
+pub(super) fn assemble(process: &Process, config: Config, inputs: Ingredients) -> Parts {
     let Ingredients {
         packet_path,
         identity,
@@ -92,7 +92,7 @@ pub(super) fn assemble(process: &Process, config: Config, ingredients: Ingredien
         events,
         plumbing,
         kubernetes,
-    } = ingredients;
+    } = inputs;
     let addresses = host_addresses(&config.node.prefixes);
     let zone = Zone::new(&config.dns.domain, &[], &[], 1).expect("the configured domain was checked");
     let upstreams = Upstreams::new(config.dns.forward.clone(), &addresses);

@@ -27,10 +27,10 @@ use crate::control_socket::{Backend, Caller, NoBatches};
 use crate::discovery::services::Registry;
 use crate::health::events::EventLog;
 use crate::membership::{
-    JoinFallbacks, SavedMembership, Store, found, host_name, identity_or_new, join, leave, restore,
+    JoinFallbacks, SavedMembership, Store, create, host_name, identity_or_new, join, leave, restore,
 };
 use crate::process::errors::{config_error, on_one_line};
-use crate::process::halt::Halt;
+use crate::process::shutdown::Halt;
 use crate::process::signals::{SignalAction, notify};
 use crate::process::upgrades::Upgrades;
 use crate::start::{Next, Process, hand_over, next_caller};
@@ -94,13 +94,13 @@ pub(crate) async fn serve(process: &mut Process, failure: Option<ApiError>) -> R
     if let Some(probation) = process.begin_probation(Default::default())? {
         tokio::spawn(async move { probation.prove().await });
     }
-    let (stop, stopped) = watch::channel(Halt::Not);
+    let (stop, stopped) = watch::channel(Halt::NotRequested);
     let mut successor = None;
     let api = tokio::spawn(Arc::clone(&process.server).run(Arc::clone(&standby), stopped));
     standby.events.info("standby", None, "this host is not a member of a cluster");
     notify(&[sd_notify::NotifyState::Ready]);
     let mut watchdog = tokio::time::interval(WATCHDOG_EVERY);
-    let mut may_start = std::pin::pin!(process.rivals.may_start(|| standby.failure.lock().is_some()));
+    let mut may_start = std::pin::pin!(process.duplicates.may_start(|| standby.failure.lock().is_some()));
     let next = loop {
         tokio::select! {
             () = &mut may_start => break Next::Member,
@@ -118,7 +118,7 @@ pub(crate) async fn serve(process: &mut Process, failure: Option<ApiError>) -> R
                 }
                 break Next::Member;
             }
-            caller = next_caller(&process.door, process.probation.as_deref()) => {
+            caller = next_caller(&process.hand_over_listener, process.probation.as_deref()) => {
                 successor = Successor::greet(caller, &process.upgrades, &process.events).await;
                 if successor.is_some() {
                     break Next::HandedOver;
@@ -130,12 +130,12 @@ pub(crate) async fn serve(process: &mut Process, failure: Option<ApiError>) -> R
     if matches!(next, Next::Stop) {
         notify(&[sd_notify::NotifyState::Stopping]);
     }
-    stop.send_replace(if successor.is_some() { Halt::Gently } else { Halt::AtOnce });
+    stop.send_replace(if successor.is_some() { Halt::Graceful } else { Halt::Immediate });
     let _ = api.await;
     process.text.clone_from(&*standby.text.lock().await);
     Ok(match successor {
         Some(successor) => {
-            hand_over::give_stopped(process, successor, "it is not a member".to_owned(), Vec::new()).await
+            hand_over::hand_over_stopped(process, successor, "it is not a member".to_owned(), Vec::new()).await
         }
         None => next,
     })
@@ -257,7 +257,7 @@ impl Standby {
     }
 
     /// Reads the file again for a host that is about to become the first member and issuer.
-    fn read_for_founder(&self, text: &mut String) -> Result<Config, ApiError> {
+    fn read_for_new_cluster(&self, text: &mut String) -> Result<Config, ApiError> {
         self.refuse_second()?;
         if self.store.issuer().map_err(|error| error.to_api())?.is_some() {
             return Err(authority_exists());
@@ -267,10 +267,10 @@ impl Standby {
 
     async fn init(&self, request: InitRequest) -> Result<Response, ApiError> {
         let mut text = self.text.lock().await;
-        let config = self.read_for_founder(&mut text)?;
+        let config = self.read_for_new_cluster(&mut text)?;
         let name = host_name(request.name.as_deref())?;
         let identity = identity_or_new(&config.node.identity_file)?;
-        let (saved, issuer) = found(&request, &identity, &name, config.overlay.listen_port)?;
+        let (saved, issuer) = create(&request, &identity, &name, config.overlay.listen_port)?;
         let next = format!(
             "choose another --pool, such as 10.42.0.0/16; or write `cidr = [\"RANGE\"]` with a free range under [services] in {} on \
              every host; nothing was changed",
@@ -291,7 +291,7 @@ impl Standby {
 
     async fn restore(&self, request: RestoreRequest, labels: Labels) -> Result<Response, ApiError> {
         let mut text = self.text.lock().await;
-        let config = self.read_for_founder(&mut text)?;
+        let config = self.read_for_new_cluster(&mut text)?;
         let name = host_name(request.name.as_deref())?;
         let identity = identity_or_new(&config.node.identity_file)?;
         let is_forced = request.force;

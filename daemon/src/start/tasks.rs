@@ -25,7 +25,7 @@ use crate::http_api::HttpParts;
 use crate::kubernetes::{KubernetesTask, LearnedFile, LearnedTask, TableFile};
 use crate::membership::{IssuerTask, SavedMembership, keep, save_epoch};
 use crate::process::descriptors::Descriptors;
-use crate::process::halt::Halt;
+use crate::process::shutdown::Halt;
 use crate::requests::{Api, Parts};
 use crate::take_over::{Outcome, SharedSettings};
 use crate::uapi::WgDevice;
@@ -72,19 +72,19 @@ struct Streams {
 
 impl Streams {
     fn start(parts: &Parts, descriptors: &Descriptors) -> Self {
-        let ((shutdown, halted), config) = (watch::channel(Halt::Not), parts.settings.config.load());
+        let ((shutdown, halted), config) = (watch::channel(Halt::NotRequested), parts.settings.config.load());
         let listener = streams::open_listener(&config, descriptors).unwrap_or_else(|problem| {
             parts.problem_table.not_started(Reporter::Streams, problem);
             None
         });
-        let board = Arc::clone(&parts.gossip_view.streams);
-        let thread = streams::start(board, (parts.host_info.id, &config), listener, halted);
+        let table = Arc::clone(&parts.gossip_view.streams);
+        let thread = streams::start(table, (parts.host_info.id, &config), listener, halted);
         let failed = |error: &_| tracing::error!(cause = %error, "nothing can be carried over TCP");
         Self { shutdown, thread: thread.inspect_err(failed).ok() }
     }
 
     async fn stop(self) {
-        self.shutdown.send_replace(Halt::AtOnce);
+        self.shutdown.send_replace(Halt::Immediate);
         join(self.thread).await;
     }
 }
@@ -115,7 +115,7 @@ impl Running {
         (driver, threads): (Driver, Threads),
         inputs: WriterInputs,
     ) -> Self {
-        let ((stop_driver, stopped), (shutdown, halted)) = (watch::channel(false), watch::channel(Halt::Not));
+        let ((stop_driver, stopped), (shutdown, halted)) = (watch::channel(false), watch::channel(Halt::NotRequested));
         let driver = tokio::spawn(driver.run(stopped));
         let mut servers = Vec::new();
         let names =
@@ -142,7 +142,7 @@ impl Running {
     /// Starts the writers, and lets the plumbing change the host. A server that cannot start becomes a problem.
     pub(super) async fn start_writers(&mut self, process: &Process) {
         let (parts, inputs, descriptors) = (&*self.parts, &mut self.inputs, &*process.descriptors);
-        let ((stop, stopped), (shutdown, halted)) = (watch::channel(false), watch::channel(Halt::Not));
+        let ((stop, stopped), (shutdown, halted)) = (watch::channel(false), watch::channel(Halt::NotRequested));
         let (backend, directory) = (&inputs.backend, process.store.directory());
         self.threads.start_saving(parts);
         let (mut issuer, issuer_stopped) = (inputs.issuer.take(), stopped.clone());
@@ -150,14 +150,14 @@ impl Running {
             issuer.as_mut()?.run(issuer_stopped).await;
             issuer
         });
-        let (events, board) = (&parts.events, &parts.problem_table);
-        let keeper =
-            keep(events.clone(), board.clone(), process.store.clone(), inputs.membership.clone(), stopped.clone());
+        let (events, table) = (&parts.events, &parts.problem_table);
+        let save_task =
+            keep(events.clone(), table.clone(), process.store.clone(), inputs.membership.clone(), stopped.clone());
         let kubernetes = KubernetesTask {
             state: parts.kubernetes.clone(),
             file: TableFile::new(directory, parts.host_info.id),
             member_state: parts.member_state.clone(),
-            problem_table: board.clone(),
+            problem_table: table.clone(),
         };
         let learned = LearnedTask {
             packet_path: parts.packet_path.clone(),
@@ -174,21 +174,21 @@ impl Running {
         let grants = GrantReconciler {
             events: events.clone(),
             member_requests: backend.member_requests.clone(),
-            problem_table: board.clone(),
+            problem_table: table.clone(),
         };
         let saver = DefinitionSaver {
             definitions: parts.definitions.clone(),
             director: parts.director.clone(),
-            problem_table: board.clone(),
+            problem_table: table.clone(),
         };
         let mut others = vec![
             tokio::spawn(moves.run(stopped.clone())),
-            tokio::spawn(keeper),
+            tokio::spawn(save_task),
             tokio::spawn(crate::process::memory::release_after_start(stopped.clone())),
             tokio::spawn(Arc::new(grants).run(stopped.clone())),
             tokio::spawn(follow_networks(backend.network_requests.defined_networks.clone(), stopped.clone())),
             tokio::spawn(Arc::new(saver).run(stopped.clone())),
-            tokio::spawn(Arc::clone(&backend.device_requests.device_keeper).run(stopped.clone())),
+            tokio::spawn(Arc::clone(&backend.device_requests.device_task).run(stopped.clone())),
             tokio::spawn(Arc::clone(&backend.exposure).watch(stopped.clone())),
             tokio::spawn(kubernetes.run(stopped.clone())),
             tokio::spawn(learned.run(stopped.clone())),
@@ -199,7 +199,7 @@ impl Running {
         if let Some(epoch) = inputs.boot_epoch.take() {
             others.push(tokio::spawn(save_epoch(
                 events.clone(),
-                board.clone(),
+                table.clone(),
                 parts.settings.clone(),
                 epoch,
                 stopped.clone(),
@@ -230,7 +230,7 @@ impl Running {
         let check_parts = Arc::new(CheckParts {
             gossip_view: parts.gossip_view.clone(),
             packet_path: parts.packet_path.clone(),
-            problem_table: board.clone(),
+            problem_table: table.clone(),
             service_state: parts.service_state.clone(),
             settings: parts.settings.clone(),
         });
@@ -242,7 +242,7 @@ impl Running {
     pub(super) async fn stop_writers(&mut self, how: Halt) {
         let Some(Writers { stop, shutdown, api, http, issuer, others }) = self.writers.take() else { return };
         shutdown.send_replace(how);
-        if how == Halt::AtOnce {
+        if how == Halt::Immediate {
             stop.send_replace(true);
         }
         let _ = api.await;
@@ -260,15 +260,15 @@ impl Running {
         (&mut self.driver).await.ok()
     }
 
-    /// Stops all tasks, and returns the threads. `farewell` is the driver's last act.
-    pub(super) async fn stop(mut self, how: Halt, farewell: impl FnOnce(Driver)) -> Threads {
-        if how == Halt::Gently {
+    /// Stops all tasks, and returns the threads. `announce_stop` is the driver's last act.
+    pub(super) async fn stop(mut self, how: Halt, announce_stop: impl FnOnce(Driver)) -> Threads {
+        if how == Halt::Graceful {
             self.stop_writers(how).await;
         }
         if let Some(driver) = self.stop_driver().await {
-            farewell(driver);
+            announce_stop(driver);
         }
-        self.names.shutdown.send_replace(Halt::AtOnce);
+        self.names.shutdown.send_replace(Halt::Immediate);
         self.stop_writers(how).await;
         join(self.names.thread).await;
         self.streams.stop().await;
@@ -279,7 +279,7 @@ impl Running {
     pub(super) async fn retire(mut self) -> Remains {
         let neighbours = self.stop_driver().await.and_then(Driver::step_aside);
         self.parts.packet_path.offloader.get().inspect(|fast_path| fast_path.stop());
-        self.streams.shutdown.send_replace(Halt::Gently);
+        self.streams.shutdown.send_replace(Halt::Graceful);
         Remains { parts: self.parts, threads: self.threads, names: self.names, streams: self.streams, neighbours }
     }
 }
@@ -287,7 +287,7 @@ impl Running {
 impl Remains {
     /// Leaves new DNS queries and ARP requests to the successor.
     pub(super) fn stop_answering(&mut self) {
-        self.names.shutdown.send_replace(Halt::Gently);
+        self.names.shutdown.send_replace(Halt::Graceful);
         self.neighbours = None;
     }
 

@@ -32,7 +32,7 @@ pub(crate) struct StreamBoard {
     failures: Mutex<BTreeMap<Option<HostId>, String>>,
 }
 
-/// A stream's place on the board.
+/// A stream's entry in the table.
 pub(crate) struct Entry<'a>(&'a StreamBoard, StreamId);
 
 impl StreamBoard {

@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout};
 use tokio_tungstenite::tungstenite::{Error, Message};
 
 use super::socket::{MAX_MESSAGE_BYTES, WebSocket};
-use crate::process::halt::{Halt, halted};
+use crate::process::shutdown::{Halt, wait_for_shutdown};
 use crate::state::streams::{StreamBoard, StreamEnd};
 
 /// The listener's request to open another stream, because a successor has taken over.
@@ -31,8 +31,8 @@ const QUEUE_BYTES: usize = 512 << 10;
 /// The most datagrams that are written together.
 const BATCH: usize = 64;
 /// The messages and the time that a caller has until it is known.
-const STRANGER_MESSAGES: u32 = 32;
-const STRANGER_TIME: Duration = Duration::from_secs(20);
+const UNKNOWN_CALLER_MESSAGES: u32 = 32;
+const UNKNOWN_CALLER_TIME: Duration = Duration::from_secs(20);
 
 /// The information about this host that every stream needs.
 #[derive(Debug)]
@@ -41,7 +41,7 @@ pub(super) struct Local {
     /// The daemon's UDP port, and the mark of its sockets.
     pub(super) port: u16,
     pub(super) mark: u32,
-    pub(super) board: Arc<StreamBoard>,
+    pub(super) table: Arc<StreamBoard>,
     pub(super) shutdown: watch::Receiver<Halt>,
 }
 
@@ -92,7 +92,7 @@ pub(super) async fn carry(
         udp.connect(SocketAddr::from((Ipv4Addr::LOCALHOST, local.port))).await?;
         grow_receive_buffer(&udp, QUEUE_BYTES);
         udp.writable().await?;
-        let _entry = local.board.enter(StreamId(udp.local_addr()?.port()), end);
+        let _entry = local.table.enter(StreamId(udp.local_addr()?.port()), end);
         let (mut sink, source) = socket.split();
         if let Side::Caller(_) = side {
             sink.send(Message::binary(hello(local.host))).await.map_err(io::Error::other)?;
@@ -131,9 +131,9 @@ async fn send<T>(
                 }
                 Message::Ping(Default::default())
             }
-            shutdown = halted(&local.shutdown), if may_move => {
+            shutdown = wait_for_shutdown(&local.shutdown), if may_move => {
                 may_move = false;
-                if shutdown == Halt::Gently { Message::text(MOVE) } else { continue }
+                if shutdown == Halt::Graceful { Message::text(MOVE) } else { continue }
             }
         };
         let waiting = std::iter::from_fn(|| udp.try_recv(&mut buffer).ok().map(|len| buffer[..len].to_vec()));
@@ -162,8 +162,9 @@ async fn receive<T>(
         let next = next.filter(|next| !next.as_ref().is_err_and(is_cut));
         let message = next.ok_or_else(|| io::Error::other("the other end has closed it"))?.map_err(io::Error::other)?;
         messages = messages.saturating_add(1);
-        let is_too_much =
-            messages > STRANGER_MESSAGES || message.len() > MAX_DATAGRAM_BYTES || opened.elapsed() > STRANGER_TIME;
+        let is_too_much = messages > UNKNOWN_CALLER_MESSAGES
+            || message.len() > MAX_DATAGRAM_BYTES
+            || opened.elapsed() > UNKNOWN_CALLER_TIME;
         if matches!(side, Side::Listener) && is_too_much && !progress.is_known() {
             return Err(io::Error::other("the caller is not a member"));
         }

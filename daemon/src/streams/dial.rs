@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use super::carry::{Local, Progress, Side, carry};
 use super::socket::connect;
-use crate::process::halt::{Halt, halted};
+use crate::process::shutdown::{Halt, wait_for_shutdown};
 use crate::state::streams::StreamEnd;
 
 /// The first and the longest pause before a listener's addresses are tried again.
@@ -32,7 +32,7 @@ fn key(target: &StreamTarget) -> Key {
 
 /// Follows the driver's orders until it is told to stop. The streams go on after that.
 pub(super) async fn keep_streams(local: Arc<Local>) {
-    let (mut orders, mut kept) = (local.board.orders.subscribe(), BTreeMap::<Key, JoinHandle<()>>::new());
+    let (mut orders, mut kept) = (local.table.orders.subscribe(), BTreeMap::<Key, JoinHandle<()>>::new());
     loop {
         let desired: Vec<Key> = orders.borrow_and_update().targets.iter().map(key).collect();
         for unwanted in kept.keys().filter(|key| !desired.contains(key)).copied().collect::<Vec<_>>() {
@@ -46,7 +46,7 @@ pub(super) async fn keep_streams(local: Arc<Local>) {
             kept.entry(key).or_insert_with(|| tokio::spawn(keep_stream(key, Arc::clone(&local))));
         }
         tokio::select! {
-            _ = halted(&local.shutdown) => return,
+            _ = wait_for_shutdown(&local.shutdown) => return,
             _ = orders.changed() => {}
         }
     }
@@ -56,8 +56,8 @@ pub(super) async fn keep_streams(local: Arc<Local>) {
 async fn keep_stream(desired: Key, local: Arc<Local>) {
     let (mut streams, mut pause) = (JoinSet::new(), PAUSE.0);
     loop {
-        let orders = local.board.orders.borrow().clone();
-        let is_retired = *local.shutdown.borrow() != Halt::Not;
+        let orders = local.table.orders.borrow().clone();
+        let is_retired = *local.shutdown.borrow() != Halt::NotRequested;
         let Some(target) = orders.targets.iter().find(|it| key(it) == desired && !is_retired) else { break };
         let proxies = orders.proxy.iter().map(Some).chain([None]);
         let attempts: Vec<_> = proxies.flat_map(|proxy| target.addresses.iter().map(move |to| (proxy, *to))).collect();
@@ -67,7 +67,7 @@ async fn keep_stream(desired: Key, local: Arc<Local>) {
                 Ok(socket) => socket,
                 Err(error) => {
                     failures.push(format!("TCP {to}: {error}"));
-                    local.board.note_failure(target.host, failures.join("; "));
+                    local.table.note_failure(target.host, failures.join("; "));
                     continue;
                 }
             };
@@ -78,7 +78,7 @@ async fn keep_stream(desired: Key, local: Arc<Local>) {
             let ended = async {
                 while let Some(ended) = streams.join_next_with_id().await {
                     if let Some((_, cause)) = ended.ok().filter(|(id, _)| *id == stream) {
-                        return local.board.note_failure(target.host, format!("the stream to {to} ended: {cause}"));
+                        return local.table.note_failure(target.host, format!("the stream to {to} ended: {cause}"));
                     }
                 }
             };

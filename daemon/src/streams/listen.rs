@@ -10,7 +10,7 @@ use tokio::task::JoinHandle;
 
 use super::carry::{Local, Progress, Sealed, Side, carry};
 use super::socket;
-use crate::process::halt::halted;
+use crate::process::shutdown::wait_for_shutdown;
 use crate::state::streams::StreamEnd;
 
 /// The most streams: two for each member of the largest cluster, as while a successor takes over.
@@ -18,7 +18,7 @@ const MAX_STREAMS: usize = 2048;
 /// The share of one member, which has room for streams that broke unnoticed.
 const MAX_PER_MEMBER: usize = 8;
 /// The most callers that are not known yet. The oldest of the address with the most makes room for a new one.
-const MAX_STRANGERS: usize = 128;
+const MAX_UNKNOWN_CALLERS: usize = 128;
 /// The pause after `accept` has failed, as it does when no descriptor is left.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
@@ -38,7 +38,7 @@ pub(super) async fn accept(listener: std::net::TcpListener, local: Arc<Local>) {
     loop {
         let accepted = tokio::select! {
             biased;
-            _ = halted(&local.shutdown) => return,
+            _ = wait_for_shutdown(&local.shutdown) => return,
             accepted = listener.accept() => accepted,
         };
         let Ok((tcp, from)) = accepted else {
@@ -65,10 +65,10 @@ pub(super) async fn accept(listener: std::net::TcpListener, local: Arc<Local>) {
 }
 
 fn evict_unknown(callers: &mut Vec<Caller>) {
-    let strangers: Vec<usize> = (0..callers.len()).filter(|at| !callers[*at].progress.is_known()).collect();
-    let from_there = |at: &&usize| strangers.iter().filter(|it| callers[**it].address == callers[**at].address).count();
-    if strangers.len() >= MAX_STRANGERS
-        && let Some(at) = strangers.iter().rev().max_by_key(from_there).copied()
+    let unknown: Vec<usize> = (0..callers.len()).filter(|at| !callers[*at].progress.is_known()).collect();
+    let from_there = |at: &&usize| unknown.iter().filter(|it| callers[**it].address == callers[**at].address).count();
+    if unknown.len() >= MAX_UNKNOWN_CALLERS
+        && let Some(at) = unknown.iter().rev().max_by_key(from_there).copied()
     {
         callers.remove(at).task.abort();
     }

@@ -25,12 +25,12 @@ use tokio::sync::watch;
 pub(crate) use socket::{StreamError, WebSocket, connect};
 
 use crate::process::descriptors::Descriptors;
-use crate::process::halt::Halt;
+use crate::process::shutdown::Halt;
 use crate::state::streams::StreamBoard;
 use carry::Local;
 
 /// How long streams outlive the daemon's last datagram, which says that it stops.
-const FAREWELL: Duration = Duration::from_millis(20);
+const SHUTDOWN_GRACE: Duration = Duration::from_millis(20);
 
 /// Opens the listener, if the configuration asks for one.
 ///
@@ -63,20 +63,20 @@ pub(crate) fn open_listener(config: &Config, descriptors: &Descriptors) -> Resul
 /// # Errors
 /// When no thread can be started.
 pub(crate) fn start(
-    board: Arc<StreamBoard>,
+    table: Arc<StreamBoard>,
     (host, config): (HostId, &Config),
     listener: Option<TcpListener>,
     mut shutdown: watch::Receiver<Halt>,
 ) -> io::Result<JoinHandle<()>> {
     let (port, mark) = (config.overlay.listen_port, config.plumbing.mark_socket);
-    let local = Arc::new(Local { host, port, mark, board, shutdown: shutdown.clone() });
+    let local = Arc::new(Local { host, port, mark, table, shutdown: shutdown.clone() });
     let run = async move {
         tokio::spawn(dial::keep_streams(Arc::clone(&local)));
         listener.map(|listener| tokio::spawn(listen::accept(listener, Arc::clone(&local))));
         // A sender that is gone means the same.
-        let _ = shutdown.wait_for(|shutdown| *shutdown == Halt::AtOnce).await;
-        if local.board.count() > 0 {
-            tokio::time::sleep(FAREWELL).await;
+        let _ = shutdown.wait_for(|shutdown| *shutdown == Halt::Immediate).await;
+        if local.table.count() > 0 {
+            tokio::time::sleep(SHUTDOWN_GRACE).await;
         }
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;

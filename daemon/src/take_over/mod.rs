@@ -4,9 +4,9 @@
 //! nothing. From then on the successor is on *probation*, and if it fails, the predecessor starts again as after a crash.
 //! `docs/internals/take-over.md` has the steps and the formats.
 
-mod door;
 mod flows;
 mod link;
+mod listener;
 mod message;
 mod predecessor;
 mod probation;
@@ -15,7 +15,7 @@ mod successor;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use door::{Caller, Door};
+pub(crate) use listener::{Caller, Door};
 pub(crate) use message::Run;
 pub(crate) use predecessor::{Aftermath, Giver, Outcome, Plan, Successor};
 pub(crate) use probation::Probation;

@@ -14,9 +14,9 @@ use sd_notify::NotifyState;
 use tokio::sync::oneshot;
 use tokio::task::{JoinSet, spawn_blocking};
 
-use super::door::Caller;
 use super::flows::{Copy, FEW_NAMES};
 use super::link::{Link, LinkError, STEP_WITHIN};
+use super::listener::Caller;
 use super::message::{Handing, Hello, Message, Offer, Run, common_version};
 use super::probation::{PROBATION, PROVEN_WITHIN_AFTER_RESTART};
 use super::shared_settings::SharedSettings;
@@ -63,7 +63,7 @@ pub(crate) struct Successor {
     /// Whether this daemon has been told to stop.
     pub(crate) must_stop: bool,
     /// The task that feeds the service manager's watchdog meanwhile.
-    _feeder: JoinSet<()>,
+    _watchdog_task: JoinSet<()>,
 }
 
 /// How the host can be handed over.
@@ -88,7 +88,7 @@ pub(crate) enum Outcome {
 pub(crate) struct Aftermath {
     /// The next boot epoch must be above the versions of the successor's records.
     pub(crate) least_epoch: u64,
-    pub(crate) tenures: Tenures,
+    pub(crate) terms: Tenures,
 }
 
 /// The parts that the predecessor answers from.
@@ -125,15 +125,15 @@ impl Successor {
         let hello = hello.inspect_err(|error| report(&link, error, upgrades, events)).ok()?;
         events.info("take-over", None, format!("overlayd {} asks to take over", hello.software));
         let (upgrades, events, child) = (Arc::clone(upgrades), events.clone(), caller.pid.filter(|_| is_child));
-        let mut _feeder = JoinSet::new();
-        _feeder.spawn(async {
+        let mut _watchdog_task = JoinSet::new();
+        _watchdog_task.spawn(async {
             for _ in 0..OVER_WITHIN.as_secs() {
                 notify(&[NotifyState::Watchdog]);
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
         });
         Some(Self {
-            _feeder,
+            _watchdog_task,
             link,
             hello,
             process,
@@ -187,14 +187,14 @@ impl Successor {
     pub(crate) async fn serve(
         &mut self,
         (version, run, reached): (u16, Run, Vec<HostId>),
-        giver: Giver,
+        source: Giver,
         sockets: (&Descriptors, &Server),
         signals: &mut Signals,
     ) -> (Option<Aftermath>, Result<(), ApiError>) {
         let offered = async {
             let (sibling, end) = Sibling::pair().map_err(|error| failure("no hand-over could begin", error))?;
             let sibling = Arc::new(sibling);
-            giver.packet_path.shared.sibling.store(Some(Arc::clone(&sibling)));
+            source.packet_path.shared.sibling.store(Some(Arc::clone(&sibling)));
             self.offer(Handing::Running(version, Box::new(run)), reached, sockets, Some(end)).await.map(|()| sibling)
         };
         let sibling = match offered.await {
@@ -203,9 +203,9 @@ impl Successor {
         };
         let link = Arc::clone(&self.link);
         let mut answering = spawn_blocking(move || {
-            let mut aftermath = None;
-            let outcome = giver.answer(&link, sibling, &mut aftermath);
-            (aftermath, outcome.map_err(|error| error.to_api("the successor failed while it prepared")))
+            let mut take_back_state = None;
+            let outcome = source.answer(&link, sibling, &mut take_back_state);
+            (take_back_state, outcome.map_err(|error| error.to_api("the successor failed while it prepared")))
         });
         loop {
             tokio::select! {
@@ -272,7 +272,7 @@ impl Successor {
     /// Ends a successor that has failed after this daemon's workers had stopped.
     pub(crate) async fn take_back(&self, error: &ApiError) -> Outcome {
         self.hello.pod.iter().for_each(|pod| self.upgrades.bar_pod(pod, error));
-        self.dismiss(error).await;
+        self.terminate(error).await;
         Outcome::TakenBack
     }
 
@@ -287,7 +287,7 @@ impl Successor {
     }
 
     /// Ends a successor that has failed, and records why.
-    pub(crate) async fn dismiss(&self, error: &ApiError) {
+    pub(crate) async fn terminate(&self, error: &ApiError) {
         report(&self.link, error, &self.upgrades, &self.events);
         // It ends by itself unless it hangs. One in another container cannot be killed, and ends as soon as it wakes.
         let deadline = Instant::now() + GONE_WITHIN;
@@ -309,8 +309,13 @@ fn report(link: &Link, error: &ApiError, upgrades: &Upgrades, events: &EventLog)
 }
 
 impl Giver {
-    /// Answers the successor up to the switch. Sets `aftermath` as soon as the workers have been told to stop.
-    fn answer(&self, link: &Link, sibling: Arc<Sibling>, aftermath: &mut Option<Aftermath>) -> Result<(), LinkError> {
+    /// Answers the successor up to the switch. Sets `take_back_state` as soon as the workers have been told to stop.
+    fn answer(
+        &self,
+        link: &Link,
+        sibling: Arc<Sibling>,
+        take_back_state: &mut Option<Aftermath>,
+    ) -> Result<(), LinkError> {
         let (path, deadline) = (&*self.packet_path, Instant::now() + PREPARED_WITHIN);
         let (mut copy, mut occasion, mut least_epoch) = (Copy::begin(path), Occasion::First, 0);
         // It is started now, because the first datagrams for it come within microseconds of the switch.
@@ -330,7 +335,7 @@ impl Giver {
                 _ => return Err(LinkError::unexpected_message()),
             }
         }
-        let aftermath = aftermath.insert(Aftermath { least_epoch, tenures: Tenures::new() });
+        let take_back_state = take_back_state.insert(Aftermath { least_epoch, terms: Tenures::new() });
         if !path.workers.hand_over(STEP_WITHIN) {
             return Err(LinkError::Io(std::io::Error::other("a worker of the running daemon did not stop")));
         }
@@ -338,7 +343,7 @@ impl Giver {
         // Another handshake would move its peer back.
         let _ = path.shared.handshakes.send_timeout(HandshakeMessage::Stop, STEP_WITHIN);
         let state = self.save(Occasion::Last)?;
-        aftermath.tenures = crate::driver::tenures(&state.elections, Instant::now());
+        take_back_state.terms = crate::driver::terms(&state.elections, Instant::now());
         sent?;
         link.send(&Message::State(state))?;
         copy.send(link, usize::MAX)

@@ -18,9 +18,9 @@ use overlay_forwarder::succession::{make_sessions, receive_from_predecessor};
 use overlay_wire::HostId;
 use tokio::task::spawn_blocking;
 
-use super::door::path_beside;
 use super::flows;
 use super::link::{Frame, Link, LinkError, STEP_WITHIN};
+use super::listener::path_beside;
 use super::message::{Handing, Hello, Message, Offer, Run, VERSIONS};
 use super::shared_settings::SharedSettings;
 use crate::changes::saved_driver::{SavedDriver, SavedPeer};
@@ -59,7 +59,7 @@ pub(crate) struct Offered {
     /// Clients of the control socket that are between two requests.
     pub(crate) connections: Vec<OwnedFd>,
     /// `None` if it has stopped.
-    pub(crate) inheritance: Option<Inheritance>,
+    pub(crate) inherited_run: Option<Inheritance>,
 }
 
 /// The run of a predecessor that still carries packets.
@@ -127,7 +127,7 @@ impl Predecessor {
         descriptors.share_files();
         descriptors.inherit(received);
         let Offer { software, state_formats, reached, handing } = offer;
-        let (stopped_because, inheritance) = match (handing, sibling) {
+        let (stopped_because, inherited_run) = match (handing, sibling) {
             (Handing::Stopped(why), _) => (Some(why), None),
             (Handing::Running(version, run), Some(end)) if (VERSIONS.0..=VERSIONS.1).contains(&version) => {
                 let (link, sibling) = (Arc::clone(&self.link), Arc::new(Sibling::new(end)));
@@ -135,11 +135,11 @@ impl Predecessor {
             }
             (Handing::Running(..), _) => return Err(LinkError::unexpected_message().to_api(WHAT)),
         };
-        Ok(Offered { predecessor: self, software, state_formats, reached, stopped_because, connections, inheritance })
+        Ok(Offered { predecessor: self, software, state_formats, reached, stopped_because, connections, inherited_run })
     }
 
     /// A handle with which to [report](report_failure) a failure later.
-    pub(crate) fn witness(&self) -> Self {
+    pub(crate) fn failure_reporter(&self) -> Self {
         Self { link: Arc::clone(&self.link), is_parent: self.is_parent }
     }
 }
@@ -192,7 +192,7 @@ impl Inheritance {
     ///
     /// # Errors
     /// With the names of those that it still reaches.
-    pub(crate) fn excuse(&self, silent: &[HostId]) -> Result<(), ApiError> {
+    pub(crate) fn check_unreached(&self, silent: &[HostId]) -> Result<(), ApiError> {
         let is_missed =
             |it: &&SavedPeer| it.is_reached && silent.iter().any(|host| it.kind() == PeerKind::Member(*host));
         let names: Vec<&str> = self.peers.iter().filter(is_missed).map(|it| it.name.as_str()).collect();

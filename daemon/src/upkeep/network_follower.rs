@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use crate::process::clock::beat;
+use crate::process::clock::aligned_tick;
 use crate::requests::DefinedNetworks;
 
 /// The interval at which this host notices that a removed network has lost its last container.
@@ -29,7 +29,7 @@ pub(crate) async fn follow_networks(networks: Arc<DefinedNetworks>, mut stop: wa
         tokio::select! {
             _ = stop.changed() => return,
             _ = changes.changed() => {}
-            () = beat(CHECK_INTERVAL) => {}
+            () = aligned_tick(CHECK_INTERVAL) => {}
         }
     }
 }

@@ -45,14 +45,14 @@ impl<K, V> Default for Book<K, V> {
 }
 
 impl<K: Ord + Clone, V: Definable<K>> Book<K, V> {
-    /// The book with these entries; invalid ones are left out.
+    /// The store with these entries; invalid ones are left out.
     #[must_use]
     pub fn load(saved: Vec<Saved<K, V>>) -> Self {
         let valid = saved.into_iter().filter(|entry| V::is_valid(&entry.key, &entry.timed));
         Self(valid.take(V::MAX_ENTRIES).map(|entry| (entry.key.clone(), entry)).collect())
     }
 
-    /// Returns the book with these versions. If they are too many, the oldest removals are left out.
+    /// Returns the store with these versions. If they are too many, the oldest removals are left out.
     pub fn from_versions(versions: BTreeMap<K, Timed<V>>, is_own: impl Fn(&K) -> bool) -> Self {
         let mut saved: Vec<_> =
             versions.into_iter().map(|(key, timed)| Saved { is_own: is_own(&key), key, timed }).collect();
@@ -121,7 +121,7 @@ impl<K: Ord + Clone, V: Definable<K>> Book<K, V> {
         self.0.values().filter(|entry| entry.is_own).map(|entry| (entry.key.clone(), entry.timed.clone())).collect()
     }
 
-    /// In a full book a new entry takes the place of the oldest removal, if that is older.
+    /// In a full store a new entry takes the place of the oldest removal, if that is older.
     fn insert(&mut self, entry: Saved<K, V>) -> bool {
         if self.0.len() >= V::MAX_ENTRIES && !self.0.contains_key(&entry.key) {
             let removals = self.0.values().filter(|it| it.timed.definition.is_none() && it.timed < entry.timed);

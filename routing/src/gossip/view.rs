@@ -112,13 +112,13 @@ pub enum CertificateStatus {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AuthorityView {
     /// The successors that compete to replace a key. All are trusted until one of them retires it.
-    pub rival_keys: Vec<CaId>,
+    pub competing_keys: Vec<CaId>,
     /// The pinned recovery key.
     pub recovery_key: Option<CaId>,
     /// That key's newest statement.
     pub recovery_statement: Option<Record>,
     /// The issuers that announce another recovery key, each with that key.
-    pub rival_recovery_keys: Vec<(HostId, CaId)>,
+    pub competing_recovery_keys: Vec<(HostId, CaId)>,
 }
 
 /// How other members learn about this host's containers.

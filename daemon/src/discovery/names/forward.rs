@@ -18,7 +18,7 @@ use rand_core::{OsRng, RngCore as _};
 use tokio::time::timeout;
 
 use super::NameParts;
-use super::flight::{Flights, Seat};
+use super::in_flight::{Flights, Seat};
 use super::limit::Limiter;
 use super::own_lookups::engine_servers;
 use crate::net::quota::Quota;
@@ -28,9 +28,9 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for finding out whether the outside has a container's name too. The Docker plugin waits a second.
 const SEARCH_TIMEOUT: Duration = Duration::from_millis(700);
 /// Time for which case randomisation stays off for a server that folds case.
-const FOLDING: Duration = Duration::from_secs(24 * 3600);
+const FOLDING_MEMORY: Duration = Duration::from_secs(24 * 3600);
 /// Consecutive queries answered only in the wrong case, after which a server counts as folding.
-const CERTAIN: u32 = 3;
+const FOLDING_THRESHOLD: u32 = 3;
 /// The most case-folding servers that are remembered.
 const MAX_FOLDING: usize = 64;
 /// Concurrent forwarded queries.
@@ -48,7 +48,7 @@ pub(super) struct Forwarding {
     limiter: RefCell<Limiter>,
     /// Slots for queries that are forwarded or wait for an identical one.
     slots: Quota<IpAddr>,
-    flights: Flights,
+    in_flight: Flights,
     folding: Folding,
 }
 
@@ -69,7 +69,7 @@ type Folding = RefCell<HashMap<IpAddr, Folds>>;
 struct Folds {
     /// Consecutive queries answered in the wrong case.
     times: u32,
-    /// The time at which `times` reached [`CERTAIN`].
+    /// The time at which `times` reached [`FOLDING_THRESHOLD`].
     since: Option<Instant>,
 }
 
@@ -78,7 +78,7 @@ pub(super) enum Unanswered {
     /// Its client is over its quota or rate.
     OverLimit,
     /// No server has responded in time.
-    Silence,
+    Timeout,
 }
 
 /// Forwards a query for `asked`, or waits for an identical one in flight, and returns the response.
@@ -93,18 +93,18 @@ pub(super) async fn ask(
     let servers =
         state.parts.upstreams.servers_for(asked, &engine_servers(&state.parts.internal_clients.plumbing, client));
     // Clients with different servers must not get each other's responses.
-    let mut essence = [&essence(query)[..], &[u8::from(transport == ClientTransport::Connection)]].concat();
-    servers.iter().for_each(|server| put_ip(&mut essence, server.ip()));
+    let mut cache_key = [&essence(query)[..], &[u8::from(transport == ClientTransport::Connection)]].concat();
+    servers.iter().for_each(|server| put_ip(&mut cache_key, server.ip()));
     let slot = state.slots.take(client);
-    let seat = slot.as_ref().and_then(|_| state.flights.board(asked.clone(), essence, client));
-    let may_ask = |seat: &Seat<'_>| !seat.is_first || state.limiter.borrow_mut().take(client, Instant::now());
-    let Some(seat) = seat.filter(may_ask) else {
+    let waiter = slot.as_ref().and_then(|_| state.in_flight.join(asked.clone(), cache_key, client));
+    let may_ask = |waiter: &Seat<'_>| !waiter.is_first || state.limiter.borrow_mut().take(client, Instant::now());
+    let Some(waiter) = waiter.filter(may_ask) else {
         counters.refused.fetch_add(1, Ordering::Relaxed);
         return Err(Unanswered::OverLimit);
     };
     counters.forwarded.fetch_add(1, Ordering::Relaxed);
-    let work = seat.answer.get_or_init(|| async {
-        let _guard = seat.upstream_lock.lock().await;
+    let work = waiter.answer.get_or_init(|| async {
+        let _guard = waiter.upstream_lock.lock().await;
         client::ask_in_order(&servers, SERVER_TIMEOUT, |server| ask_one(state, server, asked, query, transport))
             .await
             .ok()
@@ -112,7 +112,7 @@ pub(super) async fn ask(
     let answer = timeout(QUERY_TIMEOUT, work).await.ok().and_then(|answer| Some(as_asked(answer.as_deref()?, query)));
     answer.ok_or_else(|| {
         counters.failed.fetch_add(1, Ordering::Relaxed);
-        Unanswered::Silence
+        Unanswered::Timeout
     })
 }
 
@@ -181,7 +181,7 @@ async fn ask_one(
     };
     let response = tokio::select! { response = exchange => response, response = given_up => response }?;
     spelling.is_wrong.set(false);
-    state.note_spelled(server);
+    state.note_right_case(server);
     Ok(response)
 }
 
@@ -195,7 +195,7 @@ struct Spelling<'a> {
 impl Drop for Spelling<'_> {
     fn drop(&mut self) {
         if self.is_wrong.get() {
-            self.state.note_misspelled(self.server);
+            self.state.note_wrong_case(self.server);
         }
     }
 }
@@ -206,24 +206,24 @@ impl Forwarding {
             parts,
             limiter: RefCell::default(),
             slots: Quota::fair(MAX_FORWARDED),
-            flights: Flights::default(),
+            in_flight: Flights::default(),
             folding: Folding::default(),
         }
     }
 
     fn folds(&self, server: IpAddr) -> bool {
         let since = self.folding.borrow().get(&server).and_then(|folds| folds.since);
-        since.is_some_and(|since| since.elapsed() < FOLDING)
+        since.is_some_and(|since| since.elapsed() < FOLDING_MEMORY)
     }
 
     /// One response in the right case, even among forged ones, proves that the server preserves case.
-    fn note_spelled(&self, server: IpAddr) {
+    fn note_right_case(&self, server: IpAddr) {
         if !self.folds(server) {
             self.folding.borrow_mut().remove(&server);
         }
     }
 
-    fn note_misspelled(&self, server: IpAddr) {
+    fn note_wrong_case(&self, server: IpAddr) {
         let mut folding = self.folding.borrow_mut();
         // Servers come and go with the host's configuration.
         if folding.len() >= MAX_FOLDING {
@@ -231,7 +231,7 @@ impl Forwarding {
         }
         let folds = folding.entry(server).or_default();
         folds.times += 1;
-        if folds.times >= CERTAIN {
+        if folds.times >= FOLDING_THRESHOLD {
             *folds = Folds { times: 0, since: Some(Instant::now()) };
         }
     }

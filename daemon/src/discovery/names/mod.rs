@@ -4,13 +4,13 @@
 //! from the host there. The overlay's names are answered from [`Zone`], which the director replaces atomically; all
 //! other queries are forwarded.
 
-mod flight;
+mod external;
 mod forward;
+mod in_flight;
 mod internal_clients;
 mod limit;
 mod lookups;
 mod moves;
-mod outside;
 mod own_lookups;
 mod server;
 mod sockets;
@@ -30,13 +30,13 @@ use tokio::sync::watch;
 
 use crate::discovery::consul_agent::leave_to_agent;
 use crate::process::descriptors::Descriptors;
-use crate::process::halt::Halt;
+use crate::process::shutdown::Halt;
 use overlay_plumbing::ports::table::OwnServer;
 
+pub(crate) use external::refusal_text;
 pub(crate) use internal_clients::InternalClients;
 pub(crate) use lookups::{Lookups, NotedLookup};
 pub(crate) use moves::MoveReporter;
-pub(crate) use outside::refusal_text;
 pub(crate) use own_lookups::OwnLookups;
 pub use state::NameState;
 pub(crate) use upstream::{ClusterDns, Upstreams};

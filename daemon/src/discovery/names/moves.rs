@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use super::NameState;
 use super::warm_up::is_warmed_up;
 use crate::health::events::EventLog;
-use crate::process::clock::beat;
+use crate::process::clock::aligned_tick;
 use crate::state::packet_path::PacketPath;
 use crate::state::settings::Settings;
 
@@ -50,7 +50,7 @@ impl MoveReporter {
 
         let mut due = None;
         loop {
-            beat(INTERVAL).await;
+            aligned_tick(INTERVAL).await;
             let zone = self.name_state.zone.load_full();
             let began = Instant::now();
             if zone.serial() == serial && due.is_none_or(|due| began < due) {

@@ -16,18 +16,18 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::NameParts;
+use super::external::{Outside, OutsideQuery};
 use super::forward::{REFUSED, SERVFAIL, is_success};
-use super::outside::{Outside, OutsideQuery};
 use super::sockets::Sockets;
 use super::warm_up::{WarmUp, is_warmed_up};
 use crate::net::quota::Quota;
-use crate::process::halt::{Halt, halted};
+use crate::process::shutdown::{Halt, wait_for_shutdown};
 
 /// The largest query taken, in bytes: a name and an OPT record need far less.
 const MAX_QUERY_BYTES: usize = 4096;
 /// The largest answer in a datagram: to this host, and to containers (RFC 9715).
-const CEILING_OWN: u16 = 4096;
-const CEILING: u16 = 1232;
+const MAX_OWN_UDP_BYTES: u16 = 4096;
+const MAX_UDP_BYTES: u16 = 1232;
 /// Datagrams read from one socket before yielding.
 const BATCH_SIZE: usize = 64;
 /// Concurrent connections, in total and per client.
@@ -42,9 +42,9 @@ const ERROR_PAUSE: Duration = Duration::from_millis(100);
 /// State shared by the tasks of the DNS thread.
 struct State {
     parts: NameParts,
-    outside: Outside,
+    external: Outside,
     connections: Quota<IpAddr>,
-    beginnings: Beginnings,
+    rotation: Beginnings,
     warm_up: WarmUp,
 }
 
@@ -66,10 +66,10 @@ impl Beginnings {
 /// Serves until it is halted.
 pub(super) async fn serve(sockets: Sockets, parts: NameParts, shutdown: watch::Receiver<Halt>) -> io::Result<()> {
     let state = Rc::new(State {
-        outside: Outside::new(parts.clone()),
+        external: Outside::new(parts.clone()),
         parts,
         connections: Quota::new(MAX_CONNECTIONS, MAX_OF_ONE),
-        beginnings: Beginnings::default(),
+        rotation: Beginnings::default(),
         warm_up: WarmUp::default(),
     });
     let polled = Rc::clone(&state);
@@ -79,12 +79,12 @@ pub(super) async fn serve(sockets: Sockets, parts: NameParts, shutdown: watch::R
     });
     let mut readers = tokio::task::JoinSet::new();
     for listeners in sockets.bound {
-        for lane in listeners.lanes {
+        for lane in listeners.shards {
             readers.spawn_local(datagrams(Rc::clone(&state), Rc::new(UdpSocket::from_std(lane)?)));
         }
         readers.spawn_local(accept(Rc::clone(&state), TcpListener::from_std(listeners.listener)?));
     }
-    if halted(&shutdown).await == Halt::Gently {
+    if wait_for_shutdown(&shutdown).await == Halt::Graceful {
         readers.shutdown().await;
         // Every query and connection that is under way holds the state.
         let deadline = Instant::now() + PARTIAL;
@@ -103,7 +103,7 @@ fn count(counter: &AtomicU64) {
 enum Disposition {
     Reply(Vec<u8>),
     /// The name is not one of the zone.
-    Outside,
+    External,
     /// The answer would be negative, which is not reliable yet.
     Later,
     Nothing,
@@ -114,17 +114,16 @@ impl State {
         client.is_loopback() || self.parts.addresses.contains(&client)
     }
 
-    fn judge(&self, query: &[u8], client: IpAddr, transport: Transport) -> Disposition {
+    fn classify(&self, query: &[u8], client: IpAddr, transport: Transport) -> Disposition {
         let counters = &self.parts.counters;
-        match answer(&self.parts.zone.load(), query, QueryClient { address: client, transport }, self.beginnings.draw())
-        {
+        match answer(&self.parts.zone.load(), query, QueryClient { address: client, transport }, self.rotation.draw()) {
             Answered::Denial(_) if !self.warm_up.is_over() => Disposition::Later,
             Answered::Reply(mut bytes) | Answered::Denial(mut bytes) => {
                 count(&counters.answered);
                 // After a refusal, as of another class, the plugin would have Docker's resolver send the name out.
                 if bytes.get(3).is_some_and(|flags| flags & 15 == REFUSED)
                     && relayed_for(&self.parts.zone.load(), query, client)
-                        .is_some_and(|it| self.outside.is_confined(it))
+                        .is_some_and(|it| self.external.is_confined(it))
                 {
                     Handling::PassOn.emit(&mut bytes);
                 }
@@ -132,12 +131,12 @@ impl State {
             }
             Answered::Nothing => {
                 match parse_report(query).filter(|_| self.parts.addresses.contains(&client)) {
-                    Some((response, container)) => self.outside.handle_report(response, container),
+                    Some((response, container)) => self.external.handle_report(response, container),
                     None => count(&counters.malformed),
                 }
                 Disposition::Nothing
             }
-            Answered::Elsewhere => Disposition::Outside,
+            Answered::Elsewhere => Disposition::External,
         }
     }
 
@@ -152,11 +151,11 @@ impl State {
         match disposition {
             Disposition::Reply(bytes) => return Some(bytes),
             Disposition::Nothing => return None,
-            Disposition::Outside | Disposition::Later => {}
+            Disposition::External | Disposition::Later => {}
         }
         let parsed = OutsideQuery::parse(&self.parts, query, QueryClient { address: client, transport });
-        let outside =
-            async || self.outside.answer(parsed.as_ref()?, self.beginnings.draw(), self.warm_up.is_over()).await;
+        let external =
+            async || self.external.answer(parsed.as_ref()?, self.rotation.draw(), self.warm_up.is_over()).await;
 
         let mut of_outside = None;
         if let Some(parsed) = parsed.as_ref().filter(|_| !self.warm_up.is_over()) {
@@ -167,12 +166,12 @@ impl State {
                 return parsed.failure(SERVFAIL, Handling::Repeat);
             }
             // A container's query may be for a short name that has not arrived yet. Only a name that the outside knows does not wait.
-            if let Disposition::Outside = disposition {
+            if let Disposition::External = disposition {
                 if !self.parts.zone.load().has_short_names(parsed.client) {
-                    return outside().await;
+                    return external().await;
                 }
                 if !parsed.question.is_bare() {
-                    of_outside = outside().await;
+                    of_outside = external().await;
                 }
                 if of_outside.as_deref().is_some_and(is_success) {
                     return of_outside;
@@ -181,16 +180,16 @@ impl State {
             disposition = Disposition::Later;
         }
         if let Disposition::Later = disposition {
-            let again = || match self.judge(query, client, transport) {
-                Disposition::Later | Disposition::Outside if !self.warm_up.is_over() => None,
+            let again = || match self.classify(query, client, transport) {
+                Disposition::Later | Disposition::External if !self.warm_up.is_over() => None,
                 disposition => Some(disposition),
             };
             disposition = self.warm_up.until(again).await?;
         }
         match disposition {
             Disposition::Reply(bytes) => Some(bytes),
-            Disposition::Outside if of_outside.is_some() => of_outside,
-            Disposition::Outside => outside().await,
+            Disposition::External if of_outside.is_some() => of_outside,
+            Disposition::External => external().await,
             Disposition::Later | Disposition::Nothing => None,
         }
     }
@@ -206,13 +205,13 @@ async fn datagrams(state: Rc<State>, socket: Rc<UdpSocket>) {
         for _ in 0..BATCH_SIZE {
             // Nothing more to read for now.
             let Ok((length, client)) = socket.try_recv_from(&mut buffer) else { break };
-            let ceiling = if state.is_own(client.ip()) { CEILING_OWN } else { CEILING };
+            let ceiling = if state.is_own(client.ip()) { MAX_OWN_UDP_BYTES } else { MAX_UDP_BYTES };
             let transport = Transport::Udp { ceiling };
-            match state.judge(&buffer[..length], client.ip(), transport) {
+            match state.classify(&buffer[..length], client.ip(), transport) {
                 // A client whose buffer is full asks again.
                 Disposition::Reply(bytes) => drop(socket.try_send_to(&bytes, client)),
                 Disposition::Nothing => {}
-                disposition @ (Disposition::Outside | Disposition::Later) => {
+                disposition @ (Disposition::External | Disposition::Later) => {
                     let (state, socket, query) = (Rc::clone(&state), Rc::clone(&socket), buffer[..length].to_vec());
                     tokio::task::spawn_local(async move {
                         if let Some(bytes) = state.finish(disposition, &query, client.ip(), transport).await {
@@ -240,14 +239,14 @@ async fn accept(state: Rc<State>, listener: TcpListener) {
         let state = Rc::clone(&state);
         tokio::task::spawn_local(async move {
             // An error only means that the client is gone or timed out.
-            let _ = converse(&state, stream, client).await;
+            let _ = serve_connection(&state, stream, client).await;
             drop(slot);
         });
     }
 }
 
 /// One query after another, each with its length before it (RFC 1035, 4.2.2).
-async fn converse(state: &State, mut stream: TcpStream, client: IpAddr) -> io::Result<()> {
+async fn serve_connection(state: &State, mut stream: TcpStream, client: IpAddr) -> io::Result<()> {
     let mut query = Vec::new();
     loop {
         let Ok(first) = timeout(IDLE, stream.read_u8()).await else { return Ok(()) };
@@ -256,7 +255,7 @@ async fn converse(state: &State, mut stream: TcpStream, client: IpAddr) -> io::R
         if !read? {
             return Ok(());
         }
-        let disposition = state.judge(&query, client, Transport::Tcp);
+        let disposition = state.classify(&query, client, Transport::Tcp);
         let Some(reply) = state.finish(disposition, &query, client, Transport::Tcp).await else { return Ok(()) };
         let Ok(length) = u16::try_from(reply.len()) else { return Ok(()) };
         let message = [&length.to_be_bytes()[..], &reply].concat();
@@ -286,8 +285,8 @@ mod tests {
 
     #[test]
     fn every_second_answer_begins_with_any_address() {
-        let beginnings = Beginnings::default();
-        let drawn: BTreeSet<usize> = (0..128).map(|_| beginnings.draw() % 2).step_by(2).collect();
+        let rotation = Beginnings::default();
+        let drawn: BTreeSet<usize> = (0..128).map(|_| rotation.draw() % 2).step_by(2).collect();
         assert_eq!(drawn, [0, 1].into());
     }
 

@@ -18,14 +18,14 @@ use overlay_plumbing::ports::table::{NAMES_PORT, OwnServer};
 use crate::process::descriptors::{Descriptors, Lifetime};
 
 /// UDP sockets per address. A host's containers have consecutive addresses, so up to this many never share a socket.
-const LANES: u32 = 16;
-/// The receive buffer of each lane, in bytes.
+const SHARDS: u32 = 16;
+/// The receive buffer of each shard, in bytes.
 const RECEIVE_BUFFER: usize = 1 << 20;
 
 /// The UDP and TCP sockets of one address.
 #[derive(Debug)]
 pub(super) struct Listeners {
-    pub(super) lanes: Vec<UdpSocket>,
+    pub(super) shards: Vec<UdpSocket>,
     pub(super) listener: TcpListener,
 }
 
@@ -38,15 +38,15 @@ impl Sockets {
     /// Listens on a free port of each address. Skips addresses that cannot be bound, as when IPv6 is off.
     pub(super) fn bind(addresses: &[IpAddr], descriptors: &Descriptors) -> io::Result<Self> {
         let bind = |ip: &IpAddr| {
-            let lanes = lanes(*ip, descriptors)?;
+            let shards = shards(*ip, descriptors)?;
             let listener = descriptors.listen(&format!("dns-{ip}"), SocketAddr::new(*ip, 0))?;
             // Marking needs a capability, and packets are redirected only to marked sockets.
             let marked =
-                lanes.iter().try_for_each(|lane| own::mark(lane, *ip)).and_then(|()| own::mark(&listener, *ip));
+                shards.iter().try_for_each(|shard| own::mark(shard, *ip)).and_then(|()| own::mark(&listener, *ip));
             if let Err(error) = marked {
                 tracing::warn!(address = %ip, cause = %error, "DNS queries are not answered at this address: its sockets cannot be marked as ours");
             }
-            Ok(Listeners { lanes, listener })
+            Ok(Listeners { shards, listener })
         };
         let (mut bound, mut refused) = (Vec::new(), None);
         for ip in addresses {
@@ -73,15 +73,15 @@ impl Sockets {
         // It is kept only now, or it would hold the port although nothing reads it.
         descriptors.insert(&name, Lifetime::Member, udp.as_fd());
         udp.set_nonblocking(true)?;
-        self.bound.push(Listeners { lanes: vec![udp], listener });
+        self.bound.push(Listeners { shards: vec![udp], listener });
         Ok(())
     }
 
     /// The sockets that queries are redirected to.
     pub(super) fn own_servers(&self) -> io::Result<Vec<OwnServer>> {
         let mut servers = Vec::new();
-        for Listeners { lanes, listener } in &self.bound {
-            let udp = lanes.first().ok_or(io::ErrorKind::NotFound)?.local_addr()?;
+        for Listeners { shards, listener } in &self.bound {
+            let udp = shards.first().ok_or(io::ErrorKind::NotFound)?.local_addr()?;
             for (protocol, address) in [(PortProtocol::Udp, udp), (PortProtocol::Tcp, listener.local_addr()?)] {
                 servers.push(OwnServer { asked: NAMES_PORT, protocol, address });
             }
@@ -91,27 +91,27 @@ impl Sockets {
 }
 
 /// Sockets that share one free port.
-fn lanes(ip: IpAddr, descriptors: &Descriptors) -> io::Result<Vec<UdpSocket>> {
-    let name = |lane| format!("dns/{ip}/{lane}");
+fn shards(ip: IpAddr, descriptors: &Descriptors) -> io::Result<Vec<UdpSocket>> {
+    let name = |shard| format!("dns/{ip}/{shard}");
     // Bind the first without `SO_REUSEPORT`, or the kernel could pick a port that is already in use.
     let first = descriptors.open(&name(0), Lifetime::Member, || UdpSocket::bind(SocketAddr::new(ip, 0)))?;
     let address = first.local_addr()?;
     SockRef::from(&first).set_reuse_port(true)?;
-    let mut lanes = vec![first];
-    for lane in 1..LANES {
-        lanes.push(descriptors.open(&name(lane), Lifetime::Member, || {
+    let mut shards = vec![first];
+    for shard in 1..SHARDS {
+        shards.push(descriptors.open(&name(shard), Lifetime::Member, || {
             let socket = Socket::new(Domain::for_address(address), Type::DGRAM, None)?;
             socket.set_reuse_port(true)?;
             socket.bind(&address.into())?;
             io::Result::Ok(socket.into())
         })?);
     }
-    for lane in &lanes {
-        underlay::socket::grow_receive_buffer(lane, RECEIVE_BUFFER);
-        lane.set_nonblocking(true)?;
+    for shard in &shards {
+        underlay::socket::grow_receive_buffer(shard, RECEIVE_BUFFER);
+        shard.set_nonblocking(true)?;
     }
-    underlay::socket::steer_by_source(&lanes[0], ip.is_ipv4(), LANES)?;
-    Ok(lanes)
+    underlay::socket::steer_by_source(&shards[0], ip.is_ipv4(), SHARDS)?;
+    Ok(shards)
 }
 
 #[cfg(test)]
@@ -121,8 +121,8 @@ mod tests {
     /// The source address of each datagram received.
     fn received(listeners: &Listeners) -> Vec<IpAddr> {
         let mut clients = Vec::new();
-        for lane in &listeners.lanes {
-            while let Ok((_, client)) = lane.recv_from(&mut [0; 64]) {
+        for shard in &listeners.shards {
+            while let Ok((_, client)) = shard.recv_from(&mut [0; 64]) {
                 clients.push(client.ip());
             }
         }
@@ -133,7 +133,7 @@ mod tests {
     fn client_that_fills_its_queue_takes_no_room_of_another() {
         let sockets = Sockets::bind(&["127.0.0.1".parse().unwrap()], &Descriptors::default()).unwrap();
         let listeners = &sockets.bound[0];
-        let server = listeners.lanes[0].local_addr().unwrap();
+        let server = listeners.shards[0].local_addr().unwrap();
         let client = |ip: &str| UdpSocket::bind((ip, 0)).unwrap();
         // Several ports add no capacity: only the address counts.
         let loud: Vec<_> = (0..64).map(|_| client("127.0.0.2")).collect();
@@ -152,8 +152,8 @@ mod tests {
         for ip in ["127.0.0.1", "::1"] {
             let sockets = Sockets::bind(&[ip.parse().unwrap()], &Descriptors::default()).unwrap();
             let listeners = &sockets.bound[0];
-            let server = listeners.lanes[0].local_addr().unwrap();
-            assert!(listeners.lanes.iter().all(|lane| lane.local_addr().unwrap() == server));
+            let server = listeners.shards[0].local_addr().unwrap();
+            assert!(listeners.shards.iter().all(|shard| shard.local_addr().unwrap() == server));
             UdpSocket::bind((ip, 0)).unwrap().send_to(b"question", server).unwrap();
             assert_eq!(received(listeners), [ip.parse::<IpAddr>().unwrap()]);
         }

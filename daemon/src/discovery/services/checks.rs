@@ -78,14 +78,14 @@ async fn check(parts: &Arc<CheckParts>, mut stop: watch::Receiver<bool>) {
 /// Saves at each interval, and once more when stopping.
 async fn save_periodically(parts: &Arc<CheckParts>, flows: &ServiceFlowFile, mut stop: watch::Receiver<bool>) {
     let mut saving = Saving::default();
-    let mut ticker = crate::process::clock::beats(SAVE_EVERY);
+    let mut ticker = crate::process::clock::ticker(SAVE_EVERY);
     loop {
         let is_last = tokio::select! {
             _ = stop.changed() => true,
             _ = ticker.tick() => false,
         };
         if is_last {
-            saving = saving.without_rest();
+            saving = saving.without_pause();
         }
         let (parts, flows, mut next) = (Arc::clone(parts), flows.clone(), saving);
         let saved = tokio::task::spawn_blocking(move || {

@@ -106,7 +106,7 @@ pub(super) struct Check {
     pub(super) spec: CheckSpec,
     pub(super) state: CheckState,
     /// Whether a container added it to its instance.
-    pub(super) is_of_guest: bool,
+    pub(super) is_of_container: bool,
     pub(super) due: Instant,
     /// The run under way, which ends when this is dropped.
     pub(super) run: Option<watch::Sender<()>>,
@@ -125,7 +125,7 @@ pub(super) struct Entry {
     /// The listening address of a host program that registered itself as a Consul or Eureka client.
     pub(super) listener: Option<Listener>,
     /// Whether its address is no longer in the host's prefixes.
-    pub(super) is_stranded: bool,
+    pub(super) is_out_of_prefix: bool,
     pub(super) draining: bool,
     /// The time of the container's stop signal, if that is why it drains.
     pub(super) ending: Option<Instant>,
@@ -155,7 +155,7 @@ impl Entry {
             let new = || Check {
                 spec: spec.clone(),
                 state: CheckState::new(spec, now),
-                is_of_guest: false,
+                is_of_container: false,
                 due: now,
                 run: None,
             };
@@ -169,7 +169,7 @@ impl Entry {
             home,
             is_away,
             listener,
-            is_stranded: false,
+            is_out_of_prefix: false,
             draining,
             ending,
             maintenance,
@@ -198,7 +198,7 @@ impl Entry {
         entry.ending = ending.then_some(now);
         for (id, check) in &mut entry.checks {
             if let Some(SavedCheck { health, left_ms, output, is_of_guest }) = known.get(id).cloned() {
-                check.is_of_guest = is_of_guest;
+                check.is_of_container = is_of_guest;
                 check.state.resume(health, output, Duration::from_millis(left_ms), now);
             }
         }
@@ -210,7 +210,7 @@ impl Entry {
             health: check.state.health(),
             left_ms: check.state.left(now).as_millis() as u64,
             output: check.state.output().to_owned(),
-            is_of_guest: check.is_of_guest,
+            is_of_guest: check.is_of_container,
         };
         SavedEntry {
             registration: self.registration.clone(),
@@ -227,13 +227,13 @@ impl Entry {
     }
 
     /// Whether a container registered it by itself.
-    pub(super) fn is_of_guest(&self) -> bool {
+    pub(super) fn is_of_container(&self) -> bool {
         self.origin == Origin::Http && self.attachment.is_some()
     }
 
     /// Whether it has this check, and a container chose it.
-    pub(super) fn is_guest_check(&self, id: &str) -> bool {
-        self.checks.get(id).is_some_and(|check| check.is_of_guest || self.is_of_guest())
+    pub(super) fn is_container_check(&self, id: &str) -> bool {
+        self.checks.get(id).is_some_and(|check| check.is_of_container || self.is_of_container())
     }
 
     /// Starts draining because the container got a stop signal. A drain that a user requested earlier stays as it is.
@@ -262,7 +262,7 @@ impl Entry {
             self.draining || self.maintenance.is_some() || of_host.iter().any(|check| check.id == NODE_MAINTENANCE);
         let synthetic_checks = [
             (self.is_away, AWAY, "Container Not There"),
-            (self.is_stranded, UNREACHABLE, "Address Outside The Host's Prefixes"),
+            (self.is_out_of_prefix, UNREACHABLE, "Address Outside The Host's Prefixes"),
             (self.listener == Some(Listener::Loopback), UNREACHABLE, "Listens On Loopback Only"),
             (self.maintenance.is_some(), MAINTENANCE, "Service Maintenance Mode"),
         ];

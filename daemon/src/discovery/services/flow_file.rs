@@ -48,19 +48,19 @@ type Flow = (u8, SocketAddr, SocketAddr, SocketAddr, Option<SocketAddr>, u64, [u
 pub(crate) struct Saving {
     /// Whether the last file had flows. Starts as true, because the previous run's may.
     had_any: bool,
-    rests_until: Option<Instant>,
+    paused_until: Option<Instant>,
 }
 
 impl Default for Saving {
     fn default() -> Self {
-        Self { had_any: true, rests_until: None }
+        Self { had_any: true, paused_until: None }
     }
 }
 
 impl Saving {
     /// Cancels the pause before the next save.
-    pub(crate) fn without_rest(self) -> Self {
-        Self { rests_until: None, ..self }
+    pub(crate) fn without_pause(self) -> Self {
+        Self { paused_until: None, ..self }
     }
 }
 
@@ -131,7 +131,7 @@ impl ServiceFlowFile {
     /// Saves the flows, unless saving is paused or both the table and the last file are empty.
     pub(crate) fn save(&self, translator: &Translator, saving: &mut Saving) {
         let start = Instant::now();
-        if saving.rests_until.is_some_and(|until| start < until) {
+        if saving.paused_until.is_some_and(|until| start < until) {
             return;
         }
         let flows = translator.save(start);
@@ -150,7 +150,7 @@ impl ServiceFlowFile {
         {
             tracing::debug!(cause = error, "flows through virtual addresses are not kept for now");
         }
-        saving.rests_until = Some(Instant::now() + pause_after(worked, start.elapsed()));
+        saving.paused_until = Some(Instant::now() + pause_after(worked, start.elapsed()));
     }
 }
 
@@ -234,10 +234,10 @@ mod tests {
         assert_eq!(pause_after(ms(100), ms(200)), ms(5000));
         assert_eq!(pause_after(ms(10), ms(3000)), ms(30_000));
         let (place, file, translator) = world(now);
-        let mut saving = Saving { rests_until: Some(now + Duration::from_secs(3600)), ..Saving::default() };
+        let mut saving = Saving { paused_until: Some(now + Duration::from_secs(3600)), ..Saving::default() };
         file.save(&translator, &mut saving);
         assert!(!place.path().join(FILE).exists());
-        file.save(&translator, &mut saving.without_rest());
+        file.save(&translator, &mut saving.without_pause());
         assert!(place.path().join(FILE).exists());
     }
 }

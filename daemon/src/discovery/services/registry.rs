@@ -5,7 +5,7 @@
 
 mod attached;
 mod causes;
-mod guests;
+mod container_limits;
 mod home;
 mod host;
 mod runs;
@@ -31,7 +31,7 @@ use super::entry::{Attachment, Entry, Home, MAINTENANCE, Origin, SavedEntry};
 use crate::health::events::EventLog;
 use crate::storage::{Slots, StateDir, StateError};
 
-pub use guests::Actor;
+pub use container_limits::Actor;
 pub(crate) use home::Homeless;
 pub(crate) use host::Unreachable;
 pub(super) use runs::Due;
@@ -72,7 +72,7 @@ pub enum RegistryError {
     #[error("instance `{0}` is not in your container")]
     NotOwn(String),
     /// A container has registered as many as it may.
-    #[error("a container has {} instances at most", guests::MAX_PER_CONTAINER)]
+    #[error("a container has {} instances at most", container_limits::MAX_PER_CONTAINER)]
     ShareUsed,
     /// A result was reported for a check without a TTL.
     #[error("check `{0}` runs by itself: only a TTL check accepts status updates")]
@@ -297,7 +297,7 @@ impl Registry {
                 checks.push(check);
             })?;
             if let Some(check) = state.entries.get_mut(instance).and_then(|entry| entry.checks.get_mut(&id)) {
-                check.is_of_guest = by != Actor::Host;
+                check.is_of_container = by != Actor::Host;
             }
             Ok(())
         })
@@ -412,12 +412,12 @@ impl Registry {
         written
     }
 
-    /// The instances to publish, by id: all except those with an absent container or a stranded address.
+    /// The instances to publish, by id: all except those with an absent container or an address outside the prefixes.
     #[must_use]
     pub fn published(&self) -> BTreeMap<String, Instance> {
         let state = self.state.lock();
         let of_host = state.host_checks();
-        let visible = state.instances().filter(|(_, entry)| !entry.is_away && !entry.is_stranded);
+        let visible = state.instances().filter(|(_, entry)| !entry.is_away && !entry.is_out_of_prefix);
         visible.filter_map(|(id, entry)| Some((id.clone(), entry.published(&of_host, &state.addresses)?))).collect()
     }
 
@@ -510,7 +510,7 @@ impl State {
         let ids: BTreeSet<&String> = services.instances.iter().map(|instance| &instance.id).collect();
         self.entries.retain(|id, entry| entry.origin != Origin::File || ids.contains(id));
         for instance in &services.instances {
-            guests::free_check_ids(self, instance);
+            container_limits::free_check_ids(self, instance);
             let before = self.entries.remove(&instance.id);
             let entry = Entry::new(instance.clone(), Origin::File, before, now);
             self.entries.insert(instance.id.clone(), entry);
@@ -522,7 +522,7 @@ impl State {
             self.define(name, TimedDefinition { at_ms, definition: None });
         }
         for (name, definition) in &services.definitions {
-            let known = self.definitions.get(name).and_then(|said| said.definition.as_ref());
+            let known = self.definitions.get(name).and_then(|timed| timed.definition.as_ref());
             // An unchanged definition keeps its timestamp, so that a restart overrides no other host.
             if known != Some(definition) || !before.contains(name) {
                 let at_ms = self.next_timestamp(name, heard, now_ms);
@@ -534,14 +534,14 @@ impl State {
     }
 
     /// Sets this host's own definition, replacing any copy kept for other hosts.
-    fn define(&mut self, name: &str, said: TimedDefinition) {
+    fn define(&mut self, name: &str, timed: TimedDefinition) {
         self.copies.remove(name);
-        self.definitions.insert(name.to_owned(), said);
+        self.definitions.insert(name.to_owned(), timed);
     }
 
     /// The timestamp for a new definition. It must exceed the local one too, because `heard` is empty at the start.
     fn next_timestamp(&self, name: &str, heard: &Catalogue, now_ms: u64) -> u64 {
-        let local = self.definitions.get(name).map_or(0, |said| said.at_ms);
+        let local = self.definitions.get(name).map_or(0, |timed| timed.at_ms);
         next_definition_time(local.max(heard.said_at(name)), now_ms)
     }
 }
@@ -556,7 +556,7 @@ fn with_staying_checks(
     let known = before.into_iter().flat_map(|entry| {
         // A container's checks do not follow the id to another address.
         let is_there = entry.registration.address == registration.address;
-        entry.registration.checks.iter().filter(move |check| is_there || !entry.is_guest_check(&check.id))
+        entry.registration.checks.iter().filter(move |check| is_there || !entry.is_container_check(&check.id))
     });
     // Some programs generate a new id at every start, so checks that differ only in their id are the same.
     let is_named = |check: &CheckSpec| {
@@ -586,7 +586,7 @@ fn insert(state: &mut State, registration: Registration, origin: Origin, by: Act
     if is_new && id != HOST && state.entries.len() - usize::from(state.entries.contains_key(HOST)) >= MAX_INSTANCES {
         return Err(RegistryError::Full);
     }
-    guests::free_check_ids(state, &registration);
+    container_limits::free_check_ids(state, &registration);
     // Many programs re-register periodically, so unchanged parts keep their state.
     let before = state.entries.remove(&id);
     state.entries.insert(id, Entry::new(registration, origin, before, Instant::now()));

@@ -39,7 +39,7 @@ type Found = (HostName, Result<Vec<SocketAddr>, String>);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum PeerActivity {
     /// They answer: nothing is looked up.
-    Answers,
+    Responsive,
     /// They are quiet, perhaps for lack of traffic: the address is kept if the name still resolves to it.
     Idle,
     /// The name is this host's own.
@@ -97,13 +97,15 @@ impl Lookups {
                 failure: None,
             });
             known.activity = *activity;
-            if *activity == PeerActivity::Answers && known.address.is_some() {
+            if *activity == PeerActivity::Responsive && known.address.is_some() {
                 known.pause = PAUSE.0;
             }
         }
         let in_flight = self.names.values().filter(|known| known.is_asked).count();
         let is_due = |known: &Resolution| {
-            !known.is_asked && known.next <= now && (known.activity != PeerActivity::Answers || known.address.is_none())
+            !known.is_asked
+                && known.next <= now
+                && (known.activity != PeerActivity::Responsive || known.address.is_none())
         };
         let mut due: Vec<_> = self.names.iter_mut().filter(|(_, known)| is_due(known)).collect();
         // Members choose their names, and slow ones must not keep the others waiting for ever.
@@ -223,7 +225,7 @@ fn activities(
         let activity = match whose {
             EndpointOwner::Member(member) => {
                 let is_reached = view.members.iter().any(|view| view.name == member && view.state.is_reachable());
-                if is_reached { PeerActivity::Answers } else { PeerActivity::Silent }
+                if is_reached { PeerActivity::Responsive } else { PeerActivity::Silent }
             }
             EndpointOwner::Peer(peer) => {
                 let kind =
@@ -231,7 +233,7 @@ fn activities(
                 let peer = kind.and_then(|kind| peer_table.find_peer(&kind));
                 let heard = peer.map_or(0, |peer| peer.counters.last_rx_ms.load(std::sync::atomic::Ordering::Relaxed));
                 let is_heard = packet_path.age_of(heard, now).is_some_and(|age| age < FOREIGN_SILENCE);
-                if is_heard { PeerActivity::Answers } else { PeerActivity::Idle }
+                if is_heard { PeerActivity::Responsive } else { PeerActivity::Idle }
             }
         };
         let worst = needed.entry(name.clone()).or_insert(activity);
@@ -297,7 +299,7 @@ mod tests {
         let mut bench = Bench::new();
         assert!(bench.resolve(0, PeerActivity::Silent, Ok(&[1])));
         assert_eq!(bench.address(), Some(address(1)));
-        assert!(!bench.resolve(3600, PeerActivity::Answers, Ok(&[2])));
+        assert!(!bench.resolve(3600, PeerActivity::Responsive, Ok(&[2])));
         assert!(bench.resolve(10, PeerActivity::Silent, Ok(&[2])), "it moved");
         assert_eq!(bench.address(), Some(address(2)));
         let asked = (0..3600).filter(|_| bench.resolve(1, PeerActivity::Silent, Ok(&[2]))).count();

@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
 /// How long gossip waits for a listing.
-const PATIENCE: Duration = Duration::from_millis(250);
+const LISTING_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The listing that was left to finish in the background, if any.
 #[derive(Debug, Default)]
@@ -32,7 +32,7 @@ impl SlowListing {
         }
 
         let mut listing = Box::pin(listing);
-        let result = tokio::time::timeout(PATIENCE, &mut listing).await.ok();
+        let result = tokio::time::timeout(LISTING_TIMEOUT, &mut listing).await.ok();
         if result.is_none() {
             let retry = Arc::clone(retry);
             self.0 = Some(tokio::spawn(async move {
@@ -62,7 +62,7 @@ mod tests {
         let began = Instant::now();
         assert_eq!(slow.run(taking(5), &retry).await, None);
         assert_eq!(slow.run(taking(0), &retry).await, None, "the table is read once");
-        assert_eq!(began.elapsed(), PATIENCE);
+        assert_eq!(began.elapsed(), LISTING_TIMEOUT);
 
         retry.notified().await;
         assert_eq!(began.elapsed(), Duration::from_secs(5));

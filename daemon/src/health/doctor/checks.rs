@@ -8,9 +8,9 @@ use overlay_plumbing::firewall::forward::{Obstacle, obstacles};
 use overlay_plumbing::interfaces::conflicting_tunnels;
 use overlay_plumbing::sysctl::FOR_OVERLAY;
 
-use super::asked;
 use super::context::{CheckContext, Inputs, Machine, NeighbourTable};
 use super::outcome::Check;
+use super::peer_findings;
 use super::remedy::Action;
 use crate::process::clock::EARLIEST_UNIX;
 
@@ -36,10 +36,10 @@ pub fn all(config: &PlumbingConfig, context: &CheckContext) -> Vec<Check> {
     );
     checks.extend(context.networkd.as_ref().map(|networkd| networkd.check(&config.interface)));
     match &context.inputs.asked {
-        Some(peer) => checks.extend(asked::checks(peer)),
+        Some(peer) => checks.extend(peer_findings::checks(peer)),
         None => checks.push(reach(config, context)),
     }
-    checks.extend(asked::paths(&context.inputs.paths));
+    checks.extend(peer_findings::paths(&context.inputs.paths));
     checks.extend([kernel_tunnel(context), clock(context), mtu(config, context), machine(config, context)]);
     checks
 }

@@ -20,8 +20,8 @@ use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage};
 use serde::{Deserialize, Serialize};
 
-use super::asked::{PeerFindings, Sizes};
 use super::networkd::Networkd;
+use super::peer_findings::{PeerFindings, Sizes};
 use crate::process::clock::unix_now;
 
 #[doc(hidden)]

@@ -1,13 +1,13 @@
 //! `doctor`: what is wrong around the daemon, why it matters, the exact fix and its undo.
 //!
-//! Three parts: [`context`] looks (and changes nothing), [`checks`] and [`asked`] are pure functions from that state to findings, [`remedy`]
+//! Three parts: [`context`] looks (and changes nothing), [`checks`] and [`peer_findings`] are pure functions from that state to findings, [`remedy`]
 //! applies fixes and journals how to take them back before it does so.
 
-pub mod asked;
 pub mod checks;
 pub mod context;
 pub mod networkd;
 mod outcome;
+pub mod peer_findings;
 pub mod remedy;
 #[cfg(test)]
 mod tests;
@@ -17,9 +17,9 @@ use std::path::Path;
 use overlay_control::api::{DoctorMode, Finding, FindingStatus};
 use parking_lot::Mutex;
 
-pub use asked::{Carrier, Cause, Data, NoPath, PeerFindings, Sizes, Udp};
 pub use context::{CheckContext, Inputs, Reach, Transport, describe_route, gather, outgoing_interfaces};
 pub use outcome::{Check, Outcome};
+pub use peer_findings::{Carrier, Cause, Data, NoPath, PeerFindings, Sizes, Udp};
 pub use remedy::{Action, Remedies};
 
 use overlay_plumbing::interfaces::interfaces;

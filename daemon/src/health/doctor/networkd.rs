@@ -115,8 +115,8 @@ fn network_section(text: &str) -> impl Iterator<Item = (&str, &str)> {
 
 /// The creation time of a file. dpkg replaces its files at every upgrade, so for those the directory's time is used.
 fn placed(root: &Path, file: &Path) -> Option<SystemTime> {
-    let witness = if file.starts_with(root.join("usr/lib")) { file.parent()? } else { file };
-    fs::metadata(witness).and_then(|data| data.created()).ok()
+    let dated_path = if file.starts_with(root.join("usr/lib")) { file.parent()? } else { file };
+    fs::metadata(dated_path).and_then(|data| data.created()).ok()
 }
 
 #[cfg(test)]

@@ -64,7 +64,7 @@ pub(crate) trait Source: Send + Sync + 'static {
 pub(crate) struct Server {
     listener: TcpListener,
     address: SocketAddr,
-    deadlines: Deadlines,
+    timeouts: Deadlines,
 }
 
 impl Server {
@@ -72,7 +72,7 @@ impl Server {
     ///
     /// # Errors
     /// With the problem to show: the daemon works without the page.
-    pub(crate) fn bind(address: SocketAddr, deadlines: Deadlines, descriptors: &Descriptors) -> Result<Self, Problem> {
+    pub(crate) fn bind(address: SocketAddr, timeouts: Deadlines, descriptors: &Descriptors) -> Result<Self, Problem> {
         let problem = |error: std::io::Error| Problem {
             code: ProblemCode::MetricsListen.into(),
             what: format!("metrics cannot be served at {address}"),
@@ -82,7 +82,7 @@ impl Server {
         };
         let listener = descriptors.listen("metrics", address).and_then(TcpListener::from_std).map_err(problem)?;
         let address = listener.local_addr().map_err(problem)?;
-        Ok(Self { listener, address, deadlines })
+        Ok(Self { listener, address, timeouts })
     }
 
     #[cfg(test)]
@@ -105,7 +105,7 @@ impl Server {
             };
             match accepted {
                 Ok((stream, permit)) => {
-                    let connection = serve(stream, router.clone(), self.deadlines);
+                    let connection = serve(stream, router.clone(), self.timeouts);
                     tokio::spawn(async move {
                         connection.await;
                         drop(permit);
@@ -130,15 +130,15 @@ async fn accept(
     Ok((stream, permit))
 }
 
-async fn serve(stream: TcpStream, router: Router, deadlines: Deadlines) {
+async fn serve(stream: TcpStream, router: Router, timeouts: Deadlines) {
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(deadlines.head)
+        .header_read_timeout(timeouts.head)
         .max_buf_size(MAX_HEAD_BYTES)
         .max_headers(MAX_FIELDS)
         .keep_alive(false)
         .serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
-    match timeout(deadlines.whole, connection).await {
+    match timeout(timeouts.whole, connection).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::debug!(cause = %error, "a metrics request failed"),
         Err(_) => tracing::debug!("a metrics request took too long"),

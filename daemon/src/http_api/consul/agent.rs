@@ -18,8 +18,8 @@ use overlay_wire::service::{Health, Instance, Probe};
 use serde_json::{Value, json};
 
 use super::super::HttpState;
-use super::super::asked::{ConsulQuery, Pairs};
-use super::super::guest::By;
+use super::super::consul_query::{ConsulQuery, Pairs};
+use super::super::container_access::By;
 use super::super::refusal::{Refusal, json as answer};
 use crate::changes::director_handle::Change;
 use crate::discovery::services::{RegistryError, UnnamedChecks};

@@ -13,8 +13,8 @@ use overlay_wire::service::Health;
 use serde_json::json;
 
 use super::super::HttpState;
-use super::super::asked::ConsulQuery;
-use super::super::guest::By;
+use super::super::consul_query::ConsulQuery;
+use super::super::container_access::By;
 use super::super::refusal::{Refusal, json as answer};
 use super::{KV_INDEX, text, with_index};
 use crate::discovery::services::UnnamedChecks;
@@ -119,7 +119,7 @@ pub(super) async fn peers(State(http): State<Arc<HttpState>>) -> Response {
 pub(super) async fn key(State(http): State<Arc<HttpState>>, query: ConsulQuery) -> Answer {
     if query.index == Some(KV_INDEX) {
         let _slot = http.wait_slot()?;
-        http.unless_halted(tokio::time::sleep(query.wait)).await;
+        http.unless_shut_down(tokio::time::sleep(query.wait)).await;
     }
     Ok(with_index(StatusCode::NOT_FOUND.into_response(), KV_INDEX))
 }

@@ -11,8 +11,8 @@ use overlay_services::consul;
 use overlay_wire::service::Health;
 
 use super::super::HttpState;
-use super::super::asked::Pairs;
-use super::super::guest::By;
+use super::super::consul_query::Pairs;
+use super::super::container_access::By;
 use super::super::refusal::Refusal;
 use crate::changes::director_handle::Change;
 use crate::discovery::services::RegistryError;

@@ -17,10 +17,10 @@ use overlay_services::Part;
 use overlay_services::consul::Reader;
 
 use super::HttpState;
-use super::asked::ConsulQuery;
 use super::caller::may_change;
+use super::consul_query::ConsulQuery;
 use super::refusal::Refusal;
-use super::rendered::Key;
+use super::response_cache::Key;
 use super::server::is_of_a_browser;
 use super::unsupported::unknown;
 
@@ -89,7 +89,7 @@ impl HttpState {
         self.warmed_up().await;
         let (path, filter) = (query.path.clone(), query.filter.clone());
         let render = |reader: &Reader<'_>| {
-            let body = self.rendered.get(Key { path, filter, index: reader.index }, || answer(reader));
+            let body = self.response_cache.get(Key { path, filter, index: reader.index }, || answer(reader));
             ([(header::CONTENT_TYPE, "application/json")], body).into_response()
         };
         self.read_own(query, part, render).await

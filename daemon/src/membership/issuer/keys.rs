@@ -15,8 +15,8 @@ use rand_core::{OsRng, RngCore};
 use tokio::sync::mpsc;
 
 use super::{IssuerTask, Unrenewed, done, not_committed};
-use crate::changes::asking::{MemberAnswer, MemberProbe};
 use crate::changes::director_handle::{Change, MembershipChange};
+use crate::changes::member_probes::{MemberAnswer, MemberProbe};
 use crate::membership::backup::open_export;
 use crate::membership::refusals::{
     export_refused, followed, imported_by, issuer_silent, not_issuer, not_renewed, refused,

@@ -198,7 +198,7 @@ impl IssuerTask {
             return Err(ApiError::new(Code::Busy, format!("the node {} has to wait", node.name), why, next));
         }
         self.lent_state.check_quotas(node, present.is_some(), now)?;
-        self.clock_is_believed()?;
+        self.check_clock_trusted()?;
         let mut random = [0; 24];
         OsRng.fill_bytes(&mut random);
         let invited = issuer.invite_node(&issuer_state::node(node), &self.identity.public(), &endpoints, &random, now);
@@ -224,7 +224,7 @@ impl IssuerTask {
             ApiError::new(Code::Invalid, "no node can be made a gateway", error.to_string(), next)
         })?;
         if let Some(pending) = change {
-            self.clock_is_believed()?;
+            self.check_clock_trusted()?;
             self.commit(pending).await?;
             self.follow().await;
         }

@@ -10,7 +10,7 @@ use overlay_wire::membership::ClusterSettings;
 
 use super::{IssuerTask, Transfers};
 use crate::changes::director_handle::RecoveryChange;
-use crate::membership::found::{SUBNET_V4, SUBNET_V6};
+use crate::membership::create::{SUBNET_V4, SUBNET_V6};
 use crate::membership::messages::RecoveryOrder;
 use crate::membership::refusals::{not_issuer, refused};
 use crate::process::clock::unix_now;

@@ -50,7 +50,7 @@ impl IssuerTask {
     pub(super) async fn change_rights(&mut self, work: RightsWork) {
         // The caller may be gone; the change stays.
         match work {
-            RightsWork::Check(reply) => _ = reply.send(self.signer().and_then(|_| self.clock_is_believed())),
+            RightsWork::Check(reply) => _ = reply.send(self.signer().and_then(|_| self.check_clock_trusted())),
             RightsWork::Split(host, reply) => _ = reply.send(self.split(host).await),
             RightsWork::Add(host, rights, reply) => _ = reply.send(self.add_rights(host, rights).await),
             RightsWork::Withdraw(host, blocks, reply) => _ = reply.send(self.withdraw_rights(host, &blocks).await),

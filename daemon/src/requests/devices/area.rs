@@ -26,7 +26,7 @@ use crate::state::settings::Settings;
 
 #[derive(Debug)]
 pub(crate) struct DeviceArea {
-    pub(crate) device_keeper: Arc<DeviceKeeper>,
+    pub(crate) device_task: Arc<DeviceKeeper>,
     pub(crate) gossip_view: Arc<GossipView>,
     pub(crate) host_info: Arc<StaticHostInfo>,
     pub(crate) member_state: Arc<MembershipState>,
@@ -109,7 +109,7 @@ impl Area for DeviceArea {
 
     fn settle<'a>(&'a self, changed: &'a [Key]) -> AreaFuture<'a, Vec<String>> {
         Box::pin(async move {
-            let faults = self.device_keeper.follow_store().await;
+            let faults = self.device_task.follow_store().await;
             let note = |key: &Key| Some(format!("{key} cannot connect yet: {}", faults.get(&key.name)?.why));
             Ok(changed.iter().filter_map(note).collect())
         })

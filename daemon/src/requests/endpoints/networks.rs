@@ -147,11 +147,11 @@ impl NetworkRequests {
         let requested =
             NetworkOptions { created_unix: 0, mode: mode.unwrap_or_default(), internal, pool: pool.to_vec() };
         let view = self.gossip_view.view.load();
-        let said = said(&view.networks, name);
+        let declared = declared(&view.networks, name);
         ApiError::new(
             Code::Conflict,
             format!("network {name} exists and is not {}", description(&requested)),
-            said,
+            declared,
             format!(
                 "leave the options out to take part in it (`overlayctl network add {name}`), or choose another name"
             ),
@@ -204,8 +204,8 @@ impl NetworkRequests {
 
     fn other_hosts(&self, name: &str) -> Vec<String> {
         let view = self.gossip_view.view.load();
-        let said = view.networks.get(name).map(|network| network.said.as_slice()).unwrap_or_default();
-        said.iter().filter(|said| said.host.is_some()).map(|said| said.name.clone()).collect()
+        let declared = view.networks.get(name).map(|network| network.said.as_slice()).unwrap_or_default();
+        declared.iter().filter(|declared| declared.host.is_some()).map(|declared| declared.name.clone()).collect()
     }
 
     async fn networks(&self, requested: impl Fn(&str) -> bool) -> Result<Vec<NetworkInfo>, ApiError> {
@@ -235,7 +235,7 @@ impl NetworkRequests {
                 mode: network.options.mode,
                 internal: network.options.internal,
                 pool: network.options.pool.clone(),
-                here: network.said.iter().any(|said| said.host.is_none()),
+                here: network.said.iter().any(|declared| declared.host.is_none()),
                 hosts: hosts(network),
                 endpoints: endpoints(name),
                 notes: notes(network),
@@ -249,7 +249,7 @@ impl NetworkRequests {
 pub(crate) fn problems(gossip_view: &GossipView, name_state: &NameState, settings: &Settings) -> Vec<Problem> {
     let view = gossip_view.view.load();
     let disputed = view.networks.iter().filter(|(name, _)| view.networks.is_disputed(name));
-    let is_here = |network: &Network| network.said.iter().any(|said| said.host.is_none());
+    let is_here = |network: &Network| network.said.iter().any(|declared| declared.host.is_none());
     let unfiltered =
         view.networks.iter().filter(|(_, network)| network.options.mode == NetworkMode::Bridge && is_here(network));
     let unfiltered = unfiltered.map(|(name, _)| Problem {
@@ -261,28 +261,29 @@ pub(crate) fn problems(gossip_view: &GossipView, name_state: &NameState, setting
     let disputed = disputed.map(|(name, network)| Problem {
         code: ProblemCode::NetworkConflict.into(),
         what: format!("hosts disagree about network {name}; it is {}", description(&network.options)),
-        why: said(&view.networks, name),
+        why: declared(&view.networks, name),
         next: format!("on the hosts that differ: `overlayctl network rm {name}` and `overlayctl network add {name}`"),
     });
     disputed.chain(unfiltered).chain(crate::requests::endpoints::dns::problem(name_state, settings)).collect()
 }
 
 fn hosts(network: &Network) -> Vec<NetworkHost> {
-    let host = |said: &overlay_routing::networks::NetworkClaim| NetworkHost {
-        host: said.name.clone(),
-        blocks: said.blocks.clone(),
-        wants: description(&said.options),
+    let host = |declared: &overlay_routing::networks::NetworkClaim| NetworkHost {
+        host: declared.name.clone(),
+        blocks: declared.blocks.clone(),
+        wants: description(&declared.options),
     };
     network.said.iter().map(host).collect()
 }
 
 /// Lists the options that the hosts and the definition give to a network.
-fn said(networks: &Networks, name: &str) -> String {
+fn declared(networks: &Networks, name: &str) -> String {
     let claims = networks.get(name).into_iter().flat_map(|network| &network.said);
-    let mut said: Vec<String> =
+    let mut declared: Vec<String> =
         claims.map(|claim| format!("{} wants it {}", claim.name, description(&claim.options))).collect();
-    said.extend(networks.definition(name).map(|defined| format!("it is defined as {}", description(&defined.options))));
-    said.join("; ")
+    declared
+        .extend(networks.definition(name).map(|defined| format!("it is defined as {}", description(&defined.options))));
+    declared.join("; ")
 }
 
 fn notes(network: &Network) -> Vec<String> {

@@ -11,7 +11,7 @@ use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
 
 /// How long `status` waits for an answer that queues behind a write.
-const PATIENCE: Duration = Duration::from_millis(400);
+const STALL_TIMEOUT: Duration = Duration::from_millis(400);
 /// A write that takes so long makes the engines' calls fail.
 const SLOW: Duration = Duration::from_secs(4);
 /// How long such a write is remembered.
@@ -21,9 +21,9 @@ const REMEMBERED: Duration = Duration::from_secs(300);
 pub(super) async fn unless_stalled<T>(answer: impl Future<Output = T>) -> Option<T> {
     let mut answer = pin!(answer);
     loop {
-        match tokio::time::timeout(PATIENCE, &mut answer).await {
+        match tokio::time::timeout(STALL_TIMEOUT, &mut answer).await {
             Ok(answer) => return Some(answer),
-            Err(_) if durable::oldest_write().is_some_and(|age| age >= PATIENCE / 2) => return None,
+            Err(_) if durable::oldest_write().is_some_and(|age| age >= STALL_TIMEOUT / 2) => return None,
             Err(_) => {}
         }
     }

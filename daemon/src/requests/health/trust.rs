@@ -13,17 +13,19 @@ use crate::membership::MembershipState;
 
 pub(super) fn problems(member_state: &MembershipState, members: &[MemberView], config: &Config) -> Vec<Problem> {
     let authority = member_state.authority.load();
-    let mut problems = Vec::from_iter(rival_keys(&authority.rival_keys, member_state, members));
+    let mut problems = Vec::from_iter(conflicting_keys(&authority.competing_keys, member_state, members));
     problems.extend(retired_certificate(member_state));
     problems.extend(
-        authority.recovery_key.and_then(|pinned| rival_recovery_key(pinned, &authority.rival_recovery_keys, members)),
+        authority
+            .recovery_key
+            .and_then(|pinned| conflicting_recovery_key(pinned, &authority.competing_recovery_keys, members)),
     );
     problems.extend(expired(members).filter(|_| config.overlay.cut_off_expired));
     problems
 }
 
-fn rival_keys(rivals: &[CaId], member_state: &MembershipState, members: &[MemberView]) -> Option<Problem> {
-    if rivals.is_empty() {
+fn conflicting_keys(conflicts: &[CaId], member_state: &MembershipState, members: &[MemberView]) -> Option<Problem> {
+    if conflicts.is_empty() {
         return None;
     }
     let own = member_state.certificate();
@@ -37,7 +39,7 @@ fn rival_keys(rivals: &[CaId], member_state: &MembershipState, members: &[Member
 
     Some(Problem {
         code: ProblemCode::AuthorityRival.into(),
-        what: format!("the authority's key has rival successors: {}", rivals.iter().map(describe).collect::<Vec<_>>().join(", ")),
+        what: format!("the authority's key has rival successors: {}", conflicts.iter().map(describe).collect::<Vec<_>>().join(", ")),
         why: "several rotations were begun, by your issuers or by a thief; all are trusted, and the first to finish ends the others"
             .to_owned(),
         next: "if you began them all, `overlayctl node demote` the other issuers, renew, and run `overlayctl ca rotate --finish`; \
@@ -65,12 +67,12 @@ fn retired_certificate(member_state: &MembershipState) -> Option<Problem> {
     })
 }
 
-fn rival_recovery_key(pinned: CaId, rivals: &[(HostId, CaId)], members: &[MemberView]) -> Option<Problem> {
-    let announced = rivals.iter().map(|(issuer, key)| {
+fn conflicting_recovery_key(pinned: CaId, conflicts: &[(HostId, CaId)], members: &[MemberView]) -> Option<Problem> {
+    let announced = conflicts.iter().map(|(issuer, key)| {
         let name = members.iter().find(|member| member.host == *issuer).map(|member| member.name.clone());
         format!("{key} by {}", name.unwrap_or_else(|| issuer.to_string()))
     });
-    (!rivals.is_empty()).then(|| Problem {
+    (!conflicts.is_empty()).then(|| Problem {
         code: ProblemCode::RecoveryKeyRival.into(),
         what: format!("another recovery key is announced: {}", first_names(announced)),
         why: format!("this host follows only {pinned}, which did not name it; either key may be a thief's"),

@@ -16,12 +16,12 @@ use crate::process::errors::internal;
 const MAX_FLOWS: usize = 1000;
 
 pub(crate) async fn run(
-    keeper: &HistoryKeeper,
+    history_task: &HistoryKeeper,
     state: &KubernetesState,
     request: DryRunRequest,
 ) -> Result<Response, ApiError> {
-    let guard = Arc::clone(&keeper.history.dry_run_lock).lock_owned().await;
-    let recollection = keeper.recall().await;
+    let guard = Arc::clone(&history_task.history.dry_run_lock).lock_owned().await;
+    let recollection = history_task.recall().await;
     let tables = state.receiver.lock().tables().policy().cloned();
     let (Some(recollection), Some(tables)) = (recollection, tables) else {
         return Err(ApiError::new(

@@ -23,7 +23,7 @@ impl MembershipRequests {
             NodeMembershipRequest::Standing { issuer } => NodeMembershipResponse::Standing(self.node_status(issuer)),
             _ if !self.is_node() => return Err(issuer_state::foreign(&config.overlay.cluster)),
             NodeMembershipRequest::Found { pod_ranges, outside_pool } => {
-                return issuer_state::found(&pod_ranges, &outside_pool, &config).await;
+                return issuer_state::create_cluster(&pod_ranges, &outside_pool, &config).await;
             }
             NodeMembershipRequest::PodRanges { state } => {
                 NodeMembershipResponse::PodRanges(issuer_state::restore(&state)?.pod_ranges())

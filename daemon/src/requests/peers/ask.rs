@@ -14,8 +14,8 @@ use overlay_wire::{Encapsulation, HostId, PeerIndex, Prefix};
 use rand_core::RngCore;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::changes::asking::{MemberAnswer, MemberProbe};
 use crate::changes::director_handle::{Change, DirectorHandle};
+use crate::changes::member_probes::{MemberAnswer, MemberProbe};
 use crate::health::doctor::{self, Carrier, Data, PeerFindings, Sizes, Udp};
 use crate::requests::peers::PeerReport;
 use crate::requests::peers::indirect_paths;

@@ -18,7 +18,7 @@ const PLUMBING_TRIES: u32 = 5;
 /// The kernel's state of the policy between containers and this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kernel {
-    Follows,
+    Applied,
     /// It keeps the policy from before. The plumbing reports why, and tries again.
     Refused,
 }
@@ -42,7 +42,7 @@ impl PolicyBarrier {
             // tables.
             let _ = self.packet_path.workers.report().await;
             if given.is_some_and(|given| given <= self.confirmed.load(Relaxed)) {
-                return Ok(Kernel::Follows);
+                return Ok(Kernel::Applied);
             }
             // The plumbing answers only after it has finished all earlier work.
             if !self.plumbing.read(|plumber| plumber.has_host_policy()).await.map_err(|_| ended("host plumbing"))? {
@@ -50,7 +50,7 @@ impl PolicyBarrier {
             }
             if let Some(given) = given {
                 self.confirmed.fetch_max(given, Relaxed);
-                return Ok(Kernel::Follows);
+                return Ok(Kernel::Applied);
             }
         }
         Err(ApiError::new(Code::Busy, "the change is not active yet", "the host plumbing is behind", "try again"))

@@ -291,8 +291,9 @@ impl ClusterPolicyRequests {
         });
         let is_saved = self.member_state.store.has_policy(newest.revision, &newest.hash);
         let host = |(host, name, is_live): (HostId, String, bool)| {
-            let said = heard.get(&host);
-            let of_newest = said.filter(|(status, _)| (status.revision, status.hash) == (newest.revision, newest.hash));
+            let reported = heard.get(&host);
+            let of_newest =
+                reported.filter(|(status, _)| (status.revision, status.hash) == (newest.revision, newest.hash));
             let state = match of_newest.map(|(status, _)| status.outcome) {
                 _ if !is_live => PolicyHostState::Unreachable,
                 // Success is not reported until the revision is on disk.
@@ -305,9 +306,9 @@ impl ClusterPolicyRequests {
             PolicyHost {
                 name,
                 state,
-                revision: said.map(|(status, _)| status.revision),
+                revision: reported.map(|(status, _)| status.revision),
                 why: of_newest.map(|(status, _)| status.reason.clone()).filter(|reason| !reason.is_empty()),
-                age_s: said.map(|(_, since)| now.saturating_duration_since(*since).as_secs()),
+                age_s: reported.map(|(_, since)| now.saturating_duration_since(*since).as_secs()),
             }
         };
         own.chain(members).map(host).collect()

@@ -263,7 +263,7 @@ impl MembershipRequests {
         let owner = if member == self.host_info.id { Owner::Local } else { Owner::Member(member) };
         let view = self.gossip_view.view.load();
         let announced = view.rib.claims().iter().find(|claim| claim.owner == owner && prefix.covers(&claim.prefix));
-        let (said, next) = match action {
+        let (verb, next) = match action {
             GrantAction::Give => ("may announce", announced.is_none().then(|| format!("add {prefix}"))),
             GrantAction::End => ("may no longer announce", announced.map(|claim| format!("rm {}", claim.prefix))),
         };
@@ -272,7 +272,7 @@ impl MembershipRequests {
         let shared = others.map(|(_, other)| {
             format!("{other} has this grant too, so both must be in the same network; one stands by for the other")
         });
-        [format!("{name} {said} {prefix}")].into_iter().chain(shared).chain(next).collect()
+        [format!("{name} {verb} {prefix}")].into_iter().chain(shared).chain(next).collect()
     }
 }
 

@@ -18,14 +18,14 @@ use crate::requests::lookup::pod_names::takes_connections;
 pub(super) struct Arrival {
     pub(super) steps: Vec<TraceStep>,
     /// The packet as it goes on from this host.
-    pub(super) led: Option<TracedPacket>,
+    pub(super) translated: Option<TracedPacket>,
     /// Why the rest of its path is not known here.
     pub(super) missing: Option<String>,
 }
 
 impl Arrival {
-    pub(super) fn of(step: TraceStep, led: Option<TracedPacket>) -> Self {
-        Self { steps: vec![step], led, missing: None }
+    pub(super) fn of(step: TraceStep, translated: Option<TracedPacket>) -> Self {
+        Self { steps: vec![step], translated, missing: None }
     }
 }
 
@@ -51,7 +51,7 @@ impl Tracer {
             text,
             permit: permit.map(str::to_owned),
         };
-        let mut arrival = Arrival { steps: Vec::new(), led: None, missing: None };
+        let mut arrival = Arrival { steps: Vec::new(), translated: None, missing: None };
         let Some(announcer) = announcer else {
             let text = format!("{address} is the public address of {name}, and no host announces it: {note}");
             arrival.steps.push(step("edge", TraceOutcome::NoRoute, text, Some("`overlayctl status` says what to do")));
@@ -84,7 +84,7 @@ impl Tracer {
             (Some(frontend), Some(backend)) => {
                 let mask = table.gateway_address(packet.src).filter(|_| frontend.clients == Clients::OutsideMasked);
                 let (src, dst) = (mask.unwrap_or(packet.src), backend.address);
-                arrival.led = Some(TracedPacket { src, dst: dst.ip(), dst_port: dst.port(), ..*packet });
+                arrival.translated = Some(TracedPacket { src, dst: dst.ip(), dst_port: dst.port(), ..*packet });
                 let text = format!("{name} leads to an instance such as {} at {dst}, which sees {src}", backend.id);
                 step("service", TraceOutcome::Pass, text, None)
             }

@@ -14,17 +14,18 @@ use super::sender::Sender;
 use crate::health::doctor::outgoing_interfaces;
 
 impl Tracer {
-    /// Ends a path that passes if the kernel would drop its packet. `called` is the packet as it was sent, and `led` as it is delivered.
+    /// Ends a path that passes if the kernel would drop its packet. `called` is the packet as it was sent, and `translated` as it is delivered.
     /// Returns the doubt, if a rule may or may not match.
     pub(super) async fn check_forwarding(
         &self,
         called: &TracedPacket,
-        led: &TracedPacket,
+        translated: &TracedPacket,
         leases: &[Lease],
         steps: &mut Vec<TraceStep>,
     ) -> Option<String> {
         let config = self.settings.config.load_full();
-        if config.node.is_kubernetes_node || steps.last()?.outcome != TraceOutcome::Pass || self.is_own(led.dst) {
+        if config.node.is_kubernetes_node || steps.last()?.outcome != TraceOutcome::Pass || self.is_own(translated.dst)
+        {
             return None;
         }
 
@@ -36,43 +37,44 @@ impl Tracer {
             _ => None,
         };
         let in_link = outside(called.src);
-        let out_link = outside(led.dst).filter(|_| in_link.is_none() && self.sender(led.src) != Sender::Host);
-        let out_link = out_link.filter(|_| self.egress_gateway(led).is_none());
+        let out_link =
+            outside(translated.dst).filter(|_| in_link.is_none() && self.sender(translated.src) != Sender::Host);
+        let out_link = out_link.filter(|_| self.egress_gateway(translated).is_none());
         if let Some(bridge) = &out_link
-            && self.is_closed_bridge(bridge, led.dst).await
+            && self.is_closed_bridge(bridge, translated.dst).await
         {
             let text = format!(
                 "{} is on {bridge}, another engine's bridge, which the overlay reaches only at published ports",
-                led.dst
+                translated.dst
             );
             let permit = Some(format!("a published port, or `plumbing.trusted_interfaces = [\"{bridge}\"]`"));
             replace_delivery(steps, TraceStep { permit, ..self.own_step("guard", TraceOutcome::Denied, text) });
             return None;
         }
 
-        let tracking = if called.dst == led.dst { Tracking::New } else { Tracking::Translated };
+        let tracking = if called.dst == translated.dst { Tracking::New } else { Tracking::Translated };
         let mut legs = Vec::new();
         legs.extend(
-            in_link.as_deref().filter(|_| outside(led.dst).is_none()).map(|link| (link, tun.as_str(), tracking)),
+            in_link.as_deref().filter(|_| outside(translated.dst).is_none()).map(|link| (link, tun.as_str(), tracking)),
         );
         legs.extend(out_link.as_deref().map(|link| (tun.as_str(), link, tracking)));
         // The shortcut skips the forward chains.
         if self.plumbing.read(|plumber| plumber.shortcut_obstacle().is_some()).await.unwrap_or(true) {
             let link_of =
                 |address| leases.iter().find(|lease| lease.addresses.contains(&address)).map(Lease::interface_on_host);
-            legs.extend(link_of(led.src).map(|link| (link, tun.as_str(), Tracking::Untracked)));
-            let is_from_host = self.is_own(led.src);
+            legs.extend(link_of(translated.src).map(|link| (link, tun.as_str(), Tracking::Untracked)));
+            let is_from_host = self.is_own(translated.src);
             legs.extend(
-                link_of(led.dst).filter(|_| !is_from_host).map(|link| (tun.as_str(), link, Tracking::Untracked)),
+                link_of(translated.dst).filter(|_| !is_from_host).map(|link| (tun.as_str(), link, Tracking::Untracked)),
             );
         }
 
         let blocked = self.firewalls.latest.load_full();
         let tables = ruleset::tables(&blocked.listing);
-        let destination = if led.dst.is_ipv4() { Destination::ForwardedV4 } else { Destination::ForwardedV6 };
+        let destination = if translated.dst.is_ipv4() { Destination::ForwardedV4 } else { Destination::ForwardedV6 };
         let mut doubt = None;
         for (input, output, tracking) in legs {
-            let ports = led.dst_port..=led.dst_port;
+            let ports = translated.dst_port..=translated.dst_port;
             let packet = Packet {
                 input: Link::Named(input),
                 output: Link::Named(output),
@@ -82,13 +84,13 @@ impl Tracer {
                 tracking,
             };
             let ends = Ends {
-                protocol: led.protocol,
+                protocol: translated.protocol,
                 source: Prefix::host(if input == tun || tracking == Tracking::Untracked {
-                    led.src
+                    translated.src
                 } else {
                     called.src
                 }),
-                destination: Prefix::host(led.dst),
+                destination: Prefix::host(translated.dst),
                 called: (tracking != Tracking::Untracked).then_some(SocketAddr::new(called.dst, called.dst_port)),
             };
             match refusals::judge(&tables, &config.plumbing.nft_table, &packet, &ends) {

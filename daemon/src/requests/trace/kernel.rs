@@ -143,7 +143,7 @@ impl Tracer {
         let src = match outcome {
             Some(OwnPort::Refused(refusal)) => return Some(Arrival::of(self.refusal_step(&called, refusal), None)),
             Some(OwnPort::Served(_)) => return None,
-            Some(OwnPort::Led(led)) => led.src,
+            Some(OwnPort::Redirected(translated)) => translated.src,
             None if !is_local || packet.dst.is_loopback() => self.numbered(1, packet.dst)?,
             None => packet.dst,
         };
@@ -151,12 +151,12 @@ impl Tracer {
         let step = self.own_step("published", TraceOutcome::Pass, text);
 
         // No default closes a published port to the host itself.
-        let led = TracedPacket { src, dst: target.ip(), dst_port: target.port(), ..*packet };
-        let tuple = tuple_of(&led);
+        let translated = TracedPacket { src, dst: target.ip(), dst_port: target.port(), ..*packet };
+        let tuple = tuple_of(&translated);
         let decision = tables.policy.decide(&tuple, End::Host, End::Member);
         let is_exempt =
             sender == Sender::Host && is_local && !decision.allows() && matches!(decision.by, DecidedBy::Default(_));
-        Some(Arrival::of(step, Some(led).filter(|_| !is_exempt)))
+        Some(Arrival::of(step, Some(translated).filter(|_| !is_exempt)))
     }
 
     /// The host's own packet to a service's public address, where this host could announce that.
@@ -167,8 +167,9 @@ impl Tracer {
             return None;
         }
         let src = table.gateway_address(packet.dst)?;
-        let (step, backend) = self.lead(&TracedPacket { src, ..*packet })?;
-        let led = backend.map(|backend| TracedPacket { src, dst: backend.ip(), dst_port: backend.port(), ..*packet });
-        Some(Arrival::of(step, led))
+        let (step, backend) = self.backend_step(&TracedPacket { src, ..*packet })?;
+        let translated =
+            backend.map(|backend| TracedPacket { src, dst: backend.ip(), dst_port: backend.port(), ..*packet });
+        Some(Arrival::of(step, translated))
     }
 }

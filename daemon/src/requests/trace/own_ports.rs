@@ -1,4 +1,4 @@
-//! Calls to this host that its kernel leads elsewhere: to a published port, or to a server of the daemon. `trace` and `policy test` share it.
+//! Calls to this host that its kernel redirects: to a published port, or to a server of the daemon. `trace` and `policy test` share it.
 
 use std::net::SocketAddr;
 
@@ -39,7 +39,7 @@ impl Tracer {
         };
         let refusal = if src == called.src { None } else { self.sender_refusal(*called, target, is_near).await };
         Some(refusal.map_or(
-            OwnPort::Led(Tuple { src, dst: target.ip(), dst_port: target.port(), ..*called }),
+            OwnPort::Redirected(Tuple { src, dst: target.ip(), dst_port: target.port(), ..*called }),
             OwnPort::Refused,
         ))
     }

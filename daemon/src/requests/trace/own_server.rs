@@ -12,8 +12,8 @@ use super::sender::Sender;
 use crate::requests::policy::OwnPort;
 
 impl Tracer {
-    /// Ends the path of a peer's packet to one of those servers. The kernel leads only the DNS queries of spokes there.
-    pub(super) async fn stop_stranger(&self, packet: &TracedPacket, steps: &mut [TraceStep]) {
+    /// Ends the path of a peer's packet to one of those servers. The kernel redirects only the DNS queries of spokes there.
+    pub(super) async fn stop_peer_packet(&self, packet: &TracedPacket, steps: &mut [TraceStep]) {
         let is_to_host = self.host_info.addresses.contains(&packet.dst);
         let Some(last) = steps.last_mut().filter(|step| is_to_host && step.outcome == TraceOutcome::Pass) else {
             return;
@@ -55,7 +55,7 @@ impl Tracer {
         match self.at_own_port(&called).await? {
             OwnPort::Served(text) => Some(self.own_step("delivery", TraceOutcome::Pass, text.to_owned())),
             OwnPort::Refused(refusal) => Some(self.refusal_step(&called, refusal)),
-            OwnPort::Led(_) => None,
+            OwnPort::Redirected(_) => None,
         }
     }
 }

@@ -12,7 +12,7 @@ use overlay_wire::gossip::TracedPacket;
 use overlay_wire::kubernetes::policy::{Pod, PolicyDirection, PolicyProtocol, Tier};
 
 /// Labels that controllers change with every rollout or run. A rule that names them would soon match nothing.
-const FLEETING_LABELS: [&str; 5] = [
+const VOLATILE_LABELS: [&str; 5] = [
     "pod-template-hash",
     "pod-template-generation",
     "controller-revision-hash",
@@ -95,7 +95,7 @@ fn block_text(address: IpAddr) -> String {
 }
 
 fn pod_text(other: &Pod, own: &Pod) -> String {
-    let lasting = other.labels.iter().filter(|(key, _)| !FLEETING_LABELS.contains(&key.as_str()));
+    let lasting = other.labels.iter().filter(|(key, _)| !VOLATILE_LABELS.contains(&key.as_str()));
     let labels: Vec<String> = lasting.map(|(key, value)| format!("{key}: {value:?}")).collect();
     let pods = format!("podSelector: {{matchLabels: {{{}}}}}", labels.join(", "));
     if other.namespace == own.namespace {

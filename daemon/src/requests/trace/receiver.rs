@@ -36,7 +36,7 @@ impl Tracer {
         self.edge.report.load().addresses.iter().any(|edge| edge.address == address && edge.purpose == Purpose::Public)
     }
 
-    /// Whether the kernel leads a local packet for a public address to this host's own proxy.
+    /// Whether the kernel redirects a local packet for a public address to this host's own proxy.
     pub(super) fn is_for_own_proxy(&self, packet: &TracedPacket) -> bool {
         let has_address = self
             .sites
@@ -51,8 +51,8 @@ impl Tracer {
             && matches!(self.sender(packet.src), Sender::Host | Sender::Container)
     }
 
-    /// The step that leads a container to the proxy of another host; `None` if the packet keeps its destination.
-    pub(super) fn lead_to_proxy(&self, packet: &TracedPacket, frontend: &Frontend) -> Option<Lead> {
+    /// The step that redirects a container to the proxy of another host; `None` if the packet keeps its destination.
+    pub(super) fn proxy_step(&self, packet: &TracedPacket, frontend: &Frontend) -> Option<Lead> {
         let shared = &self.packet_path.shared;
         let snapshot = shared.snapshot.load();
         let context = NatContext {

@@ -70,7 +70,7 @@ impl Tracer {
 
     /// The target of a packet to a service's address: a description, and an address if it has one. `None` for other
     /// destinations.
-    pub(super) fn lead(&self, packet: &TracedPacket) -> Option<Lead> {
+    pub(super) fn backend_step(&self, packet: &TracedPacket) -> Option<Lead> {
         let table = self.packet_path.shared.services.load();
         let vip = SocketAddr::new(packet.dst, packet.dst_port);
         if !table.is_virtual(vip.ip()) && table.find(vip, packet.protocol).is_none() {
@@ -110,7 +110,7 @@ impl Tracer {
             return Some((self.outside_source_ranges(packet.src), None));
         }
         if frontend.clients == Clients::InsideAtProxy {
-            return self.lead_to_proxy(packet, frontend);
+            return self.proxy_step(packet, frontend);
         }
         let service = &frontend.service;
         if is_kubernetes(service) {
@@ -159,7 +159,7 @@ impl Tracer {
         Some((step(TraceOutcome::Pass, text, None), Some(address)))
     }
 
-    /// The step of a packet that the kernel of a node leads to a Service.
+    /// The step of a packet that the kernel of a node redirects to a Service.
     pub(super) fn through_service(&self, packet: &TracedPacket, sender: Sender, to: &Destination) -> Option<Arrival> {
         let refused = |outcome, text: String, permit: String| {
             Some(Arrival::of(TraceStep { permit: Some(permit), ..self.own_step("service", outcome, text) }, None))
@@ -186,8 +186,11 @@ impl Tracer {
         };
 
         let src = if frontend.clients == Clients::OutsideMasked { gateway } else { client };
-        let led = TracedPacket { src, dst: backend.ip(), dst_port: backend.port(), ..*packet };
-        Some(Arrival::of(self.own_step("service", TraceOutcome::Pass, format!("{text}; it sees {src}")), Some(led)))
+        let translated = TracedPacket { src, dst: backend.ip(), dst_port: backend.port(), ..*packet };
+        Some(Arrival::of(
+            self.own_step("service", TraceOutcome::Pass, format!("{text}; it sees {src}")),
+            Some(translated),
+        ))
     }
 
     fn outside_source_ranges(&self, source: IpAddr) -> TraceStep {

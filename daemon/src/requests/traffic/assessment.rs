@@ -23,7 +23,7 @@ use crate::state::coordinator::SharedCoordinator;
 /// How long other hosts may take to report for an ordinary change. The change waits longer for their acknowledgements.
 const REPORT_TIME: Duration = Duration::from_secs(1);
 /// The same where the answer decides, and for a change that is only checked.
-const PATIENT_REPORT_TIME: Duration = Duration::from_secs(10);
+const LONG_REPORT_TIME: Duration = Duration::from_secs(10);
 /// How long the answer to a change that is active waits for its survey.
 const GRACE: Duration = Duration::from_secs(2);
 
@@ -108,10 +108,10 @@ impl Assessor {
         let response = ASSESSMENT.scope(Arc::clone(&assessment), handling).await?;
 
         let mut exposure = ExposureChange::default();
-        let patience = if purpose == Purpose::Inform { GRACE } else { 3 * PATIENT_REPORT_TIME };
+        let max_wait = if purpose == Purpose::Inform { GRACE } else { 3 * LONG_REPORT_TIME };
         let surveys = std::mem::take(&mut *assessment.surveys.lock());
         for survey in surveys {
-            let Ok(Ok(change)) = timeout(patience, survey).await else {
+            let Ok(Ok(change)) = timeout(max_wait, survey).await else {
                 exposure.doubts.push("working it out takes too long; see `overlayctl exposure`".to_owned());
                 continue;
             };
@@ -141,8 +141,8 @@ impl Assessor {
         let own = self.exposure_reader.report(context.clone()).await?;
         let mut reports = own.alone(&context);
         if candidate.needs_reports() {
-            let patience = if purpose == Purpose::Inform { REPORT_TIME } else { PATIENT_REPORT_TIME };
-            self.member_queries.add_reports(&mut reports, patience).await;
+            let max_wait = if purpose == Purpose::Inform { REPORT_TIME } else { LONG_REPORT_TIME };
+            self.member_queries.add_reports(&mut reports, max_wait).await;
         }
 
         let mut planning = None;

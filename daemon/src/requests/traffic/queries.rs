@@ -98,7 +98,7 @@ pub(crate) struct MemberQueries {
     pub(crate) recorder: Arc<Recorder>,
     pub(crate) exposure_reader: Arc<ExposureReader>,
     pub(crate) service_state: Arc<ServiceState>,
-    pub(crate) pace: Pace,
+    pub(crate) pacer: Pace,
     pub(crate) outputs: AnswerCache<Outputs>,
     pub(crate) counters: AnswerCache<SiteCounters>,
 }
@@ -157,11 +157,11 @@ impl MemberQueries {
         };
         let query = json(query);
         for _ in 0..TRIES {
-            tokio::time::sleep(self.pace.charge(member.host, query.len() + OVERHEAD, Instant::now())).await;
+            tokio::time::sleep(self.pacer.charge(member.host, query.len() + OVERHEAD, Instant::now())).await;
             let (done, answer) = oneshot::channel();
             let _ = self.director.changes.send(Change::AskQuery(member.host, query.clone(), done)).await;
             if let Ok(Ok(bytes)) = tokio::time::timeout(ANSWER, answer).await {
-                self.pace.charge(member.host, bytes.len() / discount, Instant::now());
+                self.pacer.charge(member.host, bytes.len() / discount, Instant::now());
                 let text = DeflateDecoder::new(&bytes[..]).take((LARGE_JSON_BYTES + MAX_CHUNK_BYTES) as u64);
                 let answer: Result<T, String> = serde_json::from_reader(std::io::BufReader::new(text))
                     .map_err(|error| format!("its answer cannot be read: {error}"))?;
@@ -172,9 +172,9 @@ impl MemberQueries {
     }
 
     /// Asks all members what they have open, and gives up on those that have not answered in time.
-    pub(crate) async fn add_reports(&self, reports: &mut Reports, patience: Duration) {
+    pub(crate) async fn add_reports(&self, reports: &mut Reports, timeout: Duration) {
         let view = self.gossip_view.view.load_full();
-        let deadline = tokio::time::Instant::now() + patience;
+        let deadline = tokio::time::Instant::now() + timeout;
 
         let mut answers = stream::iter(0..view.members.len())
             .map(|at| {
@@ -401,9 +401,9 @@ mod tests {
 
     #[test]
     fn queries_to_one_member_wait_once_its_burst_is_used_and_leave_others_alone() {
-        let (pace, now, [busy, other]) = (Pace::default(), Instant::now(), [1, 2].map(|it| HostId([it; 16])));
-        let waits = [0; 5].map(|_| pace.charge(busy, MAX_ANSWER, now).as_secs());
-        assert_eq!((waits, pace.charge(other, 1, now)), ([0, 0, 0, 1, 2], Duration::ZERO));
-        assert_eq!(pace.charge(busy, 1, now + Duration::from_secs(3)), Duration::ZERO);
+        let (pacer, now, [busy, other]) = (Pace::default(), Instant::now(), [1, 2].map(|it| HostId([it; 16])));
+        let waits = [0; 5].map(|_| pacer.charge(busy, MAX_ANSWER, now).as_secs());
+        assert_eq!((waits, pacer.charge(other, 1, now)), ([0, 0, 0, 1, 2], Duration::ZERO));
+        assert_eq!(pacer.charge(busy, 1, now + Duration::from_secs(3)), Duration::ZERO);
     }
 }

@@ -30,7 +30,7 @@ use crate::state::definitions::DefinitionState;
 
 const UNCHANGED: &str = "nothing was changed";
 /// The time before a trial's end at which its confirmation stops waiting for other hosts.
-const CONFIRMATION_LEAD_MS: u64 = 1000;
+const CONFIRMATION_MARGIN_MS: u64 = 1000;
 
 #[derive(Debug)]
 pub(crate) struct DefinitionWriter {
@@ -136,8 +136,8 @@ impl DefinitionWriter {
         // Hosts that do not answer must not make a confirmation late.
         let place = self.enter_queue().await?;
         let deadline_ms = end_request.deadline_ms(&self.current(), unix_ms()).filter(|_| verdict == Verdict::Confirm);
-        let patience_ms = deadline_ms.map(|end_ms| end_ms.saturating_sub(unix_ms() + CONFIRMATION_LEAD_MS));
-        let transaction = self.lock(place, patience_ms.map(Duration::from_millis)).await?;
+        let timeout_ms = deadline_ms.map(|end_ms| end_ms.saturating_sub(unix_ms() + CONFIRMATION_MARGIN_MS));
+        let transaction = self.lock(place, timeout_ms.map(Duration::from_millis)).await?;
 
         let decision = end_request.decide(&transaction.current, &self.own_trials.lock(), unix_ms())?;
         let (mut committed, failure) = match decision {
@@ -290,13 +290,13 @@ impl DefinitionWriter {
         Ok(Arc::clone(&self.queue).lock_owned().await)
     }
 
-    /// Waits for the cluster's write lock. After its `patience`, it goes ahead with the definitions that this host has.
-    async fn lock(&self, place: OwnedMutexGuard<()>, patience: Option<Duration>) -> Result<Transaction, ApiError> {
+    /// Waits for the cluster's write lock. After its `timeout`, it goes ahead with the definitions that this host has.
+    async fn lock(&self, place: OwnedMutexGuard<()>, timeout: Option<Duration>) -> Result<Transaction, ApiError> {
         let lock = WriteLock { director: Arc::clone(&self.director), place: Some(place) };
         let locking = self.director.call(|done| Change::Definitions(StoreRequest::Lock(done)));
 
-        let current = match patience {
-            Some(patience) => tokio::time::timeout(patience, locking).await.unwrap_or_else(|_| Ok(self.current()))?,
+        let current = match timeout {
+            Some(timeout) => tokio::time::timeout(timeout, locking).await.unwrap_or_else(|_| Ok(self.current()))?,
             None => locking.await?,
         };
         Ok(Transaction { current, lock })

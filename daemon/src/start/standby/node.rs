@@ -27,7 +27,7 @@ impl Standby {
         let response = match request {
             NodeMembershipRequest::Standing { .. } => NodeMembershipResponse::Standing(self.node_status()),
             NodeMembershipRequest::Found { pod_ranges, outside_pool } => {
-                return issuer_state::found(&pod_ranges, &outside_pool, &self.config().await?).await;
+                return issuer_state::create_cluster(&pod_ranges, &outside_pool, &self.config().await?).await;
             }
             NodeMembershipRequest::PodRanges { state } => {
                 NodeMembershipResponse::PodRanges(issuer_state::restore(&state)?.pod_ranges())

@@ -238,7 +238,7 @@ impl Edge {
             desired.blocker.get_or_insert("its nft rules are not active on this host");
         }
         let roles = self.own_roles(&desired, &inputs.elections, members);
-        self.rivals = rivals(&inputs.elections);
+        self.rivals = conflicts(&inputs.elections);
         let placements = self.placements(context.gossip.host_id(), &own_name, &desired, &roles, members);
         let blocked = placements.iter().filter(|(_, it)| it.blocked_by.is_some() && it.announcer.is_none());
         self.blocked = blocked.map(|(address, _)| *address).collect();
@@ -364,8 +364,8 @@ impl Edge {
             let known = allowed.filter_map(|member| term_of(self.members.get(&member.host)?, address)).max();
             known.unwrap_or(0).saturating_add(1)
         };
-        let rivals = rivals(outcomes);
-        let has_met_rival = |address| rivals.get(&address) > self.rivals.get(&address);
+        let conflicts = conflicts(outcomes);
+        let has_met_rival = |address| conflicts.get(&address) > self.rivals.get(&address);
         let role = |(&address, outcome): (&IpAddr, &Outcome)| {
             let hosts = &desired.usable.get(&address).filter(|desired| desired.blocker.is_none())?.hosts;
             let role = match outcome {
@@ -501,7 +501,7 @@ impl Plan {
             addresses: self.desired.usable.keys().copied().collect(),
             elsewhere: translations.iter().map(|it| it.address).filter(is_elsewhere).collect(),
             direct: if translations.is_empty() { Vec::new() } else { direct.collect() },
-            rivals: rivals(&context.inputs.elections),
+            rivals: conflicts(&context.inputs.elections),
             translations,
         }
     }
@@ -539,7 +539,7 @@ fn direct_destinations(context: &StepContext<'_>, rules: &[Rule], members: &[Mem
 }
 
 /// For each address that this host announces and has met a rival for, how often it has.
-fn rivals(outcomes: &Outcomes) -> BTreeMap<IpAddr, u32> {
+fn conflicts(outcomes: &Outcomes) -> BTreeMap<IpAddr, u32> {
     let count = |(address, outcome): (&IpAddr, &Outcome)| match outcome {
         Outcome::OnLink(_, AnnouncerStatus::Announcing { rivals }) if *rivals > 0 => Some((*address, *rivals)),
         _ => None,

@@ -77,7 +77,7 @@ pub(super) fn is_listed(hosts: &[String], host: &str, withheld: &BTreeSet<String
 }
 
 /// The defined site that beats a claim under a delegation. A wildcard does so unless the delegation is at least as narrow.
-pub(super) fn rival_site<'a>(defined: &Names<&'a String>, name: &str, pattern: &str) -> Option<&'a String> {
+pub(super) fn conflicting_site<'a>(defined: &Names<&'a String>, name: &str, pattern: &str) -> Option<&'a String> {
     defined.find(name).copied().filter(|site| *site == name || site.len() > pattern.len())
 }
 
@@ -91,7 +91,7 @@ pub(super) fn assign(
 ) -> Claims {
     let delegated = definitions.delegated();
     let defined = definitions.defined();
-    let rival_site = |name: &str, pattern: &str| rival_site(&defined, name, pattern);
+    let conflicting_site = |name: &str, pattern: &str| conflicting_site(&defined, name, pattern);
     let mut claims = Claims::default();
 
     let members = here.catalogue.services.values().flat_map(|service| &service.members);
@@ -137,7 +137,7 @@ pub(super) fn assign(
                 ),
                 None => ("labels may claim only names that `site allow` has delegated".to_owned(), allow(name, &[])),
             },
-            Some((pattern, Outline { settings, .. })) => match rival_site(name, pattern) {
+            Some((pattern, Outline { settings, .. })) => match conflicting_site(name, pattern) {
                 Some(site) => is_defined(site),
                 None if !is_listed(&settings.hosts, host, &BTreeSet::new()) => {
                     (format!("the delegation {pattern} does not name {host}"), allow(pattern, &settings.hosts))
@@ -155,7 +155,9 @@ pub(super) fn assign(
         claims.refuse(name, claimant, why, next);
     }
 
-    owners.0.retain(|name, _| delegated.find(name).is_some_and(|(pattern, _)| rival_site(name, pattern).is_none()));
+    owners
+        .0
+        .retain(|name, _| delegated.find(name).is_some_and(|(pattern, _)| conflicting_site(name, pattern).is_none()));
     if here.has_heard_members {
         owners.follow(&valid, proxies, here);
     }

@@ -9,7 +9,7 @@ use overlay_routing::definitions::Definitions as Store;
 use overlay_wire::service::claim::ClaimOptions;
 
 use super::SiteContext;
-use super::claims::{Claim, Claims, rival_site};
+use super::claims::{Claim, Claims, conflicting_site};
 use super::definitions::{Definitions, Outline};
 use super::kept_guards::{Guard, KeptGuards, forgotten_at};
 use super::name_owners::{ByService, Claimant, Contests};
@@ -26,7 +26,10 @@ struct Owners<'a> {
 impl<'a> Owners<'a> {
     /// The delegation under which labels can have a name.
     fn delegation(&self, name: &str) -> Option<(&'a String, &'a Outline)> {
-        self.delegated.find(name).copied().filter(|(pattern, _)| rival_site(&self.defined, name, pattern).is_none())
+        self.delegated
+            .find(name)
+            .copied()
+            .filter(|(pattern, _)| conflicting_site(&self.defined, name, pattern).is_none())
     }
 
     /// Whether a wider site would lead the name's requests to some server, if no label had the name.

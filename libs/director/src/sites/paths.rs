@@ -40,11 +40,11 @@ impl<'a> Division<'a> {
     pub(super) fn follow(&self, owner: &mut NameOwner, proxies: &[Proxy], here: &SiteContext<'_>) {
         self.hand_over(owner);
 
-        let guests = self.invited_by(owner);
+        let partners = self.invited_by(owner);
         let mut paths = std::mem::take(&mut owner.paths);
-        paths.0.retain(|_, path_owner| self.admits(&owner.service, &guests, &path_owner.service));
+        paths.0.retain(|_, path_owner| self.admits(&owner.service, &partners, &path_owner.service));
 
-        let contests = self.contests(owner, &guests, &paths.0);
+        let contests = self.contests(owner, &partners, &paths.0);
         paths.follow(&contests, proxies, here);
         for (key, path_owner) in &mut paths.0 {
             if let Some(claimants) = contests.get(key).and_then(|services| services.get(path_owner.service.as_str())) {
@@ -95,13 +95,13 @@ impl<'a> Division<'a> {
         }
     }
 
-    pub(super) fn admits(&self, owner: &str, guests: &BTreeSet<String>, service: &str) -> bool {
+    pub(super) fn admits(&self, owner: &str, partners: &BTreeSet<String>, service: &str) -> bool {
         let is_gone = !self.services.contains_key(service);
-        self.is_shared || service == owner || guests.contains(service) && (is_gone || self.invites(service, owner))
+        self.is_shared || service == owner || partners.contains(service) && (is_gone || self.invites(service, owner))
     }
 
-    fn invites(&self, service: &str, guest: &str) -> bool {
-        self.claimants(service).any(|claimant| claimant.claim.options.share.contains(guest))
+    fn invites(&self, service: &str, partner: &str) -> bool {
+        self.claimants(service).any(|claimant| claimant.claim.options.share.contains(partner))
     }
 
     fn claimants(&self, service: &str) -> impl Iterator<Item = &'a Claimant<'a>> + use<'a> {
@@ -125,12 +125,12 @@ impl<'a> Division<'a> {
     fn contests(
         &self,
         owner: &NameOwner,
-        guests: &BTreeSet<String>,
+        partners: &BTreeSet<String>,
         held: &BTreeMap<String, NameOwner>,
     ) -> Contests<'a> {
         let mut contests = Contests::new();
         for (service, claimants) in
-            self.services.iter().filter(|(service, _)| self.admits(&owner.service, guests, service))
+            self.services.iter().filter(|(service, _)| self.admits(&owner.service, partners, service))
         {
             for claimant in claimants {
                 let services = contests.entry(format!("{}{}/", self.name, claimant.claim.path)).or_default();

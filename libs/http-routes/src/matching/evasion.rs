@@ -99,8 +99,8 @@ impl Evasion {
                     miss(&rules[*at], request).is_none()
                         && strict.is_none_or(|strict| beats(rules, *at, strict) && index.nesting.may_take(*at, strict))
                 };
-                let mut rivals = loose_matches.iter().copied().filter(would_win).chain(strict);
-                if rivals.any(|at| self.guards[at].exceed(own)) {
+                let mut competitors = loose_matches.iter().copied().filter(would_win).chain(strict);
+                if competitors.any(|at| self.guards[at].exceed(own)) {
                     return true;
                 }
             }
@@ -190,9 +190,9 @@ fn other_methods(head: &Parts, rule: Option<&Rule>) -> BTreeSet<Vec<u8>> {
 }
 
 /// Whether a rule would win if it matched. Two rules that spell one path in two ways show that the server tells them apart.
-fn beats(rules: &[Rule], rival: usize, winner: usize) -> bool {
-    let is_earlier_regex = rules[rival].regex.is_some() && rules[winner].regex.is_some() && rival < winner;
-    is_earlier_regex || rank(&rules[rival]) > rank(&rules[winner])
+fn beats(rules: &[Rule], competitor: usize, winner: usize) -> bool {
+    let is_earlier_regex = rules[competitor].regex.is_some() && rules[winner].regex.is_some() && competitor < winner;
+    is_earlier_regex || rank(&rules[competitor]) > rank(&rules[winner])
 }
 
 /// A path as the most tolerant server reads it: decoded twice, in one case, and without final slashes, dots and spaces.

@@ -79,13 +79,13 @@ fn nor_does_a_trial_of_an_older_release() {
 
 #[test]
 fn base_of_a_lapsed_trial_competes_at_its_own_rank() {
-    for (rival_ms, expected) in [(5, (Some("own"), vec!["rival"])), (15, (Some("rival"), vec!["own"]))] {
+    for (competing_ms, expected) in [(5, (Some("own"), vec!["rival"])), (15, (Some("rival"), vec!["own"]))] {
         let mut host = Host::new(0);
         host.write("own", 10);
         host.try_out("tried", END_MS, 20);
         host.lapse(END_MS);
 
-        host.replica.merge([Host::new(1).write("rival", rival_ms)]);
+        host.replica.merge([Host::new(1).write("rival", competing_ms)]);
         assert_eq!(host.state(), expected);
     }
 }
@@ -154,12 +154,12 @@ fn base_of_a_trial_that_covered_a_confirmation_stays_named_after_a_later_change(
 
 #[test]
 fn trial_that_is_taken_back_wins_a_tie_only_if_its_base_would() {
-    for (own, rival) in [("a", "b"), ("b", "a")] {
+    for (own, competing) in [("a", "b"), ("b", "a")] {
         let mut host = Host::new(0);
         host.write(own, 1);
         host.try_out("tried", END_MS, 2);
         host.lapse(END_MS);
-        host.replica.merge([Host::new(1).write(rival, 1)]);
+        host.replica.merge([Host::new(1).write(competing, 1)]);
         assert_eq!(host.state(), (Some("b"), vec!["a"]));
     }
 }
@@ -170,7 +170,7 @@ fn so_does_a_trial_of_the_policy_and_its_rollback() {
     let policy = |hash: &str, rest| content(&format!("{}\noverlay policy 1\nmade apply\n{rest}", hash.repeat(64)));
     let lasting = |hash| policy(hash, "rules 0\n\n");
 
-    for (own, rival, is_rolled_back) in [("3", "5", false), ("5", "3", false), ("3", "5", true), ("5", "3", true)] {
+    for (own, competing, is_rolled_back) in [("3", "5", false), ("5", "3", false), ("3", "5", true), ("5", "3", true)] {
         let mut host = Host::new(0);
         host.put(key.clone(), lasting(own), 1);
         let tried = host.put(key.clone(), policy("4", "rules 0\ntrial 1 0 1 0\n\n"), 2);
@@ -183,9 +183,9 @@ fn so_does_a_trial_of_the_policy_and_its_rollback() {
         }
         host.lapse(END_MS);
 
-        let theirs = Host::new(1).put(key.clone(), lasting(rival), 1);
+        let theirs = Host::new(1).put(key.clone(), lasting(competing), 1);
         host.replica.merge([theirs.clone()]);
-        assert_eq!(host.replica.definitions().current(&key) == Some(&theirs), rival > own);
+        assert_eq!(host.replica.definitions().current(&key) == Some(&theirs), competing > own);
     }
 }
 

@@ -49,10 +49,10 @@ impl Gossip {
             (!recovery.has_pinned(key)).then_some((peer.host, key))
         };
         AuthorityView {
-            rival_keys: self.trust.rivals(),
+            competing_keys: self.trust.rivals(),
             recovery_key: recovery.key(),
             recovery_statement: recovery.statement().cloned(),
-            rival_recovery_keys: match recovery.key() {
+            competing_recovery_keys: match recovery.key() {
                 Some(_) => self.transport.peers.values().filter(|peer| may_announce(peer)).filter_map(rival).collect(),
                 None => Vec::new(),
             },

@@ -166,7 +166,7 @@ fn first_key_stays_pinned_and_a_rival_is_shown() {
     let mut sim = prepared(3, 3);
     announce_key(&mut sim, 0, &recovery_key(2));
     let rival = vec![(sim.id(0), recovery_key(2).id())];
-    sim.run_until(SECOND * 10, |sim| sim.nodes[1].gossip.authority_view().rival_recovery_keys == rival);
+    sim.run_until(SECOND * 10, |sim| sim.nodes[1].gossip.authority_view().competing_recovery_keys == rival);
     publish(&mut sim, 1, vec![recovery_key(2).recover(&cluster_id("prod"), &ca(9).public(), None, 99)]);
     restart(&mut sim, 1);
     assert_eq!((pinned(&sim, 1), trusted(&sim.nodes[1].gossip)), (Some(recovery_key(1).id()), vec![1]));
@@ -174,7 +174,7 @@ fn first_key_stays_pinned_and_a_rival_is_shown() {
     let now = sim.now;
     sim.nodes[1].gossip.pin_recovery_key(recovery_key(2).id(), now);
     let view = sim.nodes[1].gossip.authority_view();
-    assert!(view.rival_recovery_keys.is_empty() && view.recovery_statement.is_some());
+    assert!(view.competing_recovery_keys.is_empty() && view.recovery_statement.is_some());
 }
 
 #[test]

@@ -198,7 +198,9 @@ fn rival_successors_reach_all_hosts_and_the_first_to_finish_wins() {
 
     let mut rivals = vec![ca(2).id(), ca(3).id()];
     rivals.sort_unstable();
-    sim.run_until(SECOND * 20, |sim| sim.nodes.iter().all(|node| node.gossip.authority_view().rival_keys == rivals));
+    sim.run_until(SECOND * 20, |sim| {
+        sim.nodes.iter().all(|node| node.gossip.authority_view().competing_keys == rivals)
+    });
     issuers[0].hear(sim.nodes[0].gossip.heard());
     assert!(!issuers[0].is_followed(sim.nodes[0].gossip.trusted()), "it can still renew, and so finish");
 
@@ -206,7 +208,7 @@ fn rival_successors_reach_all_hosts_and_the_first_to_finish_wins() {
     sim.run_until(SECOND * 10, Sim::converged);
     commit_and_publish(&mut sim, 0, &mut issuers[0], None);
     sim.run_until(SECOND * 20, |sim| sim.nodes.iter().all(|node| trusted(&node.gossip) == [2]) && all_know_all(sim));
-    assert_eq!(sim.nodes[3].gossip.authority_view().rival_keys, []);
+    assert_eq!(sim.nodes[3].gossip.authority_view().competing_keys, []);
 }
 
 #[test]

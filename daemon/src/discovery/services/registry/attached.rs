@@ -220,8 +220,8 @@ mod tests {
         assert!(published(&registry).is_empty());
         registry.keep_attached(&at("stranger", 2, "10.42.1.4"));
         assert!(published(&registry).is_empty());
-        let homeless = registry.homeless();
-        assert_eq!((homeless[0].id.as_str(), homeless[0].container.as_str()), ("bank", "bank"));
+        let orphaned = registry.orphaned();
+        assert_eq!((orphaned[0].id.as_str(), orphaned[0].container.as_str()), ("bank", "bank"));
         // Also after a restart of the daemon.
         registry.flush();
         let again = self::registry(directory.path());
@@ -231,7 +231,7 @@ mod tests {
         again.keep_attached(&at("bank", 3, "10.42.1.5"));
         assert!(published(&again).is_empty());
         again.keep_attached(&at("bank", 4, "10.42.1.4"));
-        assert_eq!((published(&again), again.homeless().len()), (vec!["bank".to_owned()], 0));
+        assert_eq!((published(&again), again.orphaned().len()), (vec!["bank".to_owned()], 0));
         // Registering it again binds it to the other container.
         again.keep_attached(&at("stranger", 5, "10.42.1.4"));
         again.register(own(), Origin::Cli, UnnamedChecks::Go).unwrap();

@@ -42,14 +42,14 @@ pub(super) fn locate(
 
 impl Registry {
     /// Instances that are unpublished because their container is absent.
-    pub(crate) fn homeless(&self) -> Vec<Homeless> {
+    pub(crate) fn orphaned(&self) -> Vec<Homeless> {
         let state = self.state.lock();
         let away = state.entries.iter().filter(|(_, entry)| entry.is_away);
-        let homeless = |(id, entry): (&String, &Entry)| {
+        let orphaned = |(id, entry): (&String, &Entry)| {
             let name = entry.home.as_ref().and_then(|home| home.names.first());
             let container = name.cloned().unwrap_or_default();
             Homeless { id: id.clone(), address: entry.registration.address, container }
         };
-        away.map(homeless).collect()
+        away.map(orphaned).collect()
     }
 }

@@ -23,7 +23,7 @@ use super::{Actor, Entry, HOST, Origin, Registry, RegistryError, State, UnnamedC
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Unreachable {
     /// Its address is no longer in the host's prefixes.
-    Stranded(IpAddr),
+    OutOfPrefix(IpAddr),
     /// Its program listens at this port on loopback alone.
     Loopback(u16),
 }
@@ -74,7 +74,7 @@ impl Registry {
         let is_served = |listed: &&Instance| {
             state.entries.get(&listed.id).is_some_and(|entry| {
                 matches!(entry.listener, Some(Listener::Registered | Listener::Overlay))
-                    && !entry.is_stranded
+                    && !entry.is_out_of_prefix
                     && (entry.published_address(&state.addresses), entry.registration.port)
                         == (listed.address, listed.port)
             })
@@ -108,7 +108,7 @@ impl Registry {
     }
 
     /// Updates the host's addresses and prefixes. Instances and checks at a former host address move to the new one; other instances
-    /// outside the prefixes are stranded.
+    /// outside the prefixes are no longer published.
     pub(crate) fn follow_host(&self, addresses: &[IpAddr], prefixes: &[Prefix]) {
         let mut state = self.state.lock();
         if state.addresses != addresses {
@@ -122,14 +122,14 @@ impl Registry {
         }
         for (_, entry) in state.entries.iter_mut().filter(|(id, _)| *id != HOST) {
             let Registration { address, external, .. } = entry.registration;
-            entry.is_stranded = !external && !prefixes.iter().any(|prefix| prefix.contains(address));
+            entry.is_out_of_prefix = !external && !prefixes.iter().any(|prefix| prefix.contains(address));
         }
     }
 
     /// The instances that nobody can connect to, by id. Those that wait for their container are not among them.
     pub(crate) fn unreachable(&self) -> Vec<(String, Unreachable)> {
         let why = |entry: &Entry| match entry.listener {
-            _ if entry.is_stranded && !entry.is_away => Some(Unreachable::Stranded(entry.registration.address)),
+            _ if entry.is_out_of_prefix && !entry.is_away => Some(Unreachable::OutOfPrefix(entry.registration.address)),
             Some(Listener::Loopback) => Some(Unreachable::Loopback(entry.registration.port)),
             _ => None,
         };

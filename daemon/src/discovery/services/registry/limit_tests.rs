@@ -18,8 +18,8 @@ fn instance(number: usize) -> Registration {
 fn seventeenth_instance_of_a_container_is_refused() {
     let (registry, _place) = empty();
     let register = |number| {
-        let guest = Attachment { endpoint: "guest".into(), lease: 1 };
-        registry.register_guest(guest, instance(number), UnnamedChecks::Stay)
+        let container = Attachment { endpoint: "guest".into(), lease: 1 };
+        registry.register_guest(container, instance(number), UnnamedChecks::Stay)
     };
     (1..=16).for_each(|number| register(number).unwrap());
     assert!(matches!(register(17), Err(RegistryError::ShareUsed)));

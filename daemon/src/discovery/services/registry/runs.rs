@@ -81,7 +81,7 @@ impl Registry {
                         let interval = check.spec.interval.duration();
                         check.due = now + interval.mul_f64(0.9 + 0.2 * jitter());
                         if check.run.is_none() {
-                            let home = entry.home.as_ref().filter(|_| check.is_of_guest).map(|home| home.lease);
+                            let home = entry.home.as_ref().filter(|_| check.is_of_container).map(|home| home.lease);
                             due.push(Due {
                                 check: id.clone(),
                                 instance: instance.clone(),

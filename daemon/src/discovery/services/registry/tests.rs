@@ -266,10 +266,10 @@ fn ports_are_served_only_for_reachable_instances_of_the_catalogue() {
     for (catalogue, own) in [(&older, "h1"), (&listed, "h2"), (&registry.first_catalogue("h1", Some("db")), "h1")] {
         assert!(registry.served(catalogue, own).is_empty());
     }
-    for (listener, is_stranded) in [(Listener::Loopback, false), (Listener::Overlay, true)] {
+    for (listener, is_out_of_prefix) in [(Listener::Loopback, false), (Listener::Overlay, true)] {
         let mut state = registry.state.lock();
         let entry = state.entries.get_mut("web").unwrap();
-        (entry.listener, entry.is_stranded) = (Some(listener), is_stranded);
+        (entry.listener, entry.is_out_of_prefix) = (Some(listener), is_out_of_prefix);
         drop(state);
         assert!(registry.served(&listed, "h1").is_empty(), "{listener:?}");
     }

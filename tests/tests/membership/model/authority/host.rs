@@ -120,7 +120,7 @@ impl Host {
     }
 
     fn describe(&self, gossip: &Gossip, view: &mut View) {
-        view.rivals = gossip.authority_view().rival_keys.iter().map(|key| self.letters[key]).collect();
+        view.rivals = gossip.authority_view().competing_keys.iter().map(|key| self.letters[key]).collect();
         let records = gossip.heard().authority.into_iter().chain(gossip.authority_view().recovery_statement);
         view.authority_records = records.map(|record| record.signature).collect();
         for member in gossip.members() {

@@ -46,10 +46,10 @@ mod tests {
 
     #[test]
     fn answer_is_made_once_for_each_number_and_what_is_kept_is_bounded() {
-        let (rendered, mut made) = (Rendered::default(), 0);
+        let (response_cache, mut made) = (Rendered::default(), 0);
         let mut ask = |path: &str, index, bytes| {
             let key = Key { path: path.to_owned(), filter: Filter::default(), index };
-            rendered.get(key, || {
+            response_cache.get(key, || {
                 made += 1;
                 vec![0; bytes]
             });
@@ -60,12 +60,12 @@ mod tests {
             [1, 1, 2, 3, 3]
         );
         assert_eq!(ask("/large", 1, MAX_BYTES + 1), 4);
-        assert!(rendered.0.lock().is_empty());
+        assert!(response_cache.0.lock().is_empty());
         let mut ask = |number: usize| {
             let key = Key { path: number.to_string(), filter: Filter::default(), index: 1 };
-            rendered.get(key, Vec::new);
+            response_cache.get(key, Vec::new);
         };
         (0..2 * MAX_ANSWERS).for_each(&mut ask);
-        assert_eq!(rendered.0.lock().len(), MAX_ANSWERS);
+        assert_eq!(response_cache.0.lock().len(), MAX_ANSWERS);
     }
 }

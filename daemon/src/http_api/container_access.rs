@@ -176,14 +176,14 @@ mod tests {
     #[test]
     fn container_lets_the_host_reach_itself_alone() {
         let own: IpAddr = "10.42.1.7".parse().expect("an address");
-        let (guest, user) = (By(Some(own)), By(None));
+        let (container_access, user) = (By(Some(own)), By(None));
         let http = |url: &str| CheckSpec::new(Probe::Http(url.to_owned()));
-        assert!(guest.check_target(&http("http://10.42.1.7:8080/healthz")).is_ok());
-        assert!(guest.check_target(&CheckSpec::new(Probe::Tcp((own, 80).into()))).is_ok());
+        assert!(container_access.check_target(&http("http://10.42.1.7:8080/healthz")).is_ok());
+        assert!(container_access.check_target(&CheckSpec::new(Probe::Tcp((own, 80).into()))).is_ok());
         for url in
             ["http://127.0.0.1:8500/v1/overlay/status", "http://10.42.1.7@127.0.0.1/", "http://localhost/", "http://a/"]
         {
-            assert!(guest.check_target(&http(url)).is_err(), "{url}");
+            assert!(container_access.check_target(&http(url)).is_err(), "{url}");
             assert!(user.check_target(&http(url)).is_ok(), "{url}");
         }
         assert!(By(Some("fd42::7".parse().expect("an address"))).check_target(&http("http://[fd42::7]:80/")).is_ok());

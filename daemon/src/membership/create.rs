@@ -25,7 +25,7 @@ pub(super) const SUBNET_V6: u8 = 64;
 ///
 /// # Errors
 /// When the request does not make a cluster.
-pub(crate) fn found(
+pub(crate) fn create(
     request: &InitRequest,
     identity: &IdentityKey,
     name: &str,
@@ -60,7 +60,7 @@ pub(crate) fn found(
     let config =
         IssuerConfig { settings, subnet_v4: SUBNET_V4, subnet_v6: SUBNET_V6, validity_secs: DEFAULT_VALIDITY_SECS };
     let mut issuer = Issuer::found(CaKey::generate(&mut OsRng), config).map_err(|error| invalid(error.to_string()))?;
-    let mut saved = admit_founder(&mut issuer, identity, name, Vec::new(), Labels::new())
+    let mut saved = admit_first_member(&mut issuer, identity, name, Vec::new(), Labels::new())
         .map_err(|error| invalid(error.to_string()))?;
     saved.trusted_underlay.clone_from(&request.trusted_underlay);
     Ok((saved, issuer))
@@ -87,7 +87,7 @@ pub(crate) async fn restore(
     }
 
     let mut issuer = backup.rebuilt(unix_now());
-    let mut saved = admit_founder(&mut issuer, identity, name, subnets, labels).map_err(|error| {
+    let mut saved = admit_first_member(&mut issuer, identity, name, subnets, labels).map_err(|error| {
         let next = match error {
             IssuerError::Revoked => "remove this host's identity.key, and run the command again",
             _ => "correct --subnet or --name; nothing was changed",
@@ -98,7 +98,7 @@ pub(crate) async fn restore(
     Ok((saved, issuer))
 }
 
-fn admit_founder(
+fn admit_first_member(
     issuer: &mut Issuer,
     identity: &IdentityKey,
     name: &str,

@@ -45,12 +45,12 @@ pub(super) struct KeptRecording {
 
 impl KeptRecording {
     pub(super) fn open(directory: &StateDir, file: &'static str) -> Self {
-        let mut kept = Self { file, ..Self::default() };
+        let mut saved_recording = Self { file, ..Self::default() };
         match load(directory, file) {
-            Ok(recording) => kept.recording = recording,
-            Err(why) => kept.file_fault = Some(format!("{file} cannot be read: {why}")),
+            Ok(recording) => saved_recording.recording = recording,
+            Err(why) => saved_recording.file_fault = Some(format!("{file} cannot be read: {why}")),
         }
-        kept
+        saved_recording
     }
 
     pub(super) fn coverage(&self) -> Option<&Coverage> {

@@ -70,8 +70,8 @@ pub(super) struct ConsulQuery {
 impl ConsulQuery {
     pub(super) fn new(path: &str, pairs: Pairs, datacenter: &str) -> Result<Self, Refusal> {
         let bad = |message: String| Refusal::new(StatusCode::BAD_REQUEST, message);
-        let is_said = |name: &&str| pairs.get(name).is_some_and(|value| !["", "default"].contains(&value));
-        if let Some(name) = FILTERS.into_iter().find(|name| is_said(name)) {
+        let is_given = |name: &&str| pairs.get(name).is_some_and(|value| !["", "default"].contains(&value));
+        if let Some(name) = FILTERS.into_iter().find(|name| is_given(name)) {
             return Err(bad(format!("{name}: it is not supported, and ignoring it would give a wrong response")));
         }
         if let Some(other) = pairs.get("dc").filter(|dc| !dc.is_empty() && *dc != datacenter) {

@@ -14,8 +14,8 @@ use crate::state::gossip_view::GossipView;
 
 /// A host that is displaced again within this time yields. Two exact copies would otherwise take turns for ever.
 const RECLAIM_GAP: Duration = Duration::from_secs(600);
-/// The distance of a new boot epoch from the rival's. It exceeds the number of record changes in one run.
-const EPOCH_LEAD: u64 = 1 << 20;
+/// The distance of a new boot epoch from the duplicate's. It exceeds the number of record changes in one run.
+const EPOCH_MARGIN: u64 = 1 << 20;
 
 /// The daemon's knowledge of other machines with its identity.
 #[derive(Debug, Default)]
@@ -43,7 +43,7 @@ impl Rivals {
 
     /// The lowest boot epoch that members accept, given the clock.
     pub(super) fn least_epoch(&self, clock_ms: u64) -> u64 {
-        if clock_ms > self.newest_epoch { clock_ms } else { self.newest_epoch.saturating_add(EPOCH_LEAD) }
+        if clock_ms > self.newest_epoch { clock_ms } else { self.newest_epoch.saturating_add(EPOCH_MARGIN) }
     }
 
     /// Notes that this machine runs the identity.

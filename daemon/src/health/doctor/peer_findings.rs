@@ -138,55 +138,57 @@ pub struct Sizes {
 
 /// The checks of a peer that was asked.
 #[must_use]
-pub fn checks(asked: &PeerFindings) -> Vec<Check> {
-    let mut checks = vec![udp(asked)];
-    checks.extend(asked.data.iter().map(|data| carried(asked, data)));
-    if asked.data.is_empty() {
-        checks.push(Check::skipped("peer-data", no_data(asked)));
+pub fn checks(peer_findings: &PeerFindings) -> Vec<Check> {
+    let mut checks = vec![udp(peer_findings)];
+    checks.extend(peer_findings.data.iter().map(|data| carried(peer_findings, data)));
+    if peer_findings.data.is_empty() {
+        checks.push(Check::skipped("peer-data", no_data(peer_findings)));
     }
-    if let Some(kind) = asked.plain_unused {
+    if let Some(kind) = peer_findings.plain_unused {
         let why = format!(
             "{kind} is configured and WireGuard in use, so it was not probed; `overlayctl peer show {}` says why",
-            asked.peer
+            peer_findings.peer
         );
         checks.push(Check::skipped("peer-data", why));
     }
-    checks.push(match asked.udp {
-        Some(_) => sizes(&asked.peer, asked.sizes.as_ref()),
+    checks.push(match peer_findings.udp {
+        Some(_) => sizes(&peer_findings.peer, peer_findings.sizes.as_ref()),
         None => Check::skipped(
             "peer-mtu",
             format!(
                 "{} is a foreign peer, so its path cannot be measured; if large packets vanish, give its address a route with \
                  a smaller MTU: `ip route replace ADDRESS via GATEWAY mtu 1400`",
-                asked.peer
+                peer_findings.peer
             ),
         ),
     });
     checks
 }
 
-fn name_and_endpoint(asked: &PeerFindings) -> String {
-    asked.endpoint.map_or_else(|| asked.peer.clone(), |endpoint| format!("{} ({endpoint})", asked.peer))
+fn name_and_endpoint(peer_findings: &PeerFindings) -> String {
+    peer_findings
+        .endpoint
+        .map_or_else(|| peer_findings.peer.clone(), |endpoint| format!("{} ({endpoint})", peer_findings.peer))
 }
 
-fn udp(asked: &PeerFindings) -> Check {
+fn udp(peer_findings: &PeerFindings) -> Check {
     let name = "peer-udp";
-    let peer = &asked.peer;
-    let port = asked.endpoint.map_or(0, |endpoint| endpoint.port());
+    let peer = &peer_findings.peer;
+    let port = peer_findings.endpoint.map_or(0, |endpoint| endpoint.port());
     // A refusal proves that the address is reachable.
     let says_all = |no: &&NoPath| match no.cause {
         Cause::NoUdp | Cause::Nats | Cause::Families => true,
-        Cause::Elsewhere => asked.udp != Some(Udp::Refused),
-        Cause::Path => asked.udp == Some(Udp::Silent { heard: false }),
+        Cause::Elsewhere => peer_findings.udp != Some(Udp::Refused),
+        Cause::Path => peer_findings.udp == Some(Udp::Silent { heard: false }),
         Cause::Silence => false,
     };
-    let known = asked.no_path.as_ref().filter(says_all);
-    let tried = asked.no_path.as_ref().map_or_else(String::new, |no| format!(" ({})", no.why));
-    match asked.udp {
+    let known = peer_findings.no_path.as_ref().filter(says_all);
+    let tried = peer_findings.no_path.as_ref().map_or_else(String::new, |no| format!(" ({})", no.why));
+    match peer_findings.udp {
         None => Check::skipped(name, format!("{peer} is a foreign peer and answers no probes of overlayd")),
-        Some(Udp::Answered { round_trip }) if asked.bypass.is_some() => {
-            let (path, ms) = (asked.bypass.as_deref().unwrap_or_default(), round_trip.as_secs_f64() * 1000.0);
-            let (why, next) = asked.no_path.as_ref().map_or(("", ""), |no| (&no.why, &no.next));
+        Some(Udp::Answered { round_trip }) if peer_findings.bypass.is_some() => {
+            let (path, ms) = (peer_findings.bypass.as_deref().unwrap_or_default(), round_trip.as_secs_f64() * 1000.0);
+            let (why, next) = peer_findings.no_path.as_ref().map_or(("", ""), |no| (&no.why, &no.next));
             Check::ok(
                 name,
                 format!(
@@ -194,14 +196,17 @@ fn udp(asked: &PeerFindings) -> Check {
                 ),
             )
         }
-        _ if asked.endpoint.is_none() => Check::advised(
+        _ if peer_findings.endpoint.is_none() => Check::advised(
             name,
             format!("no address of {peer} is known here and it has not called"),
             format!("give it an endpoint on this host, or start overlayd on {peer}"),
         ),
         Some(Udp::Answered { round_trip }) => {
             let ms = round_trip.as_secs_f64() * 1000.0;
-            Check::ok(name, format!("{} answers on UDP port {port} within {ms:.1} ms", name_and_endpoint(asked)))
+            Check::ok(
+                name,
+                format!("{} answers on UDP port {port} within {ms:.1} ms", name_and_endpoint(peer_findings)),
+            )
         }
         Some(Udp::Refused | Udp::Silent { .. }) if known.is_some() => {
             let (why, next) = known.map_or(("", ""), |no| (&no.why, &no.next));
@@ -211,7 +216,7 @@ fn udp(asked: &PeerFindings) -> Check {
             name,
             format!(
                 "{} says that nobody listens on UDP port {port}: overlayd is not running there",
-                name_and_endpoint(asked)
+                name_and_endpoint(peer_findings)
             ),
             format!("on {peer}: `systemctl start overlayd`, and compare overlay.listen_port with the endpoint here"),
         ),
@@ -220,7 +225,7 @@ fn udp(asked: &PeerFindings) -> Check {
             format!(
                 "{} does not answer on UDP port {port}, but its own datagrams arrive: the port is closed in its firewall \
                  or on the way there",
-                name_and_endpoint(asked)
+                name_and_endpoint(peer_findings)
             ),
             open_port(peer, port),
         ),
@@ -229,7 +234,7 @@ fn udp(asked: &PeerFindings) -> Check {
             format!(
                 "{} does not answer on UDP port {port} and nothing comes from it{tried}: the port is closed on the way, its \
                  host is down, or one of the two does not list the other's identity",
-                name_and_endpoint(asked)
+                name_and_endpoint(peer_findings)
             ),
             format!("{}; on {peer}: `overlayctl status`", open_port(peer, port)),
         ),
@@ -243,9 +248,9 @@ fn open_port(peer: &str, port: u16) -> String {
     )
 }
 
-fn carried(asked: &PeerFindings, data: &Data) -> Check {
+fn carried(peer_findings: &PeerFindings, data: &Data) -> Check {
     let name = "peer-data";
-    let (peer, carrier) = (&asked.peer, data.carrier.name());
+    let (peer, carrier) = (&peer_findings.peer, data.carrier.name());
     if data.answered > 0 {
         let why = format!("{} of {} echoes through {carrier} came back from {peer}", data.answered, data.sent);
         return Check::ok(name, why);
@@ -257,7 +262,7 @@ fn carried(asked: &PeerFindings, data: &Data) -> Check {
         "nothing comes from it"
     };
     let Some(protocol) = data.carrier.protocol() else {
-        return match asked.udp {
+        return match peer_findings.udp {
             Some(Udp::Answered { .. }) => Check::advised(
                 name,
                 format!("{lost}, though the UDP port answers: the handshake fails, or {peer} does not forward"),
@@ -276,9 +281,9 @@ fn carried(asked: &PeerFindings, data: &Data) -> Check {
     )
 }
 
-fn no_data(asked: &PeerFindings) -> String {
-    let peer = &asked.peer;
-    match asked.udp {
+fn no_data(peer_findings: &PeerFindings) -> String {
+    let peer = &peer_findings.peer;
+    match peer_findings.udp {
         None => {
             format!("{peer} has no address that must answer an echo; try `overlayctl ping ADDRESS` with one of its")
         }

@@ -38,7 +38,7 @@ pub(crate) async fn keep(
         let written = tokio::task::spawn_blocking(move || writer.save(newest)).await;
         let error = written.ok().and_then(Result::err).map(|error| error.to_api());
         is_unwritten = error.is_some();
-        let before = problem_table.set_unsaved(Reporter::Keeper, error.as_ref());
+        let before = problem_table.set_unsaved(Reporter::MembershipSaver, error.as_ref());
         if before.is_empty()
             && let Some(error) = &error
         {

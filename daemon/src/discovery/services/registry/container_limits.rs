@@ -50,7 +50,7 @@ impl Actor {
     pub(super) fn may_use_check_ids(self, state: &State, requested: &Registration) -> Result<(), RegistryError> {
         for other in state.entries.values().filter(|other| other.registration.id != requested.id) {
             let is_taken =
-                |id: &&String| other.checks.contains_key(*id) && !(self == Self::Host && other.is_guest_check(id));
+                |id: &&String| other.checks.contains_key(*id) && !(self == Self::Host && other.is_container_check(id));
             if let Some(id) = requested.checks.iter().map(|check| &check.id).find(is_taken) {
                 self.may_change(other)?;
                 let owner = if other.registration.id == HOST { "the host" } else { &other.registration.id };
@@ -67,9 +67,9 @@ impl Actor {
 pub(super) fn free_check_ids(state: &mut State, requested: &Registration) {
     state.entries.retain(|id, other| {
         for check in requested.checks.iter().filter(|_| *id != requested.id) {
-            if other.is_guest_check(&check.id) {
+            if other.is_container_check(&check.id) {
                 tracing::warn!(instance = %id, check = %check.id, "the host takes over the id of a container's check");
-                if other.is_of_guest() {
+                if other.is_of_container() {
                     return false;
                 }
                 other.checks.remove(&check.id);
@@ -94,7 +94,7 @@ impl Registry {
         let registration = registration.complete()?;
         let by = Actor::Container(registration.address);
         self.change(|state| {
-            let is_its = |entry: &&Entry| entry.is_of_guest() && entry.attachment.as_ref() == Some(&attachment);
+            let is_its = |entry: &&Entry| entry.is_of_container() && entry.attachment.as_ref() == Some(&attachment);
             match state.entries.get(&registration.id) {
                 Some(owner) => by.may_change(owner)?,
                 None if state.entries.values().filter(is_its).count() >= MAX_PER_CONTAINER => {

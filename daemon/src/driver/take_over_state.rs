@@ -20,7 +20,7 @@ use crate::changes::saved_driver::{Occasion, SavedDriver, SavedElection, SavedPe
 use crate::edge::{Neighbours, Tenures};
 
 /// Elections that begin later than this start afresh, because a standby may have taken over.
-const TENURES_LAST: Duration = Duration::from_secs(5);
+const TERMS_VALID_FOR: Duration = Duration::from_secs(5);
 
 /// The driver's state in a take-over.
 #[derive(Debug, Default)]
@@ -29,7 +29,7 @@ pub(super) struct Succession {
     pub(super) is_muted: bool,
     pub(super) orders: Option<Orders>,
     /// The addresses that the elections begin with, and when they were last known to be announced.
-    tenures: Option<(Tenures, Instant)>,
+    terms: Option<(Tenures, Instant)>,
     /// The records that the successor has.
     sent: SentRecords,
     /// Whether the successor has the last state.
@@ -37,12 +37,8 @@ pub(super) struct Succession {
 }
 
 impl Succession {
-    pub(super) fn take_tenures(&mut self) -> Tenures {
-        self.tenures
-            .take()
-            .filter(|(_, at)| at.elapsed() < TENURES_LAST)
-            .map(|(tenures, _)| tenures)
-            .unwrap_or_default()
+    pub(super) fn take_terms(&mut self) -> Tenures {
+        self.terms.take().filter(|(_, at)| at.elapsed() < TERMS_VALID_FOR).map(|(terms, _)| terms).unwrap_or_default()
     }
 }
 
@@ -50,14 +46,14 @@ impl Driver {
     pub(super) fn save(&mut self, occasion: Occasion) -> SavedDriver {
         self.gossip.hold_box_key(Instant::now());
         match occasion {
-            Occasion::First => self.io.succession.sent = SentRecords::default(),
+            Occasion::First => self.io.take_over_state.sent = SentRecords::default(),
             Occasion::Update => {}
             Occasion::Last => {
-                while let Ok(Datagram { from, local, bytes, .. }) = self.links.datagrams.try_recv() {
+                while let Ok(Datagram { from, local, bytes, .. }) = self.channels.datagrams.try_recv() {
                     self.gossip.handle_datagram_to(local, from, &bytes, Instant::now());
                 }
                 self.transmit();
-                self.io.succession.is_retired = true;
+                self.io.take_over_state.is_retired = true;
             }
         }
         let (now, snapshot) = (Instant::now(), self.parts.packet_path.shared.snapshot.load());
@@ -71,19 +67,19 @@ impl Driver {
             endpoints: self.parts.gossip_view.own_endpoints.load().to_vec(),
             addresses: self.io.underlay.found().clone(),
             elections: self.feeds.outcomes.borrow().iter().map(election).collect(),
-            gossip: self.gossip.save(&mut self.io.succession.sent, now),
+            gossip: self.gossip.save(&mut self.io.take_over_state.sent, now),
         }
     }
 
     /// Applies a predecessor's state for the packet path. Nothing is sent before [`Self::run`].
     pub(crate) fn load(&mut self, saved: SavedDriver) {
         let SavedDriver { gossip, director: _, peers, endpoints: _, addresses, elections } = saved;
-        let (now, is_first) = (Instant::now(), !std::mem::replace(&mut self.io.succession.is_muted, true));
+        let (now, is_first) = (Instant::now(), !std::mem::replace(&mut self.io.take_over_state.is_muted, true));
         self.parts.peer_table.reserve_receivers(peers.iter().map(|peer| peer.receiver));
         peers.iter().filter(|_| is_first).for_each(|peer| load_findings(&self.parts, peer));
         self.gossip.load(gossip, now);
         self.io.underlay.assume_found(addresses);
-        self.resume_tenures(tenures(&elections, now));
+        self.resume_terms(terms(&elections, now));
         self.feeds
             .outcomes
             .send_replace(elections.into_iter().map(|(address, it)| (address, load_election(it))).collect());
@@ -103,14 +99,14 @@ impl Driver {
     }
 
     /// Has the elections begin with these addresses, which this host has announced until a moment ago.
-    pub(crate) fn resume_tenures(&mut self, tenures: Tenures) {
-        self.io.succession.tenures = Some((tenures, Instant::now()));
+    pub(crate) fn resume_terms(&mut self, terms: Tenures) {
+        self.io.take_over_state.terms = Some((terms, Instant::now()));
     }
 
     /// Begins to speak for this host.
     pub(super) fn unmute(&mut self) {
-        self.io.succession.is_muted = false;
-        if let Some(orders) = self.io.succession.orders.take() {
+        self.io.take_over_state.is_muted = false;
+        if let Some(orders) = self.io.take_over_state.orders.take() {
             self.order_elections(orders);
         }
         self.transmit();
@@ -123,7 +119,7 @@ impl Driver {
 
     /// Ends without telling anybody, because another daemon goes on. Edge addresses are announced until the result is dropped.
     pub(crate) fn step_aside(mut self) -> Option<Neighbours> {
-        self.io.neighbours.take().inspect(Neighbours::leave_to_heir)
+        self.io.neighbours.take().inspect(Neighbours::leave_to_successor)
     }
 }
 
@@ -139,14 +135,14 @@ impl SavedPeer {
 }
 
 /// The addresses that were being announced.
-pub(crate) fn tenures(elections: &BTreeMap<IpAddr, SavedElection>, now: Instant) -> Tenures {
-    let tenure = |(address, election): (&IpAddr, &SavedElection)| match election {
+pub(crate) fn terms(elections: &BTreeMap<IpAddr, SavedElection>, now: Instant) -> Tenures {
+    let term = |(address, election): (&IpAddr, &SavedElection)| match election {
         SavedElection::Announcing { age, rivals, .. } => {
             Some((*address, (now.checked_sub(*age).unwrap_or(now), *rivals)))
         }
         _ => None,
     };
-    elections.iter().filter_map(tenure).collect()
+    elections.iter().filter_map(term).collect()
 }
 
 fn save_peer(peer: &Arc<Peer>) -> SavedPeer {

@@ -38,7 +38,7 @@ struct Variant {
 pub(super) struct Seat<'a> {
     flights: &'a Flights,
     question: Question,
-    essence: Vec<u8>,
+    cache_key: Vec<u8>,
     /// Whether no identical query is in flight.
     pub(super) is_first: bool,
     /// Locked while a query for this question is upstream.
@@ -48,18 +48,18 @@ pub(super) struct Seat<'a> {
 
 impl Flights {
     /// Joins or starts the flight for a query; `None` if the client has started too many for this question.
-    pub(super) fn board(&self, question: Question, essence: Vec<u8>, client: IpAddr) -> Option<Seat<'_>> {
+    pub(super) fn join(&self, question: Question, cache_key: Vec<u8>, client: IpAddr) -> Option<Seat<'_>> {
         let mut flights = self.0.borrow_mut();
-        let flight = flights.entry(question.clone()).or_default();
-        let is_first = !flight.variants.contains_key(&essence);
-        if is_first && flight.variants.values().filter(|variant| variant.first == client).count() >= MAX_OF_CLIENT {
+        let in_flight = flights.entry(question.clone()).or_default();
+        let is_first = !in_flight.variants.contains_key(&cache_key);
+        if is_first && in_flight.variants.values().filter(|variant| variant.first == client).count() >= MAX_OF_CLIENT {
             return None;
         }
         let fresh = || Variant { first: client, waiting: 0, answer: Shared::default() };
-        let variant = flight.variants.entry(essence.clone()).or_insert_with(fresh);
+        let variant = in_flight.variants.entry(cache_key.clone()).or_insert_with(fresh);
         variant.waiting += 1;
-        let (upstream_lock, answer) = (Rc::clone(&flight.upstream_lock), Rc::clone(&variant.answer));
-        Some(Seat { flights: self, question, essence, is_first, upstream_lock, answer })
+        let (upstream_lock, answer) = (Rc::clone(&in_flight.upstream_lock), Rc::clone(&variant.answer));
+        Some(Seat { flights: self, question, cache_key, is_first, upstream_lock, answer })
     }
 }
 
@@ -67,16 +67,16 @@ impl Seat<'_> {
     /// Stops waiting. A response that has arrived is not shared with later queries.
     fn leave(&self) {
         let mut flights = self.flights.0.borrow_mut();
-        let Some(flight) = flights.get_mut(&self.question) else { return };
-        if let Some(variant) = flight.variants.get_mut(&self.essence)
+        let Some(in_flight) = flights.get_mut(&self.question) else { return };
+        if let Some(variant) = in_flight.variants.get_mut(&self.cache_key)
             && Rc::ptr_eq(&variant.answer, &self.answer)
         {
             variant.waiting -= 1;
             if variant.waiting == 0 || self.answer.initialized() {
-                flight.variants.remove(&self.essence);
+                in_flight.variants.remove(&self.cache_key);
             }
         }
-        if flight.variants.is_empty() {
+        if in_flight.variants.is_empty() {
             flights.remove(&self.question);
         }
     }
@@ -100,19 +100,19 @@ mod tests {
     #[test]
     fn same_questions_share_an_answer_and_others_a_turn() {
         let (flights, [one, two]) = (Flights::default(), ["10.42.1.4", "10.42.1.5"].map(|ip| ip.parse().unwrap()));
-        let first = flights.board(asked(), vec![1], one).unwrap();
-        let same = flights.board(asked(), vec![1], two).unwrap();
-        let other = flights.board(asked(), vec![2], one).unwrap();
+        let first = flights.join(asked(), vec![1], one).unwrap();
+        let same = flights.join(asked(), vec![1], two).unwrap();
+        let other = flights.join(asked(), vec![2], one).unwrap();
         assert!(Rc::ptr_eq(&first.answer, &same.answer) && !Rc::ptr_eq(&first.answer, &other.answer));
         assert!(Rc::ptr_eq(&first.upstream_lock, &other.upstream_lock));
-        assert_eq!([&first, &same, &other].map(|seat| seat.is_first), [true, false, true]);
+        assert_eq!([&first, &same, &other].map(|waiter| waiter.is_first), [true, false, true]);
         // One client cannot make a queue; another one is served all the same.
-        assert!(flights.board(asked(), vec![3], one).is_none());
-        let third = flights.board(asked(), vec![3], two).unwrap();
+        assert!(flights.join(asked(), vec![3], one).is_none());
+        let third = flights.join(asked(), vec![3], two).unwrap();
         // A query that comes after the response is sent again, in its turn.
         first.answer.set(Some(vec![7])).unwrap();
         drop(first);
-        let later = flights.board(asked(), vec![1], two).unwrap();
+        let later = flights.join(asked(), vec![1], two).unwrap();
         assert!(!Rc::ptr_eq(&later.answer, &same.answer) && Rc::ptr_eq(&later.upstream_lock, &same.upstream_lock));
         drop((same, other, third, later));
         assert!(flights.0.borrow().is_empty());

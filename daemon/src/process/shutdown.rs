@@ -6,14 +6,18 @@ use tokio::sync::watch;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Halt {
     /// Go on serving.
-    Not,
+    NotRequested,
     /// Stop now, because the daemon ends.
-    AtOnce,
+    Immediate,
     /// Accept nothing new, and finish what is under way. A successor serves the same sockets.
-    Gently,
+    Graceful,
 }
 
 /// Waits for the order to stop. A sender that is gone means [`Halt::AtOnce`].
-pub(crate) async fn halted(halt: &watch::Receiver<Halt>) -> Halt {
-    halt.clone().wait_for(|halt| *halt != Halt::Not).await.map_or(Halt::AtOnce, |halt| *halt)
+pub(crate) async fn wait_for_shutdown(shutdown: &watch::Receiver<Halt>) -> Halt {
+    shutdown
+        .clone()
+        .wait_for(|shutdown| *shutdown != Halt::NotRequested)
+        .await
+        .map_or(Halt::Immediate, |shutdown| *shutdown)
 }

@@ -56,12 +56,12 @@ impl<'a> OutsideQuery<'a> {
 
 pub(super) struct Outside {
     parts: NameParts,
-    forwarding: Forwarding,
+    forwarder: Forwarding,
 }
 
 impl Outside {
     pub(super) fn new(parts: NameParts) -> Self {
-        Self { forwarding: Forwarding::new(parts.clone()), parts }
+        Self { forwarder: Forwarding::new(parts.clone()), parts }
     }
 
     /// Answers a query. `rotation` rotates the order of addresses. Docker's resolver is left nothing before the warm-up is over, because
@@ -91,7 +91,7 @@ impl Outside {
         let may_search = may_forward && matches!(verdict, QueryVerdict::Forward | QueryVerdict::LeaveToEngine);
         if question.is_bare()
             && let Some(response) = self.in_other_networks(query, rotation)
-            && !(may_search && forward::exists_outside(&self.forwarding, question, *client).await)
+            && !(may_search && forward::exists_outside(&self.forwarder, question, *client).await)
         {
             counters.answered.fetch_add(1, Relaxed);
             return Some(response);
@@ -126,10 +126,10 @@ impl Outside {
         let without_links = PlainQuery::parse(query.bytes).filter(|_| query.is_relayed).map(|it| it.with_options(&[]));
         let bytes = without_links.as_deref().unwrap_or(query.bytes);
         // Resolvers try again soon after SERVFAIL, but late or never after REFUSED.
-        let response = match forward::ask(&self.forwarding, &query.question, bytes, query.client, transport).await {
+        let response = match forward::ask(&self.forwarder, &query.question, bytes, query.client, transport).await {
             Ok(response) => response,
             Err(Unanswered::OverLimit) => return query.failure(SERVFAIL, Handling::Repeat),
-            Err(Unanswered::Silence) => return query.failure(SERVFAIL, Handling::PassOn),
+            Err(Unanswered::Timeout) => return query.failure(SERVFAIL, Handling::PassOn),
         };
 
         let learned = &self.parts.internal_clients.shared().learned;
