@@ -92,7 +92,7 @@ impl Published {
 ///
 /// # Errors
 /// When the daemon refuses or does not answer.
-pub(crate) async fn ask_daemon(
+pub(crate) async fn call_daemon(
     daemon: &Daemon,
     request: NodeMembershipRequest,
 ) -> Result<NodeMembershipResponse, ApiError> {

@@ -50,14 +50,14 @@ pub(crate) async fn run(settings: Settings) -> Result<(), ApiError> {
     let list = Mutex::new(Err(readiness::not_yet("the network list is not written yet")));
     let is_ready = || {
         readiness::has_tables(&state.daemon.borrow(), &state.problems.all())?;
-        state.breakdown.lock().clone().map_or(Ok(()), Err)?;
+        state.outage.lock().clone().map_or(Ok(()), Err)?;
         state.rollout.readiness().and(list.lock().clone())
     };
     let watcher = Watcher::new(client, state.problems.clone());
     let joining = join::run(settings.clone(), watcher.clone(), Daemon::new(&settings.socket));
     let metrics = || {
         let problems = state.problems.all().len() as u64;
-        state.rollout.is_ours().then(|| ProgramMetrics { problems, ..api::metrics() })
+        state.rollout.is_active().then(|| ProgramMetrics { problems, ..api::metrics() })
     };
     state.store.lock().await_unmoved();
     let set_unmoved = |unmoved| state.change(|store| store.set_unmoved(unmoved));

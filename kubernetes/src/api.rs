@@ -2,7 +2,7 @@
 //!
 //! The client never retries by itself, but delays the next request as `Retry-After` asks. It reads the account's token again every minute, so it follows rotation.
 
-mod courtesy;
+mod retry_after;
 
 use std::error::Error;
 use std::time::Duration;
@@ -17,8 +17,8 @@ use overlay_control::{ApiError, Code, ProblemCode};
 use overlay_wire::Prefix;
 use rand_core::{OsRng, RngCore as _};
 
-use self::courtesy::Courteous;
-pub(crate) use self::courtesy::metrics;
+use self::retry_after::Courteous;
+pub(crate) use self::retry_after::metrics;
 use crate::settings::{self, Settings};
 
 /// Where the init container leaves the URL that the kubelet uses.

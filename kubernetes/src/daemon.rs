@@ -41,7 +41,7 @@ impl Daemon {
         Self { socket: socket.to_owned(), idle: Mutex::new(None) }
     }
 
-    /// Gives the daemon this program's metrics for its page of metrics, whenever `metrics` has any.
+    /// Gives the daemon this program's metrics for its Prometheus page, whenever `metrics` has any.
     pub(crate) async fn send_metrics(self, metrics: impl Fn() -> Option<ProgramMetrics>) -> Infallible {
         loop {
             tokio::time::sleep(METRICS_EVERY).await;

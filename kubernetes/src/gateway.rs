@@ -115,7 +115,7 @@ pub(crate) async fn run(common: Settings, stop: impl Future<Output = ()>) -> Res
 
     let serving = async {
         let listener = listen(&controller).await?;
-        match take_part(feed, &peers, &candidate, listener).await {}
+        match serve_and_campaign(feed, &peers, &candidate, listener).await {}
     };
     let all = async {
         tokio::select! {
@@ -139,7 +139,7 @@ pub(crate) async fn run(common: Settings, stop: impl Future<Output = ()>) -> Res
 }
 
 /// Serves proxies and stands for election.
-async fn take_part(feed: Feed, peers: &Peers, candidate: &Candidate<'_>, listener: TcpListener) -> Infallible {
+async fn serve_and_campaign(feed: Feed, peers: &Peers, candidate: &Candidate<'_>, listener: TcpListener) -> Infallible {
     let check_deadlines = async {
         loop {
             sleep(CHECK_ROLE_EVERY).await;

@@ -5,8 +5,8 @@ mod availability;
 mod balancers;
 mod clock;
 mod cluster;
-mod founding;
 mod gateways;
+mod initial_ranges;
 mod review;
 mod secret;
 mod upkeep;
@@ -22,7 +22,7 @@ use rand_core::{OsRng, RngCore as _};
 use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep};
 
-use crate::admission::{self, Published, ask_daemon, tls};
+use crate::admission::{self, Published, call_daemon, tls};
 use crate::daemon::Daemon;
 use crate::events;
 use crate::settings::Settings;
@@ -87,10 +87,10 @@ async fn listen(settings: &Settings) -> Result<(TcpListener, SocketAddr), ApiErr
 
 /// Starts again from the Secret whenever a loan ends.
 async fn keep_lending(cluster: &Cluster, published: &Published) {
-    let mut vault = Vault::new(&cluster.client, &cluster.settings);
+    let mut secret = Vault::new(&cluster.client, &cluster.settings);
     let (mut pause, mut since) = (PAUSE.0, Instant::now());
     loop {
-        let outcome = lend_once(cluster, &mut vault, published).await;
+        let outcome = lend_once(cluster, &mut secret, published).await;
         let error = outcome.err().unwrap_or_else(cluster::starting);
         if cluster.blocker.lock().replace(error.clone()).is_none() {
             (pause, since) = (PAUSE.0, Instant::now());
@@ -107,38 +107,38 @@ async fn keep_lending(cluster: &Cluster, published: &Published) {
 
 /// Lends the state and keeps the loan alive. Returns `Ok` when the daemon has ended the loan, or somebody else has
 /// changed the Secret.
-async fn lend_once(cluster: &Cluster, vault: &mut Vault, published: &Published) -> Result<(), ApiError> {
+async fn lend_once(cluster: &Cluster, secret: &mut Vault, published: &Published) -> Result<(), ApiError> {
     let daemon = cluster.daemon.clone();
-    let state = vault.claim().await?;
+    let state = secret.claim().await?;
     // From now on nodes hear from this pod why they have to wait.
     cluster.publish(published).await?;
     clock::check(&cluster.client).await?;
     let state = match state {
         Some(state) => state,
-        None => found(cluster, &daemon, vault).await?,
+        None => create_cluster(cluster, &daemon, secret).await?,
     };
-    let session = lend(cluster, &daemon, vault, state).await?;
+    let session = lend(cluster, &daemon, secret, state).await?;
     *cluster.blocker.lock() = None;
     cluster.problems.set("loan", Vec::new());
     tracing::info!(address = %published.address, "admitting nodes");
     tokio::select! {
-        outcome = save_changes(cluster, &daemon, vault, session) => outcome,
+        outcome = save_changes(cluster, &daemon, secret, session) => outcome,
         () = upkeep::run(cluster, published.clone()) => Ok(()),
         () = balancers::run(cluster) => Ok(()),
     }
 }
 
 /// Of two pods that find the Secret empty, only one can write it.
-async fn found(cluster: &Cluster, daemon: &Daemon, vault: &mut Vault) -> Result<SecretText, ApiError> {
-    let (pod_ranges, outside_pool) = founding::ranges(cluster).await?;
+async fn create_cluster(cluster: &Cluster, daemon: &Daemon, secret: &mut Vault) -> Result<SecretText, ApiError> {
+    let (pod_ranges, outside_pool) = initial_ranges::ranges(cluster).await?;
     let message =
         format!("Created the overlay: pods in {}, outside members in {}", list(&pod_ranges), list(&outside_pool));
     let NodeMembershipResponse::Save { state, .. } =
-        ask_daemon(daemon, NodeMembershipRequest::Found { pod_ranges, outside_pool }).await?
+        call_daemon(daemon, NodeMembershipRequest::Found { pod_ranges, outside_pool }).await?
     else {
         return Err(admission::unexpected());
     };
-    vault.save(&state).await?;
+    secret.save(&state).await?;
     cluster.note(&cluster.settings.node_name, "OverlayFounded", &message);
     Ok(state)
 }
@@ -148,11 +148,11 @@ fn list(ranges: &[overlay_wire::Prefix]) -> String {
 }
 
 /// Makes the daemon the issuer, and returns the session of the loan.
-async fn lend(cluster: &Cluster, daemon: &Daemon, vault: &mut Vault, state: SecretText) -> Result<u64, ApiError> {
+async fn lend(cluster: &Cluster, daemon: &Daemon, secret: &mut Vault, state: SecretText) -> Result<u64, ApiError> {
     let nodes = cluster.nodes().await?;
     let own = cluster.node(&cluster.settings.node_name).await?;
     let NodeMembershipResponse::PodRanges(ranges) =
-        ask_daemon(daemon, NodeMembershipRequest::PodRanges { state: state.clone() }).await?
+        call_daemon(daemon, NodeMembershipRequest::PodRanges { state: state.clone() }).await?
     else {
         return Err(admission::unexpected());
     };
@@ -165,10 +165,10 @@ async fn lend(cluster: &Cluster, daemon: &Daemon, vault: &mut Vault, state: Secr
     let session = OsRng.next_u64();
     let mut lending = Lending { session, state, node: own.certificate_info, addresses: own.addresses, seeds };
     for _ in 0..LENDING_STEPS {
-        match ask_daemon(daemon, NodeMembershipRequest::Lend(Box::new(lending.clone()))).await? {
+        match call_daemon(daemon, NodeMembershipRequest::Lend(Box::new(lending.clone()))).await? {
             NodeMembershipResponse::Lent => return Ok(session),
             NodeMembershipResponse::Save { state, .. } => {
-                vault.save(&state).await?;
+                secret.save(&state).await?;
                 lending.state = state;
             }
             NodeMembershipResponse::Pending => sleep(PAUSE.0).await,
@@ -179,21 +179,21 @@ async fn lend(cluster: &Cluster, daemon: &Daemon, vault: &mut Vault, state: Secr
 }
 
 /// Writes each change to the Secret and confirms it. While nothing changes, the loan outlasts an API server that is away.
-async fn save_changes(cluster: &Cluster, daemon: &Daemon, vault: &mut Vault, session: u64) -> Result<(), ApiError> {
+async fn save_changes(cluster: &Cluster, daemon: &Daemon, secret: &mut Vault, session: u64) -> Result<(), ApiError> {
     let (mut saved, mut checked) = (0, Instant::now());
     loop {
-        let polled = match ask_daemon(daemon, NodeMembershipRequest::Poll { session, saved }).await {
+        let polled = match call_daemon(daemon, NodeMembershipRequest::Poll { session, saved }).await {
             Err(error) if error.code == Code::NotIssuer.name() => return Ok(()),
             polled => polled?,
         };
         match polled {
             NodeMembershipResponse::Save { number, state } => {
-                vault.save(&state).await?;
+                secret.save(&state).await?;
                 (saved, checked) = (number, Instant::now());
                 cluster.changed.notify_one();
             }
             NodeMembershipResponse::Pending if checked.elapsed() < CHECK_EVERY => {}
-            NodeMembershipResponse::Pending if vault.has_changed().await => return Ok(()),
+            NodeMembershipResponse::Pending if secret.has_changed().await => return Ok(()),
             NodeMembershipResponse::Pending => checked = Instant::now(),
             _ => return Err(admission::unexpected()),
         }

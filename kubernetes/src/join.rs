@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::admission::node::NodeInfo;
-use crate::admission::{self, Answer, CONFIG_MAP, NodeJoinRequest, Published, ask_daemon, tls};
+use crate::admission::{self, Answer, CONFIG_MAP, NodeJoinRequest, Published, call_daemon, tls};
 use crate::daemon::Daemon;
 use crate::events::{self, Events};
 use crate::problems::Problems;
@@ -35,11 +35,11 @@ const CHECK_EVERY: Duration = Duration::from_secs(2);
 /// The first and the longest pause after a failure.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
 /// The longest pause after an invitation that did not make this node a member. Each costs up to two writes to the Secret.
-const LONGEST_SETBACK: Duration = Duration::from_secs(90);
+const MAX_BACKOFF: Duration = Duration::from_secs(90);
 /// How long a failure other than a refusal lasts before it is reported. After an installation the issuer is still starting.
 const GRACE: Duration = Duration::from_secs(10);
 /// How long gossip may be without the issuer before the node asks it, the first time and later.
-const OUT_OF_TOUCH: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(20));
+const ISSUER_SILENCE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(20));
 /// How long the daemon may take to reach standby.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -64,7 +64,7 @@ pub(crate) async fn run(settings: Settings, watcher: Watcher, daemon: Daemon) ->
     let update = |next: Seen| seen.send_if_modified(|seen| std::mem::replace(seen, next.clone()) != next);
     let present = || seen.borrow().clone();
     let events = Events::start(watcher.client.clone(), "overlayd", &settings.node_name);
-    let joiner = Joiner { daemon, events, node_name: settings.node_name.clone(), ask_at: None, setback: None };
+    let joiner = Joiner { daemon, events, node_name: settings.node_name.clone(), ask_at: None, backoff: None };
     let config_map = Collection::of::<ConfigMap>().in_namespace(&settings.namespace).named(CONFIG_MAP);
     let issuer = watcher.follow_one(config_map, "watch the ConfigMap overlay-issuer", |object| {
         update(Seen { issuer: object.as_ref().and_then(Published::parse), ..present() });
@@ -83,7 +83,7 @@ struct Joiner {
     node_name: String,
     /// The next time to ask the issuer while gossip cannot reach it.
     ask_at: Option<Instant>,
-    setback: Option<Setback>,
+    backoff: Option<Setback>,
 }
 
 /// An invitation that did not make this node a member.
@@ -97,7 +97,7 @@ struct Setback {
 
 impl Setback {
     fn after(earlier: Option<&Self>, error: ApiError, now: Instant) -> Self {
-        let pause = earlier.map_or(PAUSE.0, |earlier| (earlier.pause * 2).min(LONGEST_SETBACK));
+        let pause = earlier.map_or(PAUSE.0, |earlier| (earlier.pause * 2).min(MAX_BACKOFF));
         Self { error, pause, until: now + jittered(pause) }
     }
 
@@ -130,14 +130,14 @@ impl Joiner {
                 },
             };
             if timeout(wait, changes.changed()).await.is_ok() {
-                (pause, self.setback) = (PAUSE.0, None);
+                (pause, self.backoff) = (PAUSE.0, None);
             }
         }
     }
 
     async fn node_status(&self, seen: &Seen) -> Result<NodeMembershipStatus, ApiError> {
         let issuer = seen.issuer.as_ref().and_then(|issuer| issuer.host);
-        match ask_daemon(&self.daemon, NodeMembershipRequest::Standing { issuer }).await? {
+        match call_daemon(&self.daemon, NodeMembershipRequest::Standing { issuer }).await? {
             NodeMembershipResponse::Standing(node_status) => Ok(node_status),
             _ => Err(admission::unexpected()),
         }
@@ -148,19 +148,19 @@ impl Joiner {
             NodeMembershipStatus::Foreign(cluster) => return Err(foreign(&cluster)),
             _ if seen.node == OwnNode::Deleted => return Err(deleted()),
             NodeMembershipStatus::Standby => {
-                self.setback.as_ref().map_or(Ok(()), |setback| setback.check(Instant::now()))?;
-                return self.consult(seen, None).await;
+                self.backoff.as_ref().map_or(Ok(()), |backoff| backoff.check(Instant::now()))?;
+                return self.request_admission(seen, None).await;
             }
             NodeMembershipStatus::Node(member) => member,
         };
-        self.setback = None;
+        self.backoff = None;
         if let Some(cause) = outdated(&member, seen) {
             let explain = |error: ApiError| ApiError {
                 what: format!("this node has to join again, because {cause}"),
                 why: format!("{}: {}", error.what, error.why),
                 ..error
             };
-            return self.consult(seen, Some(&member)).await.map_err(explain);
+            return self.request_admission(seen, Some(&member)).await.map_err(explain);
         }
         if let Some(failure) = member.failure {
             // A reload makes the daemon try again.
@@ -169,11 +169,11 @@ impl Joiner {
         }
         if member.reaches_issuer {
             self.ask_at = None;
-        } else if *self.ask_at.get_or_insert_with(|| Instant::now() + OUT_OF_TOUCH.0) <= Instant::now() {
+        } else if *self.ask_at.get_or_insert_with(|| Instant::now() + ISSUER_SILENCE.0) <= Instant::now() {
             // Nobody tells a host that it was revoked, or where its peers have gone. If only the issuer is away, nothing
             // is wrong with this node.
-            self.ask_at = Some(Instant::now() + jittered(OUT_OF_TOUCH.1));
-            return self.consult(seen, Some(&member)).await.or_else(|error| {
+            self.ask_at = Some(Instant::now() + jittered(ISSUER_SILENCE.1));
+            return self.request_admission(seen, Some(&member)).await.or_else(|error| {
                 if error.code == Code::JoinRefused.name() {
                     self.ask_at = Some(Instant::now());
                     return Err(error);
@@ -185,12 +185,12 @@ impl Joiner {
     }
 
     /// Asks the issuer and does what it says.
-    async fn consult(&mut self, seen: &Seen, member: Option<&NodeMembership>) -> Result<(), ApiError> {
+    async fn request_admission(&mut self, seen: &Seen, member: Option<&NodeMembership>) -> Result<(), ApiError> {
         let host = member.filter(|member| !has_lost_identity(member)).map(|member| member.host);
         match ask_issuer(seen, host).await? {
             Answer::Refused(error) => Err(error),
             Answer::Member(contact) => {
-                ask_daemon(&self.daemon, NodeMembershipRequest::Introduce(contact)).await.map(drop)
+                call_daemon(&self.daemon, NodeMembershipRequest::Introduce(contact)).await.map(drop)
             }
             Answer::Invitation { token, subnets } => {
                 if let Some(member) = member {
@@ -201,14 +201,14 @@ impl Joiner {
                         self.events.warning(&events::node(&self.node_name), "OverlayPodCidrChanged", PODS_CUT_OFF);
                     }
                 }
-                match ask_daemon(&self.daemon, NodeMembershipRequest::Join { token }).await {
+                match call_daemon(&self.daemon, NodeMembershipRequest::Join { token }).await {
                     Ok(_) => {
                         tracing::info!("joined the overlay");
                         Ok(())
                     }
                     Err(error) => {
                         let error = not_joined(error);
-                        self.setback = Some(Setback::after(self.setback.as_ref(), error.clone(), Instant::now()));
+                        self.backoff = Some(Setback::after(self.backoff.as_ref(), error.clone(), Instant::now()));
                         Err(error)
                     }
                 }
@@ -217,7 +217,7 @@ impl Joiner {
     }
 
     async fn leave(&self, host: HostId, subnets: Vec<Prefix>, seen: &Seen) -> Result<(), ApiError> {
-        ask_daemon(&self.daemon, NodeMembershipRequest::Leave { host, subnets }).await?;
+        call_daemon(&self.daemon, NodeMembershipRequest::Leave { host, subnets }).await?;
         let left = async {
             loop {
                 match self.node_status(seen).await {
@@ -367,12 +367,12 @@ mod tests {
     #[test]
     fn node_that_cannot_use_its_invitations_asks_at_once_at_first_and_then_seldom() {
         let (now, error) = (Instant::now(), ApiError::new(Code::HostNetwork, "cni0 is in the way", "", ""));
-        let mut setback = Setback::after(None, error.clone(), now);
-        assert_eq!(setback.check(now + PAUSE.0), Ok(()));
+        let mut backoff = Setback::after(None, error.clone(), now);
+        assert_eq!(backoff.check(now + PAUSE.0), Ok(()));
         for _ in 0..100 {
-            setback = Setback::after(Some(&setback), error.clone(), now);
+            backoff = Setback::after(Some(&backoff), error.clone(), now);
         }
-        assert_eq!(setback.check(now + Duration::from_secs(40)), Err(error));
-        assert_eq!(setback.check(now + LONGEST_SETBACK), Ok(()));
+        assert_eq!(backoff.check(now + Duration::from_secs(40)), Err(error));
+        assert_eq!(backoff.check(now + MAX_BACKOFF), Ok(()));
     }
 }

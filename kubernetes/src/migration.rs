@@ -31,7 +31,7 @@ pub(crate) async fn follow(watcher: &Watcher, mut handle: impl FnMut(Option<Vec<
         }
     };
     let labelled = Collection::of::<Node>().with_labels(LABEL);
-    watcher.follower("watch the Nodes that move from flannel").run(labelled, each).await
+    watcher.watch_loop("watch the Nodes that move from flannel").run(labelled, each).await
 }
 
 /// The network that a node's pods are on.
@@ -54,7 +54,7 @@ impl Side {
 /// The labelled Nodes, by name.
 #[derive(Debug, Default)]
 struct Nodes {
-    sides: BTreeMap<String, Side>,
+    networks: BTreeMap<String, Side>,
     /// A list that is still being read. The former one holds until it is complete.
     listed: BTreeMap<String, Side>,
 }
@@ -67,33 +67,33 @@ impl Nodes {
             Event::InitApply(node) => drop(self.listed.insert(node.name_any(), Side::of(&node))),
             Event::Bookmark(_) | Event::Lost => {}
             Event::InitDone(_) => {
-                self.sides = std::mem::take(&mut self.listed);
+                self.networks = std::mem::take(&mut self.listed);
                 return true;
             }
             Event::Apply(node) => {
-                let side = Side::of(&node);
-                return self.sides.insert(node.name_any(), side.clone()) != Some(side);
+                let network = Side::of(&node);
+                return self.networks.insert(node.name_any(), network.clone()) != Some(network);
             }
-            Event::Delete(node) => return self.sides.remove(&node.name_any()).is_some(),
+            Event::Delete(node) => return self.networks.remove(&node.name_any()).is_some(),
         }
         false
     }
 
     fn remaining(&self) -> impl Iterator<Item = (&str, &[Prefix])> {
-        self.sides.iter().filter_map(|(name, side)| match side {
+        self.networks.iter().filter_map(|(name, network)| match network {
             Side::Flannel(subnets) => Some((name.as_str(), subnets.as_slice())),
             Side::Overlay => None,
         })
     }
 
     fn unmoved(&self) -> Option<Vec<Prefix>> {
-        (!self.sides.is_empty()).then(|| self.remaining().flat_map(|(_, subnets)| subnets).copied().collect())
+        (!self.networks.is_empty()).then(|| self.remaining().flat_map(|(_, subnets)| subnets).copied().collect())
     }
 
     fn problem(&self) -> Option<Problem> {
         let names: Vec<&str> = self.remaining().map(|(name, _)| name).collect();
         let (what, why, next) = match names.len() {
-            _ if self.sides.is_empty() => return None,
+            _ if self.networks.is_empty() => return None,
             0 => (
                 "the move from flannel is not finished".to_owned(),
                 format!("all nodes have moved, but they still have the label {LABEL}"),
@@ -120,8 +120,8 @@ mod tests {
 
     use super::*;
 
-    fn node(number: u8, side: &str) -> Node {
-        let metadata = json!({ "name": format!("n{number:02}"), "labels": { LABEL: side } });
+    fn node(number: u8, network: &str) -> Node {
+        let metadata = json!({ "name": format!("n{number:02}"), "labels": { LABEL: network } });
         let spec = json!({ "podCIDRs": [format!("10.244.{number}.0/24"), "nonsense"] });
         serde_json::from_value(json!({ "metadata": metadata, "spec": spec })).unwrap()
     }

@@ -29,7 +29,7 @@ pub(crate) const ABSENT_PAUSE: Duration = Duration::from_secs(600);
 /// The longest pause between attempts.
 const MAX_PAUSE: Duration = Duration::from_secs(10);
 /// How long a watch must last before a failure counts as over. A role may allow only the list.
-const PROOF: Duration = Duration::from_secs(1);
+const STABLE_AFTER: Duration = Duration::from_secs(1);
 /// How long one reading of the server's version serves all watches. They resume within [`MAX_PAUSE`] of each other.
 const VERSION_SERVES_FOR: Duration = Duration::from_secs(20);
 
@@ -79,7 +79,7 @@ impl Watcher {
     }
 
     /// `action` completes "cannot …", and names the source of its problems.
-    pub(crate) fn follower(&self, action: &'static str) -> Follower<'_> {
+    pub(crate) fn watch_loop(&self, action: &'static str) -> Follower<'_> {
         Follower { watcher: self, action, restart: None, next_pause: FIRST_PAUSE, has_listed: false }
     }
 
@@ -99,7 +99,7 @@ impl Watcher {
             Event::Delete(_) => handle(None),
             Event::Bookmark(_) | Event::Lost => {}
         };
-        self.follower(action).run(collection, each).await
+        self.watch_loop(action).run(collection, each).await
     }
 
     /// Whether the server is known to have got as far as a version. One that was restored from a backup would accept the watch, and
@@ -134,10 +134,10 @@ impl<'a> Follower<'a> {
     pub(crate) async fn run<T: Versioned>(
         mut self,
         collection: Collection,
-        mut tell: impl FnMut(Event<T>),
+        mut on_event: impl FnMut(Event<T>),
     ) -> Infallible {
         loop {
-            let failure = self.follow(&collection, &mut tell).await;
+            let failure = self.follow(&collection, &mut on_event).await;
             self.recover(failure).await;
         }
     }
@@ -146,10 +146,10 @@ impl<'a> Follower<'a> {
     pub(crate) async fn follow<T: Versioned>(
         &mut self,
         collection: &Collection,
-        tell: &mut impl FnMut(Event<T>),
+        on_event: &mut impl FnMut(Event<T>),
     ) -> Failure {
-        match self.list(collection, tell).await {
-            Ok(version) => self.watch(collection, version, tell).await,
+        match self.list(collection, on_event).await {
+            Ok(version) => self.watch(collection, version, on_event).await,
             Err(error) => Some(error),
         }
     }
@@ -158,23 +158,23 @@ impl<'a> Follower<'a> {
     pub(crate) async fn list<T: Versioned>(
         &mut self,
         collection: &Collection,
-        tell: &mut impl FnMut(Event<T>),
+        on_event: &mut impl FnMut(Event<T>),
     ) -> kube::Result<String> {
         let (client, mut streamed) = (&self.watcher.client, None);
         // Nodes start at different times, but all of them come back together after a failure of the server.
         if self.has_listed {
-            tell(Event::Init);
-            streamed = collection.stream(client, |object| tell(Event::InitApply(object))).await?;
+            on_event(Event::Init);
+            streamed = collection.stream(client, |object| on_event(Event::InitApply(object))).await?;
         }
         let version = match streamed {
             Some(version) => version,
             None => {
-                tell(Event::Init);
-                collection.list(client, |object| tell(Event::InitApply(object))).await?
+                on_event(Event::Init);
+                collection.list(client, |object| on_event(Event::InitApply(object))).await?
             }
         };
         self.has_listed = true;
-        tell(Event::InitDone(version.clone()));
+        on_event(Event::InitDone(version.clone()));
         Ok(version)
     }
 
@@ -183,14 +183,14 @@ impl<'a> Follower<'a> {
         &mut self,
         collection: &Collection,
         mut version: String,
-        tell: &mut impl FnMut(Event<T>),
+        on_event: &mut impl FnMut(Event<T>),
     ) -> Failure {
         let (watcher, restart, mut resumed_at) = (self.watcher, self.restart, None::<String>);
         loop {
             let accepted = Notify::new();
             let prove = async {
                 accepted.notified().await;
-                sleep(PROOF).await;
+                sleep(STABLE_AFTER).await;
                 if let Some(version) = &resumed_at {
                     match watcher.has_reached(version).await {
                         Ok(true) => {}
@@ -203,11 +203,11 @@ impl<'a> Follower<'a> {
                 std::future::pending().await
             };
             let failure = tokio::select! {
-                outcome = relay((&watcher.client, collection), &mut version, &accepted, tell) => outcome.err(),
+                outcome = relay((&watcher.client, collection), &mut version, &accepted, on_event) => outcome.err(),
                 () = requested(restart) => None,
                 failure = prove => failure,
             };
-            tell(Event::Lost);
+            on_event(Event::Lost);
             // A server that cannot be reached, is overloaded or has not read its roles yet says nothing about the version.
             let is_passing = |error: &kube::Error| match api::status_code(error) {
                 None => !matches!(error, kube::Error::SerdeError(_)),
@@ -257,7 +257,7 @@ async fn relay<T: Versioned>(
     (client, collection): (&Client, &Collection),
     version: &mut String,
     accepted: &Notify,
-    tell: &mut impl FnMut(Event<T>),
+    on_event: &mut impl FnMut(Event<T>),
 ) -> kube::Result<Infallible> {
     loop {
         let began = Instant::now();
@@ -278,7 +278,7 @@ async fn relay<T: Versioned>(
                 return Err(kube::Error::SerdeError(serde::de::Error::missing_field("resourceVersion")));
             }
             *version = reached;
-            tell(event);
+            on_event(event);
         }
         // A proxy that ends every watch at once must not make this spin.
         sleep_until(began + FIRST_PAUSE).await;

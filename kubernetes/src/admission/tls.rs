@@ -26,14 +26,14 @@ const SERVER_NAME: &str = "overlay-issuer";
 const MAX_MESSAGE_BYTES: u32 = 16 * 1024;
 /// How long connecting, the handshake and the request may take.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
-/// How long the answer may take. It needs several requests to the API server.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long the response may take. It needs several requests to the API server.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The most connections at a time, from all addresses of Nodes and from one address. Further ones are closed at once.
 const MAX_CONNECTIONS: (usize, usize) = (128, 4);
 /// The most connections at a time from all other addresses. A node behind a NAT or with several links may have one of those.
-const MAX_STRANGERS: usize = 32;
+const MAX_NON_NODE_CONNECTIONS: usize = 32;
 /// The minimum time that a connection holds its slot, which limits the token reviews that one address can cause.
-const MIN_STAY: Duration = Duration::from_millis(250);
+const MIN_SLOT_HOLD: Duration = Duration::from_millis(250);
 
 /// The issuer's end.
 pub(crate) struct Server {
@@ -74,21 +74,21 @@ impl Server {
                 sources.remove(&ended.map_or_else(|error| error.id(), |(id, ())| id));
             }
             let Ok((stream, from)) = accepted else {
-                sleep(MIN_STAY).await;
+                sleep(MIN_SLOT_HOLD).await;
                 continue;
             };
             let address = from.ip().to_canonical();
             let is_known = is_node(address);
             let of_source = sources.values().filter(|(other, _)| *other == address).count();
             let of_kind = sources.values().filter(|(_, was_known)| *was_known == is_known).count();
-            let capacity = if is_known { MAX_CONNECTIONS.0 } else { MAX_STRANGERS };
+            let capacity = if is_known { MAX_CONNECTIONS.0 } else { MAX_NON_NODE_CONNECTIONS };
             if of_kind >= capacity || of_source >= MAX_CONNECTIONS.1 {
                 continue;
             }
             let (acceptor, answer) = (self.acceptor.clone(), answer.clone());
             let task = connections.spawn(async move {
-                let stay = Instant::now() + MIN_STAY;
-                if let Err(error) = converse(acceptor, stream, answer).await {
+                let stay = Instant::now() + MIN_SLOT_HOLD;
+                if let Err(error) = serve_connection(acceptor, stream, answer).await {
                     tracing::debug!(%from, %error, "a connection ended early");
                 }
                 sleep_until(stay).await;
@@ -118,7 +118,7 @@ pub(crate) async fn ask(issuer: &Published, request: &NodeJoinRequest) -> io::Re
         send(&mut stream, request).await.map(|()| stream)
     };
     let mut stream = timeout(REQUEST_TIMEOUT, asking).await??;
-    timeout(ANSWER_TIMEOUT, receive(&mut stream)).await?
+    timeout(RESPONSE_TIMEOUT, receive(&mut stream)).await?
 }
 
 #[expect(
@@ -129,7 +129,7 @@ pub(crate) fn provider() -> Arc<rustls::crypto::CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-async fn converse<F>(
+async fn serve_connection<F>(
     acceptor: TlsAcceptor,
     stream: TcpStream,
     answer: impl FnOnce(NodeJoinRequest) -> F,
@@ -147,7 +147,7 @@ where
         send(&mut stream, &answer(request).await).await?;
         stream.shutdown().await
     };
-    timeout(ANSWER_TIMEOUT, answering).await?
+    timeout(RESPONSE_TIMEOUT, answering).await?
 }
 
 /// Sends one message: a length and JSON.
@@ -221,10 +221,10 @@ mod tests {
         drop(idle);
         let again = async {
             while ask(&issuer, &request(5)).await.is_err() {
-                sleep(MIN_STAY).await;
+                sleep(MIN_SLOT_HOLD).await;
             }
         };
-        timeout(ANSWER_TIMEOUT, again).await.unwrap();
+        timeout(RESPONSE_TIMEOUT, again).await.unwrap();
     }
 
     #[tokio::test]

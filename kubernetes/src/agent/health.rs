@@ -82,24 +82,24 @@ pub(super) async fn run(ports: Ports, state: &State) -> Infallible {
     let health = Arc::new(Mutex::new(HealthState::default()));
     let server = Server::new(Arc::clone(&health), ports.node_health);
     let (failures, released) = (BTreeMap::new(), BTreeSet::new());
-    let mut keeper =
+    let mut manager =
         Keeper { ports, state, health, revision: None, server, failures, kube_proxy: None, started: None, released };
     let (mut next_refresh, mut next_retry) = (Instant::now(), Instant::now());
     loop {
         let now = Instant::now();
-        let is_retry_due = keeper.follow_metrics_port(now) || now >= next_retry;
+        let is_retry_due = manager.follow_metrics_port(now) || now >= next_retry;
         if is_retry_due {
-            keeper.identify().await;
-            keeper.take_back_missed_ports().await;
+            manager.identify().await;
+            manager.take_back_missed_ports().await;
             next_retry = now + RETRY_INTERVAL;
         }
         if is_retry_due || now >= next_refresh {
-            keeper.refresh_health();
-            keeper.open_ports(|failure| is_retry_due || failure.is_none());
+            manager.refresh_health();
+            manager.open_ports(|failure| is_retry_due || failure.is_none());
             next_refresh = now + INTERVAL;
         }
         let would_block_kube_proxy =
-            keeper.started.is_none() && keeper.server.ports().any(|port| port != ports.node_health);
+            manager.started.is_none() && manager.server.ports().any(|port| port != ports.node_health);
         sleep(if would_block_kube_proxy { ALERT_INTERVAL } else { INTERVAL }).await;
     }
 }
@@ -146,7 +146,7 @@ impl Keeper<'_> {
         let mut found = None;
         if kube_proxy::is_taken(metrics) {
             // One that is too busy to answer still runs.
-            found = kube_proxy::ask_mode(&addresses, metrics).await.or(self.kube_proxy);
+            found = kube_proxy::query_mode(&addresses, metrics).await.or(self.kube_proxy);
         }
         if found.is_none() && !self.server.has(node_health) && kube_proxy::is_taken(node_health) {
             let answers = kube_proxy::answers_health_check(&addresses, node_health).await;

@@ -29,7 +29,7 @@ pub(super) async fn run(daemon: Daemon, events: Events, state: &State) -> Infall
     let mut of_daemon = Vec::new();
     loop {
         tokio::time::sleep(INTERVAL).await;
-        if !state.rollout.is_ours() {
+        if !state.rollout.is_active() {
             continue;
         }
         let underlay_problem = state.store.lock().bad_underlay().map(bad_underlay);
@@ -57,12 +57,12 @@ pub(super) async fn run(daemon: Daemon, events: Events, state: &State) -> Infall
         for problem in tracker.lasting(now) {
             events.problem(&node, problem);
         }
-        *state.breakdown.lock() = tracker.lasting(now).find_map(breakdown);
+        *state.outage.lock() = tracker.lasting(now).find_map(outage);
     }
 }
 
 /// The error for a problem with which no pod of the node works. A closed forward chain is none, because it may have holes that are not understood.
-fn breakdown(problem: &Problem) -> Option<ApiError> {
+fn outage(problem: &Problem) -> Option<ApiError> {
     let Problem { code, what, why, next } = problem;
     let lacks_tables = [what, why].iter().any(|text| text.contains(INSTALL_TABLES));
     (lacks_tables || code == ProblemCode::ArpIgnore.name())
@@ -192,7 +192,7 @@ mod tests {
     fn node_is_not_ready_while_nft_cannot_install_the_tables() {
         let crashed =
             |what| Problem { why: format!("nft was killed by signal 11 while trying to {what}"), ..bad_underlay("") };
-        assert!(breakdown(&crashed(INSTALL_TABLES)).is_some_and(|it| it.why.contains("signal 11")));
-        assert_eq!(breakdown(&crashed("list the rules")), None);
+        assert!(outage(&crashed(INSTALL_TABLES)).is_some_and(|it| it.why.contains("signal 11")));
+        assert_eq!(outage(&crashed("list the rules")), None);
     }
 }

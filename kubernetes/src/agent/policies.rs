@@ -41,7 +41,7 @@ impl Restarts {
 /// Keeps the policy store up to date.
 pub(super) async fn run(watcher: &Watcher, state: &State) -> Infallible {
     let restarts = Restarts::default();
-    let follower = |action, source| watcher.follower(action).restarted_by(restarts.of(source));
+    let follower = |action, source| watcher.watch_loop(action).restarted_by(restarts.of(source));
     let others = async {
         // Lists that begin after this one show every policy that is older than a pod in it.
         state.until_policies(PolicyStore::has_pods).await;
@@ -49,7 +49,7 @@ pub(super) async fn run(watcher: &Watcher, state: &State) -> Infallible {
         let policies = follower("watch NetworkPolicies", Source::NetworkPolicies);
         let cluster_policies = follower("watch ClusterNetworkPolicies", Source::ClusterPolicies);
         let egress = follower("watch EgressAddresses", Source::EgressAddresses);
-        let pools = watcher.follower("watch AddressPools");
+        let pools = watcher.watch_loop("watch AddressPools");
         let (definition, is_defined) = watch::channel(false);
         tokio::select! {
             never = namespaces.run(sources::namespaces(), into_store(state, PolicyStore::update_namespaces)) => never,
@@ -62,7 +62,7 @@ pub(super) async fn run(watcher: &Watcher, state: &State) -> Infallible {
             never = release::run(&watcher.client, state, &restarts) => never,
         }
     };
-    let pods = watcher.follower("watch this node's Pods");
+    let pods = watcher.watch_loop("watch this node's Pods");
     tokio::select! {
         never = pods.run(sources::pods_of(&state.node_name), into_store(state, PolicyStore::update_pods)) => never,
         never = others => never,
@@ -80,11 +80,11 @@ async fn follow_ours<T: Reduce + 'static>(
     plural: &'static str,
     update: fn(&mut PolicyStore, WatchUpdate<T>),
 ) -> Infallible {
-    let mut tell = into_store(state, update);
+    let mut on_event = into_store(state, update);
     let collection = sources::ours(plural);
     loop {
-        let failure = match follower.list(&collection, &mut tell).await {
-            Ok(version) => follower.watch(&collection, version, &mut tell).await,
+        let failure = match follower.list(&collection, &mut on_event).await {
+            Ok(version) => follower.watch(&collection, version, &mut on_event).await,
             Err(error) if api::status_code(&error) == Some(404) => {
                 state.change_policies(|store| update(store, WatchUpdate::All(BTreeMap::new(), String::new())));
                 follower.report(None);
@@ -103,7 +103,7 @@ async fn follow_nodes(watcher: &Watcher, state: &State) -> Infallible {
     loop {
         state.until_policies(PolicyStore::selects_nodes).await;
         tokio::select! {
-            never = watcher.follower(ACTION).run(sources::nodes(), into_store(state, PolicyStore::update_nodes)) => match never {},
+            never = watcher.watch_loop(ACTION).run(sources::nodes(), into_store(state, PolicyStore::update_nodes)) => match never {},
             () = state.until_policies(|store| !store.selects_nodes()) => {}
         }
         state.change_policies(PolicyStore::forget_nodes);
@@ -113,7 +113,7 @@ async fn follow_nodes(watcher: &Watcher, state: &State) -> Infallible {
 
 /// Says whether the CRD of ClusterNetworkPolicy exists, whenever it changes. This spares the server a poll from every node.
 async fn follow_definition(watcher: &Watcher, is_defined: &watch::Sender<bool>) -> Infallible {
-    let tell = |change: WatchUpdate<ObjectLabels>| {
+    let on_event = |change: WatchUpdate<ObjectLabels>| {
         let exists = match change {
             WatchUpdate::All(entries, _) => !entries.is_empty(),
             WatchUpdate::One(_, entry, _) => entry.is_some(),
@@ -122,7 +122,7 @@ async fn follow_definition(watcher: &Watcher, is_defined: &watch::Sender<bool>) 
         // One that is there may have gained a version.
         is_defined.send_if_modified(|known| std::mem::replace(known, exists) || exists);
     };
-    watcher.follower("watch the CRD of ClusterNetworkPolicy").run(sources::definition(), as_updates(tell)).await
+    watcher.watch_loop("watch the CRD of ClusterNetworkPolicy").run(sources::definition(), as_updates(on_event)).await
 }
 
 /// Follows ClusterNetworkPolicies in the newest version that the server has. If it has none, there are no policies.
@@ -131,18 +131,18 @@ async fn follow_cluster_policies(
     state: &State,
     mut is_defined: watch::Receiver<bool>,
 ) -> Infallible {
-    let mut tell = into_store(state, PolicyStore::update_cluster_policies);
+    let mut on_event = into_store(state, PolicyStore::update_cluster_policies);
     let is_unknown = |error: &kube::Error| api::status_code(error) == Some(404);
     let mut changed_at = Instant::now();
     'again: loop {
         // The first version is tried twice, since the CRD may be upgraded between two requests.
         for version in CLUSTER_POLICY_VERSIONS.iter().chain(CLUSTER_POLICY_VERSIONS.first()) {
             let collection = sources::cluster_policies(version);
-            let failure = match follower.list(&collection, &mut tell).await {
+            let failure = match follower.list(&collection, &mut on_event).await {
                 Err(error) if is_unknown(&error) => continue,
                 Err(error) => Some(error),
                 // A version that ends is not a failure. The next pass shows whether another has taken its place.
-                Ok(listed) => match follower.watch(&collection, listed, &mut tell).await {
+                Ok(listed) => match follower.watch(&collection, listed, &mut on_event).await {
                     Some(error) if is_unknown(&error) => {
                         sleep(ESTABLISHING_PAUSE).await;
                         None

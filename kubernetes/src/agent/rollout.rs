@@ -16,7 +16,7 @@ enum Stage {
     #[default]
     InCharge,
     /// This pod's overlayd has handed over.
-    Over,
+    HandedOver,
 }
 
 /// This pod's part in a rollout. Without an id it is always in charge, as in a manifest that does not surge.
@@ -32,14 +32,14 @@ impl PodRollout {
     }
 
     /// Takes note of whose overlayd has answered.
-    pub(super) fn note(&self, answer: &Result<KubernetesStatus, ApiError>) {
+    pub(super) fn handle_status(&self, answer: &Result<KubernetesStatus, ApiError>) {
         let Some(own) = &self.pod else { return };
         let mut stage = self.stage.lock();
-        let has_been_in_charge = matches!(*stage, Stage::InCharge | Stage::Over);
+        let has_been_in_charge = matches!(*stage, Stage::InCharge | Stage::HandedOver);
         *stage = match answer.as_ref().map(|status| status.pod.as_ref()) {
             Ok(Some(pod)) if pod == own && has_been_in_charge => Stage::InCharge,
             Ok(Some(pod)) if pod == own => Stage::OnProbation,
-            Ok(_) if has_been_in_charge => Stage::Over,
+            Ok(_) if has_been_in_charge => Stage::HandedOver,
             Ok(Some(_)) => Stage::Waiting,
             Ok(None) => Stage::BesideOlder,
             // A daemon in standby does not say whose it is, and needs the reports that explain why it has not joined.
@@ -58,14 +58,14 @@ impl PodRollout {
     }
 
     /// Whether this agent sends tables, reports and events.
-    pub(super) fn is_ours(&self) -> bool {
+    pub(super) fn is_active(&self) -> bool {
         matches!(*self.stage.lock(), Stage::OnProbation | Stage::InCharge)
     }
 
     /// Whether the node's other pod may end, which it does once this one is ready.
     pub(super) fn readiness(&self) -> Result<(), ApiError> {
         let why = match *self.stage.lock() {
-            Stage::BesideOlder | Stage::InCharge | Stage::Over => return Ok(()),
+            Stage::BesideOlder | Stage::InCharge | Stage::HandedOver => return Ok(()),
             Stage::Waiting => "the overlayd in the node's other pod still carries the traffic",
             Stage::OnProbation => "the overlayd in the node's other pod monitors it for ten seconds",
         };
@@ -80,8 +80,8 @@ mod tests {
 
     /// Whether the agent supplies, and whether it is ready, after an answer from the daemon of this pod.
     fn after(rollout: &PodRollout, pod: Option<&str>) -> (bool, bool) {
-        rollout.note(&Ok(KubernetesStatus { pod: pod.map(str::to_owned), ..KubernetesStatus::default() }));
-        (rollout.is_ours(), rollout.readiness().is_ok())
+        rollout.handle_status(&Ok(KubernetesStatus { pod: pod.map(str::to_owned), ..KubernetesStatus::default() }));
+        (rollout.is_active(), rollout.readiness().is_ok())
     }
 
     #[test]

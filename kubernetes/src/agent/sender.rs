@@ -71,9 +71,9 @@ pub(super) async fn run(daemon: Daemon, state: &State) -> Infallible {
 impl Sender<'_> {
     /// Asks the daemon for its position, and reports the problems with that if they are due.
     async fn check(&mut self) {
-        let answer = self.ask().await;
+        let answer = self.query_status().await;
         let rollout = &self.state.rollout;
-        rollout.note(&answer);
+        rollout.handle_status(&answer);
         if rollout.is_on_probation()
             && answer.is_ok()
             && self.daemon.call(call::UpgradeStatus).await.is_ok_and(|it| !it.is_under_way)
@@ -81,7 +81,7 @@ impl Sender<'_> {
             rollout.end_probation();
         }
         match &answer {
-            _ if !rollout.is_ours() => (self.position, self.reported) = (None, None),
+            _ if !rollout.is_active() => (self.position, self.reported) = (None, None),
             Ok(status) if self.position.is_some() && status.position != self.position => {
                 tracing::info!("overlayd has restarted or lost its tables");
                 (self.position, self.reported) = (None, None);
@@ -99,15 +99,15 @@ impl Sender<'_> {
         let problem = failure.map(|error| problem(NO_ANSWER, error));
         self.state.problems.set(DAEMON_SOURCE, Vec::from_iter(problem));
         self.next_check =
-            Instant::now() + if answer.is_ok() && rollout.is_ours() { CHECK_INTERVAL } else { WAIT_INTERVAL };
+            Instant::now() + if answer.is_ok() && rollout.is_active() { CHECK_INTERVAL } else { WAIT_INTERVAL };
         self.state.daemon.send_replace(Some(answer));
     }
 
-    async fn ask(&mut self) -> Result<KubernetesStatus, ApiError> {
+    async fn query_status(&mut self) -> Result<KubernetesStatus, ApiError> {
         let problems = self.state.problems.all_except(DAEMON_SOURCE);
         let kube_proxy = *self.state.kube_proxy.lock();
         match &self.reported {
-            _ if !self.state.rollout.is_ours() => self.daemon.call(call::kubernetes::Status).await,
+            _ if !self.state.rollout.is_active() => self.daemon.call(call::kubernetes::Status).await,
             Some((reported, mode, at))
                 if *reported == problems && *mode == kube_proxy && at.elapsed() < REPORT_INTERVAL =>
             {
@@ -139,7 +139,7 @@ impl Sender<'_> {
         // Changes would pile up while the daemon is down, and the whole tables include them.
         self.state.store.lock().forget_changes();
         self.state.take_policies(PolicyStore::forget_changes);
-        let is_there = matches!(*self.state.daemon.borrow(), Some(Ok(_))) && self.state.rollout.is_ours();
+        let is_there = matches!(*self.state.daemon.borrow(), Some(Ok(_))) && self.state.rollout.is_active();
         if !is_there || Instant::now() < self.next_attempt {
             return Ok(());
         }

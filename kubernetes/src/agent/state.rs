@@ -31,7 +31,7 @@ pub(super) struct State {
     /// The mode of the kube-proxy that runs on this node, if one does. The task of the health checks writes it.
     pub(super) kube_proxy: Mutex<Option<KubeProxyMode>>,
     /// The reason why pods have no network although overlayd runs. The task of the Node's events writes it.
-    pub(super) breakdown: Mutex<Option<ApiError>>,
+    pub(super) outage: Mutex<Option<ApiError>>,
     /// The problems of all tasks.
     pub(super) problems: Problems,
 }
@@ -69,7 +69,7 @@ impl State {
     /// they are replaced when they fail. Every node does in a cluster without any.
     pub(super) fn speaks_for_cluster(&self) -> bool {
         match &*self.daemon.borrow() {
-            Some(Ok(status)) if self.rollout.is_ours() => {
+            Some(Ok(status)) if self.rollout.is_active() => {
                 status.gateways.is_empty() || status.gateways.contains(&self.node_name)
             }
             _ => false,

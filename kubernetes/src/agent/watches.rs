@@ -23,16 +23,16 @@ const PAGE_SLICES: u32 = 100;
 /// Follows all kinds. ServiceCIDRs are not watched if a setting says what the ranges are.
 pub(super) async fn run(watcher: &Watcher, settings: &Settings, state: &State) -> Infallible {
     let service_ranges = &settings.service_ranges;
-    let services = watcher.follower("watch Services").run(
+    let services = watcher.watch_loop("watch Services").run(
         Collection::of::<Service>().with_labels(&format!("!{PROXY_NAME_LABEL}")),
         into_store::<Service>(state, Store::update_services),
     );
     let slices = Collection::of::<EndpointSlice>().with_labels(&format!("!{PROXY_NAME_LABEL},!{HEADLESS_LABEL}"));
     let slices = watcher
-        .follower("watch EndpointSlices")
+        .watch_loop("watch EndpointSlices")
         .run(slices.in_pages_of(PAGE_SLICES), into_store::<EndpointSlice>(state, Store::update_slices));
     let node = watcher
-        .follower("watch this Node")
+        .watch_loop("watch this Node")
         .run(Collection::of::<Node>().named(&settings.node_name), into_store::<Node>(state, Store::update_node));
     state.change(Store::await_mesh);
     state.change(|store| store.declare_node_port_ranges(&settings.node_port_ranges));
@@ -50,10 +50,10 @@ pub(super) async fn run(watcher: &Watcher, settings: &Settings, state: &State) -
 
 /// Old servers lack this kind, and the tables then go ahead without it.
 async fn follow_cidrs(watcher: &Watcher, state: &State) -> Infallible {
-    let mut follower = watcher.follower("watch ServiceCIDRs");
-    let mut tell = into_store::<ServiceCIDR>(state, Store::update_cidrs);
+    let mut follower = watcher.watch_loop("watch ServiceCIDRs");
+    let mut on_event = into_store::<ServiceCIDR>(state, Store::update_cidrs);
     loop {
-        let failure = follower.follow(&Collection::of::<ServiceCIDR>(), &mut tell).await;
+        let failure = follower.follow(&Collection::of::<ServiceCIDR>(), &mut on_event).await;
         let code = failure.as_ref().and_then(api::status_code);
         if matches!(code, Some(403 | 404)) {
             state.change(Store::do_without_cidrs);
@@ -69,11 +69,11 @@ async fn follow_cidrs(watcher: &Watcher, state: &State) -> Infallible {
 
 /// The manifest of an older release does not allow this, and Services must work all the same.
 async fn follow_mesh(watcher: &Watcher, namespace: &str, state: &State) -> Infallible {
-    let mut follower = watcher.follower("watch the ConfigMaps of the mesh");
-    let mut tell = into_store::<ConfigMap>(state, Store::update_mesh);
+    let mut follower = watcher.watch_loop("watch the ConfigMaps of the mesh");
+    let mut on_event = into_store::<ConfigMap>(state, Store::update_mesh);
     let all = Collection::of::<ConfigMap>().in_namespace(namespace).with_labels(MESH_LABEL).in_pages_of(PAGE_SLICES);
     loop {
-        let failure = follower.follow(&all, &mut tell).await;
+        let failure = follower.follow(&all, &mut on_event).await;
         if failure.as_ref().and_then(api::status_code) == Some(403) {
             state.change(Store::do_without_mesh);
         }

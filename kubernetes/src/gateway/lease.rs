@@ -160,5 +160,5 @@ pub(super) async fn follow_unelected(controller: &Controller, watcher: &Watcher)
             controller.change_role(|role| role.unelected = Some(pods.clone()));
         }
     };
-    watcher.follower("watch the controllers' pods").run(collection, handle).await
+    watcher.watch_loop("watch the controllers' pods").run(collection, handle).await
 }

@@ -136,9 +136,10 @@ fn lifted_restriction(own: &ServiceShape, general: &ServiceShape) -> Option<&'st
         || !general.source_ranges().is_empty()
         || !general.annotations.is_empty()
         || !general.labels.is_empty();
-    let bypasses_balancer = own.exposure() == Exposure::NodePort && general.exposure() == Exposure::LoadBalancer;
+    let bypasses_balancer =
+        own.service_type() == Exposure::NodePort && general.service_type() == Exposure::LoadBalancer;
 
-    if own.exposure() > general.exposure() || (configures_balancer && bypasses_balancer) {
+    if own.service_type() > general.service_type() || (configures_balancer && bypasses_balancer) {
         Some("type")
     } else if configures_balancer && own.class() != general.class() {
         Some("loadBalancerClass")

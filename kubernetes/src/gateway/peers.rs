@@ -38,7 +38,7 @@ pub(super) struct PeerHello {
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Purpose {
-    /// Reports and directions take turns.
+    /// Reports and directives take turns.
     Link,
     /// The session of a proxy follows.
     Proxy(GatewayHello),
@@ -95,7 +95,7 @@ impl Peers {
     pub(super) async fn follow_leader(&self) -> Infallible {
         let mut last_missed = None;
         loop {
-            if let Holder::Peer(leader) = self.holder() {
+            if let Holder::Peer(leader) = self.lease_holder() {
                 let ended = self.report_to(leader).await;
                 let was_linked = self.controller.change_role(|role| role.directed.take().is_some());
                 if let Err(error) = ended
@@ -110,11 +110,15 @@ impl Peers {
     }
 
     /// Serves the link of a standby, for as long as this controller holds the Lease.
-    pub(super) async fn direct(&self, mut stream: impl AsyncRead + AsyncWrite + Unpin, id: u64) -> io::Result<()> {
+    pub(super) async fn serve_standby(
+        &self,
+        mut stream: impl AsyncRead + AsyncWrite + Unpin,
+        id: u64,
+    ) -> io::Result<()> {
         let controller = &self.controller;
         let directing = async {
             let mut last_compared = None;
-            while self.holder() == Holder::Here {
+            while self.lease_holder() == Holder::Here {
                 let report: Report = self.unless_silent(Duration::ZERO, receive(&mut stream)).await?;
                 controller.handle_translation(report.translation_time);
                 let tolerance = controller.max_silence();
@@ -122,8 +126,8 @@ impl Peers {
 
                 let feeder = if let Feeder::Peer(standby) = controller.feeder() { standby } else { self.address };
                 let holders = self.correction(&report, &mut last_compared);
-                let direction = Direction { feeder, holders, translation_time: controller.translation_time() };
-                self.unless_silent(Duration::ZERO, send(&mut stream, &direction)).await?;
+                let directive = Direction { feeder, holders, translation_time: controller.translation_time() };
+                self.unless_silent(Duration::ZERO, send(&mut stream, &directive)).await?;
             }
             Ok(())
         };
@@ -149,7 +153,7 @@ impl Peers {
     async fn report_to(&self, leader: SocketAddr) -> io::Result<()> {
         let controller = &self.controller;
         let mut stream = self.connect(leader, Purpose::Link).await?;
-        while self.holder() == Holder::Peer(leader) {
+        while self.lease_holder() == Holder::Peer(leader) {
             let progress = controller.state.borrow().role.progress.clone();
             let holders_digest = controller.state.borrow().owners_digest;
             let translation_time = controller.translation_time();
@@ -190,7 +194,7 @@ impl Peers {
         Err(io::ErrorKind::TimedOut.into())
     }
 
-    fn holder(&self) -> Holder {
+    fn lease_holder(&self) -> Holder {
         self.controller.state.borrow().role.election.holder()
     }
 }

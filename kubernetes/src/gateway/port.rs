@@ -30,7 +30,7 @@ const MAX_CONNECTIONS: usize = 4096;
 /// The limit for an address that is not a controller's.
 const MAX_CONNECTIONS_PER_ADDRESS: usize = 4;
 /// The minimum time that a connection holds its slot, which limits the token reviews that one address can cause.
-const MIN_STAY: Duration = Duration::from_secs(1);
+const MIN_SLOT_HOLD: Duration = Duration::from_secs(1);
 /// The time after which a standby sends a proxy away to look for the leader. A dead leader's Lease has expired by then.
 const MAX_FEED_WITHOUT_LEADER: Duration = Duration::from_secs(20);
 
@@ -91,7 +91,7 @@ impl Port {
     }
 
     async fn serve_connection(&self, stream: TcpStream, from: SocketAddr, id: u64) -> io::Result<()> {
-        let earliest_end = Instant::now() + MIN_STAY;
+        let earliest_end = Instant::now() + MIN_SLOT_HOLD;
         stream.set_nodelay(true)?;
         let handshake = async {
             let mut stream = self.peers.identity.acceptor.accept(stream).await?;
@@ -115,7 +115,7 @@ impl Port {
 
         let controller = &self.feed.controller;
         match hello.purpose {
-            Purpose::Link => self.peers.direct(stream, id).await,
+            Purpose::Link => self.peers.serve_standby(stream, id).await,
             _ if !controller.is_feeding() => Ok(()),
             Purpose::Proxy(hello) => self.serve_proxy(stream, hello, id).await,
             Purpose::Control => control_socket::serve_peer(controller, stream).await,
@@ -136,7 +136,7 @@ impl Port {
         let ended = tokio::select! {
             biased;
             () = controller.feeder_is_no_longer(feeder) => Ok(()),
-            () = self.stood_in_too_long() => Ok(()),
+            () = self.leader_missing_too_long() => Ok(()),
             ended = session => ended,
         };
         self.feed.end_session(id);
@@ -144,7 +144,7 @@ impl Port {
     }
 
     /// A leader that lives out of this controller's reach needs the proxy's acknowledgements for the statuses.
-    async fn stood_in_too_long(&self) {
+    async fn leader_missing_too_long(&self) {
         loop {
             sleep(MAX_FEED_WITHOUT_LEADER).await;
             if self.feed.controller.state.borrow().role.misses_leader() {

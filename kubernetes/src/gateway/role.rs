@@ -1,4 +1,4 @@
-//! This controller's place among the others: whether it writes, and who feeds the proxies. It does no input or output.
+//! This controller's role: whether it writes, and who feeds the proxies. It does no input or output.
 //!
 //! Writing follows the Lease, which changes hands slowly and safely. Feeding cannot wait for that, and two feeders do no harm, so it
 //! follows the link between the controllers. `docs/adr/0042-two-gateway-controllers.md` has the reasons.

@@ -60,7 +60,7 @@ pub(super) struct ServiceShape {
 }
 
 impl ServiceShape {
-    pub(super) fn exposure(&self) -> Exposure {
+    pub(super) fn service_type(&self) -> Exposure {
         self.r#type.unwrap_or(Exposure::LoadBalancer)
     }
 
@@ -82,7 +82,7 @@ impl ServiceShape {
             return Err(ServiceShapeError::Address(address.clone()));
         }
 
-        match self.exposure() {
+        match self.service_type() {
             Exposure::NodePort if !self.source_ranges().is_empty() => Err(ServiceShapeError::RangesWithoutBalancer),
             Exposure::ClusterIp if !self.node_ports.is_empty() => Err(ServiceShapeError::NodePortsOfClusterIp),
             _ => Ok(()),

@@ -68,9 +68,9 @@ fn ingress_status(
     // DNS records follow the address, so it stays while the proxies are away or the Ingress is refused.
     let had_address = !old.load_balancer.ingress.is_empty();
     // An address counts as a claim on the hosts after a restart.
-    let is_stranger = verdict.refusals.iter().any(|refusal| matches!(refusal, ingress::Refusal::HostTaken { .. }));
+    let is_host_taken = verdict.refusals.iter().any(|refusal| matches!(refusal, ingress::Refusal::HostTaken { .. }));
     let shows_address =
-        had_address && !is_stranger || !verdict.is_refused() && rollout.delivery(proxies)? == Delivery::Done;
+        had_address && !is_host_taken || !verdict.is_refused() && rollout.delivery(proxies)? == Delivery::Done;
 
     let mut status = AddressStatus::default();
     if shows_address {

@@ -29,7 +29,7 @@ pub(super) async fn follow(controller: &Controller, watcher: &Watcher, kind: Kin
         Kind::ConfigMap if settings.is_mesh_only => kind.collection(version).in_namespace(&settings.namespace),
         _ => kind.collection(version),
     };
-    let mut follower = watcher.follower(String::leak(format!("watch {}", kind.plural())));
+    let mut follower = watcher.watch_loop(String::leak(format!("watch {}", kind.plural())));
     loop {
         let mut is_absent = true;
         for version in kind.versions() {

@@ -1,7 +1,7 @@
 //! Keeps the condition `NetworkUnavailable` of each Node true to what the overlay sees.
 //!
 //! A kubelet does not notice that its node's overlayd is down. Kubernetes turns the condition into a taint, so no new pod is sent there.
-//! There are two witnesses: the issuer's own overlayd, and the readiness of the node's overlayd pod.
+//! There are two signals: the issuer's own overlayd, and the readiness of the node's overlayd pod.
 //! Nothing is written to a Node that works and never had the condition.
 
 use std::cell::RefCell;
@@ -30,14 +30,14 @@ const GRACE: Duration = Duration::from_secs(30);
 /// The state of a node's network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Network {
-    Works,
+    Up,
     Down,
 }
 
 /// Sets and clears the condition, for ever.
 pub(super) async fn run(cluster: &Cluster) {
     let pods = RefCell::default();
-    tokio::join!(follow_pods(cluster, &pods), keep_true(cluster, &pods));
+    tokio::join!(follow_pods(cluster, &pods), reconcile_conditions(cluster, &pods));
 }
 
 /// By name, the node of each overlayd pod, and whether the pod is ready.
@@ -62,10 +62,10 @@ async fn follow_pods(cluster: &Cluster, pods: &RefCell<Pods>) {
         Event::Bookmark(_) | Event::Lost => {}
     };
     let ours = Collection::of::<Pod>().in_namespace(&cluster.settings.namespace).with_labels("app=overlayd");
-    match cluster.watcher.follower("watch the overlay's pods").run(ours, each).await {}
+    match cluster.watcher.watch_loop("watch the overlay's pods").run(ours, each).await {}
 }
 
-async fn keep_true(cluster: &Cluster, pods: &RefCell<Pods>) {
+async fn reconcile_conditions(cluster: &Cluster, pods: &RefCell<Pods>) {
     let (daemon, mut tracker) = (cluster.daemon.clone(), Tracker::default());
     loop {
         tokio::time::sleep(INTERVAL).await;
@@ -74,13 +74,13 @@ async fn keep_true(cluster: &Cluster, pods: &RefCell<Pods>) {
         let seen = match daemon.call(call::Status).await {
             Ok(status) if status.host.name == own => {
                 let network = |control, data| match (control, data) {
-                    (ControlState::Up, DataState::Up) => Some(Network::Works),
+                    (ControlState::Up, DataState::Up) => Some(Network::Up),
                     (ControlState::Down | ControlState::Unknown, _) => Some(Network::Down),
                     // Others reach it, so the fault may be on the way from here.
                     _ => None,
                 };
                 let peers = status.peers.into_iter().filter_map(|it| Some((it.name, network(it.control, it.data)?)));
-                peers.chain([(own.clone(), Network::Works)]).collect()
+                peers.chain([(own.clone(), Network::Up)]).collect()
             }
             Err(error) if error.code == Code::NotRunning.name() => [(own.clone(), Network::Down)].into(),
             Ok(_) | Err(_) => BTreeMap::new(),
@@ -120,13 +120,13 @@ impl Tracker {
             nodes.iter().filter(|node| node.is_ready && node.certificate_info.name != own && !is_failing(node));
         let others: Vec<Network> = others.filter_map(|node| seen.get(&node.certificate_info.name).copied()).collect();
         // A node that reaches none of several others whose pods are well is cut off itself. Marking those would leave the cluster without any.
-        if others.len() > 1 && !others.contains(&Network::Works) {
+        if others.len() > 1 && !others.contains(&Network::Up) {
             seen = [(own.to_owned(), Network::Down)].into();
         }
         let (before, mut changes) = (std::mem::take(&mut self.0), Vec::new());
         for node in nodes {
             match if is_failing(node) { Some(&Network::Down) } else { seen.get(&node.certificate_info.name) } {
-                Some(Network::Works) if node.is_unavailable => changes.push((node, Network::Works)),
+                Some(Network::Up) if node.is_unavailable => changes.push((node, Network::Up)),
                 // Kubernetes keeps pods off a node that is not Ready.
                 Some(Network::Down) if node.is_ready => {
                     let since = before.get(&node.name).copied().unwrap_or(now);
@@ -142,7 +142,7 @@ impl Tracker {
 
 async fn write(cluster: &Cluster, node: &NodeInfo, network: Network) -> Result<(), overlay_control::ApiError> {
     let (status, reason, message) = match network {
-        Network::Works => ("False", "OverlayIsUp", "The overlay carries this node's traffic"),
+        Network::Up => ("False", "OverlayIsUp", "The overlay carries this node's traffic"),
         Network::Down => (
             "True",
             "OverlayIsDown",
@@ -171,14 +171,14 @@ mod tests {
         for (number, word) in description.split(' ').enumerate() {
             let node = NodeInfo::example(&format!("n{number}"), 0, &[]);
             let (is_ready, is_on_flannel) = (!word.contains("off"), word.contains("flannel"));
-            seen.insert(node.name.clone(), if word.starts_with("up") { Network::Works } else { Network::Down });
+            seen.insert(node.name.clone(), if word.starts_with("up") { Network::Up } else { Network::Down });
             pods.insert(format!("of-{number}"), (node.name.clone(), !word.contains("unready")));
             pods.insert(format!("next-of-{number}"), (node.name.clone(), false));
             nodes.push(NodeInfo { is_unavailable: word.ends_with('!'), is_ready, is_on_flannel, ..node });
         }
         let (mut tracker, start) = (Tracker::default(), Instant::now());
         let early = tracker.changes(nodes.iter(), (seen.clone(), &pods), "n0", start);
-        assert!(early.iter().all(|(_, network)| *network == Network::Works), "{early:?}");
+        assert!(early.iter().all(|(_, network)| *network == Network::Up), "{early:?}");
         let changes = tracker.changes(nodes.iter(), (seen, &pods), "n0", start + GRACE);
         changes.into_iter().map(|(node, network)| format!("{} {network:?}", node.name)).collect()
     }

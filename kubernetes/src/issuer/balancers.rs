@@ -61,9 +61,14 @@ pub(super) async fn run(cluster: &Cluster) {
     let pool = |object: &Value| Some(Pool::of(object, &mut Vec::new()));
     let egress = |object: &Value| Some(edge::egress_addresses(object));
     tokio::join!(
-        objects.watch(watcher.follower("watch AddressPools"), ours(edge::POOLS), &objects.pools, pool),
-        objects.watch(watcher.follower("watch EgressAddresses"), ours(edge::EGRESS_ADDRESSES), &objects.egress, egress),
-        objects.watch(watcher.follower("watch Services"), Collection::of::<Service>(), &objects.services, Claim::of),
+        objects.watch(watcher.watch_loop("watch AddressPools"), ours(edge::POOLS), &objects.pools, pool),
+        objects.watch(
+            watcher.watch_loop("watch EgressAddresses"),
+            ours(edge::EGRESS_ADDRESSES),
+            &objects.egress,
+            egress
+        ),
+        objects.watch(watcher.watch_loop("watch Services"), Collection::of::<Service>(), &objects.services, Claim::of),
         keep_assigning(cluster, &objects),
     );
 }
@@ -155,7 +160,7 @@ async fn keep_assigning(cluster: &Cluster, objects: &Objects) {
         let mut problems = Vec::new();
         for change in plan.changes {
             match write(&cluster.client, &change).await {
-                Ok(true) => tell(&notices, &change),
+                Ok(true) => record_events(&notices, &change),
                 Ok(false) => {}
                 Err(ApiError { code, what, why, next, .. }) => {
                     let problem = Problem { code: ProblemCode::KubernetesApi.into(), what, why, next };
@@ -191,7 +196,7 @@ async fn write(client: &Client, change: &Change) -> Result<bool, ApiError> {
     request("write the status of Services", call).await
 }
 
-fn tell(events: &Events, Change { service, assigned, released, .. }: &Change) {
+fn record_events(events: &Events, Change { service, assigned, released, .. }: &Change) {
     let released =
         released.iter().map(|(address, why)| ("OverlayAddressReleased", format!("Released {address}: {why}")));
     let assigned = (!assigned.is_empty()).then(|| ("OverlayAddressAssigned", format!("Assigned {}", list(assigned))));

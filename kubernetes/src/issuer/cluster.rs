@@ -41,7 +41,7 @@ pub(super) struct Cluster {
     pub(super) events: Events,
     pub(super) problems: Problems,
     pub(super) watcher: Watcher,
-    /// The metrics that the tasks keep for the page of metrics.
+    /// The metrics that the tasks keep for the Prometheus page.
     pub(super) metrics: Mutex<IssuerMetrics>,
     /// Why no node can be admitted at present.
     pub(super) blocker: Mutex<Option<ApiError>>,
@@ -99,7 +99,7 @@ impl Cluster {
                 self.changed.notify_one();
             }
         };
-        self.watcher.follower("watch Nodes").run(Collection::of::<Node>(), handle).await;
+        self.watcher.watch_loop("watch Nodes").run(Collection::of::<Node>(), handle).await;
     }
 
     pub(super) fn metrics(&self) -> ProgramMetrics {

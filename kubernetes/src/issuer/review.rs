@@ -13,7 +13,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::cluster::{Cluster, request};
 use crate::admission::node::{NodeInfo, label};
-use crate::admission::{self, Answer, NodeJoinRequest, ask_daemon};
+use crate::admission::{self, Answer, NodeJoinRequest, call_daemon};
 use crate::events;
 use crate::problems::printable;
 
@@ -35,18 +35,18 @@ struct Bearer {
 
 /// Answers a node.
 pub(super) async fn answer(cluster: Arc<Cluster>, request: NodeJoinRequest) -> Answer {
-    let bearer = match authenticate(&cluster, &request.token).await {
-        Ok(bearer) => bearer,
+    let binding = match authenticate(&cluster, &request.token).await {
+        Ok(binding) => binding,
         Err(error) => {
             tracing::debug!(why = error.why, "{}", error.what);
             return Answer::Refused(error);
         }
     };
-    admit(&cluster, &bearer, request.host).await.unwrap_or_else(|error| {
+    admit(&cluster, &binding, request.host).await.unwrap_or_else(|error| {
         if error.code == Code::JoinRefused.name() {
             tracing::warn!(why = error.why, "{}", error.what);
             let message = format!("{}. Why: {}. Next: {}", error.what, error.why, error.next);
-            cluster.events.warning(&events::node(&bearer.node), "OverlayNodeRefused", &message);
+            cluster.events.warning(&events::node(&binding.node), "OverlayNodeRefused", &message);
         }
         Answer::Refused(error)
     })
@@ -110,13 +110,13 @@ async fn authenticate(cluster: &Cluster, token: &SecretText) -> Result<Bearer, A
     let spec = TokenReviewSpec { audiences: Some(vec![AUDIENCE.to_owned()]), token: Some(token.reveal().to_owned()) };
     let (reviews, review) = (Api::all(cluster.client.clone()), TokenReview { spec, ..TokenReview::default() });
     let reviewed = request("create TokenReviews", reviews.create(&PostParams::default(), &review)).await?;
-    bearer(reviewed.status.unwrap_or_default(), &cluster.settings.namespace).map_err(|why| {
+    binding(reviewed.status.unwrap_or_default(), &cluster.settings.namespace).map_err(|why| {
         let next = "the kubelet renews the token by itself; if this lasts, delete the node's overlayd pod";
         ApiError::new(Code::JoinRefused, "the issuer does not accept this pod's token", printable(&why, 300), next)
     })
 }
 
-fn bearer(status: TokenReviewStatus, namespace: &str) -> Result<Bearer, String> {
+fn binding(status: TokenReviewStatus, namespace: &str) -> Result<Bearer, String> {
     if status.authenticated != Some(true) {
         return Err(status.error.unwrap_or_else(|| "the API server does not know it".to_owned()));
     }
@@ -143,19 +143,19 @@ fn bearer(status: TokenReviewStatus, namespace: &str) -> Result<Bearer, String> 
     })
 }
 
-async fn admit(cluster: &Cluster, bearer: &Bearer, host: Option<HostId>) -> Result<Answer, ApiError> {
+async fn admit(cluster: &Cluster, binding: &Bearer, host: Option<HostId>) -> Result<Answer, ApiError> {
     if let Some(blocker) = cluster.blocker.lock().clone() {
         return Err(ApiError { code: Code::NotReady.name().to_owned(), ..blocker });
     }
-    let _permit = try_acquire_permit(&cluster.admissions, &bearer.node)?;
+    let _permit = try_acquire_permit(&cluster.admissions, &binding.node)?;
     let pods = Api::<Pod>::namespaced(cluster.client.clone(), &cluster.settings.namespace);
-    let (pod, node) = tokio::try_join!(request("get pods", pods.get_opt(&bearer.pod)), cluster.node(&bearer.node))?;
-    check_binding(bearer, pod.as_ref(), &node)?;
+    let (pod, node) = tokio::try_join!(request("get pods", pods.get_opt(&binding.pod)), cluster.node(&binding.node))?;
+    check_binding(binding, pod.as_ref(), &node)?;
     let nodes = cluster.nodes().await?;
     check_subnets(&node, nodes.values(), &cluster.pod_ranges.lock())?;
     let subnets = node.certificate_info.subnets.clone();
     // All admissions share one connection, so that a crowd of nodes leaves room on the control socket.
-    match ask_daemon(&cluster.daemon, NodeMembershipRequest::Admit { node: node.certificate_info, host }).await? {
+    match call_daemon(&cluster.daemon, NodeMembershipRequest::Admit { node: node.certificate_info, host }).await? {
         NodeMembershipResponse::Member(contact) => Ok(Answer::Member(contact)),
         NodeMembershipResponse::Invitation(token) => {
             tracing::info!(node = node.name, "invited a node");
@@ -174,13 +174,13 @@ fn try_acquire_permit<'a>(admissions: &'a Semaphore, node: &str) -> Result<Semap
 }
 
 /// The API server checks that a token's pod exists, but not that its Node does.
-fn check_binding(bearer: &Bearer, pod: Option<&Pod>, node: &NodeInfo) -> Result<(), ApiError> {
-    let next = format!("wait up to 10 minutes for the kubelet to renew the token, or delete the pod {}", bearer.pod);
-    if label(&bearer.node_uid) != node.certificate_info.label {
+fn check_binding(binding: &Bearer, pod: Option<&Pod>, node: &NodeInfo) -> Result<(), ApiError> {
+    let next = format!("wait up to 10 minutes for the kubelet to renew the token, or delete the pod {}", binding.pod);
+    if label(&binding.node_uid) != node.certificate_info.label {
         return Err(refusal(&node.name, "its token is that of an earlier Node with this name".to_owned(), &next));
     }
     let is_bound = pod.is_some_and(|pod| {
-        pod.metadata.uid.as_ref() == Some(&bearer.pod_uid)
+        pod.metadata.uid.as_ref() == Some(&binding.pod_uid)
             && pod.spec.as_ref().is_some_and(|spec| spec.node_name.as_ref() == Some(&node.name))
     });
     if is_bound { Ok(()) } else { Err(refusal(&node.name, "the pod of its token is not on it".to_owned(), &next)) }
@@ -212,13 +212,13 @@ mod tests {
         })
     }
 
-    fn bearer_of(review: Value) -> Result<Bearer, String> {
-        bearer(serde_json::from_value(review).unwrap(), "overlay-system")
+    fn binding_of(review: Value) -> Result<Bearer, String> {
+        binding(serde_json::from_value(review).unwrap(), "overlay-system")
     }
 
     #[test]
     fn only_the_daemon_sets_token_for_our_audience_is_accepted() {
-        assert_eq!(bearer_of(review()).unwrap().node, "n1");
+        assert_eq!(binding_of(review()).unwrap().node, "n1");
         for (place, value) in [
             ("/authenticated", json!(false)),
             ("/audiences", json!(["https://kubernetes.default.svc"])),
@@ -231,22 +231,22 @@ mod tests {
         ] {
             let mut review = review();
             *review.pointer_mut(place).unwrap() = value;
-            assert!(bearer_of(review).is_err(), "{place}");
+            assert!(binding_of(review).is_err(), "{place}");
         }
     }
 
     #[test]
     fn token_of_an_earlier_node_or_another_pod_is_refused() {
-        let (bearer, node) = (bearer_of(review()).unwrap(), NodeInfo::example("n1", 0, &[]));
+        let (binding, node) = (binding_of(review()).unwrap(), NodeInfo::example("n1", 0, &[]));
         let pod = |uid: &str, node: &str| -> Pod {
             serde_json::from_value(json!({"metadata": {"uid": uid}, "spec": {"nodeName": node, "containers": []}}))
                 .unwrap()
         };
-        assert_eq!(check_binding(&bearer, Some(&pod("u", "n1")), &node), Ok(()));
+        assert_eq!(check_binding(&binding, Some(&pod("u", "n1")), &node), Ok(()));
         for other in [None, Some(pod("v", "n1")), Some(pod("u", "n2"))] {
-            assert!(check_binding(&bearer, other.as_ref(), &node).is_err());
+            assert!(check_binding(&binding, other.as_ref(), &node).is_err());
         }
-        let earlier = Bearer { node_uid: "old".to_owned(), ..bearer };
+        let earlier = Bearer { node_uid: "old".to_owned(), ..binding };
         assert!(check_binding(&earlier, Some(&pod("u", "n1")), &node).unwrap_err().why.contains("earlier Node"));
     }
 

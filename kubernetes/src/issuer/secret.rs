@@ -22,7 +22,7 @@ const SECRET: &str = "overlay-authority";
 /// The key of the state in its data.
 const STATE: &str = "state";
 /// The annotation that names the pod which may write it.
-const HOLDER: &str = "overlay/holder";
+const HOLDER_ANNOTATION: &str = "overlay/holder";
 /// How long a check for changes may take. A change of the daemon waits meanwhile.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -53,7 +53,7 @@ impl Vault {
     pub(super) async fn claim(&mut self) -> Result<Option<SecretText>, ApiError> {
         let secret = request("get the Secret overlay-authority", self.secrets.get_opt(SECRET)).await?;
         let secret = secret.ok_or_else(|| missing("Secret", SECRET))?;
-        let owner = secret.annotations().get(HOLDER);
+        let owner = secret.annotations().get(HOLDER_ANNOTATION);
         if let Some(other) = owner.filter(|owner| self.has_claimed && **owner != self.pod) {
             let pod = request("get pods", self.pods.get_opt(other)).await?;
             if pod.as_ref().is_some_and(is_running) {
@@ -82,7 +82,7 @@ impl Vault {
     }
 
     async fn write(&mut self, data: Value) -> Result<(), ApiError> {
-        let metadata = json!({ "resourceVersion": self.version, "annotations": { HOLDER: self.pod } });
+        let metadata = json!({ "resourceVersion": self.version, "annotations": { HOLDER_ANNOTATION: self.pod } });
         let (params, patch) = (PatchParams::default(), Patch::Merge(json!({ "metadata": metadata, "data": data })));
         let written =
             request("write the Secret overlay-authority", self.secrets.patch_metadata(SECRET, &params, &patch));

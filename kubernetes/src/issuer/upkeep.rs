@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 use super::cluster::{Cluster, Nodes, request};
 use super::gateways::{Chooser, fitting_ranges};
 use crate::admission::node::label;
-use crate::admission::{self, Published, ask_daemon};
+use crate::admission::{self, Published, call_daemon};
 use crate::daemon::Daemon;
 use crate::{api, events};
 
@@ -62,7 +62,7 @@ impl Upkeep<'_> {
     /// Returns what failed. One step's failure does not keep the others from running.
     async fn round(&mut self) -> Vec<ApiError> {
         // Without a ledger the loan has ended, which is reported elsewhere.
-        let Ok(NodeMembershipResponse::Ledger(ledger)) = ask_daemon(&self.daemon, NodeMembershipRequest::Ledger).await
+        let Ok(NodeMembershipResponse::Ledger(ledger)) = call_daemon(&self.daemon, NodeMembershipRequest::Ledger).await
         else {
             return Vec::new();
         };
@@ -97,7 +97,7 @@ impl Upkeep<'_> {
         if !is_complete || gone.is_empty() {
             return Ok(());
         }
-        ask_daemon(
+        call_daemon(
             &self.daemon,
             NodeMembershipRequest::Remove { hosts: gone.iter().map(|member| member.host).collect() },
         )
@@ -139,7 +139,7 @@ impl Upkeep<'_> {
             let domain = self.cluster.settings.cluster_domain.clone();
             let request =
                 NodeMembershipRequest::Gateways { hosts: hosts.to_vec(), ranges: ranges.clone(), domain, dns };
-            match ask_daemon(&self.daemon, request).await {
+            match call_daemon(&self.daemon, request).await {
                 Err(error) if error.code == Code::Invalid.name() && ranges.len() > 1 => {
                     ranges = fitting_ranges(all, ranges.len() - 1);
                 }

@@ -43,7 +43,7 @@ const DELETION_TAINT: &str = "ToBeDeletedByClusterAutoscaler";
 const MAX_NODE_ADDRESSES: usize = 256;
 /// The API's default for `sessionAffinityConfig.clientIP.timeoutSeconds`.
 const DEFAULT_AFFINITY_S: u32 = 10_800;
-/// How many diagnostics are kept of one object. The others show once these are corrected.
+/// How many diagnostics are kept for one object. The others show once these are corrected.
 pub(crate) const MAX_DIAGNOSTICS: usize = 3;
 /// How much of a malformed value is quoted, in bytes.
 pub(crate) const QUOTED_BYTES: usize = 200;

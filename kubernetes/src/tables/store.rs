@@ -132,8 +132,8 @@ impl Store {
                 self.claims.entry(*address).or_default().insert((*created_s, key.clone()));
             }
             for (address, _) in before.iter().chain(&after) {
-                match self.claims.get(address).filter(|rivals| !rivals.is_empty()) {
-                    Some(rivals) => self.changed_services.extend(rivals.iter().map(|(_, key)| key.clone())),
+                match self.claims.get(address).filter(|claimants| !claimants.is_empty()) {
+                    Some(claimants) => self.changed_services.extend(claimants.iter().map(|(_, key)| key.clone())),
                     None => drop(self.claims.remove(address)),
                 }
                 self.may_ranges_differ |= !contains(&self.declared_ranges, *address);

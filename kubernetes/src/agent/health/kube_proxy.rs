@@ -21,11 +21,11 @@ const SYNC_COUNT: &str = "kubeproxy_sync_proxy_rules_duration_seconds_count";
 
 /// Whether a program listens at a port, at any address. Finding out sends no packet, so it can be done often.
 pub(super) fn is_taken(port: u16) -> bool {
-    bind(port, Sharing::WithNobody).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
+    bind(port, Sharing::Exclusive).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
 }
 
 /// The mode that kube-proxy's metrics server tells; `None` if another program has the port.
-pub(super) async fn ask_mode(node_addresses: &[IpAddr], port: u16) -> Option<KubeProxyMode> {
+pub(super) async fn query_mode(node_addresses: &[IpAddr], port: u16) -> Option<KubeProxyMode> {
     let answer = get(node_addresses, port, "/proxyMode").await?;
     match answer.split_once("\r\n\r\n")?.1.lines().next()? {
         "iptables" => Some(KubeProxyMode::Iptables),
@@ -50,9 +50,10 @@ pub(super) async fn answers_health_check(node_addresses: &[IpAddr], port: u16) -
 /// The answer at the first address that takes the connection, beginning with loopback.
 async fn get(node_addresses: &[IpAddr], port: u16, path: &str) -> Option<String> {
     let loopback: [IpAddr; 2] = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
-    let places: Vec<_> = loopback.iter().chain(node_addresses).map(|address| SocketAddr::new(*address, port)).collect();
+    let addresses: Vec<_> =
+        loopback.iter().chain(node_addresses).map(|address| SocketAddr::new(*address, port)).collect();
     let exchange = async {
-        let mut stream = TcpStream::connect(&places[..]).await?;
+        let mut stream = TcpStream::connect(&addresses[..]).await?;
         stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await?;
         let mut answer = String::new();
         stream.take(ANSWER_BYTES).read_to_string(&mut answer).await?;

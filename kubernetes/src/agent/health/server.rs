@@ -89,7 +89,7 @@ impl Server {
 /// Who else may listen at a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Sharing {
-    WithNobody,
+    Exclusive,
     /// During a rollout, the agents of both pods answer.
     WithAgents,
 }

@@ -25,7 +25,7 @@ struct Bed {
 impl Bed {
     /// A node whose overlayd has the tables, and which serves NodePorts at 127.0.0.1.
     fn new() -> Self {
-        let reserved = [0; 3].map(|any| server::bind(any, server::Sharing::WithNobody).unwrap());
+        let reserved = [0; 3].map(|any| server::bind(any, server::Sharing::Exclusive).unwrap());
         let [metrics, node_health, port] =
             reserved.each_ref().map(|it| it.local_addr().unwrap().as_socket().unwrap().port());
         let mut store = store(&[balanced("web", "10.96.0.5", port)], &[]);

@@ -57,18 +57,18 @@ impl<T: Reduce + 'static> Versioned for Object<T> {
 }
 
 /// Turns a watch's events into updates. A list is handed on only when it is complete.
-pub(super) fn as_updates<T>(tell: impl Fn(WatchUpdate<T>)) -> impl FnMut(Event<Object<T>>) {
+pub(super) fn as_updates<T>(on_update: impl Fn(WatchUpdate<T>)) -> impl FnMut(Event<Object<T>>) {
     let mut listed = BTreeMap::new();
     move |event| match event {
         Event::Init => listed.clear(),
         Event::InitApply(Object { key, entry }) => drop(listed.insert(key, entry)),
-        Event::InitDone(version) => tell(WatchUpdate::All(std::mem::take(&mut listed), version)),
+        Event::InitDone(version) => on_update(WatchUpdate::All(std::mem::take(&mut listed), version)),
         Event::Apply(Object { key, entry }) => {
             let version = entry.version.clone();
-            tell(WatchUpdate::One(key, Some(entry), version));
+            on_update(WatchUpdate::One(key, Some(entry), version));
         }
-        Event::Delete(Object { key, entry }) => tell(WatchUpdate::One(key, None, entry.version)),
-        Event::Bookmark(version) => tell(WatchUpdate::Bookmark(version)),
-        Event::Lost => tell(WatchUpdate::Lost),
+        Event::Delete(Object { key, entry }) => on_update(WatchUpdate::One(key, None, entry.version)),
+        Event::Bookmark(version) => on_update(WatchUpdate::Bookmark(version)),
+        Event::Lost => on_update(WatchUpdate::Lost),
     }
 }

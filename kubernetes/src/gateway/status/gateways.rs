@@ -94,7 +94,7 @@ pub(super) fn gateway(rollout: &Rollout<'_>, gateway: &Gateway, verdict: &Listen
     }
 
     let refusal = verdict.refusal.as_ref().map(|fault| fault.with_reason(Reason::Invalid));
-    conditions.programmed_unless(refusal.or_else(|| obstacle(rollout.state, verdict, delivery)).as_ref());
+    conditions.programmed_unless(refusal.or_else(|| blocker(rollout.state, verdict, delivery)).as_ref());
 
     let unresolved = verdict.unresolved.clone().or_else(|| {
         let listener = verdict.listeners.iter().find(|listener| listener.unresolved.is_some())?;
@@ -124,7 +124,7 @@ pub(super) fn listener_set(rollout: &Rollout<'_>, set: &ListenerSet, verdict: &L
     let mut conditions = Conditions::new(&set.meta, &old.conditions);
     conditions.accepted_unless(verdict.refusal.as_ref());
     conditions
-        .programmed_unless(verdict.refusal.clone().or_else(|| obstacle(rollout.state, verdict, delivery)).as_ref());
+        .programmed_unless(verdict.refusal.clone().or_else(|| blocker(rollout.state, verdict, delivery)).as_ref());
 
     let listeners = verdict.listeners.iter().map(|verdict| listener(&set.meta, &old.listeners, verdict, delivery));
     let status = ListenerSetStatus { conditions: conditions.finish(), listeners: listeners.collect() };
@@ -154,7 +154,7 @@ fn add_acceptance(conditions: &mut Conditions<'_>, verdict: &ListenersVerdict) {
 }
 
 /// The reason why clients cannot use an accepted Gateway or ListenerSet.
-fn obstacle(state: &State, verdict: &ListenersVerdict, delivery: Delivery) -> Option<Fault> {
+fn blocker(state: &State, verdict: &ListenersVerdict, delivery: Delivery) -> Option<Fault> {
     if !verdict.is_served() {
         return Some(Fault::new(Reason::Invalid, NO_LISTENER_SERVED));
     }
@@ -209,7 +209,7 @@ fn addresses(state: &State, proxies: &Key) -> Vec<GatewayAddress> {
 
 fn listener(owner: &Metadata, old: &[ListenerStatus], verdict: &ListenerVerdict, delivery: Delivery) -> ListenerStatus {
     let conflict = verdict.refusal.as_ref().filter(|fault| fault.reason.is_listener_conflict());
-    let obstacle = if verdict.is_served {
+    let blocker = if verdict.is_served {
         (delivery == Delivery::NoProxy).then(|| Fault::new(Reason::Pending, "no proxy has it yet"))
     } else {
         let cause = verdict.refusal.as_ref().or(verdict.unresolved.as_ref());
@@ -222,7 +222,7 @@ fn listener(owner: &Metadata, old: &[ListenerStatus], verdict: &ListenerVerdict,
     conditions.accepted_unless(verdict.refusal.as_ref());
     conditions.resolved_unless(verdict.unresolved.as_ref());
     conditions.conflicted_if(conflict);
-    conditions.programmed_unless(obstacle.as_ref());
+    conditions.programmed_unless(blocker.as_ref());
 
     ListenerStatus {
         name: verdict.name.clone(),

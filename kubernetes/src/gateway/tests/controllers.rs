@@ -23,7 +23,7 @@ use crate::gateway::lease::Candidate;
 use crate::gateway::peers::Peers;
 use crate::gateway::role::{ControllerRole, Feeder};
 use crate::gateway::state::Controller;
-use crate::gateway::{take_part, translate_on_change};
+use crate::gateway::{serve_and_campaign, translate_on_change};
 use crate::problems::Problems;
 use crate::watch::Watcher;
 
@@ -98,7 +98,7 @@ impl Running {
         let run = async move |peers: Peers, pod: Rc<OwnPod>, watcher: Watcher| {
             let candidate = Candidate { controller: &peers.controller, watcher: &watcher, pod: &pod };
             tokio::select! {
-                never = take_part(feed, &peers, &candidate, listener) => never,
+                never = serve_and_campaign(feed, &peers, &candidate, listener) => never,
                 never = translate_on_change(&peers.controller) => never,
             }
         };

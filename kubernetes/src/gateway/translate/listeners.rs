@@ -209,8 +209,9 @@ pub(super) fn refuse_conflicts(listeners: &mut [ListenerState<'_>]) {
 
         for (index, listener) in siblings.iter().enumerate() {
             let conflict = with_earlier[index].clone().or_else(|| {
-                let mut rivals = (0..siblings.len()).filter(|rival| *rival != index && with_earlier[*rival].is_none());
-                rivals.find_map(|rival| listener.conflict_with(&siblings[rival]))
+                let mut conflicting = (0..siblings.len())
+                    .filter(|other_index| *other_index != index && with_earlier[*other_index].is_none());
+                conflicting.find_map(|other_index| listener.conflict_with(&siblings[other_index]))
             });
             if conflict.is_none() {
                 winners.push(listener);

@@ -110,7 +110,7 @@ pub(super) fn translate(pass: &mut Pass<'_>) {
     }
 }
 
-/// Producers come first and then the oldest routes, so that a stranger's route cannot use up an owner's budget.
+/// Producers come first and then the oldest routes, so that another namespace's route cannot use up an owner's budget.
 fn attachments(objects: &Objects) -> Vec<Attachment<'_>> {
     let mut attachments = Vec::new();
     for route in objects.all_routes() {

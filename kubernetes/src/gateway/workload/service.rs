@@ -11,7 +11,7 @@ const BALANCER_FIELDS: [&str; 3] = ["loadBalancerClass", "loadBalancerIP", "load
 
 pub(super) fn spec(shape: &ServiceShape, selector: &Value, ports: &BTreeSet<ExposedPort>) -> Value {
     let mut spec = json!({
-        "type": shape.exposure(),
+        "type": shape.service_type(),
         // With `Local`, the proxies see the clients' addresses.
         "externalTrafficPolicy": shape.external_traffic_policy.unwrap_or(TrafficPolicy::Local),
         "ipFamilyPolicy": "PreferDualStack",

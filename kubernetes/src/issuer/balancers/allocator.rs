@@ -66,7 +66,7 @@ pub(super) struct Allocator {
     freed: VecDeque<IpAddr>,
     /// The Service that had each of those.
     former: BTreeMap<IpAddr, String>,
-    /// By Service, its wish when it last kept all its addresses. Of two that can no longer share one, the one that has changed gives way.
+    /// By Service, its request when it last kept all its addresses. Of two that can no longer share one, the one that has changed gives way.
     settled: BTreeMap<String, Wish>,
 }
 
@@ -94,10 +94,10 @@ impl Allocator {
             allocations.iter().flat_map(|it| it.claim.assigned.iter().map(|address| (*address, it.key.to_owned())));
         self.note_freed(held.collect());
         let mut assignees: Vec<_> = allocations.iter_mut().collect();
-        assignees.sort_by_cached_key(|it| self.settled.get(it.key) != it.claim.wish.as_ref());
+        assignees.sort_by_cached_key(|it| self.settled.get(it.key) != it.claim.request.as_ref());
         assignees.iter_mut().for_each(|allocation| round.keep(allocation, &allocation.claim.ingress));
         let kept = allocations.iter().filter(|it| !it.granted.is_empty() && it.released.is_empty());
-        self.settled = kept.filter_map(|it| Some((it.key.to_owned(), it.claim.wish.clone()?))).collect();
+        self.settled = kept.filter_map(|it| Some((it.key.to_owned(), it.claim.request.clone()?))).collect();
         for allocation in &mut allocations {
             round.keep(allocation, self.planned.get(allocation.key).map_or(&[], |(_, addresses)| addresses));
         }
@@ -117,12 +117,12 @@ impl Allocator {
         plan.pools = inputs.pools.iter().map(|(name, pool)| ((*name).to_owned(), round.usage(pool))).collect();
         for Applicant { key, claim, mut granted, released, refusals } in allocations {
             // Another controller may still serve a Service that does not ask for the overlay.
-            let is_for_us = is_automatic || claim.wish.as_ref().is_some_and(|wish| wish.is_explicit);
+            let is_for_us = is_automatic || claim.request.as_ref().is_some_and(|request| request.is_explicit);
             let is_told =
                 |refusal: &Refusal| is_for_us || !inputs.pools.is_empty() && !matches!(refusal, Refusal::NoPool(..));
             let refusals = refusals.into_iter().filter(is_told);
             plan.refusals.extend(refusals.map(|refusal| (claim.reference(), refusal)));
-            let primary = claim.wish.as_ref().and_then(|wish| wish.families.first().copied());
+            let primary = claim.request.as_ref().and_then(|request| request.families.first().copied());
             granted.sort_by_key(|address| Some(Family::of(*address)) != primary);
             if granted != claim.ingress || granted != claim.assigned {
                 let (_, planned) = self.planned.entry(key.to_owned()).or_insert((claim.version.clone(), Vec::new()));
@@ -184,7 +184,8 @@ impl<'a> Round<'a> {
             for address in claim.external.iter().filter(|address| is_pooled(address)) {
                 external.entry(*address).or_default().push(key);
             }
-            let is_ours = |address| claim.assigned.contains(address) || (claim.wish.is_some() && is_adoptable(address));
+            let is_ours =
+                |address| claim.assigned.contains(address) || (claim.request.is_some() && is_adoptable(address));
             if claim.has_other_ingress || !claim.ingress.iter().all(is_ours) {
                 owners.extend(claim.ingress.iter().filter(|address| is_pooled(address)).map(|address| (*address, key)));
             } else {
@@ -215,7 +216,7 @@ impl<'a> Round<'a> {
             if allocation.granted.contains(&address) {
                 continue;
             }
-            match self.objection_to_keeping(allocation, address) {
+            match self.reason_to_release(allocation, address) {
                 None => self.grant(allocation, address),
                 Some(why) => {
                     let is_new = allocation.released.iter().all(|(other, _)| *other != address);
@@ -228,27 +229,27 @@ impl<'a> Round<'a> {
         }
     }
 
-    fn objection_to_keeping(&self, allocation: &Applicant<'a>, address: IpAddr) -> Option<String> {
-        let Some(wish) = &allocation.claim.wish else {
+    fn reason_to_release(&self, allocation: &Applicant<'a>, address: IpAddr) -> Option<String> {
+        let Some(request) = &allocation.claim.request else {
             return Some("the Service is no longer a load balancer of the overlay".to_owned());
         };
         let family = Family::of(address);
-        let requested = match self.requested(wish) {
+        let requested = match self.requested(request) {
             Ok(requested) => requested,
             Err(refusal) => return Some(refusal.why()),
         };
-        if !wish.families.contains(&family) {
+        if !request.families.contains(&family) {
             return Some(Refusal::OtherFamily(address).why());
         }
         if allocation.has(family) || requested.iter().any(|other| Family::of(*other) == family && *other != address) {
             return Some("the Service asks for another address".to_owned());
         }
-        self.check(allocation.claim, wish, address).err().map(|refusal| refusal.why())
+        self.check(allocation.claim, request, address).err().map(|refusal| refusal.why())
     }
 
     fn grant_requested(&mut self, allocation: &mut Applicant<'a>) {
-        let Some(wish) = &allocation.claim.wish else { return };
-        let requested = match self.requested(wish) {
+        let Some(request) = &allocation.claim.request else { return };
+        let requested = match self.requested(request) {
             Ok(requested) => requested,
             Err(refusal) => return allocation.refusals.push(refusal),
         };
@@ -256,8 +257,8 @@ impl<'a> Round<'a> {
             if allocation.granted.contains(&address) {
                 continue;
             }
-            let rival = self.external.get(&address).into_iter().flatten().find(|key| **key != allocation.key);
-            match (self.check(allocation.claim, wish, address), rival) {
+            let other_user = self.external.get(&address).into_iter().flatten().find(|key| **key != allocation.key);
+            match (self.check(allocation.claim, request, address), other_user) {
                 (Err(refusal), _) => allocation.refusals.push(refusal),
                 (Ok(()), Some(key)) => allocation.refusals.push(Refusal::Taken(address, "Service", (*key).to_owned())),
                 (Ok(()), None) if self.leaving.contains(&address) => {}
@@ -268,48 +269,48 @@ impl<'a> Round<'a> {
 
     /// Returns an address to the Service that had it, as after an error in its pool.
     fn restore(&mut self, allocation: &mut Applicant<'a>, address: IpAddr) {
-        if self.is_free(address) && self.objection_to_keeping(allocation, address).is_none() {
+        if self.is_free(address) && self.reason_to_release(allocation, address).is_none() {
             self.grant(allocation, address);
         }
     }
 
     /// Gives a Service an address in each family in which it has none and asks for none.
     fn grant_any(&mut self, allocation: &mut Applicant<'a>, freed: &VecDeque<IpAddr>) {
-        let Some(wish) = &allocation.claim.wish else { return };
-        let Ok(requested) = self.requested(wish) else { return };
+        let Some(request) = &allocation.claim.request else { return };
+        let Ok(requested) = self.requested(request) else { return };
         let mut without_pool = Vec::new();
-        for &family in &wish.families {
+        for &family in &request.families {
             if allocation.has(family) || requested.iter().any(|address| Family::of(*address) == family) {
                 continue;
             }
-            match self.pick(wish, family, freed) {
+            match self.pick(request, family, freed) {
                 Ok(address) => self.grant(allocation, address),
                 Err(refusal @ Refusal::NoPool(..)) => without_pool.push(refusal),
                 Err(refusal) => allocation.refusals.push(refusal),
             }
         }
-        if !wish.is_flexible || without_pool.len() == wish.families.len() {
+        if !request.is_flexible || without_pool.len() == request.families.len() {
             allocation.refusals.extend(without_pool);
         }
         allocation.refusals.dedup();
     }
 
     /// The addresses that a Service asks for, unless it asks for something that makes no sense.
-    fn requested(&self, wish: &'a Wish) -> Result<&'a [IpAddr], Refusal> {
-        match &wish.pool {
+    fn requested(&self, request: &'a Wish) -> Result<&'a [IpAddr], Refusal> {
+        match &request.pool {
             Some(name) if self.inputs.pools.iter().all(|(other, _)| other != name) => {
                 Err(Refusal::UnknownPool(name.clone()))
             }
-            _ => wish.addresses.as_deref().map_err(Refusal::clone),
+            _ => request.addresses.as_deref().map_err(Refusal::clone),
         }
     }
 
     /// Whether a Service may have an address. `externalIPs` do not count here: anybody may write them, and they must not take a
     /// load balancer's address away.
-    fn check(&self, claim: &Claim, wish: &Wish, address: IpAddr) -> Result<(), Refusal> {
-        let mut pools = self.inputs.pools.iter().filter(|(name, _)| wish.pool.as_ref().is_none_or(|it| it == name));
+    fn check(&self, claim: &Claim, request: &Wish, address: IpAddr) -> Result<(), Refusal> {
+        let mut pools = self.inputs.pools.iter().filter(|(name, _)| request.pool.as_ref().is_none_or(|it| it == name));
         if !pools.any(|(_, pool)| pool.contains(address)) {
-            return Err(Refusal::Outside(address, wish.pool.clone()));
+            return Err(Refusal::Outside(address, request.pool.clone()));
         }
         if !is_usable(address) {
             return Err(Refusal::Unusable(address));
@@ -330,14 +331,14 @@ impl<'a> Round<'a> {
     }
 
     /// The free address that has been free for longest, in the pools that a Service may use.
-    fn pick(&mut self, wish: &Wish, family: Family, freed: &VecDeque<IpAddr>) -> Result<IpAddr, Refusal> {
+    fn pick(&mut self, request: &Wish, family: Family, freed: &VecDeque<IpAddr>) -> Result<IpAddr, Refusal> {
         let inputs = self.inputs;
         let is_eligible = |(name, pool): &&(&str, &Pool)| {
-            wish.pool.as_ref().map_or(pool.is_automatic, |it| it == name) && ranges(pool, family).next().is_some()
+            request.pool.as_ref().map_or(pool.is_automatic, |it| it == name) && ranges(pool, family).next().is_some()
         };
         let pools: Vec<_> = inputs.pools.iter().filter(is_eligible).collect();
         if pools.is_empty() {
-            return Err(Refusal::NoPool(family, wish.pool.clone()));
+            return Err(Refusal::NoPool(family, request.pool.clone()));
         }
         if self.capacity == 0 {
             return Err(Refusal::Limit);
@@ -352,7 +353,7 @@ impl<'a> Round<'a> {
             self.free.insert((*name, family), free);
         }
         let best = firsts.into_iter().min_by_key(|(place, _)| *place);
-        best.map(|(_, address)| address).ok_or_else(|| Refusal::Exhausted(family, wish.pool.clone()))
+        best.map(|(_, address)| address).ok_or_else(|| Refusal::Exhausted(family, request.pool.clone()))
     }
 
     /// As many free addresses of a pool as one plan can use.

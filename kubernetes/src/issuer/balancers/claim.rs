@@ -36,7 +36,7 @@ pub(super) struct Claim {
     /// When it was created, in a form that sorts by time.
     pub(super) created: String,
     /// Its request; `None` unless it is a load balancer of ours.
-    pub(super) wish: Option<Wish>,
+    pub(super) request: Option<Wish>,
     /// The addresses in its status.
     pub(super) ingress: Vec<IpAddr>,
     /// Whether its status also has an entry that is not an address, such as a host name.
@@ -86,7 +86,7 @@ impl Claim {
             uid: text("uid"),
             version: text("resourceVersion"),
             created: created(object),
-            wish: is_ours.then(|| Wish::of(&metadata["annotations"], spec)),
+            request: is_ours.then(|| Wish::of(&metadata["annotations"], spec)),
             has_other_ingress: entries().count() > ingress.len(),
             ingress,
             assigned: assigned.split(',').filter_map(|text| text.trim().parse().ok()).collect(),
@@ -97,8 +97,8 @@ impl Claim {
 
     /// Checks that it can have an address together with the Service `key`. The answer is the same the other way round.
     pub(super) fn may_share(&self, address: IpAddr, (key, other): (&str, &Self)) -> Result<(), Refusal> {
-        let wishes = self.wish.as_ref().zip(other.wish.as_ref());
-        let Some((own, theirs)) = wishes.filter(|(own, theirs)| !own.ports.is_empty() && !theirs.ports.is_empty())
+        let requests = self.request.as_ref().zip(other.request.as_ref());
+        let Some((own, theirs)) = requests.filter(|(own, theirs)| !own.ports.is_empty() && !theirs.ports.is_empty())
         else {
             return Err(Refusal::Taken(address, "Service", key.to_owned()));
         };

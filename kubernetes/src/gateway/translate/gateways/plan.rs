@@ -51,7 +51,7 @@ fn add_sites(plan: &mut Plan, gateway_namespace: &str, listener: &ListenerState<
         });
         let mut site = SiteRules::new(RegexOrder::Ranked, rules.collect());
 
-        // A stranger's wider name must not get the requests that this site's rules leave over.
+        // Another namespace's wider name must not get the requests that this site's rules leave over.
         let mut trusted = namespaces(routes);
         trusted.insert(gateway_namespace);
         // The platform's solver must not hide the tenant that serves its host under a wider name.
