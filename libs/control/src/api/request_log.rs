@@ -11,7 +11,7 @@ const MAX_SERIES: usize = 16_384;
 /// The most requests that wait for a tap.
 const MAX_LINES: usize = 2048;
 /// How long proxies go on reporting requests after a tap has last asked.
-const TAP_LASTS: Duration = Duration::from_secs(3);
+const TAP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The counters of proxies, and their latest requests while somebody taps them.
 #[derive(Debug, Default)]
@@ -64,7 +64,7 @@ impl RequestLog {
 
     /// The requests from a position on, or none for a new tap.
     pub fn tap(&mut self, from: Option<u64>, now: Instant) -> Tapped {
-        self.tapped_until = Some(now + TAP_LASTS);
+        self.tapped_until = Some(now + TAP_TIMEOUT);
         let new = from.map_or(0, |from| self.line_count.saturating_sub(from));
         let kept = self.lines.len().min(usize::try_from(new).unwrap_or(usize::MAX));
         let lines = self.lines.range(self.lines.len() - kept..).cloned().collect();
