@@ -80,7 +80,7 @@ impl Describer<'_> {
             .shadow
             .filter(|it| it.is_snat_address(flow.seen_as) && self.own_labels.known.contains_key(&flow.from))?;
         let masked = to_port(flow.seen_as, flow.answers.ip(), flow.protocol, flow.answers.port());
-        let refusal = shadow.foresee_masked(&masked, flow.from)?;
+        let refusal = shadow.predict_masked(&masked, flow.from)?;
         let tuple = Tuple { src: flow.from, ..masked };
         Some((self.description(&tuple, |description| description.refused_by = rule_of(refusal)), tuple))
     }

@@ -29,7 +29,7 @@ use overlay_control::api::{
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::trace::{sample, smallest, steps};
 use overlay_dataplane::{
-    DropReason, Origin, Outcome, PacketQuery, Route, Stage, Tables, Tuple, direct, explain, rehearse,
+    DropReason, Origin, Outcome, PacketQuery, Route, Stage, Tables, Tuple, direct, explain, trace_packet,
 };
 use overlay_director::PeerTable;
 use overlay_forwarder::peers::PeerKind;
@@ -442,7 +442,8 @@ impl Tracer {
                 Part::Destination(peer) => (Origin::Peer(peer), 0),
             };
             let query = PacketQuery { origin, headers: &headers, segment_len, segments: 1 };
-            let (verdict, notes) = rehearse(&self.packet_path.conntrack, tables, &query, &mut bytes, Instant::now());
+            let (verdict, notes) =
+                trace_packet(&self.packet_path.conntrack, tables, &query, &mut bytes, Instant::now());
             steps(tables, &tuple, origin, &notes, verdict)
         };
         let mut goes_to = None;

@@ -514,7 +514,7 @@ impl Engine {
 /// Decides a packet as an engine over `conntrack` would at `now`, using the same code, but changes no flow, counter or
 /// bucket. A fragment is judged as if it were the first of its datagram to arrive.
 #[must_use]
-pub fn rehearse(
+pub fn trace_packet(
     conntrack: &Conntrack,
     tables: &Tables,
     query: &PacketQuery<'_>,
@@ -525,9 +525,9 @@ pub fn rehearse(
     let shadow = Arc::new(conntrack.shadow(headers, packet, now));
     let mut engine = Engine::for_worker(&shadow, now);
     let input = Input { tables, origin, headers, segment_len, segments, now };
-    let mut rehearsal = Rehearsal::default();
-    let verdict = engine.run(&mut rehearsal, &input, packet, &mut Reply::new());
-    (verdict, rehearsal.0)
+    let mut recorder = Rehearsal::default();
+    let verdict = engine.run(&mut recorder, &input, packet, &mut Reply::new());
+    (verdict, recorder.0)
 }
 
 /// Whether a packet has a reserved address only because it runs between the mesh's proxy and a ticket. The translator lets no other
@@ -645,4 +645,4 @@ mod labels;
 mod tests;
 
 #[cfg(test)]
-mod rehearsal;
+mod trace_tests;

@@ -42,8 +42,8 @@ pub fn explain(tables: &Tables, tuple: &Tuple, is_own: impl Fn(IpAddr) -> bool) 
     }
     let (outcome, detail, classes) = match direct(tables, tuple, is_own) {
         Some(ends) => {
-            let place = |end| if end == End::Host { "this host itself" } else { "a container of this host" };
-            let (from, to) = (place(ends.0), place(ends.1));
+            let describe = |end| if end == End::Host { "this host itself" } else { "a container of this host" };
+            let (from, to) = (describe(ends.0), describe(ends.1));
             let route = "directly, filtered by the kernel with the same rules";
             let classes = Some((ends.0, ends.1, LabelUse::Count));
             (Outcome::Pass, format!("{} is {from}, {} is {to}: {route}", tuple.src, tuple.dst), classes)
@@ -133,7 +133,7 @@ mod tests {
             let tuple = Tuple { src: ip(src), dst: ip(dst), protocol, src_port: 1000, dst_port };
             explain(&tables, &tuple, |address| address == nic).pop().expect("at least one step")
         };
-        let (rule, default) = (|place| Some(DecidedBy::Rule(place)), |reason| Some(DecidedBy::Default(reason)));
+        let (rule, default) = (|describe| Some(DecidedBy::Rule(describe)), |reason| Some(DecidedBy::Default(reason)));
         for (src, dst, protocol, port, outcome, by) in [
             (CONTAINER, "10.42.1.1", 6, 22, Outcome::Pass, rule(1)),
             (

@@ -26,7 +26,9 @@ pub(crate) mod policy_pod_policy {
 }
 
 pub(crate) mod root {
-    pub use crate::{DefaultReason as Grounds, HostDirection as HostWay, PacketQuery as Question};
+    pub use crate::{
+        DefaultReason as Grounds, HostDirection as HostWay, PacketQuery as Question, trace_packet as rehearse,
+    };
 }
 
 pub(crate) mod service {

@@ -1,4 +1,4 @@
-//! Fragments: the first decides for its datagram, later ones wait for it, and any overlap condemns the whole datagram
+//! Fragments: the first decides for its datagram, later ones wait for it, and any overlap drops the whole datagram
 //! (RFC 5722, applied to both families; RFC 3128 for fragments that rewrite ports).
 //!
 //! Everything is bounded: datagrams, datagrams per source, pending fragments and their bytes, and time.
@@ -81,7 +81,7 @@ pub(crate) struct Fragments {
     lost: Vec<(DropReason, u32)>,
 }
 
-/// A fragment's place in its datagram, in bytes; `None` when it is not one of several.
+/// A fragment's position in its datagram, in bytes; `None` when it is not one of several.
 fn range(packet: &[u8], headers: &Headers) -> Option<(u32, u32)> {
     let fragment = headers.fragment?;
     let start = u32::from(fragment.offset_bytes);
@@ -173,7 +173,7 @@ impl Fragments {
     pub(crate) fn decide(&mut self, origin: Origin, headers: &Headers, verdict: Option<Path>) {
         let Some(key) = key(origin, headers) else { return };
         let Some(path) = verdict else {
-            self.condemn(&key, DropReason::FragmentRefused);
+            self.refuse(&key, DropReason::FragmentRefused);
             return;
         };
         let Some(datagram) = self.datagrams.get_mut(&key) else { return };
@@ -205,7 +205,7 @@ impl Fragments {
         }
         let bytes = packet.get(..usize::from(headers.total_len)).unwrap_or(packet);
         if datagram.pending.len() >= MAX_PER_DATAGRAM || self.pending_bytes + bytes.len() > MAX_PENDING_BYTES {
-            self.condemn(&key, DropReason::FragmentLimit);
+            self.refuse(&key, DropReason::FragmentLimit);
             return Later::Drop(DropReason::FragmentLimit);
         }
         self.pending_bytes += bytes.len();
@@ -225,7 +225,7 @@ impl Fragments {
             return Err(DropReason::FragmentRefused);
         }
         if let Err(reason) = datagram.enter(range, more) {
-            self.condemn(&key, reason);
+            self.refuse(&key, reason);
             return Err(reason);
         }
         Ok(())
@@ -250,7 +250,7 @@ impl Fragments {
     }
 
     /// Refuses the rest of a datagram; its pending fragments count as dropped for `reason`.
-    fn condemn(&mut self, key: &Key, reason: DropReason) {
+    fn refuse(&mut self, key: &Key, reason: DropReason) {
         let Some(datagram) = self.datagrams.get_mut(key) else { return };
         datagram.state = State::Refused;
         datagram.seen = Vec::new();
@@ -262,7 +262,7 @@ impl Fragments {
     }
 
     fn time_out(&mut self, key: &Key) {
-        self.condemn(key, DropReason::FragmentTimeout);
+        self.refuse(key, DropReason::FragmentTimeout);
         self.forget(key);
     }
 

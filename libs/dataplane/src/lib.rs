@@ -49,7 +49,7 @@ mod testing;
 pub use conntrack::{Conntrack, Cursor, FLOW_BYTES, FlowSelector, FlowSnapshot, FlowState, Pass, Restored, SavedWhile};
 pub use delay::QueueDelay;
 pub use end::End;
-pub use engine::{Engine, Limits, PacketQuery, rehearse};
+pub use engine::{Engine, Limits, PacketQuery, trace_packet};
 pub use explain::{direct, explain};
 pub use fair::{EvenShares, FairQueue, QueueKey};
 pub use note::{FlowNote, Notes, SizeNote, Stage};

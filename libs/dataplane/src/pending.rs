@@ -50,11 +50,11 @@ impl<T> PendingQueue<T> {
     /// Whether a packet of this length would be accepted: there is space, and its address has not timed out.
     #[must_use]
     pub fn has_room(&self, address: IpAddr, bytes: usize, now: Instant) -> bool {
-        let has_place = match self.entries.get(&address) {
+        let has_space = match self.entries.get(&address) {
             Some(entry) => now.saturating_duration_since(entry.since) < WAIT && entry.packets.len() < MAX_PACKETS,
             None => self.entries.len() < MAX_ADDRESSES,
         };
-        has_place && self.bytes + bytes <= MAX_BYTES
+        has_space && self.bytes + bytes <= MAX_BYTES
     }
 
     /// Queues a packet of this length.

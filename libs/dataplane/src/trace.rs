@@ -279,14 +279,14 @@ fn describe_owner(tables: &Tables, route: Option<Route>) -> String {
 mod tests {
     use super::*;
     use crate::testing::{World, ip};
-    use crate::{DropReason, PacketQuery, rehearse};
+    use crate::{DropReason, PacketQuery, trace_packet};
 
     fn traced(world: &World, tuple: &Tuple, size: u16, origin: Origin) -> Vec<Step> {
         let mut packet = sample(tuple, size, false).expect("one family");
         let headers = Headers::parse(&packet).expect("a valid packet");
         let segment_len = if origin == Origin::Tun { packet.len() } else { 0 };
         let query = PacketQuery { origin, headers: &headers, segment_len, segments: 1 };
-        let (verdict, notes) = rehearse(world.engine.conntrack(), &world.tables, &query, &mut packet, world.now);
+        let (verdict, notes) = trace_packet(world.engine.conntrack(), &world.tables, &query, &mut packet, world.now);
         steps(&world.tables, tuple, origin, &notes, verdict)
     }
 

@@ -21,7 +21,7 @@ pub(super) const MOMENT: Tick = 2 * TICKS_PER_SECOND;
 const QUIET: Tick = 10 * TICKS_PER_SECOND;
 
 /// The null index of a list.
-pub(super) const NOWHERE: u32 = u32::MAX;
+pub(super) const NO_SLOT: u32 = u32::MAX;
 
 /// State by protocol.
 #[derive(Clone, Copy, Debug)]
@@ -64,7 +64,7 @@ pub(crate) struct Entry {
     pub(crate) expires: Tick,
     /// The peer at the far end; `u32::MAX` where both ends are local.
     pub(crate) peer: u32,
-    /// Its slot in the kernel's fast path, or [`NOWHERE`].
+    /// Its slot in the kernel's fast path, or [`NO_SLOT`].
     pub(super) slot: u32,
     /// The earliest time at which the flow is offered to the fast path.
     pub(super) offer_at: Tick,
@@ -99,7 +99,7 @@ impl Entry {
             created: now,
             expires: 0,
             peer,
-            slot: NOWHERE,
+            slot: NO_SLOT,
             offer_at: 0,
             icmp_second: 0,
             icmp_errors: 0,
@@ -111,8 +111,8 @@ impl Entry {
             live: true,
             generation: 0,
             hash: 0,
-            previous: NOWHERE,
-            next: NOWHERE,
+            previous: NO_SLOT,
+            next: NO_SLOT,
         };
         entry.refresh(now);
         entry
@@ -164,7 +164,7 @@ impl Entry {
     }
 
     /// Whether this is an idle datagram flow from `source`.
-    pub(super) fn rests_of(&self, source: [u64; 2], now: Tick) -> bool {
+    pub(super) fn is_idle_from(&self, source: [u64; 2], now: Tick) -> bool {
         self.live
             && !self.track.is_connection()
             && self.original.source() == source
@@ -172,7 +172,7 @@ impl Entry {
     }
 
     /// Whether this is a connection from `source` that has not been completed, or has ended.
-    pub(super) fn is_unconnected_of(&self, source: [u64; 2]) -> bool {
+    pub(super) fn is_unconnected_from(&self, source: [u64; 2]) -> bool {
         self.live
             && self.track.is_connection()
             && (!self.assured || self.track.is_over())

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use overlay_wire::PeerIndex;
 
-use super::entry::{Entry, MOMENT, NOWHERE, TICKS_PER_SECOND, Tick, Track};
+use super::entry::{Entry, MOMENT, NO_SLOT, TICKS_PER_SECOND, Tick, Track};
 use super::{Conntrack, FlowKey, Packet};
 use crate::path::{self, Exit};
 use crate::policy::pod_policy::FlowAge;
@@ -110,7 +110,7 @@ impl Conntrack {
 
     #[inline]
     pub(super) fn slot_of(&self, entry: &Entry) -> Option<&Slot> {
-        if entry.slot == NOWHERE { None } else { self.slots.as_ref()?.get(entry.slot) }
+        if entry.slot == NO_SLOT { None } else { self.slots.as_ref()?.get(entry.slot) }
     }
 
     /// Follows up on a packet that has passed: tells the flow's slot about it, or offers the flow.
@@ -134,7 +134,7 @@ impl Conntrack {
         let Track::Tcp(track) = &entry.track else { return };
         // The slot keeps the windows even when it is stopped, because a program may still be at work on a packet.
         if track.is_opening() {
-            entry.slot = NOWHERE;
+            entry.slot = NO_SLOT;
         } else {
             track.store(slot);
         }
@@ -144,7 +144,7 @@ impl Conntrack {
     pub fn hand_over(&self, tuple: &Tuple, number: u32, now: Instant) -> bool {
         let Some(slot) = self.slots.as_ref().and_then(|slots| slots.get(number)) else { return false };
         let handed = self.with_entry(tuple, now, |entry, _| {
-            (entry.slot == NOWHERE && entry.is_steady()).then(|| {
+            (entry.slot == NO_SLOT && entry.is_steady()).then(|| {
                 if let Track::Tcp(track) = &entry.track {
                     track.share(slot);
                 }
@@ -180,7 +180,7 @@ impl Conntrack {
         self.with_entry(tuple, now, |entry, _| {
             let slot = self.slot_of(entry).filter(|_| entry.slot == number)?;
             entry.load_windows(slot);
-            (entry.slot, entry.offer_at) = (NOWHERE, self.tick(offer_at));
+            (entry.slot, entry.offer_at) = (NO_SLOT, self.tick(offer_at));
             Some(())
         });
     }

@@ -50,7 +50,7 @@ use crate::reason::DropReason;
 use crate::slots::Slots;
 use crate::tables::Tables;
 pub(crate) use entry::Entry;
-use entry::{MOMENT, NOWHERE, TICKS_PER_SECOND, Tick, Track};
+use entry::{MOMENT, NO_SLOT, TICKS_PER_SECOND, Tick, Track};
 pub(crate) use key::FlowKey;
 use sctp::{SctpState, SctpTrack};
 use shard::{Handle, Shard};
@@ -66,7 +66,7 @@ const SOURCE_SHARE: usize = 8;
 const PICKUP_TICKS: Tick = 60 * TICKS_PER_SECOND;
 /// How long after a start this host may still be waiting to hear from other members. They exchange records within
 /// seconds of first contact, and only then does it know which networks, services and prefixes exist.
-const HEARING_TICKS: Tick = 10 * TICKS_PER_SECOND;
+const CONVERGENCE_TICKS: Tick = 10 * TICKS_PER_SECOND;
 /// Slots swept by one call of [`Conntrack::expire`].
 const SWEEP_SLOTS: usize = 4096;
 /// Slots of the last-flow cache.
@@ -330,7 +330,7 @@ impl Conntrack {
                         return None;
                     }
                     TcpVerdict::Drop(DropReason::TcpWindow)
-                        if entry.slot != NOWHERE
+                        if entry.slot != NO_SLOT
                             && track.is_acknowledged(segment, packet.headers.payload_len() as u32, direction) =>
                     {
                         return Some(Admission::Drop(DropReason::TcpOvertaken));
@@ -341,9 +341,9 @@ impl Conntrack {
             }
             (Track::Sctp(track), Message::Sctp(sctp)) => {
                 // An INIT from the far end opens a new association, unless it collides with ours.
-                let is_rival = track.state == SctpState::Established && direction == Direction::Reply;
-                if sctp.is_init() && (is_rival || track.state == SctpState::Closed) {
-                    if is_rival && let Some(refusal) = refuse_rival(recorder, packet, &entry.reply.tuple()) {
+                let is_reversed = track.state == SctpState::Established && direction == Direction::Reply;
+                if sctp.is_init() && (is_reversed || track.state == SctpState::Closed) {
+                    if is_reversed && let Some(refusal) = refuse_reversed(recorder, packet, &entry.reply.tuple()) {
                         return Some(refusal);
                     }
                     shard.remove(handle.slot, &self.shares);
@@ -371,7 +371,7 @@ impl Conntrack {
         }
         entry.count(direction, packet.segments, packet.headers.total_len.into());
         let packets = entry.traffic[0].packets + entry.traffic[1].packets;
-        if entry.offer_at <= now && (packets >= self.offer_after || entry.slot != NOWHERE) {
+        if entry.offer_at <= now && (packets >= self.offer_after || entry.slot != NO_SLOT) {
             self.follow_up(entry, log, packet, now);
         }
         if assured && !was_assured {
@@ -482,7 +482,7 @@ impl Conntrack {
         if !self.shares.allows(source) && !is_proxy_with_space() {
             // A gateway address stands for many clients, and one that floods must not lock the others out.
             let has_space = shard.evict_idle_from(source, now, &self.shares)
-                || tables.is_gateway_address(packet.headers.src) && shard.remove_unconnected_of(source, &self.shares);
+                || tables.is_gateway_address(packet.headers.src) && shard.remove_unconnected_from(source, &self.shares);
             if !has_space || !self.shares.allows(source) {
                 return Admission::Drop(DropReason::SourceShare);
             }
@@ -615,7 +615,7 @@ fn pick_up<R: Recorder>(
 
 /// Asks the filter about a packet that would replace a flow of the other direction; `None` if it may.
 #[cold]
-fn refuse_rival<R: Recorder>(recorder: &mut R, packet: &Packet<'_>, tuple: &Tuple) -> Option<Admission> {
+fn refuse_reversed<R: Recorder>(recorder: &mut R, packet: &Packet<'_>, tuple: &Tuple) -> Option<Admission> {
     let decision = ask(packet, tuple, Direction::Original, FlowAge::New);
     recorder.note(|notes| (notes.reached, notes.flow, notes.decision) = (Stage::Policy, None, Some(decision)));
     match decision.missing() {
@@ -656,7 +656,7 @@ fn recheck<R: Recorder>(
 
 /// Whether the filter might allow a refused flow once we have heard from the other members.
 fn may_change(tables: &Tables, tuple: &Tuple, refusal: Decision, now: Tick) -> bool {
-    now < HEARING_TICKS && tables.policy.leans_on_others(tuple, refusal)
+    now < CONVERGENCE_TICKS && tables.policy.depends_on_peers(tuple, refusal)
 }
 
 /// Asks the filter about a flow by the tuple of its first packet; `direction` is that of the packet at hand.

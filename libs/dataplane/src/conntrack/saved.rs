@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use overlay_wire::packet::protocol;
 
 use super::Conntrack;
-use super::entry::{Entry, MOMENT, NOWHERE, TICKS_PER_SECOND, Tick, Track};
+use super::entry::{Entry, MOMENT, NO_SLOT, TICKS_PER_SECOND, Tick, Track};
 use super::key::{FlowKey, KEY_BYTES};
 use super::sctp::{SctpState, SctpTrack};
 use super::tcp::{TCP_BYTES, TcpState, TcpTrack};
@@ -223,7 +223,7 @@ fn emit(entry: &Entry, now: Tick, out: &mut Vec<u8>) {
     }
     match &entry.track {
         // The fast path may keep forwarding the flow, which advances the windows.
-        Track::Tcp(track) if entry.slot != NOWHERE => {
+        Track::Tcp(track) if entry.slot != NO_SLOT => {
             let mut track = *track;
             track.forget_windows();
             track.emit(out);

@@ -1,4 +1,4 @@
-//! A copy of the part of the flow table that one packet can see, for a rehearsal: deciding with it changes nothing.
+//! A copy of the part of the flow table that one packet can see, for a trace: deciding with it changes nothing.
 
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::time::Instant;

@@ -3,7 +3,7 @@
 //! All memory is reserved when the shard is made and touched only as flows come, so that an idle table costs nothing
 //! and a busy one never allocates.
 
-use super::entry::{Entry, NOWHERE, Tick};
+use super::entry::{Entry, NO_SLOT, Tick};
 use super::key::FlowKey;
 use super::share::Shares;
 use super::tcp::Direction;
@@ -37,7 +37,7 @@ pub(crate) struct Shard {
     sweep: usize,
     /// A source for which no idle flow was found, and when. This keeps a flood from repeating the search for every
     /// packet.
-    restless: Option<([u64; 2], Tick)>,
+    failed_search: Option<([u64; 2], Tick)>,
     capacity: usize,
     /// The fast path's slots, so that removing a flow also stops it in the kernel.
     kernel_slots: Option<Slots>,
@@ -56,11 +56,11 @@ impl Shard {
             entries: Vec::with_capacity(capacity),
             free: Vec::with_capacity(capacity),
             index,
-            first: NOWHERE,
-            last: NOWHERE,
+            first: NO_SLOT,
+            last: NO_SLOT,
             live: 0,
             sweep: 0,
-            restless: None,
+            failed_search: None,
             capacity,
             kernel_slots: None,
             journal: Journal::default(),
@@ -164,7 +164,7 @@ impl Shard {
     }
 
     fn evict_oldest(&mut self, now: Tick, shares: &Shares) -> bool {
-        if self.first != NOWHERE {
+        if self.first != NO_SLOT {
             self.remove(self.first, shares);
             return true;
         }
@@ -173,27 +173,27 @@ impl Shard {
 
     /// Removes one of a source's idle datagram flows, with a bounded amount of work. Returns whether it found one.
     pub(super) fn evict_idle_from(&mut self, source: [u64; 2], now: Tick, shares: &Shares) -> bool {
-        if self.restless == Some((source, now)) {
+        if self.failed_search == Some((source, now)) {
             return false;
         }
         for _ in 0..SEARCH_OWN.min(self.entries.len()) {
             let slot = self.sweep % self.entries.len();
             self.sweep = slot + 1;
-            if self.entries[slot].rests_of(source, now) {
+            if self.entries[slot].is_idle_from(source, now) {
                 self.remove(slot as u32, shares);
                 return true;
             }
         }
-        self.restless = Some((source, now));
+        self.failed_search = Some((source, now));
         false
     }
 
     /// Removes one of a source's TCP flows that are not connected, with a bounded amount of work. Returns whether it found one.
-    pub(super) fn remove_unconnected_of(&mut self, source: [u64; 2], shares: &Shares) -> bool {
+    pub(super) fn remove_unconnected_from(&mut self, source: [u64; 2], shares: &Shares) -> bool {
         for _ in 0..SEARCH_OWN.min(self.entries.len()) {
             let slot = self.sweep % self.entries.len();
             self.sweep = slot + 1;
-            if self.entries[slot].is_unconnected_of(source) {
+            if self.entries[slot].is_unconnected_from(source) {
                 self.remove(slot as u32, shares);
                 return true;
             }
@@ -204,7 +204,7 @@ impl Shard {
     /// Whether [`Self::evict_idle_from`] would find one.
     pub(super) fn has_idle_from(&self, source: [u64; 2], now: Tick) -> bool {
         let slots = self.entries.len();
-        (0..SEARCH_OWN.min(slots)).any(|step| self.entries[(self.sweep + step) % slots].rests_of(source, now))
+        (0..SEARCH_OWN.min(slots)).any(|step| self.entries[(self.sweep + step) % slots].is_idle_from(source, now))
     }
 
     /// Marks a flow as agreed to by both sides: it can no longer be evicted for one of another source.
@@ -263,7 +263,7 @@ impl Shard {
 
     /// Whether a new flow would fit, evicting another if necessary.
     pub(super) fn would_take_another(&self, now: Tick) -> bool {
-        if self.live < self.capacity || self.first != NOWHERE {
+        if self.live < self.capacity || self.first != NO_SLOT {
             return true;
         }
         // As far as `evict_oldest` would sweep.
@@ -286,7 +286,7 @@ impl Shard {
         let last = std::mem::replace(&mut self.last, slot);
         let entry = &mut self.entries[slot as usize];
         entry.previous = last;
-        entry.next = NOWHERE;
+        entry.next = NO_SLOT;
         match self.entries.get_mut(last as usize) {
             Some(before) => before.next = slot,
             None => self.first = slot,

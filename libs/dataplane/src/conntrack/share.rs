@@ -30,7 +30,7 @@ impl Shares {
         Self { rows: Arc::new([row(), row()]), secret, limit, shadow: None }
     }
 
-    /// The same shares, for a rehearsal that changes none of them.
+    /// The same shares, for a trace that changes none of them.
     pub(super) fn shadow(&self) -> Self {
         Self { rows: Arc::clone(&self.rows), secret: self.secret, limit: self.limit, shadow: Some(Mutex::default()) }
     }

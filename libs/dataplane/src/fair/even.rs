@@ -19,9 +19,9 @@ const GROWTH: u64 = 8;
 pub struct EvenShares {
     ends: Option<Instant>,
     /// The cost of each source's packets, counted as in [`FairQueue`](super::FairQueue).
-    had: Box<[u64; SOURCES]>,
-    /// A moving average of `had`, because TCP streams come in bursts.
-    usual: Box<[u64; SOURCES]>,
+    usage: Box<[u64; SOURCES]>,
+    /// A moving average of `usage`, because TCP streams come in bursts.
+    average: Box<[u64; SOURCES]>,
     /// The mean usage per sender in the last interval.
     even: u64,
     /// One source's current allowance: an even share, plus what light senders leave unused.
@@ -30,7 +30,13 @@ pub struct EvenShares {
 
 impl Default for EvenShares {
     fn default() -> Self {
-        Self { ends: None, had: Box::new([0; SOURCES]), usual: Box::new([0; SOURCES]), even: u64::MAX, share: u64::MAX }
+        Self {
+            ends: None,
+            usage: Box::new([0; SOURCES]),
+            average: Box::new([0; SOURCES]),
+            even: u64::MAX,
+            share: u64::MAX,
+        }
     }
 }
 
@@ -38,41 +44,41 @@ impl EvenShares {
     /// Whether a packet's source has used up its share while others were sending too.
     #[inline]
     #[must_use]
-    pub fn is_used_up(&self, place: QueueKey, now: Instant) -> bool {
-        self.had[usize::from(place.source)] > self.share && self.ends.is_some_and(|ends| now < ends)
+    pub fn is_used_up(&self, key: QueueKey, now: Instant) -> bool {
+        self.usage[usize::from(key.source)] > self.share && self.ends.is_some_and(|ends| now < ends)
     }
 
     /// Whether the source of a packet gets less than its share: others are to slow down first.
     #[inline]
     #[must_use]
-    pub fn is_modest(&self, place: QueueKey) -> bool {
-        self.even != u64::MAX && self.usual[usize::from(place.source)] < self.even
+    pub fn is_modest(&self, key: QueueKey) -> bool {
+        self.even != u64::MAX && self.average[usize::from(key.source)] < self.even
     }
 
     /// Counts a packet or super-packet of this size that passed.
     #[inline]
-    pub fn pass(&mut self, place: QueueKey, bytes: usize, now: Instant) {
+    pub fn pass(&mut self, key: QueueKey, bytes: usize, now: Instant) {
         if self.ends.is_none_or(|ends| now >= ends) {
             self.begin(now);
         }
-        self.had[usize::from(place.source)] += u64::from(PER_PACKET) + bytes as u64;
+        self.usage[usize::from(key.source)] += u64::from(PER_PACKET) + bytes as u64;
     }
 
     fn begin(&mut self, now: Instant) {
         let (sources, all) =
-            self.had.iter().filter(|had| **had > 0).fold((0, 0), |(count, all), had| (count + 1, all + had));
+            self.usage.iter().filter(|usage| **usage > 0).fold((0, 0), |(count, all), usage| (count + 1, all + usage));
         // There is no limit for a lone source, or for any source after a pause.
         let is_recent = self.ends.is_some_and(|ends| now < ends + INTERVAL);
         (self.even, self.share) = (u64::MAX, u64::MAX);
         if sources > 1 && is_recent {
             self.even = all / sources;
-            let little = self.had.iter().filter(|had| **had > 0 && **had * GROWTH < self.even);
-            let (few, kept) = little.fold((0, 0), |(count, kept), had| (count + 1, kept + had * GROWTH));
+            let little = self.usage.iter().filter(|usage| **usage > 0 && **usage * GROWTH < self.even);
+            let (few, kept) = little.fold((0, 0), |(count, kept), usage| (count + 1, kept + usage * GROWTH));
             // At least one source is not that far below the mean.
             self.share = (all - kept) / (sources - few).max(1);
         }
-        for (usual, had) in self.usual.iter_mut().zip(self.had.iter_mut()) {
-            *usual = (*usual * 7 + std::mem::take(had)) / 8;
+        for (average, usage) in self.average.iter_mut().zip(self.usage.iter_mut()) {
+            *average = (*average * 7 + std::mem::take(usage)) / 8;
         }
         self.ends = Some(now + INTERVAL);
     }
@@ -93,10 +99,10 @@ mod tests {
             *now += STEP;
             // A standing queue: a source that has had its share is skipped until another one sends.
             for _ in 0..loud + quiet {
-                let (who, place) = if at % (loud + quiet) < loud { (0, LOUD) } else { (1, QUIET) };
+                let (who, key) = if at % (loud + quiet) < loud { (0, LOUD) } else { (1, QUIET) };
                 at += 1;
-                if !shares.is_used_up(place, *now) {
-                    shares.pass(place, 1400, *now);
+                if !shares.is_used_up(key, *now) {
+                    shares.pass(key, 1400, *now);
                     passed[who] += 1;
                     break;
                 }
@@ -118,11 +124,11 @@ mod tests {
         let (steps, mut lost) = (100_000, 0);
         for step in 0..steps {
             now += STEP;
-            let place = if step % 1000 == 999 { QUIET } else { LOUD };
-            if shares.is_used_up(place, now) {
+            let key = if step % 1000 == 999 { QUIET } else { LOUD };
+            if shares.is_used_up(key, now) {
                 lost += 1;
             } else {
-                shares.pass(place, 64, now);
+                shares.pass(key, 64, now);
             }
         }
         assert!(lost < steps / 100, "{lost} of {steps}");
@@ -132,12 +138,12 @@ mod tests {
     fn who_got_less_than_others_is_modest() {
         let (mut shares, now) = (EvenShares::default(), Instant::now());
         assert!(!shares.is_modest(QUIET), "nobody is compared with nobody");
-        for place in [LOUD, QUIET, LOUD] {
-            shares.pass(place, 1400, now);
+        for key in [LOUD, QUIET, LOUD] {
+            shares.pass(key, 1400, now);
         }
         for interval in 1..50 {
-            for place in [LOUD, QUIET, LOUD] {
-                shares.pass(place, 1400, now + interval * INTERVAL);
+            for key in [LOUD, QUIET, LOUD] {
+                shares.pass(key, 1400, now + interval * INTERVAL);
             }
         }
         assert!(shares.is_modest(QUIET) && !shares.is_modest(LOUD));

@@ -104,7 +104,7 @@ impl<P> Default for FairQueue<P> {
 
 impl<P> FairQueue<P> {
     /// Queues a packet of this size behind the others of its flow.
-    pub fn push(&mut self, place: QueueKey, bytes: usize, packet: P) {
+    pub fn push(&mut self, key: QueueKey, bytes: usize, packet: P) {
         let cost = PER_PACKET + bytes as u32;
         let node = Node { packet: Some(packet), cost, next: NONE };
         let at = self.free;
@@ -116,12 +116,12 @@ impl<P> FairQueue<P> {
             self.nodes.push(node);
             self.nodes.len() as u32 - 1
         };
-        let source = &mut self.sources[usize::from(place.source)];
+        let source = &mut self.sources[usize::from(key.source)];
         if source.flows.is_empty() {
             source.flows = vec![Flow { first: NONE, last: NONE, cost: 0 }; FLOWS];
             source.scheduler = DeficitRoundRobin::new(FLOWS);
         }
-        let flow = &mut source.flows[usize::from(place.flow)];
+        let flow = &mut source.flows[usize::from(key.flow)];
         match self.nodes.get_mut(flow.last as usize) {
             Some(last) => last.next = at,
             None => flow.first = at,
@@ -129,8 +129,8 @@ impl<P> FairQueue<P> {
         flow.last = at;
         flow.cost += u64::from(cost);
         source.cost += u64::from(cost);
-        source.scheduler.join(place.flow);
-        self.scheduler.join(place.source);
+        source.scheduler.join(key.flow);
+        self.scheduler.join(key.source);
     }
 
     /// The packet that is scheduled next.
@@ -160,9 +160,9 @@ impl<P> FairQueue<P> {
         self.sources[usize::from(source)].cost
     }
 
-    fn take(&mut self, place: QueueKey) -> Option<(P, u32)> {
-        let source = &mut self.sources[usize::from(place.source)];
-        let flow = &mut source.flows[usize::from(place.flow)];
+    fn take(&mut self, key: QueueKey) -> Option<(P, u32)> {
+        let source = &mut self.sources[usize::from(key.source)];
+        let flow = &mut source.flows[usize::from(key.flow)];
         let at = flow.first;
         let node = self.nodes.get_mut(at as usize)?;
         let (packet, cost) = (node.packet.take()?, node.cost);

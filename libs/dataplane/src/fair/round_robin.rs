@@ -11,7 +11,7 @@ struct Member {
     /// In one of the lists.
     is_listed: bool,
     /// The rest of its quantum; negative after a larger packet.
-    left: i32,
+    deficit: i32,
 }
 
 /// The members that have, or had a moment ago, something to send.
@@ -34,7 +34,7 @@ impl DeficitRoundRobin {
     pub(super) fn join(&mut self, member: u8) {
         let state = &mut self.members[usize::from(member)];
         if !state.is_listed {
-            *state = Member { is_listed: true, left: QUANTUM };
+            *state = Member { is_listed: true, deficit: QUANTUM };
             self.fresh.push_back(member);
         }
     }
@@ -53,11 +53,11 @@ impl DeficitRoundRobin {
                 if state.is_listed {
                     self.others.push_back(member);
                 }
-            } else if state.left > 0 {
+            } else if state.deficit > 0 {
                 list.push_front(member);
                 return Some(member);
             } else {
-                state.left += QUANTUM;
+                state.deficit += QUANTUM;
                 self.others.push_back(member);
             }
         }
@@ -65,6 +65,6 @@ impl DeficitRoundRobin {
 
     /// Deducts a packet's cost from a member's quantum.
     pub(super) fn charge(&mut self, member: u8, cost: u32) {
-        self.members[usize::from(member)].left -= cost as i32;
+        self.members[usize::from(member)].deficit -= cost as i32;
     }
 }

@@ -7,7 +7,7 @@ use crate::testing::udp;
 
 const BIG: usize = 65_535;
 
-fn place(source: u8, flow: u8) -> QueueKey {
+fn key(source: u8, flow: u8) -> QueueKey {
     QueueKey { source, flow }
 }
 
@@ -28,10 +28,10 @@ fn sources_have_equal_shares_however_they_send() {
     // One with large packets, one with small ones, one with small ones over all its flows.
     for number in 0..20_000 {
         if number < 600 {
-            queue.push(place(1, 1), BIG, (1, BIG));
+            queue.push(key(1, 1), BIG, (1, BIG));
         }
-        queue.push(place(2, 1), 64, (2, 64));
-        queue.push(place(3, (number % FLOWS) as u8), 64, (3, 64));
+        queue.push(key(2, 1), 64, (2, 64));
+        queue.push(key(3, (number % FLOWS) as u8), 64, (3, 64));
     }
     let shares = carried(&mut queue, 60 << 20);
     let even = (20 << 20) as f64;
@@ -42,8 +42,8 @@ fn sources_have_equal_shares_however_they_send() {
 fn flows_of_a_source_share_what_it_has() {
     let mut queue = FairQueue::default();
     for _ in 0..1000 {
-        queue.push(place(1, 1), BIG, (1, BIG));
-        queue.push(place(1, 2), 1400, (2, 1400));
+        queue.push(key(1, 1), BIG, (1, BIG));
+        queue.push(key(1, 2), 1400, (2, 1400));
     }
     let shares = carried(&mut queue, 4 << 20);
     assert!(shares[&1].abs_diff(shares[&2]) <= 4 * BIG, "{shares:?}");
@@ -54,17 +54,17 @@ fn who_had_nothing_waiting_goes_first_but_not_each_time() {
     let mut queue = FairQueue::default();
     for flow in [1, 2] {
         for _ in 0..100 {
-            queue.push(place(1, flow), BIG, "bulk");
+            queue.push(key(1, flow), BIG, "bulk");
         }
     }
     assert_eq!(queue.pop(), Some("bulk"));
-    queue.push(place(2, 0), 64, "sparse");
+    queue.push(key(2, 0), 64, "sparse");
     assert_eq!(queue.pop(), Some("bulk"), "a turn is not broken off");
     assert_eq!(queue.pop(), Some("sparse"));
     // One that keeps coming back gets its share, not all.
     let mut bulk = 0;
     for _ in 0..20_000 {
-        queue.push(place(2, 0), 64, "sparse");
+        queue.push(key(2, 0), 64, "sparse");
         bulk += usize::from(queue.pop() == Some("bulk"));
     }
     assert!(bulk > 100, "{bulk}");
@@ -73,9 +73,9 @@ fn who_had_nothing_waiting_goes_first_but_not_each_time() {
 #[test]
 fn who_fills_the_queue_loses() {
     let mut queue = FairQueue::default();
-    queue.push(place(9, 3), BIG, 0);
+    queue.push(key(9, 3), BIG, 0);
     for number in 1..=31 * FLOWS {
-        queue.push(place(7, (number % FLOWS) as u8), 64, number);
+        queue.push(key(7, (number % FLOWS) as u8), 64, number);
     }
     let dropped: Vec<_> = (0..890).map(|_| queue.drop_longest().unwrap()).collect();
     assert!(!dropped.contains(&0));
@@ -112,7 +112,7 @@ proptest! {
         let mut most = 0;
         for (number, (step, source, flow, bytes)) in steps.into_iter().enumerate() {
             if step < 2 {
-                queue.push(place(source, flow), bytes, ((source, flow), number));
+                queue.push(key(source, flow), bytes, ((source, flow), number));
                 waiting.entry((source, flow)).or_default().push(number);
             } else {
                 let taken = if step == 2 { queue.pop() } else { queue.drop_longest() };

@@ -229,9 +229,9 @@ impl Audit {
 
 /// The directions in which a flow passes only thanks to audit, and why. There are none if an enforced policy drops it anyway.
 fn findings(pod_policy: &CompiledPodPolicy, tuple: &Tuple, age: FlowAge) -> Vec<(PolicyDirection, String)> {
-    let passage = pod_policy.judge(tuple, age);
-    let audited = passage.rulings().filter_map(|(direction, verdict)| match verdict {
-        PodVerdict::Audited(source) if passage.obstacle().is_none() => {
+    let verdicts = pod_policy.judge(tuple, age);
+    let audited = verdicts.rulings().filter_map(|(direction, verdict)| match verdict {
+        PodVerdict::Audited(source) if verdicts.obstacle().is_none() => {
             Some((direction, pod_policy.policies().denial_words(direction, source)))
         }
         _ => None,

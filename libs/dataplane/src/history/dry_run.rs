@@ -111,7 +111,7 @@ impl Versions {
         // Only the source's node knows the names. If they matter, the flow is left to that node.
         if !flow.from.is_own() && !self.domains.0.is_empty() {
             let with_names = [self.before.judge(flow, &self.domains), self.after.judge(flow, &self.domains)];
-            if outcomes != with_names.map(|passage| outcome(flow, &passage)) {
+            if outcomes != with_names.map(|verdicts| outcome(flow, &verdicts)) {
                 return Comparison::Same;
             }
         }
@@ -139,9 +139,9 @@ impl Versions {
 }
 
 /// Whether a flow passes; `None` if that depends on a pod that is not known.
-fn outcome(flow: &Remembered, passage: &Passage) -> Option<bool> {
+fn outcome(flow: &Remembered, verdicts: &Passage) -> Option<bool> {
     let has_unknown_end = matches!(flow.from, Side::Unknown(_)) || matches!(flow.to, Side::Unknown(_));
-    match passage.obstacle() {
+    match verdicts.obstacle() {
         Some((_, PodVerdict::Denied(_))) => Some(false),
         Some(_) => None,
         None => (!has_unknown_end).then_some(true),

@@ -87,7 +87,7 @@ impl Observer {
         Self { since: now, store: Store::new(now), audit: Audit::new(now), next_scan: now, asked: BTreeMap::new() }
     }
 
-    /// Records a worker's flow events. `gates` are those in effect.
+    /// Records a worker's flow events. `pod_policy` is the active one.
     pub fn handle_sightings(&mut self, batch: &FlowEventBatch, pod_policy: &CompiledPodPolicy, now: Instant) {
         let Some(earlier) = &batch.gates else { return };
         self.store.count_missed(batch.missed, now);
@@ -130,10 +130,10 @@ impl Observer {
         let Some(pod_policy) = tables.policy.gates() else { return };
         self.next_scan = now + SCAN_EVERY;
         self.store.expire(now);
-        let sighted_within = now.saturating_duration_since(self.since).min(WINDOW);
+        let observed_within = now.saturating_duration_since(self.since).min(WINDOW);
         conntrack.visit_flows(now, |flow| {
             if flow.idle <= 2 * SCAN_EVERY && flow.age.saturating_sub(flow.idle) >= LONG && is_open(flow) {
-                let count = Count::Alive { idle: flow.idle, unsighted: (flow.age > sighted_within).into() };
+                let count = Count::Alive { idle: flow.idle, uncounted: (flow.age > observed_within).into() };
                 // The pod policy waits for labels only after the rules have passed the flow on.
                 let decider = decider(tables, &flow.tuple).unwrap_or(Decider::Gates);
                 self.store.insert([pod_policy, pod_policy], &flow.tuple, decider, count, now);
@@ -176,7 +176,7 @@ impl Observer {
     #[must_use]
     pub fn recall(&self, now: Instant) -> Recollection {
         let watched = now.saturating_duration_since(self.since);
-        Recollection { watched, flows: self.store.recall(now), missed: self.store.missed(now) }
+        Recollection { watched, flows: self.store.snapshot(now), missed: self.store.missed(now) }
     }
 }
 

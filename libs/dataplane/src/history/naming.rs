@@ -9,8 +9,8 @@ use overlay_wire::Prefix;
 use overlay_wire::policy::recorded::{Recorded, RecordedEnd, RecordedFlow, Role};
 use overlay_wire::policy::{Action, Protocol, Rule, RuleOptions, Selector, domain, project};
 
-/// The keys that usually say what a container is for, the most telling first.
-const TELLING_KEYS: [&str; 7] = ["proxy", "role", "app", "app.kubernetes.io/name", "component", "name", "tier"];
+/// The keys that usually say what a container is for, the most informative first.
+const ROLE_KEYS: [&str; 7] = ["proxy", "role", "app", "app.kubernetes.io/name", "component", "name", "tier"];
 /// A value with this many hexadecimal digits in a row is taken for an id, which the next container will not have.
 const ID_DIGITS: usize = 8;
 
@@ -34,17 +34,17 @@ impl HostRecording {
 /// Chooses the selector for an end.
 pub(super) struct Namer<'a> {
     /// The number of different sets of labels that have each label.
-    carriers: HashMap<(&'a String, &'a String), usize>,
+    label_counts: HashMap<(&'a String, &'a String), usize>,
 }
 
 impl<'a> Namer<'a> {
     pub(super) fn new(recordings: &'a [HostRecording]) -> Self {
         let ends = recordings.iter().flat_map(|recording| &recording.recorded.ends);
-        let mut carriers = HashMap::new();
+        let mut label_counts = HashMap::new();
         for label in BTreeSet::from_iter(ends.map(|end| &end.labels)).into_iter().flatten() {
-            *carriers.entry(label).or_default() += 1;
+            *label_counts.entry(label).or_default() += 1;
         }
-        Self { carriers }
+        Self { label_counts }
     }
 
     /// The text of the narrowest selector that still fits after a container was created again. A server's domains need none.
@@ -66,9 +66,9 @@ impl<'a> Namer<'a> {
 
         let is_id = |value: &str| value.split(|c: char| !c.is_ascii_hexdigit()).any(|run| run.len() >= ID_DIGITS);
         let mut others = Vec::from_iter(end.labels.iter().filter(|(_, value)| !is_id(value)));
-        others.sort_by_key(|label| self.carriers.get(label));
+        others.sort_by_key(|label| self.label_counts.get(label));
 
-        let named = of_service.into_iter().chain([project::KEY].into_iter().chain(TELLING_KEYS).filter_map(label));
+        let named = of_service.into_iter().chain([project::KEY].into_iter().chain(ROLE_KEYS).filter_map(label));
         named
             .chain(end.services.iter().cloned().map(Selector::Service))
             .chain(others.into_iter().filter_map(|(key, _)| label(key)))

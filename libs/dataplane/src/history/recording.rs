@@ -48,14 +48,14 @@ pub struct Description {
     pub defaults: [bool; 3],
     /// Whether this host counts its connections.
     pub is_counted: bool,
-    /// For a finding of the shadow policy, the place of the rule that would refuse it.
+    /// For a finding of the shadow policy, the index of the rule that would refuse it.
     pub refused_by: Option<u32>,
 }
 
 /// The outcome of describing a flow.
 #[derive(Clone, Debug)]
 pub enum Described {
-    /// No rule has a say in it.
+    /// No rule applies to it.
     Exempt,
     /// A container at one end is gone, or not known yet.
     Unknown,
@@ -74,7 +74,7 @@ impl Baseline {
         Self(DefaultPolicy::ALL.map(|default| tables.policy.without_rules(default)))
     }
 
-    /// Whether a flow passes under each default, and whether labels count for it; `None` if no rule has a say in it.
+    /// Whether a flow passes under each default, and whether labels count for it; `None` if no rule applies to it.
     pub fn judge(
         &self,
         tables: &Tables,

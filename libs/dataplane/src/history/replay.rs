@@ -50,11 +50,11 @@ pub fn replay_all(recordings: &[HostRecording], policy: &PolicySet) -> Replay {
     let (filter, namer) = (RecordedFilter::new(policy), Namer::new(recordings));
     let (mut changed, mut unknown) = (Lines::default(), Lines::default());
     for recording in recordings {
-        let mut judge = Judge::new(&filter, recording);
+        let mut evaluator = Judge::new(&filter, recording);
         let names = Vec::from_iter(recording.recorded.ends.iter().map(|end| shown(end, &namer)));
         for (flow, ends) in recording.flows() {
             let effect = if flow.fate == RecordedOutcome::Refused { Effect::Allowed } else { Effect::Forbidden };
-            let verdict = judge.decide(flow, ends);
+            let verdict = evaluator.decide(flow, ends);
             let lines = match (verdict, effect) {
                 (Verdict::Unknown(_), _) => &mut unknown,
                 (Verdict::Passes(_), Effect::Allowed) => &mut changed,

@@ -56,8 +56,8 @@ pub struct Remembered {
 pub(super) enum Count {
     /// This many connections were opened.
     Opened(u32),
-    /// A connection is in the flow table. `unsighted` is 1 if it is too old to have been counted, otherwise 0.
-    Alive { idle: Duration, unsighted: u32 },
+    /// A connection is in the flow table. `uncounted` is 1 if it is too old to have been counted, otherwise 0.
+    Alive { idle: Duration, uncounted: u32 },
 }
 
 #[derive(Debug)]
@@ -80,7 +80,7 @@ struct RowUse {
     last_seen: Instant,
     opened: Tally,
     /// The last scan that found connections older than the window, and how many it found.
-    unsighted: (Instant, u32),
+    uncounted: (Instant, u32),
 }
 
 impl Store {
@@ -108,11 +108,11 @@ impl Store {
         }
 
         let addresses = [tuple.src, tuple.dst];
-        let mut used = RowUse { addresses, last_seen: now, opened: Tally::default(), unsighted: (now, 0) };
+        let mut used = RowUse { addresses, last_seen: now, opened: Tally::default(), uncounted: (now, 0) };
         match count {
             Count::Opened(connections) => used.opened.add(self.period(now), connections),
-            Count::Alive { idle, unsighted } => {
-                (used.last_seen, used.unsighted.1) = (now.checked_sub(idle).unwrap_or(now), unsighted);
+            Count::Alive { idle, uncounted } => {
+                (used.last_seen, used.uncounted.1) = (now.checked_sub(idle).unwrap_or(now), uncounted);
             }
         }
         // The pod policy decides exactly those flows that the overlay's own rules leave open.
@@ -181,7 +181,7 @@ impl Store {
         }
     }
 
-    pub(super) fn recall(&self, now: Instant) -> Vec<Remembered> {
+    pub(super) fn snapshot(&self, now: Instant) -> Vec<Remembered> {
         let sides = Vec::from_iter(self.table.recorded.ends.iter().map(Side::of));
         let remembered = self.rows().map(|(row, used)| {
             let [src, dst] = used.addresses;
@@ -275,18 +275,18 @@ impl RowUse {
     fn add(&mut self, other: &Self) {
         (self.addresses, self.last_seen) = (other.addresses, self.last_seen.max(other.last_seen));
         self.opened.merge(&other.opened);
-        if other.unsighted.0 == self.unsighted.0 {
-            self.unsighted.1 = self.unsighted.1.saturating_add(other.unsighted.1);
-        } else if other.unsighted.1 > 0 {
-            self.unsighted = other.unsighted;
+        if other.uncounted.0 == self.uncounted.0 {
+            self.uncounted.1 = self.uncounted.1.saturating_add(other.uncounted.1);
+        } else if other.uncounted.1 > 0 {
+            self.uncounted = other.uncounted;
         }
     }
 
     fn connections(&self, period: u32, now: Instant) -> u64 {
-        let (scanned, count) = self.unsighted;
-        let unsighted = if now.saturating_duration_since(scanned) < WINDOW { count } else { 0 };
+        let (scanned, count) = self.uncounted;
+        let uncounted = if now.saturating_duration_since(scanned) < WINDOW { count } else { 0 };
         // The oldest period leaves the tally up to five minutes early.
-        (self.opened.sum(period) + u64::from(unsighted)).max(1)
+        (self.opened.sum(period) + u64::from(uncounted)).max(1)
     }
 }
 

@@ -96,7 +96,7 @@ pub fn suggest_in(
 fn exceptions(file: &File, recordings: &[HostRecording]) -> Exceptions {
     let whole = file.policy(|_, _| true);
     let refusals =
-        file.policy(|_, line| matches!(line.ownership, Ownership::User | Ownership::ClosesProject) && line.restricts());
+        file.policy(|_, line| matches!(line.author, Ownership::User | Ownership::ClosesProject) && line.restricts());
     let closes_entry_points = file.closes_entry_points();
     let mut exceptions = Exceptions::default();
     if refusals.rules.is_empty() && !closes_entry_points {

@@ -130,8 +130,8 @@ impl PodNames {
     }
 
     /// Gives each name of an answer all its addresses. Returns how many entries were new or had expired.
-    pub(super) fn insert(&mut self, answer: &Answer, provenance: Provenance, bounds: Bounds<'_>, now: Seconds) -> u64 {
-        if provenance == Provenance::Trusted && bounds.rules.is_some() {
+    pub(super) fn insert(&mut self, answer: &Answer, source: Provenance, bounds: Bounds<'_>, now: Seconds) -> u64 {
+        if source == Provenance::Trusted && bounds.rules.is_some() {
             self.note_targets(answer, now);
         }
         if answer.addresses.is_empty() {
@@ -144,8 +144,8 @@ impl PodNames {
             for (address, ttl) in &answer.addresses {
                 let ttl = *ttl.min(chain_ttl);
                 let end = |ttl| now.saturating_add(ttl).saturating_add(GRACE.as_secs() as Seconds);
-                let expires = end(if provenance == Provenance::Reported { ttl.min(MAX_REPORTED_TTL) } else { ttl });
-                let promised = if provenance == Provenance::Reported { end(ttl) } else { 0 };
+                let expires = end(if source == Provenance::Reported { ttl.min(MAX_REPORTED_TTL) } else { ttl });
+                let promised = if source == Provenance::Reported { end(ttl) } else { 0 };
                 let entries = self.by_address.entry(*address).or_insert_with(|| Vec::with_capacity(1));
                 if let Some(entry) = entries.iter_mut().find(|entry| *entry.name == **name) {
                     learned += u64::from(entry.expires < now);
@@ -159,7 +159,7 @@ impl PodNames {
                 entries.push(Entry { promised, is_asked, answer: self.answers, ..Entry::new(name, expires) });
                 (self.len, learned) = (self.len + 1, learned + 1);
                 if entries.len() > MAX_NAMES {
-                    entries.sort_by_cached_key(|entry| entry.worth(bounds, self.answers, now));
+                    entries.sort_by_cached_key(|entry| entry.rank(bounds, self.answers, now));
                     let evicted = entries.drain(..MAX_NAMES / EVICTED_PART).len();
                     (self.len, self.evicted) = (self.len - evicted, self.evicted + evicted as u64);
                 }
@@ -312,8 +312,8 @@ impl PodNames {
             return;
         }
         let count = self.len - (bounds.entries - bounds.entries / EVICTED_PART);
-        let worths = self.by_address.values().flatten().map(|entry| entry.worth(bounds, self.answers, now));
-        let mut order: Vec<(Worth, usize)> = worths.zip(0..).collect();
+        let ranks = self.by_address.values().flatten().map(|entry| entry.rank(bounds, self.answers, now));
+        let mut order: Vec<(Worth, usize)> = ranks.zip(0..).collect();
         order.select_nth_unstable(count - 1);
         let mut stays = vec![true; order.len()];
         order.iter().take(count).for_each(|(_, index)| stays[*index] = false);
@@ -342,7 +342,7 @@ impl Entry {
         now < self.used_until
     }
 
-    fn worth(&self, bounds: Bounds<'_>, latest_answer: u64, now: Seconds) -> Worth {
+    fn rank(&self, bounds: Bounds<'_>, latest_answer: u64, now: Seconds) -> Worth {
         let is_named = bounds.policies.names_domain(&self.name) || bounds.rules.is_some_and(|it| it.allows(&self.name));
         let (is_used, is_fresh) = (self.is_used(now), now <= self.expires);
         let need = match (is_named, is_used) {

@@ -155,13 +155,13 @@ pub(super) fn lowest_accepted(
     None
 }
 
-/// The places of the bits that are set, ascending.
+/// The positions of the bits that are set, ascending.
 #[inline]
 fn ones(mut word: u64) -> impl Iterator<Item = u32> {
     std::iter::from_fn(move || {
-        let place = (word != 0).then(|| word.trailing_zeros());
+        let bit = (word != 0).then(|| word.trailing_zeros());
         word &= word.wrapping_sub(1);
-        place
+        bit
     })
 }
 

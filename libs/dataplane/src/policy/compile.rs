@@ -11,7 +11,7 @@ use super::bits::RuleBits;
 use super::domains::DomainIndex;
 use super::labels::LabelIndex;
 use super::matcher::{AddressIndex, Matcher, PortIndex, TrafficIndex};
-use super::queries::{bearing_rules, refuses_all};
+use super::queries::{query_rules, refuses_all};
 use super::selector::{Addresses, is_suspended, resolve};
 use super::{HostResolver, Warning};
 
@@ -111,7 +111,7 @@ pub(super) fn compile(rules: &[Rule], hosts: &impl HostResolver) -> (Matcher, Ve
         traffic: traffic(&live).into(),
         labels: LabelIndex::new(rules, hosts.identities()),
         domains: DomainIndex::new(live.iter().map(|it| (it.number, it.rule))).map(Arc::new),
-        queries: bearing_rules(live.iter().map(|it| it.number), rules),
+        queries: query_rules(live.iter().map(|it| it.number), rules),
     };
     (matcher, warnings)
 }

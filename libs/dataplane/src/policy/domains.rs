@@ -150,7 +150,7 @@ impl CompiledPolicy {
     }
 
     /// For how long the rules allow a container of this host the addresses of a name, if they do.
-    pub(crate) fn allowance(&self, container: IpAddr, name: &str) -> Option<Allowance> {
+    pub(crate) fn lifetime(&self, container: IpAddr, name: &str) -> Option<Allowance> {
         let covering = RuleBits::from_unsorted(self.matcher.domains.as_ref()?.covering(name).collect());
         let rules =
             self.matcher.source(container).among([&covering; 2]).filter_map(|it| self.set.rules.get(it as usize));

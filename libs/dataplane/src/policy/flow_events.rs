@@ -98,8 +98,14 @@ impl FlowEventLog {
 
     /// Notes a new flow, unless it waits for labels.
     #[inline]
-    pub(crate) fn note(&mut self, policy: &CompiledPolicy, tuple: &Tuple, ruled: (Decision, (End, End)), now: Instant) {
-        let (decision, ends) = ruled;
+    pub(crate) fn note(
+        &mut self,
+        policy: &CompiledPolicy,
+        tuple: &Tuple,
+        decided: (Decision, (End, End)),
+        now: Instant,
+    ) {
+        let (decision, ends) = decided;
         let Some(decider) = policy.decider(tuple, decision, ends) else { return };
         if self.pod_policy.is_none() {
             self.pod_policy.clone_from(&policy.pod_policy);
@@ -146,7 +152,7 @@ impl CompiledPolicy {
 #[derive(Debug)]
 struct Table<Fate> {
     entries: Vec<PacketEvent<Fate>>,
-    /// The place of an entry plus one; zero in a free slot.
+    /// The position of an entry plus one; zero in a free slot.
     index: [u16; SLOTS],
     by_source: [u16; SOURCES],
     missed: u64,
@@ -163,7 +169,7 @@ impl<Fate: Copy + Eq> Table<Fate> {
         let hash = mix(mix(source ^ fold(tuple.dst)) ^ traffic) as usize;
         for step in 0..MAX_STEPS {
             let slot = &mut self.index[hash.wrapping_add(step) % SLOTS];
-            match slot.checked_sub(1).and_then(|place| self.entries.get_mut(usize::from(place))) {
+            match slot.checked_sub(1).and_then(|position| self.entries.get_mut(usize::from(position))) {
                 Some(entry) if entry.fate == fate && are_alike(&entry.tuple, tuple) => {
                     entry.count = entry.count.saturating_add(1);
                     return;

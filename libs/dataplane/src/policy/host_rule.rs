@@ -49,14 +49,14 @@ pub(super) struct LocalEnds<'a, R> {
     pub(super) containers: &'a [Prefix],
     /// The containers whose labels are not known yet.
     pub(super) awaited: Vec<Prefix>,
-    carriers: OnceCell<HashMap<(&'a str, &'a str), Vec<Prefix>>>,
+    by_label: OnceCell<HashMap<(&'a str, &'a str), Vec<Prefix>>>,
 }
 
 impl<'a, R: HostResolver> LocalEnds<'a, R> {
     pub(super) fn new(set: &'a PolicySet, hosts: &'a R, containers: &'a [Prefix]) -> Self {
         let uncertain = hosts.identities().into_iter().flat_map(|identities| identities.uncertain());
         let awaited = uncertain.filter(|prefix| containers.iter().any(|own| own.covers(prefix))).copied().collect();
-        Self { set, hosts, containers, awaited, carriers: OnceCell::new() }
+        Self { set, hosts, containers, awaited, by_label: OnceCell::new() }
     }
 
     pub(super) fn resolve(&self, selector: &Selector) -> Option<Addresses> {
@@ -64,8 +64,8 @@ impl<'a, R: HostResolver> LocalEnds<'a, R> {
             // The compiled policy has already reported the warnings.
             return resolve(selector, 0, self.hosts, &mut Vec::new());
         };
-        let carriers = self.carriers.get_or_init(|| carriers(self.set, self.hosts, self.containers));
-        carriers.get(&(key.as_str(), value.as_str())).cloned().map(Addresses::Prefixes)
+        let by_label = self.by_label.get_or_init(|| by_label(self.set, self.hosts, self.containers));
+        by_label.get(&(key.as_str(), value.as_str())).cloned().map(Addresses::Prefixes)
     }
 
     /// The same, where a label also stands for the containers that may turn out to have it.
@@ -80,7 +80,7 @@ impl<'a, R: HostResolver> LocalEnds<'a, R> {
 }
 
 /// The local containers that carry each label in the rules. Both ends are local, so remote labels do not matter.
-fn carriers<'a>(
+fn by_label<'a>(
     set: &'a PolicySet,
     hosts: &'a impl HostResolver,
     containers: &[Prefix],

@@ -93,7 +93,7 @@ impl LabelIndex {
     pub(super) fn with_identities(&self, identities: &Identities) -> Self {
         let Some(rules) = &self.rules else { return Self::default() };
         let unknown = |prefix: &Prefix| (*prefix, (Arc::clone(&rules.unknown), None));
-        let mut places: Vec<_> = identities.uncertain().iter().map(unknown).collect();
+        let mut entries: Vec<_> = identities.uncertain().iter().map(unknown).collect();
         let mut by_labels: BTreeMap<&Labels, Arc<LabelClass>> = BTreeMap::new();
         let mut classes: HashSet<Arc<LabelClass>> = HashSet::new();
         for (address, labels) in identities.known() {
@@ -106,9 +106,9 @@ impl LabelIndex {
                     class
                 }),
             };
-            places.push((Prefix::host(address), (Arc::clone(class), Some(Arc::clone(labels)))));
+            entries.push((Prefix::host(address), (Arc::clone(class), Some(Arc::clone(labels)))));
         }
-        Self { rules: self.rules.clone(), class_of: Fib::build(places) }
+        Self { rules: self.rules.clone(), class_of: Fib::build(entries) }
     }
 
     /// The class that an address with these labels would have.

@@ -513,7 +513,7 @@ impl CompiledPolicy {
     }
 
     /// Whether the refusal of a flow depends on what other hosts announce: which networks, services and prefixes exist.
-    pub(crate) fn leans_on_others(&self, tuple: &Tuple, refusal: Decision) -> bool {
+    pub(crate) fn depends_on_peers(&self, tuple: &Tuple, refusal: Decision) -> bool {
         let decides = match refusal.by {
             DecidedBy::Default(DefaultReason::Apart | DefaultReason::DeviceConfined) => return true,
             // An internal network must stay isolated, even while records are missing.
@@ -696,7 +696,7 @@ impl CompiledPolicy {
         }
         let (action, reason) = default::decide(self.set.default, tuple.protocol, from, to);
         // Traffic that comes through this host belongs to no network, like the host itself.
-        let are_apart = || self.networks.are_apart(tuple, from, to) && !self.published.stands_in(tuple.src);
+        let are_apart = || self.networks.are_apart(tuple, from, to) && !self.published.is_snat_address(tuple.src);
         if action == Action::Allow && are_apart() {
             return Decision { action: Action::Reject, by: DecidedBy::Default(DefaultReason::Apart) };
         }

@@ -14,7 +14,7 @@ use crate::end::End;
 #[derive(Clone, Debug, Default)]
 pub(super) struct NetworkIndex {
     /// Addresses that are not listed are in the default network.
-    realms: Fib<Realm>,
+    zones: Fib<Realm>,
     /// Whether each network is internal, by number.
     internal: Vec<bool>,
 }
@@ -34,27 +34,27 @@ impl NetworkIndex {
         // A host's first address is `.1`. Clients of public addresses appear as its `.3`.
         let gateway = |host: &IpAddr| Prefix::truncating(*host, if host.is_ipv4() { 30 } else { 126 }).ok()?.nth(3);
         let hosts = networks.hosts().iter().copied().chain(networks.hosts().iter().filter_map(gateway));
-        let mut realms: Vec<(Prefix, Realm)> = hosts.map(|host| (Prefix::host(host), Realm::Host)).collect();
+        let mut zones: Vec<(Prefix, Realm)> = hosts.map(|host| (Prefix::host(host), Realm::Host)).collect();
         let mut internal = Vec::new();
         for (number, (_, network)) in (0u32..).zip(networks.iter()) {
             internal.push(network.options.internal);
-            realms.extend(network.blocks().map(|block| (block, Realm::Network(number))));
+            zones.extend(network.blocks().map(|block| (block, Realm::Network(number))));
         }
         if internal.is_empty() {
             return Self::default();
         }
-        Self { realms: Fib::build(realms), internal }
+        Self { zones: Fib::build(zones), internal }
     }
 
-    fn realm(&self, address: IpAddr, end: End) -> Option<Realm> {
+    fn zone(&self, address: IpAddr, end: End) -> Option<Realm> {
         match end {
-            End::Member => Some(self.realms.lookup(address).copied().unwrap_or(Realm::Default)),
+            End::Member => Some(self.zones.lookup(address).copied().unwrap_or(Realm::Default)),
             End::Host | End::Behind | End::Foreign | End::Outside => None,
         }
     }
 
-    fn is_internal(&self, realm: Option<Realm>) -> bool {
-        match realm {
+    fn is_internal(&self, zone: Option<Realm>) -> bool {
+        match zone {
             Some(Realm::Network(number)) => self.internal.get(number as usize).is_some_and(|internal| *internal),
             _ => false,
         }
@@ -62,7 +62,7 @@ impl NetworkIndex {
 
     /// Whether a container of an internal network opened a flow.
     pub(super) fn is_from_internal(&self, tuple: &Tuple, from: End) -> bool {
-        self.is_internal(self.realm(tuple.src, from))
+        self.is_internal(self.zone(tuple.src, from))
     }
 
     /// The reason for a denial that no rule can override, if any.
@@ -71,8 +71,8 @@ impl NetworkIndex {
             return None;
         }
         let beyond = |end| matches!(end, End::Behind | End::Outside | End::Foreign);
-        let out = beyond(to) && self.is_internal(self.realm(tuple.src, from));
-        let into = beyond(from) && self.is_internal(self.realm(tuple.dst, to));
+        let out = beyond(to) && self.is_internal(self.zone(tuple.src, from));
+        let into = beyond(from) && self.is_internal(self.zone(tuple.dst, to));
         (out || into).then_some(DefaultReason::Internal)
     }
 
@@ -81,7 +81,7 @@ impl NetworkIndex {
         if self.internal.is_empty() {
             return false;
         }
-        match (self.realm(tuple.src, from), self.realm(tuple.dst, to)) {
+        match (self.zone(tuple.src, from), self.zone(tuple.dst, to)) {
             (Some(Realm::Host), _) | (_, Some(Realm::Host)) | (None, _) | (_, None) => false,
             (Some(source), Some(destination)) => source != destination,
         }

@@ -78,7 +78,7 @@ impl Published {
     }
 
     /// Whether an address stands in for clients that reach a local container through the host.
-    pub(super) fn stands_in(&self, address: IpAddr) -> bool {
+    pub(super) fn is_snat_address(&self, address: IpAddr) -> bool {
         self.snat_addresses.binary_search(&address).is_ok()
     }
 
@@ -86,7 +86,7 @@ impl Published {
     #[inline]
     pub(super) fn opens(&self, tuple: &Tuple, from: End, to: End) -> bool {
         let opening = (tuple.protocol, tuple.dst, tuple.dst_port);
-        let is_inside = matches!(from, End::Member | End::Foreign) && !self.stands_in(tuple.src);
+        let is_inside = matches!(from, End::Member | End::Foreign) && !self.is_snat_address(tuple.src);
         match to {
             End::Host => self.host.binary_search(&opening).is_ok(),
             // Traffic from the host to its containers bypasses this filter, and the kernel's does not open their own addresses.
@@ -127,7 +127,8 @@ impl CompiledPolicy {
 
         let is_exposed = self.published.exposed.binary_search(&(tuple.protocol, tuple.dst, tuple.dst_port)).is_ok();
         // The kernel has judged the clients behind an SNAT address. On a node, Services lead to the same targets.
-        let is_exempt = is_exposed || from == End::Host || self.published.stands_in(tuple.src) || self.node.is_some();
+        let is_exempt =
+            is_exposed || from == End::Host || self.published.is_snat_address(tuple.src) || self.node.is_some();
         match self.closing_rule.filter(|_| !is_exempt) {
             None => Some(Decision { action: Action::Allow, by: DecidedBy::Default(DefaultReason::Published) }),
             // Such a network may call the container's own address, which looks the same.

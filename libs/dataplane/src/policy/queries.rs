@@ -45,7 +45,7 @@ pub enum QueryVerdict {
     Undecided,
 }
 
-/// The policy's say on a query. Of a container's addresses, the one with the greatest counts.
+/// The policy's verdict on a name. Among a container's addresses, the greatest verdict counts.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Lookup {
     /// No rule about a domain concerns the container.
@@ -75,19 +75,19 @@ impl Lookup {
 }
 
 /// Those of the rules at these positions that bear on every query; `None` if no rule can refuse one.
-pub(super) fn bearing_rules(positions: impl Iterator<Item = u32>, rules: &[Rule]) -> Option<Arc<RuleBits>> {
-    let (mut bearing, mut may_refuse) = (Vec::new(), false);
+pub(super) fn query_rules(positions: impl Iterator<Item = u32>, rules: &[Rule]) -> Option<Arc<RuleBits>> {
+    let (mut applicable, mut may_refuse) = (Vec::new(), false);
     for (position, rule) in positions.filter_map(|position| Some((position, rules.get(position as usize)?))) {
         let closes = refuses_all(rule) && is_wide(&rule.to);
         may_refuse |= closes || matches!(rule.to, Selector::Domain(_));
         if closes || rule.action == Action::Allow && may_have_outside_name(&rule.to) {
-            bearing.push(position);
+            applicable.push(position);
         }
     }
-    may_refuse.then(|| Arc::new(RuleBits::from_sorted(&bearing)))
+    may_refuse.then(|| Arc::new(RuleBits::from_sorted(&applicable)))
 }
 
-/// The say of the rules on one of a container's addresses.
+/// The verdict of the rules on one of a container's addresses.
 #[derive(Clone, Copy)]
 struct Say {
     lookup: Lookup,
@@ -133,16 +133,20 @@ impl CompiledPolicy {
 
     /// Judges a query by the first rule that has any of its names. `sources` are the container's addresses, each with its rules.
     pub(super) fn judge_names(&self, sources: &[(IpAddr, EndRules<'_>)], names: &[&str]) -> Lookup {
-        let Some(bearing) = self.matcher.queries.as_deref() else { return Lookup::Unconcerned };
+        let Some(applicable) = self.matcher.queries.as_deref() else { return Lookup::Unconcerned };
         let domains = self.matcher.domains.iter();
         let covering = domains.flat_map(|index| names.iter().flat_map(|name| index.covering(name)));
         let covering = RuleBits::from_unsorted(covering.collect());
 
-        let says =
-            Vec::from_iter(sources.iter().map(|(address, rules)| self.say(*address, *rules, [&covering, bearing])));
-        let lookup = says.iter().map(|say| say.lookup).max().unwrap_or(Lookup::Unconcerned);
-        match says.iter().find_map(|say| say.closed_by) {
-            Some(position) if lookup == Lookup::Unconcerned && !says.iter().any(|say| say.may_need_names) => {
+        let verdicts = Vec::from_iter(
+            sources.iter().map(|(address, rules)| self.address_verdict(*address, *rules, [&covering, applicable])),
+        );
+        let lookup = verdicts.iter().map(|address_verdict| address_verdict.lookup).max().unwrap_or(Lookup::Unconcerned);
+        match verdicts.iter().find_map(|address_verdict| address_verdict.closed_by) {
+            Some(position)
+                if lookup == Lookup::Unconcerned
+                    && !verdicts.iter().any(|address_verdict| address_verdict.may_need_names) =>
+            {
                 Lookup::Refused(Some(position))
             }
             _ => lookup,
@@ -150,12 +154,12 @@ impl CompiledPolicy {
     }
 
     /// Goes through those of an address's rules that are in either set.
-    fn say(&self, address: IpAddr, source: EndRules<'_>, relevant: [&RuleBits; 2]) -> Say {
-        let mut say = Say { lookup: Lookup::Undecided, closed_by: None, may_need_names: false };
+    fn address_verdict(&self, address: IpAddr, source: EndRules<'_>, relevant: [&RuleBits; 2]) -> Say {
+        let mut address_verdict = Say { lookup: Lookup::Undecided, closed_by: None, may_need_names: false };
         let allowing = self.matcher.domains.as_ref().map(|index| &index.allowing);
         let allowed_domains = || allowing.into_iter().flat_map(|rules| source.among([rules; 2]));
         if source.among(relevant).chain(allowed_domains()).any(|position| source.is_uncertain(position)) {
-            return say;
+            return address_verdict;
         }
 
         let has_allowed_domains = allowed_domains().next().is_some();
@@ -164,34 +168,40 @@ impl CompiledPolicy {
             let closes = !is_open && refuses_all(rule);
             // Up to release 0.5.0 a default route closed nothing, and containers that need their names keep them.
             let closes_outside = match &rule.to {
-                Selector::Prefix(route) => closes && route.is_ipv4() == address.is_ipv4() && !say.may_need_names,
+                Selector::Prefix(route) => {
+                    closes && route.is_ipv4() == address.is_ipv4() && !address_verdict.may_need_names
+                }
                 _ => closes,
             };
             match &rule.to {
-                Selector::Domain(_) if closes => return Say { lookup: Lookup::Refused(Some(position)), ..say },
-                _ if say.closed_by.is_some() => {}
-                Selector::Domain(_) if rule.action == Action::Allow => return Say { lookup: Lookup::Watched, ..say },
+                Selector::Domain(_) if closes => {
+                    return Say { lookup: Lookup::Refused(Some(position)), ..address_verdict };
+                }
+                _ if address_verdict.closed_by.is_some() => {}
+                Selector::Domain(_) if rule.action == Action::Allow => {
+                    return Say { lookup: Lookup::Watched, ..address_verdict };
+                }
                 Selector::Domain(pattern) => is_named |= pattern != "*",
                 _ if closes_outside && has_allowed_domains => {
-                    return Say { lookup: Lookup::Refused(Some(position)), ..say };
+                    return Say { lookup: Lookup::Refused(Some(position)), ..address_verdict };
                 }
-                _ if closes_outside => say.closed_by = Some(position),
+                _ if closes_outside => address_verdict.closed_by = Some(position),
                 to if rule.action == Action::Allow => {
-                    say.may_need_names = true;
+                    address_verdict.may_need_names = true;
                     is_open |= is_wide(to) && rule.options.http.is_none();
                 }
                 _ => {}
             }
         }
 
-        let reaches_outside = is_open || say.closed_by.is_none() && self.set.default != DefaultPolicy::Deny;
-        say.lookup = match reaches_outside {
+        let reaches_outside = is_open || address_verdict.closed_by.is_none() && self.set.default != DefaultPolicy::Deny;
+        address_verdict.lookup = match reaches_outside {
             true if is_named => Lookup::Watched,
             true => Lookup::Open,
             false if has_allowed_domains => Lookup::Refused(None),
             false => Lookup::Unconcerned,
         };
-        say
+        address_verdict
     }
 }
 

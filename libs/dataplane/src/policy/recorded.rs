@@ -18,7 +18,7 @@ use super::bits::RuleBits;
 use super::devices::DeviceFlow;
 use super::learned_names::FlowAge;
 use super::matcher::EndRules;
-use super::queries::{Lookup, UNNAMED, bearing_rules, is_wide, refuses_all};
+use super::queries::{Lookup, UNNAMED, is_wide, query_rules, refuses_all};
 use super::{CompiledPolicy, DecidedBy, Decision, DefaultReason, FlowEnd, HostResolver};
 
 /// The keys of the labels that stand for names. No real key has a colon.
@@ -69,7 +69,7 @@ impl RecordedFilter {
         let mut policy = CompiledPolicy::compile(&with_labels, &OnlyLabels(Identities::default()));
         // Devices and queries go by the kinds of the selectors as they were written.
         policy.set = Arc::new(set.clone());
-        policy.matcher.queries = bearing_rules(0..set.rules.len() as u32, &set.rules);
+        policy.matcher.queries = query_rules(0..set.rules.len() as u32, &set.rules);
 
         let prefixes = |end: fn(&Rule) -> &Selector| {
             let numbered = (0..).zip(&set.rules);

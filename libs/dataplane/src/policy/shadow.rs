@@ -38,7 +38,7 @@ impl CompiledPolicy {
 
     /// The refusal of a container's call to a published port, which the target sees as `masked`.
     #[must_use]
-    pub fn foresee_masked(&self, masked: &Tuple, sender: IpAddr) -> Option<Decision> {
+    pub fn predict_masked(&self, masked: &Tuple, sender: IpAddr) -> Option<Decision> {
         let of_snat_address = self.decide(masked, End::Member, End::Member);
         let of_sender = self.decide(&Tuple { src: sender, ..*masked }, End::Member, End::Member);
         match of_sender.by {
@@ -53,7 +53,7 @@ impl CompiledPolicy {
     /// Whether an address stands in for containers that call a published port.
     #[must_use]
     pub fn is_snat_address(&self, address: IpAddr) -> bool {
-        self.published.stands_in(address)
+        self.published.is_snat_address(address)
     }
 
     /// The filter that this host would have under the shadow policy.

@@ -21,33 +21,33 @@ pub(crate) struct Draw {
     /// Now, in milliseconds of the flow table's clock.
     pub(crate) now_ms: u64,
     /// The flow only finds out whether the client may use the mesh's proxy. Any backend will do, so no table is built for it.
-    pub(crate) is_scout: bool,
+    pub(crate) is_admission_probe: bool,
 }
 
 impl Frontend {
     /// Chooses a backend for a new flow among those that `may_have` accepts; an ejected one only if no other is left.
-    pub(crate) fn pick(&self, draw: &Draw, may_have: impl Fn(&Backend) -> bool) -> Option<&Backend> {
+    pub(crate) fn pick(&self, inputs: &Draw, may_have: impl Fn(&Backend) -> bool) -> Option<&Backend> {
         let fits = |backend: &Backend| backend.share() > 0 && may_have(backend);
         if !self.slow_start.is_zero()
-            && let Some(found) = self.choose(draw, &|backend| {
-                fits(backend) && !backend.state.is_ejected_for_all(draw.now_ms) && self.is_warm(backend, draw)
+            && let Some(found) = self.choose(inputs, &|backend| {
+                fits(backend) && !backend.state.is_ejected_for_all(inputs.now_ms) && self.is_warm(backend, inputs)
             })
         {
             return Some(found);
         }
-        let open = |backend: &Backend| fits(backend) && !backend.state.is_ejected_for_all(draw.now_ms);
-        self.choose(draw, &open).or_else(|| self.choose(draw, &fits))
+        let open = |backend: &Backend| fits(backend) && !backend.state.is_ejected_for_all(inputs.now_ms);
+        self.choose(inputs, &open).or_else(|| self.choose(inputs, &fits))
     }
 
     /// Whether a new backend takes this flow. The chance is the fraction of its slow start that has passed, at least a
     /// tenth.
-    fn is_warm(&self, backend: &Backend, draw: &Draw) -> bool {
-        let age = draw.now_ms.saturating_sub(backend.state.since_ms.load(Ordering::Relaxed));
+    fn is_warm(&self, backend: &Backend, inputs: &Draw) -> bool {
+        let age = inputs.now_ms.saturating_sub(backend.state.since_ms.load(Ordering::Relaxed));
         let whole = u64::try_from(self.slow_start.as_millis()).unwrap_or(u64::MAX).max(1);
-        age >= whole || draw.random % whole < age.max(whole / 10)
+        age >= whole || inputs.random % whole < age.max(whole / 10)
     }
 
-    fn choose(&self, draw: &Draw, fits: &dyn Fn(&Backend) -> bool) -> Option<&Backend> {
+    fn choose(&self, inputs: &Draw, fits: &dyn Fn(&Backend) -> bool) -> Option<&Backend> {
         let first = match self.algorithm {
             Algorithm::RoundRobin => {
                 for _ in 0..self.round.len() {
@@ -60,25 +60,25 @@ impl Frontend {
                 }
                 return None;
             }
-            Algorithm::Random => self.weighted(draw.random),
+            Algorithm::Random => self.weighted(inputs.random),
             Algorithm::LeastConnections | Algorithm::Ewma => {
                 // Draw two different backends, or a slow one would get every flow for which it is drawn twice.
-                let a = self.weighted(draw.random)?;
-                let b = self.weighted(draw.random.rotate_left(32))?;
+                let a = self.weighted(inputs.random)?;
+                let b = self.weighted(inputs.random.rotate_left(32))?;
                 let b = if std::ptr::eq(a, b) { self.after(a, fits).unwrap_or(a) } else { b };
                 let burden = |backend: &Backend| {
                     if self.algorithm == Algorithm::Ewma { backend.delay() } else { backend.load() }
                 };
-                let is_measured = self.algorithm == Algorithm::Ewma && draw.random.is_multiple_of(SLOWER_ONE_IN);
+                let is_measured = self.algorithm == Algorithm::Ewma && inputs.random.is_multiple_of(SLOWER_ONE_IN);
                 match (fits(a), fits(b)) {
                     (true, true) => return Some(if (burden(a) <= burden(b)) != is_measured { a } else { b }),
                     (true, false) => Some(a),
                     _ => Some(b),
                 }
             }
-            Algorithm::Maglev | Algorithm::SourceHash if draw.is_scout => self.weighted(draw.random),
-            Algorithm::Maglev => self.maglev().map(|table| &self.backends()[table.pick(draw.flow_hash)]),
-            Algorithm::SourceHash => self.maglev().map(|table| &self.backends()[table.pick(draw.client_hash)]),
+            Algorithm::Maglev | Algorithm::SourceHash if inputs.is_admission_probe => self.weighted(inputs.random),
+            Algorithm::Maglev => self.maglev().map(|table| &self.backends()[table.pick(inputs.flow_hash)]),
+            Algorithm::SourceHash => self.maglev().map(|table| &self.backends()[table.pick(inputs.client_hash)]),
         }?;
         if fits(first) {
             return Some(first);
@@ -86,7 +86,7 @@ impl Frontend {
         // Take the next eligible backend from a position given by the hash, so that the flows of an excluded one are
         // spread out.
         let count = self.backends().len();
-        let start = (draw.flow_hash.rotate_left(17) % count as u64) as usize;
+        let start = (inputs.flow_hash.rotate_left(17) % count as u64) as usize;
         (0..count).map(|step| &self.backends()[(start + step) % count]).find(|backend| fits(backend))
     }
 
@@ -150,8 +150,8 @@ mod tests {
         (0..count)
             .map(|_| {
                 let [flow_hash, client_hash, random] = std::array::from_fn(|_| rng.next_u64());
-                let draw = Draw { flow_hash, client_hash, random, now_ms: 0, is_scout: false };
-                let picked = frontend.pick(&draw, |_| true).expect("a backend");
+                let inputs = Draw { flow_hash, client_hash, random, now_ms: 0, is_admission_probe: false };
+                let picked = frontend.pick(&inputs, |_| true).expect("a backend");
                 frontend.backends().iter().position(|backend| backend.id == picked.id).expect("one of them")
             })
             .collect()
@@ -209,8 +209,9 @@ mod tests {
                 }
                 !ended
             });
-            let draw = Draw { flow_hash: 0, client_hash: 0, random: rng.next_u64(), now_ms: 0, is_scout: false };
-            let picked = frontend.pick(&draw, |_| true).expect("a backend");
+            let inputs =
+                Draw { flow_hash: 0, client_hash: 0, random: rng.next_u64(), now_ms: 0, is_admission_probe: false };
+            let picked = frontend.pick(&inputs, |_| true).expect("a backend");
             let at = frontend.backends().iter().position(|backend| backend.id == picked.id).expect("one of them");
             picked.state.active.fetch_add(1, Ordering::Relaxed);
             ends.push((step + if at == 0 { 1000 } else { 100 }, at));
@@ -237,9 +238,15 @@ mod tests {
             assert_eq!(name.parse(), Ok(algorithm));
             assert_eq!(algorithm.to_string(), name);
             let frontend = frontend(algorithm, &[1, 1, 1, 0]);
-            let draw = |hash| Draw { flow_hash: hash, client_hash: hash, random: hash, now_ms: 100, is_scout: false };
+            let inputs = |hash| Draw {
+                flow_hash: hash,
+                client_hash: hash,
+                random: hash,
+                now_ms: 100,
+                is_admission_probe: false,
+            };
             let eject = |at: usize| frontend.backends()[at].state.ejected_until.store(101, Ordering::Relaxed);
-            let picked = |hash: u64| frontend.pick(&draw(hash), |_| true).map(|it| it.id.to_string());
+            let picked = |hash: u64| frontend.pick(&inputs(hash), |_| true).map(|it| it.id.to_string());
             let hashes = || (0..1000u64).map(|at| at.wrapping_mul(0x9e37_79b9_7f4a_7c15));
             eject(0);
             assert!(hashes().all(|hash| picked(hash).is_some_and(|id| id != "web-0" && id != "web-3")), "{name}");
@@ -248,7 +255,7 @@ mod tests {
             eject(1);
             eject(2);
             assert!(hashes().all(|hash| picked(hash).is_some_and(|id| id != "web-3")), "{name}");
-            assert!(hashes().all(|hash| frontend.pick(&draw(hash), |it| &*it.id == "web-3").is_none()), "{name}");
+            assert!(hashes().all(|hash| frontend.pick(&inputs(hash), |it| &*it.id == "web-3").is_none()), "{name}");
         }
         assert!("fastest".parse::<Algorithm>().unwrap_err().to_string().contains("least_conn"));
     }

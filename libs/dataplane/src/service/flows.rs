@@ -480,7 +480,7 @@ impl Shard {
         self.flows.get_mut(at as usize)?.as_mut().map(|flow| (at, flow))
     }
 
-    /// The flow at a place that [`Self::find`] has returned.
+    /// The flow at an index that [`Self::find`] has returned.
     #[inline]
     pub(crate) fn at(&self, at: u32) -> Option<&Flow> {
         self.flows.get(at as usize)?.as_ref()
@@ -556,8 +556,8 @@ impl Shard {
             let at = self.swept % self.flows.len();
             self.swept = at + 1;
             let is_evictable = |flow: &Flow| {
-                let is_rival = is_full || is_outside_full && flow.is_outside || flow.owner() == new.owner();
-                flow.phase == Phase::Closing || is_rival && (flow.is_abandoned(now_ms) || flow.is_unconfirmed())
+                let competes = is_full || is_outside_full && flow.is_outside || flow.owner() == new.owner();
+                flow.phase == Phase::Closing || competes && (flow.is_abandoned(now_ms) || flow.is_unconfirmed())
             };
             if let Some(flow) = self.flows[at].as_mut().filter(|flow| is_evictable(flow)) {
                 flow.enter(Phase::Closing);

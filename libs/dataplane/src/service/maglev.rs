@@ -24,7 +24,7 @@ struct Walk {
 }
 
 impl Walk {
-    /// The next place that this backend prefers.
+    /// The next entry that this backend prefers.
     fn next(&mut self) -> usize {
         let index = (self.offset + self.step * self.skip) % SIZE as u64;
         self.step += 1;
@@ -33,7 +33,7 @@ impl Walk {
 }
 
 impl Maglev {
-    /// Builds the table of backends with their names and weights; those of weight 0 get no place. `None` when none is left.
+    /// Builds the table of backends with their names and weights; those of weight 0 get no entry. `None` when none is left.
     ///
     /// The order in which they are given does not matter.
     pub(crate) fn build<'a>(backends: impl Iterator<Item = (&'a str, u16)>) -> Option<Self> {
@@ -73,7 +73,7 @@ impl Maglev {
         Some(Self(table))
     }
 
-    /// The backend of a hash, by its place in the order given to [`Maglev::build`].
+    /// The backend of a hash, by its index in the order given to [`Maglev::build`].
     #[inline]
     pub(crate) fn pick(&self, hash: u64) -> usize {
         self.0[(hash % SIZE as u64) as usize].into()

@@ -7,6 +7,7 @@
 
 mod balance;
 mod closed_ports;
+mod connect_results;
 mod echoes;
 mod flows;
 mod fragmented;
@@ -24,7 +25,6 @@ mod tickets;
 mod translator;
 mod unchecked;
 mod weights;
-mod witnesses;
 
 #[cfg(test)]
 mod tests;

@@ -87,14 +87,16 @@ fn choose(
     now: Now,
 ) -> Result<Flow, DropReason> {
     let client = key.src.ip();
-    let draw =
-        Draw { is_scout: mesh_for(context, frontend, key).is_some(), ..draw(flows, frontend, key, sequence, now.ms) };
+    let pick_inputs = Draw {
+        is_admission_probe: mesh_for(context, frontend, key).is_some(),
+        ..pick_inputs(flows, frontend, key, sequence, now.ms)
+    };
     let is_untried = |backend: &Backend| !tried.contains(&backend.address);
     let may_reach = |backend: &Backend| context.may_reach(frontend, key.src, backend.address);
-    let mut picked = pick(flows, frontend, client, &draw, is_untried);
+    let mut picked = pick(flows, frontend, client, &pick_inputs, is_untried);
     // If the client may reach none, the first choice stands, and the filter refuses it with the reason.
     if picked.is_some_and(|backend| !may_reach(backend)) && frontend.backends().iter().any(may_reach) {
-        picked = pick(flows, frontend, client, &draw, |backend| is_untried(backend) && may_reach(backend));
+        picked = pick(flows, frontend, client, &pick_inputs, |backend| is_untried(backend) && may_reach(backend));
     }
     let Some(backend) = picked else {
         frontend.state.counts.empty.fetch_add(1, Ordering::Relaxed);
@@ -119,16 +121,16 @@ fn pick<'a>(
     flows: &Flows,
     frontend: &'a Frontend,
     client: IpAddr,
-    draw: &Draw,
+    pick_inputs: &Draw,
     may_have: impl Fn(&Backend) -> bool,
 ) -> Option<&'a Backend> {
-    let now_ms = draw.now_ms;
+    let now_ms = pick_inputs.now_ms;
     let kept = frontend.affinity.and_then(|_| flows.memory(client).affinity(client, frontend.vip, now_ms));
     let kept = kept
         .and_then(|address| frontend.backend(address))
         .filter(|backend| may_have(backend) && backend.share() > 0 && !backend.state.is_ejected_for(client, now_ms));
     let is_open = |backend: &Backend| may_have(backend) && !backend.state.is_avoided_by(client, now_ms);
-    kept.or_else(|| frontend.pick(draw, is_open)).or_else(|| frontend.pick(draw, &may_have))
+    kept.or_else(|| frontend.pick(pick_inputs, is_open)).or_else(|| frontend.pick(pick_inputs, &may_have))
 }
 
 /// Inserts a flow. If its backend already has a flow with the same ends, another backend is chosen.
@@ -206,7 +208,7 @@ fn move_on(flows: &Flows, context: NatContext<'_>, old: &Flow, now: Now) -> Opti
 }
 
 /// The inputs to the choice of a backend. Those that must agree across hosts are not keyed with this host's secret.
-fn draw(flows: &Flows, frontend: &Frontend, key: &NatKey, sequence: u64, now_ms: u64) -> Draw {
+fn pick_inputs(flows: &Flows, frontend: &Frontend, key: &NatKey, sequence: u64, now_ms: u64) -> Draw {
     let words = |address: IpAddr| match address {
         IpAddr::V4(v4) => [0, u64::from(u32::from(v4))],
         IpAddr::V6(v6) => [(u128::from(v6) >> 64) as u64, u128::from(v6) as u64],
@@ -221,7 +223,7 @@ fn draw(flows: &Flows, frontend: &Frontend, key: &NatKey, sequence: u64, now_ms:
         super::maglev::hash_words(&[high, low, vip_high, vip_low, ports])
     };
     let random = flows.secret_hash(&[high, low, u64::from(key.src.port()), sequence, now_ms]);
-    Draw { flow_hash, client_hash, random, now_ms, is_scout: false }
+    Draw { flow_hash, client_hash, random, now_ms, is_admission_probe: false }
 }
 
 /// The source that the backend should see. Its reply must come back through the packet path, which would not happen for
@@ -442,7 +444,7 @@ pub(super) fn free_port(
 }
 
 /// See [`Translator::foresee`](super::Translator::foresee).
-pub(super) fn foresee(flows: &Flows, frontend: &Frontend, client: IpAddr, now_ms: u64) -> Option<String> {
+pub(super) fn predict(flows: &Flows, frontend: &Frontend, client: IpAddr, now_ms: u64) -> Option<String> {
     let takes = |backend: &&Backend| backend.share() > 0 && !backend.state.is_ejected_for(client, now_ms);
     if frontend.affinity.is_some()
         && let Some(kept) = flows.memory(client).affinity(client, frontend.vip, now_ms)
@@ -453,6 +455,6 @@ pub(super) fn foresee(flows: &Flows, frontend: &Frontend, client: IpAddr, now_ms
     let is_by_client = frontend.algorithm == Algorithm::SourceHash
         || frontend.algorithm == Algorithm::Maglev && frontend.affinity.is_some();
     let key = NatKey { protocol: frontend.protocol, src: SocketAddr::new(client, 0), dst: frontend.vip };
-    let found = is_by_client.then(|| frontend.pick(&draw(flows, frontend, &key, 0, now_ms), |it| takes(&it)))?;
+    let found = is_by_client.then(|| frontend.pick(&pick_inputs(flows, frontend, &key, 0, now_ms), |it| takes(&it)))?;
     found.map(|backend| backend.id.to_string())
 }

@@ -6,8 +6,8 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::Ordering::Relaxed;
 
+use super::connect_results::Client;
 use super::table::{Backend, BackendState, Frontend, Outlier};
-use super::witnesses::Client;
 
 /// The most clients whose failures are remembered per backend. The one that failed longest ago makes room.
 const MAX_CLIENTS: usize = 256;
@@ -62,12 +62,12 @@ pub(super) fn note_failure(frontend: &Frontend, address: SocketAddr, client: IpA
 
     let mut failed = state.witnesses.failed.lock();
     state.witnesses.has_failed.store(true, Relaxed);
-    let (first, are_several, has_witness) = failed.streak.unwrap_or((client, false, false));
-    let (are_several, has_witness) = (are_several || first != client, has_witness || was_answered);
-    failed.streak = Some((first, are_several, has_witness));
+    let (first, are_several, any_was_answered) = failed.streak.unwrap_or((client, false, false));
+    let (are_several, any_was_answered) = (are_several || first != client, any_was_answered || was_answered);
+    failed.streak = Some((first, are_several, any_was_answered));
     let failures = state.failures.fetch_add(1, Relaxed).saturating_add(1);
     let is_due = |failures| outlier.consecutive != 0 && failures >= outlier.consecutive;
-    if is_due(failures) && are_several && has_witness && may_eject_for_all && !state.is_ejected_for_all(now_ms) {
+    if is_due(failures) && are_several && any_was_answered && may_eject_for_all && !state.is_ejected_for_all(now_ms) {
         let times = state.ejections.fetch_add(1, Relaxed).saturating_add(1);
         state.failures.store(0, Relaxed);
         state.ejected_until.store(pause_end(outlier, times, now_ms), Relaxed);

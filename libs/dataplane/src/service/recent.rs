@@ -39,7 +39,7 @@ pub struct RecentFlows {
     next_number: AtomicU64,
 }
 
-/// The place of one connection. Dropping it leaves the connection in the table.
+/// The slot of one connection. Dropping it leaves the connection in the table.
 #[derive(Debug)]
 pub(crate) struct Entry {
     memory: Arc<dyn LastingMemory>,
@@ -66,7 +66,7 @@ impl RecentFlows {
         Self { memory, next_number }
     }
 
-    /// The entry at a [place](Entry::place).
+    /// The entry at a [position](Entry::position).
     pub(crate) fn entry_at(&self, (slot, number): (u32, u64)) -> Option<Entry> {
         let slot = slot as usize * SLOT_WORDS;
         (number > BUSY && slot < self.memory.words().len()).then(|| Entry {
@@ -96,7 +96,7 @@ impl RecentFlows {
 
 impl Entry {
     /// Its slot and its number.
-    pub(crate) fn place(&self) -> (u32, u64) {
+    pub(crate) fn position(&self) -> (u32, u64) {
         ((self.slot / SLOT_WORDS) as u32, self.number)
     }
 

@@ -10,11 +10,11 @@ use overlay_wire::Prefix;
 use overlay_wire::bucket::{Millis, Rate, TokenBucket};
 use overlay_wire::service::{Algorithm, ServiceLimits};
 
+use super::connect_results::Witnesses;
 use super::log::FlowLog;
 use super::maglev::Maglev;
 use super::mesh_table::MeshTable;
 use super::weights;
-use super::witnesses::Witnesses;
 
 /// The default limit on the backends of one port of a service.
 pub const MAX_BACKENDS: usize = 1024;

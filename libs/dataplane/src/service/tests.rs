@@ -54,7 +54,7 @@ impl Host {
         host
     }
 
-    /// Swaps the services; `draining` are places in `backends`.
+    /// Swaps the services; `draining` are indexes into `backends`.
     fn serve(&mut self, backends: &[&str], options: &FrontendOptions, draining: &[usize], revision: u64) {
         let backends: Vec<Backend> = backends
             .iter()

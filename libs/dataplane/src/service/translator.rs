@@ -445,11 +445,11 @@ impl Translator {
             return Back::Dropped(reason);
         }
         if flow.phase == Phase::Opening
-            && let Some(tcp) = headers.tcp().filter(|tcp| tcp.flags.syn() && Self::is_scouting(context, flow))
-            && let Some(scout) = shard.remove(at)
+            && let Some(tcp) = headers.tcp().filter(|tcp| tcp.flags.syn() && Self::is_admission_probe(context, flow))
+            && let Some(probe) = shard.remove(at)
         {
             drop(shard);
-            return self.switch_to_proxy(context, scout, tcp.ack, now);
+            return self.switch_to_proxy(context, probe, tcp.ack, now);
         }
         let Some(flow) = shard.at(at) else { return Back::Direct };
         let refused = flow.phase == Phase::Opening
@@ -712,7 +712,7 @@ impl Translator {
     /// backend.
     #[must_use]
     pub fn foresee(&self, frontend: &Frontend, client: IpAddr, now_ms: u64) -> Option<String> {
-        opening::foresee(&self.flows, frontend, client, now_ms)
+        opening::predict(&self.flows, frontend, client, now_ms)
     }
 
     /// Restores flows of an earlier run and returns how many. Masks keep their port, which falls into a different shard

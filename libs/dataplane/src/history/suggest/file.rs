@@ -31,7 +31,7 @@ pub(super) struct Line {
     rule: Option<Rule>,
     /// The project whose suggested part it is in.
     project: Option<String>,
-    pub(super) ownership: Ownership,
+    pub(super) author: Ownership,
 }
 
 impl Line {
@@ -89,9 +89,8 @@ impl File {
                 project = Some(name.to_owned());
             }
             let rule = line.parse::<PolicySet>().ok().and_then(|mut set| set.rules.pop());
-            let ownership =
-                rule.as_ref().map_or(Ownership::User, |it| ownership(it, project.as_deref(), default, pool));
-            lines.push(Line { text: line.to_owned(), rule, project: project.clone(), ownership });
+            let author = rule.as_ref().map_or(Ownership::User, |it| author(it, project.as_deref(), default, pool));
+            lines.push(Line { text: line.to_owned(), rule, project: project.clone(), author });
             project.take_if(|_| line.starts_with(END));
         }
 
@@ -101,14 +100,14 @@ impl File {
         };
         let last = lines.iter_mut().rfind(|line| line.rule.is_some() && !line.closes_published());
         if let Some(last) = last.filter(|line| line.rule.as_ref().is_some_and(is_catch_all)) {
-            last.ownership = Ownership::ClosesAll;
+            last.author = Ownership::ClosesAll;
         }
         Self { lines, default }
     }
 
     /// Whether it closes entry points that are open under every default, such as published ports.
     pub(super) fn closes_entry_points(&self) -> bool {
-        self.lines.iter().any(|line| line.closes_published() || line.ownership == Ownership::ClosesAll)
+        self.lines.iter().any(|line| line.closes_published() || line.author == Ownership::ClosesAll)
     }
 
     /// The policy that has only some lines. `is_in` gets each with its position.
@@ -125,7 +124,7 @@ impl File {
         let entry_point_lines = lines_of(&exceptions.for_entry_points);
         let used_ports = &exceptions.ports;
         let exceptions = lines_of(&exceptions.all);
-        let is_refusal = |line: &Line| line.ownership == Ownership::User && line.restricts();
+        let is_refusal = |line: &Line| line.author == Ownership::User && line.restricts();
 
         match scope {
             Scope::Cluster => {
@@ -133,8 +132,8 @@ impl File {
                     self.lines[at].narrow(used);
                 }
                 let stays = |at, line: &Line| line.restricts() || exceptions.contains(&at);
-                self.retain(|_| true, |at, line| line.ownership != Ownership::ClosesCluster && stays(at, line));
-                let catch_all = self.lines.iter().position(|line| line.ownership == Ownership::ClosesAll);
+                self.retain(|_| true, |at, line| line.author != Ownership::ClosesCluster && stays(at, line));
+                let catch_all = self.lines.iter().position(|line| line.author == Ownership::ClosesAll);
                 catch_all.map_or(self.lines.len(), |at| self.before(at))
             }
             Scope::Project { name, .. } => {
@@ -148,10 +147,10 @@ impl File {
                 self.after(self.lines.iter().zip(former_positions).rposition(comes_first)).max(former)
             }
             Scope::Missing => {
-                let is_refusal = |line: &Line| is_refusal(line) || line.ownership == Ownership::ClosesAll;
+                let is_refusal = |line: &Line| is_refusal(line) || line.author == Ownership::ClosesAll;
                 let first =
                     self.after(self.lines.iter().rposition(|line| is_refusal(line) && !line.closes_published()));
-                let closing = (first..self.lines.len()).find(|at| self.lines[*at].ownership != Ownership::User);
+                let closing = (first..self.lines.len()).find(|at| self.lines[*at].author != Ownership::User);
                 let last_rule = self.lines.iter().rposition(|line| line.rule.is_some());
                 closing.map_or_else(|| self.after(last_rule), |at| self.before(at)).max(first)
             }
@@ -218,7 +217,7 @@ pub(super) fn closing_lines(scope: Scope<'_>) -> String {
     }
 }
 
-fn ownership(rule: &Rule, project: Option<&str>, default: DefaultPolicy, pool: &[Prefix]) -> Ownership {
+fn author(rule: &Rule, project: Option<&str>, default: DefaultPolicy, pool: &[Prefix]) -> Ownership {
     if rule.action != Action::Deny || rule.protocol != Protocol::Any || rule.options != RuleOptions::default() {
         return Ownership::User;
     }

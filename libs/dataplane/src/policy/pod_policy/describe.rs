@@ -77,7 +77,7 @@ impl Policies {
 impl CompiledPodPolicy {
     /// Describes the verdict that stops a flow on this node, or else all its verdicts. The list may be empty.
     #[must_use]
-    pub fn passage_words(&self, tuple: &Tuple, passage: &Passage) -> Vec<String> {
+    pub fn passage_words(&self, tuple: &Tuple, verdicts: &Passage) -> Vec<String> {
         let describe = |(direction, verdict)| {
             let (preposition, address) =
                 if direction == PolicyDirection::Egress { ("from", tuple.src) } else { ("to", tuple.dst) };
@@ -85,10 +85,10 @@ impl CompiledPodPolicy {
                 self.pod(address).map_or_else(|| address.to_string(), |it| format!("{}/{}", it.namespace, it.name));
             format!("{direction} {preposition} {pod}: {}", self.policies.ruling_words(direction, verdict))
         };
-        match passage.obstacle() {
+        match verdicts.obstacle() {
             Some(obstacle) => vec![describe(obstacle)],
             None if self.policies.is_empty() => Vec::new(),
-            None => passage.rulings().map(describe).collect(),
+            None => verdicts.rulings().map(describe).collect(),
         }
     }
 }

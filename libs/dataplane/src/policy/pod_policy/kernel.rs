@@ -14,7 +14,7 @@ use super::{CompiledPodPolicy, Counterpart, Entry, Flow, FlowAge, PodClass, PodV
 use crate::policy::bits::RuleBits;
 use crate::policy::{Opening, Tuple};
 
-/// The place of the gateway address in a node's prefix.
+/// The index of the gateway address in a node's prefix.
 const GATEWAY: u128 = 3;
 
 /// The first and the last port of a range. Unlike the ranges of hand-written rules, it may hold port 0.
@@ -77,26 +77,26 @@ impl<'a> PodsOnNode<'a> {
         let own = pod_policy
             .entries
             .iter()
-            .filter(|(address, _)| pod_policy.sites.lookup(**address) == Some(&Site::ThisNode));
+            .filter(|(address, _)| pod_policy.prefixes.lookup(**address) == Some(&Site::ThisNode));
         Self { pod_policy, entries: own.map(|(address, entry)| (*address, entry)).collect() }
     }
 
     /// The groups for [`Crossing::ToNode`].
     pub(in crate::policy) fn towards_node(&self, own_addresses: &[IpAddr]) -> Vec<PodGroup> {
-        let mut survey = Survey::new(&self.pod_policy.policies, PolicyDirection::Egress);
+        let mut calculator = Survey::new(&self.pod_policy.policies, PolicyDirection::Egress);
         let mut by_class = HashMap::new();
         self.groups(PolicyDirection::Egress, |_, class| {
-            let permits_of_class = || permits(own_addresses.iter().map(|own| (*own, survey.traffic(class, *own))));
+            let permits_of_class = || permits(own_addresses.iter().map(|own| (*own, calculator.traffic(class, *own))));
             by_class.entry(std::ptr::from_ref(class)).or_insert_with(permits_of_class).clone()
         })
     }
 
     /// The groups for [`Crossing::FromOverlay`].
     pub(in crate::policy) fn entered_from_overlay(&self) -> Vec<PodGroup> {
-        let mut survey = Survey::new(&self.pod_policy.policies, PolicyDirection::Ingress);
+        let mut calculator = Survey::new(&self.pod_policy.policies, PolicyDirection::Ingress);
         self.groups(PolicyDirection::Ingress, |pod, class| {
-            let gateway = self.pod_policy.sites.lookup_entry(pod).and_then(|(prefix, _)| prefix.nth(GATEWAY));
-            let traffic = gateway.into_iter().flat_map(|gateway| survey.traffic(class, gateway));
+            let gateway = self.pod_policy.prefixes.lookup_entry(pod).and_then(|(prefix, _)| prefix.nth(GATEWAY));
+            let traffic = gateway.into_iter().flat_map(|gateway| calculator.traffic(class, gateway));
             traffic.map(|traffic| Permit { traffic, others: None }).collect()
         })
     }
@@ -219,8 +219,8 @@ impl<'a> Survey<'a> {
     }
 
     fn traffic(&mut self, subject: &PodClass, address: IpAddr) -> Vec<Arc<Traffic>> {
-        let outline = self.outline(subject, address);
-        if let Some(known) = self.known.get(&outline) {
+        let verdict_key = self.verdict_key(subject, address);
+        if let Some(known) = self.known.get(&verdict_key) {
             return known.clone();
         }
         let ask = |protocol, dst_port| {
@@ -231,16 +231,16 @@ impl<'a> Survey<'a> {
         let mut passing = Passing::default();
         passing.insert(None, (0, u16::MAX), ask(protocol::ICMP, 0));
         for protocol in PolicyProtocol::ALL {
-            let edges = self.port_edges(&outline, protocol);
+            let edges = self.port_edges(&verdict_key, protocol);
             let lasts = edges.iter().skip(1).map(|next| next - 1).chain([u16::MAX]);
             for (first, last) in edges.iter().zip(lasts) {
                 passing.insert(Some(protocol), (*first, last), ask(protocol.number(), *first));
             }
         }
-        self.known.entry(outline).or_insert(passing.into_traffic()).clone()
+        self.known.entry(verdict_key).or_insert(passing.into_traffic()).clone()
     }
 
-    fn outline(&self, subject: &PodClass, address: IpAddr) -> Outline {
+    fn verdict_key(&self, subject: &PodClass, address: IpAddr) -> Outline {
         let (list, class) = (self.policies.list(self.direction), &subject.0[self.direction as usize]);
         let naming: Vec<&RuleBits> = list.blocks_of(address).chain([&list.for_anyone]).collect();
         Outline {
@@ -257,15 +257,15 @@ impl<'a> Survey<'a> {
     }
 
     /// The first ports of the ranges within which all ports are treated alike, ascending from 0.
-    fn port_edges(&self, outline: &Outline, protocol: PolicyProtocol) -> Vec<u16> {
+    fn port_edges(&self, verdict_key: &Outline, protocol: PolicyProtocol) -> Vec<u16> {
         let list = self.policies.list(self.direction);
         let rule = |number: &u32| self.policies.rule(self.direction, list.rules.get(*number as usize)?.origin);
-        let ports = outline.rules.iter().filter_map(rule).flat_map(|rule| &rule.ports);
+        let ports = verdict_key.rules.iter().filter_map(rule).flat_map(|rule| &rule.ports);
         let numbered = ports.filter_map(|ports| match *ports {
             Ports::Numbered { protocol, first, last } => Some((protocol, first, last)),
             Ports::All | Ports::Named { .. } => None,
         });
-        let named = outline.named_ports.iter().map(|&((protocol, port), _)| (protocol, port, port));
+        let named = verdict_key.named_ports.iter().map(|&((protocol, port), _)| (protocol, port, port));
         let ranges = numbered.chain(named).filter(|(own, ..)| *own == protocol);
         let mut edges: Vec<u16> =
             ranges.flat_map(|(_, first, last)| [first, last.wrapping_add(1)]).chain([0]).collect();

@@ -1,16 +1,16 @@
 //! Kubernetes' network policies: every flow passes an egress check on its source's node and an ingress check on its destination's.
 //!
-//! [`Policies`] are compiled when a policy, a namespace or a node changes. [`Gates`] add who has which address, and are built
+//! A [`NetworkPolicySet`] is built when a policy, namespace or node changes. A [`CompiledPodPolicy`] adds who has which address, and is built
 //! whenever a pod comes or goes. Selectors are evaluated then, once per pod, so a new flow costs a few lookups however many
 //! policies there are.
 
 mod class;
 mod describe;
-mod judge;
+mod evaluation;
 mod kernel;
 mod owner;
+mod pod_addresses;
 mod policies;
-mod population;
 mod requests;
 mod rule_list;
 #[cfg(test)]
@@ -24,12 +24,12 @@ use overlay_routing::fib::Fib;
 use overlay_wire::kubernetes::policy::{Pod, PolicyDirection};
 
 pub use class::PodClass;
-pub use judge::{Counterpart, Flow, PodVerdict, Source};
+pub use evaluation::{Counterpart, Flow, PodVerdict, Source};
 pub(super) use kernel::PodsOnNode;
 pub use kernel::{Crossing, Permit, PodGroup, PortSpan, Traffic};
 pub(crate) use owner::EndOwner;
+pub use pod_addresses::{PodPolicyBuilder, Population};
 pub use policies::Policies;
-pub use population::{PodPolicyBuilder, Population};
 pub use rule_list::RuleRef;
 
 use super::Tuple;
@@ -75,7 +75,7 @@ pub struct CompiledPodPolicy {
     policies: Arc<Policies>,
     entries: HashMap<IpAddr, Entry>,
     /// The prefixes of all nodes.
-    sites: Fib<Site>,
+    prefixes: Fib<Site>,
     names: Option<Arc<dyn LearnedNames>>,
 }
 
@@ -143,7 +143,7 @@ impl CompiledPodPolicy {
         let (from, to) = (self.locate(tuple.src), self.locate(tuple.dst));
         let flow = Flow { tuple, age, names: self.names.as_deref() };
         let ask = |direction, subject: Placement<'_>, other: Placement<'_>| match subject {
-            Placement::Here(class) => Some(self.policies.judge(direction, class, other.as_counterpart(), &flow)),
+            Placement::Here(class) => Some(self.policies.judge(direction, class, other.as_other_end(), &flow)),
             Placement::AwaitedHere => Some(PodVerdict::AwaitsSubject),
             Placement::Vacant => (!self.policies.is_empty()).then_some(PodVerdict::Vacant),
             Placement::Masked | Placement::Elsewhere(_) => None,
@@ -155,11 +155,11 @@ impl CompiledPodPolicy {
     }
 
     fn locate(&self, address: IpAddr) -> Placement<'_> {
-        let Some((prefix, site)) = self.sites.lookup_entry(address) else {
+        let Some((prefix, node)) = self.prefixes.lookup_entry(address) else {
             return Placement::Elsewhere(Counterpart::Address);
         };
         let index = address_bits(address) - address_bits(prefix.addr());
-        match (site, self.entries.get(&address)) {
+        match (node, self.entries.get(&address)) {
             (Site::ThisNode, _) if index == 2 => Placement::Masked,
             _ if index < RESERVED_ADDRESSES => Placement::Elsewhere(Counterpart::Address),
             (_, Some(Entry::Other)) => Placement::Elsewhere(Counterpart::Address),
@@ -173,12 +173,12 @@ impl CompiledPodPolicy {
 }
 
 impl<'a> Placement<'a> {
-    fn as_counterpart(self) -> Counterpart<'a> {
+    fn as_other_end(self) -> Counterpart<'a> {
         match self {
             Self::Here(class) => Counterpart::Pod(class),
             Self::AwaitedHere => Counterpart::Unknown,
             Self::Vacant | Self::Masked => Counterpart::Address,
-            Self::Elsewhere(counterpart) => counterpart,
+            Self::Elsewhere(other_end) => other_end,
         }
     }
 }

@@ -5,7 +5,7 @@
 use overlay_wire::kubernetes::policy::PolicyDirection;
 use overlay_wire::policy::Requests;
 
-use super::judge::Search;
+use super::evaluation::Search;
 use super::rule_list::Listed;
 use super::{CompiledPodPolicy, Counterpart, Flow, FlowAge, Placement, PodClass, PodVerdict, Policies, Source};
 use crate::policy::{FlowEnd, Inspection, Tuple};
@@ -38,7 +38,7 @@ impl CompiledPodPolicy {
         }
         let from = self.locate(tuple.src);
         let flow = Flow { tuple, age: FlowAge::Established, names: None };
-        let search = Search::new(&self.policies, PolicyDirection::Ingress, subject, from.as_counterpart(), &flow);
+        let search = Search::new(&self.policies, PolicyDirection::Ingress, subject, from.as_other_end(), &flow);
         if matches!(from, Placement::Masked) || search.is_decided_by_admin() {
             return;
         }

@@ -39,7 +39,7 @@ fn web_to_db() -> Policy {
     into_db(Tier::Namespace, vec![rule(RuleAction::Accept, Party::Pods(app("web")), 5432)])
 }
 
-fn population() -> Population {
+fn pod_addresses() -> Population {
     let pod = |(address, name): (&str, &str)| {
         let labels = [("app".to_owned(), name.to_owned())].into();
         let pod = Pod { namespace: "shop".to_owned(), name: name.to_owned(), labels, ports: Vec::new() };
@@ -53,24 +53,24 @@ fn population() -> Population {
     }
 }
 
-fn pod_policy(policies: Vec<Policy>, population: &Population) -> Arc<CompiledPodPolicy> {
+fn pod_policy(policies: Vec<Policy>, pod_addresses: &Population) -> Arc<CompiledPodPolicy> {
     let tables = PolicyTables {
         policies: policies.into_iter().enumerate().map(|(at, it)| (format!("shop/p{at}"), Arc::new(it))).collect(),
         namespaces: [("shop".to_owned(), Arc::default())].into(),
         ..PolicyTables::default()
     };
-    Arc::new(PodPolicyBuilder::default().build(&Arc::new(Policies::compile(&tables)), population))
+    Arc::new(PodPolicyBuilder::default().build(&Arc::new(Policies::compile(&tables)), pod_addresses))
 }
 
-fn enforce(world: &mut World, rules: &str, policies: Vec<Policy>, population: &Population) {
-    let node = Node { pods: population.own_prefixes.clone(), addresses: Vec::new() };
-    world.tables.policy = policy(rules).with_node(Some(node)).with_gates(Some(pod_policy(policies, population)));
+fn enforce(world: &mut World, rules: &str, policies: Vec<Policy>, pod_addresses: &Population) {
+    let node = Node { pods: pod_addresses.own_prefixes.clone(), addresses: Vec::new() };
+    world.tables.policy = policy(rules).with_node(Some(node)).with_gates(Some(pod_policy(policies, pod_addresses)));
     world.tables.revision += 1;
 }
 
 fn node_with(rules: &str, policies: Vec<Policy>) -> World {
     let mut world = World::new(rules);
-    enforce(&mut world, rules, policies, &population());
+    enforce(&mut world, rules, policies, &pod_addresses());
     world
 }
 
@@ -84,7 +84,7 @@ fn tuple(src: &str, dst: &str, dst_port: u16) -> Tuple {
 
 /// A scenario for the test that reaches every drop reason.
 pub(crate) fn forbidden_packet(world: &mut World) -> Verdict {
-    enforce(world, "", vec![web_to_db()], &population());
+    enforce(world, "", vec![web_to_db()], &pod_addresses());
     world.from(H2, &mut syn(JOB_THERE, DB, 5432))
 }
 
@@ -116,7 +116,7 @@ fn address_without_a_known_pod_is_closed_while_there_are_policies() {
     assert_eq!(node_with("", vec![web_to_db()]).from(H2, &mut syn(WEB_THERE, "10.42.1.77", 80)), FORBIDDEN);
     let mut world = node_with("", Vec::new());
     assert_eq!(world.from(H2, &mut syn(WEB_THERE, "10.42.1.77", 80)), Verdict::Deliver);
-    enforce(&mut world, "", Vec::new(), &Population { awaited: vec![ip(WEB)], ..population() });
+    enforce(&mut world, "", Vec::new(), &Population { awaited: vec![ip(WEB)], ..pod_addresses() });
     assert_eq!(world.from(H2, &mut syn(WEB_THERE, WEB, 80)), Verdict::PendingLabels(ip(WEB)));
     assert_eq!(world.out(&mut syn(WEB, WEB_THERE, 80)), Verdict::PendingLabels(ip(WEB)));
 }
@@ -127,7 +127,7 @@ fn changed_policy_cuts_the_flows_that_it_forbids() {
     world.connect(DB, 1000, WEB_THERE, 80);
     world.connect(DB, 1000, JOB_THERE, 80);
     let egress = Some(vec![rule(RuleAction::Accept, Party::Pods(app("web")), 80)]);
-    enforce(&mut world, "", vec![Policy { egress, ..web_to_db() }], &population());
+    enforce(&mut world, "", vec![Policy { egress, ..web_to_db() }], &pod_addresses());
     let answer = |from| segment(from, 80, DB, 1000, ACK, 5001, 1001, 0);
     assert_eq!(world.from(H2, &mut answer(WEB_THERE)), Verdict::Deliver);
     assert_eq!(world.from(H2, &mut answer(JOB_THERE)), Verdict::Drop(DropReason::PolicyRevoked));
@@ -155,7 +155,7 @@ fn only_the_node_and_the_translator_pass_a_closed_gate() {
 #[test]
 fn audit_replaces_only_the_drops_of_its_own_policy() {
     let ingress =
-        |policies, port| pod_policy(policies, &population()).judge(&tuple(WEB, DB, port), FlowAge::New).ingress;
+        |policies, port| pod_policy(policies, &pod_addresses()).judge(&tuple(WEB, DB, port), FlowAge::New).ingress;
     let audited = |policy| Policy { audit: true, ..policy };
     let first = RuleRef { policy: 0, place: 0 };
     assert_eq!(ingress(vec![audited(web_to_db())], 22), Some(PodVerdict::Audited(Source::Isolation(0))));
@@ -277,7 +277,7 @@ fn unknown_client_waits_if_its_labels_decide_about_its_requests() {
     assert_eq!(verdict(vec![open_to(Party::Pods(app("web"))), anyone_peeks()]), waits);
     assert_eq!(verdict(vec![anyone_peeks(), web_reads(), open_to(Party::Anyone)]), Verdict::Deliver);
     let ingress =
-        pod_policy(vec![anyone_peeks(), anyone_peeks()], &population()).judge(&tuple(UNKNOWN, DB, 80), FlowAge::New);
+        pod_policy(vec![anyone_peeks(), anyone_peeks()], &pod_addresses()).judge(&tuple(UNKNOWN, DB, 80), FlowAge::New);
     assert_eq!(ingress.obstacle(), None);
 }
 
@@ -301,7 +301,7 @@ fn rule_that_only_might_match_allows_no_request() {
 #[test]
 fn limited_port_is_closed_on_the_paths_that_only_the_kernel_judges() {
     let permits = |policy| {
-        let pod_policy = pod_policy(vec![policy], &population());
+        let pod_policy = pod_policy(vec![policy], &pod_addresses());
         let on_node = PodsOnNode::of(&pod_policy);
         [on_node.entered_from_overlay(), on_node.entered_by_neighbours(&[(6, ip(DB), 80)])].map(|groups| {
             let is_from_others = |permit: &&Permit| permit.others != Some(vec![ip(DB)]);

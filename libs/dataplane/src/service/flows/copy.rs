@@ -2,7 +2,7 @@
 //!
 //! A change is 124 bytes, big-endian: kind, protocol, phase and marks (1 each); client, virtual address, backend and mask (18 each, port 0
 //! for none); milliseconds (8); the expected sequence numbers (4 each); the unacknowledged one (4); bytes in each direction (8 each); and
-//! the place among the recent connections (4 and 8).
+//! the position among the recent connections (4 and 8).
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -77,7 +77,7 @@ impl Change {
             marks: marks.iter().fold(flow.fins & FINS, |all, (is_set, mark)| if *is_set { all | mark } else { all }),
             unacknowledged: flow.unacknowledged.unwrap_or(0),
             bytes: flow.bytes,
-            recent: flow.recent.as_ref().map_or((0, 0), Entry::place),
+            recent: flow.recent.as_ref().map_or((0, 0), Entry::position),
         }
     }
 

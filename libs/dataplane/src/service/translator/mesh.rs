@@ -131,7 +131,7 @@ impl Translator {
     }
 
     /// Whether an instance's answer to this flow's SYN only shows that the client may use the proxy.
-    pub(super) fn is_scouting(context: NatContext<'_>, flow: &Flow) -> bool {
+    pub(super) fn is_admission_probe(context: NatContext<'_>, flow: &Flow) -> bool {
         let key = flow.forward();
         let frontend = || context.services.find_for(key.src.ip(), key.dst, key.protocol);
         context.services.mesh().is_some()
@@ -140,12 +140,12 @@ impl Translator {
     }
 
     /// Replaces such a flow, which has left the table, by one to the proxy. The instance's program never sees the connection.
-    pub(super) fn switch_to_proxy(&self, context: NatContext<'_>, scout: Flow, expected_seq: u32, now: Now) -> Back {
-        let key = scout.forward();
-        scout.state.note_answer(key.src.ip());
+    pub(super) fn switch_to_proxy(&self, context: NatContext<'_>, probe: Flow, expected_seq: u32, now: Now) -> Back {
+        let key = probe.forward();
+        probe.state.note_answer(key.src.ip());
         let proxy = context.services.mesh().and_then(|mesh| mesh.proxy_for(key.src.ip()));
         let frontend = context.services.find_for(key.src.ip(), key.dst, key.protocol);
-        let turned = || {
+        let switched = || {
             let (proxy, frontend, ticket) = (proxy?, frontend?, self.issue(Side::Client, &key)?);
             ticket.note_admitted(context.tables.revision, now.ms);
             let mut flow = self.leg_to(context, &key, (proxy, &ticket), now).ok()?.counted_with(frontend);
@@ -153,11 +153,11 @@ impl Translator {
             self.add_leg(context, flow, Leg::ToProxy(ticket), now).ok()
         };
         // Without a flow, the repeated SYN is refused or counted for the reason that applies.
-        if turned().is_none() {
-            scout.frontend.counts.failed.fetch_add(1, Ordering::Relaxed);
+        if switched().is_none() {
+            probe.frontend.counts.failed.fetch_add(1, Ordering::Relaxed);
         }
-        let reset = tcp_reset(scout.mask.unwrap_or(scout.client), scout.backend, expected_seq);
-        Back::Turned { reset: reset.into(), syn: scout.syn }
+        let reset = tcp_reset(probe.mask.unwrap_or(probe.client), probe.backend, expected_seq);
+        Back::Turned { reset: reset.into(), syn: probe.syn }
     }
 
     /// Translates a packet that the filter has admitted, if it belongs to an inward flow or has to.

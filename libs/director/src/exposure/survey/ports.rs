@@ -63,7 +63,7 @@ impl Cluster<'_> {
 
     /// The refusal of the real sender behind a placeholder address at a published port.
     fn refusal_of_sender(&self, masked: Flow, sender: IpAddr) -> Option<Verdict> {
-        let refusal = self.tables.policy.foresee_masked(&masked.tuple(), sender)?;
+        let refusal = self.tables.policy.predict_masked(&masked.tuple(), sender)?;
         Some(Verdict { is_open: false, by: Some(refusal.by), checks: Vec::new() })
     }
 

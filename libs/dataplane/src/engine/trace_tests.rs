@@ -1,4 +1,4 @@
-//! Tests that a trace matches reality: the engine does with a packet what the rehearsal predicted.
+//! Tests that a trace matches reality: the engine does with a packet what the trace predicted.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -121,10 +121,10 @@ fn trace_equals_reality_on_ten_thousand_random_packets() {
     let mut waited = 0;
     let mut reasons = std::collections::BTreeMap::<Option<DropReason>, usize>::new();
     for seed in 0..24u64 {
-        let mut dice = Dice(ChaCha8Rng::seed_from_u64(seed));
+        let mut rng = Dice(ChaCha8Rng::seed_from_u64(seed));
         // Some worlds have a table so small that shares and capacity run out, some are too young to refuse mid-stream segments.
         let entries = if seed % 3 == 0 { 64 } else { 1024 };
-        let mut world = World::fresh(&dice.rules(), Limits { conntrack_entries: entries });
+        let mut world = World::fresh(&rng.rules(), Limits { conntrack_entries: entries });
         if seed % 2 == 0 {
             world.advance(61);
         }
@@ -134,28 +134,27 @@ fn trace_equals_reality_on_ten_thousand_random_packets() {
         let mut last: Option<Vec<u8>> = None;
         for index in 0..PACKETS {
             world.now += Duration::from_millis(u64::from(
-                dice.of(&[1u32, 5, 20, 100, 40_000][..if index % 200 == 0 { 5 } else { 4 }]),
+                rng.of(&[1u32, 5, 20, 100, 40_000][..if index % 200 == 0 { 5 } else { 4 }]),
             ));
-            if dice.below(60) == 0 {
-                world.set_policy(&dice.rules());
+            if rng.below(60) == 0 {
+                world.set_policy(&rng.rules());
             }
-            let origin =
-                dice.of(&[Origin::Tun, Origin::Tun, Origin::Peer(H2), Origin::Peer(H3), Origin::Peer(FOREIGN)]);
-            let mut packet = dice.packet(origin, last.as_deref());
-            if dice.below(4) == 0 && seed % 3 == 0 {
+            let origin = rng.of(&[Origin::Tun, Origin::Tun, Origin::Peer(H2), Origin::Peer(H3), Origin::Peer(FOREIGN)]);
+            let mut packet = rng.packet(origin, last.as_deref());
+            if rng.below(4) == 0 && seed % 3 == 0 {
                 // Many flows of one source.
                 let port = 2000 + index as u16;
                 packet = udp("10.42.1.5", port, "10.42.2.5", 53, 0);
             }
             let Ok(headers) = Headers::parse(&packet) else { continue };
-            let segments = if headers.tcp().is_some() && packet.len() > 1000 { dice.of(&[1u32, 3]) } else { 1 };
+            let segments = if headers.tcp().is_some() && packet.len() > 1000 { rng.of(&[1u32, 3]) } else { 1 };
             let segment_len = if origin == Origin::Tun { packet.len() / segments as usize } else { 0 };
             let query = PacketQuery { origin, headers: &headers, segment_len, segments };
 
             let hits = world.tables.policy.hits();
             let flows = world.flows();
             let counters = world.engine.counters().clone();
-            let dry_run = rehearse(world.engine.conntrack(), &world.tables, &query, &mut packet.clone(), world.now);
+            let dry_run = trace_packet(world.engine.conntrack(), &world.tables, &query, &mut packet.clone(), world.now);
             assert_eq!(world.tables.policy.hits(), hits, "a rehearsal is not counted");
             assert_eq!(world.flows(), flows, "a rehearsal leaves the flows alone");
             assert_eq!(*world.engine.counters(), counters);
@@ -240,7 +239,7 @@ fn established_flow_names_the_rule_that_keeps_it_and_its_direction() {
     let mut answer = segment("10.42.2.5", 80, "10.42.1.5", 1000, ACK, 5001, 1001, 100);
     let headers = Headers::parse(&answer).expect("a packet");
     let query = PacketQuery { origin: Origin::Peer(H2), headers: &headers, segment_len: 0, segments: 1 };
-    let (verdict, notes) = rehearse(world.engine.conntrack(), &world.tables, &query, &mut answer, world.now);
+    let (verdict, notes) = trace_packet(world.engine.conntrack(), &world.tables, &query, &mut answer, world.now);
     assert_eq!(verdict, Verdict::Deliver);
     let flow = notes.flow.expect("a flow");
     assert_eq!((flow.state, flow.is_reply), (crate::FlowState::Established, true));

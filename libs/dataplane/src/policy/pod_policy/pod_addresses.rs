@@ -40,7 +40,7 @@ impl PodPolicyBuilder {
     }
 
     /// Builds the pod policy. It is quick for pods and policies that are the same allocations as at the last call.
-    pub fn build(&mut self, policies: &Arc<Policies>, population: &Population) -> CompiledPodPolicy {
+    pub fn build(&mut self, policies: &Arc<Policies>, pod_addresses: &Population) -> CompiledPodPolicy {
         let mut before = std::mem::take(&mut self.entries);
         if !Arc::ptr_eq(&self.policies, policies) {
             before.clear();
@@ -48,8 +48,8 @@ impl PodPolicyBuilder {
         }
         // The pods of one Deployment differ only in their names.
         let mut alike = HashMap::new();
-        let mut entries = HashMap::with_capacity(population.occupants.len());
-        for (address, workload) in &population.occupants {
+        let mut entries = HashMap::with_capacity(pod_addresses.occupants.len());
+        for (address, workload) in &pod_addresses.occupants {
             let Workload::Pod(pod) = workload else {
                 entries.insert(*address, Entry::Other);
                 continue;
@@ -62,14 +62,14 @@ impl PodPolicyBuilder {
             self.entries.extend(class.iter().map(|class| (key, (Arc::clone(pod), Arc::clone(class)))));
             entries.insert(*address, class.map_or(Entry::Awaited, |class| Entry::Pod(Arc::clone(pod), class)));
         }
-        entries.extend(population.awaited.iter().map(|address| (*address, Entry::Awaited)));
-        let others = population.node_prefixes.iter().filter(|prefix| !population.own_prefixes.contains(prefix));
+        entries.extend(pod_addresses.awaited.iter().map(|address| (*address, Entry::Awaited)));
+        let others = pod_addresses.node_prefixes.iter().filter(|prefix| !pod_addresses.own_prefixes.contains(prefix));
         let sites = others.map(|prefix| (*prefix, Site::OtherNode));
-        let sites = sites.chain(population.own_prefixes.iter().map(|prefix| (*prefix, Site::ThisNode)));
+        let sites = sites.chain(pod_addresses.own_prefixes.iter().map(|prefix| (*prefix, Site::ThisNode)));
         CompiledPodPolicy {
             policies: Arc::clone(policies),
             entries,
-            sites: Fib::build(sites.collect()),
+            prefixes: Fib::build(sites.collect()),
             names: self.names.clone(),
         }
     }
