@@ -9,7 +9,7 @@ use overlay_routes::{Rule, Site};
 use overlay_wire::service::visitor::Visitor;
 
 /// Those who reach a proxy at its own address.
-const INSIDERS: &str = "net:default and permitted devices";
+const OVERLAY_CLIENTS: &str = "net:default and permitted devices";
 
 /// Where a site's name exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,13 +62,13 @@ fn add_addresses(entry_point: &mut EntryPoint, settings: &Settings, rule: &Rule,
 
     (entry_point.openness, entry_point.who) = if settings.private {
         entry_point.decided_by.push("`private`".to_owned());
-        (Openness::Restricted, INSIDERS.to_owned())
+        (Openness::Restricted, OVERLAY_CLIENTS.to_owned())
     } else if !visitors.is_empty() {
         entry_point.decided_by.push("`visitors`".to_owned());
         (if lists_everybody { Openness::Anybody } else { Openness::Restricted }, visitors)
     } else if scope == NameScope::Inner && rule.sources.is_empty() {
         entry_point.decided_by.push("an inner name".to_owned());
-        (Openness::Restricted, INSIDERS.to_owned())
+        (Openness::Restricted, OVERLAY_CLIENTS.to_owned())
     } else {
         (Openness::Anybody, "anybody".to_owned())
     };

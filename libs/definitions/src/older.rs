@@ -1,4 +1,4 @@
-//! The wall behind which older releases stand. It converts between today's definitions and the forms that they read and write.
+//! The compatibility layer for older releases. It converts between today's definitions and the forms that they read and write.
 //!
 //! No other code that handles definitions knows a release number. Ending the support for a release means deleting its parts here.
 //!

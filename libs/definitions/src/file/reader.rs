@@ -223,7 +223,7 @@ impl Entry {
     fn errors_beside(&self, in_name: Invalid) -> Vec<ClusterFileError> {
         let mut errors = self.definition(&Key::new(self.section.kind, "any")).err().unwrap_or_default();
         // The name of a grant is made of its keys, whose errors are listed already.
-        if self.section.shape == Shape::Named {
+        if self.section.layout == Shape::Named {
             errors.push(ClusterFileError { line: Some(self.table.line), fault: in_name });
         }
         errors
@@ -264,7 +264,7 @@ fn split_section(name: &str, node: Node, scope: Scope<'_>) -> Result<Vec<Entry>,
     };
 
     let unnamed = |table| Entry { section, name: String::new(), table };
-    match (section.shape, node.content) {
+    match (section.layout, node.content) {
         (Shape::Single, content @ Content::Table(_)) => Ok(vec![unnamed(Node { line, content })]),
         (Shape::List, Content::List(tables)) => Ok(tables.into_iter().map(unnamed).collect()),
         (Shape::Named, Content::Table(tables)) => {

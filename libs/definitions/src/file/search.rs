@@ -48,7 +48,7 @@ struct Search<'a> {
 
 impl Search<'_> {
     fn check_rules(&mut self, rules: &[Node]) {
-        // The site's own keys come first. A valid rule stands in for the others, since a site with rules needs no `to`.
+        // The site's own keys come first. A valid rule replaces the others, since a site with rules needs no `to`.
         if let Some(first) = rules.first() {
             self.set_rule(Node::new(first.line, json!({ "to": "any" })));
         }

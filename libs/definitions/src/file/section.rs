@@ -15,7 +15,7 @@ pub(super) const LAST_LINE: &str = "# End of the export.";
 pub(super) struct Section {
     pub(super) name: &'static str,
     pub(super) kind: Kind,
-    pub(super) shape: Shape,
+    pub(super) layout: Shape,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,21 +33,21 @@ pub(super) const AMBIGUOUS: &str = "service";
 
 /// The sections. Of two for one kind, an export writes the first.
 pub(super) const SECTIONS: [Section; 15] = [
-    Section { name: "host", kind: Kind::HOST, shape: Shape::Named },
-    Section { name: "policy", kind: Kind::POLICY, shape: Shape::Single },
-    Section { name: "network", kind: Kind::NETWORK, shape: Shape::Named },
-    Section { name: "service_definition", kind: Kind::SERVICE, shape: Shape::Named },
-    Section { name: "public", kind: Kind::PUBLIC_ADDRESS, shape: Shape::Named },
-    Section { name: "egress", kind: Kind::EGRESS, shape: Shape::Named },
-    Section { name: "grant", kind: Kind::GRANT, shape: Shape::List },
-    Section { name: "device", kind: Kind::DEVICE, shape: Shape::Named },
-    Section { name: "proxy", kind: Kind::PROXY, shape: Shape::Named },
-    Section { name: "settings", kind: Kind::SETTINGS, shape: Shape::Named },
-    Section { name: "site", kind: Kind::SITE, shape: Shape::Named },
-    Section { name: "allow", kind: Kind::DELEGATION, shape: Shape::Named },
-    Section { name: AMBIGUOUS, kind: Kind::SERVICE_RULES, shape: Shape::Named },
-    Section { name: "mesh_service", kind: Kind::SERVICE_RULES, shape: Shape::Named },
-    Section { name: "mesh", kind: Kind::MESH, shape: Shape::Single },
+    Section { name: "host", kind: Kind::HOST, layout: Shape::Named },
+    Section { name: "policy", kind: Kind::POLICY, layout: Shape::Single },
+    Section { name: "network", kind: Kind::NETWORK, layout: Shape::Named },
+    Section { name: "service_definition", kind: Kind::SERVICE, layout: Shape::Named },
+    Section { name: "public", kind: Kind::PUBLIC_ADDRESS, layout: Shape::Named },
+    Section { name: "egress", kind: Kind::EGRESS, layout: Shape::Named },
+    Section { name: "grant", kind: Kind::GRANT, layout: Shape::List },
+    Section { name: "device", kind: Kind::DEVICE, layout: Shape::Named },
+    Section { name: "proxy", kind: Kind::PROXY, layout: Shape::Named },
+    Section { name: "settings", kind: Kind::SETTINGS, layout: Shape::Named },
+    Section { name: "site", kind: Kind::SITE, layout: Shape::Named },
+    Section { name: "allow", kind: Kind::DELEGATION, layout: Shape::Named },
+    Section { name: AMBIGUOUS, kind: Kind::SERVICE_RULES, layout: Shape::Named },
+    Section { name: "mesh_service", kind: Kind::SERVICE_RULES, layout: Shape::Named },
+    Section { name: "mesh", kind: Kind::MESH, layout: Shape::Single },
 ];
 
 impl Section {
@@ -61,7 +61,7 @@ impl Section {
 
     /// Returns the dotted key of a definition's table, given its name as TOML.
     pub(super) fn path(self, name: &str) -> String {
-        match self.shape {
+        match self.layout {
             Shape::Named => format!("{}.{name}", self.name),
             Shape::Single | Shape::List => self.name.to_owned(),
         }
@@ -69,7 +69,7 @@ impl Section {
 
     /// Returns the line that begins a definition, given its name as TOML.
     pub(super) fn header(self, name: &str) -> String {
-        match self.shape {
+        match self.layout {
             Shape::List => format!("[[{}]]", self.path(name)),
             Shape::Single | Shape::Named => format!("[{}]", self.path(name)),
         }

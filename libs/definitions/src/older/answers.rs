@@ -12,8 +12,8 @@ use super::keys::without_keys_of_0_5;
 pub fn adapt(response: &mut Response, release: Option<&str>) {
     if release.is_none_or(|release| release.starts_with("0.5.")) {
         match response {
-            Response::Policy(view) => disguise_closing(&mut view.policy),
-            Response::PolicyTexts(texts) => disguise_closing(&mut texts.local),
+            Response::Policy(view) => downgrade_closing(&mut view.policy),
+            Response::PolicyTexts(texts) => downgrade_closing(&mut texts.local),
             _ => {}
         }
     }
@@ -22,8 +22,8 @@ pub fn adapt(response: &mut Response, release: Option<&str>) {
     }
 
     match response {
-        Response::Policy(view) => disguise_selectors(&mut view.policy),
-        Response::PolicyTexts(texts) => disguise_selectors(&mut texts.local),
+        Response::Policy(view) => downgrade_selectors(&mut view.policy),
+        Response::PolicyTexts(texts) => downgrade_selectors(&mut texts.local),
         Response::Site(site) => reduce(&mut site.text),
         Response::ProxyTables(Some(tables)) => {
             tables.sites.iter_mut().flatten().for_each(|site| reduce(&mut site.text));
@@ -41,7 +41,7 @@ pub fn adapt(response: &mut Response, release: Option<&str>) {
 
 /// Writes `device:NAME` as `host:device.NAME`, which 0.3.0 can parse, and likewise a domain or a project.
 /// The rule keeps its number, and matches nothing if it is applied.
-fn disguise_selectors(policy: &mut PolicySet) {
+fn downgrade_selectors(policy: &mut PolicySet) {
     for selector in policy.rules.iter_mut().flat_map(|rule| [&mut rule.from, &mut rule.to]) {
         if matches!(selector, Selector::Device(_) | Selector::Domain(_)) || project::named_by(selector).is_some() {
             let name = selector.to_string().replace([':', '/'], ".").replace('*', "_");
@@ -51,7 +51,7 @@ fn disguise_selectors(policy: &mut PolicySet) {
 }
 
 /// Writes `published closed` as a rule about `host:published.closed`, in the same way.
-fn disguise_closing(policy: &mut PolicySet) {
+fn downgrade_closing(policy: &mut PolicySet) {
     for rule in policy.rules.iter_mut().filter(|rule| rule.closes_published()) {
         rule.to = Selector::Host("published.closed".to_owned());
     }

@@ -15,8 +15,8 @@ use crate::stored::{ParsedDefinitions, edge_key};
 
 /// Returns the imports for the state file of the host `owner`.
 #[must_use]
-pub fn edge_imports(book: &Book, owner: &Author) -> Vec<Import> {
-    let versions = book.all().into_iter();
+pub fn edge_imports(legacy: &Book, owner: &Author) -> Vec<Import> {
+    let versions = legacy.all().into_iter();
     versions.map(|((purpose, name), version)| import_of(edge_key(purpose, &name), &version, owner.clone())).collect()
 }
 
@@ -55,16 +55,16 @@ pub fn export(here: &mut Exchange<'_>, known: &ParsedDefinitions<EdgeDefinition>
         let purpose = if key.kind == Kind::EGRESS { Purpose::Egress } else { Purpose::Public };
         versions.insert((purpose, key.name.clone()), version.timed.clone());
     }
-    let book = Book::from_versions(versions, |(purpose, name)| {
+    let legacy = Book::from_versions(versions, |(purpose, name)| {
         known.versions[&edge_key(*purpose, name)].entry.version().author.host == here.gossip.host_id()
     });
 
     let published = match here.gossip.mirror() {
         Mirror::Nothing => BTreeMap::new(),
-        Mirror::Own => book.own(),
-        Mirror::All => book.all(),
+        Mirror::Own => legacy.own(),
+        Mirror::All => legacy.all(),
     };
     here.gossip.publish_table::<EdgeDefinitions>(&published, &[], here.now);
 
-    book
+    legacy
 }

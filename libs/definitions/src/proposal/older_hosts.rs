@@ -18,7 +18,7 @@ use crate::older::{is_before_0_5, lacks_store, placeholder};
 
 /// Fits a review's edits of sites and the mesh to the members' releases.
 pub fn check(proposal: &Proposal, members: &[MemberView], review: &mut Review) {
-    spare_0_4(proposal, members, review);
+    omit_keys_unknown_to_0_4(proposal, members, review);
     if !refuse_keys_of_0_5(proposal, members, review) {
         check_0_3(proposal, members, review);
     }
@@ -72,7 +72,7 @@ fn ran_proxy(proposal: &Proposal, host: &str) -> bool {
 }
 
 /// Leaves out the keys that 0.4.0 lacks, while a member runs it. That release reads the store itself, so it can get no placeholder.
-fn spare_0_4(proposal: &Proposal, members: &[MemberView], review: &mut Review) {
+fn omit_keys_unknown_to_0_4(proposal: &Proposal, members: &[MemberView], review: &mut Review) {
     let older = members.iter().filter(|member| is_before_0_5(member) && !lacks_store(member));
     let hosts = first_names(older.map(|member| &member.name));
     if hosts.is_empty() {
