@@ -11,7 +11,6 @@ use overlay_wire::HostId;
 use overlay_wire::policy::Selector;
 use serde::{Deserialize, Serialize};
 
-use crate::agenda::Agenda;
 use crate::edge::{Edge, SavedEdge};
 use crate::inputs::{Inputs, LISTENING_TIME, LocalHostInfo};
 use crate::install::{Installer, Revisions};
@@ -22,6 +21,7 @@ use crate::pod_policy::{PodPolicyManager, Roster, SavedRoster};
 use crate::policy::Policy;
 use crate::proxy_requirements::Extended;
 use crate::routes::Routes;
+use crate::scheduler::Agenda;
 use crate::services::{self, SavedServices, Services};
 use crate::step_context::StepContext;
 use crate::zone::ZoneBuilder;
@@ -143,11 +143,11 @@ impl Director {
                 return self.handle_input(Input::Host, now);
             }
             Input::Host => {
-                scheduler.mark_at(Step::Catalogue, now + services::GATHER);
+                scheduler.mark_at(Step::Catalogue, now + services::DEBOUNCE);
                 &[Step::Zone, Step::Routes]
             }
             Input::Registry => {
-                scheduler.mark_at(Step::Catalogue, now + services::GATHER);
+                scheduler.mark_at(Step::Catalogue, now + services::DEBOUNCE);
                 &[Step::Instances]
             }
             Input::Remembered(saved) => {
@@ -214,7 +214,7 @@ impl Director {
     /// Has the next recomputation run these steps, and also those that wait for the budget.
     pub fn request(&mut self, steps: &[Step]) {
         self.scheduler.mark(steps);
-        self.scheduler.hurry();
+        self.scheduler.ignore_budget();
     }
 
     /// Commits a new revision of the cluster's policy at once. A driver that locks and saves first uses [`crate::policy_edit`].
@@ -228,7 +228,7 @@ impl Director {
         now: Now,
     ) -> Result<Revision, ApiError> {
         self.parts.policy.handle_timeout(&mut self.scheduler, &mut self.out, now);
-        self.scheduler.hurry();
+        self.scheduler.ignore_budget();
         self.parts.policy.publish(request, gossip, now)
     }
 
@@ -302,7 +302,7 @@ impl Director {
         if self.parts.routes.snapshot.tables.policy.speaks_of_labels() {
             gossip.introduce_labels(member, container, now);
         }
-        if self.parts.pod_policy.introduces() {
+        if self.parts.pod_policy.sends_pod_labels() {
             gossip.introduce_pod(member, container, now);
         }
     }

@@ -103,7 +103,7 @@ impl Installer {
         };
         let mut virtuals = [&self.own_ranges[..], &self.node_ports.service_ranges].concat();
         virtuals.extend(context.inputs.mesh.ranges());
-        let policy = pod_policy.gated_host_policy(context, &routes.host_policy);
+        let policy = pod_policy.combined_host_policy(context, &routes.host_policy);
         let routes = LearnedRoutes { virtuals, external_ports, edge: edge.kernel.clone(), ..routes.learned.clone() };
         let host_policy = match self.desired.as_ref().filter(|desired| *desired.host_policy == *policy) {
             Some(desired) if desired.routes == routes => return,

@@ -8,7 +8,6 @@
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
-mod agenda;
 pub mod coordinator;
 pub mod definitions;
 pub mod devices;
@@ -37,13 +36,13 @@ mod proxy_requirements;
 pub mod revocation;
 mod routes;
 pub mod rules;
+mod scheduler;
 mod services;
 pub mod sites;
 mod step_context;
 mod view;
 mod zone;
 
-pub use agenda::{Step, TimedTask};
 pub use director::{Director, SavedDirector};
 pub use edge::{EdgeReviewer, common_hosts};
 pub use inputs::{Host, Input, Now, Start, host_addresses};
@@ -63,6 +62,7 @@ pub use proxy_requirements::{
     ListedName, ProxyListener, ProxyRequirements, PublicProxy, address_user, policy_warnings,
 };
 pub use routes::{foreign_address, move_path};
+pub use scheduler::{Step, TimedTask};
 pub use services::{configured_services, exported_services, review_services};
 pub use view::{Gateways, HostKind, View};
 

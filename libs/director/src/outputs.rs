@@ -64,7 +64,7 @@ pub struct Outputs {
     pub elections: Option<Orders>,
     /// The egress addresses with a new gateway, to which containers have to show their connections.
     pub prompts: BTreeSet<IpAddr>,
-    /// The whereabouts of edge addresses, and their problems.
+    /// The locations of edge addresses, and their problems.
     pub edge: Option<(EdgeReport, Vec<Problem>)>,
     /// How many addresses this host has begun to announce.
     pub takeovers: u64,

@@ -19,11 +19,11 @@ use overlay_wire::policy::PolicySet;
 
 pub use self::change::{PolicyChange, PolicyEdit, Revision, no_policy_right, policy_edit};
 pub use self::file::{end_policy_trial, plain_policy, review_policy};
-use crate::agenda::Agenda;
 use crate::definitions::refusal;
 use crate::inputs::LocalHostInfo;
 use crate::pod_policy::PodPolicyManager;
 use crate::rules::{Known, Names, host_policy};
+use crate::scheduler::Agenda;
 use crate::services::Services;
 use crate::step_context::StepContext;
 use crate::{HostKind, Now, Outputs, PolicyState, PolicyStatuses, PolicyValidation, Step, View};
@@ -38,7 +38,7 @@ pub(crate) struct Policy {
     rules: Option<Arc<PolicySet>>,
     statuses: Arc<PolicyStatuses>,
     /// Whether rules are being tried in the kernel.
-    is_trying: bool,
+    is_validating: bool,
 }
 
 impl Policy {
@@ -112,8 +112,8 @@ impl Policy {
     ) {
         // A trial may have arrived in this iteration, after its end.
         self.handle_timeout(context.scheduler, context.out, Now { instant: context.now, unix_ms: context.unix_ms });
-        if !self.is_trying {
-            self.try_in_kernel(context, services, pod_policy, view);
+        if !self.is_validating {
+            self.validate_in_kernel(context, services, pod_policy, view);
         }
         if let Some(status) = self.tracker.status() {
             context.gossip.publish_policy_status(status, context.now);
@@ -126,7 +126,7 @@ impl Policy {
     }
 
     /// The kernel comes first, because only it can refuse. The packet path follows with one swap.
-    fn try_in_kernel(
+    fn validate_in_kernel(
         &mut self,
         context: &mut StepContext<'_>,
         services: &Services,
@@ -153,7 +153,7 @@ impl Policy {
             &Served::new(services.served.clone(), set, &names),
             &context.inputs.proxies,
         );
-        self.is_trying = true;
+        self.is_validating = true;
         context.out.trial =
             Some(PolicyValidation { host_policy: Arc::new(pod_policy.added_to(context, policy)), rules, parsed });
     }
@@ -165,7 +165,7 @@ impl Policy {
         out: &mut Outputs,
         now: Instant,
     ) {
-        self.is_trying = false;
+        self.is_validating = false;
         let revision = trial.rules.revision;
         if let Err(refusal) = &outcome {
             out.warn("policy-refused", None, format!("revision {revision} is not active here: {refusal}"));

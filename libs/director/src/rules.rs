@@ -53,8 +53,8 @@ pub struct Names<'a> {
 impl<'a> Names<'a> {
     /// Collects the prefixes of each member.
     #[must_use]
-    pub fn new(config: &Config, known: Known<'a>) -> Self {
-        let Known { rib, networks, identities, services, kind } = known;
+    pub fn new(config: &Config, overlay: Known<'a>) -> Self {
+        let Known { rib, networks, identities, services, kind } = overlay;
         let mut members: HashMap<String, Vec<Prefix>> = HashMap::new();
         members.insert(config.node.name.clone(), config.node.prefixes.clone());
         for claim in rib.best() {
@@ -137,11 +137,11 @@ impl HostResolver for Names<'_> {
     }
 
     fn service(&self, name: &str) -> Option<Vec<Prefix>> {
-        let known = self.services.services.get(name).map(|service| {
+        let overlay = self.services.services.get(name).map(|service| {
             let instances = service.members.iter().map(|member| Prefix::host(member.instance.address));
             instances.chain(self.further.get(name).into_iter().flatten().copied()).collect()
         });
-        self.with_remembered(&Selector::Service(name.to_owned()), known)
+        self.with_remembered(&Selector::Service(name.to_owned()), overlay)
     }
 
     fn device(&self, name: &str) -> Option<Vec<Prefix>> {
@@ -237,8 +237,8 @@ pub fn first_host_policy_in(config: &Config, policy: &PolicySet, own: Remembered
     let hosts = BTreeMap::from([(None, Arc::new(HostLabels { addresses }))]);
     let identities = Identities::new(hosts, labels.awaited.into_iter().map(Prefix::host).collect());
 
-    let known = Known { rib: &rib, networks: &networks, identities: &identities, services: &services, kind };
-    let names = Names::new(config, known)
+    let overlay = Known { rib: &rib, networks: &networks, identities: &identities, services: &services, kind };
+    let names = Names::new(config, overlay)
         .with_containers(policy, &more.containers)
         .withholding(more.withheld.into_iter().collect());
     host_policy(config, policy, &names, &Served::new(served, policy, &names), &more.proxies)

@@ -5,8 +5,8 @@ use std::time::Instant;
 use overlay_definitions::older::Exchange;
 use overlay_routing::gossip::Gossip;
 
-use crate::agenda::Agenda;
 use crate::inputs::{Inputs, LocalHostInfo};
+use crate::scheduler::Agenda;
 use crate::{Host, Outputs};
 
 /// A part reads the inputs and the time, publishes records to gossip, marks other steps, and adds to the outputs.

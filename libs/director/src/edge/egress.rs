@@ -23,7 +23,7 @@ pub(crate) type Sources = BTreeMap<IpAddr, BTreeSet<IpAddr>>;
 #[derive(Debug)]
 pub(crate) struct Rule {
     name: Arc<str>,
-    chooser: Chooser,
+    selector: Chooser,
     exit: Arc<Exit>,
     /// Those of its addresses that no other definition has taken.
     usable: Vec<IpAddr>,
@@ -41,9 +41,9 @@ pub(crate) fn rules(
     definitions: &[(String, EdgeDefinition)],
     desired: &DesiredAddresses,
 ) -> Vec<Rule> {
-    let rule = |name: &str, chooser, exit: &Exit| {
+    let rule = |name: &str, selector, exit: &Exit| {
         let usable = exit.addresses.iter().copied().filter(|it| desired.belongs_to(*it, Purpose::Egress, name));
-        Rule { name: name.into(), chooser, exit: Arc::new(exit.clone()), usable: usable.collect() }
+        Rule { name: name.into(), selector, exit: Arc::new(exit.clone()), usable: usable.collect() }
     };
     let of_pods = cluster.egress.iter().map(|(name, it)| rule(name, Chooser::Pods(it.pods.clone()), &it.exit));
     let of_commands = definitions.iter().filter_map(|(name, definition)| match definition {
@@ -75,7 +75,7 @@ impl Choice {
     /// Asks the rules about this host's containers.
     pub(crate) fn new(rules: &[Rule], labels: &OwnLabels, pods: Option<(&OwnPods, &PolicyTables)>) -> Self {
         let of_pods: BTreeSet<&IpAddr> = labels.pods.values().flat_map(|(_, addresses)| addresses).collect();
-        let chooses = |rule: &Rule, address: &IpAddr, has: &Labels| match &rule.chooser {
+        let chooses = |rule: &Rule, address: &IpAddr, has: &Labels| match &rule.selector {
             Chooser::Labels(desired) => Some(desired.iter().all(|(key, value)| has.get(key) == Some(value))),
             Chooser::Pods(_) if !of_pods.contains(address) => Some(false),
             Chooser::Pods(set) => {
@@ -123,7 +123,7 @@ impl Choice {
     pub(crate) fn infos(&self, rules: &[Rule]) -> Vec<EgressInfo> {
         let info = |(index, rule): (usize, &Rule)| EgressInfo {
             name: rule.name.to_string(),
-            labels: if let Chooser::Labels(labels) = &rule.chooser { Some(labels.clone()) } else { None },
+            labels: if let Chooser::Labels(labels) = &rule.selector { Some(labels.clone()) } else { None },
             exit: Exit::clone(&rule.exit),
             chosen: self.own.iter().filter(|(_, indices)| indices.contains(&index)).map(|(it, _)| *it).collect(),
         };

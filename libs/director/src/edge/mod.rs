@@ -44,7 +44,7 @@ use overlay_definitions::stored::ParsedDefinitions;
 /// The interval at which a version from a fast clock is tried again.
 const EARLY_RETRY: Duration = Duration::from_secs(1);
 /// Records that arrive within this time are taken together.
-const GATHER: Duration = Duration::from_millis(20);
+const DEBOUNCE: Duration = Duration::from_millis(20);
 /// How often members' lists of containers are read at most, because each change costs a gateway a run of `nft`.
 const SOURCES_EVERY: Duration = Duration::from_millis(250);
 /// How often everything is looked at while there are edge addresses.
@@ -66,7 +66,7 @@ struct Plan {
     rules: Vec<Rule>,
     roles: BTreeMap<IpAddr, EdgeRole>,
     placements: BTreeMap<IpAddr, Placement>,
-    choice: Choice,
+    selection: Choice,
     direct: BTreeSet<IpAddr>,
 }
 
@@ -86,7 +86,7 @@ pub(crate) struct Edge {
     pub(crate) kernel: Option<Arc<EdgeRules>>,
     /// Whether the next refresh follows a predecessor, and so has to read and publish every record.
     is_loaded: bool,
-    /// How often this host had met a rival for each address at the last refresh.
+    /// How often this host had seen a conflicting announcer of each address at the last refresh.
     rivals: BTreeMap<IpAddr, u32>,
     definitions: ParsedDefinitions<EdgeDefinition>,
     /// The share of them that was last published for older hosts.
@@ -120,7 +120,7 @@ impl Edge {
         {
             if key.kind == EgressSources::KIND { &mut self.changed_sources } else { &mut self.changed }
                 .insert(key.owner);
-            context.scheduler.mark_at(Step::Edge, context.now + GATHER);
+            context.scheduler.mark_at(Step::Edge, context.now + DEBOUNCE);
         }
     }
 
@@ -216,7 +216,7 @@ impl Edge {
             return;
         }
 
-        self.find_obstacles(context, &mut desired, members);
+        self.find_blockers(context, &mut desired, members);
         let is_own_container = |address| {
             config.node.prefixes.iter().any(|own| own.contains(address))
                 && !context.host_info.addresses.contains(&address)
@@ -243,11 +243,17 @@ impl Edge {
         let blocked = placements.iter().filter(|(_, it)| it.blocked_by.is_some() && it.announcer.is_none());
         self.blocked = blocked.map(|(address, _)| *address).collect();
         if self.blocked != desired.blocked {
-            context.scheduler.mark_at(Step::Edge, context.now + GATHER);
+            context.scheduler.mark_at(Step::Edge, context.now + DEBOUNCE);
         }
-        let choice = self.choose_containers(context, &rules, view, pods);
-        let plan =
-            Plan { direct: direct_destinations(context, &rules, members), desired, rules, roles, placements, choice };
+        let selection = self.choose_containers(context, &rules, view, pods);
+        let plan = Plan {
+            direct: direct_destinations(context, &rules, members),
+            desired,
+            rules,
+            roles,
+            placements,
+            selection,
+        };
 
         let reach = members.iter().filter(|it| it.state.is_reachable() && !services.lost.contains(&it.host)).count();
         context.out.elections = Some(plan.orders(context.gossip.host_id(), reach));
@@ -267,7 +273,7 @@ impl Edge {
         let name_of = |host| if host == own { name.clone() } else { view.name_of(host, context.host.peers()) };
         let (addresses, mut problems) = self.reporting.report(plan, &context.inputs.elections, name_of, context.now);
         problems.extend(report::ignoring_members(&view.members).filter(|_| !plan.rules.is_empty()));
-        context.out.edge = Some((EdgeReport { addresses, egress: plan.choice.infos(&plan.rules) }, problems));
+        context.out.edge = Some((EdgeReport { addresses, egress: plan.selection.infos(&plan.rules) }, problems));
     }
 
     /// Follows the store, and exchanges definitions with older releases.
@@ -311,7 +317,7 @@ impl Edge {
     }
 
     /// Notes where this host must not announce: nowhere while it cannot forward, and not for an address that another member has.
-    fn find_obstacles(&mut self, context: &StepContext<'_>, desired: &mut DesiredAddresses, members: &[MemberView]) {
+    fn find_blockers(&mut self, context: &StepContext<'_>, desired: &mut DesiredAddresses, members: &[MemberView]) {
         if context.host.drops_forwarded() {
             let why = "another firewall drops what this host forwards: see `overlayctl status`";
             desired.usable.values_mut().for_each(|desired| desired.blocker = desired.blocker.or(Some(why)));
@@ -365,14 +371,16 @@ impl Edge {
             known.unwrap_or(0).saturating_add(1)
         };
         let conflicts = conflicts(outcomes);
-        let has_met_rival = |address| conflicts.get(&address) > self.rivals.get(&address);
+        let has_new_conflict = |address| conflicts.get(&address) > self.rivals.get(&address);
         let role = |(&address, outcome): (&IpAddr, &Outcome)| {
             let hosts = &desired.usable.get(&address).filter(|desired| desired.blocker.is_none())?.hosts;
             let role = match outcome {
                 Outcome::Own | Outcome::OnLink(_, AnnouncerStatus::Announcing { .. }) => EdgeRole::Announcing {
                     term: match term_of(&self.own, address) {
                         // A new term makes the containers' hosts show their connections again.
-                        Some(term) if has_met_rival(address) => next_term(address, hosts).max(term.saturating_add(1)),
+                        Some(term) if has_new_conflict(address) => {
+                            next_term(address, hosts).max(term.saturating_add(1))
+                        }
                         Some(term) => term,
                         None => next_term(address, hosts),
                     },
@@ -411,17 +419,17 @@ impl Edge {
         view: &View,
         pods: Option<&OwnPods>,
     ) -> Choice {
-        let mut choice =
+        let mut selection =
             Choice::new(rules, &context.inputs.labels, pods.zip(context.inputs.policies.tables.as_deref()));
         let own_name = view.listed_name(&context.host_info.config.node.name);
         for (host, records) in &self.members {
             for (container, uses) in &records.sources {
                 if view.rib.owner(*container) == Some(Owner::Member(*host)) {
-                    choice.add_other(rules, &own_name, *container, uses);
+                    selection.add_other(rules, &own_name, *container, uses);
                 }
             }
         }
-        choice
+        selection
     }
 
     /// After a change of gateway, makes this host's containers show their connections to the new one.
@@ -446,7 +454,7 @@ impl Edge {
     }
 
     fn publish(&mut self, context: &mut StepContext<'_>, plan: Plan, members: &[MemberView]) {
-        let (sources, roles, rules, now) = (plan.choice.sources(&plan.rules), plan.roles, &plan.rules, context.now);
+        let (sources, roles, rules, now) = (plan.selection.sources(&plan.rules), plan.roles, &plan.rules, context.now);
         if self.is_loaded || sources != self.own.sources {
             let gateways: Vec<HostId> = members.iter().filter(|it| is_gateway(rules, it)).map(|it| it.host).collect();
             context.gossip.publish_table::<EgressSources>(&sources, &gateways, now);
@@ -493,7 +501,7 @@ impl Plan {
 
     fn kernel_rules(&self, context: &StepContext<'_>, view: &View) -> EdgeRules {
         let translations =
-            egress::kernel_rules(&self.rules, &self.choice, &view.listed_name(&context.host_info.config.node.name));
+            egress::kernel_rules(&self.rules, &self.selection, &view.listed_name(&context.host_info.config.node.name));
         let is_elsewhere = |address: &IpAddr| self.announcer(*address).is_some_and(|it| it != context.gossip.host_id());
         let behind = announced_in_use(&view.rib).into_iter().chain(view.gateways.translated.iter().copied());
         let direct = self.direct.iter().copied().map(Prefix::host).chain(behind.filter(|it| !it.is_default_route()));
@@ -517,7 +525,7 @@ impl Plan {
             peer.map_or(Gateway::Missing, |peer| Gateway::Peer(peer.index))
         };
         let mut table =
-            EgressTable { direct: self.direct.clone(), ..egress::table(&self.rules, &self.choice, gateway) };
+            EgressTable { direct: self.direct.clone(), ..egress::table(&self.rules, &self.selection, gateway) };
         if let Some(unchosen) = &mut table.unchosen {
             // The addresses that stand for the clients of services.
             unchosen
@@ -538,7 +546,7 @@ fn direct_destinations(context: &StepContext<'_>, rules: &[Rule], members: &[Mem
     of_members.chain(context.inputs.openings.addresses.clone()).collect()
 }
 
-/// For each address that this host announces and has met a rival for, how often it has.
+/// For each address that this host announces and has seen a conflict over, how often it has.
 fn conflicts(outcomes: &Outcomes) -> BTreeMap<IpAddr, u32> {
     let count = |(address, outcome): (&IpAddr, &Outcome)| match outcome {
         Outcome::OnLink(_, AnnouncerStatus::Announcing { rivals }) if *rivals > 0 => Some((*address, *rivals)),

@@ -25,8 +25,8 @@ const MAX_PROBLEMS: usize = 8;
 /// Remembers since when addresses have no announcer, or two.
 #[derive(Debug, Default)]
 pub(crate) struct Reporting {
-    vacant_since: BTreeMap<IpAddr, Instant>,
-    doubled_since: BTreeMap<IpAddr, Instant>,
+    unannounced_since: BTreeMap<IpAddr, Instant>,
+    conflicting_since: BTreeMap<IpAddr, Instant>,
 }
 
 impl Reporting {
@@ -39,14 +39,15 @@ impl Reporting {
         now: Instant,
     ) -> (Vec<EdgeAddress>, Vec<Problem>) {
         let Plan { desired, placements, .. } = plan;
-        let (before, mut problems) = (std::mem::take(&mut self.vacant_since), desired.problems.clone());
-        let (doubled, mut addresses) = (std::mem::take(&mut self.doubled_since), Vec::new());
+        let (before, mut problems) = (std::mem::take(&mut self.unannounced_since), desired.problems.clone());
+        let (doubled, mut addresses) = (std::mem::take(&mut self.conflicting_since), Vec::new());
         for (address, desired) in &desired.usable {
             let Some(placement) = placements.get(address) else { continue };
             let (here, mut note) = own_part(desired, outcomes.get(address));
             if placement.announcer.is_none() {
-                let since = *self.vacant_since.entry(*address).or_insert(before.get(address).copied().unwrap_or(now));
-                let problem = vacancy(*address, desired, placement, &note);
+                let since =
+                    *self.unannounced_since.entry(*address).or_insert(before.get(address).copied().unwrap_or(now));
+                let problem = unannounced_problem(*address, desired, placement, &note);
                 note.clone_from(&problem.why);
                 let is_lasting = !desired.is_unserved && now.saturating_duration_since(since) >= GRACE_PERIOD;
                 if (is_lasting || placement.blocked_by.is_some()) && problems.len() < MAX_PROBLEMS {
@@ -56,9 +57,10 @@ impl Reporting {
                 note = UNSERVED.to_owned();
             }
             if let Some(both) = placement.announcer.zip(placement.rival) {
-                let since = *self.doubled_since.entry(*address).or_insert(doubled.get(address).copied().unwrap_or(now));
+                let since =
+                    *self.conflicting_since.entry(*address).or_insert(doubled.get(address).copied().unwrap_or(now));
                 if now.saturating_duration_since(since) >= GRACE_PERIOD && problems.len() < MAX_PROBLEMS {
-                    problems.push(split(*address, [both.0, both.1].map(&name_of)));
+                    problems.push(conflict_problem(*address, [both.0, both.1].map(&name_of)));
                 }
             }
             addresses.extend(desired.users.iter().map(|(purpose, name)| EdgeAddress {
@@ -95,7 +97,7 @@ fn own_part(desired: &DesiredAddress, outcome: Option<&Outcome>) -> (EdgePart, S
 }
 
 /// Why nobody announces an address. `note` is about this host.
-fn vacancy(address: IpAddr, desired: &DesiredAddress, placement: &Placement, note: &str) -> Problem {
+fn unannounced_problem(address: IpAddr, desired: &DesiredAddress, placement: &Placement, note: &str) -> Problem {
     let hosts = &desired.hosts;
     let effect = if desired.has(Purpose::Egress) { ", so its containers do not reach the outside" } else { "" };
     let what = format!("no host announces {address}, {}{effect}", desired.describe());
@@ -123,7 +125,7 @@ fn vacancy(address: IpAddr, desired: &DesiredAddress, placement: &Placement, not
 }
 
 /// The problem of two hosts that announce one address and do not hear each other.
-fn split(address: IpAddr, [newer, older]: [String; 2]) -> Problem {
+fn conflict_problem(address: IpAddr, [newer, older]: [String; 2]) -> Problem {
     Problem {
         code: ProblemCode::AddressSplit.into(),
         what: format!("both {newer} and {older} announce {address}"),

@@ -1,5 +1,5 @@
-//! One state of the cluster, in effect or proposed: a single filter that stands in for those of all hosts, and the places that flows
-//! begin and end at.
+//! One state of the cluster, in effect or proposed: a single filter that stands in for those of all hosts, and the parties that flows
+//! run between.
 
 mod ports;
 mod sites;
@@ -69,7 +69,7 @@ impl Place {
         }
     }
 
-    /// Whether a path leads to another place, whatever the policy says.
+    /// Whether a path leads to another party, whatever the policy says.
     pub(crate) fn has_path_to(self, to: Self) -> bool {
         let is_near = self.host == to.host;
         match (self.role, to.role) {
@@ -211,8 +211,8 @@ impl<'a> Cluster<'a> {
             return Vec::new();
         }
         let mut by_name: BTreeMap<(Option<Owner>, &str), Vec<IpAddr>> = BTreeMap::new();
-        for (place, name) in &self.containers().all {
-            by_name.entry((place.host, name)).or_default().push(place.address);
+        for (party, name) in &self.containers().all {
+            by_name.entry((party.host, name)).or_default().push(party.address);
         }
         by_name.into_values().collect()
     }
@@ -226,7 +226,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// Finds out what has an address.
-    pub(crate) fn place(&self, address: IpAddr) -> Place {
+    pub(crate) fn party(&self, address: IpAddr) -> Place {
         let rib = &self.context.host.view.rib;
         if rib.is_in_subnet(address)
             && let Some((owner, host)) = rib.owner(address).and_then(|owner| self.hosts.get_key_value(&owner))
@@ -252,7 +252,7 @@ impl<'a> Cluster<'a> {
             .iter()
             .filter(is_around)
             .max_by_key(|tunnel| (tunnel.prefix.len(), tunnel.role == Role::Spoke));
-        tunnel.map_or(Place { address, host: None, role: Role::Outside }, |tunnel| tunnel.place(address))
+        tunnel.map_or(Place { address, host: None, role: Role::Outside }, |tunnel| tunnel.party(address))
     }
 
     /// The ranges in which no client outside the overlay has its address.
@@ -286,7 +286,7 @@ impl<'a> Cluster<'a> {
         if let Some(at) = containers.by_address.get(&address) {
             return containers.all[*at].1.clone();
         }
-        match self.place(address) {
+        match self.party(address) {
             Place { role: Role::Host, host: Some(owner), .. } => format!("host:{}", self.hosts[&owner].name),
             _ => {
                 self.tables.policy.device_name(address).map_or_else(|| address.to_string(), |it| format!("device:{it}"))
@@ -311,15 +311,15 @@ impl<'a> Cluster<'a> {
         let of_devices: BTreeSet<&IpAddr> = devices.flat_map(|known| &known.device.addresses).collect();
         let mut containers = Containers::default();
         for (address, name) in names {
-            let place = self.place(address);
+            let party = self.party(address);
             let is_placeholder = |host: &Host<'_>| [2, 3].iter().any(|it| host.numbered(*it, address) == Some(address));
-            let is_placeholder = place.host.is_some_and(|owner| is_placeholder(&self.hosts[&owner]));
-            if place.role != Role::Container || is_placeholder || of_devices.contains(&address) {
+            let is_placeholder = party.host.is_some_and(|owner| is_placeholder(&self.hosts[&owner]));
+            if party.role != Role::Container || is_placeholder || of_devices.contains(&address) {
                 continue;
             }
 
             let at = containers.all.len();
-            containers.all.push((place, name.unwrap_or_else(|| address.to_string())));
+            containers.all.push((party, name.unwrap_or_else(|| address.to_string())));
             containers.by_address.insert(address, at);
             if !self.state.plan.facts.addresses.contains(&address) {
                 containers.by_network.entry(zone.network_of(address).to_owned()).or_default().push(at);

@@ -57,7 +57,7 @@ pub(crate) fn divide(whole: Prefix, cuts: impl IntoIterator<Item = Prefix>, excl
 }
 
 /// Says which of the ranges are open.
-pub(crate) fn audience(ranges: &[AddressRange], is_open: &[bool]) -> (Openness, String) {
+pub(crate) fn describe_sources(ranges: &[AddressRange], is_open: &[bool]) -> (Openness, String) {
     let (mut allowed, mut refused, mut allowed_again) = (Vec::new(), Vec::new(), Vec::new());
     for (range, open) in ranges.iter().zip(is_open) {
         let mut ancestors = std::iter::successors(range.parent, |at| ranges[*at].parent);

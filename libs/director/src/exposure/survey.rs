@@ -121,17 +121,17 @@ impl Cluster<'_> {
 
     /// Labels count for nothing over GRE and IPIP. This host knows that of its own links, and of the foreign peers of all hosts.
     fn label_use(&self, Flow { from, to, .. }: Flow) -> LabelUse {
-        let is_plain_member = |place: Place| {
-            let route = self.tables.owner(place.address);
+        let is_plain_member = |party: Place| {
+            let route = self.tables.owner(party.address);
             matches!(route, Some(overlay_dataplane::Route::Peer(peer)) if self.tables.peer(peer).is_some_and(|it| !it.authenticated))
         };
-        let is_plain_peer = |place: Place| {
+        let is_plain_peer = |party: Place| {
             let mut plain = self.tunnels().filter(|tunnel| tunnel.is_plain);
-            matches!(place.role, Role::Foreign | Role::Spoke) && plain.any(|it| it.prefix.contains(place.address))
+            matches!(party.role, Role::Foreign | Role::Spoke) && plain.any(|it| it.prefix.contains(party.address))
         };
 
         let is_own = [from.host, to.host].contains(&Some(Owner::Local));
-        let is_plain = |place| is_plain_peer(place) || is_own && is_plain_member(place);
+        let is_plain = |party| is_plain_peer(party) || is_own && is_plain_member(party);
         if is_plain(from) || is_plain(to) { LabelUse::Ignore } else { LabelUse::Count }
     }
 
@@ -139,7 +139,7 @@ impl Cluster<'_> {
         if from.host != to.host || [from.role, to.role] != [Role::Container; 2] {
             return false;
         }
-        let [one, other] = [from, to].map(|place| self.context.zone.network_of(place.address));
+        let [one, other] = [from, to].map(|party| self.context.zone.network_of(party.address));
         one == other
             && self.context.host.view.networks.get(one).is_some_and(|it| it.options.mode == NetworkMode::Bridge)
     }

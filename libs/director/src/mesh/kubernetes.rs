@@ -6,7 +6,7 @@ use overlay_services::kubernetes::{Share, Tables, Target};
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::ServiceProtocol;
 
-use super::switched::Switched;
+use super::meshed_ports::Switched;
 use crate::kubernetes::avoided_prefixes;
 
 impl Switched {

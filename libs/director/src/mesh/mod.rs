@@ -5,8 +5,8 @@
 
 mod job;
 mod kubernetes;
+mod meshed_ports;
 mod pairs;
-mod switched;
 #[cfg(test)]
 mod tests;
 
@@ -17,8 +17,8 @@ use overlay_control::ProblemCode;
 use overlay_control::api::{FormerInstance, MeshService, MeshServiceInfo, PoolInstance, PoolShares, Problem};
 
 pub use self::job::{MeshPlanJob, PlannedMesh};
+pub use self::meshed_ports::Switched;
 pub use self::pairs::Pairs;
-pub use self::switched::Switched;
 use crate::former_instances::FormerInstances;
 pub use crate::mesh_requirements::{MeshRequirements, MeshServicePort, MeshServicePorts};
 

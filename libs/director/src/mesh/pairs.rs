@@ -10,7 +10,7 @@ const MAX_PAIRS: usize = 16_384;
 /// The most bytes of a pair's names.
 const MAX_NAME_BYTES: usize = 512;
 /// How long a pair outlasts its last request. Clients come and go, and would fill the table.
-const LASTS: Duration = Duration::from_secs(3600);
+const RETENTION: Duration = Duration::from_secs(3600);
 
 /// The counters of all pairs.
 #[derive(Debug, Default)]
@@ -33,13 +33,13 @@ struct Pair {
 }
 
 impl Pair {
-    fn new(figure: SiteFigure, counted: Instant) -> Self {
-        let SiteFigure { service, statuses, waits, wait_us, sent_bytes, reasons, events, .. } = figure;
+    fn new(metrics: SiteFigure, counted: Instant) -> Self {
+        let SiteFigure { service, statuses, waits, wait_us, sent_bytes, reasons, events, .. } = metrics;
         let named_counters = (!reasons.is_empty() || !events.is_empty()).then(|| Box::new([reasons, events]));
         Self { service: service.into(), counted, statuses, waits, wait_us, sent_bytes, named_counters }
     }
 
-    fn figure(&self, client: &str) -> SiteFigure {
+    fn metrics(&self, client: &str) -> SiteFigure {
         let Self { statuses, waits, wait_us, sent_bytes, .. } = *self;
         let [reasons, events] = self.named_counters.as_deref().cloned().unwrap_or_default();
         let (site, service) = (client.to_owned(), self.service.to_string());
@@ -61,7 +61,7 @@ impl Pairs {
             self.count += 1;
             at
         });
-        let mut sum = pairs[at].figure("");
+        let mut sum = pairs[at].metrics("");
         sum.add(more);
         pairs[at] = Pair::new(sum, now);
     }
@@ -69,7 +69,7 @@ impl Pairs {
     /// Forgets the pairs that have had no request for long.
     pub fn handle_timeout(&mut self, now: Instant) {
         self.by_client.retain(|_, pairs| {
-            pairs.retain(|pair| now < pair.counted + LASTS);
+            pairs.retain(|pair| now < pair.counted + RETENTION);
             !pairs.is_empty()
         });
         self.count = self.by_client.values().map(Vec::len).sum();
@@ -77,7 +77,7 @@ impl Pairs {
 
     /// The counters of each pair, with the client in place of the site.
     pub fn figures(&self) -> impl Iterator<Item = SiteFigure> {
-        self.by_client.iter().flat_map(|(client, pairs)| pairs.iter().map(|pair| pair.figure(client)))
+        self.by_client.iter().flat_map(|(client, pairs)| pairs.iter().map(|pair| pair.metrics(client)))
     }
 }
 
@@ -95,10 +95,10 @@ mod tests {
     fn pairs_add_up_are_bounded_and_are_forgotten_when_idle() {
         let (mut pairs, start) = (Pairs::default(), Instant::now());
         (0..MAX_PAIRS + 5).for_each(|client| pairs.add(&request(client, "api"), start));
-        pairs.add(&request(0, "api"), start + LASTS / 2);
+        pairs.add(&request(0, "api"), start + RETENTION / 2);
         let beyond = pairs.figures().find(|it| it.site.is_empty()).map(|it| it.statuses[1]);
         assert_eq!((pairs.count, beyond), (MAX_PAIRS + 1, Some(5)));
-        pairs.handle_timeout(start + LASTS);
+        pairs.handle_timeout(start + RETENTION);
         let mut twice = request(0, "api");
         twice.add(&request(0, "api"));
         assert_eq!((pairs.count, pairs.figures().collect::<Vec<_>>()), (1, vec![twice]));

@@ -1,4 +1,4 @@
-//! Kubernetes' network policies in the director: builds each pod's ingress and egress policy, and gives them to the packet path and the kernel.
+//! Kubernetes' network policies in the director: builds each pod's ingress and egress policy, and gives these to the packet path and the kernel.
 //!
 //! Pods come and go all the time, so their changes swap only the pod policies of the snapshot. The revision moves, and live flows are
 //! checked again, only if a decision can have changed.
@@ -22,8 +22,8 @@ pub(crate) use self::pods::{OwnPods, Roster, SavedRoster};
 use crate::step_context::StepContext;
 use crate::{Census, HostKind, NodePolicies, Step, host_addresses};
 
-/// How long updates of other nodes' pods are gathered while no policy needs it. The flow history and `trace` still read it.
-const GATHER: Duration = Duration::from_millis(250);
+/// How long updates of other nodes' pods are gathered while no policy needs them. The flow history and `trace` still read them.
+const DEBOUNCE: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Default)]
 pub(crate) struct PodPolicyManager {
@@ -56,7 +56,7 @@ struct KernelPart {
     rules: HostPolicy,
     entry_points: NodeEntryPoints,
     /// Absent when it has to be computed again.
-    gated: Option<HostPolicy>,
+    combined: Option<HostPolicy>,
 }
 
 /// Where pods can address this node.
@@ -92,7 +92,7 @@ impl Basis {
     }
 }
 
-/// Compares the pod policies of two bases. `remote` says whether the pods of other nodes have changed.
+/// Compares the pod policies of two sets of inputs. `remote` says whether the pods of other nodes have changed.
 fn difference(old: Option<&Basis>, new: Option<&Basis>, remote: RemotePods) -> Difference {
     match (old, new) {
         (None, None) => Difference::None,
@@ -129,37 +129,39 @@ impl PodPolicyManager {
     }
 
     /// Whether the node at the other end of a flow needs the labels of the pod that opens it.
-    pub(crate) fn introduces(&self) -> bool {
-        self.basis().is_some_and(|basis| basis.policies.needs_counterparts(PolicyDirection::Ingress))
+    pub(crate) fn sends_pod_labels(&self) -> bool {
+        self.inputs().is_some_and(|inputs| inputs.policies.needs_counterparts(PolicyDirection::Ingress))
     }
 
     /// The workloads at this node's addresses, if it has pod policies.
     pub(crate) fn own_pods(&self) -> Option<&OwnPods> {
-        self.basis().map(|basis| &basis.own)
+        self.inputs().map(|inputs| &inputs.own)
     }
 
-    fn basis(&self) -> Option<&Basis> {
-        self.built.as_ref().map(|(_, basis)| basis)
+    fn inputs(&self) -> Option<&Basis> {
+        self.built.as_ref().map(|(_, inputs)| inputs)
     }
 
     pub(crate) fn handle_event(&mut self, event: &GossipEvent, context: &mut StepContext<'_>) {
         if matches!(event, GossipEvent::PodsChanged) {
             self.remote_pods = RemotePods::Changed;
-            if self.basis().is_some_and(Basis::needs_remote_pods) {
+            if self.inputs().is_some_and(Basis::needs_remote_pods) {
                 context.scheduler.defer(Step::Gates);
             } else {
-                context.scheduler.mark_at(Step::Gates, context.now + GATHER);
+                context.scheduler.mark_at(Step::Gates, context.now + DEBOUNCE);
             }
         }
     }
 
     /// Adds the pod policies to the active rules, and remembers the result.
-    pub(crate) fn gated_host_policy(&mut self, context: &StepContext<'_>, rules: &HostPolicy) -> &HostPolicy {
+    pub(crate) fn combined_host_policy(&mut self, context: &StepContext<'_>, rules: &HostPolicy) -> &HostPolicy {
         let (entry_points, pod_policy, kernel) = (node_entry_points(context), self.current(), &mut self.kernel);
         if (&kernel.rules, &kernel.entry_points) != (rules, &entry_points) {
-            *kernel = KernelPart { rules: rules.clone(), entry_points, gated: None };
+            *kernel = KernelPart { rules: rules.clone(), entry_points, combined: None };
         }
-        kernel.gated.get_or_insert_with(|| add_pod_policy(rules.clone(), pod_policy.as_deref(), &kernel.entry_points))
+        kernel
+            .combined
+            .get_or_insert_with(|| add_pod_policy(rules.clone(), pod_policy.as_deref(), &kernel.entry_points))
     }
 
     /// Adds the pod policies to rules that are only tried.
@@ -171,7 +173,7 @@ impl PodPolicyManager {
         let difference = self.update(context);
         self.has_new_decisions |= difference == Difference::Decisions;
         context.scheduler.mark_if(difference != Difference::None, Step::Snapshot);
-        context.scheduler.mark_if(self.kernel.gated.is_none(), Step::Plumbing);
+        context.scheduler.mark_if(self.kernel.combined.is_none(), Step::Plumbing);
         context.scheduler.mark(&[Step::Edge]);
         context.out.census = Some(self.pod_stats.clone());
     }
@@ -183,30 +185,30 @@ impl PodPolicyManager {
         if let Some(own) = &own {
             self.publish_pods(context, own);
         }
-        let basis = own.filter(|own| own.need_pod_policy(policies)).map(|own| Basis {
+        let inputs = own.filter(|own| own.need_pod_policy(policies)).map(|own| Basis {
             policies: Arc::clone(&policies.compiled),
             own,
             own_prefixes: context.host_info.config.node.prefixes.clone(),
             node_prefixes: context.gossip.node_prefixes(),
         });
         let remote = std::mem::take(&mut self.remote_pods);
-        let difference = difference(self.basis(), basis.as_ref(), remote);
+        let difference = difference(self.inputs(), inputs.as_ref(), remote);
         if difference == Difference::None {
             return difference;
         }
-        if !self.basis().zip(basis.as_ref()).is_some_and(|(old, new)| old.is_same_here(new)) {
-            self.kernel.gated = None;
+        if !self.inputs().zip(inputs.as_ref()).is_some_and(|(old, new)| old.is_same_here(new)) {
+            self.kernel.combined = None;
         }
         let mut counts = (0, 0);
-        self.built = basis.map(|basis| {
-            let mut population = basis.own.population(&basis.own_prefixes);
-            population.node_prefixes.clone_from(&basis.node_prefixes);
-            let is_remote = |address: IpAddr| !basis.own_prefixes.iter().any(|own| own.contains(address));
+        self.built = inputs.map(|inputs| {
+            let mut population = inputs.own.population(&inputs.own_prefixes);
+            population.node_prefixes.clone_from(&inputs.node_prefixes);
+            let is_remote = |address: IpAddr| !inputs.own_prefixes.iter().any(|own| own.contains(address));
             let remote = context.gossip.pods().filter(|(address, _)| is_remote(*address));
             population.occupants.extend(remote.map(|(address, workload)| (address, workload.clone())));
-            let (own, remote) = population.occupants.split_at(basis.own.workloads.len());
+            let (own, remote) = population.occupants.split_at(inputs.own.workloads.len());
             counts = (pod_count(own), pod_count(remote));
-            (Arc::new(self.builder.build(&basis.policies, &population)), basis)
+            (Arc::new(self.builder.build(&inputs.policies, &population)), inputs)
         });
         (self.pod_stats.own, self.pod_stats.remote) = counts;
         difference
@@ -295,14 +297,14 @@ mod tests {
         Arc::new(Policies::compile(&PolicyTables { policies, ..PolicyTables::default() }))
     }
 
-    fn basis(policies: &Arc<Policies>) -> Basis {
+    fn inputs(policies: &Arc<Policies>) -> Basis {
         let policies = Arc::clone(policies);
         Basis { policies, own: OwnPods::default(), own_prefixes: Vec::new(), node_prefixes: Vec::new() }
     }
 
     #[test]
     fn remote_pods_move_the_revision_only_if_a_rule_selects_pods() {
-        let after = |policies, remote| difference(Some(&basis(&policies)), Some(&basis(&policies)), remote);
+        let after = |policies, remote| difference(Some(&inputs(&policies)), Some(&inputs(&policies)), remote);
         assert_eq!(after(Arc::default(), RemotePods::Changed), Difference::Knowledge);
         assert_eq!(after(allowing(Party::Anyone), RemotePods::Changed), Difference::Knowledge);
         assert_eq!(after(allowing(Party::Pods(all_pods())), RemotePods::Changed), Difference::Decisions);
@@ -311,11 +313,11 @@ mod tests {
 
     #[test]
     fn own_changes_move_the_revision_unless_everything_passes_before_and_after() {
-        let (open, closed) = (basis(&Arc::default()), basis(&allowing(Party::Anyone)));
-        let mut waiting = basis(&open.policies);
+        let (open, closed) = (inputs(&Arc::default()), inputs(&allowing(Party::Anyone)));
+        let mut waiting = inputs(&open.policies);
         waiting.own.awaited.push([10, 42, 1, 9].into());
         let between = |old, new| difference(old, new, RemotePods::Same);
-        let recompiled = basis(&Arc::default());
+        let recompiled = inputs(&Arc::default());
         assert_eq!([between(None, Some(&open)), between(Some(&open), Some(&recompiled))], [Difference::Knowledge; 2]);
         for other in [&closed, &waiting] {
             let all =

@@ -237,7 +237,7 @@ impl Builder<'_> {
                 self.tunnel(&peer, &public_key.0, endpoint, settings);
             }
         }
-        let asked = whereabouts(&peer, endpoint);
+        let asked = current_endpoint(&peer, endpoint);
         let route = asked.and_then(|endpoint| self.host.route_to(endpoint));
         let mut plain = None;
         if let ForeignKind::Gre { endpoint, .. } | ForeignKind::Ipip { endpoint } = &foreign.kind
@@ -475,7 +475,7 @@ fn plain_destination(local: IpAddr, remote: IpAddr) -> Destination {
 /// Where a foreign peer is on the underlay, as far as that is known.
 #[must_use]
 pub fn foreign_address(peer_table: &PeerTable, foreign: &ForeignPeer) -> Option<SocketAddr> {
-    whereabouts(&*peer_table.find_peer(&PeerKind::foreign(&foreign.kind))?, configured_address(&foreign.kind))
+    current_endpoint(&*peer_table.find_peer(&PeerKind::foreign(&foreign.kind))?, configured_address(&foreign.kind))
 }
 
 fn configured_address(kind: &ForeignKind) -> Option<SocketAddr> {
@@ -486,7 +486,7 @@ fn configured_address(kind: &ForeignKind) -> Option<SocketAddr> {
 }
 
 /// The address to ask the route to a foreign peer for: a WireGuard peer may be elsewhere than configured.
-fn whereabouts(peer: &Peer, configured: Option<SocketAddr>) -> Option<SocketAddr> {
+fn current_endpoint(peer: &Peer, configured: Option<SocketAddr>) -> Option<SocketAddr> {
     let learned = peer.state.lock().path.map(|path| path.to);
     // Connecting a UDP socket to port zero is refused; any port asks the same route.
     let mut to = learned.or(configured)?;
@@ -537,12 +537,12 @@ mod tests {
     fn path_to_a_peer_is_measured_where_it_is() {
         let peer = peer(0, "laptop");
         let configured = Some(SocketAddr::from(([192, 0, 2, 1], 0)));
-        assert_eq!(whereabouts(&peer, None), None);
-        assert_eq!(whereabouts(&peer, configured), Some(SocketAddr::from(([192, 0, 2, 1], 1))));
+        assert_eq!(current_endpoint(&peer, None), None);
+        assert_eq!(current_endpoint(&peer, configured), Some(SocketAddr::from(([192, 0, 2, 1], 1))));
         let roamed: SocketAddr = "[2001:db8::7]:51820".parse().expect("an address");
         Peer::learn_path(&mut peer.state.lock(), roamed, None);
-        assert_eq!(whereabouts(&peer, configured), Some(roamed));
-        assert_eq!(whereabouts(&peer, None), Some(roamed));
+        assert_eq!(current_endpoint(&peer, configured), Some(roamed));
+        assert_eq!(current_endpoint(&peer, None), Some(roamed));
     }
 
     #[test]

@@ -58,7 +58,7 @@ impl Routes {
         }
         match event {
             GossipEvent::EndpointChanged { host, endpoint } => _ = self.moved.insert(*host, *endpoint),
-            GossipEvent::MemberRevoked { .. } => context.scheduler.hurry(),
+            GossipEvent::MemberRevoked { .. } => context.scheduler.ignore_budget(),
             // The removal of a device must not wait for the budget.
             GossipEvent::DefinitionsChanged
                 if self.devices.is_outdated(context) || self.shadow.is_outdated(context) =>

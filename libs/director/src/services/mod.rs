@@ -37,7 +37,7 @@ use overlay_definitions::older::services::{PlainServices, ServiceMirror, own_ver
 use overlay_definitions::stored::ParsedDefinitions;
 
 /// Changes within this time are taken together.
-pub(crate) const GATHER: Duration = Duration::from_millis(20);
+pub(crate) const DEBOUNCE: Duration = Duration::from_millis(20);
 /// How long a member that has announced its stop is expected back. Its containers go on running during a restart.
 const RESTART_TIME: Duration = Duration::from_secs(15);
 
@@ -79,7 +79,7 @@ impl Services {
             context.scheduler.mark_if(has_changed || self.mirror.is_outdated(context.gossip), Step::Catalogue);
         }
         if concerns(event) || matches!(event, GossipEvent::PathChanged { .. }) {
-            context.scheduler.mark_at(Step::Catalogue, context.now + GATHER);
+            context.scheduler.mark_at(Step::Catalogue, context.now + DEBOUNCE);
         }
     }
 
@@ -146,9 +146,9 @@ impl Services {
         }
         context.scheduler.mark(&[Step::Edge]);
         // New backends need the routes to their hosts.
-        context.scheduler.hurry();
+        context.scheduler.ignore_budget();
         let deadlines = restarting().map(|member| member.since + RESTART_TIME).chain(self.assembler.poll_timeout());
-        for deadline in deadlines.chain((!has_heard_members).then_some(context.host_info.listening_until + GATHER)) {
+        for deadline in deadlines.chain((!has_heard_members).then_some(context.host_info.listening_until + DEBOUNCE)) {
             context.scheduler.mark_at(Step::Catalogue, deadline);
         }
     }

@@ -97,20 +97,20 @@ impl Reviewer<'_> {
     /// Checks the addresses that a definition requests. `before` has those of the definition in effect.
     fn check_addresses(&mut self, key: &Key, definition: &mut Definition, before: &[IpAddr]) {
         let is_inside = |address: &IpAddr| self.config.cidr.iter().any(|range| range.contains(*address));
-        let rival = |address: &IpAddr| self.requesters.get(address)?.iter().find(|name| **name != key.name);
+        let other_requester = |address: &IpAddr| self.requesters.get(address)?.iter().find(|name| **name != key.name);
 
         if self.proposal.source == ChangeSource::Command {
             // A change to another setting repeats the address, which may date from before the ranges changed.
             definition.vip.retain(|address| is_inside(address) || !before.contains(address));
         } else if definition.vip.is_empty() && definition.mode == ServiceMode::Vip {
-            definition.vip.extend(before.iter().filter(|address| rival(address).is_none()));
+            definition.vip.extend(before.iter().filter(|address| other_requester(address).is_none()));
         }
 
         for address in definition.vip.iter().filter(|address| !before.contains(address)) {
             let why = if !is_inside(address) {
                 format!("{address} is outside services.cidr")
-            } else if let Some(rival) = rival(address) {
-                format!("{address} is also the address of {rival}")
+            } else if let Some(other_requester) = other_requester(address) {
+                format!("{address} is also the address of {other_requester}")
             } else {
                 continue;
             };

@@ -167,15 +167,15 @@ pub(super) fn assign(
     for name in owners.0.keys().chain(valid.keys()).cloned().collect::<BTreeSet<_>>() {
         let Some((pattern, delegation)) = delegated.find(&name) else { continue };
         let services = valid.get(&name).unwrap_or(&nobody);
-        let division = Division { name: &name, services, is_shared: delegation.base.is_shared };
-        let claim = |owner: &NameOwner| Claim { paths: division.paths(owner), delegation: (*pattern).clone() };
+        let name_claims = Division { name: &name, services, is_shared: delegation.base.is_shared };
+        let claim = |owner: &NameOwner| Claim { paths: name_claims.paths(owner), delegation: (*pattern).clone() };
 
         if let Some(owner) = owners.0.get_mut(&name) {
             if here.has_heard_members {
-                division.follow(owner, proxies, here);
+                name_claims.follow(owner, proxies, here);
             }
             let claim = claim(owner);
-            claims.refuse_losers(&division, owner, &claim.paths);
+            claims.refuse_losers(&name_claims, owner, &claim.paths);
             claims.held.insert(name.clone(), claim);
         } else if is_full {
             for claimant in services.values().flatten() {
@@ -193,11 +193,11 @@ pub(super) fn assign(
 }
 
 impl Claims {
-    fn refuse_losers(&mut self, division: &Division<'_>, owner: &NameOwner, paths: &[ClaimedPath]) {
-        let guests = division.invited_by(owner);
+    fn refuse_losers(&mut self, name_claims: &Division<'_>, owner: &NameOwner, paths: &[ClaimedPath]) {
+        let guests = name_claims.invited_by(owner);
         let owner = &owner.service;
 
-        for claimant in division.services.values().flatten() {
+        for claimant in name_claims.services.values().flatten() {
             let service = &claimant.member.instance.service;
             let (why, next) = match paths.iter().find(|claimed| claimed.path == claimant.claim.path) {
                 Some(claimed) if claimed.service == *service => continue,
@@ -205,7 +205,7 @@ impl Claims {
                     format!("the service {} has it", claimed.service),
                     "give one of them another name or path, or define a site with a rule for each".to_owned(),
                 ),
-                None if division.admits(owner, &guests, service) => {
+                None if name_claims.admits(owner, &guests, service) => {
                     (format!("a name has at most {MAX_PATHS} paths"), "define a site".to_owned())
                 }
                 None => (
@@ -213,7 +213,7 @@ impl Claims {
                     format!("to share it, give both the label overlay.service.share={owner},{service}"),
                 ),
             };
-            self.refuse(division.name, claimant, why, next);
+            self.refuse(name_claims.name, claimant, why, next);
         }
     }
 

@@ -251,7 +251,7 @@ impl Definitions {
         if !self.delegations.is_empty() {
             let proxies = self.proxies.iter().map(|(name, parsed)| (name.as_str(), parsed.1.clone())).collect();
             let texts = Texts { proxies, text_of: &|key| store.text(key, now_ms) };
-            self.lacking_guards = texts.lacking_guards(self.sites.keys().map(String::as_str));
+            self.lacking_guards = texts.missing_guards(self.sites.keys().map(String::as_str));
         }
     }
 

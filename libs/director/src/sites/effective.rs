@@ -10,8 +10,8 @@ use overlay_routes::mesh::ServiceRules;
 use overlay_routes::{ProxyDefinition, Site, guards, site};
 use overlay_wire::definition::{Key, Kind};
 
-/// The most sites whose lacking guards are worked out.
-const MAX_LACKING: usize = 10;
+/// The most sites whose missing guards are worked out.
+const MAX_MISSING: usize = 10;
 
 /// One state of the definitions.
 pub(super) struct Texts<'a> {
@@ -81,7 +81,7 @@ impl<'a> Texts<'a> {
     }
 
     /// Compares sites with the delegations around them.
-    pub(super) fn lacking_guards<'n>(&self, sites: impl Iterator<Item = &'n str>) -> Vec<LackingGuards> {
+    pub(super) fn missing_guards<'n>(&self, sites: impl Iterator<Item = &'n str>) -> Vec<LackingGuards> {
         let open = Site::parse("open", r#"{"to":"claimant"}"#).ok();
         let has_guards = |site: &Site| open.as_ref().is_some_and(|open| !guards::lost(site, open).is_empty());
         let mut guarded: BTreeMap<Key, Option<Site>> = BTreeMap::new();
@@ -98,7 +98,7 @@ impl<'a> Texts<'a> {
             let guards = guards::lost_against_clients(delegation, &site);
             (!guards.is_empty()).then_some(LackingGuards { site: key.name, delegation: around.name, guards })
         };
-        sites.filter_map(compare).take(MAX_LACKING).collect()
+        sites.filter_map(compare).take(MAX_MISSING).collect()
     }
 
     pub(super) fn first_defined(&self, mut keys: impl Iterator<Item = Key>) -> Option<Key> {

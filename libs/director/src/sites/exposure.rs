@@ -132,8 +132,8 @@ pub(super) fn notes(store: &Store, edits: &[Edit], here: &SiteContext<'_>) -> Ve
     let (old_texts, new_texts) = (Texts::new(names(Kind::PROXY), &before), Texts::new(names(Kind::PROXY), &after));
 
     let mut notes = Vec::new();
-    let lacked = old_texts.lacking_guards(names(Kind::SITE).into_iter());
-    for lack in new_texts.lacking_guards(names(Kind::SITE).into_iter()).iter().filter(|lack| !lacked.contains(lack)) {
+    let lacked = old_texts.missing_guards(names(Kind::SITE).into_iter());
+    for lack in new_texts.missing_guards(names(Kind::SITE).into_iter()).iter().filter(|lack| !lacked.contains(lack)) {
         let Problem { what, next, .. } = lack.problem();
         notes.push(format!("warning: {what}; {next}"));
     }

@@ -104,14 +104,14 @@ impl NameOwners {
             // A new name waits for a healthy instance, so that its first answer after 404 is not an error.
             let mut healthy =
                 services.iter().filter(|(_, members)| members.iter().any(|claimant| claimant.member.is_usable()));
-            let (first, has_rival) = (healthy.next().map(|(service, _)| *service), healthy.next().is_some());
+            let (first, has_competitor) = (healthy.next().map(|(service, _)| *service), healthy.next().is_some());
             let service = said.or(known.map(|owner| &owner.service)).map(String::as_str).or(first);
             let Some((service, members)) = service.and_then(|service| services.get_key_value(service)) else {
                 continue;
             };
             let speaks_http2 = speak_http2(members);
             let is_contested = services.len() > 1;
-            let mut is_witnessed = said.is_some() || known.is_none() && !has_rival || !is_contested;
+            let mut is_witnessed = said.is_some() || known.is_none() && !has_competitor || !is_contested;
 
             // Without a word from a proxy, each other host would keep the owner that it saw first.
             let mut vouch_at_ms = None;

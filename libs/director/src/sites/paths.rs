@@ -44,10 +44,12 @@ impl<'a> Division<'a> {
         let mut paths = std::mem::take(&mut owner.paths);
         paths.0.retain(|_, path_owner| self.admits(&owner.service, &partners, &path_owner.service));
 
-        let contests = self.contests(owner, &partners, &paths.0);
-        paths.follow(&contests, proxies, here);
+        let claims_by_path = self.claims_by_path(owner, &partners, &paths.0);
+        paths.follow(&claims_by_path, proxies, here);
         for (key, path_owner) in &mut paths.0 {
-            if let Some(claimants) = contests.get(key).and_then(|services| services.get(path_owner.service.as_str())) {
+            if let Some(claimants) =
+                claims_by_path.get(key).and_then(|services| services.get(path_owner.service.as_str()))
+            {
                 path_owner.options = joint_options(claimants);
             }
         }
@@ -57,11 +59,11 @@ impl<'a> Division<'a> {
     /// Returns the paths of the name. One whose service is starting or has just gone is among them, without instances that serve.
     pub(super) fn paths(&self, owner: &NameOwner) -> Vec<ClaimedPath> {
         let held = &owner.paths.0;
-        let contests = self.contests(owner, &self.invited_by(owner), held);
+        let claims_by_path = self.claims_by_path(owner, &self.invited_by(owner), held);
 
         let mut paths = Vec::new();
-        for key in held.keys().chain(contests.keys()).collect::<BTreeSet<_>>() {
-            let (path_owner, services) = (held.get(key), contests.get(key));
+        for key in held.keys().chain(claims_by_path.keys()).collect::<BTreeSet<_>>() {
+            let (path_owner, services) = (held.get(key), claims_by_path.get(key));
             let first = services.and_then(|services| services.keys().next().copied());
             let Some(service) = path_owner.map(|path_owner| path_owner.service.as_str()).or(first) else { continue };
 
@@ -122,27 +124,27 @@ impl<'a> Division<'a> {
     }
 
     /// The admitted claims to each path, under keys such as `shop.example.com/api/`.
-    fn contests(
+    fn claims_by_path(
         &self,
         owner: &NameOwner,
         partners: &BTreeSet<String>,
         held: &BTreeMap<String, NameOwner>,
     ) -> Contests<'a> {
-        let mut contests = Contests::new();
+        let mut claims_by_path = Contests::new();
         for (service, claimants) in
             self.services.iter().filter(|(service, _)| self.admits(&owner.service, partners, service))
         {
             for claimant in claimants {
-                let services = contests.entry(format!("{}{}/", self.name, claimant.claim.path)).or_default();
+                let services = claims_by_path.entry(format!("{}{}/", self.name, claimant.claim.path)).or_default();
                 services.entry(service).or_default().push(claimant);
             }
         }
 
         let capacity = MAX_PATHS.saturating_sub(held.len());
         let beyond: BTreeSet<String> =
-            contests.keys().filter(|key| !held.contains_key(*key)).skip(capacity).cloned().collect();
-        contests.retain(|key, _| !beyond.contains(key));
-        contests
+            claims_by_path.keys().filter(|key| !held.contains_key(*key)).skip(capacity).cloned().collect();
+        claims_by_path.retain(|key, _| !beyond.contains(key));
+        claims_by_path
     }
 }
 

@@ -293,7 +293,7 @@ impl Plan {
 
             if is_served_here && !pool.causes.is_empty() || pool.causes.contains_key(self.tables.host.as_str()) {
                 let what = format!("{} is not served, and is waiting for a healthy instance of {target}", info.name);
-                self.report(ProblemCode::SiteWaiting, what, why, pools::MEND_INSTANCE.to_owned());
+                self.report(ProblemCode::SiteWaiting, what, why, pools::INSTANCE_ADVICE.to_owned());
             }
         }
         if info.notes.is_empty() {
@@ -341,7 +341,7 @@ impl Plan {
                 }
                 (None, Some(why)) => {
                     let what = format!("an instance of {target} on this host gets no requests for {name}");
-                    self.report(ProblemCode::SiteInstanceFailing, what, why, pools::MEND_INSTANCE.to_owned());
+                    self.report(ProblemCode::SiteInstanceFailing, what, why, pools::INSTANCE_ADVICE.to_owned());
                 }
                 _ => {}
             }

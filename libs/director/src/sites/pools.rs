@@ -22,7 +22,7 @@ use super::claims::{is_listed, names_of};
 /// The longest cause that is taken from another host.
 const MAX_CAUSE_CHARS: usize = 200;
 /// The next step for an instance that its host reports as unhealthy.
-pub(super) const MEND_INSTANCE: &str = "have its server listen on 0.0.0.0 at that port, or correct the label \
+pub(super) const INSTANCE_ADVICE: &str = "have its server listen on 0.0.0.0 at that port, or correct the label \
     overlay.service.port or the health check; `overlayctl check list` on its host shows the checks";
 
 /// The instances that a site trusts.
@@ -207,7 +207,7 @@ impl Pool {
 /// Returns the next step for a site whose target has no instance.
 pub(super) fn advice(site: &str, target: &Target, pool: &Pool) -> String {
     if !pool.causes.is_empty() {
-        return MEND_INSTANCE.to_owned();
+        return INSTANCE_ADVICE.to_owned();
     }
     if target.is_url() {
         return format!("fix that on this host, or change the URL, which `overlayctl site show '{site}'` shows");

@@ -230,18 +230,20 @@ fn label_needs_a_delegation_for_its_host_and_never_beats_a_defined_site() {
 
 #[test]
 fn holder_keeps_its_name_through_a_restart_but_not_for_ever() {
-    let (owner, rival) = (("h1", "zebra", Some("a.apps.test")), ("h1", "ant", Some("a.apps.test")));
+    let (owner, competitor) = (("h1", "zebra", Some("a.apps.test")), ("h1", "ant", Some("a.apps.test")));
     let mut cluster = Cluster { instances: vec![owner], ..Cluster::new() };
     cluster.write(Subject::Delegation, "*.apps.test", r#"{"hosts":"all"}"#, None).unwrap();
     let steps = [
         (vec![owner], "zebra h1"),
-        (vec![owner, rival], "zebra h1"),
-        (vec![rival], "zebra"),
-        (vec![owner, rival], "zebra h1"),
+        (vec![owner, competitor], "zebra h1"),
+        (vec![competitor], "zebra"),
+        (vec![owner, competitor], "zebra h1"),
     ];
-    for (instances, expected) in
-        steps.into_iter().chain([(vec![rival], "zebra"), (vec![rival], "zebra"), (vec![rival], "ant h1")])
-    {
+    for (instances, expected) in steps.into_iter().chain([
+        (vec![competitor], "zebra"),
+        (vec![competitor], "zebra"),
+        (vec![competitor], "ant h1"),
+    ]) {
         (cluster.instances, cluster.now_ms) = (instances, cluster.now_ms + 20_000);
         assert_eq!(cluster.served("a.apps.test"), expected);
     }

@@ -86,7 +86,7 @@ impl Tunnel {
         tunnels
     }
 
-    pub(crate) fn place(&self, address: IpAddr) -> Place {
+    pub(crate) fn party(&self, address: IpAddr) -> Place {
         Place { address, host: Some(self.host), role: self.role }
     }
 

@@ -31,8 +31,8 @@ impl HostedPort {
 
     /// The flow that the filter sees for an outside client.
     fn flow(&self, cluster: &Cluster<'_>, client: IpAddr, target: SocketAddr) -> Flow {
-        let to = cluster.place(target.ip());
-        let from = match self.port.mask.map(|mask| cluster.place(mask)) {
+        let to = cluster.party(target.ip());
+        let from = match self.port.mask.map(|mask| cluster.party(mask)) {
             Some(mask) => mask,
             None if cluster.tables.is_outside(client) => Place { address: client, host: to.host, role: Role::Outside },
             None => Place { address: client, host: to.host, role: Role::Behind },
@@ -71,7 +71,7 @@ impl Cluster<'_> {
     fn judge_port_inside(&self, hosted: &HostedPort, from: Place, target: SocketAddr) -> Vec<(Flow, Verdict)> {
         let ForwardedPort { kind, at, protocol, mask, .. } = hosted.port;
         let host = &self.hosts[&hosted.host];
-        let direct = Flow { from, to: self.place(target.ip()), protocol, port: target.port() };
+        let direct = Flow { from, to: self.party(target.ip()), protocol, port: target.port() };
         let is_container = from.role == Role::Container;
         let judged = |flow: Flow| (flow, self.judge(flow));
 
@@ -97,7 +97,7 @@ impl Cluster<'_> {
         }
         if from.host == Some(hosted.host) && is_container {
             let Some(placeholder) = mask.or(host.numbered(2, at.ip())) else { return Vec::new() };
-            let masked = Flow { from: self.place(placeholder), ..direct };
+            let masked = Flow { from: self.party(placeholder), ..direct };
             return vec![
                 self.refusal_of_sender(masked, from.address).map_or_else(|| judged(masked), |it| (direct, it)),
             ];
@@ -107,7 +107,7 @@ impl Cluster<'_> {
             |address: &IpAddr| address.is_ipv4() == at.is_ipv4() && (at.ip().is_unspecified() || *address == at.ip());
         let mut verdicts = Vec::new();
         if let Some(own) = host.numbered(1, at.ip()).filter(|own| is_bound(own) && mask.is_none()) {
-            let flow = Flow { to: self.place(own), port: at.port(), ..direct };
+            let flow = Flow { to: self.party(own), port: at.port(), ..direct };
             verdicts.extend(from.has_path_to(flow.to).then(|| judged(flow)));
         }
         // Outside the overlay, the port sees an address of the caller's host.
@@ -204,7 +204,7 @@ impl Survey<'_> {
                 entry_point.decided_by.extend(cluster.describe(hosted.flow(cluster, client.sample, target), &verdict));
             }
         }
-        (entry_point.openness, entry_point.who) = ranges::audience(clients, &is_open);
+        (entry_point.openness, entry_point.who) = ranges::describe_sources(clients, &is_open);
         entry_point
     }
 

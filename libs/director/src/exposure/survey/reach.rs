@@ -80,7 +80,7 @@ impl Survey<'_> {
         let ranges = divide(tunnel.prefix, cuts, &excluded);
 
         let reached: Vec<Vec<EntryPoint>> =
-            ranges.iter().map(|range| self.direct_entry_points(tunnel.place(range.sample), detail)).collect();
+            ranges.iter().map(|range| self.direct_entry_points(tunnel.party(range.sample), detail)).collect();
         let is_like_parent = |at: usize| ranges[at].parent.is_some_and(|parent| reached[parent] == reached[at]);
 
         let mut entry_points = Vec::new();
@@ -124,7 +124,7 @@ impl Survey<'_> {
     pub(crate) fn entry_points_from(&self, sources: &[IpAddr]) -> Vec<EntryPoint> {
         let mut users: BTreeMap<EntryPoint, BTreeSet<String>> = BTreeMap::new();
         for address in sources {
-            let from = self.cluster.place(*address);
+            let from = self.cluster.party(*address);
             let mut entry_points = self.direct_entry_points(from, Detail::Everything);
             if from.role == Role::Container {
                 entry_points.extend(self.own_servers(from));
@@ -157,7 +157,7 @@ impl Survey<'_> {
 
         let hosts = cluster.hosts.values().flat_map(|host| host_addresses(host.prefixes));
         let devices = cluster.tunnels().filter(|it| it.role == Role::Device).map(|it| it.prefix.addr());
-        let others = hosts.chain(devices).filter(|_| detail != Detail::OwnContainers).map(|it| cluster.place(it));
+        let others = hosts.chain(devices).filter(|_| detail != Detail::OwnContainers).map(|it| cluster.party(it));
         let parties: Vec<Place> = containers.all.iter().map(|(party, _)| *party).chain(others).collect();
 
         let mut groups: HashMap<Access, (Vec<String>, Vec<usize>)> = HashMap::new();
@@ -230,7 +230,7 @@ impl Survey<'_> {
         names
     }
 
-    /// Goes through all traffic from one place to another, and groups the open part by its decisions.
+    /// Goes through all traffic from one party to another, and groups the open part by its decisions.
     fn access(
         &self,
         from: Place,
@@ -273,7 +273,7 @@ impl Survey<'_> {
         found
     }
 
-    /// The ports of a place that the filter treats differently without a rule.
+    /// The ports of a destination that the filter treats differently without a rule.
     fn special_ports(&self, to: Place) -> Vec<(u8, u16)> {
         let cluster = self.cluster;
         let mut ports = Vec::new();
@@ -416,7 +416,7 @@ impl Survey<'_> {
     /// The daemon's servers on a container's host. No default closes them, and only the API can be closed by a rule.
     fn own_servers(&self, from: Place) -> Option<EntryPoint> {
         let cluster = self.cluster;
-        let to = cluster.place(cluster.hosts[&from.host?].numbered(1, from.address)?);
+        let to = cluster.party(cluster.hosts[&from.host?].numbered(1, from.address)?);
         let is_open = |(protocol, port): &&(u8, u16)| {
             let verdict = cluster.judge(Flow { from, to, protocol: *protocol, port: *port });
             *port == DNS_PORT || verdict.is_open || !matches!(verdict.by, Some(DecidedBy::Rule(_)))

@@ -41,9 +41,9 @@ impl Cluster<'_> {
     /// The policy's refusal of all calls from a site's proxies to these instances. `None` if some pass, or nothing is there to judge.
     fn refusal_behind(&self, site: &ServedSite, instances: &[SocketAddr]) -> Option<(Flow, Verdict)> {
         let mut refusal = None;
-        for from in self.proxy_addresses(site).into_iter().map(|address| self.place(address)) {
+        for from in self.proxy_addresses(site).into_iter().map(|address| self.party(address)) {
             for instance in instances.iter().filter(|instance| instance.is_ipv4() == from.address.is_ipv4()) {
-                let flow = Flow { from, to: self.place(instance.ip()), protocol: TCP, port: instance.port() };
+                let flow = Flow { from, to: self.party(instance.ip()), protocol: TCP, port: instance.port() };
                 let verdict = self.judge(flow);
                 // The hosts on its way add a rule for the proxy, unless the default is `deny`.
                 let gets_rule = self.state.policy.default != DefaultPolicy::Deny;
@@ -63,8 +63,8 @@ impl Cluster<'_> {
         let mut pairs = pairs.filter(|(from, to)| from.is_ipv4() == to.is_ipv4());
 
         let flow = |(from, to): (IpAddr, SocketAddr)| Flow {
-            from: self.place(from),
-            to: self.place(to.ip()),
+            from: self.party(from),
+            to: self.party(to.ip()),
             protocol: TCP,
             port: to.port(),
         };
@@ -84,7 +84,7 @@ impl Cluster<'_> {
         let outside = |address| Place { address, host: None, role: Role::Outside };
         let mut listener_addresses = Vec::new();
 
-        let is_own_open = |address: &IpAddr| PUBLIC_PORTS.into_iter().any(|port| is_open(self.place(*address), port));
+        let is_own_open = |address: &IpAddr| PUBLIC_PORTS.into_iter().any(|port| is_open(self.party(*address), port));
         if host.addresses.contains(&from.address) || host.addresses.iter().any(is_own_open) {
             listener_addresses.push(ProxyAddressKind::Own);
         }
@@ -94,7 +94,7 @@ impl Cluster<'_> {
             let places = listener
                 .overlay
                 .iter()
-                .map(|it| self.place(*it))
+                .map(|it| self.party(*it))
                 .chain(listener.addresses.iter().copied().map(outside));
             places.into_iter().any(|to| listener.ports.into_iter().any(|port| is_open(to, port)))
         });
@@ -246,7 +246,7 @@ impl Survey<'_> {
         for site in cluster.sites().values().filter(|site| cluster.proxy_addresses(site).contains(&from.address)) {
             let instances = site.detail.pools.values().flatten().map(|instance| instance.address);
             for instance in instances.filter(|instance| instance.is_ipv4() == from.address.is_ipv4()) {
-                let flow = Flow { from, to: cluster.place(instance.ip()), protocol: TCP, port: instance.port() };
+                let flow = Flow { from, to: cluster.party(instance.ip()), protocol: TCP, port: instance.port() };
                 if !cluster.judge(flow).is_open && cluster.refusal_behind(site, &[instance]).is_none() {
                     names_by_port.entry(instance.port()).or_default().insert(cluster.name_at(instance.ip()));
                 }

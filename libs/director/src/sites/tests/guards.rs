@@ -46,8 +46,8 @@ fn settings_of_a_proxy_hold_for_labels_and_urls_unless_a_site_declines() {
     assert!(cluster.compiled("in.site.overlay.internal").settings.private, "`sources` would open it");
     assert_eq!(cluster.plan().warnings, []);
 
-    let rival = cluster.write(Subject::Site, "nas.test", r#"{"to":"web","sources":"10.0.0.0/8"}"#, None);
-    assert!(rival.unwrap_err().why.contains("that conflict"));
+    let competitor = cluster.write(Subject::Site, "nas.test", r#"{"to":"web","sources":"10.0.0.0/8"}"#, None);
+    assert!(competitor.unwrap_err().why.contains("that conflict"));
     assert!(cluster.notes(Subject::Proxy, "edge", r#"{"hosts":["h1"]}"#).contains("no longer get the set lan"));
 }
 

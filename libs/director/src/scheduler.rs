@@ -79,7 +79,7 @@ pub(crate) struct Agenda {
     /// Stale steps that wait for the budget.
     deferred: BTreeSet<Step>,
     /// When the reserve will be full again.
-    paid_off: Instant,
+    refilled_at: Instant,
     /// Whether this iteration ignores the budget.
     is_urgent: bool,
     /// Whether this iteration has drawn on it.
@@ -91,7 +91,7 @@ impl Agenda {
         let deadlines = [TimedTask::Probe, TimedTask::CheckPaths, TimedTask::ScanUnderlay]
             .map(|it| (Timer::TimedTask(it), now))
             .into();
-        Self { started: now, deadlines, deferred: BTreeSet::new(), paid_off: now, is_urgent: true, has_drawn: false }
+        Self { started: now, deadlines, deferred: BTreeSet::new(), refilled_at: now, is_urgent: true, has_drawn: false }
     }
 
     /// Marks steps to run at once.
@@ -118,7 +118,7 @@ impl Agenda {
     }
 
     /// Lets deferred steps run in this iteration, whatever the budget says.
-    pub(crate) fn hurry(&mut self) {
+    pub(crate) fn ignore_budget(&mut self) {
         self.is_urgent = true;
     }
 
@@ -162,7 +162,7 @@ impl Agenda {
 
     pub(crate) fn end_iteration(&mut self, began: Instant, took: Duration) {
         if self.has_drawn {
-            self.paid_off = self.paid_off.max(began) + (took * CHARGE_FACTOR).clamp(CHARGE.0, CHARGE.1);
+            self.refilled_at = self.refilled_at.max(began) + (took * CHARGE_FACTOR).clamp(CHARGE.0, CHARGE.1);
         }
         (self.is_urgent, self.has_drawn) = (false, false);
     }
@@ -172,7 +172,7 @@ impl Agenda {
     }
 
     fn budget_at(&self) -> Instant {
-        self.paid_off.checked_sub(RESERVE).unwrap_or(self.started)
+        self.refilled_at.checked_sub(RESERVE).unwrap_or(self.started)
     }
 
     fn set(&mut self, timer: Timer, at: Instant) {
@@ -189,39 +189,39 @@ fn with_prerequisite(step: Step) -> impl Iterator<Item = Step> {
 mod tests {
     use super::*;
 
-    fn run_iteration(agenda: &mut Agenda, now: Instant) -> Vec<Step> {
-        let steps = std::iter::from_fn(|| agenda.poll_step(now)).collect();
-        agenda.end_iteration(now, Duration::from_millis(20));
+    fn run_iteration(scheduler: &mut Agenda, now: Instant) -> Vec<Step> {
+        let steps = std::iter::from_fn(|| scheduler.poll_step(now)).collect();
+        scheduler.end_iteration(now, Duration::from_millis(20));
         steps
     }
 
     #[test]
     fn stale_steps_run_once_in_their_order_and_not_before_their_time() {
         let (now, wait) = (Instant::now(), Duration::from_millis(20));
-        let mut agenda = Agenda::new(now);
-        agenda.mark(&[Step::Plumbing, Step::Routes, Step::Labels]);
-        agenda.defer(Step::Routes);
-        agenda.mark_at(Step::Edge, now + wait);
-        agenda.mark_at(Step::Edge, now + 2 * wait);
-        assert_eq!(run_iteration(&mut agenda, now), [Step::Labels, Step::Gates, Step::Routes, Step::Plumbing]);
-        assert_eq!(run_iteration(&mut agenda, now + wait), [Step::Edge]);
-        assert_eq!(run_iteration(&mut agenda, now + 2 * wait), []);
+        let mut scheduler = Agenda::new(now);
+        scheduler.mark(&[Step::Plumbing, Step::Routes, Step::Labels]);
+        scheduler.defer(Step::Routes);
+        scheduler.mark_at(Step::Edge, now + wait);
+        scheduler.mark_at(Step::Edge, now + 2 * wait);
+        assert_eq!(run_iteration(&mut scheduler, now), [Step::Labels, Step::Gates, Step::Routes, Step::Plumbing]);
+        assert_eq!(run_iteration(&mut scheduler, now + wait), [Step::Edge]);
+        assert_eq!(run_iteration(&mut scheduler, now + 2 * wait), []);
     }
 
     #[test]
     fn member_that_moves_all_the_time_takes_a_fifth_of_the_time_at_most() {
         let start = Instant::now();
-        let (mut agenda, mut rebuilds) = (Agenda::new(start), Vec::new());
-        run_iteration(&mut agenda, start);
+        let (mut scheduler, mut rebuilds) = (Agenda::new(start), Vec::new());
+        run_iteration(&mut scheduler, start);
         for ms in 0..60_000 {
-            agenda.defer(Step::Routes);
-            if run_iteration(&mut agenda, start + Duration::from_millis(ms)).contains(&Step::Routes) {
+            scheduler.defer(Step::Routes);
+            if run_iteration(&mut scheduler, start + Duration::from_millis(ms)).contains(&Step::Routes) {
                 rebuilds.push(ms);
             }
         }
         assert_eq!(rebuilds[..3], [0, 1, 2], "the first changes count at once");
         assert!((600..=621).contains(&rebuilds.len()), "{}", rebuilds.len());
-        agenda.hurry();
-        assert_eq!(run_iteration(&mut agenda, start + Duration::from_millis(59_999)), [Step::Gates, Step::Routes]);
+        scheduler.ignore_budget();
+        assert_eq!(run_iteration(&mut scheduler, start + Duration::from_millis(59_999)), [Step::Gates, Step::Routes]);
     }
 }
