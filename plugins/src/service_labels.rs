@@ -19,7 +19,7 @@ use crate::foreign_guards;
 
 /// The prefix of the keys.
 pub(crate) const PREFIX: &str = "overlay.service.";
-/// The recognised words, beside the [options of a claim](SiteClaim::WORDS).
+/// The recognised fields, beside the [options of a claim](SiteClaim::WORDS).
 const KNOWN_FIELDS: [&str; 13] = [
     "name",
     "port",
@@ -35,9 +35,9 @@ const KNOWN_FIELDS: [&str; 13] = [
     "check.interval",
     "unguarded",
 ];
-/// The words without which a site would be more open.
+/// The fields without which a site would be more open.
 pub(crate) const GUARD_FIELDS: [&str; 5] = ["settings", "path", "except", "private", "visitors"];
-/// The key of a note among the labels, which says why one of those words may have been lost.
+/// The key of a note among the labels, which says why one of those fields may have been lost.
 pub(crate) const DOUBT_KEY: &str = "overlay.doubt";
 /// The maximum number of services per container. Any beyond that are rejected together.
 const MAX_SERVICES: usize = 16;
@@ -76,7 +76,7 @@ fn is_misspelt_guard(key: &str) -> bool {
     match lower.split('.').collect::<Vec<_>>()[..] {
         _ if key.starts_with(PREFIX) => false,
         ["overlay", "label", ..] => false,
-        ["overlay" | "overlayd", .., word] => GUARD_FIELDS.contains(&word),
+        ["overlay" | "overlayd", .., field] => GUARD_FIELDS.contains(&field),
         [first, "service", .., "settings" | "private" | "visitors"] => first.starts_with('o') && first.contains('y'),
         _ => false,
     }
@@ -92,7 +92,7 @@ pub(crate) fn read<'w>(
     let mut notes = BTreeMap::new();
     for (key, value) in labels {
         match split(key) {
-            Some((number, word)) => services.entry(number).or_default().insert(word, value),
+            Some((number, field)) => services.entry(number).or_default().insert(field, value),
             None => notes.insert(key.as_str(), value.as_str()),
         };
     }
@@ -123,28 +123,28 @@ pub(crate) fn read<'w>(
     asked
 }
 
-/// The service's number and the word in a key, if it is a key about services.
+/// The service's number and the field in a key, if it is a key about services.
 pub(crate) fn split(key: &str) -> Option<(Option<u16>, &str)> {
-    let word = key.strip_prefix(PREFIX)?;
-    let numbered = word.split_once('.').and_then(|(number, rest)| Some((number.parse().ok()?, rest)));
-    Some(numbered.map_or((None, word), |(number, rest)| (Some(number), rest)))
+    let field = key.strip_prefix(PREFIX)?;
+    let numbered = field.split_once('.').and_then(|(number, rest)| Some((number.parse().ok()?, rest)));
+    Some(numbered.map_or((None, field), |(number, rest)| (Some(number), rest)))
 }
 
-/// The key for a word of the service with this number.
-pub(crate) fn key_of(number: Option<u16>, word: &str) -> String {
+/// The key for a field of the service with this number.
+pub(crate) fn key_of(number: Option<u16>, field: &str) -> String {
     let number = number.map_or_else(String::new, |number| format!("{number}."));
-    format!("{PREFIX}{number}{word}")
+    format!("{PREFIX}{number}{field}")
 }
 
-/// `why` begins with the word that it is about.
+/// `why` begins with the field that it is about.
 fn refusal(number: Option<u16>, why: &str) -> String {
     key_of(number, why)
 }
 
 fn service(fields: &BTreeMap<&str, &str>, address: IpAddr) -> Result<Registration, String> {
     let known = [&KNOWN_FIELDS[..], SiteClaim::WORDS].concat();
-    if let Some(word) = fields.keys().find(|word| !known.contains(*word)) {
-        return Err(format!("{}: unknown key; the valid keys are {}", shown(word), known.join(", ")));
+    if let Some(field) = fields.keys().find(|field| !known.contains(*field)) {
+        return Err(format!("{}: unknown key; the valid keys are {}", shown(field), known.join(", ")));
     }
     let name = fields.get("name").ok_or("name is missing: it says which service this is")?;
     let (port, is_tcp) = match fields.get("port").map(|text| text.split_once('/').unwrap_or((text, "tcp"))) {
@@ -265,7 +265,7 @@ mod tests {
     #[test]
     fn what_cannot_be_is_refused_with_its_word_and_spares_the_others() {
         let good = [("overlay.service.9.name", "good")];
-        for (key, value, word) in [
+        for (key, value, field) in [
             ("overlay.service.port", "80", "name is missing"),
             ("overlay.service.name", "We b", "overlay.service.service"),
             ("overlay.service.1.port", "http", "overlay.service.1.port=http"),
@@ -275,7 +275,7 @@ mod tests {
             ("overlay.service.check", "all", "check=all"),
         ] {
             let mut fields = vec![(key, value)];
-            if key != "overlay.service.name" && word != "name is missing" {
+            if key != "overlay.service.name" && field != "name is missing" {
                 fields.push(if key.contains(".1.") {
                     ("overlay.service.1.name", "web")
                 } else {
@@ -285,7 +285,7 @@ mod tests {
             fields.extend(good);
             let found = asked(&fields);
             assert_eq!(found.instances.len(), 1, "{key}={value}: {found:?}");
-            assert!(found.refused.len() == 1 && found.refused[0].contains(word), "{key}={value}: {found:?}");
+            assert!(found.refused.len() == 1 && found.refused[0].contains(field), "{key}={value}: {found:?}");
         }
     }
 

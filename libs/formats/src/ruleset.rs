@@ -3,15 +3,15 @@
 //! [`tables`] splits a listing into tables, chains and rules. [`Table::fates`] follows a [`Packet`] through them.
 //! Unrecognised text is never an error: it is treated as a condition that may or may not match.
 
-mod judgement;
+mod chain_verdict;
 mod verdicts;
 
 use std::collections::BTreeMap;
 
-pub use judgement::{Citation, Judgement};
+pub use chain_verdict::{Citation, Judgement};
 pub use verdicts::{Destination, Ends, Link, Outcomes, Packet, Tracking, network};
 
-/// The words of a rule, without quotes.
+/// The tokens of a rule, without quotes.
 pub type Rule<'a> = Vec<&'a str>;
 
 /// A table of a listing.
@@ -115,7 +115,7 @@ pub fn tables(listing: &str) -> Vec<Table<'_>> {
     tables
 }
 
-/// Splits a line into words. Quoted text is one word, and a closing brace directly after a value is a separate word.
+/// Splits a line into tokens. Quoted text is one token, and a closing brace directly after a value is a separate token.
 fn tokens(line: &str) -> Vec<&str> {
     let mut tokens = Vec::new();
     for (at, part) in line.split('"').enumerate() {
@@ -123,10 +123,10 @@ fn tokens(line: &str) -> Vec<&str> {
             tokens.push(part);
             continue;
         }
-        for word in part.split_whitespace() {
-            match word.strip_suffix('}') {
+        for token in part.split_whitespace() {
+            match token.strip_suffix('}') {
                 Some(value) if !value.is_empty() => tokens.extend([value, "}"]),
-                _ => tokens.push(word),
+                _ => tokens.push(token),
             }
         }
     }

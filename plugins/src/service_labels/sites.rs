@@ -26,11 +26,11 @@ impl SiteFields {
     /// The daemon judges the names, and says in `status` why it refuses one. The instance still serves its service then.
     pub(super) fn parse(fields: &BTreeMap<&str, &str>) -> Result<Self, String> {
         let mut claim = SiteClaim::default();
-        for &word in ["host"].iter().chain(SiteClaim::WORDS) {
-            let Some(value) = fields.get(word) else { continue };
-            claim.set(word, value).map_err(|error| bad(fields, word, &error.to_string()))?;
+        for &field in ["host"].iter().chain(SiteClaim::WORDS) {
+            let Some(value) = fields.get(field) else { continue };
+            claim.set(field, value).map_err(|error| bad(fields, field, &error.to_string()))?;
             if claim.names.is_empty() {
-                return Err(bad(fields, word, "it needs the label `host` beside it"));
+                return Err(bad(fields, field, "it needs the label `host` beside it"));
             }
         }
 
@@ -42,7 +42,7 @@ impl SiteFields {
     }
 }
 
-/// Adds the services with their claims. `refused` has the words of the container's invalid ones, and `notes` its other keys.
+/// Adds the services with their claims. `refused` has the fields of the container's invalid ones, and `notes` its other keys.
 pub(super) fn declare(
     services: &[Service],
     refused: &[BTreeMap<&str, &str>],
@@ -100,9 +100,9 @@ fn with_siblings(service: &Service, all: &[Service]) -> SiteClaim {
     claim
 }
 
-/// Whether the words of a refused service could be about the sites of a claim.
+/// Whether the fields of a refused service could be about the sites of a claim.
 fn may_guard(fields: &BTreeMap<&str, &str>, claim: &SiteClaim) -> bool {
-    if !fields.keys().any(|word| SiteClaim::WORDS.contains(word)) {
+    if !fields.keys().any(|field| SiteClaim::WORDS.contains(field)) {
         return false;
     }
 

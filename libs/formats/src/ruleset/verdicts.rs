@@ -196,7 +196,7 @@ impl Packet<'_> {
         }
     }
 
-    /// A rule's verdict with the words after it, and whether its conditions certainly match. `None` if they cannot
+    /// A rule's verdict with the tokens after it, and whether its conditions certainly match. `None` if they cannot
     /// match or the rule has no verdict.
     pub(super) fn decide<'r, 'w>(
         &self,
@@ -251,7 +251,7 @@ impl Packet<'_> {
                     compare(rest, |status| (status == "dnat" || !is_translated).then_some(is_translated))
                 }
                 ["meta", "l4proto", rest @ ..] | ["ip", "protocol", rest @ ..] | ["ip6", "nexthdr", rest @ ..] => {
-                    compare(rest, |word| Some(word == protocol.name || word == protocol.number))
+                    compare(rest, |token| Some(token == protocol.name || token == protocol.number))
                 }
                 ["udp" | "tcp" | "th", "dport", rest @ ..] => compare(rest, |text| has(&ports(text)?, &self.ports)),
                 ["udp" | "tcp" | "th", "sport", rest @ ..] => compare(rest, |text| has(&ports(text)?, &CLIENT_PORTS)),
@@ -268,7 +268,7 @@ impl Packet<'_> {
 }
 
 /// Whether a condition matches, given what is known about each of the values at the start of `tokens`. Also returns the
-/// remaining words.
+/// remaining tokens.
 fn compare<'r, 'w>(tokens: &'r [&'w str], is_own: impl Fn(&str) -> Option<bool>) -> (Option<bool>, &'r [&'w str]) {
     let (is_negated, tokens) = match tokens {
         ["!=", rest @ ..] => (true, rest),
@@ -277,10 +277,10 @@ fn compare<'r, 'w>(tokens: &'r [&'w str], is_own: impl Fn(&str) -> Option<bool>)
     let (values, rest) = match tokens {
         // Several conditions in one, several verdicts, or the result of `fib`.
         [] | ["." | "vmap" | "oif" | "check" | "missing" | "exists", ..] => return (None, tokens),
-        ["{", rest @ ..] => rest.split_at(rest.iter().position(|word| *word == "}").unwrap_or(rest.len())),
+        ["{", rest @ ..] => rest.split_at(rest.iter().position(|token| *token == "}").unwrap_or(rest.len())),
         _ => tokens.split_at(1),
     };
-    let values = values.iter().flat_map(|word| word.split(',')).filter(|value| !value.is_empty());
+    let values = values.iter().flat_map(|token| token.split(',')).filter(|value| !value.is_empty());
     // Named sets, and anything else that is not a plain value, tell us nothing.
     let known = values.map(|value| value.starts_with(char::is_alphanumeric).then(|| is_own(value)).flatten());
     let known: Vec<Option<bool>> = known.collect();

@@ -119,7 +119,7 @@ impl Walk<'_> {
         }
         let Table { family, name, .. } = self.table;
         let rule =
-            rule.map(|tokens| tokens.iter().copied().filter(|word| *word != "counter").collect::<Vec<_>>().join(" "));
+            rule.map(|tokens| tokens.iter().copied().filter(|token| *token != "counter").collect::<Vec<_>>().join(" "));
         self.drops.push((is_sure, Citation { chain: format!("{chain} of table {family} {name}"), rule }));
     }
 }
