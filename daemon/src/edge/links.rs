@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use overlay_forwarder::neighbours::Interface;
-use overlay_forwarder::underlay::route::{Whereabouts, whereabouts};
+use overlay_forwarder::underlay::route::{Whereabouts, locate};
 use overlay_plumbing::tables::edge::destinations_in_use;
 
 /// How long an address is surplus before it is handed over. Hosts that have just come may go again.
@@ -32,7 +32,7 @@ pub(super) enum Attachment {
 /// Finds the attachment of each address, by the routes of packets with the daemon's mark.
 pub(super) fn announce_links(addresses: &[IpAddr], mark: u32) -> BTreeMap<IpAddr, Attachment> {
     let mut interfaces = BTreeMap::new();
-    let mut attachment = |address| match whereabouts(address, mark) {
+    let mut attachment = |address| match locate(address, mark) {
         Whereabouts::Here => Attachment::Own,
         Whereabouts::Elsewhere => Attachment::Nowhere("no interface of this host is in its network".to_owned()),
         Whereabouts::OnLink(index) => match interfaces.entry(index).or_insert_with(|| Interface::find(index)) {

@@ -125,7 +125,7 @@ struct Ring {
 /// One ring and its selection of packets.
 #[derive(Debug)]
 pub struct Tap {
-    choice: Choice,
+    selector: Choice,
     snaplen: usize,
     when_full: WhenFull,
     ring: Mutex<Ring>,
@@ -133,12 +133,12 @@ pub struct Tap {
 }
 
 impl Tap {
-    fn new(choice: Choice, snaplen: usize, when_full: WhenFull) -> Self {
-        Self { choice, snaplen, when_full, ring: Mutex::default(), arrived: Notify::new() }
+    fn new(selector: Choice, snaplen: usize, when_full: WhenFull) -> Self {
+        Self { selector, snaplen, when_full, ring: Mutex::default(), arrived: Notify::new() }
     }
 
     fn record(&self, observation: &Observation<'_>) {
-        if !self.choice.takes(observation.headers, observation.origin, observation.verdict, observation.notes) {
+        if !self.selector.takes(observation.headers, observation.origin, observation.verdict, observation.notes) {
             return;
         }
         let length: usize = observation.parts.iter().map(|part| part.len()).sum();
@@ -227,9 +227,9 @@ impl Captures {
     /// Keeps a history of this length, unless it is zero.
     #[must_use]
     pub fn new(back: Duration) -> Self {
-        let choice = Choice::default();
+        let selector = Choice::default();
         let history =
-            (!back.is_zero()).then(|| Arc::new(Tap::new(choice, HISTORY_SNAPLEN, WhenFull::DropOldest(back))));
+            (!back.is_zero()).then(|| Arc::new(Tap::new(selector, HISTORY_SNAPLEN, WhenFull::DropOldest(back))));
         let taps: Vec<Arc<Tap>> = history.iter().cloned().collect();
         Self {
             active: AtomicBool::new(!taps.is_empty()),
@@ -259,20 +259,20 @@ impl Captures {
     }
 
     /// Starts a capture, preceded by the last `back` of the history; `None` if the limit on captures is reached.
-    pub fn begin(self: &Arc<Self>, choice: Choice, snaplen: usize, back: Option<Duration>) -> Option<Capture> {
+    pub fn begin(self: &Arc<Self>, selector: Choice, snaplen: usize, back: Option<Duration>) -> Option<Capture> {
         let _changing = self.changing.lock();
         let taps = self.taps.load();
         if taps.len() - usize::from(self.keeps()) >= MAX_CAPTURES {
             return None;
         }
-        let tap = Arc::new(Tap::new(choice, snaplen, WhenFull::DropNewest));
+        let tap = Arc::new(Tap::new(selector, snaplen, WhenFull::DropNewest));
         let since = back.and_then(|back| SystemTime::now().checked_sub(back));
         if let (Some(history), Some(since)) = (&self.history, since) {
             // The worker waits while they are copied, 16 MiB at most.
             let earlier: Vec<Packet> =
                 history.ring.lock().packets.iter().filter(|packet| packet.at >= since).cloned().collect();
             for mut packet in earlier {
-                if tap.choice.takes(packet.headers.as_ref(), packet.origin, packet.verdict, &packet.notes) {
+                if tap.selector.takes(packet.headers.as_ref(), packet.origin, packet.verdict, &packet.notes) {
                     let keep = packet.bytes.len().min(snaplen);
                     packet.bytes = packet.bytes[..keep].into();
                     tap.push(packet);
@@ -333,7 +333,7 @@ mod tests {
         }
     }
 
-    fn choice(filter: &str, dropped: Option<bool>) -> Choice {
+    fn selector(filter: &str, dropped: Option<bool>) -> Choice {
         Choice { filter: filter.parse().expect("a filter"), dropped, ..Choice::default() }
     }
 
@@ -341,7 +341,7 @@ mod tests {
     fn packets_are_looked_at_only_while_someone_captures() {
         let captures = Arc::new(Captures::new(Duration::ZERO));
         assert!(!captures.is_active());
-        let capture = captures.begin(choice("udp/53", Some(true)), 40, None).expect("room");
+        let capture = captures.begin(selector("udp/53", Some(true)), 40, None).expect("room");
         assert!(captures.is_active());
         show(&captures, &udp(53, 100), Verdict::Drop(DropReason::PolicyDeny));
         show(&captures, &udp(53, 100), Verdict::Deliver);
@@ -359,7 +359,7 @@ mod tests {
         let captures = Arc::new(Captures::new(Duration::ZERO));
         let capture = captures.begin(Choice::default(), 65_535, None).expect("room");
         let more: Vec<Capture> =
-            (1..MAX_CAPTURES).filter_map(|_| captures.begin(choice("tcp", None), 64, None)).collect();
+            (1..MAX_CAPTURES).filter_map(|_| captures.begin(selector("tcp", None), 64, None)).collect();
         assert_eq!(1 + more.len(), 4);
         assert!(captures.begin(Choice::default(), 64, None).is_none());
         let packet = udp(53, 60_000);
@@ -379,7 +379,7 @@ mod tests {
         assert!(captures.is_active() && captures.keeps());
         show(&captures, &udp(53, 1000), Verdict::Deliver);
         show(&captures, &udp(80, 1000), Verdict::Deliver);
-        let capture = captures.begin(choice("udp/53", None), 65_535, Some(Duration::from_secs(20))).expect("room");
+        let capture = captures.begin(selector("udp/53", None), 65_535, Some(Duration::from_secs(20))).expect("room");
         show(&captures, &udp(53, 10), Verdict::Deliver);
         let (packets, _) = capture.tap.take(usize::MAX);
         let lengths: Vec<(u32, usize)> = packets.iter().map(|packet| (packet.length, packet.bytes.len())).collect();

@@ -19,3 +19,7 @@ pub(crate) mod root {
 pub(crate) mod shared {
     pub use crate::shared::LoopCounters as TurnCounters;
 }
+
+pub(crate) mod underlay_route {
+    pub use crate::underlay::route::locate as whereabouts;
+}

@@ -33,9 +33,9 @@ const LANE_MESSAGES: usize = 128;
 /// The thread's state.
 pub struct HandshakeThread {
     shared: SharedRef,
-    front: Front,
-    /// The front for the key that devices know.
-    device_front: Option<Front>,
+    guard: Front,
+    /// The guard for the key that devices know.
+    device_guard: Option<Front>,
     local: LocalHost,
     messages: Receiver<HandshakeMessage>,
     sockets: [Option<Arc<OwnedFd>>; 2],
@@ -53,8 +53,8 @@ impl HandshakeThread {
         sockets: [Option<Arc<OwnedFd>>; 2],
     ) -> Self {
         Self {
-            front: Front::new(keys, Instant::now()),
-            device_front: None,
+            guard: Front::new(keys, Instant::now()),
+            device_guard: None,
             local: LocalHost::new(1),
             shared,
             messages,
@@ -73,7 +73,7 @@ impl HandshakeThread {
     /// Sets this host's keys towards devices.
     #[must_use]
     pub fn with_device_keys(self, keys: Keys) -> Self {
-        Self { device_front: Some(Front::new(keys, Instant::now())), ..self }
+        Self { device_guard: Some(Front::new(keys, Instant::now())), ..self }
     }
 
     /// Runs until it is stopped.
@@ -112,8 +112,9 @@ impl HandshakeThread {
                 for path in &snapshot.peers {
                     self.tick(&snapshot, path, now);
                 }
-                let is_calm = now > quick_until && snapshot.peers.iter().all(|path| path.peer.state.lock().is_calm());
-                next_tick = now + if is_calm { SLOW_TICK } else { TICK };
+                let allows_slow_tick =
+                    now > quick_until && snapshot.peers.iter().all(|path| path.peer.state.lock().allows_slow_tick());
+                next_tick = now + if allows_slow_tick { SLOW_TICK } else { TICK };
             }
             self.flush();
         }
@@ -130,10 +131,10 @@ impl HandshakeThread {
         }
         let (mut out, header) = ([0; HANDSHAKE_MAX], datagram.answer_header);
         let back = SendPath { destination: Destination { to: datagram.from, source: datagram.local, tos: 0 }, header };
-        let mut admission = self.front.admit(datagram.from, &datagram.bytes, now, &mut out);
+        let mut admission = self.guard.admit(datagram.from, &datagram.bytes, now, &mut out);
         let is_from_device = admission == Admission::WRONG_KEY;
-        if is_from_device && let Some(front) = &mut self.device_front {
-            admission = front.admit(datagram.from, &datagram.bytes, now, &mut out);
+        if is_from_device && let Some(guard) = &mut self.device_guard {
+            admission = guard.admit(datagram.from, &datagram.bytes, now, &mut out);
         }
         let path = match admission {
             Admission::Initiation(public) if is_from_device => {
@@ -183,7 +184,7 @@ impl HandshakeThread {
     /// Runs the timers and handshakes of a member's lanes, and sends their messages.
     fn send_lanes(&mut self, path: &PathPeer, state: &mut MutexGuard<'_, PeerState>, now: Instant) {
         let is_unused = state.tunnel.as_ref().is_none_or(|tunnel| tunnel.lanes.is_unused());
-        // A greeting would keep the session of a plain pair alive.
+        // A hello would keep the session of a plain pair alive.
         if !matches!(path.peer.kind, PeerKind::Member(_)) || is_unused && !path.encapsulation.is_encrypted() {
             return;
         }
@@ -341,7 +342,7 @@ pub(crate) fn flush(batch: &mut SendBatch, sockets: &[Option<Arc<OwnedFd>>; 2]) 
 
 impl std::fmt::Debug for HandshakeThread {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("HandshakeThread").field("front", &self.front).finish_non_exhaustive()
+        f.debug_struct("HandshakeThread").field("front", &self.guard).finish_non_exhaustive()
     }
 }
 

@@ -24,7 +24,7 @@ use crate::wireguard::{Pace, PublicKeyBytes, Tunnel};
 pub use crate::former_names::peers::*;
 
 /// How long datagrams may still come over a path that gossip has left.
-const STRAGGLERS_LAST: Duration = Duration::from_secs(1);
+const OLD_PATH_GRACE: Duration = Duration::from_secs(1);
 /// Packets queued for a peer while its first handshake is under way, at most.
 const PENDING_PACKETS: usize = 128;
 /// The shortest interval between requests for a session, however many packets are pending, because all peers share the
@@ -142,8 +142,8 @@ pub struct PeerState {
 
 impl PeerState {
     /// Whether no packet waits, and the tunnel has no short timers.
-    pub(crate) fn is_calm(&self) -> bool {
-        self.pending.is_empty() && self.tunnel.as_ref().is_none_or(Tunnel::is_calm)
+    pub(crate) fn allows_slow_tick(&self) -> bool {
+        self.pending.is_empty() && self.tunnel.as_ref().is_none_or(Tunnel::allows_slow_tick)
     }
 
     /// Where the peer's WireGuard datagrams go.
@@ -334,7 +334,7 @@ impl Peer {
 
     /// Moves the direct path for gossip. Datagrams that are still under way on the old one would otherwise move it back.
     pub fn choose_path(state: &mut PeerState, to: SocketAddr, local: Option<IpAddr>) {
-        let left = state.path.map(|old| (old.to, Instant::now() + STRAGGLERS_LAST));
+        let left = state.path.map(|old| (old.to, Instant::now() + OLD_PATH_GRACE));
         state.former = left.into_iter().chain(state.former).find(|(former, _)| *former != to);
         Self::learn_path(state, to, local);
     }

@@ -3,7 +3,7 @@
 //! Both share the underlay's sockets, but only one reads them at a time, and a WireGuard session cannot move. So each passes on
 //! what belongs to the other's sessions. A peer is named by the receiver index that the predecessor gave it.
 //!
-//! A parcel is one message of a sequenced-packet socket: kind and TOS (1 byte each), receiver index (4, big-endian), then the content.
+//! A message on the sequenced-packet socket has kind and TOS (1 byte each), receiver index (4, big-endian), then the content.
 
 use std::collections::HashMap;
 use std::io::{self, IoSlice, Read as _};
@@ -17,14 +17,14 @@ use overlay_wire::PeerIndex;
 use socket2::{Domain, Socket, Type};
 
 const HEAD_BYTES: usize = 6;
-/// Room for a parcel with the largest packet and what describes it.
-pub(crate) const MAX_PARCEL_BYTES: usize = 65_535 + 64;
+/// Room for a message with the largest packet and what describes it.
+pub(crate) const MAX_MESSAGE_BYTES: usize = 65_535 + 64;
 /// The buffer of each direction. It holds what a peer sends in its old session for one round trip.
 const BUFFER_BYTES: usize = 16 << 20;
 /// The receiver index of a packet from the TUN. Real ones have 24 bits.
 pub(crate) const FROM_DEVICE: u32 = u32::MAX;
 
-/// What a parcel contains.
+/// What a message contains.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Content {
     /// To the successor: the response to one of its handshakes, or a cookie reply.
@@ -86,15 +86,15 @@ impl Sibling {
         self.peers.load().get(&receiver).copied()
     }
 
-    /// Sends a parcel without waiting. Returns whether there was space.
-    pub(crate) fn send(&self, parcel: Parcel<'_>) -> bool {
-        let [a, b, c, d] = parcel.receiver.to_be_bytes();
-        let head = [parcel.content as u8, parcel.tos, a, b, c, d];
-        let parts = [IoSlice::new(&head), IoSlice::new(parcel.bytes)];
+    /// Sends a message without waiting. Returns whether there was space.
+    pub(crate) fn send(&self, message: Parcel<'_>) -> bool {
+        let [a, b, c, d] = message.receiver.to_be_bytes();
+        let head = [message.content as u8, message.tos, a, b, c, d];
+        let parts = [IoSlice::new(&head), IoSlice::new(message.bytes)];
         self.socket.send_vectored_with_flags(&parts, libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL).is_ok()
     }
 
-    /// Waits for a parcel. Returns `None` after the timeout, and for one that this release does not know.
+    /// Waits for a message. Returns `None` after the timeout, and for one that this release does not know.
     ///
     /// # Errors
     /// When the connection has ended.

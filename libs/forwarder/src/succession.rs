@@ -18,7 +18,7 @@ use crate::counters::PathDrop;
 use crate::handshake::{flush, push};
 use crate::peers::{Peer, PeerKind};
 use crate::shared::{HandshakeMessage, Shared, WorkerCommand};
-use crate::sibling::{Content, FROM_DEVICE, MAX_PARCEL_BYTES, Parcel, Sibling};
+use crate::sibling::{Content, FROM_DEVICE, MAX_MESSAGE_BYTES, Parcel, Sibling};
 use crate::underlay::{OuterFragments, SendBatch};
 use crate::wireguard::{HANDSHAKE_MAX, Tunnel, receiver_index};
 use crate::worker::Workers;
@@ -54,7 +54,7 @@ pub fn make_sessions(
     let mut awaited: HashMap<u32, Awaited> =
         peers.into_iter().map(|peer| (peer.receiver, Awaited { peer, attempts: 0, due: burst_at })).collect();
     let (mut batch, mut buffer) =
-        (SendBatch::new(BURST * (HEADER_BYTES + HANDSHAKE_MAX), false), vec![0; MAX_PARCEL_BYTES]);
+        (SendBatch::new(BURST * (HEADER_BYTES + HANDSHAKE_MAX), false), vec![0; MAX_MESSAGE_BYTES]);
     let mut out = [0; HANDSHAKE_MAX];
     while !awaited.is_empty() {
         let now = Instant::now();
@@ -95,26 +95,26 @@ pub fn make_sessions(
 
 /// In the predecessor: opens the datagrams of its sessions for the successor, until the connection ends.
 pub fn open_for_successor(shared: &Shared, sibling: &Sibling) {
-    let (mut buffer, mut packet) = (vec![0; MAX_PARCEL_BYTES], vec![0; MAX_PARCEL_BYTES]);
-    while let Ok(parcel) = sibling.receive(&mut buffer, None) {
-        let Some(parcel) = parcel.filter(|parcel| parcel.content == Content::Sealed) else { continue };
+    let (mut buffer, mut packet) = (vec![0; MAX_MESSAGE_BYTES], vec![0; MAX_MESSAGE_BYTES]);
+    while let Ok(message) = sibling.receive(&mut buffer, None) {
+        let Some(message) = message.filter(|message| message.content == Content::Sealed) else { continue };
         let snapshot = shared.snapshot.load();
-        let header = DataHeader::parse(parcel.bytes);
-        let index = header.map(|header| header.index).or_else(|| receiver_index(parcel.bytes));
+        let header = DataHeader::parse(message.bytes);
+        let index = header.map(|header| header.index).or_else(|| receiver_index(message.bytes));
         let index = index.and_then(|index| snapshot.by_receiver.get(&(index >> 8)));
         let Some(path) = index.and_then(|index| snapshot.peer(*index)) else { continue };
         let opened = path.peer.state.lock().tunnel.as_mut().and_then(|tunnel| match &header {
-            None => Some(0..open_wireguard(&path.peer, tunnel, parcel.bytes, &mut packet)?),
+            None => Some(0..open_wireguard(&path.peer, tunnel, message.bytes, &mut packet)?),
             Some(header) => {
-                let datagram = &mut packet[..parcel.bytes.len()];
-                datagram.copy_from_slice(parcel.bytes);
+                let datagram = &mut packet[..message.bytes.len()];
+                datagram.copy_from_slice(message.bytes);
                 let len = tunnel.aes.opening_keys(header.index)?.open(header, datagram).ok()?.len;
                 Some(lanes::HEADER_BYTES..lanes::HEADER_BYTES + len)
             }
         });
         if let Some(opened) = opened {
             let (receiver, bytes) = (path.peer.receiver, &packet[opened]);
-            sibling.send(Parcel { content: Content::Opened, receiver, bytes, ..parcel });
+            sibling.send(Parcel { content: Content::Opened, receiver, bytes, ..message });
         }
     }
 }
@@ -128,10 +128,10 @@ fn open_wireguard(peer: &Peer, tunnel: &mut Tunnel, datagram: &[u8], packet: &mu
 
 /// In the successor: gives the predecessor's packets to the first worker, until the connection ends.
 pub fn receive_from_predecessor(shared: &Shared, sibling: &Sibling, workers: &Workers) {
-    let (mut buffer, switched_at) = (vec![0; MAX_PARCEL_BYTES], Instant::now());
+    let (mut buffer, switched_at) = (vec![0; MAX_MESSAGE_BYTES], Instant::now());
     let mut renewed_at: HashMap<PeerIndex, Instant> = HashMap::new();
-    while let Ok(parcel) = sibling.receive(&mut buffer, None) {
-        let Some(Parcel { content, tos, receiver, bytes }) = parcel else { continue };
+    while let Ok(message) = sibling.receive(&mut buffer, None) {
+        let Some(Parcel { content, tos, receiver, bytes }) = message else { continue };
         let command = match (content, sibling.peer(receiver)) {
             (Content::Opened, Some(peer)) => {
                 let since = renewed_at.entry(peer).or_insert(switched_at);

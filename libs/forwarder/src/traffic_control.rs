@@ -1,4 +1,4 @@
-//! Programs at the entry or exit of a device, as filters of its `clsact` queue (tc-bpf(8)).
+//! Programs at the ingress or egress of a device, as filters of its `clsact` queue (tc-bpf(8)).
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -24,8 +24,8 @@ const NAME: u16 = 7;
 /// Where a device runs a program.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Hook {
-    Entry,
-    Exit,
+    Ingress,
+    Egress,
 }
 
 /// The attachment point of one filter.
@@ -48,8 +48,8 @@ impl Filter {
         let queue = RouteNetlinkMessage::NewQueueDiscipline(queue(self.device));
         match netlink::ask(queue, NLM_F_CREATE | NLM_F_EXCL) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
-            // The older queue `ingress` has the same place, and would run a filter for the exit at the entry.
-            Err(error) if self.hook == Hook::Exit && !devices_with_queue()?.contains(&(self.device, true)) => {
+            // The older queue `ingress` has the same place, and would run an egress filter on ingress.
+            Err(error) if self.hook == Hook::Egress && !devices_with_queue()?.contains(&(self.device, true)) => {
                 return Err(error);
             }
             _ => {}
@@ -70,7 +70,8 @@ impl Filter {
     /// When the kernel refuses.
     pub(crate) fn detach(self) -> io::Result<()> {
         netlink::ask(RouteNetlinkMessage::DelTrafficFilter(self.message()), 0)?;
-        let is_empty = filters(self.device, Hook::Entry)?.is_empty() && filters(self.device, Hook::Exit)?.is_empty();
+        let is_empty =
+            filters(self.device, Hook::Ingress)?.is_empty() && filters(self.device, Hook::Egress)?.is_empty();
         if is_empty && devices_with_queue()?.contains(&(self.device, true)) {
             netlink::ask(RouteNetlinkMessage::DelQueueDiscipline(queue(self.device)), 0)?;
         }
@@ -102,7 +103,7 @@ pub(crate) fn filters(device: u32, hook: Hook) -> io::Result<Vec<(Filter, Option
     Ok(answers.iter().filter_map(read).collect())
 }
 
-/// The devices that can have filters at their entry, and whether each can have them at its exit too.
+/// The devices that can have ingress filters, and whether each can have egress filters too.
 ///
 /// # Errors
 /// When the kernel refuses.
@@ -125,7 +126,7 @@ fn queue(device: u32) -> TcMessage {
 
 fn at_hook(device: u32, hook: Hook) -> TcMessage {
     let mut message = TcMessage::with_index(device as i32);
-    let minor = if hook == Hook::Entry { TcHandle::MIN_INGRESS } else { TcHandle::MIN_EGRESS };
+    let minor = if hook == Hook::Ingress { TcHandle::MIN_INGRESS } else { TcHandle::MIN_EGRESS };
     message.header.parent = TcHandle { major: TcHandle::CLSACT.major, minor };
     message
 }

@@ -17,7 +17,7 @@
 //!
 //! Constants: the WireGuard paper (Donenfeld, NDSS 2017), section 6.1, and `device/constants.go` of wireguard-go.
 
-mod front;
+mod guard;
 pub(crate) mod lanes;
 pub mod order;
 mod timers;
@@ -35,7 +35,7 @@ use boringtun::x25519::{PublicKey, StaticSecret};
 use overlay_wire::lanes::{KeyMessage, MESSAGE_BYTES};
 use rand_core::OsRng;
 
-pub use front::{Admission, Front};
+pub use guard::{Admission, Front};
 use lanes::{Check, Gaps, Label, Lanes, LocalHost, Message};
 pub use timers::Pace;
 use timers::{Attempt, Due, Unanswered};
@@ -415,7 +415,7 @@ impl Tunnel {
         }
     }
 
-    /// Handles an initiation, response or cookie reply that passed the front.
+    /// Handles an initiation, response or cookie reply that passed the handshake guard.
     pub fn handle_handshake(
         &mut self,
         datagram: &[u8],
@@ -476,12 +476,12 @@ impl Tunnel {
     }
 
     /// Whether all its timers take several seconds, so that one tick a second is enough.
-    pub(crate) fn is_calm(&self) -> bool {
+    pub(crate) fn allows_slow_tick(&self) -> bool {
         self.initiation.is_none() && !self.aes.is_wanted() && self.tunn.persistent_keepalive().is_none()
     }
 
     /// Runs the timers; a message to send, if any. To be called at least every 250 ms once the peer's address is known, or every
-    /// second while it is calm.
+    /// second while it has no short timers.
     pub fn tick(&mut self, now: Instant, out: &mut [u8; HANDSHAKE_MAX]) -> Option<usize> {
         self.has_ticked = true;
         if self.is_dated_back(now) {

@@ -1,4 +1,4 @@
-//! The programs' table entry for one direction of a flow. The layouts are `struct key` and `struct way` in `program.c`.
+//! The programs' table entry for one direction of a flow. The layouts are `struct key` and `struct action` in `program.c`.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -41,7 +41,7 @@ pub(super) struct Allowed {
     pub(super) slot: u32,
 }
 
-/// One entry of the programs' table.
+/// The action for one direction of a flow: one entry of the programs' table.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct FlowAction {
     pub(super) key: [u8; KEY_BYTES],

@@ -12,27 +12,27 @@ use overlay_dataplane::Tuple;
 const BREAK_EVEN_PACKETS: u64 = 32;
 /// An offer waits between one and two such periods. That is short beside any transfer that would notice.
 pub(super) const DELAY: Duration = Duration::from_millis(25);
-/// The limit of [`Admission::shortness`] in both directions, so that a few flows of the other kind reverse the decision.
-const MEMORY: i8 = 4;
+/// The limit of [`Admission::short_flow_score`] in both directions, so that a few flows of the other kind reverse the decision.
+const MAX_SCORE: i8 = 4;
 
 #[derive(Debug, Default)]
 pub(super) struct Admission {
     /// The number of recent short flows minus that of longer ones.
-    shortness: i8,
+    short_flow_score: i8,
     /// The offers that wait, and since when.
     delayed: Option<(Vec<Tuple>, Instant)>,
 }
 
 impl Admission {
     /// Whether offers should wait.
-    pub(super) fn is_wary(&self) -> bool {
-        self.shortness > 0
+    pub(super) fn should_delay(&self) -> bool {
+        self.short_flow_score > 0
     }
 
     /// Notes the end of a flow that went to the kernel at once.
     pub(super) fn handle_end(&mut self, carried_packets: u64) {
         let step = if carried_packets < BREAK_EVEN_PACKETS { 1 } else { -1 };
-        self.shortness = (self.shortness + step).clamp(-MEMORY, MEMORY);
+        self.short_flow_score = (self.short_flow_score + step).clamp(-MAX_SCORE, MAX_SCORE);
     }
 
     /// Lets offers wait. The caller has taken the earlier ones, which are due after its pause of [`DELAY`].
@@ -57,13 +57,13 @@ mod tests {
     #[test]
     fn short_flows_make_offers_wait_until_a_few_longer_ones_have_ended() {
         let mut admission = Admission::default();
-        assert!(!admission.is_wary());
+        assert!(!admission.should_delay());
 
         (0..1000).for_each(|_| admission.handle_end(7));
         admission.handle_end(1_000_000);
-        assert!(admission.is_wary(), "one download among them");
+        assert!(admission.should_delay(), "one download among them");
 
         (0..3).for_each(|_| admission.handle_end(90));
-        assert!(!admission.is_wary());
+        assert!(!admission.should_delay());
     }
 }

@@ -1,4 +1,4 @@
-//! Keeps the programs attached: one at the exit of the TUN, and one at the entry of each underlay device that a flow uses.
+//! Keeps the programs attached: one at the TUN's egress, and one at the ingress of each underlay device that a flow uses.
 //!
 //! Filters outlive the process. Their name says which TUN they belong to, and with which configuration the daemon ran.
 
@@ -42,7 +42,7 @@ impl Hooks {
 
     /// Whether the TUN has the program of a daemon with this very fingerprint.
     pub(super) fn finds_own_name(&self) -> bool {
-        link_named(&self.interface).is_ok_and(|tun| self.has_name(self.filter(tun.index, Hook::Exit)))
+        link_named(&self.interface).is_ok_and(|tun| self.has_name(self.filter(tun.index, Hook::Egress)))
     }
 
     /// Replaces the last run's programs with ours. The queues stay, because recreating one interrupts its device.
@@ -56,12 +56,12 @@ impl Hooks {
     pub(super) fn repair(&mut self) {
         let attached = link_named(&self.interface).and_then(|tun| {
             self.programs.settings().tun.store(tun.index, Relaxed);
-            self.ensure(self.filter(tun.index, Hook::Exit))
+            self.ensure(self.filter(tun.index, Hook::Egress))
         });
         self.tun = attached.map_err(|error| format!("no program can be attached to {}: {error}", self.interface));
         // A device that has failed or is gone is tried again when a flow needs it.
         let devices = std::mem::take(&mut self.devices).into_iter().filter(|(_, attached)| attached.is_ok());
-        self.devices = devices.filter(|(device, _)| self.ensure(self.filter(*device, Hook::Entry)).is_ok()).collect();
+        self.devices = devices.filter(|(device, _)| self.ensure(self.filter(*device, Hook::Ingress)).is_ok()).collect();
     }
 
     /// Whether flows can use this underlay device, or the TUN alone.
@@ -90,7 +90,7 @@ impl Hooks {
         if header.link_layer_type != LinkLayerType::Ether {
             return Err(format!("{name} is not an Ethernet device, so the daemon carries the flows that use it"));
         }
-        let attached = self.ensure(self.filter(device, Hook::Entry));
+        let attached = self.ensure(self.filter(device, Hook::Ingress));
         attached.map_err(|error| format!("no program can be attached to {name}: {error}"))
     }
 
@@ -99,7 +99,7 @@ impl Hooks {
     }
 
     fn attach(&self, filter: Filter) -> io::Result<()> {
-        let program = if filter.hook == Hook::Exit { &self.programs.outbound } else { &self.programs.inbound };
+        let program = if filter.hook == Hook::Egress { &self.programs.outbound } else { &self.programs.inbound };
         filter.attach(program.as_fd(), &self.name())
     }
 
@@ -139,8 +139,8 @@ fn find(is_chosen: impl Fn(&str) -> bool) -> io::Result<Vec<Filter>> {
         tun.is_some_and(|(tun, _)| is_chosen(tun))
     };
     let mut found = Vec::new();
-    for (device, has_exit) in traffic_control::devices_with_queue()? {
-        for hook in [Hook::Entry, Hook::Exit].into_iter().filter(|hook| has_exit || *hook == Hook::Entry) {
+    for (device, has_egress) in traffic_control::devices_with_queue()? {
+        for hook in [Hook::Ingress, Hook::Egress].into_iter().filter(|hook| has_egress || *hook == Hook::Ingress) {
             let all = traffic_control::filters(device, hook)?.into_iter();
             found.extend(all.filter(|(_, name)| name.as_deref().is_some_and(is_match)).map(|(filter, _)| filter));
         }

@@ -11,7 +11,7 @@ mod instructions;
 mod action;
 mod next_hops;
 mod programs;
-mod silence;
+mod stall;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -39,7 +39,7 @@ pub use crate::former_names::fast_path::*;
 const REVIEW_EVERY: Duration = Duration::from_millis(250);
 const PAUSE_FACTOR: u32 = 19;
 /// Reviews that changes ask for take at most one part in this many of a processor.
-const REST_FACTOR: u32 = 4;
+const COOLDOWN_FACTOR: u32 = 4;
 /// The longest pause between two reviews.
 const MAX_PAUSE: Duration = Duration::from_secs(2);
 /// How often the filters are looked for while flows need them.
@@ -95,7 +95,7 @@ struct State {
     phase: Phase,
     review_at: Instant,
     /// The earliest time for a review that a new generation asks for.
-    rested_at: Instant,
+    cooldown_until: Instant,
     /// Whether offers are turned down.
     is_held: bool,
 }
@@ -123,7 +123,7 @@ impl FastPath {
             table,
             phase: Phase::Starting,
             review_at: shared.start,
-            rested_at: shared.start,
+            cooldown_until: shared.start,
             is_held: false,
         });
         Self { programs, shared, state, is_stopped: AtomicBool::new(false), may_overlap: AtomicBool::new(false) }
@@ -134,7 +134,7 @@ impl FastPath {
         let mut offers = Vec::new();
         while !self.is_stopped.load(SeqCst) {
             let sleep = self.run_once(&offers, Instant::now());
-            let should_delay = !offers.is_empty() && self.state.lock().table.admission.is_wary();
+            let should_delay = !offers.is_empty() && self.state.lock().table.admission.should_delay();
             offers.clear();
 
             if should_delay {
@@ -175,20 +175,20 @@ impl FastPath {
             }
             Phase::Attached(_) => {}
         }
-        if now >= state.review_at || state.table.is_outdated() && now >= state.rested_at {
+        if now >= state.review_at || state.table.is_outdated() && now >= state.cooldown_until {
             let began = Instant::now();
             state.table.next_hops.clear();
             state.table.review(now);
             let took = began.elapsed();
-            state.rested_at = now + took * REST_FACTOR;
+            state.cooldown_until = now + took * COOLDOWN_FACTOR;
             state.review_at = now + (took * PAUSE_FACTOR).clamp(REVIEW_EVERY, MAX_PAUSE);
         }
         if !offers.is_empty() && !state.is_held {
-            state.table.insert(offers, Entry::Prompt, now);
+            state.table.insert(offers, Entry::Immediate, now);
         }
         Self::insert_delayed(state, now);
 
-        let due = if state.table.is_outdated() { state.rested_at.min(state.review_at) } else { state.review_at };
+        let due = if state.table.is_outdated() { state.cooldown_until.min(state.review_at) } else { state.review_at };
         let due = (state.table.len() > 0).then_some(due).into_iter().chain(state.table.admission.poll_timeout()).min();
         due.map_or(SLEEP, |due| due.saturating_duration_since(now))
     }

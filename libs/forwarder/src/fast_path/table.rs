@@ -17,7 +17,7 @@ use super::admission::Admission;
 use super::hooks::Hooks;
 use super::next_hops::NextHops;
 use super::programs::Programs;
-use super::silence::Silence;
+use super::stall::Silence;
 use crate::clock::since_boot;
 use crate::peers::PeerKind;
 use crate::shared::SharedRef;
@@ -37,13 +37,13 @@ const COOLDOWN: Duration = Duration::from_millis(100);
 const QUEUED_MS: u64 = 100;
 /// How many milliseconds a packet that has passed the host's firewall vouches for its peer. Members send a probe each second.
 /// Legacy iptables tells nobody when it changes, so this is how its rules are noticed.
-const VOUCHES_MS: u64 = 3_000;
-const VOUCHES_FOR_FOREIGN_MS: u64 = 30_000;
+const FIREWALL_PROOF_MS: u64 = 3_000;
+const FOREIGN_FIREWALL_PROOF_MS: u64 = 30_000;
 
 /// Whether a flow went to the kernel as soon as it was offered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Entry {
-    Prompt,
+    Immediate,
     Delayed,
 }
 
@@ -52,7 +52,7 @@ pub(super) enum Entry {
 struct Carried {
     tuple: Tuple,
     slot: u32,
-    entry: Entry,
+    timing: Entry,
     origins: FlowOrigins,
     translation: Translation,
     /// When its actions last matched the tables.
@@ -65,7 +65,7 @@ struct Carried {
     actions: [Option<FlowAction>; 2],
     /// The traffic already added to the daemon's counters.
     counted: [Traffic; 2],
-    silence: Silence,
+    stall_detector: Silence,
     /// When it was stopped, and when it may be offered again.
     stopped: Option<(Instant, Instant)>,
 }
@@ -159,54 +159,54 @@ impl Table {
     }
 
     /// Gives the kernel those of the flows that are eligible and get a slot.
-    pub(super) fn insert(&mut self, offers: &[Tuple], entry: Entry, now: Instant) {
-        let basis = self.basis(now);
+    pub(super) fn insert(&mut self, offers: &[Tuple], timing: Entry, now: Instant) {
+        let inputs = self.inputs(now);
         if self.flows.is_empty() {
-            self.reviewed = basis.generation;
+            self.reviewed = inputs.generation;
         }
         for tuple in offers {
             let fresh = (self.unused < self.programs.capacity).then_some(self.unused);
             let Some(slot) = self.free.last().copied().or(fresh) else { break };
-            let Some(mut flow) = self.admit(*tuple, slot, entry, &basis) else {
+            let Some(mut flow) = self.admit(*tuple, slot, timing, &inputs) else {
                 self.shared.translator.take_back(tuple, slot, now);
                 continue;
             };
             if self.free.pop().is_none() {
                 self.unused += 1;
             }
-            self.review_one(&mut flow, &basis);
+            self.review_one(&mut flow, &inputs);
             self.flows.push(flow);
         }
         self.confirm();
     }
 
-    fn admit(&mut self, tuple: Tuple, slot: u32, entry: Entry, basis: &Basis) -> Option<Carried> {
+    fn admit(&mut self, tuple: Tuple, slot: u32, timing: Entry, inputs: &Basis) -> Option<Carried> {
         self.programs.slots.get(slot)?.clear();
         // This comes first, because it refuses a flow that has a slot already.
-        if !self.conntrack.hand_over(&tuple, slot, basis.now) {
+        if !self.conntrack.hand_over(&tuple, slot, inputs.now) {
             return None;
         }
-        let planned = self.allowed(&tuple, slot, basis).map(|allowed| (allowed, self.actions(&allowed, basis)));
+        let planned = self.allowed(&tuple, slot, inputs).map(|allowed| (allowed, self.actions(&allowed, inputs)));
         let is_taken = |(_, actions): &(_, [Option<FlowAction>; 2])| {
             actions.iter().any(Option::is_some) && self.insert_actions(actions)
         };
         let Some((Allowed { origins, translation, .. }, actions)) = planned.filter(is_taken) else {
-            self.conntrack.take_back(&tuple, slot, basis.now + Duration::from_secs(1), basis.now);
+            self.conntrack.take_back(&tuple, slot, inputs.now + Duration::from_secs(1), inputs.now);
             return None;
         };
-        let (counted, silence) = ([Traffic::default(); 2], Silence::new(basis.now));
+        let (counted, stall_detector) = ([Traffic::default(); 2], Silence::new(inputs.now));
         Some(Carried {
             tuple,
             slot,
-            entry,
+            timing,
             origins,
             translation,
-            confirmed_at: basis.now,
+            confirmed_at: inputs.now,
             awaited_at: None,
-            remote: peer_of(origins, &basis.snapshot).and_then(|path| Some(path.plain?.to.ip())),
+            remote: peer_of(origins, &inputs.snapshot).and_then(|path| Some(path.plain?.to.ip())),
             actions,
             counted,
-            silence,
+            stall_detector,
             stopped: None,
         })
     }
@@ -224,61 +224,61 @@ impl Table {
 
     /// Counts what the kernel has carried, renews the flows that are still allowed, and stops the others.
     pub(super) fn review(&mut self, now: Instant) {
-        let basis = self.basis(now);
+        let inputs = self.inputs(now);
         let mut flows = std::mem::take(&mut self.flows);
         flows.retain_mut(|flow| {
-            self.review_one(flow, &basis);
+            self.review_one(flow, &inputs);
             let Some((_, offer_at)) = flow.stopped.filter(|(at, _)| now >= *at + COOLDOWN) else { return true };
             self.shared.translator.take_back(&flow.tuple, flow.slot, now);
             self.conntrack.take_back(&flow.tuple, flow.slot, offer_at, now);
             self.free.push(flow.slot);
             false
         });
-        (self.flows, self.reviewed) = (flows, basis.generation);
+        (self.flows, self.reviewed) = (flows, inputs.generation);
         self.confirm();
     }
 
     /// Counts what the kernel has carried. Unlike a review it decides nothing, and only reads the slot of an idle flow.
     pub(super) fn count_all(&mut self, now: Instant) {
-        let basis = self.basis(now);
+        let inputs = self.inputs(now);
         let mut flows = std::mem::take(&mut self.flows);
         for flow in &mut flows {
             if self.programs.slots.get(flow.slot).is_some_and(|slot| slot.traffic() != flow.counted) {
-                let carried = self.count(flow, &basis);
+                let carried = self.count(flow, &inputs);
                 self.conntrack.count_carried(&flow.tuple, flow.slot, carried, now);
             }
         }
         self.flows = flows;
     }
 
-    fn review_one(&mut self, flow: &mut Carried, basis: &Basis) {
-        let now = basis.now;
-        let allowed = flow.stopped.is_none().then(|| self.allowed(&flow.tuple, flow.slot, basis)).flatten();
+    fn review_one(&mut self, flow: &mut Carried, inputs: &Basis) {
+        let now = inputs.now;
+        let allowed = flow.stopped.is_none().then(|| self.allowed(&flow.tuple, flow.slot, inputs)).flatten();
         let allowed = allowed.filter(|it| it.origins == flow.origins && it.translation == flow.translation);
-        let is_confirmed = allowed.is_some_and(|allowed| self.actions(&allowed, basis) == flow.actions);
+        let is_confirmed = allowed.is_some_and(|allowed| self.actions(&allowed, inputs) == flow.actions);
         if is_confirmed {
             flow.confirmed_at = now;
         }
-        let is_bridged = allowed.is_some() && !is_confirmed && flow.outlasts_restart(&basis.snapshot, now);
-        let is_allowed = is_confirmed || is_bridged;
+        let is_kept_for_restart = allowed.is_some() && !is_confirmed && flow.outlasts_restart(&inputs.snapshot, now);
+        let is_allowed = is_confirmed || is_kept_for_restart;
         let generations = [0, 1].map(|side| {
             let runs = is_allowed
                 && flow.actions[side].is_some()
-                && self.passes_firewall(flow.origins[side], basis, is_bridged);
-            if runs { basis.generation } else { 0 }
+                && self.passes_firewall(flow.origins[side], inputs, is_kept_for_restart);
+            if runs { inputs.generation } else { 0 }
         });
-        let carried = self.count(flow, basis);
+        let carried = self.count(flow, inputs);
         let packets = self.conntrack.renew(&flow.tuple, &Renewal { slot: flow.slot, carried, generations }, now);
         if flow.stopped.is_some() {
             return;
         }
-        if packets.is_none() && flow.entry == Entry::Prompt {
+        if packets.is_none() && flow.timing == Entry::Immediate {
             self.admission.handle_end(flow.counted.iter().map(|traffic| traffic.packets).sum());
         }
-        let is_unanswered = packets.is_some_and(|packets| flow.silence.handle_counts(packets, now));
+        let is_unanswered = packets.is_some_and(|packets| flow.stall_detector.handle_counts(packets, now));
         if is_unanswered && flow.origins != [Origin::Tun; 2] {
             self.stop(flow, now, now + SUSPECTED_FOR);
-        } else if !is_allowed || packets.is_none() || flow.silence.idle(now) >= IDLE_FOR {
+        } else if !is_allowed || packets.is_none() || flow.stall_detector.idle(now) >= IDLE_FOR {
             self.stop(flow, now, now);
         }
     }
@@ -292,44 +292,45 @@ impl Table {
     }
 
     /// Asks the filter and the translator whether the kernel may carry a flow.
-    fn allowed(&self, tuple: &Tuple, slot: u32, basis: &Basis) -> Option<Allowed> {
-        let (tables, learned) = (&basis.snapshot.tables, &self.shared.learned);
+    fn allowed(&self, tuple: &Tuple, slot: u32, inputs: &Basis) -> Option<Allowed> {
+        let (tables, learned) = (&inputs.snapshot.tables, &self.shared.learned);
         // Network policies learn addresses from the answers of the cluster's DNS.
         let may_teach = || [tuple.src_port, tuple.dst_port].into_iter().any(|port| learned.may_be_server_port(port));
-        if basis.is_captured || tables.policy.depends_on_answers() && may_teach() {
+        if inputs.is_captured || tables.policy.depends_on_answers() && may_teach() {
             return None;
         }
         let origins = kernel_may_carry(tables, tuple)?;
-        let scene = NatContext { tables, services: &basis.services, conntrack: &self.conntrack };
-        let translation = self.shared.translator.hand_over(scene, tuple, &self.programs.slots, slot, basis.now)?;
+        let scene = NatContext { tables, services: &inputs.services, conntrack: &self.conntrack };
+        let translation = self.shared.translator.hand_over(scene, tuple, &self.programs.slots, slot, inputs.now)?;
         Some(Allowed { tuple: *tuple, origins, translation, slot })
     }
 
     /// The actions that such a flow can have now.
-    fn actions(&mut self, allowed: &Allowed, basis: &Basis) -> [Option<FlowAction>; 2] {
+    fn actions(&mut self, allowed: &Allowed, inputs: &Basis) -> [Option<FlowAction>; 2] {
         [0, 1].map(|direction| {
-            let action = allowed.action(direction, &basis.snapshot, self.tun_mtu, &mut self.next_hops);
+            let action = allowed.action(direction, &inputs.snapshot, self.tun_mtu, &mut self.next_hops);
             action.filter(|action| self.hooks.serve(action.arrives_at.or(action.leaves_by)))
         })
     }
 
     /// Whether the host's firewall admits outer packets from here. The programs run before it, so a packet that a worker has
     /// received since its last change must show that.
-    fn passes_firewall(&self, from: Origin, basis: &Basis, is_bridged: bool) -> bool {
+    fn passes_firewall(&self, from: Origin, inputs: &Basis, is_kept_for_restart: bool) -> bool {
         let Origin::Peer(peer) = from else { return true };
-        let Some(PathPeer { peer, .. }) = basis.snapshot.peer(peer) else { return false };
+        let Some(PathPeer { peer, .. }) = inputs.snapshot.peer(peer) else { return false };
         let heard = peer.counters.last_plain_ms.load(Relaxed);
-        let vouches = if matches!(peer.kind, PeerKind::Member(_)) { VOUCHES_MS } else { VOUCHES_FOR_FOREIGN_MS };
-        let is_since_change = basis.firewall_changed_ms == 0 || heard > basis.firewall_changed_ms + QUEUED_MS;
+        let proof_ms =
+            if matches!(peer.kind, PeerKind::Member(_)) { FIREWALL_PROOF_MS } else { FOREIGN_FIREWALL_PROOF_MS };
+        let is_since_change = inputs.firewall_changed_ms == 0 || heard > inputs.firewall_changed_ms + QUEUED_MS;
         // No worker takes a plain packet of a peer that is restarting.
-        heard > 0 && is_since_change && (is_bridged || heard + vouches > self.shared.millis(basis.now))
+        heard > 0 && is_since_change && (is_kept_for_restart || heard + proof_ms > self.shared.millis(inputs.now))
     }
 
     /// Adds what the kernel has carried since the last time to the counters of the host and the peer, and returns it.
-    fn count(&mut self, flow: &mut Carried, basis: &Basis) -> [Traffic; 2] {
+    fn count(&mut self, flow: &mut Carried, inputs: &Basis) -> [Traffic; 2] {
         let totals = self.programs.slots.get(flow.slot).map_or(flow.counted, |slot| slot.traffic());
         let before = std::mem::replace(&mut flow.counted, totals);
-        let peer = |origin| if let Origin::Peer(peer) = origin { basis.snapshot.peer(peer) } else { None };
+        let peer = |origin| if let Origin::Peer(peer) = origin { inputs.snapshot.peer(peer) } else { None };
         [0, 1].map(|side| {
             let packets = totals[side].packets.saturating_sub(before[side].packets);
             let bytes = totals[side].bytes.saturating_sub(before[side].bytes);
@@ -337,7 +338,7 @@ impl Table {
                 to.peer.counters.sent(packets, bytes);
             }
             if let Some(from) = peer(flow.origins[side]).filter(|_| packets + bytes > 0) {
-                from.peer.counters.received(packets, bytes, self.shared.millis(basis.now));
+                from.peer.counters.received(packets, bytes, self.shared.millis(inputs.now));
             }
             let carried = Traffic { packets, bytes };
             match flow.origins[side] {
@@ -354,7 +355,7 @@ impl Table {
         self.programs.settings().valid_until_ns.store(until.as_nanos() as u64, SeqCst);
     }
 
-    fn basis(&self, now: Instant) -> Basis {
+    fn inputs(&self, now: Instant) -> Basis {
         Basis {
             generation: self.programs.settings().generation.load(SeqCst),
             firewall_changed_ms: self.programs.firewall_changed_ms.load(SeqCst),

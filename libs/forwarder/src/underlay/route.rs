@@ -13,6 +13,9 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::netlink;
 
+#[doc(hidden)]
+pub use crate::former_names::underlay_route::*;
+
 /// A route to an underlay address.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct UnderlayRoute {
@@ -88,7 +91,7 @@ pub enum Whereabouts {
 
 /// Says where marked packets would find an address.
 #[must_use]
-pub fn whereabouts(address: IpAddr, mark: u32) -> Whereabouts {
+pub fn locate(address: IpAddr, mark: u32) -> Whereabouts {
     let Ok(route) = look_up(address, None, mark) else { return Whereabouts::Elsewhere };
     match (route.header.kind, interface_of(&route)) {
         (RouteType::Local, _) => Whereabouts::Here,

@@ -31,11 +31,11 @@ pub(crate) use receiver::ReceivingSession;
 use sender::Sender;
 pub(crate) use sender::{Demand, PortChoice, SendingSession, SendingSessions};
 
-/// A peer is greeted this often after each handshake, until it answers. Releases before 0.4.0 never do.
-const GREETINGS: u8 = 4;
-const GREET_EVERY: Duration = Duration::from_secs(1);
+/// A peer gets this many hellos after each handshake, until it answers. Releases before 0.4.0 never do.
+const MAX_HELLOS: u8 = 4;
+const HELLO_EVERY: Duration = Duration::from_secs(1);
 /// A forged counter can make a worker wait. After one, nobody waits for that peer's datagrams for this long.
-const WARY_FOR: Duration = Duration::from_secs(10);
+const FORGERY_COOLDOWN: Duration = Duration::from_secs(10);
 const STOP_EVERY: Duration = Duration::from_millis(200);
 /// Messages of one peer that wait for the handshake thread: an initiation and a response for each lane.
 const MAX_INBOX: usize = 2 * label::LANES;
@@ -61,7 +61,7 @@ impl LocalHost {
         }
     }
 
-    fn greeting(&self) -> Greeting {
+    fn hello(&self) -> Greeting {
         Greeting { workers: self.workers, answers_checks: true }
     }
 }
@@ -74,11 +74,11 @@ pub(crate) struct Lanes {
     /// `None` until that process has shown that it knows lanes.
     pub(crate) sender: Option<Sender>,
     pub(crate) receiver: Receiver,
-    greetings_left: u8,
-    greeted_at: Option<Instant>,
+    hellos_left: u8,
+    hello_sent_at: Option<Instant>,
     inbox: VecDeque<Message>,
     /// When a worker last waited for a datagram that then did not open.
-    misled_at: Option<Instant>,
+    forgery_at: Option<Instant>,
     /// When datagrams of two lanes last arrived joined and caused a [`Message::Stop`].
     joined_at: Option<Instant>,
     owes_stop: bool,
@@ -87,8 +87,8 @@ pub(crate) struct Lanes {
 impl Lanes {
     /// Returns all lanes to the main session after its handshake. The peer may have lost their sessions.
     pub(super) fn handle_handshake(&mut self) {
-        self.greetings_left = GREETINGS;
-        self.greeted_at = None;
+        self.hellos_left = MAX_HELLOS;
+        self.hello_sent_at = None;
         if let Some(sender) = &mut self.sender {
             sender.drop_sessions();
         }
@@ -127,12 +127,12 @@ impl Lanes {
 
     /// Whether a worker should let the others catch up before it moves the main session's window past a gap.
     pub(crate) fn may_wait(&self, now: Instant) -> bool {
-        self.sender.is_some() && self.misled_at.is_none_or(|at| now >= at + WARY_FOR)
+        self.sender.is_some() && self.forgery_at.is_none_or(|at| now >= at + FORGERY_COOLDOWN)
     }
 
     /// Notes that a datagram did not open after such a wait.
     pub(crate) fn handle_forgery(&mut self, now: Instant) {
-        self.misled_at = Some(now);
+        self.forgery_at = Some(now);
     }
 
     /// Notes that datagrams of two lanes arrived joined, and so reached the wrong worker. Returns whether that is the first time.
@@ -150,7 +150,7 @@ impl Lanes {
         self.owes_stop || !self.inbox.is_empty()
     }
 
-    /// Whether [`Self::poll_transmit`] would do nothing but greet the peer.
+    /// Whether [`Self::poll_transmit`] would do nothing but send a hello.
     pub(crate) fn is_unused(&self) -> bool {
         self.sender.is_none() && self.receiver.is_empty() && !self.is_due()
     }
@@ -175,7 +175,7 @@ impl Lanes {
 
         match &mut self.sender {
             Some(sender) => sender.poll_transmit(&local.sending, new_session, now),
-            None => self.greet(local, now),
+            None => self.poll_hello(local, now),
         }
     }
 
@@ -187,9 +187,9 @@ impl Lanes {
         now: Instant,
     ) -> Option<Message> {
         match message {
-            Message::Hello(greeting) | Message::HelloReply(greeting) => {
-                self.sender.get_or_insert_with(|| Sender::new(local.workers, *greeting, now));
-                matches!(message, Message::Hello(_)).then_some(Message::HelloReply(local.greeting()))
+            Message::Hello(hello) | Message::HelloReply(hello) => {
+                self.sender.get_or_insert_with(|| Sender::new(local.workers, *hello, now));
+                matches!(message, Message::Hello(_)).then_some(Message::HelloReply(local.hello()))
             }
             Message::Initiation { lane, handshake } => {
                 self.receiver.handle_initiation(*lane, handshake, &local.receiving, new_session, now)
@@ -210,14 +210,14 @@ impl Lanes {
         }
     }
 
-    fn greet(&mut self, local: &LocalHost, now: Instant) -> Option<Message> {
-        if self.greetings_left == 0 || self.greeted_at.is_some_and(|at| now < at + GREET_EVERY) {
+    fn poll_hello(&mut self, local: &LocalHost, now: Instant) -> Option<Message> {
+        if self.hellos_left == 0 || self.hello_sent_at.is_some_and(|at| now < at + HELLO_EVERY) {
             return None;
         }
 
-        self.greetings_left -= 1;
-        self.greeted_at = Some(now);
-        Some(Message::Hello(local.greeting()))
+        self.hellos_left -= 1;
+        self.hello_sent_at = Some(now);
+        Some(Message::Hello(local.hello()))
     }
 }
 

@@ -153,42 +153,42 @@ fn front_reads_the_initiator_and_drops_strangers_forms() {
     let mut pair = pair();
     let now = Instant::now();
     let from: SocketAddr = "192.0.2.7:5".parse().expect("an address");
-    let mut front = Front::new(pair.b_keys.clone(), now);
+    let mut guard = Front::new(pair.b_keys.clone(), now);
     let (mut message, mut out) = ([0; HANDSHAKE_MAX], [0; HANDSHAKE_MAX]);
     pair.a.initiate(now, &mut message).expect("an initiation");
-    assert_eq!(front.admit(from, &message, now, &mut out), Admission::Initiation(pair.a_public));
+    assert_eq!(guard.admit(from, &message, now, &mut out), Admission::Initiation(pair.a_public));
     let mut forged = message;
     forged[140] ^= 1;
     forged[120] ^= 1;
-    assert_eq!(front.admit(from, &forged, now, &mut out), Admission::Drop("handshake_mac"));
-    assert_eq!(front.admit(from, &message[..147], now, &mut out), Admission::Drop("handshake_malformed"));
+    assert_eq!(guard.admit(from, &forged, now, &mut out), Admission::Drop("handshake_mac"));
+    assert_eq!(guard.admit(from, &message[..147], now, &mut out), Admission::Drop("handshake_malformed"));
 }
 
 #[test]
 fn forged_messages_cost_the_member_whose_address_they_bear_nothing() {
     let mut pair = pair();
     let now = Instant::now();
-    let mut front = Front::new(pair.b_keys.clone(), now);
+    let mut guard = Front::new(pair.b_keys.clone(), now);
     let (mut message, mut out) = ([0; HANDSHAKE_MAX], [0; HANDSHAKE_MAX]);
     let from: SocketAddr = "192.0.2.1:5".parse().expect("an address");
     let mut forged = [0; HANDSHAKE_MAX];
     forged[0] = 1;
     for _ in 0..2000 {
-        assert_eq!(front.admit(from, &forged, now, &mut out), Admission::Drop("handshake_mac"));
+        assert_eq!(guard.admit(from, &forged, now, &mut out), Admission::Drop("handshake_mac"));
     }
     pair.a.initiate(now, &mut message).expect("an initiation");
-    assert_eq!(front.admit(from, &message, now, &mut out), Admission::Initiation(pair.a_public));
+    assert_eq!(guard.admit(from, &message, now, &mut out), Admission::Initiation(pair.a_public));
 }
 
 #[test]
 fn one_source_runs_out_of_tokens_and_recovers() {
     let mut pair = pair();
     let now = Instant::now();
-    let mut front = Front::new(pair.b_keys.clone(), now);
+    let mut guard = Front::new(pair.b_keys.clone(), now);
     let (mut message, mut out) = ([0; HANDSHAKE_MAX], [0; HANDSHAKE_MAX]);
     pair.a.initiate(now, &mut message).expect("an initiation");
     let from: SocketAddr = "192.0.2.1:5".parse().expect("an address");
-    let asked = (0..=300).find_map(|_| match front.admit(from, &message, now, &mut out) {
+    let asked = (0..=300).find_map(|_| match guard.admit(from, &message, now, &mut out) {
         Admission::Cookie(len) => Some(len),
         _ => None,
     });
@@ -197,22 +197,22 @@ fn one_source_runs_out_of_tokens_and_recovers() {
     let len = pair.a.format_initiation(&mut message).expect("a repeat");
     let mut passed = 0;
     for _ in 0..100 {
-        match front.admit(from, &message[..len], now, &mut out) {
+        match guard.admit(from, &message[..len], now, &mut out) {
             Admission::Initiation(_) => passed += 1,
             other => assert_eq!(other, Admission::Drop("handshake_rate")),
         }
     }
     assert_eq!(passed, 10);
-    assert!(front.take_token(from.ip(), now + Duration::from_secs(1)));
+    assert!(guard.take_token(from.ip(), now + Duration::from_secs(1)));
 }
 
 #[test]
 fn hosts_of_one_rack_that_start_together_are_all_heard() {
     let now = Instant::now();
-    let mut front = Front::new(pair().b_keys, now);
+    let mut guard = Front::new(pair().b_keys, now);
     let mut rack = |count: u16| {
         let ip = |number| IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, number]);
-        (0..count).filter(|number| !front.take_token(ip(*number), now)).count()
+        (0..count).filter(|number| !guard.take_token(ip(*number), now)).count()
     };
     assert_eq!(rack(500), 0);
     // But not without end: they may all be one host.
@@ -223,13 +223,13 @@ fn hosts_of_one_rack_that_start_together_are_all_heard() {
 fn under_load_a_cookie_is_asked_for_and_honoured() {
     let mut pair = pair();
     let now = Instant::now();
-    let mut front = Front::new(pair.b_keys.clone(), now);
+    let mut guard = Front::new(pair.b_keys.clone(), now);
     let (mut message, mut out) = ([0; HANDSHAKE_MAX], [0; HANDSHAKE_MAX]);
     pair.a.initiate(now, &mut message).expect("an initiation");
     let mut cookie = None;
     for i in 0..=300u16 {
         let from = SocketAddr::from(([198, 51, (i >> 8) as u8, i as u8], 5));
-        if let Admission::Cookie(len) = front.admit(from, &message, now, &mut out) {
+        if let Admission::Cookie(len) = guard.admit(from, &message, now, &mut out) {
             cookie = Some((from, out[..len].to_vec()));
             break;
         }
@@ -239,10 +239,10 @@ fn under_load_a_cookie_is_asked_for_and_honoured() {
     let outcome = pair.a.handle_handshake(&cookie, now, &mut out);
     assert!(!outcome.authenticated && outcome.reply.is_none());
     let len = pair.a.format_initiation(&mut message).expect("a repeat");
-    assert!(matches!(front.admit(from, &message[..len], now, &mut out), Admission::Initiation(_)));
+    assert!(matches!(guard.admit(from, &message[..len], now, &mut out), Admission::Initiation(_)));
     // The cookie is bound to the port.
     let other_port = SocketAddr::new(from.ip(), 6);
-    assert!(matches!(front.admit(other_port, &message[..len], now, &mut out), Admission::Cookie(_)));
+    assert!(matches!(guard.admit(other_port, &message[..len], now, &mut out), Admission::Cookie(_)));
 }
 
 #[test]

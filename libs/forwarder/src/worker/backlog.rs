@@ -33,7 +33,7 @@ const THROTTLE_AFTER_BYTES: u64 = MAX_BYTES as u64;
 const GRANT: u32 = 1 << 20;
 const REGRANT_BELOW_BYTES: u64 = 1 << 19;
 /// A source that loses nothing, or does not use what it was granted, is free again after this long.
-const CALM: Duration = Duration::from_millis(200);
+const THROTTLE_TIMEOUT: Duration = Duration::from_millis(200);
 
 #[derive(Debug)]
 struct QueuedPacket {
@@ -112,10 +112,10 @@ impl Backlog {
     fn throttle_heavy_sources(&mut self, credits: Option<&Credits>, now: Instant) {
         let queue = &self.queue;
         self.heavy_sources.retain_mut(|heavy| {
-            let is_calm = now.saturating_duration_since(heavy.at) >= CALM;
+            let has_expired = now.saturating_duration_since(heavy.at) >= THROTTLE_TIMEOUT;
             if let Some(credits) = credits.filter(|_| heavy.lost > THROTTLE_AFTER_BYTES) {
                 let (left, waits) = (credits.left(heavy.source), queue.waiting(heavy.source));
-                if is_calm && waits == 0 {
+                if has_expired && waits == 0 {
                     credits.free(heavy.source);
                 } else if waits <= REGRANT_BELOW_BYTES && left.is_none_or(|left| left < GRANT / 2) {
                     credits.grant(heavy.source, GRANT);
@@ -124,7 +124,7 @@ impl Backlog {
                     credits.grant(heavy.source, 0);
                 }
             }
-            !is_calm || queue.waiting(heavy.source) > 0
+            !has_expired || queue.waiting(heavy.source) > 0
         });
     }
 }

@@ -46,13 +46,13 @@ pub(super) struct Exit {
 pub(super) struct LaneRoute {
     peer: PeerIndex,
     pub sessions: Arc<SendingSessions>,
-    pub exit: Exit,
+    pub send_plan: Exit,
 }
 
 impl LockedPeer<'_> {
     /// `None` without a main session or an address.
     #[inline]
-    pub(super) fn exit(&self) -> Option<Exit> {
+    pub(super) fn send_plan(&self) -> Option<Exit> {
         if !self.usable {
             return None;
         }
@@ -64,7 +64,7 @@ impl LockedPeer<'_> {
     pub(super) fn lane_route(&self, flow: FlowHash, now: Instant) -> Option<LaneRoute> {
         let sessions = self.state.tunnel.as_ref()?.lanes.sender.as_ref()?.sessions(now)?;
         sessions.get(flow)?;
-        Some(LaneRoute { peer: self.index, exit: self.exit()?, sessions: Arc::clone(sessions) })
+        Some(LaneRoute { peer: self.index, send_plan: self.send_plan()?, sessions: Arc::clone(sessions) })
     }
 }
 

@@ -17,7 +17,7 @@ use crate::device;
 const PARTS: usize = 1 + MAX_PARTS;
 /// Every kernel accepts a super-packet of this many UDP datagrams (`UDP_MAX_SEGMENTS`). Refusing a longer one is not a
 /// fault.
-const SURE_DATAGRAMS: usize = 64;
+const GUARANTEED_DATAGRAMS: usize = 64;
 
 impl Worker {
     /// Chooses which kinds of super-packet may be written whole in this iteration.
@@ -78,7 +78,7 @@ impl Worker {
     fn write_failed(&mut self, header: &VnetHeader, packet: &[IoSlice<'_>], error: &io::Error) {
         let segments = header.segments(packet.iter().map(|part| part.len()).sum());
         if header.gso != GsoKind::None && error.raw_os_error() == Some(libc::EINVAL) {
-            let is_fault = header.gso != GsoKind::Udp || segments <= SURE_DATAGRAMS;
+            let is_fault = header.gso != GsoKind::Udp || segments <= GUARANTEED_DATAGRAMS;
             if self.write_cut(header, packet) && is_fault {
                 self.shared.offload_faults.refused.note(self.shared.millis(Instant::now()));
                 self.joining = Joining::Off;

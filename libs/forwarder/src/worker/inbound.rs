@@ -202,7 +202,7 @@ impl Inbound {
         peer: PeerIndex,
         mut outer_tos: u8,
         joining: Joining,
-        carrier: Carrier,
+        arrival: Carrier,
     ) -> (u32, usize) {
         let packet = &mut self.arena[start..start + len];
         let Ok(mut headers) = Headers::parse(packet) else {
@@ -220,12 +220,12 @@ impl Inbound {
             return (1, len);
         }
         let len = usize::from(headers.total_len);
-        if let Carrier::Raw(joined) = carrier
+        if let Carrier::Raw(joined) = arrival
             && let Some(packets) = self.take_joined(start, &headers, peer, joined)
         {
             return (packets, len);
         }
-        let trust = if carrier == Carrier::Member { Trust::Authenticated } else { Trust::Unverified };
+        let trust = if arrival == Carrier::Member { Trust::Authenticated } else { Trust::Unverified };
         self.coalescer.push(&self.arena, start, &headers, peer.0, joining, trust);
         (1, len)
     }

@@ -15,12 +15,12 @@ impl Worker {
     #[inline]
     pub(super) fn learn_names(&mut self, context: &BatchContext<'_>, packet: &SuperPacket<'_>) {
         if context.snapshot.tables.policy.depends_on_answers() && self.shared.learned.may_be_answer(packet.headers) {
-            self.show_answer(context, packet);
+            self.learn_from_answer(context, packet);
         }
     }
 
     #[cold]
-    fn show_answer(&mut self, context: &BatchContext<'_>, packet: &SuperPacket<'_>) {
+    fn learn_from_answer(&mut self, context: &BatchContext<'_>, packet: &SuperPacket<'_>) {
         let bytes = if packet.is_contiguous() {
             packet.head()
         } else {

@@ -298,7 +298,7 @@ impl Worker {
         if self.is_first() {
             self.close_unchecked_connections(&snapshot, now);
         }
-        self.report_introductions();
+        self.report_new_flows();
         self.loop_counters.turns += 1;
         self.loop_counters.received += received as u64;
         self.blocked = self.transmitter.flush();

@@ -111,7 +111,7 @@ impl Worker {
     }
 
     /// Reports which containers opened flows to peers. The engine collects them only if the policy uses labels.
-    pub(super) fn report_introductions(&mut self) {
+    pub(super) fn report_new_flows(&mut self) {
         let pairs = self.engine.take_introductions();
         if !pairs.is_empty() {
             let _ = self.shared.events.try_send(WorkerEvent::FlowsBegan(pairs));

@@ -17,7 +17,7 @@ use crate::shared::WorkerEvent;
 use crate::snapshot::Snapshot;
 
 /// The meaning of the checksum field under this device header.
-fn sums(vnet: &VnetHeader) -> Sums {
+fn checksum_state(vnet: &VnetHeader) -> Sums {
     if vnet.gso == GsoKind::None { Sums::Complete } else { Sums::Pseudo }
 }
 
@@ -92,9 +92,9 @@ impl Worker {
         let Segmentation { vnet, segments, .. } = packet.segmentation;
         let bytes = packet.head_mut();
         let outcome = if self.services.is_virtual(headers.dst) {
-            self.shared.translator.forward(self.nat_context(context), headers, bytes, sums(&vnet), now)
+            self.shared.translator.forward(self.nat_context(context), headers, bytes, checksum_state(&vnet), now)
         } else {
-            self.shared.translator.direct(self.nat_context(context), headers, bytes, sums(&vnet), now)
+            self.shared.translator.direct(self.nat_context(context), headers, bytes, checksum_state(&vnet), now)
         };
         let reason = match outcome {
             ForwardOutcome::Direct => return Some(*headers),
@@ -162,9 +162,11 @@ impl Worker {
         }
         let (headers, vnet) = (packet.headers, packet.segmentation.vnet);
         let (translator, nat_context, bytes) = (&self.shared.translator, self.nat_context(context), packet.head_mut());
-        let back = match has_mesh.then(|| translator.inward(nat_context, headers, bytes, sums(&vnet), context.now)) {
+        let back = match has_mesh
+            .then(|| translator.inward(nat_context, headers, bytes, checksum_state(&vnet), context.now))
+        {
             None | Some(Back::Direct) => {
-                translator.backward(nat_context, headers, bytes, sums(&vnet), false, context.now)
+                translator.backward(nat_context, headers, bytes, checksum_state(&vnet), false, context.now)
             }
             Some(back) => back,
         };

@@ -1,8 +1,8 @@
 //! Encapsulating packets to peers and handing them to the underlay in batches.
 
+mod batched_socket;
 mod lane;
 mod outgoing;
-mod outlet;
 mod sessions;
 
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -22,11 +22,11 @@ use crate::shared::SharedRef;
 use crate::snapshot::{Sending, Snapshot};
 use crate::underlay::{Destination, Encapsulator, EncapsulatorBatch, OuterFragments, RawProtocol};
 use crate::wireguard::order::Sender;
+use batched_socket::{Outlet, UDP_BATCH_BYTES};
 use lane::Lane;
 pub(super) use outgoing::Inner;
 pub use outgoing::Outgoing;
 pub(crate) use outgoing::needs_fragments;
-use outlet::{Outlet, UDP_BATCH_BYTES};
 
 /// Bytes gathered before a flush for raw sockets, which take packets one by one.
 const RAW_BATCH_BYTES: usize = 1 << 20;
@@ -121,9 +121,9 @@ impl Transmitter {
                 let lane = self.choose_lane(locked, inner.flow, 0, now);
                 return self.seal_in_main_session(locked, outgoing, inner, lane, now);
             }
-            if let Some(grant) = self.lane.reserve(locked, &outgoing, inner.tos, now) {
+            if let Some(inputs) = self.lane.reserve(locked, &outgoing, inner.tos, now) {
                 context.unlock_peer();
-                return self.lane.send(&self.shared, &mut self.udp, grant, &outgoing, inner.mtu);
+                return self.lane.send(&self.shared, &mut self.udp, inputs, &outgoing, inner.mtu);
             }
             let Some(route) = locked.lane_route(inner.flow, now) else {
                 let lane = self.choose_lane(locked, inner.flow, outgoing.count(), now);
@@ -172,13 +172,13 @@ impl Transmitter {
         destination: &Destination,
         sending: Sending,
     ) -> bool {
-        let Some(outlet) = &mut self.udp[usize::from(destination.to.is_ipv6())] else { return false };
+        let Some(socket) = &mut self.udp[usize::from(destination.to.is_ipv6())] else { return false };
         let len = header.len() + inner.len();
-        let Some(out) = outlet.reserve(len, &self.shared) else { return false };
+        let Some(out) = socket.reserve(len, &self.shared) else { return false };
         out[..header.len()].copy_from_slice(header);
         out[header.len()..].copy_from_slice(inner);
-        outlet.batch.set_lane(None);
-        outlet.commit(len, destination, OuterFragments::Never, sending);
+        socket.batch.set_lane(None);
+        socket.commit(len, destination, OuterFragments::Never, sending);
         true
     }
 
@@ -211,7 +211,7 @@ impl Transmitter {
             return self.encapsulate(interface, outer, gre.map(|gre| (gre.key, inner_v4)), outgoing);
         }
         let family = usize::from(path.to.is_ipv6());
-        let Some(outlet) = &mut self.raw[family][protocol as usize] else {
+        let Some(socket) = &mut self.raw[family][protocol as usize] else {
             self.shared.counters.add(PathDrop::NoPath, count as u64);
             return (0, 0);
         };
@@ -225,7 +225,7 @@ impl Transmitter {
                 checksum: options.checksum,
             });
             let header_len = header.map_or(0, |header| header.buffer_len());
-            let Some(out) = outlet.reserve(header_len + outgoing.longest(), &self.shared) else {
+            let Some(out) = socket.reserve(header_len + outgoing.longest(), &self.shared) else {
                 self.shared.counters.add(PathDrop::UnderlayFull, (count - i) as u64);
                 break;
             };
@@ -234,13 +234,13 @@ impl Transmitter {
                 header.emit(&mut out[..header_len + len]);
                 locked.state.gre_sequence = locked.state.gre_sequence.wrapping_add(1);
             }
-            outlet.commit(header_len + len, &destination, fragments, locked.sending);
+            socket.commit(header_len + len, &destination, fragments, locked.sending);
             packets += 1;
             bytes += len as u64;
         }
         if gre.is_some_and(|options| options.sequence) {
             // Flush while the peer is locked. Otherwise another worker could send later numbers first, and the peer would drop these.
-            outlet.flush(&self.shared);
+            socket.flush(&self.shared);
         }
         (packets, bytes)
     }
@@ -299,8 +299,8 @@ impl Transmitter {
     pub(super) fn flush(&mut self) -> bool {
         let mut blocked = false;
         let raw = self.raw.iter_mut().flatten();
-        for outlet in self.udp.iter_mut().chain(&mut self.lane.ports).chain(raw).flatten() {
-            blocked |= !outlet.batch.is_empty() && outlet.flush(&self.shared);
+        for socket in self.udp.iter_mut().chain(&mut self.lane.ports).chain(raw).flatten() {
+            blocked |= !socket.batch.is_empty() && socket.flush(&self.shared);
         }
         self.sender.handle_flush();
         if let Some(batch) = self.encapsulator.as_mut().filter(|batch| !batch.is_empty()) {
@@ -318,8 +318,8 @@ impl Transmitter {
     /// Returns the unused memory of all batches to the kernel.
     pub(super) fn release_buffers(&mut self) {
         let raw = self.raw.iter_mut().flatten();
-        for outlet in self.udp.iter_mut().chain(&mut self.lane.ports).chain(raw).flatten() {
-            outlet.batch.release_buffer();
+        for socket in self.udp.iter_mut().chain(&mut self.lane.ports).chain(raw).flatten() {
+            socket.batch.release_buffer();
         }
         if let Some(batch) = &mut self.encapsulator {
             batch.release_buffer();
@@ -334,8 +334,8 @@ impl Transmitter {
             .chain(&self.lane.ports)
             .chain(raw)
             .flatten()
-            .filter(|outlet| !outlet.batch.is_empty())
-            .map(|outlet| outlet.fd.as_raw_fd())
+            .filter(|socket| !socket.batch.is_empty())
+            .map(|socket| socket.fd.as_raw_fd())
             .chain(self.encapsulator.iter().filter(|batch| !batch.is_empty()).map(EncapsulatorBatch::raw_fd))
     }
 }

@@ -29,7 +29,7 @@ const LIMIT: Duration = MAX_WAIT;
 const MOMENT: Duration = Duration::from_millis(150);
 /// How long the kernel may carry flows without the daemon: `VALID_FOR` in `libs/forwarder/src/fast_path/table.rs`.
 const GRACE: Duration = Duration::from_secs(10);
-/// The shortest stall of a daemon after which its peer's packets leave the kernel: `VOUCHES_MS` in the same file, less the second
+/// The shortest stall of a daemon after which its peer's packets leave the kernel: `FIREWALL_PROOF_MS` in the same file, less the second
 /// between two probes.
 const LAPSE: Duration = Duration::from_secs(2);
 /// The two hosts that have the fast path in every lab.

@@ -81,7 +81,7 @@ impl Encapsulator {
     /// # Errors
     /// When the kernel refuses.
     pub fn attach(&self) -> io::Result<()> {
-        Filter { device: self.index, hook: Hook::Exit, priority: 1, handle: 1 }
+        Filter { device: self.index, hook: Hook::Egress, priority: 1, handle: 1 }
             .attach(self.program.as_fd(), program::NAME)
     }
 

@@ -23,7 +23,7 @@ const STOP: u8 = 9;
 const CHECK: u8 = 10;
 const HEARD: u8 = 11;
 
-/// The flag in a greeting by which its sender says that it answers checks.
+/// The flag in a hello by which its sender says that it answers checks.
 const ANSWERS_CHECKS: u8 = 1;
 
 /// The fields of a hello and of its reply.
@@ -73,12 +73,12 @@ impl Message {
         };
         let is_workers = (1..=MAX_LANES).contains(&number);
         let is_lane = usize::from(number) < LANES;
-        let greeting = Greeting { workers: number, answers_checks: session & ANSWERS_CHECKS != 0 };
+        let hello = Greeting { workers: number, answers_checks: session & ANSWERS_CHECKS != 0 };
         let check = Check { worker: number, number: session };
 
         match kind {
-            HELLO if is_workers => Some(Self::Hello(greeting)),
-            HELLO_REPLY if is_workers => Some(Self::HelloReply(greeting)),
+            HELLO if is_workers => Some(Self::Hello(hello)),
+            HELLO_REPLY if is_workers => Some(Self::HelloReply(hello)),
             INITIATION if is_lane => Some(Self::Initiation { lane: number, handshake: *rest.first_chunk()? }),
             RESPONSE if is_lane => Some(Self::Response {
                 lane: number,
@@ -101,8 +101,8 @@ impl Message {
         };
 
         match self {
-            Self::Hello(greeting) => write(HELLO, greeting.workers, greeting.flags(), &[]),
-            Self::HelloReply(greeting) => write(HELLO_REPLY, greeting.workers, greeting.flags(), &[]),
+            Self::Hello(hello) => write(HELLO, hello.workers, hello.flags(), &[]),
+            Self::HelloReply(hello) => write(HELLO_REPLY, hello.workers, hello.flags(), &[]),
             Self::Initiation { lane, handshake } => write(INITIATION, *lane, 0, handshake),
             Self::Response { lane, session, handshake } => write(RESPONSE, *lane, session.get(), handshake),
             Self::Stop => write(STOP, 0, 0, &[]),

@@ -241,7 +241,7 @@ fn successor_gets_no_label_until_it_has_answered_itself() {
 
     pair.sender.open(&confirmation).unwrap();
     let mut straggler = [0; size_of::<LaneDatagram>()];
-    pair.receiver.tunnel.seal(&Message::Hello(pair.receiver.local.greeting()).emit(), &mut straggler).unwrap();
+    pair.receiver.tunnel.seal(&Message::Hello(pair.receiver.local.hello()).emit(), &mut straggler).unwrap();
     pair.sender.open(&straggler).unwrap();
     pair.sender.messages(pair.now);
     assert!(pair.sender.tunnel.lanes.sender.is_none());
@@ -296,10 +296,10 @@ fn own_port_carries_packets_only_while_the_peer_confirms_it_and_outlasts_a_rekey
 
 #[test]
 fn release_without_checks_gets_none() {
-    // The greeting of 0.4.0.
-    let Some(Message::Hello(greeting)) = Message::parse(&[0x40, 5, 0, 0, 2, 0]) else { panic!("no greeting") };
+    // The hello of 0.4.0.
+    let Some(Message::Hello(hello)) = Message::parse(&[0x40, 5, 0, 0, 2, 0]) else { panic!("no greeting") };
     let mut pair = Pair::new(2, 2);
-    pair.sender.tunnel.lanes.sender = Some(Sender::new(2, greeting, pair.now));
+    pair.sender.tunnel.lanes.sender = Some(Sender::new(2, hello, pair.now));
     pair.make_busy(0..2);
 
     let sessions = pair.sender.tunnel.lanes.sender.as_ref().unwrap().sessions(pair.now).unwrap();
@@ -312,8 +312,8 @@ fn forged_counter_causes_one_wait_in_a_while() {
     let lanes = &mut receiver.tunnel.lanes;
     assert!(lanes.may_wait(now));
     lanes.handle_forgery(now);
-    assert!(!lanes.may_wait(now + WARY_FOR / 2));
-    assert!(lanes.may_wait(now + WARY_FOR));
+    assert!(!lanes.may_wait(now + FORGERY_COOLDOWN / 2));
+    assert!(lanes.may_wait(now + FORGERY_COOLDOWN));
 }
 
 #[test]
@@ -321,8 +321,8 @@ fn older_release_is_greeted_only_a_few_times() {
     let mut end = End::new(1, 1, 2);
     end.shake_hands(&mut End::new(2, 2, 2));
     let start = Instant::now();
-    let greetings = (0..500).flat_map(|tick| end.messages(start + tick * Duration::from_millis(200)));
-    assert_eq!(greetings.count(), usize::from(GREETINGS));
+    let hellos = (0..500).flat_map(|tick| end.messages(start + tick * Duration::from_millis(200)));
+    assert_eq!(hellos.count(), usize::from(MAX_HELLOS));
 }
 
 proptest! {

@@ -35,7 +35,7 @@ pub(super) enum Packet {
 /// Whether a datagram's source address is that of its sender.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Came {
-    Directly,
+    Direct,
     Relayed,
 }
 
@@ -65,12 +65,12 @@ pub(super) struct Unsealer<'s> {
     keys: Option<(u32, Arc<OpeningKeys>)>,
     /// The sender's lane that was used last.
     lane: Option<CachedLane>,
-    steered: Option<Steered>,
+    last_lane: Option<Steered>,
 }
 
 impl<'s> Unsealer<'s> {
     pub(super) fn new(shared: &'s Shared, progress: &'s Progress, context: BatchContext<'s>) -> Self {
-        Self { shared, progress, context, sender: None, uncounted: (0, 0), keys: None, lane: None, steered: None }
+        Self { shared, progress, context, sender: None, uncounted: (0, 0), keys: None, lane: None, last_lane: None }
     }
 
     /// Handles one datagram of a message. Returns its packet and the sender, if it has one.
@@ -82,12 +82,12 @@ impl<'s> Unsealer<'s> {
         buffer: &mut [u8],
         out: &mut Transmitter,
     ) -> Option<(&'s Peer, Packet)> {
-        let (at, came) = if is_data(datagram) { (0, Came::Directly) } else { self.sort(datagram, message, out)? };
+        let (at, arrival) = if is_data(datagram) { (0, Came::Direct) } else { self.sort(datagram, message, out)? };
         let datagram = &mut datagram[at..];
         let Some(header) = DataHeader::parse(datagram) else {
-            return self.open_wireguard(datagram, came, message, buffer, out);
+            return self.open_wireguard(datagram, arrival, message, buffer, out);
         };
-        let (peer, len) = self.open_aes(&header, (datagram, came), message)?;
+        let (peer, len) = self.open_aes(&header, (datagram, arrival), message)?;
         Some((peer, Packet::InPlace(at + lanes::HEADER_BYTES..at + lanes::HEADER_BYTES + len)))
     }
 
@@ -132,7 +132,7 @@ impl<'s> Unsealer<'s> {
     fn sender(&mut self, index: u32, datagram: &[u8], message: &UdpMessage) -> Option<&'s Peer> {
         if self.sender.is_none_or(|peer| peer.receiver != index >> 8) {
             self.update_counters();
-            self.steered = None;
+            self.last_lane = None;
             self.lane = None;
             let snapshot = self.context.snapshot;
             let path = snapshot.by_receiver.get(&(index >> 8)).and_then(|peer| snapshot.peer(*peer));
@@ -154,7 +154,7 @@ impl<'s> Unsealer<'s> {
     fn open_wireguard(
         &mut self,
         datagram: &mut [u8],
-        came: Came,
+        arrival: Came,
         message: &UdpMessage,
         buffer: &mut [u8],
         out: &mut Transmitter,
@@ -163,7 +163,7 @@ impl<'s> Unsealer<'s> {
         let label = peer.take_label(datagram);
         let opened = match label.session {
             Some(number) => self.open_in_lane(peer, number, datagram, buffer),
-            None => self.open_in_main_session(peer, datagram, came, buffer, out),
+            None => self.open_in_main_session(peer, datagram, arrival, buffer, out),
         };
         let opened = opened.inspect_err(|error| self.shared.counters.add(drop_reason(*error), 1)).ok()?;
 
@@ -171,14 +171,14 @@ impl<'s> Unsealer<'s> {
             if opened.len == 0 {
                 self.answer_check(peer);
             }
-        } else if opened.newest && came == Came::Directly {
+        } else if opened.newest && arrival == Came::Direct {
             self.learn_path(peer, message);
         }
-        let steered = Steered { message: message.bytes.start, lane: label.lane };
+        let last_lane = Steered { message: message.bytes.start, lane: label.lane };
         if self
-            .steered
-            .replace(steered)
-            .is_some_and(|last| last.message == steered.message && last.lane != steered.lane)
+            .last_lane
+            .replace(last_lane)
+            .is_some_and(|last| last.message == last_lane.message && last.lane != last_lane.lane)
         {
             self.report_joined_lanes(peer);
         }
@@ -191,14 +191,14 @@ impl<'s> Unsealer<'s> {
         &mut self,
         peer: &Peer,
         datagram: &[u8],
-        came: Came,
+        arrival: Came,
         buffer: &mut [u8],
         out: &mut Transmitter,
     ) -> Result<Opened, OpenError> {
         let now = self.context.now;
         let waits = &self.shared.lock_waits;
         let locked = self.context.lock_peer(peer.index, waits).ok_or(OpenError::NoSession)?;
-        let must_wait = came == Came::Directly
+        let must_wait = arrival == Came::Direct
             && locked
                 .state
                 .tunnel
@@ -287,7 +287,7 @@ impl<'s> Unsealer<'s> {
     fn open_aes(
         &mut self,
         header: &DataHeader,
-        (datagram, came): (&mut [u8], Came),
+        (datagram, arrival): (&mut [u8], Came),
         message: &UdpMessage,
     ) -> Option<(&'s Peer, usize)> {
         let (shared, peer) = (self.shared, self.sender(header.index, datagram, message)?);
@@ -309,7 +309,7 @@ impl<'s> Unsealer<'s> {
             wake_handshakes(shared, peer);
             return None;
         }
-        if opened.newest && came == Came::Directly {
+        if opened.newest && arrival == Came::Direct {
             let mut state = peer.lock(&shared.lock_waits);
             if state.tunnel.as_ref().is_some_and(|tunnel| tunnel.aes.is_newest(header)) {
                 Peer::learn_path(&mut state, message.from, message.local);

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use overlay_wire::ecn;
 use overlay_wire::lanes::{HEADER_BYTES, SourcePort, TAG_BYTES};
 
+use super::batched_socket::{Outlet, UDP_BATCH_BYTES};
 use super::outgoing::{Outgoing, padded};
-use super::outlet::{Outlet, UDP_BATCH_BYTES};
 use crate::aes::{Load, Reservation};
 use crate::counters::PathDrop;
 use crate::device::QueueIndex;
@@ -71,12 +71,12 @@ impl Lane {
     ) -> (u64, u64) {
         let (family, count) = (usize::from(path.destination.to.is_ipv6()), outgoing.count());
         if let (Some(mut check), Some(like)) = (check, &listening[family])
-            && let Some(outlet) = self.open_port(family, like)
-            && let Some(out) = outlet.reserve(HEADER_BYTES + inner_mtu + TAG_BYTES, shared)
+            && let Some(socket) = self.open_port(family, like)
+            && let Some(out) = socket.reserve(HEADER_BYTES + inner_mtu + TAG_BYTES, shared)
         {
             out.fill(0);
             check.seal(out);
-            outlet.commit(
+            socket.commit(
                 HEADER_BYTES + inner_mtu + TAG_BYTES,
                 &path.destination,
                 OuterFragments::Never,
@@ -84,16 +84,16 @@ impl Lane {
             );
         }
         let ports = if run.header().port == SourcePort::Own { &mut self.ports } else { listening };
-        let Some(outlet) = &mut ports[family] else {
+        let Some(socket) = &mut ports[family] else {
             shared.counters.add(PathDrop::NoPath, count as u64);
             return (0, 0);
         };
-        outlet.batch.set_lane(path.header.is_none().then_some(self.number));
+        socket.batch.set_lane(path.header.is_none().then_some(self.number));
         let (fragments, in_front) = (outgoing.fragments(inner_mtu), path.in_front().len());
         let (at, mut bytes) = (in_front + HEADER_BYTES, 0);
         let max_len = at + padded(outgoing.longest(), inner_mtu) + TAG_BYTES;
         for i in 0..count {
-            let Some(out) = outlet.reserve(max_len, shared) else {
+            let Some(out) = socket.reserve(max_len, shared) else {
                 shared.counters.add(PathDrop::UnderlayFull, (count - i) as u64);
                 return (i as u64, bytes);
             };
@@ -104,7 +104,7 @@ impl Lane {
             let end = at + padded(len, inner_mtu);
             out[at + len..end].fill(0);
             run.seal(&mut out[in_front..end + TAG_BYTES]);
-            outlet.commit(end + TAG_BYTES, &path.destination, fragments, sending);
+            socket.commit(end + TAG_BYTES, &path.destination, fragments, sending);
             bytes += len as u64;
         }
         (count as u64, bytes)

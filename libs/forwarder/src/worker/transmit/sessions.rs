@@ -53,7 +53,7 @@ impl Transmitter {
             locked.usable = locked.state.tunnel.as_ref().is_some_and(|tunnel| tunnel.has_session());
         }
 
-        let Some(exit) = locked.exit() else {
+        let Some(plan) = locked.send_plan() else {
             self.wait_for_session(locked, &outgoing, now);
             return (0, 0);
         };
@@ -63,7 +63,7 @@ impl Transmitter {
             lane = None;
         }
 
-        self.seal(&exit, Label { lane, ..Label::default() }, outgoing, inner, |packet, out| {
+        self.seal(&plan, Label { lane, ..Label::default() }, outgoing, inner, |packet, out| {
             tunnel.seal(packet, out).inspect_err(|_| locked.usable = false)
         })
     }
@@ -78,7 +78,7 @@ impl Transmitter {
         packets: usize,
         now: Instant,
     ) -> bool {
-        let to = route.exit.is_direct.then_some(route.exit.path.destination.to);
+        let to = route.send_plan.is_direct.then_some(route.send_plan.path.destination.to);
         let PortChoice { is_own, check } = route.sessions.choose_port(self.lane.number, to, packets as u32, now);
         if let Some(check) = check {
             self.send_check(route, lane, check, inner.mtu);
@@ -89,7 +89,7 @@ impl Transmitter {
     /// A check is as long as the MTU, because the port may take another path.
     #[cold]
     fn send_check(&mut self, route: &LaneRoute, lane: &Mutex<SendingSession>, check: Check, inner_mtu: usize) {
-        let family = usize::from(route.exit.path.destination.to.is_ipv6());
+        let family = usize::from(route.send_plan.path.destination.to.is_ipv6());
         if self.udp[family].as_ref().is_some_and(|listening| self.lane.open_port(family, listening).is_some()) {
             let mut padded = Message::Check(check).emit().to_vec();
             padded.resize(inner_mtu.max(padded.len()), 0);
@@ -115,33 +115,33 @@ impl Transmitter {
         }
 
         let label = Label { is_from_own_port, ..lane.label };
-        self.seal(&route.exit, label, outgoing, inner, |packet, out| lane.session.seal(packet, out))
+        self.seal(&route.send_plan, label, outgoing, inner, |packet, out| lane.session.seal(packet, out))
     }
 
     /// Pads and seals the packets straight into a socket's batch.
     #[inline]
     fn seal(
         &mut self,
-        exit: &Exit,
+        plan: &Exit,
         mut label: Label,
         outgoing: Outgoing<'_>,
         inner: Inner,
         mut seal: impl FnMut(&[u8], &mut [u8]) -> Result<usize, SealError>,
     ) -> (u64, u64) {
         let count = outgoing.count() as u64;
-        let destination = Destination { tos: ecn::encapsulate(inner.tos), ..exit.path.destination };
-        let outlets = if label.is_from_own_port { &mut self.lane.ports } else { &mut self.udp };
-        let Some(outlet) = &mut outlets[usize::from(destination.to.is_ipv6())] else {
+        let destination = Destination { tos: ecn::encapsulate(inner.tos), ..plan.path.destination };
+        let sockets = if label.is_from_own_port { &mut self.lane.ports } else { &mut self.udp };
+        let Some(socket) = &mut sockets[usize::from(destination.to.is_ipv6())] else {
             self.shared.counters.add(PathDrop::NoPath, count);
             return (0, 0);
         };
         // Relays and streams join the datagrams of all lanes, so these keep their order only with a single worker.
-        if !exit.is_direct {
+        if !plan.is_direct {
             label.lane = None;
         }
-        outlet.batch.set_lane(label.lane);
+        socket.batch.set_lane(label.lane);
 
-        let in_front = exit.path.in_front().len();
+        let in_front = plan.path.in_front().len();
         let fragments = outgoing.fragments(inner.mtu);
         let mut packets = 0;
         let mut bytes = 0;
@@ -156,12 +156,12 @@ impl Transmitter {
                 &self.scratch[..padded]
             };
 
-            let Some(out) = outlet.reserve(in_front + (padded + DATA_OVERHEAD).max(HANDSHAKE_MAX), &self.shared) else {
+            let Some(out) = socket.reserve(in_front + (padded + DATA_OVERHEAD).max(HANDSHAKE_MAX), &self.shared) else {
                 self.shared.counters.add(PathDrop::UnderlayFull, count - packets);
                 return ControlFlow::Break(());
             };
             let (front, datagram) = out.split_at_mut(in_front);
-            if let Some(header) = &exit.path.header {
+            if let Some(header) = &plan.path.header {
                 front.copy_from_slice(header);
             }
             let Ok(sealed) = seal(packet, datagram) else {
@@ -169,7 +169,7 @@ impl Transmitter {
                 return ControlFlow::Break(());
             };
             label.write(datagram);
-            outlet.commit(in_front + sealed, &destination, fragments, exit.sending);
+            socket.commit(in_front + sealed, &destination, fragments, plan.sending);
 
             packets += 1;
             bytes += len as u64;

@@ -53,10 +53,10 @@ mod tests {
     /// When the flow is given up, in milliseconds, if packets pass at these moments.
     fn given_up(sent: &[u64], heard: &[u64]) -> Option<u64> {
         let start = Instant::now();
-        let mut silence = Silence::new(start);
+        let mut stall = Silence::new(start);
         (0..20_000).step_by(250).find(|ms| {
             let counts = [sent, heard].map(|moments| moments.iter().filter(|at| *at <= ms).count() as u64);
-            silence.handle_counts(counts, start + Duration::from_millis(*ms))
+            stall.handle_counts(counts, start + Duration::from_millis(*ms))
         })
     }
 

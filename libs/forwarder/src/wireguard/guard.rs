@@ -41,7 +41,7 @@ impl Admission {
     pub(crate) const WRONG_KEY: Self = Self::Drop("handshake_mac");
 }
 
-/// The front of the handshake path.
+/// The first checks on the handshake path.
 pub struct Front {
     keys: Keys,
     macs: Macs,
@@ -53,7 +53,7 @@ pub struct Front {
 }
 
 impl Front {
-    /// Builds the front for our key pair.
+    /// Builds the guard for our key pair.
     #[must_use]
     pub fn new(keys: Keys, now: Instant) -> Self {
         let macs = Macs::new(&keys, COOKIE_ABOVE);
