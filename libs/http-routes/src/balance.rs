@@ -27,7 +27,7 @@ const MAX_RETRIES: u32 = 200;
 pub enum Outcome {
     /// The instance has answered.
     Answered,
-    /// It has answered 502, 503 or 504, or not at all. Clients can cause a 500 at will, so that is an answer.
+    /// It has answered 502, 503 or 504, or not at all. Clients can cause a 500 at will, so that counts as a normal response.
     Failed,
     /// It has not accepted a connection.
     Unreachable,

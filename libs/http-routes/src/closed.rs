@@ -24,7 +24,7 @@ pub fn closed(text: &str) -> String {
     let written = site::table(text).unwrap_or_default();
     let mut closed = closed_table(&written);
 
-    // A refusal would show strangers that the name exists.
+    // A refusal would show external clients that the name exists.
     if written.get("private").is_some_and(|value| value != false) {
         closed.insert("private".to_owned(), true.into());
     }

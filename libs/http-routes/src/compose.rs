@@ -3,7 +3,7 @@
 //! The definition and each set are *layers*. Each layer picks its own rule for a request, and the request gets the guards of all those
 //! rules. Where one rule cannot express that, the path is closed. docs/adr/0041-layers-of-a-site.md has the reasons.
 
-mod closure;
+mod closed_reason;
 mod layer;
 mod merge;
 mod recipe;
@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use overlay_wire::service::visitor::{self, Visitor};
 use serde_json::{Value, json};
 
-pub use self::closure::Closure;
+pub use self::closed_reason::Closure;
 use self::layer::Layer;
 pub use self::recipe::{Base, INHERIT_KEY, Part, Recipe, SETTINGS_KEY, Sets};
 use self::rules::Composer;
@@ -91,7 +91,7 @@ fn closed(recipe: &Recipe, reason: Closure) -> Composed {
         PLACEMENT_KEYS.contains(&key.as_str()) || key == "visitors" || key == "private" && value == true
     });
     add_privacy(recipe, &mut table);
-    // Any of its lists keeps the name from strangers and from the public logs.
+    // Any of its lists keeps the name from external clients and from the public logs.
     let of_sets = recipe.usable_sets().filter_map(|(_, set)| set.visitors());
     if let Some(list) = of_sets.chain(recipe.label_lists()).next() {
         table.entry("visitors").or_insert(if list.is_empty() { json!(crate::closed::NOBODY) } else { json!(list) });

@@ -64,7 +64,7 @@ impl Entry {
         let mut rule: Rule = read(Value::Object(self.rule.clone()))?;
         self.backends.iter().try_for_each(|backend| backend.header_changes().map(drop))?;
         check_auth(&rule, self.auth.as_ref())?;
-        // The ranges stay in the rule only for older proxies, which demand them beside the login.
+        // The ranges stay in the rule only for older proxies, which require them beside the login.
         if rule.authenticates() && self.login.as_ref().is_some_and(|login| login.satisfy_any.is_some()) {
             rule.sources.clear();
         }

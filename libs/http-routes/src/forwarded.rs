@@ -7,6 +7,9 @@ use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use crate::headers::{is_about_connection, is_proxy_login, remove_where, tokens};
 use crate::values::{Range, is_in};
 
+#[doc(hidden)]
+pub use crate::former_names::forwarded::*;
+
 /// The addresses of the client and of the trusted proxies after it.
 pub const FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 /// The scheme that the client used.
@@ -25,7 +28,7 @@ pub const CERTIFICATE: HeaderName = HeaderName::from_static("client-cert");
 pub const SUBJECT: HeaderName = HeaderName::from_static("x-client-subject");
 
 /// Further headers that only a proxy may send. Some servers prefer the URL in them to the one that was matched.
-const OTHER_CLAIMS: [&str; 6] =
+const OTHER_SPOOFABLE: [&str; 6] =
     ["x-real-ip", "x-client-subject", "x-original-url", "x-original-uri", "x-original-method", "x-rewrite-url"];
 
 /// The client of a request that has come through trusted proxies.
@@ -82,19 +85,19 @@ pub fn remove_alike(headers: &mut HeaderMap, names: &[impl AsRef<str>]) {
 }
 
 /// Removes the headers that speak about the client or to a proxy, those in `protected`, and their look-alikes.
-pub fn remove_claims(headers: &mut HeaderMap, protected: &[HeaderName]) {
-    remove_where(headers, |name| is_claim(name) || is_listed(name, protected));
+pub fn remove_spoofable(headers: &mut HeaderMap, protected: &[HeaderName]) {
+    remove_where(headers, |name| is_spoofable(name) || is_listed(name, protected));
 }
 
 /// The same for a request of a trusted proxy. Its `X-Forwarded-` headers stay, apart from those that [`origin`] reads.
-pub fn remove_claims_except_forwarded(headers: &mut HeaderMap, protected: &[HeaderName]) {
+pub fn remove_spoofable_except_forwarded(headers: &mut HeaderMap, protected: &[HeaderName]) {
     // The proxy in front may have passed a client's look-alike on.
     let is_kept = |name: &HeaderName| {
         let rest = name.as_str().strip_prefix("x-forwarded-");
         let is_exact = rest.is_some_and(|rest| rest.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-'));
         is_exact && name != FOR && name != PROTO
     };
-    remove_where(headers, |name| is_claim(name) && !is_kept(name) || is_listed(name, protected));
+    remove_where(headers, |name| is_spoofable(name) && !is_kept(name) || is_listed(name, protected));
 }
 
 /// Removes the trailers that would frame or address a request if a server merged them into its headers.
@@ -106,10 +109,10 @@ fn is_listed(name: &HeaderName, names: &[impl AsRef<str>]) -> bool {
     names.iter().any(|listed| is_alike(name.as_str(), listed.as_ref()))
 }
 
-pub(crate) fn is_claim(name: &HeaderName) -> bool {
+pub(crate) fn is_spoofable(name: &HeaderName) -> bool {
     let text = name.as_str();
     match text.as_bytes() {
-        [b'x', ..] => begins_like(text, "x-forwarded-") || is_listed(name, &OTHER_CLAIMS),
+        [b'x', ..] => begins_like(text, "x-forwarded-") || is_listed(name, &OTHER_SPOOFABLE),
         [b'c', b'l', ..] => begins_like(text, "client-cert"),
         // CGI programs would take `Proxy` for their HTTP_PROXY.
         [b'p', ..] => text == "proxy" || is_proxy_login(name),
@@ -137,7 +140,7 @@ mod tests {
         let names =
             ["x_forwarded_for", "x-forwarded.user", "x_real_ip", "forwarded", "client_cert", "x_user", "x_other"];
         let mut headers = head("GET /", &names.map(|name| (name, "1"))).headers;
-        remove_claims(&mut headers, &[HeaderName::from_static("x-user")]);
+        remove_spoofable(&mut headers, &[HeaderName::from_static("x-user")]);
         assert_eq!(headers.keys().collect::<Vec<_>>(), ["x_other"]);
     }
 }

@@ -12,7 +12,10 @@ use crate::site::{Plain, Source};
 use crate::values::{Range, Target};
 use crate::{Rule, Site};
 
-/// The protections that are removed or loosened when one site takes the place of another.
+#[doc(hidden)]
+pub use crate::former_names::guards::*;
+
+/// Describes the protections that are removed or loosened when one site takes the place of another.
 #[must_use]
 pub fn lost(before: &Site, after: &Site) -> BTreeSet<String> {
     let mut lost = BTreeSet::new();
@@ -127,7 +130,7 @@ pub fn asks_more(old: &Rule, new: &Rule, client: IpAddr) -> bool {
 
 /// Finds the rule with the same conditions in another site.
 #[must_use]
-pub fn twin(rule: &Rule, other: &Site) -> Option<usize> {
+pub fn equivalent_rule(rule: &Rule, other: &Site) -> Option<usize> {
     let own = conditions(rule);
     other.rules.iter().position(|rule| conditions(rule) == own)
 }

@@ -88,7 +88,8 @@ mod tests {
     fn only_redirects_to_the_server_itself_are_changed() {
         let rule = read(json!({ "path": "/nas/admin", "rewrite": { "prefix": "/admin", "location": true } })).unwrap();
         let aliases = ["nas.lan:5000", "192.0.2.7:5000"];
-        let relocation = Relocation { rule: &rule, scheme: Scheme::Https, authority: "a.test", aliases: &aliases };
+        let location_rewrite =
+            Relocation { rule: &rule, scheme: Scheme::Https, authority: "a.test", aliases: &aliases };
 
         for (location, expected) in [
             ("http://192.0.2.7:5000/login?to=/x#y", Some("https://a.test/nas/login?to=/x#y")),
@@ -101,7 +102,7 @@ mod tests {
             ("app://nas.lan:5000/", None),
             ("next", None),
         ] {
-            let changed = relocation.apply(&HeaderValue::from_static(location));
+            let changed = location_rewrite.apply(&HeaderValue::from_static(location));
             assert_eq!(changed.as_ref().map(|value| value.to_str().unwrap()), expected, "{location}");
         }
     }

@@ -80,7 +80,7 @@ impl HeaderNames {
     }
 
     /// Removes the headers with other names.
-    pub fn screen(self, headers: &mut HeaderMap) {
+    pub fn remove_others(self, headers: &mut HeaderMap) {
         let is_allowed =
             |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_' && self == Self::WithUnderscores;
         if !self.is_any() {

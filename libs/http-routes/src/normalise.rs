@@ -43,7 +43,7 @@ impl From<bool> for Paths {
 /// Normalises a whole request. Afterwards it has one `Host`, a target without scheme and authority, and no hop-by-hop headers but `TE: trailers`.
 ///
 /// # Errors
-/// With the reason to answer.
+/// With the reason for the response.
 pub fn request(head: &mut Parts) -> Result<Checked, Reason> {
     let mut checked = for_site(head)?;
     checked.allow_only_websocket(&head.method)?;
@@ -66,7 +66,7 @@ pub fn request(head: &mut Parts) -> Result<Checked, Reason> {
 /// Checks the framing of a request, and the host by which its site is chosen.
 ///
 /// # Errors
-/// With the reason to answer.
+/// With the reason for the response.
 pub fn for_site(head: &mut Parts) -> Result<Checked, Reason> {
     if head.method == Method::CONNECT {
         return Err(Reason::NoConnect);

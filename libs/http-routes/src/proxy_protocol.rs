@@ -31,15 +31,15 @@ pub fn parse(bytes: &[u8]) -> Header {
             return Header::Invalid;
         }
         let Some(body) = bytes.get(16..16 + length) else { return Header::Partial };
-        let ends = match (command, family) {
+        let addresses = match (command, family) {
             (0x21, 0x11) => binary::<4>(body).map(Some),
             (0x21, 0x21) => binary::<16>(body).map(Some),
             _ => Some(None),
         };
-        return ends.map_or(Header::Invalid, |ends| Header::Whole(16 + length, ends));
+        return addresses.map_or(Header::Invalid, |addresses| Header::Whole(16 + length, addresses));
     }
     match bytes.windows(2).take(MAX_TEXT_BYTES - 1).position(|pair| pair == b"\r\n") {
-        Some(end) => text(&bytes[..end]).map_or(Header::Invalid, |ends| Header::Whole(end + 2, ends)),
+        Some(end) => text(&bytes[..end]).map_or(Header::Invalid, |addresses| Header::Whole(end + 2, addresses)),
         None if begins(TEXT_START) && bytes.len() < MAX_TEXT_BYTES => Header::Partial,
         None => Header::Invalid,
     }
@@ -91,10 +91,10 @@ mod tests {
 
     #[test]
     fn both_versions_are_read_byte_by_byte() {
-        let ends = ("192.0.2.1:5".parse().unwrap(), "[2001:db8::1]:443".parse().unwrap());
-        for header in [emit(ends.0, ends.1), b"PROXY TCP6 ::ffff:192.0.2.1 2001:db8::1 5 443\r\n".to_vec()] {
+        let addresses = ("192.0.2.1:5".parse().unwrap(), "[2001:db8::1]:443".parse().unwrap());
+        for header in [emit(addresses.0, addresses.1), b"PROXY TCP6 ::ffff:192.0.2.1 2001:db8::1 5 443\r\n".to_vec()] {
             assert!((0..header.len()).all(|length| parse(&header[..length]) == Header::Partial));
-            assert_eq!(parse(&[&header[..], b"GET"].concat()), Header::Whole(header.len(), Some(ends)));
+            assert_eq!(parse(&[&header[..], b"GET"].concat()), Header::Whole(header.len(), Some(addresses)));
         }
         for bad in
             [&b"GET / HTTP/1.1\r\n"[..], b"\x16\x03", b"PROXY TCP4 a b 1 2\r\n", &[TEXT_START, &[b'x'; 200]].concat()]

@@ -14,13 +14,13 @@ macro_rules! reasons {
             /// Every reason.
             pub const ALL: &[Self] = &[$(Self::$variant,)+];
 
-            /// Its name in answers, logs and metrics.
+            /// Its name in responses, logs and metrics.
             #[must_use]
             pub fn name(self) -> &'static str {
                 match self { $(Self::$variant => $name,)+ }
             }
 
-            /// The usual status of the answer.
+            /// The usual status of the response.
             #[must_use]
             pub fn status(self) -> StatusCode {
                 StatusCode::from_u16(match self { $(Self::$variant => $status,)+ }).expect("the table has valid codes")

@@ -193,7 +193,7 @@ impl Scheme {
     }
 }
 
-/// An answer that sends the client elsewhere. Whatever is not given stays as in the request.
+/// A response that sends the client elsewhere. Whatever is not given stays as in the request.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Redirect {
@@ -214,7 +214,7 @@ pub struct Redirect {
 }
 
 impl Redirect {
-    /// The status of the answer.
+    /// The status of the response.
     #[must_use]
     pub fn status(&self) -> StatusCode {
         self.status.and_then(|code| StatusCode::from_u16(code).ok()).unwrap_or(StatusCode::FOUND)

@@ -45,7 +45,7 @@ pub struct Site {
     /// Whether the last rule is made of the site's own destination.
     has_default: bool,
     index: Index,
-    dependence: Dependence,
+    dependencies: Dependence,
 }
 
 keyed! {
@@ -117,8 +117,8 @@ pub struct Supply {
 impl Source {
     /// The source for a site of this name.
     #[must_use]
-    pub fn of(name: &str, settings: &Settings, supply: Supply) -> Self {
-        settings.certificate.unwrap_or(match supply {
+    pub fn of(name: &str, settings: &Settings, available: Supply) -> Self {
+        settings.certificate.unwrap_or(match available {
             Supply { has_file: true, .. } => Self::Files,
             Supply { is_inner: true, .. } => Self::Inner,
             // With the DNS challenge, `names::validated_name` has taken the wildcard off.
@@ -130,8 +130,8 @@ impl Source {
 
     /// The source for a site whose file has expired, is gone or cannot be used. Another source may step in, but plain HTTP may not.
     #[must_use]
-    pub fn after_file(name: &str, settings: &Settings, supply: Supply) -> Self {
-        match Self::of(name, settings, supply) {
+    pub fn after_file(name: &str, settings: &Settings, available: Supply) -> Self {
+        match Self::of(name, settings, available) {
             Self::None if settings.certificate.is_none() => Self::Files,
             source => source,
         }
@@ -207,7 +207,7 @@ impl Site {
         }
 
         let mut site = Self { settings, has_default, ..Self::of_rules(rules, RegexOrder::Ranked) };
-        site.dependence.add_limits(&site.settings.rate_limit);
+        site.dependencies.add_limits(&site.settings.rate_limit);
         Ok(site)
     }
 
@@ -222,7 +222,7 @@ impl Site {
         Self {
             settings: Settings::default(),
             index: Index::new(&rules, entries, order),
-            dependence: Dependence::of(&rules),
+            dependencies: Dependence::of(&rules),
             rules: rules.into(),
             has_default: false,
         }
@@ -275,7 +275,7 @@ impl Settings {
         self.private || self.visitors.is_empty()
     }
 
-    /// Whether it makes a demand on the client's TLS, so that plain HTTP cannot substitute for a missing certificate.
+    /// Whether it has a requirement for the client's TLS, so that plain HTTP cannot substitute for a missing certificate.
     #[must_use]
     pub fn needs_tls(&self) -> bool {
         self.client_ca.is_some() || self.min_tls.is_some()
@@ -371,13 +371,13 @@ mod tests {
 
     #[test]
     fn site_is_never_plain_because_its_certificate_is_missing() {
-        let supply = |has_acme| Supply { has_file: false, is_inner: false, has_acme };
+        let available = |has_acme| Supply { has_file: false, is_inner: false, has_acme };
         let (open, closed) =
             (Settings::default(), Settings { client_ca: Some(Certificates(Vec::new())), ..Settings::default() });
-        assert_eq!(Source::of("a.com", &open, supply(false)), Source::None);
-        assert_eq!(Source::of("a.com", &open, supply(true)), Source::Acme);
-        assert_eq!(Source::of("*.a.com", &open, supply(true)), Source::Files);
-        assert_eq!(Source::of("a.com", &closed, supply(false)), Source::Files);
+        assert_eq!(Source::of("a.com", &open, available(false)), Source::None);
+        assert_eq!(Source::of("a.com", &open, available(true)), Source::Acme);
+        assert_eq!(Source::of("*.a.com", &open, available(true)), Source::Files);
+        assert_eq!(Source::of("a.com", &closed, available(false)), Source::Files);
     }
 
     #[test]

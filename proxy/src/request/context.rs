@@ -193,14 +193,14 @@ impl Route {
         move |trailers| {
             match mesh_overrides {
                 Some(overrides) => forwarded::remove_alike(trailers, overrides),
-                None => forwarded::remove_claims(trailers, &[]),
+                None => forwarded::remove_spoofable(trailers, &[]),
             }
             if compiled.authenticates {
                 forwarded::remove_alike(trailers, &[forwarded::USER]);
             }
 
             if let Some(extras) = &compiled.plans[rule_index].nginx {
-                extras.header_names.screen(trailers);
+                extras.header_names.remove_others(trailers);
             }
             forwarded::remove_framing(trailers);
             forwarded::remove_alike(trailers, &compiled.identity);

@@ -39,7 +39,7 @@ pub(super) fn begin(
     let Some(extras) = &route.plan().nginx else { return Ok(()) };
 
     let headers = &mut context.head.headers;
-    extras.header_names.screen(headers);
+    extras.header_names.remove_others(headers);
     forwarded::remove_alike(headers, &[SCHEME, ORIGINAL_FORWARDED_FOR]);
     if let Some(chain) = received_chain {
         headers.insert(ORIGINAL_FORWARDED_FOR, chain);

@@ -40,7 +40,7 @@ pub(super) fn route(
 
     // A stored response or a permission holds for the URL that the proxy knows, and these headers could name another.
     if context.client.keeps_forwarded && (route.rule().cache || route.rule().forward_auth.is_some()) {
-        forwarded::remove_claims(&mut context.head.headers, &[]);
+        forwarded::remove_spoofable(&mut context.head.headers, &[]);
     }
     Ok(route)
 }
@@ -49,11 +49,11 @@ pub(super) fn route(
 fn remove_claims(context: &mut RequestContext<'_>, compiled: &CompiledSite) {
     let headers = &mut context.head.headers;
     if !context.client.keeps_forwarded {
-        forwarded::remove_claims(headers, &compiled.identity);
+        forwarded::remove_spoofable(headers, &compiled.identity);
         return;
     }
 
-    forwarded::remove_claims_except_forwarded(headers, &compiled.identity);
+    forwarded::remove_spoofable_except_forwarded(headers, &compiled.identity);
     if compiled.authenticates {
         forwarded::remove_alike(headers, &[forwarded::USER]);
     }

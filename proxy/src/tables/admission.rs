@@ -93,7 +93,7 @@ impl Admission {
     fn route(&self, old: &CompiledSite, index: usize, new: &CompiledSite, tables: &Tables) -> Result<usize, Reason> {
         let old = &old.site.rules[index];
         if !old.header.is_empty()
-            && let Some(twin) = guards::twin(old, &new.site)
+            && let Some(twin) = guards::equivalent_rule(old, &new.site)
         {
             return Ok(twin);
         }

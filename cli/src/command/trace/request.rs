@@ -285,9 +285,9 @@ fn receive_claims(settings: &ProxyDefinition, traced: &mut Asked) -> Option<IpAd
     let client = names_client.then(|| forwarded::origin(headers, traced.client, &settings.trusted).client);
 
     if is_trusted && settings.keep_forwarded {
-        forwarded::remove_claims_except_forwarded(headers, &[]);
+        forwarded::remove_spoofable_except_forwarded(headers, &[]);
     } else {
-        forwarded::remove_claims(headers, &[]);
+        forwarded::remove_spoofable(headers, &[]);
     }
     client
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use overlay_wire::service::claim::is_within;
 
-use super::closure::Closure;
+use super::closed_reason::Closure;
 use super::merge;
 use crate::keys::{Keyed as _, Scope};
 use crate::matching::{describe, fits_path, loose, rank};

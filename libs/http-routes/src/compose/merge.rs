@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use overlay_wire::service::Span;
 use serde_json::{Value, json};
 
-use super::closure::Closure;
+use super::closed_reason::Closure;
 use crate::rewrite::HeaderChanges;
 use crate::site::Table;
 use crate::values::{Range, Size, read};

@@ -1,4 +1,4 @@
-//! The ingredients of a composed site.
+//! The inputs from which a site is composed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use overlay_wire::service::claim::{ClaimOptions, is_within};
 use overlay_wire::service::is_service_name;
 use overlay_wire::service::visitor::Visitor;
 
-use super::closure::Closure;
+use super::closed_reason::Closure;
 use super::set::SettingSet;
 use crate::ProxyDefinition;
 use crate::closed::{items, rules};

@@ -7,7 +7,7 @@ use overlay_wire::gossip::sites::MAX_TEXT_BYTES;
 use overlay_wire::service::claim::is_within;
 use serde_json::{Value, json};
 
-use super::closure::Closure;
+use super::closed_reason::Closure;
 use super::layer::{Entry, Layer, Region};
 use super::merge::{self, Role};
 use super::recipe::{Part, Recipe};
@@ -141,22 +141,24 @@ impl<'a> Composer<'a> {
         }
 
         let choices = self.choices(cell, part)?;
-        let leader = leader(&choices)?;
-        if leader.is_some_and(|leader| ptr::eq(leader, cell.entry)) && self.skips_settings(cell.entry, part) {
+        let deciding_rule = deciding_rule(&choices)?;
+        if deciding_rule.is_some_and(|deciding_rule| ptr::eq(deciding_rule, cell.entry))
+            && self.skips_settings(cell.entry, part)
+        {
             return Err(cell.entry.entangled());
         }
 
         let is_excepted = |part: &Part| part.options.except.iter().any(|path| is_within(cell.region.path(), path));
-        let claimant = match leader {
+        let claimant = match deciding_rule {
             Some(_) => None,
             None => Some(part.filter(|part| !is_excepted(part)).ok_or(Closure::Unclaimed)?),
         };
 
         let mut keys = self.limits(&choices)?;
         for choice in &choices {
-            let describes_backend = leader.is_none_or(|leader| {
-                let is_for_base = ptr::eq(leader, cell.entry) && !choice.is_by_label;
-                ptr::eq(leader, choice.entry) || is_for_base && choice.entry.destination().is_none()
+            let describes_backend = deciding_rule.is_none_or(|deciding_rule| {
+                let is_for_base = ptr::eq(deciding_rule, cell.entry) && !choice.is_by_label;
+                ptr::eq(deciding_rule, choice.entry) || is_for_base && choice.entry.destination().is_none()
             });
             let mut own = choice.entry.keys_in(&cell.region)?;
             own.retain(|key, _| describes_backend || merge::role(key) != Role::Backend);
@@ -168,8 +170,8 @@ impl<'a> Composer<'a> {
         let stripping: Vec<&Part> = self.recipe.parts.iter().filter(is_around).filter(|part| strips(part)).collect();
 
         let mut all = choices.clone();
-        for choice in choices.iter().filter(|_| leader.is_none_or(Entry::forwards)) {
-            for entry in rivals(cell, choice, leader, &stripping)? {
+        for choice in choices.iter().filter(|_| deciding_rule.is_none_or(Entry::forwards)) {
+            for entry in overlapping_rules(cell, choice, deciding_rule, &stripping)? {
                 let mut guards = entry.keys.iter().filter(|(key, _)| merge::role(key) == Role::Guard);
                 guards.try_for_each(|(key, value)| merge::insert(&mut keys, key, value))?;
                 all.push(Choice { entry, ..*choice });
@@ -181,7 +183,7 @@ impl<'a> Composer<'a> {
         self.check_inner_name(&all)?;
 
         if let Some(part) = claimant {
-            lead_to(&mut keys, part, &cell.region)?;
+            route_to(&mut keys, part, &cell.region)?;
         }
         keys.extend(cell.conditions());
         read::<Rule>(keys.clone().into())?.check()?;
@@ -246,7 +248,7 @@ fn strips(part: &Part) -> bool {
 }
 
 /// The rule that decides where the requests go; `None` if all leave that to the labels.
-fn leader<'a>(choices: &[Choice<'a>]) -> Result<Option<&'a Entry>, Closure> {
+fn deciding_rule<'a>(choices: &[Choice<'a>]) -> Result<Option<&'a Entry>, Closure> {
     let weight = |entry: &Entry| (entry.blocks(), entry.path_rank(), !entry.is_default);
     let mut leading = choices.iter().map(|choice| choice.entry).filter(|entry| entry.destination().is_some());
     let Some(best) = leading.clone().rev().max_by_key(|entry| weight(entry)) else { return Ok(None) };
@@ -260,41 +262,41 @@ fn leader<'a>(choices: &[Choice<'a>]) -> Result<Option<&'a Entry>, Closure> {
 }
 
 /// The further rules of a layer whose guards apply, because some of the cell's requests could be theirs.
-fn rivals<'a>(
+fn overlapping_rules<'a>(
     cell: &Cell<'a>,
     choice: &Choice<'a>,
-    leader: Option<&Entry>,
+    deciding_rule: Option<&Entry>,
     stripping: &[&Part],
 ) -> Result<Vec<&'a Entry>, Closure> {
     let layer = choice.layer;
-    let destination = leader.and_then(Entry::destination);
-    let leads_elsewhere = |entry: &Entry| entry.destination().is_some_and(|own| Some(own) != destination);
+    let destination = deciding_rule.and_then(Entry::destination);
+    let routes_elsewhere = |entry: &Entry| entry.destination().is_some_and(|own| Some(own) != destination);
 
     let is_base = ptr::eq(choice.entry, cell.entry);
-    let mut rivals = layer.look_alikes(&cell.region);
+    let mut overlapping_rules = layer.look_alikes(&cell.region);
     if is_base {
-        rivals.extend(&cell.overtaken);
+        overlapping_rules.extend(&cell.overtaken);
     }
-    if let Some(entry) = rivals.iter().find(|entry| leads_elsewhere(entry)) {
+    if let Some(entry) = overlapping_rules.iter().find(|entry| routes_elsewhere(entry)) {
         return Err(entry.entangled());
     }
 
     if cell.is_expression() && !is_base {
         let has_overlap = |entry: &&Entry| entry.rule.exact.is_none() && cell.entry.may_straddle(entry.region.path());
-        rivals.extend(layer.entries.iter().filter(has_overlap));
-        if rivals.iter().any(|entry| entry.blocks()) {
+        overlapping_rules.extend(layer.entries.iter().filter(has_overlap));
+        if overlapping_rules.iter().any(|entry| entry.blocks()) {
             return Err(cell.entry.entangled());
         }
     }
 
     // A rule's exemptions are meant for its own destination.
-    if leads_elsewhere(choice.entry) {
-        rivals.push(layer.default());
+    if routes_elsewhere(choice.entry) {
+        overlapping_rules.push(layer.default());
     }
     for part in stripping {
-        rivals.extend(after_stripping(layer, &cell.region, part)?);
+        overlapping_rules.extend(after_stripping(layer, &cell.region, part)?);
     }
-    Ok(rivals)
+    Ok(overlapping_rules)
 }
 
 /// The rules of a layer for the path that the instance gets.
@@ -348,7 +350,7 @@ fn check_identities(choices: &[Choice<'_>]) -> Result<(), Closure> {
 }
 
 /// Routes a rule to the service of a part, as its labels ask.
-fn lead_to(keys: &mut Table, part: &Part, region: &Region) -> Result<(), Closure> {
+fn route_to(keys: &mut Table, part: &Part, region: &Region) -> Result<(), Closure> {
     keys.insert("to".to_owned(), json!(part.to));
     if part.speaks_http2 {
         keys.insert("protocol".to_owned(), "http2".into());

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use overlay_wire::service::visitor::Visitor;
 use serde_json::{Value, json};
 
-use super::closure::Closure;
+use super::closed_reason::Closure;
 use super::layer::Layer;
 use super::merge;
 use crate::site::{self, DESTINATIONS, Site, Table, TlsVersion};
@@ -110,7 +110,7 @@ impl SettingSet {
         self.visitors().is_some() || self.layer.site.rules.iter().any(|rule| !rule.sources.is_empty())
     }
 
-    /// Adds its demands on the TLS handshake, which hold for a whole name.
+    /// Adds its requirements for the TLS handshake, which hold for a whole name.
     pub(super) fn add_site_keys(&self, site: &mut Table) -> Result<(), Closure> {
         if let Some(authorities) = self.written.get("client_ca") {
             merge::insert(site, "client_ca", authorities)?;

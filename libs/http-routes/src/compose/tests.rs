@@ -59,9 +59,9 @@ impl Composed {
             Err(reason) => return reason.name().to_owned(),
         };
         let rule = &self.site.rules[at];
-        if let Some(closure) = &self.origins[at].closure {
+        if let Some(closed_reason) = &self.origins[at].closure {
             assert!(!rule.admits([10, 0, 0, 1].into()) && rule.to.0.is_empty());
-            return format!("{closure:?}").split('(').next().unwrap().to_owned();
+            return format!("{closed_reason:?}").split('(').next().unwrap().to_owned();
         }
 
         let login = if rule.authenticates() { " login" } else { "" };
@@ -110,7 +110,7 @@ fn defined_site_keeps_its_backend_keys_from_the_pages_of_its_login() {
 
 #[test]
 fn unusable_claim_closes_only_its_path() {
-    for (args, closure) in [
+    for (args, closed_reason) in [
         ("settings=logn", "MissingSet"),
         ("settings=later", "UnreadableSet"),
         ("setings=login", "BadClaim"),
@@ -119,7 +119,7 @@ fn unusable_claim_closes_only_its_path() {
         ("settings=login,pose", "Conflict"),
     ] {
         let site = composed(json!({}), &["", &format!("path=/app {args}")]);
-        site.assert_outcomes(&[("/", "s0 /"), ("/app/x", closure), ("/APP", "bad_path")]);
+        site.assert_outcomes(&[("/", "s0 /"), ("/app/x", closed_reason), ("/APP", "bad_path")]);
     }
 }
 

@@ -42,7 +42,7 @@ pub(crate) enum HostForm {
 /// Makes the changes that every request needs, whatever the rules.
 ///
 /// # Errors
-/// With the reason to answer.
+/// With the reason for the response.
 pub fn framing(head: &mut Parts) -> Result<Checked, Reason> {
     let mut host = None;
     let mut has_length = false;

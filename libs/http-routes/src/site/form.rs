@@ -22,23 +22,23 @@ pub(super) struct Dependence {
 
 impl Dependence {
     pub(super) fn of(rules: &[Rule]) -> Self {
-        let mut dependence = Self::default();
+        let mut dependencies = Self::default();
         for rule in rules {
-            dependence.on_path |= rule.exact.is_some() || rule.regex.is_some() || !rule.prefix().is_empty();
-            dependence.on_method |= !rule.method.is_empty();
-            dependence.add_limits(&rule.rate_limit);
+            dependencies.on_path |= rule.exact.is_some() || rule.regex.is_some() || !rule.prefix().is_empty();
+            dependencies.on_method |= !rule.method.is_empty();
+            dependencies.add_limits(&rule.rate_limit);
 
             for name in rule.header.keys() {
-                dependence.add_header(&name.0);
+                dependencies.add_header(&name.0);
             }
             if rule.authenticates() {
-                dependence.add_header(&header::AUTHORIZATION);
+                dependencies.add_header(&header::AUTHORIZATION);
             }
             if rule.affinity.is_some() || rule.forward_auth.is_some() {
-                dependence.add_header(&header::COOKIE);
+                dependencies.add_header(&header::COOKIE);
             }
         }
-        dependence
+        dependencies
     }
 
     pub(super) fn add_limits(&mut self, limits: &[RateLimit]) {
@@ -63,13 +63,13 @@ impl Site {
     /// # Errors
     /// When no rule matches, or servers could take the request for one of another rule.
     pub fn route(&self, head: &mut Parts, checked: &mut Checked, paths: Paths) -> Result<usize, Reason> {
-        if self.dependence.on_method {
+        if self.dependencies.on_method {
             normalise::check_method(&head.method)?;
         }
-        if self.dependence.on_path && checked.host_form == HostForm::Invalid {
+        if self.dependencies.on_path && checked.host_form == HostForm::Invalid {
             return Err(Reason::BadHost);
         }
-        if self.dependence.on_headers.contains(&header::COOKIE) {
+        if self.dependencies.on_headers.contains(&header::COOKIE) {
             normalise::join_cookies(&mut head.headers)?;
         }
 
@@ -85,7 +85,7 @@ impl Site {
         if head.method == Method::CONNECT && self.acts_on_each_request(rule) {
             return Err(Reason::NoConnect);
         }
-        if self.dependence.on_path || rule.rewrite.is_some() {
+        if self.dependencies.on_path || rule.rewrite.is_some() {
             normalise::to_origin_form(&mut head.uri)?;
         }
         if rule.cache || paths == Paths::Normalised {
@@ -101,8 +101,8 @@ impl Site {
     #[must_use]
     pub fn reads_header(&self, name: &HeaderName) -> bool {
         let is_like = |other: &str| is_alike(name.as_str(), other);
-        self.dependence.on_headers.iter().map(HeaderName::as_str).any(is_like)
-            || self.dependence.on_method && METHOD_OVERRIDES.iter().copied().any(is_like)
+        self.dependencies.on_headers.iter().map(HeaderName::as_str).any(is_like)
+            || self.dependencies.on_method && METHOD_OVERRIDES.iter().copied().any(is_like)
     }
 
     /// Keeps the path if its readings agree on the rule, and otherwise tries its normal form, which has fewer.
@@ -123,7 +123,7 @@ impl Site {
     }
 
     fn find_as_sent(&self, head: &Parts) -> Result<usize, Reason> {
-        if !self.dependence.on_path {
+        if !self.dependencies.on_path {
             return self.index.find_for_all(&self.rules, head, &["/"]);
         }
 

@@ -1,4 +1,4 @@
-//! The versions of TLS that a site can demand.
+//! The versions of TLS that a site can require.
 
 use serde::Deserialize;
 use serde_json::Value;

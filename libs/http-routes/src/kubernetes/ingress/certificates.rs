@@ -22,7 +22,7 @@ pub(super) struct Certificates {
     supplied: BTreeSet<String>,
     /// The hosts for which an Ingress asks for TLS.
     secure: BTreeSet<String>,
-    needs: Vec<Need>,
+    uncovered: Vec<Need>,
 }
 
 /// A host for which its Ingress brings no certificate.
@@ -55,42 +55,42 @@ struct Offer<'a> {
 impl Certificates {
     pub(super) fn new(default: Option<&Key>, cluster: &mut dyn Cluster) -> Self {
         let default = default.map(|secret| Certificate::read(cluster, secret));
-        Self { default, own: Vec::new(), supplied: BTreeSet::new(), secure: BTreeSet::new(), needs: Vec::new() }
+        Self { default, own: Vec::new(), supplied: BTreeSet::new(), secure: BTreeSet::new(), uncovered: Vec::new() }
     }
 
     /// Adds an Ingress with its host names. The oldest must come first.
     pub(super) fn insert(&mut self, object: IngressObject<'_>, hosts: BTreeSet<String>, cluster: &mut dyn Cluster) {
-        let mut offers = Vec::new();
+        let mut tls_items = Vec::new();
         for tls in &object.spec.tls {
             let secret = Key::new(&object.key.namespace, &tls.secret_name);
             let certificate = (!secret.name.is_empty()).then(|| Certificate::read(cluster, &secret));
-            offers.push(Offer { tls, certificate, hosts: Vec::new() });
+            tls_items.push(Offer { tls, certificate, hosts: Vec::new() });
         }
 
         for host in hosts {
-            if let Some(index) = self.choose(&offers, &host) {
-                offers[index].hosts.push(host.clone());
+            if let Some(index) = self.choose(&tls_items, &host) {
+                tls_items[index].hosts.push(host.clone());
                 self.supplied.insert(host.clone());
                 self.secure.insert(host);
                 continue;
             }
 
-            let listed = offers.iter().find(|offer| offer.lists(&host));
-            if listed.is_some() || !offers.is_empty() && self.default_covers(&host) {
+            let listed = tls_items.iter().find(|tls_item| tls_item.lists(&host));
+            if listed.is_some() || !tls_items.is_empty() && self.default_covers(&host) {
                 self.secure.insert(host.clone());
             }
-            let cause = match listed.map(|offer| &offer.certificate) {
+            let cause = match listed.map(|tls_item| &tls_item.certificate) {
                 Some(Some(Err(error))) => Cause::Unusable(error.clone()),
                 Some(_) => Cause::NoSecret,
-                None if offers.is_empty() => Cause::NoTls,
+                None if tls_items.is_empty() => Cause::NoTls,
                 None => Cause::Unlisted,
             };
-            self.needs.push(Need { ingress: object.key.clone(), host, cause });
+            self.uncovered.push(Need { ingress: object.key.clone(), host, cause });
         }
 
-        for offer in offers.into_iter().filter(|offer| !offer.hosts.is_empty()) {
-            if let Some(Ok(certificate)) = offer.certificate {
-                self.own.push(Credential { hosts: Some(offer.hosts), ..certificate.credential });
+        for tls_item in tls_items.into_iter().filter(|tls_item| !tls_item.hosts.is_empty()) {
+            if let Some(Ok(certificate)) = tls_item.certificate {
+                self.own.push(Credential { hosts: Some(tls_item.hosts), ..certificate.credential });
             }
         }
     }
@@ -102,7 +102,7 @@ impl Certificates {
 
     /// The warnings about hosts for which no Ingress has a certificate.
     pub(super) fn warnings(&self) -> impl Iterator<Item = (&Key, Warning)> {
-        self.open_needs().filter_map(|Need { ingress, host, cause }| {
+        self.still_uncovered().filter_map(|Need { ingress, host, cause }| {
             let is_covered = self.default_covers(host);
             let warning = match (cause, &self.default) {
                 (Cause::Unusable(error), _) if is_covered => Warning::DefaultCertificateInstead(error.clone()),
@@ -120,7 +120,7 @@ impl Certificates {
 
     /// The certificates of the listener. The first serves all other names.
     pub(super) fn into_credentials(mut self, cluster: &dyn Cluster) -> Vec<Credential> {
-        let hosts = self.open_needs().map(|need| &need.host).filter(|host| self.default_covers(host));
+        let hosts = self.still_uncovered().map(|need| &need.host).filter(|host| self.default_covers(host));
         let hosts = Some(hosts.cloned().collect());
 
         let first = match self.default {
@@ -131,21 +131,23 @@ impl Certificates {
         self.own
     }
 
-    fn choose(&self, offers: &[Offer<'_>], host: &str) -> Option<usize> {
+    fn choose(&self, tls_items: &[Offer<'_>], host: &str) -> Option<usize> {
         let find = |fits: &dyn Fn(&Offer<'_>, &Certificate) -> bool| {
-            offers.iter().position(|offer| matches!(&offer.certificate, Some(Ok(usable)) if fits(offer, usable)))
+            tls_items
+                .iter()
+                .position(|tls_item| matches!(&tls_item.certificate, Some(Ok(usable)) if fits(tls_item, usable)))
         };
-        find(&|offer, certificate| offer.lists(host) && certificate.may_cover(host))
+        find(&|tls_item, certificate| tls_item.lists(host) && certificate.may_cover(host))
             .or_else(|| find(&|_, certificate| certificate.covers(host)))
-            .or_else(|| find(&|offer, _| offer.lists(host) && !self.default_covers(host)))
+            .or_else(|| find(&|tls_item, _| tls_item.lists(host) && !self.default_covers(host)))
     }
 
     fn default_covers(&self, host: &str) -> bool {
         matches!(&self.default, Some(Ok(certificate)) if certificate.may_cover(host))
     }
 
-    fn open_needs(&self) -> impl Iterator<Item = &Need> {
-        self.needs.iter().filter(|need| !self.supplied.contains(&need.host))
+    fn still_uncovered(&self) -> impl Iterator<Item = &Need> {
+        self.uncovered.iter().filter(|need| !self.supplied.contains(&need.host))
     }
 }
 

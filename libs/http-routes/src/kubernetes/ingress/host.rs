@@ -65,14 +65,14 @@ impl Host<'_> {
             locations: &self.locations,
             matching,
             server: self.server_snippet(),
-            demand: None,
-            tls_donor: None,
+            cert_requirement: None,
+            tls_source: None,
             pools: Pools::new(),
             refusals: Vec::new(),
             warnings: Vec::new(),
         };
-        builder.demand = builder.host_requirement();
-        builder.tls_donor = builder.tls_donor();
+        builder.cert_requirement = builder.host_requirement();
+        builder.tls_source = builder.tls_source();
         builder.warn_of_idle_rewrites();
 
         let mut blocks = Vec::new();
@@ -83,7 +83,7 @@ impl Host<'_> {
             let rules = builder.rules(main);
 
             if passthrough.is_none()
-                && builder.demand.is_none()
+                && builder.cert_requirement.is_none()
                 && main.has_backend()
                 && main.settings().is_some_and(|settings| settings.is_passthrough)
             {
@@ -106,8 +106,8 @@ impl Host<'_> {
         }
 
         let layout = builder.layout(blocks);
-        let Builder { demand, pools, refusals, warnings, .. } = builder;
-        let clients = demand.and_then(|demand| demand.clients);
+        let Builder { cert_requirement, pools, refusals, warnings, .. } = builder;
+        let clients = cert_requirement.and_then(|cert_requirement| cert_requirement.clients);
         let [http, https] = [Scheme::Http, Scheme::Https].map(|scheme| {
             let rules = SiteRules::new(RegexOrder::Written, vec![layout.rules(scheme).into()]);
             Arc::new(rules.with_clients(clients.clone()))
@@ -192,9 +192,9 @@ struct Builder<'a> {
     matching: Matching,
     /// The server snippets. An error closes the host.
     server: Result<Snippet, Refusal>,
-    demand: Option<HostDemand>,
+    cert_requirement: Option<HostDemand>,
     /// The location whose TLS settings the others inherit.
-    tls_donor: Option<&'a Location<'a>>,
+    tls_source: Option<&'a Location<'a>>,
     pools: Pools,
     refusals: Vec<(Key, Refusal)>,
     warnings: Vec<(Key, Warning)>,

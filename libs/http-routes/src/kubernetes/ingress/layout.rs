@@ -70,7 +70,7 @@ impl Layout<'_> {
                 }
             }
 
-            for path_override in self.nested_closures(block) {
+            for path_override in self.nested_overrides(block) {
                 if !placed.contains(&(&block.ingress.namespace, path_override)) {
                     placed.push((&block.ingress.namespace, path_override));
                     let own =
@@ -119,13 +119,15 @@ impl Layout<'_> {
                 }
             }
 
-            let unserved =
-                self.nested_closures(block).into_iter().filter_map(|path_override| self.unserved(path_override, block));
+            let unserved = self
+                .nested_overrides(block)
+                .into_iter()
+                .filter_map(|path_override| self.unserved(path_override, block));
             unserved.chain(unserved_by_server.iter().cloned()).for_each(&mut warn);
 
             let longer_paths = self.blocks[..index].iter().filter(|longer| longer.has_namespace_of(block));
             let mut of_longer_paths =
-                longer_paths.flat_map(|longer| self.nested_closures(longer)).filter(|it| it.is_refusal());
+                longer_paths.flat_map(|longer| self.nested_overrides(longer)).filter(|it| it.is_refusal());
             let gets_foreign =
                 of_longer_paths.any(|path_override| !block.settings.location.path_overrides.contains(path_override));
             let loses_in_nginx = |path_override: &PathOverride| match (path_override.precedence, self.matching) {
@@ -157,7 +159,7 @@ impl Layout<'_> {
             return vec![RouteRule::new(Rule { redirect: Some(redirect.into()), ..condition })];
         }
 
-        match (&block.rules, self.closure_of_whole(block)) {
+        match (&block.rules, self.whole_path_override(block)) {
             (None, _) => vec![RouteRule { is_refused: true, ..RouteRule::new(condition) }],
             // Its own rule takes the requests, with the expression whose groups it may need.
             (Some(_), Some(path_override))
@@ -183,7 +185,7 @@ impl Layout<'_> {
             )]);
         };
 
-        let mut rules = match (&target_block.rules, self.closure_of_whole(target_block)) {
+        let mut rules = match (&target_block.rules, self.whole_path_override(target_block)) {
             (Some(own), Some(whole))
                 if whole == path_override && (scheme == Scheme::Https || !target_block.redirects_to_https) =>
             {
@@ -228,7 +230,7 @@ impl Layout<'_> {
     }
 
     /// The override that takes the place of a path's rules.
-    fn closure_of_whole<'b>(&'b self, block: &'b Block<'_>) -> Option<&'b PathOverride> {
+    fn whole_path_override<'b>(&'b self, block: &'b Block<'_>) -> Option<&'b PathOverride> {
         let of_server = in_order(&self.server.path_overrides)
             .into_iter()
             .filter(|path_override| path_override.precedence <= Precedence::First);
@@ -239,7 +241,7 @@ impl Layout<'_> {
     }
 
     /// The overrides from a path's own snippets that take a part of its requests.
-    fn nested_closures<'b>(&self, block: &'b Block<'_>) -> Vec<&'b PathOverride> {
+    fn nested_overrides<'b>(&self, block: &'b Block<'_>) -> Vec<&'b PathOverride> {
         if block.rules.is_none() {
             return Vec::new();
         }
@@ -264,7 +266,7 @@ impl Layout<'_> {
                 return other.settings.location.closes(short);
             }
             other.has_namespace_of(block)
-                && self.nested_closures(other).iter().any(|path_override| path_override.matches(short))
+                && self.nested_overrides(other).iter().any(|path_override| path_override.matches(short))
         };
         let next = self.blocks_for(short).find(|other| other.path.path != block.path.path);
         if !self.server.closes(short) && !next.is_some_and(closes) {
@@ -416,7 +418,7 @@ fn add_request_header(edit: &HeaderEdit, changes: &mut HeaderChanges, extras: &m
         changes.set.insert(name, value);
         return;
     }
-    if !forwarded::is_claim(&name.0) {
+    if !forwarded::is_spoofable(&name.0) {
         changes.remove.push(name);
     }
     extras.request_headers.push(edit.clone());

@@ -82,7 +82,7 @@ pub(crate) enum UserFormat {
 pub(crate) struct ClientDemand {
     pub(crate) secret: Reference,
     /// The requirement without the Secret's contents; `None` if one of its annotations is not valid.
-    pub(crate) terms: Option<ClientCertificates>,
+    pub(crate) settings: Option<ClientCertificates>,
 }
 
 /// The service of `auth-url`.

@@ -77,9 +77,9 @@ fn judge_host<'a>(name: &str, host: &'a Host<'a>, warnings: &mut Warnings<'a>) {
 
     let scope = format!("the host {name}");
     let with_root = ingresses.iter().filter_map(|location| Some((*location, annotation(location, "app-root")?)));
-    doubt_disagreement(&scope, with_root, |_, _| "app-root".to_owned(), warnings);
+    warn_of_disagreement(&scope, with_root, |_, _| "app-root".to_owned(), warnings);
     let with_secret = ingresses.iter().filter_map(|location| Some((*location, listed_secret(location, name)?)));
-    doubt_disagreement(&scope, with_secret, |_, _| "certificate".to_owned(), warnings);
+    warn_of_disagreement(&scope, with_secret, |_, _| "certificate".to_owned(), warnings);
 
     for location in ingresses.iter().filter(|it| name == ANY_HOST && it.object.spec.has_default_beside_catch_all()) {
         let why = "beside a rule without a host gets other requests in some releases of ingress-nginx than in others";
@@ -105,7 +105,7 @@ fn judge_upstream<'a>(service: &Key, users: &[User<'a>], warnings: &mut Warnings
     let first_difference = |one: &BTreeSet<(&str, &str)>, other: &BTreeSet<(&str, &str)>| {
         one.symmetric_difference(other).next().map_or_else(String::new, |(name, _)| (*name).to_owned())
     };
-    doubt_disagreement(&format!("the Service {service}"), settings, first_difference, warnings);
+    warn_of_disagreement(&format!("the Service {service}"), settings, first_difference, warnings);
 
     // A canary belongs to the main Service there, and so takes its share of all that Service's paths.
     let mains = users.iter().filter(|user| !user.location.is_canary());
@@ -118,7 +118,7 @@ fn judge_upstream<'a>(service: &Key, users: &[User<'a>], warnings: &mut Warnings
 }
 
 /// Marks all Ingresses of a scope as not compared, unless they agree on a value. `name` says in what two values differ.
-fn doubt_disagreement<'a, T: PartialEq>(
+fn warn_of_disagreement<'a, T: PartialEq>(
     scope: &str,
     values: impl Iterator<Item = (&'a Location<'a>, T)>,
     name: impl Fn(&T, &T) -> String,

@@ -163,7 +163,7 @@ pub fn translate(
 fn claim_hosts(ingresses: &mut [ParsedObject<'_>], earlier: Option<&Claims>) -> Claims {
     let mut claims = Claims::default();
 
-    // Guests were served too, so those that share their hosts come first.
+    // Other namespaces were served on shared hosts too, so the Ingresses that share their hosts come first.
     let mut candidates: Vec<_> = ingresses.iter().collect();
     candidates.sort_by_key(|parsed| parsed.object.shared_with().is_none());
     for ParsedObject { object, ingress } in &candidates {

@@ -69,7 +69,7 @@ impl Verdict {
             Fidelity::Refused
         } else if self.differences().next().is_some() {
             Fidelity::Different
-        } else if self.doubts().next().is_some() {
+        } else if self.uncompared().next().is_some() {
             Fidelity::NotCompared
         } else {
             Fidelity::Same
@@ -88,13 +88,13 @@ impl Verdict {
     }
 
     /// The warnings about what no test has compared.
-    pub fn doubts(&self) -> impl Iterator<Item = &Warning> {
-        self.warnings.iter().filter(|warning| warning.is_doubt())
+    pub fn uncompared(&self) -> impl Iterator<Item = &Warning> {
+        self.warnings.iter().filter(|warning| warning.is_uncompared())
     }
 
     /// The harmless warnings.
     pub fn notes(&self) -> impl Iterator<Item = &Warning> {
-        self.warnings.iter().filter(|warning| !warning.is_difference() && !warning.is_doubt())
+        self.warnings.iter().filter(|warning| !warning.is_difference() && !warning.is_uncompared())
     }
 
     pub(super) fn refuse(&mut self, refusal: Refusal) {
@@ -277,10 +277,10 @@ impl Warning {
                 | Self::IgnoredDirective(_)
                 | Self::DefaultCertificateInstead(_)
         );
-        !is_note && !self.is_doubt()
+        !is_note && !self.is_uncompared()
     }
 
-    fn is_doubt(&self) -> bool {
+    fn is_uncompared(&self) -> bool {
         matches!(self, Self::Uncompared { .. } | Self::UncomparedAnnotation { .. } | Self::UncomparedPair { .. })
     }
 

@@ -86,7 +86,7 @@ impl<'a> Case<'a> {
         let mut reported = Vec::new();
         for verdict in class.translation.verdicts.values() {
             reported.extend(verdict.refusals.iter().map(ToString::to_string));
-            reported.extend(verdict.differences().chain(verdict.doubts()).map(ToString::to_string));
+            reported.extend(verdict.differences().chain(verdict.uncompared()).map(ToString::to_string));
         }
 
         let holds = match self.said {

@@ -65,7 +65,7 @@ impl Assessment {
             assessment.differs(format!("the controller does not start with the values of its class: {error}"));
         }
 
-        for doubt in translated.doubts() {
+        for doubt in translated.uncompared() {
             assessment.add(Fidelity::NotCompared, doubt.to_string());
         }
 

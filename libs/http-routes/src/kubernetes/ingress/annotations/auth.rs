@@ -19,7 +19,7 @@ pub(super) fn read(reader: &mut Reader<'_>, settings: &mut Settings) {
     let logins = Logins {
         passwords: passwords(reader),
         service: service::read(reader),
-        clients: client_demand(reader),
+        clients: client_cert_requirement(reader),
         satisfies_any: reader.parsed_or_ignored("satisfy", "any or all", satisfies_any).unwrap_or(false),
         open_paths: items(open_paths).map(str::to_owned).collect(),
     };
@@ -59,7 +59,7 @@ fn passwords(reader: &mut Reader<'_>) -> Option<Passwords> {
     Some(Passwords { secret: reader.accept(secret)?, format: format.unwrap_or(UserFormat::File), realm })
 }
 
-fn client_demand(reader: &mut Reader<'_>) -> Option<ClientDemand> {
+fn client_cert_requirement(reader: &mut Reader<'_>) -> Option<ClientDemand> {
     let earlier_refusals = reader.verdict.refusals.len();
     let verify = reader.parsed("auth-tls-verify-client", "on, off, optional or optional_no_ca", verify_client);
     let Some(secret) = reader.reference("auth-tls-secret") else {
@@ -69,7 +69,7 @@ fn client_demand(reader: &mut Reader<'_>) -> Option<ClientDemand> {
         return None;
     };
 
-    let terms = ClientCertificates {
+    let settings = ClientCertificates {
         verify: verify.unwrap_or_default(),
         // ingress-nginx takes 0 for its default too.
         max_intermediates: reader.number("auth-tls-verify-depth").unwrap_or(1).max(1),
@@ -78,7 +78,7 @@ fn client_demand(reader: &mut Reader<'_>) -> Option<ClientDemand> {
         passes_certificate: reader.is_on("auth-tls-pass-certificate-to-upstream"),
         ..ClientCertificates::default()
     };
-    Some(ClientDemand { secret, terms: (reader.verdict.refusals.len() == earlier_refusals).then_some(terms) })
+    Some(ClientDemand { secret, settings: (reader.verdict.refusals.len() == earlier_refusals).then_some(settings) })
 }
 
 fn verify_client(value: &str) -> Option<VerifyClient> {

@@ -66,7 +66,7 @@ fn both_lists<T>(
 fn add_snippet(reader: &mut Reader<'_>, settings: &mut Settings, name: &str, text: &str, scope: Scope) {
     let has_other_access_rules = !settings.rule.sources.is_empty() || reader.has("satisfy");
     let snippet = if scope == Scope::Server { &mut settings.server } else { &mut settings.location };
-    let known_closures = snippet.path_overrides.len();
+    let known_overrides = snippet.path_overrides.len();
 
     let mut add = |directive: &Directive| match directive.name.as_str() {
         "deny" if has_other_access_rules || scope == Scope::Server => Err(SnippetError::AmbiguousDenial),
@@ -82,10 +82,10 @@ fn add_snippet(reader: &mut Reader<'_>, settings: &mut Settings, name: &str, tex
         Err(error) => vec![error.into()],
     };
 
-    if settings.is_passthrough && reader.is_own(name) && snippet.path_overrides.len() > known_closures {
+    if settings.is_passthrough && reader.is_own(name) && snippet.path_overrides.len() > known_overrides {
         faults.push(SnippetError::Passthrough);
     }
-    if drops_connections(snippet, known_closures) {
+    if drops_connections(snippet, known_overrides) {
         let consequence = "returns 444, so clients get that status and their connection stays open";
         reader.warn(Warning::Differs { name: name.to_owned(), consequence });
     }

@@ -49,7 +49,7 @@ impl<'a> Builder<'a> {
     }
 
     /// The location whose `proxy-ssl-*` ingress-nginx gives to the whole host: the oldest whose Secret has authorities.
-    pub(super) fn tls_donor(&self) -> Option<&'a Location<'a>> {
+    pub(super) fn tls_source(&self) -> Option<&'a Location<'a>> {
         let has_authorities = |location: &&Location<'_>| match &location.ingress.settings.tls_for_host {
             None => false,
             Some(Ok(UpstreamTls { secret: Some(secret), verified_name: None, .. })) => {
@@ -65,9 +65,9 @@ impl<'a> Builder<'a> {
     /// The settings that a location without a Secret of its own takes from its host.
     fn inherited_tls(&mut self, main: &Location<'_>, own: &UpstreamTls) -> Option<Result<&'a UpstreamTls, Refusal>> {
         // nginx's `proxy_ssl_*` do not apply to gRPC.
-        let donor = self.tls_donor.filter(|_| main.ingress.settings.protocol == Protocol::Http1)?;
-        let shared = donor.ingress.settings.tls_for_host.as_ref()?;
-        let holder = donor.object.key.clone();
+        let source = self.tls_source.filter(|_| main.ingress.settings.protocol == Protocol::Http1)?;
+        let shared = source.ingress.settings.tls_for_host.as_ref()?;
+        let holder = source.object.key.clone();
 
         if let Some(secret) = &own.secret {
             // nginx would show the host's certificate if this Secret has none.
@@ -77,7 +77,7 @@ impl<'a> Builder<'a> {
             }
             return None;
         }
-        // A guest of the host must not get the owner's client certificate.
+        // A namespace that shares the host must not get the owner's client certificate.
         if holder.namespace != main.object.key.namespace {
             let consequence = "applies to its whole host in ingress-nginx, but here only in its own namespace";
             self.warn(main, Warning::DiffersByOther { name: "proxy-ssl-secret", holder, consequence });

@@ -14,7 +14,7 @@ use crate::kubernetes::service::{PortRef, ServiceError};
 use crate::kubernetes::{Key, Pool, Source};
 use crate::rule::User;
 
-/// The requirement for client certificates that the oldest Ingress with `auth-tls-secret` makes for its host.
+/// The requirement for client certificates that the oldest Ingress with `auth-tls-secret` sets for its host.
 pub(super) struct HostDemand {
     ingress: Key,
     /// `None` if it cannot be used, which closes the host.
@@ -72,13 +72,18 @@ impl<'a> Builder<'a> {
         let secret = requirement.secret.key(location.object.key)?;
         let ca = self.cluster.authorities(&secret)?;
         let crl = self.cluster.revocations(&secret)?;
-        Ok(requirement.terms.clone().map(|terms| ClientCertificates { origin: secret.to_string(), ca, crl, ..terms }))
+        Ok(requirement.settings.clone().map(|settings| ClientCertificates {
+            origin: secret.to_string(),
+            ca,
+            crl,
+            ..settings
+        }))
     }
 
     /// Checks that the host's requirement protects a path at least as its own Ingress asks.
     fn check_requirement(&self, main: &Location<'_>) -> Result<(), Refusal> {
         let own = self.own_requirement(main)?;
-        let Some(HostDemand { ingress, clients }) = &self.demand else {
+        let Some(HostDemand { ingress, clients }) = &self.cert_requirement else {
             return if own.is_some() { Err(Refusal::CertificatesWithoutHost) } else { Ok(()) };
         };
 
@@ -96,7 +101,7 @@ impl<'a> Builder<'a> {
 
     /// Warns if a path that is not redirected needs a client certificate.
     pub(super) fn warn_of_plain_http(&mut self, main: &Location<'_>) {
-        let clients = self.demand.as_ref().and_then(|requirement| requirement.clients.as_ref());
+        let clients = self.cert_requirement.as_ref().and_then(|requirement| requirement.clients.as_ref());
         if clients.is_some_and(ClientCertificates::is_required) && !main.path.is_challenge() {
             let consequence = "closes plain HTTP too, which ingress-nginx serves without a certificate";
             self.warn(main, Warning::Differs { name: "auth-tls-secret".to_owned(), consequence });
