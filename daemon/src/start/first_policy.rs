@@ -11,7 +11,7 @@ use overlay_dataplane::HostPolicy;
 use overlay_director::rules::{Circumstances, Remembered, first_host_policy_in};
 use overlay_director::{HostKind, PolicyState, host_addresses, with_initial_pod_policy};
 use overlay_plumbing::lease::LeaseStore;
-use overlay_plumbing::ledger::Ledger;
+use overlay_plumbing::network_store::Ledger;
 use overlay_routing::gossip::SERVICES_LABEL;
 use overlay_services::Catalogue;
 use overlay_wire::membership::Certificate;

@@ -86,7 +86,7 @@ pub(super) async fn find(kernel: &Kernel, config: &PlumbingConfig) -> Result<Vec
             let Some(asked) = Conditions::of(&rule) else { continue };
             let name =
                 format!("{} routing rule {}", if family == Family::V4 { "IPv4" } else { "IPv6" }, asked.priority);
-            if asked.takes_sockets(config) && swallows(kernel, family, &rule).await? {
+            if asked.takes_sockets(config) && keeps_on_host(kernel, family, &rule).await? {
                 problems.push(problem(
                     RULE_CONFLICT,
                     format!("{name} of another program matches packets with the mark {:#x}", config.mark_socket),
@@ -121,7 +121,7 @@ fn refuses(rule: &KernelRule) -> bool {
 }
 
 /// Whether packets that match a rule never leave the host, as with a transparent proxy. A rule that picks an uplink may be meant for ours.
-async fn swallows(kernel: &Kernel, family: Family, rule: &KernelRule) -> Result<bool, PlumbingError> {
+async fn keeps_on_host(kernel: &Kernel, family: Family, rule: &KernelRule) -> Result<bool, PlumbingError> {
     if rule.message.header.action != RuleAction::ToTable || rule.table == u32::from(RouteHeader::RT_TABLE_MAIN) {
         return Ok(refuses(rule));
     }

@@ -4,6 +4,10 @@ pub(crate) mod attachment {
     pub use crate::attachment::{LocalAttachment as Resident, LocalAttachments as Residents};
 }
 
+pub(crate) mod firewall_forward {
+    pub use crate::firewall::forward::blocking_chains as obstacles;
+}
+
 pub(crate) mod interfaces {
     pub use crate::interfaces::conflicting_tunnels as tunnels_in_the_way;
 }
@@ -13,7 +17,7 @@ pub(crate) mod ipam {
 }
 
 pub(crate) mod root {
-    pub use crate::attachment as resident;
+    pub use crate::{attachment as resident, network_store as ledger};
 }
 
 pub(crate) mod tables_external_ports {

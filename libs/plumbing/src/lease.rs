@@ -2,7 +2,7 @@
 //!
 //! A lease is `prepared` before anything is created, and `committed` once the container side is done. After a crash,
 //! the leases therefore name everything that may exist. A removed lease stays as `cooling` until its addresses may be
-//! reused. It gets a separate file, because the name may be attached again meanwhile. One with a tenant stays longer:
+//! reused. It gets a separate file, because the name may be attached again meanwhile. One with an assignee stays longer:
 //! see [`crate::remembered`]. The proxy's last lease stays for good.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -91,7 +91,7 @@ pub struct Lease {
     /// The container that gets its addresses back. Leases from older releases have none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<Tenant>,
-    /// Whether the tenant had these addresses before, and so keeps them even if this attempt to attach it fails.
+    /// Whether the assignee had these addresses before, and so keeps them even if this attempt to attach it fails.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_return: bool,
     /// The bridge its host end is a port of, in a network of that mode.
@@ -359,11 +359,11 @@ impl LeaseStore {
         last.filter(|_| !self.live.contains_key(PROXY_NAME))
     }
 
-    /// Lists the addresses of ended leases that have a tenant.
+    /// Lists the addresses of ended leases that have an assignee.
     pub(crate) fn remembered(&self) -> impl Iterator<Item = Remembered> {
         let ended = self.cooling.values().filter_map(|lease| Some((lease, lease.tenant.as_ref()?)));
-        ended.flat_map(|(lease, tenant)| {
-            let of = |&address| Remembered { address, tenant: tenant.clone(), released_unix: lease.changed_unix };
+        ended.flat_map(|(lease, assignee)| {
+            let of = |&address| Remembered { address, assignee: assignee.clone(), released_unix: lease.changed_unix };
             lease.addresses.iter().map(of)
         })
     }

@@ -19,7 +19,7 @@ mod publish;
 mod routing;
 mod settings;
 mod shortcut;
-mod succession;
+mod take_over;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -82,7 +82,7 @@ pub struct Plumber {
     /// Other programs' rules that were in the way when rules were last listed.
     rule_conflicts: Vec<Problem>,
     /// The host as the last reconcile saw it; `None` if it failed in any step.
-    seen: Option<Seen>,
+    cached: Option<Seen>,
 }
 
 /// The state that a reconcile of [`Scope::Changes`] does not read again.
@@ -127,7 +127,7 @@ impl Plumber {
             foreign_bridges: ForeignBridges::new(kernel.clone(), config.group),
             full_scope_problems: Vec::new(),
             rule_conflicts: Vec::new(),
-            seen: None,
+            cached: None,
             config,
             kernel,
         })
@@ -142,9 +142,9 @@ impl Plumber {
     /// Repairs the host. A step that fails becomes a problem, and the other steps still run.
     pub async fn reconcile(&mut self, scope: Scope) -> Reconciled {
         let needs_host_networks = self.needs_host_networks();
-        let suffices = |seen: &Seen| scope == Scope::Changes && (seen.has_host_networks || !needs_host_networks);
-        match self.seen.take().filter(suffices) {
-            Some(seen) => self.reconcile_listed(scope, Ok(seen.links)).await,
+        let suffices = |cached: &Seen| scope == Scope::Changes && (cached.has_host_networks || !needs_host_networks);
+        match self.cached.take().filter(suffices) {
+            Some(cached) => self.reconcile_listed(scope, Ok(cached.links)).await,
             None => self.reconcile_listed(scope.max(Scope::Routing), self.kernel.links().await).await,
         }
     }
@@ -191,7 +191,7 @@ impl Plumber {
         let unchecked = if looks { &links[..] } else { &links[listed_count..] };
         let unchecked: BTreeSet<&str> = unchecked.iter().map(|link| link.name.as_str()).collect();
         self.settings.reconcile_ipv6(self.endpoints.leases(), &unchecked, &mut outcome);
-        let attachments = self.endpoints.attachments(&links, &self.settings);
+        let attachments = self.endpoints.veth_attachments(&links, &self.settings);
         if is_full {
             self.full_scope_problems = self.firewalls.scan(&mut self.shortcut, self.foreign_bridges.transit());
         }
@@ -219,7 +219,7 @@ impl Plumber {
         outcome.problems.extend(self.rule_conflicts.iter().cloned());
         outcome.problems.extend(self.routing.overlaps());
         outcome.problems.extend(self.routing.shadowed());
-        self.seen = (!outcome.has_failed).then_some(Seen { links, has_host_networks });
+        self.cached = (!outcome.has_failed).then_some(Seen { links, has_host_networks });
         outcome
     }
 
@@ -528,7 +528,7 @@ impl Plumber {
                     Err(error) => {
                         // The caller gets the original error. A failed clean-up is retried from the saved lease.
                         let _ = self.endpoints.undo_prepared(&lease).await;
-                        (self.seen, is_undone) = (None, true);
+                        (self.cached, is_undone) = (None, true);
                         Err(error)
                     }
                 },
@@ -546,7 +546,7 @@ impl Plumber {
         let placement = self.addresses.place(request, identity, &mut self.endpoints, &self.settings)?;
         // Only a reconcile that lists links creates a bridge, or notices that a veth of the same name was replaced.
         let (name, _) = endpoint::interface_names(&self.config.interface, &request.name);
-        self.seen.take_if(|seen| placement.bridge.is_some() || seen.links.iter().any(|link| link.name == name));
+        self.cached.take_if(|cached| placement.bridge.is_some() || cached.links.iter().any(|link| link.name == name));
         self.endpoints.create(request, placement).await.map(Leased::New)
     }
 

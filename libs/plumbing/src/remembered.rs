@@ -47,11 +47,11 @@ impl Tenant {
     }
 }
 
-/// A released address with its tenant.
+/// A released address with its assignee.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Remembered {
     pub(crate) address: IpAddr,
-    pub(crate) tenant: Tenant,
+    pub(crate) assignee: Tenant,
     pub(crate) released_unix: u64,
 }
 
@@ -59,7 +59,7 @@ impl Remembered {
     /// The order in which addresses give way. Each counts as in use for as long again as its container had it, so a stream of
     /// short jobs displaces its own addresses and not that of a stopped database.
     pub(crate) fn rank(&self) -> u64 {
-        self.released_unix.saturating_add(self.released_unix.saturating_sub(self.tenant.since_unix))
+        self.released_unix.saturating_add(self.released_unix.saturating_sub(self.assignee.since_unix))
     }
 }
 
@@ -72,12 +72,12 @@ pub(crate) fn surplus(remembered: &[Remembered]) -> Vec<IpAddr> {
     addresses_of(&remembered[..remembered.len().saturating_sub(MAX_REMEMBERED)])
 }
 
-/// The addresses that any of `tenants` had, the latest first, each with the time since when.
-pub(crate) fn former_addresses(remembered: &[Remembered], tenants: &[Tenant]) -> Vec<(IpAddr, u64)> {
+/// The addresses that any of `assignees` had, the latest first, each with the time since when.
+pub(crate) fn former_addresses(remembered: &[Remembered], assignees: &[Tenant]) -> Vec<(IpAddr, u64)> {
     let mut own: Vec<&Remembered> =
-        remembered.iter().filter(|known| tenants.iter().any(|tenant| tenant.is(&known.tenant))).collect();
-    own.sort_by_key(|known| std::cmp::Reverse((known.released_unix, known.tenant.since_unix)));
-    own.into_iter().map(|known| (known.address, known.tenant.since_unix)).collect()
+        remembered.iter().filter(|known| assignees.iter().any(|assignee| assignee.is(&known.assignee))).collect();
+    own.sort_by_key(|known| std::cmp::Reverse((known.released_unix, known.assignee.since_unix)));
+    own.into_iter().map(|known| (known.address, known.assignee.since_unix)).collect()
 }
 
 /// Adds a `former` address of each family that a grant lacks. A new block for it leaves out the `remembered` addresses of other
@@ -122,7 +122,7 @@ pub(crate) fn claim(
     remembered: &[Remembered],
 ) -> Result<Grant, PlumbingError> {
     let plain = space.claim(network, pool, requested)?;
-    let is_others = |known: &&Remembered| known.tenant.network != network && !requested.contains(&known.address);
+    let is_others = |known: &&Remembered| known.assignee.network != network && !requested.contains(&known.address);
     let careful = Space { supply: Supply::Pieces, ..withholding(space, network, remembered.iter().filter(is_others)) };
     Ok(careful.claim(network, pool, requested).unwrap_or(plain))
 }
@@ -135,7 +135,7 @@ fn withholding<'a>(space: &Space, network: &str, remembered: impl Iterator<Item 
             continue;
         }
         narrowed.taken.insert(known.address, IpamOwner::Reserved);
-        if known.tenant.network == network {
+        if known.assignee.network == network {
             narrowed.aside.insert(known.address);
         } else {
             narrowed.aside.remove(&known.address);
@@ -164,7 +164,7 @@ pub(crate) fn spare(
     }
 
     // A stream of short jobs must not spread its network over the whole prefix.
-    let is_worth_a_block = space.is_small(network) || touched.iter().any(|known| known.tenant.network != network);
+    let is_worth_a_block = space.is_small(network) || touched.iter().any(|known| known.assignee.network != network);
     let may_split = is_worth_a_block && space.blocks_of(network).count() < MAX_SPARING_BLOCKS;
     let without = |count: usize| {
         let grant = allocate(&withholding(space, network, remembered[count..].iter())).ok()?;
@@ -218,8 +218,8 @@ mod tests {
     }
 
     fn give_beside(space: &Space, network: &str, former: &str, remembered: impl IntoIterator<Item = u8>) -> Grant {
-        let tenant = Tenant::new(former, "a", 0).unwrap();
-        let known = |last| Remembered { address: ip(last), tenant: tenant.clone(), released_unix: 0 };
+        let assignee = Tenant::new(former, "a", 0).unwrap();
+        let known = |last| Remembered { address: ip(last), assignee: assignee.clone(), released_unix: 0 };
         let remembered: Vec<Remembered> = remembered.into_iter().map(known).collect();
         spare(space, network, &remembered, |space| space.give(&BTreeSet::new(), |space| space.allocate(network, &[])))
             .unwrap()
@@ -271,8 +271,8 @@ mod tests {
     #[test]
     fn long_tenant_outlasts_later_short_ones() {
         let rank = |since_unix, released_unix| {
-            let tenant = Tenant::new("web", "a", since_unix).unwrap();
-            Remembered { address: ip(4), tenant, released_unix }.rank()
+            let assignee = Tenant::new("web", "a", since_unix).unwrap();
+            Remembered { address: ip(4), assignee, released_unix }.rank()
         };
         assert!(rank(0, 86_400) > rank(90_000, 90_010));
         assert!(rank(100, 110) < rank(200, 210));

@@ -1,7 +1,7 @@
 //! Addresses that plugins reserve before there is an endpoint: one fsynced file per address, in the directory `held`.
 //!
 //! A released address stays as `cooling` until its cooldown is over. Until then, only its owner may ask for it.
-//! One with a tenant stays longer: see [`crate::remembered`].
+//! One with an assignee stays longer: see [`crate::remembered`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -210,7 +210,7 @@ impl PluginReservations {
         self.release_for(address, owner, None, now)
     }
 
-    /// Like [`Self::release`]. `user` replaces the tenant that the address was reserved for, if it is another container.
+    /// Like [`Self::release`]. `user` replaces the assignee that the address was reserved for, if it is another container.
     pub(crate) fn release_for(
         &mut self,
         address: IpAddr,
@@ -221,14 +221,14 @@ impl PluginReservations {
         let entry =
             self.known.get(&address).filter(|entry| entry.state == ReservationState::Reserved && entry.owner == owner);
         let Some(mut entry) = entry.cloned() else { return Ok(false) };
-        if let Some(user) = user.filter(|user| !entry.tenant.as_ref().is_some_and(|tenant| tenant.is(user))) {
+        if let Some(user) = user.filter(|user| !entry.tenant.as_ref().is_some_and(|assignee| assignee.is(user))) {
             entry.tenant = Some(Tenant { since_unix: entry.changed_unix, ..user });
         }
         self.save(Reservation { state: ReservationState::Cooling, changed_unix: unix(now), ..entry })?;
         Ok(true)
     }
 
-    /// Removes and returns the addresses whose cooldown is over and that have no tenant. Timestamps in the future, as after the clock was set back, become `now`.
+    /// Removes and returns the addresses whose cooldown is over and that have no assignee. Timestamps in the future, as after the clock was set back, become `now`.
     ///
     /// # Errors
     /// When a file cannot be removed or written.
@@ -249,12 +249,12 @@ impl PluginReservations {
         Ok(over)
     }
 
-    /// Lists the released addresses that have a tenant.
+    /// Lists the released addresses that have an assignee.
     pub(crate) fn remembered(&self) -> impl Iterator<Item = Remembered> {
         self.known.values().filter(|entry| entry.state == ReservationState::Cooling).filter_map(|entry| {
             Some(Remembered {
                 address: entry.address,
-                tenant: entry.tenant.clone()?,
+                assignee: entry.tenant.clone()?,
                 released_unix: entry.changed_unix,
             })
         })

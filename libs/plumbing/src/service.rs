@@ -34,7 +34,7 @@ use crate::{LearnedRoutes, PlumbingConfig, PlumbingError, TeardownErrors};
 const FULL_CHECK: Duration = Duration::from_secs(30);
 
 /// How long notifications are gathered before a reconcile.
-const GATHER: Duration = Duration::from_millis(50);
+const DEBOUNCE: Duration = Duration::from_millis(50);
 
 /// Least time between two reconciles caused by notifications.
 const MIN_GAP: Duration = Duration::from_secs(1);
@@ -145,9 +145,9 @@ struct Outputs {
 /// When netlink, the leases or the saved settings cannot be opened.
 pub async fn start(
     config: PlumbingConfig,
-    beginning: Beginning,
+    mode: Beginning,
 ) -> Result<(PlumbingHandle, Reconciled, JoinHandle<()>), PlumbingError> {
-    start_with_services(config, beginning, Vec::new()).await
+    start_with_services(config, mode, Vec::new()).await
 }
 
 /// Like [`start`]. Those of `service_ranges` that an earlier run has routed stay guarded from the first reconcile on.
@@ -156,7 +156,7 @@ pub async fn start(
 /// Those of [`start`].
 pub async fn start_with_services(
     config: PlumbingConfig,
-    beginning: Beginning,
+    mode: Beginning,
     service_ranges: Vec<Prefix>,
 ) -> Result<(PlumbingHandle, Reconciled, JoinHandle<()>), PlumbingError> {
     let (commands, inbox) = mpsc::channel(QUEUE);
@@ -185,7 +185,7 @@ pub async fn start_with_services(
     let body = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         match runtime {
-            Ok(runtime) => runtime.block_on(serve(config, beginning, &service_ranges, inbox, ready, &outputs)),
+            Ok(runtime) => runtime.block_on(serve(config, mode, &service_ranges, inbox, ready, &outputs)),
             Err(error) => drop(ready.send(Err(PlumbingError::NetlinkSocket(error)))),
         }
     };
@@ -395,7 +395,7 @@ impl PlumbingHandle {
 
 async fn serve(
     config: PlumbingConfig,
-    beginning: Beginning,
+    mode: Beginning,
     service_ranges: &[Prefix],
     mut inbox: mpsc::Receiver<Command>,
     ready: Reply<Result<(Reconciled, OwnNetworks), PlumbingError>>,
@@ -411,7 +411,7 @@ async fn serve(
     };
     plumber.adopt_routes().await;
     plumber.adopt_virtuals(service_ranges);
-    let first = match &beginning {
+    let first = match &mode {
         Beginning::Reconcile(policy) => {
             plumber.set_host_policy(policy);
             let first = reconcile(&mut plumber, Scope::Everything, outputs).await;
@@ -419,7 +419,7 @@ async fn serve(
             first
         }
         Beginning::Held(edge_addresses) => {
-            let first = plumber.survey(edge_addresses.clone()).await;
+            let first = plumber.scan_host(edge_addresses.clone()).await;
             outputs.publish(&plumber);
             first
         }
@@ -428,8 +428,7 @@ async fn serve(
         return;
     }
     let mut applied = None;
-    if matches!(beginning, Beginning::Held(_)) && hold(&mut plumber, &mut inbox, &mut applied, outputs).await.is_break()
-    {
+    if matches!(mode, Beginning::Held(_)) && hold(&mut plumber, &mut inbox, &mut applied, outputs).await.is_break() {
         return;
     }
     let mut full = interval(FULL_CHECK);
@@ -483,7 +482,7 @@ async fn serve(
                 pending = Some(match pending {
                     Some((at, Scope::Routing)) => (at, scope),
                     Some(already) => already,
-                    None => ((Instant::now() + GATHER).max(last + MIN_GAP), scope),
+                    None => ((Instant::now() + DEBOUNCE).max(last + MIN_GAP), scope),
                 });
             }
             () = sleep_until(quiet), if plumber.has_idle_work() => {

@@ -120,7 +120,7 @@ fn counting(
     let uplinks: BTreeSet<u32> = links
         .iter()
         .filter(|link| link.up && link.name != ours.interface && link.group != ours.group)
-        .filter(|link| carries_source(link) || gateways.contains(&link.index) || is_card(link))
+        .filter(|link| carries_source(link) || gateways.contains(&link.index) || is_nic(link))
         .map(|link| link.index)
         .collect();
     let is_ours = |ip: IpAddr| ours.prefixes.iter().any(|prefix| prefix.contains(ip));
@@ -133,7 +133,7 @@ fn counting(
 }
 
 /// The cards of a host that is itself a container are veths. No engine gives such a name to a veth's outer end.
-fn is_card(link: &Link) -> bool {
+fn is_nic(link: &Link) -> bool {
     let is_numbered = link.name.strip_prefix("eth").is_some_and(|number| number.parse::<u8>().is_ok());
     Interface::from(link).hardware.is_some() || link.kind == Some(InfoKind::Veth) && is_numbered
 }

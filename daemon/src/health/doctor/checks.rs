@@ -4,7 +4,7 @@ use overlay_control::api::Problem;
 use overlay_formats::ruleset::tables;
 use overlay_plumbing::PlumbingConfig;
 use overlay_plumbing::desired::{Family, uses};
-use overlay_plumbing::firewall::forward::{Obstacle, obstacles};
+use overlay_plumbing::firewall::forward::{Obstacle, blocking_chains};
 use overlay_plumbing::interfaces::conflicting_tunnels;
 use overlay_plumbing::sysctl::FOR_OVERLAY;
 
@@ -105,7 +105,7 @@ fn forward_chains(config: &PlumbingConfig, context: &CheckContext) -> Vec<Check>
         Some(Err(why)) => return vec![Check::skipped(name, why.clone())],
         None => return vec![Check::skipped(name, "the ruleset was not read")],
     };
-    let dropping = obstacles(&tables(ruleset), &config.nft_table, &config.interface);
+    let dropping = blocking_chains(&tables(ruleset), &config.nft_table, &config.interface);
     if dropping.is_empty() {
         return vec![Check::ok(name, "no other firewall drops forwarded overlay packets")];
     }

@@ -5,6 +5,9 @@ use overlay_formats::ruleset::{Destination, Link, Packet, Table, Tracking};
 
 use super::{COMMENT, FIREWALL, Foreign, Manager, chains_at, problem};
 
+#[doc(hidden)]
+pub use crate::former_names::firewall_forward::*;
+
 /// Stands for the link of any container.
 pub(super) const CONTAINER: Link<'static> = Link::Named("ov0000000000");
 
@@ -54,7 +57,7 @@ pub struct Obstacle {
 
 /// Finds the forward chains of others that do not let packets from and to the TUN pass.
 #[must_use]
-pub fn obstacles(tables: &[Table<'_>], ours: &str, tun: &str) -> Vec<Obstacle> {
+pub fn blocking_chains(tables: &[Table<'_>], ours: &str, tun: &str) -> Vec<Obstacle> {
     let closed = closed_chains(tables, ours, tun);
     let directions = [(Some(tun), None), (None, Some(tun))];
     let mut all: Vec<Obstacle> =
@@ -89,7 +92,7 @@ fn is_open(found: &Foreign<'_>, tun: &str) -> bool {
             && directions.into_iter().all(passes)
 }
 
-/// Reports the [`obstacles`] as problems.
+/// Reports the [`blocking_chains`] as problems.
 #[must_use]
 pub fn problems(tables: &[Table<'_>], ours: &str, tun: &str) -> Vec<Problem> {
     let to_problem = |Obstacle { chain, remedy }| {
@@ -104,7 +107,7 @@ pub fn problems(tables: &[Table<'_>], ours: &str, tun: &str) -> Vec<Problem> {
             format!("{how}: {line}"),
         )
     };
-    obstacles(tables, ours, tun).into_iter().map(to_problem).collect()
+    blocking_chains(tables, ours, tun).into_iter().map(to_problem).collect()
 }
 
 /// Finds the chains that drop traffic between neighbours on a bridge. They see it only with `br_netfilter`.
@@ -159,7 +162,7 @@ fn has_rules_for(table: &Table<'_>, tun: &str, is_verdict: impl Fn(&str) -> bool
     })
 }
 
-/// The remedy that admits the packets of an interface. Each of `ways` names an input interface, an output interface, or both.
+/// The remedy that admits the packets of an interface. Each of `directions` names an input interface, an output interface, or both.
 fn remedy(found: &Foreign<'_>, interface: &str, directions: &[(Option<&str>, Option<&str>)]) -> Remedy {
     let matches = |[from, to]: [&'static str; 2]| {
         directions.iter().map(move |(input, output)| {

@@ -16,11 +16,11 @@ pub fn bridges() -> BTreeSet<String> {
     let is_dockers = |table: &Table<'_>| matches!((table.family, table.name), ("ip" | "ip6", "filter" | DOCKER_TABLE));
     let listed = |table: Table<'_>| list(&format!("table {} {}", table.family, table.name)).ok();
     let tables: String = ruleset::tables(&chains).into_iter().filter(is_dockers).filter_map(listed).collect();
-    shut_in(&(tables + &legacy::listing()))
+    confined_interfaces(&(tables + &legacy::listing()))
 }
 
 /// The interfaces from which packets to anybody but their neighbours are dropped.
-fn shut_in(listing: &str) -> BTreeSet<String> {
+fn confined_interfaces(listing: &str) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for table in ruleset::tables(listing) {
         for mut rule in table.rules() {
@@ -61,7 +61,7 @@ mod tests {
             ("ip filter", "oifname != \"br\" counter drop", false),
             ("ip docker-bridges", "counter drop comment \"UNPUBLISHED PORT DROP\"", false),
         ] {
-            let found = shut_in(&format!("table {table} {{\n\tchain c {{\n\t\t{rule}\n\t}}\n}}\n"));
+            let found = confined_interfaces(&format!("table {table} {{\n\tchain c {{\n\t\t{rule}\n\t}}\n}}\n"));
             assert_eq!(Vec::from_iter(found), Vec::from_iter(is_internal.then(|| "br".to_owned())), "{rule}");
         }
     }

@@ -95,7 +95,7 @@ mod tests {
     use crate::PlumbingError;
     use crate::ipam::IpamOwner;
 
-    /// A default host that saves grants as the ledger does.
+    /// A default host that saves grants as the network store does.
     struct Host {
         space: Space,
         given: BTreeMap<IpAddr, String>,

@@ -22,7 +22,7 @@ const MAX_ENTRIES: usize = 5_000;
 /// The prefix length that private destinations are cut to, if even those are too many.
 const COARSE_LENGTH: u8 = 16;
 /// The age at which a summary is read again: if it may have missed a change, and in any case.
-const DOUBTED_LIFETIME: Duration = Duration::from_secs(60);
+const LIFETIME_IF_UNSURE: Duration = Duration::from_secs(60);
 const LIFETIME: Duration = Duration::from_secs(600);
 /// The notifications that are applied for one query.
 const MAX_NOTIFICATIONS: usize = 10_000;
@@ -65,7 +65,7 @@ struct Summary {
     entries: Entries,
     notifications: Client,
     read_at: Instant,
-    is_doubted: bool,
+    may_be_stale: bool,
 }
 
 #[derive(Debug, Default)]
@@ -112,8 +112,8 @@ impl LargeTable {
         }
         self.summary.apply_notifications();
 
-        let Summary { family, table, read_at, is_doubted, .. } = self.summary;
-        let lifetime = if is_doubted { DOUBTED_LIFETIME } else { LIFETIME };
+        let Summary { family, table, read_at, may_be_stale, .. } = self.summary;
+        let lifetime = if may_be_stale { LIFETIME_IF_UNSURE } else { LIFETIME };
         if self.next.is_none() && read_at.elapsed() > lifetime {
             self.next = Some(std::thread::Builder::new().name("routes".into()).spawn(Summary::reader(family, table)?)?);
         }
@@ -145,7 +145,7 @@ impl Summary {
             match listed {
                 // The table does not exist yet, or the kernel has no IPv6.
                 Err(error) if !matches!(error.raw_os_error(), Some(libc::ENOENT | libc::EAFNOSUPPORT)) => Err(error),
-                _ => Ok(Self { family, table, entries, notifications, read_at: Instant::now(), is_doubted: false }),
+                _ => Ok(Self { family, table, entries, notifications, read_at: Instant::now(), may_be_stale: false }),
             }
         })
     }
@@ -155,18 +155,18 @@ impl Summary {
             match self.notifications.notifications() {
                 Ok(Some(datagram)) => messages(&datagram).flatten().for_each(|message| self.apply(&message)),
                 Ok(None) => return,
-                Err(_) => self.is_doubted = true,
+                Err(_) => self.may_be_stale = true,
             }
         }
     }
 
     fn apply(&mut self, message: &Message<&[u8]>) {
-        let Self { family, table, entries, is_doubted, .. } = self;
+        let Self { family, table, entries, may_be_stale, .. } = self;
         let field = |offset: usize| message.body.get(offset..).and_then(number);
         match message.kind {
             libc::RTM_NEWROUTE => parse(message.body, *family, *table, &mut |route| {
                 // The kernel does not say which route was replaced.
-                *is_doubted |= i32::from(message.flags) & libc::NLM_F_REPLACE != 0 && entries.detail.keeps(&route);
+                *may_be_stale |= i32::from(message.flags) & libc::NLM_F_REPLACE != 0 && entries.detail.keeps(&route);
                 entries.insert(route);
             }),
             // A widened entry stays, because it may stand for other routes too.
@@ -178,7 +178,7 @@ impl Summary {
             libc::RTM_NEWLINK if field(8).is_some_and(|flags| flags & libc::IFF_UP as u32 != 0) => {}
             // Both kinds of message have the link's index there.
             libc::RTM_NEWLINK | libc::RTM_DELADDR => {
-                *is_doubted |= entries.routes.iter().any(|route| route.link == field(4));
+                *may_be_stale |= entries.routes.iter().any(|route| route.link == field(4));
             }
             _ => {}
         }

@@ -21,7 +21,7 @@ use super::outcome::Reconciled;
 use super::settings::Settings;
 use crate::ipam::{Grant, IpamOwner, Space, Supply};
 use crate::lease::{LeaseStore, unix};
-use crate::ledger::Ledger;
+use crate::network_store::Ledger;
 use crate::remembered::{Remembered, Tenant, claim, former_addresses, recall, spare, surplus};
 use crate::reservations::{DEVICE_OWNER, PluginReservations};
 use crate::{PlumbingConfig, PlumbingError, endpoint};
@@ -33,24 +33,24 @@ pub(crate) type OwnNetworks = Arc<ArcSwap<BTreeMap<String, NetworkEntry>>>;
 #[derive(Debug)]
 pub(super) struct Addresses {
     config: Arc<PlumbingConfig>,
-    ledger: Ledger,
+    network_store: Ledger,
     plugin_reservations: PluginReservations,
-    /// The networks in the ledger, for other threads to read.
+    /// The networks in the network store, for other threads to read.
     own_networks: OwnNetworks,
     /// The networks that the cluster has agreed on.
     cluster_networks: BTreeMap<String, NetworkOptions>,
 }
 
 impl Addresses {
-    /// Loads the ledger and the reservations of plugins.
+    /// Loads the network store and the reservations of plugins.
     pub(super) fn open(config: Arc<PlumbingConfig>) -> Result<Self, PlumbingError> {
-        let mut ledger = Ledger::open(&config.state_dir)?;
-        ledger.drop_foreign_blocks(&config.own_prefixes);
+        let mut network_store = Ledger::open(&config.state_dir)?;
+        network_store.drop_foreign_blocks(&config.own_prefixes);
         Ok(Self {
             plugin_reservations: PluginReservations::open(&config.state_dir)?,
-            own_networks: Arc::new(ArcSwap::from_pointee(ledger.networks())),
+            own_networks: Arc::new(ArcSwap::from_pointee(network_store.networks())),
             cluster_networks: BTreeMap::new(),
-            ledger,
+            network_store,
             config,
         })
     }
@@ -61,7 +61,7 @@ impl Addresses {
 
     /// Returns the addresses that were reserved by hand.
     pub(super) fn reserved(&self) -> &BTreeSet<IpAddr> {
-        self.ledger.reserved()
+        self.network_store.reserved()
     }
 
     pub(super) fn set_cluster_networks(&mut self, networks: BTreeMap<String, NetworkOptions>) {
@@ -75,8 +75,8 @@ impl Addresses {
 
     /// Takes part in a network. Returns whether that is new.
     pub(super) fn join_network(&mut self, name: &str, options: NetworkOptions) -> Result<bool, PlumbingError> {
-        let joined = self.ledger.join(name, options);
-        self.publish_ledger();
+        let joined = self.network_store.join(name, options);
+        self.publish_networks();
         joined
     }
 
@@ -87,12 +87,12 @@ impl Addresses {
         options: NetworkOptions,
         leases: &LeaseStore,
     ) -> Result<(), PlumbingError> {
-        let before = self.ledger.network(name).ok_or_else(|| PlumbingError::NetworkUnknown(name.to_owned()))?;
+        let before = self.network_store.network(name).ok_or_else(|| PlumbingError::NetworkUnknown(name.to_owned()))?;
         let keeps_blocks = before.options.pool == options.pool || self.uses_network(name, leases);
         let blocks = if keeps_blocks { before.blocks.clone() } else { Vec::new() };
 
-        self.ledger.replace(name, NetworkEntry { options, blocks })?;
-        self.publish_ledger();
+        self.network_store.replace(name, NetworkEntry { options, blocks })?;
+        self.publish_networks();
         Ok(())
     }
 
@@ -109,8 +109,8 @@ impl Addresses {
         if !endpoints.is_empty() {
             return Err(PlumbingError::NetworkUsed { name: name.to_owned(), endpoints });
         }
-        let left = self.ledger.leave(name);
-        self.publish_ledger();
+        let left = self.network_store.leave(name);
+        self.publish_networks();
         left
     }
 
@@ -131,10 +131,10 @@ impl Addresses {
         let mut grant = claim(&space, network, &options.pool, &request.addresses, &remembered)?;
 
         let implied = endpoint::identity(&self.config, &request.name, &request.interface, request.pod_uid.as_deref());
-        let tenant_of = |identity: &str| Tenant::new(network, identity, unix(SystemTime::now()));
-        let tenants: Vec<Tenant> =
-            identity.into_iter().chain(implied.as_deref()).map(tenant_of).collect::<Result<_, _>>()?;
-        let mut former = former_addresses(&remembered, &tenants);
+        let assignee_of = |identity: &str| Tenant::new(network, identity, unix(SystemTime::now()));
+        let assignees: Vec<Tenant> =
+            identity.into_iter().chain(implied.as_deref()).map(assignee_of).collect::<Result<_, _>>()?;
+        let mut former = former_addresses(&remembered, &assignees);
         if let Some(lease) = endpoints.leases().of_absent_proxy().filter(|_| request.name == PROXY_NAME) {
             former.splice(0..0, lease.addresses.iter().map(|address| (*address, lease.changed_unix)));
         }
@@ -149,7 +149,7 @@ impl Addresses {
             grant = spare(&space, network, &remembered, fill)?;
         }
         let since = former.iter().find(|(address, _)| grant.addresses.contains(address)).map(|(_, since)| *since);
-        let tenant = tenants.into_iter().next().map(|it| Tenant { since_unix: since.unwrap_or(it.since_unix), ..it });
+        let tenant = assignees.into_iter().next().map(|it| Tenant { since_unix: since.unwrap_or(it.since_unix), ..it });
         let is_return = since.is_some();
 
         let is_bridged = options.mode == NetworkMode::Bridge;
@@ -161,7 +161,7 @@ impl Addresses {
         }
         // Neighbours in another block of the network are reached through the gateway, in both directions.
         let around = |block: &Prefix| addresses.iter().any(|address| block.contains(*address));
-        let on_link = self.ledger.blocks().filter(|(name, block)| *name == network && around(block));
+        let on_link = self.network_store.blocks().filter(|(name, block)| *name == network && around(block));
         let on_link = on_link.map(|(_, block)| block).collect();
         let bridge = Some(endpoint::bridge_name(&self.config.interface, network));
         Ok(Placement { addresses, tenant, is_return, bridge, on_link })
@@ -194,9 +194,9 @@ impl Addresses {
 
         let now = SystemTime::now();
         let network = request.network.as_deref().unwrap_or(DEFAULT_NETWORK);
-        let tenant = identity.map(|identity| Tenant::new(network, identity, unix(now))).transpose()?;
+        let assignee = identity.map(|identity| Tenant::new(network, identity, unix(now))).transpose()?;
         let remembered = self.remembered(endpoints.leases());
-        let mut former = former_addresses(&remembered, tenant.as_slice());
+        let mut former = former_addresses(&remembered, assignee.as_slice());
         former.retain(|(address, _)| request.within.contains(*address));
 
         let grant = self.allocate_for_plugin(request, space, &remembered, &former)?;
@@ -205,8 +205,8 @@ impl Addresses {
         // The new reservation replaces the file of an earlier one, so a crash in between forgets nothing.
         endpoints.end_cooldown(&[address])?;
         let since = former.iter().find(|(known, _)| *known == address).map(|(_, since)| *since);
-        let tenant = tenant.map(|it| Tenant { since_unix: since.unwrap_or(it.since_unix), ..it });
-        let held = self.plugin_reservations.reserve_for(address, &request.owner, tenant, now)?;
+        let assignee = assignee.map(|it| Tenant { since_unix: since.unwrap_or(it.since_unix), ..it });
+        let held = self.plugin_reservations.reserve_for(address, &request.owner, assignee, now)?;
         self.end_cooldown(&surplus(&remembered), endpoints)?;
         Ok(held)
     }
@@ -220,7 +220,7 @@ impl Addresses {
     ) -> Result<bool, PlumbingError> {
         let now = SystemTime::now();
         let network =
-            self.ledger.blocks().find(|(_, block)| block.contains(address)).map_or(DEFAULT_NETWORK, |it| it.0);
+            self.network_store.blocks().find(|(_, block)| block.contains(address)).map_or(DEFAULT_NETWORK, |it| it.0);
         let user = identity.map(|identity| Tenant::new(network, identity, unix(now))).transpose()?;
         self.plugin_reservations.release_for(address, owner, user, now)
     }
@@ -235,14 +235,14 @@ impl Addresses {
         }
         let network = space.network_of(address).to_owned();
         space.claim(&network, &[], &[address])?;
-        self.ledger.reserve(address)
+        self.network_store.reserve(address)
     }
 
     /// Releases an address that is cooling down, remembered or reserved by hand. Returns why it was taken.
     pub(super) fn release(&mut self, address: IpAddr, endpoints: &mut Endpoints) -> Result<IpamOwner, PlumbingError> {
         let remembered = || {
             let known = self.remembered(endpoints.leases()).into_iter().find(|known| known.address == address)?;
-            Some(IpamOwner::Cooling(known.tenant.identity, 0))
+            Some(IpamOwner::Cooling(known.assignee.identity, 0))
         };
         let taken_by = self.space(endpoints.leases()).taken.remove(&address).or_else(remembered);
         let taken_by = taken_by.ok_or(PlumbingError::AddressFree(address))?;
@@ -259,7 +259,7 @@ impl Addresses {
                 return Err(PlumbingError::AddressRefused { address, why });
             }
             IpamOwner::Reserved => {
-                self.ledger.release(address)?;
+                self.network_store.release(address)?;
             }
             IpamOwner::Cooling(..) | IpamOwner::Proxy => self.end_cooldown(&[address], endpoints)?,
         }
@@ -329,16 +329,16 @@ impl Addresses {
         remembered.sort_by_key(|known| known.address);
 
         let now = unix(SystemTime::now());
-        let shown = |Remembered { address, tenant, released_unix }| RememberedAddress {
+        let shown = |Remembered { address, assignee, released_unix }| RememberedAddress {
             address,
-            network: tenant.network,
-            identity: tenant.identity,
+            network: assignee.network,
+            identity: assignee.identity,
             age_s: now.saturating_sub(released_unix),
         };
         remembered.into_iter().map(shown).collect()
     }
 
-    /// Returns the released addresses that have a tenant, in the order in which they give way.
+    /// Returns the released addresses that have an assignee, in the order in which they give way.
     fn remembered(&self, leases: &LeaseStore) -> Vec<Remembered> {
         let mut remembered: Vec<Remembered> =
             leases.remembered().chain(self.plugin_reservations.remembered()).collect();
@@ -352,7 +352,7 @@ impl Addresses {
     /// Returns the prefixes of local containers that are confined to the overlay, by their network or by their engine.
     pub(super) fn internal_prefixes(&self, endpoints: &Endpoints) -> Vec<Prefix> {
         let is_internal = |name: &str| self.network_options(name).is_ok_and(|options| options.internal);
-        let blocks = self.ledger.blocks().filter(|(name, _)| is_internal(name)).map(|(_, block)| block);
+        let blocks = self.network_store.blocks().filter(|(name, _)| is_internal(name)).map(|(_, block)| block);
         let mut internal: Vec<Prefix> = blocks.collect();
         let mut others = endpoints.internal_addresses();
         others.retain(|address| !internal.iter().any(|block| block.contains(*address)));
@@ -414,12 +414,12 @@ impl Addresses {
             return Ok(());
         }
         if !grant.carved.is_empty() {
-            self.ledger.join(network, options)?;
+            self.network_store.join(network, options)?;
         }
         let carved = grant.carved.iter().map(|block| (network.to_owned(), *block));
         let added: Vec<(String, Prefix)> = carved.chain(grant.remainders.iter().cloned()).collect();
-        let saved = self.ledger.replace_blocks(&grant.freed, &added);
-        self.publish_ledger();
+        let saved = self.network_store.replace_blocks(&grant.freed, &added);
+        self.publish_networks();
         saved
     }
 
@@ -433,7 +433,7 @@ impl Addresses {
         if network == DEFAULT_NETWORK {
             return Ok(NetworkOptions::default());
         }
-        let own = self.ledger.network(network).map(|own| &own.options);
+        let own = self.network_store.network(network).map(|own| &own.options);
         let known = self.cluster_networks.get(network).or(own).cloned();
         known.ok_or_else(|| PlumbingError::NetworkUnknown(network.to_owned()))
     }
@@ -441,12 +441,12 @@ impl Addresses {
     /// Collects everything that allocation depends on.
     fn space(&self, leases: &LeaseStore) -> Space {
         let now = SystemTime::now();
-        let reserved = self.ledger.reserved().iter().map(|address| (*address, IpamOwner::Reserved));
+        let reserved = self.network_store.reserved().iter().map(|address| (*address, IpamOwner::Reserved));
         let taken = taken(leases.taken(now).into_iter().chain(reserved).chain(self.plugin_reservations.taken(now)));
         Space {
             own: self.config.own_prefixes.clone(),
             taken,
-            blocks: self.ledger.blocks().map(|(name, block)| (name.to_owned(), block)).collect(),
+            blocks: self.network_store.blocks().map(|(name, block)| (name.to_owned(), block)).collect(),
             aside: BTreeSet::new(),
             uncut: self.uncut_networks(),
             supply: Supply::WholeBlocks,
@@ -461,7 +461,7 @@ impl Addresses {
         };
         let is_uncut =
             |options: NetworkOptions| options.mode == NetworkMode::Bridge || options.pool.iter().any(is_narrow);
-        let names: BTreeSet<&str> = self.ledger.blocks().map(|(name, _)| name).collect();
+        let names: BTreeSet<&str> = self.network_store.blocks().map(|(name, _)| name).collect();
         names.into_iter().filter(|name| self.network_options(name).is_ok_and(is_uncut)).map(str::to_owned).collect()
     }
 
@@ -481,8 +481,8 @@ impl Addresses {
         space
     }
 
-    fn publish_ledger(&self) {
-        let networks = self.ledger.networks();
+    fn publish_networks(&self) {
+        let networks = self.network_store.networks();
         if **self.own_networks.load() != networks {
             self.own_networks.store(Arc::new(networks));
         }

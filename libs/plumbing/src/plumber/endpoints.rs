@@ -43,7 +43,7 @@ pub(super) struct Endpoints {
 pub(super) struct Placement {
     pub(super) addresses: Vec<IpAddr>,
     pub(super) tenant: Option<Tenant>,
-    /// Whether the tenant had the addresses before.
+    /// Whether the assignee had the addresses before.
     pub(super) is_return: bool,
     /// Its bridge, in a network of that mode.
     pub(super) bridge: Option<String>,
@@ -157,7 +157,7 @@ impl Endpoints {
         self.undo_prepared(&lease).await
     }
 
-    /// Removes a veth and its lease. The addresses were never used, so they get no cooldown, unless their tenant had them before.
+    /// Removes a veth and its lease. The addresses were never used, so they get no cooldown, unless their assignee had them before.
     pub(super) async fn undo_prepared(&mut self, lease: &Lease) -> Result<(), PlumbingError> {
         self.kernel.delete_link(&lease.host_ifname).await?;
         if lease.is_return { self.start_cooldown(lease) } else { self.leases.remove(lease) }
@@ -326,7 +326,7 @@ impl Endpoints {
     }
 
     /// Describes every endpoint as routes and nft tables need it.
-    pub(super) fn attachments(&self, links: &[Link], settings: &Settings) -> Arc<[Attachment]> {
+    pub(super) fn veth_attachments(&self, links: &[Link], settings: &Settings) -> Arc<[Attachment]> {
         let indices: BTreeMap<&str, u32> = links.iter().map(|link| (link.name.as_str(), link.index)).collect();
         let by_namespace = shared_namespaces(self.leases.all_live().map(|lease| (lease.netns.as_str(), lease)));
         // A container with several links may answer on any of them, whichever one the packet arrived on.

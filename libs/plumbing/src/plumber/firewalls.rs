@@ -158,7 +158,7 @@ impl Firewalls {
             problems.extend(in_use.servers.iter().flat_map(|to| firewall::input::server_problems(&tables, ours, *to)));
         }
         // The commands for a bridge build on those for the TUN.
-        if firewall::forward::obstacles(&tables, ours, tun).is_empty() {
+        if firewall::forward::blocking_chains(&tables, ours, tun).is_empty() {
             problems.extend(in_use.bridges.iter().flat_map(|on| firewall::forward::bridge_problems(&tables, ours, on)));
         }
         // One command may serve both families.

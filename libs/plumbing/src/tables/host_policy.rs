@@ -159,7 +159,7 @@ pub(crate) fn script_after(
     let deciding = sets.text.lines().chain(chains.lines()).filter(|line| !line.starts_with("  map from_"));
     deciding.for_each(|line| line.hash(&mut stamp));
     for host_direction in HostDirection::ALL {
-        memory(&mut text, host_direction, stamp.finish());
+        verdict_cache(&mut text, host_direction, stamp.finish());
     }
     text.push_str(&chains);
     base_chains(&mut text, config, policy, to_api);
@@ -280,7 +280,7 @@ fn base_chains(text: &mut String, config: &PlumbingConfig, policy: &HostPolicy, 
 ///
 /// Only TCP and UDP are cached; their ports have the same offset. At both hooks the headers hold the addresses to which
 /// the rules refer, because DNAT is done and SNAT is still to come.
-fn memory(text: &mut String, host_direction: HostDirection, stamp: u64) {
+fn verdict_cache(text: &mut String, host_direction: HostDirection, stamp: u64) {
     let chain = chain_of(host_direction);
     let (mut known, mut allowed) = (Vec::new(), Vec::new());
     for (ip, kind, version) in [("ip", "ipv4_addr", 4), ("ip6", "ipv6_addr", 6)] {

@@ -8,7 +8,7 @@ use crate::ports::table::OwnServer;
 
 impl Plumber {
     /// Reads what the packet path needs to know of the host, and changes nothing. The kernel has the rules for these edge addresses.
-    pub(crate) async fn survey(&mut self, edge_addresses: BTreeSet<IpAddr>) -> Reconciled {
+    pub(crate) async fn scan_host(&mut self, edge_addresses: BTreeSet<IpAddr>) -> Reconciled {
         let mut outcome = Reconciled::default();
         self.routing.scan_host_networks(&mut outcome).await;
         self.edge.assume_active(edge_addresses);

@@ -1,4 +1,4 @@
-//! The ledger: the networks this host takes part in, their blocks, and the addresses reserved by hand.
+//! The network store: the networks this host takes part in, their blocks, and the addresses reserved by hand.
 //!
 //! It is one fsynced file, replaced by atomic rename.
 
@@ -38,7 +38,7 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// Loads the ledger. A missing file counts as empty.
+    /// Loads the network store. A missing file counts as empty.
     ///
     /// # Errors
     /// When it cannot be read, is damaged or of a newer release.
@@ -205,28 +205,28 @@ mod tests {
     #[test]
     fn sixty_fifth_network_is_refused_with_the_limit() {
         let dir = tempfile::tempdir().unwrap();
-        let mut ledger = Ledger::open(dir.path()).unwrap();
+        let mut network_store = Ledger::open(dir.path()).unwrap();
         for number in 0..MAX_NETWORKS {
-            assert!(ledger.join(&format!("n{number}"), NetworkOptions::default()).unwrap());
+            assert!(network_store.join(&format!("n{number}"), NetworkOptions::default()).unwrap());
         }
-        let said = ledger.join("late", NetworkOptions::default()).unwrap_err().to_string();
+        let said = network_store.join("late", NetworkOptions::default()).unwrap_err().to_string();
         assert_eq!(said, "too many networks: this host is in 64 networks already, which is the limit");
-        assert!(!ledger.join("n0", NetworkOptions::default()).unwrap());
+        assert!(!network_store.join("n0", NetworkOptions::default()).unwrap());
     }
 
     #[test]
     fn reopened_ledger_holds_what_was_put() {
         let dir = tempfile::tempdir().unwrap();
-        let mut ledger = Ledger::open(dir.path()).unwrap();
-        assert!(ledger.join("web", NetworkOptions { internal: true, ..NetworkOptions::default() }).unwrap());
-        assert!(!ledger.join("web", NetworkOptions::default()).unwrap());
-        ledger.replace_blocks(&[], &[of_web("10.42.1.224/27")]).unwrap();
-        ledger.reserve("10.42.1.9".parse().unwrap()).unwrap();
+        let mut network_store = Ledger::open(dir.path()).unwrap();
+        assert!(network_store.join("web", NetworkOptions { internal: true, ..NetworkOptions::default() }).unwrap());
+        assert!(!network_store.join("web", NetworkOptions::default()).unwrap());
+        network_store.replace_blocks(&[], &[of_web("10.42.1.224/27")]).unwrap();
+        network_store.reserve("10.42.1.9".parse().unwrap()).unwrap();
         let again = Ledger::open(dir.path()).unwrap();
-        assert_eq!(again.content, ledger.content);
+        assert_eq!(again.content, network_store.content);
         assert!(again.network("web").unwrap().options.internal);
-        assert!(ledger.leave("web").unwrap() && !ledger.leave("web").unwrap());
-        assert!(ledger.release("10.42.1.9".parse().unwrap()).unwrap());
+        assert!(network_store.leave("web").unwrap() && !network_store.leave("web").unwrap());
+        assert!(network_store.release("10.42.1.9".parse().unwrap()).unwrap());
         assert_eq!(Ledger::open(dir.path()).unwrap().blocks().count(), 0);
     }
 
@@ -244,15 +244,15 @@ mod tests {
     #[test]
     fn blocks_outside_the_hosts_prefixes_go() {
         let dir = tempfile::tempdir().unwrap();
-        let mut ledger = Ledger::open(dir.path()).unwrap();
-        ledger.join("web", NetworkOptions::default()).unwrap();
-        ledger.replace_blocks(&[], &[of_web("10.42.1.224/27"), of_web("10.42.9.0/27")]).unwrap();
+        let mut network_store = Ledger::open(dir.path()).unwrap();
+        network_store.join("web", NetworkOptions::default()).unwrap();
+        network_store.replace_blocks(&[], &[of_web("10.42.1.224/27"), of_web("10.42.9.0/27")]).unwrap();
         // Not even root can write a file over a directory.
         fs::create_dir(dir.path().join("networks.tmp")).unwrap();
-        assert!(ledger.drop_foreign_blocks(&["10.42.1.0/24".parse().unwrap()]));
+        assert!(network_store.drop_foreign_blocks(&["10.42.1.0/24".parse().unwrap()]));
         fs::remove_dir(dir.path().join("networks.tmp")).unwrap();
-        assert_eq!(ledger.blocks().collect::<Vec<_>>(), [("web", "10.42.1.224/27".parse().unwrap())]);
-        ledger.replace_blocks(&["10.42.1.224/27".parse().unwrap()], &[]).unwrap();
+        assert_eq!(network_store.blocks().collect::<Vec<_>>(), [("web", "10.42.1.224/27".parse().unwrap())]);
+        network_store.replace_blocks(&["10.42.1.224/27".parse().unwrap()], &[]).unwrap();
         let again = Ledger::open(dir.path()).unwrap();
         assert!(again.blocks().next().is_none() && again.network("web").is_some(), "the network stays");
     }
