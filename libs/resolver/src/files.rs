@@ -30,7 +30,7 @@ impl Settings {
         for line in text.lines() {
             let mut fields = line.split(['#', ';']).next().unwrap_or_default().split_ascii_whitespace();
             match fields.next() {
-                Some("nameserver") => settings.servers.extend(fields.next().and_then(|word| literal(word, PORT))),
+                Some("nameserver") => settings.servers.extend(fields.next().and_then(|field| literal(field, PORT))),
                 Some("search" | "domain") => settings.search = fields.map(str::to_owned).collect(),
                 Some("options") => fields.for_each(|option| settings.set(option)),
                 _ => {}
@@ -70,7 +70,7 @@ pub(crate) fn in_hosts(text: &str, name: &str) -> Vec<IpAddr> {
     let address = |line: &str| {
         let mut fields = line.split('#').next()?.split_ascii_whitespace();
         let address = fields.next()?.parse().ok()?;
-        fields.any(|word| word.eq_ignore_ascii_case(name)).then_some(address)
+        fields.any(|field| field.eq_ignore_ascii_case(name)).then_some(address)
     };
     text.lines().filter_map(address).collect()
 }
