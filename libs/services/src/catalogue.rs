@@ -339,7 +339,7 @@ pub(crate) mod tests {
         }
     }
 
-    fn says(mut report: HostReport, at_ms: u64, service: &str, ports: &[&str]) -> HostReport {
+    fn with_definition(mut report: HostReport, at_ms: u64, service: &str, ports: &[&str]) -> HostReport {
         let ports = ports.iter().map(|port| port.parse().unwrap()).collect();
         let definition = Some(Definition { ports, ..Definition::default() });
         report.definitions.insert(service.to_owned(), TimedDefinition { at_ms, definition });
@@ -352,9 +352,19 @@ pub(crate) mod tests {
 
     #[test]
     fn newest_word_counts_whoever_is_heard_first_and_losers_are_named() {
-        let a = says(report("a", vec![instance("web", "10.42.1.4", 8080, Health::Passing)]), 5, "web", &["80:8080"]);
-        let b = says(report("b", vec![instance("web", "10.42.2.4", 8080, Health::Passing)]), 7, "web", &["81:8080"]);
-        let c = says(report("c", Vec::new()), 3, "web", &["81:8080"]);
+        let a = with_definition(
+            report("a", vec![instance("web", "10.42.1.4", 8080, Health::Passing)]),
+            5,
+            "web",
+            &["80:8080"],
+        );
+        let b = with_definition(
+            report("b", vec![instance("web", "10.42.2.4", 8080, Health::Passing)]),
+            7,
+            "web",
+            &["81:8080"],
+        );
+        let c = with_definition(report("c", Vec::new()), 3, "web", &["81:8080"]);
         let one = Catalogue::new(&[a.clone(), b.clone(), c.clone()], &ranges(), &Catalogue::default());
         let other = Catalogue::new(&[c, b.clone(), a.clone()], &ranges(), &Catalogue::default());
         assert_eq!(one, other);
@@ -446,9 +456,9 @@ pub(crate) mod tests {
             let web = &catalogue.services["web"];
             web.members.iter().map(|member| web.target(&web.ports[port], &member.instance)).collect::<Vec<_>>()
         };
-        let one = says(a.clone(), 1, "web", &["80:8080"]);
+        let one = with_definition(a.clone(), 1, "web", &["80:8080"]);
         assert_eq!(targets(&one, 0), [Some(8080), Some(8080), Some(9090)]);
-        let two = says(a.clone(), 1, "web", &["80:8080", "90:9090"]);
+        let two = with_definition(a.clone(), 1, "web", &["80:8080", "90:9090"]);
         assert_eq!(targets(&two, 1), [None, Some(9090), Some(9090)]);
         assert_eq!(targets(&a, 0), [Some(8080), Some(8080), None]);
     }

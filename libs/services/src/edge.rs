@@ -4,11 +4,11 @@
 //! it there, and two announcers that hear each other agree on one. So the election holds while gossip is cut.
 
 mod announcer;
-mod book;
+mod legacy_store;
 mod plan;
 
 pub use announcer::{Announcer, AnnouncerStatus, Candidacy};
-pub use book::{Book, DefinitionKey};
+pub use legacy_store::{Book, DefinitionKey};
 pub use plan::{Candidate, Placement, plan};
 
 #[doc(hidden)]

@@ -9,5 +9,5 @@ pub(crate) mod prometheus {
 }
 
 pub(crate) mod root {
-    pub use crate::QueryClient as Asker;
+    pub use crate::{QueryClient as Asker, legacy_store as book, query_key as essence};
 }

@@ -234,7 +234,7 @@ fn spell_name(message: &mut [u8], mut at: usize, spellings: &[(&[u8], &[u8])]) -
 
 /// The parts of a query that determine its answer: everything but the id and the spelling of the name.
 #[must_use]
-pub fn essence(query: &[u8]) -> Vec<u8> {
+pub fn query_key(query: &[u8]) -> Vec<u8> {
     let mut copy = with_id(query, 0);
     letters(&mut copy).for_each(|byte| byte.make_ascii_lowercase());
     copy
@@ -281,9 +281,9 @@ mod tests {
     fn answer_goes_back_as_it_was_asked() {
         let all = with_case(&with_id(QUERY, 99), &[0xff; NAME_BITS_BYTES]);
         assert_eq!(as_asked(&all, QUERY), QUERY);
-        assert_eq!(essence(&all), essence(QUERY));
+        assert_eq!(query_key(&all), query_key(QUERY));
         let other = [QUERY, &[0][..]].concat();
-        assert_ne!(essence(&other), essence(QUERY));
+        assert_ne!(query_key(&other), query_key(QUERY));
     }
 
     #[test]
@@ -313,7 +313,7 @@ mod tests {
         for end in 0..QUERY.len() {
             let cut = &QUERY[..end];
             assert_eq!(with_case(cut, &[0xff; NAME_BITS_BYTES]).len(), end);
-            assert_eq!(essence(cut).len(), end);
+            assert_eq!(query_key(cut).len(), end);
             assert!(end >= 26 || !is_spelled_alike(cut, cut), "{end}");
         }
         let pointed = [&QUERY[..12], b"\xc0\x0c\x00\x01\x00\x01"].concat();

@@ -37,7 +37,7 @@ pub struct CheckState {
     health: Health,
     has_result: bool,
     /// Consecutive results that disagree with the current status.
-    row: u8,
+    streak: u8,
     output: String,
     changes: VecDeque<Instant>,
     damped_until: Option<Instant>,
@@ -59,7 +59,7 @@ impl CheckState {
             ttl,
             health: spec.initial,
             has_result: false,
-            row: 0,
+            streak: 0,
             output: String::new(),
             changes: VecDeque::new(),
             damped_until: None,
@@ -91,7 +91,7 @@ impl CheckState {
     /// Whether the last run has failed, and the check counts as critical.
     #[must_use]
     pub fn has_failed(&self) -> bool {
-        self.has_result && self.health == Health::Critical && self.row == 0
+        self.has_result && self.health == Health::Critical && self.streak == 0
     }
 
     /// Whether it is held critical, because it changes too often.
@@ -129,11 +129,11 @@ impl CheckState {
         };
         self.has_result = true;
         if result == self.health {
-            self.row = 0;
+            self.streak = 0;
             return Change::None;
         }
-        self.row = self.row.saturating_add(1);
-        if self.row < needed {
+        self.streak = self.streak.saturating_add(1);
+        if self.streak < needed {
             return Change::None;
         }
         self.transition(result, now)
@@ -168,7 +168,7 @@ impl CheckState {
     }
 
     fn transition(&mut self, to: Health, now: Instant) -> Change {
-        (self.health, self.row) = (to, 0);
+        (self.health, self.streak) = (to, 0);
         self.critical_since = if to == Health::Critical { self.critical_since.or(Some(now)) } else { None };
         self.forget_old_changes(now);
         self.changes.push_back(now);

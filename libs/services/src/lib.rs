@@ -11,7 +11,6 @@
 mod addresses;
 mod answer;
 pub mod assembly;
-pub mod book;
 pub mod catalogue;
 pub mod consul;
 pub mod edge;
@@ -21,6 +20,7 @@ mod forward;
 mod guard;
 pub mod health;
 pub mod kubernetes;
+pub mod legacy_store;
 pub mod lifecycle;
 pub mod locality;
 mod networks;
@@ -37,7 +37,7 @@ pub use answer::{
 };
 pub use catalogue::Catalogue;
 pub use forward::{
-    NAME_BITS_BYTES, Question, address_query, as_asked, essence, is_answer, is_spelled_alike, question, with_case,
+    NAME_BITS_BYTES, Question, address_query, as_asked, is_answer, is_spelled_alike, query_key, question, with_case,
     with_id,
 };
 pub use service_names::{Record, Target};

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use overlay_resolver::client::{self, NEXT_SERVER_AFTER, SERVER_TIMEOUT};
 use overlay_services::{
-    NAME_BITS_BYTES, Question, as_asked, essence, is_answer, is_spelled_alike, question, with_case, with_id,
+    NAME_BITS_BYTES, Question, as_asked, is_answer, is_spelled_alike, query_key, question, with_case, with_id,
 };
 use overlay_wire::codec::put_ip;
 use rand_core::{OsRng, RngCore as _};
@@ -93,7 +93,7 @@ pub(super) async fn ask(
     let servers =
         state.parts.upstreams.servers_for(asked, &engine_servers(&state.parts.internal_clients.plumbing, client));
     // Clients with different servers must not get each other's responses.
-    let mut cache_key = [&essence(query)[..], &[u8::from(transport == ClientTransport::Connection)]].concat();
+    let mut cache_key = [&query_key(query)[..], &[u8::from(transport == ClientTransport::Connection)]].concat();
     servers.iter().for_each(|server| put_ip(&mut cache_key, server.ip()));
     let slot = state.slots.take(client);
     let waiter = slot.as_ref().and_then(|_| state.in_flight.join(asked.clone(), cache_key, client));

@@ -9,7 +9,7 @@ use overlay_control::api::{ProxyTables, SiteText};
 use overlay_routes::closed::is_closed;
 use overlay_routing::definitions::{Definitions, Entry, Import};
 use overlay_routing::gossip::Mirror;
-use overlay_services::book::{Book, Definable};
+use overlay_services::legacy_store::{Book, Definable};
 use overlay_wire::HostId;
 use overlay_wire::definition::{Author, Content, Key};
 use overlay_wire::gossip::services::Timed;

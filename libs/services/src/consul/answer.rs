@@ -356,7 +356,7 @@ impl<'a> Reader<'a> {
         let with_node = |member: &'a Member| Some((member, &**self.catalogue.nodes.get(&member.node)?));
         let all = service.members.iter().filter(fits_tags).filter_map(with_node);
         let mut all: Vec<_> = all.filter(|(_, node)| self.fits_node(node)).collect();
-        all.sort_by_key(|(_, node)| self.remoteness(node));
+        all.sort_by_key(|(_, node)| self.distance_rank(node));
         all.into_iter()
     }
 
@@ -364,12 +364,12 @@ impl<'a> Reader<'a> {
     fn hosts(&self) -> impl Iterator<Item = &'a catalogue::Node> {
         let mut all: Vec<_> =
             self.catalogue.nodes.values().map(|node| &**node).filter(|node| self.fits_node(node)).collect();
-        all.sort_by_key(|node| self.remoteness(node));
+        all.sort_by_key(|node| self.distance_rank(node));
         all.into_iter()
     }
 
     /// The sort key of hosts: the one that `near` names, its zone, its region, the rest. An unknown name changes nothing.
-    fn remoteness(&self, node: &catalogue::Node) -> (bool, Option<Nearness>) {
+    fn distance_rank(&self, node: &catalogue::Node) -> (bool, Option<Nearness>) {
         let from = self.filter.near.as_deref().and_then(|name| self.catalogue.nodes.get(name));
         let nearness = from.and_then(|from| distance(&from.name, &from.place, &node.name, &node.place));
         (nearness.is_none(), nearness)

@@ -181,9 +181,9 @@ fn read_check(mut fields: Fields, by: Registrant<'_>, instance: &str) -> Result<
         spec.interval = interval.ok_or_else(|| refused("Interval", "an HTTP or TCP check needs one"))?;
         spec.timeout = timeout.unwrap_or(TIMEOUT).min(spec.interval);
     }
-    let row = |number: Option<i64>| number.unwrap_or(0).clamp(1, i64::from(u8::MAX)) as u8;
-    spec.fall = row(fields.number("FailuresBeforeCritical")?);
-    spec.rise = row(fields.number("SuccessBeforePassing")?);
+    let streak = |number: Option<i64>| number.unwrap_or(0).clamp(1, i64::from(u8::MAX)) as u8;
+    spec.fall = streak(fields.number("FailuresBeforeCritical")?);
+    spec.rise = streak(fields.number("SuccessBeforePassing")?);
     spec.initial = fields.health("Status")?.unwrap_or_default();
     let timeout = fields.time("DeregisterCriticalServiceAfter")?.filter(|timeout| !timeout.is_zero());
     spec.deregister_after = timeout.map_or(Span::ZERO, |timeout| timeout.max(MIN_DEREGISTER_AFTER));
@@ -229,14 +229,14 @@ impl Fields {
 
     /// Refuses a field unless it is empty.
     fn refuse(&mut self, field: &'static str, why: &str) -> Result<(), SpecError> {
-        let says_nothing = match self.take(field) {
+        let is_unset = match self.take(field) {
             None | Some(Value::Null | Value::Bool(false)) => true,
             Some(Value::String(text)) => text.is_empty(),
             Some(Value::Array(list)) => list.is_empty(),
             Some(Value::Object(object)) => object.is_empty(),
             Some(Value::Bool(true) | Value::Number(_)) => false,
         };
-        if says_nothing { Ok(()) } else { Err(refused(field, why)) }
+        if is_unset { Ok(()) } else { Err(refused(field, why)) }
     }
 
     fn text(&mut self, field: &'static str) -> Result<String, SpecError> {

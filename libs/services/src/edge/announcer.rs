@@ -17,8 +17,8 @@ const WATCHERS: u8 = 3;
 const WATCH_EVERY: Duration = Duration::from_millis(300);
 const SILENCE: Duration = Duration::from_millis(1200);
 /// The same while a machine outside the cluster has the address.
-const WATCH_STRANGER_EVERY: Duration = Duration::from_secs(1);
-const STRANGER_SILENCE: Duration = Duration::from_millis(3500);
+const WATCH_NON_MEMBER_EVERY: Duration = Duration::from_secs(1);
+const NON_MEMBER_SILENCE: Duration = Duration::from_millis(3500);
 /// How much longer each further standby waits.
 const STANDBY_STAGGER: Duration = Duration::from_millis(400);
 /// The number of probes in a claim, and the pause after each.
@@ -37,7 +37,7 @@ const ANNOUNCE_PAUSES: [Duration; 5] = [
 ];
 /// Marks the `turn` field as holding an announcer's seniority. Announcers of release 0.2.0 send 0 there.
 const SENIORITY: u8 = 0x80;
-/// An announcer gives way to a stranger that claims the address twice within this time (RFC 5227, section 2.4).
+/// An announcer gives way to a non-member that claims the address twice within this time (RFC 5227, section 2.4).
 const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
 /// How long an isolated announcer keeps an address while a standby still reaches other members.
 const ALONE_FOR: Duration = Duration::from_secs(3);
@@ -72,7 +72,7 @@ pub enum AnnouncerStatus {
 enum ObservedOwner {
     Unknown,
     Member(Mac),
-    Stranger(Mac),
+    NonMember(Mac),
     /// Its announcer has given it up.
     Nobody,
 }
@@ -91,11 +91,11 @@ struct Tenure {
     announced: usize,
     announce_at: Instant,
     probed_at: Instant,
-    /// When a stranger last claimed the address.
-    stranger_at: Option<Instant>,
+    /// When a non-member last claimed the address.
+    non_member_at: Option<Instant>,
     /// How often it has met another member that announced the address, and when last.
     rivals: u32,
-    rival_at: Option<Instant>,
+    conflict_at: Option<Instant>,
     /// The time since which this host has been isolated while a standby reaches members.
     alone_since: Option<Instant>,
 }
@@ -107,9 +107,9 @@ impl Tenure {
             announced: 0,
             announce_at: now,
             probed_at: now,
-            stranger_at: None,
+            non_member_at: None,
             rivals: 0,
-            rival_at: None,
+            conflict_at: None,
             alone_since: None,
         }
     }
@@ -138,7 +138,7 @@ struct Voice {
 #[derive(Debug)]
 pub struct Announcer {
     elections: BTreeMap<IpAddr, Election>,
-    voice: Voice,
+    sender: Voice,
     /// When this host last probed for all its addresses at once.
     swept_at: Option<Instant>,
 }
@@ -150,7 +150,7 @@ impl Announcer {
         let host = host.0.first_chunk().copied().unwrap_or_default();
         Self {
             elections: BTreeMap::new(),
-            voice: Voice { host, reach: 0, now, outbox: VecDeque::new() },
+            sender: Voice { host, reach: 0, now, outbox: VecDeque::new() },
             swept_at: None,
         }
     }
@@ -158,12 +158,12 @@ impl Announcer {
     /// Replaces the addresses, and says how many other members this host reaches. Addresses that are left out are released.
     pub fn set_candidacies(&mut self, desired: &BTreeMap<IpAddr, Candidacy>, reach: u8, now: Instant) {
         self.notice_stall(now);
-        self.voice.reach = reach;
+        self.sender.reach = reach;
         self.elections.retain(|address, election| {
             let Candidacy { link, mac, .. } = election.candidacy;
             let stays = desired.get(address).is_some_and(|next| (next.link, next.mac) == (link, mac));
             if !stays {
-                election.release(&mut self.voice, now);
+                election.release(&mut self.sender, now);
             }
             stays
         });
@@ -176,8 +176,8 @@ impl Announcer {
                 election.state = state;
             }
             election.candidacy = candidacy;
-            if let State::Announcing(tenure) = &mut election.state {
-                tenure.alone_since.take_if(|_| reach > 0);
+            if let State::Announcing(announcing) = &mut election.state {
+                announcing.alone_since.take_if(|_| reach > 0);
             }
         }
     }
@@ -185,8 +185,8 @@ impl Announcer {
     /// Goes on announcing an address that a predecessor on this host has announced `since` then. Call it after [`Self::set_candidacies`].
     pub fn resume(&mut self, address: IpAddr, since: Instant, rivals: u32, now: Instant) {
         if let Some(election) = self.elections.get_mut(&address) {
-            let tenure = Tenure { since, announced: ANNOUNCE_PAUSES.len(), rivals, ..Tenure::new(now) };
-            election.state = State::Announcing(tenure);
+            let announcing = Tenure { since, announced: ANNOUNCE_PAUSES.len(), rivals, ..Tenure::new(now) };
+            election.state = State::Announcing(announcing);
         }
     }
 
@@ -199,7 +199,7 @@ impl Announcer {
     /// Hands an address over to its first standby.
     pub fn release(&mut self, address: IpAddr, now: Instant) {
         if let Some(election) = self.elections.get_mut(&address) {
-            election.release(&mut self.voice, now);
+            election.release(&mut self.sender, now);
         }
     }
 
@@ -224,26 +224,26 @@ impl Announcer {
             let announced = self.elections.values_mut().filter(|it| it.probed_at().is_some());
             announced.min_by_key(|it| it.probed_at()).into_iter().for_each(|oldest| oldest.probe_at = now);
         }
-        self.elections.values_mut().for_each(|election| election.handle_timeout(&mut self.voice, check_every, now));
+        self.elections.values_mut().for_each(|election| election.handle_timeout(&mut self.sender, check_every, now));
     }
 
     /// When [`Self::handle_timeout`] is due.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         let due = self.elections.values().filter_map(Election::poll_timeout).min()?;
-        Some(due.min(self.voice.now + WATCH_EVERY))
+        Some(due.min(self.sender.now + WATCH_EVERY))
     }
 
     /// The next frame to send, with its link.
     pub fn poll_transmit(&mut self) -> Option<(u32, Frame)> {
-        self.voice.outbox.pop_front()
+        self.sender.outbox.pop_front()
     }
 
     /// This host's part in each address.
     pub fn standings(&self) -> impl Iterator<Item = (IpAddr, AnnouncerStatus)> {
         self.elections.iter().map(|(address, election)| match election.state {
             State::Announcing(Tenure { rivals, .. }) => (*address, AnnouncerStatus::Announcing { rivals }),
-            State::Standby { owner: ObservedOwner::Stranger(mac), .. } => (*address, AnnouncerStatus::Blocked(mac)),
+            State::Standby { owner: ObservedOwner::NonMember(mac), .. } => (*address, AnnouncerStatus::Blocked(mac)),
             State::Standby { .. } | State::Claiming { .. } => (*address, AnnouncerStatus::Standby),
         })
     }
@@ -251,10 +251,10 @@ impl Announcer {
     fn dispatch(&mut self, link: u32, frame: &Frame, now: Instant) {
         let is_meant = |it: &&mut Election| it.candidacy.link == link && it.candidacy.mac != frame.from;
         let Some(election) = self.elections.get_mut(&frame.address).filter(is_meant) else { return };
-        let has_rival = election.probed_at().is_some() && frame.tag.is_some_and(|tag| tag.role == Role::Announcing);
-        election.handle_frame(&mut self.voice, frame, now);
+        let has_conflict = election.probed_at().is_some() && frame.tag.is_some_and(|tag| tag.role == Role::Announcing);
+        election.handle_frame(&mut self.sender, frame, now);
         // A link that was split has two announcers for the other addresses too.
-        if has_rival && self.swept_at.is_none_or(|at| at + SILENCE <= now) {
+        if has_conflict && self.swept_at.is_none_or(|at| at + SILENCE <= now) {
             self.swept_at = Some(now);
             self.elections.values_mut().filter(|it| it.probed_at().is_some()).for_each(|it| it.probe_at = now);
         }
@@ -262,7 +262,7 @@ impl Announcer {
 
     /// Claims all addresses again after a stall, before answering for them, because another host may have taken over.
     fn notice_stall(&mut self, now: Instant) {
-        if now.saturating_duration_since(std::mem::replace(&mut self.voice.now, now)) <= SILENCE {
+        if now.saturating_duration_since(std::mem::replace(&mut self.sender.now, now)) <= SILENCE {
             return;
         }
         for election in self.elections.values_mut() {
@@ -277,14 +277,14 @@ impl Announcer {
 impl Election {
     /// When this host last probed for the address; `None` unless it announces it.
     fn probed_at(&self) -> Option<Instant> {
-        if let State::Announcing(tenure) = self.state { Some(tenure.probed_at) } else { None }
+        if let State::Announcing(announcing) = self.state { Some(announcing.probed_at) } else { None }
     }
 
     fn poll_timeout(&self) -> Option<Instant> {
         match self.state {
             State::Standby { .. } => self.claim_at().map(|at| at.min(self.probe_at)),
             State::Claiming { .. } => Some(self.probe_at),
-            State::Announcing(tenure) => Some(tenure.announce_at.min(self.probe_at)),
+            State::Announcing(announcing) => Some(announcing.announce_at.min(self.probe_at)),
         }
     }
 
@@ -294,12 +294,12 @@ impl Election {
         let rank = u32::from(Some(self.candidacy.turn).filter(|rank| *rank < WATCHERS)?);
         Some(match owner {
             ObservedOwner::Nobody => heard + CLAIM_PAUSE * rank,
-            ObservedOwner::Stranger(_) => heard + STRANGER_SILENCE + STANDBY_STAGGER * rank,
+            ObservedOwner::NonMember(_) => heard + NON_MEMBER_SILENCE + STANDBY_STAGGER * rank,
             ObservedOwner::Unknown | ObservedOwner::Member(_) => heard + SILENCE + STANDBY_STAGGER * rank,
         })
     }
 
-    fn handle_timeout(&mut self, voice: &mut Voice, check_every: Duration, now: Instant) {
+    fn handle_timeout(&mut self, sender: &mut Voice, check_every: Duration, now: Instant) {
         if self.claim_at().is_some_and(|at| at <= now) {
             self.claim(now);
         }
@@ -309,49 +309,49 @@ impl Election {
                 State::Standby { owner, .. } => {
                     let (to, pause) = match owner {
                         ObservedOwner::Member(mac) => (Some(mac), WATCH_EVERY),
-                        ObservedOwner::Stranger(mac) => (Some(mac), WATCH_STRANGER_EVERY),
+                        ObservedOwner::NonMember(mac) => (Some(mac), WATCH_NON_MEMBER_EVERY),
                         ObservedOwner::Unknown | ObservedOwner::Nobody => (None, WATCH_EVERY),
                     };
-                    self.probe(voice, Role::Watching, to, now + pause);
+                    self.probe(sender, Role::Watching, to, now + pause);
                 }
                 State::Claiming { probes_left: 0 } => {
                     (self.state, self.probe_at) = (State::Announcing(Tenure::new(now)), now + CHECK_EVERY);
                 }
                 State::Claiming { probes_left } => {
                     self.state = State::Claiming { probes_left: probes_left - 1 };
-                    self.probe(voice, Role::Claiming, None, now + CLAIM_PAUSE);
+                    self.probe(sender, Role::Claiming, None, now + CLAIM_PAUSE);
                 }
-                State::Announcing(tenure) => {
-                    self.state = State::Announcing(Tenure { probed_at: now, ..tenure });
-                    self.probe(voice, Role::Announcing, None, now + check_every);
+                State::Announcing(announcing) => {
+                    self.state = State::Announcing(Tenure { probed_at: now, ..announcing });
+                    self.probe(sender, Role::Announcing, None, now + check_every);
                 }
             }
         }
-        if let State::Announcing(tenure) = &mut self.state
-            && tenure.announce_at <= now
+        if let State::Announcing(announcing) = &mut self.state
+            && announcing.announce_at <= now
         {
-            tenure.announce_at = now + ANNOUNCE_PAUSES[tenure.announced.min(ANNOUNCE_PAUSES.len() - 1)];
-            tenure.announced += 1;
-            self.send(voice, Kind::Announcement, Role::Announcing, None);
+            announcing.announce_at = now + ANNOUNCE_PAUSES[announcing.announced.min(ANNOUNCE_PAUSES.len() - 1)];
+            announcing.announced += 1;
+            self.send(sender, Kind::Announcement, Role::Announcing, None);
         }
     }
 
-    fn handle_frame(&mut self, voice: &mut Voice, frame: &Frame, now: Instant) {
+    fn handle_frame(&mut self, sender: &mut Voice, frame: &Frame, now: Instant) {
         let role = frame.tag.map(|tag| tag.role);
         let claimant = match (frame.kind, role) {
             (_, Some(Role::Announcing)) => Some(ObservedOwner::Member(frame.from)),
-            (Kind::Reply { .. } | Kind::Announcement, None) => Some(ObservedOwner::Stranger(frame.from)),
+            (Kind::Reply { .. } | Kind::Announcement, None) => Some(ObservedOwner::NonMember(frame.from)),
             _ => None,
         };
-        let is_ahead = |tag: Tag| (tag.turn, tag.host) < (self.candidacy.turn, voice.host);
+        let is_ahead = |tag: Tag| (tag.turn, tag.host) < (self.candidacy.turn, sender.host);
         let owner = match (self.state, claimant, role) {
-            (State::Announcing(tenure), ..) => return self.defend(voice, tenure, frame, claimant, now),
+            (State::Announcing(announcing), ..) => return self.defend(sender, announcing, frame, claimant, now),
             (State::Standby { .. }, ..) if self.claim_at().is_none() => return,
             (_, Some(owner), _) => owner,
             (State::Claiming { .. }, _, Some(Role::Claiming)) if frame.tag.is_some_and(is_ahead) => {
                 ObservedOwner::Unknown
             }
-            (State::Standby { owner: ObservedOwner::Stranger(_), .. }, ..) => return,
+            (State::Standby { owner: ObservedOwner::NonMember(_), .. }, ..) => return,
             (State::Standby { .. }, _, Some(Role::Claiming)) => ObservedOwner::Unknown,
             (State::Standby { owner, .. }, _, Some(Role::Releasing)) if owner == ObservedOwner::Member(frame.from) => {
                 ObservedOwner::Nobody
@@ -364,8 +364,8 @@ impl Election {
     /// Handles a frame about an address that this host announces.
     fn defend(
         &mut self,
-        voice: &mut Voice,
-        mut tenure: Tenure,
+        sender: &mut Voice,
+        mut announcing: Tenure,
         frame: &Frame,
         claimant: Option<ObservedOwner>,
         now: Instant,
@@ -375,70 +375,71 @@ impl Election {
             // The one that reaches more members was on the side of the link where the cluster is.
             // Otherwise the one that has announced for longer has the clients.
             (Some(ObservedOwner::Member(_)), Some(tag)) => {
-                let own = if tag.turn & SENIORITY == 0 { tag.turn } else { seniority(tenure.since, now) };
-                (tag.reach, tag.turn, tag.host) > (voice.reach, own, voice.host)
+                let own = if tag.turn & SENIORITY == 0 { tag.turn } else { seniority(announcing.since, now) };
+                (tag.reach, tag.turn, tag.host) > (sender.reach, own, sender.host)
             }
-            (Some(_), _) => tenure.stranger_at.replace(now).is_some_and(|at| within(at, DEFEND_INTERVAL)),
-            (None, Some(tag)) if tag.role == Role::Watching && tag.reach > 0 && voice.reach == 0 => {
-                !within(*tenure.alone_since.get_or_insert(now), ALONE_FOR)
+            (Some(_), _) => announcing.non_member_at.replace(now).is_some_and(|at| within(at, DEFEND_INTERVAL)),
+            (None, Some(tag)) if tag.role == Role::Watching && tag.reach > 0 && sender.reach == 0 => {
+                !within(*announcing.alone_since.get_or_insert(now), ALONE_FOR)
             }
             (None, _) => false,
         };
         if is_beaten {
-            self.release(voice, now);
+            self.release(sender, now);
             self.state = State::Standby { owner: claimant.unwrap_or(ObservedOwner::Unknown), heard: now };
             return;
         }
-        let is_rival = frame.tag.is_some_and(|tag| matches!(tag.role, Role::Announcing | Role::Releasing));
-        if is_rival && !tenure.rival_at.is_some_and(|at| within(at, SILENCE)) {
-            (tenure.rivals, tenure.rival_at) = (tenure.rivals.wrapping_add(1), Some(now));
+        let is_other_announcer = frame.tag.is_some_and(|tag| matches!(tag.role, Role::Announcing | Role::Releasing));
+        if is_other_announcer && !announcing.conflict_at.is_some_and(|at| within(at, SILENCE)) {
+            (announcing.rivals, announcing.conflict_at) = (announcing.rivals.wrapping_add(1), Some(now));
         }
         match (frame.kind, frame.tag.map(|tag| tag.role)) {
             // A probe corrects no cache, so the address is defended with announcements (RFC 5227, section 2.4).
-            _ if matches!(claimant, Some(ObservedOwner::Stranger(_))) => {
-                (tenure.announced, tenure.announce_at) = (0, now)
+            _ if matches!(claimant, Some(ObservedOwner::NonMember(_))) => {
+                (announcing.announced, announcing.announce_at) = (0, now)
             }
             // Clients may have learned the other's hardware address.
-            (_, Some(Role::Releasing)) => (tenure.announced, tenure.announce_at) = (0, now),
+            (_, Some(Role::Releasing)) => (announcing.announced, announcing.announce_at) = (0, now),
             (Kind::Request { source }, role) => {
-                // IPv6 answers the probe of a stranger to all nodes (RFC 4861, section 7.2.4).
+                // IPv6 answers the probe of a non-member to all nodes (RFC 4861, section 7.2.4).
                 let is_for_all = self.address.is_ipv6() && source.is_none() && role.is_none();
-                self.send(voice, Kind::Reply { to: source }, Role::Announcing, (!is_for_all).then_some(frame.from));
+                self.send(sender, Kind::Reply { to: source }, Role::Announcing, (!is_for_all).then_some(frame.from));
             }
             _ => {}
         }
         // A second announcer has answered this request too, or has to be told to give way.
         if claimant.is_some() || frame.tag.is_none() && frame.to.is_none() {
-            self.probe_at = self.probe_at.min(tenure.probed_at + CLAIM_PAUSE);
+            self.probe_at = self.probe_at.min(announcing.probed_at + CLAIM_PAUSE);
         }
-        self.state = State::Announcing(tenure);
+        self.state = State::Announcing(announcing);
     }
 
     fn claim(&mut self, now: Instant) {
         (self.state, self.probe_at) = (State::Claiming { probes_left: CLAIM_PROBES }, now);
     }
 
-    fn release(&mut self, voice: &mut Voice, now: Instant) {
+    fn release(&mut self, sender: &mut Voice, now: Instant) {
         if matches!(self.state, State::Announcing(_)) {
             self.state = State::Standby { owner: ObservedOwner::Unknown, heard: now };
-            self.probe(voice, Role::Releasing, None, now + WATCH_EVERY);
+            self.probe(sender, Role::Releasing, None, now + WATCH_EVERY);
         }
     }
 
-    fn probe(&mut self, voice: &mut Voice, role: Role, to: Option<Mac>, next: Instant) {
+    fn probe(&mut self, sender: &mut Voice, role: Role, to: Option<Mac>, next: Instant) {
         self.probe_at = next;
-        self.send(voice, Kind::Request { source: None }, role, to);
+        self.send(sender, Kind::Request { source: None }, role, to);
     }
 
-    fn send(&self, voice: &mut Voice, kind: Kind, role: Role, to: Option<Mac>) {
+    fn send(&self, sender: &mut Voice, kind: Kind, role: Role, to: Option<Mac>) {
         let Candidacy { link, mac, turn } = self.candidacy;
-        let turn = if let State::Announcing(tenure) = self.state { seniority(tenure.since, voice.now) } else { turn };
-        let tag = Some(Tag { role, reach: voice.reach, turn, host: voice.host });
-        voice.outbox.push_back((link, Frame { kind, address: self.address, from: mac, to, tag }));
+        let turn =
+            if let State::Announcing(announcing) = self.state { seniority(announcing.since, sender.now) } else { turn };
+        let tag = Some(Tag { role, reach: sender.reach, turn, host: sender.host });
+        sender.outbox.push_back((link, Frame { kind, address: self.address, from: mac, to, tag }));
     }
 }
 
-/// Encodes a tenure's length logarithmically, three steps per doubling, with the `SENIORITY` bit set.
+/// Encodes the time spent announcing logarithmically, three steps per doubling, with the `SENIORITY` bit set.
 fn seniority(since: Instant, now: Instant) -> u8 {
     let tenths = now.saturating_duration_since(since).as_millis().min(1 << 40) / 100 + 1;
     SENIORITY | tenths.pow(3).ilog2() as u8

@@ -3,8 +3,8 @@
 use std::sync::OnceLock;
 
 use overlay_services::{
-    Answered, MAX_TCP_BYTES, NAME_BITS_BYTES, QueryClient, Transport, Zone, answer, as_asked, essence, failure,
-    is_answer, question, with_case, with_id,
+    Answered, MAX_TCP_BYTES, NAME_BITS_BYTES, QueryClient, Transport, Zone, answer, as_asked, failure, is_answer,
+    query_key, question, with_case, with_id,
 };
 
 fn zone() -> &'static Zone {
@@ -41,7 +41,7 @@ pub fn message(bytes: &[u8]) {
         assert!(reply.len() <= 512 && reply[3] & 15 == 2);
     }
     let spelled = with_case(bytes, &[0xa5; NAME_BITS_BYTES]);
-    assert_eq!((spelled.len(), essence(&spelled)), (bytes.len(), essence(bytes)));
+    assert_eq!((spelled.len(), query_key(&spelled)), (bytes.len(), query_key(bytes)));
     // Records may have labels of the question in other letters.
     assert!(as_asked(&spelled, bytes).eq_ignore_ascii_case(bytes));
     if let Some((id, asked)) = question(bytes) {

@@ -4,11 +4,11 @@ use super::*;
 
 const STEP: Duration = Duration::from_millis(10);
 const CLIENT: Mac = Mac([2, 0, 0, 0, 0, 200]);
-const STRANGER: Mac = Mac([2, 0, 0, 0, 0, 201]);
+const NON_MEMBER: Mac = Mac([2, 0, 0, 0, 0, 201]);
 
 struct Host {
     announcer: Announcer,
-    /// Frames pass between hosts on the same side. The client and the stranger are on side 0.
+    /// Frames pass between hosts on the same side. The client and the non-member are on side 0.
     side: u8,
     is_running: bool,
 }
@@ -17,7 +17,7 @@ struct Link {
     address: IpAddr,
     hosts: Vec<Host>,
     now: Instant,
-    has_stranger: bool,
+    has_non_member: bool,
     /// Every so many frames one is lost.
     loses_every: usize,
     sent: usize,
@@ -37,8 +37,16 @@ impl Link {
         let host = |n: usize| Host { announcer: Announcer::new(HostId([n as u8; 16]), now), side: 0, is_running: true };
         let (address, hosts) = (address.parse().unwrap(), (0..count).map(host).collect());
         let loses_every = usize::MAX;
-        let mut link =
-            Self { address, hosts, now, has_stranger: false, loses_every, sent: 0, cached: None, answers: Vec::new() };
+        let mut link = Self {
+            address,
+            hosts,
+            now,
+            has_non_member: false,
+            loses_every,
+            sent: 0,
+            cached: None,
+            answers: Vec::new(),
+        };
         (0..count).for_each(|n| link.tell(n, n as u8, count as u8 - 1));
         link
     }
@@ -76,9 +84,9 @@ impl Link {
         }
         match frame.kind {
             _ if side != 0 => {}
-            Kind::Request { source } if self.has_stranger && reaches(STRANGER) => {
+            Kind::Request { source } if self.has_non_member && reaches(NON_MEMBER) => {
                 let (kind, to) = (Kind::Reply { to: source }, Some(frame.from));
-                self.carry(0, Frame { kind, from: STRANGER, to, tag: None, ..frame });
+                self.carry(0, Frame { kind, from: NON_MEMBER, to, tag: None, ..frame });
             }
             Kind::Reply { .. } if frame.to == Some(CLIENT) => self.answers.push(frame.from),
             Kind::Announcement => self.cached = Some(frame.from),
@@ -210,8 +218,8 @@ fn host_that_claimed_behind_a_closed_port_gives_way_whichever_has_the_greater_id
 fn single_claim_of_a_stranger_is_corrected_at_once() {
     let mut link = Link::elected(2);
     link.run(20_000);
-    link.carry(0, Frame { kind: Kind::Announcement, address: link.address, from: STRANGER, to: None, tag: None });
-    assert_eq!(link.cached, Some(STRANGER));
+    link.carry(0, Frame { kind: Kind::Announcement, address: link.address, from: NON_MEMBER, to: None, tag: None });
+    assert_eq!(link.cached, Some(NON_MEMBER));
     link.run(100);
     assert_eq!((link.announcers(), link.cached), (vec![0], Some(mac(0))));
 }
@@ -230,16 +238,16 @@ fn announcer_that_reaches_no_member_hands_over_unless_the_others_are_alone_too()
 #[test]
 fn stranger_keeps_its_address_and_gets_it_back() {
     let mut link = Link::new(2, "192.0.2.80");
-    link.has_stranger = true;
+    link.has_non_member = true;
     link.run(20_000);
     assert_eq!((link.announcers(), link.cached), (vec![], None));
-    assert!(link.hosts[0].announcer.standings().eq([(link.address, AnnouncerStatus::Blocked(STRANGER))]));
-    link.has_stranger = false;
+    assert!(link.hosts[0].announcer.standings().eq([(link.address, AnnouncerStatus::Blocked(NON_MEMBER))]));
+    link.has_non_member = false;
     link.until(&[0]);
-    link.has_stranger = true;
+    link.has_non_member = true;
     assert!(link.until(&[]) <= 800);
     link.run(20_000);
-    assert_eq!(link.ask(), [STRANGER]);
+    assert_eq!(link.ask(), [NON_MEMBER]);
 }
 
 #[test]

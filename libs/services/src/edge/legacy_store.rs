@@ -3,12 +3,12 @@
 use overlay_wire::edge::{EdgeDefinition, MAX_ADDRESSES, Purpose};
 use overlay_wire::gossip::edge::{EdgeDefinitions, Table as _, TimedEdgeDefinition};
 
-use crate::book::Definable;
+use crate::legacy_store::Definable;
 
 /// A definition's purpose and name.
 pub type DefinitionKey = (Purpose, String);
 /// Definitions and removals.
-pub type Book = crate::book::Book<DefinitionKey, EdgeDefinition>;
+pub type Book = crate::legacy_store::Book<DefinitionKey, EdgeDefinition>;
 
 impl Definable<DefinitionKey> for EdgeDefinition {
     const MAX_ENTRIES: usize = 4 * MAX_ADDRESSES;
@@ -47,10 +47,11 @@ mod tests {
             ((Purpose::Public, name.to_owned()), TimedEdgeDefinition { at_ms, definition })
         };
         let removals = (10..2000).map(|at_ms| version(&format!("job-{at_ms}"), at_ms, None));
-        let book = Book::from_versions(removals.chain([version("web", 5, Some(public.clone()))]).collect(), |_| true);
-        assert_eq!(book.get(Purpose::Public, "web"), Some(&public));
+        let legacy_store =
+            Book::from_versions(removals.chain([version("web", 5, Some(public.clone()))]).collect(), |_| true);
+        assert_eq!(legacy_store.get(Purpose::Public, "web"), Some(&public));
 
-        let text = serde_json::to_string(&book.saved()).unwrap();
-        assert_eq!(Book::load(serde_json::from_str(&text).unwrap()), book);
+        let text = serde_json::to_string(&legacy_store.saved()).unwrap();
+        assert_eq!(Book::load(serde_json::from_str(&text).unwrap()), legacy_store);
     }
 }
