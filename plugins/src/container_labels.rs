@@ -28,7 +28,7 @@ pub(crate) fn leave_out_image(labels: &mut BTreeMap<String, String>, image: &BTr
     }
 
     // The person may have written the same, and an image must not cancel a guard.
-    if let Some(key) = inherited.keys().find(|key| split(key).is_some_and(|(_, word)| GUARD_FIELDS.contains(&word))) {
+    if let Some(key) = inherited.keys().find(|key| split(key).is_some_and(|(_, field)| GUARD_FIELDS.contains(&field))) {
         let why = format!("the image has the same label {key}, so it does not count; remove it from the image");
         labels.insert(DOUBT_KEY.to_owned(), why);
     }

@@ -24,7 +24,7 @@ pub(crate) const SOCKET: &str = "/run/overlay/overlayd.sock";
 pub(crate) const BUDGET: Duration = Duration::from_millis(2500);
 /// Up to this many ports are published one at a time, because a daemon still running from before an upgrade does not
 /// accept lists.
-const FEW: usize = 4;
+const MAX_SINGLE_PORTS: usize = 4;
 
 /// A connection with time limits.
 pub(crate) struct Daemon {
@@ -48,7 +48,7 @@ impl Daemon {
     }
 
     /// Allows ports to be published even though these sockets, given by inode, are listening on them.
-    pub(crate) fn beside(self, engine_sockets: &[u64]) -> Self {
+    pub(crate) fn with_engine_sockets(self, engine_sockets: &[u64]) -> Self {
         Self { engine_sockets: engine_sockets.to_vec(), ..self }
     }
 
@@ -65,7 +65,7 @@ impl Daemon {
     }
 
     /// Sends a request that older daemons lack. It uses a separate connection, because they would close it.
-    fn offer(&mut self, request: impl Call<Answer = Done>) -> Result<(), ControlError> {
+    fn call_if_supported(&mut self, request: impl Call<Answer = Done>) -> Result<(), ControlError> {
         match Self::connect_with(&self.socket, self.timeouts.clone())?.call(request) {
             Err(ControlError::Api(error)) if error.code.as_str() == Code::BadFrame.name() => Ok(()),
             other => other.map(drop),
@@ -74,7 +74,7 @@ impl Daemon {
 
     /// Sends a report for `status` to show.
     pub(crate) fn report(&mut self, report: EngineReport) -> Result<(), ControlError> {
-        self.offer(call::Engine(report))
+        self.call_if_supported(call::Engine(report))
     }
 
     /// Reports the omitted parts of a container's configuration, if there are any.
@@ -88,7 +88,7 @@ impl Daemon {
     /// Reports why a container is not fit for new connections, or that it is.
     pub(crate) fn set_fitness(&mut self, endpoint: &str, fault: Option<&str>) -> Result<(), ControlError> {
         let (endpoint, fault) = (endpoint.to_owned(), fault.map(str::to_owned));
-        self.offer(call::service::EndpointFitness { endpoint, fault })
+        self.call_if_supported(call::service::EndpointFitness { endpoint, fault })
     }
 
     /// Sends a request that names a container's identity, or the plain one if there is none or the daemon is older.
@@ -136,7 +136,7 @@ impl Daemon {
         if !requests.is_empty() && !self.engine_sockets.is_empty() {
             return self.call(call::nat::PublishBeside { ports: requests, sockets: self.engine_sockets.clone() });
         }
-        if requests.len() > FEW {
+        if requests.len() > MAX_SINGLE_PORTS {
             return self.call(call::nat::PublishAll(requests));
         }
         let mut ports = Vec::with_capacity(requests.len());
@@ -148,7 +148,7 @@ impl Daemon {
 
     /// Gives an endpoint those of the names that DNS can carry, and reports the others. They are removed with the endpoint.
     pub(crate) fn name(&mut self, endpoint: &str, requested: &[String]) -> Result<Vec<String>, ControlError> {
-        let (mut names, mut left_out) = dns_names::sort_out(requested.iter().map(String::as_str));
+        let (mut names, mut left_out) = dns_names::partition(requested.iter().map(String::as_str));
         let request = |names: &[String]| call::dns::SetNames { endpoint: endpoint.to_owned(), names: names.to_vec() };
         match self.call(request(&names)) {
             // A daemon from before an upgrade takes no dots.

@@ -9,7 +9,7 @@ const MAX_NAMES: usize = 16;
 
 /// Returns the names that DNS can carry, in order and once each, and the reason for each of the others. An engine may give
 /// a container any name.
-pub(crate) fn sort_out<'a>(all: impl IntoIterator<Item = &'a str>) -> (Vec<String>, Vec<String>) {
+pub(crate) fn partition<'a>(all: impl IntoIterator<Item = &'a str>) -> (Vec<String>, Vec<String>) {
     let (mut names, mut left_out, mut seen) = (Vec::new(), Vec::new(), BTreeSet::new());
     for name in all.into_iter().map(str::to_lowercase).filter(|name| !name.is_empty() && seen.insert(name.clone())) {
         let shown: String = name.chars().take(80).collect();

@@ -49,8 +49,8 @@ fn processes() -> impl Iterator<Item = PathBuf> {
 fn option_in<'a>(command_line: &'a str, name: &str) -> Option<&'a str> {
     let mut args = command_line.split('\0');
     let mut value = None;
-    while let Some(word) = args.next() {
-        match word.strip_prefix(name) {
+    while let Some(arg) = args.next() {
+        match arg.strip_prefix(name) {
             Some("") => value = args.next(),
             Some(rest) => value = rest.strip_prefix('=').or(value),
             None => {}

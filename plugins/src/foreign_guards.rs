@@ -104,17 +104,17 @@ impl<'a> Found<'a> {
     fn add_caddy(&mut self, labels: &'a BTreeMap<String, String>) {
         for (key, value) in labels {
             // Numbers order directives and keep them apart, as in `caddy_1.2_import`.
-            let mut parts = key.split('.').map(|word| word.trim_matches(|c: char| c.is_ascii_digit() || c == '_'));
+            let mut parts = key.split('.').map(|part| part.trim_matches(|c: char| c.is_ascii_digit() || c == '_'));
             if parts.next() != Some("caddy") {
                 continue;
             }
 
             let matchers = value.split_whitespace().filter(|_| key.contains('@'));
-            for word in parts.chain(matchers) {
-                if CADDY_GUARDS.contains(&word) {
-                    self.guards.insert(word);
-                } else if LIMITS.contains(&word) {
-                    self.limits.insert(word);
+            for part in parts.chain(matchers) {
+                if CADDY_GUARDS.contains(&part) {
+                    self.guards.insert(part);
+                } else if LIMITS.contains(&part) {
+                    self.limits.insert(part);
                 }
             }
         }

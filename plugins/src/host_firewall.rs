@@ -49,9 +49,9 @@ pub fn check(server: IpAddr) -> Result<Option<String>, ApiError> {
     let query = DnsQuery {
         server,
         ports: port_range(&free).unwrap_or(EPHEMERAL_PORTS),
-        clients: clients(&printed("ip", &["-brief", "address", "show", "scope", "global"])),
+        clients: clients(&output_of("ip", &["-brief", "address", "show", "scope", "global"])),
     };
-    let ruleset = printed("nft", &["-s", "list", "ruleset"]);
+    let ruleset = output_of("nft", &["-s", "list", "ruleset"]);
     let Some((closed, chain)) = closed_chain(&ruleset, &query) else { return Ok(None) };
     let remedy = format!("`ufw allow to {server}`, or an equivalent rule in whatever manages the chain");
     if closed == Closed::ToSome {
@@ -66,7 +66,7 @@ pub fn check(server: IpAddr) -> Result<Option<String>, ApiError> {
 }
 
 /// A program's output, or nothing if it cannot run, in which case no obstacle is known.
-fn printed(program: &str, args: &[&str]) -> String {
+fn output_of(program: &str, args: &[&str]) -> String {
     let mut command = Command::new(program);
     command.args(args).stdin(Stdio::null()).stderr(Stdio::null());
     command.env("PATH", "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin");

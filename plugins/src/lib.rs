@@ -19,16 +19,16 @@ pub mod docker_dns;
 pub mod docker_install;
 mod dockerd_process;
 #[cfg(test)]
-mod double;
+mod fake_daemon;
 mod foreign_guards;
 pub mod host_firewall;
 pub mod host_links;
 mod identity;
 mod implied_service;
-mod lead;
 mod link;
 mod netlink;
 pub mod podman;
+mod primary;
 mod service_labels;
 pub mod service_manager;
 

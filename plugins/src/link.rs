@@ -79,7 +79,7 @@ impl<'a> Control<'a> {
     }
 
     fn connect(self) -> Result<Daemon, ControlError> {
-        Ok(Daemon::connect_with(self.socket, Timeouts::new(self.budget))?.beside(self.engine_sockets))
+        Ok(Daemon::connect_with(self.socket, Timeouts::new(self.budget))?.with_engine_sockets(self.engine_sockets))
     }
 }
 
@@ -93,7 +93,7 @@ pub(crate) fn make(control: Control<'_>, spec: &LinkSpec) -> Result<AttachedLink
     ClaimFiles::default().prune(&known);
     let lease = prepare(&mut daemon, request, identity.as_deref(), &known)?;
     // Read the routes only now, because removing a leftover link removes its routes.
-    let route_query = RouteQuery::run(&namespace).beside(OtherDefaultRoutes::of(request.owner.as_deref()));
+    let route_query = RouteQuery::run(&namespace).with_other_defaults(OtherDefaultRoutes::of(request.owner.as_deref()));
     let link =
         EndpointInfo { netns: request.netns.clone(), owner: request.owner.clone(), ..attach::endpoint_of(&lease) };
     let complete = || {

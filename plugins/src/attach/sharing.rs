@@ -1,6 +1,6 @@
 //! Plans the routes of a container with one or more links.
 //!
-//! Each of our links has a default route, with metrics in the order of [`crate::lead`], so the kernel itself fails over
+//! Each of our links has a default route, with metrics in the order of [`crate::primary`], so the kernel itself fails over
 //! to the next link when one disappears. Each link also has routes to its network's blocks, so that the container uses
 //! the right source address in each network. The routes of all links are rewritten whenever one is added, so the result
 //! does not depend on the order of attachment.
@@ -17,8 +17,8 @@ use overlay_control::api::{
 use overlay_wire::Prefix;
 
 use super::{Namespace, endpoint_of, own_table};
-use crate::lead;
 use crate::netlink::{Change, DEFAULT_METRIC, MAIN_TABLE, Route, everything};
+use crate::primary;
 
 /// The metric for the link at a given position in the order. The first link gets the kernel's default metric.
 fn metric_at(place: u32, family: IpAddr) -> u32 {
@@ -60,7 +60,7 @@ impl RouteQuery {
     }
 
     /// Sets which other default routes the link leaves room for.
-    pub(crate) fn beside(self, other_defaults: OtherDefaultRoutes) -> Self {
+    pub(crate) fn with_other_defaults(self, other_defaults: OtherDefaultRoutes) -> Self {
         Self(self.0, other_defaults)
     }
 
@@ -150,7 +150,7 @@ impl Sharing {
     fn among(lease: &EndpointLease, found: &ExistingState) -> Self {
         let mut links = found.others.clone();
         links.push(endpoint_of(lease));
-        lead::sort(&mut links, &found.networks);
+        primary::sort(&mut links, &found.networks);
         let mut sharing = Self::default();
         for family in [IpAddr::from([0; 4]), IpAddr::from([0u8; 16])] {
             let paths: Vec<LinkPath<'_>> =

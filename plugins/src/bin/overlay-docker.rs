@@ -26,8 +26,8 @@ fn main() -> ExitCode {
         state: docker::STATE_DIR.into(),
     };
     let mut args = std::env::args().skip(1);
-    while let Some(word) = args.next() {
-        let place = match word.as_str() {
+    while let Some(arg) = args.next() {
+        let place = match arg.as_str() {
             "--version" | "-V" => {
                 println!("overlay-docker {}", env!("CARGO_PKG_VERSION"));
                 return ExitCode::SUCCESS;
@@ -41,12 +41,12 @@ fn main() -> ExitCode {
             "--docker" => &mut paths.docker,
             "--state" => &mut paths.state,
             _ => {
-                eprintln!("error[USAGE]: {word:?} is not an option\nnext:  overlay-docker --help");
+                eprintln!("error[USAGE]: {arg:?} is not an option\nnext:  overlay-docker --help");
                 return ExitCode::from(2);
             }
         };
         let Some(value) = args.next() else {
-            eprintln!("error[USAGE]: {word} needs a value\nnext:  overlay-docker --help");
+            eprintln!("error[USAGE]: {arg} needs a value\nnext:  overlay-docker --help");
             return ExitCode::from(2);
         };
         *place = PathBuf::from(value);

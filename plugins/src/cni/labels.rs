@@ -31,7 +31,7 @@ const ANNOTATION: &str = "overlay/labels";
 pub(super) fn of(config: &NetworkConfig, environment: &Environment) -> Result<(Labels, Vec<String>), CniError> {
     let (mut labels, mut left_out) = (Labels::new(), Vec::new());
     for (key, value) in config.labels.iter().flatten() {
-        labels.insert(key.clone(), word("labels", key, value)?);
+        labels.insert(key.clone(), label_value("labels", key, value)?);
     }
     let arguments = environment.arguments.iter().filter(|(key, _)| !IGNORED_ARGUMENTS.contains(&key.as_str()));
     for (key, value) in arguments {
@@ -40,13 +40,13 @@ pub(super) fn of(config: &NetworkConfig, environment: &Environment) -> Result<(L
             .extend(offer(&mut labels, key, &if is_pod_name { pod_name_label(value) } else { value.clone() }).err());
     }
     for (key, value) in listed(config.args.as_ref())?.into_iter().filter(|(key, _)| !key.starts_with(PREFIX)) {
-        labels.insert(key.clone(), word("args.cni.labels", &key, &Value::String(value))?);
+        labels.insert(key.clone(), label_value("args.cni.labels", &key, &Value::String(value))?);
     }
     // This includes keys that the engine set but that did not fit.
     let is_taken = |key: &str| key.starts_with(ENGINE) || environment.arguments.iter().any(|(own, _)| own == key);
     let said = labels.clone();
     for (key, value) in annotated(config)? {
-        let value = word(ANNOTATION, &key, &Value::String(value))?;
+        let value = label_value(ANNOTATION, &key, &Value::String(value))?;
         if !said.contains_key(&key) && !is_taken(&key) {
             labels.insert(key, value);
         }
@@ -71,7 +71,7 @@ fn offer(labels: &mut Labels, key: &str, value: &str) -> Result<(), String> {
     Ok(())
 }
 
-fn word(place: &str, key: &str, value: &Value) -> Result<String, CniError> {
+fn label_value(place: &str, key: &str, value: &Value) -> Result<String, CniError> {
     let text = match value {
         Value::String(text) => text.clone(),
         Value::Number(number) => number.to_string(),

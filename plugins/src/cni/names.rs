@@ -41,7 +41,7 @@ pub(super) fn of(config: &NetworkConfig, environment: &Environment) -> Vec<Strin
     let sorted: BTreeSet<String> = own.chain(aliases).chain([id]).map(str::to_lowercase).collect();
     if config.kubernetes {
         // The cluster's own DNS names its pods, so nobody misses a name that does not fit.
-        return dns_names::sort_out(sorted.iter().map(String::as_str).filter(|name| !name.contains('.'))).0;
+        return dns_names::partition(sorted.iter().map(String::as_str).filter(|name| !name.contains('.'))).0;
     }
     sorted.into_iter().collect()
 }

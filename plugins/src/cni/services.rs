@@ -22,8 +22,8 @@ pub(super) fn declarations(config: &NetworkConfig) -> Result<BTreeMap<String, St
     for (key, value) in config.overlay.iter().flatten() {
         flatten(&format!("overlay.{key}"), value, MAX_DEPTH, &mut declarations)?;
     }
-    if let Some(word) = declarations.keys().find(|word| !word.starts_with(PREFIX)) {
-        return Err(refused(word, "only `service` is known in `overlay`"));
+    if let Some(unknown) = declarations.keys().find(|unknown| !unknown.starts_with(PREFIX)) {
+        return Err(refused(unknown, "only `service` is known in `overlay`"));
     }
     declarations.extend(labels::listed(config.args.as_ref())?);
     Ok(select(&declarations))
@@ -60,8 +60,8 @@ fn flatten_map(
     map.iter().try_for_each(|(inner, value)| flatten(&format!("{key}.{inner}"), value, depth, declarations))
 }
 
-fn refused(word: &str, why: &str) -> CniError {
-    let shown: String = word.chars().take(130).collect();
+fn refused(unknown: &str, why: &str) -> CniError {
+    let shown: String = unknown.chars().take(130).collect();
     CniError::new(error::CONFIG, format!("{shown:?} asks for no service"), why)
 }
 

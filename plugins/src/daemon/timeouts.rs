@@ -24,19 +24,19 @@ pub(crate) struct Timeouts {
     silence: Duration,
     heard: Arc<Mutex<Instant>>,
     end: Instant,
-    reprieve: Option<Reprieve>,
+    keep_waiting: Option<Reprieve>,
 }
 
 impl Timeouts {
     /// Starts the clock.
     pub(crate) fn new(silence: Duration) -> Self {
         let now = Instant::now();
-        Self { silence, heard: Arc::new(Mutex::new(now)), end: now + LONGEST_WAIT, reprieve: None }
+        Self { silence, heard: Arc::new(Mutex::new(now)), end: now + LONGEST_WAIT, keep_waiting: None }
     }
 
-    /// Asks `reprieve` before giving up.
-    pub(crate) fn with_reprieve(self, reprieve: Reprieve) -> Self {
-        Self { reprieve: Some(reprieve), ..self }
+    /// Asks `keep_waiting` before giving up.
+    pub(crate) fn with_keep_waiting(self, keep_waiting: Reprieve) -> Self {
+        Self { keep_waiting: Some(keep_waiting), ..self }
     }
 
     /// The limits of a first step, which leaves half of the silence for the rest.
@@ -67,7 +67,7 @@ impl Timeouts {
             () if Instant::now() >= self.end => ControlError::Timeout(LONGEST_WAIT),
             () => return Ok(()),
         };
-        if self.reprieve.as_ref().is_some_and(|reprieve| reprieve()) {
+        if self.keep_waiting.as_ref().is_some_and(|keep_waiting| keep_waiting()) {
             self.note_alive();
             return Ok(());
         }
@@ -136,7 +136,8 @@ mod tests {
         let _listener = UnixListener::bind(&socket).unwrap();
         let asked = Arc::new(AtomicU32::new(0));
         let counted = Arc::clone(&asked);
-        let timeouts = Timeouts::new(SILENCE / 10).with_reprieve(Arc::new(move || counted.fetch_add(1, Relaxed) < 2));
+        let timeouts =
+            Timeouts::new(SILENCE / 10).with_keep_waiting(Arc::new(move || counted.fetch_add(1, Relaxed) < 2));
         let error = Daemon::connect_with(&socket, timeouts).unwrap().commit(1).unwrap_err();
         assert!(matches!(error, ControlError::Timeout(_)), "{error}");
         assert_eq!(asked.load(Relaxed), 3);

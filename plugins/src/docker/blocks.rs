@@ -10,8 +10,8 @@ use overlay_wire::Prefix;
 
 use super::dockerd::DockerContainer;
 use super::driver::Driver;
-use super::lead::elsewhere;
 use super::message::EndpointCall;
+use super::primary::elsewhere;
 use super::state::{Endpoint, State};
 use crate::daemon::Daemon;
 

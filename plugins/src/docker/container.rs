@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::dockerd::{DockerContainer, MAX_LABELS_READ, bad, pairs, read};
 use super::driver::Driver;
 use super::images::read_image;
-use super::member::identity_of;
+use super::inventory_entry::identity_of;
 use super::state::Network;
 use super::store::is_id;
 use crate::container_labels::{counts, for_rules, leave_out_image, of_project};

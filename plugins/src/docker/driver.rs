@@ -11,13 +11,13 @@ use overlay_control::ControlError;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use serde_json::{Value, json};
 
+use super::barrier::{Phase, Turnstile};
 use super::call::Call;
 use super::dockerd::Dockerd;
-use super::member::Stale;
+use super::inventory_entry::Stale;
 use super::refusal::Refusal;
 use super::sandboxes::Sandboxes;
 use super::state::State;
-use super::turnstile::{Phase, Turnstile};
 use crate::daemon::timeouts::Timeouts;
 use crate::daemon::{BUDGET, Daemon};
 
@@ -61,7 +61,7 @@ pub struct Driver {
     pub(super) dockerd: Arc<Dockerd>,
     pub(super) sandboxes: Sandboxes,
     /// It may be used while `state` is locked.
-    pub(super) turnstile: Turnstile,
+    pub(super) barrier: Turnstile,
     /// Whether a container has started or ended since their labels were last inspected.
     pub(super) has_other_containers: AtomicBool,
     /// The time at which calls of a starting dockerd began to wait for a silent daemon.
@@ -92,7 +92,7 @@ impl Driver {
             flushing: Mutex::new(()),
             dockerd: Arc::new(dockerd),
             sandboxes: Sandboxes::default(),
-            turnstile: Turnstile::default(),
+            barrier: Turnstile::default(),
             has_other_containers: AtomicBool::new(true),
             boot_wait_began: Arc::default(),
             stale_fitness: Mutex::default(),
@@ -130,20 +130,20 @@ impl Driver {
     /// The deadline of a call. dockerd never repeats the starts that fail while it is starting, so those wait much longer.
     fn deadline(&self) -> Deadline {
         let (dockerd, began) = (Arc::clone(&self.dockerd), Arc::clone(&self.boot_wait_began));
-        let reprieve = move || {
+        let keep_waiting = move || {
             let is_starting = dockerd.is_starting();
             let mut began = began.lock();
             began.take_if(|began| !is_starting || began.elapsed() > BOOT_WAIT * 5);
             is_starting && began.get_or_insert_with(Instant::now).elapsed() < BOOT_WAIT
         };
-        let timeouts = Timeouts::new(BUDGET).with_reprieve(Arc::new(reprieve));
+        let timeouts = Timeouts::new(BUDGET).with_keep_waiting(Arc::new(keep_waiting));
         Deadline { startup_end: Instant::now() + STARTUP_TIMEOUT, timeouts }
     }
 
     /// Answers one call.
     pub(super) fn answer(&self, path: &str, body: &[u8]) -> Result<Value, Refusal> {
         let call = Call::read(path, body)?;
-        self.turnstile
+        self.barrier
             .during(|| self.dispatch(call, &self.deadline()))
             .inspect_err(|_| self.has_refused.store(true, Relaxed))
     }
@@ -151,8 +151,8 @@ impl Driver {
     fn dispatch(&self, call: Call, deadline: &Deadline) -> Result<Value, Refusal> {
         match call {
             Call::Activate => {
-                self.turnstile.note_greeting();
-                if self.turnstile.phase() == Phase::Starting {
+                self.barrier.note_first_call();
+                if self.barrier.phase() == Phase::Starting {
                     self.finish_releases();
                 }
                 Ok(json!({ "Implements": ["NetworkDriver", "IpamDriver"] }))

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::dockerd::{Dockerd, bad};
 use super::driver::{Deadline, Driver, endpoint_name};
-use super::member::Stale;
+use super::inventory_entry::Stale;
 use super::store::is_id;
 
 /// `SIGTERM`, the stop signal of a container that has no custom one.
@@ -101,7 +101,7 @@ impl Driver {
                     eprintln!("an event of dockerd had no effect: {error}");
                 }
             });
-            self.turnstile.note_silence();
+            self.barrier.note_silence();
             std::thread::sleep(RECONNECT_DELAY);
         }
     }
@@ -123,7 +123,7 @@ impl Driver {
             Event::Changed(container) => self.request_inventory_refresh(Stale::One(container)),
             Event::Connected => {
                 *self.silent_until.lock() = None;
-                self.turnstile.note_running();
+                self.barrier.note_running();
                 self.dockerd.forget_layout();
                 self.request_inventory_refresh(Stale::All);
                 self.has_other_containers.store(true, Relaxed);

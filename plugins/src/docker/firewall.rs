@@ -100,12 +100,12 @@ fn refuses_the_rest(rule: &[&str], listing: &str) -> bool {
     let drops_all = |rule: &[&str]| matches!(unconditional_target(rule), Some("DROP" | "REJECT"));
     let chain = unconditional_target(rule).filter(|target| !target.starts_with("DOCKER"));
     let further = chain.map(|chain| rules(listing, chain)).unwrap_or_default();
-    let has_bans = further.iter().flatten().any(|word| matches!(*word, "-s" | "--match-set"));
+    let has_bans = further.iter().flatten().any(|arg| matches!(*arg, "-s" | "--match-set"));
     drops_all(rule) || !has_bans && further.iter().any(|rule| drops_all(rule))
 }
 
 fn unconditional_target<'a>(rule: &[&'a str]) -> Option<&'a str> {
-    let at = rule.iter().position(|word| matches!(*word, "-j" | "-g"))?;
+    let at = rule.iter().position(|arg| matches!(*arg, "-j" | "-g"))?;
     rule.get(at + 1).copied().filter(|_| at == 1 || rule.get(2) == Some(&"comment"))
 }
 

@@ -18,7 +18,7 @@ use overlay_wire::policy::project;
 use super::dockerd::{BACKGROUND_TIMEOUT, bad, pairs, read};
 use super::driver::{Deadline, Driver, endpoint_name};
 use super::firewall;
-use super::member::Member;
+use super::inventory_entry::Member;
 use super::refusal::Refusal;
 use super::state::Network;
 use crate::container_labels::{leave_out_image, of_project};
@@ -229,7 +229,7 @@ impl Driver {
 
     /// The running containers that were not recognised when they started, and whose former address still waits for them.
     fn changed_addresses(&self) -> Option<Problem> {
-        let strangers: Vec<(Member, String)> = {
+        let unrecognised: Vec<(Member, String)> = {
             let state = self.state.lock();
             let running =
                 state.endpoints.iter().filter(|(_, one)| one.named && !one.deleted && one.requester.is_none());
@@ -239,15 +239,15 @@ impl Driver {
             });
             described.collect()
         };
-        if strangers.is_empty() {
+        if unrecognised.is_empty() {
             return None;
         }
 
         let remembered = self.daemon(&Deadline::for_attempt()).and_then(|mut daemon| daemon.remembered()).ok()?;
-        let changed = strangers.iter().filter_map(|(member, network)| {
-            let own = remembered.iter().filter(|known| known.identity == member.identity && known.network == *network);
+        let changed = unrecognised.iter().filter_map(|(entry, network)| {
+            let own = remembered.iter().filter(|known| known.identity == entry.identity && known.network == *network);
             let former = own.min_by_key(|known| known.age_s)?;
-            Some(format!("{} (was {})", member.name, former.address))
+            Some(format!("{} (was {})", entry.name, former.address))
         });
         let changed: Vec<String> = changed.collect();
         (!changed.is_empty()).then(|| Problem {

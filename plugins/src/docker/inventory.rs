@@ -10,13 +10,13 @@ use std::io::{
 
 use serde_json::Value;
 
+use super::barrier::{BarrierFile, Watched};
 use super::container::refers_to;
 use super::dockerd::{BACKGROUND_TIMEOUT, Layout, bad, read};
 use super::driver::Driver;
-use super::member::{Member, Stale, identity_of};
+use super::inventory_entry::{Member, Stale, identity_of};
 use super::state::{Network, State};
 use super::store::is_id;
-use super::turnstile::{BarrierFile, Watched};
 
 /// The release of Docker that asks for a container's addresses only after it has created its task.
 const RELEASE_WITH_LATE_NETWORKING: u32 = 28;
@@ -43,9 +43,9 @@ impl Driver {
             drop(pending);
 
             let refreshed = match &stale {
-                Stale::All => self.enrol_all(),
-                Stale::New(id) => self.enrol_new(id),
-                Stale::One(id) => self.refresh_member(id),
+                Stale::All => self.record_all(),
+                Stale::New(id) => self.record_new(id),
+                Stale::One(id) => self.refresh_entry(id),
             };
             match refreshed {
                 Err(error) if matches!(error.kind(), TimedOut | WouldBlock) => {
@@ -63,58 +63,58 @@ impl Driver {
     pub(super) fn expect(&self, id: String) -> io::Result<()> {
         let layout = self.dockerd.layout();
         if let Some(barrier_file) = layout.as_ref().ok().and_then(|layout| barrier_file_of(&id, layout)) {
-            self.turnstile.expect(&id, barrier_file);
+            self.barrier.expect(&id, barrier_file);
         }
         self.request_inventory_refresh(Stale::New(id));
         layout.map(drop)
     }
 
-    /// Enrols a new container from a list, which dockerd gives even while the container waits at the barrier.
-    fn enrol_new(&self, id: &str) -> io::Result<()> {
+    /// Records a new container from a list, which dockerd gives even while the container waits at the barrier.
+    fn record_new(&self, id: &str) -> io::Result<()> {
         // It names its networks, which may be just as new.
         self.bind_all();
         // {"id":["ID"]}
-        let listed = self.enrol_listed(&format!("/containers/json?all=1&filters=%7B%22id%22%3A%5B%22{id}%22%5D%7D"));
+        let listed = self.record_listed(&format!("/containers/json?all=1&filters=%7B%22id%22%3A%5B%22{id}%22%5D%7D"));
 
         let state = self.state.lock();
-        self.turnstile.settle(id, state.inventory.get(id).map(|member| member.networks.clone()).unwrap_or_default());
-        self.turnstile.watch(state.to_watch());
+        self.barrier.settle(id, state.inventory.get(id).map(|entry| entry.networks.clone()).unwrap_or_default());
+        self.barrier.watch(state.to_watch());
         drop(state);
         listed.and_then(|_| self.remember_image_of(id))
     }
 
-    /// Enrols all containers, and removes those that are gone.
-    fn enrol_all(&self) -> io::Result<()> {
+    /// Records all containers, and removes those that are gone.
+    fn record_all(&self) -> io::Result<()> {
         let known: BTreeSet<String> = self.state.lock().inventory.iter().map(|(id, _)| id.clone()).collect();
-        let listed = self.enrol_listed("/containers/json?all=1")?;
+        let listed = self.record_listed("/containers/json?all=1")?;
         self.stale_inventory.lock().extend(known.difference(&listed).cloned().map(Stale::One));
         Ok(())
     }
 
     /// Returns the ids in the list.
-    fn enrol_listed(&self, path: &str) -> io::Result<BTreeSet<String>> {
+    fn record_listed(&self, path: &str) -> io::Result<BTreeSet<String>> {
         let list = read(&self.dockerd.get(path, BACKGROUND_TIMEOUT)?)?;
         let list = list.as_ref().and_then(Value::as_array).ok_or_else(|| bad("no list"))?;
         let reported: Vec<Reported<'_>> = list.iter().filter_map(Reported::in_list).collect();
-        self.enrol(&reported)?;
+        self.record(&reported)?;
         Ok(reported.iter().map(|one| one.id.to_owned()).collect())
     }
 
     /// Reads one container again. A list would not do: it shows a change of networks only some time after the event.
-    fn refresh_member(&self, id: &str) -> io::Result<()> {
+    fn refresh_entry(&self, id: &str) -> io::Result<()> {
         let Some(container) = read(&self.dockerd.get(&format!("/containers/{id}/json"), BACKGROUND_TIMEOUT)?)? else {
             let engine = self.dockerd.engine()?;
             let mut state = self.state.lock();
             if state
                 .inventory
                 .get(id)
-                .is_some_and(|member| state.is_only_in(member, |it| it.is_of_another(engine.as_deref())))
+                .is_some_and(|entry| state.is_only_in(entry, |it| it.is_of_another(engine.as_deref())))
             {
                 return Ok(());
             }
             state.inventory.remove(id)?;
-            self.turnstile.watch(state.to_watch());
-            self.turnstile.forget(id);
+            self.barrier.watch(state.to_watch());
+            self.barrier.forget(id);
             return Ok(());
         };
         let settings = &container["NetworkSettings"];
@@ -122,26 +122,26 @@ impl Driver {
         self.sandboxes.refresh_routes(|path| settings["SandboxKey"] == path);
 
         let name = &container["Name"];
-        self.enrol(&[Reported { id, name, labels: &container["Config"]["Labels"], networks: &settings["Networks"] }])
+        self.record(&[Reported { id, name, labels: &container["Config"]["Labels"], networks: &settings["Networks"] }])
     }
 
-    fn enrol(&self, reported: &[Reported<'_>]) -> io::Result<()> {
+    fn record(&self, reported: &[Reported<'_>]) -> io::Result<()> {
         let layout = self.dockerd.layout()?;
         let mut state = self.state.lock();
-        let members = reported.iter().map(|one| (one.id, state.member(one, &layout)));
-        let changed: Vec<_> = members.filter(|(id, member)| member.as_ref() != state.inventory.get(id)).collect();
+        let entries = reported.iter().map(|one| (one.id, state.entry(one, &layout)));
+        let changed: Vec<_> = entries.filter(|(id, entry)| entry.as_ref() != state.inventory.get(id)).collect();
 
         // Watching comes before the wait for the disk.
         let mut watched = state.to_watch();
         let attached = state.attached(None);
-        for (id, member) in changed.iter().filter(|(id, _)| !attached.contains(id)) {
+        for (id, entry) in changed.iter().filter(|(id, _)| !attached.contains(id)) {
             watched.remove(*id);
-            watched.extend(member.as_ref().and_then(Member::watched).map(|one| ((*id).to_owned(), one)));
+            watched.extend(entry.as_ref().and_then(Member::watched).map(|one| ((*id).to_owned(), one)));
         }
-        self.turnstile.watch(watched);
+        self.barrier.watch(watched);
 
-        changed.into_iter().try_for_each(|(id, member)| match member {
-            Some(member) => state.inventory.put(id, member),
+        changed.into_iter().try_for_each(|(id, entry)| match entry {
+            Some(entry) => state.inventory.put(id, entry),
             None => state.inventory.remove(id),
         })
     }
@@ -167,7 +167,7 @@ impl<'a> Reported<'a> {
 
 impl State {
     /// A container's entry; `None` if it has never been in an overlay network.
-    fn member(&self, reported: &Reported<'_>, layout: &Layout) -> Option<Member> {
+    fn entry(&self, reported: &Reported<'_>, layout: &Layout) -> Option<Member> {
         let keys = || reported.networks.as_object().into_iter().flat_map(|all| all.keys());
         let own = self.networks.iter().filter(|(id, one)| !one.deleted && keys().any(|key| refers_to(key, id, one)));
         let networks: BTreeSet<String> = own.map(|(id, _)| id.clone()).collect();
@@ -186,15 +186,15 @@ impl State {
     }
 
     /// Whether a container has networks, and all of them are of one kind.
-    pub(super) fn is_only_in(&self, member: &Member, is_of_kind: impl Fn(&Network) -> bool) -> bool {
-        !member.networks.is_empty() && member.networks.iter().all(|id| self.network(id).is_some_and(&is_of_kind))
+    pub(super) fn is_only_in(&self, entry: &Member, is_of_kind: impl Fn(&Network) -> bool) -> bool {
+        !entry.networks.is_empty() && entry.networks.iter().all(|id| self.network(id).is_some_and(&is_of_kind))
     }
 
     /// The containers that would ask for addresses if they were started.
     pub(super) fn to_watch(&self) -> BTreeMap<String, Watched> {
         let attached = self.attached(None);
         let stopped = self.inventory.iter().filter(|(id, _)| !attached.contains(id.as_str()));
-        stopped.filter_map(|(id, member)| member.watched().map(|watched| (id.clone(), watched))).collect()
+        stopped.filter_map(|(id, entry)| entry.watched().map(|watched| (id.clone(), watched))).collect()
     }
 
     /// The ids of the containers that have an endpoint, in one network or in any.

@@ -14,8 +14,8 @@ use overlay_wire::Prefix;
 use serde_json::{Value, json};
 
 use super::driver::{Deadline, Driver, OWNER};
-use super::lead::halves;
 use super::message::{AddressRequest, PoolRequest};
+use super::primary::halves;
 use super::refusal::Refusal;
 use super::state::{Given, Pool, State, now_unix};
 
@@ -112,10 +112,10 @@ impl Driver {
                 || Refusal::new("overlayd: this pool is not known; remove the Docker network and create it again");
             let pool = state.pools.get(&request.pool).filter(|pool| !pool.released).ok_or_else(unknown)?;
             let within = if requested.is_some() { pool.prefix } else { pool.range.unwrap_or(pool.prefix) };
-            let given = requested.and_then(|requested| pool.addresses.get(&requested).cloned());
-            if let (Some(requested), Some(given)) = (requested, given) {
+            let allocated = requested.and_then(|requested| pool.addresses.get(&requested).cloned());
+            if let (Some(requested), Some(allocated)) = (requested, allocated) {
                 // dockerd is repeating a call that got no answer, and the address is unused.
-                if !given.fixed && state.endpoint_of(requested).is_none() {
+                if !allocated.fixed && state.endpoint_of(requested).is_none() {
                     let again = |pool: &mut Pool| {
                         pool.addresses.insert(requested, Given { since: now_unix(), fixed: false });
                     };
@@ -131,8 +131,8 @@ impl Driver {
             // dockerd may have released the container's address while the daemon was down.
             self.flush_pending(deadline)?;
         }
-        let user = network.as_ref().and_then(|network| self.requester(network, request));
-        let identity = user.as_ref().map(|user| user.identity.as_str());
+        let container = network.as_ref().and_then(|network| self.requester(network, request));
+        let identity = container.as_ref().map(|container| container.identity.as_str());
         // An address requested before the network exists belongs to the network itself, and to this host.
         let held = match network {
             None => self.daemon(deadline)?.hold(hold, None)?.address,
@@ -140,11 +140,11 @@ impl Driver {
                 .reserve_for_container(&network, hold, identity, deadline)
                 .map_err(|refusal| self.refusal_as_stale(&network, deadline).unwrap_or(refusal))?,
         };
-        let given = Given { since: now_unix(), fixed: false };
+        let allocated = Given { since: now_unix(), fixed: false };
         let written = self.state.lock().pools.change(&request.pool, |pool| {
-            pool.addresses.insert(held, given);
+            pool.addresses.insert(held, allocated);
             pool.users.remove(&held);
-            pool.users.extend(user.map(|user| (held, user)));
+            pool.users.extend(container.map(|container| (held, container)));
         });
         if let Err(error) = written {
             // The daemon has a reservation that nothing records. Release it now, or leave it to the next full

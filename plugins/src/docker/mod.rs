@@ -4,7 +4,7 @@
 //! unless dockerd is starting. A call that releases something succeeds even when the daemon is down, and is passed on
 //! later. Whatever dockerd sends is saved to disk before the call is answered.
 
-mod beside;
+mod barrier;
 mod blocks;
 mod call;
 mod cluster;
@@ -14,17 +14,18 @@ mod dockerd;
 mod driver;
 mod events;
 pub(crate) mod firewall;
-mod hostile;
+mod fuzzing;
 mod images;
 mod inspection;
 mod inventory;
+mod inventory_entry;
 mod ipam;
-mod lead;
-mod member;
 mod message;
 mod naming;
 mod network;
+mod policy_routing;
 mod ports;
+mod primary;
 mod reconcile;
 mod refusal;
 mod requester;
@@ -33,7 +34,6 @@ mod server;
 mod state;
 mod stopped;
 mod store;
-mod turnstile;
 
 use std::io;
 use std::os::unix::net::UnixListener;
@@ -46,7 +46,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 pub use dns::lacks_owned_tables;
 pub use dockerd::Dockerd;
 pub use driver::Driver;
-pub use hostile::{check_answer, check_call};
+pub use fuzzing::{check_answer, check_call};
 pub use state::damaged_file;
 
 /// Where dockerd looks for the plugin.
@@ -89,8 +89,8 @@ pub fn serve(paths: &Paths) -> io::Result<std::convert::Infallible> {
     driver.sandboxes.start(relays.handle().clone(), &driver.state, dns::Listeners::stored(&mut passed));
     std::thread::Builder::new().name("dns".into()).spawn(move || relays.block_on(feed_watchdog()))?;
 
-    match driver.turnstile.open() {
-        Ok(()) => driver.turnstile.watch(driver.state.lock().to_watch()),
+    match driver.barrier.open() {
+        Ok(()) => driver.barrier.watch(driver.state.lock().to_watch()),
         Err(error) => eprintln!("containers that start together may get new addresses; fanotify is refused: {error}"),
     }
 
@@ -102,8 +102,8 @@ pub fn serve(paths: &Paths) -> io::Result<std::convert::Infallible> {
     spawn("names", Driver::run_name_lookups)?;
     spawn("events", Driver::follow_events)?;
     spawn("roster", Driver::run_inventory)?;
-    spawn("turnstile", |driver| driver.turnstile.run())?;
-    spawn("probes", |driver| driver.turnstile.run_probes(&driver.dockerd))?;
+    spawn("turnstile", |driver| driver.barrier.run())?;
+    spawn("probes", |driver| driver.barrier.run_probes(&driver.dockerd))?;
     spawn("inspection", Driver::run_inspections)?;
     spawn("sandboxes", |driver| driver.sandboxes.run(&driver.state))?;
     std::thread::Builder::new().name("firewall".into()).spawn(firewall::start_rule_checks)?;

@@ -18,7 +18,7 @@ use super::refusal::Refusal;
 use super::state::{Endpoint, State};
 use crate::container_labels::{for_rules, unnameable};
 use crate::daemon::Daemon;
-use crate::dns_names::sort_out;
+use crate::dns_names::partition;
 use crate::implied_service::ServiceDefaults;
 use crate::service_labels;
 
@@ -72,7 +72,7 @@ impl Driver {
     fn name_all(&self) -> Result<bool, Refusal> {
         let unnamed: Vec<(String, Endpoint)> = {
             let state = self.state.lock();
-            let takes_over = |id: &str, one: &Endpoint| !one.services.is_empty() && !one.serves && state.is_leading(id);
+            let takes_over = |id: &str, one: &Endpoint| !one.services.is_empty() && !one.serves && state.is_primary(id);
             state
                 .endpoints
                 .iter()
@@ -99,7 +99,7 @@ impl Driver {
         let Some(endpoint) = self.label(id, endpoint, &known.name)? else { return Ok(false) };
         let mut desired = vec![known.name];
         desired.extend(known.container.iter().map(|container| container.chars().take(SHORT_ID).collect()));
-        let (names, _) = sort_out(desired.iter().map(String::as_str));
+        let (names, _) = partition(desired.iter().map(String::as_str));
         if names.iter().any(|name| !endpoint.names.contains(name)) {
             self.send_names(id, &names)?;
         }
@@ -152,10 +152,10 @@ impl Driver {
     pub(super) fn adopt(&self, endpoint: &str, container: DockerContainer) -> io::Result<()> {
         let mut state = self.state.lock();
         if let Some(known) = state.endpoints.get(endpoint) {
-            self.turnstile.served(&container.id, &known.network);
+            self.barrier.served(&container.id, &known.network);
         }
         state.set_container(endpoint, container)?;
-        self.turnstile.watch(state.to_watch());
+        self.barrier.watch(state.to_watch());
         Ok(())
     }
 
@@ -176,7 +176,7 @@ impl Driver {
         Ok(self.state.lock().endpoints.get(id).cloned())
     }
 
-    /// Registers the services that a container's labels ask for, if this endpoint leads. Their ids are the same at every endpoint of
+    /// Registers the services that a container's labels ask for, if this endpoint is primary. Their ids are the same at every endpoint of
     /// the container, so they move here from another one.
     fn serve(&self, id: &str, endpoint: &Endpoint, defaults: &ServiceDefaults) -> Result<(), Refusal> {
         let address = endpoint.addresses.iter().min_by_key(|address| address.is_ipv6());
@@ -185,7 +185,7 @@ impl Driver {
         };
         {
             let mut state = self.state.lock();
-            if endpoint.services.is_empty() || !state.is_leading(id) {
+            if endpoint.services.is_empty() || !state.is_primary(id) {
                 return Ok(());
             }
             let serving = state.siblings(id, sandbox).filter(|(_, one)| one.serves);

@@ -198,7 +198,7 @@ impl Driver {
                 return Err(Refusal::new(format!("overlayd: {one} is taken: endpoint {short} has it")));
             }
         }
-        let requester = addresses.iter().find_map(|one| state.user_of(*one)).map(|user| user.container.clone());
+        let requester = addresses.iter().find_map(|one| state.owner_of(*one)).map(|owner| owner.container.clone());
         let endpoint = Endpoint {
             network: call.network.clone(),
             requester: requester.clone(),
@@ -222,9 +222,9 @@ impl Driver {
             named: false,
         };
         state.endpoints.put(&call.endpoint, endpoint)?;
-        self.turnstile.watch(state.to_watch());
+        self.barrier.watch(state.to_watch());
         if let Some(container) = &requester {
-            self.turnstile.served(container, &call.network);
+            self.barrier.served(container, &call.network);
         }
         // The answer must not repeat values that dockerd supplied.
         let answer = match call.interface.mac_address.as_str() {
@@ -311,7 +311,7 @@ impl Driver {
             (endpoint.leads, endpoint.serves) = (false, false);
         });
         self.sandboxes.sync(&self.state);
-        // Another endpoint of the container may lead now.
+        // Another endpoint of the container may be primary now.
         self.request_name_lookup();
         Ok(json!({}))
     }
@@ -325,9 +325,9 @@ impl Driver {
 
     /// Marks an endpoint as deleted, and begins to wait for its container's return.
     pub(super) fn forget_endpoint(&self, state: &mut State, id: &str) {
-        state.note_user(id);
+        state.note_owner(id);
         state.endpoints.change_anyway(id, |endpoint| endpoint.deleted = true);
-        self.turnstile.watch(state.to_watch());
+        self.barrier.watch(state.to_watch());
     }
 
     pub(super) fn known(&self, call: &EndpointCall) -> Result<(Endpoint, Network), Refusal> {

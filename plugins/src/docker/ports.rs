@@ -166,7 +166,7 @@ mod tests {
     use overlay_control::api::{NatRequest, PublishedPort, Request, Response};
 
     use super::*;
-    use crate::double;
+    use crate::fake_daemon;
 
     fn published(request: &PublishRequest) -> PublishedPort {
         let PublishRequest { owner, host_ip, host_port, protocol, target } = request.clone();
@@ -177,7 +177,7 @@ mod tests {
     fn large_range_takes_one_request_for_each_family() {
         let directory = tempfile::tempdir().unwrap();
         let socket = directory.path().join("control");
-        let asked = double::daemon(&socket, |request| match request {
+        let asked = fake_daemon::daemon(&socket, |request| match request {
             Request::Nat(NatRequest::Publish(one)) => Some(Response::PublishedPorts(vec![published(one)])),
             Request::Nat(NatRequest::PublishAll(all)) => {
                 Some(Response::PublishedPorts(all.iter().map(published).collect()))

@@ -17,8 +17,8 @@ use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 use super::dockerd::BACKGROUND_TIMEOUT;
 use super::driver::{Deadline, Driver, OWNER, endpoint_name};
 use super::firewall;
+use super::inventory_entry::Stale;
 use super::ipam::owner;
-use super::member::Stale;
 use super::ports;
 use super::refusal::Refusal;
 use super::state::{Given, Network, Pool, State, now_unix};
@@ -129,8 +129,8 @@ impl Driver {
     fn release_of_pool(&self, daemon: &mut Daemon, pool: &str) -> Result<(), Refusal> {
         let known = self.state.lock().pools.get(pool).cloned();
         for address in known.iter().flat_map(|known| &known.releasing).copied() {
-            let user = known.as_ref().and_then(|known| known.users.get(&address));
-            daemon.release(&owner(pool), address, user.map(|user| user.identity.as_str()))?;
+            let container = known.as_ref().and_then(|known| known.users.get(&address));
+            daemon.release(&owner(pool), address, container.map(|container| container.identity.as_str()))?;
             self.state.lock().pools.change(pool, |pool| {
                 pool.releasing.remove(&address);
                 pool.users.remove(&address);
@@ -190,9 +190,9 @@ impl Driver {
         let missing: Vec<(String, AddressHold)> = {
             let state = self.state.lock();
             let all = state.pools.iter().flat_map(|(id, pool)| pool.addresses.iter().map(move |one| (id, pool, one)));
-            all.filter(|(id, _, (address, given))| is_old(given) && !is_held(id, **address))
-                .map(|(id, pool, (address, given))| {
-                    let of = pool.network.as_ref().filter(|_| !given.fixed).and_then(|id| state.network(id));
+            all.filter(|(id, _, (address, allocated))| is_old(allocated) && !is_held(id, **address))
+                .map(|(id, pool, (address, allocated))| {
+                    let of = pool.network.as_ref().filter(|_| !allocated.fixed).and_then(|id| state.network(id));
                     let network = of.map(|network| network.cluster.name().unwrap_or(DEFAULT_NETWORK).to_owned());
                     let (within, part) = (pool.prefix, pool.named.then_some(pool.prefix));
                     let hold = AddressHold { owner: owner(id), within, address: Some(*address), network, part };
@@ -342,8 +342,11 @@ impl State {
     fn release_addresses_without_endpoint(&mut self, is_overdue: impl Fn(&Given) -> bool) {
         let all = self.pools.iter().flat_map(|(id, pool)| pool.addresses.iter().map(move |one| (id, pool, one)));
         let unused: Vec<(String, IpAddr)> = all
-            .filter(|(_, pool, (address, given))| {
-                pool.network.is_some() && !given.fixed && is_overdue(given) && self.endpoint_of(**address).is_none()
+            .filter(|(_, pool, (address, allocated))| {
+                pool.network.is_some()
+                    && !allocated.fixed
+                    && is_overdue(allocated)
+                    && self.endpoint_of(**address).is_none()
             })
             .map(|(id, _, (address, _))| (id.clone(), *address))
             .collect();
@@ -357,8 +360,8 @@ impl State {
     }
 }
 
-fn is_old(given: &Given) -> bool {
-    now_unix().saturating_sub(given.since) >= GRACE_PERIOD_S
+fn is_old(allocated: &Given) -> bool {
+    now_unix().saturating_sub(allocated.since) >= GRACE_PERIOD_S
 }
 
 #[cfg(test)]
@@ -372,7 +375,7 @@ mod tests {
     use super::super::dockerd::Dockerd;
     use super::super::message::EndpointCall;
     use super::*;
-    use crate::double;
+    use crate::fake_daemon;
 
     #[test]
     fn network_that_dockerd_does_not_list_is_forgotten_unless_it_is_new_or_another_engines() {
@@ -413,9 +416,8 @@ mod tests {
         let (gateway, running, left, dropped) = ("10.42.1.1", "10.42.1.2", "10.42.1.3", "10.42.1.4");
         {
             let mut state = driver.state.lock();
-            let given = |fixed: bool| json!({ "since": now_unix(), "fixed": fixed });
-            let addresses =
-                json!({ gateway: given(true), running: given(false), left: given(false), dropped: given(false) });
+            let allocated = |fixed: bool| json!({ "since": now_unix(), "fixed": fixed });
+            let addresses = json!({ gateway: allocated(true), running: allocated(false), left: allocated(false), dropped: allocated(false) });
             let pool = json!({ "prefix": "10.42.1.0/24", "network": "net", "addresses": addresses });
             state.pools.put("pool", serde_json::from_value(pool).unwrap()).unwrap();
             for (id, address, sandbox) in [("running", running, Some("/run/netns/a")), ("left", left, None)] {
@@ -429,9 +431,9 @@ mod tests {
             state.pools.get("pool").unwrap().releasing.iter().map(IpAddr::to_string).collect::<Vec<_>>()
         };
 
-        driver.turnstile.note_running();
+        driver.barrier.note_running();
         assert!(released_by_a_greeting().is_empty(), "a running dockerd may be about to use them");
-        driver.turnstile.note_silence();
+        driver.barrier.note_silence();
         assert_eq!(released_by_a_greeting(), [left, dropped]);
     }
 
@@ -452,7 +454,7 @@ mod tests {
             let is_removal = matches!(request, Request::EndpointRemove { .. });
             is_removal.then(|| Response::Done { changed: true, notes: Vec::new() })
         };
-        let asked = double::daemon(&socket, removed);
+        let asked = fake_daemon::daemon(&socket, removed);
         let call = EndpointCall { network: "net".into(), endpoint: "next".into(), ..EndpointCall::default() };
         assert!(driver.join(&call, &Deadline::for_attempt()).is_err(), "the daemon refuses all else");
         assert_eq!(asked.try_iter().next(), Some(Request::EndpointRemove { name: endpoint_name("former") }));

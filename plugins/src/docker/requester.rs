@@ -1,7 +1,7 @@
 //! Finds the container that dockerd wants an address for ([ADR 43](../../../docs/adr/0043-containers-keep-their-addresses.md)).
 //!
 //! Docker 29 names it. Before that, the plugin rules the others out: dockerd keeps a container locked while it starts or connects it,
-//! so one about which it answers is not the requester, and neither is one that has not passed the [turnstile](super::turnstile).
+//! so one about which it answers is not the requester, and neither is one that has not passed the [barrier](super::barrier).
 //! If several remain, the plugin does not guess.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
+use super::barrier::Phase;
 use super::dockerd::{BACKGROUND_TIMEOUT, Probe, bad, read};
 use super::driver::Driver;
-use super::member::identity_of;
+use super::inventory_entry::identity_of;
 use super::message::AddressRequest;
 use super::state::{State, User};
 use super::store::is_id;
-use super::turnstile::Phase;
 
 /// The option in which Docker 29 passes the container's name.
 const NAME_OPTION: &str = "com.docker.network.endpoint.name";
@@ -32,8 +32,8 @@ const MAX_PROBES: usize = 256;
 impl Driver {
     /// The container behind a request for an address in a network, if that can be told.
     pub(super) fn requester(&self, network: &str, request: &AddressRequest) -> Option<User> {
-        if let Some(user) = self.state.lock().halfway_user(network, &request.pool) {
-            return Some(user);
+        if let Some(owner) = self.state.lock().owner_awaiting_ipv6(network, &request.pool) {
+            return Some(owner);
         }
         if let Some(name) = request.options.get(NAME_OPTION) {
             return match self.ask_unless_starting(|timeout| self.container(name, timeout)) {
@@ -54,12 +54,12 @@ impl Driver {
         let attached: Vec<String> = self.state.lock().attached(Some(network)).into_iter().map(str::to_owned).collect();
         candidates.retain(|id, _| !attached.contains(id));
 
-        let is_held_back = |id: &str| self.turnstile.holds_back(id, network);
+        let is_held_back = |id: &str| self.barrier.holds_back(id, network);
         let (held_back, free): (Vec<&String>, Vec<&String>) = candidates.keys().partition(|id| is_held_back(id));
         // One with an old permit loses it when it reaches the barrier again.
         let mut locked = self.locked(&free, silence, is_held_back)?;
         if locked.is_empty() {
-            // A container that was started just as the plugin began to watch it has no pass.
+            // A container that was started just as the plugin began to watch it has no permit.
             locked = self.locked(&held_back, silence, |_| false)?;
         }
         let container = only(locked)?;
@@ -68,7 +68,7 @@ impl Driver {
 
     /// Asks dockerd; `None` if it is starting. One that sends events is at worst slow, and may be starting a container that is new.
     fn ask_unless_starting<T>(&self, ask: impl FnOnce(Duration) -> io::Result<T>) -> Option<io::Result<T>> {
-        if self.turnstile.phase() == Phase::Running {
+        if self.barrier.phase() == Phase::Running {
             Some(ask(BACKGROUND_TIMEOUT))
         } else {
             self.ask_briefly(ask).map(Ok)
@@ -79,19 +79,19 @@ impl Driver {
     fn requester_from_inventory(&self, network: &str, name: Option<&str>) -> Option<User> {
         let state = self.state.lock();
         let attached = state.attached(Some(network));
-        let possible = state.inventory.iter().filter(|(id, member)| match name {
+        let possible = state.inventory.iter().filter(|(id, entry)| match name {
             Some(name) => {
                 // The containers of another engine may have the same names.
                 let engine = state.network(network).and_then(|network| network.engine.as_deref());
-                member.name == name && !(engine.is_some() && state.is_only_in(member, |it| it.is_of_another(engine)))
+                entry.name == name && !(engine.is_some() && state.is_only_in(entry, |it| it.is_of_another(engine)))
             }
             None => {
-                let is_held_back = self.turnstile.holds_back(id, network);
-                member.networks.contains(network) && !attached.contains(id.as_str()) && !is_held_back
+                let is_held_back = self.barrier.holds_back(id, network);
+                entry.networks.contains(network) && !attached.contains(id.as_str()) && !is_held_back
             }
         });
-        let (id, member) = only(possible.collect())?;
-        Some(User { container: id.clone(), identity: member.identity.clone() })
+        let (id, entry) = only(possible.collect())?;
+        Some(User { container: id.clone(), identity: entry.identity.clone() })
     }
 
     /// The identities of the containers that are in a network or will join it when they start, by their ids.
@@ -147,14 +147,15 @@ impl State {
 
     /// The container that has just got its IPv4 address, if `pool` is the network's IPv6 pool. dockerd serves one container of a
     /// network at a time.
-    fn halfway_user(&self, network: &str, pool: &str) -> Option<User> {
+    fn owner_awaiting_ipv6(&self, network: &str, pool: &str) -> Option<User> {
         self.pools.get(pool).filter(|pool| !pool.prefix.is_ipv4())?;
         let pools =
             self.pools.iter().filter(|(_, pool)| pool.prefix.is_ipv4() && pool.network.as_deref() == Some(network));
         let used: BTreeSet<_> =
             self.endpoints.iter().filter(|(_, one)| !one.deleted).flat_map(|(_, one)| &one.addresses).collect();
         let mut unused = pools.flat_map(|(_, pool)| {
-            let unused = pool.addresses.iter().filter(|(address, given)| !given.fixed && !used.contains(address));
+            let unused =
+                pool.addresses.iter().filter(|(address, allocated)| !allocated.fixed && !used.contains(address));
             unused.map(|(address, _)| pool.users.get(address))
         });
         unused.next().filter(|_| unused.next().is_none())?.cloned()
@@ -178,7 +179,7 @@ mod tests {
     use std::os::unix::net::UnixListener;
 
     use super::super::dockerd::Dockerd;
-    use super::super::member::Member;
+    use super::super::inventory_entry::Member;
     use super::super::state::Network;
     use super::*;
 
@@ -205,11 +206,11 @@ mod tests {
             }
         });
         let driver = Driver::open(directory.path(), &directory.path().join("nobody"), Dockerd::at(&socket)).unwrap();
-        driver.turnstile.note_running();
+        driver.barrier.note_running();
         driver.state.lock().networks.put("n1", Network::default()).unwrap();
 
-        let user = driver.requester("n1", &AddressRequest::default());
-        assert_eq!(user.map(|user| user.container).as_deref(), Some("c1"));
+        let owner = driver.requester("n1", &AddressRequest::default());
+        assert_eq!(owner.map(|owner| owner.container).as_deref(), Some("c1"));
     }
 
     #[test]
@@ -219,15 +220,14 @@ mod tests {
         let driver = Driver::open(directory.path(), &nobody, Dockerd::at(&nobody)).unwrap();
         for (name, network) in [("web", "front"), ("api", "front"), ("db", "back")] {
             let networks = BTreeSet::from([network.to_owned()]);
-            let member =
-                Member { name: name.into(), identity: format!("docker/{name}"), networks, ..Member::default() };
-            driver.state.lock().inventory.put(name, member).unwrap();
+            let entry = Member { name: name.into(), identity: format!("docker/{name}"), networks, ..Member::default() };
+            driver.state.lock().inventory.put(name, entry).unwrap();
         }
         let identity = |network: &str, name: Option<&str>| {
             let options = name.map(|name| (NAME_OPTION.to_owned(), name.to_owned())).into_iter().collect();
             driver
                 .requester(network, &AddressRequest { options, ..AddressRequest::default() })
-                .map(|user| user.identity)
+                .map(|owner| owner.identity)
         };
 
         assert_eq!(identity("front", Some("api")).as_deref(), Some("docker/api"));

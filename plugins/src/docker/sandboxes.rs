@@ -15,8 +15,8 @@ use parking_lot::{Condvar, Mutex};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
-use super::beside::{Installed, LinkAddress};
 use super::dns::{self, ClientContainer, Listeners, Overlay, StoredListeners};
+use super::policy_routing::{Installed, LinkAddress};
 use super::state::State;
 use crate::attach::Namespace;
 use crate::dockerd_process;
@@ -249,7 +249,7 @@ impl Sandboxes {
 }
 
 impl Sandbox {
-    /// Gives the container [its rules](super::beside), and its [routes to blocks](super::blocks), unless they are up to date.
+    /// Gives the container [its rules](super::policy_routing), and its [routes to blocks](super::blocks), unless they are up to date.
     fn route(&mut self, ranges: &[Prefix], blocks: &BTreeMap<String, Vec<Prefix>>) {
         let Ok(entered @ Entered { is_routed: false, .. }) = &mut self.entered else { return };
         let mut link_addresses = Vec::new();
@@ -308,7 +308,7 @@ fn describe(container: &ClientContainer, links: &[Link]) {
     *container.links.lock() = option;
     *container.pools.lock() = links.iter().flat_map(|link| &link.gateways).map(|(pool, _)| *pool).collect();
 
-    // Replies to a newer block leave by the leading link, so a strict filter would drop what arrives from there on another.
+    // Replies to a newer block leave by the primary link, so a strict filter would drop what arrives from there on another.
     if links.len() > 1 {
         let kernel = container.kernel.lock();
         let addresses = kernel.addresses().unwrap_or_default();

@@ -11,7 +11,7 @@ use overlay_wire::gossip::Labels;
 use serde::{Deserialize, Serialize};
 
 use super::dockerd::{DockerContainer, ImageLabels};
-use super::member::Member;
+use super::inventory_entry::Member;
 use super::message::PortBinding;
 use super::store::Store;
 use crate::service_labels;
@@ -162,7 +162,7 @@ pub(super) struct Endpoint {
     /// How often those routes were halved; of a container's links, the one with the most splits carries the traffic.
     #[serde(default)]
     pub(super) splits: u8,
-    /// Whether it joined under the rule of [`crate::lead`]. In earlier releases the first link to join had the routes and services.
+    /// Whether it joined under the rule of [`crate::primary`]. In earlier releases the first link to join had the routes and services.
     #[serde(default)]
     pub(super) ranked: bool,
     /// Its `gw-priority`.
@@ -256,15 +256,15 @@ impl State {
     }
 
     /// Records the container of an endpoint's addresses, if that was not known when dockerd asked for them.
-    pub(super) fn note_user(&mut self, id: &str) {
+    pub(super) fn note_owner(&mut self, id: &str) {
         let Some(Endpoint { container: Some(container), addresses, .. }) = self.endpoints.get(id).cloned() else {
             return;
         };
-        let Some(identity) = self.inventory.get(&container).map(|member| member.identity.clone()) else { return };
-        let user = User { container, identity };
+        let Some(identity) = self.inventory.get(&container).map(|entry| entry.identity.clone()) else { return };
+        let owner = User { container, identity };
         for address in addresses {
-            if let Some(pool) = self.pool_of(address).cloned().filter(|_| self.user_of(address) != Some(&user)) {
-                self.pools.change_anyway(&pool, |pool| _ = pool.users.insert(address, user.clone()));
+            if let Some(pool) = self.pool_of(address).cloned().filter(|_| self.owner_of(address) != Some(&owner)) {
+                self.pools.change_anyway(&pool, |pool| _ = pool.users.insert(address, owner.clone()));
             }
         }
     }
@@ -277,7 +277,7 @@ impl State {
     }
 
     /// The container that has an address, if it is known.
-    pub(super) fn user_of(&self, address: IpAddr) -> Option<&User> {
+    pub(super) fn owner_of(&self, address: IpAddr) -> Option<&User> {
         self.pools.get(self.pool_of(address)?)?.users.get(&address)
     }
 

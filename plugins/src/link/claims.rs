@@ -146,7 +146,7 @@ impl ClaimFiles {
     }
 }
 
-/// The links of one container with their claims, the leading one first.
+/// The links of one container with their claims, the primary one first.
 #[derive(Debug)]
 pub(crate) struct Claimants(Vec<(EndpointInfo, Claims)>);
 
@@ -166,7 +166,7 @@ impl Claimants {
         files: &ClaimFiles,
     ) -> Result<Self, ControlError> {
         if links.len() > 1 {
-            crate::lead::sort(&mut links, &daemon.networks()?);
+            crate::primary::sort(&mut links, &daemon.networks()?);
         }
         let with_claims = |link: EndpointInfo| {
             let claims = files.read(&link.name);
@@ -176,12 +176,12 @@ impl Claimants {
     }
 
     /// Gives a new link whatever it claims that no better link does. The daemon moves these over from any worse link.
-    pub(crate) fn welcome(&self, daemon: &mut Daemon, endpoint: &str) -> Result<(), ControlError> {
+    pub(crate) fn grant_to(&self, daemon: &mut Daemon, endpoint: &str) -> Result<(), ControlError> {
         self.shares().into_iter().filter(|share| share.link.name == endpoint).try_for_each(|share| share.grant(daemon))
     }
 
     /// Passes a departing link's claims to the remaining links. Continues after a failure.
-    pub(crate) fn inherit(&self, daemon: &mut Daemon, gone: &Claims) -> Result<(), ControlError> {
+    pub(crate) fn reassign(&self, daemon: &mut Daemon, gone: &Claims) -> Result<(), ControlError> {
         let mut outcome = Ok(());
         let freed_ports: BTreeSet<Mapping> = gone.ports.iter().map(|mapping| mapping.in_family()).collect();
         for mut share in self.shares() {
@@ -270,7 +270,7 @@ pub(super) mod tests {
     #[test]
     fn each_port_and_instance_goes_to_the_best_link_that_claims_it_and_has_the_family() {
         let both = [(None, 8080), (Some("::"), 8081)];
-        let claimants = Claimants(vec![
+        let all = Claimants(vec![
             (link("silent", &["10.42.1.4"]), Claims::default()),
             (link("four", &["10.42.1.5"]), claims(&both, "web")),
             (link("dual", &["10.42.1.6", "fd42::6"]), claims(&both, "web")),
@@ -286,7 +286,7 @@ pub(super) mod tests {
             "8080/tcp fd42::6, 8081/tcp fd42::6",
             "8082/tcp 10.42.1.7, admin-c0ffee",
         ];
-        assert_eq!(claimants.shares().iter().map(shown).collect::<Vec<_>>(), expected);
+        assert_eq!(all.shares().iter().map(shown).collect::<Vec<_>>(), expected);
     }
 
     #[test]

@@ -45,7 +45,7 @@ pub(crate) fn arrive(
         files.write(&other.name, &recover::claims(daemon, other)?)?;
     }
     links.push(link);
-    Ok(Claimants::new(daemon, links, &files)?.welcome(daemon, &name)?)
+    Ok(Claimants::new(daemon, links, &files)?.grant_to(daemon, &name)?)
 }
 
 /// Moves a link's ports and services to the container's other links and then calls `remove`, so that the ports never
@@ -60,7 +60,7 @@ pub(crate) fn leave<T>(
     let gone = files.read(endpoint);
     let hand_over = |daemon: &mut Daemon| {
         let left = others(&gone.netns, endpoint, &daemon.endpoints()?);
-        Claimants::new(daemon, left, files)?.inherit(daemon, &gone)
+        Claimants::new(daemon, left, files)?.reassign(daemon, &gone)
     };
     let is_done = gone.is_empty() || hand_over(daemon).is_ok();
     let removed = remove(daemon);
@@ -79,14 +79,14 @@ mod tests {
 
     use super::super::claims::tests::{claims, link};
     use super::*;
-    use crate::double;
+    use crate::fake_daemon;
 
     #[test]
     fn port_that_an_older_daemon_will_not_move_is_published_after_the_removal() {
         let directory = tempfile::tempdir().unwrap();
         let (socket, files) = (directory.path().join("control"), ClaimFiles(directory.path().join("claims")));
         let is_free = Cell::new(false);
-        let asked = double::daemon(&socket, move |request| match request {
+        let asked = fake_daemon::daemon(&socket, move |request| match request {
             Request::EndpointList => Some(Response::Endpoints(vec![link("stays", &["10.42.1.5"])])),
             Request::Nat(NatRequest::Publish(_)) if !is_free.get() => None,
             Request::Nat(NatRequest::Publish(_)) => Some(Response::PublishedPorts(Vec::new())),

@@ -98,7 +98,7 @@ impl Caller {
         let processes = processes.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
         let is_its_conmon = |process: &u32| {
             fs::read_to_string(file(*process, "comm")).is_ok_and(|name| name.starts_with("conmon"))
-                && arguments(*process).iter().any(|word| word == container)
+                && arguments(*process).iter().any(|arg| arg == container)
         };
         let owners = processes.filter(is_its_conmon).chain(self.process);
         let open = owners.flat_map(|process| fs::read_dir(file(process, "fd")).into_iter().flatten().flatten());
@@ -122,18 +122,18 @@ fn parent(process: u32) -> Option<u32> {
 /// The arguments of a process, without its name.
 fn arguments(process: u32) -> Vec<String> {
     let line = fs::read(file(process, "cmdline")).unwrap_or_default();
-    line.split(|byte| *byte == 0).skip(1).map(|word| String::from_utf8_lossy(word).into_owned()).collect()
+    line.split(|byte| *byte == 0).skip(1).map(|arg| String::from_utf8_lossy(arg).into_owned()).collect()
 }
 
 /// Considers only the arguments before podman's command. After it, `--root` may be meant for the container's own
 /// program.
 fn storage_options(arguments: &[String]) -> Vec<String> {
     let (mut args, mut options) = (arguments.iter(), Vec::new());
-    while let Some(word) = args.next().filter(|word| word.starts_with('-')) {
-        let (name, value) = match word.split_once('=') {
+    while let Some(arg) = args.next().filter(|arg| arg.starts_with('-')) {
+        let (name, value) = match arg.split_once('=') {
             Some(pair) => pair,
-            None if SWITCHES.contains(&word.as_str()) => (word.as_str(), "true"),
-            None => (word.as_str(), args.next().map_or("", String::as_str)),
+            None if SWITCHES.contains(&arg.as_str()) => (arg.as_str(), "true"),
+            None => (arg.as_str(), args.next().map_or("", String::as_str)),
         };
         if STORAGE_OPTIONS.contains(&name) {
             options.push(format!("{name}={value}"));

@@ -168,15 +168,15 @@ impl Container {
 
     /// Whether `podman run` or `podman create` was given this option. The rest of the configuration does not show those for DNS.
     pub(super) fn was_made_with(&self, option: &str) -> bool {
-        self.options().iter().any(|word| word.split('=').next() == Some(option))
+        self.options().iter().any(|arg| arg.split('=').next() == Some(option))
     }
 
     /// The servers that `--dns` names; none if one of them is not an address, as in `--dns none`.
     pub(super) fn dns_servers(&self) -> Vec<IpAddr> {
         let args = self.options();
-        let values = args.iter().enumerate().filter_map(|(at, word)| match word.as_str() {
+        let values = args.iter().enumerate().filter_map(|(at, arg)| match arg.as_str() {
             "--dns" => args.get(at + 1).map(String::as_str),
-            word => word.strip_prefix("--dns="),
+            arg => arg.strip_prefix("--dns="),
         });
         values.flat_map(|value| value.split(',')).map(str::parse).collect::<Result<_, _>>().unwrap_or_default()
     }
@@ -211,9 +211,7 @@ impl Container {
     fn was_given_label(&self, label: &str) -> bool {
         let args = self.options();
         args.windows(2).any(|pair| matches!(pair[0].as_str(), "--label" | "-l") && pair[1] == label)
-            || args
-                .iter()
-                .any(|word| ["--label=", "-l=", "-l"].iter().any(|flag| word.strip_prefix(flag) == Some(label)))
+            || args.iter().any(|arg| ["--label=", "-l=", "-l"].iter().any(|flag| arg.strip_prefix(flag) == Some(label)))
     }
 
     /// The command line without the arguments of the container's own program.

@@ -109,7 +109,7 @@ impl Call {
             let host_ip = Some(range.host_ip.as_str()).filter(|text| !text.is_empty()).map(str::parse);
             let host_ip: Option<IpAddr> =
                 host_ip.transpose().map_err(|_| refused("its host address is not an address"))?;
-            let protocol = |word| match word {
+            let protocol = |name| match name {
                 "" | "tcp" => Ok(PortProtocol::Tcp),
                 "udp" => Ok(PortProtocol::Udp),
                 _ => Err(refused("the overlay publishes TCP and UDP only")),

@@ -19,7 +19,7 @@ use crate::service_labels::PREFIX;
 /// The polling interval for the run directory.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Polls after a change until the pod is read again. podman creates the directory before it lists the container.
-const SETTLING_LOOKS: u32 = 8;
+const SETTLING_POLLS: u32 = 8;
 
 /// Follows a pod until its namespace ends. `own` is the container that holds the namespace, with the pod's labels.
 pub(super) fn follow(
@@ -29,12 +29,12 @@ pub(super) fn follow(
     call: &Call,
     caller: &Caller,
 ) -> Result<(), LinkError> {
-    let (mut merged, mut seen, mut looks) = (Vec::new(), Vec::new(), 0_u32);
+    let (mut merged, mut seen, mut polls) = (Vec::new(), Vec::new(), 0_u32);
     while Namespace::named(netns).check().is_ok() {
-        let stamps = stamps(caller, &call.container_id);
-        looks = if stamps == seen { looks.saturating_add(1) } else { 0 };
-        seen = stamps;
-        if looks == 0 || looks == SETTLING_LOOKS {
+        let change_times = change_times(caller, &call.container_id);
+        polls = if change_times == seen { polls.saturating_add(1) } else { 0 };
+        seen = change_times;
+        if polls == 0 || polls == SETTLING_POLLS {
             let members = PodMembers::of(caller, pod)?;
             if members.infra != call.container_id {
                 // The containers of this pod have links of their own.
@@ -60,7 +60,7 @@ pub(super) fn follow(
 }
 
 /// When the directories that hold this container's run directory last changed.
-fn stamps(caller: &Caller, container: &str) -> Vec<SystemTime> {
+fn change_times(caller: &Caller, container: &str) -> Vec<SystemTime> {
     let run_root = caller.option("--runroot").map_or_else(settings::run_root, PathBuf::from);
     let stores = fs::read_dir(run_root).into_iter().flatten().flatten().map(|entry| entry.path());
     stores
@@ -88,8 +88,8 @@ fn merge(pod: &mut BTreeMap<String, String>, member: BTreeMap<String, String>) -
     let mut services: BTreeMap<Option<u16>, Vec<(String, String)>> = BTreeMap::new();
     let mut conflicts = Vec::new();
     for (key, value) in member {
-        if let Some((number, word)) = crate::service_labels::split(&key) {
-            services.entry(number).or_default().push((word.to_owned(), value));
+        if let Some((number, field)) = crate::service_labels::split(&key) {
+            services.entry(number).or_default().push((field.to_owned(), value));
         } else if *pod.entry(key.clone()).or_insert_with(|| value.clone()) != value {
             conflicts.push(key);
         }
@@ -98,14 +98,14 @@ fn merge(pod: &mut BTreeMap<String, String>, member: BTreeMap<String, String>) -
         let prefix = |number: Option<u16>| number.map_or(PREFIX.to_owned(), |number| format!("{PREFIX}{number}."));
         // `podman kube play` copies the pod's labels to its containers.
         let has =
-            |number| fields.iter().all(|(word, value)| pod.get(&format!("{}{word}", prefix(number))) == Some(value));
+            |number| fields.iter().all(|(field, value)| pod.get(&format!("{}{field}", prefix(number))) == Some(value));
         let used = service_numbers(pod);
         if used.iter().any(|number| has(*number)) {
             continue;
         }
         let free = std::iter::once(number).chain((1..=u16::MAX).map(Some)).find(|number| !used.contains(number));
         let prefix = prefix(free.flatten());
-        pod.extend(fields.into_iter().map(|(word, value)| (format!("{prefix}{word}"), value)));
+        pod.extend(fields.into_iter().map(|(field, value)| (format!("{prefix}{field}"), value)));
     }
     conflicts
 }

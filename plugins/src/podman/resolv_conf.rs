@@ -172,7 +172,7 @@ fn values<'a>(line: &'a str, keyword: &str) -> Option<impl Iterator<Item = &'a s
 fn repaired(text: &str, required: &RequiredEntries) -> String {
     let once = |all: Vec<&str>| -> Vec<String> {
         let mut seen = std::collections::BTreeSet::new();
-        all.into_iter().filter(|word| seen.insert(*word)).map(str::to_owned).collect()
+        all.into_iter().filter(|value| seen.insert(*value)).map(str::to_owned).collect()
     };
     let server = required.server.to_string();
     let servers = text.lines().filter_map(|line| values(line, "nameserver")?.next());

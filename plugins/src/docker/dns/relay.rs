@@ -178,13 +178,13 @@ impl Relay {
                 connections.join_next().await;
             }
             match listener.accept().await {
-                Ok((stream, _)) => drop(connections.spawn(Arc::clone(&self).converse(stream))),
+                Ok((stream, _)) => drop(connections.spawn(Arc::clone(&self).serve_connection(stream))),
                 Err(_) => sleep(RETRY_INTERVAL).await,
             }
         }
     }
 
-    async fn converse(self: Arc<Self>, mut stream: TcpStream) -> Option<()> {
+    async fn serve_connection(self: Arc<Self>, mut stream: TcpStream) -> Option<()> {
         stream.set_nodelay(true).ok()?;
         loop {
             let query = timeout(DOCKER_TIMEOUT, read_message(&mut stream)).await.ok()?.ok()?;

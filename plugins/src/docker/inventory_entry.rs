@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::barrier::{BarrierFile, Watched};
 use super::dockerd::pairs;
-use super::turnstile::{BarrierFile, Watched};
 use crate::identity;
 
 /// One container.

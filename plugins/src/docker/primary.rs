@@ -1,4 +1,4 @@
-//! The leading link of a Docker container ([`crate::lead`]), and the routes that its links are given.
+//! The primary link of a Docker container ([`crate::primary`]), and the routes that its links are given.
 //!
 //! dockerd moves the default route and the ports by itself. We supply the routes to other hosts, in case one of
 //! Docker's own bridges has the default route. They can be given only once, at Join, they have no metric, and no two
@@ -9,7 +9,7 @@ use overlay_wire::Prefix;
 
 use super::dockerd::DockerContainer;
 use super::state::{Cluster, Endpoint, Network, State};
-use crate::lead::LinkRank;
+use crate::primary::LinkRank;
 
 /// The maximum number of times routes are halved. A block is an eighth of a host's prefix, and routes to blocks must
 /// remain the longest.
@@ -51,11 +51,11 @@ impl State {
         self.endpoints.iter().filter(move |(other, one)| *other != id && !one.deleted && is_beside(one))
     }
 
-    /// Whether an endpoint is its container's leading link. Only there can everyone reach its services, including the
+    /// Whether an endpoint is its container's primary link. Only there can everyone reach its services, including the
     /// host's checks.
     ///
-    /// Among links that an earlier release joined, the one that it chose keeps the lead, because it has the routes.
-    pub(super) fn is_leading(&self, id: &str) -> bool {
+    /// Among links that an earlier release joined, the one that it chose stays primary, because it has the routes.
+    pub(super) fn is_primary(&self, id: &str) -> bool {
         let Some(own) = self.endpoints.get(id) else { return false };
         let Some(sandbox) = &own.sandbox else { return false };
         let links = || self.siblings(id, sandbox).map(|(id, one)| (id.as_str(), one)).chain([(id, own)]);
@@ -88,7 +88,7 @@ impl State {
     }
 }
 
-/// How many times to halve a link's routes, given the numbers of better and worse networks in its container. `holders`
+/// How many times to halve a link's routes, given the numbers of better and worse networks in its container. `routed`
 /// has an entry for each link that already has such routes: whether it is better, and its number of splits.
 fn splits(better: usize, lesser: usize, routed: &[(bool, u8)]) -> Option<u8> {
     // Leave room for the networks that have yet to join, in any order.
@@ -152,7 +152,7 @@ mod tests {
         assert_eq!(elsewhere(&prefixes(&["10.42.0.0/16", "fd42::/48"]), &own, 0).len(), 24);
     }
 
-    /// Joins these networks in this order, for a container of which dockerd tells so much. The splits by name, and who leads.
+    /// Joins these networks in this order, for a container of which dockerd tells so much. The splits by name, and the primary.
     fn joined(order: &[&str], reported: Option<&DockerContainer>) -> (Vec<Option<u8>>, String) {
         let directory = tempfile::tempdir().unwrap();
         let mut state = State::open(directory.path()).unwrap();
@@ -171,8 +171,8 @@ mod tests {
                 .unwrap();
             reported.iter().for_each(|reported| state.set_container(name, (*reported).clone()).unwrap());
         }
-        let leading = order.iter().copied().filter(|name| state.is_leading(name)).collect();
-        (state.endpoints.iter().map(|(_, one)| one.leads.then_some(one.splits)).collect(), leading)
+        let primary = order.iter().copied().filter(|name| state.is_primary(name)).collect();
+        (state.endpoints.iter().map(|(_, one)| one.leads.then_some(one.splits)).collect(), primary)
     }
 
     fn container(networks: &[(&str, i64)]) -> DockerContainer {
@@ -203,8 +203,8 @@ mod tests {
     fn link_that_an_earlier_release_chose_leads_until_it_leaves_or_a_better_one_is_connected() {
         let directory = tempfile::tempdir().unwrap();
         let mut state = State::open(directory.path()).unwrap();
-        let leading =
-            |state: &State| ["a", "b", "c", "d"].into_iter().filter(|id| state.is_leading(id)).collect::<String>();
+        let primary =
+            |state: &State| ["a", "b", "c", "d"].into_iter().filter(|id| state.is_primary(id)).collect::<String>();
         for (name, ranked, preferred) in [("c", false, "c"), ("b", false, "c"), ("d", true, "c"), ("a", true, "a")] {
             state.networks.put(name, Network { name: Some(name.to_owned()), ..Network::default() }).unwrap();
             let stored =
@@ -212,11 +212,11 @@ mod tests {
             let mut endpoint: Endpoint = serde_json::from_value(stored).unwrap();
             endpoint.ranked |= ranked;
             state.endpoints.put(name, endpoint).unwrap();
-            assert_eq!(leading(&state), preferred, "with {name}");
+            assert_eq!(primary(&state), preferred, "with {name}");
         }
         for (name, preferred) in [("a", "c"), ("c", "b")] {
             state.endpoints.change(name, |one| one.sandbox = None).unwrap();
-            assert_eq!(leading(&state), preferred, "without {name}");
+            assert_eq!(primary(&state), preferred, "without {name}");
         }
     }
 

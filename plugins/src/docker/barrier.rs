@@ -4,8 +4,8 @@
 //! Shortly before dockerd asks for a container's address, it opens a file of that container: its *barrier file*. fanotify(7) delays that
 //! `open` while another container of the network has passed the barrier and is not served yet. Only stopped containers are watched.
 //!
-//! dockerd also opens these files when it inspects or unmounts a container. Such a pass ends once dockerd has unlocked the container.
-//! Nothing is ever denied, a pass holds others up only for a limited time, and if the plugin dies, the kernel lets everybody go.
+//! dockerd also opens these files when it inspects or unmounts a container. The permit for that ends once dockerd has unlocked the container.
+//! Nothing is ever denied, a permit holds others up only for a limited time, and if the plugin dies, the kernel lets everybody go.
 
 mod queue;
 
@@ -83,7 +83,7 @@ pub(super) enum Phase {
 }
 
 impl Watched {
-    fn is_newcomer(&self) -> bool {
+    fn is_new(&self) -> bool {
         self.networks.contains(ANY_NETWORK)
     }
 }
@@ -117,7 +117,7 @@ impl Turnstile {
     pub(super) fn watch(&self, mut desired: BTreeMap<String, Watched>) {
         let Some(group) = self.group.get() else { return };
         let watched = &mut self.inner.lock().watched;
-        desired.extend(watched.iter().filter(|(_, one)| one.is_newcomer()).map(|(id, one)| (id.clone(), one.clone())));
+        desired.extend(watched.iter().filter(|(_, one)| one.is_new()).map(|(id, one)| (id.clone(), one.clone())));
 
         let has_same_file = |all: &BTreeMap<String, Watched>, id: &str, one: &Watched| {
             all.get(id).is_some_and(|other| other.file == one.file)
@@ -131,7 +131,7 @@ impl Turnstile {
         *watched = desired;
     }
 
-    /// Watches a newcomer, which counts as being in every network until [`Self::settle`].
+    /// Watches a new container, which counts as being in every network until [`Self::settle`].
     pub(super) fn expect(&self, container: &str, file: BarrierFile) {
         let mut inner = self.inner.lock();
         if self.group.get().is_some_and(|group| file.mark(group, MarkFlags::FAN_MARK_ADD).is_ok()) {
@@ -140,7 +140,7 @@ impl Turnstile {
         }
     }
 
-    /// Tells the networks of a newcomer.
+    /// Tells the networks of a new container.
     pub(super) fn settle(&self, container: &str, networks: BTreeSet<String>) {
         let mut inner = self.inner.lock();
         inner.queue.narrow(container, &networks);
@@ -164,14 +164,14 @@ impl Turnstile {
         self.admit(&mut inner);
     }
 
-    /// Ends the pass of a container that dockerd has removed.
+    /// Ends the permit of a container that dockerd has removed.
     pub(super) fn forget(&self, container: &str) {
         let mut inner = self.inner.lock();
         inner.queue.end_where(|id| id == container);
         self.admit(&mut inner);
     }
 
-    /// Answers a call of dockerd. No pass runs out meanwhile.
+    /// Answers a call of dockerd. No permit runs out meanwhile.
     pub(super) fn during<T>(&self, answer: impl FnOnce() -> T) -> T {
         let mut inner = self.inner.lock();
         inner.calls += 1;
@@ -191,7 +191,7 @@ impl Turnstile {
     }
 
     /// Notes dockerd's first call. It comes before any container starts, or else whenever the plugin is first needed.
-    pub(super) fn note_greeting(&self) {
+    pub(super) fn note_first_call(&self) {
         let mut inner = self.inner.lock();
         if inner.phase != Phase::Running {
             inner.phase = Phase::Starting;
@@ -238,7 +238,7 @@ impl Turnstile {
         }
     }
 
-    /// Ends the passes of containers that were not starting after all, while others wait for them. Runs forever.
+    /// Ends the permits of containers that were not starting after all, while others wait for them. Runs forever.
     pub(super) fn run_probes(&self, dockerd: &Dockerd) {
         loop {
             let mut inner = self.inner.lock();

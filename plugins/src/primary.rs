@@ -1,6 +1,6 @@
-//! Chooses the leading link of a container that is in several networks, by one rule for all engines.
+//! Chooses the primary link of a container that is in several networks, by one rule for all engines.
 //!
-//! The leading link has the default route, and gets the ports and services that several links ask for. The rule looks only at
+//! The primary link has the default route, and gets the ports and services that several links ask for. The rule looks only at
 //! the links themselves, never at the order in which an engine attached them. It follows the order in which dockerd chooses a
 //! container's gateway, because that choice cannot be overruled by a driver.
 
@@ -37,13 +37,13 @@ impl LinkRank {
         }
     }
 
-    /// Sorts links so that the leading one comes first.
+    /// Sorts links so that the primary one comes first.
     pub(crate) fn sort_key(self) -> impl Ord {
         (Reverse(self.priority), self.internal, !self.default, Reverse(self.families), self.network)
     }
 }
 
-/// Sorts the links of one container so that the leading one comes first. Links into the same network go by interface name.
+/// Sorts the links of one container so that the primary one comes first. Links into the same network go by interface name.
 pub(crate) fn sort(links: &mut [EndpointInfo], networks: &[NetworkInfo]) {
     links.sort_by_cached_key(|link| (LinkRank::of(link, networks).sort_key(), link.interface.clone()));
 }
