@@ -9,7 +9,7 @@ mod memory;
 mod overload;
 mod permits;
 mod refusals;
-mod roster;
+mod weak_list;
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -31,7 +31,7 @@ use self::permits::ClientUsage;
 pub(crate) use self::permits::{Backlog, ClientId, ConnectionPermit, Direction, RequestPermit};
 use self::refusals::Refusals;
 pub(crate) use self::refusals::{ConnectionLimit, Refused};
-use self::roster::Roster;
+use self::weak_list::Roster;
 use crate::clock::now_ms;
 
 /// The requests that may be in flight for each connection that is allowed.
@@ -50,7 +50,7 @@ pub(crate) struct Clients {
     /// The size of all buffered uploads.
     spooled_bytes: AtomicU64,
     by_client: Mutex<HashMap<IpAddr, Arc<ClientUsage>>>,
-    roster: Roster<ConnectionPermit>,
+    connection_permits: Roster<ConnectionPermit>,
     rankings: Mutex<HashMap<LimitedResource, Ranking>>,
     incidents: Incidents,
     pub(crate) refusals: Refusals,
@@ -79,7 +79,7 @@ impl Default for Clients {
             is_memory_short: AtomicBool::new(false),
             spooled_bytes: AtomicU64::new(0),
             by_client: Mutex::default(),
-            roster: Roster::default(),
+            connection_permits: Roster::default(),
             rankings: Mutex::default(),
             incidents: Incidents::default(),
             refusals: Refusals::default(),
@@ -104,7 +104,7 @@ impl Clients {
             return None;
         }
 
-        self.roster.insert(&permit);
+        self.connection_permits.insert(&permit);
         Some(permit)
     }
 
@@ -174,7 +174,7 @@ impl Clients {
         self.rankings.lock().retain(|_, ranking| ranking.is_current(now_ms));
 
         let budget_bytes = memory::budget_bytes(limits);
-        let usage = memory::Census::take(self.requests_in_flight());
+        let usage = memory::Census::measure(self.requests_in_flight());
         self.is_memory_short.store(usage.is_short_of(budget_bytes), Relaxed);
 
         let interval = usage.time_to_fill(budget_bytes);
@@ -188,7 +188,7 @@ impl Clients {
     }
 
     pub(crate) fn open_connections(&self) -> Vec<Arc<ConnectionPermit>> {
-        self.roster.members()
+        self.connection_permits.members()
     }
 
     fn lacks_descriptors(&self) -> bool {
@@ -199,9 +199,9 @@ impl Clients {
         if self.requests.load(Relaxed) == 0 {
             return Vec::new();
         }
-        let connections = self.roster.members();
+        let connections = self.connection_permits.members();
         let busy = connections.iter().filter(|connection| !connection.is_idle());
-        busy.flat_map(|connection| connection.roster.members()).collect()
+        busy.flat_map(|connection| connection.request_permits.members()).collect()
     }
 
     /// Ends another's connection or request in favour of a newcomer, if that is fair.
@@ -222,7 +222,7 @@ impl Clients {
 
     fn allocations(&self, resource: LimitedResource) -> Vec<Allocation> {
         match resource {
-            LimitedResource::Connections => self.roster.members().iter().map(Allocation::from).collect(),
+            LimitedResource::Connections => self.connection_permits.members().iter().map(Allocation::from).collect(),
             LimitedResource::Requests => self.requests_in_flight().iter().map(Allocation::from).collect(),
             LimitedResource::Service(pool_id) => {
                 let requests = self.requests_in_flight();

@@ -49,7 +49,7 @@ pub(crate) struct Shared {
     pub(crate) certificates: Store,
     /// The TLS settings of the sites that ask for no client's certificate.
     pub(crate) tls: ServerSettings,
-    /// The same for those that demand TLS 1.3.
+    /// The same for those that require TLS 1.3.
     pub(crate) tls13_only: ServerSettings,
     pub(crate) refused_clients: RefusedClients,
     pub(crate) clients: Clients,

@@ -1,4 +1,4 @@
-//! The board on which the proxy's parts leave their state and problems for the next report.
+//! The state and problems that the proxy's parts publish for the next report.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;

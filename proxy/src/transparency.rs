@@ -86,7 +86,7 @@ fn http2_under_a_rule_on_audit_arrives_as_sent() {
 /// Few generated scripts have this order of events.
 #[test]
 fn trailers_long_after_the_response_arrive_in_the_mesh() {
-    let mut exchange = Exchange { course: Course::Duplex, ..Exchange::get() };
+    let mut exchange = Exchange { scenario: Course::Duplex, ..Exchange::get() };
     exchange.request.body = Body {
         framing: Framing::Chunked,
         parts: vec![Part { pause_secs: 90, length: 1 }],

@@ -140,7 +140,7 @@ impl Backoff {
         }
     }
 
-    /// Shortens the delays of names whose circumstances have changed, and forgets names that are no longer required.
+    /// Shortens the delays of names whose inputs have changed, and forgets names that are no longer required.
     pub(super) fn update(&mut self, required: impl Fn(&str) -> Option<Circumstances>, now_ms: u64) {
         self.failures.retain(|name, failure| {
             // Removing a site and adding it again must not end its delay.

@@ -22,7 +22,7 @@ pub(super) struct OrderError {
 pub(super) struct Wait {
     /// A Unix time.
     pub(super) until_ms: u64,
-    pub(super) extent: Extent,
+    pub(super) scope: Extent,
 }
 
 /// The orders that a wait holds up.

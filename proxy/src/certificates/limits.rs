@@ -89,7 +89,7 @@ impl Subject {
     }
 
     /// The entry that counts the certificate against its share.
-    pub(super) fn expense(&self) -> Option<Limit> {
+    pub(super) fn charge(&self) -> Option<Limit> {
         let share = self.charged_share().filter(|share| share.per_week.is_some())?;
         Some(self.limit(self.spent(share, &self.name), unix_ms() + WEEK_MS))
     }
@@ -110,7 +110,7 @@ impl Limit {
         let Some(wait) = error.wait else { return Vec::new() };
 
         let own = Scope::Name(name.to_owned());
-        let scopes = match wait.extent {
+        let scopes = match wait.scope {
             Extent::Name => vec![own],
             Extent::NewNamesInDomain => vec![own, Scope::NewNamesInDomain(registered_domain(name).to_owned())],
             Extent::NewNames => vec![own, Scope::NewNames],
@@ -176,7 +176,7 @@ impl Limits {
     }
 
     /// The limit that holds an order up for longest.
-    pub(super) fn obstacle(&self, subject: &Subject) -> Option<Limit> {
+    pub(super) fn blocking_limit(&self, subject: &Subject) -> Option<Limit> {
         let mut scopes = vec![Scope::All, Scope::Name(subject.name.clone())];
         if subject.purpose != Purpose::Collection {
             scopes.push(Scope::Reserved(subject.name.clone()));
@@ -189,7 +189,7 @@ impl Limits {
         waits.chain(self.exhausted_share(subject)).max_by_key(|limit| limit.until_ms).cloned()
     }
 
-    /// If an order's share is used up, the expense whose end makes room.
+    /// If an order's share is used up, the charge whose end makes room.
     pub(super) fn exhausted_share(&self, subject: &Subject) -> Option<&Limit> {
         let share = subject.charged_share()?;
         let per_week = share.per_week?;
@@ -197,10 +197,10 @@ impl Limits {
 
         // All names sort between these two.
         let range = subject.spent(share, "")..subject.spent(share, "~");
-        let expenses = self.by_directory.get(&subject.directory)?.range(range).map(|(_, limit)| limit);
+        let charges = self.by_directory.get(&subject.directory)?.range(range).map(|(_, limit)| limit);
 
         let now_ms = unix_ms();
-        let mut others: Vec<&Limit> = expenses.filter(|limit| now_ms < limit.until_ms && limit.scope != own).collect();
+        let mut others: Vec<&Limit> = charges.filter(|limit| now_ms < limit.until_ms && limit.scope != own).collect();
         others.sort_by_key(|limit| limit.until_ms);
         others.get(others.len().checked_sub(per_week)?).copied()
     }

@@ -23,9 +23,9 @@ use super::plain;
 use super::remote::Remote;
 use super::replication::{self, Replication};
 use super::report::{OrderReport, Report};
+use super::repository::Shelf;
 use super::requirements::{Requirements, SiteFault};
 use super::scheduler::Scheduler;
-use super::shelf::Shelf;
 use super::store::Store;
 use crate::clock::unix_ms;
 use crate::status::Board;
@@ -50,7 +50,7 @@ pub(super) struct Manager<R: Remote> {
     status: &'static Board,
     storage: Storage,
     files: Files,
-    shelf: Shelf,
+    repository: Shelf,
     scheduler: Scheduler<R>,
     exposure: Exposure,
     local_authority: LocalAuthority,
@@ -107,7 +107,7 @@ impl<R: Remote> Manager<R> {
             tables,
             status,
             files,
-            shelf: Shelf::new(store, &storage),
+            repository: Shelf::new(store, &storage),
             scheduler: Scheduler::new(remote, store, storage.clone()),
             exposure: Exposure::load(storage.clone()),
             local_authority: LocalAuthority::load(&storage),
@@ -133,7 +133,7 @@ impl<R: Remote> Manager<R> {
                 () = sleep(TICK) => continue,
                 Some(Ok(fetch)) = self.fetches.join_next() => self.finish_fetch(fetch),
                 Some(job) = self.scheduler.next_finished() => {
-                    self.scheduler.finish(job, &mut self.shelf, &self.tables.load());
+                    self.scheduler.finish(job, &mut self.repository, &self.tables.load());
                 }
             }
             self.last_pass = None;
@@ -141,7 +141,7 @@ impl<R: Remote> Manager<R> {
     }
 
     fn load_state(&self) {
-        self.shelf.load();
+        self.repository.load();
         self.store.journal.lock().load(&self.storage);
         self.store.limits.lock().load(&self.storage);
     }
@@ -167,7 +167,7 @@ impl<R: Remote> Manager<R> {
         }
 
         if self.first_order.is_none() && self.may_order(&tables) {
-            self.scheduler.clean_up(&self.shelf);
+            self.scheduler.clean_up(&self.repository);
             self.scheduler.start_orders(&requirements, &tables);
         }
 
@@ -192,7 +192,7 @@ impl<R: Remote> Manager<R> {
     /// Catches up with the store and the tables, and reports. This needs no network.
     fn refresh<'a>(&mut self, tables: &'a Tables) -> Requirements<'a> {
         let now_ms = unix_ms();
-        self.shelf.arrange(tables);
+        self.repository.arrange(tables);
         self.update_old_local_authority(tables);
 
         let requirements = Requirements::of(tables, self.store, &self.scheduler.backoff, now_ms);
@@ -204,7 +204,7 @@ impl<R: Remote> Manager<R> {
         self.report(&requirements, &still_plain, tables);
 
         let is_needed = |name: &str| requirements.shared.contains_key(name) || requirements.in_use.contains(name);
-        self.shelf.remove_expired(is_needed, now_ms);
+        self.repository.remove_expired(is_needed, now_ms);
         self.exposure.update(self.needed.iter(), self.store, tables, self.status, now_ms);
         requirements
     }
@@ -226,7 +226,7 @@ impl<R: Remote> Manager<R> {
     fn report(&self, requirements: &Requirements<'_>, still_plain: &[&str], tables: &Tables) {
         let mut report = Report::default();
         report.add_problems(self.files.problems());
-        report.add_problems(self.shelf.problem());
+        report.add_problems(self.repository.problem());
 
         // A flood of claims must not hide a failed renewal.
         let (surplus, faults): (Vec<_>, Vec<_>) =
@@ -299,7 +299,7 @@ impl<R: Remote> Manager<R> {
             if self.needed.contains(name) && self.store.is_improved_by(&theirs, &tables) {
                 tracing::info!(name, from = host, "a certificate was fetched");
                 self.store.limits.lock().end_reservation(&theirs.bundle.origin, name);
-                let _ = self.shelf.install(theirs.bundle, &tables);
+                let _ = self.repository.install(theirs.bundle, &tables);
             } else {
                 rejected.push(theirs.fingerprint);
             }

@@ -31,10 +31,10 @@ mod remote;
 mod renewal;
 mod replication;
 mod report;
+mod repository;
 mod requirements;
 mod scheduler;
 mod service;
-mod shelf;
 mod store;
 #[cfg(test)]
 mod tests;

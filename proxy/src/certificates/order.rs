@@ -116,7 +116,7 @@ struct AcmeOrder<'a, R: Remote> {
 impl<R: Remote> AcmeOrder<'_, R> {
     async fn run(&self) -> Result<OrderOutcome, OrderError> {
         let Order { subject, store, .. } = self.order;
-        if store.limits.lock().obstacle(subject).is_some() {
+        if store.limits.lock().blocking_limit(subject).is_some() {
             return Ok(OrderOutcome::Deferred);
         }
 
@@ -144,7 +144,7 @@ impl<R: Remote> AcmeOrder<'_, R> {
             if !may_pass || !is_worth_waiting || short_waits > MAX_SHORT_WAITS {
                 return Err(error);
             }
-            if !self.sit_out_limits().await {
+            if !self.wait_for_limits().await {
                 if let Some(wait) = error.wait {
                     store.journal.lock().postpone_collection(&subject.name, wait.until_ms);
                 }
@@ -156,7 +156,7 @@ impl<R: Remote> AcmeOrder<'_, R> {
     /// Waits until the authority cannot remember a record without the new value, if it has looked there lately.
     ///
     /// A domain shares its record with its wildcard, and so do a retry and all names whose CNAMEs lead to one place.
-    async fn outlast_cache(&self, record: &str, ttl_s: u32) {
+    async fn wait_for_cache_expiry(&self, record: &str, ttl_s: u32) {
         let Order { subject, store, .. } = self.order;
         let Some(until_ms) = store.limits.lock().cached_until_ms(&subject.directory, record) else { return };
 
@@ -182,13 +182,13 @@ impl<R: Remote> AcmeOrder<'_, R> {
     }
 
     /// Waits until no limit holds the order up. Returns false if that would take long.
-    async fn sit_out_limits(&self) -> bool {
+    async fn wait_for_limits(&self) -> bool {
         let deadline_ms = unix_ms() + MAX_SHORT_WAIT.as_millis() as u64;
-        let obstacle = || self.order.store.limits.lock().obstacle(&self.order.subject);
+        let blocking_limit = || self.order.store.limits.lock().blocking_limit(&self.order.subject);
 
-        while obstacle().is_none_or(|limit| limit.until_ms <= deadline_ms) {
+        while blocking_limit().is_none_or(|limit| limit.until_ms <= deadline_ms) {
             sleep(MIN_SHORT_WAIT).await;
-            if obstacle().is_none() {
+            if blocking_limit().is_none() {
                 return true;
             }
         }
@@ -214,7 +214,7 @@ impl<R: Remote> OrderHooks for AcmeOrder<'_, R> {
                 let record = self.order.remote.publish_record(settings, &response).await?;
                 let (name, ttl_s) = (record.name.clone(), record.ttl_s);
                 self.records.lock().insert(response.key_authorization, record);
-                self.outlast_cache(&name, ttl_s).await;
+                self.wait_for_cache_expiry(&name, ttl_s).await;
                 (name, ttl_s)
             }
         };
@@ -235,7 +235,7 @@ impl<R: Remote> OrderHooks for AcmeOrder<'_, R> {
         if store.limits.lock().exhausted_share(subject).is_some() {
             return Err(OrderError::new(ErrorKind::RateLimited, "its delegation has used up its share"));
         }
-        let mut limits = Vec::from_iter(subject.expense());
+        let mut limits = Vec::from_iter(subject.charge());
         store.limits.lock().extend(limits.clone());
 
         limits.push(self.reservation(RESERVATION_MS));

@@ -71,7 +71,7 @@ mod tests {
 
     #[test]
     fn directory_is_graded_by_its_url() {
-        for (directory, grade) in [
+        for (directory, level) in [
             ("https://acme-v02.api.letsencrypt.org/directory", Grade::Public),
             ("https://acme-staging-v02.api.letsencrypt.org/directory", Grade::Staging),
             ("https://dv.acme-v02.api.pki.goog/directory", Grade::Public),
@@ -79,7 +79,7 @@ mod tests {
             ("https://letsencrypt.org.test/directory", Grade::Private),
             ("https://192.0.2.1:14000/dir", Grade::Private),
         ] {
-            assert_eq!(Grade::of(directory), grade, "{directory}");
+            assert_eq!(Grade::of(directory), level, "{directory}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Reads the files of one certificate, and says how to mend those that are refused.
+//! Reads the files of one certificate, and says how to fix those that are refused.
 
 use std::ffi::os_str::Display;
 use std::fs::{self, File};

@@ -1,4 +1,4 @@
-//! Works out which shared certificates the sites need, and which sites have a fault that no order can mend.
+//! Works out which shared certificates the sites need, and which sites have a fault that no order can fix.
 
 mod orders;
 

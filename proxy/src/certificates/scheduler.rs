@@ -16,8 +16,8 @@ use super::pacing::Pacing;
 use super::public_pki::without_wildcard;
 use super::remote::Remote;
 use super::renewal::{Renewal, RenewalInfo, RenewalState};
+use super::repository::Shelf;
 use super::requirements::{Requirement, Requirements};
-use super::shelf::Shelf;
 use super::store::Store;
 use crate::clock::unix_ms;
 use crate::storage::Storage;
@@ -51,7 +51,7 @@ pub(super) struct Scheduler<R: Remote> {
 }
 
 enum Running {
-    Order { subject: Subject, requirement: Requirement, circumstances: Box<Circumstances> },
+    Order { subject: Subject, requirement: Requirement, inputs: Box<Circumstances> },
     Deactivation,
 }
 
@@ -98,11 +98,11 @@ impl<R: Remote> Scheduler<R> {
         }
 
         let credentials = self.remote.credentials_revision();
-        let circumstances = |name: &str| {
+        let inputs = |name: &str| {
             let definitions = requirements.shared.get(name)?.definitions;
             Some(Circumstances { definitions, directory: directory.clone(), credentials })
         };
-        self.backoff.update(circumstances, unix_ms());
+        self.backoff.update(inputs, unix_ms());
     }
 
     /// Starts the orders that are due, the most urgent first, and then asks when the others will be.
@@ -167,7 +167,7 @@ impl<R: Remote> Scheduler<R> {
             self.clients.get(&subject.directory).is_none_or(|client| self.remote.can_order(&client.settings));
         (can_prove || subject.purpose == Purpose::Collection)
             && self.backoff.allows_order(&subject.name, unix_ms())
-            && self.store.limits.lock().obstacle(subject).is_none()
+            && self.store.limits.lock().blocking_limit(subject).is_none()
     }
 
     /// Whether one more name below a failing wildcard may get a certificate of its own.
@@ -196,7 +196,7 @@ impl<R: Remote> Scheduler<R> {
             Some(client) if !is_authority(&name) => Issuer::Acme(Arc::clone(client)),
             _ => Issuer::SelfSigned,
         };
-        let circumstances = Circumstances {
+        let inputs = Circumstances {
             definitions: requirement.definitions,
             directory: subject.directory.clone(),
             credentials: self.remote.credentials_revision(),
@@ -204,7 +204,7 @@ impl<R: Remote> Scheduler<R> {
 
         self.renewals.entry(name.clone()).or_default().start();
         self.store.ordering.lock().insert(name.clone());
-        let running = Running::Order { subject: subject.clone(), requirement, circumstances: Box::new(circumstances) };
+        let running = Running::Order { subject: subject.clone(), requirement, inputs: Box::new(inputs) };
         self.running.insert(without_wildcard(&name).to_owned(), running);
 
         let order = Order { subject, issuer, store: self.store, remote: Arc::clone(&self.remote), tables };
@@ -231,7 +231,7 @@ impl<R: Remote> Scheduler<R> {
     }
 
     /// Closes the orders that are no longer needed, and deactivates their authorizations.
-    pub(super) fn clean_up(&mut self, shelf: &Shelf) {
+    pub(super) fn clean_up(&mut self, repository: &Shelf) {
         let orders: Vec<SavedOrder> = self.store.journal.lock().all().cloned().collect();
 
         for order in orders {
@@ -241,7 +241,7 @@ impl<R: Remote> Scheduler<R> {
 
             let age_ms = unix_ms().saturating_sub(order.placed_ms);
             let current = self.store.issued_by(&order.name, &order.directory);
-            let is_done = order.is_fulfilled_by(current.as_deref()) && shelf.is_saved(&order.name);
+            let is_done = order.is_fulfilled_by(current.as_deref()) && repository.is_saved(&order.name);
 
             match order.stage {
                 _ if age_ms >= AUTHORIZATION_LIFETIME_MS => self.store.journal.lock().remove(&order),
@@ -277,9 +277,9 @@ impl<R: Remote> Scheduler<R> {
         self.jobs.join_next().await?.ok()
     }
 
-    pub(super) fn finish(&mut self, job: FinishedJob, shelf: &mut Shelf, tables: &Tables) {
+    pub(super) fn finish(&mut self, job: FinishedJob, repository: &mut Shelf, tables: &Tables) {
         match job {
-            FinishedJob::Order { name, result } => self.finish_order(name, result, shelf, tables),
+            FinishedJob::Order { name, result } => self.finish_order(name, result, repository, tables),
             FinishedJob::Deactivation { order, result } => self.finish_deactivation(order, result),
             FinishedJob::RenewalInfo { certificate, result } => {
                 if let Some(renewal) = self.renewals.get_mut(&certificate.bundle.name) {
@@ -293,11 +293,11 @@ impl<R: Remote> Scheduler<R> {
         &mut self,
         name: String,
         result: Result<OrderOutcome, OrderError>,
-        shelf: &mut Shelf,
+        repository: &mut Shelf,
         tables: &Tables,
     ) {
         let running = self.running.remove(without_wildcard(&name));
-        let Some(Running::Order { subject, requirement, circumstances }) = running else { return };
+        let Some(Running::Order { subject, requirement, inputs }) = running else { return };
 
         let result = match result {
             Ok(OrderOutcome::Obtained(bundle)) => {
@@ -305,7 +305,7 @@ impl<R: Remote> Scheduler<R> {
                     self.backoff.recheck(wildcard);
                 }
                 self.store.limits.lock().end_reservation(&bundle.origin, &name);
-                shelf.install(bundle, tables).map_err(|error| OrderError::new(ErrorKind::BadCertificate, error))
+                repository.install(bundle, tables).map_err(|error| OrderError::new(ErrorKind::BadCertificate, error))
             }
             Ok(OrderOutcome::Deferred) => {
                 self.pacing.refund(&subject, tables);
@@ -321,7 +321,7 @@ impl<R: Remote> Scheduler<R> {
         }
 
         if let Err(error) = result {
-            self.backoff.record(name, *circumstances, error, unix_ms());
+            self.backoff.record(name, *inputs, error, unix_ms());
         }
     }
 
@@ -334,7 +334,7 @@ impl<R: Remote> Scheduler<R> {
             return self.store.journal.lock().remove(&order);
         }
 
-        if why.wait.is_some_and(|wait| wait.extent == Extent::All) {
+        if why.wait.is_some_and(|wait| wait.scope == Extent::All) {
             self.store.limits.lock().extend(Limit::after(&why, &order.directory, &order.name));
         }
         let delay_ms = (unix_ms().saturating_sub(order.placed_ms) / 2).max(MIN_DEACTIVATION_DELAY_MS);

@@ -35,7 +35,7 @@ pub(crate) struct Parts {
 
 /// All background work on certificates.
 pub(crate) struct CertificateService {
-    parts: Parts,
+    dependencies: Parts,
     channel: Arc<PeerChannel>,
     solver: Arc<DnsSolver>,
     manager: Manager<Network>,
@@ -43,19 +43,21 @@ pub(crate) struct CertificateService {
 
 impl CertificateService {
     /// Loads the saved certificates and those in `directory`, so that they are active before the first connection.
-    pub(crate) fn open(parts: Parts, storage: Storage, directory: PathBuf) -> Result<Self> {
+    pub(crate) fn open(dependencies: Parts, storage: Storage, directory: PathBuf) -> Result<Self> {
         let channel = Arc::new(PeerChannel::open(&storage)?);
-        let solver = Arc::new(DnsSolver::open(&directory, &storage, parts.fetcher));
-        let network = Network { channel: Arc::clone(&channel), fetcher: parts.fetcher, solver: Arc::clone(&solver) };
-        let manager = Manager::open(network, parts.store, parts.tables, parts.status, storage, directory);
+        let solver = Arc::new(DnsSolver::open(&directory, &storage, dependencies.fetcher));
+        let network =
+            Network { channel: Arc::clone(&channel), fetcher: dependencies.fetcher, solver: Arc::clone(&solver) };
+        let manager =
+            Manager::open(network, dependencies.store, dependencies.tables, dependencies.status, storage, directory);
 
-        Ok(Self { parts, channel, solver, manager })
+        Ok(Self { dependencies, channel, solver, manager })
     }
 
     /// Runs until it is dropped.
     pub(crate) async fn run(self, peer_listener: TcpListener) {
-        let peer_server = self.channel.serve(peer_listener, self.parts.store, self.parts.tables);
-        let solver = self.solver.run(self.parts.tables, self.parts.status);
+        let peer_server = self.channel.serve(peer_listener, self.dependencies.store, self.dependencies.tables);
+        let solver = self.solver.run(self.dependencies.tables, self.dependencies.status);
         tokio::join!(peer_server, solver, self.manager.run());
     }
 }

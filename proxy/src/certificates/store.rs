@@ -52,13 +52,13 @@ impl Store {
     pub(crate) fn source(&self, site: &CompiledSite, host: &str, tables: &Tables) -> Source {
         let file = self.file_certificate(host).or_else(|| self.file_certificate(&site.name));
         let has_file = file.as_ref().is_some_and(|certificate| unix_ms() < certificate.valid_ms.end);
-        let supply = Supply { has_file, is_inner: tables.signs(site), has_acme: tables.settings.acme.is_some() };
+        let available = Supply { has_file, is_inner: tables.signs(site), has_acme: tables.settings.acme.is_some() };
         let name = validated_name(&site.name, tables.settings.acme.as_ref());
 
         if file.is_some() || self.expected.load().reason(site, host, tables).is_some() {
-            Source::after_file(name, &site.site.settings, supply)
+            Source::after_file(name, &site.site.settings, available)
         } else {
-            Source::of(name, &site.site.settings, supply)
+            Source::of(name, &site.site.settings, available)
         }
     }
 

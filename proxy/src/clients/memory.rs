@@ -38,7 +38,7 @@ pub(super) struct Census {
 }
 
 impl Census {
-    pub(super) fn take(requests: Vec<Arc<RequestPermit>>) -> Self {
+    pub(super) fn measure(requests: Vec<Arc<RequestPermit>>) -> Self {
         let mut usage = Self::default();
         for request in requests.iter().filter(|request| !request.evicted.is_raised()) {
             let spooled_bytes = request.spooled_bytes.load(Relaxed).min(SPOOL_MEMORY_BYTES as u64) as usize;

@@ -14,7 +14,7 @@ use overlay_routes::limit::client_key;
 use parking_lot::Mutex;
 
 use super::Clients;
-use super::roster::Roster;
+use super::weak_list::Roster;
 use crate::clock::now_ms;
 use crate::signal::Signal;
 
@@ -73,7 +73,7 @@ pub(crate) struct ConnectionPermit {
     /// Empty until the client is known, and for a proxy in front.
     usage: OnceLock<Arc<ClientUsage>>,
     requests: AtomicU32,
-    pub(super) roster: Roster<RequestPermit>,
+    pub(super) request_permits: Roster<RequestPermit>,
     /// When it was opened, a request last ended, or bytes last passed its tunnel.
     pub(crate) active_ms: AtomicU64,
     pub(crate) has_had_request: AtomicBool,
@@ -98,7 +98,7 @@ impl ConnectionPermit {
             peer,
             usage: OnceLock::new(),
             requests: AtomicU32::new(0),
-            roster: Roster::default(),
+            request_permits: Roster::default(),
             active_ms: AtomicU64::new(now_ms()),
             has_had_request: AtomicBool::new(false),
             is_tunnel: AtomicBool::new(false),
@@ -133,7 +133,7 @@ impl ConnectionPermit {
             task: OnceLock::new(),
             evicted: Signal::default(),
         });
-        self.roster.insert(&permit);
+        self.request_permits.insert(&permit);
         permit
     }
 
@@ -143,7 +143,7 @@ impl ConnectionPermit {
     }
 
     pub(crate) fn requests_in_flight(&self) -> Vec<Arc<RequestPermit>> {
-        self.roster.members()
+        self.request_permits.members()
     }
 
     pub(crate) fn is_idle(&self) -> bool {
@@ -152,7 +152,7 @@ impl ConnectionPermit {
 
     /// Frees the memory of requests that have ended.
     pub(crate) fn sweep(&self) {
-        self.roster.shrink();
+        self.request_permits.shrink();
     }
 
     pub(super) fn assign(&self, client: ClientId) -> &ClientUsage {

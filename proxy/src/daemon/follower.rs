@@ -19,7 +19,7 @@ pub(crate) enum Origin {
     Disk,
     Daemon,
     /// The daemon has said that this host no longer runs this proxy.
-    Dismissed,
+    Unneeded,
 }
 
 /// The part of following the daemon that differs between sites and the mesh.
@@ -41,7 +41,7 @@ pub(super) trait Subscriber: Send + 'static {
     fn handle_outage(&mut self) {}
 
     /// Called when the host no longer wants this proxy.
-    fn handle_dismissal(&mut self);
+    fn handle_unneeded(&mut self);
 
     /// Does the periodic work, after every attempt.
     fn sweep(&mut self);
@@ -122,7 +122,7 @@ impl<S: Subscriber> Follower<S> {
             // A take-over closes the connection once.
             ControlError::Closed if is_first_failure => return NextPoll::Now,
             // The host has left its cluster.
-            ControlError::Api(_) if !self.needed_file.exists() => self.subscriber.handle_dismissal(),
+            ControlError::Api(_) if !self.needed_file.exists() => self.subscriber.handle_unneeded(),
             _ => {}
         }
         if self.subscriber.is_finished() {

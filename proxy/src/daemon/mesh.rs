@@ -86,9 +86,9 @@ impl Subscriber for MeshSubscriber {
         self.shared.tickets.note_new_filter();
     }
 
-    fn handle_dismissal(&mut self) {
+    fn handle_unneeded(&mut self) {
         if self.unneeded == Unneeded::End {
-            self.origin.send_replace(Origin::Dismissed);
+            self.origin.send_replace(Origin::Unneeded);
         }
     }
 
@@ -137,7 +137,7 @@ impl MeshSubscriber {
         self.shared.status.set_problems("tables", self.compiler.problems());
 
         if !is_needed {
-            self.handle_dismissal();
+            self.handle_unneeded();
         }
         if *self.origin.borrow() == Origin::Nothing {
             self.origin.send_replace(Origin::Daemon);

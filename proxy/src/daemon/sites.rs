@@ -56,7 +56,7 @@ impl Subscriber for SitesSubscriber {
     fn handle_update(&mut self, update: Option<Box<ProxyTables>>) {
         let Some(update) = update else { return };
         if !self.is_for_this_proxy(&update) {
-            self.handle_dismissal();
+            self.handle_unneeded();
             return;
         }
 
@@ -82,9 +82,9 @@ impl Subscriber for SitesSubscriber {
         }
     }
 
-    fn handle_dismissal(&mut self) {
+    fn handle_unneeded(&mut self) {
         self.storage.remove(FILE);
-        self.origin.send_replace(Origin::Dismissed);
+        self.origin.send_replace(Origin::Unneeded);
     }
 
     fn sweep(&mut self) {
@@ -112,7 +112,7 @@ impl Subscriber for SitesSubscriber {
     }
 
     fn is_finished(&self) -> bool {
-        self.origin() == Origin::Dismissed
+        self.origin() == Origin::Unneeded
     }
 }
 

@@ -215,12 +215,12 @@ fn refusal_dismisses_only_a_proxy_that_is_not_wanted() {
     fs::remove_file(&needed_file).unwrap();
     daemon.queue_refusal();
     assert_eq!(proxy.follower.poll(), NextPoll::Never);
-    assert_eq!(*proxy.origin.borrow(), Origin::Dismissed);
+    assert_eq!(*proxy.origin.borrow(), Origin::Unneeded);
 }
 
 #[test]
 fn unneeded_mesh_proxy_ends_unless_it_runs_in_a_pod() {
-    for (unneeded, origin) in [(Unneeded::End, Origin::Dismissed), (Unneeded::Wait, Origin::Daemon)] {
+    for (unneeded, origin) in [(Unneeded::End, Origin::Unneeded), (Unneeded::Wait, Origin::Daemon)] {
         let daemon = FakeDaemon::start();
         let mut proxy = mesh_proxy(&daemon, unneeded);
         let tables = MeshTables { is_wanted: false, ..MeshTables::default() };

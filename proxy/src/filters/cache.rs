@@ -1,6 +1,6 @@
-//! Leads requests through the cache: responds from it, validates it, and fills it while a response goes to its client.
+//! Passes requests through the cache: responds from it, validates it, and fills it while a response goes to its client.
 
-mod spellings;
+mod header_cases;
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use overlay_routes::cache::{Audience, CONDITIONS, Cache, Freshness, Stored, is_u
 use overlay_routes::normalise;
 use parking_lot::Mutex;
 
-use self::spellings::Spellings;
+use self::header_cases::HeaderCases;
 use crate::clock::unix_ms;
 use crate::protocol::BodyError;
 use crate::response::{ProxyResponse, Source};
@@ -30,7 +30,7 @@ const GENERATIONS: usize = 32;
 #[derive(Debug, Default)]
 pub(crate) struct SharedCache {
     stored: Mutex<Cache>,
-    spellings: Spellings,
+    header_cases: HeaderCases,
     capacity: AtomicUsize,
     /// The bytes of all bodies: stored ones, those that are still arriving, and evicted ones that clients still read.
     body_bytes: AtomicUsize,
@@ -128,7 +128,7 @@ impl Lookup {
         let stored = self.stored.take()?;
         if stored.is_fresh_for(request, self.requested_ms) {
             let mut response = stored_response(&stored, stored.headers.clone(), request);
-            *response.extensions_mut() = self.spelling_of(&stored);
+            *response.extensions_mut() = self.header_case_of(&stored);
             CacheStatus::Hit.mark(&mut response);
             response.headers_mut().insert(header::AGE, stored.age(self.requested_ms).into());
             return Some(response);
@@ -180,22 +180,22 @@ impl Lookup {
     /// Updates a stored response with the headers of a 304, and returns it.
     fn refresh(&self, stale: &Stored, request: &HeaderMap, not_modified: &HeaderMap) -> ProxyResponse {
         let headers = stale.updated(not_modified);
-        let spelling = self.spelling_of(stale);
+        let header_case = self.header_case_of(stale);
         match self.entry(request, stale.status, &headers) {
             Some(entry) => {
-                self.cache.spellings.insert(self.key.rule_id, &entry.headers, spelling.clone());
+                self.cache.header_cases.insert(self.key.rule_id, &entry.headers, header_case.clone());
                 self.store(entry, stale.body.clone());
             }
             None => self.cache.stored.lock().remove(&self.key.url),
         }
 
         let mut response = stored_response(stale, headers, &self.conditions);
-        *response.extensions_mut() = spelling;
+        *response.extensions_mut() = header_case;
         response
     }
 
-    fn spelling_of(&self, stored: &Stored) -> Extensions {
-        self.cache.spellings.find(self.key.rule_id, &stored.headers).unwrap_or_default()
+    fn header_case_of(&self, stored: &Stored) -> Extensions {
+        self.cache.header_cases.find(self.key.rule_id, &stored.headers).unwrap_or_default()
     }
 
     /// Copies a response into the cache while it goes to the client.
@@ -206,7 +206,7 @@ impl Lookup {
             return;
         }
         let Some(entry) = self.entry(request, response.status(), response.headers()) else { return };
-        self.cache.spellings.insert(self.key.rule_id, &entry.headers, response.extensions().clone());
+        self.cache.header_cases.insert(self.key.rule_id, &entry.headers, response.extensions().clone());
 
         let mut filling = Filling {
             source: std::mem::take(response.body_mut()),

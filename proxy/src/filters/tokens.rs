@@ -37,7 +37,7 @@ pub(crate) struct Issuers(Mutex<BTreeMap<(String, Trust), Arc<Issuer>>>);
 
 #[derive(Debug, Default)]
 struct Issuer {
-    known: Mutex<Known>,
+    cached: Mutex<Known>,
     fetching: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -85,7 +85,7 @@ impl Issuers {
         fetcher: &'static Fetcher,
     ) -> Result<Arc<Keys>, Refusal> {
         let issuer = Arc::clone(self.0.lock().entry((url.0.to_string(), trust.clone())).or_default());
-        let Known { keys, fetched_ms, tried_ms, .. } = issuer.known.lock().clone();
+        let Known { keys, fetched_ms, tried_ms, .. } = issuer.cached.lock().clone();
         let has_key = keys.as_ref().is_some_and(|keys| token.candidates(keys).next().is_some());
         let age = KeyAge::of(now_ms().saturating_sub(fetched_ms), now_ms().saturating_sub(tried_ms));
         let is_due = now_ms() >= tried_ms + FETCH_EVERY_MS && (!has_key || age != KeyAge::Fresh);
@@ -108,7 +108,7 @@ impl Issuers {
 
         // The request waits for the fetch in flight, if there is one.
         drop(issuer.fetching.lock().await);
-        let Known { keys, failure, .. } = issuer.known.lock().clone();
+        let Known { keys, failure, .. } = issuer.cached.lock().clone();
         keys.ok_or_else(|| Refusal {
             response: Reason::AuthUnavailable.into(),
             cause: failure.map(|why| format!("the keys cannot be fetched: {why}")),
@@ -119,9 +119,9 @@ impl Issuers {
     pub(crate) fn without_keys(&self) -> BTreeMap<String, String> {
         let all = self.0.lock();
         let failed = all.iter().filter_map(|((url, _), issuer)| {
-            let known = issuer.known.lock();
-            let is_current = known.keys.is_none() && now_ms() < known.tried_ms + FAILURE_SHOWN_MS;
-            Some((url.clone(), known.failure.clone().filter(|_| is_current)?))
+            let cached = issuer.cached.lock();
+            let is_current = cached.keys.is_none() && now_ms() < cached.tried_ms + FAILURE_SHOWN_MS;
+            Some((url.clone(), cached.failure.clone().filter(|_| is_current)?))
         });
         failed.collect()
     }
@@ -129,12 +129,12 @@ impl Issuers {
     /// The recent failures to fetch keys.
     pub(crate) fn problems(&self) -> Vec<Problem> {
         let mut all = self.0.lock();
-        all.retain(|_, issuer| Arc::strong_count(issuer) > 1 || now_ms() < issuer.known.lock().tried_ms + UNUSED_MS);
+        all.retain(|_, issuer| Arc::strong_count(issuer) > 1 || now_ms() < issuer.cached.lock().tried_ms + UNUSED_MS);
 
         let failed = all.iter().filter_map(|((url, _), issuer)| {
-            let known = issuer.known.lock();
-            let why = known.failure.as_ref()?;
-            if now_ms() >= known.tried_ms + FAILURE_SHOWN_MS {
+            let cached = issuer.cached.lock();
+            let why = cached.failure.as_ref()?;
+            if now_ms() >= cached.tried_ms + FAILURE_SHOWN_MS {
                 return None;
             }
             Some(problem(
@@ -154,12 +154,12 @@ impl Issuer {
         let keys = body
             .and_then(|body| Keys::try_from(String::from_utf8_lossy(&body).into_owned()).map_err(|why| anyhow!(why)));
 
-        let mut known = self.known.lock();
-        known.tried_ms = now_ms();
-        known.failure = keys.as_ref().err().map(ToString::to_string);
+        let mut cached = self.cached.lock();
+        cached.tried_ms = now_ms();
+        cached.failure = keys.as_ref().err().map(ToString::to_string);
         if let Ok(keys) = keys {
-            known.keys = Some(Arc::new(keys));
-            known.fetched_ms = now_ms();
+            cached.keys = Some(Arc::new(keys));
+            cached.fetched_ms = now_ms();
         }
     }
 }

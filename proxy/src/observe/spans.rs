@@ -65,13 +65,18 @@ pub(crate) struct Exporter(pub(super) mpsc::Receiver<(SpanIds, Box<RequestLine>)
 
 impl Exporter {
     /// Sends spans to the collector that `target` names, together with this host's name.
-    pub(crate) async fn run(mut self, fetcher: &Fetcher, board: &Board, target: impl Fn() -> Option<Collector>) {
+    pub(crate) async fn run(
+        mut self,
+        fetcher: &Fetcher,
+        shared_status: &Board,
+        target: impl Fn() -> Option<Collector>,
+    ) {
         let mut batch = Vec::new();
         loop {
             let _ = tokio::time::timeout(GATHER * 10, self.0.recv_many(&mut batch, MAX_SPANS)).await;
             let spans: Vec<Value> = batch.drain(..).map(|(ids, line)| span(ids, &line)).collect();
             let Some(Collector { url, host, trust }) = target() else {
-                board.set_problems("spans", None);
+                shared_status.set_problems("spans", None);
                 continue;
             };
             if spans.is_empty() {
@@ -88,7 +93,7 @@ impl Exporter {
                 Ok(())
             };
             let next = "check the proxy's `otlp`, which usually ends in :4318/v1/traces, and its `otlp_hosts`";
-            board.set_problems(
+            shared_status.set_problems(
                 "spans",
                 sent.await.err().map(|why| problem(ProblemCode::ProxyFault, "spans are lost", why, next)),
             );

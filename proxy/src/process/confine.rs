@@ -46,7 +46,7 @@ pub(super) fn become_user(name: &str, state: Option<&Path>, socket: &Path) -> Re
     thread::set_thread_res_uid(uid, uid, uid).with_context(refused)
 }
 
-pub(super) fn give_up_rights() -> Result<()> {
+pub(super) fn drop_privileges() -> Result<()> {
     // Every connection takes a descriptor.
     let most = getrlimit(Resource::Nofile).maximum;
     let _ = setrlimit(Resource::Nofile, Rlimit { current: most, maximum: most });

@@ -1,4 +1,4 @@
-//! The life of the process: its sockets and rights, its start, the upgrade to a successor, and its end.
+//! The life of the process: its sockets and privileges, its start, the upgrade to a successor, and its end.
 
 mod confine;
 mod options;
@@ -120,13 +120,13 @@ fn mesh_sockets(options: &Options) -> Result<Sockets> {
     Sockets::open_mesh()
 }
 
-/// Gives up all rights, starts the threads, and runs the process on them.
+/// Drops all privileges, starts the threads, and runs the process on them.
 fn run_threads(
     options: &Options,
     fetcher: Fetcher,
     process: impl AsyncFnOnce(&'static Shared, Exporter) -> Result<()>,
 ) -> Result<()> {
-    confine::give_up_rights()?;
+    confine::drop_privileges()?;
     let threads = options.threads.map_or_else(
         || std::thread::available_parallelism().map_or(1, |processors| processors.get().min(MAX_THREADS)),
         NonZeroUsize::get,
@@ -178,7 +178,7 @@ impl Process<'_> {
             () = stop.next() => return Ok(()),
             first = origin.wait_for(is_enough) => *first?,
         };
-        if first == Origin::Dismissed {
+        if first == Origin::Unneeded {
             self.report_unneeded();
             return Ok(());
         }
@@ -198,7 +198,7 @@ impl Process<'_> {
         let successor = loop {
             tokio::select! {
                 () = stop.next() => break None,
-                () = dismissed(&mut origin) => break None,
+                () = until_unneeded(&mut origin) => break None,
                 _ = reload.recv() => if let Some(successor) = self.upgrade().await { break Some(successor) },
             }
         };
@@ -379,8 +379,8 @@ fn run_background(
     });
 }
 
-async fn dismissed(origin: &mut watch::Receiver<Origin>) {
-    if origin.wait_for(|origin| *origin == Origin::Dismissed).await.is_ok() {
+async fn until_unneeded(origin: &mut watch::Receiver<Origin>) {
+    if origin.wait_for(|origin| *origin == Origin::Unneeded).await.is_ok() {
         tracing::info!("this host no longer runs this proxy");
     }
 }

@@ -41,7 +41,7 @@ impl From<h2::Error> for Interruption {
 pub(crate) struct BodySender {
     stream: SendStream<Bytes>,
     /// The longest wait for the peer to read on.
-    patience: Option<Duration>,
+    stall_timeout: Option<Duration>,
     /// The rest of [`UNTRACKED_BYTES`].
     untracked_bytes: usize,
     queue: Option<Queue>,
@@ -66,8 +66,8 @@ impl AsRef<[u8]> for QueuedChunk {
 }
 
 impl BodySender {
-    pub(crate) fn new(stream: SendStream<Bytes>, patience: Option<Duration>) -> Self {
-        Self { stream, patience, untracked_bytes: UNTRACKED_BYTES, queue: None, is_finished: false }
+    pub(crate) fn new(stream: SendStream<Bytes>, stall_timeout: Option<Duration>) -> Self {
+        Self { stream, stall_timeout, untracked_bytes: UNTRACKED_BYTES, queue: None, is_finished: false }
     }
 
     /// Waits even for a short body to be written, because the connection is held up.
@@ -145,7 +145,7 @@ impl BodySender {
             }
             Poll::Ready(Ok(self.stream.capacity()))
         });
-        within(self.patience, granted).await?
+        within(self.stall_timeout, granted).await?
     }
 
     fn track(&mut self, bytes: Bytes) -> Bytes {
@@ -159,7 +159,7 @@ impl BodySender {
     async fn finish(&mut self) -> Result<(), Interruption> {
         if let Some(Queue { sender, emptied }) = self.queue.take() {
             drop(sender);
-            let _ = within(self.patience, emptied).await?;
+            let _ = within(self.stall_timeout, emptied).await?;
         }
         self.is_finished = true;
         Ok(())
@@ -174,9 +174,9 @@ impl Drop for BodySender {
     }
 }
 
-async fn within<T>(patience: Option<Duration>, future: impl Future<Output = T>) -> Result<T, Interruption> {
-    match patience {
-        Some(patience) => timeout(patience, future).await.map_err(|_| Interruption::Stalled),
+async fn within<T>(stall_timeout: Option<Duration>, future: impl Future<Output = T>) -> Result<T, Interruption> {
+    match stall_timeout {
+        Some(stall_timeout) => timeout(stall_timeout, future).await.map_err(|_| Interruption::Stalled),
         None => Ok(future.await),
     }
 }

@@ -18,7 +18,7 @@ use crate::upstream::{Ends, Logins};
 pub(crate) struct Caller {
     pub(crate) mode: Mode<Arc<Ticket>>,
     /// In the mesh, these are the client behind the ticket and the address that it has called.
-    pub(crate) ends: Ends,
+    pub(crate) addresses: Ends,
     /// The client's address, as text.
     pub(crate) address: HeaderValue,
     pub(crate) tls: Option<TlsSession>,
@@ -29,12 +29,12 @@ pub(crate) struct Caller {
 impl Caller {
     pub(crate) fn new(
         mode: Mode<Arc<Ticket>>,
-        ends: Ends,
+        addresses: Ends,
         tls: Option<TlsSession>,
         permit: Arc<ConnectionPermit>,
     ) -> Self {
-        let address = HeaderValue::try_from(ends.client.ip().to_string()).expect("an address is printable ASCII");
-        Self { mode, ends, address, tls, permit, logins: Logins::default() }
+        let address = HeaderValue::try_from(addresses.client.ip().to_string()).expect("an address is printable ASCII");
+        Self { mode, addresses, address, tls, permit, logins: Logins::default() }
     }
 
     pub(crate) fn is_in_mesh(&self) -> bool {

@@ -83,7 +83,7 @@ impl<'a> RequestContext<'a> {
     pub(super) fn site_client(&self, network: Network) -> SiteClient {
         let is_forwarded = self.client.is_behind_trusted_proxy();
         let origin = if is_forwarded { Origin::Forwarded(self.client.address) } else { Origin::Peer };
-        SiteClient { network, peer: self.caller.ends.client.ip(), origin }
+        SiteClient { network, peer: self.caller.addresses.client.ip(), origin }
     }
 
     pub(super) fn session(&self) -> Session<'a> {
@@ -92,7 +92,7 @@ impl<'a> RequestContext<'a> {
 
     /// The client, as calls to instances need to know it.
     pub(super) fn downstream(&self, route: &'a Route) -> Downstream<'a> {
-        Downstream { ends: self.caller.ends, client_pool: route.client_pool(), session: self.session() }
+        Downstream { addresses: self.caller.addresses, client_pool: route.client_pool(), session: self.session() }
     }
 
     /// Chooses the metrics for a request that reaches no service.
@@ -109,7 +109,7 @@ impl<'a> RequestContext<'a> {
 
 impl Client {
     fn of(caller: &Caller, tables: &Tables, headers: &HeaderMap) -> Self {
-        let peer = caller.ends.client.ip();
+        let peer = caller.addresses.client.ip();
         let scheme = if caller.tls.is_some() { Scheme::Https } else { Scheme::Http };
         // A device cannot speak for another client, even from a trusted range.
         if !tables.is_intermediary(peer) {
@@ -182,7 +182,7 @@ impl Route {
 
     /// Returns a filter for the request's trailers. Some servers merge them into the headers, so it removes the fields
     /// that the proxy sets, removes or matches on.
-    pub(super) fn screen_trailers(&self) -> impl Fn(&mut HeaderMap) + Send + Sync + 'static + use<> {
+    pub(super) fn trailer_filter(&self) -> impl Fn(&mut HeaderMap) + Send + Sync + 'static + use<> {
         let compiled = Arc::clone(&self.compiled);
         let rule_index = self.rule_index;
         let mesh_overrides = match &self.mode {
@@ -242,7 +242,7 @@ mod tests {
         for name in ["host", "content-length", "x_real_ip", "x-tier", "x_beta", "x-checksum"] {
             trailers.insert(name, 1.into());
         }
-        route.screen_trailers()(&mut trailers);
+        route.trailer_filter()(&mut trailers);
         assert_eq!(trailers.keys().collect::<Vec<_>>(), ["x-checksum"]);
     }
 }

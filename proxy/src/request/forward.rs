@@ -140,7 +140,7 @@ pub(super) fn accept_body(context: &RequestContext<'_>, route: &Route, body: Req
     if body.is_end_stream() {
         return Ok(Content::NONE);
     }
-    Ok(Content::Upload(Upload::new(body, Box::new(route.screen_trailers()), max_bytes, context.record.started)))
+    Ok(Content::Upload(Upload::new(body, Box::new(route.trailer_filter()), max_bytes, context.record.started)))
 }
 
 /// Whether the instance is to get a length that the client has not given.

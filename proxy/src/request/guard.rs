@@ -78,7 +78,7 @@ fn check_source(context: &RequestContext<'_>, route: &Route) -> Result<(), Reaso
         return Err(if closed::is_refusing(rule) { Reason::Closed } else { Reason::SourceDenied });
     }
 
-    context.shared.tables.load().check_policy(&route.compiled, route.plan(), context.caller.ends.client.ip())
+    context.shared.tables.load().check_policy(&route.compiled, route.plan(), context.caller.addresses.client.ip())
 }
 
 fn limit_rate(context: &RequestContext<'_>, route: &Route) -> Result<(), EarlyResponse> {
@@ -164,7 +164,7 @@ fn redirect_response(
         redirect.port = match route.mode {
             Mode::Site(_) => None,
             Mode::Gateway { port } => Some(port),
-            Mode::Mesh(_) => Some(context.caller.ends.server.port()),
+            Mode::Mesh(_) => Some(context.caller.addresses.server.port()),
         };
     }
 

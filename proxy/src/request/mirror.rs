@@ -43,7 +43,7 @@ pub(super) fn send_copies(context: &RequestContext<'_>, route: &Route, content: 
             mirror_index,
             head: Parts::clone(&context.head),
             content: Content::Whole(body),
-            ends: context.caller.ends,
+            addresses: context.caller.addresses,
             ticket,
             _permit: permit,
         };
@@ -58,7 +58,7 @@ struct MirrorRequest {
     mirror_index: usize,
     head: Parts,
     content: Content,
-    ends: Ends,
+    addresses: Ends,
     ticket: Option<Arc<Ticket>>,
     _permit: SemaphorePermit<'static>,
 }
@@ -68,9 +68,9 @@ impl MirrorRequest {
         let rule = &self.compiled.site.rules[self.rule_index];
         let backend = &self.compiled.plans[self.rule_index].mirrors[self.mirror_index].backend;
         let downstream = Downstream {
-            ends: self.ends,
+            addresses: self.addresses,
             client_pool: self.ticket.as_ref().map(|ticket| &ticket.client_pool),
-            session: Session { logins: &Logins::default(), client: self.ends.client.ip() },
+            session: Session { logins: &Logins::default(), client: self.addresses.client.ip() },
         };
         let call = Call {
             pool: &backend.pool,

@@ -112,7 +112,7 @@ fn admit(
     route: Option<&Route>,
     limits: &ProxyDefinition,
 ) -> Result<(), Reason> {
-    if context.client.address != context.caller.ends.client.ip() {
+    if context.client.address != context.caller.addresses.client.ip() {
         let _ = permit.origin.set(context.client.address);
     }
     if let Some(route) = route {

@@ -46,7 +46,7 @@ pub(super) fn route(
 }
 
 /// Removes the headers that a client of this site could have forged, so that no rule can match them.
-fn remove_claims(context: &mut RequestContext<'_>, compiled: &CompiledSite) {
+fn remove_spoofable(context: &mut RequestContext<'_>, compiled: &CompiledSite) {
     let headers = &mut context.head.headers;
     if !context.client.keeps_forwarded {
         forwarded::remove_spoofable(headers, &compiled.identity);

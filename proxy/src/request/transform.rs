@@ -64,8 +64,8 @@ pub(super) fn location(
     let aliases: Vec<&str> = hosts.into_iter().flatten().flat_map(HeaderValue::to_str).chain([&*address]).collect();
     let Ok(authority) = route.checked.authority.to_str() else { return };
 
-    let relocation = Relocation { rule, scheme: context.client.scheme, authority, aliases: &aliases };
-    if let Some(changed) = response.get(header::LOCATION).and_then(|location| relocation.apply(location)) {
+    let location_rewrite = Relocation { rule, scheme: context.client.scheme, authority, aliases: &aliases };
+    if let Some(changed) = response.get(header::LOCATION).and_then(|location| location_rewrite.apply(location)) {
         response.insert(header::LOCATION, changed);
     }
 }

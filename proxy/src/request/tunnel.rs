@@ -174,11 +174,11 @@ impl Tunnel {
         let Some(instance) = &self.instance else { return std::future::pending().await };
         instance.ended.raised().await;
 
-        let ending = Ending::new(instance, self.drain_timeout);
+        let drain_limits = Ending::new(instance, self.drain_timeout);
         loop {
             let now = Instant::now();
             let silent_for = Duration::from_millis(now_ms().saturating_sub(self.permit.active_ms.load(Relaxed)));
-            let deadline = ending.deadline(now.checked_sub(silent_for).unwrap_or(now));
+            let deadline = drain_limits.deadline(now.checked_sub(silent_for).unwrap_or(now));
             if deadline <= now {
                 return io::ErrorKind::TimedOut.into();
             }

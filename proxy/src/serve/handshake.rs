@@ -120,18 +120,20 @@ impl Handshake {
 
     /// Finishes the handshake of a connection that carries no requests for this proxy.
     pub(super) async fn terminate(self, config: ServerConfig) -> Result<RawConnection> {
-        let Opening { shared, socket, ends, permit, .. } = self.opening;
+        let Opening { shared, socket, addresses, permit, .. } = self.opening;
         let result = StartHandshake::from_parts(self.accepted, socket).into_stream(Arc::new(config)).await;
-        let stream = result.inspect_err(|error| report_refusal(shared, ends, self.server_name.as_deref(), error))?;
-        Ok(RawConnection { shared, stream: Stream::Tls(Box::new(stream.into())), ends, permit })
+        let stream =
+            result.inspect_err(|error| report_refusal(shared, addresses, self.server_name.as_deref(), error))?;
+        Ok(RawConnection { shared, stream: Stream::Tls(Box::new(stream.into())), addresses, permit })
     }
 
     /// Finishes the handshake, and serves HTTP.
     pub(super) async fn serve_https(self, offer: Offer, mode: Mode<Arc<Ticket>>) -> Result<()> {
-        let Opening { shared, socket, buffered, ends, permit, .. } = self.opening;
+        let Opening { shared, socket, buffered, addresses, permit, .. } = self.opening;
         drop(buffered);
         let result = StartHandshake::from_parts(self.accepted, socket).into_stream(Arc::new(offer.config)).await;
-        let stream = result.inspect_err(|error| report_refusal(shared, ends, self.server_name.as_deref(), error))?;
+        let stream =
+            result.inspect_err(|error| report_refusal(shared, addresses, self.server_name.as_deref(), error))?;
 
         let (_, negotiated) = stream.get_ref();
         let protocol = if negotiated.alpn_protocol() == Some(tls::HTTP2) { Protocol::Http2 } else { Protocol::Http1 };
@@ -154,14 +156,14 @@ impl Handshake {
             identity,
             client_chain: offer.keeps_chain.then(|| ClientChain::new(chain).into()),
         };
-        let caller = Caller::new(mode, ends, Some(session), permit);
+        let caller = Caller::new(mode, addresses, Some(session), permit);
         connection::spawn(shared, Stream::Tls(Box::new(stream.into())), protocol, caller);
         Ok(())
     }
 }
 
 /// Reports a handshake that has failed through the client's certificate. It counts as one refused request.
-fn report_refusal(shared: &'static Shared, ends: Ends, server_name: Option<&str>, error: &io::Error) {
+fn report_refusal(shared: &'static Shared, addresses: Ends, server_name: Option<&str>, error: &io::Error) {
     let Some(failure) = Failure::of_client(error) else { return };
     let server_name = server_name.unwrap_or_default();
     let tables = shared.tables.load();
@@ -172,7 +174,7 @@ fn report_refusal(shared: &'static Shared, ends: Ends, server_name: Option<&str>
         record.count_under(compiled.series(&shared.observers));
     }
     record.describe(|line| {
-        line.client = Some(ends.client.ip());
+        line.client = Some(addresses.client.ip());
         line.scheme = "https".to_owned();
         line.protocol = "TLS".to_owned();
         line.host = server_name.to_owned();
@@ -182,7 +184,7 @@ fn report_refusal(shared: &'static Shared, ends: Ends, server_name: Option<&str>
     record.refuse(Reason::Unauthenticated);
 
     let site = compiled.map_or("a listener", |compiled| &compiled.name);
-    shared.refused_clients.insert(site, ends.client.ip(), failure);
+    shared.refused_clients.insert(site, addresses.client.ip(), failure);
 }
 
 /// The headers that tell a backend about a client's certificate.

@@ -27,7 +27,7 @@ const TABLES_POLL_INTERVAL: Duration = Duration::from_millis(5);
 pub(super) async fn open(mut opening: Opening) -> Result<()> {
     let Some(ticket) = timeout(OPENING_TIMEOUT, redeem_ticket(&mut opening)).await? else { return Ok(()) };
     if ticket.side == Side::Client {
-        wait_for_service(opening.shared, opening.ends.server).await;
+        wait_for_service(opening.shared, opening.addresses.server).await;
     }
 
     // Pools open connections long before they use them.
@@ -36,7 +36,7 @@ pub(super) async fn open(mut opening: Opening) -> Result<()> {
             break start?;
         }
         if opening.shared.has_reached(Stage::Replaced)
-            || has_left_mesh(opening.shared, ticket.side, opening.ends.server)
+            || has_left_mesh(opening.shared, ticket.side, opening.addresses.server)
         {
             return Ok(());
         }
@@ -50,7 +50,7 @@ pub(super) async fn open(mut opening: Opening) -> Result<()> {
 /// Identifies the client, and counts the connection against it. Only the kubelet connects without a ticket.
 async fn redeem_ticket(opening: &mut Opening) -> Option<Arc<Ticket>> {
     let shared = opening.shared;
-    let ticket = shared.tickets.get(opening.ends.client.ip(), now_ms())?;
+    let ticket = shared.tickets.get(opening.addresses.client.ip(), now_ms())?;
     let Some(resolved) = shared.tickets.ask(&ticket).await.filter(|resolved| !resolved.is_last) else {
         shared.observers.general.count(Event::OpeningFailed);
         return None;
@@ -62,7 +62,7 @@ async fn redeem_ticket(opening: &mut Opening) -> Option<Arc<Ticket>> {
         return None;
     }
 
-    opening.ends = Ends { client: SocketAddr::new(*client, opening.ends.client.port()), server: *called };
+    opening.addresses = Ends { client: SocketAddr::new(*client, opening.addresses.client.port()), server: *called };
     Some(ticket)
 }
 

@@ -71,16 +71,16 @@ pub(crate) async fn accept(shared: &'static Shared, listener: TcpListener, kind:
             continue;
         };
 
-        let ends = Ends { client: canonical(client), server: canonical(server) };
-        admit(shared, kind, Socket::Tcp(tcp), ends);
+        let addresses = Ends { client: canonical(client), server: canonical(server) };
+        admit(shared, kind, Socket::Tcp(tcp), addresses);
     }
 }
 
 /// Serves a new connection in the background, or closes it if there is no room for it.
-pub(crate) fn admit(shared: &'static Shared, kind: ListenerKind, socket: Socket, ends: Ends) {
+pub(crate) fn admit(shared: &'static Shared, kind: ListenerKind, socket: Socket, addresses: Ends) {
     let tables = shared.tables.load();
     let settings = &tables.settings;
-    let peer = ends.client.ip();
+    let peer = addresses.client.ip();
     let expects_proxy_header =
         kind.may_have_load_balancer() && is_in(&settings.proxy_protocol, peer) && !tables.devices.contains(peer);
     let is_client_unknown = kind == ListenerKind::Mesh || expects_proxy_header;
@@ -89,7 +89,7 @@ pub(crate) fn admit(shared: &'static Shared, kind: ListenerKind, socket: Socket,
     if let Some(permit) = shared.clients.accept(peer, settings)
         && (is_client_unknown || opening::admit_public(shared, &permit, peer))
     {
-        let opening = Opening { shared, socket, buffered: Vec::new(), ends, permit, expects_proxy_header };
+        let opening = Opening { shared, socket, buffered: Vec::new(), addresses, permit, expects_proxy_header };
         tokio::spawn(open(opening, kind));
     } else {
         shared.observers.general.count(Event::ConnectionRefused);
@@ -106,7 +106,7 @@ async fn check_memory(shared: &'static Shared) {
 /// Finds out what a connection speaks, and hands it to a new task that holds only what this protocol needs.
 async fn open(opening: Opening, kind: ListenerKind) {
     let shared = opening.shared;
-    let client = opening.ends.client;
+    let client = opening.addresses.client;
     let permit = Arc::clone(&opening.permit);
 
     let opened = std::pin::pin!(async {

@@ -27,7 +27,7 @@ pub(super) struct Opening {
     pub(super) socket: Socket,
     /// The bytes that have been read from it.
     pub(super) buffered: Vec<u8>,
-    pub(super) ends: Ends,
+    pub(super) addresses: Ends,
     pub(super) permit: Arc<ConnectionPermit>,
     pub(super) expects_proxy_header: bool,
 }
@@ -60,7 +60,7 @@ impl Opening {
         let protocol = if self.buffered.starts_with(PREFACE) { Protocol::Http2 } else { Protocol::Http1 };
 
         let stream = Stream::Plain(self.socket, self.buffered.into());
-        connection::spawn(self.shared, stream, protocol, Caller::new(mode, self.ends, None, self.permit));
+        connection::spawn(self.shared, stream, protocol, Caller::new(mode, self.addresses, None, self.permit));
         Ok(())
     }
 
@@ -82,7 +82,7 @@ impl Opening {
 
         let is_admitted = match addresses {
             Some((client, server)) => {
-                self.ends = Ends { client, server };
+                self.addresses = Ends { client, server };
                 admit_public(self.shared, &self.permit, client.ip())
             }
             None => self.shared.clients.admit_intermediary(&self.permit, &self.shared.tables.load().settings),

@@ -31,14 +31,14 @@ const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 pub(super) struct RawConnection {
     pub(super) shared: &'static Shared,
     pub(super) stream: Stream,
-    pub(super) ends: Ends,
+    pub(super) addresses: Ends,
     pub(super) permit: Arc<ConnectionPermit>,
 }
 
 impl From<Opening> for RawConnection {
     fn from(opening: Opening) -> Self {
-        let Opening { shared, socket, buffered, ends, permit, .. } = opening;
-        Self { shared, stream: Stream::Plain(socket, buffered.into()), ends, permit }
+        let Opening { shared, socket, buffered, addresses, permit, .. } = opening;
+        Self { shared, stream: Stream::Plain(socket, buffered.into()), addresses, permit }
     }
 }
 
@@ -58,7 +58,7 @@ pub(super) async fn to_daemon(connection: RawConnection, daemon: SocketAddr) {
 
 /// The connection counts as one request, with status 200 once an instance has it. Plain TCP has an empty `server_name`.
 pub(super) async fn to_site(connection: RawConnection, compiled: Arc<CompiledSite>, server_name: String) {
-    let RawConnection { shared, stream, ends, permit } = connection;
+    let RawConnection { shared, stream, addresses, permit } = connection;
     let Some(rule) = compiled.site.rules.first() else { return };
     let Some(plan) = compiled.plans.first() else { return };
     let mut record = Record::new(&shared.observers, Instant::now(), shared.tables.load().interest());
@@ -73,21 +73,21 @@ pub(super) async fn to_site(connection: RawConnection, compiled: Arc<CompiledSit
 
     record.count_under(backend.series(&compiled, &shared.observers));
     record.describe(|line| {
-        line.client = Some(ends.client.ip());
+        line.client = Some(addresses.client.ip());
         line.scheme = if server_name.is_empty() { "tcp" } else { "https" }.to_owned();
         line.protocol = if server_name.is_empty() { "TCP" } else { "TLS" }.to_owned();
         line.host = server_name;
         line.site = Some(compiled.name.clone());
         line.service = Some(backend.name.to_string());
     });
-    if !rule.admits(ends.client.ip()) {
+    if !rule.admits(addresses.client.ip()) {
         return record.refuse(Reason::SourceDenied);
     }
-    if let Err(reason) = shared.tables.load().check_policy(&compiled, plan, ends.client.ip()) {
+    if let Err(reason) = shared.tables.load().check_policy(&compiled, plan, addresses.client.ip()) {
         return record.refuse(reason);
     }
 
-    let (upstream, instance) = match connect(backend, ends, &mut record).await {
+    let (upstream, instance) = match connect(backend, addresses, &mut record).await {
         Ok(connected) => connected,
         Err(reason) => return record.refuse(reason),
     };
@@ -106,7 +106,7 @@ pub(super) async fn to_site(connection: RawConnection, compiled: Arc<CompiledSit
 }
 
 /// Tries different instances until one accepts the connection.
-async fn connect(backend: &Backend, ends: Ends, record: &mut Record) -> Result<(Stream, Arc<Instance>), Reason> {
+async fn connect(backend: &Backend, addresses: Ends, record: &mut Record) -> Result<(Stream, Arc<Instance>), Reason> {
     let mut tried = Vec::new();
     let mut instance = backend.pool.choose(&tried, now_ms())?;
 
@@ -118,7 +118,7 @@ async fn connect(backend: &Backend, ends: Ends, record: &mut Record) -> Result<(
             line.attempts = tried.len() as u8;
         });
 
-        let result = backend.transport.open(instance.address, Protocol::Http1, ends).await;
+        let result = backend.transport.open(instance.address, Protocol::Http1, addresses).await;
         instance.health.note(if result.is_ok() { Outcome::Answered } else { Outcome::Unreachable }, now_ms());
         match &result {
             Ok(_) => instance.failures.note_response(backend.transport.settings_id()),

@@ -53,7 +53,7 @@ async fn open_tls(opening: Opening, network: Network) -> Result<()> {
         return Ok(());
     }
 
-    let peer = handshake.opening.ends.client.ip();
+    let peer = handshake.opening.addresses.client.ip();
     let client =
         SiteClient { network, peer, origin: if tables.is_intermediary(peer) { Origin::Unknown } else { Origin::Peer } };
     let compiled =

@@ -93,9 +93,9 @@ impl Admission {
     fn route(&self, old: &CompiledSite, index: usize, new: &CompiledSite, tables: &Tables) -> Result<usize, Reason> {
         let old = &old.site.rules[index];
         if !old.header.is_empty()
-            && let Some(twin) = guards::equivalent_rule(old, &new.site)
+            && let Some(equivalent) = guards::equivalent_rule(old, &new.site)
         {
-            return Ok(twin);
+            return Ok(equivalent);
         }
 
         let (host, target) = self.url.split_at(self.host_bytes);

@@ -84,10 +84,10 @@ impl Tables {
         is_in(&self.settings.trusted, peer) && !self.devices.contains(peer)
     }
 
-    /// The site for a host. To a stranger, a private site does not exist, and a wider one takes its place. A client that is not on a
+    /// The site for a host. To an external client, a private site does not exist, and a wider one takes its place. A client that is not on a
     /// site's list gets none, because the wider site may lead to the same application.
     pub(crate) fn site_for(&self, host: &str, client: &SiteClient) -> Option<&Arc<CompiledSite>> {
-        let is_hidden = |it: &CompiledSite| it.site.settings.private && client.is_stranger();
+        let is_hidden = |it: &CompiledSite| it.site.settings.private && client.is_external();
         let compiled = self.sites.covering(host).find(|it| !is_hidden(it) || !it.site.settings.visitors.is_empty())?;
         let list = &compiled.site.settings.visitors;
         let is_listed = list.is_empty() || self.listed.has(list, client, self.devices.contains(client.peer));

@@ -39,7 +39,7 @@ pub(crate) enum Origin {
 
 impl SiteClient {
     /// Whether it is outside the overlay, or counts as such.
-    pub(crate) fn is_stranger(&self) -> bool {
+    pub(crate) fn is_external(&self) -> bool {
         self.network == Network::Host || self.origin != Origin::Peer
     }
 

@@ -144,8 +144,8 @@ impl Proxy {
 
     pub(crate) fn connect_to(&self, listener: ListenerKind, client: &str) -> Wire {
         let (near, far) = memory::pipe();
-        let ends = Ends { client: SocketAddr::new(client.parse().unwrap(), 4000), server: CALLED };
-        serve::admit(self.shared, listener, Socket::Memory(far), ends);
+        let addresses = Ends { client: SocketAddr::new(client.parse().unwrap(), 4000), server: CALLED };
+        serve::admit(self.shared, listener, Socket::Memory(far), addresses);
         Wire::new(near)
     }
 

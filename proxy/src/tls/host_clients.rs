@@ -31,7 +31,7 @@ pub(crate) struct HostClients {
     pub(crate) requirement: ClientCertificates,
     /// The settings that ask for a certificate, unless the requirement is off. They resume no session.
     pub(crate) config: Option<ServerSettings>,
-    /// A hash of everything that a judgement depends on.
+    /// A hash of everything that a verdict depends on.
     id: u64,
     listed: Certificates,
     verifier: TrustedClient,
@@ -51,7 +51,7 @@ struct Revocations {
 #[derive(Debug)]
 pub(crate) struct ClientChain {
     certificates: Vec<CertificateDer<'static>>,
-    judgement: Mutex<Option<Arc<Judgement>>>,
+    verdict: Mutex<Option<Arc<Judgement>>>,
 }
 
 /// A client's certificate, as one requirement sees it.
@@ -66,7 +66,7 @@ pub(crate) struct Judgement {
 
 impl ClientChain {
     pub(crate) fn new(sent: &[CertificateDer<'static>]) -> Self {
-        Self { certificates: sent.iter().take(MAX_CHAIN).cloned().collect(), judgement: Mutex::default() }
+        Self { certificates: sent.iter().take(MAX_CHAIN).cloned().collect(), verdict: Mutex::default() }
     }
 }
 
@@ -88,8 +88,8 @@ impl HostClients {
     /// Judges a chain; `None` if it is empty.
     pub(crate) fn judge(&self, chain: &ClientChain) -> Option<Arc<Judgement>> {
         let (own, offered) = chain.certificates.split_first()?;
-        let mut known = chain.judgement.lock();
-        if known.as_ref().is_some_and(|judgement| judgement.requirement_id == self.id) {
+        let mut known = chain.verdict.lock();
+        if known.as_ref().is_some_and(|verdict| verdict.requirement_id == self.id) {
             return known.clone();
         }
 

@@ -26,7 +26,7 @@ pub(super) enum Purpose {
     Server,
 }
 
-/// The terms of one verification. Certificates are in DER.
+/// The parameters of one verification. Certificates are in DER.
 pub(super) struct Verification<'a> {
     /// The certificates that pass as they are.
     pub(super) pinned: &'a [Vec<u8>],

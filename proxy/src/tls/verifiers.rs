@@ -238,7 +238,7 @@ impl ClientCertVerifier for AnyClientWithKey {
     signatures!();
 }
 
-/// Demands a client's certificate that is listed, or comes from a listed authority that is valid itself.
+/// Requires a client's certificate that is listed, or comes from a listed authority that is valid itself.
 #[derive(Debug)]
 pub(super) struct TrustedClient {
     /// The issuers by which a client chooses its certificate.

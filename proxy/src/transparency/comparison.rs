@@ -43,7 +43,7 @@ impl Comparison {
         for (index, (mut direct, mut proxied)) in all_direct.into_iter().zip(all_proxied).enumerate() {
             assert_follows_script(&direct, &script[index]);
             for difference in Difference::ALL {
-                difference.erase(self.setup, &script[index].course, &mut direct, &mut proxied);
+                difference.erase(self.setup, &script[index].scenario, &mut direct, &mut proxied);
             }
 
             let lines = direct.diff(&proxied);
@@ -78,10 +78,10 @@ fn assert_follows_script(direct: &Transcript, exchange: &Exchange) {
     assert_eq!(request.head.line, exchange.request.head.line);
 
     let mut bodies = Vec::new();
-    if !matches!(exchange.course, Course::ExpectRefused | Course::EarlyResponse) {
+    if !matches!(exchange.scenario, Course::ExpectRefused | Course::EarlyResponse) {
         bodies.push((request, &exchange.request.body));
     }
-    if !matches!(exchange.course, Course::CutRequest | Course::FireAndForget) {
+    if !matches!(exchange.scenario, Course::CutRequest | Course::FireAndForget) {
         bodies.push((direct.response.as_ref().unwrap(), &exchange.response.body));
     }
 
@@ -154,7 +154,7 @@ async fn serve_http1(wire: Wire, all_peers: &[Peers]) {
         let exchange = &peers.exchange;
         let is_last = says_close(&head)
             || says_close(&exchange.response.head)
-            || matches!(exchange.course, Course::CutRequest | Course::CutResponse | Course::Upgrade);
+            || matches!(exchange.scenario, Course::CutRequest | Course::CutResponse | Course::Upgrade);
 
         peers.play_server(head, &mut writer, &mut reader).await;
         if is_last {

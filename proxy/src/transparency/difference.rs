@@ -75,7 +75,7 @@ impl Difference {
     }
 
     /// Removes this difference from two transcripts of an exchange, where the setup allows it.
-    pub(super) fn erase(self, setup: Setup, course: &Course, direct: &mut Transcript, proxied: &mut Transcript) {
+    pub(super) fn erase(self, setup: Setup, scenario: &Course, direct: &mut Transcript, proxied: &mut Transcript) {
         for (direct, proxied) in direct.requests.iter().zip(&mut proxied.requests) {
             self.erase_addition(setup, &direct.head, &mut proxied.head);
         }
@@ -84,7 +84,7 @@ impl Difference {
         }
 
         for message in direct.messages().chain(proxied.messages()) {
-            self.erase_from(setup, course, message);
+            self.erase_from(setup, scenario, message);
         }
     }
 
@@ -100,10 +100,10 @@ impl Difference {
         }
     }
 
-    fn erase_from(self, setup: Setup, course: &Course, message: &mut Received) {
+    fn erase_from(self, setup: Setup, scenario: &Course, message: &mut Received) {
         let Received { head, trailers, .. } = message;
         let uses_http1 = setup.protocols != Protocols::Http2;
-        let is_early_success = matches!(course, Course::Duplex | Course::EarlyResponse | Course::ExpectRefused)
+        let is_early_success = matches!(scenario, Course::Duplex | Course::EarlyResponse | Course::ExpectRefused)
             && matches!(head.status(), Some(200..300));
 
         match self {

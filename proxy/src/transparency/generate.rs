@@ -103,13 +103,13 @@ fn exchange(setup: Setup) -> BoxedStrategy<Exchange> {
     let response = message(setup, response_head(setup), &[Framing::Length, Framing::Chunked, Framing::UntilClose]);
     let interim = rarely(vec(interim_head(), 1..=2));
 
-    let parts = (course(setup), request, interim, response, select(UPGRADES));
-    let fitted = parts.prop_map(move |(course, request, interim, response, protocol)| {
-        let mut exchange = Exchange { course, request, interim, response };
-        if course == Course::Upgrade {
+    let parts = (scenario(setup), request, interim, response, select(UPGRADES));
+    let fitted = parts.prop_map(move |(scenario, request, interim, response, protocol)| {
+        let mut exchange = Exchange { scenario, request, interim, response };
+        if scenario == Course::Upgrade {
             fit_upgrade(&mut exchange, protocol);
         }
-        fit_course(&mut exchange);
+        fit_scenario(&mut exchange);
         fit_framing(setup, &mut exchange);
 
         if !setup.mode.is_mesh() {
@@ -120,7 +120,7 @@ fn exchange(setup: Setup) -> BoxedStrategy<Exchange> {
     fitted.boxed()
 }
 
-fn course(setup: Setup) -> impl Strategy<Value = Course> {
+fn scenario(setup: Setup) -> impl Strategy<Value = Course> {
     let mut unusual = vec![
         Course::SlowReaders { pause_secs: long_pause_secs(setup) },
         Course::ExpectAccepted,
@@ -232,16 +232,16 @@ fn fit_upgrade(exchange: &mut Exchange, protocol: &str) {
     }
 }
 
-/// Gives the messages the headers and bodies that the course needs.
-fn fit_course(exchange: &mut Exchange) {
-    let Exchange { course, request, response, .. } = exchange;
+/// Gives the messages the headers and bodies that the scenario needs.
+fn fit_scenario(exchange: &mut Exchange) {
+    let Exchange { scenario, request, response, .. } = exchange;
 
-    if matches!(course, Course::ExpectAccepted | Course::ExpectRefused | Course::ExpectIgnored) {
+    if matches!(scenario, Course::ExpectAccepted | Course::ExpectRefused | Course::ExpectIgnored) {
         request.head.add("Expect", "100-continue");
         require_content(&mut request.body);
     }
 
-    match course {
+    match scenario {
         Course::ExpectRefused | Course::EarlyResponse => {
             response.head.remove("connection");
             response.head.add("Connection", "close");
@@ -280,14 +280,14 @@ fn require_content(body: &mut Body) {
 
 /// Declares the lengths, and removes the bodies and trailers that the messages cannot have.
 fn fit_framing(setup: Setup, exchange: &mut Exchange) {
-    let Exchange { course, request, response, .. } = exchange;
+    let Exchange { scenario, request, response, .. } = exchange;
     let status = response.head.status();
 
     declare_length(request);
     if status != Some(204) {
         declare_length(response);
     }
-    if *course != Course::Upgrade && (request.head.is_head_request() || matches!(status, Some(204 | 304))) {
+    if *scenario != Course::Upgrade && (request.head.is_head_request() || matches!(status, Some(204 | 304))) {
         response.body.framing = Framing::NoBody;
     }
 
@@ -316,10 +316,10 @@ fn declare_length(message: &mut Message) {
 
 /// Shortens the pauses after which a site would close a new connection, or answer `Expect` itself.
 fn fit_site_timeouts(exchange: &mut Exchange) {
-    let Exchange { course, request, response, .. } = exchange;
+    let Exchange { scenario, request, response, .. } = exchange;
     request.pause_secs = request.pause_secs.min(SITE_OPENING_SECS);
 
-    match course {
+    match scenario {
         Course::ExpectAccepted | Course::ExpectRefused => response.pause_secs = 0,
         Course::ExpectIgnored => request.body.parts[0].pause_secs = 0,
         _ => {}

@@ -12,7 +12,7 @@ use super::transport::{BodyChunk, Failure, Receiver, Sender};
 use crate::testing::{sleep_secs, until_idle};
 
 /// Longer than all pauses of an exchange together.
-const PATIENCE: Duration = Duration::from_secs(900);
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// Both ends of an exchange, with the transcript that they write together.
 pub(super) struct Peers {
@@ -34,7 +34,7 @@ impl Peers {
         self.started.set(Instant::now());
         sender.head(&request.head, request.body.framing).await;
 
-        match self.exchange.course {
+        match self.exchange.scenario {
             Course::CutRequest | Course::FireAndForget => send_body(sender, &request.body).await,
             Course::HalfClose => {
                 send_body(sender, &request.body).await;
@@ -69,21 +69,21 @@ impl Peers {
     /// Plays the server's part, from the moment at which it has read the request's head.
     pub(super) async fn play_server(&self, head: Head, sender: &mut impl Sender, receiver: &mut impl Receiver) {
         let _serving = self.serving.read().await;
-        let Exchange { course, interim, response, .. } = &self.exchange;
+        let Exchange { scenario, interim, response, .. } = &self.exchange;
         let mut request = self.note_head(Ok(head));
 
         for head in interim {
             sender.head(head, Framing::NoBody).await;
         }
-        if *course == Course::ExpectAccepted {
+        if *scenario == Course::ExpectAccepted {
             pause(response.pause_secs).await;
             sender.head(&Head::new("100 Continue"), Framing::NoBody).await;
         }
-        if *course == Course::Upgrade {
+        if *scenario == Course::Upgrade {
             receiver.switch_protocols();
         }
 
-        match course {
+        match scenario {
             Course::ExpectRefused | Course::EarlyResponse => send_response(sender, response).await,
             Course::Duplex | Course::Upgrade => {
                 tokio::join!(send_response(sender, response), self.receive_body(receiver, &mut request));
@@ -117,7 +117,7 @@ impl Peers {
     /// Waits for a response with an awaited status, and notes those before it as interim.
     async fn receive_head_with(&self, receiver: &mut impl Receiver, is_awaited: fn(u16) -> bool) -> Received {
         loop {
-            let response = self.note_head(patiently(receiver.head()).await);
+            let response = self.note_head(with_timeout(receiver.head()).await);
             if response.head.status().is_none_or(is_awaited) {
                 return response;
             }
@@ -133,12 +133,12 @@ impl Peers {
     }
 
     async fn receive_body(&self, receiver: &mut impl Receiver, message: &mut Received) {
-        if let Course::SlowReaders { pause_secs } = self.exchange.course {
+        if let Course::SlowReaders { pause_secs } = self.exchange.scenario {
             pause(pause_secs).await;
         }
 
         message.failure = loop {
-            match patiently(receiver.next()).await {
+            match with_timeout(receiver.next()).await {
                 Ok(BodyChunk::Data(data)) if data.is_empty() => {}
                 Ok(BodyChunk::Data(data)) => {
                     *message.arrivals.entry(self.elapsed_secs()).or_default() += data.len();
@@ -189,7 +189,7 @@ async fn send_body(sender: &mut impl Sender, body: &Body) {
             sender.finish(&body.trailers).await;
         }
     };
-    let _ = timeout(PATIENCE, sending).await;
+    let _ = timeout(EXCHANGE_TIMEOUT, sending).await;
 }
 
 /// Without a pause the task does not yield, so that the proxy gets two writes in one read.
@@ -199,6 +199,6 @@ async fn pause(seconds: u64) {
     }
 }
 
-async fn patiently<T>(receiving: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
-    timeout(PATIENCE, receiving).await.unwrap_or(Err(Failure::Stalled))
+async fn with_timeout<T>(receiving: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+    timeout(EXCHANGE_TIMEOUT, receiving).await.unwrap_or(Err(Failure::Stalled))
 }

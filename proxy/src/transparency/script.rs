@@ -17,7 +17,7 @@ static CONTENT: LazyLock<Bytes> = LazyLock::new(|| {
 
 #[derive(Debug, Clone)]
 pub(super) struct Exchange {
-    pub(super) course: Course,
+    pub(super) scenario: Course,
     pub(super) request: Message,
     /// Responses with 102 or 103, which the server sends at once.
     pub(super) interim: Vec<Head>,
@@ -109,7 +109,7 @@ impl Exchange {
         request.add(INDEX_HEADER, "0");
 
         Self {
-            course: Course::Plain,
+            scenario: Course::Plain,
             request: Message { head: request, ..Message::default() },
             interim: Vec::new(),
             response: Message { head: Head::new("204 No Content"), ..Message::default() },
@@ -119,7 +119,7 @@ impl Exchange {
     /// Whether a connection of HTTP/1.1 can carry another exchange after this one.
     pub(super) fn keeps_connection(&self) -> bool {
         let ends_in_order = matches!(
-            self.course,
+            self.scenario,
             Course::Plain
                 | Course::SlowReaders { .. }
                 | Course::ExpectAccepted
@@ -214,7 +214,7 @@ impl fmt::Display for Field {
 
 impl fmt::Display for Exchange {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(formatter, "{:?}\n  > {}", self.course, self.request)?;
+        writeln!(formatter, "{:?}\n  > {}", self.scenario, self.request)?;
         for head in &self.interim {
             writeln!(formatter, "  < {} {:?}", head.line, head.fields)?;
         }

@@ -162,7 +162,7 @@ impl Transport {
         &self,
         address: SocketAddr,
         protocol: Protocol,
-        ends: Ends,
+        addresses: Ends,
     ) -> Result<Stream, ConnectError> {
         let mut socket = if self.is_to_url && address.ip().is_loopback() {
             timeout(CONNECT_TIMEOUT, loopback::connect(address)).await.map_err(io::Error::from)??
@@ -170,7 +170,7 @@ impl Transport {
             dial(address).await?
         };
         if self.sends_proxy_header {
-            let header = proxy_protocol::emit(ends.client, ends.server);
+            let header = proxy_protocol::emit(addresses.client, addresses.server);
             socket.write_all(&header).await?;
         }
 

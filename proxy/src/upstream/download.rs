@@ -13,7 +13,7 @@ use overlay_wire::service::Span;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
-use super::ending::Ending;
+use super::drain_limits::Ending;
 use super::lease::Lease;
 use super::pool::Instance;
 use super::task::Task;
@@ -32,9 +32,9 @@ pub(crate) struct Download {
     idle_timeout: Duration,
     drain_timeout: Option<Duration>,
     /// Set once the instance has ended.
-    ending: Option<Ending>,
+    drain_limits: Option<Ending>,
     /// Made only if the body has to wait, which a short one does not.
-    watch: Option<Box<Watch>>,
+    silence_timer: Option<Box<Watch>>,
 }
 
 struct Watch {
@@ -63,8 +63,8 @@ impl Download {
             requester: requester.cloned(),
             idle_timeout: rule.idle_timeout(),
             drain_timeout: rule.drain_timeout.map(Span::duration),
-            ending: None,
-            watch: None,
+            drain_limits: None,
+            silence_timer: None,
         })
     }
 
@@ -78,17 +78,18 @@ impl Download {
             self.idle_timeout = self.idle_timeout.min(self.lease.pass_on_close());
         }
 
-        let watch = self.watch.get_or_insert_with(|| Watch::new(&self.lease.instance, self.idle_timeout));
+        let silence_timer =
+            self.silence_timer.get_or_insert_with(|| Watch::new(&self.lease.instance, self.idle_timeout));
         // This only has the task woken at the end.
-        watch.instance_end.take_if(|end| end.as_mut().poll(context).is_ready());
+        silence_timer.instance_end.take_if(|end| end.as_mut().poll(context).is_ready());
 
-        let since = *watch.silent_since.get_or_insert_with(Instant::now);
+        let since = *silence_timer.silent_since.get_or_insert_with(Instant::now);
         let active = self.upload.as_ref().map_or(since, |upload| since.max(upload.progress().last_read));
         let idle = active + self.idle_timeout;
         let cut = self.cut_time(active).filter(|cut| *cut < idle);
 
-        let watch = self.watch.as_mut().expect("it was made above");
-        ready!(watch.poll_deadline(cut.unwrap_or(idle), context));
+        let silence_timer = self.silence_timer.as_mut().expect("it was made above");
+        ready!(silence_timer.poll_deadline(cut.unwrap_or(idle), context));
         Poll::Ready(if cut.is_some() {
             InstanceEnded.into()
         } else {
@@ -99,7 +100,7 @@ impl Download {
     /// Returns the time at which it is cut, if its instance has ended.
     fn cut_time(&mut self, active: Instant) -> Option<Instant> {
         let instance = Some(&self.lease.instance).filter(|instance| instance.ended.is_raised())?;
-        Some(self.ending.get_or_insert_with(|| Ending::new(instance, self.drain_timeout)).deadline(active))
+        Some(self.drain_limits.get_or_insert_with(|| Ending::new(instance, self.drain_timeout)).deadline(active))
     }
 }
 
@@ -131,8 +132,8 @@ impl Body for Download {
             return this.poll_silence(context).map(|error| Some(Err(error)));
         };
 
-        if let Some(watch) = &mut this.watch {
-            watch.silent_since = None;
+        if let Some(silence_timer) = &mut this.silence_timer {
+            silence_timer.silent_since = None;
         }
         if this.drain_timeout.is_some() && !this.source.is_end_stream() {
             let now = Instant::now();

@@ -45,7 +45,7 @@ pub(crate) struct Call<'a> {
 /// The client for which a call is made.
 #[derive(Debug)]
 pub(crate) struct Downstream<'a> {
-    pub(crate) ends: Ends,
+    pub(crate) addresses: Ends,
     /// Its own connections, if it cannot use the shared ones.
     pub(crate) client_pool: Option<&'a ClientPool>,
     pub(crate) session: Session<'a>,

@@ -50,11 +50,11 @@ impl SpoolFailure {
 }
 
 impl Spool {
-    /// Reads a body to its end, without its trailers. The client may be silent for `patience` at a time.
+    /// Reads a body to its end, without its trailers. The client may be silent for `stall_timeout` at a time.
     pub(crate) async fn receive(
         mut body: RequestBody,
         max_bytes: u64,
-        patience: Duration,
+        stall_timeout: Duration,
     ) -> Result<Self, SpoolFailure> {
         if body.requester.awaits_continue() {
             body.requester.invite_body();
@@ -63,7 +63,8 @@ impl Spool {
         let share = DiskShare::new(Arc::clone(&body.requester.permit));
         let mut spool = Self { file: None, file_bytes: 0, tail: Vec::new(), sent_bytes: 0, reading: None, share };
         loop {
-            let frame = timeout(patience, body.frame()).await.map_err(|_| SpoolFailure::Refused(Reason::ClientSlow))?;
+            let frame =
+                timeout(stall_timeout, body.frame()).await.map_err(|_| SpoolFailure::Refused(Reason::ClientSlow))?;
             let Some(frame) = frame else { return Ok(spool) };
             let frame = frame.map_err(|_| SpoolFailure::Refused(Reason::Malformed))?;
             let Some(chunk) = frame.data_ref() else { continue };

@@ -43,7 +43,7 @@ type TrailerScreen = Box<dyn Fn(&mut HeaderMap) + Send + Sync>;
 
 struct State {
     source: Either<RequestBody, Box<Spool>>,
-    screen: TrailerScreen,
+    trailer_filter: TrailerScreen,
     trailers: Option<HeaderMap>,
     length: Option<u64>,
     max_bytes: u64,
@@ -133,8 +133,8 @@ impl Content {
 }
 
 impl Upload {
-    pub(crate) fn new(source: RequestBody, screen: TrailerScreen, max_bytes: u64, now: Instant) -> Self {
-        Self::of(Either::Left(source), screen, max_bytes, now)
+    pub(crate) fn new(source: RequestBody, trailer_filter: TrailerScreen, max_bytes: u64, now: Instant) -> Self {
+        Self::of(Either::Left(source), trailer_filter, max_bytes, now)
     }
 
     /// A body that has arrived whole, and so has passed its limit and lost its trailers.
@@ -142,11 +142,16 @@ impl Upload {
         Self::of(Either::Right(Box::new(spool)), Box::new(|_| {}), u64::MAX, Instant::now())
     }
 
-    fn of(source: Either<RequestBody, Box<Spool>>, screen: TrailerScreen, max_bytes: u64, now: Instant) -> Self {
+    fn of(
+        source: Either<RequestBody, Box<Spool>>,
+        trailer_filter: TrailerScreen,
+        max_bytes: u64,
+        now: Instant,
+    ) -> Self {
         let length = source.size_hint().exact();
         Self(Arc::new(Mutex::new(State {
             source,
-            screen,
+            trailer_filter,
             trailers: None,
             length,
             max_bytes,
@@ -179,7 +184,7 @@ impl State {
         let mut chunk = None;
         match frame.map(Frame::into_trailers) {
             Some(Ok(mut trailers)) => {
-                (self.screen)(&mut trailers);
+                (self.trailer_filter)(&mut trailers);
                 self.trailers = Some(trailers);
             }
             Some(Err(frame)) => chunk = frame.into_data().ok(),

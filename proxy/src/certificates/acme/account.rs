@@ -111,7 +111,7 @@ impl<R: Remote> LazyAccount<R> {
 /// Without an account no name can be ordered, whatever type the error has.
 fn as_account_error(mut error: OrderError) -> OrderError {
     if let Some(wait) = &mut error.wait {
-        wait.extent = Extent::All;
+        wait.scope = Extent::All;
     }
     if error.kind.depends_on_name() {
         error.kind = ErrorKind::Account;

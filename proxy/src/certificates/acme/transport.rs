@@ -87,7 +87,7 @@ async fn send(remote: &impl Remote, settings: &Acme, request: Request<Bytes>) ->
         }
     }
 
-    let wait = until_ms.map(|until_ms| Wait { until_ms, extent: extent(&method, status, &body) });
+    let wait = until_ms.map(|until_ms| Wait { until_ms, scope: wait_scope(&method, status, &body) });
     Err(OrderError { wait, ..refusal(status, problem.as_ref()) })
 }
 
@@ -106,12 +106,12 @@ fn refusal(status: StatusCode, problem: Option<&Problem>) -> OrderError {
     error
 }
 
-fn extent(method: &Method, status: StatusCode, body: &str) -> Extent {
+fn wait_scope(method: &Method, status: StatusCode, body: &str) -> Extent {
     // Every order needs the nonces that HEAD asks for.
     if status == StatusCode::SERVICE_UNAVAILABLE || method == Method::HEAD {
         return Extent::All;
     }
-    WIDER_LIMITS.into_iter().find(|(link, _)| body.contains(link)).map_or(Extent::Name, |(_, extent)| extent)
+    WIDER_LIMITS.into_iter().find(|(link, _)| body.contains(link)).map_or(Extent::Name, |(_, wait_scope)| wait_scope)
 }
 
 /// The delay that a response asks for (RFC 9110, section 10.2.3), up to a week.

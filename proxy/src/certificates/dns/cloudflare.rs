@@ -40,17 +40,17 @@ pub(super) struct Memory {
 pub(super) async fn apply(
     settings: &Cloudflare,
     client: &HttpClient<'_>,
-    memory: &Mutex<Memory>,
+    cache: &Mutex<Memory>,
     change: Change,
     record: &Record,
     ttl_s: u32,
 ) -> Result<(), DnsError> {
     let mut first_refusal = None;
     for login in &settings.logins {
-        let api = CloudflareApi { base_url: &settings.base_url, login, client, memory };
+        let api = CloudflareApi { base_url: &settings.base_url, login, client, cache };
         match api.apply(change, record, ttl_s).await {
             Err(error) if is_refusal(&error) => {
-                memory.lock().zones.remove(&record.name);
+                cache.lock().zones.remove(&record.name);
                 first_refusal.get_or_insert(error);
             }
             result => return result,
@@ -71,7 +71,7 @@ struct CloudflareApi<'a> {
     base_url: &'a Uri,
     login: &'a CloudflareLogin,
     client: &'a HttpClient<'a>,
-    memory: &'a Mutex<Memory>,
+    cache: &'a Mutex<Memory>,
 }
 
 #[derive(Deserialize)]
@@ -126,12 +126,12 @@ impl CloudflareApi<'_> {
     }
 
     async fn zone_id(&self, name: &str) -> Result<String, DnsError> {
-        if let Some(id) = self.memory.lock().zones.get(name) {
+        if let Some(id) = self.cache.lock().zones.get(name) {
             return Ok(id.clone());
         }
 
         let id = self.find_zone(name).await?;
-        let zones = &mut self.memory.lock().zones;
+        let zones = &mut self.cache.lock().zones;
         if zones.len() >= MAX_ZONES {
             zones.clear();
         }
@@ -172,7 +172,7 @@ impl CloudflareApi<'_> {
         login: &HeaderMap,
         body: Option<Value>,
     ) -> Result<T, DnsError> {
-        if self.memory.lock().paused_until.is_some_and(|until| Instant::now() < until) {
+        if self.cache.lock().paused_until.is_some_and(|until| Instant::now() < until) {
             let errors = "its rate limit has not reset yet".to_owned();
             return Err(DnsError::Cloudflare { status: StatusCode::TOO_MANY_REQUESTS, errors });
         }
@@ -182,7 +182,7 @@ impl CloudflareApi<'_> {
         if status == StatusCode::TOO_MANY_REQUESTS {
             let asked_s = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
             let pause = Duration::from_secs(asked_s.unwrap_or(PAUSE_S).min(MAX_PAUSE_S));
-            self.memory.lock().paused_until = Some(Instant::now() + pause);
+            self.cache.lock().paused_until = Some(Instant::now() + pause);
         }
 
         let errors = match serde_json::from_slice(response.body()) {

@@ -148,7 +148,7 @@ impl OrderReport<'_> {
         });
 
         let subject = self.requirements.subject(name, self.store);
-        let limit = self.store.limits.lock().obstacle(&subject);
+        let limit = self.store.limits.lock().blocking_limit(&subject);
         let limit = limit.filter(|limit| after_failure.is_some() || limit.until_ms > unix_ms() + MIN_REPORTED_WAIT_MS);
 
         let by_limit = limit.and_then(|limit| self.explain(limit));

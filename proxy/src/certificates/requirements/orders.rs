@@ -111,9 +111,9 @@ impl<'a> Planner<'a> {
 
     fn share(&self, pattern: &str) -> Share {
         let domain = registered_domain(pattern);
-        let rivals = self.open_delegations().filter(|(other, _)| registered_domain(other) == domain).count();
+        let delegation_count = self.open_delegations().filter(|(other, _)| registered_domain(other) == domain).count();
 
-        let per_week = (WEEKLY_FOR_CLAIMS / rivals).max(1);
+        let per_week = (WEEKLY_FOR_CLAIMS / delegation_count).max(1);
         Share { delegation: pattern.to_owned(), per_week: self.has_shares.then_some(per_week) }
     }
 

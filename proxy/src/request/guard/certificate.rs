@@ -22,8 +22,8 @@ pub(super) fn check(context: &RequestContext<'_>, route: &Route, clients: &HostC
         return Err(Refusal::new(Reason::CertificateDenied, "the request has reached the proxy without TLS"));
     }
 
-    let judgement = judge(context, route, clients)?;
-    let failure = judgement.as_ref().map_or(Some(&Failure::NoCertificate), |judgement| judgement.failure.as_ref());
+    let verdict = judge(context, route, clients)?;
+    let failure = verdict.as_ref().map_or(Some(&Failure::NoCertificate), |verdict| verdict.failure.as_ref());
     match failure {
         None => {}
         Some(Failure::NoCertificate) if requirement.verify != VerifyClient::On => {}
@@ -31,10 +31,10 @@ pub(super) fn check(context: &RequestContext<'_>, route: &Route, clients: &HostC
         Some(failure) => return Err(refusal(requirement, failure)),
     }
 
-    if !requirement.admits_subject(judgement.as_ref().map_or("", |judgement| &judgement.subject)) {
+    if !requirement.admits_subject(verdict.as_ref().map_or("", |verdict| &verdict.subject)) {
         return Err(Refusal::new(Reason::CertificateDenied, "the subject does not match auth-tls-match-cn"));
     }
-    Ok(describe(requirement, judgement.as_deref()))
+    Ok(describe(requirement, verdict.as_deref()))
 }
 
 /// Judges the connection's certificate, if it has one. It counts only for the host that the client has shown it to.
@@ -70,7 +70,7 @@ fn refusal(requirement: &ClientCertificates, failure: &Failure) -> Refusal {
     Refusal::new(redirect, cause)
 }
 
-fn describe(requirement: &ClientCertificates, judgement: Option<&Judgement>) -> HeaderMap {
+fn describe(requirement: &ClientCertificates, verdict: Option<&Judgement>) -> HeaderMap {
     let [verify, subject, issuer, certificate] = CLIENT_HEADERS;
     let mut headers = HeaderMap::new();
     let mut set = |name: &'static str, text: &str| {
@@ -79,20 +79,20 @@ fn describe(requirement: &ClientCertificates, judgement: Option<&Judgement>) -> 
         }
     };
 
-    let Some(judgement) = judgement else {
+    let Some(verdict) = verdict else {
         set(verify, "NONE");
         return headers;
     };
-    match judgement.failure {
+    match verdict.failure {
         None => set(verify, "SUCCESS"),
-        Some(_) if judgement.subject == judgement.issuer => set(verify, "FAILED:self-signed certificate"),
+        Some(_) if verdict.subject == verdict.issuer => set(verify, "FAILED:self-signed certificate"),
         Some(_) => set(verify, "FAILED:unable to verify the first certificate"),
     }
-    set(subject, &judgement.subject);
-    set(issuer, &judgement.issuer);
+    set(subject, &verdict.subject);
+    set(issuer, &verdict.issuer);
 
     if requirement.passes_certificate {
-        let text = pem::encode("CERTIFICATE", &judgement.der);
+        let text = pem::encode("CERTIFICATE", &verdict.der);
         let escaped: String = form_urlencoded::byte_serialize(text.as_bytes()).collect();
         set(certificate, &escaped.replace('+', "%20"));
     }

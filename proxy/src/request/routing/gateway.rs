@@ -8,7 +8,7 @@ use overlay_routes::gateway::{self, ANY_HOST, Mode as ListenerProtocol};
 use overlay_routes::normalise::{Checked, Paths};
 use overlay_routes::{Reason, forwarded};
 
-use super::{record_match, remove_claims};
+use super::{record_match, remove_spoofable};
 use crate::request::caller::Caller;
 use crate::request::context::{RequestContext, Route};
 use crate::request::ingress;
@@ -76,7 +76,7 @@ fn choose_rule(
     let as_received = checked.clone();
     let host = as_received.host();
     for compiled in listener.sites.covering(host) {
-        remove_claims(context, compiled);
+        remove_spoofable(context, compiled);
     }
 
     let candidates = listener.sites.covering(host);

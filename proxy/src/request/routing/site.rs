@@ -8,7 +8,7 @@ use overlay_routes::normalise::Checked;
 use overlay_routes::rewrite::{Matched, Redirect, Scheme};
 use overlay_routes::site::Plain;
 
-use super::{record_match, remove_claims};
+use super::{record_match, remove_spoofable};
 use crate::request::context::{RequestContext, Route};
 use crate::request::mode::{Mode, Network};
 use crate::response::{EarlyResponse, Source, local_response, local_response_with};
@@ -107,6 +107,6 @@ fn choose_rule(
     compiled: &CompiledSite,
     checked: &mut Checked,
 ) -> Result<usize, EarlyResponse> {
-    remove_claims(context, compiled);
+    remove_spoofable(context, compiled);
     Ok(compiled.site.route(&mut context.head, checked, tables.settings.normalise_paths)?)
 }

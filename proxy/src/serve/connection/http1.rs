@@ -147,7 +147,7 @@ fn refuse_unparsable(shared: &'static Shared, caller: &Caller, status: StatusCod
     };
     let mut record = Record::new(&shared.observers, Instant::now(), shared.tables.load().interest());
     record.describe(|line| {
-        line.client = Some(caller.ends.client.ip());
+        line.client = Some(caller.addresses.client.ip());
         line.cause = Some(error.to_string());
     });
     record.refuse(reason);

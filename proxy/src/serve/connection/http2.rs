@@ -184,8 +184,8 @@ async fn send_response(
         Box::pin(body.fill()).await;
     }
 
-    let patience = if caller.is_in_mesh() { None } else { Some(shared.send_timeout()) };
-    let mut sender = BodySender::new(responder.send_response(Response::from_parts(head, ()), false)?, patience);
+    let stall_timeout = if caller.is_in_mesh() { None } else { Some(shared.send_timeout()) };
+    let mut sender = BodySender::new(responder.send_response(Response::from_parts(head, ()), false)?, stall_timeout);
     if caller.permit.is_blocked.load(Relaxed) {
         sender.expect_delay();
     }

@@ -14,7 +14,7 @@ use crate::protocol::BodyError;
 use crate::response::ResponseBody;
 
 /// The longest delay of the head.
-const PATIENCE: Duration = Duration::from_millis(50);
+const MAX_DELAY: Duration = Duration::from_millis(50);
 /// Enough for a usual error page.
 const MAX_BYTES: usize = 16 * 1024;
 /// Each frame may keep a read buffer alive.
@@ -48,7 +48,7 @@ impl ReadAhead {
                 read_bytes += length;
             }
         };
-        let _ = timeout(PATIENCE, reading).await;
+        let _ = timeout(MAX_DELAY, reading).await;
     }
 }
 

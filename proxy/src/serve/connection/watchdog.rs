@@ -25,7 +25,7 @@ const IDLE_MS: u64 = 75_000;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long an idle connection of HTTP/1.1 stays open after an upgrade. A request that crossed its closing would fail,
 /// so a busy client is told in a response.
-const FAREWELL_MS: u64 = 5000;
+const UPGRADE_GRACE_MS: u64 = 5000;
 
 /// The watchdog's order to a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -119,7 +119,7 @@ impl<'a> Watchdog<'a> {
     fn is_ending(&self, silent_ms: u64) -> bool {
         if self.http1.is_some() {
             let is_leaving = self.shared.has_reached(Stage::Leaving);
-            self.shared.has_reached(Stage::Stopping) || is_leaving && silent_ms >= FAREWELL_MS
+            self.shared.has_reached(Stage::Stopping) || is_leaving && silent_ms >= UPGRADE_GRACE_MS
         } else {
             self.owes_goaway() || self.shared.has_reached(Stage::Replaced) || self.caller.permit.is_ending.load(Relaxed)
         }
@@ -135,7 +135,7 @@ impl<'a> Watchdog<'a> {
 
     fn may_stay_idle(&self) -> bool {
         match &self.caller.mode {
-            Mode::Mesh(ticket) => !has_left_mesh(self.shared, ticket.side, self.caller.ends.server),
+            Mode::Mesh(ticket) => !has_left_mesh(self.shared, ticket.side, self.caller.addresses.server),
             Mode::Site(_) | Mode::Gateway { .. } => false,
         }
     }

@@ -23,7 +23,7 @@ pub(super) async fn run(attempt: &Attempt<'_>, lease: &mut Lease) -> AttemptResu
     let Attempt { call, began, .. } = *attempt;
     let instance = Arc::clone(&lease.instance);
     let mut client_closed_at = None;
-    let mut ending = None;
+    let mut drain_limits = None;
     let first_check = Deadlines::new(call, began, call.started).attempt.min(began + CHECK_INTERVAL);
     let mut sending = pin!(send(attempt, lease));
     let mut timer = pin!(sleep_until(first_check));
@@ -43,10 +43,10 @@ pub(super) async fn run(attempt: &Attempt<'_>, lease: &mut Lease) -> AttemptResu
                 break attempt.fail(Failure::Unsent, "the instance has ended");
             }
 
-            let ending =
-                ending.get_or_insert_with(|| Ending::new(&instance, call.rule.drain_timeout.map(Span::duration)));
+            let drain_limits =
+                drain_limits.get_or_insert_with(|| Ending::new(&instance, call.rule.drain_timeout.map(Span::duration)));
             let active = call.content.progress().map_or(began, |progress| progress.last_read);
-            if !instance.may_be_running.load(Relaxed) || ending.deadline(active) <= Instant::now() {
+            if !instance.may_be_running.load(Relaxed) || drain_limits.deadline(active) <= Instant::now() {
                 break attempt.fail(Failure::Stale, "the instance has ended");
             }
         }

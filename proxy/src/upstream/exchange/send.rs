@@ -47,7 +47,7 @@ pub(super) async fn send(attempt: &Attempt<'_>, lease: &mut Lease) -> AttemptRes
 
 async fn connect(attempt: &Attempt<'_>, lease: &Lease, protocol: Protocol) -> Result<Stream, Failure> {
     let Call { transport, downstream, .. } = attempt.call;
-    let opened = transport.open(lease.address(), protocol, downstream.ends).await;
+    let opened = transport.open(lease.address(), protocol, downstream.addresses).await;
     opened.map_err(|error| attempt.fail(Failure::Unreachable(error.reason), error.cause))
 }
 

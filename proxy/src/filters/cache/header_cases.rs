@@ -12,18 +12,18 @@ use parking_lot::Mutex;
 use siphasher::sip::SipHasher13;
 
 /// The most sets of names, and so the most read buffers that are kept alive. The least recently used set makes room.
-const MAX_SPELLINGS: usize = 64;
+const MAX_HEADER_CASES: usize = 64;
 
 #[derive(Debug, Default)]
-pub(super) struct Spellings(Mutex<VecDeque<Spelling>>);
+pub(super) struct HeaderCases(Mutex<VecDeque<HeaderCase>>);
 
 #[derive(Debug)]
-struct Spelling {
+struct HeaderCase {
     key: u64,
     extensions: Extensions,
 }
 
-impl Spellings {
+impl HeaderCases {
     pub(super) fn insert(&self, rule_id: u64, headers: &HeaderMap, mut extensions: Extensions) {
         // This belongs to one response alone.
         extensions.remove::<ReasonPhrase>();
@@ -32,21 +32,21 @@ impl Spellings {
         }
 
         let key = key(rule_id, headers);
-        let mut spellings = self.0.lock();
-        spellings.retain(|spelling| spelling.key != key);
-        spellings.push_front(Spelling { key, extensions });
-        spellings.truncate(MAX_SPELLINGS);
+        let mut header_cases = self.0.lock();
+        header_cases.retain(|header_case| header_case.key != key);
+        header_cases.push_front(HeaderCase { key, extensions });
+        header_cases.truncate(MAX_HEADER_CASES);
     }
 
     /// The extensions for a stored response.
     pub(super) fn find(&self, rule_id: u64, headers: &HeaderMap) -> Option<Extensions> {
         let key = key(rule_id, headers);
-        let mut spellings = self.0.lock();
-        let index = spellings.iter().position(|spelling| spelling.key == key)?;
+        let mut header_cases = self.0.lock();
+        let index = header_cases.iter().position(|header_case| header_case.key == key)?;
 
-        let spelling = spellings.remove(index)?;
-        let extensions = spelling.extensions.clone();
-        spellings.push_front(spelling);
+        let header_case = header_cases.remove(index)?;
+        let extensions = header_case.extensions.clone();
+        header_cases.push_front(header_case);
         Some(extensions)
     }
 }
