@@ -7,3 +7,7 @@ pub(crate) mod gossip {
 pub(crate) mod peering {
     pub use crate::peering::KeyOwners as KeyHolders;
 }
+
+pub(crate) mod root {
+    pub use crate::address_labels as identities;
+}

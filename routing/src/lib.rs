@@ -5,13 +5,13 @@
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
+pub mod address_labels;
 mod cluster;
 mod crypto;
 pub mod definitions;
 pub mod fib;
 mod former_names;
 pub mod gossip;
-pub mod identities;
 pub mod identity;
 mod lists;
 mod mark;
@@ -24,3 +24,6 @@ pub mod policy;
 pub mod relay;
 pub mod rib;
 mod transmit;
+
+#[doc(hidden)]
+pub use crate::former_names::root::*;

@@ -30,7 +30,7 @@ pub(crate) const NOTICE: &str = "overlay policy 2\ndocument ";
 const RETRY: Duration = Duration::from_secs(30);
 
 /// The time by which the store ends a trial first. It may then have another version than the one that the trial goes back to.
-const STORE_LEAD_MS: u64 = 20;
+const STORE_HEAD_START_MS: u64 = 20;
 /// The margin on the saved end of a trial.
 const ROUNDING_SECS: u64 = 2;
 /// How many revisions are allowed per second of wall-clock time.
@@ -300,7 +300,8 @@ impl PolicyTracker {
 
     /// The same, with the end that the store has for its trial. `entry` is the version of `policy`.
     pub fn follow_entry(&mut self, policy: &ClusterPolicy, entry: &Entry, now_ms: u64, now: Instant) -> bool {
-        let left_ms = entry.trial_end_ms(now_ms).map_or(0, |end_ms| (end_ms - now_ms).saturating_add(STORE_LEAD_MS));
+        let left_ms =
+            entry.trial_end_ms(now_ms).map_or(0, |end_ms| (end_ms - now_ms).saturating_add(STORE_HEAD_START_MS));
         self.follow_with(policy, Some(Duration::from_millis(left_ms)), now_ms / 1000, now)
     }
 
@@ -462,7 +463,8 @@ impl PolicyTracker {
         trial_secs: Option<u32>,
         unix_now: u64,
     ) -> PolicyDocument {
-        let trial = trial_secs.map(|seconds| PolicyTrial { seconds, written: unix_now, previous: self.proven() });
+        let trial =
+            trial_secs.map(|seconds| PolicyTrial { seconds, written: unix_now, previous: self.last_confirmed() });
         PolicyDocument { made, rules, trial }
     }
 
@@ -486,7 +488,7 @@ impl PolicyTracker {
     }
 
     /// The newest rules that are not on trial.
-    fn proven(&self) -> Option<PreviousPolicy> {
+    fn last_confirmed(&self) -> Option<PreviousPolicy> {
         let newest = self.newest.as_ref()?;
         match &newest.document {
             Ok(PolicyDocument { trial: Some(trial), .. }) => trial.previous.clone(),

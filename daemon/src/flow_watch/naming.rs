@@ -8,7 +8,7 @@ use overlay_control::api::{EndKind, WatchedEnd};
 use overlay_dataplane::service::ServiceTable;
 use overlay_dataplane::{Tables, Tuple};
 use overlay_forwarder::shared::Shared;
-use overlay_routing::identities::Identities;
+use overlay_routing::address_labels::Identities;
 use overlay_services::Zone;
 use overlay_wire::kubernetes::pod_of;
 use overlay_wire::packet::protocol::has_ports;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use overlay_control::api::ProgramMetrics;
 use overlay_forwarder::pod_drops::{PodDrops, PodEnd};
-use overlay_routing::identities::Identities;
+use overlay_routing::address_labels::Identities;
 use overlay_wire::kubernetes::POD_NAMESPACE_LABEL;
 
 use crate::health::metrics::{Metric, Page};

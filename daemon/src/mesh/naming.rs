@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use overlay_dataplane::Tables;
 use overlay_plumbing::attachment::LocalAttachments;
-use overlay_routing::identities::Identities;
+use overlay_routing::address_labels::Identities;
 use overlay_services::Catalogue;
 use overlay_wire::kubernetes::{POD_NAME_LABEL, POD_NAMESPACE_LABEL, pod_name_label};
 

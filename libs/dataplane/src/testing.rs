@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use overlay_routing::address_labels::{HostLabels, Identities};
 use overlay_routing::fib::Fib;
-use overlay_routing::identities::{HostLabels, Identities};
 use overlay_wire::gossip::Labels;
 use overlay_wire::packet::{Headers, Sctp, TcpFlags};
 use overlay_wire::policy::PolicySet;

@@ -9,7 +9,7 @@ use overlay_dataplane::policy::HostResolver;
 use overlay_dataplane::{HostPolicy, Served};
 use overlay_plumbing::lease::OwnLabels;
 use overlay_plumbing::protected::ProtectedNetworks;
-use overlay_routing::identities::{HostLabels, Identities};
+use overlay_routing::address_labels::{HostLabels, Identities};
 use overlay_routing::networks::{Announcement, Networks};
 use overlay_routing::rib::{LocalClaims, Rib, RibInput};
 use overlay_services::Catalogue;

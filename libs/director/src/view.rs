@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use overlay_routing::address_labels::Identities;
 use overlay_routing::gossip::{Gossip, GossipCounters, MemberView};
-use overlay_routing::identities::Identities;
 use overlay_routing::networks::Networks;
 use overlay_routing::peering::Gateway;
 use overlay_routing::rib::{ClaimSource, Rib};

@@ -58,7 +58,7 @@ impl Absences {
 
         let (gone, voters): (Vec<&MemberView>, Vec<&MemberView>) = members.iter().partition(|it| self.stays_gone(it));
         let silent = voters.iter().filter(|member| !member.state.is_reachable());
-        let newly_gone = silent.filter(|member| self.is_in_touch(&voters, member.since));
+        let newly_gone = silent.filter(|member| self.was_connected(&voters, member.since));
         self.gone = gone.iter().chain(newly_gone).map(|member| (member.host, Some(member.since))).collect();
 
         let mut overdue = Overdue::default();
@@ -79,7 +79,7 @@ impl Absences {
     }
 
     /// Whether the members that were heard after a time show that the issuer was not cut off.
-    fn is_in_touch(&self, voters: &[&MemberView], since: Instant) -> bool {
+    fn was_connected(&self, voters: &[&MemberView], since: Instant) -> bool {
         // The issuer counts too.
         let mut all = Votes { voters: 1, heard: 1 };
         let mut lasting = all;

@@ -30,7 +30,7 @@ enum Subject {
 #[derive(Debug, Clone, Copy)]
 struct OutstandingQuery {
     host: HostId,
-    subject: Subject,
+    kind: Subject,
     sent: Instant,
 }
 
@@ -50,8 +50,8 @@ impl OutstandingQueries {
     }
 
     /// Removes the query that an answer belongs to, and returns its round-trip time.
-    fn answered(&mut self, nonce: u64, host: HostId, subject: Subject, now: Instant) -> Option<Duration> {
-        let asked = self.0.get(&nonce).filter(|asked| asked.host == host && asked.subject == subject)?;
+    fn answered(&mut self, nonce: u64, host: HostId, kind: Subject, now: Instant) -> Option<Duration> {
+        let asked = self.0.get(&nonce).filter(|asked| asked.host == host && asked.kind == kind)?;
         let took = now.saturating_duration_since(asked.sent);
         self.0.remove(&nonce);
         (took < QUERY_TIMEOUT).then_some(took)
@@ -67,11 +67,11 @@ impl OutstandingQueries {
         let nonce = transport.rng.next_u64();
         let Some(peer) = transport.peers.get_mut(&member) else { return };
         if !peer.state.is_reachable() {
-            peer.seek(now);
+            peer.restart_contact(now);
         }
         if peer.pair.is_some() {
             let message = Message::Probe { nonce, plain: peer.plain_ours };
-            self.ask(nonce, OutstandingQuery { host: member, subject: Subject::Reach, sent: now });
+            self.ask(nonce, OutstandingQuery { host: member, kind: Subject::Reach, sent: now });
             transport.send(member, &message);
         }
     }
@@ -81,7 +81,7 @@ impl OutstandingQueries {
         let answers = can_answer(&transport.peers, member);
         if answers {
             let nonce = transport.rng.next_u64();
-            self.ask(nonce, OutstandingQuery { host: member, subject: Subject::Clock, sent: now });
+            self.ask(nonce, OutstandingQuery { host: member, kind: Subject::Clock, sent: now });
             transport.send(member, &Message::ClockRequest { nonce });
         }
         answers
@@ -99,7 +99,7 @@ impl OutstandingQueries {
             return None;
         }
         let nonce = transport.rng.next_u64();
-        self.ask(nonce, OutstandingQuery { host: member, subject: Subject::Trace, sent: now });
+        self.ask(nonce, OutstandingQuery { host: member, kind: Subject::Trace, sent: now });
         transport.send(member, &Message::TraceRequest { nonce, packet });
         Some(nonce)
     }

@@ -19,8 +19,8 @@ use super::local::LocalHost;
 use super::peer::{MAX_PENDING_CONTACTS, Peer, PendingContact};
 use super::peers::Peers;
 use super::presence::{OpenedQuery, PresenceResponder};
-use super::reunion;
-use super::reunion::Reunion;
+use super::reconnect;
+use super::reconnect::Reunion;
 use super::store::Store;
 use super::transport::Transport;
 use super::view::GossipEvent;
@@ -29,7 +29,7 @@ use crate::identity::IdentityPublic;
 use crate::mark::{Mark, mark_nonce};
 
 /// With this many members down, sealed probes replace three of every four first contacts.
-const PROBE_CROWD: u32 = 16;
+const MANY_UNREACHABLE: u32 = 16;
 /// Rounds of first contact, 300 ms in all, during which the other address family waits.
 const EARLY_ROUNDS: u32 = 2;
 /// A path that has delivered a datagram this recently is not left for an INTRODUCE over the other family.
@@ -47,8 +47,8 @@ pub(super) struct Contacts {
     /// Tags of first contacts that await their answer.
     tags: BTreeMap<[u8; 8], HostId>,
     /// The number of members awaiting first contact, counted once a second.
-    crowd: u32,
-    reunion: Reunion,
+    unreachable_count: u32,
+    reconnector: Reunion,
     pub(super) presence: PresenceResponder,
 }
 
@@ -73,31 +73,31 @@ pub(super) struct Introducer {
 
 impl Contacts {
     pub(super) fn new(local: Arc<LocalHost>, now: Instant) -> Self {
-        let reunion = Reunion::new(local.host);
+        let reconnector = Reunion::new(local.host);
         Self {
             local,
             introduce_counter: 0,
             limiter: ContactLimiter::new(now),
             tags: BTreeMap::new(),
-            crowd: 0,
-            reunion,
+            unreachable_count: 0,
+            reconnector,
             presence: PresenceResponder::default(),
         }
     }
 
     /// Counts the members that do not answer; the more there are, the longer the pauses.
     pub(super) fn count_awaited(&mut self, peers: &Peers) {
-        self.crowd = peers.values().filter(|peer| peer.contact.next.is_some()).count() as u32;
+        self.unreachable_count = peers.values().filter(|peer| peer.contact.next.is_some()).count() as u32;
     }
 
     /// The number of members that do not answer.
-    pub(super) fn crowd(&self) -> u32 {
-        self.crowd
+    pub(super) fn unreachable_count(&self) -> u32 {
+        self.unreachable_count
     }
 
     /// Tries a few other members that are down, now that one is back.
-    pub(super) fn seek_others(&mut self, transport: &mut Transport, now: Instant) {
-        self.reunion.seek_others(transport, now);
+    pub(super) fn retry_others(&mut self, transport: &mut Transport, now: Instant) {
+        self.reconnector.retry_others(transport, now);
     }
 
     /// Whether the rate limit for strangers lets a datagram pass.
@@ -141,20 +141,22 @@ impl Contacts {
     /// Sends an INTRODUCE to every address of a member and schedules the next.
     pub(super) fn send_introduce(&mut self, transport: &mut Transport, store: &Store, host: HostId, now: Instant) {
         let Some(peer) = transport.peers.get_mut(&host) else { return };
-        let hurried = peer.contact.sought.is_some_and(|at| now.saturating_duration_since(at) < reunion::GAP);
+        let hurried =
+            peer.contact.retried_early_at.is_some_and(|at| now.saturating_duration_since(at) < reconnect::GAP);
         let pause = peer.next_contact_pause(&mut transport.rng);
-        let (pause, crowd) = if hurried { (pause.min(reunion::MAX_PAUSE), 0) } else { (pause, self.crowd) };
+        let (pause, unreachable_count) =
+            if hurried { (pause.min(reconnect::MAX_PAUSE), 0) } else { (pause, self.unreachable_count) };
         // The retry interval grows when many members are down, to keep retries cheap. If a channel exists, a sealed
         // probe is far cheaper than a first contact and is enough to find a member that was only cut off.
         let attempt = peer.contact.attempt;
         peer.contact.attempt = attempt.wrapping_add(1);
-        if self.crowd < PROBE_CROWD || attempt % 4 == 0 {
+        if self.unreachable_count < MANY_UNREACHABLE || attempt % 4 == 0 {
             peer.schedule_indirect_search(now);
         }
-        if peer.pair.is_none() || self.crowd < PROBE_CROWD {
-            peer.contact.next = Some(now + pause * (1 + crowd / 64));
+        if peer.pair.is_none() || self.unreachable_count < MANY_UNREACHABLE {
+            peer.contact.next = Some(now + pause * (1 + unreachable_count / 64));
         } else {
-            peer.contact.next = Some(now + pause * (1 + crowd / 512));
+            peer.contact.next = Some(now + pause * (1 + unreachable_count / 512));
             if attempt % 4 != 0 {
                 transport.start_probe(host, now);
                 return;
@@ -162,8 +164,10 @@ impl Contacts {
         }
         let mut addresses = peer.candidates();
         // The first address's family gets the first round to itself, as in RFC 8305. If the other one won the race, a pair would move
-        // there and back after a restart, and lose unencrypted packets each time. In a crowd, the next round would be too late.
-        if let Some(first) = addresses.first().copied().filter(|_| attempt == 0 && self.crowd < PROBE_CROWD) {
+        // there and back after a restart, and lose unencrypted packets each time. With many members down, the next round would be too late.
+        if let Some(first) =
+            addresses.first().copied().filter(|_| attempt == 0 && self.unreachable_count < MANY_UNREACHABLE)
+        {
             addresses.retain(|address| address.is_ipv4() == first.is_ipv4());
         }
         self.introduce_at(transport, store, host, &addresses, now);
@@ -292,7 +296,10 @@ impl Contacts {
             return false;
         }
 
-        if peer.contact.next.is_some() && peer.contact.attempt <= EARLY_ROUNDS && self.crowd < PROBE_CROWD {
+        if peer.contact.next.is_some()
+            && peer.contact.attempt <= EARLY_ROUNDS
+            && self.unreachable_count < MANY_UNREACHABLE
+        {
             // A host that has just started may not know this address, and its next round needs it.
             peer.add_older_hints(vec![from]);
             return true;

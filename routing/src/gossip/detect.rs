@@ -31,16 +31,16 @@ const HELPERS: usize = 3;
 /// The minimum interval between rumour-triggered checks of one member.
 const RUMOUR_GAP: Duration = Duration::from_secs(5);
 /// The maximum number of concurrent probes on behalf of other members.
-const MAX_ERRANDS: usize = 1024;
+const MAX_INDIRECT_PROBES: usize = 1024;
 /// The maximum number of failed rounds in one verification that count as loss.
 const MAX_LOSSES: u32 = 4;
 /// How long a probe for another host may take.
-const ERRAND_LIFE: Duration = Duration::from_secs(2);
+const INDIRECT_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs the probe rounds, and probes for other members.
 pub(super) struct Detector {
     last_probed: Option<HostId>,
-    errands: Errands,
+    indirect_probes: Errands,
     /// Loss of round trips to members that are alive.
     loss: Outcomes,
 }
@@ -66,28 +66,28 @@ impl Errands {
     /// Forgets those that have expired, and tells whether one more fits.
     fn make_space(&mut self, now: Instant) -> bool {
         while let Some(&(sent, nonce)) = self.by_age.first()
-            && now.saturating_duration_since(sent) >= ERRAND_LIFE
+            && now.saturating_duration_since(sent) >= INDIRECT_PROBE_TIMEOUT
         {
             self.by_age.pop_first();
             self.by_nonce.remove(&nonce);
         }
-        self.by_age.len() < MAX_ERRANDS
+        self.by_age.len() < MAX_INDIRECT_PROBES
     }
 
-    fn insert(&mut self, nonce: u64, errand: Errand) {
-        self.by_nonce.insert(nonce, errand);
-        self.by_age.insert((errand.sent, nonce));
+    fn insert(&mut self, nonce: u64, indirect_probe: Errand) {
+        self.by_nonce.insert(nonce, indirect_probe);
+        self.by_age.insert((indirect_probe.sent, nonce));
     }
 
-    /// Ends the errand that `target` has answered.
+    /// Ends the probe that `target` has answered.
     fn take(&mut self, nonce: u64, target: HostId) -> Option<Errand> {
-        let errand = *self.by_nonce.get(&nonce).filter(|errand| errand.target == target)?;
-        self.by_age.remove(&(errand.sent, nonce));
+        let indirect_probe = *self.by_nonce.get(&nonce).filter(|indirect_probe| indirect_probe.target == target)?;
+        self.by_age.remove(&(indirect_probe.sent, nonce));
         self.by_nonce.remove(&nonce)
     }
 
     fn forget(&mut self, host: HostId) {
-        self.by_nonce.retain(|_, errand| errand.requester != host && errand.target != host);
+        self.by_nonce.retain(|_, indirect_probe| indirect_probe.requester != host && indirect_probe.target != host);
         self.by_age.retain(|(_, nonce)| self.by_nonce.contains_key(nonce));
     }
 }
@@ -107,7 +107,7 @@ pub(super) struct AnsweredRound {
 impl Detector {
     pub(super) fn new(own: HostId) -> Self {
         // Each host starts at a different member. Otherwise hosts that started together would probe in lockstep.
-        Self { last_probed: Some(own), errands: Errands::default(), loss: Outcomes::default() }
+        Self { last_probed: Some(own), indirect_probes: Errands::default(), loss: Outcomes::default() }
     }
 
     /// Starts one tick's probes: every member in a small cluster, or the next few in a large one.
@@ -195,10 +195,10 @@ impl Detector {
         }
         if failed == 2 {
             // It may have restarted, and its own first contact may not reach us.
-            peer.seek(now);
+            peer.restart_contact(now);
         }
         if peer.is_failing() {
-            peer.indirect.next_seek = Some(now);
+            peer.indirect.next_search = Some(now);
         }
         if verdict && by_others * 2 >= failed {
             // Others can reach it, so only our path is broken. Restart the count.
@@ -229,8 +229,9 @@ impl Detector {
         nonce: u64,
         now: Instant,
     ) -> Option<AnsweredRound> {
-        if let Some(errand) = self.errands.take(nonce, host) {
-            transport.send(errand.requester, &Message::IndirectAck { nonce: errand.nonce, target: host });
+        if let Some(indirect_probe) = self.indirect_probes.take(nonce, host) {
+            transport
+                .send(indirect_probe.requester, &Message::IndirectAck { nonce: indirect_probe.nonce, target: host });
             return None;
         }
         let peer = transport.peers.get_mut(&host)?;
@@ -274,18 +275,18 @@ impl Detector {
             transport.outbox.counters.rate_limited += 1;
             return;
         }
-        if !self.errands.make_space(now) {
+        if !self.indirect_probes.make_space(now) {
             return;
         }
         let own_nonce = transport.rng.next_u64();
-        self.errands.insert(own_nonce, Errand { requester, nonce, target, sent: now });
+        self.indirect_probes.insert(own_nonce, Errand { requester, nonce, target, sent: now });
         let Some(plain) = transport.peers.get(&target).map(|peer| peer.plain_ours) else { return };
         transport.send(target, &Message::Probe { nonce: own_nonce, plain });
     }
 
     /// Forgets the probes made for or to a removed member.
     pub(super) fn forget(&mut self, host: HostId) {
-        self.errands.forget(host);
+        self.indirect_probes.forget(host);
     }
 }
 
@@ -323,7 +324,7 @@ pub(super) fn mark_up(transport: &mut Transport, host: HostId, now: Instant) -> 
     }
     (peer.outcomes, peer.rounds) = (Outcomes::default(), Outcomes::default());
     peer.offers.clear();
-    peer.paths.meet(now);
+    peer.paths.note_first_contact(now);
     transport.outbox.emit(GossipEvent::MemberUp { host });
     Some(was)
 }
@@ -355,7 +356,7 @@ pub(super) fn handle_suspect(transport: &mut Transport, suspect: HostId, now: In
 }
 
 /// Called after this process has stalled, when missing answers are not the members' fault.
-pub(super) fn forgive_all(peers: &mut Peers, now: Instant) {
+pub(super) fn clear_suspicions(peers: &mut Peers, now: Instant) {
     for peer in peers.values_mut() {
         peer.probe = None;
         if peer.state.is_reachable() {
@@ -404,7 +405,7 @@ pub(super) fn probe_now(transport: &mut Transport, now: Instant) {
         if peer.state.is_reachable() {
             transport.start_probe(host, now);
         } else {
-            peer.seek(now);
+            peer.restart_contact(now);
         }
     }
 }
@@ -415,25 +416,28 @@ mod tests {
 
     #[test]
     fn errand_frees_its_place_when_answered_forgotten_or_expired() {
-        let (start, mut errands) = (Instant::now(), Errands::default());
+        let (start, mut indirect_probes) = (Instant::now(), Errands::default());
         let [requester, silent, answering, removed] = [1, 2, 3, 4].map(|byte| HostId([byte; 16]));
         let mut nonces = 0..;
-        let mut admitted = |errands: &mut Errands, target, attempts: usize, sent| {
+        let mut admitted = |indirect_probes: &mut Errands, target, attempts: usize, sent| {
             let admit = |nonce: &u64| {
-                let errand = Errand { requester, nonce: *nonce, target, sent };
-                errands.make_space(sent).then(|| errands.insert(*nonce, errand)).is_some()
+                let indirect_probe = Errand { requester, nonce: *nonce, target, sent };
+                indirect_probes.make_space(sent).then(|| indirect_probes.insert(*nonce, indirect_probe)).is_some()
             };
             nonces.by_ref().take(attempts).filter(admit).count()
         };
-        let later = start + ERRAND_LIFE / 2;
-        assert_eq!(admitted(&mut errands, answering, 1, start), 1);
-        assert_eq!(admitted(&mut errands, removed, 2, start), 2);
-        assert_eq!(admitted(&mut errands, silent, 2 * MAX_ERRANDS, start), MAX_ERRANDS - 3);
-        assert!(errands.take(0, silent).is_none() && errands.take(0, answering).is_some());
-        assert_eq!(admitted(&mut errands, silent, 9, later), 1);
-        errands.forget(removed);
-        assert_eq!(admitted(&mut errands, silent, 9, later), 2);
-        assert_eq!(admitted(&mut errands, silent, MAX_ERRANDS, start + ERRAND_LIFE), MAX_ERRANDS - 3);
-        assert!(errands.take(3, silent).is_none());
+        let later = start + INDIRECT_PROBE_TIMEOUT / 2;
+        assert_eq!(admitted(&mut indirect_probes, answering, 1, start), 1);
+        assert_eq!(admitted(&mut indirect_probes, removed, 2, start), 2);
+        assert_eq!(admitted(&mut indirect_probes, silent, 2 * MAX_INDIRECT_PROBES, start), MAX_INDIRECT_PROBES - 3);
+        assert!(indirect_probes.take(0, silent).is_none() && indirect_probes.take(0, answering).is_some());
+        assert_eq!(admitted(&mut indirect_probes, silent, 9, later), 1);
+        indirect_probes.forget(removed);
+        assert_eq!(admitted(&mut indirect_probes, silent, 9, later), 2);
+        assert_eq!(
+            admitted(&mut indirect_probes, silent, MAX_INDIRECT_PROBES, start + INDIRECT_PROBE_TIMEOUT),
+            MAX_INDIRECT_PROBES - 3
+        );
+        assert!(indirect_probes.take(3, silent).is_none());
     }
 }

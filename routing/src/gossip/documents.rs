@@ -27,7 +27,7 @@ const SERVE_RATE: Rate = Rate { per_second: 2 << 20, burst: 4 << 20 };
 /// The first and the longest wait for an answer.
 const RETRY: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));
 /// The sample size when looking for a random member that supports documents.
-const DRAWN: usize = 4;
+const SOURCE_SAMPLE_SIZE: usize = 4;
 
 /// The documents of all members, this host included, by the key of their DOCUMENT record.
 pub(super) struct Documents {
@@ -230,5 +230,8 @@ impl Documents {
 
 /// A member other than the owner that may have its chunks.
 fn other_source(transport: &mut Transport, store: &Store, owner: HostId) -> Option<HostId> {
-    transport.random_reachable(DRAWN, owner).into_iter().find(|host| reads_documents(store, *host) == Some(true))
+    transport
+        .random_reachable(SOURCE_SAMPLE_SIZE, owner)
+        .into_iter()
+        .find(|host| reads_documents(store, *host) == Some(true))
 }

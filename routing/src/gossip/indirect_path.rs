@@ -16,7 +16,7 @@ use super::punch;
 use super::transport::Transport;
 use super::view::{GossipEvent, MemberState};
 
-/// The lead that a direct first contact gets.
+/// How long a direct first contact is tried before indirect paths are.
 const HEAD_START: Duration = Duration::from_millis(200);
 /// A direct path is kept while any answer came over it within this time. A member that was stalled answers on all paths at once.
 const DIRECT_GRACE: Duration = Duration::from_millis(500);
@@ -25,9 +25,9 @@ const COMPARE_EVERY: Duration = Duration::from_secs(20);
 /// The least gain for which the relay is changed, besides a fifth of the round trip.
 const MIN_GAIN: Duration = Duration::from_millis(5);
 /// Relays drawn at random, besides those that either host has named.
-const DRAWN: usize = 2;
+const RANDOM_RELAYS: usize = 2;
 /// With this many members away, each attempt tries only one relay.
-const CROWD: u32 = 16;
+const MANY_UNREACHABLE: u32 = 16;
 
 impl Peer {
     /// Whether the path in use has failed too often for ordinary loss to explain it.
@@ -39,34 +39,34 @@ impl Peer {
     /// Schedules probes of indirect paths, unless a direct answer comes first.
     pub(super) fn schedule_indirect_search(&mut self, now: Instant) {
         if self.features & FEATURE_USES_RELAYS != 0 || self.indirect.stream.is_some() {
-            self.indirect.next_seek.get_or_insert(now + HEAD_START);
+            self.indirect.next_search.get_or_insert(now + HEAD_START);
         }
     }
 }
 
-/// Tries the indirect paths to a member whose path fails. `crowd` is the number of members that are away.
-pub(super) fn rescue(transport: &mut Transport, host: HostId, crowd: u32, now: Instant) {
+/// Tries the indirect paths to a member whose path fails. `unreachable_count` is the number of members that are away.
+pub(super) fn try_indirect_paths(transport: &mut Transport, host: HostId, unreachable_count: u32, now: Instant) {
     let Some(peer) = transport.peers.get_mut(&host) else { return };
-    peer.indirect.next_seek = None;
+    peer.indirect.next_search = None;
     if !peer.is_failing() {
         return;
     }
     let (stream, current) = (peer.indirect.stream.map(IndirectPath::Stream), peer.indirect.current());
     let mut relays = relays_to(transport, host);
-    if crowd >= CROWD && relays.len() > 1 {
+    if unreachable_count >= MANY_UNREACHABLE && relays.len() > 1 {
         relays.retain(|relay| Some(IndirectPath::Relay(*relay)) != current);
         relays = vec![relays[transport.rng.next_u32() as usize % relays.len()]];
     }
     for indirect_path in stream.into_iter().chain(relays.into_iter().map(IndirectPath::Relay)) {
-        try_path(transport, host, Path::IndirectPath(indirect_path), Aim::Rescue, now);
+        try_path(transport, host, Path::IndirectPath(indirect_path), Aim::Failover, now);
     }
 }
 
 /// Tries the relays other than the one in use.
-pub(super) fn try_other_relays(transport: &mut Transport, host: HostId, aim: Aim, now: Instant) {
+pub(super) fn try_other_relays(transport: &mut Transport, host: HostId, goal: Aim, now: Instant) {
     let current = transport.peers.get(&host).and_then(|peer| peer.indirect.current());
     for relay in relays_to(transport, host).into_iter().map(IndirectPath::Relay).filter(|it| Some(*it) != current) {
-        try_path(transport, host, Path::IndirectPath(relay), aim, now);
+        try_path(transport, host, Path::IndirectPath(relay), goal, now);
     }
 }
 
@@ -74,7 +74,7 @@ pub(super) fn try_other_relays(transport: &mut Transport, host: HostId, aim: Aim
 pub(super) fn compare_tick(transport: &mut Transport, now: Instant) {
     let is_due = |peer: &&Peer| peer.indirect.next_compare.is_some_and(|at| at <= now);
     let due: Vec<HostId> = transport.peers.values().filter(is_due).map(|peer| peer.host).take(4).collect();
-    let pause = COMPARE_EVERY * punch::slowness(transport);
+    let pause = COMPARE_EVERY * punch::pause_factor(transport);
     for host in due {
         let Some(peer) = transport.peers.get_mut(&host) else { continue };
         peer.indirect.next_compare = Some(now + pause);
@@ -94,7 +94,7 @@ fn relays_to(transport: &mut Transport, host: HostId) -> Vec<HostId> {
     let named = peer.indirect.helper.iter().chain(&peer.indirect.faster).chain(&peer.reach.relays);
     let named: Vec<HostId> = named.chain(&transport.relaying.home_relays).copied().collect();
     let mut found = Vec::new();
-    for relay in named.into_iter().chain(transport.random_reachable(DRAWN, host)) {
+    for relay in named.into_iter().chain(transport.random_reachable(RANDOM_RELAYS, host)) {
         if relay != host && !found.contains(&relay) && transport.relay_hop(relay).is_some() {
             found.push(relay);
         }
@@ -102,10 +102,10 @@ fn relays_to(transport: &mut Transport, host: HostId) -> Vec<HostId> {
     found
 }
 
-pub(super) fn try_path(transport: &mut Transport, host: HostId, path: Path, aim: Aim, now: Instant) {
+pub(super) fn try_path(transport: &mut Transport, host: HostId, path: Path, goal: Aim, now: Instant) {
     let nonce = transport.rng.next_u64();
     let Some(peer) = transport.peers.get_mut(&host) else { return };
-    peer.indirect.add_probe(CandidateProbe { nonce, path, sent: now, aim });
+    peer.indirect.add_probe(CandidateProbe { nonce, path, sent: now, goal });
     transport.send_on(host, &Message::PathProbe { nonce }, path);
 }
 
@@ -117,14 +117,14 @@ pub(super) fn handle_answer(
     probe: CandidateProbe,
     now: Instant,
 ) -> bool {
-    let leads = transport.host() < host;
+    let has_lower_id = transport.host() < host;
     let Some(peer) = transport.peers.get_mut(&host) else { return false };
     let (round_trip, current) = (now.saturating_duration_since(probe.sent), peer.indirect.current());
     if let IndirectPath::Stream(stream) = found {
         peer.indirect.stream = Some(stream);
     }
     let is_recent = |at: Instant| now.saturating_duration_since(at) < DIRECT_GRACE;
-    let should_switch = match (current, probe.aim, found) {
+    let should_switch = match (current, probe.goal, found) {
         (None, ..) => peer.is_failing() && !peer.indirect.answered_directly.is_some_and(is_recent),
         (Some(current), ..) if current == found => false,
         // Only a stream lets the member relay for this host.
@@ -144,7 +144,7 @@ pub(super) fn handle_answer(
     }
     let since = peer.indirect.in_use.map_or(now, |(_, since)| since);
     if current.is_none() {
-        punch::begin_search(peer, leads, now);
+        punch::begin_search(peer, has_lower_id, now);
     }
     peer.indirect.forget_probes();
     peer.indirect.in_use = Some((found, since));

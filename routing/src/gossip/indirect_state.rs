@@ -46,7 +46,7 @@ impl Path {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Aim {
     /// The path in use does not answer, so the first other one that does is taken.
-    Rescue,
+    Failover,
     /// The relay in use loses packets although gossip passes, or the stream is new.
     Replace,
     /// Another relay is taken if it is clearly faster.
@@ -60,7 +60,7 @@ pub(super) struct CandidateProbe {
     pub(super) nonce: u64,
     pub(super) path: Path,
     pub(super) sent: Instant,
-    pub(super) aim: Aim,
+    pub(super) goal: Aim,
 }
 
 /// The search for a direct path while an indirect path is in use.
@@ -69,7 +69,7 @@ pub(super) struct Search {
     /// The address that was in use before.
     pub(super) left: Option<SocketAddr>,
     /// No direct path is tried before this, because the last one soon failed.
-    pub(super) rests_until: Option<Instant>,
+    pub(super) cooldown_until: Option<Instant>,
     /// The rounds of punching so far, the step within the current one, and when the next step is due.
     pub(super) round: u32,
     pub(super) step: usize,
@@ -93,13 +93,13 @@ pub(super) struct IndirectPathState {
     /// The stream on which it has last answered or sent a path probe.
     pub(super) stream: Option<StreamId>,
     /// When indirect paths are next tried.
-    pub(super) next_seek: Option<Instant>,
+    pub(super) next_search: Option<Instant>,
     /// When other relays are next compared with the one in use, and the one that was faster last time.
     pub(super) next_compare: Option<Instant>,
     pub(super) faster: Option<HostId>,
     /// When it last answered any probe directly, however late.
     pub(super) answered_directly: Option<Instant>,
-    /// When the last indirect path ended, and how long the search had rested before.
+    /// When the last indirect path ended, and how long the search's cooldown was.
     pub(super) returned: Option<(Instant, Duration)>,
 }
 
@@ -109,7 +109,7 @@ impl IndirectPathState {
     }
 
     pub(super) fn due(&self) -> Option<Instant> {
-        [self.next_seek, self.search.next_step, self.search.next_check].into_iter().flatten().min()
+        [self.next_search, self.search.next_step, self.search.next_check].into_iter().flatten().min()
     }
 
     /// Stops using an indirect path. Returns whether there was one.

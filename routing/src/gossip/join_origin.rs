@@ -16,9 +16,9 @@ pub struct JoinOrigin {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum JoinPath {
     /// It arrived at this host, at this address.
-    Here(Option<IpAddr>),
+    Direct(Option<IpAddr>),
     /// This member passed it on, with this ticket.
-    Through(HostId, u64),
+    Forwarded(HostId, u64),
 }
 
 impl fmt::Display for JoinOrigin {

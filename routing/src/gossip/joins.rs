@@ -76,7 +76,7 @@ impl JoinDesk {
 
     /// Returns a request that a member has passed on, once both halves are there.
     pub(super) fn handle_request(&mut self, member: HostId, half: Half, now: Instant) -> Option<(JoinOrigin, Vec<u8>)> {
-        let path = JoinPath::Through(member, half.ticket);
+        let path = JoinPath::Forwarded(member, half.ticket);
         let payload = self.complete(member, half, now)?;
         let mut reader = Reader::new(&payload);
         let address = reader.socket_addr("joiner's address").ok()?;
@@ -122,12 +122,12 @@ pub(super) fn answer(
     admitted: Option<SignedCertificate>,
 ) -> Option<Introduction> {
     match origin.path {
-        JoinPath::Here(source) => {
+        JoinPath::Direct(source) => {
             transport.outbox.transmit(source, origin.address, datagram);
             let endpoints = StreamId::at(origin.address).is_none().then_some(origin.address).into_iter().collect();
             admitted.map(|certificate| Introduction { certificate, endpoints })
         }
-        JoinPath::Through(member, ticket) => {
+        JoinPath::Forwarded(member, ticket) => {
             let certificate = admitted.map(|it| it.to_bytes()).unwrap_or_default();
             let payload = [&(datagram.len() as u16).to_be_bytes()[..], &datagram, &certificate].concat();
             for half in Half::split(ticket, &payload) {

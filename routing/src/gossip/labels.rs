@@ -26,7 +26,7 @@ use super::store::Store;
 use super::transport::{Transport, record_messages};
 use super::trust::Trust;
 use super::view::{Authority, GossipEvent, MemberState};
-use crate::identities::{HostLabels, Identities};
+use crate::address_labels::{HostLabels, Identities};
 use crate::ownership::Owner;
 use crate::rib::{Claim, ClaimSource, Rib};
 

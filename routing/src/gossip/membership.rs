@@ -65,13 +65,13 @@ pub(super) fn fall_back_to_certificate(peers: &mut Peers, store: &Store, trust: 
 }
 
 /// Tries a member immediately when its address arrives and only its certificate was known before.
-pub(super) fn seek_newcomer(peers: &mut Peers, host: HostId, now: Instant) {
+pub(super) fn contact_new_member(peers: &mut Peers, host: HostId, now: Instant) {
     if let Some(peer) = peers.get_mut(&host)
         && peer.state == MemberState::New
         && peer.authority != Authority::Static
         && peer.candidates().is_empty()
     {
-        peer.seek(now);
+        peer.restart_contact(now);
     }
 }
 

@@ -51,6 +51,7 @@ mod policy;
 mod presence;
 mod publish;
 mod punch;
+mod reconnect;
 mod reflexive;
 mod reissued;
 mod relaying;
@@ -58,7 +59,6 @@ mod remainders;
 mod renewal;
 mod replacement;
 mod replication;
-mod reunion;
 mod saved;
 mod services;
 mod sharing;
@@ -164,7 +164,7 @@ pub struct Gossip {
     policy: CurrentPolicy,
     tables: Tables,
     service_cache: ServiceCache,
-    sharer: Sharer,
+    sharing: Sharer,
     subscriptions: Subscriptions,
     pods: PodExchange,
     /// When the next protocol period begins.
@@ -218,7 +218,7 @@ impl Gossip {
             policy: CurrentPolicy::default(),
             tables: Tables::new(config.foreign, now),
             service_cache: ServiceCache::default(),
-            sharer: Sharer::default(),
+            sharing: Sharer::default(),
             subscriptions: Subscriptions::default(),
             pods: PodExchange::new(Arc::clone(&local)),
             next_tick: now + TICK,

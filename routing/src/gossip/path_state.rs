@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 /// The minimum and maximum time for which an address is avoided after packets to it were lost.
-const SHUN: (Duration, Duration) = (Duration::from_secs(300), Duration::from_secs(24 * 3600));
+const AVOID_TIME: (Duration, Duration) = (Duration::from_secs(300), Duration::from_secs(24 * 3600));
 
 /// The state of path selection for one member.
 #[derive(Debug, Default)]
@@ -12,19 +12,19 @@ pub(super) struct Paths {
     /// Path probes whose answers are awaited, at most one per address.
     pub(super) probes: Vec<PendingPathProbe>,
     /// The preferred address, if we left it because it lost packets while another did not.
-    pub(super) shunned: Option<Shunned>,
+    pub(super) avoided: Option<Shunned>,
     /// When the preferred address is next probed, and the interval after that.
     pub(super) next_return: Option<Instant>,
     pub(super) return_pause: Duration,
     /// Answers from the preferred address in a row.
     pub(super) answers: u32,
     /// When we next try to leave the current path while it loses packets, and the interval after that.
-    pub(super) next_detour: Option<Instant>,
-    pub(super) detour_pause: Duration,
+    pub(super) next_failover: Option<Instant>,
+    pub(super) failover_pause: Duration,
     /// When the address in use last changed.
     pub(super) moved: Option<Instant>,
     /// When first contact was made, at whichever address answered first.
-    pub(super) met: Option<Instant>,
+    pub(super) first_contact_at: Option<Instant>,
     /// Its address on a private link that this host shares, for as long as that answers.
     pub(super) near: Option<SocketAddr>,
     /// When such an address is next probed.
@@ -33,21 +33,21 @@ pub(super) struct Paths {
 
 impl Paths {
     /// Notes that first contact was made.
-    pub(super) fn meet(&mut self, now: Instant) {
-        (self.met, self.next_return, self.next_near) = (Some(now), None, None);
+    pub(super) fn note_first_contact(&mut self, now: Instant) {
+        (self.first_contact_at, self.next_return, self.next_near) = (Some(now), None, None);
     }
 
     /// Avoids an address that loses packets, for twice as long as before if the last return to it failed.
-    pub(super) fn shun(&mut self, address: SocketAddr, now: Instant) {
+    pub(super) fn avoid(&mut self, address: SocketAddr, now: Instant) {
         // An address gets a clean record once it has carried packets for as long as it was avoided.
-        let before = self.shunned.filter(|shunned| shunned.address == address && now < shunned.until + shunned.time);
+        let before = self.avoided.filter(|avoided| avoided.address == address && now < avoided.until + avoided.time);
         let time = match before {
             // The same failure has continued or recurred.
-            Some(shunned) if now < shunned.until => shunned.time,
-            Some(shunned) => (shunned.time * 2).min(SHUN.1),
-            None => SHUN.0,
+            Some(avoided) if now < avoided.until => avoided.time,
+            Some(avoided) => (avoided.time * 2).min(AVOID_TIME.1),
+            None => AVOID_TIME.0,
         };
-        self.shunned = Some(Shunned { address, until: now + time, time });
+        self.avoided = Some(Shunned { address, until: now + time, time });
     }
 }
 
@@ -56,7 +56,7 @@ impl Paths {
 pub(super) struct Shunned {
     pub(super) address: SocketAddr,
     pub(super) until: Instant,
-    /// How long it is shunned this time.
+    /// How long it is avoided this time.
     time: Duration,
 }
 
@@ -72,7 +72,7 @@ pub(super) struct PendingPathProbe {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
     /// Switch to this address, because the current one loses packets.
-    Detour,
+    Failover,
     /// Switch to the preferred address, because the current one was chosen only for answering first.
     FirstReturn,
     /// This is one of several answers needed before switching to the address.

@@ -31,11 +31,11 @@ const RETURN_AFTER: u32 = 3;
 /// The initial and maximum interval between probes of a member's preferred address.
 const RETURN_PAUSE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(60));
 /// The initial and maximum interval between attempts to leave a path that loses packets.
-const DETOUR_PAUSE: (Duration, Duration) = (Duration::from_secs(4), Duration::from_secs(64));
+const FAILOVER_PAUSE: (Duration, Duration) = (Duration::from_secs(4), Duration::from_secs(64));
 /// How long a path must lose packets before we leave it, since a handshake may be in progress.
-const DETOUR_AFTER: Duration = Duration::from_secs(2);
+const FAILOVER_AFTER: Duration = Duration::from_secs(2);
 /// How much longer the member with the higher host id waits before it leaves such a path.
-const DETOUR_COURTESY: Duration = Duration::from_secs(5);
+const HIGHER_ID_DELAY: Duration = Duration::from_secs(5);
 /// How long the member with the lower host id stays at an address after switching to it. Without this, two members that
 /// switch at the same time could chase each other forever.
 const HOLD: Duration = Duration::from_millis(1500);
@@ -96,7 +96,7 @@ pub(super) fn set_endpoints(transport: &mut Transport, given: &BTreeMap<HostId, 
         let Some(peer) = transport.peers.get_mut(&host) else { continue };
         peer.member.endpoints = of(&host).into_iter().collect();
         if !peer.state.is_reachable() && !peer.member.endpoints.is_empty() {
-            peer.seek(now);
+            peer.restart_contact(now);
         }
     }
     transport.refresh_endpoints();
@@ -104,33 +104,33 @@ pub(super) fn set_endpoints(transport: &mut Transport, given: &BTreeMap<HostId, 
 
 /// Tries a member's other addresses while gossip gets through and packets do not. Returns whether to try other relays instead.
 pub(super) fn note_data_path(transport: &mut Transport, member: HostId, found: DataPath, now: Instant) -> bool {
-    let courtesy = if transport.host() < member { Duration::ZERO } else { DETOUR_COURTESY };
+    let delay = if transport.host() < member { Duration::ZERO } else { HIGHER_ID_DELAY };
     let Some(peer) = transport.peers.get_mut(&member) else { return false };
     let paths = &mut peer.paths;
     if found != DataPath::Fails || peer.state != MemberState::Up {
-        paths.next_detour = None;
+        paths.next_failover = None;
         // In a large cluster gossip's own probe may be minutes away.
         if found == DataPath::Late && peer.state == MemberState::Up && peer.probe.is_none() {
             transport.start_probe(member, now);
         }
         return false;
     }
-    let due = *paths.next_detour.get_or_insert_with(|| {
-        paths.detour_pause = DETOUR_PAUSE.0;
-        now + DETOUR_AFTER + courtesy
+    let due = *paths.next_failover.get_or_insert_with(|| {
+        paths.failover_pause = FAILOVER_PAUSE.0;
+        now + FAILOVER_AFTER + delay
     });
     if now < due {
         return false;
     }
-    paths.next_detour = Some(now + paths.detour_pause);
-    paths.detour_pause = (paths.detour_pause * 2).min(DETOUR_PAUSE.1);
+    paths.next_failover = Some(now + paths.failover_pause);
+    paths.failover_pause = (paths.failover_pause * 2).min(FAILOVER_PAUSE.1);
     let current = match peer.path() {
         Some(Path::Direct(current)) if peer.endpoint.is_some() => current,
         Some(Path::IndirectPath(_)) => return true,
         _ => return false,
     };
     let others: Vec<SocketAddr> = peer.candidates().into_iter().filter(|other| *other != current).collect();
-    others.into_iter().for_each(|other| try_path(transport, member, other, Purpose::Detour, now));
+    others.into_iter().for_each(|other| try_path(transport, member, other, Purpose::Failover, now));
     false
 }
 
@@ -160,12 +160,12 @@ pub(super) fn handle_path_ack(
     observed: Option<SocketAddr>,
     now: Instant,
 ) -> bool {
-    let leads = transport.host() < host;
+    let has_lower_id = transport.host() < host;
     let Some(peer) = transport.peers.get_mut(&host).filter(|peer| peer.indirect.in_use.is_none()) else { return false };
     let is_answered = |probe: &PendingPathProbe| probe.nonce == nonce && probe.to == from;
     let Some(at) = peer.paths.probes.iter().position(is_answered) else { return false };
     let probe = peer.paths.probes[at];
-    if probe.purpose != Purpose::Detour && !leads && !peer.sees_us_at(observed) {
+    if probe.purpose != Purpose::Failover && !has_lower_id && !peer.sees_us_at(observed) {
         // Switching would make the member switch too. Keep the probe as if there had been no answer.
         return false;
     }
@@ -174,7 +174,7 @@ pub(super) fn handle_path_ack(
         return false;
     }
     let proven = match probe.purpose {
-        Purpose::Detour | Purpose::FirstReturn => true,
+        Purpose::Failover | Purpose::FirstReturn => true,
         Purpose::Near => {
             (peer.paths.near, peer.paths.next_return, peer.paths.answers) = (Some(from), None, 0);
             false
@@ -187,8 +187,8 @@ pub(super) fn handle_path_ack(
     if proven {
         peer.paths.probes.clear();
         let home = peer.preferred().filter(|home| peer.endpoint == Some(*home) && from != *home);
-        if let (Purpose::Detour, Some(home)) = (probe.purpose, home) {
-            peer.paths.shun(home, now);
+        if let (Purpose::Failover, Some(home)) = (probe.purpose, home) {
+            peer.paths.avoid(home, now);
         }
         use_path(transport, host, from, now);
     }
@@ -197,14 +197,14 @@ pub(super) fn handle_path_ack(
 
 /// Switches to the source of the newest authenticated datagram, and sends from the address on which it arrived.
 pub(super) fn follow(transport: &mut Transport, host: HostId, from: SocketAddr, now: Instant) {
-    let leads = transport.host() < host;
+    let has_lower_id = transport.host() < host;
     let Some(peer) = transport.peers.get_mut(&host) else { return };
     if peer.endpoint != Some(from) {
         let is_recent = peer.paths.moved.is_some_and(|at| now.saturating_duration_since(at) < HOLD);
         // Hold only an address that the member published or that was configured. Otherwise an attacker whose copy of a
         // datagram arrives before the original could hold the path.
         let is_known = |at: &SocketAddr| peer.member.endpoints.contains(at) || peer.published.contains(at);
-        if leads && is_recent && peer.endpoint.as_ref().is_some_and(is_known) {
+        if has_lower_id && is_recent && peer.endpoint.as_ref().is_some_and(is_known) {
             return;
         }
         peer.paths.moved = Some(now);
@@ -232,9 +232,9 @@ pub(super) fn return_tick(transport: &mut Transport, now: Instant) {
     let due = |peer: &Peer| {
         let paths = &peer.paths;
         let home = peer.preferred().filter(|home| peer.endpoint.is_some_and(|current| current != *home))?;
-        let is_shunned = paths.shunned.is_some_and(|shunned| shunned.address == home && now < shunned.until);
+        let is_avoided = paths.avoided.is_some_and(|avoided| avoided.address == home && now < avoided.until);
         let is_due =
-            peer.is_up_directly() && peer.pair.is_some() && !is_shunned && paths.next_return.is_none_or(|at| at <= now);
+            peer.is_up_directly() && peer.pair.is_some() && !is_avoided && paths.next_return.is_none_or(|at| at <= now);
         is_due.then_some((paths.next_return, peer.host, home))
     };
     let mut due: Vec<(Option<Instant>, HostId, SocketAddr)> = transport.peers.values().filter_map(due).collect();
@@ -255,7 +255,8 @@ pub(super) fn near_tick(transport: &mut Transport, links: &[Prefix], now: Instan
     let due: Vec<(HostId, SocketAddr)> = transport.peers.values().filter_map(due).take(most).collect();
     for (host, near) in due {
         if let Some(paths) = transport.peers.get_mut(&host).map(|peer| &mut peer.paths) {
-            let known_for = paths.met.map_or(NEW_FOR, |met| now.saturating_duration_since(met));
+            let known_for =
+                paths.first_contact_at.map_or(NEW_FOR, |contacted_at| now.saturating_duration_since(contacted_at));
             paths.next_near = Some(now + known_for.min(RETURN_PAUSE.1));
         }
         try_path(transport, host, near, Purpose::Near, now);
@@ -266,7 +267,7 @@ fn probe_preferred(transport: &mut Transport, host: HostId, home: SocketAddr, no
     let mut purpose = Purpose::Return;
     if let Some(peer) = transport.peers.get_mut(&host) {
         let paths = &mut peer.paths;
-        let known_for = paths.met.map(|met| now.saturating_duration_since(met));
+        let known_for = paths.first_contact_at.map(|contacted_at| now.saturating_duration_since(contacted_at));
         let pause = if let Some(time) = known_for.filter(|time| *time < NEW_FOR) {
             purpose = Purpose::FirstReturn;
             // The answer may be lost, so retry after one second, then two, four and so on.
@@ -309,13 +310,13 @@ pub(super) fn keepalive_tick(transport: &mut Transport, reflexive: &Reflexive, o
 
 /// Called when a member without a direct path publishes new addresses. Both ends try each other immediately, which is what opens
 /// a path through two NATs. Returns whether there are new ones.
-pub(super) fn seek_moved(peers: &mut Peers, record: &Record, now: Instant) -> bool {
+pub(super) fn contact_moved(peers: &mut Peers, record: &Record, now: Instant) -> bool {
     let endpoints = HostBody::decode(&record.body).map(|body| body.endpoints).unwrap_or_default();
     let Some(peer) = peers.get_mut(&record.key.owner) else { return false };
     let candidates = peer.candidates();
     let has_moved = endpoints.iter().any(|endpoint| !candidates.contains(endpoint));
     if has_moved && !peer.state.is_reachable() {
-        peer.seek(now);
+        peer.restart_contact(now);
     }
     has_moved
 }

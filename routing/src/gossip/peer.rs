@@ -170,7 +170,7 @@ pub(super) struct Contact {
     pub(super) attempt: u32,
     pub(super) pending: VecDeque<PendingContact>,
     /// When it was last tried early because another member came back.
-    pub(super) sought: Option<Instant>,
+    pub(super) retried_early_at: Option<Instant>,
     /// The newest (boot epoch, counter) accepted from it.
     pub(super) newest_seen: Option<(u64, u64)>,
 }
@@ -268,7 +268,7 @@ impl Peer {
                 pause: CONTACT_FIRST,
                 attempt: 0,
                 pending: VecDeque::new(),
-                sought: None,
+                retried_early_at: None,
                 newest_seen: None,
             },
             probe: None,
@@ -411,7 +411,7 @@ impl Peer {
     }
 
     /// Starts trying first contact from the beginning.
-    pub(super) fn seek(&mut self, at: Instant) {
+    pub(super) fn restart_contact(&mut self, at: Instant) {
         self.contact.pause = CONTACT_FIRST;
         self.contact.attempt = 0;
         self.contact.next = Some(at);

@@ -72,7 +72,7 @@ impl PresenceCheck {
         identity: &IdentityKey,
         cluster: [u8; 32],
         boot_epoch: u64,
-        witnesses: &[Witness],
+        targets: &[Witness],
         seed: [u8; 32],
     ) -> Self {
         let mut rng = ChaCha20Rng::from_seed(seed);
@@ -93,10 +93,10 @@ impl PresenceCheck {
 
         let direct = ask(own, Vec::new()).unwrap_or_default();
         let mut datagrams = Vec::new();
-        for witness in witnesses {
+        for target in targets {
             let datagram =
-                if witness.identity == own { Some(direct.clone()) } else { ask(witness.identity, direct.clone()) };
-            datagrams.extend(witness.endpoints.iter().filter_map(|to| Some((*to, datagram.clone()?))));
+                if target.identity == own { Some(direct.clone()) } else { ask(target.identity, direct.clone()) };
+            datagrams.extend(target.endpoints.iter().filter_map(|to| Some((*to, datagram.clone()?))));
         }
         Self { identity: own, cluster, datagrams, keys, presence: Presence::default() }
     }

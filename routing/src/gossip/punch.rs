@@ -21,9 +21,9 @@ use super::transport::Transport;
 use super::view::GossipEvent;
 
 /// The TTL of each step of a round, where 0 is the usual one. The first step opens each side's own NAT for the second.
-const PLAIN: &[u8] = &[0, 0];
+const PLAIN_TTLS: &[u8] = &[0, 0];
 /// The lowest TTL comes twice, because a lost request would spoil all later steps.
-const LADDER: &[u8] = &[2, 2, 3, 4, 5, 6, 8, 0, 0];
+const RISING_TTLS: &[u8] = &[2, 2, 3, 4, 5, 6, 8, 0, 0];
 /// The least time between two steps, and between two checks of an address that answers.
 const STEP: Duration = Duration::from_millis(200);
 /// The rounds that two hosts behind NAT try before they fall silent, and about five minutes of them if they have had a direct path.
@@ -34,39 +34,39 @@ const SILENCE: Duration = Duration::from_secs(65);
 /// The longest pause between plain rounds.
 const MAX_PAUSE: Duration = Duration::from_secs(8);
 /// How much longer the host with the higher id waits, in case the other has a direct path and so starts no round.
-const COURTESY: Duration = Duration::from_secs(5);
+const HIGHER_ID_DELAY: Duration = Duration::from_secs(5);
 /// The consecutive answers that a direct path must give.
 const RETURN_AFTER: u32 = 3;
 /// An address that has not answered for this long starts its count again.
-const ANSWERS_LAST: Duration = Duration::from_secs(2);
-/// A direct path that fails within this time is left to rest, each time twice as long, within these bounds.
+const ANSWER_LIFE: Duration = Duration::from_secs(2);
+/// A direct path that fails within this time gets a cooldown, each time twice as long, within these bounds.
 const STABLE_AFTER: Duration = Duration::from_secs(60);
-const REST: (Duration, Duration) = (Duration::from_secs(4), Duration::from_secs(300));
+const COOLDOWN: (Duration, Duration) = (Duration::from_secs(4), Duration::from_secs(300));
 
 /// The factor by which pauses grow with the number of indirect paths, so that the probes of one host stay few.
-pub(super) fn slowness(transport: &Transport) -> u32 {
-    1 + transport.relaying.bypassed / 32
+pub(super) fn pause_factor(transport: &Transport) -> u32 {
+    1 + transport.relaying.indirect_count / 32
 }
 
 /// Starts the search, when a member's first indirect path is taken.
-pub(super) fn begin_search(peer: &mut Peer, leads: bool, now: Instant) {
+pub(super) fn begin_search(peer: &mut Peer, has_lower_id: bool, now: Instant) {
     let unstable = peer.indirect.returned.filter(|(at, _)| now.saturating_duration_since(*at) < STABLE_AFTER);
-    let rest = unstable.map_or(Duration::ZERO, |(_, rest)| (rest * 2).clamp(REST.0, REST.1));
-    let next_step = Some(now + rest + if leads { Duration::ZERO } else { COURTESY });
+    let cooldown = unstable.map_or(Duration::ZERO, |(_, cooldown)| (cooldown * 2).clamp(COOLDOWN.0, COOLDOWN.1));
+    let next_step = Some(now + cooldown + if has_lower_id { Duration::ZERO } else { HIGHER_ID_DELAY });
     let left = peer.endpoint.filter(|_| peer.state.is_reachable());
-    peer.indirect.search = Search { left, rests_until: Some(now + rest), next_step, ..Search::default() };
+    peer.indirect.search = Search { left, cooldown_until: Some(now + cooldown), next_step, ..Search::default() };
 }
 
 /// Starts the rounds again, because one of the two hosts has another address.
 pub(super) fn search_again(peer: &mut Peer, now: Instant) {
     if peer.indirect.in_use.is_some() {
         let search = &mut peer.indirect.search;
-        (search.round, search.step, search.next_step) = (0, 0, search.rests_until.max(Some(now)));
+        (search.round, search.step, search.next_step) = (0, 0, search.cooldown_until.max(Some(now)));
     }
 }
 
 fn is_in_cooldown(peer: &Peer, now: Instant) -> bool {
-    peer.indirect.search.rests_until.is_some_and(|until| now < until)
+    peer.indirect.search.cooldown_until.is_some_and(|until| now < until)
 }
 
 /// The pause before a round, and its steps.
@@ -77,15 +77,15 @@ fn plan(peer: &Peer, reflexive: &Reflexive, round: u32) -> (Duration, &'static [
     };
     match plain_rounds.and_then(|plain| round.checked_sub(plain)) {
         Some(later) if reflexive.is_behind_nat() && peer.features & FEATURE_NAT != 0 => {
-            (SILENCE * (1 << later.min(2)), LADDER)
+            (SILENCE * (1 << later.min(2)), RISING_TTLS)
         }
-        _ => (Duration::from_millis(500 << round.min(8)).min(MAX_PAUSE), PLAIN),
+        _ => (Duration::from_millis(500 << round.min(8)).min(MAX_PAUSE), PLAIN_TTLS),
     }
 }
 
 /// Takes the steps that are due for a member.
 pub(super) fn handle_timeout(transport: &mut Transport, reflexive: &Reflexive, host: HostId, now: Instant) {
-    let slowness = slowness(transport);
+    let pause_factor = pause_factor(transport);
     let Some(peer) = transport.peers.get_mut(&host) else { return };
     let is_check_due = peer.indirect.search.next_check.take_if(|at| *at <= now).is_some();
     let check = peer.indirect.search.answering.filter(|_| is_check_due);
@@ -95,7 +95,7 @@ pub(super) fn handle_timeout(transport: &mut Transport, reflexive: &Reflexive, h
         let (next, pause) = if step + 1 < steps.len() {
             ((round, step + 1), STEP.max(peer.rtt.unwrap_or_default()))
         } else {
-            ((round.saturating_add(1), 0), plan(peer, reflexive, round.saturating_add(1)).0 * slowness)
+            ((round.saturating_add(1), 0), plan(peer, reflexive, round.saturating_add(1)).0 * pause_factor)
         };
         let (search, ttl) = (&mut peer.indirect.search, steps.get(step).copied().unwrap_or(0));
         ((search.round, search.step), search.next_step) = (next, Some(now + pause));
@@ -115,7 +115,7 @@ pub(super) fn handle_punch(
     (ttl, endpoints): (u8, Vec<SocketAddr>),
     now: Instant,
 ) {
-    let (leads, slowness) = (transport.host() < host, slowness(transport));
+    let (has_lower_id, pause_factor) = (transport.host() < host, pause_factor(transport));
     let Some(peer) = transport.peers.get_mut(&host) else { return };
     if !peer.help.take(HELP_RATE, 4, now) {
         transport.outbox.counters.rate_limited += 1;
@@ -124,10 +124,11 @@ pub(super) fn handle_punch(
     if is_in_cooldown(peer, now) {
         return;
     }
-    if !leads && peer.indirect.in_use.is_some() {
+    if !has_lower_id && peer.indirect.in_use.is_some() {
         // Rounds of its own would break the leader's silence.
         let (longest, _) = plan(peer, reflexive, u32::MAX);
-        (peer.indirect.search.step, peer.indirect.search.next_step) = (0, Some(now + longest * slowness + COURTESY));
+        (peer.indirect.search.step, peer.indirect.search.next_step) =
+            (0, Some(now + longest * pause_factor + HIGHER_ID_DELAY));
     }
     peer.indirect.search.called_at = endpoints;
     punch(transport, host, ttl, now);
@@ -148,19 +149,19 @@ fn punch(transport: &mut Transport, host: HostId, ttl: u8, now: Instant) {
 fn probe(transport: &mut Transport, host: HostId, to: SocketAddr, ttl: u8, now: Instant) {
     let nonce = transport.rng.next_u64();
     let Some(peer) = transport.peers.get_mut(&host) else { return };
-    peer.indirect.add_probe(CandidateProbe { nonce, path: Path::Direct(to), sent: now, aim: Aim::Return });
+    peer.indirect.add_probe(CandidateProbe { nonce, path: Path::Direct(to), sent: now, goal: Aim::Return });
     transport.send_with_ttl(host, &Message::PathProbe { nonce }, to, ttl);
 }
 
 /// Tests the direct path, after something came directly from a member that is reached by an indirect path.
 pub(super) fn handle_direct_datagram(transport: &mut Transport, host: HostId, from: SocketAddr, now: Instant) {
-    let is_worth_it = |peer: &Peer| {
+    let should_probe = |peer: &Peer| {
         peer.indirect.in_use.is_some()
             && !is_in_cooldown(peer, now)
             && peer.indirect.search.next_check.is_none()
             && !peer.indirect.is_trying(Path::Direct(from), STEP / 2, now)
     };
-    if transport.peers.get(&host).is_some_and(is_worth_it) {
+    if transport.peers.get(&host).is_some_and(should_probe) {
         probe(transport, host, from, 0, now);
     }
 }
@@ -175,7 +176,7 @@ pub(super) fn handle_direct_answer(
 ) -> bool {
     let Some(peer) = transport.peers.get_mut(&host) else { return false };
     let (Some((_, since)), is_failing) = (peer.indirect.in_use, peer.is_failing()) else { return false };
-    let is_recent = |at: Instant| now.saturating_duration_since(at) < ANSWERS_LAST;
+    let is_recent = |at: Instant| now.saturating_duration_since(at) < ANSWER_LIFE;
     if is_in_cooldown(peer, now) && !is_failing {
         return false;
     }
@@ -185,19 +186,19 @@ pub(super) fn handle_direct_answer(
         Some((_, answers, _)) => answers + 1,
         None => 1,
     };
-    // An address needs no probation if it has not failed: the indirect path merely answered first.
-    let is_blameless = search.left.is_none_or(|left| left != from && is_recent(since));
-    if answers < RETURN_AFTER && !is_blameless && !is_failing {
+    // An address needs only one answer if it has not failed: the indirect path merely answered first.
+    let has_not_failed = search.left.is_none_or(|left| left != from && is_recent(since));
+    if answers < RETURN_AFTER && !has_not_failed && !is_failing {
         (search.answering, search.next_check) = (Some((from, answers, now)), Some(now + STEP));
         if answers == 1 {
             transport.outbox.emit(GossipEvent::DirectPathAnswers { host });
         }
         return false;
     }
-    let rest = search.rests_until.map(|until| until.saturating_duration_since(since)).unwrap_or_default();
+    let cooldown = search.cooldown_until.map(|until| until.saturating_duration_since(since)).unwrap_or_default();
     peer.indirect.end();
-    (peer.indirect.returned, peer.rtt) = (Some((now, rest)), Some(round_trip));
-    peer.paths.meet(now);
+    (peer.indirect.returned, peer.rtt) = (Some((now, cooldown)), Some(round_trip));
+    peer.paths.note_first_contact(now);
     paths::use_path(transport, host, from, now);
     transport.outbox.emit(GossipEvent::PathChanged { host, bypass: None });
     true

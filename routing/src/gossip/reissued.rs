@@ -28,8 +28,8 @@ pub(super) fn request_regrant(transport: &mut Transport, store: &Store, request:
 /// The record to use for a reissued certificate: the subject's existing one, or else a free one, or else the oldest.
 pub(super) fn key_for(store: &Store, owner: HostId, certificate: &SignedCertificate) -> RecordKey {
     let has_same_subject = |record: &Record| {
-        let said = decode_certificate_body(&record.body);
-        said.is_ok_and(|said| said.certificate.identity == certificate.certificate.identity)
+        let decoded = decode_certificate_body(&record.body);
+        decoded.is_ok_and(|decoded| decoded.certificate.identity == certificate.certificate.identity)
     };
     let keys = (0..MAX_REISSUED_SHARDS).map(|shard| RecordKey { owner, kind: RecordKind::REISSUED, shard });
     let key = keys.min_by_key(|key| {

@@ -57,7 +57,7 @@ pub(super) struct Relaying {
     /// The best relays that it reaches.
     pub(super) home_relays: Vec<HostId>,
     /// The number of members that are reached by an indirect path.
-    pub(super) bypassed: u32,
+    pub(super) indirect_count: u32,
     pub(super) streams: Vec<StreamTarget>,
     /// The ids of its tokens, if it is an issuer.
     pub(super) tokens: Vec<[u8; 8]>,
@@ -112,14 +112,14 @@ impl Relaying {
 
     /// Chooses the home relays again, and returns the body of the REACH record.
     pub(super) fn refresh(&mut self, peers: &Peers, is_behind_nat: bool) -> ReachBody {
-        let (mut is_relayed, mut bypassed, mut misses_some) = (false, 0, false);
+        let (mut is_relayed, mut indirect_count, mut misses_some) = (false, 0, false);
         for peer in peers.values() {
             is_relayed |= matches!(peer.indirect.current(), Some(IndirectPath::Relay(_)));
-            bypassed += u32::from(peer.indirect.in_use.is_some());
+            indirect_count += u32::from(peer.indirect.in_use.is_some());
             misses_some |= peer.state != MemberState::Up;
         }
-        self.bypassed = bypassed;
-        let is_needed = is_behind_nat || bypassed > 0;
+        self.indirect_count = indirect_count;
+        let is_needed = is_behind_nat || indirect_count > 0;
         if is_needed || misses_some {
             // A relay keeps its place among equals, so that the record rarely changes.
             let rank = |peer: &Peer| {

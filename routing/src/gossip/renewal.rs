@@ -114,11 +114,12 @@ impl Renewal {
         // An issuer that lacks the new key of a rotation signs with the one that will be retired. If nobody else has
         // answered by the last sixth of the validity period, the new key may be lost, and any certificate is better
         // than none.
-        let said = &held.certificate;
-        let is_late =
-            trust.unix_now(now).is_some_and(|unix| unix + (said.not_after - said.not_before) / 6 >= said.not_after);
-        let is_followed = !is_late && is_followed(store, certificate.certificate.ca);
-        if self.nonce != Some(nonce) || !is_better || !is_ours || is_followed {
+        let contents = &held.certificate;
+        let is_late = trust
+            .unix_now(now)
+            .is_some_and(|unix| unix + (contents.not_after - contents.not_before) / 6 >= contents.not_after);
+        let has_successor = !is_late && has_successor(store, certificate.certificate.ca);
+        if self.nonce != Some(nonce) || !is_better || !is_ours || has_successor {
             outbox.counters.records_refused += 1;
             return None;
         }
@@ -133,8 +134,8 @@ impl Renewal {
 }
 
 /// Whether an authority has named a successor. If so, its signatures are valid only until it is retired.
-fn is_followed(store: &Store, ca: CaId) -> bool {
+fn has_successor(store: &Store, ca: CaId) -> bool {
     let key = RecordKey { owner: ca.as_owner(), kind: RecordKind::AUTHORITY, shard: KEYS_SHARD };
-    let said = store.get(&key).and_then(|record| AuthorityBody::decode(&record.body).ok());
-    matches!(said, Some(AuthorityBody::Keys { successor: Some(_), .. }))
+    let contents = store.get(&key).and_then(|record| AuthorityBody::decode(&record.body).ok());
+    matches!(contents, Some(AuthorityBody::Keys { successor: Some(_), .. }))
 }

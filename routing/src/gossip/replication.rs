@@ -118,8 +118,8 @@ impl Replication {
             }
             DefinitionMessage::Receipt(number, ack) => self.deliveries.handle_ack(host, number, ack),
             DefinitionMessage::Requests(nonce, requests) => {
-                let holdings = Holdings { index: self.replica.index(), trials: &self.trials };
-                return self.server.respond(transport, holdings, host, nonce, &requests, now);
+                let served = Holdings { index: self.replica.index(), trials: &self.trials };
+                return self.server.respond(transport, served, host, nonce, &requests, now);
             }
             DefinitionMessage::Responses(nonce, responses) => {
                 self.handle_times_left(&responses, now);
@@ -198,7 +198,7 @@ impl Replication {
 
     fn ask_about_estimates(&self, transport: &mut Transport, host: HostId) {
         let requests: Vec<Request> = self.trials.estimates().take(MAX_REQUESTS).map(Request::Trial).collect();
-        if !requests.is_empty() && transport.peers.get(&host).is_some_and(times_trials) {
+        if !requests.is_empty() && transport.peers.get(&host).is_some_and(supports_trial_timers) {
             send(transport, host, DefinitionMessage::Requests(0, requests));
         }
     }
@@ -262,14 +262,14 @@ fn takes_part(peer: &Peer) -> bool {
 }
 
 /// Whether a member understands [`Request::Trial`].
-fn times_trials(peer: &Peer) -> bool {
+fn supports_trial_timers(peer: &Peer) -> bool {
     peer.features & FEATURE_TRIALS != 0
 }
 
 fn random_members(transport: &mut Transport, count: usize) -> Vec<HostId> {
     // Draw more than needed, because some may run an older release.
-    let drawn = transport.random_reachable(4 * count, transport.host());
-    drawn.into_iter().filter(|host| transport.peers.get(host).is_some_and(takes_part)).take(count).collect()
+    let sample = transport.random_reachable(4 * count, transport.host());
+    sample.into_iter().filter(|host| transport.peers.get(host).is_some_and(takes_part)).take(count).collect()
 }
 
 fn offer(transport: &mut Transport, replica: &Replica, host: HostId, reply: Reply) {

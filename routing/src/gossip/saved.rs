@@ -16,9 +16,9 @@ use super::indirect_state::IndirectPath;
 use super::view::{DownReason, MemberState};
 
 /// How far a successor's counters start above the saved ones. The predecessor goes on counting for a few seconds.
-pub(super) const LEAD: u64 = 1 << 16;
+pub(super) const COUNTER_MARGIN: u64 = 1 << 16;
 /// The same for the versions of records. It is small because the next boot epoch, a time in milliseconds, must be above them.
-const VERSION_LEAD: u64 = 1 << 10;
+const VERSION_MARGIN: u64 = 1 << 10;
 
 /// A run's state for a successor. It contains the run's secret sealing key.
 #[derive(Serialize, Deserialize)]
@@ -52,7 +52,7 @@ impl SavedGossip {
     /// The version of a successor's first record. It takes the boot epoch's place as the number that the next run must exceed.
     #[must_use]
     pub fn first_version(&self) -> u64 {
-        self.next_version.saturating_add(VERSION_LEAD)
+        self.next_version.saturating_add(VERSION_MARGIN)
     }
 }
 

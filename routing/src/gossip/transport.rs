@@ -285,7 +285,7 @@ impl Transport {
         peer.rtt = None;
         if peer.contact.next.is_none() {
             let delay = if reason == DownReason::Left { Duration::from_secs(1) } else { Duration::ZERO };
-            peer.seek(now + delay);
+            peer.restart_contact(now + delay);
         }
         self.drop_indirect_path(host);
         self.outbox.emit(GossipEvent::MemberDown { host, reason });

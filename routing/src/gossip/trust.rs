@@ -96,8 +96,8 @@ impl Trust {
     }
 
     /// The successors that compete to replace a key.
-    pub(super) fn rivals(&self) -> Vec<CaId> {
-        self.decisions.lineage.rivals()
+    pub(super) fn competing_keys(&self) -> Vec<CaId> {
+        self.decisions.lineage.competing_keys()
     }
 
     /// All statements about keys, including those that a newer version has replaced in the store.
@@ -453,8 +453,8 @@ impl Trust {
             .filter(|_| has_issuer)
             .collect();
 
-        let witnesses = statuses.iter().filter(|(host, _)| !is_gone(host) && !long_expired.contains(host));
-        let ended = witnesses.filter(|(_, standing)| *standing != CertificateStatus::Full).count();
+        let voters = statuses.iter().filter(|(host, _)| !is_gone(host) && !long_expired.contains(host));
+        let ended = voters.filter(|(_, standing)| *standing != CertificateStatus::Full).count();
         let valid = statuses.iter().filter(|(_, standing)| *standing == CertificateStatus::Full).count();
         // If most certificates seem to have ended, it is more likely that this host's clock is wrong.
         let suspect = ended > valid;

@@ -5,24 +5,24 @@ use std::collections::BTreeMap;
 /// A sliding-window limit on the number of events per key.
 #[derive(Debug, Clone)]
 pub struct Quota {
-    most: usize,
+    limit: usize,
     span_secs: u64,
     /// The times of the events in the last span, oldest first.
     recent: BTreeMap<String, Vec<u64>>,
 }
 
 impl Quota {
-    /// A quota of `most` events in `span_secs`.
+    /// A quota of `limit` events in `span_secs`.
     #[must_use]
-    pub fn new(most: usize, span_secs: u64) -> Self {
-        Self { most, span_secs, recent: BTreeMap::new() }
+    pub fn new(limit: usize, span_secs: u64) -> Self {
+        Self { limit, span_secs, recent: BTreeMap::new() }
     }
 
     /// The seconds until a key has quota again; `None` if it has some now.
     #[must_use]
     pub fn wait_secs(&self, key: &str, unix_now: u64) -> Option<u64> {
         let times = self.recent.get(key)?;
-        let oldest = *times.get(times.len().checked_sub(self.most)?)?;
+        let oldest = *times.get(times.len().checked_sub(self.limit)?)?;
         // An event in the future shows that the clock was set back.
         self.span_secs.checked_sub(unix_now.checked_sub(oldest)?).filter(|wait| *wait > 0)
     }

@@ -50,18 +50,18 @@ impl RecoveryPlan {
         keep: &[String],
         without: &[String],
     ) -> Result<Self, RecoveryError> {
-        let find = |word: &String| {
-            let is_meant = |member: &&PastMember| member.name() == word || member.host.to_string() == *word;
+        let find = |name_or_id: &String| {
+            let is_meant = |member: &&PastMember| member.name() == name_or_id || member.host.to_string() == *name_or_id;
             let hosts: Vec<HostId> = members.iter().filter(is_meant).map(|member| member.host).collect();
-            if hosts.is_empty() { Err(RecoveryError::Unknown(word.clone())) } else { Ok(hosts) }
+            if hosts.is_empty() { Err(RecoveryError::Unknown(name_or_id.clone())) } else { Ok(hosts) }
         };
         let mut unwanted = BTreeSet::new();
-        for word in without {
-            unwanted.extend(find(word)?);
+        for name_or_id in without {
+            unwanted.extend(find(name_or_id)?);
         }
         let mut requested = BTreeSet::new();
-        for word in keep {
-            requested.extend(find(word)?);
+        for name_or_id in keep {
+            requested.extend(find(name_or_id)?);
         }
         if unwanted.contains(&own) {
             return Err(RecoveryError::OwnHost);

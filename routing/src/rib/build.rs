@@ -4,7 +4,7 @@
 //! based on a certificate outside its validity period. Within each kind of grant, configured members come before
 //! certified ones, then claims are ordered by first serial and by host id. A claim is used unless it overlaps another
 //! owner's claim that is already in use. Neither the arrival order of records nor prefix length matters. Foreign peers
-//! are an exception that the operator configures explicitly: see `overlaps_badly`.
+//! are an exception that the operator configures explicitly: see `is_conflicting_overlap`.
 //!
 //! Members that announce the very same network under explicit grants are its gateways. The first in that order that answers is used.
 //! A gateway uses its own link, so it serves every host that has chosen it.
@@ -212,7 +212,7 @@ fn collect(input: &RibInput) -> Vec<Claim> {
         refusal: None,
     };
     claims.extend(input.local.prefixes.iter().map(|prefix| local(*prefix, ClaimSource::OwnPrefix, 0)));
-    // A host announces a foreign peer's network on that peer's behalf, so the two are not rivals.
+    // A host announces a foreign peer's network on that peer's behalf, so the two do not compete.
     let is_of_peer = |prefix: &Prefix| {
         !prefix.is_default_route() && input.foreign.iter().any(|peer| peer.allowed_ips.contains(prefix))
     };
@@ -293,7 +293,7 @@ fn conflict(in_use: &InUse, claim: &Claim) -> Option<Refusal> {
     covering
         .chain(inside)
         .flat_map(|(prefix, owners)| owners.iter().map(move |owner| (prefix, owner)))
-        .filter(|(prefix, other)| other.owner != claim.owner && overlaps_badly(prefix, other, claim))
+        .filter(|(prefix, other)| other.owner != claim.owner && is_conflicting_overlap(prefix, other, claim))
         .min_by_key(|(prefix, other)| (other.owner, **prefix))
         .map(|(prefix, other)| Refusal::Lost {
             to_prefix: *prefix,
@@ -309,7 +309,7 @@ fn conflict(in_use: &InUse, claim: &Claim) -> Option<Refusal> {
 /// as the operator wrote it: a foreign peer may hold a default route around everything else, and a smaller prefix inside
 /// a member's. A member's claim lives inside a foreign prefix only where its *grant* is the more specific of the two, so
 /// that no announcement can cut a piece out of a foreign peer's range.
-fn overlaps_badly(used_prefix: &Prefix, used: &ClaimInUse, claim: &Claim) -> bool {
+fn is_conflicting_overlap(used_prefix: &Prefix, used: &ClaimInUse, claim: &Claim) -> bool {
     match (used.owner, claim.owner) {
         (Owner::Local, Owner::Foreign(_)) => used_prefix.covers(&claim.prefix),
         (Owner::Foreign(_), Owner::Foreign(_) | Owner::Local) => *used_prefix == claim.prefix,

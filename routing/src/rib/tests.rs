@@ -338,12 +338,12 @@ fn any_claims() -> impl Strategy<Value = Vec<MemberClaims>> {
 proptest! {
     #[test]
     fn order_of_members_and_claims_does_not_matter(members in any_claims(), rotation in 0usize..6) {
-        let mut turned = members.clone();
-        let by = rotation % turned.len();
-        turned.rotate_left(by);
-        turned.iter_mut().for_each(|member| member.claims.reverse());
+        let mut rotated = members.clone();
+        let by = rotation % rotated.len();
+        rotated.rotate_left(by);
+        rotated.iter_mut().for_each(|member| member.claims.reverse());
         let build = |members| Rib::build(&RibInput { local: local(&["10.42.15.0/24"]), members, ..RibInput::default() });
-        let (a, b) = (build(members), build(turned));
+        let (a, b) = (build(members), build(rotated));
         prop_assert_eq!(a.claims(), b.claims());
     }
 

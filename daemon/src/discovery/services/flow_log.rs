@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use overlay_control::api::Problem;
 use overlay_control::{ProblemCode, Timestamp};
 use overlay_dataplane::service::{EndedFlow, Frontend};
-use overlay_routing::identities::Identities;
+use overlay_routing::address_labels::Identities;
 use serde::Serialize;
 
 use crate::state::gossip_view::GossipView;

@@ -13,7 +13,7 @@ use overlay_control::{ApiError, Code};
 use overlay_dataplane::Tuple;
 use overlay_dataplane::service::{Backend, Frontend, ServiceTable};
 use overlay_forwarder::shared::Shared;
-use overlay_routing::identities::Identities;
+use overlay_routing::address_labels::Identities;
 use overlay_wire::gossip::Labels;
 use overlay_wire::gossip::identities::{check_labels, fits_record};
 use overlay_wire::kubernetes::{POD_NAME_LABEL, POD_NAMESPACE_LABEL, pod_name_label, pod_of};
@@ -238,7 +238,7 @@ pub(crate) mod tests {
     use std::collections::BTreeMap;
 
     use overlay_dataplane::service::FrontendOptions;
-    use overlay_routing::identities::HostLabels;
+    use overlay_routing::address_labels::HostLabels;
 
     use super::*;
 

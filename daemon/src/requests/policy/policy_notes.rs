@@ -3,8 +3,8 @@
 use std::collections::{BTreeSet, HashSet};
 
 use overlay_control::first_names;
+use overlay_routing::address_labels::Identities;
 use overlay_routing::gossip::MemberView;
-use overlay_routing::identities::Identities;
 use overlay_wire::gossip::body::FEATURE_MESH;
 use overlay_wire::policy::{Action, DefaultPolicy, PolicySet, Rule, RuleOptions, Selector, project};
 

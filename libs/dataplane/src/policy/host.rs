@@ -363,7 +363,7 @@ fn own_internal_blocks(networks: &Networks) -> Addresses {
 mod tests {
     use std::sync::Arc;
 
-    use overlay_routing::identities::{HostLabels, Identities};
+    use overlay_routing::address_labels::{HostLabels, Identities};
 
     use super::*;
 

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use overlay_routing::address_labels::Identities;
 use overlay_routing::fib::Fib;
-use overlay_routing::identities::Identities;
 use overlay_wire::Prefix;
 use overlay_wire::gossip::Labels;
 use overlay_wire::policy::{Rule, Selector};

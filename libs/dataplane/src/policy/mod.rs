@@ -37,7 +37,7 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use overlay_routing::identities::Identities;
+use overlay_routing::address_labels::Identities;
 use overlay_routing::networks::Networks;
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::policy::PolicyDirection;

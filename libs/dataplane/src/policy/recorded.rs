@@ -8,7 +8,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use overlay_routing::identities::Identities;
+use overlay_routing::address_labels::Identities;
 use overlay_wire::Prefix;
 use overlay_wire::gossip::Labels;
 use overlay_wire::policy::recorded::{Circumstance, RecordedEnd, RecordedFlow, Role};

@@ -6,8 +6,8 @@ use std::os::unix::net::UnixDatagram;
 use etherparse::PacketBuilder;
 use overlay_dataplane::policy::HostResolver;
 use overlay_dataplane::{CompiledPolicy, Limits, PeerInfo, Route, Tables};
+use overlay_routing::address_labels::Identities;
 use overlay_routing::fib::Fib;
-use overlay_routing::identities::Identities;
 use overlay_wire::policy::PolicySet;
 use overlay_wire::{Mtu, PeerIndex, Prefix};
 

@@ -20,7 +20,7 @@ use crate::identity::IdentityPublic;
 use crate::membership::ClusterState;
 
 /// The number of members that are asked for the time at once.
-const CLOCK_WITNESSES: usize = 3;
+const CLOCK_QUERY_FANOUT: usize = 3;
 
 impl Gossip {
     /// Enables membership by certificate, or replaces what was known about the authorities.
@@ -69,7 +69,7 @@ impl Gossip {
                 Some(peer) if peer.state.is_reachable() => {}
                 Some(peer) => {
                     peer.add_hints(introduction.endpoints);
-                    peer.seek(now);
+                    peer.restart_contact(now);
                 }
                 None => self.introduce_member(introduction, now),
             }
@@ -119,7 +119,7 @@ impl Gossip {
     /// Asks some members for the time while this host's own is in doubt.
     pub(super) fn clock_tick(&mut self, now: Instant) {
         if self.trust.clock.tick(self.trust.is_clock_suspect(), now) {
-            for member in self.transport.random_reachable(CLOCK_WITNESSES, self.local.host) {
+            for member in self.transport.random_reachable(CLOCK_QUERY_FANOUT, self.local.host) {
                 self.queries.ask_clock(&mut self.transport, member, now);
             }
         }

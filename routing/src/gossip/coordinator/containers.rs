@@ -84,7 +84,7 @@ impl Gossip {
         if placed.left_out > 0 && !copies.is_empty() {
             // This host's own definitions take priority over copies.
             let own = services.iter().filter(|(name, _)| !copies.contains(*name));
-            let own = own.map(|(name, said)| (name.clone(), said.clone())).collect();
+            let own = own.map(|(name, entry)| (name.clone(), entry.clone())).collect();
             placed = DefinitionsBody::place(before, place, &own, &BTreeSet::new());
         }
         let left_out = placed.left_out;

@@ -75,8 +75,8 @@ impl Gossip {
     #[must_use]
     pub fn may_write(&self, now: Instant) -> bool {
         let puller = &self.replication.puller;
-        let patience = if puller.is_receiving() { CATCH_UP_TIME } else { CONSULTATION_TIME };
-        self.replication.lock.held_since().is_some_and(|since| !puller.is_consulting() || now >= since + patience)
+        let max_wait = if puller.is_receiving() { CATCH_UP_TIME } else { CONSULTATION_TIME };
+        self.replication.lock.held_since().is_some_and(|since| !puller.is_consulting() || now >= since + max_wait)
     }
 
     /// Releases the write lock, or withdraws the request for it.

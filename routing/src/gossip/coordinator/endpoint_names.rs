@@ -48,7 +48,7 @@ impl Gossip {
             let known = peer.candidates();
             if addresses.iter().any(|address| !known.contains(address)) {
                 if !peer.state.is_reachable() {
-                    peer.seek(now);
+                    peer.restart_contact(now);
                 }
                 punch::search_again(peer, now);
             }

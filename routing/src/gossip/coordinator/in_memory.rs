@@ -34,20 +34,20 @@ impl Gossip {
         }
         let their_box = other.transport.box_keys.current.public.into();
         let Some(shared) = diffie_hellman(&self.transport.box_keys.current.secret, &their_box) else { return };
-        self.take_over(other, other_address, &shared, round_trip, now);
-        other.take_over(self, address, &shared, round_trip, now);
+        self.copy_in_memory(other, other_address, &shared, round_trip, now);
+        other.copy_in_memory(self, address, &shared, round_trip, now);
     }
 
     /// Admits a certified host as if it had presented its certificate.
     fn admit_in_memory(&mut self, other: &Self, now: Instant) {
         let Some(certificate) = other.trust.certificate() else { return };
-        let said = &certificate.certificate;
-        let is_trusted = self.trust.trusted().iter().any(|key| ca_id(key) == said.ca);
+        let contents = &certificate.certificate;
+        let is_trusted = self.trust.trusted().iter().any(|key| ca_id(key) == contents.ca);
         let is_out = self.trust.revoked().contains(&other.local.host) || self.transport.peers.len() >= MAX_MEMBERS;
         if self.transport.peers.contains_key(&other.local.host) || !is_trusted || is_out {
             return;
         }
-        let (name, identity, allow) = (said.name.clone(), other.local.identity.public(), said.grants.clone());
+        let (name, identity, allow) = (contents.name.clone(), other.local.identity.public(), contents.grants.clone());
         let member = StaticMember { name, identity, endpoints: Vec::new(), allow };
         let mut peer = Peer::new(member, Authority::Certificate(Box::new(certificate.clone())), now, now);
         peer.add_hints(other.publisher.own().endpoints.clone());
@@ -55,7 +55,7 @@ impl Gossip {
     }
 
     /// Marks the other machine as up and copies its own records.
-    fn take_over(
+    fn copy_in_memory(
         &mut self,
         other: &Self,
         address: SocketAddr,

@@ -47,7 +47,7 @@ impl Gossip {
                 }
             }
             Ok(Envelope::Join { token, .. }) => {
-                self.handle_join(JoinOrigin { address: from, path: JoinPath::Here(own) }, &token, bytes, now);
+                self.handle_join(JoinOrigin { address: from, path: JoinPath::Direct(own) }, &token, bytes, now);
             }
             // A joiner has its own state machine, so a member is never waiting for this answer.
             Ok(Envelope::JoinAck { .. }) => self.transport.outbox.counters.unknown_sender += 1,
@@ -310,7 +310,7 @@ impl Gossip {
         self.spreader.greet(&mut self.transport, &self.store, host, now);
         self.replication.greet(&mut self.transport, host, now);
         if was == MemberState::Down {
-            self.contacts.seek_others(&mut self.transport, now);
+            self.contacts.retry_others(&mut self.transport, now);
         }
         if matches!(was, MemberState::Down | MemberState::Degraded) {
             self.pods.confirm(&mut self.transport, &self.store, host, now);

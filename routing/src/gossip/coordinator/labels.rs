@@ -11,12 +11,12 @@ use overlay_wire::gossip::label_message::MAX_ADDRESSES;
 use overlay_wire::gossip::names::{ContainerNames, NAME_KINDS, kind_of};
 use overlay_wire::gossip::{LabelMessage, Labels, Message, RecordKind};
 
+use crate::address_labels::Identities;
 use crate::gossip::remainders::MoreLabels;
 use crate::gossip::sharing;
 use crate::gossip::sources::{self, Sources};
 use crate::gossip::view::{GossipEvent, Sharing};
 use crate::gossip::{Gossip, labels, names};
-use crate::identities::Identities;
 use crate::ownership::Owner;
 
 impl Gossip {
@@ -40,7 +40,7 @@ impl Gossip {
         let (changed, remainders) = self.tables.labels.set_own(given.collect());
         self.publish_table::<MoreLabels>(&remainders, &[], now);
         self.subscriptions.notify(&mut self.transport, self.tables.labels.own(), &changed, now);
-        let left_out = if self.sharer.current == Sharing::OnRequest {
+        let left_out = if self.sharing.current == Sharing::OnRequest {
             self.tables.labels.refresh_own(self.publisher.own(), &self.trust, &mut self.transport.outbox);
             0
         } else {
@@ -60,10 +60,10 @@ impl Gossip {
     /// Publishes the names of this host's containers.
     pub fn publish_names(&mut self, names: ContainerNames, now: Instant) {
         self.refresh_sharing(now);
-        if self.sharer.current != Sharing::OnRequest {
+        if self.sharing.current != Sharing::OnRequest {
             self.publish_name_records(&names, now);
         }
-        self.sharer.names = names;
+        self.sharing.names = names;
         self.rebuild_tables();
     }
 
@@ -71,7 +71,7 @@ impl Gossip {
     /// container to the member begins.
     pub fn introduce_labels(&mut self, member: HostId, address: IpAddr, now: Instant) {
         let own = self.tables.labels.own();
-        if self.sharer.current != Sharing::OnRequest {
+        if self.sharing.current != Sharing::OnRequest {
             labels::send_for_address(&mut self.transport, &self.store, member, address);
         } else if own.contains_key(&address) && !self.subscriptions.is_subscribed(member, address) {
             self.subscriptions.subscribe(&mut self.transport, own, member, &[address], now);
@@ -130,7 +130,7 @@ impl Gossip {
     /// How other members learn about this host's containers.
     #[must_use]
     pub fn sharing(&self) -> Sharing {
-        self.sharer.current
+        self.sharing.current
     }
 
     pub(super) fn handle_label_message(&mut self, host: HostId, message: LabelMessage, now: Instant) {
@@ -172,14 +172,14 @@ impl Gossip {
     /// Withdraws the records about this host's containers when the cluster becomes large, and republishes them when it shrinks.
     pub(super) fn refresh_sharing(&mut self, now: Instant) {
         let sources = Sources::new(self.local.host, &self.transport.peers, &self.store, &self.publisher, &self.trust);
-        let Some(before) = self.sharer.decide(sources) else { return };
-        self.transport.outbox.emit(GossipEvent::SharingChanged(self.sharer.current));
-        if self.sharer.current == Sharing::OnRequest {
+        let Some(before) = self.sharing.decide(sources) else { return };
+        self.transport.outbox.emit(GossipEvent::SharingChanged(self.sharing.current));
+        if self.sharing.current == Sharing::OnRequest {
             self.publish_label_records(now);
             self.publish_name_records(&ContainerNames::new(), now);
         } else if before == Sharing::OnRequest {
             self.publish_label_records(now);
-            self.publish_name_records(&self.sharer.names.clone(), now);
+            self.publish_name_records(&self.sharing.names.clone(), now);
         }
     }
 
@@ -194,15 +194,15 @@ impl Gossip {
     /// Publishes this host's label records, or withdraws them while labels are shared on request. Returns how many addresses did not fit.
     fn publish_label_records(&mut self, now: Instant) -> usize {
         let none = Published::new();
-        let identities = if self.sharer.current == Sharing::OnRequest { &none } else { self.tables.labels.own() };
-        let published = std::mem::take(&mut self.sharer.label_chunks);
+        let identities = if self.sharing.current == Sharing::OnRequest { &none } else { self.tables.labels.own() };
+        let published = std::mem::take(&mut self.sharing.label_chunks);
         let placed = overlay_wire::gossip::identities::place(published, identities);
         let left_out = placed.left_out;
         // Encoding cannot fail: the labels are valid and the chunk is within its size limit.
         let bodies = placed
             .each_ref()
             .map(|chunk| if chunk.is_empty() { Vec::new() } else { chunk.encode().unwrap_or_default() });
-        self.sharer.label_chunks = placed.pieces;
+        self.sharing.label_chunks = placed.pieces;
         self.push_shards(RecordKind::IDENTITIES, bodies, now);
         self.tables.invalidate();
         left_out
@@ -212,13 +212,13 @@ impl Gossip {
         for kind in NAME_KINDS {
             let of_kind = names.iter().filter(|(name, _)| kind_of(name) == kind);
             let of_kind = of_kind.map(|(name, addresses)| (name.clone(), addresses.clone())).collect();
-            let published = self.sharer.name_chunks.remove(&kind).unwrap_or_default();
+            let published = self.sharing.name_chunks.remove(&kind).unwrap_or_default();
             let placed = overlay_wire::gossip::names::place(published, &of_kind);
             // Encoding cannot fail: the names are valid and the chunk is within its size limit.
             let bodies = placed.each_ref().map(|chunk| {
                 if chunk.names.is_empty() { Vec::new() } else { chunk.encode_as(kind).unwrap_or_default() }
             });
-            self.sharer.name_chunks.insert(kind, placed.pieces);
+            self.sharing.name_chunks.insert(kind, placed.pieces);
             self.publish_shards(kind, bodies, now);
         }
     }

@@ -55,7 +55,7 @@ impl Gossip {
                     peer.cert_status = CertificateStatus::Full;
                     peer.is_cut_off = false;
                     if moved && !peer.state.is_reachable() {
-                        peer.seek(now);
+                        peer.restart_contact(now);
                     }
                 }
                 None => {

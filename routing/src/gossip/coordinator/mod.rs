@@ -21,7 +21,7 @@ mod records;
 mod recovery;
 mod relays;
 mod report;
-mod succession;
+mod take_over;
 mod timers;
 
 pub use documents::Shortfalls;

@@ -125,7 +125,7 @@ impl Gossip {
         }
         let key = record.key;
         let is_host = record.key.kind == RecordKind::HOST;
-        if is_host && paths::seek_moved(&mut self.transport.peers, &record, now) {
+        if is_host && paths::contact_moved(&mut self.transport.peers, &record, now) {
             self.transport.peers.get_mut(&key.owner).into_iter().for_each(|peer| punch::search_again(peer, now));
         }
         let run = |store: &Store| is_host.then(|| store.host_body(key.owner)).flatten().map(|body| body.box_key);
@@ -138,7 +138,7 @@ impl Gossip {
             let body = self.store.host_body(key.owner);
             is_same_run = self.transport.follow_replacement(key.owner, body.as_ref(), now);
             self.transport.renew_pair(key.owner, body, now);
-            membership::seek_newcomer(&mut self.transport.peers, key.owner, now);
+            membership::contact_new_member(&mut self.transport.peers, key.owner, now);
         }
         if !is_same_run && run_before.is_some() && run_before != run(&self.store) {
             self.renew_subscriptions(key.owner, now);
@@ -226,7 +226,7 @@ impl Gossip {
         if self.tables.rebuild(sources, outbox) {
             self.pods.refresh_nodes(sources, self.tables.rib(), outbox);
             self.refresh_published();
-            self.sharer.is_stale = true;
+            self.sharing.is_stale = true;
         }
     }
 

@@ -24,7 +24,7 @@ use crate::membership::ca_id;
 use crate::past_member::{LastContact, PastMember};
 
 /// The members that a host tells of a recovery before it drops them.
-const FAREWELL_FANOUT: usize = 8;
+const RECOVERY_NOTICE_FANOUT: usize = 8;
 /// A host that is cut off calls this many former members a second, and pauses between rounds.
 const CALLS_PER_TICK: usize = 4;
 const CALL_PAUSE: Duration = Duration::from_secs(10);
@@ -43,17 +43,19 @@ impl Gossip {
     #[must_use]
     pub fn authority_view(&self) -> AuthorityView {
         let recovery = self.trust.recovery();
-        let rival = |peer: &Peer| {
+        let competing_key = |peer: &Peer| {
             let announced = self.recovery_announcement(peer.host);
             let key = CaId(announced.last()?.key.owner.0);
             (!recovery.has_pinned(key)).then_some((peer.host, key))
         };
         AuthorityView {
-            competing_keys: self.trust.rivals(),
+            competing_keys: self.trust.competing_keys(),
             recovery_key: recovery.key(),
             recovery_statement: recovery.statement().cloned(),
             competing_recovery_keys: match recovery.key() {
-                Some(_) => self.transport.peers.values().filter(|peer| may_announce(peer)).filter_map(rival).collect(),
+                Some(_) => {
+                    self.transport.peers.values().filter(|peer| may_announce(peer)).filter_map(competing_key).collect()
+                }
                 None => Vec::new(),
             },
         }
@@ -104,7 +106,7 @@ impl Gossip {
             PinUpdate::Recovered(authority) => {
                 // This reaches hosts that the recovering one does not know, while the channels to them last.
                 let messages = record_messages(self.trust.recovery().chain().cloned().collect());
-                for host in self.transport.random_reachable(FAREWELL_FANOUT, self.local.host) {
+                for host in self.transport.random_reachable(RECOVERY_NOTICE_FANOUT, self.local.host) {
                     messages.iter().for_each(|message| self.transport.send(host, message));
                 }
                 self.renewal = Renewal::default();

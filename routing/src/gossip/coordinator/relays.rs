@@ -121,7 +121,7 @@ impl Gossip {
 
     /// Applies the rate limit to a JOIN, and gives it to this host's issuer or to the member that has its token.
     pub(super) fn handle_join(&mut self, origin: JoinOrigin, token: &[u8; 8], datagram: &[u8], now: Instant) {
-        let is_own = self.transport.relaying.tokens.contains(token) || matches!(origin.path, JoinPath::Through(..));
+        let is_own = self.transport.relaying.tokens.contains(token) || matches!(origin.path, JoinPath::Forwarded(..));
         let elsewhere = self.joins.issuer_of(&self.transport, token).filter(|_| !is_own);
         let issues = self.issuer.is_issuer() && !self.issuer.is_clock_doubted(&self.trust, &self.transport.peers, now);
         if elsewhere.is_none() && !issues {

@@ -13,7 +13,7 @@ impl Gossip {
     pub fn handle_timeout(&mut self, now: Instant) {
         self.transport.peers.reindex_timers();
         if self.poll_timeout().is_some_and(|due| now.saturating_duration_since(due) > STALL) {
-            detect::forgive_all(&mut self.transport.peers, now);
+            detect::clear_suspicions(&mut self.transport.peers, now);
             self.transport.peers.reindex_timers();
         }
         let due = |at: Option<Instant>| at.is_some_and(|at| at <= now);
@@ -34,8 +34,8 @@ impl Gossip {
                 self.send_recovery_notices(host, now);
                 self.contacts.send_introduce(&mut self.transport, &self.store, host, now);
             }
-            if self.transport.peers.get(&host).is_some_and(|peer| due(peer.indirect.next_seek)) {
-                indirect_path::rescue(&mut self.transport, host, self.contacts.crowd(), now);
+            if self.transport.peers.get(&host).is_some_and(|peer| due(peer.indirect.next_search)) {
+                indirect_path::try_indirect_paths(&mut self.transport, host, self.contacts.unreachable_count(), now);
             }
             punch::handle_timeout(&mut self.transport, &self.reflexive, host, now);
         }

@@ -17,7 +17,7 @@ use overlay_wire::{HostId, Prefix};
 
 use super::local::LocalHost;
 use super::outbox::Outbox;
-use super::saved::{LEAD, SavedPods};
+use super::saved::{COUNTER_MARGIN, SavedPods};
 use super::sharing::is_node;
 use super::sources::Sources;
 use super::store::Store;
@@ -79,8 +79,8 @@ impl PodExchange {
 
     /// Starts the versions above those of a predecessor.
     pub(super) fn continue_from(&mut self, saved: &SavedPods) {
-        self.own.version = if saved.version == 0 { 0 } else { saved.version.saturating_add(LEAD) };
-        self.subscriptions.continue_from(saved.subscriptions.version.saturating_add(LEAD));
+        self.own.version = if saved.version == 0 { 0 } else { saved.version.saturating_add(COUNTER_MARGIN) };
+        self.subscriptions.continue_from(saved.subscriptions.version.saturating_add(COUNTER_MARGIN));
     }
 
     /// Takes over the pods that a predecessor knew, and its subscriptions.

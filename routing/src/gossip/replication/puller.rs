@@ -11,7 +11,7 @@ use rand_core::RngCore as _;
 use super::lag::Lags;
 use super::pull::{Pull, Step};
 use super::staging::Staging;
-use super::{Budget, send, times_trials};
+use super::{Budget, send, supports_trial_timers};
 use crate::definitions::{Entry, MAX_STORED_BYTES, Replica};
 use crate::gossip::local::LocalHost;
 use crate::gossip::transport::Transport;
@@ -46,7 +46,7 @@ struct Demand {
 
 struct Session {
     pull: Pull,
-    demand: Demand,
+    reasons: Demand,
     trust_epoch: u64,
     has_refused: bool,
     /// The datagrams that may still arrive without counting against the member's budget.
@@ -63,8 +63,8 @@ struct Pulled {
 
 pub(in crate::gossip) struct Puller {
     local: Arc<LocalHost>,
-    demands: BTreeMap<HostId, Demand>,
-    /// The keys of `demands` in the order of their arrival.
+    reasons_by_host: BTreeMap<HostId, Demand>,
+    /// The keys of `reasons_by_host` in the order of their arrival.
     waiting: VecDeque<HostId>,
     sessions: BTreeMap<HostId, Session>,
     pulled: BTreeMap<HostId, Pulled>,
@@ -79,7 +79,7 @@ impl Puller {
     pub(super) fn new(local: Arc<LocalHost>) -> Self {
         Self {
             local,
-            demands: BTreeMap::new(),
+            reasons_by_host: BTreeMap::new(),
             waiting: VecDeque::new(),
             sessions: BTreeMap::new(),
             pulled: BTreeMap::new(),
@@ -108,32 +108,32 @@ impl Puller {
             self.lags.note_success(host, replica.signers());
         }
 
-        let demand = self.demand(host);
+        let reasons = self.reasons(host);
         match reply {
             Reply::Receipt(number) => {
-                demand.digest = Some(digest);
-                demand.ack = Some(number);
+                reasons.digest = Some(digest);
+                reasons.ack = Some(number);
             }
             // This offer may be older than the one that asked for the ack, so only a pull can tell.
-            _ if demand.ack.is_some() && demand.digest != Some(digest) => demand.digest = None,
-            _ => demand.digest = Some(digest),
+            _ if reasons.ack.is_some() && reasons.digest != Some(digest) => reasons.digest = None,
+            _ => reasons.digest = Some(digest),
         }
     }
 
     /// Pulls again from a member whose last pull has failed, if one is due.
     pub(in crate::gossip) fn retry_failed(&mut self, transport: &Transport, now: Instant) {
         if let Some(host) = self.lags.poll_retry(transport, now) {
-            self.demand(host);
+            self.reasons(host);
         }
     }
 
     /// Pulls from these members, whatever they have offered.
     pub(super) fn consult(&mut self, members: Vec<HostId>) {
         for session in self.sessions.values_mut() {
-            session.demand.is_consultation = false;
+            session.reasons.is_consultation = false;
         }
         for host in &members {
-            self.demand(*host).is_consultation = true;
+            self.reasons(*host).is_consultation = true;
         }
         self.consulted = members.into_iter().collect();
     }
@@ -214,8 +214,8 @@ impl Puller {
         self.pulled.remove(&host);
     }
 
-    fn demand(&mut self, host: HostId) -> &mut Demand {
-        self.demands.entry(host).or_insert_with(|| {
+    fn reasons(&mut self, host: HostId) -> &mut Demand {
+        self.reasons_by_host.entry(host).or_insert_with(|| {
             self.waiting.push_back(host);
             Demand::default()
         })
@@ -225,41 +225,41 @@ impl Puller {
         let own_digest = replica.index().digest(Subtree::ROOT);
 
         for host in std::mem::take(&mut self.waiting) {
-            let Some(demand) = self.demands.remove(&host) else { continue };
-            let is_same = demand.digest == Some(own_digest);
+            let Some(reasons) = self.reasons_by_host.remove(&host) else { continue };
+            let is_same = reasons.digest == Some(own_digest);
             let pulled = self.pulled.get(&host).filter(|pulled| {
-                demand.digest == Some(pulled.digest)
+                reasons.digest == Some(pulled.digest)
                     && pulled.trust_epoch == replica.trust_epoch()
                     && now < pulled.at + PULLED_MEMORY
             });
 
-            if !demand.is_consultation && (is_same || pulled.is_some()) {
+            if !reasons.is_consultation && (is_same || pulled.is_some()) {
                 let has_refused = !is_same && pulled.is_some_and(|pulled| pulled.has_refused);
-                self.merged.extend(demand.ack.map(|number| Merged { host, number, has_refused }));
+                self.merged.extend(reasons.ack.map(|number| Merged { host, number, has_refused }));
             } else if self.may_start(replica, host) {
                 let session = Session {
                     pull: Pull::new(transport.rng.next_u32(), now),
-                    demand,
+                    reasons,
                     trust_epoch: replica.trust_epoch(),
                     has_refused: false,
                     free_datagrams: if replica.signers().contains(host) { FREE_DATAGRAMS } else { 0 },
                 };
                 self.sessions.insert(host, session);
             } else {
-                *self.demand(host) = demand;
+                *self.reasons(host) = reasons;
             }
         }
     }
 
     fn may_start(&self, replica: &Replica, host: HostId) -> bool {
         let has_right = |host: HostId| replica.signers().contains(host);
-        let rivals = self.sessions.keys().filter(|other| has_right(**other) == has_right(host));
-        !self.sessions.contains_key(&host) && rivals.count() < MAX_PULLS
+        let competing = self.sessions.keys().filter(|other| has_right(**other) == has_right(host));
+        !self.sessions.contains_key(&host) && competing.count() < MAX_PULLS
     }
 
     fn run_sessions(&mut self, transport: &mut Transport, replica: &mut Replica, now: Instant) {
         for (host, mut session) in std::mem::take(&mut self.sessions) {
-            if transport.peers.get(&host).is_some_and(times_trials) {
+            if transport.peers.get(&host).is_some_and(supports_trial_timers) {
                 session.pull.ask_about(self.staging.untimed.keys().copied());
             }
 
@@ -291,7 +291,7 @@ impl Puller {
     }
 
     fn finish(&mut self, replica: &mut Replica, host: HostId, session: &Session, now: Instant) {
-        let Session { demand, trust_epoch, has_refused, .. } = *session;
+        let Session { reasons, trust_epoch, has_refused, .. } = *session;
         self.staging.handle_pull_finished(replica, host);
         self.end_consultation(host, session);
 
@@ -301,14 +301,14 @@ impl Puller {
             self.lags.note_success(host, replica.signers());
         }
 
-        self.merged.extend(demand.ack.map(|number| Merged { host, number, has_refused }));
-        if let Some(digest) = demand.digest {
+        self.merged.extend(reasons.ack.map(|number| Merged { host, number, has_refused }));
+        if let Some(digest) = reasons.digest {
             self.pulled.insert(host, Pulled { digest, trust_epoch, at: now, has_refused });
         }
     }
 
     fn end_consultation(&mut self, host: HostId, session: &Session) {
-        if session.demand.is_consultation {
+        if session.reasons.is_consultation {
             self.consulted.remove(&host);
         }
     }

@@ -51,7 +51,7 @@ impl Staging {
 
     /// Merges the versions, unless they belong to other pulls that are still running.
     ///
-    /// This member may not know a trial that another has supplied. Such versions wait for that one's word on the time left, because the
+    /// This member may not know a trial that another has supplied. Such versions wait for that one to report the time left, because the
     /// wall clock alone could bring a lapsed trial back.
     pub(super) fn handle_pull_finished(&mut self, replica: &mut Replica, host: HostId) {
         if !self.suppliers.is_empty() && !self.suppliers.remove(&host) {

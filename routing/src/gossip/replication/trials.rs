@@ -62,7 +62,7 @@ impl TrialClock {
         }
     }
 
-    /// Notes a member's word on a trial whose versions are arriving.
+    /// Notes the time left that a member reports for a trial whose versions are arriving.
     pub(super) fn handle_announcement(&mut self, id: u64, left: Duration, now: Instant) {
         self.announced.insert(id, now + left);
     }
@@ -72,7 +72,7 @@ impl TrialClock {
         self.announced.clear();
     }
 
-    /// Corrects an estimate by a member's word. No member can shorten any other timer.
+    /// Corrects an estimate by a member's report. No member can shorten any other timer.
     pub(super) fn correct(&mut self, id: u64, left: Duration, now: Instant) {
         if let Some(now_ms) = self.wall_clock(now)
             && let Some(Some(timer)) = self.timers.get_mut(&id)

@@ -122,8 +122,8 @@ fn join_reaches_the_issuer_during_a_flood_and_an_unmarked_one_after_it() {
 #[test]
 fn presence_question_is_answered_during_a_flood() {
     let mut sim = settled();
-    let witness = Witness { identity: key(ISSUER).public(), endpoints: vec![address(ISSUER)] };
-    let check = PresenceCheck::new(&key(MEMBER), cluster_id("prod"), 0, &[witness], [1; 32]);
+    let target = Witness { identity: key(ISSUER).public(), endpoints: vec![address(ISSUER)] };
+    let check = PresenceCheck::new(&key(MEMBER), cluster_id("prod"), 0, &[target], [1; 32]);
     flood(&mut sim, ISSUER, &junk_introduce());
     assert_eq!(answers(&mut sim, address(9), &check.datagrams()[0].1).len(), 1);
 }

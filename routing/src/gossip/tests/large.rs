@@ -84,15 +84,16 @@ fn one_that_comes_back_alone_has_few_others_tried() {
     sim.run_until(SECOND * 10, Sim::all_up);
     (20..40).for_each(|at| sim.nodes[at].alive = false);
     sim.run_for(SECOND * 40);
-    let sought =
-        |sim: &Sim| sim.nodes[0].gossip.transport.peers.values().filter(|peer| peer.contact.sought.is_some()).count();
-    assert_eq!(sought(&sim), 0, "the control");
+    let retried = |sim: &Sim| {
+        sim.nodes[0].gossip.transport.peers.values().filter(|peer| peer.contact.retried_early_at.is_some()).count()
+    };
+    assert_eq!(retried(&sim), 0, "the control");
     sim.nodes[30].alive = true;
     let id = sim.id(30);
     let is_up = |sim: &Sim| sim.nodes[0].gossip.member(id).is_some_and(|view| view.state == MemberState::Up);
     sim.run_until(SECOND * 20, is_up);
     sim.run_for(SECOND * 10);
-    assert!((1..=4).contains(&sought(&sim)), "{}", sought(&sim));
+    assert!((1..=4).contains(&retried(&sim)), "{}", retried(&sim));
 }
 
 #[test]

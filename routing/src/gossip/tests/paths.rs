@@ -336,9 +336,9 @@ fn restart_does_not_move_a_pair_to_its_other_family() {
         sim.run_for(SECOND * 3);
 
         let mut events = sim.nodes.iter().flat_map(|node| &node.events);
-        let is_detour =
+        let is_failover =
             |event: &GossipEvent| matches!(event, GossipEvent::EndpointChanged { endpoint, .. } if endpoint.is_ipv6());
-        assert!(sim.all_up() && !events.any(|(_, event)| is_detour(event)), "seed {seed}");
+        assert!(sim.all_up() && !events.any(|(_, event)| is_failover(event)), "seed {seed}");
     }
 }
 
@@ -367,9 +367,9 @@ fn call_over_the_other_family_does_not_move_a_host_that_returns() {
         sim.run_for(SECOND * 3);
 
         let mut events = sim.nodes.iter().flat_map(|node| &node.events);
-        let is_detour =
+        let is_failover =
             |event: &GossipEvent| matches!(event, GossipEvent::EndpointChanged { endpoint, .. } if endpoint.is_ipv6());
-        assert!(sim.all_up() && !events.any(|(_, event)| is_detour(event)), "seed {seed}");
+        assert!(sim.all_up() && !events.any(|(_, event)| is_failover(event)), "seed {seed}");
     }
 }
 

@@ -16,8 +16,8 @@ fn cluster() -> Sim {
 /// Asks one host from a new address, with the key of `requester`.
 fn ask(sim: &mut Sim, requester: usize, asked: usize) -> Presence {
     let copy = address(9);
-    let witness = Witness { identity: key(asked).public(), endpoints: vec![address(asked)] };
-    let mut check = PresenceCheck::new(&key(requester), sim.nodes[0].gossip.local.cluster, 0, &[witness], [1; 32]);
+    let target = Witness { identity: key(asked).public(), endpoints: vec![address(asked)] };
+    let mut check = PresenceCheck::new(&key(requester), sim.nodes[0].gossip.local.cluster, 0, &[target], [1; 32]);
     sim.sent.clear();
     for (to, datagram) in check.datagrams() {
         sim.deliver(copy, *to, datagram);

@@ -46,7 +46,7 @@ fn prepared(count: usize, seed: u64) -> Sim {
 }
 
 fn plan(sim: &Sim, at: usize, keep: &[&str], without: &[&str]) -> Result<RecoveryPlan, RecoveryError> {
-    let names = |names: &[&str]| names.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
+    let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
     let members = sim.nodes[at].gossip.members_since(THEFT).expect("the history began before");
     RecoveryPlan::new(sim.id(at), members, &names(keep), &names(without))
 }
@@ -165,8 +165,8 @@ fn host_behind_nat_that_has_dropped_everybody_is_reached() {
 fn first_key_stays_pinned_and_a_rival_is_shown() {
     let mut sim = prepared(3, 3);
     announce_key(&mut sim, 0, &recovery_key(2));
-    let rival = vec![(sim.id(0), recovery_key(2).id())];
-    sim.run_until(SECOND * 10, |sim| sim.nodes[1].gossip.authority_view().competing_recovery_keys == rival);
+    let competing = vec![(sim.id(0), recovery_key(2).id())];
+    sim.run_until(SECOND * 10, |sim| sim.nodes[1].gossip.authority_view().competing_recovery_keys == competing);
     publish(&mut sim, 1, vec![recovery_key(2).recover(&cluster_id("prod"), &ca(9).public(), None, 99)]);
     restart(&mut sim, 1);
     assert_eq!((pinned(&sim, 1), trusted(&sim.nodes[1].gossip)), (Some(recovery_key(1).id()), vec![1]));

@@ -1,4 +1,4 @@
-//! Final decisions about keys and revocations, rival successors, and members that are cut off when they expire.
+//! Final decisions about keys and revocations, competing successors, and members that are cut off when they expire.
 
 use overlay_wire::gossip::{Record, RecordKind};
 use overlay_wire::membership::{AuthorityBody, CaId, Certificate, EPHEMERAL_LABEL, Serial, SerialRanges};
@@ -196,10 +196,10 @@ fn rival_successors_reach_all_hosts_and_the_first_to_finish_wins() {
     commit_and_publish(&mut sim, 0, &mut issuers[0], Some(2));
     commit_and_publish(&mut sim, 1, &mut issuers[1], Some(3));
 
-    let mut rivals = vec![ca(2).id(), ca(3).id()];
-    rivals.sort_unstable();
+    let mut competing_keys = vec![ca(2).id(), ca(3).id()];
+    competing_keys.sort_unstable();
     sim.run_until(SECOND * 20, |sim| {
-        sim.nodes.iter().all(|node| node.gossip.authority_view().competing_keys == rivals)
+        sim.nodes.iter().all(|node| node.gossip.authority_view().competing_keys == competing_keys)
     });
     issuers[0].hear(sim.nodes[0].gossip.heard());
     assert!(!issuers[0].is_followed(sim.nodes[0].gossip.trusted()), "it can still renew, and so finish");

@@ -3,7 +3,7 @@
 //! Trust only moves forward:
 //!
 //! - A trusted key may name successors. Each is trusted from then on, and no later statement takes that back.
-//! - A successor may retire a key that it descends from. That ends all keys but its own and its successors', rivals included.
+//! - A successor may retire a key that it descends from. That ends all keys but its own and its successors', competing keys included.
 //! - A retired key is never trusted again. Its statement is kept only to lead other hosts to the trusted keys.
 //!
 //! The store holds only the newest statement of each key, which the key's owner can rewrite. So all statements are kept here, and
@@ -88,7 +88,7 @@ impl Lineage {
     }
 
     /// The successors that compete to replace a key. Empty unless more keys are trusted than one rotation explains.
-    pub(super) fn rivals(&self) -> Vec<CaId> {
+    pub(super) fn competing_keys(&self) -> Vec<CaId> {
         if self.trusted.len() <= 2 {
             return Vec::new();
         }

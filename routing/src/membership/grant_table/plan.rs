@@ -52,7 +52,7 @@ impl GrantTable {
         let mut plan = GrantPlan::default();
         let mut by_member: BTreeMap<HostId, MemberChanges> = BTreeMap::new();
         for (name, &action) in changes {
-            match self.member_meant(name, action, overlay) {
+            match self.target_member(name, action, overlay) {
                 Ok(host) => _ = by_member.entry(host).or_default().insert(name.prefix, action),
                 // There is nothing to end.
                 Err(_) if action == GrantAction::End => {}
@@ -90,7 +90,12 @@ impl GrantTable {
     }
 
     /// Returns the member that a change applies to.
-    fn member_meant(&self, name: &GrantName, action: GrantAction, overlay: &[Prefix]) -> Result<HostId, GrantObstacle> {
+    fn target_member(
+        &self,
+        name: &GrantName,
+        action: GrantAction,
+        overlay: &[Prefix],
+    ) -> Result<HostId, GrantObstacle> {
         let named: Vec<_> = self.members.values().filter(|member| member.certificate.name == name.member).collect();
         if let Some(grantee) = named.iter().find(|member| member.granted().contains(&name.prefix)) {
             return Ok(grantee.host);

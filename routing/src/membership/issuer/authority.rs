@@ -71,15 +71,17 @@ impl Issuer {
 
     /// Whether another issuer has replaced the authority's key, that is, whether `trusted` (all keys trusted in the
     /// cluster) contains one that this issuer never had. Its signatures are then valid only until that rotation
-    /// finishes. A rival in this issuer's own rotation does not count.
+    /// finishes. A competing key in this issuer's own rotation does not count.
     #[must_use]
     pub fn is_followed(&self, trusted: &[IdentityPublic]) -> bool {
         let own = self.trusted();
-        let is_rival = |key: &IdentityPublic| {
-            let of_previous = self.previous.iter().flat_map(|previous| self.heard.said_by(previous.id()));
+        let is_competing = |key: &IdentityPublic| {
+            let of_previous = self.previous.iter().flat_map(|previous| self.heard.records_of(previous.id()));
             of_previous.filter_map(successor_in).any(|successor| successor == *key.as_bytes())
         };
-        trusted.iter().any(|key| !own.contains(key) && !self.state().retired.contains(&ca_id(key)) && !is_rival(key))
+        trusted
+            .iter()
+            .any(|key| !own.contains(key) && !self.state().retired.contains(&ca_id(key)) && !is_competing(key))
     }
 
     /// Whether this issuer has another one's key, or has replaced it by a rotation.
@@ -125,7 +127,7 @@ impl Issuer {
         let mut records = self.records(&next)?;
 
         // After an abandoned rotation, older releases follow only a statement with a higher version than the one they hold.
-        let of_keys = self.heard.said_by(ca.id()).filter(|record| record.key.shard == KEYS_SHARD);
+        let of_keys = self.heard.records_of(ca.id()).filter(|record| record.key.shard == KEYS_SHARD);
         let above_held = of_keys.map(|record| record.version.saturating_add(1)).max().unwrap_or(0);
         if let Some(statement) = records.first_mut().filter(|statement| statement.version < above_held) {
             *statement = keys_record(ca, &self.cluster(), Some(successor), &next.retired, above_held)?;
@@ -133,7 +135,7 @@ impl Issuer {
         Ok(Pending { next, value: records })
     }
 
-    /// The names of the hosts that finishing the rotation would cut off, because the previous authority or a rival signed their
+    /// The names of the hosts that finishing the rotation would cut off, because the previous authority or a competing key signed their
     /// newest known certificate. `members` holds the members' current certificates; for other hosts, the last one that
     /// this issuer signed is used. Empty if no rotation is in progress.
     #[must_use]
@@ -147,9 +149,10 @@ impl Issuer {
         // A member that never received its new certificate still has the old one.
         let outdated = self.heard.outdated.iter().map(|(host, signed)| (*host, &signed.certificate));
         let newest: BTreeMap<HostId, &Certificate> = issued.chain(members).chain(outdated).collect();
-        let rivals = self.heard.said_by(previous).filter_map(successor_in);
-        let rivals = rivals.filter_map(|key| IdentityPublic::from_bytes(&key).ok()).map(|key| ca_id(&key));
-        let ending: BTreeSet<CaId> = rivals.chain([previous]).filter(|id| *id != self.ca()).collect();
+        let competing_keys = self.heard.records_of(previous).filter_map(successor_in);
+        let competing_keys =
+            competing_keys.filter_map(|key| IdentityPublic::from_bytes(&key).ok()).map(|key| ca_id(&key));
+        let ending: BTreeSet<CaId> = competing_keys.chain([previous]).filter(|id| *id != self.ca()).collect();
         let is_left = |(host, held): &(HostId, &Certificate)| ending.contains(&held.ca) && !revoked.contains(host);
         let mut names: Vec<&str> = newest.into_iter().filter(is_left).map(|(_, held)| held.name.as_str()).collect();
         names.sort_unstable();

@@ -42,15 +42,15 @@ pub struct Noticed {
 
 impl ClusterState {
     /// An authority's records.
-    pub(super) fn said_by(&self, authority: CaId) -> impl Iterator<Item = &Record> {
+    pub(super) fn records_of(&self, authority: CaId) -> impl Iterator<Item = &Record> {
         let key = (authority.as_owner(), RecordKind::AUTHORITY);
         self.authority.iter().filter(move |record| (record.key.owner, record.key.kind) == key)
     }
 
     /// The hosts that members know to be revoked by this authority: all of them, and those that issuers of other slots revoked.
     pub(super) fn revoked_by(&self, authority: CaId, slot: u8) -> (BTreeSet<HostId>, BTreeSet<HostId>) {
-        let by_others = self.said_by(authority).filter(|record| !is_of_slot(record, slot));
-        (self.said_by(authority).flat_map(revoked_in).collect(), by_others.flat_map(revoked_in).collect())
+        let by_others = self.records_of(authority).filter(|record| !is_of_slot(record, slot));
+        (self.records_of(authority).flat_map(revoked_in).collect(), by_others.flat_map(revoked_in).collect())
     }
 }
 
@@ -116,9 +116,9 @@ impl Issuer {
     pub fn importers(&self) -> Vec<HostId> {
         let own = (self.ca(), self.slot());
         let has_imported = |(host, SignedCertificate { certificate, .. }): &&(HostId, SignedCertificate)| {
-            let said = self.heard.issuers.iter().find(|(issuer, _)| issuer == host);
+            let reported = self.heard.issuers.iter().find(|(issuer, _)| issuer == host);
             let theirs =
-                said.map_or((certificate.ca, certificate.serial.slot()), |(_, body)| (body.ca, body.slot.into()));
+                reported.map_or((certificate.ca, certificate.serial.slot()), |(_, body)| (body.ca, body.slot.into()));
             Some(*host) != self.heard.host && certificate.rights.contains(Rights::ISSUER) && theirs == own
         };
         self.heard.certificates.iter().filter(has_imported).map(|(host, _)| *host).collect()
@@ -129,7 +129,7 @@ impl Issuer {
     #[must_use]
     pub fn lost_revocations(&self, trusted: &[CaId]) -> Vec<HostId> {
         let known: BTreeSet<HostId> =
-            trusted.iter().flat_map(|ca| self.heard.said_by(*ca)).flat_map(revoked_in).collect();
+            trusted.iter().flat_map(|ca| self.heard.records_of(*ca)).flat_map(revoked_in).collect();
         self.state.revoked.iter().copied().filter(|host| !known.contains(host)).collect()
     }
 
@@ -165,13 +165,14 @@ impl Issuer {
             if next.revoked.contains(host) {
                 continue;
             }
-            let said = &signed.certificate;
-            for prefix in said.grants.iter().filter(|grant| grant.kind() == GrantKind::Explicit).map(Grant::prefix) {
+            let reported = &signed.certificate;
+            for prefix in reported.grants.iter().filter(|grant| grant.kind() == GrantKind::Explicit).map(Grant::prefix)
+            {
                 if next.slice.exclude(&prefix) {
                     next.given.entry(*host).or_default().push(prefix);
                 }
             }
-            for serial in [said.serial, said.admitted] {
+            for serial in [reported.serial, reported.admitted] {
                 if serial.slot() == slot && serial.counter() >= next.next_serial {
                     next.next_serial = serial.counter() + 1;
                     is_unknown = true;
@@ -181,8 +182,8 @@ impl Issuer {
                     next.slots.1 = serial.slot();
                 }
             }
-            let is_newer = next.issued.get(host).is_none_or(|known| is_older(&known.certificate, said));
-            if said.serial.slot() == slot && is_newer && next.issued.len() < MAX_ISSUED {
+            let is_newer = next.issued.get(host).is_none_or(|known| is_older(&known.certificate, reported));
+            if reported.serial.slot() == slot && is_newer && next.issued.len() < MAX_ISSUED {
                 next.issued.insert(*host, signed.clone());
             }
         }
@@ -192,7 +193,7 @@ impl Issuer {
     /// Keeps hosts revoked that were revoked in this issuer's name. Returns whether its ledger lacked any.
     fn follow_revocations(&self, next: &mut State) -> bool {
         let mut is_unknown = false;
-        let own = self.heard.said_by(self.ca()).filter(|record| is_of_slot(record, next.slots.0));
+        let own = self.heard.records_of(self.ca()).filter(|record| is_of_slot(record, next.slots.0));
         for host in own.flat_map(revoked_in).collect::<Vec<_>>() {
             if !next.revoked.contains(&host) && next.revoked.len() < MAX_REVOKED {
                 next.revoked.push(host);

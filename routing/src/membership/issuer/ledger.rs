@@ -31,15 +31,17 @@ pub(super) fn make_space(next: &mut State, unix_now: u64) -> Result<(), IssuerEr
         return Ok(());
     }
     let issued = &next.issued;
-    let ended =
-        next.tokens.iter().filter_map(|(id, entry)| Some((end_of(entry, issued, unix_now)?, entry.expires, *id)));
+    let ended = next
+        .tokens
+        .iter()
+        .filter_map(|(id, entry)| Some((eviction_reason(entry, issued, unix_now)?, entry.expires, *id)));
     let (_, _, oldest) = ended.min().ok_or(IssuerError::Full("tokens"))?;
     next.tokens.remove(&oldest);
     Ok(())
 }
 
 /// `None` if the token can still be used, or a host that it admitted may still retry.
-fn end_of(entry: &Entry, issued: &BTreeMap<HostId, SignedCertificate>, unix_now: u64) -> Option<End> {
+fn eviction_reason(entry: &Entry, issued: &BTreeMap<HostId, SignedCertificate>, unix_now: u64) -> Option<End> {
     let end = if entry.expires <= unix_now {
         End::Expired
     } else if entry.is_revoked {

@@ -9,7 +9,7 @@ const DAY: u64 = 24 * 3600;
 /// The longest notice of an expiry.
 const MAX_NOTICE_SECS: u64 = 30 * DAY;
 /// The time after its expiry for which a token is still reported.
-const AFTERMATH_SECS: u64 = 7 * DAY;
+const REPORT_EXPIRED_SECS: u64 = 7 * DAY;
 
 /// A token for several hosts that has admitted some, and that was neither withdrawn nor replaced.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,7 +45,7 @@ impl TokenInUse {
     pub fn end(&self, unix_now: u64) -> Option<TokenEnd> {
         if unix_now >= self.expires {
             // A token for lasting hosts has done its job.
-            let is_recent = unix_now < self.expires.saturating_add(AFTERMATH_SECS);
+            let is_recent = unix_now < self.expires.saturating_add(REPORT_EXPIRED_SECS);
             return (self.is_ephemeral && is_recent).then_some(TokenEnd::Expired);
         }
         self.other_end.or((self.expires - unix_now <= self.notice_secs).then_some(TokenEnd::Expiring))

@@ -12,8 +12,8 @@ use overlay_dataplane::{
     CompiledPolicy, Conntrack, Cursor, Engine, FLOW_BYTES, FlowSelector, Limits, LocalAddresses, Pass, PeerInfo,
     RateTable, Reply, Route, SavedWhile, Tables, Verdict,
 };
+use overlay_routing::address_labels::{HostLabels, Identities};
 use overlay_routing::fib::Fib;
-use overlay_routing::identities::{HostLabels, Identities};
 use overlay_wire::gossip::Labels;
 use overlay_wire::packet::Headers;
 use overlay_wire::policy::PolicySet;

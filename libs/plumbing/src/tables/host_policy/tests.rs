@@ -9,7 +9,7 @@ use std::path::Path;
 
 use overlay_dataplane::policy::HostResolver;
 use overlay_dataplane::{CompiledPolicy, DecidedBy, End, Tuple};
-use overlay_routing::identities::{HostLabels, Identities};
+use overlay_routing::address_labels::{HostLabels, Identities};
 use overlay_wire::HostId;
 use overlay_wire::gossip::Labels;
 use overlay_wire::policy::{DefaultPolicy, PolicySet, Rule, RuleOptions, Selector};

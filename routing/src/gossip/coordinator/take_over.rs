@@ -18,7 +18,7 @@ use crate::gossip::documents::document_key;
 use crate::gossip::indirect_state::IndirectPath;
 use crate::gossip::peer::{Outcomes, Peer};
 use crate::gossip::reflexive::Reflexive;
-use crate::gossip::saved::{Blob, LEAD, SavedDocument, SavedGossip, SavedMember, SentRecords, before};
+use crate::gossip::saved::{Blob, COUNTER_MARGIN, SavedDocument, SavedGossip, SavedMember, SentRecords, before};
 use crate::gossip::store::{decode_records, encode_records};
 use crate::gossip::view::{CertificateStatus, MemberState, Sharing};
 use crate::gossip::{Gossip, punch};
@@ -58,7 +58,7 @@ impl Gossip {
             documents: self.store.documents().filter_map(document).collect(),
             members: self.transport.peers.values().map(|peer| self.save_member(peer, now)).collect(),
             reflexive: self.reflexive.save(now),
-            shares_on_request: self.sharer.current == Sharing::OnRequest,
+            shares_on_request: self.sharing.current == Sharing::OnRequest,
             label_subscriptions: self.subscriptions.save(),
             pods: self.pods.save(),
         }
@@ -77,13 +77,13 @@ impl Gossip {
         Self::start(config, (saved.boot_epoch, saved.box_secret.into()), ChaCha20Rng::from_seed(seed), now, |gossip| {
             gossip.transport.box_keys.inherit_age(saved.box_key_age, now);
             gossip.publisher.continue_from(saved.first_version());
-            gossip.transport.continue_from(saved.sequence.saturating_add(LEAD));
-            gossip.contacts.introduce_counter = saved.introduce_counter.saturating_add(LEAD);
-            gossip.subscriptions.continue_from(saved.label_subscriptions.version.saturating_add(LEAD));
+            gossip.transport.continue_from(saved.sequence.saturating_add(COUNTER_MARGIN));
+            gossip.contacts.introduce_counter = saved.introduce_counter.saturating_add(COUNTER_MARGIN);
+            gossip.subscriptions.continue_from(saved.label_subscriptions.version.saturating_add(COUNTER_MARGIN));
             gossip.pods.continue_from(&saved.pods);
             gossip.reflexive = Reflexive::load(&saved.reflexive, now);
             if saved.shares_on_request {
-                gossip.sharer.current = Sharing::OnRequest;
+                gossip.sharing.current = Sharing::OnRequest;
             }
         })
     }
@@ -148,10 +148,10 @@ impl Gossip {
             }
             self.shards.insert(kind, Placed { pieces, left_out: 0 });
             match kind {
-                RecordKind::IDENTITIES => self.sharer.label_chunks = self.own_shards(kind, IdentitiesBody::decode),
+                RecordKind::IDENTITIES => self.sharing.label_chunks = self.own_shards(kind, IdentitiesBody::decode),
                 RecordKind::NAMES | RecordKind::DOTTED_NAMES => {
                     let pieces = self.own_shards(kind, |body| NamesBody::decode_as(kind, body));
-                    self.sharer.name_chunks.insert(kind, pieces);
+                    self.sharing.name_chunks.insert(kind, pieces);
                 }
                 _ => {}
             }
@@ -192,7 +192,7 @@ impl Gossip {
         if let Some(their_box) = saved.former_box_key {
             self.transport.accept_former_box(saved.host, their_box, now);
         }
-        let leads = self.local.host < saved.host;
+        let has_lower_id = self.local.host < saved.host;
         let Some(peer) = self.transport.peers.get_mut(&saved.host) else { return };
         // Its next probe verifies a suspect again.
         peer.state = if saved.state == MemberState::Suspect { MemberState::Up } else { saved.state };
@@ -208,7 +208,7 @@ impl Gossip {
         (peer.endpoint, peer.source, peer.paths.near) = (saved.endpoint, saved.source, saved.near);
         peer.indirect.end();
         if let Some(indirect) = saved.bypass {
-            punch::begin_search(peer, leads, now);
+            punch::begin_search(peer, has_lower_id, now);
             peer.indirect.in_use = Some((indirect, now));
             peer.indirect.next_compare = matches!(indirect, IndirectPath::Relay(_)).then_some(now);
         }

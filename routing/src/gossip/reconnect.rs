@@ -15,7 +15,7 @@ use super::transport::Transport;
 use super::view::{DownReason, MemberState};
 
 /// How many other members are retried for each one that comes back.
-const TRIED_FOR_ONE: usize = 4;
+const RETRY_FANOUT: usize = 4;
 /// The interval after that retry. As usual, it doubles with each attempt.
 const FIRST_PAUSE: Duration = Duration::from_millis(500);
 /// The period over which those retries are spread, to avoid a burst.
@@ -29,30 +29,32 @@ pub(super) const MAX_PAUSE: Duration = Duration::from_secs(2);
 /// Goes through the members that are down, a few at a time.
 pub(super) struct Reunion {
     /// The member that was tried last because another came back.
-    last_sought: Option<HostId>,
+    last_retried: Option<HostId>,
 }
 
 impl Reunion {
     pub(super) fn new(own: HostId) -> Self {
-        Self { last_sought: Some(own) }
+        Self { last_retried: Some(own) }
     }
 
     /// Retries a few other members that are down, now that one is back.
-    pub(super) fn seek_others(&mut self, transport: &mut Transport, now: Instant) {
-        let is_rested = |at: Option<Instant>| at.is_none_or(|at| now.saturating_duration_since(at) >= GAP);
+    pub(super) fn retry_others(&mut self, transport: &mut Transport, now: Instant) {
+        let is_due = |at: Option<Instant>| at.is_none_or(|at| now.saturating_duration_since(at) >= GAP);
         let others: Vec<HostId> = transport
             .peers
-            .after(self.last_sought)
+            .after(self.last_retried)
             .filter(|peer| peer.state == MemberState::Down && peer.down_reason == Some(DownReason::NoAnswer))
-            .filter(|peer| peer.contact.next.is_some_and(|next| next > now + SPREAD) && is_rested(peer.contact.sought))
+            .filter(|peer| {
+                peer.contact.next.is_some_and(|next| next > now + SPREAD) && is_due(peer.contact.retried_early_at)
+            })
             .map(|peer| peer.host)
-            .take(TRIED_FOR_ONE)
+            .take(RETRY_FANOUT)
             .collect();
-        self.last_sought = others.last().copied().or(self.last_sought);
+        self.last_retried = others.last().copied().or(self.last_retried);
         for host in others {
             let delay = SPREAD * (transport.rng.next_u32() % 1000) / 1000;
             let Some(peer) = transport.peers.get_mut(&host) else { continue };
-            peer.contact.sought = Some(now);
+            peer.contact.retried_early_at = Some(now);
             peer.contact.pause = FIRST_PAUSE;
             peer.contact.next = Some(now + delay);
         }

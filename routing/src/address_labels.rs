@@ -100,15 +100,15 @@ mod tests {
             (None, host(&[("10.42.1.4", &web)])),
             (Some(HostId([2; 16])), host(&[("10.42.2.4", &Arc::default()), ("10.42.2.5", &web)])),
         ]);
-        let identities = Identities::new(hosts, vec!["10.42.2.0/24".parse().expect("a prefix in a test")]);
-        assert_eq!(identities.labels(ip("10.42.2.5")), Some(web));
-        assert_eq!(identities.labels(ip("10.42.2.4")), Some(Arc::default()), "it has none");
-        assert_eq!(identities.labels(ip("10.42.2.6")), None, "nobody has spoken of it");
-        assert_eq!(identities.labels(ip("10.42.1.6")), Some(Arc::default()), "this host would know");
-        assert_eq!(identities.labels(ip("192.0.2.1")), Some(Arc::default()), "outside there are none");
-        let mut carrying: Vec<IpAddr> = identities.carrying("role", "web").collect();
+        let address_labels = Identities::new(hosts, vec!["10.42.2.0/24".parse().expect("a prefix in a test")]);
+        assert_eq!(address_labels.labels(ip("10.42.2.5")), Some(web));
+        assert_eq!(address_labels.labels(ip("10.42.2.4")), Some(Arc::default()), "it has none");
+        assert_eq!(address_labels.labels(ip("10.42.2.6")), None, "nobody has spoken of it");
+        assert_eq!(address_labels.labels(ip("10.42.1.6")), Some(Arc::default()), "this host would know");
+        assert_eq!(address_labels.labels(ip("192.0.2.1")), Some(Arc::default()), "outside there are none");
+        let mut carrying: Vec<IpAddr> = address_labels.carrying("role", "web").collect();
         carrying.sort_unstable();
         assert_eq!(carrying, [ip("10.42.1.4"), ip("10.42.2.5")]);
-        assert_eq!(identities.carrying("role", "db").count(), 0);
+        assert_eq!(address_labels.carrying("role", "db").count(), 0);
     }
 }
