@@ -206,7 +206,7 @@ pub fn is_announceable(address: IpAddr) -> bool {
     !Prefix::host(address).is_reserved() && address.to_canonical() == address
 }
 
-/// A host's part in an edge address that it could announce.
+/// A host's role for an edge address that it could announce.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EdgeRole {
     /// It would take the address over.

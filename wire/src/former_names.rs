@@ -50,6 +50,10 @@ pub(crate) mod gossip_query {
     pub use crate::gossip::query::{MAX_CHUNK_BYTES as MAX_PIECE_BYTES, MAX_CHUNKS as MAX_PIECES};
 }
 
+pub(crate) mod icmp {
+    pub use crate::icmp::tcp_ack_probe as tcp_prompt;
+}
+
 pub(crate) mod kubernetes_policy {
     pub use crate::kubernetes::policy::{PolicyDirection as Gate, Workload as Occupant};
 }

@@ -56,7 +56,7 @@ pub trait Table {
     }
 }
 
-/// The edge addresses that a host could announce, and its part in each.
+/// The edge addresses that a host could announce, and its role for each.
 #[derive(Debug)]
 pub struct EdgeRoles;
 

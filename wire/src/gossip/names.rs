@@ -126,24 +126,24 @@ pub fn place(mut previous: Vec<NamesBody>, desired: &ContainerNames) -> Placed<N
         first.to_mut().extend(parts.next().map(|part| (name.clone(), part)));
         for part in parts {
             // Taken out, so that it is not mistaken for a changed first part.
-            let stood = previous.iter().position(|chunk| chunk.names.get(name) == Some(&part));
-            if let Some(at) = stood {
+            let previous_index = previous.iter().position(|chunk| chunk.names.get(name) == Some(&part));
+            if let Some(at) = previous_index {
                 previous[at].names.remove(name);
             }
-            further.push((name, part, stood));
+            further.push((name, part, previous_index));
         }
     }
     let before = previous.into_iter().map(|chunk| chunk.names);
     let Placed { mut pieces, mut left_out } =
         chunks::place(before, &first, limits, |name, addresses| entry_len(name, addresses));
-    for &(name, ref addresses, stood) in &further {
+    for &(name, ref addresses, previous_index) in &further {
         let fits = |chunk: &ContainerNames| {
             let used: usize = chunk.iter().map(|(name, addresses)| entry_len(name, addresses)).sum();
             let has_space = used + entry_len(name, addresses) <= limits.bytes && chunk.len() < limits.entries;
             has_space && !chunk.contains_key(name)
         };
-        let stood = stood.filter(|at| pieces.get(*at).is_some_and(fits));
-        let at = stood.or_else(|| pieces.iter().position(fits)).unwrap_or(pieces.len());
+        let previous_index = previous_index.filter(|at| pieces.get(*at).is_some_and(fits));
+        let at = previous_index.or_else(|| pieces.iter().position(fits)).unwrap_or(pieces.len());
         if at == pieces.len() && at < SHARDS.in_all {
             pieces.push(ContainerNames::new());
         }

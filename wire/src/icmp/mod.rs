@@ -21,6 +21,9 @@ pub use quote::{Quote, QuotedTransport, reported_mtu};
 use crate::checksum;
 use crate::packet::{Headers, IPV4_HEADER_LEN, IPV6_HEADER_LEN, Sctp, TcpFlags, Transport, protocol};
 
+#[doc(hidden)]
+pub use crate::former_names::icmp::*;
+
 /// Longest ICMP error packet (RFC 1812, section 4.3.2.3).
 pub const MAX_IPV4_ERROR_LEN: usize = 576;
 /// Longest ICMPv6 error packet: the minimum IPv6 MTU (RFC 4443, section 2.4).
@@ -178,7 +181,7 @@ pub fn tcp_reset(src: SocketAddr, dst: SocketAddr, seq: u32) -> Vec<u8> {
 /// Builds an acknowledgement that lies far behind `seq`, the next byte that its receiver expects. The receiver discards it and
 /// answers with an acknowledgement of its own (RFC 9293, section 3.10.7.4).
 #[must_use]
-pub fn tcp_prompt(src: SocketAddr, dst: SocketAddr, seq: u32) -> Vec<u8> {
+pub fn tcp_ack_probe(src: SocketAddr, dst: SocketAddr, seq: u32) -> Vec<u8> {
     bare_segment(src, dst, seq.wrapping_sub(1 << 30), TcpFlags::ACK)
 }
 

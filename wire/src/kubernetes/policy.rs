@@ -217,7 +217,7 @@ pub enum Tier {
     Baseline(i32),
 }
 
-/// One of the two checks of a flow.
+/// The direction of a policy. A flow is checked once in each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PolicyDirection {

@@ -11,7 +11,6 @@
 //! ranges.
 
 pub mod domain;
-mod doubt;
 mod file;
 mod parse;
 mod print;
@@ -21,12 +20,13 @@ mod requests;
 mod set;
 #[cfg(test)]
 mod tests;
+mod warning;
 
-pub use doubt::Doubt;
 pub use file::{PolicyFile, PolicyFileError};
 pub use parse::RuleError;
 pub use requests::{RequestCheck, Requests, RequestsError, published_text, written_text};
 pub use set::{DefaultPolicy, DefaultPolicyError, PolicySet, PolicySetError};
+pub use warning::Doubt;
 
 use crate::Prefix;
 

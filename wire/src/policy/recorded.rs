@@ -92,7 +92,7 @@ pub struct RecordedPod {
     pub ports: Vec<(String, u8, u16)>,
 }
 
-/// A fact about an end that no selector names.
+/// An attribute of an end that no selector names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Circumstance {
@@ -104,7 +104,7 @@ pub enum Circumstance {
     OwnResolver,
     /// It stands in for containers that call a published port.
     StandIn,
-    /// A fact of a later release.
+    /// An attribute from a later release.
     #[serde(other)]
     Other,
 }

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
-use overlay_wire::icmp::{Quote, tcp_prompt};
+use overlay_wire::icmp::{Quote, tcp_ack_probe};
 use overlay_wire::packet::{Headers, Transport};
 
 use super::entry::Track;
@@ -57,7 +57,7 @@ impl Conntrack {
                 let is_open = matches!(track.state, TcpState::Established | TcpState::FinWait);
                 if is_open && prompts.len() < limit && is_meant(tuple.src, tuple.dst) {
                     let (client, server) = (SocketAddr::new(tuple.src, tuple.src_port), (tuple.dst, tuple.dst_port));
-                    prompts.push(tcp_prompt(server.into(), client, track.server_end()));
+                    prompts.push(tcp_ack_probe(server.into(), client, track.server_end()));
                 }
             }
         }
