@@ -37,33 +37,39 @@ use clap::{Parser, Subcommand, ValueEnum};
 use overlay_config::PublicKey;
 use overlay_wire::{Encapsulation, Prefix};
 
-pub(crate) use container::Container;
-pub(crate) use device::{Device, DeviceAdd, DeviceSet};
-pub(crate) use dns::Dns;
-pub(crate) use edge::{Edge, Egress, EgressArgs, PublicAddressArgs};
-pub(crate) use nat::{HostPort, Nat, Target};
-pub(crate) use plugin::{Cni, CniOptions, Docker, DockerParts, Plugin, Podman, PodmanOptions};
+pub(crate) use container::ContainerCommand;
+pub(crate) use device::{DeviceAddArgs, DeviceCommand, DeviceSetArgs};
+pub(crate) use dns::DnsCommand;
+pub(crate) use edge::{EdgeCommand, EgressArgs, EgressCommand, PublicAddressArgs};
+pub(crate) use nat::{HostPort, NatCommand, NatTarget};
+pub(crate) use plugin::{CniArgs, CniCommand, DockerArgs, DockerCommand, PluginCommand, PodmanArgs, PodmanCommand};
 
-pub(crate) use capture::{Capture, CaptureVerdictWord, Trace};
-pub(crate) use changes::{Changes, LostChoice};
+pub(crate) use capture::{CaptureArgs, CaptureVerdictArg, TraceArgs};
+pub(crate) use changes::{ChangesCommand, LostVersionArgs};
 pub(crate) use cluster_access::{ClusterAccess, NodeChoice};
-pub(crate) use cluster_file::{Apply, Diff};
+pub(crate) use cluster_file::{ApplyArgs, DiffArgs};
 pub(crate) use exposure::ExposureArgs;
-pub(crate) use flow::{FlowWatch, VerdictWord};
+pub(crate) use flow::{FlowWatchArgs, VerdictArg};
 #[cfg(test)]
 pub(crate) use groups::GROUPS;
-pub(crate) use kubernetes::{ClusterCheck, Kubernetes, KubernetesPolicy, PolicyTry, Removal};
-pub(crate) use limit::{Limit, LimitDirection};
-pub(crate) use membership::{Ca, Cert, Init, Invite, Join, Leave, NewRecoveryKey, Node, NodeAdd, Recover, Token};
-pub(crate) use mesh::{HttpArgs, Mesh};
+pub(crate) use kubernetes::{
+    ClusterCheckArgs, ClusterRemoveArgs, KubernetesCommand, KubernetesPolicyCommand, PolicyTryArgs,
+};
+pub(crate) use limit::{LimitCommand, LimitDirection};
+pub(crate) use membership::{
+    CaCommand, CertCommand, InitArgs, InviteArgs, JoinArgs, LeaveArgs, NodeAddArgs, NodeCommand, RecoverArgs,
+    RecoveryKeyArgs, TokenCommand,
+};
+pub(crate) use mesh::{HttpArgs, MeshCommand};
 pub(crate) use name::{NameOr, is_name, name_or_address, name_or_prefix};
-pub(crate) use network::{Ipam, Network};
-pub(crate) use policy::Policy;
-pub(crate) use route::Route;
-pub(crate) use service::{Check, Instance, InstanceArgs, Lb, Service, ServiceArgs};
-pub(crate) use setup::{NewMember, Setup, SetupSteps};
+pub(crate) use network::{IpamCommand, NetworkCommand};
+pub(crate) use policy::PolicyCommand;
+pub(crate) use route::RouteCommand;
+pub(crate) use service::{CheckCommand, InstanceArgs, InstanceCommand, LbCommand, ServiceArgs, ServiceCommand};
+pub(crate) use setup::{NewMemberArgs, SetupArgs, SetupStepArgs};
 pub(crate) use site::{
-    Proxy, ProxyArgs, RemoveArgs, SettingArgs, SharedSettings, SharedSettingsArgs, Site, SiteArgs, Tap, Top, TrialArgs,
+    ProxyArgs, ProxyCommand, RemoveArgs, SettingArgs, SharedSettingsArgs, SharedSettingsCommand, SiteArgs, SiteCommand,
+    TapArgs, TopArgs, TrialArgs,
 };
 pub(crate) use tree::{parse, tree, usage_error};
 
@@ -72,7 +78,7 @@ pub(crate) use tree::{parse, tree, usage_error};
 #[command(name = "overlayctl", version = overlay_commit::version!(), max_term_width = 100, infer_subcommands = false)]
 pub(crate) struct Args {
     #[command(flatten)]
-    pub(crate) global: Global,
+    pub(crate) global: GlobalArgs,
     /// Without a command: `status`.
     #[command(subcommand)]
     pub(crate) command: Option<Command>,
@@ -81,7 +87,7 @@ pub(crate) struct Args {
 /// Options of every command.
 #[derive(Debug, clap::Args)]
 #[command(next_display_order = 900)]
-pub(crate) struct Global {
+pub(crate) struct GlobalArgs {
     /// Print JSON with a `schema` field.
     #[arg(short, long, global = true)]
     pub(crate) json: bool,
@@ -111,123 +117,123 @@ pub(crate) enum Command {
     ///
     /// It creates or joins the cluster, opens the firewall, connects the container engines, and tests it all.
     /// It shows its plan and asks before it changes anything. A second run does only what is still missing.
-    Setup(Box<Setup>),
+    Setup(Box<SetupArgs>),
     /// Create a cluster, with this host as its first member and issuer.
-    Init(Init),
+    Init(InitArgs),
     /// Create a token with which a host can join.
-    Invite(Invite),
+    Invite(InviteArgs),
     /// Join a cluster with a token.
-    Join(Join),
+    Join(JoinArgs),
     /// Leave the cluster.
-    Leave(Leave),
+    Leave(LeaveArgs),
     /// Print the cluster's definitions as one file, without secrets.
     Export,
     /// Compare a cluster file with the active definitions.
     ///
     /// It exits with 0 if they are the same, with 1 if they differ, and with a higher code after an error.
-    Diff(Diff),
+    Diff(DiffArgs),
     /// Apply a cluster file: all of it, or nothing.
-    Apply(Apply),
+    Apply(ApplyArgs),
     /// Tokens of this issuer.
     #[command(subcommand)]
-    Token(Token),
+    Token(TokenCommand),
     /// Certificates of the members.
     #[command(subcommand)]
-    Cert(Cert),
+    Cert(CertCommand),
     /// Add, list and remove the hosts of the cluster.
     #[command(subcommand, visible_alias = "host")]
-    Node(Node),
+    Node(NodeCommand),
     /// The authority's key.
     #[command(subcommand)]
-    Ca(Ca),
+    Ca(CaCommand),
     /// Peers: members of the cluster and foreign ones.
     #[command(subcommand)]
-    Peer(Peer),
+    Peer(PeerCommand),
     /// Laptops and phones that connect with a WireGuard client.
     #[command(subcommand)]
-    Device(Device),
+    Device(DeviceCommand),
     /// Prefixes, who owns them and why.
     #[command(subcommand)]
-    Route(Route),
+    Route(RouteCommand),
     /// Rules for who may connect to whom.
     #[command(subcommand)]
-    Policy(Policy),
+    Policy(PolicyCommand),
     /// Watch, list and cut connections.
     #[command(subcommand)]
-    Flow(Flow),
+    Flow(FlowCommand),
     /// The containers of all hosts.
     #[command(subcommand)]
-    Container(Container),
+    Container(ContainerCommand),
     /// Containers attached to the overlay on this host.
     #[command(subcommand)]
-    Endpoint(Endpoint),
+    Endpoint(EndpointCommand),
     /// Services: one name and one address for several instances.
     #[command(subcommand)]
-    Service(Service),
+    Service(ServiceCommand),
     /// Instances of services.
     #[command(subcommand)]
-    Instance(Instance),
+    Instance(InstanceCommand),
     /// Health checks of this host's instances.
     #[command(subcommand)]
-    Check(Check),
+    Check(CheckCommand),
     /// How connections are spread over instances.
     #[command(subcommand)]
-    Lb(Lb),
+    Lb(LbCommand),
     /// Public and egress addresses, and the hosts that announce them.
     #[command(subcommand)]
-    Edge(Edge),
+    Edge(EdgeCommand),
     /// Fixed source addresses for connections to the outside.
     #[command(subcommand)]
-    Egress(Egress),
+    Egress(EgressCommand),
     /// Sites: names that the proxies serve over HTTP and HTTPS.
     #[command(subcommand)]
-    Site(Site),
+    Site(SiteCommand),
     /// Proxies: the hosts that serve sites.
     #[command(subcommand)]
-    Proxy(Proxy),
+    Proxy(ProxyCommand),
     /// Requests between services, through a proxy on each host.
     #[command(subcommand)]
-    Mesh(Mesh),
+    Mesh(MeshCommand),
     /// Follow the requests that this host's proxy finishes.
-    Tap(Tap),
+    Tap(TapArgs),
     /// Request rates, errors and latency on this host.
     ///
     /// It shows each site, and each pair of client and service in the mesh.
-    Top(Top),
+    Top(TopArgs),
     /// Changes that are on trial or were overwritten.
     Changes {
         #[command(subcommand)]
-        verb: Option<Changes>,
+        verb: Option<ChangesCommand>,
     },
     /// Bandwidth and packet rate limits.
     #[command(subcommand)]
-    Limit(Limit),
+    Limit(LimitCommand),
     /// Ports of this host that are forwarded to containers.
     #[command(subcommand)]
-    Nat(Nat),
+    Nat(NatCommand),
     /// Names of hosts and containers.
     #[command(subcommand)]
-    Dns(Dns),
+    Dns(DnsCommand),
     /// Networks that keep groups of containers apart.
     ///
     /// Containers in different networks cannot talk unless the policy allows it.
     #[command(subcommand)]
-    Network(Network),
+    Network(NetworkCommand),
     /// The addresses that this host gives to containers.
     #[command(subcommand)]
-    Ipam(Ipam),
+    Ipam(IpamCommand),
     /// Plugins of container engines.
     #[command(subcommand)]
-    Plugin(Plugin),
+    Plugin(PluginCommand),
     /// The overlay as the network of a Kubernetes cluster.
     #[command(subcommand)]
-    Kubernetes(Kubernetes),
+    Kubernetes(KubernetesCommand),
     /// The links, routes and tables that overlayd has made.
     #[command(subcommand)]
-    Plumbing(Plumbing),
+    Plumbing(PlumbingSubcommand),
     /// The active configuration.
     #[command(subcommand)]
-    Config(Config),
+    Config(ConfigCommand),
     /// Measure the round trip to a host or container.
     Ping {
         /// A peer, container, pod, service or device, or an overlay address.
@@ -249,12 +255,12 @@ pub(crate) enum Command {
     /// Explain what happens to a packet or an HTTP request.
     ///
     /// It shows every decision in order, on this host and on the other.
-    Trace(Trace),
+    Trace(TraceArgs),
     /// Capture packets and their verdicts, as pcapng.
-    Capture(Capture),
+    Capture(CaptureArgs),
     /// Wait until this host is ready.
     #[command(subcommand)]
-    Wait(Wait),
+    Wait(WaitCommand),
     /// Find problems in this host's set-up, and fix them.
     Doctor {
         /// Fix what can be fixed automatically.
@@ -304,7 +310,7 @@ pub(crate) enum Command {
     Version,
     /// Generate and read key files.
     #[command(subcommand)]
-    Key(Key),
+    Key(KeyCommand),
     /// Print completions for a shell.
     Completion {
         /// The shell.
@@ -320,7 +326,7 @@ pub(crate) enum Command {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Peer {
+pub(crate) enum PeerCommand {
     /// Every peer.
     List,
     /// One peer in full.
@@ -329,7 +335,7 @@ pub(crate) enum Peer {
         name: String,
     },
     /// Add a foreign peer, one that does not run this daemon.
-    Add(PeerAdd),
+    Add(PeerAddArgs),
     /// Remove a peer that `peer add` added.
     Rm {
         /// Its name.
@@ -357,7 +363,7 @@ pub(crate) enum Peer {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct PeerAdd {
+pub(crate) struct PeerAddArgs {
     /// Its name.
     pub(crate) name: String,
     /// How it is reached.
@@ -392,7 +398,7 @@ pub(crate) struct PeerAdd {
 
 /// Selects flows; every option given must match.
 #[derive(Debug, clap::Args)]
-pub(crate) struct FlowSelect {
+pub(crate) struct FlowFilterArgs {
     /// The source: a container, pod, service, host, device, address or prefix.
     #[arg(long, value_name = "NAME", value_parser = name_or_prefix)]
     pub(crate) from: Option<NameOr<Prefix>>,
@@ -411,11 +417,11 @@ pub(crate) struct FlowSelect {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Flow {
+pub(crate) enum FlowCommand {
     /// Tracked flows.
     List {
         #[command(flatten)]
-        select: FlowSelect,
+        select: FlowFilterArgs,
         /// At most this many.
         #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=4000))]
         limit: u32,
@@ -423,11 +429,11 @@ pub(crate) enum Flow {
         choice: NodeChoice,
     },
     /// Follow new flows and drops on all hosts, with their names and the rule that decided.
-    Watch(Box<FlowWatch>),
+    Watch(Box<FlowWatchArgs>),
     /// Cut flows.
     Kill {
         #[command(flatten)]
-        select: FlowSelect,
+        select: FlowFilterArgs,
         /// Cut every flow; needed when nothing else is given.
         #[arg(long)]
         all: bool,
@@ -435,7 +441,7 @@ pub(crate) enum Flow {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Plumbing {
+pub(crate) enum PlumbingSubcommand {
     /// Clear the host after overlayd was stopped. Containers have no network until it starts again.
     Remove {
         /// The daemon's configuration file, which names the state directory.
@@ -445,9 +451,9 @@ pub(crate) enum Plumbing {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Endpoint {
+pub(crate) enum EndpointCommand {
     /// Attach a network namespace to the overlay (needs root).
-    Add(EndpointAdd),
+    Add(EndpointAddArgs),
     /// Detach an endpoint from the overlay.
     Rm {
         /// The endpoint, or a container by its name, id or DNS name.
@@ -475,7 +481,7 @@ pub(crate) enum Endpoint {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct EndpointAdd {
+pub(crate) struct EndpointAddArgs {
     /// The endpoint's name; default: the namespace's.
     pub(crate) name: Option<String>,
     /// The namespace: a name below /run/netns, or a path; default: the endpoint's name.
@@ -499,7 +505,7 @@ pub(crate) struct EndpointAdd {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Config {
+pub(crate) enum ConfigCommand {
     /// Check a file without touching anything; works without a daemon.
     Check {
         /// The file; default: /etc/overlay/overlayd.toml.
@@ -521,7 +527,7 @@ pub(crate) enum Config {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Wait {
+pub(crate) enum WaitCommand {
     /// Wait until the device, sockets and routes are set up, and every member has been tried.
     Ready {
         /// Give up after this time.
@@ -539,7 +545,7 @@ pub(crate) enum KeyKind {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Key {
+pub(crate) enum KeyCommand {
     /// Write a new secret key to a file of mode 0600 and print its public half.
     Generate {
         /// The file; an existing one is never overwritten.

@@ -58,21 +58,21 @@ use overlay_control::api::{ApiError, Done, Request};
 use overlay_control::codes::{Code, exit};
 use overlay_control::{Call, Client};
 
-use self::assessment::Assessment;
+use self::assessment::ExposureCheck;
 use crate::args::{Args, Command};
-use crate::output::{Failure, Outcome, Output};
+use crate::output::{CliError, CliResult, Output};
 
 /// A command's environment, including a connection to the daemon that is opened on first use.
 pub(crate) struct Context<'a> {
     socket: std::path::PathBuf,
     client: Option<Client>,
-    assessment: Assessment,
+    assessment: ExposureCheck,
     pub(crate) output: &'a mut Output,
 }
 
 impl Context<'_> {
     /// The connection to the daemon.
-    pub(crate) fn client(&mut self) -> Result<&mut Client, Failure> {
+    pub(crate) fn client(&mut self) -> Result<&mut Client, CliError> {
         let client = match self.client.take() {
             Some(client) => client,
             None => Client::connect(&self.socket)?,
@@ -86,7 +86,7 @@ impl Context<'_> {
     }
 
     /// Opens a separate connection, so that a stream can run alongside requests.
-    pub(crate) fn new_client(&self) -> Result<Client, Failure> {
+    pub(crate) fn new_client(&self) -> Result<Client, CliError> {
         Ok(Client::connect(&self.socket)?)
     }
 
@@ -96,19 +96,19 @@ impl Context<'_> {
     }
 
     /// Sends a request to the daemon.
-    pub(crate) fn call<C: Call>(&mut self, request: C) -> Result<C::Answer, Failure> {
+    pub(crate) fn call<C: Call>(&mut self, request: C) -> Result<C::Answer, CliError> {
         let response = assessment::send(self, request.into_request())?;
         Ok(overlay_control::client::answer(response)?)
     }
 
     /// Requests a change and prints what changed.
-    pub(crate) fn change(&mut self, request: impl Call<Answer = Done>, done: &str) -> Outcome {
+    pub(crate) fn change(&mut self, request: impl Call<Answer = Done>, done: &str) -> CliResult {
         let answer = self.call(request)?;
         self.print_change(answer, done)
     }
 
     /// Prints the answer to a change.
-    pub(crate) fn print_change(&mut self, Done { changed, notes }: Done, done: &str) -> Outcome {
+    pub(crate) fn print_change(&mut self, Done { changed, notes }: Done, done: &str) -> CliResult {
         if self.output.json {
             self.output.object("change", &serde_json::json!({ "changed": changed, "notes": notes }))?;
         } else {
@@ -123,14 +123,14 @@ impl Context<'_> {
     }
 
     /// Rolls back the first change of a command whose second change was refused. Returns the error to report.
-    pub(crate) fn roll_back(&mut self, noun: &str, name: &str, undo: Vec<Request>, failure: Failure) -> Failure {
-        let Failure::Api(refusal) = &failure else { return failure };
+    pub(crate) fn roll_back(&mut self, noun: &str, name: &str, undo: Vec<Request>, failure: CliError) -> CliError {
+        let CliError::Api(refusal) = &failure else { return failure };
         // The connection itself may have been what failed.
         self.disconnect();
-        let Err(Failure::Api(error)) = undo.into_iter().try_for_each(|request| self.call(request).map(drop)) else {
+        let Err(CliError::Api(error)) = undo.into_iter().try_for_each(|request| self.call(request).map(drop)) else {
             return failure;
         };
-        Failure::Api(ApiError {
+        CliError::Api(ApiError {
             code: refusal.code.clone(),
             what: format!("{noun} {name} was changed only in part"),
             why: format!("{}; restoring the {noun} failed too: {}", refusal.why, error.why),
@@ -140,18 +140,18 @@ impl Context<'_> {
 }
 
 /// Runs one command.
-pub(crate) fn run(args: Args, output: &mut Output) -> Outcome {
-    let assessment = Assessment::of(args.command.as_ref(), args.global.refuse_opening)?;
+pub(crate) fn run(args: Args, output: &mut Output) -> CliResult {
+    let assessment = ExposureCheck::of(args.command.as_ref(), args.global.refuse_opening)?;
     let mut context = Context { socket: args.global.socket, client: None, assessment, output };
     let context = &mut context;
     if let Some(code) = kubernetes::run_on_nodes(context, args.command.as_ref())? {
         return Ok(code);
     }
     match args.command {
-        None => status::run(context, status::Check::Off, status::View::Full),
+        None => status::run(context, status::HealthExitCode::Off, status::StatusView::Full),
         Some(Command::Status { check, problems }) => {
-            let check = if check { status::Check::On } else { status::Check::Off };
-            status::run(context, check, if problems { status::View::Problems } else { status::View::Full })
+            let check = if check { status::HealthExitCode::On } else { status::HealthExitCode::Off };
+            status::run(context, check, if problems { status::StatusView::Problems } else { status::StatusView::Full })
         }
         Some(Command::Setup(options)) => setup::run(context, *options),
         Some(Command::Init(options)) => membership::init(context, options),
@@ -218,7 +218,7 @@ pub(crate) fn run(args: Args, output: &mut Output) -> Outcome {
 }
 
 /// The error for a name that `overlayctl NOUN list` does not show.
-fn not_listed(noun: &str, name: &str) -> Failure {
+fn not_listed(noun: &str, name: &str) -> CliError {
     let what = format!("there is no {noun} `{name}`");
     let next = format!("list them with `overlayctl {noun} list`");
     ApiError::new(Code::NotFound, what, "nothing with this name is known on this host", next).into()

@@ -6,8 +6,8 @@ use overlay_definitions::{Definition, file};
 use overlay_wire::definition::Key;
 use serde::Serialize;
 
-use crate::output::{Failure, Output};
-use crate::terminal::Style;
+use crate::output::{CliError, Output};
+use crate::terminal::TextStyle;
 
 /// The unchanged lines that are printed on each side of a change, as with `diff -u`.
 const CONTEXT_LINES: usize = 3;
@@ -16,50 +16,50 @@ const MAX_CELLS: usize = 4 << 20;
 
 /// One line of a comparison.
 #[derive(Debug, Serialize)]
-pub(crate) struct Line {
-    pub(crate) sign: Sign,
+pub(crate) struct DiffLine {
+    pub(crate) sign: DiffSign,
     pub(crate) line: String,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(into = "char")]
-pub(crate) enum Sign {
+pub(crate) enum DiffSign {
     Same,
     Removed,
     Added,
 }
 
-impl From<Sign> for char {
-    fn from(sign: Sign) -> Self {
+impl From<DiffSign> for char {
+    fn from(sign: DiffSign) -> Self {
         match sign {
-            Sign::Same => ' ',
-            Sign::Removed => '-',
-            Sign::Added => '+',
+            DiffSign::Same => ' ',
+            DiffSign::Removed => '-',
+            DiffSign::Added => '+',
         }
     }
 }
 
-impl std::fmt::Display for Line {
+impl std::fmt::Display for DiffLine {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{} {}", char::from(self.sign), self.line)
     }
 }
 
 /// Compares two versions of a definition as TOML, without their secrets.
-pub(crate) fn of_definition(key: &Key, old: Option<&Definition>, new: Option<&Definition>) -> Vec<Line> {
+pub(crate) fn of_definition(key: &Key, old: Option<&Definition>, new: Option<&Definition>) -> Vec<DiffLine> {
     let show = |version: Option<&Definition>| version.map(|definition| file::show(key, definition)).unwrap_or_default();
     let mut lines = of_texts(&show(old), &show(new));
 
     if let Some((old, new)) = old.zip(new) {
         for variable in file::changed_secrets(key, old, new) {
-            lines.push(Line { sign: Sign::Added, line: format!("# {variable} has another value") });
+            lines.push(DiffLine { sign: DiffSign::Added, line: format!("# {variable} has another value") });
         }
     }
     lines
 }
 
 /// Compares two texts. The order of lines matters, so one that has moved shows as removed and added.
-pub(crate) fn of_texts(old: &str, new: &str) -> Vec<Line> {
+pub(crate) fn of_texts(old: &str, new: &str) -> Vec<DiffLine> {
     let old: Vec<&str> = old.lines().collect();
     let new: Vec<&str> = new.lines().collect();
 
@@ -69,16 +69,16 @@ pub(crate) fn of_texts(old: &str, new: &str) -> Vec<Line> {
 }
 
 /// Prints the first line, and the changed lines with those around them.
-pub(crate) fn print(output: &mut Output, lines: &[Line]) -> Result<(), Failure> {
+pub(crate) fn print(output: &mut Output, lines: &[DiffLine]) -> Result<(), CliError> {
     let mut was_shown = true;
 
     for (index, line) in lines.iter().enumerate() {
         let around = &lines[index.saturating_sub(CONTEXT_LINES)..lines.len().min(index + CONTEXT_LINES + 1)];
-        let is_shown = index == 0 || around.iter().any(|line| line.sign != Sign::Same);
+        let is_shown = index == 0 || around.iter().any(|line| line.sign != DiffSign::Same);
         let style = match line.sign {
-            Sign::Same => Style::Plain,
-            Sign::Removed => Style::Bad,
-            Sign::Added => Style::Good,
+            DiffSign::Same => TextStyle::Plain,
+            DiffSign::Removed => TextStyle::Bad,
+            DiffSign::Added => TextStyle::Good,
         };
 
         if is_shown {
@@ -91,23 +91,23 @@ pub(crate) fn print(output: &mut Output, lines: &[Line]) -> Result<(), Failure> 
     Ok(())
 }
 
-fn compare(old: &[&str], new: &[&str], lines: &mut Vec<Line>) {
+fn compare(old: &[&str], new: &[&str], lines: &mut Vec<DiffLine>) {
     let head = old.iter().zip(new).take_while(|(old, new)| old == new).count();
     let tail = old[head..].iter().rev().zip(new[head..].iter().rev()).take_while(|(old, new)| old == new).count();
     let old_middle = &old[head..old.len() - tail];
     let new_middle = &new[head..new.len() - tail];
 
-    push(lines, Sign::Same, &old[..head]);
+    push(lines, DiffSign::Same, &old[..head]);
     if old_middle.len().saturating_mul(new_middle.len()) <= MAX_CELLS {
         compare_exactly(old_middle, new_middle, lines);
     } else if let Some((in_old, in_new)) = anchor(old_middle, new_middle) {
         compare(&old_middle[..in_old], &new_middle[..in_new], lines);
         compare(&old_middle[in_old..], &new_middle[in_new..], lines);
     } else {
-        push(lines, Sign::Removed, old_middle);
-        push(lines, Sign::Added, new_middle);
+        push(lines, DiffSign::Removed, old_middle);
+        push(lines, DiffSign::Added, new_middle);
     }
-    push(lines, Sign::Same, &old[old.len() - tail..]);
+    push(lines, DiffSign::Same, &old[old.len() - tail..]);
 }
 
 /// Finds a line in the middle third of `old` that `new` has exactly once, and returns its positions.
@@ -122,7 +122,7 @@ fn anchor(old: &[&str], new: &[&str]) -> Option<(usize, usize)> {
 }
 
 /// Compares by the longest common subsequence.
-fn compare_exactly(old: &[&str], new: &[&str], lines: &mut Vec<Line>) {
+fn compare_exactly(old: &[&str], new: &[&str], lines: &mut Vec<DiffLine>) {
     // Each cell has the number of common lines from there to the end.
     let mut common = vec![vec![0_u16; new.len() + 1]; old.len() + 1];
     for i in (0..old.len()).rev() {
@@ -136,23 +136,23 @@ fn compare_exactly(old: &[&str], new: &[&str], lines: &mut Vec<Line>) {
     let mut j = 0;
     while i < old.len() && j < new.len() {
         if old[i] == new[j] {
-            push(lines, Sign::Same, &[old[i]]);
+            push(lines, DiffSign::Same, &[old[i]]);
             i += 1;
             j += 1;
         } else if common[i + 1][j] >= common[i][j + 1] {
-            push(lines, Sign::Removed, &[old[i]]);
+            push(lines, DiffSign::Removed, &[old[i]]);
             i += 1;
         } else {
-            push(lines, Sign::Added, &[new[j]]);
+            push(lines, DiffSign::Added, &[new[j]]);
             j += 1;
         }
     }
-    push(lines, Sign::Removed, &old[i..]);
-    push(lines, Sign::Added, &new[j..]);
+    push(lines, DiffSign::Removed, &old[i..]);
+    push(lines, DiffSign::Added, &new[j..]);
 }
 
-fn push(lines: &mut Vec<Line>, sign: Sign, texts: &[&str]) {
-    lines.extend(texts.iter().map(|text| Line { sign, line: (*text).to_owned() }));
+fn push(lines: &mut Vec<DiffLine>, sign: DiffSign, texts: &[&str]) {
+    lines.extend(texts.iter().map(|text| DiffLine { sign, line: (*text).to_owned() }));
 }
 
 #[cfg(test)]
@@ -178,6 +178,6 @@ mod tests {
     fn long_texts_that_differ_at_both_ends_show_only_those() {
         let middle: String = (0..30_000).map(|number| format!("{number}\n")).collect();
         let lines = of_texts(&format!("a\n{middle}b"), &format!("c\n{middle}d"));
-        assert_eq!(lines.iter().filter(|line| line.sign != Sign::Same).count(), 4);
+        assert_eq!(lines.iter().filter(|line| line.sign != DiffSign::Same).count(), 4);
     }
 }

@@ -9,13 +9,13 @@ use overlay_control::codes::{Code, exit};
 use overlay_routes::printable::{printable_json, steers_terminal};
 use serde::Serialize;
 
-use crate::args::Global;
-use crate::table::Table;
-use crate::terminal::{self, Style, Terminal};
+use crate::args::GlobalArgs;
+use crate::table::TextTable;
+use crate::terminal::{self, Terminal, TextStyle};
 
 /// Why a command ended without success.
 #[derive(Debug)]
-pub(crate) enum Failure {
+pub(crate) enum CliError {
     /// An error with code, what, why and next.
     Api(ApiError),
     /// Problems of a configuration.
@@ -24,7 +24,7 @@ pub(crate) enum Failure {
     Output(io::Error),
 }
 
-impl Failure {
+impl CliError {
     /// Prints it on standard error, and returns the exit code.
     pub(crate) fn report(self, output: &mut Output) -> u8 {
         // Keep earlier output ahead of the error message.
@@ -60,32 +60,32 @@ fn report_problems(output: &Output, problems: &Problems) -> u8 {
     Code::Config.exit()
 }
 
-impl From<io::Error> for Failure {
+impl From<io::Error> for CliError {
     fn from(error: io::Error) -> Self {
         Self::Output(error)
     }
 }
 
-impl From<ApiError> for Failure {
+impl From<ApiError> for CliError {
     fn from(error: ApiError) -> Self {
         Self::Api(error)
     }
 }
 
-impl From<ControlError> for Failure {
+impl From<ControlError> for CliError {
     fn from(error: ControlError) -> Self {
         Self::Api(error.to_api())
     }
 }
 
-impl From<Problems> for Failure {
+impl From<Problems> for CliError {
     fn from(problems: Problems) -> Self {
         Self::Problems(problems)
     }
 }
 
 /// An exit code, or why the command failed.
-pub(crate) type Outcome = Result<u8, Failure>;
+pub(crate) type CliResult = Result<u8, CliError>;
 
 /// Standard output, in the requested format.
 pub(crate) struct Output {
@@ -98,7 +98,7 @@ pub(crate) struct Output {
 }
 
 impl Output {
-    pub(crate) fn new(global: &Global) -> Self {
+    pub(crate) fn new(global: &GlobalArgs) -> Self {
         Self {
             json: global.json,
             quiet: global.quiet,
@@ -108,7 +108,7 @@ impl Output {
         }
     }
 
-    pub(crate) fn flush(&mut self) -> Result<(), Failure> {
+    pub(crate) fn flush(&mut self) -> Result<(), CliError> {
         Ok(self.out.flush()?)
     }
 
@@ -125,7 +125,7 @@ impl Output {
     }
 
     /// Ends the output of a command that has not failed.
-    pub(crate) fn finish(&mut self) -> Result<(), Failure> {
+    pub(crate) fn finish(&mut self) -> Result<(), CliError> {
         self.flush()?;
         self.effects.iter().for_each(|effect| self.remark(effect));
         Ok(())
@@ -137,34 +137,34 @@ impl Output {
     }
 
     /// Prints one line.
-    pub(crate) fn line(&mut self, text: &str) -> Result<(), Failure> {
+    pub(crate) fn line(&mut self, text: &str) -> Result<(), CliError> {
         Ok(writeln!(self.out, "{}", printable(text))?)
     }
 
-    pub(crate) fn lines(&mut self, lines: &[String]) -> Result<(), Failure> {
+    pub(crate) fn lines(&mut self, lines: &[String]) -> Result<(), CliError> {
         lines.iter().try_for_each(|line| self.line(line))
     }
 
     /// Prints one line made of spans, each in its style.
-    pub(crate) fn styled(&mut self, spans: &[(Style, &str)]) -> Result<(), Failure> {
+    pub(crate) fn styled(&mut self, spans: &[(TextStyle, &str)]) -> Result<(), CliError> {
         let line: String = spans.iter().map(|(style, text)| self.terminal.paint(*style, &printable(text))).collect();
         Ok(writeln!(self.out, "{line}")?)
     }
 
     /// Prints one line of a picture. Its colours carry its meaning, so they depend neither on the theme nor on a terminal.
-    pub(crate) fn white_on_black(&mut self, line: &str) -> Result<(), Failure> {
+    pub(crate) fn white_on_black(&mut self, line: &str) -> Result<(), CliError> {
         // Themes redefine only the first 16 colours.
         Ok(writeln!(self.out, "\u{1b}[38;5;231;48;5;16m{}\u{1b}[0m", printable(line))?)
     }
 
     /// Prints a label and its text. On a terminal the text is broken into lines that are indented by `indent`. Elsewhere
     /// it stays on one line, so that `grep` finds all of it.
-    pub(crate) fn paragraph(&mut self, label: (Style, &str), text: &str, indent: usize) -> Result<(), Failure> {
-        let Some(width) = self.terminal.width else { return self.styled(&[label, (Style::Plain, text)]) };
+    pub(crate) fn paragraph(&mut self, label: (TextStyle, &str), text: &str, indent: usize) -> Result<(), CliError> {
+        let Some(width) = self.terminal.width else { return self.styled(&[label, (TextStyle::Plain, text)]) };
         let lines = terminal::wrap(text, width.saturating_sub(label.1.chars().count()), width.saturating_sub(indent));
         let margin = " ".repeat(indent);
-        let starts = std::iter::once(label).chain(std::iter::repeat((Style::Plain, margin.as_str())));
-        starts.zip(&lines).try_for_each(|(start, line)| self.styled(&[start, (Style::Plain, line)]))
+        let starts = std::iter::once(label).chain(std::iter::repeat((TextStyle::Plain, margin.as_str())));
+        starts.zip(&lines).try_for_each(|(start, line)| self.styled(&[start, (TextStyle::Plain, line)]))
     }
 
     /// The columns that `status` has to fit.
@@ -173,7 +173,7 @@ impl Output {
     }
 
     /// Prints one thing in full: a heading, then its fields with aligned values.
-    pub(crate) fn fields(&mut self, heading: &str, fields: &[(&str, String)]) -> Result<(), Failure> {
+    pub(crate) fn fields(&mut self, heading: &str, fields: &[(&str, String)]) -> Result<(), CliError> {
         let width = fields.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
         self.line(heading)?;
         fields.iter().try_for_each(|(name, value)| self.line(&format!("  {name:<width$}  {value}")))
@@ -181,14 +181,18 @@ impl Output {
 
     /// Prints a table that has rows, with each cell in the style that `style` gives for its column and text.
     /// On a terminal it is made to fit.
-    pub(crate) fn styled_table(&mut self, table: &Table, style: impl Fn(&str, &str) -> Style) -> Result<(), Failure> {
+    pub(crate) fn styled_table(
+        &mut self,
+        table: &TextTable,
+        style: impl Fn(&str, &str) -> TextStyle,
+    ) -> Result<(), CliError> {
         let Some(columns) = self.terminal.columns else { return self.lines(&table.lines()) };
         let Some((table, hidden)) = table.fit(columns) else { return self.lines(&table.blocks(columns)) };
 
         let rows = table.padded_cells();
         for (index, row) in rows.iter().enumerate() {
             let style_of = |(header, cell): (&String, &String)| {
-                if index == 0 { Style::Heading } else { style(header.trim_end(), cell.trim_end()) }
+                if index == 0 { TextStyle::Heading } else { style(header.trim_end(), cell.trim_end()) }
             };
             let styles = rows[0].iter().zip(row).map(style_of);
             self.styled(&styles.zip(row.iter().map(String::as_str)).collect::<Vec<_>>())?;
@@ -196,19 +200,19 @@ impl Output {
 
         if !hidden.is_empty() {
             let text = format!("not enough space for {}; add `| cat` to see every column", hidden.join(", "));
-            self.paragraph((Style::Plain, "note: "), &text, "note: ".len())?;
+            self.paragraph((TextStyle::Plain, "note: "), &text, "note: ".len())?;
         }
         Ok(())
     }
 
     /// Prints text with its own line breaks and tabs.
-    pub(crate) fn text(&mut self, text: &str) -> Result<(), Failure> {
+    pub(crate) fn text(&mut self, text: &str) -> Result<(), CliError> {
         let text = text.replace(|c| steers_terminal(c) && !matches!(c, '\n' | '\t'), "?");
         Ok(self.out.write_all(text.as_bytes())?)
     }
 
     /// Prints a line that says what was done, unless quiet or JSON.
-    pub(crate) fn note(&mut self, text: &str) -> Result<(), Failure> {
+    pub(crate) fn note(&mut self, text: &str) -> Result<(), CliError> {
         if self.quiet || self.json { Ok(()) } else { self.line(text) }
     }
 
@@ -225,15 +229,15 @@ impl Output {
     }
 
     /// Prints a table, or `empty` when it has no rows.
-    pub(crate) fn table(&mut self, table: &Table, empty: &str) -> Result<(), Failure> {
+    pub(crate) fn table(&mut self, table: &TextTable, empty: &str) -> Result<(), CliError> {
         if table.is_empty() {
             return self.note(empty);
         }
-        self.styled_table(table, |_, _| Style::Plain)
+        self.styled_table(table, |_, _| TextStyle::Plain)
     }
 
     /// Prints an object as JSON with its schema, `overlay.NAME/v1`.
-    pub(crate) fn object(&mut self, name: &str, value: &impl Serialize) -> Result<(), Failure> {
+    pub(crate) fn object(&mut self, name: &str, value: &impl Serialize) -> Result<(), CliError> {
         let mut value = with_schema(name, value)?;
         if let Some(object) = value.as_object_mut().filter(|_| !self.effects.is_empty())
             && let Some(notes) = object.entry("notes").or_insert_with(|| serde_json::json!([])).as_array_mut()
@@ -247,7 +251,7 @@ impl Output {
     }
 
     /// Prints an object as one line of JSON at once, for streams.
-    pub(crate) fn stream(&mut self, name: &str, value: &impl Serialize) -> Result<(), Failure> {
+    pub(crate) fn stream(&mut self, name: &str, value: &impl Serialize) -> Result<(), CliError> {
         let text = with_schema(name, value)?.to_string();
         self.text(&printable_json(&text))?;
         self.text("\n")?;
@@ -271,7 +275,7 @@ pub(crate) fn print_error_text(text: &str) {
     let _ = writeln!(io::stderr(), "{}", printable_lines(text));
 }
 
-fn with_schema(name: &str, value: &impl Serialize) -> Result<serde_json::Value, Failure> {
+fn with_schema(name: &str, value: &impl Serialize) -> Result<serde_json::Value, CliError> {
     let mut value = serde_json::to_value(value).map_err(io::Error::from)?;
     if let Some(object) = value.as_object_mut() {
         object.insert("schema".to_owned(), format!("overlay.{name}/v1").into());

@@ -21,12 +21,12 @@ const ISB_IFDROP: u16 = 5;
 
 /// Writes a capture.
 #[derive(Debug)]
-pub(crate) struct Writer<W> {
+pub(crate) struct PcapngWriter<W> {
     out: W,
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Packet<'a> {
+pub(crate) struct PcapngPacket<'a> {
     /// Microseconds since 1970.
     pub(crate) at_us: u64,
     /// Whether it left this host or one of its containers.
@@ -39,7 +39,7 @@ pub(crate) struct Packet<'a> {
     pub(crate) comment: &'a str,
 }
 
-impl<W: Write> Writer<W> {
+impl<W: Write> PcapngWriter<W> {
     /// Begins a section with the overlay's interface.
     pub(crate) fn new(out: W, interface: &str, snaplen: u32) -> io::Result<Self> {
         let mut writer = Self { out };
@@ -62,7 +62,7 @@ impl<W: Write> Writer<W> {
         Ok(writer)
     }
 
-    pub(crate) fn packet(&mut self, packet: &Packet<'_>) -> io::Result<()> {
+    pub(crate) fn packet(&mut self, packet: &PcapngPacket<'_>) -> io::Result<()> {
         let mut body = vec![0; 4];
         body.extend_from_slice(&((packet.at_us >> 32) as u32).to_le_bytes());
         body.extend_from_slice(&(packet.at_us as u32).to_le_bytes());
@@ -120,8 +120,9 @@ mod tests {
     #[test]
     fn blocks_are_aligned_and_say_their_length_twice() {
         let mut bytes = Vec::new();
-        let mut writer = Writer::new(&mut bytes, "overlay0", 100).expect("memory");
-        let packet = Packet { at_us: 1 << 40, outbound: true, length: 1500, bytes: &[0x45; 33], comment: "dropped" };
+        let mut writer = PcapngWriter::new(&mut bytes, "overlay0", 100).expect("memory");
+        let packet =
+            PcapngPacket { at_us: 1 << 40, outbound: true, length: 1500, bytes: &[0x45; 33], comment: "dropped" };
         writer.packet(&packet).expect("memory");
         writer.finish(1 << 40, 7).expect("memory");
         let (mut at, mut kinds) = (0, Vec::new());

@@ -7,12 +7,12 @@ const GAP: &str = "  ";
 
 /// Rows under a header; an empty cell shows as `-`.
 #[derive(Clone)]
-pub(crate) struct Table {
+pub(crate) struct TextTable {
     rows: Vec<Vec<String>>,
     optional: &'static [&'static str],
 }
 
-impl Table {
+impl TextTable {
     pub(crate) fn new(header: &[&str]) -> Self {
         Self { rows: vec![header.iter().map(|cell| (*cell).to_owned()).collect()], optional: &[] }
     }

@@ -9,7 +9,7 @@ const MIN_WIDTH: usize = 40;
 
 /// How a piece of text is emphasised. The words always say the same as the colour.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Style {
+pub(crate) enum TextStyle {
     Plain,
     Heading,
     Good,
@@ -42,12 +42,12 @@ impl Terminal {
     }
 
     /// The text with the escape sequences of a style (ECMA-48).
-    pub(crate) fn paint(self, style: Style, text: &str) -> String {
+    pub(crate) fn paint(self, style: TextStyle, text: &str) -> String {
         let code = match style {
-            Style::Heading if self.has_colour => 1,
-            Style::Bad if self.has_colour => 31,
-            Style::Good if self.has_colour => 32,
-            Style::Warning if self.has_colour => 33,
+            TextStyle::Heading if self.has_colour => 1,
+            TextStyle::Bad if self.has_colour => 31,
+            TextStyle::Good if self.has_colour => 32,
+            TextStyle::Warning if self.has_colour => 33,
             _ => return text.to_owned(),
         };
         format!("\u{1b}[{code}m{text}\u{1b}[0m")

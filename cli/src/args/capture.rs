@@ -8,7 +8,7 @@ use clap::ValueEnum;
 use super::duration;
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Trace {
+pub(crate) struct TraceArgs {
     /// Who sends: an address, a container by its name, id or DNS name, a host, a device, or a pod or Service as NAMESPACE/NAME.
     pub(crate) from: String,
     /// The receiver, a domain, or the URL of a request to a site, a service or a container.
@@ -48,7 +48,7 @@ pub(crate) struct Trace {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum CaptureVerdictWord {
+pub(crate) enum CaptureVerdictArg {
     /// Packets that pass.
     #[value(alias = "allowed")]
     Allow,
@@ -58,7 +58,7 @@ pub(crate) enum CaptureVerdictWord {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Capture {
+pub(crate) struct CaptureArgs {
     /// Which packets: `tcp/443 and host web`, `from 10.42.1.0/24 to any`, `not port 22`; default: all.
     pub(crate) filter: Vec<String>,
     /// Packets to and from this peer only.
@@ -69,7 +69,7 @@ pub(crate) struct Capture {
     pub(crate) container: Option<String>,
     /// Packets with this verdict only.
     #[arg(long, value_enum)]
-    pub(crate) verdict: Option<CaptureVerdictWord>,
+    pub(crate) verdict: Option<CaptureVerdictArg>,
     /// Start with packets from this long ago, if the daemon keeps them.
     #[arg(long, alias = "back", value_name = "TIME", value_parser = duration)]
     pub(crate) since: Option<Duration>,

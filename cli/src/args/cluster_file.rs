@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::duration;
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Diff {
+pub(crate) struct DiffArgs {
     /// The cluster file, or `-` for standard input.
     pub(crate) file: PathBuf,
     /// Check the file as `apply --prune` would.
@@ -15,7 +15,7 @@ pub(crate) struct Diff {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Apply {
+pub(crate) struct ApplyArgs {
     /// The cluster file, or `-` for standard input.
     pub(crate) file: PathBuf,
     /// Remove every definition that the file lacks, of any kind.

@@ -3,7 +3,7 @@
 use clap::Subcommand;
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Container {
+pub(crate) enum ContainerCommand {
     /// Every container of the cluster, with its host, addresses, names, sites and health.
     ///
     /// It names each host whose containers may be missing or out of date, and then exits with 10.

@@ -8,11 +8,11 @@ use overlay_wire::Prefix;
 use super::{lifetime, prefix_or_address};
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Device {
+pub(crate) enum DeviceCommand {
     /// Let a device connect to this host, and print the file for its WireGuard client.
     ///
     /// The file has the device's private key, which is shown only this once and is not stored.
-    Add(DeviceAdd),
+    Add(DeviceAddArgs),
     /// Every device of the cluster.
     List,
     /// One device in full.
@@ -21,7 +21,7 @@ pub(crate) enum Device {
         name: String,
     },
     /// Change a device's networks or expiry. Its file stays valid.
-    Set(DeviceSet),
+    Set(DeviceSetArgs),
     /// Remove a device, and cut its open connections.
     Rm {
         /// Its name.
@@ -30,7 +30,7 @@ pub(crate) enum Device {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct DeviceAdd {
+pub(crate) struct DeviceAddArgs {
     /// Its name, which rules write as `device:NAME`.
     pub(crate) name: String,
     /// A network whose containers and services it may reach. Repeat it for more.
@@ -58,7 +58,7 @@ pub(crate) struct DeviceAdd {
 
 #[derive(Debug, clap::Args)]
 #[command(group(ArgGroup::new("change").required(true).multiple(true)))]
-pub(crate) struct DeviceSet {
+pub(crate) struct DeviceSetArgs {
     /// Its name.
     pub(crate) name: String,
     /// Replace its networks with these.

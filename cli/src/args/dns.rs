@@ -3,7 +3,7 @@
 use clap::Subcommand;
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Dns {
+pub(crate) enum DnsCommand {
     /// This host's DNS server.
     #[command(visible_alias = "show")]
     Status,

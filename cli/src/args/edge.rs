@@ -9,7 +9,7 @@ use overlay_wire::edge::TrafficPolicy;
 use super::{NameOr, name_or_address};
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Edge {
+pub(crate) enum EdgeCommand {
     /// Every public address and egress address, and the host that announces it.
     List,
     /// One address.
@@ -21,7 +21,7 @@ pub(crate) enum Edge {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Egress {
+pub(crate) enum EgressCommand {
     /// Give containers a fixed source address for egress traffic. A rule of the same name is replaced.
     Add(Box<EgressArgs>),
     /// Remove a rule. Its containers use their host's source address again.
@@ -70,7 +70,7 @@ pub(crate) struct PublicAddressArgs {
     pub(crate) public_hosts: Vec<String>,
     /// Which instances its clients get.
     #[arg(long, value_enum, value_name = "WHICH")]
-    pub(crate) public_traffic: Option<TrafficWord>,
+    pub(crate) public_traffic: Option<TrafficArg>,
     /// Remove the public address.
     #[arg(long, conflicts_with_all = ["public", "public_hosts", "public_traffic"])]
     pub(crate) no_public: bool,
@@ -78,18 +78,18 @@ pub(crate) struct PublicAddressArgs {
 
 /// Which instances the clients of a public address get.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum TrafficWord {
+pub(crate) enum TrafficArg {
     /// Any instance. It sees an address of the announcing host (the default).
     Cluster,
     /// Containers on the announcing host. They see the client's address.
     Local,
 }
 
-impl From<TrafficWord> for TrafficPolicy {
-    fn from(word: TrafficWord) -> Self {
+impl From<TrafficArg> for TrafficPolicy {
+    fn from(word: TrafficArg) -> Self {
         match word {
-            TrafficWord::Cluster => Self::Cluster,
-            TrafficWord::Local => Self::Local,
+            TrafficArg::Cluster => Self::Cluster,
+            TrafficArg::Local => Self::Local,
         }
     }
 }

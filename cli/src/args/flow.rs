@@ -7,7 +7,7 @@ use clap::ValueEnum;
 use super::{NodeChoice, duration};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum VerdictWord {
+pub(crate) enum VerdictArg {
     /// New flows that the policy lets pass.
     #[value(alias = "allow")]
     Allowed,
@@ -20,7 +20,7 @@ pub(crate) enum VerdictWord {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct FlowWatch {
+pub(crate) struct FlowWatchArgs {
     /// A container, pod, service, host, device, address or prefix at either end. A name may end in `*`.
     #[arg(value_name = "NAME")]
     pub(crate) names: Vec<String>,
@@ -44,7 +44,7 @@ pub(crate) struct FlowWatch {
     pub(crate) port: Option<u16>,
     /// Only these verdicts.
     #[arg(long, value_enum, value_delimiter = ',')]
-    pub(crate) verdict: Vec<VerdictWord>,
+    pub(crate) verdict: Vec<VerdictArg>,
     /// Ask only these hosts.
     #[arg(long = "hosts", alias = "host", value_name = "HOST", value_delimiter = ',')]
     pub(crate) host: Vec<String>,

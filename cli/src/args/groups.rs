@@ -3,18 +3,18 @@
 use clap::Command;
 
 /// A heading and its commands, the most used first.
-pub(crate) struct Group {
+pub(crate) struct CommandGroup {
     pub(crate) heading: &'static str,
     pub(crate) commands: &'static [&'static str],
 }
 
-pub(crate) const GROUPS: [Group; 6] = [
-    Group { heading: "First steps", commands: &["setup", "node", "status", "doctor", "kubernetes"] },
-    Group {
+pub(crate) const GROUPS: [CommandGroup; 6] = [
+    CommandGroup { heading: "First steps", commands: &["setup", "node", "status", "doctor", "kubernetes"] },
+    CommandGroup {
         heading: "Services and sites",
         commands: &["service", "instance", "check", "lb", "site", "proxy", "mesh", "edge"],
     },
-    Group {
+    CommandGroup {
         heading: "Containers and networks",
         commands: &[
             "container",
@@ -31,17 +31,17 @@ pub(crate) const GROUPS: [Group; 6] = [
             "ipam",
         ],
     },
-    Group {
+    CommandGroup {
         heading: "Cluster",
         commands: &[
             "export", "diff", "apply", "changes", "init", "invite", "join", "leave", "peer", "token", "cert", "ca",
         ],
     },
-    Group {
+    CommandGroup {
         heading: "Troubleshooting",
         commands: &["trace", "flow", "ping", "top", "tap", "capture", "events", "selftest", "report"],
     },
-    Group {
+    CommandGroup {
         heading: "This host",
         commands: &["config", "upgrade", "plugin", "plumbing", "wait", "key", "version", "completion", "man"],
     },
@@ -54,7 +54,7 @@ pub(super) fn with_groups(root: Command) -> Command {
     let width = root.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
 
     let mut template = "{about}\n\n{usage-heading} {usage}\n".to_owned();
-    for Group { heading, commands } in GROUPS {
+    for CommandGroup { heading, commands } in GROUPS {
         template += &format!("\n{header}{heading}:{header:#}\n");
         for name in commands {
             let about = root.find_subcommand(name).and_then(Command::get_about).expect("a documented command");

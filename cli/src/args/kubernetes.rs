@@ -8,16 +8,16 @@ use clap::{Args, Subcommand};
 use super::{ClusterAccess, NodeChoice};
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Kubernetes {
+pub(crate) enum KubernetesCommand {
     /// Look at a cluster before installing the overlay; changes nothing. Runs `kubectl`.
-    Check(ClusterCheck),
+    Check(ClusterCheckArgs),
     /// On a node, the Services and network policies in effect. Elsewhere, the health of all nodes and the gateway; runs `kubectl`.
     ///
     /// Exits with 10 if the gateway is degraded, and with 11 if it is unhealthy.
     #[command(visible_alias = "show")]
     Status(NodeChoice),
     /// The same as `overlayctl trace`.
-    Trace(super::Trace),
+    Trace(super::TraceArgs),
     /// Prove with real packets that pods on all nodes work. Runs `kubectl`.
     ///
     /// A scratch pod on each node tries a name, a Service, every other node at the full MTU, and a refusal by a NetworkPolicy. The
@@ -42,25 +42,25 @@ pub(crate) enum Kubernetes {
     #[command(hide = true)]
     ExposureHere,
     /// Uninstall the overlay from every node and from the cluster. Runs `kubectl`.
-    Remove(Removal),
+    Remove(ClusterRemoveArgs),
     /// NetworkPolicies and ClusterNetworkPolicies.
     #[command(subcommand)]
-    Policy(KubernetesPolicy),
+    Policy(KubernetesPolicyCommand),
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum KubernetesPolicy {
+pub(crate) enum KubernetesPolicyCommand {
     /// Say which flows of the last hour a change would forbid or newly allow; changes nothing. Runs `kubectl`.
     ///
     /// Exits with 20 if a flow would be forbidden, otherwise with 10 if the result is incomplete.
-    Try(PolicyTry),
+    Try(PolicyTryArgs),
     /// Answer for this node alone. `try` runs this in each overlayd pod, with the changes on standard input.
     #[command(hide = true)]
     TryHere,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct PolicyTry {
+pub(crate) struct PolicyTryArgs {
     /// The policies, in YAML or JSON as for `kubectl apply`; `-` reads standard input.
     pub(crate) file: PathBuf,
     /// The namespace of NetworkPolicies that name none, if not the context's.
@@ -74,7 +74,7 @@ pub(crate) struct PolicyTry {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Removal {
+pub(crate) struct ClusterRemoveArgs {
     #[command(flatten)]
     pub(crate) access: ClusterAccess,
     /// Do not ask first.
@@ -89,7 +89,7 @@ pub(crate) struct Removal {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct ClusterCheck {
+pub(crate) struct ClusterCheckArgs {
     #[command(flatten)]
     pub(crate) access: ClusterAccess,
     /// Also fail if an Ingress would be refused or served differently, or could not be compared or verified.

@@ -13,7 +13,7 @@ pub(crate) enum LimitDirection {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Limit {
+pub(crate) enum LimitCommand {
     /// Limit a container, addresses or a peer.
     Set {
         /// A container of this host (its name, id or DNS name), an address or prefix, or `peer:NAME`.

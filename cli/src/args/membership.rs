@@ -9,24 +9,24 @@ use overlay_wire::membership::CaId;
 use overlay_wire::policy::DefaultPolicy;
 use overlay_wire::{Encapsulation, Prefix};
 
-use super::{NewMember, SetupSteps, duration, lifetime};
+use super::{NewMemberArgs, SetupStepArgs, duration, lifetime};
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Underlay {
+pub(crate) struct UnderlayArgs {
     /// Underlay prefixes inside which this host accepts unencrypted packets.
     #[arg(long = "trusted-underlay", value_name = "PREFIX", value_delimiter = ',')]
     pub(crate) trusted: Vec<Prefix>,
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Passphrase {
+pub(crate) struct PassphraseArgs {
     /// A file of mode 0600 with the passphrase; default: ask on the terminal.
     #[arg(long = "passphrase-file", value_name = "PATH")]
     pub(crate) path: Option<PathBuf>,
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Init {
+pub(crate) struct InitArgs {
     /// The cluster's name.
     #[arg(required_unless_present = "restore")]
     pub(crate) cluster: Option<String>,
@@ -34,9 +34,9 @@ pub(crate) struct Init {
     #[arg(long, value_name = "PREFIX", value_delimiter = ',', required_unless_present = "restore")]
     pub(crate) pool: Vec<Prefix>,
     #[command(flatten)]
-    pub(crate) member: NewMember,
+    pub(crate) member: NewMemberArgs,
     #[command(flatten)]
-    pub(crate) underlay: Underlay,
+    pub(crate) underlay: UnderlayArgs,
     /// The encapsulation of the cluster; gre and ipip need a trusted underlay.
     #[arg(long, short, default_value = "wireguard")]
     pub(crate) encapsulation: Encapsulation,
@@ -64,7 +64,7 @@ pub(crate) struct Init {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Invite {
+pub(crate) struct InviteArgs {
     /// How many hosts the token admits: at most 1024, or a million with --ephemeral.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub(crate) uses: u32,
@@ -73,7 +73,7 @@ pub(crate) struct Invite {
     pub(crate) ephemeral: Option<Duration>,
     /// How long the token is valid, as in 30m, 24h or 7d; a number alone means seconds.
     #[arg(long = "expires", alias = "ttl", value_name = "TIME", default_value = "1h", value_parser = ttl)]
-    pub(crate) ttl: Ttl,
+    pub(crate) ttl: TokenTtl,
     /// A label that the hosts get, as KEY=VALUE.
     #[arg(long = "label", value_name = "KEY=VALUE")]
     pub(crate) labels: Vec<String>,
@@ -90,7 +90,7 @@ pub(crate) struct Invite {
 
 /// The lifetime of a token as it was written.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Ttl {
+pub(crate) struct TokenTtl {
     pub(crate) seconds: u64,
     pub(crate) has_unit: bool,
 }
@@ -100,18 +100,18 @@ fn ephemeral_timeout(text: &str) -> Result<Duration, String> {
     Some(lifetime(text)?).filter(|time| time.as_secs() >= 10).ok_or_else(|| "expected at least 10s".to_owned())
 }
 
-fn ttl(text: &str) -> Result<Ttl, String> {
-    Ok(Ttl { seconds: lifetime(text)?.as_secs(), has_unit: text.ends_with(char::is_alphabetic) })
+fn ttl(text: &str) -> Result<TokenTtl, String> {
+    Ok(TokenTtl { seconds: lifetime(text)?.as_secs(), has_unit: text.ends_with(char::is_alphabetic) })
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Join {
+pub(crate) struct JoinArgs {
     /// What `overlayctl invite` printed; `@FILE` reads it from a file, `-` from standard input.
     pub(crate) token: String,
     #[command(flatten)]
-    pub(crate) member: NewMember,
+    pub(crate) member: NewMemberArgs,
     #[command(flatten)]
-    pub(crate) underlay: Underlay,
+    pub(crate) underlay: UnderlayArgs,
     /// Also ask at this address or name, with or without a port: the issuer's public one, or any member's.
     #[arg(long, value_name = "ADDRESS")]
     pub(crate) at: Vec<String>,
@@ -124,7 +124,7 @@ pub(crate) struct Join {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Leave {
+pub(crate) struct LeaveArgs {
     /// Keep the identity key, to come back as the same host. `join --name NEW` then renames it.
     #[arg(long)]
     pub(crate) keep_identity: bool,
@@ -137,7 +137,7 @@ pub(crate) struct Leave {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Token {
+pub(crate) enum TokenCommand {
     /// Every token made here.
     List,
     /// One token with the hosts that it admitted, but without its secret.
@@ -153,7 +153,7 @@ pub(crate) enum Token {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Cert {
+pub(crate) enum CertCommand {
     /// The certificates of all members.
     List,
     /// One certificate in full.
@@ -171,7 +171,7 @@ pub(crate) enum Cert {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Node {
+pub(crate) enum NodeCommand {
     /// Every host of the cluster, this one included.
     List,
     /// One host in full.
@@ -180,7 +180,7 @@ pub(crate) enum Node {
         member: Option<String>,
     },
     /// Install this release on another host over SSH, and make it a member; run it on an issuer.
-    Add(NodeAdd),
+    Add(NodeAddArgs),
     /// Give a member the permissions that sites, proxies, addresses and rules grant to its name; run it on an issuer.
     Grant {
         /// The member's name or host id.
@@ -212,12 +212,12 @@ pub(crate) enum Node {
 }
 
 #[derive(Debug, Default, clap::Args)]
-pub(crate) struct NodeAdd {
+pub(crate) struct NodeAddArgs {
     /// The login: USER@HOST, USER@HOST:PORT, an ssh:// address, or an alias from your SSH configuration.
     #[arg(value_parser = destination)]
     pub(crate) destination: String,
     #[command(flatten)]
-    pub(crate) member: NewMember,
+    pub(crate) member: NewMemberArgs,
     /// This release's .deb, .rpm or .tar.gz for that host; default: the files that are installed here.
     #[arg(long, value_name = "FILE")]
     pub(crate) package: Option<PathBuf>,
@@ -234,7 +234,7 @@ pub(crate) struct NodeAdd {
     #[arg(long)]
     pub(crate) no_sites: bool,
     #[command(flatten)]
-    pub(crate) steps: SetupSteps,
+    pub(crate) steps: SetupStepArgs,
 }
 
 /// Refuses what `ssh` could take for an option, or pass to the shell of a `ProxyCommand`.
@@ -248,7 +248,7 @@ fn destination(text: &str) -> Result<String, String> {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Ca {
+pub(crate) enum CaCommand {
     /// The authority's keys that have signed the members' certificates, and the issuers.
     Show,
     /// Write the authority's key to a file, encrypted with a passphrase, for a backup or a second issuer.
@@ -256,14 +256,14 @@ pub(crate) enum Ca {
         /// The file; an existing one is never overwritten.
         file: PathBuf,
         #[command(flatten)]
-        passphrase: Passphrase,
+        passphrase: PassphraseArgs,
     },
     /// Make this member an issuer with a file that `ca export` wrote.
     Import {
         /// The file.
         file: PathBuf,
         #[command(flatten)]
-        passphrase: Passphrase,
+        passphrase: PassphraseArgs,
     },
     /// Replace the authority's key; the old one stays trusted until `--finish`.
     Rotate {
@@ -275,22 +275,22 @@ pub(crate) enum Ca {
         force: bool,
     },
     /// Write a new recovery key to a file, encrypted with a passphrase, and announce it from this issuer. No daemon sees the key.
-    RecoveryKey(NewRecoveryKey),
+    RecoveryKey(RecoveryKeyArgs),
     /// Pin a recovery key on this host, in place of the one that it has.
     Pin {
         /// The fingerprint that `ca recovery-key` printed.
         fingerprint: CaId,
     },
     /// Replace a stolen authority with the recovery key. This host becomes the only issuer.
-    Recover(Recover),
+    Recover(RecoverArgs),
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct NewRecoveryKey {
+pub(crate) struct RecoveryKeyArgs {
     /// The file; an existing one is never overwritten.
     pub(crate) file: PathBuf,
     #[command(flatten)]
-    pub(crate) passphrase: Passphrase,
+    pub(crate) passphrase: PassphraseArgs,
     /// The file of the current recovery key, which hands over to the new one on all hosts.
     #[arg(long, value_name = "FILE")]
     pub(crate) replace: Option<PathBuf>,
@@ -303,7 +303,7 @@ pub(crate) struct NewRecoveryKey {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Recover {
+pub(crate) struct RecoverArgs {
     /// The file that `ca recovery-key` wrote.
     pub(crate) file: PathBuf,
     /// A time before the theft, such as 3d or 2026-01-31T12:00:00Z. Later admissions and revocations are undone.
@@ -319,7 +319,7 @@ pub(crate) struct Recover {
     #[arg(long)]
     pub(crate) dry_run: bool,
     #[command(flatten)]
-    pub(crate) passphrase: Passphrase,
+    pub(crate) passphrase: PassphraseArgs,
 }
 
 /// Parses a time as our commands print it, or an age.

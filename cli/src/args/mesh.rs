@@ -10,7 +10,7 @@ use super::duration;
 use super::site::SettingArgs;
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Mesh {
+pub(crate) enum MeshCommand {
     /// This host's proxy, the services in the mesh, and the settings.
     Status,
     /// Change the settings of all hosts' mesh proxies.

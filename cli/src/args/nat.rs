@@ -7,7 +7,7 @@ use clap::Subcommand;
 use overlay_control::api::PortProtocol;
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Nat {
+pub(crate) enum NatCommand {
     /// Forward a port of this host to a container, here or on another host.
     #[command(visible_alias = "publish")]
     Add {
@@ -16,7 +16,7 @@ pub(crate) enum Nat {
         port: HostPort,
         /// An address of the overlay, or a container by its name, id or DNS name.
         #[arg(value_name = "TARGET:PORT")]
-        target: Target,
+        target: NatTarget,
         /// The owner, by which the port can be looked up later.
         #[arg(long, default_value = "cli")]
         owner: String,
@@ -83,14 +83,14 @@ fn in_dockers_form(place: &str, protocol: Option<PortProtocol>) -> Option<String
 
 /// Where a port leads, as it is written.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Target {
+pub(crate) enum NatTarget {
     /// An address.
     Address(SocketAddr),
     /// A container.
     Endpoint(String, u16),
 }
 
-impl FromStr for Target {
+impl FromStr for NatTarget {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -126,11 +126,11 @@ mod tests {
 
     #[test]
     fn target_is_an_address_or_a_name() {
-        assert_eq!("10.42.1.4:80".parse(), Ok(Target::Address("10.42.1.4:80".parse().unwrap())));
-        assert_eq!("[fd42::4]:80".parse(), Ok(Target::Address("[fd42::4]:80".parse().unwrap())));
-        assert_eq!("web:80".parse(), Ok(Target::Endpoint("web".into(), 80)));
+        assert_eq!("10.42.1.4:80".parse(), Ok(NatTarget::Address("10.42.1.4:80".parse().unwrap())));
+        assert_eq!("[fd42::4]:80".parse(), Ok(NatTarget::Address("[fd42::4]:80".parse().unwrap())));
+        assert_eq!("web:80".parse(), Ok(NatTarget::Endpoint("web".into(), 80)));
         for bad in ["web", "web:", ":80", "fd42::4:80", "web:99999"] {
-            assert!(bad.parse::<Target>().is_err(), "{bad}");
+            assert!(bad.parse::<NatTarget>().is_err(), "{bad}");
         }
     }
 }

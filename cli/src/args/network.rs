@@ -7,10 +7,10 @@ use overlay_wire::Prefix;
 use overlay_wire::gossip::NetworkMode;
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Network {
+pub(crate) enum NetworkCommand {
     /// Create a network, or join one that another host created.
     #[command(visible_alias = "create")]
-    Add(NetworkCreate),
+    Add(NetworkAddArgs),
     /// Every network of the cluster.
     List,
     /// One network: its blocks on all hosts, its endpoints on this one, hosts that disagree.
@@ -26,7 +26,7 @@ pub(crate) enum Network {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct NetworkCreate {
+pub(crate) struct NetworkAddArgs {
     /// The network's name, the same on all hosts.
     pub(crate) name: String,
     /// Confine its addresses to this part of the overlay; a pool of one family makes a network of that family.
@@ -37,29 +37,29 @@ pub(crate) struct NetworkCreate {
     pub(crate) internal: bool,
     /// How its containers on one host are linked.
     #[arg(long, value_enum)]
-    pub(crate) mode: Option<Mode>,
+    pub(crate) mode: Option<NetworkModeArg>,
 }
 
 /// How containers are linked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Mode {
+pub(crate) enum NetworkModeArg {
     /// Each on a link of its own; everything passes the filter.
     Routed,
     /// All on one bridge; nothing is filtered between them.
     Bridge,
 }
 
-impl From<Mode> for NetworkMode {
-    fn from(mode: Mode) -> Self {
+impl From<NetworkModeArg> for NetworkMode {
+    fn from(mode: NetworkModeArg) -> Self {
         match mode {
-            Mode::Routed => Self::Routed,
-            Mode::Bridge => Self::Bridge,
+            NetworkModeArg::Routed => Self::Routed,
+            NetworkModeArg::Bridge => Self::Bridge,
         }
     }
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Ipam {
+pub(crate) enum IpamCommand {
     /// How full this host's prefix and the blocks of networks are.
     Show,
     /// Every address that is held or remembered, and for whom.

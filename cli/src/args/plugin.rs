@@ -7,28 +7,28 @@ use clap::Subcommand;
 const FILE_HELP: &str = "dockerd's configuration. Without this flag, the file that a running dockerd reads [default: /etc/docker/daemon.json]";
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Plugin {
+pub(crate) enum PluginCommand {
     /// The CNI plugin: containerd, podman 4.
     #[command(subcommand)]
-    Cni(Cni),
+    Cni(CniCommand),
     /// The Docker plugin: `docker network create -d overlayd --ipam-driver overlayd NAME`.
     #[command(subcommand)]
-    Docker(Docker),
+    Docker(DockerCommand),
     /// The plugin for podman 5: `podman network create --driver overlayd NAME`.
     #[command(subcommand)]
-    Podman(Podman),
+    Podman(PodmanCommand),
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Podman {
+pub(crate) enum PodmanCommand {
     /// Link the plugin where podman looks for it, and have Quadlet's units start after overlayd.
-    Install(PodmanOptions),
+    Install(PodmanArgs),
     /// Remove the plugin's link and the settings for Quadlet.
-    Remove(PodmanOptions),
+    Remove(PodmanArgs),
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct PodmanOptions {
+pub(crate) struct PodmanArgs {
     /// Where podman looks for plugins. By default the first of netavark_plugin_dirs in containers.conf, else
     /// /usr/local/libexec/netavark.
     #[arg(long, value_name = "DIR")]
@@ -36,7 +36,7 @@ pub(crate) struct PodmanOptions {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Docker {
+pub(crate) enum DockerCommand {
     /// Start the plugin, now and at every boot. Docker needs no restart.
     Install {
         /// Also name this host's DNS server in daemon.json, for all of Docker's containers. Docker must then be restarted. It is implied by
@@ -44,14 +44,14 @@ pub(crate) enum Docker {
         #[arg(long, conflicts_with = "no_dns")]
         dns: bool,
         #[command(flatten)]
-        parts: DockerParts,
+        parts: DockerArgs,
     },
     /// Stop the plugin, and undo any change to daemon.json.
-    Remove(DockerParts),
+    Remove(DockerArgs),
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct DockerParts {
+pub(crate) struct DockerArgs {
     /// Leave daemon.json alone.
     #[arg(long, conflicts_with = "no_units")]
     pub(crate) no_dns: bool,
@@ -64,15 +64,15 @@ pub(crate) struct DockerParts {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Cni {
+pub(crate) enum CniCommand {
     /// Link the plugin where engines look for it, and write a network that uses it.
-    Install(CniOptions),
+    Install(CniArgs),
     /// Remove the plugin's link and its network.
-    Remove(CniOptions),
+    Remove(CniArgs),
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct CniOptions {
+pub(crate) struct CniArgs {
     /// The network's name.
     #[arg(long, default_value = "overlay")]
     pub(crate) name: String,

@@ -10,7 +10,7 @@ use super::name::domain_name_or_address;
 use super::{NameOr, lifetime, name_or_address};
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Policy {
+pub(crate) enum PolicyCommand {
     /// The active rules here, and where they come from.
     #[command(visible_alias = "list")]
     Show,

@@ -8,7 +8,7 @@ use overlay_wire::Prefix;
 use super::{NameOr, name_or_address, name_or_prefix};
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Route {
+pub(crate) enum RouteCommand {
     /// Every known prefix and its owner.
     List,
     /// The route a packet to an address takes.

@@ -8,7 +8,7 @@ use overlay_wire::service::{Algorithm, Health, LocalityMode, OnFail, ServicePort
 use super::{NameOr, name_or_address};
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Service {
+pub(crate) enum ServiceCommand {
     /// Define a service for the whole cluster. One of the same name is replaced.
     Add(Box<ServiceArgs>),
     /// Change some settings of a service.
@@ -50,13 +50,13 @@ pub(crate) struct ServiceArgs {
     pub(crate) affinity: Option<Span>,
     /// When nearby instances are preferred.
     #[arg(long, value_enum)]
-    pub(crate) locality: Option<LocalityWord>,
+    pub(crate) locality: Option<LocalityArg>,
     /// How long connections may last once their instance is out of rotation.
     #[arg(long, value_name = "TIME")]
     pub(crate) drain: Option<Span>,
     /// What becomes of the connections of an instance that fails its checks.
     #[arg(long, value_enum)]
-    pub(crate) on_fail: Option<OnFailWord>,
+    pub(crate) on_fail: Option<OnFailArg>,
     /// How many other instances are tried when a connection attempt fails.
     #[arg(long, value_name = "COUNT")]
     pub(crate) connect_retries: Option<u8>,
@@ -99,7 +99,7 @@ impl ServiceArgs {
 
 /// When nearby instances are preferred.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum LocalityWord {
+pub(crate) enum LocalityArg {
     /// Never.
     Off,
     /// While enough of them are healthy.
@@ -108,36 +108,36 @@ pub(crate) enum LocalityWord {
     Strict,
 }
 
-impl From<LocalityWord> for LocalityMode {
-    fn from(word: LocalityWord) -> Self {
+impl From<LocalityArg> for LocalityMode {
+    fn from(word: LocalityArg) -> Self {
         match word {
-            LocalityWord::Off => Self::Off,
-            LocalityWord::Failover => Self::Failover,
-            LocalityWord::Strict => Self::Strict,
+            LocalityArg::Off => Self::Off,
+            LocalityArg::Failover => Self::Failover,
+            LocalityArg::Strict => Self::Strict,
         }
     }
 }
 
 /// What becomes of the connections of an instance that fails its checks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum OnFailWord {
+pub(crate) enum OnFailArg {
     /// They are reset at once.
     Reset,
     /// They stay open as long as possible.
     Keep,
 }
 
-impl From<OnFailWord> for OnFail {
-    fn from(word: OnFailWord) -> Self {
+impl From<OnFailArg> for OnFail {
+    fn from(word: OnFailArg) -> Self {
         match word {
-            OnFailWord::Reset => Self::Reset,
-            OnFailWord::Keep => Self::Keep,
+            OnFailArg::Reset => Self::Reset,
+            OnFailArg::Keep => Self::Keep,
         }
     }
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Instance {
+pub(crate) enum InstanceCommand {
     /// Register an instance on this host, or replace it whole.
     Add(Box<InstanceArgs>),
     /// Remove an instance from this host.
@@ -230,7 +230,7 @@ pub(crate) struct InstanceArgs {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Check {
+pub(crate) enum CheckCommand {
     /// The checks of this host.
     List,
     /// One check, with its settings and its last output.
@@ -239,16 +239,16 @@ pub(crate) enum Check {
         id: String,
     },
     /// Mark a TTL check as passing.
-    Pass(CheckReport),
+    Pass(CheckReportArgs),
     /// Mark a TTL check as warning.
-    Warn(CheckReport),
+    Warn(CheckReportArgs),
     /// Mark a TTL check as failing.
-    Fail(CheckReport),
+    Fail(CheckReportArgs),
 }
 
-impl Check {
+impl CheckCommand {
     /// What is told.
-    pub(crate) fn report(self) -> Option<(Health, CheckReport)> {
+    pub(crate) fn report(self) -> Option<(Health, CheckReportArgs)> {
         match self {
             Self::List | Self::Show { .. } => None,
             Self::Pass(report) => Some((Health::Passing, report)),
@@ -259,7 +259,7 @@ impl Check {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct CheckReport {
+pub(crate) struct CheckReportArgs {
     /// The check's id.
     pub(crate) id: String,
     /// A human-readable note.
@@ -268,7 +268,7 @@ pub(crate) struct CheckReport {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Lb {
+pub(crate) enum LbCommand {
     /// Which instance a client would get on this host, and why not the others.
     Explain {
         /// The service.

@@ -6,7 +6,7 @@ use overlay_wire::Prefix;
 
 // The options of every command that makes a host a member.
 #[derive(Debug, Default, clap::Args)]
-pub(crate) struct NewMember {
+pub(crate) struct NewMemberArgs {
     /// The host's name in the cluster; default: the machine's.
     #[arg(long)]
     pub(crate) name: Option<String>,
@@ -16,7 +16,7 @@ pub(crate) struct NewMember {
 }
 
 #[derive(Debug, Default, clap::Args)]
-pub(crate) struct Setup {
+pub(crate) struct SetupArgs {
     /// Join a cluster with what `overlayctl invite` printed; `@FILE` reads it from a file, `-` from standard input.
     #[arg(long, value_name = "TOKEN", conflicts_with_all = ["cluster", "pool", "domain"])]
     pub(crate) join: Option<String>,
@@ -27,7 +27,7 @@ pub(crate) struct Setup {
     #[arg(long, value_name = "NAME")]
     pub(crate) cluster: Option<String>,
     #[command(flatten)]
-    pub(crate) member: NewMember,
+    pub(crate) member: NewMemberArgs,
     /// The addresses of all containers: a prefix of IPv4, and one of IPv6 where wanted; default: a free range of IPv4.
     #[arg(long, value_name = "PREFIX", value_delimiter = ',')]
     pub(crate) pool: Vec<Prefix>,
@@ -49,12 +49,12 @@ pub(crate) struct Setup {
     #[arg(long, value_name = "FILE", requires = "domain", conflicts_with = "join")]
     pub(crate) acme_ca: Option<PathBuf>,
     #[command(flatten)]
-    pub(crate) steps: SetupSteps,
+    pub(crate) steps: SetupStepArgs,
 }
 
 // The options that `setup` and `node add` share.
 #[derive(Debug, Default, clap::Args)]
-pub(crate) struct SetupSteps {
+pub(crate) struct SetupStepArgs {
     /// Leave the host's Docker, podman and containerd alone.
     #[arg(long)]
     pub(crate) no_engines: bool,

@@ -10,7 +10,7 @@ use overlay_control::api::PROXY_NAME;
 use super::duration;
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Site {
+pub(crate) enum SiteCommand {
     /// Serve a name from a service. A site of the same name is replaced.
     Add(SiteArgs),
     /// Change some settings of a site.
@@ -43,7 +43,7 @@ pub(crate) enum Site {
     },
     /// Named sets of keys, such as a login, for sites and labels to share.
     #[command(subcommand)]
-    Settings(SharedSettings),
+    Settings(SharedSettingsCommand),
     /// Apply the definitions of a TOML file, all or none.
     Apply {
         /// The file; `-` for standard input.
@@ -83,7 +83,7 @@ pub(crate) struct SiteArgs {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum SharedSettings {
+pub(crate) enum SharedSettingsCommand {
     /// Define a set. One of the same name is replaced.
     Add(SharedSettingsArgs),
     /// Change some keys of a set.
@@ -138,7 +138,7 @@ pub(crate) struct TrialArgs {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Proxy {
+pub(crate) enum ProxyCommand {
     /// Run a proxy on some hosts, at their ports 80 and 443. A proxy of the same name is replaced.
     Add(Box<ProxyArgs>),
     /// Change some settings of a proxy.
@@ -200,7 +200,7 @@ pub(crate) struct ProxyArgs {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Tap {
+pub(crate) struct TapArgs {
     /// Only the requests for this site or host name; in the mesh, for this service.
     pub(crate) site: Option<String>,
     /// Only the requests between services. They are also shown if you name a service or a client, and on a host that serves no sites.
@@ -223,7 +223,7 @@ pub(crate) struct Tap {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Top {
+pub(crate) struct TopArgs {
     /// Only the requests between services.
     #[arg(long)]
     pub(crate) mesh: bool,

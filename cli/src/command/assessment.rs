@@ -5,17 +5,17 @@ use overlay_control::codes::Code;
 
 use super::{Context, retry};
 use crate::args::Command;
-use crate::output::Failure;
+use crate::output::CliError;
 
 /// The check that a command requests for the entry points that it opens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Assessment {
+pub(super) enum ExposureCheck {
     Off,
     Report,
     Refuse,
 }
 
-impl Assessment {
+impl ExposureCheck {
     pub(super) fn of(command: Option<&Command>, refuse_opening: bool) -> Result<Self, ApiError> {
         use Command as C;
         let is_assessed = matches!(
@@ -44,24 +44,24 @@ impl Assessment {
 }
 
 /// Sends a request. The notes about what it opens are kept for the end of the command.
-pub(super) fn send(context: &mut Context<'_>, request: Request) -> Result<Response, Failure> {
-    let refuse_opening = context.assessment == Assessment::Refuse;
+pub(super) fn send(context: &mut Context<'_>, request: Request) -> Result<Response, CliError> {
+    let refuse_opening = context.assessment == ExposureCheck::Refuse;
     if refuse_opening && request.is_change() && !request.can_be_assessed() {
         return Err(cannot_assess("cannot determine what this command opens").into());
     }
-    if context.assessment == Assessment::Off || !request.can_be_assessed() {
+    if context.assessment == ExposureCheck::Off || !request.can_be_assessed() {
         return retry::send(context, &request);
     }
 
     match retry::send(context, &Request::Assess { request: Box::new(request.clone()), refuse_opening }) {
-        Err(Failure::Api(error)) if error.code == Code::BadFrame.name() => {
+        Err(CliError::Api(error)) if error.code == Code::BadFrame.name() => {
             if refuse_opening {
                 return Err(
                     cannot_assess("only a daemon of release 0.6.0 or later can tell what a change opens").into()
                 );
             }
             context.disconnect();
-            context.assessment = Assessment::Off;
+            context.assessment = ExposureCheck::Off;
             retry::send(context, &request)
         }
         answer => {

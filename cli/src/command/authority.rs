@@ -13,11 +13,11 @@ use overlay_control::codes::{Code, exit};
 use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 
-use super::passphrase::{self, Use};
+use super::passphrase::{self, PassphraseKind};
 use super::{Context, removal};
-use crate::args::{Ca, Cert};
-use crate::output::{Failure, Outcome, Output};
-use crate::table::Table;
+use crate::args::{CaCommand, CertCommand};
+use crate::output::{CliError, CliResult, Output};
+use crate::table::TextTable;
 use crate::units;
 
 /// The largest export read, in bytes.
@@ -29,9 +29,9 @@ const LOW_CAPACITY: u64 = 32;
 /// How many digits of an authority's id the table shows; `cert show` prints all of them.
 const AUTHORITY_ID_DIGITS: usize = 8;
 
-pub(super) fn cert(context: &mut Context<'_>, verb: Cert) -> Outcome {
+pub(super) fn cert(context: &mut Context<'_>, verb: CertCommand) -> CliResult {
     match verb {
-        Cert::List => {
+        CertCommand::List => {
             let certificates = context.membership(call::membership::CertList)?;
             if context.output.json {
                 context.output.object("cert-list", &serde_json::json!({ "certificates": certificates }))?;
@@ -42,7 +42,7 @@ pub(super) fn cert(context: &mut Context<'_>, verb: Cert) -> Outcome {
             }
             Ok(exit::OK)
         }
-        Cert::Show { member } => {
+        CertCommand::Show { member } => {
             let certificates = context.membership(call::membership::CertList)?;
             let found = match &member {
                 Some(member) => CertificateInfo::find(&certificates, member)?,
@@ -65,19 +65,19 @@ pub(super) fn cert(context: &mut Context<'_>, verb: Cert) -> Outcome {
             }
             Ok(exit::OK)
         }
-        Cert::Renew => context.change_membership(call::membership::CertRenew, "the certificate is renewed"),
-        Cert::Revoke { member } => {
+        CertCommand::Renew => context.change_membership(call::membership::CertRenew, "the certificate is renewed"),
+        CertCommand::Revoke { member } => {
             removal::revoke(context, &member, call::membership::CertRevoke { member: member.clone() })
         }
     }
 }
 
-pub(super) fn ca(context: &mut Context<'_>, verb: Ca) -> Outcome {
+pub(super) fn ca(context: &mut Context<'_>, verb: CaCommand) -> CliResult {
     match verb {
-        Ca::Show => show_authority(context),
-        Ca::Export { file, passphrase } => {
+        CaCommand::Show => show_authority(context),
+        CaCommand::Export { file, passphrase } => {
             // Ask before creating the file, so that aborting at the prompt leaves nothing behind.
-            let passphrase = passphrase::read(passphrase.path.as_deref(), Use::New)?;
+            let passphrase = passphrase::read(passphrase.path.as_deref(), PassphraseKind::New)?;
             // Create the file before asking the daemon, because an export takes its half of the pool permanently.
             let out = create(&file)?;
             let Export { file: export, room } = context
@@ -100,18 +100,18 @@ pub(super) fn ca(context: &mut Context<'_>, verb: Ca) -> Outcome {
             }
             Ok(exit::OK)
         }
-        Ca::Import { file, passphrase } => {
+        CaCommand::Import { file, passphrase } => {
             let export = read_export(&file)?;
-            let passphrase = passphrase::read(passphrase.path.as_deref(), Use::Known)?;
+            let passphrase = passphrase::read(passphrase.path.as_deref(), PassphraseKind::Known)?;
             let request = call::membership::CaImport { export, passphrase };
             context.change_membership(request, "this host is an issuer now")
         }
-        Ca::RecoveryKey(args) => recovery::new_key(context, &args),
-        Ca::Pin { fingerprint } => {
+        CaCommand::RecoveryKey(args) => recovery::new_key(context, &args),
+        CaCommand::Pin { fingerprint } => {
             context.change_membership(call::membership::RecoveryKeyPin { key: fingerprint }, "the key is pinned")
         }
-        Ca::Recover(args) => recovery::recover(context, args),
-        Ca::Rotate { finish, force } => {
+        CaCommand::Recover(args) => recovery::recover(context, args),
+        CaCommand::Rotate { finish, force } => {
             let done = if finish { "the old key is retired" } else { "the authority has a new key" };
             context.change_membership(call::membership::CaRotate { finish, force }, done)
         }
@@ -119,7 +119,7 @@ pub(super) fn ca(context: &mut Context<'_>, verb: Ca) -> Outcome {
 }
 
 /// Shows the authority as the certificates that are not revoked describe it. It has two keys during a rotation.
-fn show_authority(context: &mut Context<'_>) -> Outcome {
+fn show_authority(context: &mut Context<'_>) -> CliResult {
     let mut certificates = context.membership(call::membership::CertList)?;
     certificates.retain(|certificate| !certificate.is_revoked());
     let mut keys: BTreeMap<&str, usize> = BTreeMap::new();
@@ -152,7 +152,7 @@ pub(super) fn read_export(file: &Path) -> Result<SecretText, ApiError> {
 }
 
 /// Creates the file for an export and reserves disk space for it.
-fn create(path: &Path) -> Result<File, Failure> {
+fn create(path: &Path) -> Result<File, CliError> {
     let made = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
     let file = made.map_err(|error| cannot_write(path, &error))?;
     match rustix::fs::fallocate(&file, FallocateFlags::KEEP_SIZE, 0, EXPORT_RESERVE_BYTES) {
@@ -165,13 +165,13 @@ fn create(path: &Path) -> Result<File, Failure> {
 }
 
 /// Writes a line to disk. A file that lacks a part is removed, because it would look like a complete one.
-fn write_whole(mut out: File, path: &Path, line: &str) -> Result<(), Failure> {
+fn write_whole(mut out: File, path: &Path, line: &str) -> Result<(), CliError> {
     let written = out.write_all(line.as_bytes()).and_then(|()| out.write_all(b"\n")).and_then(|()| out.sync_all());
     written.map_err(|error| remove_failed_export(path, cannot_write(path, &error).into()))
 }
 
 /// Removes the file of an export that failed or is incomplete.
-fn remove_failed_export(path: &Path, failure: Failure) -> Failure {
+fn remove_failed_export(path: &Path, failure: CliError) -> CliError {
     // If the removal fails, the original failure is still the one to report.
     let _ = std::fs::remove_file(path);
     failure
@@ -182,7 +182,7 @@ fn cannot_write(path: &Path, error: &std::io::Error) -> ApiError {
     ApiError::new(Code::Io, format!("cannot write {}", path.display()), error.to_string(), next)
 }
 
-fn table(certificates: &[CertificateInfo]) -> Table {
+fn table(certificates: &[CertificateInfo]) -> TextTable {
     let live = certificates.iter().filter(|certificate| !certificate.is_revoked());
     let authorities: BTreeSet<&str> = live.map(|certificate| certificate.ca.as_str()).collect();
     let mut header = vec!["HOST", "SERIAL", "STATE", "EXPIRES", "GRANTS", "PERMISSIONS", "LABELS"];
@@ -191,7 +191,7 @@ fn table(certificates: &[CertificateInfo]) -> Table {
     if tells_authority {
         header.push("AUTHORITY");
     }
-    let mut table = Table::new(&header).with_optional(&["SERIAL", "LABELS"]);
+    let mut table = TextTable::new(&header).with_optional(&["SERIAL", "LABELS"]);
     for certificate in certificates {
         let own = if certificate.own { " (this host)" } else { "" };
         let mut row = vec![
@@ -211,7 +211,7 @@ fn table(certificates: &[CertificateInfo]) -> Table {
     table
 }
 
-fn show(output: &mut Output, certificate: &CertificateInfo) -> Result<(), Failure> {
+fn show(output: &mut Output, certificate: &CertificateInfo) -> Result<(), CliError> {
     let own = if certificate.own { ", this host" } else { "" };
     output.line(&format!("{}: {}{own}", certificate.name, certificate.state))?;
     for (name, value) in [

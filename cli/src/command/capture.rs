@@ -14,21 +14,21 @@ use overlay_control::codes::{Code, exit};
 use overlay_control::{Client, ControlError};
 
 use super::{Context, names};
-use crate::args::{Capture, CaptureVerdictWord};
-use crate::output::{Failure, Outcome};
-use crate::pcapng::{Packet, Writer};
+use crate::args::{CaptureArgs, CaptureVerdictArg};
+use crate::output::{CliError, CliResult};
+use crate::pcapng::{PcapngPacket, PcapngWriter};
 
 /// How often to check whether the time is up.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-pub(super) fn run(context: &mut Context<'_>, args: &Capture) -> Outcome {
+pub(super) fn run(context: &mut Context<'_>, args: &CaptureArgs) -> CliResult {
     let request = CaptureRequest {
         filter: filter::with_addresses(&args.filter.join(" "), |name| names::all_addresses(context, name).ok()),
         peer: args.peer.clone(),
         container: args.container.clone(),
         verdict: args.verdict.map(|verdict| match verdict {
-            CaptureVerdictWord::Allow => CaptureVerdict::Allow,
-            CaptureVerdictWord::Deny => CaptureVerdict::Deny,
+            CaptureVerdictArg::Allow => CaptureVerdict::Allow,
+            CaptureVerdictArg::Deny => CaptureVerdict::Deny,
         }),
         back_ms: args.since.map(|since| since.as_millis() as u64),
         snaplen: args.snaplen,
@@ -43,7 +43,7 @@ pub(super) fn run(context: &mut Context<'_>, args: &Capture) -> Outcome {
             ApiError::new(Code::Io, what, error.to_string(), "check the path and the space on the disk")
         })?)
     };
-    let mut writer = Writer::new(BufWriter::new(out), "overlay", args.snaplen)?;
+    let mut writer = PcapngWriter::new(BufWriter::new(out), "overlay", args.snaplen)?;
     // A reader at the other end of a pipe needs the header right away.
     writer.flush()?;
     let end = args.duration.map(|duration| Instant::now() + duration);
@@ -90,20 +90,20 @@ pub(super) fn run(context: &mut Context<'_>, args: &Capture) -> Outcome {
 }
 
 /// Starts a capture on a separate connection.
-pub(super) fn begin(context: &mut Context<'_>, request: CaptureRequest) -> Result<Client, Failure> {
+pub(super) fn begin(context: &mut Context<'_>, request: CaptureRequest) -> Result<Client, CliError> {
     let mut client = context.new_client()?;
     client.call(call::Capture(request))?;
     Ok(client)
 }
 
-fn write(writer: &mut Writer<impl Write>, packet: &CapturedPacket) -> Result<(), Failure> {
+fn write(writer: &mut PcapngWriter<impl Write>, packet: &CapturedPacket) -> Result<(), CliError> {
     let bytes = STANDARD.decode(&packet.data).map_err(|error| {
         let what = "the daemon sent a packet that cannot be read";
         ApiError::new(Code::BadFrame, what, error.to_string(), "use the overlayctl that came with the daemon")
     })?;
     let comment = describe(packet);
     let CapturedPacket { at_us, outbound, length, .. } = *packet;
-    Ok(writer.packet(&Packet { at_us, outbound, length, bytes: &bytes, comment: &comment })?)
+    Ok(writer.packet(&PcapngPacket { at_us, outbound, length, bytes: &bytes, comment: &comment })?)
 }
 
 /// Describes a packet in one line.

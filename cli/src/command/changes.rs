@@ -10,23 +10,23 @@ use serde_json::{Value, json};
 
 use self::choice::{check_restorable, choose, short_id};
 use super::{Context, definition};
-use crate::args::{Changes, LostChoice};
-use crate::difference::{self, Line};
-use crate::output::{Failure, Outcome, Output};
-use crate::table::Table;
+use crate::args::{ChangesCommand, LostVersionArgs};
+use crate::difference::{self, DiffLine};
+use crate::output::{CliError, CliResult, Output};
+use crate::table::TextTable;
 use crate::units;
 
-pub(super) fn run(context: &mut Context<'_>, verb: Changes) -> Outcome {
+pub(super) fn run(context: &mut Context<'_>, verb: ChangesCommand) -> CliResult {
     match verb {
-        Changes::List => list_trials(context),
-        Changes::Lost => list(context),
-        Changes::Accept(choice) => accept(context, &choice),
-        Changes::Restore(choice) => restore(context, &choice),
-        Changes::Confirm(choice) => match choice.id {
+        ChangesCommand::List => list_trials(context),
+        ChangesCommand::Lost => list(context),
+        ChangesCommand::Accept(choice) => accept(context, &choice),
+        ChangesCommand::Restore(choice) => restore(context, &choice),
+        ChangesCommand::Confirm(choice) => match choice.id {
             Some(id) => end_trials(context, call::definition::ConfirmTrial { id }, "confirmed"),
             None => end_trials(context, call::definition::Confirm, "confirmed"),
         },
-        Changes::Rollback(choice) => match choice.id {
+        ChangesCommand::Rollback(choice) => match choice.id {
             Some(id) => end_trials(context, call::definition::RollbackTrial { id }, "rolled back"),
             None => end_trials(context, call::definition::Rollback, "rolled back"),
         },
@@ -34,7 +34,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: Changes) -> Outcome {
 }
 
 /// Sends a verdict on trials. If there was nothing to do, the daemon says why.
-pub(super) fn end_trials(context: &mut Context<'_>, verdict: impl Call<Answer = Done>, done: &str) -> Outcome {
+pub(super) fn end_trials(context: &mut Context<'_>, verdict: impl Call<Answer = Done>, done: &str) -> CliResult {
     let answer = context.call(verdict)?;
     if !answer.changed && !context.output.json {
         answer.notes.iter().for_each(|note| context.output.remark(note));
@@ -42,8 +42,8 @@ pub(super) fn end_trials(context: &mut Context<'_>, verdict: impl Call<Answer = 
     context.print_change(answer, done)
 }
 
-fn list_trials(context: &mut Context<'_>) -> Outcome {
-    let mut table = Table::new(&["ON TRIAL", "FROM", "UNTIL", "ID"]);
+fn list_trials(context: &mut Context<'_>) -> CliResult {
+    let mut table = TextTable::new(&["ON TRIAL", "FROM", "UNTIL", "ID"]);
     let mut trials = Vec::new();
     for trial in context.call(call::definition::Trials)? {
         let id = trial.id.map(|id| id.to_string());
@@ -64,7 +64,7 @@ fn list_trials(context: &mut Context<'_>) -> Outcome {
     Ok(exit::OK)
 }
 
-fn list(context: &mut Context<'_>) -> Outcome {
+fn list(context: &mut Context<'_>) -> CliResult {
     let lost = context.call(call::definition::Lost)?;
     let output = &mut *context.output;
 
@@ -87,7 +87,7 @@ fn list(context: &mut Context<'_>) -> Outcome {
     Ok(exit::OK)
 }
 
-fn accept(context: &mut Context<'_>, choice: &LostChoice) -> Outcome {
+fn accept(context: &mut Context<'_>, choice: &LostVersionArgs) -> CliResult {
     let lost = context.call(call::definition::Lost)?;
     let chosen = choose(&lost, choice)?;
 
@@ -96,7 +96,7 @@ fn accept(context: &mut Context<'_>, choice: &LostChoice) -> Outcome {
     definition::print_with_notes(context, answer, &format!("the loss is accepted for {}", names(&chosen)))
 }
 
-fn restore(context: &mut Context<'_>, choice: &LostChoice) -> Outcome {
+fn restore(context: &mut Context<'_>, choice: &LostVersionArgs) -> CliResult {
     let lost = context.call(call::definition::Lost)?;
     let chosen = choose(&lost, choice)?;
     check_restorable(&chosen)?;
@@ -124,7 +124,7 @@ fn restore(context: &mut Context<'_>, choice: &LostChoice) -> Outcome {
 }
 
 /// Prints a lost version as the difference that restoring it makes.
-fn print_lost_version(output: &mut Output, version: &LostVersion) -> Result<(), Failure> {
+fn print_lost_version(output: &mut Output, version: &LostVersion) -> Result<(), CliError> {
     let LostVersion { key, lost, overwritten_by } = version;
     let fields = match overwritten_by {
         Some(active) => vec![("active (-)", origin(active)), ("lost (+)", origin(lost))],
@@ -137,7 +137,7 @@ fn print_lost_version(output: &mut Output, version: &LostVersion) -> Result<(), 
     output.line("")
 }
 
-fn print_advice(output: &mut Output, version: &LostVersion) -> Result<(), Failure> {
+fn print_advice(output: &mut Output, version: &LostVersion) -> Result<(), CliError> {
     let id = short_id(version.lost.id);
     if version.overwritten_by.is_none() {
         output.note("to keep it: define it again, on a host with the `policy` permission")?;
@@ -148,7 +148,7 @@ fn print_advice(output: &mut Output, version: &LostVersion) -> Result<(), Failur
     output.note(&format!("to keep the active version: overlayctl changes accept {id}"))
 }
 
-fn difference_of(version: &LostVersion) -> Vec<Line> {
+fn difference_of(version: &LostVersion) -> Vec<DiffLine> {
     let LostVersion { key, lost, overwritten_by } = version;
     let parse = |summary: Option<&VersionSummary>| {
         summary.and_then(|summary| summary.text.as_deref()).map(|text| Definition::parse(key, text)).transpose()

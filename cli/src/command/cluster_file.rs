@@ -16,17 +16,19 @@ use overlay_routes::Invalid;
 use overlay_wire::definition::{Key, Kind};
 use serde_json::{Value, json};
 
-use self::submission::{Accepted, Action, ActiveDefinitions, Effect, Pruned, Submission, Verdict};
+use self::submission::{
+    AcceptedFile, ActiveDefinitions, DefinitionEffect, FileSubmission, PruneScope, SubmitMode, SubmitOutcome,
+};
 use super::{Context, definition, mesh};
-use crate::args::{Apply, Diff};
+use crate::args::{ApplyArgs, DiffArgs};
 use crate::difference;
-use crate::output::{Failure, Outcome, Output};
-use crate::terminal::Style;
+use crate::output::{CliError, CliResult, Output};
+use crate::terminal::TextStyle;
 
 /// The exit code of `diff` for a difference, as in diff(1).
 const DIFFERENT: u8 = 1;
 
-pub(super) fn export(context: &mut Context<'_>) -> Outcome {
+pub(super) fn export(context: &mut Context<'_>) -> CliResult {
     let ActiveDefinitions { definitions, on_trial, rights, mut notes, .. } = ActiveDefinitions::read(context)?;
     let export = file::export_with_rights(&definitions, &on_trial, &rights);
 
@@ -53,19 +55,22 @@ pub(super) fn export(context: &mut Context<'_>) -> Outcome {
     Ok(exit::OK)
 }
 
-pub(super) fn diff(context: &mut Context<'_>, args: &Diff) -> Outcome {
+pub(super) fn diff(context: &mut Context<'_>, args: &DiffArgs) -> CliResult {
     compare(context, args).or_else(|failure| match failure.report(context.output) {
         DIFFERENT => Ok(exit::USAGE),
         code => Ok(code),
     })
 }
 
-pub(super) fn apply(context: &mut Context<'_>, args: &Apply) -> Outcome {
-    let pruned = if args.prune { Pruned::All } else { Pruned::Kinds(Vec::new()) };
-    let submission = Submission { action: Action::Write, pruned, trial: args.confirm, source: ChangeSource::File };
+pub(super) fn apply(context: &mut Context<'_>, args: &ApplyArgs) -> CliResult {
+    let pruned = if args.prune { PruneScope::All } else { PruneScope::Kinds(Vec::new()) };
+    let submission =
+        FileSubmission { action: SubmitMode::Write, pruned, trial: args.confirm, source: ChangeSource::File };
     let accepted = match submission.run(context, &args.file)? {
-        Verdict::Accepted(accepted) => accepted,
-        Verdict::RefusedFile(diagnostics) => return Ok(diagnostics::report(context.output, &args.file, &diagnostics)),
+        SubmitOutcome::Accepted(accepted) => accepted,
+        SubmitOutcome::RefusedFile(diagnostics) => {
+            return Ok(diagnostics::report(context.output, &args.file, &diagnostics));
+        }
     };
 
     let mut notes = accepted.notes.clone();
@@ -110,12 +115,14 @@ pub(super) fn read_host(path: &Path, name: &str) -> Result<Host, ApiError> {
     Err(refused(format!("it has no table [host.{name}]"), &format!("give --name one of {hosts}")))
 }
 
-fn compare(context: &mut Context<'_>, args: &Diff) -> Outcome {
-    let pruned = if args.prune { Pruned::All } else { Pruned::Kinds(Vec::new()) };
-    let submission = Submission { action: Action::Check, pruned, trial: None, source: ChangeSource::File };
+fn compare(context: &mut Context<'_>, args: &DiffArgs) -> CliResult {
+    let pruned = if args.prune { PruneScope::All } else { PruneScope::Kinds(Vec::new()) };
+    let submission = FileSubmission { action: SubmitMode::Check, pruned, trial: None, source: ChangeSource::File };
     let mut accepted = match submission.run(context, &args.file)? {
-        Verdict::Accepted(accepted) => accepted,
-        Verdict::RefusedFile(diagnostics) => return Ok(diagnostics::report(context.output, &args.file, &diagnostics)),
+        SubmitOutcome::Accepted(accepted) => accepted,
+        SubmitOutcome::RefusedFile(diagnostics) => {
+            return Ok(diagnostics::report(context.output, &args.file, &diagnostics));
+        }
     };
 
     let ended = first_names(
@@ -125,8 +132,8 @@ fn compare(context: &mut Context<'_>, args: &Diff) -> Outcome {
         .notes
         .extend((!ended.is_empty()).then(|| format!("`apply` without --confirm would end the trial of {ended}")));
 
-    accepted.effects.retain(|_, effect| *effect != Effect::Confirmed);
-    accepted.effects.extend(accepted.kept.drain(..).map(|key| (key, Effect::Removed)));
+    accepted.effects.retain(|_, effect| *effect != DefinitionEffect::Confirmed);
+    accepted.effects.extend(accepted.kept.drain(..).map(|key| (key, DefinitionEffect::Removed)));
     let remaining = remaining_differences(&accepted);
     accepted.effects.extend(remaining);
 
@@ -134,27 +141,27 @@ fn compare(context: &mut Context<'_>, args: &Diff) -> Outcome {
 
     match print_differences(context.output, &accepted).and_then(|()| context.output.flush()) {
         // The exit code is the answer, also if the reader has seen enough.
-        Err(Failure::Output(error)) if error.kind() == ErrorKind::BrokenPipe => context.output.discard(),
+        Err(CliError::Output(error)) if error.kind() == ErrorKind::BrokenPipe => context.output.discard(),
         printed => printed?,
     }
     Ok(code)
 }
 
 /// Returns the differences that `apply` would leave as they are, and only mention.
-fn remaining_differences(Accepted { before, desired, .. }: &Accepted) -> Vec<(Key, Effect)> {
+fn remaining_differences(AcceptedFile { before, desired, .. }: &AcceptedFile) -> Vec<(Key, DefinitionEffect)> {
     let effect = |key: &Key, definition: &Definition| match (before.definitions.get(key), definition) {
         (Some(Definition::Host(member)), Definition::Host(host)) => {
-            (!member.satisfies(host)).then_some(Effect::Changed)
+            (!member.satisfies(host)).then_some(DefinitionEffect::Changed)
         }
         // An export may have left a member out.
         (Some(_), _) | (None, Definition::Host(_)) => None,
         // This cannot be added yet, like a grant to a host that is missing.
-        (None, _) => (!is_covered_grant(key, desired)).then_some(Effect::Added),
+        (None, _) => (!is_covered_grant(key, desired)).then_some(DefinitionEffect::Added),
     };
     desired.iter().filter_map(|(key, definition)| Some((key.clone(), effect(key, definition)?))).collect()
 }
 
-fn print_differences(output: &mut Output, accepted: &Accepted) -> Result<(), Failure> {
+fn print_differences(output: &mut Output, accepted: &AcceptedFile) -> Result<(), CliError> {
     let lines =
         |key: &Key| difference::of_definition(key, accepted.before.definitions.get(key), accepted.desired.get(key));
 
@@ -174,11 +181,11 @@ fn print_differences(output: &mut Output, accepted: &Accepted) -> Result<(), Fai
     }
     for (key, effect) in &accepted.effects {
         let heading = match effect {
-            Effect::Added => format!("{key} is only in the file"),
-            Effect::Removed => format!("{key} is only in the cluster; `apply --prune` removes it"),
-            Effect::Changed | Effect::Confirmed => format!("{key} differs"),
+            DefinitionEffect::Added => format!("{key} is only in the file"),
+            DefinitionEffect::Removed => format!("{key} is only in the cluster; `apply --prune` removes it"),
+            DefinitionEffect::Changed | DefinitionEffect::Confirmed => format!("{key} differs"),
         };
-        output.styled(&[(Style::Heading, &heading)])?;
+        output.styled(&[(TextStyle::Heading, &heading)])?;
         difference::print(output, &lines(key))?;
         output.line("")?;
     }
@@ -190,7 +197,7 @@ fn print_differences(output: &mut Output, accepted: &Accepted) -> Result<(), Fai
     Ok(())
 }
 
-fn print_applied(output: &mut Output, accepted: &Accepted, notes: &[String]) -> Result<(), Failure> {
+fn print_applied(output: &mut Output, accepted: &AcceptedFile, notes: &[String]) -> Result<(), CliError> {
     if output.json {
         let changes: Vec<Value> = accepted.effects.iter().map(|(key, effect)| change_json(key, *effect)).collect();
         let kept: Vec<Value> = accepted.kept.iter().map(key_json).collect();
@@ -220,7 +227,7 @@ fn print_applied(output: &mut Output, accepted: &Accepted, notes: &[String]) -> 
 }
 
 /// Returns the warnings about services whose rules for requests have changed.
-fn mesh_warnings(context: &mut Context<'_>, accepted: &Accepted) -> Vec<String> {
+fn mesh_warnings(context: &mut Context<'_>, accepted: &AcceptedFile) -> Vec<String> {
     let changed = accepted.effects.keys().filter(|key| key.kind == Kind::SERVICE_RULES);
     let rules = changed.filter_map(|key| Some((key.clone(), accepted.desired.get(key)?.clone())));
 
@@ -232,6 +239,6 @@ fn key_json(key: &Key) -> Value {
     json!({ "kind": key.kind.name(), "name": key.name })
 }
 
-fn change_json(key: &Key, effect: Effect) -> Value {
+fn change_json(key: &Key, effect: DefinitionEffect) -> Value {
     json!({ "kind": key.kind.name(), "name": key.name, "effect": effect.name() })
 }

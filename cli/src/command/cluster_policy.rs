@@ -12,9 +12,9 @@ use overlay_wire::policy::PolicySet;
 use serde::Serialize;
 
 use super::Context;
-use crate::difference::{self, Sign};
-use crate::output::{Failure, Outcome};
-use crate::table::Table;
+use crate::difference::{self, DiffSign};
+use crate::output::{CliError, CliResult};
+use crate::table::TextTable;
 use crate::units;
 
 /// How long to wait for the reachable hosts after a change.
@@ -24,7 +24,7 @@ const POLL: Duration = Duration::from_millis(100);
 
 /// The outcome of a change.
 #[derive(Serialize)]
-struct Change<'a> {
+struct PolicyChangeOutput<'a> {
     notes: &'a [String],
     #[serde(skip_serializing_if = "Option::is_none")]
     trial: Option<String>,
@@ -32,19 +32,19 @@ struct Change<'a> {
     status: &'a ClusterPolicyStatus,
 }
 
-pub(super) fn apply(context: &mut Context<'_>, text: String, confirm: Option<Duration>) -> Outcome {
+pub(super) fn apply(context: &mut Context<'_>, text: String, confirm: Option<Duration>) -> CliResult {
     write(context, call::cluster_policy::Apply { text, confirm_s: confirm.map(seconds) })
 }
 
-pub(super) fn confirm(context: &mut Context<'_>) -> Outcome {
+pub(super) fn confirm(context: &mut Context<'_>) -> CliResult {
     write(context, call::cluster_policy::Confirm)
 }
 
-pub(super) fn roll_back(context: &mut Context<'_>, revision: u64, confirm: Option<Duration>) -> Outcome {
+pub(super) fn roll_back(context: &mut Context<'_>, revision: u64, confirm: Option<Duration>) -> CliResult {
     write(context, call::cluster_policy::Rollback { revision, confirm_s: confirm.map(seconds) })
 }
 
-pub(super) fn status(context: &mut Context<'_>) -> Outcome {
+pub(super) fn status(context: &mut Context<'_>) -> CliResult {
     let status = ask(context)?;
     if context.output.json {
         context.output.object("policy-status", &status)?;
@@ -59,7 +59,7 @@ pub(super) fn status(context: &mut Context<'_>) -> Outcome {
     output.line(&format!("active here: {active}"))?;
     show_hosts(context, &status.hosts)?;
     if !status.history.is_empty() {
-        let mut table = Table::new(&["REVISION", "BY", "WHAT", "RULES", "SEEN"]);
+        let mut table = TextTable::new(&["REVISION", "BY", "WHAT", "RULES", "SEEN"]);
         for past in &status.history {
             table.row(vec![
                 past.revision.to_string(),
@@ -76,7 +76,7 @@ pub(super) fn status(context: &mut Context<'_>) -> Outcome {
 }
 
 /// Compares two policies, marking lines only in the first with `-` and lines only in the second with `+`.
-pub(super) fn diff(context: &mut Context<'_>, file: Option<PolicySet>) -> Outcome {
+pub(super) fn diff(context: &mut Context<'_>, file: Option<PolicySet>) -> CliResult {
     let texts = *context.call(call::cluster_policy::Texts)?;
     let PolicyTexts { revision, cluster, local, .. } = texts;
     let (with, desired) = match file {
@@ -99,7 +99,7 @@ pub(super) fn diff(context: &mut Context<'_>, file: Option<PolicySet>) -> Outcom
         context.output.object("policy-diff", &object)?;
         return Ok(exit::OK);
     }
-    if changes.iter().all(|line| line.sign == Sign::Same) {
+    if changes.iter().all(|line| line.sign == DiffSign::Same) {
         context.output.note("no difference")?;
         return Ok(exit::OK);
     }
@@ -111,9 +111,9 @@ pub(super) fn diff(context: &mut Context<'_>, file: Option<PolicySet>) -> Outcom
 }
 
 /// The shadow policy. A cluster without certificates can have none.
-pub(super) fn shadow(context: &mut Context<'_>) -> Result<Option<ShadowPolicy>, Failure> {
+pub(super) fn shadow(context: &mut Context<'_>) -> Result<Option<ShadowPolicy>, CliError> {
     match context.call(call::cluster_policy::Texts) {
-        Err(Failure::Api(error)) if Code::from_name(&error.code) == Some(Code::Unsupported) => Ok(None),
+        Err(CliError::Api(error)) if Code::from_name(&error.code) == Some(Code::Unsupported) => Ok(None),
         texts => Ok(texts?.shadow),
     }
 }
@@ -122,12 +122,12 @@ fn seconds(span: Duration) -> u32 {
     u32::try_from(span.as_secs()).unwrap_or(u32::MAX)
 }
 
-fn ask(context: &mut Context<'_>) -> Result<ClusterPolicyStatus, Failure> {
+fn ask(context: &mut Context<'_>) -> Result<ClusterPolicyStatus, CliError> {
     Ok(*context.call(call::cluster_policy::Status)?)
 }
 
 /// Publishes a policy, then waits until every reachable host has reported its result.
-fn write(context: &mut Context<'_>, request: impl Call<Answer = PolicyWritten>) -> Outcome {
+fn write(context: &mut Context<'_>, request: impl Call<Answer = PolicyWritten>) -> CliResult {
     let written = context.call(request)?;
     let until = Instant::now() + WAIT;
     let status = loop {
@@ -153,7 +153,9 @@ fn write(context: &mut Context<'_>, request: impl Call<Answer = PolicyWritten>) 
     let code = if is_everywhere { exit::OK } else { exit::DEGRADED };
     if context.output.json {
         let trial = written.trial.map(|id| id.to_string());
-        context.output.object("policy-change", &Change { notes: &written.notes, trial, status: &status })?;
+        context
+            .output
+            .object("policy-change", &PolicyChangeOutput { notes: &written.notes, trial, status: &status })?;
         return Ok(code);
     }
     context.output.note(&headline(&status))?;
@@ -172,7 +174,7 @@ fn is_beneath_trial(
     context: &mut Context<'_>,
     written: &PolicyWritten,
     status: &ClusterPolicyStatus,
-) -> Result<bool, Failure> {
+) -> Result<bool, CliError> {
     if written.trial.is_none() || status.stage != PolicyStage::OnTrial {
         return Ok(false);
     }
@@ -180,7 +182,7 @@ fn is_beneath_trial(
 }
 
 /// When two changes race, every host picks the same winner. This reports the loss to the other.
-fn check_not_superseded(written: &PolicyWritten, status: &ClusterPolicyStatus) -> Result<(), Failure> {
+fn check_not_superseded(written: &PolicyWritten, status: &ClusterPolicyStatus) -> Result<(), CliError> {
     if (status.revision, &status.hash) == (written.revision, &written.hash) {
         return Ok(());
     }
@@ -212,11 +214,11 @@ fn headline(status: &ClusterPolicyStatus) -> String {
     }
 }
 
-fn show_hosts(context: &mut Context<'_>, hosts: &[PolicyHost]) -> Result<(), Failure> {
+fn show_hosts(context: &mut Context<'_>, hosts: &[PolicyHost]) -> Result<(), CliError> {
     if hosts.is_empty() {
         return Ok(());
     }
-    let mut table = Table::new(&["HOST", "STATE", "REVISION", "SINCE", "WHY"]);
+    let mut table = TextTable::new(&["HOST", "STATE", "REVISION", "SINCE", "WHY"]);
     for host in hosts {
         table.row(vec![
             host.name.clone(),

@@ -10,16 +10,16 @@ use overlay_control::codes::exit;
 
 use super::Context;
 use crate::args;
-use crate::output::{Failure, Outcome, Output};
-use crate::table::Table;
+use crate::output::{CliError, CliResult, Output};
+use crate::table::TextTable;
 use crate::units;
 
 /// The example that `config example` prints and a test keeps valid.
 const EXAMPLE: &str = include_str!("../../../examples/overlayd.toml");
 
-pub(super) fn run(context: &mut Context<'_>, verb: args::Config) -> Outcome {
+pub(super) fn run(context: &mut Context<'_>, verb: args::ConfigCommand) -> CliResult {
     match verb {
-        args::Config::Check { file } => {
+        args::ConfigCommand::Check { file } => {
             let path = file.unwrap_or_else(|| PathBuf::from(defaults::CONFIG_FILE));
             let config = Config::load(&path)?;
             let note = unreadable_warning(&path, &std::fs::read_to_string("/etc/passwd").unwrap_or_default());
@@ -34,7 +34,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: args::Config) -> Outcome {
             }
             Ok(exit::OK)
         }
-        args::Config::Show { origin } => {
+        args::ConfigCommand::Show { origin } => {
             let settings = context.call(call::ConfigShow)?;
             if context.output.json {
                 context.output.object("config", &serde_json::json!({ "settings": settings }))?;
@@ -43,9 +43,9 @@ pub(super) fn run(context: &mut Context<'_>, verb: args::Config) -> Outcome {
             }
             Ok(exit::OK)
         }
-        args::Config::Diff => changes(context, call::ConfigDiff, "no difference"),
-        args::Config::Reload => changes(context, call::ConfigReload, "reloaded, nothing changed"),
-        args::Config::Example => {
+        args::ConfigCommand::Diff => changes(context, call::ConfigDiff, "no difference"),
+        args::ConfigCommand::Reload => changes(context, call::ConfigReload, "reloaded, nothing changed"),
+        args::ConfigCommand::Example => {
             context.output.text(EXAMPLE)?;
             Ok(exit::OK)
         }
@@ -67,8 +67,9 @@ fn unreadable_warning(path: &Path, passwd: &str) -> Option<String> {
     })
 }
 
-fn show(output: &mut Output, settings: &[Setting], origin: bool) -> Result<(), Failure> {
-    let mut table = if origin { Table::new(&["KEY", "VALUE", "ORIGIN"]) } else { Table::new(&["KEY", "VALUE"]) };
+fn show(output: &mut Output, settings: &[Setting], origin: bool) -> Result<(), CliError> {
+    let mut table =
+        if origin { TextTable::new(&["KEY", "VALUE", "ORIGIN"]) } else { TextTable::new(&["KEY", "VALUE"]) };
     for setting in settings {
         let mut row = vec![setting.key.clone(), setting.value.clone()];
         if origin {
@@ -79,13 +80,17 @@ fn show(output: &mut Output, settings: &[Setting], origin: bool) -> Result<(), F
     output.table(&table, "no settings")
 }
 
-fn changes(context: &mut Context<'_>, request: impl Call<Answer = Vec<overlay_config::Change>>, none: &str) -> Outcome {
+fn changes(
+    context: &mut Context<'_>,
+    request: impl Call<Answer = Vec<overlay_config::Change>>,
+    none: &str,
+) -> CliResult {
     let changes = context.call(request)?;
     if context.output.json {
         context.output.object("config-changes", &serde_json::json!({ "changes": changes }))?;
         return Ok(exit::OK);
     }
-    let mut table = Table::new(&["KEY", "FROM", "TO", "APPLIES"]);
+    let mut table = TextTable::new(&["KEY", "FROM", "TO", "APPLIES"]);
     for Change { key, from, to, applies } in &changes {
         let applies = match applies {
             Applies::Live => "at once",

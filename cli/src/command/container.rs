@@ -7,20 +7,20 @@ use overlay_control::codes::exit;
 use serde_json::json;
 
 use super::{Context, not_listed};
-use crate::args::Container;
-use crate::output::Outcome;
-use crate::table::Table;
+use crate::args::ContainerCommand;
+use crate::output::CliResult;
+use crate::table::TextTable;
 use crate::units;
 
-pub(super) fn run(context: &mut Context<'_>, verb: Container) -> Outcome {
+pub(super) fn run(context: &mut Context<'_>, verb: ContainerCommand) -> CliResult {
     let all = context.call(call::ContainerList)?;
     match verb {
-        Container::List { hosts, network } => list(context, all, &hosts, network.as_ref()),
-        Container::Show { name } => show(context, all, &name),
+        ContainerCommand::List { hosts, network } => list(context, all, &hosts, network.as_ref()),
+        ContainerCommand::Show { name } => show(context, all, &name),
     }
 }
 
-fn list(context: &mut Context<'_>, mut found: ContainerList, hosts: &[String], network: Option<&String>) -> Outcome {
+fn list(context: &mut Context<'_>, mut found: ContainerList, hosts: &[String], network: Option<&String>) -> CliResult {
     if let Some(unknown) = hosts.iter().find(|name| found.hosts.iter().all(|host| host.name != **name)) {
         return Err(not_listed("node", unknown));
     }
@@ -37,7 +37,7 @@ fn list(context: &mut Context<'_>, mut found: ContainerList, hosts: &[String], n
     finish(context, "container-list", &found)
 }
 
-fn show(context: &mut Context<'_>, mut found: ContainerList, word: &str) -> Outcome {
+fn show(context: &mut Context<'_>, mut found: ContainerList, word: &str) -> CliResult {
     let is_selected =
         |name: &String| name.eq_ignore_ascii_case(word) || short_id(word).is_some_and(|id| id == name.as_str());
     found.containers.retain(|container| is_selected(&container.name) || container.names.iter().any(is_selected));
@@ -65,7 +65,7 @@ fn show(context: &mut Context<'_>, mut found: ContainerList, word: &str) -> Outc
 }
 
 /// Prints the JSON, or else the hosts whose containers may be missing, and returns the exit code.
-fn finish(context: &mut Context<'_>, schema: &str, found: &ContainerList) -> Outcome {
+fn finish(context: &mut Context<'_>, schema: &str, found: &ContainerList) -> CliResult {
     let complete = is_complete(found);
     if context.output.json {
         let object = json!({ "complete": complete, "hosts": found.hosts, "containers": found.containers });
@@ -85,8 +85,8 @@ fn sites(container: &ContainerInfo) -> String {
     units::list(&container.sites.iter().cloned().chain(unserved).collect::<Vec<_>>())
 }
 
-fn table(containers: &[ContainerInfo]) -> Table {
-    let mut table = Table::new(&["HOST", "CONTAINER", "HEALTH", "NETWORKS", "ADDRESSES", "SITES", "OTHER NAMES"])
+fn table(containers: &[ContainerInfo]) -> TextTable {
+    let mut table = TextTable::new(&["HOST", "CONTAINER", "HEALTH", "NETWORKS", "ADDRESSES", "SITES", "OTHER NAMES"])
         .with_optional(&["OTHER NAMES", "NETWORKS"]);
     for container in containers {
         let is_alias = |name: &&String| **name != container.name && short_id(name).is_none();

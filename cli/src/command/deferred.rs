@@ -5,9 +5,9 @@ use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command, Stdio};
 
 /// The waiting shell. Dropping it runs the command, and waits for its end.
-pub(super) struct Deferred(Child);
+pub(super) struct DeferredCommand(Child);
 
-impl Deferred {
+impl DeferredCommand {
     /// The arguments of `sh` that come before the command.
     pub(super) const SCRIPT: [&str; 3] =
         ["-c", "trap '' INT TERM HUP; echo; read -r _; exec \"$@\" >/dev/null 2>&1", "sh"];
@@ -31,7 +31,7 @@ impl Deferred {
     }
 }
 
-impl Drop for Deferred {
+impl Drop for DeferredCommand {
     fn drop(&mut self) {
         // Waiting closes its input first.
         let _ = self.0.wait();

@@ -16,16 +16,16 @@ use overlay_routes::site::{self, Table};
 use overlay_wire::definition::{Key, Kind};
 use serde_json::Value;
 
-pub(super) use self::current::{Current, Daemon, to_json};
+pub(super) use self::current::{CurrentDefinitions, DaemonRelease, to_json};
 pub(super) use self::files::read_text;
 pub(super) use self::older_releases::{call_if_known, read_http};
-pub(super) use self::update::{Updated, read_current, send, update};
+pub(super) use self::update::{UpdateOutcome, read_current, send, update};
 use super::{Context, not_listed};
 use crate::args::TrialArgs;
-use crate::output::{Failure, Outcome};
+use crate::output::{CliError, CliResult};
 
 /// A definition with its keys.
-pub(super) struct Draft {
+pub(super) struct DefinitionDraft {
     key: Key,
     pub(super) table: Table,
 }
@@ -37,14 +37,14 @@ pub(super) fn usage(kind: Kind, fault: Invalid) -> ApiError {
     ApiError::new(Code::Invalid, "nothing was changed", fault.to_string(), next)
 }
 
-impl Draft {
+impl DefinitionDraft {
     /// The definition in effect.
-    pub(super) fn read(context: &mut Context<'_>, kind: Kind, name: &str) -> Result<Self, Failure> {
+    pub(super) fn read(context: &mut Context<'_>, kind: Kind, name: &str) -> Result<Self, CliError> {
         Self::find(context, kind, name)?.ok_or_else(|| not_listed(kind.noun(), name))
     }
 
     /// The definition in effect, if there is one.
-    pub(super) fn find(context: &mut Context<'_>, kind: Kind, name: &str) -> Result<Option<Self>, Failure> {
+    pub(super) fn find(context: &mut Context<'_>, kind: Kind, name: &str) -> Result<Option<Self>, CliError> {
         let key = key(kind, name)?;
         let found = read_http(context, Some(&key))?.remove(&key);
         Ok(found.and_then(|definition| definition.keys().cloned()).map(|table| Self { key, table }))
@@ -57,12 +57,12 @@ impl Draft {
 }
 
 /// The options that set keys and take them away. Files that they name have been read.
-pub(super) struct Settings<'a> {
+pub(super) struct KeyEdits<'a> {
     set: Vec<Table>,
     unset: &'a [String],
 }
 
-impl<'a> Settings<'a> {
+impl<'a> KeyEdits<'a> {
     pub(super) fn parse(kind: Kind, set: &[String], unset: &'a [String]) -> Result<Self, ApiError> {
         if unset.iter().any(|key| key == "hosts") && !matches!(kind, Kind::SERVICE_RULES | Kind::MESH) {
             let why = "it cannot be removed; name other hosts with --hosts";
@@ -92,7 +92,7 @@ impl<'a> Settings<'a> {
 
 /// The starting point of a command's edit.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Start {
+pub(super) enum EditBase {
     /// An empty definition, as with `add`.
     Empty,
     /// The definition in effect, as with `set`.
@@ -122,22 +122,22 @@ pub(super) fn write(
     key: &Key,
     trial: &TrialArgs,
     done: &str,
-    edit: impl Fn(&mut Context<'_>, &Current) -> Result<Option<String>, Failure>,
-) -> Outcome {
+    edit: impl Fn(&mut Context<'_>, &CurrentDefinitions) -> Result<Option<String>, CliError>,
+) -> CliResult {
     let updated = update(context, std::slice::from_ref(key), trial.confirm, |context, current| {
         Ok(vec![current.change(key, edit(context, current)?)])
     })?;
     context.print_change(updated.into_done(done), done)
 }
 
-pub(super) fn remove(context: &mut Context<'_>, kind: Kind, name: &str, trial: &TrialArgs) -> Outcome {
+pub(super) fn remove(context: &mut Context<'_>, kind: Kind, name: &str, trial: &TrialArgs) -> CliResult {
     let key = key(kind, name)?;
     let done = format!("the {} {} is removed", kind.noun(), key.name);
     write(context, &key, trial, &done, |_, _| Ok(None))
 }
 
 /// Prints an answer whose notes follow the line of success instead of replacing it.
-pub(super) fn print_with_notes(context: &mut Context<'_>, mut answer: Done, done: &str) -> Outcome {
+pub(super) fn print_with_notes(context: &mut Context<'_>, mut answer: Done, done: &str) -> CliResult {
     if answer.changed && !answer.notes.is_empty() {
         answer.notes.insert(0, done.to_owned());
     }
@@ -145,10 +145,10 @@ pub(super) fn print_with_notes(context: &mut Context<'_>, mut answer: Done, done
 }
 
 /// Returns a service if it has a definition or instances.
-pub(super) fn find_service(context: &mut Context<'_>, name: &str) -> Result<Option<ServiceInfo>, Failure> {
+pub(super) fn find_service(context: &mut Context<'_>, name: &str) -> Result<Option<ServiceInfo>, CliError> {
     match context.call(call::service::Show { name: name.to_owned() }) {
         Ok(known) => Ok(known.into_iter().next()),
-        Err(Failure::Api(error)) if error.code == Code::NotFound.name() => Ok(None),
+        Err(CliError::Api(error)) if error.code == Code::NotFound.name() => Ok(None),
         Err(failure) => Err(failure),
     }
 }

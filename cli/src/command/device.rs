@@ -10,22 +10,22 @@ use overlay_control::{ApiError, Code, Timestamp, first_names};
 use serde_json::json;
 
 use super::{Context, not_listed};
-use crate::args::{Device, DeviceSet};
-use crate::output::{Failure, Outcome};
-use crate::table::Table;
+use crate::args::{DeviceCommand, DeviceSetArgs};
+use crate::output::{CliError, CliResult};
+use crate::table::TextTable;
 use crate::units;
 
-pub(super) fn run(context: &mut Context<'_>, verb: Device) -> Outcome {
+pub(super) fn run(context: &mut Context<'_>, verb: DeviceCommand) -> CliResult {
     let outcome = match verb {
-        Device::Add(args) => add::run(context, &args),
-        Device::List => list(context),
-        Device::Show { name } => show(context, &name),
-        Device::Set(args) => set(context, args),
-        Device::Rm { name } => context.change(call::device::Remove { name, public_key: None }, "device removed"),
+        DeviceCommand::Add(args) => add::run(context, &args),
+        DeviceCommand::List => list(context),
+        DeviceCommand::Show { name } => show(context, &name),
+        DeviceCommand::Set(args) => set(context, args),
+        DeviceCommand::Rm { name } => context.change(call::device::Remove { name, public_key: None }, "device removed"),
     };
 
     match outcome {
-        Err(Failure::Api(error)) if error.code == Code::BadFrame.name() => {
+        Err(CliError::Api(error)) if error.code == Code::BadFrame.name() => {
             let what = "the daemon does not know devices";
             let why = "they need release 0.4.0 or later";
             Err(ApiError::new(Code::VersionSkew, what, why, "run `overlayctl upgrade`").into())
@@ -34,20 +34,20 @@ pub(super) fn run(context: &mut Context<'_>, verb: Device) -> Outcome {
     }
 }
 
-fn set(context: &mut Context<'_>, args: DeviceSet) -> Outcome {
+fn set(context: &mut Context<'_>, args: DeviceSetArgs) -> CliResult {
     let changes_networks = args.no_networks || !args.networks.is_empty();
     let networks = changes_networks.then(|| args.networks.into_iter().collect());
     context.change(call::device::Set { name: args.name, networks, expiry: args.expires }, "device changed")
 }
 
-fn list(context: &mut Context<'_>) -> Outcome {
+fn list(context: &mut Context<'_>) -> CliResult {
     let list = context.call(call::device::List)?;
     if context.output.json {
         context.output.object("devices", &list)?;
         return Ok(exit::OK);
     }
 
-    let mut table = Table::new(&["NAME", "HOST", "ADDRESS", "NETWORKS", "STATE", "LAST SEEN", "EXPIRES"]);
+    let mut table = TextTable::new(&["NAME", "HOST", "ADDRESS", "NETWORKS", "STATE", "LAST SEEN", "EXPIRES"]);
     for device in &list.devices {
         table.row(vec![
             device.name.clone(),
@@ -68,7 +68,7 @@ fn list(context: &mut Context<'_>) -> Outcome {
     Ok(exit::OK)
 }
 
-fn show(context: &mut Context<'_>, name: &str) -> Outcome {
+fn show(context: &mut Context<'_>, name: &str) -> CliResult {
     let devices = context.call(call::device::List)?.devices;
     let device = devices.iter().find(|device| device.name == name).ok_or_else(|| not_listed("device", name))?;
     let tunnel = if device.local { Some(context.call(call::device::Tunnel)?) } else { None };

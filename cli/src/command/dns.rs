@@ -7,9 +7,9 @@ use overlay_control::api::{ApiError, call};
 use overlay_control::codes::{Code, exit};
 
 use super::Context;
-use super::endpoint::containers::{Containers, change_links};
-use crate::args::Dns;
-use crate::output::Outcome;
+use super::endpoint::containers::{LocalContainers, change_links};
+use crate::args::DnsCommand;
+use crate::output::CliResult;
 use crate::units;
 
 /// Exists while systemd-resolved is running.
@@ -17,9 +17,9 @@ const RESOLVED: &str = "/run/systemd/resolve/stub-resolv.conf";
 /// The configuration key that overrides the name of the overlay's device.
 const INTERFACE_KEY: &str = "overlay.interface";
 
-pub(super) fn run(context: &mut Context<'_>, verb: Dns) -> Outcome {
+pub(super) fn run(context: &mut Context<'_>, verb: DnsCommand) -> CliResult {
     match verb {
-        Dns::Status => {
+        DnsCommand::Status => {
             let status = context.call(call::dns::Status)?;
             if context.output.json {
                 context.output.object("dns-status", &status)?;
@@ -44,19 +44,19 @@ pub(super) fn run(context: &mut Context<'_>, verb: Dns) -> Outcome {
             }
             Ok(exit::OK)
         }
-        Dns::Name { endpoint, names } => {
+        DnsCommand::Name { endpoint, names } => {
             let done =
                 format!("{endpoint} is named {}", if names.is_empty() { "-".to_owned() } else { names.join(", ") });
-            let links = Containers::known(context).links(context, &endpoint)?;
+            let links = LocalContainers::known(context).links(context, &endpoint)?;
             change_links(context, links, &done, |context, endpoint| {
                 context.call(call::dns::SetNames { endpoint, names: names.clone() })
             })
         }
-        Dns::Host { undo } => host(context, undo),
+        DnsCommand::Host { undo } => host(context, undo),
     }
 }
 
-fn host(context: &mut Context<'_>, undo: bool) -> Outcome {
+fn host(context: &mut Context<'_>, undo: bool) -> CliResult {
     let status = context.call(call::dns::Status)?;
     let interface = context.call(call::ConfigShow)?.into_iter().find(|setting| setting.key == INTERFACE_KEY);
     let interface = interface.map_or_else(|| "overlay0".to_owned(), |setting| setting.value);

@@ -6,7 +6,7 @@ use overlay_control::api::{DoctorMode, Finding, FindingStatus, Problem, call};
 use overlay_control::codes::exit;
 
 use super::{Context, status};
-use crate::output::{Failure, Outcome, Output};
+use crate::output::{CliError, CliResult, Output};
 
 /// Longer than for other requests, because the daemon queries a peer while the command waits.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -20,7 +20,7 @@ pub(super) fn mode(fix: bool, undo: bool) -> DoctorMode {
     }
 }
 
-pub(super) fn run(context: &mut Context<'_>, mode: DoctorMode, peer: Option<String>) -> Outcome {
+pub(super) fn run(context: &mut Context<'_>, mode: DoctorMode, peer: Option<String>) -> CliResult {
     context.client()?.set_timeout(TIMEOUT)?;
     let mut findings = context.call(call::Doctor { mode, peer })?;
     if context.serves_engines() {
@@ -45,7 +45,7 @@ pub(super) fn engine_findings(context: &Context<'_>) -> Vec<Finding> {
 }
 
 /// Prints findings under a JSON schema, or as text that ends with the advice if any is bad.
-pub(super) fn print(output: &mut Output, schema: &str, findings: &[Finding], advice: &str) -> Outcome {
+pub(super) fn print(output: &mut Output, schema: &str, findings: &[Finding], advice: &str) -> CliResult {
     let bad = findings.iter().filter(|finding| finding.status == FindingStatus::Bad).count();
     if output.json {
         output.object(schema, &serde_json::json!({ "findings": findings }))?;
@@ -58,7 +58,7 @@ pub(super) fn print(output: &mut Output, schema: &str, findings: &[Finding], adv
     }
 }
 
-pub(super) fn show(output: &mut Output, findings: &[Finding]) -> Result<(), Failure> {
+pub(super) fn show(output: &mut Output, findings: &[Finding]) -> Result<(), CliError> {
     let width = findings.iter().map(|finding| finding.check.chars().count()).max().unwrap_or(0);
     for finding in findings {
         let status = match finding.status {

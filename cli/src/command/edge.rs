@@ -9,18 +9,20 @@ use overlay_wire::edge::{self, Exit, Public, Purpose, TrafficPolicy};
 
 use super::definition::{self, to_json};
 use super::{Context, endpoint, not_listed};
-use crate::args::{Edge, Egress, EgressArgs, NameOr, PublicAddressArgs};
-use crate::output::{Failure, Outcome, Output};
-use crate::table::Table;
+use crate::args::{EdgeCommand, EgressArgs, EgressCommand, NameOr, PublicAddressArgs};
+use crate::output::{CliError, CliResult, Output};
+use crate::table::TextTable;
 use crate::units;
 
-pub(super) fn edge(context: &mut Context<'_>, verb: Edge) -> Outcome {
+pub(super) fn edge(context: &mut Context<'_>, verb: EdgeCommand) -> CliResult {
     let addresses = context.call(call::edge::List)?.addresses;
     let output = &mut *context.output;
     match verb {
-        Edge::List if output.json => output.object("edge-list", &serde_json::json!({ "addresses": addresses }))?,
-        Edge::List => output.table(&address_table(&addresses), "no edge addresses")?,
-        Edge::Show { address } => {
+        EdgeCommand::List if output.json => {
+            output.object("edge-list", &serde_json::json!({ "addresses": addresses }))?
+        }
+        EdgeCommand::List => output.table(&address_table(&addresses), "no edge addresses")?,
+        EdgeCommand::Show { address } => {
             let found = find(output, addresses, &address)?;
             if output.json {
                 output.object("edge", &found)?;
@@ -41,7 +43,7 @@ pub(super) fn edge(context: &mut Context<'_>, verb: Edge) -> Outcome {
 }
 
 /// Finds an address, or the first one of a name.
-fn find(output: &Output, addresses: Vec<EdgeAddress>, requested: &NameOr<IpAddr>) -> Result<EdgeAddress, Failure> {
+fn find(output: &Output, addresses: Vec<EdgeAddress>, requested: &NameOr<IpAddr>) -> Result<EdgeAddress, CliError> {
     let requested = match requested {
         NameOr::Name(name) => name.clone(),
         NameOr::Literal(address) => address.to_string(),
@@ -56,9 +58,9 @@ fn find(output: &Output, addresses: Vec<EdgeAddress>, requested: &NameOr<IpAddr>
     Ok(first)
 }
 
-pub(super) fn egress(context: &mut Context<'_>, verb: Egress) -> Outcome {
+pub(super) fn egress(context: &mut Context<'_>, verb: EgressCommand) -> CliResult {
     match verb {
-        Egress::Add(args) => {
+        EgressCommand::Add(args) => {
             let EgressArgs { name, labels, addresses, via, to, except } = *args;
             let exit = Exit { addresses, gateways: via, to, except };
             let rule = edge::Egress { labels: endpoint::labels(labels)?, exit };
@@ -66,8 +68,8 @@ pub(super) fn egress(context: &mut Context<'_>, verb: Egress) -> Outcome {
             let answer = write_rule(context, &name, Some(&rule))?;
             return context.print_change(answer, "the rule is active");
         }
-        Egress::Rm { name } => return remove_rule(context, &name),
-        Egress::List => {
+        EgressCommand::Rm { name } => return remove_rule(context, &name),
+        EgressCommand::List => {
             let report = context.call(call::edge::List)?;
             if context.output.json {
                 context.output.object("egress-list", &serde_json::json!({ "rules": report.egress }))?;
@@ -75,14 +77,14 @@ pub(super) fn egress(context: &mut Context<'_>, verb: Egress) -> Outcome {
                 context.output.table(&rule_table(&report), "no egress rules")?;
             }
         }
-        Egress::Show { name } => {
+        EgressCommand::Show { name } => {
             let report = context.call(call::edge::List)?;
             let rule = report.egress.iter().find(|rule| rule.name == name);
             let rule = rule.ok_or_else(|| not_listed("egress", &name))?;
             if context.output.json {
                 context.output.object("egress", rule)?;
             } else {
-                let containers = endpoint::containers::Containers::known(context);
+                let containers = endpoint::containers::LocalContainers::known(context);
                 let named = |address: &IpAddr| match containers.at(*address) {
                     Some(name) => format!("{address} ({name})"),
                     None => address.to_string(),
@@ -103,7 +105,7 @@ pub(super) fn egress(context: &mut Context<'_>, verb: Egress) -> Outcome {
     Ok(exit::OK)
 }
 
-fn write_rule(context: &mut Context<'_>, name: &str, rule: Option<&edge::Egress>) -> Result<Done, Failure> {
+fn write_rule(context: &mut Context<'_>, name: &str, rule: Option<&edge::Egress>) -> Result<Done, CliError> {
     let key = Key::new(Kind::EGRESS, name);
     let updated = definition::update(context, std::slice::from_ref(&key), None, |_, current| {
         Ok(vec![current.change(&key, rule.map(to_json))])
@@ -111,7 +113,7 @@ fn write_rule(context: &mut Context<'_>, name: &str, rule: Option<&edge::Egress>
     Ok(Done { changed: !updated.changed.is_empty(), notes: updated.notes })
 }
 
-fn remove_rule(context: &mut Context<'_>, name: &str) -> Outcome {
+fn remove_rule(context: &mut Context<'_>, name: &str) -> CliResult {
     let answer = write_rule(context, name, None)?;
     if !answer.changed {
         let what = format!("there is no egress rule `{name}`");
@@ -178,8 +180,8 @@ fn role(role: EdgePart) -> String {
     role.name().replace('_', " ")
 }
 
-fn address_table(addresses: &[EdgeAddress]) -> Table {
-    let mut table = Table::new(&["ADDRESS", "FOR", "NAME", "ANNOUNCER", "STANDBYS", "HERE", "NOTE"]);
+fn address_table(addresses: &[EdgeAddress]) -> TextTable {
+    let mut table = TextTable::new(&["ADDRESS", "FOR", "NAME", "ANNOUNCER", "STANDBYS", "HERE", "NOTE"]);
     for it in addresses {
         table.row(vec![
             it.address.to_string(),
@@ -194,8 +196,8 @@ fn address_table(addresses: &[EdgeAddress]) -> Table {
     table
 }
 
-fn rule_table(report: &EdgeReport) -> Table {
-    let mut table = Table::new(&["RULE", "CHOOSES", "TO", "ADDRESS", "GATEWAY", "VIA", "CHOSEN HERE"]);
+fn rule_table(report: &EdgeReport) -> TextTable {
+    let mut table = TextTable::new(&["RULE", "CHOOSES", "TO", "ADDRESS", "GATEWAY", "VIA", "CHOSEN HERE"]);
     for rule in &report.egress {
         table.row(vec![
             rule.name.clone(),

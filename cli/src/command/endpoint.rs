@@ -11,27 +11,27 @@ use overlay_wire::gossip::Labels;
 use overlay_wire::gossip::names::is_label;
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 
-use self::containers::{COLUMN, Containers, WithContainer, change_links};
+use self::containers::{COLUMN, LocalContainers, WithContainer, change_links};
 use super::{Context, not_listed};
-use crate::args::{Endpoint, EndpointAdd};
-use crate::output::{Failure, Outcome};
-use crate::table::Table;
+use crate::args::{EndpointAddArgs, EndpointCommand};
+use crate::output::{CliError, CliResult};
+use crate::table::TextTable;
 use crate::units;
 
-pub(super) fn run(context: &mut Context<'_>, verb: Endpoint) -> Outcome {
+pub(super) fn run(context: &mut Context<'_>, verb: EndpointCommand) -> CliResult {
     match verb {
-        Endpoint::Add(add) => attach(context, add),
-        Endpoint::Rm { name } => detach(context, &name),
-        Endpoint::Label { name, labels } => {
+        EndpointCommand::Add(add) => attach(context, add),
+        EndpointCommand::Rm { name } => detach(context, &name),
+        EndpointCommand::Label { name, labels } => {
             let change = change(name, labels)?;
             let done = format!("changed the labels of {}", change.endpoint);
-            let links = Containers::known(context).links(context, &change.endpoint)?;
+            let links = LocalContainers::known(context).links(context, &change.endpoint)?;
             change_links(context, links, &done, |context, endpoint| {
                 context.call(call::EndpointLabel(LabelChange { endpoint, ..change.clone() }))
             })
         }
-        Endpoint::List { wide } => {
-            let containers = Containers::ask(context)?;
+        EndpointCommand::List { wide } => {
+            let containers = LocalContainers::ask(context)?;
             if context.output.json {
                 let endpoints: Vec<_> = containers.endpoints.iter().map(with_container).collect();
                 context.output.object("endpoint-list", &serde_json::json!({ "endpoints": endpoints }))?;
@@ -53,8 +53,8 @@ pub(super) fn run(context: &mut Context<'_>, verb: Endpoint) -> Outcome {
             }
             Ok(exit::OK)
         }
-        Endpoint::Show { name } => {
-            let links = Containers::ask(context)?.find(context, &name).all();
+        EndpointCommand::Show { name } => {
+            let links = LocalContainers::ask(context)?.find(context, &name).all();
             if links.is_empty() {
                 return Err(not_listed("endpoint", &name));
             }
@@ -64,8 +64,8 @@ pub(super) fn run(context: &mut Context<'_>, verb: Endpoint) -> Outcome {
     }
 }
 
-fn detach(context: &mut Context<'_>, word: &str) -> Outcome {
-    let containers = Containers::known(context);
+fn detach(context: &mut Context<'_>, word: &str) -> CliResult {
+    let containers = LocalContainers::known(context);
     let links = containers.links(context, word)?;
     let mut known = containers.endpoints;
     change_links(context, links, &format!("endpoint {word} detached"), |context, name| {
@@ -84,7 +84,7 @@ fn with_container(endpoint: &EndpointInfo) -> WithContainer<'_, EndpointInfo> {
     WithContainer { item: endpoint, container: endpoint.container().map(str::to_owned) }
 }
 
-fn show(context: &mut Context<'_>, endpoint: EndpointInfo) -> Result<(), Failure> {
+fn show(context: &mut Context<'_>, endpoint: EndpointInfo) -> Result<(), CliError> {
     if context.output.json {
         // The schema `endpoint` is the lease that `endpoint add` prints.
         return context.output.object("endpoint-show", &with_container(&endpoint));
@@ -114,7 +114,7 @@ fn state(state: EndpointState) -> &'static str {
     }
 }
 
-fn narrow_table(endpoints: &[EndpointInfo]) -> Table {
+fn narrow_table(endpoints: &[EndpointInfo]) -> TextTable {
     let renamed = |endpoint: &EndpointInfo| EndpointInfo {
         name: endpoint.container().unwrap_or(&endpoint.name).to_owned(),
         ..endpoint.clone()
@@ -126,9 +126,9 @@ fn narrow_table(endpoints: &[EndpointInfo]) -> Table {
     table
 }
 
-fn table(endpoints: &[EndpointInfo]) -> Table {
+fn table(endpoints: &[EndpointInfo]) -> TextTable {
     let mut table =
-        Table::new(&["ENDPOINT", COLUMN, "STATE", "NETWORK", "ADDRESSES", "LINK", "INSIDE", "NAMESPACE", "LABELS"]);
+        TextTable::new(&["ENDPOINT", COLUMN, "STATE", "NETWORK", "ADDRESSES", "LINK", "INSIDE", "NAMESPACE", "LABELS"]);
     for endpoint in endpoints {
         table.row(vec![
             endpoint.name.clone(),
@@ -145,7 +145,7 @@ fn table(endpoints: &[EndpointInfo]) -> Table {
     table
 }
 
-fn attach(context: &mut Context<'_>, add: EndpointAdd) -> Outcome {
+fn attach(context: &mut Context<'_>, add: EndpointAddArgs) -> CliResult {
     let namespace = match (&add.netns, add.pid) {
         (Some(netns), _) => Namespace::named(netns),
         (None, Some(pid)) => Namespace::of_process(pid),
@@ -180,7 +180,7 @@ pub(super) fn link(
     context: &mut Context<'_>,
     namespace: &Namespace,
     request: EndpointRequest,
-) -> Result<EndpointLease, Failure> {
+) -> Result<EndpointLease, CliError> {
     let _lock = NamespaceLock::take(namespace)?;
     let route_query = RouteQuery::run(namespace);
     let lease = context.call(call::EndpointPrepare(request))?;
@@ -237,7 +237,7 @@ fn missing() -> ApiError {
     )
 }
 
-fn report(context: &mut Context<'_>, lease: &EndpointLease) -> Outcome {
+fn report(context: &mut Context<'_>, lease: &EndpointLease) -> CliResult {
     if context.output.json {
         context.output.object("endpoint", lease)?;
     } else {

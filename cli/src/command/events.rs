@@ -4,10 +4,10 @@ use overlay_control::api::{Event, Severity, call};
 use overlay_control::codes::exit;
 
 use super::Context;
-use crate::output::{Failure, Outcome, Output};
+use crate::output::{CliError, CliResult, Output};
 
 /// Prints the events that the daemon has kept, or the newest `count` of them.
-pub(super) fn past(context: &mut Context<'_>, count: Option<u64>) -> Outcome {
+pub(super) fn past(context: &mut Context<'_>, count: Option<u64>) -> CliResult {
     let events = context.call(call::EventList)?;
     if events.is_empty() {
         context.output.note("no events since the daemon started")?;
@@ -18,7 +18,7 @@ pub(super) fn past(context: &mut Context<'_>, count: Option<u64>) -> Outcome {
 }
 
 /// Prints new events as they happen, and ends after `count` of them.
-pub(super) fn follow(context: &mut Context<'_>, count: Option<u64>) -> Outcome {
+pub(super) fn follow(context: &mut Context<'_>, count: Option<u64>) -> CliResult {
     context.call(call::EventsFollow)?;
     for _ in 0..count.unwrap_or(u64::MAX) {
         let event = context.client()?.next_event()?;
@@ -28,7 +28,7 @@ pub(super) fn follow(context: &mut Context<'_>, count: Option<u64>) -> Outcome {
     Ok(exit::OK)
 }
 
-fn print(output: &mut Output, event: &Event) -> Result<(), Failure> {
+fn print(output: &mut Output, event: &Event) -> Result<(), CliError> {
     if output.json {
         return output.stream("event", event);
     }

@@ -10,13 +10,13 @@ use serde_json::json;
 use super::Context;
 use super::definition::call_if_known;
 use crate::args::ExposureArgs;
-use crate::output::{Outcome, Output};
-use crate::table::Table;
-use crate::terminal::Style;
+use crate::output::{CliResult, Output};
+use crate::table::TextTable;
+use crate::terminal::TextStyle;
 
 const OTHER_FIREWALLS: &str = "other firewalls may close more, and the ports of other programs are not listed";
 
-pub(super) fn run(context: &mut Context<'_>, args: &ExposureArgs) -> Outcome {
+pub(super) fn run(context: &mut Context<'_>, args: &ExposureArgs) -> CliResult {
     let exposure = match args.from.clone() {
         Some(from) => call_if_known(context, call::exposure::Reach { from })?,
         None => call_if_known(context, call::exposure::List)?,
@@ -29,7 +29,7 @@ pub(super) fn run(context: &mut Context<'_>, args: &ExposureArgs) -> Outcome {
 }
 
 /// Prints a list, and returns the exit code.
-pub(super) fn print(output: &mut Output, Exposure { ways, unanswered, mut notes }: Exposure) -> Outcome {
+pub(super) fn print(output: &mut Output, Exposure { ways, unanswered, mut notes }: Exposure) -> CliResult {
     let code = if unanswered.is_empty() { exit::OK } else { exit::DEGRADED };
     if !notes.iter().any(|note| note == OTHER_FIREWALLS) {
         notes.push(OTHER_FIREWALLS.to_owned());
@@ -49,8 +49,9 @@ pub(super) fn print(output: &mut Output, Exposure { ways, unanswered, mut notes 
         let is_open = |who: &str| {
             ways.iter().any(|entry_point| entry_point.openness == Openness::Anybody && entry_point.who == who)
         };
-        let style =
-            |column: &str, cell: &str| if column == "WHO" && is_open(cell) { Style::Warning } else { Style::Plain };
+        let style = |column: &str, cell: &str| {
+            if column == "WHO" && is_open(cell) { TextStyle::Warning } else { TextStyle::Plain }
+        };
         output.styled_table(&table(&ways), style)?;
     }
 
@@ -65,8 +66,8 @@ pub(super) fn print(output: &mut Output, Exposure { ways, unanswered, mut notes 
     Ok(code)
 }
 
-fn table(entry_points: &[EntryPoint]) -> Table {
-    let mut table = Table::new(&["WHO", "WAY", "HOSTS", "LEADS TO", "DECIDED BY"]).with_optional(&["HOSTS"]);
+fn table(entry_points: &[EntryPoint]) -> TextTable {
+    let mut table = TextTable::new(&["WHO", "WAY", "HOSTS", "LEADS TO", "DECIDED BY"]).with_optional(&["HOSTS"]);
     for entry_point in entry_points {
         let name = if entry_point.name == entry_point.who { String::new() } else { format!(" {}", entry_point.name) };
         table.row(vec![

@@ -6,20 +6,20 @@ mod watch;
 use overlay_control::api::{ApiError, ContainerEnds, Flow, Flows, KubernetesNames};
 use overlay_control::codes::{Code, exit};
 
-use self::selection::Selection;
+use self::selection::FlowSelection;
 use super::Context;
 use crate::args;
-use crate::output::{Failure, Outcome, Output};
-use crate::table::Table;
+use crate::output::{CliError, CliResult, Output};
+use crate::table::TextTable;
 use crate::units;
 
 const POD_COLUMNS: [&str; 3] = ["FROM-POD", "TO-POD", "SERVICE"];
 const CONTAINER_COLUMNS: [&str; 2] = ["FROM-CONTAINER", "TO-CONTAINER"];
 
-pub(super) fn run(context: &mut Context<'_>, verb: args::Flow) -> Outcome {
+pub(super) fn run(context: &mut Context<'_>, verb: args::FlowCommand) -> CliResult {
     match verb {
-        args::Flow::List { select, limit, .. } => {
-            let listed = Selection::resolve(context, &select)?.list(context, limit)?;
+        args::FlowCommand::List { select, limit, .. } => {
+            let listed = FlowSelection::resolve(context, &select)?.list(context, limit)?;
             if context.output.json {
                 context
                     .output
@@ -29,9 +29,9 @@ pub(super) fn run(context: &mut Context<'_>, verb: args::Flow) -> Outcome {
             }
             Ok(exit::OK)
         }
-        args::Flow::Watch(args) => watch::run(context, *args),
-        args::Flow::Kill { select, all } => {
-            let selection = Selection::resolve(context, &select)?;
+        args::FlowCommand::Watch(args) => watch::run(context, *args),
+        args::FlowCommand::Kill { select, all } => {
+            let selection = FlowSelection::resolve(context, &select)?;
             if selection.is_everything() && !all {
                 let why = "without a selector every flow of this host would be cut";
                 let next = "add --from, --to, --port or --peer, or --all if that is what you want";
@@ -48,7 +48,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: args::Flow) -> Outcome {
     }
 }
 
-pub(super) fn print(output: &mut Output, listed: &Flows) -> Result<(), Failure> {
+pub(super) fn print(output: &mut Output, listed: &Flows) -> Result<(), CliError> {
     output.table(&table(&listed.flows), "no flows")?;
     if listed.more {
         output.note("there are more; narrow it down with --from, --to, --port or --peer")?;
@@ -56,10 +56,10 @@ pub(super) fn print(output: &mut Output, listed: &Flows) -> Result<(), Failure> 
     Ok(())
 }
 
-fn table(flows: &[Flow]) -> Table {
+fn table(flows: &[Flow]) -> TextTable {
     let mut header = vec!["PROTOCOL", "SOURCE", "DESTINATION", "STATE", "PEER", "SENT", "RECEIVED", "IDLE", "PATH"];
     header.extend(POD_COLUMNS.into_iter().chain(CONTAINER_COLUMNS));
-    let mut table = Table::new(&header).with_optional(&["PATH", "IDLE", "PEER", "RECEIVED", "SENT", "STATE"]);
+    let mut table = TextTable::new(&header).with_optional(&["PATH", "IDLE", "PEER", "RECEIVED", "SENT", "STATE"]);
     for flow in flows {
         let cells = vec![
             flow.protocol.clone(),
@@ -89,7 +89,7 @@ fn table(flows: &[Flow]) -> Table {
 }
 
 /// The number of a protocol name.
-pub(super) fn protocol(name: &str) -> Result<u8, Failure> {
+pub(super) fn protocol(name: &str) -> Result<u8, CliError> {
     match name {
         "tcp" => Ok(6),
         "udp" => Ok(17),

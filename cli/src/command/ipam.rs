@@ -4,24 +4,24 @@ use overlay_control::api::{AddressState, IpamAddress, IpamUsage, RememberedAddre
 use overlay_control::codes::{Code, exit};
 
 use super::Context;
-use super::endpoint::containers::{COLUMN, Containers, WithContainer};
-use crate::args::Ipam;
-use crate::output::{Failure, Outcome};
-use crate::table::Table;
+use super::endpoint::containers::{COLUMN, LocalContainers, WithContainer};
+use crate::args::IpamCommand;
+use crate::output::{CliError, CliResult};
+use crate::table::TextTable;
 
-pub(super) fn run(context: &mut Context<'_>, verb: Ipam) -> Outcome {
+pub(super) fn run(context: &mut Context<'_>, verb: IpamCommand) -> CliResult {
     match verb {
-        Ipam::Release { address } => context.change(call::ipam::Release { address }, "released"),
-        Ipam::Reserve { address } => context.change(call::ipam::Reserve { address }, "reserved"),
-        Ipam::Show => {
+        IpamCommand::Release { address } => context.change(call::ipam::Release { address }, "released"),
+        IpamCommand::Reserve { address } => context.change(call::ipam::Reserve { address }, "reserved"),
+        IpamCommand::Show => {
             let blocks = context.call(call::ipam::Show)?;
             let object = serde_json::json!({ "blocks": blocks });
             print(context, "ipam-show", &object, &usage(&blocks), "this host has no prefix")?;
             Ok(exit::OK)
         }
-        Ipam::List => {
+        IpamCommand::List => {
             let list = context.call(call::ipam::List)?;
-            let containers = Containers::known(context);
+            let containers = LocalContainers::known(context);
             let named: Vec<_> =
                 list.iter().map(|item| WithContainer { item, container: containers.at(item.address) }).collect();
             let mut remembered = remembered(context)?;
@@ -31,9 +31,9 @@ pub(super) fn run(context: &mut Context<'_>, verb: Ipam) -> Outcome {
             print(context, "ipam-list", &object, &table, "no address is held")?;
             Ok(exit::OK)
         }
-        Ipam::Check { fix } => {
+        IpamCommand::Check { fix } => {
             let findings = context.call(call::ipam::Check { fix })?;
-            let mut table = Table::new(&["FOUND", "PUT RIGHT"]);
+            let mut table = TextTable::new(&["FOUND", "PUT RIGHT"]);
             for finding in &findings {
                 let outcome = match (&finding.why, finding.fixed) {
                     (_, true) => "yes".to_owned(),
@@ -50,9 +50,9 @@ pub(super) fn run(context: &mut Context<'_>, verb: Ipam) -> Outcome {
 }
 
 /// The addresses that wait for a container. A daemon before 0.5.0 remembers none, and closes the connection when asked.
-fn remembered(context: &mut Context<'_>) -> Result<Vec<RememberedAddress>, Failure> {
+fn remembered(context: &mut Context<'_>) -> Result<Vec<RememberedAddress>, CliError> {
     match context.call(call::ipam::Remembered) {
-        Err(Failure::Api(error)) if error.code == Code::BadFrame.name() => Ok(Vec::new()),
+        Err(CliError::Api(error)) if error.code == Code::BadFrame.name() => Ok(Vec::new()),
         other => other,
     }
 }
@@ -61,9 +61,9 @@ fn print(
     context: &mut Context<'_>,
     schema: &str,
     object: &serde_json::Value,
-    table: &Table,
+    table: &TextTable,
     nothing: &str,
-) -> Result<(), Failure> {
+) -> Result<(), CliError> {
     if context.output.json {
         context.output.object(schema, object)?;
     } else {
@@ -72,8 +72,8 @@ fn print(
     Ok(())
 }
 
-fn usage(blocks: &[IpamUsage]) -> Table {
-    let mut table = Table::new(&["PREFIX", "NETWORK", "USED", "COOLDOWN", "RESERVED", "FREE"]);
+fn usage(blocks: &[IpamUsage]) -> TextTable {
+    let mut table = TextTable::new(&["PREFIX", "NETWORK", "USED", "COOLDOWN", "RESERVED", "FREE"]);
     for block in blocks {
         table.row(vec![
             block.prefix.to_string(),
@@ -87,8 +87,8 @@ fn usage(blocks: &[IpamUsage]) -> Table {
     table
 }
 
-fn addresses(list: &[IpamAddress], remembered: &[RememberedAddress], containers: &Containers) -> Table {
-    let mut table = Table::new(&["ADDRESS", "NETWORK", "STATE", COLUMN, "ENDPOINT", "OWNER"]);
+fn addresses(list: &[IpamAddress], remembered: &[RememberedAddress], containers: &LocalContainers) -> TextTable {
+    let mut table = TextTable::new(&["ADDRESS", "NETWORK", "STATE", COLUMN, "ENDPOINT", "OWNER"]);
     for address in list {
         let state = match (address.state, address.seconds) {
             (AddressState::Used, _) => "used".to_owned(),

@@ -10,18 +10,18 @@ use rand_core::{OsRng, RngCore};
 use zeroize::Zeroizing;
 
 use super::Context;
-use crate::args::{Key, KeyKind};
-use crate::output::Outcome;
+use crate::args::{KeyCommand, KeyKind};
+use crate::output::CliResult;
 
-pub(super) fn run(context: &mut Context<'_>, verb: Key) -> Outcome {
+pub(super) fn run(context: &mut Context<'_>, verb: KeyCommand) -> CliResult {
     let (public, path) = match verb {
-        Key::Generate { out, kind } => {
+        KeyCommand::Generate { out, kind } => {
             let mut key = Zeroizing::new([0; 32]);
             OsRng.fill_bytes(key.as_mut_slice());
             secret::write_key(&out, &key).map_err(|error| written(&out, &error))?;
             (public(&key, kind), out)
         }
-        Key::Public { file, kind } => {
+        KeyCommand::Public { file, kind } => {
             let key = secret::read_key(&file).map_err(|error| {
                 let next = "give the path of a file that `overlayctl key generate` or `wg genkey` wrote, mode 0600";
                 ApiError::new(Code::Io, "cannot read the key", error.to_string(), next)

@@ -17,55 +17,55 @@ use overlay_control::codes::{Code, exit};
 
 use super::status::handler;
 use super::{Context, trace};
-use crate::args::{Command, Flow, Kubernetes, KubernetesPolicy, Tap, Top};
-use crate::output::{Failure, Outcome};
+use crate::args::{Command, FlowCommand, KubernetesCommand, KubernetesPolicyCommand, TapArgs, TopArgs};
+use crate::output::{CliError, CliResult};
 use crate::units;
-use workstation::Cluster;
+use workstation::RemoteCluster;
 
 /// Runs a command on a cluster's nodes if it is meant for them, and returns its exit code.
-pub(super) fn run_on_nodes(context: &mut Context<'_>, command: Option<&Command>) -> Result<Option<u8>, Failure> {
+pub(super) fn run_on_nodes(context: &mut Context<'_>, command: Option<&Command>) -> Result<Option<u8>, CliError> {
     match command {
-        Some(Command::Kubernetes(Kubernetes::Status(choice))) => {
-            Cluster::meant_by(context, choice)?.map(|cluster| cluster.status(context.output))
+        Some(Command::Kubernetes(KubernetesCommand::Status(choice))) => {
+            RemoteCluster::meant_by(context, choice)?.map(|cluster| cluster.status(context.output))
         }
-        Some(Command::Trace(args) | Command::Kubernetes(Kubernetes::Trace(args))) => {
-            Cluster::meant_by(context, &args.choice)?.map(|cluster| cluster.trace(context.output, args))
+        Some(Command::Trace(args) | Command::Kubernetes(KubernetesCommand::Trace(args))) => {
+            RemoteCluster::meant_by(context, &args.choice)?.map(|cluster| cluster.trace(context.output, args))
         }
-        Some(Command::Tap(Tap { access, mesh, .. }) | Command::Top(Top { access, mesh, .. })) => {
-            let cluster = Cluster::with_access(context, access)?;
+        Some(Command::Tap(TapArgs { access, mesh, .. }) | Command::Top(TopArgs { access, mesh, .. })) => {
+            let cluster = RemoteCluster::with_access(context, access)?;
             cluster.map(|cluster| if *mesh { cluster.mesh_is_by_node() } else { cluster.run_at_gateways() })
         }
         Some(Command::Exposure(args)) => {
-            Cluster::with_access(context, &args.access)?.map(|cluster| cluster.exposure(context.output, args))
+            RemoteCluster::with_access(context, &args.access)?.map(|cluster| cluster.exposure(context.output, args))
         }
-        Some(Command::Flow(Flow::List { choice, .. })) => {
-            Cluster::meant_by(context, choice)?.map(|cluster| cluster.flows(context.output))
+        Some(Command::Flow(FlowCommand::List { choice, .. })) => {
+            RemoteCluster::meant_by(context, choice)?.map(|cluster| cluster.flows(context.output))
         }
-        Some(Command::Flow(Flow::Watch(args))) => {
-            Cluster::meant_by(context, &args.choice)?.map(|cluster| cluster.watch(args))
+        Some(Command::Flow(FlowCommand::Watch(args))) => {
+            RemoteCluster::meant_by(context, &args.choice)?.map(|cluster| cluster.watch(args))
         }
         _ => None,
     }
     .transpose()
 }
 
-pub(super) fn run(context: &mut Context<'_>, verb: Kubernetes) -> Outcome {
+pub(super) fn run(context: &mut Context<'_>, verb: KubernetesCommand) -> CliResult {
     match verb {
-        Kubernetes::Check(args) => check::run(context.output, &args),
-        Kubernetes::Status(_) => status(context),
-        Kubernetes::Trace(args) => trace::run(context, &args),
-        Kubernetes::Selftest { access, timeout } => selftest::run(context.output, &access, timeout),
-        Kubernetes::SelftestPod => selftest::pod::serve(),
-        Kubernetes::SelftestHere => selftest::pod::probe(context.output),
-        Kubernetes::GatewayHere => gateway_report(context),
-        Kubernetes::ExposureHere => ingress_exposure::run_here(context),
-        Kubernetes::Remove(removal) => remove::run(context.output, &removal),
-        Kubernetes::Policy(KubernetesPolicy::Try(args)) => policy::run(context.output, &args),
-        Kubernetes::Policy(KubernetesPolicy::TryHere) => policy::run_here(context),
+        KubernetesCommand::Check(args) => check::run(context.output, &args),
+        KubernetesCommand::Status(_) => status(context),
+        KubernetesCommand::Trace(args) => trace::run(context, &args),
+        KubernetesCommand::Selftest { access, timeout } => selftest::run(context.output, &access, timeout),
+        KubernetesCommand::SelftestPod => selftest::pod::serve(),
+        KubernetesCommand::SelftestHere => selftest::pod::probe(context.output),
+        KubernetesCommand::GatewayHere => gateway_report(context),
+        KubernetesCommand::ExposureHere => ingress_exposure::run_here(context),
+        KubernetesCommand::Remove(removal) => remove::run(context.output, &removal),
+        KubernetesCommand::Policy(KubernetesPolicyCommand::Try(args)) => policy::run(context.output, &args),
+        KubernetesCommand::Policy(KubernetesPolicyCommand::TryHere) => policy::run_here(context),
     }
 }
 
-fn gateway_report(context: &mut Context<'_>) -> Outcome {
+fn gateway_report(context: &mut Context<'_>) -> CliResult {
     let report = context.call(call::site::Report)?.ok_or_else(|| {
         let next = "use `overlayctl kubernetes status`";
         ApiError::new(Code::NotFound, "there is no report on the gateway", "only its controller has one", next)
@@ -74,7 +74,7 @@ fn gateway_report(context: &mut Context<'_>) -> Outcome {
     Ok(exit::OK)
 }
 
-fn status(context: &mut Context<'_>) -> Outcome {
+fn status(context: &mut Context<'_>) -> CliResult {
     let status = context.call(call::kubernetes::Status)?;
     let output = &mut *context.output;
     if output.json {

@@ -3,16 +3,16 @@
 use overlay_control::api::{LimitInfo, LimitRate, call};
 use overlay_control::codes::exit;
 
-use super::endpoint::containers::{COLUMN, Containers, WithContainer};
+use super::endpoint::containers::{COLUMN, LocalContainers, WithContainer};
 use super::{Context, not_listed};
-use crate::args::{Limit, LimitDirection};
-use crate::output::{Failure, Outcome};
-use crate::table::Table;
+use crate::args::{LimitCommand, LimitDirection};
+use crate::output::{CliError, CliResult};
+use crate::table::TextTable;
 use crate::units;
 
-pub(super) fn run(context: &mut Context<'_>, verb: Limit) -> Outcome {
+pub(super) fn run(context: &mut Context<'_>, verb: LimitCommand) -> CliResult {
     match verb {
-        Limit::Set { selector, rate, burst, pps, direction } => {
+        LimitCommand::Set { selector, rate, burst, pps, direction } => {
             let rate = LimitRate { bits: rate, burst, packets: pps };
             let (from, to) = match direction {
                 LimitDirection::Both => (Some(rate), Some(rate)),
@@ -22,13 +22,13 @@ pub(super) fn run(context: &mut Context<'_>, verb: Limit) -> Outcome {
             let done = format!("{selector} is limited");
             context.change(call::limit::Set { selector, from, to }, &done)
         }
-        Limit::Rm { selector } => {
+        LimitCommand::Rm { selector } => {
             let done = format!("{selector} is no longer limited");
             context.change(call::limit::Remove { selector }, &done)
         }
-        Limit::List => {
+        LimitCommand::List => {
             let limits = context.call(call::limit::List)?;
-            let containers = Containers::known(context);
+            let containers = LocalContainers::known(context);
             if context.output.json {
                 let limits: Vec<_> = limits.iter().map(|limit| with_container(limit, &containers)).collect();
                 context.output.object("limit-list", &serde_json::json!({ "limits": limits }))?;
@@ -37,18 +37,18 @@ pub(super) fn run(context: &mut Context<'_>, verb: Limit) -> Outcome {
             }
             Ok(exit::OK)
         }
-        Limit::Show { selector } => show(context, &selector),
+        LimitCommand::Show { selector } => show(context, &selector),
     }
 }
 
-fn with_container<'a>(limit: &'a LimitInfo, containers: &Containers) -> WithContainer<'a, LimitInfo> {
+fn with_container<'a>(limit: &'a LimitInfo, containers: &LocalContainers) -> WithContainer<'a, LimitInfo> {
     WithContainer { item: limit, container: containers.of(&limit.selector) }
 }
 
 /// Shows the limit with this selector, or else those of the container with this name.
-fn show(context: &mut Context<'_>, selector: &str) -> Outcome {
+fn show(context: &mut Context<'_>, selector: &str) -> CliResult {
     let mut limits = context.call(call::limit::List)?;
-    let containers = Containers::known(context);
+    let containers = LocalContainers::known(context);
     if limits.iter().any(|limit| limit.selector == selector) {
         limits.retain(|limit| limit.selector == selector);
     } else {
@@ -62,7 +62,7 @@ fn show(context: &mut Context<'_>, selector: &str) -> Outcome {
     Ok(exit::OK)
 }
 
-fn show_one(context: &mut Context<'_>, limit: &LimitInfo, containers: &Containers) -> Result<(), Failure> {
+fn show_one(context: &mut Context<'_>, limit: &LimitInfo, containers: &LocalContainers) -> Result<(), CliError> {
     if context.output.json {
         return context.output.object("limit", &with_container(limit, containers));
     }
@@ -80,8 +80,8 @@ fn show_one(context: &mut Context<'_>, limit: &LimitInfo, containers: &Container
     context.output.fields(&format!("limit {} ({})", limit.selector, limit.kind), &fields)
 }
 
-fn table(limits: &[LimitInfo], containers: &Containers) -> Table {
-    let mut table = Table::new(&["LIMIT", COLUMN, "KIND", "ADDRESSES", "SENDS", "DROPPED", "GETS", "DROPPED"]);
+fn table(limits: &[LimitInfo], containers: &LocalContainers) -> TextTable {
+    let mut table = TextTable::new(&["LIMIT", COLUMN, "KIND", "ADDRESSES", "SENDS", "DROPPED", "GETS", "DROPPED"]);
     for limit in limits {
         table.row(vec![
             limit.selector.clone(),

@@ -11,13 +11,13 @@ use overlay_config::schema::{Key, as_toml, keys};
 use overlay_control::api::ApiError;
 use overlay_control::codes::{Code, exit};
 
-use crate::output::Outcome;
+use crate::output::CliResult;
 
 const DAEMON: &str = include_str!("man/overlayd.8");
 /// The sections that may be written many times are not in the schema, so this file describes them.
 const CONFIGURATION: &str = include_str!("man/overlayd.toml.5");
 
-pub(super) fn run(directory: &Path) -> Outcome {
+pub(super) fn run(directory: &Path) -> CliResult {
     write_pages(directory).map_err(|error| {
         let what = format!("cannot write manual pages to {}", directory.display());
         ApiError::new(Code::Io, what, error.to_string(), "check that the directory exists and is writable")

@@ -21,11 +21,11 @@ use overlay_wire::membership::EPHEMERAL_LABEL;
 
 pub(super) use self::engines::pool_warnings;
 use super::authority::read_export;
-use super::passphrase::{self, Use};
+use super::passphrase::{self, PassphraseKind};
 use super::{Context, not_listed, removal};
-use crate::args::{Init, Invite, Join, Leave, NewMember, Token};
-use crate::output::{Failure, Outcome};
-use crate::table::Table;
+use crate::args::{InitArgs, InviteArgs, JoinArgs, LeaveArgs, NewMemberArgs, TokenCommand};
+use crate::output::{CliError, CliResult};
+use crate::table::TextTable;
 use crate::units;
 
 /// How often to poll the daemon while this host becomes a member.
@@ -39,25 +39,25 @@ const MAX_TOKEN_BYTES: u64 = 4096;
 
 impl Context<'_> {
     /// Sends a membership request.
-    pub(super) fn membership<C: Call>(&mut self, request: C) -> Result<C::Answer, Failure> {
+    pub(super) fn membership<C: Call>(&mut self, request: C) -> Result<C::Answer, CliError> {
         let client = self.client()?;
         client.set_timeout(REMOTE_TIMEOUT)?;
         Ok(client.call(request)?)
     }
 
     /// Asks for a change of membership and prints what was done.
-    pub(super) fn change_membership(&mut self, request: impl Call<Answer = Done>, done: &str) -> Outcome {
+    pub(super) fn change_membership(&mut self, request: impl Call<Answer = Done>, done: &str) -> CliResult {
         self.client()?.set_timeout(REMOTE_TIMEOUT)?;
         self.change(request, done)
     }
 }
 
-pub(super) fn init(context: &mut Context<'_>, args: Init) -> Outcome {
+pub(super) fn init(context: &mut Context<'_>, args: InitArgs) -> CliResult {
     if let Some(backup) = args.restore.clone() {
         return restore(context, &backup, args);
     }
 
-    let Init { cluster, pool, member: NewMember { name, force }, underlay, encapsulation, policy, .. } = args;
+    let InitArgs { cluster, pool, member: NewMemberArgs { name, force }, underlay, encapsulation, policy, .. } = args;
     let trusted_underlay = underlay.trusted;
     let cluster = cluster.expect("the parser requires a name without --restore");
     let is_named = name.is_some();
@@ -71,21 +71,21 @@ pub(super) fn init(context: &mut Context<'_>, args: Init) -> Outcome {
         }
     }
     engines::pool_warnings(&pool).iter().for_each(|warning| context.output.remark(warning));
-    await_member(context, INIT_TIMEOUT, Wait::Ready)?;
+    await_member(context, INIT_TIMEOUT, WaitCondition::Ready)?;
     let next =
         "`overlayctl invite` makes a token for the next host, `overlayctl ca export FILE` a backup of the authority";
     report(context, &joined, next)
 }
 
-fn restore(context: &mut Context<'_>, backup: &Path, args: Init) -> Outcome {
-    let Init { member: NewMember { name, force }, mut subnets, underlay, passphrase_file, file, .. } = args;
+fn restore(context: &mut Context<'_>, backup: &Path, args: InitArgs) -> CliResult {
+    let InitArgs { member: NewMemberArgs { name, force }, mut subnets, underlay, passphrase_file, file, .. } = args;
     let recorded = file.zip(name.as_deref()).map(|(path, name)| super::cluster_file::read_host(&path, name));
     let Host { subnets: recorded_subnets, labels } = recorded.transpose()?.unwrap_or_default();
     subnets.extend(recorded_subnets);
 
     let trusted_underlay = underlay.trusted;
     let export = read_export(backup)?;
-    let passphrase = passphrase::read(passphrase_file.as_deref(), Use::Known)?;
+    let passphrase = passphrase::read(passphrase_file.as_deref(), PassphraseKind::Known)?;
 
     let is_named = name.is_some();
     let request = RestoreRequest { export, passphrase, name, subnets, trusted_underlay, force };
@@ -94,7 +94,7 @@ fn restore(context: &mut Context<'_>, backup: &Path, args: Init) -> Outcome {
     } else {
         joined(context, call::membership::RestoreLabelled { request, labels }, is_named)?
     };
-    await_member(context, INIT_TIMEOUT, Wait::Ready)?;
+    await_member(context, INIT_TIMEOUT, WaitCondition::Ready)?;
 
     let pool = context.call(call::AddressList).map(|book| book.pool).unwrap_or_default();
     engines::pool_warnings(&pool).iter().for_each(|warning| context.output.remark(warning));
@@ -106,15 +106,15 @@ fn restore(context: &mut Context<'_>, backup: &Path, args: Init) -> Outcome {
     )
 }
 
-pub(super) fn join(context: &mut Context<'_>, args: Join) -> Outcome {
-    let Join { token, member: NewMember { name, force }, underlay, at, proxy, timeout } = args;
+pub(super) fn join(context: &mut Context<'_>, args: JoinArgs) -> CliResult {
+    let JoinArgs { token, member: NewMemberArgs { name, force }, underlay, at, proxy, timeout } = args;
     let trusted_underlay = underlay.trusted;
     let token = read_token(&token)?;
     let at = at.iter().map(|text| addresses_of(text)).collect::<Result<Vec<_>, _>>()?.concat();
     let proxy = proxy.or_else(overlay_config::Proxy::from_environment).map(|it| SecretText::new(it.reveal()));
     let is_named = name.is_some();
     let joined = joined(context, call::membership::Join { token, name, trusted_underlay, force, at, proxy }, is_named)?;
-    await_member(context, timeout, Wait::Packets)?;
+    await_member(context, timeout, WaitCondition::Packets)?;
     let pool = context.call(call::AddressList).map(|book| book.pool).unwrap_or_default();
     engines::pool_warnings(&pool).iter().for_each(|warning| context.output.remark(warning));
     report(context, &joined, engines::next_step(context))
@@ -129,7 +129,7 @@ pub(super) fn addresses_of(text: &str) -> Result<Vec<SocketAddr>, ApiError> {
     })
 }
 
-pub(super) fn leave(context: &mut Context<'_>, args: &Leave) -> Outcome {
+pub(super) fn leave(context: &mut Context<'_>, args: &LeaveArgs) -> CliResult {
     let code = removal::leave(context, args)?;
     if let Some(warning) = engines::warning_after_leave() {
         context.output.remark(warning);
@@ -140,8 +140,8 @@ pub(super) fn leave(context: &mut Context<'_>, args: &Leave) -> Outcome {
 /// The most hosts of one token that stay in the issuer's ledger.
 const MAX_PERMANENT_HOSTS: u32 = 1024;
 
-pub(super) fn invite(context: &mut Context<'_>, args: Invite) -> Outcome {
-    let Invite { uses, ephemeral, ttl, labels, subnets, name, allow_policy } = args;
+pub(super) fn invite(context: &mut Context<'_>, args: InviteArgs) -> CliResult {
+    let InviteArgs { uses, ephemeral, ttl, labels, subnets, name, allow_policy } = args;
     if uses > MAX_PERMANENT_HOSTS && ephemeral.is_none() {
         let why = format!("a token admits at most {MAX_PERMANENT_HOSTS} lasting hosts");
         return Err(ApiError::new(Code::Usage, "--uses is too large", why, "lower it, or add --ephemeral").into());
@@ -187,9 +187,9 @@ pub(super) fn invite(context: &mut Context<'_>, args: Invite) -> Outcome {
     Ok(exit::OK)
 }
 
-pub(super) fn token(context: &mut Context<'_>, verb: Token) -> Outcome {
+pub(super) fn token(context: &mut Context<'_>, verb: TokenCommand) -> CliResult {
     match verb {
-        Token::List => {
+        TokenCommand::List => {
             let tokens = context.membership(call::membership::TokenList)?;
             if context.output.json {
                 context.output.object("token-list", &serde_json::json!({ "tokens": tokens }))?;
@@ -198,7 +198,7 @@ pub(super) fn token(context: &mut Context<'_>, verb: Token) -> Outcome {
             }
             Ok(exit::OK)
         }
-        Token::Show { id } => {
+        TokenCommand::Show { id } => {
             let token = context.membership(call::membership::TokenList)?.into_iter().find(|token| token.id == id);
             let token = token.ok_or_else(|| not_listed("token", &id))?;
             if context.output.json {
@@ -215,15 +215,15 @@ pub(super) fn token(context: &mut Context<'_>, verb: Token) -> Outcome {
             }
             Ok(exit::OK)
         }
-        Token::Revoke { id } => {
+        TokenCommand::Revoke { id } => {
             let done = format!("token {id} is withdrawn");
             context.change_membership(call::membership::TokenRevoke { id }, &done)
         }
     }
 }
 
-fn table(tokens: &[TokenInfo]) -> Table {
-    let mut table = Table::new(&["TOKEN", "STATE", "USES LEFT", "EXPIRES", "NAME", "LABELS", "ADMITTED"]);
+fn table(tokens: &[TokenInfo]) -> TextTable {
+    let mut table = TextTable::new(&["TOKEN", "STATE", "USES LEFT", "EXPIRES", "NAME", "LABELS", "ADMITTED"]);
     for token in tokens {
         table.row(vec![
             token.id.clone(),
@@ -238,7 +238,7 @@ fn table(tokens: &[TokenInfo]) -> Table {
     table
 }
 
-fn label(text: &str) -> Result<(String, String), Failure> {
+fn label(text: &str) -> Result<(String, String), CliError> {
     match text.split_once('=') {
         Some((key, value)) if !key.is_empty() && !value.is_empty() => Ok((key.to_owned(), value.to_owned())),
         _ => Err(ApiError::new(
@@ -251,7 +251,7 @@ fn label(text: &str) -> Result<(String, String), Failure> {
     }
 }
 
-pub(super) fn read_token(text: &str) -> Result<SecretText, Failure> {
+pub(super) fn read_token(text: &str) -> Result<SecretText, CliError> {
     let mut token = Vec::new();
     let read = match (text, text.strip_prefix('@')) {
         ("-", _) => std::io::stdin().take(MAX_TOKEN_BYTES).read_to_end(&mut token),
@@ -286,7 +286,7 @@ pub(super) fn joined(
     context: &mut Context<'_>,
     request: impl Call<Answer = Joined>,
     is_named: bool,
-) -> Result<Joined, Failure> {
+) -> Result<Joined, CliError> {
     let joined = context.membership(request)?;
     if !is_named && joined.name == "localhost" {
         context.output.remark(
@@ -296,7 +296,7 @@ pub(super) fn joined(
     Ok(joined)
 }
 
-fn report(context: &mut Context<'_>, joined: &Joined, next: &str) -> Outcome {
+fn report(context: &mut Context<'_>, joined: &Joined, next: &str) -> CliResult {
     if context.output.json {
         context.output.object("joined", joined)?;
     } else {
@@ -309,7 +309,7 @@ fn report(context: &mut Context<'_>, joined: &Joined, next: &str) -> Outcome {
 
 /// The condition to wait for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Wait {
+pub(super) enum WaitCondition {
     /// The host is ready.
     Ready,
     /// A packet came back from at least one member.
@@ -317,15 +317,15 @@ pub(super) enum Wait {
 }
 
 /// Waits until this host carries packets, or else reports what is preventing it.
-pub(super) fn await_member(context: &mut Context<'_>, limit: Duration, wait: Wait) -> Result<(), Failure> {
+pub(super) fn await_member(context: &mut Context<'_>, limit: Duration, wait: WaitCondition) -> Result<(), CliError> {
     let end = Instant::now() + limit;
     let mut last: Option<Box<Status>> = None;
     loop {
         match context.call(call::Status) {
             Ok(status) => {
                 let done = match wait {
-                    Wait::Ready => status.ready,
-                    Wait::Packets => status.peers.iter().any(|peer| peer.data == DataState::Up),
+                    WaitCondition::Ready => status.ready,
+                    WaitCondition::Packets => status.peers.iter().any(|peer| peer.data == DataState::Up),
                 };
                 if done {
                     return Ok(());
@@ -334,7 +334,7 @@ pub(super) fn await_member(context: &mut Context<'_>, limit: Duration, wait: Wai
             }
             // During the switch from standby to member, the connection is closed or the request arrives slightly too
             // early.
-            Err(Failure::Api(error)) if is_transient(&error) => context.disconnect(),
+            Err(CliError::Api(error)) if is_transient(&error) => context.disconnect(),
             Err(other) => return Err(other),
         }
         if Instant::now() >= end {

@@ -21,37 +21,42 @@ use overlay_wire::service::{Definition, MESH_META};
 use serde_json::json;
 
 use super::Context;
-use super::definition::{self, Current, Draft, Settings, Updated};
-use super::proxy::{self, Home, REUSE_PORTS};
-use crate::args::{HttpArgs, Mesh, ServiceArgs, SettingArgs};
-use crate::output::{Failure, Outcome};
-use crate::table::Table;
+use super::definition::{self, CurrentDefinitions, DefinitionDraft, KeyEdits, UpdateOutcome};
+use super::proxy::{self, ProxyContainer, REUSE_PORTS};
+use crate::args::{HttpArgs, MeshCommand, ServiceArgs, SettingArgs};
+use crate::output::{CliError, CliResult};
+use crate::table::TextTable;
 use crate::units;
 
-pub(super) fn run(context: &mut Context<'_>, verb: Mesh) -> Outcome {
+pub(super) fn run(context: &mut Context<'_>, verb: MeshCommand) -> CliResult {
     match verb {
-        Mesh::Status => status(context)?,
-        Mesh::Set(SettingArgs { set, unset, trial }) => {
+        MeshCommand::Status => status(context)?,
+        MeshCommand::Set(SettingArgs { set, unset, trial }) => {
             let key = definition::key(Kind::MESH, mesh::NAME)?;
-            let settings = Settings::parse(Kind::MESH, &set, &unset)?;
+            let settings = KeyEdits::parse(Kind::MESH, &set, &unset)?;
             return definition::write(context, &key, &trial, "the mesh's settings are active", |_, current| {
                 Ok(Some(settings.apply(current.parse(&key)?.unwrap_or_default())))
             });
         }
-        Mesh::Attach(netns) => {
+        MeshCommand::Attach(netns) => {
             proxy::attach(
                 context,
-                Home { endpoint: MESH_NAME, netns: &netns.name, labels: Labels::new(), settings: &[REUSE_PORTS] },
+                ProxyContainer {
+                    endpoint: MESH_NAME,
+                    netns: &netns.name,
+                    labels: Labels::new(),
+                    settings: &[REUSE_PORTS],
+                },
             )?;
         }
-        Mesh::Detach(netns) => proxy::detach(context, MESH_NAME, &netns.name)?,
+        MeshCommand::Detach(netns) => proxy::detach(context, MESH_NAME, &netns.name)?,
     }
     Ok(exit::OK)
 }
 
-fn status(context: &mut Context<'_>) -> Result<(), Failure> {
+fn status(context: &mut Context<'_>) -> Result<(), CliError> {
     let status = context.call(call::mesh::Status)?;
-    let settings = Draft::find(context, Kind::MESH, mesh::NAME)?.filter(|draft| !draft.table.is_empty());
+    let settings = DefinitionDraft::find(context, Kind::MESH, mesh::NAME)?.filter(|draft| !draft.table.is_empty());
     let mut faults = context.call(call::Status)?.fallbacks;
     faults.retain(|fallback| fallback.code == ProblemCode::MeshFaultInjected.name());
 
@@ -68,7 +73,7 @@ fn status(context: &mut Context<'_>) -> Result<(), Failure> {
     ];
     output.fields(&format!("mesh proxy of this host: {}", status.proxy.name()), &fields)?;
     output.line("")?;
-    let mut table = Table::new(&["SERVICE", "PORT", "FROM", "TO", "INSTANCES", "NOTE"]);
+    let mut table = TextTable::new(&["SERVICE", "PORT", "FROM", "TO", "INSTANCES", "NOTE"]);
     for MeshServiceInfo { name, port, source, to, instances, notes } in status.services {
         table.row(vec![name, port.to_string(), source, units::list(&to), instances.to_string(), notes.join("; ")]);
     }
@@ -97,7 +102,7 @@ pub(super) fn summary(status: &MeshStatus) -> String {
 }
 
 /// The answer to a request about the mesh. A daemon of an older release does not understand it, and has no mesh.
-fn or_default<T: Default>(context: &mut Context<'_>, answer: Result<T, Failure>) -> T {
+fn or_default<T: Default>(context: &mut Context<'_>, answer: Result<T, CliError>) -> T {
     answer.inspect_err(|_| context.disconnect()).unwrap_or_default()
 }
 
@@ -108,8 +113,8 @@ pub(super) fn ports(context: &mut Context<'_>) -> Vec<MeshServiceInfo> {
 }
 
 /// A service's rules for requests, if it has any.
-pub(super) fn rules(context: &mut Context<'_>, service: &str) -> Option<Draft> {
-    let answer = Draft::find(context, Kind::SERVICE_RULES, service);
+pub(super) fn rules(context: &mut Context<'_>, service: &str) -> Option<DefinitionDraft> {
+    let answer = DefinitionDraft::find(context, Kind::SERVICE_RULES, service);
     or_default(context, answer)
 }
 
@@ -135,7 +140,7 @@ pub(super) fn warnings(
 }
 
 /// The warnings for all services that a file puts into the mesh.
-pub(super) fn warnings_for_file(context: &mut Context<'_>, file: &DefinitionSet) -> Result<Vec<String>, Failure> {
+pub(super) fn warnings_for_file(context: &mut Context<'_>, file: &DefinitionSet) -> Result<Vec<String>, CliError> {
     let mut all = Vec::new();
     if file.keys().all(|key| key.kind != Kind::SERVICE_RULES) {
         return Ok(all);
@@ -154,7 +159,7 @@ pub(super) struct RulesEdit<'a> {
     key: Key,
     args: &'a HttpArgs,
     replacement: Option<Keys>,
-    settings: Settings<'a>,
+    settings: KeyEdits<'a>,
 }
 
 impl<'a> RulesEdit<'a> {
@@ -163,12 +168,12 @@ impl<'a> RulesEdit<'a> {
             key: definition::key(Kind::SERVICE_RULES, name)?,
             args,
             replacement: args.rules.as_deref().map(read_rules).transpose()?,
-            settings: Settings::parse(Kind::SERVICE_RULES, &args.http_set, &args.http_unset)?,
+            settings: KeyEdits::parse(Kind::SERVICE_RULES, &args.http_set, &args.http_unset)?,
         })
     }
 
     /// Applies the options to the active rules, and checks the result.
-    pub(super) fn change(&self, current: &Current) -> Result<Option<DefinitionChange>, ApiError> {
+    pub(super) fn change(&self, current: &CurrentDefinitions) -> Result<Option<DefinitionChange>, ApiError> {
         if current.text(&self.key).is_none() && !self.args.enables_mesh() {
             return Ok(None);
         }
@@ -189,7 +194,7 @@ impl<'a> RulesEdit<'a> {
     }
 
     /// The line of success, if the rules have changed.
-    pub(super) fn done(&self, updated: &Updated) -> Option<String> {
+    pub(super) fn done(&self, updated: &UpdateOutcome) -> Option<String> {
         if !updated.changed.contains(&self.key) {
             return None;
         }
@@ -203,7 +208,7 @@ impl<'a> RulesEdit<'a> {
     }
 
     /// The reason why the service is not where the options have asked for, if there is one.
-    pub(super) fn caveat(&self, updated: &Updated, service: Option<&ServiceInfo>) -> Option<String> {
+    pub(super) fn caveat(&self, updated: &UpdateOutcome, service: Option<&ServiceInfo>) -> Option<String> {
         let name = &self.key.name;
         match service {
             Some(service) if self.args.no_http && is_labelled(service) => Some(format!(

@@ -9,17 +9,17 @@ use overlay_wire::Prefix;
 
 use super::Context;
 use crate::args::NameOr;
-use crate::output::Failure;
+use crate::output::CliError;
 
 /// Asks the daemon. An unknown name is a usage error, like any other word that is not an address.
-pub(super) fn resolve(context: &mut Context<'_>, name: &str) -> Result<ResolvedName, Failure> {
+pub(super) fn resolve(context: &mut Context<'_>, name: &str) -> Result<ResolvedName, CliError> {
     let error = match context.call(call::Resolve { name: name.to_owned() }) {
-        Err(Failure::Api(error)) => error,
+        Err(CliError::Api(error)) => error,
         answer => return answer,
     };
 
     let what = format!("`{name}` is neither an address nor a known name");
-    Err(Failure::Api(match Code::from_name(&error.code) {
+    Err(CliError::Api(match Code::from_name(&error.code) {
         Some(Code::NotFound | Code::Invalid) => ApiError::new(Code::Usage, what, error.why, error.next),
         Some(Code::BadFrame) => {
             context.disconnect();
@@ -31,13 +31,13 @@ pub(super) fn resolve(context: &mut Context<'_>, name: &str) -> Result<ResolvedN
 }
 
 /// Every address that traffic of this name may carry.
-pub(super) fn all_addresses(context: &mut Context<'_>, name: &str) -> Result<BTreeSet<IpAddr>, Failure> {
+pub(super) fn all_addresses(context: &mut Context<'_>, name: &str) -> Result<BTreeSet<IpAddr>, CliError> {
     let ResolvedName { addresses, others } = resolve(context, name)?;
     Ok(addresses.iter().map(|own| own.address).chain(others).collect())
 }
 
 /// The prefixes that an argument selects. They do not overlap.
-pub(super) fn prefixes(context: &mut Context<'_>, word: &NameOr<Prefix>) -> Result<Vec<Prefix>, Failure> {
+pub(super) fn prefixes(context: &mut Context<'_>, word: &NameOr<Prefix>) -> Result<Vec<Prefix>, CliError> {
     match word {
         NameOr::Literal(prefix) => Ok(vec![*prefix]),
         NameOr::Name(name) => Ok(all_addresses(context, name)?.into_iter().map(Prefix::host).collect()),
@@ -45,7 +45,7 @@ pub(super) fn prefixes(context: &mut Context<'_>, word: &NameOr<Prefix>) -> Resu
 }
 
 /// The addresses among which a command that needs only one chooses, the best first.
-pub(super) fn candidates(context: &mut Context<'_>, word: &NameOr<IpAddr>) -> Result<Vec<ResolvedAddress>, Failure> {
+pub(super) fn candidates(context: &mut Context<'_>, word: &NameOr<IpAddr>) -> Result<Vec<ResolvedAddress>, CliError> {
     match word {
         NameOr::Literal(address) => Ok(vec![ResolvedAddress { address: *address, network: String::new() }]),
         NameOr::Name(name) => Ok(resolve(context, name)?.addresses),
@@ -53,7 +53,7 @@ pub(super) fn candidates(context: &mut Context<'_>, word: &NameOr<IpAddr>) -> Re
 }
 
 /// Chooses the first address.
-pub(super) fn address(context: &mut Context<'_>, word: &NameOr<IpAddr>) -> Result<IpAddr, Failure> {
+pub(super) fn address(context: &mut Context<'_>, word: &NameOr<IpAddr>) -> Result<IpAddr, CliError> {
     let candidates = candidates(context, word)?;
     let chosen = candidates.first().ok_or_else(no_address)?.address;
     remark_on_choice(context, chosen, &candidates);
@@ -65,7 +65,7 @@ pub(super) fn pair(
     context: &Context<'_>,
     sources: &[ResolvedAddress],
     destinations: &[ResolvedAddress],
-) -> Result<(IpAddr, IpAddr), Failure> {
+) -> Result<(IpAddr, IpAddr), CliError> {
     let pairs = sources.iter().flat_map(|from| destinations.iter().map(move |to| (from, to)));
     let best =
         pairs.min_by_key(|(from, to)| (from.address.is_ipv4() != to.address.is_ipv4(), from.network != to.network));

@@ -6,26 +6,26 @@ use overlay_control::api::{ApiError, EndpointInfo, PortProtocol, PortSelector, P
 use overlay_control::codes::{Code, exit};
 use overlay_control::first_names;
 
-use super::endpoint::containers::{COLUMN, Containers, WithContainer};
+use super::endpoint::containers::{COLUMN, LocalContainers, WithContainer};
 use super::{Context, names};
-use crate::args::{HostPort, Nat, Target};
-use crate::output::{Failure, Outcome};
-use crate::table::Table;
+use crate::args::{HostPort, NatCommand, NatTarget};
+use crate::output::{CliError, CliResult};
+use crate::table::TextTable;
 
-pub(super) fn run(context: &mut Context<'_>, verb: Nat) -> Outcome {
+pub(super) fn run(context: &mut Context<'_>, verb: NatCommand) -> CliResult {
     match verb {
-        Nat::Add { port, target, owner } => publish(context, port, &target, &owner),
-        Nat::List => {
+        NatCommand::Add { port, target, owner } => publish(context, port, &target, &owner),
+        NatCommand::List => {
             let ports = context.call(call::nat::List)?;
             print(context, "nat-list", &ports, "no published ports")
         }
-        Nat::Show { port } => show(context, port),
-        Nat::Rm { port, owner } => unpublish(context, port, owner),
+        NatCommand::Show { port } => show(context, port),
+        NatCommand::Rm { port, owner } => unpublish(context, port, owner),
     }
 }
 
 /// Shows a port, which has one entry for each family and protocol.
-fn show(context: &mut Context<'_>, port: HostPort) -> Outcome {
+fn show(context: &mut Context<'_>, port: HostPort) -> CliResult {
     let selector = PortSelector { owner: None, host_ip: port.ip, host_port: Some(port.port), protocol: port.protocol };
     let mut ports = context.call(call::nat::List)?;
     ports.retain(|one| selector.matches(one));
@@ -37,8 +37,8 @@ fn show(context: &mut Context<'_>, port: HostPort) -> Outcome {
     print(context, "nat-show", &ports, "")
 }
 
-fn print(context: &mut Context<'_>, schema: &str, ports: &[PublishedPort], nothing: &str) -> Outcome {
-    let containers = Containers::known(context);
+fn print(context: &mut Context<'_>, schema: &str, ports: &[PublishedPort], nothing: &str) -> CliResult {
+    let containers = LocalContainers::known(context);
     if context.output.json {
         let ports: Vec<_> =
             ports.iter().map(|item| WithContainer { item, container: containers.at(item.target.ip()) }).collect();
@@ -49,7 +49,7 @@ fn print(context: &mut Context<'_>, schema: &str, ports: &[PublishedPort], nothi
     Ok(exit::OK)
 }
 
-fn publish(context: &mut Context<'_>, port: HostPort, target: &Target, owner: &str) -> Outcome {
+fn publish(context: &mut Context<'_>, port: HostPort, target: &NatTarget, owner: &str) -> CliResult {
     let targets = targets(context, port.ip, target)?;
     let protocol = port.protocol.unwrap_or(PortProtocol::Tcp);
     let before = context.call(call::nat::List)?;
@@ -85,12 +85,12 @@ fn publish(context: &mut Context<'_>, port: HostPort, target: &Target, owner: &s
 }
 
 /// The addresses of a target, limited to those that the host address can forward to.
-fn targets(context: &mut Context<'_>, host: Option<IpAddr>, target: &Target) -> Result<Vec<SocketAddr>, Failure> {
+fn targets(context: &mut Context<'_>, host: Option<IpAddr>, target: &NatTarget) -> Result<Vec<SocketAddr>, CliError> {
     let (name, port) = match target {
-        Target::Address(address) => return Ok(vec![*address]),
-        Target::Endpoint(name, port) => (name, *port),
+        NatTarget::Address(address) => return Ok(vec![*address]),
+        NatTarget::Endpoint(name, port) => (name, *port),
     };
-    let mut links = Containers::ask(context)?.find(context, name).one()?;
+    let mut links = LocalContainers::ask(context)?.find(context, name).one()?;
     let is_local = !links.is_empty();
     let fits = |address: &IpAddr| host.is_none_or(|host| host.is_ipv4() == address.is_ipv4());
     links.retain(|link| link.addresses.iter().any(fits));
@@ -110,7 +110,7 @@ fn targets(context: &mut Context<'_>, host: Option<IpAddr>, target: &Target) -> 
 }
 
 /// The addresses of a target on another host, at most one of each family. An unknown name has none.
-fn remote_addresses(context: &mut Context<'_>, name: &str) -> Result<Vec<IpAddr>, Failure> {
+fn remote_addresses(context: &mut Context<'_>, name: &str) -> Result<Vec<IpAddr>, CliError> {
     let addresses = Vec::from_iter(names::all_addresses(context, name).unwrap_or_default());
 
     let ipv4_count = addresses.iter().filter(|address| address.is_ipv4()).count();
@@ -128,7 +128,7 @@ fn remote_addresses(context: &mut Context<'_>, name: &str) -> Result<Vec<IpAddr>
 }
 
 /// Picks the link of a container that its ports lead to: the first one that is not in an internal network.
-fn best_link(context: &mut Context<'_>, mut links: Vec<EndpointInfo>) -> Result<Option<EndpointInfo>, Failure> {
+fn best_link(context: &mut Context<'_>, mut links: Vec<EndpointInfo>) -> Result<Option<EndpointInfo>, CliError> {
     if links.len() < 2 {
         return Ok(links.pop());
     }
@@ -149,7 +149,7 @@ fn exact_selector(port: &PublishedPort) -> PortSelector {
     }
 }
 
-fn unpublish(context: &mut Context<'_>, port: Option<HostPort>, owner: Option<String>) -> Outcome {
+fn unpublish(context: &mut Context<'_>, port: Option<HostPort>, owner: Option<String>) -> CliResult {
     let selector = PortSelector {
         owner: owner.or_else(|| port.map(|_| "cli".to_owned())),
         host_ip: port.and_then(|port| port.ip),
@@ -170,8 +170,8 @@ fn unpublish(context: &mut Context<'_>, port: Option<HostPort>, owner: Option<St
     context.change(call::nat::Unpublish(selector), "unpublished")
 }
 
-fn table(ports: &[PublishedPort], containers: &Containers) -> Table {
-    let mut table = Table::new(&["PORT", "TARGET", COLUMN, "ENDPOINT", "OWNER"]);
+fn table(ports: &[PublishedPort], containers: &LocalContainers) -> TextTable {
+    let mut table = TextTable::new(&["PORT", "TARGET", COLUMN, "ENDPOINT", "OWNER"]);
     for port in ports {
         let any = if port.target.is_ipv4() { IpAddr::from([0; 4]) } else { IpAddr::from([0; 16]) };
         let host = SocketAddr::new(port.host_ip.unwrap_or(any), port.host_port);

@@ -8,15 +8,15 @@ use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 
 use super::Context;
 use super::definition::call_if_known;
-use super::endpoint::containers::Containers;
-use crate::args::Network;
-use crate::output::{Failure, Outcome};
-use crate::table::Table;
+use super::endpoint::containers::LocalContainers;
+use crate::args::NetworkCommand;
+use crate::output::{CliError, CliResult};
+use crate::table::TextTable;
 use crate::units;
 
-pub(super) fn run(context: &mut Context<'_>, verb: Network) -> Outcome {
+pub(super) fn run(context: &mut Context<'_>, verb: NetworkCommand) -> CliResult {
     match verb {
-        Network::Add(args) => {
+        NetworkCommand::Add(args) => {
             let warning = lookalike(&context.call(call::network::List)?, &args.name);
             let done = format!("network {} made", args.name);
             let mode = args.mode.map(Into::into);
@@ -27,11 +27,11 @@ pub(super) fn run(context: &mut Context<'_>, verb: Network) -> Outcome {
             }
             Ok(code)
         }
-        Network::Rm { name } => {
+        NetworkCommand::Rm { name } => {
             let done = format!("network {name} removed");
             change(context, call::network::Delete { name: name.clone() }, call::network::Remove { name }, &done)
         }
-        Network::List => {
+        NetworkCommand::List => {
             let networks = context.call(call::network::List)?;
             if context.output.json {
                 context.output.object("network-list", &serde_json::json!({ "networks": networks }))?;
@@ -40,7 +40,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: Network) -> Outcome {
             }
             Ok(exit::OK)
         }
-        Network::Show { name } => {
+        NetworkCommand::Show { name } => {
             let networks = context.call(call::network::Show { name })?;
             for network in &networks {
                 if context.output.json {
@@ -60,10 +60,10 @@ fn change(
     request: impl Call<Answer = Done>,
     older: impl Call<Answer = Done>,
     done: &str,
-) -> Outcome {
+) -> CliResult {
     let answer = match context.call(request) {
         // That daemon has closed the connection.
-        Err(Failure::Api(error)) if error.code == Code::BadFrame.name() => context.new_client()?.call(older)?,
+        Err(CliError::Api(error)) if error.code == Code::BadFrame.name() => context.new_client()?.call(older)?,
         answer => answer?,
     };
     context.print_change(answer, done)
@@ -93,8 +93,8 @@ fn hosts(network: &NetworkInfo) -> String {
     }
 }
 
-fn table(networks: &[NetworkInfo]) -> Table {
-    let mut table = Table::new(&["NETWORK", "KIND", "POOL", "HERE", "HOSTS", "ENDPOINTS HERE"]);
+fn table(networks: &[NetworkInfo]) -> TextTable {
+    let mut table = TextTable::new(&["NETWORK", "KIND", "POOL", "HERE", "HOSTS", "ENDPOINTS HERE"]);
     for network in networks {
         table.row(vec![
             network.name.clone(),
@@ -108,12 +108,12 @@ fn table(networks: &[NetworkInfo]) -> Table {
     table
 }
 
-fn show(context: &mut Context<'_>, network: &NetworkInfo) -> Result<(), Failure> {
+fn show(context: &mut Context<'_>, network: &NetworkInfo) -> Result<(), CliError> {
     let mut text = format!("network {}: {}\n", network.name, kind(network));
     if !network.pool.is_empty() {
         text.push_str(&format!("  pool       {}\n", units::list(&network.pool)));
     }
-    let containers = Containers::known(context);
+    let containers = LocalContainers::known(context);
     let names: Vec<String> =
         network.endpoints.iter().map(|name| containers.of(name).unwrap_or_else(|| name.clone())).collect();
     text.push_str(&format!("  endpoints  {}\n", units::list(&names)));
@@ -125,7 +125,7 @@ fn show(context: &mut Context<'_>, network: &NetworkInfo) -> Result<(), Failure>
     network.notes.iter().for_each(|note| text.push_str(&format!("  note       {note}\n")));
     context.output.text(&text)?;
     if !network.hosts.is_empty() {
-        let mut table = Table::new(&["HOST", "BLOCKS", "WANTS IT"]);
+        let mut table = TextTable::new(&["HOST", "BLOCKS", "WANTS IT"]);
         for host in &network.hosts {
             table.row(vec![host.host.clone(), units::list(&host.blocks), host.wants.clone()]);
         }

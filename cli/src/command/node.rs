@@ -16,14 +16,14 @@ use overlay_wire::{HostId, Prefix};
 use serde::Serialize;
 
 use super::{Context, not_listed, removal, setup, status};
-use crate::args::Node;
-use crate::output::{Failure, Outcome};
-use crate::table::Table;
+use crate::args::NodeCommand;
+use crate::output::{CliError, CliResult};
+use crate::table::TextTable;
 use crate::units;
 
 /// The information that is known about this host and other members alike.
 #[derive(Debug, Serialize)]
-struct Member {
+struct MemberSummary {
     name: String,
     /// Whether it is this host.
     own: bool,
@@ -36,22 +36,22 @@ struct Member {
     version: Option<String>,
 }
 
-impl Member {
+impl MemberSummary {
     fn title(&self) -> String {
         if self.own { format!("{} (this host)", self.name) } else { self.name.clone() }
     }
 }
 
-pub(super) fn run(context: &mut Context<'_>, verb: Node) -> Outcome {
+pub(super) fn run(context: &mut Context<'_>, verb: NodeCommand) -> CliResult {
     match verb {
-        Node::List => list(context),
-        Node::Show { member } => show(context, member.as_deref()),
-        Node::Add(args) => add::run(context, &args),
-        Node::Grant { member } => {
+        NodeCommand::List => list(context),
+        NodeCommand::Show { member } => show(context, member.as_deref()),
+        NodeCommand::Add(args) => add::run(context, &args),
+        NodeCommand::Grant { member } => {
             let done = format!("{member} has the permissions granted to its name");
             context.change_membership(call::membership::NodeGrant { member }, &done)
         }
-        Node::Promote { member, policy_only } => {
+        NodeCommand::Promote { member, policy_only } => {
             let promotion = if policy_only { Promotion::PolicyOnly } else { Promotion::Issuer };
             let done = format!("{member} can change the cluster");
             if let Some(note) = setup::share_earlier_record(context) {
@@ -59,27 +59,27 @@ pub(super) fn run(context: &mut Context<'_>, verb: Node) -> Outcome {
             }
             context.change_membership(call::membership::NodePromote { member, promotion }, &done)
         }
-        Node::Demote { member } => {
+        NodeCommand::Demote { member } => {
             let done = format!("{member} can no longer change the cluster");
             context.change_membership(call::membership::NodeDemote { member }, &done)
         }
-        Node::Rm { member, retired: false } => {
+        NodeCommand::Rm { member, retired: false } => {
             removal::revoke(context, &member, call::membership::NodeForget { member: member.clone() })
         }
-        Node::Rm { member, retired: true } => {
+        NodeCommand::Rm { member, retired: true } => {
             let done = format!("{member} is permanently revoked");
             context.change_membership(call::membership::NodeRetire { member }, &done)
         }
     }
 }
 
-fn list(context: &mut Context<'_>) -> Outcome {
+fn list(context: &mut Context<'_>) -> CliResult {
     let members = members(context)?;
     if context.output.json {
         context.output.object("node-list", &serde_json::json!({ "nodes": members }))?;
         return Ok(exit::OK);
     }
-    let mut table = Table::new(&["HOST", "STATE", "SUBNETS", "ENDPOINT", "VERSION"]);
+    let mut table = TextTable::new(&["HOST", "STATE", "SUBNETS", "ENDPOINT", "VERSION"]);
     for member in &members {
         table.row(vec![
             member.title(),
@@ -93,8 +93,8 @@ fn list(context: &mut Context<'_>) -> Outcome {
     Ok(exit::OK)
 }
 
-fn show(context: &mut Context<'_>, requested: Option<&str>) -> Outcome {
-    let is_selected = |member: &Member| match requested {
+fn show(context: &mut Context<'_>, requested: Option<&str>) -> CliResult {
+    let is_selected = |member: &MemberSummary| match requested {
         Some(requested) => member.name == requested || member.id.is_some_and(|id| id.to_string() == requested),
         None => member.own,
     };
@@ -117,10 +117,10 @@ fn show(context: &mut Context<'_>, requested: Option<&str>) -> Outcome {
 }
 
 /// All members by name.
-fn members(context: &mut Context<'_>) -> Result<Vec<Member>, Failure> {
+fn members(context: &mut Context<'_>) -> Result<Vec<MemberSummary>, CliError> {
     let status = *context.call(call::Status)?;
     let host = status.host;
-    let mut members = vec![Member {
+    let mut members = vec![MemberSummary {
         name: host.name,
         own: true,
         id: Some(host.id),
@@ -130,7 +130,7 @@ fn members(context: &mut Context<'_>) -> Result<Vec<Member>, Failure> {
         endpoint: None,
         version: Some(status.daemon.version),
     }];
-    members.extend(status.peers.into_iter().filter(|peer| peer.kind == PeerKind::Member).map(|peer| Member {
+    members.extend(status.peers.into_iter().filter(|peer| peer.kind == PeerKind::Member).map(|peer| MemberSummary {
         name: peer.name,
         own: false,
         id: peer.id,

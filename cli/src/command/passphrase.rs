@@ -10,25 +10,25 @@ use overlay_control::codes::Code;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use zeroize::Zeroizing;
 
-use crate::output::Failure;
+use crate::output::CliError;
 
 /// The shortest passphrase accepted for a new export. Anyone who can read an export can admit any host.
 const MIN_LENGTH: usize = 8;
 
 /// Whether the passphrase is new, and so typed twice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Use {
+pub(super) enum PassphraseKind {
     New,
     Known,
 }
 
 /// Reads a passphrase from a file, or asks for it on the terminal.
-pub(super) fn read(file: Option<&Path>, purpose: Use) -> Result<SecretText, Failure> {
+pub(super) fn read(file: Option<&Path>, purpose: PassphraseKind) -> Result<SecretText, CliError> {
     let passphrase = match file {
         Some(path) => from_file(path)?,
         None => ask(purpose)?,
     };
-    if purpose == Use::New && passphrase.chars().count() < MIN_LENGTH {
+    if purpose == PassphraseKind::New && passphrase.chars().count() < MIN_LENGTH {
         return Err(usage(
             "the passphrase is too short",
             "it protects the key that admits hosts",
@@ -39,7 +39,7 @@ pub(super) fn read(file: Option<&Path>, purpose: Use) -> Result<SecretText, Fail
     Ok(SecretText::new(passphrase.to_string()))
 }
 
-fn from_file(path: &Path) -> Result<Zeroizing<String>, Failure> {
+fn from_file(path: &Path) -> Result<Zeroizing<String>, CliError> {
     let bytes = secret::read(path).map_err(|error| {
         let next = "give a file of mode 0600 with the passphrase on its first line";
         ApiError::new(Code::Io, "cannot read the passphrase", error.to_string(), next)
@@ -48,19 +48,19 @@ fn from_file(path: &Path) -> Result<Zeroizing<String>, Failure> {
     Ok(Zeroizing::new(text.to_owned()))
 }
 
-fn ask(purpose: Use) -> Result<Zeroizing<String>, Failure> {
+fn ask(purpose: PassphraseKind) -> Result<Zeroizing<String>, CliError> {
     let first = prompt("passphrase: ")?;
-    if purpose == Use::New && *prompt("again: ")? != *first {
+    if purpose == PassphraseKind::New && *prompt("again: ")? != *first {
         return Err(usage("the two passphrases differ", "one of them was mistyped", "try again").into());
     }
     Ok(first)
 }
 
 /// Asks on the terminal, with echo off.
-pub(super) fn prompt(text: &str) -> Result<Zeroizing<String>, Failure> {
+pub(super) fn prompt(text: &str) -> Result<Zeroizing<String>, CliError> {
     let no_terminal = |error: String| {
         let next = "run it on a terminal, or give --passphrase-file PATH";
-        Failure::from(usage("there is no terminal to ask for the passphrase", &error, next))
+        CliError::from(usage("there is no terminal to ask for the passphrase", &error, next))
     };
     let terminal =
         File::options().read(true).write(true).open("/dev/tty").map_err(|error| no_terminal(error.to_string()))?;

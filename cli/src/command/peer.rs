@@ -9,13 +9,13 @@ use overlay_control::codes::{Code, exit};
 use overlay_wire::Encapsulation;
 
 use super::{Context, status};
-use crate::args::{Peer, PeerAdd};
-use crate::output::{Failure, Outcome, Output};
+use crate::args::{PeerAddArgs, PeerCommand};
+use crate::output::{CliError, CliResult, Output};
 use crate::units;
 
-pub(super) fn run(context: &mut Context<'_>, verb: Peer) -> Outcome {
+pub(super) fn run(context: &mut Context<'_>, verb: PeerCommand) -> CliResult {
     match verb {
-        Peer::List => {
+        PeerCommand::List => {
             let peers = context.call(call::PeerList)?;
             if context.output.json {
                 context.output.object("peer-list", &serde_json::json!({ "peers": peers }))?;
@@ -24,7 +24,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: Peer) -> Outcome {
             }
             Ok(exit::OK)
         }
-        Peer::Show { name } => {
+        PeerCommand::Show { name } => {
             let peer = *context.call(call::PeerShow { name })?;
             if context.output.json {
                 context.output.object("peer", &peer)?;
@@ -33,16 +33,16 @@ pub(super) fn run(context: &mut Context<'_>, verb: Peer) -> Outcome {
             }
             Ok(exit::OK)
         }
-        Peer::Add(add) => {
+        PeerCommand::Add(add) => {
             let peer = foreign(add)?;
             let done = format!("peer {} added", peer.name);
             context.change(call::PeerAdd { peer }, &done)
         }
-        Peer::Rm { name } => {
+        PeerCommand::Rm { name } => {
             let done = format!("peer {name} removed");
             context.change(call::PeerRemove { name }, &done)
         }
-        Peer::Set { mut name, default, encapsulation, set, mut settings } => {
+        PeerCommand::Set { mut name, default, encapsulation, set, mut settings } => {
             settings.extend(set);
             // In that case the argument in the name's position is a setting.
             if default {
@@ -73,7 +73,7 @@ fn set_endpoint(
     name: Option<String>,
     endpoint: &str,
     second: Option<(call::PeerSet, &str)>,
-) -> Outcome {
+) -> CliResult {
     let Some(name) = name else {
         let next = "write `overlayctl peer set NAME --set endpoint=ADDRESS`";
         return Err(ApiError::new(Code::Usage, "an endpoint for all members", "each has its own", next).into());
@@ -89,14 +89,14 @@ fn set_endpoint(
     context.print_change(second, second_done)
 }
 
-fn endpoint_by_hand(context: &mut Context<'_>, name: &str) -> Result<Option<String>, Failure> {
+fn endpoint_by_hand(context: &mut Context<'_>, name: &str) -> Result<Option<String>, CliError> {
     let key = format!("member[{name}].endpoint");
     let all = context.call(call::ConfigShow)?;
     Ok(all.into_iter().find(|it| it.key == key && it.origin.layer == OriginLayer::Cli).map(|it| it.value))
 }
 
 /// Takes `endpoint=…` out of the settings.
-fn take_endpoint(settings: &mut Vec<String>) -> Result<Option<String>, Failure> {
+fn take_endpoint(settings: &mut Vec<String>) -> Result<Option<String>, CliError> {
     let (endpoints, others): (Vec<String>, Vec<String>) =
         std::mem::take(settings).into_iter().partition(|setting| setting.starts_with("endpoint="));
     *settings = others;
@@ -111,7 +111,7 @@ fn take_endpoint(settings: &mut Vec<String>) -> Result<Option<String>, Failure> 
     }
 }
 
-fn encapsulation_setting(option: Option<String>, settings: &[String]) -> Result<EncapsulationSetting, Failure> {
+fn encapsulation_setting(option: Option<String>, settings: &[String]) -> Result<EncapsulationSetting, CliError> {
     let next =
         "write `overlayctl peer set NAME --set endpoint=ADDRESS` or `overlayctl peer set NAME --set encapsulation=gre`";
     let usage = |what: String| {
@@ -135,8 +135,8 @@ fn encapsulation_setting(option: Option<String>, settings: &[String]) -> Result<
     }
 }
 
-fn foreign(add: PeerAdd) -> Result<ForeignPeer, Failure> {
-    let usage = |what: &str, why: &str, next: &str| Failure::from(ApiError::new(Code::Usage, what, why, next));
+fn foreign(add: PeerAddArgs) -> Result<ForeignPeer, CliError> {
+    let usage = |what: &str, why: &str, next: &str| CliError::from(ApiError::new(Code::Usage, what, why, next));
     let kind = match add.encapsulation {
         Encapsulation::Wireguard => {
             if add.gre_key.is_some() || add.gre_checksum || add.gre_sequence {
@@ -183,7 +183,7 @@ fn foreign(add: PeerAdd) -> Result<ForeignPeer, Failure> {
 }
 
 /// Resolves an endpoint to an address, looking up names as `wg set` does.
-fn looked_up(text: &str) -> Result<SocketAddr, Failure> {
+fn looked_up(text: &str) -> Result<SocketAddr, CliError> {
     let next = "write --endpoint 192.0.2.9:51820";
     match text.parse::<Endpoint>() {
         Ok(Endpoint::Address(address)) => Ok(address),
@@ -203,7 +203,7 @@ fn looked_up(text: &str) -> Result<SocketAddr, Failure> {
     }
 }
 
-fn show(output: &mut Output, peer: &PeerStatus) -> Result<(), Failure> {
+fn show(output: &mut Output, peer: &PeerStatus) -> Result<(), CliError> {
     let kind = match peer.kind {
         PeerKind::Member => "member",
         PeerKind::Foreign => "foreign peer",

@@ -8,18 +8,18 @@ use overlay_control::codes::{Code, exit};
 
 use super::{Context, names};
 use crate::args::NameOr;
-use crate::output::{Failure, Outcome, Output};
+use crate::output::{CliError, CliResult, Output};
 use crate::units;
 
 /// How often the daemon is asked for new answers.
 const POLL: Duration = Duration::from_millis(50);
 
-pub(super) fn run(context: &mut Context<'_>, target: String, count: u32, size: u16, interval: Duration) -> Outcome {
+pub(super) fn run(context: &mut Context<'_>, target: String, count: u32, size: u16, interval: Duration) -> CliResult {
     let interval_ms = u32::try_from(interval.as_millis()).unwrap_or(u32::MAX);
     let request = |target| call::PingStart { target, count, size, interval_ms };
     let id = match context.call(request(target.clone())) {
         // This request knows only the names of peers.
-        Err(Failure::Api(error)) if error.code == Code::NotFound.name() => {
+        Err(CliError::Api(error)) if error.code == Code::NotFound.name() => {
             let address = names::address(context, &NameOr::Name(target)).map_err(|_| error)?;
             context.call(request(address.to_string()))?.id
         }
@@ -60,7 +60,7 @@ pub(super) fn run(context: &mut Context<'_>, target: String, count: u32, size: u
     Ok(code)
 }
 
-fn line(output: &mut Output, progress: &PingProgress, reply: PingReply, size: u16) -> Result<(), Failure> {
+fn line(output: &mut Output, progress: &PingProgress, reply: PingReply, size: u16) -> Result<(), CliError> {
     let peer = &progress.peer;
     let text = match reply.rtt_us {
         Some(us) => {

@@ -11,8 +11,8 @@ use overlay_plugins::podman::{self, PodmanInstall};
 use overlay_plugins::{docker, host_firewall};
 
 use super::Context;
-use crate::args::{Cni, CniOptions, Docker, DockerParts, Plugin, Podman, PodmanOptions};
-use crate::output::{Failure, Outcome};
+use crate::args::{CniArgs, CniCommand, DockerArgs, DockerCommand, PluginCommand, PodmanArgs, PodmanCommand};
+use crate::output::{CliError, CliResult};
 
 const UNTIL_RESTART_AFTER_INSTALL: &str = "dockerd gives containers its earlier DNS settings";
 const UNTIL_RESTART_AFTER_REMOVAL: &str = "all of Docker's containers still ask the overlay's DNS server";
@@ -29,31 +29,31 @@ pub(crate) const KUBERNETES_PATHS: [&str; 7] = [
     "/var/snap/microk8s/current",
 ];
 
-pub(super) fn run(context: &mut Context<'_>, verb: Plugin) -> Outcome {
+pub(super) fn run(context: &mut Context<'_>, verb: PluginCommand) -> CliResult {
     // These are printed every time, whether or not anything changed.
     let mut remarks = Vec::new();
     let changes = match verb {
-        Plugin::Cni(Cni::Install(options)) => {
+        PluginCommand::Cni(CniCommand::Install(options)) => {
             let plan = plan(context, options)?;
             let changes = plan.install()?;
             remarks = plan.networks_before();
             changes
         }
-        Plugin::Cni(Cni::Remove(options)) => plan(context, options)?.remove()?,
-        Plugin::Docker(Docker::Install { dns, mut parts }) => {
+        PluginCommand::Cni(CniCommand::Remove(options)) => plan(context, options)?.remove()?,
+        PluginCommand::Docker(DockerCommand::Install { dns, mut parts }) => {
             let has_edited = docker_settings(&parts).is_installed();
             parts.no_dns |= !(dns || parts.no_units || has_edited || docker::lacks_owned_tables());
             docker_install(context, parts)?
         }
-        Plugin::Docker(Docker::Remove(parts)) => docker_remove(parts)?,
-        Plugin::Podman(Podman::Install(options)) => {
+        PluginCommand::Docker(DockerCommand::Remove(parts)) => docker_remove(parts)?,
+        PluginCommand::Podman(PodmanCommand::Install(options)) => {
             let changes = podman_plan(options)?.install()?;
             if context.socket != Path::new(overlay_config::defaults::SOCKET) {
                 remarks.push(format!("make podman's networks with `--opt socket={}`", context.socket.display()));
             }
             changes
         }
-        Plugin::Podman(Podman::Remove(options)) => {
+        PluginCommand::Podman(PodmanCommand::Remove(options)) => {
             let changes = [podman_plan(options)?.remove()?, podman::leave_unused(&context.socket)].concat();
             remarks = PodmanInstall::networks_left();
             changes
@@ -80,7 +80,7 @@ fn sibling_program(name: &str, next: String) -> Result<PathBuf, ApiError> {
     Ok(here.with_file_name(name))
 }
 
-pub(super) fn podman_plan(options: PodmanOptions) -> Result<PodmanInstall, ApiError> {
+pub(super) fn podman_plan(options: PodmanArgs) -> Result<PodmanInstall, ApiError> {
     let next = format!("link {} into podman's directory of plugins yourself, as `overlayd`", podman::PROGRAM);
     Ok(PodmanInstall::new(sibling_program(podman::PROGRAM, next)?, options.plugin_dir))
 }
@@ -90,7 +90,7 @@ pub(super) fn docker_plan() -> Result<DockerInstall, ApiError> {
 }
 
 /// Installs the Docker plugin. The file comes first, so that a conflict in it is found before anything has changed.
-pub(super) fn docker_install(context: &mut Context<'_>, parts: DockerParts) -> Result<Vec<String>, Failure> {
+pub(super) fn docker_install(context: &mut Context<'_>, parts: DockerArgs) -> Result<Vec<String>, CliError> {
     let mut changes = Vec::new();
     let file = docker_settings(&parts);
     if !parts.no_dns {
@@ -116,7 +116,7 @@ pub(super) fn docker_install(context: &mut Context<'_>, parts: DockerParts) -> R
     Ok(changes)
 }
 
-fn docker_remove(parts: DockerParts) -> Result<Vec<String>, Failure> {
+fn docker_remove(parts: DockerArgs) -> Result<Vec<String>, CliError> {
     let mut changes = Vec::new();
     if !parts.no_dns {
         changes = docker_settings(&parts).remove()?;
@@ -139,7 +139,7 @@ fn docker_remove(parts: DockerParts) -> Result<Vec<String>, Failure> {
 
 /// Returns the settings for the daemon's DNS server, which all of dockerd's containers will use, and a warning if some
 /// may be unable to reach it.
-fn names_for_docker(context: &mut Context<'_>) -> Result<(Names, Option<String>), Failure> {
+fn names_for_docker(context: &mut Context<'_>) -> Result<(Names, Option<String>), CliError> {
     let status = context.call(call::dns::Status)?;
     let Some(first) = status.servers.first() else {
         let why = "this host does not answer DNS queries";
@@ -153,7 +153,7 @@ fn names_for_docker(context: &mut Context<'_>) -> Result<(Names, Option<String>)
     Ok((Names { servers: status.servers, search: Vec::new() }, warning))
 }
 
-fn docker_settings(parts: &DockerParts) -> DockerDns {
+fn docker_settings(parts: &DockerArgs) -> DockerDns {
     parts.file.clone().map_or_else(DockerDns::of_host, |file| DockerDns { file })
 }
 
@@ -163,10 +163,10 @@ fn restart_advice(until_then: &str) -> String {
 
 /// The network `overlay` at the usual places.
 pub(super) fn usual_cni_plan(context: &Context<'_>) -> Result<CniInstall, ApiError> {
-    plan(context, CniOptions { name: "overlay".to_owned(), bin_dir: None, conf_dir: cni_install::CONF_DIR.into() })
+    plan(context, CniArgs { name: "overlay".to_owned(), bin_dir: None, conf_dir: cni_install::CONF_DIR.into() })
 }
 
-pub(super) fn plan(context: &Context<'_>, options: CniOptions) -> Result<CniInstall, ApiError> {
+pub(super) fn plan(context: &Context<'_>, options: CniArgs) -> Result<CniInstall, ApiError> {
     let socket = (context.socket != Path::new(overlay_config::defaults::SOCKET)).then(|| context.socket.clone());
     let bin_dirs = match options.bin_dir {
         Some(directory) => vec![directory],
@@ -191,7 +191,7 @@ mod tests {
         let file = directory.path().join("daemon.json");
         let names = Names::new(vec![[10, 42, 1, 1].into()], "ctr.overlay.internal".to_owned(), "");
         DockerDns { file: file.clone() }.install(&names).expect("installed");
-        let remove = || docker_remove(DockerParts { file: Some(file.clone()), no_dns: false, no_units: true });
+        let remove = || docker_remove(DockerArgs { file: Some(file.clone()), no_dns: false, no_units: true });
         assert_eq!(remove().expect("removed").last(), Some(&restart_advice(UNTIL_RESTART_AFTER_REMOVAL)));
         assert_eq!(remove().expect("nothing to remove"), [""; 0]);
     }

@@ -6,13 +6,13 @@ use overlay_control::api::ApiError;
 use overlay_control::codes::{Code, exit};
 
 use super::Context;
-use crate::args::Plumbing;
-use crate::output::Outcome;
+use crate::args::PlumbingSubcommand;
+use crate::output::CliResult;
 
 const DAEMON: &str = "overlayd";
 
-pub(super) fn run(context: &mut Context<'_>, verb: Plumbing) -> Outcome {
-    let Plumbing::Remove { config } = verb;
+pub(super) fn run(context: &mut Context<'_>, verb: PlumbingSubcommand) -> CliResult {
+    let PlumbingSubcommand::Remove { config } = verb;
     let beside = std::env::current_exe().ok().map(|own| own.with_file_name(DAEMON)).filter(|path| path.exists());
     let program = beside.unwrap_or_else(|| DAEMON.into());
     let failed = |why: String| {

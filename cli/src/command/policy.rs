@@ -14,12 +14,12 @@ use overlay_wire::membership::document::MAX_RULES_BYTES;
 use overlay_wire::policy::{PolicyFile, PolicyFileError, PolicySet, RequestCheck};
 
 use super::{Context, cluster_policy, flow, names, recording, shadow};
-use crate::args::{NameOr, Policy};
-use crate::output::{Failure, Outcome, Output};
+use crate::args::{NameOr, PolicyCommand};
+use crate::output::{CliError, CliResult, Output};
 
-pub(super) fn run(context: &mut Context<'_>, verb: Policy) -> Outcome {
+pub(super) fn run(context: &mut Context<'_>, verb: PolicyCommand) -> CliResult {
     match verb {
-        Policy::Show => {
+        PolicyCommand::Show => {
             let policy = context.call(call::PolicyShow)?;
             if context.output.json {
                 context.output.object("policy", &policy)?;
@@ -28,31 +28,31 @@ pub(super) fn run(context: &mut Context<'_>, verb: Policy) -> Outcome {
             }
             Ok(exit::OK)
         }
-        Policy::Check { file } => check(context, &read(&file)?),
-        Policy::Apply { file, confirm, local: false, reset: _ } => {
+        PolicyCommand::Check { file } => check(context, &read(&file)?),
+        PolicyCommand::Apply { file, confirm, local: false, reset: _ } => {
             let text = file.as_deref().map(read).transpose()?.map(|file| file.text).unwrap_or_default();
             cluster_policy::apply(context, text, confirm)
         }
-        Policy::Apply { file, confirm: _, local: true, reset: _ } => apply_local(context, file.as_deref()),
-        Policy::Confirm => cluster_policy::confirm(context),
-        Policy::Rollback { revision, confirm } => cluster_policy::roll_back(context, revision, confirm),
-        Policy::Status => cluster_policy::status(context),
-        Policy::Diff { file } => {
+        PolicyCommand::Apply { file, confirm: _, local: true, reset: _ } => apply_local(context, file.as_deref()),
+        PolicyCommand::Confirm => cluster_policy::confirm(context),
+        PolicyCommand::Rollback { revision, confirm } => cluster_policy::roll_back(context, revision, confirm),
+        PolicyCommand::Status => cluster_policy::status(context),
+        PolicyCommand::Diff { file } => {
             let policy = file.as_deref().map(read).transpose()?.map(|file| file.policy);
             cluster_policy::diff(context, policy)
         }
-        Policy::Record { time, stop, delete } => recording::record(context, time, stop, delete),
-        Policy::Suggest { project, missing: false } => recording::suggest(context, project.as_deref()),
-        Policy::Suggest { missing: true, .. } => recording::suggest_missing(context),
-        Policy::Try { file } => recording::try_policy(context, &read(&file)?.policy),
-        Policy::Shadow { file: Some(file), .. } => shadow::replace(context, Some(read(&file)?.text)),
-        Policy::Shadow { stop: true, .. } => shadow::replace(context, None),
-        Policy::Shadow { enforce: true, confirm, .. } => shadow::enforce(context, confirm),
-        Policy::Shadow { .. } => shadow::list(context),
-        Policy::Test { from, to, protocol, source_port, local: _ } => {
+        PolicyCommand::Record { time, stop, delete } => recording::record(context, time, stop, delete),
+        PolicyCommand::Suggest { project, missing: false } => recording::suggest(context, project.as_deref()),
+        PolicyCommand::Suggest { missing: true, .. } => recording::suggest_missing(context),
+        PolicyCommand::Try { file } => recording::try_policy(context, &read(&file)?.policy),
+        PolicyCommand::Shadow { file: Some(file), .. } => shadow::replace(context, Some(read(&file)?.text)),
+        PolicyCommand::Shadow { stop: true, .. } => shadow::replace(context, None),
+        PolicyCommand::Shadow { enforce: true, confirm, .. } => shadow::enforce(context, confirm),
+        PolicyCommand::Shadow { .. } => shadow::list(context),
+        PolicyCommand::Test { from, to, protocol, source_port, local: _ } => {
             let sources = names::candidates(context, &from)?;
             let verdict = match (names::candidates(context, &to), to) {
-                (Err(Failure::Api(unknown)), NameOr::Name(name))
+                (Err(CliError::Api(unknown)), NameOr::Name(name))
                     if name.contains('.') || name.starts_with("domain:") =>
                 {
                     let source = sources.first().ok_or(unknown.clone())?.address;
@@ -69,13 +69,13 @@ pub(super) fn run(context: &mut Context<'_>, verb: Policy) -> Outcome {
 }
 
 /// Prints the warnings about a policy. Only a member's daemon knows which hosts, networks and services exist.
-fn check(context: &mut Context<'_>, PolicyFile { policy, text, .. }: &PolicyFile) -> Outcome {
+fn check(context: &mut Context<'_>, PolicyFile { policy, text, .. }: &PolicyFile) -> CliResult {
     let is_absent = |error: &ApiError| {
         matches!(Code::from_name(&error.code), Some(Code::NotRunning | Code::NotMember | Code::Permission))
     };
     let (mut notes, absence) = match context.call(call::PolicyCheck { policy: policy.clone() }) {
         Ok(Done { notes, .. }) => (notes, None),
-        Err(Failure::Api(error)) if is_absent(&error) => (warnings_without_names(policy), Some(error.what)),
+        Err(CliError::Api(error)) if is_absent(&error) => (warnings_without_names(policy), Some(error.what)),
         Err(failure) => return Err(failure),
     };
     add_warnings(&mut notes, policy);
@@ -120,7 +120,7 @@ fn warnings_without_names(policy: &PolicySet) -> Vec<String> {
 }
 
 /// Replaces this host's own policy.
-fn apply_local(context: &mut Context<'_>, file: Option<&Path>) -> Outcome {
+fn apply_local(context: &mut Context<'_>, file: Option<&Path>) -> CliResult {
     let file = file.map(read).transpose()?;
     let policy = file.map(|file| file.policy);
     let done = match &policy {
@@ -141,7 +141,7 @@ fn apply_local(context: &mut Context<'_>, file: Option<&Path>) -> Outcome {
     Ok(exit::OK)
 }
 
-fn show(output: &mut Output, view: &PolicyView) -> Result<(), Failure> {
+fn show(output: &mut Output, view: &PolicyView) -> Result<(), CliError> {
     let origin = match view.cluster {
         Some(revision) => format!("cluster revision {revision}"),
         None => view.origin.clone(),
@@ -155,11 +155,11 @@ fn show(output: &mut Output, view: &PolicyView) -> Result<(), Failure> {
     Ok(())
 }
 
-fn read(path: &Path) -> Result<PolicyFile, Failure> {
+fn read(path: &Path) -> Result<PolicyFile, CliError> {
     parse(path, &read_file(path)?)
 }
 
-fn read_file(path: &Path) -> Result<String, Failure> {
+fn read_file(path: &Path) -> Result<String, CliError> {
     let refused =
         |why: String, next: &str| ApiError::new(Code::Io, format!("cannot read {}", path.display()), why, next);
     // Read one extra byte to detect a file that is too long. Truncating is unsafe: it may end with `default deny`.
@@ -180,7 +180,7 @@ fn read_file(path: &Path) -> Result<String, Failure> {
     String::from_utf8(bytes).map_err(|error| refused(error.to_string(), "write the rules as UTF-8 text").into())
 }
 
-fn parse(path: &Path, text: &str) -> Result<PolicyFile, Failure> {
+fn parse(path: &Path, text: &str) -> Result<PolicyFile, CliError> {
     text.parse().map_err(|error| {
         let next = match error {
             PolicyFileError::Empty => {
@@ -195,10 +195,10 @@ fn parse(path: &Path, text: &str) -> Result<PolicyFile, Failure> {
     })
 }
 
-fn packet(from: IpAddr, to: IpAddr, text: &str, source_port: u16) -> Result<PolicyTest, Failure> {
+fn packet(from: IpAddr, to: IpAddr, text: &str, source_port: u16) -> Result<PolicyTest, CliError> {
     let usage = |what: String| {
         let why = "expected tcp/PORT, udp/PORT, sctp/PORT, icmp, icmpv6 or a protocol number";
-        Failure::from(ApiError::new(
+        CliError::from(ApiError::new(
             Code::Usage,
             what,
             why,
@@ -229,18 +229,18 @@ fn test_domain(
     packet: PolicyTest,
     to: String,
     unknown: ApiError,
-) -> Result<TestVerdict, Failure> {
+) -> Result<TestVerdict, CliError> {
     let test =
         DomainTest { from: packet.from.to_string(), to, protocol: packet.protocol, port: packet.port.unwrap_or(0) };
     match context.call(call::DomainTest(test)) {
-        Err(Failure::Api(error)) if matches!(Code::from_name(&error.code), Some(Code::NotFound | Code::BadFrame)) => {
+        Err(CliError::Api(error)) if matches!(Code::from_name(&error.code), Some(Code::NotFound | Code::BadFrame)) => {
             Err(unknown.into())
         }
         verdict => verdict,
     }
 }
 
-fn show_verdict(context: &mut Context<'_>, verdict: &TestVerdict) -> Outcome {
+fn show_verdict(context: &mut Context<'_>, verdict: &TestVerdict) -> CliResult {
     let code = if verdict.verdict == Verdict::Allow { exit::OK } else { exit::DENIED };
     if context.output.json {
         context.output.object("policy-test", verdict)?;
@@ -289,7 +289,7 @@ mod tests {
     #[test]
     fn empty_file_changes_nothing_and_says_what_to_write() {
         match parse(Path::new("e"), "# failed export\n") {
-            Err(Failure::Api(error)) => {
+            Err(CliError::Api(error)) => {
                 assert_eq!((error.code.as_str(), error.what.as_str()), ("POLICY", "e holds no policy"));
                 assert!(error.next.contains("`default members`"), "{error}");
             }
@@ -312,7 +312,7 @@ mod tests {
         assert_eq!(read_file(&file).expect("it just fits"), text);
         std::fs::write(&file, format!("#{text}")).expect("a file");
         match read_file(&file) {
-            Err(Failure::Api(error)) => assert!(error.why.contains("512 KiB"), "{error}"),
+            Err(CliError::Api(error)) => assert!(error.why.contains("512 KiB"), "{error}"),
             other => panic!("{other:?}"),
         }
     }

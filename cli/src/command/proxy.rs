@@ -15,11 +15,11 @@ use overlay_wire::edge::MAX_HOSTS;
 use overlay_wire::gossip::Labels;
 use serde_json::json;
 
-use super::definition::{self, Current, Draft, Settings, Start};
+use super::definition::{self, CurrentDefinitions, DefinitionDraft, EditBase, KeyEdits};
 use super::{Context, endpoint, not_listed};
-use crate::args::{Proxy, ProxyArgs, RemoveArgs};
-use crate::output::{Failure, Outcome};
-use crate::table::Table;
+use crate::args::{ProxyArgs, ProxyCommand, RemoveArgs};
+use crate::output::{CliError, CliResult};
+use crate::table::TextTable;
 use crate::units;
 
 /// The setting of a namespace that lets its proxy listen at ports 80 and 443.
@@ -32,7 +32,7 @@ const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(60);
 const HAND_OVER_POLL: Duration = Duration::from_millis(250);
 
 /// The container in which a proxy runs.
-pub(super) struct Home<'a> {
+pub(super) struct ProxyContainer<'a> {
     pub(super) endpoint: &'a str,
     pub(super) netns: &'a str,
     pub(super) labels: Labels,
@@ -40,12 +40,12 @@ pub(super) struct Home<'a> {
     pub(super) settings: &'a [(&'a str, &'a str)],
 }
 
-pub(super) fn run(context: &mut Context<'_>, verb: Proxy) -> Outcome {
+pub(super) fn run(context: &mut Context<'_>, verb: ProxyCommand) -> CliResult {
     match verb {
-        Proxy::Add(args) => return define(context, Start::Empty, &args),
-        Proxy::Set(args) => return define(context, Start::Active, &args),
-        Proxy::Rm(RemoveArgs { name, trial }) => return definition::remove(context, Kind::PROXY, &name, &trial),
-        Proxy::List => {
+        ProxyCommand::Add(args) => return define(context, EditBase::Empty, &args),
+        ProxyCommand::Set(args) => return define(context, EditBase::Active, &args),
+        ProxyCommand::Rm(RemoveArgs { name, trial }) => return definition::remove(context, Kind::PROXY, &name, &trial),
+        ProxyCommand::List => {
             let proxies = context.call(call::site::List)?.proxies;
             if context.output.json {
                 context.output.object("proxy-list", &json!({ "proxies": proxies }))?;
@@ -53,8 +53,8 @@ pub(super) fn run(context: &mut Context<'_>, verb: Proxy) -> Outcome {
                 context.output.table(&table(&proxies), "no proxies")?;
             }
         }
-        Proxy::Show { name } => {
-            let draft = Draft::read(context, Kind::PROXY, &name)?;
+        ProxyCommand::Show { name } => {
+            let draft = DefinitionDraft::read(context, Kind::PROXY, &name)?;
             let found = context.call(call::site::List)?.proxies.into_iter().find(|proxy| proxy.name == name);
             let proxy = found.ok_or_else(|| not_listed("proxy", &name))?;
             if context.output.json {
@@ -64,29 +64,34 @@ pub(super) fn run(context: &mut Context<'_>, verb: Proxy) -> Outcome {
                 context.output.text(&format!("\n{}", draft.to_toml()))?;
             }
         }
-        Proxy::Addresses { name } => return print_addresses(context, name.as_deref()),
-        Proxy::Ca { local } => print_authorities(context, local)?,
-        Proxy::Attach(netns) => {
+        ProxyCommand::Addresses { name } => return print_addresses(context, name.as_deref()),
+        ProxyCommand::Ca { local } => print_authorities(context, local)?,
+        ProxyCommand::Attach(netns) => {
             let labels = Labels::from([("proxy".to_owned(), own_proxy(context)?)]);
             attach(
                 context,
-                Home { endpoint: PROXY_NAME, netns: &netns.name, labels, settings: &[LOW_PORTS, REUSE_PORTS] },
+                ProxyContainer {
+                    endpoint: PROXY_NAME,
+                    netns: &netns.name,
+                    labels,
+                    settings: &[LOW_PORTS, REUSE_PORTS],
+                },
             )?;
         }
-        Proxy::Detach(netns) => detach(context, PROXY_NAME, &netns.name)?,
+        ProxyCommand::Detach(netns) => detach(context, PROXY_NAME, &netns.name)?,
     }
     Ok(exit::OK)
 }
 
-fn define(context: &mut Context<'_>, start: Start, args: &ProxyArgs) -> Outcome {
+fn define(context: &mut Context<'_>, start: EditBase, args: &ProxyArgs) -> CliResult {
     let key = definition::key(Kind::PROXY, &args.name)?;
-    let settings = Settings::parse(Kind::PROXY, &args.settings.set, &args.settings.unset)?;
+    let settings = KeyEdits::parse(Kind::PROXY, &args.settings.set, &args.settings.unset)?;
     let done = format!("the proxy {} is defined; `overlayctl proxy list` shows where it runs", key.name);
 
-    let text_with = |hosts: &[String], current: &Current| {
+    let text_with = |hosts: &[String], current: &CurrentDefinitions| {
         let mut table = match start {
-            Start::Empty => Keys::new(),
-            Start::Active => current.parse(&key)?.ok_or_else(|| not_listed("proxy", &args.name))?,
+            EditBase::Empty => Keys::new(),
+            EditBase::Active => current.parse(&key)?.ok_or_else(|| not_listed("proxy", &args.name))?,
         };
         definition::set_list(&mut table, "hosts", hosts);
         definition::set_list(&mut table, "public", &args.public);
@@ -101,7 +106,7 @@ fn define(context: &mut Context<'_>, start: Start, args: &ProxyArgs) -> Outcome 
         let text = settings.apply(table);
         let checked = site::table(&text).and_then(|table| refuse_credentials(&table));
         checked.map_err(|fault| definition::usage(Kind::PROXY, fault))?;
-        Ok::<_, Failure>(Some(text))
+        Ok::<_, CliError>(Some(text))
     };
 
     // Only the hosts of a proxy get its keys, so the last one that has them stays until a new one does.
@@ -128,7 +133,7 @@ fn authority_owners(context: &mut Context<'_>, name: &str) -> Vec<String> {
     proxies.into_iter().filter(|proxy| proxy.name == name).flat_map(|proxy| proxy.authority_holders).collect()
 }
 
-fn print_authorities(context: &mut Context<'_>, only_local: bool) -> Result<(), Failure> {
+fn print_authorities(context: &mut Context<'_>, only_local: bool) -> Result<(), CliError> {
     let mut all = String::new();
     for proxy in context.call(call::site::List)?.proxies {
         all.extend(proxy.authorities.into_iter().filter(|_| !only_local).chain(proxy.local_authority));
@@ -151,7 +156,7 @@ fn print_authorities(context: &mut Context<'_>, only_local: bool) -> Result<(), 
     }
 }
 
-fn print_addresses(context: &mut Context<'_>, name: Option<&str>) -> Outcome {
+fn print_addresses(context: &mut Context<'_>, name: Option<&str>) -> CliResult {
     let mut proxies = context.call(call::site::List)?.proxies;
     proxies.retain(|proxy| name.is_none_or(|name| name == proxy.name));
     if let Some(name) = name.filter(|_| proxies.is_empty()) {
@@ -180,8 +185,8 @@ fn print_addresses(context: &mut Context<'_>, name: Option<&str>) -> Outcome {
     Ok(exit::DEGRADED)
 }
 
-fn table(proxies: &[ProxyInfo]) -> Table {
-    let mut table = Table::new(&["PROXY", "HOST", "STATE", "CALLS FROM", "PUBLIC", "ACME"]);
+fn table(proxies: &[ProxyInfo]) -> TextTable {
+    let mut table = TextTable::new(&["PROXY", "HOST", "STATE", "CALLS FROM", "PUBLIC", "ACME"]);
     for (proxy, host) in proxies.iter().flat_map(|proxy| proxy.hosts.iter().map(move |host| (proxy, host))) {
         let (state, acme) = (host.state.name().to_owned(), proxy.acme.clone().unwrap_or_default());
         table.row(vec![
@@ -197,7 +202,7 @@ fn table(proxies: &[ProxyInfo]) -> Table {
 }
 
 /// The name of the proxy that this host belongs to.
-fn own_proxy(context: &mut Context<'_>) -> Result<String, Failure> {
+fn own_proxy(context: &mut Context<'_>) -> Result<String, CliError> {
     let (host, proxies) = (context.call(call::Status)?.host.name, context.call(call::site::List)?.proxies);
     let proxy = proxies.into_iter().find(|proxy| proxy.hosts.iter().any(|it| it.name == host));
     let proxy = proxy.ok_or_else(|| {
@@ -212,8 +217,8 @@ fn own_proxy(context: &mut Context<'_>) -> Result<String, Failure> {
 }
 
 /// Makes the namespace if it is missing, and attaches it. It is safe to repeat.
-pub(super) fn attach(context: &mut Context<'_>, container: Home<'_>) -> Result<(), Failure> {
-    let Home { endpoint: name, netns, labels, settings } = container;
+pub(super) fn attach(context: &mut Context<'_>, container: ProxyContainer<'_>) -> Result<(), CliError> {
+    let ProxyContainer { endpoint: name, netns, labels, settings } = container;
     let namespace = Namespace::named(netns);
     if namespace.check().is_err() {
         ip_netns("add", netns)?;

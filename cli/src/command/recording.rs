@@ -14,8 +14,8 @@ use overlay_wire::policy::{PolicySet, project};
 use serde_json::json;
 
 use super::Context;
-use crate::output::{Failure, Outcome};
-use crate::table::Table;
+use crate::output::{CliError, CliResult};
+use crate::table::TextTable;
 
 /// The hosts whose parts are fetched by one request.
 const HOSTS_PER_REQUEST: usize = 64;
@@ -24,7 +24,7 @@ const MAX_ITEMS: usize = 200_000;
 /// Hosts that were told to start at once may differ by this many seconds.
 const MAX_START_SKEW_SECONDS: u64 = 60;
 
-fn ask_all(context: &mut Context<'_>, action: RecordingAction) -> Result<Vec<RecordingAnswer>, Failure> {
+fn ask_all(context: &mut Context<'_>, action: RecordingAction) -> Result<Vec<RecordingAnswer>, CliError> {
     context.call(call::Recording(RecordingRequest { hosts: Vec::new(), others: Some(action) }))
 }
 
@@ -32,7 +32,7 @@ fn time(seconds: u64) -> String {
     Timestamp::from_unix_ms(seconds.saturating_mul(1000)).to_short_string()
 }
 
-pub(super) fn record(context: &mut Context<'_>, length: Option<Duration>, stop: bool, delete: bool) -> Outcome {
+pub(super) fn record(context: &mut Context<'_>, length: Option<Duration>, stop: bool, delete: bool) -> CliResult {
     let action = match length.map(|length| length.as_secs()) {
         Some(seconds) if seconds > MAX_SECONDS => {
             return Err(ApiError::new(
@@ -52,7 +52,7 @@ pub(super) fn record(context: &mut Context<'_>, length: Option<Duration>, stop: 
     let code = if answers.iter().any(|answer| answer.outcome.is_err()) { exit::DEGRADED } else { exit::OK };
 
     let now = Timestamp::from(SystemTime::now()).unix_ms() / 1000;
-    let (mut table, mut hosts) = (Table::new(&["HOST", "STATE", "FROM", "UNTIL", "FLOWS", "NOTE"]), Vec::new());
+    let (mut table, mut hosts) = (TextTable::new(&["HOST", "STATE", "FROM", "UNTIL", "FLOWS", "NOTE"]), Vec::new());
     for RecordingAnswer { host, outcome } in answers {
         let (state, coverage, notes) = match outcome {
             Ok(Some(it)) => (
@@ -89,7 +89,7 @@ fn losses(coverage: &Coverage) -> Vec<String> {
 }
 
 /// The recordings of all hosts.
-pub(super) struct Fetched {
+pub(super) struct ClusterRecordings {
     pub(super) recordings: Vec<HostRecording>,
     /// The hosts and times of which there is no record.
     pub(super) gaps: Vec<String>,
@@ -98,7 +98,7 @@ pub(super) struct Fetched {
 }
 
 /// Fetches the recordings, or with a revision the findings of that shadow policy.
-pub(super) fn fetch(context: &mut Context<'_>, shadow: Option<u64>) -> Result<Fetched, Failure> {
+pub(super) fn fetch(context: &mut Context<'_>, shadow: Option<u64>) -> Result<ClusterRecordings, CliError> {
     let (mut open, mut recordings, mut gaps) = (Vec::new(), Vec::new(), Vec::new());
     let status = if shadow.is_some() { RecordingAction::ShadowStatus } else { RecordingAction::Status };
     for RecordingAnswer { host, outcome } in ask_all(context, status)? {
@@ -151,7 +151,7 @@ pub(super) fn fetch(context: &mut Context<'_>, shadow: Option<u64>) -> Result<Fe
     summarise(recordings, gaps)
 }
 
-fn summarise(recordings: Vec<HostRecording>, mut gaps: Vec<String>) -> Result<Fetched, Failure> {
+fn summarise(recordings: Vec<HostRecording>, mut gaps: Vec<String>) -> Result<ClusterRecordings, CliError> {
     let coverages = || recordings.iter().map(|it| &it.recorded.coverage);
     let (Some(since), Some(until)) = (coverages().map(|it| it.since).min(), coverages().map(|it| it.until).max())
     else {
@@ -177,10 +177,10 @@ fn summarise(recordings: Vec<HostRecording>, mut gaps: Vec<String>) -> Result<Fe
     let span =
         if has_ended { format!("from {} to {}", time(since), time(until)) } else { format!("since {}", time(since)) };
     let subject = if coverages().any(|it| it.shadow.is_some()) { "shadow policy" } else { "recording" };
-    Ok(Fetched { summary: format!("the {subject} on {hosts} {span}"), recordings, gaps })
+    Ok(ClusterRecordings { summary: format!("the {subject} on {hosts} {span}"), recordings, gaps })
 }
 
-pub(super) fn suggest(context: &mut Context<'_>, project: Option<&str>) -> Outcome {
+pub(super) fn suggest(context: &mut Context<'_>, project: Option<&str>) -> CliResult {
     let fetched = fetch(context, None)?;
     let current = current_text(context)?;
     let scope = match project {
@@ -204,7 +204,7 @@ pub(super) fn suggest(context: &mut Context<'_>, project: Option<&str>) -> Outco
 }
 
 /// Completes the shadow policy from its findings, or else the active policy from the recording.
-pub(super) fn suggest_missing(context: &mut Context<'_>) -> Outcome {
+pub(super) fn suggest_missing(context: &mut Context<'_>) -> CliResult {
     let (revision, current) = match super::cluster_policy::shadow(context)? {
         Some(shadow) => (Some(shadow.revision), shadow.text),
         None => (None, current_text(context)?),
@@ -213,8 +213,13 @@ pub(super) fn suggest_missing(context: &mut Context<'_>) -> Outcome {
     print_suggestion(context, fetched, Scope::Missing, &current)
 }
 
-fn print_suggestion(context: &mut Context<'_>, fetched: Fetched, scope: Scope<'_>, current: &str) -> Outcome {
-    let Fetched { recordings, gaps: mut warnings, summary } = fetched;
+fn print_suggestion(
+    context: &mut Context<'_>,
+    fetched: ClusterRecordings,
+    scope: Scope<'_>,
+    current: &str,
+) -> CliResult {
+    let ClusterRecordings { recordings, gaps: mut warnings, summary } = fetched;
     let rules = current.parse().map(|policy: PolicySet| policy.rules).unwrap_or_default();
     if matches!(scope, Scope::Cluster) && rules.iter().any(|rule| rule.closes_published()) {
         warnings.push("Published ports stay closed; `policy try` lists those that need your rules".to_owned());
@@ -245,7 +250,7 @@ fn print_suggestion(context: &mut Context<'_>, fetched: Fetched, scope: Scope<'_
     Ok(exit::OK)
 }
 
-fn fetch_environment(context: &mut Context<'_>, current: &str) -> Result<SuggestionContext, Failure> {
+fn fetch_environment(context: &mut Context<'_>, current: &str) -> Result<SuggestionContext, CliError> {
     let status = context.call(call::Status)?;
     let pool = context.call(call::AddressList)?.pool;
     let members =
@@ -266,14 +271,14 @@ fn has_project(recordings: &[HostRecording], name: &str) -> bool {
 }
 
 /// The active policy, with its comments if it is the cluster's.
-fn current_text(context: &mut Context<'_>) -> Result<String, Failure> {
+fn current_text(context: &mut Context<'_>) -> Result<String, CliError> {
     let view = context.call(call::PolicyShow)?;
     let written = if view.cluster.is_some() { context.call(call::cluster_policy::Texts)?.cluster } else { None };
     // The newest text may be that of a trial which has lapsed.
     Ok(written.filter(|text| text.parse().as_ref() == Ok(&view.policy)).unwrap_or_else(|| view.policy.to_string()))
 }
 
-pub(super) fn try_policy(context: &mut Context<'_>, policy: &PolicySet) -> Outcome {
+pub(super) fn try_policy(context: &mut Context<'_>, policy: &PolicySet) -> CliResult {
     let mut fetched = fetch(context, None)?;
     let judges_queries = RecordedFilter::new(policy).policy().judges_queries();
     let older = fetched.recordings.iter().filter(|it| judges_queries && !it.recorded.coverage.is_detailed);
@@ -290,15 +295,15 @@ pub(super) fn report(
     context: &mut Context<'_>,
     kind: &str,
     replay: Replay,
-    fetched: &Fetched,
+    fetched: &ClusterRecordings,
     nothing: &str,
-) -> Outcome {
+) -> CliResult {
     let Replay { mut changed, unknown } = replay;
     changed.sort_by_key(|it| (it.effect, !it.fate.is_wanted()));
     let breaks = changed.iter().filter(|it| it.fate.is_wanted()).count();
     let is_known = unknown.is_empty() && fetched.gaps.is_empty();
 
-    let (mut table, mut flows) = (Table::new(&["WOULD BE", "FROM", "TO", "TRAFFIC", "SEEN", "WHY"]), Vec::new());
+    let (mut table, mut flows) = (TextTable::new(&["WOULD BE", "FROM", "TO", "TRAFFIC", "SEEN", "WHY"]), Vec::new());
     let changed = changed.into_iter().map(|it| (if it.effect == Effect::Allowed { "allowed" } else { "refused" }, it));
     for (effect, flow) in changed.chain(unknown.into_iter().map(|it| ("unknown", it))) {
         let Replayed { from, to, traffic, fate, count, why, .. } = flow;

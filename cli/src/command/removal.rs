@@ -9,13 +9,13 @@ use overlay_control::codes::Code;
 use overlay_wire::HostId;
 
 use super::Context;
-use crate::args::Leave;
-use crate::output::{Failure, Outcome};
+use crate::args::LeaveArgs;
+use crate::output::{CliError, CliResult};
 
 const LEFT: &str = "this host is no longer a member";
 
 /// Revokes a member with this request, after a warning about the keys that will be replaced.
-pub(super) fn revoke(context: &mut Context<'_>, member: &str, request: impl Call<Answer = Done>) -> Outcome {
+pub(super) fn revoke(context: &mut Context<'_>, member: &str, request: impl Call<Answer = Done>) -> CliResult {
     let mut warnings = Vec::new();
     for proxy in KeyOwner::find(context, Some(member)).proxies {
         warnings.push(format!("{member} has had its proxy's keys, so once it is revoked, {}", replacement(&proxy)));
@@ -23,11 +23,11 @@ pub(super) fn revoke(context: &mut Context<'_>, member: &str, request: impl Call
     change_after_warnings(context, warnings, request, &format!("{member} is permanently revoked"))
 }
 
-pub(super) fn leave(context: &mut Context<'_>, args: &Leave) -> Outcome {
+pub(super) fn leave(context: &mut Context<'_>, args: &LeaveArgs) -> CliResult {
     if args.retire {
         // Keys are deleted next, so a failure must not pass for "no proxies".
         let own = match KeyOwner::ask_daemon(context, None) {
-            Err(Failure::Api(error)) if error.code == Code::NotMember.name() => KeyOwner::default(),
+            Err(CliError::Api(error)) if error.code == Code::NotMember.name() => KeyOwner::default(),
             found => found?,
         };
         return retire(context, &own, &args.proxy_state);
@@ -64,7 +64,7 @@ impl KeyOwner {
         })
     }
 
-    fn ask_daemon(context: &mut Context<'_>, member: Option<&str>) -> Result<Self, Failure> {
+    fn ask_daemon(context: &mut Context<'_>, member: Option<&str>) -> Result<Self, CliError> {
         let certificates = context.call(call::membership::CertList)?;
         let certificate = match member {
             Some(member) => CertificateInfo::find(&certificates, member)?,
@@ -104,7 +104,7 @@ fn change_after_warnings(
     warnings: Vec<String>,
     request: impl Call<Answer = Done>,
     done: &str,
-) -> Outcome {
+) -> CliResult {
     if context.output.json {
         let mut answer = context.membership(request)?;
         answer.notes.extend(warnings);
@@ -118,7 +118,7 @@ fn change_after_warnings(
 }
 
 /// Leaves, unless this host has done so already, and deletes its proxies' keys.
-fn retire(context: &mut Context<'_>, own: &KeyOwner, proxy_state: &Path) -> Outcome {
+fn retire(context: &mut Context<'_>, own: &KeyOwner, proxy_state: &Path) -> CliResult {
     if let Some(proxy) = own.proxies.iter().find(|proxy| proxy.sole_key_holders.contains(&own.name)) {
         let name = &proxy.name;
         let why = format!("it has keys of the proxy {name} that no other running host has");
@@ -133,7 +133,7 @@ fn retire(context: &mut Context<'_>, own: &KeyOwner, proxy_state: &Path) -> Outc
     let directories = key_directories(proxy_state).map_err(not_deleted)?;
 
     let mut answer = match context.membership(call::membership::Leave { keep_identity: false }) {
-        Err(Failure::Api(error)) if error.code == Code::NotMember.name() => Done { changed: false, notes: Vec::new() },
+        Err(CliError::Api(error)) if error.code == Code::NotMember.name() => Done { changed: false, notes: Vec::new() },
         answer => answer?,
     };
     for directory in &directories {

@@ -16,7 +16,7 @@ use overlay_control::api::ApiError;
 use overlay_control::codes::{Code, exit};
 
 use super::Context;
-use crate::output::Outcome;
+use crate::output::CliResult;
 
 /// The commands of this program. Each becomes a file of that name.
 const OWN_COMMANDS: [&str; 21] = [
@@ -59,7 +59,7 @@ const MAX_BYTES: u64 = 16 << 20;
 const TOKEN: &str = "OVL1-";
 const HIDDEN: &str = "***";
 
-pub(super) fn run(context: &mut Context<'_>, file: &Path) -> Outcome {
+pub(super) fn run(context: &mut Context<'_>, file: &Path) -> CliResult {
     let failed = |error: io::Error| {
         let what = format!("cannot write {}", file.display());
         ApiError::new(Code::Io, what, error.to_string(), "name a new file in a directory that you may write to")

@@ -9,7 +9,7 @@ use overlay_control::{Client, ControlError};
 use rand_core::{OsRng, RngCore as _};
 
 use super::Context;
-use crate::output::Failure;
+use crate::output::CliError;
 
 /// The timeout of a change, and of any request about definitions. The daemon lets one wait for 20 s, and then run for 60 s.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(90);
@@ -23,14 +23,14 @@ const FIRST_WINDOW: Duration = Duration::from_millis(50);
 const MAX_WINDOW: Duration = Duration::from_secs(5);
 
 /// Exponential backoff with full jitter.
-pub(super) struct Backoff {
+pub(super) struct RetryBackoff {
     started: Instant,
     timeout: Duration,
     window: Duration,
     has_told_user: bool,
 }
 
-impl Backoff {
+impl RetryBackoff {
     pub(super) fn new(timeout: Duration) -> Self {
         Self { started: Instant::now(), timeout, window: FIRST_WINDOW, has_told_user: false }
     }
@@ -58,24 +58,24 @@ impl Backoff {
 /// Starts again for as long as another change comes first.
 pub(super) fn retry_if_stale<T>(
     context: &mut Context<'_>,
-    attempt: impl Fn(&mut Context<'_>) -> Result<T, Failure>,
-) -> Result<T, Failure> {
-    let mut backoff = Backoff::new(CHANGE_RETRY_TIMEOUT);
+    attempt: impl Fn(&mut Context<'_>) -> Result<T, CliError>,
+) -> Result<T, CliError> {
+    let mut backoff = RetryBackoff::new(CHANGE_RETRY_TIMEOUT);
     loop {
         match attempt(context) {
-            Err(Failure::Api(error)) if error.code == Code::Stale.name() => backoff.pause(context, error)?,
+            Err(CliError::Api(error)) if error.code == Code::Stale.name() => backoff.pause(context, error)?,
             outcome => return outcome,
         }
     }
 }
 
 /// Sends a request, and sends it again for as long as the daemon turns it away unhandled.
-pub(super) fn send(context: &mut Context<'_>, request: &Request) -> Result<Response, Failure> {
+pub(super) fn send(context: &mut Context<'_>, request: &Request) -> Result<Response, CliError> {
     let is_about_definitions =
         request.writes_definitions() || matches!(request, Request::Definition(_) | Request::Assess { .. });
     let is_slow = is_about_definitions || request.is_change() || matches!(request, Request::Exposure(_));
     let timeout = if is_slow { CHANGE_TIMEOUT } else { context.client()?.timeout() };
-    let mut backoff = Backoff::new(if is_about_definitions { CHANGE_RETRY_TIMEOUT } else { DEFAULT_TIMEOUT });
+    let mut backoff = RetryBackoff::new(if is_about_definitions { CHANGE_RETRY_TIMEOUT } else { DEFAULT_TIMEOUT });
 
     loop {
         let client = context.client()?;

@@ -5,14 +5,14 @@ use overlay_control::codes::exit;
 use overlay_wire::Prefix;
 
 use super::{Context, names};
-use crate::args::{NameOr, Route};
-use crate::output::{Failure, Outcome, Output};
-use crate::table::Table;
+use crate::args::{NameOr, RouteCommand};
+use crate::output::{CliError, CliResult, Output};
+use crate::table::TextTable;
 use crate::units;
 
-pub(super) fn run(context: &mut Context<'_>, verb: Route) -> Outcome {
+pub(super) fn run(context: &mut Context<'_>, verb: RouteCommand) -> CliResult {
     match verb {
-        Route::List => {
+        RouteCommand::List => {
             let routes = context.call(call::RouteList)?;
             if context.output.json {
                 context.output.object("route-list", &serde_json::json!({ "routes": routes }))?;
@@ -21,7 +21,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: Route) -> Outcome {
             }
             Ok(exit::OK)
         }
-        Route::Get { address } => {
+        RouteCommand::Get { address } => {
             let address = names::address(context, &address)?;
             let route = context.call(call::RouteGet { address })?;
             if context.output.json {
@@ -32,7 +32,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: Route) -> Outcome {
             }
             Ok(exit::OK)
         }
-        Route::Add { prefix } => {
+        RouteCommand::Add { prefix } => {
             let added = context.call(call::RouteAdd { prefix })?;
             if context.output.json {
                 context.output.object("route-added", &added)?;
@@ -41,18 +41,18 @@ pub(super) fn run(context: &mut Context<'_>, verb: Route) -> Outcome {
             }
             Ok(exit::OK)
         }
-        Route::Rm { prefix } => context.change(call::RouteRemove { prefix }, &format!("{prefix} withdrawn")),
-        Route::Grant { prefix, member } => {
+        RouteCommand::Rm { prefix } => context.change(call::RouteRemove { prefix }, &format!("{prefix} withdrawn")),
+        RouteCommand::Grant { prefix, member } => {
             context.change_membership(call::membership::RouteGrant { prefix, member }, &format!("{prefix} granted"))
         }
-        Route::Revoke { prefix, member } => {
+        RouteCommand::Revoke { prefix, member } => {
             context.change_membership(call::membership::RouteRevoke { prefix, member }, &format!("{prefix} revoked"))
         }
-        Route::Why { target } => why(context, target),
+        RouteCommand::Why { target } => why(context, target),
     }
 }
 
-fn announced(output: &mut Output, added: &RouteAdded) -> Result<(), Failure> {
+fn announced(output: &mut Output, added: &RouteAdded) -> Result<(), CliError> {
     let what = if added.changed { "announced" } else { "was announced already" };
     output.line(&format!("{} {what}", added.prefix))?;
     output.line(&format!("  accepted by  {}", units::list(&added.accepted_by)))?;
@@ -75,7 +75,7 @@ fn announced(output: &mut Output, added: &RouteAdded) -> Result<(), Failure> {
     Ok(())
 }
 
-fn why(context: &mut Context<'_>, target: NameOr<Prefix>) -> Outcome {
+fn why(context: &mut Context<'_>, target: NameOr<Prefix>) -> CliResult {
     let prefix = match target {
         NameOr::Literal(prefix) => prefix,
         NameOr::Name(name) => Prefix::host(names::address(context, &NameOr::Name(name))?),
@@ -97,8 +97,8 @@ fn why(context: &mut Context<'_>, target: NameOr<Prefix>) -> Outcome {
     Ok(code)
 }
 
-fn table(output: &mut Output, routes: &[RouteEntry], empty: &str) -> Result<(), Failure> {
-    let mut table = Table::new(&["PREFIX", "OWNER", "KIND", "METRIC", "BEST", "REASON"]);
+fn table(output: &mut Output, routes: &[RouteEntry], empty: &str) -> Result<(), CliError> {
+    let mut table = TextTable::new(&["PREFIX", "OWNER", "KIND", "METRIC", "BEST", "REASON"]);
     for route in routes {
         table.row(vec![
             route.prefix.to_string(),

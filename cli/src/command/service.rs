@@ -9,16 +9,16 @@ use overlay_wire::service::claim::SiteClaim;
 use overlay_wire::service::{CheckSpec, Probe, Registration, ServicePort};
 use serde::Serialize;
 
-use super::definition::{Draft, Start};
+use super::definition::{DefinitionDraft, EditBase};
 use super::{Context, mesh, names, not_listed};
-use crate::args::{Check, Instance, InstanceArgs, Lb, Service};
-use crate::output::{Failure, Outcome};
-use crate::table::Table;
+use crate::args::{CheckCommand, InstanceArgs, InstanceCommand, LbCommand, ServiceCommand};
+use crate::output::{CliError, CliResult};
+use crate::table::TextTable;
 use crate::units;
 
 /// A service with its part in the mesh.
 #[derive(Serialize)]
-struct Shown<'a> {
+struct ServiceOutput<'a> {
     #[serde(flatten)]
     service: &'a ServiceInfo,
     /// Its ports that are in the mesh.
@@ -29,8 +29,8 @@ struct Shown<'a> {
     rules: Option<&'a overlay_routes::site::Table>,
 }
 
-impl<'a> Shown<'a> {
-    fn new(service: &'a ServiceInfo, ports: &'a [MeshServiceInfo], rules: Option<&'a Draft>) -> Self {
+impl<'a> ServiceOutput<'a> {
+    fn new(service: &'a ServiceInfo, ports: &'a [MeshServiceInfo], rules: Option<&'a DefinitionDraft>) -> Self {
         let mesh = ports.iter().filter(|it| it.name == service.name).collect();
         Self { service, mesh, rules: rules.map(|draft| &draft.table) }
     }
@@ -40,14 +40,15 @@ impl<'a> Shown<'a> {
     }
 }
 
-pub(super) fn service(context: &mut Context<'_>, verb: Service) -> Outcome {
+pub(super) fn service(context: &mut Context<'_>, verb: ServiceCommand) -> CliResult {
     match verb {
-        Service::Add(args) => change::define(context, Start::Empty, &args),
-        Service::Set(args) => change::define(context, Start::Active, &args),
-        Service::Rm { name } => change::remove(context, &name),
-        Service::List => {
+        ServiceCommand::Add(args) => change::define(context, EditBase::Empty, &args),
+        ServiceCommand::Set(args) => change::define(context, EditBase::Active, &args),
+        ServiceCommand::Rm { name } => change::remove(context, &name),
+        ServiceCommand::List => {
             let (list, ports) = (context.call(call::service::List)?, mesh::ports(context));
-            let list: Vec<Shown<'_>> = list.iter().map(|service| Shown::new(service, &ports, None)).collect();
+            let list: Vec<ServiceOutput<'_>> =
+                list.iter().map(|service| ServiceOutput::new(service, &ports, None)).collect();
             if context.output.json {
                 context.output.object("service-list", &serde_json::json!({ "services": list }))?;
             } else {
@@ -55,10 +56,10 @@ pub(super) fn service(context: &mut Context<'_>, verb: Service) -> Outcome {
             }
             Ok(exit::OK)
         }
-        Service::Show { name } => {
+        ServiceCommand::Show { name } => {
             for service in context.call(call::service::Show { name })? {
                 let (ports, rules) = (mesh::ports(context), mesh::rules(context, &service.name));
-                let shown = Shown::new(&service, &ports, rules.as_ref());
+                let shown = ServiceOutput::new(&service, &ports, rules.as_ref());
                 if context.output.json {
                     context.output.object("service", &shown)?;
                     continue;
@@ -70,14 +71,14 @@ pub(super) fn service(context: &mut Context<'_>, verb: Service) -> Outcome {
             }
             Ok(exit::OK)
         }
-        Service::Conflicts => {
+        ServiceCommand::Conflicts => {
             let mut list = context.call(call::service::List)?;
             list.retain(|service| !service.conflicts.is_empty());
             if context.output.json {
                 context.output.object("service-conflicts", &serde_json::json!({ "services": list }))?;
                 return Ok(exit::OK);
             }
-            let mut table = Table::new(&["SERVICE", "COUNTS", "DOES NOT COUNT"]);
+            let mut table = TextTable::new(&["SERVICE", "COUNTS", "DOES NOT COUNT"]);
             for service in &list {
                 let losers: Vec<&str> = service.conflicts.iter().map(|author| author.host.as_str()).collect();
                 let winner = service.defined_by.as_ref().map(|author| author.host.clone()).unwrap_or_default();
@@ -89,9 +90,9 @@ pub(super) fn service(context: &mut Context<'_>, verb: Service) -> Outcome {
     }
 }
 
-fn table(services: &[Shown<'_>]) -> Table {
-    let mut table = Table::new(&["SERVICE", "ADDRESS", "PORTS", "BALANCING", "HEALTHY", "CONNECTIONS", "MESH"]);
-    for shown @ Shown { service, .. } in services {
+fn table(services: &[ServiceOutput<'_>]) -> TextTable {
+    let mut table = TextTable::new(&["SERVICE", "ADDRESS", "PORTS", "BALANCING", "HEALTHY", "CONNECTIONS", "MESH"]);
+    for shown @ ServiceOutput { service, .. } in services {
         let healthy = service.instances.iter().filter(|instance| is_healthy(instance)).count();
         table.row(vec![
             service.name.clone(),
@@ -115,7 +116,7 @@ fn is_healthy(instance: &InstanceInfo) -> bool {
     instance.reachable && instance.instance.health != overlay_wire::service::Health::Critical
 }
 
-fn show(context: &mut Context<'_>, shown: &Shown<'_>) -> Result<(), Failure> {
+fn show(context: &mut Context<'_>, shown: &ServiceOutput<'_>) -> Result<(), CliError> {
     let service = shown.service;
     let mut text = format!("service {}\n", service.name);
     let mut line = |name: &str, value: String| text.push_str(&format!("  {name:<12} {value}\n"));
@@ -162,8 +163,8 @@ fn show(context: &mut Context<'_>, shown: &Shown<'_>) -> Result<(), Failure> {
     context.output.table(&instances(&service.instances), "no instances")
 }
 
-fn instances(list: &[InstanceInfo]) -> Table {
-    let mut table = Table::new(&["SERVICE", "HOST", "ID", "ADDRESS", "WEIGHT", "STATE", "CHECKS", "NOW"]);
+fn instances(list: &[InstanceInfo]) -> TextTable {
+    let mut table = TextTable::new(&["SERVICE", "HOST", "ID", "ADDRESS", "WEIGHT", "STATE", "CHECKS", "NOW"]);
     for info in list {
         let instance = &info.instance;
         table.row(vec![
@@ -201,7 +202,7 @@ fn checks_of(info: &InstanceInfo) -> String {
     units::list(&checks.collect::<Vec<_>>())
 }
 
-fn show_instance(context: &mut Context<'_>, id: &str, host: Option<&str>) -> Outcome {
+fn show_instance(context: &mut Context<'_>, id: &str, host: Option<&str>) -> CliResult {
     let all = context.call(call::service::List)?.into_iter().flat_map(|service| service.instances);
     let found: Vec<InstanceInfo> =
         all.filter(|info| info.instance.id == id && host.is_none_or(|host| host == info.host)).collect();
@@ -227,34 +228,34 @@ fn show_instance(context: &mut Context<'_>, id: &str, host: Option<&str>) -> Out
     Ok(exit::OK)
 }
 
-pub(super) fn instance(context: &mut Context<'_>, verb: Instance) -> Outcome {
+pub(super) fn instance(context: &mut Context<'_>, verb: InstanceCommand) -> CliResult {
     match verb {
-        Instance::Add(args) => {
+        InstanceCommand::Add(args) => {
             let registration = registration(context, &args)?;
             let done = format!("an instance of {} is registered", args.service);
             context.change(call::service::Register(Box::new(registration)), &done)
         }
-        Instance::Rm { id } => {
+        InstanceCommand::Rm { id } => {
             let done = format!("instance {id} is gone");
             context.change(call::service::Deregister { id }, &done)
         }
-        Instance::Weight { id, weight } => {
+        InstanceCommand::Weight { id, weight } => {
             let done = format!("instance {id} has weight {weight}");
             context.change(call::service::Weight { id, weight }, &done)
         }
-        Instance::Drain { id, undo } => {
+        InstanceCommand::Drain { id, undo } => {
             let done =
                 if undo { format!("instance {id} gets connections again") } else { format!("instance {id} drains") };
             context.change(call::service::Drain { id, draining: !undo }, &done)
         }
-        Instance::Maint { id, reason, undo } => {
+        InstanceCommand::Maint { id, reason, undo } => {
             let what = id.as_ref().map_or("this host".to_owned(), |id| format!("instance {id}"));
             let done = if undo { format!("{what} is back") } else { format!("{what} is in maintenance") };
             let reason = (!undo).then_some(reason);
             context.change(call::service::Maintenance { id, reason }, &done)
         }
-        Instance::Show { id, host } => show_instance(context, &id, host.as_deref()),
-        Instance::List => {
+        InstanceCommand::Show { id, host } => show_instance(context, &id, host.as_deref()),
+        InstanceCommand::List => {
             let all: Vec<InstanceInfo> =
                 context.call(call::service::List)?.into_iter().flat_map(|service| service.instances).collect();
             if context.output.json {
@@ -267,9 +268,9 @@ pub(super) fn instance(context: &mut Context<'_>, verb: Instance) -> Outcome {
     }
 }
 
-fn registration(context: &mut Context<'_>, args: &InstanceArgs) -> Result<Registration, Failure> {
+fn registration(context: &mut Context<'_>, args: &InstanceArgs) -> Result<Registration, CliError> {
     let refuse = |why: String, next: &str| {
-        Failure::Api(ApiError::new(Code::Usage, "the instance was not registered", why, next))
+        CliError::Api(ApiError::new(Code::Usage, "the instance was not registered", why, next))
     };
     let (address, port) = listener::resolve(context, &args.address)?;
     let is_at_its_own =
@@ -336,7 +337,7 @@ fn site_claim(pairs: &[String]) -> Result<Option<SiteClaim>, String> {
     Ok(Some(claim))
 }
 
-fn show_check(context: &mut Context<'_>, id: &str) -> Outcome {
+fn show_check(context: &mut Context<'_>, id: &str) -> CliResult {
     let check = context
         .call(call::service::Checks)?
         .into_iter()
@@ -356,8 +357,8 @@ fn show_check(context: &mut Context<'_>, id: &str) -> Outcome {
     Ok(exit::OK)
 }
 
-pub(super) fn check(context: &mut Context<'_>, verb: Check) -> Outcome {
-    if let Check::Show { id } = &verb {
+pub(super) fn check(context: &mut Context<'_>, verb: CheckCommand) -> CliResult {
+    if let CheckCommand::Show { id } = &verb {
         return show_check(context, id);
     }
     if let Some((health, report)) = verb.report() {
@@ -370,7 +371,7 @@ pub(super) fn check(context: &mut Context<'_>, verb: Check) -> Outcome {
         context.output.object("check-list", &serde_json::json!({ "checks": checks }))?;
         return Ok(exit::OK);
     }
-    let mut table = Table::new(&["CHECK", "SERVICE", "INSTANCE", "STATE", "WHAT", "SAID"]);
+    let mut table = TextTable::new(&["CHECK", "SERVICE", "INSTANCE", "STATE", "WHAT", "SAID"]);
     for check in &checks {
         let author = check.output.lines().next().unwrap_or_default().chars().take(60).collect();
         let state = check.health.name().to_owned();
@@ -387,8 +388,8 @@ pub(super) fn check(context: &mut Context<'_>, verb: Check) -> Outcome {
     Ok(exit::OK)
 }
 
-pub(super) fn lb(context: &mut Context<'_>, verb: Lb) -> Outcome {
-    let Lb::Explain { service: name, client } = verb;
+pub(super) fn lb(context: &mut Context<'_>, verb: LbCommand) -> CliResult {
+    let LbCommand::Explain { service: name, client } = verb;
     let client = names::address(context, &client)?;
     let choices = context.call(call::service::Explain { name, client })?;
     if context.output.json {
@@ -398,7 +399,7 @@ pub(super) fn lb(context: &mut Context<'_>, verb: Lb) -> Outcome {
     for choice in &choices {
         let next = choice.chosen.clone().unwrap_or_else(|| "differs from connection to connection".to_owned());
         context.output.line(&format!("{} ({}): {next}", choice.vip, choice.algorithm))?;
-        let mut table = Table::new(&["INSTANCE", "ADDRESS", "SHARE", "NOTE"]);
+        let mut table = TextTable::new(&["INSTANCE", "ADDRESS", "SHARE", "NOTE"]);
         for candidate in &choice.candidates {
             let share = units::percent(f64::from(candidate.share) / 10.0);
             table.row(vec![candidate.id.clone(), candidate.address.to_string(), share, candidate.note.clone()]);

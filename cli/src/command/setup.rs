@@ -20,30 +20,30 @@ use std::io::{self, BufRead as _, IsTerminal as _, Read as _, Write as _};
 use overlay_control::api::ApiError;
 use overlay_control::codes::{Code, exit};
 
-use self::plan::Step;
-use self::report::{Report, State};
+use self::plan::PlanStep;
+use self::report::{PlanReport, StepState};
 pub(super) use self::report::{print, print_progress};
-use self::request::Request;
+use self::request::SetupRequest;
 pub(super) use self::sites::{SiteRole, extend_sites, recorded_role, runs_proxy, share_earlier_record};
-use self::survey::Survey;
+use self::survey::HostSurvey;
 pub(super) use self::verify::print_advice;
 use super::Context;
 pub(super) use super::plugin::KUBERNETES_PATHS;
-use crate::args::{Setup, SetupSteps};
-use crate::output::{Failure, Outcome, Output};
+use crate::args::{SetupArgs, SetupStepArgs};
+use crate::output::{CliError, CliResult, Output};
 
 /// The longest answer that is read, which is a terminal's limit for a line.
 const MAX_ANSWER_BYTES: u64 = 4096;
 
-pub(super) fn run(context: &mut Context<'_>, args: Setup) -> Outcome {
-    let request = Request::check(args)?;
+pub(super) fn run(context: &mut Context<'_>, args: SetupArgs) -> CliResult {
+    let request = SetupRequest::check(args)?;
     if !rustix::process::geteuid().is_root() {
         let why = "it reads and changes the settings of the firewall and of the container engines";
         return Err(ApiError::new(Code::Permission, "setup needs root", why, "run it with sudo").into());
     }
 
-    let survey = Survey::take(context, &request)?;
-    let mut report = Report::new(plan::make(&request, &survey)?, &survey);
+    let survey = HostSurvey::take(context, &request)?;
+    let mut report = PlanReport::new(plan::make(&request, &survey)?, &survey);
     if request.args.steps.no_restart {
         report.decline_restart();
     }
@@ -53,9 +53,9 @@ pub(super) fn run(context: &mut Context<'_>, args: Setup) -> Outcome {
     outcome
 }
 
-fn execute(context: &mut Context<'_>, request: &Request, report: &mut Report) -> Outcome {
-    let SetupSteps { dry_run, yes, .. } = request.args.steps;
-    let must_ask = !yes && report.has(State::Planned);
+fn execute(context: &mut Context<'_>, request: &SetupRequest, report: &mut PlanReport) -> CliResult {
+    let SetupStepArgs { dry_run, yes, .. } = request.args.steps;
+    let must_ask = !yes && report.has(StepState::Planned);
     if dry_run || must_ask || !context.output.quiet {
         report.print_plan(context.output);
     }
@@ -75,7 +75,7 @@ fn execute(context: &mut Context<'_>, request: &Request, report: &mut Report) ->
 }
 
 /// Asks for the plan, and separately for a restart of Docker. Both prompts come before the first change.
-fn confirm(output: &Output, report: &mut Report) -> Result<bool, Failure> {
+fn confirm(output: &Output, report: &mut PlanReport) -> Result<bool, CliError> {
     if output.json || !io::stdin().is_terminal() {
         let why = "setup asks before it changes the host, and can do so only on a terminal and without --json";
         let next = "read the plan, and add --yes to carry it out";
@@ -85,7 +85,7 @@ fn confirm(output: &Output, report: &mut Report) -> Result<bool, Failure> {
     if !ask("Go ahead?") {
         return Ok(false);
     }
-    let restarts = report.planned().any(|step| matches!(step, Step::RestartDocker { .. }));
+    let restarts = report.planned().any(|step| matches!(step, PlanStep::RestartDocker { .. }));
     if restarts && !ask("Restart Docker too?") {
         report.decline_restart();
     }

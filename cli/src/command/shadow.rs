@@ -7,12 +7,12 @@ use overlay_control::codes::{Code, exit};
 use overlay_dataplane::history::{self, Replay};
 use overlay_wire::policy::PolicySet;
 
-use super::recording::{self, Fetched};
+use super::recording::{self, ClusterRecordings};
 use super::{Context, cluster_policy};
-use crate::output::{Failure, Outcome};
+use crate::output::{CliError, CliResult};
 
 /// Starts a shadow policy, or without a text ends it.
-pub(super) fn replace(context: &mut Context<'_>, text: Option<String>) -> Outcome {
+pub(super) fn replace(context: &mut Context<'_>, text: Option<String>) -> CliResult {
     let is_starting = text.is_some();
     let Done { changed, notes } = context.call(call::cluster_policy::Shadow { text })?;
     if context.output.json {
@@ -30,12 +30,12 @@ pub(super) fn replace(context: &mut Context<'_>, text: Option<String>) -> Outcom
     Ok(exit::OK)
 }
 
-pub(super) fn list(context: &mut Context<'_>) -> Outcome {
+pub(super) fn list(context: &mut Context<'_>) -> CliResult {
     let (_, fetched, replay) = findings(context)?;
     recording::report(context, "policy-shadow", replay, &fetched, "no flow would have been refused")
 }
 
-pub(super) fn enforce(context: &mut Context<'_>, confirm: Option<Duration>) -> Outcome {
+pub(super) fn enforce(context: &mut Context<'_>, confirm: Option<Duration>) -> CliResult {
     let (shadow, fetched, replay) = findings(context)?;
     let code = cluster_policy::apply(context, shadow.text, confirm)?;
     context.call(call::cluster_policy::Shadow { text: None })?;
@@ -49,7 +49,7 @@ pub(super) fn enforce(context: &mut Context<'_>, confirm: Option<Duration>) -> O
     Ok(code)
 }
 
-fn findings(context: &mut Context<'_>) -> Result<(ShadowPolicy, Fetched, Replay), Failure> {
+fn findings(context: &mut Context<'_>) -> Result<(ShadowPolicy, ClusterRecordings, Replay), CliError> {
     let none = || {
         ApiError::new(
             Code::NotFound,

@@ -16,39 +16,41 @@ use overlay_routes::site::{self, Source, Table as Keys};
 use overlay_wire::definition::{Key, Kind};
 use serde_json::{Value, json};
 
-use super::cluster_file::submission::{Action, ActiveDefinitions, Pruned, Submission};
-use super::definition::{self, Settings, Start};
+use super::cluster_file::submission::{ActiveDefinitions, FileSubmission, PruneScope, SubmitMode};
+use super::definition::{self, EditBase, KeyEdits};
 use super::retry::retry_if_stale;
 use super::{Context, changes, mesh, not_listed};
-use crate::args::{RemoveArgs, SettingArgs, Site, SiteArgs, TrialArgs};
-use crate::output::{Failure, Outcome, Output};
-use crate::table::Table;
+use crate::args::{RemoveArgs, SettingArgs, SiteArgs, SiteCommand, TrialArgs};
+use crate::output::{CliError, CliResult, Output};
+use crate::table::TextTable;
 use crate::units;
 
-pub(super) fn run(context: &mut Context<'_>, verb: Site) -> Outcome {
+pub(super) fn run(context: &mut Context<'_>, verb: SiteCommand) -> CliResult {
     match verb {
-        Site::Add(args) => define(context, Start::Empty, &args),
-        Site::Set(args) => define(context, Start::Active, &args),
-        Site::Rm(RemoveArgs { name, trial }) => definition::remove(context, Kind::SITE, &name, &trial),
-        Site::Allow { name, hosts, settings } => allow(context, &name, &hosts, &settings),
-        Site::Disallow(RemoveArgs { name, trial }) => definition::remove(context, Kind::DELEGATION, &name, &trial),
-        Site::Forget { name } => {
+        SiteCommand::Add(args) => define(context, EditBase::Empty, &args),
+        SiteCommand::Set(args) => define(context, EditBase::Active, &args),
+        SiteCommand::Rm(RemoveArgs { name, trial }) => definition::remove(context, Kind::SITE, &name, &trial),
+        SiteCommand::Allow { name, hosts, settings } => allow(context, &name, &hosts, &settings),
+        SiteCommand::Disallow(RemoveArgs { name, trial }) => {
+            definition::remove(context, Kind::DELEGATION, &name, &trial)
+        }
+        SiteCommand::Forget { name } => {
             let done = format!("{name} has only the guards of its definitions and running containers");
             let answer = context.call(call::site::Forget { name })?;
             context.print_change(answer, &done)
         }
-        Site::Settings(verb) => settings::run(context, verb),
-        Site::Apply { file, prune, trial } => apply(context, &read_file(&file)?, prune, &trial),
-        Site::Check { file } => {
+        SiteCommand::Settings(verb) => settings::run(context, verb),
+        SiteCommand::Apply { file, prune, trial } => apply(context, &read_file(&file)?, prune, &trial),
+        SiteCommand::Check { file } => {
             let count = read_file(&file)?.definitions.len();
             if context.output.json {
                 context.output.object("site-check", &json!({ "definitions": count }))?;
             }
             context.output.note(&format!("{} is valid: {count} definitions", file.display())).map(|()| exit::OK)
         }
-        Site::Confirm => changes::end_trials(context, call::site::Confirm, "confirmed"),
-        Site::Rollback => changes::end_trials(context, call::site::Rollback, "rolled back"),
-        Site::Export => {
+        SiteCommand::Confirm => changes::end_trials(context, call::site::Confirm, "confirmed"),
+        SiteCommand::Rollback => changes::end_trials(context, call::site::Rollback, "rolled back"),
+        SiteCommand::Export => {
             let text = file::emit(&definition::read_http(context, None)?);
             if context.output.json {
                 context.output.object("site-export", &json!({ "text": text }))
@@ -57,20 +59,20 @@ pub(super) fn run(context: &mut Context<'_>, verb: Site) -> Outcome {
             }
             .map(|()| exit::OK)
         }
-        Site::List => {
+        SiteCommand::List => {
             let list = context.call(call::site::List)?;
             print_list(context.output, &list).map(|()| exit::OK)
         }
-        Site::Show { name } => {
+        SiteCommand::Show { name } => {
             let detail = context.call(call::site::Show { name: name.trim_end_matches('.').to_ascii_lowercase() })?;
             print_site(context.output, &detail).map(|()| exit::OK)
         }
     }
 }
 
-fn allow(context: &mut Context<'_>, name: &str, hosts: &[String], args: &SettingArgs) -> Outcome {
+fn allow(context: &mut Context<'_>, name: &str, hosts: &[String], args: &SettingArgs) -> CliResult {
     let key = definition::key(Kind::DELEGATION, name)?;
-    let settings = Settings::parse(Kind::DELEGATION, &args.set, &args.unset)?;
+    let settings = KeyEdits::parse(Kind::DELEGATION, &args.set, &args.unset)?;
     let done = format!("labels on {} may claim {}", units::list(hosts), key.name);
 
     definition::write(context, &key, &args.trial, &done, |_, current| {
@@ -80,16 +82,16 @@ fn allow(context: &mut Context<'_>, name: &str, hosts: &[String], args: &Setting
     })
 }
 
-fn define(context: &mut Context<'_>, start: Start, args: &SiteArgs) -> Outcome {
+fn define(context: &mut Context<'_>, start: EditBase, args: &SiteArgs) -> CliResult {
     let key = definition::key(Kind::SITE, &args.name)?;
-    let settings = Settings::parse(Kind::SITE, &args.settings.set, &args.settings.unset)?;
+    let settings = KeyEdits::parse(Kind::SITE, &args.settings.set, &args.settings.unset)?;
     let name = &key.name;
     let done = format!("the site {name} is active");
 
     let code = definition::write(context, &key, &args.settings.trial, &done, |context, current| {
         let mut table = match start {
-            Start::Empty => Keys::new(),
-            Start::Active => current.parse(&key)?.ok_or_else(|| undefined(context, args))?,
+            EditBase::Empty => Keys::new(),
+            EditBase::Active => current.parse(&key)?.ok_or_else(|| undefined(context, args))?,
         };
         if let Some(targets) = targets(&args.to) {
             table.insert("to".to_owned(), targets);
@@ -124,7 +126,7 @@ fn define(context: &mut Context<'_>, start: Start, args: &SiteArgs) -> Outcome {
 }
 
 /// The error of `site set` for a name without a definition.
-fn undefined(context: &mut Context<'_>, args: &SiteArgs) -> Failure {
+fn undefined(context: &mut Context<'_>, args: &SiteArgs) -> CliError {
     match claimed::refusal(context, args) {
         Ok(Some(refusal)) => refusal.into(),
         Ok(None) => not_listed("site", &args.name),
@@ -169,9 +171,10 @@ fn kinds_to_prune(desired: &DefinitionSet) -> Vec<Kind> {
 }
 
 /// Applies a site file as `apply` would, but reports as the commands for single sites do.
-fn apply(context: &mut Context<'_>, file: &ClusterFile, prune: bool, trial: &TrialArgs) -> Outcome {
-    let pruned = Pruned::Kinds(if prune { kinds_to_prune(&file.definitions) } else { Vec::new() });
-    let submission = Submission { action: Action::Write, pruned, trial: trial.confirm, source: ChangeSource::Command };
+fn apply(context: &mut Context<'_>, file: &ClusterFile, prune: bool, trial: &TrialArgs) -> CliResult {
+    let pruned = PruneScope::Kinds(if prune { kinds_to_prune(&file.definitions) } else { Vec::new() });
+    let submission =
+        FileSubmission { action: SubmitMode::Write, pruned, trial: trial.confirm, source: ChangeSource::Command };
     let warnings = mesh::warnings_for_file(context, &file.definitions)?;
 
     let report = retry_if_stale(context, |context| {
@@ -188,11 +191,11 @@ fn apply(context: &mut Context<'_>, file: &ClusterFile, prune: bool, trial: &Tri
     context.print_change(Done { changed, notes }, done)
 }
 
-fn print_list(output: &mut Output, list: &SiteList) -> Result<(), Failure> {
+fn print_list(output: &mut Output, list: &SiteList) -> Result<(), CliError> {
     if output.json {
         return output.object("site-list", &json!({ "sites": list.sites, "delegations": list.delegations }));
     }
-    let mut table = Table::new(&["SITE", "TO", "INSTANCES", "FROM", "CERTIFICATE", "EXPIRES", "NOTE"])
+    let mut table = TextTable::new(&["SITE", "TO", "INSTANCES", "FROM", "CERTIFICATE", "EXPIRES", "NOTE"])
         .with_optional(&["FROM", "EXPIRES"]);
     for site in &list.sites {
         let trial = site.trial_until.map(|until| format!("on trial until {}", until.to_short_string()));
@@ -212,7 +215,7 @@ fn print_list(output: &mut Output, list: &SiteList) -> Result<(), Failure> {
         .try_for_each(|(name, hosts)| output.note(&format!("labels on {} may claim {name}", units::list(hosts))))
 }
 
-fn print_site(output: &mut Output, site: &SiteDetail) -> Result<(), Failure> {
+fn print_site(output: &mut Output, site: &SiteDetail) -> Result<(), CliError> {
     let SiteDetail { info, text, pools, certificates, .. } = site;
     let sets: BTreeSet<&str> = site.origins.iter().flat_map(|origin| &origin.settings).map(String::as_str).collect();
     if output.json {

@@ -10,9 +10,9 @@ use overlay_control::api::{
 use overlay_control::codes::exit;
 
 use super::Context;
-use crate::output::{Failure, Outcome, Output};
-use crate::table::Table;
-use crate::terminal::{self, Style};
+use crate::output::{CliError, CliResult, Output};
+use crate::table::TextTable;
+use crate::terminal::{self, TextStyle};
 use crate::units;
 
 /// The columns of the peers' table that only `peer list` shows.
@@ -26,18 +26,18 @@ const CONTINUATION_INDENT: usize = 7;
 
 /// Whether the exit code reflects the health.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Check {
+pub(crate) enum HealthExitCode {
     On,
     Off,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum View {
+pub(crate) enum StatusView {
     Full,
     Problems,
 }
 
-pub(crate) fn run(context: &mut Context<'_>, check: Check, view: View) -> Outcome {
+pub(crate) fn run(context: &mut Context<'_>, check: HealthExitCode, view: StatusView) -> CliResult {
     let mut status = *context.call(call::Status)?;
     add_local_findings(context, &mut status);
 
@@ -45,24 +45,24 @@ pub(crate) fn run(context: &mut Context<'_>, check: Check, view: View) -> Outcom
     if output.json {
         output.object("status", &status)?;
     } else {
-        if view == View::Full {
+        if view == StatusView::Full {
             overview(output, &status)?;
         }
         problems(output, &status, view)?;
         for fallback in &status.fallbacks {
             output.line("")?;
-            explain(output, (Style::Warning, &format!("fallback[{}]: ", fallback.code)), fallback)?;
+            explain(output, (TextStyle::Warning, &format!("fallback[{}]: ", fallback.code)), fallback)?;
         }
         let mild_problems = status.problems.iter().filter(|problem| problem.is_warning());
-        for warning in mild_problems.chain(status.warnings.iter().filter(|_| view == View::Full)) {
+        for warning in mild_problems.chain(status.warnings.iter().filter(|_| view == StatusView::Full)) {
             output.line("")?;
             self::warning(output, warning)?;
         }
     }
     Ok(match (check, status.health) {
-        (Check::Off, _) | (Check::On, Health::Healthy) => exit::OK,
-        (Check::On, Health::Degraded) => exit::DEGRADED,
-        (Check::On, Health::Unhealthy) => exit::UNHEALTHY,
+        (HealthExitCode::Off, _) | (HealthExitCode::On, Health::Healthy) => exit::OK,
+        (HealthExitCode::On, Health::Degraded) => exit::DEGRADED,
+        (HealthExitCode::On, Health::Unhealthy) => exit::UNHEALTHY,
     })
 }
 
@@ -79,16 +79,16 @@ fn add_local_findings(context: &Context<'_>, status: &mut Status) {
     status.problems.splice(..0, found);
 }
 
-fn overview(output: &mut Output, status: &Status) -> Result<(), Failure> {
+fn overview(output: &mut Output, status: &Status) -> Result<(), CliError> {
     let host = &status.host;
     let health = match status.health {
-        Health::Healthy => (Style::Good, "healthy"),
-        Health::Degraded => (Style::Warning, "degraded"),
-        Health::Unhealthy => (Style::Bad, "unhealthy"),
+        Health::Healthy => (TextStyle::Good, "healthy"),
+        Health::Degraded => (TextStyle::Warning, "degraded"),
+        Health::Unhealthy => (TextStyle::Bad, "unhealthy"),
     };
     let ready = if status.ready { "" } else { ", starting" };
     let title = format!("{} in cluster {}: ", host.name, host.cluster);
-    output.styled(&[(Style::Heading, &title), health, (Style::Plain, ready)])?;
+    output.styled(&[(TextStyle::Heading, &title), health, (TextStyle::Plain, ready)])?;
     let device = format!("{} (MTU {}), UDP port {}", host.interface, host.mtu, host.listen_port);
     let drops: u64 = status.drops.values().sum();
     for (name, value) in [
@@ -135,8 +135,8 @@ fn overview(output: &mut Output, status: &Status) -> Result<(), Failure> {
     print_peers(output, &table)
 }
 
-fn field(output: &mut Output, name: &str, value: &str) -> Result<(), Failure> {
-    output.paragraph((Style::Plain, &format!("  {name:<11} ")), value, VALUE_COLUMN)
+fn field(output: &mut Output, name: &str, value: &str) -> Result<(), CliError> {
+    output.paragraph((TextStyle::Plain, &format!("  {name:<11} ")), value, VALUE_COLUMN)
 }
 
 /// The field `fast path`. Its reason is a whole sentence, so it is broken into lines in a pipe too.
@@ -168,26 +168,26 @@ fn top_drops(status: &Status) -> String {
 }
 
 /// The table of peers with all its columns, for `peer list`.
-pub(super) fn peers(output: &mut Output, peers: &[PeerStatus]) -> Result<(), Failure> {
+pub(super) fn peers(output: &mut Output, peers: &[PeerStatus]) -> Result<(), CliError> {
     let optional = &["HANDSHAKE", "MTU", "RECEIVED", "SENT", "ENCAPSULATION", "LOSS", "VERSION", "SUBNET"];
     print_peers(output, &peer_table(peers).with_optional(optional))
 }
 
-fn print_peers(output: &mut Output, table: &Table) -> Result<(), Failure> {
+fn print_peers(output: &mut Output, table: &TextTable) -> Result<(), CliError> {
     if table.is_empty() {
         return output
             .note("no peers: `overlayctl invite` admits a host; without an authority, add [[member]] to the file");
     }
     output.styled_table(table, |column, cell| match (column, cell) {
-        ("CONTROL" | "DATA", "up") => Style::Good,
-        ("CONTROL", "suspect" | "unknown") => Style::Warning,
-        ("CONTROL" | "DATA", "down") => Style::Bad,
-        _ => Style::Plain,
+        ("CONTROL" | "DATA", "up") => TextStyle::Good,
+        ("CONTROL", "suspect" | "unknown") => TextStyle::Warning,
+        ("CONTROL" | "DATA", "down") => TextStyle::Bad,
+        _ => TextStyle::Plain,
     })
 }
 
-fn peer_table(peers: &[PeerStatus]) -> Table {
-    let mut table = Table::new(&[
+fn peer_table(peers: &[PeerStatus]) -> TextTable {
+    let mut table = TextTable::new(&[
         "PEER",
         "SUBNET",
         "ENCAPSULATION",
@@ -245,7 +245,7 @@ pub(super) fn data(state: DataState) -> &'static str {
     }
 }
 
-fn problems(output: &mut Output, status: &Status, view: View) -> Result<(), Failure> {
+fn problems(output: &mut Output, status: &Status, view: StatusView) -> Result<(), CliError> {
     let own = status.problems.iter().filter(|problem| !problem.is_warning()).map(|problem| (None, problem));
     let theirs = status
         .peers
@@ -253,10 +253,10 @@ fn problems(output: &mut Output, status: &Status, view: View) -> Result<(), Fail
         .flat_map(|peer| peer.problems.iter().map(move |problem| (Some(peer.name.as_str()), problem)));
     let all: Vec<(Option<&str>, &Problem)> = own.chain(theirs).collect();
     if all.is_empty() {
-        return if view == View::Problems { output.note("no problems") } else { Ok(()) };
+        return if view == StatusView::Problems { output.note("no problems") } else { Ok(()) };
     }
     for (index, (peer, problem)) in all.iter().enumerate() {
-        if index > 0 || view == View::Full {
+        if index > 0 || view == StatusView::Full {
             output.line("")?;
         }
         super::status::problem(output, *peer, problem)?;
@@ -265,21 +265,21 @@ fn problems(output: &mut Output, status: &Status, view: View) -> Result<(), Fail
 }
 
 /// One problem, shared with `peer show`.
-pub(super) fn problem(output: &mut Output, peer: Option<&str>, problem: &Problem) -> Result<(), Failure> {
+pub(super) fn problem(output: &mut Output, peer: Option<&str>, problem: &Problem) -> Result<(), CliError> {
     let is_named = |name: &&str| problem.what.split([' ', ',']).any(|word| word == *name);
     let whose = peer.filter(|name| !is_named(name)).map(|name| format!("{name}: ")).unwrap_or_default();
-    explain(output, (Style::Bad, &format!("problem[{}]: {whose}", problem.code)), problem)
+    explain(output, (TextStyle::Bad, &format!("problem[{}]: {whose}", problem.code)), problem)
 }
 
-pub(super) fn warning(output: &mut Output, warning: &Problem) -> Result<(), Failure> {
-    explain(output, (Style::Warning, &format!("warning[{}]: ", warning.code)), warning)
+pub(super) fn warning(output: &mut Output, warning: &Problem) -> Result<(), CliError> {
+    explain(output, (TextStyle::Warning, &format!("warning[{}]: ", warning.code)), warning)
 }
 
-fn explain(output: &mut Output, label: (Style, &str), problem: &Problem) -> Result<(), Failure> {
+fn explain(output: &mut Output, label: (TextStyle, &str), problem: &Problem) -> Result<(), CliError> {
     output.paragraph(label, &problem.what, CONTINUATION_INDENT)?;
-    output.paragraph((Style::Heading, "  why: "), &problem.why, CONTINUATION_INDENT)?;
+    output.paragraph((TextStyle::Heading, "  why: "), &problem.why, CONTINUATION_INDENT)?;
     // This line is often a command to copy, so it is never broken.
-    output.styled(&[(Style::Heading, "  next: "), (Style::Plain, &problem.next)])
+    output.styled(&[(TextStyle::Heading, "  next: "), (TextStyle::Plain, &problem.next)])
 }
 
 /// The handler of each kind of Service traffic, in one line.

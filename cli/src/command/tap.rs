@@ -8,11 +8,11 @@ use overlay_control::codes::{Code, exit};
 use overlay_control::{Client, ControlError};
 
 use super::{Context, names};
-use crate::args::{Tap, is_name};
-use crate::output::{Failure, Outcome};
+use crate::args::{TapArgs, is_name};
+use crate::output::{CliError, CliResult};
 use crate::units;
 
-pub(super) fn run(context: &mut Context<'_>, args: &Tap) -> Outcome {
+pub(super) fn run(context: &mut Context<'_>, args: &TapArgs) -> CliResult {
     let mut left = args.count.unwrap_or(u64::MAX);
     let client_addresses = match &args.client {
         // A client that has yet to start has no address, but the mesh will report its name.
@@ -63,12 +63,12 @@ pub(super) fn run(context: &mut Context<'_>, args: &Tap) -> Outcome {
 }
 
 #[derive(Clone, Copy)]
-enum Proxy {
+enum TapSource {
     Sites,
     Mesh,
 }
 
-impl Proxy {
+impl TapSource {
     fn tap(self, client: &mut Client, from: Option<u64>) -> Result<Tapped, ControlError> {
         match self {
             Self::Sites => client.call(call::site::Tap { from }),
@@ -78,19 +78,19 @@ impl Proxy {
 }
 
 /// Chooses the proxies, and asks each once. A service or a client may have requests in both.
-fn first_batches(context: &mut Context<'_>, args: &Tap) -> Result<Vec<(Proxy, Tapped)>, Failure> {
+fn first_batches(context: &mut Context<'_>, args: &TapArgs) -> Result<Vec<(TapSource, Tapped)>, CliError> {
     let client = context.client()?;
-    let mut first = |proxy: Proxy| proxy.tap(client, None).map(|tapped| (proxy, tapped));
+    let mut first = |proxy: TapSource| proxy.tap(client, None).map(|tapped| (proxy, tapped));
     if args.mesh {
-        return Ok(vec![first(Proxy::Mesh)?]);
+        return Ok(vec![first(TapSource::Mesh)?]);
     }
     let may_be_in_mesh =
         args.service.is_some() || args.client.is_some() || args.site.as_ref().is_some_and(|name| !name.contains('.'));
-    match first(Proxy::Sites) {
-        Ok(sites) if may_be_in_mesh => Ok([sites].into_iter().chain(first(Proxy::Mesh)).collect()),
+    match first(TapSource::Sites) {
+        Ok(sites) if may_be_in_mesh => Ok([sites].into_iter().chain(first(TapSource::Mesh)).collect()),
         // Without either proxy, the error is that about sites.
         Err(ControlError::Api(error)) if error.code == Code::NotFound.name() => {
-            Ok(vec![first(Proxy::Mesh).map_err(|_| error)?])
+            Ok(vec![first(TapSource::Mesh).map_err(|_| error)?])
         }
         sites => Ok(vec![sites?]),
     }
@@ -98,7 +98,7 @@ fn first_batches(context: &mut Context<'_>, args: &Tap) -> Result<Vec<(Proxy, Ta
 
 /// Passes on a proxy's requests, until nobody takes them.
 fn follow(
-    proxy: Proxy,
+    proxy: TapSource,
     socket: &Path,
     mut tapped: Tapped,
     batches: &SyncSender<Result<Tapped, ControlError>>,

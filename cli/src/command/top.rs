@@ -9,25 +9,25 @@ use overlay_control::codes::{Code, exit};
 use serde::Serialize;
 
 use super::Context;
-use crate::args::Top;
-use crate::output::{Failure, Outcome};
-use crate::table::Table;
+use crate::args::TopArgs;
+use crate::output::{CliError, CliResult};
+use crate::table::TextTable;
 use crate::units;
 
 /// The most rows of a table on a terminal.
 const MAX_ROWS: usize = 20;
 
 /// Counters by origin and service.
-type StatsByRow = BTreeMap<(Origin, String), SiteFigure>;
+type StatsByRow = BTreeMap<(RowOrigin, String), SiteFigure>;
 
 /// The counters at one moment. Those of a proxy that this host does not run are absent.
-struct Reading {
+struct StatsSample {
     sites: Option<StatsByRow>,
     mesh: Option<StatsByRow>,
     at: Instant,
 }
 
-pub(super) fn run(context: &mut Context<'_>, args: &Top) -> Outcome {
+pub(super) fn run(context: &mut Context<'_>, args: &TopArgs) -> CliResult {
     let (mut before, is_screen) = (read(context, args)?, std::io::stdout().is_terminal());
     for _ in 0..args.count.unwrap_or(u64::MAX) {
         std::thread::sleep(args.interval.max(std::time::Duration::from_secs(1)));
@@ -60,43 +60,43 @@ pub(super) fn run(context: &mut Context<'_>, args: &Top) -> Outcome {
     Ok(exit::OK)
 }
 
-fn read(context: &mut Context<'_>, args: &Top) -> Result<Reading, Failure> {
+fn read(context: &mut Context<'_>, args: &TopArgs) -> Result<StatsSample, CliError> {
     // The daemon closes a connection that is idle for a minute.
     context.disconnect();
-    let of_site = |it: SiteFigure| ((Origin::Site { site: it.site.clone() }, it.service.clone()), it);
+    let of_site = |it: SiteFigure| ((RowOrigin::Site { site: it.site.clone() }, it.service.clone()), it);
     let of_pair = |MeshFigure { side, client, counts }| {
-        ((Origin::Mesh { client, side: side.map(|side| side.name()) }, counts.service.clone()), counts)
+        ((RowOrigin::Mesh { client, side: side.map(|side| side.name()) }, counts.service.clone()), counts)
     };
     let sites =
         (!args.mesh).then(|| context.call(call::site::Figures).map(|all| all.into_iter().map(of_site).collect()));
     let mesh = context.call(call::mesh::Figures).map(|all| all.into_iter().map(of_pair).collect());
     let (sites, mesh) = match (sites, mesh) {
         (None, mesh) => (None, Some(mesh?)),
-        (Some(Err(Failure::Api(error))), Ok(mesh)) if error.code == Code::NotFound.name() => (None, Some(mesh)),
+        (Some(Err(CliError::Api(error))), Ok(mesh)) if error.code == Code::NotFound.name() => (None, Some(mesh)),
         (Some(sites), mesh) => (Some(sites?), mesh.ok()),
     };
-    Ok(Reading { sites, mesh, at: Instant::now() })
+    Ok(StatsSample { sites, mesh, at: Instant::now() })
 }
 
 /// The rows that have had requests, the busiest first.
-fn rows(now: &StatsByRow, before: Option<&StatsByRow>, seconds: f64) -> Vec<Rates> {
+fn rows(now: &StatsByRow, before: Option<&StatsByRow>, seconds: f64) -> Vec<RateRow> {
     let nothing = SiteFigure::default();
     let earlier = |key| before.and_then(|all| all.get(key)).unwrap_or(&nothing);
-    let mut rows: Vec<Rates> = now.iter().filter_map(|(key, it)| rates(&key.0, it, earlier(key), seconds)).collect();
+    let mut rows: Vec<RateRow> = now.iter().filter_map(|(key, it)| rates(&key.0, it, earlier(key), seconds)).collect();
     rows.sort_by(|a, b| b.requests_per_second.total_cmp(&a.requests_per_second));
     rows
 }
 
-fn table(first_columns: &[&'static str], rows: Vec<Rates>) -> Table {
-    let mut table = Table::new(
+fn table(first_columns: &[&'static str], rows: Vec<RateRow>) -> TextTable {
+    let mut table = TextTable::new(
         &[first_columns, &["REQUESTS/S", "4XX", "5XX", "P50", "P99", "SENT/S", "BY PROXY", "AUDITED"]].concat(),
     )
     .with_optional(&["SENT/S", "P50", "4XX"]);
     let has_audits = rows.iter().any(|row| row.audited.is_some());
     for row in rows {
         let mut cells = match row.origin {
-            Origin::Site { site } => vec![site, row.service],
-            Origin::Mesh { client, side } => vec![client, row.service, side.unwrap_or_default().to_owned()],
+            RowOrigin::Site { site } => vec![site, row.service],
+            RowOrigin::Mesh { client, side } => vec![client, row.service, side.unwrap_or_default().to_owned()],
         };
         cells.push(format!("{:.1}", row.requests_per_second));
         cells.extend([row.client_errors_percent, row.server_errors_percent].map(units::percent));
@@ -113,16 +113,16 @@ fn table(first_columns: &[&'static str], rows: Vec<Rates>) -> Table {
 /// The place of a row in its table.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(untagged)]
-enum Origin {
+enum RowOrigin {
     Site { site: String },
     Mesh { client: String, side: Option<&'static str> },
 }
 
 /// One row.
 #[derive(Debug, Serialize)]
-struct Rates {
+struct RateRow {
     #[serde(flatten)]
-    origin: Origin,
+    origin: RowOrigin,
     service: String,
     requests_per_second: f64,
     client_errors_percent: f64,
@@ -138,7 +138,7 @@ struct Rates {
     audited: Option<u64>,
 }
 
-fn rates(origin: &Origin, now: &SiteFigure, before: &SiteFigure, seconds: f64) -> Option<Rates> {
+fn rates(origin: &RowOrigin, now: &SiteFigure, before: &SiteFigure, seconds: f64) -> Option<RateRow> {
     let grown =
         |now: &[u64], before: &[u64]| now.iter().zip(before).map(|(a, b)| a.saturating_sub(*b)).collect::<Vec<u64>>();
     let (statuses, waits) = (grown(&now.statuses, &before.statuses), grown(&now.waits, &before.waits));
@@ -153,7 +153,7 @@ fn rates(origin: &Origin, now: &SiteFigure, before: &SiteFigure, seconds: f64) -
         .iter()
         .map(|(name, count)| (count.saturating_sub(before.reasons.get(name).map_or(0, |it| *it)), name));
     let audited = |stats: &SiteFigure| stats.events.get("audited").copied().unwrap_or(0);
-    Some(Rates {
+    Some(RateRow {
         origin: origin.clone(),
         service: now.service.clone(),
         requests_per_second: total / seconds,

@@ -18,10 +18,10 @@ use overlay_control::{Client, ControlError};
 
 use self::source::ask;
 use super::{Context, capture, flow, policy};
-use crate::args::Trace as Words;
-use crate::output::{Failure, Outcome, Output};
+use crate::args::TraceArgs as Words;
+use crate::output::{CliError, CliResult, Output};
 
-pub(super) fn run(context: &mut Context<'_>, args: &Words) -> Outcome {
+pub(super) fn run(context: &mut Context<'_>, args: &Words) -> CliResult {
     if args.to.contains("://") {
         let trace = request::trace(context, args)?;
         return show(context.output, &trace, args).map(|()| exit_code(trace.outcome));
@@ -93,7 +93,7 @@ fn flow_of(trace: &Trace) -> CaptureRequest {
     CaptureRequest { filter, peer: None, container: None, verdict: None, back_ms: None, snaplen: 64 }
 }
 
-fn show(output: &mut Output, trace: &Trace, args: &Words) -> Result<(), Failure> {
+fn show(output: &mut Output, trace: &Trace, args: &Words) -> Result<(), CliError> {
     if output.json {
         return output.object("trace", trace);
     }
@@ -140,7 +140,7 @@ fn show(output: &mut Output, trace: &Trace, args: &Words) -> Result<(), Failure>
     Ok(())
 }
 
-fn show_step(output: &mut Output, step: &TraceStep) -> Result<(), Failure> {
+fn show_step(output: &mut Output, step: &TraceStep) -> Result<(), CliError> {
     let mark = if step.outcome == TraceOutcome::Pass { "pass" } else { "STOP" };
     output.line(&format!("  {mark}  {:<14} {}", step.step, step.text))?;
     match &step.permit {
@@ -162,7 +162,7 @@ fn verdict(outcome: TraceOutcome) -> &'static str {
 }
 
 /// Shows the verdicts on real packets of the flow.
-fn watch(output: &mut Output, client: &mut Client, args: &Words) -> Result<(), Failure> {
+fn watch(output: &mut Output, client: &mut Client, args: &Words) -> Result<(), CliError> {
     let end = Instant::now() + args.watch;
     let mut seen = 0;
     output.flush()?;

@@ -12,7 +12,7 @@ use overlay_plugins::docker_install::DockerInstall;
 
 use super::Context;
 use super::cluster_file::submission::ActiveDefinitions;
-use crate::output::{Failure, Outcome};
+use crate::output::{CliError, CliResult};
 
 const UNIT: &str = "overlayd.service";
 const POLL: Duration = Duration::from_millis(100);
@@ -23,11 +23,11 @@ const NO_DAEMON_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the old daemon may take to end after it has handed over.
 const OLD_EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-pub(super) fn run(context: &mut Context<'_>) -> Outcome {
+pub(super) fn run(context: &mut Context<'_>) -> CliResult {
     let old = context.call(call::Version)?;
     let new = match context.call(call::Upgrade) {
         Ok(_) => await_successor(context, old.pid).inspect(|new| let_systemd_adopt(new.pid, old.pid))?,
-        Err(Failure::Api(error)) => match Code::from_name(&error.code) {
+        Err(CliError::Api(error)) => match Code::from_name(&error.code) {
             Some(Code::BadFrame | Code::VersionSkew) => restart(context, &old, "its release cannot hand over")?,
             Some(Code::RestartNeeded) => restart(context, &old, "its unit has changed")?,
             Some(Code::TakeOver) => return Err(take_over_failed(&software(&old), error)),
@@ -65,7 +65,7 @@ pub(super) fn run(context: &mut Context<'_>) -> Outcome {
 }
 
 /// Returns the changes of behaviour that concern this host or its cluster.
-fn warnings(context: &mut Context<'_>) -> Result<Vec<String>, Failure> {
+fn warnings(context: &mut Context<'_>) -> Result<Vec<String>, CliError> {
     let status = context.call(call::Status)?;
     let foreign = status.peers.into_iter().filter(|peer| peer.id.is_none());
 
@@ -78,7 +78,7 @@ fn warnings(context: &mut Context<'_>) -> Result<Vec<String>, Failure> {
 }
 
 /// Waits until another process has the host for good, or the old one reports a failure.
-fn await_successor(context: &mut Context<'_>, old_pid: u32) -> Result<UpgradeStatus, Failure> {
+fn await_successor(context: &mut Context<'_>, old_pid: u32) -> Result<UpgradeStatus, CliError> {
     let deadline = Instant::now() + OUTCOME_TIMEOUT;
     while Instant::now() < deadline {
         thread::sleep(POLL);
@@ -121,27 +121,27 @@ fn let_systemd_adopt(pid: u32, old_pid: u32) {
     let _ = systemctl(&["--no-ask-password", "daemon-reload"]);
 }
 
-fn take_over_failed(software: &str, cause: ApiError) -> Failure {
+fn take_over_failed(software: &str, cause: ApiError) -> CliError {
     let what = format!("the new overlayd did not take over, so {software} carries on");
     ApiError::new(Code::TakeOver, what, format!("{}: {}", cause.what, cause.why), cause.next).into()
 }
 
 /// Asks on a new connection each time, until a daemon answers.
-fn call_with_retries<C: Call>(context: &mut Context<'_>, request: impl Fn() -> C) -> Result<C::Answer, Failure> {
+fn call_with_retries<C: Call>(context: &mut Context<'_>, request: impl Fn() -> C) -> Result<C::Answer, CliError> {
     let deadline = Instant::now() + NO_DAEMON_TIMEOUT;
     loop {
         context.disconnect();
         let is_transient =
             |error: &ApiError| matches!(Code::from_name(&error.code), Some(Code::NotRunning | Code::Timeout));
         match context.call(request()) {
-            Err(Failure::Api(error)) if is_transient(&error) && Instant::now() < deadline => thread::sleep(POLL),
+            Err(CliError::Api(error)) if is_transient(&error) && Instant::now() < deadline => thread::sleep(POLL),
             outcome => return outcome,
         }
     }
 }
 
 /// Restarts the service, if the daemon at the socket is its process.
-fn restart(context: &mut Context<'_>, old: &VersionInfo, because: &str) -> Result<UpgradeStatus, Failure> {
+fn restart(context: &mut Context<'_>, old: &VersionInfo, because: &str) -> Result<UpgradeStatus, CliError> {
     if systemctl(&["show", "--property=MainPID", "--value", UNIT]).ok() != Some(old.pid.to_string()) {
         let why = format!("{because}, and it does not run as {UNIT}");
         let next = "stop it and start it again, in the way that it was started";

@@ -5,17 +5,17 @@ use overlay_control::codes::exit;
 use overlay_control::frame::PROTOCOL_VERSION;
 
 use super::Context;
-use crate::output::{Failure, Outcome};
+use crate::output::{CliError, CliResult};
 
 /// The placeholder for an unknown commit.
 const UNKNOWN: &str = "unknown";
 
-pub(super) fn run(context: &mut Context<'_>) -> Outcome {
+pub(super) fn run(context: &mut Context<'_>) -> CliResult {
     let (own, commit) = (env!("CARGO_PKG_VERSION"), overlay_commit::commit!());
     // Print this program's version even when the daemon is not running.
     let daemon = match context.call(call::Version) {
         Ok(version) => Ok(version),
-        Err(Failure::Api(error)) => Err(error),
+        Err(CliError::Api(error)) => Err(error),
         Err(other) => return Err(other),
     };
     if context.output.json {

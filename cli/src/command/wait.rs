@@ -7,30 +7,30 @@ use overlay_control::api::{ApiError, Ready, call};
 use overlay_control::codes::{Code, exit};
 
 use super::Context;
-use crate::args::Wait;
-use crate::output::{Failure, Outcome};
+use crate::args::WaitCommand;
+use crate::output::{CliError, CliResult};
 
 /// How often to poll the daemon.
 const POLL: Duration = Duration::from_millis(50);
 
-pub(super) fn run(context: &mut Context<'_>, verb: Wait) -> Outcome {
-    let Wait::Ready { timeout } = verb;
+pub(super) fn run(context: &mut Context<'_>, verb: WaitCommand) -> CliResult {
+    let WaitCommand::Ready { timeout } = verb;
     let end = Instant::now() + timeout;
     loop {
         // A daemon that is still starting has no socket yet, which is not a failure until the time is up.
         let failure = match context.call(call::WaitReady) {
             Ok(Ready { ready: true, .. }) => break,
-            Ok(Ready { ready: false, missing }) => Failure::Api(ApiError::new(
+            Ok(Ready { ready: false, missing }) => CliError::Api(ApiError::new(
                 Code::NotReady,
                 format!("not ready after {timeout:?}"),
                 if missing.is_empty() { "still starting".to_owned() } else { missing.join("; ") },
                 "`overlayctl status` shows the state of every peer",
             )),
-            Err(Failure::Api(error))
+            Err(CliError::Api(error))
                 if matches!(Code::from_name(&error.code), Some(Code::NotRunning | Code::Timeout)) =>
             {
                 context.disconnect();
-                Failure::Api(error)
+                CliError::Api(error)
             }
             Err(other) => return Err(other),
         };

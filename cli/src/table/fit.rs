@@ -1,12 +1,12 @@
 //! Fits a table into a terminal. A value is never cut short, since people copy names and addresses from it.
 
-use super::{GAP, Table};
+use super::{GAP, TextTable};
 use crate::terminal::wrap;
 
 /// Cells up to this length stay on one line, so that a number keeps its unit.
 const SHORT_CELL: usize = 18;
 
-impl Table {
+impl TextTable {
     /// Wraps long cells, and hides optional columns if that is not enough. Returns the result and the hidden headers.
     pub(crate) fn fit(&self, width: usize) -> Option<(Self, Vec<&'static str>)> {
         let mut table = self.clone();
@@ -77,8 +77,8 @@ impl Table {
 mod tests {
     use super::*;
 
-    fn table() -> Table {
-        let mut table = Table::new(&["NAME", "ADDRESSES", "SENT"]).with_optional(&["ABSENT", "SENT"]);
+    fn table() -> TextTable {
+        let mut table = TextTable::new(&["NAME", "ADDRESSES", "SENT"]).with_optional(&["ABSENT", "SENT"]);
         table.row(["web", "10.42.1.5, fd42:0:0:1::5", "4 KiB"].map(str::to_owned).to_vec());
         table
     }

@@ -17,16 +17,16 @@ use overlay_wire::gossip::Record;
 use rand_core::{OsRng, RngCore as _};
 
 use super::{create, read_export, remove_failed_export, write_whole};
-use crate::args::{NewRecoveryKey, Recover};
+use crate::args::{RecoverArgs, RecoveryKeyArgs};
 use crate::command::Context;
-use crate::command::passphrase::{self, Use};
-use crate::output::{Failure, Outcome};
-use crate::table::Table;
+use crate::command::passphrase::{self, PassphraseKind};
+use crate::output::{CliError, CliResult};
+use crate::table::TextTable;
 use crate::units;
 
 const KEY_FILE_HINT: &str = "give the file that `overlayctl ca recovery-key` wrote";
 
-pub(super) fn new_key(context: &mut Context<'_>, args: &NewRecoveryKey) -> Outcome {
+pub(super) fn new_key(context: &mut Context<'_>, args: &RecoveryKeyArgs) -> CliResult {
     let pinned = context.membership(call::membership::RecoveryKeyShow)?;
     // Typing a passphrase may take longer than the daemon keeps an idle connection.
     context.disconnect();
@@ -45,7 +45,7 @@ pub(super) fn new_key(context: &mut Context<'_>, args: &NewRecoveryKey) -> Outco
     if args.passphrase.path.is_none() {
         context.output.remark(&format!("choose a passphrase for {}", args.file.display()));
     }
-    let passphrase = passphrase::read(args.passphrase.path.as_deref(), Use::New)?;
+    let passphrase = passphrase::read(args.passphrase.path.as_deref(), PassphraseKind::New)?;
     let key = RecoveryKey::generate(&mut OsRng);
     let mut random = [0; 40];
     OsRng.fill_bytes(&mut random);
@@ -66,8 +66,8 @@ pub(super) fn new_key(context: &mut Context<'_>, args: &NewRecoveryKey) -> Outco
     };
     let mut notes = match context.membership(request) {
         Ok(answer) => answer.notes,
-        Err(Failure::Api(error)) if is_refusal(&error) => {
-            return Err(remove_failed_export(&args.file, Failure::Api(error)));
+        Err(CliError::Api(error)) if is_refusal(&error) => {
+            return Err(remove_failed_export(&args.file, CliError::Api(error)));
         }
         // The daemon may have announced the key all the same.
         Err(failure) => {
@@ -94,7 +94,7 @@ pub(super) fn new_key(context: &mut Context<'_>, args: &NewRecoveryKey) -> Outco
     Ok(exit::OK)
 }
 
-pub(super) fn recover(context: &mut Context<'_>, args: Recover) -> Outcome {
+pub(super) fn recover(context: &mut Context<'_>, args: RecoverArgs) -> CliResult {
     let mut request = RecoverRequest { since: args.since, keep: args.keep, without: args.without, authority: None };
     let mut recovery = context.membership(call::membership::CaRecover(request.clone()))?;
 
@@ -136,7 +136,7 @@ fn open(
     file: &Path,
     passphrase_file: Option<&Path>,
     pinned: &RecoveryKeyInfo,
-) -> Result<RecoveryKey, Failure> {
+) -> Result<RecoveryKey, CliError> {
     let text = read_export(file).map_err(|error| ApiError { next: KEY_FILE_HINT.to_owned(), ..error })?;
     let what = format!("cannot open {}", file.display());
     let not_a_key = || ApiError::new(Code::Invalid, &what, "it is not a recovery key", KEY_FILE_HINT);
@@ -147,7 +147,7 @@ fn open(
     if passphrase_file.is_none() {
         context.output.remark(&format!("type the passphrase of {}", file.display()));
     }
-    let passphrase = passphrase::read(passphrase_file, Use::Known)?;
+    let passphrase = passphrase::read(passphrase_file, PassphraseKind::Known)?;
     let key = RecoveryKey::open(&sealed, passphrase.reveal().as_bytes()).map_err(|error| match error {
         ExportError::Malformed => not_a_key(),
         ExportError::Sealed => {
@@ -164,8 +164,8 @@ fn open(
     Ok(key)
 }
 
-fn table(hosts: &[RecoveryHost]) -> Table {
-    let mut table = Table::new(&["HOST", "ID", "SUBNETS", "OUTCOME", "HISTORY"]).with_optional(&["SUBNETS"]);
+fn table(hosts: &[RecoveryHost]) -> TextTable {
+    let mut table = TextTable::new(&["HOST", "ID", "SUBNETS", "OUTCOME", "HISTORY"]).with_optional(&["SUBNETS"]);
     for host in hosts {
         let mut history = Vec::from_iter(host.was_issuer.then(|| "issuer".to_owned()));
         history.extend(host.admitted.map(|time| format!("admitted {}", time.to_short_string())));

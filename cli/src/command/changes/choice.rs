@@ -6,7 +6,7 @@ use overlay_control::api::{ApiError, LostVersion};
 use overlay_control::codes::Code;
 use overlay_wire::definition::VersionId;
 
-use crate::args::LostChoice;
+use crate::args::LostVersionArgs;
 
 /// The digits of an id that are shown. The first four are the same for all versions of a definition.
 const SHORT_ID_DIGITS: usize = 12;
@@ -21,7 +21,7 @@ pub(super) fn short_id(id: VersionId) -> String {
 }
 
 /// Returns the chosen versions, each once.
-pub(super) fn choose<'a>(lost: &'a [LostVersion], choice: &LostChoice) -> Result<Vec<&'a LostVersion>, ApiError> {
+pub(super) fn choose<'a>(lost: &'a [LostVersion], choice: &LostVersionArgs) -> Result<Vec<&'a LostVersion>, ApiError> {
     if choice.versions.is_empty() {
         let all: Vec<_> = lost.iter().collect();
         return if choice.all || all.is_empty() {

@@ -13,40 +13,40 @@ use overlay_definitions::{Definition, DefinitionSet, Key, Kind, older};
 use overlay_wire::definition::TrialId;
 
 use crate::command::Context;
-use crate::command::definition::{self, Current, Daemon, call_if_known};
+use crate::command::definition::{self, CurrentDefinitions, DaemonRelease, call_if_known};
 use crate::command::retry::retry_if_stale;
-use crate::output::Failure;
+use crate::output::CliError;
 
 /// The options for submitting a file.
-pub(crate) struct Submission {
-    pub(crate) action: Action,
-    pub(crate) pruned: Pruned,
+pub(crate) struct FileSubmission {
+    pub(crate) action: SubmitMode,
+    pub(crate) pruned: PruneScope,
     pub(crate) trial: Option<Duration>,
     pub(crate) source: ChangeSource,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Action {
+pub(crate) enum SubmitMode {
     Check,
     Write,
 }
 
 /// The kinds of which the cluster keeps only the definitions in the file.
-pub(crate) enum Pruned {
+pub(crate) enum PruneScope {
     All,
     Kinds(Vec<Kind>),
 }
 
-pub(super) enum Verdict {
-    Accepted(Box<Accepted>),
+pub(super) enum SubmitOutcome {
+    Accepted(Box<AcceptedFile>),
     RefusedFile(Vec<ClusterFileError>),
 }
 
 /// The outcome for a file without errors.
-pub(super) struct Accepted {
+pub(super) struct AcceptedFile {
     pub(super) before: ActiveDefinitions,
     pub(super) desired: DefinitionSet,
-    pub(super) effects: BTreeMap<Key, Effect>,
+    pub(super) effects: BTreeMap<Key, DefinitionEffect>,
     /// The definitions that stay although the file lacks them.
     pub(super) kept: Vec<Key>,
     pub(super) notes: Vec<String>,
@@ -54,7 +54,7 @@ pub(super) struct Accepted {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Effect {
+pub(super) enum DefinitionEffect {
     Added,
     Changed,
     Removed,
@@ -62,7 +62,7 @@ pub(super) enum Effect {
     Confirmed,
 }
 
-impl Effect {
+impl DefinitionEffect {
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Added => "added",
@@ -91,27 +91,27 @@ pub(crate) struct ActiveDefinitions {
     pub(super) rights: BTreeMap<String, Vec<String>>,
     /// Remarks about anything that is left out, or that may not last.
     pub(super) notes: Vec<String>,
-    current: Current,
+    current: CurrentDefinitions,
 }
 
 impl ActiveDefinitions {
-    pub(crate) fn read(context: &mut Context<'_>) -> Result<Self, Failure> {
+    pub(crate) fn read(context: &mut Context<'_>) -> Result<Self, CliError> {
         let list = call_if_known(context, call::definition::Read { only: None })?.ok_or_else(older_daemon)?;
-        let current = Current::new(Daemon::WithVersions, list.definitions);
+        let current = CurrentDefinitions::new(DaemonRelease::WithVersions, list.definitions);
         Ok(Self { rights: list.rights, ..Self::new(current, list.on_trial, list.notes) })
     }
 
     /// Reads at least those of sites and the mesh, from a daemon of any release.
-    pub(crate) fn read_sites(context: &mut Context<'_>) -> Result<Self, Failure> {
+    pub(crate) fn read_sites(context: &mut Context<'_>) -> Result<Self, CliError> {
         match Self::read(context) {
-            Err(Failure::Api(error)) if error.code == Code::VersionSkew.name() => {
+            Err(CliError::Api(error)) if error.code == Code::VersionSkew.name() => {
                 Ok(Self::new(definition::read_current(context, &[Key::new(Kind::SITE, "")])?, Vec::new(), Vec::new()))
             }
             active => active,
         }
     }
 
-    fn new(current: Current, on_trial: Vec<Key>, mut notes: Vec<String>) -> Self {
+    fn new(current: CurrentDefinitions, on_trial: Vec<Key>, mut notes: Vec<String>) -> Self {
         let mut definitions = DefinitionSet::new();
         for found in current.all() {
             match Definition::parse(&found.key, &found.text) {
@@ -145,7 +145,7 @@ impl ActiveDefinitions {
     }
 }
 
-impl Pruned {
+impl PruneScope {
     fn includes(&self, key: &Key) -> bool {
         match self {
             Self::All => true,
@@ -154,9 +154,9 @@ impl Pruned {
     }
 }
 
-impl Submission {
+impl FileSubmission {
     /// Checks or applies a cluster file.
-    pub(super) fn run(&self, context: &mut Context<'_>, path: &Path) -> Result<Verdict, Failure> {
+    pub(super) fn run(&self, context: &mut Context<'_>, path: &Path) -> Result<SubmitOutcome, CliError> {
         let text = definition::read_text(path)?;
         retry_if_stale(context, |context| self.attempt(context, &text))
     }
@@ -167,11 +167,11 @@ impl Submission {
         context: &mut Context<'_>,
         active: &ActiveDefinitions,
         file: &ClusterFile,
-    ) -> Result<ChangeReport, Failure> {
+    ) -> Result<ChangeReport, CliError> {
         let changes = self.changes(active, file);
         let mut report = match self.action {
-            Action::Check => context.call(call::definition::Check(changes))?,
-            Action::Write => self.write(context, &active.current, changes)?,
+            SubmitMode::Check => context.call(call::definition::Check(changes))?,
+            SubmitMode::Write => self.write(context, &active.current, changes)?,
         };
 
         let added = report.changed.iter().filter(|key| !active.definitions.contains_key(key));
@@ -179,17 +179,22 @@ impl Submission {
         Ok(report)
     }
 
-    fn write(&self, context: &mut Context<'_>, current: &Current, changes: ChangeSet) -> Result<ChangeReport, Failure> {
+    fn write(
+        &self,
+        context: &mut Context<'_>,
+        current: &CurrentDefinitions,
+        changes: ChangeSet,
+    ) -> Result<ChangeReport, CliError> {
         let kinds = match &self.pruned {
-            Pruned::All => None,
-            Pruned::Kinds(kinds) if kinds.is_empty() => return definition::send(context, current, &changes),
-            Pruned::Kinds(kinds) => Some(kinds.clone()),
+            PruneScope::All => None,
+            PruneScope::Kinds(kinds) if kinds.is_empty() => return definition::send(context, current, &changes),
+            PruneScope::Kinds(kinds) => Some(kinds.clone()),
         };
 
         let named: BTreeSet<&Key> = changes.changes.iter().map(|change| &change.key).collect();
         let seen = current.all().map(|found| &found.key).filter(|key| self.pruned.includes(key));
         let kept = seen.filter(|key| !named.contains(key)).cloned().collect();
-        if current.daemon == Daemon::WithVersions
+        if current.daemon == DaemonRelease::WithVersions
             && let Some(report) =
                 call_if_known(context, call::definition::Prune(Pruning { changes: changes.clone(), kinds, kept }))?
         {
@@ -198,7 +203,7 @@ impl Submission {
         definition::send(context, current, &changes)
     }
 
-    fn attempt(&self, context: &mut Context<'_>, text: &str) -> Result<Verdict, Failure> {
+    fn attempt(&self, context: &mut Context<'_>, text: &str) -> Result<SubmitOutcome, CliError> {
         let active = ActiveDefinitions::read(context);
         // The daemon would close a connection that is idle while a large file is checked.
         context.disconnect();
@@ -217,8 +222,8 @@ impl Submission {
         }
         report.notes.extend(unrecorded_members(&active, &file));
 
-        let effect = |key: &Key| (key.clone(), Effect::on(key, &active.definitions, &file.definitions));
-        Ok(Verdict::Accepted(Box::new(Accepted {
+        let effect = |key: &Key| (key.clone(), DefinitionEffect::on(key, &active.definitions, &file.definitions));
+        Ok(SubmitOutcome::Accepted(Box::new(AcceptedFile {
             effects: report.changed.iter().map(effect).collect(),
             kept: active.missing_from(&file).filter(|key| !self.pruned.includes(key)).cloned().collect(),
             before: active,
@@ -263,7 +268,7 @@ fn unrecorded_members(active: &ActiveDefinitions, file: &ClusterFile) -> Option<
 }
 
 /// Joins the daemon's faults to the file's own errors.
-fn refusal(file: &ClusterFile, faults: Vec<DefinitionFault>) -> Verdict {
+fn refusal(file: &ClusterFile, faults: Vec<DefinitionFault>) -> SubmitOutcome {
     let mut diagnostics = file.mistakes.clone();
     for DefinitionFault { key, field, error } in faults {
         // The cause may begin with the field, which the error names already.
@@ -273,7 +278,7 @@ fn refusal(file: &ClusterFile, faults: Vec<DefinitionFault>) -> Verdict {
     }
 
     diagnostics.sort_by_key(|diagnostic| diagnostic.line);
-    Verdict::RefusedFile(diagnostics)
+    SubmitOutcome::RefusedFile(diagnostics)
 }
 
 fn secret_variables() -> BTreeMap<String, String> {

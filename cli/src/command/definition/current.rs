@@ -9,20 +9,20 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 /// Some of the active definitions.
-pub(crate) struct Current {
-    pub(crate) daemon: Daemon,
+pub(crate) struct CurrentDefinitions {
+    pub(crate) daemon: DaemonRelease,
     definitions: BTreeMap<Key, DefinitionInfo>,
 }
 
 /// The release of the daemon, as far as it matters here.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Daemon {
+pub(crate) enum DaemonRelease {
     WithVersions,
     Older,
 }
 
-impl Current {
-    pub(crate) fn new(daemon: Daemon, definitions: Vec<DefinitionInfo>) -> Self {
+impl CurrentDefinitions {
+    pub(crate) fn new(daemon: DaemonRelease, definitions: Vec<DefinitionInfo>) -> Self {
         Self { daemon, definitions: definitions.into_iter().map(|found| (found.key.clone(), found)).collect() }
     }
 

@@ -13,17 +13,17 @@ use overlay_definitions::older::requests;
 use overlay_definitions::{Definition, DefinitionSet};
 use overlay_wire::definition::{Key, Kind};
 
-use super::current::{Current, Daemon, to_json};
+use super::current::{CurrentDefinitions, DaemonRelease, to_json};
 use crate::command::Context;
-use crate::output::Failure;
+use crate::output::CliError;
 
 /// The space that a request needs beside its changes.
 const ENVELOPE_BYTES: usize = 1024;
 
 /// Sends a request, and returns `None` if the daemon does not know it.
-pub(crate) fn call_if_known<C: Call>(context: &mut Context<'_>, request: C) -> Result<Option<C::Answer>, Failure> {
+pub(crate) fn call_if_known<C: Call>(context: &mut Context<'_>, request: C) -> Result<Option<C::Answer>, CliError> {
     match context.call(request) {
-        Err(Failure::Api(error)) if error.code == Code::BadFrame.name() => {
+        Err(CliError::Api(error)) if error.code == Code::BadFrame.name() => {
             context.disconnect();
             Ok(None)
         }
@@ -32,7 +32,7 @@ pub(crate) fn call_if_known<C: Call>(context: &mut Context<'_>, request: C) -> R
 }
 
 /// Reads the definitions of sites and the mesh, or only one. Every daemon that has them knows this request.
-pub(crate) fn read_http(context: &mut Context<'_>, only: Option<&Key>) -> Result<DefinitionSet, Failure> {
+pub(crate) fn read_http(context: &mut Context<'_>, only: Option<&Key>) -> Result<DefinitionSet, CliError> {
     let mut definitions = DefinitionSet::new();
     for (key, text) in requests::texts(context.call(call::site::Read { only: only.and_then(requests::entry_key) })?) {
         let definition = Definition::parse(&key, &text).map_err(|fault| super::usage(key.kind, fault))?;
@@ -42,7 +42,7 @@ pub(crate) fn read_http(context: &mut Context<'_>, only: Option<&Key>) -> Result
 }
 
 /// Reads at least these definitions. Egress rules are left out, because no command edits one.
-pub(super) fn read(context: &mut Context<'_>, keys: &[Key]) -> Result<Current, Failure> {
+pub(super) fn read(context: &mut Context<'_>, keys: &[Key]) -> Result<CurrentDefinitions, CliError> {
     let mut definitions = Vec::new();
     let mut found =
         |kind, name: &str, text| definitions.push(DefinitionInfo { key: Key::new(kind, name), text, base: Base::Any });
@@ -63,11 +63,15 @@ pub(super) fn read(context: &mut Context<'_>, keys: &[Key]) -> Result<Current, F
             found(Kind::PUBLIC_ADDRESS, &key.name, to_json(public));
         }
     }
-    Ok(Current::new(Daemon::Older, definitions))
+    Ok(CurrentDefinitions::new(DaemonRelease::Older, definitions))
 }
 
 /// Makes changes in their order. If one is refused, those before it are taken back.
-pub(super) fn write(context: &mut Context<'_>, before: &Current, request: &ChangeSet) -> Result<ChangeReport, Failure> {
+pub(super) fn write(
+    context: &mut Context<'_>,
+    before: &CurrentDefinitions,
+    request: &ChangeSet,
+) -> Result<ChangeReport, CliError> {
     let mut changes = request.changes.clone();
     // An equal text confirms a trial, so it is left out only to make a large file fit.
     if to_json(&changes).len() + ENVELOPE_BYTES > MAX_REQUEST_BYTES {
@@ -93,7 +97,7 @@ pub(super) fn write(context: &mut Context<'_>, before: &Current, request: &Chang
     Ok(report)
 }
 
-fn requests_to_restore(before: &Current, changed: &[Key]) -> Result<Vec<Request>, ApiError> {
+fn requests_to_restore(before: &CurrentDefinitions, changed: &[Key]) -> Result<Vec<Request>, ApiError> {
     let mut keys: BTreeSet<Key> = changed.iter().cloned().collect();
     // Removing a service removes its public address too.
     for service in changed.iter().filter(|key| key.kind == Kind::SERVICE && before.text(key).is_none()) {

@@ -6,16 +6,16 @@ use overlay_control::api::{ChangeReport, ChangeSet, ChangeSource, DefinitionChan
 use overlay_control::codes::Code;
 use overlay_wire::definition::{Key, TrialId};
 
-use super::current::{Current, Daemon};
+use super::current::{CurrentDefinitions, DaemonRelease};
 use super::older_releases;
 use crate::command::Context;
 use crate::command::retry::retry_if_stale;
-use crate::output::Failure;
+use crate::output::CliError;
 
 /// The result of the attempt that succeeded.
-pub(crate) struct Updated {
+pub(crate) struct UpdateOutcome {
     /// The definitions that it was made from.
-    pub(crate) before: Current,
+    pub(crate) before: CurrentDefinitions,
     /// The changes that it asked for.
     pub(crate) requested: Vec<DefinitionChange>,
     /// The definitions that have changed.
@@ -24,7 +24,7 @@ pub(crate) struct Updated {
     pub(crate) notes: Vec<String>,
 }
 
-impl Updated {
+impl UpdateOutcome {
     /// Returns the new text that was asked for, if any.
     pub(crate) fn requested_text(&self, key: &Key) -> Option<&str> {
         self.requested.iter().find(|change| change.key == *key)?.text.as_deref()
@@ -47,8 +47,8 @@ pub(crate) fn update(
     context: &mut Context<'_>,
     keys: &[Key],
     trial: Option<Duration>,
-    edit: impl Fn(&mut Context<'_>, &Current) -> Result<Vec<DefinitionChange>, Failure>,
-) -> Result<Updated, Failure> {
+    edit: impl Fn(&mut Context<'_>, &CurrentDefinitions) -> Result<Vec<DefinitionChange>, CliError>,
+) -> Result<UpdateOutcome, CliError> {
     let trial_ms = trial.map(|time| time.as_millis() as u64);
     retry_if_stale(context, |context| {
         let before = read_current(context, keys)?;
@@ -57,32 +57,36 @@ pub(crate) fn update(
         let ChangeReport { changed, faults, notes, .. } = send(context, &before, &request)?;
         match faults.into_iter().next() {
             Some(fault) => Err(fault.error.into()),
-            None => Ok(Updated { before, requested: request.changes, changed, notes }),
+            None => Ok(UpdateOutcome { before, requested: request.changes, changed, notes }),
         }
     })
 }
 
 /// Reads the definitions with these keys.
-pub(crate) fn read_current(context: &mut Context<'_>, keys: &[Key]) -> Result<Current, Failure> {
+pub(crate) fn read_current(context: &mut Context<'_>, keys: &[Key]) -> Result<CurrentDefinitions, CliError> {
     match older_releases::call_if_known(context, call::definition::Read { only: Some(keys.to_vec()) })? {
-        Some(list) => Ok(Current::new(Daemon::WithVersions, list.definitions)),
+        Some(list) => Ok(CurrentDefinitions::new(DaemonRelease::WithVersions, list.definitions)),
         None => older_releases::read(context, keys),
     }
 }
 
 /// Sends changes that were made from `before`, in the form that the daemon knows.
-pub(crate) fn send(context: &mut Context<'_>, before: &Current, request: &ChangeSet) -> Result<ChangeReport, Failure> {
+pub(crate) fn send(
+    context: &mut Context<'_>,
+    before: &CurrentDefinitions,
+    request: &ChangeSet,
+) -> Result<ChangeReport, CliError> {
     if request.changes.is_empty() {
         return Ok(ChangeReport { trial: request.trial_ms.map(|_| TrialId::NONE), ..ChangeReport::default() });
     }
-    if before.daemon == Daemon::Older {
+    if before.daemon == DaemonRelease::Older {
         return older_releases::write(context, before, request);
     }
 
     let changes_nothing = request.changes.iter().all(|change| before.text(&change.key) == change.text.as_deref());
     match context.call(call::definition::Write(request.clone())) {
         // Any host may repeat an edge address that is active. Only the requests for a single kind allow that.
-        Err(Failure::Api(error))
+        Err(CliError::Api(error))
             if error.code == Code::Permission.name() && changes_nothing && request.source == ChangeSource::Command =>
         {
             older_releases::write(context, before, request)

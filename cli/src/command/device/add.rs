@@ -12,13 +12,13 @@ use x25519_dalek::StaticSecret;
 
 use super::client_file::ClientFile;
 use super::qr;
-use crate::args::DeviceAdd;
+use crate::args::DeviceAddArgs;
 use crate::command::Context;
-use crate::output::{Failure, Outcome, Output};
+use crate::output::{CliError, CliResult, Output};
 
 const NOT_ADDED: &str = "the device was not added";
 
-pub(super) fn run(context: &mut Context<'_>, args: &DeviceAdd) -> Outcome {
+pub(super) fn run(context: &mut Context<'_>, args: &DeviceAddArgs) -> CliResult {
     if args.qr && context.output.json {
         let why = "--qr and --json ask for different output";
         return Err(ApiError::new(Code::Usage, NOT_ADDED, why, "leave one out").into());
@@ -65,7 +65,7 @@ pub(super) fn run(context: &mut Context<'_>, args: &DeviceAdd) -> Outcome {
     Ok(exit::OK)
 }
 
-fn choose_endpoint(args: &DeviceAdd, tunnel: &DeviceTunnel) -> Result<Endpoint, ApiError> {
+fn choose_endpoint(args: &DeviceAddArgs, tunnel: &DeviceTunnel) -> Result<Endpoint, ApiError> {
     const NEXT: &str = "give --endpoint a name or an address of this host, as in vpn.example.com or 192.0.2.1:51821";
 
     let endpoint = match &args.endpoint {
@@ -99,7 +99,7 @@ fn contains(range: &Prefix, endpoint: &Endpoint) -> bool {
     matches!(endpoint, Endpoint::Address(address) if range.contains(address.ip()))
 }
 
-fn notes(args: &DeviceAdd, tunnel: &DeviceTunnel) -> Vec<String> {
+fn notes(args: &DeviceAddArgs, tunnel: &DeviceTunnel) -> Vec<String> {
     let name = &args.name;
     let mut notes = Vec::new();
 
@@ -141,7 +141,7 @@ fn restrict_standard_output() -> bool {
     status.st_size == 0 && rustix::fs::fchmod(&stdout, Mode::RUSR | Mode::WUSR).is_ok()
 }
 
-fn print(output: &mut Output, args: &DeviceAdd, added: &DeviceAdded, file: &str) -> Result<(), Failure> {
+fn print(output: &mut Output, args: &DeviceAddArgs, added: &DeviceAdded, file: &str) -> Result<(), CliError> {
     if output.json {
         let object = json!({ "name": args.name, "device": added.device, "file": file, "notes": added.notes });
         output.object("device-added", &object)?;
@@ -154,8 +154,8 @@ fn print(output: &mut Output, args: &DeviceAdd, added: &DeviceAdded, file: &str)
 }
 
 /// Turns a failure of the output into an error. Unlike elsewhere a closed pipe is one too, because the key is lost.
-fn output_error(failure: Failure) -> Failure {
-    let Failure::Output(error) = failure else { return failure };
+fn output_error(failure: CliError) -> CliError {
+    let CliError::Output(error) = failure else { return failure };
     let why = format!("its file cannot be written: {error}");
     ApiError::new(Code::Io, NOT_ADDED, why, "check where standard output goes, and add it again").into()
 }

@@ -3,12 +3,12 @@
 use overlay_control::{ApiError, Code};
 use qrcodegen::{QrCode, QrCodeEcc};
 
-use crate::output::{Failure, Output};
+use crate::output::{CliError, Output};
 
 /// The light border that the standard asks for.
 const QUIET_ZONE_MODULES: i32 = 4;
 
-pub(super) fn print(output: &mut Output, file: &str) -> Result<(), Failure> {
+pub(super) fn print(output: &mut Output, file: &str) -> Result<(), CliError> {
     // Clients ignore spaces, and without them the usual file fits into 80 columns with room to spare.
     let code = QrCode::encode_text(&file.replace(' ', ""), QrCodeEcc::Low).map_err(|error| {
         let what = "the device was not added, because its file does not fit into a QR code";

@@ -6,20 +6,20 @@ use overlay_control::api::{ContainerMatch, Done, EndpointInfo, call};
 use serde::Serialize;
 
 use crate::command::Context;
-use crate::output::{Failure, Outcome};
-use crate::table::Table;
+use crate::output::{CliError, CliResult};
+use crate::table::TextTable;
 
 /// The header of the column with containers' names.
 pub(crate) const COLUMN: &str = "CONTAINER";
 
 /// The endpoints of this host.
-pub(crate) struct Containers {
+pub(crate) struct LocalContainers {
     pub(crate) endpoints: Vec<EndpointInfo>,
 }
 
-impl Containers {
+impl LocalContainers {
     /// Asks the daemon.
-    pub(crate) fn ask(context: &mut Context<'_>) -> Result<Self, Failure> {
+    pub(crate) fn ask(context: &mut Context<'_>) -> Result<Self, CliError> {
         Ok(Self { endpoints: context.call(call::EndpointList)? })
     }
 
@@ -39,7 +39,7 @@ impl Containers {
     }
 
     /// Names the endpoints of the one container that a word means. An unknown word is left for the daemon to refuse.
-    pub(crate) fn links(&self, context: &mut Context<'_>, word: &str) -> Result<Vec<String>, Failure> {
+    pub(crate) fn links(&self, context: &mut Context<'_>, word: &str) -> Result<Vec<String>, CliError> {
         let links: Vec<String> = self.find(context, word).one()?.into_iter().map(|link| link.name).collect();
         Ok(if links.is_empty() { vec![word.to_owned()] } else { links })
     }
@@ -55,7 +55,7 @@ impl Containers {
     }
 
     /// Removes [`COLUMN`] on a host where no container has a name.
-    pub(crate) fn trim(&self, mut table: Table) -> Table {
+    pub(crate) fn trim(&self, mut table: TextTable) -> TextTable {
         if self.endpoints.iter().all(|endpoint| endpoint.container().is_none()) {
             table.remove_column(COLUMN);
         }
@@ -77,8 +77,8 @@ pub(crate) fn change_links(
     context: &mut Context<'_>,
     links: Vec<String>,
     done: &str,
-    mut change: impl FnMut(&mut Context<'_>, String) -> Result<Done, Failure>,
-) -> Outcome {
+    mut change: impl FnMut(&mut Context<'_>, String) -> Result<Done, CliError>,
+) -> CliResult {
     let (mut any_changed, mut all_notes) = (false, Vec::new());
     for link in links {
         let Done { changed, notes } = change(context, link)?;

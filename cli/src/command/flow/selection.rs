@@ -3,15 +3,15 @@
 use overlay_control::api::{FlowSelector, Flows, call};
 use overlay_wire::Prefix;
 
-use crate::args::{FlowSelect, NameOr};
+use crate::args::{FlowFilterArgs, NameOr};
 use crate::command::{Context, names};
-use crate::output::Failure;
+use crate::output::CliError;
 
 /// Selectors that have no flow in common.
-pub(super) struct Selection(Vec<FlowSelector>);
+pub(super) struct FlowSelection(Vec<FlowSelector>);
 
-impl Selection {
-    pub(super) fn resolve(context: &mut Context<'_>, select: &FlowSelect) -> Result<Self, Failure> {
+impl FlowSelection {
+    pub(super) fn resolve(context: &mut Context<'_>, select: &FlowFilterArgs) -> Result<Self, CliError> {
         let protocol = select.protocol.as_deref().map(super::protocol).transpose()?;
         let sources = ends(context, select.from.as_ref())?;
         let destinations = ends(context, select.to.as_ref())?;
@@ -29,7 +29,7 @@ impl Selection {
         self.0.contains(&FlowSelector::default())
     }
 
-    pub(super) fn list(self, context: &mut Context<'_>, limit: u32) -> Result<Flows, Failure> {
+    pub(super) fn list(self, context: &mut Context<'_>, limit: u32) -> Result<Flows, CliError> {
         let mut flows = Vec::new();
         for selector in self.0 {
             let listed = context.call(call::FlowList { selector, limit })?;
@@ -44,7 +44,7 @@ impl Selection {
     }
 
     /// Returns the number of flows that were cut.
-    pub(super) fn kill(self, context: &mut Context<'_>) -> Result<u64, Failure> {
+    pub(super) fn kill(self, context: &mut Context<'_>) -> Result<u64, CliError> {
         let mut count = 0;
         for selector in self.0 {
             count += context.call(call::FlowKill { selector })?.count;
@@ -54,7 +54,7 @@ impl Selection {
 }
 
 /// The prefixes for one end. `None` matches any address.
-fn ends(context: &mut Context<'_>, word: Option<&NameOr<Prefix>>) -> Result<Vec<Option<Prefix>>, Failure> {
+fn ends(context: &mut Context<'_>, word: Option<&NameOr<Prefix>>) -> Result<Vec<Option<Prefix>>, CliError> {
     match word {
         Some(word) => Ok(names::prefixes(context, word)?.into_iter().map(Some).collect()),
         None => Ok(vec![None]),

@@ -10,10 +10,10 @@ use overlay_control::api::{
 use overlay_control::codes::exit;
 use overlay_wire::packet::protocol;
 
-use crate::args::{FlowWatch, VerdictWord};
+use crate::args::{FlowWatchArgs, VerdictArg};
 use crate::command::Context;
-use crate::output::{Failure, Outcome, Output};
-use crate::terminal::Style;
+use crate::output::{CliError, CliResult, Output};
+use crate::terminal::TextStyle;
 
 /// The pause between two rounds.
 const PAUSE: Duration = Duration::from_millis(400);
@@ -29,7 +29,7 @@ const GAP_NOTE_EXPIRY: Duration = Duration::from_secs(30);
 /// The hosts that a note names before it counts the rest.
 const MAX_NAMES: usize = 5;
 
-pub(super) fn run(context: &mut Context<'_>, args: FlowWatch) -> Outcome {
+pub(super) fn run(context: &mut Context<'_>, args: FlowWatchArgs) -> CliResult {
     let (mut left, is_once) = (args.count.unwrap_or(u64::MAX), args.once);
     let (mut request, mut known) = (request(args)?, BTreeMap::<FlowGap, Instant>::new());
     let mut answered: Option<Instant> = None;
@@ -80,12 +80,12 @@ pub(super) fn run(context: &mut Context<'_>, args: FlowWatch) -> Outcome {
     Ok(exit::OK)
 }
 
-fn request(args: FlowWatch) -> Result<WatchRequest, Failure> {
-    let FlowWatch { names, from, to, namespace, network, port, host, .. } = args;
-    let verdict = |word: &VerdictWord| match word {
-        VerdictWord::Allowed => FlowVerdict::Allowed,
-        VerdictWord::Denied => FlowVerdict::Denied,
-        VerdictWord::Dropped => FlowVerdict::Dropped,
+fn request(args: FlowWatchArgs) -> Result<WatchRequest, CliError> {
+    let FlowWatchArgs { names, from, to, namespace, network, port, host, .. } = args;
+    let verdict = |word: &VerdictArg| match word {
+        VerdictArg::Allowed => FlowVerdict::Allowed,
+        VerdictArg::Denied => FlowVerdict::Denied,
+        VerdictArg::Dropped => FlowVerdict::Dropped,
     };
     let protocol = args.protocol.as_deref().map(super::protocol).transpose()?;
     let verdicts = args.verdict.iter().map(verdict).collect();
@@ -100,7 +100,7 @@ fn request(args: FlowWatch) -> Result<WatchRequest, Failure> {
 }
 
 /// Prints gaps among the lines, where they belong in time. Hosts with the same reason share a note.
-fn print_gaps<'a>(output: &mut Output, mut gaps: impl Iterator<Item = &'a FlowGap>) -> Result<(), Failure> {
+fn print_gaps<'a>(output: &mut Output, mut gaps: impl Iterator<Item = &'a FlowGap>) -> Result<(), CliError> {
     if output.json {
         return gaps.try_for_each(|gap| output.stream("flow-gap", gap));
     }
@@ -109,19 +109,22 @@ fn print_gaps<'a>(output: &mut Output, mut gaps: impl Iterator<Item = &'a FlowGa
     by_reason.into_iter().try_for_each(|(why, hosts)| {
         let (named, rest) = hosts.split_at(hosts.len().min(MAX_NAMES));
         let rest = if rest.is_empty() { String::new() } else { format!(" and {} more", rest.len()) };
-        output.styled(&[(Style::Warning, "note: "), (Style::Plain, &format!("{}{rest}: {why}", named.join(", ")))])
+        output.styled(&[
+            (TextStyle::Warning, "note: "),
+            (TextStyle::Plain, &format!("{}{rest}: {why}", named.join(", "))),
+        ])
     })
 }
 
-fn print(output: &mut Output, line: &FlowLine) -> Result<(), Failure> {
+fn print(output: &mut Output, line: &FlowLine) -> Result<(), CliError> {
     if output.json {
         return output.stream("flow", line);
     }
     let clock = |time: overlay_control::Timestamp| time.to_string().get(11..19).unwrap_or_default().to_owned();
     let verdict = match line.verdict {
-        FlowVerdict::Allowed => (Style::Good, "allowed"),
-        FlowVerdict::Denied => (Style::Bad, "denied "),
-        FlowVerdict::Dropped => (Style::Warning, "dropped"),
+        FlowVerdict::Allowed => (TextStyle::Good, "allowed"),
+        FlowVerdict::Denied => (TextStyle::Bad, "denied "),
+        FlowVerdict::Dropped => (TextStyle::Warning, "dropped"),
     };
     let protocol = match line.protocol {
         protocol::TCP => "tcp".to_owned(),
@@ -138,7 +141,7 @@ fn print(output: &mut Output, line: &FlowLine) -> Result<(), Failure> {
         format!("{} {} ", clock(line.time), line.host),
         format!(" {protocol} {from} -> {service}{to}  {}{repeats}", line.why),
     );
-    output.styled(&[(Style::Plain, &start), verdict, (Style::Plain, &rest)])
+    output.styled(&[(TextStyle::Plain, &start), verdict, (TextStyle::Plain, &rest)])
 }
 
 fn end(end: &WatchedEnd) -> String {

@@ -20,11 +20,11 @@ use serde_json::{Value, json};
 
 use super::kubectl::Kubectl;
 use super::objects::{NAMESPACE, items};
-use crate::args::ClusterCheck;
-use crate::output::{Failure, Outcome, Output};
-use ingresses::Report;
-use model::{Answer, Answers, ClusterObjects, Finding, Status};
-use named::Reference;
+use crate::args::ClusterCheckArgs;
+use crate::output::{CliError, CliResult, Output};
+use ingresses::MigrationReport;
+use model::{CheckFinding, CheckSeverity, ClusterAnswers, ClusterObjects, KubectlAnswer};
+use named::NamedReference;
 
 const INGRESSES: &[&str] = &["ingresses.networking.k8s.io", "--all-namespaces"];
 const OTHER_NETWORK_HINT: &str =
@@ -32,14 +32,14 @@ const OTHER_NETWORK_HINT: &str =
 
 /// The parts of the chart that are to be installed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Parts {
+enum ChartParts {
     All,
     GatewayOnly,
 }
 
-pub(super) fn run(output: &mut Output, args: &ClusterCheck) -> Outcome {
+pub(super) fn run(output: &mut Output, args: &ClusterCheckArgs) -> CliResult {
     let kubectl = Kubectl::new(&args.access);
-    let requested = if args.gateway_only { Parts::GatewayOnly } else { Parts::All };
+    let requested = if args.gateway_only { ChartParts::GatewayOnly } else { ChartParts::All };
     let mut cluster = ClusterObjects::read(&gather(&kubectl, requested)?);
     let mut report = assess(&mut cluster, |references| named::fetch(&kubectl, references));
     let findings = judge(&cluster, requested, &mut report);
@@ -51,7 +51,7 @@ pub(super) fn run(output: &mut Output, args: &ClusterCheck) -> Outcome {
         return Err(ApiError::new(Code::Io, "the values would be incomplete", why, next).into());
     }
 
-    let bad = findings.iter().filter(|finding| finding.status == Status::Bad).count();
+    let bad = findings.iter().filter(|finding| finding.status == CheckSeverity::Bad).count();
     let fails_strictly = args.strict && !report.is_all_same();
     if output.json {
         print_json(output, &findings, &report)?;
@@ -71,7 +71,7 @@ pub(super) fn run(output: &mut Output, args: &ClusterCheck) -> Outcome {
     Ok(if fails_strictly || bad > 0 && !args.print_values { exit::FAILED } else { exit::OK })
 }
 
-fn print_json(output: &mut Output, findings: &[Finding], report: &Report) -> Result<(), Failure> {
+fn print_json(output: &mut Output, findings: &[CheckFinding], report: &MigrationReport) -> Result<(), CliError> {
     let findings = [findings, &report.verdict_findings()].concat();
     let object = json!({
         "findings": findings,
@@ -83,10 +83,10 @@ fn print_json(output: &mut Output, findings: &[Finding], report: &Report) -> Res
     output.object("kubernetes-check", &object)
 }
 
-fn conclusion(findings: &[Finding], bad: usize, report: &Report) -> String {
+fn conclusion(findings: &[CheckFinding], bad: usize, report: &MigrationReport) -> String {
     if bad > 0 {
         format!("{bad} of {} checks are bad; fix them before you install", findings.len())
-    } else if !report.is_all_same() || findings.iter().any(|finding| finding.status == Status::Warning) {
+    } else if !report.is_all_same() || findings.iter().any(|finding| finding.status == CheckSeverity::Warning) {
         "the overlay can be installed; read the warnings first".to_owned()
     } else {
         "nothing was found that blocks installing the overlay".to_owned()
@@ -94,15 +94,15 @@ fn conclusion(findings: &[Finding], bad: usize, report: &Report) -> String {
 }
 
 /// Asks the cluster. The nodes are indispensable, or for the gateway alone the Ingresses. A check that lacks anything else says so.
-fn gather(kubectl: &Kubectl, parts: Parts) -> Result<Answers, ApiError> {
+fn gather(kubectl: &Kubectl, parts: ChartParts) -> Result<ClusterAnswers, ApiError> {
     let (nodes, ingresses) = match parts {
-        Parts::All => (kubectl.get(&["nodes"])?, kubectl.get(INGRESSES)),
-        Parts::GatewayOnly => (kubectl.get(&["nodes"]).unwrap_or_default(), Ok(kubectl.get(INGRESSES)?)),
+        ChartParts::All => (kubectl.get(&["nodes"])?, kubectl.get(INGRESSES)),
+        ChartParts::GatewayOnly => (kubectl.get(&["nodes"]).unwrap_or_default(), Ok(kubectl.get(INGRESSES)?)),
     };
 
     let get = |what: &[&str]| kubectl.get(what).map_err(|error| error.why);
-    let for_network = |what: &[&str]| if parts == Parts::All { get(what) } else { Ok(Value::Null) };
-    Ok(Answers {
+    let for_network = |what: &[&str]| if parts == ChartParts::All { get(what) } else { Ok(Value::Null) };
+    Ok(ClusterAnswers {
         nodes: items(&nodes).to_vec(),
         daemon_sets: get(&["daemonsets", "--all-namespaces"]),
         kube_proxy: for_network(&["configmap", "kube-proxy", "--namespace", "kube-system"]),
@@ -123,7 +123,7 @@ fn gather(kubectl: &Kubectl, parts: Parts) -> Result<Answers, ApiError> {
 }
 
 /// Checks the Ingresses. Each round reads the ConfigMaps and Secrets that the one before has asked for.
-fn assess(cluster: &mut ClusterObjects, read: impl Fn(&[Reference]) -> Vec<Answer>) -> Report {
+fn assess(cluster: &mut ClusterObjects, read: impl Fn(&[NamedReference]) -> Vec<KubectlAnswer>) -> MigrationReport {
     loop {
         let report = ingresses::check(cluster);
         if !cluster.named.read_requested(&read) {
@@ -133,32 +133,32 @@ fn assess(cluster: &mut ClusterObjects, read: impl Fn(&[Reference]) -> Vec<Answe
 }
 
 /// Returns all findings but those about single Ingresses, and settles whether the values leave the network out.
-fn judge(cluster: &ClusterObjects, requested: Parts, report: &mut Report) -> Vec<Finding> {
+fn judge(cluster: &ClusterObjects, requested: ChartParts, report: &mut MigrationReport) -> Vec<CheckFinding> {
     let check = "gateway-only";
     let mut findings = Vec::new();
 
-    if requested == Parts::All && !cluster.has_only_gateway() {
+    if requested == ChartParts::All && !cluster.has_only_gateway() {
         findings.extend(ranges::check(cluster));
         findings.extend(cluster::check(cluster));
         findings.extend(distribution::for_network(cluster, &mut report.values));
         findings.extend(neighbours::check(cluster));
         if cluster::has_other_network(cluster) {
             let next = "see docs/guide/kubernetes-gateway.md";
-            report.findings.insert(0, Status::Skipped.because(check, OTHER_NETWORK_HINT, next));
+            report.findings.insert(0, CheckSeverity::Skipped.because(check, OTHER_NETWORK_HINT, next));
         }
     } else if cluster.own_pod().is_some() {
         let why = "the overlay is this cluster's network, so the values do not switch that off";
-        report.findings.insert(0, Status::Warning.because(check, why, "leave --gateway-only out"));
+        report.findings.insert(0, CheckSeverity::Warning.because(check, why, "leave --gateway-only out"));
     } else if let Err(why) = &cluster.daemon_sets {
         // The overlay may be the network, and the value would remove it.
-        report.findings.insert(0, Finding::unreadable(check, why));
+        report.findings.insert(0, CheckFinding::unreadable(check, why));
         report.incomplete = Some(why.clone());
     } else {
         report.values["network"] = json!({ "enabled": false });
-        report.findings.insert(0, Finding::ok(check, "the cluster keeps its network plugin"));
+        report.findings.insert(0, CheckFinding::ok(check, "the cluster keeps its network plugin"));
     }
 
-    if requested == Parts::GatewayOnly || !report.is_empty() || cluster.has_only_gateway() {
+    if requested == ChartParts::GatewayOnly || !report.is_empty() || cluster.has_only_gateway() {
         report.findings.extend(distribution::for_gateway(cluster, &mut report.values));
     }
     findings.extend(report.findings.iter().cloned());

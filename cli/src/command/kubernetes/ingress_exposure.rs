@@ -7,9 +7,9 @@ use overlay_definitions::exposure::{NameScope, site_entry_points};
 use overlay_routes::gateway::{Entry, SitePlan, VerifyClient};
 
 use crate::command::Context;
-use crate::output::Outcome;
+use crate::output::CliResult;
 
-pub(super) fn run_here(context: &mut Context<'_>) -> Outcome {
+pub(super) fn run_here(context: &mut Context<'_>) -> CliResult {
     let mut exposure = Exposure::default();
     for listener in context.call(call::site::Listeners)?.unwrap_or_default() {
         for (host, text) in &listener.sites {

@@ -11,7 +11,7 @@ use overlay_control::codes::{Code, exit};
 use serde_json::Value;
 
 use crate::args::ClusterAccess;
-use crate::command::deferred::Deferred;
+use crate::command::deferred::DeferredCommand;
 use crate::output::printable_lines;
 
 /// The most that [`Kubectl::attempt`] reads from one stream.
@@ -116,8 +116,8 @@ impl Kubectl {
     }
 
     /// Runs a command when the returned value is dropped, or when this process dies.
-    pub(super) fn defer(&self, args: &[&str]) -> Result<Deferred, ApiError> {
-        Deferred::start(Command::new("sh").args(Deferred::SCRIPT).arg("kubectl").args(&self.0).args(args))
+    pub(super) fn defer(&self, args: &[&str]) -> Result<DeferredCommand, ApiError> {
+        DeferredCommand::start(Command::new("sh").args(DeferredCommand::SCRIPT).arg("kubectl").args(&self.0).args(args))
             .map_err(not_run)
     }
 

@@ -19,18 +19,18 @@ const PARALLEL: usize = 16;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Each node's answer, or the reason why it gave none.
-pub(super) type Answers<T> = BTreeMap<String, Result<T, String>>;
+pub(super) type NodeAnswers<T> = BTreeMap<String, Result<T, String>>;
 
 /// The pods of our DaemonSet.
 #[derive(Debug)]
-pub(super) struct Pods {
+pub(super) struct OverlayPods {
     /// By node, the pod in which overlayd runs, or the reason why it does not.
     by_node: BTreeMap<String, Result<String, String>>,
     /// By node, the reason why overlayd does not run in one of its pods.
     pub(super) stuck: BTreeMap<String, String>,
 }
 
-impl Pods {
+impl OverlayPods {
     pub(super) fn find(kubectl: &Kubectl) -> Result<Self, ApiError> {
         Ok(Self::of(&kubectl.get(&["pods", "--namespace", NAMESPACE, &format!("--selector=app={DAEMON_SET}")])?))
     }
@@ -73,10 +73,10 @@ fn usable(pod: &Value) -> Result<String, String> {
 pub(super) fn ask_each<T: DeserializeOwned + Send>(
     kubectl: &Kubectl,
     nodes: &Value,
-    pods: &Pods,
+    pods: &OverlayPods,
     args: &[&str],
     input: &Arc<[u8]>,
-) -> Answers<T> {
+) -> NodeAnswers<T> {
     let nodes: Vec<_> = items(nodes).iter().filter(|node| is_linux(node)).map(name).collect();
     let next = AtomicUsize::new(0);
     let ask = |node: &str| {
@@ -98,10 +98,10 @@ pub(super) fn ask_each<T: DeserializeOwned + Send>(
 pub(super) fn ask_all<T: DeserializeOwned + Send>(
     kubectl: &Kubectl,
     nodes: &Value,
-    pods: &Pods,
+    pods: &OverlayPods,
     args: &[&str],
     input: &Arc<[u8]>,
-) -> Result<Answers<T>, ApiError> {
+) -> Result<NodeAnswers<T>, ApiError> {
     let answers = ask_each(kubectl, nodes, pods, args, input);
     if answers.values().any(Result::is_ok) {
         return Ok(answers);
@@ -113,14 +113,14 @@ pub(super) fn ask_all<T: DeserializeOwned + Send>(
 }
 
 /// Fails if no node has answered because the account may not ask.
-pub(super) fn ensure_permitted<T>(answers: &Answers<T>) -> Result<(), ApiError> {
+pub(super) fn ensure_permitted<T>(answers: &NodeAnswers<T>) -> Result<(), ApiError> {
     let refusal =
         failures(answers).find(|why| why.contains("Forbidden")).filter(|_| answers.values().all(Result::is_err));
     let next = format!("use an account that may run `kubectl exec` in the namespace {NAMESPACE}");
     refusal.map_or(Ok(()), |why| Err(ApiError::new(Code::Permission, "no node has answered", why, next)))
 }
 
-fn failures<T>(answers: &Answers<T>) -> impl Iterator<Item = String> {
+fn failures<T>(answers: &NodeAnswers<T>) -> impl Iterator<Item = String> {
     answers.iter().filter_map(|(node, answer)| Some(format!("{node}: {}", answer.as_ref().err()?)))
 }
 

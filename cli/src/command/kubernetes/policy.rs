@@ -14,16 +14,16 @@ use overlay_control::frame::MAX_REQUEST_BYTES;
 
 use super::installed;
 use super::kubectl::Kubectl;
-use super::nodes::{self, Pods};
-use crate::args::PolicyTry;
+use super::nodes::{self, OverlayPods};
+use crate::args::PolicyTryArgs;
 use crate::command::Context;
-use crate::output::{Outcome, Output};
-use report::Report;
+use crate::output::{CliResult, Output};
+use report::ClusterDryRun;
 
 /// How long a daemon may take. It compiles all policies twice, and other dry runs may be ahead in its queue.
 const DAEMON_TIMEOUT: Duration = Duration::from_secs(25);
 
-pub(super) fn run(output: &mut Output, args: &PolicyTry) -> Outcome {
+pub(super) fn run(output: &mut Output, args: &PolicyTryArgs) -> CliResult {
     let kubectl = Kubectl::new(&args.access);
     if installed::is_gateway_only(&kubectl) {
         return Err(installed::needs_network("trying a NetworkPolicy").into());
@@ -33,8 +33,8 @@ pub(super) fn run(output: &mut Output, args: &PolicyTry) -> Outcome {
     let nodes = kubectl.get(&["nodes"])?;
     change.add_selected_nodes(&nodes);
     let (request, args) = (change.encode()?, ["--json", "kubernetes", "policy", "try-here"]);
-    let answers = nodes::ask_all(&kubectl, &nodes, &Pods::find(&kubectl)?, &args, &request)?;
-    let report = Report::merge(change, answers);
+    let answers = nodes::ask_all(&kubectl, &nodes, &OverlayPods::find(&kubectl)?, &args, &request)?;
+    let report = ClusterDryRun::merge(change, answers);
     if output.json {
         output.object("kubernetes-policy-try", &report)?;
     } else {
@@ -44,7 +44,7 @@ pub(super) fn run(output: &mut Output, args: &PolicyTry) -> Outcome {
 }
 
 /// The part that runs in a node's overlayd pod.
-pub(super) fn run_here(context: &mut Context<'_>) -> Outcome {
+pub(super) fn run_here(context: &mut Context<'_>) -> CliResult {
     let request = serde_json::from_reader(std::io::stdin().lock().take(MAX_REQUEST_BYTES as u64)).map_err(|error| {
         let next = "use `overlayctl kubernetes policy try FILE`, of the release that the nodes run";
         ApiError::new(Code::Invalid, "standard input contains no policy change", error.to_string(), next)

@@ -19,11 +19,11 @@ use serde_json::{Value, json};
 use super::installed;
 use super::kubectl::Kubectl;
 use super::objects::{DAEMON_SET, NAMESPACE, is_linux, items, name, network_unavailable, readiness, text};
-use crate::args::{ClusterAccess, Removal};
-use crate::output::{Failure, Outcome, Output};
-use pods::{Installation, Progress};
+use crate::args::{ClusterAccess, ClusterRemoveArgs};
+use crate::output::{CliError, CliResult, Output};
+use pods::{CleanupProgress, DaemonSetSettings};
 
-/// The annotation of the namespace that holds an [`Installation`] once the DaemonSet is gone.
+/// The annotation of the namespace that holds an [`DaemonSetSettings`] once the DaemonSet is gone.
 const ANNOTATION: &str = "overlay/removal";
 /// The chart's objects outside its namespace, each with its own namespace.
 const OTHER_OBJECTS: [(&str, &str); 12] = [
@@ -44,13 +44,13 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The outcome of the removal on the nodes.
 #[derive(Debug, Default)]
-struct Nodes {
+struct NodeOutcomes {
     cleared: Vec<String>,
     /// The nodes that were not cleared, each with the reason.
     not_cleared: BTreeMap<String, String>,
 }
 
-pub(super) fn run(output: &mut Output, removal: &Removal) -> Outcome {
+pub(super) fn run(output: &mut Output, removal: &ClusterRemoveArgs) -> CliResult {
     let access = Kubectl::pin(&removal.access)?;
     let kubectl = &Kubectl::new(&access);
     let nodes = kubectl.get(&["nodes"])?;
@@ -58,7 +58,7 @@ pub(super) fn run(output: &mut Output, removal: &Removal) -> Outcome {
     let namespace = kubectl.get(&["namespace", NAMESPACE])?;
     let daemon_set = kubectl.get(&["daemonset", DAEMON_SET, "--namespace", NAMESPACE])?;
     let noted = || serde_json::from_str(text(&namespace["metadata"]["annotations"][ANNOTATION])).ok();
-    let mut installation = Installation::of(&daemon_set).or_else(noted);
+    let mut installation = DaemonSetSettings::of(&daemon_set).or_else(noted);
     let controller = installed::controller(kubectl)?;
     // A DaemonSet that was deleted by hand leaves its account, and nodes that need clearing.
     let is_gateway_only = installation.is_none()
@@ -88,7 +88,7 @@ pub(super) fn run(output: &mut Output, removal: &Removal) -> Outcome {
         };
         confirm(kubectl, &effect)?;
     }
-    let mut outcome = Nodes::default();
+    let mut outcome = NodeOutcomes::default();
     if let Some(installation) = &installation {
         if namespace["status"]["phase"] == "Terminating" {
             delete_namespace(kubectl, removal.timeout)?;
@@ -170,7 +170,7 @@ fn confirm(kubectl: &Kubectl, effect: &str) -> Result<(), ApiError> {
     if is_yes { Ok(()) } else { Err(refused("nothing was removed")) }
 }
 
-fn step(output: &mut Output, what: &str) -> Result<(), Failure> {
+fn step(output: &mut Output, what: &str) -> Result<(), CliError> {
     output.note(what)?;
     output.flush()
 }
@@ -179,13 +179,13 @@ fn step(output: &mut Output, what: &str) -> Result<(), Failure> {
 fn clear_nodes(
     output: &mut Output,
     kubectl: &Kubectl,
-    installation: &Installation,
+    installation: &DaemonSetSettings,
     nodes: &[&Value],
     timeout: Duration,
-) -> Result<Nodes, Failure> {
+) -> Result<NodeOutcomes, CliError> {
     let (silent, nodes): (Vec<&Value>, Vec<&Value>) = nodes.iter().partition(|node| readiness(node) == "Unknown");
     let nodes: Vec<&str> = nodes.into_iter().map(name).collect();
-    let mut outcome = Nodes::default();
+    let mut outcome = NodeOutcomes::default();
     outcome
         .not_cleared
         .extend(silent.iter().map(|node| (name(node).to_owned(), "its kubelet is not responding".to_owned())));
@@ -218,14 +218,18 @@ fn clear_nodes(
     let mut progress = BTreeMap::new();
     poll(timeout, || {
         for pod in items(&list(pods::NAME)?) {
-            progress.insert(text(&pod["spec"]["nodeName"]).to_owned(), Progress::of(pod));
+            progress.insert(text(&pod["spec"]["nodeName"]).to_owned(), CleanupProgress::of(pod));
         }
-        Ok(nodes.iter().all(|node| matches!(progress.get(*node), Some(Progress::Done | Progress::Failed(_)))))
+        Ok(nodes
+            .iter()
+            .all(|node| matches!(progress.get(*node), Some(CleanupProgress::Done | CleanupProgress::Failed(_)))))
     })?;
     for node in nodes {
-        match progress.remove(node).unwrap_or_else(|| Progress::Waiting("its pod was deleted".to_owned())) {
-            Progress::Done => outcome.cleared.push(node.to_owned()),
-            Progress::Failed(why) | Progress::Waiting(why) => drop(outcome.not_cleared.insert(node.to_owned(), why)),
+        match progress.remove(node).unwrap_or_else(|| CleanupProgress::Waiting("its pod was deleted".to_owned())) {
+            CleanupProgress::Done => outcome.cleared.push(node.to_owned()),
+            CleanupProgress::Failed(why) | CleanupProgress::Waiting(why) => {
+                drop(outcome.not_cleared.insert(node.to_owned(), why))
+            }
         }
     }
     Ok(outcome)
@@ -264,7 +268,7 @@ fn poll(timeout: Duration, mut is_done: impl FnMut() -> Result<bool, ApiError>) 
     }
 }
 
-fn report(output: &mut Output, nodes: &Nodes, retry: &str) -> Result<(), Failure> {
+fn report(output: &mut Output, nodes: &NodeOutcomes, retry: &str) -> Result<(), CliError> {
     let total = nodes.cleared.len() + nodes.not_cleared.len();
     output.note(&format!("{} of {total} nodes are clear", nodes.cleared.len()))?;
     for (node, why) in &nodes.not_cleared {

@@ -18,33 +18,33 @@ use serde_json::{Map, json};
 use super::installed;
 use super::kubectl::Kubectl;
 use super::node_listeners;
-use super::nodes::{self, Pods};
+use super::nodes::{self, OverlayPods};
 use super::objects::{NAMESPACE, items, text};
-use crate::args::{ClusterAccess, ExposureArgs, FlowWatch, NodeChoice, Trace};
+use crate::args::{ClusterAccess, ExposureArgs, FlowWatchArgs, NodeChoice, TraceArgs};
 use crate::command::{Context, exposure, flow};
-use crate::output::{Failure, Outcome, Output};
+use crate::output::{CliError, CliResult, Output};
 
 const EXPOSURE_TIMEOUT: Duration = Duration::from_secs(90);
 /// The options of a [`NodeChoice`].
 const OPTIONS: [&str; 3] = ["--node", "--kubeconfig", "--context"];
 
 /// A cluster that has the overlay.
-pub(super) struct Cluster {
+pub(super) struct RemoteCluster {
     kubectl: Kubectl,
-    pods: Pods,
+    pods: OverlayPods,
     node: Option<String>,
     is_gateway_only: bool,
 }
 
-impl Cluster {
+impl RemoteCluster {
     /// The cluster that a command is meant for; `None` if it is for this machine's own daemon. Without an option it is for the
     /// cluster only on a machine that has no trace of a daemon and whose `kubectl` finds our pods.
-    pub(super) fn meant_by(context: &Context<'_>, choice: &NodeChoice) -> Result<Option<Self>, Failure> {
+    pub(super) fn meant_by(context: &Context<'_>, choice: &NodeChoice) -> Result<Option<Self>, CliError> {
         Self::chosen_by(context, &choice.node, &choice.access)
     }
 
     /// The same for a command that has no `--node`.
-    pub(super) fn with_access(context: &Context<'_>, access: &ClusterAccess) -> Result<Option<Self>, Failure> {
+    pub(super) fn with_access(context: &Context<'_>, access: &ClusterAccess) -> Result<Option<Self>, CliError> {
         Self::chosen_by(context, &None, access)
     }
 
@@ -52,10 +52,10 @@ impl Cluster {
         context: &Context<'_>,
         node: &Option<String>,
         access: &ClusterAccess,
-    ) -> Result<Option<Self>, Failure> {
+    ) -> Result<Option<Self>, CliError> {
         let open = || {
             let kubectl = Kubectl::new(access);
-            let pods = Pods::find(&kubectl)?;
+            let pods = OverlayPods::find(&kubectl)?;
             let is_gateway_only = pods.first_node().is_none() && installed::is_gateway_only(&kubectl);
             Ok::<_, ApiError>(Self { pods, kubectl, node: node.clone(), is_gateway_only })
         };
@@ -75,7 +75,7 @@ impl Cluster {
     }
 
     /// Shows the health of all nodes and of the gateway, or the tables of the chosen node.
-    pub(super) fn status(&self, output: &mut Output) -> Outcome {
+    pub(super) fn status(&self, output: &mut Output) -> CliResult {
         match &self.node {
             Some(node) => self.run_on(node, &own_args()),
             None => overview::print(output, &self.kubectl, (!self.is_gateway_only).then_some(&self.pods)),
@@ -83,7 +83,7 @@ impl Cluster {
     }
 
     /// Traces on the node that the packet starts or arrives at. A request from anything but a named pod or Service is for the Gateways.
-    pub(super) fn trace(&self, output: &mut Output, trace: &Trace) -> Outcome {
+    pub(super) fn trace(&self, output: &mut Output, trace: &TraceArgs) -> CliResult {
         if trace.to.contains("://") && self.node.is_none() && !trace.from.contains('/') {
             return self.run_at_gateways();
         }
@@ -103,7 +103,7 @@ impl Cluster {
     }
 
     /// Lists the flows of all nodes, or of the chosen one.
-    pub(super) fn flows(&self, output: &mut Output) -> Outcome {
+    pub(super) fn flows(&self, output: &mut Output) -> CliResult {
         self.require_network("listing flows")?;
         let mut args = own_args();
         if let Some(node) = &self.node {
@@ -135,7 +135,7 @@ impl Cluster {
     }
 
     /// Watches the chosen node, or all of them from the issuer's node, which has the right to.
-    pub(super) fn watch(&self, watch: &FlowWatch) -> Outcome {
+    pub(super) fn watch(&self, watch: &FlowWatchArgs) -> CliResult {
         self.require_network("watching flows")?;
         let mut args = own_args();
         if let Some(node) = &self.node {
@@ -146,7 +146,7 @@ impl Cluster {
     }
 
     /// Lists the entry points that the nodes know, and those of Ingresses and Gateways.
-    pub(super) fn exposure(&self, output: &mut Output, args: &ExposureArgs) -> Outcome {
+    pub(super) fn exposure(&self, output: &mut Output, args: &ExposureArgs) -> CliResult {
         let mut all = Exposure::default();
         if args.from.is_some() {
             self.require_network("listing what a source reaches")?;
@@ -203,7 +203,7 @@ impl Cluster {
     }
 
     /// Runs the command in the pod of the controller of the Gateways.
-    pub(super) fn run_at_gateways(&self) -> Outcome {
+    pub(super) fn run_at_gateways(&self) -> CliResult {
         let controller = gateway::pod_to_ask(&self.kubectl)?;
         let (start, own) = (["exec", "--namespace", NAMESPACE, &controller, "--", "overlayctl"], own_args());
         let args: Vec<&str> = start.into_iter().chain(own.iter().map(String::as_str)).collect();
@@ -211,7 +211,7 @@ impl Cluster {
     }
 
     /// The answer to `top --mesh` and `tap --mesh` on a machine that is not a node.
-    pub(super) fn mesh_is_by_node(&self) -> Outcome {
+    pub(super) fn mesh_is_by_node(&self) -> CliResult {
         self.require_network("the mesh")?;
         let next =
             format!("run it in the overlayd pod of the client's node, with `kubectl -n {NAMESPACE} exec POD --`");
@@ -223,7 +223,7 @@ impl Cluster {
         if self.is_gateway_only { Err(installed::needs_network(command)) } else { Ok(()) }
     }
 
-    fn run_on(&self, node: &str, args: &[String]) -> Outcome {
+    fn run_on(&self, node: &str, args: &[String]) -> CliResult {
         self.require_network("asking a node")?;
         let args: Vec<&str> = args.iter().map(String::as_str).collect();
         let command = self.pods.command(node, &args).map_err(|why| {

@@ -26,12 +26,12 @@ const UNRELATED_CHECKS: [&str; 9] = [
 /// Problems of this host that stop all its packets.
 const FATAL: [&str; 2] = [ProblemCode::Revoked.name(), ProblemCode::Plumbing.name()];
 
-struct Cause {
+struct LikelyCause {
     why: String,
     next: String,
 }
 
-impl From<&Problem> for Cause {
+impl From<&Problem> for LikelyCause {
     fn from(problem: &Problem) -> Self {
         Self { why: format!("{}: {}", problem.what, problem.why), next: problem.next.clone() }
     }
@@ -39,21 +39,21 @@ impl From<&Problem> for Cause {
 
 /// The error to report after waiting for `limit` without success.
 pub(super) fn explain(context: &mut Context<'_>, limit: Duration, status: Option<&Status>) -> ApiError {
-    let Cause { why, next } = status.and_then(|status| cause(context, status)).unwrap_or_else(|| Cause {
+    let LikelyCause { why, next } = status.and_then(|status| cause(context, status)).unwrap_or_else(|| LikelyCause {
         why: "no cause was found; the other host may be slow to answer".to_owned(),
         next: "`overlayctl status` and `overlayctl doctor` show more".to_owned(),
     });
     ApiError::new(Code::NotReady, format!("this host is a member, and no packet came back within {limit:?}"), why, next)
 }
 
-fn cause(context: &mut Context<'_>, status: &Status) -> Option<Cause> {
+fn cause(context: &mut Context<'_>, status: &Status) -> Option<LikelyCause> {
     let fatal = status.problems.iter().find(|problem| FATAL.contains(&problem.code.as_str()));
     let refused = refused_claims(context, status);
-    duplicate_subnet(status, &refused).or_else(|| fatal.map(Cause::from)).or_else(|| {
+    duplicate_subnet(status, &refused).or_else(|| fatal.map(LikelyCause::from)).or_else(|| {
         // A peer that gossip can reach is running, so its answers are more informative.
         let peer = status.peers.iter().min_by_key(|peer| (peer.control != ControlState::Up, peer.id.is_none()))?;
         let found = likeliest(ask_doctor(context, &peer.name), status.host.listen_port);
-        found.or_else(|| peer.problems.first().map(Cause::from))
+        found.or_else(|| peer.problems.first().map(LikelyCause::from))
     })
 }
 
@@ -68,7 +68,7 @@ fn refused_claims(context: &mut Context<'_>, status: &Status) -> Vec<RouteEntry>
 }
 
 /// Whether another member has, or claims, a subnet of this host.
-fn duplicate_subnet(status: &Status, refused: &[RouteEntry]) -> Option<Cause> {
+fn duplicate_subnet(status: &Status, refused: &[RouteEntry]) -> Option<LikelyCause> {
     let why = status.host.prefixes.iter().find_map(|own| {
         if let Some(owner) = status.peers.iter().find(|peer| peer.subnets.contains(own)) {
             return Some(format!("this host was given {own}, which {} has already", owner.name));
@@ -80,7 +80,7 @@ fn duplicate_subnet(status: &Status, refused: &[RouteEntry]) -> Option<Cause> {
         "run `overlayctl leave` here and `overlayctl node rm {}` on the issuer, then join with a new token",
         status.host.name
     );
-    Some(Cause { why, next })
+    Some(LikelyCause { why, next })
 }
 
 fn ask_doctor(context: &mut Context<'_>, peer: &str) -> Vec<Finding> {
@@ -93,7 +93,7 @@ fn ask_doctor(context: &mut Context<'_>, peer: &str) -> Vec<Finding> {
 
 /// Picks the likeliest cause. A local fault ranks above the silence that it causes, and a silent port above anything
 /// behind it.
-fn likeliest(findings: Vec<Finding>, port: u16) -> Option<Cause> {
+fn likeliest(findings: Vec<Finding>, port: u16) -> Option<LikelyCause> {
     let matters = |it: &Finding| it.status == FindingStatus::Bad && !UNRELATED_CHECKS.contains(&it.check.as_str());
     let finding = findings.into_iter().filter(matters).min_by_key(|finding| match finding.check.as_str() {
         "peer-udp" => 1,
@@ -106,5 +106,5 @@ fn likeliest(findings: Vec<Finding>, port: u16) -> Option<Cause> {
         // The issuer has just answered on its port, so this host's own firewall is the first suspect.
         next = format!("open UDP port {port} in this host's firewall (`ufw allow {port}/udp`); if it is open, {next}");
     }
-    Some(Cause { why: finding.why, next })
+    Some(LikelyCause { why: finding.why, next })
 }

@@ -10,17 +10,17 @@ use overlay_control::api::{ApiError, Problem};
 use overlay_control::codes::{Code, exit};
 use serde::Serialize;
 
-use super::interrupt::Interrupt;
-use super::package::{self, Package, VERSION};
-use super::plan::{ClusterHosts, JoinStatus, Plan, Source};
-use super::shell::{Messages, Shell};
-use super::target::{SetupReport, Survey, Target};
+use super::interrupt::InterruptFlag;
+use super::package::{self, PackageFile, VERSION};
+use super::plan::{ClusterHosts, JoinStatus, NodeAddPlan, PackageSource};
+use super::shell::{MessageMode, RemoteShell};
+use super::target::{SetupReport, TargetHost, TargetSurvey};
 use super::{admission, ssh};
-use crate::args::NodeAdd;
+use crate::args::NodeAddArgs;
 use crate::command::Context;
 use crate::command::setup::{self, SiteRole, print, print_progress};
-use crate::output::{Failure, Outcome, Output};
-use crate::terminal::Style;
+use crate::output::{CliError, CliResult, Output};
+use crate::terminal::TextStyle;
 use crate::units;
 
 /// The wait for gossip to bring the proxy's definition to the new host.
@@ -29,7 +29,7 @@ const DEFINITION_POLL: Duration = Duration::from_millis(500);
 
 /// The result, as `--json` prints it.
 #[derive(Default, Serialize)]
-struct Summary {
+struct NodeAddSummary {
     name: String,
     cluster: String,
     changed: bool,
@@ -42,44 +42,51 @@ struct Summary {
 }
 
 /// A run from the moment that it has a plan.
-struct Addition<'a> {
-    args: &'a NodeAdd,
-    interrupt: Interrupt,
-    target: Target,
-    plan: Plan,
+struct NodeAddRun<'a> {
+    args: &'a NodeAddArgs,
+    interrupt: InterruptFlag,
+    target: TargetHost,
+    plan: NodeAddPlan,
     /// The largest part in sites that the options and earlier runs allow.
     role: SiteRole,
-    summary: Summary,
+    summary: NodeAddSummary,
 }
 
-pub(super) fn run(context: &mut Context<'_>, args: &NodeAdd) -> Outcome {
-    let given = args.package.as_deref().map(Package::open).transpose()?;
+pub(super) fn run(context: &mut Context<'_>, args: &NodeAddArgs) -> CliResult {
+    let given = args.package.as_deref().map(PackageFile::open).transpose()?;
     let source = match &given {
-        Some(package) => Source::Given(package.format),
-        None if package::is_from_deb() => Source::InstalledDeb,
-        None => Source::Installed,
+        Some(package) => PackageSource::Given(package.format),
+        None if package::is_from_deb() => PackageSource::InstalledDeb,
+        None => PackageSource::Installed,
     };
     check_caller(context.output, args)?;
     let cluster_hosts = admission::cluster_hosts(context)?;
 
-    let interrupt = Interrupt::catch()?;
-    let messages = if context.output.json { Messages::InErrorsOnly } else { Messages::Shown };
-    let shell = Shell::open(&args.destination, messages, interrupt.clone(), |command| ssh::start(args, command))?;
-    let mut target = Target::prepare(shell, &args.destination)?;
+    let interrupt = InterruptFlag::catch()?;
+    let messages = if context.output.json { MessageMode::InErrorsOnly } else { MessageMode::Shown };
+    let shell = RemoteShell::open(&args.destination, messages, interrupt.clone(), |command| ssh::start(args, command))?;
+    let mut target = TargetHost::prepare(shell, &args.destination)?;
 
     let survey = target.survey()?;
     let membership = target.membership()?;
     let login_host = ssh::short_host(&args.destination);
-    let plan =
-        Plan::decide(&survey, membership.as_ref(), &cluster_hosts, source, args.member.name.as_deref(), login_host)?;
+    let plan = NodeAddPlan::decide(
+        &survey,
+        membership.as_ref(),
+        &cluster_hosts,
+        source,
+        args.member.name.as_deref(),
+        login_host,
+    )?;
 
     let recorded =
         if plan.join_status == JoinStatus::Member { setup::recorded_role(context, &plan.name)? } else { None };
     let role = if args.no_sites { SiteRole::Excluded } else { recorded.unwrap_or(SiteRole::Proxy) };
     context.disconnect();
 
-    let summary = Summary { name: plan.name.clone(), cluster: cluster_hosts.cluster.clone(), ..Summary::default() };
-    let mut addition = Addition { args, interrupt, target, plan, role, summary };
+    let summary =
+        NodeAddSummary { name: plan.name.clone(), cluster: cluster_hosts.cluster.clone(), ..NodeAddSummary::default() };
+    let mut addition = NodeAddRun { args, interrupt, target, plan, role, summary };
     addition.show_plan(context.output, &survey, &cluster_hosts);
 
     if !args.steps.dry_run {
@@ -97,7 +104,7 @@ pub(super) fn run(context: &mut Context<'_>, args: &NodeAdd) -> Outcome {
     Ok(exit::OK)
 }
 
-fn check_caller(output: &Output, args: &NodeAdd) -> Result<(), ApiError> {
+fn check_caller(output: &Output, args: &NodeAddArgs) -> Result<(), ApiError> {
     if !args.steps.yes && !args.steps.dry_run && (output.json || !io::stdin().is_terminal()) {
         let why = "node add asks before it changes a host, and can do so only on a terminal and without --json";
         let next = "read the plan with --dry-run, and add --yes to carry it out";
@@ -111,8 +118,8 @@ fn check_caller(output: &Output, args: &NodeAdd) -> Result<(), ApiError> {
     Ok(())
 }
 
-impl Addition<'_> {
-    fn show_plan(&mut self, output: &mut Output, survey: &Survey, cluster_hosts: &ClusterHosts) {
+impl NodeAddRun<'_> {
+    fn show_plan(&mut self, output: &mut Output, survey: &TargetSurvey, cluster_hosts: &ClusterHosts) {
         let args = self.args;
         let mut steps = self.plan.steps(survey, &cluster_hosts.cluster);
         steps.extend(setup_steps(args, survey));
@@ -130,8 +137,10 @@ impl Addition<'_> {
 
         if !output.json && (args.steps.dry_run || !args.steps.yes || !output.quiet) {
             print(output, |output| {
-                output
-                    .styled(&[(Style::Heading, &format!("The plan for {} ({}):", self.plan.name, args.destination))])?;
+                output.styled(&[(
+                    TextStyle::Heading,
+                    &format!("The plan for {} ({}):", self.plan.name, args.destination),
+                )])?;
                 for (index, step) in steps.iter().enumerate() {
                     output.line(&format!("  {}. {step}", index + 1))?;
                 }
@@ -145,10 +154,10 @@ impl Addition<'_> {
         }
     }
 
-    fn install(&mut self, output: &mut Output, given: Option<Package>) -> Result<(), ApiError> {
+    fn install(&mut self, output: &mut Output, given: Option<PackageFile>) -> Result<(), ApiError> {
         if let Some(format) = self.plan.install {
             print_progress(output, &format!("installing overlayd {VERSION}"));
-            let package = given.map_or_else(|| Package::of_this_host(format), Ok);
+            let package = given.map_or_else(|| PackageFile::of_this_host(format), Ok);
             // Ctrl-C also ends the programs that pack.
             self.interrupt.check()?;
 
@@ -158,7 +167,7 @@ impl Addition<'_> {
         Ok(())
     }
 
-    fn join(&mut self, context: &mut Context<'_>) -> Result<(), Failure> {
+    fn join(&mut self, context: &mut Context<'_>) -> Result<(), CliError> {
         match self.plan.join_status {
             JoinStatus::Member => return Ok(()),
             JoinStatus::Outside => {}
@@ -188,7 +197,7 @@ impl Addition<'_> {
     }
 
     /// The steps that need a member: the sites, and a restart of Docker.
-    fn complete(&mut self, context: &mut Context<'_>) -> Result<(), Failure> {
+    fn complete(&mut self, context: &mut Context<'_>) -> Result<(), CliError> {
         let name = self.plan.name.clone();
         let unfinished =
             |error: ApiError| ApiError { what: format!("{}; {}", error.what, admission::UNFINISHED), ..error };
@@ -230,7 +239,7 @@ impl Addition<'_> {
         Ok(())
     }
 
-    fn extend_sites(&mut self, context: &mut Context<'_>, busy_web_ports: &[u16]) -> Result<(), Failure> {
+    fn extend_sites(&mut self, context: &mut Context<'_>, busy_web_ports: &[u16]) -> Result<(), CliError> {
         let role = if busy_web_ports.is_empty() { self.role } else { self.role.min(SiteRole::InstancesOnly) };
         let done = setup::extend_sites(context, &self.plan.name, role)?;
 
@@ -287,7 +296,7 @@ impl Addition<'_> {
 }
 
 /// The changes that `setup` may make. It cannot be asked before it is installed.
-fn setup_steps(args: &NodeAdd, survey: &Survey) -> Vec<String> {
+fn setup_steps(args: &NodeAddArgs, survey: &TargetSurvey) -> Vec<String> {
     let mut steps = Vec::new();
     if !args.steps.no_firewall {
         steps.push("open its firewall for the overlay, if that is closed");
@@ -306,7 +315,7 @@ fn setup_steps(args: &NodeAdd, survey: &Survey) -> Vec<String> {
 }
 
 /// The flags for every run of `setup` there.
-fn setup_flags(args: &NodeAdd) -> Vec<&'static str> {
+fn setup_flags(args: &NodeAddArgs) -> Vec<&'static str> {
     let mut flags = vec!["--yes"];
     flags.extend(args.steps.no_firewall.then_some("--no-firewall"));
     flags.extend(args.steps.no_engines.then_some("--no-engines"));
@@ -325,8 +334,8 @@ mod tests {
 
     #[test]
     fn dry_run_names_the_reload_and_the_restart_unless_options_prevent_them() {
-        let survey = Survey { has_docker: true, has_firewalld: true, ..Survey::default() };
-        let mut dry_run = NodeAdd::default();
+        let survey = TargetSurvey { has_docker: true, has_firewalld: true, ..TargetSurvey::default() };
+        let mut dry_run = NodeAddArgs::default();
         dry_run.steps.dry_run = true;
         let steps = setup_steps(&dry_run, &survey).concat();
         assert!(steps.contains("reload firewalld") && steps.contains("restart Docker"), "{steps}");

@@ -10,9 +10,9 @@ use overlay_control::codes::Code;
 use overlay_wire::HostId;
 
 use super::plan::ClusterHosts;
-use super::target::{SetupReport, Target};
+use super::target::{SetupReport, TargetHost};
 use crate::command::Context;
-use crate::output::Failure;
+use crate::output::CliError;
 
 /// The end of an error after which the host stays a member.
 pub(super) const UNFINISHED: &str = "the host has joined, but its setup is not finished";
@@ -23,7 +23,7 @@ const CONTACT_TIMEOUT: Duration = Duration::from_secs(15);
 const CONTACT_POLL: Duration = Duration::from_millis(200);
 
 /// Fails unless this host is an issuer.
-pub(super) fn cluster_hosts(context: &mut Context<'_>) -> Result<ClusterHosts, Failure> {
+pub(super) fn cluster_hosts(context: &mut Context<'_>) -> Result<ClusterHosts, CliError> {
     let tokens = ask(context, call::membership::TokenList)?;
     let status = ask(context, call::Status)?;
     Ok(ClusterHosts {
@@ -38,10 +38,10 @@ pub(super) fn cluster_hosts(context: &mut Context<'_>) -> Result<ClusterHosts, F
 /// Has the host join, with these flags for `setup`. A `vouched_name` brings the rights that go by that name.
 pub(super) fn admit(
     context: &mut Context<'_>,
-    target: &mut Target,
+    target: &mut TargetHost,
     vouched_name: Option<&str>,
     flags: &[&str],
-) -> Result<SetupReport, Failure> {
+) -> Result<SetupReport, CliError> {
     let port = ask(context, call::Status)?.host.listen_port;
     let request = InviteRequest {
         uses: 1,
@@ -77,14 +77,18 @@ pub(super) fn admit(
 }
 
 /// Withdraws a token, and returns the host that it has admitted. In this order, no host slips in between.
-fn withdraw(context: &mut Context<'_>, id: &str) -> Result<Option<HostId>, Failure> {
+fn withdraw(context: &mut Context<'_>, id: &str) -> Result<Option<HostId>, CliError> {
     ask(context, call::membership::TokenRevoke { id: id.to_owned() })?;
     let token = ask(context, call::membership::TokenList)?.into_iter().find(|token| token.id == id);
     Ok(token.and_then(|token| token.redeemed_by.first().copied()))
 }
 
 /// After a failure, forgets a host that was admitted and does not work. Returns a description of the result.
-fn clean_up(context: &mut Context<'_>, target: &mut Target, admitted: Option<HostId>) -> Result<&'static str, Failure> {
+fn clean_up(
+    context: &mut Context<'_>,
+    target: &mut TargetHost,
+    admitted: Option<HostId>,
+) -> Result<&'static str, CliError> {
     let Some(host) = admitted else { return Ok("the host has not joined, and its token is withdrawn") };
 
     let is_member = match target.membership() {
@@ -99,7 +103,7 @@ fn clean_up(context: &mut Context<'_>, target: &mut Target, admitted: Option<Hos
     Ok("the host was admitted, and is removed again")
 }
 
-fn await_contact(context: &mut Context<'_>, host: HostId) -> Result<bool, Failure> {
+fn await_contact(context: &mut Context<'_>, host: HostId) -> Result<bool, CliError> {
     context.output.remark("the host was admitted; checking whether it works");
     let has_contact = |peer: &PeerStatus| peer.id == Some(host) && (peer.data == DataState::Up || peer.rx_packets > 0);
 
@@ -114,7 +118,7 @@ fn await_contact(context: &mut Context<'_>, host: HostId) -> Result<bool, Failur
 }
 
 /// Uses a connection once. The daemon would close it during a long step on the other host.
-fn ask<C: Call>(context: &mut Context<'_>, request: C) -> Result<C::Answer, Failure> {
+fn ask<C: Call>(context: &mut Context<'_>, request: C) -> Result<C::Answer, CliError> {
     let answer = context.membership(request);
     context.disconnect();
     answer

@@ -16,9 +16,9 @@ pub(super) const POLL: Duration = Duration::from_millis(50);
 
 /// Remembers whether a signal has asked the command to end.
 #[derive(Clone, Default)]
-pub(super) struct Interrupt(Arc<AtomicBool>);
+pub(super) struct InterruptFlag(Arc<AtomicBool>);
 
-impl Interrupt {
+impl InterruptFlag {
     /// Catches the signals until the process ends.
     pub(super) fn catch() -> Result<Self, ApiError> {
         let interrupt = Self::default();

@@ -44,13 +44,13 @@ const RELEASED_FILES: &[(&str, &str)] = released![
 
 /// A kind of package.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Format {
+pub(super) enum PackageFormat {
     Deb,
     Rpm,
     Tar,
 }
 
-impl Format {
+impl PackageFormat {
     pub(super) const ALL: [Self; 3] = [Self::Deb, Self::Rpm, Self::Tar];
 
     /// Its name in the scripts.
@@ -80,13 +80,13 @@ impl Format {
 }
 
 /// An open package.
-pub(super) struct Package {
-    pub(super) format: Format,
+pub(super) struct PackageFile {
+    pub(super) format: PackageFormat,
     pub(super) file: File,
     pub(super) bytes: u64,
 }
 
-impl Package {
+impl PackageFile {
     /// Opens the file of `--package`.
     pub(super) fn open(path: &Path) -> Result<Self, ApiError> {
         Self::read(path).map_err(|error| {
@@ -96,7 +96,7 @@ impl Package {
     }
 
     /// Packs the release that this program belongs to.
-    pub(super) fn of_this_host(format: Format) -> Result<Self, ApiError> {
+    pub(super) fn of_this_host(format: PackageFormat) -> Result<Self, ApiError> {
         Self::pack(format).map_err(|error| {
             let what = format!("cannot make a {} from the files on this host", format.title());
             let next =
@@ -113,12 +113,12 @@ impl Package {
         let mut start = [0; 8];
         let length = file.read_at(&mut start, 0)?;
 
-        let format = Format::ALL.into_iter().find(|format| start[..length].starts_with(format.magic()));
+        let format = PackageFormat::ALL.into_iter().find(|format| start[..length].starts_with(format.magic()));
         let format = format.ok_or_else(|| io::Error::other("its content is not that of a package"))?;
         Ok(Self { format, bytes: file.metadata()?.len(), file })
     }
 
-    fn pack(format: Format) -> io::Result<Self> {
+    fn pack(format: PackageFormat) -> io::Result<Self> {
         let work = tempfile::Builder::new().permissions(fs::Permissions::from_mode(0o700)).tempdir()?;
         for (name, text) in RELEASED_FILES {
             let path = work.path().join("overlayd").join(name);
@@ -163,7 +163,7 @@ mod tests {
     fn file_that_is_no_package_is_refused() {
         let empty = tempfile::NamedTempFile::new().unwrap();
         for path in [empty.path(), Path::new("/"), Path::new("/dev/zero"), Path::new("/bin/sh"), Path::new("")] {
-            assert!(Package::open(path).is_err(), "{path:?}");
+            assert!(PackageFile::open(path).is_err(), "{path:?}");
         }
     }
 }

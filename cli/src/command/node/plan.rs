@@ -4,8 +4,8 @@ use overlay_control::api::{ApiError, CertificateInfo};
 use overlay_control::codes::Code;
 use overlay_wire::HostId;
 
-use super::package::{Format, VERSION};
-use super::target::{Membership, Survey};
+use super::package::{PackageFormat, VERSION};
+use super::target::{TargetMembership, TargetSurvey};
 
 /// The longest name of a host, which is a DNS label.
 const MAX_NAME: usize = 63;
@@ -13,9 +13,9 @@ const ADVICE_FOR_COPY: &str = "to turn a copy into a separate host, run `overlay
 
 /// The origin of the package.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Source {
+pub(super) enum PackageSource {
     /// The file of `--package`.
-    Given(Format),
+    Given(PackageFormat),
     /// This host's files, which dpkg has installed.
     InstalledDeb,
     /// This host's files, from anywhere else.
@@ -36,7 +36,7 @@ pub(super) struct ClusterHosts {
 
 impl ClusterHosts {
     /// The member that has this name, unless it is the surveyed host.
-    fn name_owner(&self, survey: &Survey, name: &str) -> Option<&CertificateInfo> {
+    fn name_owner(&self, survey: &TargetSurvey, name: &str) -> Option<&CertificateInfo> {
         self.certificates.iter().find(|known| known.name == name && !known.is_revoked() && !holds(survey, known))
     }
 
@@ -58,19 +58,19 @@ pub(super) enum JoinStatus {
 }
 
 #[derive(Debug)]
-pub(super) struct Plan {
+pub(super) struct NodeAddPlan {
     pub(super) name: String,
     pub(super) join_status: JoinStatus,
     /// The package to install, unless the host has this release or a newer one.
-    pub(super) install: Option<Format>,
+    pub(super) install: Option<PackageFormat>,
 }
 
-impl Plan {
+impl NodeAddPlan {
     pub(super) fn decide(
-        survey: &Survey,
-        membership: Option<&Membership>,
+        survey: &TargetSurvey,
+        membership: Option<&TargetMembership>,
         cluster_hosts: &ClusterHosts,
-        source: Source,
+        source: PackageSource,
         requested_name: Option<&str>,
         login_host: &str,
     ) -> Result<Self, ApiError> {
@@ -100,7 +100,7 @@ impl Plan {
     }
 
     /// The steps up to the membership, for the user to agree to.
-    pub(super) fn steps(&self, survey: &Survey, cluster: &str) -> Vec<String> {
+    pub(super) fn steps(&self, survey: &TargetSurvey, cluster: &str) -> Vec<String> {
         let mut steps = Vec::new();
         if let Some(format) = self.install {
             if !survey.missing.is_empty() {
@@ -124,8 +124,8 @@ impl Plan {
 }
 
 fn join_status(
-    survey: &Survey,
-    membership: Option<&Membership>,
+    survey: &TargetSurvey,
+    membership: Option<&TargetMembership>,
     cluster_hosts: &ClusterHosts,
 ) -> Result<JoinStatus, ApiError> {
     let Some(member) = membership else {
@@ -162,7 +162,7 @@ fn join_status(
 }
 
 /// A member that has moved looks like a copy, so the user decides by typing its name.
-fn check_original(survey: &Survey, member: &Membership, typed_name: &str) -> Result<(), ApiError> {
+fn check_original(survey: &TargetSurvey, member: &TargetMembership, typed_name: &str) -> Result<(), ApiError> {
     let name = &member.name;
     let Some(sign) = survey.sign_of_copy.as_ref().filter(|_| typed_name != name) else { return Ok(()) };
 
@@ -170,7 +170,7 @@ fn check_original(survey: &Survey, member: &Membership, typed_name: &str) -> Res
     Err(refusal(Code::AlreadyMember, &format!("it may be a copy of the member {name}: {sign}"), &next))
 }
 
-fn kept_name(member: &Membership, requested: Option<&str>) -> Result<String, ApiError> {
+fn kept_name(member: &TargetMembership, requested: Option<&str>) -> Result<String, ApiError> {
     let name = &member.name;
     if requested.is_some_and(|requested| requested != name) {
         let next = format!("leave out --name, or run `overlayctl node rm {name}` first");
@@ -180,7 +180,7 @@ fn kept_name(member: &Membership, requested: Option<&str>) -> Result<String, Api
 }
 
 /// Machines from one image have one host name, so the name in the login or a number tells them apart.
-fn better_name(survey: &Survey, cluster_hosts: &ClusterHosts, login_host: &str) -> Option<String> {
+fn better_name(survey: &TargetSurvey, cluster_hosts: &ClusterHosts, login_host: &str) -> Option<String> {
     let machine = label(&survey.hostname);
     let is_taken =
         cluster_hosts.name_owner(survey, &machine).is_some_and(|name_owner| cluster_hosts.is_alive(name_owner));
@@ -195,7 +195,7 @@ fn better_name(survey: &Survey, cluster_hosts: &ClusterHosts, login_host: &str) 
     numbered.find(|name| cluster_hosts.name_owner(survey, name).is_none())
 }
 
-fn free_name(survey: &Survey, cluster_hosts: &ClusterHosts, requested: Option<&str>) -> Result<String, ApiError> {
+fn free_name(survey: &TargetSurvey, cluster_hosts: &ClusterHosts, requested: Option<&str>) -> Result<String, ApiError> {
     let name = requested.map_or_else(|| label(&survey.hostname), str::to_owned);
     if name.is_empty() || label(&name) != name {
         let why = format!("`{name}` is not 1 to {MAX_NAME} lower-case letters, digits and inner hyphens");
@@ -213,7 +213,7 @@ fn free_name(survey: &Survey, cluster_hosts: &ClusterHosts, requested: Option<&s
     Ok(name)
 }
 
-fn holds(survey: &Survey, certificate: &CertificateInfo) -> bool {
+fn holds(survey: &TargetSurvey, certificate: &CertificateInfo) -> bool {
     survey.identity == Some(certificate.identity.to_string())
 }
 
@@ -223,24 +223,26 @@ fn label(hostname: &str) -> String {
     first.to_ascii_lowercase().replace(|c: char| !c.is_ascii_alphanumeric(), "-").trim_matches('-').to_owned()
 }
 
-fn package(survey: &Survey, source: Source) -> Result<Option<Format>, ApiError> {
+fn package(survey: &TargetSurvey, source: PackageSource) -> Result<Option<PackageFormat>, ApiError> {
     if survey.version.as_deref().is_some_and(|version| version_numbers(version) >= version_numbers(VERSION)) {
         return Ok(None);
     }
 
     let own = std::env::consts::ARCH;
     let format = match source {
-        Source::Given(format) => format,
+        PackageSource::Given(format) => format,
         _ if survey.architecture != own => {
             let why = format!("its architecture is {}, and this host's programs are for {own}", survey.architecture);
             let next = format!("name a package of overlayd {VERSION} for {} with --package", survey.architecture);
             return Err(refusal(Code::Unsupported, &why, &next));
         }
-        Source::InstalledDeb if survey.has_apt && survey.format != Some(Format::Tar) => Format::Deb,
-        Source::InstalledDeb | Source::Installed => Format::Tar,
+        PackageSource::InstalledDeb if survey.has_apt && survey.format != Some(PackageFormat::Tar) => {
+            PackageFormat::Deb
+        }
+        PackageSource::InstalledDeb | PackageSource::Installed => PackageFormat::Tar,
     };
 
-    if format == Format::Deb && !survey.has_apt {
+    if format == PackageFormat::Deb && !survey.has_apt {
         let why = "it has no apt to install a Debian package";
         return Err(refusal(Code::Unsupported, why, "name the tarball or the RPM package with --package"));
     }
@@ -288,45 +290,56 @@ mod tests {
         ClusterHosts { certificates: vec![certificate], answering: vec![MEMBER_ID], ..ClusterHosts::default() }
     }
 
-    fn membership() -> Membership {
-        Membership { name: "debian".into(), id: MEMBER_ID, cluster: "prod".into(), authority: Some("ours".into()) }
+    fn membership() -> TargetMembership {
+        TargetMembership {
+            name: "debian".into(),
+            id: MEMBER_ID,
+            cluster: "prod".into(),
+            authority: Some("ours".into()),
+        }
     }
 
-    fn name(survey: &Survey, membership: Option<&Membership>, login_host: &str) -> Result<String, ApiError> {
-        Plan::decide(survey, membership, &cluster_hosts(), Source::Installed, None, login_host).map(|plan| plan.name)
+    fn name(
+        survey: &TargetSurvey,
+        membership: Option<&TargetMembership>,
+        login_host: &str,
+    ) -> Result<String, ApiError> {
+        NodeAddPlan::decide(survey, membership, &cluster_hosts(), PackageSource::Installed, None, login_host)
+            .map(|plan| plan.name)
     }
 
-    fn debian(format: Option<Format>, version: Option<&str>) -> Survey {
-        Survey {
+    fn debian(format: Option<PackageFormat>, version: Option<&str>) -> TargetSurvey {
+        TargetSurvey {
             architecture: std::env::consts::ARCH.to_owned(),
             is_supported: true,
             hostname: "debian".to_owned(),
             has_apt: true,
             format,
             version: version.map(str::to_owned),
-            ..Survey::default()
+            ..TargetSurvey::default()
         }
     }
 
     #[test]
     fn only_a_missing_or_older_release_is_replaced() {
-        let chosen = |version| package(&debian(Some(Format::Deb), version), Source::InstalledDeb).unwrap();
-        assert_eq!([None, Some("0.3.0"), Some("odd")].map(chosen), [Some(Format::Deb); 3]);
+        let chosen =
+            |version| package(&debian(Some(PackageFormat::Deb), version), PackageSource::InstalledDeb).unwrap();
+        assert_eq!([None, Some("0.3.0"), Some("odd")].map(chosen), [Some(PackageFormat::Deb); 3]);
         assert_eq!([Some(VERSION), Some("0.100.0"), Some("100.0.0-rc1")].map(chosen), [None; 3]);
     }
 
     #[test]
     fn two_kinds_of_package_are_never_mixed() {
         let chosen = |present, source| package(&debian(Some(present), Some("0.3.0")), source).ok().flatten();
-        assert_eq!(chosen(Format::Tar, Source::InstalledDeb), Some(Format::Tar));
-        assert_eq!(chosen(Format::Rpm, Source::Given(Format::Rpm)), Some(Format::Rpm));
-        assert_eq!(chosen(Format::Rpm, Source::Installed), None);
-        assert_eq!(chosen(Format::Deb, Source::Given(Format::Tar)), None);
+        assert_eq!(chosen(PackageFormat::Tar, PackageSource::InstalledDeb), Some(PackageFormat::Tar));
+        assert_eq!(chosen(PackageFormat::Rpm, PackageSource::Given(PackageFormat::Rpm)), Some(PackageFormat::Rpm));
+        assert_eq!(chosen(PackageFormat::Rpm, PackageSource::Installed), None);
+        assert_eq!(chosen(PackageFormat::Deb, PackageSource::Given(PackageFormat::Tar)), None);
     }
 
     #[test]
     fn name_from_the_machine_is_tidied_and_a_given_one_is_checked() {
-        let survey = Survey { hostname: "Web_1.example.org".to_owned(), ..Survey::default() };
+        let survey = TargetSurvey { hostname: "Web_1.example.org".to_owned(), ..TargetSurvey::default() };
         let cluster_hosts = ClusterHosts::default();
         assert_eq!(free_name(&survey, &cluster_hosts, None).unwrap(), "web-1");
         for bad in ["", "H2", "a.b", "-a", "a b", "é", "$(id)", &"x".repeat(64)] {
@@ -347,7 +360,7 @@ mod tests {
 
     #[test]
     fn copy_passes_for_the_member_only_under_its_name() {
-        let copy = Survey { sign_of_copy: Some("other cards".to_owned()), ..debian(None, None) };
+        let copy = TargetSurvey { sign_of_copy: Some("other cards".to_owned()), ..debian(None, None) };
         assert!(name(&copy, Some(&membership()), "h3").unwrap_err().why.contains("a copy"));
         assert!(name(&copy, Some(&membership()), "debian").is_ok());
         assert!(name(&debian(None, None), Some(&membership()), "h3").is_ok());
@@ -355,7 +368,7 @@ mod tests {
 
     #[test]
     fn kubernetes_node_is_refused_unless_it_is_a_member() {
-        let node = Survey { kubernetes: Some("/var/lib/kubelet/pods".to_owned()), ..debian(None, None) };
+        let node = TargetSurvey { kubernetes: Some("/var/lib/kubelet/pods".to_owned()), ..debian(None, None) };
         assert!(name(&node, None, "h3").unwrap_err().why.contains("Kubernetes"));
         assert!(name(&node, Some(&membership()), "h3").is_ok());
     }

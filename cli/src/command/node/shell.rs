@@ -15,7 +15,7 @@ use rand_core::{OsRng, RngCore as _};
 use serde::de::DeserializeOwned;
 use zeroize::Zeroizing;
 
-use super::interrupt::{Interrupt, POLL};
+use super::interrupt::{InterruptFlag, POLL};
 use crate::command::passphrase;
 use crate::output::print_error_line;
 
@@ -35,12 +35,12 @@ const QUOTED_LINES: usize = 10;
 const PASSWORD_PROMPT: &str = "password";
 
 /// The exit code of a command, with both its output streams.
-pub(super) struct Reply {
+pub(super) struct ShellOutput {
     pub(super) code: u8,
     pub(super) text: String,
 }
 
-impl Reply {
+impl ShellOutput {
     /// The first JSON object of this type. Profiles and `sudo` may print other text around it.
     pub(super) fn object<T: DeserializeOwned>(&self) -> Option<T> {
         let mut starts = std::iter::once(0).chain(self.text.match_indices("\n{").map(|(index, _)| index));
@@ -55,35 +55,35 @@ impl Reply {
 
 /// Whether the messages of `ssh` show as they come. Some ask the user to touch a key or to open a page.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Messages {
+pub(super) enum MessageMode {
     Shown,
     InErrorsOnly,
 }
 
-enum Line {
+enum ShellLine {
     Output(String),
     Message(String),
 }
 
 /// The connection. It ends with this value.
-pub(super) struct Shell {
+pub(super) struct RemoteShell {
     destination: String,
     mark: String,
     ssh: Child,
     input: Option<SyncSender<Box<dyn Read + Send>>>,
-    lines: Receiver<Line>,
-    messages: Messages,
-    interrupt: Interrupt,
+    lines: Receiver<ShellLine>,
+    messages: MessageMode,
+    interrupt: InterruptFlag,
     is_logged_in: bool,
     password: Option<Zeroizing<String>>,
 }
 
-impl Shell {
+impl RemoteShell {
     /// Logs in. `start` runs `ssh` with the command that it is given.
     pub(super) fn open(
         destination: &str,
-        messages: Messages,
-        interrupt: Interrupt,
+        messages: MessageMode,
+        interrupt: InterruptFlag,
         start: impl FnOnce(&str) -> io::Result<Child>,
     ) -> Result<Self, ApiError> {
         let mark = format!("overlay-{:016x}", OsRng.next_u64());
@@ -97,8 +97,8 @@ impl Shell {
         })?;
 
         let (line_sender, lines) = sync_channel(QUEUED_LINES);
-        read_lines(ssh.stdout.take().expect("it is a pipe"), Line::Output, line_sender.clone());
-        read_lines(ssh.stderr.take().expect("it is a pipe"), Line::Message, line_sender);
+        read_lines(ssh.stdout.take().expect("it is a pipe"), ShellLine::Output, line_sender.clone());
+        read_lines(ssh.stderr.take().expect("it is a pipe"), ShellLine::Message, line_sender);
 
         let (input, queued) = sync_channel::<Box<dyn Read + Send>>(1);
         let mut stdin = ssh.stdin.take().expect("it is a pipe");
@@ -122,13 +122,13 @@ impl Shell {
     }
 
     /// Runs a command of one line. The mark tells it from stray input, such as a password that came too late.
-    pub(super) fn run(&mut self, command: &str) -> Result<Reply, ApiError> {
+    pub(super) fn run(&mut self, command: &str) -> Result<ShellOutput, ApiError> {
         self.send(Cursor::new(format!("{} {command}\n", self.mark)))?;
         self.await_reply()
     }
 
     /// Runs a program through `sudo.sh`, which must be loaded. It asks on this host's terminal if `sudo` wants a password.
-    pub(super) fn run_with_sudo(&mut self, command: &str) -> Result<Reply, ApiError> {
+    pub(super) fn run_with_sudo(&mut self, command: &str) -> Result<ShellOutput, ApiError> {
         self.run(&format!("prompt='{} {PASSWORD_PROMPT}'; with_sudo {command}", self.mark))
     }
 
@@ -138,7 +138,7 @@ impl Shell {
         path: &str,
         data: impl Read + Send + 'static,
         bytes: u64,
-    ) -> Result<Reply, ApiError> {
+    ) -> Result<ShellOutput, ApiError> {
         self.run(&format!("reply 0; head -c {bytes} >{path} || {{ reply 1; exit; }}"))?;
         self.send(data.take(bytes))?;
         self.await_reply()
@@ -153,11 +153,11 @@ impl Shell {
     }
 
     /// After an error, replies would no longer match their commands, so the shell takes no more.
-    fn await_reply(&mut self) -> Result<Reply, ApiError> {
+    fn await_reply(&mut self) -> Result<ShellOutput, ApiError> {
         self.read_reply().inspect_err(|_| self.input = None)
     }
 
-    fn read_reply(&mut self) -> Result<Reply, ApiError> {
+    fn read_reply(&mut self) -> Result<ShellOutput, ApiError> {
         let mut deadline = Instant::now() + COMMAND_TIMEOUT;
         let mut text = String::new();
         let mut messages = String::new();
@@ -170,7 +170,7 @@ impl Shell {
             }
 
             match self.lines.recv_timeout(POLL) {
-                Ok(Line::Output(line)) => match line.strip_prefix(&self.mark).map(str::trim) {
+                Ok(ShellLine::Output(line)) => match line.strip_prefix(&self.mark).map(str::trim) {
                     Some(PASSWORD_PROMPT) => {
                         if has_sent_password {
                             print_error_line("sudo did not accept that");
@@ -179,11 +179,11 @@ impl Shell {
                         self.send_password()?;
                         has_sent_password = true;
                     }
-                    Some(code) => return Ok(Reply { code: code.parse().unwrap_or(u8::MAX), text }),
+                    Some(code) => return Ok(ShellOutput { code: code.parse().unwrap_or(u8::MAX), text }),
                     None => text.push_str(&line),
                 },
-                Ok(Line::Message(line)) => {
-                    if self.messages == Messages::Shown {
+                Ok(ShellLine::Message(line)) => {
+                    if self.messages == MessageMode::Shown {
                         print_error_line(line.trim_end());
                     }
                     messages.push_str(&line);
@@ -243,7 +243,7 @@ impl Shell {
     }
 }
 
-impl Drop for Shell {
+impl Drop for RemoteShell {
     fn drop(&mut self) {
         // At the end of its input, the shell removes its files and logs out.
         self.input = None;
@@ -271,7 +271,7 @@ pub(super) fn last_lines(text: &str) -> String {
     lines[lines.len().saturating_sub(QUOTED_LINES)..].join(" | ")
 }
 
-fn read_lines(pipe: impl Read + Send + 'static, kind: fn(String) -> Line, lines: SyncSender<Line>) {
+fn read_lines(pipe: impl Read + Send + 'static, kind: fn(String) -> ShellLine, lines: SyncSender<ShellLine>) {
     thread::spawn(move || {
         let mut reader = BufReader::new(pipe);
         loop {
@@ -290,8 +290,8 @@ mod tests {
 
     use super::*;
 
-    fn local_shell(profile: &str) -> Result<Shell, ApiError> {
-        Shell::open("h2", Messages::InErrorsOnly, Interrupt::default(), |command| {
+    fn local_shell(profile: &str) -> Result<RemoteShell, ApiError> {
+        RemoteShell::open("h2", MessageMode::InErrorsOnly, InterruptFlag::default(), |command| {
             let mut login = Command::new("sh");
             login.args(["-c", &format!("{profile}; {command}")]);
             login.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()

@@ -11,7 +11,7 @@ use std::{env, fs, io, thread};
 use rustix::process::{Gid, Uid, geteuid};
 use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 
-use crate::args::NodeAdd;
+use crate::args::NodeAddArgs;
 
 /// These turn off what a configuration may have for interactive logins, and notice a dead connection within 40 s.
 const OPTIONS: [&str; 4] =
@@ -20,7 +20,7 @@ const OPTIONS: [&str; 4] =
 const MAX_ANCESTORS: usize = 32;
 
 /// Starts `ssh` with a command for the other host. All three streams are pipes.
-pub(super) fn start(args: &NodeAdd, remote_command: &str) -> io::Result<Child> {
+pub(super) fn start(args: &NodeAddArgs, remote_command: &str) -> io::Result<Child> {
     let mut command = Command::new("ssh");
     if let Some(key) = &args.ssh_key {
         command.arg("-i").arg(key);

@@ -9,8 +9,8 @@ use overlay_wire::HostId;
 use serde::Deserialize;
 use zeroize::Zeroizing;
 
-use super::package::{Format, Package, VERSION};
-use super::shell::{Reply, Shell, last_lines, quote};
+use super::package::{PackageFile, PackageFormat, VERSION};
+use super::shell::{RemoteShell, ShellOutput, last_lines, quote};
 use crate::command::setup::KUBERNETES_PATHS;
 
 const SCRIPT: &str = include_str!("target.sh");
@@ -21,7 +21,7 @@ const PREPARE: &str = "umask 077; work=$(mktemp -d) && trap 'rm -rf \"$work\"' E
 
 /// The state of a host before any change.
 #[derive(Debug, Default)]
-pub(super) struct Survey {
+pub(super) struct TargetSurvey {
     /// Whether it is Linux with systemd or OpenRC.
     pub(super) is_supported: bool,
     pub(super) architecture: String,
@@ -34,7 +34,7 @@ pub(super) struct Survey {
     /// The distribution's packages that overlayd needs and does not find.
     pub(super) missing: Vec<String>,
     /// The way in which overlayd was installed.
-    pub(super) format: Option<Format>,
+    pub(super) format: Option<PackageFormat>,
     /// Its release, if the installation is complete.
     pub(super) version: Option<String>,
     /// The public half of its identity key.
@@ -46,7 +46,7 @@ pub(super) struct Survey {
 
 /// A daemon's own word on its membership. All releases have these fields.
 #[derive(Debug, Deserialize)]
-pub(super) struct Membership {
+pub(super) struct TargetMembership {
     pub(super) name: String,
     pub(super) id: HostId,
     pub(super) cluster: String,
@@ -85,17 +85,17 @@ impl SetupStep {
     }
 }
 
-pub(super) struct Target {
-    shell: Shell,
+pub(super) struct TargetHost {
+    shell: RemoteShell,
     destination: String,
     is_root: bool,
     /// The address from which the login arrived there.
     pub(super) client: Option<IpAddr>,
 }
 
-impl Target {
+impl TargetHost {
     /// Makes sure that the login can become root.
-    pub(super) fn prepare(mut shell: Shell, destination: &str) -> Result<Self, ApiError> {
+    pub(super) fn prepare(mut shell: RemoteShell, destination: &str) -> Result<Self, ApiError> {
         let login = shell.run(PREPARE)?;
         let mut target = Self {
             shell,
@@ -125,13 +125,13 @@ impl Target {
         Ok(target)
     }
 
-    pub(super) fn survey(&mut self) -> Result<Survey, ApiError> {
+    pub(super) fn survey(&mut self) -> Result<TargetSurvey, ApiError> {
         let reply = self.step(&[&["survey"][..], &KUBERNETES_PATHS].concat())?;
         self.check(&reply, "examine the system", "correct that, and run the command again")?;
 
         let has_saved_membership = reply.value("membership").is_some();
         let text = |key| reply.value(key).map(str::to_owned);
-        Ok(Survey {
+        Ok(TargetSurvey {
             is_supported: reply.value("supported").is_some(),
             architecture: text("architecture").unwrap_or_default(),
             hostname: text("hostname").unwrap_or_default(),
@@ -140,7 +140,7 @@ impl Target {
             has_firewalld: reply.value("firewalld").is_some(),
             kubernetes: text("kubernetes"),
             missing: reply.value("missing").unwrap_or_default().split_whitespace().map(str::to_owned).collect(),
-            format: Format::ALL.into_iter().find(|format| reply.value("format") == Some(format.name())),
+            format: PackageFormat::ALL.into_iter().find(|format| reply.value("format") == Some(format.name())),
             version: text("version"),
             identity: text("identity"),
             has_saved_membership,
@@ -151,7 +151,7 @@ impl Target {
     /// A copy waits while its original runs. Otherwise it takes that one's place, and only `doctor` can tell.
     fn sign_of_copy(&mut self) -> Result<Option<String>, ApiError> {
         #[derive(Deserialize)]
-        struct Diagnosis {
+        struct DoctorOutput {
             findings: Vec<Finding>,
         }
 
@@ -159,7 +159,7 @@ impl Target {
             return Ok((error.code == Code::IdentityInUse.name()).then_some(error.what));
         }
 
-        let diagnosis = self.step(&["overlayctl", "--json", "doctor"])?.object::<Diagnosis>();
+        let diagnosis = self.step(&["overlayctl", "--json", "doctor"])?.object::<DoctorOutput>();
         let mut findings = diagnosis.into_iter().flat_map(|diagnosis| diagnosis.findings);
         let sign = findings.find(|finding| finding.check == "machine-id" && finding.status == FindingStatus::Bad);
         Ok(sign.map(|finding| finding.why))
@@ -173,32 +173,34 @@ impl Target {
     /// Whether its daemon has learnt that the host with this name is to run a proxy.
     pub(super) fn knows_proxy_of(&mut self, name: &str) -> Result<bool, ApiError> {
         #[derive(Deserialize)]
-        struct Status {
+        struct StatusOutput {
             sites: SiteList,
         }
 
-        let status = self.step(&["overlayctl", "--json", "status"])?.object::<Status>();
+        let status = self.step(&["overlayctl", "--json", "status"])?.object::<StatusOutput>();
         let proxies = status.into_iter().flat_map(|status| status.sites.proxies);
         Ok(proxies.flat_map(|proxy| proxy.hosts).any(|host| host.name == name))
     }
 
     /// The membership that a running daemon has in effect.
-    pub(super) fn membership(&mut self) -> Result<Option<Membership>, ApiError> {
+    pub(super) fn membership(&mut self) -> Result<Option<TargetMembership>, ApiError> {
         #[derive(Deserialize)]
-        struct Status {
-            host: Membership,
+        struct StatusOutput {
+            host: TargetMembership,
         }
         #[derive(Deserialize)]
-        struct Certificate {
+        struct CertificateOutput {
             ca: String,
         }
 
-        let Some(status) = self.step(&["overlayctl", "--json", "status"])?.object::<Status>() else { return Ok(None) };
-        let certificate = self.step(&["overlayctl", "--json", "cert", "show"])?.object::<Certificate>();
-        Ok(Some(Membership { authority: certificate.map(|certificate| certificate.ca), ..status.host }))
+        let Some(status) = self.step(&["overlayctl", "--json", "status"])?.object::<StatusOutput>() else {
+            return Ok(None);
+        };
+        let certificate = self.step(&["overlayctl", "--json", "cert", "show"])?.object::<CertificateOutput>();
+        Ok(Some(TargetMembership { authority: certificate.map(|certificate| certificate.ca), ..status.host }))
     }
 
-    pub(super) fn install(&mut self, package: Package) -> Result<(), ApiError> {
+    pub(super) fn install(&mut self, package: PackageFile) -> Result<(), ApiError> {
         self.upload("package", package.file, package.bytes)?;
         let reply = self.step(&["install_release", package.format.name(), VERSION])?;
         let next = "correct that, and run the command again; if the architecture or the C library does not fit, name \
@@ -238,7 +240,7 @@ impl Target {
         self.report(&reply)
     }
 
-    fn report(&self, reply: &Reply) -> Result<SetupReport, ApiError> {
+    fn report(&self, reply: &ShellOutput) -> Result<SetupReport, ApiError> {
         let destination = &self.destination;
         if let Some(error) = reply.object::<ApiError>() {
             let what = format!("setup failed on {destination}: {}", error.what);
@@ -267,13 +269,13 @@ impl Target {
         self.check(&reply, "write a temporary file", "free up space in /tmp there")
     }
 
-    fn step(&mut self, args: &[&str]) -> Result<Reply, ApiError> {
+    fn step(&mut self, args: &[&str]) -> Result<ShellOutput, ApiError> {
         let quoted: Vec<String> = args.iter().map(|word| quote(word)).collect();
         let command = format!("/bin/sh \"$work/target.sh\" {}", quoted.join(" "));
         if self.is_root { self.shell.run(&command) } else { self.shell.run_with_sudo(&command) }
     }
 
-    fn check(&self, reply: &Reply, action: &str, next: &str) -> Result<(), ApiError> {
+    fn check(&self, reply: &ShellOutput, action: &str, next: &str) -> Result<(), ApiError> {
         if reply.code == exit::OK {
             return Ok(());
         }

@@ -13,9 +13,9 @@ use overlay_plugins::docker_dns::DockerDns;
 use overlay_plugins::docker_install::DockerInstall;
 
 use super::scratch::{ATTEMPT_TIMEOUT, exchange, repeat};
-use crate::args::PodmanOptions;
+use crate::args::PodmanArgs;
 use crate::command::{Context, plugin};
-use crate::output::Outcome;
+use crate::output::CliResult;
 
 /// The script's exit code for an engine that runs no container even without a network.
 const UNUSABLE: i32 = 3;
@@ -23,14 +23,14 @@ const UNUSABLE: i32 = 3;
 const MAX_LINES: usize = 4;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Engine {
+pub(crate) enum ContainerEngine {
     Docker,
     Podman,
     Containerd,
 }
 
 /// The scratch server that the container looks for.
-pub(super) struct Target {
+pub(super) struct ScratchServer {
     /// The name of the container, its image and its network.
     pub(super) container: String,
     pub(super) dns_server: IpAddr,
@@ -40,7 +40,7 @@ pub(super) struct Target {
 }
 
 /// The engines on this machine that put containers on this daemon's overlay.
-pub(crate) fn connected_engines(context: &Context<'_>) -> Vec<Engine> {
+pub(crate) fn connected_engines(context: &Context<'_>) -> Vec<ContainerEngine> {
     if !context.serves_engines() {
         return Vec::new();
     }
@@ -49,24 +49,24 @@ pub(crate) fn connected_engines(context: &Context<'_>) -> Vec<Engine> {
     let is_node = plugin::KUBERNETES_PATHS.iter().any(|path| Path::new(path).exists());
     let mut engines = Vec::new();
     if DockerInstall::is_installed() {
-        engines.push(Engine::Docker);
+        engines.push(ContainerEngine::Docker);
     }
     if has_program("podman")
-        && plugin::podman_plan(PodmanOptions { plugin_dir: None }).is_ok_and(|plan| plan.is_installed())
+        && plugin::podman_plan(PodmanArgs { plugin_dir: None }).is_ok_and(|plan| plan.is_installed())
     {
-        engines.push(Engine::Podman);
+        engines.push(ContainerEngine::Podman);
     }
     // `ctr` can use only the first network.
     if has_program("ctr")
         && !is_node
         && plugin::usual_cni_plan(context).is_ok_and(|plan| plan.is_installed() && plan.networks_before().is_empty())
     {
-        engines.push(Engine::Containerd);
+        engines.push(ContainerEngine::Containerd);
     }
     engines
 }
 
-impl Engine {
+impl ContainerEngine {
     fn name(self) -> &'static str {
         match self {
             Self::Docker => "docker",
@@ -75,7 +75,7 @@ impl Engine {
         }
     }
 
-    pub(super) fn test(self, target: &Target) -> Finding {
+    pub(super) fn test(self, target: &ScratchServer) -> Finding {
         let (status, why) = match self.blocker() {
             Some(why) => (FindingStatus::Skipped, why.to_owned()),
             None => self
@@ -100,7 +100,7 @@ impl Engine {
         }
     }
 
-    fn run_container(self, target: &Target) -> io::Result<(FindingStatus, String)> {
+    fn run_container(self, target: &ScratchServer) -> io::Result<(FindingStatus, String)> {
         let mut script = Command::new("sh");
         script.args(["-c", include_str!("container.sh"), "sh", self.name(), &target.container]);
         script.arg(std::env::current_exe()?).arg(target.dns_server.to_string());
@@ -123,7 +123,7 @@ impl Engine {
 }
 
 /// The container's part: looks the name up as any program would, and has a byte echoed at the port.
-pub(crate) fn run_in_container(name: &str, port: Option<u16>) -> Outcome {
+pub(crate) fn run_in_container(name: &str, port: Option<u16>) -> CliResult {
     let failure =
         |what: String, error: io::Error| ApiError::new(Code::Io, what, error.to_string(), "see `overlayctl status`");
 

@@ -14,12 +14,12 @@ use overlay_control::api::{
 use overlay_wire::packet::protocol;
 use overlay_wire::service::Registration;
 
-use self::engines::{Engine, Target};
+use self::engines::{ContainerEngine, ScratchServer};
 pub(super) use self::engines::{connected_engines, run_in_container};
-use self::scratch::Scratch;
+use self::scratch::ScratchContainer;
 pub(super) use self::scratch::{ATTEMPT_TIMEOUT, echo, exchange, repeat};
 use super::{Context, doctor};
-use crate::output::{Failure, Outcome};
+use crate::output::{CliError, CliResult};
 
 /// The name of the check that calls the other members.
 pub(super) const PEERS: &str = "peers";
@@ -29,7 +29,7 @@ const PING_ROUNDS: usize = 3;
 /// The silent members whose cause is looked for. Each takes a few seconds.
 const MAX_EXPLAINED: usize = 10;
 
-pub(super) fn run(context: &mut Context<'_>) -> Outcome {
+pub(super) fn run(context: &mut Context<'_>) -> CliResult {
     let problems = context.call(call::Status)?.problems;
     let engines = connected_engines(context);
     let mut findings = findings(context, &engines)?;
@@ -39,13 +39,13 @@ pub(super) fn run(context: &mut Context<'_>) -> Outcome {
 }
 
 /// Runs the checks that send packets.
-pub(super) fn findings(context: &mut Context<'_>, engines: &[Engine]) -> Result<Vec<Finding>, Failure> {
+pub(super) fn findings(context: &mut Context<'_>, engines: &[ContainerEngine]) -> Result<Vec<Finding>, CliError> {
     let status = context.call(call::Status)?;
     // Names count in the whole cluster.
     let name = format!("selftest-{:.8}-{}", status.host.id.to_string(), std::process::id());
-    let server = Scratch::attach(context, name.clone())?;
-    let client = Scratch::attach(context, format!("{name}-client"))?;
-    let mut test = Selftest { context, status, client, findings: Vec::new() };
+    let server = ScratchContainer::attach(context, name.clone())?;
+    let client = ScratchContainer::attach(context, format!("{name}-client"))?;
+    let mut test = HostSelftest { context, status, client, findings: Vec::new() };
     test.note(
         "container",
         FindingStatus::Ok,
@@ -58,10 +58,11 @@ pub(super) fn findings(context: &mut Context<'_>, engines: &[Engine]) -> Result<
     test.policy()?;
     if let Some((dns_server, name)) = names.filter(|_| !engines.is_empty()) {
         let port = test.client.connect((server.address, PORT).into()).is_ok().then_some(PORT);
-        let target = Target { container: format!("overlay-selftest-{}", std::process::id()), dns_server, name, port };
+        let target =
+            ScratchServer { container: format!("overlay-selftest-{}", std::process::id()), dns_server, name, port };
         test.findings.extend(engines.iter().map(|engine| engine.test(&target)));
     }
-    let Selftest { findings, client, .. } = test;
+    let HostSelftest { findings, client, .. } = test;
     drop((client, server));
     Ok(findings)
 }
@@ -79,23 +80,23 @@ fn docker_finding(problem: Problem) -> Option<Finding> {
     })
 }
 
-struct Selftest<'a, 'b> {
+struct HostSelftest<'a, 'b> {
     context: &'a mut Context<'b>,
     status: Box<Status>,
-    client: Scratch,
+    client: ScratchContainer,
     findings: Vec<Finding>,
 }
 
 /// A packet of the client: its destination, protocol and size. Zero is the usual size.
-type Packet = (SocketAddr, u8, u16);
+type ClientPacket = (SocketAddr, u8, u16);
 
-impl Selftest<'_, '_> {
+impl HostSelftest<'_, '_> {
     fn note(&mut self, check: &str, status: FindingStatus, why: String) {
         self.findings.push(Finding { check: check.to_owned(), status, why, fix: None, undo: None });
     }
 
     /// The step at which the daemons would stop a packet.
-    fn blocking_step(&mut self, (to, protocol, size): Packet) -> Result<Option<TraceStep>, Failure> {
+    fn blocking_step(&mut self, (to, protocol, size): ClientPacket) -> Result<Option<TraceStep>, CliError> {
         let (from, port, to) = (self.client.address.to_string(), to.port(), to.ip().to_string());
         let (protocol, source_port) = (Some(protocol), 49_152);
         let request = TraceRequest { from, to, protocol, source_port, port, size, may_fragment: false, send: false };
@@ -104,7 +105,7 @@ impl Selftest<'_, '_> {
 
     /// Notes a packet that got no answer, with its cause. If the policy forbids it, nothing is wrong. DNS queries are not traced,
     /// because the policy does not apply to them.
-    fn fail(&mut self, check: &str, what: &str, packet: Option<Packet>) -> Result<(), Failure> {
+    fn fail(&mut self, check: &str, what: &str, packet: Option<ClientPacket>) -> Result<(), CliError> {
         let blocking_step = packet.map_or(Ok(None), |packet| self.blocking_step(packet))?;
         let problems = self.context.call(call::Status)?.problems;
         let (status, cause, fix) = match (blocking_step, likely_cause(problems)) {
@@ -134,7 +135,7 @@ impl Selftest<'_, '_> {
     }
 
     /// Returns the DNS server and the name, if that resolves.
-    fn names(&mut self, server: &Scratch) -> Result<Option<(IpAddr, String)>, Failure> {
+    fn names(&mut self, server: &ScratchContainer) -> Result<Option<(IpAddr, String)>, CliError> {
         let dns = self.context.call(call::dns::Status)?;
         let Some(at) = dns.servers.into_iter().find(|it| dns.enabled && self.is_of_its_family(it)) else {
             self.note("names", FindingStatus::Skipped, "this host's DNS server is turned off".to_owned());
@@ -150,7 +151,7 @@ impl Selftest<'_, '_> {
         }
     }
 
-    fn service(&mut self, server: &Scratch) -> Result<Option<TcpStream>, Failure> {
+    fn service(&mut self, server: &ScratchContainer) -> Result<Option<TcpStream>, CliError> {
         // Registered like this, the instance ends with its container.
         let instances = vec![Registration::new(&server.name, server.address, PORT)];
         let services =
@@ -180,7 +181,7 @@ impl Selftest<'_, '_> {
         Ok(connected.ok())
     }
 
-    fn fast_path(&mut self, connection: Option<TcpStream>) -> Result<(), Failure> {
+    fn fast_path(&mut self, connection: Option<TcpStream>) -> Result<(), CliError> {
         let fast_path = self.status.fast_path.clone().filter(|it| it.enabled || it.reason.is_some());
         let (status, why) = match (fast_path.map(|it| it.reason), connection) {
             (None, _) => (FindingStatus::Skipped, "it is turned off".to_owned()),
@@ -207,7 +208,7 @@ impl Selftest<'_, '_> {
         Ok(())
     }
 
-    fn peers(&mut self) -> Result<(), Failure> {
+    fn peers(&mut self) -> Result<(), CliError> {
         let mut silent = Vec::new();
         let routes = self.context.call(call::RouteList)?;
         for peer in self.status.peers.iter().filter(|peer| peer.kind == PeerKind::Member) {
@@ -253,7 +254,7 @@ impl Selftest<'_, '_> {
     }
 
     /// Listens on the host's own address, which the default policy closes to containers.
-    fn policy(&mut self) -> Result<(), Failure> {
+    fn policy(&mut self) -> Result<(), CliError> {
         let own = self.status.host.addresses.iter().find(|it| self.is_of_its_family(it));
         let listener = own.ok_or(io::ErrorKind::AddrNotAvailable.into()).and_then(|own| TcpListener::bind((*own, 0)));
         let (status, why) = match listener.and_then(|it| Ok((it.local_addr()?, echo(it)))) {

@@ -13,9 +13,9 @@ use overlay_control::codes::Code;
 use overlay_plugins::attach::Namespace;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto, socket_with};
 
-use crate::command::deferred::Deferred;
+use crate::command::deferred::DeferredCommand;
 use crate::command::{Context, endpoint};
-use crate::output::Failure;
+use crate::output::CliError;
 
 /// How long one attempt waits for its answer.
 pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -23,16 +23,16 @@ pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a check is repeated. The daemon needs a moment to apply a new container's names and service.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) struct Scratch {
+pub(super) struct ScratchContainer {
     pub(super) name: String,
     /// Its first address, which is IPv4 if the host has that.
     pub(super) address: IpAddr,
     namespace: Namespace,
-    _owner: Deferred,
+    _owner: DeferredCommand,
 }
 
-impl Scratch {
-    pub(super) fn attach(context: &mut Context<'_>, name: String) -> Result<Self, Failure> {
+impl ScratchContainer {
+    pub(super) fn attach(context: &mut Context<'_>, name: String) -> Result<Self, CliError> {
         let owner = hold(context, &name).map_err(|error| {
             let next = "run this as root with CAP_SYS_ADMIN, on a host that has the program `unshare`";
             ApiError::new(Code::Namespace, "cannot make a scratch container", error.to_string(), next)
@@ -125,10 +125,10 @@ impl Scratch {
     }
 }
 
-fn hold(context: &Context<'_>, name: &str) -> io::Result<Deferred> {
+fn hold(context: &Context<'_>, name: &str) -> io::Result<DeferredCommand> {
     let mut command = Command::new("unshare");
-    command.args(["--net", "sh"]).args(Deferred::SCRIPT).arg(std::env::current_exe()?);
-    Deferred::start(command.arg("--socket").arg(&context.socket).args(["endpoint", "rm", name]))
+    command.args(["--net", "sh"]).args(DeferredCommand::SCRIPT).arg(std::env::current_exe()?);
+    DeferredCommand::start(command.arg("--socket").arg(&context.socket).args(["endpoint", "rm", name]))
 }
 
 /// Echoes on every connection until this process ends.

@@ -7,11 +7,11 @@ use overlay_wire::service::{Definition, ServiceMode};
 
 use crate::args::ServiceArgs;
 use crate::command::Context;
-use crate::command::definition::{self, Current, Start, Updated, to_json};
+use crate::command::definition::{self, CurrentDefinitions, EditBase, UpdateOutcome, to_json};
 use crate::command::mesh::{self, RulesEdit};
-use crate::output::{Failure, Outcome};
+use crate::output::{CliError, CliResult};
 
-pub(super) fn define(context: &mut Context<'_>, start: Start, args: &ServiceArgs) -> Outcome {
+pub(super) fn define(context: &mut Context<'_>, start: EditBase, args: &ServiceArgs) -> CliResult {
     if args.mesh.confirm.is_some() && (args.are_about_definition() || args.public.are_given()) {
         let why = "--confirm rolls back only the rules for requests";
         let next = "give the other options in a command of their own";
@@ -24,7 +24,7 @@ pub(super) fn define(context: &mut Context<'_>, start: Start, args: &ServiceArgs
     edit.print(context, &updated)
 }
 
-pub(super) fn remove(context: &mut Context<'_>, name: &str) -> Outcome {
+pub(super) fn remove(context: &mut Context<'_>, name: &str) -> CliResult {
     let keys = ServiceKeys::of(name);
     let updated = definition::update(context, &keys.all(), None, |_, current| {
         let mut present = keys.all();
@@ -76,13 +76,13 @@ impl ServiceKeys {
 /// The options of `add` or `set`.
 struct ServiceEdit<'a> {
     keys: ServiceKeys,
-    start: Start,
+    start: EditBase,
     args: &'a ServiceArgs,
     rules: Option<RulesEdit<'a>>,
 }
 
 impl ServiceEdit<'_> {
-    fn write(&self, context: &mut Context<'_>) -> Result<Updated, Failure> {
+    fn write(&self, context: &mut Context<'_>) -> Result<UpdateOutcome, CliError> {
         let keys = self.keys.all();
         let trial = self.args.mesh.confirm;
 
@@ -98,7 +98,7 @@ impl ServiceEdit<'_> {
         })?;
 
         // A trial covers a whole set of changes, but `add --confirm` defines the service for good.
-        if trial.is_some() && self.start == Start::Empty {
+        if trial.is_some() && self.start == EditBase::Empty {
             let outcome =
                 definition::update(context, &keys, None, |context, current| self.permanent_changes(context, current));
             let mut permanent = outcome.map_err(|failure| self.changed_in_part(failure))?;
@@ -110,8 +110,8 @@ impl ServiceEdit<'_> {
         Ok(updated)
     }
 
-    fn changed_in_part(&self, failure: Failure) -> Failure {
-        let Failure::Api(error) = failure else { return failure };
+    fn changed_in_part(&self, failure: CliError) -> CliError {
+        let CliError::Api(error) = failure else { return failure };
         let what = format!("the rules of service {} are on trial, but defining it failed", self.args.name);
         ApiError { what, ..error }.into()
     }
@@ -120,14 +120,14 @@ impl ServiceEdit<'_> {
     fn permanent_changes(
         &self,
         context: &mut Context<'_>,
-        current: &Current,
-    ) -> Result<Vec<DefinitionChange>, Failure> {
+        current: &CurrentDefinitions,
+    ) -> Result<Vec<DefinitionChange>, CliError> {
         let Self { keys, args, .. } = self;
         let is_only_about_rules = args.mesh.are_given() && !args.are_about_definition() && !args.public.are_given();
         let before = match self.start {
-            Start::Empty => None,
-            Start::Active if is_only_about_rules => return Ok(Vec::new()),
-            Start::Active => Some(self.active_definition(context, current)?),
+            EditBase::Empty => None,
+            EditBase::Active if is_only_about_rules => return Ok(Vec::new()),
+            EditBase::Active => Some(self.active_definition(context, current)?),
         };
 
         let mut changes = Vec::new();
@@ -138,7 +138,7 @@ impl ServiceEdit<'_> {
         }
 
         if args.public.are_given() {
-            let before = if self.start == Start::Active { current.parse(&keys.public)? } else { None };
+            let before = if self.start == EditBase::Active { current.parse(&keys.public)? } else { None };
             let public = args.public.apply(&args.name, before)?;
             changes.push(current.change(&keys.public, public.as_ref().map(to_json)));
         }
@@ -146,7 +146,11 @@ impl ServiceEdit<'_> {
     }
 
     /// Returns the stored definition, or else the one that follows from the service's instances.
-    fn active_definition(&self, context: &mut Context<'_>, current: &Current) -> Result<Definition, Failure> {
+    fn active_definition(
+        &self,
+        context: &mut Context<'_>,
+        current: &CurrentDefinitions,
+    ) -> Result<Definition, CliError> {
         if let Some(definition) = current.parse(&self.keys.service)? {
             return Ok(definition);
         }
@@ -155,7 +159,7 @@ impl ServiceEdit<'_> {
         Ok(shown.pop().map(|service| service.definition).unwrap_or_default())
     }
 
-    fn print(&self, context: &mut Context<'_>, updated: &Updated) -> Outcome {
+    fn print(&self, context: &mut Context<'_>, updated: &UpdateOutcome) -> CliResult {
         let name = &self.args.name;
         let written: Option<Definition> =
             updated.requested_text(&self.keys.service).and_then(|text| serde_json::from_str(text).ok());
@@ -192,7 +196,7 @@ impl ServiceEdit<'_> {
     }
 
     /// The line of success for the permanent changes. For a new public address, that is the daemon's note about its announcer.
-    fn done(&self, updated: &Updated) -> Option<String> {
+    fn done(&self, updated: &UpdateOutcome) -> Option<String> {
         let name = &self.args.name;
         if updated.changed.contains(&self.keys.public) {
             return self.args.public.no_public.then(|| format!("service {name} no longer has a public address"));

@@ -6,12 +6,12 @@ use overlay_control::api::ApiError;
 use overlay_control::codes::Code;
 
 use crate::command::Context;
-use crate::command::endpoint::containers::Containers;
-use crate::output::Failure;
+use crate::command::endpoint::containers::LocalContainers;
+use crate::output::CliError;
 use crate::units;
 
 /// Returns the address and the port, which is 0 if none is given. Of a container's addresses, IPv4 comes first.
-pub(super) fn resolve(context: &mut Context<'_>, text: &str) -> Result<(IpAddr, u16), Failure> {
+pub(super) fn resolve(context: &mut Context<'_>, text: &str) -> Result<(IpAddr, u16), CliError> {
     if let Ok(socket) = text.parse::<SocketAddr>() {
         return Ok((socket.ip(), socket.port()));
     }
@@ -21,7 +21,7 @@ pub(super) fn resolve(context: &mut Context<'_>, text: &str) -> Result<(IpAddr, 
 
     let (name, port) = text.rsplit_once(':').unwrap_or((text, "0"));
     let port = port.parse().map_err(|_| refusal(format!("`{port}` is not a port")))?;
-    let links = Containers::ask(context)?.find(context, name).one()?;
+    let links = LocalContainers::ask(context)?.find(context, name).one()?;
     let addresses: Vec<IpAddr> = links.iter().filter_map(|link| link.addresses.iter().min().copied()).collect();
 
     match addresses[..] {
@@ -31,7 +31,7 @@ pub(super) fn resolve(context: &mut Context<'_>, text: &str) -> Result<(IpAddr, 
     }
 }
 
-fn refusal(why: String) -> Failure {
+fn refusal(why: String) -> CliError {
     let next =
         "write a container or its address, as in web:8080 or 10.42.1.7:8080; `overlayctl endpoint list` shows them";
     ApiError::new(Code::Usage, "the instance was not registered", why, next).into()

@@ -8,29 +8,29 @@ use overlay_plugins::docker_dns::DockerDns;
 use overlay_wire::policy::DefaultPolicy;
 use overlay_wire::{Encapsulation, Prefix};
 
-use super::firewall::{self, Needs};
-use super::plan::Step;
-use super::report::{self, Report, State};
-use super::request::Request;
+use super::firewall::{self, FirewallNeeds};
+use super::plan::PlanStep;
+use super::report::{self, PlanReport, StepState};
+use super::request::SetupRequest;
 use super::{engines, programs, sites};
-use crate::args::DockerParts;
-use crate::command::membership::{self, Wait};
+use crate::args::DockerArgs;
+use crate::command::membership::{self, WaitCondition};
 use crate::command::{Context, plugin};
-use crate::output::Failure;
+use crate::output::CliError;
 
 /// The wait for a new member's daemon to start.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(100);
 
 /// Takes the planned steps in order, up to the first that fails.
-pub(super) fn all(context: &mut Context<'_>, request: &Request, report: &mut Report) -> Result<(), Failure> {
-    for (step, state) in report.steps.iter_mut().filter(|(_, state)| *state == State::Planned) {
+pub(super) fn all(context: &mut Context<'_>, request: &SetupRequest, report: &mut PlanReport) -> Result<(), CliError> {
+    for (step, state) in report.steps.iter_mut().filter(|(_, state)| *state == StepState::Planned) {
         let outcome = take(context, request, step);
-        *state = if outcome.is_ok() { State::Done } else { State::Failed };
+        *state = if outcome.is_ok() { StepState::Done } else { StepState::Failed };
         context.disconnect();
 
         if report.host.is_none()
-            && !matches!(step, Step::Leave { .. })
+            && !matches!(step, PlanStep::Leave { .. })
             && let Ok(status) = context.call(call::Status)
         {
             report.host = Some(status.host.name);
@@ -46,29 +46,34 @@ pub(super) fn all(context: &mut Context<'_>, request: &Request, report: &mut Rep
 }
 
 /// Takes one step, and returns notes for the user.
-fn take(context: &mut Context<'_>, request: &Request, step: &Step) -> Result<Vec<String>, Failure> {
+fn take(context: &mut Context<'_>, request: &SetupRequest, step: &PlanStep) -> Result<Vec<String>, CliError> {
     match step {
-        Step::CreateCluster { cluster, pool } => create_cluster(context, request, cluster, pool)?,
-        Step::Leave { .. } => leave(context)?,
-        Step::Join { .. } => return join(context, request),
-        Step::Firewall { web_ports, .. } => open_firewall(context, web_ports)?,
-        Step::Docker => _ = plugin::docker_plan()?.install()?,
-        Step::DockerDns => {
-            plugin::docker_install(context, DockerParts { no_dns: false, no_units: true, file: None })?;
+        PlanStep::CreateCluster { cluster, pool } => create_cluster(context, request, cluster, pool)?,
+        PlanStep::Leave { .. } => leave(context)?,
+        PlanStep::Join { .. } => return join(context, request),
+        PlanStep::Firewall { web_ports, .. } => open_firewall(context, web_ports)?,
+        PlanStep::Docker => _ = plugin::docker_plan()?.install()?,
+        PlanStep::DockerDns => {
+            plugin::docker_install(context, DockerArgs { no_dns: false, no_units: true, file: None })?;
         }
-        Step::RestartDocker { .. } => _ = programs::run(&DockerDns::of_host().restart_command())?,
-        Step::Podman => _ = engines::podman_install()?.install()?,
-        Step::Cni => {
+        PlanStep::RestartDocker { .. } => _ = programs::run(&DockerDns::of_host().restart_command())?,
+        PlanStep::Podman => _ = engines::podman_install()?.install()?,
+        PlanStep::Cni => {
             let cni = plugin::usual_cni_plan(context)?;
             cni.install()?;
             return Ok(cni.networks_before());
         }
-        Step::Sites { domain, .. } => return sites::serve(context, domain),
+        PlanStep::Sites { domain, .. } => return sites::serve(context, domain),
     }
     Ok(Vec::new())
 }
 
-fn create_cluster(context: &mut Context<'_>, request: &Request, cluster: &str, pool: &[Prefix]) -> Result<(), Failure> {
+fn create_cluster(
+    context: &mut Context<'_>,
+    request: &SetupRequest,
+    cluster: &str,
+    pool: &[Prefix],
+) -> Result<(), CliError> {
     let init = InitRequest {
         cluster: cluster.to_owned(),
         name: request.args.member.name.clone(),
@@ -79,11 +84,11 @@ fn create_cluster(context: &mut Context<'_>, request: &Request, cluster: &str, p
         force: request.args.member.force,
     };
     membership::joined(context, call::membership::Init(init), request.args.member.name.is_some())?;
-    membership::await_member(context, START_TIMEOUT, Wait::Ready)
+    membership::await_member(context, START_TIMEOUT, WaitCondition::Ready)
 }
 
 /// Leaves the cluster, and waits for the daemon's standby.
-fn leave(context: &mut Context<'_>) -> Result<(), Failure> {
+fn leave(context: &mut Context<'_>) -> Result<(), CliError> {
     // A removal may hide a revocation. Under the same identity, the issuer goes on refusing such a host.
     context.membership(call::membership::Leave { keep_identity: true })?;
 
@@ -91,14 +96,14 @@ fn leave(context: &mut Context<'_>) -> Result<(), Failure> {
     loop {
         context.disconnect();
         match context.call(call::Status) {
-            Err(Failure::Api(error)) if error.code == Code::NotMember.name() => return Ok(()),
+            Err(CliError::Api(error)) if error.code == Code::NotMember.name() => return Ok(()),
             answer if Instant::now() >= deadline => return answer.map(drop),
             _ => std::thread::sleep(POLL),
         }
     }
 }
 
-fn join(context: &mut Context<'_>, request: &Request) -> Result<Vec<String>, Failure> {
+fn join(context: &mut Context<'_>, request: &SetupRequest) -> Result<Vec<String>, CliError> {
     let invitation = request.invitation.as_ref().expect("a join is planned only with a token");
     let join = call::membership::Join {
         token: invitation.text.clone(),
@@ -109,16 +114,16 @@ fn join(context: &mut Context<'_>, request: &Request) -> Result<Vec<String>, Fai
         proxy: overlay_config::Proxy::from_environment().map(|proxy| SecretText::new(proxy.reveal())),
     };
     membership::joined(context, join, request.args.member.name.is_some())?;
-    membership::await_member(context, START_TIMEOUT, Wait::Packets)?;
+    membership::await_member(context, START_TIMEOUT, WaitCondition::Packets)?;
 
     let pool = context.call(call::AddressList)?.pool;
     Ok(membership::pool_warnings(&pool))
 }
 
 /// Works the commands out again, because a host learns its addresses and its cluster's port only as a member.
-fn open_firewall(context: &mut Context<'_>, web_ports: &[u16]) -> Result<(), Failure> {
+fn open_firewall(context: &mut Context<'_>, web_ports: &[u16]) -> Result<(), CliError> {
     let host = context.call(call::Status)?.host;
-    let needs = Needs {
+    let needs = FirewallNeeds {
         interface: host.interface,
         listen_port: host.listen_port,
         web_ports: web_ports.to_vec(),
@@ -131,12 +136,12 @@ fn open_firewall(context: &mut Context<'_>, web_ports: &[u16]) -> Result<(), Fai
     Ok(())
 }
 
-fn explain(step: &Step, failure: Failure) -> Failure {
-    let Failure::Api(error) = failure else { return failure };
+fn explain(step: &PlanStep, failure: CliError) -> CliError {
+    let CliError::Api(error) = failure else { return failure };
     let next = match step {
-        Step::CreateCluster { .. } | Step::Join { .. } => return error.into(),
+        PlanStep::CreateCluster { .. } | PlanStep::Join { .. } => return error.into(),
         // That advice names an option of the other command.
-        Step::DockerDns => format!("for `overlayctl plugin docker install`: {}", error.next),
+        PlanStep::DockerDns => format!("for `overlayctl plugin docker install`: {}", error.next),
         _ => error.next,
     };
 

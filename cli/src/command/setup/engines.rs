@@ -14,7 +14,7 @@ use overlay_wire::Prefix;
 use serde_json::Value;
 
 use super::{pool, programs};
-use crate::args::PodmanOptions;
+use crate::args::PodmanArgs;
 use crate::command::{Context, definition, plugin};
 
 /// The first release of podman that its plugin supports.
@@ -24,14 +24,14 @@ const CONTAINERD_SOCKET: &str = "/run/containerd/containerd.sock";
 const DOCKER_RANGE_KEYS: [&str; 3] = ["default-address-pools", "bip", "fixed-cidr"];
 
 #[derive(Debug, Default)]
-pub(super) struct Engines {
-    pub(super) docker: Option<Docker>,
-    pub(super) podman: Option<Connection>,
-    pub(super) containerd: Option<Connection>,
+pub(super) struct InstalledEngines {
+    pub(super) docker: Option<DockerSurvey>,
+    pub(super) podman: Option<EngineConnection>,
+    pub(super) containerd: Option<EngineConnection>,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Docker {
+pub(super) struct DockerSurvey {
     pub(super) has_plugin: bool,
     /// Whether daemon.json must name this host's DNS server, and does not.
     pub(super) lacks_dns: bool,
@@ -43,14 +43,14 @@ pub(super) struct Docker {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Connection {
+pub(super) enum EngineConnection {
     Made,
     Missing,
     /// It is left to the administrator, for this reason.
     Manual(&'static str),
 }
 
-impl Engines {
+impl InstalledEngines {
     /// `dns_servers` is `None` until the host is a member.
     pub(super) fn survey(context: &Context<'_>, dns_servers: Option<&[IpAddr]>) -> Result<Self, ApiError> {
         // podman's replacement for the socket is a link.
@@ -70,7 +70,7 @@ impl Engines {
 }
 
 pub(super) fn podman_install() -> Result<PodmanInstall, ApiError> {
-    plugin::podman_plan(PodmanOptions { plugin_dir: None })
+    plugin::podman_plan(PodmanArgs { plugin_dir: None })
 }
 
 /// Returns a path that shows this host to be a Kubernetes node.
@@ -99,11 +99,11 @@ fn files_in(directory: &Path) -> Vec<PathBuf> {
     entries.map(|entry| entry.path()).filter(|path| path.is_file()).collect()
 }
 
-fn docker(dns_servers: Option<&[IpAddr]>) -> Docker {
+fn docker(dns_servers: Option<&[IpAddr]>) -> DockerSurvey {
     let settings = DockerDns::of_host();
     let needs_dns = settings.is_installed() || lacks_owned_tables();
 
-    Docker {
+    DockerSurvey {
         has_plugin: DockerInstall::is_installed(),
         lacks_dns: needs_dns && dns_servers.is_none_or(|servers| !settings.lists(servers)),
         is_running: ask_dockerd("/version").is_some(),
@@ -122,29 +122,29 @@ fn stopped_by_restart() -> Option<Vec<String>> {
     Some(names.map(|name| name.trim_start_matches('/').to_owned()).collect())
 }
 
-fn podman(cni: &CniInstall) -> Result<Connection, ApiError> {
+fn podman(cni: &CniInstall) -> Result<EngineConnection, ApiError> {
     if podman_install()?.is_installed() {
-        return Ok(Connection::Made);
+        return Ok(EngineConnection::Made);
     }
 
     let version = programs::run("podman --version").unwrap_or_default();
     let major = version.split([' ', '.']).find_map(|word| word.parse::<u32>().ok());
     Ok(match major {
-        Some(PODMAN_WITH_PLUGINS..) => Connection::Missing,
-        Some(_) if cni.is_installed() => Connection::Made,
-        Some(_) => Connection::Manual("releases before 5 must first be switched to their CNI backend"),
-        None => Connection::Manual("`podman --version` fails"),
+        Some(PODMAN_WITH_PLUGINS..) => EngineConnection::Missing,
+        Some(_) if cni.is_installed() => EngineConnection::Made,
+        Some(_) => EngineConnection::Manual("releases before 5 must first be switched to their CNI backend"),
+        None => EngineConnection::Manual("`podman --version` fails"),
     })
 }
 
-fn containerd(cni: &CniInstall) -> Connection {
+fn containerd(cni: &CniInstall) -> EngineConnection {
     if cni.is_installed() {
-        Connection::Made
+        EngineConnection::Made
     } else if sign_of_kubernetes().is_some() || programs::is_installed("kubelet") {
-        Connection::Manual("Kubernetes would put its pods into that network")
+        EngineConnection::Manual("Kubernetes would put its pods into that network")
     } else if cni.displaces_default() {
-        Connection::Manual("the overlay would replace its default network")
+        EngineConnection::Manual("the overlay would replace its default network")
     } else {
-        Connection::Missing
+        EngineConnection::Missing
     }
 }

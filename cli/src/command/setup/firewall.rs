@@ -19,7 +19,7 @@ use crate::units;
 
 /// The traffic that has to pass.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Needs {
+pub(super) struct FirewallNeeds {
     pub(super) interface: String,
     pub(super) listen_port: u16,
     /// The ports of this host's proxy.
@@ -40,7 +40,7 @@ pub(super) enum Firewall {
 
 /// The commands that a firewall still needs.
 #[derive(Debug, Default)]
-pub(super) struct Opening {
+pub(super) struct FirewallPlan {
     pub(super) commands: Vec<String>,
     pub(super) notes: Vec<String>,
     /// Notes about the ports that may stay closed.
@@ -48,21 +48,21 @@ pub(super) struct Opening {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Port {
+struct FirewallPort {
     number: u16,
     protocol: &'static str,
 }
 
 /// The meaning of an administrator's rule for a port. A ban of single sources has none, because it still holds beside our rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Effect {
+enum RuleEffect {
     Opens,
     Closes,
     /// It admits only some packets, so a general rule would widen it.
     Restricts,
 }
 
-impl Port {
+impl FirewallPort {
     /// Whether a list such as `80`, `22,80:90/tcp` or `80-90/tcp` has this port.
     fn is_in(self, list: &str) -> bool {
         let (ranges, protocol) = list.split_once('/').unwrap_or((list, self.protocol));
@@ -75,30 +75,30 @@ impl Port {
     }
 }
 
-impl fmt::Display for Port {
+impl fmt::Display for FirewallPort {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "{}/{}", self.number, self.protocol)
     }
 }
 
-impl Needs {
-    fn ports(&self) -> Vec<Port> {
-        let mut ports = vec![Port { number: self.listen_port, protocol: "udp" }];
-        ports.extend(self.web_ports.iter().map(|&number| Port { number, protocol: "tcp" }));
+impl FirewallNeeds {
+    fn ports(&self) -> Vec<FirewallPort> {
+        let mut ports = vec![FirewallPort { number: self.listen_port, protocol: "udp" }];
+        ports.extend(self.web_ports.iter().map(|&number| FirewallPort { number, protocol: "tcp" }));
         ports
     }
 }
 
-impl Opening {
+impl FirewallPlan {
     /// Whether a port is left to the rules that name it, which are given in the firewall's order.
-    fn leave_to(&mut self, port: Port, rules: &[(&str, Effect)]) -> bool {
-        let general = rules.iter().find(|(_, effect)| *effect != Effect::Restricts);
+    fn leave_to(&mut self, port: FirewallPort, rules: &[(&str, RuleEffect)]) -> bool {
+        let general = rules.iter().find(|(_, effect)| *effect != RuleEffect::Restricts);
         let Some((rule, effect)) = general.or(rules.first()) else { return false };
 
         let state = match effect {
-            Effect::Opens => return true,
-            Effect::Closes => "stays closed by",
-            Effect::Restricts => "stays restricted by",
+            RuleEffect::Opens => return true,
+            RuleEffect::Closes => "stays closed by",
+            RuleEffect::Restricts => "stays restricted by",
         };
         self.reminders.push(format!("check the port {port}, which {state} your firewall rule `{rule}`"));
         true
@@ -123,8 +123,8 @@ pub(super) fn survey() -> Result<Vec<Firewall>, ApiError> {
     Ok(found)
 }
 
-pub(super) fn plan(firewalls: &[Firewall], needs: &Needs) -> Opening {
-    let mut plan = Opening::default();
+pub(super) fn plan(firewalls: &[Firewall], needs: &FirewallNeeds) -> FirewallPlan {
+    let mut plan = FirewallPlan::default();
     for firewall in firewalls {
         match firewall {
             Firewall::Ufw(ufw) => ufw.open(needs, &mut plan),
@@ -152,9 +152,9 @@ fn is_closed(chain: &ruleset::Chain<'_>) -> bool {
 }
 
 #[cfg(test)]
-fn sample_needs() -> Needs {
+fn sample_needs() -> FirewallNeeds {
     let addresses = vec!["10.52.0.1".to_owned()];
-    Needs { interface: "overlay0".to_owned(), listen_port: 51821, web_ports: vec![80, 443], addresses }
+    FirewallNeeds { interface: "overlay0".to_owned(), listen_port: 51821, web_ports: vec![80, 443], addresses }
 }
 
 #[cfg(test)]

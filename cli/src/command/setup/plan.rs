@@ -5,12 +5,12 @@ use overlay_control::codes::Code;
 use overlay_routing::membership::{Token, distinct_name};
 use overlay_wire::Prefix;
 
-use super::engines::{Connection, Docker, Engines};
-use super::firewall::{self, Needs};
+use super::engines::{DockerSurvey, EngineConnection, InstalledEngines};
+use super::firewall::{self, FirewallNeeds};
 use super::pool;
-use super::request::Request;
-use super::sites::{Domain, WEB_PORTS};
-use super::survey::{Member, Survey};
+use super::request::SetupRequest;
+use super::sites::{DelegatedDomain, WEB_PORTS};
+use super::survey::{HostSurvey, MemberSurvey};
 use crate::command::membership::pool_warnings;
 use crate::units;
 
@@ -19,16 +19,16 @@ const DEFAULT_CLUSTER: &str = "overlay";
 const FUTURE_ADDRESS: &str = "OVERLAY_ADDRESS";
 
 #[derive(Debug, Default)]
-pub(super) struct Plan {
+pub(super) struct SetupPlan {
     /// The changes, in the order in which they are made.
-    pub(super) steps: Vec<Step>,
+    pub(super) steps: Vec<PlanStep>,
     pub(super) notes: Vec<String>,
     /// The work that is left to the user, which the closing advice repeats.
     pub(super) reminders: Vec<String>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum PlanStep {
     CreateCluster {
         cluster: String,
         pool: Vec<Prefix>,
@@ -52,12 +52,12 @@ pub(super) enum Step {
     Podman,
     Cni,
     Sites {
-        domain: Domain,
+        domain: DelegatedDomain,
         changes: Vec<String>,
     },
 }
 
-impl Step {
+impl PlanStep {
     /// Its name in JSON.
     pub(super) fn kind(&self) -> &'static str {
         match self {
@@ -117,11 +117,11 @@ impl Step {
 }
 
 /// Makes the plan, or refuses a request that does not fit the host.
-pub(super) fn make(request: &Request, survey: &Survey) -> Result<Plan, ApiError> {
-    let mut plan = Plan::default();
+pub(super) fn make(request: &SetupRequest, survey: &HostSurvey) -> Result<SetupPlan, ApiError> {
+    let mut plan = SetupPlan::default();
     if let Some(removed) = &survey.removed {
         check_rejoin(request, removed)?;
-        plan.steps.push(Step::Leave { name: removed.name.clone() });
+        plan.steps.push(PlanStep::Leave { name: removed.name.clone() });
     }
     match &survey.member {
         Some(member) => check_member(request, member)?,
@@ -141,7 +141,7 @@ pub(super) fn make(request: &Request, survey: &Survey) -> Result<Plan, ApiError>
             web_ports = WEB_PORTS.to_vec();
         }
         if !changes.edits.is_empty() {
-            sites_step = Some(Step::Sites { domain: domain.clone(), changes: changes.summaries() });
+            sites_step = Some(PlanStep::Sites { domain: domain.clone(), changes: changes.summaries() });
         }
         plan.notes.extend(changes.notes);
         plan.reminders.extend(changes.reminders);
@@ -160,8 +160,8 @@ pub(super) fn make(request: &Request, survey: &Survey) -> Result<Plan, ApiError>
     Ok(plan)
 }
 
-impl Plan {
-    fn become_member(&mut self, request: &Request, survey: &Survey) -> Result<(), ApiError> {
+impl SetupPlan {
+    fn become_member(&mut self, request: &SetupRequest, survey: &HostSurvey) -> Result<(), ApiError> {
         if let Some(path) = survey.kubernetes {
             let next = "install the Helm chart, as docs/guide/kubernetes.md describes; to run a separate overlay beside \
                         Kubernetes, use `overlayctl init` or `join` first";
@@ -173,7 +173,7 @@ impl Plan {
             ));
         }
         if let Some(invitation) = &request.invitation {
-            self.steps.push(Step::Join { issuer: units::list(&invitation.token.endpoints) });
+            self.steps.push(PlanStep::Join { issuer: units::list(&invitation.token.endpoints) });
             return Ok(());
         }
 
@@ -191,61 +191,65 @@ impl Plan {
         self.notes.extend(pool_warnings(&pool));
         self.notes.push("to join an existing cluster instead, add --join TOKEN".to_owned());
         let cluster = request.args.cluster.as_deref().unwrap_or(DEFAULT_CLUSTER).to_owned();
-        self.steps.push(Step::CreateCluster { cluster, pool });
+        self.steps.push(PlanStep::CreateCluster { cluster, pool });
         Ok(())
     }
 
-    fn open_firewall(&mut self, survey: &Survey, web_ports: Vec<u16>) {
+    fn open_firewall(&mut self, survey: &HostSurvey, web_ports: Vec<u16>) {
         let addresses = match &survey.member {
             Some(member) => member.addresses.iter().map(ToString::to_string).collect(),
             None => vec![FUTURE_ADDRESS.to_owned()],
         };
-        let needs =
-            Needs { interface: survey.interface.clone(), listen_port: survey.listen_port, web_ports, addresses };
+        let needs = FirewallNeeds {
+            interface: survey.interface.clone(),
+            listen_port: survey.listen_port,
+            web_ports,
+            addresses,
+        };
 
         let firewall_plan = firewall::plan(&survey.firewalls, &needs);
         self.notes.extend(firewall_plan.notes);
         self.reminders.extend(firewall_plan.reminders);
         if !firewall_plan.commands.is_empty() {
-            self.steps.push(Step::Firewall { commands: firewall_plan.commands, web_ports: needs.web_ports });
+            self.steps.push(PlanStep::Firewall { commands: firewall_plan.commands, web_ports: needs.web_ports });
         }
     }
 
-    fn connect(&mut self, engines: &Engines) {
-        if let Engines { docker: None, podman: None, containerd: None } = engines {
+    fn connect(&mut self, engines: &InstalledEngines) {
+        if let InstalledEngines { docker: None, podman: None, containerd: None } = engines {
             self.notes.push("no container engine was found; run `overlayctl setup` again when you have one".to_owned());
         }
         if let Some(docker) = &engines.docker {
             self.connect_docker(docker);
         }
 
-        let others = [("podman", engines.podman, Step::Podman), ("containerd", engines.containerd, Step::Cni)];
+        let others = [("podman", engines.podman, PlanStep::Podman), ("containerd", engines.containerd, PlanStep::Cni)];
         for (name, connection, step) in others {
             match connection {
-                Some(Connection::Missing) => self.steps.push(step),
-                Some(Connection::Manual(why)) => {
+                Some(EngineConnection::Missing) => self.steps.push(step),
+                Some(EngineConnection::Manual(why)) => {
                     self.notes.push(format!("{name} is left alone, because {why}; see docs/guide/containers.md"));
                 }
-                Some(Connection::Made) | None => {}
+                Some(EngineConnection::Made) | None => {}
             }
         }
     }
 
-    fn connect_docker(&mut self, docker: &Docker) {
+    fn connect_docker(&mut self, docker: &DockerSurvey) {
         if !docker.has_plugin {
-            self.steps.push(Step::Docker);
+            self.steps.push(PlanStep::Docker);
         }
         if docker.lacks_dns {
-            self.steps.push(Step::DockerDns);
+            self.steps.push(PlanStep::DockerDns);
         }
         if docker.is_running && (docker.lacks_dns || docker.awaits_restart) {
-            self.steps.push(Step::RestartDocker { stops: docker.stopped_by_restart.clone() });
+            self.steps.push(PlanStep::RestartDocker { stops: docker.stopped_by_restart.clone() });
         }
     }
 }
 
 /// Checks that a host which was removed can join its cluster again.
-fn check_rejoin(request: &Request, removed: &Member) -> Result<(), ApiError> {
+fn check_rejoin(request: &SetupRequest, removed: &MemberSurvey) -> Result<(), ApiError> {
     if request.invitation.is_none() {
         let why = "it is short-lived, and has stayed silent for too long or was retired";
         return Err(ApiError::new(Code::NotMember, "the cluster has removed this host", why, "add --join TOKEN"));
@@ -253,8 +257,8 @@ fn check_rejoin(request: &Request, removed: &Member) -> Result<(), ApiError> {
     check_token(request, removed)
 }
 
-fn check_token(request: &Request, member: &Member) -> Result<(), ApiError> {
-    let Member { name, cluster, certificates, .. } = member;
+fn check_token(request: &SetupRequest, member: &MemberSurvey) -> Result<(), ApiError> {
+    let MemberSurvey { name, cluster, certificates, .. } = member;
     if request.invitation.as_ref().is_some_and(|invitation| !is_from_cluster(&invitation.token, certificates)) {
         let why = format!("it is {name} in the cluster {cluster}, and the token is not from that cluster");
         let next = "to move it, run `overlayctl leave` first, which cuts its containers off; nothing was changed";
@@ -263,9 +267,9 @@ fn check_token(request: &Request, member: &Member) -> Result<(), ApiError> {
     Ok(())
 }
 
-fn check_member(request: &Request, member: &Member) -> Result<(), ApiError> {
+fn check_member(request: &SetupRequest, member: &MemberSurvey) -> Result<(), ApiError> {
     check_token(request, member)?;
-    let Member { name, cluster, pool, certificates, .. } = member;
+    let MemberSurvey { name, cluster, pool, certificates, .. } = member;
     // The issuer tells short-lived hosts with one name apart.
     let own = certificates.iter().find(|certificate| certificate.own);
     let is_named =

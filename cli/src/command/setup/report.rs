@@ -8,17 +8,17 @@ use overlay_control::api::{Finding, Problem};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::plan::{Plan, Step};
-use super::survey::Survey;
-use crate::output::{Failure, Output};
-use crate::terminal::Style;
+use super::plan::{PlanStep, SetupPlan};
+use super::survey::HostSurvey;
+use crate::output::{CliError, Output};
+use crate::terminal::TextStyle;
 
 const DETAIL_MARGIN: &str = "       ";
 const NOTE_LABEL: &str = "note: ";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum State {
+pub(super) enum StepState {
     Planned,
     Done,
     Declined,
@@ -26,8 +26,8 @@ pub(super) enum State {
 }
 
 #[derive(Default)]
-pub(super) struct Report {
-    pub(super) steps: Vec<(Step, State)>,
+pub(super) struct PlanReport {
+    pub(super) steps: Vec<(PlanStep, StepState)>,
     pub(super) notes: Vec<String>,
     /// The work that is left to the user, which the closing advice repeats.
     pub(super) reminders: Vec<String>,
@@ -39,10 +39,10 @@ pub(super) struct Report {
     pub(super) problems: Vec<Problem>,
 }
 
-impl Report {
-    pub(super) fn new(plan: Plan, survey: &Survey) -> Self {
+impl PlanReport {
+    pub(super) fn new(plan: SetupPlan, survey: &HostSurvey) -> Self {
         Self {
-            steps: plan.steps.into_iter().map(|step| (step, State::Planned)).collect(),
+            steps: plan.steps.into_iter().map(|step| (step, StepState::Planned)).collect(),
             notes: plan.notes,
             reminders: plan.reminders,
             host: survey.member.as_ref().map(|member| member.name.clone()),
@@ -52,18 +52,18 @@ impl Report {
         }
     }
 
-    pub(super) fn has(&self, expected: State) -> bool {
+    pub(super) fn has(&self, expected: StepState) -> bool {
         self.steps.iter().any(|(_, state)| *state == expected)
     }
 
-    pub(super) fn planned(&self) -> impl Iterator<Item = &Step> {
-        self.steps.iter().filter(|(_, state)| *state == State::Planned).map(|(step, _)| step)
+    pub(super) fn planned(&self) -> impl Iterator<Item = &PlanStep> {
+        self.steps.iter().filter(|(_, state)| *state == StepState::Planned).map(|(step, _)| step)
     }
 
     pub(super) fn decline_restart(&mut self) {
         for (step, state) in &mut self.steps {
-            if matches!(step, Step::RestartDocker { .. }) {
-                *state = State::Declined;
+            if matches!(step, PlanStep::RestartDocker { .. }) {
+                *state = StepState::Declined;
             }
         }
     }
@@ -75,17 +75,17 @@ impl Report {
 
         print(output, |output| {
             let heading =
-                if self.has(State::Planned) { "The plan for this host:" } else { "There is nothing to change." };
-            output.styled(&[(Style::Heading, heading)])?;
+                if self.has(StepState::Planned) { "The plan for this host:" } else { "There is nothing to change." };
+            output.styled(&[(TextStyle::Heading, heading)])?;
 
             for (index, step) in self.planned().enumerate() {
                 output.line(&format!("  {}. {}", index + 1, step.title()))?;
                 for detail in step.details() {
-                    output.paragraph((Style::Plain, DETAIL_MARGIN), &detail, DETAIL_MARGIN.len())?;
+                    output.paragraph((TextStyle::Plain, DETAIL_MARGIN), &detail, DETAIL_MARGIN.len())?;
                 }
             }
             for note in self.notes.iter().chain(&self.reminders) {
-                output.paragraph((Style::Warning, NOTE_LABEL), note, NOTE_LABEL.len())?;
+                output.paragraph((TextStyle::Warning, NOTE_LABEL), note, NOTE_LABEL.len())?;
             }
             output.line("")
         });
@@ -96,9 +96,9 @@ impl Report {
             return;
         }
 
-        let describe = |(step, state): &(Step, State)| json!({ "kind": step.kind(), "what": step.title(), "details": step.details(), "state": state });
+        let describe = |(step, state): &(PlanStep, StepState)| json!({ "kind": step.kind(), "what": step.title(), "details": step.details(), "state": state });
         let object = json!({
-            "changed": self.has(State::Done),
+            "changed": self.has(StepState::Done),
             "host": self.host,
             "cluster": self.cluster,
             "busy_web_ports": self.busy_web_ports,
@@ -118,8 +118,8 @@ pub(crate) fn print_progress(output: &mut Output, line: &str) {
 }
 
 /// Prints at once. After a failure, all further output is dropped.
-pub(crate) fn print(output: &mut Output, write: impl FnOnce(&mut Output) -> Result<(), Failure>) {
-    let Err(Failure::Output(error)) = write(output).and_then(|()| output.flush()) else { return };
+pub(crate) fn print(output: &mut Output, write: impl FnOnce(&mut Output) -> Result<(), CliError>) {
+    let Err(CliError::Output(error)) = write(output).and_then(|()| output.flush()) else { return };
     if error.kind() != ErrorKind::BrokenPipe {
         output.warn(&format!("cannot write the output: {error}"));
     }

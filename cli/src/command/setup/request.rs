@@ -11,38 +11,38 @@ use overlay_routing::membership::{Token, TokenError};
 use overlay_wire::definition::{Key, Kind};
 use serde_json::json;
 
-use super::sites::Domain;
-use crate::args::Setup;
+use super::sites::DelegatedDomain;
+use crate::args::SetupArgs;
 use crate::command::{definition, membership};
-use crate::output::Failure;
+use crate::output::CliError;
 
 #[derive(Default)]
-pub(super) struct Request {
-    pub(super) args: Setup,
-    pub(super) invitation: Option<Invitation>,
-    pub(super) domain: Option<Domain>,
+pub(super) struct SetupRequest {
+    pub(super) args: SetupArgs,
+    pub(super) invitation: Option<JoinParameters>,
+    pub(super) domain: Option<DelegatedDomain>,
 }
 
 /// The token and addresses for joining an existing cluster.
-pub(super) struct Invitation {
+pub(super) struct JoinParameters {
     pub(super) text: SecretText,
     pub(super) token: Token,
     /// Addresses to ask besides the token's.
     pub(super) at: Vec<SocketAddr>,
 }
 
-impl Request {
-    pub(super) fn check(args: Setup) -> Result<Self, Failure> {
+impl SetupRequest {
+    pub(super) fn check(args: SetupArgs) -> Result<Self, CliError> {
         let invitation = args.join.as_deref().map(|source| invitation(source, &args.at)).transpose()?;
         let domain = match &args.domain {
-            Some(name) => Some(Domain { name: domain_name(name)?, acme: acme_settings(&args)? }),
+            Some(name) => Some(DelegatedDomain { name: domain_name(name)?, acme: acme_settings(&args)? }),
             None => None,
         };
         Ok(Self { args, invitation, domain })
     }
 }
 
-fn invitation(source: &str, at: &[String]) -> Result<Invitation, Failure> {
+fn invitation(source: &str, at: &[String]) -> Result<JoinParameters, CliError> {
     let text = membership::read_token(source)?;
     let token = text.reveal().parse().map_err(|error: TokenError| {
         let next = "copy all that `overlayctl invite` printed; nothing was changed";
@@ -50,7 +50,7 @@ fn invitation(source: &str, at: &[String]) -> Result<Invitation, Failure> {
     })?;
 
     let at = at.iter().map(|text| membership::addresses_of(text)).collect::<Result<Vec<_>, _>>()?.concat();
-    Ok(Invitation { text, token, at })
+    Ok(JoinParameters { text, token, at })
 }
 
 fn domain_name(text: &str) -> Result<String, ApiError> {
@@ -67,7 +67,7 @@ fn domain_name(text: &str) -> Result<String, ApiError> {
 }
 
 /// The keys below `acme` that the user has given.
-fn acme_settings(args: &Setup) -> Result<Table, ApiError> {
+fn acme_settings(args: &SetupArgs) -> Result<Table, ApiError> {
     let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
     let default_directory = variable("OVERLAY_ACME_DIRECTORY").map(|url| url.to_string_lossy().into_owned());
     let directory = args.acme_directory.clone().or(default_directory);
@@ -99,9 +99,12 @@ mod tests {
 
     #[test]
     fn faulty_acme_settings_are_refused() {
-        let email = |text: &str| Setup { acme_email: Some(text.to_owned()), ..Setup::default() };
+        let email = |text: &str| SetupArgs { acme_email: Some(text.to_owned()), ..SetupArgs::default() };
         assert_eq!(acme_settings(&email("a@example.com")).unwrap()["email"], "a@example.com");
         assert!(acme_settings(&email("nobody")).is_err());
-        assert!(acme_settings(&Setup { acme_directory: Some("http://ca.test".into()), ..Setup::default() }).is_err());
+        assert!(
+            acme_settings(&SetupArgs { acme_directory: Some("http://ca.test".into()), ..SetupArgs::default() })
+                .is_err()
+        );
     }
 }

@@ -15,15 +15,15 @@ use overlay_definitions::Definition;
 use overlay_routes::site::{self, Table};
 use overlay_wire::definition::Key;
 
-use self::changes::Changes;
-pub(super) use self::changes::{Domain, Sites, WEB_PORTS};
+use self::changes::SiteChanges;
+pub(super) use self::changes::{DelegatedDomain, SitesSurvey, WEB_PORTS};
 pub(crate) use self::record::SiteRole;
-use self::record::{Record, SharedRecord};
+use self::record::{SetupRecord, SharedRecord};
 use crate::command::{Context, definition};
-use crate::output::Failure;
+use crate::output::CliError;
 
 /// Adds a member to the definitions that `setup` has made, or will make. It prints nothing, and is safe to repeat.
-pub(crate) fn extend_sites(context: &mut Context<'_>, host: &str, role: SiteRole) -> Result<Done, Failure> {
+pub(crate) fn extend_sites(context: &mut Context<'_>, host: &str, role: SiteRole) -> Result<Done, CliError> {
     let _lock = record::lock()?;
     let mut sites = current(context)?;
 
@@ -34,12 +34,12 @@ pub(crate) fn extend_sites(context: &mut Context<'_>, host: &str, role: SiteRole
 }
 
 /// The role that an earlier `node add` has given a member.
-pub(crate) fn recorded_role(context: &mut Context<'_>, host: &str) -> Result<Option<SiteRole>, Failure> {
+pub(crate) fn recorded_role(context: &mut Context<'_>, host: &str) -> Result<Option<SiteRole>, CliError> {
     Ok(current(context)?.role_of(host))
 }
 
 /// Whether a proxy's definition lists the host.
-pub(crate) fn runs_proxy(context: &mut Context<'_>, host: &str) -> Result<bool, Failure> {
+pub(crate) fn runs_proxy(context: &mut Context<'_>, host: &str) -> Result<bool, CliError> {
     Ok(current(context)?.proxy_of(host).is_some())
 }
 
@@ -49,7 +49,7 @@ pub(crate) fn share_earlier_record(context: &mut Context<'_>) -> Option<String> 
 }
 
 /// Makes the definitions that a domain still lacks, and returns the daemon's notes.
-pub(super) fn serve(context: &mut Context<'_>, domain: &Domain) -> Result<Vec<String>, Failure> {
+pub(super) fn serve(context: &mut Context<'_>, domain: &DelegatedDomain) -> Result<Vec<String>, CliError> {
     let _lock = record::lock()?;
     let sites = current(context)?;
 
@@ -57,10 +57,10 @@ pub(super) fn serve(context: &mut Context<'_>, domain: &Domain) -> Result<Vec<St
     write(context, sites, &changes)
 }
 
-impl Sites {
-    pub(super) fn read(context: &mut Context<'_>, status: &Status) -> Result<Self, Failure> {
+impl SitesSurvey {
+    pub(super) fn read(context: &mut Context<'_>, status: &Status) -> Result<Self, CliError> {
         let members = status.peers.iter().filter_map(|peer| Some((peer.name.clone(), peer.id?.to_string())));
-        let mut record = Record::load(&status.host.id.to_string())?;
+        let mut record = SetupRecord::load(&status.host.id.to_string())?;
 
         // Definitions that an unreadable record covers count as the administrator's, and get advice.
         let key = SharedRecord::key();
@@ -76,12 +76,12 @@ impl Sites {
     }
 }
 
-fn current(context: &mut Context<'_>) -> Result<Sites, Failure> {
+fn current(context: &mut Context<'_>) -> Result<SitesSurvey, CliError> {
     let status = context.call(call::Status)?;
-    Sites::read(context, &status)
+    SitesSurvey::read(context, &status)
 }
 
-fn read_definitions(context: &mut Context<'_>) -> Result<BTreeMap<Key, Table>, Failure> {
+fn read_definitions(context: &mut Context<'_>) -> Result<BTreeMap<Key, Table>, CliError> {
     let all = definition::read_http(context, None)?.into_iter();
     let own_kinds = all.filter_map(|(key, definition)| match definition {
         Definition::Proxy(table) | Definition::Delegation(table) => Some((key, table)),
@@ -91,8 +91,8 @@ fn read_definitions(context: &mut Context<'_>) -> Result<BTreeMap<Key, Table>, F
 }
 
 /// Makes all changes or none. Meanwhile the record has both versions, so an interruption leaves either one recognisable.
-fn write(context: &mut Context<'_>, sites: Sites, changes: &Changes) -> Result<Vec<String>, Failure> {
-    let Sites { definitions, mut record, .. } = sites;
+fn write(context: &mut Context<'_>, sites: SitesSurvey, changes: &SiteChanges) -> Result<Vec<String>, CliError> {
+    let SitesSurvey { definitions, mut record, .. } = sites;
     record.written.extend(changes.edits.iter().map(|edit| (edit.key.clone(), edit.table.clone())));
     record.save()?;
 
@@ -126,7 +126,7 @@ fn share(context: &mut Context<'_>) -> Option<String> {
 
     let why = match outcome {
         Ok(_) => return None,
-        Err(Failure::Api(error)) => error.why,
+        Err(CliError::Api(error)) => error.why,
         Err(_) => "the command was cut short".to_owned(),
     };
     context.disconnect();

@@ -9,13 +9,13 @@ use overlay_control::codes::Code;
 use overlay_wire::Prefix;
 use overlay_wire::membership::EPHEMERAL_LABEL;
 
-use super::engines::{self, Engines};
+use super::engines::{self, InstalledEngines};
 use super::firewall::{self, Firewall};
-use super::request::Request;
-use super::sites::{Sites, WEB_PORTS};
+use super::request::SetupRequest;
+use super::sites::{SitesSurvey, WEB_PORTS};
 use super::{pool, programs};
 use crate::command::Context;
-use crate::output::Failure;
+use crate::output::CliError;
 
 /// The wait for a daemon that was just installed.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
@@ -26,10 +26,10 @@ const POLL: Duration = Duration::from_millis(100);
 const RESOLVER_FILES: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
 
 #[derive(Debug, Default)]
-pub(super) struct Survey {
-    pub(super) member: Option<Member>,
+pub(super) struct HostSurvey {
+    pub(super) member: Option<MemberSurvey>,
     /// Its membership, if it is short-lived and the cluster has removed it. It then counts as no member.
-    pub(super) removed: Option<Member>,
+    pub(super) removed: Option<MemberSurvey>,
     pub(super) interface: String,
     pub(super) listen_port: u16,
     /// The ranges in use that a new pool could meet.
@@ -37,15 +37,15 @@ pub(super) struct Survey {
     /// A path that shows the host to be a Kubernetes node.
     pub(super) kubernetes: Option<&'static str>,
     /// `None` if the engines are to be left alone.
-    pub(super) engines: Option<Engines>,
+    pub(super) engines: Option<InstalledEngines>,
     pub(super) firewalls: Vec<Firewall>,
-    pub(super) sites: Sites,
+    pub(super) sites: SitesSurvey,
     /// The ports of a proxy that another program has taken.
     pub(super) busy_web_ports: Vec<u16>,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Member {
+pub(super) struct MemberSurvey {
     pub(super) name: String,
     pub(super) cluster: String,
     pub(super) pool: Vec<Prefix>,
@@ -55,8 +55,8 @@ pub(super) struct Member {
     pub(super) certificates: Vec<CertificateInfo>,
 }
 
-impl Survey {
-    pub(super) fn take(context: &mut Context<'_>, request: &Request) -> Result<Self, Failure> {
+impl HostSurvey {
+    pub(super) fn take(context: &mut Context<'_>, request: &SetupRequest) -> Result<Self, CliError> {
         let mut survey = match await_daemon(context, request)? {
             Some(status) if status.removed => {
                 let removed = Self::of_member(context, *status)?.member;
@@ -69,7 +69,7 @@ impl Survey {
 
         if !request.args.steps.no_engines && context.serves_engines() {
             let dns_servers = survey.member.as_ref().map(|member| member.dns_servers.as_slice());
-            survey.engines = Some(Engines::survey(context, dns_servers)?);
+            survey.engines = Some(InstalledEngines::survey(context, dns_servers)?);
         }
         if !request.args.steps.no_firewall {
             let with_hint =
@@ -82,12 +82,12 @@ impl Survey {
         Ok(survey)
     }
 
-    fn of_member(context: &mut Context<'_>, status: Status) -> Result<Self, Failure> {
-        let sites = Sites::read(context, &status)?;
+    fn of_member(context: &mut Context<'_>, status: Status) -> Result<Self, CliError> {
+        let sites = SitesSurvey::read(context, &status)?;
         let certificates = context.call(call::membership::CertList)?;
 
         let host = status.host;
-        let member = Member {
+        let member = MemberSurvey {
             name: host.name,
             cluster: host.cluster,
             pool: context.call(call::AddressList)?.pool,
@@ -104,7 +104,7 @@ impl Survey {
         })
     }
 
-    fn of_standby(context: &mut Context<'_>, requested_pool: &[Prefix]) -> Result<Self, Failure> {
+    fn of_standby(context: &mut Context<'_>, requested_pool: &[Prefix]) -> Result<Self, CliError> {
         let mut survey = Self { used_ranges: used_ranges(requested_pool)?, ..Self::default() };
         for setting in context.call(call::ConfigShow)? {
             match setting.key.as_str() {
@@ -119,7 +119,7 @@ impl Survey {
 }
 
 /// Returns the status of a member, or `None` in standby.
-fn await_daemon(context: &mut Context<'_>, request: &Request) -> Result<Option<Box<Status>>, Failure> {
+fn await_daemon(context: &mut Context<'_>, request: &SetupRequest) -> Result<Option<Box<Status>>, CliError> {
     let started = Instant::now();
     loop {
         let has_time = started.elapsed() < START_TIMEOUT;
@@ -128,8 +128,8 @@ fn await_daemon(context: &mut Context<'_>, request: &Request) -> Result<Option<B
             Ok(status) if status.removed => return Ok(Some(status)),
             Ok(status) if !status.ready && has_time => {}
             Ok(status) if may_wait_for_members && may_be_removed(context, &status)? => {}
-            Err(Failure::Api(error)) if error.code == Code::NotRunning.name() && has_time => context.disconnect(),
-            Err(Failure::Api(error)) if error.code == Code::NotMember.name() => return Ok(None),
+            Err(CliError::Api(error)) if error.code == Code::NotRunning.name() && has_time => context.disconnect(),
+            Err(CliError::Api(error)) if error.code == Code::NotMember.name() => return Ok(None),
             other => return other.map(Some),
         }
         std::thread::sleep(POLL);
@@ -137,7 +137,7 @@ fn await_daemon(context: &mut Context<'_>, request: &Request) -> Result<Option<B
 }
 
 /// Whether this host is short-lived, and has not heard from a member since it started. Only a member can tell it of its removal.
-fn may_be_removed(context: &mut Context<'_>, status: &Status) -> Result<bool, Failure> {
+fn may_be_removed(context: &mut Context<'_>, status: &Status) -> Result<bool, CliError> {
     if status.peers.iter().any(|peer| peer.control == ControlState::Up) {
         return Ok(false);
     }

@@ -7,11 +7,11 @@ use overlay_control::api::{Finding, FindingStatus, Problem, ProxyHost, ProxyRun,
 use overlay_control::codes::{Code, exit};
 use overlay_plugins::docker_dns::DockerDns;
 
-use super::report::{self, Report, State};
-use super::request::Request;
+use super::report::{self, PlanReport, StepState};
+use super::request::SetupRequest;
 use crate::command::{Context, doctor, selftest};
-use crate::output::{Failure, Outcome, Output};
-use crate::terminal::Style;
+use crate::output::{CliError, CliResult, Output};
+use crate::terminal::TextStyle;
 
 /// The wait for changes to take effect. The daemon notices one in `iptables-legacy` only after half a minute.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(40);
@@ -19,7 +19,7 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(40);
 const SILENT_WAIT: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(200);
 
-pub(super) fn run(context: &mut Context<'_>, request: &Request, report: &mut Report) -> Outcome {
+pub(super) fn run(context: &mut Context<'_>, request: &SetupRequest, report: &mut PlanReport) -> CliResult {
     settle(context, |status| unfinished(status, request, report))?;
     let engines = if request.args.steps.no_engines { Vec::new() } else { selftest::connected_engines(context) };
     report.findings = selftest::findings(context, &engines)?;
@@ -30,7 +30,7 @@ pub(super) fn run(context: &mut Context<'_>, request: &Request, report: &mut Rep
     for host in proxy_hosts(&status, request).filter(|host| host.state == ProxyRun::Unreachable) {
         report.reminders.push(format!("check the proxy on {}, which does not answer", host.name));
     }
-    if report.has(State::Declined) {
+    if report.has(StepState::Declined) {
         let note =
             format!("Docker keeps its earlier DNS settings until you run `{}`", DockerDns::of_host().restart_command());
         context.output.remark(&note);
@@ -40,7 +40,7 @@ pub(super) fn run(context: &mut Context<'_>, request: &Request, report: &mut Rep
     let has_failed = blame_this_host(&report.findings);
     if !context.output.json && (has_failed || !context.output.quiet) {
         report::print(context.output, |output| {
-            if report.has(State::Done) {
+            if report.has(StepState::Done) {
                 output.line("")?;
             }
             doctor::show(output, &report.findings)?;
@@ -67,14 +67,14 @@ fn blame_this_host(findings: &[Finding]) -> bool {
 }
 
 /// Waits until the daemon is ready and nothing is `unfinished`, or the time is up.
-fn settle(context: &mut Context<'_>, unfinished: impl Fn(&Status) -> Vec<Finding>) -> Result<(), Failure> {
+fn settle(context: &mut Context<'_>, unfinished: impl Fn(&Status) -> Vec<Finding>) -> Result<(), CliError> {
     let started = Instant::now();
     let mut has_told_user = false;
 
     while started.elapsed() < SETTLE_TIMEOUT {
         let status = match context.call(call::Status) {
             // The answer waits for the daemon's work on the firewall, which takes seconds on a slow machine.
-            Err(Failure::Api(error)) if Code::from_name(&error.code) == Some(Code::Timeout) => {
+            Err(CliError::Api(error)) if Code::from_name(&error.code) == Some(Code::Timeout) => {
                 context.disconnect();
                 continue;
             }
@@ -95,13 +95,13 @@ fn settle(context: &mut Context<'_>, unfinished: impl Fn(&Status) -> Vec<Finding
 }
 
 /// The conditions that a finished run should have ended.
-fn unfinished(status: &Status, request: &Request, report: &Report) -> Vec<Finding> {
+fn unfinished(status: &Status, request: &SetupRequest, report: &PlanReport) -> Vec<Finding> {
     let mut findings = Vec::new();
     for Problem { code, what, why, next } in &status.problems {
         let check = match ProblemCode::from_name(code) {
             Some(ProblemCode::ForwardDropped | ProblemCode::Firewall) => "firewall",
             Some(ProblemCode::DockerDns) => "docker",
-            Some(ProblemCode::DockerRestart) if !report.has(State::Declined) => "docker",
+            Some(ProblemCode::DockerRestart) if !report.has(StepState::Declined) => "docker",
             _ => continue,
         };
         findings.push(bad(check, format!("{what}: {why}"), next));
@@ -112,7 +112,7 @@ fn unfinished(status: &Status, request: &Request, report: &Report) -> Vec<Findin
 }
 
 /// The hosts whose proxy this run answers for: this one, and with a domain all others of the same proxy.
-fn proxy_hosts<'a>(status: &'a Status, request: &Request) -> impl Iterator<Item = &'a ProxyHost> + use<'a> {
+fn proxy_hosts<'a>(status: &'a Status, request: &SetupRequest) -> impl Iterator<Item = &'a ProxyHost> + use<'a> {
     let is_own = move |host: &ProxyHost| host.name == status.host.name;
     let has_domain = request.domain.is_some();
 
@@ -131,9 +131,9 @@ fn bad(check: &str, why: String, fix: &str) -> Finding {
     Finding { check: check.to_owned(), status: FindingStatus::Bad, why, fix: Some(fix.to_owned()), undo: None }
 }
 
-fn print_success(output: &mut Output, request: &Request, status: &Status) -> Result<(), Failure> {
+fn print_success(output: &mut Output, request: &SetupRequest, status: &Status) -> Result<(), CliError> {
     let host = &status.host;
-    output.styled(&[(Style::Good, &format!("{} is set up in the cluster {}.", host.name, host.cluster))])?;
+    output.styled(&[(TextStyle::Good, &format!("{} is set up in the cluster {}.", host.name, host.cluster))])?;
 
     let mut advice = Vec::new();
     for problem in &status.problems {
@@ -153,9 +153,9 @@ fn print_success(output: &mut Output, request: &Request, status: &Status) -> Res
     print_advice(output, &advice)
 }
 
-pub(crate) fn print_advice(output: &mut Output, advice: &[String]) -> Result<(), Failure> {
+pub(crate) fn print_advice(output: &mut Output, advice: &[String]) -> Result<(), CliError> {
     let label = "next: ";
-    advice.iter().try_for_each(|line| output.paragraph((Style::Plain, label), line, label.len()))
+    advice.iter().try_for_each(|line| output.paragraph((TextStyle::Plain, label), line, label.len()))
 }
 
 #[cfg(test)]
@@ -166,7 +166,7 @@ mod tests {
     use overlay_control::frame::{self, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, PROTOCOL_VERSION, Reply, ReplyFrame};
 
     use super::*;
-    use crate::args::Global;
+    use crate::args::GlobalArgs;
 
     #[test]
     fn wait_outlasts_a_timeout_but_no_other_error() {
@@ -182,11 +182,11 @@ mod tests {
             }
         });
         let mut output =
-            Output::new(&Global { json: false, socket: socket.clone(), quiet: true, refuse_opening: false });
+            Output::new(&GlobalArgs { json: false, socket: socket.clone(), quiet: true, refuse_opening: false });
         let mut context =
-            Context { socket, client: None, assessment: crate::command::Assessment::Off, output: &mut output };
+            Context { socket, client: None, assessment: crate::command::ExposureCheck::Off, output: &mut output };
 
-        let Err(Failure::Api(error)) = settle(&mut context, |_| Vec::new()) else { panic!("no error of the daemon") };
+        let Err(CliError::Api(error)) = settle(&mut context, |_| Vec::new()) else { panic!("no error of the daemon") };
         assert_eq!(error.code, Code::NotMember.name());
     }
 }

@@ -5,10 +5,10 @@ use overlay_control::codes::Code;
 
 use crate::args::{SettingArgs, SiteArgs};
 use crate::command::Context;
-use crate::output::Failure;
+use crate::output::CliError;
 
 /// The error with the command that works, if the name is claimed or is that of a delegation.
-pub(super) fn refusal(context: &mut Context<'_>, args: &SiteArgs) -> Result<Option<ApiError>, Failure> {
+pub(super) fn refusal(context: &mut Context<'_>, args: &SiteArgs) -> Result<Option<ApiError>, CliError> {
     let name = args.name.trim_end_matches('.').to_ascii_lowercase();
     let SiteList { sites, delegations, .. } = &context.call(call::site::List)?;
     let claimed_under = sites.iter().find(|site| site.name == name).and_then(|site| site.claimed_under.as_ref());

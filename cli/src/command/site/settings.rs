@@ -7,39 +7,41 @@ use overlay_routes::site::Table as Keys;
 use overlay_wire::definition::Kind;
 use serde_json::json;
 
-use crate::args::{RemoveArgs, SharedSettings, SharedSettingsArgs};
+use crate::args::{RemoveArgs, SharedSettingsArgs, SharedSettingsCommand};
 use crate::command::Context;
-use crate::command::definition::{self, Draft, Settings, Start};
-use crate::output::{Failure, Outcome};
-use crate::table::Table;
+use crate::command::definition::{self, DefinitionDraft, EditBase, KeyEdits};
+use crate::output::{CliError, CliResult};
+use crate::table::TextTable;
 
-pub(super) fn run(context: &mut Context<'_>, verb: SharedSettings) -> Outcome {
+pub(super) fn run(context: &mut Context<'_>, verb: SharedSettingsCommand) -> CliResult {
     match verb {
-        SharedSettings::Add(args) => define(context, Start::Empty, &args),
-        SharedSettings::Set(args) => define(context, Start::Active, &args),
-        SharedSettings::Rm(RemoveArgs { name, trial }) => definition::remove(context, Kind::SETTINGS, &name, &trial),
-        SharedSettings::List => list(context).map(|()| exit::OK),
-        SharedSettings::Show { name } => show(context, &name).map(|()| exit::OK),
+        SharedSettingsCommand::Add(args) => define(context, EditBase::Empty, &args),
+        SharedSettingsCommand::Set(args) => define(context, EditBase::Active, &args),
+        SharedSettingsCommand::Rm(RemoveArgs { name, trial }) => {
+            definition::remove(context, Kind::SETTINGS, &name, &trial)
+        }
+        SharedSettingsCommand::List => list(context).map(|()| exit::OK),
+        SharedSettingsCommand::Show { name } => show(context, &name).map(|()| exit::OK),
     }
 }
 
-fn define(context: &mut Context<'_>, start: Start, args: &SharedSettingsArgs) -> Outcome {
+fn define(context: &mut Context<'_>, start: EditBase, args: &SharedSettingsArgs) -> CliResult {
     let key = definition::key(Kind::SETTINGS, &args.name)?;
-    let settings = Settings::parse(Kind::SETTINGS, &args.settings.set, &args.settings.unset)?;
+    let settings = KeyEdits::parse(Kind::SETTINGS, &args.settings.set, &args.settings.unset)?;
 
     definition::write(context, &key, &args.settings.trial, &format!("{key} is active"), |_, current| {
         let mut table = match start {
-            Start::Empty => Keys::new(),
-            Start::Active => current.parse(&key)?.ok_or_else(|| undefined(&args.name))?,
+            EditBase::Empty => Keys::new(),
+            EditBase::Active => current.parse(&key)?.ok_or_else(|| undefined(&args.name))?,
         };
         definition::set_list(&mut table, "hosts", &args.hosts);
         Ok(Some(settings.apply(table)))
     })
 }
 
-fn list(context: &mut Context<'_>) -> Result<(), Failure> {
+fn list(context: &mut Context<'_>) -> Result<(), CliError> {
     let mut sets = Keys::new();
-    let mut table = Table::new(&["SET", "KEYS"]);
+    let mut table = TextTable::new(&["SET", "KEYS"]);
     for (key, found) in definition::read_http(context, None)? {
         let Definition::Settings(keys) = found else { continue };
         table.row(vec![key.name.clone(), Vec::from_iter(keys.keys().cloned()).join(", ")]);
@@ -52,15 +54,15 @@ fn list(context: &mut Context<'_>) -> Result<(), Failure> {
     context.output.table(&table, "no shared settings")
 }
 
-fn show(context: &mut Context<'_>, name: &str) -> Result<(), Failure> {
-    let draft = Draft::find(context, Kind::SETTINGS, name)?.ok_or_else(|| undefined(name))?;
+fn show(context: &mut Context<'_>, name: &str) -> Result<(), CliError> {
+    let draft = DefinitionDraft::find(context, Kind::SETTINGS, name)?.ok_or_else(|| undefined(name))?;
     if context.output.json {
         return context.output.object("site-settings", &json!({ "name": name, "definition": draft.table }));
     }
     context.output.text(&draft.to_toml())
 }
 
-fn undefined(name: &str) -> Failure {
+fn undefined(name: &str) -> CliError {
     let what = format!("there is no set of settings `{name}`");
     ApiError::new(Code::NotFound, what, "nothing of this name is defined", "`overlayctl site settings list` shows them")
         .into()

@@ -17,7 +17,7 @@ use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use serde_json::Value;
 
 use super::systemd::{self, UnitState};
-use crate::args::CniOptions;
+use crate::args::CniArgs;
 use crate::command::{Context, plugin};
 
 /// The name of the driver in Docker.
@@ -145,7 +145,7 @@ fn cni(context: &Context<'_>) -> Option<Problem> {
         return None;
     }
 
-    let options = CniOptions { name: String::new(), bin_dir: None, conf_dir: CONF_DIR.into() };
+    let options = CniArgs { name: String::new(), bin_dir: None, conf_dir: CONF_DIR.into() };
     let networks = plugin::plan(context, options).ok()?.networks_without_plugin();
     let why = format!("{CONF_DIR} names the program overlay-cni, which is not in any plugin directory");
     let next = format!("run `overlayctl plugin cni install --name {}`", networks.first()?);

@@ -7,12 +7,12 @@ use overlay_control::codes::Code;
 
 use super::source;
 use super::tracer::packet;
-use crate::args::Trace as Words;
+use crate::args::TraceArgs as Words;
 use crate::command::Context;
-use crate::output::Failure;
+use crate::output::CliError;
 
 /// A client's connection, as far as this host can trace it.
-pub(super) enum Connection {
+pub(super) enum ClientConnection {
     Traced(Box<Trace>),
     /// It does not pass this host, for this reason.
     Unknown(String),
@@ -32,18 +32,18 @@ pub(super) fn connect(
     args: &Words,
     addresses: &[IpAddr],
     port: u16,
-) -> Result<Connection, Failure> {
+) -> Result<ClientConnection, CliError> {
     let mut reason = "the proxy has no address".to_owned();
     for address in addresses {
         match source::ask(context, packet(args, &args.from, (&address.to_string(), port)).0) {
-            Ok(trace) => return Ok(Connection::Traced(Box::new(trace))),
-            Err(Failure::Api(error)) if error.code == Code::Invalid.name() => {
+            Ok(trace) => return Ok(ClientConnection::Traced(Box::new(trace))),
+            Err(CliError::Api(error)) if error.code == Code::Invalid.name() => {
                 reason = format!("{}; {}", error.what, error.next)
             }
             Err(other) => return Err(other),
         }
     }
-    Ok(Connection::Unknown(reason))
+    Ok(ClientConnection::Unknown(reason))
 }
 
 /// The proxy at which a connection arrives.

@@ -9,7 +9,7 @@ use overlay_routes::rewrite::Scheme;
 use overlay_routes::values::is_in;
 use overlay_routes::{Reason, Rule, Site};
 
-use super::tracer::{Asked, RequestTracer, choose_rule, serve};
+use super::tracer::{RequestTracer, TracedRequest, choose_rule, serve};
 
 /// The advice for a Service without endpoints.
 pub(super) const SHOW_ENDPOINTS: &str = "see the Service's endpoints with `kubectl get endpointslices`";
@@ -17,7 +17,7 @@ pub(super) const SHOW_ENDPOINTS: &str = "see the Service's endpoints with `kubec
 /// Follows a request through the best of the Gateways that listen for it. Returns the instance, if it gets that far.
 pub(super) fn follow(
     tracer: &mut RequestTracer,
-    traced: &mut Asked,
+    traced: &mut TracedRequest,
     checked: &Checked,
     mut all: Vec<GatewayRouting>,
 ) -> Option<SocketAddr> {
@@ -82,7 +82,13 @@ pub(super) fn follow(
 }
 
 /// Names the logins of an Ingress that its rule does not show. The trace ends if the request cannot have a certificate.
-fn through_logins(tracer: &mut RequestTracer, traced: &Asked, plan: &SitePlan, at: usize, rule: &Rule) -> Option<()> {
+fn through_logins(
+    tracer: &mut RequestTracer,
+    traced: &TracedRequest,
+    plan: &SitePlan,
+    at: usize,
+    rule: &Rule,
+) -> Option<()> {
     let login = plan.entries[at].login.as_deref();
     if let Some(clients) = &plan.clients {
         if traced.scheme == Scheme::Https {
@@ -107,7 +113,7 @@ fn through_logins(tracer: &mut RequestTracer, traced: &Asked, plan: &SitePlan, a
 /// Follows a request through the rules that routes have made. Returns the key of its pool.
 pub(super) fn through_plan(
     tracer: &mut RequestTracer,
-    (traced, checked): (&mut Asked, &Checked),
+    (traced, checked): (&mut TracedRequest, &Checked),
     (plan, site): (&SitePlan, &Site),
 ) -> Option<String> {
     let at = choose_rule(tracer, site, traced, checked)?;

@@ -15,10 +15,10 @@ use overlay_routes::{Invalid, Reason, Rule, Site, forwarded, mesh, normalise};
 
 use super::gateway::{SHOW_ENDPOINTS, through_plan};
 use super::source;
-use super::tracer::{Asked, RequestTracer, begin, choose_rule, packet, serve};
-use crate::args::Trace as Words;
+use super::tracer::{RequestTracer, TracedRequest, begin, choose_rule, packet, serve};
+use crate::args::TraceArgs as Words;
 use crate::command::Context;
-use crate::output::Failure;
+use crate::output::CliError;
 
 /// Traces the connection for a URL's host and port. `None` if they are those of no service and no container.
 pub(super) fn connect(
@@ -26,7 +26,7 @@ pub(super) fn connect(
     args: &Words,
     (host, port): (&str, u16),
     is_inside: impl Fn(IpAddr) -> bool,
-) -> Result<Option<Trace>, Failure> {
+) -> Result<Option<Trace>, CliError> {
     let host = host.trim_matches(['[', ']']).trim_end_matches('.');
     let mut refusal = None;
     for to in candidate_names(context, &args.from, host) {
@@ -38,8 +38,8 @@ pub(super) fn connect(
                 }
                 return Ok((is_service || is_inside(trace.to)).then_some(trace));
             }
-            Err(Failure::Api(error)) if error.code == Code::NotFound.name() => {}
-            Err(Failure::Api(error)) if error.code == Code::Invalid.name() => refusal = Some(error),
+            Err(CliError::Api(error)) if error.code == Code::NotFound.name() => {}
+            Err(CliError::Api(error)) if error.code == Code::Invalid.name() => refusal = Some(error),
             Err(other) => return Err(other),
         }
     }
@@ -72,9 +72,9 @@ pub(super) fn follow(
     args: &Words,
     head: Parts,
     mut connection: Trace,
-) -> Result<Trace, Failure> {
+) -> Result<Trace, CliError> {
     let mut traced =
-        Asked { head, scheme: Scheme::Http, client: connection.from, is_inside: true, paths: Paths::default() };
+        TracedRequest { head, scheme: Scheme::Http, client: connection.from, is_inside: true, paths: Paths::default() };
     let mut trace = Trace {
         port: connection.port,
         names: connection.names.clone(),
@@ -116,7 +116,7 @@ fn concerns(failure: &UpstreamFailure, service: &MeshService, tables: &MeshTable
 /// Follows a request through the client's proxy. Returns its instance, if it gets that far.
 fn route(
     tracer: &mut RequestTracer,
-    traced: &mut Asked,
+    traced: &mut TracedRequest,
     (tables, service): (&MeshTables, &MeshService),
     namespace: Option<&str>,
 ) -> Option<SocketAddr> {

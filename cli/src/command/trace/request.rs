@@ -20,15 +20,15 @@ use overlay_routes::values::is_in;
 use overlay_routes::{ProxyDefinition, Reason, Rule, Site, forwarded};
 use overlay_wire::definition::Kind;
 
-use super::arrival::{self, Connection};
-use super::tracer::{Asked, RequestTracer, begin, choose_rule, packet, serve};
+use super::arrival::{self, ClientConnection};
+use super::tracer::{RequestTracer, TracedRequest, begin, choose_rule, packet, serve};
 use super::visitor::{self, DnsClientKind};
 use super::{dns_challenge, gateway, mesh, url};
-use crate::args::Trace as Words;
+use crate::args::TraceArgs as Words;
 use crate::command::Context;
-use crate::output::Failure;
+use crate::output::CliError;
 
-pub(super) fn trace(context: &mut Context<'_>, args: &Words) -> Result<Trace, Failure> {
+pub(super) fn trace(context: &mut Context<'_>, args: &Words) -> Result<Trace, CliError> {
     let (mut head, scheme) = parse(args)?;
     let (host, port) =
         (head.uri.host().unwrap_or_default().to_ascii_lowercase(), head.uri.port_u16().unwrap_or(scheme.port()));
@@ -44,7 +44,7 @@ pub(super) fn trace(context: &mut Context<'_>, args: &Words) -> Result<Trace, Fa
     }
     let status = context.call(call::Status)?;
     let proxies = context.call(call::site::List)?.proxies;
-    let cluster = Cluster { status: &status, proxies: &proxies };
+    let cluster = ClusterProxies { status: &status, proxies: &proxies };
 
     let Ok(address) = host.trim_matches(['[', ']']).parse::<IpAddr>() else {
         let is_site = context.call(call::site::Show { name: host.trim_end_matches('.').to_owned() }).is_ok();
@@ -59,15 +59,15 @@ pub(super) fn trace(context: &mut Context<'_>, args: &Words) -> Result<Trace, Fa
 
     match arrival::connect(context, args, &[address], port)? {
         // Neither end is ours, so a router in front may lead the address to a proxy.
-        Connection::Traced(connection)
+        ClientConnection::Traced(connection)
             if connection.outcome == TraceOutcome::AntiSpoof && !cluster.has(address) && !proxies.is_empty() =>
         {
             through_site(context, args, cluster, head, scheme, port, None)
         }
-        Connection::Traced(connection) if arrival::find(&connection, &proxies).is_none() => {
+        ClientConnection::Traced(connection) if arrival::find(&connection, &proxies).is_none() => {
             mesh::follow(context, args, head, *connection)
         }
-        Connection::Unknown(_) if !cluster.has_proxy_at(address) && !names_site => {
+        ClientConnection::Unknown(_) if !cluster.has_proxy_at(address) && !names_site => {
             let connection = context.call(packet(args, &args.from, (&address.to_string(), port)))?;
             mesh::follow(context, args, head, *connection)
         }
@@ -76,12 +76,12 @@ pub(super) fn trace(context: &mut Context<'_>, args: &Words) -> Result<Trace, Fa
 }
 
 #[derive(Clone, Copy)]
-struct Cluster<'a> {
+struct ClusterProxies<'a> {
     status: &'a Status,
     proxies: &'a [ProxyInfo],
 }
 
-impl<'a> Cluster<'a> {
+impl<'a> ClusterProxies<'a> {
     /// Whether an address lies in the overlay.
     fn has(self, address: IpAddr) -> bool {
         let of_peers = self.status.peers.iter().flat_map(|peer| &peer.subnets);
@@ -149,15 +149,15 @@ impl<'a> Cluster<'a> {
 fn through_site(
     context: &mut Context<'_>,
     args: &Words,
-    cluster: Cluster<'_>,
+    cluster: ClusterProxies<'_>,
     mut head: Parts,
     scheme: Scheme,
     port: u16,
-    mut connection: Option<Connection>,
-) -> Result<Trace, Failure> {
+    mut connection: Option<ClientConnection>,
+) -> Result<Trace, CliError> {
     let checked = normalise::for_site(&mut head);
     let mut detail = match checked.as_ref().map(|it| context.call(call::site::Show { name: it.host().to_owned() })) {
-        Ok(Err(Failure::Api(error))) if error.code == Code::NotFound.name() => None,
+        Ok(Err(CliError::Api(error))) if error.code == Code::NotFound.name() => None,
         found => found.ok().transpose()?,
     };
     let mut serving = cluster.serving(detail.as_deref());
@@ -178,15 +178,15 @@ fn through_site(
     }
     let own = cluster.status.host.addresses.first().copied().unwrap_or(Ipv4Addr::UNSPECIFIED.into());
     let client = match (&connection, given) {
-        (Some(Connection::Traced(connection)), _) => connection.from,
+        (Some(ClientConnection::Traced(connection)), _) => connection.from,
         (_, Some(client)) => client,
         (_, None) => context.call(packet(args, &args.from, (&own.to_string(), port)))?.from,
     };
 
-    let mut traced = Asked { head, scheme, client, is_inside: cluster.has(client), paths: Paths::default() };
+    let mut traced = TracedRequest { head, scheme, client, is_inside: cluster.has(client), paths: Paths::default() };
     let mut trace = begin(args, &traced, own);
     match connection {
-        Some(Connection::Traced(mut connection)) if connection.outcome != TraceOutcome::Pass => {
+        Some(ClientConnection::Traced(mut connection)) if connection.outcome != TraceOutcome::Pass => {
             let permit = connection.steps.last_mut().and_then(|step| step.permit.as_mut());
             if let Some(permit) = permit.filter(|_| detail.as_ref().is_some_and(|site| site.info.is_private)) {
                 *permit +=
@@ -194,7 +194,7 @@ fn through_site(
             }
             return Ok(tracer.follow_packets(&mut traced, *connection, trace));
         }
-        Some(Connection::Traced(connection)) => {
+        Some(ClientConnection::Traced(connection)) => {
             if let Some(arrival) = arrival::find(&connection, cluster.proxies) {
                 serving.retain(|(_, host)| host.name == arrival.host);
                 traced.client = arrival.client;
@@ -205,7 +205,7 @@ fn through_site(
                 format!("to {}, where the proxy sees {}", SocketAddr::new(connection.to, port), traced.client),
             );
         }
-        Some(Connection::Unknown(why)) => trace.missing = Some(format!("the path to the proxy, because {why}")),
+        Some(ClientConnection::Unknown(why)) => trace.missing = Some(format!("the path to the proxy, because {why}")),
         None => {}
     }
 
@@ -273,12 +273,12 @@ fn is_shared(context: &mut Context<'_>, delegation: &str) -> bool {
 }
 
 fn read_text(context: &mut Context<'_>, kind: Kind, name: &str) -> Option<String> {
-    let definition = crate::command::definition::Draft::find(context, kind, name).ok()??;
+    let definition = crate::command::definition::DefinitionDraft::find(context, kind, name).ok()??;
     Some(overlay_routes::site::text(definition.table))
 }
 
 /// Removes the headers that the sender may not set, and returns the client that a trusted load balancer names.
-fn receive_claims(settings: &ProxyDefinition, traced: &mut Asked) -> Option<IpAddr> {
+fn receive_claims(settings: &ProxyDefinition, traced: &mut TracedRequest) -> Option<IpAddr> {
     let headers = &mut traced.head.headers;
     let is_trusted = is_in(&settings.trusted, traced.client);
     let names_client = is_trusted && headers.contains_key(forwarded::FOR);
@@ -297,7 +297,7 @@ fn through_gateways(
     args: &Words,
     (head, scheme): (Parts, Scheme),
     gateways: Vec<GatewayRouting>,
-) -> Result<Trace, Failure> {
+) -> Result<Trace, CliError> {
     let client = args.from.parse().map_err(|_| {
         let next = "give the address from which the client calls, as in `overlayctl trace 203.0.113.9 URL`";
         ApiError::new(
@@ -307,7 +307,7 @@ fn through_gateways(
             next,
         )
     })?;
-    let mut traced = Asked { head, scheme, client, is_inside: false, paths: Paths::default() };
+    let mut traced = TracedRequest { head, scheme, client, is_inside: false, paths: Paths::default() };
     let mut tracer = RequestTracer::new(GATEWAY_CONTROLLER.to_owned());
     let mut trace = begin(args, &traced, Ipv4Addr::UNSPECIFIED.into());
     if [forwarded::FOR, forwarded::PROTO].iter().any(|name| traced.head.headers.contains_key(name)) {
@@ -355,7 +355,7 @@ fn parse(args: &Words) -> Result<(Parts, Scheme), ApiError> {
 /// Follows a request through a proxy. Returns the ends of its connection to an instance, if it gets that far.
 fn follow(
     tracer: &mut RequestTracer,
-    traced: &mut Asked,
+    traced: &mut TracedRequest,
     (checked, detail): (Result<Checked, Reason>, Option<&SiteDetail>),
     proxy: &ProxyHost,
 ) -> Option<(IpAddr, SocketAddr)> {

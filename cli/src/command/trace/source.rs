@@ -7,9 +7,9 @@ use overlay_control::api::{Trace, TraceRequest, call};
 use overlay_plugins::attach::Namespace;
 
 use crate::command::Context;
-use crate::output::Failure;
+use crate::output::CliError;
 
-pub(super) fn ask(context: &mut Context<'_>, request: TraceRequest) -> Result<Trace, Failure> {
+pub(super) fn ask(context: &mut Context<'_>, request: TraceRequest) -> Result<Trace, CliError> {
     let mut trace = *context.call(call::Trace(request.clone()))?;
     let Some(namespace) = trace.source_namespace.take().filter(|_| request.from.parse::<IpAddr>().is_err()) else {
         return Ok(trace);

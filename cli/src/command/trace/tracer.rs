@@ -14,9 +14,9 @@ use overlay_routes::values::Target;
 use overlay_routes::{Reason, Rule, Site, cors};
 use overlay_wire::policy::RequestCheck;
 
-use crate::args::Trace as Words;
+use crate::args::TraceArgs as Words;
 use crate::command::Context;
-use crate::output::Failure;
+use crate::output::CliError;
 use crate::units;
 
 /// The most rules that are shown beside the winner.
@@ -30,11 +30,11 @@ pub(super) struct RequestTracer {
     failures: Vec<UpstreamFailure>,
     /// The step at which requests have failed lately. It ends the trace, unless another step explains that.
     failed_step: Option<TraceStep>,
-    login: Option<Login>,
+    login: Option<LoginService>,
 }
 
 /// The service that decides about the requests of the chosen rule.
-struct Login {
+struct LoginService {
     service: String,
     /// One of its instances that get requests, or the reason why there is none.
     instance: Result<SocketAddr, String>,
@@ -64,7 +64,7 @@ impl RequestTracer {
     ) {
         let instance = pool.into_iter().flatten().find(|instance| instance.weight > 0);
         let fault = if fault.is_empty() { format!("{service} has no healthy instance") } else { fault.to_owned() };
-        self.login = Some(Login {
+        self.login = Some(LoginService {
             service: service.to_owned(),
             instance: instance.map(|instance| instance.address).ok_or(fault),
             sources: sources.to_vec(),
@@ -87,7 +87,8 @@ impl RequestTracer {
 
     /// Follows the packets from the proxy to the login. If they are stopped, the trace ends there instead.
     pub(super) fn reach_login(&mut self, context: &mut Context<'_>, args: &Words) -> Option<()> {
-        let Some(Login { service, instance: Ok(to), sources, next_step: Some(next_step) }) = self.login.take() else {
+        let Some(LoginService { service, instance: Ok(to), sources, next_step: Some(next_step) }) = self.login.take()
+        else {
             return Some(());
         };
         let from = sources.iter().find(|from| from.is_ipv4() == to.is_ipv4() && !to.ip().is_loopback());
@@ -163,15 +164,15 @@ impl RequestTracer {
     pub(super) fn reach(
         self,
         context: &mut Context<'_>,
-        (args, traced): (&Words, &mut Asked),
+        (args, traced): (&Words, &mut TracedRequest),
         (from, to): (IpAddr, SocketAddr),
         trace: Trace,
-    ) -> Result<Trace, Failure> {
+    ) -> Result<Trace, CliError> {
         let trace = Trace { to: to.ip(), port: to.port(), ..trace };
         match context.call(packet(args, &from.to_string(), (&to.ip().to_string(), to.port()))) {
             Ok(packets) => Ok(self.follow_packets(traced, *packets, trace)),
             // Only the hosts at the two ends can trace the packets.
-            Err(Failure::Api(error)) if error.code == Code::Invalid.name() => {
+            Err(CliError::Api(error)) if error.code == Code::Invalid.name() => {
                 let missing = Some(format!("the network path, because {}; {}", error.what, error.next));
                 Ok(self.end(Trace { missing, ..trace }))
             }
@@ -180,7 +181,7 @@ impl RequestTracer {
     }
 
     /// Goes on with traced packets, and ends the trace. The instance's host judges the request before the last step delivers it.
-    pub(super) fn follow_packets(mut self, traced: &mut Asked, mut packets: Trace, trace: Trace) -> Trace {
+    pub(super) fn follow_packets(mut self, traced: &mut TracedRequest, mut packets: Trace, trace: Trace) -> Trace {
         let delivery = packets.steps.pop_if(|_| !packets.checks.is_empty() && packets.outcome == TraceOutcome::Pass);
         self.steps.extend(packets.steps);
         if let Some(delivery) = delivery {
@@ -245,7 +246,7 @@ pub(super) fn packet(args: &Words, from: &str, (to, port): (&str, u16)) -> call:
 }
 
 /// A trace without steps.
-pub(super) fn begin(args: &Words, traced: &Asked, to: IpAddr) -> Trace {
+pub(super) fn begin(args: &Words, traced: &TracedRequest, to: IpAddr) -> Trace {
     Trace {
         packet: format!("{} {} from {}", traced.head.method, args.to, traced.client),
         from: traced.client,
@@ -265,7 +266,7 @@ pub(super) fn begin(args: &Words, traced: &Asked, to: IpAddr) -> Trace {
     }
 }
 
-pub(super) struct Asked {
+pub(super) struct TracedRequest {
     pub(super) head: Parts,
     pub(super) scheme: Scheme,
     pub(super) client: IpAddr,
@@ -278,7 +279,7 @@ pub(super) struct Asked {
 /// Follows a request from its rule to the service that gets most such requests, and rewrites it as the rule does.
 pub(super) fn serve<'a>(
     tracer: &mut RequestTracer,
-    (traced, checked): (&mut Asked, &Checked),
+    (traced, checked): (&mut TracedRequest, &Checked),
     (site, rule): (&Site, &'a Rule),
 ) -> Option<&'a Target> {
     if !rule.admits(traced.client) {
@@ -356,7 +357,7 @@ fn inject(tracer: &mut RequestTracer, rule: &Rule) -> Option<()> {
 pub(super) fn choose_rule(
     tracer: &mut RequestTracer,
     site: &Site,
-    traced: &mut Asked,
+    traced: &mut TracedRequest,
     checked: &Checked,
 ) -> Option<usize> {
     let found = site.route(&mut traced.head, &mut checked.clone(), traced.paths);

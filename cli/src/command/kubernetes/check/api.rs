@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 /// Labels, annotations, or the data of a ConfigMap.
-pub(super) type Entries = BTreeMap<String, String>;
+pub(super) type KeyValues = BTreeMap<String, String>;
 
 pub(super) type Node = Object<NodeSpec, NodeStatus>;
 /// A Deployment or a DaemonSet.
@@ -33,8 +33,8 @@ pub(super) struct Metadata {
     pub(super) name: String,
     pub(super) namespace: String,
     pub(super) creation_timestamp: String,
-    pub(super) labels: Entries,
-    pub(super) annotations: Entries,
+    pub(super) labels: KeyValues,
+    pub(super) annotations: KeyValues,
 }
 
 impl<Spec, Status> Object<Spec, Status> {
@@ -75,7 +75,7 @@ pub(super) struct Taint {
 #[serde(rename_all = "camelCase")]
 pub(super) struct NodeStatus {
     addresses: Vec<NodeAddress>,
-    conditions: Vec<Condition>,
+    conditions: Vec<NodeCondition>,
     pub(super) node_info: NodeInfo,
 }
 
@@ -85,7 +85,7 @@ struct NodeAddress {
 }
 
 #[derive(Debug, Deserialize)]
-pub(super) struct Condition {
+pub(super) struct NodeCondition {
     r#type: String,
     status: String,
     pub(super) reason: String,
@@ -121,7 +121,7 @@ impl Node {
     }
 
     /// A condition, if it is true.
-    pub(super) fn true_condition(&self, kind: &str) -> Option<&Condition> {
+    pub(super) fn true_condition(&self, kind: &str) -> Option<&NodeCondition> {
         self.status.conditions.iter().find(|condition| condition.r#type == kind && condition.status == "True")
     }
 }
@@ -138,7 +138,7 @@ pub(super) struct PodSpec {
     pub(super) containers: Vec<Container>,
     volumes: Vec<Volume>,
     pub(super) host_network: bool,
-    pub(super) node_selector: Entries,
+    pub(super) node_selector: KeyValues,
     /// They are copied whole.
     pub(super) tolerations: Vec<Value>,
     pub(super) affinity: Affinity,
@@ -170,12 +170,12 @@ struct HostPath {
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Affinity {
-    pub(super) node_affinity: Option<Present>,
+    pub(super) node_affinity: Option<OpaqueObject>,
 }
 
 /// An object of which only the presence matters.
 #[derive(Debug, Deserialize)]
-pub(super) struct Present {}
+pub(super) struct OpaqueObject {}
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -183,7 +183,7 @@ pub(super) struct Container {
     pub(super) image: String,
     command: Vec<String>,
     args: Vec<String>,
-    pub(super) env: Vec<Variable>,
+    pub(super) env: Vec<EnvVar>,
     pub(super) ports: Vec<ContainerPort>,
     pub(super) volume_mounts: Vec<VolumeMount>,
     pub(super) security_context: SecurityContext,
@@ -198,15 +198,15 @@ impl Container {
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Variable {
+pub(super) struct EnvVar {
     pub(super) name: String,
     pub(super) value: Option<String>,
-    pub(super) value_from: VariableSource,
+    pub(super) value_from: EnvVarSource,
 }
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct VariableSource {
+pub(super) struct EnvVarSource {
     pub(super) field_ref: FieldRef,
 }
 
@@ -241,7 +241,7 @@ pub(super) struct SecurityContext {
 #[serde(rename_all = "camelCase")]
 pub(super) struct ServiceSpec {
     r#type: Option<String>,
-    pub(super) selector: Entries,
+    pub(super) selector: KeyValues,
     pub(super) ports: Vec<ServicePort>,
     #[serde(rename = "externalIPs")]
     pub(super) external_ips: Vec<String>,
@@ -269,11 +269,11 @@ pub(super) struct ServicePort {
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct BalancerStatus {
-    load_balancer: Balancer,
+    load_balancer: LoadBalancerStatus,
 }
 
 #[derive(Debug, Default, Deserialize)]
-struct Balancer {
+struct LoadBalancerStatus {
     ingress: Vec<BalancerAddress>,
 }
 
@@ -294,7 +294,7 @@ impl BalancerStatus {
 #[serde(rename_all = "camelCase")]
 pub(super) struct IngressSpec {
     pub(super) ingress_class_name: Option<String>,
-    pub(super) default_backend: Option<Present>,
+    pub(super) default_backend: Option<OpaqueObject>,
     pub(super) rules: Vec<IngressRule>,
     pub(super) tls: Vec<IngressTls>,
 }
@@ -342,7 +342,7 @@ pub(super) struct ServiceCidrSpec {
 #[derive(Debug, Default, Deserialize)]
 pub(super) struct ConfigMap {
     pub(super) metadata: Metadata,
-    pub(super) data: Entries,
+    pub(super) data: KeyValues,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -357,7 +357,7 @@ pub(super) struct Endpoint {
 
 /// The configuration of validating or mutating webhooks.
 #[derive(Debug, Default, Deserialize)]
-pub(super) struct Webhooks {
+pub(super) struct WebhookConfiguration {
     pub(super) metadata: Metadata,
     pub(super) webhooks: Vec<Webhook>,
 }
@@ -368,13 +368,13 @@ pub(super) struct Webhook {
     pub(super) failure_policy: String,
     pub(super) client_config: WebhookClient,
     pub(super) rules: Vec<WebhookRule>,
-    pub(super) namespace_selector: Selector,
-    pub(super) object_selector: Selector,
+    pub(super) namespace_selector: WebhookSelector,
+    pub(super) object_selector: WebhookSelector,
 }
 
 #[derive(Debug, Deserialize)]
 pub(super) struct WebhookClient {
-    pub(super) service: Option<Present>,
+    pub(super) service: Option<OpaqueObject>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -387,21 +387,21 @@ pub(super) struct WebhookRule {
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Selector {
-    match_labels: Entries,
-    match_expressions: Vec<Requirement>,
+pub(super) struct WebhookSelector {
+    match_labels: KeyValues,
+    match_expressions: Vec<SelectorRequirement>,
 }
 
 #[derive(Debug, Deserialize)]
-struct Requirement {
+struct SelectorRequirement {
     key: String,
     operator: String,
     values: Vec<String>,
 }
 
-impl Selector {
-    pub(super) fn selects(&self, labels: &Entries) -> bool {
-        let meets = |requirement: &Requirement| {
+impl WebhookSelector {
+    pub(super) fn selects(&self, labels: &KeyValues) -> bool {
+        let meets = |requirement: &SelectorRequirement| {
             let value = labels.get(&requirement.key);
             let is_listed = value.is_some_and(|value| requirement.values.contains(value));
             match requirement.operator.as_str() {
@@ -415,6 +415,6 @@ impl Selector {
     }
 }
 
-pub(super) fn has_all(labels: &Entries, required: &Entries) -> bool {
+pub(super) fn has_all(labels: &KeyValues, required: &KeyValues) -> bool {
     required.iter().all(|(key, value)| labels.get(key) == Some(value))
 }

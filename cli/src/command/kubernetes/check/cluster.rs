@@ -3,8 +3,8 @@
 use overlay_wire::Prefix;
 
 use super::api::{Node, Taint, Workload};
-use super::distribution::Preset;
-use super::model::{ClusterObjects, Finding, Status, how_to_set, known};
+use super::distribution::ChartPreset;
+use super::model::{CheckFinding, CheckSeverity, ClusterObjects, how_to_set, known};
 use crate::command::kubernetes::objects::some_of;
 
 /// The names of other network plugins' DaemonSets. Distributions add endings, such as `-ds-amd64`.
@@ -41,7 +41,7 @@ const TESTED_KERNEL: (u32, u32) = (6, 1);
 /// The overhead of WireGuard over IPv6, in bytes.
 const OVERHEAD: u32 = 80;
 
-pub(super) fn check(cluster: &ClusterObjects) -> Vec<Finding> {
+pub(super) fn check(cluster: &ClusterObjects) -> Vec<CheckFinding> {
     let mut findings = vec![
         other_plugin(cluster),
         kube_proxy(cluster),
@@ -57,14 +57,14 @@ pub(super) fn check(cluster: &ClusterObjects) -> Vec<Finding> {
 
 /// Whether another plugin, and not ours, gives pods their network.
 pub(super) fn has_other_network(cluster: &ClusterObjects) -> bool {
-    cluster.own_pod().is_none() && matches!(other_plugin(cluster).status, Status::Warning | Status::Bad)
+    cluster.own_pod().is_none() && matches!(other_plugin(cluster).status, CheckSeverity::Warning | CheckSeverity::Bad)
 }
 
-fn other_plugin(cluster: &ClusterObjects) -> Finding {
+fn other_plugin(cluster: &ClusterObjects) -> CheckFinding {
     let check = "other-plugin";
     let sets = match &cluster.daemon_sets {
         Ok(sets) => sets,
-        Err(why) => return Finding::unreadable(check, why),
+        Err(why) => return CheckFinding::unreadable(check, why),
     };
     let is_plugin = |set: &&Workload| {
         let name = set.name().trim_start_matches("rke2-");
@@ -73,43 +73,51 @@ fn other_plugin(cluster: &ClusterObjects) -> Finding {
     let others: Vec<String> = sets.iter().filter(is_plugin).map(Workload::full_name).collect();
     if !others.is_empty() && sets.iter().filter(is_plugin).all(|set| set.name().contains("flannel")) {
         let is_prepared = cluster.linux_nodes().all(|node| node.metadata.labels.contains_key(FLANNEL_LABEL));
-        let status = if is_prepared { Status::Warning } else { Status::Bad };
+        let status = if is_prepared { CheckSeverity::Warning } else { CheckSeverity::Bad };
         let why = format!("flannel is installed: {}", some_of(&others));
         return status.because(check, why, "follow docs/guide/kubernetes-move.md, which moves the nodes one by one");
     }
     if !others.is_empty() {
-        let next = match Preset::of(cluster) {
-            Some(Preset::Kind) => {
+        let next = match ChartPreset::of(cluster) {
+            Some(ChartPreset::Kind) => {
                 "create the cluster again, with `networking.disableDefaultCNI: true` in kind's configuration"
             }
             _ => "uninstall it, delete its file in /etc/cni/net.d on every node, and reboot the nodes",
         };
-        return Status::Bad.because(check, format!("another network plugin is installed: {}", some_of(&others)), next);
+        return CheckSeverity::Bad.because(
+            check,
+            format!("another network plugin is installed: {}", some_of(&others)),
+            next,
+        );
     }
     if cluster.own_pod().is_some() {
-        return Finding::ok(check, "the overlay is installed, and no other known network plugin");
+        return CheckFinding::ok(check, "the overlay is installed, and no other known network plugin");
     }
     let ready: Vec<&str> =
         cluster.linux_nodes().filter(|node| node.true_condition("Ready").is_some()).map(Node::name).collect();
     if ready.is_empty() {
-        return Finding::ok(check, "no node has a pod network yet");
+        return CheckFinding::ok(check, "no node has a pod network yet");
     }
     let why = format!("these nodes are Ready, so they have a pod network already: {}", some_of(&ready));
-    if Preset::of(cluster) == Some(Preset::K3s) {
+    if ChartPreset::of(cluster) == Some(ChartPreset::K3s) {
         let next = "start the k3s servers with `--flannel-backend=none --disable-network-policy`, and reboot the nodes";
-        return Status::Bad.because(check, why, next);
+        return CheckSeverity::Bad.because(check, why, next);
     }
-    Status::Warning.because(check, why, "move the files in /etc/cni/net.d away on these nodes, and restart their pods")
+    CheckSeverity::Warning.because(
+        check,
+        why,
+        "move the files in /etc/cni/net.d away on these nodes, and restart their pods",
+    )
 }
 
-fn kube_proxy(cluster: &ClusterObjects) -> Finding {
+fn kube_proxy(cluster: &ClusterObjects) -> CheckFinding {
     let check = "kube-proxy";
     let sets = match &cluster.daemon_sets {
         Ok(sets) => sets,
-        Err(why) => return Finding::unreadable(check, why),
+        Err(why) => return CheckFinding::unreadable(check, why),
     };
     let Some(set) = sets.iter().find(|set| set.name() == "kube-proxy") else {
-        return Finding::ok(
+        return CheckFinding::ok(
             check,
             "there is no kube-proxy DaemonSet; the overlay serves Services and NodePorts itself",
         );
@@ -121,10 +129,14 @@ fn kube_proxy(cluster: &ClusterObjects) -> Finding {
             "set its mode to nftables or iptables, or run `kubectl -n {namespace} delete daemonset kube-proxy`; then run \
              `kube-proxy --cleanup` on every node, or reboot them"
         );
-        return Status::Bad.because(check, "kube-proxy runs in IPVS mode, which the overlay does not support", next);
+        return CheckSeverity::Bad.because(
+            check,
+            "kube-proxy runs in IPVS mode, which the overlay does not support",
+            next,
+        );
     }
     let mode = mode.map(|mode| format!(" in {mode} mode")).unwrap_or_default();
-    Finding::ok(
+    CheckFinding::ok(
         check,
         format!("kube-proxy runs{mode} and keeps the traffic from nodes and from outside; it may stay or go"),
     )
@@ -141,10 +153,10 @@ fn kube_proxy_mode<'a>(set: &'a Workload, cluster: &'a ClusterObjects) -> Option
 }
 
 /// A malformed setting would keep the agents from starting.
-fn node_ports(cluster: &ClusterObjects) -> Finding {
+fn node_ports(cluster: &ClusterObjects) -> CheckFinding {
     let (check, key) = ("node-ports", "OVERLAY_NODE_PORT_RANGES");
     let Some(setting) = cluster.setting(key) else {
-        return Finding::ok(
+        return CheckFinding::ok(
             check,
             format!("served at 127.0.0.1, the InternalIP and the ExternalIP; {key} chooses others"),
         );
@@ -154,20 +166,24 @@ fn node_ports(cluster: &ClusterObjects) -> Finding {
     let parse = |word: &str| word.parse().ok().filter(can_serve);
     let next = how_to_set(key, "RANGE");
     if let Some(word) = words().find(|word| parse(word).is_none()) {
-        return Status::Bad.because(check, format!("{word:?} is not a range in which NodePorts can be served"), next);
+        return CheckSeverity::Bad.because(
+            check,
+            format!("{word:?} is not a range in which NodePorts can be served"),
+            next,
+        );
     }
     let is_served =
         |node: &Node| node.ip_addresses().any(|own| words().filter_map(parse).any(|range| range.contains(own)));
     let others: Vec<&str> = cluster.linux_nodes().filter(|node| !is_served(node)).map(Node::name).collect();
     if others.is_empty() {
-        return Finding::ok(check, format!("served at each node's addresses in {setting}"));
+        return CheckFinding::ok(check, format!("served at each node's addresses in {setting}"));
     }
     let why = format!("these Nodes list no address in {setting}: {}", some_of(&others));
-    Status::Warning.because(check, why, format!("unless they have other addresses there, {next}"))
+    CheckSeverity::Warning.because(check, why, format!("unless they have other addresses there, {next}"))
 }
 
 /// The API does not tell a node's MTU, so it is only known where this command runs on a node.
-fn mtu(cluster: &ClusterObjects) -> Finding {
+fn mtu(cluster: &ClusterObjects) -> CheckFinding {
     let check = "mtu";
     let local_mtu = |node: &Node| {
         let is_its = |address| node.ip_addresses().any(|own| own == address);
@@ -176,7 +192,7 @@ fn mtu(cluster: &ClusterObjects) -> Finding {
     let Some((node, mtu)) = cluster.nodes.iter().find_map(|node| Some((node.name(), local_mtu(node)?))) else {
         let why =
             format!("the API does not report the nodes' MTU; pods will get the smallest one minus {OVERHEAD} bytes");
-        return Status::Skipped.because(
+        return CheckSeverity::Skipped.because(
             check,
             why,
             "run this check on a node, or `overlayctl doctor` there afterwards",
@@ -186,12 +202,19 @@ fn mtu(cluster: &ClusterObjects) -> Finding {
     let needed = OVERHEAD + if has_ipv6 { 1280 } else { 576 };
     if mtu < needed {
         let why = format!("{node} has an MTU of {mtu}, so the largest packets of pods are sent in fragments");
-        return Status::Warning.because(check, why, format!("raise the MTU between the nodes to {needed} or more"));
+        return CheckSeverity::Warning.because(
+            check,
+            why,
+            format!("raise the MTU between the nodes to {needed} or more"),
+        );
     }
-    Finding::ok(check, format!("{node} has {mtu}; pods get {} if no other node has less", mtu.min(9000) - OVERHEAD))
+    CheckFinding::ok(
+        check,
+        format!("{node} has {mtu}; pods get {} if no other node has less", mtu.min(9000) - OVERHEAD),
+    )
 }
 
-fn kernels(cluster: &ClusterObjects) -> Finding {
+fn kernels(cluster: &ClusterObjects) -> CheckFinding {
     let (check, (major, minor)) = ("kernel", TESTED_KERNEL);
     let release = |node: &Node| node.status.node_info.kernel_version.clone();
     let is_tested = |node: &Node| {
@@ -208,17 +231,17 @@ fn kernels(cluster: &ClusterObjects) -> Finding {
     };
     let others: Vec<String> = cluster.nodes.iter().filter(|node| !is_tested(node)).map(shown).collect();
     if others.is_empty() {
-        return Finding::ok(check, format!("every node has Linux {major}.{minor} or later"));
+        return CheckFinding::ok(check, format!("every node has Linux {major}.{minor} or later"));
     }
     let why = format!("the overlay is not tested on kernels before {major}.{minor}: {}", some_of(&others));
-    Status::Warning.because(
+    CheckSeverity::Warning.because(
         check,
         why,
         "upgrade them, or watch `overlayctl status` there; it needs nftables and /dev/net/tun",
     )
 }
 
-fn issuer_node(cluster: &ClusterObjects) -> Finding {
+fn issuer_node(cluster: &ClusterObjects) -> CheckFinding {
     let check = "issuer-node";
     let labelled: Vec<&Node> =
         cluster.linux_nodes().filter(|node| node.metadata.labels.contains_key(CONTROL_PLANE)).collect();
@@ -229,41 +252,41 @@ fn issuer_node(cluster: &ClusterObjects) -> Finding {
     };
     let free: Vec<&str> = labelled.iter().filter(|node| blocker(node).is_none()).map(|node| node.name()).collect();
     if !free.is_empty() {
-        return Finding::ok(check, format!("the issuer can run on {}", some_of(&free)));
+        return CheckFinding::ok(check, format!("the issuer can run on {}", some_of(&free)));
     }
     if labelled.is_empty() {
         let next =
             format!("choose a node that may hold the authority's key: `kubectl label node NAME {CONTROL_PLANE}=`");
-        return Status::Bad.because(check, "the issuer runs on a control plane node, and there is none", next);
+        return CheckSeverity::Bad.because(check, "the issuer runs on a control plane node, and there is none", next);
     }
     let blockers: Vec<String> = labelled.iter().filter_map(|node| blocker(node)).collect();
     let next = "bring the node back, or add a toleration to the chart's value issuer.tolerations";
-    Status::Bad.because(check, format!("no control plane node can run the issuer: {}", some_of(&blockers)), next)
+    CheckSeverity::Bad.because(check, format!("no control plane node can run the issuer: {}", some_of(&blockers)), next)
 }
 
-fn network_policies(cluster: &ClusterObjects) -> Finding {
+fn network_policies(cluster: &ClusterObjects) -> CheckFinding {
     let check = "network-policies";
     let names: Vec<String> = match &cluster.network_policies {
         Ok(policies) => policies.iter().map(|policy| policy.full_name()).collect(),
-        Err(why) => return Finding::unreadable(check, why),
+        Err(why) => return CheckFinding::unreadable(check, why),
     };
     if names.is_empty() {
-        return Finding::ok(check, "there are no NetworkPolicy objects");
+        return CheckFinding::ok(check, "there are no NetworkPolicy objects");
     }
     if cluster.own_pod().is_some() {
-        return Finding::ok(check, format!("the overlay enforces the NetworkPolicy objects: {}", some_of(&names)));
+        return CheckFinding::ok(check, format!("the overlay enforces the NetworkPolicy objects: {}", some_of(&names)));
     }
     let why = format!("the overlay will enforce these, even if nothing does today: {}", some_of(&names));
     let next =
         "make sure that they allow what your pods need, or annotate them with overlay/audit=true, which only logs";
-    Status::Warning.because(check, why, next)
+    CheckSeverity::Warning.because(check, why, next)
 }
 
 /// A cloud's controller gives Nodes their addresses, and may itself wait for the pod network.
-fn node_addresses(cluster: &ClusterObjects) -> Option<Finding> {
+fn node_addresses(cluster: &ClusterObjects) -> Option<CheckFinding> {
     let without: Vec<&str> =
         cluster.linux_nodes().filter(|node| node.ip_addresses().next().is_none()).map(Node::name).collect();
     let why = format!("the overlay's pods cannot start on these Nodes, which have no address: {}", some_of(&without));
     let next = "start their kubelets with `--node-ip`, or run the cloud's controller with hostNetwork";
-    (!without.is_empty()).then(|| Status::Bad.because("node-addresses", why, next))
+    (!without.is_empty()).then(|| CheckSeverity::Bad.because("node-addresses", why, next))
 }

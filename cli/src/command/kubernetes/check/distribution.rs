@@ -4,7 +4,7 @@ use overlay_wire::Prefix;
 use serde_json::{Value, json};
 
 use super::api::{Node, NodeInfo, Workload};
-use super::model::{ClusterObjects, Finding, Status, known};
+use super::model::{CheckFinding, CheckSeverity, ClusterObjects, known};
 use crate::command::kubernetes::objects::NAMESPACE;
 
 /// The default pod range of Talos, which no object of its clusters names.
@@ -13,7 +13,7 @@ const REFERENCE: &str = "docs/reference/gateway.md";
 
 /// A kind of nodes with a preset of the chart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Preset {
+pub(super) enum ChartPreset {
     K3s,
     Rke2,
     Talos,
@@ -22,7 +22,7 @@ pub(super) enum Preset {
     Debian,
 }
 
-impl Preset {
+impl ChartPreset {
     pub(super) fn of(cluster: &ClusterObjects) -> Option<Self> {
         let all = [Self::K3s, Self::Rke2, Self::Talos, Self::Kind, Self::Crio, Self::Debian];
         all.into_iter().find(|preset| cluster.nodes.iter().any(|node| preset.fits(node)))
@@ -77,15 +77,15 @@ impl Preset {
 pub(super) fn talos_pods(cluster: &ClusterObjects) -> Option<Prefix> {
     let range: Prefix = TALOS_PODS.parse().ok()?;
     let fits = cluster.linux_nodes().flat_map(Node::pod_cidrs).all(|cidr| range.covers(&cidr));
-    (Preset::of(cluster) == Some(Preset::Talos) && fits).then_some(range)
+    (ChartPreset::of(cluster) == Some(ChartPreset::Talos) && fits).then_some(range)
 }
 
 /// Adds the preset to the values, and says why.
-pub(super) fn for_network(cluster: &ClusterObjects, values: &mut Value) -> Option<Finding> {
-    let preset = Preset::of(cluster)?;
+pub(super) fn for_network(cluster: &ClusterObjects, values: &mut Value) -> Option<CheckFinding> {
+    let preset = ChartPreset::of(cluster)?;
     let mut options = format!("--set preset={}", preset.name());
     // An engine that already runs the overlay needs no change, and the preset of CRI-O would give it more privileges.
-    if cluster.own_pod().is_none() || !matches!(preset, Preset::Crio | Preset::Debian) {
+    if cluster.own_pod().is_none() || !matches!(preset, ChartPreset::Crio | ChartPreset::Debian) {
         values["preset"] = json!(preset.name());
     }
     if let Some(range) =
@@ -96,8 +96,11 @@ pub(super) fn for_network(cluster: &ClusterObjects, values: &mut Value) -> Optio
     }
 
     match preset.blocker(cluster) {
-        Some(why) => Some(Status::Warning.because(preset.name(), why, format!("add `{options}` to `helm install`"))),
-        None => (preset == Preset::Kind).then(|| Finding::ok("kind", format!("the nodes are kind's; use `{options}`"))),
+        Some(why) => {
+            Some(CheckSeverity::Warning.because(preset.name(), why, format!("add `{options}` to `helm install`")))
+        }
+        None => (preset == ChartPreset::Kind)
+            .then(|| CheckFinding::ok("kind", format!("the nodes are kind's; use `{options}`"))),
     }
 }
 
@@ -111,10 +114,10 @@ pub(super) fn owner_of_web_ports(cluster: &ClusterObjects) -> Option<&Workload> 
 }
 
 /// Adds the values that the gateway needs here, and says why.
-pub(super) fn for_gateway(cluster: &ClusterObjects, values: &mut Value) -> Vec<Finding> {
+pub(super) fn for_gateway(cluster: &ClusterObjects, values: &mut Value) -> Vec<CheckFinding> {
     let mut findings = Vec::new();
     if cluster.nodes.is_empty() {
-        findings.push(Finding::unreadable(
+        findings.push(CheckFinding::unreadable(
             "distribution",
             "no Node could be read, so OpenShift and GKE Autopilot are not recognised",
         ));
@@ -127,19 +130,25 @@ pub(super) fn for_gateway(cluster: &ClusterObjects, values: &mut Value) -> Vec<F
             owner.full_name()
         );
         let next = format!("remove their service.type once the old controller is gone; see {REFERENCE}");
-        findings.push(Status::Warning.because("k3s-ports", why, next));
+        findings.push(CheckSeverity::Warning.because("k3s-ports", why, next));
     }
 
     if cluster.nodes.iter().any(|node| node.metadata.labels.contains_key("node.openshift.io/os_id")) {
         values["gateway"]["assignedUserIds"] = json!(true);
-        findings
-            .push(Finding::ok("openshift", "OpenShift assigns the user ids of pods, and the values leave them to it"));
+        findings.push(CheckFinding::ok(
+            "openshift",
+            "OpenShift assigns the user ids of pods, and the values leave them to it",
+        ));
     }
 
     let is_installed = !known(&cluster.gateway_controller).is_empty();
     if !is_installed && cluster.nodes.iter().any(|node| node.name().starts_with("gk3-")) {
         let next = format!("give `helm install` the options `-n {NAMESPACE} --create-namespace`");
-        findings.push(Status::Warning.because("autopilot", "GKE Autopilot does not allow writes to kube-system", next));
+        findings.push(CheckSeverity::Warning.because(
+            "autopilot",
+            "GKE Autopilot does not allow writes to kube-system",
+            next,
+        ));
     }
     findings
 }

@@ -22,21 +22,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use overlay_routes::kubernetes::ingress::Fidelity;
 use serde_json::{Value, json};
 
-pub(super) use self::assessment::Assessment;
-use self::counterpart::{BUFFERING, LIMIT_STATUS, NGINX_PREFIX, Scope, UNDERSCORES};
+pub(super) use self::assessment::IngressAssessment;
+use self::counterpart::{BUFFERING, IngressScope, LIMIT_STATUS, NGINX_PREFIX, UNDERSCORES};
 use self::dry_run::IngressDryRun;
-use self::installed::{Installed, merge};
-use self::origins::{Origin, Placement};
+use self::installed::{InstalledGateway, merge};
+use self::origins::{IngressPlacement, MigrationOrigin};
 use self::report::CHECK;
-pub(super) use self::report::Report;
+pub(super) use self::report::MigrationReport;
 use super::api::Ingress;
-use super::model::{ClusterObjects, Finding, known};
+use super::model::{CheckFinding, ClusterObjects, known};
 use crate::command::kubernetes::objects::{list, some_of, text};
 
-pub(super) fn check(cluster: &ClusterObjects) -> Report {
-    let installed = Installed::read(cluster);
+pub(super) fn check(cluster: &ClusterObjects) -> MigrationReport {
+    let installed = InstalledGateway::read(cluster);
     let origins = origins::find(cluster, &installed);
-    let mut report = Report::new();
+    let mut report = MigrationReport::new();
     for origin in &origins {
         report.add_origin(origin);
     }
@@ -47,7 +47,7 @@ pub(super) fn check(cluster: &ClusterObjects) -> Report {
     for placement in &placements {
         let name = placement.target.as_str();
         let origin = origins.iter().find(|origin| origin.target == name);
-        let class = Class { cluster, installed: &installed, name, origin, members: Vec::new() };
+        let class = TargetClass { cluster, installed: &installed, name, origin, members: Vec::new() };
         classes.entry(name).or_insert(class).members.push(placement);
     }
 
@@ -63,22 +63,22 @@ pub(super) fn check(cluster: &ClusterObjects) -> Report {
 }
 
 /// A class of ours, with the Ingresses that it has after the move.
-struct Class<'a> {
+struct TargetClass<'a> {
     cluster: &'a ClusterObjects,
-    installed: &'a Installed<'a>,
+    installed: &'a InstalledGateway<'a>,
     name: &'a str,
-    origin: Option<&'a Origin<'a>>,
-    members: Vec<&'a Placement<'a>>,
+    origin: Option<&'a MigrationOrigin<'a>>,
+    members: Vec<&'a IngressPlacement<'a>>,
 }
 
-impl Class<'_> {
-    fn translate(&self, settings: &Value, members: &[&Placement<'_>]) -> IngressDryRun {
+impl TargetClass<'_> {
+    fn translate(&self, settings: &Value, members: &[&IngressPlacement<'_>]) -> IngressDryRun {
         dry_run::translate(self.cluster, self.installed, settings, self.name, members)
     }
 
     /// `settings` is the chart's value `gateway` once the printed values are installed.
-    fn assess(&self, settings: &Value, report: &mut Report) {
-        let is_served = |member: &&Placement<'_>| member.has_moved && self.installed.exists();
+    fn assess(&self, settings: &Value, report: &mut MigrationReport) {
+        let is_served = |member: &&IngressPlacement<'_>| member.has_moved && self.installed.exists();
         let served: Vec<_> = self.members.iter().copied().filter(is_served).collect();
         let today = self.translate(&self.installed.settings, &served);
         let afterwards = self.translate(settings, &self.members);
@@ -88,7 +88,7 @@ impl Class<'_> {
         for member in &self.members {
             let (dry_run, settings) =
                 if is_served(member) { (&today, &self.installed.settings) } else { (&afterwards, settings) };
-            let mut assessment = Assessment::new(member, dry_run, &settings["classes"][self.name], differences);
+            let mut assessment = IngressAssessment::new(member, dry_run, &settings["classes"][self.name], differences);
             if is_served(member) {
                 assessment.add_predicted_faults(member.ingress, &afterwards);
                 note_gaps(&gaps, member.ingress, &mut assessment);
@@ -117,12 +117,12 @@ impl Class<'_> {
         if let Some(cause) = unread.values().next() {
             let names = some_of(&Vec::from_iter(unread.keys()));
             let why = format!("these could not be read, and are assumed to be usable: {names} ({cause})");
-            report.findings.push(Finding::unreadable(CHECK, &why));
+            report.findings.push(CheckFinding::unreadable(CHECK, &why));
         }
     }
 
     /// Names the two defaults of ours that can lose or expose data, also once no old controller is left to compare with.
-    fn note_lenient_defaults(&self, gaps: &[String], report: &mut Report) {
+    fn note_lenient_defaults(&self, gaps: &[String], report: &mut MigrationReport) {
         let annotations = &self.installed.settings["classes"][self.name]["annotations"];
         for (name, value, consequence) in [
             (BUFFERING, "on", "a backend that needs Content-Length treats a chunked upload as empty"),
@@ -143,9 +143,9 @@ impl Class<'_> {
 }
 
 /// Names the printed values that a served Ingress lacks, unless it has its own or no use for them.
-fn note_gaps(gaps: &[String], ingress: &Ingress, assessment: &mut Assessment) {
+fn note_gaps(gaps: &[String], ingress: &Ingress, assessment: &mut IngressAssessment) {
     let matters = |gap: &&str| match gap.strip_prefix("annotations.") {
-        Some(LIMIT_STATUS) => Scope::rate_limited().covers(ingress),
+        Some(LIMIT_STATUS) => IngressScope::rate_limited().covers(ingress),
         Some(name) => ingress.annotation(&format!("{NGINX_PREFIX}{name}")).is_none(),
         None => true,
     };
@@ -157,7 +157,7 @@ fn note_gaps(gaps: &[String], ingress: &Ingress, assessment: &mut Assessment) {
 }
 
 /// Allows the names that backends of the type ExternalName lead to. helm replaces lists, so the installed names are repeated.
-fn allow_external_names(classes: &BTreeMap<&str, Class<'_>>, settings: &mut Value, report: &mut Report) {
+fn allow_external_names(classes: &BTreeMap<&str, TargetClass<'_>>, settings: &mut Value, report: &mut MigrationReport) {
     let mut allowed: BTreeSet<_> = list(&settings["externalNames"]).iter().map(|name| text(name).to_owned()).collect();
     let mut added = Vec::new();
 
@@ -183,7 +183,7 @@ fn allow_external_names(classes: &BTreeMap<&str, Class<'_>>, settings: &mut Valu
     }
 }
 
-fn note_unreadable_lists(cluster: &ClusterObjects, report: &mut Report) {
+fn note_unreadable_lists(cluster: &ClusterObjects, report: &mut MigrationReport) {
     let mut causes = vec![cluster.ingresses.as_ref().err()];
     if !report.is_empty() {
         causes.extend([
@@ -196,7 +196,7 @@ fn note_unreadable_lists(cluster: &ClusterObjects, report: &mut Report) {
     }
 
     for why in causes.into_iter().flatten() {
-        report.findings.push(Finding::unreadable(CHECK, why));
+        report.findings.push(CheckFinding::unreadable(CHECK, why));
         report.incomplete.get_or_insert_with(|| why.clone());
     }
 }

@@ -12,63 +12,63 @@ use serde_json::Value;
 
 use super::api::{
     ConfigMap, EndpointSlice, Ingress, IngressClass, NetworkPolicy, Node, Object, PodSpec, Service, ServiceCidr,
-    Webhooks, Workload,
+    WebhookConfiguration, Workload,
 };
 use super::named::NamedObjects;
 use crate::command::kubernetes::objects::{DAEMON_SET, NAMESPACE, items};
 
 /// An object or a list, `null` if there is none, or why it could not be read.
-pub(super) type Answer = Result<Value, String>;
+pub(super) type KubectlAnswer = Result<Value, String>;
 
 /// The answers of the cluster, as `kubectl` has printed them.
 #[derive(Debug, Clone)]
-pub(super) struct Answers {
+pub(super) struct ClusterAnswers {
     pub(super) nodes: Vec<Value>,
-    pub(super) daemon_sets: Answer,
+    pub(super) daemon_sets: KubectlAnswer,
     /// The ConfigMap `kube-proxy`.
-    pub(super) kube_proxy: Answer,
-    pub(super) network_policies: Answer,
-    pub(super) service_cidrs: Answer,
+    pub(super) kube_proxy: KubectlAnswer,
+    pub(super) network_policies: KubectlAnswer,
+    pub(super) service_cidrs: KubectlAnswer,
     /// The ConfigMap `kubeadm-config`.
-    pub(super) kubeadm: Answer,
+    pub(super) kubeadm: KubectlAnswer,
     /// Our namespace, and its ConfigMaps.
-    pub(super) namespace: Answer,
-    pub(super) config_maps: Answer,
+    pub(super) namespace: KubectlAnswer,
+    pub(super) config_maps: KubectlAnswer,
     /// The configurations of validating and mutating webhooks.
-    pub(super) webhooks: Answer,
+    pub(super) webhooks: KubectlAnswer,
     /// The EndpointSlice `kubernetes`.
-    pub(super) api_servers: Answer,
-    pub(super) ingresses: Answer,
-    pub(super) ingress_classes: Answer,
-    pub(super) deployments: Answer,
-    pub(super) services: Answer,
+    pub(super) api_servers: KubectlAnswer,
+    pub(super) ingresses: KubectlAnswer,
+    pub(super) ingress_classes: KubectlAnswer,
+    pub(super) deployments: KubectlAnswer,
+    pub(super) services: KubectlAnswer,
     /// The Deployment of our controller for Gateways and Ingresses.
-    pub(super) gateway_controller: Answer,
+    pub(super) gateway_controller: KubectlAnswer,
     /// The addresses of the machine that runs the command, each with the MTU of its interface.
     pub(super) local_mtus: Vec<(IpAddr, u32)>,
 }
 
 /// Objects, or why they could not be read. A single object is a list of one, or of none.
-pub(super) type Listed<T> = Result<Vec<T>, String>;
+pub(super) type ObjectList<T> = Result<Vec<T>, String>;
 
-/// The objects in the [`Answers`] of the same names.
+/// The objects in the [`ClusterAnswers`] of the same names.
 #[derive(Debug)]
 pub(super) struct ClusterObjects {
     pub(super) nodes: Vec<Node>,
-    pub(super) daemon_sets: Listed<Workload>,
-    pub(super) kube_proxy: Listed<ConfigMap>,
-    pub(super) network_policies: Listed<NetworkPolicy>,
-    pub(super) service_cidrs: Listed<ServiceCidr>,
-    pub(super) kubeadm: Listed<ConfigMap>,
-    pub(super) namespace: Listed<Object>,
-    pub(super) config_maps: Listed<ConfigMap>,
-    pub(super) webhooks: Listed<Webhooks>,
-    pub(super) api_servers: Listed<EndpointSlice>,
-    pub(super) ingresses: Listed<Ingress>,
-    pub(super) ingress_classes: Listed<IngressClass>,
-    pub(super) deployments: Listed<Workload>,
-    pub(super) services: Listed<Service>,
-    pub(super) gateway_controller: Listed<Workload>,
+    pub(super) daemon_sets: ObjectList<Workload>,
+    pub(super) kube_proxy: ObjectList<ConfigMap>,
+    pub(super) network_policies: ObjectList<NetworkPolicy>,
+    pub(super) service_cidrs: ObjectList<ServiceCidr>,
+    pub(super) kubeadm: ObjectList<ConfigMap>,
+    pub(super) namespace: ObjectList<Object>,
+    pub(super) config_maps: ObjectList<ConfigMap>,
+    pub(super) webhooks: ObjectList<WebhookConfiguration>,
+    pub(super) api_servers: ObjectList<EndpointSlice>,
+    pub(super) ingresses: ObjectList<Ingress>,
+    pub(super) ingress_classes: ObjectList<IngressClass>,
+    pub(super) deployments: ObjectList<Workload>,
+    pub(super) services: ObjectList<Service>,
+    pub(super) gateway_controller: ObjectList<Workload>,
     pub(super) local_mtus: Vec<(IpAddr, u32)>,
     /// The Ingresses and Services as the controller's translation reads them.
     pub(super) ingress_specs: BTreeMap<Key, IngressSpec>,
@@ -76,26 +76,26 @@ pub(super) struct ClusterObjects {
     pub(super) named: NamedObjects,
 }
 
-fn many<T: DeserializeOwned + Default>(answer: &Answer) -> Listed<T> {
+fn many<T: DeserializeOwned + Default>(answer: &KubectlAnswer) -> ObjectList<T> {
     Ok(items(answer.as_ref()?).iter().map(lenient::read).collect())
 }
 
-fn single<T: DeserializeOwned + Default>(answer: &Answer) -> Listed<T> {
+fn single<T: DeserializeOwned + Default>(answer: &KubectlAnswer) -> ObjectList<T> {
     let object = answer.as_ref()?;
     Ok(object.is_object().then(|| lenient::read(object)).into_iter().collect())
 }
 
-fn specs<T: DeserializeOwned + Default>(answer: &Answer) -> BTreeMap<Key, T> {
+fn specs<T: DeserializeOwned + Default>(answer: &KubectlAnswer) -> BTreeMap<Key, T> {
     many::<Object<T>>(answer).into_iter().flatten().map(|object| (object.key(), object.spec)).collect()
 }
 
 /// The objects, or none if they could not be read.
-pub(super) fn known<T>(listed: &Listed<T>) -> &[T] {
+pub(super) fn known<T>(listed: &ObjectList<T>) -> &[T] {
     listed.as_deref().unwrap_or_default()
 }
 
 impl ClusterObjects {
-    pub(super) fn read(answers: &Answers) -> Self {
+    pub(super) fn read(answers: &ClusterAnswers) -> Self {
         Self {
             nodes: answers.nodes.iter().map(lenient::read).collect(),
             daemon_sets: many(&answers.daemon_sets),
@@ -165,7 +165,7 @@ pub(super) fn how_to_set(key: &str, example: &str) -> String {
 /// The outcome of a check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Status {
+pub(super) enum CheckSeverity {
     Ok,
     /// The overlay works, but perhaps not as expected.
     Warning,
@@ -175,7 +175,7 @@ pub(super) enum Status {
     Skipped,
 }
 
-impl Status {
+impl CheckSeverity {
     pub(super) fn word(self) -> &'static str {
         match self {
             Self::Ok => "ok",
@@ -186,28 +186,28 @@ impl Status {
     }
 
     /// A finding that tells the user what to do.
-    pub(super) fn because(self, check: &'static str, why: impl Into<String>, next: impl Into<String>) -> Finding {
-        Finding { check, status: self, why: why.into(), next: Some(next.into()) }
+    pub(super) fn because(self, check: &'static str, why: impl Into<String>, next: impl Into<String>) -> CheckFinding {
+        CheckFinding { check, status: self, why: why.into(), next: Some(next.into()) }
     }
 }
 
 /// The result of one check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(super) struct Finding {
+pub(super) struct CheckFinding {
     pub(super) check: &'static str,
-    pub(super) status: Status,
+    pub(super) status: CheckSeverity,
     pub(super) why: String,
     /// The next step; absent when all is well.
     pub(super) next: Option<String>,
 }
 
-impl Finding {
+impl CheckFinding {
     pub(super) fn ok(check: &'static str, why: impl Into<String>) -> Self {
-        Self { check, status: Status::Ok, why: why.into(), next: None }
+        Self { check, status: CheckSeverity::Ok, why: why.into(), next: None }
     }
 
     /// For a check whose objects could not be read.
     pub(super) fn unreadable(check: &'static str, why: &str) -> Self {
-        Status::Skipped.because(check, why, "run the check with an administrator's kubeconfig")
+        CheckSeverity::Skipped.because(check, why, "run the check with an administrator's kubeconfig")
     }
 }

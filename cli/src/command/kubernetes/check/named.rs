@@ -18,12 +18,12 @@ const PARALLEL_BATCHES: usize = 4;
 const BATCH_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Kind {
+pub(super) enum NamedKind {
     ConfigMap,
     Secret,
 }
 
-impl Kind {
+impl NamedKind {
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::ConfigMap => "ConfigMap",
@@ -33,34 +33,34 @@ impl Kind {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Reference {
-    pub(super) kind: Kind,
+pub(super) struct NamedReference {
+    pub(super) kind: NamedKind,
     pub(super) key: Key,
 }
 
-impl fmt::Display for Reference {
+impl fmt::Display for NamedReference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "the {} {}", self.kind.name(), self.key)
     }
 }
 
 /// The `data` of an object, `null` if it is missing or empty, or why it could not be read.
-type Data = Result<Value, String>;
+type NamedData = Result<Value, String>;
 
 #[derive(Clone, Default)]
 pub(super) struct NamedObjects {
-    read: BTreeMap<Reference, Data>,
-    requested: RefCell<BTreeSet<Reference>>,
+    read: BTreeMap<NamedReference, NamedData>,
+    requested: RefCell<BTreeSet<NamedReference>>,
 }
 
 impl NamedObjects {
     /// The `data` of an object. The first request fails, and marks the object for [`Self::read_requested`].
-    pub(super) fn data(&self, kind: Kind, key: &Key) -> Result<&Value, &str> {
+    pub(super) fn data(&self, kind: NamedKind, key: &Key) -> Result<&Value, &str> {
         if !is_name(&key.namespace) || !is_name(&key.name) {
             return Ok(&Value::Null);
         }
 
-        let reference = Reference { kind, key: key.clone() };
+        let reference = NamedReference { kind, key: key.clone() };
         if let Some(data) = self.read.get(&reference) {
             return data.as_ref().map_err(String::as_str);
         }
@@ -69,7 +69,7 @@ impl NamedObjects {
     }
 
     /// Reads the marked objects, and returns whether there were any. `read` answers in the order of its argument.
-    pub(super) fn read_requested(&mut self, read: impl Fn(&[Reference]) -> Vec<Data>) -> bool {
+    pub(super) fn read_requested(&mut self, read: impl Fn(&[NamedReference]) -> Vec<NamedData>) -> bool {
         let requested = Vec::from_iter(self.requested.take());
         self.read.extend(requested.iter().cloned().zip(read(&requested)));
         !requested.is_empty()
@@ -84,7 +84,7 @@ impl fmt::Debug for NamedObjects {
 }
 
 /// Reads objects by name, which needs no right to list them.
-pub(super) fn fetch(kubectl: &Kubectl, references: &[Reference]) -> Vec<Data> {
+pub(super) fn fetch(kubectl: &Kubectl, references: &[NamedReference]) -> Vec<NamedData> {
     let mut all = Vec::new();
     for round in references.chunks(BATCH_SIZE * PARALLEL_BATCHES) {
         std::thread::scope(|scope| {
@@ -98,8 +98,8 @@ pub(super) fn fetch(kubectl: &Kubectl, references: &[Reference]) -> Vec<Data> {
     all
 }
 
-fn fetch_batch(kubectl: &Kubectl, batch: &[Reference]) -> Vec<Data> {
-    let stub = |Reference { kind, key }: &Reference| {
+fn fetch_batch(kubectl: &Kubectl, batch: &[NamedReference]) -> Vec<NamedData> {
+    let stub = |NamedReference { kind, key }: &NamedReference| {
         let metadata = json!({ "namespace": key.namespace, "name": key.name });
         json!({ "apiVersion": "v1", "kind": kind.name(), "metadata": metadata })
     };
@@ -117,7 +117,7 @@ fn fetch_batch(kubectl: &Kubectl, batch: &[Reference]) -> Vec<Data> {
     }
 
     // kubectl prints what it could read even if it fails. An absent object may then be missing or forbidden.
-    let data = |Reference { kind, key }: &Reference| {
+    let data = |NamedReference { kind, key }: &NamedReference| {
         let mut objects = items(&found).iter().chain([&found]);
         let object = objects.find(|object| object["kind"] == kind.name() && full_name(object) == key.to_string());
         match (object, &failure) {

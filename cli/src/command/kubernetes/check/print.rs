@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 
 use overlay_routes::kubernetes::ingress::{Fidelity, GENERAL_DIFFERENCES};
 
-use super::ingresses::{Assessment, Report};
-use super::model::{Finding, Status};
+use super::ingresses::{IngressAssessment, MigrationReport};
+use super::model::{CheckFinding, CheckSeverity};
 use super::yaml;
-use crate::output::{Failure, Output};
+use crate::output::{CliError, Output};
 
 const NAMES_PER_LINE: usize = 4;
 
-pub(super) fn findings(output: &mut Output, findings: &[Finding]) -> Result<(), Failure> {
+pub(super) fn findings(output: &mut Output, findings: &[CheckFinding]) -> Result<(), CliError> {
     let width = findings.iter().map(|finding| finding.check.len()).max().unwrap_or(0);
-    for Finding { check, status, why, next } in findings {
+    for CheckFinding { check, status, why, next } in findings {
         output.line(&format!("{check:<width$}  {:<7}  {why}", status.word()))?;
         if let Some(next) = next {
             output.line(&format!("{:<width$}  next:    {next}", ""))?;
@@ -23,10 +23,10 @@ pub(super) fn findings(output: &mut Output, findings: &[Finding]) -> Result<(), 
 }
 
 /// Prints a file for `helm --values`. Its warnings are comments, and also go to standard error.
-pub(super) fn values_file(output: &mut Output, report: &Report) -> Result<(), Failure> {
+pub(super) fn values_file(output: &mut Output, report: &MigrationReport) -> Result<(), CliError> {
     for finding in &report.findings {
         output.line(&yaml::comment(&finding.why))?;
-        if finding.status != Status::Ok {
+        if finding.status != CheckSeverity::Ok {
             output.remark(&finding.why);
         }
     }
@@ -34,7 +34,7 @@ pub(super) fn values_file(output: &mut Output, report: &Report) -> Result<(), Fa
 }
 
 /// The part about the gateway: its values, and the verdicts with the worst at the end.
-pub(super) fn report_lines(report: &Report) -> Vec<String> {
+pub(super) fn report_lines(report: &MigrationReport) -> Vec<String> {
     let mut lines = vec![String::new(), "The chart's values that match (--print-values prints only these):".to_owned()];
     lines.extend(yaml::lines(&report.values).iter().map(|line| format!("  {line}")));
     lines.push(String::new());
@@ -45,7 +45,7 @@ pub(super) fn report_lines(report: &Report) -> Vec<String> {
     lines.push("Unlike in ingress-nginx, for every Ingress:".to_owned());
     lines.extend(GENERAL_DIFFERENCES.iter().map(|difference| format!("  - {difference}")));
 
-    let mut classes = BTreeMap::<&str, Vec<&Assessment>>::new();
+    let mut classes = BTreeMap::<&str, Vec<&IngressAssessment>>::new();
     for ingress in &report.ingresses {
         classes.entry(&ingress.target).or_default().push(ingress);
     }
@@ -67,7 +67,7 @@ pub(super) fn report_lines(report: &Report) -> Vec<String> {
 }
 
 /// Ingresses with the same reasons are listed together.
-fn verdict_lines(ingresses: &[&Assessment]) -> Vec<String> {
+fn verdict_lines(ingresses: &[&IngressAssessment]) -> Vec<String> {
     let mut groups = BTreeMap::<_, Vec<&str>>::new();
     for ingress in ingresses {
         groups.entry((ingress.verdict, details(ingress))).or_default().push(&ingress.name);
@@ -85,7 +85,7 @@ fn verdict_lines(ingresses: &[&Assessment]) -> Vec<String> {
     lines
 }
 
-fn details(ingress: &Assessment) -> Vec<String> {
+fn details(ingress: &IngressAssessment) -> Vec<String> {
     let is_own = |reason: &&String| !ingress.class_reasons.contains(reason);
     let mut details: Vec<_> = ingress.reasons.iter().filter(is_own).cloned().collect();
 

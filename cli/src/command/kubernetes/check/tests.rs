@@ -16,26 +16,26 @@ fn node(number: u8) -> Value {
     })
 }
 
-fn one(namespace: &str, name: &str, spec: Value) -> model::Answer {
+fn one(namespace: &str, name: &str, spec: Value) -> model::KubectlAnswer {
     Ok(json!({ "items": [{ "metadata": { "namespace": namespace, "name": name }, "spec": spec }] }))
 }
 
-fn config_map(key: &str, value: &str) -> model::Answer {
+fn config_map(key: &str, value: &str) -> model::KubectlAnswer {
     Ok(json!({ "data": { key: value } }))
 }
 
-fn setting(key: &str, value: &str) -> model::Answer {
+fn setting(key: &str, value: &str) -> model::KubectlAnswer {
     Ok(json!({ "items": [{ "metadata": { "name": "overlay-settings" }, "data": { key: value } }] }))
 }
 
 /// Our controller's Deployment, with these settings.
-pub(super) fn controller_with(settings: &Value) -> Answer {
+pub(super) fn controller_with(settings: &Value) -> KubectlAnswer {
     let env = json!([{ "name": "OVERLAY_GATEWAY", "value": settings.to_string() }]);
     Ok(json!({ "spec": { "template": { "spec": { "containers": [{ "env": env }] } } } }))
 }
 
-pub(super) fn fresh_cluster() -> Answers {
-    let mut cluster = Answers {
+pub(super) fn fresh_cluster() -> ClusterAnswers {
+    let mut cluster = ClusterAnswers {
         nodes: vec![node(1), node(2)],
         daemon_sets: Ok(Value::Null),
         kube_proxy: Ok(Value::Null),
@@ -59,15 +59,15 @@ pub(super) fn fresh_cluster() -> Answers {
 }
 
 /// The findings that are not fine, each as `CHECK STATUS: WHY`.
-fn after(change: impl FnOnce(&mut Answers)) -> Vec<String> {
+fn after(change: impl FnOnce(&mut ClusterAnswers)) -> Vec<String> {
     let mut cluster = fresh_cluster();
     change(&mut cluster);
     let mut cluster = ClusterObjects::read(&cluster);
     let mut report = assess(&mut cluster, |references| vec![Ok(Value::Null); references.len()]);
-    let findings = judge(&cluster, Parts::All, &mut report).into_iter().chain(report.verdict_findings());
+    let findings = judge(&cluster, ChartParts::All, &mut report).into_iter().chain(report.verdict_findings());
 
-    let findings = findings.filter(|finding| finding.status != Status::Ok && finding.check != "gateway-only");
-    let shown = |finding: Finding| {
+    let findings = findings.filter(|finding| finding.status != CheckSeverity::Ok && finding.check != "gateway-only");
+    let shown = |finding: CheckFinding| {
         assert!(finding.next.is_some(), "{finding:?}");
         format!("{} {}: {}", finding.check, finding.status.word(), finding.why)
     };
@@ -75,7 +75,7 @@ fn after(change: impl FnOnce(&mut Answers)) -> Vec<String> {
 }
 
 #[track_caller]
-fn finds(start: &str, expected: &str, change: impl FnOnce(&mut Answers)) {
+fn finds(start: &str, expected: &str, change: impl FnOnce(&mut ClusterAnswers)) {
     let found = after(change);
     assert!(matches!(&found[..], [only] if only.starts_with(start) && only.contains(expected)), "{found:#?}");
 }
@@ -88,7 +88,8 @@ fn fresh_cluster_is_fine() {
 #[test]
 fn missing_shared_or_stray_pod_cidrs_are_bad() {
     finds("pod-cidrs bad", "no podCIDR: n2", |cluster| cluster.nodes[1]["spec"] = Value::Null);
-    let give = |cidr: &'static str| move |cluster: &mut Answers| cluster.nodes[1]["spec"]["podCIDRs"] = json!([cidr]);
+    let give =
+        |cidr: &'static str| move |cluster: &mut ClusterAnswers| cluster.nodes[1]["spec"]["podCIDRs"] = json!([cidr]);
     finds("pod-cidrs bad", "10.244.0.0/23 of n2 overlaps 10.244.1.0/24 of n1", give("10.244.0.0/23"));
     finds("pod-cidrs bad", "outside the pod range: 10.9.0.0/24 of n2", give("10.9.0.0/24"));
 }
@@ -99,7 +100,7 @@ fn unknown_or_malformed_ranges_are_bad_until_a_setting_names_them() {
     finds("pod-range bad", "\"10.244/16\"", |cluster| cluster.config_maps = setting("OVERLAY_POD_RANGES", "10.244/16"));
     let too_old = || Err("the server doesn't have a resource type \"servicecidrs\"".to_owned());
     finds("service-ranges bad", "no ServiceCIDR", |cluster| cluster.service_cidrs = too_old());
-    let named = |cluster: &mut Answers| {
+    let named = |cluster: &mut ClusterAnswers| {
         cluster.service_cidrs = too_old();
         cluster.config_maps = setting("OVERLAY_SERVICE_RANGES", "10.96.0.0/12");
     };
@@ -109,7 +110,7 @@ fn unknown_or_malformed_ranges_are_bad_until_a_setting_names_them() {
 #[test]
 fn overlapping_ranges_are_bad_and_the_default_pool_avoids_them() {
     let set = |key, value| {
-        move |cluster: &mut Answers| {
+        move |cluster: &mut ClusterAnswers| {
             cluster.config_maps = setting(key, value);
             if key == "OVERLAY_SERVICE_RANGES" {
                 cluster.service_cidrs = one("", "kubernetes", json!({ "cidrs": [value] }));
@@ -124,7 +125,8 @@ fn overlapping_ranges_are_bad_and_the_default_pool_avoids_them() {
 
 #[test]
 fn service_range_of_a_setting_is_compared_with_the_cluster() {
-    let set = |value| move |cluster: &mut Answers| cluster.config_maps = setting("OVERLAY_SERVICE_RANGES", value);
+    let set =
+        |value| move |cluster: &mut ClusterAnswers| cluster.config_maps = setting("OVERLAY_SERVICE_RANGES", value);
     finds("service-ranges bad", "ServiceCIDR objects have 10.96.0.0/12", set("10.43.0.0/16"));
     finds("service-ranges warning", "ServiceCIDR objects have 10.96.0.0/12", set("10.96.0.0/16"));
     finds("service-ranges bad", "a/web at 10.43.0.9", |cluster| {
@@ -136,12 +138,12 @@ fn service_range_of_a_setting_is_compared_with_the_cluster() {
 
 #[test]
 fn other_networks_are_named() {
-    let runs = |name| move |cluster: &mut Answers| cluster.daemon_sets = one("kube-system", name, Value::Null);
+    let runs = |name| move |cluster: &mut ClusterAnswers| cluster.daemon_sets = one("kube-system", name, Value::Null);
     finds("other-plugin bad", "kube-system/kube-flannel-ds", runs("kube-flannel-ds"));
     assert_eq!(after(runs("aws-node-termination-handler")), [""; 0]);
-    let ready = |cluster: &mut Answers| cluster.nodes[1]["status"]["conditions"][0]["status"] = json!("True");
+    let ready = |cluster: &mut ClusterAnswers| cluster.nodes[1]["status"]["conditions"][0]["status"] = json!("True");
     finds("other-plugin warning", "already: n2", ready);
-    let installed = |cluster: &mut Answers| {
+    let installed = |cluster: &mut ClusterAnswers| {
         ready(cluster);
         cluster.daemon_sets = one("overlay-system", "overlayd", Value::Null);
     };
@@ -151,7 +153,7 @@ fn other_networks_are_named() {
 #[test]
 fn flannel_is_only_warned_of_once_every_node_is_labelled_for_the_move() {
     let labelled = |count| {
-        move |cluster: &mut Answers| {
+        move |cluster: &mut ClusterAnswers| {
             cluster.daemon_sets = one("kube-flannel", "kube-flannel-ds", Value::Null);
             for node in cluster.nodes.iter_mut().take(count) {
                 node["metadata"]["labels"]["node-restriction.kubernetes.io/overlay-flannel"] = json!("pending");
@@ -165,7 +167,7 @@ fn flannel_is_only_warned_of_once_every_node_is_labelled_for_the_move() {
 #[test]
 fn kube_proxy_may_stay_unless_it_uses_ipvs() {
     let runs = |file: &'static str, argument: &'static str| {
-        move |cluster: &mut Answers| {
+        move |cluster: &mut ClusterAnswers| {
             let spec = json!({ "template": { "spec": { "containers": [{ "command": ["kube-proxy", argument] }] } } });
             cluster.daemon_sets = one("kube-system", "kube-proxy", spec);
             cluster.kube_proxy = config_map("config.conf", file);
@@ -179,7 +181,8 @@ fn kube_proxy_may_stay_unless_it_uses_ipvs() {
 
 #[test]
 fn node_port_ranges_must_be_usable_and_should_cover_every_node() {
-    let set = |value| move |cluster: &mut Answers| cluster.config_maps = setting("OVERLAY_NODE_PORT_RANGES", value);
+    let set =
+        |value| move |cluster: &mut ClusterAnswers| cluster.config_maps = setting("OVERLAY_NODE_PORT_RANGES", value);
     assert_eq!(after(set("0.0.0.0/0, ::/0")), [""; 0]);
     assert_eq!(after(set("192.0.2.0/24,127.0.0.0/8")), [""; 0]);
     finds("node-ports bad", "169.254.0.0/16", set("192.0.2.0/24,169.254.0.0/16"));
@@ -203,7 +206,8 @@ fn narrow_links_and_old_kernels_are_warned_of() {
     });
     finds("mtu skipped", "does not report", |cluster| cluster.local_mtus.clear());
     for release in ["5.15.0-91-generic", ""] {
-        let change = |cluster: &mut Answers| cluster.nodes[1]["status"]["nodeInfo"]["kernelVersion"] = json!(release);
+        let change =
+            |cluster: &mut ClusterAnswers| cluster.nodes[1]["status"]["nodeInfo"]["kernelVersion"] = json!(release);
         finds("kernel warning", &format!(": n2 ({release})"), change);
     }
 }
@@ -244,18 +248,19 @@ fn other_kinds_of_nodes_are_told_their_presets() {
 }
 
 /// The findings that are not fine, and the values.
-fn printed(parts: Parts, change: impl FnOnce(&mut Answers)) -> (Vec<&'static str>, Value) {
+fn printed(parts: ChartParts, change: impl FnOnce(&mut ClusterAnswers)) -> (Vec<&'static str>, Value) {
     let mut answers = fresh_cluster();
     change(&mut answers);
     let cluster = ClusterObjects::read(&answers);
     let mut report = ingresses::check(&cluster);
-    let findings = judge(&cluster, parts, &mut report).into_iter().filter(|finding| finding.status != Status::Ok);
+    let findings =
+        judge(&cluster, parts, &mut report).into_iter().filter(|finding| finding.status != CheckSeverity::Ok);
     (findings.map(|finding| finding.check).collect(), report.values)
 }
 
 #[test]
 fn talos_and_kind_get_their_values() {
-    let (checks, values) = printed(Parts::All, |cluster| {
+    let (checks, values) = printed(ChartParts::All, |cluster| {
         cluster.kubeadm = Ok(Value::Null);
         cluster.nodes[0]["status"]["nodeInfo"]["osImage"] = json!("Talos (v1.11.2)");
     });
@@ -263,7 +268,7 @@ fn talos_and_kind_get_their_values() {
     assert_eq!([&values["preset"], &values["ranges"]["pods"][0]], ["talos", "10.244.0.0/16"]);
 
     let (checks, values) =
-        printed(Parts::All, |cluster| cluster.nodes[0]["spec"]["providerID"] = json!("kind://docker/a/n1"));
+        printed(ChartParts::All, |cluster| cluster.nodes[0]["spec"]["providerID"] = json!("kind://docker/a/n1"));
     assert_eq!((checks, values["preset"].as_str()), (vec![], Some("kind")));
 }
 
@@ -273,19 +278,20 @@ fn gateway_alone_gets_the_values_of_its_distribution() {
         let containers = json!([{ "ports": [{ "hostPort": 443 }] }]);
         one("kube-system", name, json!({ "template": { "spec": { "containers": containers } } }))
     };
-    let (checks, values) = printed(Parts::GatewayOnly, |cluster| cluster.daemon_sets = relay("svclb-traefik-1a"));
+    let (checks, values) = printed(ChartParts::GatewayOnly, |cluster| cluster.daemon_sets = relay("svclb-traefik-1a"));
     assert_eq!((checks, values["gateway"]["service"]["type"].as_str()), (vec!["k3s-ports"], Some("NodePort")));
-    let (checks, _) = printed(Parts::GatewayOnly, |cluster| cluster.daemon_sets = relay("svclb-overlay-ingress-1a"));
+    let (checks, _) =
+        printed(ChartParts::GatewayOnly, |cluster| cluster.daemon_sets = relay("svclb-overlay-ingress-1a"));
     assert_eq!(checks, [""; 0]);
 
     let labels = json!({ "node.openshift.io/os_id": "rhcos" });
-    let (_, values) = printed(Parts::GatewayOnly, |cluster| cluster.nodes[0]["metadata"]["labels"] = labels);
+    let (_, values) = printed(ChartParts::GatewayOnly, |cluster| cluster.nodes[0]["metadata"]["labels"] = labels);
     assert_eq!(values["gateway"]["assignedUserIds"], true);
 
     let (checks, _) =
-        printed(Parts::GatewayOnly, |cluster| cluster.nodes[0]["metadata"]["name"] = json!("gk3-a-pool-1"));
+        printed(ChartParts::GatewayOnly, |cluster| cluster.nodes[0]["metadata"]["name"] = json!("gk3-a-pool-1"));
     assert_eq!(checks, ["autopilot"]);
-    assert_eq!(printed(Parts::GatewayOnly, |cluster| cluster.nodes.clear()).0, ["distribution"]);
+    assert_eq!(printed(ChartParts::GatewayOnly, |cluster| cluster.nodes.clear()).0, ["distribution"]);
 }
 
 #[test]
@@ -301,7 +307,7 @@ fn values_of_the_chart_override_the_settings() {
 #[test]
 fn webhook_is_named_only_if_it_can_refuse_our_pods() {
     let with = |field: &'static str, value: Value| {
-        move |cluster: &mut Answers| {
+        move |cluster: &mut ClusterAnswers| {
             let rules = json!([{ "apiGroups": ["*"], "resources": ["pods"], "operations": ["CREATE"] }]);
             let mut hook = json!({ "clientConfig": { "service": {} }, "rules": rules });
             hook[field] = value;
@@ -323,7 +329,7 @@ fn webhook_is_named_only_if_it_can_refuse_our_pods() {
 
 #[test]
 fn what_needs_a_setting_is_named_until_it_has_one() {
-    type Change = fn(&mut Answers);
+    type Change = fn(&mut ClusterAnswers);
     let cases: [(&str, &str, Change); 3] = [
         ("routing", "trusted_sources", |it| {
             it.api_servers = Ok(json!({ "endpoints": [{ "addresses": ["198.51.100.7"] }] }))
@@ -333,7 +339,7 @@ fn what_needs_a_setting_is_named_until_it_has_one() {
     ];
     for (check, key, change) in cases {
         finds(&format!("{check} warning"), "", change);
-        let configured = |cluster: &mut Answers| {
+        let configured = |cluster: &mut ClusterAnswers| {
             change(cluster);
             cluster.config_maps = setting("overlayd.toml", &format!("plumbing.{key} = []"));
         };
@@ -354,7 +360,7 @@ fn shared_cases() -> Value {
     serde_json::from_str(include_str!("../../../../../tests/support/ingress-verdicts.json")).unwrap()
 }
 
-fn add_shared_cases(cluster: &mut Answers) {
+fn add_shared_cases(cluster: &mut ClusterAnswers) {
     let mut ingresses = shared_cases()["ingresses"].take();
     for ingress in ingresses.as_array_mut().unwrap() {
         ingress["spec"]["ingressClassName"] = json!("overlay");
@@ -400,22 +406,22 @@ fn unreadable_services_are_reported_and_not_taken_for_missing() {
 
 #[test]
 fn gateway_alone_skips_the_network_and_never_switches_a_running_one_off() {
-    let outcome = |answers: &Answers, parts| {
+    let outcome = |answers: &ClusterAnswers, parts| {
         let cluster = &ClusterObjects::read(answers);
         let mut report = ingresses::check(cluster);
         let mut findings = judge(cluster, parts, &mut report);
-        findings.retain(|finding| finding.status != Status::Ok);
+        findings.retain(|finding| finding.status != CheckSeverity::Ok);
         (Vec::from_iter(findings.iter().map(|finding| finding.check)), report.values["network"]["enabled"].as_bool())
     };
 
     let mut cluster = fresh_cluster();
     cluster.daemon_sets = one("kube-system", "cilium", Value::Null);
-    assert_eq!(outcome(&cluster, Parts::All), (vec!["other-plugin", "gateway-only"], None));
-    assert_eq!(outcome(&cluster, Parts::GatewayOnly), (vec![], Some(false)));
+    assert_eq!(outcome(&cluster, ChartParts::All), (vec!["other-plugin", "gateway-only"], None));
+    assert_eq!(outcome(&cluster, ChartParts::GatewayOnly), (vec![], Some(false)));
 
     cluster.gateway_controller = controller_with(&json!({}));
-    assert_eq!(outcome(&cluster, Parts::All), (vec![], Some(false)));
+    assert_eq!(outcome(&cluster, ChartParts::All), (vec![], Some(false)));
 
     cluster.daemon_sets = one("overlay-system", "overlayd", Value::Null);
-    assert_eq!(outcome(&cluster, Parts::GatewayOnly), (vec!["gateway-only"], None));
+    assert_eq!(outcome(&cluster, ChartParts::GatewayOnly), (vec!["gateway-only"], None));
 }

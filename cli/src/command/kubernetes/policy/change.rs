@@ -14,7 +14,7 @@ use overlay_wire::kubernetes::policy::{LabelSelector, Party};
 use serde::Deserialize as _;
 use serde_json::Value;
 
-use crate::args::PolicyTry;
+use crate::args::PolicyTryArgs;
 use crate::command::kubernetes::kubectl::Kubectl;
 use crate::command::kubernetes::objects::{items, name, some_of, text};
 
@@ -31,13 +31,13 @@ const KINDS: [(&str, &str); 2] =
 const MAX_QUOTED_LINES: usize = 10;
 
 #[derive(Debug, Default)]
-pub(super) struct Change {
+pub(super) struct PolicyFileChange {
     pub(super) request: DryRunRequest,
     /// The parts of the policies that would not be enforced as they are written.
     pub(super) warnings: Vec<String>,
 }
 
-pub(super) fn read(kubectl: &Kubectl, args: &PolicyTry) -> Result<Change, ApiError> {
+pub(super) fn read(kubectl: &Kubectl, args: &PolicyTryArgs) -> Result<PolicyFileChange, ApiError> {
     let source = if args.file == Path::new("-") { "standard input".into() } else { args.file.display().to_string() };
     let bytes = read_file(&args.file, &source)?;
     let namespace = args.namespace.as_ref().map(|name| format!("--namespace={name}"));
@@ -49,7 +49,7 @@ pub(super) fn read(kubectl: &Kubectl, args: &PolicyTry) -> Result<Change, ApiErr
     };
     // First without sending the objects, so that other kinds never reach the server and its webhooks.
     check_kinds(&ask(&["create", "--dry-run=client", "--validate=false"])?, &source)?;
-    let mut change = Change::default();
+    let mut change = PolicyFileChange::default();
     for object in ask(if args.delete { &["get"] } else { &["apply", "--dry-run=server"] })? {
         let reduced = PolicyObject::deserialize(&object).map_err(|error| not_understood(&error))?.reduce();
         let (kind, key) = (reduced.policy.kind(), reduced.key);
@@ -63,7 +63,7 @@ pub(super) fn read(kubectl: &Kubectl, args: &PolicyTry) -> Result<Change, ApiErr
     Ok(change)
 }
 
-impl Change {
+impl PolicyFileChange {
     /// Adds the nodes that a rule selects, with only the labels that rules use.
     pub(super) fn add_selected_nodes(&mut self, nodes: &Value) {
         let policies = self.request.policies.values().flatten();

@@ -8,20 +8,20 @@ use overlay_control::api::{DryRunEffect, DryRunResult, TriedFlow};
 use overlay_control::codes::exit;
 use serde::Serialize;
 
-use super::change::Change;
-use crate::command::kubernetes::nodes::Answers;
+use super::change::PolicyFileChange;
+use crate::command::kubernetes::nodes::NodeAnswers;
 
 /// The result for the whole cluster, as `--json` prints it. The numbers are connections.
 #[derive(Debug, Default, Serialize)]
-pub(super) struct Report {
+pub(super) struct ClusterDryRun {
     /// Whether all nodes have answered and had room for every flow.
     pub(super) complete: bool,
-    pub(super) forbidden: Vec<Row>,
-    pub(super) allowed: Vec<Row>,
+    pub(super) forbidden: Vec<DryRunRow>,
+    pub(super) allowed: Vec<DryRunRow>,
     pub(super) unchanged: u64,
     pub(super) decided_by_rules: u64,
     pub(super) unknown_pods: u64,
-    pub(super) nodes: BTreeMap<String, Watch>,
+    pub(super) nodes: BTreeMap<String, HistoryCoverage>,
     /// The nodes that have not answered, and why.
     pub(super) unanswered: BTreeMap<String, String>,
     pub(super) warnings: Vec<String>,
@@ -32,7 +32,7 @@ pub(super) struct Report {
 
 /// Connections between two workloads that the change affects alike.
 #[derive(Debug, Clone, Serialize)]
-pub(super) struct Row {
+pub(super) struct DryRunRow {
     pub(super) from: String,
     pub(super) to: String,
     pub(super) port: String,
@@ -46,15 +46,15 @@ pub(super) struct Row {
 
 /// The extent of one node's flow history.
 #[derive(Debug, Serialize)]
-pub(super) struct Watch {
+pub(super) struct HistoryCoverage {
     pub(super) watching_since: Timestamp,
     pub(super) watched_seconds: u64,
     pub(super) not_remembered: u64,
     pub(super) not_listed: u64,
 }
 
-impl Report {
-    pub(super) fn merge(change: Change, answers: Answers<DryRunResult>) -> Self {
+impl ClusterDryRun {
+    pub(super) fn merge(change: PolicyFileChange, answers: NodeAnswers<DryRunResult>) -> Self {
         let mut policies = change.request.policies.values();
         let concerns_egress = policies.any(|policy| policy.as_ref().is_none_or(|policy| policy.egress.is_some()));
         let mut report = Self { warnings: change.warnings, concerns_egress, ..Self::default() };
@@ -70,7 +70,7 @@ impl Report {
             report.unchanged = report.unchanged.saturating_add(dry_run.unchanged);
             report.decided_by_rules = report.decided_by_rules.saturating_add(dry_run.decided_by_rules);
             report.unknown_pods = report.unknown_pods.saturating_add(dry_run.unknown_pods);
-            let watch = Watch {
+            let watch = HistoryCoverage {
                 watching_since: dry_run.watching_since,
                 watched_seconds: dry_run.watched_seconds,
                 not_remembered: dry_run.not_remembered,
@@ -110,9 +110,9 @@ pub(super) fn total(numbers: impl IntoIterator<Item = u64>) -> u64 {
 
 /// Merges several nodes' reports of one flow. Source and destination nodes count the same connections, so the higher
 /// of the two totals is used.
-fn row(flows: &[TriedFlow]) -> Option<Row> {
+fn row(flows: &[TriedFlow]) -> Option<DryRunRow> {
     let latest = flows.iter().min_by_key(|flow| flow.idle_seconds)?;
-    Some(Row {
+    Some(DryRunRow {
         from: latest.from.clone(),
         to: latest.to.clone(),
         port: latest.port.clone(),

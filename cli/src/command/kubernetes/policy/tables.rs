@@ -4,10 +4,10 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use super::report::{Report, Row, Watch, total};
+use super::report::{ClusterDryRun, DryRunRow, HistoryCoverage, total};
 use crate::command::kubernetes::objects::some_of;
-use crate::output::{Failure, Output};
-use crate::table::Table;
+use crate::output::{CliError, Output};
+use crate::table::TextTable;
 use crate::units;
 
 /// The limit on similar rows before they are folded.
@@ -17,7 +17,7 @@ const MAX_ROWS: usize = 200;
 /// The length of the nodes' flow history.
 const HOUR_SECONDS: u64 = 3600;
 
-pub(super) fn print(output: &mut Output, report: &Report) -> Result<(), Failure> {
+pub(super) fn print(output: &mut Output, report: &ClusterDryRun) -> Result<(), CliError> {
     for (title, rows) in [("would be forbidden:", &report.forbidden), ("would be newly allowed:", &report.allowed)] {
         if !rows.is_empty() {
             output.line(title)?;
@@ -31,12 +31,12 @@ pub(super) fn print(output: &mut Output, report: &Report) -> Result<(), Failure>
     notes(report).iter().try_for_each(|note| output.note(&format!("note: {note}")))
 }
 
-fn print_rows(output: &mut Output, rows: &[Row]) -> Result<(), Failure> {
+fn print_rows(output: &mut Output, rows: &[DryRunRow]) -> Result<(), CliError> {
     let is_address = |end: &str| end.parse::<IpAddr>().is_ok();
     let rows = fold(rows.to_vec(), |row| &mut row.port, |_| true);
     let rows = fold(rows, |row| &mut row.from, is_address);
     let rows = fold(rows, |row| &mut row.to, is_address);
-    let mut table = Table::new(&["FROM", "TO", "PORT", "CONNECTIONS", "LAST SEEN", "WHY"]);
+    let mut table = TextTable::new(&["FROM", "TO", "PORT", "CONNECTIONS", "LAST SEEN", "WHY"]);
     for row in rows.iter().take(MAX_ROWS).cloned() {
         let to = row.names.first().map_or_else(|| row.to.clone(), |name| format!("{} ({name})", row.to));
         let seen = format!("{} ago", units::age(row.idle_seconds.saturating_mul(1000)));
@@ -50,8 +50,12 @@ fn print_rows(output: &mut Output, rows: &[Row]) -> Result<(), Failure> {
 }
 
 /// Folds the rows that differ only in one cell into the busiest of them.
-fn fold(rows: Vec<Row>, cell: fn(&mut Row) -> &mut String, may_fold: impl Fn(&str) -> bool) -> Vec<Row> {
-    let mut groups: BTreeMap<_, Vec<Row>> = BTreeMap::new();
+fn fold(
+    rows: Vec<DryRunRow>,
+    cell: fn(&mut DryRunRow) -> &mut String,
+    may_fold: impl Fn(&str) -> bool,
+) -> Vec<DryRunRow> {
+    let mut groups: BTreeMap<_, Vec<DryRunRow>> = BTreeMap::new();
     for row in rows {
         let mut rest = row.clone();
         if may_fold(cell(&mut rest)) {
@@ -59,7 +63,7 @@ fn fold(rows: Vec<Row>, cell: fn(&mut Row) -> &mut String, may_fold: impl Fn(&st
         }
         groups.entry((rest.from, rest.to, rest.port, rest.why, rest.names)).or_default().push(row);
     }
-    let fold_group = |mut group: Vec<Row>| {
+    let fold_group = |mut group: Vec<DryRunRow>| {
         if group.len() > MAX_SIMILAR_ROWS {
             group.sort_by_key(|row| Reverse(row.connections));
             let others = group.split_off(1);
@@ -73,8 +77,8 @@ fn fold(rows: Vec<Row>, cell: fn(&mut Row) -> &mut String, may_fold: impl Fn(&st
     groups.into_values().flat_map(fold_group).collect()
 }
 
-fn summary(report: &Report) -> String {
-    let connections = |rows: &[Row]| total(rows.iter().map(|row| row.connections));
+fn summary(report: &ClusterDryRun) -> String {
+    let connections = |rows: &[DryRunRow]| total(rows.iter().map(|row| row.connections));
     let (forbidden, allowed) = (connections(&report.forbidden), connections(&report.allowed));
     let unchanged = report.unchanged.saturating_add(report.decided_by_rules);
     let unjudged = report.unknown_pods;
@@ -87,12 +91,12 @@ fn summary(report: &Report) -> String {
 }
 
 /// The reasons why the result is incomplete.
-fn gaps(report: &Report) -> Vec<String> {
+fn gaps(report: &ClusterDryRun) -> Vec<String> {
     let mut silent: BTreeMap<_, Vec<_>> = BTreeMap::new();
     report.unanswered.iter().for_each(|(node, why)| silent.entry(why).or_default().push(node));
     let mut gaps: Vec<_> =
         silent.iter().map(|(why, nodes)| format!("{} did not answer: {why}", some_of(nodes))).collect();
-    let mut add = |count: fn(&Watch) -> u64, verb: &str| {
+    let mut add = |count: fn(&HistoryCoverage) -> u64, verb: &str| {
         let nodes: Vec<_> = report.nodes.iter().filter(|(_, watch)| count(watch) > 0).map(|(node, _)| node).collect();
         if !nodes.is_empty() {
             let connections = counted(total(report.nodes.values().map(count)), "more connection");
@@ -104,7 +108,7 @@ fn gaps(report: &Report) -> Vec<String> {
     gaps
 }
 
-fn notes(report: &Report) -> Vec<String> {
+fn notes(report: &ClusterDryRun) -> Vec<String> {
     let mut notes = Vec::new();
     let young: Vec<_> = report.nodes.iter().filter(|(_, watch)| watch.watched_seconds < HOUR_SECONDS).collect();
     if let Some((node, watch)) = young.iter().min_by_key(|(_, watch)| watch.watched_seconds) {

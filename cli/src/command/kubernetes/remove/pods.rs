@@ -12,7 +12,7 @@ pub(super) const NAME: &str = "overlay-remove";
 
 /// The DaemonSet's settings that a user may have changed and that the pods must follow.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub(super) struct Installation {
+pub(super) struct DaemonSetSettings {
     pub(super) image: String,
     pull_secrets: Vec<Value>,
     /// The node's directory of plugins, where it is known.
@@ -24,7 +24,7 @@ pub(super) struct Installation {
     pub(super) helm_release: Option<[String; 2]>,
 }
 
-impl Installation {
+impl DaemonSetSettings {
     /// Reads it from the DaemonSet, if there is one.
     pub(super) fn of(daemon_set: &Value) -> Option<Self> {
         let pod = &daemon_set["spec"]["template"]["spec"];
@@ -51,7 +51,7 @@ pub(super) fn helm_release(object: &Value) -> Option<[String; 2]> {
 }
 
 /// The namespace, with the installation noted in an annotation, and the pods' account, which has no rights.
-pub(super) fn prerequisites(annotation: &str, installation: &Installation) -> Vec<Value> {
+pub(super) fn prerequisites(annotation: &str, installation: &DaemonSetSettings) -> Vec<Value> {
     let metadata = json!({
         "name": NAMESPACE,
         "labels": { "pod-security.kubernetes.io/enforce": "privileged" },
@@ -64,7 +64,7 @@ pub(super) fn prerequisites(annotation: &str, installation: &Installation) -> Ve
 }
 
 /// The pod that runs `overlay-kubernetes remove` once on a node. It waits at most `wait` for overlayd to stop.
-pub(super) fn pod(installation: &Installation, node: &str, wait: Duration) -> Value {
+pub(super) fn pod(installation: &DaemonSetSettings, node: &str, wait: Duration) -> Value {
     let directories = [
         ("cni-plugins", installation.plugins.as_deref().unwrap_or("/opt/cni/bin"), "/host/opt/cni/bin"),
         ("cni-networks", installation.networks.as_deref().unwrap_or("/etc/cni/net.d"), "/host/etc/cni/net.d"),
@@ -118,7 +118,7 @@ pub(super) fn pod(installation: &Installation, node: &str, wait: Duration) -> Va
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Progress {
+pub(super) enum CleanupProgress {
     /// It has not ended, for this reason.
     Waiting(String),
     Done,
@@ -126,7 +126,7 @@ pub(super) enum Progress {
     Failed(String),
 }
 
-impl Progress {
+impl CleanupProgress {
     pub(super) fn of(pod: &Value) -> Self {
         let status = &pod["status"];
         let state = &status["containerStatuses"][0]["state"];
@@ -157,25 +157,25 @@ mod tests {
             "imagePullSecrets": [{ "name": "login" }],
             "volumes": [{ "name": "cni-plugins", "hostPath": { "path": "/usr/lib/cni" } }],
         });
-        let installation = Installation::of(&json!({ "spec": { "template": { "spec": spec } } })).unwrap();
+        let installation = DaemonSetSettings::of(&json!({ "spec": { "template": { "spec": spec } } })).unwrap();
         let namespace = &prerequisites("note", &installation)[0];
         let noted = serde_json::from_str(text(&namespace["metadata"]["annotations"]["note"])).unwrap();
         let spec = &pod(&noted, "n1", Duration::ZERO)["spec"];
         assert_eq!(spec["containers"][0]["image"], "r.example/o:2");
         assert_eq!(spec["imagePullSecrets"][0]["name"], "login");
         assert_eq!([0, 1].map(|at| text(&spec["volumes"][at]["hostPath"]["path"])), ["/usr/lib/cni", "/etc/cni/net.d"]);
-        assert_eq!(Installation::of(&Value::Null), None);
+        assert_eq!(DaemonSetSettings::of(&Value::Null), None);
     }
 
     #[test]
     fn pod_that_failed_or_waits_says_why() {
         let of = |phase: &str, state: Value| {
-            Progress::of(&json!({ "status": { "phase": phase, "containerStatuses": [{ "state": state }] } }))
+            CleanupProgress::of(&json!({ "status": { "phase": phase, "containerStatuses": [{ "state": state }] } }))
         };
-        assert_eq!(of("Succeeded", json!({ "terminated": { "reason": "Completed" } })), Progress::Done);
+        assert_eq!(of("Succeeded", json!({ "terminated": { "reason": "Completed" } })), CleanupProgress::Done);
         let ended = json!({ "terminated": { "reason": "Error", "message": "INFO links=0\nerror: overlayd runs\n" } });
-        assert_eq!(of("Failed", ended), Progress::Failed("overlayd runs".into()));
+        assert_eq!(of("Failed", ended), CleanupProgress::Failed("overlayd runs".into()));
         let waiting = of("Pending", json!({ "waiting": { "reason": "ErrImagePull" } }));
-        assert_eq!(waiting, Progress::Waiting("its pod did not start: ErrImagePull".into()));
+        assert_eq!(waiting, CleanupProgress::Waiting("its pod did not start: ErrImagePull".into()));
     }
 }

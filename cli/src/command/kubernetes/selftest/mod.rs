@@ -14,21 +14,21 @@ use rand_core::{OsRng, RngCore as _};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use self::pod::{CLOSED_PORT, OPEN_PORT, Results, Targets};
+use self::pod::{CLOSED_PORT, OPEN_PORT, SelftestResults, SelftestTargets};
 use super::installed;
 use super::kubectl::Kubectl;
-use super::nodes::{self, Pods};
+use super::nodes::{self, OverlayPods};
 use super::objects::{DAEMON_SET, NAMESPACE, is_linux, items, list, name, some_of, text};
 use crate::args::ClusterAccess;
 use crate::command::doctor;
 use crate::command::selftest::likely_cause;
-use crate::output::{Outcome, Output};
+use crate::output::{CliResult, Output};
 
 /// The failures whose cause is looked for. Each takes a few seconds.
 const MAX_EXPLAINED: usize = 10;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
-pub(super) fn run(output: &mut Output, access: &ClusterAccess, timeout: Duration) -> Outcome {
+pub(super) fn run(output: &mut Output, access: &ClusterAccess, timeout: Duration) -> CliResult {
     let kubectl = Kubectl::new(&Kubectl::pin(access).unwrap_or_else(|_| access.clone()));
     let daemon_set = kubectl.get(&["daemonset", DAEMON_SET, "--namespace", NAMESPACE])?;
     if daemon_set.is_null() && installed::is_gateway_only(&kubectl) {
@@ -44,8 +44,8 @@ pub(super) fn run(output: &mut Output, access: &ClusterAccess, timeout: Duration
     let selector = format!("--selector=app={name}");
     let removal = kubectl.defer(&["delete", objects::KINDS, "--namespace", NAMESPACE, &selector, "--wait=false"])?;
     kubectl.run_with_input(&["create", "--filename=-"], &objects::all(&name, &daemon_set).to_string())?;
-    let mut test = Selftest {
-        daemons: Pods::find(&kubectl)?,
+    let mut test = ClusterSelftest {
+        daemons: OverlayPods::find(&kubectl)?,
         kubectl,
         addresses: BTreeMap::new(),
         findings: Vec::new(),
@@ -58,9 +58,9 @@ pub(super) fn run(output: &mut Output, access: &ClusterAccess, timeout: Duration
     doctor::print(output, "kubernetes-selftest", &test.findings, advice)
 }
 
-struct Selftest {
+struct ClusterSelftest {
     kubectl: Kubectl,
-    daemons: Pods,
+    daemons: OverlayPods,
     /// The addresses of the scratch pods that are ready, by node.
     addresses: BTreeMap<String, Vec<IpAddr>>,
     findings: Vec<Finding>,
@@ -68,13 +68,13 @@ struct Selftest {
 }
 
 /// A packet to trace: its destination, its protocol and its size.
-type Packet = (IpAddr, &'static str, u16);
+type PodPacket = (IpAddr, &'static str, u16);
 
 fn is_ready(pod: &Value) -> bool {
     list(&pod["status"]["conditions"]).iter().any(|it| it["type"] == "Ready" && it["status"] == "True")
 }
 
-impl Selftest {
+impl ClusterSelftest {
     fn note(&mut self, check: &str, status: FindingStatus, why: String, fix: Option<String>) {
         self.findings.push(Finding { check: check.to_owned(), status, why, fix, undo: None });
     }
@@ -133,14 +133,14 @@ impl Selftest {
     }
 
     /// Notes a failure on a node, with its cause: the step that stops the packet, or else the node's first problem.
-    fn fail(&mut self, check: &str, node: &str, what: &str, packet: Option<Packet>) {
+    fn fail(&mut self, check: &str, node: &str, what: &str, packet: Option<PodPacket>) {
         self.explained += 1;
         let cause = (self.explained <= MAX_EXPLAINED).then(|| self.cause(node, packet)).flatten();
         let (cause, fix) = cause.map_or((String::new(), None), |(cause, fix)| (format!("; {cause}"), fix));
         self.note(check, FindingStatus::Bad, format!("on {node}, {what}{cause}"), fix);
     }
 
-    fn cause(&self, node: &str, packet: Option<Packet>) -> Option<(String, Option<String>)> {
+    fn cause(&self, node: &str, packet: Option<PodPacket>) -> Option<(String, Option<String>)> {
         let trace = packet.and_then(|(to, protocol, size)| {
             let from = self.addresses.get(node)?.iter().find(|own| own.is_ipv4() == to.is_ipv4())?;
             let args = format!("trace {from} {to} --protocol {protocol} --dport {OPEN_PORT} --size {size}");
@@ -162,7 +162,7 @@ impl Selftest {
 
     fn send_packets(&mut self, service_name: &str, pods: &Value) -> Result<(), ApiError> {
         let service = self.kubectl.get(&["service", service_name, "--namespace", NAMESPACE])?;
-        let targets = Targets {
+        let targets = SelftestTargets {
             name: format!("{service_name}.{NAMESPACE}.svc"),
             service: list(&service["spec"]["clusterIPs"]).iter().filter_map(|it| text(it).parse().ok()).collect(),
             pods: self.addresses.values().flatten().copied().collect(),
@@ -170,8 +170,13 @@ impl Selftest {
         let nodes: Vec<Value> = self.addresses.keys().map(|node| json!({ "metadata": { "name": node } })).collect();
         let (args, input) =
             (["--json", "kubernetes", "selftest-here"], Arc::from(json!(targets).to_string().into_bytes()));
-        let answers =
-            nodes::ask_each::<Results>(&self.kubectl, &json!({ "items": nodes }), &Pods::of(pods), &args, &input);
+        let answers = nodes::ask_each::<SelftestResults>(
+            &self.kubectl,
+            &json!({ "items": nodes }),
+            &OverlayPods::of(pods),
+            &args,
+            &input,
+        );
         nodes::ensure_permitted(&answers)?;
         let mut all = Vec::new();
         for (node, answer) in answers {
@@ -190,11 +195,11 @@ impl Selftest {
         Ok(())
     }
 
-    fn judge_peers(&mut self, all: &[(String, Results)]) {
+    fn judge_peers(&mut self, all: &[(String, SelftestResults)]) {
         if self.addresses.len() < 2 {
             return self.note("peers", FindingStatus::Skipped, "no second node has a pod".to_owned(), None);
         }
-        for (node, Results { mtu, silent, narrow, .. }) in all {
+        for (node, SelftestResults { mtu, silent, narrow, .. }) in all {
             let Some(first) = silent.first() else { continue };
             let is_silent = |(_, own): &(&String, &Vec<IpAddr>)| own.iter().any(|address| silent.contains(address));
             let others: Vec<&String> = self.addresses.iter().filter(is_silent).map(|(name, _)| name).collect();
@@ -205,7 +210,7 @@ impl Selftest {
         self.passed("peers", format!("the pods of {} nodes reach each other at their full MTU", all.len()));
     }
 
-    fn judge_service(&mut self, targets: &Targets, all: &[(String, Results)]) {
+    fn judge_service(&mut self, targets: &SelftestTargets, all: &[(String, SelftestResults)]) {
         for (node, results) in all {
             if let Some((address, error)) = results.service_errors.first() {
                 self.fail(
@@ -229,7 +234,7 @@ impl Selftest {
         self.passed("names", "every pod resolves the name of that Service".to_owned());
     }
 
-    fn judge_policy(&mut self, all: &[(String, Results)]) {
+    fn judge_policy(&mut self, all: &[(String, SelftestResults)]) {
         let tried: Vec<_> = all.iter().filter_map(|(node, results)| Some((node, results.refusal?))).collect();
         let Some((node, (address, _))) = tried.iter().find(|(_, (_, is_refused))| !is_refused) else {
             return match tried.len() {

@@ -10,7 +10,7 @@ use overlay_control::codes::{Code, exit};
 use serde::{Deserialize, Serialize};
 
 use crate::command::selftest::{ATTEMPT_TIMEOUT, echo, exchange, repeat};
-use crate::output::{Outcome, Output};
+use crate::output::{CliResult, Output};
 
 /// The port that echoes TCP and UDP.
 pub(super) const OPEN_PORT: u16 = 7007;
@@ -23,7 +23,7 @@ const BATCH_SIZE: usize = 32;
 
 /// The things that each pod tries to reach.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Targets {
+pub(super) struct SelftestTargets {
     /// The name of the scratch Service, and its addresses.
     pub(super) name: String,
     pub(super) service: Vec<IpAddr>,
@@ -33,7 +33,7 @@ pub(super) struct Targets {
 
 /// One pod's results.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(super) struct Results {
+pub(super) struct SelftestResults {
     /// Why the name was not resolved.
     pub(super) name_error: Option<String>,
     /// The Service's addresses that could not be reached, with the reason.
@@ -57,7 +57,7 @@ fn bind<T>(open: impl Fn(SocketAddr) -> io::Result<T>, port: u16) -> io::Result<
 }
 
 /// Echoes until the pod is deleted. The open TCP port comes last, because the pod counts as ready once it answers.
-pub(in crate::command::kubernetes) fn serve() -> Outcome {
+pub(in crate::command::kubernetes) fn serve() -> CliResult {
     let open = || {
         let socket = bind(UdpSocket::bind, OPEN_PORT)?;
         [CLOSED_PORT, OPEN_PORT].into_iter().try_for_each(|port| bind(TcpListener::bind, port).map(echo))?;
@@ -71,8 +71,8 @@ pub(in crate::command::kubernetes) fn serve() -> Outcome {
 }
 
 /// Tries the targets on standard input, and prints the results.
-pub(in crate::command::kubernetes) fn probe(output: &mut Output) -> Outcome {
-    let targets: Targets =
+pub(in crate::command::kubernetes) fn probe(output: &mut Output) -> CliResult {
+    let targets: SelftestTargets =
         serde_json::from_reader(io::stdin()).map_err(|error| failed("the targets cannot be read", error))?;
     let mtu = std::fs::read_to_string("/sys/class/net/eth0/mtu").ok().and_then(|text| text.trim().parse().ok());
     let mtu = mtu.ok_or_else(|| failed("the pod's MTU is not known", "it has no interface eth0"))?;
@@ -88,7 +88,7 @@ pub(in crate::command::kubernetes) fn probe(output: &mut Output) -> Outcome {
         // Only a pod whose open port answers can show a refusal.
         let reachable = others.iter().find(|it| !silent.contains(it)).filter(|it| connect(**it, OPEN_PORT).is_ok());
         let refusal = reachable.map(|it| (*it, connect(*it, CLOSED_PORT).is_err()));
-        Results {
+        SelftestResults {
             name_error: name.join().expect("a look-up does not panic"),
             service_errors,
             mtu,
@@ -101,7 +101,7 @@ pub(in crate::command::kubernetes) fn probe(output: &mut Output) -> Outcome {
     Ok(exit::OK)
 }
 
-fn resolves(targets: &Targets) -> io::Result<()> {
+fn resolves(targets: &SelftestTargets) -> io::Result<()> {
     let found = overlay_resolver::lookup(&targets.name, OPEN_PORT).map_err(io::Error::other)?;
     let is_right = found.iter().any(|it| targets.service.contains(&it.ip()));
     if is_right { Ok(()) } else { Err(io::Error::other("the answer lacks the Service's address")) }

@@ -15,32 +15,32 @@ use overlay_control::api::{Health, Problem};
 use overlay_control::codes::exit;
 use serde::Serialize;
 
-use self::controllers::Controllers;
+use self::controllers::ControllerSummary;
 pub(super) use self::controllers::pod_to_ask;
-use self::findings::Findings;
+use self::findings::GatewayFindings;
 use self::proxies::ProxySet;
 use self::state::ObservedGateway;
 use crate::command::kubernetes::kubectl::Kubectl;
 use crate::command::status;
-use crate::output::{Failure, Output};
-use crate::table::Table;
+use crate::output::{CliError, Output};
+use crate::table::TextTable;
 use crate::units;
 
 #[derive(Debug, Serialize)]
-pub(super) struct Gateway {
+pub(super) struct GatewayOverview {
     /// Absent if no problem was found, but the workloads could not be read.
     health: Option<Health>,
-    controllers: Option<Controllers>,
+    controllers: Option<ControllerSummary>,
     proxies: Vec<ProxySet>,
     problems: Vec<Problem>,
     warnings: Vec<Problem>,
     omitted_warnings: BTreeMap<String, usize>,
 }
 
-impl Gateway {
+impl GatewayOverview {
     /// Returns `None` for a cluster without controllers and proxies.
     pub(super) fn examine(kubectl: &Kubectl) -> Option<Self> {
-        let mut findings = Findings::default();
+        let mut findings = GatewayFindings::default();
         let state = ObservedGateway::read(kubectl, &mut findings)?;
         let controllers = controllers::examine(&state, &mut findings);
         let proxies = proxies::examine(&state, &mut findings);
@@ -65,14 +65,14 @@ impl Gateway {
         }
     }
 
-    pub(super) fn print(&self, output: &mut Output) -> Result<(), Failure> {
+    pub(super) fn print(&self, output: &mut Output) -> Result<(), CliError> {
         output.line(match self.health {
             None => "gateway      unknown",
             Some(Health::Healthy) => "gateway      healthy",
             Some(Health::Degraded) => "gateway      degraded",
             Some(Health::Unhealthy) => "gateway      unhealthy",
         })?;
-        if let Some(Controllers { ready, wanted, leader }) = &self.controllers {
+        if let Some(ControllerSummary { ready, wanted, leader }) = &self.controllers {
             let leader = leader.as_ref().map(|pod| format!(", led by {pod}")).unwrap_or_default();
             output.line(&format!("controllers  {ready} of {wanted} ready{leader}"))?;
         }
@@ -96,8 +96,8 @@ impl Gateway {
         Ok(())
     }
 
-    fn table(&self) -> Table {
-        let mut table = Table::new(&["PROXIES OF", "READY", "CONNECTED", "ADDRESS"]);
+    fn table(&self) -> TextTable {
+        let mut table = TextTable::new(&["PROXIES OF", "READY", "CONNECTED", "ADDRESS"]);
         for set in &self.proxies {
             let ready = format!("{} of {}", set.ready, set.wanted);
             table.row(vec![set.owner.clone(), ready, units::or_dash(set.connected), units::list(&set.addresses)]);

@@ -8,21 +8,21 @@ use overlay_control::codes::exit;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::gateway::Gateway;
+use super::gateway::GatewayOverview;
 use crate::command::kubernetes::kubectl::Kubectl;
-use crate::command::kubernetes::nodes::{self, Pods};
+use crate::command::kubernetes::nodes::{self, OverlayPods};
 use crate::command::kubernetes::objects::{NAMESPACE, items, name, network_unavailable, readiness, some_of, text};
 use crate::command::status;
-use crate::output::{Failure, Outcome, Output};
-use crate::table::Table;
+use crate::output::{CliError, CliResult, Output};
+use crate::table::TextTable;
 use crate::units;
 
 /// One node. The first three are absent if its daemon did not answer.
 #[derive(Debug, Serialize)]
-struct Node {
+struct NodeOverview {
     health: Option<Health>,
     version: Option<String>,
-    peers: Option<Peers>,
+    peers: Option<PeerCounts>,
     name: String,
     ready: bool,
     network_unavailable: bool,
@@ -30,16 +30,16 @@ struct Node {
 }
 
 #[derive(Debug, Serialize)]
-struct Peers {
+struct PeerCounts {
     up: usize,
     all: usize,
 }
 
 /// A cluster that has only the gateway has no `pods`. Only the gateway decides the exit code.
-pub(super) fn print(output: &mut Output, kubectl: &Kubectl, pods: Option<&Pods>) -> Outcome {
+pub(super) fn print(output: &mut Output, kubectl: &Kubectl, pods: Option<&OverlayPods>) -> CliResult {
     let nodes = pods.map(|pods| ask_nodes(kubectl, pods)).transpose()?;
-    let gateway = Gateway::examine(kubectl);
-    let code = gateway.as_ref().map_or(exit::OK, Gateway::exit_code);
+    let gateway = GatewayOverview::examine(kubectl);
+    let code = gateway.as_ref().map_or(exit::OK, GatewayOverview::exit_code);
 
     if output.json {
         let shown = json!({ "network": nodes.is_some(), "nodes": nodes.unwrap_or_default(), "gateway": gateway });
@@ -58,7 +58,7 @@ pub(super) fn print(output: &mut Output, kubectl: &Kubectl, pods: Option<&Pods>)
     Ok(code)
 }
 
-fn ask_nodes(kubectl: &Kubectl, pods: &Pods) -> Result<Vec<Node>, Failure> {
+fn ask_nodes(kubectl: &Kubectl, pods: &OverlayPods) -> Result<Vec<NodeOverview>, CliError> {
     let objects = kubectl.get(&["nodes"])?;
     let mut answers = nodes::ask_each::<Status>(kubectl, &objects, pods, &["--json", "status"], &Arc::from([]));
     nodes::ensure_permitted(&answers)?;
@@ -68,8 +68,8 @@ fn ask_nodes(kubectl: &Kubectl, pods: &Pods) -> Result<Vec<Node>, Failure> {
         .collect())
 }
 
-fn print_nodes(output: &mut Output, nodes: &[Node]) -> Result<(), Failure> {
-    let mut table = Table::new(&["NODE", "HEALTH", "VERSION", "PEERS UP", "CONDITION"]);
+fn print_nodes(output: &mut Output, nodes: &[NodeOverview]) -> Result<(), CliError> {
+    let mut table = TextTable::new(&["NODE", "HEALTH", "VERSION", "PEERS UP", "CONDITION"]);
     // A fault of the cluster is reported by every node, and is shown once.
     let mut problems: BTreeMap<(&str, &str, &str), (&Problem, Vec<&str>)> = BTreeMap::new();
     for node in nodes {
@@ -98,7 +98,7 @@ fn print_nodes(output: &mut Output, nodes: &[Node]) -> Result<(), Failure> {
     Ok(())
 }
 
-fn describe(object: &Value, pods: &Pods, answer: Result<Status, String>) -> Node {
+fn describe(object: &Value, pods: &OverlayPods, answer: Result<Status, String>) -> NodeOverview {
     let problem =
         |code: &str, what: &str, why: String, next: String| Problem { code: code.into(), what: what.into(), why, next };
     let mut problems = match &answer {
@@ -123,11 +123,11 @@ fn describe(object: &Value, pods: &Pods, answer: Result<Status, String>) -> Node
         problem("NETWORK_UNAVAILABLE", "Kubernetes starts no ordinary pod", why, next)
     }));
     let status = answer.ok();
-    let peers = |status: &Status| Peers {
+    let peers = |status: &Status| PeerCounts {
         up: status.peers.iter().filter(|peer| peer.data == DataState::Up).count(),
         all: status.peers.len(),
     };
-    Node {
+    NodeOverview {
         health: status.as_ref().map(|status| status.health),
         peers: status.as_ref().map(peers),
         version: status.map(|status| status.daemon.version),

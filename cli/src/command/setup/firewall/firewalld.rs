@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_control::api::ApiError;
 
-use super::{Effect, Needs, Opening, Port};
+use super::{FirewallNeeds, FirewallPlan, FirewallPort, RuleEffect};
 use crate::command::setup::programs;
 
 /// The names that the daemon's advice uses too.
@@ -25,8 +25,8 @@ const WEB_SERVICES: [(&str, &str); 2] = [("http", "80/tcp"), ("https", "443/tcp"
 
 #[derive(Debug)]
 pub(crate) struct Firewalld {
-    saved: Settings,
-    running: Settings,
+    saved: ZoneSettings,
+    running: ZoneSettings,
     /// The zones in which other hosts' packets arrive.
     outer_zones: BTreeSet<String>,
     has_podman_containers: bool,
@@ -34,15 +34,15 @@ pub(crate) struct Firewalld {
 
 /// The lines that are listed for each zone and policy. No zone may have the name of a policy.
 #[derive(Debug)]
-struct Settings(BTreeMap<String, Vec<String>>);
+struct ZoneSettings(BTreeMap<String, Vec<String>>);
 
 impl Firewalld {
     pub(super) fn survey() -> Result<Option<Self>, ApiError> {
         if programs::run("firewall-cmd --state").is_err() {
             return Ok(None);
         }
-        let saved = Settings::read("firewall-cmd --permanent")?;
-        let running = Settings::read("firewall-cmd")?;
+        let saved = ZoneSettings::read("firewall-cmd --permanent")?;
+        let running = ZoneSettings::read("firewall-cmd")?;
 
         let default_zone = programs::run("firewall-cmd --get-default-zone")?;
         let mut outer_zones = BTreeSet::from([default_zone.trim().to_owned()]);
@@ -53,7 +53,7 @@ impl Firewalld {
         Ok(Some(Self { saved, running, outer_zones, has_podman_containers }))
     }
 
-    pub(super) fn open(&self, needs: &Needs, plan: &mut Opening) {
+    pub(super) fn open(&self, needs: &FirewallNeeds, plan: &mut FirewallPlan) {
         let unsaved = self.saved.missing(needs, &self.outer_zones);
         let inactive = self.running.missing(needs, &self.outer_zones);
         plan.reminders.extend(unsaved.reminders);
@@ -67,7 +67,7 @@ impl Firewalld {
     }
 
     /// A reload drops all that was added without `--permanent`, such as the subnets of podman's running containers.
-    fn restore_unsaved(&self, plan: &mut Opening) {
+    fn restore_unsaved(&self, plan: &mut FirewallPlan) {
         for (name, lines) in &self.running.0 {
             let kind = if lines.iter().any(|line| line.starts_with("ingress-zones:")) { "policy" } else { "zone" };
             // A zone that is not saved is gone after the reload. Docker makes its own again.
@@ -95,7 +95,7 @@ impl Firewalld {
     }
 }
 
-impl Settings {
+impl ZoneSettings {
     fn read(command: &str) -> Result<Self, ApiError> {
         let zones = programs::run(&format!("{command} --list-all-zones"))?;
         let policies = programs::run(&format!("{command} --list-all-policies"))?;
@@ -128,8 +128,8 @@ impl Settings {
         self.values(name, key).any(|word| word == value)
     }
 
-    fn missing(&self, needs: &Needs, outer_zones: &BTreeSet<String>) -> Opening {
-        let mut plan = Opening::default();
+    fn missing(&self, needs: &FirewallNeeds, outer_zones: &BTreeSet<String>) -> FirewallPlan {
+        let mut plan = FirewallPlan::default();
         let mut options = Vec::new();
 
         for zone in outer_zones {
@@ -137,7 +137,7 @@ impl Settings {
                 let lines = self.lines(zone).iter();
                 let mut rules: Vec<_> = lines.filter_map(|line| Some((line.as_str(), effect(line, port)?))).collect();
                 // firewalld denies before it allows.
-                rules.sort_by_key(|(_, effect)| *effect != Effect::Closes);
+                rules.sort_by_key(|(_, effect)| *effect != RuleEffect::Closes);
 
                 if !plan.leave_to(port, &rules) {
                     options.push(format!("--zone={zone} --add-port={port}"));
@@ -168,17 +168,17 @@ impl Settings {
 }
 
 /// The meaning of one line of a zone for a port.
-fn effect(line: &str, port: Port) -> Option<Effect> {
+fn effect(line: &str, port: FirewallPort) -> Option<RuleEffect> {
     let (key, values) = line.split_once(' ')?;
     match key {
-        "ports:" => values.split(' ').any(|list| port.is_in(list)).then_some(Effect::Opens),
-        "services:" => values.split(' ').any(|name| service_has(name, port)).then_some(Effect::Opens),
+        "ports:" => values.split(' ').any(|list| port.is_in(list)).then_some(RuleEffect::Opens),
+        "services:" => values.split(' ').any(|name| service_has(name, port)).then_some(RuleEffect::Opens),
         "rule" => rich_rule_effect(line, port),
         _ => None,
     }
 }
 
-fn rich_rule_effect(rule: &str, port: Port) -> Option<Effect> {
+fn rich_rule_effect(rule: &str, port: FirewallPort) -> Option<RuleEffect> {
     let value = |key: &str| rule.split_once(&format!(" {key}=\""))?.1.split('"').next();
     let names_port = match value("service name") {
         Some(name) => service_has(name, port),
@@ -191,7 +191,7 @@ fn rich_rule_effect(rule: &str, port: Port) -> Option<Effect> {
     let has = |expected: &str| rule.split(' ').any(|word| word == expected);
     if has("accept") {
         let is_narrow = has("source") || has("destination") || value("family").is_some();
-        return Some(if is_narrow { Effect::Restricts } else { Effect::Opens });
+        return Some(if is_narrow { RuleEffect::Restricts } else { RuleEffect::Opens });
     }
     if !has("drop") && !has("reject") {
         return None;
@@ -199,10 +199,10 @@ fn rich_rule_effect(rule: &str, port: Port) -> Option<Effect> {
 
     // A rule with a positive priority comes after the zone's ports, so ours would override it.
     let is_late = value("priority").is_some_and(|priority| !priority.starts_with('-'));
-    if is_late || has("NOT") { Some(Effect::Restricts) } else { (!has("source")).then_some(Effect::Closes) }
+    if is_late || has("NOT") { Some(RuleEffect::Restricts) } else { (!has("source")).then_some(RuleEffect::Closes) }
 }
 
-fn service_has(service: &str, port: Port) -> bool {
+fn service_has(service: &str, port: FirewallPort) -> bool {
     WEB_SERVICES.iter().any(|(name, list)| *name == service && port.is_in(list))
 }
 
@@ -227,13 +227,13 @@ mod tests {
     fn commands(saved: &str, running: &str) -> Vec<String> {
         let outer_zones = BTreeSet::from(["public".to_owned()]);
         let firewalld = Firewalld {
-            saved: Settings::parse(saved),
-            running: Settings::parse(running),
+            saved: ZoneSettings::parse(saved),
+            running: ZoneSettings::parse(running),
             outer_zones,
             has_podman_containers: false,
         };
 
-        let mut plan = Opening::default();
+        let mut plan = FirewallPlan::default();
         firewalld.open(&sample_needs(), &mut plan);
         plan.commands
     }
@@ -263,17 +263,17 @@ mod tests {
     #[test]
     fn services_and_ranges_count_but_a_ban_of_one_source_does_not() {
         for (line, expected) in [
-            ("services: ssh http", Some(Effect::Opens)),
-            (r#"rule source ipset="office" service name="http" accept"#, Some(Effect::Restricts)),
-            (r#"rule source ipset="office" port port="1-1024" protocol="tcp" accept"#, Some(Effect::Restricts)),
-            (r#"rule source NOT ipset="office" service name="http" drop"#, Some(Effect::Restricts)),
-            (r#"rule priority="5" source ipset="bots" service name="http" drop"#, Some(Effect::Restricts)),
-            (r#"rule service name="http" reject"#, Some(Effect::Closes)),
+            ("services: ssh http", Some(RuleEffect::Opens)),
+            (r#"rule source ipset="office" service name="http" accept"#, Some(RuleEffect::Restricts)),
+            (r#"rule source ipset="office" port port="1-1024" protocol="tcp" accept"#, Some(RuleEffect::Restricts)),
+            (r#"rule source NOT ipset="office" service name="http" drop"#, Some(RuleEffect::Restricts)),
+            (r#"rule priority="5" source ipset="bots" service name="http" drop"#, Some(RuleEffect::Restricts)),
+            (r#"rule service name="http" reject"#, Some(RuleEffect::Closes)),
             (r#"rule source ipset="bots" port port="80" protocol="tcp" drop"#, None),
             (r#"rule service name="https" reject"#, None),
             (r#"rule service name="http" log"#, None),
         ] {
-            assert_eq!(effect(line, Port { number: 80, protocol: "tcp" }), expected, "{line}");
+            assert_eq!(effect(line, FirewallPort { number: 80, protocol: "tcp" }), expected, "{line}");
         }
     }
 }

@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use overlay_formats::ruleset::{Destination, Link, Packet, Table, Tracking};
 
-use super::{Effect, Needs, Opening, Port};
+use super::{FirewallNeeds, FirewallPlan, FirewallPort, RuleEffect};
 use crate::command::setup::programs;
 
 const MARK: &str = "-m comment --comment overlayd -j ACCEPT";
@@ -68,7 +68,7 @@ impl Iptables {
         Some(Self { is_ipv4, running, saved: saved.filter(|(_, text)| text.contains("*filter")) })
     }
 
-    pub(super) fn open(&self, needs: &Needs, plan: &mut Opening) {
+    pub(super) fn open(&self, needs: &FirewallNeeds, plan: &mut FirewallPlan) {
         let program = program(self.is_ipv4);
         let mut saved: Vec<String> = self.saved.iter().flat_map(|(_, text)| text.lines()).map(str::to_owned).collect();
         let running: Vec<String> = self.running.lines().map(str::to_owned).collect();
@@ -90,7 +90,7 @@ impl Iptables {
     }
 
     /// The rules as `iptables -S` prints them, without their verb.
-    fn needed_rules(&self, needs: &Needs, plan: &mut Opening) -> Vec<String> {
+    fn needed_rules(&self, needs: &FirewallNeeds, plan: &mut FirewallPlan) -> Vec<String> {
         let mut rules = Vec::new();
         for port in needs.ports() {
             let theirs = self.running.lines().filter(|line| line.starts_with("-A INPUT") && !line.ends_with(MARK));
@@ -163,7 +163,7 @@ fn drops_queries(table: &Table<'_>, is_ipv4: bool) -> bool {
     !table.fates("INPUT", &query).accepted
 }
 
-fn effect(rule: &str, port: Port) -> Option<Effect> {
+fn effect(rule: &str, port: FirewallPort) -> Option<RuleEffect> {
     let words: Vec<&str> = rule.split(' ').collect();
     let value = |key: &str| words.windows(2).find(|pair| pair[0] == key).map(|pair| pair[1]);
     if value("-p")? != port.protocol || !port.is_in(value("--dport").or(value("--dports"))?) {
@@ -172,11 +172,11 @@ fn effect(rule: &str, port: Port) -> Option<Effect> {
 
     let is_narrow = ["-s", "-d", "-i", "!", "--match-set"].iter().any(|word| words.contains(word));
     match value("-j")? {
-        "ACCEPT" if !is_narrow => Some(Effect::Opens),
-        "DROP" | "REJECT" if !is_narrow => Some(Effect::Closes),
+        "ACCEPT" if !is_narrow => Some(RuleEffect::Opens),
+        "DROP" | "REJECT" if !is_narrow => Some(RuleEffect::Closes),
         "LOG" => None,
         // A general rule would admit those whom this one leaves to the final refusal.
-        _ => Some(Effect::Restricts),
+        _ => Some(RuleEffect::Restricts),
     }
 }
 
@@ -187,8 +187,8 @@ mod tests {
 
     const CLOSED: &str = "-A INPUT -p tcp -m tcp --dport 22 -j ACCEPT\n-A INPUT -j REJECT\n-A FORWARD -j REJECT\n";
 
-    fn plan(running: &str, saved: &str) -> Opening {
-        let mut plan = Opening::default();
+    fn plan(running: &str, saved: &str) -> FirewallPlan {
+        let mut plan = FirewallPlan::default();
         let saved = Some((SAVED_V4[0], saved.to_owned()));
         Iptables { is_ipv4: true, running: running.to_owned(), saved }.open(&sample_needs(), &mut plan);
         plan
@@ -224,7 +224,7 @@ mod tests {
         for rule in
             ["-s 192.0.2.0/24 -p tcp -m multiport --dports 22,80 -j ACCEPT", "-p tcp -m tcp --dport 1:90 -j DROP"]
         {
-            let Opening { commands, reminders, .. } = plan(&format!("-A INPUT {rule}\n{CLOSED}"), CLOSED);
+            let FirewallPlan { commands, reminders, .. } = plan(&format!("-A INPUT {rule}\n{CLOSED}"), CLOSED);
             assert!(!commands.concat().contains("--dport 80 ") && reminders.len() == 1, "{rule}");
         }
     }

@@ -2,7 +2,7 @@
 
 use overlay_control::api::ApiError;
 
-use super::{Effect, Needs, Opening, Port};
+use super::{FirewallNeeds, FirewallPlan, FirewallPort, RuleEffect};
 use crate::command::setup::programs;
 
 #[derive(Debug)]
@@ -30,7 +30,7 @@ impl Ufw {
         Self { rules: rules.map(str::to_owned).collect(), status }
     }
 
-    pub(super) fn open(&self, needs: &Needs, plan: &mut Opening) {
+    pub(super) fn open(&self, needs: &FirewallNeeds, plan: &mut FirewallPlan) {
         let mut needed = Vec::new();
         for port in needs.ports() {
             let rules: Vec<_> =
@@ -46,7 +46,7 @@ impl Ufw {
         plan.commands.extend(needed.iter().map(|rule| format!("ufw {rule} comment overlayd")));
     }
 
-    fn effect(&self, rule: &str, port: Port) -> Option<Effect> {
+    fn effect(&self, rule: &str, port: FirewallPort) -> Option<RuleEffect> {
         let words = programs::words(rule);
         let value = |key: &str| words.windows(2).find(|pair| pair[0] == key).map(|pair| pair[1]);
         let has_other_protocol = value("proto").is_some_and(|protocol| protocol != port.protocol);
@@ -64,14 +64,14 @@ impl Ufw {
 
         // ufw prints a rule without further conditions in the short form.
         match *words.first()? {
-            "allow" | "limit" if words.contains(&"to") => Some(Effect::Restricts),
-            "allow" | "limit" => Some(Effect::Opens),
-            "deny" | "reject" if !words.contains(&"from") => Some(Effect::Closes),
+            "allow" | "limit" if words.contains(&"to") => Some(RuleEffect::Restricts),
+            "allow" | "limit" => Some(RuleEffect::Opens),
+            "deny" | "reject" if !words.contains(&"from") => Some(RuleEffect::Closes),
             _ => None,
         }
     }
 
-    fn profile_has(&self, profile: &str, port: Port) -> bool {
+    fn profile_has(&self, profile: &str, port: FirewallPort) -> bool {
         let status = self.status.replace(" (v6)", "");
         let mark = format!(" ({profile})");
         let mut lists = status.lines().filter_map(|line| line.split_once(&mark)?.0.rsplit(' ').next());
@@ -86,8 +86,8 @@ mod tests {
 
     const STATUS: &str = "22/tcp (OpenSSH)  ALLOW IN  Anywhere\n80,443/tcp (Nginx Full (v6))  ALLOW IN  2001:db8::1";
 
-    fn plan(listing: &str) -> Opening {
-        let mut plan = Opening::default();
+    fn plan(listing: &str) -> FirewallPlan {
+        let mut plan = FirewallPlan::default();
         Ufw::parse(listing, STATUS.to_owned()).open(&sample_needs(), &mut plan);
         plan
     }
@@ -120,7 +120,7 @@ mod tests {
             ("allow from 2001:db8::/80", true),
             ("allow 8080/tcp comment 'not 80 here'", true),
         ] {
-            let Opening { commands, reminders, .. } = plan(&format!("ufw {rule}"));
+            let FirewallPlan { commands, reminders, .. } = plan(&format!("ufw {rule}"));
             assert_eq!(commands.iter().any(|line| line.contains(" 80/tcp")), is_opened, "{rule}");
             assert_eq!(reminders.is_empty(), is_opened, "{rule}");
         }

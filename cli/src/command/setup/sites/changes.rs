@@ -9,7 +9,7 @@ use overlay_wire::definition::{Key, Kind};
 use overlay_wire::edge::MAX_HOSTS;
 use serde_json::Value;
 
-use super::record::{Record, SharedRecord, SiteRole};
+use super::record::{SetupRecord, SharedRecord, SiteRole};
 
 /// The default ports of a proxy.
 pub(crate) const WEB_PORTS: [u16; 2] = [80, 443];
@@ -17,7 +17,7 @@ const PROXY_NAME: &str = "edge";
 
 /// A domain whose names containers may claim.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Domain {
+pub(crate) struct DelegatedDomain {
     pub(crate) name: String,
     /// The keys below the proxy's `acme` that the user has given.
     pub(crate) acme: Table,
@@ -25,18 +25,18 @@ pub(crate) struct Domain {
 
 /// The proxies and delegations in effect, as this host sees them.
 #[derive(Debug, Default)]
-pub(crate) struct Sites {
+pub(crate) struct SitesSurvey {
     /// This host's name, once it is a member.
     pub(super) host: Option<String>,
     /// The ids of the other members, by name.
     pub(super) members: BTreeMap<String, String>,
     pub(super) definitions: BTreeMap<Key, Table>,
-    pub(super) record: Record,
+    pub(super) record: SetupRecord,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Changes {
-    pub(crate) edits: Vec<Edit>,
+pub(crate) struct SiteChanges {
+    pub(crate) edits: Vec<PlannedEdit>,
     /// Whether this host begins to run a proxy.
     pub(crate) adds_proxy: bool,
     /// Notes about anything that is left alone.
@@ -46,19 +46,19 @@ pub(crate) struct Changes {
 }
 
 #[derive(Debug)]
-pub(crate) struct Edit {
+pub(crate) struct PlannedEdit {
     pub(super) key: Key,
     pub(super) table: Table,
     summary: String,
 }
 
-impl Changes {
+impl SiteChanges {
     pub(crate) fn summaries(&self) -> Vec<String> {
         self.edits.iter().map(|edit| edit.summary.clone()).collect()
     }
 }
 
-impl Sites {
+impl SitesSurvey {
     /// The ports of the proxy that this host runs, if any.
     pub(crate) fn own_ports(&self) -> Vec<u16> {
         let Some((_, table)) = self.proxy_of(self.own_name()) else { return Vec::new() };
@@ -67,8 +67,8 @@ impl Sites {
     }
 
     /// Returns the changes that serve a domain.
-    pub(crate) fn serve(&self, domain: &Domain) -> Result<Changes, ApiError> {
-        let mut changes = Changes::default();
+    pub(crate) fn serve(&self, domain: &DelegatedDomain) -> Result<SiteChanges, ApiError> {
+        let mut changes = SiteChanges::default();
         match self.proxy_of(self.own_name()).or_else(|| self.all(Kind::PROXY).next()) {
             Some((key, table)) => self.use_proxy(key, table, &domain.acme, &mut changes)?,
             None => self.add_proxy(&domain.acme, &mut changes),
@@ -91,8 +91,8 @@ impl Sites {
     }
 
     /// Returns the changes that give a new member its part.
-    pub(super) fn extend(&self, host: &str, role: SiteRole) -> Changes {
-        let mut changes = Changes::default();
+    pub(super) fn extend(&self, host: &str, role: SiteRole) -> SiteChanges {
+        let mut changes = SiteChanges::default();
         if role == SiteRole::Excluded {
             let listing = self.definitions.iter().filter(|(_, table)| includes(table, host));
             changes.notes.extend(listing.map(|(key, _)| format!("{key} already includes {host}, and keeps it")));
@@ -134,7 +134,7 @@ impl Sites {
         SharedRecord { added, written }
     }
 
-    fn add_proxy(&self, acme: &Table, changes: &mut Changes) {
+    fn add_proxy(&self, acme: &Table, changes: &mut SiteChanges) {
         let mut hosts = self.hosts_with(&[SiteRole::Proxy]);
         if hosts.len() > MAX_HOSTS {
             let left_out = hosts.split_off(MAX_HOSTS).join(", ");
@@ -156,7 +156,7 @@ impl Sites {
         changes.adds_proxy = true;
     }
 
-    fn use_proxy(&self, key: &Key, table: &Table, desired: &Table, changes: &mut Changes) -> Result<(), ApiError> {
+    fn use_proxy(&self, key: &Key, table: &Table, desired: &Table, changes: &mut SiteChanges) -> Result<(), ApiError> {
         if !includes(table, self.own_name()) {
             changes.notes.push(format!("requests arrive at {key}, which runs on {}", hosts_of(table).join(", ")));
         }
@@ -185,11 +185,11 @@ impl Sites {
         let summary = format!("{key} takes the new ACME settings, and {}", ordering(&acme));
         let mut table = table.clone();
         table.insert("acme".to_owned(), acme.into());
-        changes.edits.push(Edit { key: key.clone(), table, summary });
+        changes.edits.push(PlannedEdit { key: key.clone(), table, summary });
         Ok(())
     }
 
-    fn delegate(&self, name: &str, changes: &mut Changes) {
+    fn delegate(&self, name: &str, changes: &mut SiteChanges) {
         // A narrower delegation would take the names out of a wider one, and so away from its guards.
         let covering = self.all(Kind::DELEGATION).filter(|(key, _)| covers(&key.name, name));
         match covering.max_by_key(|(key, _)| (key.name == name, key.name.len())) {
@@ -238,7 +238,7 @@ fn covers(pattern: &str, name: &str) -> bool {
     pattern == name || pattern.strip_prefix('*').is_some_and(|suffix| name.ends_with(suffix))
 }
 
-fn with_hosts(key: Key, mut table: Table, hosts: &[&str]) -> Edit {
+fn with_hosts(key: Key, mut table: Table, hosts: &[&str]) -> PlannedEdit {
     table.insert("hosts".to_owned(), hosts.into());
 
     let hosts = hosts.join(", ");
@@ -246,7 +246,7 @@ fn with_hosts(key: Key, mut table: Table, hosts: &[&str]) -> Edit {
         Kind::PROXY => format!("{key} runs on {hosts}"),
         _ => format!("containers on {hosts} may claim {}", key.name),
     };
-    Edit { key, table, summary }
+    PlannedEdit { key, table, summary }
 }
 
 fn ordering(acme: &Table) -> String {

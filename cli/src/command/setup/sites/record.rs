@@ -36,7 +36,7 @@ pub(crate) enum SiteRole {
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(super) struct Record {
+pub(super) struct SetupRecord {
     version: u32,
     /// The id of this host. The record of an earlier identity does not count.
     owner: String,
@@ -58,7 +58,7 @@ impl SharedRecord {
     }
 }
 
-impl Record {
+impl SetupRecord {
     pub(super) fn load(owner: &str) -> Result<Self, ApiError> {
         let empty = Self { version: VERSION, owner: owner.to_owned(), ..Self::default() };
         if !exists() {

@@ -10,16 +10,16 @@ fn table(value: Value) -> Table {
     serde_json::from_value(value).unwrap()
 }
 
-fn domain(name: &str, email: &str) -> Domain {
-    Domain { name: name.to_owned(), acme: table(json!({ "email": email })) }
+fn domain(name: &str, email: &str) -> DelegatedDomain {
+    DelegatedDomain { name: name.to_owned(), acme: table(json!({ "email": email })) }
 }
 
-fn founder() -> Sites {
-    Sites { host: Some("h1".to_owned()), ..Sites::default() }
+fn founder() -> SitesSurvey {
+    SitesSurvey { host: Some("h1".to_owned()), ..SitesSurvey::default() }
 }
 
 /// Makes the changes, and returns the names of the changed definitions.
-fn apply(sites: &mut Sites, decide: impl Fn(&Sites) -> Changes) -> String {
+fn apply(sites: &mut SitesSurvey, decide: impl Fn(&SitesSurvey) -> SiteChanges) -> String {
     let mut names = Vec::new();
     for edit in decide(sites).edits {
         names.push(edit.key.name.clone());
@@ -30,11 +30,11 @@ fn apply(sites: &mut Sites, decide: impl Fn(&Sites) -> Changes) -> String {
     names.join(" ")
 }
 
-fn example(sites: &Sites) -> Changes {
+fn example(sites: &SitesSurvey) -> SiteChanges {
     sites.serve(&domain("a.test", "me@a.test")).unwrap()
 }
 
-fn serving() -> Sites {
+fn serving() -> SitesSurvey {
     let mut sites = founder();
     assert_eq!(apply(&mut sites, example), "*.a.test a.test edge");
     sites
@@ -118,10 +118,10 @@ fn role_shrinks_but_never_grows() {
 }
 
 /// The view of h2, which has no record of its own. The id of h1 is empty.
-fn promoted(first: &Sites) -> Sites {
+fn promoted(first: &SitesSurvey) -> SitesSurvey {
     let members = [("h1", ""), ("h3", "id-h3")].map(|(name, id)| (name.to_owned(), id.to_owned())).into();
     let definitions = first.definitions.clone();
-    let mut sites = Sites { host: Some("h2".to_owned()), members, definitions, ..Sites::default() };
+    let mut sites = SitesSurvey { host: Some("h2".to_owned()), members, definitions, ..SitesSurvey::default() };
     sites.record.merge(serde_json::from_str(&definition::to_json(&first.shared_record())).unwrap());
     sites
 }

@@ -3,18 +3,18 @@
 use serde_json::json;
 
 use super::config_map;
-use super::controller::Controller;
-use super::counterpart::{Counterpart, NGINX_PREFIX, Scope, entries};
-use super::patterns::Patterns;
+use super::controller::NginxController;
+use super::counterpart::{CounterpartClass, IngressScope, NGINX_PREFIX, entries};
+use super::patterns::NamePatterns;
 use crate::command::kubernetes::check::named::NamedObjects;
 
 /// Arguments that are read where classes, Services and backends are matched.
-const READ_ELSEWHERE: Patterns = Patterns(
+const READ_ELSEWHERE: NamePatterns = NamePatterns(
     "controller-class ingress-class ingress-class-by-name watch-ingress-without-class watch-namespace publish-service
      http-port https-port disable-svc-external-name enable-ssl-passthrough",
 );
 /// Arguments about the controller's own running, which no request notices.
-const HARMLESS: Patterns = Patterns(
+const HARMLESS: NamePatterns = NamePatterns(
     "apiserver-host certificate-authority kubeconfig election-* disable-leader-election sync-* disable-sync-events
      profil* health-check-* healthz-* update-status* status-* report-* publish-status-address *metrics* *-buckets
      bucket-factor monitor-max-batch-size ssl-passthrough-proxy-port default-server-port stream-port validating-webhook*
@@ -22,14 +22,14 @@ const HARMLESS: Patterns = Patterns(
      dynamic-configuration-retries maxmind-* v vmodule *stderr* log_* skip_* add_dir_header one_output",
 );
 
-pub(super) fn migrate(controller: &Controller<'_>, named: &NamedObjects, class: &mut Counterpart) {
+pub(super) fn migrate(controller: &NginxController<'_>, named: &NamedObjects, class: &mut CounterpartClass) {
     for (flag, value) in controller.arguments.iter().filter(|(_, value)| !value.is_empty()) {
         match flag.as_str() {
             "configmap" => config_map::migrate(controller, value, named, class),
             "default-ssl-certificate" => match controller.object(value) {
                 Some(secret) => class.values["defaultCertificate"] = json!(secret.to_string()),
                 None => class.differs(
-                    Scope::All,
+                    IngressScope::All,
                     format!("--{flag} is not a plain NAMESPACE/NAME, so set defaultCertificate yourself"),
                 ),
             },
@@ -37,7 +37,7 @@ pub(super) fn migrate(controller: &Controller<'_>, named: &NamedObjects, class: 
                 let protocol = if flag.starts_with("tcp") { "TCP" } else { "UDP" };
                 for (port, backend) in entries(config_map::read(controller, value, named, class)) {
                     let why = format!("{protocol} port {port} to {backend} needs a Gateway with a {protocol}Route");
-                    class.differs(Scope::OtherTraffic, why);
+                    class.differs(IngressScope::OtherTraffic, why);
                 }
             }
             "annotations-prefix" => check_prefix(value, class),
@@ -52,24 +52,28 @@ pub(super) fn migrate(controller: &Controller<'_>, named: &NamedObjects, class: 
 
     if !controller.is_on("enable-ssl-passthrough") {
         let why = "ssl-passthrough takes effect, while ingress-nginx ignores it without --enable-ssl-passthrough";
-        class.differs(Scope::annotated("ssl-passthrough"), why);
+        class.differs(IngressScope::annotated("ssl-passthrough"), why);
     }
 }
 
 /// The consequence of losing an argument, unless it is a switch that is off.
-fn loss(controller: &Controller<'_>, flag: &str) -> Option<(Scope, &'static str)> {
+fn loss(controller: &NginxController<'_>, flag: &str) -> Option<(IngressScope, &'static str)> {
     let if_on = |scope, consequence| controller.is_on(flag).then_some((scope, consequence));
     match flag {
-        "disable-catch-all" => if_on(Scope::CatchAll, "an Ingress without a host is served too"),
-        "enable-ssl-chain-completion" => if_on(Scope::All, "each Secret must have its intermediate certificates"),
-        "enable-topology-aware-routing" => if_on(Scope::All, "requests also go to pods in other zones"),
-        "default-backend-service" => Some((Scope::OtherTraffic, "requests that no Ingress matches get a plain 404")),
-        "watch-namespace-selector" => Some((Scope::OtherTraffic, "every namespace can use the class")),
-        _ => Some((Scope::All, "whatever it does is lost")),
+        "disable-catch-all" => if_on(IngressScope::CatchAll, "an Ingress without a host is served too"),
+        "enable-ssl-chain-completion" => {
+            if_on(IngressScope::All, "each Secret must have its intermediate certificates")
+        }
+        "enable-topology-aware-routing" => if_on(IngressScope::All, "requests also go to pods in other zones"),
+        "default-backend-service" => {
+            Some((IngressScope::OtherTraffic, "requests that no Ingress matches get a plain 404"))
+        }
+        "watch-namespace-selector" => Some((IngressScope::OtherTraffic, "every namespace can use the class")),
+        _ => Some((IngressScope::All, "whatever it does is lost")),
     }
 }
 
-fn check_prefix(prefix: &str, class: &mut Counterpart) {
+fn check_prefix(prefix: &str, class: &mut CounterpartClass) {
     let prefix = format!("{prefix}/");
     if prefix == NGINX_PREFIX {
         return;
@@ -79,6 +83,6 @@ fn check_prefix(prefix: &str, class: &mut Counterpart) {
         "--annotations-prefix is not carried over, so annotations and their protections count under {NGINX_PREFIX}, \
          and not under {prefix}"
     );
-    class.differs(Scope::annotated(""), &why);
-    class.differs(Scope::Annotated(prefix), why);
+    class.differs(IngressScope::annotated(""), &why);
+    class.differs(IngressScope::Annotated(prefix), why);
 }

@@ -5,17 +5,17 @@ use overlay_routes::kubernetes::ingress::Fidelity;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::counterpart::{Difference, Scope, entries};
+use super::counterpart::{BehaviourDifference, IngressScope, entries};
 use super::dry_run::IngressDryRun;
-use super::origins::Placement;
-use super::patterns::Patterns;
+use super::origins::IngressPlacement;
+use super::patterns::NamePatterns;
 use crate::command::kubernetes::check::api::Ingress;
 
 /// The annotations that name a Secret or a ConfigMap.
-const REFERENCE_ANNOTATIONS: Patterns = Patterns("*-secret *set-headers *custom-headers");
+const REFERENCE_ANNOTATIONS: NamePatterns = NamePatterns("*-secret *set-headers *custom-headers");
 
 #[derive(Debug, Serialize)]
-pub(crate) struct Assessment {
+pub(crate) struct IngressAssessment {
     /// `NAMESPACE/NAME`.
     pub(crate) name: String,
     /// The class that it names now.
@@ -34,13 +34,13 @@ pub(crate) struct Assessment {
     pub(crate) unverified: Vec<String>,
 }
 
-impl Assessment {
+impl IngressAssessment {
     /// `class_values` is the entry of `gateway.classes` that the dry run used.
     pub(super) fn new(
-        placement: &Placement<'_>,
+        placement: &IngressPlacement<'_>,
         dry_run: &IngressDryRun,
         class_values: &Value,
-        differences: &[Difference],
+        differences: &[BehaviourDifference],
     ) -> Self {
         let ingress = placement.ingress;
         let key = ingress.key();
@@ -69,9 +69,9 @@ impl Assessment {
             assessment.add(Fidelity::NotCompared, doubt.to_string());
         }
 
-        for Difference { scope, why, verdict } in differences.iter().filter(|it| it.scope.covers(ingress)) {
+        for BehaviourDifference { scope, why, verdict } in differences.iter().filter(|it| it.scope.covers(ingress)) {
             assessment.add(*verdict, why.clone());
-            if *scope == Scope::All {
+            if *scope == IngressScope::All {
                 assessment.class_reasons.push(why.clone());
             }
         }

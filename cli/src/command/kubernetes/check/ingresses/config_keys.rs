@@ -2,11 +2,11 @@
 //!
 //! The names and defaults are from its manual, `docs/user-guide/nginx-configuration/configmap.md`.
 
-use super::counterpart::{LIMIT_STATUS, Scope};
-use super::patterns::Patterns;
+use super::counterpart::{IngressScope, LIMIT_STATUS};
+use super::patterns::NamePatterns;
 
 /// Keys that decide neither whether a request is served, nor where and in what form. They tune nginx, or only refine another key.
-const HARMLESS: Patterns = Patterns(
+const HARMLESS: NamePatterns = NamePatterns(
     "client-body-buffer-size client-header-buffer-size proxy-buffer-size proxy-buffers-number proxy-busy-buffers-size
      ssl-buffer-size grpc-buffer-size-kb proxy-buffering proxy-max-temp-file-size *-hash-bucket-size *-hash-max-size
      worker-* max-worker-* enable-multi-accept reuse-port enable-aio-write enable-serial-reloads lua-shared-dicts
@@ -18,25 +18,25 @@ const HARMLESS: Patterns = Patterns(
      jaeger-* datadog-* opentracing-* opentelemetry-* otel-* otlp-*",
 );
 /// Switches and limits whose default is what the proxy does.
-const OFF_BY_DEFAULT: Patterns = Patterns(
+const OFF_BY_DEFAULT: NamePatterns = NamePatterns(
     "compute-full-forwarded-for disable-ipv6 disable-proxy-intercept-errors enable-modsecurity enable-ocsp
      enable-owasp-modsecurity-crs limit-rate preserve-trailing-slash proxy-add-original-uri-header proxy-cookie-domain
      proxy-cookie-path proxy-redirect-from proxy-redirect-to relative-redirects retry-non-idempotent service-upstream
      ssl-reject-handshake upstream-hash-by-subset use-port-in-redirects",
 );
 /// Switches that a class takes over. It knows more spellings than ingress-nginx, which ignores all but Go's.
-pub(super) const MIGRATED_SWITCHES: Patterns = Patterns(
+pub(super) const MIGRATED_SWITCHES: NamePatterns = NamePatterns(
     "enable-brotli enable-underscores-in-headers force-ssl-redirect global-auth-always-set-cookie hsts
      hsts-include-subdomains hsts-preload ignore-invalid-headers proxy-ssl-location-only ssl-redirect use-gzip",
 );
 /// Keys about logs and traces, which no request notices.
-pub(super) const TELEMETRY: Patterns =
-    Patterns("log-format-* *access-log* enable-syslog enable-opentracing enable-opentelemetry");
+pub(super) const TELEMETRY: NamePatterns =
+    NamePatterns("log-format-* *access-log* enable-syslog enable-opentracing enable-opentelemetry");
 /// Keys that may keep clients out.
-const PROTECTIONS: Patterns =
-    Patterns("*-snippet *modsecurity* block-* *-source-range global-auth-* plugins bind-address");
+const PROTECTIONS: NamePatterns =
+    NamePatterns("*-snippet *modsecurity* block-* *-source-range global-auth-* plugins bind-address");
 /// Keys that are on by default, so `false` is a change.
-const ON_BY_DEFAULT: Patterns = Patterns("use-http2 generate-request-id");
+const ON_BY_DEFAULT: NamePatterns = NamePatterns("use-http2 generate-request-id");
 /// The most that the proxy accepts as the head of a request.
 const MAX_HEAD_KIB: u32 = 64;
 
@@ -67,13 +67,15 @@ pub(super) fn is_harmless(key: &str, value: &str) -> bool {
 }
 
 /// The Ingresses that notice the loss of a key, and how.
-pub(super) fn loss(key: &str) -> (Scope, &'static str) {
+pub(super) fn loss(key: &str) -> (IngressScope, &'static str) {
     let consequence = match key {
-        LIMIT_STATUS => return (Scope::rate_limited(), "a client over its limit gets 503"),
-        "limit-conn-zone-variable" => return (Scope::rate_limited(), "rate limits are keyed on the client's address"),
+        LIMIT_STATUS => return (IngressScope::rate_limited(), "a client over its limit gets 503"),
+        "limit-conn-zone-variable" => {
+            return (IngressScope::rate_limited(), "rate limits are keyed on the client's address");
+        }
         "compute-full-forwarded-for" => "backends get the X-Forwarded-For that the proxy has verified",
-        "ssl-reject-handshake" => return (Scope::OtherTraffic, "unknown hosts see the default certificate"),
-        "stream-snippet" => return (Scope::OtherTraffic, "its TCP and UDP ports need a Gateway"),
+        "ssl-reject-handshake" => return (IngressScope::OtherTraffic, "unknown hosts see the default certificate"),
+        "stream-snippet" => return (IngressScope::OtherTraffic, "its TCP and UDP ports need a Gateway"),
         "ssl-protocols" => "clients can use exactly TLS 1.2 and 1.3",
         "ssl-ciphers" | "ssl-ecdh-curve" => "clients get the proxy's own choice of ECDHE with AES-GCM or ChaCha20",
         "enable-ocsp" => "no OCSP response is stapled",
@@ -88,5 +90,5 @@ pub(super) fn loss(key: &str) -> (Scope, &'static str) {
         _ if PROTECTIONS.contains(key) => "any protection that it gives is missing",
         _ => "whatever it does is lost",
     };
-    (Scope::All, consequence)
+    (IngressScope::All, consequence)
 }

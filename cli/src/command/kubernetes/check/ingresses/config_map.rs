@@ -7,34 +7,39 @@ use overlay_routes::kubernetes::ingress::CONFIG_MAP_KEYS;
 use serde_json::{Value, json};
 
 use super::config_keys::{self, MIGRATED_SWITCHES, TELEMETRY};
-use super::controller::{Controller, parse_bool};
-use super::counterpart::{Counterpart, Scope, entries};
+use super::controller::{NginxController, parse_bool};
+use super::counterpart::{CounterpartClass, IngressScope, entries};
 use super::exposure::parse_range;
-use crate::command::kubernetes::check::named::{Kind, NamedObjects};
+use crate::command::kubernetes::check::named::{NamedKind, NamedObjects};
 
 const EVERYBODY: &str = "0.0.0.0/0";
 const SNIPPETS: [&str; 3] = ["auth-snippet", "configuration-snippet", "server-snippet"];
 
 /// The keys that are not yet accounted for.
-type Keys<'a> = BTreeMap<&'a str, &'a str>;
+type RemainingKeys<'a> = BTreeMap<&'a str, &'a str>;
 
 /// The data of a ConfigMap that a controller names. Like ingress-nginx, it takes a missing one as empty.
 pub(super) fn read<'a>(
-    controller: &Controller<'_>,
+    controller: &NginxController<'_>,
     reference: &str,
     named: &'a NamedObjects,
-    class: &mut Counterpart,
+    class: &mut CounterpartClass,
 ) -> &'a Value {
     let key = controller.object(reference).ok_or("that is not a plain NAMESPACE/NAME");
-    key.and_then(|key| named.data(Kind::ConfigMap, &key)).unwrap_or_else(|why| {
+    key.and_then(|key| named.data(NamedKind::ConfigMap, &key)).unwrap_or_else(|why| {
         class.could_not_read(&format!("the ConfigMap {reference}"), why);
         &Value::Null
     })
 }
 
-pub(super) fn migrate(controller: &Controller<'_>, reference: &str, named: &NamedObjects, class: &mut Counterpart) {
+pub(super) fn migrate(
+    controller: &NginxController<'_>,
+    reference: &str,
+    named: &NamedObjects,
+    class: &mut CounterpartClass,
+) {
     let data = read(controller, reference, named, class);
-    let mut keys: Keys<'_> = entries(data).map(|(key, value)| (key, value.trim())).collect();
+    let mut keys: RemainingKeys<'_> = entries(data).map(|(key, value)| (key, value.trim())).collect();
     keys.retain(|_, value| !value.is_empty());
 
     judge_restrictions(&mut keys, class);
@@ -74,9 +79,9 @@ pub(super) fn migrate(controller: &Controller<'_>, reference: &str, named: &Name
 }
 
 /// Judges the keys by which ingress-nginx leaves annotations or whole Ingresses out. The gateway serves those.
-fn judge_restrictions(keys: &mut Keys<'_>, class: &mut Counterpart) {
+fn judge_restrictions(keys: &mut RemainingKeys<'_>, class: &mut CounterpartClass) {
     let allows_snippets = keys.remove("allow-snippet-annotations").map(|value| parse_bool(value) == Some(true));
-    for scope in SNIPPETS.map(Scope::annotated) {
+    for scope in SNIPPETS.map(IngressScope::annotated) {
         match allows_snippets {
             Some(true) => {}
             Some(false) => class.differs(scope, "its snippet applies, although allow-snippet-annotations is off"),
@@ -91,30 +96,31 @@ fn judge_restrictions(keys: &mut Keys<'_>, class: &mut Counterpart) {
     match risk {
         // Only snippets are critical.
         Some(level) if level.eq_ignore_ascii_case("High") => {
-            for scope in SNIPPETS.map(Scope::annotated) {
+            for scope in SNIPPETS.map(IngressScope::annotated) {
                 class.differs(scope, "it is served, although its snippet exceeds annotations-risk-level");
             }
         }
-        Some(_) => {
-            class.may_differ(Scope::annotated(""), "annotations-risk-level may keep ingress-nginx from serving it")
-        }
+        Some(_) => class
+            .may_differ(IngressScope::annotated(""), "annotations-risk-level may keep ingress-nginx from serving it"),
         None => {}
     }
     if keys.remove("annotation-value-word-blocklist").is_some() {
-        class
-            .may_differ(Scope::annotated(""), "annotation-value-word-blocklist may keep ingress-nginx from serving it");
+        class.may_differ(
+            IngressScope::annotated(""),
+            "annotation-value-word-blocklist may keep ingress-nginx from serving it",
+        );
     }
 
     keys.remove("global-allowed-response-headers");
     let why = "ingress-nginx refuses its requests unless global-allowed-response-headers has all its custom-headers";
-    class.may_differ(Scope::annotated("custom-headers"), why);
+    class.may_differ(IngressScope::annotated("custom-headers"), why);
 }
 
-fn migrate_key(key: &str, value: &str, class: &mut Counterpart) {
+fn migrate_key(key: &str, value: &str, class: &mut CounterpartClass) {
     if MIGRATED_SWITCHES.contains(key) && parse_bool(value).is_none() {
         let why =
             format!("{key} of the ConfigMap has a spelling that ingress-nginx rejects, so its default is assumed");
-        return class.may_differ(Scope::All, why);
+        return class.may_differ(IngressScope::All, why);
     }
 
     let cause = match annotation_for(key).map(|name| class.annotate(name, value)) {
@@ -139,19 +145,19 @@ fn annotation_for(key: &str) -> Option<&str> {
 }
 
 /// Takes the headers one by one, so that an unusable one does not cost the others.
-fn migrate_headers(key: &str, annotation: &str, headers: &Value, class: &mut Counterpart) {
+fn migrate_headers(key: &str, annotation: &str, headers: &Value, class: &mut CounterpartClass) {
     let mut lines = Vec::new();
     for (name, value) in entries(headers) {
         lines.push(format!("{name}: {}", value.trim().replace(['\r', '\n'], " ")));
         if let Err(why) = class.annotate(annotation, &lines.join("\n")) {
             lines.pop();
-            class.differs(Scope::All, format!("the header {name} of {key} is not carried over ({why})"));
+            class.differs(IngressScope::All, format!("the header {name} of {key} is not carried over ({why})"));
         }
     }
 }
 
 /// Carries over the keys that say how a load balancer in front names the client.
-fn migrate_balancer(keys: &mut Keys<'_>, class: &mut Counterpart) {
+fn migrate_balancer(keys: &mut RemainingKeys<'_>, class: &mut CounterpartClass) {
     let uses_proxy_protocol = take_switch(keys, "use-proxy-protocol");
     let uses_forwarded = take_switch(keys, "use-forwarded-headers");
     let uses_real_ip = take_switch(keys, "enable-real-ip");
@@ -165,7 +171,7 @@ fn migrate_balancer(keys: &mut Keys<'_>, class: &mut Counterpart) {
     let ranges: Vec<_> = given.split(',').map(str::trim).filter(|range| !range.is_empty()).map(masked).collect();
     if let Err(fault) = ProxyDefinition::parse(&json!({ "hosts": "pod", "trusted": ranges }).to_string()) {
         let why = format!("proxy-real-ip-cidr is not carried over, so the balancer in front is not trusted ({fault})");
-        return class.differs(Scope::All, why);
+        return class.differs(IngressScope::All, why);
     }
     if ranges.iter().any(|range| range == EVERYBODY) {
         let why = "as in ingress-nginx, whoever reaches the proxies can claim any client address";
@@ -178,7 +184,7 @@ fn migrate_balancer(keys: &mut Keys<'_>, class: &mut Counterpart) {
         if uses_forwarded {
             let why = "use-forwarded-headers is not carried over beside use-proxy-protocol, so X-Forwarded-Proto \
                        counts only once its sender is in proxy.trusted";
-            class.differs(Scope::All, why);
+            class.differs(IngressScope::All, why);
         }
         return;
     }
@@ -190,10 +196,10 @@ fn migrate_balancer(keys: &mut Keys<'_>, class: &mut Counterpart) {
     if let Some(header) = header {
         let why =
             format!("forwarded-for-header is not carried over, so ranges and limits use X-Forwarded-For, not {header}");
-        class.differs(Scope::All, why);
+        class.differs(IngressScope::All, why);
     }
 }
 
-fn take_switch(keys: &mut Keys<'_>, key: &str) -> bool {
+fn take_switch(keys: &mut RemainingKeys<'_>, key: &str) -> bool {
     keys.remove(key).and_then(parse_bool) == Some(true)
 }

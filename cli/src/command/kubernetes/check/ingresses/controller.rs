@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use overlay_routes::kubernetes::Key;
 
-use super::patterns::Patterns;
+use super::patterns::NamePatterns;
 use crate::command::kubernetes::check::api::{Container, IngressClass, Object, PodSpec, Workload};
 use crate::command::kubernetes::check::model::{ClusterObjects, known};
 
@@ -13,26 +13,27 @@ const NGINX_CONTROLLER: &str = "k8s.io/ingress-nginx";
 pub(super) const NGINX_CLASS: &str = "nginx";
 const PROGRAM: &str = "nginx-ingress-controller";
 /// Its images, in any registry. F5's controller, `nginx/nginx-ingress`, is another program.
-const IMAGES: Patterns = Patterns("*ingress-nginx/controller* *ingress-nginx-controller* *nginx-ingress-controller*");
+const IMAGES: NamePatterns =
+    NamePatterns("*ingress-nginx/controller* *ingress-nginx-controller* *nginx-ingress-controller*");
 
 /// A Deployment or a DaemonSet of ingress-nginx.
-pub(super) struct Controller<'a> {
+pub(super) struct NginxController<'a> {
     pub(super) workload: &'a Workload,
     pub(super) container: &'a Container,
     /// Its flags, without dashes. One without a value is `true`.
     pub(super) arguments: BTreeMap<String, String>,
 }
 
-pub(super) fn find(cluster: &ClusterObjects) -> Vec<Controller<'_>> {
+pub(super) fn find(cluster: &ClusterObjects) -> Vec<NginxController<'_>> {
     let workloads = known(&cluster.deployments).iter().chain(known(&cluster.daemon_sets));
-    let mut controllers: Vec<_> = workloads.filter_map(Controller::read).collect();
+    let mut controllers: Vec<_> = workloads.filter_map(NginxController::read).collect();
 
     // Of two with the same class, the one that runs counts.
     controllers.sort_by_key(|controller| controller.workload.spec.replicas == Some(0));
     controllers
 }
 
-impl<'a> Controller<'a> {
+impl<'a> NginxController<'a> {
     fn read(workload: &'a Workload) -> Option<Self> {
         workload.spec.template.spec.containers.iter().find_map(|container| {
             let args = command_line(workload, container);

@@ -14,31 +14,31 @@ pub(super) const LIMIT_STATUS: &str = "limit-req-status-code";
 pub(super) const BUFFERING: &str = "proxy-request-buffering";
 pub(super) const UNDERSCORES: &str = "enable-underscores-in-headers";
 
-pub(super) struct Counterpart {
+pub(super) struct CounterpartClass {
     /// One entry of the chart's `gateway.classes`.
     pub(super) values: Value,
-    pub(super) differences: Vec<Difference>,
+    pub(super) differences: Vec<BehaviourDifference>,
     /// Steps of the move that no value can take.
-    pub(super) advice: Vec<Advice>,
+    pub(super) advice: Vec<MigrationAdvice>,
     /// The cause, if something that the values depend on could not be read.
     pub(super) incomplete: Option<String>,
 }
 
-pub(super) struct Difference {
-    pub(super) scope: Scope,
+pub(super) struct BehaviourDifference {
+    pub(super) scope: IngressScope,
     pub(super) why: String,
     /// `Different`, or `NotCompared` if there may be none.
     pub(super) verdict: Fidelity,
 }
 
-pub(super) struct Advice {
+pub(super) struct MigrationAdvice {
     pub(super) why: String,
     pub(super) next: &'static str,
 }
 
 /// The Ingresses that a difference concerns.
 #[derive(PartialEq)]
-pub(super) enum Scope {
+pub(super) enum IngressScope {
     All,
     /// None: it concerns other traffic, such as a TCP port.
     OtherTraffic,
@@ -48,7 +48,7 @@ pub(super) enum Scope {
     CatchAll,
 }
 
-impl Scope {
+impl IngressScope {
     pub(super) fn annotated(name: &str) -> Self {
         Self::Annotated(format!("{NGINX_PREFIX}{name}"))
     }
@@ -72,7 +72,7 @@ impl Scope {
     }
 }
 
-impl Counterpart {
+impl CounterpartClass {
     pub(super) fn new() -> Self {
         Self { values: json!({}), differences: Vec::new(), advice: Vec::new(), incomplete: None }
     }
@@ -81,7 +81,7 @@ impl Counterpart {
     pub(super) fn of_nginx(cluster: &ClusterObjects) -> Self {
         let annotations = json!({ "hsts": "true", BUFFERING: "on", UNDERSCORES: "false" });
         let mut values = json!({ "annotations": annotations, "proxy": { "access_log": true } });
-        if known(&cluster.ingresses).iter().any(|ingress| Scope::rate_limited().covers(ingress)) {
+        if known(&cluster.ingresses).iter().any(|ingress| IngressScope::rate_limited().covers(ingress)) {
             values["annotations"][LIMIT_STATUS] = json!("503");
         }
         let mut counterpart = Self { values, ..Self::new() };
@@ -104,22 +104,22 @@ impl Counterpart {
         );
     }
 
-    pub(super) fn differs(&mut self, scope: Scope, why: impl Into<String>) {
-        self.differences.push(Difference { scope, why: why.into(), verdict: Fidelity::Different });
+    pub(super) fn differs(&mut self, scope: IngressScope, why: impl Into<String>) {
+        self.differences.push(BehaviourDifference { scope, why: why.into(), verdict: Fidelity::Different });
     }
 
-    pub(super) fn may_differ(&mut self, scope: Scope, why: impl Into<String>) {
-        self.differences.push(Difference { scope, why: why.into(), verdict: Fidelity::NotCompared });
+    pub(super) fn may_differ(&mut self, scope: IngressScope, why: impl Into<String>) {
+        self.differences.push(BehaviourDifference { scope, why: why.into(), verdict: Fidelity::NotCompared });
     }
 
     pub(super) fn advise(&mut self, why: impl Into<String>, next: &'static str) {
-        self.advice.push(Advice { why: why.into(), next });
+        self.advice.push(MigrationAdvice { why: why.into(), next });
     }
 
     pub(super) fn could_not_read(&mut self, what: &str, why: &str) {
         self.incomplete = Some(format!("{what} could not be read: {why}"));
         self.differs(
-            Scope::All,
+            IngressScope::All,
             format!("{what} could not be read, so settings and protections may be missing: {why}"),
         );
     }

@@ -18,10 +18,10 @@ use overlay_routes::pem::key_pair::{self, PairError};
 use serde::Deserialize as _;
 use serde_json::Value;
 
-use super::installed::{Installed, MAIN_CLASS};
-use super::origins::Placement;
+use super::installed::{InstalledGateway, MAIN_CLASS};
+use super::origins::IngressPlacement;
 use crate::command::kubernetes::check::model::ClusterObjects;
-use crate::command::kubernetes::check::named::{Kind, NamedObjects, Reference};
+use crate::command::kubernetes::check::named::{NamedKind, NamedObjects, NamedReference};
 use crate::command::kubernetes::objects::text;
 
 /// The chart's default for the overlay's domain.
@@ -34,7 +34,7 @@ pub(super) struct IngressDryRun {
     /// The names that backends lead to, and that `gateway.externalNames` does not allow.
     pub(super) forbidden_names: BTreeSet<String>,
     /// The Secrets and ConfigMaps that could not be read, each with the cause.
-    pub(super) unread: BTreeMap<Reference, String>,
+    pub(super) unread: BTreeMap<NamedReference, String>,
     /// The reason why the controller would not start with the class's values.
     pub(super) settings_error: Option<String>,
 }
@@ -42,10 +42,10 @@ pub(super) struct IngressDryRun {
 /// Translates Ingresses as members of one class. `settings` is the chart's value `gateway`.
 pub(super) fn translate(
     inputs: &ClusterObjects,
-    installed: &Installed<'_>,
+    installed: &InstalledGateway<'_>,
     settings: &Value,
     class: &str,
-    members: &[&Placement<'_>],
+    members: &[&IngressPlacement<'_>],
 ) -> IngressDryRun {
     let mut domains = AllowedDomains::deserialize(settings).unwrap_or_default();
     if domains.overlay_domain.is_empty() {
@@ -77,7 +77,7 @@ fn class_settings(values: &Value) -> Result<ClassSettings, String> {
     Ok(settings)
 }
 
-fn object_of<'a>(placement: &Placement<'a>, inputs: &'a ClusterObjects) -> Option<IngressObject<'a>> {
+fn object_of<'a>(placement: &IngressPlacement<'a>, inputs: &'a ClusterObjects) -> Option<IngressObject<'a>> {
     let ingress = placement.ingress;
     let (key, spec) = inputs.ingress_specs.get_key_value(&ingress.key())?;
     Some(IngressObject {
@@ -100,16 +100,16 @@ struct ListedCluster<'a> {
 
 impl ListedCluster<'_> {
     /// The data of an object; `None` if it cannot be read.
-    fn data(&self, kind: Kind, key: &Key) -> Option<&Value> {
+    fn data(&self, kind: NamedKind, key: &Key) -> Option<&Value> {
         let data = self.named.data(kind, key);
         if let Err(why) = data {
-            self.dry_run.borrow_mut().unread.insert(Reference { kind, key: key.clone() }, why.to_owned());
+            self.dry_run.borrow_mut().unread.insert(NamedReference { kind, key: key.clone() }, why.to_owned());
         }
         data.ok()
     }
 
     fn secret(&self, secret: &Key) -> Option<&Value> {
-        self.data(Kind::Secret, secret)
+        self.data(NamedKind::Secret, secret)
     }
 }
 
@@ -164,7 +164,7 @@ impl Cluster for ListedCluster<'_> {
     }
 
     fn header_map(&self, config_map: &Key) -> Result<Vec<(String, String)>, SecretError> {
-        let Some(data) = self.data(Kind::ConfigMap, config_map) else { return Ok(Vec::new()) };
+        let Some(data) = self.data(NamedKind::ConfigMap, config_map) else { return Ok(Vec::new()) };
 
         maps::headers(&lenient::read(data)).ok_or_else(|| SecretError::NoHeaderMap(config_map.clone()))
     }
@@ -190,7 +190,7 @@ impl Cluster for ListedCluster<'_> {
 }
 
 fn decode(secret: &Key, data: &Value, field: &'static str) -> Result<String, SecretError> {
-    let missing = || SecretError::Missing { kind: Kind::Secret.name(), object: secret.clone(), field };
+    let missing = || SecretError::Missing { kind: NamedKind::Secret.name(), object: secret.clone(), field };
     let bytes = STANDARD.decode(data[field].as_str().ok_or_else(missing)?).ok();
     bytes
         .and_then(|bytes| String::from_utf8(bytes).ok())
@@ -198,5 +198,5 @@ fn decode(secret: &Key, data: &Value, field: &'static str) -> Result<String, Sec
 }
 
 fn invalid(secret: &Key, field: &'static str, why: &'static str) -> SecretError {
-    SecretError::Invalid { kind: Kind::Secret.name(), object: secret.clone(), field, why }
+    SecretError::Invalid { kind: NamedKind::Secret.name(), object: secret.clone(), field, why }
 }

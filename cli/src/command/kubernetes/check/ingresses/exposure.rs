@@ -5,20 +5,20 @@
 use overlay_wire::Prefix;
 use serde_json::{Value, json};
 
-use super::controller::Controller;
-use super::counterpart::{Counterpart, Scope};
-use super::patterns::Patterns;
+use super::controller::NginxController;
+use super::counterpart::{CounterpartClass, IngressScope};
+use super::patterns::NamePatterns;
 use crate::command::kubernetes::check::api::{Ingress, NetworkPolicy, Service, ServicePort, has_all};
 use crate::command::kubernetes::objects::{NAMESPACE, some_of};
 
 /// Annotations and labels that tools keep for themselves.
-const BOOKKEEPING: Patterns = Patterns(
+const BOOKKEEPING: NamePatterns = NamePatterns(
     "app k8s-app name component chart release heritage app.kubernetes.io/* *helm.sh/* kubectl.kubernetes.io/* *argoproj.io/*
      *fluxcd.io/* *cattle.io/* *k14s.io/* addonmanager.* applyset.* prometheus.io/* */ip-allocated-from-pool *-status
      kube-vip.io/viphost *forwarding-rule* */firewall-rule* */backend-service */healthcheck */target-pool",
 );
 /// Annotations, in lower case, that name one address, DNS record or load balancer, or a port of the old pods.
-const EXCLUSIVE: Patterns = Patterns(
+const EXCLUSIVE: NamePatterns = NamePatterns(
     "external-dns.* *addresses *-address *loadbalancerips */ips *-ips */ipv4 */ipv6 *balancer-ipv4 *balancer-ipv6
      *private-ipv4 *reserved-ip* *eip-* *-ip-ids *pip-name* *pls-name *dns-label-name *balancer-name *balancer-id *elb.id
      */port-id */name *hostname */hwaddr */requestedip *allow-shared-ip *sharing-key *healthcheck-port *health-check-port",
@@ -26,7 +26,7 @@ const EXCLUSIVE: Patterns = Patterns(
 /// The chart's default for `replicas`.
 const DEFAULT_REPLICAS: u64 = 2;
 
-pub(super) fn migrate(controller: &Controller<'_>, services: &[Service], class: &mut Counterpart) {
+pub(super) fn migrate(controller: &NginxController<'_>, services: &[Service], class: &mut CounterpartClass) {
     migrate_placement(controller, class);
 
     let mut own: Vec<_> = services.iter().filter(|service| leads_to(service, controller)).collect();
@@ -40,7 +40,7 @@ pub(super) fn migrate(controller: &Controller<'_>, services: &[Service], class: 
         for other in others.iter().filter(|other| is_exposed(other)) {
             let why =
                 format!("a class has one Service, so the clients of {} need one that you make", other.full_name());
-            class.differs(Scope::OtherTraffic, why);
+            class.differs(IngressScope::OtherTraffic, why);
         }
     }
 
@@ -51,7 +51,7 @@ pub(super) fn migrate(controller: &Controller<'_>, services: &[Service], class: 
 }
 
 /// Chooses the Service of a class whose old one is not known. It may be private, so only the user gives it an outside address.
-pub(super) fn choose_service_type(installed_class: &Value, class: &mut Counterpart) {
+pub(super) fn choose_service_type(installed_class: &Value, class: &mut CounterpartClass) {
     if class.values["service"]["type"].is_string() {
         return;
     }
@@ -66,7 +66,7 @@ pub(super) fn choose_service_type(installed_class: &Value, class: &mut Counterpa
 }
 
 /// Gives a class node ports where it would get no load balancer. Those are open to everybody, so one with source ranges stays inside.
-pub(super) fn avoid_balancer(class: &mut Counterpart) {
+pub(super) fn avoid_balancer(class: &mut CounterpartClass) {
     let service = &mut class.values["service"];
     if service["type"] == "LoadBalancer" && service.get("loadBalancerClass").is_none() {
         let is_private = service.get("loadBalancerSourceRanges").is_some();
@@ -90,7 +90,7 @@ pub(super) fn service_of<'a>(ingresses: &[&Ingress], services: &'a [Service]) ->
     found.next().filter(|_| found.next().is_none())
 }
 
-pub(super) fn migrate_service(service: &Service, class: &mut Counterpart) {
+pub(super) fn migrate_service(service: &Service, class: &mut CounterpartClass) {
     let spec = &service.spec;
     let mut values = json!({ "type": spec.kind() });
     let carried =
@@ -143,7 +143,11 @@ pub(super) fn migrate_service(service: &Service, class: &mut Counterpart) {
 }
 
 /// Names the NetworkPolicies that admit the old controller's namespace or pods, and do not mention ours.
-pub(super) fn check_policies(controller: &Controller<'_>, policies: &[NetworkPolicy], class: &mut Counterpart) {
+pub(super) fn check_policies(
+    controller: &NginxController<'_>,
+    policies: &[NetworkPolicy],
+    class: &mut CounterpartClass,
+) {
     let application = controller.pod().metadata.labels.get("app.kubernetes.io/name").map_or("", String::as_str);
     let admits_only_old = |policy: &&NetworkPolicy| {
         let rules = policy.spec.ingress.to_string();
@@ -163,14 +167,16 @@ fn outside_addresses(service: &Service) -> impl Iterator<Item = &str> {
     service.status.addresses().chain(service.spec.external_ips.iter().map(String::as_str))
 }
 
-fn migrate_source_ranges(service: &Service, class: &mut Counterpart) {
+fn migrate_source_ranges(service: &Service, class: &mut CounterpartClass) {
     let given = &service.spec.load_balancer_source_ranges;
     let mut ranges = Vec::new();
     for range in given {
         match parse_range(range) {
             Some(prefix) => ranges.push(prefix.to_string()),
-            None => class
-                .differs(Scope::All, format!("the source range {range:?} is not valid, so its clients are kept out")),
+            None => class.differs(
+                IngressScope::All,
+                format!("the source range {range:?} is not valid, so its clients are kept out"),
+            ),
         }
     }
 
@@ -183,7 +189,7 @@ fn migrate_source_ranges(service: &Service, class: &mut Counterpart) {
 }
 
 /// Returns whether a controller listens at ports of its nodes, and says what that means for the move.
-fn check_host_ports(controller: &Controller<'_>, class: &mut Counterpart) -> bool {
+fn check_host_ports(controller: &NginxController<'_>, class: &mut CounterpartClass) -> bool {
     let ports: Vec<_> = controller.container.ports.iter().filter(|port| port.host_port.is_some()).collect();
     if ports.is_empty() && !controller.pod().spec.host_network {
         return false;
@@ -197,12 +203,12 @@ fn check_host_ports(controller: &Controller<'_>, class: &mut Counterpart) -> boo
         let why = format!(
             "ingress-nginx listens only at the hostIP {address}, but hostPorts are open at every address of a node"
         );
-        class.differs(Scope::All, why);
+        class.differs(IngressScope::All, why);
     }
     true
 }
 
-fn migrate_placement(controller: &Controller<'_>, class: &mut Counterpart) {
+fn migrate_placement(controller: &NginxController<'_>, class: &mut CounterpartClass) {
     let pod = &controller.pod().spec;
     for (label, value) in pod.node_selector.iter().filter(|(label, _)| *label != "kubernetes.io/os") {
         class.values["nodeSelector"][label] = json!(value);
@@ -224,7 +230,7 @@ fn is_exposed(service: &Service) -> bool {
 }
 
 /// Whether a Service brings requests to a controller, unlike those of its webhook and its metrics.
-fn leads_to(service: &Service, controller: &Controller<'_>) -> bool {
+fn leads_to(service: &Service, controller: &NginxController<'_>) -> bool {
     let selector = &service.spec.selector;
     let selects = service.metadata.namespace == controller.namespace()
         && !selector.is_empty()
@@ -234,30 +240,33 @@ fn leads_to(service: &Service, controller: &Controller<'_>) -> bool {
         || selects && service.spec.ports.iter().any(|port| listener(port, controller).is_some())
 }
 
-struct Listener {
+struct ControllerListener {
     scheme: &'static str,
     usual_port: u16,
 }
 
 /// The listener of nginx that a Service's port leads to.
-fn listener(port: &ServicePort, controller: &Controller<'_>) -> Option<Listener> {
+fn listener(port: &ServicePort, controller: &NginxController<'_>) -> Option<ControllerListener> {
     let name = port.target_port.as_str();
     let number = match name {
         Some(name) => controller.container.ports.iter().find(|it| it.name == name).map(|it| it.container_port),
         None => port.target_port.as_u64().map_or(Some(port.port), |number| number.try_into().ok()),
     };
 
-    let listeners = [Listener { scheme: "http", usual_port: 80 }, Listener { scheme: "https", usual_port: 443 }];
-    listeners.into_iter().find(|Listener { scheme, usual_port }| {
+    let listeners = [
+        ControllerListener { scheme: "http", usual_port: 80 },
+        ControllerListener { scheme: "https", usual_port: 443 },
+    ];
+    listeners.into_iter().find(|ControllerListener { scheme, usual_port }| {
         let given = controller.argument(&format!("{scheme}-port")).and_then(|port| port.parse().ok());
         name == Some(scheme) || number == Some(given.unwrap_or(*usual_port))
     })
 }
 
 /// A balancer that ends TLS sends port 443 to the listener for plain HTTP, which our Service cannot do.
-fn check_ports(service: &Service, controller: &Controller<'_>, class: &mut Counterpart) {
+fn check_ports(service: &Service, controller: &NginxController<'_>, class: &mut CounterpartClass) {
     for port in &service.spec.ports {
-        if let Some(Listener { scheme, usual_port }) = listener(port, controller)
+        if let Some(ControllerListener { scheme, usual_port }) = listener(port, controller)
             && port.port != usual_port
         {
             let why = format!(
@@ -265,7 +274,7 @@ fn check_ports(service: &Service, controller: &Controller<'_>, class: &mut Count
                 service.full_name(),
                 port.port
             );
-            class.differs(Scope::All, why);
+            class.differs(IngressScope::All, why);
         }
     }
 }

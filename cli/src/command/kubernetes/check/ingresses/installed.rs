@@ -22,7 +22,7 @@ const SEPARATE_CONTROLLER: &str = "overlay.internal/separate-ingress";
 /// The variable in which the chart passes the controller its settings.
 const SETTINGS_VARIABLE: &str = "OVERLAY_GATEWAY";
 
-pub(super) struct Installed<'a> {
+pub(super) struct InstalledGateway<'a> {
     /// The chart's value `gateway` as the controller gets it; `null` if no gateway is installed.
     pub(super) settings: Value,
     /// The classes that the proxies of [`MAIN_CLASS`] serve, including that one.
@@ -34,7 +34,7 @@ pub(super) struct Installed<'a> {
     default_class: Option<&'a str>,
 }
 
-impl<'a> Installed<'a> {
+impl<'a> InstalledGateway<'a> {
     pub(super) fn read(cluster: &'a ClusterObjects) -> Self {
         let settings = settings(cluster).unwrap_or_default();
         let classes = || known(&cluster.ingress_classes).iter();

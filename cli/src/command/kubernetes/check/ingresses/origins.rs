@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 
 use serde_json::json;
 
-use super::controller::{self, Controller, NGINX_CLASS};
-use super::counterpart::{Counterpart, Scope};
-use super::installed::{Installed, MAIN_CLASS, REPLACES};
+use super::controller::{self, NGINX_CLASS, NginxController};
+use super::counterpart::{CounterpartClass, IngressScope};
+use super::installed::{InstalledGateway, MAIN_CLASS, REPLACES};
 use super::{arguments, exposure};
 use crate::command::kubernetes::check::api::{Ingress, IngressClass};
 use crate::command::kubernetes::check::distribution;
@@ -18,19 +18,19 @@ use crate::command::kubernetes::check::model::{ClusterObjects, known};
 const MAX_STEM_BYTES: usize = 28;
 
 /// An installation of ingress-nginx, or a class that none of them serves.
-pub(super) struct Origin<'a> {
-    pub(super) controller: Option<Controller<'a>>,
+pub(super) struct MigrationOrigin<'a> {
+    pub(super) controller: Option<NginxController<'a>>,
     /// Its classes, the main one first. There is at least one.
     pub(super) classes: Vec<String>,
     /// Whether its class is the cluster's default, or is taken to be.
     is_default: bool,
     /// The class of ours that replaces it.
     pub(super) target: String,
-    pub(super) counterpart: Counterpart,
+    pub(super) counterpart: CounterpartClass,
 }
 
 /// The place of an Ingress after the move.
-pub(super) struct Placement<'a> {
+pub(super) struct IngressPlacement<'a> {
     pub(super) ingress: &'a Ingress,
     pub(super) target: String,
     /// Whether it has a class of ours already.
@@ -39,10 +39,10 @@ pub(super) struct Placement<'a> {
     pub(super) difference: Option<String>,
 }
 
-pub(super) fn find<'a>(cluster: &'a ClusterObjects, installed: &Installed<'a>) -> Vec<Origin<'a>> {
+pub(super) fn find<'a>(cluster: &'a ClusterObjects, installed: &InstalledGateway<'a>) -> Vec<MigrationOrigin<'a>> {
     let mut origins = Vec::new();
     for controller in controller::find(cluster) {
-        origins.push(Origin::new(classes_of(&controller, cluster), Some(controller)));
+        origins.push(MigrationOrigin::new(classes_of(&controller, cluster), Some(controller)));
     }
 
     let implied = implied_class(&origins, cluster, installed);
@@ -51,7 +51,7 @@ pub(super) fn find<'a>(cluster: &'a ClusterObjects, installed: &Installed<'a>) -
     let used: BTreeSet<_> = unclaimed.filter_map(|ingress| ingress.class().or(implied)).collect();
     for class in used {
         if installed.serving(Some(class)).is_none() && !origins.iter().any(|origin| origin.answers_to(class)) {
-            origins.push(Origin::new(vec![class.to_owned()], None));
+            origins.push(MigrationOrigin::new(vec![class.to_owned()], None));
         }
     }
 
@@ -81,7 +81,11 @@ pub(super) fn find<'a>(cluster: &'a ClusterObjects, installed: &Installed<'a>) -
     origins
 }
 
-pub(super) fn place<'a>(ingress: &'a Ingress, origins: &[Origin<'_>], installed: &Installed<'a>) -> Placement<'a> {
+pub(super) fn place<'a>(
+    ingress: &'a Ingress,
+    origins: &[MigrationOrigin<'_>],
+    installed: &InstalledGateway<'a>,
+) -> IngressPlacement<'a> {
     let class = ingress.class();
     let mut serving: Vec<_> = origins.iter().filter(|origin| origin.serves(ingress)).collect();
     serving.sort_by_key(|origin| Some(origin.class()) != class);
@@ -90,9 +94,9 @@ pub(super) fn place<'a>(ingress: &'a Ingress, origins: &[Origin<'_>], installed:
         return match serving.first() {
             Some(origin) if class.is_none() && origin.target != ours => {
                 let why = format!("it names no class, so the default class {ours} publishes it at its own address too");
-                Placement { ingress, target: origin.target.clone(), has_moved: false, difference: Some(why) }
+                IngressPlacement { ingress, target: origin.target.clone(), has_moved: false, difference: Some(why) }
             }
-            _ => Placement { ingress, target: ours.to_owned(), has_moved: true, difference: None },
+            _ => IngressPlacement { ingress, target: ours.to_owned(), has_moved: true, difference: None },
         };
     }
 
@@ -109,12 +113,12 @@ pub(super) fn place<'a>(ingress: &'a Ingress, origins: &[Origin<'_>], installed:
 
     let nearest = || origins.iter().find(|origin| class.map_or(origin.is_default, |class| origin.answers_to(class)));
     let target = serving.first().copied().or_else(nearest).map_or(MAIN_CLASS, |origin| &origin.target);
-    Placement { ingress, target: target.to_owned(), has_moved: false, difference }
+    IngressPlacement { ingress, target: target.to_owned(), has_moved: false, difference }
 }
 
-impl<'a> Origin<'a> {
-    fn new(classes: Vec<String>, controller: Option<Controller<'a>>) -> Self {
-        Self { controller, classes, is_default: false, target: String::new(), counterpart: Counterpart::new() }
+impl<'a> MigrationOrigin<'a> {
+    fn new(classes: Vec<String>, controller: Option<NginxController<'a>>) -> Self {
+        Self { controller, classes, is_default: false, target: String::new(), counterpart: CounterpartClass::new() }
     }
 
     pub(super) fn description(&self) -> String {
@@ -153,7 +157,7 @@ impl<'a> Origin<'a> {
     }
 }
 
-fn classes_of(controller: &Controller<'_>, cluster: &ClusterObjects) -> Vec<String> {
+fn classes_of(controller: &NginxController<'_>, cluster: &ClusterObjects) -> Vec<String> {
     let owned = known(&cluster.ingress_classes).iter().filter(|class| controller.owns(class));
     let mut classes: Vec<_> = owned.map(|class| class.name().to_owned()).collect();
 
@@ -166,16 +170,16 @@ fn classes_of(controller: &Controller<'_>, cluster: &ClusterObjects) -> Vec<Stri
 
 /// The old class of the Ingresses that name none: the cluster's default, or `nginx` if nothing else can be serving them.
 fn implied_class<'a>(
-    controllers: &[Origin<'_>],
+    controllers: &[MigrationOrigin<'_>],
     cluster: &'a ClusterObjects,
-    installed: &Installed<'a>,
+    installed: &InstalledGateway<'a>,
 ) -> Option<&'a str> {
     let is_unserved = controllers.is_empty() && installed.serving(None).is_none();
     let default = default_classes(cluster).find(|class| installed.serving(Some(class)).is_none());
     default.or(is_unserved.then_some(NGINX_CLASS))
 }
 
-fn choose_targets(origins: &mut [Origin<'_>], main: Option<usize>, installed: &Installed<'_>) {
+fn choose_targets(origins: &mut [MigrationOrigin<'_>], main: Option<usize>, installed: &InstalledGateway<'_>) {
     let mut taken = BTreeSet::new();
 
     for (index, origin) in origins.iter_mut().enumerate() {
@@ -200,7 +204,11 @@ fn choose_targets(origins: &mut [Origin<'_>], main: Option<usize>, installed: &I
 /// The origin that becomes [`MAIN_CLASS`]: the only one, the cluster's default, the class `nginx`, or the only ingress-nginx.
 ///
 /// Once that class is in use, its address may be public, so only the origin that its values name can have it.
-fn main_origin(origins: &[Origin<'_>], cluster: &ClusterObjects, installed: &Installed<'_>) -> Option<usize> {
+fn main_origin(
+    origins: &[MigrationOrigin<'_>],
+    cluster: &ClusterObjects,
+    installed: &InstalledGateway<'_>,
+) -> Option<usize> {
     let position = |class: &str| {
         let as_main_class = origins.iter().position(|origin| origin.class() == class);
         as_main_class.or_else(|| origins.iter().position(|origin| origin.has_class(class)))
@@ -219,8 +227,8 @@ fn default_classes(cluster: &ClusterObjects) -> impl Iterator<Item = &str> {
     known(&cluster.ingress_classes).iter().filter(|class| class.is_default()).map(IngressClass::name)
 }
 
-fn counterpart_of_nginx(controller: &Controller<'_>, cluster: &ClusterObjects) -> Counterpart {
-    let mut class = Counterpart::of_nginx(cluster);
+fn counterpart_of_nginx(controller: &NginxController<'_>, cluster: &ClusterObjects) -> CounterpartClass {
+    let mut class = CounterpartClass::of_nginx(cluster);
     arguments::migrate(controller, &cluster.named, &mut class);
     match &cluster.services {
         Ok(services) => exposure::migrate(controller, services, &mut class),
@@ -229,22 +237,27 @@ fn counterpart_of_nginx(controller: &Controller<'_>, cluster: &ClusterObjects) -
     exposure::check_policies(controller, known(&cluster.network_policies), &mut class);
 
     if controller.has_own_template() {
-        class.differs(Scope::All, "a custom template of nginx is not carried over, so any protection in it is missing");
+        class.differs(
+            IngressScope::All,
+            "a custom template of nginx is not carried over, so any protection in it is missing",
+        );
     }
     class
 }
 
-fn counterpart_of_class(origin: &Origin<'_>, cluster: &ClusterObjects) -> Counterpart {
+fn counterpart_of_class(origin: &MigrationOrigin<'_>, cluster: &ClusterObjects) -> CounterpartClass {
     let object = known(&cluster.ingress_classes).iter().find(|class| class.name() == origin.class());
     let owner = object.map(|class| class.spec.controller.as_str());
 
-    let mut class = Counterpart::of_nginx(cluster);
+    let mut class = CounterpartClass::of_nginx(cluster);
     if let Some(owner) = owner.filter(|owner| !owner.contains("ingress-nginx")) {
         // Only nginx limits bodies by default.
         class.values =
             if owner.contains("nginx") { json!({}) } else { json!({ "annotations": { "proxy-body-size": "0" } }) };
-        class
-            .differs(Scope::All, format!("the settings of {owner} are not read, so any protection in them is missing"));
+        class.differs(
+            IngressScope::All,
+            format!("the settings of {owner} are not read, so any protection in them is missing"),
+        );
     } else if let Err(why) = cluster.deployments.as_ref().and(cluster.daemon_sets.as_ref()) {
         class.could_not_read("the old controller", why);
     } else {

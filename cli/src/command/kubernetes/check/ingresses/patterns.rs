@@ -1,9 +1,9 @@
 //! Long lists of names, written as text.
 
 /// Names with white space between them. One may begin or end with `*`, which stands for any text.
-pub(super) struct Patterns(pub(super) &'static str);
+pub(super) struct NamePatterns(pub(super) &'static str);
 
-impl Patterns {
+impl NamePatterns {
     pub(super) fn contains(&self, name: &str) -> bool {
         self.0.split_whitespace().any(|pattern| {
             let fixed = pattern.trim_matches('*');

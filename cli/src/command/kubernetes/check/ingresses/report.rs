@@ -4,10 +4,10 @@ use overlay_routes::kubernetes::ingress::Fidelity;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::assessment::Assessment;
-use super::counterpart::{Difference, Scope};
-use super::origins::Origin;
-use crate::command::kubernetes::check::model::{Finding, Status};
+use super::assessment::IngressAssessment;
+use super::counterpart::{BehaviourDifference, IngressScope};
+use super::origins::MigrationOrigin;
+use crate::command::kubernetes::check::model::{CheckFinding, CheckSeverity};
 use crate::command::kubernetes::objects::some_of;
 
 pub(super) const CHECK: &str = "ingresses";
@@ -15,13 +15,13 @@ const GUIDE: &str = "see docs/guide/kubernetes-move.md";
 
 /// The network does not need Ingresses, so none of the findings is worse than a warning.
 #[derive(Debug)]
-pub(in crate::command::kubernetes::check) struct Report {
+pub(in crate::command::kubernetes::check) struct MigrationReport {
     /// The findings about classes and the cluster, without those about single Ingresses.
-    pub(crate) findings: Vec<Finding>,
+    pub(crate) findings: Vec<CheckFinding>,
     /// The chart's values that match the old controllers.
     pub(crate) values: Value,
     pub(crate) classes: Vec<ClassMapping>,
-    pub(crate) ingresses: Vec<Assessment>,
+    pub(crate) ingresses: Vec<IngressAssessment>,
     /// The cause, if something that the values depend on could not be read.
     pub(crate) incomplete: Option<String>,
     /// Whether traffic that belongs to no Ingress would change.
@@ -36,7 +36,7 @@ pub(crate) struct ClassMapping {
     controller: Option<String>,
 }
 
-impl Report {
+impl MigrationReport {
     pub(super) fn new() -> Self {
         Self {
             findings: Vec::new(),
@@ -57,16 +57,16 @@ impl Report {
     pub(crate) fn is_all_same(&self) -> bool {
         self.incomplete.is_none()
             && !self.other_traffic_differs
-            && self.ingresses.iter().all(Assessment::is_surely_same)
+            && self.ingresses.iter().all(IngressAssessment::is_surely_same)
     }
 
     /// The verdicts as findings, for programs that read only those.
-    pub(crate) fn verdict_findings(&self) -> Vec<Finding> {
+    pub(crate) fn verdict_findings(&self) -> Vec<CheckFinding> {
         let mut findings = Vec::new();
         let mut same = Vec::new();
-        for Assessment { name, verdict, reasons, .. } in &self.ingresses {
+        for IngressAssessment { name, verdict, reasons, .. } in &self.ingresses {
             let warning = |how: &str| {
-                Status::Warning.because(CHECK, format!("{name} would be {how} {}", reasons.join("; ")), GUIDE)
+                CheckSeverity::Warning.because(CHECK, format!("{name} would be {how} {}", reasons.join("; ")), GUIDE)
             };
             match verdict {
                 Fidelity::Same => same.push(name),
@@ -78,18 +78,18 @@ impl Report {
 
         if !same.is_empty() {
             let why = format!("the gateway would serve {} as they are: {}", same.len(), some_of(&same));
-            findings.insert(0, Finding::ok(CHECK, why));
+            findings.insert(0, CheckFinding::ok(CHECK, why));
         }
         findings
     }
 
     pub(super) fn warn(&mut self, why: String, next: &str) {
-        self.findings.push(Status::Warning.because(CHECK, why, next));
+        self.findings.push(CheckSeverity::Warning.because(CHECK, why, next));
     }
 
-    pub(super) fn add_origin(&mut self, origin: &Origin<'_>) {
-        let Origin { target, counterpart, .. } = origin;
-        self.findings.push(Finding::ok(CHECK, format!("{} maps to the class {target}", origin.description())));
+    pub(super) fn add_origin(&mut self, origin: &MigrationOrigin<'_>) {
+        let MigrationOrigin { target, counterpart, .. } = origin;
+        self.findings.push(CheckFinding::ok(CHECK, format!("{} maps to the class {target}", origin.description())));
         for class in &origin.classes {
             let controller = origin.controller.as_ref().map(|controller| controller.name());
             self.classes.push(ClassMapping { from: class.clone(), to: target.clone(), controller });
@@ -100,17 +100,17 @@ impl Report {
             self.incomplete.clone_from(&counterpart.incomplete);
         }
 
-        for Difference { scope, why, verdict } in &counterpart.differences {
+        for BehaviourDifference { scope, why, verdict } in &counterpart.differences {
             match scope {
-                Scope::All if *verdict == Fidelity::NotCompared => {
+                IngressScope::All if *verdict == Fidelity::NotCompared => {
                     self.warn(format!("all Ingresses of {target} may differ: {why}"), GUIDE);
                 }
-                Scope::All => self.warn(format!("all Ingresses of {target} differ: {why}"), GUIDE),
-                Scope::OtherTraffic => {
+                IngressScope::All => self.warn(format!("all Ingresses of {target} differ: {why}"), GUIDE),
+                IngressScope::OtherTraffic => {
                     self.other_traffic_differs = true;
                     self.warn(format!("the class {target} differs: {why}"), GUIDE);
                 }
-                Scope::Annotated(_) | Scope::CatchAll => {}
+                IngressScope::Annotated(_) | IngressScope::CatchAll => {}
             }
         }
         for advice in &counterpart.advice {

@@ -7,9 +7,9 @@ use base64::engine::general_purpose::STANDARD;
 use overlay_routes::kubernetes::ingress::Fidelity::{self, Different, NotCompared, Refused, Same};
 use serde_json::{Value, json};
 
-use super::{NGINX_PREFIX, Report, merge};
+use super::{MigrationReport, NGINX_PREFIX, merge};
 use crate::command::kubernetes::check::model::ClusterObjects;
-use crate::command::kubernetes::check::named::Reference;
+use crate::command::kubernetes::check::named::NamedReference;
 use crate::command::kubernetes::check::tests::{controller_with, fresh_cluster};
 use crate::command::kubernetes::check::{assess, print};
 use crate::command::kubernetes::objects::full_name;
@@ -90,7 +90,7 @@ impl Cluster {
         Ok(self.objects.iter().filter(|object| object["kind"] == kind).collect())
     }
 
-    fn check(&self) -> Report {
+    fn check(&self) -> MigrationReport {
         let list = |kind| self.list(kind).map(|items| json!({ "items": items }));
         let mut cluster = fresh_cluster();
         cluster.deployments = list("Deployment");
@@ -103,7 +103,7 @@ impl Cluster {
             cluster.gateway_controller = controller_with(settings);
         }
 
-        let data = |Reference { kind, key }: &Reference| {
+        let data = |NamedReference { kind, key }: &NamedReference| {
             let object = self.list(kind.name())?.into_iter().find(|object| full_name(object) == key.to_string());
             Ok(object.map_or(Value::Null, |object| object["data"].clone()))
         };

@@ -7,7 +7,7 @@ use overlay_control::api::{ApiError, GATEWAY_CONTROLLER};
 use overlay_control::codes::Code;
 use serde::Serialize;
 
-use super::findings::{Cause, Findings};
+use super::findings::{FaultCause, GatewayFindings};
 use super::state::{ControllerObjects, ObservedGateway};
 use crate::command::kubernetes::kubectl::Kubectl;
 use crate::command::kubernetes::objects::{NAMESPACE, name, text};
@@ -18,7 +18,7 @@ const ELECTED_LABEL: &str = "overlay/elected";
 const MAX_LEASE_AGE: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Serialize)]
-pub(super) struct Controllers {
+pub(super) struct ControllerSummary {
     pub(super) ready: usize,
     pub(super) wanted: usize,
     pub(super) leader: Option<String>,
@@ -43,7 +43,7 @@ pub(in crate::command::kubernetes) fn pod_to_ask(kubectl: &Kubectl) -> Result<St
     })
 }
 
-pub(super) fn examine(state: &ObservedGateway, findings: &mut Findings) -> Option<Controllers> {
+pub(super) fn examine(state: &ObservedGateway, findings: &mut GatewayFindings) -> Option<ControllerSummary> {
     let objects = state.controllers.as_ref().filter(|objects| !objects.deployment.is_null())?;
     let workload = objects.workload();
     let ready = workload.ready_pods().count();
@@ -64,10 +64,10 @@ pub(super) fn examine(state: &ObservedGateway, findings: &mut Findings) -> Optio
 
     let has_election = ready > 0 && workload.ready_pods().all(|pod| pod["metadata"]["labels"][ELECTED_LABEL] == "true");
     let leader = if has_election { leader(state, objects, findings) } else { None };
-    Some(Controllers { ready, wanted, leader })
+    Some(ControllerSummary { ready, wanted, leader })
 }
 
-fn leader(state: &ObservedGateway, objects: &ControllerObjects, findings: &mut Findings) -> Option<String> {
+fn leader(state: &ObservedGateway, objects: &ControllerObjects, findings: &mut GatewayFindings) -> Option<String> {
     let lease = findings.known("the Lease and its holder", objects.lease.clone())?;
     // The report is newer than the Lease that was read, and depends on no clock.
     if state.report.as_ref().is_some_and(|report| report.is_leader) {
@@ -91,7 +91,7 @@ fn leader(state: &ObservedGateway, objects: &ControllerObjects, findings: &mut F
     findings.problem(
         "NO_LEADER",
         "no controller is the leader, so none writes statuses or starts proxies",
-        Cause::new(why, next),
+        FaultCause::new(why, next),
     );
     None
 }

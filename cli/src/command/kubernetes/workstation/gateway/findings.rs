@@ -3,7 +3,7 @@
 use overlay_control::api::{ApiError, GatewayReport, Health, Problem};
 
 #[derive(Debug, Default)]
-pub(super) struct Findings {
+pub(super) struct GatewayFindings {
     /// The controller's problems and warnings, with those that are found here.
     pub(super) report: GatewayReport,
     has_outage: bool,
@@ -11,12 +11,12 @@ pub(super) struct Findings {
 
 /// The cause of a fault, and the next step.
 #[derive(Debug)]
-pub(super) struct Cause {
+pub(super) struct FaultCause {
     why: String,
     next: String,
 }
 
-impl Cause {
+impl FaultCause {
     pub(super) fn new(why: impl Into<String>, next: impl Into<String>) -> Self {
         Self { why: why.into(), next: next.into() }
     }
@@ -26,7 +26,7 @@ impl Cause {
     }
 }
 
-impl Findings {
+impl GatewayFindings {
     pub(super) fn health(&self) -> Health {
         if self.has_outage {
             Health::Unhealthy
@@ -38,25 +38,25 @@ impl Findings {
     }
 
     /// Adds a problem that leaves a part without any working pod.
-    pub(super) fn outage(&mut self, code: &str, what: &str, cause: Cause) {
+    pub(super) fn outage(&mut self, code: &str, what: &str, cause: FaultCause) {
         self.has_outage = true;
         self.problem(code, what, cause);
     }
 
-    pub(super) fn problem(&mut self, code: &str, what: &str, cause: Cause) {
+    pub(super) fn problem(&mut self, code: &str, what: &str, cause: FaultCause) {
         self.report.problems.push(cause.of(code, what));
     }
 
-    pub(super) fn warning(&mut self, code: &str, what: &str, cause: Cause) {
+    pub(super) fn warning(&mut self, code: &str, what: &str, cause: FaultCause) {
         self.report.warn(cause.of(code, what));
     }
 
-    pub(super) fn not_checked(&mut self, subjects: &str, cause: Cause) {
+    pub(super) fn not_checked(&mut self, subjects: &str, cause: FaultCause) {
         self.warning("NOT_CHECKED", &format!("{subjects} are not checked"), cause);
     }
 
     /// Returns what was read, or warns that it could not be.
     pub(super) fn known<T>(&mut self, subjects: &str, read: Result<T, ApiError>) -> Option<T> {
-        read.map_err(|error| self.not_checked(subjects, Cause::new(&*error.why, &*error.next))).ok()
+        read.map_err(|error| self.not_checked(subjects, FaultCause::new(&*error.why, &*error.next))).ok()
     }
 }

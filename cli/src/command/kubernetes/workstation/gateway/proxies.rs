@@ -4,9 +4,9 @@ use overlay_control::api::GATEWAY_CONTROLLER;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::findings::{Cause, Findings};
+use super::findings::{FaultCause, GatewayFindings};
 use super::state::ObservedGateway;
-use super::workload::{Workload, command};
+use super::workload::{DeploymentPods, command};
 use crate::command::kubernetes::installed::PROXY_LABEL;
 use crate::command::kubernetes::objects::{NAMESPACE, full_name, items, list, name, some_of, text};
 
@@ -22,14 +22,14 @@ pub(super) struct ProxySet {
     pub(super) addresses: Vec<String>,
 }
 
-pub(super) fn examine(state: &ObservedGateway, findings: &mut Findings) -> Vec<ProxySet> {
+pub(super) fn examine(state: &ObservedGateway, findings: &mut GatewayFindings) -> Vec<ProxySet> {
     let Some(objects) = state.proxies.as_ref().map(items) else { return Vec::new() };
     let deployments = objects.iter().filter(|object| object["kind"] == "Deployment");
     let mut sets: Vec<_> = deployments.map(|deployment| examine_set(state, deployment, objects, findings)).collect();
 
     for (name, reported) in state.report.iter().flat_map(|report| &report.proxies) {
         if sets.iter().all(|set| set.name != *name) {
-            let cause = Cause::new(format!("the Deployment {name} does not exist"), see_controller());
+            let cause = FaultCause::new(format!("the Deployment {name} does not exist"), see_controller());
             findings.outage("PROXIES_DOWN", &format!("{} has no proxies", reported.owner), cause);
             sets.push(ProxySet { name: name.clone(), owner: reported.owner.clone(), ..ProxySet::default() });
         }
@@ -42,12 +42,17 @@ pub(super) fn examine(state: &ObservedGateway, findings: &mut Findings) -> Vec<P
             "set gateway.enabled=true, or give up their addresses with `kubectl delete deploy,svc,sa,pdb -A -l {PROXY_LABEL}`"
         );
         let what = format!("the proxies of {} have no controller", some_of(&owners));
-        findings.problem("PROXIES_ORPHANED", &what, Cause::new(why, next));
+        findings.problem("PROXIES_ORPHANED", &what, FaultCause::new(why, next));
     }
     sets
 }
 
-fn examine_set(state: &ObservedGateway, deployment: &Value, objects: &[Value], findings: &mut Findings) -> ProxySet {
+fn examine_set(
+    state: &ObservedGateway,
+    deployment: &Value,
+    objects: &[Value],
+    findings: &mut GatewayFindings,
+) -> ProxySet {
     let own = |kind: &'static str| {
         objects.iter().filter(move |object| {
             object["kind"] == kind
@@ -55,7 +60,7 @@ fn examine_set(state: &ObservedGateway, deployment: &Value, objects: &[Value], f
                 && object["metadata"]["labels"][PROXY_LABEL] == name(deployment)
         })
     };
-    let workload = Workload::new(deployment, own("Pod"));
+    let workload = DeploymentPods::new(deployment, own("Pod"));
     let service = own("Service").find(|service| name(service) == name(deployment));
     let reported = state.report.as_ref().and_then(|report| report.proxies.get(&full_name(deployment)));
 
@@ -77,12 +82,15 @@ fn examine_set(state: &ObservedGateway, deployment: &Value, objects: &[Value], f
 }
 
 impl ProxySet {
-    fn check_pods(&self, state: &ObservedGateway, workload: &Workload<'_>, findings: &mut Findings) {
+    fn check_pods(&self, state: &ObservedGateway, workload: &DeploymentPods<'_>, findings: &mut GatewayFindings) {
         let Self { owner, ready, wanted, .. } = self;
         let lacks_controller =
             state.controllers.as_ref().is_some_and(|objects| !objects.serve_proxies() || objects.best_pod().is_none());
         let shortage = if lacks_controller && workload.has_waiting_program() {
-            Cause::new("new proxies wait for their routes, and no controller is ready", "bring a controller back first")
+            FaultCause::new(
+                "new proxies wait for their routes, and no controller is ready",
+                "bring a controller back first",
+            )
         } else {
             workload.shortage_cause()
         };
@@ -101,23 +109,23 @@ impl ProxySet {
         }
     }
 
-    fn check_connections(&self, deployment: &Value, findings: &mut Findings) {
+    fn check_connections(&self, deployment: &Value, findings: &mut GatewayFindings) {
         let Some(connected) = self.connected.filter(|connected| *connected < self.ready) else { return };
 
         let what = format!("{} of {} proxies of {} receive no updates", self.ready - connected, self.ready, self.owner);
         let why = "they are not connected to a controller; a NetworkPolicy may forbid its TCP port 9823";
         let namespace = text(&deployment["metadata"]["namespace"]);
         let next = format!("kubectl -n {namespace} logs -l {PROXY_LABEL}={}", name(deployment));
-        findings.problem("PROXIES_DISCONNECTED", &what, Cause::new(why, next));
+        findings.problem("PROXIES_DISCONNECTED", &what, FaultCause::new(why, next));
     }
 
-    fn check_address(&self, service: Option<&Value>, findings: &mut Findings) {
+    fn check_address(&self, service: Option<&Value>, findings: &mut GatewayFindings) {
         let cause = match service {
-            None => Cause::new(format!("the Service {} does not exist", self.name), see_controller()),
+            None => FaultCause::new(format!("the Service {} does not exist", self.name), see_controller()),
             Some(service) if self.addresses.is_empty() && service["spec"]["type"] == "LoadBalancer" => {
                 let describe = command("describe service", service);
                 let next = format!("see `{describe}`; without a load balancer, set gateway.service.type=NodePort");
-                Cause::new("no load balancer or AddressPool has given its Service one", next)
+                FaultCause::new("no load balancer or AddressPool has given its Service one", next)
             }
             Some(_) => return,
         };
@@ -142,7 +150,7 @@ fn owner(deployment: &Value) -> String {
 }
 
 /// The addresses of a set of proxies when no controller names them.
-fn addresses(service: &Value, workload: &Workload<'_>) -> Vec<String> {
+fn addresses(service: &Value, workload: &DeploymentPods<'_>) -> Vec<String> {
     let spec = &service["spec"];
     let is_at_node = |pod: &&Value| {
         let ports = list(&pod["spec"]["containers"][0]["ports"]);

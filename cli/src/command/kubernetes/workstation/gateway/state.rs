@@ -6,8 +6,8 @@ use std::time::Duration;
 use overlay_control::api::{ApiError, GATEWAY_CONTROLLER, GatewayReport};
 use serde_json::Value;
 
-use super::findings::{Cause, Findings};
-use super::workload::Workload;
+use super::findings::{FaultCause, GatewayFindings};
+use super::workload::DeploymentPods;
 use crate::command::kubernetes::installed::{self, PROXY_LABEL};
 use crate::command::kubernetes::kubectl::Kubectl;
 use crate::command::kubernetes::nodes;
@@ -32,7 +32,7 @@ pub(super) struct ControllerObjects {
 
 impl ObservedGateway {
     /// Returns `None` for a cluster without controllers and proxies.
-    pub(super) fn read(kubectl: &Kubectl, findings: &mut Findings) -> Option<Self> {
+    pub(super) fn read(kubectl: &Kubectl, findings: &mut GatewayFindings) -> Option<Self> {
         let controllers = ControllerObjects::read(kubectl);
         let proxies = kubectl.get(&["deployments,services,pods", "--all-namespaces", "--selector", PROXY_LABEL]);
         let has_proxies = proxies.iter().flat_map(items).any(|object| object["kind"] == "Deployment");
@@ -66,8 +66,8 @@ impl ControllerObjects {
         Ok(Self { deployment, lease, pods })
     }
 
-    pub(super) fn workload(&self) -> Workload<'_> {
-        Workload::new(&self.deployment, items(&self.pods).iter())
+    pub(super) fn workload(&self) -> DeploymentPods<'_> {
+        DeploymentPods::new(&self.deployment, items(&self.pods).iter())
     }
 
     pub(super) fn lease_holder(&self) -> Option<&str> {
@@ -87,11 +87,12 @@ impl ControllerObjects {
         !self.deployment.is_null() && settings.is_none_or(|settings| settings["isMeshOnly"] != true)
     }
 
-    fn ask(&self, kubectl: &Kubectl) -> Result<GatewayReport, Cause> {
-        let pod = self.best_pod().ok_or_else(|| Cause::new("no controller is ready", "run this again once one is"))?;
+    fn ask(&self, kubectl: &Kubectl) -> Result<GatewayReport, FaultCause> {
+        let pod =
+            self.best_pod().ok_or_else(|| FaultCause::new("no controller is ready", "run this again once one is"))?;
         let no_report = |why: &str| {
             let next = format!("this needs the chart 0.4.0 or later, and `kubectl exec` in the namespace {NAMESPACE}");
-            Cause::new(format!("the controller {pod} gave no report: {why}"), next)
+            FaultCause::new(format!("the controller {pod} gave no report: {why}"), next)
         };
 
         let args = ["exec", pod, "--namespace", NAMESPACE, "--", "overlayctl", "--json", "kubernetes", "gateway-here"];

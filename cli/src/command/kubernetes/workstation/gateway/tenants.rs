@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use overlay_control::api::ApiError;
 use serde_json::Value;
 
-use super::findings::{Cause, Findings};
+use super::findings::{FaultCause, GatewayFindings};
 use super::state::ObservedGateway;
 use super::workload::command;
 use crate::command::kubernetes::kubectl::Kubectl;
@@ -27,7 +27,7 @@ const CRDS: [&str; 10] = [
     "routepolicies.overlay.internal",
 ];
 
-pub(super) fn examine(kubectl: &Kubectl, state: &ObservedGateway, findings: &mut Findings) {
+pub(super) fn examine(kubectl: &Kubectl, state: &ObservedGateway, findings: &mut GatewayFindings) {
     if let Some(objects) = findings.known("Gateways and routes", custom_objects(kubectl)) {
         for object in items(&objects) {
             check_conditions(object, &own_statuses(object, items(&objects)), findings);
@@ -81,7 +81,7 @@ fn has_own_listeners(object: &Value, all: &[Value]) -> bool {
     }
 }
 
-fn check_conditions(object: &Value, statuses: &[&Value], findings: &mut Findings) {
+fn check_conditions(object: &Value, statuses: &[&Value], findings: &mut GatewayFindings) {
     let find = |kind: &str, value: &str| {
         statuses.iter().map(|status| (*status, condition(status, kind))).find(|(_, found)| found["status"] == value)
     };
@@ -98,10 +98,10 @@ fn check_conditions(object: &Value, statuses: &[&Value], findings: &mut Findings
     let parent = status["parentRef"]["name"].as_str().map(|name| format!(" by {name}")).unwrap_or_default();
     let what = format!("{listener}{kind} {} {state}{parent}", full_name(object));
     let why = format!("{}: {}", text(&found["reason"]), text(&found["message"]));
-    findings.warning(code, &what, Cause::new(why, command(&format!("describe {}", kind.to_lowercase()), object)));
+    findings.warning(code, &what, FaultCause::new(why, command(&format!("describe {}", kind.to_lowercase()), object)));
 }
 
-fn check_classes(kubectl: &Kubectl, findings: &mut Findings) -> Result<(), ApiError> {
+fn check_classes(kubectl: &Kubectl, findings: &mut GatewayFindings) -> Result<(), ApiError> {
     let classes = kubectl.get(&["ingressclasses"])?;
     let sharing = items(&classes).iter().filter(|class| class["spec"]["controller"] == SHARED_INGRESS_CONTROLLER);
     let sharing: Vec<&str> = sharing.map(name).collect();
@@ -110,13 +110,13 @@ fn check_classes(kubectl: &Kubectl, findings: &mut Findings) -> Result<(), ApiEr
         let why = "the same proxies serve them, so a private Ingress answers at the public address too";
         let next = "add each to the chart's value gateway.classes, which exists from 0.4.0 on";
         let what = format!("the IngressClasses {} share an address", some_of(&sharing));
-        findings.warning("INGRESS_CLASS", &what, Cause::new(why, next));
+        findings.warning("INGRESS_CLASS", &what, FaultCause::new(why, next));
     }
     Ok(())
 }
 
 /// Events outlast a correction, so only those of an Ingress without an address count.
-fn check_ingresses(kubectl: &Kubectl, findings: &mut Findings) -> Result<(), ApiError> {
+fn check_ingresses(kubectl: &Kubectl, findings: &mut GatewayFindings) -> Result<(), ApiError> {
     let events = kubectl.get(&["events", "--all-namespaces", "--field-selector=reason=OverlayIngressRefused"])?;
     let mut events: Vec<&Value> = items(&events).iter().collect();
     events.sort_by_key(|event| text(&event["lastTimestamp"]));
@@ -131,7 +131,7 @@ fn check_ingresses(kubectl: &Kubectl, findings: &mut Findings) -> Result<(), Api
             findings.warning(
                 "INGRESS_REFUSED",
                 &what,
-                Cause::new(text(&event["message"]), command("edit ingress", ingress)),
+                FaultCause::new(text(&event["message"]), command("edit ingress", ingress)),
             );
         }
     }

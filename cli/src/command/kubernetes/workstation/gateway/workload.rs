@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::findings::Cause;
+use super::findings::FaultCause;
 use crate::command::kubernetes::objects::{condition, name, readiness, text};
 
 /// The kubelet's reasons for a container without its image.
@@ -10,13 +10,13 @@ const IMAGE_REASONS: [&str; 4] = ["ErrImagePull", "ImagePullBackOff", "ErrImageN
 /// A termination message is the end of the log, and an error with its cause and next step takes three lines.
 const LAST_LINES: usize = 3;
 
-pub(super) struct Workload<'a> {
+pub(super) struct DeploymentPods<'a> {
     deployment: &'a Value,
     /// The newest first, without those that are being deleted or have been evicted.
     pods: Vec<&'a Value>,
 }
 
-impl<'a> Workload<'a> {
+impl<'a> DeploymentPods<'a> {
     pub(super) fn new(deployment: &'a Value, pods: impl Iterator<Item = &'a Value>) -> Self {
         let has_ended = |pod: &Value| matches!(text(&pod["status"]["phase"]), "Failed" | "Succeeded");
         let mut pods: Vec<_> =
@@ -34,7 +34,7 @@ impl<'a> Workload<'a> {
     }
 
     /// The reason why new pods fail. Pods that are only starting give none.
-    pub(super) fn blocker(&self) -> Option<Cause> {
+    pub(super) fn blocker(&self) -> Option<FaultCause> {
         if let Some(cause) = self.unready_pods().find_map(fault_of) {
             return Some(cause);
         }
@@ -42,7 +42,7 @@ impl<'a> Workload<'a> {
         let creation = condition(&self.deployment["status"], "ReplicaFailure");
         if creation["status"] == "True" {
             let why = format!("Kubernetes refuses to create a pod: {}", text(&creation["message"]));
-            return Some(Cause::new(why, "change the quota or policy that this names, or the chart's values"));
+            return Some(FaultCause::new(why, "change the quota or policy that this names, or the chart's values"));
         }
 
         let is_overdue = condition(&self.deployment["status"], "Progressing")["status"] == "False";
@@ -50,10 +50,10 @@ impl<'a> Workload<'a> {
     }
 
     /// The reason why too few pods are ready.
-    pub(super) fn shortage_cause(&self) -> Cause {
+    pub(super) fn shortage_cause(&self) -> FaultCause {
         if self.desired_replicas() == 0 {
             let next = command("scale --replicas=2 deployment", self.deployment);
-            return Cause::new("the Deployment is scaled to 0", next);
+            return FaultCause::new("the Deployment is scaled to 0", next);
         }
         self.blocker().unwrap_or_else(|| self.delay_cause())
     }
@@ -67,9 +67,12 @@ impl<'a> Workload<'a> {
         self.pods.iter().copied().filter(|pod| readiness(pod) != "True")
     }
 
-    fn delay_cause(&self) -> Cause {
+    fn delay_cause(&self) -> FaultCause {
         let Some(pod) = self.unready_pods().next() else {
-            return Cause::new("Kubernetes has not created all pods", command("describe deployment", self.deployment));
+            return FaultCause::new(
+                "Kubernetes has not created all pods",
+                command("describe deployment", self.deployment),
+            );
         };
 
         let (state, verb) = if is_waiting_program(pod) {
@@ -79,7 +82,7 @@ impl<'a> Workload<'a> {
         } else {
             ("has not started yet", "describe pod")
         };
-        Cause::new(format!("the pod {} {state}", name(pod)), command(verb, pod))
+        FaultCause::new(format!("the pod {} {state}", name(pod)), command(verb, pod))
     }
 }
 
@@ -98,8 +101,8 @@ fn is_waiting_program(pod: &Value) -> bool {
     container(pod)["state"]["running"].is_object() && container(pod)["ready"] != true
 }
 
-fn fault_of(pod: &Value) -> Option<Cause> {
-    let cause = |state: String, next: &str| Some(Cause::new(format!("the pod {} {state}", name(pod)), next));
+fn fault_of(pod: &Value) -> Option<FaultCause> {
+    let cause = |state: String, next: &str| Some(FaultCause::new(format!("the pod {} {state}", name(pod)), next));
 
     let scheduled = condition(&pod["status"], "PodScheduled");
     if scheduled["status"] == "False" {
