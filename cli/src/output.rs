@@ -2,7 +2,7 @@
 
 use std::io::{self, BufWriter, Write};
 
-use overlay_config::{Problem, Problems};
+use overlay_config::{ConfigProblem, ConfigProblems};
 use overlay_control::ControlError;
 use overlay_control::api::ApiError;
 use overlay_control::codes::{Code, exit};
@@ -19,7 +19,7 @@ pub(crate) enum CliError {
     /// An error with code, what, why and next.
     Api(ApiError),
     /// Problems of a configuration.
-    Problems(Problems),
+    Problems(ConfigProblems),
     /// Standard output failed.
     Output(io::Error),
 }
@@ -50,7 +50,7 @@ impl CliError {
 }
 
 /// Prints one line for each problem, or a single JSON object with all of them.
-fn report_problems(output: &Output, problems: &Problems) -> u8 {
+fn report_problems(output: &Output, problems: &ConfigProblems) -> u8 {
     if output.json {
         let list: Vec<_> = problems.0.iter().map(problem_json).collect();
         print_error_object(&serde_json::json!({ "code": Code::Config.name(), "problems": list }));
@@ -78,8 +78,8 @@ impl From<ControlError> for CliError {
     }
 }
 
-impl From<Problems> for CliError {
-    fn from(problems: Problems) -> Self {
+impl From<ConfigProblems> for CliError {
+    fn from(problems: ConfigProblems) -> Self {
         Self::Problems(problems)
     }
 }
@@ -300,7 +300,7 @@ pub(crate) fn error_json(error: &ApiError) -> String {
 }
 
 /// A configuration problem as JSON.
-pub(crate) fn problem_json(problem: &Problem) -> serde_json::Value {
+pub(crate) fn problem_json(problem: &ConfigProblem) -> serde_json::Value {
     serde_json::json!({
         "file": &*problem.place.file,
         "line": problem.place.line,

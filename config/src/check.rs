@@ -10,15 +10,15 @@ use std::path::{Path, PathBuf};
 use overlay_wire::policy::PolicySet;
 use overlay_wire::{Encapsulation, Prefix};
 
-use crate::endpoint::{Endpoint, EndpointOwner, HostName};
+use crate::endpoint::{ConfiguredEndpoint, EndpointOwner, HostName};
 use crate::membership::MembershipLayer;
-use crate::origin::{OriginLayer, Origins};
-use crate::problem::{Location, Problem, Problems};
-use crate::raw::{self, RawFile, RawKind, RawLayer, RawMember, RawPeer};
-use crate::reader::{Located, Source};
-use crate::schema::Keys;
+use crate::origin::{OriginLayer, ValueOrigins};
+use crate::problem::{ConfigProblem, ConfigProblems, FileLocation};
+use crate::raw::{self, RawFile, RawLayer, RawMember, RawPeer, RawPeerKind};
+use crate::reader::{Located, TomlSource};
+use crate::schema::ConfigSection;
 use crate::services;
-use crate::types::{Config, ForeignKind, ForeignPeer, Member, Node, Overlay, Role};
+use crate::types::{Config, ForeignKind, ForeignPeer, MemberConfig, MembershipMode, NodeConfig, OverlayConfig};
 
 /// The largest configuration text read, in bytes: thousands of members fit.
 const MAX_TEXT_BYTES: u64 = 4 << 20;
@@ -28,7 +28,7 @@ impl Config {
     ///
     /// # Errors
     /// Every problem found.
-    pub fn parse(text: &str, name: &str) -> Result<Self, Problems> {
+    pub fn parse(text: &str, name: &str) -> Result<Self, ConfigProblems> {
         Self::parse_layers(text, name, None)
     }
 
@@ -36,7 +36,7 @@ impl Config {
     ///
     /// # Errors
     /// Every problem found in either, and every value that both set.
-    pub fn parse_layers(text: &str, name: &str, layer: Option<(&str, &str)>) -> Result<Self, Problems> {
+    pub fn parse_layers(text: &str, name: &str, layer: Option<(&str, &str)>) -> Result<Self, ConfigProblems> {
         Self::parse_all(text, name, None, layer)
     }
 
@@ -49,13 +49,13 @@ impl Config {
         name: &str,
         membership: Option<&MembershipLayer>,
         layer: Option<(&str, &str)>,
-    ) -> Result<Self, Problems> {
-        let mut source = Source::new(name, text);
+    ) -> Result<Self, ConfigProblems> {
+        let mut source = TomlSource::new(name, text);
         let mut file = raw::read_file(&mut source);
         let origins = std::mem::take(&mut file.origins);
-        let mut checker = Checker { problems: source.problems, origins, named: BTreeMap::new() };
+        let mut checker = ConfigChecker { problems: source.problems, origins, named: BTreeMap::new() };
         let cli = layer.map(|(text, name)| {
-            let mut source = Source::new(name, text);
+            let mut source = TomlSource::new(name, text);
             let raw = raw::read_layer(&mut source);
             checker.problems.append(&mut source.problems);
             raw
@@ -67,7 +67,7 @@ impl Config {
     ///
     /// # Errors
     /// When a file cannot be read, and every problem found in them.
-    pub fn load(path: &Path) -> Result<Self, Problems> {
+    pub fn load(path: &Path) -> Result<Self, ConfigProblems> {
         Self::load_text(&Self::text(path)?, path, None)
     }
 
@@ -76,7 +76,7 @@ impl Config {
     ///
     /// # Errors
     /// When the layer cannot be read, and every problem found.
-    pub fn load_text(text: &str, path: &Path, membership: Option<&MembershipLayer>) -> Result<Self, Problems> {
+    pub fn load_text(text: &str, path: &Path, membership: Option<&MembershipLayer>) -> Result<Self, ConfigProblems> {
         let name = path.display().to_string();
         // The state directory is known only from the file itself.
         let layer_path = state_dir(text, &name).join("cli-layer.toml");
@@ -91,7 +91,7 @@ impl Config {
     ///
     /// # Errors
     /// When the file cannot be read.
-    pub fn text(path: &Path) -> Result<String, Problems> {
+    pub fn text(path: &Path) -> Result<String, ConfigProblems> {
         crate::stack::text_of(path, read_text).unwrap_or_else(|| read_text(path))
     }
 
@@ -99,7 +99,7 @@ impl Config {
     ///
     /// # Errors
     /// When there is a file that cannot be read.
-    pub fn text_or_empty(path: &Path) -> Result<String, Problems> {
+    pub fn text_or_empty(path: &Path) -> Result<String, ConfigProblems> {
         crate::stack::text_of(path, read_text).unwrap_or_else(|| match std::fs::symlink_metadata(path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(String::new()),
             _ => read_text(path),
@@ -123,14 +123,14 @@ impl Config {
     /// The control socket that a configuration text names, even if the text has other errors.
     #[must_use]
     pub fn socket_of(text: &str) -> PathBuf {
-        raw::read_file(&mut Source::new("", text)).paths.socket
+        raw::read_file(&mut TomlSource::new("", text)).paths.socket
     }
 
     /// Reads and checks a configuration file alone.
     ///
     /// # Errors
     /// When the file cannot be read, and every problem found in it.
-    pub fn load_file(path: &Path) -> Result<Self, Problems> {
+    pub fn load_file(path: &Path) -> Result<Self, ConfigProblems> {
         Self::parse(&read_text(path)?, &path.display().to_string())
     }
 }
@@ -139,31 +139,37 @@ impl Config {
 ///
 /// # Errors
 /// When the file cannot be read, is too large or is not UTF-8.
-pub(crate) fn read_text(path: &Path) -> Result<String, Problems> {
+pub(crate) fn read_text(path: &Path) -> Result<String, ConfigProblems> {
     let problem = |what: String, expected: &str| {
-        let place = Location { file: path.display().to_string().into(), line: 0 };
-        Problems(vec![Problem { place, key: String::new(), what, expected: expected.to_owned(), in_file: None }])
+        let place = FileLocation { file: path.display().to_string().into(), line: 0 };
+        ConfigProblems(vec![ConfigProblem {
+            place,
+            key: String::new(),
+            what,
+            expected: expected.to_owned(),
+            in_file: None,
+        }])
     };
-    let metadata = std::fs::metadata(path).map_err(|error| Problems::unreadable(path, &error))?;
+    let metadata = std::fs::metadata(path).map_err(|error| ConfigProblems::unreadable(path, &error))?;
     if !metadata.is_file() || metadata.len() > MAX_TEXT_BYTES {
         return Err(problem("not a regular file of at most 4 MiB".to_owned(), "a configuration file"));
     }
-    std::fs::read_to_string(path).map_err(|error| Problems::unreadable(path, &error))
+    std::fs::read_to_string(path).map_err(|error| ConfigProblems::unreadable(path, &error))
 }
 
 fn state_dir(text: &str, name: &str) -> PathBuf {
-    raw::read_file(&mut Source::new(name, text)).paths.state_dir
+    raw::read_file(&mut TomlSource::new(name, text)).paths.state_dir
 }
 
 /// Collects problems and origins as values are processed.
-struct Checker {
-    problems: Vec<Problem>,
-    origins: Origins,
+struct ConfigChecker {
+    problems: Vec<ConfigProblem>,
+    origins: ValueOrigins,
     /// Endpoints that are written as names.
     named: BTreeMap<EndpointOwner, HostName>,
 }
 
-impl Checker {
+impl ConfigChecker {
     /// Unwraps an optional value and records its origin.
     fn optional<T>(&mut self, key: &str, value: Option<Located<T>>) -> Option<T> {
         let located = value?;
@@ -183,10 +189,15 @@ impl Checker {
     }
 
     /// Takes an endpoint; one that is written as a name has no address yet.
-    fn endpoint(&mut self, key: &str, value: Option<Located<Endpoint>>, whose: EndpointOwner) -> Option<SocketAddr> {
+    fn endpoint(
+        &mut self,
+        key: &str,
+        value: Option<Located<ConfiguredEndpoint>>,
+        whose: EndpointOwner,
+    ) -> Option<SocketAddr> {
         match self.optional(key, value)? {
-            Endpoint::Address(address) => Some(address),
-            Endpoint::Name(name) => {
+            ConfiguredEndpoint::Address(address) => Some(address),
+            ConfiguredEndpoint::Name(name) => {
                 self.named.insert(whose, name);
                 None
             }
@@ -195,11 +206,17 @@ impl Checker {
 
     fn problem(&mut self, key: &str, what: String, expected: &str) {
         let place = self.place(key);
-        self.problems.push(Problem { place, key: shown(key), what, expected: expected.to_owned(), in_file: None });
+        self.problems.push(ConfigProblem {
+            place,
+            key: shown(key),
+            what,
+            expected: expected.to_owned(),
+            in_file: None,
+        });
     }
 
     /// The place of a key, or of the nearest written key above it.
-    fn place(&self, key: &str) -> Location {
+    fn place(&self, key: &str) -> FileLocation {
         let mut key = key;
         loop {
             if let Some((_, place)) = self.origins.0.get(key) {
@@ -212,7 +229,7 @@ impl Checker {
                         .origins
                         .0
                         .get("")
-                        .map_or(Location { file: "".into(), line: 0 }, |(_, place)| place.clone());
+                        .map_or(FileLocation { file: "".into(), line: 0 }, |(_, place)| place.clone());
                 }
             }
         }
@@ -223,17 +240,17 @@ impl Checker {
         mut file: RawFile,
         membership: Option<&MembershipLayer>,
         cli: RawLayer,
-    ) -> Result<Config, Problems> {
+    ) -> Result<Config, ConfigProblems> {
         let role = match membership {
             Some(membership) => {
                 self.merge_membership(&mut file, membership);
-                Role::Certified
+                MembershipMode::Certified
             }
             None if file.is_static => {
                 self.problems.append(&mut file.required);
-                Role::Static
+                MembershipMode::Static
             }
-            None => Role::Standby,
+            None => MembershipMode::Standby,
         };
         let RawFile {
             node,
@@ -264,7 +281,7 @@ impl Checker {
                 }
             }
         }
-        let mut parts = Parts {
+        let mut parts = ConfigParts {
             role,
             node,
             overlay,
@@ -282,7 +299,7 @@ impl Checker {
         if !self.problems.is_empty() {
             return Err(self.sorted());
         }
-        let Parts { role, node, overlay, members, certified, given, peers, policy } = parts;
+        let ConfigParts { role, node, overlay, members, certified, given, peers, policy } = parts;
         Ok(Config {
             role,
             node,
@@ -308,10 +325,10 @@ impl Checker {
     /// Fills in the keys that the file leaves unset from the membership, and rejects keys that both set.
     fn merge_membership(&mut self, file: &mut RawFile, membership: &MembershipLayer) {
         file.node.is_kubernetes_node = membership.is_kubernetes_node;
-        let place = Location { file: membership.place.as_str().into(), line: 0 };
+        let place = FileLocation { file: membership.place.as_str().into(), line: 0 };
         for key in ["node.name", "node.prefixes", "overlay.cluster", "overlay.pool"] {
             if let Some(written) = self.origins.place(key) {
-                self.problems.push(Problem {
+                self.problems.push(ConfigProblem {
                     place: written.clone(),
                     key: key.to_owned(),
                     what: format!("set here and also by this host's membership of {}", membership.cluster),
@@ -372,18 +389,18 @@ impl Checker {
         self.origins.0.get(key).is_some_and(|(layer, _)| *layer != OriginLayer::Membership)
     }
 
-    fn sorted(mut self) -> Problems {
+    fn sorted(mut self) -> ConfigProblems {
         self.problems.sort();
         self.problems.dedup();
-        Problems(self.problems)
+        ConfigProblems(self.problems)
     }
 
     /// Checks one member; `None` when a problem that makes it unusable was reported while reading.
-    fn member(&mut self, raw: RawMember) -> Option<Member> {
+    fn member(&mut self, raw: RawMember) -> Option<MemberConfig> {
         let (name, identity) = (raw.name?, raw.identity?);
         let path = raw.path;
         self.origins.0.entry(path.clone()).or_insert((OriginLayer::File, raw.place));
-        let member = Member {
+        let member = MemberConfig {
             identity: self.optional(&format!("{path}.identity"), Some(identity))?,
             endpoint: self.endpoint(
                 &format!("{path}.endpoint"),
@@ -406,7 +423,7 @@ impl Checker {
         let before: Vec<String> = from_path.take_while(|key| key.starts_with(&path)).cloned().collect();
         self.origins.0.entry(path.clone()).or_insert((layer, raw.place));
         let kind = match raw.kind {
-            RawKind::Wireguard { public_key, endpoint, preshared_key_file, persistent_keepalive } => {
+            RawPeerKind::Wireguard { public_key, endpoint, preshared_key_file, persistent_keepalive } => {
                 ForeignKind::Wireguard {
                     public_key: self.optional(&key("public_key"), public_key)?,
                     endpoint: self.endpoint(&key("endpoint"), endpoint, whose),
@@ -416,13 +433,15 @@ impl Checker {
                         .filter(|seconds| *seconds > 0),
                 }
             }
-            RawKind::Gre { endpoint, key: gre_key, checksum, sequence } => ForeignKind::Gre {
+            RawPeerKind::Gre { endpoint, key: gre_key, checksum, sequence } => ForeignKind::Gre {
                 endpoint: self.optional(&key("endpoint"), endpoint)?.0,
                 key: self.optional(&key("gre_key"), gre_key),
                 checksum: self.optional(&key("gre_checksum"), checksum).unwrap_or(false),
                 sequence: self.optional(&key("gre_sequence"), sequence).unwrap_or(false),
             },
-            RawKind::Ipip { endpoint } => ForeignKind::Ipip { endpoint: self.optional(&key("endpoint"), endpoint)?.0 },
+            RawPeerKind::Ipip { endpoint } => {
+                ForeignKind::Ipip { endpoint: self.optional(&key("endpoint"), endpoint)?.0 }
+            }
         };
         let allowed_ips = self.list(&key("allowed_ips"), raw.allowed_ips, |prefix| prefix.0);
         if layer == OriginLayer::Cli {
@@ -437,7 +456,7 @@ impl Checker {
     }
 
     /// Merges the CLI layer over the file. A value set in both is rejected, and both places are reported.
-    fn merge(&mut self, parts: &mut Parts, cli: RawLayer) {
+    fn merge(&mut self, parts: &mut ConfigParts, cli: RawLayer) {
         for prefix in cli.announce.map(|list| list.value).unwrap_or_default() {
             let (value, place) = (prefix.value.0, prefix.place);
             if let Some(index) = parts.node.announce.iter().position(|have| *have == value) {
@@ -510,7 +529,7 @@ impl Checker {
     }
 
     /// Applies a member's endpoint from the command line.
-    fn set_member_endpoint(&mut self, parts: &mut Parts, name: &str, endpoint: Located<Endpoint>) {
+    fn set_member_endpoint(&mut self, parts: &mut ConfigParts, name: &str, endpoint: Located<ConfiguredEndpoint>) {
         let key = format!("member[{name}].endpoint");
         let Some(member) = parts.members.iter_mut().find(|member| member.name == name) else {
             self.origins.0.insert(key, (OriginLayer::Cli, endpoint.place));
@@ -535,9 +554,9 @@ impl Checker {
         }
     }
 
-    fn conflict(&mut self, cli: Location, key: &str, file_key: &str, undo: &str) {
+    fn conflict(&mut self, cli: FileLocation, key: &str, file_key: &str, undo: &str) {
         let file = self.place(file_key);
-        self.problems.push(Problem {
+        self.problems.push(ConfigProblem {
             place: cli,
             key: key.to_owned(),
             what: format!("set here by the command line and also at {file}"),
@@ -548,13 +567,13 @@ impl Checker {
 }
 
 /// The input of the layer merge and the cross checks.
-struct Parts {
-    role: Role,
-    node: Node,
-    overlay: Overlay,
-    members: Vec<Member>,
+struct ConfigParts {
+    role: MembershipMode,
+    node: NodeConfig,
+    overlay: OverlayConfig,
+    members: Vec<MemberConfig>,
     certified: BTreeMap<String, Encapsulation>,
-    given: BTreeMap<String, Endpoint>,
+    given: BTreeMap<String, ConfiguredEndpoint>,
     peers: Vec<ForeignPeer>,
     policy: PolicySet,
 }

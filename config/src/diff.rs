@@ -4,12 +4,15 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::schema::{self, Applies};
+use crate::schema::{self, ApplyMode};
 use crate::types::Config;
+
+#[doc(hidden)]
+pub use crate::former_names::diff::*;
 
 /// One value that differs between two configurations.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Change {
+pub struct ConfigChange {
     /// The key path.
     pub key: String,
     /// The old value; absent when the key is new.
@@ -17,7 +20,7 @@ pub struct Change {
     /// The new value; absent when the key goes away.
     pub to: Option<String>,
     /// When it takes effect.
-    pub applies: Applies,
+    pub applies: ApplyMode,
 }
 
 /// The key prefixes of the repeatable sections. A reload applies all of them.
@@ -25,16 +28,16 @@ const REPEATED_SECTIONS: [&str; 4] = ["member[", "peer[", "service.", "instance[
 
 /// When a change of `key` takes effect.
 #[must_use]
-pub fn applies(key: &str) -> Applies {
+pub fn applies(key: &str) -> ApplyMode {
     if REPEATED_SECTIONS.iter().any(|section| key.starts_with(section)) {
-        return Applies::Live;
+        return ApplyMode::Live;
     }
-    schema::keys().find(|known| known.path() == key).map_or(Applies::Restart, |known| known.applies)
+    schema::keys().find(|known| known.path() == key).map_or(ApplyMode::Restart, |known| known.applies)
 }
 
 /// Every value that differs, in key order; empty when the two are the same.
 #[must_use]
-pub fn diff(old: &Config, new: &Config) -> Vec<Change> {
+pub fn diff(old: &Config, new: &Config) -> Vec<ConfigChange> {
     let mut values: BTreeMap<String, (Option<String>, Option<String>)> = BTreeMap::new();
     for (key, value) in old.values() {
         values.entry(key).or_default().0 = Some(value);
@@ -47,7 +50,7 @@ pub fn diff(old: &Config, new: &Config) -> Vec<Change> {
         .filter(|(_, (from, to))| from != to)
         .map(|(key, (from, to))| {
             let applies = applies(&key);
-            Change { key, from, to, applies }
+            ConfigChange { key, from, to, applies }
         })
         .collect()
 }

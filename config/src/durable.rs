@@ -15,15 +15,18 @@ use std::time::{Duration, Instant};
 use rustix::fs::{AtFlags, Mode, OFlags, fsync, openat, renameat, unlinkat};
 use rustix::io::Errno;
 
+#[doc(hidden)]
+pub use crate::former_names::durable::*;
+
 /// Whether another process owns the state files.
 static IS_FORBIDDEN: AtomicBool = AtomicBool::new(false);
 
 /// A replacement that takes so long is remembered.
 const SLOW_WRITE: Duration = Duration::from_secs(1);
 
-static WRITES: Mutex<Writes> = Mutex::new(Writes { started: Vec::new(), last_slow: None });
+static WRITES: Mutex<WriteTracker> = Mutex::new(WriteTracker { started: Vec::new(), last_slow: None });
 
-struct Writes {
+struct WriteTracker {
     /// The start of each replacement that is under way.
     started: Vec<Instant>,
     last_slow: Option<(Instant, Duration)>,
@@ -52,7 +55,7 @@ impl Drop for TimedWrite {
     }
 }
 
-fn writes() -> MutexGuard<'static, Writes> {
+fn writes() -> MutexGuard<'static, WriteTracker> {
     WRITES.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -86,7 +89,7 @@ pub fn are_writes_forbidden() -> bool {
 
 /// A file that is about to be replaced.
 #[derive(Debug, Clone, Copy)]
-pub struct Replacement<'a> {
+pub struct FileReplacement<'a> {
     /// The directory that holds it.
     pub directory: BorrowedFd<'a>,
     /// Its name there.
@@ -97,7 +100,7 @@ pub struct Replacement<'a> {
     pub mode: u32,
 }
 
-impl Replacement<'_> {
+impl FileReplacement<'_> {
     /// Replaces the file by what `fill` writes, and returns what `fill` returned.
     ///
     /// # Errors
@@ -130,7 +133,7 @@ impl Replacement<'_> {
 /// Replaces a file given by path. The temporary file has `extension` in place of the file's own.
 ///
 /// # Errors
-/// As for [`Replacement::write`], or when the path names no file in a directory.
+/// As for [`FileReplacement::write`], or when the path names no file in a directory.
 pub fn replace<T>(
     path: &Path,
     extension: &str,
@@ -141,7 +144,7 @@ pub fn replace<T>(
     let (Some(parent), Some(name), Some(temporary)) = (path.parent(), path.file_name(), temporary.file_name()) else {
         return Err(io::ErrorKind::InvalidInput.into());
     };
-    Replacement { directory: File::open(parent)?.as_fd(), name, temporary, mode }.write(fill)
+    FileReplacement { directory: File::open(parent)?.as_fd(), name, temporary, mode }.write(fill)
 }
 
 #[cfg(test)]

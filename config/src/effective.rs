@@ -5,38 +5,41 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::endpoint::EndpointOwner;
-use crate::origin::Origin;
+use crate::origin::ValueOrigin;
 use crate::reader::show_list;
-use crate::schema::Keys;
+use crate::schema::ConfigSection;
 use crate::types::{Config, ForeignKind};
+
+#[doc(hidden)]
+pub use crate::former_names::effective::*;
 
 /// One value in effect.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Setting {
+pub struct EffectiveSetting {
     /// The key path.
     pub key: String,
     /// The value as text. Each list element is a separate setting, with `[]` after the key.
     pub value: String,
     /// Where it came from.
-    pub origin: Origin,
+    pub origin: ValueOrigin,
 }
 
 impl Config {
     /// Every value in effect in file order, each with its origin. No secret is among them: a configuration holds none.
     #[must_use]
-    pub fn settings(&self) -> Vec<Setting> {
+    pub fn settings(&self) -> Vec<EffectiveSetting> {
         self.values()
             .into_iter()
             .map(|(key, value)| {
                 let origin = self.origins.of(&key);
-                Setting { key, value, origin }
+                EffectiveSetting { key, value, origin }
             })
             .collect()
     }
 
     /// Every value in effect as (key path, text), in file order.
     pub(crate) fn values(&self) -> Vec<(String, String)> {
-        let mut out = Values(Vec::new());
+        let mut out = FlatValues(Vec::new());
         out.section(&self.node);
         if let Some((_, shown)) = out.0.iter_mut().find(|(key, _)| key == "node.endpoints") {
             *shown = show_list(&self.own_endpoints());
@@ -100,10 +103,10 @@ impl Config {
     }
 }
 
-struct Values(Vec<(String, String)>);
+struct FlatValues(Vec<(String, String)>);
 
-impl Values {
-    fn section(&mut self, section: &impl Keys) {
+impl FlatValues {
+    fn section(&mut self, section: &impl ConfigSection) {
         self.0.extend(section.values());
     }
 

@@ -12,13 +12,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::reader::{quote, unicast};
 
+#[doc(hidden)]
+pub use crate::former_names::endpoint::*;
+
 /// The longest name in the DNS (RFC 1035, section 2.3.4), in characters.
 const MAX_NAME: usize = 253;
 
 /// Where a host is reached.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub enum Endpoint {
+pub enum ConfiguredEndpoint {
     /// At this address.
     Address(SocketAddr),
     /// At the addresses of this name.
@@ -43,7 +46,7 @@ pub enum EndpointOwner {
     Peer(String),
 }
 
-impl Endpoint {
+impl ConfiguredEndpoint {
     /// Parses an endpoint, using `port` if the text has none.
     ///
     /// # Errors
@@ -59,7 +62,7 @@ impl Endpoint {
     }
 }
 
-impl FromStr for Endpoint {
+impl FromStr for ConfiguredEndpoint {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -99,7 +102,7 @@ impl fmt::Display for HostName {
     }
 }
 
-impl fmt::Display for Endpoint {
+impl fmt::Display for ConfiguredEndpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Address(address) => address.fmt(f),
@@ -108,7 +111,7 @@ impl fmt::Display for Endpoint {
     }
 }
 
-impl TryFrom<String> for Endpoint {
+impl TryFrom<String> for ConfiguredEndpoint {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
@@ -116,8 +119,8 @@ impl TryFrom<String> for Endpoint {
     }
 }
 
-impl From<Endpoint> for String {
-    fn from(endpoint: Endpoint) -> Self {
+impl From<ConfiguredEndpoint> for String {
+    fn from(endpoint: ConfiguredEndpoint) -> Self {
         endpoint.to_string()
     }
 }
@@ -130,7 +133,7 @@ mod tests {
     #[test]
     fn endpoint_is_an_address_or_a_name_and_never_a_mistyped_address() {
         for text in ["192.0.2.1:51821", "[2001:db8::1]:51821", "h2:51821", "h2.example.org:1", "a_b.example.org:1"] {
-            assert_eq!(text.parse::<Endpoint>().map(|endpoint| endpoint.to_string()).as_deref(), Ok(text));
+            assert_eq!(text.parse::<ConfiguredEndpoint>().map(|endpoint| endpoint.to_string()).as_deref(), Ok(text));
         }
         let long = format!("{}:1", ["a"; 128].join("."));
         for text in [
@@ -153,7 +156,7 @@ mod tests {
             "h2\n:51821",
             &long,
         ] {
-            assert!(text.parse::<Endpoint>().is_err(), "{text:?} was accepted");
+            assert!(text.parse::<ConfiguredEndpoint>().is_err(), "{text:?} was accepted");
         }
     }
 
@@ -166,9 +169,14 @@ mod tests {
             ("H2.example.org", "h2.example.org:51821"),
             ("h2:9", "h2:9"),
         ] {
-            assert_eq!(Endpoint::parse(text, 51821).map(|endpoint| endpoint.to_string()).as_deref(), Ok(whole));
+            assert_eq!(
+                ConfiguredEndpoint::parse(text, 51821).map(|endpoint| endpoint.to_string()).as_deref(),
+                Ok(whole)
+            );
         }
-        assert!(Endpoint::parse("192.0.2.300", 51821).is_err() && Endpoint::parse("", 51821).is_err());
+        assert!(
+            ConfiguredEndpoint::parse("192.0.2.300", 51821).is_err() && ConfiguredEndpoint::parse("", 51821).is_err()
+        );
     }
 
     #[test]

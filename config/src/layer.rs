@@ -13,16 +13,19 @@ use overlay_wire::policy::PolicySet;
 use overlay_wire::{Encapsulation, Prefix};
 
 use crate::check::read_text;
-use crate::endpoint::Endpoint;
-use crate::problem::Problems;
-use crate::raw::{self, RawKind};
-use crate::reader::Source;
-use crate::schema::Keys;
+use crate::endpoint::ConfiguredEndpoint;
+use crate::problem::ConfigProblems;
+use crate::raw::{self, RawPeerKind};
+use crate::reader::TomlSource;
+use crate::schema::ConfigSection;
 use crate::types::{ForeignKind, ForeignPeer};
+
+#[doc(hidden)]
+pub use crate::former_names::layer::*;
 
 /// Changes made by the command line.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Layer {
+pub struct CliLayer {
     /// Prefixes announced in addition to the file's.
     pub announce: Vec<Prefix>,
     /// The encapsulation that replaces the default one.
@@ -30,23 +33,23 @@ pub struct Layer {
     /// The encapsulation set per member.
     pub member_encapsulation: BTreeMap<String, Encapsulation>,
     /// The endpoints set for individual members.
-    pub member_endpoint: BTreeMap<String, Endpoint>,
+    pub member_endpoint: BTreeMap<String, ConfiguredEndpoint>,
     /// Foreign peers in addition to the file's.
     pub peers: Vec<ForeignPeer>,
     /// The policy, where the file has none.
     pub policy: Option<PolicySet>,
 }
 
-impl Layer {
+impl CliLayer {
     /// Parses the text of a layer. `name` identifies it in problems.
     ///
     /// # Errors
     /// Every problem found, including a version that this program does not know.
-    pub fn parse(text: &str, name: &str) -> Result<Self, Problems> {
-        let mut source = Source::new(name, text);
+    pub fn parse(text: &str, name: &str) -> Result<Self, ConfigProblems> {
+        let mut source = TomlSource::new(name, text);
         let raw = raw::read_layer(&mut source);
         if !source.problems.is_empty() {
-            return Err(Problems(source.problems));
+            return Err(ConfigProblems(source.problems));
         }
         let announce = raw.announce.map(|list| list.value).unwrap_or_default();
         let policy = raw.policy.place.map(|_| PolicySet {
@@ -73,7 +76,7 @@ impl Layer {
     ///
     /// # Errors
     /// When the file cannot be read, and every problem found in it.
-    pub fn load(path: &Path) -> Result<Self, Problems> {
+    pub fn load(path: &Path) -> Result<Self, ConfigProblems> {
         match std::fs::symlink_metadata(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Self::default()),
             _ => Self::parse(&read_text(path)?, &path.display().to_string()),
@@ -88,7 +91,7 @@ impl Layer {
         crate::durable::replace(path, "toml.new", 0o640, |file| file.write_all(self.to_toml().as_bytes()))
     }
 
-    /// The layer as text; [`Layer::parse`] reads it back.
+    /// The layer as text; [`CliLayer::parse`] reads it back.
     #[must_use]
     pub fn to_toml(&self) -> String {
         // Releases that know only version 1 do not support endpoints here, and should report that.
@@ -151,25 +154,25 @@ fn kind_to_toml(out: &mut String, kind: &ForeignKind) {
 
 fn peer(raw: raw::RawPeer) -> Option<ForeignPeer> {
     let kind = match raw.kind {
-        RawKind::Wireguard { public_key, endpoint, preshared_key_file, persistent_keepalive } => {
+        RawPeerKind::Wireguard { public_key, endpoint, preshared_key_file, persistent_keepalive } => {
             ForeignKind::Wireguard {
                 public_key: public_key?.value,
                 // `overlayctl peer add` looks names up before they come here.
                 endpoint: endpoint.and_then(|endpoint| match endpoint.value {
-                    Endpoint::Address(address) => Some(address),
-                    Endpoint::Name(_) => None,
+                    ConfiguredEndpoint::Address(address) => Some(address),
+                    ConfiguredEndpoint::Name(_) => None,
                 }),
                 preshared_key_file: preshared_key_file.map(|path| path.value),
                 persistent_keepalive: persistent_keepalive.map(|seconds| seconds.value).filter(|seconds| *seconds > 0),
             }
         }
-        RawKind::Gre { endpoint, key, checksum, sequence } => ForeignKind::Gre {
+        RawPeerKind::Gre { endpoint, key, checksum, sequence } => ForeignKind::Gre {
             endpoint: endpoint?.value.0,
             key: key.map(|key| key.value),
             checksum: checksum.is_some_and(|checksum| checksum.value),
             sequence: sequence.is_some_and(|sequence| sequence.value),
         },
-        RawKind::Ipip { endpoint } => ForeignKind::Ipip { endpoint: endpoint?.value.0 },
+        RawPeerKind::Ipip { endpoint } => ForeignKind::Ipip { endpoint: endpoint?.value.0 },
     };
     let allowed_ips = raw.allowed_ips?.value.into_iter().map(|prefix| prefix.value.0).collect();
     Some(ForeignPeer { name: raw.name?.value.0, allowed_ips, kind })

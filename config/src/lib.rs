@@ -15,6 +15,7 @@ pub mod diff;
 pub mod durable;
 pub mod effective;
 pub mod endpoint;
+mod former_names;
 pub mod key;
 pub mod layer;
 pub mod membership;
@@ -29,16 +30,20 @@ mod services;
 mod stack;
 pub mod types;
 
-pub use diff::{Change, diff};
-pub use effective::Setting;
-pub use endpoint::{Endpoint, EndpointOwner, HostName};
+pub use diff::{ConfigChange, diff};
+pub use effective::EffectiveSetting;
+pub use endpoint::{ConfiguredEndpoint, EndpointOwner, HostName};
 pub use key::PublicKey;
-pub use layer::Layer;
+pub use layer::CliLayer;
 pub use membership::MembershipLayer;
-pub use origin::{Origin, OriginLayer};
-pub use problem::{Location, Problem, Problems};
-pub use proxy::{Proxy, ProxyError};
-pub use schema::{Applies, ContainerAccess, Relay, Services};
+pub use origin::{OriginLayer, ValueOrigin};
+pub use problem::{ConfigProblem, ConfigProblems, FileLocation};
+pub use proxy::{HttpProxy, ProxyError};
+pub use schema::{ApplyMode, ContainerAccess, RelayConfig, ServicesConfig};
 pub use types::{
-    Config, ForeignKind, ForeignPeer, Grant, Limits, Log, LogLevel, Member, Node, Overlay, Paths, Plumbing, Role,
+    Config, ForeignKind, ForeignPeer, Grant, HostPlumbingConfig, LimitsConfig, LogConfig, LogLevel, MemberConfig,
+    MembershipMode, NodeConfig, OverlayConfig, PathsConfig,
 };
+
+#[doc(hidden)]
+pub use crate::former_names::root::*;

@@ -5,19 +5,22 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+#[doc(hidden)]
+pub use crate::former_names::problem::*;
+
 /// The `expected` text for a file that the reader may not open.
 const READABLE_FILE: &str = "a file that this user may read";
 
 /// The place of a value: a file and a line counted from 1.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Location {
+pub struct FileLocation {
     /// The file as the user named it.
     pub file: Arc<str>,
     /// The line, from 1; 0 when the whole file is meant.
     pub line: usize,
 }
 
-impl fmt::Display for Location {
+impl fmt::Display for FileLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.line == 0 { f.write_str(&self.file) } else { write!(f, "{}:{}", self.file, self.line) }
     }
@@ -25,9 +28,9 @@ impl fmt::Display for Location {
 
 /// One thing wrong with a configuration.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Problem {
+pub struct ConfigProblem {
     /// Where it is.
-    pub place: Location,
+    pub place: FileLocation,
     /// The key path, as in `overlay.mtu` or `member[h2].endpoint`; empty when the file itself is the problem.
     pub key: String,
     /// The fault, as in ``got `99999` ``.
@@ -35,15 +38,15 @@ pub struct Problem {
     /// A description of valid values.
     pub expected: String,
     /// For a conflict with the command line, the place where the file sets the same value.
-    pub in_file: Option<Location>,
+    pub in_file: Option<FileLocation>,
 }
 
-impl Problem {
+impl ConfigProblem {
     /// The tag at the start of each printed problem. It is part of the control protocol, where it marks an error's cause as a list of problems.
     pub const TAG: &str = "error[CONFIG]: ";
 }
 
-impl fmt::Display for Problem {
+impl fmt::Display for ConfigProblem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let key = if self.key.is_empty() { String::new() } else { format!("{}: ", self.key) };
         let line = format!("{}{}: {key}{}; expected {}", Self::TAG, self.place, self.what, self.expected);
@@ -54,9 +57,9 @@ impl fmt::Display for Problem {
 
 /// Everything wrong with a configuration, in file and line order; never empty when returned as an error.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Problems(pub Vec<Problem>);
+pub struct ConfigProblems(pub Vec<ConfigProblem>);
 
-impl Problems {
+impl ConfigProblems {
     /// The problem of a file that cannot be read.
     #[must_use]
     pub fn unreadable(path: &Path, error: &io::Error) -> Self {
@@ -65,9 +68,9 @@ impl Problems {
             io::ErrorKind::InvalidData => "a readable file of UTF-8 text",
             _ => "a readable file",
         };
-        let place = Location { file: path.display().to_string().into(), line: 0 };
+        let place = FileLocation { file: path.display().to_string().into(), line: 0 };
         let (what, expected) = (error.to_string(), expected.to_owned());
-        Self(vec![Problem { place, key: String::new(), what, expected, in_file: None }])
+        Self(vec![ConfigProblem { place, key: String::new(), what, expected, in_file: None }])
     }
 
     /// The file that could not be read for lack of permission, if there is one.
@@ -77,7 +80,7 @@ impl Problems {
     }
 }
 
-impl fmt::Display for Problems {
+impl fmt::Display for ConfigProblems {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (index, problem) in self.0.iter().enumerate() {
             if index > 0 {
@@ -89,4 +92,4 @@ impl fmt::Display for Problems {
     }
 }
 
-impl std::error::Error for Problems {}
+impl std::error::Error for ConfigProblems {}

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 /// An HTTP proxy that takes CONNECT requests (RFC 9110, section 9.3.6).
 #[derive(Clone, PartialEq, Eq)]
-pub struct Proxy {
+pub struct HttpProxy {
     /// Its name or address, and its port, as in `proxy.example.com:3128`.
     pub authority: String,
     /// `USER:PASSWORD` as it was written.
@@ -23,7 +23,7 @@ pub enum ProxyError {
     Form,
 }
 
-impl Proxy {
+impl HttpProxy {
     /// The proxy that `HTTPS_PROXY` or `https_proxy` names. A value of another kind is meant for other programs.
     #[must_use]
     pub fn from_environment() -> Option<Self> {
@@ -59,7 +59,7 @@ impl Proxy {
     }
 }
 
-impl FromStr for Proxy {
+impl FromStr for HttpProxy {
     type Err = ProxyError;
 
     fn from_str(text: &str) -> Result<Self, ProxyError> {
@@ -80,13 +80,13 @@ impl FromStr for Proxy {
     }
 }
 
-impl fmt::Display for Proxy {
+impl fmt::Display for HttpProxy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "http://{}{}", if self.credentials.is_some() { "***@" } else { "" }, self.authority)
     }
 }
 
-impl fmt::Debug for Proxy {
+impl fmt::Debug for HttpProxy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
     }
@@ -104,14 +104,14 @@ mod tests {
             ("http://[2001:db8::1]", "http://[2001:db8::1]:80"),
             ("http://ann:p%40ss%zz@192.0.2.1:8080/", "http://***@192.0.2.1:8080"),
         ] {
-            let proxy: Proxy = text.parse().unwrap();
+            let proxy: HttpProxy = text.parse().unwrap();
             assert_eq!((format!("{proxy:?}").as_str(), proxy.reveal().parse()), (shown, Ok(proxy)));
         }
-        let proxy: Proxy = "ann:p%40ss%zz@proxy".parse().unwrap();
+        let proxy: HttpProxy = "ann:p%40ss%zz@proxy".parse().unwrap();
         assert_eq!(proxy.credentials().unwrap(), b"ann:p@ss%zz");
-        assert_eq!("socks5://proxy:1080".parse::<Proxy>(), Err(ProxyError::Scheme));
+        assert_eq!("socks5://proxy:1080".parse::<HttpProxy>(), Err(ProxyError::Scheme));
         for text in ["", "http://", "proxy:0", "proxy:port", "a b:80", "proxy/path", "proxy\r\nX: y:80"] {
-            assert_eq!(text.parse::<Proxy>(), Err(ProxyError::Form), "{text}");
+            assert_eq!(text.parse::<HttpProxy>(), Err(ProxyError::Form), "{text}");
         }
     }
 }

@@ -6,122 +6,125 @@ use overlay_wire::Encapsulation;
 use overlay_wire::policy::{DefaultPolicy, PolicySet, Rule};
 use toml::de::DeTable;
 
-use crate::endpoint::Endpoint;
+use crate::endpoint::ConfiguredEndpoint;
 use crate::key::PublicKey;
-use crate::origin::Origins;
-use crate::problem::{Location, Problem};
-use crate::reader::{Located, Name, Section, Source, UnicastIp, UnicastPrefix, expect, integer};
-use crate::schema::{Dns, Keys, Limits, Log, Metrics, Node, Overlay, Paths, Plumbing, Relay, Services};
+use crate::origin::ValueOrigins;
+use crate::problem::{ConfigProblem, FileLocation};
+use crate::reader::{HostLabel, Located, TomlSection, TomlSource, UnicastIp, UnicastPrefix, expect, integer};
+use crate::schema::{
+    ConfigSection, DnsConfig, HostPlumbingConfig, LimitsConfig, LogConfig, MetricsConfig, NodeConfig, OverlayConfig,
+    PathsConfig, RelayConfig, ServicesConfig,
+};
 use crate::types::Grant;
 use crate::{defaults, services};
 
-type Value<T> = Option<Located<T>>;
-type List<T> = Option<Located<Vec<Located<T>>>>;
+type RawValue<T> = Option<Located<T>>;
+type RawList<T> = Option<Located<Vec<Located<T>>>>;
 
 /// A configuration file, with defaults for the keys that it does not write.
 pub(crate) struct RawFile {
     /// Whether the file itself makes this host a member: it names the host, the pool or other members.
     pub(crate) is_static: bool,
     /// The problems for the keys that a static configuration needs and the file lacks.
-    pub(crate) required: Vec<Problem>,
+    pub(crate) required: Vec<ConfigProblem>,
     /// Where the keys were written, except those of members and peers.
-    pub(crate) origins: Origins,
-    pub(crate) node: Node,
-    pub(crate) overlay: Overlay,
-    pub(crate) plumbing: Plumbing,
+    pub(crate) origins: ValueOrigins,
+    pub(crate) node: NodeConfig,
+    pub(crate) overlay: OverlayConfig,
+    pub(crate) plumbing: HostPlumbingConfig,
     pub(crate) members: Vec<RawMember>,
     pub(crate) peers: Vec<RawPeer>,
     pub(crate) policy: PolicySet,
-    pub(crate) limits: Limits,
-    pub(crate) paths: Paths,
-    pub(crate) log: Log,
-    pub(crate) relay: Relay,
-    pub(crate) metrics: Metrics,
-    pub(crate) dns: Dns,
-    pub(crate) services: Services,
+    pub(crate) limits: LimitsConfig,
+    pub(crate) paths: PathsConfig,
+    pub(crate) log: LogConfig,
+    pub(crate) relay: RelayConfig,
+    pub(crate) metrics: MetricsConfig,
+    pub(crate) dns: DnsConfig,
+    pub(crate) services: ServicesConfig,
 }
 
 #[derive(Default)]
 pub(crate) struct RawLayer {
-    pub(crate) announce: List<UnicastPrefix>,
-    pub(crate) encapsulation: Value<Encapsulation>,
+    pub(crate) announce: RawList<UnicastPrefix>,
+    pub(crate) encapsulation: RawValue<Encapsulation>,
     pub(crate) policy: RawPolicy,
     pub(crate) peers: Vec<RawPeer>,
-    pub(crate) sets: Vec<RawSet>,
+    pub(crate) sets: Vec<RawMemberSettings>,
 }
 
 pub(crate) struct RawMember {
     pub(crate) path: String,
-    pub(crate) place: Location,
-    pub(crate) name: Value<Name>,
-    pub(crate) identity: Value<PublicKey>,
-    pub(crate) endpoint: Value<Endpoint>,
-    pub(crate) allow: List<Grant>,
-    pub(crate) encapsulation: Value<Encapsulation>,
+    pub(crate) place: FileLocation,
+    pub(crate) name: RawValue<HostLabel>,
+    pub(crate) identity: RawValue<PublicKey>,
+    pub(crate) endpoint: RawValue<ConfiguredEndpoint>,
+    pub(crate) allow: RawList<Grant>,
+    pub(crate) encapsulation: RawValue<Encapsulation>,
 }
 
 pub(crate) struct RawPeer {
     pub(crate) path: String,
-    pub(crate) place: Location,
-    pub(crate) name: Value<Name>,
-    pub(crate) allowed_ips: List<UnicastPrefix>,
-    pub(crate) kind: RawKind,
+    pub(crate) place: FileLocation,
+    pub(crate) name: RawValue<HostLabel>,
+    pub(crate) allowed_ips: RawList<UnicastPrefix>,
+    pub(crate) kind: RawPeerKind,
 }
 
-pub(crate) enum RawKind {
+pub(crate) enum RawPeerKind {
     Wireguard {
-        public_key: Value<PublicKey>,
-        endpoint: Value<Endpoint>,
-        preshared_key_file: Value<PathBuf>,
-        persistent_keepalive: Value<u16>,
+        public_key: RawValue<PublicKey>,
+        endpoint: RawValue<ConfiguredEndpoint>,
+        preshared_key_file: RawValue<PathBuf>,
+        persistent_keepalive: RawValue<u16>,
     },
     Gre {
-        endpoint: Value<UnicastIp>,
-        key: Value<u32>,
-        checksum: Value<bool>,
-        sequence: Value<bool>,
+        endpoint: RawValue<UnicastIp>,
+        key: RawValue<u32>,
+        checksum: RawValue<bool>,
+        sequence: RawValue<bool>,
     },
     Ipip {
-        endpoint: Value<UnicastIp>,
+        endpoint: RawValue<UnicastIp>,
     },
 }
 
 /// A member's settings from the command line.
-pub(crate) struct RawSet {
-    pub(crate) name: Value<Name>,
-    pub(crate) endpoint: Value<Endpoint>,
-    pub(crate) encapsulation: Value<Encapsulation>,
+pub(crate) struct RawMemberSettings {
+    pub(crate) name: RawValue<HostLabel>,
+    pub(crate) endpoint: RawValue<ConfiguredEndpoint>,
+    pub(crate) encapsulation: RawValue<Encapsulation>,
 }
 
 #[derive(Default)]
 pub(crate) struct RawPolicy {
-    pub(crate) place: Option<Location>,
-    pub(crate) default: Value<DefaultPolicy>,
-    pub(crate) rules: List<Rule>,
+    pub(crate) place: Option<FileLocation>,
+    pub(crate) default: RawValue<DefaultPolicy>,
+    pub(crate) rules: RawList<Rule>,
 }
 
 const INLINE_SECRET: &str = "secrets are never written in the configuration";
 
-pub(crate) fn read_file(source: &mut Source<'_>) -> RawFile {
+pub(crate) fn read_file(source: &mut TomlSource<'_>) -> RawFile {
     let table = source.parse();
     // Anything after a syntax error is guesswork, so treat the whole text as empty.
     let table = if source.problems.is_empty() { table } else { DeTable::default() };
-    let mut root = Section::root(source, &table);
-    let (mut origins, mut required) = (Origins::default(), Vec::new());
-    origins.insert_written("", Location { line: 0, ..root.place.clone() }, []);
+    let mut root = TomlSection::root(source, &table);
+    let (mut origins, mut required) = (ValueOrigins::default(), Vec::new());
+    origins.insert_written("", FileLocation { line: 0, ..root.place.clone() }, []);
     let mut endpoints = Vec::new();
-    let mut node = Node::read_with(source, &mut root, &mut origins, |source, section| {
+    let mut node = NodeConfig::read_with(source, &mut root, &mut origins, |source, section| {
         endpoints = section.valid_elements("endpoints");
         section.refuse(source, "identity", INLINE_SECRET, "`identity_file`, the path of a file of mode 0600");
         required.extend(section.lacks("name", expect::NAME));
         required.extend(section.lacks("prefixes", "the prefixes of this host's containers, as in [\"10.42.1.0/24\"]"));
     });
     origins.set_written_endpoints(endpoints);
-    let overlay = Overlay::read_with(source, &mut root, &mut origins, |source, section| {
+    let overlay = OverlayConfig::read_with(source, &mut root, &mut origins, |source, section| {
         section.refuse(source, "private_key", INLINE_SECRET, "`private_key_file`, the path of a file of mode 0600");
         required.extend(section.lacks("pool", "the prefixes all hosts share, as in [\"10.42.0.0/16\"]"));
     });
-    let mut paths = Paths::read(source, &mut root, &mut origins);
+    let mut paths = PathsConfig::read(source, &mut root, &mut origins);
     // These two defaults depend on other keys.
     if origins.place("paths.socket").is_none() {
         paths.socket = paths.runtime_dir.join(defaults::SOCKET_NAME);
@@ -136,15 +139,15 @@ pub(crate) fn read_file(source: &mut Source<'_>) -> RawFile {
         node,
         overlay,
         paths,
-        plumbing: Plumbing::read(source, &mut root, &mut origins),
+        plumbing: HostPlumbingConfig::read(source, &mut root, &mut origins),
         members: root.tables(source, "member").into_iter().map(|section| member(source, section)).collect(),
         peers: root.tables(source, "peer").into_iter().map(|section| peer(source, section)).collect(),
         policy: PolicySet::read(source, &mut root, &mut origins),
-        limits: Limits::read(source, &mut root, &mut origins),
-        log: Log::read(source, &mut root, &mut origins),
-        relay: Relay::read(source, &mut root, &mut origins),
-        metrics: Metrics::read(source, &mut root, &mut origins),
-        dns: Dns::read(source, &mut root, &mut origins),
+        limits: LimitsConfig::read(source, &mut root, &mut origins),
+        log: LogConfig::read(source, &mut root, &mut origins),
+        relay: RelayConfig::read(source, &mut root, &mut origins),
+        metrics: MetricsConfig::read(source, &mut root, &mut origins),
+        dns: DnsConfig::read(source, &mut root, &mut origins),
         services: services::read(source, &mut root, &mut origins),
         origins,
     };
@@ -153,13 +156,13 @@ pub(crate) fn read_file(source: &mut Source<'_>) -> RawFile {
 }
 
 /// Reads the layer that the command line keeps: the keys it may change, and its format version.
-pub(crate) fn read_layer(source: &mut Source<'_>) -> RawLayer {
+pub(crate) fn read_layer(source: &mut TomlSource<'_>) -> RawLayer {
     let table = source.parse();
     if !source.problems.is_empty() {
         return RawLayer::default();
     }
-    let mut root = Section::root(source, &table);
-    let version: Value<i64> = root.value(source, "version", "1 or 2, the versions this program knows", |value| {
+    let mut root = TomlSection::root(source, &table);
+    let version: RawValue<i64> = root.value(source, "version", "1 or 2, the versions this program knows", |value| {
         let version = integer(value)?;
         if matches!(version, 1 | 2) {
             Ok(version)
@@ -185,7 +188,7 @@ pub(crate) fn read_layer(source: &mut Source<'_>) -> RawLayer {
     raw
 }
 
-fn member(source: &mut Source<'_>, mut section: Section<'_>) -> RawMember {
+fn member(source: &mut TomlSource<'_>, mut section: TomlSection<'_>) -> RawMember {
     let member = RawMember {
         path: section.path.clone(),
         place: section.place.clone(),
@@ -212,10 +215,10 @@ fn member(source: &mut Source<'_>, mut section: Section<'_>) -> RawMember {
     member
 }
 
-fn peer(source: &mut Source<'_>, mut section: Section<'_>) -> RawPeer {
+fn peer(source: &mut TomlSource<'_>, mut section: TomlSection<'_>) -> RawPeer {
     let name = section.text(source, "name", expect::NAME);
     let allowed_ips = section.list(source, "allowed_ips", expect::PREFIX);
-    let encapsulation: Value<Encapsulation> = section.text(source, "encapsulation", expect::ENCAPSULATION);
+    let encapsulation: RawValue<Encapsulation> = section.text(source, "encapsulation", expect::ENCAPSULATION);
     let kind = match encapsulation.map_or(Encapsulation::Wireguard, |written| written.value) {
         Encapsulation::Wireguard => {
             for key in ["gre_key", "gre_checksum", "gre_sequence"] {
@@ -223,7 +226,7 @@ fn peer(source: &mut Source<'_>, mut section: Section<'_>) -> RawPeer {
             }
             let expected = "`preshared_key_file`, the path of a file of mode 0600";
             section.refuse(source, "preshared_key", INLINE_SECRET, expected);
-            RawKind::Wireguard {
+            RawPeerKind::Wireguard {
                 public_key: section.text(source, "public_key", expect::KEY),
                 endpoint: section.text(source, "endpoint", expect::ENDPOINT),
                 preshared_key_file: section.path(source, "preshared_key_file"),
@@ -240,7 +243,7 @@ fn peer(source: &mut Source<'_>, mut section: Section<'_>) -> RawPeer {
                 section.missing(source, "endpoint", expect::IP);
             }
             if plain == Encapsulation::Gre {
-                RawKind::Gre {
+                RawPeerKind::Gre {
                     endpoint,
                     key: section.integer(source, "gre_key", 0..=4_294_967_295),
                     checksum: section.boolean(source, "gre_checksum"),
@@ -250,7 +253,7 @@ fn peer(source: &mut Source<'_>, mut section: Section<'_>) -> RawPeer {
                 for key in ["gre_key", "gre_checksum", "gre_sequence"] {
                     section.refuse(source, key, "not a key of an ipip peer", "encapsulation = \"gre\" beside it");
                 }
-                RawKind::Ipip { endpoint }
+                RawPeerKind::Ipip { endpoint }
             }
         }
     };
@@ -260,7 +263,7 @@ fn peer(source: &mut Source<'_>, mut section: Section<'_>) -> RawPeer {
     if allowed_ips.is_none() {
         section.missing(source, "allowed_ips", "the prefixes behind the peer, as in [\"10.99.0.0/24\"]");
     }
-    if matches!(kind, RawKind::Wireguard { public_key: None, .. }) {
+    if matches!(kind, RawPeerKind::Wireguard { public_key: None, .. }) {
         section.missing(source, "public_key", expect::KEY);
     }
     let peer = RawPeer { path: section.path.clone(), place: section.place.clone(), name, allowed_ips, kind };
@@ -268,8 +271,8 @@ fn peer(source: &mut Source<'_>, mut section: Section<'_>) -> RawPeer {
     peer
 }
 
-fn set(source: &mut Source<'_>, mut section: Section<'_>) -> RawSet {
-    let set = RawSet {
+fn set(source: &mut TomlSource<'_>, mut section: TomlSection<'_>) -> RawMemberSettings {
+    let set = RawMemberSettings {
         name: section.text(source, "name", expect::NAME),
         endpoint: section.text(source, "endpoint", expect::ENDPOINT),
         encapsulation: section.text(source, "encapsulation", expect::ENCAPSULATION),
@@ -284,7 +287,7 @@ fn set(source: &mut Source<'_>, mut section: Section<'_>) -> RawSet {
     set
 }
 
-fn policy(source: &mut Source<'_>, root: &mut Section<'_>) -> RawPolicy {
+fn policy(source: &mut TomlSource<'_>, root: &mut TomlSection<'_>) -> RawPolicy {
     let written = root.has("policy");
     let mut section = root.table(source, "policy");
     let policy = RawPolicy {

@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use crate::problem::{Location, Problem};
+use crate::problem::{ConfigProblem, FileLocation};
 
 /// The longest text quoted back in a problem, in characters.
 const MAX_QUOTE_CHARS: usize = 60;
@@ -21,19 +21,19 @@ const MAX_QUOTE_CHARS: usize = 60;
 #[derive(Debug, Clone)]
 pub(crate) struct Located<T> {
     pub(crate) value: T,
-    pub(crate) place: Location,
+    pub(crate) place: FileLocation,
 }
 
 /// One text being read: turns byte spans into places and gathers problems.
-pub(crate) struct Source<'a> {
+pub(crate) struct TomlSource<'a> {
     file: Arc<str>,
     text: &'a str,
     /// The end offset of each line but the last, to find line numbers without rescanning the text.
     line_ends: Vec<usize>,
-    pub(crate) problems: Vec<Problem>,
+    pub(crate) problems: Vec<ConfigProblem>,
 }
 
-impl<'a> Source<'a> {
+impl<'a> TomlSource<'a> {
     pub(crate) fn new(file: &str, text: &'a str) -> Self {
         let line_ends = text.bytes().enumerate().filter(|(_, byte)| *byte == b'\n').map(|(at, _)| at).collect();
         Self { file: file.into(), text, line_ends, problems: Vec::new() }
@@ -45,7 +45,7 @@ impl<'a> Source<'a> {
         for error in errors {
             let place = self.place(error.span().unwrap_or(0..0).start);
             let what = self.invisible_in(place.line).unwrap_or_else(|| error.message().trim().replace('\n', ", "));
-            self.problems.push(Problem {
+            self.problems.push(ConfigProblem {
                 place,
                 key: String::new(),
                 what,
@@ -69,25 +69,31 @@ impl<'a> Source<'a> {
         ))
     }
 
-    pub(crate) fn place(&self, offset: usize) -> Location {
-        Location { file: Arc::clone(&self.file), line: self.line_ends.partition_point(|end| *end < offset) + 1 }
+    pub(crate) fn place(&self, offset: usize) -> FileLocation {
+        FileLocation { file: Arc::clone(&self.file), line: self.line_ends.partition_point(|end| *end < offset) + 1 }
     }
 
-    pub(crate) fn problem(&mut self, place: Location, key: &str, what: String, expected: &str) {
-        self.problems.push(Problem { place, key: key.to_owned(), what, expected: expected.to_owned(), in_file: None });
+    pub(crate) fn problem(&mut self, place: FileLocation, key: &str, what: String, expected: &str) {
+        self.problems.push(ConfigProblem {
+            place,
+            key: key.to_owned(),
+            what,
+            expected: expected.to_owned(),
+            in_file: None,
+        });
     }
 }
 
-/// One table being read. Every key read is remembered; [`Section::finish`] reports the rest as unknown.
-pub(crate) struct Section<'t> {
+/// One table being read. Every key read is remembered; [`TomlSection::finish`] reports the rest as unknown.
+pub(crate) struct TomlSection<'t> {
     pub(crate) path: String,
-    pub(crate) place: Location,
+    pub(crate) place: FileLocation,
     table: Option<&'t DeTable<'t>>,
     known: BTreeSet<&'static str>,
 }
 
-impl<'t> Section<'t> {
-    pub(crate) fn root(source: &Source<'_>, table: &'t DeTable<'t>) -> Self {
+impl<'t> TomlSection<'t> {
+    pub(crate) fn root(source: &TomlSource<'_>, table: &'t DeTable<'t>) -> Self {
         Self { path: String::new(), place: source.place(0), table: Some(table), known: BTreeSet::new() }
     }
 
@@ -108,7 +114,7 @@ impl<'t> Section<'t> {
     /// Reads a value through `parse`, whose error says what is wrong with it.
     pub(crate) fn value<T>(
         &mut self,
-        source: &mut Source<'_>,
+        source: &mut TomlSource<'_>,
         key: &'static str,
         expected: &str,
         parse: impl FnOnce(&DeValue<'_>) -> Result<T, String>,
@@ -127,7 +133,7 @@ impl<'t> Section<'t> {
     /// Reads a string that parses as `T`.
     pub(crate) fn text<T: FromStr<Err: Display>>(
         &mut self,
-        source: &mut Source<'_>,
+        source: &mut TomlSource<'_>,
         key: &'static str,
         expected: &str,
     ) -> Option<Located<T>> {
@@ -136,7 +142,7 @@ impl<'t> Section<'t> {
 
     pub(crate) fn integer<T: TryFrom<i64>>(
         &mut self,
-        source: &mut Source<'_>,
+        source: &mut TomlSource<'_>,
         key: &'static str,
         range: std::ops::RangeInclusive<i64>,
     ) -> Option<Located<T>> {
@@ -148,11 +154,11 @@ impl<'t> Section<'t> {
         })
     }
 
-    pub(crate) fn boolean(&mut self, source: &mut Source<'_>, key: &'static str) -> Option<Located<bool>> {
+    pub(crate) fn boolean(&mut self, source: &mut TomlSource<'_>, key: &'static str) -> Option<Located<bool>> {
         self.value(source, key, "true or false", |value| value.as_bool().ok_or_else(|| kind(value)))
     }
 
-    pub(crate) fn path(&mut self, source: &mut Source<'_>, key: &'static str) -> Option<Located<PathBuf>> {
+    pub(crate) fn path(&mut self, source: &mut TomlSource<'_>, key: &'static str) -> Option<Located<PathBuf>> {
         self.value(source, key, "an absolute path, as in \"/etc/overlay/identity.key\"", |value| {
             let text = string(value)?;
             let path = PathBuf::from(text);
@@ -163,7 +169,7 @@ impl<'t> Section<'t> {
     /// Reads a list of strings; every bad element is reported at its own line.
     pub(crate) fn list<T: FromStr<Err: Display>>(
         &mut self,
-        source: &mut Source<'_>,
+        source: &mut TomlSource<'_>,
         key: &'static str,
         expected: &str,
     ) -> Option<Located<Vec<Located<T>>>> {
@@ -192,7 +198,7 @@ impl<'t> Section<'t> {
     }
 
     /// Opens a table inside this one; an absent table reads as an empty one.
-    pub(crate) fn table(&mut self, source: &mut Source<'_>, key: &'static str) -> Section<'t> {
+    pub(crate) fn table(&mut self, source: &mut TomlSource<'_>, key: &'static str) -> TomlSection<'t> {
         let path = self.path_of(key);
         let value = self.get(key);
         let place = value.map_or_else(|| self.place.clone(), |value| source.place(value.span().start));
@@ -200,11 +206,11 @@ impl<'t> Section<'t> {
         if let (Some(value), None) = (value, table) {
             source.problem(place.clone(), &path, kind(value.get_ref()), &format!("a table, as in [{path}]"));
         }
-        Section { path, place, table, known: BTreeSet::new() }
+        TomlSection { path, place, table, known: BTreeSet::new() }
     }
 
     /// Opens every table of an array of tables, named by its `name` key or its number.
-    pub(crate) fn tables(&mut self, source: &mut Source<'_>, key: &'static str) -> Vec<Section<'t>> {
+    pub(crate) fn tables(&mut self, source: &mut TomlSource<'_>, key: &'static str) -> Vec<TomlSection<'t>> {
         let path = self.path_of(key);
         let Some(value) = self.get(key) else { return Vec::new() };
         let expected = format!("an array of tables, as in [[{path}]]");
@@ -221,20 +227,20 @@ impl<'t> Section<'t> {
             };
             let name = table.get("name").and_then(|name| name.get_ref().as_str()).filter(|name| is_name(name));
             let path = name.map_or_else(|| format!("{path}[#{}]", index + 1), |name| format!("{path}[{name}]"));
-            sections.push(Section { path, place, table: Some(table), known: BTreeSet::new() });
+            sections.push(TomlSection { path, place, table: Some(table), known: BTreeSet::new() });
         }
         sections
     }
 
     /// Opens every table inside this one, by its key. Other values are reported.
-    pub(crate) fn children(self, source: &mut Source<'_>) -> Vec<(String, Section<'t>)> {
+    pub(crate) fn children(self, source: &mut TomlSource<'_>) -> Vec<(String, TomlSection<'t>)> {
         let mut sections = Vec::new();
         for (key, value) in self.table.into_iter().flat_map(|table| table.iter()) {
             let path = self.path_of(&clip(key.get_ref()));
             let place = source.place(key.span().start);
             match value.get_ref().as_table() {
                 Some(table) => {
-                    let section = Section { path, place, table: Some(table), known: BTreeSet::new() };
+                    let section = TomlSection { path, place, table: Some(table), known: BTreeSet::new() };
                     sections.push((key.get_ref().to_string(), section));
                 }
                 None => {
@@ -248,7 +254,11 @@ impl<'t> Section<'t> {
 
     /// Deserialises the whole table with serde. Each key is first tried on its own, together with the values in `base`,
     /// so that a problem can be traced to its place.
-    pub(crate) fn spec<T: DeserializeOwned>(&self, source: &mut Source<'_>, base: toml::Table) -> Option<Located<T>> {
+    pub(crate) fn spec<T: DeserializeOwned>(
+        &self,
+        source: &mut TomlSource<'_>,
+        base: toml::Table,
+    ) -> Option<Located<T>> {
         let mut whole = toml::Table::new();
         let before = source.problems.len();
         for (key, value) in self.table.into_iter().flat_map(|table| table.iter()) {
@@ -270,22 +280,22 @@ impl<'t> Section<'t> {
     }
 
     /// Reports a key that must not be written here, with the reason.
-    pub(crate) fn refuse(&mut self, source: &mut Source<'_>, key: &'static str, what: &str, expected: &str) {
+    pub(crate) fn refuse(&mut self, source: &mut TomlSource<'_>, key: &'static str, what: &str, expected: &str) {
         if let Some(value) = self.get(key) {
             let place = source.place(value.span().start);
             source.problem(place, &self.path_of(key), what.to_owned(), expected);
         }
     }
 
-    pub(crate) fn missing(&self, source: &mut Source<'_>, key: &str, expected: &str) {
+    pub(crate) fn missing(&self, source: &mut TomlSource<'_>, key: &str, expected: &str) {
         source.problems.extend(self.lacks(key, expected));
     }
 
     /// The problem to report if a key is missing. An invalid value has been reported already.
-    pub(crate) fn lacks(&self, key: &str, expected: &str) -> Option<Problem> {
+    pub(crate) fn lacks(&self, key: &str, expected: &str) -> Option<ConfigProblem> {
         let (place, key_path) = (self.place.clone(), self.path_of(key));
         let what = "missing".to_owned();
-        self.table.is_none_or(|table| !table.contains_key(key)).then(|| Problem {
+        self.table.is_none_or(|table| !table.contains_key(key)).then(|| ConfigProblem {
             place,
             key: key_path,
             what,
@@ -295,7 +305,7 @@ impl<'t> Section<'t> {
     }
 
     /// Reports every key that was never asked for.
-    pub(crate) fn finish(self, source: &mut Source<'_>) {
+    pub(crate) fn finish(self, source: &mut TomlSource<'_>) {
         let Some(table) = self.table else { return };
         for key in table.keys() {
             let name: &str = key.get_ref();
@@ -336,9 +346,9 @@ pub(crate) fn is_name(text: &str) -> bool {
 }
 
 /// A host name label.
-pub(crate) struct Name(pub(crate) String);
+pub(crate) struct HostLabel(pub(crate) String);
 
-impl FromStr for Name {
+impl FromStr for HostLabel {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {

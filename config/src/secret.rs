@@ -9,12 +9,15 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use zeroize::Zeroizing;
 
+#[doc(hidden)]
+pub use crate::former_names::secret::*;
+
 /// The largest secret file read, in bytes: much larger than any key, yet small enough to be harmless.
 const MAX_SECRET_BYTES: u64 = 4096;
 
 /// Why a secret file was refused.
 #[derive(Debug, thiserror::Error)]
-pub enum SecretError {
+pub enum SecretFileError {
     /// The file could not be opened, read or written. A symbolic link fails here.
     #[error("{path}: {error}")]
     Io {
@@ -46,26 +49,26 @@ pub enum SecretError {
 ///
 /// # Errors
 /// When the file cannot be read, is not regular, may be read by others, or is too large.
-pub fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, SecretError> {
-    let io_error = |error| SecretError::Io { path: path.to_owned(), error };
+pub fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, SecretFileError> {
+    let io_error = |error| SecretFileError::Io { path: path.to_owned(), error };
     // O_NONBLOCK keeps a FIFO from blocking the open; it does nothing for a regular file.
     let file =
         OpenOptions::new().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path).map_err(io_error)?;
     let metadata = file.metadata().map_err(io_error)?;
     if !metadata.is_file() {
-        return Err(SecretError::NotRegular(path.to_owned()));
+        return Err(SecretFileError::NotRegular(path.to_owned()));
     }
     let mode = metadata.mode() & 0o7777;
     if mode != 0o600 && mode != 0o400 {
-        return Err(SecretError::Mode { path: path.to_owned(), mode });
+        return Err(SecretFileError::Mode { path: path.to_owned(), mode });
     }
     if metadata.len() > MAX_SECRET_BYTES {
-        return Err(SecretError::TooLarge(path.to_owned()));
+        return Err(SecretFileError::TooLarge(path.to_owned()));
     }
     let mut bytes = Zeroizing::new(Vec::with_capacity(MAX_SECRET_BYTES as usize + 1));
     file.take(MAX_SECRET_BYTES + 1).read_to_end(&mut bytes).map_err(io_error)?;
     if bytes.len() as u64 > MAX_SECRET_BYTES {
-        return Err(SecretError::TooLarge(path.to_owned()));
+        return Err(SecretFileError::TooLarge(path.to_owned()));
     }
     Ok(bytes)
 }
@@ -74,13 +77,13 @@ pub fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, SecretError> {
 ///
 /// # Errors
 /// As [`read`], and when the content is not a key.
-pub fn read_key(path: &Path) -> Result<Zeroizing<[u8; 32]>, SecretError> {
+pub fn read_key(path: &Path) -> Result<Zeroizing<[u8; 32]>, SecretFileError> {
     let bytes = read(path)?;
     let text = bytes.trim_ascii();
     let mut key = Zeroizing::new([0; 32]);
     match STANDARD.decode_slice(text, key.as_mut_slice()) {
         Ok(32) if text.len() == 44 => Ok(key),
-        _ => Err(SecretError::NotAKey(path.to_owned())),
+        _ => Err(SecretFileError::NotAKey(path.to_owned())),
     }
 }
 
@@ -89,11 +92,11 @@ pub fn read_key(path: &Path) -> Result<Zeroizing<[u8; 32]>, SecretError> {
 ///
 /// # Errors
 /// When the file exists or cannot be written.
-pub fn write_key(path: &Path, key: &[u8; 32]) -> Result<(), SecretError> {
+pub fn write_key(path: &Path, key: &[u8; 32]) -> Result<(), SecretFileError> {
     let mut text = Zeroizing::new(STANDARD.encode(key));
     text.push('\n');
     write_new(path, |file| file.write_all(text.as_bytes()))
-        .map_err(|error| SecretError::Io { path: path.to_owned(), error })
+        .map_err(|error| SecretFileError::Io { path: path.to_owned(), error })
 }
 
 fn write_new(path: &Path, fill: impl FnOnce(&mut File) -> io::Result<()>) -> io::Result<()> {
@@ -128,7 +131,7 @@ mod tests {
         let path = directory.path().join("key");
         write_key(&path, &[9; 32]).expect("a new file is written");
         assert_eq!(*read_key(&path).expect("the key is read"), [9; 32]);
-        assert!(matches!(write_key(&path, &[1; 32]), Err(SecretError::Io { .. })));
+        assert!(matches!(write_key(&path, &[1; 32]), Err(SecretFileError::Io { .. })));
         assert_eq!(*read_key(&path).expect("the key is read"), [9; 32]);
     }
 
@@ -153,7 +156,7 @@ mod tests {
         write_key(&path, &[9; 32]).expect("a new file is written");
         for mode in [0o640, 0o604, 0o660, 0o700, 0o4600] {
             std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).expect("chmod");
-            assert!(matches!(read(&path), Err(SecretError::Mode { mode: seen, .. }) if seen == mode), "{mode:o}");
+            assert!(matches!(read(&path), Err(SecretFileError::Mode { mode: seen, .. }) if seen == mode), "{mode:o}");
         }
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o400)).expect("chmod");
         assert!(read(&path).is_ok());
@@ -166,11 +169,11 @@ mod tests {
         write_key(&path, &[9; 32]).expect("a new file is written");
         let link = directory.path().join("link");
         symlink(&path, &link).expect("a link");
-        assert!(matches!(read(&link), Err(SecretError::Io { .. })));
-        assert!(matches!(read(directory.path()), Err(SecretError::NotRegular(_))));
+        assert!(matches!(read(&link), Err(SecretFileError::Io { .. })));
+        assert!(matches!(read(directory.path()), Err(SecretFileError::NotRegular(_))));
         std::fs::write(&path, "not a key").expect("write");
-        assert!(matches!(read_key(&path), Err(SecretError::NotAKey(_))));
+        assert!(matches!(read_key(&path), Err(SecretFileError::NotAKey(_))));
         std::fs::write(&path, vec![b'A'; 5000]).expect("write");
-        assert!(matches!(read(&path), Err(SecretError::TooLarge(_))));
+        assert!(matches!(read(&path), Err(SecretFileError::TooLarge(_))));
     }
 }

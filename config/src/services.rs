@@ -5,13 +5,17 @@ use std::net::IpAddr;
 use overlay_wire::Prefix;
 use overlay_wire::service::{Definition, Registration, is_service_name};
 
-use crate::origin::Origins;
-use crate::reader::{Section, Source, expect};
-use crate::schema::{Keys, Services};
+use crate::origin::ValueOrigins;
+use crate::reader::{TomlSection, TomlSource, expect};
+use crate::schema::{ConfigSection, ServicesConfig};
 
 /// Reads `[services]` and the two sections that belong to it.
-pub(crate) fn read(source: &mut Source<'_>, root: &mut Section<'_>, origins: &mut Origins) -> Services {
-    let mut services = Services::read(source, root, origins);
+pub(crate) fn read(
+    source: &mut TomlSource<'_>,
+    root: &mut TomlSection<'_>,
+    origins: &mut ValueOrigins,
+) -> ServicesConfig {
+    let mut services = ServicesConfig::read(source, root, origins);
     for (name, section) in root.table(source, "service").children(source) {
         if !is_service_name(&name) {
             source.problem(section.place.clone(), &section.path, "not a valid service name".to_owned(), expect::NAME);
@@ -47,12 +51,15 @@ pub(crate) fn read(source: &mut Source<'_>, root: &mut Section<'_>, origins: &mu
 }
 
 /// Problems of services with the rest of the configuration: the key, and what is wrong.
-pub(crate) fn cross_check(services: &Services, pool: &[Prefix], own: &[Prefix]) -> Vec<(String, String)> {
+pub(crate) fn cross_check(services: &ServicesConfig, pool: &[Prefix], own: &[Prefix]) -> Vec<(String, String)> {
     let mut problems = Vec::new();
     for range in &services.cidr {
         if let Some(clash) = pool.iter().chain(own).find(|prefix| prefix.overlaps(range)) {
-            let usual =
-                if Services::defaults().cidr.contains(range) { " (the default for addresses of services)" } else { "" };
+            let usual = if ServicesConfig::defaults().cidr.contains(range) {
+                " (the default for addresses of services)"
+            } else {
+                ""
+            };
             problems
                 .push(("services.cidr".to_owned(), format!("{range}{usual} overlaps {clash}, which containers have")));
         }

@@ -7,22 +7,22 @@ use std::path::{Path, PathBuf};
 
 use toml::{Table, Value};
 
-use crate::problem::{Location, Problem, Problems};
+use crate::problem::{ConfigProblem, ConfigProblems, FileLocation};
 use crate::raw;
-use crate::reader::Source;
+use crate::reader::TomlSource;
 
 const VARIABLE: &str = "OVERLAY_CONFIG_FILES";
 
 /// Reads one file.
-type Read = fn(&Path) -> Result<String, Problems>;
+type ReadFile = fn(&Path) -> Result<String, ConfigProblems>;
 
 /// The text of all files together; `None` if this path stands alone.
-pub(crate) fn text_of(path: &Path, read_text: Read) -> Option<Result<String, Problems>> {
+pub(crate) fn text_of(path: &Path, read_text: ReadFile) -> Option<Result<String, ConfigProblems>> {
     let files: Vec<PathBuf> = std::env::split_paths(&std::env::var_os(VARIABLE)?).collect();
     files.iter().any(|file| file == path).then(|| join(path, &files, read_text))
 }
 
-fn join(main: &Path, files: &[PathBuf], read_text: Read) -> Result<String, Problems> {
+fn join(main: &Path, files: &[PathBuf], read_text: ReadFile) -> Result<String, ConfigProblems> {
     let present: Vec<&PathBuf> = files.iter().filter(|file| file.exists()).collect();
     if present == [main] {
         return read_text(main);
@@ -31,12 +31,12 @@ fn join(main: &Path, files: &[PathBuf], read_text: Read) -> Result<String, Probl
     for file in present {
         // Each is checked alone, so that an error is reported with its own file and line.
         let (name, text) = (file.display().to_string(), read_text(file)?);
-        let mut source = Source::new(&name, &text);
+        let mut source = TomlSource::new(&name, &text);
         raw::read_file(&mut source);
         match text.parse::<Table>() {
             Ok(table) => merge_tables(&mut all, table),
-            Err(error) if source.problems.is_empty() => problems.push(Problem {
-                place: Location { file: name.as_str().into(), line: 0 },
+            Err(error) if source.problems.is_empty() => problems.push(ConfigProblem {
+                place: FileLocation { file: name.as_str().into(), line: 0 },
                 key: String::new(),
                 what: error.message().to_owned(),
                 expected: "TOML".to_owned(),
@@ -46,7 +46,7 @@ fn join(main: &Path, files: &[PathBuf], read_text: Read) -> Result<String, Probl
         }
         problems.append(&mut source.problems);
     }
-    if problems.is_empty() { Ok(all.to_string()) } else { Err(Problems(problems)) }
+    if problems.is_empty() { Ok(all.to_string()) } else { Err(ConfigProblems(problems)) }
 }
 
 fn merge_tables(below: &mut Table, above: Table) {
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
     use crate::Config;
 
-    fn joined(texts: &[&str]) -> Result<String, Problems> {
+    fn joined(texts: &[&str]) -> Result<String, ConfigProblems> {
         let directory = tempfile::tempdir().unwrap();
         let files = ["a", "b", "c", "missing"].map(|name| directory.path().join(name));
         files.iter().zip(texts).for_each(|(file, text)| std::fs::write(file, text).unwrap());

@@ -13,17 +13,21 @@ use overlay_wire::policy::PolicySet;
 use overlay_wire::{Encapsulation, Prefix};
 use serde::{Deserialize, Serialize};
 
-use crate::endpoint::{Endpoint, EndpointOwner, HostName};
+use crate::endpoint::{ConfiguredEndpoint, EndpointOwner, HostName};
 use crate::key::PublicKey;
-use crate::origin::Origins;
+use crate::origin::ValueOrigins;
 use crate::reader::unicast;
 pub use crate::schema::{
-    Dns, Limits, Log, LogLevel, LogLevelError, Metrics, Node, Overlay, Paths, Plumbing, Relay, Services,
+    DnsConfig, HostPlumbingConfig, LimitsConfig, LogConfig, LogLevel, LogLevelError, MetricsConfig, NodeConfig,
+    OverlayConfig, PathsConfig, RelayConfig, ServicesConfig,
 };
+
+#[doc(hidden)]
+pub use crate::former_names::types::*;
 
 /// The source of this host's cluster membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Role {
+pub enum MembershipMode {
     /// Neither the file nor a membership makes it a member. Name, prefixes and pool are empty.
     Standby,
     /// The file, which names every member.
@@ -36,19 +40,19 @@ pub enum Role {
 #[derive(Debug, Clone)]
 pub struct Config {
     /// The source of this host's cluster membership.
-    pub role: Role,
+    pub role: MembershipMode,
     /// This host.
-    pub node: Node,
+    pub node: NodeConfig,
     /// The overlay network this host is part of.
-    pub overlay: Overlay,
+    pub overlay: OverlayConfig,
     /// Numbers and names used in the host's kernel.
-    pub plumbing: Plumbing,
+    pub plumbing: HostPlumbingConfig,
     /// Members of the cluster; an entry for this host itself is allowed.
-    pub members: Vec<Member>,
+    pub members: Vec<MemberConfig>,
     /// The encapsulations set on the command line for individual certified members, by name.
     pub certified: BTreeMap<String, Encapsulation>,
     /// The endpoints set on the command line for individual certified members, by name.
-    pub given: BTreeMap<String, Endpoint>,
+    pub given: BTreeMap<String, ConfiguredEndpoint>,
     /// Endpoints of members and peers that are written as names.
     pub named: BTreeMap<EndpointOwner, HostName>,
     /// Peers that do not run this daemon, in configuration order (file first, then the CLI layer).
@@ -56,21 +60,21 @@ pub struct Config {
     /// The packet filter.
     pub policy: Arc<PolicySet>,
     /// Limits on the sizes of tables.
-    pub limits: Limits,
+    pub limits: LimitsConfig,
     /// Where files are.
-    pub paths: Paths,
+    pub paths: PathsConfig,
     /// Logging.
-    pub log: Log,
+    pub log: LogConfig,
     /// Relays and streams.
-    pub relay: Relay,
+    pub relay: RelayConfig,
     /// The metrics page.
-    pub metrics: Metrics,
+    pub metrics: MetricsConfig,
     /// DNS.
-    pub dns: Dns,
+    pub dns: DnsConfig,
     /// Services.
-    pub services: Services,
+    pub services: ServicesConfig,
     /// Where each value came from.
-    pub origins: Origins,
+    pub origins: ValueOrigins,
 }
 
 impl Config {
@@ -91,18 +95,18 @@ impl Config {
 
     /// The addresses and DNS names of `node.endpoints`, the preferred one first.
     #[must_use]
-    pub fn own_endpoints(&self) -> Vec<Endpoint> {
+    pub fn own_endpoints(&self) -> Vec<ConfiguredEndpoint> {
         match self.own_names().next() {
             Some(_) => self.origins.written_endpoints().to_vec(),
-            None => self.node.endpoints.iter().copied().map(Endpoint::Address).collect(),
+            None => self.node.endpoints.iter().copied().map(ConfiguredEndpoint::Address).collect(),
         }
     }
 
     /// The DNS names of `node.endpoints`, the preferred one first.
     pub fn own_names(&self) -> impl Iterator<Item = &HostName> {
         self.origins.written_endpoints().iter().filter_map(|endpoint| match endpoint {
-            Endpoint::Name(name) => Some(name),
-            Endpoint::Address(_) => None,
+            ConfiguredEndpoint::Name(name) => Some(name),
+            ConfiguredEndpoint::Address(_) => None,
         })
     }
 
@@ -115,8 +119,8 @@ impl Config {
     /// Every endpoint of a member or peer that is written as a name.
     pub fn names(&self) -> impl Iterator<Item = (EndpointOwner, &HostName)> {
         let given = self.given.iter().filter_map(|(member, endpoint)| match endpoint {
-            Endpoint::Name(name) => Some((EndpointOwner::Member(member.clone()), name)),
-            Endpoint::Address(_) => None,
+            ConfiguredEndpoint::Name(name) => Some((EndpointOwner::Member(member.clone()), name)),
+            ConfiguredEndpoint::Address(_) => None,
         });
         self.named.iter().map(|(whose, name)| (whose.clone(), name)).chain(given)
     }
@@ -160,7 +164,7 @@ impl Config {
 
 /// A member of the cluster, named by the file (static mode).
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Member {
+pub struct MemberConfig {
     /// The member's name.
     pub name: String,
     /// The member's Ed25519 identity.
@@ -239,7 +243,7 @@ impl ForeignKind {
     }
 }
 
-impl Paths {
+impl PathsConfig {
     /// The file that holds changes made by the command line.
     #[must_use]
     pub fn cli_layer(&self) -> PathBuf {

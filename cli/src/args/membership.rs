@@ -117,7 +117,7 @@ pub(crate) struct JoinArgs {
     pub(crate) at: Vec<String>,
     /// The HTTP proxy to use if UDP gets no answer; default: HTTPS_PROXY.
     #[arg(long, value_name = "URL")]
-    pub(crate) proxy: Option<overlay_config::Proxy>,
+    pub(crate) proxy: Option<overlay_config::HttpProxy>,
     /// How long to wait for the first packets.
     #[arg(long, default_value = "10s", value_parser = duration)]
     pub(crate) timeout: Duration,

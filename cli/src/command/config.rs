@@ -3,7 +3,7 @@
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use overlay_config::{Applies, Change, Config, Setting, defaults};
+use overlay_config::{ApplyMode, Config, ConfigChange, EffectiveSetting, defaults};
 use overlay_control::Call;
 use overlay_control::api::call;
 use overlay_control::codes::exit;
@@ -67,7 +67,7 @@ fn unreadable_warning(path: &Path, passwd: &str) -> Option<String> {
     })
 }
 
-fn show(output: &mut Output, settings: &[Setting], origin: bool) -> Result<(), CliError> {
+fn show(output: &mut Output, settings: &[EffectiveSetting], origin: bool) -> Result<(), CliError> {
     let mut table =
         if origin { TextTable::new(&["KEY", "VALUE", "ORIGIN"]) } else { TextTable::new(&["KEY", "VALUE"]) };
     for setting in settings {
@@ -82,7 +82,7 @@ fn show(output: &mut Output, settings: &[Setting], origin: bool) -> Result<(), C
 
 fn changes(
     context: &mut Context<'_>,
-    request: impl Call<Answer = Vec<overlay_config::Change>>,
+    request: impl Call<Answer = Vec<overlay_config::ConfigChange>>,
     none: &str,
 ) -> CliResult {
     let changes = context.call(request)?;
@@ -91,10 +91,10 @@ fn changes(
         return Ok(exit::OK);
     }
     let mut table = TextTable::new(&["KEY", "FROM", "TO", "APPLIES"]);
-    for Change { key, from, to, applies } in &changes {
+    for ConfigChange { key, from, to, applies } in &changes {
         let applies = match applies {
-            Applies::Live => "at once",
-            Applies::Restart => "at a restart",
+            ApplyMode::Live => "at once",
+            ApplyMode::Restart => "at a restart",
         };
         table.row(vec![key.clone(), units::or_dash(from.as_ref()), units::or_dash(to.as_ref()), applies.to_owned()]);
     }

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use overlay_config::PublicKey;
-use overlay_config::secret::{self, SecretError};
+use overlay_config::secret::{self, SecretFileError};
 use overlay_control::api::ApiError;
 use overlay_control::codes::{Code, exit};
 use rand_core::{OsRng, RngCore};
@@ -37,8 +37,9 @@ pub(super) fn run(context: &mut Context<'_>, verb: KeyCommand) -> CliResult {
     Ok(exit::OK)
 }
 
-fn written(path: &Path, error: &SecretError) -> ApiError {
-    let exists = matches!(error, SecretError::Io { error, .. } if error.kind() == std::io::ErrorKind::AlreadyExists);
+fn written(path: &Path, error: &SecretFileError) -> ApiError {
+    let exists =
+        matches!(error, SecretFileError::Io { error, .. } if error.kind() == std::io::ErrorKind::AlreadyExists);
     if exists {
         let next = format!(
             "`overlayctl key public {}` prints its public half; choose another path for a new key",

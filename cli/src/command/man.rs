@@ -6,8 +6,8 @@ mod reference;
 use std::io;
 use std::path::Path;
 
-use overlay_config::Applies;
-use overlay_config::schema::{Key, as_toml, keys};
+use overlay_config::ApplyMode;
+use overlay_config::schema::{ConfigKey, as_toml, keys};
 use overlay_control::api::ApiError;
 use overlay_control::codes::{Code, exit};
 
@@ -36,12 +36,13 @@ fn write_pages(directory: &Path) -> io::Result<()> {
 
 /// Every section of the schema with its keys.
 fn sections() -> String {
-    let keys: Vec<Key> = keys().collect();
-    let section = |keys: &[Key]| format!(".SS [{}]\n{}", keys[0].section, keys.iter().map(entry).collect::<String>());
+    let keys: Vec<ConfigKey> = keys().collect();
+    let section =
+        |keys: &[ConfigKey]| format!(".SS [{}]\n{}", keys[0].section, keys.iter().map(entry).collect::<String>());
     keys.chunk_by(|one, other| one.section == other.section).map(section).collect()
 }
 
-fn entry(key: &Key) -> String {
+fn entry(key: &ConfigKey) -> String {
     let default = match (key.default_text, &key.default) {
         (Some(text), _) => text.to_owned(),
         (None, Some(shown)) => format!("`{}`", as_toml(shown)),
@@ -49,8 +50,8 @@ fn entry(key: &Key) -> String {
     };
     let range = key.range.map(|range| format!(" Range: {range}.")).unwrap_or_default();
     let applies = match key.applies {
-        Applies::Live => "reload",
-        Applies::Restart => "restart",
+        ApplyMode::Live => "reload",
+        ApplyMode::Restart => "restart",
     };
     let details = format!("Default: {default}.{range} Applies at a {applies}.");
     format!(".TP\n\\fB{}\\fR\n{}\n.br\n{}\n", key.name, roff(key.manual), roff(&details))

@@ -111,7 +111,7 @@ pub(super) fn join(context: &mut Context<'_>, args: JoinArgs) -> CliResult {
     let trusted_underlay = underlay.trusted;
     let token = read_token(&token)?;
     let at = at.iter().map(|text| addresses_of(text)).collect::<Result<Vec<_>, _>>()?.concat();
-    let proxy = proxy.or_else(overlay_config::Proxy::from_environment).map(|it| SecretText::new(it.reveal()));
+    let proxy = proxy.or_else(overlay_config::HttpProxy::from_environment).map(|it| SecretText::new(it.reveal()));
     let is_named = name.is_some();
     let joined = joined(context, call::membership::Join { token, name, trusted_underlay, force, at, proxy }, is_named)?;
     await_member(context, timeout, WaitCondition::Packets)?;

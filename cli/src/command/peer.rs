@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use overlay_config::{Endpoint, ForeignKind, ForeignPeer, OriginLayer};
+use overlay_config::{ConfiguredEndpoint, ForeignKind, ForeignPeer, OriginLayer};
 use overlay_control::Call as _;
 use overlay_control::api::{ApiError, EncapsulationSetting, PeerKind, PeerStatus, call};
 use overlay_control::codes::{Code, exit};
@@ -185,9 +185,9 @@ fn foreign(add: PeerAddArgs) -> Result<ForeignPeer, CliError> {
 /// Resolves an endpoint to an address, looking up names as `wg set` does.
 fn looked_up(text: &str) -> Result<SocketAddr, CliError> {
     let next = "write --endpoint 192.0.2.9:51820";
-    match text.parse::<Endpoint>() {
-        Ok(Endpoint::Address(address)) => Ok(address),
-        Ok(Endpoint::Name(name)) => {
+    match text.parse::<ConfiguredEndpoint>() {
+        Ok(ConfiguredEndpoint::Address(address)) => Ok(address),
+        Ok(ConfiguredEndpoint::Name(name)) => {
             let found = overlay_resolver::lookup(&name.host, name.port).map(|found| found.first().copied());
             found
                 .map_err(|error| error.to_string())

@@ -2,7 +2,7 @@
 
 use std::sync::mpsc;
 
-use overlay_config::{Origin, OriginLayer, Setting};
+use overlay_config::{EffectiveSetting, OriginLayer, ValueOrigin};
 use overlay_control::api::{ApiError, EdgeRequest, Request, Response, SaidBy, ServiceRequest, ServiceResponse};
 use overlay_control::codes::Code;
 
@@ -83,10 +83,10 @@ fn refused_encapsulation_takes_the_endpoint_back() {
     for (member, before) in [("h2", Some("192.0.2.2:51821")), ("h3", None)] {
         let (sender, endpoints) = mpsc::channel();
         let daemon = Daemon::current(move |request| match request {
-            Request::ConfigShow => Ok(vec![Response::Settings(vec![Setting {
+            Request::ConfigShow => Ok(vec![Response::Settings(vec![EffectiveSetting {
                 key: "member[h2].endpoint".to_owned(),
                 value: "192.0.2.2:51821".to_owned(),
-                origin: Origin { layer: OriginLayer::Cli, file: None, line: None },
+                origin: ValueOrigin { layer: OriginLayer::Cli, file: None, line: None },
             }])]),
             Request::PeerEndpoint { endpoint, .. } => {
                 sender.send(endpoint.clone()).expect("the test listens");

@@ -1,6 +1,6 @@
 //! One fixed answer per request.
 
-use overlay_config::{Applies, Change, Origin, OriginLayer, PublicKey, Setting};
+use overlay_config::{ApplyMode, ConfigChange, EffectiveSetting, OriginLayer, PublicKey, ValueOrigin};
 use overlay_control::Timestamp;
 use overlay_control::api::{
     AddressState, DefinitionRequest, IpamAddress, IpamFinding, IpamRequest, IpamResponse, IpamUsage, LostVersion,
@@ -492,16 +492,17 @@ pub(crate) fn answer(request: &Request) -> Answer {
             IpamFinding { what: "endpoint web has a lease and no link".into(), fixed: false, why: text("disk full") },
         ])),
         Request::ConfigShow => {
-            let file = Origin { layer: OriginLayer::File, file: text("/etc/overlay/overlayd.toml"), line: Some(2) };
-            let default = Origin { layer: OriginLayer::Default, file: None, line: None };
+            let file =
+                ValueOrigin { layer: OriginLayer::File, file: text("/etc/overlay/overlayd.toml"), line: Some(2) };
+            let default = ValueOrigin { layer: OriginLayer::Default, file: None, line: None };
             Response::Settings(vec![
-                Setting { key: "node.name".into(), value: "h1".into(), origin: file },
-                Setting { key: "overlay.mtu".into(), value: "auto".into(), origin: default },
+                EffectiveSetting { key: "node.name".into(), value: "h1".into(), origin: file },
+                EffectiveSetting { key: "overlay.mtu".into(), value: "auto".into(), origin: default },
             ])
         }
         Request::ConfigDiff => Response::Changes(vec![
-            Change { key: "log.level".into(), from: text("info"), to: text("debug"), applies: Applies::Live },
-            Change { key: "overlay.mtu".into(), from: text("auto"), to: None, applies: Applies::Restart },
+            ConfigChange { key: "log.level".into(), from: text("info"), to: text("debug"), applies: ApplyMode::Live },
+            ConfigChange { key: "overlay.mtu".into(), from: text("auto"), to: None, applies: ApplyMode::Restart },
         ]),
         Request::ConfigReload => Response::Changes(vec![]),
         Request::PingStart { .. } => Response::PingStarted { id: 5 },

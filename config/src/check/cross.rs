@@ -7,14 +7,14 @@ use overlay_wire::gossip::body::{MAX_ENDPOINTS, MAX_HOST_PREFIXES, MAX_ROUTES_PE
 use overlay_wire::gossip::endpoint_names::MAX_ENDPOINT_NAMES;
 use overlay_wire::{Encapsulation, Prefix};
 
-use super::{Checker, Parts};
+use super::{ConfigChecker, ConfigParts};
 use crate::defaults;
-use crate::endpoint::{Endpoint, EndpointOwner};
+use crate::endpoint::{ConfiguredEndpoint, EndpointOwner};
 use crate::key::PublicKey;
-use crate::types::{ForeignKind, Plumbing, Role};
+use crate::types::{ForeignKind, HostPlumbingConfig, MembershipMode};
 
-impl Checker {
-    pub(super) fn cross_checks(&mut self, parts: &Parts, plumbing: &Plumbing) {
+impl ConfigChecker {
+    pub(super) fn cross_checks(&mut self, parts: &ConfigParts, plumbing: &HostPlumbingConfig) {
         self.bounds(parts);
         self.prefixes(parts);
         self.names(parts);
@@ -25,7 +25,7 @@ impl Checker {
     }
 
     /// Checks that what this host announces about itself fits in its gossip records.
-    fn bounds(&mut self, parts: &Parts) {
+    fn bounds(&mut self, parts: &ConfigParts) {
         let endpoints = self.origins.written_endpoints().len();
         let names = endpoints.saturating_sub(parts.node.endpoints.len());
         if names > MAX_ENDPOINT_NAMES {
@@ -45,8 +45,8 @@ impl Checker {
     }
 
     /// Checks that the host's prefixes lie inside the pool, do not overlap, and have room for containers.
-    fn prefixes(&mut self, parts: &Parts) {
-        let is_member = parts.role != Role::Standby;
+    fn prefixes(&mut self, parts: &ConfigParts) {
+        let is_member = parts.role != MembershipMode::Standby;
         if is_member && parts.node.prefixes.is_empty() {
             self.problem("node.prefixes", "empty list".to_owned(), "at least one prefix for this host's containers");
         }
@@ -91,7 +91,7 @@ impl Checker {
     }
 
     /// Checks that names and keys are unique.
-    fn names(&mut self, parts: &Parts) {
+    fn names(&mut self, parts: &ConfigParts) {
         let mut names: BTreeMap<&str, &str> = BTreeMap::new();
         let mut identities: BTreeMap<PublicKey, &str> = BTreeMap::new();
         for member in &parts.members {
@@ -126,7 +126,7 @@ impl Checker {
     }
 
     /// Checks that no underlay address lies inside the overlay, where packets to it would loop forever.
-    fn loops(&mut self, parts: &Parts) {
+    fn loops(&mut self, parts: &ConfigParts) {
         // Each prefix has its position, because a problem names the first prefix that holds the address.
         let mut overlay: BTreeMap<Prefix, (usize, String)> = BTreeMap::new();
         let mut add = |prefix: &Prefix, what: String| {
@@ -161,7 +161,7 @@ impl Checker {
             }
         }
         for (member, endpoint) in &parts.given {
-            if let Endpoint::Address(endpoint) = endpoint {
+            if let ConfiguredEndpoint::Address(endpoint) = endpoint {
                 check(&format!("member[{member}].endpoint"), endpoint.ip());
             }
         }
@@ -173,9 +173,9 @@ impl Checker {
     }
 
     /// Checks that plain encapsulations are used only inside a trusted underlay.
-    fn plain(&mut self, parts: &Parts) {
+    fn plain(&mut self, parts: &ConfigParts) {
         // A later membership may still supply the trusted underlay.
-        if parts.role == Role::Standby {
+        if parts.role == MembershipMode::Standby {
             return;
         }
         let trusted = &parts.overlay.trusted_underlay;
@@ -233,7 +233,7 @@ impl Checker {
     }
 
     /// Checks that there is a key for talking to foreign peers, and that their addresses are unique.
-    fn foreign(&mut self, parts: &Parts) {
+    fn foreign(&mut self, parts: &ConfigParts) {
         let mut plain: BTreeMap<(IpAddr, Encapsulation), &str> = BTreeMap::new();
         let mut owners: BTreeMap<Prefix, &str> = BTreeMap::new();
         for peer in &parts.peers {
@@ -275,7 +275,7 @@ impl Checker {
     }
 
     /// Checks that our kernel numbers collide neither with each other nor with the kernel's own.
-    fn kernel_numbers(&mut self, plumbing: &Plumbing) {
+    fn kernel_numbers(&mut self, plumbing: &HostPlumbingConfig) {
         let tables = [
             ("plumbing.tables.local", plumbing.table_local),
             ("plumbing.tables.overlay", plumbing.table_overlay),

@@ -10,28 +10,33 @@ use std::str::FromStr;
 
 use overlay_wire::Prefix;
 
-use crate::endpoint::Endpoint;
-use crate::problem::Location;
-use crate::reader::{Located, Section, Source, UnicastPrefix, expect, integer, kind, quote, show_list, string};
+use crate::endpoint::ConfiguredEndpoint;
+use crate::problem::FileLocation;
+use crate::reader::{Located, TomlSection, TomlSource, UnicastPrefix, expect, integer, kind, quote, show_list, string};
 
 /// How values of type `T` are written.
-pub(super) trait Format<T> {
+pub(super) trait ValueFormat<T> {
     /// Reads a key; `None` when it is not written, or after reporting what is wrong with it.
-    fn read(&self, source: &mut Source<'_>, section: &mut Section<'_>, name: &'static str) -> Option<Written<T>>;
+    fn read(
+        &self,
+        source: &mut TomlSource<'_>,
+        section: &mut TomlSection<'_>,
+        name: &'static str,
+    ) -> Option<WrittenValue<T>>;
 
     /// The value as text; `None` when it stands for an absent key.
     fn show(&self, value: &T) -> Option<String>;
 }
 
 /// A value and where it was written.
-pub(super) struct Written<T> {
+pub(super) struct WrittenValue<T> {
     pub(super) value: T,
-    pub(super) place: Location,
+    pub(super) place: FileLocation,
     /// The place of each element, for a list.
-    pub(super) elements: Vec<Location>,
+    pub(super) elements: Vec<FileLocation>,
 }
 
-impl<T> From<Located<T>> for Written<T> {
+impl<T> From<Located<T>> for WrittenValue<T> {
     fn from(Located { value, place }: Located<T>) -> Self {
         Self { value, place, elements: Vec::new() }
     }
@@ -39,9 +44,14 @@ impl<T> From<Located<T>> for Written<T> {
 
 pub(super) struct Boolean;
 
-impl Format<bool> for Boolean {
-    fn read(&self, source: &mut Source<'_>, section: &mut Section<'_>, name: &'static str) -> Option<Written<bool>> {
-        section.boolean(source, name).map(Written::from)
+impl ValueFormat<bool> for Boolean {
+    fn read(
+        &self,
+        source: &mut TomlSource<'_>,
+        section: &mut TomlSection<'_>,
+        name: &'static str,
+    ) -> Option<WrittenValue<bool>> {
+        section.boolean(source, name).map(WrittenValue::from)
     }
 
     fn show(&self, value: &bool) -> Option<String> {
@@ -51,9 +61,14 @@ impl Format<bool> for Boolean {
 
 pub(super) struct Integer(pub(super) RangeInclusive<i64>);
 
-impl<T: TryFrom<i64> + Display> Format<T> for Integer {
-    fn read(&self, source: &mut Source<'_>, section: &mut Section<'_>, name: &'static str) -> Option<Written<T>> {
-        section.integer(source, name, self.0.clone()).map(Written::from)
+impl<T: TryFrom<i64> + Display> ValueFormat<T> for Integer {
+    fn read(
+        &self,
+        source: &mut TomlSource<'_>,
+        section: &mut TomlSection<'_>,
+        name: &'static str,
+    ) -> Option<WrittenValue<T>> {
+        section.integer(source, name, self.0.clone()).map(WrittenValue::from)
     }
 
     fn show(&self, value: &T) -> Option<String> {
@@ -64,8 +79,13 @@ impl<T: TryFrom<i64> + Display> Format<T> for Integer {
 /// A packet mark other than zero, shown in hexadecimal.
 pub(super) struct Mark;
 
-impl Format<u32> for Mark {
-    fn read(&self, source: &mut Source<'_>, section: &mut Section<'_>, name: &'static str) -> Option<Written<u32>> {
+impl ValueFormat<u32> for Mark {
+    fn read(
+        &self,
+        source: &mut TomlSource<'_>,
+        section: &mut TomlSection<'_>,
+        name: &'static str,
+    ) -> Option<WrittenValue<u32>> {
         Integer(1..=4_294_967_295).read(source, section, name)
     }
 
@@ -77,13 +97,13 @@ impl Format<u32> for Mark {
 /// `"auto"`, which is `None`, or an integer that the function accepts.
 pub(super) struct AutoOr<T>(pub(super) &'static str, pub(super) fn(u16) -> Option<T>);
 
-impl<T: Display> Format<Option<T>> for AutoOr<T> {
+impl<T: Display> ValueFormat<Option<T>> for AutoOr<T> {
     fn read(
         &self,
-        source: &mut Source<'_>,
-        section: &mut Section<'_>,
+        source: &mut TomlSource<'_>,
+        section: &mut TomlSection<'_>,
         name: &'static str,
-    ) -> Option<Written<Option<T>>> {
+    ) -> Option<WrittenValue<Option<T>>> {
         let located = section.value(source, name, self.0, |value| {
             if value.as_str() == Some("auto") {
                 return Ok(None);
@@ -91,7 +111,7 @@ impl<T: Display> Format<Option<T>> for AutoOr<T> {
             let number = integer(value).map_err(|_| kind(value))?;
             u16::try_from(number).ok().and_then(self.1).map(Some).ok_or_else(|| format!("{number} is out of range"))
         });
-        located.map(Written::from)
+        located.map(WrittenValue::from)
     }
 
     fn show(&self, value: &Option<T>) -> Option<String> {
@@ -102,13 +122,18 @@ impl<T: Display> Format<Option<T>> for AutoOr<T> {
 /// A string that the function accepts.
 pub(super) struct Text(pub(super) &'static str, pub(super) fn(&str) -> bool);
 
-impl Format<String> for Text {
-    fn read(&self, source: &mut Source<'_>, section: &mut Section<'_>, name: &'static str) -> Option<Written<String>> {
+impl ValueFormat<String> for Text {
+    fn read(
+        &self,
+        source: &mut TomlSource<'_>,
+        section: &mut TomlSection<'_>,
+        name: &'static str,
+    ) -> Option<WrittenValue<String>> {
         let located = section.value(source, name, self.0, |value| {
             let text = string(value)?;
             if self.1(text) { Ok(text.to_owned()) } else { Err(format!("got {}", quote(text))) }
         });
-        located.map(Written::from)
+        located.map(WrittenValue::from)
     }
 
     fn show(&self, value: &String) -> Option<String> {
@@ -119,9 +144,14 @@ impl Format<String> for Text {
 /// A string that parses as the field's type.
 pub(super) struct Parsed(pub(super) &'static str);
 
-impl<T: FromStr<Err: Display> + Display> Format<T> for Parsed {
-    fn read(&self, source: &mut Source<'_>, section: &mut Section<'_>, name: &'static str) -> Option<Written<T>> {
-        section.text(source, name, self.0).map(Written::from)
+impl<T: FromStr<Err: Display> + Display> ValueFormat<T> for Parsed {
+    fn read(
+        &self,
+        source: &mut TomlSource<'_>,
+        section: &mut TomlSection<'_>,
+        name: &'static str,
+    ) -> Option<WrittenValue<T>> {
+        section.text(source, name, self.0).map(WrittenValue::from)
     }
 
     fn show(&self, value: &T) -> Option<String> {
@@ -131,9 +161,14 @@ impl<T: FromStr<Err: Display> + Display> Format<T> for Parsed {
 
 pub(super) struct AbsolutePath;
 
-impl Format<PathBuf> for AbsolutePath {
-    fn read(&self, source: &mut Source<'_>, section: &mut Section<'_>, name: &'static str) -> Option<Written<PathBuf>> {
-        section.path(source, name).map(Written::from)
+impl ValueFormat<PathBuf> for AbsolutePath {
+    fn read(
+        &self,
+        source: &mut TomlSource<'_>,
+        section: &mut TomlSection<'_>,
+        name: &'static str,
+    ) -> Option<WrittenValue<PathBuf>> {
+        section.path(source, name).map(WrittenValue::from)
     }
 
     fn show(&self, value: &PathBuf) -> Option<String> {
@@ -144,13 +179,13 @@ impl Format<PathBuf> for AbsolutePath {
 /// `"off"`, which is `None`, or a port other than zero at an address that the function accepts.
 pub(super) struct ListenAddress(pub(super) &'static str, pub(super) fn(&SocketAddr) -> bool);
 
-impl Format<Option<SocketAddr>> for ListenAddress {
+impl ValueFormat<Option<SocketAddr>> for ListenAddress {
     fn read(
         &self,
-        source: &mut Source<'_>,
-        section: &mut Section<'_>,
+        source: &mut TomlSource<'_>,
+        section: &mut TomlSection<'_>,
         name: &'static str,
-    ) -> Option<Written<Option<SocketAddr>>> {
+    ) -> Option<WrittenValue<Option<SocketAddr>>> {
         let located = section.value(source, name, self.0, |value| {
             let text = string(value)?;
             if text == "off" {
@@ -159,7 +194,7 @@ impl Format<Option<SocketAddr>> for ListenAddress {
             let address = text.parse().ok().filter(|address: &SocketAddr| address.port() != 0 && self.1(address));
             address.map(Some).ok_or_else(|| format!("got {}", quote(text)))
         });
-        located.map(Written::from)
+        located.map(WrittenValue::from)
     }
 
     fn show(&self, value: &Option<SocketAddr>) -> Option<String> {
@@ -170,11 +205,16 @@ impl Format<Option<SocketAddr>> for ListenAddress {
 /// A list of strings. Each parses as a `P`, which the function turns into an element.
 pub(super) struct List<P, T>(pub(super) &'static str, pub(super) fn(P) -> T);
 
-impl<P: FromStr<Err: Display>, T: Display> Format<Vec<T>> for List<P, T> {
-    fn read(&self, source: &mut Source<'_>, section: &mut Section<'_>, name: &'static str) -> Option<Written<Vec<T>>> {
+impl<P: FromStr<Err: Display>, T: Display> ValueFormat<Vec<T>> for List<P, T> {
+    fn read(
+        &self,
+        source: &mut TomlSource<'_>,
+        section: &mut TomlSection<'_>,
+        name: &'static str,
+    ) -> Option<WrittenValue<Vec<T>>> {
         let list = section.list(source, name, self.0)?;
         let (value, elements) = list.value.into_iter().map(|element| (self.1(element.value), element.place)).unzip();
-        Some(Written { value, place: list.place, elements })
+        Some(WrittenValue { value, place: list.place, elements })
     }
 
     fn show(&self, value: &Vec<T>) -> Option<String> {
@@ -185,20 +225,20 @@ impl<P: FromStr<Err: Display>, T: Display> Format<Vec<T>> for List<P, T> {
 /// A list of endpoints, of which the field takes the addresses and not the names.
 pub(super) struct OwnAddresses;
 
-impl Format<Vec<SocketAddr>> for OwnAddresses {
+impl ValueFormat<Vec<SocketAddr>> for OwnAddresses {
     fn read(
         &self,
-        source: &mut Source<'_>,
-        section: &mut Section<'_>,
+        source: &mut TomlSource<'_>,
+        section: &mut TomlSection<'_>,
         name: &'static str,
-    ) -> Option<Written<Vec<SocketAddr>>> {
+    ) -> Option<WrittenValue<Vec<SocketAddr>>> {
         let list = section.list(source, name, expect::ENDPOINT)?;
         let addresses = list.value.into_iter().filter_map(|element| match element.value {
-            Endpoint::Address(address) => Some((address, element.place)),
-            Endpoint::Name(_) => None,
+            ConfiguredEndpoint::Address(address) => Some((address, element.place)),
+            ConfiguredEndpoint::Name(_) => None,
         });
         let (value, elements) = addresses.unzip();
-        Some(Written { value, place: list.place, elements })
+        Some(WrittenValue { value, place: list.place, elements })
     }
 
     fn show(&self, value: &Vec<SocketAddr>) -> Option<String> {
@@ -244,13 +284,13 @@ impl FromStr for LinkLocal {
 /// One prefix, or a list with at most one of each family. Each has room for addresses.
 pub(super) struct PrefixPerFamily;
 
-impl Format<Vec<Prefix>> for PrefixPerFamily {
+impl ValueFormat<Vec<Prefix>> for PrefixPerFamily {
     fn read(
         &self,
-        source: &mut Source<'_>,
-        section: &mut Section<'_>,
+        source: &mut TomlSource<'_>,
+        section: &mut TomlSection<'_>,
         name: &'static str,
-    ) -> Option<Written<Vec<Prefix>>> {
+    ) -> Option<WrittenValue<Vec<Prefix>>> {
         let expected = "a prefix, or one of each family in a list, as in \"10.96.0.0/16\"";
         let located = section.value(source, name, expected, |value| {
             let parse = |text: &str| text.parse::<UnicastPrefix>().map(|prefix| prefix.0);
@@ -266,7 +306,7 @@ impl Format<Vec<Prefix>> for PrefixPerFamily {
                 None => Ok(list),
             }
         });
-        located.map(Written::from)
+        located.map(WrittenValue::from)
     }
 
     fn show(&self, value: &Vec<Prefix>) -> Option<String> {
@@ -277,15 +317,15 @@ impl Format<Vec<Prefix>> for PrefixPerFamily {
 /// Another format, for a field that is `None` unless the key is written.
 pub(super) struct Optional<F>(pub(super) F);
 
-impl<T, F: Format<T>> Format<Option<T>> for Optional<F> {
+impl<T, F: ValueFormat<T>> ValueFormat<Option<T>> for Optional<F> {
     fn read(
         &self,
-        source: &mut Source<'_>,
-        section: &mut Section<'_>,
+        source: &mut TomlSource<'_>,
+        section: &mut TomlSection<'_>,
         name: &'static str,
-    ) -> Option<Written<Option<T>>> {
-        let Written { value, place, elements } = self.0.read(source, section, name)?;
-        Some(Written { value: Some(value), place, elements })
+    ) -> Option<WrittenValue<Option<T>>> {
+        let WrittenValue { value, place, elements } = self.0.read(source, section, name)?;
+        Some(WrittenValue { value: Some(value), place, elements })
     }
 
     fn show(&self, value: &Option<T>) -> Option<String> {
@@ -296,8 +336,13 @@ impl<T, F: Format<T>> Format<Option<T>> for Optional<F> {
 /// A string for a field that is empty unless the key is written.
 pub(super) struct EmptyOr(pub(super) Text);
 
-impl Format<String> for EmptyOr {
-    fn read(&self, source: &mut Source<'_>, section: &mut Section<'_>, name: &'static str) -> Option<Written<String>> {
+impl ValueFormat<String> for EmptyOr {
+    fn read(
+        &self,
+        source: &mut TomlSource<'_>,
+        section: &mut TomlSection<'_>,
+        name: &'static str,
+    ) -> Option<WrittenValue<String>> {
         self.0.read(source, section, name)
     }
 

@@ -24,12 +24,12 @@ use overlay_wire::{Cipher, Encapsulation, Mtu, Prefix};
 
 use super::choices::{ContainerAccess, LogLevel};
 use super::format::{
-    AbsolutePath, AutoOr, Boolean, EmptyOr, Format, Integer, InterfacePattern, LinkLocal, List, ListenAddress, Mark,
-    Optional, OwnAddresses, PREFIXES, Parsed, PrefixPerFamily, Text,
+    AbsolutePath, AutoOr, Boolean, EmptyOr, Integer, InterfacePattern, LinkLocal, List, ListenAddress, Mark, Optional,
+    OwnAddresses, PREFIXES, Parsed, PrefixPerFamily, Text, ValueFormat,
 };
-use super::section::{KeyReader, Keys, section};
-use super::{Applies, Key};
-use crate::proxy::Proxy;
+use super::section::{ConfigSection, KeyReader, section};
+use super::{ApplyMode, ConfigKey};
+use crate::proxy::HttpProxy;
 use crate::reader::{expect, is_name};
 
 const REQUIRED: &str = "required, unless set by `init` or `join`";
@@ -43,7 +43,7 @@ const LOOPBACK: ListenAddress =
 
 section! {
     /// This host.
-    pub struct Node in "node" {
+    pub struct NodeConfig in "node" {
         /// The host's name: 1 to 63 lower-case letters, digits and hyphens.
         name: String {
             format: NAME,
@@ -98,7 +98,7 @@ section! {
 
 section! {
     /// The overlay network.
-    pub struct Overlay in "overlay" {
+    pub struct OverlayConfig in "overlay" {
         /// The cluster's name; hosts of different clusters never talk.
         cluster: String {
             format: NAME,
@@ -233,7 +233,7 @@ section! {
 
 section! {
     /// The indirect paths to members that have no direct one.
-    pub struct Relay in "relay" {
+    pub struct RelayConfig in "relay" {
         /// Whether this host's traffic may pass through other members.
         uses: bool {
             name: "use",
@@ -288,7 +288,7 @@ section! {
                 listed in this file needs them.",
         }
         /// The HTTP proxy for those calls.
-        proxy: Option<Proxy> {
+        proxy: Option<HttpProxy> {
             format: Optional(Parsed("a proxy, as in \"http://proxy.example.com:3128\"")),
             default: None,
             applies: Live,
@@ -300,7 +300,7 @@ section! {
 
 section! {
     /// Numbers and names used in the host's kernel; configurable so that they never collide with another program's.
-    pub struct Plumbing in "plumbing" {
+    pub struct HostPlumbingConfig in "plumbing" {
         /// Route table of local containers.
         table_local: u32 {
             name: "tables.local",
@@ -458,7 +458,7 @@ section! {
 
 section! {
     /// Bounds of tables.
-    pub struct Limits in "limits" {
+    pub struct LimitsConfig in "limits" {
         /// Flows tracked at most.
         conntrack_entries: u32 {
             format: Integer(1024..=16_777_216),
@@ -480,7 +480,7 @@ section! {
 
 section! {
     /// Where files are; all absolute.
-    pub struct Paths in "paths" {
+    pub struct PathsConfig in "paths" {
         /// State that outlives a restart.
         state_dir: PathBuf {
             format: AbsolutePath,
@@ -508,7 +508,7 @@ section! {
 
 section! {
     /// Logging.
-    pub struct Log in "log" {
+    pub struct LogConfig in "log" {
         /// The least severe level that is written.
         level: LogLevel {
             format: Parsed("\"error\", \"warn\", \"info\", \"debug\" or \"trace\""),
@@ -521,7 +521,7 @@ section! {
 
 section! {
     /// The page of metrics for a collector.
-    pub struct Metrics in "metrics" {
+    pub struct MetricsConfig in "metrics" {
         /// Where it is served; `None`: nowhere.
         listen: Option<SocketAddr> {
             format: ListenAddress("an address and port, as in \"127.0.0.1:9821\", or \"off\"", |_| true),
@@ -535,7 +535,7 @@ section! {
 
 section! {
     /// The server of names.
-    pub struct Dns in "dns" {
+    pub struct DnsConfig in "dns" {
         /// Whether it runs.
         enabled: bool {
             format: Boolean,
@@ -564,7 +564,7 @@ section! {
 
 section! {
     /// Services: where they are found, and those that the file names.
-    pub struct Services in "services" {
+    pub struct ServicesConfig in "services" {
         /// Virtual addresses come from these, at most one of each family; none: services have no addresses of their
         /// own.
         cidr: Vec<Prefix> {
@@ -645,23 +645,23 @@ section! {
     }
 }
 
-pub(super) fn by_section() -> Vec<Vec<Key>> {
+pub(super) fn by_section() -> Vec<Vec<ConfigKey>> {
     vec![
-        Node::keys(),
-        Overlay::keys(),
-        Relay::keys(),
-        Plumbing::keys(),
+        NodeConfig::keys(),
+        OverlayConfig::keys(),
+        RelayConfig::keys(),
+        HostPlumbingConfig::keys(),
         PolicySet::keys(),
-        Limits::keys(),
-        Paths::keys(),
-        Log::keys(),
-        Metrics::keys(),
-        Dns::keys(),
-        Services::keys(),
+        LimitsConfig::keys(),
+        PathsConfig::keys(),
+        LogConfig::keys(),
+        MetricsConfig::keys(),
+        DnsConfig::keys(),
+        ServicesConfig::keys(),
     ]
 }
 
-impl Default for Services {
+impl Default for ServicesConfig {
     fn default() -> Self {
         Self::defaults()
     }

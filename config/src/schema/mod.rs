@@ -18,13 +18,19 @@ mod section;
 use serde::{Deserialize, Serialize};
 
 pub use choices::{ContainerAccess, LogLevel, LogLevelError};
-pub use keys::{Dns, Limits, Log, Metrics, Node, Overlay, Paths, Plumbing, Relay, Services};
-pub(crate) use section::Keys;
+pub use keys::{
+    DnsConfig, HostPlumbingConfig, LimitsConfig, LogConfig, MetricsConfig, NodeConfig, OverlayConfig, PathsConfig,
+    RelayConfig, ServicesConfig,
+};
+pub(crate) use section::ConfigSection;
+
+#[doc(hidden)]
+pub use crate::former_names::schema::*;
 
 /// When a change takes effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Applies {
+pub enum ApplyMode {
     /// At the reload.
     Live,
     /// At the next start; a reload refuses it.
@@ -33,7 +39,7 @@ pub enum Applies {
 
 /// One key's row in the table.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Key {
+pub struct ConfigKey {
     /// Its section, as in `plumbing`.
     pub section: &'static str,
     /// Its name inside the section, as in `tables.local`.
@@ -45,12 +51,12 @@ pub struct Key {
     /// Its unit and range, for the manual.
     pub range: Option<&'static str>,
     /// When a change takes effect.
-    pub applies: Applies,
+    pub applies: ApplyMode,
     /// Its description in the manual, in Markdown.
     pub manual: &'static str,
 }
 
-impl Key {
+impl ConfigKey {
     /// The key path, as in `plumbing.tables.local`.
     #[must_use]
     pub fn path(&self) -> String {
@@ -59,7 +65,7 @@ impl Key {
 }
 
 /// Every key of the table, section by section.
-pub fn keys() -> impl Iterator<Item = Key> {
+pub fn keys() -> impl Iterator<Item = ConfigKey> {
     keys::by_section().into_iter().flatten()
 }
 

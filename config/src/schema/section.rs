@@ -2,17 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use super::Key;
-use super::format::Format;
-use crate::origin::Origins;
-use crate::reader::{Section, Source};
+use super::ConfigKey;
+use super::format::ValueFormat;
+use crate::origin::ValueOrigins;
+use crate::reader::{TomlSection, TomlSource};
 
 /// The checked type of a section. Only the `section!` macro implements it.
-pub(crate) trait Keys: Sized {
+pub(crate) trait ConfigSection: Sized {
     /// The section's name in the file.
     const SECTION: &'static str;
 
-    fn keys() -> Vec<Key>;
+    fn keys() -> Vec<ConfigKey>;
 
     /// The values of an empty section.
     fn defaults() -> Self;
@@ -24,16 +24,16 @@ pub(crate) trait Keys: Sized {
     fn values(&self) -> Vec<(String, String)>;
 
     /// Reads the section. A key that is not written, or is refused, has its default.
-    fn read(source: &mut Source<'_>, root: &mut Section<'_>, origins: &mut Origins) -> Self {
+    fn read(source: &mut TomlSource<'_>, root: &mut TomlSection<'_>, origins: &mut ValueOrigins) -> Self {
         Self::read_with(source, root, origins, |_, _| {})
     }
 
     /// Reads the section, and lets `inspect` see it before its unknown keys are reported.
     fn read_with(
-        source: &mut Source<'_>,
-        root: &mut Section<'_>,
-        origins: &mut Origins,
-        inspect: impl FnOnce(&mut Source<'_>, &mut Section<'_>),
+        source: &mut TomlSource<'_>,
+        root: &mut TomlSection<'_>,
+        origins: &mut ValueOrigins,
+        inspect: impl FnOnce(&mut TomlSource<'_>, &mut TomlSection<'_>),
     ) -> Self {
         let section = root.table(source, Self::SECTION);
         let mut reader = KeyReader { source, origins, section, nested: BTreeMap::new() };
@@ -48,16 +48,16 @@ pub(crate) trait Keys: Sized {
 
 /// Reads the keys of one section and records where each was written.
 pub(crate) struct KeyReader<'r, 's, 't> {
-    source: &'r mut Source<'s>,
-    origins: &'r mut Origins,
-    section: Section<'t>,
+    source: &'r mut TomlSource<'s>,
+    origins: &'r mut ValueOrigins,
+    section: TomlSection<'t>,
     /// The tables that dotted names such as `tables.local` have opened.
-    nested: BTreeMap<&'static str, Section<'t>>,
+    nested: BTreeMap<&'static str, TomlSection<'t>>,
 }
 
 impl KeyReader<'_, '_, '_> {
     /// Replaces `field` if the key is written and valid.
-    pub(super) fn read<T>(&mut self, name: &'static str, format: &impl Format<T>, field: &mut T) {
+    pub(super) fn read<T>(&mut self, name: &'static str, format: &impl ValueFormat<T>, field: &mut T) {
         let path = self.section.path_of(name);
         let (section, name) = match name.split_once('.') {
             Some((table, name)) => {
@@ -105,18 +105,18 @@ macro_rules! section {
         }
         $(and { $($extra:ident,)* })?
     ) => {
-        impl Keys for $section_type {
+        impl ConfigSection for $section_type {
             const SECTION: &'static str = $section;
 
-            fn keys() -> Vec<Key> {
+            fn keys() -> Vec<ConfigKey> {
                 let defaults = Self::defaults();
-                vec![$(Key {
+                vec![$(ConfigKey {
                     section: $section,
                     name: section!(@name $field $($name)?),
-                    default: Format::<$type>::show(&$format, &defaults.$field),
+                    default: ValueFormat::<$type>::show(&$format, &defaults.$field),
                     default_text: section!(@option $($default_text)?),
                     range: section!(@option $($range)?),
-                    applies: Applies::$applies,
+                    applies: ApplyMode::$applies,
                     manual: $manual,
                 }),*]
             }

@@ -1,6 +1,8 @@
 //! Tests which configurations are accepted, which are rejected, and where problems are reported.
 
-use overlay_config::{Applies, Config, ForeignKind, Layer, MembershipLayer, OriginLayer, Problems, Role, diff};
+use overlay_config::{
+    ApplyMode, CliLayer, Config, ConfigProblems, ForeignKind, MembershipLayer, MembershipMode, OriginLayer, diff,
+};
 use overlay_wire::Encapsulation;
 use overlay_wire::policy::DefaultPolicy;
 use proptest::prelude::*;
@@ -64,7 +66,7 @@ level = "debug"
 
 const MINIMAL: &str = "[node]\nname = \"h1\"\nprefixes = [\"10.42.1.0/24\"]\n[overlay]\npool = [\"10.42.0.0/16\"]\n";
 
-fn problems(text: &str) -> Problems {
+fn problems(text: &str) -> ConfigProblems {
     Config::parse(text, "f.toml").expect_err("the configuration is refused")
 }
 
@@ -318,9 +320,9 @@ fn difference_names_what_needs_a_restart() {
     assert_eq!(
         changes,
         [
-            ("log.level".to_owned(), text("debug"), text("info"), Applies::Live),
-            ("overlay.mtu".to_owned(), text("1420"), text("1400"), Applies::Restart),
-            ("peer[old].gre_key".to_owned(), text("7"), None, Applies::Live),
+            ("log.level".to_owned(), text("debug"), text("info"), ApplyMode::Live),
+            ("overlay.mtu".to_owned(), text("1420"), text("1400"), ApplyMode::Restart),
+            ("peer[old].gre_key".to_owned(), text("7"), None, ApplyMode::Live),
         ]
     );
 }
@@ -390,10 +392,10 @@ fn cross_checks_hold_for_the_layer_too() {
 
 #[test]
 fn newer_layer_is_refused_and_missing_one_is_empty() {
-    let text = Layer::parse("version = 3\nnews = 1\n", "cli").expect_err("newer").to_string();
+    let text = CliLayer::parse("version = 3\nnews = 1\n", "cli").expect_err("newer").to_string();
     assert!(text.contains("version 3 was written by another release"), "{text}");
     let directory = tempfile::tempdir().expect("a directory");
-    assert_eq!(Layer::load(&directory.path().join("cli-layer.toml")), Ok(Layer::default()));
+    assert_eq!(CliLayer::load(&directory.path().join("cli-layer.toml")), Ok(CliLayer::default()));
 }
 
 #[test]
@@ -402,11 +404,11 @@ fn stored_layer_is_loaded_back_and_merged_by_load() {
     let state = directory.path().display().to_string();
     let file = directory.path().join("overlayd.toml");
     std::fs::write(&file, full().replace("/tmp/state", &state)).expect("written");
-    let mut layer = Layer::default();
+    let mut layer = CliLayer::default();
     layer.announce.push("192.168.9.0/24".parse().expect("a prefix"));
     let path = directory.path().join("cli-layer.toml");
     layer.store(&path).expect("stored");
-    assert_eq!(Layer::load(&path).expect("loaded"), layer);
+    assert_eq!(CliLayer::load(&path).expect("loaded"), layer);
     assert_eq!(Config::load(&file).expect("valid").node.announce.len(), 2);
     assert_eq!(Config::load_file(&file).expect("valid").node.announce.len(), 1);
     let missing = Config::load(&directory.path().join("none.toml")).expect_err("missing").to_string();
@@ -428,7 +430,7 @@ fn membership() -> MembershipLayer {
     }
 }
 
-fn load(text: &str, layer: Option<&str>) -> Result<Config, Problems> {
+fn load(text: &str, layer: Option<&str>) -> Result<Config, ConfigProblems> {
     Config::parse_all(text, "f.toml", Some(&membership()), layer.map(|layer| (layer, "cli.toml")))
 }
 
@@ -436,10 +438,10 @@ fn load(text: &str, layer: Option<&str>) -> Result<Config, Problems> {
 fn file_that_names_no_host_is_standby_and_one_that_begins_to_is_refused_without_the_rest() {
     for text in ["", "[log]\nlevel = \"debug\"\n", "[node]\nendpoints = [\"192.0.2.1:51821\"]\n"] {
         let config = Config::parse(text, "f.toml").expect("standby");
-        assert_eq!(config.role, Role::Standby, "{text}");
+        assert_eq!(config.role, MembershipMode::Standby, "{text}");
         assert!(config.node.prefixes.is_empty() && config.overlay.pool.is_empty());
     }
-    assert_eq!(Config::parse(&full(), "f.toml").expect("valid").role, Role::Static);
+    assert_eq!(Config::parse(&full(), "f.toml").expect("valid").role, MembershipMode::Static);
     let member = format!("[[member]]\nname = \"h2\"\nidentity = \"{KEY_A}\"\nallow = [\"10.42.2.0/24\"]\n");
     for (text, missing) in [
         ("[node]\nname = \"h1\"\n", ["node.prefixes", "overlay.pool"].as_slice()),
@@ -456,7 +458,7 @@ fn file_that_names_no_host_is_standby_and_one_that_begins_to_is_refused_without_
 #[test]
 fn membership_fills_what_the_file_leaves_open_and_is_shown_as_such() {
     let config = load("[overlay]\nmtu = 1300\n", None).expect("a member");
-    assert_eq!(config.role, Role::Certified);
+    assert_eq!(config.role, MembershipMode::Certified);
     assert_eq!((config.node.name.as_str(), config.overlay.cluster.as_str()), ("web1", "prod"));
     assert_eq!((config.overlay.encapsulation, config.overlay.listen_port), (Encapsulation::Gre, 4000));
     assert_eq!(config.policy.default, DefaultPolicy::Deny);
@@ -531,7 +533,7 @@ fn command_line_overrides_defaults_of_the_cluster() {
     assert_eq!(config.origins.of("overlay.encapsulation").layer, OriginLayer::Cli);
 }
 
-fn layer() -> impl Strategy<Value = Layer> {
+fn layer() -> impl Strategy<Value = CliLayer> {
     let prefix = (any::<std::net::Ipv4Addr>(), 8u8..=32)
         .prop_filter_map("routable", |(ip, len)| overlay_wire::Prefix::truncating(ip.into(), len).ok())
         .prop_filter("routable", |prefix| {
@@ -566,7 +568,7 @@ fn layer() -> impl Strategy<Value = Layer> {
         prop::collection::vec(peer, 0..3),
         any::<bool>(),
     )
-        .prop_map(|(announce, encapsulation, member_encapsulation, member_endpoint, peers, policy)| Layer {
+        .prop_map(|(announce, encapsulation, member_encapsulation, member_endpoint, peers, policy)| CliLayer {
             announce,
             encapsulation,
             member_encapsulation,
@@ -579,7 +581,7 @@ fn layer() -> impl Strategy<Value = Layer> {
 proptest! {
     #[test]
     fn any_layer_parses_back_from_its_text(layer in layer()) {
-        prop_assert_eq!(Layer::parse(&layer.to_toml(), "cli"), Ok(layer));
+        prop_assert_eq!(CliLayer::parse(&layer.to_toml(), "cli"), Ok(layer));
     }
 
     #[test]
@@ -606,7 +608,7 @@ fn layer_is_not_written_through_a_leftover_link() {
     let directory = tempfile::tempdir().expect("a directory");
     let [path, victim] = ["cli-layer.toml", "victim"].map(|name| directory.path().join(name));
     std::os::unix::fs::symlink(&victim, path.with_extension("toml.new")).expect("a link");
-    Layer::default().store(&path).expect("stored");
+    CliLayer::default().store(&path).expect("stored");
     assert!(!victim.exists());
 }
 

@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use overlay_config::schema::{Key, as_toml, keys};
-use overlay_config::{Applies, Config, diff};
+use overlay_config::schema::{ConfigKey, as_toml, keys};
+use overlay_config::{ApplyMode, Config, diff};
 
 const END: &str = "<!-- end of keys -->";
 
@@ -18,7 +18,7 @@ fn page() -> String {
 }
 
 fn table(section: &str) -> String {
-    let keys: Vec<Key> = keys().filter(|key| key.section == section).collect();
+    let keys: Vec<ConfigKey> = keys().filter(|key| key.section == section).collect();
     let has_ranges = keys.iter().any(|key| key.range.is_some());
     let row = |[key, default, range, applies, meaning]: [&str; 5]| {
         let range = if has_ranges { format!(" {range} |").replace("  ", " ") } else { String::new() };
@@ -32,8 +32,8 @@ fn table(section: &str) -> String {
             (None, None) => "none".to_owned(),
         };
         let applies = match key.applies {
-            Applies::Live => "live",
-            Applies::Restart => "restart",
+            ApplyMode::Live => "live",
+            ApplyMode::Restart => "restart",
         };
         table += &row([&format!("`{}`", key.name), &default, key.range.unwrap_or(""), applies, key.manual]);
     }

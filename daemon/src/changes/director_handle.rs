@@ -28,9 +28,9 @@ pub use crate::former_names::changes_director_handle::*;
 #[derive(Debug)]
 pub enum Change {
     /// Read file and CLI layer again and apply the result.
-    Reload(oneshot::Sender<Result<Vec<overlay_config::Change>, ApiError>>),
+    Reload(oneshot::Sender<Result<Vec<overlay_config::ConfigChange>, ApiError>>),
     /// Apply this configuration, read already.
-    Apply(Box<Config>, oneshot::Sender<Result<Vec<overlay_config::Change>, ApiError>>),
+    Apply(Box<Config>, oneshot::Sender<Result<Vec<overlay_config::ConfigChange>, ApiError>>),
     /// Ask members something by gossip. Answers are delivered until the receiver is dropped. Changes nothing.
     Ask(Vec<HostId>, MemberProbe, mpsc::Sender<MemberAnswer>),
     /// Get the current view of a member. Changes nothing.

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use overlay_config::{Config, Layer, Problems};
+use overlay_config::{CliLayer, Config, ConfigProblems};
 use overlay_control::{ApiError, Code};
 use overlay_wire::policy::PolicySet;
 use tokio::sync::oneshot;
@@ -22,12 +22,12 @@ impl LayerEditor {
     /// Applies `edit` to the CLI layer, and returns whether anything changed.
     pub(crate) async fn change_layer(
         &self,
-        edit: impl FnOnce(&mut Layer, &Config) -> Result<bool, ApiError>,
+        edit: impl FnOnce(&mut CliLayer, &Config) -> Result<bool, ApiError>,
     ) -> Result<bool, ApiError> {
         let _one_at_a_time = self.settings.layer_lock.lock().await;
         let current = self.settings.config.load_full();
         let path = current.paths.cli_layer();
-        let old = Layer::load(&path).map_err(|problems| config_error(&problems))?;
+        let old = CliLayer::load(&path).map_err(|problems| config_error(&problems))?;
         let mut new = old.clone();
         if !edit(&mut new, &current)? {
             return Ok(false);
@@ -80,7 +80,7 @@ fn io_error(error: &std::io::Error) -> ApiError {
 }
 
 /// The error for a refused command-line change.
-fn refused(problems: &Problems) -> ApiError {
+fn refused(problems: &ConfigProblems) -> ApiError {
     let what = "the change was refused and nothing was changed";
     // There is nothing to drop: the change was never kept.
     if let Some((key, place)) = problems.0.iter().find_map(|problem| Some((&problem.key, problem.in_file.as_ref()?))) {
@@ -92,7 +92,7 @@ fn refused(problems: &Problems) -> ApiError {
     ApiError::new(Code::Config, what, whys.join("; "), next)
 }
 
-pub(crate) fn config_error(problems: &Problems) -> ApiError {
+pub(crate) fn config_error(problems: &ConfigProblems) -> ApiError {
     ApiError::new(Code::Config, "the configuration has problems", problems.to_string(), "correct the lines listed")
 }
 
@@ -106,7 +106,7 @@ mod tests {
     fn change_of_what_the_file_sets_says_what_to_take_out_of_the_file() {
         let file = "[node]\nname = \"h1\"\nprefixes = [\"10.42.1.0/24\"]\n[overlay]\npool = [\"10.42.0.0/16\"]\n\
                     [policy]\ndefault = \"deny\"\n";
-        let change = Layer { policy: Some(PolicySet::default()), ..Layer::default() }.to_toml();
+        let change = CliLayer { policy: Some(PolicySet::default()), ..CliLayer::default() }.to_toml();
         let problems = Config::parse_layers(file, "/etc/h1.toml", Some((&change, "layer"))).expect_err("both set it");
         let error = refused(&problems);
         assert_eq!(

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use overlay_config::{Applies, Config};
+use overlay_config::{ApplyMode, Config};
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::RuleEvent;
 use overlay_director::{Input, Step};
@@ -110,7 +110,7 @@ impl Driver {
         let _ = done.send(outcome);
     }
 
-    fn reload(&mut self) -> Result<Vec<overlay_config::Change>, ApiError> {
+    fn reload(&mut self) -> Result<Vec<overlay_config::ConfigChange>, ApiError> {
         let (path, layer) = (&self.parts.settings.path, self.parts.settings.layer.as_ref());
         let text = if layer.is_some() { Config::text_or_empty(path) } else { Config::text(path) };
         let loaded = text.and_then(|text| Ok((Config::load_text(&text, path, layer)?, text)));
@@ -141,13 +141,13 @@ impl Driver {
     }
 
     /// Applies a configuration whole, or refuses it whole.
-    fn apply_config(&mut self, next: Config) -> Result<Vec<overlay_config::Change>, ApiError> {
+    fn apply_config(&mut self, next: Config) -> Result<Vec<overlay_config::ConfigChange>, ApiError> {
         let now = Instant::now();
         check_identities(&next)?;
         let changes = overlay_config::diff(&self.parts.settings.config.load(), &next);
         let restart: Vec<&str> = changes
             .iter()
-            .filter(|change| change.applies == Applies::Restart)
+            .filter(|change| change.applies == ApplyMode::Restart)
             .map(|change| change.key.as_str())
             .collect();
         if !restart.is_empty() {

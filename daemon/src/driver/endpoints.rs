@@ -10,7 +10,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use overlay_config::{Config, Role};
+use overlay_config::{Config, MembershipMode};
 use overlay_forwarder::underlay::route::route_to;
 use overlay_plumbing::uplinks::{Ours, Uplinks, watch};
 use overlay_routing::gossip::{Gossip, GossipError, MemberView, OwnHost, ReflexiveUse, is_private};
@@ -193,7 +193,7 @@ fn ours(config: &Config) -> Ours {
 /// The sources the kernel uses towards the members.
 fn source_addresses(config: &Config, known: &[MemberView]) -> BTreeMap<SocketAddr, IpAddr> {
     let mut towards: Vec<SocketAddr> = config.members.iter().filter_map(|member| member.endpoint).collect();
-    if config.role == Role::Certified {
+    if config.role == MembershipMode::Certified {
         // Members that are not known yet come from anywhere.
         towards.extend(known.iter().filter_map(|member| member.endpoint));
         towards.extend(ANYWHERE);
@@ -231,7 +231,7 @@ fn endpoints_of(
         return Vec::new();
     }
     // The usual route is the default route, or the route to a member if the file lists the members.
-    let is_usual = |to: &SocketAddr| config.role != Role::Certified || ANYWHERE.contains(to);
+    let is_usual = |to: &SocketAddr| config.role != MembershipMode::Certified || ANYWHERE.contains(to);
     let usual: BTreeSet<IpAddr> =
         source_addresses.iter().filter(|(to, _)| is_usual(to)).map(|(_, source)| *source).collect();
     let is_trusted = |ip: &IpAddr| config.overlay.trusted_underlay.iter().any(|prefix| prefix.contains(*ip));
@@ -265,7 +265,7 @@ mod tests {
     }
 
     impl Host<'_> {
-        fn order(&self, role: Role, towards_members: &[&str]) -> Vec<IpAddr> {
+        fn order(&self, role: MembershipMode, towards_members: &[&str]) -> Vec<IpAddr> {
             let mut config = Config::parse("", "empty").expect("an empty file is one of a host in standby");
             config.role = role;
             config.overlay.trusted_underlay =
@@ -281,11 +281,11 @@ mod tests {
 
         /// The first, wherever members are reached.
         fn first(&self) -> IpAddr {
-            let first = self.order(Role::Certified, &[])[0];
+            let first = self.order(MembershipMode::Certified, &[])[0];
             for one in self.found {
-                assert_eq!(self.order(Role::Certified, &[*one])[0], first, "a member is reached from {one}");
+                assert_eq!(self.order(MembershipMode::Certified, &[*one])[0], first, "a member is reached from {one}");
             }
-            assert_eq!(self.order(Role::Certified, self.found)[0], first, "members are reached from all");
+            assert_eq!(self.order(MembershipMode::Certified, self.found)[0], first, "members are reached from all");
             first
         }
     }
@@ -303,7 +303,11 @@ mod tests {
             let host = Host { trusted: &[], default, found: &FOUND };
             for members in [&["192.0.2.1"][..], &["198.51.100.1"], &["2001:db8::1"], &["2001:db8::1", "192.0.2.1"], &[]]
             {
-                assert_eq!(host.order(Role::Certified, members), addresses(&expected), "{default:?} {members:?}");
+                assert_eq!(
+                    host.order(MembershipMode::Certified, members),
+                    addresses(&expected),
+                    "{default:?} {members:?}"
+                );
             }
         }
     }
@@ -343,7 +347,7 @@ mod tests {
     fn network_on_which_the_file_names_members_leads() {
         let host = Host { trusted: &[], default: &[], found: &FOUND };
         for source in FOUND {
-            assert_eq!(host.order(Role::Static, &[source])[0], addresses(&[source])[0]);
+            assert_eq!(host.order(MembershipMode::Static, &[source])[0], addresses(&[source])[0]);
         }
     }
 
@@ -353,6 +357,6 @@ mod tests {
         let found: Vec<&str> = found.iter().map(String::as_str).chain(["2001:db8::1"]).collect();
         let host = Host { trusted: &[], default: &["192.0.2.1"], found: &found };
         let expected = ["192.0.2.1", "2001:db8::1", "192.0.2.9", "192.0.2.2", "192.0.2.3", "192.0.2.4"];
-        assert_eq!(host.order(Role::Certified, &["192.0.2.9"]), addresses(&expected));
+        assert_eq!(host.order(MembershipMode::Certified, &["192.0.2.9"]), addresses(&expected));
     }
 }

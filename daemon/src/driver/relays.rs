@@ -1,6 +1,6 @@
 //! Gives gossip the settings for relays, and passes on the streams that it asks for.
 
-use overlay_config::{Config, Proxy};
+use overlay_config::{Config, HttpProxy};
 use overlay_routing::gossip::{Gossip, RelaySettings};
 
 use crate::membership::SavedMembership;
@@ -18,7 +18,8 @@ pub(super) fn configure(gossip: &mut Gossip, table: &StreamBoard, config: &Confi
             .unwrap_or(0),
         listeners: relay.connect.iter().chain(saved.map(|saved| &saved.listener)).copied().collect(),
     });
-    let proxy = relay.proxy.clone().or_else(|| saved?.proxy.as_ref()?.parse().ok()).or_else(Proxy::from_environment);
+    let proxy =
+        relay.proxy.clone().or_else(|| saved?.proxy.as_ref()?.parse().ok()).or_else(HttpProxy::from_environment);
     table.orders.send_if_modified(|orders| std::mem::replace(&mut orders.proxy, proxy) != orders.proxy);
 }
 

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
-use overlay_config::{Config, Proxy, PublicKey};
+use overlay_config::{Config, HttpProxy, PublicKey};
 use overlay_control::{ApiError, Code};
 use overlay_routing::identity::IdentityKey;
 use overlay_routing::membership::{JoinEvent, Joiner, Token};
@@ -52,7 +52,7 @@ fn parse(text: &str) -> Result<Token, ApiError> {
 pub(crate) struct JoinFallbacks {
     /// More addresses. Port 0 stands for the token's UDP port and for TCP 443.
     pub(crate) at: Vec<SocketAddr>,
-    pub(crate) proxy: Option<Proxy>,
+    pub(crate) proxy: Option<HttpProxy>,
 }
 
 /// Asks the issuer that a token names; nothing is stored yet. Without `fallbacks`, only UDP is used.
@@ -79,7 +79,7 @@ pub(crate) async fn join(
         listeners.extend(token.endpoints.iter().map(|at| SocketAddr::new(at.ip(), HTTPS_PORT)));
         listeners.extend(&config.relay.connect);
         token.endpoints.splice(..0, at.iter().take(MAX_AT).map(|at| with_port(at, udp_port)));
-        proxy = config.relay.proxy.clone().or(given).or_else(Proxy::from_environment);
+        proxy = config.relay.proxy.clone().or(given).or_else(HttpProxy::from_environment);
     }
     let translated = token_names::through_nat64(&token.endpoints, config.plumbing.mark_socket).await;
     token.endpoints.extend(translated);

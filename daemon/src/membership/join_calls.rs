@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::{SinkExt as _, StreamExt as _};
-use overlay_config::Proxy;
+use overlay_config::HttpProxy;
 use overlay_control::ApiError;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -32,7 +32,7 @@ pub(super) struct Calls {
 
 impl Calls {
     /// Calls each listener, both through the proxy and without it.
-    pub(super) fn start(listeners: &BTreeSet<SocketAddr>, proxy: Option<Proxy>, request: &[u8], mark: u32) -> Self {
+    pub(super) fn start(listeners: &BTreeSet<SocketAddr>, proxy: Option<HttpProxy>, request: &[u8], mark: u32) -> Self {
         let ((reporter, reports), mut _tasks) = (mpsc::channel(16), JoinSet::new());
         for (remote, proxy) in listeners.iter().flat_map(|to| proxy.iter().map(Some).chain([None]).map(|it| (*to, it)))
         {

@@ -1,6 +1,6 @@
 //! Leaving a cluster.
 
-use overlay_config::{Config, Layer};
+use overlay_config::{CliLayer, Config};
 use overlay_control::{ApiError, Code};
 
 use crate::membership::Store;
@@ -39,7 +39,7 @@ pub(crate) fn leave(store: &Store, config: &Config, keep_identity: bool) -> Resu
 /// Clears the encapsulation settings: the next cluster has other members, and its underlay may be untrusted.
 fn forget_encapsulations(config: &Config) -> Result<(), ApiError> {
     let path = config.paths.cli_layer();
-    let mut layer = Layer::load(&path).map_err(|problems| config_error(&path, &problems))?;
+    let mut layer = CliLayer::load(&path).map_err(|problems| config_error(&path, &problems))?;
     if layer.encapsulation.take().is_none() && layer.member_encapsulation.is_empty() {
         return Ok(());
     }

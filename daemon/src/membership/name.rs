@@ -44,7 +44,7 @@ fn tidy(machine: &str) -> String {
 
 /// Loads the host's identity, or generates one. An empty file counts as missing: earlier releases left one when the disk was full.
 pub(crate) fn identity_or_new(path: &Path) -> Result<IdentityKey, ApiError> {
-    let refused = |error: secret::SecretError| {
+    let refused = |error: secret::SecretFileError| {
         ApiError::new(
             Code::Identity,
             format!("the identity key {} cannot be used", path.display()),
@@ -56,12 +56,12 @@ pub(crate) fn identity_or_new(path: &Path) -> Result<IdentityKey, ApiError> {
     let found = std::fs::symlink_metadata(path);
     let is_empty = found.as_ref().is_ok_and(|found| found.is_file() && found.len() == 0);
     if is_empty {
-        let io_error = |error| secret::SecretError::Io { path: path.to_owned(), error };
+        let io_error = |error| secret::SecretFileError::Io { path: path.to_owned(), error };
         std::fs::remove_file(path).map_err(io_error).map_err(refused)?;
     }
     match found {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            Err(refused(secret::SecretError::Io { path: path.to_owned(), error }))
+            Err(refused(secret::SecretFileError::Io { path: path.to_owned(), error }))
         }
         found if is_empty || found.is_err() => {
             let key = IdentityKey::generate(&mut OsRng);

@@ -5,7 +5,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use overlay_config::{Endpoint, HostName};
+use overlay_config::{ConfiguredEndpoint, HostName};
 use overlay_forwarder::underlay::route::route_to;
 use overlay_routing::gossip::is_reachable_from_elsewhere;
 use overlay_routing::membership::Token;
@@ -46,8 +46,8 @@ pub(super) async fn resolve(token: &str) -> ResolvedNames {
     let mut lookups = Vec::new();
     for text in token.trim().split(Token::NAME_SEPARATOR).skip(1).take(MAX_NAMES) {
         match text.parse() {
-            Ok(Endpoint::Name(name)) => lookups.push((name.host.clone(), start_lookup(name))),
-            Ok(Endpoint::Address(address)) => resolved.addresses.push(address),
+            Ok(ConfiguredEndpoint::Name(name)) => lookups.push((name.host.clone(), start_lookup(name))),
+            Ok(ConfiguredEndpoint::Address(address)) => resolved.addresses.push(address),
             // The text is not shown: a token that was pasted twice has its secret there.
             Err(_) => resolved.failures.push("the token's end is damaged: it should be @NAME:PORT".to_owned()),
         }

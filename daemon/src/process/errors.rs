@@ -4,8 +4,8 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 
-use overlay_config::Problems;
-use overlay_config::secret::SecretError;
+use overlay_config::ConfigProblems;
+use overlay_config::secret::SecretFileError;
 use overlay_control::{ApiError, Code};
 
 use overlay_forwarder::device::DeviceError;
@@ -96,10 +96,10 @@ fn tun_refused(what: String, opening: Option<io::Error>) -> ApiError {
 }
 
 /// The remedy for a key file that only has the wrong mode or owner. Replacing such a key would be a mistake.
-pub(crate) fn key_remedy(error: &SecretError) -> Option<String> {
+pub(crate) fn key_remedy(error: &SecretFileError) -> Option<String> {
     match error {
-        SecretError::Mode { path, .. } => Some(format!("run `chmod 600 {}`", path.display())),
-        SecretError::Io { path, error } if error.kind() == io::ErrorKind::PermissionDenied => {
+        SecretFileError::Mode { path, .. } => Some(format!("run `chmod 600 {}`", path.display())),
+        SecretFileError::Io { path, error } if error.kind() == io::ErrorKind::PermissionDenied => {
             Some(format!("give it to the daemon's user: `chown overlay: {}`", path.display()))
         }
         _ => None,
@@ -107,7 +107,7 @@ pub(crate) fn key_remedy(error: &SecretError) -> Option<String> {
 }
 
 /// Why a file of the configuration cannot be used.
-pub(crate) fn config_error(path: &Path, problems: &Problems) -> ApiError {
+pub(crate) fn config_error(path: &Path, problems: &ConfigProblems) -> ApiError {
     let next = match problems.forbidden_file() {
         Some(file) => format!("let the daemon's user read it: `chmod 644 {file}`; the file holds no secrets"),
         None => "correct the lines listed and try again; overlayd --check FILE checks without starting".to_owned(),
@@ -117,7 +117,7 @@ pub(crate) fn config_error(path: &Path, problems: &Problems) -> ApiError {
 
 /// Shortens an error for quoting in another message: its first three problems, on one line.
 pub(crate) fn on_one_line(error: &ApiError) -> ApiError {
-    let mut lines = error.why.lines().map(|line| line.trim_start_matches(overlay_config::Problem::TAG));
+    let mut lines = error.why.lines().map(|line| line.trim_start_matches(overlay_config::ConfigProblem::TAG));
     let first = lines.by_ref().take(3).collect::<Vec<_>>().join("; ");
     let why = match lines.count() {
         0 => first,
@@ -146,7 +146,7 @@ mod tests {
     #[test]
     fn file_that_may_not_be_read_asks_for_permission_and_not_for_corrections() {
         let path = Path::new("/f");
-        let next = |kind: io::ErrorKind| config_error(path, &Problems::unreadable(path, &kind.into())).next;
+        let next = |kind: io::ErrorKind| config_error(path, &ConfigProblems::unreadable(path, &kind.into())).next;
         assert!(next(io::ErrorKind::PermissionDenied).contains("`chmod 644 /f`"));
         assert!(next(io::ErrorKind::InvalidData).starts_with("correct"));
     }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use overlay_config::{Config, Endpoint, ForeignPeer, OriginLayer, Problems};
+use overlay_config::{Config, ConfigProblems, ConfiguredEndpoint, ForeignPeer, OriginLayer};
 use overlay_control::ProblemCode;
 use overlay_control::api::{ConfigText, EncapsulationSetting, Response};
 use overlay_control::{ApiError, Code};
@@ -139,7 +139,7 @@ impl ConfigRequests {
 
     pub(super) async fn peer_endpoint(&self, name: &str, endpoint: Option<&str>) -> Result<Response, ApiError> {
         let port = self.settings.config.load().overlay.listen_port;
-        let requested = endpoint.map(|text| Endpoint::parse(text, port)).transpose().map_err(|why| {
+        let requested = endpoint.map(|text| ConfiguredEndpoint::parse(text, port)).transpose().map_err(|why| {
             let next = format!("write endpoint=192.0.2.9, endpoint=192.0.2.9:{port} or endpoint=h2.example.org:{port}");
             ApiError::new(Code::Invalid, "this is not an endpoint", why, next)
         })?;
@@ -219,7 +219,7 @@ impl ConfigRequests {
     }
 
     /// Loads the current configuration from the file, the membership and the CLI layer.
-    fn load(&self) -> Result<Config, Problems> {
+    fn load(&self) -> Result<Config, ConfigProblems> {
         let (path, layer) = (&self.settings.path, self.settings.layer.as_ref());
         let text = if layer.is_some() { Config::text_or_empty(path) } else { Config::text(path) };
         Config::load_text(&text?, path, layer)

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use overlay_config::{PublicKey, Role};
+use overlay_config::{MembershipMode, PublicKey};
 use overlay_control::api::{CertificateInfo, MembershipRequest, MembershipResponse, Response, Validity};
 use overlay_control::{ApiError, Code, Timestamp};
 use overlay_director::PeerTable;
@@ -119,7 +119,7 @@ impl MembershipRequests {
     }
 
     fn need_certificate(&self) -> Result<(), ApiError> {
-        if self.settings.config.load().role == Role::Certified {
+        if self.settings.config.load().role == MembershipMode::Certified {
             return Ok(());
         }
         Err(ApiError::new(
@@ -133,8 +133,8 @@ impl MembershipRequests {
     pub(super) fn already_member(&self) -> ApiError {
         let config = self.settings.config.load();
         let next = match config.role {
-            Role::Certified => "`overlayctl leave` ends the membership",
-            Role::Static | Role::Standby => {
+            MembershipMode::Certified => "`overlayctl leave` ends the membership",
+            MembershipMode::Static | MembershipMode::Standby => {
                 "take [node], overlay.pool and [[member]] out of the file and restart overlayd"
             }
         };
@@ -144,7 +144,7 @@ impl MembershipRequests {
 
     fn leave(&self, keep_identity: bool) -> Result<Response, ApiError> {
         let config = self.settings.config.load_full();
-        if config.role != Role::Certified {
+        if config.role != MembershipMode::Certified {
             return Err(ApiError::new(
                 Code::ReadOnly,
                 "this host is a member through its configuration file",

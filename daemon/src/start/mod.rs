@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use overlay_config::{Config, MembershipLayer, Role, durable};
+use overlay_config::{Config, MembershipLayer, MembershipMode, durable};
 use overlay_control::client::last_failure;
 use overlay_control::{ApiError, Code};
 
@@ -113,7 +113,7 @@ impl Process {
 
     /// The state to begin with.
     fn first_state(&self) -> Result<Next, ApiError> {
-        Ok(if self.config()?.role == Role::Standby { Next::Standby(None) } else { Next::Member })
+        Ok(if self.config()?.role == MembershipMode::Standby { Next::Standby(None) } else { Next::Member })
     }
 }
 

@@ -4,7 +4,7 @@ use std::fs::{File, TryLockError};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use overlay_config::{Config, Role};
+use overlay_config::{Config, MembershipMode};
 use overlay_control::{ApiError, Code};
 use overlay_plumbing::{Plumber, PlumbingConfig};
 use overlay_wire::Mtu;
@@ -74,5 +74,5 @@ pub fn remove_plumbing(config_path: &Path) -> Result<bool, ApiError> {
 fn configured(text: &str, path: &Path, state_dir: &Path) -> Option<PlumbingConfig> {
     let layer = peek_layer(state_dir).ok()?;
     let config = load_text(text, path, layer.as_ref()).ok()?;
-    (config.role != Role::Standby).then(|| plumbing_config(&config, Mtu::ETHERNET))
+    (config.role != MembershipMode::Standby).then(|| plumbing_config(&config, Mtu::ETHERNET))
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
-use overlay_config::{Applies, Config, PublicKey, Role};
+use overlay_config::{ApplyMode, Config, MembershipMode, PublicKey};
 use overlay_control::api::{
     CaptureRequest, Event, InitRequest, Joined, KubernetesRequest, KubernetesStatus, MembershipRequest,
     MembershipResponse, Problem, Request, Response, RestoreRequest, SecretText, VersionInfo,
@@ -197,30 +197,30 @@ impl Standby {
     }
 
     /// Reads the file again; a file that makes this host a member ends standby.
-    async fn reload(&self) -> Result<Vec<overlay_config::Change>, ApiError> {
+    async fn reload(&self) -> Result<Vec<overlay_config::ConfigChange>, ApiError> {
         let mut text = self.text.lock().await;
         let before = text.clone();
         let (old, new) = self.read_again(&mut text)?;
         // A host with a saved membership is already a member, which failed to start.
-        if new.role == Role::Static {
+        if new.role == MembershipMode::Static {
             let next = "choose another overlay.pool, the same on all hosts, and reload again; or restart overlayd, which takes this \
                         one, where nobody there needs to reach this host; nothing was changed";
             leaves_host_networks(&new, next).await.inspect_err(|_| *text = before)?;
         }
-        if new.role != Role::Standby {
+        if new.role != MembershipMode::Standby {
             // A full channel means that the signal is already pending.
             let _ = self.ready.try_send(());
         }
         let mut changes = overlay_config::diff(&old, &new);
         // Nothing runs with the old values yet, so no change needs a restart.
-        changes.iter_mut().for_each(|change| change.applies = Applies::Live);
+        changes.iter_mut().for_each(|change| change.applies = ApplyMode::Live);
         Ok(changes)
     }
 
     /// Reads the file again for a host that is about to become a member: the next start will use its present content.
     fn read_for_member(&self, text: &mut String) -> Result<Config, ApiError> {
         let (_, config) = self.read_again(text)?;
-        if config.role == Role::Standby {
+        if config.role == MembershipMode::Standby {
             return Ok(config);
         }
         Err(ApiError::new(
@@ -628,7 +628,7 @@ mod tests {
         std::fs::write(&standby.config_path, text).expect("writable");
         let changes = standby.reload().await.expect("a free pool");
         assert!(changes.iter().any(|change| change.key == "overlay.pool"), "{changes:?}");
-        assert!(changes.iter().all(|change| change.applies == Applies::Live), "{changes:?}");
+        assert!(changes.iter().all(|change| change.applies == ApplyMode::Live), "{changes:?}");
     }
 
     #[tokio::test]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use overlay_config::Proxy;
+use overlay_config::HttpProxy;
 use overlay_routing::gossip::{MAX_MEMBERS, StreamTarget};
 use overlay_wire::HostId;
 use overlay_wire::relay::StreamId;
@@ -14,14 +14,14 @@ use tokio::sync::watch;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct StreamOrders {
     pub(crate) targets: Vec<StreamTarget>,
-    pub(crate) proxy: Option<Proxy>,
+    pub(crate) proxy: Option<HttpProxy>,
 }
 
 /// The other end of a stream.
 #[derive(Debug, Clone)]
 pub(crate) struct StreamEnd {
     pub(crate) remote: SocketAddr,
-    pub(crate) proxy: Option<Proxy>,
+    pub(crate) proxy: Option<HttpProxy>,
 }
 
 #[derive(Debug, Default)]

@@ -10,7 +10,7 @@ use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use overlay_config::durable::Replacement;
+use overlay_config::durable::FileReplacement;
 use overlay_control::{ApiError, Code};
 use rustix::fs::{AtFlags, Mode, OFlags, fsync, openat, unlinkat};
 use zeroize::Zeroizing;
@@ -215,8 +215,12 @@ impl StateDir {
         fill: impl FnOnce(&mut File) -> io::Result<()>,
     ) -> Result<(), StateError> {
         let temporary = format!("{name}.new");
-        let file =
-            Replacement { directory: self.fd.as_fd(), name: name.as_ref(), temporary: temporary.as_ref(), mode: 0o600 };
+        let file = FileReplacement {
+            directory: self.fd.as_fd(),
+            name: name.as_ref(),
+            temporary: temporary.as_ref(),
+            mode: 0o600,
+        };
         file.write(fill).map_err(self.io(name))
     }
 

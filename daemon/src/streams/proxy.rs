@@ -5,14 +5,14 @@ use std::net::SocketAddr;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use overlay_config::Proxy;
+use overlay_config::HttpProxy;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 /// The longest head of an answer.
 const MAX_HEAD_BYTES: usize = 16 << 10;
 
 /// Asks the proxy at the other end of `stream` to connect it to `to`.
-pub(super) async fn tunnel<S>(stream: &mut S, proxy: &Proxy, to: SocketAddr) -> io::Result<()>
+pub(super) async fn tunnel<S>(stream: &mut S, proxy: &HttpProxy, to: SocketAddr) -> io::Result<()>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
@@ -24,7 +24,7 @@ where
     while !head.ends_with(b"\r\n\r\n") && !head.ends_with(b"\n\n") && head.len() < MAX_HEAD_BYTES {
         head.push(stream.read_u8().await?);
     }
-    match Proxy::status_of(&head).filter(|_| head.len() < MAX_HEAD_BYTES) {
+    match HttpProxy::status_of(&head).filter(|_| head.len() < MAX_HEAD_BYTES) {
         Some(200..=299) => Ok(()),
         Some(407) => Err(io::Error::other("it wants a valid user and password (407)")),
         Some(status) => Err(io::Error::other(format!("it answers CONNECT with status {status}"))),

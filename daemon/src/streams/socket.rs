@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use overlay_config::Proxy;
+use overlay_config::HttpProxy;
 use socket2::SockRef;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -36,7 +36,7 @@ pub(crate) type WebSocket = WebSocketStream<TlsStream<TcpStream>>;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StreamError {
     #[error("the proxy {0} failed: {1}")]
-    Proxy(Proxy, io::Error),
+    Proxy(HttpProxy, io::Error),
     #[error("{0}")]
     Tcp(io::Error),
     #[error("TLS failed: {0}")]
@@ -51,7 +51,7 @@ pub(crate) enum StreamError {
 ///
 /// # Errors
 /// When any step fails or takes too long.
-pub(crate) async fn connect(to: SocketAddr, proxy: Option<&Proxy>, mark: u32) -> Result<WebSocket, StreamError> {
+pub(crate) async fn connect(to: SocketAddr, proxy: Option<&HttpProxy>, mark: u32) -> Result<WebSocket, StreamError> {
     let opening = async {
         let tcp = match proxy {
             Some(proxy) => through(proxy, to, mark).await.map_err(|error| StreamError::Proxy(proxy.clone(), error))?,
@@ -113,7 +113,7 @@ fn limits() -> WebSocketConfig {
     sizes.max_message_size(Some(MAX_MESSAGE_BYTES)).max_frame_size(Some(MAX_MESSAGE_BYTES))
 }
 
-async fn through(proxy: &Proxy, to: SocketAddr, mark: u32) -> io::Result<TcpStream> {
+async fn through(proxy: &HttpProxy, to: SocketAddr, mark: u32) -> io::Result<TcpStream> {
     let mut outcome = Err(io::Error::other("its name has no address"));
     for address in tokio::net::lookup_host(&proxy.authority).await? {
         outcome = open_tcp(address, mark).await;

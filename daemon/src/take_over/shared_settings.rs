@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use overlay_config::{Config, Role, secret};
+use overlay_config::{Config, MembershipMode, secret};
 use overlay_forwarder::wireguard::Keys;
 use overlay_routing::identity::IdentityKey;
 use serde::{Deserialize, Serialize};
@@ -71,7 +71,7 @@ impl SharedSettings {
         ];
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let workers = overlay.workers.unwrap_or_else(|| default_workers(cores, &config.paths.state_dir));
-        (config.role != Role::Standby).then(|| Self {
+        (config.role != MembershipMode::Standby).then(|| Self {
             settings: settings.into_iter().map(|(key, value)| (key.to_owned(), value)).collect(),
             workers: if overlay.offload { workers } else { 1 },
         })

@@ -128,7 +128,7 @@ impl WgDevice {
         members
     }
 
-    fn present(&self, config: &Config, layer: &overlay_config::Layer) -> Present {
+    fn present(&self, config: &Config, layer: &overlay_config::CliLayer) -> Present {
         let mut fixed: Vec<Fixed> = self.members().into_iter().map(|(fixed, _)| fixed).collect();
         for peer in config.peers.iter().filter(|peer| !layer.peers.iter().any(|own| own.name == peer.name)) {
             let ForeignKind::Wireguard { public_key, endpoint, preshared_key_file, persistent_keepalive } = &peer.kind

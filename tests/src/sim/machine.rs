@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use overlay_config::{Config, Member, PublicKey};
+use overlay_config::{Config, MemberConfig, PublicKey};
 use overlay_control::api::EdgeReport;
 use overlay_dataplane::RateTable;
 use overlay_dataplane::service::MeshTable;
@@ -52,7 +52,7 @@ const CLUSTER: [u8; 32] = [0; 32];
 #[derive(Debug)]
 pub(crate) struct HostConfig {
     index: usize,
-    members: Vec<Member>,
+    members: Vec<MemberConfig>,
     pub(crate) encapsulation: Encapsulation,
     pub(crate) trusted_underlay: Vec<Prefix>,
     /// The WireGuard key that it publishes.
@@ -92,7 +92,7 @@ pub(crate) struct DefinitionFiles {
 impl HostConfig {
     /// A host that uses WireGuard, has no containers, and whose file names the first `members` hosts.
     pub(crate) fn new(index: usize, members: usize) -> Self {
-        let members = (0..members).filter(|other| *other != index).map(cast::member).map(|it| Member {
+        let members = (0..members).filter(|other| *other != index).map(cast::member).map(|it| MemberConfig {
             identity: PublicKey(*it.identity.as_bytes()),
             name: it.name,
             endpoint: it.endpoints.first().copied(),

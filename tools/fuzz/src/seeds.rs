@@ -555,7 +555,7 @@ fn scripts() -> Vec<(&'static str, Vec<u8>)> {
 
 #[cfg(test)]
 mod tests {
-    use overlay_config::{Config, Layer};
+    use overlay_config::{CliLayer, Config};
     use overlay_wire::policy::{PolicyFile, Rule};
 
     use super::*;
@@ -568,7 +568,7 @@ mod tests {
     fn text_seeds_are_accepted() {
         for (name, text) in texts(configs()) {
             let (file, layer) = text.split_once("\n---\n").unwrap_or((&text, "version = 1\n"));
-            assert!(Layer::parse(layer, name).is_ok(), "{name}: {}", Layer::parse(layer, name).unwrap_err());
+            assert!(CliLayer::parse(layer, name).is_ok(), "{name}: {}", CliLayer::parse(layer, name).unwrap_err());
             if !file.is_empty() {
                 assert!(Config::parse(file, name).is_ok(), "{name}: {}", Config::parse(file, name).unwrap_err());
             }

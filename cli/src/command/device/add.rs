@@ -1,6 +1,6 @@
 //! `overlayctl device add`. The private key is made here, and goes only to standard output.
 
-use overlay_config::{Endpoint, PublicKey};
+use overlay_config::{ConfiguredEndpoint, PublicKey};
 use overlay_control::api::{DeviceAdded, DeviceTunnel, NewDevice, call};
 use overlay_control::codes::exit;
 use overlay_control::{ApiError, Code};
@@ -65,11 +65,13 @@ pub(super) fn run(context: &mut Context<'_>, args: &DeviceAddArgs) -> CliResult 
     Ok(exit::OK)
 }
 
-fn choose_endpoint(args: &DeviceAddArgs, tunnel: &DeviceTunnel) -> Result<Endpoint, ApiError> {
+fn choose_endpoint(args: &DeviceAddArgs, tunnel: &DeviceTunnel) -> Result<ConfiguredEndpoint, ApiError> {
     const NEXT: &str = "give --endpoint a name or an address of this host, as in vpn.example.com or 192.0.2.1:51821";
 
     let endpoint = match &args.endpoint {
-        Some(text) => Endpoint::parse(text, tunnel.listen_port).map_err(|why| format!("--endpoint is invalid: {why}")),
+        Some(text) => {
+            ConfiguredEndpoint::parse(text, tunnel.listen_port).map_err(|why| format!("--endpoint is invalid: {why}"))
+        }
         None => tunnel.endpoint.clone().ok_or_else(|| "this host has found no address of its own".to_owned()),
     };
     let endpoint = endpoint.map_err(|why| ApiError::new(Code::Invalid, NOT_ADDED, why, NEXT))?;
@@ -81,7 +83,7 @@ fn choose_endpoint(args: &DeviceAddArgs, tunnel: &DeviceTunnel) -> Result<Endpoi
 }
 
 /// Refuses routes that would cut the device off.
-fn check_routes(routes: &[Prefix], endpoint: &Endpoint) -> Result<(), ApiError> {
+fn check_routes(routes: &[Prefix], endpoint: &ConfiguredEndpoint) -> Result<(), ApiError> {
     for route in routes {
         let why = if route.is_default_route() {
             format!("{route} would send everything through the tunnel, which does not lead to the internet")
@@ -95,8 +97,8 @@ fn check_routes(routes: &[Prefix], endpoint: &Endpoint) -> Result<(), ApiError> 
     Ok(())
 }
 
-fn contains(range: &Prefix, endpoint: &Endpoint) -> bool {
-    matches!(endpoint, Endpoint::Address(address) if range.contains(address.ip()))
+fn contains(range: &Prefix, endpoint: &ConfiguredEndpoint) -> bool {
+    matches!(endpoint, ConfiguredEndpoint::Address(address) if range.contains(address.ip()))
 }
 
 fn notes(args: &DeviceAddArgs, tunnel: &DeviceTunnel) -> Vec<String> {

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use overlay_config::Endpoint;
+use overlay_config::ConfiguredEndpoint;
 use overlay_control::api::DeviceTunnel;
 use overlay_wire::Prefix;
 use x25519_dalek::StaticSecret;
@@ -21,7 +21,7 @@ pub(super) struct ClientFile<'a> {
     pub(super) private_key: Option<StaticSecret>,
     pub(super) addresses: &'a [IpAddr],
     pub(super) tunnel: &'a DeviceTunnel,
-    pub(super) endpoint: Endpoint,
+    pub(super) endpoint: ConfiguredEndpoint,
 }
 
 impl ClientFile<'_> {

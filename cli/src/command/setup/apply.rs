@@ -111,7 +111,7 @@ fn join(context: &mut Context<'_>, request: &SetupRequest) -> Result<Vec<String>
         trusted_underlay: Vec::new(),
         force: request.args.member.force,
         at: invitation.at.clone(),
-        proxy: overlay_config::Proxy::from_environment().map(|proxy| SecretText::new(proxy.reveal())),
+        proxy: overlay_config::HttpProxy::from_environment().map(|proxy| SecretText::new(proxy.reveal())),
     };
     membership::joined(context, join, request.args.member.name.is_some())?;
     membership::await_member(context, START_TIMEOUT, WaitCondition::Packets)?;

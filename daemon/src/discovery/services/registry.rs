@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Instant;
 
-use overlay_config::Services;
+use overlay_config::ServicesConfig;
 use overlay_control::api::CheckInfo;
 use overlay_services::Catalogue;
 use overlay_services::consul::NODE_MAINTENANCE;
@@ -397,7 +397,7 @@ impl Registry {
     ///
     /// # Errors
     /// When saving fails. The change still applies and is saved later; a restart would read it from the file again.
-    pub fn apply(&self, services: &Services, heard: &Catalogue, now_ms: u64) -> Result<(), StateError> {
+    pub fn apply(&self, services: &ServicesConfig, heard: &Catalogue, now_ms: u64) -> Result<(), StateError> {
         let mut file = self.file.lock();
         let mut state = self.state.lock();
         state.apply_file(services, heard, now_ms);
@@ -505,7 +505,7 @@ impl Registry {
 
 impl State {
     /// See [`Registry::apply`].
-    fn apply_file(&mut self, services: &Services, heard: &Catalogue, now_ms: u64) {
+    fn apply_file(&mut self, services: &ServicesConfig, heard: &Catalogue, now_ms: u64) {
         let now = Instant::now();
         let ids: BTreeSet<&String> = services.instances.iter().map(|instance| &instance.id).collect();
         self.entries.retain(|id, entry| entry.origin != Origin::File || ids.contains(id));

@@ -194,8 +194,8 @@ impl Lookups {
     pub(super) fn point_to_members(&self, parts: &DriverParts, gossip: &mut Gossip, now: Instant) {
         let config = parts.settings.config.load();
         let given = |name: &String| match config.given.get(name)? {
-            overlay_config::Endpoint::Address(address) => Some(*address),
-            overlay_config::Endpoint::Name(name) => self.address(name),
+            overlay_config::ConfiguredEndpoint::Address(address) => Some(*address),
+            overlay_config::ConfiguredEndpoint::Name(name) => self.address(name),
         };
         let view = parts.gossip_view.view.load();
         let given = view.members.iter().filter_map(|member| Some((member.host, given(&member.name)?))).collect();

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use overlay_config::{Config, Endpoint, HostName};
+use overlay_config::{Config, ConfiguredEndpoint, HostName};
 use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
 use overlay_routing::gossip::{Gossip, MemberView, is_private};
@@ -81,8 +81,8 @@ pub(super) fn configured(config: &Config, lookups: &Lookups, earlier: &[SocketAd
     let mut all = Vec::new();
     for endpoint in config.own_endpoints() {
         let name = match endpoint {
-            Endpoint::Name(name) => name,
-            Endpoint::Address(address) => {
+            ConfiguredEndpoint::Name(name) => name,
+            ConfiguredEndpoint::Address(address) => {
                 all.push(address);
                 continue;
             }
@@ -106,7 +106,7 @@ fn names_of_members(gossip: &Gossip, members: &[MemberView]) -> BTreeMap<HostId,
     let mut all: BTreeMap<HostId, Vec<HostName>> = BTreeMap::new();
     for member in members {
         for EndpointName { host, port } in gossip.endpoint_names(member.host) {
-            if let Ok(Endpoint::Name(name)) = format!("{host}:{port}").parse() {
+            if let Ok(ConfiguredEndpoint::Name(name)) = format!("{host}:{port}").parse() {
                 all.entry(member.host).or_default().push(name);
             }
         }

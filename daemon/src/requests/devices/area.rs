@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use overlay_config::{ForeignKind, Role};
+use overlay_config::{ForeignKind, MembershipMode};
 use overlay_control::api::{AddressState, DeviceDefinition};
 use overlay_control::{ApiError, Code};
 use overlay_director::definitions::{Proposal, Review};
@@ -44,7 +44,7 @@ impl DeviceArea {
     }
 
     pub(super) fn check_authority(&self) -> Result<(), ApiError> {
-        if self.settings.config.load().role == Role::Certified {
+        if self.settings.config.load().role == MembershipMode::Certified {
             return Ok(());
         }
         let why = "devices need a cluster with an authority, and this host's members come from its configuration file";

@@ -2,15 +2,15 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use overlay_config::{Config, Endpoint};
+use overlay_config::{Config, ConfiguredEndpoint};
 use overlay_routing::gossip::is_private;
 
 use crate::state::gossip_view::GossipView;
 
 /// Returns the endpoint that works from the most places, and a note if there are places where it does not.
-pub(super) fn choose(config: &Config, gossip_view: &GossipView) -> Option<(Endpoint, Option<String>)> {
+pub(super) fn choose(config: &Config, gossip_view: &GossipView) -> Option<(ConfiguredEndpoint, Option<String>)> {
     if let Some(name) = config.own_names().next() {
-        return Some((Endpoint::Name(name.clone()), None));
+        return Some((ConfiguredEndpoint::Name(name.clone()), None));
     }
 
     let port = config.overlay.listen_port;
@@ -34,7 +34,7 @@ pub(super) fn choose(config: &Config, gossip_view: &GossipView) -> Option<(Endpo
         None
     };
     let note = doubt.map(|doubt| format!("the file's Endpoint {best} {doubt}; --endpoint gives another"));
-    Some((Endpoint::Address(best), note))
+    Some((ConfiguredEndpoint::Address(best), note))
 }
 
 /// Sorts public addresses first, and then IPv4.

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use overlay_config::Role;
+use overlay_config::MembershipMode;
 use overlay_control::ProblemCode;
 use overlay_control::api::{
     ControlState, DataState, DoctorMode, Finding, FindingStatus, PeerStatus, Problem, Response,
@@ -97,7 +97,7 @@ impl Examiner {
             reach: self.reach_of_all(),
             duplicate_identity: self.problem_table.duplicate_identity(),
             identity: Some(self.host_info.id),
-            identity_file: (config.role == Role::Static).then(|| config.node.identity_file.clone()),
+            identity_file: (config.role == MembershipMode::Static).then(|| config.node.identity_file.clone()),
             ..doctor::Inputs::default()
         };
         if mode != DoctorMode::Undo {

@@ -1,7 +1,7 @@
 //! Whether the files on disk would let the daemon start again. The running daemon does not need them, so an error would otherwise show
 //! only at the next boot or upgrade.
 
-use overlay_config::{Config, Role, secret};
+use overlay_config::{Config, MembershipMode, secret};
 use overlay_control::api::Problem;
 use overlay_control::{ApiError, ProblemCode};
 
@@ -22,7 +22,9 @@ pub(crate) fn problem(settings: &Settings) -> Option<Problem> {
         return loaded.err().as_ref().or(last_good::refusal()).map(|error| in_a_pod(&on_one_line(error)));
     }
     let why = match loaded {
-        Ok(config) if config.role == Role::Standby => "it is missing, or no longer makes this host a member".to_owned(),
+        Ok(config) if config.role == MembershipMode::Standby => {
+            "it is missing, or no longer makes this host a member".to_owned()
+        }
         Ok(config) => return unusable_key(&config),
         Err(error) => {
             let error = on_one_line(&error);

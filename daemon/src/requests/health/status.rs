@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use overlay_config::{PublicKey, Role};
+use overlay_config::{MembershipMode, PublicKey};
 use overlay_control::ProblemCode;
 use overlay_control::Timestamp;
 use overlay_control::api::{
@@ -145,7 +145,7 @@ impl StatusReport {
                 why: "an authority cut it off for good: no member talks to it".to_owned(),
                 next: "`overlayctl leave`, then `overlayctl join` with a new token".to_owned(),
             });
-        } else if self.settings.config.load().role == Role::Certified {
+        } else if self.settings.config.load().role == MembershipMode::Certified {
             let view = self.gossip_view.view.load();
             let has_lasting_members = view.members.iter().any(|member| member.ephemeral_timeout().is_none());
             let alone = no_path::alone(&view.members, Instant::now()).filter(|_| has_lasting_members);

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use overlay_config::Role;
+use overlay_config::MembershipMode;
 use overlay_control::ProblemCode;
 use overlay_control::api::{
     Base, ChangeSet, ChangeSource, ClusterPolicyStatus, DefinitionChange, PolicyHost, PolicyHostState, PolicyRequest,
@@ -133,7 +133,7 @@ impl ClusterPolicyRequests {
     }
 
     fn check_role(&self) -> Result<(), ApiError> {
-        if self.settings.config.load().role != Role::Certified {
+        if self.settings.config.load().role != MembershipMode::Certified {
             return Err(ApiError::new(
                 Code::Unsupported,
                 "this cluster has no policy for all hosts",

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-use overlay_config::{Endpoint, PublicKey};
+use overlay_config::{ConfiguredEndpoint, PublicKey};
 use overlay_wire::Prefix;
 use serde::{Deserialize, Serialize};
 
@@ -99,7 +99,7 @@ pub struct DeviceTunnel {
     /// Its UDP port.
     pub listen_port: u16,
     /// The endpoint that a device most likely reaches.
-    pub endpoint: Option<Endpoint>,
+    pub endpoint: Option<ConfiguredEndpoint>,
     /// The reason why some devices may not reach that endpoint.
     pub endpoint_note: Option<String>,
     /// The ranges of containers and services.

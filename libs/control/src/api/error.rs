@@ -38,7 +38,7 @@ impl fmt::Display for ApiError {
         // The parts quote arguments, and a line break in one could pass for another part or another error.
         let one_line = |text: &str| text.trim_end_matches('\n').replace('\n', "\\n").replace('\r', "\\r");
         // The problems of a configuration have a line each, and are escaped already.
-        let is_list = self.code == Code::Config.name() && self.why.starts_with(overlay_config::Problem::TAG);
+        let is_list = self.code == Code::Config.name() && self.why.starts_with(overlay_config::ConfigProblem::TAG);
         let why = if is_list { self.why.clone() } else { one_line(&self.why) };
         write!(f, "error[{}]: {}\nwhy: {why}\nnext: {}", self.code, one_line(&self.what), one_line(&self.next))
     }

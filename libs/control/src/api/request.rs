@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use overlay_config::{Change, ForeignPeer, Setting};
+use overlay_config::{ConfigChange, EffectiveSetting, ForeignPeer};
 use overlay_wire::policy::PolicySet;
 use overlay_wire::{Encapsulation, Prefix};
 use serde::{Deserialize, Serialize};
@@ -246,11 +246,11 @@ requests! {
             text: Option<ConfigText>,
         } => changes: false; answer: Done,
         /// Every value in effect with its origin.
-        ConfigShow => changes: false; answer: Vec<Setting> as Settings,
+        ConfigShow => changes: false; answer: Vec<EffectiveSetting> as Settings,
         /// The changes that a reload would make.
-        ConfigDiff => changes: false; answer: Vec<Change> as Changes,
+        ConfigDiff => changes: false; answer: Vec<ConfigChange> as Changes,
         /// Reads the file again and applies it whole or not at all.
-        ConfigReload => changes: true; answer: Vec<Change>,
+        ConfigReload => changes: true; answer: Vec<ConfigChange>,
         /// Begins to ping a peer by name or address.
         PingStart {
             /// A peer's name or an overlay address.

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use overlay_config::Member;
+use overlay_config::MemberConfig;
 use overlay_dataplane::policy::Node;
 use overlay_dataplane::{HostPolicy, Served};
 use overlay_forwarder::peers::{Peer, SendPath};
@@ -159,8 +159,8 @@ impl Routes {
 
 fn member_inputs<'a>(context: &StepContext<'_>, members: &'a [MemberView]) -> Vec<MemberInput<'a>> {
     let config = &context.host_info.config;
-    let id = |member: &Member| Some(IdentityPublic::from_bytes(&member.identity.0).ok()?.host_id());
-    let in_file: BTreeMap<HostId, &Member> = config.members.iter().filter_map(|it| Some((id(it)?, it))).collect();
+    let id = |member: &MemberConfig| Some(IdentityPublic::from_bytes(&member.identity.0).ok()?.host_id());
+    let in_file: BTreeMap<HostId, &MemberConfig> = config.members.iter().filter_map(|it| Some((id(it)?, it))).collect();
     let input = |view: &'a MemberView| {
         let encapsulation = match in_file.get(&view.host) {
             Some(member) => member.encapsulation,

@@ -1,6 +1,6 @@
 //! The problems of services that follow from the configuration and the catalogue.
 
-use overlay_config::Services;
+use overlay_config::ServicesConfig;
 use overlay_control::api::Problem;
 use overlay_control::{ProblemCode, first_names};
 use overlay_dataplane::service::MAX_BACKENDS;
@@ -24,7 +24,7 @@ pub(super) fn find(context: &StepContext<'_>, kubernetes: &Kubernetes, catalogue
 
 /// Services and instances of the file that this host's certificate does not allow. A service that is active as the file has it is no
 /// problem: a host that may define it says the same, as where all have one file.
-fn refused(services: &Services, catalogue: &Catalogue, has_right: bool, granted: Option<&str>) -> Vec<Problem> {
+fn refused(services: &ServicesConfig, catalogue: &Catalogue, has_right: bool, granted: Option<&str>) -> Vec<Problem> {
     let is_active = |name: &str, definition: &Definition| {
         let known = catalogue.services.get(name).filter(|service| service.author.is_some());
         known.is_some_and(|known| known.definition == *definition)
@@ -96,10 +96,10 @@ mod tests {
     #[test]
     fn service_of_the_file_that_does_not_count_is_a_problem() {
         let address = "10.42.1.7".parse().expect("an address");
-        let services = Services {
+        let services = ServicesConfig {
             definitions: BTreeMap::from([("web".to_owned(), Definition::default())]),
             instances: vec![Registration { id: "db1".to_owned(), ..Registration::new("db", address, 5432) }],
-            ..Services::default()
+            ..ServicesConfig::default()
         };
         let codes = |catalogue: &Catalogue, has_right: bool, granted: Option<&str>| {
             let problems = refused(&services, catalogue, has_right, granted);
@@ -131,7 +131,7 @@ mod tests {
             overlay_services::eureka::registration("WEB", body.to_string().as_bytes(), by).expect("a registration")
         };
         for field in ["vipAddress", "secureVipAddress"] {
-            let services = Services { instances: vec![instance(field)], ..Services::default() };
+            let services = ServicesConfig { instances: vec![instance(field)], ..ServicesConfig::default() };
             let count = |granted| refused(&services, &Catalogue::default(), true, Some(granted)).len();
             assert_eq!([count("web*"), count("web,billing")], [1, 0], "{field}");
         }

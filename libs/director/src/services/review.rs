@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use overlay_config::Services;
+use overlay_config::ServicesConfig;
 use overlay_control::api::ChangeSource;
 use overlay_control::{ApiError, Code};
 use overlay_services::Catalogue;
@@ -19,7 +19,7 @@ const UNCHANGED: &str = "the service was not changed";
 
 /// Reviews the services of a proposal on a host with this configuration and catalogue.
 #[must_use]
-pub fn review_services(proposal: &Proposal, config: &Services, catalogue: &Catalogue) -> Review {
+pub fn review_services(proposal: &Proposal, config: &ServicesConfig, catalogue: &Catalogue) -> Review {
     let mut reviewer = Reviewer {
         proposal,
         config,
@@ -49,7 +49,7 @@ pub fn review_services(proposal: &Proposal, config: &Services, catalogue: &Catal
 
 struct Reviewer<'a> {
     proposal: &'a Proposal,
-    config: &'a Services,
+    config: &'a ServicesConfig,
     /// The present services as a file has them; empty for a command.
     exported: BTreeMap<Key, Definition>,
     /// The services that request each address afterwards; empty for a command, which may request an address that is taken.

@@ -1,6 +1,6 @@
 //! Bodies over text formats.
 
-use overlay_config::{Config, Layer};
+use overlay_config::{CliLayer, Config};
 use overlay_wire::Prefix;
 use overlay_wire::policy::{PolicyFile, PolicySet, Rule, published_text};
 
@@ -24,9 +24,9 @@ pub fn policy(bytes: &[u8]) {
 
 /// The configuration file, alone and with a layer over it; a layer that parses prints to text that parses again.
 pub fn config(bytes: &[u8]) {
-    assert!(overlay_config::Proxy::status_of(bytes).is_none_or(|status| status < 1000));
+    assert!(overlay_config::HttpProxy::status_of(bytes).is_none_or(|status| status < 1000));
     let Ok(text) = std::str::from_utf8(bytes) else { return };
-    if let Ok(proxy) = text.parse::<overlay_config::Proxy>() {
+    if let Ok(proxy) = text.parse::<overlay_config::HttpProxy>() {
         assert_eq!(proxy.credentials().is_some(), text.contains('@'));
         assert_eq!(proxy.reveal().parse(), Ok(proxy));
     }
@@ -38,9 +38,9 @@ pub fn config(bytes: &[u8]) {
             assert!(!problems.to_string().is_empty());
         }
     }
-    if let Ok(parsed) = Layer::parse(layer, "layer") {
+    if let Ok(parsed) = CliLayer::parse(layer, "layer") {
         let printed = parsed.to_toml();
-        assert_eq!(Layer::parse(&printed, "printed").ok(), Some(parsed), "{printed}");
+        assert_eq!(CliLayer::parse(&printed, "printed").ok(), Some(parsed), "{printed}");
     }
 }
 

@@ -1,7 +1,7 @@
 //! The body over join tokens, and the DNS names that may follow them.
 
 use blake2::{Blake2s256, Digest};
-use overlay_config::Endpoint;
+use overlay_config::ConfiguredEndpoint;
 use overlay_routing::membership::Token;
 
 const ALPHABET: &[u8; 32] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
@@ -23,7 +23,7 @@ fn check_text(text: &str) {
 
     // The daemon splits the names off in the same way before it looks them up.
     for name in text.trim().split(Token::NAME_SEPARATOR).skip(1) {
-        if let Ok(endpoint) = name.parse::<Endpoint>() {
+        if let Ok(endpoint) = name.parse::<ConfiguredEndpoint>() {
             assert_eq!(endpoint.to_string().parse(), Ok(endpoint));
         }
     }

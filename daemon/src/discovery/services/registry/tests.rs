@@ -35,7 +35,7 @@ fn instance(id: &str, address: IpAddr, checks: &[CheckSpec]) -> Registration {
 fn by_host(registry: &Registry, origin: Origin, instance: Registration) {
     match origin {
         Origin::File => {
-            let file = Services { instances: vec![instance], ..Services::default() };
+            let file = ServicesConfig { instances: vec![instance], ..ServicesConfig::default() };
             registry.apply(&file, &Catalogue::default(), 1000).unwrap();
         }
         Origin::Docker | Origin::Cni => {
@@ -54,7 +54,7 @@ fn new_word_of_the_file_counts_above_one_from_a_clock_that_is_ahead() {
     let directory = Arc::new(StateDir::open(directory.path()).unwrap());
     let registry = Registry::open(&directory, EventLog::default(), Instant::now()).unwrap();
     let definitions = BTreeMap::from([("web".to_owned(), Definition::default())]);
-    let file = Services { definitions, ..Services::default() };
+    let file = ServicesConfig { definitions, ..ServicesConfig::default() };
     let said_at = || registry.definitions().0["web"].at_ms;
     let heard = Catalogue { removed: BTreeMap::from([("web".into(), 1500)]), ..Catalogue::default() };
     registry.apply(&file, &heard, 1000).unwrap();
@@ -63,7 +63,7 @@ fn new_word_of_the_file_counts_above_one_from_a_clock_that_is_ahead() {
     registry.apply(&file, &Catalogue::default(), 9000).unwrap();
     assert_eq!(said_at(), 1501);
     // Removed from the file after the clock was set back.
-    registry.apply(&Services::default(), &Catalogue::default(), 1000).unwrap();
+    registry.apply(&ServicesConfig::default(), &Catalogue::default(), 1000).unwrap();
     assert_eq!(said_at(), 1502);
 }
 
@@ -77,7 +77,7 @@ fn what_the_file_says_is_in_force_also_where_the_disk_takes_nothing() {
     let obstacle = place.path().join("services.a.new");
     std::fs::create_dir(&obstacle).unwrap();
     let definitions = BTreeMap::from([("web".to_owned(), Definition::default())]);
-    let file = Services { definitions, ..Services::default() };
+    let file = ServicesConfig { definitions, ..ServicesConfig::default() };
     registry.apply(&file, &Catalogue::default(), 1000).unwrap_err();
     assert_eq!(registry.definitions().0["web"].at_ms, 1000);
     assert!(open().definitions().0.is_empty(), "the control: it is not on disk");
@@ -91,7 +91,8 @@ fn host_that_leaves_keeps_only_the_services_of_its_configuration() {
     let (registry, _place) = empty();
     let version = TimedDefinition { at_ms: 5, definition: Some(Definition::default()) };
     registry.set_definitions([("shop".to_owned(), version)].into(), ["shop".to_owned()].into());
-    let file = Services { definitions: [("web".to_owned(), Definition::default())].into(), ..Services::default() };
+    let file =
+        ServicesConfig { definitions: [("web".to_owned(), Definition::default())].into(), ..ServicesConfig::default() };
     registry.apply(&file, &Catalogue::default(), 1000).unwrap();
 
     registry.erase_definitions();

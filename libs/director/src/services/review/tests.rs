@@ -15,13 +15,13 @@ const CHOSEN: &str = r#"{"vip":["10.96.0.9"]}"#;
 
 struct Cluster {
     store: Definitions,
-    config: Services,
+    config: ServicesConfig,
     now_ms: u64,
 }
 
 impl Cluster {
     fn empty() -> Self {
-        let config = Services { cidr: vec!["10.96.0.0/27".parse().unwrap()], ..Services::default() };
+        let config = ServicesConfig { cidr: vec!["10.96.0.0/27".parse().unwrap()], ..ServicesConfig::default() };
         Self { store: Definitions::default(), config, now_ms: 1 }
     }
 
