@@ -17,16 +17,16 @@ use tokio::task::JoinSet;
 pub(crate) use self::host::HostReader;
 pub(crate) use self::jobs::JobRunner;
 use crate::health::events::EventLog;
-use crate::health::problem_table::{ProblemTable, Reporter};
+use crate::health::problem_table::{ProblemSource, ProblemTable};
 use crate::mesh::MeshState;
 use crate::process::clock::unix_ms;
 use crate::sites::SiteState;
 use crate::state::coordinator::SharedCoordinator;
 use crate::state::packet_path::PacketPath;
-use crate::state::settings::Settings;
+use crate::state::settings::DaemonSettings;
 
 /// The jobs in flight.
-type Jobs = JoinSet<Result<JobResult, ApiError>>;
+type JobSet = JoinSet<Result<JobResult, ApiError>>;
 
 #[derive(Debug)]
 pub(crate) struct CoordinatorTask {
@@ -37,7 +37,7 @@ pub(crate) struct CoordinatorTask {
     pub(crate) mesh: Arc<MeshState>,
     pub(crate) packet_path: Arc<PacketPath>,
     pub(crate) problem_table: Arc<ProblemTable>,
-    pub(crate) settings: Arc<Settings>,
+    pub(crate) settings: Arc<DaemonSettings>,
     pub(crate) sites: Arc<SiteState>,
 }
 
@@ -45,7 +45,7 @@ impl CoordinatorTask {
     /// Runs until `stop` is set and the rounds in flight have saved their state.
     pub(crate) async fn run(self: Arc<Self>, mut stop: watch::Receiver<bool>) {
         let mut changes = self.host_reader.subscribe();
-        let mut jobs = Jobs::new();
+        let mut jobs = JobSet::new();
         self.start();
 
         while !*stop.borrow() {
@@ -80,7 +80,7 @@ impl CoordinatorTask {
         }
     }
 
-    fn run_iteration(&self, jobs: &mut Jobs) {
+    fn run_iteration(&self, jobs: &mut JobSet) {
         let host = self.host_reader.read();
         let now = Now { instant: Instant::now(), unix_ms: unix_ms() };
 
@@ -92,7 +92,7 @@ impl CoordinatorTask {
         }
     }
 
-    fn apply(&self, action: Action, jobs: &mut Jobs) {
+    fn apply(&self, action: Action, jobs: &mut JobSet) {
         match action {
             Action::Run(job) => _ = jobs.spawn(Arc::clone(&self.job_runner).run(job)),
             Action::SendSiteTables(tables) => _ = self.sites.tables.send_replace(tables),
@@ -104,8 +104,12 @@ impl CoordinatorTask {
                 self.sites.planned.notify_one();
             }
             Action::ShowMesh(services) => self.mesh.services.store(Arc::new(services)),
-            Action::ShowProblems(ProxyKind::Sites, problems) => self.report(Reporter::Sites, "site-problem", &problems),
-            Action::ShowProblems(ProxyKind::Mesh, problems) => self.report(Reporter::Mesh, "mesh-problem", &problems),
+            Action::ShowProblems(ProxyKind::Sites, problems) => {
+                self.report(ProblemSource::Sites, "site-problem", &problems)
+            }
+            Action::ShowProblems(ProxyKind::Mesh, problems) => {
+                self.report(ProblemSource::Mesh, "mesh-problem", &problems)
+            }
             Action::AcknowledgeWrites(last) => self.coordinator.acknowledge_writes(last),
         }
     }
@@ -126,7 +130,7 @@ impl CoordinatorTask {
     }
 
     /// Puts problems in the table, and logs those that are new there.
-    fn report(&self, reporter: Reporter, event: &'static str, problems: &[Problem]) {
+    fn report(&self, reporter: ProblemSource, event: &'static str, problems: &[Problem]) {
         let before = self.problem_table.set(reporter, problems.iter().cloned());
 
         for problem in problems {

@@ -4,6 +4,6 @@ mod contacts;
 mod reservations;
 mod task;
 
-pub(crate) use self::contacts::Contacts;
-pub(crate) use self::reservations::{Reservations, device_of};
-pub(crate) use self::task::DeviceKeeper;
+pub(crate) use self::contacts::DeviceContacts;
+pub(crate) use self::reservations::{DeviceReservations, device_of};
+pub(crate) use self::task::DeviceTask;

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Parser;
-use overlay_daemon::start::{Afterwards, Arrival};
+use overlay_daemon::start::{AfterHandOver, LaunchMode};
 
 /// The overlay network daemon: carries container packets to other hosts.
 #[derive(Debug, Parser)]
@@ -40,8 +40,8 @@ fn main() -> ExitCode {
     let outcome = match arguments.check {
         Some(path) => overlay_daemon::start::load(&path).map(|_| println!("{}: ok", path.display())),
         None => {
-            let arrival = if arguments.take_over { Arrival::TakeOver } else { Arrival::Alone };
-            let afterwards = if arguments.linger { Afterwards::Linger } else { Afterwards::Exit };
+            let arrival = if arguments.take_over { LaunchMode::TakeOver } else { LaunchMode::Alone };
+            let afterwards = if arguments.linger { AfterHandOver::Linger } else { AfterHandOver::Exit };
             overlay_daemon::start::run(&arguments.config, arrival, afterwards)
         }
     };

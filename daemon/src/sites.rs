@@ -15,7 +15,7 @@ use tokio::sync::{Notify, watch};
 use crate::process::clock::unix_ms;
 use crate::process::errors::ended;
 use crate::state::definitions::DefinitionState;
-use crate::storage::{Slots, StateDir, StateError};
+use crate::storage::{StateDir, StateFileError, TwoSlotFile};
 
 const FILE: &str = "sites";
 const VERSION: u16 = 1;
@@ -34,7 +34,7 @@ pub(crate) struct SiteState {
     planner: Mutex<Planner>,
     own: HostId,
     /// `None` once the host has left its cluster.
-    file: Mutex<Option<Slots>>,
+    file: Mutex<Option<TwoSlotFile>>,
 }
 
 impl SiteState {
@@ -46,8 +46,8 @@ impl SiteState {
         directory: &Arc<StateDir>,
         definitions: &DefinitionState,
         own: &Author,
-    ) -> Result<(Self, Checkpoint), StateError> {
-        let (file, loaded) = Slots::open(directory, FILE, VERSION)?;
+    ) -> Result<(Self, Checkpoint), StateFileError> {
+        let (file, loaded) = TwoSlotFile::open(directory, FILE, VERSION)?;
         let parsed = loaded.map_or(Ok(SavedSites::default()), |loaded| serde_json::from_slice(&loaded.payload));
         let mut saved = parsed.unwrap_or_else(|error| {
             tracing::error!(cause = %error, "the saved sites cannot be read; members will resend them");

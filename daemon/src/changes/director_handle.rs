@@ -18,7 +18,7 @@ use overlay_wire::membership::{CaId, IssuerBody, Regrant, SignedCertificate};
 use tokio::sync::{Notify, mpsc, oneshot};
 
 use crate::changes::member_probes::{MemberAnswer, MemberProbe};
-use crate::changes::saved_driver::{Occasion, SavedDriver};
+use crate::changes::saved_driver::{SaveReason, SavedDriver};
 use crate::process::errors::ended;
 
 #[doc(hidden)]
@@ -26,7 +26,7 @@ pub use crate::former_names::changes_director_handle::*;
 
 /// A request to the director.
 #[derive(Debug)]
-pub enum Change {
+pub enum DirectorRequest {
     /// Read file and CLI layer again and apply the result.
     Reload(oneshot::Sender<Result<Vec<overlay_config::ConfigChange>, ApiError>>),
     /// Apply this configuration, read already.
@@ -76,7 +76,7 @@ pub enum Change {
     /// Ask such owners for their addresses with these labels. The reply is the number of owners asked.
     SearchLabels(Labels, oneshot::Sender<usize>),
     /// Save the driver's state for a successor.
-    Save(Occasion, oneshot::Sender<Box<SavedDriver>>),
+    Save(SaveReason, oneshot::Sender<Box<SavedDriver>>),
 }
 
 /// A request to the store of definitions.
@@ -167,14 +167,17 @@ pub struct RecoveryChange {
 /// A handle for sending requests to the director.
 #[derive(Debug)]
 pub struct DirectorHandle {
-    pub(crate) changes: mpsc::Sender<Change>,
+    pub(crate) changes: mpsc::Sender<DirectorRequest>,
     /// Notified when the underlay should be scanned again.
     pub(crate) underlay_changed: Arc<Notify>,
 }
 
 impl DirectorHandle {
     /// Asks for a change and waits for its outcome.
-    pub(crate) async fn call<T>(&self, change: impl FnOnce(oneshot::Sender<T>) -> Change) -> Result<T, ApiError> {
+    pub(crate) async fn call<T>(
+        &self,
+        change: impl FnOnce(oneshot::Sender<T>) -> DirectorRequest,
+    ) -> Result<T, ApiError> {
         let (done, outcome) = oneshot::channel();
         self.changes.send(change(done)).await.map_err(|_| ended("director"))?;
         outcome.await.map_err(|_| ended("director"))

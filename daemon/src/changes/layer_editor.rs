@@ -7,15 +7,15 @@ use overlay_control::{ApiError, Code};
 use overlay_wire::policy::PolicySet;
 use tokio::sync::oneshot;
 
-use crate::changes::director_handle::{Change, DirectorHandle};
+use crate::changes::director_handle::{DirectorHandle, DirectorRequest};
 use crate::process::errors::ended;
-use crate::state::settings::Settings;
+use crate::state::settings::DaemonSettings;
 
 /// Edits the command line's layer.
 #[derive(Debug)]
 pub(crate) struct LayerEditor {
     pub(crate) director: Arc<DirectorHandle>,
-    pub(crate) settings: Arc<Settings>,
+    pub(crate) settings: Arc<DaemonSettings>,
 }
 
 impl LayerEditor {
@@ -44,7 +44,7 @@ impl LayerEditor {
         ) {
             Ok(config) => {
                 let (done, outcome) = oneshot::channel();
-                let sent = self.director.changes.send(Change::Apply(Box::new(config), done)).await;
+                let sent = self.director.changes.send(DirectorRequest::Apply(Box::new(config), done)).await;
                 match sent {
                     Ok(()) => outcome.await.unwrap_or_else(|_| Err(ended("director"))),
                     Err(_) => Err(ended("director")),

@@ -46,9 +46,9 @@ pub enum MemberAnswer {
 
 /// The listeners that wait for members' answers.
 #[derive(Debug, Default)]
-pub struct Listeners(Vec<mpsc::Sender<MemberAnswer>>);
+pub struct AnswerListeners(Vec<mpsc::Sender<MemberAnswer>>);
 
-impl Listeners {
+impl AnswerListeners {
     /// Adds a listener, which stays until its receiver is dropped.
     pub fn add(&mut self, listener: mpsc::Sender<MemberAnswer>) {
         self.0.retain(|listener| !listener.is_closed());
@@ -92,7 +92,7 @@ mod tests {
 
     #[test]
     fn listener_hears_until_it_goes() {
-        let mut listeners = Listeners::default();
+        let mut listeners = AnswerListeners::default();
         let (sender, mut receiver) = mpsc::channel(4);
         listeners.add(sender);
         let host = HostId([7; 16]);

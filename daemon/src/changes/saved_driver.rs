@@ -11,9 +11,12 @@ use overlay_routing::gossip::SavedGossip;
 use overlay_wire::{Encapsulation, HostId};
 use serde::{Deserialize, Serialize};
 
+#[doc(hidden)]
+pub use crate::former_names::changes_saved_driver::*;
+
 /// The reason for saving.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Occasion {
+pub enum SaveReason {
     /// A new successor needs everything.
     First,
     /// It needs what has changed.
@@ -28,7 +31,7 @@ pub struct SavedDriver {
     pub(crate) gossip: SavedGossip,
     /// Only in the first.
     pub(crate) director: Option<SavedDirector>,
-    pub(crate) peers: Vec<SavedPeer>,
+    pub(crate) peers: Vec<SavedPeerState>,
     /// This host's published endpoints, and the addresses that the last scan found.
     pub(crate) endpoints: Vec<SocketAddr>,
     pub(crate) addresses: BTreeSet<IpAddr>,
@@ -36,7 +39,7 @@ pub struct SavedDriver {
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct SavedPeer {
+pub(crate) struct SavedPeerState {
     pub(crate) kind: SavedPeerKind,
     /// Whether a WireGuard peer is a device. An older successor could not read a kind of its own for that.
     #[serde(default)]

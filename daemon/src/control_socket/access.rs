@@ -18,7 +18,7 @@ const MAX_FILE_BYTES: u64 = 16 << 20;
 
 /// A caller's access level. From `Read` on, each includes the one before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Right {
+pub(crate) enum AccessLevel {
     None,
     Proxy,
     Mesh,
@@ -26,7 +26,7 @@ pub(crate) enum Right {
     Change,
 }
 
-impl Right {
+impl AccessLevel {
     /// The reason why a caller with this right may not make a request.
     pub(crate) fn refusal(self, request: &Request) -> Option<&'static str> {
         match (self, request) {
@@ -43,7 +43,7 @@ impl Right {
 
 /// The peer credentials of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Caller {
+pub(crate) struct PeerCredentials {
     pub(crate) uid: u32,
     /// Primary group id.
     pub(crate) gid: u32,
@@ -52,13 +52,13 @@ pub(crate) struct Caller {
 
 /// Maps callers to their rights.
 #[derive(Debug, Clone)]
-pub(crate) struct Access {
+pub(crate) struct AccessControl {
     own_uid: u32,
     passwd: PathBuf,
     group: PathBuf,
 }
 
-impl Access {
+impl AccessControl {
     pub(crate) fn new(own_uid: u32) -> Self {
         Self { own_uid, passwd: "/etc/passwd".into(), group: "/etc/group".into() }
     }
@@ -69,31 +69,31 @@ impl Access {
         Self { own_uid, passwd, group }
     }
 
-    pub(crate) fn right(&self, caller: Caller) -> Right {
+    pub(crate) fn right(&self, caller: PeerCredentials) -> AccessLevel {
         if caller.uid == 0 || caller.uid == self.own_uid {
-            return Right::Change;
+            return AccessLevel::Change;
         }
         let (groups, users) = (read(&self.group), read(&self.passwd));
         let user = user_name(&users, caller.uid);
         if user == Some(PROXY_NAME) {
-            Right::Proxy
+            AccessLevel::Proxy
         } else if user == Some(MESH_NAME) {
-            Right::Mesh
+            AccessLevel::Mesh
         } else if is_member(&groups, ADMIN_GROUP, caller.gid, user) {
-            Right::Change
+            AccessLevel::Change
         } else if is_member(&groups, READ_GROUP, caller.gid, user) {
-            Right::Read
+            AccessLevel::Read
         } else {
-            Right::None
+            AccessLevel::None
         }
     }
 
     /// The right of a caller known only by user id. Its primary group is looked up.
-    pub(crate) fn right_of_user(&self, uid: u32) -> Right {
+    pub(crate) fn right_of_user(&self, uid: u32) -> AccessLevel {
         let users = read(&self.passwd);
         // A user who is not in the file gets a group id that matches no group.
         let gid = primary_group(&users, uid).unwrap_or(u32::MAX);
-        self.right(Caller { uid, gid, pid: None })
+        self.right(PeerCredentials { uid, gid, pid: None })
     }
 
     /// The group that owns the socket file, where it exists.

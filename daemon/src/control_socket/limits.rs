@@ -9,8 +9,8 @@ use overlay_control::codes::Code;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
 
-use super::access::Right;
-use crate::net::quota::{Exceeded, Quota, Slot};
+use super::access::AccessLevel;
+use crate::net::quota::{ClientQuota, QuotaExceeded, QuotaPermit};
 
 /// Concurrent connections, apart from those of the proxies. A script's 200 commands leave room for the plugins.
 pub(super) const ALL: usize = 256;
@@ -32,49 +32,49 @@ const LARGE_REQUESTS: usize = 2;
 /// The quotas of connections, by user id.
 #[derive(Debug)]
 pub(super) struct ConnectionLimits {
-    all: Quota<u32>,
-    read_only: Quota<u32>,
-    proxy: Quota<u32>,
-    writers: Quota<u32>,
+    all: ClientQuota<u32>,
+    read_only: ClientQuota<u32>,
+    proxy: ClientQuota<u32>,
+    writers: ClientQuota<u32>,
     running_writers: Semaphore,
-    large_requests: Quota<u32>,
-    large_read_only_requests: Quota<u32>,
+    large_requests: ClientQuota<u32>,
+    large_read_only_requests: ClientQuota<u32>,
 }
 
 /// The permission to run one change of definitions.
 pub(super) struct WriterPermit<'a> {
-    _slot: Slot<u32>,
+    _slot: QuotaPermit<u32>,
     _running: SemaphorePermit<'a>,
 }
 
 /// A connection's slot in each quota that applies to its user.
-type ConnectionSlot = (Slot<u32>, Option<Slot<u32>>);
+type ConnectionSlot = (QuotaPermit<u32>, Option<QuotaPermit<u32>>);
 
 impl ConnectionLimits {
     pub(super) fn new() -> Self {
         Self {
-            all: Quota::new(ALL, ALL),
-            read_only: Quota::new(READ_ONLY, OF_ONE),
-            proxy: Quota::new(2 * PROXY, PROXY),
-            writers: Quota::new(WRITERS, WRITERS),
+            all: ClientQuota::new(ALL, ALL),
+            read_only: ClientQuota::new(READ_ONLY, OF_ONE),
+            proxy: ClientQuota::new(2 * PROXY, PROXY),
+            writers: ClientQuota::new(WRITERS, WRITERS),
             running_writers: Semaphore::new(RUNNING_WRITERS),
-            large_requests: Quota::new(LARGE_REQUESTS, 1),
-            large_read_only_requests: Quota::new(LARGE_REQUESTS, 1),
+            large_requests: ClientQuota::new(LARGE_REQUESTS, 1),
+            large_read_only_requests: ClientQuota::new(LARGE_REQUESTS, 1),
         }
     }
 
     /// Takes a slot for a user, or returns the refusal to send.
-    pub(super) fn take(&self, uid: u32, right: Right) -> Result<ConnectionSlot, ApiError> {
-        if matches!(right, Right::Proxy | Right::Mesh) {
+    pub(super) fn take(&self, uid: u32, right: AccessLevel) -> Result<ConnectionSlot, ApiError> {
+        if matches!(right, AccessLevel::Proxy | AccessLevel::Mesh) {
             let slot = self.proxy.take(uid).ok_or_else(|| busy(PROXY, "that is the limit for the proxy"))?;
             return Ok((slot, None));
         }
 
         let slot = self.all.take(uid).ok_or_else(|| busy(ALL, "that is the limit for the daemon"))?;
-        match (right < Right::Change).then(|| self.read_only.take_units(uid, 1)).transpose() {
+        match (right < AccessLevel::Change).then(|| self.read_only.take_units(uid, 1)).transpose() {
             Ok(read_only) => Ok((slot, read_only)),
-            Err(Exceeded::Total) => Err(busy(READ_ONLY, "that is the limit for all read-only users together")),
-            Err(Exceeded::PerClient) => Err(busy(OF_ONE, "that is the limit for one read-only user")),
+            Err(QuotaExceeded::Total) => Err(busy(READ_ONLY, "that is the limit for all read-only users together")),
+            Err(QuotaExceeded::PerClient) => Err(busy(OF_ONE, "that is the limit for one read-only user")),
         }
     }
 
@@ -88,8 +88,8 @@ impl ConnectionLimits {
     }
 
     /// Takes a slot for a request above 1 MiB, or returns the refusal to send.
-    pub(super) fn admit_large_request(&self, uid: u32, right: Right) -> Result<Slot<u32>, ApiError> {
-        let quota = if right == Right::Change { &self.large_requests } else { &self.large_read_only_requests };
+    pub(super) fn admit_large_request(&self, uid: u32, right: AccessLevel) -> Result<QuotaPermit<u32>, ApiError> {
+        let quota = if right == AccessLevel::Change { &self.large_requests } else { &self.large_read_only_requests };
         quota.take(uid).ok_or_else(|| {
             ApiError::new(Code::Busy, "the request was not read", "another large request is running", "try again")
         })
@@ -113,15 +113,15 @@ mod tests {
         let limits = ConnectionLimits::new();
         let fill =
             |uid, right| -> Vec<ConnectionSlot> { std::iter::from_fn(|| limits.take(uid, right).ok()).collect() };
-        let held: Vec<Vec<ConnectionSlot>> = (1000..1010).map(|uid| fill(uid, Right::Read)).collect();
+        let held: Vec<Vec<ConnectionSlot>> = (1000..1010).map(|uid| fill(uid, AccessLevel::Read)).collect();
         assert_eq!(held.iter().map(Vec::len).collect::<Vec<_>>(), [24, 24, 0, 0, 0, 0, 0, 0, 0, 0]);
-        let root = fill(0, Right::Change);
+        let root = fill(0, AccessLevel::Change);
         assert_eq!(root.len(), ALL - READ_ONLY);
-        assert_eq!(fill(900, Right::Proxy).len(), PROXY);
-        assert_eq!(limits.take(0, Right::Change).expect_err("full").code, "BUSY");
+        assert_eq!(fill(900, AccessLevel::Proxy).len(), PROXY);
+        assert_eq!(limits.take(0, AccessLevel::Change).expect_err("full").code, "BUSY");
         drop((held, root));
         assert!(limits.all.is_unused() && limits.read_only.is_unused());
-        assert_eq!(fill(0, Right::Change).len(), ALL);
+        assert_eq!(fill(0, AccessLevel::Change).len(), ALL);
     }
 
     #[tokio::test]
@@ -149,9 +149,9 @@ mod tests {
     #[test]
     fn large_requests_of_read_only_users_are_bounded_and_keep_no_administrator_out() {
         let limits = ConnectionLimits::new();
-        let held = [1000, 1000, 1001, 1002].map(|uid| limits.admit_large_request(uid, Right::Read));
+        let held = [1000, 1000, 1001, 1002].map(|uid| limits.admit_large_request(uid, AccessLevel::Read));
 
         assert_eq!(held.each_ref().map(Result::is_ok), [true, false, true, false]);
-        assert!(limits.admit_large_request(0, Right::Change).is_ok());
+        assert!(limits.admit_large_request(0, AccessLevel::Change).is_ok());
     }
 }

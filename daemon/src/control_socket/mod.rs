@@ -1,4 +1,4 @@
-//! The control socket: accepts callers, checks who they are, reads requests and passes them to the [`Backend`].
+//! The control socket: accepts callers, checks who they are, reads requests and passes them to the [`RequestHandler`].
 //!
 //! Limits: 256 connections, of which read-only users get 48 in total and 24 each; 1 MiB per request, or 16 MiB of definitions;
 //! 5 s to finish sending a request; 5 s to read a response; 60 s idle. A caller that follows events and reads too slowly gets an
@@ -14,5 +14,5 @@ pub(crate) mod socket_file;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use access::{Access, Caller};
-pub(crate) use server::{Backend, Batches, NoBatches, Server};
+pub(crate) use access::{AccessControl, PeerCredentials};
+pub(crate) use server::{CaptureBatches, ControlServer, NoCapture, RequestHandler};

@@ -23,13 +23,13 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{broadcast, watch};
 use tokio::time::timeout;
 
-use super::access::{Access, Caller, Right};
+use super::access::{AccessControl, AccessLevel, PeerCredentials};
 use super::limits::{ConnectionLimits, too_many_writers};
 use super::loopback;
 use super::socket_file::{self, BindError};
-use crate::net::quota::Slot;
-use crate::process::descriptors::{Descriptors, Lifetime};
-use crate::process::shutdown::{Halt, wait_for_shutdown};
+use crate::net::quota::QuotaPermit;
+use crate::process::descriptors::{DescriptorLifetime, DescriptorStore};
+use crate::process::shutdown::{ShutdownMode, wait_for_shutdown};
 
 /// Timeout for each step of a request: receiving it, handling it, and sending the response.
 pub(super) const REQUEST_DEADLINE: Duration = Duration::from_secs(5);
@@ -45,11 +45,15 @@ const IDLE_DEADLINE: Duration = Duration::from_secs(60);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// The handler of control requests.
-pub(crate) trait Backend: Send + Sync + 'static {
-    type Batches: Batches;
+pub(crate) trait RequestHandler: Send + Sync + 'static {
+    type Batches: CaptureBatches;
 
     /// Answers one request; the caller's right to make it has been checked.
-    fn handle(&self, caller: Caller, request: Request) -> impl Future<Output = Result<Response, ApiError>> + Send;
+    fn handle(
+        &self,
+        caller: PeerCredentials,
+        request: Request,
+    ) -> impl Future<Output = Result<Response, ApiError>> + Send;
 
     /// Subscribes to future events.
     fn events(&self) -> broadcast::Receiver<Event>;
@@ -59,24 +63,24 @@ pub(crate) trait Backend: Send + Sync + 'static {
 }
 
 /// The captures of a backend that has none.
-pub(crate) enum NoBatches {}
+pub(crate) enum NoCapture {}
 
-impl Batches for NoBatches {
+impl CaptureBatches for NoCapture {
     async fn next(&mut self) -> Captured {
         match *self {}
     }
 }
 
 /// Packets of a capture, batch by batch.
-pub(crate) trait Batches: Send {
+pub(crate) trait CaptureBatches: Send {
     fn next(&mut self) -> impl Future<Output = Captured> + Send;
 }
 
 /// The open socket.
 #[derive(Debug)]
-pub(crate) struct Server {
+pub(crate) struct ControlServer {
     listener: UnixListener,
-    access: Access,
+    access: AccessControl,
     limits: ConnectionLimits,
     /// Connections that were between two requests at a gentle halt. The next backend serves them, in this process or in a successor.
     pub(crate) idle: Mutex<Vec<OwnedFd>>,
@@ -84,13 +88,13 @@ pub(crate) struct Server {
     running: watch::Sender<usize>,
 }
 
-impl Server {
+impl ControlServer {
     /// Opens the socket; see [`socket_file::bind`]. Needs a tokio runtime.
     ///
     /// # Errors
     /// When another daemon answers there or the system refuses.
-    pub(crate) fn bind(path: &Path, access: Access, descriptors: &Descriptors) -> Result<Self, BindError> {
-        let listener = descriptors.listen_at(path, Lifetime::Daemon, || socket_file::bind(path, &access))?;
+    pub(crate) fn bind(path: &Path, access: AccessControl, descriptors: &DescriptorStore) -> Result<Self, BindError> {
+        let listener = descriptors.listen_at(path, DescriptorLifetime::Daemon, || socket_file::bind(path, &access))?;
         let listener =
             UnixListener::from_std(listener).map_err(|error| BindError::Io { path: path.to_owned(), error })?;
         Ok(Self {
@@ -116,7 +120,11 @@ impl Server {
     }
 
     /// Serves until it is halted, and then finishes the running requests. The socket stays open for the next backend.
-    pub(crate) async fn run<B: Backend>(self: Arc<Self>, backend: Arc<B>, shutdown: watch::Receiver<Halt>) {
+    pub(crate) async fn run<B: RequestHandler>(
+        self: Arc<Self>,
+        backend: Arc<B>,
+        shutdown: watch::Receiver<ShutdownMode>,
+    ) {
         // Clients are told the process that last called `listen`, and the plugins look whether that is busy. It may be a predecessor.
         let _ = socket2::SockRef::from(&self.listener).listen(i32::MAX);
         let mut connections = tokio::task::JoinSet::new();
@@ -136,9 +144,9 @@ impl Server {
                 }
             };
             let entered = stream.peer_cred().map(|user| {
-                let caller = Caller { uid: user.uid(), gid: user.gid(), pid: user.pid() };
+                let caller = PeerCredentials { uid: user.uid(), gid: user.gid(), pid: user.pid() };
                 let right = self.access.right(caller);
-                if right == Right::None {
+                if right == AccessLevel::None {
                     return Err(forbidden("open to root and the groups overlay and overlay-admin"));
                 }
                 Ok((caller, right, self.limits.take(caller.uid, right)?))
@@ -163,41 +171,41 @@ impl Server {
             });
         };
         // Dropping the set aborts the connections that are still running.
-        let deadline = if how == Halt::Graceful { CHANGE_DEADLINE } else { DRAIN_DEADLINE };
+        let deadline = if how == ShutdownMode::Graceful { CHANGE_DEADLINE } else { DRAIN_DEADLINE };
         let _ = timeout(deadline, async { while connections.join_next().await.is_some() {} }).await;
     }
 }
 
 /// Counts a request as running until it is dropped.
-struct Running<'a>(&'a watch::Sender<usize>);
+struct InFlightGuard<'a>(&'a watch::Sender<usize>);
 
-impl<'a> Running<'a> {
+impl<'a> InFlightGuard<'a> {
     fn count(running: &'a watch::Sender<usize>) -> Self {
         running.send_modify(|count| *count += 1);
         Self(running)
     }
 }
 
-impl Drop for Running<'_> {
+impl Drop for InFlightGuard<'_> {
     fn drop(&mut self) {
         self.0.send_modify(|count| *count -= 1);
     }
 }
 
 /// Serves one connection until it ends.
-async fn serve<B: Backend>(
-    server: &Server,
+async fn serve<B: RequestHandler>(
+    server: &ControlServer,
     mut stream: UnixStream,
     backend: &B,
-    (caller, right): (Caller, Right),
-    shutdown: &watch::Receiver<Halt>,
+    (caller, right): (PeerCredentials, AccessLevel),
+    shutdown: &watch::Receiver<ShutdownMode>,
 ) -> Result<(), FrameError> {
     loop {
         let mut header = [0; HEADER_BYTES];
         let have = tokio::select! {
             biased;
             how = wait_for_shutdown(shutdown) => {
-                if how == Halt::Graceful {
+                if how == ShutdownMode::Graceful {
                     server.idle.lock().push(stream.into_std()?.into());
                 }
                 return Ok(());
@@ -209,8 +217,8 @@ async fn serve<B: Backend>(
         };
         let (request, release, _large_slot) =
             match receive(&mut stream, &header[..have], &server.limits, caller, right).await {
-                Ok(Received::Request { request, release, slot }) => (*request, release, slot),
-                Ok(Received::OverQuota(refusal)) => return send(&mut stream, Reply::Error(refusal)).await,
+                Ok(ReceivedFrame::Request { request, release, slot }) => (*request, release, slot),
+                Ok(ReceivedFrame::OverQuota(refusal)) => return send(&mut stream, Reply::Error(refusal)).await,
                 Err(error) => {
                     // The stream cannot be trusted to be at a frame boundary any more: say why, then close.
                     if let Some(answer) = explain(&error) {
@@ -278,7 +286,7 @@ async fn serve<B: Backend>(
             }
         }
 
-        let running = Running::count(&server.running);
+        let running = InFlightGuard::count(&server.running);
         let reply = answer_in_time(backend, caller, request).await;
         drop(running);
         drop(permit);
@@ -309,7 +317,7 @@ async fn connect_proxy(
     Ok(())
 }
 
-async fn answer_in_time(backend: &impl Backend, caller: Caller, request: Request) -> Reply {
+async fn answer_in_time(backend: &impl RequestHandler, caller: PeerCredentials, request: Request) -> Reply {
     let deadline = deadline_of(&request);
     let caveat = if request.is_change() { "; the request may have been carried out" } else { "" };
 
@@ -376,7 +384,7 @@ async fn follow(stream: &mut UnixStream, mut events: broadcast::Receiver<Event>)
 }
 
 /// Sends captured packets until the caller goes away. One that reads slowly loses packets in the ring, which counts them.
-async fn capture(stream: &mut UnixStream, mut batches: impl Batches) -> Result<(), FrameError> {
+async fn capture(stream: &mut UnixStream, mut batches: impl CaptureBatches) -> Result<(), FrameError> {
     let begun = Response::Done { changed: false, notes: Vec::new() };
     send(stream, Reply::Ok(Box::new(begun))).await?;
     loop {
@@ -390,9 +398,9 @@ async fn capture(stream: &mut UnixStream, mut batches: impl Batches) -> Result<(
 }
 
 /// The result of reading a frame.
-enum Received {
+enum ReceivedFrame {
     /// A request, with its sender's release. A large one keeps its slot until it has been answered.
-    Request { request: Box<Request>, release: Option<String>, slot: Option<Slot<u32>> },
+    Request { request: Box<Request>, release: Option<String>, slot: Option<QuotaPermit<u32>> },
     /// The refusal of a large request whose body was not read.
     OverQuota(ApiError),
 }
@@ -402,20 +410,20 @@ async fn receive(
     stream: &mut UnixStream,
     begun: &[u8],
     limits: &ConnectionLimits,
-    caller: Caller,
-    right: Right,
-) -> Result<Received, FrameError> {
+    caller: PeerCredentials,
+    right: AccessLevel,
+) -> Result<ReceivedFrame, FrameError> {
     let rest = async {
         let mut header = [0; HEADER_BYTES];
         begun.chain(&mut *stream).read_exact(&mut header).await.map_err(truncated)?;
-        let max_bytes = if right >= Right::Read { MAX_DEFINITION_REQUEST_BYTES } else { MAX_REQUEST_BYTES };
+        let max_bytes = if right >= AccessLevel::Read { MAX_DEFINITION_REQUEST_BYTES } else { MAX_REQUEST_BYTES };
         let length = frame::body_len(header, max_bytes)?;
 
         let mut slot = None;
         if length > MAX_REQUEST_BYTES {
             match limits.admit_large_request(caller.uid, right) {
                 Ok(granted) => slot = Some(granted),
-                Err(refusal) => return Ok(Received::OverQuota(refusal)),
+                Err(refusal) => return Ok(ReceivedFrame::OverQuota(refusal)),
             }
         }
 
@@ -426,7 +434,7 @@ async fn receive(
             return Err(FrameError::Truncated);
         }
         let request = Box::new(frame::decode_request(&body)?);
-        Ok(Received::Request { request, release: frame::sender_release(&body), slot })
+        Ok(ReceivedFrame::Request { request, release: frame::sender_release(&body), slot })
     };
     timeout(REQUEST_DEADLINE, rest).await.unwrap_or_else(|_| Err(io::Error::from(io::ErrorKind::TimedOut).into()))
 }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use overlay_control::api::ApiError;
 use overlay_control::codes::Code;
 
-use super::access::Access;
+use super::access::AccessControl;
 
 /// Why the socket cannot be opened.
 #[derive(Debug, thiserror::Error)]
@@ -52,7 +52,7 @@ impl BindError {
 ///
 /// # Errors
 /// When another daemon answers there or the system refuses.
-pub(crate) fn bind(path: &Path, access: &Access) -> Result<UnixListener, BindError> {
+pub(crate) fn bind(path: &Path, access: &AccessControl) -> Result<UnixListener, BindError> {
     bind_for(path, 0o660, access.socket_gid())
 }
 

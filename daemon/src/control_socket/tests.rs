@@ -11,21 +11,21 @@ use overlay_control::{Client, Code, ControlError, Timestamp};
 use overlay_wire::definition::{Key, Kind};
 use tokio::sync::{broadcast, watch};
 
-use super::access::Right;
+use super::access::AccessLevel;
 use super::server::REQUEST_DEADLINE;
 use super::socket_file::BindError;
-use super::{Access, Backend, Caller, NoBatches, Server};
-use crate::process::descriptors::Descriptors;
-use crate::process::shutdown::Halt;
+use super::{AccessControl, ControlServer, NoCapture, PeerCredentials, RequestHandler};
+use crate::process::descriptors::DescriptorStore;
+use crate::process::shutdown::ShutdownMode;
 
 struct Echo {
     events: broadcast::Sender<Event>,
 }
 
-impl Backend for Echo {
-    type Batches = NoBatches;
+impl RequestHandler for Echo {
+    type Batches = NoCapture;
 
-    async fn handle(&self, _caller: Caller, request: Request) -> Result<Response, ApiError> {
+    async fn handle(&self, _caller: PeerCredentials, request: Request) -> Result<Response, ApiError> {
         if matches!(&request, Request::PeerRemove { name } if name == "slow") {
             tokio::time::sleep(REQUEST_DEADLINE.mul_f32(1.1)).await;
         }
@@ -36,7 +36,7 @@ impl Backend for Echo {
         self.events.subscribe()
     }
 
-    async fn capture(&self, _request: &CaptureRequest) -> Result<NoBatches, ApiError> {
+    async fn capture(&self, _request: &CaptureRequest) -> Result<NoCapture, ApiError> {
         Err(ApiError::new(Code::Unsupported, "no captures", "this is a test", "use a daemon"))
     }
 }
@@ -47,27 +47,30 @@ fn event(number: usize) -> Event {
 }
 
 /// Runs a server for `check`, which runs on a blocking thread with the socket's path.
-fn with_server(access: Access, check: impl FnOnce(&std::path::Path, &broadcast::Sender<Event>) + Send + 'static) {
+fn with_server(
+    access: AccessControl,
+    check: impl FnOnce(&std::path::Path, &broadcast::Sender<Event>) + Send + 'static,
+) {
     let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("overlayd.sock");
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a runtime");
     runtime.block_on(async {
-        let descriptors = Descriptors::default();
-        let server = Server::bind(&path, access, &descriptors).expect("the socket is free");
-        let (stop, stopped) = watch::channel(Halt::NotRequested);
+        let descriptors = DescriptorStore::default();
+        let server = ControlServer::bind(&path, access, &descriptors).expect("the socket is free");
+        let (stop, stopped) = watch::channel(ShutdownMode::NotRequested);
         let (events, _) = broadcast::channel(4);
         let running = tokio::spawn(Arc::new(server).run(Arc::new(Echo { events: events.clone() }), stopped));
         let socket = path.clone();
         tokio::task::spawn_blocking(move || check(&socket, &events)).await.expect("the check holds");
-        stop.send(Halt::Immediate).expect("the server still runs");
+        stop.send(ShutdownMode::Immediate).expect("the server still runs");
         running.await.expect("the server ends");
     });
     assert!(!path.exists(), "the socket file is removed");
 }
 
-fn own() -> Access {
-    Access::new(nix_uid())
+fn own() -> AccessControl {
+    AccessControl::new(nix_uid())
 }
 
 /// The user id of this process, from the owner of its own proc entry.
@@ -98,14 +101,17 @@ fn second_daemon_is_refused_and_left_over_socket_replaced() {
     with_server(own(), |path, _| {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         let _guard = runtime.enter();
-        assert!(matches!(Server::bind(path, own(), &Descriptors::default()), Err(BindError::InUse(_))));
+        assert!(matches!(ControlServer::bind(path, own(), &DescriptorStore::default()), Err(BindError::InUse(_))));
         let left = path.with_file_name("left.sock");
         drop(std::os::unix::net::UnixListener::bind(&left).expect("binds"));
         assert!(left.exists(), "a dropped listener leaves its file");
-        drop(Server::bind(&left, own(), &Descriptors::default()).expect("replaced"));
+        drop(ControlServer::bind(&left, own(), &DescriptorStore::default()).expect("replaced"));
         let file = path.with_file_name("file");
         std::fs::write(&file, "precious").expect("written");
-        assert!(matches!(Server::bind(&file, own(), &Descriptors::default()), Err(BindError::NotASocket(_))));
+        assert!(matches!(
+            ControlServer::bind(&file, own(), &DescriptorStore::default()),
+            Err(BindError::NotASocket(_))
+        ));
     });
 }
 
@@ -173,18 +179,22 @@ fn rights_follow_user_and_groups() {
     std::fs::write(&passwd, "root:x:0:0::/:/bin/sh\nann:x:1001:1001::/:\nbob:x:1002:1002::/:\neve:x:1003:1003::/:\n")
         .expect("written");
     std::fs::write(&group, "overlay:x:800:bob\noverlay-admin:x:801:ann\nannex:x:803:eve\n").expect("written");
-    let access = Access::with_files(990, passwd, group);
-    let right = |uid, gid| access.right(Caller { uid, gid, pid: None });
-    assert_eq!(right(0, 0), Right::Change, "root");
-    assert_eq!(right(990, 990), Right::Change, "the daemon's own user");
-    assert_eq!(right(1001, 1001), Right::Change, "listed in overlay-admin");
-    assert_eq!(right(1003, 801), Right::Change, "primary group overlay-admin");
-    assert_eq!(right(1002, 1002), Right::Read, "listed in overlay");
-    assert_eq!(right(1003, 800), Right::Read, "primary group overlay");
-    assert_eq!(right(1003, 1003), Right::None, "in neither");
-    assert_eq!(right(7777, 7777), Right::None, "unknown user");
+    let access = AccessControl::with_files(990, passwd, group);
+    let right = |uid, gid| access.right(PeerCredentials { uid, gid, pid: None });
+    assert_eq!(right(0, 0), AccessLevel::Change, "root");
+    assert_eq!(right(990, 990), AccessLevel::Change, "the daemon's own user");
+    assert_eq!(right(1001, 1001), AccessLevel::Change, "listed in overlay-admin");
+    assert_eq!(right(1003, 801), AccessLevel::Change, "primary group overlay-admin");
+    assert_eq!(right(1002, 1002), AccessLevel::Read, "listed in overlay");
+    assert_eq!(right(1003, 800), AccessLevel::Read, "primary group overlay");
+    assert_eq!(right(1003, 1003), AccessLevel::None, "in neither");
+    assert_eq!(right(7777, 7777), AccessLevel::None, "unknown user");
     let of_user = [0, 1001, 1002, 1003, 7777].map(|uid| access.right_of_user(uid));
-    assert_eq!(of_user, [Right::Change, Right::Change, Right::Read, Right::None, Right::None], "by user alone");
+    assert_eq!(
+        of_user,
+        [AccessLevel::Change, AccessLevel::Change, AccessLevel::Read, AccessLevel::None, AccessLevel::None],
+        "by user alone"
+    );
     assert_eq!(access.socket_gid(), Some(800));
 }
 
@@ -202,17 +212,17 @@ fn slow_change_runs_to_its_end() {
 fn each_proxy_may_ask_only_for_its_own_tables() {
     use overlay_control::api::{MeshProxyRequest, ProxyRequest};
 
-    use super::access::Right;
+    use super::access::AccessLevel;
     let requests = [
         Request::Proxy(ProxyRequest::Watch { revision: 0, sites_revision: 0 }),
         Request::MeshProxy(MeshProxyRequest::Ticket { address: [254, 64, 0, 1].into() }),
         Request::Status,
         Request::PeerRemove { name: "h2".into() },
     ];
-    let may = |right: Right| requests.each_ref().map(|request| right.refusal(request).is_none());
-    assert_eq!(may(Right::Proxy), [true, false, false, false]);
-    assert_eq!(may(Right::Mesh), [false, true, false, false]);
-    assert_eq!(may(Right::Read), [false, false, true, false]);
+    let may = |right: AccessLevel| requests.each_ref().map(|request| right.refusal(request).is_none());
+    assert_eq!(may(AccessLevel::Proxy), [true, false, false, false]);
+    assert_eq!(may(AccessLevel::Mesh), [false, true, false, false]);
+    assert_eq!(may(AccessLevel::Read), [false, false, true, false]);
 }
 
 #[test]

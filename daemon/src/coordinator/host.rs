@@ -14,7 +14,7 @@ use crate::mesh::{FilterState, MeshState};
 use crate::state::gossip_view::GossipView;
 use crate::state::host_info::StaticHostInfo;
 use crate::state::packet_path::PacketPath;
-use crate::state::settings::Settings;
+use crate::state::settings::DaemonSettings;
 
 #[derive(Debug)]
 pub(crate) struct HostReader {
@@ -25,7 +25,7 @@ pub(crate) struct HostReader {
     pub(crate) packet_path: Arc<PacketPath>,
     pub(crate) plumbing: PlumbingHandle,
     pub(crate) service_state: Arc<ServiceState>,
-    pub(crate) settings: Arc<Settings>,
+    pub(crate) settings: Arc<DaemonSettings>,
 }
 
 pub(crate) struct HostChanges {

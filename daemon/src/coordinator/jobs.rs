@@ -5,7 +5,7 @@ use std::sync::Arc;
 use overlay_control::ApiError;
 use overlay_director::coordinator::{Job, JobResult, ProxyKind};
 
-use crate::changes::director_handle::{Change, DirectorHandle};
+use crate::changes::director_handle::{DirectorHandle, DirectorRequest};
 use crate::kubernetes::KubernetesState;
 use crate::mesh::MeshState;
 use crate::process::clock::unix_ms;
@@ -25,7 +25,7 @@ impl JobRunner {
     pub(super) async fn run(self: Arc<Self>, job: Job) -> Result<JobResult, ApiError> {
         match job {
             Job::PlanSites { inputs, unread } => {
-                let update = self.director.call(|done| Change::ReadSites(unread, done)).await?;
+                let update = self.director.call(|done| DirectorRequest::ReadSites(unread, done)).await?;
                 let planning = self
                     .sites
                     .with_planner("planner of sites", move |planner| planner.plan(&inputs, &update, unix_ms()));
@@ -35,7 +35,7 @@ impl JobRunner {
                 if let Some(facts) = facts {
                     self.sites.requirements.send_replace(facts);
                 }
-                self.director.call(|done| Change::PublishSites(publication, done)).await?;
+                self.director.call(|done| DirectorRequest::PublishSites(publication, done)).await?;
                 Ok(JobResult::WayOpened(ProxyKind::Sites))
             }
             Job::SaveSites => Ok(JobResult::Saved(ProxyKind::Sites, self.sites.save().await)),
@@ -46,7 +46,7 @@ impl JobRunner {
             }
             Job::OpenMeshWays(facts) => {
                 self.mesh.requirements.send_replace(facts);
-                self.director.call(Change::Turn).await?;
+                self.director.call(DirectorRequest::Turn).await?;
                 Ok(JobResult::WayOpened(ProxyKind::Mesh))
             }
             Job::SaveMesh(saved) => Ok(JobResult::Saved(ProxyKind::Mesh, self.mesh.save(saved).await)),

@@ -22,7 +22,7 @@ use crate::health::events::EventLog;
 use crate::process::clock::unix_ms;
 use crate::state::gossip_view::GossipView;
 use crate::state::packet_path::PacketPath;
-use crate::storage::{DEVICE_CONTACTS, StateDir, StateError};
+use crate::storage::{DEVICE_CONTACTS, StateDir, StateFileError};
 
 /// The most that a saved time may lag. A new endpoint is saved at once.
 pub(crate) const SAVE_INTERVAL: Duration = Duration::from_secs(10 * 60);
@@ -33,24 +33,24 @@ const MAX_FILE_BYTES: u64 = 1 << 20;
 const SESSION_LIFETIME: Duration = Duration::from_secs(180);
 
 #[derive(Debug)]
-pub(crate) struct Contacts {
+pub(crate) struct DeviceContacts {
     pub(crate) directory: Arc<StateDir>,
     pub(crate) events: EventLog,
     pub(crate) gossip_view: Arc<GossipView>,
     pub(crate) packet_path: Arc<PacketPath>,
     pub(crate) peer_table: Arc<PeerTable>,
-    pub(crate) table: Mutex<ContactBook>,
+    pub(crate) table: Mutex<ContactTable>,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct ContactBook {
-    latest: BTreeMap<PublicKey, Contact>,
-    saved: BTreeMap<PublicKey, Contact>,
+pub(crate) struct ContactTable {
+    latest: BTreeMap<PublicKey, DeviceContact>,
+    saved: BTreeMap<PublicKey, DeviceContact>,
     has_failed_to_save: bool,
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(crate) struct Contact {
+pub(crate) struct DeviceContact {
     pub(crate) endpoint: SocketAddr,
     /// The address of this host that the device used. Its NAT admits no other.
     source: Option<IpAddr>,
@@ -60,22 +60,22 @@ pub(crate) struct Contact {
 #[derive(Serialize, Deserialize)]
 struct ContactFile {
     version: u32,
-    devices: BTreeMap<PublicKey, Contact>,
+    devices: BTreeMap<PublicKey, DeviceContact>,
 }
 
 #[derive(Debug, thiserror::Error)]
-enum FileError {
+enum ContactFileError {
     #[error("it is damaged: {0}")]
     Damaged(#[from] serde_json::Error),
     #[error(transparent)]
     Interrupted(#[from] tokio::task::JoinError),
     #[error(transparent)]
-    State(#[from] StateError),
+    State(#[from] StateFileError),
     #[error("it has format {0}, and this release reads format {VERSION}")]
     Version(u32),
 }
 
-impl Contacts {
+impl DeviceContacts {
     /// Returns the peer of one of this host's devices.
     pub(crate) fn peer(&self, known: &KnownDevice) -> Option<Arc<Peer>> {
         self.peer_table.find_peer(&PeerKind::Device(known.device.public_key)).filter(|_| known.is_here)
@@ -86,14 +86,14 @@ impl Contacts {
     }
 
     /// Returns the last contact, which may be one of an earlier run.
-    pub(crate) fn last(&self, known: &KnownDevice) -> Option<Contact> {
+    pub(crate) fn last(&self, known: &KnownDevice) -> Option<DeviceContact> {
         let earlier = || self.table.lock().latest.get(&PublicKey(known.device.public_key)).copied();
         self.observe(known).or_else(earlier).filter(|_| known.is_here)
     }
 
     pub(crate) fn load(&self) {
         match self.read_file() {
-            Ok(saved) => *self.table.lock() = ContactBook { latest: saved.clone(), saved, has_failed_to_save: false },
+            Ok(saved) => *self.table.lock() = ContactTable { latest: saved.clone(), saved, has_failed_to_save: false },
             Err(error) => {
                 let message = format!("{DEVICE_CONTACTS} is not used, so devices reconnect by themselves: {error}");
                 self.events.warn("devices-not-restored", None, message);
@@ -145,7 +145,7 @@ impl Contacts {
     }
 
     /// Returns the last contact that the packet path knows.
-    fn observe(&self, known: &KnownDevice) -> Option<Contact> {
+    fn observe(&self, known: &KnownDevice) -> Option<DeviceContact> {
         let peer = self.peer(known)?;
         let state = peer.state.lock();
         let path = state.path?;
@@ -155,23 +155,23 @@ impl Contacts {
         let age = since_handshake.into_iter().chain(since_packet).min()?;
 
         let seen = Timestamp::from_unix_ms(unix_ms().saturating_sub(age.as_millis() as u64));
-        Some(Contact { endpoint: path.to, source: path.source, seen })
+        Some(DeviceContact { endpoint: path.to, source: path.source, seen })
     }
 
-    fn read_file(&self) -> Result<BTreeMap<PublicKey, Contact>, FileError> {
+    fn read_file(&self) -> Result<BTreeMap<PublicKey, DeviceContact>, ContactFileError> {
         let Some(bytes) = self.directory.read(DEVICE_CONTACTS, MAX_FILE_BYTES)? else { return Ok(BTreeMap::new()) };
         let file: ContactFile = serde_json::from_slice(&bytes)?;
-        if file.version == VERSION { Ok(file.devices) } else { Err(FileError::Version(file.version)) }
+        if file.version == VERSION { Ok(file.devices) } else { Err(ContactFileError::Version(file.version)) }
     }
 
-    async fn write_file(&self, file: &ContactFile) -> Result<(), FileError> {
+    async fn write_file(&self, file: &ContactFile) -> Result<(), ContactFileError> {
         let bytes = serde_json::to_vec(file)?;
         let directory = Arc::clone(&self.directory);
         Ok(tokio::task::spawn_blocking(move || directory.replace(DEVICE_CONTACTS, &bytes)).await??)
     }
 }
 
-impl ContactBook {
+impl ContactTable {
     fn is_saved(&self, tolerance: Duration) -> bool {
         self.saved.keys().eq(self.latest.keys())
             && self.saved.values().zip(self.latest.values()).all(|(saved, latest)| {
@@ -182,7 +182,7 @@ impl ContactBook {
     }
 }
 
-impl Contact {
+impl DeviceContact {
     fn age_at(&self, now_ms: u64) -> Duration {
         Duration::from_millis(now_ms.saturating_sub(self.seen.unix_ms()))
     }

@@ -18,7 +18,7 @@ use overlay_wire::definition::{Key, Kind};
 use overlay_wire::device::Device;
 use tokio::sync::Mutex;
 
-use crate::changes::director_handle::{Change, DirectorHandle};
+use crate::changes::director_handle::{DirectorHandle, DirectorRequest};
 use crate::process::clock::unix_ms;
 use crate::state::definitions::DefinitionState;
 use crate::state::host_info::StaticHostInfo;
@@ -27,7 +27,7 @@ use crate::state::host_info::StaticHostInfo;
 const BATCH_SIZE: usize = 128;
 
 #[derive(Debug)]
-pub(crate) struct Reservations {
+pub(crate) struct DeviceReservations {
     pub(crate) definitions: Arc<DefinitionState>,
     pub(crate) director: Arc<DirectorHandle>,
     pub(crate) host_info: Arc<StaticHostInfo>,
@@ -36,7 +36,7 @@ pub(crate) struct Reservations {
     pub(crate) changing: Mutex<()>,
 }
 
-impl Reservations {
+impl DeviceReservations {
     /// Reserves a free address of each family. The caller holds `changing`.
     pub(crate) async fn allocate(&self, name: &str) -> Result<Vec<IpAddr>, ApiError> {
         let name = name.to_owned();
@@ -53,9 +53,9 @@ impl Reservations {
         let held = self.plumbing.read(|plumber| plumber.address_book().held).await?;
         let mut failures = BTreeMap::new();
 
-        for batch in self.corrections(&held).chunks(BATCH_SIZE).map(<[Correction]>::to_vec) {
+        for batch in self.corrections(&held).chunks(BATCH_SIZE).map(<[ReservationFix]>::to_vec) {
             let failed = self.change(move |plumber| {
-                let attempt = |correction: Correction| {
+                let attempt = |correction: ReservationFix| {
                     correction.apply(plumber).err().map(|error| (correction.name, error.into()))
                 };
                 Ok(Vec::from_iter(batch.into_iter().filter_map(attempt)))
@@ -66,7 +66,7 @@ impl Reservations {
     }
 
     /// Compares the reservations with the definitions. Releases come first, because an address may change hands.
-    fn corrections(&self, held: &[HeldAddress]) -> Vec<Correction> {
+    fn corrections(&self, held: &[HeldAddress]) -> Vec<ReservationFix> {
         let current = self.definitions.current();
         let mut missing = self.desired(&current);
         let mut corrections = Vec::new();
@@ -76,12 +76,16 @@ impl Reservations {
             match missing.get(address) {
                 Some(device) if device == name => _ = missing.remove(address),
                 None if may_return(&current, name, *address) => {}
-                _ => corrections.push(Correction { action: Action::Release, name: name.to_owned(), address: *address }),
+                _ => corrections.push(ReservationFix {
+                    action: ReservationAction::Release,
+                    name: name.to_owned(),
+                    address: *address,
+                }),
             }
         }
 
-        corrections.extend(missing.into_iter().map(|(address, name)| Correction {
-            action: Action::Reserve,
+        corrections.extend(missing.into_iter().map(|(address, name)| ReservationFix {
+            action: ReservationAction::Reserve,
             name,
             address,
         }));
@@ -110,32 +114,32 @@ impl Reservations {
 
         // In a full subnet, an address is cut out of a network's block.
         if !Arc::ptr_eq(&networks, &self.plumbing.own_networks()) {
-            self.director.call(Change::Networks).await??;
+            self.director.call(DirectorRequest::Networks).await??;
         }
-        self.director.call(Change::Turn).await?;
+        self.director.call(DirectorRequest::Turn).await?;
         Ok(outcome?)
     }
 }
 
 #[derive(Clone)]
-struct Correction {
-    action: Action,
+struct ReservationFix {
+    action: ReservationAction,
     name: String,
     address: IpAddr,
 }
 
 #[derive(Clone, Copy)]
-enum Action {
+enum ReservationAction {
     Reserve,
     Release,
 }
 
-impl Correction {
+impl ReservationFix {
     fn apply(&self, plumber: &mut Plumber) -> Result<(), PlumbingError> {
         let desired = AddressHold { address: Some(self.address), ..hold(&self.name, Prefix::host(self.address)) };
         match self.action {
-            Action::Reserve => plumber.reserve_for_plugin(&desired).map(drop),
-            Action::Release => plumber.release_for_plugin(self.address, &desired.owner).map(drop),
+            ReservationAction::Reserve => plumber.reserve_for_plugin(&desired).map(drop),
+            ReservationAction::Release => plumber.release_for_plugin(self.address, &desired.owner).map(drop),
         }
     }
 }

@@ -11,10 +11,10 @@ use overlay_director::devices::{DeviceState, KnownDevice};
 use overlay_wire::definition::Kind;
 use tokio::sync::{Notify, watch};
 
-use super::contacts::{Contacts, SAVE_INTERVAL};
-use super::reservations::Reservations;
+use super::contacts::{DeviceContacts, SAVE_INTERVAL};
+use super::reservations::DeviceReservations;
 use crate::discovery::services::ServiceState;
-use crate::health::problem_table::{ProblemTable, Reporter};
+use crate::health::problem_table::{ProblemSource, ProblemTable};
 use crate::process::clock::unix_ms;
 use crate::state::gossip_view::GossipView;
 
@@ -22,23 +22,23 @@ use crate::state::gossip_view::GossipView;
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
-pub(crate) struct DeviceKeeper {
-    pub(crate) contacts: Arc<Contacts>,
+pub(crate) struct DeviceTask {
+    pub(crate) contacts: Arc<DeviceContacts>,
     pub(crate) gossip_view: Arc<GossipView>,
     pub(crate) problem_table: Arc<ProblemTable>,
-    pub(crate) reservations: Arc<Reservations>,
+    pub(crate) reservations: Arc<DeviceReservations>,
     pub(crate) service_state: Arc<ServiceState>,
     /// Notified when there may be reservations without a definition.
     pub(crate) wake: Notify,
 }
 
 /// The reason why a device cannot connect.
-pub(crate) struct Fault {
+pub(crate) struct DeviceFault {
     pub(crate) why: String,
     next: &'static str,
 }
 
-impl DeviceKeeper {
+impl DeviceTask {
     /// Runs until `stop` is set. In a cluster without devices it sleeps.
     pub(crate) async fn run(self: Arc<Self>, mut stop: watch::Receiver<bool>) {
         let mut changes = self.reservations.definitions.latest.subscribe();
@@ -65,7 +65,7 @@ impl DeviceKeeper {
     }
 
     /// Corrects the reservations, reports the devices that cannot connect, and returns their faults by name.
-    pub(crate) async fn follow_store(&self) -> BTreeMap<String, Fault> {
+    pub(crate) async fn follow_store(&self) -> BTreeMap<String, DeviceFault> {
         let _changing = self.reservations.changing.lock().await;
         // This fails only while the daemon stops.
         let failures = self.reservations.correct().await.unwrap_or_default();
@@ -74,18 +74,20 @@ impl DeviceKeeper {
         let mut faults = BTreeMap::new();
         for (name, error) in failures.iter().filter(|(name, _)| !devices.by_name.contains_key(*name)) {
             let why = format!("it was removed, but its addresses are not free yet: {}", error.why);
-            faults.insert(name.clone(), Fault { why, next: "make the state directory writable" });
+            faults.insert(name.clone(), DeviceFault { why, next: "make the state directory writable" });
         }
         for (name, known) in &devices.by_name {
             faults.extend(self.fault_of(known, failures.get(name)).map(|fault| (name.clone(), fault)));
         }
         for (key, error) in &devices.unreadable {
             let why = format!("this release cannot read its definition: {error}");
-            faults
-                .insert(key.name.clone(), Fault { why, next: "upgrade this host, or run `overlayctl device rm NAME`" });
+            faults.insert(
+                key.name.clone(),
+                DeviceFault { why, next: "upgrade this host, or run `overlayctl device rm NAME`" },
+            );
         }
 
-        self.problem_table.set(Reporter::Devices, problems(&faults));
+        self.problem_table.set(ProblemSource::Devices, problems(&faults));
         faults
     }
 
@@ -98,7 +100,7 @@ impl DeviceKeeper {
     }
 
     /// Only a device's own host reports it, and the hosts that can remove it.
-    fn fault_of(&self, known: &KnownDevice, failure: Option<&ApiError>) -> Option<Fault> {
+    fn fault_of(&self, known: &KnownDevice, failure: Option<&ApiError>) -> Option<DeviceFault> {
         // Even an expired device keeps a container that has its address from connecting.
         let is_harmless = known.device.is_expired(unix_ms()) && known.state != DeviceState::Unreserved;
         if is_harmless || !known.is_here && !self.service_state.may_define.load(Relaxed) {
@@ -114,12 +116,12 @@ impl DeviceKeeper {
             (DeviceState::Unreserved, _, Some(error)) => format!("{}: {}", error.what, error.why),
             (DeviceState::Unreserved, _, None) => "another device has its address or its key".to_owned(),
         };
-        Some(Fault { why, next: "run `overlayctl device rm NAME`, and add it again to get a new file" })
+        Some(DeviceFault { why, next: "run `overlayctl device rm NAME`, and add it again to get a new file" })
     }
 }
 
 /// Makes one problem of all faults with the same remedy.
-fn problems(faults: &BTreeMap<String, Fault>) -> Vec<Problem> {
+fn problems(faults: &BTreeMap<String, DeviceFault>) -> Vec<Problem> {
     let mut by_remedy: BTreeMap<&str, Vec<&String>> = BTreeMap::new();
     for (name, fault) in faults {
         by_remedy.entry(fault.next).or_default().push(name);

@@ -15,10 +15,10 @@ use overlay_services::Part;
 use overlay_wire::gossip::RecordKind;
 
 use super::{Driver, instances, membership};
-use crate::changes::director_handle::Change;
+use crate::changes::director_handle::DirectorRequest;
 use crate::discovery::names::ClusterDns;
-use crate::edge::Neighbours;
-use crate::health::problem_table::Reporter;
+use crate::edge::ElectionThreads;
+use crate::health::problem_table::ProblemSource;
 use crate::kubernetes::trusted_dns;
 use crate::mesh::FilterState;
 use crate::process::clock::unix_ms;
@@ -156,7 +156,7 @@ impl Driver {
             let outcome = plumbing.change(async move |plumber| plumber.apply_host_policy(&policy)).await;
             let outcome = outcome.map_err(|error| PolicyRefusal::System(error.to_string()));
             // The driver may have ended meanwhile.
-            let _ = changes.send(Change::Input(Box::new(Input::PolicyTried(trial, outcome)))).await;
+            let _ = changes.send(DirectorRequest::Input(Box::new(Input::PolicyTried(trial, outcome)))).await;
         });
     }
 
@@ -183,7 +183,7 @@ impl Driver {
         if let Some(refused) = out.service_problems.take() {
             parts.coordinator.notify(coordinator::Input::MembersHeard);
             let away = instances::problems(&state.registry);
-            parts.report(Reporter::Services, &[("service-refused", refused), ("instance-away", away)]);
+            parts.report(ProblemSource::Services, &[("service-refused", refused), ("instance-away", away)]);
         }
     }
 
@@ -196,7 +196,7 @@ impl Driver {
         }
         let state = &self.parts.edge;
         if let Some((report, problems)) = out.edge.take() {
-            self.parts.report(Reporter::Edge, &[("edge-problem", problems)]);
+            self.parts.report(ProblemSource::Edge, &[("edge-problem", problems)]);
             state.takeovers.fetch_add(out.takeovers, Relaxed);
             state.report.store(Arc::new(report));
         }
@@ -220,7 +220,7 @@ impl Driver {
             let failed = |error: &_| tracing::warn!(cause = %error, "this host cannot announce edge addresses yet");
             let terms = self.io.take_over_state.take_terms();
             *neighbours =
-                Neighbours::start(self.gossip.host_id(), mark, outcomes.clone(), terms).inspect_err(failed).ok();
+                ElectionThreads::start(self.gossip.host_id(), mark, outcomes.clone(), terms).inspect_err(failed).ok();
         }
         if let Some(neighbours) = neighbours {
             neighbours.order(orders);

@@ -13,46 +13,46 @@ use overlay_forwarder::shared::WorkerEvent;
 use tokio::sync::oneshot;
 
 use super::{Driver, announcements, endpoints, expired_members, foreign_prefixes, own_host, static_members};
-use crate::changes::director_handle::{Change, GossipInputs};
+use crate::changes::director_handle::{DirectorRequest, GossipInputs};
 use crate::changes::member_probes::{MemberAnswer, MemberProbe};
 use crate::process::clock::unix_ms;
 use crate::state::settings::check_identities;
 
 impl Driver {
     /// Replies may find their request timed out, which is not an error.
-    pub(super) fn handle_change(&mut self, change: Change) {
+    pub(super) fn handle_change(&mut self, change: DirectorRequest) {
         let now = Instant::now();
         match change {
-            Change::Apply(config, done) => _ = done.send(self.apply_config(*config)),
-            Change::Reload(done) => _ = done.send(self.reload()),
-            Change::Definitions(request) => self.handle_store_request(request, now),
-            Change::Input(input) => self.feed(*input),
-            Change::Rebuild(done) => {
+            DirectorRequest::Apply(config, done) => _ = done.send(self.apply_config(*config)),
+            DirectorRequest::Reload(done) => _ = done.send(self.reload()),
+            DirectorRequest::Definitions(request) => self.handle_store_request(request, now),
+            DirectorRequest::Input(input) => self.feed(*input),
+            DirectorRequest::Rebuild(done) => {
                 self.feed(Input::Host);
                 self.reply_after(&[], done, ());
             }
-            Change::Services(done) => self.reply_after(&[Step::Instances, Step::Catalogue], done, ()),
-            Change::Edge(done) => self.reply_after(&[Step::Edge], done, ()),
-            Change::Turn(done) => self.reply_after(&[], done, ()),
-            Change::ReadSites(members, done) => {
+            DirectorRequest::Services(done) => self.reply_after(&[Step::Instances, Step::Catalogue], done, ()),
+            DirectorRequest::Edge(done) => self.reply_after(&[Step::Edge], done, ()),
+            DirectorRequest::Turn(done) => self.reply_after(&[], done, ()),
+            DirectorRequest::ReadSites(members, done) => {
                 let view = self.parts.gossip_view.view.load();
                 let _ = done.send(GossipInputs::read(&self.gossip, &view, &members));
             }
-            Change::PublishSites(publication, done) => {
+            DirectorRequest::PublishSites(publication, done) => {
                 publication.apply(&mut self.gossip, super::now());
                 self.reply_after(&[], done, ());
             }
-            Change::Kubernetes(done) => {
+            DirectorRequest::Kubernetes(done) => {
                 self.feed(Input::Kubernetes);
                 self.run_iteration();
                 let _ = done.send(());
             }
-            Change::Gates(done) => self.io.pod_policy_requests.push(done),
-            Change::Labels(done) => {
+            DirectorRequest::Gates(done) => self.io.pod_policy_requests.push(done),
+            DirectorRequest::Labels(done) => {
                 self.director.request(&[]);
                 self.io.pod_policy_requests.push(done);
             }
-            Change::Networks(done) => {
+            DirectorRequest::Networks(done) => {
                 let outcome = self.gossip.publish_networks(&self.parts.plumbing.own_networks(), now).map_err(|error| {
                     let next = "remove networks that are not used: `overlayctl network list`";
                     ApiError::new(
@@ -65,12 +65,12 @@ impl Driver {
                 self.feed(Input::Host);
                 self.reply_after(&[], done, outcome);
             }
-            Change::Membership(change) => {
+            DirectorRequest::Membership(change) => {
                 if self.channels.membership.handle_change(change, &self.parts, &mut self.gossip) {
                     self.feed(Input::Host);
                 }
             }
-            Change::Ask(members, query, listener) => {
+            DirectorRequest::Ask(members, query, listener) => {
                 for host in members {
                     match query {
                         MemberProbe::Reach => self.gossip.check(host, now),
@@ -83,23 +83,27 @@ impl Driver {
                 self.gossip.handle_timeout(now);
                 self.director.request(&[]);
             }
-            Change::Member(host, answer) => _ = answer.send(self.gossip.member(host)),
-            Change::AskTrace(host, packet, answer) => self.channels.traces.ask(&mut self.gossip, host, *packet, answer),
-            Change::AnswerTrace(host, nonce, answer) => self.gossip.tell_trace(host, nonce, answer),
-            Change::AskQuery(host, query, done) => {
+            DirectorRequest::Member(host, answer) => _ = answer.send(self.gossip.member(host)),
+            DirectorRequest::AskTrace(host, packet, answer) => {
+                self.channels.traces.ask(&mut self.gossip, host, *packet, answer)
+            }
+            DirectorRequest::AnswerTrace(host, nonce, answer) => self.gossip.tell_trace(host, nonce, answer),
+            DirectorRequest::AskQuery(host, query, done) => {
                 if let Some(message) = self.channels.queries.ask(host, query, done) {
                     self.gossip.send_query(host, message);
                 }
             }
-            Change::AnswerQuery(host, chunks) => chunks.into_iter().for_each(|it| self.gossip.send_query(host, it)),
-            Change::AskPods(addresses) => self.director.ask_pods(&addresses, &mut self.gossip, now),
-            Change::AskLabels(addresses, done) => {
+            DirectorRequest::AnswerQuery(host, chunks) => {
+                chunks.into_iter().for_each(|it| self.gossip.send_query(host, it))
+            }
+            DirectorRequest::AskPods(addresses) => self.director.ask_pods(&addresses, &mut self.gossip, now),
+            DirectorRequest::AskLabels(addresses, done) => {
                 let missing = self.gossip.labels_to_ask_for(&addresses);
                 self.gossip.ask_labels(&missing, now);
                 let _ = done.send(missing);
             }
-            Change::SearchLabels(labels, done) => _ = done.send(self.gossip.search_labels(&labels)),
-            Change::Save(occasion, done) => _ = done.send(Box::new(self.save(occasion))),
+            DirectorRequest::SearchLabels(labels, done) => _ = done.send(self.gossip.search_labels(&labels)),
+            DirectorRequest::Save(occasion, done) => _ = done.send(Box::new(self.save(occasion))),
         }
     }
 

@@ -9,9 +9,9 @@ use tokio::sync::oneshot;
 
 use super::Driver;
 use crate::changes::director_handle::StoreRequest;
-use crate::health::problem_table::Reporter;
+use crate::health::problem_table::ProblemSource;
 use crate::process::clock::unix_ms;
-use crate::state::definitions::Snapshot;
+use crate::state::definitions::DefinitionSnapshot;
 
 #[derive(Default)]
 pub(super) struct StoreLink {
@@ -51,7 +51,7 @@ impl Driver {
         let generation = self.gossip.definitions_generation();
         let latest = &self.parts.definitions.latest;
         if latest.borrow().generation != generation {
-            latest.send_replace(Snapshot { definitions: self.gossip.definitions().clone(), generation });
+            latest.send_replace(DefinitionSnapshot { definitions: self.gossip.definitions().clone(), generation });
             self.report_definitions();
         }
 
@@ -72,6 +72,6 @@ impl Driver {
 
     pub(super) fn report_definitions(&mut self) {
         let problems = self.io.store.monitor.problems(&self.gossip, super::now());
-        self.parts.report(Reporter::Definitions, &[("definition-conflict", problems)]);
+        self.parts.report(ProblemSource::Definitions, &[("definition-conflict", problems)]);
     }
 }

@@ -20,14 +20,14 @@ const IDLE_BYTES: u64 = 2000;
 
 /// Tells an idle host, whose paths need no checks between its probes.
 #[derive(Debug, Default)]
-pub(super) struct Activity {
+pub(super) struct IdleDetector {
     sent_bytes: u64,
     /// The last check found nothing to watch, and the workers have reported no traffic since. A host with unencrypted tunnels is
     /// never idle, because the kernel may carry their traffic without the workers.
     pub(super) is_idle: bool,
 }
 
-impl Activity {
+impl IdleDetector {
     /// Whether the host is idle, and every echo has come back.
     pub(super) fn has_nothing_to_check(&self, parts: &DriverParts) -> bool {
         if !self.is_idle {

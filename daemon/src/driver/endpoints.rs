@@ -20,7 +20,7 @@ use tokio::sync::Notify;
 
 use super::DriverParts;
 use crate::state::host_info::plumbing_config;
-use lookup::Lookups;
+use lookup::EndpointLookups;
 pub(crate) use names::publish_names;
 use slow::SlowListing;
 
@@ -38,18 +38,18 @@ pub(crate) const ANYWHERE: [SocketAddr; 2] = [
 
 /// The result of the last scan of this host's underlay.
 #[derive(Debug, Default)]
-pub(crate) struct Underlay {
+pub(crate) struct UnderlayScan {
     uplinks: Option<Uplinks>,
     /// Addresses that others may reach.
     found: BTreeSet<IpAddr>,
     /// The source address that the kernel uses towards each address of a member.
     source_addresses: BTreeMap<SocketAddr, IpAddr>,
     last_scan: Option<Instant>,
-    lookups: Lookups,
+    lookups: EndpointLookups,
     slow: SlowListing,
 }
 
-impl Underlay {
+impl UnderlayScan {
     /// Opens netlink, and returns the signal for its notifications. Without netlink, only the timer causes scans.
     pub(super) fn open(&mut self, parts: &DriverParts) -> Arc<Notify> {
         let changed = Arc::clone(&parts.director.underlay_changed);
@@ -205,7 +205,7 @@ fn source_addresses(config: &Config, known: &[MemberView]) -> BTreeMap<SocketAdd
 /// This host's endpoints before the first scan. `earlier` are those of its last run, which stand in for its names.
 #[must_use]
 pub(crate) fn own_endpoints(config: &Config, earlier: &[SocketAddr], of_node: &[IpAddr]) -> Vec<SocketAddr> {
-    let configured = names::configured(config, &Lookups::default(), earlier);
+    let configured = names::configured(config, &EndpointLookups::default(), earlier);
     combine(configured, endpoints_of(config, &source_addresses(config, &[]), &BTreeSet::new(), of_node))
 }
 

@@ -16,36 +16,36 @@ use tokio::sync::watch;
 use super::DriverParts;
 use crate::kubernetes::local_pods;
 
-pub(super) struct Feeds {
+pub(super) struct DirectorFeeds {
     /// The threads of the elections write to it.
     pub(super) outcomes: watch::Sender<Outcomes>,
-    elections: Feed<Outcomes>,
-    openings: Feed<Openings>,
-    names: Feed<BTreeMap<String, Vec<IpAddr>>>,
-    labels: Feed<Arc<OwnLabels>>,
-    attachments: Feed<LocalAttachments>,
-    edge_rules: Feed<Arc<EdgeRules>>,
-    policies: Feed<NodePolicies>,
-    registry: Feed<u64>,
-    proxies: Feed<Arc<ProxyRequirements>>,
-    mesh: Feed<Arc<MeshRequirements>>,
+    elections: InputFeed<Outcomes>,
+    openings: InputFeed<Openings>,
+    names: InputFeed<BTreeMap<String, Vec<IpAddr>>>,
+    labels: InputFeed<Arc<OwnLabels>>,
+    attachments: InputFeed<LocalAttachments>,
+    edge_rules: InputFeed<Arc<EdgeRules>>,
+    policies: InputFeed<NodePolicies>,
+    registry: InputFeed<u64>,
+    proxies: InputFeed<Arc<ProxyRequirements>>,
+    mesh: InputFeed<Arc<MeshRequirements>>,
 }
 
-impl Feeds {
+impl DirectorFeeds {
     pub(super) fn new(parts: &DriverParts) -> Self {
         let (outcomes, elections) = watch::channel(Outcomes::new());
         Self {
             outcomes,
-            elections: Feed::new(elections),
-            openings: Feed::new(parts.plumbing.openings()),
-            names: Feed::new(parts.plumbing.names()),
-            labels: Feed::new(parts.plumbing.labels()),
-            attachments: Feed::new(parts.plumbing.residents()),
-            edge_rules: Feed::new(parts.plumbing.edge_rules()),
-            policies: Feed::new(parts.kubernetes.policies.subscribe()),
-            registry: Feed::new(parts.service_state.registry.subscribe()),
-            proxies: Feed::new(parts.sites.requirements.subscribe()),
-            mesh: Feed::new(parts.mesh.requirements.subscribe()),
+            elections: InputFeed::new(elections),
+            openings: InputFeed::new(parts.plumbing.openings()),
+            names: InputFeed::new(parts.plumbing.names()),
+            labels: InputFeed::new(parts.plumbing.labels()),
+            attachments: InputFeed::new(parts.plumbing.residents()),
+            edge_rules: InputFeed::new(parts.plumbing.edge_rules()),
+            policies: InputFeed::new(parts.kubernetes.policies.subscribe()),
+            registry: InputFeed::new(parts.service_state.registry.subscribe()),
+            proxies: InputFeed::new(parts.sites.requirements.subscribe()),
+            mesh: InputFeed::new(parts.mesh.requirements.subscribe()),
         }
     }
 
@@ -98,9 +98,9 @@ impl Feeds {
 }
 
 /// A watch channel whose first value counts as a change.
-struct Feed<T>(watch::Receiver<T>);
+struct InputFeed<T>(watch::Receiver<T>);
 
-impl<T: Clone> Feed<T> {
+impl<T: Clone> InputFeed<T> {
     fn new(mut receiver: watch::Receiver<T>) -> Self {
         receiver.mark_changed();
         Self(receiver)

@@ -30,19 +30,19 @@ use crate::discovery::names::NameState;
 use crate::discovery::services::ServiceState;
 use crate::edge::EdgeState;
 use crate::health::events::EventLog;
-use crate::health::problem_table::{ProblemTable, Reporter};
+use crate::health::problem_table::{ProblemSource, ProblemTable};
 use crate::kubernetes::KubernetesState;
 use crate::membership::MembershipState;
 use crate::mesh::MeshState;
 use crate::sites::SiteState;
-use crate::state::cluster_policy::ClusterPolicy;
+use crate::state::cluster_policy::ClusterPolicyState;
 use crate::state::coordinator::SharedCoordinator;
 use crate::state::definitions::DefinitionState;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_info::{StaticHostInfo, offers_aes};
-use crate::state::limits::Limits;
+use crate::state::limits::LimitStore;
 use crate::state::packet_path::PacketPath;
-use crate::state::settings::Settings;
+use crate::state::settings::DaemonSettings;
 
 /// The parts that the driver reads and publishes to.
 #[derive(Debug)]
@@ -54,16 +54,16 @@ pub(crate) struct DriverParts {
     pub(crate) gossip_view: Arc<GossipView>,
     pub(crate) host_info: Arc<StaticHostInfo>,
     pub(crate) kubernetes: Arc<KubernetesState>,
-    pub(crate) limits: Arc<Limits>,
+    pub(crate) limits: Arc<LimitStore>,
     pub(crate) member_state: Arc<MembershipState>,
     pub(crate) name_state: Arc<NameState>,
     pub(crate) packet_path: Arc<PacketPath>,
     pub(crate) peer_table: Arc<PeerTable>,
     pub(crate) plumbing: PlumbingHandle,
-    pub(crate) policy_state: Arc<ClusterPolicy>,
+    pub(crate) policy_state: Arc<ClusterPolicyState>,
     pub(crate) problem_table: Arc<ProblemTable>,
     pub(crate) service_state: Arc<ServiceState>,
-    pub(crate) settings: Arc<Settings>,
+    pub(crate) settings: Arc<DaemonSettings>,
     pub(crate) mesh: Arc<MeshState>,
     pub(crate) coordinator: Arc<SharedCoordinator>,
     pub(crate) sites: Arc<SiteState>,
@@ -77,7 +77,7 @@ impl DriverParts {
     }
 
     /// Replaces a reporter's problems, and logs the new ones under their kind of event.
-    pub(super) fn report(&self, reporter: Reporter, by_kind: &[(&str, Vec<Problem>)]) {
+    pub(super) fn report(&self, reporter: ProblemSource, by_kind: &[(&str, Vec<Problem>)]) {
         let known = self.problem_table.set(reporter, by_kind.iter().flat_map(|(_, problems)| problems.clone()));
         for (kind, problems) in by_kind {
             for problem in problems.iter().filter(|problem| !known.contains(problem)) {

@@ -3,16 +3,16 @@
 use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
 
-use crate::discovery::services::{Homeless, Registry, Unreachable};
+use crate::discovery::services::{OrphanedInstance, ServiceRegistry, UnreachableReason};
 
-pub(super) fn problems(registry: &Registry) -> Vec<Problem> {
+pub(super) fn problems(registry: &ServiceRegistry) -> Vec<Problem> {
     let closed = registry.unreachable().into_iter().map(|(id, why)| unreachable(&id, why));
     registry.orphaned().iter().map(without_container).chain(closed).collect()
 }
 
 /// An instance gets no clients because its container has gone.
-fn without_container(orphaned: &Homeless) -> Problem {
-    let Homeless { id, address, container } = orphaned;
+fn without_container(orphaned: &OrphanedInstance) -> Problem {
+    let OrphanedInstance { id, address, container } = orphaned;
     Problem {
         code: ProblemCode::InstanceWithoutContainer.into(),
         what: format!("the instance {id} gets no connections"),
@@ -25,13 +25,13 @@ fn without_container(orphaned: &Homeless) -> Problem {
 }
 
 /// An instance gets no clients because none could connect to it.
-fn unreachable(id: &str, cause: Unreachable) -> Problem {
+fn unreachable(id: &str, cause: UnreachableReason) -> Problem {
     let (why, next) = match cause {
-        Unreachable::OutOfPrefix(address) => (
+        UnreachableReason::OutOfPrefix(address) => (
             format!("its address {address} is no longer in this host's prefixes"),
             format!("register it again at its new address, or remove it with `overlayctl instance rm {id}`"),
         ),
-        Unreachable::Loopback(port) => (
+        UnreachableReason::Loopback(port) => (
             format!(
                 "its program listens at port {port} on loopback only, which containers and other hosts cannot reach"
             ),

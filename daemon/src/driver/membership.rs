@@ -19,7 +19,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::DriverParts;
 use crate::changes::director_handle::{MembershipChange, RecoveryChange};
-use crate::membership::{Bytes, MembershipState, SavedMembership, SavedPeer, Work};
+use crate::membership::{EncodedBytes, IssuerWork, MembershipState, SavedMemberEndpoints, SavedMembership};
 use crate::process::clock::unix_now;
 
 /// The shortest pause between two saves of what gossip has learned.
@@ -30,13 +30,13 @@ const ADDRESS_SAVES: Rate = Rate { per_second: 1, burst: 4 };
 const FOR_ISSUERS: [RecordKind; 4] =
     [RecordKind::CERTIFICATE, RecordKind::AUTHORITY, RecordKind::ISSUER, RecordKind::REISSUED];
 
-fn decode(records: &[Bytes]) -> impl Iterator<Item = Record> {
+fn decode(records: &[EncodedBytes]) -> impl Iterator<Item = Record> {
     records.iter().filter_map(|bytes| Record::decode(&mut Reader::new(&bytes.0)).ok())
 }
 
 /// The records to keep: those that gossip holds, and the HOST records kept `before` of members that have not sent theirs since the
 /// start. Gossip takes nothing but the addresses out of these, and the next start needs them too.
-fn records_to_save(gossip: &Gossip, before: &[Bytes]) -> Vec<Bytes> {
+fn records_to_save(gossip: &Gossip, before: &[EncodedBytes]) -> Vec<EncodedBytes> {
     let held = gossip.records_to_save();
     let mut keys: BTreeSet<RecordKey> = held.iter().map(|record| record.key).collect();
     let is_missed = |record: &Record| {
@@ -47,7 +47,7 @@ fn records_to_save(gossip: &Gossip, before: &[Bytes]) -> Vec<Bytes> {
     let encode = |record: Record| {
         let mut bytes = Vec::new();
         record.encode(&mut bytes);
-        Bytes(bytes)
+        EncodedBytes(bytes)
     };
     held.into_iter().chain(missed).map(encode).collect()
 }
@@ -91,7 +91,7 @@ pub(crate) fn enter(
 
 /// The driver's connection to the issuer's task, and to the saver that writes the membership.
 pub(crate) struct MembershipLink {
-    work: mpsc::Sender<Work>,
+    work: mpsc::Sender<IssuerWork>,
     saver: watch::Sender<Option<SavedMembership>>,
     has_unsaved_changes: bool,
     /// Whether they must be saved in this iteration.
@@ -101,12 +101,12 @@ pub(crate) struct MembershipLink {
     /// The short-lived member whose removal was the last event.
     removed: Option<HostId>,
     /// The members that a recovery on this host has kept. Until they show their new certificates, no record has them.
-    recovered_peers: Option<Vec<SavedPeer>>,
+    recovered_peers: Option<Vec<SavedMemberEndpoints>>,
     recovery_changes: u64,
 }
 
 impl MembershipLink {
-    pub(crate) fn new(work: mpsc::Sender<Work>, saver: watch::Sender<Option<SavedMembership>>) -> Self {
+    pub(crate) fn new(work: mpsc::Sender<IssuerWork>, saver: watch::Sender<Option<SavedMembership>>) -> Self {
         let now = Instant::now();
         let address_saves = TokenBucket::full(ADDRESS_SAVES, now);
         let recovery_changes = saver.borrow().as_ref().map_or(0, |saved| saved.recovery_changes);
@@ -192,8 +192,8 @@ impl MembershipLink {
                 parts.events.warn("certificate-refused", None, error.to_string());
             }
             gossip.set_issuer(true);
-            let to_save = |member: &Introduction| SavedPeer {
-                certificate: Bytes(member.certificate.to_bytes()),
+            let to_save = |member: &Introduction| SavedMemberEndpoints {
+                certificate: EncodedBytes(member.certificate.to_bytes()),
                 endpoints: member.endpoints.clone(),
             };
             self.recovered_peers = Some(kept.iter().map(to_save).collect());
@@ -259,13 +259,13 @@ impl MembershipLink {
             }
             GossipEvent::JoinReceived { from, datagram } => {
                 // A full queue is the limit on what joiners can ask; they ask again.
-                let _ = self.work.try_send(Work::Join { from: *from, datagram: datagram.clone() });
+                let _ = self.work.try_send(IssuerWork::Join { from: *from, datagram: datagram.clone() });
             }
             GossipEvent::CertificateRequested { host, nonce, held } => {
-                let _ = self.work.try_send(Work::Renew { host: *host, nonce: *nonce, held: held.clone() });
+                let _ = self.work.try_send(IssuerWork::Renew { host: *host, nonce: *nonce, held: held.clone() });
             }
             GossipEvent::RegrantRequested { host, request } => {
-                let _ = self.work.try_send(Work::Regrant(*host, *request));
+                let _ = self.work.try_send(IssuerWork::Regrant(*host, *request));
             }
             GossipEvent::CertificateRenewed { certificate } => {
                 events.info(
@@ -316,7 +316,7 @@ impl MembershipLink {
         let Some(mut saved) = self.saver.borrow().clone() else { return };
         saved.authorities = gossip.trusted().iter().map(|key| overlay_config::PublicKey(*key.as_bytes())).collect();
         if let Some(certificate) = gossip.certificate() {
-            saved.certificate = Bytes(certificate.to_bytes());
+            saved.certificate = EncodedBytes(certificate.to_bytes());
         }
         saved.records = records_to_save(gossip, &saved.records);
         if let Some(peers) = self.recovered_peers.take() {
@@ -418,7 +418,7 @@ mod tests {
         let pending = issuer.admit(&key(2).public(), "h2", &invitation, unix_now()).expect("there is room");
         let certificate = issuer.commit(pending).expect("nothing came between");
         let address = SocketAddr::from(([192, 0, 2, 2], 51821));
-        let other = SavedMembership { certificate: Bytes(certificate.to_bytes()), ..saved.clone() };
+        let other = SavedMembership { certificate: EncodedBytes(certificate.to_bytes()), ..saved.clone() };
         saved.records = records_to_save(&start(2, &other, vec![address], 1), &[]);
         for epoch in 1..=3 {
             let gossip = start(1, &saved, Vec::new(), epoch);

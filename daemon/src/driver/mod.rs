@@ -36,12 +36,12 @@ pub(crate) use self::configured::{announcements, expired_members, foreign_prefix
 pub(crate) use self::endpoints::{ANYWHERE, own_endpoints, publish_names};
 pub(crate) use self::host::DriverParts;
 pub(crate) use self::membership::{MembershipLink, enter, publish};
-pub(crate) use self::queries::Queries;
+pub(crate) use self::queries::QueryTracker;
 pub(crate) use self::take_over_state::terms;
-pub(crate) use self::traces::Traces;
-use crate::changes::director_handle::Change;
-use crate::changes::member_probes::Listeners;
-use crate::edge::Neighbours;
+pub(crate) use self::traces::TraceTracker;
+use crate::changes::director_handle::DirectorRequest;
+use crate::changes::member_probes::AnswerListeners;
+use crate::edge::ElectionThreads;
 use crate::net::gossip_sockets::GossipSockets;
 use crate::process::clock::{towards_tick, unix_ms, unix_now};
 
@@ -54,43 +54,43 @@ const WATCH_EVERY: Duration = Duration::from_millis(250);
 const TICK: Duration = Duration::from_secs(1);
 
 /// The driver's connections to the workers and the other tasks.
-pub(crate) struct Links {
+pub(crate) struct DriverChannels {
     pub(crate) sockets: GossipSockets,
     pub(crate) datagrams: mpsc::Receiver<Datagram>,
     pub(crate) worker_events: mpsc::Receiver<WorkerEvent>,
-    pub(crate) changes: mpsc::Receiver<Change>,
+    pub(crate) changes: mpsc::Receiver<DirectorRequest>,
     pub(crate) membership: MembershipLink,
-    pub(crate) queries: Queries,
-    pub(crate) traces: Traces,
+    pub(crate) queries: QueryTracker,
+    pub(crate) traces: TraceTracker,
 }
 
 pub(crate) struct Driver {
     director: Director,
     gossip: Gossip,
     parts: DriverParts,
-    channels: Links,
-    feeds: feeds::Feeds,
+    channels: DriverChannels,
+    feeds: feeds::DirectorFeeds,
     io: IoState,
 }
 
 /// The state of the driver's own input and output.
 #[derive(Default)]
 struct IoState {
-    underlay: endpoints::Underlay,
-    sources: sources::Sources,
+    underlay: endpoints::UnderlayScan,
+    sources: sources::SourceSender,
     mtus: path_mtus::PathMtus,
     path_probes: path_probes::PathProbes,
-    activity: echoes::Activity,
+    activity: echoes::IdleDetector,
     has_ipsec: bool,
     plumbing: apply::PlumbingQueue,
-    neighbours: Option<Neighbours>,
+    neighbours: Option<ElectionThreads>,
     log: gossip_log::GossipLog,
-    listeners: Listeners,
+    listeners: AnswerListeners,
     store: definitions::StoreLink,
     /// The requests that wait until the pod policies are active.
     pod_policy_requests: Vec<oneshot::Sender<Option<u64>>>,
     loop_reported_at: Option<Instant>,
-    take_over_state: take_over_state::Succession,
+    take_over_state: take_over_state::TakeOverState,
     time_floor: time_floor::SavedTimeFloor,
 }
 
@@ -100,7 +100,12 @@ fn now() -> Now {
 
 impl Driver {
     /// `saved` is the director of a predecessor.
-    pub(crate) fn new(parts: DriverParts, gossip: Gossip, channels: Links, saved: Option<SavedDirector>) -> Self {
+    pub(crate) fn new(
+        parts: DriverParts,
+        gossip: Gossip,
+        channels: DriverChannels,
+        saved: Option<SavedDirector>,
+    ) -> Self {
         let start = Start {
             at: parts.packet_path.shared.start,
             config: parts.settings.config.load_full(),
@@ -115,7 +120,7 @@ impl Driver {
             None => Director::new(start),
         };
         director.handle_input(Input::Remembered(parts.policy_state.names.loaded.clone()), Instant::now());
-        Self { director, gossip, feeds: feeds::Feeds::new(&parts), parts, channels, io: IoState::default() }
+        Self { director, gossip, feeds: feeds::DirectorFeeds::new(&parts), parts, channels, io: IoState::default() }
     }
 
     /// Gives the packet path its first tables. A worker that runs before that drops everything.

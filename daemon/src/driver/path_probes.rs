@@ -36,8 +36,8 @@ impl PathProbes {
     pub(super) fn advance(&mut self, parts: &DriverParts, now: Instant) -> bool {
         let (view, snapshot) = (parts.gossip_view.view.load(), parts.packet_path.shared.snapshot.load());
         let every = CHECK_EVERY.max(PER_MEMBER * view.members.len() as u32);
-        let mut paths: Vec<Path<'_>> =
-            view.members.iter().filter_map(|member| Path::to(member, parts, &snapshot)).collect();
+        let mut paths: Vec<LivePath<'_>> =
+            view.members.iter().filter_map(|member| LivePath::to(member, parts, &snapshot)).collect();
         if paths.is_empty() {
             return false;
         }
@@ -61,7 +61,7 @@ impl PathProbes {
 }
 
 /// The path to a member that answers.
-struct Path<'a> {
+struct LivePath<'a> {
     member: &'a MemberView,
     peer: Arc<Peer>,
     probed: ProbedPath,
@@ -69,7 +69,7 @@ struct Path<'a> {
     is_checking: bool,
 }
 
-impl<'a> Path<'a> {
+impl<'a> LivePath<'a> {
     fn to(member: &'a MemberView, parts: &DriverParts, snapshot: &Snapshot) -> Option<Self> {
         let peer = parts.peer_table.find_peer(&PeerKind::Member(member.host))?;
         let probed = snapshot.peer(peer.index)?.probed?;

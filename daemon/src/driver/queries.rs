@@ -11,8 +11,8 @@ use overlay_wire::gossip::query::{MAX_CHUNK_BYTES, MAX_CHUNKS};
 use overlay_wire::gossip::{QueryMessage, QueryPart};
 use tokio::sync::oneshot;
 
-use crate::changes::director_handle::{Change, DirectorHandle};
-use crate::net::quota::Quota;
+use crate::changes::director_handle::{DirectorHandle, DirectorRequest};
+use crate::net::quota::ClientQuota;
 use crate::process::clock::unix_ms;
 
 /// Concurrent queries from all members, and from one. A query over the limit gets no answer.
@@ -26,23 +26,24 @@ const MAX_PENDING: usize = 64;
 /// Works out the answer to a member's query. An `Err` is a refusal, which is ready at once and takes nothing from the limits.
 pub(crate) type AnswerQuery = Box<dyn Fn(HostId, &[u8]) -> Result<BoxFuture<'static, Vec<u8>>, Vec<u8>> + Send + Sync>;
 
-struct Asked {
+struct OpenQuery {
     host: HostId,
     answer_chunks: Vec<Option<Vec<u8>>>,
     done: oneshot::Sender<Vec<u8>>,
 }
 
-pub(crate) struct Queries {
-    pending: HashMap<u64, Asked>,
+pub(crate) struct QueryTracker {
+    pending: HashMap<u64, OpenQuery>,
     last_nonce: u64,
-    quota: Quota<HostId>,
+    quota: ClientQuota<HostId>,
     budget: TokenBucket,
     answer: AnswerQuery,
 }
 
-impl Queries {
+impl QueryTracker {
     pub(crate) fn new(answer: AnswerQuery) -> Self {
-        let (quota, budget) = (Quota::new(AT_ONCE, AT_ONCE_OF_ONE), TokenBucket::full(QUERY_RATE, Instant::now()));
+        let (quota, budget) =
+            (ClientQuota::new(AT_ONCE, AT_ONCE_OF_ONE), TokenBucket::full(QUERY_RATE, Instant::now()));
         // A late answer to the previous run must match nothing.
         Self { pending: HashMap::new(), last_nonce: unix_ms() << 16, quota, budget, answer }
     }
@@ -52,7 +53,7 @@ impl Queries {
         self.pending.retain(|_, pending| !pending.done.is_closed());
         (self.pending.len() < MAX_PENDING).then(|| {
             self.last_nonce += 1;
-            self.pending.insert(self.last_nonce, Asked { host, answer_chunks: Vec::new(), done });
+            self.pending.insert(self.last_nonce, OpenQuery { host, answer_chunks: Vec::new(), done });
             QueryMessage { nonce: self.last_nonce, part: QueryPart::Question, bytes }
         })
     }
@@ -76,7 +77,7 @@ impl Queries {
         let slot = self.quota.take(host).filter(|_| self.budget.take(QUERY_RATE, 1, Instant::now()))?;
         let changes = director.changes.clone();
         tokio::spawn(async move {
-            let _ = changes.send(Change::AnswerQuery(host, answer_chunks(nonce, &answer.await))).await;
+            let _ = changes.send(DirectorRequest::AnswerQuery(host, answer_chunks(nonce, &answer.await))).await;
             drop(slot);
         });
         None
@@ -102,7 +103,7 @@ impl Queries {
             *chunk = Some(message.bytes.clone());
         }
         if pending.answer_chunks.iter().all(Option::is_some)
-            && let Some(Asked { answer_chunks, done, .. }) = self.pending.remove(&message.nonce)
+            && let Some(OpenQuery { answer_chunks, done, .. }) = self.pending.remove(&message.nonce)
         {
             // The caller may have given up.
             let _ = done.send(answer_chunks.into_iter().flatten().flatten().collect());
@@ -128,7 +129,8 @@ mod tests {
     #[test]
     fn answer_is_joined_in_any_order_and_only_from_the_host_that_was_asked() {
         let (pending, other) = (HostId([1; 16]), HostId([2; 16]));
-        let (mut queries, (done, mut answer)) = (Queries::new(Box::new(|_, _| Err(Vec::new()))), oneshot::channel());
+        let (mut queries, (done, mut answer)) =
+            (QueryTracker::new(Box::new(|_, _| Err(Vec::new()))), oneshot::channel());
         let nonce = queries.ask(pending, Vec::new(), done).unwrap().nonce;
         let text: Vec<u8> = (0..3000).map(|number| (number % 251) as u8).collect();
         let parts = answer_chunks(nonce, &text);

@@ -4,10 +4,10 @@ use overlay_config::{Config, HttpProxy};
 use overlay_routing::gossip::{Gossip, RelaySettings};
 
 use crate::membership::SavedMembership;
-use crate::state::streams::{StreamBoard, StreamOrders};
+use crate::state::streams::{StreamOrders, StreamTable};
 
 /// Applies the settings. The listener and the proxy through which this host has joined count too.
-pub(super) fn configure(gossip: &mut Gossip, table: &StreamBoard, config: &Config, saved: Option<&SavedMembership>) {
+pub(super) fn configure(gossip: &mut Gossip, table: &StreamTable, config: &Config, saved: Option<&SavedMembership>) {
     let (relay, saved) = (&config.relay, saved.and_then(|saved| saved.stream.as_ref()));
     gossip.set_relay_settings(RelaySettings {
         label: relay.label.split_once('=').map(|(key, value)| (key.to_owned(), value.to_owned())),
@@ -23,7 +23,7 @@ pub(super) fn configure(gossip: &mut Gossip, table: &StreamBoard, config: &Confi
     table.orders.send_if_modified(|orders| std::mem::replace(&mut orders.proxy, proxy) != orders.proxy);
 }
 
-pub(super) fn order_streams(gossip: &Gossip, table: &StreamBoard) {
+pub(super) fn order_streams(gossip: &Gossip, table: &StreamTable) {
     table.orders.send_if_modified(|StreamOrders { targets, .. }| {
         let has_changed = targets != gossip.wanted_streams();
         if has_changed {

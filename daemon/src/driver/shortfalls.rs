@@ -10,7 +10,7 @@ use overlay_wire::HostId;
 use overlay_wire::gossip::RecordKind;
 
 use super::DriverParts;
-use crate::health::problem_table::Reporter;
+use crate::health::problem_table::ProblemSource;
 
 /// How long a document may take to arrive. The largest takes 90 s from a single member.
 const DOCUMENT_TIMEOUT: Duration = Duration::from_secs(120);
@@ -46,7 +46,7 @@ pub(crate) const SUBJECTS: [(RecordKind, &str, &str, &str); 13] = [
 pub(super) fn report(parts: &DriverParts, gossip: &Gossip) {
     let found = gossip.shortfalls();
     let problems = problems(&found, |host| parts.gossip_view.name_of(host, &parts.peer_table), Instant::now());
-    let known = parts.problem_table.set(Reporter::Gossip, problems.clone());
+    let known = parts.problem_table.set(ProblemSource::Gossip, problems.clone());
     for problem in problems.iter().filter(|problem| known.iter().all(|it| it.code != problem.code)) {
         parts.events.warn("records-short", None, format!("{}: {}", problem.what, problem.why));
     }

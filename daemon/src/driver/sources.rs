@@ -10,21 +10,21 @@ use overlay_wire::gossip::envelope::{MAX_DATAGRAM_BYTES, MAX_SENT_BYTES};
 use crate::net::gossip_sockets::GossipSockets;
 
 /// A buffer for one datagram with a chosen source address.
-pub(super) struct Sources(SendBatch);
+pub(super) struct SourceSender(SendBatch);
 
-impl Default for Sources {
+impl Default for SourceSender {
     fn default() -> Self {
         Self(SendBatch::new(MAX_DATAGRAM_BYTES, false))
     }
 }
 
-impl std::fmt::Debug for Sources {
+impl std::fmt::Debug for SourceSender {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Sources(..)")
     }
 }
 
-impl Sources {
+impl SourceSender {
     /// Sends one; what cannot be sent is lost, as any datagram may be. A source that is gone is left to the kernel.
     pub(super) fn send(&mut self, sockets: &GossipSockets, transmit: &Transmit) {
         let socket = if transmit.to.is_ipv4() { &sockets.udp4 } else { &sockets.udp6 };

@@ -16,39 +16,39 @@ use overlay_services::edge::AnnouncerStatus;
 use overlay_wire::neighbour::Mac;
 
 use super::{Driver, DriverParts};
-use crate::changes::saved_driver::{Occasion, SavedDriver, SavedElection, SavedPeer, SavedPeerKind};
-use crate::edge::{Neighbours, Tenures};
+use crate::changes::saved_driver::{SaveReason, SavedDriver, SavedElection, SavedPeerKind, SavedPeerState};
+use crate::edge::{EdgeTerms, ElectionThreads};
 
 /// Elections that begin later than this start afresh, because a standby may have taken over.
 const TERMS_VALID_FOR: Duration = Duration::from_secs(5);
 
 /// The driver's state in a take-over.
 #[derive(Debug, Default)]
-pub(super) struct Succession {
+pub(super) struct TakeOverState {
     /// Whether a predecessor still speaks for this host. Nothing is sent until then, and the elections' orders wait.
     pub(super) is_muted: bool,
     pub(super) orders: Option<Orders>,
     /// The addresses that the elections begin with, and when they were last known to be announced.
-    terms: Option<(Tenures, Instant)>,
+    terms: Option<(EdgeTerms, Instant)>,
     /// The records that the successor has.
     sent: SentRecords,
     /// Whether the successor has the last state.
     pub(super) is_retired: bool,
 }
 
-impl Succession {
-    pub(super) fn take_terms(&mut self) -> Tenures {
+impl TakeOverState {
+    pub(super) fn take_terms(&mut self) -> EdgeTerms {
         self.terms.take().filter(|(_, at)| at.elapsed() < TERMS_VALID_FOR).map(|(terms, _)| terms).unwrap_or_default()
     }
 }
 
 impl Driver {
-    pub(super) fn save(&mut self, occasion: Occasion) -> SavedDriver {
+    pub(super) fn save(&mut self, occasion: SaveReason) -> SavedDriver {
         self.gossip.hold_box_key(Instant::now());
         match occasion {
-            Occasion::First => self.io.take_over_state.sent = SentRecords::default(),
-            Occasion::Update => {}
-            Occasion::Last => {
+            SaveReason::First => self.io.take_over_state.sent = SentRecords::default(),
+            SaveReason::Update => {}
+            SaveReason::Last => {
                 while let Ok(Datagram { from, local, bytes, .. }) = self.channels.datagrams.try_recv() {
                     self.gossip.handle_datagram_to(local, from, &bytes, Instant::now());
                 }
@@ -62,7 +62,7 @@ impl Driver {
         let election =
             |(address, outcome): (&IpAddr, &Outcome)| (*address, save_election(outcome.clone(), since(*address), now));
         SavedDriver {
-            director: (occasion == Occasion::First).then(|| self.director.save(&self.parts, now)),
+            director: (occasion == SaveReason::First).then(|| self.director.save(&self.parts, now)),
             peers: present.map(|path| save_peer(&path.peer)).collect(),
             endpoints: self.parts.gossip_view.own_endpoints.load().to_vec(),
             addresses: self.io.underlay.found().clone(),
@@ -99,7 +99,7 @@ impl Driver {
     }
 
     /// Has the elections begin with these addresses, which this host has announced until a moment ago.
-    pub(crate) fn resume_terms(&mut self, terms: Tenures) {
+    pub(crate) fn resume_terms(&mut self, terms: EdgeTerms) {
         self.io.take_over_state.terms = Some((terms, Instant::now()));
     }
 
@@ -118,12 +118,12 @@ impl Driver {
     }
 
     /// Ends without telling anybody, because another daemon goes on. Edge addresses are announced until the result is dropped.
-    pub(crate) fn step_aside(mut self) -> Option<Neighbours> {
-        self.io.neighbours.take().inspect(Neighbours::leave_to_successor)
+    pub(crate) fn step_aside(mut self) -> Option<ElectionThreads> {
+        self.io.neighbours.take().inspect(ElectionThreads::leave_to_successor)
     }
 }
 
-impl SavedPeer {
+impl SavedPeerState {
     pub(crate) fn kind(&self) -> PeerKind {
         match self.kind {
             SavedPeerKind::Member(host) => PeerKind::Member(host),
@@ -135,7 +135,7 @@ impl SavedPeer {
 }
 
 /// The addresses that were being announced.
-pub(crate) fn terms(elections: &BTreeMap<IpAddr, SavedElection>, now: Instant) -> Tenures {
+pub(crate) fn terms(elections: &BTreeMap<IpAddr, SavedElection>, now: Instant) -> EdgeTerms {
     let term = |(address, election): (&IpAddr, &SavedElection)| match election {
         SavedElection::Announcing { age, rivals, .. } => {
             Some((*address, (now.checked_sub(*age).unwrap_or(now), *rivals)))
@@ -145,14 +145,14 @@ pub(crate) fn terms(elections: &BTreeMap<IpAddr, SavedElection>, now: Instant) -
     elections.iter().filter_map(term).collect()
 }
 
-fn save_peer(peer: &Arc<Peer>) -> SavedPeer {
+fn save_peer(peer: &Arc<Peer>) -> SavedPeerState {
     let (path, has_session) = {
         let state = peer.state.lock();
         (state.path.map(|path| (path.to, path.source)), state.tunnel.as_ref().is_some_and(|it| it.has_session()))
     };
     let probes = peer.probes.lock();
     let Findings { path_mtu, runs } = probes.path.findings();
-    SavedPeer {
+    SavedPeerState {
         kind: match peer.kind {
             PeerKind::Member(host) => SavedPeerKind::Member(host),
             PeerKind::ForeignWireguard(key) | PeerKind::Device(key) => SavedPeerKind::Wireguard(key),
@@ -169,7 +169,7 @@ fn save_peer(peer: &Arc<Peer>) -> SavedPeer {
     }
 }
 
-fn load_findings(parts: &DriverParts, saved: &SavedPeer) {
+fn load_findings(parts: &DriverParts, saved: &SavedPeerState) {
     let runs = saved.carries_runs.map_or(Runs::Untested, |carries| if carries { Runs::Intact } else { Runs::Spoiled });
     let findings = Findings { path_mtu: saved.path_mtu, runs };
     if findings != Findings::default() {

@@ -7,8 +7,8 @@ use overlay_wire::HostId;
 use overlay_wire::gossip::{TraceAnswer, TracedPacket};
 use tokio::sync::oneshot;
 
-use crate::changes::director_handle::{Change, DirectorHandle};
-use crate::net::quota::Quota;
+use crate::changes::director_handle::{DirectorHandle, DirectorRequest};
+use crate::net::quota::ClientQuota;
 
 /// Concurrent queries from all members, and from one. A member repeats a query that is over the limit.
 const AT_ONCE: usize = 8;
@@ -16,9 +16,9 @@ const AT_ONCE_OF_ONE: usize = 2;
 /// The most trace requests in flight.
 const MAX_PENDING: usize = 64;
 
-pub(crate) struct Traces {
+pub(crate) struct TraceTracker {
     pending: Vec<(u64, oneshot::Sender<Option<TraceAnswer>>)>,
-    quota: Quota<HostId>,
+    quota: ClientQuota<HostId>,
     answer: AnswerTrace,
 }
 
@@ -26,9 +26,9 @@ pub(crate) struct Traces {
 pub(crate) type AnswerTrace =
     Box<dyn Fn(HostId, TracedPacket) -> futures_util::future::BoxFuture<'static, TraceAnswer> + Send + Sync>;
 
-impl Traces {
+impl TraceTracker {
     pub(crate) fn new(answer: AnswerTrace) -> Self {
-        Self { pending: Vec::new(), quota: Quota::new(AT_ONCE, AT_ONCE_OF_ONE), answer }
+        Self { pending: Vec::new(), quota: ClientQuota::new(AT_ONCE, AT_ONCE_OF_ONE), answer }
     }
 
     /// Asks a member, and replies when its answer arrives.
@@ -63,7 +63,7 @@ impl Traces {
                 let (changes, host, nonce) = (director.changes.clone(), *host, *nonce);
                 let answer = (self.answer)(host, *packet);
                 tokio::spawn(async move {
-                    let _ = changes.send(Change::AnswerTrace(host, nonce, answer.await)).await;
+                    let _ = changes.send(DirectorRequest::AnswerTrace(host, nonce, answer.await)).await;
                     drop(slot);
                 });
             }
@@ -85,7 +85,7 @@ mod tests {
 
     #[test]
     fn member_that_asks_all_the_time_leaves_others_their_answers() {
-        let traces = Traces::new(Box::new(|_, _| Box::pin(std::future::pending()))).quota;
+        let traces = TraceTracker::new(Box::new(|_, _| Box::pin(std::future::pending()))).quota;
         let host = |at: u8| HostId([at; 16]);
         let mut held: Vec<_> = (0..20).filter_map(|_| traces.take(host(1))).collect();
         assert_eq!(held.len(), AT_ONCE_OF_ONE);

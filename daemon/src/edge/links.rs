@@ -20,7 +20,7 @@ const AFTER_RETURN: Duration = Duration::from_secs(1800);
 
 /// Where this host could announce an address.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Attachment {
+pub(super) enum AnnounceLink {
     /// On this interface.
     Link(Interface),
     /// The host has the address on an interface, so its kernel announces it.
@@ -30,15 +30,15 @@ pub(super) enum Attachment {
 }
 
 /// Finds the attachment of each address, by the routes of packets with the daemon's mark.
-pub(super) fn announce_links(addresses: &[IpAddr], mark: u32) -> BTreeMap<IpAddr, Attachment> {
+pub(super) fn announce_links(addresses: &[IpAddr], mark: u32) -> BTreeMap<IpAddr, AnnounceLink> {
     let mut interfaces = BTreeMap::new();
     let mut attachment = |address| match locate(address, mark) {
-        Whereabouts::Here => Attachment::Own,
-        Whereabouts::Elsewhere => Attachment::Nowhere("no interface of this host is in its network".to_owned()),
+        Whereabouts::Here => AnnounceLink::Own,
+        Whereabouts::Elsewhere => AnnounceLink::Nowhere("no interface of this host is in its network".to_owned()),
         Whereabouts::OnLink(index) => match interfaces.entry(index).or_insert_with(|| Interface::find(index)) {
-            Some(interface) if interface.is_running => Attachment::Link(interface.clone()),
-            Some(interface) => Attachment::Nowhere(format!("{} has no carrier", interface.name)),
-            None => Attachment::Nowhere("this host's interface in its network is not Ethernet".to_owned()),
+            Some(interface) if interface.is_running => AnnounceLink::Link(interface.clone()),
+            Some(interface) => AnnounceLink::Nowhere(format!("{} has no carrier", interface.name)),
+            None => AnnounceLink::Nowhere("this host's interface in its network is not Ethernet".to_owned()),
         },
     };
     addresses.iter().map(|address| (*address, attachment(*address))).collect()
@@ -46,14 +46,14 @@ pub(super) fn announce_links(addresses: &[IpAddr], mark: u32) -> BTreeMap<IpAddr
 
 /// Chooses addresses to hand over, so that they are spread evenly. A move would end their connections, so only idle ones move.
 #[derive(Debug, Default)]
-pub(super) struct Spreader {
+pub(super) struct AddressBalancer {
     due: Option<Instant>,
     /// The addresses that were handed over lately.
     handed: BTreeMap<IpAddr, Instant>,
     paused_until: Option<Instant>,
 }
 
-impl Spreader {
+impl AddressBalancer {
     /// Picks the surplus address to hand over now.
     pub(super) fn choose(&mut self, surplus: &[IpAddr], now: Instant) -> Option<IpAddr> {
         if surplus.is_empty() || self.paused_until.is_some_and(|until| now < until) {
@@ -83,7 +83,7 @@ mod tests {
     #[test]
     fn address_that_its_standby_does_not_take_is_not_offered_again_soon() {
         let (start, address) = (Instant::now(), IpAddr::from([192, 0, 2, 80]));
-        let mut spreader = Spreader { handed: [(address, start)].into(), ..Spreader::default() };
+        let mut spreader = AddressBalancer { handed: [(address, start)].into(), ..AddressBalancer::default() };
         let offers = (1..600).filter_map(|seconds| spreader.choose(&[address], start + Duration::from_secs(seconds)));
         assert_eq!(offers.count(), 0);
         assert!(spreader.paused_until.is_some());

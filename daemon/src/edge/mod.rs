@@ -4,5 +4,5 @@ mod links;
 mod neighbours;
 mod state;
 
-pub(crate) use neighbours::{Neighbours, Tenures};
+pub(crate) use neighbours::{EdgeTerms, ElectionThreads};
 pub(crate) use state::EdgeState;

@@ -18,18 +18,18 @@ use overlay_wire::HostId;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::links::{self, Attachment, Spreader};
+use super::links::{self, AddressBalancer, AnnounceLink};
 
 /// The interval between scans of routes and interfaces.
 const SCAN_EVERY: Duration = Duration::from_secs(1);
 
 /// The addresses that a host announces: since when, and how many conflicts it has met.
-pub(crate) type Tenures = BTreeMap<IpAddr, (Instant, u32)>;
+pub(crate) type EdgeTerms = BTreeMap<IpAddr, (Instant, u32)>;
 
 /// The state shared by the driver and both threads.
 #[derive(Debug)]
-struct Shared {
-    input: Mutex<Input>,
+struct ElectionShared {
+    input: Mutex<ElectionInput>,
     /// A datagram on it wakes the thread of the elections.
     wake: UnixDatagram,
     /// Since when each address is announced.
@@ -37,17 +37,17 @@ struct Shared {
 }
 
 #[derive(Debug, Clone, Default)]
-struct Input {
+struct ElectionInput {
     orders: Orders,
-    announce_links: BTreeMap<IpAddr, Attachment>,
+    announce_links: BTreeMap<IpAddr, AnnounceLink>,
     hand_over: Option<IpAddr>,
     is_stopping: bool,
     /// Whether another daemon on this host goes on announcing the addresses.
     has_successor: bool,
 }
 
-impl Shared {
-    fn change(&self, change: impl FnOnce(&mut Input)) {
+impl ElectionShared {
+    fn change(&self, change: impl FnOnce(&mut ElectionInput)) {
         change(&mut self.input.lock());
         // A full socket wakes it too.
         let _ = self.wake.send(&[0]);
@@ -56,13 +56,13 @@ impl Shared {
 
 /// The handle to the threads. Dropping it releases all addresses, unless they are left to a successor.
 #[derive(Debug)]
-pub(crate) struct Neighbours {
-    shared: Arc<Shared>,
+pub(crate) struct ElectionThreads {
+    shared: Arc<ElectionShared>,
     elections: Option<JoinHandle<()>>,
     scanner: JoinHandle<()>,
 }
 
-impl Neighbours {
+impl ElectionThreads {
     /// Starts the threads. `mark` is that of the daemon's sockets, and `inherited` are the addresses that a predecessor announced.
     ///
     /// # Errors
@@ -71,18 +71,18 @@ impl Neighbours {
         host: HostId,
         mark: u32,
         outcomes: watch::Sender<Outcomes>,
-        inherited: Tenures,
+        inherited: EdgeTerms,
     ) -> io::Result<Self> {
         let (wake, woken) = UnixDatagram::pair()?;
         wake.set_nonblocking(true)?;
         woken.set_nonblocking(true)?;
-        let shared = Arc::new(Shared { input: Mutex::default(), wake, announced: Mutex::default() });
+        let shared = Arc::new(ElectionShared { input: Mutex::default(), wake, announced: Mutex::default() });
         let (first, second) = (Arc::clone(&shared), Arc::clone(&shared));
         let scanner = std::thread::Builder::new().name("edge-links".into()).spawn(move || scan(&first, mark))?;
         let mut neighbours = Self { shared, elections: None, scanner };
         let announcer = Announcer::new(host, Instant::now());
         let elections =
-            Elections { announcer, sockets: BTreeMap::new(), fixed: BTreeMap::new(), inherited: Some(inherited) };
+            ElectionLoop { announcer, sockets: BTreeMap::new(), fixed: BTreeMap::new(), inherited: Some(inherited) };
         let run = move || elections.run(&second, &woken, &outcomes);
         neighbours.elections = Some(std::thread::Builder::new().name("edge".into()).spawn(run)?);
         Ok(neighbours)
@@ -118,7 +118,7 @@ impl Neighbours {
     }
 }
 
-impl Drop for Neighbours {
+impl Drop for ElectionThreads {
     fn drop(&mut self) {
         self.shared.change(|input| input.is_stopping = true);
         self.scanner.thread().unpark();
@@ -126,10 +126,10 @@ impl Drop for Neighbours {
     }
 }
 
-fn scan(shared: &Shared, mark: u32) {
-    let mut spreader = Spreader::default();
+fn scan(shared: &ElectionShared, mark: u32) {
+    let mut spreader = AddressBalancer::default();
     loop {
-        let Input { orders, announce_links: before, is_stopping, .. } = shared.input.lock().clone();
+        let ElectionInput { orders, announce_links: before, is_stopping, .. } = shared.input.lock().clone();
         if is_stopping {
             return;
         }
@@ -145,25 +145,25 @@ fn scan(shared: &Shared, mark: u32) {
     }
 }
 
-struct Elections {
+struct ElectionLoop {
     announcer: Announcer,
     /// Sockets by interface index and whether they are IPv4.
     sockets: BTreeMap<(u32, bool), NeighbourSocket>,
     /// The outcomes, apart from the roles in them.
     fixed: Outcomes,
     /// A predecessor's terms, until the first scan. Its outcomes stay active until then.
-    inherited: Option<Tenures>,
+    inherited: Option<EdgeTerms>,
 }
 
-impl Elections {
-    fn run(mut self, shared: &Shared, woken: &UnixDatagram, outcomes: &watch::Sender<Outcomes>) {
+impl ElectionLoop {
+    fn run(mut self, shared: &ElectionShared, woken: &UnixDatagram, outcomes: &watch::Sender<Outcomes>) {
         let mut roles = Vec::new();
         loop {
             let is_woken = std::iter::from_fn(|| woken.recv(&mut [0]).ok()).count() > 0;
             if is_woken {
                 let input = {
                     let mut input = shared.input.lock();
-                    Input { hand_over: input.hand_over.take(), ..input.clone() }
+                    ElectionInput { hand_over: input.hand_over.take(), ..input.clone() }
                 };
                 if input.is_stopping {
                     if !input.has_successor {
@@ -189,15 +189,15 @@ impl Elections {
         }
     }
 
-    fn apply(&mut self, input: &Input) {
+    fn apply(&mut self, input: &ElectionInput) {
         let (mut candidacies, mut listening) = (BTreeMap::new(), BTreeMap::<_, Vec<IpAddr>>::new());
         self.fixed.clear();
         for (address, order) in &input.orders.addresses {
             let outcome = match input.announce_links.get(address) {
                 None => continue,
-                Some(Attachment::Own) => Outcome::Own,
-                Some(Attachment::Nowhere(why)) => Outcome::Unfit(why.clone()),
-                Some(Attachment::Link(interface)) => {
+                Some(AnnounceLink::Own) => Outcome::Own,
+                Some(AnnounceLink::Nowhere(why)) => Outcome::Unfit(why.clone()),
+                Some(AnnounceLink::Link(interface)) => {
                     let key = (interface.index, address.is_ipv4());
                     let opened = match self.sockets.entry(key) {
                         Entry::Occupied(_) => Ok(()),

@@ -11,7 +11,7 @@ use overlay_wire::definition::Author;
 use parking_lot::Mutex;
 
 use crate::state::definitions::DefinitionState;
-use crate::storage::{Slots, StateDir, StateError};
+use crate::storage::{StateDir, StateFileError, TwoSlotFile};
 
 const FILE: &str = "edge";
 const VERSION: u16 = 1;
@@ -27,7 +27,7 @@ pub(crate) struct EdgeState {
     /// How often this host has begun to announce an address.
     pub(crate) takeovers: AtomicU64,
     /// `None` once the host has left its cluster.
-    file: Mutex<Option<Slots>>,
+    file: Mutex<Option<TwoSlotFile>>,
 }
 
 impl EdgeState {
@@ -39,8 +39,8 @@ impl EdgeState {
         directory: &Arc<StateDir>,
         definitions: &DefinitionState,
         host: &Author,
-    ) -> Result<Self, StateError> {
-        let (file, loaded) = Slots::open(directory, FILE, VERSION)?;
+    ) -> Result<Self, StateFileError> {
+        let (file, loaded) = TwoSlotFile::open(directory, FILE, VERSION)?;
         let saved = loaded.map_or(Ok(Vec::new()), |loaded| serde_json::from_slice(&loaded.payload));
         let saved = saved.unwrap_or_else(|error| {
             tracing::error!(cause = %error, "the saved edge addresses cannot be read; members will resend them");
@@ -76,7 +76,7 @@ impl EdgeState {
     }
 }
 
-fn store(file: Option<&mut Slots>, legacy_store: &Book) -> Result<(), StateError> {
+fn store(file: Option<&mut TwoSlotFile>, legacy_store: &Book) -> Result<(), StateFileError> {
     let payload = serde_json::to_vec(&legacy_store.saved()).expect("definitions have only string keys");
     file.map_or(Ok(()), |file| file.store(&payload))
 }

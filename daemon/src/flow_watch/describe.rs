@@ -17,20 +17,20 @@ use overlay_plumbing::ports::table::{NAMES_PORT, SERVICES_PORT};
 use overlay_wire::packet::protocol::{ICMP, TCP, UDP};
 use overlay_wire::policy::recorded::{Circumstance, RecordedEnd, Role};
 
-use super::naming::Naming;
-use crate::discovery::names::NotedLookup;
+use super::naming::FlowNamer;
+use crate::discovery::names::LookupEvent;
 
 /// The addresses at the start of a host's prefix that are its own, or that it masks clients with.
 const HOST_ADDRESSES: std::ops::RangeInclusive<u8> = 1..=3;
 
 /// The services that have an instance at each address.
-pub(super) type Instances = HashMap<IpAddr, Vec<String>>;
+pub(super) type ServicesByAddress = HashMap<IpAddr, Vec<String>>;
 
-pub(super) struct Describer<'a> {
+pub(super) struct FlowDescriber<'a> {
     pub(super) tables: &'a Tables,
     pub(super) baseline: &'a Baseline,
     pub(super) shadow: Option<&'a CompiledPolicy>,
-    pub(super) naming: Naming<'a>,
+    pub(super) naming: FlowNamer<'a>,
     /// The host's DNS servers.
     pub(super) resolvers: &'a [SocketAddr],
     pub(super) docker_containers: LazyCell<HashSet<IpAddr>, &'a dyn Fn() -> HashSet<IpAddr>>,
@@ -38,10 +38,10 @@ pub(super) struct Describer<'a> {
     /// The host's addresses outside the overlay.
     pub(super) own_addresses: &'a [IpAddr],
     pub(super) own_labels: Arc<OwnLabels>,
-    pub(super) instances: LazyCell<Instances, &'a dyn Fn() -> Instances>,
+    pub(super) instances: LazyCell<ServicesByAddress, &'a dyn Fn() -> ServicesByAddress>,
 }
 
-impl Describer<'_> {
+impl FlowDescriber<'_> {
     pub(super) fn describe(&self, tuple: &Tuple, age: FlowAge) -> Described {
         let (client, server) = (SocketAddr::new(tuple.src, tuple.src_port), SocketAddr::new(tuple.dst, tuple.dst_port));
         let called = self.naming.shared.translator.vip_of(tuple.protocol, client, server, Instant::now());
@@ -86,8 +86,8 @@ impl Describer<'_> {
     }
 
     /// Describes a query as a flow to its name. The protocol is that of a rule which would only let the name resolve.
-    pub(super) fn describe_lookup(&self, lookup: &NotedLookup) -> Option<(Description, Tuple)> {
-        let NotedLookup { client, name, alias, is_for_addresses, .. } = lookup;
+    pub(super) fn describe_lookup(&self, lookup: &LookupEvent) -> Option<(Description, Tuple)> {
+        let LookupEvent { client, name, alias, is_for_addresses, .. } = lookup;
         let mut refused_by = None;
         if let Some(shadow) = self.shadow {
             let addresses = &self.links(*client);

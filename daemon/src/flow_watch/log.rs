@@ -18,7 +18,7 @@ const MAX_TEXT: usize = 512;
 
 /// A flow event with its names.
 #[derive(Debug, Clone)]
-pub(super) struct Seen {
+pub(super) struct NamedFlowEvent {
     pub(super) tuple: Tuple,
     pub(super) verdict: FlowVerdict,
     pub(super) why: String,
@@ -30,7 +30,7 @@ pub(super) struct Seen {
 }
 
 #[derive(Debug)]
-pub(super) struct Record {
+pub(super) struct LineRecord {
     pub(super) tuple: Tuple,
     pub(super) verdict: FlowVerdict,
     pub(super) why: Arc<str>,
@@ -42,7 +42,7 @@ pub(super) struct Record {
     pub(super) last_ms: u64,
 }
 
-impl Record {
+impl LineRecord {
     fn key(&self) -> (Tuple, Arc<str>) {
         let dst_port = if has_ports(self.tuple.protocol) { self.tuple.dst_port } else { 0 };
         (Tuple { src_port: 0, dst_port, ..self.tuple }, Arc::clone(&self.why))
@@ -56,17 +56,17 @@ impl Record {
 
 /// The lines of one verdict.
 #[derive(Debug, Default)]
-struct Shelf {
-    lines: BTreeMap<u64, Box<Record>>,
+struct VerdictLines {
+    lines: BTreeMap<u64, Box<LineRecord>>,
     numbers: HashMap<(Tuple, Arc<str>), u64>,
     /// The number of the last line that was removed for lack of space.
     forgotten: u64,
 }
 
 #[derive(Debug)]
-pub(super) struct Log {
+pub(super) struct WatchLog {
     /// In the order of [`CAPACITIES`].
-    partitions: [Shelf; 3],
+    partitions: [VerdictLines; 3],
     /// Names and rules, each stored once.
     texts: HashSet<Arc<str>>,
     /// The number of texts at which unused ones are removed.
@@ -78,7 +78,7 @@ pub(super) struct Log {
     missed_at: u64,
 }
 
-impl Log {
+impl WatchLog {
     pub(super) fn new(now_ms: u64) -> Self {
         Self {
             partitions: Default::default(),
@@ -90,11 +90,11 @@ impl Log {
         }
     }
 
-    pub(super) fn insert(&mut self, seen: Seen, now_ms: u64) {
-        let Seen { tuple, verdict, why, count, names, projects, service } = seen;
+    pub(super) fn insert(&mut self, seen: NamedFlowEvent, now_ms: u64) {
+        let NamedFlowEvent { tuple, verdict, why, count, names, projects, service } = seen;
         let projects = projects.map(|project| Some(self.text(&project?)));
         let (why, names) = (self.text(&why), names.map(|name| name.map(|(kind, name)| (kind, self.text(&name)))));
-        let mut record = Box::new(Record {
+        let mut record = Box::new(LineRecord {
             tuple,
             verdict,
             why,
@@ -183,7 +183,7 @@ impl Log {
     }
 
     /// The lines after a number, oldest first.
-    pub(super) fn after(&self, after: u64) -> Vec<(u64, &Record)> {
+    pub(super) fn after(&self, after: u64) -> Vec<(u64, &LineRecord)> {
         let all = self.partitions.iter().flat_map(|partition| partition.lines.range(after.saturating_add(1)..));
         let mut lines: Vec<_> = all.map(|(number, record)| (*number, &**record)).collect();
         lines.sort_by_key(|(number, _)| *number);
@@ -195,20 +195,28 @@ impl Log {
 mod tests {
     use super::*;
 
-    fn seen(verdict: FlowVerdict, (src_port, dst_port): (u16, u16), client: Option<&str>) -> Seen {
+    fn seen(verdict: FlowVerdict, (src_port, dst_port): (u16, u16), client: Option<&str>) -> NamedFlowEvent {
         let (src, dst) = ([10, 42, 1, 4].into(), [10, 42, 2, 4].into());
         let names = [client.map(|name| (Some(EndKind::Container), name.to_owned())), None];
         let tuple = Tuple { src, dst, protocol: 6, src_port, dst_port };
-        Seen { tuple, verdict, why: "rule 1".to_owned(), count: 1, names, projects: [None, None], service: None }
+        NamedFlowEvent {
+            tuple,
+            verdict,
+            why: "rule 1".to_owned(),
+            count: 1,
+            names,
+            projects: [None, None],
+            service: None,
+        }
     }
 
     #[test]
     fn repeated_flow_is_one_line_until_its_address_goes_to_another_container() {
-        let mut log = Log::new(1);
+        let mut log = WatchLog::new(1);
         for (port, client) in [None, Some("web"), None, Some("job")].into_iter().enumerate() {
             log.insert(seen(FlowVerdict::Allowed, (port as u16, 80), client), 10 + port as u64);
         }
-        let shown = |(_, it): (u64, &Record)| (it.names[0].clone().unwrap().1, it.count, it.first_ms, it.last_ms);
+        let shown = |(_, it): (u64, &LineRecord)| (it.names[0].clone().unwrap().1, it.count, it.first_ms, it.last_ms);
         let lines: Vec<_> = log.after(0).into_iter().map(shown).collect();
         assert_eq!(lines, [("web".into(), 3, 10, 12), ("job".into(), 1, 13, 13)]);
         assert_eq!([0, 1, 2].map(|back| log.after(log.cursor_at(13, back).after).len()), [0, 1, 2]);
@@ -216,7 +224,7 @@ mod tests {
 
     #[test]
     fn port_scan_takes_bounded_memory_displaces_no_flow_and_is_reported() {
-        let mut log = Log::new(1);
+        let mut log = WatchLog::new(1);
         log.insert(seen(FlowVerdict::Allowed, (1, 80), None), 2);
         let before = log.end().after;
         (1..=u16::MAX).for_each(|port| log.insert(seen(FlowVerdict::Denied, (1, port), Some(&port.to_string())), 3));
@@ -230,7 +238,7 @@ mod tests {
     #[test]
     fn cursor_of_an_earlier_run_misses_no_line_even_if_the_clock_was_set_back() {
         for start_ms in [50, 200] {
-            let (cursor, mut log) = (Log::new(100).end(), Log::new(start_ms));
+            let (cursor, mut log) = (WatchLog::new(100).end(), WatchLog::new(start_ms));
             log.insert(seen(FlowVerdict::Dropped, (1, 80), None), start_ms);
             assert_eq!(log.after(log.resume(cursor).after).len(), 1);
         }
@@ -238,7 +246,7 @@ mod tests {
 
     #[test]
     fn missed_flows_are_reported_once_and_only_within_the_time_asked_for() {
-        let mut log = Log::new(1);
+        let mut log = WatchLog::new(1);
         log.count_missed(7, 100);
         let cursors = [log.cursor_at(200, 150), log.cursor_at(200, 50), log.cursor_at(100, 0), log.end()];
         assert_eq!(cursors.map(|cursor| log.missed_after(cursor)), [Some(100), None, None, None]);

@@ -20,10 +20,10 @@ use overlay_wire::packet::protocol::{ICMPV6, UDP};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use self::log::{Log, Record, Seen};
-use self::naming::Naming;
-pub(crate) use self::recorder::{RECORDING_FILE, Recorder, SHADOW_FILE};
-use crate::discovery::names::{NameState, NotedLookup};
+use self::log::{LineRecord, NamedFlowEvent, WatchLog};
+use self::naming::FlowNamer;
+pub(crate) use self::recorder::{FlowRecorder, RECORDING_FILE, SHADOW_FILE};
+use crate::discovery::names::{LookupEvent, NameState};
 use crate::process::clock::unix_ms;
 use crate::state::gossip_view::GossipView;
 use crate::state::packet_path::PacketPath;
@@ -42,7 +42,7 @@ pub(crate) struct PageRequest {
 
 /// One host's answer.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Page {
+pub(crate) struct WatchPage {
     /// Their field `host` is empty: the requester knows whom it has asked.
     pub(crate) lines: Vec<FlowLine>,
     pub(crate) cursor: WatchCursor,
@@ -51,33 +51,33 @@ pub(crate) struct Page {
 }
 
 #[derive(Debug)]
-pub(crate) struct FlowWatch {
+pub(crate) struct FlowWatcher {
     gossip_view: Arc<GossipView>,
     name_state: Arc<NameState>,
     packet_path: Arc<PacketPath>,
     /// Only blocking threads lock it.
-    log: Mutex<Log>,
+    log: Mutex<WatchLog>,
 }
 
-impl FlowWatch {
+impl FlowWatcher {
     pub(crate) fn new(gossip_view: Arc<GossipView>, name_state: Arc<NameState>, packet_path: Arc<PacketPath>) -> Self {
-        Self { gossip_view, name_state, packet_path, log: Mutex::new(Log::new(unix_ms())) }
+        Self { gossip_view, name_state, packet_path, log: Mutex::new(WatchLog::new(unix_ms())) }
     }
 
-    fn naming(&self) -> Naming<'_> {
+    fn naming(&self) -> FlowNamer<'_> {
         let (shared, identities) = (&*self.packet_path.shared, Arc::clone(&self.gossip_view.view.load().identities));
-        Naming { zone: self.name_state.zone.load_full(), identities, services: shared.services.load_full(), shared }
+        FlowNamer { zone: self.name_state.zone.load_full(), identities, services: shared.services.load_full(), shared }
     }
 
     /// Remembers the workers' flow events, and counts `lost` flows that did not fit a table or queue on their way here.
     pub(crate) fn record(&self, batches: &[FlowEventBatch], lost: u64, tables: &Tables) {
         let (naming, now_ms, mut log) = (self.naming(), unix_ms(), self.log.lock());
-        let seen = |tuple: &Tuple, verdict, why, count: u32| Seen {
+        let seen = |tuple: &Tuple, verdict, why, count: u32| NamedFlowEvent {
             tuple: *tuple,
             verdict,
             why,
             count: count.into(),
-            names: [naming.name(tuple.src), naming.name(tuple.dst).or_else(|| Naming::domain(tables, tuple))],
+            names: [naming.name(tuple.src), naming.name(tuple.dst).or_else(|| FlowNamer::domain(tables, tuple))],
             projects: [tuple.src, tuple.dst].map(|address| naming.project(address)),
             service: naming.service(tuple),
         };
@@ -102,23 +102,23 @@ impl FlowWatch {
     }
 
     /// Remembers the queries that the policy has refused, as flows to this host's DNS server.
-    pub(crate) fn record_refusals(&self, lookups: &[NotedLookup], tables: &Tables) {
+    pub(crate) fn record_refusals(&self, lookups: &[LookupEvent], tables: &Tables) {
         let (naming, now_ms, mut log) = (self.naming(), unix_ms(), self.log.lock());
-        for NotedLookup { client, name, refused_by, .. } in lookups {
+        for LookupEvent { client, name, refused_by, .. } in lookups {
             let (Some(by), Some(dst)) = (refused_by, tables.host_address(*client)) else { continue };
             let tuple = Tuple { src: *client, dst, protocol: UDP, src_port: 0, dst_port: NAMES_PORT };
             let names = [naming.name(*client), Some((None, format!("domain:{name}")))];
             let why = format!("DNS gives no answer for {name}; {by}");
             let projects = [naming.project(*client), None];
             log.insert(
-                Seen { tuple, verdict: FlowVerdict::Denied, why, count: 1, names, projects, service: None },
+                NamedFlowEvent { tuple, verdict: FlowVerdict::Denied, why, count: 1, names, projects, service: None },
                 now_ms,
             );
         }
     }
 
     /// The lines after a cursor, as far as their JSON fits into `max_bytes`. It blocks.
-    pub(crate) fn page(&self, request: &PageRequest, max_bytes: usize) -> Page {
+    pub(crate) fn page(&self, request: &PageRequest, max_bytes: usize) -> WatchPage {
         let (naming, now_ms, log) = (self.naming(), unix_ms(), self.log.lock());
         let cursor = request.cursor.map_or_else(|| log.cursor_at(now_ms, request.back_ms), |it| log.resume(it));
         let mut gaps = Vec::new();
@@ -129,7 +129,7 @@ impl FlowWatch {
         if let Some(until) = log.forgotten_after(cursor.after, is_selected) {
             gaps.push(format!("lines up to {} are no longer remembered", Timestamp::from_unix_ms(until)));
         }
-        let mut page = Page { lines: Vec::new(), cursor: log.end(), gaps };
+        let mut page = WatchPage { lines: Vec::new(), cursor: log.end(), gaps };
         let mut bytes = 0;
         for (number, record) in log.after(cursor.after) {
             let line = line(record, &naming, now_ms);
@@ -165,7 +165,7 @@ fn describe_rules(tables: &Tables, pod_policy: Option<&CompiledPodPolicy>, flow:
     texts.map_or_else(|| trace::describe_policy(tables, tuple, decision.by), |texts| texts.join("; "))
 }
 
-fn line(record: &Record, naming: &Naming<'_>, now_ms: u64) -> FlowLine {
+fn line(record: &LineRecord, naming: &FlowNamer<'_>, now_ms: u64) -> FlowLine {
     let (tuple, is_recent) = (&record.tuple, now_ms.saturating_sub(record.last_ms) < LATE_NAME_MS);
     let end = |address, port, side: usize| {
         let name = record.names[side].as_ref().map(|(kind, name)| (*kind, name.to_string()));

@@ -15,14 +15,14 @@ use overlay_wire::packet::protocol::has_ports;
 use overlay_wire::policy::{domain, project};
 
 /// The names that this host knows at one moment.
-pub(super) struct Naming<'a> {
+pub(super) struct FlowNamer<'a> {
     pub(super) zone: Arc<Zone>,
     pub(super) identities: Arc<Identities>,
     pub(super) services: Arc<ServiceTable>,
     pub(super) shared: &'a Shared,
 }
 
-impl Naming<'_> {
+impl FlowNamer<'_> {
     /// A device has no kind, because a watcher of an older release could not read a new one.
     pub(super) fn name(&self, address: IpAddr) -> Option<(Option<EndKind>, String)> {
         if let Some(device) = self.shared.snapshot.load().tables.policy.device_name(address) {

@@ -27,16 +27,16 @@ use serde_json::{Value, json};
 use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
 
-use super::FlowWatch;
-use super::describe::{Describer, Instances, to_port};
-use super::saved_recording::KeptRecording;
-use crate::discovery::names::NotedLookup;
+use super::FlowWatcher;
+use super::describe::{FlowDescriber, ServicesByAddress, to_port};
+use super::saved_recording::SavedRecording;
+use crate::discovery::names::LookupEvent;
 use crate::discovery::services::ServiceState;
-use crate::health::problem_table::{ProblemTable, Reporter};
+use crate::health::problem_table::{ProblemSource, ProblemTable};
 use crate::process::clock::unix_now;
 use crate::sites::SiteState;
-use crate::state::definitions::{DefinitionState, Snapshot};
-use crate::state::settings::Settings;
+use crate::state::definitions::{DefinitionSnapshot, DefinitionState};
+use crate::state::settings::DaemonSettings;
 use crate::storage::StateDir;
 
 pub(crate) const RECORDING_FILE: &str = "recording.json";
@@ -49,33 +49,33 @@ const DOCKER_ENDPOINT: &str = "docker-";
 const MAX_SHOWN: usize = 200;
 
 #[derive(Debug)]
-pub(crate) struct Recorder {
+pub(crate) struct FlowRecorder {
     pub(crate) definitions: Arc<DefinitionState>,
-    pub(crate) flow_watch: Arc<FlowWatch>,
+    pub(crate) flow_watch: Arc<FlowWatcher>,
     pub(crate) directory: Arc<StateDir>,
     pub(crate) plumbing: PlumbingHandle,
     pub(crate) problem_table: Arc<ProblemTable>,
     pub(crate) service_state: Arc<ServiceState>,
-    pub(crate) settings: Arc<Settings>,
+    pub(crate) settings: Arc<DaemonSettings>,
     pub(crate) sites: Arc<SiteState>,
     /// Only blocking threads lock it.
-    pub(crate) state: Mutex<State>,
+    pub(crate) state: Mutex<RecorderState>,
     pub(crate) changed: Notify,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct State {
+pub(crate) struct RecorderState {
     is_loaded: bool,
-    recording: KeptRecording,
-    findings: KeptRecording,
-    filters: Option<Filters>,
+    recording: SavedRecording,
+    findings: SavedRecording,
+    filters: Option<RecordingFilters>,
     /// The findings for the status page, and when they were listed. Every local user can ask for them.
     shown: Option<(Instant, Value)>,
 }
 
 /// The filters that are derived from one revision of the tables.
 #[derive(Debug)]
-struct Filters {
+struct RecordingFilters {
     revision: u64,
     baseline: Baseline,
     shadow: Option<CompiledPolicy>,
@@ -83,20 +83,20 @@ struct Filters {
 
 /// One of the two recordings.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Purpose {
+enum RecordingKind {
     AllFlows,
     Findings,
 }
 
-const KINDS: [Purpose; 2] = [Purpose::AllFlows, Purpose::Findings];
+const KINDS: [RecordingKind; 2] = [RecordingKind::AllFlows, RecordingKind::Findings];
 
-impl State {
-    fn kept(&mut self, kind: Purpose) -> &mut KeptRecording {
-        if kind == Purpose::AllFlows { &mut self.recording } else { &mut self.findings }
+impl RecorderState {
+    fn kept(&mut self, kind: RecordingKind) -> &mut SavedRecording {
+        if kind == RecordingKind::AllFlows { &mut self.recording } else { &mut self.findings }
     }
 }
 
-impl Recorder {
+impl FlowRecorder {
     /// Scans and saves while a recording or a shadow policy runs, until `stop` is set.
     pub(crate) async fn run(self: Arc<Self>, mut stop: watch::Receiver<bool>) {
         let (mut was_running, mut is_stopping) = ([false; 2], false);
@@ -108,7 +108,8 @@ impl Recorder {
             if is_stopping {
                 return;
             }
-            let is_other = |it: &Snapshot| stored::shadow(&it.definitions).map(|(revision, _)| revision) != shadow;
+            let is_other =
+                |it: &DefinitionSnapshot| stored::shadow(&it.definitions).map(|(revision, _)| revision) != shadow;
             tokio::select! {
                 _ = stop.changed() => is_stopping = true,
                 () = self.changed.notified() => {}
@@ -137,12 +138,12 @@ impl Recorder {
         if !is_running.contains(&true) {
             state.filters = None;
         }
-        self.problem_table.set(Reporter::Recording, problem(&state));
+        self.problem_table.set(ProblemSource::Recording, problem(&state));
         is_running
     }
 
     /// Records the workers' flow events and the queries of containers. `lost` flows did not fit a queue on their way here. It blocks.
-    pub(crate) fn handle_flow_events(&self, batches: &[FlowEventBatch], lost: u64, lookups: &[NotedLookup]) {
+    pub(crate) fn handle_flow_events(&self, batches: &[FlowEventBatch], lost: u64, lookups: &[LookupEvent]) {
         let mut state = self.lock();
         for kind in KINDS {
             if !state.kept(kind).is_running() {
@@ -168,7 +169,7 @@ impl Recorder {
     pub(crate) fn handle(&self, action: RecordingAction, max_bytes: usize) -> Result<Option<Recorded>, String> {
         let (mut state, now) = (self.lock(), unix_now());
         let is_of_shadow = matches!(action, RecordingAction::ShadowStatus | RecordingAction::ShadowRead { .. });
-        let kind = if is_of_shadow { Purpose::Findings } else { Purpose::AllFlows };
+        let kind = if is_of_shadow { RecordingKind::Findings } else { RecordingKind::AllFlows };
         let wants_latest =
             matches!(action, RecordingAction::Status | RecordingAction::ShadowStatus | RecordingAction::Stop);
         if wants_latest && state.kept(kind).is_running() {
@@ -209,12 +210,12 @@ impl Recorder {
             .map(|it| json!({ "since": it.since, "until": it.until, "kinds": it.kinds, "is_running": is_running }));
 
         state.shown.take_if(|(at, _)| at.elapsed() >= SCAN_INTERVAL);
-        let State { findings, shown, .. } = &mut *state;
+        let RecorderState { findings, shown, .. } = &mut *state;
         let (_, shadow) = shown.get_or_insert_with(|| (Instant::now(), self.shown_findings(findings).into()));
         json!({ "recording": recording, "shadow": shadow })
     }
 
-    fn shown_findings(&self, findings: &KeptRecording) -> Option<Value> {
+    fn shown_findings(&self, findings: &SavedRecording) -> Option<Value> {
         let recorded = findings.recording.as_ref()?.recorded().clone();
         let (since, rules) = (recorded.coverage.since, self.shadow_rules()?);
         let mut lines = history::findings(&[HostRecording { host: String::new(), recorded }], &rules);
@@ -230,11 +231,11 @@ impl Recorder {
     }
 
     /// Locks the state, which is read from the files at the first time. The findings are always those of the present shadow policy.
-    fn lock(&self) -> parking_lot::MutexGuard<'_, State> {
+    fn lock(&self) -> parking_lot::MutexGuard<'_, RecorderState> {
         let mut state = self.state.lock();
         if !std::mem::replace(&mut state.is_loaded, true) {
-            state.recording = KeptRecording::open(&self.directory, RECORDING_FILE);
-            state.findings = KeptRecording::open(&self.directory, SHADOW_FILE);
+            state.recording = SavedRecording::open(&self.directory, RECORDING_FILE);
+            state.findings = SavedRecording::open(&self.directory, SHADOW_FILE);
         }
 
         let revision = self.shadow_revision();
@@ -249,7 +250,7 @@ impl Recorder {
         state
     }
 
-    fn scan(&self, state: &mut State, kind: Purpose) {
+    fn scan(&self, state: &mut RecorderState, kind: RecordingKind) {
         let mut fault = None;
         self.with_describer(state, kind, |recording, describer| {
             let now = unix_now();
@@ -289,7 +290,7 @@ impl Recorder {
     }
 
     /// The flows that this host's checks and proxy, and the cluster's devices, are set up to make.
-    fn needs(&self, describer: &Describer<'_>) -> Vec<(Described, Tuple)> {
+    fn needs(&self, describer: &FlowDescriber<'_>) -> Vec<(Described, Tuple)> {
         let (tables, containers) = (describer.tables, || describer.own_labels.known.keys().copied());
         let mut tuples = Vec::new();
         for target in self.service_state.registry.checks().iter().filter_map(|check| target_of(&check.spec.probe)) {
@@ -331,26 +332,31 @@ impl Recorder {
             .collect()
     }
 
-    fn with_describer(&self, state: &mut State, kind: Purpose, work: impl FnOnce(&mut Recording, &Describer<'_>)) {
-        let State { recording, findings, filters, .. } = state;
-        let Some(recording) = &mut if kind == Purpose::AllFlows { recording } else { findings }.recording else {
+    fn with_describer(
+        &self,
+        state: &mut RecorderState,
+        kind: RecordingKind,
+        work: impl FnOnce(&mut Recording, &FlowDescriber<'_>),
+    ) {
+        let RecorderState { recording, findings, filters, .. } = state;
+        let Some(recording) = &mut if kind == RecordingKind::AllFlows { recording } else { findings }.recording else {
             return;
         };
         let snapshot = self.flow_watch.packet_path.shared.snapshot.load_full();
         let tables = &snapshot.tables;
         // The director compiles a new shadow policy a moment after it has arrived.
-        if kind == Purpose::Findings
+        if kind == RecordingKind::Findings
             && tables.policy.shadow().map(|it| it.revision) != recording.recorded().coverage.shadow
         {
             return;
         }
         filters.take_if(|filters| filters.revision != tables.revision);
-        let derive = || Filters {
+        let derive = || RecordingFilters {
             revision: tables.revision,
             baseline: Baseline::of(tables),
             shadow: tables.policy.shadow_filter(&tables.owners),
         };
-        let Filters { baseline, shadow, .. } = &*filters.get_or_insert_with(derive);
+        let RecordingFilters { baseline, shadow, .. } = &*filters.get_or_insert_with(derive);
 
         let docker_containers = || {
             let attachments = self.plumbing.residents().borrow().clone();
@@ -361,7 +367,7 @@ impl Recorder {
                 .collect()
         };
         let instances = || {
-            let mut instances = Instances::new();
+            let mut instances = ServicesByAddress::new();
             for service in self.service_state.catalogue.load().catalogue.services.values() {
                 for address in HashSet::<IpAddr>::from_iter(service.members.iter().map(|it| it.instance.address)) {
                     instances.entry(address).or_default().push(service.name.to_string());
@@ -372,10 +378,10 @@ impl Recorder {
         let (config, own_addresses) =
             (self.settings.config.load(), self.plumbing.openings().borrow().addresses.clone());
         let own_labels = Arc::clone(&self.plumbing.labels().borrow());
-        let describer = Describer {
+        let describer = FlowDescriber {
             tables,
             baseline,
-            shadow: shadow.as_ref().filter(|_| kind == Purpose::Findings),
+            shadow: shadow.as_ref().filter(|_| kind == RecordingKind::Findings),
             resolvers: &self.flow_watch.name_state.upstreams.servers(),
             docker_containers: LazyCell::new(&docker_containers),
             naming: self.flow_watch.naming(),
@@ -397,8 +403,8 @@ fn target_of(probe: &Probe) -> Option<SocketAddr> {
     }
 }
 
-fn problem(state: &State) -> Option<Problem> {
-    let cause = |kept: &KeptRecording| {
+fn problem(state: &RecorderState) -> Option<Problem> {
+    let cause = |kept: &SavedRecording| {
         let full_since = kept.coverage().and_then(|it| it.full_since).filter(|_| kept.is_running());
         let full = full_since.map(|since| format!("it has been full since {}", Timestamp::from_unix_ms(since * 1000)));
         kept.scan_fault.clone().or_else(|| kept.file_fault.clone()).or(full)

@@ -27,13 +27,13 @@ const FLOW_BYTES: usize = 280;
 const PLAIN_FLOW_BYTES: usize = 140;
 
 #[derive(Serialize, Deserialize)]
-struct Content<R> {
+struct RecordingFile<R> {
     version: u32,
     recorded: R,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct KeptRecording {
+pub(super) struct SavedRecording {
     file: &'static str,
     pub(super) recording: Option<Recording>,
     /// The coverage in the file, and when it was written.
@@ -43,7 +43,7 @@ pub(super) struct KeptRecording {
     pub(super) file_fault: Option<String>,
 }
 
-impl KeptRecording {
+impl SavedRecording {
     pub(super) fn open(directory: &StateDir, file: &'static str) -> Self {
         let mut saved_recording = Self { file, ..Self::default() };
         match load(directory, file) {
@@ -104,7 +104,7 @@ impl KeptRecording {
 
         let outcome = directory.replace_with(self.file, |file| {
             let mut writer = BufWriter::new(file);
-            serde_json::to_writer(&mut writer, &Content { version: VERSION, recorded })?;
+            serde_json::to_writer(&mut writer, &RecordingFile { version: VERSION, recorded })?;
             writer.flush()
         });
         self.saved = outcome.is_ok().then(|| (recorded.coverage.clone(), start));
@@ -115,7 +115,7 @@ impl KeptRecording {
 
 fn load(directory: &StateDir, file: &str) -> Result<Option<Recording>, Box<dyn std::error::Error>> {
     let Some(bytes) = directory.read(file, MAX_FILE_BYTES)? else { return Ok(None) };
-    let Content { version, mut recorded } = serde_json::from_slice::<Content<Recorded>>(&bytes)?;
+    let RecordingFile { version, mut recorded } = serde_json::from_slice::<RecordingFile<Recorded>>(&bytes)?;
     if version != VERSION {
         return Err(format!("it has format {version}, and this release reads format {VERSION}").into());
     }

@@ -14,7 +14,7 @@ const COPY_MEMORY: Duration = Duration::from_secs(35);
 
 /// The source of a problem. `status` shows problems in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Reporter {
+pub(crate) enum ProblemSource {
     /// The socket for the wg tools.
     WgTools,
     Metrics,
@@ -68,7 +68,7 @@ pub(crate) enum Reporter {
 /// The problems that each reporter has now.
 #[derive(Debug, Default)]
 pub(crate) struct ProblemTable {
-    problems: Mutex<BTreeMap<Reporter, Vec<Problem>>>,
+    problems: Mutex<BTreeMap<ProblemSource, Vec<Problem>>>,
     /// The location of another machine with this host's identity, and when it was last seen.
     duplicate_identity: Mutex<Option<(String, Instant)>>,
     /// The number of this host's entries that no member gets, by kind.
@@ -77,19 +77,19 @@ pub(crate) struct ProblemTable {
 
 impl ProblemTable {
     /// Replaces a reporter's problems, and returns those it had before.
-    pub(crate) fn set(&self, reporter: Reporter, problems: impl IntoIterator<Item = Problem>) -> Vec<Problem> {
+    pub(crate) fn set(&self, reporter: ProblemSource, problems: impl IntoIterator<Item = Problem>) -> Vec<Problem> {
         let problems = problems.into_iter().collect();
         self.problems.lock().insert(reporter, problems).unwrap_or_default()
     }
 
     /// Logs and records why a server could not start.
-    pub(crate) fn not_started(&self, reporter: Reporter, problem: Problem) {
+    pub(crate) fn not_started(&self, reporter: ProblemSource, problem: Problem) {
         tracing::warn!(why = %problem.why, next = %problem.next, "{}", problem.what);
         self.set(reporter, [problem]);
     }
 
     /// Records or clears a failure to save state, and returns the previous problems.
-    pub(crate) fn set_unsaved(&self, reporter: Reporter, error: Option<&ApiError>) -> Vec<Problem> {
+    pub(crate) fn set_unsaved(&self, reporter: ProblemSource, error: Option<&ApiError>) -> Vec<Problem> {
         let problem = |error: &ApiError| Problem {
             code: ProblemCode::StateNotSaved.into(),
             what: "state cannot be stored; packets flow, and hosts cannot be admitted".to_owned(),
@@ -125,7 +125,7 @@ impl ProblemTable {
     }
 
     /// The problems of these reporters.
-    pub(crate) fn of(&self, reporters: &[Reporter]) -> Vec<Problem> {
+    pub(crate) fn of(&self, reporters: &[ProblemSource]) -> Vec<Problem> {
         let all = self.problems.lock();
         reporters.iter().filter_map(|reporter| all.get(reporter)).flatten().cloned().collect()
     }

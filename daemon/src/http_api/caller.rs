@@ -15,9 +15,9 @@ use axum::extract::{FromRequestParts, Request};
 use axum::http::StatusCode;
 use axum::http::request::Parts;
 
-use super::container_access::{self, By};
-use super::refusal::Refusal;
-use crate::control_socket::access::{Access, Right};
+use super::container_access::{self, RequestClient};
+use super::refusal::HttpError;
+use crate::control_socket::access::{AccessControl, AccessLevel};
 use overlay_forwarder::netlink::{TcpSocket, tcp_socket};
 
 /// The kernel's `TCP_ESTABLISHED`.
@@ -36,8 +36,8 @@ const OVER_LOOPBACK: [&str; 6] = [
 
 /// The client of one connection.
 #[derive(Debug)]
-pub(super) enum Client {
-    User(User),
+pub(super) enum ApiClient {
+    User(HostUser),
     /// A container of this host.
     Container {
         address: IpAddr,
@@ -47,7 +47,7 @@ pub(super) enum Client {
 
 /// The changes that an administrator may make over a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Scope {
+pub(super) enum WriteScope {
     /// Registering services.
     Registration,
     All,
@@ -55,39 +55,41 @@ pub(super) enum Scope {
 
 /// A user of this host.
 #[derive(Debug)]
-pub(super) struct User {
+pub(super) struct HostUser {
     /// The connection, if it came over loopback.
-    loopback: Option<Loopback>,
+    loopback: Option<LoopbackConnection>,
     is_by_file: bool,
-    scope: Scope,
+    scope: WriteScope,
     /// Looked up on first use. A connection never changes its user.
-    right: OnceLock<Right>,
+    right: OnceLock<AccessLevel>,
 }
 
-impl User {
-    pub(super) fn over(loopback: Loopback, scope: Scope) -> Self {
+impl HostUser {
+    pub(super) fn over(loopback: LoopbackConnection, scope: WriteScope) -> Self {
         Self { loopback: Some(loopback), is_by_file: false, scope, right: OnceLock::new() }
     }
 
-    pub(super) fn with(right: Right) -> Self {
-        Self { loopback: None, is_by_file: false, scope: Scope::All, right: right.into() }
+    pub(super) fn with(right: AccessLevel) -> Self {
+        Self { loopback: None, is_by_file: false, scope: WriteScope::All, right: right.into() }
     }
 
-    pub(super) fn by_file(right: Right) -> Self {
+    pub(super) fn by_file(right: AccessLevel) -> Self {
         Self { is_by_file: true, ..Self::with(right) }
     }
 
-    fn right(&self) -> Right {
+    fn right(&self) -> AccessLevel {
         *self.right.get_or_init(|| {
-            let user = self.loopback.as_ref().and_then(Loopback::owner);
-            user.map_or(Right::None, |uid| Access::new(overlay_forwarder::device::own_uid()).right_of_user(uid))
+            let user = self.loopback.as_ref().and_then(LoopbackConnection::owner);
+            user.map_or(AccessLevel::None, |uid| {
+                AccessControl::new(overlay_forwarder::device::own_uid()).right_of_user(uid)
+            })
         })
     }
 }
 
 /// A connection over loopback.
 #[derive(Debug)]
-pub(super) struct Loopback {
+pub(super) struct LoopbackConnection {
     client: SocketAddr,
     server: SocketAddr,
     /// The `SO_COOKIE` of our socket.
@@ -96,7 +98,7 @@ pub(super) struct Loopback {
     user: Option<u32>,
 }
 
-impl Loopback {
+impl LoopbackConnection {
     /// Looks up the owner of a new connection.
     pub(super) fn new(stream: &impl AsFd, client: SocketAddr, server: SocketAddr) -> io::Result<Self> {
         let cookie = socket2::SockRef::from(stream).cookie()?;
@@ -133,22 +135,22 @@ fn user_by(socket: TcpSocket) -> Option<u32> {
     (socket.state == OPEN && socket.inode != 0).then_some(socket.user)
 }
 
-impl<S: Sync> FromRequestParts<S> for By {
-    type Rejection = Refusal;
+impl<S: Sync> FromRequestParts<S> for RequestClient {
+    type Rejection = HttpError;
 
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Refusal> {
-        match parts.extensions.get::<Arc<Client>>().map(|client| &**client) {
-            Some(Client::User(_)) => Ok(Self(None)),
-            Some(Client::Container { address, .. }) => Ok(Self(Some(*address))),
-            None => Err(Refusal::new(StatusCode::FORBIDDEN, "this is open to this host and its containers")),
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, HttpError> {
+        match parts.extensions.get::<Arc<ApiClient>>().map(|client| &**client) {
+            Some(ApiClient::User(_)) => Ok(Self(None)),
+            Some(ApiClient::Container { address, .. }) => Ok(Self(Some(*address))),
+            None => Err(HttpError::new(StatusCode::FORBIDDEN, "this is open to this host and its containers")),
         }
     }
 }
 
 /// The address of the container that makes a request, if one does.
 pub(super) fn container(request: &Request) -> Option<IpAddr> {
-    match request.extensions().get::<Arc<Client>>().map(|client| &**client) {
-        Some(Client::Container { address, .. }) => Some(*address),
+    match request.extensions().get::<Arc<ApiClient>>().map(|client| &**client) {
+        Some(ApiClient::Container { address, .. }) => Some(*address),
         _ => None,
     }
 }
@@ -157,52 +159,54 @@ pub(super) fn container(request: &Request) -> Option<IpAddr> {
 pub(super) fn is_by_file(request: &Request) -> bool {
     request
         .extensions()
-        .get::<Arc<Client>>()
-        .is_some_and(|client| matches!(&**client, Client::User(user) if user.is_by_file))
+        .get::<Arc<ApiClient>>()
+        .is_some_and(|client| matches!(&**client, ApiClient::User(user) if user.is_by_file))
 }
 
 /// Whether the client's user could read the cluster's definitions at the control socket.
 pub(super) fn may_read_definitions(request: &Request) -> bool {
-    match request.extensions().get::<Arc<Client>>().map(|client| &**client) {
-        Some(Client::User(user)) => matches!(user.right(), Right::Read | Right::Change),
+    match request.extensions().get::<Arc<ApiClient>>().map(|client| &**client) {
+        Some(ApiClient::User(user)) => matches!(user.right(), AccessLevel::Read | AccessLevel::Change),
         _ => false,
     }
 }
 
 /// Checks that the client may make this request.
-pub(super) fn may_ask(request: &Request) -> Result<(), Refusal> {
-    match request.extensions().get::<Arc<Client>>().map(|client| &**client) {
-        Some(Client::User(user)) if user.is_by_file && matches!(user.right(), Right::Proxy | Right::Mesh) => {
-            Err(Refusal::new(StatusCode::FORBIDDEN, "the proxy's user may only watch its tables and report"))
+pub(super) fn may_ask(request: &Request) -> Result<(), HttpError> {
+    match request.extensions().get::<Arc<ApiClient>>().map(|client| &**client) {
+        Some(ApiClient::User(user))
+            if user.is_by_file && matches!(user.right(), AccessLevel::Proxy | AccessLevel::Mesh) =>
+        {
+            Err(HttpError::new(StatusCode::FORBIDDEN, "the proxy's user may only watch its tables and report"))
         }
-        Some(Client::User(_)) if container_access::is_read(request.method()) => Ok(()),
-        Some(Client::User(_)) => may_change(request),
-        Some(Client::Container { .. }) if container_access::is_read(request.method()) => {
+        Some(ApiClient::User(_)) if container_access::is_read(request.method()) => Ok(()),
+        Some(ApiClient::User(_)) => may_change(request),
+        Some(ApiClient::Container { .. }) if container_access::is_read(request.method()) => {
             container_access::may_read(request.uri().path())
         }
-        Some(Client::Container { .. }) => may_change(request),
-        None => Err(Refusal::new(StatusCode::FORBIDDEN, "only this host and its containers are answered")),
+        Some(ApiClient::Container { .. }) => may_change(request),
+        None => Err(HttpError::new(StatusCode::FORBIDDEN, "only this host and its containers are answered")),
     }
 }
 
 /// Checks that the client may make this change.
-pub(super) fn may_change(request: &Request) -> Result<(), Refusal> {
+pub(super) fn may_change(request: &Request) -> Result<(), HttpError> {
     let message = "changes are made by root, the daemon's user and the group overlay-admin: add your user to the group \
                 (`groupadd --system overlay-admin` makes it), or ask an administrator";
-    match request.extensions().get::<Arc<Client>>().map(|client| &**client) {
-        Some(Client::User(user)) if user.right() == Right::Change => match user.scope {
-            Scope::Registration => may_change_over_loopback(request.uri().path()),
-            Scope::All => Ok(()),
+    match request.extensions().get::<Arc<ApiClient>>().map(|client| &**client) {
+        Some(ApiClient::User(user)) if user.right() == AccessLevel::Change => match user.scope {
+            WriteScope::Registration => may_change_over_loopback(request.uri().path()),
+            WriteScope::All => Ok(()),
         },
-        Some(Client::Container { may_register, .. }) => {
+        Some(ApiClient::Container { may_register, .. }) => {
             container_access::may_write(request.uri().path(), *may_register)
         }
-        _ => Err(Refusal::new(StatusCode::FORBIDDEN, message)),
+        _ => Err(HttpError::new(StatusCode::FORBIDDEN, message)),
     }
 }
 
 /// Refuses changes over loopback other than service registration.
-fn may_change_over_loopback(path: &str) -> Result<(), Refusal> {
+fn may_change_over_loopback(path: &str) -> Result<(), HttpError> {
     if OVER_LOOPBACK.iter().any(|open| path.starts_with(open)) || super::unsupported::is_missing(path) {
         return Ok(());
     }
@@ -211,7 +215,7 @@ fn may_change_over_loopback(path: &str) -> Result<(), Refusal> {
          at the socket file, `curl --unix-socket /run/overlay/http.sock http://localhost{path}`, or use overlayctl. \
          `services.changes_over_loopback = true` allows it here"
     );
-    Err(Refusal::new(StatusCode::FORBIDDEN, message))
+    Err(HttpError::new(StatusCode::FORBIDDEN, message))
 }
 
 /// The user of the socket at `client` that is connected to `server`, by the list of all sockets (proc(5), `/proc/net/tcp`).
@@ -260,12 +264,12 @@ mod tests {
             let (accepted, peer) = listener.accept().expect("a client");
             let own = Some(overlay_forwarder::device::own_uid());
             assert_eq!(user_of(peer, server), own, "{listen} {connect:?}");
-            let loopback = Loopback::new(&accepted, peer, server).expect("a connection");
+            let loopback = LoopbackConnection::new(&accepted, peer, server).expect("a connection");
             assert_eq!((loopback.user(), loopback.owner()), (own, own), "{listen} {connect:?}");
             // A different socket between the same ports, as when another client reuses the port.
-            assert_eq!(Loopback { cookie: loopback.cookie + 1, ..loopback }.owner(), None);
+            assert_eq!(LoopbackConnection { cookie: loopback.cookie + 1, ..loopback }.owner(), None);
             // A closed socket has no owner, whatever the list says.
-            let loopback = Loopback::new(&accepted, peer, server).expect("a connection");
+            let loopback = LoopbackConnection::new(&accepted, peer, server).expect("a connection");
             // A child that another test has just forked may still hold the descriptor, so dropping it is not enough.
             client.shutdown(Shutdown::Both).expect("it is connected");
             drop(client);
@@ -293,14 +297,14 @@ mod tests {
 
     #[test]
     fn setting_opens_loopback_to_administrators_only() {
-        let ask = |right: Right, scope| {
+        let ask = |right: AccessLevel, scope| {
             let mut request = Request::new(axum::body::Body::empty());
             *request.uri_mut() = axum::http::Uri::from_static("/v1/overlay/policies");
-            request.extensions_mut().insert(Arc::new(Client::User(User { scope, ..User::with(right) })));
+            request.extensions_mut().insert(Arc::new(ApiClient::User(HostUser { scope, ..HostUser::with(right) })));
             may_change(&request)
         };
-        assert!(ask(Right::Change, Scope::All).is_ok() && ask(Right::Read, Scope::All).is_err());
-        let refusal = ask(Right::Change, Scope::Registration).expect_err("it is closed");
+        assert!(ask(AccessLevel::Change, WriteScope::All).is_ok() && ask(AccessLevel::Read, WriteScope::All).is_err());
+        let refusal = ask(AccessLevel::Change, WriteScope::Registration).expect_err("it is closed");
         assert!(refusal.message.contains("services.changes_over_loopback"), "{}", refusal.message);
     }
 

@@ -10,7 +10,7 @@ use overlay_services::consul::{Filter, duration};
 use rand_core::RngCore as _;
 
 use super::HttpState;
-use super::refusal::Refusal;
+use super::refusal::HttpError;
 
 /// The default and the longest wait of a blocking query.
 const USUAL_WAIT: Duration = Duration::from_secs(5 * 60);
@@ -20,9 +20,9 @@ const FILTERS: [&str; 5] = ["filter", "ns", "partition", "peer", "sg"];
 
 /// Query parameters, in order.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Pairs(Vec<(String, String)>);
+pub(super) struct QueryParams(Vec<(String, String)>);
 
-impl Pairs {
+impl QueryParams {
     pub(super) fn new(text: &str) -> Self {
         Self(form_urlencoded::parse(text.as_bytes()).into_owned().collect())
     }
@@ -47,7 +47,7 @@ impl Pairs {
     }
 }
 
-impl<S: Sync> FromRequestParts<S> for Pairs {
+impl<S: Sync> FromRequestParts<S> for QueryParams {
     type Rejection = std::convert::Infallible;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Self::Rejection> {
@@ -59,7 +59,7 @@ impl<S: Sync> FromRequestParts<S> for Pairs {
 #[derive(Clone, Debug)]
 pub(super) struct ConsulQuery {
     pub(super) path: String,
-    pub(super) pairs: Pairs,
+    pub(super) pairs: QueryParams,
     pub(super) filter: Filter,
     /// The index that the client knows. The query blocks until it changes.
     pub(super) index: Option<u64>,
@@ -68,15 +68,15 @@ pub(super) struct ConsulQuery {
 }
 
 impl ConsulQuery {
-    pub(super) fn new(path: &str, pairs: Pairs, datacenter: &str) -> Result<Self, Refusal> {
-        let bad = |message: String| Refusal::new(StatusCode::BAD_REQUEST, message);
+    pub(super) fn new(path: &str, pairs: QueryParams, datacenter: &str) -> Result<Self, HttpError> {
+        let bad = |message: String| HttpError::new(StatusCode::BAD_REQUEST, message);
         let is_given = |name: &&str| pairs.get(name).is_some_and(|value| !["", "default"].contains(&value));
         if let Some(name) = FILTERS.into_iter().find(|name| is_given(name)) {
             return Err(bad(format!("{name}: it is not supported, and ignoring it would give a wrong response")));
         }
         if let Some(other) = pairs.get("dc").filter(|dc| !dc.is_empty() && *dc != datacenter) {
             let message = format!("No path to datacenter {}", other.escape_debug());
-            return Err(Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, message));
+            return Err(HttpError::new(StatusCode::INTERNAL_SERVER_ERROR, message));
         }
         let index = match pairs.get("index").filter(|text| !text.is_empty()) {
             Some(text) => Some(text.parse::<u64>().map_err(|_| bad("Invalid index".to_owned()))?),
@@ -106,11 +106,11 @@ fn owned((key, value): (&str, &str)) -> (String, String) {
 }
 
 impl FromRequestParts<Arc<HttpState>> for ConsulQuery {
-    type Rejection = Refusal;
+    type Rejection = HttpError;
 
-    async fn from_request_parts(parts: &mut Parts, http: &Arc<HttpState>) -> Result<Self, Refusal> {
+    async fn from_request_parts(parts: &mut Parts, http: &Arc<HttpState>) -> Result<Self, HttpError> {
         let config = http.parts.settings.config.load();
-        let pairs = Pairs::new(parts.uri.query().unwrap_or_default());
+        let pairs = QueryParams::new(parts.uri.query().unwrap_or_default());
         let mut query = Self::new(parts.uri.path(), pairs, &config.services.datacenter)?;
         // Every client is on this host.
         if let Some(near) = query.filter.near.as_mut().filter(|near| ["_agent", "_ip"].contains(&near.as_str())) {
@@ -124,8 +124,8 @@ impl FromRequestParts<Arc<HttpState>> for ConsulQuery {
 mod tests {
     use super::*;
 
-    fn query(text: &str) -> Result<ConsulQuery, Refusal> {
-        ConsulQuery::new("/", Pairs::new(text), "overlay")
+    fn query(text: &str) -> Result<ConsulQuery, HttpError> {
+        ConsulQuery::new("/", QueryParams::new(text), "overlay")
     }
 
     #[test]

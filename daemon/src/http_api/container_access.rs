@@ -8,9 +8,9 @@ use overlay_services::consul::{HOST_CHECK, NODE_MAINTENANCE};
 use overlay_wire::service::{CheckSpec, Probe, Registration};
 
 use super::HttpState;
-use super::refusal::Refusal;
-use crate::changes::director_handle::Change;
-use crate::discovery::services::{Actor, Attachment, Origin, UnnamedChecks};
+use super::refusal::HttpError;
+use crate::changes::director_handle::DirectorRequest;
+use crate::discovery::services::{OwningEndpoint, RegistrationSource, RegistryActor, UnnamedChecks};
 
 /// Paths that containers may read: the services, but not the host's status, flows or events.
 const OPEN: [&str; 10] = [
@@ -34,18 +34,18 @@ fn is_below(path: &str, prefixes: &[&str]) -> bool {
     prefixes.iter().any(|prefix| path.starts_with(prefix))
 }
 
-fn forbidden(why: &str) -> Refusal {
-    Refusal::new(StatusCode::FORBIDDEN, why)
+fn forbidden(why: &str) -> HttpError {
+    HttpError::new(StatusCode::FORBIDDEN, why)
 }
 
-pub(super) fn may_read(path: &str) -> Result<(), Refusal> {
+pub(super) fn may_read(path: &str) -> Result<(), HttpError> {
     if is_below(path, &OPEN) && !is_below(path, &CLOSED) {
         return Ok(());
     }
     Err(forbidden("this is open only to users of the host"))
 }
 
-pub(super) fn may_write(path: &str, may_register: bool) -> Result<(), Refusal> {
+pub(super) fn may_write(path: &str, may_register: bool) -> Result<(), HttpError> {
     if !may_register {
         let message = "containers can look up services here but not register them: the host's administrator allows that with \
                     `containers = \"register\"` in [services]";
@@ -56,19 +56,19 @@ pub(super) fn may_write(path: &str, may_register: bool) -> Result<(), Refusal> {
 
 /// The client of a request: a container's address, or `None` for a user of the host.
 #[derive(Debug, Clone)]
-pub(super) struct By(pub(super) Option<IpAddr>);
+pub(super) struct RequestClient(pub(super) Option<IpAddr>);
 
-impl By {
+impl RequestClient {
     pub(super) fn container(&self) -> Option<IpAddr> {
         self.0
     }
 
-    pub(super) fn actor(&self) -> Actor {
-        self.0.map_or(Actor::Host, Actor::Container)
+    pub(super) fn actor(&self) -> RegistryActor {
+        self.0.map_or(RegistryActor::Host, RegistryActor::Container)
     }
 
     /// Refuses checks that would reach anything but the container itself, or pass for checks of the host.
-    pub(super) fn check_target(&self, check: &CheckSpec) -> Result<(), Refusal> {
+    pub(super) fn check_target(&self, check: &CheckSpec) -> Result<(), HttpError> {
         let Some(own) = self.0 else { return Ok(()) };
         if check.id == NODE_MAINTENANCE || check.id.starts_with(HOST_CHECK) {
             return Err(forbidden("this id is reserved for checks of the host: choose another"));
@@ -92,10 +92,10 @@ impl HttpState {
     /// Registers an instance; a container's ends with the container.
     pub(super) async fn register(
         &self,
-        by: &By,
+        by: &RequestClient,
         registration: Registration,
         unnamed: UnnamedChecks,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), HttpError> {
         let mut attachment = None;
         if let Some(own) = by.container() {
             if registration.address != own || registration.external {
@@ -109,23 +109,23 @@ impl HttpState {
         self.parts.service_requests.may_register(&registration)?;
         let register = self.parts.service_requests.in_registry(move |registry| match attachment {
             Some(attachment) => registry.register_guest(attachment, registration, unnamed),
-            None => registry.register(registration, Origin::Http, unnamed).map(drop),
+            None => registry.register(registration, RegistrationSource::Http, unnamed).map(drop),
         });
         register.await?;
         if by.container().is_some() {
             // The container may have gone meanwhile, and nothing else would remove the instance.
             self.end_left();
         }
-        Ok(self.parts.director.call(Change::Services).await?)
+        Ok(self.parts.director.call(DirectorRequest::Services).await?)
     }
 
     /// The endpoint that has an address.
-    async fn attachment_at(&self, address: IpAddr) -> Result<Attachment, Refusal> {
+    async fn attachment_at(&self, address: IpAddr) -> Result<OwningEndpoint, HttpError> {
         let leases = self.parts.plumbing.read(|plumber| plumber.endpoints()).await;
-        let leases = leases.map_err(|error| Refusal::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?;
+        let leases = leases.map_err(|error| HttpError::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?;
         let lease = leases.into_iter().find(|lease| lease.addresses.contains(&address));
         let lease = lease.ok_or_else(|| forbidden("this container is no longer attached to the overlay"))?;
-        Ok(Attachment { endpoint: lease.name, lease: lease.id })
+        Ok(OwningEndpoint { endpoint: lease.name, lease: lease.id })
     }
 
     /// Removes the instances of containers that are gone.
@@ -176,7 +176,7 @@ mod tests {
     #[test]
     fn container_lets_the_host_reach_itself_alone() {
         let own: IpAddr = "10.42.1.7".parse().expect("an address");
-        let (container_access, user) = (By(Some(own)), By(None));
+        let (container_access, user) = (RequestClient(Some(own)), RequestClient(None));
         let http = |url: &str| CheckSpec::new(Probe::Http(url.to_owned()));
         assert!(container_access.check_target(&http("http://10.42.1.7:8080/healthz")).is_ok());
         assert!(container_access.check_target(&CheckSpec::new(Probe::Tcp((own, 80).into()))).is_ok());
@@ -186,6 +186,10 @@ mod tests {
             assert!(container_access.check_target(&http(url)).is_err(), "{url}");
             assert!(user.check_target(&http(url)).is_ok(), "{url}");
         }
-        assert!(By(Some("fd42::7".parse().expect("an address"))).check_target(&http("http://[fd42::7]:80/")).is_ok());
+        assert!(
+            RequestClient(Some("fd42::7".parse().expect("an address")))
+                .check_target(&http("http://[fd42::7]:80/"))
+                .is_ok()
+        );
     }
 }

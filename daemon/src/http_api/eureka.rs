@@ -17,14 +17,14 @@ use serde_json::Value;
 
 use super::HttpState;
 use super::consul::text;
-use super::consul_query::Pairs;
-use super::container_access::By;
-use super::refusal::{Refusal, json as answer};
-use super::response_cache::Key;
-use crate::changes::director_handle::Change;
+use super::consul_query::QueryParams;
+use super::container_access::RequestClient;
+use super::refusal::{HttpError, json as answer};
+use super::response_cache::ResponseKey;
+use crate::changes::director_handle::DirectorRequest;
 use crate::discovery::services::UnnamedChecks;
 
-type Answer = Result<Response, Refusal>;
+type EurekaResult = Result<Response, HttpError>;
 
 pub(super) fn routes() -> Router<Arc<HttpState>> {
     let below = |router: Router<Arc<HttpState>>, base: &str| {
@@ -50,20 +50,20 @@ async fn without_text(response: Response) -> Response {
 
 /// The XML and JSON renderers for a list of instances.
 #[derive(Clone, Copy)]
-struct Forms {
+struct ListRenderers {
     xml: fn(&[Found<'_>]) -> String,
     json: fn(&[Found<'_>]) -> Value,
 }
 
-const APPS: Forms = Forms { xml: eureka::apps_xml, json: eureka::apps_json };
-const APP: Forms = Forms { xml: eureka::app_xml, json: eureka::app_json };
+const APPS: ListRenderers = ListRenderers { xml: eureka::apps_xml, json: eureka::apps_json };
+const APP: ListRenderers = ListRenderers { xml: eureka::app_xml, json: eureka::app_json };
 
 fn wants_json(headers: &HeaderMap) -> bool {
     headers.get(header::ACCEPT).and_then(|value| value.to_str().ok()).is_some_and(|accepted| accepted.contains("json"))
 }
 
-fn missing() -> Refusal {
-    Refusal::new(StatusCode::NOT_FOUND, "there is no such application or instance")
+fn missing() -> HttpError {
+    HttpError::new(StatusCode::NOT_FOUND, "there is no such application or instance")
 }
 
 /// The instances that `find` chooses, in the form that is asked for.
@@ -71,15 +71,15 @@ async fn list(
     http: &HttpState,
     uri: &Uri,
     headers: &HeaderMap,
-    forms: Forms,
+    forms: ListRenderers,
     find: impl FnOnce(&Catalogue) -> Option<Vec<Found<'_>>>,
-) -> Answer {
+) -> EurekaResult {
     http.warmed_up().await;
     let watched = http.parts.service_state.catalogue.load();
     let found = find(&watched.catalogue).ok_or_else(missing)?;
     let kind = if wants_json(headers) { "application/json" } else { "application/xml" };
     let path = format!("{kind} {}", uri.path());
-    let key = Key { path, filter: Filter::default(), index: watched.index(&Part::All) };
+    let key = ResponseKey { path, filter: Filter::default(), index: watched.index(&Part::All) };
     let body = http.response_cache.get(key, || match kind {
         "application/json" => text(&(forms.json)(&found)),
         _ => (forms.xml)(&found).into_bytes(),
@@ -87,16 +87,26 @@ async fn list(
     Ok(([(header::CONTENT_TYPE, kind)], body).into_response())
 }
 
-async fn apps(State(http): State<Arc<HttpState>>, uri: Uri, headers: HeaderMap) -> Answer {
+async fn apps(State(http): State<Arc<HttpState>>, uri: Uri, headers: HeaderMap) -> EurekaResult {
     list(&http, &uri, &headers, APPS, |all| Some(eureka::instances(all, None))).await
 }
 
-async fn app(State(http): State<Arc<HttpState>>, Path(app): Path<String>, uri: Uri, headers: HeaderMap) -> Answer {
+async fn app(
+    State(http): State<Arc<HttpState>>,
+    Path(app): Path<String>,
+    uri: Uri,
+    headers: HeaderMap,
+) -> EurekaResult {
     list(&http, &uri, &headers, APP, |all| Some(eureka::instances(all, Some(&app))).filter(|found| !found.is_empty()))
         .await
 }
 
-async fn vip(State(http): State<Arc<HttpState>>, Path(vip): Path<String>, uri: Uri, headers: HeaderMap) -> Answer {
+async fn vip(
+    State(http): State<Arc<HttpState>>,
+    Path(vip): Path<String>,
+    uri: Uri,
+    headers: HeaderMap,
+) -> EurekaResult {
     list(&http, &uri, &headers, APPS, |all| Some(eureka::at_vip(all, Vip::Plain, &vip))).await
 }
 
@@ -105,11 +115,11 @@ async fn secure_vip(
     Path(vip): Path<String>,
     uri: Uri,
     headers: HeaderMap,
-) -> Answer {
+) -> EurekaResult {
     list(&http, &uri, &headers, APPS, |all| Some(eureka::at_vip(all, Vip::Secure, &vip))).await
 }
 
-async fn one(http: &HttpState, headers: &HeaderMap, app: Option<&str>, id: &str) -> Answer {
+async fn one(http: &HttpState, headers: &HeaderMap, app: Option<&str>, id: &str) -> EurekaResult {
     http.warmed_up().await;
     let watched = http.parts.service_state.catalogue.load();
     let all = eureka::instances(&watched.catalogue, app);
@@ -124,25 +134,29 @@ async fn instance(
     State(http): State<Arc<HttpState>>,
     Path((app, id)): Path<(String, String)>,
     headers: HeaderMap,
-) -> Answer {
+) -> EurekaResult {
     one(&http, &headers, Some(&app), &id).await
 }
 
-async fn instance_by_id(State(http): State<Arc<HttpState>>, Path(id): Path<String>, headers: HeaderMap) -> Answer {
+async fn instance_by_id(
+    State(http): State<Arc<HttpState>>,
+    Path(id): Path<String>,
+    headers: HeaderMap,
+) -> EurekaResult {
     one(&http, &headers, None, &id).await
 }
 
 async fn register(
     State(http): State<Arc<HttpState>>,
-    by: By,
+    by: RequestClient,
     Path(app): Path<String>,
     headers: HeaderMap,
     body: Bytes,
-) -> Answer {
+) -> EurekaResult {
     let kind = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
     if kind.contains("xml") {
         let message = "registrations must be JSON: configure the client to send JSON";
-        return Err(Refusal::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, message));
+        return Err(HttpError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, message));
     }
     let registration = http.read_body(&by, move |by| eureka::registration(&app, &body, by)).await?;
     http.register_client(&by, registration, UnnamedChecks::Stay).await?;
@@ -152,17 +166,21 @@ async fn register(
 /// Handles a heartbeat. An unknown instance gets 404, which makes the client register again.
 async fn renew(
     State(http): State<Arc<HttpState>>,
-    by: By,
+    by: RequestClient,
     Path((_, id)): Path<(String, String)>,
-    pairs: Pairs,
-) -> Answer {
+    pairs: QueryParams,
+) -> EurekaResult {
     let health =
         if pairs.get("status").is_none_or(|status| status == "UP") { Health::Passing } else { Health::Critical };
     http.report_health(&by, &eureka::heartbeat(&id), health, String::new()).await?;
     Ok(StatusCode::OK.into_response())
 }
 
-async fn cancel(State(http): State<Arc<HttpState>>, by: By, Path((_, id)): Path<(String, String)>) -> Answer {
+async fn cancel(
+    State(http): State<Arc<HttpState>>,
+    by: RequestClient,
+    Path((_, id)): Path<(String, String)>,
+) -> EurekaResult {
     http.deregister(&by, &id).await?;
     Ok(StatusCode::OK.into_response())
 }
@@ -170,17 +188,21 @@ async fn cancel(State(http): State<Arc<HttpState>>, by: By, Path((_, id)): Path<
 /// Any status but `UP` puts the instance in maintenance.
 async fn set_status(
     State(http): State<Arc<HttpState>>,
-    by: By,
+    by: RequestClient,
     Path((_, id)): Path<(String, String)>,
-    pairs: Pairs,
-) -> Answer {
-    let value = pairs.get("value").ok_or_else(|| Refusal::field("value", "name a status"))?;
+    pairs: QueryParams,
+) -> EurekaResult {
+    let value = pairs.get("value").ok_or_else(|| HttpError::field("value", "name a status"))?;
     let reason = (value != "UP").then(|| format!("status {}", value.chars().take(32).collect::<String>()));
     http.maintain(&by, Some(&id), reason).await?;
     Ok(StatusCode::OK.into_response())
 }
 
-async fn reset_status(State(http): State<Arc<HttpState>>, by: By, Path((_, id)): Path<(String, String)>) -> Answer {
+async fn reset_status(
+    State(http): State<Arc<HttpState>>,
+    by: RequestClient,
+    Path((_, id)): Path<(String, String)>,
+) -> EurekaResult {
     http.maintain(&by, Some(&id), None).await?;
     Ok(StatusCode::OK.into_response())
 }
@@ -188,15 +210,15 @@ async fn reset_status(State(http): State<Arc<HttpState>>, by: By, Path((_, id)):
 /// Sets the pairs of the query as metadata; others stay.
 async fn add_metadata(
     State(http): State<Arc<HttpState>>,
-    by: By,
+    by: RequestClient,
     Path((_, id)): Path<(String, String)>,
-    pairs: Pairs,
-) -> Answer {
+    pairs: QueryParams,
+) -> EurekaResult {
     let pairs: BTreeMap<String, String> = pairs.into_pairs().filter(|(key, _)| eureka::is_metadata_key(key)).collect();
     if pairs.values().any(|value| value.contains(eureka::is_forbidden)) {
-        return Err(Refusal::field("metadata", "a value holds a character that XML forbids: leave it out"));
+        return Err(HttpError::field("metadata", "a value holds a character that XML forbids: leave it out"));
     }
     http.parts.service_requests.in_registry(move |registry| registry.add_meta(by.actor(), &id, pairs)).await?;
-    http.parts.director.call(Change::Services).await?;
+    http.parts.director.call(DirectorRequest::Services).await?;
     Ok(StatusCode::OK.into_response())
 }

@@ -8,28 +8,28 @@ use std::time::Duration;
 use overlay_config::ContainerAccess;
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 
-use super::caller::{Client, Loopback, Scope, User};
-use crate::control_socket::access::Right;
-use crate::control_socket::{Access, Caller};
+use super::caller::{ApiClient, HostUser, LoopbackConnection, WriteScope};
+use crate::control_socket::access::AccessLevel;
+use crate::control_socket::{AccessControl, PeerCredentials};
 use crate::http_api::HttpParts;
-use crate::net::quota::{Exceeded, Quota, Slot};
+use crate::net::quota::{ClientQuota, QuotaExceeded, QuotaPermit};
 
 /// One listening socket, with its quota of connections per user id or container address.
 #[derive(Debug)]
 pub(super) enum HttpListener {
-    Loopback(TcpListener, Quota<ClientId>, Scope),
+    Loopback(TcpListener, ClientQuota<QuotaKey>, WriteScope),
     /// The socket file.
     File {
         listener: UnixListener,
-        access: Access,
-        users: Quota<ClientId>,
+        access: AccessControl,
+        users: ClientQuota<QuotaKey>,
     },
     /// At an address that containers reach.
-    Overlay(TcpListener, Arc<HttpParts>, Quota<ClientId>),
+    Overlay(TcpListener, Arc<HttpParts>, ClientQuota<QuotaKey>),
 }
 
 #[derive(Debug)]
-pub(super) enum Stream {
+pub(super) enum ClientStream {
     Tcp(TcpStream),
     Unix(UnixStream),
 }
@@ -44,21 +44,21 @@ impl HttpListener {
     }
 
     /// Accepts the next connection and identifies its client. Connections over a client's quota are closed.
-    pub(super) async fn accept(&self) -> io::Result<(Stream, Client, Option<ClientSlot>)> {
+    pub(super) async fn accept(&self) -> io::Result<(ClientStream, ApiClient, Option<ClientSlot>)> {
         match self {
             Self::Loopback(listener, users, scope) => loop {
                 let (stream, peer) = listener.accept().await?;
-                let loopback = Loopback::new(&stream, peer, stream.local_addr()?)?;
+                let loopback = LoopbackConnection::new(&stream, peer, stream.local_addr()?)?;
                 if let Ok(slot) = user_slot(users, loopback.user()) {
-                    return Ok((Stream::Tcp(stream), Client::User(User::over(loopback, *scope)), slot));
+                    return Ok((ClientStream::Tcp(stream), ApiClient::User(HostUser::over(loopback, *scope)), slot));
                 }
             },
             Self::File { listener, access, users, .. } => loop {
                 let (stream, _) = listener.accept().await?;
                 let user = stream.peer_cred()?;
                 if let Ok(slot) = user_slot(users, Some(user.uid())) {
-                    let right = access.right(Caller { uid: user.uid(), gid: user.gid(), pid: user.pid() });
-                    return Ok((Stream::Unix(stream), Client::User(User::by_file(right)), slot));
+                    let right = access.right(PeerCredentials { uid: user.uid(), gid: user.gid(), pid: user.pid() });
+                    return Ok((ClientStream::Unix(stream), ApiClient::User(HostUser::by_file(right)), slot));
                 }
             },
             Self::Overlay(listener, parts, containers) => loop {
@@ -66,13 +66,13 @@ impl HttpListener {
                 let address = peer.ip().to_canonical();
                 // The host's users may connect here too, but only to read: redirection hides their socket from the owner lookup.
                 if parts.host_info.addresses.contains(&address) {
-                    return Ok((Stream::Tcp(stream), Client::User(User::with(Right::Read)), None));
+                    return Ok((ClientStream::Tcp(stream), ApiClient::User(HostUser::with(AccessLevel::Read)), None));
                 }
                 // The source address was checked when the packet left the container. Unknown clients and containers over quota are disconnected.
                 let is_container = parts.packet_path.shared.snapshot.load().tables.is_own_container(address);
-                if let Some(slot) = is_container.then(|| containers.take(ClientId::Container(address))).flatten() {
+                if let Some(slot) = is_container.then(|| containers.take(QuotaKey::Container(address))).flatten() {
                     let may_register = parts.settings.config.load().services.containers == ContainerAccess::Register;
-                    return Ok((Stream::Tcp(stream), Client::Container { address, may_register }, Some(slot)));
+                    return Ok((ClientStream::Tcp(stream), ApiClient::Container { address, may_register }, Some(slot)));
                 }
             },
         }
@@ -89,32 +89,32 @@ pub(super) fn limit(stream: &TcpStream, answer: Duration) {
 }
 
 /// Takes a slot from a user's quota. Root needs none.
-fn user_slot(users: &Quota<ClientId>, user: Option<u32>) -> Result<Option<ClientSlot>, Exceeded> {
-    user.filter(|user| *user != 0).map(|user| users.take_units(ClientId::User(user), 1)).transpose()
+fn user_slot(users: &ClientQuota<QuotaKey>, user: Option<u32>) -> Result<Option<ClientSlot>, QuotaExceeded> {
+    user.filter(|user| *user != 0).map(|user| users.take_units(QuotaKey::User(user), 1)).transpose()
 }
 
 /// The client that a connection counts against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum ClientId {
+pub(super) enum QuotaKey {
     Container(IpAddr),
     User(u32),
 }
 
-pub(super) type ClientSlot = Slot<ClientId>;
+pub(super) type ClientSlot = QuotaPermit<QuotaKey>;
 
 /// A quota of connections per client. It has no total, because the server stops accepting when it is full.
-pub(super) fn per_client(connections: usize) -> Quota<ClientId> {
-    Quota::new(usize::MAX, connections)
+pub(super) fn per_client(connections: usize) -> ClientQuota<QuotaKey> {
+    ClientQuota::new(usize::MAX, connections)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::server::Limits;
+    use super::super::server::ListenerLimits;
     use super::*;
 
     #[test]
     fn container_has_so_many_connections_and_takes_none_from_others() {
-        let [one, other] = [4, 5].map(|last| ClientId::Container([10, 42, 1, last].into()));
+        let [one, other] = [4, 5].map(|last| QuotaKey::Container([10, 42, 1, last].into()));
         let containers = per_client(16);
         let mut held: Vec<ClientSlot> = (0..100).filter_map(|_| containers.take(one)).collect();
         assert_eq!(held.len(), 16);
@@ -127,11 +127,11 @@ mod tests {
 
     #[test]
     fn few_containers_leave_most_places_to_the_others() {
-        let limits = Limits { connections: 4352, ..Limits::few() };
+        let limits = ListenerLimits { connections: 4352, ..ListenerLimits::few() };
         let containers = per_client(limits.of_one());
         let all_of = |last: u8| {
             (0..limits.connections)
-                .filter_map(|_| containers.take(ClientId::Container([10, 42, 1, last].into())))
+                .filter_map(|_| containers.take(QuotaKey::Container([10, 42, 1, last].into())))
                 .collect()
         };
         let held: Vec<Vec<ClientSlot>> = (1..=3).map(all_of).collect();
@@ -141,7 +141,7 @@ mod tests {
 
     #[test]
     fn user_has_a_share_and_root_all() {
-        let users = per_client(Limits { connections: 8, ..Limits::few() }.of_user());
+        let users = per_client(ListenerLimits { connections: 8, ..ListenerLimits::few() }.of_user());
         let held: Vec<Option<ClientSlot>> = (0..100).filter_map(|_| user_slot(&users, Some(1000)).ok()).collect();
         assert_eq!(held.len(), 2);
         assert!(user_slot(&users, Some(1001)).is_ok_and(|slot| slot.is_some()));

@@ -15,9 +15,9 @@ use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 use tokio::runtime::Handle;
 
 use super::HttpState;
-use super::container_access::By;
-use super::refusal::Refusal;
-use crate::changes::director_handle::Change;
+use super::container_access::RequestClient;
+use super::refusal::HttpError;
+use crate::changes::director_handle::DirectorRequest;
 use crate::discovery::services::UnnamedChecks;
 use crate::http_api::HttpParts;
 use crate::net::host_names;
@@ -84,24 +84,24 @@ impl HttpState {
     /// Parses a body whose addresses depend on its sender. A host user's may need the resolver, so it is parsed on a blocking thread.
     pub(super) async fn read_body<T: Send + 'static>(
         &self,
-        by: &By,
+        by: &RequestClient,
         read: impl FnOnce(Registrant<'_>) -> Result<T, SpecError> + Send + 'static,
-    ) -> Result<T, Refusal> {
+    ) -> Result<T, HttpError> {
         if let Some(own) = by.container() {
             return Ok(read(Registrant::Container(own))?);
         }
         let parts = Arc::clone(&self.parts);
         let read = tokio::task::spawn_blocking(move || read(Registrant::Host(&ThisHost::new(&parts)))).await;
-        Ok(read.map_err(|error| Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))??)
+        Ok(read.map_err(|error| HttpError::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))??)
     }
 
     /// Registers what a client of Consul or Eureka sent. A program of the host may use any address that the host has.
     pub(super) async fn register_client(
         &self,
-        by: &By,
+        by: &RequestClient,
         registration: Registration,
         unnamed: UnnamedChecks,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), HttpError> {
         let (parts, address) = (&self.parts, registration.address);
         if by.container().is_some() || !(parts.host_info.addresses.contains(&address) || is_local(address)) {
             return self.register(by, registration, unnamed).await;
@@ -113,6 +113,6 @@ impl HttpState {
             .service_requests
             .in_registry(move |registry| registry.register_on_host(registration, unnamed))
             .await?;
-        Ok(self.parts.director.call(Change::Services).await?)
+        Ok(self.parts.director.call(DirectorRequest::Services).await?)
     }
 }

@@ -8,10 +8,10 @@ use std::sync::{Arc, Weak};
 use axum::body::Bytes;
 use parking_lot::Mutex;
 
-use crate::net::quota::{Quota, Slot};
+use crate::net::quota::{ClientQuota, QuotaPermit};
 
 /// A part of the budget, charged to a container's address. The host's users count as one client, `None`.
-pub(super) type Share = Slot<Option<IpAddr>>;
+pub(super) type MemoryShare = QuotaPermit<Option<IpAddr>>;
 
 /// Bodies up to this size are not counted: a connection may use as much for a request head.
 pub(super) const SMALL_BYTES: usize = 16 * 1024;
@@ -19,16 +19,16 @@ pub(super) const SMALL_BYTES: usize = 16 * 1024;
 const ALL_BYTES: usize = 128 * 1024 * 1024;
 
 #[derive(Clone, Debug)]
-pub(super) struct Memory {
-    quota: Quota<Option<IpAddr>>,
+pub(super) struct MemoryBudget {
+    quota: ClientQuota<Option<IpAddr>>,
     /// Keyed by buffer address, so that a response shared by several clients counts once.
-    answers: Arc<Mutex<HashMap<usize, Weak<Share>>>>,
+    answers: Arc<Mutex<HashMap<usize, Weak<MemoryShare>>>>,
 }
 
 /// A large response with its share of the budget.
 struct ChargedBytes {
     // Dropped before `bytes`, whose address may then be reused.
-    _share: Arc<Share>,
+    _share: Arc<MemoryShare>,
     bytes: Bytes,
 }
 
@@ -38,19 +38,19 @@ impl AsRef<[u8]> for ChargedBytes {
     }
 }
 
-impl Default for Memory {
+impl Default for MemoryBudget {
     fn default() -> Self {
         Self::new(ALL_BYTES)
     }
 }
 
-impl Memory {
+impl MemoryBudget {
     pub(super) fn new(bytes: usize) -> Self {
-        Self { quota: Quota::fair(bytes), answers: Arc::default() }
+        Self { quota: ClientQuota::fair(bytes), answers: Arc::default() }
     }
 
     /// Reserves memory for a request body. `client` is the sending container, if any.
-    pub(super) fn for_body(&self, client: Option<IpAddr>, bytes: usize) -> Option<Share> {
+    pub(super) fn for_body(&self, client: Option<IpAddr>, bytes: usize) -> Option<MemoryShare> {
         self.quota.take_units(client, bytes).ok()
     }
 
@@ -77,7 +77,7 @@ mod tests {
 
     #[test]
     fn answers_count_once_until_the_last_client_has_them() {
-        let (memory, one) = (Memory::new(1000), Some(IpAddr::from([10, 42, 1, 4])));
+        let (memory, one) = (MemoryBudget::new(1000), Some(IpAddr::from([10, 42, 1, 4])));
         let answer = Bytes::from(vec![7; 300]);
         let sent: Vec<Bytes> = (0..50).filter_map(|_| memory.for_answer(one, answer.clone())).collect();
         assert!(sent.len() == 50 && sent.iter().all(|bytes| *bytes == answer));
@@ -91,7 +91,7 @@ mod tests {
 
     #[test]
     fn byte_beyond_128_mib_has_no_room() {
-        let memory = Memory::default();
+        let memory = MemoryBudget::default();
         let take = |(last, bytes): (u8, usize)| memory.for_body(Some([10, 42, 1, last].into()), bytes);
         let held = [(4, (128 << 20) - 1), (5, 1), (6, 1)].map(take);
         assert_eq!(held.each_ref().map(Option::is_some), [true, true, false]);

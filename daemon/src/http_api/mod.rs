@@ -46,26 +46,26 @@ use overlay_services::{Part, Watched};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use crate::changes::director_handle::DirectorHandle;
-use crate::control_socket::Access;
+use crate::control_socket::AccessControl;
 use crate::control_socket::socket_file;
 use crate::discovery::consul_agent::leave_to_agent;
 use crate::discovery::names::NameState;
 use crate::discovery::names::is_warmed_up;
 use crate::discovery::services::ServiceState;
 use crate::health::metrics::HttpMetrics;
-use crate::process::descriptors::{Descriptors, Lifetime};
-use crate::process::shutdown::{Halt, wait_for_shutdown};
-use crate::requests::{Api, MetricsPage, ServiceRequests};
+use crate::process::descriptors::{DescriptorLifetime, DescriptorStore};
+use crate::process::shutdown::{ShutdownMode, wait_for_shutdown};
+use crate::requests::{MetricsPage, RequestDispatcher, ServiceRequests};
 use crate::state::gossip_view::GossipView;
 use crate::state::host_info::StaticHostInfo;
 use crate::state::packet_path::PacketPath;
-use crate::state::settings::Settings;
+use crate::state::settings::DaemonSettings;
 use listener::{HttpListener, per_client};
-use memory::Memory;
-use refusal::Refusal;
-use response_cache::Rendered;
-use server::Limits;
-use waiters::Waiters;
+use memory::MemoryBudget;
+use refusal::HttpError;
+use response_cache::RenderCache;
+use server::ListenerLimits;
+use waiters::BlockingQueries;
 
 /// The socket file, in the daemon's runtime directory.
 const SOCKET: &str = "http.sock";
@@ -86,8 +86,8 @@ pub(crate) struct HttpParts {
     pub(crate) packet_path: Arc<PacketPath>,
     pub(crate) plumbing: PlumbingHandle,
     pub(crate) service_state: Arc<ServiceState>,
-    pub(crate) settings: Arc<Settings>,
-    pub(crate) api: Arc<Api>,
+    pub(crate) settings: Arc<DaemonSettings>,
+    pub(crate) api: Arc<RequestDispatcher>,
     pub(crate) service_requests: Arc<ServiceRequests>,
     pub(crate) metrics_page: Arc<MetricsPage>,
 }
@@ -96,12 +96,12 @@ pub(crate) struct HttpParts {
 #[derive(Debug)]
 struct HttpState {
     parts: Arc<HttpParts>,
-    waiters: Waiters,
+    waiters: BlockingQueries,
     wait_slots: Arc<Semaphore>,
-    response_cache: Rendered,
+    response_cache: RenderCache,
     warmed_up: watch::Sender<bool>,
     /// A halt ends blocking queries and event streams early.
-    shutdown: watch::Receiver<Halt>,
+    shutdown: watch::Receiver<ShutdownMode>,
 }
 
 /// The slot of one blocking query or event stream.
@@ -118,13 +118,13 @@ impl Drop for WaitSlot {
 }
 
 impl HttpState {
-    fn new(parts: Arc<HttpParts>, wait_slots: usize, shutdown: watch::Receiver<Halt>) -> Self {
+    fn new(parts: Arc<HttpParts>, wait_slots: usize, shutdown: watch::Receiver<ShutdownMode>) -> Self {
         Self {
             shutdown,
             parts,
-            waiters: Waiters::default(),
+            waiters: BlockingQueries::default(),
             wait_slots: Arc::new(Semaphore::new(wait_slots)),
-            response_cache: Rendered::default(),
+            response_cache: RenderCache::default(),
             warmed_up: watch::Sender::new(false),
         }
     }
@@ -144,15 +144,15 @@ impl HttpState {
         self.warmed_up.send_replace(true);
     }
 
-    fn wait_slot(&self) -> Result<WaitSlot, Refusal> {
-        let permit = Arc::clone(&self.wait_slots).try_acquire_owned().map_err(|_| Refusal::too_many())?;
+    fn wait_slot(&self) -> Result<WaitSlot, HttpError> {
+        let permit = Arc::clone(&self.wait_slots).try_acquire_owned().map_err(|_| HttpError::too_many())?;
         let metrics = Arc::clone(&self.parts.http_metrics);
         metrics.waiting.fetch_add(1, Relaxed);
         Ok(WaitSlot { _permit: permit, metrics })
     }
 
     /// The catalogue, once the index of `part` differs from `known` or `wait` has passed.
-    async fn after(&self, part: &Part, known: Option<u64>, wait: Duration) -> Result<Arc<Watched>, Refusal> {
+    async fn after(&self, part: &Part, known: Option<u64>, wait: Duration) -> Result<Arc<Watched>, HttpError> {
         let view = &self.parts.service_state.catalogue;
         let now = view.load();
         let Some(known) = known.filter(|known| now.index(part) == *known) else { return Ok(now) };
@@ -177,8 +177,8 @@ impl HttpState {
 pub(crate) fn start(
     parts: &Arc<HttpParts>,
     address: SocketAddr,
-    descriptors: &Descriptors,
-    shutdown: watch::Receiver<Halt>,
+    descriptors: &DescriptorStore,
+    shutdown: watch::Receiver<ShutdownMode>,
 ) -> Result<(Vec<OwnServer>, JoinHandle<()>), Problem> {
     let problem = |error: std::io::Error| Problem {
         code: ProblemCode::HttpListen.into(),
@@ -193,7 +193,7 @@ pub(crate) fn start(
         );
         return Err(Problem { next, ..problem(error) });
     }
-    let sockets = Sockets::open(parts, address, descriptors).map_err(problem)?;
+    let sockets = ApiSockets::open(parts, address, descriptors).map_err(problem)?;
     let servers = sockets.servers().map_err(problem)?;
     let parts = Arc::clone(parts);
     let body = move || {
@@ -207,19 +207,20 @@ pub(crate) fn start(
 }
 
 /// The sockets before the server runs.
-struct Sockets {
+struct ApiSockets {
     loopback: TcpListener,
     file: Option<UnixListener>,
     overlay: Vec<TcpListener>,
 }
 
-impl Sockets {
-    fn open(parts: &HttpParts, address: SocketAddr, descriptors: &Descriptors) -> std::io::Result<Self> {
+impl ApiSockets {
+    fn open(parts: &HttpParts, address: SocketAddr, descriptors: &DescriptorStore) -> std::io::Result<Self> {
         // First, because the others would stay open although nothing serves them.
         let loopback = descriptors.listen("http", address)?;
         let config = parts.settings.config.load();
-        let (file, access) = (config.paths.runtime_dir.join(SOCKET), Access::new(overlay_forwarder::device::own_uid()));
-        let file = descriptors.listen_at(&file, Lifetime::Member, || socket_file::bind(&file, &access));
+        let (file, access) =
+            (config.paths.runtime_dir.join(SOCKET), AccessControl::new(overlay_forwarder::device::own_uid()));
+        let file = descriptors.listen_at(&file, DescriptorLifetime::Member, || socket_file::bind(&file, &access));
         let is_open = config.services.containers != ContainerAccess::Off;
         // Without an address on the overlay the host itself is still served.
         let refused =
@@ -246,15 +247,15 @@ impl Sockets {
     }
 
     fn listeners(self, parts: &Arc<HttpParts>) -> std::io::Result<Vec<HttpListener>> {
-        let containers = per_client(Limits::few().of_one());
-        let users = per_client(Limits::default().of_user());
+        let containers = per_client(ListenerLimits::few().of_one());
+        let users = per_client(ListenerLimits::default().of_user());
         let is_open = parts.settings.config.load().services.changes_over_loopback;
-        let scope = if is_open { caller::Scope::All } else { caller::Scope::Registration };
+        let scope = if is_open { caller::WriteScope::All } else { caller::WriteScope::Registration };
         let mut all = vec![HttpListener::Loopback(tokio::net::TcpListener::from_std(self.loopback)?, users, scope)];
         if let Some(listener) = self.file {
             let listener = tokio::net::UnixListener::from_std(listener)?;
             let (access, users) =
-                (Access::new(overlay_forwarder::device::own_uid()), per_client(Limits::few().of_user()));
+                (AccessControl::new(overlay_forwarder::device::own_uid()), per_client(ListenerLimits::few().of_user()));
             all.push(HttpListener::File { listener, access, users });
         }
         for listener in self.overlay {
@@ -266,10 +267,10 @@ impl Sockets {
 }
 
 async fn serve(
-    sockets: Sockets,
+    sockets: ApiSockets,
     parts: Arc<HttpParts>,
     wait_slots: usize,
-    shutdown: watch::Receiver<Halt>,
+    shutdown: watch::Receiver<ShutdownMode>,
 ) -> std::io::Result<()> {
     let http = Arc::new(HttpState::new(parts, wait_slots, shutdown.clone()));
     let parts = Arc::clone(&http.parts);
@@ -284,12 +285,15 @@ async fn serve(
         .merge(scrape::routes())
         .fallback(unsupported::unknown)
         .with_state(Arc::clone(&http));
-    let (memory, mut running) = (Memory::default(), tokio::task::JoinSet::new());
+    let (memory, mut running) = (MemoryBudget::default(), tokio::task::JoinSet::new());
     for http_listener in sockets.listeners(&parts)? {
         let router = server::guarded(router.clone(), http_listener.local()?, memory.clone());
-        let limits =
-            if matches!(http_listener, HttpListener::Loopback(..)) { Limits::default() } else { Limits::few() };
-        let server = server::Server { http_listener, limits, metrics: Arc::clone(&parts.http_metrics) };
+        let limits = if matches!(http_listener, HttpListener::Loopback(..)) {
+            ListenerLimits::default()
+        } else {
+            ListenerLimits::few()
+        };
+        let server = server::HttpServer { http_listener, limits, metrics: Arc::clone(&parts.http_metrics) };
         running.spawn(server.run(router, shutdown.clone()));
     }
     let notifying = async {

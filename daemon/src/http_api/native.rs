@@ -21,21 +21,21 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 use tokio::sync::broadcast::error::RecvError;
 
-use super::consul_query::Pairs;
-use super::container_access::By;
-use super::refusal::{Native, Refusal, json as answer};
+use super::consul_query::QueryParams;
+use super::container_access::RequestClient;
+use super::refusal::{HttpError, NativeError, json as answer};
 use super::{HttpState, WaitSlot};
-use crate::control_socket::{Backend as _, Caller};
+use crate::control_socket::{PeerCredentials, RequestHandler as _};
 use crate::discovery::services::UnnamedChecks;
 
 /// Placeholder credentials for requests that come over HTTP.
-const CALLER: Caller = Caller { uid: u32::MAX, gid: u32::MAX, pid: None };
+const CALLER: PeerCredentials = PeerCredentials { uid: u32::MAX, gid: u32::MAX, pid: None };
 /// The default limit of a flow listing.
 const USUAL_FLOWS: u32 = 500;
 /// Keep-alive interval of an event stream.
 const SIGN_EVERY: Duration = Duration::from_secs(15);
 
-pub(super) type Answer = Result<Response, Native>;
+pub(super) type NativeResult = Result<Response, NativeError>;
 
 pub(super) fn routes() -> Router<Arc<HttpState>> {
     Router::new()
@@ -57,15 +57,15 @@ pub(super) fn routes() -> Router<Arc<HttpState>> {
 
 impl HttpState {
     /// Makes a control request, as the command line does.
-    pub(super) async fn ask(&self, request: Request) -> Result<ControlResponse, Refusal> {
+    pub(super) async fn ask(&self, request: Request) -> Result<ControlResponse, HttpError> {
         Ok(self.parts.api.handle(CALLER, request).await?)
     }
 
-    async fn ask_services(&self, request: ServiceRequest) -> Result<ControlResponse, Refusal> {
+    async fn ask_services(&self, request: ServiceRequest) -> Result<ControlResponse, HttpError> {
         self.ask(Request::Service(request)).await
     }
 
-    async fn services(&self, name: Option<String>) -> Result<Vec<overlay_control::api::ServiceInfo>, Refusal> {
+    async fn services(&self, name: Option<String>) -> Result<Vec<overlay_control::api::ServiceInfo>, HttpError> {
         let request = name.map_or(ServiceRequest::List, |name| ServiceRequest::Show { name });
         match self.ask_services(request).await? {
             ControlResponse::Service(response) => match *response {
@@ -76,28 +76,28 @@ impl HttpState {
         }
     }
 
-    async fn change(&self, request: ServiceRequest) -> Answer {
+    async fn change(&self, request: ServiceRequest) -> NativeResult {
         self.ask_services(request).await?;
         Ok(answer(StatusCode::OK, &json!({ "changed": true })))
     }
 }
 
-pub(super) fn unexpected() -> Refusal {
-    Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, "the daemon sent an unexpected response")
+pub(super) fn unexpected() -> HttpError {
+    HttpError::new(StatusCode::INTERNAL_SERVER_ERROR, "the daemon sent an unexpected response")
 }
 
 /// Reads a body, and names the field that is wrong.
-pub(super) fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, Refusal> {
+pub(super) fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, HttpError> {
     let mut reader = serde_json::Deserializer::from_slice(body);
     let value = serde_path_to_error::deserialize(&mut reader).map_err(|error| {
         let path = error.path().to_string();
-        Refusal::field(if path == "." { "body" } else { &path }, error.inner().to_string())
+        HttpError::field(if path == "." { "body" } else { &path }, error.inner().to_string())
     })?;
-    reader.end().map_err(|error| Refusal::field("body", error.to_string()))?;
+    reader.end().map_err(|error| HttpError::field("body", error.to_string()))?;
     Ok(value)
 }
 
-async fn status(State(http): State<Arc<HttpState>>) -> Answer {
+async fn status(State(http): State<Arc<HttpState>>) -> NativeResult {
     match http.ask(Request::Status).await? {
         ControlResponse::Status(status) => Ok(answer(StatusCode::OK, &status)),
         _ => Err(unexpected().into()),
@@ -125,12 +125,12 @@ async fn nodes(State(http): State<Arc<HttpState>>) -> Response {
 }
 
 /// Parses a query parameter.
-pub(super) fn value<T: std::str::FromStr>(pairs: &Pairs, name: &str) -> Result<Option<T>, Refusal> {
-    let refuse = |text: &str| Refusal::field(name, format!("`{}` cannot be read", text.escape_debug()));
+pub(super) fn value<T: std::str::FromStr>(pairs: &QueryParams, name: &str) -> Result<Option<T>, HttpError> {
+    let refuse = |text: &str| HttpError::field(name, format!("`{}` cannot be read", text.escape_debug()));
     pairs.get(name).map(|text| text.parse().map_err(|_| refuse(text))).transpose()
 }
 
-async fn flows(State(http): State<Arc<HttpState>>, pairs: Pairs) -> Answer {
+async fn flows(State(http): State<Arc<HttpState>>, pairs: QueryParams) -> NativeResult {
     let selector = FlowSelector {
         from: value(&pairs, "from")?,
         to: value(&pairs, "to")?,
@@ -145,7 +145,7 @@ async fn flows(State(http): State<Arc<HttpState>>, pairs: Pairs) -> Answer {
     }
 }
 
-async fn mesh(State(http): State<Arc<HttpState>>) -> Answer {
+async fn mesh(State(http): State<Arc<HttpState>>) -> NativeResult {
     match http.ask(Request::Mesh(MeshRequest::Figures)).await? {
         ControlResponse::MeshFigures(pairs) => {
             Ok(answer(StatusCode::OK, &json!({ "pairs": pairs, "wait_bounds_ms": WAIT_BOUNDS_MS })))
@@ -154,8 +154,8 @@ async fn mesh(State(http): State<Arc<HttpState>>) -> Answer {
     }
 }
 
-async fn explain(State(http): State<Arc<HttpState>>, Path(name): Path<String>, pairs: Pairs) -> Answer {
-    let client = value(&pairs, "client")?.ok_or_else(|| Refusal::field("client", "name the address of a client"))?;
+async fn explain(State(http): State<Arc<HttpState>>, Path(name): Path<String>, pairs: QueryParams) -> NativeResult {
+    let client = value(&pairs, "client")?.ok_or_else(|| HttpError::field("client", "name the address of a client"))?;
     match http.ask_services(ServiceRequest::Explain { name, client }).await? {
         ControlResponse::Service(response) => match *response {
             ServiceResponse::Choice(choices) => Ok(answer(StatusCode::OK, &choices)),
@@ -169,81 +169,81 @@ async fn checks(State(http): State<Arc<HttpState>>) -> Response {
     answer(StatusCode::OK, &http.parts.service_state.registry.checks())
 }
 
-async fn services(State(http): State<Arc<HttpState>>) -> Answer {
+async fn services(State(http): State<Arc<HttpState>>) -> NativeResult {
     Ok(answer(StatusCode::OK, &http.services(None).await?))
 }
 
-async fn service(State(http): State<Arc<HttpState>>, Path(name): Path<String>) -> Answer {
+async fn service(State(http): State<Arc<HttpState>>, Path(name): Path<String>) -> NativeResult {
     Ok(answer(StatusCode::OK, &http.services(Some(name)).await?.first()))
 }
 
-async fn define(State(http): State<Arc<HttpState>>, Path(name): Path<String>, body: Bytes) -> Answer {
+async fn define(State(http): State<Arc<HttpState>>, Path(name): Path<String>, body: Bytes) -> NativeResult {
     let definition: Definition = read(&body)?;
-    definition.check().map_err(Refusal::from)?;
+    definition.check().map_err(HttpError::from)?;
     http.change(ServiceRequest::Define { name, definition: Box::new(definition) }).await
 }
 
-async fn remove(State(http): State<Arc<HttpState>>, Path(name): Path<String>) -> Answer {
+async fn remove(State(http): State<Arc<HttpState>>, Path(name): Path<String>) -> NativeResult {
     http.change(ServiceRequest::Remove { name }).await
 }
 
-async fn instances_of(State(http): State<Arc<HttpState>>, Path(name): Path<String>) -> Answer {
+async fn instances_of(State(http): State<Arc<HttpState>>, Path(name): Path<String>) -> NativeResult {
     let services = http.services(Some(name)).await?;
     Ok(answer(StatusCode::OK, &services.iter().flat_map(|service| &service.instances).collect::<Vec<_>>()))
 }
 
-async fn instances(State(http): State<Arc<HttpState>>) -> Answer {
+async fn instances(State(http): State<Arc<HttpState>>) -> NativeResult {
     let services = http.services(None).await?;
     Ok(answer(StatusCode::OK, &services.iter().flat_map(|service| &service.instances).collect::<Vec<_>>()))
 }
 
 /// An instance of this host as it was registered. A container is shown only its own checks.
-async fn instance(State(http): State<Arc<HttpState>>, by: By, Path(id): Path<String>) -> Answer {
+async fn instance(State(http): State<Arc<HttpState>>, by: RequestClient, Path(id): Path<String>) -> NativeResult {
     let own = http.parts.service_state.registry.registrations();
     let found = own.into_iter().find(|(registration, _)| registration.id == id);
     let (mut registration, origin) = found.ok_or_else(|| {
-        Refusal::new(StatusCode::NOT_FOUND, "there is no such instance on this host; see /v1/overlay/instances")
+        HttpError::new(StatusCode::NOT_FOUND, "there is no such instance on this host; see /v1/overlay/instances")
     })?;
     let open = http.parts.service_state.registry.checks_for(by.actor());
     registration.checks.retain(|check| open.iter().any(|known| known.spec == *check));
     Ok(answer(StatusCode::OK, &json!({ "registration": registration, "origin": origin })))
 }
 
-async fn register(State(http): State<Arc<HttpState>>, by: By, body: Bytes) -> Answer {
-    let registration = read::<Registration>(&body)?.complete().map_err(Refusal::from)?;
+async fn register(State(http): State<Arc<HttpState>>, by: RequestClient, body: Bytes) -> NativeResult {
+    let registration = read::<Registration>(&body)?.complete().map_err(HttpError::from)?;
     let id = registration.id.clone();
     http.register(&by, registration, UnnamedChecks::Go).await?;
     Ok(answer(StatusCode::OK, &json!({ "changed": true, "id": id })))
 }
 
-async fn deregister(State(http): State<Arc<HttpState>>, Path(id): Path<String>) -> Answer {
+async fn deregister(State(http): State<Arc<HttpState>>, Path(id): Path<String>) -> NativeResult {
     http.change(ServiceRequest::Deregister { id }).await
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Drain {
+struct DrainBody {
     draining: bool,
 }
 
 /// An empty body means drain.
-async fn drain(State(http): State<Arc<HttpState>>, Path(id): Path<String>, body: Bytes) -> Answer {
-    let Drain { draining } = if body.is_empty() { Drain { draining: true } } else { read(&body)? };
+async fn drain(State(http): State<Arc<HttpState>>, Path(id): Path<String>, body: Bytes) -> NativeResult {
+    let DrainBody { draining } = if body.is_empty() { DrainBody { draining: true } } else { read(&body)? };
     http.change(ServiceRequest::Drain { id, draining }).await
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Weight {
+struct WeightBody {
     weight: u16,
 }
 
-async fn weigh(State(http): State<Arc<HttpState>>, Path(id): Path<String>, body: Bytes) -> Answer {
-    let Weight { weight } = read(&body)?;
+async fn weigh(State(http): State<Arc<HttpState>>, Path(id): Path<String>, body: Bytes) -> NativeResult {
+    let WeightBody { weight } = read(&body)?;
     http.change(ServiceRequest::Weight { id, weight }).await
 }
 
-struct Stream {
+struct EventStream {
     events: tokio::sync::broadcast::Receiver<Event>,
     ready: VecDeque<Bytes>,
     _slot: WaitSlot,
@@ -251,10 +251,10 @@ struct Stream {
 }
 
 /// Events as they come (server-sent events), until the client goes.
-async fn events(State(http): State<Arc<HttpState>>) -> Answer {
+async fn events(State(http): State<Arc<HttpState>>) -> NativeResult {
     let hello = Bytes::from_static(b": events of this host follow\n\n");
-    let stream = Stream { events: http.parts.api.events(), ready: [hello].into(), _slot: http.wait_slot()?, http };
-    let next = async |mut stream: Stream| {
+    let stream = EventStream { events: http.parts.api.events(), ready: [hello].into(), _slot: http.wait_slot()?, http };
+    let next = async |mut stream: EventStream| {
         let text = match stream.ready.pop_front() {
             Some(text) => text,
             None => match stream.http.unless_shut_down(tokio::time::timeout(SIGN_EVERY, stream.events.recv())).await? {

@@ -18,9 +18,9 @@ use overlay_wire::kubernetes::pod_of;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::consul_query::Pairs;
-use super::native::{Answer, read, unexpected, value};
-use super::refusal::{Refusal, json as answer};
+use super::consul_query::QueryParams;
+use super::native::{NativeResult, read, unexpected, value};
+use super::refusal::{HttpError, json as answer};
 use super::{HttpState, caller};
 
 /// The most containers of one answer.
@@ -41,51 +41,52 @@ pub(super) fn routes() -> Router<Arc<HttpState>> {
 }
 
 #[derive(Serialize, PartialEq, Eq, PartialOrd, Ord)]
-struct Container<'a> {
+struct ContainerRow<'a> {
     host: String,
     name: &'a str,
     network: &'a str,
 }
 
 /// The containers and pods of all hosts, this host's first. Each word of `filter` must occur in a name or an address.
-async fn containers(State(http): State<Arc<HttpState>>, pairs: Pairs) -> Answer {
+async fn containers(State(http): State<Arc<HttpState>>, pairs: QueryParams) -> NativeResult {
     let parts = &http.parts;
     let (zone, view) = (parts.name_state.zone.load_full(), parts.gossip_view.view.load_full());
     let (snapshot, config) = (parts.packet_path.shared.snapshot.load_full(), parts.settings.config.load_full());
     let pods: BTreeMap<IpAddr, String> =
         view.identities.known().filter_map(|(address, labels)| Some((address, pod_of(labels)?))).collect();
     let others = zone.containers().filter(|(address, _)| !pods.contains_key(address));
-    let mut all: BTreeMap<(bool, Container<'_>), BTreeSet<IpAddr>> = BTreeMap::new();
+    let mut all: BTreeMap<(bool, ContainerRow<'_>), BTreeSet<IpAddr>> = BTreeMap::new();
     for (address, name) in pods.iter().map(|(address, name)| (*address, name.as_str())).chain(others) {
         let Some(route) = snapshot.tables.owner(address) else { continue };
         let host = if route == Route::Local { config.node.name.clone() } else { snapshot.tables.peer_name(route) };
-        let container = Container { host, name, network: zone.network_of(address) };
+        let container = ContainerRow { host, name, network: zone.network_of(address) };
         all.entry((route != Route::Local, container)).or_default().insert(address);
     }
     let mut by_network: BTreeMap<&str, usize> = BTreeMap::new();
     all.keys().for_each(|(_, container)| *by_network.entry(container.network).or_default() += 1);
     let filter = pairs.get("filter").unwrap_or_default().to_lowercase();
-    let fits = |((_, Container { host, name, network }), addresses): &(&(bool, Container<'_>), &BTreeSet<IpAddr>)| {
-        let text = || format!("{name} {host} {network} {addresses:?}").to_lowercase();
-        filter.split_whitespace().all(|word| text().contains(word))
-    };
+    let fits =
+        |((_, ContainerRow { host, name, network }), addresses): &(&(bool, ContainerRow<'_>), &BTreeSet<IpAddr>)| {
+            let text = || format!("{name} {host} {network} {addresses:?}").to_lowercase();
+            filter.split_whitespace().all(|word| text().contains(word))
+        };
     let found: Vec<_> = all.iter().filter(fits).collect();
     let limit = value(&pairs, "limit")?.unwrap_or(MAX_CONTAINERS).min(MAX_CONTAINERS);
-    let shown = found.iter().take(limit).map(|((_, Container { host, name, network }), addresses)| {
+    let shown = found.iter().take(limit).map(|((_, ContainerRow { host, name, network }), addresses)| {
         json!({ "name": name, "host": host, "network": network, "addresses": addresses })
     });
     let containers: Vec<_> = shown.collect();
     Ok(answer(StatusCode::OK, &json!({ "containers": containers, "matching": found.len(), "by_network": by_network })))
 }
 
-async fn networks(State(http): State<Arc<HttpState>>) -> Answer {
+async fn networks(State(http): State<Arc<HttpState>>) -> NativeResult {
     match http.ask(Request::Network(NetworkRequest::List)).await? {
         Response::Networks(networks) => Ok(answer(StatusCode::OK, &networks)),
         _ => Err(unexpected().into()),
     }
 }
 
-async fn devices(State(http): State<Arc<HttpState>>) -> Answer {
+async fn devices(State(http): State<Arc<HttpState>>) -> NativeResult {
     match http.ask(Request::Device(DeviceRequest::List)).await? {
         Response::Devices(devices) => Ok(answer(StatusCode::OK, &devices)),
         _ => Err(unexpected().into()),
@@ -93,7 +94,7 @@ async fn devices(State(http): State<Arc<HttpState>>) -> Answer {
 }
 
 /// The expiry of the members' certificates. A cluster without an authority has none.
-async fn certificates(State(http): State<Arc<HttpState>>) -> Answer {
+async fn certificates(State(http): State<Arc<HttpState>>) -> NativeResult {
     if http.parts.api.member_queries.member_state.certificate().is_none() {
         return Ok(answer(StatusCode::OK, &json!([])));
     }
@@ -109,7 +110,7 @@ async fn certificates(State(http): State<Arc<HttpState>>) -> Answer {
 }
 
 #[derive(Serialize)]
-struct RecentFlows {
+struct RecentFlowsBody {
     #[serde(flatten)]
     watched: Watched,
     /// Whether this client may call [`cluster_flows`].
@@ -117,7 +118,7 @@ struct RecentFlows {
 }
 
 /// This host's lines of `flow watch`. Every local user may read them, so those of other hosts are not offered here.
-async fn recent_flows(State(http): State<Arc<HttpState>>, pairs: Pairs, request: HttpRequest) -> Answer {
+async fn recent_flows(State(http): State<Arc<HttpState>>, pairs: QueryParams, request: HttpRequest) -> NativeResult {
     let may_watch_all = caller::may_change(&request).is_ok();
     let missed = value(&pairs, "missed")?.unwrap_or_default();
     let own = http.parts.settings.config.load().node.name.clone();
@@ -125,7 +126,7 @@ async fn recent_flows(State(http): State<Arc<HttpState>>, pairs: Pairs, request:
         Vec::from_iter(value(&pairs, "after")?.map(|after| (own, WatchCursor { after, missed, has_more: false })));
     let request = WatchRequest { back_ms: RECENT_MS, cursors, ..WatchRequest::default() };
     match http.ask(Request::FlowWatch(Box::new(request))).await? {
-        Response::Watched(watched) => Ok(answer(StatusCode::OK, &RecentFlows { watched, may_watch_all })),
+        Response::Watched(watched) => Ok(answer(StatusCode::OK, &RecentFlowsBody { watched, may_watch_all })),
         _ => Err(unexpected().into()),
     }
 }
@@ -137,7 +138,7 @@ struct ClusterRound {
 }
 
 /// The lines of all hosts. As a POST it needs permission to make changes, like `flow watch` at the control socket.
-async fn cluster_flows(State(http): State<Arc<HttpState>>, body: Bytes) -> Answer {
+async fn cluster_flows(State(http): State<Arc<HttpState>>, body: Bytes) -> NativeResult {
     let _slot = http.wait_slot()?;
     let ClusterRound { cursors } = read(&body)?;
     let request = WatchRequest { hosts: WatchedHosts::All, back_ms: RECENT_MS, cursors, ..WatchRequest::default() };
@@ -147,7 +148,7 @@ async fn cluster_flows(State(http): State<Arc<HttpState>>, body: Bytes) -> Answe
     }
 }
 
-async fn failing_checks(State(http): State<Arc<HttpState>>, Path(name): Path<String>) -> Answer {
+async fn failing_checks(State(http): State<Arc<HttpState>>, Path(name): Path<String>) -> NativeResult {
     let _slot = http.wait_slot()?;
     let body = match http.parts.api.member_queries.failing_checks(&name).await {
         Ok(outputs) => json!({ "outputs": outputs }),
@@ -157,10 +158,10 @@ async fn failing_checks(State(http): State<Arc<HttpState>>, Path(name): Path<Str
 }
 
 /// The list has the paths of sites, which may be secret.
-async fn exposure(State(http): State<Arc<HttpState>>, pairs: Pairs, request: HttpRequest) -> Answer {
+async fn exposure(State(http): State<Arc<HttpState>>, pairs: QueryParams, request: HttpRequest) -> NativeResult {
     if !caller::may_read_definitions(&request) {
         let message = "only root and the groups overlay and overlay-admin may list what is open";
-        return Err(Refusal::new(StatusCode::FORBIDDEN, message).into());
+        return Err(HttpError::new(StatusCode::FORBIDDEN, message).into());
     }
 
     let _slot = http.wait_slot()?;
@@ -172,10 +173,10 @@ async fn exposure(State(http): State<Arc<HttpState>>, pairs: Pairs, request: Htt
     }
 }
 
-async fn trace(State(http): State<Arc<HttpState>>, pairs: Pairs) -> Answer {
+async fn trace(State(http): State<Arc<HttpState>>, pairs: QueryParams) -> NativeResult {
     let _slot = http.wait_slot()?;
     let end =
-        |name| pairs.get(name).map(str::to_owned).ok_or_else(|| Refusal::field(name, "give a name or an address"));
+        |name| pairs.get(name).map(str::to_owned).ok_or_else(|| HttpError::field(name, "give a name or an address"));
     let port: Option<u16> = value(&pairs, "port")?;
     let request = TraceRequest {
         from: end("from")?,

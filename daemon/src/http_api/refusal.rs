@@ -8,7 +8,7 @@ use serde::Serialize;
 
 /// Why a request was refused.
 #[derive(Debug)]
-pub(super) struct Refusal {
+pub(super) struct HttpError {
     pub(super) status: StatusCode,
     pub(super) code: String,
     pub(super) message: String,
@@ -16,7 +16,7 @@ pub(super) struct Refusal {
     pub(super) field: Option<String>,
 }
 
-impl Refusal {
+impl HttpError {
     pub(super) fn new(status: StatusCode, message: impl Into<String>) -> Self {
         let code = match status {
             StatusCode::NOT_FOUND => Code::NotFound,
@@ -40,13 +40,13 @@ impl Refusal {
     }
 }
 
-impl From<SpecError> for Refusal {
+impl From<SpecError> for HttpError {
     fn from(error: SpecError) -> Self {
         Self::field(error.field, error.why)
     }
 }
 
-impl From<ApiError> for Refusal {
+impl From<ApiError> for HttpError {
     fn from(error: ApiError) -> Self {
         let status = match Code::from_name(&error.code) {
             Some(Code::NotFound) => StatusCode::NOT_FOUND,
@@ -67,7 +67,7 @@ impl From<ApiError> for Refusal {
 }
 
 /// Plain text, as Consul sends it.
-impl IntoResponse for Refusal {
+impl IntoResponse for HttpError {
     fn into_response(self) -> Response {
         let text = match &self.field {
             Some(field) if !self.message.contains(field.as_str()) => format!("{field}: {}", self.message),
@@ -79,9 +79,9 @@ impl IntoResponse for Refusal {
 
 /// A refusal in the JSON of the native API.
 #[derive(Debug)]
-pub(super) struct Native(Refusal);
+pub(super) struct NativeError(HttpError);
 
-impl<T: Into<Refusal>> From<T> for Native {
+impl<T: Into<HttpError>> From<T> for NativeError {
     fn from(refusal: T) -> Self {
         Self(refusal.into())
     }
@@ -89,26 +89,26 @@ impl<T: Into<Refusal>> From<T> for Native {
 
 #[derive(Serialize)]
 struct ErrorBody<'a> {
-    error: Body<'a>,
+    error: ErrorDetail<'a>,
 }
 
 #[derive(Serialize)]
-struct Body<'a> {
+struct ErrorDetail<'a> {
     code: &'a str,
     message: &'a str,
     field: Option<&'a str>,
 }
 
-impl IntoResponse for Native {
+impl IntoResponse for NativeError {
     fn into_response(self) -> Response {
-        let Refusal { status, code, message, field } = &self.0;
-        json(*status, &ErrorBody { error: Body { code, message, field: field.as_deref() } })
+        let HttpError { status, code, message, field } = &self.0;
+        json(*status, &ErrorBody { error: ErrorDetail { code, message, field: field.as_deref() } })
     }
 }
 
 pub(super) fn json(status: StatusCode, body: &impl Serialize) -> Response {
     match serde_json::to_vec(body) {
         Ok(text) => (status, [(header::CONTENT_TYPE, "application/json")], text).into_response(),
-        Err(error) => Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
+        Err(error) => HttpError::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
     }
 }

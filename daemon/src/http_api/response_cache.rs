@@ -12,7 +12,7 @@ const MAX_BYTES: usize = 16 * 1024 * 1024;
 
 /// Everything that a response depends on.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Key {
+pub(super) struct ResponseKey {
     pub(super) path: String,
     pub(super) filter: Filter,
     pub(super) index: u64,
@@ -20,11 +20,11 @@ pub(super) struct Key {
 
 /// The last answers, the oldest first.
 #[derive(Debug, Default)]
-pub(super) struct Rendered(Mutex<VecDeque<(Key, Bytes)>>);
+pub(super) struct RenderCache(Mutex<VecDeque<(ResponseKey, Bytes)>>);
 
-impl Rendered {
+impl RenderCache {
     /// Returns the cached response, or renders and caches it.
-    pub(super) fn get(&self, key: Key, make: impl FnOnce() -> Vec<u8>) -> Bytes {
+    pub(super) fn get(&self, key: ResponseKey, make: impl FnOnce() -> Vec<u8>) -> Bytes {
         let mut cache = self.0.lock();
         if let Some((_, bytes)) = cache.iter().rev().find(|(known, _)| *known == key) {
             return bytes.clone();
@@ -46,9 +46,9 @@ mod tests {
 
     #[test]
     fn answer_is_made_once_for_each_number_and_what_is_kept_is_bounded() {
-        let (response_cache, mut made) = (Rendered::default(), 0);
+        let (response_cache, mut made) = (RenderCache::default(), 0);
         let mut ask = |path: &str, index, bytes| {
-            let key = Key { path: path.to_owned(), filter: Filter::default(), index };
+            let key = ResponseKey { path: path.to_owned(), filter: Filter::default(), index };
             response_cache.get(key, || {
                 made += 1;
                 vec![0; bytes]
@@ -62,7 +62,7 @@ mod tests {
         assert_eq!(ask("/large", 1, MAX_BYTES + 1), 4);
         assert!(response_cache.0.lock().is_empty());
         let mut ask = |number: usize| {
-            let key = Key { path: number.to_string(), filter: Filter::default(), index: 1 };
+            let key = ResponseKey { path: number.to_string(), filter: Filter::default(), index: 1 };
             response_cache.get(key, Vec::new);
         };
         (0..2 * MAX_ANSWERS).for_each(&mut ask);

@@ -16,10 +16,10 @@ use serde_json::json;
 
 use super::HttpState;
 use super::consul::text;
-use super::consul_query::Pairs;
-use super::refusal::{Native, json as answer};
-use super::response_cache::Key;
-use crate::health::metrics::{CONTENT_TYPE, Source as _};
+use super::consul_query::QueryParams;
+use super::refusal::{NativeError, json as answer};
+use super::response_cache::ResponseKey;
+use crate::health::metrics::{CONTENT_TYPE, MetricsSource as _};
 
 /// The content type of the Prometheus text format.
 const OLDER_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -33,12 +33,12 @@ pub(super) fn routes() -> Router<Arc<HttpState>> {
         .route("/readyz", get(ready))
 }
 
-async fn discover(State(http): State<Arc<HttpState>>, uri: Uri, pairs: Pairs) -> Response {
+async fn discover(State(http): State<Arc<HttpState>>, uri: Uri, pairs: QueryParams) -> Response {
     http.warmed_up().await;
     let selection =
         TargetFilter { services: pairs.all("service"), tags: pairs.all("tag"), passing: pairs.is_set("passing") };
     let watched = http.parts.service_state.catalogue.load();
-    let key = Key { path: uri.to_string(), filter: Filter::default(), index: watched.index(&Part::All) };
+    let key = ResponseKey { path: uri.to_string(), filter: Filter::default(), index: watched.index(&Part::All) };
     let body = http.response_cache.get(key, || text(&targets(&watched.catalogue, &selection)));
     ([(header::CONTENT_TYPE, "application/json")], body).into_response()
 }
@@ -73,7 +73,7 @@ fn older(page: &str) -> String {
     text
 }
 
-async fn ready(State(http): State<Arc<HttpState>>) -> Result<Response, Native> {
+async fn ready(State(http): State<Arc<HttpState>>) -> Result<Response, NativeError> {
     let mut missing = match http.ask(Request::WaitReady).await? {
         Answer::Ready { missing, .. } => missing,
         _ => Vec::new(),

@@ -22,15 +22,15 @@ use hyper_util::service::TowerToHyperService;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
-use super::caller::{Client, container, is_by_file, may_ask};
-use super::listener::{self, ClientSlot, HttpListener, Stream};
-use super::memory::{Memory, SMALL_BYTES, Share};
-use super::refusal::Refusal;
-use super::write_timeout::Timely;
+use super::caller::{ApiClient, container, is_by_file, may_ask};
+use super::listener::{self, ClientSlot, ClientStream, HttpListener};
+use super::memory::{MemoryBudget, MemoryShare, SMALL_BYTES};
+use super::refusal::HttpError;
+use super::write_timeout::WriteTimeout;
 use super::{MAX_WAITING, container_access};
 use crate::health::metrics::HttpMetrics;
 use crate::net::host_header::{RequestedHost, requested_host};
-use crate::process::shutdown::{Halt, wait_for_shutdown};
+use crate::process::shutdown::{ShutdownMode, wait_for_shutdown};
 
 const MAX_BODY_BYTES: usize = 512 * 1024;
 const MAX_HEAD_BYTES: usize = 16 * 1024;
@@ -48,7 +48,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// The connection limits of one listener.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Limits {
+pub(super) struct ListenerLimits {
     /// Concurrent connections. A few more wait in the kernel's backlog.
     pub(super) connections: usize,
     /// Timeout for a request head, including the idle time between requests.
@@ -57,7 +57,7 @@ pub(super) struct Limits {
     pub(super) answer: Duration,
 }
 
-impl Limits {
+impl ListenerLimits {
     /// The limits for the socket file and for the overlay address of each family. Together, these three use at most half of the
     /// descriptors that loopback leaves.
     pub(super) fn few() -> Self {
@@ -92,7 +92,7 @@ impl Limits {
     }
 }
 
-impl Default for Limits {
+impl Default for ListenerLimits {
     fn default() -> Self {
         Self::within(files())
     }
@@ -106,15 +106,15 @@ fn files() -> usize {
 
 /// A listening socket with its limits.
 #[derive(Debug)]
-pub(super) struct Server {
+pub(super) struct HttpServer {
     pub(super) http_listener: HttpListener,
-    pub(super) limits: Limits,
+    pub(super) limits: ListenerLimits,
     pub(super) metrics: Arc<HttpMetrics>,
 }
 
-impl Server {
+impl HttpServer {
     /// Serves until it is halted. Connections that are left then end with the runtime.
-    pub(super) async fn run(self, router: Router, shutdown: watch::Receiver<Halt>) -> std::io::Result<()> {
+    pub(super) async fn run(self, router: Router, shutdown: watch::Receiver<ShutdownMode>) -> std::io::Result<()> {
         let permits = Arc::new(Semaphore::new(self.limits.connections));
         let metrics = Arc::clone(&self.metrics);
         let watched = shutdown.clone();
@@ -122,7 +122,7 @@ impl Server {
             let (metrics, shutdown) = (Arc::clone(&metrics), watched.clone());
             async move {
                 let mut response: Response = next.run(request).await;
-                if *shutdown.borrow() != Halt::NotRequested {
+                if *shutdown.borrow() != ShutdownMode::NotRequested {
                     response.headers_mut().insert(header::CONNECTION, header::HeaderValue::from_static("close"));
                 }
                 metrics.count(response.status());
@@ -133,7 +133,7 @@ impl Server {
             let accepted = tokio::select! {
                 biased;
                 how = wait_for_shutdown(&shutdown) => {
-                    if how == Halt::Graceful {
+                    if how == ShutdownMode::Graceful {
                         let all = permits.acquire_many(self.limits.connections as u32);
                         let _ = tokio::time::timeout(FINISHED_WITHIN, all).await;
                     }
@@ -146,11 +146,11 @@ impl Server {
                     let (router, limits, shutdown) = (router.clone(), self.limits, shutdown.clone());
                     tokio::spawn(async move {
                         match stream {
-                            Stream::Tcp(stream) => {
+                            ClientStream::Tcp(stream) => {
                                 listener::limit(&stream, limits.answer);
                                 connection(stream, client, router, limits, &shutdown).await;
                             }
-                            Stream::Unix(stream) => connection(stream, client, router, limits, &shutdown).await,
+                            ClientStream::Unix(stream) => connection(stream, client, router, limits, &shutdown).await,
                         }
                         drop((permit, slot));
                     });
@@ -167,17 +167,17 @@ impl Server {
 async fn accept(
     http_listener: &HttpListener,
     permits: &Arc<Semaphore>,
-) -> std::io::Result<(OwnedSemaphorePermit, (Stream, Client, Option<ClientSlot>))> {
+) -> std::io::Result<(OwnedSemaphorePermit, (ClientStream, ApiClient, Option<ClientSlot>))> {
     let permit = Arc::clone(permits).acquire_owned().await.map_err(std::io::Error::other)?;
     Ok((permit, http_listener.accept().await?))
 }
 
 async fn connection<S: AsyncRead + AsyncWrite + Unpin>(
     stream: S,
-    client: Client,
+    client: ApiClient,
     router: Router,
-    limits: Limits,
-    shutdown: &watch::Receiver<Halt>,
+    limits: ListenerLimits,
+    shutdown: &watch::Receiver<ShutdownMode>,
 ) {
     let (client, router) = (Arc::new(client), TowerToHyperService::new(router));
     let service = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
@@ -189,7 +189,7 @@ async fn connection<S: AsyncRead + AsyncWrite + Unpin>(
         .header_read_timeout(limits.head)
         .max_buf_size(MAX_HEAD_BYTES)
         .max_headers(MAX_FIELDS)
-        .serve_connection(TokioIo::new(Timely::new(stream, limits.answer)), service);
+        .serve_connection(TokioIo::new(WriteTimeout::new(stream, limits.answer)), service);
     let mut served = std::pin::pin!(served);
     let is_over = async {
         wait_for_shutdown(shutdown).await;
@@ -208,11 +208,11 @@ async fn connection<S: AsyncRead + AsyncWrite + Unpin>(
 }
 
 /// Wraps the routes in the checks that apply to every request.
-pub(super) fn guarded(router: Router, local: IpAddr, memory: Memory) -> Router {
+pub(super) fn guarded(router: Router, local: IpAddr, memory: MemoryBudget) -> Router {
     router.layer(middleware::from_fn(move |request, next| guard(local, memory.clone(), request, next)))
 }
 
-async fn guard(local: IpAddr, memory: Memory, request: Request, next: Next) -> Response {
+async fn guard(local: IpAddr, memory: MemoryBudget, request: Request, next: Next) -> Response {
     let client = container(&request);
     let response = match check(local, &request) {
         Ok(()) => match with_body(request, &memory, client).await {
@@ -228,20 +228,20 @@ async fn guard(local: IpAddr, memory: Memory, request: Request, next: Next) -> R
     response
 }
 
-fn check(local: IpAddr, request: &Request) -> Result<(), Refusal> {
+fn check(local: IpAddr, request: &Request) -> Result<(), HttpError> {
     match requested_host(request.uri(), request.headers(), local) {
         RequestedHost::ThisHost => {}
         RequestedHost::SomebodyElse => {
             let message = "this is another host: ask by its address or as localhost";
-            return Err(Refusal::new(StatusCode::FORBIDDEN, message));
+            return Err(HttpError::new(StatusCode::FORBIDDEN, message));
         }
         RequestedHost::Unclear if is_by_file(request) && names_a_file(request.headers()) => {}
         RequestedHost::Unclear => {
-            return Err(Refusal::new(StatusCode::BAD_REQUEST, "a request must name exactly one host"));
+            return Err(HttpError::new(StatusCode::BAD_REQUEST, "a request must name exactly one host"));
         }
     }
     if !container_access::is_read(request.method()) && is_of_a_page(request.headers()) {
-        return Err(Refusal::new(StatusCode::FORBIDDEN, "cross-origin requests may not make changes"));
+        return Err(HttpError::new(StatusCode::FORBIDDEN, "cross-origin requests may not make changes"));
     }
     may_ask(request)
 }
@@ -270,14 +270,14 @@ pub(super) fn is_of_a_browser(headers: &HeaderMap) -> bool {
 /// Reads the whole body before the handler runs. The body of a read request is discarded, so that the connection can be reused.
 async fn with_body(
     request: Request,
-    memory: &Memory,
+    memory: &MemoryBudget,
     client: Option<IpAddr>,
-) -> Result<(Request, Option<Share>), Refusal> {
+) -> Result<(Request, Option<MemoryShare>), HttpError> {
     let (parts, mut body) = request.into_parts();
     let needs_body = !container_access::is_read(&parts.method);
     let too_large = || {
         let message = format!("a body has at most {MAX_BODY_BYTES} bytes");
-        Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, message)
+        HttpError::new(StatusCode::PAYLOAD_TOO_LARGE, message)
     };
     if HttpBody::size_hint(&body).lower() > MAX_BODY_BYTES as u64 {
         return Err(too_large());
@@ -285,7 +285,7 @@ async fn with_body(
     let take = async {
         let (mut bytes, mut length, mut share) = (Vec::new(), 0, None);
         while let Some(frame) = body.frame().await {
-            let frame = frame.map_err(|_| Refusal::new(StatusCode::BAD_REQUEST, "the body was cut off"))?;
+            let frame = frame.map_err(|_| HttpError::new(StatusCode::BAD_REQUEST, "the body was cut off"))?;
             // Trailers are ignored.
             let Ok(chunk) = frame.into_data() else { continue };
             length += chunk.len();
@@ -298,20 +298,20 @@ async fn with_body(
             if length > SMALL_BYTES && share.is_none() {
                 let message = "too many large request bodies are already in flight; try again later";
                 let reserved = memory.for_body(client, MAX_BODY_BYTES);
-                share = Some(reserved.ok_or_else(|| Refusal::new(StatusCode::TOO_MANY_REQUESTS, message))?);
+                share = Some(reserved.ok_or_else(|| HttpError::new(StatusCode::TOO_MANY_REQUESTS, message))?);
             }
             bytes.extend_from_slice(&chunk);
         }
         Ok((bytes, share))
     };
     let taken = tokio::time::timeout(BODY_WITHIN, take).await;
-    let late = |_| Refusal::new(StatusCode::REQUEST_TIMEOUT, "the body did not arrive in time");
+    let late = |_| HttpError::new(StatusCode::REQUEST_TIMEOUT, "the body did not arrive in time");
     let (bytes, share) = taken.map_err(late)??;
     Ok((Request::from_parts(parts, Body::from(bytes)), share))
 }
 
 /// Charges a large response to the memory budget until the client has read it.
-async fn counted(response: Response, memory: &Memory, client: Option<IpAddr>) -> Response {
+async fn counted(response: Response, memory: &MemoryBudget, client: Option<IpAddr>) -> Response {
     // A stream has no length, and little of it is in memory.
     let length = HttpBody::size_hint(response.body()).exact();
     if length.is_none_or(|length| length <= SMALL_BYTES as u64) {
@@ -323,7 +323,7 @@ async fn counted(response: Response, memory: &Memory, client: Option<IpAddr>) ->
         Some(bytes) => Response::from_parts(parts, Body::from(bytes)),
         None => {
             let message = "too many large responses are waiting for clients to read them; try again later";
-            Refusal::new(StatusCode::TOO_MANY_REQUESTS, message).into_response()
+            HttpError::new(StatusCode::TOO_MANY_REQUESTS, message).into_response()
         }
     }
 }

@@ -11,8 +11,8 @@ use axum::routing::get;
 use overlay_control::api::{Request, Response, SiteRequest, WAIT_BOUNDS_MS};
 use serde_json::json;
 
-use self::redaction::Paths;
-use super::native::{Answer, unexpected};
+use self::redaction::PathVisibility;
+use super::native::{NativeResult, unexpected};
 use super::refusal::json as answer;
 use super::{HttpState, caller};
 
@@ -23,7 +23,7 @@ pub(super) fn routes() -> Router<Arc<HttpState>> {
         .route("/v1/overlay/nodes/{name}/requests", get(requests))
 }
 
-async fn list(State(http): State<Arc<HttpState>>) -> Answer {
+async fn list(State(http): State<Arc<HttpState>>) -> NativeResult {
     match http.ask(Request::Site(SiteRequest::List)).await? {
         Response::Sites(list) => Ok(answer(StatusCode::OK, &list)),
         _ => Err(unexpected().into()),
@@ -31,8 +31,8 @@ async fn list(State(http): State<Arc<HttpState>>) -> Answer {
 }
 
 /// Every local user can read this, so it names each field that it passes on.
-async fn show(State(http): State<Arc<HttpState>>, Path(name): Path<String>, request: HttpRequest) -> Answer {
-    let paths = if caller::may_read_definitions(&request) { Paths::Shown } else { Paths::Hidden };
+async fn show(State(http): State<Arc<HttpState>>, Path(name): Path<String>, request: HttpRequest) -> NativeResult {
+    let paths = if caller::may_read_definitions(&request) { PathVisibility::Shown } else { PathVisibility::Hidden };
     let Response::Site(site) = http.ask(Request::Site(SiteRequest::Show { name })).await? else {
         return Err(unexpected().into());
     };
@@ -43,7 +43,7 @@ async fn show(State(http): State<Arc<HttpState>>, Path(name): Path<String>, requ
     let body = json!({
         "site": site.info,
         "definition": redaction::redact(&site.text, paths),
-        "hides_paths": paths == Paths::Hidden,
+        "hides_paths": paths == PathVisibility::Hidden,
         "origins": origins,
         "pools": site.pools,
         "certificates": site.certificates,
@@ -52,7 +52,7 @@ async fn show(State(http): State<Arc<HttpState>>, Path(name): Path<String>, requ
     Ok(answer(StatusCode::OK, &body))
 }
 
-async fn requests(State(http): State<Arc<HttpState>>, Path(name): Path<String>) -> Answer {
+async fn requests(State(http): State<Arc<HttpState>>, Path(name): Path<String>) -> NativeResult {
     let _slot = http.wait_slot()?;
     let queries = &http.parts.api.member_queries;
     let is_own = name == http.parts.settings.config.load().node.name;

@@ -13,13 +13,13 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
-use super::caller::{Client, Scope, User};
+use super::caller::{ApiClient, HostUser, WriteScope};
 use super::listener::{HttpListener, per_client};
-use super::memory::Memory;
-use super::server::{Limits, Server, guarded};
+use super::memory::MemoryBudget;
+use super::server::{HttpServer, ListenerLimits, guarded};
 use super::*;
-use crate::control_socket::access::Right;
-use crate::process::shutdown::Halt;
+use crate::control_socket::access::AccessLevel;
+use crate::process::shutdown::ShutdownMode;
 
 /// Memory for large bodies and answers: two at once are too many.
 const MEMORY: usize = 1024 * 1024;
@@ -31,7 +31,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const NEVER: Duration = Duration::from_secs(3600);
 
 /// Serves a page, one that takes bodies, a large one and one that never answers; does some work, and ends.
-fn with_server<T>(limits: Limits, work: impl AsyncFnOnce(SocketAddr, Arc<HttpMetrics>) -> T) -> T {
+fn with_server<T>(limits: ListenerLimits, work: impl AsyncFnOnce(SocketAddr, Arc<HttpMetrics>) -> T) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     runtime.block_on(async {
         let metrics = Arc::new(HttpMetrics::default());
@@ -50,15 +50,15 @@ fn with_server<T>(limits: Limits, work: impl AsyncFnOnce(SocketAddr, Arc<HttpMet
             .route("/never", get(never));
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("bound");
-        let (stop, stopped) = watch::channel(Halt::NotRequested);
-        let server = Server {
-            http_listener: HttpListener::Loopback(listener, per_client(usize::MAX), Scope::Registration),
+        let (stop, stopped) = watch::channel(ShutdownMode::NotRequested);
+        let server = HttpServer {
+            http_listener: HttpListener::Loopback(listener, per_client(usize::MAX), WriteScope::Registration),
             limits,
             metrics: Arc::clone(&metrics),
         };
-        let running = tokio::spawn(server.run(guarded(router, address.ip(), Memory::new(MEMORY)), stopped));
+        let running = tokio::spawn(server.run(guarded(router, address.ip(), MemoryBudget::new(MEMORY)), stopped));
         let outcome = work(address, metrics).await;
-        let _ = stop.send(Halt::Immediate);
+        let _ = stop.send(ShutdownMode::Immediate);
         running.await.expect("the server ends when it is told").expect("it served");
         outcome
     })
@@ -94,7 +94,7 @@ const OURS: &str = "Host: localhost:8500\r\n";
 
 #[test]
 fn other_hosts_and_pages_of_other_servers_are_refused() {
-    with_server(Limits::default(), async |address, _| {
+    with_server(ListenerLimits::default(), async |address, _| {
         for (line, fields, expected) in [
             ("GET /page", OURS, "200"),
             ("HEAD /page", OURS, "200"),
@@ -114,7 +114,7 @@ fn other_hosts_and_pages_of_other_servers_are_refused() {
 #[tokio::test]
 async fn pages_of_other_servers_get_no_cors_headers() {
     let router = Router::new().route("/page", get(async || "page"));
-    let service = TowerToHyperService::new(guarded(router, IpAddr::from([127, 0, 0, 1]), Memory::new(MEMORY)));
+    let service = TowerToHyperService::new(guarded(router, IpAddr::from([127, 0, 0, 1]), MemoryBudget::new(MEMORY)));
     for (method, is_answered) in [("GET", true), ("OPTIONS", false)] {
         let request = axum::http::Request::builder()
             .method(method)
@@ -122,7 +122,7 @@ async fn pages_of_other_servers_get_no_cors_headers() {
             .header("host", "localhost:8500")
             .header("origin", "http://evil.example")
             .header("access-control-request-method", "PUT")
-            .extension(Arc::new(Client::User(User::with(Right::Change))))
+            .extension(Arc::new(ApiClient::User(HostUser::with(AccessLevel::Change))))
             .body(axum::body::Body::empty())
             .expect("a request");
         let response = service.call(request).await.expect("a router never fails");
@@ -134,7 +134,7 @@ async fn pages_of_other_servers_get_no_cors_headers() {
 
 #[test]
 fn bodies_and_heads_are_bounded() {
-    with_server(Limits::default(), async |address, _| {
+    with_server(ListenerLimits::default(), async |address, _| {
         assert_eq!(status(address, &request("PUT /eureka/body", OURS, &"x".repeat(512 * 1024))).await, "200");
         assert_eq!(status(address, &request("PUT /eureka/body", OURS, &"x".repeat(512 * 1024 + 1))).await, "413");
         // Without a length it is counted as it comes.
@@ -153,7 +153,7 @@ fn bodies_and_heads_are_bounded() {
 
 #[test]
 fn what_comes_with_a_question_is_thrown_away_and_the_next_one_is_answered() {
-    with_server(Limits::default(), async |address, _| {
+    with_server(ListenerLimits::default(), async |address, _| {
         let first = format!("GET /eureka/body HTTP/1.1\r\n{OURS}Content-Length: 300000\r\n\r\n{}", "x".repeat(300_000));
         let mut stream = TcpStream::connect(address).await.expect("it listens");
         stream.write_all(first.as_bytes()).await.expect("written");
@@ -167,7 +167,7 @@ fn what_comes_with_a_question_is_thrown_away_and_the_next_one_is_answered() {
 
 #[test]
 fn large_bodies_share_their_room_and_small_ones_need_none() {
-    with_server(Limits::default(), async |address, _| {
+    with_server(ListenerLimits::default(), async |address, _| {
         let large = request("PUT /eureka/body", OURS, &"x".repeat(100_000));
         let mut first = TcpStream::connect(address).await.expect("it listens");
         // The last byte comes later.
@@ -186,7 +186,7 @@ fn large_bodies_share_their_room_and_small_ones_need_none() {
 
 #[test]
 fn large_answer_in_memory_leaves_no_room_for_another() {
-    with_server(Limits { answer: NEVER, ..Limits::default() }, async |address, _| {
+    with_server(ListenerLimits { answer: NEVER, ..ListenerLimits::default() }, async |address, _| {
         let mut stream = TcpStream::connect(address).await.expect("it listens");
         stream.write_all(request("GET /large", OURS, "").as_bytes()).await.expect("written");
         stream.read_u8().await.expect("it begins");
@@ -199,7 +199,7 @@ fn large_answer_in_memory_leaves_no_room_for_another() {
 
 #[test]
 fn client_that_takes_its_answer_too_slowly_is_hung_up_on() {
-    let limits = Limits { answer: Duration::from_secs(2), ..Limits::default() };
+    let limits = ListenerLimits { answer: Duration::from_secs(2), ..ListenerLimits::default() };
     with_server(limits, async |address, _| {
         let mut stream = TcpStream::connect(address).await.expect("it listens");
         stream.write_all(request("GET /large", OURS, "").as_bytes()).await.expect("written");
@@ -232,7 +232,7 @@ async fn silent_connections(address: SocketAddr) -> Vec<TcpStream> {
 
 #[test]
 fn silent_connections_delay_nobody() {
-    with_server(Limits { head: NEVER, ..Limits::default() }, async |address, _| {
+    with_server(ListenerLimits { head: NEVER, ..ListenerLimits::default() }, async |address, _| {
         let _silent = silent_connections(address).await;
         let answer = tokio::time::timeout(TIMEOUT, status(address, &request("GET /page", OURS, ""))).await;
         assert_eq!(answer.expect("it is answered while they are open"), "200");
@@ -241,7 +241,7 @@ fn silent_connections_delay_nobody() {
 
 #[test]
 fn silent_connections_end() {
-    with_server(Limits { head: Duration::from_secs(1), ..Limits::default() }, async |address, _| {
+    with_server(ListenerLimits { head: Duration::from_secs(1), ..ListenerLimits::default() }, async |address, _| {
         for mut stream in silent_connections(address).await {
             let _ = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut Vec::new())).await.expect("it ends");
         }
@@ -250,7 +250,7 @@ fn silent_connections_end() {
 
 #[test]
 fn request_ends_with_its_client() {
-    with_server(Limits::default(), async |address, metrics| {
+    with_server(ListenerLimits::default(), async |address, metrics| {
         let mut stream = TcpStream::connect(address).await.expect("it listens");
         stream.write_all(request("GET /never", OURS, "").as_bytes()).await.expect("written");
         let until = async |count| {
@@ -266,40 +266,44 @@ fn request_ends_with_its_client() {
 
 #[test]
 fn default_timeouts_are_those_of_the_manual() {
-    let Limits { head, answer, .. } = Limits::default();
+    let ListenerLimits { head, answer, .. } = ListenerLimits::default();
     assert_eq!([head, answer], [75, 30].map(Duration::from_secs));
 }
 
 #[test]
 fn connections_are_those_of_the_manual_with_43_520_files_and_fewer_below() {
-    let connections = |files| [Limits::within(files), Limits::few_within(files)].map(|limits| limits.connections);
+    let connections =
+        |files| [ListenerLimits::within(files), ListenerLimits::few_within(files)].map(|limits| limits.connections);
     assert_eq!([1 << 20, 43_520, 43_519].map(connections), [[17_408, 4352], [17_408, 4352], [17_408, 4351]]);
 }
 
 #[test]
 fn connection_beyond_the_limit_is_served_when_another_ends() {
-    with_server(Limits { connections: 2, head: NEVER, ..Limits::default() }, async |address, metrics| {
-        let mut held = Vec::new();
-        for _ in 0..3 {
-            let mut stream = TcpStream::connect(address).await.expect("it listens");
-            stream.write_all(request("GET /never", OURS, "").as_bytes()).await.expect("written");
-            held.push(stream);
-        }
-        let asked = request("GET /page", OURS, "");
-        let mut fourth = std::pin::pin!(status(address, &asked));
-        let watch = async {
-            for _ in 0..1000 {
-                tokio::task::yield_now().await;
+    with_server(
+        ListenerLimits { connections: 2, head: NEVER, ..ListenerLimits::default() },
+        async |address, metrics| {
+            let mut held = Vec::new();
+            for _ in 0..3 {
+                let mut stream = TcpStream::connect(address).await.expect("it listens");
+                stream.write_all(request("GET /never", OURS, "").as_bytes()).await.expect("written");
+                held.push(stream);
             }
-            while metrics.waiting() < 2 {
-                tokio::task::yield_now().await;
+            let asked = request("GET /page", OURS, "");
+            let mut fourth = std::pin::pin!(status(address, &asked));
+            let watch = async {
+                for _ in 0..1000 {
+                    tokio::task::yield_now().await;
+                }
+                while metrics.waiting() < 2 {
+                    tokio::task::yield_now().await;
+                }
+            };
+            tokio::select! {
+                answer = &mut fourth => panic!("{answer} beyond the limit"),
+                () = watch => assert_eq!(metrics.waiting(), 2),
             }
-        };
-        tokio::select! {
-            answer = &mut fourth => panic!("{answer} beyond the limit"),
-            () = watch => assert_eq!(metrics.waiting(), 2),
-        }
-        held.drain(..2);
-        assert_eq!(tokio::time::timeout(TIMEOUT, fourth).await.expect("an answer"), "200");
-    });
+            held.drain(..2);
+            assert_eq!(tokio::time::timeout(TIMEOUT, fourth).await.expect("an answer"), "200");
+        },
+    );
 }

@@ -3,7 +3,7 @@
 use axum::http::{Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 
-use super::refusal::Refusal;
+use super::refusal::HttpError;
 
 /// Unsupported parts of Consul's API, with the reason to show.
 const MISSING: [(&str, &str); 7] = [
@@ -25,7 +25,7 @@ pub(super) fn is_missing(path: &str) -> bool {
 pub(super) async fn unknown(method: Method, uri: Uri) -> Response {
     let missing = MISSING.iter().find(|(prefix, _)| uri.path().starts_with(prefix));
     match missing {
-        Some((_, why)) => Refusal::new(StatusCode::NOT_IMPLEMENTED, format!("{method}: {why}")).into_response(),
-        None => Refusal::new(StatusCode::NOT_FOUND, "there is nothing at this path").into_response(),
+        Some((_, why)) => HttpError::new(StatusCode::NOT_IMPLEMENTED, format!("{method}: {why}")).into_response(),
+        None => HttpError::new(StatusCode::NOT_FOUND, "there is nothing at this path").into_response(),
     }
 }

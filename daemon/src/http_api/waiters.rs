@@ -8,22 +8,22 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use crate::discovery::services::View;
+use crate::discovery::services::CatalogueView;
 
 /// The watched parts, each with the last index sent to its waiters.
 #[derive(Debug, Default)]
-pub(super) struct Waiters {
+pub(super) struct BlockingQueries {
     parts: Mutex<BTreeMap<Part, watch::Sender<u64>>>,
 }
 
 /// One blocking query. The last waiter of a part removes its entry.
-struct Waiter<'a> {
-    waiters: &'a Waiters,
+struct BlockingQuery<'a> {
+    waiters: &'a BlockingQueries,
     part: &'a Part,
     changes: watch::Receiver<u64>,
 }
 
-impl Drop for Waiter<'_> {
+impl Drop for BlockingQuery<'_> {
     fn drop(&mut self) {
         let mut parts = self.waiters.parts.lock();
         // The count still includes this waiter.
@@ -33,16 +33,16 @@ impl Drop for Waiter<'_> {
     }
 }
 
-impl Waiters {
+impl BlockingQueries {
     /// Waits until the index of `part` differs from `known`, or `wait` has passed.
-    pub(super) async fn wait(&self, view: &View, part: &Part, known: u64, wait: Duration) {
+    pub(super) async fn wait(&self, view: &CatalogueView, part: &Part, known: u64, wait: Duration) {
         let deadline = Instant::now() + wait;
         let changes = {
             let mut parts = self.parts.lock();
             // No part has index 0, so the next change always notifies.
             parts.entry(part.clone()).or_insert_with(|| watch::Sender::new(0)).subscribe()
         };
-        let mut waiter = Waiter { waiters: self, part, changes };
+        let mut waiter = BlockingQuery { waiters: self, part, changes };
         // Check after subscribing, so that no change is missed.
         while view.load().index(part) == known {
             match timeout_at(deadline, waiter.changes.changed()).await {
@@ -53,7 +53,7 @@ impl Waiters {
     }
 
     /// Wakes the waiters of each part that changes.
-    pub(super) async fn run(&self, view: &View) {
+    pub(super) async fn run(&self, view: &CatalogueView) {
         let mut changed = view.subscribe();
         while changed.changed().await.is_ok() {
             self.notify(&view.load());
@@ -76,7 +76,7 @@ mod tests {
     use overlay_wire::service::{Health, Registration};
     use std::sync::Arc;
 
-    fn says(view: &View, services: &[(&str, u16)]) {
+    fn says(view: &CatalogueView, services: &[(&str, u16)]) {
         let instance = |(name, port): &(&str, u16)| {
             let registration = Registration::new(name, [10, 42, 1, 4].into(), *port).complete().unwrap();
             registration.instance(|_| Health::Passing)
@@ -98,7 +98,7 @@ mod tests {
 
     #[tokio::test]
     async fn change_wakes_those_who_watch_it_and_nobody_else() {
-        let (view, waiters) = (View::new(Watched::new(1, 1)), Waiters::default());
+        let (view, waiters) = (CatalogueView::new(Watched::new(1, 1)), BlockingQueries::default());
         says(&view, &[("web", 80), ("db", 80)]);
         let part = |name: &str| Part::Service(name.to_owned());
         let (web, db) = (part("web"), part("db"));

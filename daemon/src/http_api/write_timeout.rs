@@ -11,14 +11,14 @@ use tokio::time::Sleep;
 
 /// A stream whose peer must read all pending output within a time limit.
 #[derive(Debug)]
-pub(super) struct Timely<S> {
+pub(super) struct WriteTimeout<S> {
     stream: S,
     within: Duration,
     /// The timer, started when a write first blocks.
     end: Option<Pin<Box<Sleep>>>,
 }
 
-impl<S> Timely<S> {
+impl<S> WriteTimeout<S> {
     pub(super) fn new(stream: S, within: Duration) -> Self {
         Self { stream, within, end: None }
     }
@@ -34,13 +34,13 @@ impl<S> Timely<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Timely<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for WriteTimeout<S> {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.get_mut().stream).poll_read(context, buffer)
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Timely<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for WriteTimeout<S> {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let own = self.get_mut();
         let written = Pin::new(&mut own.stream).poll_write(context, bytes);

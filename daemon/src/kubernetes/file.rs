@@ -13,7 +13,7 @@ use overlay_wire::kubernetes::policy::{ObjectLabels, Pod, Policy, PolicyTables, 
 use overlay_wire::kubernetes::{Cluster, EndpointSlice, MeshRoutes, Service, TableChanges};
 use serde::{Deserialize, Serialize};
 
-use crate::storage::{StateDir, StateError};
+use crate::storage::{StateDir, StateFileError};
 
 const NAME: &str = "kubernetes.json";
 const VERSION: u32 = 1;
@@ -23,7 +23,7 @@ const MAX_BYTES: u64 = 512 << 20;
 const WRITE_BYTES: usize = 64 << 10;
 
 #[derive(Serialize, Deserialize)]
-struct Content<T> {
+struct TableFileContents<T> {
     version: u32,
     /// Tables belong to one member: which endpoints are local differs from node to node.
     host: HostId,
@@ -35,7 +35,7 @@ struct Content<T> {
 
 /// The tables saved by the last run.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Restored {
+pub(crate) struct RestoredTables {
     pub(crate) tables: Tables,
     /// Whether the agent had said that this node is not to enforce network policies.
     pub(crate) is_policy_off: bool,
@@ -45,7 +45,7 @@ pub(crate) struct Restored {
 
 /// Tables in the format of [`TableChanges`]. A copy of them and its text would take more memory than the tables themselves.
 #[derive(Serialize)]
-struct Borrowed<'a> {
+struct BorrowedTables<'a> {
     cluster: &'a Cluster,
     services: BTreeMap<&'a str, &'a Service>,
     slices: BTreeMap<&'a str, &'a EndpointSlice>,
@@ -75,9 +75,9 @@ impl<'a> BorrowedPolicy<'a> {
 
 /// Why the file is not used.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum LoadError {
+pub(crate) enum TableFileError {
     #[error(transparent)]
-    Unreadable(#[from] StateError),
+    Unreadable(#[from] StateFileError),
     #[error("{NAME} is damaged: {0}")]
     Damaged(#[from] serde_json::Error),
     #[error("{NAME} has format {0}, and this release reads format {VERSION}")]
@@ -98,13 +98,13 @@ impl TableFile {
     }
 
     /// Reads the tables. They are empty if there is no file, or if an earlier identity wrote it.
-    pub(crate) fn load(&self) -> Result<Restored, LoadError> {
-        let mut restored = Restored::default();
+    pub(crate) fn load(&self) -> Result<RestoredTables, TableFileError> {
+        let mut restored = RestoredTables::default();
         let Some(bytes) = self.directory.read(NAME, MAX_BYTES)? else { return Ok(restored) };
-        let content: Content<TableChanges> = serde_json::from_slice(&bytes)?;
+        let content: TableFileContents<TableChanges> = serde_json::from_slice(&bytes)?;
         drop(bytes);
         if content.version != VERSION {
-            return Err(LoadError::Version(content.version));
+            return Err(TableFileError::Version(content.version));
         }
         if content.host == self.host {
             restored.is_upgrade = content.tables.policy.is_none() && !content.is_policy_off;
@@ -115,21 +115,29 @@ impl TableFile {
     }
 
     /// Replaces the file with tables that the agent has sent.
-    pub(crate) fn save(&self, tables: &Tables) -> Result<(), StateError> {
+    pub(crate) fn save(&self, tables: &Tables) -> Result<(), StateFileError> {
         let (services, slices) = (tables.all_services().collect(), tables.all_slices().collect());
         let policy = tables.policy().map(BorrowedPolicy::of);
         let is_policy_off = policy.is_none();
-        let tables =
-            Borrowed { cluster: tables.cluster(), services, slices, mesh: tables.all_mesh_routes().collect(), policy };
+        let tables = BorrowedTables {
+            cluster: tables.cluster(),
+            services,
+            slices,
+            mesh: tables.all_mesh_routes().collect(),
+            policy,
+        };
         self.directory.replace_with(NAME, |file| {
             let mut writer = BufWriter::with_capacity(WRITE_BYTES, file);
-            serde_json::to_writer(&mut writer, &Content { version: VERSION, host: self.host, is_policy_off, tables })?;
+            serde_json::to_writer(
+                &mut writer,
+                &TableFileContents { version: VERSION, host: self.host, is_policy_off, tables },
+            )?;
             writer.flush()
         })
     }
 
     /// Removes the file, when the host leaves the cluster.
-    pub(crate) fn remove(&self) -> Result<(), StateError> {
+    pub(crate) fn remove(&self) -> Result<(), StateFileError> {
         self.directory.remove(NAME)
     }
 }
@@ -143,7 +151,7 @@ mod tests {
         let place = tempfile::tempdir().unwrap();
         let directory = Arc::new(StateDir::open(place.path()).unwrap());
         directory.replace(NAME, include_bytes!("../../../tests/fixtures/c55004a/kubernetes.json")).unwrap();
-        let Restored { tables, is_policy_off, is_upgrade } =
+        let RestoredTables { tables, is_policy_off, is_upgrade } =
             TableFile::new(&directory, "96eeafcb2460e22e56d013d620073768".parse().unwrap()).load().unwrap();
         assert!(tables.policy().is_none() && !is_policy_off && is_upgrade);
         assert_eq!((tables.service_ranges().len(), tables.keys().len(), tables.endpoint_count()), (2, 7, 13));
@@ -158,7 +166,7 @@ mod tests {
         let place = tempfile::tempdir().unwrap();
         let directory = Arc::new(StateDir::open(place.path()).unwrap());
         let [file, other] = [1, 2].map(|number| TableFile::new(&directory, HostId([number; 16])));
-        assert_eq!(file.load().unwrap(), Restored::default());
+        assert_eq!(file.load().unwrap(), RestoredTables::default());
         let mut tables = Tables::default();
         tables.apply(TableChanges {
             services: [("a/b".to_owned(), Some(Service::default()))].into(),
@@ -167,21 +175,24 @@ mod tests {
             ..Default::default()
         });
         file.save(&tables).unwrap();
-        assert_eq!(file.load().unwrap(), Restored { tables: tables.clone(), is_policy_off: true, is_upgrade: false });
+        assert_eq!(
+            file.load().unwrap(),
+            RestoredTables { tables: tables.clone(), is_policy_off: true, is_upgrade: false }
+        );
         let policy = r#"{"policy":{
             "policies":{"a/b":{"tier":"namespace","subject":{"namespaces":{"named":"a"},"pods":[]},"ingress":[]}},
             "namespaces":{"a":{}},"nodes":{"n":{"labels":{},"addresses":[]}},"pods":{"1":{"namespace":"a","name":"p"}}}}"#;
         tables.apply(serde_json::from_str(policy).unwrap());
         file.save(&tables).unwrap();
-        assert_eq!(file.load().unwrap(), Restored { tables, is_policy_off: false, is_upgrade: false });
-        assert_eq!(other.load().unwrap(), Restored::default());
+        assert_eq!(file.load().unwrap(), RestoredTables { tables, is_policy_off: false, is_upgrade: false });
+        assert_eq!(other.load().unwrap(), RestoredTables::default());
 
         let text = std::fs::read_to_string(place.path().join(NAME)).unwrap();
         directory.replace(NAME, text.replace("\"version\":1", "\"version\":2").as_bytes()).unwrap();
-        assert!(matches!(file.load(), Err(LoadError::Version(2))));
+        assert!(matches!(file.load(), Err(TableFileError::Version(2))));
         for length in 0..text.len() {
             std::fs::write(place.path().join(NAME), &text[..length]).unwrap();
-            assert!(matches!(file.load(), Err(LoadError::Damaged(_))), "{length}");
+            assert!(matches!(file.load(), Err(TableFileError::Damaged(_))), "{length}");
         }
     }
 }

@@ -13,9 +13,9 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use crate::changes::director_handle::{Change, DirectorHandle};
-use crate::discovery::names::Lookups;
-use crate::flow_watch::{FlowWatch, Recorder};
+use crate::changes::director_handle::{DirectorHandle, DirectorRequest};
+use crate::discovery::names::LookupQueue;
+use crate::flow_watch::{FlowRecorder, FlowWatcher};
 use crate::health::events::EventLog;
 use crate::process::clock::aligned_tick;
 use crate::state::packet_path::PacketPath;
@@ -48,33 +48,33 @@ impl FlowHistory {
 
 /// Keeps the history up to date.
 #[derive(Debug, Clone)]
-pub(crate) struct HistoryKeeper {
+pub(crate) struct HistoryTask {
     /// The director, which asks other nodes for their pods.
     pub(crate) director: Arc<DirectorHandle>,
     /// The log for audit events.
     pub(crate) events: EventLog,
-    pub(crate) flow_watch: Arc<FlowWatch>,
+    pub(crate) flow_watch: Arc<FlowWatcher>,
     pub(crate) history: Arc<FlowHistory>,
-    pub(crate) lookups: Arc<Lookups>,
-    pub(crate) recorder: Arc<Recorder>,
+    pub(crate) lookups: Arc<LookupQueue>,
+    pub(crate) recorder: Arc<FlowRecorder>,
     pub(crate) packet_path: Arc<PacketPath>,
 }
 
 /// Whether a step searches the flow table even if that is not due.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Scan {
+enum ScanMode {
     WhenDue,
     Now,
 }
 
-impl HistoryKeeper {
+impl HistoryTask {
     /// Runs until `stop` is set.
     pub(crate) async fn run(self, mut stop: watch::Receiver<bool>) {
         let (mut had_pod_policy, mut has_flow_events) = (false, false);
         loop {
             let has_pod_policy = self.packet_path.shared.snapshot.load().tables.policy.gates().is_some();
             if has_pod_policy || had_pod_policy || has_flow_events {
-                self.step(Scan::WhenDue).await;
+                self.step(ScanMode::WhenDue).await;
             }
             had_pod_policy = has_pod_policy;
             has_flow_events = tokio::select! {
@@ -90,11 +90,11 @@ impl HistoryKeeper {
     /// Copies the history, with the flows up to this call. Returns `None` if this host has no pod policies.
     pub(crate) async fn recall(&self) -> Option<Recollection> {
         sleep(2 * FLOW_EVENT_DELAY).await;
-        let mut awaits_pods = self.step(Scan::Now).await;
+        let mut awaits_pods = self.step(ScanMode::Now).await;
         for _ in 0..POD_WAITS {
             if awaits_pods {
                 sleep(POD_WAIT).await;
-                awaits_pods = self.step(Scan::WhenDue).await;
+                awaits_pods = self.step(ScanMode::WhenDue).await;
             }
         }
         let history = Arc::clone(&self.history);
@@ -103,12 +103,12 @@ impl HistoryKeeper {
     }
 
     /// Returns whether pods are still awaited.
-    async fn step(&self, scan: Scan) -> bool {
+    async fn step(&self, scan: ScanMode) -> bool {
         let task = self.clone();
         spawn_blocking(move || task.step_blocking(scan)).await.unwrap_or(false)
     }
 
-    fn step_blocking(&self, scan: Scan) -> bool {
+    fn step_blocking(&self, scan: ScanMode) -> bool {
         let PacketPath { shared, conntrack, .. } = &*self.packet_path;
         let mut observer = self.history.observer.lock();
         let ((batches, lost), snapshot, now) = (shared.sightings.take(), shared.snapshot.load_full(), Instant::now());
@@ -123,14 +123,14 @@ impl HistoryKeeper {
         let observer = observer.get_or_insert_with(|| Observer::new(now));
         batches.iter().for_each(|batch| observer.handle_sightings(batch, pod_policy, now));
         observer.handle_missed(lost, now);
-        if scan == Scan::Now {
+        if scan == ScanMode::Now {
             observer.scan(&snapshot.tables, conntrack, now);
         }
         observer.handle_timeout(&snapshot.tables, conntrack, now);
         let needed = observer.poll_wanted(now);
         if !needed.is_empty() {
             // If the director is busy, they are asked for again later.
-            let _ = self.director.changes.try_send(Change::AskPods(needed));
+            let _ = self.director.changes.try_send(DirectorRequest::AskPods(needed));
         }
         for line in observer.poll_audit(pod_policy, now) {
             match line {

@@ -18,7 +18,7 @@ const LEGACY_PAUSE_FACTOR: u32 = 100;
 
 /// The state of the process, according to the agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Process {
+pub(super) enum KubeProxyProcess {
     Running(KubeProxyMode),
     Absent,
     /// The agent is silent.
@@ -35,7 +35,7 @@ pub(super) struct RuleFinder {
 
 impl RuleFinder {
     /// The mode whose rules are in the kernel. If the kernel does not answer, the last answer stands.
-    pub(super) async fn find(&mut self, process: Process) -> Option<KubeProxyMode> {
+    pub(super) async fn find(&mut self, process: KubeProxyProcess) -> Option<KubeProxyMode> {
         match tokio::task::spawn_blocking(kube_proxy::rules).await {
             Ok(Ok(None)) => self.found = self.find_legacy(process).await,
             Ok(Ok(found)) => (self.found, self.legacy) = (found, None),
@@ -44,11 +44,11 @@ impl RuleFinder {
         self.found
     }
 
-    async fn find_legacy(&mut self, process: Process) -> Option<KubeProxyMode> {
+    async fn find_legacy(&mut self, process: KubeProxyProcess) -> Option<KubeProxyMode> {
         let now = Instant::now();
         // A running kube-proxy keeps its rules, so a large table is not read again and again.
         let is_valid = |(found, until): &(Option<KubeProxyMode>, Instant)| {
-            now < *until || found.map(Process::Running) == Some(process)
+            now < *until || found.map(KubeProxyProcess::Running) == Some(process)
         };
         if let Some((found, _)) = self.legacy.filter(is_valid) {
             return found;
@@ -61,22 +61,22 @@ impl RuleFinder {
 
 /// Tracks kube-proxy's state over time.
 #[derive(Debug, Default)]
-pub(super) struct Observer {
+pub(super) struct KubeProxyTracker {
     /// The time when rules were first seen without a process.
     abandoned_at: Option<Instant>,
 }
 
-impl Observer {
+impl KubeProxyTracker {
     /// The handler of each kind of traffic, and the problems of that split.
     pub(super) fn handle_observation(
         &mut self,
-        process: Process,
+        process: KubeProxyProcess,
         rules: Option<KubeProxyMode>,
         now: Instant,
     ) -> (ServiceTraffic, Option<Problem>) {
         let running = match process {
-            Process::Running(mode) => Some(mode),
-            Process::Absent | Process::Unknown => None,
+            KubeProxyProcess::Running(mode) => Some(mode),
+            KubeProxyProcess::Absent | KubeProxyProcess::Unknown => None,
         };
         let mode = running.filter(|mode| *mode != KubeProxyMode::Unknown).or(rules).or(running);
         let handler = |sign: Option<KubeProxyMode>| sign.map_or(Handler::Overlayd, |_| Handler::KubeProxy);
@@ -87,7 +87,7 @@ impl Observer {
             health_checks: handler(running),
             kube_proxy: mode.map(|mode| KubeProxy { mode, running: running.is_some(), has_rules: rules.is_some() }),
         };
-        let is_abandoned = rules.is_some() && process == Process::Absent;
+        let is_abandoned = rules.is_some() && process == KubeProxyProcess::Absent;
         self.abandoned_at = is_abandoned.then(|| self.abandoned_at.unwrap_or(now));
         let is_stale = self.abandoned_at.is_some_and(|since| now.saturating_duration_since(since) > STALE_AFTER);
         let problem = match mode {
@@ -129,12 +129,12 @@ mod tests {
     #[test]
     fn traffic_follows_the_rules_and_health_checks_follow_the_process() {
         for (process, rules, expected) in [
-            (Process::Absent, None, (Ours, Ours, None)),
-            (Process::Running(Nftables), None, (Ours, Theirs, Some(Nftables))),
-            (Process::Running(Unknown), Some(Iptables), (Theirs, Theirs, Some(Iptables))),
-            (Process::Absent, Some(Iptables), (Theirs, Ours, Some(Iptables))),
+            (KubeProxyProcess::Absent, None, (Ours, Ours, None)),
+            (KubeProxyProcess::Running(Nftables), None, (Ours, Theirs, Some(Nftables))),
+            (KubeProxyProcess::Running(Unknown), Some(Iptables), (Theirs, Theirs, Some(Iptables))),
+            (KubeProxyProcess::Absent, Some(Iptables), (Theirs, Ours, Some(Iptables))),
         ] {
-            let (traffic, problem) = Observer::default().handle_observation(process, rules, Instant::now());
+            let (traffic, problem) = KubeProxyTracker::default().handle_observation(process, rules, Instant::now());
             assert_eq!((traffic.node, traffic.health_checks, traffic.kube_proxy.map(|it| it.mode)), expected);
             assert_eq!((traffic.pods, traffic.outside, problem), (Ours, traffic.node, None));
         }
@@ -142,16 +142,16 @@ mod tests {
 
     #[test]
     fn rules_are_a_problem_after_half_a_minute_without_their_process() {
-        let (mut observer, start) = (Observer::default(), Instant::now());
+        let (mut observer, start) = (KubeProxyTracker::default(), Instant::now());
         let mut at = |seconds, process, rules| {
             observer.handle_observation(process, rules, start + Duration::from_secs(seconds)).1
         };
-        assert_eq!(at(0, Process::Absent, Some(Nftables)), None);
-        assert_eq!(at(20, Process::Running(Nftables), Some(Nftables)), None);
-        assert_eq!(at(40, Process::Absent, Some(Nftables)), None);
-        assert!(at(71, Process::Absent, Some(Nftables)).unwrap().next.contains("kube-proxy --cleanup"));
-        assert_eq!(at(72, Process::Unknown, Some(Nftables)), None);
-        assert_eq!([at(73, Process::Absent, None), at(200, Process::Absent, None)], [None, None]);
-        assert!(at(201, Process::Running(Ipvs), None).unwrap().what.contains("IPVS"));
+        assert_eq!(at(0, KubeProxyProcess::Absent, Some(Nftables)), None);
+        assert_eq!(at(20, KubeProxyProcess::Running(Nftables), Some(Nftables)), None);
+        assert_eq!(at(40, KubeProxyProcess::Absent, Some(Nftables)), None);
+        assert!(at(71, KubeProxyProcess::Absent, Some(Nftables)).unwrap().next.contains("kube-proxy --cleanup"));
+        assert_eq!(at(72, KubeProxyProcess::Unknown, Some(Nftables)), None);
+        assert_eq!([at(73, KubeProxyProcess::Absent, None), at(200, KubeProxyProcess::Absent, None)], [None, None]);
+        assert!(at(201, KubeProxyProcess::Running(Ipvs), None).unwrap().what.contains("IPVS"));
     }
 }

@@ -23,7 +23,7 @@ use crate::health::events::EventLog;
 use crate::process::clock::aligned_tick;
 use crate::state::packet_path::PacketPath;
 use crate::storage::flows::BootTime;
-use crate::storage::{StateDir, StateError};
+use crate::storage::{StateDir, StateFileError};
 
 /// The Service of the cluster's DNS. CoreDNS kept the name of its predecessor.
 const DNS_SERVICE: &str = "kube-system/kube-dns";
@@ -152,9 +152,9 @@ impl LearnedTask {
 
 /// Why the file is not read or written.
 #[derive(Debug, thiserror::Error)]
-enum FileError {
+enum LearnedFileError {
     #[error(transparent)]
-    State(#[from] StateError),
+    State(#[from] StateFileError),
     #[error("the boot's id cannot be read: {0}")]
     Boot(#[from] std::io::Error),
     #[error(transparent)]
@@ -168,7 +168,7 @@ enum FileError {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Content {
+struct LearnedFileContents {
     version: u32,
     host: HostId,
     boot: [u8; 16],
@@ -237,14 +237,14 @@ impl LearnedFile {
         let _ = self.directory.remove(NAME);
     }
 
-    fn load(&self, table: &LearnedTable) -> Result<(), FileError> {
+    fn load(&self, table: &LearnedTable) -> Result<(), LearnedFileError> {
         let Some(bytes) = self.directory.read(NAME, MAX_BYTES)? else { return Ok(()) };
-        let content: Content = serde_json::from_slice(&bytes)?;
+        let content: LearnedFileContents = serde_json::from_slice(&bytes)?;
         if content.version != VERSION {
-            return Err(FileError::Version(content.version));
+            return Err(LearnedFileError::Version(content.version));
         }
         if content.host != self.host {
-            return Err(FileError::OtherHost(content.host));
+            return Err(LearnedFileError::OtherHost(content.host));
         }
         if content.boot == BootTime::now()?.boot {
             table.restore(content.pods.into_iter().map(SavedPod::into_entries).collect());
@@ -252,14 +252,18 @@ impl LearnedFile {
         Ok(())
     }
 
-    async fn save_in_background(&self, table: &Arc<LearnedTable>) -> Result<(), FileError> {
+    async fn save_in_background(&self, table: &Arc<LearnedTable>) -> Result<(), LearnedFileError> {
         let (file, table) = (self.clone(), Arc::clone(table));
         tokio::task::spawn_blocking(move || file.save(&table)).await?
     }
 
-    fn save(&self, table: &LearnedTable) -> Result<(), FileError> {
-        let content =
-            Content { version: VERSION, host: self.host, boot: BootTime::now()?.boot, pods: SavedPod::all_of(table) };
+    fn save(&self, table: &LearnedTable) -> Result<(), LearnedFileError> {
+        let content = LearnedFileContents {
+            version: VERSION,
+            host: self.host,
+            boot: BootTime::now()?.boot,
+            pods: SavedPod::all_of(table),
+        };
         Ok(self.directory.replace_with(NAME, |file| {
             let mut writer = BufWriter::new(file);
             serde_json::to_writer(&mut writer, &content)?;
@@ -268,7 +272,7 @@ impl LearnedFile {
     }
 }
 
-fn warn_unsaved(events: &EventLog, error: &FileError) {
+fn warn_unsaved(events: &EventLog, error: &LearnedFileError) {
     let message = format!("{NAME} cannot be saved, so a restart may end connections that domain names allow: {error}");
     events.warn("names-not-saved", None, message);
 }
@@ -314,7 +318,7 @@ mod tests {
         table.restore(saved.clone());
         file.save(&table).unwrap();
         assert_eq!(load(&file).unwrap(), saved);
-        assert!(matches!(load(&other), Err(FileError::OtherHost(_))));
+        assert!(matches!(load(&other), Err(LearnedFileError::OtherHost(_))));
 
         let whole: serde_json::Value =
             serde_json::from_slice(&std::fs::read(place.path().join(NAME)).unwrap()).unwrap();
@@ -325,8 +329,8 @@ mod tests {
             load(&file)
         };
         assert!(with("boot", json!(vec![0; 16])).unwrap().is_empty());
-        assert!(matches!(with("version", json!(2)), Err(FileError::Version(2))));
-        assert!(matches!(with("pods", json!([7])), Err(FileError::Damaged(_))));
+        assert!(matches!(with("version", json!(2)), Err(LearnedFileError::Version(2))));
+        assert!(matches!(with("pods", json!([7])), Err(LearnedFileError::Damaged(_))));
         file.restore(&empty(), &EventLog::default());
         assert!(!place.path().join(NAME).exists());
     }

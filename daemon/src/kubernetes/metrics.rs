@@ -8,7 +8,7 @@ use overlay_forwarder::pod_drops::{PodDrops, PodEnd};
 use overlay_routing::address_labels::Identities;
 use overlay_wire::kubernetes::POD_NAMESPACE_LABEL;
 
-use crate::health::metrics::{Metric, Page};
+use crate::health::metrics::{Metric, MetricsSnapshot};
 
 /// A program sends its metrics every five seconds. After this long it counts as gone.
 const STALE_AFTER: Duration = Duration::from_secs(30);
@@ -44,7 +44,7 @@ impl NodeMetrics {
         }
     }
 
-    pub(crate) fn put(&self, page: &mut Page, now: Instant) {
+    pub(crate) fn put(&self, page: &mut MetricsSnapshot, now: Instant) {
         for ((namespace, direction, reason), (packets, _)) in &self.drops {
             page.count(Metric::KubernetesDropped, &[namespace, direction, reason], *packets);
         }

@@ -10,8 +10,8 @@ mod policy_problems;
 mod state;
 mod task;
 
-pub(crate) use file::{Restored, TableFile};
-pub(crate) use history::{FlowHistory, HistoryKeeper};
+pub(crate) use file::{RestoredTables, TableFile};
+pub(crate) use history::{FlowHistory, HistoryTask};
 pub(crate) use learned::{LearnedFile, LearnedTask, SavedPod, local_pods, trusted_dns};
 pub(crate) use policy_problems::{blanket_rule, pod_problems};
 pub(crate) use state::KubernetesState;

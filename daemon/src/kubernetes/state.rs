@@ -13,10 +13,10 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinError;
 
-use super::kube_proxy::Process;
+use super::kube_proxy::KubeProxyProcess;
 use super::metrics::NodeMetrics;
-use super::{Restored, TableFile};
-use crate::storage::StateError;
+use super::{RestoredTables, TableFile};
+use crate::storage::StateFileError;
 
 /// `overlay-kubernetes` reports every few seconds; after this long it counts as gone.
 const SILENT_AFTER: Duration = Duration::from_secs(30);
@@ -44,19 +44,19 @@ pub(crate) struct KubernetesState {
     pub(crate) traffic: Mutex<Option<ServiceTraffic>>,
     pub(crate) metrics: Mutex<NodeMetrics>,
     /// The last report and its time; until the first one, the time of the start.
-    report: Mutex<(Report, Instant)>,
+    report: Mutex<(AgentReport, Instant)>,
 }
 
 /// The agent's report.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Report {
+pub(super) struct AgentReport {
     pub(super) problems: Vec<Problem>,
-    pub(super) kube_proxy: Process,
+    pub(super) kube_proxy: KubeProxyProcess,
 }
 
 impl KubernetesState {
     /// Starts with the tables of the last run.
-    pub(crate) fn new(Restored { tables, is_policy_off, is_upgrade }: Restored, now: Instant) -> Self {
+    pub(crate) fn new(RestoredTables { tables, is_policy_off, is_upgrade }: RestoredTables, now: Instant) -> Self {
         let policies = NodePolicies { is_current: is_policy_off, is_upgrade, ..NodePolicies::default() };
         Self {
             policies: watch::Sender::new(policies.with_tables(tables.shared_policy())),
@@ -68,7 +68,7 @@ impl KubernetesState {
             changed: watch::Sender::new(None),
             traffic: Mutex::new(None),
             metrics: Mutex::default(),
-            report: Mutex::new((Report { problems: Vec::new(), kube_proxy: Process::Unknown }, now)),
+            report: Mutex::new((AgentReport { problems: Vec::new(), kube_proxy: KubeProxyProcess::Unknown }, now)),
         }
     }
 
@@ -79,7 +79,7 @@ impl KubernetesState {
     }
 
     /// Writes the tables to their file. It blocks.
-    pub(crate) fn save(&self, file: &TableFile) -> Result<(), StateError> {
+    pub(crate) fn save(&self, file: &TableFile) -> Result<(), StateFileError> {
         let _guard = self.saving.lock();
         file.save(&self.tables_to_write())
     }
@@ -135,12 +135,17 @@ impl KubernetesState {
     /// Replaces the last report.
     pub(crate) fn handle_report(&self, mut problems: Vec<Problem>, kube_proxy: Option<KubeProxyMode>, now: Instant) {
         problems.truncate(MAX_PROBLEMS);
-        *self.report.lock() =
-            (Report { problems, kube_proxy: kube_proxy.map_or(Process::Absent, Process::Running) }, now);
+        *self.report.lock() = (
+            AgentReport {
+                problems,
+                kube_proxy: kube_proxy.map_or(KubeProxyProcess::Absent, KubeProxyProcess::Running),
+            },
+            now,
+        );
     }
 
     /// The last report, unless it is stale.
-    pub(super) fn reported(&self, now: Instant) -> Option<Report> {
+    pub(super) fn reported(&self, now: Instant) -> Option<AgentReport> {
         let report = self.report.lock();
         (now.saturating_duration_since(report.1) < SILENT_AFTER).then(|| report.0.clone())
     }
@@ -168,7 +173,7 @@ mod tests {
 
     #[tokio::test]
     async fn tables_that_arrive_during_a_save_wait_for_their_own() {
-        let state = KubernetesState::new(Restored::default(), Instant::now());
+        let state = KubernetesState::new(RestoredTables::default(), Instant::now());
         let send = |session, namespace: &str| {
             let tables = serde_json::json!({ "policy": { "namespaces": { namespace: {} } } });
             let tables = serde_json::from_value(tables).unwrap();
@@ -201,10 +206,10 @@ mod tests {
     #[test]
     fn report_counts_until_its_sender_falls_silent() {
         let start = Instant::now();
-        let state = KubernetesState::new(Restored::default(), start);
+        let state = KubernetesState::new(RestoredTables::default(), start);
         let seen = |now| state.reported(now).map(|report| (report.problems.len(), report.kube_proxy));
-        assert_eq!([seen(start), seen(start + SILENT_AFTER)], [Some((0, Process::Unknown)), None]);
+        assert_eq!([seen(start), seen(start + SILENT_AFTER)], [Some((0, KubeProxyProcess::Unknown)), None]);
         state.handle_report(vec![silent(); 1000], None, start + SILENT_AFTER);
-        assert_eq!(seen(start + SILENT_AFTER), Some((MAX_PROBLEMS, Process::Absent)));
+        assert_eq!(seen(start + SILENT_AFTER), Some((MAX_PROBLEMS, KubeProxyProcess::Absent)));
     }
 }

@@ -8,10 +8,10 @@ use overlay_control::api::Problem;
 use overlay_wire::kubernetes::NODE_LABEL;
 use tokio::sync::watch;
 
-use super::kube_proxy::{Observer, Process, RuleFinder};
+use super::kube_proxy::{KubeProxyProcess, KubeProxyTracker, RuleFinder};
 use super::state::silent;
 use super::{KubernetesState, TableFile};
-use crate::health::problem_table::{ProblemTable, Reporter};
+use crate::health::problem_table::{ProblemSource, ProblemTable};
 use crate::membership::MembershipState;
 
 /// The shortest pause between two saves.
@@ -23,7 +23,7 @@ const POLICY_PAUSE_FACTOR: u32 = 10;
 
 /// Why the task wakes.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Wake {
+enum WakeReason {
     Stop,
     Tick,
     Policies,
@@ -43,24 +43,24 @@ impl KubernetesTask {
     /// Runs until `stop` is set, and saves what has changed before it ends.
     pub(crate) async fn run(self, mut stop: watch::Receiver<bool>) {
         let (mut saved, mut next_save) = (None, Instant::now());
-        let (mut finder, mut observer) = (RuleFinder::default(), Observer::default());
+        let (mut finder, mut observer) = (RuleFinder::default(), KubeProxyTracker::default());
         let mut tick = crate::process::clock::ticker(MIN_PAUSE);
         let mut is_first = true;
         let mut policies = self.state.policies.subscribe();
         let (mut has_unsaved_policies, mut next_policy_save) = (false, next_save);
         loop {
             let wake = tokio::select! {
-                _ = stop.changed() => Wake::Stop,
-                () = async {}, if std::mem::take(&mut is_first) => Wake::Tick,
-                _ = tick.tick() => Wake::Tick,
+                _ = stop.changed() => WakeReason::Stop,
+                () = async {}, if std::mem::take(&mut is_first) => WakeReason::Tick,
+                _ = tick.tick() => WakeReason::Tick,
                 Ok(()) = policies.changed(), if !has_unsaved_policies => {
                     has_unsaved_policies = true;
                     continue;
                 }
-                () = tokio::time::sleep_until(next_policy_save.into()), if has_unsaved_policies => Wake::Policies,
+                () = tokio::time::sleep_until(next_policy_save.into()), if has_unsaved_policies => WakeReason::Policies,
             };
             let (now, changed) = (Instant::now(), *self.state.changed.borrow());
-            if changed != saved && (wake != Wake::Tick || now >= next_save) {
+            if changed != saved && (wake != WakeReason::Tick || now >= next_save) {
                 if self.save().await {
                     saved = changed;
                 }
@@ -68,25 +68,25 @@ impl KubernetesTask {
                 next_policy_save = now + now.elapsed() * POLICY_PAUSE_FACTOR;
             }
             match wake {
-                Wake::Stop => return,
-                Wake::Policies => {
+                WakeReason::Stop => return,
+                WakeReason::Policies => {
                     has_unsaved_policies = false;
                     continue;
                 }
-                Wake::Tick => {}
+                WakeReason::Tick => {}
             }
             let is_node =
                 self.member_state.certificate().is_some_and(|own| own.certificate.labels.contains_key(NODE_LABEL));
             let (mut problems, process) = match self.state.reported(now) {
                 Some(report) => (report.problems, report.kube_proxy),
-                None => (Vec::from_iter(is_node.then(silent)), Process::Unknown),
+                None => (Vec::from_iter(is_node.then(silent)), KubeProxyProcess::Unknown),
             };
             if is_node {
                 let (traffic, problem) = observer.handle_observation(process, finder.find(process).await, now);
                 *self.state.traffic.lock() = Some(traffic);
                 problems.extend(problem);
             }
-            self.problem_table.set(Reporter::KubernetesAgent, problems);
+            self.problem_table.set(ProblemSource::KubernetesAgent, problems);
         }
     }
 
@@ -105,7 +105,7 @@ impl KubernetesTask {
                 next: error.next,
             }
         });
-        self.problem_table.set(Reporter::KubernetesFile, problem);
+        self.problem_table.set(ProblemSource::KubernetesFile, problem);
         outcome.is_ok()
     }
 }

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use tokio::net::UdpSocket;
 use tokio::time::{Instant, sleep_until};
 
-use super::store::Store;
+use super::store::MembershipStore;
 
 const FILE: &str = "last-start.json";
 /// The most members that are asked.
@@ -35,7 +35,7 @@ pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The machine and the boot in which an identity has started.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Start {
+struct StartRecord {
     identity: HostId,
     /// The content of `/etc/machine-id`.
     machine_id: String,
@@ -52,24 +52,24 @@ pub(crate) struct CopyCheck {
     /// The mark that keeps packets out of the overlay.
     mark: u32,
     configured: Vec<StaticMember>,
-    store: Store,
+    store: MembershipStore,
     path: PathBuf,
-    last: Option<Start>,
-    now: Start,
+    last: Option<StartRecord>,
+    now: StartRecord,
 }
 
 impl CopyCheck {
     /// Returns `None` if the identity cannot be read, which stops the start later.
     pub(crate) fn new(
         config: &Config,
-        store: Store,
+        store: MembershipStore,
         configured: Vec<StaticMember>,
         endpoints: Vec<SocketAddr>,
     ) -> Option<Self> {
         let identity = IdentityKey::from_bytes(&*secret::read_key(&config.node.identity_file).ok()?);
         let read = |path: &Path| std::fs::read_to_string(path).unwrap_or_default().trim().to_owned();
         let namespace = std::fs::metadata("/proc/self/ns/net").map_or(0, |file| file.ino());
-        let now = Start {
+        let now = StartRecord {
             identity: identity.host_id(),
             machine_id: read("/etc/machine-id".as_ref()),
             boot: format!("{} {namespace}", read("/proc/sys/kernel/random/boot_id".as_ref())),
@@ -90,7 +90,7 @@ impl CopyCheck {
 
     /// Whether this is more than a restart of the daemon.
     pub(crate) fn is_new_boot(&self) -> bool {
-        let is_other = |last: &Start| last.boot != self.now.boot || last.machine_id != self.now.machine_id;
+        let is_other = |last: &StartRecord| last.boot != self.now.boot || last.machine_id != self.now.machine_id;
         self.last.as_ref().is_some_and(|last| last.identity == self.now.identity && is_other(last))
     }
 
@@ -103,10 +103,10 @@ impl CopyCheck {
 
     /// Takes that back, so that the next start asks again.
     pub(crate) fn unsave(&self) {
-        self.write(&Start { boot: String::new(), ..self.last.clone().unwrap_or_else(|| self.now.clone()) });
+        self.write(&StartRecord { boot: String::new(), ..self.last.clone().unwrap_or_else(|| self.now.clone()) });
     }
 
-    fn write(&self, start: &Start) {
+    fn write(&self, start: &StartRecord) {
         if let Err(error) = write_durably(&self.path, &serde_json::to_vec(start).unwrap_or_default()) {
             tracing::warn!(cause = %error, "a copy of this host may not be recognised at its start");
         }

@@ -39,22 +39,22 @@ use rand_core::{OsRng, RngCore};
 use tokio::sync::{mpsc, watch};
 
 use super::issuer_state;
-use super::messages::{IssuerRequest, IssuerView, RightsWork, Unrenewed, Work};
+use super::messages::{IssuerRequest, IssuerView, IssuerWork, RightsWork, UnrenewedPolicy};
 use super::refusals::{clock_suspect, followed, left_to, not_issuer, private_only, refused, retired};
-use super::store::Store;
+use super::store::MembershipStore;
 use super::{token_ends, token_names};
-use crate::changes::director_handle::{Change, DirectorHandle, MembershipChange};
+use crate::changes::director_handle::{DirectorHandle, DirectorRequest, MembershipChange};
 use crate::health::events::EventLog;
-use crate::health::problem_table::{ProblemTable, Reporter};
+use crate::health::problem_table::{ProblemSource, ProblemTable};
 use crate::membership::{MembershipState, NamedHosts};
 use crate::process::clock::{unix_ms, unix_now};
 use crate::state::definitions::DefinitionState;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_info::StaticHostInfo;
-use crate::state::settings::Settings;
+use crate::state::settings::DaemonSettings;
 pub(crate) use ephemeral::EphemeralWatch;
 use lent::LentIssuerState;
-use rights::Transfers;
+use rights::AuthorityTransfers;
 
 /// Interval at which an idle issuer checks gossip for updates to its ledger.
 const FOLLOW_EVERY: Duration = Duration::from_secs(1);
@@ -69,19 +69,19 @@ pub(crate) struct IssuerTask {
     pub(crate) named_hosts: NamedHosts,
     pub(crate) peer_table: Arc<PeerTable>,
     pub(crate) problem_table: Arc<ProblemTable>,
-    pub(crate) settings: Arc<Settings>,
-    pub(crate) store: Store,
+    pub(crate) settings: Arc<DaemonSettings>,
+    pub(crate) store: MembershipStore,
     /// The issuer, where this host is one.
     pub(crate) issuer: Option<Issuer>,
     pub(crate) identity: IdentityKey,
-    pub(crate) work: mpsc::Receiver<Work>,
+    pub(crate) work: mpsc::Receiver<IssuerWork>,
     /// Whether the ledger turned out to be an old copy, until the next token is made.
     pub(crate) was_restored: bool,
     /// Whether the ledger failed to follow the members, and has to try again.
     pub(crate) lags: bool,
     /// The loan of the state, on a Kubernetes node.
     pub(crate) lent_state: LentIssuerState,
-    pub(crate) transfers: Transfers,
+    pub(crate) transfers: AuthorityTransfers,
     pub(crate) ephemeral: EphemeralWatch,
 }
 
@@ -115,14 +115,14 @@ impl IssuerTask {
             }
             // Kubernetes assigns the subnets of nodes, so even an old copy of the ledger may admit them at once.
             let is_for_nodes = match &work {
-                None | Some(Work::Ask(IssuerRequest::IssuerState(_), _)) => true,
+                None | Some(IssuerWork::Ask(IssuerRequest::IssuerState(_), _)) => true,
                 // A join with an unknown token gets no answer, and must not hold up the nodes.
-                Some(Work::Join { datagram, .. }) => {
+                Some(IssuerWork::Join { datagram, .. }) => {
                     !self.issuer.as_ref().is_some_and(|issuer| issuer.may_allocate(datagram))
                 }
                 Some(_) => false,
             };
-            if matches!(work, Some(Work::Ask(IssuerRequest::IssuerState(NodeMembershipRequest::Lend(_)), _))) {
+            if matches!(work, Some(IssuerWork::Ask(IssuerRequest::IssuerState(NodeMembershipRequest::Lend(_)), _))) {
                 // The pod does not poll while it lends, so nothing could be saved.
             } else if self.lent_state.loan.is_some() && is_for_nodes {
                 let has_updates = updates.has_changed().unwrap_or(false);
@@ -131,7 +131,10 @@ impl IssuerTask {
                     self.follow().await;
                 }
             } else if self.issuer.is_some()
-                || matches!(work, Some(Work::Ask(IssuerRequest::Import(..), _) | Work::Rights(RightsWork::Accept(..))))
+                || matches!(
+                    work,
+                    Some(IssuerWork::Ask(IssuerRequest::Import(..), _) | IssuerWork::Rights(RightsWork::Accept(..)))
+                )
             {
                 let has_updates = updates.has_changed().unwrap_or(false) || !*updates.borrow();
                 // The ledger may be an old copy, so sign nothing until gossip has caught up.
@@ -152,27 +155,27 @@ impl IssuerTask {
         }
     }
 
-    async fn take(&mut self, work: Work) {
+    async fn take(&mut self, work: IssuerWork) {
         match work {
-            Work::Join { from, datagram } => self.join(from, &datagram).await,
-            Work::Renew { host, nonce, held } => {
+            IssuerWork::Join { from, datagram } => self.join(from, &datagram).await,
+            IssuerWork::Renew { host, nonce, held } => {
                 if let Err(error) = self.renew(host, nonce, &held).await {
                     self.events.warn("certificate-refused", Some(&held.certificate.name), error.why);
                 }
             }
-            Work::Rights(work) => self.change_rights(work).await,
+            IssuerWork::Rights(work) => self.change_rights(work).await,
             // The member asks again if the request is lost.
-            Work::Regrant(requester, request) if self.is_older(requester) => {
+            IssuerWork::Regrant(requester, request) if self.is_older(requester) => {
                 _ = self.member_state.older_regrants.send((requester, request))
             }
-            Work::Regrant(requester, request) => {
+            IssuerWork::Regrant(requester, request) => {
                 if let Err(error) = self.regrant(requester, request).await {
                     self.events.warn("grant-refused", Some(&request.prefix.to_string()), error.why);
                 }
             }
             // The issuer's pod has given up, and asks again if it still needs to.
-            Work::Ask(IssuerRequest::IssuerState(_), done) if done.is_closed() => {}
-            Work::Ask(request, done) => {
+            IssuerWork::Ask(IssuerRequest::IssuerState(_), done) if done.is_closed() => {}
+            IssuerWork::Ask(request, done) => {
                 // The caller may be gone; the change stays.
                 let _ = done.send(self.ask(request).await);
             }
@@ -200,7 +203,7 @@ impl IssuerTask {
 
     async fn send_to_director(&self, change: MembershipChange) {
         // The director ends only with the daemon.
-        let _ = self.director.changes.send(Change::Membership(change)).await;
+        let _ = self.director.changes.send(DirectorRequest::Membership(change)).await;
     }
 
     /// Makes a state durable.
@@ -209,12 +212,12 @@ impl IssuerTask {
         let written = tokio::task::spawn_blocking(move || store.save_issuer(&state)).await;
         match written {
             Ok(Ok(())) => {
-                self.problem_table.set_unsaved(Reporter::Issuer, None);
+                self.problem_table.set_unsaved(ProblemSource::Issuer, None);
                 Ok(())
             }
             Ok(Err(error)) => {
                 let error = error.to_api();
-                self.problem_table.set_unsaved(Reporter::Issuer, Some(&error));
+                self.problem_table.set_unsaved(ProblemSource::Issuer, Some(&error));
                 Err(error)
             }
             Err(_) => Err(ApiError::new(Code::Internal, "the state was not written", "its thread ended", "try again")),

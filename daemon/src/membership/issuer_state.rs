@@ -22,7 +22,7 @@ use zeroize::Zeroizing;
 
 use super::create::{SUBNET_V4, SUBNET_V6};
 use super::leave::leave;
-use super::store::Store;
+use super::store::MembershipStore;
 
 /// The name of every cluster that is created in Kubernetes. Their authorities tell them apart.
 const CLUSTER: &str = "kubernetes";
@@ -164,7 +164,11 @@ pub(crate) fn seeds(issuer: &Issuer, lending: &Lending) -> Vec<Introduction> {
 ///
 /// # Errors
 /// When a file cannot be removed.
-pub(crate) fn leave_to_rejoin(store: &Store, config: &Config, next_subnets: &[Prefix]) -> Result<(), ApiError> {
+pub(crate) fn leave_to_rejoin(
+    store: &MembershipStore,
+    config: &Config,
+    next_subnets: &[Prefix],
+) -> Result<(), ApiError> {
     let present = &config.node.prefixes;
     let is_same = present.len() == next_subnets.len() && present.iter().all(|subnet| next_subnets.contains(subnet));
     let outcome = leave(store, config, false);

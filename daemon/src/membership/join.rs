@@ -15,8 +15,8 @@ use overlay_wire::membership::{Admission, JoinRefusal};
 use rand_core::{OsRng, RngCore};
 use tokio::net::UdpSocket;
 
-use super::join_calls::Calls;
-use super::saved::{Bytes, SavedMembership, SavedPeer, SavedStream};
+use super::join_calls::JoinCalls;
+use super::saved::{EncodedBytes, SavedMemberEndpoints, SavedMembership, SavedStream};
 use super::token_names;
 use crate::process::errors::{internal, socket_error};
 use crate::state::streams::StreamEnd;
@@ -94,7 +94,7 @@ pub(crate) async fn join(
             "correct the reported problem and try again",
         )
     })?;
-    let mut calls = Calls::start(&listeners, proxy, joiner.request(), config.plumbing.mark_socket);
+    let mut calls = JoinCalls::start(&listeners, proxy, joiner.request(), config.plumbing.mark_socket);
     match exchange(joiner, config, (&mut calls, udp_port)).await? {
         (JoinEvent::Admitted(admission), end) => Ok(SavedMembership {
             stream: end.map(|end| SavedStream { listener: end.remote, proxy: end.proxy.map(|proxy| proxy.reveal()) }),
@@ -118,7 +118,7 @@ pub(crate) async fn join(
 async fn exchange(
     mut joiner: Joiner,
     config: &Config,
-    (calls, udp_port): (&mut Calls, u16),
+    (calls, udp_port): (&mut JoinCalls, u16),
 ) -> Result<(JoinEvent, Option<StreamEnd>), ApiError> {
     let (port, mark) = (config.overlay.listen_port, config.plumbing.mark_socket);
     let v4 = socket(open_udp(Family::V4, Port::Alone(port), mark).map_err(socket_error)?)?;
@@ -184,9 +184,10 @@ fn take(joiner: &mut Joiner, received: std::io::Result<(usize, SocketAddr)>, buf
 fn saved_membership(admission: &Admission) -> SavedMembership {
     let authorities = std::iter::once(admission.ca).chain(admission.other_ca).map(PublicKey).collect();
     let mut saved = SavedMembership::new(&admission.settings, authorities, &admission.certificate);
-    saved
-        .peers
-        .push(SavedPeer { certificate: Bytes(admission.issuer.to_bytes()), endpoints: admission.endpoints.clone() });
+    saved.peers.push(SavedMemberEndpoints {
+        certificate: EncodedBytes(admission.issuer.to_bytes()),
+        endpoints: admission.endpoints.clone(),
+    });
     saved
 }
 

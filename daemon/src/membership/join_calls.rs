@@ -20,17 +20,17 @@ const HEAD_START: Duration = Duration::from_millis(1500);
 /// The pause before a request is repeated, and before a listener is called again.
 const PAUSE: Duration = Duration::from_secs(2);
 
-type Report = (StreamEnd, Result<Vec<u8>, StreamError>);
+type CallResult = (StreamEnd, Result<Vec<u8>, StreamError>);
 
 /// The calls under way. Dropping it ends them.
-pub(super) struct Calls {
-    reports: mpsc::Receiver<Report>,
+pub(super) struct JoinCalls {
+    reports: mpsc::Receiver<CallResult>,
     /// Why the last call failed, by listener and whether it went through the proxy.
     failures: BTreeMap<(SocketAddr, bool), StreamError>,
     _tasks: JoinSet<()>,
 }
 
-impl Calls {
+impl JoinCalls {
     /// Calls each listener, both through the proxy and without it.
     pub(super) fn start(listeners: &BTreeSet<SocketAddr>, proxy: Option<HttpProxy>, request: &[u8], mark: u32) -> Self {
         let ((reporter, reports), mut _tasks) = (mpsc::channel(16), JoinSet::new());
@@ -79,7 +79,7 @@ impl Calls {
 }
 
 /// Repeats the request and reports what comes back, until the stream ends.
-async fn ask(mut socket: WebSocket, request: &[u8], (end, reporter): (&StreamEnd, &mpsc::Sender<Report>)) {
+async fn ask(mut socket: WebSocket, request: &[u8], (end, reporter): (&StreamEnd, &mpsc::Sender<CallResult>)) {
     while socket.send(Message::binary(request.to_vec())).await.is_ok() {
         let answers = async {
             while let Some(Ok(message)) = socket.next().await {

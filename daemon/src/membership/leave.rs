@@ -3,9 +3,9 @@
 use overlay_config::{CliLayer, Config};
 use overlay_control::{ApiError, Code};
 
-use crate::membership::Store;
+use crate::membership::MembershipStore;
 use crate::process::errors::config_error;
-use crate::storage::{DEVICE_CONTACTS, Slots};
+use crate::storage::{DEVICE_CONTACTS, TwoSlotFile};
 
 /// The state files with the cluster's definitions, which must not reach the next cluster.
 const CLUSTER_FILES: [&str; 3] = ["definitions", "edge", "sites"];
@@ -14,11 +14,11 @@ const CLUSTER_FILES: [&str; 3] = ["definitions", "edge", "sites"];
 ///
 /// # Errors
 /// When a file cannot be removed or written.
-pub(crate) fn leave(store: &Store, config: &Config, keep_identity: bool) -> Result<(), ApiError> {
+pub(crate) fn leave(store: &MembershipStore, config: &Config, keep_identity: bool) -> Result<(), ApiError> {
     forget_encapsulations(config)?;
     store.erase().map_err(|error| error.to_api())?;
     for name in CLUSTER_FILES {
-        Slots::remove(store.directory(), name).map_err(|error| error.to_api())?;
+        TwoSlotFile::remove(store.directory(), name).map_err(|error| error.to_api())?;
     }
     store.directory().remove(DEVICE_CONTACTS).map_err(|error| error.to_api())?;
 

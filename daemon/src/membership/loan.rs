@@ -16,7 +16,7 @@ const SILENCE: Duration = Duration::from_secs(8);
 
 /// One loan. The issuer's task and the pod's polls meet here.
 #[derive(Debug)]
-pub(crate) struct Loan {
+pub(crate) struct IssuerLoan {
     /// The pod's number for this loan.
     pub(crate) session: u64,
     /// This host's endpoints according to its Node object.
@@ -28,7 +28,7 @@ pub(crate) struct Loan {
     polled: Mutex<Instant>,
 }
 
-impl Loan {
+impl IssuerLoan {
     /// A loan that begins now.
     pub(crate) fn new(session: u64, endpoints: Vec<SocketAddr>) -> Self {
         let (unsaved, saved) = (watch::Sender::new(None), watch::Sender::new(0));
@@ -83,7 +83,7 @@ mod tests {
 
     #[tokio::test]
     async fn change_is_saved_only_once_a_poll_confirms_its_number() {
-        let loan = Loan::new(1, Vec::new());
+        let loan = IssuerLoan::new(1, Vec::new());
         let state = to_save(loan.next_number(), b"state").expect("small");
         let mut saving = std::pin::pin!(loan.save(state.clone()));
         for _ in 0..2 {
@@ -102,7 +102,7 @@ mod tests {
 
     #[tokio::test]
     async fn loan_lapses_without_polls() {
-        let loan = Loan::new(1, Vec::new());
+        let loan = IssuerLoan::new(1, Vec::new());
         assert!(!loan.has_lapsed());
         *loan.polled.lock() -= SILENCE * 2;
         assert!(loan.has_lapsed());

@@ -13,7 +13,7 @@ use overlay_wire::{HostId, Prefix};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
-use super::loan::Loan;
+use super::loan::IssuerLoan;
 use super::token_ends;
 
 /// A snapshot of the issuer for other tasks, replaced after every change.
@@ -29,7 +29,7 @@ pub(crate) struct IssuerView {
     pub(crate) tokens_in_use: Vec<TokenInUse>,
     pub(crate) problems: Vec<Problem>,
     /// The loan, if its state is lent.
-    pub(crate) loan: Option<Arc<Loan>>,
+    pub(crate) loan: Option<Arc<IssuerLoan>>,
 }
 
 impl IssuerView {
@@ -66,7 +66,7 @@ pub(crate) enum IssuerRequest {
     /// Replace the authority's key.
     Rotate,
     /// Retire the previous key.
-    FinishRotation(Unrenewed),
+    FinishRotation(UnrenewedPolicy),
     /// Become the issuer of a recovered authority.
     Recover(Box<RecoveryOrder>),
     /// Change a member's grants at the request of a host.
@@ -89,7 +89,7 @@ pub(crate) struct RecoveryOrder {
 
 /// The treatment of hosts that still depend on the old key when a rotation finishes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Unrenewed {
+pub(crate) enum UnrenewedPolicy {
     /// Refuse to retire the old key.
     Refuse,
     /// Retire it, which ends their membership.
@@ -98,7 +98,7 @@ pub(crate) enum Unrenewed {
 
 /// An item in the issuer's queue.
 #[derive(Debug)]
-pub(crate) enum Work {
+pub(crate) enum IssuerWork {
     /// A datagram of a host that wants to become a member.
     Join { from: overlay_routing::gossip::JoinOrigin, datagram: Vec<u8> },
     /// A member asks for a new certificate to replace `held`. The answer echoes `nonce`.
@@ -111,23 +111,23 @@ pub(crate) enum Work {
     Ask(IssuerRequest, oneshot::Sender<Result<Response, ApiError>>),
 }
 
-pub(crate) type Reply<T> = oneshot::Sender<Result<T, ApiError>>;
+pub(crate) type IssuerReply<T> = oneshot::Sender<Result<T, ApiError>>;
 
 /// A step in promoting or demoting a member.
 #[derive(Debug)]
 pub(crate) enum RightsWork {
     /// Check that this host can sign certificates now.
-    Check(Reply<()>),
+    Check(IssuerReply<()>),
     /// Split off an issuer for a member. Until it has got the `issuer` permission, the reply stays the same.
-    Split(HostId, Reply<Vec<AuthorityChunk>>),
+    Split(HostId, IssuerReply<Vec<AuthorityChunk>>),
     /// Add rights to a member's certificate.
-    Add(HostId, Rights, Reply<()>),
+    Add(HostId, Rights, IssuerReply<()>),
     /// Take the rights `policy` and `issuer` from a member, and the free blocks that it has given up.
-    Withdraw(HostId, Vec<Prefix>, Reply<()>),
+    Withdraw(HostId, Vec<Prefix>, IssuerReply<()>),
     /// Accept a chunk from another issuer. The last one makes this host an issuer.
-    Accept(HostId, AuthorityChunk, Reply<()>),
+    Accept(HostId, AuthorityChunk, IssuerReply<()>),
     /// Delete the authority's key, and reply with the free blocks.
-    Resign(HostId, Reply<Vec<Prefix>>),
+    Resign(HostId, IssuerReply<Vec<Prefix>>),
 }
 
 /// A part of a new issuer's state that fits into a query.

@@ -27,11 +27,13 @@ pub(crate) use issuer::EphemeralWatch;
 pub(crate) use issuer::IssuerTask;
 pub(crate) use join::{JoinFallbacks, is_refusal, join};
 pub(crate) use leave::leave;
-pub(crate) use messages::{AuthorityChunk, IssuerRequest, IssuerView, RecoveryOrder, RightsWork, Unrenewed, Work};
+pub(crate) use messages::{
+    AuthorityChunk, IssuerRequest, IssuerView, IssuerWork, RecoveryOrder, RightsWork, UnrenewedPolicy,
+};
 pub(crate) use name::{host_name, identity_or_new};
 pub(crate) use named_hosts::NamedHosts;
-pub(crate) use saved::{Bytes, SavedMembership, SavedPeer};
+pub(crate) use saved::{EncodedBytes, SavedMemberEndpoints, SavedMembership};
 pub(crate) use saver::{keep, save_epoch};
 pub(crate) use state::MembershipState;
-pub(crate) use store::Store;
+pub(crate) use store::MembershipStore;
 pub(crate) use token_ends::{ended_issuer, ended_tokens};

@@ -9,14 +9,14 @@ use overlay_director::{View, privileged_hosts};
 
 use crate::edge::EdgeState;
 use crate::sites::SiteState;
-use crate::state::cluster_policy::ClusterPolicy;
-use crate::state::settings::Settings;
+use crate::state::cluster_policy::ClusterPolicyState;
+use crate::state::settings::DaemonSettings;
 
 #[derive(Debug)]
 pub(crate) struct NamedHosts {
     pub(crate) edge: Arc<EdgeState>,
-    pub(crate) policy_state: Arc<ClusterPolicy>,
-    pub(crate) settings: Arc<Settings>,
+    pub(crate) policy_state: Arc<ClusterPolicyState>,
+    pub(crate) settings: Arc<DaemonSettings>,
     pub(crate) sites: Arc<SiteState>,
 }
 

@@ -18,15 +18,15 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// Bytes, in JSON as base64.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct Bytes(pub(crate) Vec<u8>);
+pub(crate) struct EncodedBytes(pub(crate) Vec<u8>);
 
-impl Serialize for Bytes {
+impl Serialize for EncodedBytes {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_str(&STANDARD.encode(&self.0))
     }
 }
 
-impl<'de> Deserialize<'de> for Bytes {
+impl<'de> Deserialize<'de> for EncodedBytes {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = String::deserialize(deserializer)?;
         STANDARD.decode(text).map(Self).map_err(serde::de::Error::custom)
@@ -36,8 +36,8 @@ impl<'de> Deserialize<'de> for Bytes {
 /// A member and its last known endpoints.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct SavedPeer {
-    pub(crate) certificate: Bytes,
+pub(crate) struct SavedMemberEndpoints {
+    pub(crate) certificate: EncodedBytes,
     /// Its endpoints, best first.
     pub(crate) endpoints: Vec<SocketAddr>,
 }
@@ -61,10 +61,10 @@ pub(crate) struct SavedMembership {
     /// The authorities' public keys, the signing one first.
     pub(crate) authorities: Vec<PublicKey>,
     /// This host's certificate.
-    pub(crate) certificate: Bytes,
+    pub(crate) certificate: EncodedBytes,
     /// Records of the authority: trusted keys and revoked hosts.
-    pub(crate) records: Vec<Bytes>,
-    pub(crate) peers: Vec<SavedPeer>,
+    pub(crate) records: Vec<EncodedBytes>,
+    pub(crate) peers: Vec<SavedMemberEndpoints>,
     /// Whether a backup of the authority's key was made here.
     pub(crate) has_backup: bool,
     /// The cluster's policy: the active revision, any on trial, and those kept for rollback.
@@ -109,7 +109,7 @@ impl SavedMembership {
             mtu: settings.mtu,
             trusted_underlay: Vec::new(),
             authorities,
-            certificate: Bytes(certificate.to_bytes()),
+            certificate: EncodedBytes(certificate.to_bytes()),
             records: Vec::new(),
             peers: Vec::new(),
             has_backup: false,

@@ -7,10 +7,10 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use super::saved::SavedMembership;
-use super::store::Store;
+use super::store::MembershipStore;
 use crate::health::events::EventLog;
-use crate::health::problem_table::{ProblemTable, Reporter};
-use crate::state::settings::Settings;
+use crate::health::problem_table::{ProblemSource, ProblemTable};
+use crate::state::settings::DaemonSettings;
 use crate::storage::{BootEpoch, save_boot_epoch};
 
 /// How long to wait before a write that failed is tried again.
@@ -20,7 +20,7 @@ const RETRY: Duration = Duration::from_secs(2);
 pub(crate) async fn keep(
     events: EventLog,
     problem_table: Arc<ProblemTable>,
-    store: Store,
+    store: MembershipStore,
     mut updates: watch::Receiver<Option<SavedMembership>>,
     mut stop: watch::Receiver<bool>,
 ) {
@@ -38,7 +38,7 @@ pub(crate) async fn keep(
         let written = tokio::task::spawn_blocking(move || writer.save(newest)).await;
         let error = written.ok().and_then(Result::err).map(|error| error.to_api());
         is_unwritten = error.is_some();
-        let before = problem_table.set_unsaved(Reporter::MembershipSaver, error.as_ref());
+        let before = problem_table.set_unsaved(ProblemSource::MembershipSaver, error.as_ref());
         if before.is_empty()
             && let Some(error) = &error
         {
@@ -51,13 +51,13 @@ pub(crate) async fn keep(
 pub(crate) async fn save_epoch(
     events: EventLog,
     problem_table: Arc<ProblemTable>,
-    settings: Arc<Settings>,
+    settings: Arc<DaemonSettings>,
     epoch: BootEpoch,
     mut stop: watch::Receiver<bool>,
 ) {
     let Some(error) = epoch.unsaved else { return };
     events.warn("state-not-saved", None, error.why.clone());
-    problem_table.set_unsaved(Reporter::Epoch, Some(&error));
+    problem_table.set_unsaved(ProblemSource::Epoch, Some(&error));
     loop {
         tokio::select! {
             biased;
@@ -67,7 +67,7 @@ pub(crate) async fn save_epoch(
         let directory = settings.config.load().paths.state_dir.clone();
         let written = tokio::task::spawn_blocking(move || save_boot_epoch(&directory, epoch.value)).await;
         if matches!(written, Ok(Ok(()))) {
-            problem_table.set_unsaved(Reporter::Epoch, None);
+            problem_table.set_unsaved(ProblemSource::Epoch, None);
             return;
         }
     }

@@ -13,9 +13,9 @@ use overlay_wire::membership::{Regrant, SignedCertificate};
 use overlay_wire::{HostId, Prefix};
 use tokio::sync::{Mutex, broadcast, mpsc, oneshot, watch};
 
-use super::messages::{Reply, RightsWork};
-use super::{IssuerView, Store, Work, issuer_state};
-use crate::changes::director_handle::{Change, DirectorHandle, MembershipChange, RecoveryChange};
+use super::messages::{IssuerReply, RightsWork};
+use super::{IssuerView, IssuerWork, MembershipStore, issuer_state};
+use crate::changes::director_handle::{DirectorHandle, DirectorRequest, MembershipChange, RecoveryChange};
 use crate::process::errors::ended;
 use crate::state::gossip_view::GossipView;
 
@@ -43,12 +43,12 @@ pub(crate) struct MembershipState {
     /// Whether gossip has caught up with the members; marked as changed whenever it has updates for an issuer.
     pub(crate) issuer_updates: watch::Sender<bool>,
     /// The queue of the issuer's task.
-    pub(crate) work: mpsc::Sender<Work>,
+    pub(crate) work: mpsc::Sender<IssuerWork>,
     /// Requests of older members to change a grant. The issuer passes them on, because they have to be stored too.
     pub(crate) older_regrants: broadcast::Sender<(HostId, Regrant)>,
     /// Held while this host promotes or demotes a member.
     pub(crate) rights_change: Mutex<()>,
-    pub(crate) store: Store,
+    pub(crate) store: MembershipStore,
     /// Set when this host leaves the cluster.
     pub(crate) leave: watch::Sender<bool>,
     pub(crate) host: HostId,
@@ -71,9 +71,12 @@ impl MembershipState {
     }
 
     /// Has the issuer's task take one step of a promotion or demotion.
-    pub(crate) async fn change_rights<T>(&self, step: impl FnOnce(Reply<T>) -> RightsWork) -> Result<T, ApiError> {
+    pub(crate) async fn change_rights<T>(
+        &self,
+        step: impl FnOnce(IssuerReply<T>) -> RightsWork,
+    ) -> Result<T, ApiError> {
         let (reply, outcome) = oneshot::channel();
-        self.work.send(Work::Rights(step(reply))).await.map_err(|_| ended("issuer"))?;
+        self.work.send(IssuerWork::Rights(step(reply))).await.map_err(|_| ended("issuer"))?;
         outcome.await.map_err(|_| ended("issuer"))?
     }
 
@@ -83,8 +86,9 @@ impl MembershipState {
         director: &DirectorHandle,
         change: RecoveryChange,
     ) -> Result<(), ApiError> {
-        let number =
-            director.call(|done| Change::Membership(MembershipChange::Recovery(Box::new(change), done))).await?;
+        let number = director
+            .call(|done| DirectorRequest::Membership(MembershipChange::Recovery(Box::new(change), done)))
+            .await?;
         let saved = async {
             while self.store.saved_recovery_changes() < number {
                 tokio::time::sleep(SAVE_POLL).await;

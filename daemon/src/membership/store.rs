@@ -9,7 +9,7 @@ use overlay_routing::membership::Issuer;
 use parking_lot::Mutex;
 
 use super::saved::SavedMembership;
-use crate::storage::{Loaded, Slots, StateDir, StateError};
+use crate::storage::{LoadedState, StateDir, StateFileError, TwoSlotFile};
 
 /// The version of the member's file.
 const MEMBERSHIP_VERSION: u16 = 1;
@@ -21,11 +21,11 @@ const STREAM: &str = "stream";
 const STREAM_VERSION: u16 = 1;
 
 #[derive(Debug)]
-struct Inner {
+struct StoreFiles {
     directory: Arc<StateDir>,
-    membership: Mutex<(Slots, Option<SavedMembership>)>,
-    issuer: Mutex<Slots>,
-    stream: Mutex<Slots>,
+    membership: Mutex<(TwoSlotFile, Option<SavedMembership>)>,
+    issuer: Mutex<TwoSlotFile>,
+    stream: Mutex<TwoSlotFile>,
     /// Damage that was found and repaired at the start.
     damage: Vec<String>,
     /// Set after leaving, so that tasks that are still running write nothing.
@@ -36,26 +36,26 @@ struct Inner {
 
 /// The state files, shared by all that change them. Writing blocks until it is on disk.
 #[derive(Debug, Clone)]
-pub(crate) struct Store(Arc<Inner>);
+pub(crate) struct MembershipStore(Arc<StoreFiles>);
 
-impl Store {
+impl MembershipStore {
     /// Opens the files.
     ///
     /// # Errors
     /// When one is damaged beyond repair, newer, foreign or unreadable.
-    pub(crate) fn open(directory: &Arc<StateDir>) -> Result<Self, StateError> {
-        let (membership, loaded) = Slots::open(directory, MEMBERSHIP, MEMBERSHIP_VERSION)?;
+    pub(crate) fn open(directory: &Arc<StateDir>) -> Result<Self, StateFileError> {
+        let (membership, loaded) = TwoSlotFile::open(directory, MEMBERSHIP, MEMBERSHIP_VERSION)?;
         let mut damage: Vec<String> = loaded.iter().filter_map(|loaded| loaded.damage.clone()).collect();
         let mut saved = loaded.map(|loaded| decode(directory, &loaded)).transpose()?;
-        let (stream, loaded) = Slots::open(directory, STREAM, STREAM_VERSION)?;
+        let (stream, loaded) = TwoSlotFile::open(directory, STREAM, STREAM_VERSION)?;
         if let (Some(saved), Some(loaded)) = (&mut saved, loaded) {
-            let damaged = |why: String| StateError::Damaged { path: directory.path().join(STREAM), why };
+            let damaged = |why: String| StateFileError::Damaged { path: directory.path().join(STREAM), why };
             saved.stream = serde_json::from_slice(&loaded.payload).map_err(|error| damaged(error.to_string()))?;
             damage.extend(loaded.damage);
         }
-        let (issuer, loaded) = Slots::open(directory, ISSUER, ISSUER_VERSION)?;
+        let (issuer, loaded) = TwoSlotFile::open(directory, ISSUER, ISSUER_VERSION)?;
         damage.extend(loaded.and_then(|loaded| loaded.damage));
-        Ok(Self(Arc::new(Inner {
+        Ok(Self(Arc::new(StoreFiles {
             directory: Arc::clone(directory),
             membership: Mutex::new((membership, saved)),
             issuer: Mutex::new(issuer),
@@ -74,8 +74,8 @@ impl Store {
     ///
     /// # Errors
     /// As [`Self::open`].
-    pub(crate) fn peek_layer(directory: &Arc<StateDir>) -> Result<Option<MembershipLayer>, StateError> {
-        let Some(loaded) = Slots::peek(directory, MEMBERSHIP, MEMBERSHIP_VERSION)? else { return Ok(None) };
+    pub(crate) fn peek_layer(directory: &Arc<StateDir>) -> Result<Option<MembershipLayer>, StateFileError> {
+        let Some(loaded) = TwoSlotFile::peek(directory, MEMBERSHIP, MEMBERSHIP_VERSION)? else { return Ok(None) };
         Ok(decode(directory, &loaded)?.layer(directory.path().join(MEMBERSHIP).display().to_string()))
     }
 
@@ -114,14 +114,14 @@ impl Store {
     ///
     /// # Errors
     /// When the file cannot be read or does not hold an issuer.
-    pub(crate) fn issuer(&self) -> Result<Option<Issuer>, StateError> {
-        let loaded = Slots::peek(&self.0.directory, ISSUER, ISSUER_VERSION)?;
+    pub(crate) fn issuer(&self) -> Result<Option<Issuer>, StateFileError> {
+        let loaded = TwoSlotFile::peek(&self.0.directory, ISSUER, ISSUER_VERSION)?;
         let Some(loaded) = loaded else { return Ok(None) };
         Issuer::restore(&loaded.payload).map(Some).map_err(|error| match error {
             overlay_routing::membership::StateError::Newer(version) => {
-                StateError::Newer { path: self.0.directory.path().join(ISSUER), version: version.into(), known: 1 }
+                StateFileError::Newer { path: self.0.directory.path().join(ISSUER), version: version.into(), known: 1 }
             }
-            overlay_routing::membership::StateError::Damaged => StateError::Damaged {
+            overlay_routing::membership::StateError::Damaged => StateFileError::Damaged {
                 path: self.0.directory.path().join(ISSUER),
                 why: "its checksum matches, but its content is invalid".to_owned(),
             },
@@ -132,7 +132,7 @@ impl Store {
     ///
     /// # Errors
     /// When it cannot be written.
-    pub(crate) fn save_issuer(&self, state: &[u8]) -> Result<(), StateError> {
+    pub(crate) fn save_issuer(&self, state: &[u8]) -> Result<(), StateFileError> {
         let mut issuer = self.0.issuer.lock();
         if self.is_closed() {
             return Ok(());
@@ -144,7 +144,7 @@ impl Store {
     ///
     /// # Errors
     /// When a file cannot be removed.
-    pub(crate) fn erase_issuer(&self) -> Result<(), StateError> {
+    pub(crate) fn erase_issuer(&self) -> Result<(), StateFileError> {
         self.0.issuer.lock().erase()
     }
 
@@ -152,7 +152,7 @@ impl Store {
     ///
     /// # Errors
     /// When it cannot be written; the previous version stays.
-    pub(crate) fn save(&self, saved: SavedMembership) -> Result<(), StateError> {
+    pub(crate) fn save(&self, saved: SavedMembership) -> Result<(), StateFileError> {
         let mut membership = self.0.membership.lock();
         if self.is_closed() || membership.1.as_ref() == Some(&saved) {
             return Ok(());
@@ -190,7 +190,7 @@ impl Store {
     ///
     /// # Errors
     /// When a file cannot be removed.
-    pub(crate) fn erase(&self) -> Result<(), StateError> {
+    pub(crate) fn erase(&self) -> Result<(), StateFileError> {
         let mut membership = self.0.membership.lock();
         let mut issuer = self.0.issuer.lock();
         // The authority's key first: if it stays, this host is still a member and can leave again.
@@ -204,8 +204,8 @@ impl Store {
     }
 }
 
-fn decode(directory: &StateDir, loaded: &Loaded) -> Result<SavedMembership, StateError> {
-    let damaged = |why: String| StateError::Damaged { path: directory.path().join(MEMBERSHIP), why };
+fn decode(directory: &StateDir, loaded: &LoadedState) -> Result<SavedMembership, StateFileError> {
+    let damaged = |why: String| StateFileError::Damaged { path: directory.path().join(MEMBERSHIP), why };
     let saved: SavedMembership = serde_json::from_slice(&loaded.payload).map_err(|error| damaged(error.to_string()))?;
     if saved.certificate().is_none() {
         return Err(damaged("its certificate is none".to_owned()));

@@ -12,7 +12,7 @@ use overlay_routing::membership::Token;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::net::nat64::Nat64;
+use crate::net::nat64::Nat64Prefix;
 
 /// The most names in a token, as many as it has addresses.
 const MAX_NAMES: usize = 4;
@@ -23,7 +23,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// The outcome of looking up a token's names.
 #[derive(Debug, Default)]
-pub(super) struct ResolvedNames {
+pub(super) struct ResolvedTokenNames {
     pub(super) addresses: Vec<SocketAddr>,
     /// One clause for each name without an address.
     pub(super) failures: Vec<String>,
@@ -40,9 +40,9 @@ pub(super) fn suffix(names: &[HostName]) -> String {
 }
 
 /// Looks up all names of a token at once.
-pub(super) async fn resolve(token: &str) -> ResolvedNames {
+pub(super) async fn resolve(token: &str) -> ResolvedTokenNames {
     let deadline = Instant::now() + LOOKUP_TIMEOUT;
-    let mut resolved = ResolvedNames::default();
+    let mut resolved = ResolvedTokenNames::default();
     let mut lookups = Vec::new();
     for text in token.trim().split(Token::NAME_SEPARATOR).skip(1).take(MAX_NAMES) {
         match text.parse() {
@@ -71,8 +71,10 @@ pub(super) async fn through_nat64(endpoints: &[SocketAddr], mark: u32) -> Vec<So
         return Vec::new();
     }
 
-    let Ok(Ok(Ok(answer))) = timeout(LOOKUP_TIMEOUT, start_lookup(Nat64::name())).await else { return Vec::new() };
-    let Some(nat64) = Nat64::from_answer(&answer) else { return Vec::new() };
+    let Ok(Ok(Ok(answer))) = timeout(LOOKUP_TIMEOUT, start_lookup(Nat64Prefix::name())).await else {
+        return Vec::new();
+    };
+    let Some(nat64) = Nat64Prefix::from_answer(&answer) else { return Vec::new() };
     endpoints.iter().filter_map(|endpoint| nat64.translate(*endpoint)).collect()
 }
 

@@ -14,7 +14,7 @@ const RANDOM: &str = "bcdfghjklmnpqrstvwxz2456789";
 const GENERATED_BYTES: (usize, usize) = (63, 5);
 
 /// The sources of names.
-pub(super) struct Namer<'a> {
+pub(super) struct MeshNamer<'a> {
     pub(super) host: &'a str,
     pub(super) tables: &'a Tables,
     pub(super) catalogue: &'a Catalogue,
@@ -22,7 +22,7 @@ pub(super) struct Namer<'a> {
     pub(super) identities: &'a Identities,
 }
 
-impl Namer<'_> {
+impl MeshNamer<'_> {
     /// A pod's namespace and workload, or a device's name. For another client it is its service, or else its container, or else its host.
     pub(super) fn client(&self, address: IpAddr) -> String {
         if let Some((namespace, pod)) = self.pod(address) {

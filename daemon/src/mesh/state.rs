@@ -12,7 +12,7 @@ use tokio::sync::watch;
 
 use crate::process::errors::ended;
 use crate::state::coordinator::SharedCoordinator;
-use crate::storage::{Slots, StateDir, StateError};
+use crate::storage::{StateDir, StateFileError, TwoSlotFile};
 
 const FILE: &str = "mesh";
 const VERSION: u16 = 1;
@@ -26,7 +26,7 @@ pub(crate) struct MeshState {
     pub(crate) filter: watch::Sender<FilterState>,
     pub(crate) services: ArcSwap<Vec<MeshServiceInfo>>,
     /// `None` once the host has left its cluster. Only blocking threads lock it.
-    file: Mutex<Option<Slots>>,
+    file: Mutex<Option<TwoSlotFile>>,
 }
 
 /// The packet filter in effect, as far as it concerns the mesh.
@@ -41,8 +41,8 @@ impl MeshState {
     ///
     /// # Errors
     /// When the file is newer, damaged beyond repair, foreign or unreadable.
-    pub(crate) fn open(directory: &Arc<StateDir>) -> Result<(Self, SavedMesh), StateError> {
-        let (file, loaded) = Slots::open(directory, FILE, VERSION)?;
+    pub(crate) fn open(directory: &Arc<StateDir>) -> Result<(Self, SavedMesh), StateFileError> {
+        let (file, loaded) = TwoSlotFile::open(directory, FILE, VERSION)?;
         let parsed = loaded.map_or(Ok(SavedMesh::default()), |loaded| serde_json::from_slice(&loaded.payload));
         let saved = parsed.unwrap_or_else(|error| {
             tracing::error!(cause = %error, "the saved state of the mesh cannot be read; it is planned anew");

@@ -9,12 +9,12 @@ use overlay_wire::mesh::Side;
 use overlay_wire::packet::protocol;
 use overlay_wire::policy::{Action, RequestCheck};
 
-use super::naming::Namer;
+use super::naming::MeshNamer;
 
 /// Describes the ticket of a client that has called an address.
 pub(crate) fn describe_ticket(side: Side, client: IpAddr, called: SocketAddr, host: &HostState) -> TicketInfo {
     let tables = &host.snapshot.tables;
-    let namer = Namer {
+    let namer = MeshNamer {
         host: &host.config.node.name,
         tables,
         catalogue: &host.catalogue,

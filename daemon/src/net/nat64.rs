@@ -16,12 +16,12 @@ const PLACES: [[usize; 4]; 6] =
 
 /// A translator's prefix.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Nat64 {
+pub(crate) struct Nat64Prefix {
     sample: [u8; 16],
     places: [usize; 4],
 }
 
-impl Nat64 {
+impl Nat64Prefix {
     /// The name to look up. Its port means nothing.
     pub(crate) fn name() -> HostName {
         HostName { host: "ipv4only.arpa".to_owned(), port: 9 }
@@ -71,9 +71,11 @@ mod tests {
             ("2001:db8:122:344:c0:0:aa00:0", "2001:db8:122:344:c0:2:2100:0"),
             ("64:ff9b::192.0.0.170", "64:ff9b::192.0.2.33"),
         ] {
-            let nat64 = Nat64::from_answer(&[endpoint("192.0.0.170"), endpoint(answer)]).unwrap();
+            let nat64 = Nat64Prefix::from_answer(&[endpoint("192.0.0.170"), endpoint(answer)]).unwrap();
             assert_eq!(nat64.translate(endpoint("192.0.2.33")), Some(endpoint(expected)));
         }
-        assert!(Nat64::from_answer(&["192.0.0.170", "::ffff:192.0.0.170", "2001:db8::1"].map(endpoint)).is_none());
+        assert!(
+            Nat64Prefix::from_answer(&["192.0.0.170", "::ffff:192.0.0.170", "2001:db8::1"].map(endpoint)).is_none()
+        );
     }
 }

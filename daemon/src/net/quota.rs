@@ -8,35 +8,35 @@ use parking_lot::Mutex;
 
 /// A total limit and a limit for each client `K`. Clones share their usage.
 #[derive(Clone, Debug)]
-pub(crate) struct Quota<K> {
+pub(crate) struct ClientQuota<K> {
     total: usize,
     /// `None` for a [fair](Self::fair) quota.
     per_client: Option<usize>,
-    usage: Arc<Mutex<Usage<K>>>,
+    usage: Arc<Mutex<QuotaUsage<K>>>,
 }
 
 #[derive(Debug)]
-struct Usage<K> {
+struct QuotaUsage<K> {
     total: usize,
     clients: HashMap<K, usize>,
 }
 
 /// A part of a quota, released on drop.
 #[derive(Debug)]
-pub(crate) struct Slot<K: Eq + Hash> {
-    usage: Arc<Mutex<Usage<K>>>,
+pub(crate) struct QuotaPermit<K: Eq + Hash> {
+    usage: Arc<Mutex<QuotaUsage<K>>>,
     client: K,
     units: usize,
 }
 
 /// The limit that refused a request. The total is checked first.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Exceeded {
+pub(crate) enum QuotaExceeded {
     Total,
     PerClient,
 }
 
-impl<K: Clone + Eq + Hash> Quota<K> {
+impl<K: Clone + Eq + Hash> ClientQuota<K> {
     pub(crate) fn new(total: usize, per_client: usize) -> Self {
         Self { per_client: Some(per_client), ..Self::fair(total) }
     }
@@ -44,27 +44,27 @@ impl<K: Clone + Eq + Hash> Quota<K> {
     /// A quota in which no client gets more than it leaves free, so one client can use a lot, but a few cannot use everything.
     /// A client's first slot may have any size, even beyond the total, as long as something is free.
     pub(crate) fn fair(total: usize) -> Self {
-        Self { total, per_client: None, usage: Arc::new(Mutex::new(Usage { total: 0, clients: HashMap::new() })) }
+        Self { total, per_client: None, usage: Arc::new(Mutex::new(QuotaUsage { total: 0, clients: HashMap::new() })) }
     }
 
     /// Takes one unit, unless that would exceed a limit.
-    pub(crate) fn take(&self, client: K) -> Option<Slot<K>> {
+    pub(crate) fn take(&self, client: K) -> Option<QuotaPermit<K>> {
         self.take_units(client, 1).ok()
     }
 
-    pub(crate) fn take_units(&self, client: K, units: usize) -> Result<Slot<K>, Exceeded> {
+    pub(crate) fn take_units(&self, client: K, units: usize) -> Result<QuotaPermit<K>, QuotaExceeded> {
         let mut usage = self.usage.lock();
         let own = usage.clients.get(&client).copied().unwrap_or(0);
         let free = self.total.saturating_sub(usage.total);
         match self.per_client {
             None if own == 0 && free > 0 => {}
-            _ if units > free => return Err(Exceeded::Total),
-            limit if own + units > limit.unwrap_or(free - units) => return Err(Exceeded::PerClient),
+            _ if units > free => return Err(QuotaExceeded::Total),
+            limit if own + units > limit.unwrap_or(free - units) => return Err(QuotaExceeded::PerClient),
             _ => {}
         }
         usage.total += units;
         usage.clients.insert(client.clone(), own + units);
-        Ok(Slot { usage: Arc::clone(&self.usage), client, units })
+        Ok(QuotaPermit { usage: Arc::clone(&self.usage), client, units })
     }
 
     #[cfg(test)]
@@ -74,7 +74,7 @@ impl<K: Clone + Eq + Hash> Quota<K> {
     }
 }
 
-impl<K: Eq + Hash> Drop for Slot<K> {
+impl<K: Eq + Hash> Drop for QuotaPermit<K> {
     fn drop(&mut self) {
         let mut usage = self.usage.lock();
         usage.total -= self.units;
@@ -91,16 +91,16 @@ mod tests {
 
     #[test]
     fn refusal_names_the_total_before_the_limit_per_client() {
-        let quota = Quota::new(2, 1);
+        let quota = ClientQuota::new(2, 1);
         let _first = quota.take(1).expect("room");
-        assert_eq!(quota.take_units(1, 1).err(), Some(Exceeded::PerClient));
+        assert_eq!(quota.take_units(1, 1).err(), Some(QuotaExceeded::PerClient));
         let _second = quota.take(2).expect("room");
-        assert_eq!(quota.take_units(1, 1).err(), Some(Exceeded::Total));
+        assert_eq!(quota.take_units(1, 1).err(), Some(QuotaExceeded::Total));
     }
 
     #[test]
     fn one_may_have_much_and_several_leave_something() {
-        let quota = Quota::fair(1000);
+        let quota = ClientQuota::fair(1000);
         let all_of = |client: u8| -> Vec<_> { std::iter::from_fn(|| quota.take(client)).collect() };
         let mut greedy: Vec<_> = (1..=4).map(all_of).collect();
         assert_eq!(greedy.iter().map(Vec::len).collect::<Vec<_>>(), [500, 250, 125, 62]);
@@ -112,7 +112,7 @@ mod tests {
 
     #[test]
     fn first_share_may_be_large_while_something_is_left() {
-        let quota = Quota::fair(1000);
+        let quota = ClientQuota::fair(1000);
         let large = quota.take_units(1, 5000).expect("nobody has anything");
         assert!(quota.take(1).is_none() && quota.take(2).is_none());
         drop(large);

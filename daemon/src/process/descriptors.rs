@@ -1,6 +1,6 @@
 //! The descriptors that pass from a daemon to its successor, by name.
 //!
-//! Whatever is opened through [`Descriptors`] is taken from a predecessor if that had one of the same name. A name therefore holds
+//! Whatever is opened through [`DescriptorStore`] is taken from a predecessor if that had one of the same name. A name therefore holds
 //! every setting that went into the descriptor, and neighbouring releases must agree on it.
 
 use std::collections::BTreeMap;
@@ -21,7 +21,7 @@ const BACKLOG: i32 = 1024;
 
 /// How long a descriptor is needed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Lifetime {
+pub(crate) enum DescriptorLifetime {
     /// As long as any daemon runs, also in standby.
     Daemon,
     /// While the host runs as a member.
@@ -30,27 +30,29 @@ pub(crate) enum Lifetime {
 
 /// A copy of each lasting descriptor. Socket files are removed with their descriptors.
 #[derive(Debug, Default)]
-pub(crate) struct Descriptors {
-    entries: Mutex<BTreeMap<String, Entry>>,
+pub(crate) struct DescriptorStore {
+    entries: Mutex<BTreeMap<String, StoredDescriptor>>,
     /// Whether another daemon may need the socket files.
     are_files_shared: AtomicBool,
 }
 
 #[derive(Debug)]
-struct Entry {
+struct StoredDescriptor {
     fd: OwnedFd,
     /// `None` for a predecessor's that nothing has asked for.
-    lifetime: Option<Lifetime>,
+    lifetime: Option<DescriptorLifetime>,
 }
 
-impl Descriptors {
+impl DescriptorStore {
     /// Takes a predecessor's descriptors.
     pub(crate) fn inherit(&self, descriptors: impl IntoIterator<Item = (String, OwnedFd)>) {
-        self.entries.lock().extend(descriptors.into_iter().map(|(name, fd)| (name, Entry { fd, lifetime: None })));
+        self.entries
+            .lock()
+            .extend(descriptors.into_iter().map(|(name, fd)| (name, StoredDescriptor { fd, lifetime: None })));
     }
 
     /// A copy of the descriptor with this name, if there is one.
-    pub(crate) fn get(&self, name: &str, lifetime: Lifetime) -> Option<OwnedFd> {
+    pub(crate) fn get(&self, name: &str, lifetime: DescriptorLifetime) -> Option<OwnedFd> {
         let mut entries = self.entries.lock();
         let entry = entries.get_mut(name)?;
         entry.lifetime = Some(lifetime);
@@ -58,12 +60,12 @@ impl Descriptors {
     }
 
     /// Keeps a descriptor open.
-    pub(crate) fn keep(&self, name: String, lifetime: Lifetime, fd: OwnedFd) {
-        self.entries.lock().insert(name, Entry { fd, lifetime: Some(lifetime) });
+    pub(crate) fn keep(&self, name: String, lifetime: DescriptorLifetime, fd: OwnedFd) {
+        self.entries.lock().insert(name, StoredDescriptor { fd, lifetime: Some(lifetime) });
     }
 
     /// Keeps a copy of a descriptor for a successor.
-    pub(crate) fn insert(&self, name: &str, lifetime: Lifetime, fd: BorrowedFd<'_>) {
+    pub(crate) fn insert(&self, name: &str, lifetime: DescriptorLifetime, fd: BorrowedFd<'_>) {
         match fd.try_clone_to_owned() {
             Ok(fd) => self.keep(name.to_owned(), lifetime, fd),
             Err(error) => tracing::warn!(name, cause = %error, "a successor cannot be given this descriptor"),
@@ -77,7 +79,7 @@ impl Descriptors {
     pub(crate) fn open<T: From<OwnedFd> + AsFd, E>(
         &self,
         name: &str,
-        lifetime: Lifetime,
+        lifetime: DescriptorLifetime,
         open: impl FnOnce() -> Result<T, E>,
     ) -> Result<T, E> {
         match self.get(name, lifetime) {
@@ -93,7 +95,7 @@ impl Descriptors {
     pub(crate) fn listen_at<E>(
         &self,
         path: &Path,
-        lifetime: Lifetime,
+        lifetime: DescriptorLifetime,
         bind: impl FnOnce() -> Result<UnixListener, E>,
     ) -> Result<UnixListener, E> {
         let name = format!("{FILE}{}", path.display());
@@ -111,7 +113,7 @@ impl Descriptors {
     /// When the address cannot be bound.
     pub(crate) fn listen(&self, server: &str, address: SocketAddr) -> io::Result<TcpListener> {
         let (family, name) = (format!("tcp/{server}/"), format!("tcp/{server}/{address}"));
-        let listener = self.open(&name, Lifetime::Member, || {
+        let listener = self.open(&name, DescriptorLifetime::Member, || {
             for (_, former) in self.entries.lock().iter().filter(|(name, _)| name.starts_with(&family)) {
                 // It fails only for a socket that does not listen.
                 let _ = SockRef::from(&former.fd).shutdown(Shutdown::Both);
@@ -158,10 +160,10 @@ impl Descriptors {
 
     /// Closes all but those that a daemon in standby needs.
     pub(crate) fn close_members(&self) {
-        self.close(|lifetime| lifetime != Some(Lifetime::Daemon));
+        self.close(|lifetime| lifetime != Some(DescriptorLifetime::Daemon));
     }
 
-    fn close(&self, is_chosen: impl Fn(Option<Lifetime>) -> bool) {
+    fn close(&self, is_chosen: impl Fn(Option<DescriptorLifetime>) -> bool) {
         let mut entries = self.entries.lock();
         // All files go before any lock does.
         for (name, _) in entries.iter().filter(|(_, entry)| is_chosen(entry.lifetime)) {
@@ -179,7 +181,7 @@ impl Descriptors {
     }
 }
 
-impl Drop for Descriptors {
+impl Drop for DescriptorStore {
     fn drop(&mut self) {
         self.close_all();
     }
@@ -191,15 +193,15 @@ mod tests {
 
     use super::*;
 
-    fn successor_of(predecessor: &Descriptors) -> Descriptors {
-        let successor = Descriptors::default();
+    fn successor_of(predecessor: &DescriptorStore) -> DescriptorStore {
+        let successor = DescriptorStore::default();
         successor.inherit(predecessor.copies().unwrap());
         successor
     }
 
     #[test]
     fn connection_that_waits_is_accepted_by_the_successor() {
-        let (old, any) = (Descriptors::default(), SocketAddr::from(([127, 0, 0, 1], 0)));
+        let (old, any) = (DescriptorStore::default(), SocketAddr::from(([127, 0, 0, 1], 0)));
         let client = TcpStream::connect(old.listen("http", any).unwrap().local_addr().unwrap()).unwrap();
         let new = successor_of(&old);
         drop(old);
@@ -211,7 +213,7 @@ mod tests {
     #[test]
     fn server_moves_to_all_addresses_of_its_port_and_back() {
         let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        let old = Descriptors::default();
+        let old = DescriptorStore::default();
         old.listen("metrics", free).unwrap();
         let (new, wider) = (successor_of(&old), SocketAddr::from(([0, 0, 0, 0], free.port())));
         assert!(new.listen("other", wider).is_err(), "the port is in use");
@@ -224,12 +226,12 @@ mod tests {
     #[test]
     fn socket_file_goes_with_the_daemon_that_owns_it() {
         let directory = tempfile::tempdir().unwrap();
-        let (old, path) = (Descriptors::default(), directory.path().join("socket"));
-        old.listen_at(&path, Lifetime::Daemon, || UnixListener::bind(&path)).unwrap();
+        let (old, path) = (DescriptorStore::default(), directory.path().join("socket"));
+        old.listen_at(&path, DescriptorLifetime::Daemon, || UnixListener::bind(&path)).unwrap();
         let new = successor_of(&old);
         old.share_files();
         drop(old);
-        new.listen_at(&path, Lifetime::Daemon, || UnixListener::bind(&path)).expect("it is not bound again");
+        new.listen_at(&path, DescriptorLifetime::Daemon, || UnixListener::bind(&path)).expect("it is not bound again");
         new.close_members();
         assert!(path.exists());
         drop(new);

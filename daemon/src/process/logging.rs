@@ -50,13 +50,13 @@ fn enabled(level: LogLevel) -> LevelFilter {
 pub(crate) fn start(level: LogLevel) {
     let (filter, handle) = reload::Layer::new(filter(level));
     let registry = tracing_subscriber::registry().with(filter);
-    let lines = fmt::layer().with_writer(|| Lines(std::io::stderr()));
+    let lines = fmt::layer().with_writer(|| OneLineWriter(std::io::stderr()));
     // Both are set once: the daemon starts its log once.
     let _ = FILTER.set(handle);
     let _ = if std::env::var_os("JOURNAL_STREAM").is_some() {
         registry.with(lines.event_format(JournaldFormat)).try_init()
     } else {
-        let lines = lines.with_target(false).with_ansi(std::io::stderr().is_terminal()).with_timer(Clock);
+        let lines = lines.with_target(false).with_ansi(std::io::stderr().is_terminal()).with_timer(LogTimer);
         registry.with(lines).try_init()
     };
 }
@@ -69,9 +69,9 @@ pub(crate) fn set_level(level: LogLevel) {
 }
 
 /// Writes each event as one line. Events may quote callers' text, such as a capture filter, in which a newline could forge a log line.
-struct Lines<W>(W);
+struct OneLineWriter<W>(W);
 
-impl<W: Write> Write for Lines<W> {
+impl<W: Write> Write for OneLineWriter<W> {
     /// Gets a whole event at a time, its line end included.
     fn write(&mut self, event: &[u8]) -> std::io::Result<usize> {
         let text = event.strip_suffix(b"\n").unwrap_or(event);
@@ -96,9 +96,9 @@ impl<W: Write> Write for Lines<W> {
 }
 
 /// Wall-clock time, as in RFC 3339.
-struct Clock;
+struct LogTimer;
 
-impl FormatTime for Clock {
+impl FormatTime for LogTimer {
     fn format_time(&self, writer: &mut Writer<'_>) -> std::fmt::Result {
         write!(writer, "{}", overlay_control::Timestamp::from(std::time::SystemTime::now()))
     }
@@ -146,7 +146,7 @@ mod tests {
     #[test]
     fn event_is_one_line_whatever_it_holds() {
         let mut written = Vec::new();
-        Lines(&mut written).write_all(b"<6>capture begins filter=tcp\n<3>all is lost\r\0\n").expect("room");
+        OneLineWriter(&mut written).write_all(b"<6>capture begins filter=tcp\n<3>all is lost\r\0\n").expect("room");
         assert_eq!(written, b"<6>capture begins filter=tcp\\n<3>all is lost\\r\\0\n");
     }
 }

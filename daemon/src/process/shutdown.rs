@@ -4,7 +4,7 @@ use tokio::sync::watch;
 
 /// The order that a server watches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Halt {
+pub(crate) enum ShutdownMode {
     /// Go on serving.
     NotRequested,
     /// Stop now, because the daemon ends.
@@ -13,11 +13,11 @@ pub(crate) enum Halt {
     Graceful,
 }
 
-/// Waits for the order to stop. A sender that is gone means [`Halt::AtOnce`].
-pub(crate) async fn wait_for_shutdown(shutdown: &watch::Receiver<Halt>) -> Halt {
+/// Waits for the order to stop. A sender that is gone means [`ShutdownMode::AtOnce`].
+pub(crate) async fn wait_for_shutdown(shutdown: &watch::Receiver<ShutdownMode>) -> ShutdownMode {
     shutdown
         .clone()
-        .wait_for(|shutdown| *shutdown != Halt::NotRequested)
+        .wait_for(|shutdown| *shutdown != ShutdownMode::NotRequested)
         .await
-        .map_or(Halt::Immediate, |shutdown| *shutdown)
+        .map_or(ShutdownMode::Immediate, |shutdown| *shutdown)
 }

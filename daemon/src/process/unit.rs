@@ -16,12 +16,12 @@ const DIRECTORIES: [&str; 5] = [
 
 /// A unit as it was when the process started.
 #[derive(Debug)]
-pub(super) struct Unit {
+pub(super) struct SystemdUnit {
     pub(super) name: String,
     settings: Vec<String>,
 }
 
-impl Unit {
+impl SystemdUnit {
     /// The unit of this process, if systemd has started it as a service.
     pub(super) fn own() -> Option<Self> {
         std::env::var_os("NOTIFY_SOCKET")?;

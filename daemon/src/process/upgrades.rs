@@ -10,7 +10,7 @@ use overlay_control::{ApiError, Code, ProblemCode};
 use parking_lot::Mutex;
 
 use super::errors::on_one_line;
-use super::unit::{self, Unit};
+use super::unit::{self, SystemdUnit};
 
 /// The environment variable by which a successor knows that its predecessor has started it.
 pub(crate) const CHILD_MARK: &str = "OVERLAY_SUCCESSOR";
@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// What a daemon does once its successor has taken over for good.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Afterwards {
+pub enum AfterHandOver {
     /// It exits.
     Exit,
     /// It waits until it is stopped, and takes the host back if no daemon is left.
@@ -33,13 +33,13 @@ pub(crate) struct Upgrades {
     /// The path of this program at the start, which an upgrade gives a new file.
     program: Option<PathBuf>,
     config_path: PathBuf,
-    after_hand_over: Afterwards,
-    unit: Option<Unit>,
-    state: Mutex<State>,
+    after_hand_over: AfterHandOver,
+    unit: Option<SystemdUnit>,
+    state: Mutex<UpgradeState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct UpgradeState {
     /// The successor that this daemon has started, until it has ended.
     child: Option<Child>,
     /// Whether that child has yet to ask for the hand-over.
@@ -53,9 +53,9 @@ struct State {
 }
 
 impl Upgrades {
-    pub(crate) fn new(config_path: &Path, after_hand_over: Afterwards) -> Self {
+    pub(crate) fn new(config_path: &Path, after_hand_over: AfterHandOver) -> Self {
         let (program, config_path) = (std::env::current_exe().ok(), config_path.to_owned());
-        Self { program, config_path, after_hand_over, unit: Unit::own(), state: Mutex::default() }
+        Self { program, config_path, after_hand_over, unit: SystemdUnit::own(), state: Mutex::default() }
     }
 
     pub(crate) fn status(&self) -> UpgradeStatus {
@@ -112,13 +112,13 @@ impl Upgrades {
         if !may_take_over(caller) {
             return refusal(Code::Permission, "only root and the daemon's user may replace it", "use sudo");
         }
-        if self.after_hand_over == Afterwards::Linger || std::process::id() == 1 {
+        if self.after_hand_over == AfterHandOver::Linger || std::process::id() == 1 {
             let next =
                 "start a second container with `overlayd --take-over --linger`; in Kubernetes, roll the DaemonSet out";
             return refusal(Code::Unsupported, "a successor in this container would end with it", next);
         }
         match self.unit.as_ref().filter(|unit| unit.has_changed()) {
-            Some(Unit { name, .. }) => {
+            Some(SystemdUnit { name, .. }) => {
                 let why = format!("{name} has changed, and only a restart applies that");
                 refusal(Code::RestartNeeded, &why, &format!("systemctl restart {name}"))
             }

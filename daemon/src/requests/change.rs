@@ -11,16 +11,16 @@ use overlay_control::{ApiError, Code};
 use overlay_plumbing::PlumbingHandle;
 use overlay_wire::policy::PolicySet;
 
-use crate::changes::director_handle::{Change, DirectorHandle};
+use crate::changes::director_handle::{DirectorHandle, DirectorRequest};
 use crate::changes::layer_editor::{LayerEditor, config_error};
 use crate::requests::policy::policy_notes::lost_protection;
 use crate::requests::traffic::assessment::assess_own_policy;
 use crate::requests::{done, not_found};
-use crate::state::cluster_policy::ClusterPolicy;
+use crate::state::cluster_policy::ClusterPolicyState;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_info::StaticHostInfo;
 use crate::state::packet_path::PacketPath;
-use crate::state::settings::Settings;
+use crate::state::settings::DaemonSettings;
 
 /// How long a change waits for the kernel's rules; less than a request may take.
 const PLUMBING_WAIT: Duration = Duration::from_secs(3);
@@ -33,8 +33,8 @@ pub(crate) struct ConfigRequests {
     pub(super) host_info: Arc<StaticHostInfo>,
     pub(super) packet_path: Arc<PacketPath>,
     pub(super) plumbing: PlumbingHandle,
-    pub(super) policy_state: Arc<ClusterPolicy>,
-    pub(super) settings: Arc<Settings>,
+    pub(super) policy_state: Arc<ClusterPolicyState>,
+    pub(super) settings: Arc<DaemonSettings>,
     pub(super) layer_editor: Arc<LayerEditor>,
 }
 
@@ -239,7 +239,7 @@ impl ConfigRequests {
     }
 
     pub(super) async fn config_reload(&self) -> Result<Response, ApiError> {
-        let changes = self.director.call(Change::Reload).await??;
+        let changes = self.director.call(DirectorRequest::Reload).await??;
         self.director.underlay_changed.notify_one();
         self.plumbing_follows().await;
         Ok(Response::Changes(changes))

@@ -23,7 +23,7 @@ use crate::requests::lookup::containers::endpoints;
 use crate::sites::SiteState;
 use crate::state::gossip_view::GossipView;
 use crate::state::packet_path::PacketPath;
-use crate::state::settings::Settings;
+use crate::state::settings::DaemonSettings;
 
 /// The smallest cluster in which Kubernetes nodes may keep the names of their pods to themselves.
 const LARGE_CLUSTER: usize = 24;
@@ -35,7 +35,7 @@ pub(crate) struct ContainerLister {
     pub(crate) packet_path: Arc<PacketPath>,
     pub(crate) plumbing: PlumbingHandle,
     pub(crate) service_state: Arc<ServiceState>,
-    pub(crate) settings: Arc<Settings>,
+    pub(crate) settings: Arc<DaemonSettings>,
     pub(crate) sites: Arc<SiteState>,
 }
 
@@ -52,7 +52,7 @@ impl ContainerLister {
         let watched = self.service_state.catalogue.load();
         let plan = self.sites.plan.load_full();
         let sites: Vec<SiteDetail> = plan.list.sites.iter().filter_map(|site| plan.site(&site.name)).collect();
-        let roles = Roles::new(&watched.catalogue, &sites);
+        let roles = ContainerRoles::new(&watched.catalogue, &sites);
 
         let own = self.settings.config.load().node.name.clone();
         let mut list = ContainerList::default();
@@ -67,7 +67,7 @@ impl ContainerLister {
 
             for container in published {
                 let names = container.names.into_iter().map(str::to_owned).collect();
-                let found = Found { name: container.name.to_owned(), names, addresses: container.addresses };
+                let found = ListedContainer { name: container.name.to_owned(), names, addresses: container.addresses };
                 let mut info = roles.describe(&member.name, found, &zone);
                 if !member.state.is_reachable() {
                     info.health = ContainerHealth::Unknown;
@@ -109,18 +109,18 @@ fn is_node(member: &MemberView) -> bool {
 }
 
 /// A container before its services and sites are looked up.
-struct Found {
+struct ListedContainer {
     name: String,
     names: BTreeSet<String>,
     addresses: Vec<IpAddr>,
 }
 
 /// Joins the attached links of each namespace. This host knows them exactly, even those without a name.
-fn local_containers(endpoints: &[EndpointInfo]) -> impl Iterator<Item = Found> {
-    let mut by_namespace: BTreeMap<&str, Found> = BTreeMap::new();
+fn local_containers(endpoints: &[EndpointInfo]) -> impl Iterator<Item = ListedContainer> {
+    let mut by_namespace: BTreeMap<&str, ListedContainer> = BTreeMap::new();
     for link in endpoints.iter().filter(|link| link.state == EndpointState::Attached) {
         let namespace = if link.netns.is_empty() { &link.name } else { &link.netns };
-        let found = by_namespace.entry(namespace).or_insert_with(|| Found {
+        let found = by_namespace.entry(namespace).or_insert_with(|| ListedContainer {
             name: link.container().unwrap_or(&link.name).to_owned(),
             names: BTreeSet::new(),
             addresses: Vec::new(),
@@ -136,7 +136,7 @@ fn local_containers(endpoints: &[EndpointInfo]) -> impl Iterator<Item = Found> {
 
 /// The instances and sites of the cluster, indexed for looking containers up.
 #[derive(Default)]
-struct Roles<'a> {
+struct ContainerRoles<'a> {
     instances: BTreeMap<IpAddr, Vec<&'a Instance>>,
     /// The sites that send requests to each address.
     served: BTreeMap<IpAddr, BTreeSet<&'a str>>,
@@ -144,7 +144,7 @@ struct Roles<'a> {
     defined: BTreeMap<&'a str, BTreeSet<&'a str>>,
 }
 
-impl<'a> Roles<'a> {
+impl<'a> ContainerRoles<'a> {
     fn new(catalogue: &'a Catalogue, sites: &'a [SiteDetail]) -> Self {
         let mut roles = Self::default();
         for member in catalogue.services.values().flat_map(|service| &service.members) {
@@ -163,7 +163,12 @@ impl<'a> Roles<'a> {
         roles
     }
 
-    fn describe(&self, host: &str, Found { name, names, addresses }: Found, zone: &Zone) -> ContainerInfo {
+    fn describe(
+        &self,
+        host: &str,
+        ListedContainer { name, names, addresses }: ListedContainer,
+        zone: &Zone,
+    ) -> ContainerInfo {
         let instances: Vec<&Instance> =
             addresses.iter().filter_map(|address| self.instances.get(address)).flatten().copied().collect();
         let services: BTreeSet<&str> = instances.iter().map(|instance| instance.service.as_str()).collect();

@@ -14,17 +14,17 @@ use overlay_director::exposure::Candidate;
 use overlay_routing::definitions::{Definitions, Edit, EditError, Entry};
 use overlay_wire::definition::{Key, Kind, TrialId, VersionId};
 
-use crate::changes::director_handle::{Change, DirectorHandle, StoreRequest};
+use crate::changes::director_handle::{DirectorHandle, DirectorRequest, StoreRequest};
 use crate::process::clock::unix_ms;
 use crate::requests::membership::MembershipRequests;
 use crate::requests::traffic::assessment::assess_change;
-use crate::requests::writing::{Area, DefinitionWriter};
+use crate::requests::writing::{DefinitionArea, DefinitionWriter};
 use crate::requests::{done, not_found};
 use crate::state::gossip_view::GossipView;
 
 #[derive(Debug)]
 pub(crate) struct DefinitionRequests {
-    pub(crate) areas: Vec<Arc<dyn Area>>,
+    pub(crate) areas: Vec<Arc<dyn DefinitionArea>>,
     pub(crate) director: Arc<DirectorHandle>,
     pub(crate) gossip_view: Arc<GossipView>,
     pub(crate) member_requests: Arc<MembershipRequests>,
@@ -150,7 +150,7 @@ impl DefinitionRequests {
         }
 
         let keys = local.iter().map(|entry| entry.key().clone()).collect();
-        self.director.call(|done| Change::Definitions(StoreRequest::Discard(keys, done))).await?;
+        self.director.call(|done| DirectorRequest::Definitions(StoreRequest::Discard(keys, done))).await?;
         Ok(answer)
     }
 
@@ -178,7 +178,7 @@ impl DefinitionRequests {
     }
 
     async fn unconfirmed(&self) -> Result<Vec<Arc<Entry>>, ApiError> {
-        self.director.call(|done| Change::Definitions(StoreRequest::Unconfirmed(done))).await
+        self.director.call(|done| DirectorRequest::Definitions(StoreRequest::Unconfirmed(done))).await
     }
 
     fn summary(&self, entry: &Entry) -> VersionSummary {
@@ -197,7 +197,7 @@ impl DefinitionRequests {
         }
     }
 
-    fn areas(&self) -> Vec<&dyn Area> {
+    fn areas(&self) -> Vec<&dyn DefinitionArea> {
         self.areas.iter().map(Arc::as_ref).collect()
     }
 }

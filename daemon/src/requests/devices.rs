@@ -20,29 +20,29 @@ use overlay_wire::definition::{Key, Kind};
 use overlay_wire::device::Device;
 
 pub(crate) use self::area::DeviceArea;
-use crate::devices::{Contacts, DeviceKeeper, Reservations};
+use crate::devices::{DeviceContacts, DeviceReservations, DeviceTask};
 use crate::health::events::EventLog;
 use crate::process::clock::unix_ms;
 use crate::requests::endpoints::dns::DnsRequests;
-use crate::requests::writing::{Area as _, DefinitionWriter, Transaction};
+use crate::requests::writing::{DefinitionArea as _, DefinitionWriter, WriteTransaction};
 use crate::requests::{done, not_found};
 use crate::state::gossip_view::GossipView;
 use crate::state::host_info::StaticHostInfo;
-use crate::state::settings::Settings;
+use crate::state::settings::DaemonSettings;
 
 const UNCHANGED: &str = "nothing was changed";
 
 #[derive(Debug)]
 pub(crate) struct DeviceRequests {
-    pub(crate) contacts: Arc<Contacts>,
+    pub(crate) contacts: Arc<DeviceContacts>,
     pub(crate) device_area: Arc<DeviceArea>,
-    pub(crate) device_task: Arc<DeviceKeeper>,
+    pub(crate) device_task: Arc<DeviceTask>,
     pub(crate) events: EventLog,
     pub(crate) gossip_view: Arc<GossipView>,
     pub(crate) host_info: Arc<StaticHostInfo>,
     pub(crate) name_requests: Arc<DnsRequests>,
-    pub(crate) reservations: Arc<Reservations>,
-    pub(crate) settings: Arc<Settings>,
+    pub(crate) reservations: Arc<DeviceReservations>,
+    pub(crate) settings: Arc<DaemonSettings>,
     pub(crate) writer: Arc<DefinitionWriter>,
 }
 
@@ -124,7 +124,12 @@ impl DeviceRequests {
     }
 
     /// Reviews and stores a change. It leaves the reservations alone, whose lock the caller may hold.
-    async fn commit(&self, transaction: Transaction, key: &Key, device: Option<&Device>) -> Result<Done, ApiError> {
+    async fn commit(
+        &self,
+        transaction: WriteTransaction,
+        key: &Key,
+        device: Option<&Device>,
+    ) -> Result<Done, ApiError> {
         let text = device.map(|device| self.device_area.text_of(device));
         let changes = vec![DefinitionChange { key: key.clone(), base: Base::Any, text }];
         let request = ChangeSet { changes, ..ChangeSet::default() };

@@ -18,17 +18,17 @@ use overlay_plumbing::lease::Lease;
 use overlay_plumbing::{PlumbingError, PlumbingHandle};
 use overlay_wire::gossip::NetworkEntry;
 
-use crate::changes::director_handle::{Change, DirectorHandle};
+use crate::changes::director_handle::{DirectorHandle, DirectorRequest};
 use crate::discovery::services::ServiceState;
 use crate::health::events::EventLog;
 use crate::requests::done;
 use crate::requests::endpoints::networks::NetworkRequests;
 use crate::requests::endpoints::pod_admission::PodAdmission;
 use crate::requests::lookup::containers;
-use crate::requests::policy::barrier::{Kernel, PolicyBarrier};
+use crate::requests::policy::barrier::{KernelPolicyState, PolicyBarrier};
 use crate::requests::policy::limits::LimitRequests;
 use crate::state::gossip_view::GossipView;
-use crate::state::settings::Settings;
+use crate::state::settings::DaemonSettings;
 
 pub(super) fn refused(error: &PlumbingError) -> ApiError {
     let code = match error {
@@ -56,7 +56,7 @@ pub(crate) struct EndpointRequests {
     pub(super) gossip_view: Arc<GossipView>,
     pub(super) plumbing: PlumbingHandle,
     pub(super) service_state: Arc<ServiceState>,
-    pub(super) settings: Arc<Settings>,
+    pub(super) settings: Arc<DaemonSettings>,
     pub(super) network_requests: Arc<NetworkRequests>,
     pub(super) rates: Arc<LimitRequests>,
     pub(super) policy_barrier: Arc<PolicyBarrier>,
@@ -89,10 +89,10 @@ impl EndpointRequests {
 
     /// Applies the labels of a new endpoint. A pod must not start with network policies that only the packet path has.
     async fn ready_for_packets(&self, lease: &Lease) -> Result<(), ApiError> {
-        let kernel = self.policy_barrier.apply(Change::Labels).await?;
+        let kernel = self.policy_barrier.apply(DirectorRequest::Labels).await?;
         let snapshot = self.policy_barrier.packet_path.shared.snapshot.load();
         let pod_policy = snapshot.tables.policy.gates().filter(|pod_policy| !pod_policy.policies().is_empty());
-        if kernel == Kernel::Refused && pod_policy.is_some() && lease.pod_uid.is_some() {
+        if kernel == KernelPolicyState::Refused && pod_policy.is_some() && lease.pod_uid.is_some() {
             return Err(ApiError::new(
                 Code::NotReady,
                 "the pod cannot start, because its network policies are not active",
@@ -143,7 +143,7 @@ impl EndpointRequests {
         if is_serving {
             let attachments = self.plumbing.residents().borrow().clone();
             self.service_state.registry.keep_attached(&attachments);
-            self.director.call(Change::Services).await?;
+            self.director.call(DirectorRequest::Services).await?;
         }
         self.await_labels_active().await?;
         self.rates.prune_limits().await;
@@ -168,7 +168,7 @@ impl EndpointRequests {
 
     /// Publishes the labels of this host's containers and waits until the packet path and the kernel enforce them.
     async fn await_labels_active(&self) -> Result<(), ApiError> {
-        self.policy_barrier.apply(Change::Labels).await.map(drop)
+        self.policy_barrier.apply(DirectorRequest::Labels).await.map(drop)
     }
 
     pub(super) async fn endpoint_list(&self) -> Result<Response, ApiError> {

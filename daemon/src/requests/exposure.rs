@@ -12,7 +12,7 @@ use overlay_wire::policy::{Selector, project};
 use tokio::sync::{Mutex, watch};
 
 use super::not_found;
-use super::trace::Tracer;
+use super::trace::PacketTracer;
 use super::traffic::exposure_context::{ExposureReader, on_thread};
 use super::traffic::queries::MemberQueries;
 use crate::health::events::EventLog;
@@ -29,7 +29,7 @@ pub(crate) struct ExposureRequests {
     pub(crate) events: EventLog,
     pub(crate) member_queries: Arc<MemberQueries>,
     pub(crate) exposure_reader: Arc<ExposureReader>,
-    pub(crate) tracer: Arc<Tracer>,
+    pub(crate) tracer: Arc<PacketTracer>,
     /// A survey can take a core for seconds, so only one runs at a time.
     pub(crate) survey_lock: Arc<Mutex<()>>,
 }

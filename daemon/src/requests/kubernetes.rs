@@ -13,14 +13,14 @@ use overlay_services::kubernetes::{ReceiveError, Receiver};
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::TableChanges;
 
-use crate::changes::director_handle::{Change, DirectorHandle};
-use crate::health::problem_table::{ProblemTable, Reporter};
-use crate::kubernetes::{HistoryKeeper, KubernetesState, TableFile};
+use crate::changes::director_handle::{DirectorHandle, DirectorRequest};
+use crate::health::problem_table::{ProblemSource, ProblemTable};
+use crate::kubernetes::{HistoryTask, KubernetesState, TableFile};
 use crate::process::errors::ended;
 use crate::requests::done;
 use crate::requests::policy::barrier::PolicyBarrier;
 use crate::state::gossip_view::GossipView;
-use crate::state::settings::Settings;
+use crate::state::settings::DaemonSettings;
 
 /// The most Service ranges of a cluster; every packet is compared with each. A cluster that does not publish its ranges has one for each
 /// ClusterIP.
@@ -37,9 +37,9 @@ pub(crate) struct KubernetesRequests {
     pub(super) gossip_view: Arc<GossipView>,
     pub(super) policy_barrier: Arc<PolicyBarrier>,
     /// Keeps the flows that policies are tried on.
-    pub(crate) history: HistoryKeeper,
+    pub(crate) history: HistoryTask,
     pub(super) problem_table: Arc<ProblemTable>,
-    pub(super) settings: Arc<Settings>,
+    pub(super) settings: Arc<DaemonSettings>,
     pub(super) state: Arc<KubernetesState>,
 }
 
@@ -78,7 +78,7 @@ impl KubernetesRequests {
     fn checked(&self, mut changes: TableChanges) -> TableChanges {
         if let Some(cluster) = &mut changes.cluster {
             let problems = remove_unusable(&mut cluster.service_ranges, &self.settings.config.load().overlay.pool);
-            self.problem_table.set(Reporter::KubernetesRanges, problems);
+            self.problem_table.set(ProblemSource::KubernetesRanges, problems);
         }
         changes
     }
@@ -106,10 +106,10 @@ impl KubernetesRequests {
                         tokio::time::timeout(SAVE_WAIT, tokio::task::spawn_blocking(move || state.save(&file))).await;
                 };
                 state.update_policies(save).await.map_err(|_| ended("compiler of policies"))?;
-                policy_barrier.apply(Change::Gates).await
+                policy_barrier.apply(DirectorRequest::Gates).await
             })
         });
-        self.director.call(Change::Kubernetes).await?;
+        self.director.call(DirectorRequest::Kubernetes).await?;
         if let Some(policies) = policies {
             policies.await.map_err(|_| ended("compiler of policies"))??;
         }

@@ -19,9 +19,11 @@ use overlay_wire::HostId;
 use overlay_wire::membership::{CaId, GrantAction, Rights, SignedCertificate, TokenId};
 use tokio::sync::oneshot;
 
-use crate::changes::director_handle::{Change, DirectorHandle, MembershipChange};
+use crate::changes::director_handle::{DirectorHandle, DirectorRequest, MembershipChange};
 use crate::membership::NamedHosts;
-use crate::membership::{IssuerRequest, MembershipState, Unrenewed, Work, decode_export, ended_tokens, issuer_state};
+use crate::membership::{
+    IssuerRequest, IssuerWork, MembershipState, UnrenewedPolicy, decode_export, ended_tokens, issuer_state,
+};
 use crate::process::clock::unix_now;
 use crate::process::errors::ended;
 use crate::requests::traffic::queries::MemberQueries;
@@ -29,7 +31,7 @@ use crate::requests::writing::DefinitionWriter;
 use crate::requests::{done, not_found};
 use crate::state::gossip_view::GossipView;
 use crate::state::host_info::StaticHostInfo;
-use crate::state::settings::Settings;
+use crate::state::settings::DaemonSettings;
 
 /// The timeout for a manual certificate renewal.
 const RENEW_WITHIN: Duration = Duration::from_secs(10);
@@ -45,7 +47,7 @@ pub(crate) struct MembershipRequests {
     pub(crate) member_state: Arc<MembershipState>,
     pub(super) named_hosts: Arc<NamedHosts>,
     pub(super) peer_table: Arc<PeerTable>,
-    pub(super) settings: Arc<Settings>,
+    pub(super) settings: Arc<DaemonSettings>,
     pub(super) member_queries: Arc<MemberQueries>,
     pub(crate) writer: Arc<DefinitionWriter>,
 }
@@ -105,7 +107,7 @@ impl MembershipRequests {
             MembershipRequest::CaRecover(request) => self.recover(request).await,
             MembershipRequest::CaRotate { finish: false, .. } => self.ask_issuer(IssuerRequest::Rotate).await,
             MembershipRequest::CaRotate { finish: true, force } => {
-                let unrenewed = if force { Unrenewed::CutOff } else { Unrenewed::Refuse };
+                let unrenewed = if force { UnrenewedPolicy::CutOff } else { UnrenewedPolicy::Refuse };
                 self.ask_issuer(IssuerRequest::FinishRotation(unrenewed)).await
             }
         }
@@ -114,7 +116,7 @@ impl MembershipRequests {
     pub(crate) async fn ask_issuer(&self, request: IssuerRequest) -> Result<Response, ApiError> {
         self.need_certificate()?;
         let (answer, answered) = oneshot::channel();
-        self.member_state.work.send(Work::Ask(request, answer)).await.map_err(|_| ended("issuer"))?;
+        self.member_state.work.send(IssuerWork::Ask(request, answer)).await.map_err(|_| ended("issuer"))?;
         answered.await.unwrap_or_else(|_| Err(ended("issuer")))
     }
 
@@ -192,7 +194,7 @@ impl MembershipRequests {
         let before = serial(self.member_state.certificate());
         self.director
             .changes
-            .send(Change::Membership(MembershipChange::RenewNow))
+            .send(DirectorRequest::Membership(MembershipChange::RenewNow))
             .await
             .map_err(|_| ended("director"))?;
         let deadline = tokio::time::Instant::now() + RENEW_WITHIN;

@@ -32,7 +32,7 @@ use overlay_wire::PeerIndex;
 use tokio::sync::broadcast;
 
 use crate::changes::layer_editor::LayerEditor;
-use crate::control_socket::{Backend, Caller};
+use crate::control_socket::{PeerCredentials, RequestHandler};
 use crate::coordinator::CoordinatorTask;
 use crate::health::events::EventLog;
 use crate::process::upgrades::Upgrades;
@@ -46,7 +46,7 @@ use crate::requests::endpoints::engines::EngineRequests;
 use crate::requests::endpoints::networks::NetworkRequests;
 use crate::requests::endpoints::ports::PortRequests;
 use crate::requests::exposure::ExposureRequests;
-use crate::requests::health::doctor::Examiner;
+use crate::requests::health::doctor::DoctorRunner;
 use crate::requests::health::status::StatusReport;
 use crate::requests::kubernetes::KubernetesRequests;
 use crate::requests::peers::PeerReport;
@@ -59,27 +59,27 @@ use crate::requests::routes::RouteRequests;
 use crate::requests::services::edge::EdgeRequests;
 use crate::requests::services::mesh::MeshRequests;
 use crate::requests::services::sites::SiteRequests;
-use crate::requests::trace::Tracer;
-use crate::requests::traffic::assessment::{Assessor, Purpose};
+use crate::requests::trace::PacketTracer;
+use crate::requests::traffic::assessment::{ExposureAssessor, SurveyPurpose};
 use crate::requests::traffic::capture::CaptureRequests;
 use crate::requests::traffic::flows::FlowRequests;
 use crate::requests::traffic::queries::MemberQueries;
 use crate::state::packet_path::PacketPath;
-use crate::state::settings::Settings;
-use traffic::capture::Reading;
+use crate::state::settings::DaemonSettings;
+use traffic::capture::CaptureSession;
 
 pub(crate) use endpoints::networks::defined::DefinedNetworks;
 pub(crate) use {
-    health::metrics::MetricsPage, membership::MembershipRequests, services::ServiceRequests, wiring::Parts,
+    health::metrics::MetricsPage, membership::MembershipRequests, services::ServiceRequests, wiring::MemberParts,
 };
 
 /// Hands each request to the handler of its area.
 #[derive(Debug)]
-pub(crate) struct Api {
+pub(crate) struct RequestDispatcher {
     pub(crate) events: EventLog,
     pub(crate) packet_path: Arc<PacketPath>,
-    pub(crate) settings: Arc<Settings>,
-    assessor: Arc<Assessor>,
+    pub(crate) settings: Arc<DaemonSettings>,
+    assessor: Arc<ExposureAssessor>,
     pub(crate) captures: Arc<CaptureRequests>,
     pub(crate) cluster_requests: Arc<ClusterPolicyRequests>,
     pub(crate) configuration: Arc<ConfigRequests>,
@@ -89,7 +89,7 @@ pub(crate) struct Api {
     pub(crate) edge_requests: Arc<EdgeRequests>,
     pub(crate) endpoint_requests: Arc<EndpointRequests>,
     pub(crate) engine_requests: Arc<EngineRequests>,
-    pub(crate) doctor_runner: Arc<Examiner>,
+    pub(crate) doctor_runner: Arc<DoctorRunner>,
     pub(crate) exposure: Arc<ExposureRequests>,
     pub(crate) flows: Arc<FlowRequests>,
     pub(crate) kubernetes: KubernetesRequests,
@@ -111,22 +111,22 @@ pub(crate) struct Api {
     proxy_exits: Arc<ProxyExits>,
     pub(crate) coordinator_task: Arc<CoordinatorTask>,
     pub(crate) status_report: Arc<StatusReport>,
-    pub(crate) tracer: Arc<Tracer>,
+    pub(crate) tracer: Arc<PacketTracer>,
     pub(crate) upgrades: Arc<Upgrades>,
 }
 
-impl Backend for Api {
-    type Batches = Reading;
+impl RequestHandler for RequestDispatcher {
+    type Batches = CaptureSession;
 
-    async fn handle(&self, caller: Caller, request: Request) -> Result<Response, ApiError> {
+    async fn handle(&self, caller: PeerCredentials, request: Request) -> Result<Response, ApiError> {
         let Request::Assess { request, refuse_opening } = request else {
             return Box::pin(self.dispatch(caller, request)).await;
         };
         let purpose = match &*request {
             request if !request.can_be_assessed() => return Err(not_assessed()),
-            _ if refuse_opening => Purpose::Refuse,
-            request if request.is_change() => Purpose::Inform,
-            _ => Purpose::Preview,
+            _ if refuse_opening => SurveyPurpose::Refuse,
+            request if request.is_change() => SurveyPurpose::Inform,
+            _ => SurveyPurpose::Preview,
         };
         self.assessor.run(purpose, Box::pin(self.dispatch(caller, *request))).await
     }
@@ -135,14 +135,14 @@ impl Backend for Api {
         self.events.subscribe()
     }
 
-    async fn capture(&self, request: &CaptureRequest) -> Result<Reading, ApiError> {
+    async fn capture(&self, request: &CaptureRequest) -> Result<CaptureSession, ApiError> {
         tracing::info!(filter = %request.filter, "capture begins");
         self.captures.begin_capture(request).await
     }
 }
 
-impl Api {
-    async fn dispatch(&self, caller: Caller, request: Request) -> Result<Response, ApiError> {
+impl RequestDispatcher {
+    async fn dispatch(&self, caller: PeerCredentials, request: Request) -> Result<Response, ApiError> {
         self.proxy_exits.watch(caller, &request);
 
         // A proxy, a tap and a watcher ask all the time, and change nothing.
@@ -264,8 +264,8 @@ impl Api {
 }
 
 /// Logs who asked for a change.
-fn log_change(caller: Caller, request: &Request) {
-    let Caller { uid, pid, .. } = caller;
+fn log_change(caller: PeerCredentials, request: &Request) {
+    let PeerCredentials { uid, pid, .. } = caller;
     let is_routine = match request {
         // `overlay-kubernetes` sends these constantly, without any user action.
         Request::Kubernetes(_) | Request::Membership(MembershipRequest::Custody(_)) => return,

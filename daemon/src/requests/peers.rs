@@ -22,11 +22,11 @@ use overlay_routing::gossip::{IndirectPath, MemberState, MemberView};
 use overlay_routing::ownership::Owner;
 use overlay_wire::{Cipher, HostId, Prefix};
 
-use crate::requests::peers::problems::Here;
+use crate::requests::peers::problems::LocalContext;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_info::StaticHostInfo;
 use crate::state::packet_path::PacketPath;
-use crate::state::settings::Settings;
+use crate::state::settings::DaemonSettings;
 
 /// The problem of a foreign peer whose preshared key cannot be read.
 pub(super) const PRESHARED_KEY: &str = ProblemCode::PresharedKey.name();
@@ -43,7 +43,7 @@ pub(crate) struct PeerReport {
     pub(super) host_info: Arc<StaticHostInfo>,
     pub(super) packet_path: Arc<PacketPath>,
     pub(super) peer_table: Arc<PeerTable>,
-    pub(super) settings: Arc<Settings>,
+    pub(super) settings: Arc<DaemonSettings>,
 }
 
 impl PeerReport {
@@ -88,7 +88,7 @@ impl PeerReport {
             status.endpoints = member.candidates.iter().map(ToString::to_string).collect();
             let trusted = &config.overlay.trusted_underlay;
             self.add_indirect_path(&mut status, member, &view);
-            let here = Here {
+            let here = LocalContext {
                 gossip_view: &self.gossip_view,
                 config: &config,
                 is_trusted: member.endpoint.is_some_and(|at| trusted.iter().any(|prefix| prefix.contains(at.ip()))),

@@ -25,15 +25,15 @@ use crate::discovery::services::ServiceState;
 use crate::requests::done;
 use crate::requests::lookup::label_lookup;
 use crate::requests::policy::policy_notes::{older_hosts, unknown_projects};
-use crate::state::cluster_policy::ClusterPolicy;
+use crate::state::cluster_policy::ClusterPolicyState;
 use crate::state::gossip_view::GossipView;
 use crate::state::packet_path::PacketPath;
-use crate::state::settings::Settings;
+use crate::state::settings::DaemonSettings;
 use overlay_wire::definition::Key;
 
 /// The outcome of a call to this host that its kernel redirects.
 #[derive(Debug)]
-pub(crate) enum OwnPort {
+pub(crate) enum OwnPortOutcome {
     /// A rule refuses its real sender.
     Refused(Decision),
     /// It reaches a server of the daemon, for this reason.
@@ -48,9 +48,9 @@ pub(crate) struct PolicyRequests {
     pub(super) director: Arc<DirectorHandle>,
     pub(super) gossip_view: Arc<GossipView>,
     pub(super) packet_path: Arc<PacketPath>,
-    pub(super) policy_state: Arc<ClusterPolicy>,
+    pub(super) policy_state: Arc<ClusterPolicyState>,
     pub(super) service_state: Arc<ServiceState>,
-    pub(super) settings: Arc<Settings>,
+    pub(super) settings: Arc<DaemonSettings>,
 }
 
 impl PolicyRequests {
@@ -121,7 +121,7 @@ impl PolicyRequests {
     pub(super) async fn policy_test(
         &self,
         test: &PolicyTest,
-        at_own_port: impl AsyncFnOnce(Tuple) -> Option<OwnPort>,
+        at_own_port: impl AsyncFnOnce(Tuple) -> Option<OwnPortOutcome>,
     ) -> Response {
         label_lookup::fetch_pods(&self.director, &self.packet_path, &[test.from, test.to]).await;
         let called = Tuple {
@@ -136,15 +136,15 @@ impl PolicyRequests {
         let is_own = |address| route_to((address, 9).into(), mark).is_ok_and(|route| route.source == address);
         let own_port = at_own_port(called).await;
         let snapshot = self.packet_path.shared.snapshot.load();
-        let tuple = if let Some(OwnPort::Redirected(redirected)) = own_port { redirected } else { called };
+        let tuple = if let Some(OwnPortOutcome::Redirected(redirected)) = own_port { redirected } else { called };
         let mut steps = explain(&snapshot.tables, &tuple, is_own);
         let step = |stage, outcome, detail, decided_by| Step { stage, outcome, detail, decided_by };
         match own_port {
-            Some(OwnPort::Redirected(redirected)) => {
+            Some(OwnPortOutcome::Redirected(redirected)) => {
                 steps.insert(0, step(Stage::Path, Outcome::Pass, format!("the port is published: {redirected}"), None));
             }
-            Some(OwnPort::Served(why)) => steps = vec![step(Stage::Policy, Outcome::Pass, why.to_owned(), None)],
-            Some(OwnPort::Refused(refusal)) => {
+            Some(OwnPortOutcome::Served(why)) => steps = vec![step(Stage::Policy, Outcome::Pass, why.to_owned(), None)],
+            Some(OwnPortOutcome::Refused(refusal)) => {
                 let reason = refusal.drop_reason();
                 let outcome =
                     if refusal.action == Action::Reject { Outcome::Reject(reason) } else { Outcome::Drop(reason) };

@@ -16,7 +16,7 @@ use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-use crate::control_socket::Caller;
+use crate::control_socket::PeerCredentials;
 use crate::coordinator::HostReader;
 use crate::state::coordinator::SharedCoordinator;
 
@@ -42,7 +42,7 @@ impl ProxyExits {
     }
 
     /// Watches the caller's process from now on, if its request shows that it is a proxy.
-    pub(super) fn watch(self: &Arc<Self>, caller: Caller, request: &Request) {
+    pub(super) fn watch(self: &Arc<Self>, caller: PeerCredentials, request: &Request) {
         let kind = match request {
             Request::Proxy(ProxyRequest::Watch { .. } | ProxyRequest::Report(_)) => ProxyKind::Sites,
             Request::MeshProxy(_) => ProxyKind::Mesh,

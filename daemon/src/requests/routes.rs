@@ -19,7 +19,7 @@ use crate::changes::layer_editor::LayerEditor;
 use crate::requests::done;
 use crate::requests::membership::MembershipRequests;
 use crate::state::gossip_view::GossipView;
-use crate::state::settings::Settings;
+use crate::state::settings::DaemonSettings;
 
 /// How long `route add` waits for members to accept or refuse the announcement.
 const VERDICTS_WITHIN: Duration = Duration::from_secs(3);
@@ -27,7 +27,7 @@ const VERDICTS_WITHIN: Duration = Duration::from_secs(3);
 #[derive(Debug)]
 pub(crate) struct RouteRequests {
     pub(super) gossip_view: Arc<GossipView>,
-    pub(super) settings: Arc<Settings>,
+    pub(super) settings: Arc<DaemonSettings>,
     pub(super) layer_editor: Arc<LayerEditor>,
     pub(super) member_requests: Arc<MembershipRequests>,
 }

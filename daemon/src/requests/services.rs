@@ -20,15 +20,17 @@ use overlay_services::catalogue::{Author, Member, Presence, Service};
 use overlay_wire::edge::{EdgeDefinition, Purpose};
 use overlay_wire::service::Registration;
 
-use crate::changes::director_handle::{Change, DirectorHandle};
-use crate::discovery::services::{Actor, Attachment, Origin, Registry, RegistryError, ServiceState, UnnamedChecks};
+use crate::changes::director_handle::{DirectorHandle, DirectorRequest};
+use crate::discovery::services::{
+    OwningEndpoint, RegistrationSource, RegistryActor, RegistryError, ServiceRegistry, ServiceState, UnnamedChecks,
+};
 use crate::health::events::EventLog;
 use crate::process::errors::ended;
 use crate::requests::services::definitions::ServiceDefinitions;
 use crate::requests::services::edge::EdgeRequests;
 use crate::requests::{done, not_found};
 use crate::state::packet_path::PacketPath;
-use crate::state::settings::Settings;
+use crate::state::settings::DaemonSettings;
 
 /// The most instances, and the most reported refusals, per container.
 const MAX_ATTACHED: usize = 16;
@@ -60,7 +62,7 @@ pub(crate) struct ServiceRequests {
     pub(super) plumbing: PlumbingHandle,
     pub(super) service_definitions: Arc<ServiceDefinitions>,
     pub(super) service_state: Arc<ServiceState>,
-    pub(super) settings: Arc<Settings>,
+    pub(super) settings: Arc<DaemonSettings>,
 }
 
 impl ServiceRequests {
@@ -91,7 +93,9 @@ impl ServiceRequests {
             ServiceRequest::Remove { name } => return self.service_definitions.remove(&name).await,
             ServiceRequest::Register(registration) => {
                 self.may_register(&registration)?;
-                let whole = move |registry: &Registry| registry.register(*registration, Origin::Cli, UnnamedChecks::Go);
+                let whole = move |registry: &ServiceRegistry| {
+                    registry.register(*registration, RegistrationSource::Cli, UnnamedChecks::Go)
+                };
                 self.in_registry(whole).await?;
             }
             ServiceRequest::Attach(services) => return self.attach_services(*services).await,
@@ -107,7 +111,7 @@ impl ServiceRequests {
                 }
             }
             ServiceRequest::Deregister { id } => {
-                self.in_registry(move |registry| registry.deregister(Actor::Host, &id)).await?
+                self.in_registry(move |registry| registry.deregister(RegistryActor::Host, &id)).await?
             }
             ServiceRequest::Weight { id, weight } => {
                 self.in_registry(move |registry| registry.set_weight(&id, weight)).await?;
@@ -116,20 +120,21 @@ impl ServiceRequests {
                 self.in_registry(move |registry| registry.set_draining(&id, draining)).await?;
             }
             ServiceRequest::Maintenance { id, reason } => {
-                self.in_registry(move |registry| registry.set_maintenance(Actor::Host, id.as_deref(), reason)).await?;
+                self.in_registry(move |registry| registry.set_maintenance(RegistryActor::Host, id.as_deref(), reason))
+                    .await?;
             }
             ServiceRequest::TellCheck { id, health, note } => {
-                self.service_state.registry.report_check(Actor::Host, &id, health, note)?;
+                self.service_state.registry.report_check(RegistryActor::Host, &id, health, note)?;
             }
         }
-        self.director.call(Change::Services).await?;
+        self.director.call(DirectorRequest::Services).await?;
         Ok(done(true, Vec::new()))
     }
 
     /// Changes this host's registry. The change waits for the disk, without blocking gossip.
     pub(crate) async fn in_registry<T: Send + 'static>(
         &self,
-        change: impl FnOnce(&Registry) -> Result<T, RegistryError> + Send + 'static,
+        change: impl FnOnce(&ServiceRegistry) -> Result<T, RegistryError> + Send + 'static,
     ) -> Result<T, ApiError> {
         let registry = Arc::clone(&self.service_state.registry);
         let changed = tokio::task::spawn_blocking(move || change(&registry)).await;
@@ -151,10 +156,10 @@ impl ServiceRequests {
             }
         }
         let origin = match engine {
-            EngineKind::Docker => Origin::Docker,
-            EngineKind::Cni => Origin::Cni,
+            EngineKind::Docker => RegistrationSource::Docker,
+            EngineKind::Cni => RegistrationSource::Cni,
         };
-        let attachment = Attachment { endpoint, lease };
+        let attachment = OwningEndpoint { endpoint, lease };
         let attached = attachment.clone();
         refused.extend(self.in_registry(move |registry| registry.attach(&attached, allowed, origin)).await?);
         refused.truncate(MAX_ATTACHED);
@@ -165,7 +170,7 @@ impl ServiceRequests {
         // The endpoint may have been removed meanwhile, and no later request would clean up.
         let attachments = self.plumbing.residents().borrow().clone();
         self.service_state.registry.keep_attached(&attachments);
-        self.director.call(Change::Services).await?;
+        self.director.call(DirectorRequest::Services).await?;
         Ok(done(true, refused))
     }
 

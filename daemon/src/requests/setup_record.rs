@@ -9,12 +9,12 @@ use overlay_routing::definitions::{Definitions, Entry};
 use overlay_wire::definition::{Key, Kind};
 use serde_json::Value;
 
-use crate::requests::writing::{Area, AreaFuture};
+use crate::requests::writing::{AreaFuture, DefinitionArea};
 
 #[derive(Debug)]
 pub(crate) struct SetupRecordArea;
 
-impl Area for SetupRecordArea {
+impl DefinitionArea for SetupRecordArea {
     fn kinds(&self) -> &'static [Kind] {
         &[SETUP_RECORD]
     }

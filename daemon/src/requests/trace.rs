@@ -39,7 +39,7 @@ use overlay_routing::ownership::Owner;
 use overlay_wire::packet::Headers;
 use overlay_wire::{HostId, PeerIndex, Prefix, gossip};
 
-use crate::changes::director_handle::{Change, DirectorHandle};
+use crate::changes::director_handle::{DirectorHandle, DirectorRequest};
 use crate::edge::EdgeState;
 use crate::kubernetes::KubernetesState;
 use crate::requests::ServiceRequests;
@@ -47,14 +47,14 @@ use crate::requests::endpoints::engines::EngineRequests;
 use crate::requests::health::firewalls::FirewallReader;
 use crate::requests::lookup::containers::ContainerLookup;
 use crate::requests::lookup::label_lookup;
-use crate::requests::lookup::pod_names::{Directory, Named};
+use crate::requests::lookup::pod_names::{NamedObject, PodDirectory};
 use crate::requests::not_found;
 use crate::requests::peers::PeerReport;
 use crate::sites::SiteState;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_info::StaticHostInfo;
 use crate::state::packet_path::PacketPath;
-use crate::state::settings::Settings;
+use crate::state::settings::DaemonSettings;
 
 /// The timeout and number of attempts for asking the other host, since a datagram may be lost.
 const ANSWER: Duration = Duration::from_millis(700);
@@ -62,7 +62,7 @@ const TRIES: u32 = 3;
 
 /// The part of a packet's path to judge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Part {
+enum PathPart {
     /// From this host's TUN on.
     Source,
     /// From a peer on.
@@ -71,13 +71,13 @@ enum Part {
 
 /// The end of a packet that a word names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum End {
+enum PacketEnd {
     Source,
     Destination,
 }
 
 #[derive(Debug)]
-pub(crate) struct Tracer {
+pub(crate) struct PacketTracer {
     pub(super) containers: Arc<ContainerLookup>,
     pub(super) edge: Arc<EdgeState>,
     pub(super) director: Arc<DirectorHandle>,
@@ -89,13 +89,13 @@ pub(crate) struct Tracer {
     pub(super) packet_path: Arc<PacketPath>,
     pub(super) peer_table: Arc<PeerTable>,
     pub(super) plumbing: PlumbingHandle,
-    pub(super) settings: Arc<Settings>,
+    pub(super) settings: Arc<DaemonSettings>,
     pub(super) sites: Arc<SiteState>,
     pub(super) peer_report: Arc<PeerReport>,
     pub(super) service_requests: Arc<ServiceRequests>,
 }
 
-impl Tracer {
+impl PacketTracer {
     pub(super) async fn trace(&self, request: &TraceRequest) -> Result<Response, ApiError> {
         let leases = self.plumbing.read(|plumber| plumber.endpoints()).await.unwrap_or_default();
         for labels in [&request.from, &request.to].map(|word| self.directory().unknown_pod(word)).into_iter().flatten()
@@ -151,8 +151,8 @@ impl Tracer {
             (None, Some((_, None))) if mesh_entry.is_some() => {
                 (Vec::new(), Some("the rest depends on the request; give `overlayctl trace` its URL".to_owned()))
             }
-            (Some(edge::Arrival { steps, translated: None, missing }), _) => (steps, missing),
-            (Some(edge::Arrival { steps, translated: Some(translated), .. }), _) => {
+            (Some(edge::ArrivalSteps { steps, translated: None, missing }), _) => (steps, missing),
+            (Some(edge::ArrivalSteps { steps, translated: Some(translated), .. }), _) => {
                 let (rest, missing) = self.both_parts(&translated, &leases).await?;
                 last = translated;
                 ([steps, rest].concat(), missing)
@@ -230,8 +230,8 @@ impl Tracer {
 
     /// The two addresses: of one family, and in one network if the ends share one.
     async fn ends(&self, request: &TraceRequest, leases: &[Lease]) -> Result<(IpAddr, IpAddr), ApiError> {
-        let sources = self.candidates(&request.from, End::Source, leases).await?;
-        let destinations = self.candidates(&request.to, End::Destination, leases).await?;
+        let sources = self.candidates(&request.from, PacketEnd::Source, leases).await?;
+        let destinations = self.candidates(&request.to, PacketEnd::Destination, leases).await?;
         let pairs = sources.iter().flat_map(|from| destinations.iter().map(move |to| (*from, *to)));
         let pairs = pairs.filter(|(from, to)| {
             from.is_ipv4() == to.is_ipv4() && (from != to || request.port != 0 && self.is_own(*to))
@@ -251,13 +251,13 @@ impl Tracer {
     /// All addresses that a word stands for as a source, on any host.
     pub(super) async fn all_addresses(&self, word: &str) -> Result<Vec<IpAddr>, ApiError> {
         let leases = self.plumbing.read(|plumber| plumber.endpoints()).await?;
-        let mut addresses = self.candidates(word, End::Source, &leases).await?;
+        let mut addresses = self.candidates(word, PacketEnd::Source, &leases).await?;
         addresses.extend(self.containers.cluster_addresses(word));
         Ok(addresses)
     }
 
     /// The addresses that a word may mean. It names a container only if it names nothing else; those of this host come first, and devices last.
-    async fn candidates(&self, word: &str, end: End, leases: &[Lease]) -> Result<Vec<IpAddr>, ApiError> {
+    async fn candidates(&self, word: &str, end: PacketEnd, leases: &[Lease]) -> Result<Vec<IpAddr>, ApiError> {
         if let Some(addresses) = self.addresses(word, end, leases)? {
             return Ok(addresses);
         }
@@ -267,7 +267,7 @@ impl Tracer {
             Some((service, "ep")) => (word, self.instance_addresses(service)),
             _ => (word, self.containers.local_addresses(word).await),
         };
-        if addresses.is_empty() || end == End::Destination {
+        if addresses.is_empty() || end == PacketEnd::Destination {
             addresses.extend(self.containers.cluster_addresses(word));
         }
         if addresses.is_empty() {
@@ -284,7 +284,7 @@ impl Tracer {
     }
 
     /// Resolves a word: an address, an endpoint of this host, a host, a service, or a pod or Service of Kubernetes.
-    fn addresses(&self, word: &str, end: End, leases: &[Lease]) -> Result<Option<Vec<IpAddr>>, ApiError> {
+    fn addresses(&self, word: &str, end: PacketEnd, leases: &[Lease]) -> Result<Option<Vec<IpAddr>>, ApiError> {
         if let Ok(address) = word.parse() {
             return Ok(Some(vec![address]));
         }
@@ -293,10 +293,11 @@ impl Tracer {
             return Ok(Some(lease.addresses.clone()));
         }
         match (self.directory().find(word)?, end) {
-            (Some(Named::Pod(addresses)), _) | (Some(Named::Service { addresses, .. }), End::Destination) => {
+            (Some(NamedObject::Pod(addresses)), _)
+            | (Some(NamedObject::Service { addresses, .. }), PacketEnd::Destination) => {
                 return Ok(Some(addresses));
             }
-            (Some(Named::Service { endpoints, .. }), End::Source) => {
+            (Some(NamedObject::Service { endpoints, .. }), PacketEnd::Source) => {
                 return senders(word, endpoints, |address| self.owner(address) == Some(Owner::Local)).map(Some);
             }
             (None, _) => {}
@@ -311,16 +312,16 @@ impl Tracer {
             named.iter().flat_map(|record| &record.prefixes).map(Prefix::host_address).collect();
         if addresses.is_empty() {
             addresses = match end {
-                End::Source => self.instance_addresses(word),
-                End::Destination => self.service_addresses(word),
+                PacketEnd::Source => self.instance_addresses(word),
+                PacketEnd::Destination => self.service_addresses(word),
             };
         }
         Ok((!addresses.is_empty()).then_some(addresses))
     }
 
     /// The pods and Services that are known now.
-    pub(super) fn directory(&self) -> Directory {
-        Directory::current(&self.gossip_view, &self.packet_path)
+    pub(super) fn directory(&self) -> PodDirectory {
+        PodDirectory::current(&self.gossip_view, &self.packet_path)
     }
 
     /// Says where to trace a packet from another host.
@@ -356,7 +357,7 @@ impl Tracer {
                         .peer_table
                         .find_peer(&PeerKind::Member(host))
                         .map_or(PeerIndex(u32::MAX), |peer| peer.index);
-                    path.extend(self.part(packet, Part::Destination(peer), leases));
+                    path.extend(self.part(packet, PathPart::Destination(peer), leases));
                     self.stop_peer_packet(packet, &mut path).await;
                 }
                 Ok((path, missing))
@@ -364,12 +365,12 @@ impl Tracer {
             (Some(Owner::Foreign(_)), _) => {
                 let snapshot = self.packet_path.shared.snapshot.load();
                 let Some(Route::Peer(peer)) = snapshot.tables.owner(packet.src) else {
-                    return Ok((self.part(packet, Part::Source, leases), None));
+                    return Ok((self.part(packet, PathPart::Source, leases), None));
                 };
                 let name = snapshot.tables.peer_name(Route::Peer(peer));
                 let missing =
                     format!("{name} is a foreign peer and cannot be asked: the part before this host is not known");
-                let mut path = self.part(packet, Part::Destination(peer), leases);
+                let mut path = self.part(packet, PathPart::Destination(peer), leases);
                 self.stop_peer_packet(packet, &mut path).await;
                 Ok((path, Some(missing)))
             }
@@ -380,8 +381,8 @@ impl Tracer {
                 self.run_elsewhere(host, packet.src),
             )),
             (_, target) => {
-                let mut path = self.part(packet, Part::Source, leases);
-                if self.sender(packet.src) == sender::Sender::Spoke {
+                let mut path = self.part(packet, PathPart::Source, leases);
+                if self.sender(packet.src) == sender::SenderKind::Spoke {
                     self.stop_peer_packet(packet, &mut path).await;
                 }
                 let mut missing = None;
@@ -416,7 +417,7 @@ impl Tracer {
     }
 
     /// This host's part of a packet's path.
-    fn part(&self, packet: &gossip::TracedPacket, part: Part, leases: &[Lease]) -> Vec<TraceStep> {
+    fn part(&self, packet: &gossip::TracedPacket, part: PathPart, leases: &[Lease]) -> Vec<TraceStep> {
         let snapshot = self.packet_path.shared.snapshot.load();
         let tables = &snapshot.tables;
         let gossip::TracedPacket { src, dst, protocol, src_port, dst_port, .. } = *packet;
@@ -438,8 +439,8 @@ impl Tracer {
             let Some(mut bytes) = sample(&tuple, packet.size, packet.may_fragment) else { return path };
             let Ok(headers) = Headers::parse(&bytes) else { return path };
             let (origin, segment_len) = match part {
-                Part::Source => (Origin::Tun, bytes.len()),
-                Part::Destination(peer) => (Origin::Peer(peer), 0),
+                PathPart::Source => (Origin::Tun, bytes.len()),
+                PathPart::Destination(peer) => (Origin::Peer(peer), 0),
             };
             let query = PacketQuery { origin, headers: &headers, segment_len, segments: 1 };
             let (verdict, notes) =
@@ -454,7 +455,7 @@ impl Tracer {
             let is_path = found.stage == Stage::Path;
             let passes = outcome == TraceOutcome::Pass;
             path.push(shown);
-            if is_path && passes && part == Part::Source && !(is_direct && tables.is_outside(dst)) {
+            if is_path && passes && part == PathPart::Source && !(is_direct && tables.is_outside(dst)) {
                 goes_to = self.route_steps(src, dst, tables, &mut path, &step);
             }
         }
@@ -602,7 +603,7 @@ impl Tracer {
         let name = self.gossip_view.name_of(host, &self.peer_table);
         for _ in 0..TRIES {
             let (reply_to, answer) = tokio::sync::oneshot::channel();
-            if self.director.changes.send(Change::AskTrace(host, Box::new(*packet), reply_to)).await.is_err() {
+            if self.director.changes.send(DirectorRequest::AskTrace(host, Box::new(*packet), reply_to)).await.is_err() {
                 break;
             }
             match tokio::time::timeout(ANSWER, answer).await {
@@ -642,9 +643,9 @@ impl Tracer {
         let part = match (source, target) {
             (Some(Owner::Member(host)), _) if host == requester && (target == Some(Owner::Local) || is_gateway) => {
                 let peer = self.peer_table.find_peer(&PeerKind::Member(host));
-                peer.map(|peer| Part::Destination(peer.index))
+                peer.map(|peer| PathPart::Destination(peer.index))
             }
-            (Some(Owner::Local), Some(Owner::Member(host))) if host == requester => Some(Part::Source),
+            (Some(Owner::Local), Some(Owner::Member(host))) if host == requester => Some(PathPart::Source),
             _ => None,
         };
         let Some(part) = part else { return gossip::TraceAnswer::default() };

@@ -9,20 +9,20 @@ use overlay_plumbing::PlumbingHandle;
 use crate::changes::director_handle::DirectorHandle;
 use crate::changes::layer_editor::LayerEditor;
 use crate::coordinator::{CoordinatorTask, HostReader, JobRunner};
-use crate::devices::{Contacts, DeviceKeeper, Reservations};
+use crate::devices::{DeviceContacts, DeviceReservations, DeviceTask};
 use crate::discovery::names::NameState;
 use crate::discovery::services::ServiceState;
 use crate::edge::EdgeState;
-use crate::flow_watch::{FlowWatch, Recorder};
+use crate::flow_watch::{FlowRecorder, FlowWatcher};
 use crate::health::events::EventLog;
 use crate::health::metrics::HttpMetrics;
 use crate::health::problem_table::ProblemTable;
-use crate::kubernetes::{FlowHistory, HistoryKeeper, KubernetesState, TableFile};
+use crate::kubernetes::{FlowHistory, HistoryTask, KubernetesState, TableFile};
 use crate::membership::MembershipState;
 use crate::membership::NamedHosts;
 use crate::mesh::MeshState;
 use crate::process::upgrades::Upgrades;
-use crate::requests::Api;
+use crate::requests::RequestDispatcher;
 use crate::requests::change::ConfigRequests;
 use crate::requests::container_list::ContainerLister;
 use crate::requests::definitions::DefinitionRequests;
@@ -34,7 +34,7 @@ use crate::requests::endpoints::networks::defined::DefinedNetworks;
 use crate::requests::endpoints::pod_admission::PodAdmission;
 use crate::requests::endpoints::ports::PortRequests;
 use crate::requests::exposure::ExposureRequests;
-use crate::requests::health::doctor::Examiner;
+use crate::requests::health::doctor::DoctorRunner;
 use crate::requests::health::firewalls::FirewallReader;
 use crate::requests::health::status::StatusReport;
 use crate::requests::kubernetes::KubernetesRequests;
@@ -42,7 +42,7 @@ use crate::requests::lookup::containers::ContainerLookup;
 use crate::requests::membership::MembershipRequests;
 use crate::requests::membership::hosts::HostArea;
 use crate::requests::peers::PeerReport;
-use crate::requests::peers::ask::Prober;
+use crate::requests::peers::ask::PeerProber;
 use crate::requests::peers::pings::PingRequests;
 use crate::requests::policy::PolicyRequests;
 use crate::requests::policy::barrier::PolicyBarrier;
@@ -57,34 +57,34 @@ use crate::requests::services::edge::EdgeRequests;
 use crate::requests::services::mesh::MeshRequests;
 use crate::requests::services::sites::SiteRequests;
 use crate::requests::setup_record::SetupRecordArea;
-use crate::requests::trace::Tracer;
-use crate::requests::traffic::assessment::Assessor;
+use crate::requests::trace::PacketTracer;
+use crate::requests::traffic::assessment::ExposureAssessor;
 use crate::requests::traffic::capture::CaptureRequests;
 use crate::requests::traffic::exposure_context::ExposureReader;
 use crate::requests::traffic::flows::FlowRequests;
 use crate::requests::traffic::queries::MemberQueries;
-use crate::requests::writing::{Area, DefinitionWriter};
+use crate::requests::writing::{DefinitionArea, DefinitionWriter};
 use crate::requests::{MetricsPage, ServiceRequests};
 use crate::sites::SiteState;
-use crate::state::cluster_policy::ClusterPolicy;
+use crate::state::cluster_policy::ClusterPolicyState;
 use crate::state::coordinator::SharedCoordinator;
 use crate::state::definitions::DefinitionState;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_info::StaticHostInfo;
-use crate::state::limits::Limits;
+use crate::state::limits::LimitStore;
 use crate::state::packet_path::PacketPath;
-use crate::state::settings::Settings;
+use crate::state::settings::DaemonSettings;
 use crate::storage::flows::SaveMetrics;
 
 /// Every part of a running member. Only the code that starts tasks and handlers sees all of them.
 #[derive(Debug)]
-pub(crate) struct Parts {
-    pub(crate) settings: Arc<Settings>,
+pub(crate) struct MemberParts {
+    pub(crate) settings: Arc<DaemonSettings>,
     pub(crate) host_info: Arc<StaticHostInfo>,
     pub(crate) gossip_view: Arc<GossipView>,
     pub(crate) packet_path: Arc<PacketPath>,
     pub(crate) member_state: Arc<MembershipState>,
-    pub(crate) policy_state: Arc<ClusterPolicy>,
+    pub(crate) policy_state: Arc<ClusterPolicyState>,
     pub(crate) service_state: Arc<ServiceState>,
     pub(crate) name_state: Arc<NameState>,
     pub(crate) definitions: Arc<DefinitionState>,
@@ -97,7 +97,7 @@ pub(crate) struct Parts {
     pub(crate) sites: Arc<SiteState>,
     pub(crate) mesh: Arc<MeshState>,
     pub(crate) coordinator: Arc<SharedCoordinator>,
-    pub(crate) limits: Arc<Limits>,
+    pub(crate) limits: Arc<LimitStore>,
     pub(crate) http_metrics: Arc<HttpMetrics>,
     pub(crate) flow_saves: Arc<SaveMetrics>,
     pub(crate) upgrades: Arc<Upgrades>,
@@ -112,10 +112,10 @@ macro_rules! handler {
     };
 }
 
-impl Api {
+impl RequestDispatcher {
     /// Makes the handlers.
-    pub(crate) fn new(parts: &Parts) -> Self {
-        let Parts {
+    pub(crate) fn new(parts: &MemberParts) -> Self {
+        let MemberParts {
             definitions,
             director,
             edge,
@@ -143,7 +143,7 @@ impl Api {
         } = parts;
         let layer_editor = handler! { LayerEditor: director, settings };
         let peer_report = handler! { PeerReport: gossip_view, host_info, packet_path, peer_table, settings };
-        let prober = handler! { Prober:
+        let prober = handler! { PeerProber:
             director, gossip_view, host_info, packet_path, peer_table, settings, peer_report
         };
         let own_trials = overlay_definitions::trial::OwnTrials::recall(&definitions.current(), host_info.id);
@@ -156,8 +156,8 @@ impl Api {
         let containers = handler! { ContainerLookup: name_state, plumbing, settings };
         let captures = handler! { CaptureRequests: containers, director, gossip_view, packet_path, plumbing };
         let flows = handler! { FlowRequests: containers, director, gossip_view, packet_path };
-        let flow_watch = Arc::new(FlowWatch::new(gossip_view.clone(), name_state.clone(), packet_path.clone()));
-        let recorder = handler! { Recorder:
+        let flow_watch = Arc::new(FlowWatcher::new(gossip_view.clone(), name_state.clone(), packet_path.clone()));
+        let recorder = handler! { FlowRecorder:
             definitions, flow_watch, plumbing, problem_table, service_state, settings, sites;
             directory: Arc::clone(member_state.store.directory()), state: Default::default(), changed: Default::default()
         };
@@ -216,14 +216,14 @@ impl Api {
             coordinator, director, edge_requests, host_reader, service_state, settings, sites, writer;
             link: ProxyLink::new(ProxyKind::Sites, coordinator), lookups: Arc::new(tokio::sync::Semaphore::new(8))
         };
-        let reservations = handler! { Reservations:
+        let reservations = handler! { DeviceReservations:
             definitions, director, host_info, plumbing; changing: Default::default()
         };
-        let contacts = handler! { Contacts:
+        let contacts = handler! { DeviceContacts:
             events, gossip_view, packet_path, peer_table;
             directory: member_state.store.directory().clone(), table: Default::default()
         };
-        let device_task = handler! { DeviceKeeper:
+        let device_task = handler! { DeviceTask:
             contacts, gossip_view, problem_table, reservations, service_state; wake: Default::default()
         };
         let device_area = handler! { DeviceArea:
@@ -233,7 +233,7 @@ impl Api {
             contacts, device_area, device_task, events, gossip_view, host_info, name_requests, reservations,
             settings, writer
         };
-        let areas: Vec<Arc<dyn Area>> = vec![
+        let areas: Vec<Arc<dyn DefinitionArea>> = vec![
             handler! { HostArea: member_requests },
             grant_area,
             site_requests.clone(),
@@ -247,7 +247,7 @@ impl Api {
         let firewalls = handler! { FirewallReader:
             plumbing, settings, sites; read_at: Arc::default(), latest: Default::default()
         };
-        let tracer = handler! { Tracer:
+        let tracer = handler! { PacketTracer:
             containers, edge, director, gossip_view, host_info, kubernetes, packet_path, peer_table, plumbing,
             settings, sites, peer_report, service_requests, engine_requests, firewalls
         };
@@ -256,7 +256,7 @@ impl Api {
             problem_table, settings, sites, mesh, coordinator, cluster_requests, member_requests, peer_report, upgrades,
             firewalls; engines: Arc::clone(&engine_requests), was_ready: Default::default()
         };
-        let doctor_runner = handler! { Examiner:
+        let doctor_runner = handler! { DoctorRunner:
             problem_table, gossip_view, host_info, packet_path, peer_table, settings, peer_report, prober,
             status_report
         };
@@ -269,7 +269,7 @@ impl Api {
             events: events.clone(),
             packet_path: packet_path.clone(),
             settings: settings.clone(),
-            assessor: handler! { Assessor: coordinator, member_queries, exposure_reader },
+            assessor: handler! { ExposureAssessor: coordinator, member_queries, exposure_reader },
             captures,
             cluster_requests,
             configuration,
@@ -293,7 +293,7 @@ impl Api {
                 problem_table: problem_table.clone(),
                 settings: settings.clone(),
                 state: kubernetes.clone(),
-                history: HistoryKeeper {
+                history: HistoryTask {
                     director: director.clone(),
                     events: events.clone(),
                     flow_watch,

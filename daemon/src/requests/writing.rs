@@ -4,5 +4,5 @@ mod area;
 mod clock_skew;
 mod writer;
 
-pub(crate) use self::area::{Area, AreaFuture};
-pub(crate) use self::writer::{Committed, DefinitionWriter, Transaction};
+pub(crate) use self::area::{AreaFuture, DefinitionArea};
+pub(crate) use self::writer::{CommittedChange, DefinitionWriter, WriteTransaction};

@@ -33,40 +33,40 @@ use overlay_wire::{Encapsulation, HostId, Mtu};
 use rand_core::{OsRng, RngCore};
 use tokio::sync::{mpsc, watch};
 
-use super::Process;
+use super::ProcessState;
 use super::first_policy::remembered_host_policy;
-use super::parts::{Ingredients, assemble};
-use super::ports::{Found, Ports, remove_device};
-use super::sockets::Sockets;
+use super::parts::{PartInputs, assemble};
+use super::ports::{HostAtStart, PacketPorts, remove_device};
+use super::sockets::UnderlaySockets;
 use super::tasks::WriterInputs;
 use super::threads::{ThreadInputs, WorkerInbox, flow_store};
-use crate::changes::director_handle::Change;
+use crate::changes::director_handle::DirectorRequest;
 use crate::changes::saved_driver::SavedDriver;
-use crate::discovery::services::{Registry, ServiceFlowFile};
+use crate::discovery::services::{ServiceFlowFile, ServiceRegistry};
 use crate::driver::{
-    ANYWHERE, Driver, DriverParts, Links, MembershipLink, Queries, Traces, announcements, enter, expired_members,
-    foreign_prefixes, own_endpoints, own_host, publish, publish_names, static_members,
+    ANYWHERE, Driver, DriverChannels, DriverParts, MembershipLink, QueryTracker, TraceTracker, announcements, enter,
+    expired_members, foreign_prefixes, own_endpoints, own_host, publish, publish_names, static_members,
 };
 use crate::edge::EdgeState;
 use crate::health::events::EventLog;
-use crate::kubernetes::{KubernetesState, LearnedFile, Restored, TableFile};
+use crate::kubernetes::{KubernetesState, LearnedFile, RestoredTables, TableFile};
 use crate::membership::NamedHosts;
-use crate::membership::{EphemeralWatch, IssuerTask, SavedMembership, Work};
+use crate::membership::{EphemeralWatch, IssuerTask, IssuerWork, SavedMembership};
 use crate::mesh::MeshState;
 use crate::process::clock::unix_ms;
 use crate::process::errors::{internal, key_remedy, plumbing_error};
-use crate::requests::{Api, Parts};
+use crate::requests::{MemberParts, RequestDispatcher};
 use crate::sites::SiteState;
 use crate::state::cluster_policy::restore_policy;
 use crate::state::definitions::DefinitionState;
-use crate::state::fast_path::Offloader;
+use crate::state::fast_path::FastPathHandle;
 use crate::state::host_info::plumbing_config;
-use crate::state::limits::Limits;
+use crate::state::limits::LimitStore;
 use crate::state::packet_path::PacketPath;
 use crate::state::rule_names::RuleNames;
 use crate::state::settings::check_identities;
 use crate::storage::{self, BootEpoch};
-use crate::take_over::{Inheritance, Run, SharedSettings};
+use crate::take_over::{InheritedRun, RunConstants, SharedHostSettings};
 
 /// Capacity of the queue from the workers to the handshake thread.
 const HANDSHAKE_QUEUE: usize = 512;
@@ -133,13 +133,13 @@ fn tun_mtu(config: &Config, seen: impl Iterator<Item = SocketAddr>) -> Mtu {
 }
 
 /// A member whose threads and tasks have not started.
-pub(super) struct Assembled {
-    pub(super) parts: Arc<Parts>,
+pub(super) struct AssembledMember {
+    pub(super) parts: Arc<MemberParts>,
     /// With the number of workers that the device has room for.
-    pub(super) shared_settings: SharedSettings,
+    pub(super) shared_settings: SharedHostSettings,
     /// Its first tables are active.
     pub(super) driver: Driver,
-    pub(super) ports: Ports,
+    pub(super) ports: PacketPorts,
     pub(super) threads: ThreadInputs,
     pub(super) writers: WriterInputs,
     pub(super) plumbing_thread: JoinHandle<()>,
@@ -152,13 +152,13 @@ pub(super) struct Assembled {
 /// # Errors
 /// When an essential resource is missing; the host is as it was then.
 pub(super) async fn assemble_member(
-    process: &mut Process,
+    process: &mut ProcessState,
     config: Config,
-    mut inherited_run: Option<&mut Inheritance>,
-) -> Result<Assembled, ApiError> {
+    mut inherited_run: Option<&mut InheritedRun>,
+) -> Result<AssembledMember, ApiError> {
     check_identities(&config)?;
     let mut shared_settings =
-        SharedSettings::of(&config).ok_or_else(|| internal("a member cannot start", "it has no cluster"))?;
+        SharedHostSettings::of(&config).ok_or_else(|| internal("a member cannot start", "it has no cluster"))?;
     let (identity, take_back_state) = (identity(&config)?, std::mem::take(&mut process.take_back_state));
     let run = inherited_run.as_ref().map(|inherited_run| &inherited_run.run);
     let keys = run.map_or_else(|| wireguard_keys(&config), |run| Ok(Keys::from_secret(*run.wireguard_secret)))?;
@@ -169,7 +169,7 @@ pub(super) async fn assemble_member(
     let seen =
         membership.iter().flat_map(|membership| &membership.peers).filter_map(|peer| peer.endpoints.first().copied());
     let mtu = tun_mtu(&config, seen);
-    let mut ports = Ports::open(&config, mtu, &process.descriptors)?;
+    let mut ports = PacketPorts::open(&config, mtu, &process.descriptors)?;
     if ports.queues[0].offload() == Offload::None {
         // The plain device has one queue.
         shared_settings.workers = 1;
@@ -203,12 +203,12 @@ pub(super) async fn assemble_member(
     let start = Instant::now();
     let service_flows =
         ServiceFlowFile::new(process.store.directory(), &config.paths.runtime_dir, &config.overlay.interface);
-    let (shared, Inboxes { handshake_messages, datagrams, worker_events }) =
+    let (shared, WorkerReceivers { handshake_messages, datagrams, worker_events }) =
         shared_state(&config, &ports, &service_flows, start, run);
     let (packet_path, worker_inboxes) = packet_path(&config, mtu, shared, workers, tables_start(start, run))?;
-    let limits = Limits::open(process.store.directory()).map_err(|error| error.to_api())?;
+    let limits = LimitStore::open(process.store.directory()).map_err(|error| error.to_api())?;
     let (mesh, saved_mesh) = MeshState::open(process.store.directory()).map_err(|error| error.to_api())?;
-    let part_inputs = Ingredients {
+    let part_inputs = PartInputs {
         packet_path,
         identity: identity.public(),
         keys: keys.clone(),
@@ -234,7 +234,7 @@ pub(super) async fn assemble_member(
         kubernetes,
     };
     let parts = Arc::new(assemble(process, config, part_inputs));
-    let backend = Arc::new(Api::new(&parts));
+    let backend = Arc::new(RequestDispatcher::new(&parts));
     let mut saved = match &mut inherited_run {
         Some(inherited_run) => Some(inherited_run.state().await?),
         None => None,
@@ -265,11 +265,11 @@ pub(super) async fn assemble_member(
     let threads = ThreadInputs { worker_inboxes, keys, handshake_messages };
     let writers =
         WriterInputs { backend, issuer: Some(issuer), boot_epoch: Some(boot_epoch), membership, service_flows };
-    Ok(Assembled { parts, shared_settings, driver, ports, threads, writers, plumbing_thread, left })
+    Ok(AssembledMember { parts, shared_settings, driver, ports, threads, writers, plumbing_thread, left })
 }
 
 /// The zero of the flow tables' clocks. It stays that of the run, so that flows keep their age.
-fn tables_start(start: Instant, run: Option<&Run>) -> Instant {
+fn tables_start(start: Instant, run: Option<&RunConstants>) -> Instant {
     run.and_then(|run| start.checked_sub(run.age)).unwrap_or(start)
 }
 
@@ -280,7 +280,7 @@ async fn start_plumbing(
     start_mode: Beginning,
     kubernetes: &KubernetesState,
     queue: &Queue,
-    found: Found,
+    found: HostAtStart,
 ) -> Result<(PlumbingHandle, JoinHandle<()>), ApiError> {
     let mut ranges = [&config.services.cidr[..], kubernetes.receiver.lock().tables().service_ranges()].concat();
     ranges.extend(overlay_wire::mesh::ticket_ranges());
@@ -302,7 +302,7 @@ async fn check_kernel_tunnels(
     config: &Config,
     plumbing: &PlumbingHandle,
     queue: &Queue,
-    found: Found,
+    found: HostAtStart,
 ) -> Result<BTreeMap<String, String>, ApiError> {
     let tunnels = plumbing.kernel_tunnels().await.unwrap_or_default();
     if !tunnels.is_empty()
@@ -325,7 +325,7 @@ fn packet_path(
     let mut seed = [0; 16];
     OsRng.fill_bytes(&mut seed);
     let conntrack = Conntrack::new(config.limits.conntrack_entries as usize, seed, tables_start);
-    let (offloader, conntrack) = Offloader::start(config, mtu, &shared, conntrack);
+    let (offloader, conntrack) = FastPathHandle::start(config, mtu, &shared, conntrack);
     let channels =
         (0..workers).map(|_| WorkerHandle::channel().map(|(handle, commands, wake)| (handle, (commands, wake))));
     let (handles, inboxes): (Vec<_>, Vec<_>) = channels.collect::<Result<_, _>>().map_err(no_descriptor)?;
@@ -337,12 +337,13 @@ fn packet_path(
 
 /// Opens the service registry and applies the services of the configuration file.
 fn open_registry(
-    process: &Process,
+    process: &ProcessState,
     config: &Config,
     events: &EventLog,
     start: Instant,
-) -> Result<Arc<Registry>, ApiError> {
-    let registry = Registry::open(process.store.directory(), events.clone(), start).map_err(|error| error.to_api())?;
+) -> Result<Arc<ServiceRegistry>, ApiError> {
+    let registry =
+        ServiceRegistry::open(process.store.directory(), events.clone(), start).map_err(|error| error.to_api())?;
     let applied = registry.apply(&config.services, &Catalogue::default(), unix_ms());
     if let Some(error) = applied.err().filter(|_| !overlay_config::durable::are_writes_forbidden()) {
         events.warn("services", None, format!("those of the file are not on disk yet: {error}"));
@@ -351,7 +352,7 @@ fn open_registry(
 }
 
 fn open_edge(
-    process: &Process,
+    process: &ProcessState,
     config: &Config,
     identity: &IdentityKey,
     definitions: &DefinitionState,
@@ -361,16 +362,16 @@ fn open_edge(
 }
 
 /// The tables of Kubernetes that the last run saved, or none.
-fn restored_kubernetes(process: &Process, host: HostId, events: &EventLog) -> KubernetesState {
+fn restored_kubernetes(process: &ProcessState, host: HostId, events: &EventLog) -> KubernetesState {
     let restored = TableFile::new(process.store.directory(), host).load().unwrap_or_else(|error| {
         events.warn("kubernetes-not-restored", None, format!("Services and pods wait for the API server: {error}"));
-        Restored::default()
+        RestoredTables::default()
     });
     KubernetesState::new(restored, Instant::now())
 }
 
 /// The receiving ends of the workers' channels.
-struct Inboxes {
+struct WorkerReceivers {
     handshake_messages: crossbeam_channel::Receiver<HandshakeMessage>,
     datagrams: mpsc::Receiver<overlay_forwarder::shared::Datagram>,
     worker_events: mpsc::Receiver<overlay_forwarder::shared::WorkerEvent>,
@@ -379,11 +380,11 @@ struct Inboxes {
 /// The shared state of the packet path's threads.
 fn shared_state(
     config: &Config,
-    ports: &Ports,
+    ports: &PacketPorts,
     service_flows: &ServiceFlowFile,
     start: Instant,
-    run: Option<&Run>,
-) -> (Arc<Shared>, Inboxes) {
+    run: Option<&RunConstants>,
+) -> (Arc<Shared>, WorkerReceivers) {
     let (handshakes, handshake_messages) = crossbeam_channel::bounded::<HandshakeMessage>(HANDSHAKE_QUEUE);
     let (gossip_datagrams, datagrams) = mpsc::channel(GOSSIP_QUEUE);
     let (worker_event, worker_events) = mpsc::channel(64);
@@ -402,7 +403,7 @@ fn shared_state(
         counters: PathCounters::default(),
         offload_faults: OffloadFaults::probe(ports.queues[0].joining()),
         start,
-        relearns_until: if ports.found == Found::Plumbed && run.is_none() { start + RELEARNS_FOR } else { start },
+        relearns_until: if ports.found == HostAtStart::Plumbed && run.is_none() { start + RELEARNS_FOR } else { start },
         probe_id: run.map_or((OsRng.next_u32() >> 16) as u16, |run| run.probe_id),
         waits_for_labels: AtomicU32::new(0),
         lock_waits: LockWaits::default(),
@@ -417,19 +418,19 @@ fn shared_state(
         gossip: gossip_datagrams,
         events: worker_event,
     });
-    (shared, Inboxes { handshake_messages, datagrams, worker_events })
+    (shared, WorkerReceivers { handshake_messages, datagrams, worker_events })
 }
 
 /// Removes what a failed start has put on the host.
-async fn undo(queue: &Queue, plumbing: &PlumbingHandle, found: Found) {
+async fn undo(queue: &Queue, plumbing: &PlumbingHandle, found: HostAtStart) {
     remove_device(queue, found);
-    if found == Found::Bare {
+    if found == HostAtStart::Bare {
         stop_plumbing(plumbing).await;
     }
 }
 
 /// Restores the flows of the last run.
-fn restore_flows(parts: &Parts) {
+fn restore_flows(parts: &MemberParts) {
     match flow_store(parts).restore(&parts.packet_path.conntrack) {
         Ok(None) => {}
         Ok(Some(summary)) => parts.events.info("flows-restored", None, summary),
@@ -437,7 +438,7 @@ fn restore_flows(parts: &Parts) {
     }
 }
 
-pub(super) fn learned_file(parts: &Parts) -> LearnedFile {
+pub(super) fn learned_file(parts: &MemberParts) -> LearnedFile {
     LearnedFile::new(parts.member_state.store.directory(), parts.host_info.id)
 }
 
@@ -465,7 +466,11 @@ fn refuse_kernel_tunnels(config: &Config, tunnels: &BTreeMap<String, String>) ->
 }
 
 /// Creates the issuer's task, even if this host is not an issuer yet.
-fn issuer(parts: &Parts, identity: &IdentityKey, work: mpsc::Receiver<Work>) -> Result<IssuerTask, ApiError> {
+fn issuer(
+    parts: &MemberParts,
+    identity: &IdentityKey,
+    work: mpsc::Receiver<IssuerWork>,
+) -> Result<IssuerTask, ApiError> {
     Ok(IssuerTask {
         named_hosts: NamedHosts {
             edge: parts.edge.clone(),
@@ -499,14 +504,14 @@ struct DirectorInputs {
     boot_epoch: u64,
     datagrams: mpsc::Receiver<overlay_forwarder::shared::Datagram>,
     worker_events: mpsc::Receiver<overlay_forwarder::shared::WorkerEvent>,
-    changes: mpsc::Receiver<Change>,
-    work: mpsc::Sender<Work>,
+    changes: mpsc::Receiver<DirectorRequest>,
+    work: mpsc::Sender<IssuerWork>,
     saver: watch::Sender<Option<SavedMembership>>,
 }
 
 /// Starts gossip with this host's membership and routes: as a new run, or as the one that a predecessor has saved.
 fn gossip(
-    parts: &Parts,
+    parts: &MemberParts,
     identity: IdentityKey,
     inputs: &DirectorInputs,
     is_issuer: bool,
@@ -558,9 +563,9 @@ fn gossip(
 }
 
 fn driver(
-    parts: &Parts,
-    api: &Api,
-    sockets: &Sockets,
+    parts: &MemberParts,
+    api: &RequestDispatcher,
+    sockets: &UnderlaySockets,
     inputs: DirectorInputs,
     (gossip, director): (Gossip, Option<SavedDirector>),
 ) -> Result<Driver, ApiError> {
@@ -587,18 +592,18 @@ fn driver(
         coordinator: parts.coordinator.clone(),
     };
     let tracer = Arc::clone(&api.tracer);
-    let traces = Traces::new(Box::new(move |host, packet| {
+    let traces = TraceTracker::new(Box::new(move |host, packet| {
         let tracer = Arc::clone(&tracer);
         Box::pin(async move { tracer.answer_trace(host, &packet).await })
     }));
     let members = Arc::clone(&api.member_queries);
-    let queries = Queries::new(Box::new(move |host, query| members.answer(host, query)));
+    let queries = QueryTracker::new(Box::new(move |host, query| members.answer(host, query)));
     let DirectorInputs { datagrams, worker_events, changes, work, saver, .. } = inputs;
     let (sockets, membership) = (sockets.gossip()?, MembershipLink::new(work, saver));
     Ok(Driver::new(
         parts,
         gossip,
-        Links { sockets, datagrams, worker_events, changes, membership, queries, traces },
+        DriverChannels { sockets, datagrams, worker_events, changes, membership, queries, traces },
         director,
     ))
 }

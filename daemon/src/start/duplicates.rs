@@ -8,7 +8,7 @@ use overlay_control::ApiError;
 use overlay_routing::gossip::Presence;
 
 use crate::driver::{own_endpoints, static_members};
-use crate::membership::Store;
+use crate::membership::MembershipStore;
 use crate::membership::copies::{CHECK_INTERVAL, CopyCheck};
 use crate::state::gossip_view::GossipView;
 
@@ -19,7 +19,7 @@ const EPOCH_MARGIN: u64 = 1 << 20;
 
 /// The daemon's knowledge of other machines with its identity.
 #[derive(Debug, Default)]
-pub(super) struct Rivals {
+pub(super) struct DuplicateGuard {
     check: Option<Arc<CopyCheck>>,
     /// Whether the identity is left to another machine.
     has_yielded: bool,
@@ -28,9 +28,9 @@ pub(super) struct Rivals {
     newest_epoch: u64,
 }
 
-impl Rivals {
+impl DuplicateGuard {
     /// Refuses a start while another machine runs the identity.
-    pub(super) async fn check_start(&mut self, config: &Config, store: &Store) -> Result<(), ApiError> {
+    pub(super) async fn check_start(&mut self, config: &Config, store: &MembershipStore) -> Result<(), ApiError> {
         let endpoints = own_endpoints(config, &[], &[]);
         self.check = CopyCheck::new(config, store.clone(), static_members(config), endpoints).map(Arc::new);
         self.has_yielded = false;

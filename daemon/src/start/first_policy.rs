@@ -16,15 +16,15 @@ use overlay_routing::gossip::SERVICES_LABEL;
 use overlay_services::Catalogue;
 use overlay_wire::membership::Certificate;
 
-use super::Process;
-use crate::discovery::services::Registry;
+use super::ProcessState;
+use crate::discovery::services::ServiceRegistry;
 use crate::health::events::EventLog;
 use crate::kubernetes::KubernetesState;
 use crate::process::errors::plumbing_error;
 use crate::sites::SiteState;
 
 pub(super) fn remembered_host_policy(
-    process: &Process,
+    process: &ProcessState,
     config: &Config,
     policy: &PolicyState,
     kubernetes: &KubernetesState,
@@ -54,9 +54,13 @@ pub(super) fn remembered_host_policy(
 }
 
 /// The instances of the last run, and the ports at which programs of this host serve them: containers may be connected there.
-fn saved_services(process: &Process, config: &Config, own: Option<&Certificate>) -> (Catalogue, BTreeSet<SocketAddr>) {
+fn saved_services(
+    process: &ProcessState,
+    config: &Config,
+    own: Option<&Certificate>,
+) -> (Catalogue, BTreeSet<SocketAddr>) {
     // The registry is opened again when its checks start, and any error is reported then.
-    let Ok(registry) = Registry::open(process.store.directory(), EventLog::default(), Instant::now()) else {
+    let Ok(registry) = ServiceRegistry::open(process.store.directory(), EventLog::default(), Instant::now()) else {
         return Default::default();
     };
     let (name, prefixes) = (&config.node.name, &config.node.prefixes);
@@ -84,7 +88,7 @@ mod tests {
         config.node.prefixes = vec!["10.42.1.0/24".parse().expect("a prefix")];
         let place = tempfile::tempdir().expect("a directory");
         let directory = Arc::new(crate::storage::StateDir::open(place.path()).expect("it is ours"));
-        let registry = Registry::open(&directory, Default::default(), Instant::now()).expect("it is empty");
+        let registry = ServiceRegistry::open(&directory, Default::default(), Instant::now()).expect("it is empty");
         let nomad = overlay_wire::service::Registration::new("nomad", [10, 42, 1, 1].into(), 4646);
         registry.register_on_host(nomad, UnnamedChecks::Go).expect("a registration");
         for (policy, is_open) in [

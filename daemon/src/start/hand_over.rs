@@ -14,16 +14,18 @@ use overlay_forwarder::shared::HandshakeMessage;
 use overlay_routing::gossip::IndirectPath;
 use overlay_wire::HostId;
 
-use super::ports::Ports;
-use super::tasks::Running;
-use super::threads::{ThreadInputs, Threads};
-use super::{Afterwards, Arrival, Next, Process, locks};
+use super::ports::PacketPorts;
+use super::tasks::RunningMember;
+use super::threads::{PacketThreads, ThreadInputs};
+use super::{AfterHandOver, LaunchMode, NextState, ProcessState, locks};
 use crate::driver::Driver;
-use crate::process::descriptors::Descriptors;
-use crate::process::shutdown::Halt;
+use crate::process::descriptors::DescriptorStore;
+use crate::process::shutdown::ShutdownMode;
 use crate::process::upgrades::failure;
-use crate::requests::Parts;
-use crate::take_over::{Giver, Inheritance, Offered, Outcome, Predecessor, Run, Successor};
+use crate::requests::MemberParts;
+use crate::take_over::{
+    HandOverSource, InheritedRun, Predecessor, ProbationOutcome, ReceivedOffer, RunConstants, Successor,
+};
 
 /// How long a predecessor waits for a moment without requests. After that, those under way are finished and new ones wait.
 const QUIET_WITHIN: Duration = Duration::from_secs(3);
@@ -34,15 +36,15 @@ const QUIET_WITHIN: Duration = Duration::from_secs(3);
 /// When another daemon keeps the host.
 pub(super) async fn claim(
     config: &Config,
-    (arrival, after_hand_over): (Arrival, Afterwards),
-    descriptors: &Descriptors,
+    (arrival, after_hand_over): (LaunchMode, AfterHandOver),
+    descriptors: &DescriptorStore,
     failure_reporter: &mut Option<Predecessor>,
-) -> Result<Option<Offered>, ApiError> {
+) -> Result<Option<ReceivedOffer>, ApiError> {
     let (runtime_dir, state_dir) = (&config.paths.runtime_dir, &config.paths.state_dir);
     locks::directory(runtime_dir)?;
     locks::directory(state_dir)?;
     let paths = [runtime_dir.join(format!("{}.lock", config.overlay.interface)), state_dir.join("overlayd.lock")];
-    let find = || if arrival == Arrival::TakeOver { Predecessor::find(&config.paths.socket) } else { Ok(None) };
+    let find = || if arrival == LaunchMode::TakeOver { Predecessor::find(&config.paths.socket) } else { Ok(None) };
     let (mut found, mut has_waited) = (find()?, false);
     loop {
         if let Some(predecessor) = found {
@@ -59,14 +61,14 @@ pub(super) async fn claim(
         found = find()?;
         match (error.code == Code::AlreadyRunning.name(), arrival, after_hand_over) {
             (true, ..) if found.is_some() => {}
-            (true, Arrival::TakeOver, Afterwards::Exit) => {
+            (true, LaunchMode::TakeOver, AfterHandOver::Exit) => {
                 let why = "it cannot hand over: its release is 0.2.0 or older, or it has another control socket";
                 return Err(ApiError { why: why.to_owned(), next: "stop it first".to_owned(), ..error });
             }
-            (true, _, Afterwards::Linger) if !std::mem::replace(&mut has_waited, true) => {
+            (true, _, AfterHandOver::Linger) if !std::mem::replace(&mut has_waited, true) => {
                 tracing::info!("{}; this daemon starts when that has stopped", error.what);
             }
-            (true, _, Afterwards::Linger) => {}
+            (true, _, AfterHandOver::Linger) => {}
             _ => return Err(error),
         }
     }
@@ -77,11 +79,11 @@ pub(super) async fn claim(
 /// # Errors
 /// When the predecessor fails, a member does not answer, or this daemon is told to stop.
 pub(super) async fn take(
-    process: &mut Process,
-    (parts, driver): (&Parts, &mut Driver),
-    inherited_run: &mut Inheritance,
-    (mut ports, inputs): (Ports, ThreadInputs),
-) -> Result<(Threads, TakeOver), ApiError> {
+    process: &mut ProcessState,
+    (parts, driver): (&MemberParts, &mut Driver),
+    inherited_run: &mut InheritedRun,
+    (mut ports, inputs): (PacketPorts, ThreadInputs),
+) -> Result<(PacketThreads, TakeOver), ApiError> {
     let view_before = parts.gossip_view.view.load_full();
     let mut silent = inherited_run.make_sessions(&parts.peer_table, ports.sockets.first()).await?;
     let refused = inherited_run.copy_flows(&parts.packet_path).await?;
@@ -100,7 +102,7 @@ pub(super) async fn take(
     // New queues and sockets get packets at once, so they are opened last.
     ports.grow(&parts.settings.config.load(), inputs.worker_inboxes.len(), &process.descriptors)?;
     let encapsulator = ports.sockets.encapsulator.clone();
-    let (threads, barrier) = Threads::start(parts, ports, inputs)?;
+    let (threads, barrier) = PacketThreads::start(parts, ports, inputs)?;
     let (took_over, last) =
         inherited_run.switch((&parts.packet_path, &parts.peer_table), move || barrier.open()).await?;
     let _ = parts.packet_path.shared.handshakes.try_send(HandshakeMessage::Confirm);
@@ -134,26 +136,26 @@ fn handshake_path_to(host: HostId, view: &View) -> HandshakePath {
 }
 
 /// The members that data probes come back from.
-pub(super) fn reached(parts: &Parts) -> Vec<HostId> {
+pub(super) fn reached(parts: &MemberParts) -> Vec<HostId> {
     let peers = parts.peer_table.all_peers().into_iter().filter(|peer| peer.probes.lock().state() == DataState::Up);
     peers.filter_map(|peer| if let PeerKind::Member(host) = peer.kind { Some(host) } else { None }).collect()
 }
 
 /// Gives a running member to a successor. Returns the member if the successor has failed before the switch.
 pub(super) async fn hand_over_running(
-    process: &mut Process,
-    mut running: Running,
+    process: &mut ProcessState,
+    mut running: RunningMember,
     (mut successor, version): (Successor, u16),
-) -> Result<Next, Box<Running>> {
+) -> Result<NextState, Box<RunningMember>> {
     let _ = tokio::time::timeout(QUIET_WITHIN, process.server.quiet()).await;
     let (parts, path) = (Arc::clone(&running.parts), Arc::clone(&running.parts.packet_path));
-    running.stop_writers(Halt::Graceful).await;
+    running.stop_writers(ShutdownMode::Graceful).await;
     running.threads.stop_saving().await;
     // A plumbing thread that has ended changes nothing either.
     let _ = parts.plumbing.hold().await;
     durable::forbid_writes();
     path.offloader.get().inspect(|fast_path| fast_path.hold());
-    let run = Run {
+    let run = RunConstants {
         wireguard_secret: parts.host_info.keys.secret().into(),
         translator_seed: path.shared.translator.seed(),
         age: Duration::from_millis(path.shared.translator.now_ms(Instant::now())),
@@ -161,7 +163,7 @@ pub(super) async fn hand_over_running(
         workers: running.shared_settings.workers,
         edge_addresses: parts.plumbing.edge_rules().borrow().addresses.clone(),
     };
-    let source = Giver { packet_path: Arc::clone(&path), director: Arc::clone(&parts.director) };
+    let source = HandOverSource { packet_path: Arc::clone(&path), director: Arc::clone(&parts.director) };
     let sockets = (&*process.descriptors, &*process.server);
     let (take_back_state, served) =
         successor.serve((version, run, reached(&parts)), source, sockets, &mut process.signals).await;
@@ -192,21 +194,21 @@ pub(super) async fn hand_over_running(
 
 /// Lets a successor replace a daemon that has stopped everything, for this reason.
 pub(super) async fn hand_over_stopped(
-    process: &mut Process,
+    process: &mut ProcessState,
     mut successor: Successor,
     why: String,
     reached: Vec<HostId>,
-) -> Next {
+) -> NextState {
     process.events.info("take-over", None, format!("this daemon stops before its successor starts: {why}"));
     let outcome =
         successor.replace_stopped(why, reached, (&process.descriptors, &process.server), &mut process.signals).await;
     after(outcome, &successor)
 }
 
-fn after(outcome: Outcome, successor: &Successor) -> Next {
+fn after(outcome: ProbationOutcome, successor: &Successor) -> NextState {
     match outcome {
-        _ if successor.must_stop => Next::Stop,
-        Outcome::Committed => Next::HandedOver,
-        Outcome::TakenBack => Next::TakeBack,
+        _ if successor.must_stop => NextState::Stop,
+        ProbationOutcome::Committed => NextState::HandedOver,
+        ProbationOutcome::TakenBack => NextState::TakeBack,
     }
 }

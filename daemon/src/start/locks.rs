@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use overlay_control::{ApiError, Code};
 
-use crate::process::descriptors::{Descriptors, Lifetime};
+use crate::process::descriptors::{DescriptorLifetime, DescriptorStore};
 
 /// How long a killed daemon's locks may outlive it. A forked child, such as `nft`, holds all its descriptors until
 /// `exec`, which takes a moment on a busy host.
@@ -18,12 +18,12 @@ const PAUSE: Duration = Duration::from_millis(10);
 
 /// Takes the locks and leaves them in `descriptors`, for this daemon and its successors. So two unrelated daemons never share an interface,
 /// a runtime or a state directory.
-pub(super) async fn lock(paths: [PathBuf; 2], descriptors: &Descriptors) -> Result<(), ApiError> {
+pub(super) async fn lock(paths: [PathBuf; 2], descriptors: &DescriptorStore) -> Result<(), ApiError> {
     let deadline = Instant::now() + LOCK_TIMEOUT;
     let mut held = Vec::new();
     for path in paths {
         let name = format!("lock:{}", path.display());
-        if descriptors.get(&name, Lifetime::Daemon).is_some() {
+        if descriptors.get(&name, DescriptorLifetime::Daemon).is_some() {
             continue;
         }
         let opened = File::options().create(true).truncate(false).write(true).open(&path);
@@ -61,7 +61,7 @@ pub(super) async fn lock(paths: [PathBuf; 2], descriptors: &Descriptors) -> Resu
         }
         held.push((name, file));
     }
-    held.into_iter().for_each(|(name, file)| descriptors.keep(name, Lifetime::Daemon, file.into()));
+    held.into_iter().for_each(|(name, file)| descriptors.keep(name, DescriptorLifetime::Daemon, file.into()));
     Ok(())
 }
 
@@ -94,7 +94,7 @@ mod tests {
     async fn lock_that_outlives_its_daemon_for_a_moment_is_waited_for() {
         let directory = tempfile::tempdir().expect("a directory");
         let paths = ["runtime.lock", "state.lock"].map(|name| directory.path().join(name));
-        let (former, descriptors) = (Descriptors::default(), Descriptors::default());
+        let (former, descriptors) = (DescriptorStore::default(), DescriptorStore::default());
         lock(paths.clone(), &former).await.expect("free");
         let mut next = std::pin::pin!(lock(paths, &descriptors));
         tokio::select! {
@@ -110,10 +110,10 @@ mod tests {
     async fn lock_that_is_held_on_is_refused() {
         let directory = tempfile::tempdir().expect("a directory");
         let paths = ["runtime.lock", "state.lock"].map(|name| directory.path().join(name));
-        let former = Descriptors::default();
+        let former = DescriptorStore::default();
         lock(paths.clone(), &former).await.expect("free");
         let began = Instant::now();
-        let error = lock(paths, &Descriptors::default()).await.expect_err("held");
+        let error = lock(paths, &DescriptorStore::default()).await.expect_err("held");
         assert_eq!(error.code, Code::AlreadyRunning.name());
         assert!(began.elapsed() >= LOCK_TIMEOUT);
     }

@@ -13,20 +13,20 @@ use overlay_routing::gossip::Presence;
 use sd_notify::NotifyState;
 use tokio::sync::watch;
 
-use super::assembly::{Assembled, assemble_member, learned_file, stop_plumbing};
+use super::assembly::{AssembledMember, assemble_member, learned_file, stop_plumbing};
 use super::ports::has_queue;
-use super::tasks::Running;
-use super::threads::{STOP_WITHIN, Threads};
-use super::{Next, Process, hand_over, next_caller};
-use crate::changes::director_handle::Change;
+use super::tasks::RunningMember;
+use super::threads::{PacketThreads, STOP_WITHIN};
+use super::{NextState, ProcessState, hand_over, next_caller};
+use crate::changes::director_handle::DirectorRequest;
 use crate::driver::Driver;
 use crate::kubernetes::TableFile;
 use crate::process::errors::internal;
-use crate::process::shutdown::Halt;
+use crate::process::shutdown::ShutdownMode;
 use crate::process::signals::{SignalAction, monotonic, notify};
 use crate::state::fast_path;
 use crate::storage::save_boot_epoch;
-use crate::take_over::{Caller, Plan, Successor};
+use crate::take_over::{HandOverClient, HandOverPlan, Successor};
 
 /// If the whole service stops during probation, the predecessor commits within this time. It is then this daemon that announces the stop.
 const COMMITTED_WITHIN: Duration = Duration::from_secs(2);
@@ -35,21 +35,21 @@ const COMMITTED_WITHIN: Duration = Duration::from_secs(2);
 ///
 /// # Errors
 /// When an essential resource is missing; the host is as it was then.
-pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next, ApiError> {
+pub(super) async fn serve(process: &mut ProcessState, config: Config) -> Result<NextState, ApiError> {
     let mut inherited_run = process.inherited_run.take();
     if let Err(refusal) = process.duplicates.check_start(&config, &process.store).await
         && inherited_run.is_none()
     {
         return Ok(yield_identity(process, refusal));
     }
-    let Assembled { parts, shared_settings, mut driver, ports, threads, writers, plumbing_thread, left } =
+    let AssembledMember { parts, shared_settings, mut driver, ports, threads, writers, plumbing_thread, left } =
         assemble_member(process, config, inherited_run.as_mut()).await?;
     let (threads, took_over) = match &mut inherited_run {
         Some(inherited_run) => hand_over::take(process, (&parts, &mut driver), inherited_run, (ports, threads)).await?,
         None => {
             // A successor that has failed may have left its program.
             let _ = ports.sockets.encapsulator.as_ref().map(|encapsulator| encapsulator.attach());
-            let (threads, barrier) = Threads::start(&parts, ports, threads)?;
+            let (threads, barrier) = PacketThreads::start(&parts, ports, threads)?;
             barrier.open();
             (threads, TakeOver::default())
         }
@@ -58,7 +58,7 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
     parts.packet_path.offloader.get().inspect(|fast_path| fast_path.begin());
     let first_version = writers.boot_epoch.as_ref().map(|epoch| epoch.value).filter(|_| inherited_run.is_some());
     let mut displaced = pin!(process.duplicates.displaced(Arc::clone(&parts.gossip_view), driver.boot_epoch()));
-    let mut running = Running::start(process, (Arc::clone(&parts), shared_settings), (driver, threads), writers);
+    let mut running = RunningMember::start(process, (Arc::clone(&parts), shared_settings), (driver, threads), writers);
     if inherited_run.is_none() {
         start_writers(process, &mut running).await;
     }
@@ -72,7 +72,7 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
         Ok(())
     };
     let mut end = tokio::select! {
-        proven = proof => proven.err().map(End::Failed),
+        proven = proof => proven.err().map(StopReason::Failed),
         end = supervise(process, &running, left.clone()) => Some(end),
     };
     if end.is_none() && !running.has_writers() {
@@ -83,20 +83,20 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
             Some(end) => end,
             None => tokio::select! {
                 end = supervise(process, &running, left.clone()) => end,
-                presence = &mut displaced => End::Displaced(presence),
+                presence = &mut displaced => StopReason::Displaced(presence),
             },
         };
-        let End::TakeOverRequested(caller) = next else { break next };
+        let StopReason::TakeOverRequested(caller) = next else { break next };
         let Some(successor) = Successor::greet(caller, &process.upgrades, &process.events).await else { continue };
         let successor = Box::new(successor);
         let has_device = has_queue(&parts.settings.config.load().overlay.interface, &process.descriptors);
         match successor.plan(&running.shared_settings) {
             Err(refusal) => successor.terminate(&refusal).await,
-            Ok(Plan::StopFirst(why)) => break End::Replaced(successor, why),
+            Ok(HandOverPlan::StopFirst(why)) => break StopReason::Replaced(successor, why),
             Ok(_) if !has_device => {
-                break End::Replaced(successor, "the TUN device was recreated in the meantime".to_owned());
+                break StopReason::Replaced(successor, "the TUN device was recreated in the meantime".to_owned());
             }
-            Ok(Plan::SideBySide(version)) => {
+            Ok(HandOverPlan::SideBySide(version)) => {
                 match hand_over::hand_over_running(process, running, (*successor, version)).await {
                     Ok(next) => {
                         process.text.clone_from(&parts.settings.file_text.lock());
@@ -107,21 +107,21 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
             }
         }
     };
-    if let (End::Signal, Some(probation)) = (&end, process.on_probation()) {
+    if let (StopReason::Signal, Some(probation)) = (&end, process.on_probation()) {
         let _ = tokio::time::timeout(COMMITTED_WITHIN, probation.committed()).await;
     }
     let reached = hand_over::reached(&parts);
     stop(process, running, plumbing_thread, &end).await;
     process.text.clone_from(&parts.settings.file_text.lock());
     Ok(match end {
-        End::Signal | End::TakeOverRequested(_) => Next::Stop,
-        End::Left => Next::Standby(None),
-        End::Displaced(presence) => match process.duplicates.reclaim(presence) {
-            Ok(()) => Next::TakeBack,
+        StopReason::Signal | StopReason::TakeOverRequested(_) => NextState::Stop,
+        StopReason::Left => NextState::Standby(None),
+        StopReason::Displaced(presence) => match process.duplicates.reclaim(presence) {
+            Ok(()) => NextState::TakeBack,
             Err(refusal) => yield_identity(process, refusal),
         },
-        End::Failed(error) => Next::Failed(error),
-        End::Replaced(successor, why) => {
+        StopReason::Failed(error) => NextState::Failed(error),
+        StopReason::Replaced(successor, why) => {
             // The parts hold the device and the ports, which the successor is about to open.
             drop(parts);
             hand_over::hand_over_stopped(process, *successor, why, reached).await
@@ -129,12 +129,12 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
     })
 }
 
-fn yield_identity(process: &Process, refusal: ApiError) -> Next {
+fn yield_identity(process: &ProcessState, refusal: ApiError) -> NextState {
     process.events.warn("identity-cloned", None, format!("{}; {}", refusal.what, refusal.next));
-    Next::Standby(Some(refusal))
+    NextState::Standby(Some(refusal))
 }
 
-async fn start_writers(process: &Process, running: &mut Running) {
+async fn start_writers(process: &ProcessState, running: &mut RunningMember) {
     running.start_writers(process).await;
     process.duplicates.note_started();
     crate::process::last_good::save(&running.parts.settings.file_text.lock());
@@ -143,14 +143,19 @@ async fn start_writers(process: &Process, running: &mut Running) {
 }
 
 /// Stops the tasks, then the packet path. The plumbing is removed only if this host leaves the cluster.
-async fn stop(process: &Process, running: Running, plumbing_thread: JoinHandle<()>, end: &End) {
-    let (parts, has_left, had_writers) = (Arc::clone(&running.parts), matches!(end, End::Left), running.has_writers());
+async fn stop(process: &ProcessState, running: RunningMember, plumbing_thread: JoinHandle<()>, end: &StopReason) {
+    let (parts, has_left, had_writers) =
+        (Arc::clone(&running.parts), matches!(end, StopReason::Left), running.has_writers());
     let leaves = has_left && !parts.member_state.store.keeps_plumbing();
     parts.events.info("stopping", None, end.reason());
-    if matches!(end, End::Signal | End::Failed(_)) {
+    if matches!(end, StopReason::Signal | StopReason::Failed(_)) {
         notify(&[NotifyState::Stopping]);
     }
-    let how = if matches!(end, End::Replaced(..) | End::Displaced(_)) { Halt::Graceful } else { Halt::Immediate };
+    let how = if matches!(end, StopReason::Replaced(..) | StopReason::Displaced(_)) {
+        ShutdownMode::Graceful
+    } else {
+        ShutdownMode::Immediate
+    };
     // The predecessor of a daemon on probation takes the host back.
     let announce_stop = |driver: Driver| {
         if process.on_probation().is_some() && !has_left { drop(driver.step_aside()) } else { driver.leave() }
@@ -184,7 +189,7 @@ async fn stop(process: &Process, running: Running, plumbing_thread: JoinHandle<(
         let _ = TableFile::new(parts.member_state.store.directory(), parts.host_info.id).remove();
         stop_plumbing(&parts.plumbing).await;
         let _ = tokio::task::spawn_blocking(move || plumbing_thread.join()).await;
-    } else if how == Halt::Graceful {
+    } else if how == ShutdownMode::Graceful {
         // A held thread ends without removing anything.
         let _ = parts.plumbing.hold().await;
         let _ = parts.plumbing.stop().await;
@@ -195,7 +200,7 @@ async fn stop(process: &Process, running: Running, plumbing_thread: JoinHandle<(
 
 /// The reason for no longer running as a member.
 #[derive(Debug)]
-enum End {
+enum StopReason {
     /// A signal asked for it.
     Signal,
     /// This host left the cluster.
@@ -205,12 +210,12 @@ enum End {
     /// Members follow a newer run of this identity.
     Displaced(Presence),
     /// A process wants to take over.
-    TakeOverRequested(Caller),
+    TakeOverRequested(HandOverClient),
     /// A successor needs this daemon to stop first, for this reason.
     Replaced(Box<Successor>, String),
 }
 
-impl End {
+impl StopReason {
     fn reason(&self) -> &str {
         match self {
             Self::Signal => "asked to stop",
@@ -229,36 +234,36 @@ fn watchdog_interval() -> Duration {
 }
 
 /// Waits for a signal to stop, for a successor, for this host to leave, or for a part to end on its own. Feeds the watchdog.
-async fn supervise(process: &mut Process, running: &Running, mut left: watch::Receiver<bool>) -> End {
+async fn supervise(process: &mut ProcessState, running: &RunningMember, mut left: watch::Receiver<bool>) -> StopReason {
     let (parts, mut check) = (&*running.parts, crate::process::clock::ticker(Duration::from_secs(1)));
     let (mut ask_at, ask_every) = (tokio::time::Instant::now(), watchdog_interval());
     let mut firewall = parts.plumbing.firewall_changes();
     if running.must_stop {
-        return End::Signal;
+        return StopReason::Signal;
     }
     loop {
         tokio::select! {
             asked = process.signals.next() => match asked {
-                SignalAction::Stop => return End::Signal,
+                SignalAction::Stop => return StopReason::Signal,
                 SignalAction::Reload => {
                     notify(&[NotifyState::Reloading, monotonic()]);
                     // The outcome is recorded as an event by the director.
-                    let _ = parts.director.call(Change::Reload).await;
+                    let _ = parts.director.call(DirectorRequest::Reload).await;
                     notify(&[NotifyState::Ready]);
                 }
             },
             // The caller is heard elsewhere, because this future may be dropped.
             caller = next_caller(&process.hand_over_listener, process.probation.as_deref()), if running.has_writers() => {
-                return End::TakeOverRequested(caller);
+                return StopReason::TakeOverRequested(caller);
             }
             // The sender lives in the parts, which outlive this.
-            Ok(_) = left.wait_for(|left| *left) => return End::Left,
+            Ok(_) = left.wait_for(|left| *left) => return StopReason::Left,
             Ok(()) = firewall.changed() => {
                 parts.packet_path.offloader.get().inspect(|fast_path| fast_path.handle_firewall_change());
             }
             now = check.tick() => {
                 if let Some(cause) = running.threads.failure() {
-                    return End::Failed(internal("a part of the daemon ended on its own", cause));
+                    return StopReason::Failed(internal("a part of the daemon ended on its own", cause));
                 }
                 if now < ask_at && process.probation.as_ref().is_none_or(|probation| probation.is_committed()) {
                     continue;

@@ -25,20 +25,25 @@ use overlay_config::{Config, MembershipLayer, MembershipMode, durable};
 use overlay_control::client::last_failure;
 use overlay_control::{ApiError, Code};
 
-use crate::control_socket::{Access, Server};
+use crate::control_socket::{AccessControl, ControlServer};
 use crate::health::events::EventLog;
-use crate::membership::Store;
-use crate::process::descriptors::Descriptors;
+use crate::membership::MembershipStore;
+use crate::process::descriptors::DescriptorStore;
 use crate::process::errors::{config_error, internal};
 use crate::process::last_good;
 use crate::process::signals::{Signals, notify};
 use crate::process::upgrades::Upgrades;
 use crate::state::settings::{check_identities, load_text};
 use crate::storage::StateDir;
-use crate::take_over::{Aftermath, Caller, Door, Inheritance, Predecessor, Probation, report_failure};
+use crate::take_over::{
+    HandOverClient, HandOverListener, InheritedRun, Predecessor, Probation, TakeBackState, report_failure,
+};
 
-pub use crate::process::upgrades::Afterwards;
+pub use crate::process::upgrades::AfterHandOver;
 pub use removal::remove_plumbing;
+
+#[doc(hidden)]
+pub use crate::former_names::start::*;
 
 /// How long a daemon that cannot start waits before it exits. Its unit restarts it after 100 ms, which is meant for crashes.
 const FAILURE_PAUSE: Duration = Duration::from_millis(900);
@@ -49,7 +54,7 @@ const TAKE_BACK_PAUSE: Duration = Duration::from_millis(100);
 
 /// What a daemon does about another one that runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Arrival {
+pub enum LaunchMode {
     /// It fails.
     Alone,
     /// It takes over.
@@ -57,34 +62,34 @@ pub enum Arrival {
 }
 
 /// The state that lasts as long as this daemon has the host.
-pub(crate) struct Process {
+pub(crate) struct ProcessState {
     /// The configuration file.
     pub(crate) config_path: PathBuf,
     /// The text of the file in effect.
     pub(crate) text: String,
     /// The saved membership.
-    pub(crate) store: Store,
+    pub(crate) store: MembershipStore,
     /// The control socket.
-    pub(crate) server: Arc<Server>,
+    pub(crate) server: Arc<ControlServer>,
     pub(crate) signals: Signals,
     /// The events of standby and membership alike.
     pub(crate) events: EventLog,
     pub(crate) upgrades: Arc<Upgrades>,
     /// The locks, and the sockets that a successor gets.
-    descriptors: Arc<Descriptors>,
-    hand_over_listener: Door,
+    descriptors: Arc<DescriptorStore>,
+    hand_over_listener: HandOverListener,
     /// The run of a predecessor, until the start as a member takes it.
-    inherited_run: Option<Inheritance>,
+    inherited_run: Option<InheritedRun>,
     /// `None` for a daemon that never had a predecessor.
     probation: Option<Arc<Probation>>,
     /// Whether that probation has begun.
     has_probation_begun: bool,
     /// Set when the host has been taken back from a successor.
-    take_back_state: Aftermath,
-    duplicates: duplicates::Rivals,
+    take_back_state: TakeBackState,
+    duplicates: duplicates::DuplicateGuard,
 }
 
-impl Process {
+impl ProcessState {
     /// The layer of this host's membership, where it has one.
     pub(crate) fn layer(&self) -> Option<MembershipLayer> {
         self.store.layer()
@@ -112,13 +117,13 @@ impl Process {
     }
 
     /// The state to begin with.
-    fn first_state(&self) -> Result<Next, ApiError> {
-        Ok(if self.config()?.role == MembershipMode::Standby { Next::Standby(None) } else { Next::Member })
+    fn first_state(&self) -> Result<NextState, ApiError> {
+        Ok(if self.config()?.role == MembershipMode::Standby { NextState::Standby(None) } else { NextState::Member })
     }
 }
 
 /// Waits for a process that wants to take over. None is heard during this daemon's own probation.
-async fn next_caller(hand_over_listener: &Door, probation: Option<&Probation>) -> Caller {
+async fn next_caller(hand_over_listener: &HandOverListener, probation: Option<&Probation>) -> HandOverClient {
     if let Some(probation) = probation {
         probation.committed().await;
     }
@@ -127,7 +132,7 @@ async fn next_caller(hand_over_listener: &Door, probation: Option<&Probation>) -
 
 /// The daemon's next state.
 #[derive(Debug)]
-pub(crate) enum Next {
+pub(crate) enum NextState {
     /// Exit normally.
     Stop,
     /// Enter standby, with the error if this host is a member but cannot run as one.
@@ -146,13 +151,13 @@ pub(crate) enum Next {
 ///
 /// # Errors
 /// When an essential resource is missing; the error is then left beside the control socket for `overlayctl`.
-pub fn run(config_path: &Path, mode: Arrival, after_hand_over: Afterwards) -> Result<(), ApiError> {
+pub fn run(config_path: &Path, mode: LaunchMode, after_hand_over: AfterHandOver) -> Result<(), ApiError> {
     let mut predecessor = None;
     let text = Config::text_or_empty(config_path).map_err(|problems| config_error(config_path, &problems));
     let socket = Config::socket_of(text.as_deref().unwrap_or_default());
     let served = text.and_then(|text| load_and_serve((config_path, text), (mode, after_hand_over), &mut predecessor));
     let Err(error) = served else { return Ok(()) };
-    let unasked = || Predecessor::find(&socket).ok().flatten().filter(|_| mode == Arrival::TakeOver);
+    let unasked = || Predecessor::find(&socket).ok().flatten().filter(|_| mode == LaunchMode::TakeOver);
     if let Some(predecessor) = predecessor.or_else(unasked) {
         // It carries on, and a rollout stops here.
         report_failure(&predecessor, &error);
@@ -173,7 +178,7 @@ pub fn run(config_path: &Path, mode: Arrival, after_hand_over: Afterwards) -> Re
 
 fn load_and_serve(
     (config_path, mut text): (&Path, String),
-    (mut mode, after_hand_over): (Arrival, Afterwards),
+    (mut mode, after_hand_over): (LaunchMode, AfterHandOver),
     predecessor: &mut Option<Predecessor>,
 ) -> Result<(), ApiError> {
     let state_dir = Config::state_dir_of(&text, config_path);
@@ -189,20 +194,23 @@ fn load_and_serve(
     runtime.block_on(async {
         let (mut signals, events) = (Signals::take()?, EventLog::default());
         loop {
-            let descriptors = Arc::new(Descriptors::default());
+            let descriptors = Arc::new(DescriptorStore::default());
             let offered = tokio::select! {
                 offered = hand_over::claim(&config, (mode, after_hand_over), &descriptors, predecessor) => offered?,
                 () = signals.stop() => return Ok(()),
             };
-            let server =
-                Server::bind(&config.paths.socket, Access::new(overlay_forwarder::device::own_uid()), &descriptors)
-                    .map_err(|error| error.to_api())?;
+            let server = ControlServer::bind(
+                &config.paths.socket,
+                AccessControl::new(overlay_forwarder::device::own_uid()),
+                &descriptors,
+            )
+            .map_err(|error| error.to_api())?;
             last_failure::clear(&config.paths.socket);
             let (inherited_run, probation) = offered.map_or((None, None), |mut offered| {
                 server.idle.lock().append(&mut offered.connections);
                 (offered.inherited_run.take(), Some(Probation::new(offered)))
             });
-            let mut process = Process {
+            let mut process = ProcessState {
                 config_path: config_path.to_owned(),
                 text,
                 // Reopened now that no other daemon writes.
@@ -211,63 +219,63 @@ fn load_and_serve(
                 signals,
                 events: events.clone(),
                 upgrades: Arc::clone(&upgrades),
-                hand_over_listener: Door::open(&config.paths.socket, &descriptors)?,
+                hand_over_listener: HandOverListener::open(&config.paths.socket, &descriptors)?,
                 descriptors,
                 inherited_run,
                 probation,
                 has_probation_begun: false,
-                take_back_state: Aftermath::default(),
-                duplicates: duplicates::Rivals::default(),
+                take_back_state: TakeBackState::default(),
+                duplicates: duplicates::DuplicateGuard::default(),
             };
             let outcome = serve(&mut process).await;
             predecessor.take_if(|_| process.on_probation().is_none());
             process.descriptors.close_all();
-            if !matches!(outcome?, Next::HandedOver) || after_hand_over == Afterwards::Exit {
+            if !matches!(outcome?, NextState::HandedOver) || after_hand_over == AfterHandOver::Exit {
                 return Ok(());
             }
             tracing::info!("this daemon waits to be stopped, and takes the host back if no other is left");
-            (text, signals, mode) = (process.text, process.signals, Arrival::Alone);
+            (text, signals, mode) = (process.text, process.signals, LaunchMode::Alone);
         }
     })
 }
 
 fn peek_layer(state_dir: &Path) -> Result<Option<MembershipLayer>, ApiError> {
     let directory = StateDir::open(state_dir).map_err(|error| error.to_api())?;
-    Store::peek_layer(&Arc::new(directory)).map_err(|error| error.to_api())
+    MembershipStore::peek_layer(&Arc::new(directory)).map_err(|error| error.to_api())
 }
 
-fn open_store(state_dir: &Path) -> Result<Store, ApiError> {
+fn open_store(state_dir: &Path) -> Result<MembershipStore, ApiError> {
     let directory = StateDir::open(state_dir).map_err(|error| error.to_api())?;
-    Store::open(&Arc::new(directory)).map_err(|error| error.to_api())
+    MembershipStore::open(&Arc::new(directory)).map_err(|error| error.to_api())
 }
 
 /// Whether a start failed on the identity of a host with a saved membership. A mismatch between the two is fixed by
 /// `overlayctl leave`, which needs a running daemon.
-fn needs_leave(store: &Store, error: &ApiError) -> bool {
+fn needs_leave(store: &MembershipStore, error: &ApiError) -> bool {
     error.code == Code::Identity.name() && store.saved_membership().is_some()
 }
 
 /// Switches between standby and membership, until the daemon stops or has handed over.
-async fn serve(process: &mut Process) -> Result<Next, ApiError> {
+async fn serve(process: &mut ProcessState) -> Result<NextState, ApiError> {
     let (mut next, mut was_in_standby) = (process.first_state()?, false);
     let mut taken_back_at: Option<Instant> = None;
     loop {
         next = match next {
-            Next::Stop | Next::HandedOver => return Ok(next),
-            Next::Failed(error) => return Err(error),
-            Next::TakeBack => {
+            NextState::Stop | NextState::HandedOver => return Ok(next),
+            NextState::Failed(error) => return Err(error),
+            NextState::TakeBack => {
                 (taken_back_at, was_in_standby) = (Some(Instant::now()), false);
                 durable::allow_writes();
                 process.descriptors.own_files();
                 process.store = open_store(process.store.directory().path())?;
                 process.first_state()?
             }
-            Next::Standby(failure) => {
+            NextState::Standby(failure) => {
                 was_in_standby = true;
                 process.descriptors.close_members();
                 standby::serve(process, failure).await?
             }
-            Next::Member => {
+            NextState::Member => {
                 let started = match process.config() {
                     Ok(config) => member::serve(process, config).await,
                     Err(error) => Err(error),
@@ -280,7 +288,7 @@ async fn serve(process: &mut Process) -> Result<Next, ApiError> {
                         tracing::debug!(why = %error.why, "{}", error.what);
                         notify(&[sd_notify::NotifyState::Watchdog]);
                         tokio::time::sleep(TAKE_BACK_PAUSE).await;
-                        Next::Member
+                        NextState::Member
                     }
                     // After standby, a client is waiting to read the error. Otherwise the predecessor or the service manager gets it.
                     Err(error)
@@ -288,7 +296,7 @@ async fn serve(process: &mut Process) -> Result<Next, ApiError> {
                             || needs_leave(&process.store, &error) && process.on_probation().is_none() =>
                     {
                         tracing::error!(code = error.code, why = %error.why, next = %error.next, "{}", error.what);
-                        Next::Standby(Some(error))
+                        NextState::Standby(Some(error))
                     }
                     Err(error) => return Err(error),
                 }

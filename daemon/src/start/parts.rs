@@ -17,30 +17,30 @@ use overlay_wire::Mtu;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
-use super::Process;
-use crate::changes::director_handle::{Change, DirectorHandle};
-use crate::discovery::names::{NameState, Upstreams};
-use crate::discovery::services::{self, Registry, ServiceState};
+use super::ProcessState;
+use crate::changes::director_handle::{DirectorHandle, DirectorRequest};
+use crate::discovery::names::{DnsUpstreams, NameState};
+use crate::discovery::services::{self, ServiceRegistry, ServiceState};
 use crate::edge::EdgeState;
 use crate::health::events::EventLog;
 use crate::kubernetes::KubernetesState;
-use crate::membership::{MembershipState, Work};
+use crate::membership::{IssuerWork, MembershipState};
 use crate::mesh::MeshState;
 use crate::process::clock::unix_now;
-use crate::requests::Parts;
+use crate::requests::MemberParts;
 use crate::sites::SiteState;
-use crate::state::cluster_policy::ClusterPolicy;
+use crate::state::cluster_policy::ClusterPolicyState;
 use crate::state::coordinator::SharedCoordinator;
 use crate::state::definitions::DefinitionState;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_info::StaticHostInfo;
-use crate::state::limits::Limits;
+use crate::state::limits::LimitStore;
 use crate::state::packet_path::PacketPath;
 use crate::state::rule_names::RuleNames;
-use crate::state::settings::Settings;
+use crate::state::settings::DaemonSettings;
 
 /// The files and threads that exist before the parts are made.
-pub(super) struct Ingredients {
+pub(super) struct PartInputs {
     pub(super) packet_path: PacketPath,
     pub(super) identity: IdentityPublic,
     pub(super) keys: Keys,
@@ -49,12 +49,12 @@ pub(super) struct Ingredients {
     pub(super) kernel_tunnels: BTreeMap<String, String>,
     pub(super) offload: overlay_forwarder::device::Offload,
     pub(super) tells_joined_udp: bool,
-    pub(super) work: mpsc::Sender<Work>,
+    pub(super) work: mpsc::Sender<IssuerWork>,
     pub(super) leave: watch::Sender<bool>,
     pub(super) policy: PolicyState,
-    pub(super) registry: Arc<Registry>,
-    pub(super) changes: mpsc::Sender<Change>,
-    pub(super) limits: Limits,
+    pub(super) registry: Arc<ServiceRegistry>,
+    pub(super) changes: mpsc::Sender<DirectorRequest>,
+    pub(super) limits: LimitStore,
     pub(super) definitions: DefinitionState,
     pub(super) edge: EdgeState,
     pub(super) sites: SiteState,
@@ -67,8 +67,8 @@ pub(super) struct Ingredients {
 }
 
 /// The parts as they are before the director has published anything.
-pub(super) fn assemble(process: &Process, config: Config, inputs: Ingredients) -> Parts {
-    let Ingredients {
+pub(super) fn assemble(process: &ProcessState, config: Config, inputs: PartInputs) -> MemberParts {
+    let PartInputs {
         packet_path,
         identity,
         keys,
@@ -95,10 +95,10 @@ pub(super) fn assemble(process: &Process, config: Config, inputs: Ingredients) -
     } = inputs;
     let addresses = host_addresses(&config.node.prefixes);
     let zone = Zone::new(&config.dns.domain, &[], &[], 1).expect("the configured domain was checked");
-    let upstreams = Upstreams::new(config.dns.forward.clone(), &addresses);
-    Parts {
+    let upstreams = DnsUpstreams::new(config.dns.forward.clone(), &addresses);
+    MemberParts {
         kubernetes: Arc::new(kubernetes),
-        settings: Arc::new(Settings {
+        settings: Arc::new(DaemonSettings {
             config: ArcSwap::from_pointee(config),
             path: process.config_path.clone(),
             file_text: Mutex::new(process.text.clone()),
@@ -137,13 +137,13 @@ pub(super) fn assemble(process: &Process, config: Config, inputs: Ingredients) -
             leave,
             host: identity.host_id(),
         }),
-        policy_state: Arc::new(ClusterPolicy {
+        policy_state: Arc::new(ClusterPolicyState {
             state: ArcSwap::from_pointee(policy),
             heard: Default::default(),
             names: Arc::new(rule_names),
         }),
         service_state: Arc::new(ServiceState {
-            catalogue: services::View::new(Watched::new(registry.index(), unix_now())),
+            catalogue: services::CatalogueView::new(Watched::new(registry.index(), unix_now())),
             registry,
             may_define: AtomicBool::new(true),
             grant: Default::default(),

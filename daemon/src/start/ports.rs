@@ -8,13 +8,13 @@ use overlay_control::ApiError;
 use overlay_forwarder::device::{Credits, DeviceConfig, DeviceError, Queue, QueueIndex};
 use overlay_wire::Mtu;
 
-use super::sockets::{Sockets, open_sockets};
-use crate::process::descriptors::{Descriptors, Lifetime};
+use super::sockets::{UnderlaySockets, open_sockets};
+use crate::process::descriptors::{DescriptorLifetime, DescriptorStore};
 use crate::process::errors::device_error;
 
 /// The state of the host at a start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Found {
+pub(super) enum HostAtStart {
     /// Nothing of ours.
     Bare,
     /// The plumbing of an earlier run.
@@ -22,16 +22,16 @@ pub(super) enum Found {
 }
 
 /// The TUN's queues and the underlay's sockets, one set for each worker.
-pub(super) struct Ports {
+pub(super) struct PacketPorts {
     pub(super) device: DeviceConfig,
     pub(super) queues: Vec<Queue>,
-    pub(super) sockets: Sockets,
-    pub(super) found: Found,
+    pub(super) sockets: UnderlaySockets,
+    pub(super) found: HostAtStart,
 }
 
-impl Ports {
+impl PacketPorts {
     /// Opens those of the first worker, and creates the device if it does not exist.
-    pub(super) fn open(config: &Config, mtu: Mtu, descriptors: &Descriptors) -> Result<Self, ApiError> {
+    pub(super) fn open(config: &Config, mtu: Mtu, descriptors: &DescriptorStore) -> Result<Self, ApiError> {
         let sockets = open_sockets(config, descriptors)?;
         let credits = Credits::new().inspect_err(|error| {
             tracing::info!(cause = %error, "no eBPF: a container that floods the overlay costs this host more");
@@ -42,12 +42,18 @@ impl Ports {
             return Err(device_error(DeviceError::Busy { name: device.name }));
         }
         // Containers may be attached already, so an earlier run's plumbing stays even if this start fails.
-        let found = if overlay_forwarder::device::exists(&device.name) { Found::Plumbed } else { Found::Bare };
+        let found =
+            if overlay_forwarder::device::exists(&device.name) { HostAtStart::Plumbed } else { HostAtStart::Bare };
         Ok(Self { queues: vec![open_queue(&device, 0, descriptors)?], device, sockets, found })
     }
 
     /// Opens those of further workers, up to this number.
-    pub(super) fn grow(&mut self, config: &Config, workers: usize, descriptors: &Descriptors) -> Result<(), ApiError> {
+    pub(super) fn grow(
+        &mut self,
+        config: &Config,
+        workers: usize,
+        descriptors: &DescriptorStore,
+    ) -> Result<(), ApiError> {
         for index in self.queues.len()..workers {
             let queue = self
                 .sockets
@@ -67,24 +73,25 @@ fn queue_name(interface: &str, index: usize) -> String {
 }
 
 /// Whether the descriptors hold a queue of the device. They do not if a worker has had to make the device anew.
-pub(super) fn has_queue(interface: &str, descriptors: &Descriptors) -> bool {
-    let first = descriptors.get(&queue_name(interface, 0), Lifetime::Member);
+pub(super) fn has_queue(interface: &str, descriptors: &DescriptorStore) -> bool {
+    let first = descriptors.get(&queue_name(interface, 0), DescriptorLifetime::Member);
     first.is_some_and(|queue| overlay_forwarder::device::is_attached(queue.as_fd()))
 }
 
-fn open_queue(device: &DeviceConfig, index: usize, descriptors: &Descriptors) -> Result<Queue, ApiError> {
+fn open_queue(device: &DeviceConfig, index: usize, descriptors: &DescriptorStore) -> Result<Queue, ApiError> {
     let (name, index) = (queue_name(&device.name, index), QueueIndex(index as u16));
-    if let Some(queue) = descriptors.get(&name, Lifetime::Member).and_then(|fd| Queue::adopt(fd, index).ok()) {
+    if let Some(queue) = descriptors.get(&name, DescriptorLifetime::Member).and_then(|fd| Queue::adopt(fd, index).ok())
+    {
         return Ok(queue);
     }
     Queue::open(device, index)
         .map_err(device_error)
-        .inspect(|it| descriptors.insert(&name, Lifetime::Member, it.as_fd()))
+        .inspect(|it| descriptors.insert(&name, DescriptorLifetime::Member, it.as_fd()))
 }
 
 /// After a failed start, lets a new device disappear when its last queue is closed.
-pub(super) fn remove_device(queue: &Queue, found: Found) {
-    if found == Found::Bare
+pub(super) fn remove_device(queue: &Queue, found: HostAtStart) {
+    if found == HostAtStart::Bare
         && let Err(error) = overlay_forwarder::device::clear_persistence(queue)
     {
         tracing::warn!(cause = %error, "the TUN device stays");

@@ -13,23 +13,27 @@ use overlay_forwarder::worker::{RawSocket, ReceiveSockets, SendSockets};
 use socket2::SockRef;
 
 use crate::net::gossip_sockets::GossipSockets;
-use crate::process::descriptors::{Descriptors, Lifetime};
+use crate::process::descriptors::{DescriptorLifetime, DescriptorStore};
 use crate::process::errors::{internal, socket_error};
 
 /// The underlay's sockets.
-pub(super) struct Sockets {
+pub(super) struct UnderlaySockets {
     /// An IPv4 and an IPv6 socket for each worker.
     udp: Vec<[Option<Arc<OwnedFd>>; 2]>,
     raw: Vec<RawSocket>,
     pub(super) encapsulator: Option<Arc<Encapsulator>>,
 }
 
-fn open_pair(config: &Config, worker: usize, descriptors: &Descriptors) -> Result<[Option<Arc<OwnedFd>>; 2], ApiError> {
+fn open_pair(
+    config: &Config,
+    worker: usize,
+    descriptors: &DescriptorStore,
+) -> Result<[Option<Arc<OwnedFd>>; 2], ApiError> {
     let (number, mark) = (config.overlay.listen_port, config.plumbing.mark_socket);
     // The first bind is exclusive, which proves that the port is free. Shared binds cannot.
     let port = if worker == 0 { Port::Alone(number) } else { Port::Shared(number) };
     let open = |family| {
-        descriptors.open(&format!("udp/{}/{number}/{worker}", version(family)), Lifetime::Member, || {
+        descriptors.open(&format!("udp/{}/{number}/{worker}", version(family)), DescriptorLifetime::Member, || {
             open_udp(family, port, mark)
         })
     };
@@ -48,7 +52,7 @@ fn version(family: Family) -> u8 {
 }
 
 /// Opens the sockets of the first worker.
-pub(super) fn open_sockets(config: &Config, descriptors: &Descriptors) -> Result<Sockets, ApiError> {
+pub(super) fn open_sockets(config: &Config, descriptors: &DescriptorStore) -> Result<UnderlaySockets, ApiError> {
     let (first, mark) = (open_pair(config, 0, descriptors)?, config.plumbing.mark_socket);
     let mut raw = Vec::new();
     if config.may_send_plain() {
@@ -56,10 +60,11 @@ pub(super) fn open_sockets(config: &Config, descriptors: &Descriptors) -> Result
         for &family in families {
             for protocol in RawProtocol::ALL {
                 let name = |kind| format!("{kind}/{}/{}", version(family), protocol.number());
-                let fd = descriptors.open(&name("raw"), Lifetime::Member, || open_raw(family, protocol, mark));
+                let fd =
+                    descriptors.open(&name("raw"), DescriptorLifetime::Member, || open_raw(family, protocol, mark));
                 let fd = Arc::new(fd.map_err(socket_error)?);
-                let notes =
-                    descriptors.open(&name("notes"), Lifetime::Member, || segment_sizes::open(family, protocol, mark));
+                let notes = descriptors
+                    .open(&name("notes"), DescriptorLifetime::Member, || segment_sizes::open(family, protocol, mark));
                 let notes = notes.inspect_err(|error| {
                     tracing::debug!(cause = %error, "UDP that a network interface coalesces cannot be segmented again");
                 });
@@ -72,23 +77,23 @@ pub(super) fn open_sockets(config: &Config, descriptors: &Descriptors) -> Result
             tracing::info!(cause = %error, "GRE and IPIP fall back to software segmentation, which is slower");
         })
     });
-    Ok(Sockets { udp: vec![first], raw, encapsulator: encapsulator.and_then(Result::ok).map(Arc::new) })
+    Ok(UnderlaySockets { udp: vec![first], raw, encapsulator: encapsulator.and_then(Result::ok).map(Arc::new) })
 }
 
-fn open_encapsulator(config: &Config, descriptors: &Descriptors) -> std::io::Result<Encapsulator> {
+fn open_encapsulator(config: &Config, descriptors: &DescriptorStore) -> std::io::Result<Encapsulator> {
     let (device, mark) = (encapsulator::device_name(&config.overlay.interface), config.plumbing.mark_socket);
     let name = format!("tap/{device}");
-    match descriptors.get(&name, Lifetime::Member).and_then(|fd| Encapsulator::adopt(fd, &device, mark).ok()) {
+    match descriptors.get(&name, DescriptorLifetime::Member).and_then(|fd| Encapsulator::adopt(fd, &device, mark).ok())
+    {
         Some(adopted) => Ok(adopted),
-        None => {
-            Encapsulator::new(&device, mark).inspect(|new| descriptors.insert(&name, Lifetime::Member, new.device()))
-        }
+        None => Encapsulator::new(&device, mark)
+            .inspect(|new| descriptors.insert(&name, DescriptorLifetime::Member, new.device())),
     }
 }
 
-impl Sockets {
+impl UnderlaySockets {
     /// Opens the sockets of one more worker.
-    pub(super) fn add_worker(&mut self, config: &Config, descriptors: &Descriptors) -> Result<(), ApiError> {
+    pub(super) fn add_worker(&mut self, config: &Config, descriptors: &DescriptorStore) -> Result<(), ApiError> {
         for first in self.udp[0].iter().flatten() {
             SockRef::from(first)
                 .set_reuse_port(true)

@@ -23,17 +23,17 @@ use overlay_wire::Prefix;
 use overlay_wire::membership::Labels;
 use tokio::sync::{Mutex, broadcast, mpsc, watch};
 
-use crate::control_socket::{Backend, Caller, NoBatches};
-use crate::discovery::services::Registry;
+use crate::control_socket::{NoCapture, PeerCredentials, RequestHandler};
+use crate::discovery::services::ServiceRegistry;
 use crate::health::events::EventLog;
 use crate::membership::{
-    JoinFallbacks, SavedMembership, Store, create, host_name, identity_or_new, join, leave, restore,
+    JoinFallbacks, MembershipStore, SavedMembership, create, host_name, identity_or_new, join, leave, restore,
 };
 use crate::process::errors::{config_error, on_one_line};
-use crate::process::shutdown::Halt;
+use crate::process::shutdown::ShutdownMode;
 use crate::process::signals::{SignalAction, notify};
 use crate::process::upgrades::Upgrades;
-use crate::start::{Next, Process, hand_over, next_caller};
+use crate::start::{NextState, ProcessState, hand_over, next_caller};
 use crate::state::settings::load_text;
 use crate::take_over::Successor;
 
@@ -43,11 +43,11 @@ const WATCHDOG_EVERY: Duration = Duration::from_secs(1);
 const MAX_REPORTED: usize = 4;
 
 /// Answers requests of a host in standby.
-struct Standby {
+struct StandbyHandler {
     config_path: std::path::PathBuf,
     /// The text of the file in effect.
     text: Mutex<String>,
-    store: Store,
+    store: MembershipStore,
     /// The error that keeps this member from running.
     failure: parking_lot::Mutex<Option<ApiError>>,
     /// The last report of `overlay-kubernetes`, on a Kubernetes node.
@@ -63,7 +63,7 @@ struct Standby {
 
 /// The handling of a pool that overlaps a network of this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Overlap {
+enum OverlapPolicy {
     Refuse,
     Accept,
 }
@@ -72,14 +72,14 @@ enum Overlap {
 ///
 /// # Errors
 /// When a probation cannot begin. A refusal goes to the client that asked.
-pub(crate) async fn serve(process: &mut Process, failure: Option<ApiError>) -> Result<Next, ApiError> {
+pub(crate) async fn serve(process: &mut ProcessState, failure: Option<ApiError>) -> Result<NextState, ApiError> {
     // A member that merely failed to start keeps its plumbing.
     let is_new = failure.is_none() && !process.store.keeps_plumbing();
     if is_new {
         clear_host(process.store.directory().path()).await;
     }
     let (ready, mut becomes) = mpsc::channel(1);
-    let standby = Arc::new(Standby {
+    let standby = Arc::new(StandbyHandler {
         config_path: process.config_path.clone(),
         text: Mutex::new(process.text.clone()),
         store: process.store.clone(),
@@ -94,7 +94,7 @@ pub(crate) async fn serve(process: &mut Process, failure: Option<ApiError>) -> R
     if let Some(probation) = process.begin_probation(Default::default())? {
         tokio::spawn(async move { probation.prove().await });
     }
-    let (stop, stopped) = watch::channel(Halt::NotRequested);
+    let (stop, stopped) = watch::channel(ShutdownMode::NotRequested);
     let mut successor = None;
     let api = tokio::spawn(Arc::clone(&process.server).run(Arc::clone(&standby), stopped));
     standby.events.info("standby", None, "this host is not a member of a cluster");
@@ -103,9 +103,9 @@ pub(crate) async fn serve(process: &mut Process, failure: Option<ApiError>) -> R
     let mut may_start = std::pin::pin!(process.duplicates.may_start(|| standby.failure.lock().is_some()));
     let next = loop {
         tokio::select! {
-            () = &mut may_start => break Next::Member,
+            () = &mut may_start => break NextState::Member,
             asked = process.signals.next() => match asked {
-                SignalAction::Stop => break Next::Stop,
+                SignalAction::Stop => break NextState::Stop,
                 SignalAction::Reload => {
                     if let Err(error) = standby.reload().await {
                         standby.events.warn("config-refused", None, format!("{}: {}", error.what, error.why));
@@ -116,21 +116,21 @@ pub(crate) async fn serve(process: &mut Process, failure: Option<ApiError>) -> R
                 if is_new {
                     crate::take_over::note_joined(process.store.directory().path());
                 }
-                break Next::Member;
+                break NextState::Member;
             }
             caller = next_caller(&process.hand_over_listener, process.probation.as_deref()) => {
                 successor = Successor::greet(caller, &process.upgrades, &process.events).await;
                 if successor.is_some() {
-                    break Next::HandedOver;
+                    break NextState::HandedOver;
                 }
             }
             _ = watchdog.tick() => notify(&[sd_notify::NotifyState::Watchdog]),
         }
     };
-    if matches!(next, Next::Stop) {
+    if matches!(next, NextState::Stop) {
         notify(&[sd_notify::NotifyState::Stopping]);
     }
-    stop.send_replace(if successor.is_some() { Halt::Graceful } else { Halt::Immediate });
+    stop.send_replace(if successor.is_some() { ShutdownMode::Graceful } else { ShutdownMode::Immediate });
     let _ = api.await;
     process.text.clone_from(&*standby.text.lock().await);
     Ok(match successor {
@@ -141,7 +141,7 @@ pub(crate) async fn serve(process: &mut Process, failure: Option<ApiError>) -> R
     })
 }
 
-impl Standby {
+impl StandbyHandler {
     fn refusal(&self) -> ApiError {
         // The error is that of the last attempt, and its cause may be gone by now.
         let failure = self.failure.lock().clone().map(|error| ApiError {
@@ -315,7 +315,7 @@ impl Standby {
         (token, fallbacks): (&SecretText, JoinFallbacks),
         name: Option<&str>,
         trusted_underlay: Vec<Prefix>,
-        overlap: Overlap,
+        overlap: OverlapPolicy,
     ) -> Result<Response, ApiError> {
         let mut text = self.text.lock().await;
         self.refuse_second()?;
@@ -338,7 +338,7 @@ impl Standby {
         );
         leaves_services(&config, &saved.pool, &next)?;
         let config = self.check(&text, &saved)?;
-        if overlap == Overlap::Refuse {
+        if overlap == OverlapPolicy::Refuse {
             let next = format!(
                 "give that network of this host other addresses, or take it down where nothing needs it, and join again with the \
                  same token; or add --force, where nobody there needs to reach this host; the issuer keeps this host's subnet: if it \
@@ -357,7 +357,7 @@ impl Standby {
 
     async fn on_disk(
         &self,
-        write: impl FnOnce(&Store) -> Result<(), crate::storage::StateError> + Send + 'static,
+        write: impl FnOnce(&MembershipStore) -> Result<(), crate::storage::StateFileError> + Send + 'static,
     ) -> Result<(), ApiError> {
         let store = self.store.clone();
         let written = tokio::task::spawn_blocking(move || write(&store)).await;
@@ -453,10 +453,10 @@ fn joined(saved: &SavedMembership, identity: &IdentityKey) -> Result<Joined, Api
     })
 }
 
-impl Backend for Standby {
-    type Batches = NoBatches;
+impl RequestHandler for StandbyHandler {
+    type Batches = NoCapture;
 
-    async fn handle(&self, caller: Caller, request: Request) -> Result<Response, ApiError> {
+    async fn handle(&self, caller: PeerCredentials, request: Request) -> Result<Response, ApiError> {
         match request {
             Request::Version => Ok(Response::Version(self.version())),
             Request::Upgrade => self.upgrades.start_successor(caller.uid).map(Response::Upgrade),
@@ -487,7 +487,7 @@ impl Backend for Standby {
             }
             Request::Membership(MembershipRequest::Join { token, name, trusted_underlay, force, at, proxy }) => {
                 let fallbacks = JoinFallbacks { at, proxy: proxy.and_then(|url| url.reveal().parse().ok()) };
-                let overlap = if force { Overlap::Accept } else { Overlap::Refuse };
+                let overlap = if force { OverlapPolicy::Accept } else { OverlapPolicy::Refuse };
                 self.join((&token, fallbacks), name.as_deref(), trusted_underlay, overlap).await
             }
             Request::Membership(MembershipRequest::Leave { keep_identity })
@@ -496,7 +496,7 @@ impl Backend for Standby {
                 let config = self.config().await?;
                 leave(&self.store, &config, keep_identity)?;
                 if let Ok(registry) =
-                    Registry::open(self.store.directory(), self.events.clone(), std::time::Instant::now())
+                    ServiceRegistry::open(self.store.directory(), self.events.clone(), std::time::Instant::now())
                 {
                     registry.erase_definitions();
                 }
@@ -526,7 +526,7 @@ impl Backend for Standby {
         self.events.subscribe()
     }
 
-    async fn capture(&self, _request: &CaptureRequest) -> Result<NoBatches, ApiError> {
+    async fn capture(&self, _request: &CaptureRequest) -> Result<NoCapture, ApiError> {
         Err(self.refusal())
     }
 }
@@ -558,21 +558,21 @@ mod tests {
     const FREE: &str = "198.18.0.0/16";
 
     /// A host in standby, and what its file has to say of paths.
-    fn standby(place: &Path) -> (Standby, String) {
+    fn standby(place: &Path) -> (StandbyHandler, String) {
         let config_path = place.join("config.toml");
         let paths = format!("[paths]\nstate_dir = \"{}\"\n", place.display());
         let directory = StateDir::open(place).expect("own directory");
         let (ready, _becomes) = mpsc::channel(1);
-        let standby = Standby {
+        let standby = StandbyHandler {
             config_path,
             text: Mutex::new(paths.clone()),
-            store: Store::open(&Arc::new(directory)).expect("no files yet"),
+            store: MembershipStore::open(&Arc::new(directory)).expect("no files yet"),
             failure: parking_lot::Mutex::default(),
             reported: parking_lot::Mutex::default(),
             is_beside_flannel: AtomicBool::new(false),
             ready,
             events: EventLog::default(),
-            upgrades: Arc::new(Upgrades::new(Path::new(""), crate::start::Afterwards::Exit)),
+            upgrades: Arc::new(Upgrades::new(Path::new(""), crate::start::AfterHandOver::Exit)),
             started: SystemTime::now(),
         };
         (standby, paths)
@@ -694,7 +694,7 @@ mod tests {
         std::fs::write(&standby.config_path, paths).expect("writable");
         let [code, what, why, next] = ["KUBERNETES_JOIN", "refused", "no podCIDR", "set one"].map(str::to_owned);
         let report = KubernetesRequest::Report { problems: vec![Problem { code, what, why, next }], kube_proxy: None };
-        let caller = Caller { uid: 0, gid: 0, pid: None };
+        let caller = PeerCredentials { uid: 0, gid: 0, pid: None };
         standby.handle(caller, Request::Kubernetes(report)).await.expect("it is taken");
         let refusal = standby.handle(caller, Request::Status).await.expect_err("no member");
         assert_eq!((&*refusal.why, &*refusal.next), ("KUBERNETES_JOIN: refused: no podCIDR", "set one"));
@@ -705,8 +705,10 @@ mod tests {
         let place = tempfile::tempdir().expect("a directory");
         let (standby, paths) = standby(place.path());
         std::fs::write(&standby.config_path, format!("puddle = 1\n{paths}")).expect("writable");
-        let refusal =
-            standby.handle(Caller { uid: 0, gid: 0, pid: None }, Request::Status).await.expect_err("no member");
+        let refusal = standby
+            .handle(PeerCredentials { uid: 0, gid: 0, pid: None }, Request::Status)
+            .await
+            .expect_err("no member");
         assert!(refusal.code == "NOT_MEMBER" && refusal.why.contains(":1: puddle"), "{refusal}");
     }
 
@@ -717,7 +719,7 @@ mod tests {
         *standby.failure.lock() = Some(ApiError::new(Code::PortInUse, "taken", "by another", "free it"));
         assert_eq!(standby.refusal().next, "free it; `systemctl reload overlayd` makes the daemon try again");
         standby.events.warn("config-refused", None, "a typo");
-        let listed = standby.handle(Caller { uid: 0, gid: 0, pid: None }, Request::EventList).await;
+        let listed = standby.handle(PeerCredentials { uid: 0, gid: 0, pid: None }, Request::EventList).await;
         assert!(matches!(listed, Ok(Response::Events(events)) if events[0].cause == "a typo"));
     }
 

@@ -12,29 +12,29 @@ use overlay_plumbing::ports::table::OwnServer;
 use tokio::sync::watch;
 use tokio::task;
 
-use super::Process;
-use super::threads::{STOP_WITHIN, Threads};
+use super::ProcessState;
+use super::threads::{PacketThreads, STOP_WITHIN};
 use crate::discovery::names::{self, InternalClients, MoveReporter, NameParts, OwnLookups};
 use crate::discovery::services::checks::CheckParts;
 use crate::discovery::services::{self, ServiceFlowFile};
 use crate::driver::Driver;
-use crate::edge::Neighbours;
+use crate::edge::ElectionThreads;
 use crate::health::metrics;
-use crate::health::problem_table::Reporter;
+use crate::health::problem_table::ProblemSource;
 use crate::http_api::HttpParts;
 use crate::kubernetes::{KubernetesTask, LearnedFile, LearnedTask, TableFile};
 use crate::membership::{IssuerTask, SavedMembership, keep, save_epoch};
-use crate::process::descriptors::Descriptors;
-use crate::process::shutdown::Halt;
-use crate::requests::{Api, Parts};
-use crate::take_over::{Outcome, SharedSettings};
+use crate::process::descriptors::DescriptorStore;
+use crate::process::shutdown::ShutdownMode;
+use crate::requests::{MemberParts, RequestDispatcher};
+use crate::take_over::{ProbationOutcome, SharedHostSettings};
 use crate::uapi::WgDevice;
 use crate::upkeep::{DefinitionSaver, GrantReconciler, follow_networks};
 use crate::{http_api, storage, streams};
 
 /// The state that the writers use, and keep while they are stopped.
 pub(super) struct WriterInputs {
-    pub(super) backend: Arc<Api>,
+    pub(super) backend: Arc<RequestDispatcher>,
     pub(super) issuer: Option<IssuerTask>,
     /// Until it is saved for the first time.
     pub(super) boot_epoch: Option<storage::BootEpoch>,
@@ -43,38 +43,38 @@ pub(super) struct WriterInputs {
 }
 
 /// The tasks and threads of a member.
-pub(super) struct Running {
-    pub(super) parts: Arc<Parts>,
-    pub(super) shared_settings: SharedSettings,
-    pub(super) threads: Threads,
+pub(super) struct RunningMember {
+    pub(super) parts: Arc<MemberParts>,
+    pub(super) shared_settings: SharedHostSettings,
+    pub(super) threads: PacketThreads,
     /// Whether a signal to stop came during a hand-over that then failed.
     pub(super) must_stop: bool,
     stop_driver: watch::Sender<bool>,
     driver: task::JoinHandle<Driver>,
-    names: Names,
-    streams: Streams,
+    names: DnsThread,
+    streams: StreamThread,
     inputs: WriterInputs,
-    writers: Option<Writers>,
+    writers: Option<WriterTasks>,
 }
 
 /// The DNS server.
-struct Names {
-    shutdown: watch::Sender<Halt>,
+struct DnsThread {
+    shutdown: watch::Sender<ShutdownMode>,
     thread: Option<JoinHandle<()>>,
     servers: Vec<OwnServer>,
 }
 
 /// The thread of the streams.
-struct Streams {
-    shutdown: watch::Sender<Halt>,
+struct StreamThread {
+    shutdown: watch::Sender<ShutdownMode>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Streams {
-    fn start(parts: &Parts, descriptors: &Descriptors) -> Self {
-        let ((shutdown, halted), config) = (watch::channel(Halt::NotRequested), parts.settings.config.load());
+impl StreamThread {
+    fn start(parts: &MemberParts, descriptors: &DescriptorStore) -> Self {
+        let ((shutdown, halted), config) = (watch::channel(ShutdownMode::NotRequested), parts.settings.config.load());
         let listener = streams::open_listener(&config, descriptors).unwrap_or_else(|problem| {
-            parts.problem_table.not_started(Reporter::Streams, problem);
+            parts.problem_table.not_started(ProblemSource::Streams, problem);
             None
         });
         let table = Arc::clone(&parts.gossip_view.streams);
@@ -84,14 +84,14 @@ impl Streams {
     }
 
     async fn stop(self) {
-        self.shutdown.send_replace(Halt::Immediate);
+        self.shutdown.send_replace(ShutdownMode::Immediate);
         join(self.thread).await;
     }
 }
 
-struct Writers {
+struct WriterTasks {
     stop: watch::Sender<bool>,
-    shutdown: watch::Sender<Halt>,
+    shutdown: watch::Sender<ShutdownMode>,
     api: task::JoinHandle<()>,
     http: Option<JoinHandle<()>>,
     issuer: task::JoinHandle<Option<IssuerTask>>,
@@ -99,28 +99,29 @@ struct Writers {
 }
 
 /// What is left of a member whose successor carries the packets.
-pub(super) struct Remains {
-    parts: Arc<Parts>,
-    threads: Threads,
-    names: Names,
-    streams: Streams,
-    neighbours: Option<Neighbours>,
+pub(super) struct RetiredMember {
+    parts: Arc<MemberParts>,
+    threads: PacketThreads,
+    names: DnsThread,
+    streams: StreamThread,
+    neighbours: Option<ElectionThreads>,
 }
 
-impl Running {
+impl RunningMember {
     /// Starts the driver, the DNS server and the streams. A server that cannot start becomes a problem.
     pub(super) fn start(
-        process: &Process,
-        (parts, shared_settings): (Arc<Parts>, SharedSettings),
-        (driver, threads): (Driver, Threads),
+        process: &ProcessState,
+        (parts, shared_settings): (Arc<MemberParts>, SharedHostSettings),
+        (driver, threads): (Driver, PacketThreads),
         inputs: WriterInputs,
     ) -> Self {
-        let ((stop_driver, stopped), (shutdown, halted)) = (watch::channel(false), watch::channel(Halt::NotRequested));
+        let ((stop_driver, stopped), (shutdown, halted)) =
+            (watch::channel(false), watch::channel(ShutdownMode::NotRequested));
         let driver = tokio::spawn(driver.run(stopped));
         let mut servers = Vec::new();
         let names =
-            Names { thread: serve_names(&parts, &process.descriptors, halted, &mut servers), shutdown, servers };
-        let streams = Streams::start(&parts, &process.descriptors);
+            DnsThread { thread: serve_names(&parts, &process.descriptors, halted, &mut servers), shutdown, servers };
+        let streams = StreamThread::start(&parts, &process.descriptors);
         Self {
             parts,
             shared_settings,
@@ -140,9 +141,9 @@ impl Running {
     }
 
     /// Starts the writers, and lets the plumbing change the host. A server that cannot start becomes a problem.
-    pub(super) async fn start_writers(&mut self, process: &Process) {
+    pub(super) async fn start_writers(&mut self, process: &ProcessState) {
         let (parts, inputs, descriptors) = (&*self.parts, &mut self.inputs, &*process.descriptors);
-        let ((stop, stopped), (shutdown, halted)) = (watch::channel(false), watch::channel(Halt::NotRequested));
+        let ((stop, stopped), (shutdown, halted)) = (watch::channel(false), watch::channel(ShutdownMode::NotRequested));
         let (backend, directory) = (&inputs.backend, process.store.directory());
         self.threads.start_saving(parts);
         let (mut issuer, issuer_stopped) = (inputs.issuer.take(), stopped.clone());
@@ -235,14 +236,14 @@ impl Running {
             settings: parts.settings.clone(),
         });
         others.push(tokio::spawn(services::checks::run(check_parts, inputs.service_flows.clone(), stopped)));
-        self.writers = Some(Writers { stop, shutdown, api, http, issuer, others });
+        self.writers = Some(WriterTasks { stop, shutdown, api, http, issuer, others });
     }
 
     /// Stops the writers, and waits until they have saved their state. At a gentle halt the requests under way are finished first.
-    pub(super) async fn stop_writers(&mut self, how: Halt) {
-        let Some(Writers { stop, shutdown, api, http, issuer, others }) = self.writers.take() else { return };
+    pub(super) async fn stop_writers(&mut self, how: ShutdownMode) {
+        let Some(WriterTasks { stop, shutdown, api, http, issuer, others }) = self.writers.take() else { return };
         shutdown.send_replace(how);
-        if how == Halt::Immediate {
+        if how == ShutdownMode::Immediate {
             stop.send_replace(true);
         }
         let _ = api.await;
@@ -261,14 +262,14 @@ impl Running {
     }
 
     /// Stops all tasks, and returns the threads. `announce_stop` is the driver's last act.
-    pub(super) async fn stop(mut self, how: Halt, announce_stop: impl FnOnce(Driver)) -> Threads {
-        if how == Halt::Graceful {
+    pub(super) async fn stop(mut self, how: ShutdownMode, announce_stop: impl FnOnce(Driver)) -> PacketThreads {
+        if how == ShutdownMode::Graceful {
             self.stop_writers(how).await;
         }
         if let Some(driver) = self.stop_driver().await {
             announce_stop(driver);
         }
-        self.names.shutdown.send_replace(Halt::Immediate);
+        self.names.shutdown.send_replace(ShutdownMode::Immediate);
         self.stop_writers(how).await;
         join(self.names.thread).await;
         self.streams.stop().await;
@@ -276,30 +277,30 @@ impl Running {
     }
 
     /// Stops gossip and the fast path after the switch. DNS queries and ARP requests are still answered, and streams carry on.
-    pub(super) async fn retire(mut self) -> Remains {
+    pub(super) async fn retire(mut self) -> RetiredMember {
         let neighbours = self.stop_driver().await.and_then(Driver::step_aside);
         self.parts.packet_path.offloader.get().inspect(|fast_path| fast_path.stop());
-        self.streams.shutdown.send_replace(Halt::Graceful);
-        Remains { parts: self.parts, threads: self.threads, names: self.names, streams: self.streams, neighbours }
+        self.streams.shutdown.send_replace(ShutdownMode::Graceful);
+        RetiredMember { parts: self.parts, threads: self.threads, names: self.names, streams: self.streams, neighbours }
     }
 }
 
-impl Remains {
+impl RetiredMember {
     /// Leaves new DNS queries and ARP requests to the successor.
     pub(super) fn stop_answering(&mut self) {
-        self.names.shutdown.send_replace(Halt::Graceful);
+        self.names.shutdown.send_replace(ShutdownMode::Graceful);
         self.neighbours = None;
     }
 
     /// Ends all threads. After a commit it waits for the DNS queries under way; otherwise those finish beside the next start.
-    pub(super) async fn end(mut self, outcome: Outcome) {
+    pub(super) async fn end(mut self, outcome: ProbationOutcome) {
         self.stop_answering();
         self.streams.stop().await;
         self.parts.packet_path.workers.stop(false);
         self.threads.finish(&self.parts.packet_path).await;
         // The thread is held, so it ends without removing anything.
         let _ = tokio::time::timeout(STOP_WITHIN, self.parts.plumbing.stop()).await;
-        if outcome == Outcome::Committed {
+        if outcome == ProbationOutcome::Committed {
             join(self.names.thread).await;
         }
     }
@@ -312,12 +313,12 @@ async fn join(thread: Option<JoinHandle<()>>) {
 }
 
 /// Starts the socket for the `wg` tools. A failure is not fatal.
-fn uapi(parts: &Parts, descriptors: &Descriptors) -> Option<crate::uapi::Server> {
+fn uapi(parts: &MemberParts, descriptors: &DescriptorStore) -> Option<crate::uapi::UapiServer> {
     let path = crate::uapi::socket_path(&parts.settings.config.load().overlay.interface);
-    match crate::uapi::Server::bind(&path, descriptors) {
+    match crate::uapi::UapiServer::bind(&path, descriptors) {
         Ok(server) => Some(server),
         Err(problem) => {
-            parts.problem_table.not_started(Reporter::WgTools, problem);
+            parts.problem_table.not_started(ProblemSource::WgTools, problem);
             None
         }
     }
@@ -325,9 +326,9 @@ fn uapi(parts: &Parts, descriptors: &Descriptors) -> Option<crate::uapi::Server>
 
 /// Starts the DNS server and adds its redirects to `asked`. A failure is not fatal.
 fn serve_names(
-    parts: &Parts,
-    descriptors: &Descriptors,
-    shutdown: watch::Receiver<Halt>,
+    parts: &MemberParts,
+    descriptors: &DescriptorStore,
+    shutdown: watch::Receiver<ShutdownMode>,
     asked: &mut Vec<OwnServer>,
 ) -> Option<JoinHandle<()>> {
     if !parts.settings.config.load().dns.enabled {
@@ -358,7 +359,7 @@ fn serve_names(
                 why: error.to_string(),
                 next: "restart overlayd; `dns.enabled = false` turns the server off".into(),
             };
-            parts.problem_table.not_started(Reporter::Names, problem);
+            parts.problem_table.not_started(ProblemSource::Names, problem);
             None
         }
     }
@@ -366,9 +367,9 @@ fn serve_names(
 
 /// Starts the HTTP server for services and records its redirects. A failure is not fatal.
 fn serve_http(
-    parts: &Parts,
-    (backend, descriptors): (&Arc<Api>, &Descriptors),
-    shutdown: watch::Receiver<Halt>,
+    parts: &MemberParts,
+    (backend, descriptors): (&Arc<RequestDispatcher>, &DescriptorStore),
+    shutdown: watch::Receiver<ShutdownMode>,
     asked: &mut Vec<OwnServer>,
 ) -> Option<JoinHandle<()>> {
     let address = parts.settings.config.load().services.http?;
@@ -392,19 +393,19 @@ fn serve_http(
             Some(thread)
         }
         Err(problem) => {
-            parts.problem_table.not_started(Reporter::Http, problem);
+            parts.problem_table.not_started(ProblemSource::Http, problem);
             None
         }
     }
 }
 
 /// Starts the metrics server. A failure is not fatal.
-fn metrics_server(parts: &Parts, descriptors: &Descriptors) -> Option<metrics::Server> {
+fn metrics_server(parts: &MemberParts, descriptors: &DescriptorStore) -> Option<metrics::MetricsServer> {
     let address = parts.settings.config.load().metrics.listen?;
-    match metrics::Server::bind(address, metrics::Deadlines::default(), descriptors) {
+    match metrics::MetricsServer::bind(address, metrics::ScrapeTimeouts::default(), descriptors) {
         Ok(server) => Some(server),
         Err(problem) => {
-            parts.problem_table.not_started(Reporter::Metrics, problem);
+            parts.problem_table.not_started(ProblemSource::Metrics, problem);
             None
         }
     }

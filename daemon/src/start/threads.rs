@@ -13,9 +13,9 @@ use overlay_forwarder::shared::{HandshakeMessage, WorkerCommand};
 use overlay_forwarder::wireguard::Keys;
 use overlay_forwarder::worker::{Progress, Worker, WorkerParts};
 
-use super::ports::Ports;
+use super::ports::PacketPorts;
 use crate::process::errors::internal;
-use crate::requests::Parts;
+use crate::requests::MemberParts;
 use crate::state::packet_path::PacketPath;
 use crate::storage::flows::{FlowSaver, FlowStore, SaverParts};
 
@@ -34,7 +34,7 @@ pub(super) struct ThreadInputs {
 }
 
 /// The running threads.
-pub(super) struct Threads {
+pub(super) struct PacketThreads {
     workers: Vec<JoinHandle<()>>,
     handshakes: JoinHandle<()>,
     offload: Option<JoinHandle<()>>,
@@ -51,10 +51,14 @@ impl StartBarrier {
     }
 }
 
-impl Threads {
+impl PacketThreads {
     /// Starts the workers, and the threads for handshakes and the fast path. No packet is read before the barrier opens.
-    pub(super) fn start(parts: &Parts, ports: Ports, inputs: ThreadInputs) -> Result<(Self, StartBarrier), ApiError> {
-        let (Ports { device, queues, sockets, .. }, ThreadInputs { worker_inboxes, keys, handshake_messages }) =
+    pub(super) fn start(
+        parts: &MemberParts,
+        ports: PacketPorts,
+        inputs: ThreadInputs,
+    ) -> Result<(Self, StartBarrier), ApiError> {
+        let (PacketPorts { device, queues, sockets, .. }, ThreadInputs { worker_inboxes, keys, handshake_messages }) =
             (ports, inputs);
         let (open, opened) = crossbeam_channel::unbounded();
         let barrier = StartBarrier(open, queues.len() + 1);
@@ -96,7 +100,7 @@ impl Threads {
     }
 
     /// Starts the thread that saves flows.
-    pub(super) fn start_saving(&mut self, parts: &Parts) {
+    pub(super) fn start_saving(&mut self, parts: &MemberParts) {
         let saver = FlowSaver::start(SaverParts {
             store: flow_store(parts),
             state_dir: parts.settings.config.load().paths.state_dir.clone(),
@@ -148,7 +152,7 @@ impl Threads {
 }
 
 /// The file of this host's flows.
-pub(super) fn flow_store(parts: &Parts) -> FlowStore {
+pub(super) fn flow_store(parts: &MemberParts) -> FlowStore {
     let state_dir = &parts.settings.config.load().paths.state_dir;
     FlowStore::new(state_dir, parts.host_info.id, overlay_forwarder::device::own_uid())
 }

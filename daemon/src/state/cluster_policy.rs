@@ -11,7 +11,7 @@ use overlay_wire::policy::PolicySet;
 
 use crate::process::clock::unix_now;
 use crate::state::rule_names::RuleNames;
-use crate::state::settings::Settings;
+use crate::state::settings::DaemonSettings;
 
 /// Loads the saved policy, so that it is active before the first packet.
 pub(crate) fn restore_policy(saved: SavedPolicy, definitions: &Definitions, now: Instant) -> PolicyState {
@@ -40,16 +40,16 @@ pub(crate) fn restore_policy(saved: SavedPolicy, definitions: &Definitions, now:
 }
 
 #[derive(Debug)]
-pub(crate) struct ClusterPolicy {
+pub(crate) struct ClusterPolicyState {
     pub(crate) state: ArcSwap<PolicyState>,
     pub(crate) heard: ArcSwap<PolicyStatuses>,
     pub(crate) names: Arc<RuleNames>,
 }
 
-impl ClusterPolicy {
+impl ClusterPolicyState {
     /// The active policy: the cluster's if this host accepted one, or else its own.
     #[must_use]
-    pub(crate) fn active(&self, settings: &Settings) -> Arc<PolicySet> {
+    pub(crate) fn active(&self, settings: &DaemonSettings) -> Arc<PolicySet> {
         let cluster = self.state.load().rules.clone();
         cluster.unwrap_or_else(|| Arc::clone(&settings.config.load().policy))
     }

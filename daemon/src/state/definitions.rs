@@ -8,7 +8,7 @@ use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 
 use crate::process::clock::unix_ms;
 use crate::process::errors::ended;
-use crate::storage::{Slots, StateDir, StateError};
+use crate::storage::{StateDir, StateFileError, TwoSlotFile};
 
 const FILE: &str = "definitions";
 const TRIALS_FILE: &str = "trials";
@@ -17,23 +17,23 @@ const VERSION: u16 = 1;
 #[derive(Debug)]
 pub(crate) struct DefinitionState {
     /// The driver publishes the definitions here.
-    pub(crate) latest: watch::Sender<Snapshot>,
-    file: Arc<Mutex<File>>,
+    pub(crate) latest: watch::Sender<DefinitionSnapshot>,
+    file: Arc<Mutex<DefinitionFiles>>,
 }
 
 /// The definitions, with gossip's number for them.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Snapshot {
+pub(crate) struct DefinitionSnapshot {
     pub(crate) definitions: Definitions,
     pub(crate) generation: u64,
 }
 
 #[derive(Debug)]
-struct File {
+struct DefinitionFiles {
     /// `None` once the host has left its cluster.
-    slots: Option<Slots>,
+    slots: Option<TwoSlotFile>,
     /// The ends of the trials on this host. They have a file of their own, so that an older release still reads the other.
-    trial_slots: Slots,
+    trial_slots: TwoSlotFile,
     saved_trials: Vec<u8>,
     cluster: [u8; 32],
     /// The definitions on disk; `None` after a failed write.
@@ -41,19 +41,19 @@ struct File {
 }
 
 /// The sole right to write the file. Take it before reading the definitions to save, so that older ones never replace newer ones.
-pub(crate) struct FileLock(OwnedMutexGuard<File>);
+pub(crate) struct FileLock(OwnedMutexGuard<DefinitionFiles>);
 
 impl DefinitionState {
     /// Loads the file.
     ///
     /// # Errors
     /// When it is newer, damaged beyond repair, foreign or unreadable.
-    pub(crate) fn open(directory: &Arc<StateDir>, cluster: [u8; 32]) -> Result<Self, StateError> {
-        let (slots, loaded) = Slots::open(directory, FILE, VERSION)?;
+    pub(crate) fn open(directory: &Arc<StateDir>, cluster: [u8; 32]) -> Result<Self, StateFileError> {
+        let (slots, loaded) = TwoSlotFile::open(directory, FILE, VERSION)?;
         let mut definitions = match loaded.map(|loaded| Definitions::decode(&loaded.payload, &cluster)) {
             Some(Ok(definitions)) => definitions,
             Some(Err(FileError::Malformed(error))) => {
-                return Err(StateError::Damaged { path: directory.file(FILE), why: error.to_string() });
+                return Err(StateFileError::Damaged { path: directory.file(FILE), why: error.to_string() });
             }
             Some(Err(error @ FileError::OtherCluster)) => {
                 tracing::warn!(cause = %error, "the saved definitions are not used");
@@ -62,13 +62,19 @@ impl DefinitionState {
             None => Definitions::without_file(),
         };
 
-        let (trial_slots, loaded) = Slots::open(directory, TRIALS_FILE, VERSION)?;
+        let (trial_slots, loaded) = TwoSlotFile::open(directory, TRIALS_FILE, VERSION)?;
         let saved_trials = loaded.map(|loaded| loaded.payload.to_vec()).unwrap_or_default();
         definitions.decode_trials(&saved_trials);
 
-        let file = File { slots: Some(slots), trial_slots, saved_trials, cluster, contents: Some(definitions.clone()) };
+        let file = DefinitionFiles {
+            slots: Some(slots),
+            trial_slots,
+            saved_trials,
+            cluster,
+            contents: Some(definitions.clone()),
+        };
         Ok(Self {
-            latest: watch::Sender::new(Snapshot { definitions, generation: 0 }),
+            latest: watch::Sender::new(DefinitionSnapshot { definitions, generation: 0 }),
             file: Arc::new(Mutex::new(file)),
         })
     }
@@ -103,8 +109,8 @@ impl FileLock {
     }
 }
 
-impl File {
-    fn write(&mut self, definitions: Definitions) -> Result<(), StateError> {
+impl DefinitionFiles {
+    fn write(&mut self, definitions: Definitions) -> Result<(), StateFileError> {
         let is_saved = self
             .contents
             .take()

@@ -19,9 +19,9 @@ const TRACKED_PER_SLOT: u32 = 16;
 
 /// The fast path, or why this host has none.
 #[derive(Debug)]
-pub(crate) struct Offloader(Result<Arc<FastPath>, String>);
+pub(crate) struct FastPathHandle(Result<Arc<FastPath>, String>);
 
-impl Offloader {
+impl FastPathHandle {
     /// Loads the programs, and connects the flow table to them.
     pub(crate) fn start(config: &Config, mtu: Mtu, shared: &SharedRef, table: Conntrack) -> (Self, Arc<Conntrack>) {
         let interface = config.overlay.interface.clone();

@@ -11,7 +11,7 @@ use overlay_routing::gossip::{IndirectPath, MemberView, is_private};
 use overlay_wire::HostId;
 use overlay_wire::gossip::body::{FEATURE_NAT, FEATURE_RELAYS};
 
-use super::streams::StreamBoard;
+use super::streams::StreamTable;
 
 /// The latest [`View`], and how this host is seen.
 #[derive(Debug, Default)]
@@ -24,7 +24,7 @@ pub struct GossipView {
     pub(crate) endpoint_names: ArcSwap<BTreeMap<HostId, Vec<HostName>>>,
     /// The members whose documents of names or instances have not arrived in full.
     pub(crate) lacks_containers_of: ArcSwap<BTreeSet<HostId>>,
-    pub(crate) streams: Arc<StreamBoard>,
+    pub(crate) streams: Arc<StreamTable>,
 }
 
 impl GossipView {

@@ -9,7 +9,10 @@ use overlay_wire::{PeerIndex, Prefix};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::storage::{Slots, StateDir, StateError};
+use crate::storage::{StateDir, StateFileError, TwoSlotFile};
+
+#[doc(hidden)]
+pub use crate::former_names::state_limits::*;
 
 /// The most limits per host.
 pub(crate) const MAX_LIMITS: usize = 4096;
@@ -19,7 +22,7 @@ const VERSION: u16 = 1;
 /// The traffic that a limit applies to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Target {
+pub(crate) enum LimitTarget {
     /// A container, identified by its lease because names can be reused.
     Container {
         /// The lease's number.
@@ -36,21 +39,21 @@ pub(crate) enum Target {
 /// The stored form of a limit.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Saved {
+struct SavedLimit {
     selector: String,
-    target: Target,
+    target: LimitTarget,
     from: LimitRate,
     to: LimitRate,
 }
 
 #[derive(Debug)]
-struct Entry {
-    saved: Saved,
+struct LimitEntry {
+    saved: SavedLimit,
     limit: Arc<Limit>,
 }
 
-impl Entry {
-    fn new(saved: Saved) -> Self {
+impl LimitEntry {
+    fn new(saved: SavedLimit) -> Self {
         let limit = Limit::new(&saved.selector, rate(saved.from), rate(saved.to), Instant::now());
         Self { limit: Arc::new(limit), saved }
     }
@@ -62,19 +65,19 @@ fn rate(rate: LimitRate) -> Rate {
 
 /// The rate limits of this host.
 #[derive(Debug)]
-pub struct Limits {
-    entries: Mutex<Vec<Entry>>,
-    file: Mutex<Slots>,
+pub struct LimitStore {
+    entries: Mutex<Vec<LimitEntry>>,
+    file: Mutex<TwoSlotFile>,
 }
 
-impl Limits {
+impl LimitStore {
     /// Loads the saved limits.
     ///
     /// # Errors
     /// When the file is newer, damaged beyond repair, foreign or unreadable.
-    pub(crate) fn open(directory: &Arc<StateDir>) -> Result<Self, StateError> {
-        let (file, loaded) = Slots::open(directory, FILE, VERSION)?;
-        let saved: Vec<Saved> = match loaded {
+    pub(crate) fn open(directory: &Arc<StateDir>) -> Result<Self, StateFileError> {
+        let (file, loaded) = TwoSlotFile::open(directory, FILE, VERSION)?;
+        let saved: Vec<SavedLimit> = match loaded {
             None => Vec::new(),
             // An unreadable entry must not stop packets, so they pass without that limit.
             Some(loaded) => serde_json::from_slice(&loaded.payload).unwrap_or_else(|error| {
@@ -82,7 +85,7 @@ impl Limits {
                 Vec::new()
             }),
         };
-        let entries = saved.into_iter().take(MAX_LIMITS).map(Entry::new).collect();
+        let entries = saved.into_iter().take(MAX_LIMITS).map(LimitEntry::new).collect();
         Ok(Self { entries: Mutex::new(entries), file: Mutex::new(file) })
     }
 
@@ -92,9 +95,9 @@ impl Limits {
         let limits = entries.iter().map(|entry| {
             let limit = Arc::clone(&entry.limit);
             match &entry.saved.target {
-                Target::Container { prefixes, .. } => (limit, prefixes.clone(), None),
-                Target::Prefix(prefix) => (limit, vec![*prefix], None),
-                Target::Peer(name) => (limit, Vec::new(), peer(name)),
+                LimitTarget::Container { prefixes, .. } => (limit, prefixes.clone(), None),
+                LimitTarget::Prefix(prefix) => (limit, vec![*prefix], None),
+                LimitTarget::Peer(name) => (limit, Vec::new(), peer(name)),
             }
         });
         RateTable::build(limits.collect())
@@ -108,15 +111,19 @@ impl Limits {
     pub(crate) fn set(
         &self,
         selector: &str,
-        target: Target,
+        target: LimitTarget,
         from: Option<LimitRate>,
         to: Option<LimitRate>,
-    ) -> Result<Option<bool>, StateError> {
+    ) -> Result<Option<bool>, StateFileError> {
         let mut entries = self.entries.lock();
         let known = entries.iter().position(|entry| entry.saved.selector == selector && entry.saved.target == target);
         let before = known.map(|at| (entries[at].saved.from, entries[at].saved.to)).unwrap_or_default();
-        let saved =
-            Saved { selector: selector.to_owned(), target, from: from.unwrap_or(before.0), to: to.unwrap_or(before.1) };
+        let saved = SavedLimit {
+            selector: selector.to_owned(),
+            target,
+            from: from.unwrap_or(before.0),
+            to: to.unwrap_or(before.1),
+        };
         if known.is_some_and(|at| entries[at].saved == saved) {
             return Ok(Some(false));
         }
@@ -125,10 +132,10 @@ impl Limits {
         }
         // A selector has one target, so an older container of the same name is gone.
         let others = entries.iter().map(|entry| &entry.saved).filter(|other| other.selector != selector);
-        let next: Vec<Saved> = others.cloned().chain([saved.clone()]).collect();
+        let next: Vec<SavedLimit> = others.cloned().chain([saved.clone()]).collect();
         self.store(&next)?;
         entries.retain(|entry| entry.saved.selector != selector);
-        entries.push(Entry::new(saved));
+        entries.push(LimitEntry::new(saved));
         Ok(Some(true))
     }
 
@@ -136,7 +143,7 @@ impl Limits {
     ///
     /// # Errors
     /// When that cannot be saved; then it stays.
-    pub(crate) fn remove(&self, selector: &str) -> Result<bool, StateError> {
+    pub(crate) fn remove(&self, selector: &str) -> Result<bool, StateFileError> {
         self.retain(|saved| saved.selector != selector)
     }
 
@@ -144,16 +151,17 @@ impl Limits {
     ///
     /// # Errors
     /// When that cannot be saved; then they stay.
-    pub(crate) fn prune(&self, is_live: impl Fn(u64) -> bool) -> Result<bool, StateError> {
+    pub(crate) fn prune(&self, is_live: impl Fn(u64) -> bool) -> Result<bool, StateFileError> {
         self.retain(|saved| match saved.target {
-            Target::Container { lease, .. } => is_live(lease),
-            Target::Prefix(_) | Target::Peer(_) => true,
+            LimitTarget::Container { lease, .. } => is_live(lease),
+            LimitTarget::Prefix(_) | LimitTarget::Peer(_) => true,
         })
     }
 
-    fn retain(&self, stays: impl Fn(&Saved) -> bool) -> Result<bool, StateError> {
+    fn retain(&self, stays: impl Fn(&SavedLimit) -> bool) -> Result<bool, StateFileError> {
         let mut entries = self.entries.lock();
-        let next: Vec<Saved> = entries.iter().map(|entry| &entry.saved).filter(|saved| stays(saved)).cloned().collect();
+        let next: Vec<SavedLimit> =
+            entries.iter().map(|entry| &entry.saved).filter(|saved| stays(saved)).cloned().collect();
         if next.len() == entries.len() {
             return Ok(false);
         }
@@ -162,19 +170,19 @@ impl Limits {
         Ok(true)
     }
 
-    fn store(&self, saved: &[Saved]) -> Result<(), StateError> {
+    fn store(&self, saved: &[SavedLimit]) -> Result<(), StateFileError> {
         let text = serde_json::to_vec(saved).expect("limits are plain values");
         self.file.lock().store(&text)
     }
 
     /// Lists the limits for display.
     pub(crate) fn list(&self) -> Vec<LimitInfo> {
-        let shown = |entry: &Entry| {
-            let Saved { selector, target, from, to } = entry.saved.clone();
+        let shown = |entry: &LimitEntry| {
+            let SavedLimit { selector, target, from, to } = entry.saved.clone();
             let (kind, prefixes) = match target {
-                Target::Container { prefixes, .. } => ("container", prefixes),
-                Target::Prefix(prefix) => ("prefix", vec![prefix]),
-                Target::Peer(_) => ("peer", Vec::new()),
+                LimitTarget::Container { prefixes, .. } => ("container", prefixes),
+                LimitTarget::Prefix(prefix) => ("prefix", vec![prefix]),
+                LimitTarget::Peer(_) => ("peer", Vec::new()),
             };
             let (dropped_from, dropped_to) = entry.limit.dropped();
             LimitInfo { selector, kind: kind.to_owned(), prefixes, from, to, dropped_from, dropped_to }
@@ -202,27 +210,28 @@ mod tests {
     #[test]
     fn limits_outlive_a_restart_and_directions_are_set_apart() {
         let (_place, directory) = directory();
-        let limits = Limits::open(&directory).expect("limits");
-        let target = Target::Prefix("10.42.1.5/32".parse().expect("a prefix"));
+        let limits = LimitStore::open(&directory).expect("limits");
+        let target = LimitTarget::Prefix("10.42.1.5/32".parse().expect("a prefix"));
         assert_eq!(limits.set("10.42.1.5", target.clone(), Some(bits(1000)), None).expect("kept"), Some(true));
         assert_eq!(limits.set("10.42.1.5", target.clone(), None, Some(bits(2000))).expect("kept"), Some(true));
         assert_eq!(limits.set("10.42.1.5", target, None, Some(bits(2000))).expect("kept"), Some(false));
         let before = limits.list();
         assert_eq!((before[0].from, before[0].to), (bits(1000), bits(2000)));
         drop(limits);
-        let limits = Limits::open(&directory).expect("limits");
+        let limits = LimitStore::open(&directory).expect("limits");
         assert_eq!(limits.list(), before);
         assert_eq!(limits.table(|_| None).limits().len(), 1);
         assert!(limits.remove("10.42.1.5").expect("kept"));
         assert!(!limits.remove("10.42.1.5").expect("kept"));
-        assert_eq!(Limits::open(&directory).expect("limits").list(), []);
+        assert_eq!(LimitStore::open(&directory).expect("limits").list(), []);
     }
 
     #[test]
     fn limit_goes_with_its_container_and_not_to_the_next_of_the_name() {
         let (_place, directory) = directory();
-        let limits = Limits::open(&directory).expect("limits");
-        let target = |lease| Target::Container { lease, prefixes: vec!["10.42.1.5/32".parse().expect("a prefix")] };
+        let limits = LimitStore::open(&directory).expect("limits");
+        let target =
+            |lease| LimitTarget::Container { lease, prefixes: vec!["10.42.1.5/32".parse().expect("a prefix")] };
         limits.set("web", target(1), Some(bits(1000)), Some(bits(1000))).expect("kept");
         limits.set("web", target(2), Some(bits(2000)), None).expect("kept");
         let shown = limits.list();
@@ -235,13 +244,19 @@ mod tests {
     #[test]
     fn limit_after_the_4096th_is_refused_and_the_others_can_still_change() {
         let (_place, directory) = directory();
-        let limits = Limits::open(&directory).expect("limits");
+        let limits = LimitStore::open(&directory).expect("limits");
         // `set` would write the whole file for each of them.
         limits.entries.lock().extend((1..4096).map(|number| {
             let name = format!("h{number}");
-            Entry::new(Saved { selector: name.clone(), target: Target::Peer(name), from: bits(1000), to: bits(1000) })
+            LimitEntry::new(SavedLimit {
+                selector: name.clone(),
+                target: LimitTarget::Peer(name),
+                from: bits(1000),
+                to: bits(1000),
+            })
         }));
-        let set = |name: &str| limits.set(name, Target::Peer(name.to_owned()), Some(bits(2000)), None).expect("kept");
+        let set =
+            |name: &str| limits.set(name, LimitTarget::Peer(name.to_owned()), Some(bits(2000)), None).expect("kept");
         assert_eq!(["h4096", "h4097", "h1"].map(set), [Some(true), None, Some(true)]);
         assert_eq!(limits.list().len(), 4096);
     }

@@ -13,7 +13,7 @@ use overlay_forwarder::snapshot::Snapshot;
 use overlay_forwarder::worker::Workers;
 use overlay_wire::Prefix;
 
-use crate::state::fast_path::Offloader;
+use crate::state::fast_path::FastPathHandle;
 
 /// The handles to the threads that carry packets, and to their tables.
 #[derive(Debug)]
@@ -24,7 +24,7 @@ pub struct PacketPath {
     /// The flow table.
     pub(crate) conntrack: Arc<Conntrack>,
     /// The kernel's fast path.
-    pub(crate) offloader: Offloader,
+    pub(crate) offloader: FastPathHandle,
     /// Whether a recording of flows or a shadow policy runs.
     pub(crate) is_recording: AtomicBool,
 }

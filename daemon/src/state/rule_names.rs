@@ -5,7 +5,7 @@ use std::sync::Arc;
 use overlay_director::NameMemory;
 use parking_lot::Mutex;
 
-use crate::storage::{Slots, StateDir, StateError};
+use crate::storage::{StateDir, StateFileError, TwoSlotFile};
 
 const FILE: &str = "rule-names";
 const VERSION: u16 = 1;
@@ -14,13 +14,13 @@ const VERSION: u16 = 1;
 pub(crate) struct RuleNames {
     /// The memory of the last run.
     pub(crate) loaded: Arc<NameMemory>,
-    queue: Mutex<Queue>,
+    queue: Mutex<SaveQueue>,
     /// `None` once the host has left its cluster.
-    file: Mutex<Option<Slots>>,
+    file: Mutex<Option<TwoSlotFile>>,
 }
 
 #[derive(Debug)]
-struct Queue {
+struct SaveQueue {
     newest: Arc<NameMemory>,
     /// Whether a thread is about to write it.
     is_awaited: bool,
@@ -32,14 +32,14 @@ impl RuleNames {
     ///
     /// # Errors
     /// When it is newer, damaged beyond repair, foreign or unreadable.
-    pub(crate) fn open(directory: &Arc<StateDir>) -> Result<Self, StateError> {
-        let (file, saved) = Slots::open(directory, FILE, VERSION)?;
+    pub(crate) fn open(directory: &Arc<StateDir>) -> Result<Self, StateFileError> {
+        let (file, saved) = TwoSlotFile::open(directory, FILE, VERSION)?;
         let parsed = saved.map_or(Ok(NameMemory::default()), |saved| serde_json::from_slice(&saved.payload));
         let loaded = Arc::new(parsed.unwrap_or_else(|error| {
             tracing::error!(cause = %error, "the saved names of rules cannot be read; members will resend them");
             NameMemory::default()
         }));
-        let queue = Queue { newest: Arc::clone(&loaded), is_awaited: false, has_failed: false };
+        let queue = SaveQueue { newest: Arc::clone(&loaded), is_awaited: false, has_failed: false };
         Ok(Self { loaded, queue: Mutex::new(queue), file: Mutex::new(Some(file)) })
     }
 

@@ -10,6 +10,9 @@ use parking_lot::Mutex;
 
 use crate::process::errors::config_error;
 
+#[doc(hidden)]
+pub use crate::former_names::state_settings::*;
+
 /// Checks a configuration text over a membership.
 ///
 /// # Errors
@@ -40,7 +43,7 @@ pub fn check_identities(config: &Config) -> Result<(), ApiError> {
 
 /// Counts of configuration reloads, by outcome.
 #[derive(Debug, Default)]
-pub struct Reloads {
+pub struct ReloadCounters {
     /// Reloads that were applied, with or without changes.
     pub applied: AtomicU64,
     /// Reloads that were refused.
@@ -49,7 +52,7 @@ pub struct Reloads {
 
 /// The active configuration, and its sources.
 #[derive(Debug)]
-pub struct Settings {
+pub struct DaemonSettings {
     /// The active configuration.
     pub(crate) config: ArcSwap<Config>,
     /// The file it came from.
@@ -60,10 +63,10 @@ pub struct Settings {
     pub(crate) layer: Option<MembershipLayer>,
     /// Serialises writes to the CLI layer's file.
     pub(crate) layer_lock: tokio::sync::Mutex<()>,
-    pub(crate) reloads: Reloads,
+    pub(crate) reloads: ReloadCounters,
 }
 
-impl Settings {
+impl DaemonSettings {
     /// The cluster id.
     #[must_use]
     pub(crate) fn cluster(&self) -> [u8; 32] {

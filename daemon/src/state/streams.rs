@@ -25,7 +25,7 @@ pub(crate) struct StreamEnd {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct StreamBoard {
+pub(crate) struct StreamTable {
     pub(crate) orders: watch::Sender<StreamOrders>,
     open: Mutex<BTreeMap<StreamId, StreamEnd>>,
     /// Why the last call failed: for each listener, and under `None` for those known only by address.
@@ -33,12 +33,12 @@ pub(crate) struct StreamBoard {
 }
 
 /// A stream's entry in the table.
-pub(crate) struct Entry<'a>(&'a StreamBoard, StreamId);
+pub(crate) struct StreamGuard<'a>(&'a StreamTable, StreamId);
 
-impl StreamBoard {
-    pub(crate) fn enter(&self, stream: StreamId, end: StreamEnd) -> Entry<'_> {
+impl StreamTable {
+    pub(crate) fn enter(&self, stream: StreamId, end: StreamEnd) -> StreamGuard<'_> {
         self.open.lock().insert(stream, end);
-        Entry(self, stream)
+        StreamGuard(self, stream)
     }
 
     /// The other end of a stream; `None` if it has ended, or is a predecessor's.
@@ -65,7 +65,7 @@ impl StreamBoard {
     }
 }
 
-impl Drop for Entry<'_> {
+impl Drop for StreamGuard<'_> {
     fn drop(&mut self) {
         self.0.open.lock().remove(&self.1);
     }

@@ -17,7 +17,7 @@ use zeroize::Zeroizing;
 
 /// Why state cannot be read or written.
 #[derive(Debug, thiserror::Error)]
-pub enum StateError {
+pub enum StateFileError {
     /// The system refused.
     #[error("{path}: {source}")]
     Io {
@@ -67,7 +67,7 @@ pub enum StateError {
     },
 }
 
-impl StateError {
+impl StateFileError {
     /// The error as it is shown.
     #[must_use]
     pub fn to_api(&self) -> ApiError {
@@ -135,15 +135,15 @@ impl StateDir {
     ///
     /// # Errors
     /// When it cannot be opened, it or the link to it belongs to another user, or others may write to it.
-    pub fn open(path: &Path) -> Result<Self, StateError> {
-        let failed = |source| StateError::Io { path: path.to_owned(), source };
+    pub fn open(path: &Path) -> Result<Self, StateFileError> {
+        let failed = |source| StateFileError::Io { path: path.to_owned(), source };
         let own = rustix::process::geteuid().as_raw();
         // Without a trailing slash, which would hide a link.
         let mut target: PathBuf = path.components().collect();
         let found = target.symlink_metadata().map_err(failed)?;
         if found.is_symlink() {
             if ![0, own].contains(&found.uid()) {
-                return Err(StateError::Foreign { path: target, owner: found.uid(), own });
+                return Err(StateFileError::Foreign { path: target, owner: found.uid(), own });
             }
             target = target.canonicalize().map_err(failed)?;
         }
@@ -167,16 +167,16 @@ impl StateDir {
         if name.is_empty() { self.path.clone() } else { self.path.join(name) }
     }
 
-    fn io(&self, name: &str) -> impl FnOnce(io::Error) -> StateError {
+    fn io(&self, name: &str) -> impl FnOnce(io::Error) -> StateFileError {
         let path = self.file(name);
-        move |source| StateError::Io { path, source }
+        move |source| StateFileError::Io { path, source }
     }
 
     /// Reads a file of at most `most` bytes; `None` when there is none.
     ///
     /// # Errors
     /// When it cannot be read, is a link or no regular file, is too large, or is not the daemon's own.
-    pub(crate) fn read(&self, name: &str, most: u64) -> Result<Option<Zeroizing<Vec<u8>>>, StateError> {
+    pub(crate) fn read(&self, name: &str, most: u64) -> Result<Option<Zeroizing<Vec<u8>>>, StateFileError> {
         // O_NONBLOCK keeps a FIFO from blocking the open; it does nothing for a regular file.
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let file = match openat(&self.fd, name, flags, Mode::empty()) {
@@ -186,13 +186,13 @@ impl StateDir {
         };
         let metadata = file.metadata().map_err(self.io(name))?;
         if !metadata.is_file() || metadata.len() > most {
-            return Err(StateError::NotRegular(self.file(name)));
+            return Err(StateFileError::NotRegular(self.file(name)));
         }
         check_owner(&self.file(name), &metadata)?;
         let mut bytes = Zeroizing::new(Vec::with_capacity(metadata.len() as usize + 1));
         file.take(most + 1).read_to_end(&mut bytes).map_err(self.io(name))?;
         if bytes.len() as u64 > most {
-            return Err(StateError::NotRegular(self.file(name)));
+            return Err(StateFileError::NotRegular(self.file(name)));
         }
         Ok(Some(bytes))
     }
@@ -201,7 +201,7 @@ impl StateDir {
     ///
     /// # Errors
     /// When it cannot be written; the old file is still in place then, unless only the last fsync failed.
-    pub(crate) fn replace(&self, name: &str, bytes: &[u8]) -> Result<(), StateError> {
+    pub(crate) fn replace(&self, name: &str, bytes: &[u8]) -> Result<(), StateFileError> {
         self.replace_with(name, |file| file.write_all(bytes))
     }
 
@@ -213,7 +213,7 @@ impl StateDir {
         &self,
         name: &str,
         fill: impl FnOnce(&mut File) -> io::Result<()>,
-    ) -> Result<(), StateError> {
+    ) -> Result<(), StateFileError> {
         let temporary = format!("{name}.new");
         let file = FileReplacement {
             directory: self.fd.as_fd(),
@@ -228,7 +228,7 @@ impl StateDir {
     ///
     /// # Errors
     /// When the system refuses.
-    pub fn remove(&self, name: &str) -> Result<(), StateError> {
+    pub fn remove(&self, name: &str) -> Result<(), StateFileError> {
         match unlinkat(&self.fd, name, AtFlags::empty()) {
             Ok(()) | Err(rustix::io::Errno::NOENT) => fsync(&self.fd).map_err(|error| self.io(name)(error.into())),
             Err(error) => Err(self.io(name)(error.into())),
@@ -236,13 +236,13 @@ impl StateDir {
     }
 }
 
-fn check_owner(path: &Path, metadata: &std::fs::Metadata) -> Result<(), StateError> {
+fn check_owner(path: &Path, metadata: &std::fs::Metadata) -> Result<(), StateFileError> {
     let own = rustix::process::geteuid().as_raw();
     if metadata.uid() != own {
-        return Err(StateError::Foreign { path: path.to_owned(), owner: metadata.uid(), own });
+        return Err(StateFileError::Foreign { path: path.to_owned(), owner: metadata.uid(), own });
     }
     if metadata.mode() & 0o022 != 0 {
-        return Err(StateError::Writable { path: path.to_owned(), mode: metadata.mode() & 0o7777 });
+        return Err(StateFileError::Writable { path: path.to_owned(), mode: metadata.mode() & 0o7777 });
     }
     Ok(())
 }

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use overlay_control::{ApiError, Code};
 
-use super::directory::{StateDir, StateError};
+use super::directory::{StateDir, StateFileError};
 use crate::process::clock::EARLIEST_UNIX;
 
 /// The state file's name and the version of its one line.
@@ -38,7 +38,7 @@ pub fn next_boot_epoch(state_dir: &Path, clock_ms: u64) -> Result<BootEpoch, Api
         Ok(Some(bytes)) => parse(&directory.file(FILE), &String::from_utf8_lossy(&bytes))?,
         Ok(None) => 0,
         // Earlier releases left its mode to the umask, so this must not stop a start.
-        Err(error @ (StateError::Foreign { .. } | StateError::Writable { .. })) => {
+        Err(error @ (StateFileError::Foreign { .. } | StateFileError::Writable { .. })) => {
             tracing::warn!(cause = %error, "the boot epoch is taken from the clock and rewritten");
             0
         }

@@ -97,7 +97,7 @@ impl BootTime {
 
 /// The result of loading the file.
 #[derive(Debug)]
-pub enum Loaded {
+pub enum LoadedFlows {
     /// There is no file.
     Nothing,
     /// It was written before this boot, or says it was written later than now.
@@ -136,12 +136,12 @@ impl FlowStore {
     ///
     /// # Errors
     /// When it is not a whole file of this host and version.
-    pub fn load(&self, clock: BootTime) -> Result<Loaded, FlowFileError> {
+    pub fn load(&self, clock: BootTime) -> Result<LoadedFlows, FlowFileError> {
         // Do not follow a link or block on a pipe.
         let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
         let file = match OpenOptions::new().read(true).custom_flags(flags).open(self.path()) {
             Ok(file) => file,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Loaded::Nothing),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(LoadedFlows::Nothing),
             Err(error) if error.raw_os_error() == Some(libc::ELOOP) => return Err(FlowFileError::Kind),
             Err(error) => return Err(error.into()),
         };
@@ -161,13 +161,13 @@ impl FlowStore {
         self.parse(bytes, clock)
     }
 
-    fn parse(&self, mut bytes: Vec<u8>, clock: BootTime) -> Result<Loaded, FlowFileError> {
+    fn parse(&self, mut bytes: Vec<u8>, clock: BootTime) -> Result<LoadedFlows, FlowFileError> {
         let size = FlowFileError::Size(bytes.len() as u64);
         let Some(magic) = bytes.first_chunk::<8>() else { return Err(size) };
         if *magic != MAGIC {
             return Err(FlowFileError::Magic);
         }
-        let Some(header) = Header::parse(&bytes) else { return Err(size) };
+        let Some(header) = FlowFileHeader::parse(&bytes) else { return Err(size) };
         // Check the version first, because a later one may keep its checksum elsewhere.
         if header.version > VERSION {
             return Err(FlowFileError::Newer(header.version));
@@ -182,12 +182,12 @@ impl FlowStore {
             return Err(FlowFileError::OtherHost(header.host));
         }
         let Some(gap) = clock.elapsed.checked_sub(header.written).filter(|_| header.boot == clock.boot) else {
-            return Ok(Loaded::EarlierBoot);
+            return Ok(LoadedFlows::EarlierBoot);
         };
         bytes.truncate(end);
         bytes.drain(..HEADER_BYTES);
         let saved = if header.marks & MARK_RUNNING == 0 { SavedWhile::Stopped } else { SavedWhile::Running };
-        Ok(Loaded::Flows { bytes, saved, gap })
+        Ok(LoadedFlows::Flows { bytes, saved, gap })
     }
 
     /// Saves the table's flows, and returns their number.
@@ -204,7 +204,8 @@ impl FlowStore {
         // The header is written first, so judge by the table's size rather than walk it twice.
         let fits = table.len() <= MAX_FLOWS;
         let marks = if saved == SavedWhile::Stopped && fits { 0 } else { MARK_RUNNING };
-        let header = Header { version: VERSION, marks, boot: clock.boot, host: self.host, written: clock.elapsed };
+        let header =
+            FlowFileHeader { version: VERSION, marks, boot: clock.boot, host: self.host, written: clock.elapsed };
         let mut hash = Blake2s256::new();
         let mut put = |bytes: &[u8]| {
             hash.update(bytes);
@@ -236,9 +237,9 @@ impl FlowStore {
         let shown = self.path().display().to_string();
         let outcome = BootTime::now().map_err(FlowFileError::from).and_then(|clock| self.load(clock));
         let restored = match outcome {
-            Ok(Loaded::Nothing) => return Ok(None),
-            Ok(Loaded::EarlierBoot) => Ok(Some(format!("{shown} is of an earlier boot and is not used"))),
-            Ok(Loaded::Flows { bytes, saved, gap }) => {
+            Ok(LoadedFlows::Nothing) => return Ok(None),
+            Ok(LoadedFlows::EarlierBoot) => Ok(Some(format!("{shown} is of an earlier boot and is not used"))),
+            Ok(LoadedFlows::Flows { bytes, saved, gap }) => {
                 let restored = table.restore(&bytes, saved, gap, Instant::now());
                 Ok(Some(summary(restored, saved, gap)))
             }
@@ -276,7 +277,7 @@ fn summary(restored: Restored, saved: SavedWhile, gap: Duration) -> String {
     format!("{flows} flows restored {:.1} s {how}; {expired} had expired, {refused} did not fit", gap.as_secs_f64())
 }
 
-struct Header {
+struct FlowFileHeader {
     version: u16,
     marks: u16,
     boot: [u8; 16],
@@ -284,7 +285,7 @@ struct Header {
     written: Duration,
 }
 
-impl Header {
+impl FlowFileHeader {
     fn emit(&self) -> [u8; HEADER_BYTES] {
         let mut out = [0; HEADER_BYTES];
         let written = u64::try_from(self.written.as_millis()).unwrap_or(u64::MAX);

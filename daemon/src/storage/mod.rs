@@ -10,12 +10,15 @@ mod slots;
 #[cfg(test)]
 mod tests;
 
+#[doc(hidden)]
+pub use crate::former_names::storage::*;
+
 /// The generation of all state files' formats. Raise it with the version of any of them: a successor then writes nothing while its
 /// predecessor, which could not read that, may still have to take the host back.
 pub const STATE_FORMATS: u16 = 1;
 /// The file with the last endpoints of this host's devices.
 pub(crate) const DEVICE_CONTACTS: &str = "devices.json";
 
-pub use directory::{StateDir, StateError};
+pub use directory::{StateDir, StateFileError};
 pub use epoch::{BootEpoch, next_boot_epoch, save_boot_epoch};
-pub use slots::{Loaded, Slots};
+pub use slots::{LoadedState, TwoSlotFile};

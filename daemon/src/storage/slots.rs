@@ -15,7 +15,7 @@ use std::sync::Arc;
 use blake2::{Blake2s256, Digest};
 use zeroize::Zeroizing;
 
-use super::directory::{StateDir, StateError};
+use super::directory::{StateDir, StateFileError};
 
 const MAGIC: &[u8; 8] = b"OVLSTATE";
 const DOMAIN: &[u8] = b"overlay state slot v1\0";
@@ -26,7 +26,7 @@ const HEAD_BYTES: usize = HASHED_HEAD_BYTES + HASH_BYTES;
 /// The largest file read, in bytes: the definitions take at most 96 MiB.
 const MAX_BYTES: u64 = 128 << 20;
 
-enum Slot {
+enum SlotContents {
     Absent,
     Whole { generation: u64, payload: Zeroizing<Vec<u8>> },
     Damaged(&'static str),
@@ -34,7 +34,7 @@ enum Slot {
 
 /// The contents of a state file.
 #[derive(Debug)]
-pub struct Loaded {
+pub struct LoadedState {
     /// The newest whole copy.
     pub payload: Zeroizing<Vec<u8>>,
     /// The damage in the other copy, which is rewritten.
@@ -43,14 +43,14 @@ pub struct Loaded {
 
 /// One state file in two slots.
 #[derive(Debug)]
-pub struct Slots {
+pub struct TwoSlotFile {
     directory: Arc<StateDir>,
     name: &'static str,
     version: u16,
     generation: u64,
 }
 
-impl Slots {
+impl TwoSlotFile {
     /// Opens a state file and reads its newest intact copy. A damaged or older second copy is rewritten.
     ///
     /// # Errors
@@ -60,7 +60,7 @@ impl Slots {
         directory: &Arc<StateDir>,
         name: &'static str,
         version: u16,
-    ) -> Result<(Self, Option<Loaded>), StateError> {
+    ) -> Result<(Self, Option<LoadedState>), StateFileError> {
         let (mut slots, loaded, is_behind) = Self::inspect(directory, name, version)?;
         if let Some(loaded) = &loaded
             && is_behind
@@ -77,7 +77,11 @@ impl Slots {
     ///
     /// # Errors
     /// As [`Self::open`].
-    pub fn peek(directory: &Arc<StateDir>, name: &'static str, version: u16) -> Result<Option<Loaded>, StateError> {
+    pub fn peek(
+        directory: &Arc<StateDir>,
+        name: &'static str,
+        version: u16,
+    ) -> Result<Option<LoadedState>, StateFileError> {
         Self::inspect(directory, name, version).map(|(_, loaded, _)| loaded)
     }
 
@@ -86,20 +90,22 @@ impl Slots {
         directory: &Arc<StateDir>,
         name: &'static str,
         version: u16,
-    ) -> Result<(Self, Option<Loaded>, bool), StateError> {
+    ) -> Result<(Self, Option<LoadedState>, bool), StateFileError> {
         let mut slots = Self { directory: Arc::clone(directory), name, version, generation: 0 };
         let [first, second] = [slots.read("a")?, slots.read("b")?];
         let behind = match (&first, &second) {
-            (Slot::Whole { generation: one, .. }, Slot::Whole { generation: other, .. }) => one != other,
+            (SlotContents::Whole { generation: one, .. }, SlotContents::Whole { generation: other, .. }) => {
+                one != other
+            }
             _ => true,
         };
         let mut damage = Vec::new();
         let mut newest: Option<(u64, Zeroizing<Vec<u8>>)> = None;
         for (slot, letter) in [(first, 'a'), (second, 'b')] {
             match slot {
-                Slot::Absent => {}
-                Slot::Damaged(why) => damage.push(format!("{name}.{letter}: {why}")),
-                Slot::Whole { generation, payload } => {
+                SlotContents::Absent => {}
+                SlotContents::Damaged(why) => damage.push(format!("{name}.{letter}: {why}")),
+                SlotContents::Whole { generation, payload } => {
                     if newest.as_ref().is_none_or(|(newest, _)| generation > *newest) {
                         newest = Some((generation, payload));
                     }
@@ -111,17 +117,17 @@ impl Slots {
             if damage.is_empty() {
                 return Ok((slots, None, false));
             }
-            return Err(StateError::Damaged { path: directory.file(name), why });
+            return Err(StateFileError::Damaged { path: directory.file(name), why });
         };
         slots.generation = generation;
-        Ok((slots, Some(Loaded { payload, damage: (!damage.is_empty()).then_some(why) }), behind))
+        Ok((slots, Some(LoadedState { payload, damage: (!damage.is_empty()).then_some(why) }), behind))
     }
 
     /// Saves new state durably in both slots.
     ///
     /// # Errors
     /// When either copy cannot be written. A later start may then find the old state or the new one.
-    pub fn store(&mut self, payload: &[u8]) -> Result<(), StateError> {
+    pub fn store(&mut self, payload: &[u8]) -> Result<(), StateFileError> {
         // Advance even if the write fails, so that two different states never share a generation.
         self.generation += 1;
         let bytes = self.encode(payload);
@@ -135,12 +141,12 @@ impl Slots {
     ///
     /// # Errors
     /// When the system refuses.
-    pub fn erase(&mut self) -> Result<(), StateError> {
+    pub fn erase(&mut self) -> Result<(), StateFileError> {
         Self::remove(&self.directory, self.name)
     }
 
     /// Like [`Self::erase`], for a file that is not open and may be damaged.
-    pub(crate) fn remove(directory: &StateDir, name: &str) -> Result<(), StateError> {
+    pub(crate) fn remove(directory: &StateDir, name: &str) -> Result<(), StateFileError> {
         ["a.new", "b.new", "a", "b"].iter().try_for_each(|letter| directory.remove(&format!("{name}.{letter}")))
     }
 
@@ -161,19 +167,19 @@ impl Slots {
         hash.chain_update(head).chain_update(payload).finalize().into()
     }
 
-    fn read(&self, letter: &str) -> Result<Slot, StateError> {
+    fn read(&self, letter: &str) -> Result<SlotContents, StateFileError> {
         let name = format!("{}.{letter}", self.name);
-        let Some(bytes) = self.directory.read(&name, MAX_BYTES)? else { return Ok(Slot::Absent) };
+        let Some(bytes) = self.directory.read(&name, MAX_BYTES)? else { return Ok(SlotContents::Absent) };
         let Some((head, payload)) = bytes.split_at_checked(HEAD_BYTES) else {
-            return Ok(Slot::Damaged("it is cut off"));
+            return Ok(SlotContents::Damaged("it is cut off"));
         };
         let (head, hash) = head.split_at(HASHED_HEAD_BYTES);
         let (magic, numbers) = head.split_at(MAGIC.len());
         if magic != MAGIC {
-            return Ok(Slot::Damaged("it does not begin like a state file"));
+            return Ok(SlotContents::Damaged("it does not begin like a state file"));
         }
         if self.hash(head, payload) != hash {
-            return Ok(Slot::Damaged("its checksum does not match"));
+            return Ok(SlotContents::Damaged("its checksum does not match"));
         }
         // The length is under the checksum; it is there for a reader that streams.
         let number = |range: std::ops::Range<usize>| {
@@ -182,8 +188,8 @@ impl Slots {
         let version = number(0..2) as u16;
         if version > self.version {
             let path = self.directory.file(&name);
-            return Err(StateError::Newer { path, version, known: self.version });
+            return Err(StateFileError::Newer { path, version, known: self.version });
         }
-        Ok(Slot::Whole { generation: number(2..10), payload: Zeroizing::new(payload.to_vec()) })
+        Ok(SlotContents::Whole { generation: number(2..10), payload: Zeroizing::new(payload.to_vec()) })
     }
 }

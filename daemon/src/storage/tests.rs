@@ -10,8 +10,8 @@ use super::*;
 
 const NAME: &str = "thing";
 
-fn open(path: &Path) -> Result<(Slots, Option<Loaded>), StateError> {
-    Slots::open(&Arc::new(StateDir::open(path)?), NAME, 1)
+fn open(path: &Path) -> Result<(TwoSlotFile, Option<LoadedState>), StateFileError> {
+    TwoSlotFile::open(&Arc::new(StateDir::open(path)?), NAME, 1)
 }
 
 fn payload(path: &Path) -> Option<Vec<u8>> {
@@ -77,7 +77,7 @@ fn every_single_byte_changed_in_both_copies_is_refused_and_left_alone() {
             fs::write(slot(directory.path(), letter), &bytes).expect("writable");
         }
         let error = open(directory.path()).expect_err("no copy is whole");
-        assert!(matches!(error, StateError::Damaged { .. }), "byte {place}: {error}");
+        assert!(matches!(error, StateFileError::Damaged { .. }), "byte {place}: {error}");
         assert_eq!(fs::read(slot(directory.path(), "a")).expect("still there"), bytes);
     }
     for letter in ["a", "b"] {
@@ -99,7 +99,7 @@ fn every_truncation_is_seen_and_loses_nothing_while_the_other_copy_is_whole() {
         for letter in ["a", "b"] {
             fs::write(slot(directory.path(), letter), &whole[..length]).expect("writable");
         }
-        assert!(matches!(open(directory.path()), Err(StateError::Damaged { .. })), "{length} bytes");
+        assert!(matches!(open(directory.path()), Err(StateFileError::Damaged { .. })), "{length} bytes");
         for letter in ["a", "b"] {
             fs::write(slot(directory.path(), letter), &whole).expect("writable");
         }
@@ -129,24 +129,24 @@ fn crash_between_the_two_copies_leaves_the_newer_one() {
 fn state_of_a_newer_release_is_refused_and_never_overwritten() {
     let directory = tempfile::tempdir().expect("a directory");
     let state = Arc::new(StateDir::open(directory.path()).expect("own directory"));
-    let (mut newer, _) = Slots::open(&state, NAME, 2).expect("a fresh directory");
+    let (mut newer, _) = TwoSlotFile::open(&state, NAME, 2).expect("a fresh directory");
     newer.store(b"of tomorrow").expect("room");
     let before = fs::read(slot(directory.path(), "a")).expect("a slot");
     let error = open(directory.path()).expect_err("a newer file");
-    assert!(matches!(error, StateError::Newer { version: 2, known: 1, .. }), "{error}");
+    assert!(matches!(error, StateFileError::Newer { version: 2, known: 1, .. }), "{error}");
     assert_eq!(error.to_api().code, "STATE_NEWER");
     // Refused even beside an intact copy of this release, which would be outdated.
     fs::remove_file(slot(directory.path(), "b")).expect("removable");
-    assert!(matches!(open(directory.path()), Err(StateError::Newer { .. })));
+    assert!(matches!(open(directory.path()), Err(StateFileError::Newer { .. })));
     assert_eq!(fs::read(slot(directory.path(), "a")).expect("a slot"), before);
-    let (_, loaded) = Slots::open(&state, NAME, 3).expect("a later release reads it");
+    let (_, loaded) = TwoSlotFile::open(&state, NAME, 3).expect("a later release reads it");
     assert_eq!(&**loaded.expect("state").payload, b"of tomorrow");
 }
 
 #[test]
 fn damaged_file_has_the_way_back_that_fits_it() {
     let next =
-        |name: &str| StateError::Damaged { path: Path::new("/state").join(name), why: String::new() }.to_api().next;
+        |name: &str| StateFileError::Damaged { path: Path::new("/state").join(name), why: String::new() }.to_api().next;
     assert!(next("membership").contains("join again"));
     assert!(next("issuer").contains("ca import") && next("issuer").contains("never put old copies back"));
     assert!(!next("limits").contains("join") && !next("limits").contains("import"));
@@ -160,7 +160,7 @@ fn copy_of_another_file_is_damage() {
     for letter in ["a", "b"] {
         fs::copy(slot(directory.path(), letter), directory.path().join(format!("other.{letter}"))).expect("copied");
     }
-    assert!(matches!(Slots::open(&state, "other", 1), Err(StateError::Damaged { .. })));
+    assert!(matches!(TwoSlotFile::open(&state, "other", 1), Err(StateFileError::Damaged { .. })));
 }
 
 #[test]
@@ -171,7 +171,7 @@ fn directory_that_others_may_write_is_refused() {
     for mode in [0o770, 0o702, 0o777] {
         fs::set_permissions(&inner, Permissions::from_mode(mode)).expect("chmod");
         let error = StateDir::open(&inner).expect_err("others may write");
-        assert!(matches!(error, StateError::Writable { .. }), "{mode:o}: {error}");
+        assert!(matches!(error, StateFileError::Writable { .. }), "{mode:o}: {error}");
         assert_eq!(error.to_api().code, "STATE_FOREIGN");
     }
     fs::set_permissions(&inner, Permissions::from_mode(0o755)).expect("chmod");
@@ -185,7 +185,7 @@ fn link_to_the_directory_is_followed() {
     fs::create_dir(&inner).expect("a directory");
     symlink(&inner, &link).expect("a link");
     fs::set_permissions(&inner, Permissions::from_mode(0o777)).expect("chmod");
-    assert!(matches!(StateDir::open(&link), Err(StateError::Writable { .. })));
+    assert!(matches!(StateDir::open(&link), Err(StateFileError::Writable { .. })));
     fs::set_permissions(&inner, Permissions::from_mode(0o700)).expect("chmod");
     stored(&link, &[b"mine"]);
     assert_eq!(payload(&inner).as_deref(), Some(&b"mine"[..]));
@@ -198,7 +198,7 @@ fn link_of_another_user_is_refused() {
     let link = directory.path().join("link");
     symlink(directory.path(), &link).expect("a link");
     std::os::unix::fs::lchown(&link, Some(65534), None).expect("chown");
-    assert!(matches!(StateDir::open(&link), Err(StateError::Foreign { owner: 65534, .. })));
+    assert!(matches!(StateDir::open(&link), Err(StateFileError::Foreign { owner: 65534, .. })));
 }
 
 #[test]
@@ -209,14 +209,14 @@ fn link_or_pipe_or_open_file_in_place_of_a_slot_is_refused() {
     let path = slot(directory.path(), "a");
     fs::rename(&path, &moved).expect("moved");
     symlink(&moved, &path).expect("a link");
-    assert!(matches!(open(directory.path()), Err(StateError::Io { .. })));
+    assert!(matches!(open(directory.path()), Err(StateFileError::Io { .. })));
     fs::remove_file(&path).expect("removed");
     assert!(Command::new("mkfifo").arg(&path).status().expect("mkfifo runs").success());
-    assert!(matches!(open(directory.path()), Err(StateError::NotRegular(_))));
+    assert!(matches!(open(directory.path()), Err(StateFileError::NotRegular(_))));
     fs::remove_file(&path).expect("removed");
     fs::rename(&moved, &path).expect("moved back");
     fs::set_permissions(&path, Permissions::from_mode(0o666)).expect("chmod");
-    assert!(matches!(open(directory.path()), Err(StateError::Writable { .. })));
+    assert!(matches!(open(directory.path()), Err(StateFileError::Writable { .. })));
     fs::set_permissions(&path, Permissions::from_mode(0o600)).expect("chmod");
     assert_eq!(payload(directory.path()).as_deref(), Some(&b"mine"[..]), "the control");
 }
@@ -256,12 +256,15 @@ fn files_of_another_user_are_refused() {
     stored(directory.path(), &[b"mine"]);
     let path = slot(directory.path(), "b");
     std::os::unix::fs::chown(&path, Some(65_534), None).expect("chown");
-    assert!(matches!(open(directory.path()), Err(StateError::Foreign { owner: 65_534, own: 0, .. })));
+    assert!(matches!(open(directory.path()), Err(StateFileError::Foreign { owner: 65_534, own: 0, .. })));
     std::os::unix::fs::chown(&path, Some(0), None).expect("chown");
     assert_eq!(payload(directory.path()).as_deref(), Some(&b"mine"[..]), "the control");
     std::os::unix::fs::chown(directory.path(), Some(65_534), None).expect("chown");
     let error = open(directory.path()).expect_err("a foreign directory");
-    assert_eq!((error.to_api().code.as_str(), matches!(error, StateError::Foreign { .. })), ("STATE_FOREIGN", true));
+    assert_eq!(
+        (error.to_api().code.as_str(), matches!(error, StateFileError::Foreign { .. })),
+        ("STATE_FOREIGN", true)
+    );
 }
 
 #[test]
@@ -277,7 +280,7 @@ fn full_disk_refuses_the_change_keeps_the_old_state_and_takes_it_once_there_is_r
     let full = fs::write(&filler, vec![0; 1 << 20]).expect_err("the disk is small");
     assert_eq!(full.kind(), std::io::ErrorKind::StorageFull);
     let error = slots.store(&[7; 8192]).expect_err("no room");
-    assert!(matches!(&error, StateError::Io { source, .. } if source.kind() == std::io::ErrorKind::StorageFull));
+    assert!(matches!(&error, StateFileError::Io { source, .. } if source.kind() == std::io::ErrorKind::StorageFull));
     assert_eq!(error.to_api().code, "IO");
     assert_eq!(payload(&path).as_deref(), Some(&b"old"[..]));
     assert!(!path.join(format!("{NAME}.a.new")).exists(), "half a file takes room");
@@ -301,7 +304,7 @@ fn read_only_disk_can_be_read_and_refuses_changes() {
         assert!(loaded.damage.is_some());
         let error = slots.store(b"new").expect_err("read-only");
         assert!(
-            matches!(&error, StateError::Io { source, .. } if source.kind() == std::io::ErrorKind::ReadOnlyFilesystem)
+            matches!(&error, StateFileError::Io { source, .. } if source.kind() == std::io::ErrorKind::ReadOnlyFilesystem)
         );
     }
     assert_eq!(payload(&path).as_deref(), Some(&b"old"[..]));

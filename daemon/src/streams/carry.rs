@@ -18,8 +18,8 @@ use tokio::time::{Instant, timeout};
 use tokio_tungstenite::tungstenite::{Error, Message};
 
 use super::socket::{MAX_MESSAGE_BYTES, WebSocket};
-use crate::process::shutdown::{Halt, wait_for_shutdown};
-use crate::state::streams::{StreamBoard, StreamEnd};
+use crate::process::shutdown::{ShutdownMode, wait_for_shutdown};
+use crate::state::streams::{StreamEnd, StreamTable};
 
 /// The listener's request to open another stream, because a successor has taken over.
 const MOVE: &str = "move";
@@ -36,18 +36,18 @@ const UNKNOWN_CALLER_TIME: Duration = Duration::from_secs(20);
 
 /// The information about this host that every stream needs.
 #[derive(Debug)]
-pub(super) struct Local {
+pub(super) struct StreamContext {
     pub(super) host: HostId,
     /// The daemon's UDP port, and the mark of its sockets.
     pub(super) port: u16,
     pub(super) mark: u32,
-    pub(super) table: Arc<StreamBoard>,
-    pub(super) shutdown: watch::Receiver<Halt>,
+    pub(super) table: Arc<StreamTable>,
+    pub(super) shutdown: watch::Receiver<ShutdownMode>,
 }
 
 /// This host's end of a stream.
 #[derive(Debug)]
-pub(super) enum Side {
+pub(super) enum StreamRole {
     /// It has called, and expects one of these members.
     Caller(Vec<HostId>),
     Listener,
@@ -55,21 +55,21 @@ pub(super) enum Side {
 
 /// The state of a stream that its owner watches.
 #[derive(Debug, Default)]
-pub(super) struct Progress {
-    sealed: Mutex<Option<Sealed>>,
+pub(super) struct StreamProgress {
+    sealed: Mutex<Option<LastSealed>>,
     pub(super) asked_to_move: Notify,
 }
 
 /// The last sealed datagram that went out on a stream.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Sealed {
+pub(super) struct LastSealed {
     /// The same for all datagrams to one run of one member.
     pub(super) tag: [u8; 8],
     pub(super) at: Instant,
 }
 
-impl Progress {
-    pub(super) fn sealed(&self) -> Option<Sealed> {
+impl StreamProgress {
+    pub(super) fn sealed(&self) -> Option<LastSealed> {
         *self.sealed.lock()
     }
 
@@ -82,9 +82,9 @@ impl Progress {
 /// Carries datagrams until the stream ends, and returns why it did.
 pub(super) async fn carry(
     socket: WebSocket,
-    (side, end): (Side, StreamEnd),
-    local: Arc<Local>,
-    progress: Arc<Progress>,
+    (side, end): (StreamRole, StreamEnd),
+    local: Arc<StreamContext>,
+    progress: Arc<StreamProgress>,
 ) -> io::Error {
     let carried = async {
         let udp = UdpSocket::bind((STREAM_HOST, 0)).await?;
@@ -94,7 +94,7 @@ pub(super) async fn carry(
         udp.writable().await?;
         let _entry = local.table.enter(StreamId(udp.local_addr()?.port()), end);
         let (mut sink, source) = socket.split();
-        if let Side::Caller(_) = side {
+        if let StreamRole::Caller(_) = side {
             sink.send(Message::binary(hello(local.host))).await.map_err(io::Error::other)?;
         }
         tokio::select! {
@@ -110,12 +110,12 @@ pub(super) async fn carry(
 async fn send<T>(
     mut sink: SplitSink<WebSocket, Message>,
     udp: &UdpSocket,
-    (side, local): (&Side, &Local),
-    progress: &Progress,
+    (side, local): (&StreamRole, &StreamContext),
+    progress: &StreamProgress,
 ) -> io::Result<T> {
     let (mut buffer, mut pings) = (vec![0; MAX_MESSAGE_BYTES], tokio::time::interval(PING_EVERY));
     pings.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut may_move = matches!(side, Side::Listener);
+    let mut may_move = matches!(side, StreamRole::Listener);
     loop {
         let first = tokio::select! {
             received = udp.recv(&mut buffer) => match received {
@@ -126,14 +126,14 @@ async fn send<T>(
             },
             _ = pings.tick() => {
                 // The first tick is at once. A busy listener may have dropped an earlier INTRODUCE.
-                if let (Side::Caller(expected), false) = (side, progress.is_known()) {
+                if let (StreamRole::Caller(expected), false) = (side, progress.is_known()) {
                     expected.iter().for_each(|member| _ = udp.try_send(&hello(*member)));
                 }
                 Message::Ping(Default::default())
             }
             shutdown = wait_for_shutdown(&local.shutdown), if may_move => {
                 may_move = false;
-                if shutdown == Halt::Graceful { Message::text(MOVE) } else { continue }
+                if shutdown == ShutdownMode::Graceful { Message::text(MOVE) } else { continue }
             }
         };
         let waiting = std::iter::from_fn(|| udp.try_recv(&mut buffer).ok().map(|len| buffer[..len].to_vec()));
@@ -141,7 +141,7 @@ async fn send<T>(
             if let Message::Binary(bytes) = &message
                 && let Ok(Envelope::Sealed { tag, .. }) = Envelope::parse(bytes)
             {
-                *progress.sealed.lock() = Some(Sealed { tag, at: Instant::now() });
+                *progress.sealed.lock() = Some(LastSealed { tag, at: Instant::now() });
             }
             sink.feed(message).await.map_err(io::Error::other)?;
         }
@@ -152,8 +152,8 @@ async fn send<T>(
 async fn receive<T>(
     mut source: SplitStream<WebSocket>,
     udp: &UdpSocket,
-    side: &Side,
-    progress: &Progress,
+    side: &StreamRole,
+    progress: &StreamProgress,
 ) -> io::Result<T> {
     let (opened, mut messages) = (Instant::now(), 0_u32);
     loop {
@@ -165,7 +165,7 @@ async fn receive<T>(
         let is_too_much = messages > UNKNOWN_CALLER_MESSAGES
             || message.len() > MAX_DATAGRAM_BYTES
             || opened.elapsed() > UNKNOWN_CALLER_TIME;
-        if matches!(side, Side::Listener) && is_too_much && !progress.is_known() {
+        if matches!(side, StreamRole::Listener) && is_too_much && !progress.is_known() {
             return Err(io::Error::other("the caller is not a member"));
         }
         match message {

@@ -11,9 +11,9 @@ use rand_core::{OsRng, RngCore as _};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 
-use super::carry::{Local, Progress, Side, carry};
+use super::carry::{StreamContext, StreamProgress, StreamRole, carry};
 use super::socket::connect;
-use crate::process::shutdown::{Halt, wait_for_shutdown};
+use crate::process::shutdown::{ShutdownMode, wait_for_shutdown};
 use crate::state::streams::StreamEnd;
 
 /// The first and the longest pause before a listener's addresses are tried again.
@@ -24,17 +24,17 @@ const LINGER: Duration = Duration::from_secs(5);
 const STEADY_AFTER: Duration = Duration::from_secs(5);
 
 /// A target by its member, or by its address if the member is unknown.
-type Key = Result<HostId, Option<SocketAddr>>;
+type TargetKey = Result<HostId, Option<SocketAddr>>;
 
-fn key(target: &StreamTarget) -> Key {
+fn key(target: &StreamTarget) -> TargetKey {
     target.host.ok_or(target.addresses.first().copied())
 }
 
 /// Follows the driver's orders until it is told to stop. The streams go on after that.
-pub(super) async fn keep_streams(local: Arc<Local>) {
-    let (mut orders, mut kept) = (local.table.orders.subscribe(), BTreeMap::<Key, JoinHandle<()>>::new());
+pub(super) async fn keep_streams(local: Arc<StreamContext>) {
+    let (mut orders, mut kept) = (local.table.orders.subscribe(), BTreeMap::<TargetKey, JoinHandle<()>>::new());
     loop {
-        let desired: Vec<Key> = orders.borrow_and_update().targets.iter().map(key).collect();
+        let desired: Vec<TargetKey> = orders.borrow_and_update().targets.iter().map(key).collect();
         for unwanted in kept.keys().filter(|key| !desired.contains(key)).copied().collect::<Vec<_>>() {
             let task = kept.remove(&unwanted);
             tokio::spawn(async move {
@@ -53,11 +53,11 @@ pub(super) async fn keep_streams(local: Arc<Local>) {
 }
 
 /// Calls one listener again and again: at each of its addresses, through the proxy first and then without it.
-async fn keep_stream(desired: Key, local: Arc<Local>) {
+async fn keep_stream(desired: TargetKey, local: Arc<StreamContext>) {
     let (mut streams, mut pause) = (JoinSet::new(), PAUSE.0);
     loop {
         let orders = local.table.orders.borrow().clone();
-        let is_retired = *local.shutdown.borrow() != Halt::NotRequested;
+        let is_retired = *local.shutdown.borrow() != ShutdownMode::NotRequested;
         let Some(target) = orders.targets.iter().find(|it| key(it) == desired && !is_retired) else { break };
         let proxies = orders.proxy.iter().map(Some).chain([None]);
         let attempts: Vec<_> = proxies.flat_map(|proxy| target.addresses.iter().map(move |to| (proxy, *to))).collect();
@@ -71,8 +71,9 @@ async fn keep_stream(desired: Key, local: Arc<Local>) {
                     continue;
                 }
             };
-            let (opened, progress) = (Instant::now(), Arc::<Progress>::default());
-            let (side, end) = (Side::Caller(target.expected.clone()), StreamEnd { remote: to, proxy: proxy.cloned() });
+            let (opened, progress) = (Instant::now(), Arc::<StreamProgress>::default());
+            let (side, end) =
+                (StreamRole::Caller(target.expected.clone()), StreamEnd { remote: to, proxy: proxy.cloned() });
             let stream = streams.spawn(carry(socket, (side, end), Arc::clone(&local), Arc::clone(&progress))).id();
             // The old stream carries on beside the new one until its listener closes it.
             let ended = async {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
-use super::carry::{Local, Progress, Sealed, Side, carry};
+use super::carry::{LastSealed, StreamContext, StreamProgress, StreamRole, carry};
 use super::socket;
 use crate::process::shutdown::wait_for_shutdown;
 use crate::state::streams::StreamEnd;
@@ -22,19 +22,19 @@ const MAX_UNKNOWN_CALLERS: usize = 128;
 /// The pause after `accept` has failed, as it does when no descriptor is left.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
-struct Caller {
+struct AcceptedStream {
     address: IpAddr,
-    progress: Arc<Progress>,
+    progress: Arc<StreamProgress>,
     task: JoinHandle<()>,
 }
 
 /// Accepts callers until it is told to stop. Their streams go on after that.
-pub(super) async fn accept(listener: std::net::TcpListener, local: Arc<Local>) {
+pub(super) async fn accept(listener: std::net::TcpListener, local: Arc<StreamContext>) {
     let (listener, acceptor) = match TcpListener::from_std(listener).and_then(|it| Ok((it, socket::acceptor()?))) {
         Ok(both) => both,
         Err(error) => return tracing::error!(cause = %error, "streams cannot be accepted"),
     };
-    let mut callers: Vec<Caller> = Vec::new();
+    let mut callers: Vec<AcceptedStream> = Vec::new();
     loop {
         let accepted = tokio::select! {
             biased;
@@ -50,21 +50,21 @@ pub(super) async fn accept(listener: std::net::TcpListener, local: Arc<Local>) {
         while let Some(at) = surplus(&Vec::from_iter(callers.iter().map(|caller| caller.progress.sealed()))) {
             callers.remove(at).task.abort();
         }
-        let (acceptor, local, progress) = (acceptor.clone(), Arc::clone(&local), Arc::<Progress>::default());
+        let (acceptor, local, progress) = (acceptor.clone(), Arc::clone(&local), Arc::<StreamProgress>::default());
         let (address, watched) = (from.ip().to_canonical(), Arc::clone(&progress));
         let task = tokio::spawn(async move {
             let end = StreamEnd { remote: (address, from.port()).into(), proxy: None };
             let cause = match socket::accept(&acceptor, tcp).await {
-                Ok(socket) => carry(socket, (Side::Listener, end), local, progress).await.to_string(),
+                Ok(socket) => carry(socket, (StreamRole::Listener, end), local, progress).await.to_string(),
                 Err(error) => error.to_string(),
             };
             tracing::debug!(%from, %cause, "a caller's stream has ended");
         });
-        callers.push(Caller { address, progress: watched, task });
+        callers.push(AcceptedStream { address, progress: watched, task });
     }
 }
 
-fn evict_unknown(callers: &mut Vec<Caller>) {
+fn evict_unknown(callers: &mut Vec<AcceptedStream>) {
     let unknown: Vec<usize> = (0..callers.len()).filter(|at| !callers[*at].progress.is_known()).collect();
     let from_there = |at: &&usize| unknown.iter().filter(|it| callers[**it].address == callers[**at].address).count();
     if unknown.len() >= MAX_UNKNOWN_CALLERS
@@ -75,7 +75,7 @@ fn evict_unknown(callers: &mut Vec<Caller>) {
 }
 
 /// The stream that has to end: the least recently used of a member beyond its share, or of the largest users if there is no room.
-fn surplus(streams: &[Option<Sealed>]) -> Option<usize> {
+fn surplus(streams: &[Option<LastSealed>]) -> Option<usize> {
     let mut counts: HashMap<[u8; 8], usize> = HashMap::new();
     for sealed in streams.iter().flatten() {
         *counts.entry(sealed.tag).or_default() += 1;
@@ -94,7 +94,7 @@ mod tests {
 
     #[test]
     fn member_with_too_many_streams_loses_its_own() {
-        let stream = |member: usize| Some(Sealed { tag: (member as u64).to_be_bytes(), at: Instant::now() });
+        let stream = |member: usize| Some(LastSealed { tag: (member as u64).to_be_bytes(), at: Instant::now() });
         let mut streams = vec![stream(1), None];
         streams.extend([stream(2); MAX_PER_MEMBER]);
         assert_eq!(surplus(&streams), None);

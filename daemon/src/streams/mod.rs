@@ -24,10 +24,10 @@ use tokio::sync::watch;
 
 pub(crate) use socket::{StreamError, WebSocket, connect};
 
-use crate::process::descriptors::Descriptors;
-use crate::process::shutdown::Halt;
-use crate::state::streams::StreamBoard;
-use carry::Local;
+use crate::process::descriptors::DescriptorStore;
+use crate::process::shutdown::ShutdownMode;
+use crate::state::streams::StreamTable;
+use carry::StreamContext;
 
 /// How long streams outlive the daemon's last datagram, which says that it stops.
 const SHUTDOWN_GRACE: Duration = Duration::from_millis(20);
@@ -36,7 +36,7 @@ const SHUTDOWN_GRACE: Duration = Duration::from_millis(20);
 ///
 /// # Errors
 /// With the problem to show, when its address cannot be used.
-pub(crate) fn open_listener(config: &Config, descriptors: &Descriptors) -> Result<Option<TcpListener>, Problem> {
+pub(crate) fn open_listener(config: &Config, descriptors: &DescriptorStore) -> Result<Option<TcpListener>, Problem> {
     let Some(address) = config.relay.listen else { return Ok(None) };
     let marked = |listener: TcpListener| {
         socket2::SockRef::from(&listener).set_mark(config.plumbing.mark_socket).map(|()| Some(listener))
@@ -58,23 +58,23 @@ pub(crate) fn open_listener(config: &Config, descriptors: &Descriptors) -> Resul
     })
 }
 
-/// Starts the thread of the streams. After [`Halt::Gently`] it makes no new ones, and asks its callers to call again.
+/// Starts the thread of the streams. After [`ShutdownMode::Gently`] it makes no new ones, and asks its callers to call again.
 ///
 /// # Errors
 /// When no thread can be started.
 pub(crate) fn start(
-    table: Arc<StreamBoard>,
+    table: Arc<StreamTable>,
     (host, config): (HostId, &Config),
     listener: Option<TcpListener>,
-    mut shutdown: watch::Receiver<Halt>,
+    mut shutdown: watch::Receiver<ShutdownMode>,
 ) -> io::Result<JoinHandle<()>> {
     let (port, mark) = (config.overlay.listen_port, config.plumbing.mark_socket);
-    let local = Arc::new(Local { host, port, mark, table, shutdown: shutdown.clone() });
+    let local = Arc::new(StreamContext { host, port, mark, table, shutdown: shutdown.clone() });
     let run = async move {
         tokio::spawn(dial::keep_streams(Arc::clone(&local)));
         listener.map(|listener| tokio::spawn(listen::accept(listener, Arc::clone(&local))));
         // A sender that is gone means the same.
-        let _ = shutdown.wait_for(|shutdown| *shutdown == Halt::Immediate).await;
+        let _ = shutdown.wait_for(|shutdown| *shutdown == ShutdownMode::Immediate).await;
         if local.table.count() > 0 {
             tokio::time::sleep(SHUTDOWN_GRACE).await;
         }

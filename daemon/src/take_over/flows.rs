@@ -5,8 +5,8 @@ use std::time::Instant;
 use overlay_dataplane::learned::LearnedStats;
 use overlay_forwarder::peers::PeerKind;
 
-use super::link::{Frame, Link, LinkError, STEP_WITHIN, Table};
-use super::message::Message;
+use super::link::{FlowTableKind, HandOverError, HandOverFrame, HandOverLink, STEP_WITHIN};
+use super::message::HandOverMessage;
 use crate::kubernetes::SavedPod;
 use crate::state::packet_path::PacketPath;
 
@@ -16,13 +16,13 @@ const FRAME_BYTES: usize = 32 << 10;
 pub(super) const FEW_NAMES: usize = 1000;
 
 /// The predecessor's side. Dropping it gives the copy up.
-pub(super) struct Copy<'a> {
+pub(super) struct FlowCopy<'a> {
     path: &'a PacketPath,
     /// The state of the learned names when they were last sent.
     names: LearnedStats,
 }
 
-impl<'a> Copy<'a> {
+impl<'a> FlowCopy<'a> {
     pub(super) fn begin(path: &'a PacketPath) -> Self {
         path.conntrack.begin_copy();
         path.shared.translator.begin_copy();
@@ -30,32 +30,36 @@ impl<'a> Copy<'a> {
     }
 
     /// Sends what has changed. Learned names wait for the next call if there are more than `most_names`.
-    pub(super) fn send(&mut self, link: &Link, most_names: usize) -> Result<(), LinkError> {
+    pub(super) fn send(&mut self, link: &HandOverLink, most_names: usize) -> Result<(), HandOverError> {
         let (shared, now) = (&self.path.shared, Instant::now());
-        send_table(link, Table::Filter, |write| self.path.conntrack.take_changes(now, write))?;
-        send_table(link, Table::Services, |write| shared.translator.take_changes(now, write))?;
+        send_table(link, FlowTableKind::Filter, |write| self.path.conntrack.take_changes(now, write))?;
+        send_table(link, FlowTableKind::Services, |write| shared.translator.take_changes(now, write))?;
         let names = shared.learned.figures();
         if names != self.names && names.entries <= most_names {
             self.names = names;
-            link.send(&Message::Names(SavedPod::all_of(&shared.learned)))?;
+            link.send(&HandOverMessage::Names(SavedPod::all_of(&shared.learned)))?;
         }
         let snapshot = shared.snapshot.load();
         let numbered =
             snapshot.peers.iter().filter(|it| it.gre.sequence && matches!(it.peer.kind, PeerKind::ForeignPlain(..)));
-        link.send(&Message::FlowsEnd(
+        link.send(&HandOverMessage::FlowsEnd(
             numbered.map(|it| (it.peer.receiver, it.peer.state.lock().gre_sequence)).collect(),
         ))
     }
 }
 
-impl Drop for Copy<'_> {
+impl Drop for FlowCopy<'_> {
     fn drop(&mut self) {
         self.path.conntrack.end_copy();
         self.path.shared.translator.end_copy();
     }
 }
 
-fn send_table(link: &Link, table: Table, take: impl FnOnce(&mut dyn FnMut(&[u8]))) -> Result<(), LinkError> {
+fn send_table(
+    link: &HandOverLink,
+    table: FlowTableKind,
+    take: impl FnOnce(&mut dyn FnMut(&[u8])),
+) -> Result<(), HandOverError> {
     let (mut frame, mut outcome) = (Vec::with_capacity(2 * FRAME_BYTES), Ok(()));
     take(&mut |flows| {
         frame.extend_from_slice(flows);
@@ -69,7 +73,7 @@ fn send_table(link: &Link, table: Table, take: impl FnOnce(&mut dyn FnMut(&[u8])
 
 /// The outcome of one round at the successor.
 #[derive(Debug, Default)]
-pub(super) struct Round {
+pub(super) struct CopyRound {
     pub(super) bytes: usize,
     /// Flows that had no room.
     pub(super) refused: usize,
@@ -78,25 +82,27 @@ pub(super) struct Round {
 }
 
 /// Applies one round of the predecessor's flows.
-pub(super) fn receive(link: &Link, path: &PacketPath) -> Result<Round, LinkError> {
-    let (mut round, mut service_flows) = (Round::default(), Vec::new());
+pub(super) fn receive(link: &HandOverLink, path: &PacketPath) -> Result<CopyRound, HandOverError> {
+    let (mut round, mut service_flows) = (CopyRound::default(), Vec::new());
     loop {
         match link.receive(STEP_WITHIN)? {
-            Frame::Flows(table, flows) => {
+            HandOverFrame::Flows(table, flows) => {
                 round.bytes += flows.len();
                 match table {
-                    Table::Filter => round.refused += path.conntrack.apply_changes(&flows, Instant::now()),
-                    Table::Services => service_flows.extend_from_slice(&flows),
+                    FlowTableKind::Filter => round.refused += path.conntrack.apply_changes(&flows, Instant::now()),
+                    FlowTableKind::Services => service_flows.extend_from_slice(&flows),
                 }
             }
-            Frame::Message(Message::Names(pods)) => {
+            HandOverFrame::Message(HandOverMessage::Names(pods)) => {
                 path.shared.learned.merge(pods.into_iter().map(SavedPod::into_entries).collect());
             }
-            Frame::Message(Message::FlowsEnd(sequences)) => {
+            HandOverFrame::Message(HandOverMessage::FlowsEnd(sequences)) => {
                 round.refused += path.shared.translator.apply_changes(&service_flows, Instant::now());
-                return Ok(Round { sequences, ..round });
+                return Ok(CopyRound { sequences, ..round });
             }
-            Frame::Message(_) | Frame::Descriptors(_) => return Err(LinkError::unexpected_message()),
+            HandOverFrame::Message(_) | HandOverFrame::Descriptors(_) => {
+                return Err(HandOverError::unexpected_message());
+            }
         }
     }
 }

@@ -20,7 +20,7 @@ use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
 };
 
-use super::message::Message;
+use super::message::HandOverMessage;
 use crate::process::upgrades::failure;
 
 const HEAD_BYTES: usize = 14;
@@ -38,22 +38,22 @@ const SERVICE_FLOWS: u8 = 3;
 
 /// One of the two tables of flows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Table {
+pub(super) enum FlowTableKind {
     Filter,
     Services,
 }
 
 /// The content of a frame.
 #[derive(Debug)]
-pub(super) enum Frame {
-    Message(Message),
+pub(super) enum HandOverFrame {
+    Message(HandOverMessage),
     Descriptors(Vec<(String, OwnedFd)>),
-    Flows(Table, Vec<u8>),
+    Flows(FlowTableKind, Vec<u8>),
 }
 
 /// Why a hand-over cannot go on.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum LinkError {
+pub(super) enum HandOverError {
     #[error("it ended, or closed the connection")]
     Closed,
     #[error("it did not respond within {} s", .0.as_secs())]
@@ -67,7 +67,7 @@ pub(super) enum LinkError {
     Failed(ApiError),
 }
 
-impl LinkError {
+impl HandOverError {
     /// The error as it is shown. `what` says what has failed, unless the other side has said that.
     pub(super) fn to_api(&self, what: &str) -> ApiError {
         match self {
@@ -93,12 +93,12 @@ impl LinkError {
 
 /// One end of the connection. One thread may read while others write.
 #[derive(Debug)]
-pub(super) struct Link {
+pub(super) struct HandOverLink {
     stream: UnixStream,
     writing: Mutex<()>,
 }
 
-impl Link {
+impl HandOverLink {
     pub(super) fn new(stream: UnixStream) -> io::Result<Self> {
         stream.set_nonblocking(false)?;
         stream.set_write_timeout(Some(STEP_WITHIN))?;
@@ -122,35 +122,35 @@ impl Link {
         }
     }
 
-    pub(super) fn send(&self, message: &Message) -> Result<(), LinkError> {
+    pub(super) fn send(&self, message: &HandOverMessage) -> Result<(), HandOverError> {
         self.send_with(message, &[])
     }
 
     /// Sends a last message if that is possible without waiting for the other side.
-    pub(super) fn send_last(&self, message: &Message) {
+    pub(super) fn send_last(&self, message: &HandOverMessage) {
         let _ = self.stream.set_write_timeout(Some(Duration::from_millis(1)));
         let _ = self.send(message);
     }
 
-    pub(super) fn send_descriptors(&self, descriptors: &[(String, OwnedFd)]) -> Result<(), LinkError> {
+    pub(super) fn send_descriptors(&self, descriptors: &[(String, OwnedFd)]) -> Result<(), HandOverError> {
         descriptors.chunks(MAX_DESCRIPTORS).try_for_each(|some| {
             let (names, fds): (Vec<_>, Vec<_>) = some.iter().map(|(name, fd)| (name.clone(), fd.as_fd())).unzip();
-            self.send_with(&Message::Descriptors(names), &fds)
+            self.send_with(&HandOverMessage::Descriptors(names), &fds)
         })
     }
 
-    pub(super) fn send_flows(&self, table: Table, flows: &[u8]) -> Result<(), LinkError> {
-        self.send_frame(if table == Table::Filter { FILTER_FLOWS } else { SERVICE_FLOWS }, flows, &[])
+    pub(super) fn send_flows(&self, table: FlowTableKind, flows: &[u8]) -> Result<(), HandOverError> {
+        self.send_frame(if table == FlowTableKind::Filter { FILTER_FLOWS } else { SERVICE_FLOWS }, flows, &[])
     }
 
-    fn send_with(&self, message: &Message, fds: &[BorrowedFd<'_>]) -> Result<(), LinkError> {
-        let payload = serde_json::to_vec(message).map_err(|error| LinkError::Io(error.into()))?;
+    fn send_with(&self, message: &HandOverMessage, fds: &[BorrowedFd<'_>]) -> Result<(), HandOverError> {
+        let payload = serde_json::to_vec(message).map_err(|error| HandOverError::Io(error.into()))?;
         self.send_frame(MESSAGE, &zeroize::Zeroizing::new(payload), fds)
     }
 
-    fn send_frame(&self, kind: u8, payload: &[u8], fds: &[BorrowedFd<'_>]) -> Result<(), LinkError> {
+    fn send_frame(&self, kind: u8, payload: &[u8], fds: &[BorrowedFd<'_>]) -> Result<(), HandOverError> {
         if payload.len() > MAX_PAYLOAD_BYTES {
-            return Err(LinkError::Io(io::ErrorKind::FileTooLarge.into()));
+            return Err(HandOverError::Io(io::ErrorKind::FileTooLarge.into()));
         }
         let [a, b, c, d] = (payload.len() as u32).to_be_bytes();
         let start = [kind, fds.len() as u8, a, b, c, d];
@@ -169,23 +169,24 @@ impl Link {
                     IoSlice::advance_slices(&mut left, sent);
                 }
                 Err(rustix::io::Errno::INTR) => {}
-                Err(error) => return Err(LinkError::of(error, STEP_WITHIN)),
+                Err(error) => return Err(HandOverError::of(error, STEP_WITHIN)),
             }
         }
         Ok(())
     }
 
     /// Receives a frame that must be a message.
-    pub(super) fn receive_message(&self, timeout: Duration) -> Result<Message, LinkError> {
+    pub(super) fn receive_message(&self, timeout: Duration) -> Result<HandOverMessage, HandOverError> {
         match self.receive(timeout)? {
-            Frame::Message(message) => Ok(message),
-            Frame::Descriptors(_) | Frame::Flows(..) => Err(LinkError::unexpected_message()),
+            HandOverFrame::Message(message) => Ok(message),
+            HandOverFrame::Descriptors(_) | HandOverFrame::Flows(..) => Err(HandOverError::unexpected_message()),
         }
     }
 
-    /// Receives the next frame. The timeout applies to each pause. [`Message::Failed`] becomes an error.
-    pub(super) fn receive(&self, timeout: Duration) -> Result<Frame, LinkError> {
-        let (failed, damaged) = (|error| LinkError::of(error, timeout), |why: &str| LinkError::Damaged(why.to_owned()));
+    /// Receives the next frame. The timeout applies to each pause. [`HandOverMessage::Failed`] becomes an error.
+    pub(super) fn receive(&self, timeout: Duration) -> Result<HandOverFrame, HandOverError> {
+        let (failed, damaged) =
+            (|error| HandOverError::of(error, timeout), |why: &str| HandOverError::Damaged(why.to_owned()));
         self.stream.set_read_timeout(Some(timeout)).map_err(failed)?;
         let mut head = [0; HEAD_BYTES];
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
@@ -194,7 +195,7 @@ impl Link {
             rustix::net::recvmsg(&self.stream, &mut [IoSliceMut::new(&mut head)], &mut control, RecvFlags::CMSG_CLOEXEC)
         });
         let have = Some(first.map_err(|error| failed(error.into()))?.bytes).filter(|have| *have > 0);
-        let have = have.ok_or(LinkError::Closed)?;
+        let have = have.ok_or(HandOverError::Closed)?;
         let mut fds = Vec::new();
         for message in control.drain() {
             if let RecvAncillaryMessage::ScmRights(received) = message {
@@ -217,17 +218,21 @@ impl Link {
             return Err(damaged("a checksum is wrong"));
         }
         match kind {
-            FILTER_FLOWS => Ok(Frame::Flows(Table::Filter, payload)),
-            SERVICE_FLOWS => Ok(Frame::Flows(Table::Services, payload)),
+            FILTER_FLOWS => Ok(HandOverFrame::Flows(FlowTableKind::Filter, payload)),
+            SERVICE_FLOWS => Ok(HandOverFrame::Flows(FlowTableKind::Services, payload)),
             // The parser's message could quote a secret, so only the place is shown.
             MESSAGE => match serde_json::from_slice(&zeroize::Zeroizing::new(payload)) {
                 Err(error) => Err(damaged(&format!("a message cannot be read at byte {}", error.column()))),
-                Ok(Message::Failed(error)) => Err(LinkError::Failed(error)),
-                Ok(Message::Descriptors(names)) if names.len() == fds.len() && fds.len() == usize::from(count) => {
-                    Ok(Frame::Descriptors(names.into_iter().zip(fds).collect()))
+                Ok(HandOverMessage::Failed(error)) => Err(HandOverError::Failed(error)),
+                Ok(HandOverMessage::Descriptors(names))
+                    if names.len() == fds.len() && fds.len() == usize::from(count) =>
+                {
+                    Ok(HandOverFrame::Descriptors(names.into_iter().zip(fds).collect()))
                 }
-                Ok(Message::Descriptors(_)) => Err(damaged("descriptors are missing, perhaps for lack of space")),
-                Ok(message) => Ok(Frame::Message(message)),
+                Ok(HandOverMessage::Descriptors(_)) => {
+                    Err(damaged("descriptors are missing, perhaps for lack of space"))
+                }
+                Ok(message) => Ok(HandOverFrame::Message(message)),
             },
             _ => Err(damaged("a frame is of an unknown kind")),
         }

@@ -8,7 +8,7 @@ use overlay_control::ApiError;
 use tokio::net::UnixListener;
 
 use crate::control_socket::socket_file::bind_private;
-use crate::process::descriptors::{Descriptors, Lifetime};
+use crate::process::descriptors::{DescriptorLifetime, DescriptorStore};
 use crate::process::errors::internal;
 use crate::process::upgrades::may_take_over;
 
@@ -27,35 +27,36 @@ pub(super) fn path_beside(control_socket: &Path) -> PathBuf {
 
 /// The listening socket.
 #[derive(Debug)]
-pub(crate) struct Door(UnixListener);
+pub(crate) struct HandOverListener(UnixListener);
 
 /// A process that has connected, and may ask.
 #[derive(Debug)]
-pub(crate) struct Caller {
+pub(crate) struct HandOverClient {
     pub(super) stream: UnixStream,
     /// `None` for a process in another container.
     pub(super) pid: Option<i32>,
 }
 
-impl Door {
+impl HandOverListener {
     /// Opens the socket. Needs a tokio runtime.
     ///
     /// # Errors
     /// When the system refuses.
-    pub(crate) fn open(control_socket: &Path, descriptors: &Descriptors) -> Result<Self, ApiError> {
+    pub(crate) fn open(control_socket: &Path, descriptors: &DescriptorStore) -> Result<Self, ApiError> {
         let path = path_beside(control_socket);
-        let listener =
-            descriptors.listen_at(&path, Lifetime::Daemon, || bind_private(&path)).map_err(|it| it.to_api())?;
+        let listener = descriptors
+            .listen_at(&path, DescriptorLifetime::Daemon, || bind_private(&path))
+            .map_err(|it| it.to_api())?;
         UnixListener::from_std(listener).map(Self).map_err(|error| internal("cannot listen for a successor", error))
     }
 
     /// Waits for a process of root or the daemon's user. Others are disconnected unheard.
-    pub(crate) async fn next(&self) -> Caller {
+    pub(crate) async fn next(&self) -> HandOverClient {
         loop {
             let accepted = self.0.accept().await.and_then(|(stream, _)| Ok((stream.peer_cred()?, stream.into_std()?)));
             match accepted {
                 Ok((user, stream)) if may_take_over(user.uid()) => {
-                    return Caller { stream, pid: user.pid().filter(|pid| *pid > 0) };
+                    return HandOverClient { stream, pid: user.pid().filter(|pid| *pid > 0) };
                 }
                 Ok((user, _)) => tracing::warn!(uid = user.uid(), "an unauthorized user tried to take over"),
                 Err(error) => tracing::warn!(cause = %error, "a successor's connection was not accepted"),

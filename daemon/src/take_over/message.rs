@@ -12,7 +12,7 @@ use overlay_wire::HostId;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-use super::shared_settings::SharedSettings;
+use super::shared_settings::SharedHostSettings;
 use crate::changes::saved_driver::SavedDriver;
 use crate::kubernetes::SavedPod;
 
@@ -21,13 +21,13 @@ pub(super) const VERSIONS: (u16, u16) = (1, 1);
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Message {
+pub(super) enum HandOverMessage {
     /// Base. The successor's first message.
-    Hello(Hello),
+    Hello(HandOverHello),
     /// Base. The names of the descriptors that come with this frame. All precede the offer.
     Descriptors(Vec<String>),
     /// Base. The predecessor has stopped writing.
-    Offer(Offer),
+    Offer(HandOverOffer),
     /// Asks for the driver's state, or what has changed of it.
     AskState,
     State(Box<SavedDriver>),
@@ -50,7 +50,7 @@ pub(super) enum Message {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Hello {
+pub(super) struct HandOverHello {
     pub(super) versions: (u16, u16),
     pub(super) software: String,
     pub(super) cgroups: String,
@@ -59,31 +59,31 @@ pub(super) struct Hello {
     pub(super) pod: Option<String>,
     /// `None` if the successor would wait in standby.
     #[serde(rename = "footing")]
-    pub(super) shared_settings: Option<SharedSettings>,
+    pub(super) shared_settings: Option<SharedHostSettings>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Offer {
+pub(super) struct HandOverOffer {
     pub(super) software: String,
     /// The generation of state files that the predecessor can read.
     pub(super) state_formats: u16,
     /// The members that its data probes reach.
     pub(super) reached: Vec<HostId>,
-    pub(super) handing: Handing,
+    pub(super) handing: HandOverMode,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Handing {
+pub(super) enum HandOverMode {
     /// The predecessor has stopped, for this reason. The successor starts as usual.
     Stopped(String),
     /// It goes on carrying packets, and speaks this version.
-    Running(u16, Box<Run>),
+    Running(u16, Box<RunConstants>),
 }
 
 /// The values that stay the same for a whole run, whichever process has it.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Run {
+pub(crate) struct RunConstants {
     pub(crate) wireguard_secret: Zeroizing<[u8; 32]>,
     /// The key of the hashes in the table of service flows, and how long that table has existed.
     pub(crate) translator_seed: [u8; 16],
@@ -94,7 +94,7 @@ pub(crate) struct Run {
     pub(crate) edge_addresses: BTreeSet<IpAddr>,
 }
 
-impl std::fmt::Debug for Run {
+impl std::fmt::Debug for RunConstants {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Run").field("age", &self.age).finish_non_exhaustive()
     }

@@ -15,9 +15,9 @@ mod successor;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use listener::{Caller, Door};
-pub(crate) use message::Run;
-pub(crate) use predecessor::{Aftermath, Giver, Outcome, Plan, Successor};
+pub(crate) use listener::{HandOverClient, HandOverListener};
+pub(crate) use message::RunConstants;
+pub(crate) use predecessor::{HandOverPlan, HandOverSource, ProbationOutcome, Successor, TakeBackState};
 pub(crate) use probation::Probation;
-pub(crate) use shared_settings::{SharedSettings, note_joined};
-pub(crate) use successor::{Inheritance, Offered, Predecessor, report_failure};
+pub(crate) use shared_settings::{SharedHostSettings, note_joined};
+pub(crate) use successor::{InheritedRun, Predecessor, ReceivedOffer, report_failure};

@@ -14,19 +14,19 @@ use sd_notify::NotifyState;
 use tokio::sync::oneshot;
 use tokio::task::{JoinSet, spawn_blocking};
 
-use super::flows::{Copy, FEW_NAMES};
-use super::link::{Link, LinkError, STEP_WITHIN};
-use super::listener::Caller;
-use super::message::{Handing, Hello, Message, Offer, Run, common_version};
+use super::flows::{FEW_NAMES, FlowCopy};
+use super::link::{HandOverError, HandOverLink, STEP_WITHIN};
+use super::listener::HandOverClient;
+use super::message::{HandOverHello, HandOverMessage, HandOverMode, HandOverOffer, RunConstants, common_version};
 use super::probation::{PROBATION, PROVEN_WITHIN_AFTER_RESTART};
-use super::shared_settings::SharedSettings;
+use super::shared_settings::SharedHostSettings;
 use super::successor::{CONNECTION, SIBLING};
-use crate::changes::director_handle::{Change, DirectorHandle};
-use crate::changes::saved_driver::{Occasion, SavedDriver};
-use crate::control_socket::Server;
-use crate::edge::Tenures;
+use crate::changes::director_handle::{DirectorHandle, DirectorRequest};
+use crate::changes::saved_driver::{SaveReason, SavedDriver};
+use crate::control_socket::ControlServer;
+use crate::edge::EdgeTerms;
 use crate::health::events::EventLog;
-use crate::process::descriptors::Descriptors;
+use crate::process::descriptors::DescriptorStore;
 use crate::process::signals::{Signals, notify};
 use crate::process::upgrades::{Upgrades, failure};
 use crate::state::packet_path::PacketPath;
@@ -49,8 +49,8 @@ const GONE_WITHIN: Duration = Duration::from_secs(1);
 /// A daemon that wants to take over.
 #[derive(Debug)]
 pub(crate) struct Successor {
-    link: Arc<Link>,
-    hello: Hello,
+    link: Arc<HandOverLink>,
+    hello: HandOverHello,
     /// Its process, unless that is in another container.
     process: Option<OwnedFd>,
     /// Its process id, if this daemon has started it. The service manager must then learn of it.
@@ -68,7 +68,7 @@ pub(crate) struct Successor {
 
 /// How the host can be handed over.
 #[derive(Debug)]
-pub(crate) enum Plan {
+pub(crate) enum HandOverPlan {
     /// While packets pass, in this version.
     SideBySide(u16),
     /// By stopping first, for this reason.
@@ -77,7 +77,7 @@ pub(crate) enum Plan {
 
 /// The end of a successor's probation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Outcome {
+pub(crate) enum ProbationOutcome {
     Committed,
     /// It has failed, and the host is this daemon's again.
     TakenBack,
@@ -85,29 +85,29 @@ pub(crate) enum Outcome {
 
 /// What a daemon that takes the host back knows of the run that has ended.
 #[derive(Debug, Default)]
-pub(crate) struct Aftermath {
+pub(crate) struct TakeBackState {
     /// The next boot epoch must be above the versions of the successor's records.
     pub(crate) least_epoch: u64,
-    pub(crate) terms: Tenures,
+    pub(crate) terms: EdgeTerms,
 }
 
 /// The parts that the predecessor answers from.
-pub(crate) struct Giver {
+pub(crate) struct HandOverSource {
     pub(crate) packet_path: Arc<PacketPath>,
     pub(crate) director: Arc<DirectorHandle>,
 }
 
 impl Successor {
     /// Hears a caller out. Returns `None` if it is not a successor, has failed to start, or cannot replace this daemon.
-    pub(crate) async fn greet(caller: Caller, upgrades: &Arc<Upgrades>, events: &EventLog) -> Option<Self> {
-        let link = Arc::new(Link::new(caller.stream).ok()?);
+    pub(crate) async fn greet(caller: HandOverClient, upgrades: &Arc<Upgrades>, events: &EventLog) -> Option<Self> {
+        let link = Arc::new(HandOverLink::new(caller.stream).ok()?);
         let process = caller.pid.and_then(Pid::from_raw).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
         let reader = Arc::clone(&link);
         let hello = match spawn_blocking(move || reader.receive_message(HELLO_WITHIN)).await.ok()? {
             // Another daemon's start only looks whether anybody listens.
-            Err(LinkError::Closed) => return None,
-            Ok(Message::Hello(hello)) => Ok(hello),
-            Ok(_) => Err(LinkError::unexpected_message()),
+            Err(HandOverError::Closed) => return None,
+            Ok(HandOverMessage::Hello(hello)) => Ok(hello),
+            Ok(_) => Err(HandOverError::unexpected_message()),
             Err(error) => Err(error),
         };
         let is_child = upgrades.begin_hand_over(caller.pid);
@@ -150,16 +150,18 @@ impl Successor {
     ///
     /// # Errors
     /// When the successor would be no member, and so take the overlay off the host.
-    pub(crate) fn plan(&self, own: &SharedSettings) -> Result<Plan, ApiError> {
+    pub(crate) fn plan(&self, own: &SharedHostSettings) -> Result<HandOverPlan, ApiError> {
         let Some(shared_settings) = &self.hello.shared_settings else {
             let why = "its configuration does not make this host a member";
             let next = "correct the configuration; `overlayctl leave` takes a host out of its cluster";
             return Err(ApiError::new(Code::TakeOver, "a successor was refused", why, next));
         };
         Ok(match (common_version(self.hello.versions), shared_settings.obstacle(own)) {
-            (Some(version), None) => Plan::SideBySide(version),
-            (None, _) => Plan::StopFirst("the two releases have no version of the hand-over in common".to_owned()),
-            (_, Some(obstacle)) => Plan::StopFirst(obstacle),
+            (Some(version), None) => HandOverPlan::SideBySide(version),
+            (None, _) => {
+                HandOverPlan::StopFirst("the two releases have no version of the hand-over in common".to_owned())
+            }
+            (_, Some(obstacle)) => HandOverPlan::StopFirst(obstacle),
         })
     }
 
@@ -168,12 +170,12 @@ impl Successor {
         &mut self,
         why: String,
         reached: Vec<HostId>,
-        (descriptors, server): (&Descriptors, &Server),
+        (descriptors, server): (&DescriptorStore, &ControlServer),
         signals: &mut Signals,
-    ) -> Outcome {
+    ) -> ProbationOutcome {
         overlay_config::durable::forbid_writes();
         descriptors.share_files();
-        let offered = self.offer(Handing::Stopped(why), reached, (descriptors, server), None).await;
+        let offered = self.offer(HandOverMode::Stopped(why), reached, (descriptors, server), None).await;
         server.idle.lock().clear();
         match offered {
             Ok(()) => self.watch(signals, || {}).await,
@@ -186,16 +188,18 @@ impl Successor {
     /// Returns what is known of the run if the workers have stopped, and the error if the take-over has failed.
     pub(crate) async fn serve(
         &mut self,
-        (version, run, reached): (u16, Run, Vec<HostId>),
-        source: Giver,
-        sockets: (&Descriptors, &Server),
+        (version, run, reached): (u16, RunConstants, Vec<HostId>),
+        source: HandOverSource,
+        sockets: (&DescriptorStore, &ControlServer),
         signals: &mut Signals,
-    ) -> (Option<Aftermath>, Result<(), ApiError>) {
+    ) -> (Option<TakeBackState>, Result<(), ApiError>) {
         let offered = async {
             let (sibling, end) = Sibling::pair().map_err(|error| failure("no hand-over could begin", error))?;
             let sibling = Arc::new(sibling);
             source.packet_path.shared.sibling.store(Some(Arc::clone(&sibling)));
-            self.offer(Handing::Running(version, Box::new(run)), reached, sockets, Some(end)).await.map(|()| sibling)
+            self.offer(HandOverMode::Running(version, Box::new(run)), reached, sockets, Some(end))
+                .await
+                .map(|()| sibling)
         };
         let sibling = match offered.await {
             Ok(sibling) => sibling,
@@ -210,7 +214,7 @@ impl Successor {
         loop {
             tokio::select! {
                 answered = &mut answering => {
-                    return answered.unwrap_or_else(|error| (Some(Aftermath::default()), Err(failure("the hand-over failed", error))));
+                    return answered.unwrap_or_else(|error| (Some(TakeBackState::default()), Err(failure("the hand-over failed", error))));
                 }
                 () = signals.stop() => self.must_stop = true,
             }
@@ -219,9 +223,9 @@ impl Successor {
 
     async fn offer(
         &self,
-        handing: Handing,
+        handing: HandOverMode,
         reached: Vec<HostId>,
-        (descriptors, server): (&Descriptors, &Server),
+        (descriptors, server): (&DescriptorStore, &ControlServer),
         sibling: Option<OwnedFd>,
     ) -> Result<(), ApiError> {
         const WHAT: &str = "the successor could not be given the descriptors";
@@ -231,31 +235,33 @@ impl Successor {
             all.push((CONNECTION.to_owned(), connection.try_clone().map_err(|error| failure(WHAT, error))?));
         }
         let (software, state_formats) = (crate::process::release::software(), crate::storage::STATE_FORMATS);
-        let (link, offer) =
-            (Arc::clone(&self.link), Message::Offer(Offer { software, state_formats, reached, handing }));
+        let (link, offer) = (
+            Arc::clone(&self.link),
+            HandOverMessage::Offer(HandOverOffer { software, state_formats, reached, handing }),
+        );
         let sent = spawn_blocking(move || link.send_descriptors(&all).and_then(|()| link.send(&offer))).await;
         sent.map_err(|error| failure(WHAT, error))?.map_err(|error| error.to_api(WHAT))
     }
 
     /// Watches the probation to its end, and calls `on_proof` once the successor serves everything. A signal to stop ends the probation early.
-    pub(crate) async fn watch(&mut self, signals: &mut Signals, on_proof: impl FnOnce()) -> Outcome {
+    pub(crate) async fn watch(&mut self, signals: &mut Signals, on_proof: impl FnOnce()) -> ProbationOutcome {
         let mut on_proof = Some(on_proof);
         let error = 'trial: loop {
             let (link, timeout) = (Arc::clone(&self.link), self.running_since.map_or(STARTED_WITHIN, |_| SILENCE));
             let mut next = spawn_blocking(move || link.receive_message(timeout));
             let received = loop {
                 tokio::select! {
-                    received = &mut next => break received.unwrap_or(Err(LinkError::Closed)),
+                    received = &mut next => break received.unwrap_or(Err(HandOverError::Closed)),
                     () = signals.stop() => self.must_stop = true,
                 }
             };
             match received {
-                Ok(Message::Alive) => {}
-                Ok(Message::Proven) => {
+                Ok(HandOverMessage::Alive) => {}
+                Ok(HandOverMessage::Proven) => {
                     self.is_proven = true;
                     on_proof.take().into_iter().for_each(|call| call());
                 }
-                Ok(_) => break 'trial LinkError::unexpected_message().to_api("the successor failed its probation"),
+                Ok(_) => break 'trial HandOverError::unexpected_message().to_api("the successor failed its probation"),
                 Err(error) => break 'trial error.to_api("the successor failed its probation"),
             }
             let lasted = self.running_since.get_or_insert_with(Instant::now).elapsed();
@@ -270,20 +276,20 @@ impl Successor {
     }
 
     /// Ends a successor that has failed after this daemon's workers had stopped.
-    pub(crate) async fn take_back(&self, error: &ApiError) -> Outcome {
+    pub(crate) async fn take_back(&self, error: &ApiError) -> ProbationOutcome {
         self.hello.pod.iter().for_each(|pod| self.upgrades.bar_pod(pod, error));
         self.terminate(error).await;
-        Outcome::TakenBack
+        ProbationOutcome::TakenBack
     }
 
-    fn commit(&self) -> Outcome {
+    fn commit(&self) -> ProbationOutcome {
         if let Some(pid) = self.child {
             notify(&[NotifyState::MainPid(pid.cast_unsigned())]);
         }
-        self.link.send_last(&Message::Commit);
+        self.link.send_last(&HandOverMessage::Commit);
         self.upgrades.commit();
         self.events.info("handed-over", None, format!("overlayd {} has taken over", self.hello.software));
-        Outcome::Committed
+        ProbationOutcome::Committed
     }
 
     /// Ends a successor that has failed, and records why.
@@ -302,62 +308,62 @@ impl Successor {
 }
 
 /// Tells the successor, `status` and the log that the take-over was aborted.
-fn report(link: &Link, error: &ApiError, upgrades: &Upgrades, events: &EventLog) {
+fn report(link: &HandOverLink, error: &ApiError, upgrades: &Upgrades, events: &EventLog) {
     upgrades.fail(error);
-    link.send_last(&Message::Failed(error.clone()));
+    link.send_last(&HandOverMessage::Failed(error.clone()));
     events.warn("take-over-failed", None, format!("{}: {}", error.what, error.why));
 }
 
-impl Giver {
+impl HandOverSource {
     /// Answers the successor up to the switch. Sets `take_back_state` as soon as the workers have been told to stop.
     fn answer(
         &self,
-        link: &Link,
+        link: &HandOverLink,
         sibling: Arc<Sibling>,
-        take_back_state: &mut Option<Aftermath>,
-    ) -> Result<(), LinkError> {
+        take_back_state: &mut Option<TakeBackState>,
+    ) -> Result<(), HandOverError> {
         let (path, deadline) = (&*self.packet_path, Instant::now() + PREPARED_WITHIN);
-        let (mut copy, mut occasion, mut least_epoch) = (Copy::begin(path), Occasion::First, 0);
+        let (mut copy, mut occasion, mut least_epoch) = (FlowCopy::begin(path), SaveReason::First, 0);
         // It is started now, because the first datagrams for it come within microseconds of the switch.
         let shared = Arc::clone(&path.shared);
         let opener = std::thread::Builder::new().name("take-over".into());
-        opener.spawn(move || open_for_successor(&shared, &sibling)).map_err(LinkError::Io)?;
+        opener.spawn(move || open_for_successor(&shared, &sibling)).map_err(HandOverError::Io)?;
         loop {
             match link.receive_message(STEP_WITHIN)? {
-                _ if Instant::now() > deadline => return Err(LinkError::Silent(PREPARED_WITHIN)),
-                Message::AskState => {
-                    let state = self.save(std::mem::replace(&mut occasion, Occasion::Update))?;
+                _ if Instant::now() > deadline => return Err(HandOverError::Silent(PREPARED_WITHIN)),
+                HandOverMessage::AskState => {
+                    let state = self.save(std::mem::replace(&mut occasion, SaveReason::Update))?;
                     least_epoch = least_epoch_after(&state);
-                    link.send(&Message::State(state))?;
+                    link.send(&HandOverMessage::State(state))?;
                 }
-                Message::AskFlows => copy.send(link, usize::MAX)?,
-                Message::Switch => break,
-                _ => return Err(LinkError::unexpected_message()),
+                HandOverMessage::AskFlows => copy.send(link, usize::MAX)?,
+                HandOverMessage::Switch => break,
+                _ => return Err(HandOverError::unexpected_message()),
             }
         }
-        let take_back_state = take_back_state.insert(Aftermath { least_epoch, terms: Tenures::new() });
+        let take_back_state = take_back_state.insert(TakeBackState { least_epoch, terms: EdgeTerms::new() });
         if !path.workers.hand_over(STEP_WITHIN) {
-            return Err(LinkError::Io(std::io::Error::other("a worker of the running daemon did not stop")));
+            return Err(HandOverError::Io(std::io::Error::other("a worker of the running daemon did not stop")));
         }
         let sent = copy.send(link, FEW_NAMES);
         // Another handshake would move its peer back.
         let _ = path.shared.handshakes.send_timeout(HandshakeMessage::Stop, STEP_WITHIN);
-        let state = self.save(Occasion::Last)?;
+        let state = self.save(SaveReason::Last)?;
         take_back_state.terms = crate::driver::terms(&state.elections, Instant::now());
         sent?;
-        link.send(&Message::State(state))?;
+        link.send(&HandOverMessage::State(state))?;
         copy.send(link, usize::MAX)
     }
 
-    fn save(&self, occasion: Occasion) -> Result<Box<SavedDriver>, LinkError> {
+    fn save(&self, occasion: SaveReason) -> Result<Box<SavedDriver>, HandOverError> {
         let (done, saved) = oneshot::channel();
         let saved = self
             .director
             .changes
-            .blocking_send(Change::Save(occasion, done))
+            .blocking_send(DirectorRequest::Save(occasion, done))
             .ok()
             .and_then(|()| saved.blocking_recv().ok());
-        saved.ok_or_else(|| LinkError::Io(std::io::Error::other("the director of the running daemon has ended")))
+        saved.ok_or_else(|| HandOverError::Io(std::io::Error::other("the director of the running daemon has ended")))
     }
 }
 

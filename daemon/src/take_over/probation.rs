@@ -13,10 +13,10 @@ use overlay_routing::gossip::{DownReason, MemberState, MemberView};
 use overlay_wire::HostId;
 use tokio::sync::watch;
 
-use super::link::{Link, LinkError};
-use super::message::Message;
-use super::successor::{Offered, reaches_fewer};
-use crate::process::descriptors::Descriptors;
+use super::link::{HandOverError, HandOverLink};
+use super::message::HandOverMessage;
+use super::successor::{ReceivedOffer, reaches_fewer};
+use crate::process::descriptors::DescriptorStore;
 use crate::process::signals::IS_MAIN_PROCESS;
 use crate::process::upgrades::{Upgrades, failure};
 use crate::state::gossip_view::GossipView;
@@ -32,7 +32,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The state of a daemon that has a predecessor.
 #[derive(Debug)]
 pub(crate) struct Probation {
-    link: Arc<Link>,
+    link: Arc<HandOverLink>,
     /// The predecessor's release, and why it stopped first, if it did.
     software: String,
     stopped_because: Option<String>,
@@ -47,8 +47,8 @@ pub(crate) struct Probation {
 
 impl Probation {
     /// Prepares the probation. This daemon may write from now on if its predecessor has stopped and can read what it writes.
-    pub(crate) fn new(offered: Offered) -> Arc<Self> {
-        let Offered { predecessor, software, state_formats, reached, stopped_because, .. } = offered;
+    pub(crate) fn new(offered: ReceivedOffer) -> Arc<Self> {
+        let ReceivedOffer { predecessor, software, state_formats, reached, stopped_because, .. } = offered;
         IS_MAIN_PROCESS.store(!predecessor.is_parent, Relaxed);
         let has_newer_formats = state_formats < crate::storage::STATE_FORMATS;
         if stopped_because.is_some() && !has_newer_formats {
@@ -66,7 +66,7 @@ impl Probation {
         self: &Arc<Self>,
         took_over: TakeOver,
         upgrades: &Arc<Upgrades>,
-        descriptors: &Arc<Descriptors>,
+        descriptors: &Arc<DescriptorStore>,
     ) -> Result<(), ApiError> {
         upgrades.begin_probation(TakeOver {
             from: self.software.clone(),
@@ -78,13 +78,13 @@ impl Probation {
         let await_verdict = move || {
             loop {
                 match probation.link.receive_message(PROBATION) {
-                    Err(LinkError::Silent(_)) => {}
+                    Err(HandOverError::Silent(_)) => {}
                     // A predecessor that has died cannot take the host back.
-                    Ok(Message::Commit) | Err(LinkError::Closed) => break,
+                    Ok(HandOverMessage::Commit) | Err(HandOverError::Closed) => break,
                     other => {
                         let error = other
                             .err()
-                            .unwrap_or_else(LinkError::unexpected_message)
+                            .unwrap_or_else(HandOverError::unexpected_message)
                             .to_api("the take-over was aborted");
                         eprintln!("{error}");
                         std::process::exit(error.exit().into());
@@ -102,7 +102,7 @@ impl Probation {
         let probation = Arc::clone(self);
         tokio::spawn(async move {
             while !probation.is_committed()
-                && (probation.is_stuck.load(Relaxed) || probation.link.send(&Message::Alive).is_ok())
+                && (probation.is_stuck.load(Relaxed) || probation.link.send(&HandOverMessage::Alive).is_ok())
             {
                 tokio::time::sleep(ALIVE_EVERY).await;
             }
@@ -151,7 +151,7 @@ impl Probation {
     /// Tells the predecessor that all members are reached, and waits until this daemon may write state.
     pub(crate) async fn prove(&self) {
         // If the predecessor is gone, the probation's thread commits.
-        let _ = self.link.send(&Message::Proven);
+        let _ = self.link.send(&HandOverMessage::Proven);
         if self.has_newer_formats {
             self.committed().await;
         }

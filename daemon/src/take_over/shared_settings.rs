@@ -29,14 +29,14 @@ fn default_workers(cores: usize, state_dir: &Path) -> u16 {
 
 /// A member's identity, its sockets and its marks on the host.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct SharedSettings {
+pub(crate) struct SharedHostSettings {
     /// Each setting as text, by its key.
     settings: BTreeMap<String, String>,
     /// The number of workers: as configured, or else by the number of cores.
     pub(crate) workers: u16,
 }
 
-impl SharedSettings {
+impl SharedHostSettings {
     /// Returns `None` for a host in standby. A key that cannot be read stops the start later.
     pub(crate) fn of(config: &Config) -> Option<Self> {
         let (node, overlay, plumbing) = (&config.node, &config.overlay, &config.plumbing);

@@ -19,12 +19,12 @@ use overlay_wire::HostId;
 use tokio::task::spawn_blocking;
 
 use super::flows;
-use super::link::{Frame, Link, LinkError, STEP_WITHIN};
+use super::link::{HandOverError, HandOverFrame, HandOverLink, STEP_WITHIN};
 use super::listener::path_beside;
-use super::message::{Handing, Hello, Message, Offer, Run, VERSIONS};
-use super::shared_settings::SharedSettings;
-use crate::changes::saved_driver::{SavedDriver, SavedPeer};
-use crate::process::descriptors::Descriptors;
+use super::message::{HandOverHello, HandOverMessage, HandOverMode, HandOverOffer, RunConstants, VERSIONS};
+use super::shared_settings::SharedHostSettings;
+use crate::changes::saved_driver::{SavedDriver, SavedPeerState};
+use crate::process::descriptors::DescriptorStore;
 use crate::process::upgrades::{CHILD_MARK, failure, may_take_over, own_cgroups, own_pod};
 use crate::state::packet_path::PacketPath;
 
@@ -42,14 +42,14 @@ const WHAT: &str = "the running daemon did not hand over";
 /// The running daemon.
 #[derive(Debug)]
 pub(crate) struct Predecessor {
-    pub(super) link: Arc<Link>,
+    pub(super) link: Arc<HandOverLink>,
     /// Whether it has started this process.
     pub(super) is_parent: bool,
 }
 
 /// What the predecessor has offered.
 #[derive(Debug)]
-pub(crate) struct Offered {
+pub(crate) struct ReceivedOffer {
     pub(super) predecessor: Predecessor,
     pub(super) software: String,
     pub(super) state_formats: u16,
@@ -59,17 +59,17 @@ pub(crate) struct Offered {
     /// Clients of the control socket that are between two requests.
     pub(crate) connections: Vec<OwnedFd>,
     /// `None` if it has stopped.
-    pub(crate) inherited_run: Option<Inheritance>,
+    pub(crate) inherited_run: Option<InheritedRun>,
 }
 
 /// The run of a predecessor that still carries packets.
 #[derive(Debug)]
-pub(crate) struct Inheritance {
-    pub(crate) run: Run,
-    link: Arc<Link>,
+pub(crate) struct InheritedRun {
+    pub(crate) run: RunConstants,
+    link: Arc<HandOverLink>,
     sibling: Arc<Sibling>,
     /// Its peers, as of the last state.
-    peers: Vec<SavedPeer>,
+    peers: Vec<SavedPeerState>,
 }
 
 impl Predecessor {
@@ -92,7 +92,7 @@ impl Predecessor {
         if !may_take_over(uid) {
             return Err(refusal(format!("user {uid} listens at {}", path.display())));
         }
-        let link = Link::new(stream).map_err(|error| failure(WHAT, error))?;
+        let link = HandOverLink::new(stream).map_err(|error| failure(WHAT, error))?;
         Ok(Some(Self { link: Arc::new(link), is_parent: std::env::var_os(CHILD_MARK).is_some() }))
     }
 
@@ -100,23 +100,25 @@ impl Predecessor {
     ///
     /// # Errors
     /// When the predecessor refuses or fails.
-    pub(crate) async fn ask(self, config: &Config, descriptors: &Descriptors) -> Result<Offered, ApiError> {
+    pub(crate) async fn ask(self, config: &Config, descriptors: &DescriptorStore) -> Result<ReceivedOffer, ApiError> {
         let software = crate::process::release::software();
-        let hello = Hello {
+        let hello = HandOverHello {
             versions: VERSIONS,
             software,
             cgroups: own_cgroups(),
             pod: own_pod(),
-            shared_settings: SharedSettings::of(config),
+            shared_settings: SharedHostSettings::of(config),
         };
         let (offer, mut received) = on_link(&self.link, |link| {
-            link.send(&Message::Hello(hello))?;
+            link.send(&HandOverMessage::Hello(hello))?;
             let mut received = Vec::new();
             loop {
                 match link.receive(OFFER_WITHIN)? {
-                    Frame::Descriptors(some) => received.extend(some),
-                    Frame::Message(Message::Offer(offer)) => return Ok((offer, received)),
-                    Frame::Message(_) | Frame::Flows(..) => return Err(LinkError::unexpected_message()),
+                    HandOverFrame::Descriptors(some) => received.extend(some),
+                    HandOverFrame::Message(HandOverMessage::Offer(offer)) => return Ok((offer, received)),
+                    HandOverFrame::Message(_) | HandOverFrame::Flows(..) => {
+                        return Err(HandOverError::unexpected_message());
+                    }
                 }
             }
         })
@@ -126,16 +128,24 @@ impl Predecessor {
         let (connections, sibling) = (named(CONNECTION), named(SIBLING).pop());
         descriptors.share_files();
         descriptors.inherit(received);
-        let Offer { software, state_formats, reached, handing } = offer;
+        let HandOverOffer { software, state_formats, reached, handing } = offer;
         let (stopped_because, inherited_run) = match (handing, sibling) {
-            (Handing::Stopped(why), _) => (Some(why), None),
-            (Handing::Running(version, run), Some(end)) if (VERSIONS.0..=VERSIONS.1).contains(&version) => {
+            (HandOverMode::Stopped(why), _) => (Some(why), None),
+            (HandOverMode::Running(version, run), Some(end)) if (VERSIONS.0..=VERSIONS.1).contains(&version) => {
                 let (link, sibling) = (Arc::clone(&self.link), Arc::new(Sibling::new(end)));
-                (None, Some(Inheritance { run: *run, link, sibling, peers: Vec::new() }))
+                (None, Some(InheritedRun { run: *run, link, sibling, peers: Vec::new() }))
             }
-            (Handing::Running(..), _) => return Err(LinkError::unexpected_message().to_api(WHAT)),
+            (HandOverMode::Running(..), _) => return Err(HandOverError::unexpected_message().to_api(WHAT)),
         };
-        Ok(Offered { predecessor: self, software, state_formats, reached, stopped_because, connections, inherited_run })
+        Ok(ReceivedOffer {
+            predecessor: self,
+            software,
+            state_formats,
+            reached,
+            stopped_because,
+            connections,
+            inherited_run,
+        })
     }
 
     /// A handle with which to [report](report_failure) a failure later.
@@ -146,19 +156,20 @@ impl Predecessor {
 
 /// Tells the predecessor why this daemon cannot take over, so that its `status` shows it.
 pub(crate) fn report_failure(predecessor: &Predecessor, error: &ApiError) {
-    predecessor.link.send_last(&Message::Failed(error.clone()));
+    predecessor.link.send_last(&HandOverMessage::Failed(error.clone()));
     // Its answer says that it has taken note, so it does not report a bare exit code first.
     let _ = predecessor.link.receive(Duration::from_secs(1));
 }
 
-impl Inheritance {
+impl InheritedRun {
     /// Fetches the driver's state, or what has changed of it.
     ///
     /// # Errors
     /// When the predecessor fails, here and in all other steps.
     pub(crate) async fn state(&mut self) -> Result<SavedDriver, ApiError> {
         let state =
-            on_link(&self.link, |link| link.send(&Message::AskState).and_then(|()| receive_state(link))).await?;
+            on_link(&self.link, |link| link.send(&HandOverMessage::AskState).and_then(|()| receive_state(link)))
+                .await?;
         self.peers.clone_from(&state.peers);
         Ok(state)
     }
@@ -180,7 +191,7 @@ impl Inheritance {
         peers.retain(|peer| peer.state.lock().tunnel.is_some());
         let sibling = Arc::clone(&self.sibling);
         let silent =
-            on_link(&self.link, move |_| make_sessions(peers, &sockets, &sibling).map_err(|_| LinkError::Closed))
+            on_link(&self.link, move |_| make_sessions(peers, &sockets, &sibling).map_err(|_| HandOverError::Closed))
                 .await?;
         Ok(silent
             .iter()
@@ -194,7 +205,7 @@ impl Inheritance {
     /// With the names of those that it still reaches.
     pub(crate) fn check_unreached(&self, silent: &[HostId]) -> Result<(), ApiError> {
         let is_missed =
-            |it: &&SavedPeer| it.is_reached && silent.iter().any(|host| it.kind() == PeerKind::Member(*host));
+            |it: &&SavedPeerState| it.is_reached && silent.iter().any(|host| it.kind() == PeerKind::Member(*host));
         let names: Vec<&str> = self.peers.iter().filter(is_missed).map(|it| it.name.as_str()).collect();
         if names.is_empty() {
             Ok(())
@@ -213,7 +224,7 @@ impl Inheritance {
     pub(crate) async fn copy_flows(&self, path: &Arc<PacketPath>) -> Result<usize, ApiError> {
         let path = Arc::clone(path);
         on_link(&self.link, move |link| {
-            link.send(&Message::AskFlows).and_then(|()| Ok(flows::receive(link, &path)?.refused))
+            link.send(&HandOverMessage::AskFlows).and_then(|()| Ok(flows::receive(link, &path)?.refused))
         })
         .await
     }
@@ -224,20 +235,20 @@ impl Inheritance {
         (path, table): (&Arc<PacketPath>, &PeerTable),
         start_workers: impl FnOnce() + Send + 'static,
     ) -> Result<(TakeOver, Option<SavedDriver>), ApiError> {
-        let own = |it: &SavedPeer| Some((it.receiver, table.find_peer(&it.kind())?));
+        let own = |it: &SavedPeerState| Some((it.receiver, table.find_peer(&it.kind())?));
         let peers: HashMap<_, _> = self.peers.iter().filter_map(own).collect();
         self.sibling.set_peers(peers.iter().map(|(receiver, peer)| (*receiver, peer.index)).collect());
         path.shared.sibling.store(Some(Arc::clone(&self.sibling)));
         let (path, sibling) = (Arc::clone(path), Arc::clone(&self.sibling));
         on_link(&self.link, move |link| {
             for _ in 0..MAX_ROUNDS {
-                link.send(&Message::AskFlows)?;
+                link.send(&HandOverMessage::AskFlows)?;
                 if flows::receive(link, &path)?.bytes <= SMALL_ROUND_BYTES {
                     break;
                 }
             }
             let paused_at = Instant::now();
-            link.send(&Message::Switch)?;
+            link.send(&HandOverMessage::Switch)?;
             for (receiver, sequence) in flows::receive(link, &path)?.sequences {
                 peers.get(&receiver).inspect(|peer| peer.state.lock().gre_sequence = sequence);
             }
@@ -245,11 +256,11 @@ impl Inheritance {
             let pause_us = paused_at.elapsed().as_micros() as u64;
             let (shared, workers) = (Arc::clone(&path.shared), path.workers.clone());
             let receiver = std::thread::Builder::new().name("take-over".into());
-            receiver.spawn(move || receive_from_predecessor(&shared, &sibling, &workers)).map_err(LinkError::Io)?;
+            receiver.spawn(move || receive_from_predecessor(&shared, &sibling, &workers)).map_err(HandOverError::Io)?;
             let took_over = TakeOver { pause_us, flows: path.conntrack.len() as u64, ..TakeOver::default() };
             match receive_state(link).and_then(|state| flows::receive(link, &path).map(|_| state)) {
                 // It has died, and this daemon is all that the host has.
-                Err(LinkError::Closed) => Ok((took_over, None)),
+                Err(HandOverError::Closed) => Ok((took_over, None)),
                 state => Ok((took_over, Some(state?))),
             }
         })
@@ -257,10 +268,10 @@ impl Inheritance {
     }
 }
 
-fn receive_state(link: &Link) -> Result<SavedDriver, LinkError> {
+fn receive_state(link: &HandOverLink) -> Result<SavedDriver, HandOverError> {
     match link.receive_message(STEP_WITHIN)? {
-        Message::State(state) => Ok(*state),
-        _ => Err(LinkError::unexpected_message()),
+        HandOverMessage::State(state) => Ok(*state),
+        _ => Err(HandOverError::unexpected_message()),
     }
 }
 
@@ -273,8 +284,8 @@ pub(super) fn reaches_fewer(why: String) -> ApiError {
 
 /// Runs blocking steps on a thread of their own.
 async fn on_link<T: Send + 'static>(
-    link: &Arc<Link>,
-    steps: impl FnOnce(&Link) -> Result<T, LinkError> + Send + 'static,
+    link: &Arc<HandOverLink>,
+    steps: impl FnOnce(&HandOverLink) -> Result<T, HandOverError> + Send + 'static,
 ) -> Result<T, ApiError> {
     let link = Arc::clone(link);
     spawn_blocking(move || steps(&link))

@@ -9,53 +9,56 @@ use overlay_control::Code;
 use overlay_dataplane::Conntrack;
 use overlay_dataplane::service::Translator;
 
-use super::link::{Frame, Link, LinkError, Table};
-use super::message::{Message, VERSIONS, common_version};
-use super::shared_settings::SharedSettings;
-use crate::process::upgrades::{Afterwards, Upgrades};
+use super::link::{FlowTableKind, HandOverError, HandOverFrame, HandOverLink};
+use super::message::{HandOverMessage, VERSIONS, common_version};
+use super::shared_settings::SharedHostSettings;
+use crate::process::upgrades::{AfterHandOver, Upgrades};
 
 const LONG: Duration = Duration::from_secs(60);
 
 /// The bytes of one frame.
-fn frame(send: impl FnOnce(&Link)) -> Vec<u8> {
+fn frame(send: impl FnOnce(&HandOverLink)) -> Vec<u8> {
     let (near, mut far) = UnixStream::pair().unwrap();
-    send(&Link::new(near).unwrap());
+    send(&HandOverLink::new(near).unwrap());
     let mut bytes = Vec::new();
     far.read_to_end(&mut bytes).unwrap();
     bytes
 }
 
-fn receive(bytes: &[u8]) -> Result<Frame, LinkError> {
+fn receive(bytes: &[u8]) -> Result<HandOverFrame, HandOverError> {
     let (near, mut far) = UnixStream::pair().unwrap();
     far.write_all(bytes).unwrap();
     drop(far);
-    Link::new(near).unwrap().receive(LONG)
+    HandOverLink::new(near).unwrap().receive(LONG)
 }
 
 #[test]
 fn every_changed_bit_and_every_cut_is_refused() {
-    let whole = frame(|link| link.send_flows(Table::Filter, b"some flows").unwrap());
-    assert!(matches!(receive(&whole), Ok(Frame::Flows(Table::Filter, flows)) if flows == b"some flows"));
+    let whole = frame(|link| link.send_flows(FlowTableKind::Filter, b"some flows").unwrap());
+    assert!(
+        matches!(receive(&whole), Ok(HandOverFrame::Flows(FlowTableKind::Filter, flows)) if flows == b"some flows")
+    );
     for length in 1..whole.len() {
-        assert!(matches!(receive(&whole[..length]), Err(LinkError::Damaged(_))), "cut at {length}");
+        assert!(matches!(receive(&whole[..length]), Err(HandOverError::Damaged(_))), "cut at {length}");
     }
     for bit in 0..whole.len() * 8 {
         let mut changed = whole.clone();
         changed[bit / 8] ^= 1 << (bit % 8);
-        assert!(matches!(receive(&changed), Err(LinkError::Damaged(_))), "bit {bit}");
+        assert!(matches!(receive(&changed), Err(HandOverError::Damaged(_))), "bit {bit}");
     }
 }
 
 #[test]
 fn more_descriptors_than_fit_a_frame_arrive_with_their_names() {
-    let [near, far] = <[_; 2]>::from(UnixStream::pair().unwrap()).map(|end| Link::new(end).unwrap());
+    let [near, far] = <[_; 2]>::from(UnixStream::pair().unwrap()).map(|end| HandOverLink::new(end).unwrap());
     let open = |number: u32| (number.to_string(), OwnedFd::from(std::fs::File::open("/dev/null").unwrap()));
     let sent: Vec<_> = (0..70).map(open).collect();
     near.send_descriptors(&sent).unwrap();
-    let next = || if let Ok(Frame::Descriptors(some)) = far.receive(LONG) { some } else { panic!("no descriptors") };
+    let next =
+        || if let Ok(HandOverFrame::Descriptors(some)) = far.receive(LONG) { some } else { panic!("no descriptors") };
     assert!([next(), next()].iter().flatten().map(|(name, _)| name).eq(sent.iter().map(|(name, _)| name)));
     let bare = frame(|link| link.send_descriptors(&sent[..1]).unwrap());
-    assert!(matches!(receive(&bare), Err(LinkError::Damaged(_))), "its descriptor was lost on the way");
+    assert!(matches!(receive(&bare), Err(HandOverError::Damaged(_))), "its descriptor was lost on the way");
 }
 
 #[test]
@@ -68,7 +71,7 @@ fn newest_common_version_is_chosen() {
 
 #[test]
 fn only_settings_that_both_know_and_fewer_workers_stand_in_the_way() {
-    let shared_settings = |settings: &str, workers: u16| -> SharedSettings {
+    let shared_settings = |settings: &str, workers: u16| -> SharedHostSettings {
         serde_json::from_str(&format!(r#"{{"settings":{{{settings}}},"workers":{workers}}}"#)).unwrap()
     };
     let before = shared_settings(r#""a":"1","b":"1""#, 2);
@@ -83,7 +86,7 @@ fn messages_of_version_1_are_read_whole() {
     let lines = include_str!("../../../tests/fixtures/hand-over-1/messages.jsonl").lines();
     assert!(lines.clone().count() >= 10);
     for line in lines {
-        let message: Message = serde_json::from_str(line).unwrap_or_else(|error| panic!("{error}: {line}"));
+        let message: HandOverMessage = serde_json::from_str(line).unwrap_or_else(|error| panic!("{error}: {line}"));
         assert_includes(&serde_json::to_value(message).unwrap(), &serde_json::from_str(line).unwrap());
     }
 }
@@ -111,7 +114,7 @@ fn assert_includes(new: &serde_json::Value, old: &serde_json::Value) {
 #[test]
 fn only_root_and_the_daemons_user_may_ask_for_an_upgrade() {
     // A daemon that lingers refuses even those who may ask, so no program is started.
-    let upgrades = Arc::new(Upgrades::new(Path::new("overlayd.toml"), Afterwards::Linger));
+    let upgrades = Arc::new(Upgrades::new(Path::new("overlayd.toml"), AfterHandOver::Linger));
     let own = overlay_forwarder::device::own_uid();
     for (caller, code) in [(0, Code::Unsupported), (own, Code::Unsupported), (own + 1, Code::Permission)] {
         assert_eq!(upgrades.start_successor(caller).unwrap_err().code, code.name(), "user {caller}");

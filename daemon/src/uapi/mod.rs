@@ -14,7 +14,7 @@ mod tests;
 
 use std::path::{Path, PathBuf};
 
-pub(crate) use server::Server;
+pub(crate) use server::UapiServer;
 pub(crate) use state::WgDevice;
 
 use overlay_control::api::Problem;
@@ -24,7 +24,7 @@ const DIRECTORY: &str = "/var/run/wireguard";
 
 /// A problem if users other than root and this daemon may write to the socket directory.
 pub(crate) fn exposure() -> Option<Problem> {
-    let access = crate::control_socket::Access::new(overlay_forwarder::device::own_uid());
+    let access = crate::control_socket::AccessControl::new(overlay_forwarder::device::own_uid());
     server::exposure(Path::new(DIRECTORY), access.socket_gid())
 }
 

@@ -14,12 +14,12 @@ use base64::engine::general_purpose::STANDARD;
 use overlay_config::{ForeignKind, ForeignPeer, PublicKey};
 use overlay_wire::Prefix;
 
-use super::request::{Allowed, PeerChange, Secret, Set};
+use super::request::{AllowedIpChange, PeerChange, SecretBytes, SetOperation};
 use overlay_forwarder::wireguard::{Keys, PublicKeyBytes, is_low_order};
 
 /// A peer that the interface shows and does not change.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Fixed {
+pub(super) struct ReadOnlyPeer {
     pub(super) name: String,
     pub(super) public_key: PublicKeyBytes,
     /// Its current endpoint.
@@ -36,7 +36,7 @@ pub(super) struct Fixed {
 }
 
 /// The current state of the interface.
-pub(super) struct Present {
+pub(super) struct InterfaceState {
     pub(super) public_key: PublicKeyBytes,
     pub(super) listen_port: u16,
     /// The mark of our datagrams.
@@ -44,7 +44,7 @@ pub(super) struct Present {
     /// Whether our key is persistent, which foreign peers need.
     pub(super) has_key_file: bool,
     /// Members and peers of the file.
-    pub(super) fixed: Vec<Fixed>,
+    pub(super) fixed: Vec<ReadOnlyPeer>,
     /// Names of members and peers of every kind.
     pub(super) names: BTreeSet<String>,
     /// The directory for preshared key files.
@@ -53,16 +53,16 @@ pub(super) struct Present {
 
 /// The changes that a request needs.
 #[derive(Default)]
-pub(super) struct Plan {
+pub(super) struct SetPlan {
     /// The foreign peers of the CLI layer, all kinds.
     pub(super) peers: Vec<ForeignPeer>,
     /// Preshared keys to write before the peers are saved.
-    pub(super) secrets: Vec<(PathBuf, Secret)>,
+    pub(super) secrets: Vec<(PathBuf, SecretBytes)>,
 }
 
 /// A refused request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Refusal {
+pub(super) struct UapiRefusal {
     pub(super) errno: i32,
     /// The refused change and the reason.
     pub(super) what: String,
@@ -70,8 +70,8 @@ pub(super) struct Refusal {
     pub(super) next: String,
 }
 
-fn not_permitted(what: impl Into<String>, next: impl Into<String>) -> Refusal {
-    Refusal { errno: libc::EPERM, what: what.into(), next: next.into() }
+fn not_permitted(what: impl Into<String>, next: impl Into<String>) -> UapiRefusal {
+    UapiRefusal { errno: libc::EPERM, what: what.into(), next: next.into() }
 }
 
 /// Works out what the layer's peers become. `read` reads a preshared key file.
@@ -79,14 +79,14 @@ fn not_permitted(what: impl Into<String>, next: impl Into<String>) -> Refusal {
 /// # Errors
 /// When any part of the request is refused: nothing is to be done then.
 pub(super) fn plan(
-    set: &Set,
-    present: &Present,
+    set: &SetOperation,
+    present: &InterfaceState,
     layer: &[ForeignPeer],
-    read: &dyn Fn(&Path) -> Option<Secret>,
+    read: &dyn Fn(&Path) -> Option<SecretBytes>,
     token: u32,
-) -> Result<Plan, Refusal> {
+) -> Result<SetPlan, UapiRefusal> {
     interface(set, present)?;
-    let mut planner = Planner { set, present, old: layer, read, token, plan: Plan::default() };
+    let mut planner = SetPlanner { set, present, old: layer, read, token, plan: SetPlan::default() };
     let keep = |peer: &&ForeignPeer| !set.replace_peers || key_of(peer).is_none();
     planner.plan.peers = layer.iter().filter(keep).cloned().collect();
     for change in &set.peers {
@@ -96,7 +96,7 @@ pub(super) fn plan(
 }
 
 /// The interface's own values may be repeated, not changed.
-fn interface(set: &Set, present: &Present) -> Result<(), Refusal> {
+fn interface(set: &SetOperation, present: &InterfaceState) -> Result<(), UapiRefusal> {
     let whole = set.is_whole();
     if let Some(key) = &set.private_key {
         let unnamed = whole && **key == [0; 32];
@@ -129,17 +129,17 @@ fn key_of(peer: &ForeignPeer) -> Option<PublicKeyBytes> {
     }
 }
 
-struct Planner<'a> {
-    set: &'a Set,
-    present: &'a Present,
+struct SetPlanner<'a> {
+    set: &'a SetOperation,
+    present: &'a InterfaceState,
     old: &'a [ForeignPeer],
-    read: &'a dyn Fn(&Path) -> Option<Secret>,
+    read: &'a dyn Fn(&Path) -> Option<SecretBytes>,
     token: u32,
-    plan: Plan,
+    plan: SetPlan,
 }
 
-impl Planner<'_> {
-    fn peer(&mut self, change: &PeerChange) -> Result<(), Refusal> {
+impl SetPlanner<'_> {
+    fn peer(&mut self, change: &PeerChange) -> Result<(), UapiRefusal> {
         if change.public_key == self.present.public_key {
             // As the kernel does: a file shared by all hosts may name this one too.
             return Ok(());
@@ -161,7 +161,7 @@ impl Planner<'_> {
     }
 
     /// Refuses any actual change to a member or a peer of the configuration file.
-    fn fixed(&self, change: &PeerChange, fixed: &Fixed) -> Result<(), Refusal> {
+    fn fixed(&self, change: &PeerChange, fixed: &ReadOnlyPeer) -> Result<(), UapiRefusal> {
         if change.remove && self.set.is_whole() {
             return Ok(());
         }
@@ -188,7 +188,7 @@ impl Planner<'_> {
         }
     }
 
-    fn add(&mut self, public_key: PublicKeyBytes) -> Result<usize, Refusal> {
+    fn add(&mut self, public_key: PublicKeyBytes) -> Result<usize, UapiRefusal> {
         let key = PublicKey(public_key);
         if !self.present.has_key_file {
             return Err(not_permitted(
@@ -197,7 +197,7 @@ impl Planner<'_> {
             ));
         }
         if is_low_order(&public_key) {
-            return Err(Refusal {
+            return Err(UapiRefusal {
                 errno: libc::EINVAL,
                 what: format!("{key} is not a usable public key"),
                 next: "take the key that `wg pubkey` prints for the peer".to_owned(),
@@ -227,9 +227,9 @@ impl Planner<'_> {
             .unwrap_or_else(|| format!("wg-{text}"))
     }
 
-    fn change(&mut self, index: usize, change: &PeerChange) -> Result<(), Refusal> {
+    fn change(&mut self, index: usize, change: &PeerChange) -> Result<(), UapiRefusal> {
         for allowed in &change.allowed_ips {
-            let Allowed::Add(prefix) = allowed else { continue };
+            let AllowedIpChange::Add(prefix) = allowed else { continue };
             if let Some(owner) = self.present.fixed.iter().find(|fixed| fixed.subnets.contains(prefix)) {
                 let what = format!("{prefix} belongs to {}", owner.name);
                 return Err(not_permitted(what, "choose another prefix, or remove it there first"));
@@ -283,12 +283,12 @@ fn name_text(public_key: &PublicKeyBytes) -> String {
     text.trim_end_matches('=').chars().map(allowed).collect()
 }
 
-fn apply(prefixes: &mut Vec<Prefix>, changes: &[Allowed]) {
+fn apply(prefixes: &mut Vec<Prefix>, changes: &[AllowedIpChange]) {
     let mut set: BTreeSet<Prefix> = prefixes.drain(..).collect();
     for change in changes {
         match change {
-            Allowed::Add(prefix) => set.insert(*prefix),
-            Allowed::Remove(prefix) => set.remove(prefix),
+            AllowedIpChange::Add(prefix) => set.insert(*prefix),
+            AllowedIpChange::Remove(prefix) => set.remove(prefix),
         };
     }
     prefixes.extend(set);

@@ -11,19 +11,19 @@ use zeroize::Zeroizing;
 use overlay_forwarder::wireguard::PublicKeyBytes;
 
 /// A secret of 32 bytes, wiped when dropped.
-pub(super) type Secret = Zeroizing<[u8; 32]>;
+pub(super) type SecretBytes = Zeroizing<[u8; 32]>;
 
 #[derive(PartialEq, Eq)]
-pub(super) enum Request {
+pub(super) enum UapiRequest {
     Get,
-    Set(Box<Set>),
+    Set(Box<SetOperation>),
 }
 
 /// The contents of a `set=1` request.
 #[derive(Default, PartialEq, Eq)]
-pub(super) struct Set {
+pub(super) struct SetOperation {
     /// `private_key`; zeros where the caller wants none.
-    pub(super) private_key: Option<Secret>,
+    pub(super) private_key: Option<SecretBytes>,
     pub(super) listen_port: Option<u16>,
     pub(super) fwmark: Option<u32>,
     /// Whether peers that are not named go away.
@@ -32,7 +32,7 @@ pub(super) struct Set {
     pub(super) peers: Vec<PeerChange>,
 }
 
-impl Set {
+impl SetOperation {
     /// Whether the interface is described whole, as `wg setconf` and `wg syncconf` do: they give zero for each value that
     /// their file does not name.
     pub(super) fn is_whole(&self) -> bool {
@@ -48,26 +48,26 @@ pub(super) struct PeerChange {
     /// Do nothing when there is no such peer.
     pub(super) update_only: bool,
     /// The preshared key; zeros for none.
-    pub(super) preshared_key: Option<Secret>,
+    pub(super) preshared_key: Option<SecretBytes>,
     pub(super) endpoint: Option<SocketAddr>,
     /// Seconds between keepalives; zero for none.
     pub(super) keepalive: Option<u16>,
     /// Forget the prefixes it has before the others are added.
     pub(super) replace_allowed_ips: bool,
     /// Prefixes to add and to take away, in order.
-    pub(super) allowed_ips: Vec<Allowed>,
+    pub(super) allowed_ips: Vec<AllowedIpChange>,
 }
 
 /// A change to a peer's prefixes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Allowed {
+pub(super) enum AllowedIpChange {
     Add(Prefix),
     Remove(Prefix),
 }
 
 /// A malformed request. Lines are counted from 1.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(super) enum ParseError {
+pub(super) enum UapiParseError {
     /// Not text, or without the empty line at the end.
     #[error("the request is not lines of text that end in an empty line")]
     Framing,
@@ -85,7 +85,7 @@ pub(super) enum ParseError {
     Value { line: usize },
 }
 
-impl ParseError {
+impl UapiParseError {
     pub(super) fn errno(&self) -> i32 {
         match self {
             Self::Framing | Self::Operation => libc::EPROTO,
@@ -94,36 +94,36 @@ impl ParseError {
     }
 }
 
-impl Request {
+impl UapiRequest {
     /// Parses one request, the empty line at its end included.
     ///
     /// # Errors
     /// With the first line that is wrong; values are never quoted, as they may be secrets.
-    pub(super) fn parse(bytes: &[u8]) -> Result<Self, ParseError> {
-        let text = std::str::from_utf8(bytes).map_err(|_| ParseError::Framing)?;
-        let text = text.strip_suffix("\n\n").ok_or(ParseError::Framing)?;
+    pub(super) fn parse(bytes: &[u8]) -> Result<Self, UapiParseError> {
+        let text = std::str::from_utf8(bytes).map_err(|_| UapiParseError::Framing)?;
+        let text = text.strip_suffix("\n\n").ok_or(UapiParseError::Framing)?;
         let mut lines = text.split('\n').enumerate().map(|(at, line)| (at + 1, line));
         match lines.next() {
             Some((_, "get=1")) => match lines.next() {
                 None => Ok(Self::Get),
-                Some((line, _)) => Err(ParseError::Key { line }),
+                Some((line, _)) => Err(UapiParseError::Key { line }),
             },
             Some((_, "set=1")) => {
-                let mut set = Set::default();
+                let mut set = SetOperation::default();
                 for (line, text) in lines {
-                    let (key, value) = text.split_once('=').ok_or(ParseError::Line { line })?;
+                    let (key, value) = text.split_once('=').ok_or(UapiParseError::Line { line })?;
                     set.take(line, key, value)?;
                 }
                 Ok(Self::Set(Box::new(set)))
             }
-            _ => Err(ParseError::Operation),
+            _ => Err(UapiParseError::Operation),
         }
     }
 }
 
-impl Set {
-    fn take(&mut self, line: usize, key: &str, value: &str) -> Result<(), ParseError> {
-        let bad = ParseError::Value { line };
+impl SetOperation {
+    fn take(&mut self, line: usize, key: &str, value: &str) -> Result<(), UapiParseError> {
+        let bad = UapiParseError::Value { line };
         if key == "public_key" {
             let public_key = *key_of(value).ok_or(bad)?;
             self.peers.push(PeerChange { public_key, ..PeerChange::default() });
@@ -137,7 +137,7 @@ impl Set {
                 "fwmark" if value.is_empty() => self.fwmark = Some(0),
                 "fwmark" => self.fwmark = Some(number(value).ok_or(bad)?),
                 "replace_peers" => self.replace_peers = is_true(value).ok_or(bad)?,
-                _ => return Err(ParseError::Key { line }),
+                _ => return Err(UapiParseError::Key { line }),
             }
             return Ok(());
         };
@@ -153,14 +153,14 @@ impl Set {
             }
             "allowed_ip" => {
                 let change = match value.strip_prefix('-') {
-                    Some(prefix) => Allowed::Remove(prefix_of(prefix).ok_or(bad)?),
-                    None => Allowed::Add(prefix_of(value).ok_or(bad)?),
+                    Some(prefix) => AllowedIpChange::Remove(prefix_of(prefix).ok_or(bad)?),
+                    None => AllowedIpChange::Add(prefix_of(value).ok_or(bad)?),
                 };
                 peer.allowed_ips.push(change);
             }
             "protocol_version" if value == "1" => {}
             "protocol_version" => return Err(bad),
-            _ => return Err(ParseError::Key { line }),
+            _ => return Err(UapiParseError::Key { line }),
         }
         Ok(())
     }
@@ -179,13 +179,13 @@ fn number<T: std::str::FromStr>(value: &str) -> Option<T> {
 }
 
 /// A key of 64 hexadecimal digits.
-fn key_of(value: &str) -> Option<Secret> {
+fn key_of(value: &str) -> Option<SecretBytes> {
     let digits = value.as_bytes();
     if digits.len() != 64 {
         return None;
     }
     let nibble = |digit: u8| char::from(digit).to_digit(16).map(|value| value as u8);
-    let mut key = Secret::default();
+    let mut key = SecretBytes::default();
     for (byte, pair) in key.iter_mut().zip(digits.chunks_exact(2)) {
         *byte = nibble(*pair.first()?)? << 4 | nibble(*pair.last()?)?;
     }

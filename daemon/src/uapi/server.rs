@@ -15,9 +15,9 @@ use tokio::time::timeout;
 use zeroize::Zeroizing;
 
 use super::WgDevice;
-use super::request::Request;
+use super::request::UapiRequest;
 use crate::control_socket::socket_file::{BindError, bind_private};
-use crate::process::descriptors::{Descriptors, Lifetime};
+use crate::process::descriptors::{DescriptorLifetime, DescriptorStore};
 
 /// Connections at a time; more are closed at once.
 const MAX_CONNECTIONS: usize = 16;
@@ -31,16 +31,16 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// The open socket.
 #[derive(Debug)]
-pub(crate) struct Server {
+pub(crate) struct UapiServer {
     listener: UnixListener,
 }
 
-impl Server {
+impl UapiServer {
     /// Opens the socket with mode 0600; one that nobody listens on any more is replaced. Needs a tokio runtime.
     ///
     /// # Errors
     /// With the problem to show: the daemon works without this socket.
-    pub(crate) fn bind(path: &Path, descriptors: &Descriptors) -> Result<Self, Problem> {
+    pub(crate) fn bind(path: &Path, descriptors: &DescriptorStore) -> Result<Self, Problem> {
         Self::open(path, descriptors).map_err(|error| Problem {
             code: ProblemCode::UapiSocket.into(),
             what: format!("the socket {} for the wg tools cannot be opened", path.display()),
@@ -51,16 +51,17 @@ impl Server {
         })
     }
 
-    fn open(path: &Path, descriptors: &Descriptors) -> io::Result<Self> {
+    fn open(path: &Path, descriptors: &DescriptorStore) -> io::Result<Self> {
         if let Some(directory) = path.parent() {
             fs::DirBuilder::new().recursive(true).mode(0o755).create(directory)?;
         }
-        let listener =
-            descriptors.listen_at(path, Lifetime::Member, || bind_private(path)).map_err(|error| match error {
+        let listener = descriptors.listen_at(path, DescriptorLifetime::Member, || bind_private(path)).map_err(
+            |error| match error {
                 BindError::InUse(_) => io::ErrorKind::AddrInUse.into(),
                 BindError::NotASocket(_) => io::ErrorKind::AlreadyExists.into(),
                 BindError::Io { error, .. } => error,
-            })?;
+            },
+        )?;
         Ok(Self { listener: UnixListener::from_std(listener)? })
     }
 
@@ -129,10 +130,10 @@ async fn serve(mut stream: UnixStream, api: Arc<WgDevice>) -> io::Result<()> {
             Ok(Err(error)) => return Err(error),
             Err(_) => return send(&mut stream, errno(-libc::ETIMEDOUT).as_bytes()).await,
         };
-        let answer = match Request::parse(&request) {
-            Ok(Request::Get) => api.uapi_device(root).emit(),
+        let answer = match UapiRequest::parse(&request) {
+            Ok(UapiRequest::Get) => api.uapi_device(root).emit(),
             // `wg` expects the number of a failed change to be negative, as wireguard-go gives it.
-            Ok(Request::Set(set)) => {
+            Ok(UapiRequest::Set(set)) => {
                 // A task of its own: a caller that goes away does not cut a change in half.
                 let api = Arc::clone(&api);
                 let change = tokio::spawn(async move { api.uapi_set(&set).await });

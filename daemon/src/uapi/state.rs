@@ -17,14 +17,14 @@ use overlay_wire::Prefix;
 use rand_core::{OsRng, RngCore};
 use zeroize::Zeroizing;
 
-use super::plan::{Fixed, Plan, Present, Refusal, plan};
-use super::request::{Secret, Set};
-use super::show::{Device, Preshared, Shown};
+use super::plan::{InterfaceState, ReadOnlyPeer, SetPlan, UapiRefusal, plan};
+use super::request::{SecretBytes, SetOperation};
+use super::show::{PresharedKeyView, UapiDevice, UapiPeer};
 use crate::changes::layer_editor::LayerEditor;
 use crate::health::events::EventLog;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_info::StaticHostInfo;
-use crate::state::settings::Settings;
+use crate::state::settings::DaemonSettings;
 
 /// The subdirectory of the state directory that holds preshared keys.
 const SECRETS: &str = "uapi";
@@ -33,7 +33,7 @@ const MEMBER_INSTEAD: &str = "members follow gossip and the [[member]] entries o
 /// Advice for an attempt to change a peer of the configuration file.
 const FILE_INSTEAD: &str = "change its [[peer]] entry in the configuration file and run `overlayctl config reload`";
 
-fn read(path: &Path) -> Option<Secret> {
+fn read(path: &Path) -> Option<SecretBytes> {
     secret::read_key(path).ok()
 }
 
@@ -49,22 +49,22 @@ pub(crate) struct WgDevice {
     pub(crate) gossip_view: Arc<GossipView>,
     pub(crate) host_info: Arc<StaticHostInfo>,
     pub(crate) peer_table: Arc<PeerTable>,
-    pub(crate) settings: Arc<Settings>,
+    pub(crate) settings: Arc<DaemonSettings>,
     pub(crate) layer_editor: Arc<LayerEditor>,
 }
 
 impl WgDevice {
     /// The response to `get=1`. Only root gets secrets.
-    pub(super) fn uapi_device(&self, root: bool) -> Device {
+    pub(super) fn uapi_device(&self, root: bool) -> UapiDevice {
         let config = self.settings.config.load();
-        let mut device = Device {
+        let mut device = UapiDevice {
             private_key: config.overlay.private_key_file.as_deref().filter(|_| root).and_then(read),
             listen_port: config.overlay.listen_port,
             fwmark: config.plumbing.mark_socket,
             peers: Vec::new(),
         };
         for (fixed, peer) in self.members() {
-            device.peers.push(self.shown(&fixed, peer.as_deref(), Preshared::None));
+            device.peers.push(self.shown(&fixed, peer.as_deref(), PresharedKeyView::None));
         }
         for configured in &config.peers {
             let ForeignKind::Wireguard { public_key, endpoint, preshared_key_file, persistent_keepalive } =
@@ -73,26 +73,26 @@ impl WgDevice {
                 continue;
             };
             let peer = self.peer_table.find_peer(&PeerKind::ForeignWireguard(public_key.0));
-            let fixed = Fixed {
+            let fixed = ReadOnlyPeer {
                 public_key: public_key.0,
                 endpoint: current_endpoint(peer.as_deref()).or(*endpoint),
                 keepalive: persistent_keepalive.unwrap_or(0),
                 subnets: configured.allowed_ips.clone(),
-                ..Fixed::default()
+                ..ReadOnlyPeer::default()
             };
             let preshared = match preshared_key_file {
-                None => Preshared::None,
-                Some(path) if root => read(path).map_or(Preshared::Hidden, Preshared::Shown),
-                Some(_) => Preshared::Hidden,
+                None => PresharedKeyView::None,
+                Some(path) if root => read(path).map_or(PresharedKeyView::Hidden, PresharedKeyView::Shown),
+                Some(_) => PresharedKeyView::Hidden,
             };
             device.peers.push(self.shown(&fixed, peer.as_deref(), preshared));
         }
         device
     }
 
-    fn shown(&self, fixed: &Fixed, peer: Option<&Peer>, preshared: Preshared) -> Shown {
+    fn shown(&self, fixed: &ReadOnlyPeer, peer: Option<&Peer>, preshared: PresharedKeyView) -> UapiPeer {
         let handshake = peer.and_then(|peer| peer.state.lock().tunnel.as_ref()?.last_handshake());
-        Shown {
+        UapiPeer {
             public_key: fixed.public_key,
             preshared,
             endpoint: fixed.endpoint,
@@ -105,7 +105,7 @@ impl WgDevice {
     }
 
     /// The members whose WireGuard key is known, by name.
-    fn members(&self) -> Vec<(Fixed, Option<std::sync::Arc<Peer>>)> {
+    fn members(&self) -> Vec<(ReadOnlyPeer, Option<std::sync::Arc<Peer>>)> {
         let view = self.gossip_view.view.load();
         let mut members = Vec::new();
         for member in &view.members {
@@ -113,14 +113,14 @@ impl WgDevice {
             let peer = self.peer_table.find_peer(&PeerKind::Member(member.host));
             let owned = view.rib.best().filter(|claim| claim.owner == Owner::Member(member.host));
             let subnets: Vec<Prefix> = owned.map(|claim| claim.prefix).collect();
-            let fixed = Fixed {
+            let fixed = ReadOnlyPeer {
                 name: member.name.clone(),
                 public_key: record.wireguard_key,
                 endpoint: current_endpoint(peer.as_deref()).or(member.endpoint),
                 configured_endpoint: member.endpoint,
                 subnets,
                 instead: MEMBER_INSTEAD,
-                ..Fixed::default()
+                ..ReadOnlyPeer::default()
             };
             members.push((fixed, peer));
         }
@@ -128,15 +128,15 @@ impl WgDevice {
         members
     }
 
-    fn present(&self, config: &Config, layer: &overlay_config::CliLayer) -> Present {
-        let mut fixed: Vec<Fixed> = self.members().into_iter().map(|(fixed, _)| fixed).collect();
+    fn present(&self, config: &Config, layer: &overlay_config::CliLayer) -> InterfaceState {
+        let mut fixed: Vec<ReadOnlyPeer> = self.members().into_iter().map(|(fixed, _)| fixed).collect();
         for peer in config.peers.iter().filter(|peer| !layer.peers.iter().any(|own| own.name == peer.name)) {
             let ForeignKind::Wireguard { public_key, endpoint, preshared_key_file, persistent_keepalive } = &peer.kind
             else {
                 continue;
             };
             let running = self.peer_table.find_peer(&PeerKind::ForeignWireguard(public_key.0));
-            fixed.push(Fixed {
+            fixed.push(ReadOnlyPeer {
                 name: peer.name.clone(),
                 public_key: public_key.0,
                 endpoint: current_endpoint(running.as_deref()),
@@ -148,7 +148,7 @@ impl WgDevice {
             });
         }
         let names = config.members.iter().map(|member| &member.name).chain(config.peers.iter().map(|peer| &peer.name));
-        Present {
+        InterfaceState {
             public_key: self.host_info.keys.public(),
             listen_port: config.overlay.listen_port,
             fwmark: config.plumbing.mark_socket,
@@ -160,8 +160,8 @@ impl WgDevice {
     }
 
     /// Applies a `set=1` request atomically, and returns its errno, or zero on success.
-    pub(super) async fn uapi_set(&self, set: &Set) -> i32 {
-        let mut refused: Option<Refusal> = None;
+    pub(super) async fn uapi_set(&self, set: &SetOperation) -> i32 {
+        let mut refused: Option<UapiRefusal> = None;
         let mut written = Vec::new();
         let outcome = self
             .layer_editor
@@ -172,7 +172,7 @@ impl WgDevice {
                     refused = Some(refusal);
                     error
                 })?;
-                let Plan { peers, secrets } = plan;
+                let SetPlan { peers, secrets } = plan;
                 if peers == layer.peers {
                     return Ok(false);
                 }

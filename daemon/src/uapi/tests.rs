@@ -5,9 +5,9 @@ use std::time::Duration;
 use overlay_config::{ForeignKind, ForeignPeer, PublicKey};
 use proptest::prelude::*;
 
-use super::plan::{Fixed, Plan, Present, Refusal, plan};
-use super::request::{Allowed, ParseError, Request, Secret, Set};
-use super::show::{Device, Preshared, Shown};
+use super::plan::{InterfaceState, ReadOnlyPeer, SetPlan, UapiRefusal, plan};
+use super::request::{AllowedIpChange, SecretBytes, SetOperation, UapiParseError, UapiRequest};
+use super::show::{PresharedKeyView, UapiDevice, UapiPeer};
 use overlay_forwarder::wireguard::Keys;
 
 const OWN: [u8; 32] = [5; 32];
@@ -20,32 +20,32 @@ fn hex(key: &[u8; 32]) -> String {
     key.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn set(lines: &str) -> Set {
-    match Request::parse(format!("set=1\n{lines}\n").as_bytes()) {
-        Ok(Request::Set(set)) => *set,
-        Ok(Request::Get) => panic!("a get"),
+fn set(lines: &str) -> SetOperation {
+    match UapiRequest::parse(format!("set=1\n{lines}\n").as_bytes()) {
+        Ok(UapiRequest::Set(set)) => *set,
+        Ok(UapiRequest::Get) => panic!("a get"),
         Err(error) => panic!("{error} in {lines}"),
     }
 }
 
-fn refused(text: &str) -> ParseError {
-    match Request::parse(text.as_bytes()) {
+fn refused(text: &str) -> UapiParseError {
+    match UapiRequest::parse(text.as_bytes()) {
         Ok(_) => panic!("{text:?} was accepted"),
         Err(error) => error,
     }
 }
 
 /// One member, one peer of the file, our own port and mark.
-fn present() -> Present {
-    let member = Fixed {
+fn present() -> InterfaceState {
+    let member = ReadOnlyPeer {
         name: "h2".to_owned(),
         public_key: public(2),
         endpoint: Some("192.0.2.2:51821".parse().unwrap()),
         subnets: vec!["10.42.2.0/24".parse().unwrap()],
         instead: "gossip",
-        ..Fixed::default()
+        ..ReadOnlyPeer::default()
     };
-    Present {
+    InterfaceState {
         public_key: public(5),
         listen_port: 51821,
         fwmark: 0x200,
@@ -56,11 +56,11 @@ fn present() -> Present {
     }
 }
 
-fn run_with(lines: &str, layer: &[ForeignPeer], key: [u8; 32]) -> Result<Plan, Refusal> {
-    plan(&set(lines), &present(), layer, &|_: &Path| Some(Secret::new(key)), 0xabcd)
+fn run_with(lines: &str, layer: &[ForeignPeer], key: [u8; 32]) -> Result<SetPlan, UapiRefusal> {
+    plan(&set(lines), &present(), layer, &|_: &Path| Some(SecretBytes::new(key)), 0xabcd)
 }
 
-fn run(lines: &str, layer: &[ForeignPeer]) -> Result<Vec<ForeignPeer>, Refusal> {
+fn run(lines: &str, layer: &[ForeignPeer]) -> Result<Vec<ForeignPeer>, UapiRefusal> {
     run_with(lines, layer, [0; 32]).map(|plan| plan.peers)
 }
 
@@ -98,32 +98,32 @@ fn set_with_every_key_parses() {
     assert!(first.update_only && first.replace_allowed_ips && !first.remove);
     assert_eq!(first.endpoint, Some("[2001:db8::1]:5".parse().unwrap()));
     assert_eq!(first.keepalive, Some(25));
-    let added = ["10.9.0.0/16", "fd00::1/128"].map(|prefix| Allowed::Add(prefix.parse().unwrap()));
+    let added = ["10.9.0.0/16", "fd00::1/128"].map(|prefix| AllowedIpChange::Add(prefix.parse().unwrap()));
     assert_eq!(first.allowed_ips[..2], added);
-    assert_eq!(first.allowed_ips[2], Allowed::Remove("10.8.0.0/16".parse().unwrap()));
+    assert_eq!(first.allowed_ips[2], AllowedIpChange::Remove("10.8.0.0/16".parse().unwrap()));
     assert!(second.remove);
 }
 
 #[test]
 fn broken_request_is_refused_with_its_line() {
-    assert_eq!(refused("get=1\n"), ParseError::Framing);
-    assert_eq!(refused(""), ParseError::Framing);
-    assert_eq!(refused("get=2\n\n"), ParseError::Operation);
-    assert_eq!(refused("get=1\nx=1\n\n"), ParseError::Key { line: 2 });
-    assert_eq!(refused("set=1\nnonsense\n\n"), ParseError::Line { line: 2 });
-    assert_eq!(refused("set=1\nendpoint=192.0.2.1:1\n\n"), ParseError::Key { line: 2 });
+    assert_eq!(refused("get=1\n"), UapiParseError::Framing);
+    assert_eq!(refused(""), UapiParseError::Framing);
+    assert_eq!(refused("get=2\n\n"), UapiParseError::Operation);
+    assert_eq!(refused("get=1\nx=1\n\n"), UapiParseError::Key { line: 2 });
+    assert_eq!(refused("set=1\nnonsense\n\n"), UapiParseError::Line { line: 2 });
+    assert_eq!(refused("set=1\nendpoint=192.0.2.1:1\n\n"), UapiParseError::Key { line: 2 });
     for bad in
         ["listen_port=65536", "listen_port=+1", "fwmark=0x1", "replace_peers=false", "private_key=00", "public_key="]
     {
-        assert_eq!(refused(&format!("set=1\n{bad}\n\n")), ParseError::Value { line: 2 }, "{bad}");
+        assert_eq!(refused(&format!("set=1\n{bad}\n\n")), UapiParseError::Value { line: 2 }, "{bad}");
     }
     let key = hex(&public(9));
     for bad in ["allowed_ip=10.0.0.0/33", "allowed_ip=x", "endpoint=h:1", "endpoint=192.0.2.1:0", "protocol_version=2"]
     {
         let text = format!("set=1\npublic_key={key}\n{bad}\n\n");
-        assert_eq!(refused(&text), ParseError::Value { line: 3 }, "{bad}");
+        assert_eq!(refused(&text), UapiParseError::Value { line: 3 }, "{bad}");
     }
-    assert_eq!(refused(&format!("set=1\npublic_key={}\u{e9}\n\n", &key[2..])), ParseError::Value { line: 2 });
+    assert_eq!(refused(&format!("set=1\npublic_key={}\u{e9}\n\n", &key[2..])), UapiParseError::Value { line: 2 });
 }
 
 #[test]
@@ -136,15 +136,15 @@ fn zone_of_an_endpoint_is_a_number_or_the_name_of_an_interface() {
     for bad in
         ["[fe80::1%none]:5", "[fe80::1%]:5", "[fe80::1%lo]:0", "[fe80::1%lo]", "[fe80::1%l\0]:5", "[localhost%lo]:5"]
     {
-        assert_eq!(refused(&format!("set=1\n{}\n", lines(bad))), ParseError::Value { line: 3 }, "{bad}");
+        assert_eq!(refused(&format!("set=1\n{}\n", lines(bad))), UapiParseError::Value { line: 3 }, "{bad}");
     }
 }
 
 proptest! {
     #[test]
     fn hostile_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200), lines in "(set=1\n)?([a-z_]{0,12}=[-0-9a-f:./]{0,70}\n){0,6}\n?") {
-        let _ = Request::parse(&bytes);
-        if let Ok(Request::Set(set)) = Request::parse(lines.as_bytes()) {
+        let _ = UapiRequest::parse(&bytes);
+        if let Ok(UapiRequest::Set(set)) = UapiRequest::parse(lines.as_bytes()) {
             let _ = plan(&set, &present(), &[foreign(3, &["10.9.0.0/16"])], &|_: &Path| None, 1);
         }
     }
@@ -152,10 +152,10 @@ proptest! {
 
 #[test]
 fn shown_device_holds_every_line_and_hides_what_it_must() {
-    let mut device = Device { listen_port: 7, fwmark: 512, ..Device::default() };
-    device.peers.push(Shown {
+    let mut device = UapiDevice { listen_port: 7, fwmark: 512, ..UapiDevice::default() };
+    device.peers.push(UapiPeer {
         public_key: [1; 32],
-        preshared: Preshared::None,
+        preshared: PresharedKeyView::None,
         endpoint: Some("[2001:db8::1]:9".parse().unwrap()),
         handshake: Some(Duration::new(3, 4)),
         tx_bytes: 5,
@@ -174,12 +174,12 @@ fn shown_device_holds_every_line_and_hides_what_it_must() {
             "00".repeat(32)
         )
     );
-    device.private_key = Some(Secret::new(OWN));
-    device.peers[0].preshared = Preshared::Shown(Secret::new([0xab; 32]));
+    device.private_key = Some(SecretBytes::new(OWN));
+    device.peers[0].preshared = PresharedKeyView::Shown(SecretBytes::new([0xab; 32]));
     let text = device.emit();
     assert!(text.starts_with(&format!("private_key={}\n", "05".repeat(32))));
     assert!(text.contains(&format!("preshared_key={}\n", "ab".repeat(32))));
-    device.peers[0].preshared = Preshared::Hidden;
+    device.peers[0].preshared = PresharedKeyView::Hidden;
     assert!(!device.emit().contains("preshared_key"));
 }
 
@@ -300,7 +300,7 @@ fn interface_values_may_be_repeated_and_not_changed() {
 
 #[test]
 fn foreign_peer_without_key_file_is_refused() {
-    let present = Present { has_key_file: false, ..present() };
+    let present = InterfaceState { has_key_file: false, ..present() };
     let set = set(&format!("public_key={}\n", hex(&public(9))));
     let refusal = plan(&set, &present, &[], &|_: &Path| None, 0).err().expect("refused");
     assert_eq!(refusal.errno, libc::EPERM);

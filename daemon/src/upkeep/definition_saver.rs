@@ -7,9 +7,9 @@ use overlay_control::api::Problem;
 use overlay_control::{ApiError, ProblemCode};
 use tokio::sync::watch;
 
-use crate::changes::director_handle::{Change, DirectorHandle, StoreRequest};
-use crate::health::problem_table::{ProblemTable, Reporter};
-use crate::state::definitions::{DefinitionState, Snapshot};
+use crate::changes::director_handle::{DirectorHandle, DirectorRequest, StoreRequest};
+use crate::health::problem_table::{ProblemSource, ProblemTable};
+use crate::state::definitions::{DefinitionSnapshot, DefinitionState};
 
 /// The pause after a failed write.
 const RETRY: Duration = Duration::from_secs(2);
@@ -29,7 +29,7 @@ impl DefinitionSaver {
 
         loop {
             let file = self.definitions.lock_file().await;
-            let Snapshot { definitions, generation } = changes.borrow_and_update().clone();
+            let DefinitionSnapshot { definitions, generation } = changes.borrow_and_update().clone();
             let failure = file.save(definitions).await.err();
             self.report(failure.as_ref());
             if is_stopping {
@@ -39,7 +39,7 @@ impl DefinitionSaver {
             let update =
                 if failure.is_none() { StoreRequest::Saved(generation) } else { StoreRequest::Unsaved(generation) };
             // The driver may have ended.
-            let _ = self.director.changes.send(Change::Definitions(update)).await;
+            let _ = self.director.changes.send(DirectorRequest::Definitions(update)).await;
 
             tokio::select! {
                 _ = stop.changed() => is_stopping = true,
@@ -57,7 +57,7 @@ impl DefinitionSaver {
             next: error.next.clone(),
         });
 
-        let before = self.problem_table.set(Reporter::DefinitionFile, problem);
+        let before = self.problem_table.set(ProblemSource::DefinitionFile, problem);
         if before.is_empty()
             && let Some(error) = failure
         {

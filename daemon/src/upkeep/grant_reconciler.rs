@@ -18,9 +18,9 @@ use overlay_wire::membership::Regrant;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use crate::changes::director_handle::{Change, MembershipChange};
+use crate::changes::director_handle::{DirectorRequest, MembershipChange};
 use crate::health::events::EventLog;
-use crate::health::problem_table::{ProblemTable, Reporter};
+use crate::health::problem_table::{ProblemSource, ProblemTable};
 use crate::membership::IssuerRequest;
 use crate::process::clock::{unix_ms, unix_now};
 use crate::requests::MembershipRequests;
@@ -41,14 +41,14 @@ pub(crate) struct GrantReconciler {
 }
 
 /// The differences at the last check.
-struct Backlog {
+struct GrantBacklog {
     differences: Vec<GrantDifference>,
     since: Instant,
     retry_at: Instant,
     failure: Option<ApiError>,
 }
 
-impl Backlog {
+impl GrantBacklog {
     fn new(differences: Vec<GrantDifference>) -> Self {
         let now = Instant::now();
         Self { differences, since: now, retry_at: now, failure: None }
@@ -76,12 +76,12 @@ impl GrantReconciler {
     async fn watch_certificates(&self) {
         let requests = &self.member_requests;
         let earlier = self.earlier_runs();
-        let mut backlog = Backlog::new(Vec::new());
+        let mut backlog = GrantBacklog::new(Vec::new());
         let mut latest = requests.writer.definitions.latest.subscribe();
 
         loop {
             if requests.writer.current().of_kind(Kind::GRANT).next().is_none() {
-                self.problem_table.set(Reporter::Grants, None);
+                self.problem_table.set(ProblemSource::Grants, None);
                 // The sender lives as long as the writer.
                 let _ = latest.changed().await;
                 continue;
@@ -91,7 +91,7 @@ impl GrantReconciler {
             let current = requests.writer.current();
             let has_caught_up = *requests.member_state.issuer_updates.borrow();
             if !has_caught_up || !requests.writer.has_right() {
-                self.problem_table.set(Reporter::Grants, None);
+                self.problem_table.set(ProblemSource::Grants, None);
                 continue;
             }
 
@@ -99,7 +99,7 @@ impl GrantReconciler {
             let differences = table.differences();
             if differences != backlog.differences {
                 // The other half of the change is usually on its way.
-                backlog = Backlog::new(differences);
+                backlog = GrantBacklog::new(differences);
             } else if !differences.is_empty()
                 && Instant::now() >= backlog.retry_at
                 && let Err(error) = self.reconcile(&differences, &earlier).await
@@ -120,7 +120,7 @@ impl GrantReconciler {
 
     async fn reconcile(&self, seen: &[GrantDifference], earlier: &EarlierRuns) -> Result<(), ApiError> {
         let requests = &self.member_requests;
-        let heard = requests.director.call(|reply| Change::Membership(MembershipChange::Hear(reply))).await?;
+        let heard = requests.director.call(|reply| DirectorRequest::Membership(MembershipChange::Hear(reply))).await?;
         let remedy = |difference: &GrantDifference| match difference
             .remedy(self.signer(difference, &heard, earlier), unix_ms())
         {
@@ -180,7 +180,7 @@ impl GrantReconciler {
         }
     }
 
-    fn report(&self, backlog: &Backlog, unreadable: &[Key]) {
+    fn report(&self, backlog: &GrantBacklog, unreadable: &[Key]) {
         let mut problems: Vec<Problem> =
             unreadable.iter().map(|key| pending(key, "this release cannot read it")).collect();
 
@@ -191,7 +191,7 @@ impl GrantReconciler {
             };
             problems.extend(backlog.differences.iter().map(|difference| pending(difference.version.key(), &why)));
         }
-        self.problem_table.set(Reporter::Grants, problems);
+        self.problem_table.set(ProblemSource::Grants, problems);
     }
 
     /// Carries out and stores the changes that members of an older release ask this issuer for.

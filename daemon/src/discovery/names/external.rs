@@ -11,14 +11,14 @@ use overlay_services::{
 };
 use overlay_wire::dns_relay::{Handling, PlainQuery};
 
-use super::forward::{self, ClientTransport, Forwarding, NXDOMAIN, REFUSED, SERVFAIL, Unanswered, has_records};
-use super::{NameParts, NotedLookup};
+use super::forward::{self, ClientTransport, DnsForwarder, ForwardError, NXDOMAIN, REFUSED, SERVFAIL, has_records};
+use super::{LookupEvent, NameParts};
 
 /// The types of records that give addresses: A, AAAA, SVCB and HTTPS.
 const ADDRESS_TYPES: [u16; 4] = [1, 28, 64, 65];
 
 /// A query, with all that is read of it.
-pub(super) struct OutsideQuery<'a> {
+pub(super) struct ExternalQuery<'a> {
     bytes: &'a [u8],
     pub(super) question: Question,
     requester: QueryClient,
@@ -28,7 +28,7 @@ pub(super) struct OutsideQuery<'a> {
     pub(super) is_relayed: bool,
 }
 
-impl<'a> OutsideQuery<'a> {
+impl<'a> ExternalQuery<'a> {
     pub(super) fn parse(parts: &NameParts, bytes: &'a [u8], requester: QueryClient) -> Option<Self> {
         let (_, question) = question(bytes)?;
         let relayed = relayed_for(&parts.zone.load(), bytes, requester.address);
@@ -54,26 +54,26 @@ impl<'a> OutsideQuery<'a> {
     }
 }
 
-pub(super) struct Outside {
+pub(super) struct ExternalResolver {
     parts: NameParts,
-    forwarder: Forwarding,
+    forwarder: DnsForwarder,
 }
 
-impl Outside {
+impl ExternalResolver {
     pub(super) fn new(parts: NameParts) -> Self {
-        Self { forwarder: Forwarding::new(parts.clone()), parts }
+        Self { forwarder: DnsForwarder::new(parts.clone()), parts }
     }
 
     /// Answers a query. `rotation` rotates the order of addresses. Docker's resolver is left nothing before the warm-up is over, because
     /// the plugin would wait for that.
     pub(super) async fn answer(
         &self,
-        query: &OutsideQuery<'_>,
+        query: &ExternalQuery<'_>,
         rotation: usize,
         is_warmed_up: bool,
     ) -> Option<Vec<u8>> {
         let NameParts { upstreams, internal_clients, counters, .. } = &self.parts;
-        let OutsideQuery { question, client, .. } = query;
+        let ExternalQuery { question, client, .. } = query;
         let shared = internal_clients.shared();
         let (addresses, name) = (self.container_addresses(*client), question.name());
         let alias = shared.learned.alias_of(&addresses, &name);
@@ -98,7 +98,7 @@ impl Outside {
         }
 
         let is_for_addresses = ADDRESS_TYPES.contains(&question.record_type());
-        let mut noted = NotedLookup { client: *client, name, alias, is_for_addresses, refused_by: None };
+        let mut noted = LookupEvent { client: *client, name, alias, is_for_addresses, refused_by: None };
         match verdict {
             QueryVerdict::Undecided => query.failure(SERVFAIL, Handling::Repeat),
             QueryVerdict::Refuse(place) => {
@@ -117,7 +117,7 @@ impl Outside {
         }
     }
 
-    async fn forward(&self, query: &OutsideQuery<'_>, addresses: &[IpAddr], noted: NotedLookup) -> Option<Vec<u8>> {
+    async fn forward(&self, query: &ExternalQuery<'_>, addresses: &[IpAddr], noted: LookupEvent) -> Option<Vec<u8>> {
         let transport = if query.requester.transport == Transport::Tcp {
             ClientTransport::Connection
         } else {
@@ -128,8 +128,8 @@ impl Outside {
         // Resolvers try again soon after SERVFAIL, but late or never after REFUSED.
         let response = match forward::ask(&self.forwarder, &query.question, bytes, query.client, transport).await {
             Ok(response) => response,
-            Err(Unanswered::OverLimit) => return query.failure(SERVFAIL, Handling::Repeat),
-            Err(Unanswered::Timeout) => return query.failure(SERVFAIL, Handling::PassOn),
+            Err(ForwardError::OverLimit) => return query.failure(SERVFAIL, Handling::Repeat),
+            Err(ForwardError::Timeout) => return query.failure(SERVFAIL, Handling::PassOn),
         };
 
         let learned = &self.parts.internal_clients.shared().learned;
@@ -153,7 +153,7 @@ impl Outside {
         // Docker answers a single label by itself, for a neighbour.
         if let Some((_, asked)) = question(response).filter(|(_, asked)| !asked.is_bare()) {
             let is_for_addresses = ADDRESS_TYPES.contains(&asked.record_type());
-            self.note_answered(NotedLookup {
+            self.note_answered(LookupEvent {
                 client,
                 name: asked.name(),
                 alias: None,
@@ -172,7 +172,7 @@ impl Outside {
         )
     }
 
-    fn note_answered(&self, lookup: NotedLookup) {
+    fn note_answered(&self, lookup: LookupEvent) {
         if self.parts.internal_clients.packet_path.is_recording.load(Relaxed) {
             self.parts.lookups.note(lookup);
         }
@@ -184,7 +184,7 @@ impl Outside {
     }
 
     /// The response with the containers of other networks that a rule lets the client reach.
-    fn in_other_networks(&self, query: &OutsideQuery<'_>, rotation: usize) -> Option<Vec<u8>> {
+    fn in_other_networks(&self, query: &ExternalQuery<'_>, rotation: usize) -> Option<Vec<u8>> {
         let zone = Some(self.parts.zone.load()).filter(|zone| zone.has_short_names(query.client))?;
         let snapshot = self.parts.internal_clients.shared().snapshot.load();
         let may_reach = |from, to| snapshot.tables.policy.has_rule_allowing(from, to);

@@ -18,10 +18,10 @@ use rand_core::{OsRng, RngCore as _};
 use tokio::time::timeout;
 
 use super::NameParts;
-use super::in_flight::{Flights, Seat};
-use super::limit::Limiter;
+use super::in_flight::{InFlightQueries, QueryWaiter};
+use super::limit::ForwardLimiter;
 use super::own_lookups::engine_servers;
-use crate::net::quota::Quota;
+use crate::net::quota::ClientQuota;
 
 /// Timeout per query, including the wait for earlier queries with the same question.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -43,13 +43,13 @@ pub(super) const NXDOMAIN: u8 = 3;
 pub(super) const SERVFAIL: u8 = 2;
 
 /// The state that all forwarded queries share.
-pub(super) struct Forwarding {
+pub(super) struct DnsForwarder {
     parts: NameParts,
-    limiter: RefCell<Limiter>,
+    limiter: RefCell<ForwardLimiter>,
     /// Slots for queries that are forwarded or wait for an identical one.
-    slots: Quota<IpAddr>,
-    in_flight: Flights,
-    folding: Folding,
+    slots: ClientQuota<IpAddr>,
+    in_flight: InFlightQueries,
+    folding: CaseFoldingServers,
 }
 
 /// The transport of the client's query.
@@ -62,11 +62,11 @@ pub(super) enum ClientTransport {
 }
 
 /// Servers whose only timely responses had the wrong letter case.
-type Folding = RefCell<HashMap<IpAddr, Folds>>;
+type CaseFoldingServers = RefCell<HashMap<IpAddr, FoldingEvidence>>;
 
 /// Evidence that a server changes the case of names.
 #[derive(Debug, Clone, Copy, Default)]
-struct Folds {
+struct FoldingEvidence {
     /// Consecutive queries answered in the wrong case.
     times: u32,
     /// The time at which `times` reached [`FOLDING_THRESHOLD`].
@@ -74,7 +74,7 @@ struct Folds {
 }
 
 /// The reason why a query has no response.
-pub(super) enum Unanswered {
+pub(super) enum ForwardError {
     /// Its client is over its quota or rate.
     OverLimit,
     /// No server has responded in time.
@@ -83,12 +83,12 @@ pub(super) enum Unanswered {
 
 /// Forwards a query for `asked`, or waits for an identical one in flight, and returns the response.
 pub(super) async fn ask(
-    state: &Forwarding,
+    state: &DnsForwarder,
     asked: &Question,
     query: &[u8],
     client: IpAddr,
     transport: ClientTransport,
-) -> Result<Vec<u8>, Unanswered> {
+) -> Result<Vec<u8>, ForwardError> {
     let counters = &state.parts.counters;
     let servers =
         state.parts.upstreams.servers_for(asked, &engine_servers(&state.parts.internal_clients.plumbing, client));
@@ -97,10 +97,11 @@ pub(super) async fn ask(
     servers.iter().for_each(|server| put_ip(&mut cache_key, server.ip()));
     let slot = state.slots.take(client);
     let waiter = slot.as_ref().and_then(|_| state.in_flight.join(asked.clone(), cache_key, client));
-    let may_ask = |waiter: &Seat<'_>| !waiter.is_first || state.limiter.borrow_mut().take(client, Instant::now());
+    let may_ask =
+        |waiter: &QueryWaiter<'_>| !waiter.is_first || state.limiter.borrow_mut().take(client, Instant::now());
     let Some(waiter) = waiter.filter(may_ask) else {
         counters.refused.fetch_add(1, Ordering::Relaxed);
-        return Err(Unanswered::OverLimit);
+        return Err(ForwardError::OverLimit);
     };
     counters.forwarded.fetch_add(1, Ordering::Relaxed);
     let work = waiter.answer.get_or_init(|| async {
@@ -112,12 +113,12 @@ pub(super) async fn ask(
     let answer = timeout(QUERY_TIMEOUT, work).await.ok().and_then(|answer| Some(as_asked(answer.as_deref()?, query)));
     answer.ok_or_else(|| {
         counters.failed.fetch_add(1, Ordering::Relaxed);
-        Unanswered::Timeout
+        ForwardError::Timeout
     })
 }
 
 /// Whether the upstream servers know a single label, in one of the host's search domains or by itself.
-pub(super) async fn exists_outside(state: &Forwarding, asked: &Question, client: IpAddr) -> bool {
+pub(super) async fn exists_outside(state: &DnsForwarder, asked: &Question, client: IpAddr) -> bool {
     let search = async {
         let domains = state.parts.upstreams.search_domains();
         for query in domains.iter().map(String::as_str).chain([""]).filter_map(|domain| asked.searched_in(domain)) {
@@ -146,7 +147,7 @@ pub(super) fn has_records(response: &[u8]) -> bool {
 
 /// Queries one server.
 async fn ask_one(
-    state: &Forwarding,
+    state: &DnsForwarder,
     to: SocketAddr,
     asked: &Question,
     query: &[u8],
@@ -160,7 +161,7 @@ async fn ask_one(
         OsRng.fill_bytes(&mut dice);
     }
     let own = with_case(&with_id(query, id), &dice);
-    let spelling = Spelling { state, server, is_wrong: Cell::new(false) };
+    let spelling = WrongCaseGuard { state, server, is_wrong: Cell::new(false) };
     let is_match = |bytes: &[u8]| {
         let is_right = folds || is_spelled_alike(bytes, &own);
         let is_answer = is_answer(bytes, id, asked);
@@ -186,13 +187,13 @@ async fn ask_one(
 }
 
 /// Notes a server that has answered only in the wrong case, however the wait for it ends.
-struct Spelling<'a> {
-    state: &'a Forwarding,
+struct WrongCaseGuard<'a> {
+    state: &'a DnsForwarder,
     server: IpAddr,
     is_wrong: Cell<bool>,
 }
 
-impl Drop for Spelling<'_> {
+impl Drop for WrongCaseGuard<'_> {
     fn drop(&mut self) {
         if self.is_wrong.get() {
             self.state.note_wrong_case(self.server);
@@ -200,14 +201,14 @@ impl Drop for Spelling<'_> {
     }
 }
 
-impl Forwarding {
+impl DnsForwarder {
     pub(super) fn new(parts: NameParts) -> Self {
         Self {
             parts,
             limiter: RefCell::default(),
-            slots: Quota::fair(MAX_FORWARDED),
-            in_flight: Flights::default(),
-            folding: Folding::default(),
+            slots: ClientQuota::fair(MAX_FORWARDED),
+            in_flight: InFlightQueries::default(),
+            folding: CaseFoldingServers::default(),
         }
     }
 
@@ -232,7 +233,7 @@ impl Forwarding {
         let folds = folding.entry(server).or_default();
         folds.times += 1;
         if folds.times >= FOLDING_THRESHOLD {
-            *folds = Folds { times: 0, since: Some(Instant::now()) };
+            *folds = FoldingEvidence { times: 0, since: Some(Instant::now()) };
         }
     }
 }

@@ -14,56 +14,56 @@ use tokio::sync::{Mutex, OnceCell};
 const MAX_OF_CLIENT: usize = 2;
 
 /// The response that identical queries share; `None` if no server answered.
-pub(super) type Shared = Rc<OnceCell<Option<Vec<u8>>>>;
+pub(super) type SharedResponse = Rc<OnceCell<Option<Vec<u8>>>>;
 
 /// The queries in flight, by question.
 #[derive(Debug, Default)]
-pub(super) struct Flights(RefCell<HashMap<Question, Flight>>);
+pub(super) struct InFlightQueries(RefCell<HashMap<Question, InFlightQuery>>);
 
 #[derive(Debug, Default)]
-struct Flight {
+struct InFlightQuery {
     upstream_lock: Rc<Mutex<()>>,
     /// Keyed by every part of a query that affects the response.
-    variants: HashMap<Vec<u8>, Variant>,
+    variants: HashMap<Vec<u8>, QueryVariant>,
 }
 
 #[derive(Debug)]
-struct Variant {
+struct QueryVariant {
     first: IpAddr,
     waiting: usize,
-    answer: Shared,
+    answer: SharedResponse,
 }
 
 /// One client's wait for a response.
-pub(super) struct Seat<'a> {
-    flights: &'a Flights,
+pub(super) struct QueryWaiter<'a> {
+    flights: &'a InFlightQueries,
     question: Question,
     cache_key: Vec<u8>,
     /// Whether no identical query is in flight.
     pub(super) is_first: bool,
     /// Locked while a query for this question is upstream.
     pub(super) upstream_lock: Rc<Mutex<()>>,
-    pub(super) answer: Shared,
+    pub(super) answer: SharedResponse,
 }
 
-impl Flights {
+impl InFlightQueries {
     /// Joins or starts the flight for a query; `None` if the client has started too many for this question.
-    pub(super) fn join(&self, question: Question, cache_key: Vec<u8>, client: IpAddr) -> Option<Seat<'_>> {
+    pub(super) fn join(&self, question: Question, cache_key: Vec<u8>, client: IpAddr) -> Option<QueryWaiter<'_>> {
         let mut flights = self.0.borrow_mut();
         let in_flight = flights.entry(question.clone()).or_default();
         let is_first = !in_flight.variants.contains_key(&cache_key);
         if is_first && in_flight.variants.values().filter(|variant| variant.first == client).count() >= MAX_OF_CLIENT {
             return None;
         }
-        let fresh = || Variant { first: client, waiting: 0, answer: Shared::default() };
+        let fresh = || QueryVariant { first: client, waiting: 0, answer: SharedResponse::default() };
         let variant = in_flight.variants.entry(cache_key.clone()).or_insert_with(fresh);
         variant.waiting += 1;
         let (upstream_lock, answer) = (Rc::clone(&in_flight.upstream_lock), Rc::clone(&variant.answer));
-        Some(Seat { flights: self, question, cache_key, is_first, upstream_lock, answer })
+        Some(QueryWaiter { flights: self, question, cache_key, is_first, upstream_lock, answer })
     }
 }
 
-impl Seat<'_> {
+impl QueryWaiter<'_> {
     /// Stops waiting. A response that has arrived is not shared with later queries.
     fn leave(&self) {
         let mut flights = self.flights.0.borrow_mut();
@@ -82,7 +82,7 @@ impl Seat<'_> {
     }
 }
 
-impl Drop for Seat<'_> {
+impl Drop for QueryWaiter<'_> {
     fn drop(&mut self) {
         self.leave();
     }
@@ -99,7 +99,8 @@ mod tests {
 
     #[test]
     fn same_questions_share_an_answer_and_others_a_turn() {
-        let (flights, [one, two]) = (Flights::default(), ["10.42.1.4", "10.42.1.5"].map(|ip| ip.parse().unwrap()));
+        let (flights, [one, two]) =
+            (InFlightQueries::default(), ["10.42.1.4", "10.42.1.5"].map(|ip| ip.parse().unwrap()));
         let first = flights.join(asked(), vec![1], one).unwrap();
         let same = flights.join(asked(), vec![1], two).unwrap();
         let other = flights.join(asked(), vec![2], one).unwrap();

@@ -15,9 +15,9 @@ const REFILLED: Duration = Duration::from_secs(2);
 
 /// A bucket for each client.
 #[derive(Debug, Default)]
-pub(super) struct Limiter(HashMap<IpAddr, TokenBucket>);
+pub(super) struct ForwardLimiter(HashMap<IpAddr, TokenBucket>);
 
-impl Limiter {
+impl ForwardLimiter {
     /// Whether a client may ask once more.
     pub(super) fn take(&mut self, client: IpAddr, now: Instant) -> bool {
         if self.0.len() >= CLIENTS && !self.0.contains_key(&client) {
@@ -36,7 +36,7 @@ mod tests {
 
     #[test]
     fn one_client_is_limited_and_others_are_not() {
-        let (mut limiter, now) = (Limiter::default(), Instant::now());
+        let (mut limiter, now) = (ForwardLimiter::default(), Instant::now());
         let [one, two] = ["10.42.1.4", "10.42.1.5"].map(|ip| ip.parse().unwrap());
         assert_eq!((0..5000).filter(|_| limiter.take(one, now)).count(), 1000);
         assert!(limiter.take(two, now));
@@ -45,7 +45,7 @@ mod tests {
 
     #[test]
     fn memory_is_bounded_and_quiet_clients_make_room() {
-        let (mut limiter, now) = (Limiter::default(), Instant::now());
+        let (mut limiter, now) = (ForwardLimiter::default(), Instant::now());
         let client = |number: u32| IpAddr::from(number.to_be_bytes());
         assert_eq!((0..10_000).filter(|number| limiter.take(client(*number), now)).count(), CLIENTS);
         assert!(limiter.0.len() <= CLIENTS);

@@ -10,7 +10,7 @@ const MAX_WAITING: usize = 1024;
 
 /// One query.
 #[derive(Debug)]
-pub(crate) struct NotedLookup {
+pub(crate) struct LookupEvent {
     pub(crate) client: IpAddr,
     pub(crate) name: String,
     /// The name that has led the client to this one.
@@ -22,14 +22,14 @@ pub(crate) struct NotedLookup {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Lookups {
+pub(crate) struct LookupQueue {
     /// With the number of those that found no room.
-    waiting: Mutex<(Vec<NotedLookup>, u64)>,
+    waiting: Mutex<(Vec<LookupEvent>, u64)>,
     pub(crate) arrival: Notify,
 }
 
-impl Lookups {
-    pub(super) fn note(&self, lookup: NotedLookup) {
+impl LookupQueue {
+    pub(super) fn note(&self, lookup: LookupEvent) {
         let (waiting, missed) = &mut *self.waiting.lock();
         if waiting.len() < MAX_WAITING {
             waiting.push(lookup);
@@ -40,7 +40,7 @@ impl Lookups {
     }
 
     /// Returns the queries, and the number of those that are missing.
-    pub(crate) fn take(&self) -> (Vec<NotedLookup>, u64) {
+    pub(crate) fn take(&self) -> (Vec<LookupEvent>, u64) {
         std::mem::take(&mut self.waiting.lock())
     }
 }

@@ -29,17 +29,17 @@ use overlay_services::Zone;
 use tokio::sync::watch;
 
 use crate::discovery::consul_agent::leave_to_agent;
-use crate::process::descriptors::Descriptors;
-use crate::process::shutdown::Halt;
+use crate::process::descriptors::DescriptorStore;
+use crate::process::shutdown::ShutdownMode;
 use overlay_plumbing::ports::table::OwnServer;
 
 pub(crate) use external::refusal_text;
 pub(crate) use internal_clients::InternalClients;
-pub(crate) use lookups::{Lookups, NotedLookup};
+pub(crate) use lookups::{LookupEvent, LookupQueue};
 pub(crate) use moves::MoveReporter;
 pub(crate) use own_lookups::OwnLookups;
 pub use state::NameState;
-pub(crate) use upstream::{ClusterDns, Upstreams};
+pub(crate) use upstream::{ClusterDns, DnsUpstreams};
 pub(crate) use warm_up::is_warmed_up;
 
 /// Counts of DNS queries, by outcome.
@@ -62,8 +62,8 @@ pub struct NameCounters {
 pub(crate) struct NameParts {
     pub(crate) zone: Arc<ArcSwap<Zone>>,
     pub(crate) counters: Arc<NameCounters>,
-    pub(crate) upstreams: Arc<Upstreams>,
-    pub(crate) lookups: Arc<Lookups>,
+    pub(crate) upstreams: Arc<DnsUpstreams>,
+    pub(crate) lookups: Arc<LookupQueue>,
     /// This host's addresses on the overlay.
     pub(crate) addresses: Vec<IpAddr>,
     /// Clients whose queries are never forwarded.
@@ -77,10 +77,10 @@ pub(crate) struct NameParts {
 pub(crate) fn start(
     parts: NameParts,
     config: &Config,
-    descriptors: &Descriptors,
-    shutdown: watch::Receiver<Halt>,
+    descriptors: &DescriptorStore,
+    shutdown: watch::Receiver<ShutdownMode>,
 ) -> std::io::Result<(Vec<OwnServer>, JoinHandle<()>)> {
-    let mut sockets = sockets::Sockets::bind(&parts.addresses, descriptors)?;
+    let mut sockets = sockets::DnsSockets::bind(&parts.addresses, descriptors)?;
     // Queries are redirected only to the overlay sockets, so list them before adding Consul's.
     let servers = sockets.own_servers()?;
     if let Some(address) = config.services.consul_dns

@@ -13,7 +13,7 @@ use super::warm_up::is_warmed_up;
 use crate::health::events::EventLog;
 use crate::process::clock::aligned_tick;
 use crate::state::packet_path::PacketPath;
-use crate::state::settings::Settings;
+use crate::state::settings::DaemonSettings;
 
 const EVENT: &str = "name-moved";
 /// The interval between two looks at the zone.
@@ -28,7 +28,7 @@ pub(crate) struct MoveReporter {
     pub(crate) events: EventLog,
     pub(crate) name_state: Arc<NameState>,
     pub(crate) packet_path: Arc<PacketPath>,
-    pub(crate) settings: Arc<Settings>,
+    pub(crate) settings: Arc<DaemonSettings>,
 }
 
 impl MoveReporter {

@@ -8,11 +8,11 @@ use overlay_resolver::client::{self, SERVER_TIMEOUT};
 use overlay_services::{address_query, is_answer, question};
 use rand_core::{OsRng, RngCore as _};
 
-use super::{NameState, Upstreams};
+use super::{DnsUpstreams, NameState};
 
 #[derive(Debug, Clone)]
 pub(crate) struct OwnLookups {
-    upstreams: Arc<Upstreams>,
+    upstreams: Arc<DnsUpstreams>,
     plumbing: PlumbingHandle,
 }
 

@@ -16,12 +16,12 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::NameParts;
-use super::external::{Outside, OutsideQuery};
+use super::external::{ExternalQuery, ExternalResolver};
 use super::forward::{REFUSED, SERVFAIL, is_success};
-use super::sockets::Sockets;
+use super::sockets::DnsSockets;
 use super::warm_up::{WarmUp, is_warmed_up};
-use crate::net::quota::Quota;
-use crate::process::shutdown::{Halt, wait_for_shutdown};
+use crate::net::quota::ClientQuota;
+use crate::process::shutdown::{ShutdownMode, wait_for_shutdown};
 
 /// The largest query taken, in bytes: a name and an OPT record need far less.
 const MAX_QUERY_BYTES: usize = 4096;
@@ -40,23 +40,23 @@ const PARTIAL: Duration = Duration::from_secs(10);
 const ERROR_PAUSE: Duration = Duration::from_millis(100);
 
 /// State shared by the tasks of the DNS thread.
-struct State {
+struct DnsServerState {
     parts: NameParts,
-    external: Outside,
-    connections: Quota<IpAddr>,
-    rotation: Beginnings,
+    external: ExternalResolver,
+    connections: ClientQuota<IpAddr>,
+    rotation: RandomRotation,
     warm_up: WarmUp,
 }
 
 /// Picks the first address of each response at random. With round robin, clients that send A and AAAA queries in pairs would only see
 /// every second address first.
 #[derive(Debug, Default)]
-struct Beginnings {
+struct RandomRotation {
     drawn: Cell<u64>,
     key: RandomState,
 }
 
-impl Beginnings {
+impl RandomRotation {
     fn draw(&self) -> usize {
         self.drawn.set(self.drawn.get().wrapping_add(1));
         self.key.hash_one(self.drawn.get()) as usize
@@ -64,12 +64,16 @@ impl Beginnings {
 }
 
 /// Serves until it is halted.
-pub(super) async fn serve(sockets: Sockets, parts: NameParts, shutdown: watch::Receiver<Halt>) -> io::Result<()> {
-    let state = Rc::new(State {
-        external: Outside::new(parts.clone()),
+pub(super) async fn serve(
+    sockets: DnsSockets,
+    parts: NameParts,
+    shutdown: watch::Receiver<ShutdownMode>,
+) -> io::Result<()> {
+    let state = Rc::new(DnsServerState {
+        external: ExternalResolver::new(parts.clone()),
         parts,
-        connections: Quota::new(MAX_CONNECTIONS, MAX_OF_ONE),
-        rotation: Beginnings::default(),
+        connections: ClientQuota::new(MAX_CONNECTIONS, MAX_OF_ONE),
+        rotation: RandomRotation::default(),
         warm_up: WarmUp::default(),
     });
     let polled = Rc::clone(&state);
@@ -84,7 +88,7 @@ pub(super) async fn serve(sockets: Sockets, parts: NameParts, shutdown: watch::R
         }
         readers.spawn_local(accept(Rc::clone(&state), TcpListener::from_std(listeners.listener)?));
     }
-    if wait_for_shutdown(&shutdown).await == Halt::Graceful {
+    if wait_for_shutdown(&shutdown).await == ShutdownMode::Graceful {
         readers.shutdown().await;
         // Every query and connection that is under way holds the state.
         let deadline = Instant::now() + PARTIAL;
@@ -100,7 +104,7 @@ fn count(counter: &AtomicU64) {
 }
 
 /// The next step for a query.
-enum Disposition {
+enum QueryAction {
     Reply(Vec<u8>),
     /// The name is not one of the zone.
     External,
@@ -109,15 +113,15 @@ enum Disposition {
     Nothing,
 }
 
-impl State {
+impl DnsServerState {
     fn is_own(&self, client: IpAddr) -> bool {
         client.is_loopback() || self.parts.addresses.contains(&client)
     }
 
-    fn classify(&self, query: &[u8], client: IpAddr, transport: Transport) -> Disposition {
+    fn classify(&self, query: &[u8], client: IpAddr, transport: Transport) -> QueryAction {
         let counters = &self.parts.counters;
         match answer(&self.parts.zone.load(), query, QueryClient { address: client, transport }, self.rotation.draw()) {
-            Answered::Denial(_) if !self.warm_up.is_over() => Disposition::Later,
+            Answered::Denial(_) if !self.warm_up.is_over() => QueryAction::Later,
             Answered::Reply(mut bytes) | Answered::Denial(mut bytes) => {
                 count(&counters.answered);
                 // After a refusal, as of another class, the plugin would have Docker's resolver send the name out.
@@ -127,33 +131,33 @@ impl State {
                 {
                     Handling::PassOn.emit(&mut bytes);
                 }
-                Disposition::Reply(bytes)
+                QueryAction::Reply(bytes)
             }
             Answered::Nothing => {
                 match parse_report(query).filter(|_| self.parts.addresses.contains(&client)) {
                     Some((response, container)) => self.external.handle_report(response, container),
                     None => count(&counters.malformed),
                 }
-                Disposition::Nothing
+                QueryAction::Nothing
             }
-            Answered::Elsewhere => Disposition::External,
+            Answered::Elsewhere => QueryAction::External,
         }
     }
 
     /// Waits or forwards as needed, and returns the response, if any.
     async fn finish(
         &self,
-        mut disposition: Disposition,
+        mut disposition: QueryAction,
         query: &[u8],
         client: IpAddr,
         transport: Transport,
     ) -> Option<Vec<u8>> {
         match disposition {
-            Disposition::Reply(bytes) => return Some(bytes),
-            Disposition::Nothing => return None,
-            Disposition::External | Disposition::Later => {}
+            QueryAction::Reply(bytes) => return Some(bytes),
+            QueryAction::Nothing => return None,
+            QueryAction::External | QueryAction::Later => {}
         }
-        let parsed = OutsideQuery::parse(&self.parts, query, QueryClient { address: client, transport });
+        let parsed = ExternalQuery::parse(&self.parts, query, QueryClient { address: client, transport });
         let external =
             async || self.external.answer(parsed.as_ref()?, self.rotation.draw(), self.warm_up.is_over()).await;
 
@@ -166,7 +170,7 @@ impl State {
                 return parsed.failure(SERVFAIL, Handling::Repeat);
             }
             // A container's query may be for a short name that has not arrived yet. Only a name that the outside knows does not wait.
-            if let Disposition::External = disposition {
+            if let QueryAction::External = disposition {
                 if !self.parts.zone.load().has_short_names(parsed.client) {
                     return external().await;
                 }
@@ -177,25 +181,25 @@ impl State {
                     return of_outside;
                 }
             }
-            disposition = Disposition::Later;
+            disposition = QueryAction::Later;
         }
-        if let Disposition::Later = disposition {
+        if let QueryAction::Later = disposition {
             let again = || match self.classify(query, client, transport) {
-                Disposition::Later | Disposition::External if !self.warm_up.is_over() => None,
+                QueryAction::Later | QueryAction::External if !self.warm_up.is_over() => None,
                 disposition => Some(disposition),
             };
             disposition = self.warm_up.until(again).await?;
         }
         match disposition {
-            Disposition::Reply(bytes) => Some(bytes),
-            Disposition::External if of_outside.is_some() => of_outside,
-            Disposition::External => external().await,
-            Disposition::Later | Disposition::Nothing => None,
+            QueryAction::Reply(bytes) => Some(bytes),
+            QueryAction::External if of_outside.is_some() => of_outside,
+            QueryAction::External => external().await,
+            QueryAction::Later | QueryAction::Nothing => None,
         }
     }
 }
 
-async fn datagrams(state: Rc<State>, socket: Rc<UdpSocket>) {
+async fn datagrams(state: Rc<DnsServerState>, socket: Rc<UdpSocket>) {
     let mut buffer = vec![0; MAX_QUERY_BYTES];
     loop {
         if socket.readable().await.is_err() {
@@ -209,9 +213,9 @@ async fn datagrams(state: Rc<State>, socket: Rc<UdpSocket>) {
             let transport = Transport::Udp { ceiling };
             match state.classify(&buffer[..length], client.ip(), transport) {
                 // A client whose buffer is full asks again.
-                Disposition::Reply(bytes) => drop(socket.try_send_to(&bytes, client)),
-                Disposition::Nothing => {}
-                disposition @ (Disposition::External | Disposition::Later) => {
+                QueryAction::Reply(bytes) => drop(socket.try_send_to(&bytes, client)),
+                QueryAction::Nothing => {}
+                disposition @ (QueryAction::External | QueryAction::Later) => {
                     let (state, socket, query) = (Rc::clone(&state), Rc::clone(&socket), buffer[..length].to_vec());
                     tokio::task::spawn_local(async move {
                         if let Some(bytes) = state.finish(disposition, &query, client.ip(), transport).await {
@@ -225,7 +229,7 @@ async fn datagrams(state: Rc<State>, socket: Rc<UdpSocket>) {
     }
 }
 
-async fn accept(state: Rc<State>, listener: TcpListener) {
+async fn accept(state: Rc<DnsServerState>, listener: TcpListener) {
     loop {
         let Ok((stream, client)) = listener.accept().await else {
             tokio::time::sleep(ERROR_PAUSE).await;
@@ -246,7 +250,7 @@ async fn accept(state: Rc<State>, listener: TcpListener) {
 }
 
 /// One query after another, each with its length before it (RFC 1035, 4.2.2).
-async fn serve_connection(state: &State, mut stream: TcpStream, client: IpAddr) -> io::Result<()> {
+async fn serve_connection(state: &DnsServerState, mut stream: TcpStream, client: IpAddr) -> io::Result<()> {
     let mut query = Vec::new();
     loop {
         let Ok(first) = timeout(IDLE, stream.read_u8()).await else { return Ok(()) };
@@ -285,14 +289,14 @@ mod tests {
 
     #[test]
     fn every_second_answer_begins_with_any_address() {
-        let rotation = Beginnings::default();
+        let rotation = RandomRotation::default();
         let drawn: BTreeSet<usize> = (0..128).map(|_| rotation.draw() % 2).step_by(2).collect();
         assert_eq!(drawn, [0, 1].into());
     }
 
     #[test]
     fn client_has_64_connections_and_all_together_1024() {
-        let quota = Quota::new(MAX_CONNECTIONS, MAX_OF_ONE);
+        let quota = ClientQuota::new(MAX_CONNECTIONS, MAX_OF_ONE);
         let admitted = |client: u8| -> Vec<_> { (0..65).filter_map(|_| quota.take(client)).collect() };
         let mut open: Vec<_> = (1..=16).map(admitted).collect();
         assert!(open.iter().all(|slots| slots.len() == 64));
@@ -303,7 +307,7 @@ mod tests {
 
     #[test]
     fn forwarded_query_after_the_thousandth_has_no_place() {
-        let slots = Quota::fair(super::super::forward::MAX_FORWARDED);
+        let slots = ClientQuota::fair(super::super::forward::MAX_FORWARDED);
         let pending: Vec<_> = (0..1001).filter_map(|client| slots.take(client)).collect();
         assert_eq!(pending.len(), 1000);
     }

@@ -15,7 +15,7 @@ use overlay_forwarder::underlay;
 use overlay_plumbing::ports::own;
 use overlay_plumbing::ports::table::{NAMES_PORT, OwnServer};
 
-use crate::process::descriptors::{Descriptors, Lifetime};
+use crate::process::descriptors::{DescriptorLifetime, DescriptorStore};
 
 /// UDP sockets per address. A host's containers have consecutive addresses, so up to this many never share a socket.
 const SHARDS: u32 = 16;
@@ -24,19 +24,19 @@ const RECEIVE_BUFFER: usize = 1 << 20;
 
 /// The UDP and TCP sockets of one address.
 #[derive(Debug)]
-pub(super) struct Listeners {
+pub(super) struct AddressSockets {
     pub(super) shards: Vec<UdpSocket>,
     pub(super) listener: TcpListener,
 }
 
 #[derive(Debug)]
-pub(super) struct Sockets {
-    pub(super) bound: Vec<Listeners>,
+pub(super) struct DnsSockets {
+    pub(super) bound: Vec<AddressSockets>,
 }
 
-impl Sockets {
+impl DnsSockets {
     /// Listens on a free port of each address. Skips addresses that cannot be bound, as when IPv6 is off.
-    pub(super) fn bind(addresses: &[IpAddr], descriptors: &Descriptors) -> io::Result<Self> {
+    pub(super) fn bind(addresses: &[IpAddr], descriptors: &DescriptorStore) -> io::Result<Self> {
         let bind = |ip: &IpAddr| {
             let shards = shards(*ip, descriptors)?;
             let listener = descriptors.listen(&format!("dns-{ip}"), SocketAddr::new(*ip, 0))?;
@@ -46,7 +46,7 @@ impl Sockets {
             if let Err(error) = marked {
                 tracing::warn!(address = %ip, cause = %error, "DNS queries are not answered at this address: its sockets cannot be marked as ours");
             }
-            Ok(Listeners { shards, listener })
+            Ok(AddressSockets { shards, listener })
         };
         let (mut bound, mut refused) = (Vec::new(), None);
         for ip in addresses {
@@ -65,22 +65,23 @@ impl Sockets {
     }
 
     /// Also listens at a fixed UDP and TCP port, for Consul clients.
-    pub(super) fn add(&mut self, address: SocketAddr, descriptors: &Descriptors) -> io::Result<()> {
+    pub(super) fn add(&mut self, address: SocketAddr, descriptors: &DescriptorStore) -> io::Result<()> {
         let name = format!("consul-dns/{address}");
-        let udp =
-            descriptors.get(&name, Lifetime::Member).map_or_else(|| UdpSocket::bind(address), |fd| Ok(fd.into()))?;
+        let udp = descriptors
+            .get(&name, DescriptorLifetime::Member)
+            .map_or_else(|| UdpSocket::bind(address), |fd| Ok(fd.into()))?;
         let listener = descriptors.listen("consul-dns", address)?;
         // It is kept only now, or it would hold the port although nothing reads it.
-        descriptors.insert(&name, Lifetime::Member, udp.as_fd());
+        descriptors.insert(&name, DescriptorLifetime::Member, udp.as_fd());
         udp.set_nonblocking(true)?;
-        self.bound.push(Listeners { shards: vec![udp], listener });
+        self.bound.push(AddressSockets { shards: vec![udp], listener });
         Ok(())
     }
 
     /// The sockets that queries are redirected to.
     pub(super) fn own_servers(&self) -> io::Result<Vec<OwnServer>> {
         let mut servers = Vec::new();
-        for Listeners { shards, listener } in &self.bound {
+        for AddressSockets { shards, listener } in &self.bound {
             let udp = shards.first().ok_or(io::ErrorKind::NotFound)?.local_addr()?;
             for (protocol, address) in [(PortProtocol::Udp, udp), (PortProtocol::Tcp, listener.local_addr()?)] {
                 servers.push(OwnServer { asked: NAMES_PORT, protocol, address });
@@ -91,15 +92,15 @@ impl Sockets {
 }
 
 /// Sockets that share one free port.
-fn shards(ip: IpAddr, descriptors: &Descriptors) -> io::Result<Vec<UdpSocket>> {
+fn shards(ip: IpAddr, descriptors: &DescriptorStore) -> io::Result<Vec<UdpSocket>> {
     let name = |shard| format!("dns/{ip}/{shard}");
     // Bind the first without `SO_REUSEPORT`, or the kernel could pick a port that is already in use.
-    let first = descriptors.open(&name(0), Lifetime::Member, || UdpSocket::bind(SocketAddr::new(ip, 0)))?;
+    let first = descriptors.open(&name(0), DescriptorLifetime::Member, || UdpSocket::bind(SocketAddr::new(ip, 0)))?;
     let address = first.local_addr()?;
     SockRef::from(&first).set_reuse_port(true)?;
     let mut shards = vec![first];
     for shard in 1..SHARDS {
-        shards.push(descriptors.open(&name(shard), Lifetime::Member, || {
+        shards.push(descriptors.open(&name(shard), DescriptorLifetime::Member, || {
             let socket = Socket::new(Domain::for_address(address), Type::DGRAM, None)?;
             socket.set_reuse_port(true)?;
             socket.bind(&address.into())?;
@@ -119,7 +120,7 @@ mod tests {
     use super::*;
 
     /// The source address of each datagram received.
-    fn received(listeners: &Listeners) -> Vec<IpAddr> {
+    fn received(listeners: &AddressSockets) -> Vec<IpAddr> {
         let mut clients = Vec::new();
         for shard in &listeners.shards {
             while let Ok((_, client)) = shard.recv_from(&mut [0; 64]) {
@@ -131,7 +132,7 @@ mod tests {
 
     #[test]
     fn client_that_fills_its_queue_takes_no_room_of_another() {
-        let sockets = Sockets::bind(&["127.0.0.1".parse().unwrap()], &Descriptors::default()).unwrap();
+        let sockets = DnsSockets::bind(&["127.0.0.1".parse().unwrap()], &DescriptorStore::default()).unwrap();
         let listeners = &sockets.bound[0];
         let server = listeners.shards[0].local_addr().unwrap();
         let client = |ip: &str| UdpSocket::bind((ip, 0)).unwrap();
@@ -150,7 +151,7 @@ mod tests {
     #[ignore = "needs the lab: cargo lab test"]
     fn all_sockets_of_an_address_share_a_port() {
         for ip in ["127.0.0.1", "::1"] {
-            let sockets = Sockets::bind(&[ip.parse().unwrap()], &Descriptors::default()).unwrap();
+            let sockets = DnsSockets::bind(&[ip.parse().unwrap()], &DescriptorStore::default()).unwrap();
             let listeners = &sockets.bound[0];
             let server = listeners.shards[0].local_addr().unwrap();
             assert!(listeners.shards.iter().all(|shard| shard.local_addr().unwrap() == server));

@@ -6,15 +6,15 @@ use std::sync::{Arc, OnceLock};
 use arc_swap::ArcSwap;
 use overlay_services::Zone;
 
-use crate::discovery::names::{Lookups, NameCounters, Upstreams};
+use crate::discovery::names::{DnsUpstreams, LookupQueue, NameCounters};
 
 /// The DNS server's zone, counters and upstream servers.
 #[derive(Debug)]
 pub struct NameState {
     pub(crate) zone: Arc<ArcSwap<Zone>>,
     pub(crate) counters: Arc<NameCounters>,
-    pub(crate) upstreams: Arc<Upstreams>,
-    pub(crate) lookups: Arc<Lookups>,
+    pub(crate) upstreams: Arc<DnsUpstreams>,
+    pub(crate) lookups: Arc<LookupQueue>,
     /// The addresses that the server answers at, once it listens.
     pub(crate) served_at: OnceLock<Vec<IpAddr>>,
 }

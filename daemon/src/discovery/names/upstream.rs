@@ -20,11 +20,11 @@ const RESOLV_CONF: &str = "/etc/resolv.conf";
 const MAX_BYTES: u64 = 64 * 1024;
 
 #[derive(Debug)]
-pub(crate) struct Upstreams {
-    source: Source,
+pub(crate) struct DnsUpstreams {
+    source: UpstreamSource,
     /// Addresses that lead back to us.
     own: Vec<IpAddr>,
-    read: Mutex<Read>,
+    read: Mutex<ResolvConfCache>,
     /// The DNS of the Kubernetes cluster, if this host is a member of one.
     pub(crate) cluster: ArcSwapOption<ClusterDns>,
 }
@@ -39,13 +39,13 @@ pub(crate) struct ClusterDns {
 }
 
 #[derive(Debug)]
-enum Source {
+enum UpstreamSource {
     Configured(Vec<IpAddr>),
     File(PathBuf),
 }
 
 #[derive(Debug, Default)]
-struct Read {
+struct ResolvConfCache {
     checked_at: Option<Instant>,
     modified: Option<SystemTime>,
     /// The servers as the file writes them.
@@ -53,10 +53,10 @@ struct Read {
     servers: Vec<SocketAddr>,
 }
 
-impl Upstreams {
+impl DnsUpstreams {
     /// The configured servers, or those of the host's file.
     pub(crate) fn new(configured: Option<Vec<IpAddr>>, own: &[IpAddr]) -> Self {
-        let source = configured.map_or_else(|| Source::File(RESOLV_CONF.into()), Source::Configured);
+        let source = configured.map_or_else(|| UpstreamSource::File(RESOLV_CONF.into()), UpstreamSource::Configured);
         Self { source, own: own.to_vec(), read: Mutex::default(), cluster: ArcSwapOption::empty() }
     }
 
@@ -84,8 +84,8 @@ impl Upstreams {
     /// The servers now, without those that would lead back to us.
     pub(crate) fn servers(&self) -> Vec<SocketAddr> {
         match &self.source {
-            Source::Configured(servers) => self.usable(servers.iter().map(|ip| SocketAddr::new(*ip, PORT))),
-            Source::File(path) => {
+            UpstreamSource::Configured(servers) => self.usable(servers.iter().map(|ip| SocketAddr::new(*ip, PORT))),
+            UpstreamSource::File(path) => {
                 let mut read = self.read.lock();
                 if read.checked_at.is_none_or(|checked_at| checked_at.elapsed() >= RELOAD_INTERVAL) {
                     read.checked_at = Some(Instant::now());
@@ -96,7 +96,7 @@ impl Upstreams {
         }
     }
 
-    fn reload(&self, path: &Path, read: &mut Read) {
+    fn reload(&self, path: &Path, read: &mut ResolvConfCache) {
         let metadata = std::fs::metadata(path).ok().filter(|metadata| metadata.len() <= MAX_BYTES);
         let modified = metadata.and_then(|metadata| metadata.modified().ok());
         if modified.is_none() || modified != read.modified {
@@ -152,22 +152,22 @@ mod tests {
         let text = "# nameserver 192.0.2.9\nsearch x\nnameserver 10.42.1.1\nnameserver 192.0.2.53\n nameserver ::1 \n\
                     nameserver fe80::1%none\nnameserver nonsense\nnameserver 192.0.2.54\nnameserver 192.0.2.55\n";
         std::fs::write(&path, text).unwrap();
-        let upstreams = Upstreams {
-            source: Source::File(path),
+        let upstreams = DnsUpstreams {
+            source: UpstreamSource::File(path),
             own: vec![own],
             read: Mutex::default(),
             cluster: ArcSwapOption::empty(),
         };
         let shown: Vec<String> = upstreams.servers().iter().map(|server| server.ip().to_string()).collect();
         assert_eq!(shown, ["192.0.2.53", "::1", "192.0.2.54"]);
-        let configured = Upstreams::new(Some(vec![own, "192.0.2.1".parse().unwrap()]), &[own]);
+        let configured = DnsUpstreams::new(Some(vec![own, "192.0.2.1".parse().unwrap()]), &[own]);
         assert_eq!(configured.servers(), ["192.0.2.1:53".parse::<SocketAddr>().unwrap()]);
-        assert!(Upstreams::new(Some(Vec::new()), &[]).servers().is_empty());
+        assert!(DnsUpstreams::new(Some(Vec::new()), &[]).servers().is_empty());
     }
 
     #[test]
     fn only_names_of_the_cluster_go_to_its_dns() {
-        let upstreams = Upstreams::new(Some(vec![[192, 0, 2, 53].into()]), &[]);
+        let upstreams = DnsUpstreams::new(Some(vec![[192, 0, 2, 53].into()]), &[]);
         let dns = ClusterDns { domain: "cluster.local".to_owned(), server: [10, 96, 0, 10].into() };
         upstreams.cluster.store(Some(dns.into()));
         let is_for_cluster = |labels: &[&str]| {
@@ -191,8 +191,8 @@ mod tests {
         let path = dir.path().join("resolv.conf");
         let of = |text: &str| {
             std::fs::write(&path, text).unwrap();
-            Upstreams {
-                source: Source::File(path.clone()),
+            DnsUpstreams {
+                source: UpstreamSource::File(path.clone()),
                 own: Vec::new(),
                 read: Mutex::default(),
                 cluster: ArcSwapOption::empty(),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use super::registry::Due;
+use super::registry::DueCheck;
 
 /// Concurrent checks on the host.
 const MAX_RUNNING: usize = 256;
@@ -27,7 +27,7 @@ impl CheckQueue {
     }
 
     /// Runs `probe` once a slot is free. Returns `None` as soon as the check is replaced or removed.
-    pub(super) async fn run<T>(&self, due: &Due, probe: impl Future<Output = T>) -> Option<T> {
+    pub(super) async fn run<T>(&self, due: &DueCheck, probe: impl Future<Output = T>) -> Option<T> {
         let queued = async {
             // Neither is ever closed. The share comes first, so that a container's backlog is not in the common queue.
             let _share = match due.share {
@@ -72,7 +72,7 @@ mod tests {
         let (_registry, cancellation) = watch::channel(());
         let (check, instance, service) = Default::default();
         let probe = Probe::Ttl(Span::from_secs(60));
-        let due = Due { check, instance, share, cancellation, service, probe, timeout: Duration::ZERO };
+        let due = DueCheck { check, instance, share, cancellation, service, probe, timeout: Duration::ZERO };
         let (queue, started) = (CheckQueue::new(), Cell::new(0));
         let mut runs: Vec<_> = (0..count).map(|_| Box::pin(queue.run(&due, never_ending(&started)))).collect();
         assert!(runs.iter_mut().all(|run| run.now_or_never().is_none()));

@@ -13,13 +13,13 @@ use rand_core::{OsRng, RngCore as _};
 use tokio::sync::watch;
 
 use super::check_queue::CheckQueue;
-use super::flow_file::Saving;
+use super::flow_file::SavePacing;
 use super::{ServiceFlowFile, flow_log, probe};
 use crate::discovery::services::ServiceState;
-use crate::health::problem_table::{ProblemTable, Reporter};
+use crate::health::problem_table::{ProblemSource, ProblemTable};
 use crate::state::gossip_view::GossipView;
 use crate::state::packet_path::PacketPath;
-use crate::state::settings::Settings;
+use crate::state::settings::DaemonSettings;
 
 /// Interval between saves of check results.
 const SAVE_EVERY: Duration = Duration::from_secs(2);
@@ -30,7 +30,7 @@ pub(crate) struct CheckParts {
     pub(crate) packet_path: Arc<PacketPath>,
     pub(crate) problem_table: Arc<ProblemTable>,
     pub(crate) service_state: Arc<ServiceState>,
-    pub(crate) settings: Arc<Settings>,
+    pub(crate) settings: Arc<DaemonSettings>,
 }
 
 /// Runs until `stop` changes.
@@ -77,7 +77,7 @@ async fn check(parts: &Arc<CheckParts>, mut stop: watch::Receiver<bool>) {
 
 /// Saves at each interval, and once more when stopping.
 async fn save_periodically(parts: &Arc<CheckParts>, flows: &ServiceFlowFile, mut stop: watch::Receiver<bool>) {
-    let mut saving = Saving::default();
+    let mut saving = SavePacing::default();
     let mut ticker = crate::process::clock::ticker(SAVE_EVERY);
     loop {
         let is_last = tokio::select! {
@@ -132,16 +132,16 @@ fn denied_checks(parts: &CheckParts) -> Option<Problem> {
 }
 
 /// Saves the registry and the flows, writes the flow log, and updates the problems.
-fn save_all(parts: &CheckParts, flows: &ServiceFlowFile, saving: &mut Saving) {
+fn save_all(parts: &CheckParts, flows: &ServiceFlowFile, saving: &mut SavePacing) {
     parts.service_state.registry.find_listeners();
     parts.service_state.registry.explain_failures(Instant::now());
     parts.service_state.registry.flush();
     flows.save(&parts.packet_path.shared.translator, saving);
-    parts.problem_table.set(Reporter::Checks, denied_checks(parts));
+    parts.problem_table.set(ProblemSource::Checks, denied_checks(parts));
     let path = &parts.settings.config.load().services.flow_log;
     let failure =
         path.as_ref().and_then(|path| flow_log::write(&parts.gossip_view, &parts.packet_path, path, SAVE_EVERY).err());
-    let before = parts.problem_table.set(Reporter::FlowLog, failure.clone());
+    let before = parts.problem_table.set(ProblemSource::FlowLog, failure.clone());
     if let Some(problem) = failure.filter(|problem| !before.contains(problem)) {
         tracing::warn!(why = %problem.why, "{}", problem.what);
     }

@@ -12,7 +12,7 @@ use overlay_wire::service::{CheckSpec, CheckStatus, Health, Instance, Registrati
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::listener::{Listener, of_family};
+use super::listener::{ListenScope, of_family};
 
 /// Id prefix of the synthetic check for maintenance.
 pub(super) const MAINTENANCE: &str = "_service_maintenance:";
@@ -26,7 +26,7 @@ const ENDS_WITHIN: Duration = Duration::from_secs(600);
 /// The source of a registration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Origin {
+pub enum RegistrationSource {
     /// The configuration file.
     File,
     /// The command line.
@@ -41,7 +41,7 @@ pub enum Origin {
 
 /// The endpoint whose removal also removes an instance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Attachment {
+pub struct OwningEndpoint {
     /// Its name.
     pub endpoint: String,
     /// The number of its lease, which changes when the name is attached again.
@@ -50,14 +50,14 @@ pub struct Attachment {
 
 /// The container at an instance's address when it was registered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Home {
+pub(super) struct HomeContainer {
     /// The number of its lease.
     pub(super) lease: u64,
     network: String,
     pub(super) names: Vec<String>,
 }
 
-impl Home {
+impl HomeContainer {
     pub(super) fn of(attachment: &LocalAttachment) -> Self {
         Self { lease: attachment.lease, network: attachment.network.clone(), names: attachment.names.clone() }
     }
@@ -83,13 +83,13 @@ pub(super) struct SavedCheck {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct SavedEntry {
     pub(super) registration: Registration,
-    origin: Origin,
+    origin: RegistrationSource,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    attachment: Option<Attachment>,
+    attachment: Option<OwningEndpoint>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    home: Option<Home>,
+    home: Option<HomeContainer>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    listener: Option<Listener>,
+    listener: Option<ListenScope>,
     /// Used only for rollback. A restart works it out again.
     #[serde(skip)]
     is_away: bool,
@@ -102,7 +102,7 @@ pub(super) struct SavedEntry {
 
 /// A check that is being run.
 #[derive(Debug)]
-pub(super) struct Check {
+pub(super) struct RunningCheck {
     pub(super) spec: CheckSpec,
     pub(super) state: CheckState,
     /// Whether a container added it to its instance.
@@ -113,17 +113,17 @@ pub(super) struct Check {
 }
 
 #[derive(Debug)]
-pub(super) struct Entry {
+pub(super) struct RegistryEntry {
     pub(super) registration: Registration,
-    pub(super) origin: Origin,
+    pub(super) origin: RegistrationSource,
     /// The endpoint whose removal also removes the instance.
-    pub(super) attachment: Option<Attachment>,
+    pub(super) attachment: Option<OwningEndpoint>,
     /// Its container, if the instance outlives that container.
-    pub(super) home: Option<Home>,
+    pub(super) home: Option<HomeContainer>,
     /// Whether the `home` container is absent.
     pub(super) is_away: bool,
     /// The listening address of a host program that registered itself as a Consul or Eureka client.
-    pub(super) listener: Option<Listener>,
+    pub(super) listener: Option<ListenScope>,
     /// Whether its address is no longer in the host's prefixes.
     pub(super) is_out_of_prefix: bool,
     pub(super) draining: bool,
@@ -131,17 +131,22 @@ pub(super) struct Entry {
     pub(super) ending: Option<Instant>,
     /// The reason, if it is in maintenance.
     pub(super) maintenance: Option<String>,
-    pub(super) checks: BTreeMap<String, Check>,
+    pub(super) checks: BTreeMap<String, RunningCheck>,
     /// The reason for its bad health that other hosts are told.
     pub(super) cause: Option<String>,
     /// The time of its registration, until it has been healthy.
     pub(super) starting_since: Option<Instant>,
 }
 
-impl Entry {
+impl RegistryEntry {
     /// Makes an entry that replaces `before`. At the same address, unchanged checks keep their state. If the origin is the same too, so
     /// do the endpoint, draining and maintenance. At another address it inherits nothing.
-    pub(super) fn new(registration: Registration, origin: Origin, before: Option<Self>, now: Instant) -> Self {
+    pub(super) fn new(
+        registration: Registration,
+        origin: RegistrationSource,
+        before: Option<Self>,
+        now: Instant,
+    ) -> Self {
         let before = before.filter(|it| it.registration.address == registration.address);
         let same = before.as_ref().filter(|it| it.origin == origin);
         let attachment = same.and_then(|before| before.attachment.clone());
@@ -152,7 +157,7 @@ impl Entry {
         let mut old = before.map(|before| before.checks).unwrap_or_default();
         let checks = registration.checks.iter().map(|spec| {
             let unchanged = old.remove(&spec.id).filter(|check| check.spec == *spec);
-            let new = || Check {
+            let new = || RunningCheck {
                 spec: spec.clone(),
                 state: CheckState::new(spec, now),
                 is_of_container: false,
@@ -206,7 +211,7 @@ impl Entry {
     }
 
     pub(super) fn save(&self, now: Instant) -> SavedEntry {
-        let saved = |check: &Check| SavedCheck {
+        let saved = |check: &RunningCheck| SavedCheck {
             health: check.state.health(),
             left_ms: check.state.left(now).as_millis() as u64,
             output: check.state.output().to_owned(),
@@ -228,7 +233,7 @@ impl Entry {
 
     /// Whether a container registered it by itself.
     pub(super) fn is_of_container(&self) -> bool {
-        self.origin == Origin::Http && self.attachment.is_some()
+        self.origin == RegistrationSource::Http && self.attachment.is_some()
     }
 
     /// Whether it has this check, and a container chose it.
@@ -263,7 +268,7 @@ impl Entry {
         let synthetic_checks = [
             (self.is_away, AWAY, "Container Not There"),
             (self.is_out_of_prefix, UNREACHABLE, "Address Outside The Host's Prefixes"),
-            (self.listener == Some(Listener::Loopback), UNREACHABLE, "Listens On Loopback Only"),
+            (self.listener == Some(ListenScope::Loopback), UNREACHABLE, "Listens On Loopback Only"),
             (self.maintenance.is_some(), MAINTENANCE, "Service Maintenance Mode"),
         ];
         for (_, kind, name) in synthetic_checks.into_iter().filter(|(applies, ..)| *applies) {
@@ -278,7 +283,7 @@ impl Entry {
     /// The address published to other hosts. `overlay` holds this host's overlay addresses.
     pub(super) fn published_address(&self, overlay: &[IpAddr]) -> IpAddr {
         let registered = self.registration.address;
-        let is_moved = self.listener == Some(Listener::Overlay) && !overlay.contains(&registered);
+        let is_moved = self.listener == Some(ListenScope::Overlay) && !overlay.contains(&registered);
         of_family(overlay, registered).filter(|_| is_moved).unwrap_or(registered)
     }
 

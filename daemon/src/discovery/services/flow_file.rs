@@ -32,32 +32,32 @@ const PAUSE_PER_WORK: u32 = 50;
 const PAUSE_PER_SAVE: u32 = 10;
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Contents {
+struct FlowFileContents {
     version: u16,
     /// Containers of an earlier boot are gone, and their addresses may be others' by now.
     boot: [u8; 16],
     seed: [u8; 16],
-    flows: Vec<Flow>,
+    flows: Vec<FlowRow>,
 }
 
 /// Protocol, client, virtual address, instance, mask, idle time in milliseconds, and the sequence number that each end expects.
-type Flow = (u8, SocketAddr, SocketAddr, SocketAddr, Option<SocketAddr>, u64, [u32; 2]);
+type FlowRow = (u8, SocketAddr, SocketAddr, SocketAddr, Option<SocketAddr>, u64, [u32; 2]);
 
 /// The pacing of saves: slow saves happen less often.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Saving {
+pub(crate) struct SavePacing {
     /// Whether the last file had flows. Starts as true, because the previous run's may.
     had_any: bool,
     paused_until: Option<Instant>,
 }
 
-impl Default for Saving {
+impl Default for SavePacing {
     fn default() -> Self {
         Self { had_any: true, paused_until: None }
     }
 }
 
-impl Saving {
+impl SavePacing {
     /// Cancels the pause before the next save.
     pub(crate) fn without_pause(self) -> Self {
         Self { paused_until: None, ..self }
@@ -122,14 +122,14 @@ impl ServiceFlowFile {
         }
     }
 
-    fn load(&self, capacity: usize) -> Result<Option<Contents>, String> {
+    fn load(&self, capacity: usize) -> Result<Option<FlowFileContents>, String> {
         let most = (HEAD_BYTES + FLOW_BYTES * capacity as u64).max(USUAL_BYTES);
         let read = self.directory.read(FILE, most).map_err(|error| error.to_string())?;
         read.map(|bytes| serde_json::from_slice(&bytes)).transpose().map_err(|error| error.to_string())
     }
 
     /// Saves the flows, unless saving is paused or both the table and the last file are empty.
-    pub(crate) fn save(&self, translator: &Translator, saving: &mut Saving) {
+    pub(crate) fn save(&self, translator: &Translator, saving: &mut SavePacing) {
         let start = Instant::now();
         if saving.paused_until.is_some_and(|until| start < until) {
             return;
@@ -142,7 +142,7 @@ impl ServiceFlowFile {
         let Ok(clock) = BootTime::now() else { return };
         let flow = |it: SavedFlow| (it.protocol, it.client, it.vip, it.backend, it.mask, it.idle_ms, it.expects);
         let flows = flows.into_iter().map(flow).collect();
-        let file = Contents { version: VERSION, boot: clock.boot, seed: translator.seed(), flows };
+        let file = FlowFileContents { version: VERSION, boot: clock.boot, seed: translator.seed(), flows };
         let written = serde_json::to_vec(&file).map_err(|error| error.to_string());
         let worked = start.elapsed();
         if let Err(error) =
@@ -198,7 +198,7 @@ mod tests {
     fn file_of_a_large_table_is_read_and_one_beyond_all_bounds_is_not() {
         let now = Instant::now();
         let (place, file, translator) = world(now);
-        file.save(&translator, &mut Saving::default());
+        file.save(&translator, &mut SavePacing::default());
         let path = place.path().join(FILE);
         let mut bytes = std::fs::read(&path).expect("saved");
         // JSON ignores trailing spaces.
@@ -213,7 +213,7 @@ mod tests {
     fn connection_that_came_after_the_last_save_is_restored() {
         let now = Instant::now();
         let (_place, file, translator) = world(now);
-        file.save(&translator, &mut Saving::default());
+        file.save(&translator, &mut SavePacing::default());
         let mut later = translator.save(now);
         later[0].client.set_port(1001);
         assert_eq!(file.restore(1024, [8; 16], now).restore(&later, now), 1);
@@ -223,7 +223,7 @@ mod tests {
     #[test]
     fn longest_flow_fits_into_its_part_of_the_bound() {
         let end = SocketAddr::new(IpAddr::from([u16::MAX; 8]), u16::MAX);
-        let flow: Flow = (u8::MAX, end, end, end, Some(end), u64::MAX, [u32::MAX; 2]);
+        let flow: FlowRow = (u8::MAX, end, end, end, Some(end), u64::MAX, [u32::MAX; 2]);
         let written = serde_json::to_vec(&flow).expect("plain values");
         assert!((written.len() as u64) < FLOW_BYTES, "{}", written.len());
     }
@@ -234,7 +234,7 @@ mod tests {
         assert_eq!(pause_after(ms(100), ms(200)), ms(5000));
         assert_eq!(pause_after(ms(10), ms(3000)), ms(30_000));
         let (place, file, translator) = world(now);
-        let mut saving = Saving { paused_until: Some(now + Duration::from_secs(3600)), ..Saving::default() };
+        let mut saving = SavePacing { paused_until: Some(now + Duration::from_secs(3600)), ..SavePacing::default() };
         file.save(&translator, &mut saving);
         assert!(!place.path().join(FILE).exists());
         file.save(&translator, &mut saving.without_pause());

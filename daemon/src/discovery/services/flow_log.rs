@@ -18,7 +18,7 @@ use crate::state::packet_path::PacketPath;
 const MAX_LINES_PER_SECOND: usize = 1000;
 
 #[derive(Debug, Serialize)]
-struct Line<'a> {
+struct FlowLogLine<'a> {
     time: Timestamp,
     service: &'a str,
     instance: &'a str,
@@ -42,7 +42,7 @@ pub(super) fn write(
     period: Duration,
 ) -> Result<(), Problem> {
     let (table, view) = (packet_path.shared.services.load(), gossip_view.view.load());
-    let mut batch = Batch::new(period);
+    let mut batch = LineBatch::new(period);
     for frontend in table.all_frontends() {
         let (ended, dropped) = frontend.state.log.take();
         batch.lost += dropped;
@@ -52,14 +52,14 @@ pub(super) fn write(
 }
 
 /// The lines of one period.
-struct Batch {
+struct LineBatch {
     text: Vec<u8>,
     /// How many more lines fit.
     lines_left: usize,
     lost: u64,
 }
 
-impl Batch {
+impl LineBatch {
     fn new(period: Duration) -> Self {
         Self { text: Vec::new(), lines_left: MAX_LINES_PER_SECOND * period.as_secs() as usize, lost: 0 }
     }
@@ -92,12 +92,12 @@ fn append(path: &Path, text: &[u8]) -> Result<(), Problem> {
     })
 }
 
-fn line<'a>(frontend: &'a Frontend, flow: &EndedFlow, identities: &Identities) -> Line<'a> {
+fn line<'a>(frontend: &'a Frontend, flow: &EndedFlow, identities: &Identities) -> FlowLogLine<'a> {
     let labels = |address: IpAddr| {
         let labels = identities.labels(address).unwrap_or_default();
         labels.iter().map(|(key, value)| format!("{key}={value}")).collect()
     };
-    Line {
+    FlowLogLine {
         time: Timestamp::from(SystemTime::now()),
         service: &frontend.service,
         instance: frontend.backend(flow.backend).map_or("", |backend| &backend.id),
@@ -121,7 +121,7 @@ mod tests {
     #[test]
     fn thousand_lines_a_second_are_written_and_the_next_is_counted() {
         let last_line = |flows: u32| {
-            let mut batch = Batch::new(Duration::from_secs(2));
+            let mut batch = LineBatch::new(Duration::from_secs(2));
             (1..=flows).for_each(|number| batch.push(|| number));
             String::from_utf8(batch.finish()).unwrap().lines().last().unwrap().to_owned()
         };

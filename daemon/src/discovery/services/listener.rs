@@ -14,7 +14,7 @@ use overlay_forwarder::netlink::tcp_socket;
 /// The last known listening address of an instance's program.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Listener {
+pub(crate) enum ListenScope {
     /// At the address that it registered, as far as anybody knows.
     #[default]
     Registered,
@@ -24,7 +24,7 @@ pub(crate) enum Listener {
     Loopback,
 }
 
-impl Listener {
+impl ListenScope {
     /// Asks the kernel. `None`: nothing listens at the port, or the kernel does not say.
     pub(crate) fn find(registration: &Registration, overlay: &[IpAddr]) -> Option<Self> {
         let Registration { address, port, .. } = *registration;

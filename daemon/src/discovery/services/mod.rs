@@ -1,7 +1,7 @@
 //! Services on this host: local registrations with their checks.
 //!
-//! The [`Registry`] holds this host's entries. The director publishes them, merges them with those of other hosts, and
-//! shares the result through [`View`]. Checks run separately (`checks.rs`).
+//! The [`ServiceRegistry`] holds this host's entries. The director publishes them, merges them with those of other hosts, and
+//! shares the result through [`CatalogueView`]. Checks run separately (`checks.rs`).
 
 mod check_queue;
 pub(crate) mod checks;
@@ -19,20 +19,23 @@ use arc_swap::ArcSwap;
 use overlay_services::Watched;
 use tokio::sync::watch;
 
-pub use entry::{Attachment, Origin};
+pub use entry::{OwningEndpoint, RegistrationSource};
 pub(crate) use flow_file::ServiceFlowFile;
-pub use registry::{Actor, Registry, RegistryError, UnnamedChecks};
-pub(crate) use registry::{Homeless, Unreachable};
+pub(crate) use registry::{OrphanedInstance, UnreachableReason};
+pub use registry::{RegistryActor, RegistryError, ServiceRegistry, UnnamedChecks};
 pub use state::ServiceState;
+
+#[doc(hidden)]
+pub use crate::former_names::discovery_services::*;
 
 /// The catalogue as it is now, and a way to wait for the next one.
 #[derive(Debug)]
-pub struct View {
+pub struct CatalogueView {
     latest: ArcSwap<Watched>,
     changed: watch::Sender<u64>,
 }
 
-impl View {
+impl CatalogueView {
     /// Starts with the catalogue `first`.
     #[must_use]
     pub fn new(first: Watched) -> Self {

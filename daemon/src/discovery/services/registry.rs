@@ -27,14 +27,14 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::entry::{Attachment, Entry, Home, MAINTENANCE, Origin, SavedEntry};
+use super::entry::{HomeContainer, MAINTENANCE, OwningEndpoint, RegistrationSource, RegistryEntry, SavedEntry};
 use crate::health::events::EventLog;
-use crate::storage::{Slots, StateDir, StateError};
+use crate::storage::{StateDir, StateFileError, TwoSlotFile};
 
-pub use container_limits::Actor;
-pub(crate) use home::Homeless;
-pub(crate) use host::Unreachable;
-pub(super) use runs::Due;
+pub use container_limits::RegistryActor;
+pub(crate) use home::OrphanedInstance;
+pub(crate) use host::UnreachableReason;
+pub(super) use runs::DueCheck;
 
 const FILE: &str = "services";
 const VERSION: u16 = 1;
@@ -79,7 +79,7 @@ pub enum RegistryError {
     NotTtl(String),
     /// The change could not be saved, and was rolled back.
     #[error("{0}")]
-    State(#[from] StateError),
+    State(#[from] StateFileError),
 }
 
 /// The treatment of existing checks that a new registration of their instance omits.
@@ -94,7 +94,7 @@ pub enum UnnamedChecks {
 /// The contents of the state file.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-struct Saved {
+struct SavedRegistry {
     instances: Vec<SavedEntry>,
     /// The checks of the host.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -111,12 +111,12 @@ struct Saved {
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct RegistryState {
     /// Instances by id, and the checks of the host under [`HOST`].
-    entries: BTreeMap<String, Entry>,
+    entries: BTreeMap<String, RegistryEntry>,
     addresses: Vec<IpAddr>,
     /// Entries that the change being saved has replaced or removed, for rollback. They too are removed with their containers.
-    displaced: BTreeMap<String, Entry>,
+    displaced: BTreeMap<String, RegistryEntry>,
     definitions: BTreeMap<String, TimedDefinition>,
     copies: BTreeSet<String>,
     of_file: BTreeSet<String>,
@@ -126,33 +126,42 @@ struct State {
 
 /// Everything registered here.
 #[derive(Debug)]
-pub struct Registry {
-    state: Mutex<State>,
-    file: Mutex<Slots>,
+pub struct ServiceRegistry {
+    state: Mutex<RegistryState>,
+    file: Mutex<TwoSlotFile>,
     /// Whether something changed that is not on disk.
     is_unsaved: AtomicBool,
     changed: watch::Sender<u64>,
     events: EventLog,
 }
 
-impl Registry {
+impl ServiceRegistry {
     /// Loads the saved registry.
     ///
     /// # Errors
     /// When the file is newer, damaged beyond repair, foreign or unreadable.
-    pub fn open(directory: &Arc<StateDir>, events: EventLog, now: Instant) -> Result<Self, StateError> {
-        let (file, loaded) = Slots::open(directory, FILE, VERSION)?;
-        let saved: Saved = loaded.map_or_else(Saved::default, |loaded| {
+    pub fn open(directory: &Arc<StateDir>, events: EventLog, now: Instant) -> Result<Self, StateFileError> {
+        let (file, loaded) = TwoSlotFile::open(directory, FILE, VERSION)?;
+        let saved: SavedRegistry = loaded.map_or_else(SavedRegistry::default, |loaded| {
             serde_json::from_slice(&loaded.payload).unwrap_or_else(|error| {
                 tracing::error!(cause = %error, "the services that were kept cannot be read; register them again");
-                Saved::default()
+                SavedRegistry::default()
             })
         });
-        let Saved { instances, host, addresses, definitions, copies, of_file, maintenance, index } = saved;
+        let SavedRegistry { instances, host, addresses, definitions, copies, of_file, maintenance, index } = saved;
         let entries = instances.into_iter().take(MAX_INSTANCES).chain(host);
-        let entries = entries.map(|saved| (saved.registration.id.clone(), Entry::restore(saved, now))).collect();
-        let state =
-            State { entries, addresses, displaced: BTreeMap::new(), definitions, copies, of_file, maintenance, index };
+        let entries =
+            entries.map(|saved| (saved.registration.id.clone(), RegistryEntry::restore(saved, now))).collect();
+        let state = RegistryState {
+            entries,
+            addresses,
+            displaced: BTreeMap::new(),
+            definitions,
+            copies,
+            of_file,
+            maintenance,
+            index,
+        };
         let changed = watch::Sender::new(0);
         Ok(Self {
             state: Mutex::new(state),
@@ -182,14 +191,17 @@ impl Registry {
     }
 
     /// Applies a change, saves it and notifies subscribers. Rolls it back if saving fails.
-    fn change<T>(&self, change: impl FnOnce(&mut State) -> Result<T, RegistryError>) -> Result<T, RegistryError> {
+    fn change<T>(
+        &self,
+        change: impl FnOnce(&mut RegistryState) -> Result<T, RegistryError>,
+    ) -> Result<T, RegistryError> {
         self.change_with(change, write)
     }
 
     fn change_with<T>(
         &self,
-        change: impl FnOnce(&mut State) -> Result<T, RegistryError>,
-        write: impl FnOnce(&mut Slots, &Saved) -> Result<(), StateError>,
+        change: impl FnOnce(&mut RegistryState) -> Result<T, RegistryError>,
+        write: impl FnOnce(&mut TwoSlotFile, &SavedRegistry) -> Result<(), StateFileError>,
     ) -> Result<T, RegistryError> {
         // The file lock serialises changes. The state is unlocked during the write, because gossip reads it constantly.
         let mut file = self.file.lock();
@@ -198,7 +210,7 @@ impl Registry {
         let before = save(&state, now);
         let outcome = change(&mut state)?;
         let after = save(&state, now);
-        let restored = |old: &SavedEntry| (old.registration.id.clone(), Entry::restore(old.clone(), now));
+        let restored = |old: &SavedEntry| (old.registration.id.clone(), RegistryEntry::restore(old.clone(), now));
         state.displaced = only_in(&before, &after).map(restored).collect();
         drop(state);
         let written = write(&mut file, &after);
@@ -244,13 +256,13 @@ impl Registry {
     pub fn register(
         &self,
         registration: Registration,
-        origin: Origin,
+        origin: RegistrationSource,
         unnamed: UnnamedChecks,
     ) -> Result<bool, RegistryError> {
         let registration = registration.complete()?;
         self.change(|state| {
             let whole = with_staying_checks(state, &registration, unnamed)?;
-            let is_new = insert(state, whole, origin, Actor::Host)?;
+            let is_new = insert(state, whole, origin, RegistryActor::Host)?;
             if let Some(entry) = state.entries.get_mut(&registration.id) {
                 // The registration refers to the container that has the address now.
                 (entry.home, entry.is_away, entry.listener) = (None, false, None);
@@ -263,11 +275,11 @@ impl Registry {
     ///
     /// # Errors
     /// When it is unknown or set by the configuration file, or saving fails.
-    pub fn deregister(&self, by: Actor, id: &str) -> Result<(), RegistryError> {
+    pub fn deregister(&self, by: RegistryActor, id: &str) -> Result<(), RegistryError> {
         self.change(|state| {
             let entry = state.entries.get(id).filter(|_| id != HOST).ok_or_else(|| unknown("instance", id))?;
             by.may_change(entry)?;
-            if entry.origin == Origin::File {
+            if entry.origin == RegistrationSource::File {
                 return Err(RegistryError::OfFile { what: "instance", name: id.to_owned() });
             }
             state.entries.remove(id);
@@ -278,7 +290,7 @@ impl Registry {
     fn with<T>(
         &self,
         id: &str,
-        change: impl FnOnce(&mut Entry) -> Result<T, RegistryError>,
+        change: impl FnOnce(&mut RegistryEntry) -> Result<T, RegistryError>,
     ) -> Result<T, RegistryError> {
         self.change(|state| {
             change(state.entries.get_mut(id).filter(|_| id != HOST).ok_or_else(|| unknown("instance", id))?)
@@ -289,7 +301,7 @@ impl Registry {
     ///
     /// # Errors
     /// When the instance is unknown or set by the configuration file, a value is invalid, or saving fails.
-    pub fn set_check(&self, by: Actor, instance: &str, check: CheckSpec) -> Result<(), RegistryError> {
+    pub fn set_check(&self, by: RegistryActor, instance: &str, check: CheckSpec) -> Result<(), RegistryError> {
         self.change(|state| {
             let id = check.id.clone();
             change_checks(state, by, instance, |checks| {
@@ -297,7 +309,7 @@ impl Registry {
                 checks.push(check);
             })?;
             if let Some(check) = state.entries.get_mut(instance).and_then(|entry| entry.checks.get_mut(&id)) {
-                check.is_of_container = by != Actor::Host;
+                check.is_of_container = by != RegistryActor::Host;
             }
             Ok(())
         })
@@ -307,7 +319,7 @@ impl Registry {
     ///
     /// # Errors
     /// When the check is unknown, its instance is set by the configuration file, or saving fails.
-    pub fn remove_check(&self, by: Actor, id: &str) -> Result<(), RegistryError> {
+    pub fn remove_check(&self, by: RegistryActor, id: &str) -> Result<(), RegistryError> {
         self.change(|state| {
             let owner = by.owner_of_check(state, id)?.registration.id.clone();
             let without = |checks: &mut Vec<CheckSpec>| checks.retain(|known| known.id != id);
@@ -319,10 +331,10 @@ impl Registry {
     ///
     /// # Errors
     /// When the instance is unknown or set by the configuration file, a value is invalid, or saving fails.
-    pub fn add_meta(&self, by: Actor, id: &str, pairs: BTreeMap<String, String>) -> Result<(), RegistryError> {
+    pub fn add_meta(&self, by: RegistryActor, id: &str, pairs: BTreeMap<String, String>) -> Result<(), RegistryError> {
         self.with(id, |entry| {
             by.may_change(entry)?;
-            if entry.origin == Origin::File {
+            if entry.origin == RegistrationSource::File {
                 return Err(RegistryError::OfFile { what: "instance", name: id.to_owned() });
             }
             let mut next = entry.registration.clone();
@@ -359,7 +371,12 @@ impl Registry {
     ///
     /// # Errors
     /// When the instance is unknown, or saving fails.
-    pub fn set_maintenance(&self, by: Actor, id: Option<&str>, reason: Option<String>) -> Result<(), RegistryError> {
+    pub fn set_maintenance(
+        &self,
+        by: RegistryActor,
+        id: Option<&str>,
+        reason: Option<String>,
+    ) -> Result<(), RegistryError> {
         match id {
             Some(id) => self.with(id, |entry| {
                 by.may_change(entry)?;
@@ -397,7 +414,7 @@ impl Registry {
     ///
     /// # Errors
     /// When saving fails. The change still applies and is saved later; a restart would read it from the file again.
-    pub fn apply(&self, services: &ServicesConfig, heard: &Catalogue, now_ms: u64) -> Result<(), StateError> {
+    pub fn apply(&self, services: &ServicesConfig, heard: &Catalogue, now_ms: u64) -> Result<(), StateFileError> {
         let mut file = self.file.lock();
         let mut state = self.state.lock();
         state.apply_file(services, heard, now_ms);
@@ -438,7 +455,7 @@ impl Registry {
 
     /// All registrations with their origins.
     #[must_use]
-    pub fn registrations(&self) -> Vec<(Registration, Origin)> {
+    pub fn registrations(&self) -> Vec<(Registration, RegistrationSource)> {
         self.state.lock().instances().map(|(_, entry)| (entry.registration.clone(), entry.origin)).collect()
     }
 
@@ -449,23 +466,23 @@ impl Registry {
     }
 
     /// The maintenance reasons that `by` may see, by the id of their synthetic check.
-    pub(crate) fn reasons_for(&self, by: Actor) -> BTreeMap<String, String> {
+    pub(crate) fn reasons_for(&self, by: RegistryActor) -> BTreeMap<String, String> {
         let state = self.state.lock();
         let own = state.instances().filter(|(_, entry)| by.owns(entry));
         let own = own.filter_map(|(id, entry)| Some((format!("{MAINTENANCE}{id}"), entry.maintenance.clone()?)));
-        let of_host = state.maintenance.clone().filter(|_| by == Actor::Host);
+        let of_host = state.maintenance.clone().filter(|_| by == RegistryActor::Host);
         own.chain(of_host.map(|reason| (NODE_MAINTENANCE.to_owned(), reason))).collect()
     }
 
     /// Every check.
     #[must_use]
     pub fn checks(&self) -> Vec<CheckInfo> {
-        self.checks_for(Actor::Host)
+        self.checks_for(RegistryActor::Host)
     }
 
     /// The checks whose details `by` may see. A container sees only its own.
     #[must_use]
-    pub fn checks_for(&self, by: Actor) -> Vec<CheckInfo> {
+    pub fn checks_for(&self, by: RegistryActor) -> Vec<CheckInfo> {
         let state = self.state.lock();
         let all = state
             .entries
@@ -488,7 +505,13 @@ impl Registry {
     ///
     /// # Errors
     /// When the check is unknown or has no TTL.
-    pub fn report_check(&self, by: Actor, id: &str, health: Health, output: String) -> Result<bool, RegistryError> {
+    pub fn report_check(
+        &self,
+        by: RegistryActor,
+        id: &str,
+        health: Health,
+        output: String,
+    ) -> Result<bool, RegistryError> {
         let mut state = self.state.lock();
         let check = by.owner_of_check(&mut state, id)?.checks.get_mut(id).ok_or_else(|| unknown("check", id))?;
         if !matches!(check.spec.probe, Probe::Ttl(_)) {
@@ -503,16 +526,16 @@ impl Registry {
     }
 }
 
-impl State {
-    /// See [`Registry::apply`].
+impl RegistryState {
+    /// See [`ServiceRegistry::apply`].
     fn apply_file(&mut self, services: &ServicesConfig, heard: &Catalogue, now_ms: u64) {
         let now = Instant::now();
         let ids: BTreeSet<&String> = services.instances.iter().map(|instance| &instance.id).collect();
-        self.entries.retain(|id, entry| entry.origin != Origin::File || ids.contains(id));
+        self.entries.retain(|id, entry| entry.origin != RegistrationSource::File || ids.contains(id));
         for instance in &services.instances {
             container_limits::free_check_ids(self, instance);
             let before = self.entries.remove(&instance.id);
-            let entry = Entry::new(instance.clone(), Origin::File, before, now);
+            let entry = RegistryEntry::new(instance.clone(), RegistrationSource::File, before, now);
             self.entries.insert(instance.id.clone(), entry);
         }
         let before = std::mem::take(&mut self.of_file);
@@ -548,7 +571,7 @@ impl State {
 
 /// A registration together with the checks that stay from the one before.
 fn with_staying_checks(
-    state: &State,
+    state: &RegistryState,
     registration: &Registration,
     unnamed: UnnamedChecks,
 ) -> Result<Registration, SpecError> {
@@ -575,11 +598,16 @@ fn with_staying_checks(
 }
 
 /// Inserts a complete registration, replacing any with its id. Returns whether it is new.
-fn insert(state: &mut State, registration: Registration, origin: Origin, by: Actor) -> Result<bool, RegistryError> {
+fn insert(
+    state: &mut RegistryState,
+    registration: Registration,
+    origin: RegistrationSource,
+    by: RegistryActor,
+) -> Result<bool, RegistryError> {
     let id = registration.id.clone();
     by.may_use_check_ids(state, &registration)?;
     let before = state.entries.get(&id);
-    if before.is_some_and(|before| before.origin == Origin::File && origin != Origin::File) {
+    if before.is_some_and(|before| before.origin == RegistrationSource::File && origin != RegistrationSource::File) {
         return Err(RegistryError::OfFile { what: "instance", name: id });
     }
     let is_new = before.is_none();
@@ -589,21 +617,21 @@ fn insert(state: &mut State, registration: Registration, origin: Origin, by: Act
     container_limits::free_check_ids(state, &registration);
     // Many programs re-register periodically, so unchanged parts keep their state.
     let before = state.entries.remove(&id);
-    state.entries.insert(id, Entry::new(registration, origin, before, Instant::now()));
+    state.entries.insert(id, RegistryEntry::new(registration, origin, before, Instant::now()));
     Ok(is_new)
 }
 
 /// Changes the checks of an instance. Unchanged ones keep their state.
 fn change_checks(
-    state: &mut State,
-    by: Actor,
+    state: &mut RegistryState,
+    by: RegistryActor,
     instance: &str,
     change: impl FnOnce(&mut Vec<CheckSpec>),
 ) -> Result<(), RegistryError> {
     let entry =
         state.entries.get(instance).filter(|_| instance != HOST).ok_or_else(|| unknown("instance", instance))?;
     by.may_change(entry)?;
-    if entry.origin == Origin::File {
+    if entry.origin == RegistrationSource::File {
         return Err(RegistryError::OfFile { what: "instance", name: instance.to_owned() });
     }
     let mut next = entry.registration.clone();
@@ -617,7 +645,7 @@ fn unknown(what: &'static str, name: &str) -> RegistryError {
 }
 
 /// The instances of `one` that `other` lacks or has in another form. Both are sorted by id.
-fn only_in<'s>(one: &'s Saved, other: &'s Saved) -> impl Iterator<Item = &'s SavedEntry> {
+fn only_in<'s>(one: &'s SavedRegistry, other: &'s SavedRegistry) -> impl Iterator<Item = &'s SavedEntry> {
     let host = one.host.iter().filter(|_| one.host != other.host);
     host.chain(one.instances.iter().filter(|entry| {
         let found = other.instances.binary_search_by_key(&&entry.registration.id, |it| &it.registration.id);
@@ -625,12 +653,12 @@ fn only_in<'s>(one: &'s Saved, other: &'s Saved) -> impl Iterator<Item = &'s Sav
     }))
 }
 
-fn write(file: &mut Slots, saved: &Saved) -> Result<(), StateError> {
+fn write(file: &mut TwoSlotFile, saved: &SavedRegistry) -> Result<(), StateFileError> {
     file.store(&serde_json::to_vec(saved).unwrap_or_default())
 }
 
-fn save(state: &State, now: Instant) -> Saved {
-    Saved {
+fn save(state: &RegistryState, now: Instant) -> SavedRegistry {
+    SavedRegistry {
         instances: state.instances().map(|(_, entry)| entry.save(now)).collect(),
         host: state.entries.get(HOST).map(|entry| entry.save(now)),
         addresses: state.addresses.clone(),

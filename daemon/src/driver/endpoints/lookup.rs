@@ -33,7 +33,7 @@ const MAX_ADDRESSES: usize = 8;
 const FOREIGN_SILENCE: Duration = Duration::from_secs(180);
 
 /// The result of a lookup.
-type Found = (HostName, Result<Vec<SocketAddr>, String>);
+type LookupResult = (HostName, Result<Vec<SocketAddr>, String>);
 
 /// The state of the peers behind a name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -49,13 +49,13 @@ pub(super) enum PeerActivity {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Lookups {
-    names: BTreeMap<HostName, Resolution>,
-    answers: Option<(mpsc::Sender<Found>, mpsc::Receiver<Found>)>,
+pub(super) struct EndpointLookups {
+    names: BTreeMap<HostName, NameResolution>,
+    answers: Option<(mpsc::Sender<LookupResult>, mpsc::Receiver<LookupResult>)>,
 }
 
 #[derive(Debug)]
-struct Resolution {
+struct NameResolution {
     activity: PeerActivity,
     address: Option<SocketAddr>,
     /// The last addresses that other hosts could use, as [`select`] chooses them.
@@ -67,7 +67,7 @@ struct Resolution {
     pause: Duration,
 }
 
-impl Lookups {
+impl EndpointLookups {
     /// The current address of a name.
     fn address(&self, name: &HostName) -> Option<SocketAddr> {
         self.names.get(name)?.address
@@ -87,7 +87,7 @@ impl Lookups {
     fn due(&mut self, needed: &BTreeMap<HostName, PeerActivity>, now: Instant) -> Vec<HostName> {
         self.names.retain(|name, known| needed.contains_key(name) || known.is_asked);
         for (name, activity) in needed {
-            let known = self.names.entry(name.clone()).or_insert(Resolution {
+            let known = self.names.entry(name.clone()).or_insert(NameResolution {
                 activity: *activity,
                 address: None,
                 is_asked: false,
@@ -102,7 +102,7 @@ impl Lookups {
             }
         }
         let in_flight = self.names.values().filter(|known| known.is_asked).count();
-        let is_due = |known: &Resolution| {
+        let is_due = |known: &NameResolution| {
             !known.is_asked
                 && known.next <= now
                 && (known.activity != PeerActivity::Responsive || known.address.is_none())
@@ -120,7 +120,7 @@ impl Lookups {
     }
 
     /// Stores a lookup result. `is_fit` says whether an address is usable as an endpoint.
-    fn take(&mut self, found: Found, is_fit: impl Fn(SocketAddr) -> bool, now: Instant) {
+    fn take(&mut self, found: LookupResult, is_fit: impl Fn(SocketAddr) -> bool, now: Instant) {
         let (name, found) = found;
         let Some(known) = self.names.get_mut(&name) else { return };
         known.is_asked = false;
@@ -243,7 +243,7 @@ fn activities(
 }
 
 /// Looks a name up on a thread of its own.
-fn ask(name: HostName, answer: mpsc::Sender<Found>, wake: Arc<Notify>) {
+fn ask(name: HostName, answer: mpsc::Sender<LookupResult>, wake: Arc<Notify>) {
     let (asked, refused) = (name.clone(), answer.clone());
     let resolve = move || {
         let found = overlay_resolver::lookup(&name.host, name.port).map_err(|error| error.to_string());
@@ -269,13 +269,13 @@ mod tests {
     }
 
     struct Bench {
-        lookups: Lookups,
+        lookups: EndpointLookups,
         now: Instant,
     }
 
     impl Bench {
         fn new() -> Self {
-            Self { lookups: Lookups::default(), now: Instant::now() }
+            Self { lookups: EndpointLookups::default(), now: Instant::now() }
         }
 
         /// Scans at this second and lets the resolver answer. Returns whether it was asked.
@@ -353,7 +353,7 @@ mod tests {
 
     #[test]
     fn few_names_are_asked_about_at_once_and_all_have_their_turn() {
-        let (mut lookups, now) = (Lookups::default(), Instant::now());
+        let (mut lookups, now) = (EndpointLookups::default(), Instant::now());
         let needed: BTreeMap<HostName, PeerActivity> =
             (0..20).map(|at| (name(&format!("h{at}")), PeerActivity::Silent)).collect();
         let first = lookups.due(&needed, now);

@@ -16,10 +16,10 @@ use overlay_wire::HostId;
 use overlay_wire::gossip::body::MAX_ENDPOINTS;
 use overlay_wire::gossip::endpoint_names::EndpointName;
 
-use super::lookup::{Lookups, PeerActivity, select};
+use super::lookup::{EndpointLookups, PeerActivity, select};
 use crate::driver::DriverParts;
-use crate::health::problem_table::Reporter;
-use crate::net::nat64::Nat64;
+use crate::health::problem_table::ProblemSource;
+use crate::net::nat64::Nat64Prefix;
 
 /// The most names that `status` lists one by one.
 const MAX_REPORTED: usize = 8;
@@ -32,7 +32,7 @@ pub(crate) fn publish_names(gossip: &mut Gossip, config: &Config, now: Instant) 
 }
 
 /// Starts the lookups that are due, passes the results to gossip, and reports the failures.
-pub(super) fn refresh(lookups: &mut Lookups, parts: &DriverParts, gossip: &mut Gossip, now: Instant) {
+pub(super) fn refresh(lookups: &mut EndpointLookups, parts: &DriverParts, gossip: &mut Gossip, now: Instant) {
     let config = parts.settings.config.load_full();
     publish_names(gossip, &config, now);
 
@@ -41,18 +41,18 @@ pub(super) fn refresh(lookups: &mut Lookups, parts: &DriverParts, gossip: &mut G
     let lost = view.members.iter().filter(|member| !member.state.is_reachable() || member.bypass.is_some());
     let sought: Vec<(&MemberView, &Vec<HostName>)> =
         lost.clone().filter_map(|member| Some((member, of_members.get(&member.host)?))).collect();
-    let needs_nat64 = |endpoint: &SocketAddr| Nat64::is_needed_for(*endpoint, config.plumbing.mark_socket);
+    let needs_nat64 = |endpoint: &SocketAddr| Nat64Prefix::is_needed_for(*endpoint, config.plumbing.mark_socket);
     let behind_nat64: Vec<&MemberView> = lost.filter(|member| member.candidates.iter().any(needs_nat64)).collect();
 
     let mut needed = BTreeMap::new();
     needed.extend(sought.iter().flat_map(|(_, names)| *names).map(|name| (name.clone(), PeerActivity::Idle)));
-    needed.extend(behind_nat64.first().map(|_| (Nat64::name(), PeerActivity::Idle)));
+    needed.extend(behind_nat64.first().map(|_| (Nat64Prefix::name(), PeerActivity::Idle)));
     needed.extend(config.own_names().map(|name| (name.clone(), PeerActivity::Own)));
     lookups.resolve_names(parts, gossip, needed, now);
 
     let mut resolved: BTreeMap<HostId, Vec<SocketAddr>> =
         sought.iter().map(|(member, names)| (member.host, addresses_of(names, lookups))).collect();
-    if let Some(nat64) = Nat64::from_answer(lookups.selected(&Nat64::name())) {
+    if let Some(nat64) = Nat64Prefix::from_answer(lookups.selected(&Nat64Prefix::name())) {
         for member in behind_nat64 {
             let mut endpoints = member.candidates.clone();
             // A translator rarely leads to private addresses, and gossip tries only a few.
@@ -76,7 +76,7 @@ pub(super) fn refresh(lookups: &mut Lookups, parts: &DriverParts, gossip: &mut G
 
 /// `node.endpoints` with addresses in place of its names. A name that has not resolved since the start stands for the
 /// public addresses with its port that were published `earlier`.
-pub(super) fn configured(config: &Config, lookups: &Lookups, earlier: &[SocketAddr]) -> Vec<SocketAddr> {
+pub(super) fn configured(config: &Config, lookups: &EndpointLookups, earlier: &[SocketAddr]) -> Vec<SocketAddr> {
     let mut slots_left = MAX_ENDPOINTS.saturating_sub(config.node.endpoints.len());
     let mut all = Vec::new();
     for endpoint in config.own_endpoints() {
@@ -115,7 +115,7 @@ fn names_of_members(gossip: &Gossip, members: &[MemberView]) -> BTreeMap<HostId,
 }
 
 /// The first address of each name, then the second, and so on, because gossip tries only a few.
-fn addresses_of(names: &[HostName], lookups: &Lookups) -> Vec<SocketAddr> {
+fn addresses_of(names: &[HostName], lookups: &EndpointLookups) -> Vec<SocketAddr> {
     let mut ranked: Vec<_> = names.iter().flat_map(|name| lookups.selected(name).iter().enumerate()).collect();
     ranked.sort_by_key(|(rank, _)| *rank);
     ranked.into_iter().map(|(_, address)| *address).collect()
@@ -137,7 +137,7 @@ fn report(parts: &DriverParts, mut problems: Vec<Problem>) {
         last.what = format!("{}; the same goes for {more} more", last.what);
     }
 
-    let known = parts.problem_table.set(Reporter::EndpointNames, problems.clone());
+    let known = parts.problem_table.set(ProblemSource::EndpointNames, problems.clone());
     if let Some(first) = problems.first().filter(|_| known.is_empty()) {
         parts.events.warn("endpoint-unresolved", None, format!("{}: {}", first.what, first.why));
     }

@@ -8,10 +8,10 @@ use overlay_plumbing::firewall::forward::{Obstacle, blocking_chains};
 use overlay_plumbing::interfaces::conflicting_tunnels;
 use overlay_plumbing::sysctl::FOR_OVERLAY;
 
-use super::context::{CheckContext, Inputs, Machine, NeighbourTable};
-use super::outcome::Check;
+use super::context::{CheckContext, DaemonInputs, MachineRecord, NeighbourTable};
+use super::outcome::DoctorCheck;
 use super::peer_findings;
-use super::remedy::Action;
+use super::remedy::FixAction;
 use crate::process::clock::EARLIEST_UNIX;
 
 /// Clocks further apart than this make certificates and logs hard to judge, in seconds.
@@ -22,7 +22,7 @@ const IPV6_MIN_MTU: u32 = 1280;
 
 /// Every check, in the order they are shown.
 #[must_use]
-pub fn all(config: &PlumbingConfig, context: &CheckContext) -> Vec<Check> {
+pub fn all(config: &PlumbingConfig, context: &CheckContext) -> Vec<DoctorCheck> {
     let mut checks = vec![forwarding_v4(config, context), forwarding_v6(config, context), rp_filter(config, context)];
     checks.extend(forward_chains(config, context));
     checks.extend(input_chains(context));
@@ -44,39 +44,39 @@ pub fn all(config: &PlumbingConfig, context: &CheckContext) -> Vec<Check> {
     checks
 }
 
-fn forwarding_v4(config: &PlumbingConfig, context: &CheckContext) -> Check {
+fn forwarding_v4(config: &PlumbingConfig, context: &CheckContext) -> DoctorCheck {
     let name = "forwarding-ipv4";
     match context.ip_forward.as_deref() {
-        _ if !uses(config, Family::V4) => Check::skipped(name, "the overlay has no IPv4 prefix"),
-        Some("1") => Check::ok(name, "packets between interfaces are forwarded"),
-        Some(FOR_OVERLAY) => Check::ok(name, "the overlay's packets are forwarded, and no others"),
+        _ if !uses(config, Family::V4) => DoctorCheck::skipped(name, "the overlay has no IPv4 prefix"),
+        Some("1") => DoctorCheck::ok(name, "packets between interfaces are forwarded"),
+        Some(FOR_OVERLAY) => DoctorCheck::ok(name, "the overlay's packets are forwarded, and no others"),
         Some(old) => {
             let why = "net.ipv4.ip_forward is off: containers reach neither the overlay nor the outside";
-            Check::fixable(
+            DoctorCheck::fixable(
                 name,
                 why,
-                vec![Action::sysctl("net.ipv4.conf.all.forwarding", forwarding_value(config), old)],
+                vec![FixAction::sysctl("net.ipv4.conf.all.forwarding", forwarding_value(config), old)],
             )
         }
-        None => Check::skipped(name, "/proc/sys is not readable"),
+        None => DoctorCheck::skipped(name, "/proc/sys is not readable"),
     }
 }
 
-fn forwarding_v6(config: &PlumbingConfig, context: &CheckContext) -> Check {
+fn forwarding_v6(config: &PlumbingConfig, context: &CheckContext) -> DoctorCheck {
     let name = "forwarding-ipv6";
     match context.ipv6_forwarding.as_deref() {
-        _ if !uses(config, Family::V6) => Check::skipped(name, "the overlay has no IPv6 prefix"),
-        Some("1") => Check::ok(name, "packets between interfaces are forwarded"),
-        Some(FOR_OVERLAY) => Check::ok(name, "the overlay's packets are forwarded, and no others"),
+        _ if !uses(config, Family::V6) => DoctorCheck::skipped(name, "the overlay has no IPv6 prefix"),
+        Some("1") => DoctorCheck::ok(name, "packets between interfaces are forwarded"),
+        Some(FOR_OVERLAY) => DoctorCheck::ok(name, "the overlay's packets are forwarded, and no others"),
         Some(old) => {
             let why = "net.ipv6.conf.all.forwarding is off: containers reach nothing over IPv6";
-            Check::fixable(
+            DoctorCheck::fixable(
                 name,
                 why,
-                vec![Action::sysctl("net.ipv6.conf.all.forwarding", forwarding_value(config), old)],
+                vec![FixAction::sysctl("net.ipv6.conf.all.forwarding", forwarding_value(config), old)],
             )
         }
-        None => Check::advised(
+        None => DoctorCheck::advised(
             name,
             "this kernel has IPv6 off, but the overlay has an IPv6 prefix",
             "boot without ipv6.disable=1, or remove the IPv6 prefixes from the configuration",
@@ -88,84 +88,91 @@ fn forwarding_value(config: &PlumbingConfig) -> &'static str {
     if config.is_node { "1" } else { FOR_OVERLAY }
 }
 
-fn rp_filter(config: &PlumbingConfig, context: &CheckContext) -> Check {
+fn rp_filter(config: &PlumbingConfig, context: &CheckContext) -> DoctorCheck {
     let name = "rp-filter";
     if !context.rp_filter_strict {
-        return Check::ok(name, "reverse path filtering lets replies in over the overlay interface");
+        return DoctorCheck::ok(name, "reverse path filtering lets replies in over the overlay interface");
     }
     let key = format!("net.ipv4.conf.{}.rp_filter", config.interface);
     let why = format!("{key} is strict: containers' packets to the outside are dropped behind the filter");
-    Check::fixable(name, why, vec![Action::sysctl(&key, "2", context.rp_filter.as_deref().unwrap_or("1"))])
+    DoctorCheck::fixable(name, why, vec![FixAction::sysctl(&key, "2", context.rp_filter.as_deref().unwrap_or("1"))])
 }
 
-fn forward_chains(config: &PlumbingConfig, context: &CheckContext) -> Vec<Check> {
+fn forward_chains(config: &PlumbingConfig, context: &CheckContext) -> Vec<DoctorCheck> {
     let name = "forward-chain";
     let ruleset = match &context.ruleset {
         Some(Ok(ruleset)) => ruleset,
-        Some(Err(why)) => return vec![Check::skipped(name, why.clone())],
-        None => return vec![Check::skipped(name, "the ruleset was not read")],
+        Some(Err(why)) => return vec![DoctorCheck::skipped(name, why.clone())],
+        None => return vec![DoctorCheck::skipped(name, "the ruleset was not read")],
     };
     let dropping = blocking_chains(&tables(ruleset), &config.nft_table, &config.interface);
     if dropping.is_empty() {
-        return vec![Check::ok(name, "no other firewall drops forwarded overlay packets")];
+        return vec![DoctorCheck::ok(name, "no other firewall drops forwarded overlay packets")];
     }
     let check = |Obstacle { chain, remedy }: &Obstacle| {
         let why = format!("{chain} drops by default: packets between containers and the overlay are dropped there");
-        Check::fixable(name, why, Action::admit(remedy))
+        DoctorCheck::fixable(name, why, FixAction::admit(remedy))
     };
     dropping.iter().map(check).collect()
 }
 
-fn routing_rules(context: &CheckContext) -> Vec<Check> {
+fn routing_rules(context: &CheckContext) -> Vec<DoctorCheck> {
     let name = "routing-rules";
-    let bad = |Problem { what, why, next, .. }: &Problem| Check::advised(name, format!("{what}: {why}"), next);
+    let bad = |Problem { what, why, next, .. }: &Problem| DoctorCheck::advised(name, format!("{what}: {why}"), next);
     match &context.rule_conflicts {
         Some(Ok(found)) if found.is_empty() => {
-            vec![Check::ok(name, "no routing rule of another program takes the overlay's packets")]
+            vec![DoctorCheck::ok(name, "no routing rule of another program takes the overlay's packets")]
         }
         Some(Ok(found)) => found.iter().map(bad).collect(),
-        Some(Err(why)) => vec![Check::skipped(name, why.clone())],
+        Some(Err(why)) => vec![DoctorCheck::skipped(name, why.clone())],
         None => Vec::new(),
     }
 }
 
-fn neighbour_table(&NeighbourTable { family, entries, limit }: &NeighbourTable) -> Check {
+fn neighbour_table(&NeighbourTable { family, entries, limit }: &NeighbourTable) -> DoctorCheck {
     let name = "neighbour-table";
     let usage = format!("the kernel's table for {family} has {entries} of {limit} entries");
     if entries < limit / 4 * 3 {
-        return Check::ok(name, usage);
+        return DoctorCheck::ok(name, usage);
     }
 
     let raised = limit.saturating_mul(8);
     let setting = format!("net.{family}.neigh.default.gc_thresh");
     let advice = format!("sysctl -w {setting}2={} {setting}3={raised}, and put both into /etc/sysctl.d", raised / 2);
-    Check::advised(name, format!("{usage}; each container takes two or three, and a full table loses packets"), advice)
+    DoctorCheck::advised(
+        name,
+        format!("{usage}; each container takes two or three, and a full table loses packets"),
+        advice,
+    )
 }
 
 /// Opening a port is the administrator's decision, so `--fix` leaves it alone.
-fn input_chains(context: &CheckContext) -> impl Iterator<Item = Check> {
+fn input_chains(context: &CheckContext) -> impl Iterator<Item = DoctorCheck> {
     let name = "input-chain";
     let all_answer = context.inputs.reach.iter().all(|reach| reach.arrived || !reach.is_udp());
     context.closed_input.iter().map(move |Problem { what, why, next, .. }| {
         if all_answer {
-            Check::ok(name, format!("no member is cut off, but {what}; before another host joins here, run `{next}`"))
+            DoctorCheck::ok(
+                name,
+                format!("no member is cut off, but {what}; before another host joins here, run `{next}`"),
+            )
         } else {
-            Check::advised(name, format!("{what}: {why}"), next)
+            DoctorCheck::advised(name, format!("{what}: {why}"), next)
         }
     })
 }
 
-fn reach(config: &PlumbingConfig, context: &CheckContext) -> Check {
+fn reach(config: &PlumbingConfig, context: &CheckContext) -> DoctorCheck {
     let name = "reachable";
     let reach = &context.inputs.reach;
     if reach.is_empty() {
-        return Check::skipped(name, "no peer was asked; `doctor --peer NAME` asks one");
+        return DoctorCheck::skipped(name, "no peer was asked; `doctor --peer NAME` asks one");
     }
     let lost: Vec<String> =
         reach.iter().filter(|r| !r.arrived).map(|r| format!("{} from {}", r.what, r.peer)).collect();
     if lost.is_empty() {
         let asked: Vec<String> = reach.iter().map(|r| format!("{} from {}", r.what, r.peer)).collect();
-        return Check::ok(name, format!("arrived: {}", asked.join(", ")));
+        return DoctorCheck::ok(name, format!("arrived: {}", asked.join(", ")));
     }
     // WireGuard uses the UDP port too, so it helps only where a plain protocol alone is dropped.
     let advice = match reach.iter().find(|r| !r.arrived && r.is_udp()) {
@@ -178,34 +185,34 @@ fn reach(config: &PlumbingConfig, context: &CheckContext) -> Check {
                 .to_owned()
         }
     };
-    Check::advised(
+    DoctorCheck::advised(
         name,
         format!("did not arrive: {}; a firewall or provider on the way drops it", lost.join(", ")),
         advice,
     )
 }
 
-fn kernel_tunnel(context: &CheckContext) -> Check {
+fn kernel_tunnel(context: &CheckContext) -> DoctorCheck {
     let name = "kernel-tunnel";
     let tunnels = conflicting_tunnels(&context.interfaces);
     if tunnels.is_empty() {
-        return Check::ok(name, "no kernel tunnel takes packets meant for overlayd");
+        return DoctorCheck::ok(name, "no kernel tunnel takes packets meant for overlayd");
     }
     let names: Vec<&str> = tunnels.iter().map(|tunnel| tunnel.name.as_str()).collect();
     let why = format!("{} would decapsulate IPIP or GRE packets without the checks of overlayd", names.join(", "));
     if !context.inputs.plain_in_use {
-        return Check::ok(name, format!("{why}; no peer uses them, so nothing is lost"));
+        return DoctorCheck::ok(name, format!("{why}; no peer uses them, so nothing is lost"));
     }
     let set = |name: &&str, state: &str| ["ip", "link", "set", name, state].map(str::to_owned).to_vec();
-    let actions = names.iter().map(|name| Action::Run { apply: set(name, "down"), undo: set(name, "up") }).collect();
-    Check::fixable(name, why, actions)
+    let actions = names.iter().map(|name| FixAction::Run { apply: set(name, "down"), undo: set(name, "up") }).collect();
+    DoctorCheck::fixable(name, why, actions)
 }
 
-fn clock(context: &CheckContext) -> Check {
+fn clock(context: &CheckContext) -> DoctorCheck {
     let name = "clock";
     let advice = "turn on time synchronisation: timedatectl set-ntp true";
     if context.now_unix < EARLIEST_UNIX {
-        return Check::advised(name, "the clock is years behind; logs and validity times are wrong", advice);
+        return DoctorCheck::advised(name, "the clock is years behind; logs and validity times are wrong", advice);
     }
     let offsets = &context.inputs.clock_offsets;
     let far: Vec<String> = offsets
@@ -215,7 +222,7 @@ fn clock(context: &CheckContext) -> Check {
         .collect();
     match (offsets.len(), far.len()) {
         // One differing peer may be wrong itself. If half of them differ, suspect this clock.
-        (peers, wrong) if wrong > 0 && wrong * 2 >= peers => Check::advised(
+        (peers, wrong) if wrong > 0 && wrong * 2 >= peers => DoctorCheck::advised(
             name,
             format!(
                 "this clock differs from the peers' clocks: {}; logs do not line up, and validity checks are wrong",
@@ -224,32 +231,32 @@ fn clock(context: &CheckContext) -> Check {
             if peers == 1 { format!("{advice}, on both hosts") } else { advice.to_owned() },
         ),
         _ if context.clock_synchronised == Some(false) => {
-            Check::advised(name, "the system says that its clock is not synchronised", advice)
+            DoctorCheck::advised(name, "the system says that its clock is not synchronised", advice)
         }
         (0, _) => match context.inputs.asked.as_ref().and_then(|asked| asked.no_clock.clone()) {
-            Some(why) => Check::skipped(name, why),
-            None => Check::ok(name, "no sign of clock skew; no peer reported its time"),
+            Some(why) => DoctorCheck::skipped(name, why),
+            None => DoctorCheck::ok(name, "no sign of clock skew; no peer reported its time"),
         },
         (peers, wrong) => {
             let others = if wrong == 0 { String::new() } else { format!("; {}", far.join(", ")) };
             let agree = peers - wrong;
-            Check::ok(name, format!("within a minute of the clocks of {agree} of {peers} peers asked{others}"))
+            DoctorCheck::ok(name, format!("within a minute of the clocks of {agree} of {peers} peers asked{others}"))
         }
     }
 }
 
-fn mtu(config: &PlumbingConfig, context: &CheckContext) -> Check {
+fn mtu(config: &PlumbingConfig, context: &CheckContext) -> DoctorCheck {
     let name = "mtu";
     let mut underlay: Vec<_> = context.interfaces.iter().filter(|i| context.underlay.contains(&i.name)).collect();
     underlay.sort_by_key(|interface| interface.mtu);
     let Some(narrow) = underlay.first() else {
-        return Check::skipped(name, "no peer's address is known, so the path to peers is unknown");
+        return DoctorCheck::skipped(name, "no peer's address is known, so the path to peers is unknown");
     };
     let available = narrow.mtu.saturating_sub(context.inputs.overhead);
     if uses(config, Family::V6) && config.mtu < IPV6_MIN_MTU {
         let why = format!("the overlay MTU {} is below {IPV6_MIN_MTU}: the kernel has IPv6 off on it", config.mtu);
         let advice = format!("set mtu = {IPV6_MIN_MTU} or more under [overlay] and restart, or leave it out");
-        return Check::advised(name, why, advice);
+        return DoctorCheck::advised(name, why, advice);
     }
     if uses(config, Family::V6) && available < IPV6_MIN_MTU {
         let why = format!(
@@ -260,53 +267,57 @@ fn mtu(config: &PlumbingConfig, context: &CheckContext) -> Check {
         );
         let enough = IPV6_MIN_MTU + context.inputs.overhead;
         let advice = format!("ip link set {} mtu {enough}, or more, if the network carries it", narrow.name);
-        return Check::advised(name, why, advice);
+        return DoctorCheck::advised(name, why, advice);
     }
     if config.mtu > available {
         let why = format!(
             "the overlay MTU {} is more than the {available} bytes that {} leaves: large packets are refused one by one",
             config.mtu, narrow.name
         );
-        return Check::advised(
+        return DoctorCheck::advised(
             name,
             why,
             format!("set mtu = {available} under [overlay] and restart, or leave it out"),
         );
     }
-    Check::ok(name, format!("the overlay MTU {} fits {} (MTU {})", config.mtu, narrow.name, narrow.mtu))
+    DoctorCheck::ok(name, format!("the overlay MTU {} fits {} (MTU {})", config.mtu, narrow.name, narrow.mtu))
 }
 
-fn machine(config: &PlumbingConfig, context: &CheckContext) -> Check {
+fn machine(config: &PlumbingConfig, context: &CheckContext) -> DoctorCheck {
     let name = "machine-id";
     let own_identity = own_identity(&context.inputs);
     let is_set = |id: &str| !id.is_empty() && id != "uninitialized";
     if let Some(place) = &context.inputs.duplicate_identity {
         let why = format!("another host at {place} has the identity of this one: a cloned machine");
-        return Check::advised(name, why, own_identity);
+        return DoctorCheck::advised(name, why, own_identity);
     }
     if !is_set(&context.machine.id) {
         let advice = "rm /etc/machine-id && systemd-machine-id-setup, then restart";
-        return Check::advised(name, "/etc/machine-id is empty: clones of this machine cannot be told apart", advice);
+        return DoctorCheck::advised(
+            name,
+            "/etc/machine-id is empty: clones of this machine cannot be told apart",
+            advice,
+        );
     }
     let Some(first) = &context.first_machine else {
-        return Check::skipped(name, "this state directory remembers no machine yet");
+        return DoctorCheck::skipped(name, "this state directory remembers no machine yet");
     };
-    let record = Machine::path(&config.state_dir);
+    let record = MachineRecord::path(&config.state_dir);
     let advice = format!("on a clone: {own_identity}; on the same machine as before: rm {}", record.display());
     if is_set(&first.id) && first.id != context.machine.id {
         let why = "/etc/machine-id has changed since this identity was first seen: a clone, or a new machine-id";
-        return Check::advised(name, why, advice);
+        return DoctorCheck::advised(name, why, advice);
     }
     let known = !first.hardware.is_empty() && !context.machine.hardware.is_empty();
     if known && first.hardware.is_disjoint(&context.machine.hardware) {
         let why = "all network interfaces have changed since this identity was first seen: a clone, or new hardware";
-        return Check::advised(name, why, advice);
+        return DoctorCheck::advised(name, why, advice);
     }
-    Check::ok(name, "the state belongs to this machine")
+    DoctorCheck::ok(name, "the state belongs to this machine")
 }
 
 /// How this host gets an identity that no other machine has.
-fn own_identity(inputs: &Inputs) -> String {
+fn own_identity(inputs: &DaemonInputs) -> String {
     match &inputs.identity_file {
         Some(path) => format!(
             "move {0} away, make a new key with `overlayctl key generate --out {0}`, owned by the daemon's user, write \

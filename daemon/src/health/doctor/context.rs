@@ -20,8 +20,8 @@ use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage};
 use serde::{Deserialize, Serialize};
 
-use super::networkd::Networkd;
-use super::peer_findings::{PeerFindings, Sizes};
+use super::networkd::NetworkdState;
+use super::peer_findings::{PathSizes, PeerFindings};
 use crate::process::clock::unix_now;
 
 #[doc(hidden)]
@@ -29,7 +29,7 @@ pub use crate::former_names::health_doctor_context::*;
 
 /// Inputs that only the running daemon knows.
 #[derive(Debug, Clone, Default)]
-pub struct Inputs {
+pub struct DaemonInputs {
     /// Underlay addresses of peers.
     pub endpoints: Vec<IpAddr>,
     /// Whether a peer uses IPIP or GRE.
@@ -37,11 +37,11 @@ pub struct Inputs {
     /// Bytes that the largest encapsulation in use adds to a packet.
     pub overhead: u32,
     /// The results of reachability probes.
-    pub reach: Vec<Reach>,
+    pub reach: Vec<ReachResult>,
     /// How far peers' clocks are ahead of ours, in seconds, by name.
     pub clock_offsets: Vec<(String, i64)>,
     /// Packet sizes on the paths to members, by name. Used without `--peer`.
-    pub paths: Vec<(String, Sizes)>,
+    pub paths: Vec<(String, PathSizes)>,
     /// The results for the peer that `--peer` names.
     pub asked: Option<PeerFindings>,
     /// The location of another machine with this host's identity, if one was seen.
@@ -54,36 +54,36 @@ pub struct Inputs {
 
 /// The outcome of asking a peer to send one kind of packet.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Reach {
+pub struct ReachResult {
     /// The peer.
     pub peer: String,
     /// The kind of packet, as in `UDP port 51821` or `protocol 47`.
     pub what: String,
     /// The transport of that packet.
-    pub transport: Transport,
+    pub transport: UnderlayTransport,
     /// Whether it arrived.
     pub arrived: bool,
 }
 
 /// The transport of a packet on the underlay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Transport {
+pub enum UnderlayTransport {
     /// The daemon's UDP port.
     Udp,
     /// The IP protocol of GRE or IPIP.
     Plain,
 }
 
-impl Reach {
+impl ReachResult {
     /// Whether it is about the UDP port, which every encapsulation needs.
     pub(super) fn is_udp(&self) -> bool {
-        self.transport == Transport::Udp
+        self.transport == UnderlayTransport::Udp
     }
 }
 
 /// The machine that first used a state directory with its current identity.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Machine {
+pub struct MachineRecord {
     /// The content of `/etc/machine-id`.
     pub id: String,
     /// Hardware addresses of physical interfaces.
@@ -93,7 +93,7 @@ pub struct Machine {
     pub identity: Option<HostId>,
 }
 
-impl Machine {
+impl MachineRecord {
     /// The file that it is saved in.
     #[must_use]
     pub fn path(state_dir: &Path) -> PathBuf {
@@ -143,7 +143,7 @@ pub struct CheckContext {
     /// Routing rules of others that take the overlay's packets, or why they cannot be read.
     pub rule_conflicts: Option<Result<Vec<Problem>, String>>,
     /// systemd-networkd, where the host uses it.
-    pub networkd: Option<Networkd>,
+    pub networkd: Option<NetworkdState>,
     /// Interfaces.
     pub interfaces: Vec<Interface>,
     /// Names of the interfaces that lead to peers.
@@ -153,11 +153,11 @@ pub struct CheckContext {
     /// Whether the system says that its clock is synchronised.
     pub clock_synchronised: Option<bool>,
     /// This machine.
-    pub machine: Machine,
+    pub machine: MachineRecord,
     /// The machine that first used the state directory with this identity.
-    pub first_machine: Option<Machine>,
+    pub first_machine: Option<MachineRecord>,
     /// Inputs that only the running daemon knows.
-    pub inputs: Inputs,
+    pub inputs: DaemonInputs,
 }
 
 /// Completes `context` by inspecting the host, blocking on external programs. The first run saves the machine in the state directory.
@@ -178,11 +178,11 @@ pub fn gather(config: &PlumbingConfig, mut context: CheckContext) -> CheckContex
     }
     let names = context.interfaces.iter().map(|interface| interface.name.as_str());
     context.networkd =
-        Networkd::read(Path::new("/"), names.filter(|name| *name == config.interface || is_link_name(name)));
+        NetworkdState::read(Path::new("/"), names.filter(|name| *name == config.interface || is_link_name(name)));
     context.underlay = outgoing_interfaces(&context.inputs.endpoints, config.mark_socket);
     context.now_unix = unix_now();
     context.clock_synchronised = clock_synchronised();
-    context.machine = Machine {
+    context.machine = MachineRecord {
         id: fs::read_to_string("/etc/machine-id").unwrap_or_default().trim().to_owned(),
         hardware: context.interfaces.iter().filter_map(|interface| interface.hardware.clone()).collect(),
         identity: context.inputs.identity,
@@ -237,15 +237,15 @@ fn output_of(program: &str, arguments: &[&str]) -> Option<String> {
 }
 
 /// The saved machine. Saves `now` instead if there is none, or if the identity has changed.
-pub(super) fn first_machine(state_dir: &Path, now: &Machine) -> Option<Machine> {
-    let path = Machine::path(state_dir);
-    let known: Option<Machine> = match fs::read(&path) {
+pub(super) fn first_machine(state_dir: &Path, now: &MachineRecord) -> Option<MachineRecord> {
+    let path = MachineRecord::path(state_dir);
+    let known: Option<MachineRecord> = match fs::read(&path) {
         Ok(bytes) => Some(serde_json::from_slice(&bytes).ok()?),
         Err(_) => None,
     };
     let first = match known.clone() {
         Some(known) if known.identity.is_none_or(|identity| Some(identity) == now.identity) => {
-            Machine { identity: now.identity, ..known }
+            MachineRecord { identity: now.identity, ..known }
         }
         _ => now.clone(),
     };

@@ -17,10 +17,12 @@ use std::path::Path;
 use overlay_control::api::{DoctorMode, Finding, FindingStatus};
 use parking_lot::Mutex;
 
-pub use context::{CheckContext, Inputs, Reach, Transport, describe_route, gather, outgoing_interfaces};
-pub use outcome::{Check, Outcome};
-pub use peer_findings::{Carrier, Cause, Data, NoPath, PeerFindings, Sizes, Udp};
-pub use remedy::{Action, Remedies};
+pub use context::{
+    CheckContext, DaemonInputs, ReachResult, UnderlayTransport, describe_route, gather, outgoing_interfaces,
+};
+pub use outcome::{CheckOutcome, DoctorCheck};
+pub use peer_findings::{CarrierProtocol, EchoResult, NoPath, NoPathCause, PathSizes, PeerFindings, UdpProbeResult};
+pub use remedy::{AppliedFixes, FixAction};
 
 use overlay_plumbing::interfaces::interfaces;
 use overlay_plumbing::{PlumbingConfig, foreign_rules};
@@ -35,7 +37,7 @@ pub const OVERHEAD_BYTES: u32 = 80;
 static RUNNING: Mutex<()> = Mutex::new(());
 
 /// Runs `doctor`. Needs a tokio runtime; external programs run on a blocking thread.
-pub async fn run(mode: DoctorMode, config: &PlumbingConfig, inputs: Inputs) -> Vec<Finding> {
+pub async fn run(mode: DoctorMode, config: &PlumbingConfig, inputs: DaemonInputs) -> Vec<Finding> {
     let interfaces = interfaces().await.unwrap_or_default();
     let rule_conflicts = Some(foreign_rules::conflicts(config).await.map_err(|error| error.to_string()));
     let (config, known) =
@@ -49,7 +51,7 @@ pub async fn run(mode: DoctorMode, config: &PlumbingConfig, inputs: Inputs) -> V
 
 fn examine(mode: DoctorMode, config: &PlumbingConfig, known: CheckContext) -> Vec<Finding> {
     let _running = RUNNING.lock();
-    let mut remedies = Remedies::open(&config.state_dir);
+    let mut remedies = AppliedFixes::open(&config.state_dir);
     if mode == DoctorMode::Undo {
         return undo(&mut remedies);
     }
@@ -58,7 +60,7 @@ fn examine(mode: DoctorMode, config: &PlumbingConfig, known: CheckContext) -> Ve
     if mode == DoctorMode::Check {
         return found.into_iter().map(|check| finding(&check, check.status())).collect();
     }
-    let applied: Vec<(Check, Result<(), String>)> = found
+    let applied: Vec<(DoctorCheck, Result<(), String>)> = found
         .into_iter()
         .map(|check| {
             let result = fix(&check, &mut remedies);
@@ -68,7 +70,7 @@ fn examine(mode: DoctorMode, config: &PlumbingConfig, known: CheckContext) -> Ve
     applied
         .into_iter()
         .map(|(check, result)| match result {
-            Ok(()) if check.outcome == Outcome::Bad && !check.actions.is_empty() => {
+            Ok(()) if check.outcome == CheckOutcome::Bad && !check.actions.is_empty() => {
                 finding(&check, FindingStatus::Fixed)
             }
             Ok(()) => finding(&check, check.status()),
@@ -81,15 +83,15 @@ fn examine(mode: DoctorMode, config: &PlumbingConfig, known: CheckContext) -> Ve
         .collect()
 }
 
-fn fix(check: &Check, remedies: &mut Result<Remedies, String>) -> Result<(), String> {
-    if check.outcome != Outcome::Bad {
+fn fix(check: &DoctorCheck, remedies: &mut Result<AppliedFixes, String>) -> Result<(), String> {
+    if check.outcome != CheckOutcome::Bad {
         return Ok(());
     }
     let remedies = remedies.as_mut().map_err(|why| why.clone())?;
     check.actions.iter().try_for_each(|action| remedies.apply(check.name, action))
 }
 
-fn undo(remedies: &mut Result<Remedies, String>) -> Vec<Finding> {
+fn undo(remedies: &mut Result<AppliedFixes, String>) -> Vec<Finding> {
     let done = match remedies {
         Ok(remedies) => remedies.undo_all(),
         Err(why) => vec![("undo".to_owned(), String::new(), Err(why.clone()))],
@@ -105,16 +107,16 @@ fn undo(remedies: &mut Result<Remedies, String>) -> Vec<Finding> {
         .collect()
 }
 
-fn finding(check: &Check, status: FindingStatus) -> Finding {
+fn finding(check: &DoctorCheck, status: FindingStatus) -> Finding {
     let joined = |commands: Vec<String>| (!commands.is_empty()).then(|| commands.join(" && "));
-    let bad = check.outcome == Outcome::Bad;
+    let bad = check.outcome == CheckOutcome::Bad;
     let advice = check.advice.clone().filter(|_| bad);
     Finding {
         check: check.name.to_owned(),
         status,
         why: check.why.clone(),
-        fix: joined(check.actions.iter().map(Action::command).collect()).or(advice),
-        undo: joined(check.actions.iter().rev().map(Action::undo_command).collect()),
+        fix: joined(check.actions.iter().map(FixAction::command).collect()).or(advice),
+        undo: joined(check.actions.iter().rev().map(FixAction::undo_command).collect()),
     }
 }
 

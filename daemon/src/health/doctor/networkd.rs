@@ -9,7 +9,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use super::outcome::Check;
+use super::outcome::DoctorCheck;
+
+#[doc(hidden)]
+pub use crate::former_names::health_doctor_networkd::*;
 
 /// systemd's configuration directories, highest priority first.
 const DIRECTORIES: [&str; 4] = ["etc/systemd", "run/systemd", "usr/local/lib/systemd", "usr/lib/systemd"];
@@ -19,7 +22,7 @@ const RESTART: &str = "systemctl restart systemd-networkd";
 
 /// The state of a systemd-networkd that has run since boot.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Networkd {
+pub struct NetworkdState {
     /// Whether its files tell it to remove foreign rules or routes.
     pub removes: bool,
     /// Whether it started before removal was turned off in its files.
@@ -28,7 +31,7 @@ pub struct Networkd {
     pub managed: Vec<String>,
 }
 
-impl Networkd {
+impl NetworkdState {
     /// Reads its files below `root`; `None` on a host that does not use it.
     pub(super) fn read<'a>(root: &Path, ours: impl Iterator<Item = &'a str>) -> Option<Self> {
         fs::metadata(root.join("run/systemd/netif/state")).ok()?;
@@ -61,7 +64,7 @@ impl Networkd {
     }
 
     /// Judges it. A restart may interrupt the host's own network, so `--fix` leaves that to the administrator.
-    pub(super) fn check(&self, tun: &str) -> Check {
+    pub(super) fn check(&self, tun: &str) -> DoctorCheck {
         let name = "networkd";
         let harm = "containers are cut off for a second each time, and for as long as overlayd is down";
         let write = |directory: &str, file: &str, lines: &str| {
@@ -72,17 +75,17 @@ impl Networkd {
         if self.removes {
             let lines = format!("[Network]\\n{}=no\\n{}=no\\n", SETTINGS[0], SETTINGS[1]);
             let why = format!("systemd-networkd removes rules and routes that it did not make: {harm}");
-            Check::advised(name, why, write("networkd.conf.d", "zz-overlayd.conf", &lines))
+            DoctorCheck::advised(name, why, write("networkd.conf.d", "zz-overlayd.conf", &lines))
         } else if self.is_stale {
             let why =
                 format!("systemd-networkd has not read the setting that keeps it from removing our rules: {harm}");
-            Check::advised(name, why, RESTART)
+            DoctorCheck::advised(name, why, RESTART)
         } else if let Some(link) = self.managed.first() {
             let lines = format!("[Match]\\nName={tun} {tun:.11}-out o[vbp]??????????\\n[Link]\\nUnmanaged=yes\\n");
             let why = format!("systemd-networkd configures {link}, and removes the addresses that overlayd gives it");
-            Check::advised(name, why, write("network", "00-overlayd.network", &lines))
+            DoctorCheck::advised(name, why, write("network", "00-overlayd.network", &lines))
         } else {
-            Check::ok(name, "systemd-networkd leaves the overlay's rules, routes and links alone")
+            DoctorCheck::ok(name, "systemd-networkd leaves the overlay's rules, routes and links alone")
         }
     }
 }
@@ -130,7 +133,7 @@ mod tests {
             let file = root.path().join(file);
             fs::create_dir_all(file.parent().unwrap()).unwrap();
             fs::write(file, text).unwrap();
-            Networkd::read(root.path(), std::iter::empty()).map(|found| found.removes)
+            NetworkdState::read(root.path(), std::iter::empty()).map(|found| found.removes)
         };
         let shipped = include_str!("../../../../dist/networkd.conf.d/60-overlayd.conf");
         assert_eq!(removes_after("etc/systemd/networkd.conf", "[Network]\nManageForeignRoutes=yes\n"), None);

@@ -5,7 +5,10 @@ use std::time::Duration;
 
 use overlay_wire::Encapsulation;
 
-use super::outcome::Check;
+use super::outcome::DoctorCheck;
+
+#[doc(hidden)]
+pub use crate::former_names::health_doctor_peer_findings::*;
 
 /// The results of probing one peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -19,13 +22,13 @@ pub struct PeerFindings {
     /// Why it has no direct path, if it has none.
     pub no_path: Option<NoPath>,
     /// The UDP port; absent for a foreign peer, which answers no probes of ours.
-    pub udp: Option<Udp>,
+    pub udp: Option<UdpProbeResult>,
     /// The data path, one entry for each protocol that carries packets.
-    pub data: Vec<Data>,
+    pub data: Vec<EchoResult>,
     /// A plain encapsulation that is configured and not in use.
     pub plain_unused: Option<Encapsulation>,
     /// Sizes; absent when nothing came back.
-    pub sizes: Option<Sizes>,
+    pub sizes: Option<PathSizes>,
     /// Why its clock is not known, if so.
     pub no_clock: Option<String>,
 }
@@ -38,12 +41,12 @@ pub struct NoPath {
     /// The suggested next step.
     pub next: String,
     /// The kind of cause.
-    pub cause: Cause,
+    pub cause: NoPathCause,
 }
 
 /// The known cause of a member being unreachable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Cause {
+pub enum NoPathCause {
     /// TCP passes and UDP does not.
     NoUdp,
     /// Both ends are behind NAT, so a refusal may come from the peer's router.
@@ -60,7 +63,7 @@ pub enum Cause {
 
 /// The result of probing the peer's UDP port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Udp {
+pub enum UdpProbeResult {
     /// It answered.
     Answered {
         /// The round-trip time.
@@ -77,7 +80,7 @@ pub enum Udp {
 
 /// The protocol that carries packets to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Carrier {
+pub enum CarrierProtocol {
     /// WireGuard in the UDP port.
     Wireguard,
     /// GRE, protocol 47.
@@ -88,7 +91,7 @@ pub enum Carrier {
     Ipv6,
 }
 
-impl Carrier {
+impl CarrierProtocol {
     /// Its name in findings.
     #[must_use]
     pub fn name(self) -> &'static str {
@@ -112,9 +115,9 @@ impl Carrier {
 
 /// The result of echo requests over one protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Data {
+pub struct EchoResult {
     /// The protocol.
-    pub carrier: Carrier,
+    pub carrier: CarrierProtocol,
     /// Echoes sent.
     pub sent: u32,
     /// Echoes that came back.
@@ -125,7 +128,7 @@ pub struct Data {
 
 /// The expected and measured packet sizes on a path.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Sizes {
+pub struct PathSizes {
     /// The inner MTU advertised to senders, in bytes.
     pub advertised: u16,
     /// The largest inner packet that came back.
@@ -138,22 +141,22 @@ pub struct Sizes {
 
 /// The checks of a peer that was asked.
 #[must_use]
-pub fn checks(peer_findings: &PeerFindings) -> Vec<Check> {
+pub fn checks(peer_findings: &PeerFindings) -> Vec<DoctorCheck> {
     let mut checks = vec![udp(peer_findings)];
     checks.extend(peer_findings.data.iter().map(|data| carried(peer_findings, data)));
     if peer_findings.data.is_empty() {
-        checks.push(Check::skipped("peer-data", no_data(peer_findings)));
+        checks.push(DoctorCheck::skipped("peer-data", no_data(peer_findings)));
     }
     if let Some(kind) = peer_findings.plain_unused {
         let why = format!(
             "{kind} is configured and WireGuard in use, so it was not probed; `overlayctl peer show {}` says why",
             peer_findings.peer
         );
-        checks.push(Check::skipped("peer-data", why));
+        checks.push(DoctorCheck::skipped("peer-data", why));
     }
     checks.push(match peer_findings.udp {
         Some(_) => sizes(&peer_findings.peer, peer_findings.sizes.as_ref()),
-        None => Check::skipped(
+        None => DoctorCheck::skipped(
             "peer-mtu",
             format!(
                 "{} is a foreign peer, so its path cannot be measured; if large packets vanish, give its address a route with \
@@ -171,48 +174,48 @@ fn name_and_endpoint(peer_findings: &PeerFindings) -> String {
         .map_or_else(|| peer_findings.peer.clone(), |endpoint| format!("{} ({endpoint})", peer_findings.peer))
 }
 
-fn udp(peer_findings: &PeerFindings) -> Check {
+fn udp(peer_findings: &PeerFindings) -> DoctorCheck {
     let name = "peer-udp";
     let peer = &peer_findings.peer;
     let port = peer_findings.endpoint.map_or(0, |endpoint| endpoint.port());
     // A refusal proves that the address is reachable.
     let says_all = |no: &&NoPath| match no.cause {
-        Cause::NoUdp | Cause::Nats | Cause::Families => true,
-        Cause::Elsewhere => peer_findings.udp != Some(Udp::Refused),
-        Cause::Path => peer_findings.udp == Some(Udp::Silent { heard: false }),
-        Cause::Silence => false,
+        NoPathCause::NoUdp | NoPathCause::Nats | NoPathCause::Families => true,
+        NoPathCause::Elsewhere => peer_findings.udp != Some(UdpProbeResult::Refused),
+        NoPathCause::Path => peer_findings.udp == Some(UdpProbeResult::Silent { heard: false }),
+        NoPathCause::Silence => false,
     };
     let known = peer_findings.no_path.as_ref().filter(says_all);
     let tried = peer_findings.no_path.as_ref().map_or_else(String::new, |no| format!(" ({})", no.why));
     match peer_findings.udp {
-        None => Check::skipped(name, format!("{peer} is a foreign peer and answers no probes of overlayd")),
-        Some(Udp::Answered { round_trip }) if peer_findings.bypass.is_some() => {
+        None => DoctorCheck::skipped(name, format!("{peer} is a foreign peer and answers no probes of overlayd")),
+        Some(UdpProbeResult::Answered { round_trip }) if peer_findings.bypass.is_some() => {
             let (path, ms) = (peer_findings.bypass.as_deref().unwrap_or_default(), round_trip.as_secs_f64() * 1000.0);
             let (why, next) = peer_findings.no_path.as_ref().map_or(("", ""), |no| (&no.why, &no.next));
-            Check::ok(
+            DoctorCheck::ok(
                 name,
                 format!(
                     "{peer} answers ({path}) within {ms:.1} ms, but not directly: {why}; for a direct path, {next}"
                 ),
             )
         }
-        _ if peer_findings.endpoint.is_none() => Check::advised(
+        _ if peer_findings.endpoint.is_none() => DoctorCheck::advised(
             name,
             format!("no address of {peer} is known here and it has not called"),
             format!("give it an endpoint on this host, or start overlayd on {peer}"),
         ),
-        Some(Udp::Answered { round_trip }) => {
+        Some(UdpProbeResult::Answered { round_trip }) => {
             let ms = round_trip.as_secs_f64() * 1000.0;
-            Check::ok(
+            DoctorCheck::ok(
                 name,
                 format!("{} answers on UDP port {port} within {ms:.1} ms", name_and_endpoint(peer_findings)),
             )
         }
-        Some(Udp::Refused | Udp::Silent { .. }) if known.is_some() => {
+        Some(UdpProbeResult::Refused | UdpProbeResult::Silent { .. }) if known.is_some() => {
             let (why, next) = known.map_or(("", ""), |no| (&no.why, &no.next));
-            Check::advised(name, format!("{peer} does not answer: {why}"), next)
+            DoctorCheck::advised(name, format!("{peer} does not answer: {why}"), next)
         }
-        Some(Udp::Refused) => Check::advised(
+        Some(UdpProbeResult::Refused) => DoctorCheck::advised(
             name,
             format!(
                 "{} says that nobody listens on UDP port {port}: overlayd is not running there",
@@ -220,7 +223,7 @@ fn udp(peer_findings: &PeerFindings) -> Check {
             ),
             format!("on {peer}: `systemctl start overlayd`, and compare overlay.listen_port with the endpoint here"),
         ),
-        Some(Udp::Silent { heard: true }) => Check::advised(
+        Some(UdpProbeResult::Silent { heard: true }) => DoctorCheck::advised(
             name,
             format!(
                 "{} does not answer on UDP port {port}, but its own datagrams arrive: the port is closed in its firewall \
@@ -229,7 +232,7 @@ fn udp(peer_findings: &PeerFindings) -> Check {
             ),
             open_port(peer, port),
         ),
-        Some(Udp::Silent { heard: false }) => Check::advised(
+        Some(UdpProbeResult::Silent { heard: false }) => DoctorCheck::advised(
             name,
             format!(
                 "{} does not answer on UDP port {port} and nothing comes from it{tried}: the port is closed on the way, its \
@@ -248,12 +251,12 @@ fn open_port(peer: &str, port: u16) -> String {
     )
 }
 
-fn carried(peer_findings: &PeerFindings, data: &Data) -> Check {
+fn carried(peer_findings: &PeerFindings, data: &EchoResult) -> DoctorCheck {
     let name = "peer-data";
     let (peer, carrier) = (&peer_findings.peer, data.carrier.name());
     if data.answered > 0 {
         let why = format!("{} of {} echoes through {carrier} came back from {peer}", data.answered, data.sent);
-        return Check::ok(name, why);
+        return DoctorCheck::ok(name, why);
     }
     let lost = format!("none of {} echoes through {carrier} came back from {peer}", data.sent);
     let direction = if data.heard {
@@ -263,15 +266,15 @@ fn carried(peer_findings: &PeerFindings, data: &Data) -> Check {
     };
     let Some(protocol) = data.carrier.protocol() else {
         return match peer_findings.udp {
-            Some(Udp::Answered { .. }) => Check::advised(
+            Some(UdpProbeResult::Answered { .. }) => DoctorCheck::advised(
                 name,
                 format!("{lost}, though the UDP port answers: the handshake fails, or {peer} does not forward"),
                 format!("on {peer}: `overlayctl doctor` and `overlayctl status`, which counts what it drops and why"),
             ),
-            _ => Check::skipped(name, format!("{lost}; it needs the UDP port, see above")),
+            _ => DoctorCheck::skipped(name, format!("{lost}; it needs the UDP port, see above")),
         };
     };
-    Check::advised(
+    DoctorCheck::advised(
         name,
         format!("{lost}; {direction}: IP protocol {protocol} is dropped by a firewall or by the network between"),
         format!(
@@ -295,23 +298,24 @@ fn no_data(peer_findings: &PeerFindings) -> String {
 
 /// The checks of the paths to several members: one for each that loses large packets, or one for all.
 #[must_use]
-pub fn paths(paths: &[(String, Sizes)]) -> Vec<Check> {
+pub fn paths(paths: &[(String, PathSizes)]) -> Vec<DoctorCheck> {
     let narrow = paths.iter().filter(|(_, sizes)| sizes.largest < sizes.advertised);
-    let mut checks: Vec<Check> = narrow.map(|(peer, found)| sizes(peer, Some(found))).collect();
+    let mut checks: Vec<DoctorCheck> = narrow.map(|(peer, found)| sizes(peer, Some(found))).collect();
     if checks.is_empty() && !paths.is_empty() {
         let names: Vec<&str> = paths.iter().map(|(peer, _)| peer.as_str()).collect();
-        checks.push(Check::ok("peer-mtu", format!("packets of the inner MTU come back from {}", names.join(", "))));
+        checks
+            .push(DoctorCheck::ok("peer-mtu", format!("packets of the inner MTU come back from {}", names.join(", "))));
     }
     checks
 }
 
-fn sizes(peer: &str, found: Option<&Sizes>) -> Check {
+fn sizes(peer: &str, found: Option<&PathSizes>) -> DoctorCheck {
     let name = "peer-mtu";
-    let Some(Sizes { advertised, largest, overhead, route }) = found else {
-        return Check::skipped(name, format!("nothing came back from {peer}, so sizes were not tried"));
+    let Some(PathSizes { advertised, largest, overhead, route }) = found else {
+        return DoctorCheck::skipped(name, format!("nothing came back from {peer}, so sizes were not tried"));
     };
     if largest >= advertised {
-        return Check::ok(name, format!("packets of {advertised} bytes, the inner MTU, come back from {peer}"));
+        return DoctorCheck::ok(name, format!("packets of {advertised} bytes, the inner MTU, come back from {peer}"));
     }
     let why = format!(
         "packets of {largest} bytes come back from {peer}, larger ones vanish though up to {advertised} are allowed: a router \
@@ -327,5 +331,5 @@ fn sizes(peer: &str, found: Option<&Sizes>) -> Check {
         ),
         None => let_through.to_owned(),
     };
-    Check::advised(name, why, advice)
+    DoctorCheck::advised(name, why, advice)
 }

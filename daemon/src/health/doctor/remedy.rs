@@ -8,6 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use overlay_plumbing::firewall::forward::Remedy;
 
+#[doc(hidden)]
+pub use crate::former_names::health_doctor_remedy::*;
+
 /// The search path for system programs, independent of the environment.
 pub(super) const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
@@ -20,7 +23,7 @@ const CHAIN_ARGS: usize = 3;
 /// One change that can be undone.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Action {
+pub enum FixAction {
     /// A kernel setting by its dotted name.
     Sysctl {
         /// Its name.
@@ -48,7 +51,7 @@ pub enum Action {
     },
 }
 
-impl Action {
+impl FixAction {
     /// A kernel setting.
     #[must_use]
     pub fn sysctl(key: &str, value: &str, old: &str) -> Self {
@@ -154,17 +157,17 @@ fn run(args: &[String]) -> Result<String, String> {
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct UndoLog {
     version: u32,
-    done: Vec<(String, Action)>,
+    done: Vec<(String, FixAction)>,
 }
 
 /// The fixes in effect, on disk.
 #[derive(Debug)]
-pub struct Remedies {
+pub struct AppliedFixes {
     path: PathBuf,
     log: UndoLog,
 }
 
-impl Remedies {
+impl AppliedFixes {
     /// Opens the undo log of a state directory.
     ///
     /// # Errors
@@ -188,7 +191,7 @@ impl Remedies {
     ///
     /// # Errors
     /// A sentence, when it cannot be logged or applied; then it is not active.
-    pub fn apply(&mut self, check: &str, action: &Action) -> Result<(), String> {
+    pub fn apply(&mut self, check: &str, action: &FixAction) -> Result<(), String> {
         self.log.done.push((check.to_owned(), action.clone()));
         self.save()?;
         let applied = match self.log.done.last_mut() {

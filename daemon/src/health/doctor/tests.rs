@@ -8,7 +8,7 @@ use overlay_control::api::{DoctorMode, FindingStatus};
 use overlay_wire::HostId;
 
 use super::checks::all;
-use super::context::{CheckContext, Machine, Reach, first_machine};
+use super::context::{CheckContext, MachineRecord, ReachResult, first_machine};
 use super::*;
 use crate::test_host::config;
 use crate::test_host::{on_host, run as sh_result, sh};
@@ -19,7 +19,7 @@ fn interface(name: &str, mtu: u32) -> Interface {
 }
 
 fn healthy() -> CheckContext {
-    let machine = Machine { id: "m1".into(), hardware: [vec![2, 0, 0, 0, 0, 1]].into(), identity: None };
+    let machine = MachineRecord { id: "m1".into(), hardware: [vec![2, 0, 0, 0, 0, 1]].into(), identity: None };
     CheckContext {
         neighbour_tables: Vec::new(),
         ip_forward: Some("1".into()),
@@ -36,24 +36,29 @@ fn healthy() -> CheckContext {
         clock_synchronised: Some(true),
         machine: machine.clone(),
         first_machine: Some(machine),
-        inputs: Inputs {
+        inputs: DaemonInputs {
             overhead: 80,
-            reach: vec![Reach {
+            reach: vec![ReachResult {
                 peer: "h2".into(),
                 what: "UDP port 51821".into(),
-                transport: Transport::Udp,
+                transport: UnderlayTransport::Udp,
                 arrived: true,
             }],
             clock_offsets: vec![("h2".into(), 1), ("h3".into(), -2)],
-            ..Inputs::default()
+            ..DaemonInputs::default()
         },
     }
 }
 
-const LOST: Data = Data { carrier: Carrier::Wireguard, sent: 3, answered: 0, heard: false };
+const LOST: EchoResult = EchoResult { carrier: CarrierProtocol::Wireguard, sent: 3, answered: 0, heard: false };
 
-fn sizes(largest: u16) -> Sizes {
-    Sizes { advertised: 1420, largest, overhead: 60, route: Some("192.0.2.2 via 192.0.2.254 dev eth0 onlink".into()) }
+fn sizes(largest: u16) -> PathSizes {
+    PathSizes {
+        advertised: 1420,
+        largest,
+        overhead: 60,
+        route: Some("192.0.2.2 via 192.0.2.254 dev eth0 onlink".into()),
+    }
 }
 
 /// Adds a peer that answered every probe, modified by `change`.
@@ -63,8 +68,8 @@ fn ask(context: &mut CheckContext, change: impl FnOnce(&mut PeerFindings)) {
         endpoint: Some("192.0.2.2:51821".parse().unwrap()),
         bypass: None,
         no_path: None,
-        udp: Some(Udp::Answered { round_trip: Duration::from_micros(400) }),
-        data: vec![Data { answered: 3, ..LOST }],
+        udp: Some(UdpProbeResult::Answered { round_trip: Duration::from_micros(400) }),
+        data: vec![EchoResult { answered: 3, ..LOST }],
         plain_unused: None,
         sizes: Some(sizes(1420)),
         no_clock: None,
@@ -73,24 +78,27 @@ fn ask(context: &mut CheckContext, change: impl FnOnce(&mut PeerFindings)) {
     context.inputs.asked = Some(asked);
 }
 
-fn found(name: &str, change: impl FnOnce(&mut PeerFindings)) -> Check {
+fn found(name: &str, change: impl FnOnce(&mut PeerFindings)) -> DoctorCheck {
     let mut context = healthy();
     ask(&mut context, change);
     let checks = all(&config(Path::new("/nowhere")), &context);
     checks.into_iter().find(|check| check.name == name).unwrap()
 }
 
-fn bad(change: impl FnOnce(&mut CheckContext)) -> Vec<Check> {
+fn bad(change: impl FnOnce(&mut CheckContext)) -> Vec<DoctorCheck> {
     let mut context = healthy();
     change(&mut context);
-    all(&config(Path::new("/nowhere")), &context).into_iter().filter(|check| check.outcome == Outcome::Bad).collect()
+    all(&config(Path::new("/nowhere")), &context)
+        .into_iter()
+        .filter(|check| check.outcome == CheckOutcome::Bad)
+        .collect()
 }
 
 #[test]
 fn healthy_host_has_only_good_findings() {
     let checks = all(&config(Path::new("/nowhere")), &healthy());
     assert_eq!(checks.len(), 9);
-    assert!(checks.iter().all(|check| check.outcome == Outcome::Ok), "{checks:?}");
+    assert!(checks.iter().all(|check| check.outcome == CheckOutcome::Ok), "{checks:?}");
 }
 
 #[test]
@@ -116,13 +124,15 @@ fn each_fault_is_found_by_its_own_check_with_a_way_out() {
         ("clock", |f| f.inputs.clock_offsets = vec![("h2".into(), 4000), ("h3".into(), 4001)]),
         ("mtu", |f| f.interfaces[0].mtu = 1400),
         ("mtu", |f| f.interfaces[0].mtu = 1300),
-        ("peer-udp", |f| ask(f, |asked| asked.udp = Some(Udp::Refused))),
-        ("peer-udp", |f| ask(f, |asked| asked.udp = Some(Udp::Silent { heard: true }))),
-        ("peer-udp", |f| ask(f, |asked| asked.udp = Some(Udp::Silent { heard: false }))),
+        ("peer-udp", |f| ask(f, |asked| asked.udp = Some(UdpProbeResult::Refused))),
+        ("peer-udp", |f| ask(f, |asked| asked.udp = Some(UdpProbeResult::Silent { heard: true }))),
+        ("peer-udp", |f| ask(f, |asked| asked.udp = Some(UdpProbeResult::Silent { heard: false }))),
         ("peer-udp", |f| ask(f, |asked| asked.endpoint = None)),
         ("peer-data", |f| ask(f, |asked| asked.data[0].answered = 0)),
-        ("peer-data", |f| ask(f, |asked| asked.data[0] = Data { carrier: Carrier::Gre, heard: true, ..LOST })),
-        ("peer-data", |f| ask(f, |asked| asked.data[0] = Data { carrier: Carrier::Ipv6, ..LOST })),
+        ("peer-data", |f| {
+            ask(f, |asked| asked.data[0] = EchoResult { carrier: CarrierProtocol::Gre, heard: true, ..LOST })
+        }),
+        ("peer-data", |f| ask(f, |asked| asked.data[0] = EchoResult { carrier: CarrierProtocol::Ipv6, ..LOST })),
         ("peer-mtu", |f| ask(f, |asked| asked.sizes = Some(sizes(1340)))),
         ("clock", |f| {
             ask(f, |_| {});
@@ -150,28 +160,28 @@ fn peer_that_answers_everything_has_only_good_findings() {
     ask(&mut context, |_| {});
     let checks = all(&config(Path::new("/nowhere")), &context);
     assert_eq!(checks.len(), 11);
-    assert!(checks.iter().all(|check| check.outcome == Outcome::Ok), "{checks:?}");
+    assert!(checks.iter().all(|check| check.outcome == CheckOutcome::Ok), "{checks:?}");
 }
 
 #[test]
 fn what_a_peer_did_not_answer_names_protocol_place_and_direction() {
-    let silent = found("peer-udp", |asked| asked.udp = Some(Udp::Silent { heard: true }));
+    let silent = found("peer-udp", |asked| asked.udp = Some(UdpProbeResult::Silent { heard: true }));
     assert!(silent.why.contains("h2 (192.0.2.2:51821)") && silent.why.contains("its own datagrams arrive"));
     assert!(silent.advice.unwrap().contains("ufw allow 51821/udp"));
-    let refused = found("peer-udp", |asked| asked.udp = Some(Udp::Refused));
+    let refused = found("peer-udp", |asked| asked.udp = Some(UdpProbeResult::Refused));
     assert!(refused.why.contains("overlayd is not running there"), "{}", refused.why);
     let no_path = |cause| Some(NoPath { why: "the reason".into(), next: "the cure".into(), cause });
     for (cause, udp, is_advised) in [
-        (Cause::Nats, Udp::Refused, true),
-        (Cause::Elsewhere, Udp::Refused, false),
-        (Cause::Elsewhere, Udp::Silent { heard: false }, true),
-        (Cause::Silence, Udp::Silent { heard: false }, false),
+        (NoPathCause::Nats, UdpProbeResult::Refused, true),
+        (NoPathCause::Elsewhere, UdpProbeResult::Refused, false),
+        (NoPathCause::Elsewhere, UdpProbeResult::Silent { heard: false }, true),
+        (NoPathCause::Silence, UdpProbeResult::Silent { heard: false }, false),
     ] {
         let check = found("peer-udp", |asked| (asked.udp, asked.no_path) = (Some(udp), no_path(cause)));
         assert_eq!(check.advice.as_deref() == Some("the cure"), is_advised, "{cause:?} {udp:?}: {}", check.why);
     }
-    for (carrier, protocol) in [(Carrier::Gre, 47), (Carrier::Ipv4, 4), (Carrier::Ipv6, 41)] {
-        let lost = found("peer-data", |asked| asked.data[0] = Data { carrier, heard: true, ..LOST });
+    for (carrier, protocol) in [(CarrierProtocol::Gre, 47), (CarrierProtocol::Ipv4, 4), (CarrierProtocol::Ipv6, 41)] {
+        let lost = found("peer-data", |asked| asked.data[0] = EchoResult { carrier, heard: true, ..LOST });
         assert!(lost.why.contains(&format!("IP protocol {protocol} is dropped")), "{}", lost.why);
         assert!(lost.why.contains("are dropped on the way there"), "{}", lost.why);
         assert!(lost.advice.unwrap().contains("overlayctl peer set h2 encapsulation=wireguard"));
@@ -186,10 +196,10 @@ fn what_a_peer_did_not_answer_names_protocol_place_and_direction() {
 fn what_follows_from_another_fault_or_cannot_be_asked_is_skipped() {
     let skipped = |name: &str, change: fn(&mut PeerFindings)| {
         let check = found(name, change);
-        assert_eq!(check.outcome, Outcome::Skipped, "{check:?}");
+        assert_eq!(check.outcome, CheckOutcome::Skipped, "{check:?}");
     };
     skipped("peer-data", |asked| {
-        asked.udp = Some(Udp::Refused);
+        asked.udp = Some(UdpProbeResult::Refused);
         asked.data[0].answered = 0;
     });
     skipped("peer-mtu", |asked| asked.sizes = None);
@@ -199,7 +209,7 @@ fn what_follows_from_another_fault_or_cannot_be_asked_is_skipped() {
     ask(&mut context, |asked| asked.no_clock = Some("h2 does not answer, so its clock is not known".into()));
     context.inputs.clock_offsets.clear();
     let checks = all(&config(Path::new("/nowhere")), &context);
-    assert_eq!(checks.iter().find(|check| check.name == "clock").unwrap().outcome, Outcome::Skipped);
+    assert_eq!(checks.iter().find(|check| check.name == "clock").unwrap().outcome, CheckOutcome::Skipped);
 }
 
 #[test]
@@ -210,7 +220,7 @@ fn clock_apart_by_a_minute_is_still_good_and_the_direction_is_said() {
         context.inputs.clock_offsets = vec![("h2".into(), ahead)];
         all(&config(Path::new("/nowhere")), &context).into_iter().find(|check| check.name == "clock").unwrap()
     };
-    assert_eq!([60, -60].map(|ahead| clock(ahead).outcome), [Outcome::Ok; 2]);
+    assert_eq!([60, -60].map(|ahead| clock(ahead).outcome), [CheckOutcome::Ok; 2]);
     assert!(clock(3600).why.contains("h2 is 3600 s ahead"), "{}", clock(3600).why);
     assert!(clock(-3600).why.contains("h2 is 3600 s behind"), "{}", clock(-3600).why);
 }
@@ -227,22 +237,22 @@ fn tunnel_nobody_needs_and_one_wrong_clock_among_many_are_no_faults() {
 #[test]
 fn machine_is_remembered_anew_with_another_identity_and_hardware_is_accepted_by_removing_the_record() {
     let state = tempfile::tempdir().unwrap();
-    let machine = |id: &str, hardware: u8, identity: u8| Machine {
+    let machine = |id: &str, hardware: u8, identity: u8| MachineRecord {
         id: id.into(),
         hardware: [vec![hardware]].into(),
         identity: Some(HostId([identity; 16])),
     };
-    let first = |now: &Machine| first_machine(state.path(), now).unwrap();
+    let first = |now: &MachineRecord| first_machine(state.path(), now).unwrap();
     let made = machine("m1", 1, 1);
     // The format of earlier releases.
-    std::fs::write(Machine::path(state.path()), r#"{"id":"m1","hardware":[[1]]}"#).unwrap();
+    std::fs::write(MachineRecord::path(state.path()), r#"{"id":"m1","hardware":[[1]]}"#).unwrap();
     assert_eq!(first(&made), made);
     assert_eq!(first(&machine("m2", 2, 1)), made, "a clone with its identity");
     let own = machine("m2", 2, 2);
     assert_eq!(first(&own), own);
     let advice = bad(|f| f.machine.hardware = [vec![9]].into()).remove(0).advice.unwrap();
     assert!(advice.contains("overlayctl leave") && advice.ends_with("rm /nowhere/machine.json"), "{advice}");
-    std::fs::remove_file(Machine::path(state.path())).unwrap();
+    std::fs::remove_file(MachineRecord::path(state.path())).unwrap();
     let replaced = machine("m2", 3, 2);
     assert_eq!(first(&replaced), replaced);
 }
@@ -259,7 +269,7 @@ async fn what_doctor_waits_for_holds_up_nothing_else_of_the_runtime() {
         let _ = released.recv_timeout(Duration::from_secs(30));
     });
     held.recv().unwrap();
-    let mut examining = std::pin::pin!(run(DoctorMode::Check, &config, Inputs::default()));
+    let mut examining = std::pin::pin!(run(DoctorMode::Check, &config, DaemonInputs::default()));
     assert!(tokio::time::timeout(Duration::from_millis(20), &mut examining).await.is_err());
     drop(release);
     assert!(!examining.await.is_empty());
@@ -275,23 +285,23 @@ fn fixes_are_applied_once_and_undone_exactly() {
         sh(&format!("nft -f {}", config.state_dir.join("theirs.nft").display()));
         sh("echo 0 > /proc/sys/net/ipv4/ip_forward; echo 0 > /proc/sys/net/ipv6/conf/all/forwarding");
         let status = |findings: &[Finding], name: &str| findings.iter().find(|f| f.check == name).unwrap().status;
-        let examined = run(DoctorMode::Check, &config, Inputs::default()).await;
+        let examined = run(DoctorMode::Check, &config, DaemonInputs::default()).await;
         for name in ["forward-chain", "forwarding-ipv4", "forwarding-ipv6"] {
             assert_eq!(status(&examined, name), FindingStatus::Bad, "{name}");
         }
         assert_eq!(sh("nft list ruleset"), before);
-        let fixed = run(DoctorMode::Fix, &config, Inputs::default()).await;
+        let fixed = run(DoctorMode::Fix, &config, DaemonInputs::default()).await;
         assert_eq!(status(&fixed, "forward-chain"), FindingStatus::Fixed, "{fixed:?}");
         assert_eq!(status(&fixed, "forwarding-ipv4"), FindingStatus::Fixed);
         assert!(sh("nft list ruleset").contains("oifname \"overlay0\" accept comment \"overlayd\""));
-        let again = run(DoctorMode::Fix, &config, Inputs::default()).await;
+        let again = run(DoctorMode::Fix, &config, DaemonInputs::default()).await;
         assert_eq!(status(&again, "forward-chain"), FindingStatus::Ok);
-        let undone = run(DoctorMode::Undo, &config, Inputs::default()).await;
+        let undone = run(DoctorMode::Undo, &config, DaemonInputs::default()).await;
         assert_eq!(undone.len(), 4, "{undone:?}");
         assert!(undone.iter().all(|finding| finding.status == FindingStatus::Undone), "{undone:?}");
         assert_eq!(sh("nft list ruleset"), before);
         assert_eq!(sh_result("cat /proc/sys/net/ipv4/ip_forward").1.trim(), "0");
         assert!(!undo_log_path(&config.state_dir).exists());
-        assert_eq!(run(DoctorMode::Undo, &config, Inputs::default()).await, []);
+        assert_eq!(run(DoctorMode::Undo, &config, DaemonInputs::default()).await, []);
     });
 }

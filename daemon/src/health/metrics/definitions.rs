@@ -3,9 +3,12 @@
 //! Names are `overlay_<subsystem>_<what>_<unit>`; a counter ends in `_total` on the page. Labels take few values: names of
 //! peers and services, ids of instances and checks, and fixed strings from this program; never an address, a port or a flow.
 
+#[doc(hidden)]
+pub use crate::former_names::health_metrics_definitions::*;
+
 /// The type of a metric.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Kind {
+pub enum MetricKind {
     /// Only grows while the daemon runs.
     Counter,
     /// Goes up and down.
@@ -14,7 +17,7 @@ pub enum Kind {
     Histogram,
 }
 
-impl Kind {
+impl MetricKind {
     /// The word used on the page.
     #[must_use]
     pub fn name(self) -> &'static str {
@@ -28,25 +31,25 @@ impl Kind {
 
 /// One metric.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Definition {
+pub struct MetricDefinition {
     /// The name without unit.
     pub stem: &'static str,
     /// The unit; empty for none.
     pub unit: &'static str,
     /// Its kind.
-    pub kind: Kind,
+    pub kind: MetricKind,
     /// Its labels, in order.
     pub labels: &'static [&'static str],
     /// Its description, in one sentence.
     pub help: &'static str,
 }
 
-impl Definition {
+impl MetricDefinition {
     /// The name a query uses.
     #[must_use]
     pub fn name(&self) -> String {
         let unit = if self.unit.is_empty() { String::new() } else { format!("_{}", self.unit) };
-        let end = if self.kind == Kind::Counter { "_total" } else { "" };
+        let end = if self.kind == MetricKind::Counter { "_total" } else { "" };
         format!("{}{unit}{end}", self.stem)
     }
 }
@@ -74,12 +77,12 @@ macro_rules! metrics {
 
             /// The metric's definition.
             #[must_use]
-            pub fn definition(self) -> Definition {
+            pub fn definition(self) -> MetricDefinition {
                 match self {
-                    $($(Self::$variant => Definition {
+                    $($(Self::$variant => MetricDefinition {
                         stem: $stem,
                         unit: $unit,
-                        kind: Kind::$kind,
+                        kind: MetricKind::$kind,
                         labels: &[$($label,)*],
                         help: $help,
                     },)*)*

@@ -9,10 +9,10 @@ mod server;
 #[cfg(test)]
 mod tests;
 
-pub use definitions::{Definition, Kind, Metric};
+pub use definitions::{Metric, MetricDefinition, MetricKind};
 pub use http_metrics::HttpMetrics;
-pub use page::{CONTENT_TYPE, Page};
-pub(crate) use server::{Deadlines, Server, Source};
+pub use page::{CONTENT_TYPE, MetricsSnapshot};
+pub(crate) use server::{MetricsServer, MetricsSource, ScrapeTimeouts};
 
 #[doc(hidden)]
 pub use crate::former_names::health_metrics::*;

@@ -5,7 +5,7 @@ use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::{Registry, Unit};
 
-use super::definitions::{Kind, Metric};
+use super::definitions::{Metric, MetricKind};
 
 /// The content type of the page.
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -20,15 +20,15 @@ struct Sample {
 
 /// One reading.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Page(Vec<Vec<Sample>>);
+pub struct MetricsSnapshot(Vec<Vec<Sample>>);
 
-impl Default for Page {
+impl Default for MetricsSnapshot {
     fn default() -> Self {
         Self(vec![Vec::new(); Metric::ALL.len()])
     }
 }
 
-impl Page {
+impl MetricsSnapshot {
     /// Adds a value; `labels` are the values of the metric's labels, in order.
     pub fn put(&mut self, metric: Metric, labels: &[&str], value: f64) {
         let names = metric.definition().labels;
@@ -65,7 +65,7 @@ impl Page {
     }
 }
 
-impl Collector for Page {
+impl Collector for MetricsSnapshot {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
         for (metric, samples) in Metric::ALL.iter().zip(&self.0) {
             if samples.is_empty() {
@@ -74,19 +74,19 @@ impl Collector for Page {
             let definition = metric.definition();
             let unit = (!definition.unit.is_empty()).then(|| Unit::Other(definition.unit.to_owned()));
             let kind = match definition.kind {
-                Kind::Counter => MetricType::Counter,
-                Kind::Gauge => MetricType::Gauge,
-                Kind::Histogram => MetricType::Histogram,
+                MetricKind::Counter => MetricType::Counter,
+                MetricKind::Gauge => MetricType::Gauge,
+                MetricKind::Histogram => MetricType::Histogram,
             };
             let mut family = encoder.encode_descriptor(definition.stem, definition.help, unit.as_ref(), kind)?;
             for sample in samples {
                 // The two parts of a label set are written one behind the other; without labels there is no brace.
                 let mut one = |labels: Option<&Vec<(&'static str, String)>>| match (labels, definition.kind) {
-                    (Some(labels), Kind::Counter) => {
+                    (Some(labels), MetricKind::Counter) => {
                         family.encode_family(labels)?.encode_counter::<NoLabelSet, _, f64>(&sample.value, None)
                     }
-                    (Some(labels), Kind::Gauge) => family.encode_family(labels)?.encode_gauge(&sample.value),
-                    (labels, Kind::Histogram) => {
+                    (Some(labels), MetricKind::Gauge) => family.encode_family(labels)?.encode_gauge(&sample.value),
+                    (labels, MetricKind::Histogram) => {
                         let count = sample.buckets.iter().map(|(_, count)| count).sum();
                         let labels = labels.map_or(&[][..], Vec::as_slice);
                         family.encode_family(&labels)?.encode_histogram::<NoLabelSet>(
@@ -96,8 +96,8 @@ impl Collector for Page {
                             None,
                         )
                     }
-                    (None, Kind::Counter) => family.encode_counter::<NoLabelSet, _, f64>(&sample.value, None),
-                    (None, Kind::Gauge) => family.encode_gauge(&sample.value),
+                    (None, MetricKind::Counter) => family.encode_counter::<NoLabelSet, _, f64>(&sample.value, None),
+                    (None, MetricKind::Gauge) => family.encode_gauge(&sample.value),
                 };
                 one(Some(&sample.labels).filter(|labels| !labels.is_empty()))?;
             }

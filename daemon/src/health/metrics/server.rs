@@ -26,7 +26,7 @@ use tokio::time::timeout;
 
 use super::page::CONTENT_TYPE;
 use crate::net::host_header::{RequestedHost, requested_host};
-use crate::process::descriptors::Descriptors;
+use crate::process::descriptors::DescriptorStore;
 
 const PATH: &str = "/metrics";
 /// Concurrent connections. A few more wait in the kernel's backlog.
@@ -40,39 +40,43 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// The timeouts of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Deadlines {
+pub(crate) struct ScrapeTimeouts {
     /// For its head to arrive.
     pub(crate) head: Duration,
     /// For the whole exchange, including the client's reading of the response.
     pub(crate) whole: Duration,
 }
 
-impl Default for Deadlines {
+impl Default for ScrapeTimeouts {
     fn default() -> Self {
         Self { head: Duration::from_secs(3), whole: Duration::from_secs(10) }
     }
 }
 
 /// The producer of the metrics page.
-pub(crate) trait Source: Send + Sync + 'static {
+pub(crate) trait MetricsSource: Send + Sync + 'static {
     /// The page as text; `None` while it cannot be made.
     fn page(&self) -> impl Future<Output = Option<String>> + Send;
 }
 
 /// The listening socket.
 #[derive(Debug)]
-pub(crate) struct Server {
+pub(crate) struct MetricsServer {
     listener: TcpListener,
     address: SocketAddr,
-    timeouts: Deadlines,
+    timeouts: ScrapeTimeouts,
 }
 
-impl Server {
+impl MetricsServer {
     /// Listens. Needs a tokio runtime.
     ///
     /// # Errors
     /// With the problem to show: the daemon works without the page.
-    pub(crate) fn bind(address: SocketAddr, timeouts: Deadlines, descriptors: &Descriptors) -> Result<Self, Problem> {
+    pub(crate) fn bind(
+        address: SocketAddr,
+        timeouts: ScrapeTimeouts,
+        descriptors: &DescriptorStore,
+    ) -> Result<Self, Problem> {
         let problem = |error: std::io::Error| Problem {
             code: ProblemCode::MetricsListen.into(),
             what: format!("metrics cannot be served at {address}"),
@@ -91,7 +95,7 @@ impl Server {
     }
 
     /// Serves until `stop` changes.
-    pub(crate) async fn run<S: Source>(self, source: Arc<S>, mut stop: watch::Receiver<bool>) {
+    pub(crate) async fn run<S: MetricsSource>(self, source: Arc<S>, mut stop: watch::Receiver<bool>) {
         let local = self.address.ip();
         let router = Router::new()
             .route(PATH, get(answer::<S>))
@@ -130,7 +134,7 @@ async fn accept(
     Ok((stream, permit))
 }
 
-async fn serve(stream: TcpStream, router: Router, timeouts: Deadlines) {
+async fn serve(stream: TcpStream, router: Router, timeouts: ScrapeTimeouts) {
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(timeouts.head)
@@ -145,7 +149,7 @@ async fn serve(stream: TcpStream, router: Router, timeouts: Deadlines) {
     }
 }
 
-async fn answer<S: Source>(State(source): State<Arc<S>>) -> Response {
+async fn answer<S: MetricsSource>(State(source): State<Arc<S>>) -> Response {
     match source.page().await {
         Some(page) => ([(header::CONTENT_TYPE, CONTENT_TYPE)], page).into_response(),
         None => StatusCode::SERVICE_UNAVAILABLE.into_response(),

@@ -39,7 +39,7 @@ fn manual_lists_every_metric() {
 
 #[test]
 fn page_is_open_metrics_text() {
-    let mut page = Page::default();
+    let mut page = MetricsSnapshot::default();
     page.count(Metric::PeerSentBytes, &["h2"], 1234);
     page.put(Metric::PeerRoundTrip, &["h2"], 0.25);
     page.count(Metric::FilterAnswers, &[], 3);
@@ -61,18 +61,18 @@ fn page_is_open_metrics_text() {
 
 struct Fixed;
 
-impl Source for Fixed {
+impl MetricsSource for Fixed {
     async fn page(&self) -> Option<String> {
         Some("overlay_daemon_ready 1.0\n# EOF\n".to_owned())
     }
 }
 
 /// Serves on an address, makes requests, and ends.
-fn with_server<T>(address: &str, deadlines: Deadlines, work: impl AsyncFnOnce(std::net::SocketAddr) -> T) -> T {
+fn with_server<T>(address: &str, deadlines: ScrapeTimeouts, work: impl AsyncFnOnce(std::net::SocketAddr) -> T) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     runtime.block_on(async {
-        let server =
-            Server::bind(address.parse().expect("an address"), deadlines, &Default::default()).expect("a free port");
+        let server = MetricsServer::bind(address.parse().expect("an address"), deadlines, &Default::default())
+            .expect("a free port");
         let address = server.address();
         let (stop, stopped) = watch::channel(false);
         let running = tokio::spawn(server.run(Arc::new(Fixed), stopped));
@@ -101,7 +101,7 @@ const LOOPBACK: &str = "127.0.0.1:0";
 
 #[test]
 fn collector_gets_the_page_and_nothing_else_is_there() {
-    with_server(LOOPBACK, Deadlines::default(), async |address| {
+    with_server(LOOPBACK, ScrapeTimeouts::default(), async |address| {
         let answer = request(address, "GET /metrics HTTP/1.1\r\nHost: 127.0.0.1:9821\r\n\r\n").await;
         assert!(answer.starts_with("HTTP/1.1 200 OK\r\n"), "{answer}");
         assert!(answer.contains(&format!("content-type: {CONTENT_TYPE}\r\n")), "{answer}");
@@ -125,7 +125,7 @@ fn collector_gets_the_page_and_nothing_else_is_there() {
 fn only_addresses_and_localhost_are_served() {
     let asked = |listen: &str, host: &str| {
         let text = format!("GET /metrics HTTP/1.1\r\nHost: {host}\r\n\r\n");
-        with_server(listen, Deadlines::default(), async |address| {
+        with_server(listen, ScrapeTimeouts::default(), async |address| {
             let to = std::net::SocketAddr::new([127, 0, 0, 1].into(), address.port());
             status(to, &text).await
         })
@@ -141,7 +141,7 @@ fn only_addresses_and_localhost_are_served() {
     // Open to others: an address of any kind, still no name.
     assert_eq!(asked("0.0.0.0:0", "192.0.2.1:9821"), "200");
     assert_eq!(asked("0.0.0.0:0", "evil.example"), "421");
-    with_server(LOOPBACK, Deadlines::default(), async |address| {
+    with_server(LOOPBACK, ScrapeTimeouts::default(), async |address| {
         for (text, expected) in [
             ("GET /metrics HTTP/1.1\r\n\r\n", "400"),
             ("GET /metrics HTTP/1.0\r\n\r\n", "400"),
@@ -157,7 +157,7 @@ fn only_addresses_and_localhost_are_served() {
 
 #[test]
 fn oversized_requests_are_refused() {
-    with_server(LOOPBACK, Deadlines::default(), async |address| {
+    with_server(LOOPBACK, ScrapeTimeouts::default(), async |address| {
         let with = |fields: String| format!("GET /metrics HTTP/1.1\r\nHost: localhost\r\n{fields}\r\n");
         assert_eq!(status(address, &with(format!("x: {}\r\n", "a".repeat(4000)))).await, "200");
         assert_eq!(status(address, &with(format!("x: {}\r\n", "a".repeat(20_000)))).await, "431");
@@ -168,7 +168,7 @@ fn oversized_requests_are_refused() {
 
 #[test]
 fn silent_connections_end_and_keep_nobody_out_for_long() {
-    let deadlines = Deadlines { head: Duration::from_millis(200), whole: Duration::from_millis(400) };
+    let deadlines = ScrapeTimeouts { head: Duration::from_millis(200), whole: Duration::from_millis(400) };
     with_server(LOOPBACK, deadlines, async |address| {
         let start = Instant::now();
         let mut silent = Vec::new();
@@ -197,7 +197,7 @@ fn address_in_use_is_a_problem_and_no_end() {
     let address = taken.local_addr().expect("bound");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     let problem = runtime
-        .block_on(async { Server::bind(address, Deadlines::default(), &Default::default()) })
+        .block_on(async { MetricsServer::bind(address, ScrapeTimeouts::default(), &Default::default()) })
         .expect_err("it is taken");
     assert_eq!(problem.code, "METRICS_LISTEN");
     assert!(problem.next.contains("metrics.listen"), "{problem:?}");
@@ -205,5 +205,8 @@ fn address_in_use_is_a_problem_and_no_end() {
 
 #[test]
 fn default_deadlines_are_those_of_the_manual() {
-    assert_eq!(Deadlines::default(), Deadlines { head: Duration::from_secs(3), whole: Duration::from_secs(10) });
+    assert_eq!(
+        ScrapeTimeouts::default(),
+        ScrapeTimeouts { head: Duration::from_secs(3), whole: Duration::from_secs(10) }
+    );
 }

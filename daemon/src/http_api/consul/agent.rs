@@ -18,18 +18,18 @@ use overlay_wire::service::{Health, Instance, Probe};
 use serde_json::{Value, json};
 
 use super::super::HttpState;
-use super::super::consul_query::{ConsulQuery, Pairs};
-use super::super::container_access::By;
-use super::super::refusal::{Refusal, json as answer};
-use crate::changes::director_handle::Change;
+use super::super::consul_query::{ConsulQuery, QueryParams};
+use super::super::container_access::RequestClient;
+use super::super::refusal::{HttpError, json as answer};
+use crate::changes::director_handle::DirectorRequest;
 use crate::discovery::services::{RegistryError, UnnamedChecks};
 
-type Answer = Result<Response, Refusal>;
+type ConsulResult = Result<Response, HttpError>;
 
 /// The release of Consul whose API is spoken. Clients compare it: Nomad places no service where it is below 1.8.0.
 const API_VERSION: &str = "1.19.0";
 
-pub(super) async fn own(State(http): State<Arc<HttpState>>, query: ConsulQuery) -> Answer {
+pub(super) async fn own(State(http): State<Arc<HttpState>>, query: ConsulQuery) -> ConsulResult {
     let parts = &http.parts;
     let config = parts.settings.config.load_full();
     let (name, id, dns) = (&config.node.name, parts.host_info.id.to_string(), config.services.consul_dns);
@@ -77,7 +77,7 @@ fn member(name: &str, address: &str, id: &str, datacenter: &str, status: u8) -> 
     })
 }
 
-pub(super) async fn members(State(http): State<Arc<HttpState>>, query: ConsulQuery) -> Answer {
+pub(super) async fn members(State(http): State<Arc<HttpState>>, query: ConsulQuery) -> ConsulResult {
     let view = http.parts.gossip_view.view.load_full();
     let has_left = |name: &str| {
         let member = view.members.iter().find(|member| member.name == name);
@@ -104,7 +104,7 @@ fn port(catalogue: &Catalogue, instance: &Instance) -> u16 {
     Some(instance.port).filter(|port| *port != 0).or_else(defined).unwrap_or(0)
 }
 
-pub(super) async fn services(State(http): State<Arc<HttpState>>, query: ConsulQuery) -> Answer {
+pub(super) async fn services(State(http): State<Arc<HttpState>>, query: ConsulQuery) -> ConsulResult {
     let render = |reader: &Reader<'_>| {
         let own = http.parts.service_state.registry.instances();
         let one = |instance| service_of(instance, port(reader.catalogue, instance), reader.datacenter, reader.index);
@@ -114,7 +114,11 @@ pub(super) async fn services(State(http): State<Arc<HttpState>>, query: ConsulQu
     http.read_own(&query, Part::All, render).await
 }
 
-pub(super) async fn service(State(http): State<Arc<HttpState>>, Path(id): Path<String>, query: ConsulQuery) -> Answer {
+pub(super) async fn service(
+    State(http): State<Arc<HttpState>>,
+    Path(id): Path<String>,
+    query: ConsulQuery,
+) -> ConsulResult {
     let render = |reader: &Reader<'_>| match http.parts.service_state.registry.instances().get(&id) {
         Some(own) => {
             let port = port(reader.catalogue, own);
@@ -133,7 +137,7 @@ struct LocalChecks {
 }
 
 impl LocalChecks {
-    fn new(http: &HttpState, by: &By) -> Self {
+    fn new(http: &HttpState, by: &RequestClient) -> Self {
         let registry = &http.parts.service_state.registry;
         let checks = registry.checks_for(by.actor()).into_iter().map(|check| (check.id.clone(), check)).collect();
         Self { checks, reasons: registry.reasons_for(by.actor()) }
@@ -157,7 +161,7 @@ impl LocalChecks {
     }
 }
 
-pub(super) async fn checks(State(http): State<Arc<HttpState>>, by: By, query: ConsulQuery) -> Answer {
+pub(super) async fn checks(State(http): State<Arc<HttpState>>, by: RequestClient, query: ConsulQuery) -> ConsulResult {
     let node = http.parts.settings.config.load().node.name.clone();
     let render = |reader: &Reader<'_>| {
         let registry = &http.parts.service_state.registry;
@@ -175,30 +179,30 @@ pub(super) async fn checks(State(http): State<Arc<HttpState>>, by: By, query: Co
 
 pub(super) async fn health_by_name(
     State(http): State<Arc<HttpState>>,
-    by: By,
+    by: RequestClient,
     Path(name): Path<String>,
     query: ConsulQuery,
-) -> Answer {
+) -> ConsulResult {
     health_of(&http, &by, &query, |instance| instance.service == name, true).await
 }
 
 pub(super) async fn health_by_id(
     State(http): State<Arc<HttpState>>,
-    by: By,
+    by: RequestClient,
     Path(id): Path<String>,
     query: ConsulQuery,
-) -> Answer {
+) -> ConsulResult {
     health_of(&http, &by, &query, |instance| instance.id == id, false).await
 }
 
 /// The health of local instances. The status code reflects the worst one.
 async fn health_of(
     http: &HttpState,
-    by: &By,
+    by: &RequestClient,
     query: &ConsulQuery,
     is_asked: impl Fn(&Instance) -> bool,
     as_list: bool,
-) -> Answer {
+) -> ConsulResult {
     let node = http.parts.settings.config.load().node.name.clone();
     let render = |reader: &Reader<'_>| {
         let (own, known) = (http.parts.service_state.registry.instances(), LocalChecks::new(http, by));
@@ -228,7 +232,12 @@ async fn health_of(
     http.read_own(query, Part::All, render).await
 }
 
-pub(super) async fn register(State(http): State<Arc<HttpState>>, by: By, pairs: Pairs, body: Bytes) -> Answer {
+pub(super) async fn register(
+    State(http): State<Arc<HttpState>>,
+    by: RequestClient,
+    pairs: QueryParams,
+    body: Bytes,
+) -> ConsulResult {
     let registration = http.read_body(&by, move |by| consul::service(&body, by)).await?;
     let replaces = pairs.is_set("replace-existing-checks");
     let unnamed = if replaces { UnnamedChecks::Go } else { UnnamedChecks::Stay };
@@ -236,30 +245,30 @@ pub(super) async fn register(State(http): State<Arc<HttpState>>, by: By, pairs: 
     Ok(StatusCode::OK.into_response())
 }
 
-fn unknown_service(id: &str) -> Refusal {
+fn unknown_service(id: &str) -> HttpError {
     let id: String = id.chars().take(128).flat_map(char::escape_debug).collect();
     let message = format!("Unknown service ID \"{id}\". Ensure that the service ID is passed, not the service name.");
-    Refusal::new(StatusCode::NOT_FOUND, message)
+    HttpError::new(StatusCode::NOT_FOUND, message)
 }
 
 impl HttpState {
     /// Removes an instance of this host.
-    pub(in super::super) async fn deregister(&self, by: &By, id: &str) -> Result<(), Refusal> {
+    pub(in super::super) async fn deregister(&self, by: &RequestClient, id: &str) -> Result<(), HttpError> {
         let (by, own) = (by.actor(), id.to_owned());
         match self.parts.service_requests.in_registry(move |registry| Ok(registry.deregister(by, &own))).await? {
             Err(RegistryError::Unknown { .. }) => return Err(unknown_service(id)),
             outcome => outcome.map_err(ApiError::from)?,
         }
-        Ok(self.parts.director.call(Change::Services).await?)
+        Ok(self.parts.director.call(DirectorRequest::Services).await?)
     }
 
     /// Starts or ends maintenance of an instance, or of the whole host.
     pub(in super::super) async fn maintain(
         &self,
-        by: &By,
+        by: &RequestClient,
         id: Option<&str>,
         reason: Option<String>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), HttpError> {
         let (by, own) = (by.actor(), id.map(str::to_owned));
         match self
             .parts
@@ -270,39 +279,47 @@ impl HttpState {
             Err(RegistryError::Unknown { name, .. }) => return Err(unknown_service(&name)),
             outcome => outcome.map_err(ApiError::from)?,
         }
-        Ok(self.parts.director.call(Change::Services).await?)
+        Ok(self.parts.director.call(DirectorRequest::Services).await?)
     }
 }
 
-pub(super) async fn deregister(State(http): State<Arc<HttpState>>, by: By, Path(id): Path<String>) -> Answer {
+pub(super) async fn deregister(
+    State(http): State<Arc<HttpState>>,
+    by: RequestClient,
+    Path(id): Path<String>,
+) -> ConsulResult {
     http.deregister(&by, &id).await?;
     Ok(StatusCode::OK.into_response())
 }
 
 /// The reason for maintenance; `None` ends it.
-fn reason(pairs: &Pairs) -> Result<Option<String>, Refusal> {
+fn reason(pairs: &QueryParams) -> Result<Option<String>, HttpError> {
     match pairs.get("enable").map(str::to_ascii_lowercase).as_deref() {
         Some("true" | "1" | "t") => {
             let reason = pairs.get("reason").filter(|reason| !reason.is_empty());
             Ok(Some(reason.unwrap_or("no reason was given").chars().take(256).collect()))
         }
         Some("false" | "0" | "f") => Ok(None),
-        Some(_) => Err(Refusal::field("enable", "Invalid value for enable: it is true or false")),
-        None => Err(Refusal::field("enable", "Missing value for enable")),
+        Some(_) => Err(HttpError::field("enable", "Invalid value for enable: it is true or false")),
+        None => Err(HttpError::field("enable", "Missing value for enable")),
     }
 }
 
 pub(super) async fn service_maintenance(
     State(http): State<Arc<HttpState>>,
-    by: By,
+    by: RequestClient,
     Path(id): Path<String>,
-    pairs: Pairs,
-) -> Answer {
+    pairs: QueryParams,
+) -> ConsulResult {
     http.maintain(&by, Some(&id), reason(&pairs)?).await?;
     Ok(StatusCode::OK.into_response())
 }
 
-pub(super) async fn node_maintenance(State(http): State<Arc<HttpState>>, by: By, pairs: Pairs) -> Answer {
+pub(super) async fn node_maintenance(
+    State(http): State<Arc<HttpState>>,
+    by: RequestClient,
+    pairs: QueryParams,
+) -> ConsulResult {
     http.maintain(&by, None, reason(&pairs)?).await?;
     Ok(StatusCode::OK.into_response())
 }

@@ -14,26 +14,26 @@ use serde_json::json;
 
 use super::super::HttpState;
 use super::super::consul_query::ConsulQuery;
-use super::super::container_access::By;
-use super::super::refusal::{Refusal, json as answer};
+use super::super::container_access::RequestClient;
+use super::super::refusal::{HttpError, json as answer};
 use super::{KV_INDEX, text, with_index};
 use crate::discovery::services::UnnamedChecks;
 
 /// Consul's server RPC port. Nothing listens there.
 const SERVER_PORT: u16 = 8300;
 
-type Answer = Result<Response, Refusal>;
+type ConsulResult = Result<Response, HttpError>;
 
-pub(super) async fn datacenters(State(http): State<Arc<HttpState>>, query: ConsulQuery) -> Answer {
+pub(super) async fn datacenters(State(http): State<Arc<HttpState>>, query: ConsulQuery) -> ConsulResult {
     let query = ConsulQuery { index: None, ..query };
     http.read(&query, Part::Nodes, |reader| text(&[reader.datacenter])).await
 }
 
-pub(super) async fn nodes(State(http): State<Arc<HttpState>>, query: ConsulQuery) -> Answer {
+pub(super) async fn nodes(State(http): State<Arc<HttpState>>, query: ConsulQuery) -> ConsulResult {
     http.read(&query, Part::Nodes, |reader| text(&reader.nodes())).await
 }
 
-pub(super) async fn services(State(http): State<Arc<HttpState>>, query: ConsulQuery) -> Answer {
+pub(super) async fn services(State(http): State<Arc<HttpState>>, query: ConsulQuery) -> ConsulResult {
     // Filtered by host, the list also changes when instances do.
     let part = if query.filter.node_meta.is_empty() { Part::Services } else { Part::All };
     http.read(&query, part, |reader| text(&reader.services())).await
@@ -43,20 +43,32 @@ pub(super) async fn service(
     State(http): State<Arc<HttpState>>,
     Path(name): Path<String>,
     query: ConsulQuery,
-) -> Answer {
+) -> ConsulResult {
     http.read(&query, Part::Service(name.clone()), |reader| text(&reader.catalog(&name))).await
 }
 
-pub(super) async fn health(State(http): State<Arc<HttpState>>, Path(name): Path<String>, query: ConsulQuery) -> Answer {
+pub(super) async fn health(
+    State(http): State<Arc<HttpState>>,
+    Path(name): Path<String>,
+    query: ConsulQuery,
+) -> ConsulResult {
     http.read(&query, Part::Service(name.clone()), |reader| text(&reader.health(&name))).await
 }
 
-pub(super) async fn checks(State(http): State<Arc<HttpState>>, Path(name): Path<String>, query: ConsulQuery) -> Answer {
+pub(super) async fn checks(
+    State(http): State<Arc<HttpState>>,
+    Path(name): Path<String>,
+    query: ConsulQuery,
+) -> ConsulResult {
     http.read(&query, Part::Service(name.clone()), |reader| text(&reader.checks(&name))).await
 }
 
 /// A host with a map of its instances; `null` when there is none, as Consul has it.
-pub(super) async fn node(State(http): State<Arc<HttpState>>, Path(name): Path<String>, query: ConsulQuery) -> Answer {
+pub(super) async fn node(
+    State(http): State<Arc<HttpState>>,
+    Path(name): Path<String>,
+    query: ConsulQuery,
+) -> ConsulResult {
     let render = |reader: &consul::Reader<'_>| {
         let found = reader.node(&name).map(|(node, services)| {
             let services: BTreeMap<String, consul::Service<'_>> =
@@ -73,7 +85,7 @@ pub(super) async fn node_services(
     State(http): State<Arc<HttpState>>,
     Path(name): Path<String>,
     query: ConsulQuery,
-) -> Answer {
+) -> ConsulResult {
     let render = |reader: &consul::Reader<'_>| {
         let found = reader.node(&name).map(|(node, services)| json!({ "Node": node, "Services": services }));
         text(&found)
@@ -85,18 +97,22 @@ pub(super) async fn node_health(
     State(http): State<Arc<HttpState>>,
     Path(name): Path<String>,
     query: ConsulQuery,
-) -> Answer {
+) -> ConsulResult {
     let render = |reader: &consul::Reader<'_>| text(&reader.node_health(&name).unwrap_or_default());
     http.read(&query, Part::All, render).await
 }
 
-pub(super) async fn state(State(http): State<Arc<HttpState>>, Path(state): Path<String>, query: ConsulQuery) -> Answer {
+pub(super) async fn state(
+    State(http): State<Arc<HttpState>>,
+    Path(state): Path<String>,
+    query: ConsulQuery,
+) -> ConsulResult {
     let health = match state.as_str() {
         "any" => None,
         "passing" => Some(Health::Passing),
         "warning" => Some(Health::Warning),
         "critical" => Some(Health::Critical),
-        _ => return Err(Refusal::field("state", "the state is any, passing, warning or critical")),
+        _ => return Err(HttpError::field("state", "the state is any, passing, warning or critical")),
     };
     http.read(&query, Part::All, |reader| text(&reader.state(health))).await
 }
@@ -116,7 +132,7 @@ pub(super) async fn peers(State(http): State<Arc<HttpState>>) -> Response {
 }
 
 /// The store is always empty, so a blocking query just runs to its timeout.
-pub(super) async fn key(State(http): State<Arc<HttpState>>, query: ConsulQuery) -> Answer {
+pub(super) async fn key(State(http): State<Arc<HttpState>>, query: ConsulQuery) -> ConsulResult {
     if query.index == Some(KV_INDEX) {
         let _slot = http.wait_slot()?;
         http.unless_shut_down(tokio::time::sleep(query.wait)).await;
@@ -125,17 +141,17 @@ pub(super) async fn key(State(http): State<Arc<HttpState>>, query: ConsulQuery) 
 }
 
 /// Refuses requests about another host: each host registers only its own instances.
-fn check_node(http: &HttpState, node: &str) -> Result<(), Refusal> {
+fn check_node(http: &HttpState, node: &str) -> Result<(), HttpError> {
     let own = &http.parts.settings.config.load().node.name;
     if node == own {
         return Ok(());
     }
     let message = format!("Node: only instances of this host, `{own}`, are registered here");
-    Err(Refusal::new(StatusCode::FORBIDDEN, message))
+    Err(HttpError::new(StatusCode::FORBIDDEN, message))
 }
 
 /// Registers an instance outside of the overlay.
-pub(super) async fn register(State(http): State<Arc<HttpState>>, by: By, body: Bytes) -> Answer {
+pub(super) async fn register(State(http): State<Arc<HttpState>>, by: RequestClient, body: Bytes) -> ConsulResult {
     let (node, registration) = http.read_body(&by, move |by| consul::catalog(&body, by)).await?;
     check_node(&http, &node)?;
     if let Some(registration) = registration {
@@ -145,7 +161,7 @@ pub(super) async fn register(State(http): State<Arc<HttpState>>, by: By, body: B
 }
 
 /// Removes an instance outside of the overlay.
-pub(super) async fn deregister(State(http): State<Arc<HttpState>>, by: By, body: Bytes) -> Answer {
+pub(super) async fn deregister(State(http): State<Arc<HttpState>>, by: RequestClient, body: Bytes) -> ConsulResult {
     let (node, id) = consul::catalog_end(&body)?;
     check_node(&http, &node)?;
     let registry = &http.parts.service_state.registry;
@@ -155,7 +171,7 @@ pub(super) async fn deregister(State(http): State<Arc<HttpState>>, by: By, body:
         None => return Ok(answer(StatusCode::OK, &true)),
         Some((known, _)) if !known.external => {
             let message = "ServiceID: this instance is inside the overlay; use /v1/agent/service/deregister";
-            return Err(Refusal::new(StatusCode::FORBIDDEN, message));
+            return Err(HttpError::new(StatusCode::FORBIDDEN, message));
         }
         Some(_) => http.deregister(&by, &id).await?,
     }

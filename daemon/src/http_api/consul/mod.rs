@@ -19,8 +19,8 @@ use overlay_services::consul::Reader;
 use super::HttpState;
 use super::caller::may_change;
 use super::consul_query::ConsulQuery;
-use super::refusal::Refusal;
-use super::response_cache::Key;
+use super::refusal::HttpError;
+use super::response_cache::ResponseKey;
 use super::server::is_of_a_browser;
 use super::unsupported::unknown;
 
@@ -69,7 +69,7 @@ pub(super) fn routes() -> Router<Arc<HttpState>> {
 fn by_get(method: MethodRouter<Arc<HttpState>>) -> MethodRouter<Arc<HttpState>> {
     method.layer(middleware::from_fn(async |request: Request, next: Next| {
         if is_of_a_browser(request.headers()) {
-            return Refusal::new(StatusCode::FORBIDDEN, "changes from a browser are not allowed").into_response();
+            return HttpError::new(StatusCode::FORBIDDEN, "changes from a browser are not allowed").into_response();
         }
         if let Err(refusal) = may_change(&request) {
             return refusal.into_response();
@@ -85,11 +85,11 @@ impl HttpState {
         query: &ConsulQuery,
         part: Part,
         answer: impl FnOnce(&Reader<'_>) -> Vec<u8>,
-    ) -> Result<Response, Refusal> {
+    ) -> Result<Response, HttpError> {
         self.warmed_up().await;
         let (path, filter) = (query.path.clone(), query.filter.clone());
         let render = |reader: &Reader<'_>| {
-            let body = self.response_cache.get(Key { path, filter, index: reader.index }, || answer(reader));
+            let body = self.response_cache.get(ResponseKey { path, filter, index: reader.index }, || answer(reader));
             ([(header::CONTENT_TYPE, "application/json")], body).into_response()
         };
         self.read_own(query, part, render).await
@@ -101,7 +101,7 @@ impl HttpState {
         query: &ConsulQuery,
         part: Part,
         answer: impl FnOnce(&Reader<'_>) -> Response,
-    ) -> Result<Response, Refusal> {
+    ) -> Result<Response, HttpError> {
         let watched = self.after(&part, query.index, query.wait).await?;
         let config = self.parts.settings.config.load();
         let (index, datacenter) = (watched.index(&part), config.services.datacenter.as_str());

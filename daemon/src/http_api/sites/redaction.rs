@@ -50,21 +50,21 @@ const PATH_KEYS: &[&str] =
 
 /// Whether the reader sees paths. That of a webhook is often its only protection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Paths {
+pub(super) enum PathVisibility {
     Shown,
     Hidden,
 }
 
 /// Returns a definition without its secrets, or `null` if it cannot be read.
-pub(super) fn redact(text: &str, paths: Paths) -> Value {
+pub(super) fn redact(text: &str, paths: PathVisibility) -> Value {
     let mut definition = serde_json::from_str(text).unwrap_or_default();
     redact_value("", &mut definition, paths);
     definition
 }
 
 /// `key` is the dotted key of the value within its site or rule.
-fn redact_value(key: &str, value: &mut Value, paths: Paths) {
-    if PUBLIC_KEYS.contains(&key) || paths == Paths::Shown && PATH_KEYS.contains(&key) {
+fn redact_value(key: &str, value: &mut Value, paths: PathVisibility) {
+    if PUBLIC_KEYS.contains(&key) || paths == PathVisibility::Shown && PATH_KEYS.contains(&key) {
         return;
     }
 
@@ -106,7 +106,7 @@ mod tests {
         });
         site["rule"] = json!([site]);
 
-        let shown = redact(&site.to_string(), Paths::Shown);
+        let shown = redact(&site.to_string(), PathVisibility::Shown);
 
         assert!(!shown.to_string().contains("SECRET"), "{shown}");
         assert_eq!(shown["rule"][0]["query"], json!({ "path": null }));
@@ -116,9 +116,9 @@ mod tests {
     fn routing_is_shown_and_paths_depend_on_the_reader() {
         let mut site = json!({ "to": "web", "rule": [{ "path": "/hook", "to": { "a": 9 }, "basic_auth": false }] });
         let text = site.to_string();
-        assert_eq!(redact(&text, Paths::Shown), site);
+        assert_eq!(redact(&text, PathVisibility::Shown), site);
 
         site["rule"][0]["path"] = Value::Null;
-        assert_eq!(redact(&text, Paths::Hidden), site);
+        assert_eq!(redact(&text, PathVisibility::Hidden), site);
     }
 }

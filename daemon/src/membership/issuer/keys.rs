@@ -14,8 +14,8 @@ use overlay_wire::membership::Rights;
 use rand_core::{OsRng, RngCore};
 use tokio::sync::mpsc;
 
-use super::{IssuerTask, Unrenewed, done, not_committed};
-use crate::changes::director_handle::{Change, MembershipChange};
+use super::{IssuerTask, UnrenewedPolicy, done, not_committed};
+use crate::changes::director_handle::{DirectorRequest, MembershipChange};
 use crate::changes::member_probes::{MemberAnswer, MemberProbe};
 use crate::membership::backup::open_export;
 use crate::membership::refusals::{
@@ -139,8 +139,8 @@ impl IssuerTask {
         Ok(Response::Done { changed: true, notes })
     }
 
-    pub(super) async fn finish_rotation(&mut self, unrenewed: Unrenewed) -> Result<Response, ApiError> {
-        if unrenewed == Unrenewed::Refuse {
+    pub(super) async fn finish_rotation(&mut self, unrenewed: UnrenewedPolicy) -> Result<Response, ApiError> {
+        if unrenewed == UnrenewedPolicy::Refuse {
             self.all_renewed()?;
             self.all_issuers_answer().await?;
         }
@@ -189,7 +189,7 @@ impl IssuerTask {
             let _ = self
                 .director
                 .changes
-                .send(Change::Ask(hosts.iter().copied().collect(), MemberProbe::Reach, listener))
+                .send(DirectorRequest::Ask(hosts.iter().copied().collect(), MemberProbe::Reach, listener))
                 .await;
             let deadline = tokio::time::Instant::now() + REACH_TIMEOUT;
             while !hosts.is_empty()

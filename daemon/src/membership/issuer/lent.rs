@@ -19,7 +19,7 @@ use rand_core::{OsRng, RngCore};
 use super::IssuerTask;
 use crate::changes::director_handle::MembershipChange;
 use crate::membership::issuer_state::{self, node_refused, not_lent};
-use crate::membership::loan::Loan;
+use crate::membership::loan::IssuerLoan;
 use crate::membership::refusals::refused;
 use crate::process::clock::unix_now;
 
@@ -31,7 +31,7 @@ const INVITATIONS: (usize, u64) = (12, 60);
 /// The loan, and the limits on each Node, which outlast it.
 #[derive(Debug)]
 pub(crate) struct LentIssuerState {
-    pub(super) loan: Option<Arc<Loan>>,
+    pub(super) loan: Option<Arc<IssuerLoan>>,
     replacements: Quota,
     invitations: Quota,
 }
@@ -154,7 +154,7 @@ impl IssuerTask {
         }
         let port = config.overlay.listen_port;
         let endpoints = lending.addresses.iter().map(|address| SocketAddr::new(*address, port)).collect();
-        self.lent_state.loan = Some(Arc::new(Loan::new(lending.session, endpoints)));
+        self.lent_state.loan = Some(Arc::new(IssuerLoan::new(lending.session, endpoints)));
         self.issuer = Some(issuer);
         self.send_to_director(MembershipChange::BecomeIssuer).await;
         self.publish_certificates().await;

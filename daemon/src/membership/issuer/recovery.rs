@@ -8,7 +8,7 @@ use overlay_routing::gossip::Introduction;
 use overlay_routing::membership::{DEFAULT_VALIDITY_SECS, Issuer, IssuerConfig};
 use overlay_wire::membership::ClusterSettings;
 
-use super::{IssuerTask, Transfers};
+use super::{AuthorityTransfers, IssuerTask};
 use crate::changes::director_handle::RecoveryChange;
 use crate::membership::create::{SUBNET_V4, SUBNET_V6};
 use crate::membership::messages::RecoveryOrder;
@@ -47,7 +47,7 @@ impl IssuerTask {
         // The key is on disk before any member hears of it.
         self.write(issuer.state_bytes()).await?;
         self.issuer = Some(issuer);
-        self.transfers = Transfers::default();
+        self.transfers = AuthorityTransfers::default();
         self.was_restored = false;
         let saved = self.member_state.change_recovery(&self.director, change).await;
         self.publish_tokens().await;

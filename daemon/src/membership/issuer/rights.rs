@@ -24,7 +24,7 @@ const CHUNK_BYTES: usize = 600;
 
 /// The states of new issuers that are on their way.
 #[derive(Default)]
-pub(crate) struct Transfers {
+pub(crate) struct AuthorityTransfers {
     /// The state that was split off for a member, under a key. A second attempt reuses it, because each takes half of the slice.
     outgoing: BTreeMap<(HostId, CaId), Vec<AuthorityChunk>>,
     /// The chunks that each issuer has sent so far, in order.
@@ -33,7 +33,7 @@ pub(crate) struct Transfers {
     returned: BTreeMap<HostId, Vec<Prefix>>,
 }
 
-impl Transfers {
+impl AuthorityTransfers {
     /// Forgets the states that have arrived. Sending one again later would hand out its blocks twice.
     pub(super) fn forget_delivered(&mut self, heard: &ClusterState) {
         for (issuer, body) in &heard.issuers {
@@ -160,7 +160,7 @@ impl IssuerTask {
         erased.map_err(|error| error.to_api())?;
 
         if let Some(issuer) = self.issuer.take() {
-            self.transfers = Transfers::default();
+            self.transfers = AuthorityTransfers::default();
             self.transfers.returned.insert(requester, issuer.slice().free().collect());
             self.was_restored = false;
             self.publish();

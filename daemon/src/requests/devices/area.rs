@@ -17,21 +17,21 @@ use overlay_wire::definition::{Key, Kind};
 use overlay_wire::device::Device;
 
 use super::UNCHANGED;
-use crate::devices::{DeviceKeeper, device_of};
+use crate::devices::{DeviceTask, device_of};
 use crate::membership::MembershipState;
-use crate::requests::writing::{Area, AreaFuture};
+use crate::requests::writing::{AreaFuture, DefinitionArea};
 use crate::state::gossip_view::GossipView;
 use crate::state::host_info::StaticHostInfo;
-use crate::state::settings::Settings;
+use crate::state::settings::DaemonSettings;
 
 #[derive(Debug)]
 pub(crate) struct DeviceArea {
-    pub(crate) device_task: Arc<DeviceKeeper>,
+    pub(crate) device_task: Arc<DeviceTask>,
     pub(crate) gossip_view: Arc<GossipView>,
     pub(crate) host_info: Arc<StaticHostInfo>,
     pub(crate) member_state: Arc<MembershipState>,
     pub(crate) plumbing: PlumbingHandle,
-    pub(crate) settings: Arc<Settings>,
+    pub(crate) settings: Arc<DaemonSettings>,
 }
 
 impl DeviceArea {
@@ -83,7 +83,7 @@ impl DeviceArea {
     }
 }
 
-impl Area for DeviceArea {
+impl DefinitionArea for DeviceArea {
     fn kinds(&self) -> &'static [Kind] {
         Device::KINDS
     }

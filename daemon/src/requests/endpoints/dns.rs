@@ -10,11 +10,11 @@ use overlay_control::api::{DnsRequest, DnsStatus, Problem, Response};
 use overlay_plumbing::PlumbingHandle;
 
 use crate::discovery::names::NameState;
-use crate::health::problem_table::{ProblemTable, Reporter};
+use crate::health::problem_table::{ProblemSource, ProblemTable};
 use crate::requests::done;
 use crate::state::host_info::StaticHostInfo;
 use crate::state::packet_path::PacketPath;
-use crate::state::settings::Settings;
+use crate::state::settings::DaemonSettings;
 
 #[derive(Debug)]
 pub(crate) struct DnsRequests {
@@ -23,7 +23,7 @@ pub(crate) struct DnsRequests {
     pub(crate) packet_path: Arc<PacketPath>,
     pub(crate) plumbing: PlumbingHandle,
     pub(crate) problem_table: Arc<ProblemTable>,
-    pub(crate) settings: Arc<Settings>,
+    pub(crate) settings: Arc<DaemonSettings>,
 }
 
 impl DnsRequests {
@@ -53,7 +53,7 @@ impl DnsRequests {
         // An address may be missing, for example if IPv6 is off.
         let is_served =
             |address: &&IpAddr| self.name_state.served_at.get().is_none_or(|served| served.contains(address));
-        let enabled = self.problem_table.of(&[Reporter::Names]).is_empty() && config.dns.enabled;
+        let enabled = self.problem_table.of(&[ProblemSource::Names]).is_empty() && config.dns.enabled;
         let policy = &self.packet_path.shared.snapshot.load_full().tables.policy;
         let containers_here = self.plumbing.labels().borrow().clone();
         let unjudged =
@@ -76,7 +76,7 @@ impl DnsRequests {
 }
 
 /// The problem that `status` shows when outside names have no upstream server.
-pub(crate) fn problem(name_state: &NameState, settings: &Settings) -> Option<Problem> {
+pub(crate) fn problem(name_state: &NameState, settings: &DaemonSettings) -> Option<Problem> {
     let servers = name_state.upstreams.useless().filter(|_| settings.config.load().dns.enabled)?;
     Some(Problem {
         code: ProblemCode::DnsForward.into(),

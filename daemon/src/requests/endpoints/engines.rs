@@ -12,7 +12,7 @@ use overlay_plumbing::lease::write_durably;
 use parking_lot::Mutex;
 
 use crate::requests::{done, not_found};
-use crate::state::settings::Settings;
+use crate::state::settings::DaemonSettings;
 
 /// The file of omissions. The plugins of podman and CNI exit, so they cannot repeat a report after a restart.
 const FILE: &str = "omissions.json";
@@ -27,14 +27,14 @@ const MAX_DOCKER_PROBLEMS: usize = 16;
 const DOCKER_SILENCE: Duration = Duration::from_secs(12);
 
 /// The reasons for omissions, by the number of the endpoint's lease.
-type Omissions = BTreeMap<u64, BTreeMap<Omission, String>>;
+type OmissionsByLease = BTreeMap<u64, BTreeMap<Omission, String>>;
 
 /// Takes the reports of plugins.
 #[derive(Debug)]
 pub(crate) struct EngineRequests {
     plumbing: PlumbingHandle,
     path: PathBuf,
-    omissions: Mutex<Omissions>,
+    omissions: Mutex<OmissionsByLease>,
     stopped: Mutex<Vec<StoppedContainer>>,
     docker: Mutex<DockerReport>,
     /// Held while the file is written, so that the newest content is written last.
@@ -50,12 +50,13 @@ struct DockerReport {
 
 impl EngineRequests {
     /// Loads the saved omissions. They only explain, so an unreadable file does not stop the daemon.
-    pub(crate) fn open(plumbing: PlumbingHandle, settings: &Settings) -> Self {
+    pub(crate) fn open(plumbing: PlumbingHandle, settings: &DaemonSettings) -> Self {
         let path = settings.config.load().paths.state_dir.join(FILE);
-        let omissions = std::fs::read(&path).map_or(Ok(Omissions::new()), |bytes| serde_json::from_slice(&bytes));
+        let omissions =
+            std::fs::read(&path).map_or(Ok(OmissionsByLease::new()), |bytes| serde_json::from_slice(&bytes));
         let omissions = omissions.unwrap_or_else(|error| {
             tracing::warn!(cause = %error, path = %path.display(), "what plugins left out of containers is forgotten");
-            Omissions::new()
+            OmissionsByLease::new()
         });
         let docker = Mutex::new(DockerReport { problems: Vec::new(), at: Instant::now() });
         Self {

@@ -17,13 +17,13 @@ use overlay_wire::gossip::{NetworkMode, NetworkOptions};
 use tokio::time::Instant;
 
 use self::defined::DefinedNetworks;
-use crate::changes::director_handle::{Change, DirectorHandle};
+use crate::changes::director_handle::{DirectorHandle, DirectorRequest};
 use crate::discovery::names::NameState;
 use crate::health::events::EventLog;
 use crate::process::clock::unix_now;
 use crate::requests::{done, not_found};
 use crate::state::gossip_view::GossipView;
-use crate::state::settings::Settings;
+use crate::state::settings::DaemonSettings;
 
 /// The longest that an endpoint waits for reachable members to learn of a new block.
 const AWARE_WITHIN: Duration = Duration::from_millis(1500);
@@ -194,7 +194,7 @@ impl NetworkRequests {
 
     /// Asks the director to announce the plumbing's networks, and waits until they are active here.
     pub(crate) async fn announce_networks(&self) -> Result<(), ApiError> {
-        self.director.call(Change::Networks).await?
+        self.director.call(DirectorRequest::Networks).await?
     }
 
     /// Waits, up to a timeout, until every reachable member has this host's announcements.
@@ -246,7 +246,7 @@ impl NetworkRequests {
 }
 
 /// Networks that hosts disagree about, and a missing upstream DNS server, for `status`.
-pub(crate) fn problems(gossip_view: &GossipView, name_state: &NameState, settings: &Settings) -> Vec<Problem> {
+pub(crate) fn problems(gossip_view: &GossipView, name_state: &NameState, settings: &DaemonSettings) -> Vec<Problem> {
     let view = gossip_view.view.load();
     let disputed = view.networks.iter().filter(|(name, _)| view.networks.is_disputed(name));
     let is_here = |network: &Network| network.said.iter().any(|declared| declared.host.is_none());

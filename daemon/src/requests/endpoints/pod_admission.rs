@@ -71,10 +71,10 @@ mod tests {
     use overlay_wire::kubernetes::Position;
 
     use super::*;
-    use crate::kubernetes::Restored;
+    use crate::kubernetes::RestoredTables;
 
     fn admission() -> PodAdmission {
-        PodAdmission::new(Arc::new(KubernetesState::new(Restored::default(), Instant::now())))
+        PodAdmission::new(Arc::new(KubernetesState::new(RestoredTables::default(), Instant::now())))
     }
 
     fn pod(wait_ms: u64) -> EndpointRequest {

@@ -6,7 +6,7 @@ use overlay_control::api::{NatRequest, PortProtocol, PublishRequest, Response};
 use overlay_control::{ApiError, Code};
 use overlay_plumbing::{PlumbingError, PlumbingHandle};
 
-use crate::changes::director_handle::{Change, DirectorHandle};
+use crate::changes::director_handle::{DirectorHandle, DirectorRequest};
 use crate::health::events::EventLog;
 use crate::requests::done;
 use crate::sites::SiteState;
@@ -81,6 +81,6 @@ impl PortRequests {
 
     /// Waits until the packet path has the plumbing's published ports.
     async fn await_active(&self) -> Result<(), ApiError> {
-        self.director.call(Change::Rebuild).await
+        self.director.call(DirectorRequest::Rebuild).await
     }
 }

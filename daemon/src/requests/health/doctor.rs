@@ -15,7 +15,7 @@ use overlay_plumbing::firewall::input::INPUT_DROPPED;
 use overlay_plumbing::foreign_rules::RULE_CONFLICT;
 use overlay_wire::Encapsulation;
 
-use crate::health::doctor::{self, Reach, Transport};
+use crate::health::doctor::{self, ReachResult, UnderlayTransport};
 use crate::health::problem_table::ProblemTable;
 use crate::requests::health::fallbacks;
 use crate::requests::health::status::StatusReport;
@@ -23,11 +23,11 @@ use crate::requests::not_found;
 use crate::requests::peers::PRESHARED_KEY;
 use crate::requests::peers::PeerReport;
 use crate::requests::peers::ask;
-use crate::requests::peers::ask::Prober;
+use crate::requests::peers::ask::PeerProber;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_info::{StaticHostInfo, plumbing_config};
 use crate::state::packet_path::PacketPath;
-use crate::state::settings::Settings;
+use crate::state::settings::DaemonSettings;
 
 /// Problems in `status` that `doctor` has checks of its own for, or that are intended.
 const ASKED_FOR: [&str; 11] = [
@@ -46,20 +46,20 @@ const ASKED_FOR: [&str; 11] = [
 
 /// Runs `doctor`.
 #[derive(Debug)]
-pub(crate) struct Examiner {
+pub(crate) struct DoctorRunner {
     pub(crate) gossip_view: Arc<GossipView>,
     pub(crate) host_info: Arc<StaticHostInfo>,
     pub(crate) packet_path: Arc<PacketPath>,
     pub(crate) peer_table: Arc<PeerTable>,
     pub(crate) problem_table: Arc<ProblemTable>,
-    pub(crate) settings: Arc<Settings>,
+    pub(crate) settings: Arc<DaemonSettings>,
     pub(crate) peer_report: Arc<PeerReport>,
-    pub(crate) prober: Arc<Prober>,
+    pub(crate) prober: Arc<PeerProber>,
     pub(crate) status_report: Arc<StatusReport>,
 }
 
-impl Examiner {
-    fn reach_of_all(&self) -> Vec<Reach> {
+impl DoctorRunner {
+    fn reach_of_all(&self) -> Vec<ReachResult> {
         let port = self.settings.config.load().overlay.listen_port;
         self.peer_report.peers().iter().flat_map(|peer| reached(peer, port)).collect()
     }
@@ -74,7 +74,7 @@ impl Examiner {
         };
         let config = self.settings.config.load_full();
         let plain = |kind: Encapsulation| !kind.is_encrypted();
-        let mut inputs = doctor::Inputs {
+        let mut inputs = doctor::DaemonInputs {
             endpoints: {
                 let view = self.gossip_view.view.load();
                 let certified = view.members.iter().filter_map(|member| member.endpoint);
@@ -98,7 +98,7 @@ impl Examiner {
             duplicate_identity: self.problem_table.duplicate_identity(),
             identity: Some(self.host_info.id),
             identity_file: (config.role == MembershipMode::Static).then(|| config.node.identity_file.clone()),
-            ..doctor::Inputs::default()
+            ..doctor::DaemonInputs::default()
         };
         if mode != DoctorMode::Undo {
             self.ask(named.as_ref(), &mut inputs).await?;
@@ -146,7 +146,7 @@ impl Examiner {
     }
 
     /// Asks the peer named, or members for their clocks and packet sizes.
-    async fn ask(&self, named: Option<&PeerStatus>, inputs: &mut doctor::Inputs) -> Result<(), ApiError> {
+    async fn ask(&self, named: Option<&PeerStatus>, inputs: &mut doctor::DaemonInputs) -> Result<(), ApiError> {
         match named {
             Some(peer) => {
                 let answers = tokio::time::timeout(ask::LIMIT, self.prober.ask_peer(peer)).await.map_err(|_| {
@@ -170,13 +170,13 @@ impl Examiner {
 
 /// The reachability of a member's ports and protocols. An answered gossip probe shows that UDP passes both ways, and an
 /// answered data-path probe shows the same for the encapsulation in use.
-fn reached(peer: &PeerStatus, port: u16) -> Vec<Reach> {
-    let reach = |transport, what: String, arrived| Reach { peer: peer.name.clone(), what, transport, arrived };
+fn reached(peer: &PeerStatus, port: u16) -> Vec<ReachResult> {
+    let reach = |transport, what: String, arrived| ReachResult { peer: peer.name.clone(), what, transport, arrived };
     let mut found = Vec::new();
     match peer.control {
-        ControlState::Up => found.push(reach(Transport::Udp, format!("UDP port {port}"), true)),
+        ControlState::Up => found.push(reach(UnderlayTransport::Udp, format!("UDP port {port}"), true)),
         ControlState::Down | ControlState::Unknown => {
-            found.push(reach(Transport::Udp, format!("UDP port {port}"), false))
+            found.push(reach(UnderlayTransport::Udp, format!("UDP port {port}"), false))
         }
         ControlState::Suspect | ControlState::None => {}
     }
@@ -186,8 +186,8 @@ fn reached(peer: &PeerStatus, port: u16) -> Vec<Reach> {
         Encapsulation::Wireguard => None,
     };
     match (protocol, peer.data) {
-        (Some(protocol), DataState::Up) => found.push(reach(Transport::Plain, protocol.to_owned(), true)),
-        (Some(protocol), DataState::Down) => found.push(reach(Transport::Plain, protocol.to_owned(), false)),
+        (Some(protocol), DataState::Up) => found.push(reach(UnderlayTransport::Plain, protocol.to_owned(), true)),
+        (Some(protocol), DataState::Down) => found.push(reach(UnderlayTransport::Plain, protocol.to_owned(), false)),
         _ => {}
     }
     found

@@ -17,7 +17,7 @@ use overlay_wire::service::visitor::Visitor;
 
 use crate::requests::endpoints::engines::is_of_docker;
 use crate::sites::SiteState;
-use crate::state::settings::Settings;
+use crate::state::settings::DaemonSettings;
 
 /// How long a reading stays in use. Any local user can ask for a status.
 const MAX_AGE: Duration = Duration::from_secs(1);
@@ -34,24 +34,24 @@ const CONTAINER: Link<'static> = Link::Named("ov0000000000");
 #[derive(Debug)]
 pub(crate) struct FirewallReader {
     pub(crate) plumbing: PlumbingHandle,
-    pub(crate) settings: Arc<Settings>,
+    pub(crate) settings: Arc<DaemonSettings>,
     pub(crate) sites: Arc<SiteState>,
     /// The end of the last reading. It is locked during a reading.
     pub(crate) read_at: Arc<tokio::sync::Mutex<Option<Instant>>>,
-    pub(crate) latest: ArcSwap<Blocked>,
+    pub(crate) latest: ArcSwap<BlockedTraffic>,
 }
 
 /// The traffic that other firewalls drop.
 #[derive(Debug, Default)]
-pub(crate) struct Blocked {
+pub(crate) struct BlockedTraffic {
     /// The proxy's ports, as visitors call them.
     pub(crate) web_ports: Vec<u16>,
     /// The problems for those among them that a site needs.
     pub(crate) web: Vec<Problem>,
     /// The underlay's UDP port.
-    pub(crate) underlay: Option<Closure>,
+    pub(crate) underlay: Option<ClosedPort>,
     /// The queries of containers to this host's DNS server.
-    pub(crate) names: Option<Closure>,
+    pub(crate) names: Option<ClosedPort>,
     /// The packets between containers and the TUN.
     pub(crate) forwarded_v4: Option<Problem>,
     pub(crate) forwarded_v6: Option<Problem>,
@@ -61,7 +61,7 @@ pub(crate) struct Blocked {
 
 /// A closed port of the daemon.
 #[derive(Debug)]
-pub(crate) struct Closure {
+pub(crate) struct ClosedPort {
     pub(crate) problem: Problem,
     /// Whether the chain drops by default, so that the plumbing reports it.
     is_by_default: bool,
@@ -69,7 +69,7 @@ pub(crate) struct Closure {
 
 /// The ports that must be open.
 #[derive(Debug, Default)]
-struct Needs {
+struct NeededPorts {
     /// The name of the daemon's own tables.
     table: String,
     tun: String,
@@ -115,8 +115,8 @@ impl FirewallReader {
             let work = move || {
                 // The plumbing reports an `nft` that fails.
                 let listing = reader.listing(&needs.table).unwrap_or_default();
-                let blocked = Blocked::find(&ruleset::tables(&listing), &needs);
-                reader.latest.store(Arc::new(Blocked { listing, ..blocked }));
+                let blocked = BlockedTraffic::find(&ruleset::tables(&listing), &needs);
+                reader.latest.store(Arc::new(BlockedTraffic { listing, ..blocked }));
                 *read_at = Some(Instant::now());
             };
             let _ = tokio::task::spawn_blocking(work).await;
@@ -133,7 +133,7 @@ impl FirewallReader {
         if foreign.any(filters) || legacy::may_have_filter() { firewall::ruleset() } else { Ok(String::new()) }
     }
 
-    async fn needs(&self) -> Needs {
+    async fn needs(&self) -> NeededPorts {
         let servers = self.plumbing.read(|plumber| plumber.servers().to_vec()).await.unwrap_or_default();
         let asks_directly = |endpoint: &String| endpoint != PROXY_NAME && !is_of_docker(endpoint);
         let has_containers = self.plumbing.residents().borrow().keys().any(asks_directly);
@@ -146,7 +146,7 @@ impl FirewallReader {
         }
 
         let config = self.settings.config.load();
-        Needs {
+        NeededPorts {
             table: config.plumbing.nft_table.clone(),
             tun: config.overlay.interface.clone(),
             addresses,
@@ -178,8 +178,8 @@ impl FirewallReader {
     }
 }
 
-impl Blocked {
-    fn find(tables: &[Table<'_>], needs: &Needs) -> Self {
+impl BlockedTraffic {
+    fn find(tables: &[Table<'_>], needs: &NeededPorts) -> Self {
         let chains: Vec<InputChain<'_>> = input_chains(tables, &needs.table).collect();
         let inner_links = ["lo", "docker", "ov*", needs.tun.as_str()];
         let from_outside = |address: &IpAddr, port: u16| Packet {
@@ -213,7 +213,7 @@ impl Blocked {
     }
 }
 
-impl Closure {
+impl ClosedPort {
     /// Its problem, unless the plumbing reports that.
     pub(crate) fn unreported(&self) -> Option<Problem> {
         (!self.is_by_default).then(|| self.problem.clone())
@@ -238,18 +238,18 @@ impl InputChain<'_> {
         }
     }
 
-    fn underlay(&self, port: u16) -> Closure {
+    fn underlay(&self, port: u16) -> ClosedPort {
         let problem = Problem {
             code: ProblemCode::InputDropped.into(),
             what: format!("{self} on this host drops packets to UDP port {port}"),
             why: "other hosts and devices send to that port".to_owned(),
             next: self.opening("udp", port),
         };
-        Closure { problem, is_by_default: self.drops_by_default }
+        ClosedPort { problem, is_by_default: self.drops_by_default }
     }
 
     /// The closure of the DNS server, whose port the chain sees in place of port 53.
-    fn names(&self, server: SocketAddr) -> Option<Closure> {
+    fn names(&self, server: SocketAddr) -> Option<ClosedPort> {
         let query = Packet {
             input: CONTAINER,
             output: Link::Other,
@@ -264,7 +264,7 @@ impl InputChain<'_> {
             why: "they get no DNS responses from this host".to_owned(),
             next: self.opening("udp", server.port()),
         };
-        self.drops(PortProtocol::Udp, &query).then_some(Closure { problem, is_by_default: self.drops_by_default })
+        self.drops(PortProtocol::Udp, &query).then_some(ClosedPort { problem, is_by_default: self.drops_by_default })
     }
 
     /// The command that opens a port.
@@ -302,7 +302,7 @@ fn is_named_after(table: &Table<'_>, ours: &str) -> bool {
 }
 
 /// The first forward chain among some tables that drops the overlay's packets.
-fn forwarding(tables: &[Table<'_>], needs: &Needs, is_selected: impl Fn(&&Table<'_>) -> bool) -> Option<Problem> {
+fn forwarding(tables: &[Table<'_>], needs: &NeededPorts, is_selected: impl Fn(&&Table<'_>) -> bool) -> Option<Problem> {
     let mut selected = tables.iter().filter(is_selected);
     selected.find_map(|table| forward::problems(std::slice::from_ref(table), &needs.table, &needs.tun).pop())
 }
@@ -311,12 +311,12 @@ fn forwarding(tables: &[Table<'_>], needs: &Needs, is_selected: impl Fn(&&Table<
 mod tests {
     use super::*;
 
-    fn blocked(policy: &str, rules: &[&str]) -> Blocked {
+    fn blocked(policy: &str, rules: &[&str]) -> BlockedTraffic {
         let rules = rules.join("\n");
         let listing = format!(
             "table ip filter {{\nchain INPUT {{\ntype filter hook input priority 0; policy {policy};\n{rules}\n}}\n}}\n"
         );
-        let needs = Needs {
+        let needs = NeededPorts {
             table: "overlay".to_owned(),
             tun: "overlay0".to_owned(),
             addresses: vec![[192, 0, 2, 1].into()],
@@ -324,7 +324,7 @@ mod tests {
             dns_server: Some(([10, 42, 1, 1], 5353).into()),
             web_ports: WEB_PORTS.map(|port| WebPort { called: port, own: port, is_needed: port == 443 }).into(),
         };
-        Blocked::find(&ruleset::tables(&listing), &needs)
+        BlockedTraffic::find(&ruleset::tables(&listing), &needs)
     }
 
     #[test]

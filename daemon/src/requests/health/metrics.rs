@@ -22,7 +22,7 @@ use overlay_wire::policy::PolicySet;
 use crate::discovery::names::NameState;
 use crate::discovery::services::ServiceState;
 use crate::edge::EdgeState;
-use crate::health::metrics::{HttpMetrics, Metric, Page, Source};
+use crate::health::metrics::{HttpMetrics, Metric, MetricsSnapshot, MetricsSource};
 use crate::kubernetes::{FlowHistory, KubernetesState};
 use crate::membership::MembershipState;
 use crate::mesh::MeshState;
@@ -30,12 +30,12 @@ use crate::requests::health::status::StatusReport;
 use crate::requests::lookup::pod_names::is_kubernetes;
 use crate::requests::peers::{control_state, data_state, foreign_state};
 use crate::sites::SiteState;
-use crate::state::cluster_policy::ClusterPolicy;
+use crate::state::cluster_policy::ClusterPolicyState;
 use crate::state::coordinator::SharedCoordinator;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_info::StaticHostInfo;
 use crate::state::packet_path::PacketPath;
-use crate::state::settings::Settings;
+use crate::state::settings::DaemonSettings;
 use crate::storage::flows::SaveMetrics;
 
 /// The most Services of Kubernetes that have series, and the most endpoints of each.
@@ -60,19 +60,19 @@ pub(crate) struct MetricsPage {
     pub(crate) packet_path: Arc<PacketPath>,
     pub(crate) peer_table: Arc<PeerTable>,
     pub(crate) plumbing: PlumbingHandle,
-    pub(crate) policy_state: Arc<ClusterPolicy>,
+    pub(crate) policy_state: Arc<ClusterPolicyState>,
     pub(crate) service_state: Arc<ServiceState>,
-    pub(crate) settings: Arc<Settings>,
+    pub(crate) settings: Arc<DaemonSettings>,
     pub(crate) status_report: Arc<StatusReport>,
 }
 
-impl Source for MetricsPage {
+impl MetricsSource for MetricsPage {
     async fn page(&self) -> Option<String> {
         // Without the worker's answer half of the page would be zeros, which a collector takes for a restart.
         let mut report = self.packet_path.workers.report().await?;
         let in_kernel = self.packet_path.offloader.refresh();
         report.engine.merge(&in_kernel.counters);
-        let mut page = Page::default();
+        let mut page = MetricsSnapshot::default();
         let fast_path = crate::state::fast_path::status(&in_kernel, &self.packet_path.shared);
         page.count(Metric::FastPathEnabled, &[], fast_path.enabled.into());
         page.count(Metric::FastPathFlows, &[], fast_path.flows);
@@ -95,7 +95,7 @@ impl Source for MetricsPage {
 }
 
 impl MetricsPage {
-    fn put_daemon(&self, page: &mut Page) {
+    fn put_daemon(&self, page: &mut MetricsSnapshot) {
         page.put(Metric::BuildInfo, &[env!("CARGO_PKG_VERSION")], 1.0);
         let started = self.host_info.started.duration_since(UNIX_EPOCH).map_or(0.0, |since| since.as_secs_f64());
         page.put(Metric::DaemonStart, &[], started);
@@ -139,7 +139,7 @@ impl MetricsPage {
         page.count(Metric::PolicyWarnings, &[], warnings as u64);
     }
 
-    fn put_kubernetes(&self, page: &mut Page) {
+    fn put_kubernetes(&self, page: &mut MetricsSnapshot) {
         {
             let (mut metrics, now) = (self.kubernetes.metrics.lock(), Instant::now());
             metrics.collect_drops(&self.packet_path.shared.pod_drops, &self.gossip_view.view.load().identities, now);
@@ -154,7 +154,7 @@ impl MetricsPage {
         page.count(Metric::KubernetesPods, &["awaited"], status.awaited_pods);
     }
 
-    async fn put_names(&self, page: &mut Page) {
+    async fn put_names(&self, page: &mut MetricsSnapshot) {
         let counters = &self.name_state.counters;
         for (outcome, count) in [
             ("answered", &counters.answered),
@@ -179,7 +179,7 @@ impl MetricsPage {
         page.count(Metric::HttpWaiting, &[], self.http_metrics.waiting());
     }
 
-    fn put_edge(&self, page: &mut Page) {
+    fn put_edge(&self, page: &mut MetricsSnapshot) {
         let report = self.edge.report.load();
         for purpose in [Purpose::Public, Purpose::Egress] {
             let (name, all) = (purpose.to_string(), report.addresses.iter().filter(|it| it.purpose == purpose));
@@ -192,7 +192,7 @@ impl MetricsPage {
         page.count(Metric::EdgeTakeovers, &[], self.edge.takeovers.load(Relaxed));
     }
 
-    fn put_services(&self, page: &mut Page) {
+    fn put_services(&self, page: &mut MetricsSnapshot) {
         let now = Instant::now();
         let (table, now_ms) = (self.packet_path.shared.services.load(), self.packet_path.shared.translator.now_ms(now));
         for (service, frontends) in measured_services(&table) {
@@ -251,7 +251,7 @@ impl MetricsPage {
         }
     }
 
-    fn put_peers(&self, page: &mut Page) {
+    fn put_peers(&self, page: &mut MetricsSnapshot) {
         let (view, snapshot, config) =
             (self.gossip_view.view.load(), self.packet_path.shared.snapshot.load(), self.settings.config.load());
         let now = Instant::now();
@@ -294,7 +294,7 @@ impl MetricsPage {
     /// Writes the metrics that members and foreign peers share. Returns false if the peer is being removed.
     fn put_peer(
         &self,
-        page: &mut Page,
+        page: &mut MetricsSnapshot,
         snapshot: &Snapshot,
         peer: &Peer,
         name: &str,
@@ -322,7 +322,7 @@ impl MetricsPage {
         true
     }
 
-    fn put_packets(&self, page: &mut Page, report: &WorkerReport) {
+    fn put_packets(&self, page: &mut MetricsSnapshot, report: &WorkerReport) {
         let WorkerReport { engine, turns } = report;
         for (direction, traffic) in [("outbound", engine.outbound), ("inbound", engine.inbound)] {
             page.count(Metric::FilterAcceptedPackets, &[direction], traffic.packets);
@@ -343,7 +343,7 @@ impl MetricsPage {
         page.count(Metric::WorkerMessages, &["device"], turns.read);
     }
 
-    fn put_conntrack(&self, page: &mut Page) {
+    fn put_conntrack(&self, page: &mut MetricsSnapshot) {
         page.count(Metric::ConntrackFlows, &[], self.packet_path.conntrack.len() as u64);
         page.count(Metric::ConntrackLimit, &[], self.settings.config.load().limits.conntrack_entries.into());
         let saves = &self.flow_saves;
@@ -353,7 +353,7 @@ impl MetricsPage {
         page.put(Metric::ConntrackSaveTime, &[], saves.took_us.load(Relaxed) as f64 / 1e6);
     }
 
-    fn put_gossip(&self, page: &mut Page) {
+    fn put_gossip(&self, page: &mut MetricsSnapshot) {
         let counters = self.gossip_view.view.load().counters;
         page.count(Metric::GossipReceived, &[], counters.received);
         page.count(Metric::GossipSent, &[], counters.sent);
@@ -395,7 +395,7 @@ fn measured_services(table: &ServiceTable) -> BTreeMap<&str, Vec<&Frontend>> {
     by_service
 }
 
-fn put_data(page: &mut Page, name: &str, state: DataState) {
+fn put_data(page: &mut MetricsSnapshot, name: &str, state: DataState) {
     let state = match state {
         DataState::Down => 0.0,
         DataState::Idle => 1.0,

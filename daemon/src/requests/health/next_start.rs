@@ -8,10 +8,10 @@ use overlay_control::{ApiError, ProblemCode};
 use crate::process::errors::{config_error, on_one_line};
 use crate::process::last_good;
 use crate::process::upgrades::own_pod;
-use crate::state::settings::{Settings, load_text};
+use crate::state::settings::{DaemonSettings, load_text};
 
 /// A problem that would keep this host out of the overlay after a restart.
-pub(crate) fn problem(settings: &Settings) -> Option<Problem> {
+pub(crate) fn problem(settings: &DaemonSettings) -> Option<Problem> {
     let path = &settings.path;
     let loaded = match Config::text_or_empty(path) {
         Ok(text) if text == *settings.file_text.lock() => return unusable_key(&settings.config.load()),

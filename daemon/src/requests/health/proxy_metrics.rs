@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use overlay_control::api::{MeshFigure, MeshRun, SiteFigure, WAIT_BOUNDS_MS};
 use overlay_director::coordinator::ProxyKind;
 
-use crate::health::metrics::{Metric, Page};
+use crate::health::metrics::{Metric, MetricsSnapshot};
 use crate::mesh::MeshState;
 use crate::sites::SiteState;
 use crate::state::coordinator::SharedCoordinator;
@@ -13,7 +13,7 @@ use crate::state::coordinator::SharedCoordinator;
 /// The classes of statuses.
 const CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
 
-pub(crate) fn put(page: &mut Page, state: &SiteState, coordinator: &SharedCoordinator) {
+pub(crate) fn put(page: &mut MetricsSnapshot, state: &SiteState, coordinator: &SharedCoordinator) {
     if state.tables.borrow().proxy.is_none() {
         return;
     }
@@ -56,7 +56,7 @@ pub(crate) fn put(page: &mut Page, state: &SiteState, coordinator: &SharedCoordi
     }
 }
 
-pub(crate) fn put_mesh(page: &mut Page, state: &MeshState, coordinator: &SharedCoordinator) {
+pub(crate) fn put_mesh(page: &mut MetricsSnapshot, state: &MeshState, coordinator: &SharedCoordinator) {
     let run = state.requirements.borrow().run;
     if run == MeshRun::Unneeded {
         return;
@@ -73,7 +73,7 @@ pub(crate) fn put_mesh(page: &mut Page, state: &MeshState, coordinator: &SharedC
 }
 
 /// Pairs can be many, so a series begins with its first count.
-fn put_pair(page: &mut Page, MeshFigure { side, client, counts }: &MeshFigure) {
+fn put_pair(page: &mut MetricsSnapshot, MeshFigure { side, client, counts }: &MeshFigure) {
     let (side, client, service) = (side.map_or("", |side| side.name()), &*plain(client), &*plain(&counts.service));
     let statuses = CLASSES.into_iter().zip(counts.statuses).map(|(class, count)| (Metric::MeshRequests, class, count));
     let by_label = [(Metric::MeshAnswers, &counts.reasons), (Metric::MeshEvents, &counts.events)];
@@ -88,7 +88,7 @@ fn put_pair(page: &mut Page, MeshFigure { side, client, counts }: &MeshFigure) {
     }
 }
 
-fn put_waits(page: &mut Page, metric: Metric, labels: &[&str], figure: &SiteFigure) {
+fn put_waits(page: &mut MetricsSnapshot, metric: Metric, labels: &[&str], figure: &SiteFigure) {
     let bounds = WAIT_BOUNDS_MS.iter().map(|ms| *ms as f64 / 1e3).chain([f64::INFINITY]);
     page.histogram(metric, labels, figure.wait_us as f64 / 1e6, bounds.zip(figure.waits).collect());
 }
@@ -108,7 +108,7 @@ mod tests {
     fn pair_has_only_the_series_that_have_counted_and_keeps_its_namespaces() {
         let mut counts = SiteFigure { service: "shop/api".into(), statuses: [0, 7, 0, 0, 0], ..SiteFigure::default() };
         counts.events.extend([("audited".into(), 2), ("retry".into(), 0)]);
-        let mut page = Page::default();
+        let mut page = MetricsSnapshot::default();
         put_pair(&mut page, &MeshFigure { side: Some(Side::Server), client: "shop/\"web".into(), counts });
         let text = page.text().unwrap();
         let series: Vec<&str> = text.lines().filter(|line| line.starts_with("overlay_mesh")).collect();

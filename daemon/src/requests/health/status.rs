@@ -31,7 +31,7 @@ use crate::kubernetes::{KubernetesState, blanket_rule, pod_problems};
 use crate::membership::MembershipState;
 use crate::mesh::MeshState;
 use crate::requests::endpoints::networks;
-use crate::requests::health::firewalls::{Closure, FirewallReader};
+use crate::requests::health::firewalls::{ClosedPort, FirewallReader};
 use crate::requests::health::{fallbacks, slow_disk, trust};
 use crate::requests::peers::{cipher, indirect_paths, no_path};
 
@@ -45,7 +45,7 @@ use crate::state::coordinator::SharedCoordinator;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_info::StaticHostInfo;
 use crate::state::packet_path::PacketPath;
-use crate::state::settings::Settings;
+use crate::state::settings::DaemonSettings;
 
 /// How long the daemon waits for members that do not answer before it calls itself ready.
 const READY_WITHOUT_MEMBERS: Duration = Duration::from_secs(3);
@@ -69,7 +69,7 @@ pub(crate) struct StatusReport {
     pub(crate) plumbing: PlumbingHandle,
     pub(crate) problem_table: Arc<ProblemTable>,
     pub(crate) upgrades: Arc<Upgrades>,
-    pub(crate) settings: Arc<Settings>,
+    pub(crate) settings: Arc<DaemonSettings>,
     pub(crate) cluster_requests: Arc<ClusterPolicyRequests>,
     pub(crate) member_requests: Arc<MembershipRequests>,
     pub(crate) peer_report: Arc<PeerReport>,
@@ -83,7 +83,7 @@ impl StatusReport {
     pub(crate) fn plumbing_problems(&self) -> Vec<Problem> {
         let mut problems = self.plumbing.problems();
         let blocked = self.firewalls.latest.load();
-        problems.extend(blocked.underlay.iter().chain(&blocked.names).filter_map(Closure::unreported));
+        problems.extend(blocked.underlay.iter().chain(&blocked.names).filter_map(ClosedPort::unreported));
         problems.extend_from_slice(&blocked.web);
         if self.gossip_view.view.load().members.iter().all(|member| member.state.is_reachable()) {
             problems.retain(|problem| problem.code != INPUT_DROPPED);

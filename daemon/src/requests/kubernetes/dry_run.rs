@@ -9,14 +9,14 @@ use overlay_control::{ApiError, Code};
 use overlay_dataplane::history::{Effect, Finding, Recollection, WINDOW, describe_traffic, try_policies};
 use overlay_wire::kubernetes::policy::PolicyTables;
 
-use crate::kubernetes::{HistoryKeeper, KubernetesState};
+use crate::kubernetes::{HistoryTask, KubernetesState};
 use crate::process::errors::internal;
 
 /// The most flows of an answer, which keeps it near 300 KiB. The command holds the answers of a thousand nodes.
 const MAX_FLOWS: usize = 1000;
 
 pub(crate) async fn run(
-    history_task: &HistoryKeeper,
+    history_task: &HistoryTask,
     state: &KubernetesState,
     request: DryRunRequest,
 ) -> Result<Response, ApiError> {

@@ -11,7 +11,7 @@ use overlay_routing::membership::ca_id;
 use overlay_wire::HostId;
 use overlay_wire::membership::SignedCertificate;
 
-use crate::changes::director_handle::{Change, MembershipChange};
+use crate::changes::director_handle::{DirectorRequest, MembershipChange};
 use crate::membership::{IssuerRequest, issuer_state};
 use crate::process::errors::ended;
 use crate::requests::membership::MembershipRequests;
@@ -81,7 +81,7 @@ impl MembershipRequests {
             ApiError::new(Code::Invalid, "the member was not introduced", "its certificate is malformed", next)
         })?;
         let change = MembershipChange::Introduce(Box::new(Introduction { certificate, endpoints }));
-        self.director.changes.send(Change::Membership(change)).await.map_err(|_| ended("director"))?;
+        self.director.changes.send(DirectorRequest::Membership(change)).await.map_err(|_| ended("director"))?;
         Ok(NodeMembershipResponse::Done)
     }
 }

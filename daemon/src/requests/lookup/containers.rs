@@ -13,14 +13,14 @@ use overlay_plumbing::{PlumbingError, PlumbingHandle};
 use overlay_services::Zone;
 
 use crate::discovery::names::NameState;
-use crate::state::settings::Settings;
+use crate::state::settings::DaemonSettings;
 
 /// Looks up containers by name, and their names by address.
 #[derive(Debug)]
 pub(crate) struct ContainerLookup {
     pub(crate) name_state: Arc<NameState>,
     pub(crate) plumbing: PlumbingHandle,
-    pub(crate) settings: Arc<Settings>,
+    pub(crate) settings: Arc<DaemonSettings>,
 }
 
 /// The name to show for each address of a container.

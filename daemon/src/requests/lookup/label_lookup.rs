@@ -8,7 +8,7 @@ use std::time::Duration;
 use overlay_wire::gossip::Labels;
 use tokio::time::{Instant, sleep};
 
-use crate::changes::director_handle::{Change, DirectorHandle};
+use crate::changes::director_handle::{DirectorHandle, DirectorRequest};
 use crate::state::gossip_view::GossipView;
 use crate::state::packet_path::PacketPath;
 
@@ -20,7 +20,7 @@ const SEARCHES: usize = 2;
 
 /// Asks for the labels of these addresses and waits briefly for them. Those of a pod that has ended never come.
 pub(crate) async fn fetch(director: &DirectorHandle, gossip_view: &GossipView, addresses: Vec<IpAddr>) {
-    let mut missing = director.call(|done| Change::AskLabels(addresses, done)).await.unwrap_or_default();
+    let mut missing = director.call(|done| DirectorRequest::AskLabels(addresses, done)).await.unwrap_or_default();
     wait_until(|| {
         let view = gossip_view.view.load();
         while missing.pop_if(|address| view.identities.labels(*address).is_some()).is_some() {}
@@ -41,7 +41,7 @@ pub(crate) async fn fetch_pods(director: &DirectorHandle, packet_path: &PacketPa
             .collect()
     };
     let missing = untold();
-    if !missing.is_empty() && director.changes.send(Change::AskPods(missing)).await.is_ok() {
+    if !missing.is_empty() && director.changes.send(DirectorRequest::AskPods(missing)).await.is_ok() {
         wait_until(|| untold().is_empty()).await;
     }
 }
@@ -49,7 +49,7 @@ pub(crate) async fn fetch_pods(director: &DirectorHandle, packet_path: &PacketPa
 /// Asks for the labels of these addresses without waiting.
 pub(crate) fn prefetch(director: &DirectorHandle, addresses: Vec<IpAddr>) {
     // If the director is busy, the packets are shown without names.
-    let _ = director.changes.try_send(Change::AskLabels(addresses, tokio::sync::oneshot::channel().0));
+    let _ = director.changes.try_send(DirectorRequest::AskLabels(addresses, tokio::sync::oneshot::channel().0));
 }
 
 /// Asks all nodes for the addresses that carry these labels, and waits briefly until one is known.
@@ -57,7 +57,8 @@ pub(crate) async fn search(director: &DirectorHandle, gossip_view: &GossipView, 
     let carries = |labels: &Labels| requested.iter().all(|(key, value)| labels.get(key) == Some(value));
     let is_found = || gossip_view.view.load().identities.known().any(|(_, labels)| carries(labels));
     for _ in 0..SEARCHES {
-        let asked = director.call(|done| Change::SearchLabels(requested.clone(), done)).await.unwrap_or_default();
+        let asked =
+            director.call(|done| DirectorRequest::SearchLabels(requested.clone(), done)).await.unwrap_or_default();
         if asked == 0 || wait_until(is_found).await {
             return;
         }

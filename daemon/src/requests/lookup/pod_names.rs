@@ -31,7 +31,7 @@ pub(crate) fn is_kubernetes(name: &str) -> bool {
 
 /// The object that a name refers to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Named {
+pub(crate) enum NamedObject {
     /// A pod, with its addresses.
     Pod(Vec<IpAddr>),
     /// A Service.
@@ -45,14 +45,14 @@ pub(crate) enum Named {
 
 /// The pods and Services that this host knows at one moment.
 #[derive(Debug, Clone)]
-pub(crate) struct Directory {
+pub(crate) struct PodDirectory {
     identities: Arc<Identities>,
     services: Arc<ServiceTable>,
     /// The packet path, whose translator knows the connections of this host's clients.
     shared: Option<Arc<Shared>>,
 }
 
-impl Directory {
+impl PodDirectory {
     /// Takes a snapshot of the known pods and Services.
     pub(crate) fn current(gossip_view: &GossipView, packet_path: &PacketPath) -> Self {
         Self {
@@ -66,7 +66,7 @@ impl Directory {
     ///
     /// # Errors
     /// When nothing has that name, or both a pod and a Service have.
-    pub(crate) fn find(&self, word: &str) -> Result<Option<Named>, ApiError> {
+    pub(crate) fn find(&self, word: &str) -> Result<Option<NamedObject>, ApiError> {
         let (kind, pod, service) = match word.split('/').collect::<Vec<_>>()[..] {
             [_] => return Ok(None),
             [namespace, name] => ("pod or Service", self.pod(namespace, name), self.service(word)),
@@ -116,7 +116,7 @@ impl Directory {
         let pods = pods.map(|(address, labels)| (address, Arc::clone(labels))).collect();
         let mut ports = HashMap::new();
         for frontend in self.frontends() {
-            let served = |pod| Served { service: Some(Arc::clone(&frontend.service)), pod };
+            let served = |pod| ServedBy { service: Some(Arc::clone(&frontend.service)), pod };
             ports.insert((frontend.vip, frontend.protocol), served(None));
             for backend in frontend.backends() {
                 let pod = is_kubernetes(&backend.id).then(|| Arc::clone(&backend.id));
@@ -131,7 +131,7 @@ impl Directory {
         self.services.frontends().filter(|frontend| is_kubernetes(&frontend.service))
     }
 
-    fn pod(&self, namespace: &str, name: &str) -> Option<Named> {
+    fn pod(&self, namespace: &str, name: &str) -> Option<NamedObject> {
         let label = pod_name_label(name);
         let has = |labels: &Labels, key, value: &str| labels.get(key).is_some_and(|own| own == value);
         let is_it =
@@ -143,17 +143,17 @@ impl Directory {
             let backends = self.frontends().flat_map(|frontend| frontend.backends());
             addresses.extend(backends.filter(|backend| *backend.id == id).map(|backend| backend.address.ip()));
         }
-        (!addresses.is_empty()).then(|| Named::Pod(addresses.into_iter().collect()))
+        (!addresses.is_empty()).then(|| NamedObject::Pod(addresses.into_iter().collect()))
     }
 
-    fn service(&self, key: &str) -> Option<Named> {
+    fn service(&self, key: &str) -> Option<NamedObject> {
         let frontends = || self.frontends().filter(|frontend| *frontend.service == *key);
         let addresses: BTreeSet<_> = frontends().map(|frontend| frontend.vip.ip()).collect();
         let backends = || frontends().flat_map(|frontend| frontend.backends());
         let ready: BTreeSet<_> = backends().filter(|it| takes_connections(it)).map(|it| it.address.ip()).collect();
         let others: BTreeSet<_> = backends().map(|it| it.address.ip()).filter(|it| !ready.contains(it)).collect();
         let endpoints = ready.into_iter().chain(others).collect();
-        (!addresses.is_empty()).then(|| Named::Service { addresses: addresses.into_iter().collect(), endpoints })
+        (!addresses.is_empty()).then(|| NamedObject::Service { addresses: addresses.into_iter().collect(), endpoints })
     }
 
     fn not_found(&self, kind: &str, word: &str) -> ApiError {
@@ -180,16 +180,16 @@ pub(crate) fn takes_connections(backend: &Backend) -> bool {
 /// Names by address, for many packets or flows.
 #[derive(Debug)]
 pub(crate) struct NameIndex {
-    directory: Directory,
+    directory: PodDirectory,
     pods: HashMap<IpAddr, Arc<Labels>>,
     /// The ports of Services and of their endpoints, with the protocol.
-    ports: HashMap<(SocketAddr, u8), Served>,
+    ports: HashMap<(SocketAddr, u8), ServedBy>,
     /// The earliest time of the next rebuild.
     kept_until: Instant,
 }
 
 #[derive(Debug)]
-struct Served {
+struct ServedBy {
     /// Absent for an endpoint of several Services.
     service: Option<Arc<str>>,
     pod: Option<Arc<str>>,
@@ -197,8 +197,8 @@ struct Served {
 
 impl NameIndex {
     /// Indexes again if pods or Services have changed.
-    pub(crate) fn refresh(&mut self, current: Directory) {
-        let Directory { identities, services, .. } = &self.directory;
+    pub(crate) fn refresh(&mut self, current: PodDirectory) {
+        let PodDirectory { identities, services, .. } = &self.directory;
         let is_stale = !Arc::ptr_eq(identities, &current.identities) || !Arc::ptr_eq(services, &current.services);
         if is_stale && Instant::now() >= self.kept_until {
             *self = current.index();
@@ -210,7 +210,7 @@ impl NameIndex {
         let served = |address, port| self.ports.get(&(SocketAddr::new(address, port), tuple.protocol));
         let (source, destination) = (served(tuple.src, tuple.src_port), served(tuple.dst, tuple.dst_port));
         // A hostNetwork pod shares its node's address, so only its port identifies it.
-        let pod = |address, served: Option<&Served>| {
+        let pod = |address, served: Option<&ServedBy>| {
             let labelled = self.pods.get(&address).and_then(|labels| pod_of(labels));
             labelled.or_else(|| Some(served?.pod.as_deref()?.to_owned()))
         };
@@ -262,7 +262,7 @@ pub(crate) mod tests {
         Arc::new(Frontend::new(service.into(), vip.parse().unwrap(), 6, &options, backends, Arc::default()))
     }
 
-    fn directory() -> Directory {
+    fn directory() -> PodDirectory {
         let pod = |address, namespace: &str, name: &str| {
             let pairs =
                 [(POD_NAMESPACE_LABEL, namespace.to_owned()), (POD_NAME_LABEL, pod_name_label(name).to_string())];
@@ -286,7 +286,7 @@ pub(crate) mod tests {
             ),
             frontend("own", "10.97.0.1:80", &[("one", "10.42.0.20:80")]),
         ];
-        Directory {
+        PodDirectory {
             identities: Arc::new(Identities::new(BTreeMap::from([(None, Arc::new(HostLabels { addresses }))]), vec![])),
             services: Arc::new(ServiceTable::new(Vec::new(), Vec::new(), frontends, 1)),
             shared: None,
@@ -297,19 +297,19 @@ pub(crate) mod tests {
     fn names_give_pods_and_services() {
         let find = |word: &str| directory().find(word).unwrap();
         assert_eq!(find("web"), None);
-        assert_eq!(find("bank/web"), Some(Named::Pod(vec![ip("10.42.0.6")])));
-        assert_eq!(find("shop/db-0"), Some(Named::Pod(vec![ip("10.42.1.5"), ip("fd42::5")])));
-        assert_eq!(find(&format!("shop/{}", "long".repeat(20))), Some(Named::Pod(vec![ip("10.42.0.7")])));
-        assert_eq!(find("ops/agent"), Some(Named::Pod(vec![ip("192.0.2.1")])), "a hostNetwork pod");
+        assert_eq!(find("bank/web"), Some(NamedObject::Pod(vec![ip("10.42.0.6")])));
+        assert_eq!(find("shop/db-0"), Some(NamedObject::Pod(vec![ip("10.42.1.5"), ip("fd42::5")])));
+        assert_eq!(find(&format!("shop/{}", "long".repeat(20))), Some(NamedObject::Pod(vec![ip("10.42.0.7")])));
+        assert_eq!(find("ops/agent"), Some(NamedObject::Pod(vec![ip("192.0.2.1")])), "a hostNetwork pod");
         let endpoints = vec![ip("10.42.1.5"), ip("10.42.0.9")];
-        assert_eq!(find("shop/db"), Some(Named::Service { addresses: vec![ip("10.96.0.9")], endpoints }));
+        assert_eq!(find("shop/db"), Some(NamedObject::Service { addresses: vec![ip("10.96.0.9")], endpoints }));
     }
 
     #[test]
     fn name_of_both_a_pod_and_a_service_needs_its_kind() {
         assert_eq!(directory().find("shop/web").unwrap_err().next, "write pod/shop/web or svc/shop/web");
-        assert!(matches!(directory().find("pod/shop/web"), Ok(Some(Named::Pod(_)))));
-        assert!(matches!(directory().find("svc/shop/web"), Ok(Some(Named::Service { .. }))));
+        assert!(matches!(directory().find("pod/shop/web"), Ok(Some(NamedObject::Pod(_)))));
+        assert!(matches!(directory().find("svc/shop/web"), Ok(Some(NamedObject::Service { .. }))));
     }
 
     #[test]

@@ -15,7 +15,7 @@ use overlay_wire::membership::Rights;
 use super::MembershipRequests;
 use crate::membership::IssuerRequest;
 use crate::process::clock::unix_ms;
-use crate::requests::writing::{Area, AreaFuture};
+use crate::requests::writing::{AreaFuture, DefinitionArea};
 
 #[derive(Debug)]
 pub(crate) struct HostArea {
@@ -30,7 +30,7 @@ impl HostArea {
     }
 }
 
-impl Area for HostArea {
+impl DefinitionArea for HostArea {
     fn kinds(&self) -> &'static [Kind] {
         &[Kind::HOST]
     }

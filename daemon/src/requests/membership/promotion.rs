@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
 
 use super::{MembershipRequests, POLL};
-use crate::changes::director_handle::{Change, MembershipChange};
+use crate::changes::director_handle::{DirectorRequest, MembershipChange};
 use crate::membership::{RightsWork, issuer_state};
 use crate::requests::traffic::queries::MemberQuery;
 use crate::requests::{done, not_found};
@@ -136,7 +136,7 @@ impl MembershipRequests {
 
     /// Whether another issuer has missed a rotation of the authority's key.
     async fn has_other_key(&self, host: HostId) -> Result<bool, ApiError> {
-        let heard = self.director.call(|reply| Change::Membership(MembershipChange::Hear(reply))).await?;
+        let heard = self.director.call(|reply| DirectorRequest::Membership(MembershipChange::Hear(reply))).await?;
         let Some((_, own)) = &heard.own else { return Ok(false) };
         Ok(heard.issuers.iter().any(|(issuer, body)| *issuer == host && body.ca != own.ca))
     }
@@ -196,7 +196,7 @@ impl MembershipRequests {
     async fn await_adoption(&self, host: HostId, name: &str) -> Result<Option<String>, ApiError> {
         let deadline = Instant::now() + ADOPTION_TIMEOUT;
         while Instant::now() < deadline {
-            let heard = self.director.call(|reply| Change::Membership(MembershipChange::Hear(reply))).await?;
+            let heard = self.director.call(|reply| DirectorRequest::Membership(MembershipChange::Hear(reply))).await?;
             if heard.outdated.iter().all(|(member, _)| *member != host) {
                 return Ok(None);
             }

@@ -20,7 +20,7 @@ use overlay_wire::membership::{CaId, Rights};
 use zeroize::Zeroizing;
 
 use super::{MembershipRequests, POLL};
-use crate::changes::director_handle::{Change, MembershipChange, RecoveryChange};
+use crate::changes::director_handle::{DirectorRequest, MembershipChange, RecoveryChange};
 use crate::driver::static_members;
 use crate::membership::{IssuerRequest, RecoveryOrder, RightsWork};
 use crate::requests::done;
@@ -142,8 +142,10 @@ impl MembershipRequests {
     async fn plan_recovery(&self, request: &RecoverRequest) -> Result<(RecoveryPlan, Vec<HostId>), ApiError> {
         let what = "the authority was not recovered";
         let since = request.since.unix_ms() / 1000;
-        let members =
-            self.director.call(|reply| Change::Membership(MembershipChange::MembersSince(since, reply))).await?;
+        let members = self
+            .director
+            .call(|reply| DirectorRequest::Membership(MembershipChange::MembersSince(since, reply)))
+            .await?;
         let members = members.map_err(|began| match began.map(timestamp).map(Timestamp::to_short_string) {
             Some(began) => ApiError::new(
                 Code::Conflict,
@@ -210,7 +212,8 @@ impl MembershipRequests {
     async fn await_members<'a>(&self, hosts: &'a [RecoveryHost]) -> Vec<&'a String> {
         let deadline = tokio::time::Instant::now() + FOLLOW_WITHIN;
         loop {
-            let Ok(members) = self.director.call(|reply| Change::Membership(MembershipChange::Members(reply))).await
+            let Ok(members) =
+                self.director.call(|reply| DirectorRequest::Membership(MembershipChange::Members(reply))).await
             else {
                 return Vec::new();
             };

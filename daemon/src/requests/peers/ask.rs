@@ -14,15 +14,15 @@ use overlay_wire::{Encapsulation, HostId, PeerIndex, Prefix};
 use rand_core::RngCore;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::changes::director_handle::{Change, DirectorHandle};
+use crate::changes::director_handle::{DirectorHandle, DirectorRequest};
 use crate::changes::member_probes::{MemberAnswer, MemberProbe};
-use crate::health::doctor::{self, Carrier, Data, PeerFindings, Sizes, Udp};
+use crate::health::doctor::{self, CarrierProtocol, EchoResult, PathSizes, PeerFindings, UdpProbeResult};
 use crate::requests::peers::PeerReport;
 use crate::requests::peers::indirect_paths;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_info::StaticHostInfo;
 use crate::state::packet_path::PacketPath;
-use crate::state::settings::Settings;
+use crate::state::settings::DaemonSettings;
 
 /// The overall timeout. The waits below add up to a third of it, and a slow round trip may lengthen each round of the
 /// size search.
@@ -53,7 +53,7 @@ const CLOCKS: usize = 16;
 const PATHS: usize = 16;
 const PATHS_LIMIT: Duration = Duration::from_secs(8);
 
-pub(crate) struct Answers {
+pub(crate) struct PeerAnswers {
     pub asked: PeerFindings,
     /// How far its clock is ahead, in seconds.
     pub clock: Option<i64>,
@@ -61,27 +61,27 @@ pub(crate) struct Answers {
 
 /// The addresses and carrier protocol of an echo.
 #[derive(Clone, Copy)]
-struct Target {
+struct EchoTarget {
     from: IpAddr,
     to: IpAddr,
-    carrier: Carrier,
+    carrier: CarrierProtocol,
 }
 
 /// Asks members and measures the paths to them.
 #[derive(Debug)]
-pub(crate) struct Prober {
+pub(crate) struct PeerProber {
     pub(crate) director: Arc<DirectorHandle>,
     pub(crate) gossip_view: Arc<GossipView>,
     pub(crate) host_info: Arc<StaticHostInfo>,
     pub(crate) packet_path: Arc<PacketPath>,
     pub(crate) peer_table: Arc<PeerTable>,
-    pub(crate) settings: Arc<Settings>,
+    pub(crate) settings: Arc<DaemonSettings>,
     pub(crate) peer_report: Arc<PeerReport>,
 }
 
-impl Prober {
+impl PeerProber {
     /// Runs all probes against one peer.
-    pub(crate) async fn ask_peer(&self, status: &PeerStatus) -> Answers {
+    pub(crate) async fn ask_peer(&self, status: &PeerStatus) -> PeerAnswers {
         let member = status.id;
         let view = match member {
             Some(host) => self.member(host).await,
@@ -97,7 +97,7 @@ impl Prober {
             Some((target, _)) => self.find_size(member, *target).await,
             None => None,
         };
-        let carried = |(target, answered): (&Target, &u32)| Data {
+        let carried = |(target, answered): (&EchoTarget, &u32)| EchoResult {
             carrier: target.carrier,
             sent: TRIES,
             answered: *answered,
@@ -122,7 +122,7 @@ impl Prober {
             sizes,
             no_clock: clock.is_none().then(|| no_clock(status, udp)),
         };
-        Answers { asked, clock: clock.map(seconds) }
+        PeerAnswers { asked, clock: clock.map(seconds) }
     }
 
     /// Asks reachable members for their clocks. Returns the name of each that answered, and how many seconds it is ahead.
@@ -153,7 +153,7 @@ impl Prober {
     }
 
     /// Measures the paths to reachable members. In a large cluster each run starts at another member.
-    pub(crate) async fn ask_sizes(&self) -> Vec<(String, Sizes)> {
+    pub(crate) async fn ask_sizes(&self) -> Vec<(String, PathSizes)> {
         let view = self.gossip_view.view.load_full();
         let mut members: Vec<&MemberView> = view.members.iter().filter(|member| member.state.is_reachable()).collect();
         if members.len() > PATHS {
@@ -169,7 +169,7 @@ impl Prober {
     }
 
     /// Measures one path, unless it loses small packets too.
-    async fn measure(&self, member: &MemberView) -> Option<(String, Sizes)> {
+    async fn measure(&self, member: &MemberView) -> Option<(String, PathSizes)> {
         // The first target has the same addresses for every encapsulation.
         let target = *targets(&self.host_info, member, Encapsulation::Wireguard).first()?;
         self.largest_of(target, &[SMALLEST], LAST_ANSWER).await?;
@@ -178,17 +178,17 @@ impl Prober {
 
     async fn probe(&self, members: Vec<HostId>, probe: MemberProbe) -> Option<mpsc::Receiver<MemberAnswer>> {
         let (listener, answers) = mpsc::channel(64);
-        self.director.changes.send(Change::Ask(members, probe, listener)).await.ok().map(|()| answers)
+        self.director.changes.send(DirectorRequest::Ask(members, probe, listener)).await.ok().map(|()| answers)
     }
 
     async fn member(&self, host: HostId) -> Option<MemberView> {
         let (answer, answered) = oneshot::channel();
-        self.director.changes.send(Change::Member(host, answer)).await.ok()?;
+        self.director.changes.send(DirectorRequest::Member(host, answer)).await.ok()?;
         answered.await.ok().flatten()
     }
 
     /// Probes the UDP port; `None` for a foreign peer.
-    async fn ask_port(&self, member: Option<HostId>, endpoint: Option<SocketAddr>) -> Option<Udp> {
+    async fn ask_port(&self, member: Option<HostId>, endpoint: Option<SocketAddr>) -> Option<UdpProbeResult> {
         let member = member?;
         let refusal = async {
             // A member that answers never gets the byte.
@@ -202,14 +202,14 @@ impl Prober {
         };
         let refused = tokio::select! {
             // Only an answer ends the wait for a refusal.
-            Some(round_trip) = self.reach(member) => return Some(Udp::Answered { round_trip }),
+            Some(round_trip) = self.reach(member) => return Some(UdpProbeResult::Answered { round_trip }),
             refused = refusal => refused,
         };
         if refused {
-            return Some(Udp::Refused);
+            return Some(UdpProbeResult::Refused);
         }
         let last = self.member(member).await.and_then(|view| view.last_heard);
-        Some(Udp::Silent { heard: last.is_some_and(|last| last.elapsed() < HEARD_WITHIN) })
+        Some(UdpProbeResult::Silent { heard: last.is_some_and(|last| last.elapsed() < HEARD_WITHIN) })
     }
 
     /// Probes a member with retries, and returns the round-trip time of the first answer.
@@ -260,14 +260,14 @@ impl Prober {
     }
 
     /// Sends a few small echoes to all targets at once, and returns the reply count of each.
-    async fn echo(&self, targets: &[Target]) -> Vec<u32> {
-        let rounds = targets.iter().map(|target| Echoes::begin(&self.packet_path, *target, TRIES));
-        let rounds: Vec<Echoes> = rounds.collect();
+    async fn echo(&self, targets: &[EchoTarget]) -> Vec<u32> {
+        let rounds = targets.iter().map(|target| EchoSession::begin(&self.packet_path, *target, TRIES));
+        let rounds: Vec<EchoSession> = rounds.collect();
         for sequence in 1..=TRIES {
             rounds.iter().for_each(|echoes| echoes.send(sequence, probe::PAYLOAD));
             let last = sequence == TRIES;
             let deadline = Instant::now() + if last { LAST_ANSWER } else { TRY_EVERY / 2 };
-            let done = |echoes: &Echoes| echoes.answered() == sequence;
+            let done = |echoes: &EchoSession| echoes.answered() == sequence;
             while Instant::now() < deadline && !(last && rounds.iter().all(done)) {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
@@ -276,13 +276,13 @@ impl Prober {
     }
 
     /// Finds the largest packet that is echoed. Each round tries many sizes at once and narrows the range.
-    async fn find_size(&self, member: Option<HostId>, target: Target) -> Option<Sizes> {
+    async fn find_size(&self, member: Option<HostId>, target: EchoTarget) -> Option<PathSizes> {
         let peer = self.peer_table.find_peer(&PeerKind::Member(member?))?;
         let (advertised, outside, overhead) = advertised_size(&self.packet_path, peer.index)?;
         let wait = SIZE_ROUND + peer.probes.lock().round_trip().unwrap_or_default().min(MAX_ROUND_TRIP);
-        let mut sizes = Sizes { advertised, largest: advertised.min(SMALLEST), overhead, route: None };
+        let mut sizes = PathSizes { advertised, largest: advertised.min(SMALLEST), overhead, route: None };
         if self.largest_of(target, &[advertised], wait).await.is_some() {
-            return Some(Sizes { largest: advertised, ..sizes });
+            return Some(PathSizes { largest: advertised, ..sizes });
         }
         sizes.route = doctor::describe_route(outside, self.settings.config.load().plumbing.mark_socket);
         let mut refused = advertised;
@@ -305,13 +305,13 @@ impl Prober {
         }
         // The first full-size echoes may have been lost by chance, so try again before reporting it.
         let again = self.largest_of(target, &[advertised], wait).await;
-        Some(Sizes { largest: again.unwrap_or(sizes.largest), ..sizes })
+        Some(PathSizes { largest: again.unwrap_or(sizes.largest), ..sizes })
     }
 
     /// The largest of these sizes that comes back.
-    async fn largest_of(&self, target: Target, tried: &[u16], wait: Duration) -> Option<u16> {
+    async fn largest_of(&self, target: EchoTarget, tried: &[u16], wait: Duration) -> Option<u16> {
         let headers = if target.to.is_ipv4() { 28 } else { 48 };
-        let echoes = Echoes::begin(&self.packet_path, target, tried.len() as u32 * EACH_SIZE);
+        let echoes = EchoSession::begin(&self.packet_path, target, tried.len() as u32 * EACH_SIZE);
         for (sequence, size) in (1..).zip(tried.iter().flat_map(|size| [size; EACH_SIZE as usize])) {
             echoes.send(sequence, usize::from(*size).saturating_sub(headers));
         }
@@ -328,15 +328,15 @@ impl Prober {
 }
 
 /// Echoes in flight to one target.
-struct Echoes {
+struct EchoSession {
     packet_path: Arc<PacketPath>,
-    target: Target,
+    target: EchoTarget,
     number: u64,
     id: u16,
 }
 
-impl Echoes {
-    fn begin(packet_path: &Arc<PacketPath>, target: Target, count: u32) -> Self {
+impl EchoSession {
+    fn begin(packet_path: &Arc<PacketPath>, target: EchoTarget, count: u32) -> Self {
         let id = (rand_core::OsRng.next_u32() >> 16) as u16;
         let progress = PingProgress {
             peer: String::new(),
@@ -355,7 +355,7 @@ impl Echoes {
     }
 
     fn send(&self, sequence: u32, payload: usize) {
-        let Target { from, to, .. } = self.target;
+        let EchoTarget { from, to, .. } = self.target;
         if let Some(packet) = probe::echo_request(from, to, self.id, sequence as u16, payload) {
             self.packet_path.shared.pings.sent(self.number, sequence, Instant::now());
             self.packet_path.workers.inject(packet);
@@ -380,21 +380,21 @@ impl Echoes {
 }
 
 /// The addresses of a member that must answer, one for each protocol that carries packets to it.
-fn targets(host_info: &StaticHostInfo, view: &MemberView, encapsulation: Encapsulation) -> Vec<Target> {
+fn targets(host_info: &StaticHostInfo, view: &MemberView, encapsulation: Encapsulation) -> Vec<EchoTarget> {
     let prefixes = view.host_record.iter().flat_map(|record| &record.prefixes);
     let own = |ipv4: bool| host_info.addresses.iter().copied().find(|own| own.is_ipv4() == ipv4);
-    let mut found: Vec<Target> = Vec::new();
+    let mut found: Vec<EchoTarget> = Vec::new();
     for to in prefixes.map(Prefix::host_address) {
         let carrier = match (encapsulation, to.is_ipv4()) {
-            (Encapsulation::Wireguard, _) => Carrier::Wireguard,
-            (Encapsulation::Gre, _) => Carrier::Gre,
-            (Encapsulation::Ipip, true) => Carrier::Ipv4,
-            (Encapsulation::Ipip, false) => Carrier::Ipv6,
+            (Encapsulation::Wireguard, _) => CarrierProtocol::Wireguard,
+            (Encapsulation::Gre, _) => CarrierProtocol::Gre,
+            (Encapsulation::Ipip, true) => CarrierProtocol::Ipv4,
+            (Encapsulation::Ipip, false) => CarrierProtocol::Ipv6,
         };
         if let Some(from) = own(to.is_ipv4())
             && !found.iter().any(|target| target.carrier == carrier)
         {
-            found.push(Target { from, to, carrier });
+            found.push(EchoTarget { from, to, carrier });
         }
     }
     found
@@ -407,11 +407,11 @@ fn advertised_size(packet_path: &PacketPath, index: PeerIndex) -> Option<(u16, I
     sizes::outer(snapshot.peer(index)?).map(|(to, overhead)| (advertised, to, overhead))
 }
 
-fn no_clock(status: &PeerStatus, udp: Option<Udp>) -> String {
+fn no_clock(status: &PeerStatus, udp: Option<UdpProbeResult>) -> String {
     let name = &status.name;
     match udp {
         _ if status.kind == ShownKind::Foreign => format!("{name} is a foreign peer and does not report its time"),
-        Some(Udp::Answered { .. }) => {
+        Some(UdpProbeResult::Answered { .. }) => {
             format!("{name} did not report its time: its release cannot, or the response was lost")
         }
         _ => format!("{name} does not answer, so its clock is not known"),

@@ -10,7 +10,7 @@ use overlay_forwarder::underlay::route::are_private_elsewhere;
 use overlay_routing::gossip::{IndirectPath, MemberView};
 use overlay_wire::gossip::body::{FEATURE_INDIRECT_PATHS, FEATURE_USES_RELAYS};
 
-use crate::health::doctor::{Cause, NoPath};
+use crate::health::doctor::{NoPath, NoPathCause};
 use crate::requests::peers::no_path::{self, OwnSide};
 use crate::state::gossip_view::GossipView;
 
@@ -28,7 +28,7 @@ pub(crate) fn no_direct_path(gossip_view: &GossipView, config: &Config, member: 
     let without_udp = |why: String, between: &str| NoPath {
         why,
         next: format!("let UDP {port} and its answers through between {between}"),
-        cause: Cause::NoUdp,
+        cause: NoPathCause::NoUdp,
     };
     if is_stream(member) {
         return without_udp(format!("{name} answers over TCP, but not over UDP"), &format!("this host and {name}"));

@@ -9,7 +9,7 @@ use overlay_director::HostKind;
 use overlay_routing::gossip::{DownReason, MemberState, MemberView};
 use overlay_wire::gossip::body::FEATURE_NAT;
 
-use crate::health::doctor::{Cause, NoPath};
+use crate::health::doctor::{NoPath, NoPathCause};
 
 /// The time after a start within which live members answer.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
@@ -57,7 +57,7 @@ pub(crate) fn explain(
         return NoPath {
             why: format!("only {theirs} addresses of {name} are known, and this host has only {ours}"),
             next: format!("give this host an {theirs} address, or {name} an {ours} address"),
-            cause: Cause::Families,
+            cause: NoPathCause::Families,
         };
     }
     if is_between_nats(member, own) {
@@ -67,7 +67,7 @@ pub(crate) fn explain(
                 "forward UDP {port} to one of the two in its router and write the outside address as node.endpoints there, \
                  or let the routers keep the source port"
             ),
-            cause: Cause::Nats,
+            cause: NoPathCause::Nats,
         };
     }
     let why = match member.candidates.as_slice() {
@@ -86,7 +86,7 @@ pub(crate) fn explain(
                 next: format!(
                     "let UDP {port} out of that network, or write the public address of {name} as node.endpoints there"
                 ),
-                cause: Cause::Elsewhere,
+                cause: NoPathCause::Elsewhere,
             };
         }
         return NoPath {
@@ -95,7 +95,7 @@ pub(crate) fn explain(
                 "see that {name} runs, and write its public address beside the private one as node.endpoints there; then \
                  `overlayctl config reload`, and open UDP {port}"
             ),
-            cause: Cause::Elsewhere,
+            cause: NoPathCause::Elsewhere,
         };
     }
     if member.state == MemberState::Degraded || member.bypass.is_some() {
@@ -105,13 +105,13 @@ pub(crate) fn explain(
                 "look at the route and at filters that name one of the two addresses, here and on {name}: `traceroute -U -p {port} \
                  ADDRESS`; where it has another address: `overlayctl peer set {name} endpoint=ADDRESS`"
             ),
-            cause: Cause::Path,
+            cause: NoPathCause::Path,
         };
     }
     let next = format!(
         "`overlayctl doctor --peer {name}`; where it has another address now: `overlayctl peer set {name} endpoint=ADDRESS`"
     );
-    NoPath { why, next, cause: Cause::Silence }
+    NoPath { why, next, cause: NoPathCause::Silence }
 }
 
 /// The problem of a certified member that no other member answers. Members ignore a host that was revoked while it was away, so it
@@ -186,11 +186,11 @@ mod tests {
             |member: &MemberView, is_elsewhere: bool| explain(member, OwnSide::BehindNat, &[], 51821, |_| is_elsewhere);
         let (elsewhere, near) = (explained(&member, true), explained(&member, false));
         assert!(
-            elsewhere.cause == Cause::Elsewhere && elsewhere.next.contains("node.endpoints there"),
+            elsewhere.cause == NoPathCause::Elsewhere && elsewhere.next.contains("node.endpoints there"),
             "{elsewhere:?}"
         );
         assert!(elsewhere.why.starts_with(&near.why), "{elsewhere:?}");
-        assert!(near.cause == Cause::Silence && near.next.contains("overlayctl doctor --peer h2"), "{near:?}");
+        assert!(near.cause == NoPathCause::Silence && near.next.contains("overlayctl doctor --peer h2"), "{near:?}");
         let heard = MemberView { last_heard: Some(Instant::now()), ..member };
         assert_eq!(explained(&heard, true), near, "a private network may be routed");
     }
@@ -204,9 +204,9 @@ mod tests {
             explain(&member, OwnSide::BehindNat, &[address(own)], 51821, |_| false)
         };
         let families = explained(MemberState::Down, "192.0.2.1:51821");
-        assert!(families.cause == Cause::Families && families.next.contains("this host an IPv6"), "{families:?}");
-        assert_eq!(explained(MemberState::Degraded, "[2001:db8::1]:51821").cause, Cause::Path);
-        assert_eq!(explained(MemberState::Down, "[2001:db8::1]:51821").cause, Cause::Silence);
+        assert!(families.cause == NoPathCause::Families && families.next.contains("this host an IPv6"), "{families:?}");
+        assert_eq!(explained(MemberState::Degraded, "[2001:db8::1]:51821").cause, NoPathCause::Path);
+        assert_eq!(explained(MemberState::Down, "[2001:db8::1]:51821").cause, NoPathCause::Silence);
     }
 
     #[test]

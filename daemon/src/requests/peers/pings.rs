@@ -16,7 +16,7 @@ use crate::requests::peers::PeerReport;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_info::StaticHostInfo;
 use crate::state::packet_path::PacketPath;
-use crate::state::settings::Settings;
+use crate::state::settings::DaemonSettings;
 
 /// The timeout of the last echo.
 const LAST_ANSWER: Duration = Duration::from_secs(1);
@@ -29,7 +29,7 @@ pub(crate) struct PingRequests {
     pub(crate) gossip_view: Arc<GossipView>,
     pub(crate) host_info: Arc<StaticHostInfo>,
     pub(crate) packet_path: Arc<PacketPath>,
-    pub(crate) settings: Arc<Settings>,
+    pub(crate) settings: Arc<DaemonSettings>,
     pub(crate) peer_report: Arc<PeerReport>,
 }
 

@@ -12,11 +12,11 @@ use crate::health::doctor::NoPath;
 use crate::requests::peers::indirect_paths;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_info::StaticHostInfo;
-use crate::state::settings::Settings;
+use crate::state::settings::DaemonSettings;
 
 /// Local information that gossip does not supply.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Here<'a> {
+pub(crate) struct LocalContext<'a> {
     pub gossip_view: &'a GossipView,
     pub config: &'a Config,
     /// Whether the member is reached inside this host's `trusted_underlay`.
@@ -28,10 +28,10 @@ pub(crate) fn of_member(
     member: &MemberView,
     status: &PeerStatus,
     asked: Encapsulation,
-    here: Here<'_>,
+    here: LocalContext<'_>,
 ) -> Vec<Problem> {
     let mut problems = Vec::new();
-    let Here { gossip_view, config, is_trusted } = here;
+    let LocalContext { gossip_view, config, is_trusted } = here;
     let port = config.overlay.listen_port;
     let is_known_by_others = member.state == MemberState::New && member.host_record.is_some();
     let explain = || {
@@ -141,7 +141,7 @@ pub(crate) fn of_member(
 /// Problems with the size of IPv6 packets to a peer. `theirs` is the MTU of its TUN, if it announces one.
 pub(crate) fn of_sizes(
     host_info: &StaticHostInfo,
-    settings: &Settings,
+    settings: &DaemonSettings,
     path: &PathPeer,
     status: &PeerStatus,
     theirs: Option<Mtu>,

@@ -29,11 +29,11 @@ use crate::membership::MembershipState;
 use crate::process::clock::unix_ms;
 use crate::requests::policy::PolicyRequests;
 use crate::requests::policy::policy_notes::lost_protection;
-use crate::requests::writing::{Area, AreaFuture, Committed, DefinitionWriter};
-use crate::state::cluster_policy::ClusterPolicy;
+use crate::requests::writing::{AreaFuture, CommittedChange, DefinitionArea, DefinitionWriter};
+use crate::state::cluster_policy::ClusterPolicyState;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_info::StaticHostInfo;
-use crate::state::settings::Settings;
+use crate::state::settings::DaemonSettings;
 
 /// The shortest trial. It leaves time to type and deliver a confirmation.
 const MIN_TRIAL_SECS: u32 = 5;
@@ -88,8 +88,8 @@ pub(crate) struct ClusterPolicyRequests {
     pub(crate) host_info: Arc<StaticHostInfo>,
     pub(crate) member_state: Arc<MembershipState>,
     pub(crate) peer_table: Arc<PeerTable>,
-    pub(crate) policy_state: Arc<ClusterPolicy>,
-    pub(crate) settings: Arc<Settings>,
+    pub(crate) policy_state: Arc<ClusterPolicyState>,
+    pub(crate) settings: Arc<DaemonSettings>,
     pub(crate) policy_requests: Arc<PolicyRequests>,
     pub(crate) writer: Arc<DefinitionWriter>,
 }
@@ -190,7 +190,7 @@ impl ClusterPolicyRequests {
     }
 
     /// Returns the answer that names the revision of a change, or the active one if there was nothing to do.
-    fn written(&self, committed: Committed) -> Result<Response, ApiError> {
+    fn written(&self, committed: CommittedChange) -> Result<Response, ApiError> {
         let trial = committed.report.trial;
         let notes = committed.report.into_done()?.notes;
 
@@ -382,7 +382,7 @@ impl ClusterPolicyRequests {
     }
 }
 
-impl Area for ClusterPolicyRequests {
+impl DefinitionArea for ClusterPolicyRequests {
     fn kinds(&self) -> &'static [Kind] {
         &[Kind::POLICY]
     }

@@ -8,12 +8,12 @@ use overlay_dataplane::{MAX_RATE, MIN_RATE};
 use overlay_plumbing::PlumbingHandle;
 use overlay_wire::Prefix;
 
-use crate::changes::director_handle::{Change, DirectorHandle};
+use crate::changes::director_handle::{DirectorHandle, DirectorRequest};
 use crate::requests::lookup::containers::ContainerLookup;
 use crate::requests::{done, not_found};
-use crate::state::limits::{Limits, MAX_LIMITS, Target};
+use crate::state::limits::{LimitStore, LimitTarget, MAX_LIMITS};
 use crate::state::packet_path::PacketPath;
-use crate::storage::StateError;
+use crate::storage::StateFileError;
 
 /// The highest packet rate accepted, per second.
 const MAX_PACKETS: u64 = 1_000_000_000;
@@ -24,7 +24,7 @@ const MAX_BURST: u64 = 1 << 32;
 pub(crate) struct LimitRequests {
     pub(crate) containers: Arc<ContainerLookup>,
     pub(crate) director: Arc<DirectorHandle>,
-    pub(crate) limits: Arc<Limits>,
+    pub(crate) limits: Arc<LimitStore>,
     pub(crate) packet_path: Arc<PacketPath>,
     pub(crate) plumbing: PlumbingHandle,
 }
@@ -88,23 +88,23 @@ impl LimitRequests {
     /// Returns each target with the selector that its limit is kept under.
     ///
     /// A container has one for each link, under the endpoint's name, so that all its names lead to the same limits.
-    async fn limit_targets(&self, selector: &str) -> Result<Vec<(String, Target)>, ApiError> {
+    async fn limit_targets(&self, selector: &str) -> Result<Vec<(String, LimitTarget)>, ApiError> {
         if let Some(name) = selector.strip_prefix("peer:") {
             crate::requests::peer_named(&self.packet_path, name)?;
-            return Ok(vec![(selector.to_owned(), Target::Peer(name.to_owned()))]);
+            return Ok(vec![(selector.to_owned(), LimitTarget::Peer(name.to_owned()))]);
         }
         let address = selector.parse().map(Prefix::host);
         if let Some(prefix) = address.ok().or_else(|| selector.parse::<Prefix>().ok()) {
-            return Ok(vec![(selector.to_owned(), Target::Prefix(prefix))]);
+            return Ok(vec![(selector.to_owned(), LimitTarget::Prefix(prefix))]);
         }
         let links = self.containers.local(selector).await.one()?;
         let leases = self.plumbing.read(|plumber| plumber.endpoints()).await.unwrap_or_default();
         let target = |link: EndpointInfo| {
             let lease = leases.iter().find(|lease| lease.name == link.name)?;
             let prefixes = lease.addresses.iter().copied().map(Prefix::host).collect();
-            Some((link.name, Target::Container { lease: lease.id, prefixes }))
+            Some((link.name, LimitTarget::Container { lease: lease.id, prefixes }))
         };
-        let targets: Vec<(String, Target)> = links.into_iter().filter_map(target).collect();
+        let targets: Vec<(String, LimitTarget)> = links.into_iter().filter_map(target).collect();
         if targets.is_empty() {
             return Err(not_found("endpoint", selector, "overlayctl endpoint list"));
         }
@@ -124,7 +124,7 @@ impl LimitRequests {
     async fn rebuild(&self) {
         // A director that has ended has no packet path to rebuild.
         let (built, done) = tokio::sync::oneshot::channel();
-        if self.director.changes.send(Change::Rebuild(built)).await.is_ok() {
+        if self.director.changes.send(DirectorRequest::Rebuild(built)).await.is_ok() {
             let _ = done.await;
         }
     }
@@ -158,7 +158,7 @@ fn too_many() -> ApiError {
     )
 }
 
-fn not_saved(error: StateError) -> ApiError {
+fn not_saved(error: StateFileError) -> ApiError {
     ApiError::new(
         Code::Io,
         "the limit was not changed",

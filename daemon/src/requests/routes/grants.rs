@@ -23,12 +23,12 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 pub(crate) use self::area::GrantArea;
-use crate::changes::director_handle::{Change, MembershipChange};
+use crate::changes::director_handle::{DirectorRequest, MembershipChange};
 use crate::membership::IssuerRequest;
 use crate::process::clock::unix_ms;
 use crate::process::errors::ended;
 use crate::requests::membership::MembershipRequests;
-use crate::requests::writing::Transaction;
+use crate::requests::writing::WriteTransaction;
 use crate::requests::{done, not_found};
 
 /// The number of requests to an issuer, and the timeout of each.
@@ -55,7 +55,7 @@ impl MembershipRequests {
     /// Stores a change that was made to the `earlier` certificate. If that fails, the change is rolled back.
     pub(crate) async fn store_grant(
         &self,
-        transaction: Transaction,
+        transaction: WriteTransaction,
         member: HostId,
         prefix: Prefix,
         earlier: &Certificate,
@@ -239,7 +239,7 @@ impl MembershipRequests {
             return self.ask_issuer(IssuerRequest::Regrant(self.host_info.id, request)).await.map(drop);
         }
         let (sent, was_sent) = oneshot::channel();
-        let change = Change::Membership(MembershipChange::RequestRegrant { request, attempt, sent });
+        let change = DirectorRequest::Membership(MembershipChange::RequestRegrant { request, attempt, sent });
         self.director.changes.send(change).await.map_err(|_| ended("director"))?;
         // A host that has just started needs a moment to find the issuers.
         if was_sent.await != Ok(true) && attempt > 1 {

@@ -15,15 +15,15 @@ use super::edge::EdgeRequests;
 use crate::discovery::services::ServiceState;
 use crate::process::clock::unix_ms;
 use crate::process::errors::ended;
-use crate::requests::writing::{Area, AreaFuture, DefinitionWriter};
+use crate::requests::writing::{AreaFuture, DefinitionArea, DefinitionWriter};
 use crate::requests::{done, not_found};
-use crate::state::settings::Settings;
+use crate::state::settings::DaemonSettings;
 
 #[derive(Debug)]
 pub(crate) struct ServiceDefinitions {
     pub(crate) edge_requests: Arc<EdgeRequests>,
     pub(crate) service_state: Arc<ServiceState>,
-    pub(crate) settings: Arc<Settings>,
+    pub(crate) settings: Arc<DaemonSettings>,
     pub(crate) writer: Arc<DefinitionWriter>,
 }
 
@@ -61,7 +61,7 @@ impl ServiceDefinitions {
     }
 }
 
-impl Area for ServiceDefinitions {
+impl DefinitionArea for ServiceDefinitions {
     fn kinds(&self) -> &'static [Kind] {
         Definition::KINDS
     }

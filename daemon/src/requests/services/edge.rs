@@ -15,14 +15,14 @@ use overlay_routing::definitions::{Definitions, Entry};
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::edge::{EdgeDefinition, Purpose};
 
-use crate::changes::director_handle::{Change, DirectorHandle};
+use crate::changes::director_handle::{DirectorHandle, DirectorRequest};
 use crate::discovery::services::ServiceState;
 use crate::edge::EdgeState;
 use crate::process::clock::unix_ms;
-use crate::requests::writing::{Area, AreaFuture, DefinitionWriter};
+use crate::requests::writing::{AreaFuture, DefinitionArea, DefinitionWriter};
 use crate::requests::{done, not_found};
 use crate::state::gossip_view::GossipView;
-use crate::state::settings::Settings;
+use crate::state::settings::DaemonSettings;
 
 /// The timeout and poll interval for the election of a new address.
 const ELECTION: Duration = Duration::from_secs(4);
@@ -33,7 +33,7 @@ pub(crate) struct EdgeRequests {
     pub(crate) director: Arc<DirectorHandle>,
     pub(crate) gossip_view: Arc<GossipView>,
     pub(crate) service_state: Arc<ServiceState>,
-    pub(crate) settings: Arc<Settings>,
+    pub(crate) settings: Arc<DaemonSettings>,
     pub(crate) state: Arc<EdgeState>,
     pub(crate) writer: Arc<DefinitionWriter>,
 }
@@ -119,7 +119,7 @@ impl EdgeRequests {
     }
 }
 
-impl Area for EdgeRequests {
+impl DefinitionArea for EdgeRequests {
     fn kinds(&self) -> &'static [Kind] {
         EdgeDefinition::KINDS
     }
@@ -137,7 +137,7 @@ impl Area for EdgeRequests {
 
     fn settle<'a>(&'a self, changed: &'a [Key]) -> AreaFuture<'a, Vec<String>> {
         Box::pin(async {
-            self.director.call(Change::Edge).await?;
+            self.director.call(DirectorRequest::Edge).await?;
             let addresses = addresses_of(&self.writer.current(), changed.iter());
             Ok(self.await_election(&addresses).await)
         })

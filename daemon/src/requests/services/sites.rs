@@ -17,18 +17,18 @@ use overlay_wire::definition::{Key, Kind};
 use overlay_wire::edge::{EdgeDefinition, Public};
 use tokio::time::timeout;
 
-use crate::changes::director_handle::{Change, DirectorHandle};
+use crate::changes::director_handle::{DirectorHandle, DirectorRequest};
 use crate::coordinator::HostReader;
 use crate::discovery::services::ServiceState;
 use crate::process::clock::unix_ms;
 use crate::process::errors::ended;
 use crate::requests::proxy_link::{ProxyLink, WATCH_TIMEOUT};
 use crate::requests::services::edge::EdgeRequests;
-use crate::requests::writing::{Area, AreaFuture, DefinitionWriter};
+use crate::requests::writing::{AreaFuture, DefinitionArea, DefinitionWriter};
 use crate::requests::{done, not_found};
 use crate::sites::SiteState;
 use crate::state::coordinator::SharedCoordinator;
-use crate::state::settings::Settings;
+use crate::state::settings::DaemonSettings;
 
 const UNCHANGED: &str = "nothing was changed";
 
@@ -42,12 +42,12 @@ pub(crate) struct SiteRequests {
     pub(crate) host_reader: Arc<HostReader>,
     pub(crate) link: ProxyLink,
     pub(crate) service_state: Arc<ServiceState>,
-    pub(crate) settings: Arc<Settings>,
+    pub(crate) settings: Arc<DaemonSettings>,
     pub(crate) sites: Arc<SiteState>,
     pub(crate) writer: Arc<DefinitionWriter>,
 }
 
-impl Area for SiteRequests {
+impl DefinitionArea for SiteRequests {
     fn kinds(&self) -> &'static [Kind] {
         &sites::KINDS
     }
@@ -192,7 +192,7 @@ impl SiteRequests {
     async fn read_inputs(&self) -> Result<(SiteInputs, GossipInputs), ApiError> {
         let host = self.host_reader.read();
         let inputs = self.coordinator.read().site_inputs(&host);
-        let update = self.director.call(|done| Change::ReadSites(BTreeSet::new(), done)).await?;
+        let update = self.director.call(|done| DirectorRequest::ReadSites(BTreeSet::new(), done)).await?;
         Ok((inputs, update))
     }
 

@@ -15,7 +15,7 @@ use overlay_dataplane::{DecidedBy, DefaultReason, DropReason, Outcome, Stage, St
 use overlay_wire::packet::protocol::{ICMP, ICMPV6, has_ports};
 use overlay_wire::policy::{Protocol, domain};
 
-use super::{End, Tracer};
+use super::{PacketEnd, PacketTracer};
 use crate::discovery::names::{OwnLookups, refusal_text};
 use crate::requests::not_found;
 
@@ -35,7 +35,7 @@ pub(crate) struct DomainPath {
     is_answered: bool,
 }
 
-impl Tracer {
+impl PacketTracer {
     /// Whether a word that names nothing in the cluster may be an outside name.
     pub(super) fn is_domain(&self, word: &str) -> bool {
         let own = format!("*.{}", self.settings.config.load().dns.domain.trim_end_matches('.'));
@@ -156,7 +156,7 @@ impl Tracer {
     /// The first address of a word that is one of this host's containers. Only their own host judges their queries.
     async fn own_container(&self, word: &str) -> Result<IpAddr, ApiError> {
         let leases = self.plumbing.read(|plumber| plumber.endpoints()).await.unwrap_or_default();
-        let candidates = self.candidates(word, End::Source, &leases).await?;
+        let candidates = self.candidates(word, PacketEnd::Source, &leases).await?;
         let snapshot = self.packet_path.shared.snapshot.load();
         let refused =
             |why, next| ApiError::new(Code::Invalid, format!("no domain can be tested from {word}"), why, next);

@@ -11,11 +11,11 @@ use overlay_wire::HostId;
 use overlay_wire::edge::Purpose;
 use overlay_wire::gossip::TracedPacket;
 
-use super::Tracer;
+use super::PacketTracer;
 use crate::requests::lookup::pod_names::takes_connections;
 
 /// The steps of a packet before the packet path, as at a public address.
-pub(super) struct Arrival {
+pub(super) struct ArrivalSteps {
     pub(super) steps: Vec<TraceStep>,
     /// The packet as it goes on from this host.
     pub(super) translated: Option<TracedPacket>,
@@ -23,15 +23,15 @@ pub(super) struct Arrival {
     pub(super) missing: Option<String>,
 }
 
-impl Arrival {
+impl ArrivalSteps {
     pub(super) fn of(step: TraceStep, translated: Option<TracedPacket>) -> Self {
         Self { steps: vec![step], translated, missing: None }
     }
 }
 
-impl Tracer {
+impl PacketTracer {
     /// The first steps of a packet from outside to a public address; `None` for any other packet.
-    pub(super) fn arrival(&self, packet: &TracedPacket) -> Option<Arrival> {
+    pub(super) fn arrival(&self, packet: &TracedPacket) -> Option<ArrivalSteps> {
         let report = self.edge.report.load();
         let table = self.packet_path.shared.services.load();
         let at_port = table.find((packet.dst, packet.dst_port).into(), packet.protocol);
@@ -51,7 +51,7 @@ impl Tracer {
             text,
             permit: permit.map(str::to_owned),
         };
-        let mut arrival = Arrival { steps: Vec::new(), translated: None, missing: None };
+        let mut arrival = ArrivalSteps { steps: Vec::new(), translated: None, missing: None };
         let Some(announcer) = announcer else {
             let text = format!("{address} is the public address of {name}, and no host announces it: {note}");
             arrival.steps.push(step("edge", TraceOutcome::NoRoute, text, Some("`overlayctl status` says what to do")));

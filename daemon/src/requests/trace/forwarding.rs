@@ -9,11 +9,11 @@ use overlay_plumbing::lease::Lease;
 use overlay_wire::Prefix;
 use overlay_wire::gossip::TracedPacket;
 
-use super::Tracer;
-use super::sender::Sender;
+use super::PacketTracer;
+use super::sender::SenderKind;
 use crate::health::doctor::outgoing_interfaces;
 
-impl Tracer {
+impl PacketTracer {
     /// Ends a path that passes if the kernel would drop its packet. `called` is the packet as it was sent, and `translated` as it is delivered.
     /// Returns the doubt, if a rule may or may not match.
     pub(super) async fn check_forwarding(
@@ -31,14 +31,14 @@ impl Tracer {
 
         let tun = &config.overlay.interface;
         let outside = |address: IpAddr| match self.sender(address) {
-            Sender::Outside | Sender::Behind => {
+            SenderKind::Outside | SenderKind::Behind => {
                 outgoing_interfaces(&[address], config.plumbing.mark_socket).pop_first()
             }
             _ => None,
         };
         let in_link = outside(called.src);
         let out_link =
-            outside(translated.dst).filter(|_| in_link.is_none() && self.sender(translated.src) != Sender::Host);
+            outside(translated.dst).filter(|_| in_link.is_none() && self.sender(translated.src) != SenderKind::Host);
         let out_link = out_link.filter(|_| self.egress_gateway(translated).is_none());
         if let Some(bridge) = &out_link
             && self.is_closed_bridge(bridge, translated.dst).await
@@ -117,7 +117,7 @@ impl Tracer {
                 || border.trusted_sources.iter().any(|range| range.contains(address));
             plumber.is_engine_bridge(&interface) && !is_trusted
         });
-        self.sender(address) == Sender::Outside && is_closed.await.unwrap_or_default()
+        self.sender(address) == SenderKind::Outside && is_closed.await.unwrap_or_default()
     }
 }
 

@@ -9,15 +9,15 @@ use overlay_plumbing::lease::Lease;
 use overlay_wire::gossip::TracedPacket;
 use overlay_wire::kubernetes::ServiceProtocol;
 
-use super::Tracer;
-use super::edge::Arrival;
+use super::PacketTracer;
+use super::edge::ArrivalSteps;
 use super::mesh::tuple_of;
-use super::sender::Sender;
-use crate::requests::policy::OwnPort;
+use super::sender::SenderKind;
+use crate::requests::policy::OwnPortOutcome;
 
 const BY_OWN_ROUTES: &str = "by the host's own routes, on which the policy has no say";
 
-impl Tracer {
+impl PacketTracer {
     /// Whether an interface of this host has an address.
     pub(super) fn is_own(&self, address: IpAddr) -> bool {
         self.host_info.addresses.contains(&address)
@@ -38,11 +38,11 @@ impl Tracer {
     }
 
     /// The first steps of a packet that the kernel translates, drops or keeps out of the overlay.
-    pub(super) async fn in_kernel(&self, packet: &TracedPacket, leases: &[Lease]) -> Option<Arrival> {
+    pub(super) async fn in_kernel(&self, packet: &TracedPacket, leases: &[Lease]) -> Option<ArrivalSteps> {
         let snapshot = self.packet_path.shared.snapshot.load_full();
         let tables = &snapshot.tables;
         let sender = self.sender(packet.src);
-        if matches!(sender, Sender::Peer | Sender::Spoke) {
+        if matches!(sender, SenderKind::Peer | SenderKind::Spoke) {
             return None;
         }
         if tables.is_node {
@@ -51,10 +51,11 @@ impl Tracer {
         let is_to_host = self.is_own(packet.dst);
         let is_virtual = self.packet_path.shared.services.load().is_virtual(packet.dst);
         let is_inward = is_virtual || tables.local.prefixes.iter().any(|own| own.contains(packet.dst));
-        let end =
-            |step: &str, outcome, text: &str| Some(Arrival::of(self.own_step(step, outcome, text.to_owned()), None));
+        let end = |step: &str, outcome, text: &str| {
+            Some(ArrivalSteps::of(self.own_step(step, outcome, text.to_owned()), None))
+        };
 
-        if sender == Sender::Outside && is_inward && !self.may_enter(packet.src).await {
+        if sender == SenderKind::Outside && is_inward && !self.may_enter(packet.src).await {
             let text = "this host drops packets from outside that are addressed to the overlay".to_owned();
             let mut advice = "a published port or a public address, called at that address".to_owned();
             if let Some(claim) = self.gossip_view.view.load().rib.why_ip(packet.src).refused.first() {
@@ -65,7 +66,10 @@ impl Tracer {
                 );
             }
             let permit = Some(advice);
-            return Some(Arrival::of(TraceStep { permit, ..self.own_step("guard", TraceOutcome::Denied, text) }, None));
+            return Some(ArrivalSteps::of(
+                TraceStep { permit, ..self.own_step("guard", TraceOutcome::Denied, text) },
+                None,
+            ));
         }
         let is_internal = || leases.iter().any(|lease| lease.internal && lease.addresses.contains(&packet.src));
         if !is_inward && (is_to_host || self.is_public(packet.dst)) && is_internal() {
@@ -81,10 +85,10 @@ impl Tracer {
 
         let is_beside_overlay = self.is_beside_overlay(packet.dst);
         match sender {
-            Sender::Host if is_beside_overlay || is_to_host => {
+            SenderKind::Host if is_beside_overlay || is_to_host => {
                 self.through_frontend(packet).or_else(|| end("route", TraceOutcome::Pass, BY_OWN_ROUTES))
             }
-            Sender::Outside if is_beside_overlay && self.host_at(packet.dst).is_some() => {
+            SenderKind::Outside if is_beside_overlay && self.host_at(packet.dst).is_some() => {
                 end("route", TraceOutcome::Pass, "to a host's own address, where its firewall decides")
             }
             _ => None,
@@ -92,12 +96,12 @@ impl Tracer {
     }
 
     /// The first step of a packet to a NodePort, an external address or a hostPort. A Service wins over a hostPort.
-    async fn at_node(&self, packet: &TracedPacket, sender: Sender) -> Option<Arrival> {
+    async fn at_node(&self, packet: &TracedPacket, sender: SenderKind) -> Option<ArrivalSteps> {
         let is_to_host = self.is_own(packet.dst);
         let called = SocketAddr::new(packet.dst, packet.dst_port);
         // The daemon itself translates what pods send to other addresses, and to external addresses that this node has.
         let is_external = self.packet_path.shared.services.load().find(called, packet.protocol).is_some();
-        if sender == Sender::Container && (!is_to_host || is_external) {
+        if sender == SenderKind::Container && (!is_to_host || is_external) {
             return None;
         }
 
@@ -110,7 +114,7 @@ impl Tracer {
         }
 
         let step = self.own_step("route", TraceOutcome::Pass, BY_OWN_ROUTES.to_owned());
-        (sender == Sender::Host && self.is_beside_overlay(packet.dst)).then(|| Arrival::of(step, None))
+        (sender == SenderKind::Host && self.is_beside_overlay(packet.dst)).then(|| ArrivalSteps::of(step, None))
     }
 
     /// A node's packet with the source that its kernel gives it on the way into the overlay.
@@ -135,15 +139,22 @@ impl Tracer {
         })
     }
 
-    async fn through_port(&self, packet: &TracedPacket, sender: Sender, target: SocketAddr) -> Option<Arrival> {
+    async fn through_port(
+        &self,
+        packet: &TracedPacket,
+        sender: SenderKind,
+        target: SocketAddr,
+    ) -> Option<ArrivalSteps> {
         let called = tuple_of(packet);
         let outcome = self.at_own_port(&called).await;
         let tables = &self.packet_path.shared.snapshot.load().tables;
         let is_local = tables.is_own_container(target.ip());
         let src = match outcome {
-            Some(OwnPort::Refused(refusal)) => return Some(Arrival::of(self.refusal_step(&called, refusal), None)),
-            Some(OwnPort::Served(_)) => return None,
-            Some(OwnPort::Redirected(translated)) => translated.src,
+            Some(OwnPortOutcome::Refused(refusal)) => {
+                return Some(ArrivalSteps::of(self.refusal_step(&called, refusal), None));
+            }
+            Some(OwnPortOutcome::Served(_)) => return None,
+            Some(OwnPortOutcome::Redirected(translated)) => translated.src,
             None if !is_local || packet.dst.is_loopback() => self.numbered(1, packet.dst)?,
             None => packet.dst,
         };
@@ -154,13 +165,15 @@ impl Tracer {
         let translated = TracedPacket { src, dst: target.ip(), dst_port: target.port(), ..*packet };
         let tuple = tuple_of(&translated);
         let decision = tables.policy.decide(&tuple, End::Host, End::Member);
-        let is_exempt =
-            sender == Sender::Host && is_local && !decision.allows() && matches!(decision.by, DecidedBy::Default(_));
-        Some(Arrival::of(step, Some(translated).filter(|_| !is_exempt)))
+        let is_exempt = sender == SenderKind::Host
+            && is_local
+            && !decision.allows()
+            && matches!(decision.by, DecidedBy::Default(_));
+        Some(ArrivalSteps::of(step, Some(translated).filter(|_| !is_exempt)))
     }
 
     /// The host's own packet to a service's public address, where this host could announce that.
-    fn through_frontend(&self, packet: &TracedPacket) -> Option<Arrival> {
+    fn through_frontend(&self, packet: &TracedPacket) -> Option<ArrivalSteps> {
         let table = self.packet_path.shared.services.load();
         let public = table.find((packet.dst, packet.dst_port).into(), packet.protocol)?;
         if !table.all_frontends().any(|other| other.service == public.service && other.clients.are_outside()) {
@@ -170,6 +183,6 @@ impl Tracer {
         let (step, backend) = self.backend_step(&TracedPacket { src, ..*packet })?;
         let translated =
             backend.map(|backend| TracedPacket { src, dst: backend.ip(), dst_port: backend.port(), ..*packet });
-        Some(Arrival::of(step, translated))
+        Some(ArrivalSteps::of(step, translated))
     }
 }

@@ -16,14 +16,14 @@ use overlay_wire::gossip::{self, TracedPacket};
 use overlay_wire::packet::protocol;
 use overlay_wire::policy::RequestCheck;
 
-use super::Tracer;
+use super::PacketTracer;
 
 /// The numbers of pages. An IPv4 header has 20 bytes.
 pub(super) const PAGES: RangeInclusive<u16> = 1..=19;
 /// The name of a page's steps.
 const PAGE_STEP: &str = "checks";
 
-impl Tracer {
+impl PacketTracer {
     /// The first step of a connection to a service in the mesh; `None` for any other packet.
     pub(super) fn mesh_step(&self, packet: &TracedPacket) -> Option<TraceStep> {
         let (table, vip) = (self.packet_path.shared.services.load(), (packet.dst, packet.dst_port).into());

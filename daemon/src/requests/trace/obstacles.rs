@@ -6,10 +6,10 @@ use overlay_control::api::{Problem, TraceOutcome, TraceStep};
 use overlay_dataplane::{Tables, Tuple};
 use overlay_wire::gossip::TracedPacket;
 
-use super::Tracer;
+use super::PacketTracer;
 use crate::requests::endpoints::engines::is_of_docker;
 
-impl Tracer {
+impl PacketTracer {
     /// The step of a container that calls a name and gets no answer from DNS. Its engine knows the containers beside it.
     pub(super) fn lookup_step(&self, called: &str, packet: &TracedPacket) -> Option<TraceStep> {
         let tables = &self.packet_path.shared.snapshot.load().tables;

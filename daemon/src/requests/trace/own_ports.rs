@@ -7,19 +7,19 @@ use overlay_dataplane::trace::describe_policy;
 use overlay_dataplane::{Decision, Tuple};
 use overlay_plumbing::ports::table::NAMES_PORT;
 
-use super::Tracer;
-use super::sender::Sender;
+use super::PacketTracer;
+use super::sender::SenderKind;
 use crate::health::doctor::outgoing_interfaces;
-use crate::requests::policy::OwnPort;
+use crate::requests::policy::OwnPortOutcome;
 
-impl Tracer {
+impl PacketTracer {
     /// `None` for any other packet, and for those of the host itself and of its peers, which the kernel does not mask.
-    pub(crate) async fn at_own_port(&self, called: &Tuple) -> Option<OwnPort> {
+    pub(crate) async fn at_own_port(&self, called: &Tuple) -> Option<OwnPortOutcome> {
         let sender = self.sender(called.src);
-        if matches!(sender, Sender::Host | Sender::Peer | Sender::Spoke) || !self.is_own(called.dst) {
+        if matches!(sender, SenderKind::Host | SenderKind::Peer | SenderKind::Spoke) || !self.is_own(called.dst) {
             return None;
         }
-        if sender == Sender::Container
+        if sender == SenderKind::Container
             && let Some(outcome) = self.at_own_server(*called).await
         {
             return Some(outcome);
@@ -33,33 +33,33 @@ impl Tracer {
         let is_near = self.packet_path.shared.snapshot.load().tables.is_own_container(target.ip());
         let src = match sender {
             _ if !is_near => self.numbered(1, called.dst)?,
-            Sender::Container => self.numbered(2, called.dst)?,
+            SenderKind::Container => self.numbered(2, called.dst)?,
             _ if self.is_on_inner_bridge(called).await => self.numbered(2, called.dst)?,
             _ => called.src,
         };
         let refusal = if src == called.src { None } else { self.sender_refusal(*called, target, is_near).await };
         Some(refusal.map_or(
-            OwnPort::Redirected(Tuple { src, dst: target.ip(), dst_port: target.port(), ..*called }),
-            OwnPort::Refused,
+            OwnPortOutcome::Redirected(Tuple { src, dst: target.ip(), dst_port: target.port(), ..*called }),
+            OwnPortOutcome::Refused,
         ))
     }
 
     /// Network policies still apply to the queries of pods.
-    async fn at_own_server(&self, called: Tuple) -> Option<OwnPort> {
+    async fn at_own_server(&self, called: Tuple) -> Option<OwnPortOutcome> {
         let is_pod = self.directory().pod_at(called.src).is_some();
         let outcome = self.plumbing.read(move |plumber| {
             let asked = (called.dst, called.dst_port, called.protocol);
             plumber.servers().iter().find(|it| (it.address.ip(), it.asked, it.protocol.number()) == asked)?;
             if called.dst_port == NAMES_PORT {
-                return Some(OwnPort::Served(
+                return Some(OwnPortOutcome::Served(
                     "to this host's DNS server, which its containers reach whatever the policy says",
                 ));
             }
             let served =
-                OwnPort::Served("to this host's service API, which its containers reach unless a rule refuses");
-            Some(plumber.host_policy().api_refusal(&called).map_or(served, OwnPort::Refused))
+                OwnPortOutcome::Served("to this host's service API, which its containers reach unless a rule refuses");
+            Some(plumber.host_policy().api_refusal(&called).map_or(served, OwnPortOutcome::Refused))
         });
-        outcome.await.ok()?.filter(|outcome| !is_pod || matches!(outcome, OwnPort::Refused(_)))
+        outcome.await.ok()?.filter(|outcome| !is_pod || matches!(outcome, OwnPortOutcome::Refused(_)))
     }
 
     async fn sender_refusal(&self, called: Tuple, target: SocketAddr, is_near: bool) -> Option<Decision> {

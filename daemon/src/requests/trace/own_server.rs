@@ -6,12 +6,12 @@ use overlay_plumbing::ports::listeners;
 use overlay_plumbing::ports::table::NAMES_PORT;
 use overlay_wire::gossip::TracedPacket;
 
-use super::Tracer;
+use super::PacketTracer;
 use super::mesh::tuple_of;
-use super::sender::Sender;
-use crate::requests::policy::OwnPort;
+use super::sender::SenderKind;
+use crate::requests::policy::OwnPortOutcome;
 
-impl Tracer {
+impl PacketTracer {
     /// Ends the path of a peer's packet to one of those servers. The kernel redirects only the DNS queries of spokes there.
     pub(super) async fn stop_peer_packet(&self, packet: &TracedPacket, steps: &mut [TraceStep]) {
         let is_to_host = self.host_info.addresses.contains(&packet.dst);
@@ -35,7 +35,7 @@ impl Tracer {
         }
 
         let is_query = dst_port == NAMES_PORT;
-        if is_query && self.sender(packet.src) == Sender::Spoke {
+        if is_query && self.sender(packet.src) == SenderKind::Spoke {
             last.text = "to this host's DNS server".to_owned();
         } else {
             last.permit = self.announcement_advice(packet.src).filter(|_| is_query);
@@ -53,9 +53,9 @@ impl Tracer {
         }
         let called = tuple_of(packet);
         match self.at_own_port(&called).await? {
-            OwnPort::Served(text) => Some(self.own_step("delivery", TraceOutcome::Pass, text.to_owned())),
-            OwnPort::Refused(refusal) => Some(self.refusal_step(&called, refusal)),
-            OwnPort::Redirected(_) => None,
+            OwnPortOutcome::Served(text) => Some(self.own_step("delivery", TraceOutcome::Pass, text.to_owned())),
+            OwnPortOutcome::Refused(refusal) => Some(self.refusal_step(&called, refusal)),
+            OwnPortOutcome::Redirected(_) => None,
         }
     }
 }

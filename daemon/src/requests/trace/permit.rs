@@ -4,9 +4,9 @@ use overlay_dataplane::{DecidedBy, DefaultReason, DropReason, FlowEnd, Outcome, 
 use overlay_wire::gossip;
 use overlay_wire::policy::Protocol;
 
-use super::{Part, Tracer, pod_policy};
+use super::{PacketTracer, PathPart, pod_policy};
 
-impl Tracer {
+impl PacketTracer {
     /// The change that would permit the packet.
     pub(super) fn permit(
         &self,
@@ -15,7 +15,7 @@ impl Tracer {
         stage: Stage,
         outcome: Outcome,
         by: Option<DecidedBy>,
-        part: Part,
+        part: PathPart,
     ) -> Option<String> {
         let reason = outcome.reason()?;
         if let Some(advice) = self.spoke_advice(tables, packet, reason, by) {
@@ -66,10 +66,12 @@ impl Tracer {
                 "the peer that owns the destination is gone; `overlayctl peer list`".to_owned()
             }
             (_, DropReason::SpoofedSource | DropReason::ForeignSource) => match part {
-                Part::Source => format!(
+                PathPart::Source => format!(
                     "send it from an address of this host, or from the owner of {src}: `overlayctl route why {src}`"
                 ),
-                Part::Destination(_) => format!("it has to come from the owner of {src}: `overlayctl route why {src}`"),
+                PathPart::Destination(_) => {
+                    format!("it has to come from the owner of {src}: `overlayctl route why {src}`")
+                }
             },
             (_, DropReason::Transit) => format!("{dst} has to belong to this host: `overlayctl route why {dst}`"),
             (_, DropReason::TooBig) => match tables.owner(dst) {

@@ -10,11 +10,11 @@ use overlay_wire::edge::Purpose;
 use overlay_wire::gossip::TracedPacket;
 use overlay_wire::packet::protocol;
 
-use super::Tracer;
-use super::sender::Sender;
-use super::service::Lead;
+use super::PacketTracer;
+use super::sender::SenderKind;
+use super::service::BackendStep;
 
-impl Tracer {
+impl PacketTracer {
     /// The name of the host that has an address on an interface.
     pub(super) fn host_at(&self, address: IpAddr) -> Option<String> {
         if self.is_own(address) {
@@ -48,11 +48,11 @@ impl Tracer {
         has_address
             && packet.protocol == protocol::TCP
             && matches!(packet.dst_port, 80 | 443)
-            && matches!(self.sender(packet.src), Sender::Host | Sender::Container)
+            && matches!(self.sender(packet.src), SenderKind::Host | SenderKind::Container)
     }
 
     /// The step that redirects a container to the proxy of another host; `None` if the packet keeps its destination.
-    pub(super) fn proxy_step(&self, packet: &TracedPacket, frontend: &Frontend) -> Option<Lead> {
+    pub(super) fn proxy_step(&self, packet: &TracedPacket, frontend: &Frontend) -> Option<BackendStep> {
         let shared = &self.packet_path.shared;
         let snapshot = shared.snapshot.load();
         let context = NatContext {
@@ -63,7 +63,7 @@ impl Tracer {
         let is_refused =
             context.refusal_at_proxy(packet.protocol, (packet.src, packet.src_port).into(), frontend.vip).is_some();
         if is_refused
-            || !matches!(self.sender(packet.src), Sender::Container | Sender::Spoke)
+            || !matches!(self.sender(packet.src), SenderKind::Container | SenderKind::Spoke)
             || self.is_for_own_proxy(packet)
         {
             return None;
@@ -91,9 +91,9 @@ impl Tracer {
 
         let is_outside = self.owner(packet.dst).is_none();
         let is_replaced = match self.sender(packet.src) {
-            Sender::Host => is_outside,
-            Sender::Container => is_outside && host != own && self.settings.config.load().plumbing.masquerade,
-            Sender::Behind | Sender::Spoke | Sender::Peer | Sender::Outside => false,
+            SenderKind::Host => is_outside,
+            SenderKind::Container => is_outside && host != own && self.settings.config.load().plumbing.masquerade,
+            SenderKind::Behind | SenderKind::Spoke | SenderKind::Peer | SenderKind::Outside => false,
         };
         let source = if is_replaced { self.source_towards(packet.dst)? } else { packet.src };
 

@@ -5,12 +5,12 @@ use std::net::IpAddr;
 use overlay_dataplane::{Route, Tables};
 use overlay_wire::policy::{Rule, Selector};
 
-use super::Tracer;
+use super::PacketTracer;
 
 /// The labels that usually say what a container is. Images bring many others, which unrelated containers share.
 const USUAL_KEYS: [&str; 5] = ["proxy", "role", "app", "service", "tier"];
 
-impl Tracer {
+impl PacketTracer {
     /// The selector for one end of a flow between these two.
     pub(super) fn selector(&self, tables: &Tables, end: IpAddr, other: IpAddr) -> String {
         if let Some(name) = tables.policy.device_name(end) {

@@ -4,11 +4,11 @@ use std::net::IpAddr;
 
 use overlay_dataplane::Route;
 
-use super::Tracer;
+use super::PacketTracer;
 
 /// The kind of machine that sends a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Sender {
+pub(super) enum SenderKind {
     /// This host itself.
     Host,
     /// One of its containers.
@@ -23,19 +23,19 @@ pub(super) enum Sender {
     Outside,
 }
 
-impl Tracer {
-    pub(super) fn sender(&self, source: IpAddr) -> Sender {
+impl PacketTracer {
+    pub(super) fn sender(&self, source: IpAddr) -> SenderKind {
         let tables = &self.packet_path.shared.snapshot.load().tables;
         match tables.owner(source) {
-            _ if self.is_own(source) => Sender::Host,
+            _ if self.is_own(source) => SenderKind::Host,
             Some(Route::Local) if tables.spoke(source).is_some() || tables.policy.device_name(source).is_some() => {
-                Sender::Spoke
+                SenderKind::Spoke
             }
-            Some(Route::Local) if tables.local.prefixes.iter().any(|own| own.contains(source)) => Sender::Container,
-            Some(Route::Local) => Sender::Behind,
-            Some(Route::Peer(_)) => Sender::Peer,
-            None if tables.is_outside(source) => Sender::Outside,
-            None => Sender::Peer,
+            Some(Route::Local) if tables.local.prefixes.iter().any(|own| own.contains(source)) => SenderKind::Container,
+            Some(Route::Local) => SenderKind::Behind,
+            Some(Route::Peer(_)) => SenderKind::Peer,
+            None if tables.is_outside(source) => SenderKind::Outside,
+            None => SenderKind::Peer,
         }
     }
 }

@@ -12,18 +12,18 @@ use overlay_routing::ownership::Owner;
 use overlay_wire::gossip::TracedPacket;
 use overlay_wire::kubernetes::TrafficPolicy;
 
-use super::Tracer;
-use super::edge::Arrival;
-use super::sender::Sender;
+use super::PacketTracer;
+use super::edge::ArrivalSteps;
+use super::sender::SenderKind;
 use crate::requests::lookup::pod_names::{is_kubernetes, takes_connections};
 
 /// The most flow ends that fit in a capture filter.
 const MAX_ENDS: usize = 24;
 
 /// A step that chooses a backend, and the backend if there is one.
-pub(super) type Lead = (TraceStep, Option<SocketAddr>);
+pub(super) type BackendStep = (TraceStep, Option<SocketAddr>);
 
-impl Tracer {
+impl PacketTracer {
     /// The addresses of a service.
     pub(super) fn service_addresses(&self, name: &str) -> Vec<IpAddr> {
         let table = self.packet_path.shared.services.load();
@@ -70,7 +70,7 @@ impl Tracer {
 
     /// The target of a packet to a service's address: a description, and an address if it has one. `None` for other
     /// destinations.
-    pub(super) fn backend_step(&self, packet: &TracedPacket) -> Option<Lead> {
+    pub(super) fn backend_step(&self, packet: &TracedPacket) -> Option<BackendStep> {
         let table = self.packet_path.shared.services.load();
         let vip = SocketAddr::new(packet.dst, packet.dst_port);
         if !table.is_virtual(vip.ip()) && table.find(vip, packet.protocol).is_none() {
@@ -116,9 +116,11 @@ impl Tracer {
         if is_kubernetes(service) {
             let translator = &self.packet_path.shared.translator;
             let client = if matches!(self.owner(packet.src), Some(Owner::Member(_))) {
-                Client::Remote
+                ClientLocation::Remote
             } else {
-                Client::Local { kept: translator.foresee(frontend, packet.src, translator.now_ms(Instant::now())) }
+                ClientLocation::Local {
+                    kept: translator.foresee(frontend, packet.src, translator.now_ms(Instant::now())),
+                }
             };
             return Some(match endpoint_for(frontend, packet.src, &client, |address| self.is_local(address)) {
                 Some((address, text)) => (step(TraceOutcome::Pass, text, None), Some(address)),
@@ -160,26 +162,31 @@ impl Tracer {
     }
 
     /// The step of a packet that the kernel of a node redirects to a Service.
-    pub(super) fn through_service(&self, packet: &TracedPacket, sender: Sender, to: &Destination) -> Option<Arrival> {
+    pub(super) fn through_service(
+        &self,
+        packet: &TracedPacket,
+        sender: SenderKind,
+        to: &Destination,
+    ) -> Option<ArrivalSteps> {
         let refused = |outcome, text: String, permit: String| {
-            Some(Arrival::of(TraceStep { permit: Some(permit), ..self.own_step("service", outcome, text) }, None))
+            Some(ArrivalSteps::of(TraceStep { permit: Some(permit), ..self.own_step("service", outcome, text) }, None))
         };
         if to.sources.as_ref().is_some_and(|ranges| !ranges.iter().any(|range| range.contains(packet.src))) {
-            return Some(Arrival::of(self.outside_source_ranges(packet.src), None));
+            return Some(ArrivalSteps::of(self.outside_source_ranges(packet.src), None));
         }
 
         let table = self.packet_path.shared.services.load();
         if !table.is_virtual(to.address.ip()) {
             let text = format!("a Service leads to {} in this node's network, which sees {}", to.address, packet.src);
-            return Some(Arrival::of(self.own_step("service", TraceOutcome::Pass, text), None));
+            return Some(ArrivalSteps::of(self.own_step("service", TraceOutcome::Pass, text), None));
         }
 
         let gateway = table.gateway_address(packet.src)?;
-        let client = if sender == Sender::Outside { packet.src } else { gateway };
+        let client = if sender == SenderKind::Outside { packet.src } else { gateway };
         let frontend = table.find_for(client, to.address, packet.protocol)?;
         let translator = &self.packet_path.shared.translator;
         let kept = translator.foresee(frontend, client, translator.now_ms(Instant::now()));
-        let chosen = endpoint_for(frontend, client, &Client::Local { kept }, |address| self.is_local(address));
+        let chosen = endpoint_for(frontend, client, &ClientLocation::Local { kept }, |address| self.is_local(address));
         let Some((backend, text)) = chosen else {
             let text = format!("{} has no ready endpoint for this client on this node", frontend.service);
             return refused(TraceOutcome::NoRoute, text, endpoint_advice(&frontend.service));
@@ -187,7 +194,7 @@ impl Tracer {
 
         let src = if frontend.clients == Clients::OutsideMasked { gateway } else { client };
         let translated = TracedPacket { src, dst: backend.ip(), dst_port: backend.port(), ..*packet };
-        Some(Arrival::of(
+        Some(ArrivalSteps::of(
             self.own_step("service", TraceOutcome::Pass, format!("{text}; it sees {src}")),
             Some(translated),
         ))
@@ -252,7 +259,7 @@ impl Tracer {
 }
 
 /// Where the client of a Kubernetes Service is.
-enum Client {
+enum ClientLocation {
     /// On this node, with the id of the endpoint that it keeps by session affinity.
     Local { kept: Option<String> },
     /// On another host, whose choice is not known here.
@@ -263,7 +270,7 @@ enum Client {
 fn endpoint_for(
     frontend: &Frontend,
     source: IpAddr,
-    client: &Client,
+    client: &ClientLocation,
     is_local: impl Fn(IpAddr) -> bool,
 ) -> Option<(SocketAddr, String)> {
     let service = &frontend.service;
@@ -272,7 +279,7 @@ fn endpoint_for(
         true => format!("{} at {}", backend.id, backend.address),
         false => backend.address.to_string(),
     };
-    let Client::Local { kept } = client else {
+    let ClientLocation::Local { kept } = client else {
         let found = ready().find(|backend| is_local(backend.address.ip()))?;
         return Some((
             found.address,
@@ -328,14 +335,14 @@ mod tests {
         let web = frontend("shop/web", "10.96.0.8:80", &backends);
         let is_local = |address: IpAddr| address.to_string().starts_with("10.42.0.");
         let text = |source: &str, client| endpoint_for(&web, source.parse().unwrap(), &client, is_local).unwrap().1;
-        let local = |kept: Option<&str>| Client::Local { kept: kept.map(str::to_owned) };
+        let local = |kept: Option<&str>| ClientLocation::Local { kept: kept.map(str::to_owned) };
         assert_eq!(
             text("10.42.0.9", local(None)),
             "shop/web leads to one of 2 ready endpoints; as for shop/b at 10.42.1.5:80"
         );
         assert!(text("10.42.1.5", local(None)).contains("shop/c"));
         assert!(text("10.42.0.9", local(Some("shop/c"))).contains("keeps this client with shop/c"));
-        assert!(text("10.42.2.9", Client::Remote).contains("shop/c"));
+        assert!(text("10.42.2.9", ClientLocation::Remote).contains("shop/c"));
         let draining = frontend("shop/web", "10.96.0.8:80", &backends[..1]);
         assert_eq!(endpoint_for(&draining, [10, 42, 0, 9].into(), &local(None), is_local), None);
     }

@@ -10,10 +10,10 @@ use overlay_wire::gossip::TracedPacket;
 use overlay_wire::packet::protocol;
 use overlay_wire::{Mtu, PeerIndex, Prefix};
 
-use super::Tracer;
+use super::PacketTracer;
 use crate::requests::not_found;
 
-impl Tracer {
+impl PacketTracer {
     /// The addresses of the device that a word names, with or without `device:`. None if a bare word names no device.
     pub(super) fn device_addresses(&self, word: &str) -> Result<Vec<IpAddr>, ApiError> {
         let name = word.strip_prefix("device:").unwrap_or(word);

@@ -1,6 +1,6 @@
 //! Works out what a change opens, beside the change itself.
 //!
-//! A request that wants this runs inside [`Assessor::run`]. Whichever handler it reaches, its reviewed edits pass [`assess_change`]
+//! A request that wants this runs inside [`ExposureAssessor::run`]. Whichever handler it reaches, its reviewed edits pass [`assess_change`]
 //! on their way to the store. The survey then runs as a task of its own, and only a refusal of openings waits for it.
 
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use tokio::time::timeout;
 
 use super::exposure_context::{ExposureReader, on_thread};
 use super::queries::MemberQueries;
-use crate::changes::director_handle::Change;
+use crate::changes::director_handle::DirectorRequest;
 use crate::state::coordinator::SharedCoordinator;
 
 /// How long other hosts may take to report for an ordinary change. The change waits longer for their acknowledgements.
@@ -28,11 +28,11 @@ const LONG_REPORT_TIME: Duration = Duration::from_secs(10);
 const GRACE: Duration = Duration::from_secs(2);
 
 tokio::task_local! {
-    static ASSESSMENT: Arc<Assessment>;
+    static ASSESSMENT: Arc<ChangeAssessment>;
 }
 
 #[derive(Debug)]
-pub(crate) struct Assessor {
+pub(crate) struct ExposureAssessor {
     pub(crate) coordinator: Arc<SharedCoordinator>,
     pub(crate) member_queries: Arc<MemberQueries>,
     pub(crate) exposure_reader: Arc<ExposureReader>,
@@ -40,7 +40,7 @@ pub(crate) struct Assessor {
 
 /// What becomes of a request's survey.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Purpose {
+pub(crate) enum SurveyPurpose {
     /// It accompanies a change, and must not hold it up.
     Inform,
     /// It is the point of a request that changes nothing.
@@ -49,9 +49,9 @@ pub(crate) enum Purpose {
     Refuse,
 }
 
-struct Assessment {
-    assessor: Arc<Assessor>,
-    purpose: Purpose,
+struct ChangeAssessment {
+    assessor: Arc<ExposureAssessor>,
+    purpose: SurveyPurpose,
     surveys: Mutex<Vec<JoinHandle<ExposureChange>>>,
 }
 
@@ -79,14 +79,14 @@ async fn assess(describe: impl FnOnce(ExposureContext) -> (ExposureContext, Cand
         return Ok(());
     }
 
-    if assessment.purpose != Purpose::Refuse {
+    if assessment.purpose != SurveyPurpose::Refuse {
         let survey = assessor.survey(context, candidate, assessment.purpose);
         assessment.surveys.lock().push(tokio::spawn(survey));
         return Ok(());
     }
 
     let later_doubts = candidate.later_doubts(&context);
-    let mut change = assessor.survey(context, candidate, Purpose::Refuse).await;
+    let mut change = assessor.survey(context, candidate, SurveyPurpose::Refuse).await;
     change.doubts.extend(later_doubts);
     if !change.opens_nothing() {
         let why = ExposureChange { closed: Vec::new(), ..change }.notes().join("; it ");
@@ -97,18 +97,18 @@ async fn assess(describe: impl FnOnce(ExposureContext) -> (ExposureContext, Cand
     Ok(())
 }
 
-impl Assessor {
+impl ExposureAssessor {
     /// Handles a request, and adds the effect of its changes to the answer.
     pub(crate) async fn run(
         self: &Arc<Self>,
-        purpose: Purpose,
+        purpose: SurveyPurpose,
         handling: impl Future<Output = Result<Response, ApiError>>,
     ) -> Result<Response, ApiError> {
-        let assessment = Arc::new(Assessment { assessor: Arc::clone(self), purpose, surveys: Mutex::default() });
+        let assessment = Arc::new(ChangeAssessment { assessor: Arc::clone(self), purpose, surveys: Mutex::default() });
         let response = ASSESSMENT.scope(Arc::clone(&assessment), handling).await?;
 
         let mut exposure = ExposureChange::default();
-        let max_wait = if purpose == Purpose::Inform { GRACE } else { 3 * LONG_REPORT_TIME };
+        let max_wait = if purpose == SurveyPurpose::Inform { GRACE } else { 3 * LONG_REPORT_TIME };
         let surveys = std::mem::take(&mut *assessment.surveys.lock());
         for survey in surveys {
             let Ok(Ok(change)) = timeout(max_wait, survey).await else {
@@ -126,7 +126,7 @@ impl Assessor {
         self: Arc<Self>,
         context: ExposureContext,
         candidate: Candidate,
-        purpose: Purpose,
+        purpose: SurveyPurpose,
     ) -> ExposureChange {
         let change = self.try_survey(context, candidate, purpose).await;
         change.unwrap_or_else(|error| ExposureChange { doubts: vec![error.why], ..ExposureChange::default() })
@@ -136,19 +136,20 @@ impl Assessor {
         &self,
         context: ExposureContext,
         candidate: Candidate,
-        purpose: Purpose,
+        purpose: SurveyPurpose,
     ) -> Result<ExposureChange, ApiError> {
         let own = self.exposure_reader.report(context.clone()).await?;
         let mut reports = own.alone(&context);
         if candidate.needs_reports() {
-            let max_wait = if purpose == Purpose::Inform { REPORT_TIME } else { LONG_REPORT_TIME };
+            let max_wait = if purpose == SurveyPurpose::Inform { REPORT_TIME } else { LONG_REPORT_TIME };
             self.member_queries.add_reports(&mut reports, max_wait).await;
         }
 
         let mut planning = None;
         if candidate.needs_planner() {
             let inputs = self.coordinator.read().site_inputs(&context.host);
-            let update = self.member_queries.director.call(|done| Change::ReadSites(Default::default(), done)).await?;
+            let update =
+                self.member_queries.director.call(|done| DirectorRequest::ReadSites(Default::default(), done)).await?;
             let planner = self.exposure_reader.sites.with_planner("planner of sites", |it| it.scratch_copy()).await?;
             planning = Some((planner, inputs, update));
         }

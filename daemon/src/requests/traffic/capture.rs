@@ -18,10 +18,10 @@ use overlay_plumbing::PlumbingHandle;
 use overlay_wire::packet::Headers;
 
 use crate::changes::director_handle::DirectorHandle;
-use crate::control_socket::Batches;
+use crate::control_socket::CaptureBatches;
 use crate::requests::lookup::containers::{ContainerIndex, ContainerLookup};
 use crate::requests::lookup::label_lookup;
-use crate::requests::lookup::pod_names::{Directory, NameIndex, Named};
+use crate::requests::lookup::pod_names::{NameIndex, NamedObject, PodDirectory};
 use crate::requests::not_found;
 use crate::state::gossip_view::GossipView;
 use crate::state::packet_path::PacketPath;
@@ -34,7 +34,7 @@ const GATHER: Duration = Duration::from_millis(20);
 const MAX_ASKED: usize = 4096;
 
 /// A running capture.
-pub(crate) struct Reading {
+pub(crate) struct CaptureSession {
     director: Arc<DirectorHandle>,
     gossip_view: Arc<GossipView>,
     packet_path: Arc<PacketPath>,
@@ -82,14 +82,14 @@ impl CaptureRequests {
         if let Some(lease) = leases.into_iter().find(|lease| lease.name == name) {
             return Ok(lease.addresses);
         }
-        let directory = || Directory::current(&self.gossip_view, &self.packet_path);
+        let directory = || PodDirectory::current(&self.gossip_view, &self.packet_path);
         if let Some(labels) = directory().unknown_pod(name) {
             label_lookup::search(&self.director, &self.gossip_view, labels).await;
         }
         let named = directory().find(name)?;
         match named {
-            Some(Named::Pod(addresses)) => Ok(addresses),
-            Some(Named::Service { addresses, endpoints }) => Ok([addresses, endpoints].concat()),
+            Some(NamedObject::Pod(addresses)) => Ok(addresses),
+            Some(NamedObject::Service { addresses, endpoints }) => Ok([addresses, endpoints].concat()),
             None => {
                 let local = self.containers.local_addresses(name).await;
                 let found = if local.is_empty() { self.containers.cluster_addresses(name) } else { local };
@@ -98,7 +98,7 @@ impl CaptureRequests {
         }
     }
 
-    pub(crate) async fn begin_capture(&self, request: &CaptureRequest) -> Result<Reading, ApiError> {
+    pub(crate) async fn begin_capture(&self, request: &CaptureRequest) -> Result<CaptureSession, ApiError> {
         let choice = self.choice_of(request).await?;
         let container_index = self.containers.index().await;
         let captures = &self.packet_path.shared.captures;
@@ -129,8 +129,8 @@ impl CaptureRequests {
         })?;
         self.packet_path.offloader.take_over();
         self.packet_path.offloader.revise();
-        let index = Directory::current(&self.gossip_view, &self.packet_path).index();
-        Ok(Reading {
+        let index = PodDirectory::current(&self.gossip_view, &self.packet_path).index();
+        Ok(CaptureSession {
             director: self.director.clone(),
             asked: HashSet::new(),
             gossip_view: self.gossip_view.clone(),
@@ -143,7 +143,7 @@ impl CaptureRequests {
     }
 }
 
-impl Reading {
+impl CaptureSession {
     /// Asks for the labels of addresses that are seen for the first time, so that later packets have names.
     fn ask_for_labels(&mut self, packets: &[Packet]) {
         if self.asked.len() > MAX_ASKED {
@@ -157,14 +157,14 @@ impl Reading {
     }
 }
 
-impl Batches for Reading {
+impl CaptureBatches for CaptureSession {
     async fn next(&mut self) -> Captured {
         self.capture.tap.arrived().await;
         tokio::time::sleep(GATHER).await;
         self.containers.refresh(&mut self.container_index).await;
         let (packets, lost) = self.capture.tap.take(BATCH_BYTES);
         self.ask_for_labels(&packets);
-        self.index.refresh(Directory::current(&self.gossip_view, &self.packet_path));
+        self.index.refresh(PodDirectory::current(&self.gossip_view, &self.packet_path));
         let packets = packets
             .iter()
             .map(|packet| shown(&self.packet_path.shared, &self.index, &self.container_index, packet))

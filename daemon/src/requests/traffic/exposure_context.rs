@@ -13,7 +13,7 @@ use crate::edge::EdgeState;
 use crate::process::clock::unix_ms;
 use crate::process::errors::ended;
 use crate::sites::SiteState;
-use crate::state::cluster_policy::ClusterPolicy;
+use crate::state::cluster_policy::ClusterPolicyState;
 use crate::state::definitions::DefinitionState;
 
 #[derive(Debug)]
@@ -22,7 +22,7 @@ pub(crate) struct ExposureReader {
     pub(crate) edge: Arc<EdgeState>,
     pub(crate) host_reader: Arc<HostReader>,
     pub(crate) name_state: Arc<NameState>,
-    pub(crate) policy_state: Arc<ClusterPolicy>,
+    pub(crate) policy_state: Arc<ClusterPolicyState>,
     pub(crate) sites: Arc<SiteState>,
 }
 

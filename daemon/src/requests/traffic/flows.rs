@@ -12,7 +12,7 @@ use overlay_wire::packet::protocol;
 use crate::changes::director_handle::DirectorHandle;
 use crate::requests::lookup::containers::{ContainerIndex, ContainerLookup};
 use crate::requests::lookup::label_lookup;
-use crate::requests::lookup::pod_names::{Directory, NameIndex};
+use crate::requests::lookup::pod_names::{NameIndex, PodDirectory};
 use crate::state::gossip_view::GossipView;
 use crate::state::packet_path::PacketPath;
 
@@ -50,7 +50,7 @@ impl FlowRequests {
         let snapshot = self.packet_path.shared.snapshot.load();
         let name =
             |flow: &FlowSnapshot| flow.peer.and_then(|peer| snapshot.tables.peer(peer)).map(|peer| peer.name.clone());
-        let index = Directory::current(&self.gossip_view, &self.packet_path).index();
+        let index = PodDirectory::current(&self.gossip_view, &self.packet_path).index();
         let flows = flows.iter().map(|flow| shown(flow, name(flow), &index, &containers)).collect();
         Ok(Response::Flows { flows, more })
     }

@@ -27,9 +27,9 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
-use crate::changes::director_handle::{Change, DirectorHandle};
+use crate::changes::director_handle::{DirectorHandle, DirectorRequest};
 use crate::discovery::services::ServiceState;
-use crate::flow_watch::{FlowWatch, Page, PageRequest, Recorder};
+use crate::flow_watch::{FlowRecorder, FlowWatcher, PageRequest, WatchPage};
 use crate::membership::{AuthorityChunk, MembershipState, RightsWork};
 use crate::process::clock::unix_ms;
 use crate::requests::lookup::label_lookup;
@@ -70,7 +70,7 @@ const ANSWERS_KEPT: Duration = Duration::from_secs(2);
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum MemberQuery {
-    /// The answer is a [`Page`].
+    /// The answer is a [`WatchPage`].
     Flows(PageRequest),
     /// The answer is the output of each check that does not pass, by its id.
     FailingChecks,
@@ -92,14 +92,14 @@ pub(crate) enum MemberQuery {
 pub(crate) struct MemberQueries {
     pub(crate) coordinator: Arc<SharedCoordinator>,
     pub(crate) director: Arc<DirectorHandle>,
-    pub(crate) flow_watch: Arc<FlowWatch>,
+    pub(crate) flow_watch: Arc<FlowWatcher>,
     pub(crate) gossip_view: Arc<GossipView>,
     pub(crate) member_state: Arc<MembershipState>,
-    pub(crate) recorder: Arc<Recorder>,
+    pub(crate) recorder: Arc<FlowRecorder>,
     pub(crate) exposure_reader: Arc<ExposureReader>,
     pub(crate) service_state: Arc<ServiceState>,
-    pub(crate) pacer: Pace,
-    pub(crate) outputs: AnswerCache<Outputs>,
+    pub(crate) pacer: QueryPacer,
+    pub(crate) outputs: AnswerCache<CheckOutputs>,
     pub(crate) counters: AnswerCache<SiteCounters>,
 }
 
@@ -107,13 +107,13 @@ pub(crate) struct MemberQueries {
 type AnswerCache<T> = tokio::sync::Mutex<HashMap<HostId, (Instant, Result<T, String>)>>;
 
 /// The output of a member's failing checks, by their ids.
-type Outputs = BTreeMap<String, String>;
+type CheckOutputs = BTreeMap<String, String>;
 
 /// By member, the time until which the queries so far have used up its rate.
 #[derive(Debug, Default)]
-pub(crate) struct Pace(Mutex<HashMap<HostId, Instant>>);
+pub(crate) struct QueryPacer(Mutex<HashMap<HostId, Instant>>);
 
-impl Pace {
+impl QueryPacer {
     /// Counts bytes that are exchanged with a member, and returns how long to wait before sending it more.
     fn charge(&self, host: HostId, bytes: usize, now: Instant) -> Duration {
         let mut all = self.0.lock();
@@ -159,7 +159,7 @@ impl MemberQueries {
         for _ in 0..TRIES {
             tokio::time::sleep(self.pacer.charge(member.host, query.len() + OVERHEAD, Instant::now())).await;
             let (done, answer) = oneshot::channel();
-            let _ = self.director.changes.send(Change::AskQuery(member.host, query.clone(), done)).await;
+            let _ = self.director.changes.send(DirectorRequest::AskQuery(member.host, query.clone(), done)).await;
             if let Ok(Ok(bytes)) = tokio::time::timeout(ANSWER, answer).await {
                 self.pacer.charge(member.host, bytes.len() / discount, Instant::now());
                 let text = DeflateDecoder::new(&bytes[..]).take((LARGE_JSON_BYTES + MAX_CHUNK_BYTES) as u64);
@@ -205,7 +205,7 @@ impl MemberQueries {
     }
 
     /// Asks a member why its checks fail.
-    pub(crate) async fn failing_checks(&self, host: &str) -> Result<Outputs, String> {
+    pub(crate) async fn failing_checks(&self, host: &str) -> Result<CheckOutputs, String> {
         self.ask_cached(host, &MemberQuery::FailingChecks, &self.outputs).await
     }
 
@@ -325,7 +325,7 @@ impl MemberQueries {
     async fn with_recorder<T: Send + 'static>(
         &self,
         action: RecordingAction,
-        work: impl FnOnce(&Recorder) -> T + Send + 'static,
+        work: impl FnOnce(&FlowRecorder) -> T + Send + 'static,
     ) -> Result<T, String> {
         if matches!(action, RecordingAction::Status | RecordingAction::ShadowStatus | RecordingAction::Stop) {
             tokio::time::sleep(2 * FLOW_EVENT_DELAY).await;
@@ -335,7 +335,7 @@ impl MemberQueries {
     }
 
     /// A page of this host's own flows.
-    pub(crate) async fn own_page(&self, request: PageRequest, max_bytes: usize) -> Result<Page, String> {
+    pub(crate) async fn own_page(&self, request: PageRequest, max_bytes: usize) -> Result<WatchPage, String> {
         let flow_watch = Arc::clone(&self.flow_watch);
         let page = tokio::task::spawn_blocking(move || flow_watch.page(&request, max_bytes));
         let page = page.await.map_err(|_| "it is stopping")?;
@@ -401,7 +401,7 @@ mod tests {
 
     #[test]
     fn queries_to_one_member_wait_once_its_burst_is_used_and_leave_others_alone() {
-        let (pacer, now, [busy, other]) = (Pace::default(), Instant::now(), [1, 2].map(|it| HostId([it; 16])));
+        let (pacer, now, [busy, other]) = (QueryPacer::default(), Instant::now(), [1, 2].map(|it| HostId([it; 16])));
         let waits = [0; 5].map(|_| pacer.charge(busy, MAX_ANSWER, now).as_secs());
         assert_eq!((waits, pacer.charge(other, 1, now)), ([0, 0, 0, 1, 2], Duration::ZERO));
         assert_eq!(pacer.charge(busy, 1, now + Duration::from_secs(3)), Duration::ZERO);

@@ -9,7 +9,7 @@ use futures_util::StreamExt as _;
 use overlay_control::api::{FlowGap, WatchCursor, WatchRequest, Watched, WatchedHosts};
 use overlay_control::{ApiError, Code};
 
-use crate::flow_watch::{Page, PageRequest};
+use crate::flow_watch::{PageRequest, WatchPage};
 use crate::requests::not_found;
 use crate::requests::traffic::queries::{MemberQueries, MemberQuery};
 
@@ -71,7 +71,7 @@ pub(crate) async fn round(queries: &MemberQueries, own: &str, request: WatchRequ
         let request = PageRequest { filter, cursor, back_ms: request.back_ms };
         let member = members.get(name.as_str()).copied().filter(|_| name != own);
         async move {
-            let page: Result<Page, String> = match member {
+            let page: Result<WatchPage, String> = match member {
                 Some(member) => queries.ask(member, &MemberQuery::Flows(request)).await,
                 None if name != own => Err("it is no longer a member".to_owned()),
                 None => queries.own_page(request, MAX_LINES_BYTES).await,
@@ -86,7 +86,7 @@ pub(crate) async fn round(queries: &MemberQueries, own: &str, request: WatchRequ
     while let Some((host, page)) = pages.next().await {
         let gap = |why| FlowGap { host: host.clone(), why };
         let cursor = match page {
-            Ok(Page { mut lines, mut cursor, gaps }) => {
+            Ok(WatchPage { mut lines, mut cursor, gaps }) => {
                 cursor.has_more &= !lines.is_empty();
                 let shorten = |why: &String| why.chars().take(MAX_GAPS.1).collect();
                 let gaps: Vec<String> = gaps.iter().take(MAX_GAPS.0).map(shorten).collect();

@@ -9,11 +9,11 @@ use overlay_director::definitions::{Proposal, Review};
 use overlay_routing::definitions::{Definitions, Edit, Entry};
 use overlay_wire::definition::{Key, Kind};
 
-/// The future of an asynchronous method of [`Area`].
+/// The future of an asynchronous method of [`DefinitionArea`].
 pub(crate) type AreaFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, ApiError>> + Send + 'a>>;
 
 /// The code that is responsible for some kinds of definition.
-pub(crate) trait Area: Debug + Send + Sync {
+pub(crate) trait DefinitionArea: Debug + Send + Sync {
     fn kinds(&self) -> &'static [Kind];
 
     /// Checks the proposal's changes of its kinds against the state after the whole proposal, and names every error.

@@ -18,13 +18,13 @@ use overlay_routing::definitions::{Definitions, Edit, EditError, Entry};
 use overlay_wire::definition::{Key, Kind, TrialId};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
-use super::area::Area;
+use super::area::DefinitionArea;
 use super::clock_skew::check_clocks;
-use crate::changes::director_handle::{Change, DirectorHandle, StoreRequest};
+use crate::changes::director_handle::{DirectorHandle, DirectorRequest, StoreRequest};
 use crate::discovery::services::ServiceState;
 use crate::process::clock::unix_ms;
 use crate::process::errors::ended;
-use crate::requests::peers::ask::Prober;
+use crate::requests::peers::ask::PeerProber;
 use crate::requests::traffic::assessment::assess_change;
 use crate::state::definitions::DefinitionState;
 
@@ -36,7 +36,7 @@ const CONFIRMATION_MARGIN_MS: u64 = 1000;
 pub(crate) struct DefinitionWriter {
     pub(crate) definitions: Arc<DefinitionState>,
     pub(crate) director: Arc<DirectorHandle>,
-    pub(crate) prober: Arc<Prober>,
+    pub(crate) prober: Arc<PeerProber>,
     pub(crate) service_state: Arc<ServiceState>,
     /// This host makes one change at a time.
     pub(crate) queue: Arc<Mutex<()>>,
@@ -44,31 +44,31 @@ pub(crate) struct DefinitionWriter {
 }
 
 /// A change that is over.
-pub(crate) struct Committed {
+pub(crate) struct CommittedChange {
     pub(crate) report: ChangeReport,
     /// The versions that it has written.
     pub(crate) entries: Vec<Arc<Entry>>,
 }
 
 /// This host's exclusive right to change definitions.
-pub(crate) struct Transaction {
+pub(crate) struct WriteTransaction {
     /// The newest definitions.
     pub(crate) current: Definitions,
-    lock: WriteLock,
+    lock: WriteLockGuard,
 }
 
 /// The cluster's write lock, which is released when this is dropped.
-struct WriteLock {
+struct WriteLockGuard {
     director: Arc<DirectorHandle>,
     place: Option<OwnedMutexGuard<()>>,
 }
 
-impl Drop for WriteLock {
+impl Drop for WriteLockGuard {
     fn drop(&mut self) {
         let director = Arc::clone(&self.director);
         let place = self.place.take();
         tokio::spawn(async move {
-            let _ = director.changes.send(Change::Definitions(StoreRequest::Unlock)).await;
+            let _ = director.changes.send(DirectorRequest::Definitions(StoreRequest::Unlock)).await;
             drop(place);
         });
     }
@@ -86,17 +86,29 @@ impl DefinitionWriter {
     }
 
     /// Makes all changes of a request, or none.
-    pub(crate) async fn write(&self, areas: &[&dyn Area], request: ChangeSet) -> Result<ChangeReport, ApiError> {
+    pub(crate) async fn write(
+        &self,
+        areas: &[&dyn DefinitionArea],
+        request: ChangeSet,
+    ) -> Result<ChangeReport, ApiError> {
         Ok(self.change(areas, request).await?.report)
     }
 
     /// The same, with the new versions.
-    pub(crate) async fn change(&self, areas: &[&dyn Area], request: ChangeSet) -> Result<Committed, ApiError> {
+    pub(crate) async fn change(
+        &self,
+        areas: &[&dyn DefinitionArea],
+        request: ChangeSet,
+    ) -> Result<CommittedChange, ApiError> {
         self.prune(areas, Pruning { changes: request, kinds: Some(Vec::new()), kept: Vec::new() }).await
     }
 
     /// The same, unless the pruned kinds have definitions that the request's sender has not seen.
-    pub(crate) async fn prune(&self, areas: &[&dyn Area], mut request: Pruning) -> Result<Committed, ApiError> {
+    pub(crate) async fn prune(
+        &self,
+        areas: &[&dyn DefinitionArea],
+        mut request: Pruning,
+    ) -> Result<CommittedChange, ApiError> {
         let place = self.enter_queue().await?;
         // Most requests that have waited behind a change of the same definition end here, without asking the cluster.
         check_bases(areas, &self.current(), &request.changes)?;
@@ -126,10 +138,10 @@ impl DefinitionWriter {
     /// Ends one trial, or all, as far as they concern these areas.
     pub(crate) async fn end_trials(
         &self,
-        areas: &[&dyn Area],
+        areas: &[&dyn DefinitionArea],
         verdict: Verdict,
         id: Option<TrialId>,
-    ) -> Result<Committed, ApiError> {
+    ) -> Result<CommittedChange, ApiError> {
         let kinds: Vec<Kind> = areas.iter().flat_map(|area| area.kinds()).copied().collect();
         let end_request = EndTrialRequest { verdict, kinds: &kinds, id };
 
@@ -143,7 +155,7 @@ impl DefinitionWriter {
         let (mut committed, failure) = match decision {
             Decision::Idle(reason) => {
                 let report = ChangeReport { notes: vec![reason], ..ChangeReport::default() };
-                (Committed { report, entries: Vec::new() }, None)
+                (CommittedChange { report, entries: Vec::new() }, None)
             }
             Decision::End { edits, failure } => {
                 let review = self.review_verdict(areas, &transaction.current, verdict, edits).await?;
@@ -162,7 +174,7 @@ impl DefinitionWriter {
     /// Adds the notes to edits that end trials. The first says what they do.
     async fn review_verdict(
         &self,
-        areas: &[&dyn Area],
+        areas: &[&dyn DefinitionArea],
         current: &Definitions,
         verdict: Verdict,
         edits: Vec<Edit>,
@@ -192,13 +204,13 @@ impl DefinitionWriter {
     }
 
     /// Waits for the write lock.
-    pub(crate) async fn begin(&self) -> Result<Transaction, ApiError> {
+    pub(crate) async fn begin(&self) -> Result<WriteTransaction, ApiError> {
         self.lock(self.enter_queue().await?, None).await
     }
 
     /// Has each area check its part of a request. This changes nothing.
     pub(crate) async fn review(
-        areas: &[&dyn Area],
+        areas: &[&dyn DefinitionArea],
         current: &Definitions,
         request: ChangeSet,
     ) -> Result<Review, ApiError> {
@@ -217,8 +229,8 @@ impl DefinitionWriter {
     /// Carries out a review's edits, unless it has found errors.
     pub(crate) async fn commit(
         &self,
-        transaction: Transaction,
-        areas: &[&dyn Area],
+        transaction: WriteTransaction,
+        areas: &[&dyn DefinitionArea],
         review: Review,
     ) -> Result<ChangeReport, ApiError> {
         Ok(self.carry_out(transaction, areas, review).await?.report)
@@ -227,17 +239,17 @@ impl DefinitionWriter {
     /// The same, with the new versions.
     pub(crate) async fn carry_out(
         &self,
-        transaction: Transaction,
-        areas: &[&dyn Area],
+        transaction: WriteTransaction,
+        areas: &[&dyn DefinitionArea],
         review: Review,
-    ) -> Result<Committed, ApiError> {
+    ) -> Result<CommittedChange, ApiError> {
         let Review { edits, faults, mut notes } = review;
         if edits.is_empty() || !faults.is_empty() {
             let report = ChangeReport { faults, notes, ..ChangeReport::default() };
-            return Ok(Committed { report, entries: Vec::new() });
+            return Ok(CommittedChange { report, entries: Vec::new() });
         }
 
-        let Transaction { current, lock } = transaction;
+        let WriteTransaction { current, lock } = transaction;
         assess_change(&current, || Candidate::Edits(edits.clone())).await?;
         notes.extend(trial::permanence_note(&current, &edits, unix_ms()));
         notes.extend(trial::overlap_note(&current, &edits, unix_ms()));
@@ -280,7 +292,7 @@ impl DefinitionWriter {
             }
         }
         notes.extend(delivery_notes);
-        Ok(Committed { report: ChangeReport { changed, faults, notes, trial: trial.map(|(id, _)| id) }, entries })
+        Ok(CommittedChange { report: ChangeReport { changed, faults, notes, trial: trial.map(|(id, _)| id) }, entries })
     }
 
     async fn enter_queue(&self) -> Result<OwnedMutexGuard<()>, ApiError> {
@@ -291,27 +303,27 @@ impl DefinitionWriter {
     }
 
     /// Waits for the cluster's write lock. After its `timeout`, it goes ahead with the definitions that this host has.
-    async fn lock(&self, place: OwnedMutexGuard<()>, timeout: Option<Duration>) -> Result<Transaction, ApiError> {
-        let lock = WriteLock { director: Arc::clone(&self.director), place: Some(place) };
-        let locking = self.director.call(|done| Change::Definitions(StoreRequest::Lock(done)));
+    async fn lock(&self, place: OwnedMutexGuard<()>, timeout: Option<Duration>) -> Result<WriteTransaction, ApiError> {
+        let lock = WriteLockGuard { director: Arc::clone(&self.director), place: Some(place) };
+        let locking = self.director.call(|done| DirectorRequest::Definitions(StoreRequest::Lock(done)));
 
         let current = match timeout {
             Some(timeout) => tokio::time::timeout(timeout, locking).await.unwrap_or_else(|_| Ok(self.current()))?,
             None => locking.await?,
         };
-        Ok(Transaction { current, lock })
+        Ok(WriteTransaction { current, lock })
     }
 }
 
 /// Signs, saves and commits edits. Returns their versions, and notes about the members that have not saved them.
 async fn store(
     state: Arc<DefinitionState>,
-    lock: WriteLock,
+    lock: WriteLockGuard,
     edits: Vec<Edit>,
 ) -> Result<(Vec<Arc<Entry>>, Vec<String>), ApiError> {
     let director = &lock.director;
     let file = state.lock_file().await;
-    let signed = director.call(|done| Change::Definitions(StoreRequest::Sign(edits, done))).await?;
+    let signed = director.call(|done| DirectorRequest::Definitions(StoreRequest::Sign(edits, done))).await?;
     let entries = signed.map_err(|error| refusal(&error))?;
 
     let mut next = state.current();
@@ -329,9 +341,9 @@ async fn store(
         Err(error) => return Err(error),
     };
 
-    director.call(|done| Change::Definitions(StoreRequest::Commit(entries.clone(), done))).await?;
+    director.call(|done| DirectorRequest::Definitions(StoreRequest::Commit(entries.clone(), done))).await?;
     drop(file);
-    notes.extend(director.call(|done| Change::Definitions(StoreRequest::AwaitReceipts(done))).await?);
+    notes.extend(director.call(|done| DirectorRequest::Definitions(StoreRequest::AwaitReceipts(done))).await?);
     Ok((entries, notes))
 }
 
@@ -343,7 +355,7 @@ fn may_stop_an_attack(entry: &Entry) -> bool {
 }
 
 /// Makes a pruning trial remove the definitions that only another trial has removed. Otherwise they would return when that one lapses.
-fn repeat_removals(areas: &[&dyn Area], current: &Definitions, request: &mut Pruning) {
+fn repeat_removals(areas: &[&dyn DefinitionArea], current: &Definitions, request: &mut Pruning) {
     if request.changes.trial_ms.is_none() {
         return;
     }
@@ -376,7 +388,7 @@ fn note_on_earlier_trials(current: &Definitions, edits: &[Edit]) -> Option<Strin
 }
 
 /// Refuses a request that was made from other versions than those in effect, or that has a kind which no area knows.
-fn check_bases(areas: &[&dyn Area], current: &Definitions, request: &ChangeSet) -> Result<(), ApiError> {
+fn check_bases(areas: &[&dyn DefinitionArea], current: &Definitions, request: &ChangeSet) -> Result<(), ApiError> {
     for change in &request.changes {
         let Some(area) = areas.iter().find(|area| area.kinds().contains(&change.key.kind)) else {
             let why = format!("this release cannot change {}", change.key);

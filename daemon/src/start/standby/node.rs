@@ -15,14 +15,16 @@ use overlay_wire::gossip::codec::Reader;
 use overlay_wire::membership::JoinRefusal;
 use overlay_wire::{HostId, Prefix};
 
-use super::{Standby, authority_exists, clear_host, leaves_services, refuse_overlap};
-use crate::membership::{Bytes, SavedMembership, SavedPeer, identity_or_new, is_refusal, issuer_state, join, leave};
+use super::{StandbyHandler, authority_exists, clear_host, leaves_services, refuse_overlap};
+use crate::membership::{
+    EncodedBytes, SavedMemberEndpoints, SavedMembership, identity_or_new, is_refusal, issuer_state, join, leave,
+};
 use crate::process::clock::unix_now;
 
 /// The name in a node's JOIN. Its token decides the real one.
 const ANY_NAME: &str = "node";
 
-impl Standby {
+impl StandbyHandler {
     pub(super) async fn issuer_state(&self, request: NodeMembershipRequest) -> Result<Response, ApiError> {
         let response = match request {
             NodeMembershipRequest::Standing { .. } => NodeMembershipResponse::Standing(self.node_status()),
@@ -164,7 +166,10 @@ fn membership_from(issuer: &Issuer, host: HostId, lending: &Lending) -> Option<S
     let mut saved = SavedMembership::new(issuer.settings(), authorities, own);
     let seeds = issuer_state::seeds(issuer, lending).into_iter();
     saved.peers = seeds
-        .map(|seed| SavedPeer { certificate: Bytes(seed.certificate.to_bytes()), endpoints: seed.endpoints })
+        .map(|seed| SavedMemberEndpoints {
+            certificate: EncodedBytes(seed.certificate.to_bytes()),
+            endpoints: seed.endpoints,
+        })
         .collect();
     Some(saved)
 }

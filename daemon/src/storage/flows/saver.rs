@@ -13,7 +13,7 @@ use overlay_dataplane::{Conntrack, SavedWhile};
 
 use super::FlowStore;
 use crate::health::events::EventLog;
-use crate::health::problem_table::{ProblemTable, Reporter};
+use crate::health::problem_table::{ProblemSource, ProblemTable};
 
 /// Interval between saves. It is short because a kill loses newer flows, and a typical save takes a few milliseconds.
 const EVERY: Duration = Duration::from_secs(3);
@@ -110,14 +110,14 @@ impl SaverParts {
                 self.metrics.saved.fetch_add(1, Relaxed);
                 self.metrics.flows.store(flows as u64, Relaxed);
                 self.metrics.took_us.store(took.as_micros() as u64, Relaxed);
-                if !self.problem_table.set(Reporter::Flows, None).is_empty() {
+                if !self.problem_table.set(ProblemSource::Flows, None).is_empty() {
                     self.events.info("flows-saved", None, "flows are saved again");
                 }
             }
             Err(error) => {
                 self.metrics.failed.fetch_add(1, Relaxed);
                 // Logged once, not every few seconds.
-                if self.problem_table.set(Reporter::Flows, [self.problem(error.to_string())]).is_empty() {
+                if self.problem_table.set(ProblemSource::Flows, [self.problem(error.to_string())]).is_empty() {
                     self.events.warn("flows-not-saved", None, error.to_string());
                 }
             }

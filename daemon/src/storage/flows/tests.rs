@@ -16,7 +16,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::health::events::EventLog;
-use crate::health::problem_table::{ProblemTable, Reporter};
+use crate::health::problem_table::{ProblemSource, ProblemTable};
 
 const HOST: HostId = HostId([7; 16]);
 
@@ -99,11 +99,11 @@ impl World {
         std::fs::read(self.path()).expect("the file is there")
     }
 
-    fn load(&self) -> Result<Loaded, FlowFileError> {
+    fn load(&self) -> Result<LoadedFlows, FlowFileError> {
         self.store.load(BootTime::now().expect("a clock"))
     }
 
-    fn replace(&self, bytes: &[u8]) -> Result<Loaded, FlowFileError> {
+    fn replace(&self, bytes: &[u8]) -> Result<LoadedFlows, FlowFileError> {
         std::fs::write(self.path(), bytes).expect("writable");
         self.load()
     }
@@ -113,14 +113,14 @@ impl World {
 fn saved_flows_come_back_and_the_file_is_private() {
     let world = World::saved();
     assert_eq!(world.path().metadata().expect("there").permissions().mode() & 0o777, 0o600);
-    assert!(matches!(world.load(), Ok(Loaded::Flows { saved: SavedWhile::Stopped, .. })));
+    assert!(matches!(world.load(), Ok(LoadedFlows::Flows { saved: SavedWhile::Stopped, .. })));
     let restored = table();
     let message = world.store.restore(&restored).expect("usable").expect("a file");
     assert!(message.starts_with("5 flows restored"), "{message}");
     let ports: Vec<u16> = shown(&restored).iter().map(|flow| flow.tuple.src_port).collect();
     assert_eq!(ports, [1, 2, 3, 4, 5]);
     // Packets pass from here on, and the file says so at once.
-    assert!(matches!(world.load(), Ok(Loaded::Flows { saved: SavedWhile::Running, .. })));
+    assert!(matches!(world.load(), Ok(LoadedFlows::Flows { saved: SavedWhile::Running, .. })));
     let left: Vec<_> = std::fs::read_dir(world.directory.path()).expect("readable").flatten().collect();
     assert_eq!(left.len(), 1, "nothing but the file: {left:?}");
 }
@@ -135,7 +135,7 @@ fn first_start_says_nothing() {
 fn damage_anywhere_is_noticed() {
     let world = World::saved();
     let whole = world.bytes();
-    assert!(matches!(world.replace(&whole), Ok(Loaded::Flows { .. })), "the control: undamaged bytes are used");
+    assert!(matches!(world.replace(&whole), Ok(LoadedFlows::Flows { .. })), "the control: undamaged bytes are used");
     for at in 0..whole.len() {
         let mut bytes = whole.clone();
         bytes[at] ^= 0x10;
@@ -162,7 +162,7 @@ fn unusable_file_is_told_in_one_line_and_written_anew() {
     let message = world.store.restore(&empty).expect_err("damaged");
     assert!(message.contains("no flow is restored") && !message.contains('\n'), "{message}");
     assert!(empty.is_empty());
-    assert!(matches!(world.load(), Ok(Loaded::Flows { .. })));
+    assert!(matches!(world.load(), Ok(LoadedFlows::Flows { .. })));
 }
 
 #[test]
@@ -206,13 +206,13 @@ fn earlier_boot_and_a_clock_set_back_give_no_flows() {
     let clock = BootTime::now().expect("a clock");
     let later = BootTime { elapsed: clock.elapsed + Duration::from_secs(20), ..clock };
     match world.store.load(later) {
-        Ok(Loaded::Flows { gap, .. }) => assert!(gap >= Duration::from_secs(20), "{gap:?}"),
+        Ok(LoadedFlows::Flows { gap, .. }) => assert!(gap >= Duration::from_secs(20), "{gap:?}"),
         other => panic!("{other:?}"),
     }
     let boot = BootTime { boot: [1; 16], ..clock };
-    assert!(matches!(world.store.load(boot), Ok(Loaded::EarlierBoot)));
+    assert!(matches!(world.store.load(boot), Ok(LoadedFlows::EarlierBoot)));
     let before = BootTime { elapsed: Duration::ZERO, ..clock };
-    assert!(matches!(world.store.load(before), Ok(Loaded::EarlierBoot)));
+    assert!(matches!(world.store.load(before), Ok(LoadedFlows::EarlierBoot)));
 }
 
 fn saver_parts(world: &World, table: Arc<Conntrack>, metrics: &Arc<SaveMetrics>) -> SaverParts {
@@ -244,11 +244,11 @@ fn failed_save_leaves_the_last_file_and_is_told_once() {
     save();
     assert_eq!(world.bytes(), before);
     assert_eq!(metrics.failed.load(Relaxed), 2);
-    assert_eq!(board.of(&[Reporter::Flows]).len(), 1);
+    assert_eq!(board.of(&[ProblemSource::Flows]).len(), 1);
     std::fs::remove_dir(&obstacle).expect("there");
     save();
     assert_eq!((metrics.saved.load(Relaxed), metrics.flows.load(Relaxed)), (1, 2));
-    assert!(board.of(&[Reporter::Flows]).is_empty());
+    assert!(board.of(&[ProblemSource::Flows]).is_empty());
     let kinds: Vec<String> = std::iter::from_fn(|| logged.try_recv().ok()).map(|event| event.kind).collect();
     assert_eq!(kinds, ["flows-not-saved", "flows-saved"]);
 }
@@ -263,7 +263,7 @@ fn running_daemon_saves_by_itself() {
         assert!(Instant::now() < deadline, "nothing was saved");
         std::thread::park_timeout(Duration::from_millis(20));
     }
-    assert!(matches!(world.load(), Ok(Loaded::Flows { saved: SavedWhile::Running, .. })));
+    assert!(matches!(world.load(), Ok(LoadedFlows::Flows { saved: SavedWhile::Running, .. })));
     saver.expect("a thread").finish(SavedWhile::Stopped);
-    assert!(matches!(world.load(), Ok(Loaded::Flows { saved: SavedWhile::Stopped, .. })));
+    assert!(matches!(world.load(), Ok(LoadedFlows::Flows { saved: SavedWhile::Stopped, .. })));
 }

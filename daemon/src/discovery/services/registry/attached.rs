@@ -6,13 +6,15 @@ use std::time::Instant;
 
 use overlay_wire::service::Registration;
 
-use super::{Actor, Attachment, Entry, Origin, Registry, RegistryError, home, insert};
+use super::{
+    OwningEndpoint, RegistrationSource, RegistryActor, RegistryEntry, RegistryError, ServiceRegistry, home, insert,
+};
 use overlay_plumbing::attachment::LocalAttachment;
 
 /// The start of the reason for maintenance that an engine has asked for. It is stored, so it cannot change.
 pub(super) const ENGINE_REASON: &str = "its engine says that the container is ";
 
-impl Registry {
+impl ServiceRegistry {
     /// Replaces the instances of a container; unchanged ones keep their state. Returns a message for each refused instance, and
     /// registers the others.
     ///
@@ -20,9 +22,9 @@ impl Registry {
     /// When saving fails. Nothing has changed then.
     pub fn attach(
         &self,
-        attachment: &Attachment,
+        attachment: &OwningEndpoint,
         instances: Vec<Registration>,
-        origin: Origin,
+        origin: RegistrationSource,
     ) -> Result<Vec<String>, RegistryError> {
         self.change(|state| {
             let mut refused = Vec::new();
@@ -36,16 +38,18 @@ impl Registry {
             }
             let desired: BTreeSet<&String> = whole.iter().map(|instance| &instance.id).collect();
             // Instances that the container registered itself are not in this list, and stay.
-            let was_named = |entry: &Entry| is_of(entry, &attachment.endpoint) && entry.origin != Origin::Http;
+            let was_named =
+                |entry: &RegistryEntry| is_of(entry, &attachment.endpoint) && entry.origin != RegistrationSource::Http;
             state.entries.retain(|id, entry| !was_named(entry) || desired.contains(id));
             for instance in whole {
                 let id = instance.id.clone();
-                let is_same =
-                    |entry: &Entry| entry.attachment.as_ref() == Some(attachment) && entry.registration == instance;
+                let is_same = |entry: &RegistryEntry| {
+                    entry.attachment.as_ref() == Some(attachment) && entry.registration == instance
+                };
                 if state.entries.get(&id).is_some_and(is_same) {
                     continue;
                 }
-                match insert(state, instance, origin, Actor::Host) {
+                match insert(state, instance, origin, RegistryActor::Host) {
                     Ok(_) => {
                         if let Some(entry) = state.entries.get_mut(&id) {
                             if entry.attachment.as_ref() != Some(attachment) {
@@ -84,7 +88,7 @@ impl Registry {
     /// When saving fails.
     pub fn set_fitness(&self, endpoint: &str, fault: Option<&str>) -> Result<bool, RegistryError> {
         let reason = fault.map(|fault| format!("{ENGINE_REASON}{fault}"));
-        let is_stale = |entry: &Entry| {
+        let is_stale = |entry: &RegistryEntry| {
             let is_ours = entry.maintenance.as_ref().is_none_or(|it| it.starts_with(ENGINE_REASON));
             is_of(entry, endpoint) && is_ours && entry.maintenance != reason
         };
@@ -108,8 +112,8 @@ impl Registry {
     /// publish. It is saved later, since a restart repeats this step.
     pub fn keep_attached(&self, attachments: &BTreeMap<String, LocalAttachment>) -> bool {
         let is_there =
-            |it: &Attachment| attachments.get(&it.endpoint).is_some_and(|attachment| attachment.lease == it.lease);
-        let is_over = |entry: &Entry| entry.attachment.as_ref().is_some_and(|it| !is_there(it));
+            |it: &OwningEndpoint| attachments.get(&it.endpoint).is_some_and(|attachment| attachment.lease == it.lease);
+        let is_over = |entry: &RegistryEntry| entry.attachment.as_ref().is_some_and(|it| !is_there(it));
         let mut state = self.state.lock();
         state.displaced.retain(|_, entry| !is_over(entry));
         home::locate(&mut state.displaced, attachments);
@@ -128,7 +132,7 @@ impl Registry {
     }
 }
 
-fn is_of(entry: &Entry, endpoint: &str) -> bool {
+fn is_of(entry: &RegistryEntry, endpoint: &str) -> bool {
     entry.attachment.as_ref().is_some_and(|attachment| attachment.endpoint == endpoint)
 }
 
@@ -144,9 +148,9 @@ mod tests {
     use crate::health::events::EventLog;
     use crate::storage::StateDir;
 
-    fn registry(directory: &std::path::Path) -> Registry {
+    fn registry(directory: &std::path::Path) -> ServiceRegistry {
         let directory = Arc::new(StateDir::open(directory).unwrap());
-        Registry::open(&directory, EventLog::default(), Instant::now()).unwrap()
+        ServiceRegistry::open(&directory, EventLog::default(), Instant::now()).unwrap()
     }
 
     fn instance(id: &str) -> Registration {
@@ -169,14 +173,14 @@ mod tests {
     }
 
     /// Lets the checks of these instances run and pass.
-    fn pass(registry: &Registry, instances: &[&str]) {
+    fn pass(registry: &ServiceRegistry, instances: &[&str]) {
         let (due, _) = registry.handle_timeout(Instant::now(), || 0.5);
         for run in due.iter().filter(|run| instances.contains(&run.instance.as_str())) {
             registry.handle_result(run, Health::Passing, String::new());
         }
     }
 
-    fn ids(registry: &Registry) -> Vec<String> {
+    fn ids(registry: &ServiceRegistry) -> Vec<String> {
         registry.instances().into_keys().collect()
     }
 
@@ -184,14 +188,14 @@ mod tests {
     fn instances_end_with_their_endpoint_and_others_stay() {
         let directory = tempfile::tempdir().unwrap();
         let registry = registry(directory.path());
-        let of = |endpoint: &str, lease| Attachment { endpoint: endpoint.into(), lease };
-        registry.register(instance("own"), Origin::Cli, UnnamedChecks::Go).unwrap();
-        registry.attach(&of("a", 1), vec![instance("a1"), instance("a2")], Origin::Docker).unwrap();
-        registry.attach(&of("b", 2), vec![instance("b1")], Origin::Cni).unwrap();
+        let of = |endpoint: &str, lease| OwningEndpoint { endpoint: endpoint.into(), lease };
+        registry.register(instance("own"), RegistrationSource::Cli, UnnamedChecks::Go).unwrap();
+        registry.attach(&of("a", 1), vec![instance("a1"), instance("a2")], RegistrationSource::Docker).unwrap();
+        registry.attach(&of("b", 2), vec![instance("b1")], RegistrationSource::Cni).unwrap();
         assert_eq!(ids(&registry), ["a1", "a2", "b1", "own"]);
         // Attached again: omitted instances go, and unchanged ones keep their state.
         pass(&registry, &["a1"]);
-        registry.attach(&of("a", 1), vec![instance("a1")], Origin::Docker).unwrap();
+        registry.attach(&of("a", 1), vec![instance("a1")], RegistrationSource::Docker).unwrap();
         assert_eq!(ids(&registry), ["a1", "b1", "own"]);
         assert_eq!(registry.instances()["a1"].health, Health::Passing);
         assert!(registry.drain_endpoint("a").unwrap() && !registry.drain_endpoint("c").unwrap());
@@ -211,9 +215,9 @@ mod tests {
             there.get_mut(name).unwrap().addresses = vec![ip.parse().unwrap()];
             there
         };
-        let published = |registry: &Registry| registry.published().into_keys().collect::<Vec<_>>();
+        let published = |registry: &ServiceRegistry| registry.published().into_keys().collect::<Vec<_>>();
         let own = || Registration { checks: Vec::new(), ..instance("bank") };
-        registry.register(own(), Origin::Cli, UnnamedChecks::Go).unwrap();
+        registry.register(own(), RegistrationSource::Cli, UnnamedChecks::Go).unwrap();
         registry.keep_attached(&at("bank", 1, "10.42.1.4"));
         assert_eq!(published(&registry), ["bank"]);
         assert!(registry.keep_attached(&BTreeMap::new()), "others are to hear of it");
@@ -234,7 +238,7 @@ mod tests {
         assert_eq!((published(&again), again.orphaned().len()), (vec!["bank".to_owned()], 0));
         // Registering it again binds it to the other container.
         again.keep_attached(&at("stranger", 5, "10.42.1.4"));
-        again.register(own(), Origin::Cli, UnnamedChecks::Go).unwrap();
+        again.register(own(), RegistrationSource::Cli, UnnamedChecks::Go).unwrap();
         again.keep_attached(&at("stranger", 5, "10.42.1.4"));
         assert_eq!(published(&again), ["bank"]);
     }
@@ -243,8 +247,10 @@ mod tests {
     fn instance_gets_connections_again_when_its_container_runs_on() {
         let directory = tempfile::tempdir().unwrap();
         let registry = registry(directory.path());
-        let attachment = Attachment { endpoint: "a".into(), lease: 1 };
-        registry.attach(&attachment, ["asked", "sick", "well"].map(instance).into(), Origin::Docker).unwrap();
+        let attachment = OwningEndpoint { endpoint: "a".into(), lease: 1 };
+        registry
+            .attach(&attachment, ["asked", "sick", "well"].map(instance).into(), RegistrationSource::Docker)
+            .unwrap();
         pass(&registry, &["asked", "well"]);
         registry.set_draining("asked", true).unwrap();
         registry.drain_endpoint("a").unwrap();
@@ -264,7 +270,7 @@ mod tests {
         let is_draining = || registry.instances()["own"].draining;
         let register = |address: &str| {
             let own = Registration { address: address.parse().unwrap(), checks: Vec::new(), ..instance("own") };
-            registry.register(own, Origin::Cli, UnnamedChecks::Go).unwrap();
+            registry.register(own, RegistrationSource::Cli, UnnamedChecks::Go).unwrap();
         };
         register("10.42.1.4");
         registry.set_draining("own", true).unwrap();
@@ -274,8 +280,8 @@ mod tests {
         assert!(!is_draining());
         // A container that is started again, at its old address.
         let attach = |lease| {
-            let attachment = Attachment { endpoint: "a".into(), lease };
-            registry.attach(&attachment, vec![instance("own")], Origin::Docker).unwrap();
+            let attachment = OwningEndpoint { endpoint: "a".into(), lease };
+            registry.attach(&attachment, vec![instance("own")], RegistrationSource::Docker).unwrap();
         };
         attach(1);
         registry.drain_endpoint("a").unwrap();
@@ -289,10 +295,10 @@ mod tests {
     fn instance_that_registered_itself_ends_with_its_container_alone() {
         let directory = tempfile::tempdir().unwrap();
         let registry = registry(directory.path());
-        let of = |lease| Attachment { endpoint: "a".into(), lease };
+        let of = |lease| OwningEndpoint { endpoint: "a".into(), lease };
         registry.register_guest(of(1), instance("own"), UnnamedChecks::Stay).unwrap();
-        registry.attach(&of(1), vec![instance("labelled")], Origin::Docker).unwrap();
-        registry.attach(&of(1), Vec::new(), Origin::Docker).unwrap();
+        registry.attach(&of(1), vec![instance("labelled")], RegistrationSource::Docker).unwrap();
+        registry.attach(&of(1), Vec::new(), RegistrationSource::Docker).unwrap();
         assert_eq!(ids(&registry), ["own"]);
         assert!(registry.keep_attached(&attachments(&[("a", 2)])));
         assert!(ids(&registry).is_empty());
@@ -303,14 +309,14 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let registry = registry(directory.path());
         let health = || registry.instances()["own"].health;
-        registry.register(instance("own"), Origin::Http, UnnamedChecks::Stay).unwrap();
+        registry.register(instance("own"), RegistrationSource::Http, UnnamedChecks::Stay).unwrap();
         pass(&registry, &["own"]);
         let memory = CheckSpec { id: "memory".into(), ..CheckSpec::new(Probe::Ttl(Span::from_secs(60))) };
-        registry.set_check(Actor::Host, "own", memory).unwrap();
-        registry.report_check(Actor::Host, "memory", Health::Warning, "nearly full".into()).unwrap();
-        registry.register(instance("own"), Origin::Http, UnnamedChecks::Stay).unwrap();
+        registry.set_check(RegistryActor::Host, "own", memory).unwrap();
+        registry.report_check(RegistryActor::Host, "memory", Health::Warning, "nearly full".into()).unwrap();
+        registry.register(instance("own"), RegistrationSource::Http, UnnamedChecks::Stay).unwrap();
         assert_eq!((registry.checks().len(), health()), (2, Health::Warning));
-        registry.register(instance("own"), Origin::Http, UnnamedChecks::Go).unwrap();
+        registry.register(instance("own"), RegistrationSource::Http, UnnamedChecks::Go).unwrap();
         assert_eq!((registry.checks().len(), health()), (1, Health::Passing));
     }
 
@@ -322,7 +328,7 @@ mod tests {
             let check = CheckSpec::new(Probe::Ttl(Span::from_secs(60)));
             let checks = vec![CheckSpec { id: format!("check-{number}"), name, ..check }];
             let own = Registration { checks, ..instance("own") };
-            registry.register(own, Origin::Http, UnnamedChecks::Stay).unwrap();
+            registry.register(own, RegistrationSource::Http, UnnamedChecks::Stay).unwrap();
         };
         let known = || registry.checks().into_iter().map(|check| check.id).collect::<Vec<_>>();
         (10..30).for_each(|number| start(number, "alive".into()));
@@ -336,11 +342,11 @@ mod tests {
     fn instance_with_other_checks_still_ends_with_its_endpoint() {
         let directory = tempfile::tempdir().unwrap();
         let registry = registry(directory.path());
-        let attachment = Attachment { endpoint: "a".into(), lease: 1 };
-        registry.attach(&attachment, vec![instance("one"), instance("other")], Origin::Docker).unwrap();
+        let attachment = OwningEndpoint { endpoint: "a".into(), lease: 1 };
+        registry.attach(&attachment, vec![instance("one"), instance("other")], RegistrationSource::Docker).unwrap();
         let more = CheckSpec { id: "more".into(), ..CheckSpec::new(Probe::Tcp("10.42.1.4:81".parse().unwrap())) };
-        registry.set_check(Actor::Host, "one", more).unwrap();
-        registry.remove_check(Actor::Host, "service:other").unwrap();
+        registry.set_check(RegistryActor::Host, "one", more).unwrap();
+        registry.remove_check(RegistryActor::Host, "service:other").unwrap();
         assert!(registry.keep_attached(&BTreeMap::new()));
         assert!(ids(&registry).is_empty(), "{:?}", ids(&registry));
     }
@@ -349,9 +355,9 @@ mod tests {
     fn attachment_outlives_a_restart_and_a_bad_instance_spares_the_others() {
         let directory = tempfile::tempdir().unwrap();
         let first = registry(directory.path());
-        let attachment = Attachment { endpoint: "a".into(), lease: 1 };
+        let attachment = OwningEndpoint { endpoint: "a".into(), lease: 1 };
         let bad = Registration { weight: 1000, ..instance("bad") };
-        let refused = first.attach(&attachment, vec![bad, instance("good")], Origin::Docker).unwrap();
+        let refused = first.attach(&attachment, vec![bad, instance("good")], RegistrationSource::Docker).unwrap();
         assert!(refused.len() == 1 && refused[0].contains("weight"), "{refused:?}");
         drop(first);
         let again = registry(directory.path());

@@ -7,17 +7,17 @@ use std::time::{Duration, Instant};
 use overlay_wire::service::claim::SITE_META;
 use overlay_wire::service::{HOSTS_META, Health, Probe};
 
-use super::super::entry::Check;
+use super::super::entry::RunningCheck;
 use super::super::probe;
 use super::attached::ENGINE_REASON;
-use super::{Entry, Origin, Registry};
+use super::{RegistrationSource, RegistryEntry, ServiceRegistry};
 
 /// How long a new instance may fail its checks without a word. Most servers need a moment to listen.
 const START_GRACE: Duration = Duration::from_secs(10);
 /// The longest cause. It shares the space in a record with the instance's tags and metadata.
 const MAX_CAUSE_CHARS: usize = 160;
 
-impl Registry {
+impl ServiceRegistry {
     /// Updates the causes of the instances that come from an engine or claim a site.
     pub(crate) fn explain_failures(&self, now: Instant) {
         let mut has_changed = false;
@@ -33,12 +33,12 @@ impl Registry {
     }
 }
 
-fn is_explained(entry: &Entry) -> bool {
+fn is_explained(entry: &RegistryEntry) -> bool {
     let has_claim = [SITE_META, HOSTS_META].iter().any(|key| entry.registration.meta.contains_key(*key));
-    has_claim || matches!(entry.origin, Origin::Docker | Origin::Cni)
+    has_claim || matches!(entry.origin, RegistrationSource::Docker | RegistrationSource::Cni)
 }
 
-fn cause_of(entry: &mut Entry, now: Instant) -> Option<String> {
+fn cause_of(entry: &mut RegistryEntry, now: Instant) -> Option<String> {
     // An instance that is stopping, or that a person has taken out of service, has no fault.
     if entry.draining {
         return None;
@@ -58,7 +58,7 @@ fn cause_of(entry: &mut Entry, now: Instant) -> Option<String> {
 }
 
 /// `None` while the check has no result, or is recovering.
-fn describe(check: &Check) -> Option<String> {
+fn describe(check: &RunningCheck) -> Option<String> {
     let state = &check.state;
     match check.spec.probe {
         Probe::Ttl(_) => Some("its TTL check is not reported as passing".to_owned()),
@@ -78,7 +78,7 @@ mod tests {
     use overlay_services::catalogue::CAUSE_CHECK;
     use overlay_wire::service::{CheckSpec, Registration};
 
-    use super::super::Attachment;
+    use super::super::OwningEndpoint;
     use super::*;
     use crate::health::events::EventLog;
     use crate::storage::StateDir;
@@ -87,12 +87,14 @@ mod tests {
     fn cause_is_published_after_the_start_without_url_and_body_and_ends_with_a_stop() {
         let directory = tempfile::tempdir().unwrap();
         let state = Arc::new(StateDir::open(directory.path()).unwrap());
-        let registry = Registry::open(&state, EventLog::default(), Instant::now()).unwrap();
+        let registry = ServiceRegistry::open(&state, EventLog::default(), Instant::now()).unwrap();
         let url = "http://10.42.1.4/?key=secret";
         let checks = vec![CheckSpec::new(Probe::Http(url.to_owned()))];
         let web = Registration { id: "web".into(), checks, ..Registration::new("web", [10, 42, 1, 4].into(), 80) };
         let before = Instant::now();
-        registry.attach(&Attachment { endpoint: "a".into(), lease: 1 }, vec![web], Origin::Docker).unwrap();
+        registry
+            .attach(&OwningEndpoint { endpoint: "a".into(), lease: 1 }, vec![web], RegistrationSource::Docker)
+            .unwrap();
         let cause_at = |now| {
             registry.explain_failures(now);
             let checks = registry.published().remove("web").unwrap().checks;

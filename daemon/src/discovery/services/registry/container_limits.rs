@@ -8,8 +8,8 @@ use std::net::IpAddr;
 use overlay_wire::service::{Registration, SpecError};
 
 use super::{
-    Attachment, Entry, HOST, Origin, Registry, RegistryError, State, UnnamedChecks, insert, unknown,
-    with_staying_checks,
+    HOST, OwningEndpoint, RegistrationSource, RegistryEntry, RegistryError, RegistryState, ServiceRegistry,
+    UnnamedChecks, insert, unknown, with_staying_checks,
 };
 
 /// The most instances that a container registers: the host has room for 4,096 in all.
@@ -17,15 +17,15 @@ pub(super) const MAX_PER_CONTAINER: usize = 16;
 
 /// The requester of a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Actor {
+pub enum RegistryActor {
     /// A user of the host or a container engine, who may change every instance.
     Host,
     /// The container at this address, which may change only the instances there.
     Container(IpAddr),
 }
 
-impl Actor {
-    pub(super) fn owns(self, entry: &Entry) -> bool {
+impl RegistryActor {
+    pub(super) fn owns(self, entry: &RegistryEntry) -> bool {
         match self {
             Self::Host => true,
             // An instance that waits for its container does not belong to the next one at its address.
@@ -33,21 +33,29 @@ impl Actor {
         }
     }
 
-    pub(super) fn may_change(self, entry: &Entry) -> Result<(), RegistryError> {
+    pub(super) fn may_change(self, entry: &RegistryEntry) -> Result<(), RegistryError> {
         if self.owns(entry) { Ok(()) } else { Err(RegistryError::NotOwn(entry.registration.id.clone())) }
     }
 
     /// The instance that has a check. The file may repeat an id that is in use: the caller's own comes first, then the file's.
-    pub(super) fn owner_of_check<'s>(self, state: &'s mut State, id: &str) -> Result<&'s mut Entry, RegistryError> {
+    pub(super) fn owner_of_check<'s>(
+        self,
+        state: &'s mut RegistryState,
+        id: &str,
+    ) -> Result<&'s mut RegistryEntry, RegistryError> {
         let owners = state.entries.values_mut().filter(|entry| entry.checks.contains_key(id));
-        let owner = owners.min_by_key(|entry| (!self.owns(entry), entry.origin != Origin::File));
+        let owner = owners.min_by_key(|entry| (!self.owns(entry), entry.origin != RegistrationSource::File));
         let owner = owner.ok_or_else(|| unknown("check", id))?;
         self.may_change(owner)?;
         Ok(owner)
     }
 
     /// Refuses the ids of other instances' checks. The host may take those that a container chose.
-    pub(super) fn may_use_check_ids(self, state: &State, requested: &Registration) -> Result<(), RegistryError> {
+    pub(super) fn may_use_check_ids(
+        self,
+        state: &RegistryState,
+        requested: &Registration,
+    ) -> Result<(), RegistryError> {
         for other in state.entries.values().filter(|other| other.registration.id != requested.id) {
             let is_taken =
                 |id: &&String| other.checks.contains_key(*id) && !(self == Self::Host && other.is_container_check(id));
@@ -64,7 +72,7 @@ impl Actor {
 
 /// Frees the ids of checks that containers chose and `requested` needs. An instance that a container registered goes as a whole: without
 /// its check it would pass for healthy.
-pub(super) fn free_check_ids(state: &mut State, requested: &Registration) {
+pub(super) fn free_check_ids(state: &mut RegistryState, requested: &Registration) {
     state.entries.retain(|id, other| {
         for check in requested.checks.iter().filter(|_| *id != requested.id) {
             if other.is_container_check(&check.id) {
@@ -80,21 +88,22 @@ pub(super) fn free_check_ids(state: &mut State, requested: &Registration) {
     });
 }
 
-impl Registry {
+impl ServiceRegistry {
     /// Registers an instance for the container at its address. The instance ends with that container.
     ///
     /// # Errors
     /// As [`Self::register`], and when the id belongs to somebody else or the container has used up its share.
     pub fn register_guest(
         &self,
-        attachment: Attachment,
+        attachment: OwningEndpoint,
         registration: Registration,
         unnamed: UnnamedChecks,
     ) -> Result<(), RegistryError> {
         let registration = registration.complete()?;
-        let by = Actor::Container(registration.address);
+        let by = RegistryActor::Container(registration.address);
         self.change(|state| {
-            let is_its = |entry: &&Entry| entry.is_of_container() && entry.attachment.as_ref() == Some(&attachment);
+            let is_its =
+                |entry: &&RegistryEntry| entry.is_of_container() && entry.attachment.as_ref() == Some(&attachment);
             match state.entries.get(&registration.id) {
                 Some(owner) => by.may_change(owner)?,
                 None if state.entries.values().filter(is_its).count() >= MAX_PER_CONTAINER => {
@@ -103,7 +112,7 @@ impl Registry {
                 None => {}
             }
             let whole = with_staying_checks(state, &registration, unnamed)?;
-            insert(state, whole, Origin::Http, by)?;
+            insert(state, whole, RegistrationSource::Http, by)?;
             if let Some(entry) = state.entries.get_mut(&registration.id) {
                 (entry.attachment, entry.home) = (Some(attachment), None);
             }

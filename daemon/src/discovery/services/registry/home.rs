@@ -6,12 +6,12 @@ use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use super::{Entry, Home, Registry};
+use super::{HomeContainer, RegistryEntry, ServiceRegistry};
 use overlay_plumbing::attachment::LocalAttachment;
 
 /// An instance whose container is not there.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Homeless {
+pub(crate) struct OrphanedInstance {
     pub(crate) id: String,
     pub(crate) address: IpAddr,
     pub(crate) container: String,
@@ -19,7 +19,7 @@ pub(crate) struct Homeless {
 
 /// Matches instances with their containers. Returns whether there is a change to publish, and whether there is one to save.
 pub(super) fn locate(
-    entries: &mut BTreeMap<String, Entry>,
+    entries: &mut BTreeMap<String, RegistryEntry>,
     attachments: &BTreeMap<String, LocalAttachment>,
 ) -> (bool, bool) {
     let addresses = attachments.values().flat_map(|one| one.addresses.iter().map(move |ip| (*ip, one)));
@@ -32,7 +32,7 @@ pub(super) fn locate(
         let is_away = entry.home.is_some() && host.is_none();
         has_changed |= std::mem::replace(&mut entry.is_away, is_away) != is_away;
         // Its names may have come later.
-        if let Some(home) = host.map(Home::of).filter(|home| entry.home.as_ref() != Some(home)) {
+        if let Some(home) = host.map(HomeContainer::of).filter(|home| entry.home.as_ref() != Some(home)) {
             entry.home = Some(home);
             is_unsaved = true;
         }
@@ -40,15 +40,15 @@ pub(super) fn locate(
     (has_changed, is_unsaved)
 }
 
-impl Registry {
+impl ServiceRegistry {
     /// Instances that are unpublished because their container is absent.
-    pub(crate) fn orphaned(&self) -> Vec<Homeless> {
+    pub(crate) fn orphaned(&self) -> Vec<OrphanedInstance> {
         let state = self.state.lock();
         let away = state.entries.iter().filter(|(_, entry)| entry.is_away);
-        let orphaned = |(id, entry): (&String, &Entry)| {
+        let orphaned = |(id, entry): (&String, &RegistryEntry)| {
             let name = entry.home.as_ref().and_then(|home| home.names.first());
             let container = name.cloned().unwrap_or_default();
-            Homeless { id: id.clone(), address: entry.registration.address, container }
+            OrphanedInstance { id: id.clone(), address: entry.registration.address, container }
         };
         away.map(orphaned).collect()
     }

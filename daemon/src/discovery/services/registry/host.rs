@@ -16,19 +16,22 @@ use overlay_wire::service::{
     CheckSpec, CheckStatus, Health, Instance, MAX_CHECKS, Probe, Registration, Span, SpecError,
 };
 
-use super::super::listener::{Listener, of_family};
-use super::{Actor, Entry, HOST, Origin, Registry, RegistryError, State, UnnamedChecks, insert, with_staying_checks};
+use super::super::listener::{ListenScope, of_family};
+use super::{
+    HOST, RegistrationSource, RegistryActor, RegistryEntry, RegistryError, RegistryState, ServiceRegistry,
+    UnnamedChecks, insert, with_staying_checks,
+};
 
 /// Why nobody can connect to an instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Unreachable {
+pub(crate) enum UnreachableReason {
     /// Its address is no longer in the host's prefixes.
     OutOfPrefix(IpAddr),
     /// Its program listens at this port on loopback alone.
     Loopback(u16),
 }
 
-impl Registry {
+impl ServiceRegistry {
     /// Registers an instance that a program of this host serves, which opens its ports; see [`Self::served`].
     pub(crate) fn register_on_host(
         &self,
@@ -37,10 +40,10 @@ impl Registry {
     ) -> Result<(), RegistryError> {
         let registration = registration.complete()?;
         let overlay = self.state.lock().addresses.clone();
-        let found = Listener::find(&registration, &overlay);
+        let found = ListenScope::find(&registration, &overlay);
         self.change(|state| {
             let whole = with_staying_checks(state, &registration, unnamed)?;
-            insert(state, whole, Origin::Http, Actor::Host)?;
+            insert(state, whole, RegistrationSource::Http, RegistryActor::Host)?;
             if let Some(entry) = state.entries.get_mut(&registration.id) {
                 entry.listener = Some(entry.listener.unwrap_or_default().after(found));
             }
@@ -56,7 +59,7 @@ impl Registry {
         let overlay = state.addresses.clone();
         drop(state);
         for registration in on_host {
-            let found = Listener::find(&registration, &overlay);
+            let found = ListenScope::find(&registration, &overlay);
             let mut state = self.state.lock();
             let entry = state.entries.get_mut(&registration.id).filter(|entry| entry.registration == registration);
             let Some(known) = entry.and_then(|entry| entry.listener.as_mut()) else { continue };
@@ -73,7 +76,7 @@ impl Registry {
         let state = self.state.lock();
         let is_served = |listed: &&Instance| {
             state.entries.get(&listed.id).is_some_and(|entry| {
-                matches!(entry.listener, Some(Listener::Registered | Listener::Overlay))
+                matches!(entry.listener, Some(ListenScope::Registered | ListenScope::Overlay))
                     && !entry.is_out_of_prefix
                     && (entry.published_address(&state.addresses), entry.registration.port)
                         == (listed.address, listed.port)
@@ -115,7 +118,7 @@ impl Registry {
             let before = std::mem::replace(&mut state.addresses, addresses.to_vec());
             for old in before.into_iter().filter(|old| !addresses.contains(old)) {
                 let Some(new) = of_family(addresses, old).or(addresses.first().copied()) else { continue };
-                let movable = state.entries.values_mut().filter(|entry| entry.origin != Origin::File);
+                let movable = state.entries.values_mut().filter(|entry| entry.origin != RegistrationSource::File);
                 movable.for_each(|entry| move_entry(entry, old, new));
             }
             self.is_unsaved.store(true, Relaxed);
@@ -127,10 +130,12 @@ impl Registry {
     }
 
     /// The instances that nobody can connect to, by id. Those that wait for their container are not among them.
-    pub(crate) fn unreachable(&self) -> Vec<(String, Unreachable)> {
-        let why = |entry: &Entry| match entry.listener {
-            _ if entry.is_out_of_prefix && !entry.is_away => Some(Unreachable::OutOfPrefix(entry.registration.address)),
-            Some(Listener::Loopback) => Some(Unreachable::Loopback(entry.registration.port)),
+    pub(crate) fn unreachable(&self) -> Vec<(String, UnreachableReason)> {
+        let why = |entry: &RegistryEntry| match entry.listener {
+            _ if entry.is_out_of_prefix && !entry.is_away => {
+                Some(UnreachableReason::OutOfPrefix(entry.registration.address))
+            }
+            Some(ListenScope::Loopback) => Some(UnreachableReason::Loopback(entry.registration.port)),
             _ => None,
         };
         self.state.lock().instances().filter_map(|(id, entry)| Some((id.clone(), why(entry)?))).collect()
@@ -154,9 +159,9 @@ impl Registry {
     }
 }
 
-impl State {
+impl RegistryState {
     /// The entries that are instances.
-    pub(super) fn instances(&self) -> impl Iterator<Item = (&String, &Entry)> {
+    pub(super) fn instances(&self) -> impl Iterator<Item = (&String, &RegistryEntry)> {
         self.entries.iter().filter(|(id, _)| *id != HOST)
     }
 
@@ -174,7 +179,10 @@ impl State {
 }
 
 /// Changes the checks of the host. Unchanged ones keep their state.
-pub(super) fn change_checks(state: &mut State, change: impl FnOnce(&mut Vec<CheckSpec>)) -> Result<(), RegistryError> {
+pub(super) fn change_checks(
+    state: &mut RegistryState,
+    change: impl FnOnce(&mut Vec<CheckSpec>),
+) -> Result<(), RegistryError> {
     let mut checks = state.entries.get(HOST).map(|entry| entry.registration.checks.clone()).unwrap_or_default();
     change(&mut checks);
     if checks.len() > MAX_CHECKS {
@@ -187,10 +195,10 @@ pub(super) fn change_checks(state: &mut State, change: impl FnOnce(&mut Vec<Chec
         return Ok(());
     }
     let host_entry = Registration { checks, ..Registration::new(HOST, Ipv4Addr::UNSPECIFIED.into(), 0) };
-    insert(state, host_entry, Origin::Http, Actor::Host).map(drop)
+    insert(state, host_entry, RegistrationSource::Http, RegistryActor::Host).map(drop)
 }
 
-fn move_entry(entry: &mut Entry, old: IpAddr, new: IpAddr) {
+fn move_entry(entry: &mut RegistryEntry, old: IpAddr, new: IpAddr) {
     if entry.registration.address == old {
         entry.registration.address = new;
     }

@@ -4,10 +4,10 @@ use overlay_wire::service::Span;
 
 use super::*;
 
-fn empty() -> (Registry, tempfile::TempDir) {
+fn empty() -> (ServiceRegistry, tempfile::TempDir) {
     let place = tempfile::tempdir().unwrap();
     let directory = Arc::new(StateDir::open(place.path()).unwrap());
-    (Registry::open(&directory, EventLog::default(), Instant::now()).unwrap(), place)
+    (ServiceRegistry::open(&directory, EventLog::default(), Instant::now()).unwrap(), place)
 }
 
 fn instance(number: usize) -> Registration {
@@ -18,7 +18,7 @@ fn instance(number: usize) -> Registration {
 fn seventeenth_instance_of_a_container_is_refused() {
     let (registry, _place) = empty();
     let register = |number| {
-        let container = Attachment { endpoint: "guest".into(), lease: 1 };
+        let container = OwningEndpoint { endpoint: "guest".into(), lease: 1 };
         registry.register_guest(container, instance(number), UnnamedChecks::Stay)
     };
     (1..=16).for_each(|number| register(number).unwrap());
@@ -29,10 +29,11 @@ fn seventeenth_instance_of_a_container_is_refused() {
 #[test]
 fn instance_after_the_4096th_is_refused() {
     // `insert` would search all earlier entries for each of them.
-    let entry =
-        |instance: Registration| (instance.id.clone(), Entry::new(instance, Origin::Http, None, Instant::now()));
-    let mut state = State { entries: (1..4096).map(instance).map(entry).collect(), ..State::default() };
-    let mut register = |number| insert(&mut state, instance(number), Origin::Http, Actor::Host);
+    let entry = |instance: Registration| {
+        (instance.id.clone(), RegistryEntry::new(instance, RegistrationSource::Http, None, Instant::now()))
+    };
+    let mut state = RegistryState { entries: (1..4096).map(instance).map(entry).collect(), ..RegistryState::default() };
+    let mut register = |number| insert(&mut state, instance(number), RegistrationSource::Http, RegistryActor::Host);
     assert!(matches!(register(4096), Ok(true)));
     assert!(matches!(register(4097), Err(RegistryError::Full)));
     assert!(matches!(register(1), Ok(false)), "one that it has can be registered again");

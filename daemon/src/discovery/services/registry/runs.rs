@@ -9,14 +9,14 @@ use overlay_services::health::Change;
 use overlay_wire::service::{Health, Probe};
 use tokio::sync::watch;
 
-use super::{Origin, Registry};
+use super::{RegistrationSource, ServiceRegistry};
 
 /// Upper limit on a check's timeout: six times the default of Consul's clients.
 const MAX_RUN: Duration = Duration::from_secs(60);
 
 /// A check that is due to run.
 #[derive(Debug)]
-pub(crate) struct Due {
+pub(crate) struct DueCheck {
     pub(crate) check: String,
     /// The id of its instance.
     pub(crate) instance: String,
@@ -29,8 +29,8 @@ pub(crate) struct Due {
     pub(crate) timeout: Duration,
 }
 
-impl Registry {
-    pub(crate) fn handle_result(&self, run: &Due, health: Health, output: String) {
+impl ServiceRegistry {
+    pub(crate) fn handle_result(&self, run: &DueCheck, health: Health, output: String) {
         let mut state = self.state.lock();
         let check = state.entries.get_mut(&run.instance).and_then(|entry| entry.checks.get_mut(&run.check));
         // The check may have been removed or replaced meanwhile.
@@ -55,7 +55,7 @@ impl Registry {
     }
 
     /// Advances the timers. Returns the checks that are due, and the next deadline.
-    pub(crate) fn handle_timeout(&self, now: Instant, mut jitter: impl FnMut() -> f64) -> (Vec<Due>, Instant) {
+    pub(crate) fn handle_timeout(&self, now: Instant, mut jitter: impl FnMut() -> f64) -> (Vec<DueCheck>, Instant) {
         let mut next = now + Duration::from_secs(10);
         let (mut due, mut changes, mut ended, mut back) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         let mut state = self.state.lock();
@@ -72,7 +72,10 @@ impl Registry {
                 let is_over = |past: Duration| !timeout.is_zero() && past >= timeout.duration();
                 // A Eureka client that still sends heartbeats is alive, even if they report it as down.
                 let is_heard = *id == eureka::heartbeat(instance) && !check.state.left(now).is_zero();
-                if entry.origin != Origin::File && !is_heard && check.state.critical_for(now).is_some_and(is_over) {
+                if entry.origin != RegistrationSource::File
+                    && !is_heard
+                    && check.state.critical_for(now).is_some_and(is_over)
+                {
                     ended.push(instance.clone());
                 }
                 if !matches!(check.spec.probe, Probe::Ttl(_)) {
@@ -82,7 +85,7 @@ impl Registry {
                         check.due = now + interval.mul_f64(0.9 + 0.2 * jitter());
                         if check.run.is_none() {
                             let home = entry.home.as_ref().filter(|_| check.is_of_container).map(|home| home.lease);
-                            due.push(Due {
+                            due.push(DueCheck {
                                 check: id.clone(),
                                 instance: instance.clone(),
                                 share: entry.attachment.as_ref().map(|it| it.lease).or(home),

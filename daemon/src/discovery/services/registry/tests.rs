@@ -8,19 +8,19 @@ use overlay_wire::service::{Definition, Span};
 
 use super::*;
 use crate::discovery::services::check_queue::CheckQueue;
-use crate::discovery::services::listener::Listener;
+use crate::discovery::services::listener::ListenScope;
 
 const GUEST: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 42, 1, 4));
 const NEIGHBOUR: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 42, 1, 5));
 
-fn empty() -> (Registry, tempfile::TempDir) {
+fn empty() -> (ServiceRegistry, tempfile::TempDir) {
     let place = tempfile::tempdir().unwrap();
     let directory = Arc::new(StateDir::open(place.path()).unwrap());
-    (Registry::open(&directory, EventLog::default(), Instant::now()).unwrap(), place)
+    (ServiceRegistry::open(&directory, EventLog::default(), Instant::now()).unwrap(), place)
 }
 
-fn guest() -> Attachment {
-    Attachment { endpoint: "guest".into(), lease: 1 }
+fn guest() -> OwningEndpoint {
+    OwningEndpoint { endpoint: "guest".into(), lease: 1 }
 }
 
 fn ttl(id: &str) -> CheckSpec {
@@ -32,17 +32,17 @@ fn instance(id: &str, address: IpAddr, checks: &[CheckSpec]) -> Registration {
 }
 
 /// Registers an instance from one of the host's sources.
-fn by_host(registry: &Registry, origin: Origin, instance: Registration) {
+fn by_host(registry: &ServiceRegistry, origin: RegistrationSource, instance: Registration) {
     match origin {
-        Origin::File => {
+        RegistrationSource::File => {
             let file = ServicesConfig { instances: vec![instance], ..ServicesConfig::default() };
             registry.apply(&file, &Catalogue::default(), 1000).unwrap();
         }
-        Origin::Docker | Origin::Cni => {
-            let attachment = Attachment { endpoint: "neighbour".into(), lease: 2 };
+        RegistrationSource::Docker | RegistrationSource::Cni => {
+            let attachment = OwningEndpoint { endpoint: "neighbour".into(), lease: 2 };
             assert!(registry.attach(&attachment, vec![instance], origin).unwrap().is_empty());
         }
-        Origin::Cli | Origin::Http => {
+        RegistrationSource::Cli | RegistrationSource::Http => {
             registry.register(instance, origin, UnnamedChecks::Stay).unwrap();
         }
     }
@@ -52,7 +52,7 @@ fn by_host(registry: &Registry, origin: Origin, instance: Registration) {
 fn new_word_of_the_file_counts_above_one_from_a_clock_that_is_ahead() {
     let directory = tempfile::tempdir().unwrap();
     let directory = Arc::new(StateDir::open(directory.path()).unwrap());
-    let registry = Registry::open(&directory, EventLog::default(), Instant::now()).unwrap();
+    let registry = ServiceRegistry::open(&directory, EventLog::default(), Instant::now()).unwrap();
     let definitions = BTreeMap::from([("web".to_owned(), Definition::default())]);
     let file = ServicesConfig { definitions, ..ServicesConfig::default() };
     let said_at = || registry.definitions().0["web"].at_ms;
@@ -71,7 +71,7 @@ fn new_word_of_the_file_counts_above_one_from_a_clock_that_is_ahead() {
 fn what_the_file_says_is_in_force_also_where_the_disk_takes_nothing() {
     let place = tempfile::tempdir().unwrap();
     let directory = Arc::new(StateDir::open(place.path()).unwrap());
-    let open = || Registry::open(&directory, EventLog::default(), Instant::now()).unwrap();
+    let open = || ServiceRegistry::open(&directory, EventLog::default(), Instant::now()).unwrap();
     let registry = open();
     // A directory in the way makes the write fail, even for root.
     let obstacle = place.path().join("services.a.new");
@@ -103,13 +103,15 @@ fn host_that_leaves_keeps_only_the_services_of_its_configuration() {
 
 #[test]
 fn instance_inherits_nothing_from_a_container_that_took_its_id_first() {
-    for origin in [Origin::File, Origin::Cli, Origin::Http, Origin::Docker] {
+    for origin in
+        [RegistrationSource::File, RegistrationSource::Cli, RegistrationSource::Http, RegistrationSource::Docker]
+    {
         let (registry, _place) = empty();
         registry.register_guest(guest(), instance("web", GUEST, &[ttl("never")]), UnnamedChecks::Go).unwrap();
-        registry.set_maintenance(Actor::Container(GUEST), Some("web"), Some("mine".into())).unwrap();
+        registry.set_maintenance(RegistryActor::Container(GUEST), Some("web"), Some("mine".into())).unwrap();
         by_host(&registry, origin, instance("web", NEIGHBOUR, &[]));
         assert_eq!(registry.instances()["web"].health, Health::Passing, "{origin:?}");
-        registry.set_maintenance(Actor::Host, Some("web"), Some("new disk".into())).unwrap();
+        registry.set_maintenance(RegistryActor::Host, Some("web"), Some("new disk".into())).unwrap();
         by_host(&registry, origin, instance("web", NEIGHBOUR, &[]));
         assert!(registry.instances()["web"].draining, "its own maintenance stays");
     }
@@ -117,14 +119,16 @@ fn instance_inherits_nothing_from_a_container_that_took_its_id_first() {
 
 #[test]
 fn container_that_took_the_id_of_a_check_first_gives_way_to_the_host() {
-    for origin in [Origin::File, Origin::Cli, Origin::Http, Origin::Docker] {
+    for origin in
+        [RegistrationSource::File, RegistrationSource::Cli, RegistrationSource::Http, RegistrationSource::Docker]
+    {
         let (registry, _place) = empty();
         registry.register_guest(guest(), instance("a", GUEST, &[ttl("one")]), UnnamedChecks::Go).unwrap();
-        registry.attach(&guest(), vec![instance("labelled", GUEST, &[])], Origin::Cni).unwrap();
-        registry.set_check(Actor::Container(GUEST), "labelled", ttl("two")).unwrap();
+        registry.attach(&guest(), vec![instance("labelled", GUEST, &[])], RegistrationSource::Cni).unwrap();
+        registry.set_check(RegistryActor::Container(GUEST), "labelled", ttl("two")).unwrap();
         by_host(&registry, origin, instance("web", NEIGHBOUR, &[ttl("one"), ttl("two")]));
         for id in ["one", "two"] {
-            registry.report_check(Actor::Host, id, Health::Passing, String::new()).unwrap();
+            registry.report_check(RegistryActor::Host, id, Health::Passing, String::new()).unwrap();
         }
         assert_eq!(registry.instances()["web"].health, Health::Passing, "{origin:?}");
         assert_eq!(registry.instances().into_keys().collect::<Vec<_>>(), ["labelled", "web"]);
@@ -134,8 +138,8 @@ fn container_that_took_the_id_of_a_check_first_gives_way_to_the_host() {
 #[test]
 fn every_change_by_a_container_asks_whose_instance_it_is() {
     let (registry, _place) = empty();
-    by_host(&registry, Origin::Cli, instance("web", NEIGHBOUR, &[ttl("alive")]));
-    let (before, by) = (registry.instances(), Actor::Container(GUEST));
+    by_host(&registry, RegistrationSource::Cli, instance("web", NEIGHBOUR, &[ttl("alive")]));
+    let (before, by) = (registry.instances(), RegistryActor::Container(GUEST));
     for outcome in [
         registry.register_guest(guest(), instance("web", GUEST, &[]), UnnamedChecks::Go),
         registry.register_guest(guest(), instance("own", GUEST, &[ttl("alive")]), UnnamedChecks::Go),
@@ -156,7 +160,7 @@ fn slow_check(address: IpAddr) -> CheckSpec {
     CheckSpec { interval: day, timeout: day, ..CheckSpec::new(Probe::Tcp((address, 80).into())) }
 }
 
-fn due(registry: &Registry) -> Vec<Due> {
+fn due(registry: &ServiceRegistry) -> Vec<DueCheck> {
     registry.handle_timeout(Instant::now(), || 0.5).0
 }
 
@@ -164,12 +168,12 @@ fn due(registry: &Registry) -> Vec<Due> {
 fn container_that_never_answers_leaves_places_for_other_checks() {
     let ((registry, _place), queue) = (empty(), CheckQueue::new());
     let many = (0..32).map(|number| instance(&format!("s{number}"), GUEST, &vec![slow_check(GUEST); 8]));
-    registry.attach(&guest(), many.collect(), Origin::Docker).unwrap();
+    registry.attach(&guest(), many.collect(), RegistrationSource::Docker).unwrap();
     let stuck = due(&registry);
     assert_eq!((stuck.len(), stuck[0].timeout.as_secs()), (256, 60));
     let mut runs: Vec<_> = stuck.iter().map(|due| Box::pin(queue.run(due, pending::<()>()))).collect();
     assert!(runs.iter_mut().all(|run| run.now_or_never().is_none()));
-    by_host(&registry, Origin::Docker, instance("web", NEIGHBOUR, &[slow_check(NEIGHBOUR)]));
+    by_host(&registry, RegistrationSource::Docker, instance("web", NEIGHBOUR, &[slow_check(NEIGHBOUR)]));
     assert_eq!(queue.run(&due(&registry)[0], ready(())).now_or_never(), Some(Some(())));
 }
 
@@ -192,8 +196,8 @@ fn run_of_a_replaced_check_ends_and_its_result_does_not_count() {
 #[test]
 fn check_of_the_file_gets_its_result_although_another_has_its_id() {
     let (registry, _place) = empty();
-    by_host(&registry, Origin::Cli, instance("a", GUEST, &[ttl("service:web")]));
-    by_host(&registry, Origin::File, instance("web", NEIGHBOUR, &[slow_check(NEIGHBOUR)]));
+    by_host(&registry, RegistrationSource::Cli, instance("a", GUEST, &[ttl("service:web")]));
+    by_host(&registry, RegistrationSource::File, instance("web", NEIGHBOUR, &[slow_check(NEIGHBOUR)]));
     registry.handle_result(&due(&registry)[0], Health::Passing, String::new());
     assert_eq!(registry.instances()["web"].health, Health::Passing);
 }
@@ -201,17 +205,19 @@ fn check_of_the_file_gets_its_result_although_another_has_its_id() {
 #[test]
 fn change_that_the_disk_refuses_brings_back_no_instance_that_ended_meanwhile() {
     let (registry, _place) = empty();
-    registry.attach(&guest(), ["a", "b"].map(|id| instance(id, GUEST, &[])).into(), Origin::Docker).unwrap();
-    by_host(&registry, Origin::Cli, instance("c", NEIGHBOUR, &[]));
+    registry
+        .attach(&guest(), ["a", "b"].map(|id| instance(id, GUEST, &[])).into(), RegistrationSource::Docker)
+        .unwrap();
+    by_host(&registry, RegistrationSource::Cli, instance("c", NEIGHBOUR, &[]));
     let stays = BTreeMap::from([("c".to_owned(), registry.instances()["c"].clone())]);
-    let change = |state: &mut State| {
-        ["b", "c", "d"]
-            .iter()
-            .try_for_each(|id| insert(state, instance(id, NEIGHBOUR, &[ttl(id)]), Origin::Cli, Actor::Host).map(drop))
+    let change = |state: &mut RegistryState| {
+        ["b", "c", "d"].iter().try_for_each(|id| {
+            insert(state, instance(id, NEIGHBOUR, &[ttl(id)]), RegistrationSource::Cli, RegistryActor::Host).map(drop)
+        })
     };
     let outcome = registry.change_with(change, |_, _| {
         registry.keep_attached(&BTreeMap::new());
-        Err(StateError::Io { path: FILE.into(), source: std::io::ErrorKind::StorageFull.into() })
+        Err(StateFileError::Io { path: FILE.into(), source: std::io::ErrorKind::StorageFull.into() })
     });
     assert!(matches!(outcome, Err(RegistryError::State(_))));
     assert_eq!(registry.instances(), stays);
@@ -229,9 +235,9 @@ fn full(checks: &[CheckSpec]) -> Registration {
 fn instance_without_room_for_a_failing_check_looks_failed_to_who_reads_only_checks() {
     for checks in [&[][..], &[ttl("own")]] {
         let (registry, _place) = empty();
-        by_host(&registry, Origin::Http, full(checks));
+        by_host(&registry, RegistrationSource::Http, full(checks));
         for check in checks {
-            registry.report_check(Actor::Host, &check.id, Health::Passing, String::new()).unwrap();
+            registry.report_check(RegistryActor::Host, &check.id, Health::Passing, String::new()).unwrap();
         }
         let looks_healthy = || {
             let published = registry.published().remove("full").unwrap();
@@ -239,7 +245,7 @@ fn instance_without_room_for_a_failing_check_looks_failed_to_who_reads_only_chec
         };
         registry.set_host_check(ttl("disk")).unwrap();
         assert!(!looks_healthy(), "{checks:?}");
-        registry.report_check(Actor::Host, "disk", Health::Passing, String::new()).unwrap();
+        registry.report_check(RegistryActor::Host, "disk", Health::Passing, String::new()).unwrap();
         assert!(looks_healthy(), "{checks:?}");
     }
 }
@@ -248,7 +254,7 @@ fn instance_without_room_for_a_failing_check_looks_failed_to_who_reads_only_chec
 fn instance_that_outgrows_its_room_by_a_move_is_still_acceptable_to_others() {
     let (registry, _place) = empty();
     registry.follow_host(&[OWN], &["10.42.1.0/24".parse().unwrap()]);
-    by_host(&registry, Origin::Http, full(&[slow_check(OWN)]));
+    by_host(&registry, RegistrationSource::Http, full(&[slow_check(OWN)]));
     registry.follow_host(&[[10, 42, 100, 1].into()], &["10.42.100.0/24".parse().unwrap()]);
     assert!(registry.instances()["full"].check().is_err(), "the control: it has grown");
     let published = &registry.published()["full"];
@@ -267,7 +273,7 @@ fn ports_are_served_only_for_reachable_instances_of_the_catalogue() {
     for (catalogue, own) in [(&older, "h1"), (&listed, "h2"), (&registry.first_catalogue("h1", Some("db")), "h1")] {
         assert!(registry.served(catalogue, own).is_empty());
     }
-    for (listener, is_out_of_prefix) in [(Listener::Loopback, false), (Listener::Overlay, true)] {
+    for (listener, is_out_of_prefix) in [(ListenScope::Loopback, false), (ListenScope::Overlay, true)] {
         let mut state = registry.state.lock();
         let entry = state.entries.get_mut("web").unwrap();
         (entry.listener, entry.is_out_of_prefix) = (Some(listener), is_out_of_prefix);

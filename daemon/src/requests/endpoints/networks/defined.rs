@@ -17,12 +17,12 @@ use overlay_wire::definition::{Key, Kind};
 use overlay_wire::gossip::NetworkOptions;
 use tokio::sync::Mutex;
 
-use crate::changes::director_handle::{Change, DirectorHandle};
+use crate::changes::director_handle::{DirectorHandle, DirectorRequest};
 use crate::health::events::EventLog;
 use crate::process::clock::unix_ms;
-use crate::requests::writing::{Area, AreaFuture, DefinitionWriter};
+use crate::requests::writing::{AreaFuture, DefinitionArea, DefinitionWriter};
 use crate::state::gossip_view::GossipView;
-use crate::state::settings::Settings;
+use crate::state::settings::DaemonSettings;
 
 #[derive(Debug)]
 pub(crate) struct DefinedNetworks {
@@ -30,7 +30,7 @@ pub(crate) struct DefinedNetworks {
     pub(crate) events: EventLog,
     pub(crate) gossip_view: Arc<GossipView>,
     pub(crate) plumbing: PlumbingHandle,
-    pub(crate) settings: Arc<Settings>,
+    pub(crate) settings: Arc<DaemonSettings>,
     pub(crate) writer: Arc<DefinitionWriter>,
     /// Held while this host's networks are corrected and announced.
     pub(crate) correcting: Mutex<()>,
@@ -71,7 +71,7 @@ impl DefinedNetworks {
 
         let transaction = self.writer.begin().await?;
         // The view has to include the definitions that came with the lock.
-        self.director.call(Change::Turn).await?;
+        self.director.call(DirectorRequest::Turn).await?;
         let Some(edit) = needed(&transaction.current)? else { return Ok(unchanged) };
 
         let review = Review { edits: vec![edit], notes: vec![note], ..Review::default() };
@@ -149,11 +149,11 @@ impl DefinedNetworks {
         if has_left {
             self.events.info("network-removed", Some(name), "its definition is gone");
         }
-        self.director.call(Change::Networks).await?
+        self.director.call(DirectorRequest::Networks).await?
     }
 }
 
-impl Area for DefinedNetworks {
+impl DefinitionArea for DefinedNetworks {
     fn kinds(&self) -> &'static [Kind] {
         &[Kind::NETWORK]
     }

@@ -14,7 +14,7 @@ use overlay_wire::membership::GrantAction;
 use super::{no_authority, refused};
 use crate::process::clock::unix_ms;
 use crate::requests::membership::MembershipRequests;
-use crate::requests::writing::{Area, AreaFuture};
+use crate::requests::writing::{AreaFuture, DefinitionArea};
 
 /// A grant has no settings beside its name.
 const PLAIN_TEXT: &str = "{}";
@@ -26,7 +26,7 @@ pub(crate) struct GrantArea {
     pub(crate) member_requests: Arc<MembershipRequests>,
 }
 
-impl Area for GrantArea {
+impl DefinitionArea for GrantArea {
     fn kinds(&self) -> &'static [Kind] {
         &[Kind::GRANT]
     }
