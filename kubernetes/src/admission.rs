@@ -15,7 +15,7 @@ use overlay_control::{ApiError, ControlError, ProblemCode};
 use overlay_wire::HostId;
 use serde::{Deserialize, Serialize};
 
-use crate::daemon::Daemon;
+use crate::daemon::DaemonClient;
 
 /// The name of the issuer's ConfigMap.
 pub(crate) const CONFIG_MAP: &str = "overlay-issuer";
@@ -34,7 +34,7 @@ pub(crate) struct NodeJoinRequest {
 /// The issuer's answer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Answer {
+pub(crate) enum NodeJoinResponse {
     /// The node must give up any membership it has, and join with this token.
     Invitation {
         token: SecretText,
@@ -49,7 +49,7 @@ pub(crate) enum Answer {
 
 /// The content of the issuer's ConfigMap.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Published {
+pub(crate) struct IssuerConfigMap {
     /// Where it listens.
     pub(crate) address: SocketAddr,
     /// Its TLS certificate, in DER.
@@ -60,7 +60,7 @@ pub(crate) struct Published {
     pub(crate) authorities: Vec<String>,
 }
 
-impl Published {
+impl IssuerConfigMap {
     /// Parses the ConfigMap; `None` if no issuer has filled it in.
     pub(crate) fn parse(object: &ConfigMap) -> Option<Self> {
         let value = |key: &str| object.data.as_ref()?.get(key);
@@ -93,7 +93,7 @@ impl Published {
 /// # Errors
 /// When the daemon refuses or does not answer.
 pub(crate) async fn call_daemon(
-    daemon: &Daemon,
+    daemon: &DaemonClient,
     request: NodeMembershipRequest,
 ) -> Result<NodeMembershipResponse, ApiError> {
     daemon.call_within(call::membership::Custody(request), DAEMON_TIMEOUT).await
@@ -116,15 +116,15 @@ mod tests {
 
     #[test]
     fn config_map_is_parsed_as_it_was_emitted() {
-        let object = |published: &Published| ConfigMap { data: Some(published.emit()), ..ConfigMap::default() };
+        let object = |published: &IssuerConfigMap| ConfigMap { data: Some(published.emit()), ..ConfigMap::default() };
         let address = "[2001:db8::1]:51821".parse().unwrap();
-        let early = Published { address, certificate: vec![1, 2], host: None, authorities: Vec::new() };
+        let early = IssuerConfigMap { address, certificate: vec![1, 2], host: None, authorities: Vec::new() };
         let full =
-            Published { host: Some(HostId([7; 16])), authorities: vec!["a".into(), "b".into()], ..early.clone() };
+            IssuerConfigMap { host: Some(HostId([7; 16])), authorities: vec!["a".into(), "b".into()], ..early.clone() };
         assert_eq!(early.emit().len(), 2, "what an earlier issuer has published stays");
         for published in [early, full] {
-            assert_eq!(Published::parse(&object(&published)), Some(published));
+            assert_eq!(IssuerConfigMap::parse(&object(&published)), Some(published));
         }
-        assert_eq!(Published::parse(&ConfigMap::default()), None);
+        assert_eq!(IssuerConfigMap::parse(&ConfigMap::default()), None);
     }
 }

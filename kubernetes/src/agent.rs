@@ -23,14 +23,14 @@ use overlay_control::api::ProgramMetrics;
 use parking_lot::Mutex;
 
 use self::rollout::PodRollout;
-use self::state::State;
+use self::state::AgentState;
 use crate::api;
-use crate::daemon::Daemon;
-use crate::events::Events;
+use crate::daemon::DaemonClient;
+use crate::events::EventRecorder;
 use crate::join;
 use crate::migration;
-use crate::settings::Settings;
-use crate::watch::Watcher;
+use crate::settings::EnvSettings;
+use crate::watch::ApiWatcher;
 
 /// The origin that the agent's events show.
 const COMPONENT: &str = "overlayd";
@@ -39,13 +39,13 @@ const COMPONENT: &str = "overlayd";
 ///
 /// # Errors
 /// When it cannot start: there are no credentials, or its socket cannot be opened.
-pub(crate) async fn run(settings: Settings) -> Result<(), ApiError> {
+pub(crate) async fn run(settings: EnvSettings) -> Result<(), ApiError> {
     let client = api::connect(&settings)?;
     let listener = readiness::listen(&crate::settings::agent_socket())?;
-    let state = State {
+    let state = AgentState {
         node_name: settings.node_name.clone(),
         rollout: PodRollout::of(settings.pod_id.clone()),
-        ..State::default()
+        ..AgentState::default()
     };
     let list = Mutex::new(Err(readiness::not_yet("the network list is not written yet")));
     let is_ready = || {
@@ -53,8 +53,8 @@ pub(crate) async fn run(settings: Settings) -> Result<(), ApiError> {
         state.outage.lock().clone().map_or(Ok(()), Err)?;
         state.rollout.readiness().and(list.lock().clone())
     };
-    let watcher = Watcher::new(client, state.problems.clone());
-    let joining = join::run(settings.clone(), watcher.clone(), Daemon::new(&settings.socket));
+    let watcher = ApiWatcher::new(client, state.problems.clone());
+    let joining = join::run(settings.clone(), watcher.clone(), DaemonClient::new(&settings.socket));
     let metrics = || {
         let problems = state.problems.all().len() as u64;
         state.rollout.is_active().then(|| ProgramMetrics { problems, ..api::metrics() })
@@ -66,17 +66,17 @@ pub(crate) async fn run(settings: Settings) -> Result<(), ApiError> {
         never = migration::follow(&watcher, set_unmoved) => match never {},
         never = network_list::run(&state, &list) => match never {},
         never = supply(&settings, &watcher, &state) => match never {},
-        never = Daemon::new(&settings.socket).send_metrics(metrics) => match never {},
-        never = health::run(health::Ports::STANDARD, &state) => match never {},
+        never = DaemonClient::new(&settings.socket).send_metrics(metrics) => match never {},
+        never = health::run(health::KubeProxyPorts::STANDARD, &state) => match never {},
         never = readiness::serve(listener, is_ready) => match never {},
     }
 }
 
 /// Supplies overlayd with tables and problems, and the cluster with events.
-async fn supply(settings: &Settings, watcher: &Watcher, state: &State) -> Infallible {
-    let daemon = Daemon::new(&settings.socket);
+async fn supply(settings: &EnvSettings, watcher: &ApiWatcher, state: &AgentState) -> Infallible {
+    let daemon = DaemonClient::new(&settings.socket);
     // Each kind of report has its own queue, so that many bad objects cannot hold up the events about this node.
-    let events = || Events::start(watcher.client.clone(), COMPONENT, &settings.node_name);
+    let events = || EventRecorder::start(watcher.client.clone(), COMPONENT, &settings.node_name);
     tokio::select! {
         never = watches::run(watcher, settings, state) => never,
         never = policies::run(watcher, state) => never,

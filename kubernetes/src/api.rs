@@ -17,9 +17,9 @@ use overlay_control::{ApiError, Code, ProblemCode};
 use overlay_wire::Prefix;
 use rand_core::{OsRng, RngCore as _};
 
-use self::retry_after::Courteous;
+use self::retry_after::RetryAfterClient;
 pub(crate) use self::retry_after::metrics;
-use crate::settings::{self, Settings};
+use crate::settings::{self, EnvSettings};
 
 /// Where the init container leaves the URL that the kubelet uses.
 pub(crate) const SERVER_FILE: &str = "/run/overlay-api/server";
@@ -36,7 +36,7 @@ pub(crate) const PAGE_OBJECTS: u32 = 250;
 ///
 /// # Errors
 /// When there are no credentials, or the server's URL is malformed.
-pub(crate) fn connect(settings: &Settings) -> Result<Client, ApiError> {
+pub(crate) fn connect(settings: &EnvSettings) -> Result<Client, ApiError> {
     let mut config = credentials()?;
     if let Some(server) = settings.api_server.clone().or_else(server_of_kubelet) {
         config.cluster_url = server.parse().map_err(|error| {
@@ -65,7 +65,7 @@ pub(crate) fn client(mut config: Config) -> Result<Client, ApiError> {
     #[expect(deprecated, reason = "it lacks post-quantum key exchange, and the other would add a second library")]
     let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
     let builder = ClientBuilder::try_from(config).map_err(|error| no_credentials(&error))?;
-    Ok(builder.with_layer(&tower::layer::layer_fn(Courteous::new)).build())
+    Ok(builder.with_layer(&tower::layer::layer_fn(RetryAfterClient::new)).build())
 }
 
 /// Jitters a pause to between half and all of it, so that the nodes do not retry together.
@@ -148,7 +148,7 @@ fn root_cause(error: &(dyn Error + 'static)) -> String {
 ///
 /// # Errors
 /// When the request fails.
-pub(crate) async fn service_ranges(client: &Client, settings: &Settings) -> Result<Vec<Prefix>, kube::Error> {
+pub(crate) async fn service_ranges(client: &Client, settings: &EnvSettings) -> Result<Vec<Prefix>, kube::Error> {
     if !settings.service_ranges.is_empty() {
         return Ok(settings.service_ranges.clone());
     }

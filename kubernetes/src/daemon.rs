@@ -23,19 +23,19 @@ const METRICS_EVERY: Duration = Duration::from_secs(5);
 
 /// The overlayd of this node. It connects when it needs to, and a clone has a connection of its own.
 #[derive(Debug)]
-pub(crate) struct Daemon {
+pub(crate) struct DaemonClient {
     socket: PathBuf,
     /// The connection and when it was last used. A call takes it out, so a cancelled call leaves no half-read answer.
     idle: Mutex<Option<(UnixStream, Instant)>>,
 }
 
-impl Clone for Daemon {
+impl Clone for DaemonClient {
     fn clone(&self) -> Self {
         Self::new(&self.socket)
     }
 }
 
-impl Daemon {
+impl DaemonClient {
     /// A client of the daemon at this socket.
     pub(crate) fn new(socket: &Path) -> Self {
         Self { socket: socket.to_owned(), idle: Mutex::new(None) }
@@ -60,10 +60,10 @@ impl Daemon {
         self.call_within(request, DEFAULT_TIMEOUT).await
     }
 
-    /// As [`Daemon::call`], with another timeout.
+    /// As [`DaemonClient::call`], with another timeout.
     ///
     /// # Errors
-    /// As [`Daemon::call`].
+    /// As [`DaemonClient::call`].
     pub(crate) async fn call_within<C: Call>(&self, request: C, timeout: Duration) -> Result<C::Answer, ApiError> {
         let reply = match tokio::time::timeout(timeout, self.exchange(request.into_request())).await {
             Ok(reply) => reply.map_err(|error| self.explain(error))?,
@@ -154,7 +154,7 @@ mod tests {
     async fn first_call_after_a_restart_succeeds() {
         let directory = tempfile::tempdir().unwrap();
         let socket = directory.path().join("socket");
-        let daemon = Daemon::new(&socket);
+        let daemon = DaemonClient::new(&socket);
         assert_eq!(daemon.call(Request::Status).await.unwrap_err().code, "NOT_RUNNING");
         for _ in 0..2 {
             let server = serve_once(&socket);
@@ -168,7 +168,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let socket = directory.path().join("socket");
         let _listener = UnixListener::bind(&socket).unwrap();
-        let outcome = Daemon::new(&socket).call_within(Request::Status, Duration::from_millis(20)).await;
+        let outcome = DaemonClient::new(&socket).call_within(Request::Status, Duration::from_millis(20)).await;
         assert_eq!(outcome.unwrap_err().code, "TIMEOUT");
     }
 }

@@ -30,7 +30,7 @@ pub(crate) const EGRESS_ADDRESSES: &str = "egressaddresses";
 
 /// An AddressPool.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Pool {
+pub(crate) struct AddressPool {
     /// When it was created, in a form that sorts by time.
     pub(crate) created: String,
     /// Its well-formed ranges.
@@ -39,7 +39,7 @@ pub(crate) struct Pool {
     pub(crate) is_automatic: bool,
 }
 
-impl Pool {
+impl AddressPool {
     /// Reads an object, and adds the ranges that are left out to `diagnostics`.
     pub(crate) fn of(object: &Value, diagnostics: &mut Vec<ObjectDiagnostic>) -> Self {
         let spec = &object["spec"];
@@ -61,8 +61,8 @@ impl Pool {
 
 /// Divides pools into those in effect and those beyond the limit, each with its name and the oldest first.
 pub(crate) fn split_active_pools<'a>(
-    pools: impl Iterator<Item = (&'a str, &'a Pool)>,
-) -> [Vec<(&'a str, &'a Pool)>; 2] {
+    pools: impl Iterator<Item = (&'a str, &'a AddressPool)>,
+) -> [Vec<(&'a str, &'a AddressPool)>; 2] {
     let mut pools: Vec<_> = pools.collect();
     pools.sort_by_key(|(name, pool)| (&pool.created, *name));
     let beyond = pools.split_off(pools.len().min(MAX_POOLS));

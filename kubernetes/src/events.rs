@@ -37,14 +37,14 @@ const RETRY_PAUSE: Duration = Duration::from_secs(10);
 const MESSAGE_BYTES: usize = 1000;
 
 /// A digest of what makes two events the same.
-type Key = u64;
+type EventDigest = u64;
 
 /// Writes events. Clones share the queue.
 #[derive(Debug, Clone)]
-pub(crate) struct Events {
+pub(crate) struct EventRecorder {
     source: EventSource,
     queue: mpsc::Sender<Event>,
-    recent: Arc<Mutex<BTreeMap<Key, Instant>>>,
+    recent: Arc<Mutex<BTreeMap<EventDigest, Instant>>>,
 }
 
 /// A reference to a Node. Its UID is its name, as in the kubelet's events, which is what `kubectl describe node` looks for.
@@ -58,7 +58,7 @@ pub(crate) fn node(name: &str) -> ObjectReference {
     }
 }
 
-impl Events {
+impl EventRecorder {
     /// Starts the task that writes. `component` is shown as the events' origin, such as `overlay-issuer`.
     pub(crate) fn start(client: Client, component: &str, node_name: &str) -> Self {
         let (events, queue) = Self::new(component, node_name);
@@ -107,7 +107,7 @@ impl Events {
         });
     }
 
-    fn enqueue(&self, key: Key, event: impl FnOnce() -> Event) {
+    fn enqueue(&self, key: EventDigest, event: impl FnOnce() -> Event) {
         let mut recent = self.recent.lock();
         if recent.get(&key).is_some_and(|written| written.elapsed() < REPEAT) {
             return;
@@ -141,16 +141,16 @@ impl Events {
     }
 }
 
-fn name(key: Key) -> String {
+fn name(key: EventDigest) -> String {
     format!("overlay.{key:016x}")
 }
 
 /// A hash that is stable across nodes and releases, unlike those of the standard library.
-fn key(object: &ObjectReference, texts: &[&str]) -> Key {
+fn key(object: &ObjectReference, texts: &[&str]) -> EventDigest {
     let identity =
         [&object.kind, &object.namespace, &object.name, &object.uid].map(|part| part.as_deref().unwrap_or(""));
     let digest = Blake2s256::digest([&identity[..], texts].concat().join("\0"));
-    digest.iter().take(8).fold(0, |key, byte| (key << 8) | Key::from(*byte))
+    digest.iter().take(8).fold(0, |key, byte| (key << 8) | EventDigest::from(*byte))
 }
 
 /// The reason for a problem's event: `MEMBER_DOWN` becomes `OverlayMemberDown`.
@@ -213,7 +213,7 @@ mod tests {
 
     #[test]
     fn lasting_problem_is_written_once_and_again_after_it_has_ended() {
-        let (events, mut queue) = Events::new("overlayd", "n1");
+        let (events, mut queue) = EventRecorder::new("overlayd", "n1");
         for _ in 0..2 {
             events.problem(&node("n1"), &problem());
             events.problem(&node("n1"), &problem());
@@ -228,7 +228,7 @@ mod tests {
     #[test]
     fn shared_problem_has_one_name_on_all_nodes() {
         let name_on = |node_name, object| {
-            let (events, mut queue) = Events::new("overlayd", node_name);
+            let (events, mut queue) = EventRecorder::new("overlayd", node_name);
             events.shared_problem(&node(object), &problem());
             drain(&mut queue).remove(0).metadata.name
         };
@@ -239,7 +239,7 @@ mod tests {
 
     #[test]
     fn event_that_found_the_queue_full_is_written_at_the_next_call() {
-        let (events, mut queue) = Events::new("overlayd", "n1");
+        let (events, mut queue) = EventRecorder::new("overlayd", "n1");
         let write = || (0..=QUEUE_EVENTS).for_each(|number| events.normal(&node("n1"), "Test", &number.to_string()));
         write();
         assert_eq!(drain(&mut queue).len(), QUEUE_EVENTS);

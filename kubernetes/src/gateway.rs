@@ -55,22 +55,22 @@ use tokio::net::{TcpListener, UnixListener};
 use tokio::task::LocalSet;
 use tokio::time::{sleep, timeout};
 
-use self::feed::Feed;
-use self::identity::{Identity, OwnPod};
-use self::instances::Resolved;
+use self::feed::ProxyFeed;
+use self::identity::{ControllerIdentity, ControllerPod};
+use self::instances::ResolvedBackendNames;
 use self::kind::Kind;
-use self::lease::Candidate;
-use self::objects::Stale;
-use self::peers::Peers;
-use self::port::Port;
+use self::lease::LeaseCandidate;
+use self::objects::Staleness;
+use self::peers::ControllerPeers;
+use self::port::FeedListener;
 use self::role::ControllerRole;
 use self::settings::{FEED_PORT, GatewaySettings};
-use self::state::{Controller, State};
-use self::writer::Writer;
+use self::state::{ControllerState, GatewayController};
+use self::writer::ApiWriter;
 use crate::api;
-use crate::events::Events;
-use crate::settings::Settings;
-use crate::watch::Watcher;
+use crate::events::EventRecorder;
+use crate::settings::EnvSettings;
+use crate::watch::ApiWatcher;
 
 /// How often the names of backends are looked up.
 const LOOK_UP_EVERY: Duration = Duration::from_secs(5);
@@ -78,34 +78,36 @@ const LOOK_UP_EVERY: Duration = Duration::from_secs(5);
 const CHECK_ROLE_EVERY: Duration = Duration::from_millis(250);
 
 /// Runs the controller until `stop` ends, and then releases the Lease.
-pub(crate) async fn run(common: Settings, stop: impl Future<Output = ()>) -> Result<()> {
+pub(crate) async fn run(common: EnvSettings, stop: impl Future<Output = ()>) -> Result<()> {
     let settings = GatewaySettings::from_environment()?;
-    let pod = OwnPod::from_environment()?;
+    let pod = ControllerPod::from_environment()?;
     let client = api::connect(&common)?;
 
     let mut stop = pin!(stop);
     let secrets = Api::namespaced(client.clone(), &settings.namespace);
     let identity = tokio::select! {
-        identity = Identity::provide(&secrets) => Rc::new(identity),
+        identity = ControllerIdentity::provide(&secrets) => Rc::new(identity),
         () = &mut stop => return Ok(()),
     };
 
-    let mut state = State { role: ControllerRole::new(pod.name.clone(), pod.replicas), ..State::default() };
+    let mut state =
+        ControllerState { role: ControllerRole::new(pod.name.clone(), pod.replicas), ..ControllerState::default() };
     state.cache.fallback = identity.fallback.clone();
-    let controller = Controller::new(settings, state);
+    let controller = GatewayController::new(settings, state);
 
     let _ = std::fs::remove_file(&common.socket);
     let socket =
         UnixListener::bind(&common.socket).with_context(|| format!("cannot open {}", common.socket.display()))?;
     let probes = bind(READY_PORT).await.context("cannot listen for probes")?;
 
-    let events = || Events::start(client.clone(), GATEWAY_CONTROLLER, &common.node_name);
-    let watcher = Watcher::new(client.clone(), controller.state.borrow().api_problems.clone());
-    let feed = Feed { controller: controller.clone(), client: client.clone(), events: events() };
-    let peers = Peers { controller: controller.clone(), identity: Rc::clone(&identity), address: pod.address };
-    let candidate = Candidate { controller: &controller, watcher: &watcher, pod: &pod };
+    let events = || EventRecorder::start(client.clone(), GATEWAY_CONTROLLER, &common.node_name);
+    let watcher = ApiWatcher::new(client.clone(), controller.state.borrow().api_problems.clone());
+    let feed = ProxyFeed { controller: controller.clone(), client: client.clone(), events: events() };
+    let peers =
+        ControllerPeers { controller: controller.clone(), identity: Rc::clone(&identity), address: pod.address };
+    let candidate = LeaseCandidate { controller: &controller, watcher: &watcher, pod: &pod };
     let watching = Kind::ALL.iter().map(|kind| watches::follow(&controller, &watcher, *kind));
-    let writer = Writer {
+    let writer = ApiWriter {
         controller: &controller,
         client: client.clone(),
         refusals: events(),
@@ -139,7 +141,12 @@ pub(crate) async fn run(common: Settings, stop: impl Future<Output = ()>) -> Res
 }
 
 /// Serves proxies and stands for election.
-async fn serve_and_campaign(feed: Feed, peers: &Peers, candidate: &Candidate<'_>, listener: TcpListener) -> Infallible {
+async fn serve_and_campaign(
+    feed: ProxyFeed,
+    peers: &ControllerPeers,
+    candidate: &LeaseCandidate<'_>,
+    listener: TcpListener,
+) -> Infallible {
     let check_deadlines = async {
         loop {
             sleep(CHECK_ROLE_EVERY).await;
@@ -148,7 +155,7 @@ async fn serve_and_campaign(feed: Feed, peers: &Peers, candidate: &Candidate<'_>
     };
 
     tokio::select! {
-        never = Port::new(feed, peers.clone()).serve(listener) => never,
+        never = FeedListener::new(feed, peers.clone()).serve(listener) => never,
         never = candidate.run() => never,
         never = peers.follow_leader() => never,
         never = check_deadlines => never,
@@ -156,7 +163,7 @@ async fn serve_and_campaign(feed: Feed, peers: &Peers, candidate: &Candidate<'_>
 }
 
 /// Opens the proxies' port once all objects are read. That tells the kubelet that this pod has started.
-async fn listen(controller: &Controller) -> Result<TcpListener> {
+async fn listen(controller: &GatewayController) -> Result<TcpListener> {
     while !controller.state.borrow().is_ready() {
         sleep(Duration::from_millis(20)).await;
     }
@@ -176,7 +183,7 @@ async fn bind(port: u16) -> std::io::Result<TcpListener> {
 }
 
 /// Translates after every change. Changes that come meanwhile are taken together.
-async fn translate_on_change(controller: &Controller) -> Infallible {
+async fn translate_on_change(controller: &GatewayController) -> Infallible {
     loop {
         controller.is_stale.notified().await;
         let began = Instant::now();
@@ -193,7 +200,7 @@ async fn translate_on_change(controller: &Controller) -> Infallible {
 }
 
 /// Looks up new names at once, and all of them now and then.
-async fn resolve_names(controller: &Controller) -> Infallible {
+async fn resolve_names(controller: &GatewayController) -> Infallible {
     let mut last = Instant::now();
     let mut failing = BTreeSet::new();
     loop {
@@ -207,18 +214,22 @@ async fn resolve_names(controller: &Controller) -> Infallible {
         let resolved = look_up_all(controller, names, &mut failing).await;
         controller.change(|state| {
             let before = std::mem::replace(&mut state.resolved, resolved);
-            if before == state.resolved { Stale::Nothing } else { Stale::Instances }
+            if before == state.resolved { Staleness::Nothing } else { Staleness::Instances }
         });
     }
 }
 
 /// A name that cannot be looked up keeps its addresses. `failing` has such names, so that each is logged only once.
-async fn look_up_all(controller: &Controller, names: BTreeSet<String>, failing: &mut BTreeSet<String>) -> Resolved {
+async fn look_up_all(
+    controller: &GatewayController,
+    names: BTreeSet<String>,
+    failing: &mut BTreeSet<String>,
+) -> ResolvedBackendNames {
     let overlay_domain = &controller.settings.domains.overlay_domain;
     let results = join_all(names.iter().map(|name| names::look_up(name, overlay_domain))).await;
 
     let failed_before = std::mem::take(failing);
-    let mut resolved = Resolved::new();
+    let mut resolved = ResolvedBackendNames::new();
     for (name, result) in names.into_iter().zip(results) {
         let addresses = match result {
             Ok(addresses) => addresses,

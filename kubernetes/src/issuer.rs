@@ -22,12 +22,12 @@ use rand_core::{OsRng, RngCore as _};
 use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep};
 
-use crate::admission::{self, Published, call_daemon, tls};
-use crate::daemon::Daemon;
+use crate::admission::{self, IssuerConfigMap, call_daemon, tls};
+use crate::daemon::DaemonClient;
 use crate::events;
-use crate::settings::Settings;
-use cluster::Cluster;
-use secret::Vault;
+use crate::settings::EnvSettings;
+use cluster::ClusterContext;
+use secret::IssuerSecret;
 
 /// The TCP port on which nodes ask to be admitted. It has the number of the overlay's UDP port.
 const PORT: u16 = 51821;
@@ -46,11 +46,12 @@ const SEEDS: usize = 64;
 ///
 /// # Errors
 /// When it has no credentials or cannot listen.
-pub(crate) async fn run(settings: Settings) -> anyhow::Result<()> {
+pub(crate) async fn run(settings: EnvSettings) -> anyhow::Result<()> {
     let (listener, address) = listen(&settings).await?;
-    let server = tls::Server::new()?;
-    let published = Published { address, certificate: server.certificate.clone(), host: None, authorities: Vec::new() };
-    let cluster = Arc::new(Cluster::new(settings)?);
+    let server = tls::AdmissionServer::new()?;
+    let published =
+        IssuerConfigMap { address, certificate: server.certificate.clone(), host: None, authorities: Vec::new() };
+    let cluster = Arc::new(ClusterContext::new(settings)?);
     let answer = {
         let cluster = Arc::clone(&cluster);
         move |request| review::answer(Arc::clone(&cluster), request)
@@ -67,7 +68,7 @@ pub(crate) async fn run(settings: Settings) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn listen(settings: &Settings) -> Result<(TcpListener, SocketAddr), ApiError> {
+async fn listen(settings: &EnvSettings) -> Result<(TcpListener, SocketAddr), ApiError> {
     let ip = settings.node_ip.ok_or_else(|| {
         let next = "the manifest takes it from status.hostIP; check that the Node has an address";
         ApiError::new(Code::Config, "the issuer cannot listen", "NODE_IP is not set", next)
@@ -86,8 +87,8 @@ async fn listen(settings: &Settings) -> Result<(TcpListener, SocketAddr), ApiErr
 }
 
 /// Starts again from the Secret whenever a loan ends.
-async fn keep_lending(cluster: &Cluster, published: &Published) {
-    let mut secret = Vault::new(&cluster.client, &cluster.settings);
+async fn keep_lending(cluster: &ClusterContext, published: &IssuerConfigMap) {
+    let mut secret = IssuerSecret::new(&cluster.client, &cluster.settings);
     let (mut pause, mut since) = (PAUSE.0, Instant::now());
     loop {
         let outcome = lend_once(cluster, &mut secret, published).await;
@@ -107,7 +108,11 @@ async fn keep_lending(cluster: &Cluster, published: &Published) {
 
 /// Lends the state and keeps the loan alive. Returns `Ok` when the daemon has ended the loan, or somebody else has
 /// changed the Secret.
-async fn lend_once(cluster: &Cluster, secret: &mut Vault, published: &Published) -> Result<(), ApiError> {
+async fn lend_once(
+    cluster: &ClusterContext,
+    secret: &mut IssuerSecret,
+    published: &IssuerConfigMap,
+) -> Result<(), ApiError> {
     let daemon = cluster.daemon.clone();
     let state = secret.claim().await?;
     // From now on nodes hear from this pod why they have to wait.
@@ -129,7 +134,11 @@ async fn lend_once(cluster: &Cluster, secret: &mut Vault, published: &Published)
 }
 
 /// Of two pods that find the Secret empty, only one can write it.
-async fn create_cluster(cluster: &Cluster, daemon: &Daemon, secret: &mut Vault) -> Result<SecretText, ApiError> {
+async fn create_cluster(
+    cluster: &ClusterContext,
+    daemon: &DaemonClient,
+    secret: &mut IssuerSecret,
+) -> Result<SecretText, ApiError> {
     let (pod_ranges, outside_pool) = initial_ranges::ranges(cluster).await?;
     let message =
         format!("Created the overlay: pods in {}, outside members in {}", list(&pod_ranges), list(&outside_pool));
@@ -148,7 +157,12 @@ fn list(ranges: &[overlay_wire::Prefix]) -> String {
 }
 
 /// Makes the daemon the issuer, and returns the session of the loan.
-async fn lend(cluster: &Cluster, daemon: &Daemon, secret: &mut Vault, state: SecretText) -> Result<u64, ApiError> {
+async fn lend(
+    cluster: &ClusterContext,
+    daemon: &DaemonClient,
+    secret: &mut IssuerSecret,
+    state: SecretText,
+) -> Result<u64, ApiError> {
     let nodes = cluster.nodes().await?;
     let own = cluster.node(&cluster.settings.node_name).await?;
     let NodeMembershipResponse::PodRanges(ranges) =
@@ -179,7 +193,12 @@ async fn lend(cluster: &Cluster, daemon: &Daemon, secret: &mut Vault, state: Sec
 }
 
 /// Writes each change to the Secret and confirms it. While nothing changes, the loan outlasts an API server that is away.
-async fn save_changes(cluster: &Cluster, daemon: &Daemon, secret: &mut Vault, session: u64) -> Result<(), ApiError> {
+async fn save_changes(
+    cluster: &ClusterContext,
+    daemon: &DaemonClient,
+    secret: &mut IssuerSecret,
+    session: u64,
+) -> Result<(), ApiError> {
     let (mut saved, mut checked) = (0, Instant::now());
     loop {
         let polled = match call_daemon(daemon, NodeMembershipRequest::Poll { session, saved }).await {

@@ -17,13 +17,13 @@ use rand_core::{OsRng, RngCore as _};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::admission::node::NodeInfo;
-use crate::admission::{self, Answer, CONFIG_MAP, NodeJoinRequest, Published, call_daemon, tls};
-use crate::daemon::Daemon;
-use crate::events::{self, Events};
-use crate::problems::Problems;
-use crate::settings::Settings;
-use crate::watch::{Collection, Watcher};
+use crate::admission::node::NodeSummary;
+use crate::admission::{self, CONFIG_MAP, IssuerConfigMap, NodeJoinRequest, NodeJoinResponse, call_daemon, tls};
+use crate::daemon::DaemonClient;
+use crate::events::{self, EventRecorder};
+use crate::problems::ProblemRegistry;
+use crate::settings::EnvSettings;
+use crate::watch::{ApiWatcher, ResourceCollection};
 
 /// The pod's projected token for the issuer.
 const TOKEN_FILE: &str = "/var/run/secrets/overlay/token";
@@ -45,8 +45,8 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The latest state from the API server.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Seen {
-    issuer: Option<Published>,
+struct ObservedState {
+    issuer: Option<IssuerConfigMap>,
     node: OwnNode,
 }
 
@@ -59,35 +59,37 @@ enum OwnNode {
 }
 
 /// Keeps this node a member, for ever.
-pub(crate) async fn run(settings: Settings, watcher: Watcher, daemon: Daemon) -> Infallible {
-    let (seen, changes) = watch::channel(Seen::default());
-    let update = |next: Seen| seen.send_if_modified(|seen| std::mem::replace(seen, next.clone()) != next);
+pub(crate) async fn run(settings: EnvSettings, watcher: ApiWatcher, daemon: DaemonClient) -> Infallible {
+    let (seen, changes) = watch::channel(ObservedState::default());
+    let update = |next: ObservedState| seen.send_if_modified(|seen| std::mem::replace(seen, next.clone()) != next);
     let present = || seen.borrow().clone();
-    let events = Events::start(watcher.client.clone(), "overlayd", &settings.node_name);
-    let joiner = Joiner { daemon, events, node_name: settings.node_name.clone(), ask_at: None, backoff: None };
-    let config_map = Collection::of::<ConfigMap>().in_namespace(&settings.namespace).named(CONFIG_MAP);
+    let events = EventRecorder::start(watcher.client.clone(), "overlayd", &settings.node_name);
+    let joiner = NodeJoiner { daemon, events, node_name: settings.node_name.clone(), ask_at: None, backoff: None };
+    let config_map = ResourceCollection::of::<ConfigMap>().in_namespace(&settings.namespace).named(CONFIG_MAP);
     let issuer = watcher.follow_one(config_map, "watch the ConfigMap overlay-issuer", |object| {
-        update(Seen { issuer: object.as_ref().and_then(Published::parse), ..present() });
+        update(ObservedState { issuer: object.as_ref().and_then(IssuerConfigMap::parse), ..present() });
     });
-    let node = watcher.follow_one(Collection::of::<Node>().named(&settings.node_name), "watch Nodes", |object| {
-        let node =
-            object.as_ref().map_or(OwnNode::Deleted, |node| OwnNode::Exists(NodeInfo::of(node).certificate_info));
-        update(Seen { node, ..present() });
-    });
+    let node =
+        watcher.follow_one(ResourceCollection::of::<Node>().named(&settings.node_name), "watch Nodes", |object| {
+            let node = object
+                .as_ref()
+                .map_or(OwnNode::Deleted, |node| OwnNode::Exists(NodeSummary::of(node).certificate_info));
+            update(ObservedState { node, ..present() });
+        });
     tokio::join!(issuer, node, joiner.run(changes, &watcher.problems)).2
 }
 
-struct Joiner {
-    daemon: Daemon,
-    events: Events,
+struct NodeJoiner {
+    daemon: DaemonClient,
+    events: EventRecorder,
     node_name: String,
     /// The next time to ask the issuer while gossip cannot reach it.
     ask_at: Option<Instant>,
-    backoff: Option<Setback>,
+    backoff: Option<JoinBackoff>,
 }
 
 /// An invitation that did not make this node a member.
-struct Setback {
+struct JoinBackoff {
     error: ApiError,
     /// The backoff, which doubles with each consecutive failure.
     pause: Duration,
@@ -95,7 +97,7 @@ struct Setback {
     until: Instant,
 }
 
-impl Setback {
+impl JoinBackoff {
     fn after(earlier: Option<&Self>, error: ApiError, now: Instant) -> Self {
         let pause = earlier.map_or(PAUSE.0, |earlier| (earlier.pause * 2).min(MAX_BACKOFF));
         Self { error, pause, until: now + jittered(pause) }
@@ -106,8 +108,8 @@ impl Setback {
     }
 }
 
-impl Joiner {
-    async fn run(mut self, mut changes: watch::Receiver<Seen>, problems: &Problems) -> Infallible {
+impl NodeJoiner {
+    async fn run(mut self, mut changes: watch::Receiver<ObservedState>, problems: &ProblemRegistry) -> Infallible {
         let (mut pause, mut fine_at) = (PAUSE.0, Instant::now());
         loop {
             let seen = changes.borrow_and_update().clone();
@@ -135,7 +137,7 @@ impl Joiner {
         }
     }
 
-    async fn node_status(&self, seen: &Seen) -> Result<NodeMembershipStatus, ApiError> {
+    async fn node_status(&self, seen: &ObservedState) -> Result<NodeMembershipStatus, ApiError> {
         let issuer = seen.issuer.as_ref().and_then(|issuer| issuer.host);
         match call_daemon(&self.daemon, NodeMembershipRequest::Standing { issuer }).await? {
             NodeMembershipResponse::Standing(node_status) => Ok(node_status),
@@ -143,7 +145,7 @@ impl Joiner {
         }
     }
 
-    async fn step(&mut self, node_status: NodeMembershipStatus, seen: &Seen) -> Result<(), ApiError> {
+    async fn step(&mut self, node_status: NodeMembershipStatus, seen: &ObservedState) -> Result<(), ApiError> {
         let member = match node_status {
             NodeMembershipStatus::Foreign(cluster) => return Err(foreign(&cluster)),
             _ if seen.node == OwnNode::Deleted => return Err(deleted()),
@@ -185,14 +187,18 @@ impl Joiner {
     }
 
     /// Asks the issuer and does what it says.
-    async fn request_admission(&mut self, seen: &Seen, member: Option<&NodeMembership>) -> Result<(), ApiError> {
+    async fn request_admission(
+        &mut self,
+        seen: &ObservedState,
+        member: Option<&NodeMembership>,
+    ) -> Result<(), ApiError> {
         let host = member.filter(|member| !has_lost_identity(member)).map(|member| member.host);
         match ask_issuer(seen, host).await? {
-            Answer::Refused(error) => Err(error),
-            Answer::Member(contact) => {
+            NodeJoinResponse::Refused(error) => Err(error),
+            NodeJoinResponse::Member(contact) => {
                 call_daemon(&self.daemon, NodeMembershipRequest::Introduce(contact)).await.map(drop)
             }
-            Answer::Invitation { token, subnets } => {
+            NodeJoinResponse::Invitation { token, subnets } => {
                 if let Some(member) = member {
                     tracing::info!(host = %member.host, "giving up a membership that the issuer no longer accepts");
                     let is_moving = subnets != member.node.subnets;
@@ -208,7 +214,7 @@ impl Joiner {
                     }
                     Err(error) => {
                         let error = not_joined(error);
-                        self.backoff = Some(Setback::after(self.backoff.as_ref(), error.clone(), Instant::now()));
+                        self.backoff = Some(JoinBackoff::after(self.backoff.as_ref(), error.clone(), Instant::now()));
                         Err(error)
                     }
                 }
@@ -216,7 +222,7 @@ impl Joiner {
         }
     }
 
-    async fn leave(&self, host: HostId, subnets: Vec<Prefix>, seen: &Seen) -> Result<(), ApiError> {
+    async fn leave(&self, host: HostId, subnets: Vec<Prefix>, seen: &ObservedState) -> Result<(), ApiError> {
         call_daemon(&self.daemon, NodeMembershipRequest::Leave { host, subnets }).await?;
         let left = async {
             loop {
@@ -235,7 +241,7 @@ impl Joiner {
 }
 
 /// Why a membership seems not to be that of this Node in this cluster.
-fn outdated(member: &NodeMembership, seen: &Seen) -> Option<&'static str> {
+fn outdated(member: &NodeMembership, seen: &ObservedState) -> Option<&'static str> {
     let authorities = seen.issuer.as_ref().map_or(&[][..], |issuer| &issuer.authorities);
     match &seen.node {
         OwnNode::Exists(node) if node.label != member.node.label => Some("its certificate is that of an earlier Node"),
@@ -252,7 +258,7 @@ fn has_lost_identity(member: &NodeMembership) -> bool {
     member.is_revoked || member.failure.as_ref().is_some_and(|failure| failure.code == Code::Identity.name())
 }
 
-async fn ask_issuer(seen: &Seen, host: Option<HostId>) -> Result<Answer, ApiError> {
+async fn ask_issuer(seen: &ObservedState, host: Option<HostId>) -> Result<NodeJoinResponse, ApiError> {
     let see_issuer = "see `kubectl -n overlay-system describe pod -l app=overlay-issuer` and that pod's log";
     let issuer = seen.issuer.as_ref().ok_or_else(|| {
         let next = format!("{see_issuer}; it needs a node with the label node-role.kubernetes.io/control-plane");
@@ -319,7 +325,7 @@ mod tests {
     use super::*;
 
     fn info(uid: &str, subnet: &str) -> CertifiedNode {
-        CertifiedNode { name: "n1".to_owned(), ..NodeInfo::example(uid, 0, &[subnet]).certificate_info }
+        CertifiedNode { name: "n1".to_owned(), ..NodeSummary::example(uid, 0, &[subnet]).certificate_info }
     }
 
     fn member() -> NodeMembership {
@@ -333,27 +339,27 @@ mod tests {
         }
     }
 
-    fn with_authorities(ids: &[&str]) -> Seen {
+    fn with_authorities(ids: &[&str]) -> ObservedState {
         let (address, authorities) = ("192.0.2.1:51821".parse().unwrap(), ids.iter().map(|id| (*id).into()).collect());
-        Seen {
-            issuer: Some(Published { address, certificate: Vec::new(), host: None, authorities }),
-            ..Seen::default()
+        ObservedState {
+            issuer: Some(IssuerConfigMap { address, certificate: Vec::new(), host: None, authorities }),
+            ..ObservedState::default()
         }
     }
 
     #[test]
     fn membership_is_in_order_without_evidence_against_it() {
-        let same = Seen { node: OwnNode::Exists(member().node), ..with_authorities(&["a"]) };
-        for seen in [Seen::default(), with_authorities(&[]), with_authorities(&["b", "a"]), same] {
+        let same = ObservedState { node: OwnNode::Exists(member().node), ..with_authorities(&["a"]) };
+        for seen in [ObservedState::default(), with_authorities(&[]), with_authorities(&["b", "a"]), same] {
             assert_eq!(outdated(&member(), &seen), None, "{seen:?}");
         }
         let failure = Some(ApiError::new(Code::PortInUse, "", "", ""));
-        assert_eq!(outdated(&NodeMembership { failure, ..member() }, &Seen::default()), None);
+        assert_eq!(outdated(&NodeMembership { failure, ..member() }, &ObservedState::default()), None);
     }
 
     #[test]
     fn other_node_subnet_or_authority_outdates_a_membership() {
-        let with_node = |node| Seen { node: OwnNode::Exists(node), ..Seen::default() };
+        let with_node = |node| ObservedState { node: OwnNode::Exists(node), ..ObservedState::default() };
         for (seen, expected) in [
             (with_node(info("new", "10.42.1.0/24")), "earlier Node"),
             (with_node(info("uid", "10.42.2.0/24")), "podCIDRs"),
@@ -361,16 +367,16 @@ mod tests {
         ] {
             assert!(outdated(&member(), &seen).is_some_and(|cause| cause.contains(expected)), "{expected}");
         }
-        assert!(outdated(&NodeMembership { is_revoked: true, ..member() }, &Seen::default()).is_some());
+        assert!(outdated(&NodeMembership { is_revoked: true, ..member() }, &ObservedState::default()).is_some());
     }
 
     #[test]
     fn node_that_cannot_use_its_invitations_asks_at_once_at_first_and_then_seldom() {
         let (now, error) = (Instant::now(), ApiError::new(Code::HostNetwork, "cni0 is in the way", "", ""));
-        let mut backoff = Setback::after(None, error.clone(), now);
+        let mut backoff = JoinBackoff::after(None, error.clone(), now);
         assert_eq!(backoff.check(now + PAUSE.0), Ok(()));
         for _ in 0..100 {
-            backoff = Setback::after(Some(&backoff), error.clone(), now);
+            backoff = JoinBackoff::after(Some(&backoff), error.clone(), now);
         }
         assert_eq!(backoff.check(now + Duration::from_secs(40)), Err(error));
         assert_eq!(backoff.check(now + MAX_BACKOFF), Ok(()));

@@ -33,7 +33,7 @@ use futures_util::{FutureExt as _, TryFutureExt as _};
 use overlay_control::ApiError;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::settings::Settings;
+use crate::settings::EnvSettings;
 
 /// Connects overlayd to a Kubernetes cluster. Its settings are environment variables.
 #[derive(Debug, Parser)]
@@ -94,11 +94,11 @@ fn run_until_stopped(command: Command) -> anyhow::Result<()> {
 
 async fn run(command: Command, stop: impl Future<Output = ()>) -> anyhow::Result<()> {
     let work = match command {
-        Command::Agent => agent::run(Settings::from_environment()?).err_into().boxed_local(),
+        Command::Agent => agent::run(EnvSettings::from_environment()?).err_into().boxed_local(),
 
-        Command::Issuer => issuer::run(Settings::from_environment()?).boxed_local(),
+        Command::Issuer => issuer::run(EnvSettings::from_environment()?).boxed_local(),
         // It has a Lease to release after the signal.
-        Command::Gateway => return gateway::run(Settings::from_environment()?, stop).await,
+        Command::Gateway => return gateway::run(EnvSettings::from_environment()?, stop).await,
 
         Command::Install => blocking(node_files::install).boxed_local(),
         Command::FindApiServer => blocking(node_files::find_api_server).boxed_local(),

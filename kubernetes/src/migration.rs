@@ -14,38 +14,38 @@ use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
 use overlay_wire::Prefix;
 
-use crate::admission::node::{FLANNEL_LABEL as LABEL, NodeInfo, ON_FLANNEL as PENDING};
-use crate::watch::{Collection, Event, Watcher};
+use crate::admission::node::{FLANNEL_LABEL as LABEL, NodeSummary, ON_FLANNEL as PENDING};
+use crate::watch::{ApiWatcher, CollectionEvent, ResourceCollection};
 
 /// How many of the remaining nodes the problem names.
 const MAX_NAMED: usize = 10;
 
 /// Reports the move as a problem, and passes the podCIDRs that are still on flannel to `handle`, or `None` if no move is under way.
 /// `handle` is first called when the Nodes have been listed.
-pub(crate) async fn follow(watcher: &Watcher, mut handle: impl FnMut(Option<Vec<Prefix>>)) -> Infallible {
-    let mut nodes = Nodes::default();
+pub(crate) async fn follow(watcher: &ApiWatcher, mut handle: impl FnMut(Option<Vec<Prefix>>)) -> Infallible {
+    let mut nodes = MigrationNodes::default();
     let each = |event| {
         if nodes.handle_event(event) {
             watcher.problems.set("flannel", Vec::from_iter(nodes.problem()));
             handle(nodes.unmoved());
         }
     };
-    let labelled = Collection::of::<Node>().with_labels(LABEL);
+    let labelled = ResourceCollection::of::<Node>().with_labels(LABEL);
     watcher.watch_loop("watch the Nodes that move from flannel").run(labelled, each).await
 }
 
 /// The network that a node's pods are on.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Side {
+enum PodNetwork {
     /// Still on flannel, with the node's podCIDRs.
     Flannel(Vec<Prefix>),
     Overlay,
 }
 
-impl Side {
+impl PodNetwork {
     fn of(node: &Node) -> Self {
         match node.labels().get(LABEL) {
-            Some(value) if value == PENDING => Self::Flannel(NodeInfo::of(node).certificate_info.subnets),
+            Some(value) if value == PENDING => Self::Flannel(NodeSummary::of(node).certificate_info.subnets),
             _ => Self::Overlay,
         }
     }
@@ -53,36 +53,36 @@ impl Side {
 
 /// The labelled Nodes, by name.
 #[derive(Debug, Default)]
-struct Nodes {
-    networks: BTreeMap<String, Side>,
+struct MigrationNodes {
+    networks: BTreeMap<String, PodNetwork>,
     /// A list that is still being read. The former one holds until it is complete.
-    listed: BTreeMap<String, Side>,
+    listed: BTreeMap<String, PodNetwork>,
 }
 
-impl Nodes {
+impl MigrationNodes {
     /// Applies an event, and returns whether anything has changed.
-    fn handle_event(&mut self, event: Event<Node>) -> bool {
+    fn handle_event(&mut self, event: CollectionEvent<Node>) -> bool {
         match event {
-            Event::Init => self.listed.clear(),
-            Event::InitApply(node) => drop(self.listed.insert(node.name_any(), Side::of(&node))),
-            Event::Bookmark(_) | Event::Lost => {}
-            Event::InitDone(_) => {
+            CollectionEvent::Init => self.listed.clear(),
+            CollectionEvent::InitApply(node) => drop(self.listed.insert(node.name_any(), PodNetwork::of(&node))),
+            CollectionEvent::Bookmark(_) | CollectionEvent::Lost => {}
+            CollectionEvent::InitDone(_) => {
                 self.networks = std::mem::take(&mut self.listed);
                 return true;
             }
-            Event::Apply(node) => {
-                let network = Side::of(&node);
+            CollectionEvent::Apply(node) => {
+                let network = PodNetwork::of(&node);
                 return self.networks.insert(node.name_any(), network.clone()) != Some(network);
             }
-            Event::Delete(node) => return self.networks.remove(&node.name_any()).is_some(),
+            CollectionEvent::Delete(node) => return self.networks.remove(&node.name_any()).is_some(),
         }
         false
     }
 
     fn remaining(&self) -> impl Iterator<Item = (&str, &[Prefix])> {
         self.networks.iter().filter_map(|(name, network)| match network {
-            Side::Flannel(subnets) => Some((name.as_str(), subnets.as_slice())),
-            Side::Overlay => None,
+            PodNetwork::Flannel(subnets) => Some((name.as_str(), subnets.as_slice())),
+            PodNetwork::Overlay => None,
         })
     }
 
@@ -126,34 +126,34 @@ mod tests {
         serde_json::from_value(json!({ "metadata": metadata, "spec": spec })).unwrap()
     }
 
-    fn unmoved(nodes: &Nodes) -> Option<Vec<String>> {
+    fn unmoved(nodes: &MigrationNodes) -> Option<Vec<String>> {
         nodes.unmoved().map(|prefixes| prefixes.iter().map(ToString::to_string).collect())
     }
 
     #[test]
     fn move_lasts_from_the_first_label_until_the_last_is_gone() {
-        let mut nodes = Nodes::default();
-        assert!(nodes.handle_event(Event::InitDone(String::new())));
+        let mut nodes = MigrationNodes::default();
+        assert!(nodes.handle_event(CollectionEvent::InitDone(String::new())));
         assert_eq!((unmoved(&nodes), nodes.problem()), (None, None));
-        assert!(nodes.handle_event(Event::Apply(node(1, PENDING))));
-        assert!(!nodes.handle_event(Event::Apply(node(1, PENDING))), "a heartbeat is not news");
+        assert!(nodes.handle_event(CollectionEvent::Apply(node(1, PENDING))));
+        assert!(!nodes.handle_event(CollectionEvent::Apply(node(1, PENDING))), "a heartbeat is not news");
         assert_eq!(unmoved(&nodes).unwrap(), ["10.244.1.0/24"]);
         assert_eq!(nodes.problem().unwrap().why, "still on flannel: n01");
-        assert!(nodes.handle_event(Event::Apply(node(1, "moved"))));
+        assert!(nodes.handle_event(CollectionEvent::Apply(node(1, "moved"))));
         assert_eq!(unmoved(&nodes), Some(Vec::new()));
         assert!(nodes.problem().unwrap().what.contains("not finished"));
-        assert!(nodes.handle_event(Event::Delete(node(1, "moved"))));
+        assert!(nodes.handle_event(CollectionEvent::Delete(node(1, "moved"))));
         assert_eq!((unmoved(&nodes), nodes.problem()), (None, None));
     }
 
     #[test]
     fn new_list_counts_only_when_it_is_complete() {
-        let mut nodes = Nodes::default();
-        nodes.handle_event(Event::Apply(node(99, PENDING)));
-        assert!(!nodes.handle_event(Event::Init));
-        assert!((1..=12).all(|number| !nodes.handle_event(Event::InitApply(node(number, PENDING)))));
+        let mut nodes = MigrationNodes::default();
+        nodes.handle_event(CollectionEvent::Apply(node(99, PENDING)));
+        assert!(!nodes.handle_event(CollectionEvent::Init));
+        assert!((1..=12).all(|number| !nodes.handle_event(CollectionEvent::InitApply(node(number, PENDING)))));
         assert_eq!(unmoved(&nodes).unwrap(), ["10.244.99.0/24"]);
-        assert!(nodes.handle_event(Event::InitDone(String::new())));
+        assert!(nodes.handle_event(CollectionEvent::InitDone(String::new())));
         assert!(nodes.problem().unwrap().why.ends_with("n09, n10 and 2 more"));
     }
 }

@@ -11,9 +11,9 @@ const TEXT_BYTES: usize = 600;
 
 /// The current problems by their source. Clones share them.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Problems(Arc<Mutex<BTreeMap<&'static str, Vec<Problem>>>>);
+pub(crate) struct ProblemRegistry(Arc<Mutex<BTreeMap<&'static str, Vec<Problem>>>>);
 
-impl Problems {
+impl ProblemRegistry {
     /// Replaces the problems of one source, and logs those that begin or end.
     pub(crate) fn set(&self, source: &'static str, problems: Vec<Problem>) {
         let problems: Vec<_> = problems.into_iter().map(shortened).collect();
@@ -80,7 +80,7 @@ mod tests {
 
     #[test]
     fn problem_of_two_sources_is_listed_once_until_both_have_ended() {
-        let problems = Problems::default();
+        let problems = ProblemRegistry::default();
         problems.set("a", vec![problem("away", "refused")]);
         problems.clone().set("b", vec![problem("away", "timed out")]);
         assert_eq!(problems.all(), [problem("away", "refused")]);

@@ -15,7 +15,7 @@ const CLUSTER_DOMAIN: &str = "cluster.local";
 
 /// The checked settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Settings {
+pub(crate) struct EnvSettings {
     /// `NODE_NAME`: the name of this node's Node object.
     pub(crate) node_name: String,
     /// `NODE_IP`: the node's primary address.
@@ -42,7 +42,7 @@ pub(crate) struct Settings {
     pub(crate) socket: PathBuf,
 }
 
-impl Settings {
+impl EnvSettings {
     /// Reads the settings from the environment.
     ///
     /// # Errors
@@ -54,9 +54,9 @@ impl Settings {
     /// Reads the settings from a function that gives each variable's value.
     ///
     /// # Errors
-    /// As [`Settings::from_environment`].
+    /// As [`EnvSettings::from_environment`].
     pub(crate) fn parse(variable: impl Fn(&str) -> Option<String>) -> Result<Self, ApiError> {
-        let mut reader = Reader { variable, errors: Vec::new() };
+        let mut reader = EnvReader { variable, errors: Vec::new() };
         if reader.text("NODE_NAME").is_none() {
             reader.errors.push("NODE_NAME is not set; the manifest takes it from spec.nodeName".to_owned());
         }
@@ -107,7 +107,7 @@ impl Settings {
 
 /// The agent's socket, beside overlayd's. It is named after the pod, because a node has two during a rollout.
 pub(crate) fn agent_socket() -> PathBuf {
-    let reader = Reader { variable: environment, errors: Vec::new() };
+    let reader = EnvReader { variable: environment, errors: Vec::new() };
     let pod = reader.text("OVERLAY_POD").map(|pod| format!("-{pod}")).unwrap_or_default();
     reader.socket().with_file_name(format!("agent{pod}.sock"))
 }
@@ -117,12 +117,12 @@ fn environment(name: &str) -> Option<String> {
 }
 
 /// Reads variables and collects their errors.
-struct Reader<F> {
+struct EnvReader<F> {
     variable: F,
     errors: Vec<String>,
 }
 
-impl<F: Fn(&str) -> Option<String>> Reader<F> {
+impl<F: Fn(&str) -> Option<String>> EnvReader<F> {
     fn text(&self, name: &str) -> Option<String> {
         (self.variable)(name).map(|text| text.trim().to_owned()).filter(|text| !text.is_empty())
     }
@@ -194,7 +194,7 @@ fn parse_domain(text: &str) -> Result<String, String> {
 }
 
 #[cfg(test)]
-impl Settings {
+impl EnvSettings {
     /// The default settings of a node with this name.
     pub(crate) fn of_node(node_name: &str) -> Self {
         Self::parse(|name| (name == "NODE_NAME").then(|| node_name.to_owned())).unwrap()
@@ -205,14 +205,14 @@ impl Settings {
 mod tests {
     use super::*;
 
-    fn parse(variables: &[(&str, &str)]) -> Result<Settings, ApiError> {
-        Settings::parse(|name| variables.iter().find(|(key, _)| *key == name).map(|(_, value)| (*value).to_owned()))
+    fn parse(variables: &[(&str, &str)]) -> Result<EnvSettings, ApiError> {
+        EnvSettings::parse(|name| variables.iter().find(|(key, _)| *key == name).map(|(_, value)| (*value).to_owned()))
     }
 
     #[test]
     fn empty_variables_give_the_defaults() {
         let settings = parse(&[("NODE_NAME", "n1"), ("OVERLAY_POD_RANGES", ""), ("OVERLAY_API_SERVER", " ")]).unwrap();
-        assert_eq!(settings, Settings::of_node("n1"));
+        assert_eq!(settings, EnvSettings::of_node("n1"));
         assert_eq!((&*settings.namespace, &*settings.cluster_domain), ("overlay-system", "cluster.local"));
     }
 

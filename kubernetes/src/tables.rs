@@ -1,6 +1,6 @@
 //! Turns Kubernetes objects into overlayd's tables. Nothing here does input or output, or reads a clock.
 //!
-//! [`reduce`] judges one object by itself. [`Store`] holds the results and judges them against each other.
+//! [`reduce`] judges one object by itself. [`ServiceStore`] holds the results and judges them against each other.
 
 pub(crate) mod chunks;
 mod diagnostic;
@@ -13,5 +13,5 @@ mod store;
 pub(crate) mod tests;
 
 pub(crate) use diagnostic::ObjectDiagnostic;
-pub(crate) use findings::{Findings, Kind};
-pub(crate) use store::{Edge, HealthCheck, Store, Update};
+pub(crate) use findings::{ObjectFindings, VersionKind};
+pub(crate) use store::{EdgeTables, HealthCheck, RecordUpdate, ServiceStore};

@@ -18,9 +18,9 @@ use serde::de::DeserializeOwned;
 use tokio::sync::{Mutex, Notify};
 use tokio::time::{Instant, sleep, sleep_until};
 
-pub(crate) use self::collection::Collection;
+pub(crate) use self::collection::ResourceCollection;
 use crate::api::{self, spread};
-use crate::problems::Problems;
+use crate::problems::ProblemRegistry;
 
 /// The pause after a first failure. It doubles with each further one.
 pub(crate) const FIRST_PAUSE: Duration = Duration::from_millis(200);
@@ -35,7 +35,7 @@ const VERSION_SERVES_FOR: Duration = Duration::from_secs(20);
 
 /// An update about a collection. The objects of a list count only once it is complete.
 #[derive(Debug)]
-pub(crate) enum Event<T> {
+pub(crate) enum CollectionEvent<T> {
     /// A list begins.
     Init,
     InitApply(T),
@@ -50,54 +50,54 @@ pub(crate) enum Event<T> {
 }
 
 /// An object that can be watched.
-pub(crate) trait Versioned: DeserializeOwned + Clone + 'static {
+pub(crate) trait HasResourceVersion: DeserializeOwned + Clone + 'static {
     /// Its `resourceVersion`.
     fn version(&self) -> &str;
 }
 
-impl<K: Resource + DeserializeOwned + Clone + 'static> Versioned for K {
+impl<K: Resource + DeserializeOwned + Clone + 'static> HasResourceVersion for K {
     fn version(&self) -> &str {
         self.meta().resource_version.as_deref().unwrap_or_default()
     }
 }
 
 /// Why a watch has ended: by an error, or because the objects are to be listed again.
-pub(crate) type Failure = Option<kube::Error>;
+pub(crate) type WatchEnd = Option<kube::Error>;
 
 /// The API server, as all watches of a program share it.
 #[derive(Clone)]
-pub(crate) struct Watcher {
+pub(crate) struct ApiWatcher {
     pub(crate) client: Client,
-    pub(crate) problems: Problems,
+    pub(crate) problems: ProblemRegistry,
     /// The server's version as it was last read, and when that was.
     latest: Arc<Mutex<Option<(u128, Instant)>>>,
 }
 
-impl Watcher {
-    pub(crate) fn new(client: Client, problems: Problems) -> Self {
+impl ApiWatcher {
+    pub(crate) fn new(client: Client, problems: ProblemRegistry) -> Self {
         Self { client, problems, latest: Arc::default() }
     }
 
     /// `action` completes "cannot …", and names the source of its problems.
-    pub(crate) fn watch_loop(&self, action: &'static str) -> Follower<'_> {
-        Follower { watcher: self, action, restart: None, next_pause: FIRST_PAUSE, has_listed: false }
+    pub(crate) fn watch_loop(&self, action: &'static str) -> WatchLoop<'_> {
+        WatchLoop { watcher: self, action, restart: None, next_pause: FIRST_PAUSE, has_listed: false }
     }
 
     /// Follows the one object of a collection. `handle` gets `None` when the API server says that it does not exist.
-    pub(crate) async fn follow_one<T: Versioned>(
+    pub(crate) async fn follow_one<T: HasResourceVersion>(
         &self,
-        collection: Collection,
+        collection: ResourceCollection,
         action: &'static str,
         mut handle: impl FnMut(Option<T>),
     ) -> Infallible {
         let mut listed = None;
         let each = |event| match event {
-            Event::Init => listed = None,
-            Event::InitApply(object) => listed = Some(object),
-            Event::InitDone(_) => handle(listed.take()),
-            Event::Apply(object) => handle(Some(object)),
-            Event::Delete(_) => handle(None),
-            Event::Bookmark(_) | Event::Lost => {}
+            CollectionEvent::Init => listed = None,
+            CollectionEvent::InitApply(object) => listed = Some(object),
+            CollectionEvent::InitDone(_) => handle(listed.take()),
+            CollectionEvent::Apply(object) => handle(Some(object)),
+            CollectionEvent::Delete(_) => handle(None),
+            CollectionEvent::Bookmark(_) | CollectionEvent::Lost => {}
         };
         self.watch_loop(action).run(collection, each).await
     }
@@ -107,7 +107,7 @@ impl Watcher {
     async fn has_reached(&self, version: &str) -> kube::Result<bool> {
         let (Ok(version), mut latest) = (version.parse::<u128>(), self.latest.lock().await) else { return Ok(false) };
         if !latest.is_some_and(|(known, at)| known >= version && at.elapsed() < VERSION_SERVES_FOR) {
-            let read = Collection::of::<Node>().latest_version(&self.client).await?;
+            let read = ResourceCollection::of::<Node>().latest_version(&self.client).await?;
             *latest = read.parse().ok().map(|known| (known, Instant::now()));
         }
         Ok(latest.is_some_and(|(known, _)| known >= version))
@@ -115,8 +115,8 @@ impl Watcher {
 }
 
 /// Follows one kind of object through failures.
-pub(crate) struct Follower<'a> {
-    watcher: &'a Watcher,
+pub(crate) struct WatchLoop<'a> {
+    watcher: &'a ApiWatcher,
     action: &'static str,
     /// Interrupts a watch or a pause.
     restart: Option<&'a Notify>,
@@ -125,16 +125,16 @@ pub(crate) struct Follower<'a> {
     has_listed: bool,
 }
 
-impl<'a> Follower<'a> {
+impl<'a> WatchLoop<'a> {
     pub(crate) fn restarted_by(self, restart: &'a Notify) -> Self {
         Self { restart: Some(restart), ..self }
     }
 
     /// Passes on the events of a collection for ever.
-    pub(crate) async fn run<T: Versioned>(
+    pub(crate) async fn run<T: HasResourceVersion>(
         mut self,
-        collection: Collection,
-        mut on_event: impl FnMut(Event<T>),
+        collection: ResourceCollection,
+        mut on_event: impl FnMut(CollectionEvent<T>),
     ) -> Infallible {
         loop {
             let failure = self.follow(&collection, &mut on_event).await;
@@ -143,11 +143,11 @@ impl<'a> Follower<'a> {
     }
 
     /// Lists and watches until the objects have to be listed again.
-    pub(crate) async fn follow<T: Versioned>(
+    pub(crate) async fn follow<T: HasResourceVersion>(
         &mut self,
-        collection: &Collection,
-        on_event: &mut impl FnMut(Event<T>),
-    ) -> Failure {
+        collection: &ResourceCollection,
+        on_event: &mut impl FnMut(CollectionEvent<T>),
+    ) -> WatchEnd {
         match self.list(collection, on_event).await {
             Ok(version) => self.watch(collection, version, on_event).await,
             Err(error) => Some(error),
@@ -155,36 +155,36 @@ impl<'a> Follower<'a> {
     }
 
     /// Fetches all objects, and returns the `resourceVersion` to watch from.
-    pub(crate) async fn list<T: Versioned>(
+    pub(crate) async fn list<T: HasResourceVersion>(
         &mut self,
-        collection: &Collection,
-        on_event: &mut impl FnMut(Event<T>),
+        collection: &ResourceCollection,
+        on_event: &mut impl FnMut(CollectionEvent<T>),
     ) -> kube::Result<String> {
         let (client, mut streamed) = (&self.watcher.client, None);
         // Nodes start at different times, but all of them come back together after a failure of the server.
         if self.has_listed {
-            on_event(Event::Init);
-            streamed = collection.stream(client, |object| on_event(Event::InitApply(object))).await?;
+            on_event(CollectionEvent::Init);
+            streamed = collection.stream(client, |object| on_event(CollectionEvent::InitApply(object))).await?;
         }
         let version = match streamed {
             Some(version) => version,
             None => {
-                on_event(Event::Init);
-                collection.list(client, |object| on_event(Event::InitApply(object))).await?
+                on_event(CollectionEvent::Init);
+                collection.list(client, |object| on_event(CollectionEvent::InitApply(object))).await?
             }
         };
         self.has_listed = true;
-        on_event(Event::InitDone(version.clone()));
+        on_event(CollectionEvent::InitDone(version.clone()));
         Ok(version)
     }
 
     /// Watches, and resumes after failures, until the objects have to be listed again.
-    pub(crate) async fn watch<T: Versioned>(
+    pub(crate) async fn watch<T: HasResourceVersion>(
         &mut self,
-        collection: &Collection,
+        collection: &ResourceCollection,
         mut version: String,
-        on_event: &mut impl FnMut(Event<T>),
-    ) -> Failure {
+        on_event: &mut impl FnMut(CollectionEvent<T>),
+    ) -> WatchEnd {
         let (watcher, restart, mut resumed_at) = (self.watcher, self.restart, None::<String>);
         loop {
             let accepted = Notify::new();
@@ -207,7 +207,7 @@ impl<'a> Follower<'a> {
                 () = requested(restart) => None,
                 failure = prove => failure,
             };
-            on_event(Event::Lost);
+            on_event(CollectionEvent::Lost);
             // A server that cannot be reached, is overloaded or has not read its roles yet says nothing about the version.
             let is_passing = |error: &kube::Error| match api::status_code(error) {
                 None => !matches!(error, kube::Error::SerdeError(_)),
@@ -222,7 +222,7 @@ impl<'a> Follower<'a> {
     }
 
     /// Reports a failure, and waits until it is time for the next attempt.
-    pub(crate) async fn recover(&mut self, failure: Failure) {
+    pub(crate) async fn recover(&mut self, failure: WatchEnd) {
         let Some(error) = failure else { return };
         // 410 means that the server no longer has the changes since our version. That is routine.
         if api::status_code(&error) != Some(410) {
@@ -253,11 +253,11 @@ async fn requested(restart: Option<&Notify>) {
 }
 
 /// Hands on every change after `version`, through one watch after another, and keeps `version` up to date.
-async fn relay<T: Versioned>(
-    (client, collection): (&Client, &Collection),
+async fn relay<T: HasResourceVersion>(
+    (client, collection): (&Client, &ResourceCollection),
     version: &mut String,
     accepted: &Notify,
-    on_event: &mut impl FnMut(Event<T>),
+    on_event: &mut impl FnMut(CollectionEvent<T>),
 ) -> kube::Result<Infallible> {
     loop {
         let began = Instant::now();
@@ -266,11 +266,11 @@ async fn relay<T: Versioned>(
         while let Some(event) = events.try_next().await? {
             let (reached, event) = match event {
                 WatchEvent::Added(object) | WatchEvent::Modified(object) => {
-                    (object.version().to_owned(), Event::Apply(object))
+                    (object.version().to_owned(), CollectionEvent::Apply(object))
                 }
-                WatchEvent::Deleted(object) => (object.version().to_owned(), Event::Delete(object)),
+                WatchEvent::Deleted(object) => (object.version().to_owned(), CollectionEvent::Delete(object)),
                 WatchEvent::Bookmark(mark) => {
-                    (mark.metadata.resource_version.clone(), Event::Bookmark(mark.metadata.resource_version))
+                    (mark.metadata.resource_version.clone(), CollectionEvent::Bookmark(mark.metadata.resource_version))
                 }
                 WatchEvent::Error(status) => return Err(kube::Error::Api(status)),
             };

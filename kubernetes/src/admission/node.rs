@@ -24,7 +24,7 @@ const MAX_ADDRESSES: usize = 4;
 
 /// A Node without its frequently changing fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct NodeInfo {
+pub(crate) struct NodeSummary {
     /// Its name in Kubernetes.
     pub(crate) name: String,
     /// When it was created, in Unix seconds.
@@ -43,7 +43,7 @@ pub(crate) struct NodeInfo {
     pub(crate) is_on_flannel: bool,
 }
 
-impl NodeInfo {
+impl NodeSummary {
     /// Summarises a Node.
     pub(crate) fn of(node: &Node) -> Self {
         let (metadata, status) = (&node.metadata, node.status.as_ref());
@@ -99,7 +99,7 @@ fn digest(text: &str) -> String {
 }
 
 #[cfg(test)]
-impl NodeInfo {
+impl NodeSummary {
     /// A Ready Node whose UID is its name.
     pub(crate) fn example(name: &str, created: i64, subnets: &[&str]) -> Self {
         let subnets = subnets.iter().map(|text| text.parse().unwrap()).collect();
@@ -151,7 +151,7 @@ mod tests {
                 "conditions": [{"type": "DiskPressure", "status": "True"}, {"type": "Ready", "status": "Unknown"}],
             },
         });
-        let info = NodeInfo::of(&serde_json::from_value(node).unwrap());
+        let info = NodeSummary::of(&serde_json::from_value(node).unwrap());
         assert_eq!(info.certificate_info.subnets, ["10.42.1.0/25", "fd42::/64"].map(|text| text.parse().unwrap()));
         assert_eq!(info.addresses, ["192.0.2.1", "203.0.113.1"].map(|text| text.parse::<IpAddr>().unwrap()));
         assert!(info.is_labelled && !info.is_ready);

@@ -18,7 +18,7 @@ use tokio_rustls::rustls::pki_types::{PrivatePkcs8KeyDer, ServerName};
 use tokio_rustls::rustls::{self, ClientConfig, RootCertStore, ServerConfig};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use super::{Answer, NodeJoinRequest, Published};
+use super::{IssuerConfigMap, NodeJoinRequest, NodeJoinResponse};
 
 /// The name in the issuer's certificate.
 const SERVER_NAME: &str = "overlay-issuer";
@@ -36,13 +36,13 @@ const MAX_NON_NODE_CONNECTIONS: usize = 32;
 const MIN_SLOT_HOLD: Duration = Duration::from_millis(250);
 
 /// The issuer's end.
-pub(crate) struct Server {
+pub(crate) struct AdmissionServer {
     acceptor: TlsAcceptor,
     /// Its certificate, in DER.
     pub(crate) certificate: Vec<u8>,
 }
 
-impl Server {
+impl AdmissionServer {
     /// Makes a key and a certificate.
     ///
     /// # Errors
@@ -64,7 +64,7 @@ impl Server {
         is_node: impl Fn(IpAddr) -> bool,
         answer: impl Fn(NodeJoinRequest) -> F + Clone + Send + 'static,
     ) where
-        F: Future<Output = Answer> + Send,
+        F: Future<Output = NodeJoinResponse> + Send,
     {
         let mut connections = JoinSet::new();
         let mut sources: BTreeMap<tokio::task::Id, (IpAddr, bool)> = BTreeMap::new();
@@ -102,7 +102,7 @@ impl Server {
 ///
 /// # Errors
 /// When the issuer cannot be reached, shows another certificate, or does not answer in time.
-pub(crate) async fn ask(issuer: &Published, request: &NodeJoinRequest) -> io::Result<Answer> {
+pub(crate) async fn ask(issuer: &IssuerConfigMap, request: &NodeJoinRequest) -> io::Result<NodeJoinResponse> {
     let mut roots = RootCertStore::empty();
     roots.add(issuer.certificate.clone().into()).map_err(io::Error::other)?;
     let config = ClientConfig::builder_with_provider(provider())
@@ -135,7 +135,7 @@ async fn serve_connection<F>(
     answer: impl FnOnce(NodeJoinRequest) -> F,
 ) -> io::Result<()>
 where
-    F: Future<Output = Answer>,
+    F: Future<Output = NodeJoinResponse>,
 {
     stream.set_nodelay(true)?;
     let asking = async {
@@ -183,13 +183,14 @@ mod tests {
     use super::*;
 
     /// Starts an issuer on loopback that invites everybody with the token they sent. Only 127.0.0.1 is a Node.
-    async fn issuer() -> Published {
-        let (server, listener) = (Server::new().unwrap(), TcpListener::bind("127.0.0.1:0").await.unwrap());
+    async fn issuer() -> IssuerConfigMap {
+        let (server, listener) = (AdmissionServer::new().unwrap(), TcpListener::bind("127.0.0.1:0").await.unwrap());
         let (address, certificate) = (listener.local_addr().unwrap(), server.certificate.clone());
-        let echo =
-            |request: NodeJoinRequest| async { Answer::Invitation { token: request.token, subnets: Vec::new() } };
+        let echo = |request: NodeJoinRequest| async {
+            NodeJoinResponse::Invitation { token: request.token, subnets: Vec::new() }
+        };
         tokio::spawn(async move { server.serve(listener, |source| source == address.ip(), echo).await });
-        Published { address, certificate, host: None, authorities: Vec::new() }
+        IssuerConfigMap { address, certificate, host: None, authorities: Vec::new() }
     }
 
     fn request(bytes: usize) -> NodeJoinRequest {
@@ -200,8 +201,8 @@ mod tests {
     async fn only_the_published_certificate_is_trusted() {
         let issuer = issuer().await;
         let answer = ask(&issuer, &request(5)).await.unwrap();
-        assert_eq!(answer, Answer::Invitation { token: request(5).token, subnets: Vec::new() });
-        let other = Published { certificate: Server::new().unwrap().certificate, ..issuer };
+        assert_eq!(answer, NodeJoinResponse::Invitation { token: request(5).token, subnets: Vec::new() });
+        let other = IssuerConfigMap { certificate: AdmissionServer::new().unwrap().certificate, ..issuer };
         assert!(ask(&other, &request(5)).await.unwrap_err().to_string().contains("certificate"));
     }
 

@@ -24,9 +24,9 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use self::answers::HealthState;
-use self::server::Server;
+use self::server::HealthServer;
 use super::readiness;
-use super::state::State;
+use super::state::AgentState;
 
 /// The poll interval for kube-proxy while a Service's port is held. kube-proxy takes longer to write its first rules.
 const ALERT_INTERVAL: Duration = Duration::from_millis(25);
@@ -44,32 +44,32 @@ const SHOWN_PORTS: usize = 5;
 
 /// kube-proxy's own ports.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Ports {
+pub(super) struct KubeProxyPorts {
     /// The metrics port, which also reports its mode.
     metrics: u16,
     /// The port for health checks of the whole node.
     node_health: u16,
 }
 
-impl Ports {
+impl KubeProxyPorts {
     /// Its defaults.
     pub(super) const STANDARD: Self = Self { metrics: 10_249, node_health: 10_256 };
 }
 
 /// A port that could not be opened.
-struct Failure {
+struct BindFailure {
     error: io::Error,
     since: Instant,
 }
 
-struct Keeper<'a> {
-    ports: Ports,
-    state: &'a State,
+struct HealthPortManager<'a> {
+    ports: KubeProxyPorts,
+    state: &'a AgentState,
     health: Arc<Mutex<HealthState>>,
     /// The revision of the store that the health state is from.
     revision: Option<u64>,
-    server: Server,
-    failures: BTreeMap<u16, Failure>,
+    server: HealthServer,
+    failures: BTreeMap<u16, BindFailure>,
     kube_proxy: Option<KubeProxyMode>,
     /// The time since which the metrics port has been in use.
     started: Option<Instant>,
@@ -78,12 +78,21 @@ struct Keeper<'a> {
 }
 
 /// Keeps the right ports open, and tells the other tasks whether kube-proxy runs.
-pub(super) async fn run(ports: Ports, state: &State) -> Infallible {
+pub(super) async fn run(ports: KubeProxyPorts, state: &AgentState) -> Infallible {
     let health = Arc::new(Mutex::new(HealthState::default()));
-    let server = Server::new(Arc::clone(&health), ports.node_health);
+    let server = HealthServer::new(Arc::clone(&health), ports.node_health);
     let (failures, released) = (BTreeMap::new(), BTreeSet::new());
-    let mut manager =
-        Keeper { ports, state, health, revision: None, server, failures, kube_proxy: None, started: None, released };
+    let mut manager = HealthPortManager {
+        ports,
+        state,
+        health,
+        revision: None,
+        server,
+        failures,
+        kube_proxy: None,
+        started: None,
+        released,
+    };
     let (mut next_refresh, mut next_retry) = (Instant::now(), Instant::now());
     loop {
         let now = Instant::now();
@@ -104,10 +113,10 @@ pub(super) async fn run(ports: Ports, state: &State) -> Infallible {
     }
 }
 
-impl Keeper<'_> {
+impl HealthPortManager<'_> {
     /// Releases the Services' ports if the metrics port has just been taken. Returns whether it has been taken or given up.
     fn follow_metrics_port(&mut self, now: Instant) -> bool {
-        let Ports { metrics, node_health } = self.ports;
+        let KubeProxyPorts { metrics, node_health } = self.ports;
         let is_taken = kube_proxy::is_taken(metrics);
         if is_taken == self.started.is_some() {
             return false;
@@ -141,7 +150,7 @@ impl Keeper<'_> {
 
     /// Finds out whether kube-proxy runs. One whose metrics are turned off is known by its answer at the node's health port.
     async fn identify(&mut self) {
-        let Ports { metrics, node_health } = self.ports;
+        let KubeProxyPorts { metrics, node_health } = self.ports;
         let addresses = self.health.lock().node_addresses();
         let mut found = None;
         if kube_proxy::is_taken(metrics) {
@@ -173,7 +182,7 @@ impl Keeper<'_> {
     }
 
     /// Closes the ports that are no longer needed, and opens those that are missing and due.
-    fn open_ports(&mut self, is_due: impl Fn(Option<&Failure>) -> bool) {
+    fn open_ports(&mut self, is_due: impl Fn(Option<&BindFailure>) -> bool) {
         let health = self.health.lock();
         // The addresses to answer at are unknown until the first lists arrive.
         let is_needed =
@@ -189,7 +198,7 @@ impl Keeper<'_> {
             }
             let since = self.failures.remove(&port).map_or_else(Instant::now, |failure| failure.since);
             if let Err(error) = self.server.open(port) {
-                self.failures.insert(port, Failure { error, since });
+                self.failures.insert(port, BindFailure { error, since });
             }
         }
         let lasting = self.failures.iter().filter(|(_, failure)| failure.since.elapsed() >= GRACE).take(SHOWN_PORTS);

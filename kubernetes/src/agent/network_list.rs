@@ -11,15 +11,15 @@ use overlay_control::{ApiError, Code, ProblemCode};
 use parking_lot::Mutex;
 
 use super::readiness;
-use super::state::State;
-use crate::migration::network_list::{self as beside_flannel, Move};
+use super::state::AgentState;
+use crate::migration::network_list::{self as beside_flannel, MigrationState};
 use crate::node_files;
 
 /// How often the list is checked.
 const INTERVAL: Duration = Duration::from_secs(3);
 
 /// Keeps the list in place, and `outcome` up to date with whether that has worked.
-pub(super) async fn run(state: &State, outcome: &Mutex<Result<(), ApiError>>) -> Infallible {
+pub(super) async fn run(state: &AgentState, outcome: &Mutex<Result<(), ApiError>>) -> Infallible {
     let mut answers = state.daemon.subscribe();
     loop {
         // It fails only when the state is gone, and that outlives this task.
@@ -27,7 +27,8 @@ pub(super) async fn run(state: &State, outcome: &Mutex<Result<(), ApiError>>) ->
         // overlayd may load saved tables before the agent knows of a migration. The agent sends its own only once it knows.
         let is_informed = matches!(&*answers.borrow(), Some(Ok(status)) if status.position.is_some());
         // A slow disk must not hold up the tables.
-        let progress = if state.store.lock().is_moving() { Move::InProgress } else { Move::NotSeen };
+        let progress =
+            if state.store.lock().is_moving() { MigrationState::InProgress } else { MigrationState::NotSeen };
         let work = tokio::task::spawn_blocking(move || write(progress)).await;
         let (failure, other) = match work.unwrap_or_else(|error| Err(error.into())) {
             Ok(other) => (None, other),
@@ -46,7 +47,7 @@ pub(super) async fn run(state: &State, outcome: &Mutex<Result<(), ApiError>>) ->
 }
 
 /// Writes the list. Returns the path of another one that the container engine takes instead, if there is one.
-fn write(progress: Move) -> anyhow::Result<Option<String>> {
+fn write(progress: MigrationState) -> anyhow::Result<Option<String>> {
     if node_files::write_network_list()? {
         tracing::info!("wrote the network list; the node is ready for pods");
     }

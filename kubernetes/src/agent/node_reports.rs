@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 use overlay_control::api::{Problem, Status, call};
 use overlay_control::{ApiError, Code, INSTALL_TABLES, ProblemCode};
 
-use super::state::State;
-use crate::daemon::Daemon;
-use crate::events::{self, Events};
+use super::state::AgentState;
+use crate::daemon::DaemonClient;
+use crate::events::{self, EventRecorder};
 
 /// How often overlayd is asked for its status.
 const INTERVAL: Duration = Duration::from_secs(3);
@@ -20,12 +20,12 @@ const GRACE: Duration = Duration::from_secs(5);
 const MAX_PEER_PROBLEMS: usize = 5;
 
 /// A problem, and the peer that it is about, if any.
-type Found = (Option<String>, Problem);
+type NodeProblem = (Option<String>, Problem);
 
 /// Keeps the Node's events up to date.
-pub(super) async fn run(daemon: Daemon, events: Events, state: &State) -> Infallible {
+pub(super) async fn run(daemon: DaemonClient, events: EventRecorder, state: &AgentState) -> Infallible {
     let node = events::node(&state.node_name);
-    let mut tracker = Tracker::default();
+    let mut tracker = ProblemTracker::default();
     let mut of_daemon = Vec::new();
     loop {
         tokio::time::sleep(INTERVAL).await;
@@ -95,7 +95,7 @@ fn is_about_an_address(problem: &Problem) -> bool {
     )
 }
 
-fn problems_of(status: Status) -> Vec<Found> {
+fn problems_of(status: Status) -> Vec<NodeProblem> {
     let of_peers = status
         .peers
         .into_iter()
@@ -105,22 +105,22 @@ fn problems_of(status: Status) -> Vec<Found> {
 
 /// Follows problems over time. One whose text changes only in its numbers, such as a duration, stays the same problem.
 #[derive(Debug, Default)]
-struct Tracker {
+struct ProblemTracker {
     /// By code, peer and text. Only the text about an edge address keeps its digits.
-    problems: BTreeMap<(String, Option<String>, String), Tracked>,
+    problems: BTreeMap<(String, Option<String>, String), TrackedProblem>,
 }
 
 #[derive(Debug)]
-struct Tracked {
+struct TrackedProblem {
     /// The problem as its event reported it.
     problem: Problem,
     since: Instant,
     has_event: bool,
 }
 
-impl Tracker {
+impl ProblemTracker {
     /// Replaces the current problems. Returns those that have ended after they got an event.
-    fn replace(&mut self, current: impl Iterator<Item = Found>, now: Instant) -> Vec<Problem> {
+    fn replace(&mut self, current: impl Iterator<Item = NodeProblem>, now: Instant) -> Vec<Problem> {
         let mut former = std::mem::take(&mut self.problems);
         for (peer, problem) in current {
             let keeps_digits = is_about_an_address(&problem);
@@ -128,7 +128,9 @@ impl Tracker {
             let key = (problem.code.clone(), peer, text);
             let tracked = match former.remove(&key) {
                 Some(tracked) if tracked.has_event => tracked,
-                other => Tracked { problem, since: other.map_or(now, |tracked| tracked.since), has_event: false },
+                other => {
+                    TrackedProblem { problem, since: other.map_or(now, |tracked| tracked.since), has_event: false }
+                }
             };
             self.problems.entry(key).or_insert(tracked);
         }
@@ -149,7 +151,7 @@ mod tests {
     use super::*;
 
     /// The texts of the lasting and of the ended problems.
-    fn step(tracker: &mut Tracker, now: Instant, current: &[(&str, &str)]) -> (Vec<String>, Vec<String>) {
+    fn step(tracker: &mut ProblemTracker, now: Instant, current: &[(&str, &str)]) -> (Vec<String>, Vec<String>) {
         let found = current.iter().map(|(peer, what)| {
             let problem =
                 Problem { code: "CODE".into(), what: (*what).into(), why: String::new(), next: String::new() };
@@ -161,7 +163,7 @@ mod tests {
 
     #[test]
     fn brief_problem_gets_no_events() {
-        let (mut tracker, start) = (Tracker::default(), Instant::now());
+        let (mut tracker, start) = (ProblemTracker::default(), Instant::now());
         assert_eq!(step(&mut tracker, start, &[("n2", "down")]), (vec![], vec![]));
         assert_eq!(step(&mut tracker, start + GRACE, &[]), (vec![], vec![]));
     }
@@ -172,14 +174,14 @@ mod tests {
             let code = ProblemCode::AddressInUse.into();
             (None, Problem { code, what: what.into(), why: String::new(), next: String::new() })
         };
-        let (mut tracker, start) = (Tracker::default(), Instant::now());
+        let (mut tracker, start) = (ProblemTracker::default(), Instant::now());
         tracker.replace(["192.0.2.8 of web-1", "192.0.2.9 of web-2"].map(problem).into_iter(), start);
         assert_eq!(tracker.lasting(start + GRACE).count(), 2);
     }
 
     #[test]
     fn problem_with_a_growing_duration_keeps_its_text_and_ends_once() {
-        let (mut tracker, start) = (Tracker::default(), Instant::now());
+        let (mut tracker, start) = (ProblemTracker::default(), Instant::now());
         step(&mut tracker, start, &[("n2", "n2 silent for 1 s"), ("n3", "n3 silent for 1 s")]);
         let (lasting, _) =
             step(&mut tracker, start + GRACE, &[("n2", "n2 silent for 6 s"), ("n3", "n3 silent for 6 s")]);

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::state::State;
-use crate::events::Events;
-use crate::tables::Findings;
+use super::state::AgentState;
+use crate::events::EventRecorder;
+use crate::tables::ObjectFindings;
 
 /// The interval between scans of changed objects. A scan visits all endpoints.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -15,8 +15,8 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const EVENT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Keeps the problems and events about objects up to date.
-pub(super) async fn run(events: Events, state: &State) -> Infallible {
-    let (mut revision, mut findings) = ([0; 2], Findings::default());
+pub(super) async fn run(events: EventRecorder, state: &AgentState) -> Infallible {
+    let (mut revision, mut findings) = ([0; 2], ObjectFindings::default());
     let mut next_events = Instant::now();
     loop {
         sleep(INTERVAL).await;
@@ -35,12 +35,12 @@ pub(super) async fn run(events: Events, state: &State) -> Infallible {
     }
 }
 
-fn changed_findings(state: &State, seen: &mut [u64; 2]) -> Option<Findings> {
+fn changed_findings(state: &AgentState, seen: &mut [u64; 2]) -> Option<ObjectFindings> {
     let (store, policies) = (state.store.lock(), state.policies.borrow());
     let revisions = [store.revision(), policies.revision()];
     (store.is_complete() && std::mem::replace(seen, revisions) != revisions).then(|| {
         // Policies come first, so that many flawed Services cannot hide one.
-        let mut findings = Findings::default();
+        let mut findings = ObjectFindings::default();
         policies.add_findings(&mut findings);
         store.add_findings(&mut findings);
         findings

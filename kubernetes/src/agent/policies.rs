@@ -14,9 +14,9 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
 
 use self::sources::{CLUSTER_POLICY_VERSIONS, as_updates};
-use super::state::State;
-use crate::policies::{Object, PolicyStore, Reduce, Source, WatchUpdate};
-use crate::watch::{ABSENT_PAUSE, Event, Follower, Watcher};
+use super::state::AgentState;
+use crate::policies::{PodDependency, PolicyStore, ReduceForPolicies, ReducedObject, WatchUpdate};
+use crate::watch::{ABSENT_PAUSE, ApiWatcher, CollectionEvent, WatchLoop};
 use crate::{api, edge};
 
 /// How long a new CRD may take to be served. With several API servers, Kubernetes waits 5 s before it establishes one.
@@ -28,27 +28,27 @@ const UNSERVED_PAUSE: Duration = Duration::from_secs(60);
 /// How often it is asked for one of the overlay's own kinds while their CRD is missing. The manifest has both.
 const MISSING_PAUSE: Duration = Duration::from_secs(20);
 
-/// Asks the watch of a [`Source`] to list again. A request is lost if the watch is listing at that moment.
+/// Asks the watch of a [`PodDependency`] to list again. A request is lost if the watch is listing at that moment.
 #[derive(Default)]
-struct Restarts([Notify; 4]);
+struct RelistSignals([Notify; 4]);
 
-impl Restarts {
-    fn of(&self, source: Source) -> &Notify {
+impl RelistSignals {
+    fn of(&self, source: PodDependency) -> &Notify {
         &self.0[source as usize]
     }
 }
 
 /// Keeps the policy store up to date.
-pub(super) async fn run(watcher: &Watcher, state: &State) -> Infallible {
-    let restarts = Restarts::default();
+pub(super) async fn run(watcher: &ApiWatcher, state: &AgentState) -> Infallible {
+    let restarts = RelistSignals::default();
     let follower = |action, source| watcher.watch_loop(action).restarted_by(restarts.of(source));
     let others = async {
         // Lists that begin after this one show every policy that is older than a pod in it.
         state.until_policies(PolicyStore::has_pods).await;
-        let namespaces = follower("watch Namespaces", Source::Namespaces);
-        let policies = follower("watch NetworkPolicies", Source::NetworkPolicies);
-        let cluster_policies = follower("watch ClusterNetworkPolicies", Source::ClusterPolicies);
-        let egress = follower("watch EgressAddresses", Source::EgressAddresses);
+        let namespaces = follower("watch Namespaces", PodDependency::Namespaces);
+        let policies = follower("watch NetworkPolicies", PodDependency::NetworkPolicies);
+        let cluster_policies = follower("watch ClusterNetworkPolicies", PodDependency::ClusterPolicies);
+        let egress = follower("watch EgressAddresses", PodDependency::EgressAddresses);
         let pools = watcher.watch_loop("watch AddressPools");
         let (definition, is_defined) = watch::channel(false);
         tokio::select! {
@@ -69,14 +69,17 @@ pub(super) async fn run(watcher: &Watcher, state: &State) -> Infallible {
     }
 }
 
-fn into_store<T: 'static>(state: &State, update: fn(&mut PolicyStore, WatchUpdate<T>)) -> impl FnMut(Event<Object<T>>) {
+fn into_store<T: 'static>(
+    state: &AgentState,
+    update: fn(&mut PolicyStore, WatchUpdate<T>),
+) -> impl FnMut(CollectionEvent<ReducedObject<T>>) {
     as_updates(move |change| state.change_policies(|store| update(store, change)))
 }
 
 /// Follows one of the overlay's own kinds. Without its CRD there are no such objects.
-async fn follow_ours<T: Reduce + 'static>(
-    mut follower: Follower<'_>,
-    state: &State,
+async fn follow_ours<T: ReduceForPolicies + 'static>(
+    mut follower: WatchLoop<'_>,
+    state: &AgentState,
     plural: &'static str,
     update: fn(&mut PolicyStore, WatchUpdate<T>),
 ) -> Infallible {
@@ -98,7 +101,7 @@ async fn follow_ours<T: Reduce + 'static>(
 }
 
 /// Follows all nodes for as long as a rule selects any.
-async fn follow_nodes(watcher: &Watcher, state: &State) -> Infallible {
+async fn follow_nodes(watcher: &ApiWatcher, state: &AgentState) -> Infallible {
     const ACTION: &str = "watch all Nodes";
     loop {
         state.until_policies(PolicyStore::selects_nodes).await;
@@ -112,7 +115,7 @@ async fn follow_nodes(watcher: &Watcher, state: &State) -> Infallible {
 }
 
 /// Says whether the CRD of ClusterNetworkPolicy exists, whenever it changes. This spares the server a poll from every node.
-async fn follow_definition(watcher: &Watcher, is_defined: &watch::Sender<bool>) -> Infallible {
+async fn follow_definition(watcher: &ApiWatcher, is_defined: &watch::Sender<bool>) -> Infallible {
     let on_event = |change: WatchUpdate<ObjectLabels>| {
         let exists = match change {
             WatchUpdate::All(entries, _) => !entries.is_empty(),
@@ -127,8 +130,8 @@ async fn follow_definition(watcher: &Watcher, is_defined: &watch::Sender<bool>) 
 
 /// Follows ClusterNetworkPolicies in the newest version that the server has. If it has none, there are no policies.
 async fn follow_cluster_policies(
-    mut follower: Follower<'_>,
-    state: &State,
+    mut follower: WatchLoop<'_>,
+    state: &AgentState,
     mut is_defined: watch::Receiver<bool>,
 ) -> Infallible {
     let mut on_event = into_store(state, PolicyStore::update_cluster_policies);

@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 
 /// Where this pod stands.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-enum Stage {
+enum RolloutStage {
     /// Another pod's overlayd has the node, or none has answered yet.
     Waiting,
     /// The other pod's overlayd cannot hand over, so that pod has to end first.
@@ -23,51 +23,51 @@ enum Stage {
 #[derive(Debug, Default)]
 pub(super) struct PodRollout {
     pod: Option<String>,
-    stage: Mutex<Stage>,
+    stage: Mutex<RolloutStage>,
 }
 
 impl PodRollout {
     pub(super) fn of(pod: Option<String>) -> Self {
-        Self { stage: Mutex::new(if pod.is_some() { Stage::Waiting } else { Stage::InCharge }), pod }
+        Self { stage: Mutex::new(if pod.is_some() { RolloutStage::Waiting } else { RolloutStage::InCharge }), pod }
     }
 
     /// Takes note of whose overlayd has answered.
     pub(super) fn handle_status(&self, answer: &Result<KubernetesStatus, ApiError>) {
         let Some(own) = &self.pod else { return };
         let mut stage = self.stage.lock();
-        let has_been_in_charge = matches!(*stage, Stage::InCharge | Stage::HandedOver);
+        let has_been_in_charge = matches!(*stage, RolloutStage::InCharge | RolloutStage::HandedOver);
         *stage = match answer.as_ref().map(|status| status.pod.as_ref()) {
-            Ok(Some(pod)) if pod == own && has_been_in_charge => Stage::InCharge,
-            Ok(Some(pod)) if pod == own => Stage::OnProbation,
-            Ok(_) if has_been_in_charge => Stage::HandedOver,
-            Ok(Some(_)) => Stage::Waiting,
-            Ok(None) => Stage::BesideOlder,
+            Ok(Some(pod)) if pod == own && has_been_in_charge => RolloutStage::InCharge,
+            Ok(Some(pod)) if pod == own => RolloutStage::OnProbation,
+            Ok(_) if has_been_in_charge => RolloutStage::HandedOver,
+            Ok(Some(_)) => RolloutStage::Waiting,
+            Ok(None) => RolloutStage::BesideOlder,
             // A daemon in standby does not say whose it is, and needs the reports that explain why it has not joined.
-            Err(error) if error.code == Code::NotMember.name() && !has_been_in_charge => Stage::OnProbation,
+            Err(error) if error.code == Code::NotMember.name() && !has_been_in_charge => RolloutStage::OnProbation,
             Err(_) => *stage,
         };
     }
 
     pub(super) fn is_on_probation(&self) -> bool {
-        *self.stage.lock() == Stage::OnProbation
+        *self.stage.lock() == RolloutStage::OnProbation
     }
 
     /// Takes note that no other daemon can take the node back.
     pub(super) fn end_probation(&self) {
-        *self.stage.lock() = Stage::InCharge;
+        *self.stage.lock() = RolloutStage::InCharge;
     }
 
     /// Whether this agent sends tables, reports and events.
     pub(super) fn is_active(&self) -> bool {
-        matches!(*self.stage.lock(), Stage::OnProbation | Stage::InCharge)
+        matches!(*self.stage.lock(), RolloutStage::OnProbation | RolloutStage::InCharge)
     }
 
     /// Whether the node's other pod may end, which it does once this one is ready.
     pub(super) fn readiness(&self) -> Result<(), ApiError> {
         let why = match *self.stage.lock() {
-            Stage::BesideOlder | Stage::InCharge | Stage::HandedOver => return Ok(()),
-            Stage::Waiting => "the overlayd in the node's other pod still carries the traffic",
-            Stage::OnProbation => "the overlayd in the node's other pod monitors it for ten seconds",
+            RolloutStage::BesideOlder | RolloutStage::InCharge | RolloutStage::HandedOver => return Ok(()),
+            RolloutStage::Waiting => "the overlayd in the node's other pod still carries the traffic",
+            RolloutStage::OnProbation => "the overlayd in the node's other pod monitors it for ten seconds",
         };
         let next = "if this lasts, see `kubectl -n overlay-system logs POD`, and `overlayctl status` in the other pod";
         Err(ApiError::new(Code::NotReady, "this pod's overlayd has not taken over yet", why, next))

@@ -13,9 +13,9 @@ use overlay_wire::kubernetes::{Position, TableChanges};
 use rand_core::{OsRng, RngCore as _};
 use tokio::time::{Instant, timeout_at};
 
-use super::state::State;
-use crate::daemon::Daemon;
-use crate::policies::{Batch, PolicyStore};
+use super::state::AgentState;
+use crate::daemon::DaemonClient;
+use crate::policies::{PolicyBatch, PolicyStore};
 use crate::tables::chunks;
 
 /// How often the daemon is asked for its position, which is how a restart is noticed.
@@ -31,9 +31,9 @@ const NO_ANSWER: &str = "overlayd does not answer on this node";
 /// The source of that problem.
 const DAEMON_SOURCE: &str = "daemon";
 
-struct Sender<'a> {
-    daemon: Daemon,
-    state: &'a State,
+struct TableSender<'a> {
+    daemon: DaemonClient,
+    state: &'a AgentState,
     /// The last message that the daemon accepted; `None` if it needs the whole tables.
     position: Option<Position>,
     /// The last report to the daemon about problems and kube-proxy, and its time.
@@ -46,9 +46,9 @@ struct Sender<'a> {
 }
 
 /// Keeps the daemon's tables and problems up to date.
-pub(super) async fn run(daemon: Daemon, state: &State) -> Infallible {
+pub(super) async fn run(daemon: DaemonClient, state: &AgentState) -> Infallible {
     let now = Instant::now();
-    let mut sender = Sender {
+    let mut sender = TableSender {
         daemon,
         state,
         position: None,
@@ -68,7 +68,7 @@ pub(super) async fn run(daemon: Daemon, state: &State) -> Infallible {
     }
 }
 
-impl Sender<'_> {
+impl TableSender<'_> {
     /// Asks the daemon for its position, and reports the problems with that if they are due.
     async fn check(&mut self) {
         let answer = self.query_status().await;
@@ -168,7 +168,7 @@ impl Sender<'_> {
         Ok(())
     }
 
-    async fn send_whole(&mut self, tables: TableChanges, policies: Batch) -> Result<(), ApiError> {
+    async fn send_whole(&mut self, tables: TableChanges, policies: PolicyBatch) -> Result<(), ApiError> {
         let (services, slices) = (tables.services.len(), tables.slices.len());
         let session = OsRng.next_u64();
         // An empty part for policies tells the daemon to enforce them, even if the cluster has nothing to put into it.
@@ -207,7 +207,7 @@ impl Sender<'_> {
     }
 }
 
-fn policy_chunks(batch: Batch) -> impl Iterator<Item = TableChanges> {
+fn policy_chunks(batch: PolicyBatch) -> impl Iterator<Item = TableChanges> {
     batch.into_chunks().map(|chunk| TableChanges { policy: Some(chunk), ..TableChanges::default() })
 }
 

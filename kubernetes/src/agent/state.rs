@@ -7,19 +7,19 @@ use tokio::sync::{Notify, watch};
 
 use super::rollout::PodRollout;
 use crate::policies::PolicyStore;
-use crate::problems::Problems;
-use crate::tables::Store;
+use crate::problems::ProblemRegistry;
+use crate::tables::ServiceStore;
 
 /// overlayd's last answer about its tables; `None` before it was first asked.
 pub(super) type DaemonAnswer = Option<Result<KubernetesStatus, ApiError>>;
 
 /// The state of the agent. No lock is held across an `await`.
 #[derive(Debug, Default)]
-pub(super) struct State {
+pub(super) struct AgentState {
     /// The name of this node.
     pub(super) node_name: String,
     /// The cluster's objects. The watches write it.
-    pub(super) store: Mutex<Store>,
+    pub(super) store: Mutex<ServiceStore>,
     /// The policies and what they select. Their watches write it.
     pub(super) policies: watch::Sender<PolicyStore>,
     /// Wakes the sender when a store has changed.
@@ -33,12 +33,12 @@ pub(super) struct State {
     /// The reason why pods have no network although overlayd runs. The task of the Node's events writes it.
     pub(super) outage: Mutex<Option<ApiError>>,
     /// The problems of all tasks.
-    pub(super) problems: Problems,
+    pub(super) problems: ProblemRegistry,
 }
 
-impl State {
+impl AgentState {
     /// Changes the store and wakes the sender.
-    pub(super) fn change(&self, change: impl FnOnce(&mut Store)) {
+    pub(super) fn change(&self, change: impl FnOnce(&mut ServiceStore)) {
         change(&mut self.store.lock());
         self.changed.notify_one();
     }

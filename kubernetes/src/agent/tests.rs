@@ -17,7 +17,7 @@ use crate::tables::tests::{balanced, cidr, node, service, slice};
 struct Bed {
     api: MockApi,
     daemon: MockDaemon,
-    state: State,
+    state: AgentState,
 }
 
 impl Bed {
@@ -27,13 +27,17 @@ impl Bed {
         api.put("servicecidrs", cidr("10.96.0.0/16"));
         api.put("services", service("web", "10.96.0.5"));
         api.put("endpointslices", slice("web", &["10.42.0.5"]));
-        Self { api, daemon: MockDaemon::start(), state: State { node_name: "n1".to_owned(), ..State::default() } }
+        Self {
+            api,
+            daemon: MockDaemon::start(),
+            state: AgentState { node_name: "n1".to_owned(), ..AgentState::default() },
+        }
     }
 
     /// Runs the agent for as long as the test takes.
     async fn run(&self, test: impl Future<Output = ()>) {
-        let settings = Settings { socket: self.daemon.socket(), ..Settings::of_node("n1") };
-        let watcher = Watcher::new(self.api.client(), self.state.problems.clone());
+        let settings = EnvSettings { socket: self.daemon.socket(), ..EnvSettings::of_node("n1") };
+        let watcher = ApiWatcher::new(self.api.client(), self.state.problems.clone());
         tokio::select! {
             never = supply(&settings, &watcher, &self.state) => match never {},
             () = test => {}

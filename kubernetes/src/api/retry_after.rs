@@ -30,19 +30,19 @@ pub(crate) fn metrics() -> ProgramMetrics {
 }
 
 /// A client that waits as it was told.
-pub(super) struct Courteous<S> {
+pub(super) struct RetryAfterClient<S> {
     inner: S,
     /// The earliest time for the next request, by path.
     not_before: Arc<Mutex<BTreeMap<String, Instant>>>,
 }
 
-impl<S> Courteous<S> {
+impl<S> RetryAfterClient<S> {
     pub(super) fn new(inner: S) -> Self {
         Self { inner, not_before: Arc::default() }
     }
 }
 
-impl<S, Sent, Received> Service<Request<Sent>> for Courteous<S>
+impl<S, Sent, Received> Service<Request<Sent>> for RetryAfterClient<S>
 where
     S: Service<Request<Sent>, Response = Response<Received>, Future: Send + 'static>,
 {

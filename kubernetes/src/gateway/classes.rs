@@ -10,9 +10,9 @@ use std::collections::BTreeSet;
 
 use overlay_routes::kubernetes::Key;
 
-use super::object::{Metadata, Object};
+use super::object::{KubeMetadata, KubeObject};
 use super::objects::Objects;
-use super::outcome::Notice;
+use super::outcome::ClassNotice;
 use super::proxy_names::SHARED_CLASS;
 use super::resources::builtin::IngressClassSpec;
 use super::settings::GatewaySettings;
@@ -25,7 +25,7 @@ const SHARED_CONTROLLER: &str = "overlay.internal/ingress";
 const SEPARATE_CONTROLLER: &str = "overlay.internal/separate-ingress";
 const DEFAULT_ANNOTATION: &str = "ingressclass.kubernetes.io/is-default-class";
 
-type IngressClass = Object<IngressClassSpec>;
+type IngressClass = KubeObject<IngressClassSpec>;
 
 /// Whether another controller has this class, and so writes the status of its Ingresses.
 pub(super) fn is_foreign(class: &IngressClass) -> bool {
@@ -33,12 +33,12 @@ pub(super) fn is_foreign(class: &IngressClass) -> bool {
 }
 
 #[derive(Clone, Copy)]
-pub(super) struct Classes<'a> {
+pub(super) struct IngressClasses<'a> {
     pub(super) objects: &'a Objects,
     pub(super) settings: &'a GatewaySettings,
 }
 
-impl<'a> Classes<'a> {
+impl<'a> IngressClasses<'a> {
     /// The classes that have proxies.
     pub(super) fn with_proxies(self) -> BTreeSet<&'a str> {
         self.settings.classes.keys().map(String::as_str).chain([SHARED_CLASS]).collect()
@@ -74,7 +74,7 @@ impl<'a> Classes<'a> {
     }
 
     /// The class to whose proxies an object belongs, if the values no longer have that class.
-    pub(super) fn removed_owner(self, object: &Metadata) -> Option<&str> {
+    pub(super) fn removed_owner(self, object: &KubeMetadata) -> Option<&str> {
         let name = object.annotation(CLASS_ANNOTATION).filter(|_| object.is_of_proxies())?;
         (self.settings.proxies_of(name) == object.key && !self.with_proxies().contains(name)).then_some(name)
     }
@@ -85,10 +85,10 @@ impl<'a> Classes<'a> {
             || self.objects.ingresses.iter().any(|ingress| ingress.view().class() == Some(name))
     }
 
-    pub(super) fn notices(self) -> Vec<Notice> {
+    pub(super) fn notices(self) -> Vec<ClassNotice> {
         let mut notices = Vec::new();
         for class in self.objects.ingress_classes.iter() {
-            notices.extend(self.warning(class).map(|message| Notice { object: class.meta.id(), message }));
+            notices.extend(self.warning(class).map(|message| ClassNotice { object: class.meta.id(), message }));
         }
 
         for service in self.objects.services.in_namespace(&self.settings.namespace) {
@@ -97,7 +97,7 @@ impl<'a> Classes<'a> {
                     "the class {name} has left the chart's value gateway.classes, so its Ingresses are not served; \
                      add it again, or delete them and the IngressClass to release its address"
                 );
-                notices.push(Notice { object: service.meta.id(), message });
+                notices.push(ClassNotice { object: service.meta.id(), message });
             }
         }
         notices

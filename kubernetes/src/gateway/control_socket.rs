@@ -20,11 +20,11 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::time::{sleep, timeout};
 
 use super::addresses;
-use super::peers::{Peers, Purpose};
+use super::peers::{ConnectionPurpose, ControllerPeers};
 use super::report;
 use super::role::Feeder;
 use super::settings::GatewaySettings;
-use super::state::{Controller, State};
+use super::state::{ControllerState, GatewayController};
 use crate::admission::tls::{receive, receive_at_most, send};
 
 /// How long a tap waits for requests.
@@ -35,7 +35,7 @@ const COUNTED: Duration = Duration::from_secs(120);
 const RELAY_TIMEOUT: Duration = Duration::from_secs(5);
 const RELAY_PAUSE: Duration = Duration::from_millis(200);
 
-pub(super) async fn serve(peers: Peers, listener: UnixListener) -> Infallible {
+pub(super) async fn serve(peers: ControllerPeers, listener: UnixListener) -> Infallible {
     loop {
         match listener.accept().await {
             Ok((stream, _)) => drop(tokio::task::spawn_local(serve_connection(peers.clone(), stream))),
@@ -46,7 +46,7 @@ pub(super) async fn serve(peers: Peers, listener: UnixListener) -> Infallible {
 
 /// Answers one request that another controller has passed on.
 pub(super) async fn serve_peer(
-    controller: &Controller,
+    controller: &GatewayController,
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
 ) -> io::Result<()> {
     let exchange = async {
@@ -56,7 +56,7 @@ pub(super) async fn serve_peer(
     timeout(RELAY_TIMEOUT, exchange).await?
 }
 
-async fn serve_connection(peers: Peers, mut stream: UnixStream) -> io::Result<Infallible> {
+async fn serve_connection(peers: ControllerPeers, mut stream: UnixStream) -> io::Result<Infallible> {
     loop {
         let frame: RequestFrame = receive(&mut stream).await?;
         let result = match timeout(RELAY_TIMEOUT, ask_feeder(&peers, &frame)).await {
@@ -81,7 +81,7 @@ async fn serve_connection(peers: Peers, mut stream: UnixStream) -> io::Result<In
 }
 
 /// Tries until the feeder has replied. Returns `None` if this controller is the feeder.
-async fn ask_feeder(peers: &Peers, frame: &RequestFrame) -> Option<Value> {
+async fn ask_feeder(peers: &ControllerPeers, frame: &RequestFrame) -> Option<Value> {
     loop {
         let feeder = peers.controller.feeder();
         match feeder {
@@ -96,8 +96,8 @@ async fn ask_feeder(peers: &Peers, frame: &RequestFrame) -> Option<Value> {
     }
 }
 
-async fn ask_peer(peers: &Peers, address: SocketAddr, frame: &RequestFrame) -> io::Result<Value> {
-    let mut stream = peers.connect(address, Purpose::Control).await?;
+async fn ask_peer(peers: &ControllerPeers, address: SocketAddr, frame: &RequestFrame) -> io::Result<Value> {
+    let mut stream = peers.connect(address, ConnectionPurpose::Control).await?;
     send(&mut stream, frame).await?;
     receive_at_most(&mut stream, MAX_REPLY_BYTES).await
 }
@@ -107,7 +107,7 @@ fn reply_frame(result: Result<Response, ApiError>) -> ReplyFrame {
     ReplyFrame { version: PROTOCOL_VERSION, reply }
 }
 
-async fn respond(controller: &Controller, request: Request) -> Result<Response, ApiError> {
+async fn respond(controller: &GatewayController, request: Request) -> Result<Response, ApiError> {
     match request {
         Request::Site(SiteRequest::Gateways { host, port, is_secure }) => {
             let state = controller.state.borrow();
@@ -157,7 +157,7 @@ async fn respond(controller: &Controller, request: Request) -> Result<Response, 
 
 /// The listener, sites and instances that one set of proxies has for an origin.
 fn trace(
-    state: &State,
+    state: &ControllerState,
     settings: &GatewaySettings,
     key: &Key,
     scheme: Scheme,
@@ -170,7 +170,7 @@ fn trace(
 
 /// A listener with the sites that cover a host, or with all of them.
 fn describe(
-    state: &State,
+    state: &ControllerState,
     settings: &GatewaySettings,
     key: &Key,
     listener: &Listener,

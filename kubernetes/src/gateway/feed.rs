@@ -15,11 +15,11 @@ use overlay_routes::kubernetes::Key;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 use tokio::time::timeout;
 
-use super::objects::Stale;
-use super::state::{Published, Shared};
+use super::objects::Staleness;
+use super::state::{ProxySnapshot, SharedController};
 use crate::admission::tls::{receive_at_most, send};
 use crate::api;
-use crate::events::Events;
+use crate::events::EventRecorder;
 use crate::problems::shortened;
 
 /// The time for the review of the token.
@@ -33,21 +33,21 @@ const WATCHED_HEARTBEAT: Duration = Duration::from_millis(100);
 /// The most problems in one report of a proxy that become events.
 const MAX_PROBLEMS: usize = 10;
 
-pub(super) struct Feed {
-    pub(super) controller: Shared,
+pub(super) struct ProxyFeed {
+    pub(super) controller: SharedController,
     pub(super) client: Client,
-    pub(super) events: Events,
+    pub(super) events: EventRecorder,
 }
 
 /// The ServiceAccount that a proxy's token belongs to.
-struct Account {
+struct ProxyAccount {
     key: Key,
     uid: String,
 }
 
 /// The reason why a proxy gets no routes.
 #[derive(Debug, thiserror::Error)]
-enum Refusal {
+enum FeedRefusal {
     #[error("{0}")]
     ReviewFailed(String),
     #[error("the API server does not accept the pod's token")]
@@ -59,11 +59,11 @@ enum Refusal {
 /// An update, and the state that a proxy has after it.
 struct PendingUpdate {
     update: GatewayUpdate,
-    snapshot: Published,
+    snapshot: ProxySnapshot,
     revision: u64,
 }
 
-impl Feed {
+impl ProxyFeed {
     /// Feeds one proxy. [`Self::end_session`] must follow.
     pub(super) async fn session(
         &self,
@@ -87,15 +87,15 @@ impl Feed {
             state.proxy_problems.remove(&id);
             let proxies =
                 state.sessions.iter_mut().find_map(|(key, sessions)| sessions.remove(&id).map(|_| key.clone()));
-            let Some(proxies) = proxies else { return Stale::Nothing };
+            let Some(proxies) = proxies else { return Staleness::Nothing };
 
             state.sessions.retain(|_, sessions| !sessions.is_empty());
             state.reconnecting.insert(proxies, Instant::now());
-            Stale::Writes
+            Staleness::Writes
         });
     }
 
-    async fn authenticate(&self, hello: GatewayHello) -> Result<Account, Refusal> {
+    async fn authenticate(&self, hello: GatewayHello) -> Result<ProxyAccount, FeedRefusal> {
         let spec = TokenReviewSpec {
             audiences: Some(vec![GATEWAY_CONTROLLER.to_owned()]),
             token: Some(hello.token.reveal().to_owned()),
@@ -103,28 +103,28 @@ impl Feed {
         let review = TokenReview { spec, ..TokenReview::default() };
         let status = match Api::all(self.client.clone()).create(&PostParams::default(), &review).await {
             Ok(review) => review.status.unwrap_or_default(),
-            Err(error) => return Err(Refusal::ReviewFailed(api::problem("create TokenReviews", &error).what)),
+            Err(error) => return Err(FeedRefusal::ReviewFailed(api::problem("create TokenReviews", &error).what)),
         };
 
         // An authenticator that ignores audiences accepts the token without naming ours.
         let is_for_us = status.audiences.iter().flatten().any(|audience| audience == GATEWAY_CONTROLLER);
         if !is_for_us || status.authenticated != Some(true) {
-            return Err(Refusal::InvalidToken);
+            return Err(FeedRefusal::InvalidToken);
         }
 
         let user = status.user.unwrap_or_default();
         let account = user.username.as_ref().and_then(|name| name.strip_prefix("system:serviceaccount:"));
-        let (namespace, name) = account.and_then(|account| account.split_once(':')).ok_or(Refusal::InvalidToken)?;
-        Ok(Account { key: Key::new(namespace, name), uid: user.uid.unwrap_or_default() })
+        let (namespace, name) = account.and_then(|account| account.split_once(':')).ok_or(FeedRefusal::InvalidToken)?;
+        Ok(ProxyAccount { key: Key::new(namespace, name), uid: user.uid.unwrap_or_default() })
     }
 
     /// Sends updates for as long as the account is that of a set of proxies.
     async fn send_updates(
         &self,
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
-        account: &Account,
+        account: &ProxyAccount,
         id: u64,
-    ) -> io::Result<Refusal> {
+    ) -> io::Result<FeedRefusal> {
         let mut has_updates = self.controller.has_updates.subscribe();
         let mut active = None;
         let mut last_exchange = Instant::now();
@@ -132,7 +132,7 @@ impl Feed {
             has_updates.mark_unchanged();
             let Some(PendingUpdate { update, snapshot, revision }) = self.next_update(account, id, active.as_ref())
             else {
-                return Ok(Refusal::UnknownAccount(account.key.clone()));
+                return Ok(FeedRefusal::UnknownAccount(account.key.clone()));
             };
 
             let heartbeat = if update.is_tapped || update.is_counted { WATCHED_HEARTBEAT } else { HEARTBEAT };
@@ -146,7 +146,7 @@ impl Feed {
             active = Some(snapshot);
             self.controller.change(|state| {
                 let before = state.sessions.entry(account.key.clone()).or_default().insert(id, revision);
-                if before == Some(revision) { Stale::Nothing } else { Stale::Writes }
+                if before == Some(revision) { Staleness::Nothing } else { Staleness::Writes }
             });
 
             tokio::select! {
@@ -158,7 +158,7 @@ impl Feed {
     }
 
     /// Returns `None` if the account is not that of a set of proxies.
-    fn next_update(&self, account: &Account, id: u64, active: Option<&Published>) -> Option<PendingUpdate> {
+    fn next_update(&self, account: &ProxyAccount, id: u64, active: Option<&ProxySnapshot>) -> Option<PendingUpdate> {
         let mut state = self.controller.state.borrow_mut();
         // Somebody else may have made an account of the same name.
         if state.objects.service_accounts.get(&account.key)?.meta.uid != account.uid {
@@ -217,8 +217,8 @@ async fn exchange(
 }
 
 /// The update that takes a proxy from one snapshot to another. This is where rules become text.
-pub(super) fn difference(active: Option<&Published>, now: &Published) -> GatewayUpdate {
-    let nothing = Published::default();
+pub(super) fn difference(active: Option<&ProxySnapshot>, now: &ProxySnapshot) -> GatewayUpdate {
+    let nothing = ProxySnapshot::default();
     let before = active.unwrap_or(&nothing);
     let mut update = GatewayUpdate::default();
 

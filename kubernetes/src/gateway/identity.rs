@@ -33,7 +33,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(2);
 const CHECK_EVERY: Duration = Duration::from_secs(10);
 
 /// This controller's pod.
-pub(super) struct OwnPod {
+pub(super) struct ControllerPod {
     pub(super) name: String,
     /// The address at which other controllers reach it.
     pub(super) address: SocketAddr,
@@ -41,7 +41,7 @@ pub(super) struct OwnPod {
     pub(super) replicas: u32,
 }
 
-impl OwnPod {
+impl ControllerPod {
     pub(super) fn from_environment() -> Result<Self> {
         let variable =
             |name| std::env::var(name).with_context(|| format!("{name} is not set; the chart of this release sets it"));
@@ -51,7 +51,7 @@ impl OwnPod {
     }
 }
 
-pub(super) struct Identity {
+pub(super) struct ControllerIdentity {
     /// The controllers' certificate, in PEM.
     pub(super) certificate: String,
     pub(super) acceptor: TlsAcceptor,
@@ -63,7 +63,7 @@ pub(super) struct Identity {
     pub(super) fallback: Credential,
 }
 
-impl Identity {
+impl ControllerIdentity {
     /// Reads the keys from their Secret, or makes them there. It tries until it succeeds.
     pub(super) async fn provide(secrets: &Api<Secret>) -> Self {
         loop {

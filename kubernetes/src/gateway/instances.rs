@@ -11,17 +11,17 @@ use overlay_wire::kubernetes::EndpointState;
 use super::kind::Kind;
 use super::object::SERVICE_LABEL;
 use super::objects::Objects;
-use super::outcome::Proxies;
+use super::outcome::ProxyGroup;
 use super::resources::builtin::{Endpoint, EndpointSlice};
 use crate::endpoint_state::endpoint_state;
 
 /// The instances of one set of proxies, by the keys of their pools.
-pub(super) type Instances = BTreeMap<String, Vec<PoolInstance>>;
+pub(super) type InstancesByPool = BTreeMap<String, Vec<PoolInstance>>;
 /// The addresses of the names that pools have.
-pub(super) type Resolved = BTreeMap<String, Vec<IpAddr>>;
+pub(super) type ResolvedBackendNames = BTreeMap<String, Vec<IpAddr>>;
 
 /// The EndpointSlices of each Service, by its namespace and name.
-pub(super) struct Slices<'a> {
+pub(super) struct SliceIndex<'a> {
     objects: &'a Objects,
     by_service: HashMap<(&'a str, &'a str), Vec<&'a EndpointSlice>>,
 }
@@ -35,7 +35,7 @@ fn is_reachable(address: &IpAddr) -> bool {
     !is_local && !address.is_unspecified() && !address.is_multicast()
 }
 
-impl<'a> Slices<'a> {
+impl<'a> SliceIndex<'a> {
     pub(super) fn of(objects: &'a Objects) -> Self {
         let mut by_service = HashMap::<_, Vec<_>>::new();
         for slice in objects.endpoint_slices.iter() {
@@ -45,13 +45,13 @@ impl<'a> Slices<'a> {
         Self { objects, by_service }
     }
 
-    pub(super) fn instances(&self, proxies: &Proxies, resolved: &Resolved) -> Instances {
+    pub(super) fn instances(&self, proxies: &ProxyGroup, resolved: &ResolvedBackendNames) -> InstancesByPool {
         let instances = |source| self.instances_of(source, proxies.owner.kind, resolved);
         proxies.plan.pools.iter().map(|pool| (pool.key.clone(), instances(&pool.source))).collect()
     }
 
     /// `owner` is the kind of object that the proxies belong to.
-    fn instances_of(&self, source: &Source, owner: Kind, resolved: &Resolved) -> Vec<PoolInstance> {
+    fn instances_of(&self, source: &Source, owner: Kind, resolved: &ResolvedBackendNames) -> Vec<PoolInstance> {
         let mut instances = match source {
             Source::Service(service, port_name) => self.endpoints(service, port_name, owner),
             Source::Name(name, port) => {

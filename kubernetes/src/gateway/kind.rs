@@ -4,7 +4,7 @@ use std::fmt;
 
 use overlay_routes::kubernetes::Key;
 
-use crate::watch::Collection;
+use crate::watch::ResourceCollection;
 
 pub(super) use crate::endpoint_state::PROXY_LABEL;
 
@@ -79,8 +79,8 @@ impl Kind {
         if self.group().is_empty() { version.to_owned() } else { format!("{}/{version}", self.group()) }
     }
 
-    pub(super) fn collection(self, version: &str) -> Collection {
-        let all = Collection::new(&self.api_version(version), self.plural());
+    pub(super) fn collection(self, version: &str) -> ResourceCollection {
+        let all = ResourceCollection::new(&self.api_version(version), self.plural());
         match self {
             Self::Deployment => all.with_labels(PROXY_LABEL),
             Self::ServiceAccount => all.with_labels(PROXY_LABEL).metadata_only(),

@@ -12,11 +12,11 @@ use kube::{Api, ResourceExt as _};
 use overlay_control::api::GATEWAY_CONTROLLER;
 use tokio::time::{sleep, timeout};
 
-use super::identity::OwnPod;
-use super::role::{LEASE_DURATION, LeaseRecord, Step};
-use super::state::Controller;
+use super::identity::ControllerPod;
+use super::role::{LEASE_DURATION, LeaseRecord, LeaseWrite};
+use super::state::GatewayController;
 use crate::api;
-use crate::watch::{Collection, Event, Watcher};
+use crate::watch::{ApiWatcher, CollectionEvent, ResourceCollection};
 
 /// The annotation with the address at which the others reach the holder.
 const ADDRESS_ANNOTATION: &str = "overlay/address";
@@ -30,13 +30,13 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 const RELEASE_PAUSE: Duration = Duration::from_millis(100);
 const ACTION: &str = "use the Lease overlay-gateway";
 
-pub(super) struct Candidate<'a> {
-    pub(super) controller: &'a Controller,
-    pub(super) watcher: &'a Watcher,
-    pub(super) pod: &'a OwnPod,
+pub(super) struct LeaseCandidate<'a> {
+    pub(super) controller: &'a GatewayController,
+    pub(super) watcher: &'a ApiWatcher,
+    pub(super) pod: &'a ControllerPod,
 }
 
-impl Candidate<'_> {
+impl LeaseCandidate<'_> {
     pub(super) async fn run(&self) -> Infallible {
         loop {
             let next_read = sleep(READ_EVERY);
@@ -95,11 +95,11 @@ impl Candidate<'_> {
         result
     }
 
-    fn edited(&self, mut lease: Lease, step: Step) -> Lease {
+    fn edited(&self, mut lease: Lease, step: LeaseWrite) -> Lease {
         lease.metadata.name = Some(GATEWAY_CONTROLLER.to_owned());
         let annotations = lease.metadata.annotations.get_or_insert_default();
         let spec = lease.spec.get_or_insert_default();
-        if step == Step::Release {
+        if step == LeaseWrite::Release {
             annotations.remove(ADDRESS_ANNOTATION);
             spec.holder_identity = None;
             return lease;
@@ -129,19 +129,19 @@ fn record(lease: &Lease) -> LeaseRecord {
 }
 
 /// Follows the pods of older controllers. Such a one would undo each of our writes, and restart the proxies each time.
-pub(super) async fn follow_unelected(controller: &Controller, watcher: &Watcher) -> Infallible {
-    let collection = Collection::of::<Pod>()
+pub(super) async fn follow_unelected(controller: &GatewayController, watcher: &ApiWatcher) -> Infallible {
+    let collection = ResourceCollection::of::<Pod>()
         .in_namespace(&controller.settings.namespace)
         .with_labels(UNELECTED_PODS)
         .with_fields("status.phase!=Succeeded,status.phase!=Failed".to_owned())
         .metadata_only();
 
     let mut pods = BTreeMap::new();
-    let handle = |event: Event<PartialObjectMeta<Pod>>| {
-        let is_complete = !matches!(event, Event::Init | Event::InitApply(_));
+    let handle = |event: CollectionEvent<PartialObjectMeta<Pod>>| {
+        let is_complete = !matches!(event, CollectionEvent::Init | CollectionEvent::InitApply(_));
         match event {
-            Event::Init => pods.clear(),
-            Event::InitApply(pod) | Event::Apply(pod) => {
+            CollectionEvent::Init => pods.clear(),
+            CollectionEvent::InitApply(pod) | CollectionEvent::Apply(pod) => {
                 let deleted = pods.entry(pod.name_any()).or_insert_with_key(|pod| {
                     tracing::info!(pod, "an older controller runs, and this one writes nothing until that has ended");
                     None
@@ -150,10 +150,10 @@ pub(super) async fn follow_unelected(controller: &Controller, watcher: &Watcher)
                     deleted.get_or_insert_with(Instant::now);
                 }
             }
-            Event::Delete(pod) => {
+            CollectionEvent::Delete(pod) => {
                 pods.remove(&pod.name_any());
             }
-            Event::InitDone(_) | Event::Bookmark(_) | Event::Lost => {}
+            CollectionEvent::InitDone(_) | CollectionEvent::Bookmark(_) | CollectionEvent::Lost => {}
         }
 
         if is_complete {

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use overlay_monitoring::Page;
 
-use super::outcome::Verdict;
-use super::state::State;
+use super::outcome::ObjectVerdict;
+use super::state::ControllerState;
 use super::{certificates, report};
 use crate::api;
 
-pub(super) fn page(state: &State) -> Page {
+pub(super) fn page(state: &ControllerState) -> Page {
     let mut page = Page::default();
     page.gauge("overlay_gateway_controller_leader", "1 while it holds the Lease.")
         .sample(&[], u8::from(state.is_leader));
@@ -32,7 +32,7 @@ pub(super) fn page(state: &State) -> Page {
     page
 }
 
-fn add_proxies(page: &mut Page, state: &State) {
+fn add_proxies(page: &mut Page, state: &ControllerState) {
     let mut family = page.gauge("overlay_gateway_proxies", "The proxies of each class and Gateway.");
     for (key, _) in report::desired_proxies(state) {
         let deployment = state.objects.deployments.get(key);
@@ -46,7 +46,7 @@ fn add_proxies(page: &mut Page, state: &State) {
     }
 }
 
-fn add_objects(page: &mut Page, state: &State) {
+fn add_objects(page: &mut Page, state: &ControllerState) {
     let mut refused = BTreeMap::<_, usize>::new();
     for (id, verdict) in &state.outcome.verdicts {
         *refused.entry((id.kind.name(), id.key.namespace.as_str())).or_default() += usize::from(is_refused(verdict));
@@ -58,19 +58,19 @@ fn add_objects(page: &mut Page, state: &State) {
     }
 }
 
-fn is_refused(verdict: &Verdict) -> bool {
+fn is_refused(verdict: &ObjectVerdict) -> bool {
     match verdict {
-        Verdict::Class(refusal) => refusal.is_some(),
-        Verdict::Gateway(verdict) | Verdict::ListenerSet(verdict) => {
+        ObjectVerdict::Class(refusal) => refusal.is_some(),
+        ObjectVerdict::Gateway(verdict) | ObjectVerdict::ListenerSet(verdict) => {
             verdict.refusal.is_some() || verdict.listeners.iter().any(|listener| listener.refusal.is_some())
         }
-        Verdict::Route(parents) => parents.iter().any(|parent| parent.refusal.is_some()),
-        Verdict::Policy(ancestors) => ancestors.iter().any(|ancestor| ancestor.refusal.is_some()),
-        Verdict::Ingress { verdict, .. } => verdict.is_refused(),
+        ObjectVerdict::Route(parents) => parents.iter().any(|parent| parent.refusal.is_some()),
+        ObjectVerdict::Policy(ancestors) => ancestors.iter().any(|ancestor| ancestor.refusal.is_some()),
+        ObjectVerdict::Ingress { verdict, .. } => verdict.is_refused(),
     }
 }
 
-fn add_certificates(page: &mut Page, state: &State) {
+fn add_certificates(page: &mut Page, state: &ControllerState) {
     let certificates = certificates::in_use(state);
 
     let mut expiry = page.gauge("overlay_gateway_certificate_expiry_seconds", "A certificate's end, in Unix time.");

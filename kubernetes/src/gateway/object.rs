@@ -13,42 +13,42 @@ use serde_json::Value;
 
 use super::kind::{Kind, ObjectId, PROXY_LABEL};
 use super::resources::builtin::{
-    Data, DataKey, DeploymentSpec, DeploymentStatus, DisruptionBudgetSpec, EndpointSlice, IngressClassSpec,
-    NodeAddresses,
+    DataKey, DeploymentSpec, DeploymentStatus, DisruptionBudgetSpec, EndpointSlice, IngressClassSpec, NodeAddresses,
+    ObjectData,
 };
 use super::resources::gateway::{GatewayClassSpec, GatewaySpec, ListenerSetSpec};
 use super::resources::policy::{BackendTlsPolicySpec, RoutePolicySpec};
 use super::resources::reference::ReferenceGrantSpec;
 use super::resources::route::RouteSpec;
 use super::resources::status::{
-    AddressStatus, GatewayClassStatus, GatewayStatus, ListenerSetStatus, PolicyStatus, RouteStatus,
+    AddressStatus, AncestorStatuses, GatewayClassStatus, GatewayStatus, ListenerSetStatus, RouteStatus,
 };
 use crate::tables::reduce::mesh::MESH_LABEL;
-use crate::watch::Versioned;
+use crate::watch::HasResourceVersion;
 
 /// The label that names the Service of an EndpointSlice.
 pub(super) const SERVICE_LABEL: &str = "kubernetes.io/service-name";
 
-pub(super) type Gateway = Object<GatewaySpec>;
-pub(super) type ListenerSet = Object<ListenerSetSpec>;
-pub(super) type Route = Object<RouteSpec>;
-pub(super) type RoutePolicy = Object<RoutePolicySpec>;
-pub(super) type BackendTlsPolicy = Object<BackendTlsPolicySpec>;
+pub(super) type Gateway = KubeObject<GatewaySpec>;
+pub(super) type ListenerSet = KubeObject<ListenerSetSpec>;
+pub(super) type Route = KubeObject<RouteSpec>;
+pub(super) type RoutePolicy = KubeObject<RoutePolicySpec>;
+pub(super) type BackendTlsPolicy = KubeObject<BackendTlsPolicySpec>;
 
 /// An object, reduced to the fields that the controller reads.
-pub(super) struct Object<S: Spec> {
-    pub(super) meta: Metadata,
+pub(super) struct KubeObject<S: ObjectSpec> {
+    pub(super) meta: KubeMetadata,
     pub(super) spec: S,
     pub(super) status: S::Status,
 }
 
-impl<S: Spec> Object<S> {
+impl<S: ObjectSpec> KubeObject<S> {
     /// Reduces an object; `None` if nothing can refer to it.
     pub(super) fn read(kind: Kind, raw: RawObject) -> Option<Self> {
         Some(Self {
             spec: S::read(kind, &raw)?,
             status: lenient::read(&raw.status),
-            meta: Metadata::read(kind, raw.metadata),
+            meta: KubeMetadata::read(kind, raw.metadata),
         })
     }
 
@@ -70,7 +70,7 @@ impl<S: Spec> Object<S> {
     }
 }
 
-impl Object<IngressSpec> {
+impl KubeObject<IngressSpec> {
     /// The form in which the translation reads it.
     pub(super) fn view(&self) -> IngressObject<'_> {
         IngressObject {
@@ -93,7 +93,7 @@ pub(super) enum StatusAuthor {
 }
 
 /// The fields that objects of all kinds have.
-pub(super) struct Metadata {
+pub(super) struct KubeMetadata {
     pub(super) kind: Kind,
     pub(super) key: Key,
     pub(super) uid: String,
@@ -106,7 +106,7 @@ pub(super) struct Metadata {
     pub(super) status_author: Option<StatusAuthor>,
 }
 
-impl Metadata {
+impl KubeMetadata {
     fn read(kind: Kind, raw: RawMetadata) -> Self {
         let mut labels = raw.labels.unwrap_or_default();
         let is_selectable = matches!(kind, Kind::Namespace | Kind::Node);
@@ -218,14 +218,14 @@ impl RawObject {
     }
 }
 
-impl Versioned for RawObject {
+impl HasResourceVersion for RawObject {
     fn version(&self) -> &str {
         &self.metadata.resource_version
     }
 }
 
 /// The contents of one kind of object.
-pub(super) trait Spec: PartialEq + Sized + 'static {
+pub(super) trait ObjectSpec: PartialEq + Sized + 'static {
     type Status: DeserializeOwned + Default;
 
     /// Reads the contents; `None` if the object need not be kept.
@@ -237,10 +237,10 @@ pub(super) trait Spec: PartialEq + Sized + 'static {
     }
 }
 
-/// Implements [`Spec`] for kinds that have their contents in `spec`.
+/// Implements [`ObjectSpec`] for kinds that have their contents in `spec`.
 macro_rules! specs {
     ($($spec:ty => $status:ty,)+) => {$(
-        impl Spec for $spec {
+        impl ObjectSpec for $spec {
             type Status = $status;
 
             fn read(_: Kind, raw: &RawObject) -> Option<Self> {
@@ -256,8 +256,8 @@ specs! {
     ListenerSetSpec => ListenerSetStatus,
     RouteSpec => RouteStatus,
     ReferenceGrantSpec => (),
-    BackendTlsPolicySpec => PolicyStatus,
-    RoutePolicySpec => PolicyStatus,
+    BackendTlsPolicySpec => AncestorStatuses,
+    RoutePolicySpec => AncestorStatuses,
     IngressClassSpec => (),
     DisruptionBudgetSpec => (),
     IngressSpec => AddressStatus,
@@ -270,7 +270,7 @@ specs! {
 #[derive(Default, PartialEq, Deserialize)]
 pub(super) struct MetadataOnly {}
 
-impl Spec for NodeAddresses {
+impl ObjectSpec for NodeAddresses {
     type Status = ();
 
     fn read(_: Kind, raw: &RawObject) -> Option<Self> {
@@ -278,7 +278,7 @@ impl Spec for NodeAddresses {
     }
 }
 
-impl Spec for EndpointSlice {
+impl ObjectSpec for EndpointSlice {
     type Status = ();
 
     fn read(_: Kind, raw: &RawObject) -> Option<Self> {
@@ -286,7 +286,7 @@ impl Spec for EndpointSlice {
     }
 }
 
-impl Spec for Data {
+impl ObjectSpec for ObjectData {
     type Status = ();
 
     fn read(kind: Kind, raw: &RawObject) -> Option<Self> {

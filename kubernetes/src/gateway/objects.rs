@@ -7,15 +7,15 @@ use overlay_routes::kubernetes::ingress::IngressSpec;
 use overlay_routes::kubernetes::service::ServiceSpec;
 
 use super::kind::Kind;
-use super::object::{Metadata, MetadataOnly, Object, RawObject, Route, Spec};
+use super::object::{KubeMetadata, KubeObject, MetadataOnly, ObjectSpec, RawObject, Route};
 use super::resources::builtin::{
-    Data, DeploymentSpec, DisruptionBudgetSpec, EndpointSlice, IngressClassSpec, NodeAddresses,
+    DeploymentSpec, DisruptionBudgetSpec, EndpointSlice, IngressClassSpec, NodeAddresses, ObjectData,
 };
 use super::resources::gateway::{GatewayClassSpec, GatewaySpec, ListenerSetSpec};
 use super::resources::policy::{BackendTlsPolicySpec, RoutePolicySpec};
 use super::resources::reference::ReferenceGrantSpec;
 use super::resources::route::RouteSpec;
-use crate::watch::Event;
+use crate::watch::CollectionEvent;
 
 /// Declares [`Objects`] with one store for each kind.
 macro_rules! stores {
@@ -23,17 +23,17 @@ macro_rules! stores {
         /// The objects of all kinds.
         #[derive(Default)]
         pub(super) struct Objects {
-            $(pub(super) $field: Store<$spec>,)+
+            $(pub(super) $field: KindStore<$spec>,)+
             /// The kinds that have been listed, with the version in which the server has them; `None` without their CRD.
             versions: BTreeMap<Kind, Option<&'static str>>,
         }
 
         impl Objects {
-            pub(super) fn of_kind(&self, kind: Kind) -> &dyn AnyStore {
+            pub(super) fn of_kind(&self, kind: Kind) -> &dyn AnyKindStore {
                 match kind { $(Kind::$kind => &self.$field,)+ }
             }
 
-            fn of_kind_mut(&mut self, kind: Kind) -> &mut dyn AnyStore {
+            fn of_kind_mut(&mut self, kind: Kind) -> &mut dyn AnyKindStore {
                 match kind { $(Kind::$kind => &mut self.$field,)+ }
             }
         }
@@ -57,8 +57,8 @@ stores! {
     Namespace => namespaces: MetadataOnly,
     Service => services: ServiceSpec,
     EndpointSlice => endpoint_slices: EndpointSlice,
-    Secret => secrets: Data,
-    ConfigMap => config_maps: Data,
+    Secret => secrets: ObjectData,
+    ConfigMap => config_maps: ObjectData,
     Deployment => deployments: DeploymentSpec,
     ServiceAccount => service_accounts: MetadataOnly,
     DisruptionBudget => disruption_budgets: DisruptionBudgetSpec,
@@ -76,12 +76,12 @@ impl Objects {
         *self.versions.get(&kind)?
     }
 
-    pub(super) fn metadata(&self, kind: Kind, key: &Key) -> Option<&Metadata> {
+    pub(super) fn metadata(&self, kind: Kind, key: &Key) -> Option<&KubeMetadata> {
         self.of_kind(kind).metadata(key)
     }
 
     /// The routes of one kind; `None` if it is not a kind of route.
-    pub(super) fn routes(&self, kind: Kind) -> Option<&Store<RouteSpec>> {
+    pub(super) fn routes(&self, kind: Kind) -> Option<&KindStore<RouteSpec>> {
         match kind {
             Kind::HttpRoute => Some(&self.http_routes),
             Kind::GrpcRoute => Some(&self.grpc_routes),
@@ -93,18 +93,23 @@ impl Objects {
     }
 
     pub(super) fn all_routes(&self) -> impl Iterator<Item = &Route> {
-        Kind::ALL.iter().filter_map(|kind| self.routes(*kind)).flat_map(Store::iter)
+        Kind::ALL.iter().filter_map(|kind| self.routes(*kind)).flat_map(KindStore::iter)
     }
 
     /// Notes that the server has no such kind.
-    pub(super) fn set_absent(&mut self, kind: Kind) -> Stale {
+    pub(super) fn set_absent(&mut self, kind: Kind) -> Staleness {
         self.of_kind_mut(kind).clear();
         let was_absent = self.versions.insert(kind, None) == Some(None);
-        if was_absent { Stale::Nothing } else { Stale::References }
+        if was_absent { Staleness::Nothing } else { Staleness::References }
     }
 
-    pub(super) fn handle_event(&mut self, kind: Kind, version: &'static str, event: Event<RawObject>) -> Stale {
-        if let Event::InitDone(_) = event {
+    pub(super) fn handle_event(
+        &mut self,
+        kind: Kind,
+        version: &'static str,
+        event: CollectionEvent<RawObject>,
+    ) -> Staleness {
+        if let CollectionEvent::InitDone(_) = event {
             self.versions.insert(kind, Some(version));
         }
         self.of_kind_mut(kind).handle_event(kind, event)
@@ -113,7 +118,7 @@ impl Objects {
 
 /// The results that a change outdates. Each includes those before it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Stale {
+pub(super) enum Staleness {
     #[default]
     Nothing,
     /// The comparison of statuses and of the proxies' objects with what they should be.
@@ -126,7 +131,7 @@ pub(super) enum Stale {
     References,
 }
 
-impl Stale {
+impl Staleness {
     fn after_change(kind: Kind) -> Self {
         match kind {
             Kind::ServiceAccount | Kind::DisruptionBudget | Kind::Node => Self::Writes,
@@ -147,45 +152,45 @@ impl Stale {
 }
 
 /// The objects of one kind.
-pub(super) struct Store<S: Spec> {
-    objects: BTreeMap<Key, Object<S>>,
+pub(super) struct KindStore<S: ObjectSpec> {
+    objects: BTreeMap<Key, KubeObject<S>>,
     /// The objects of a list that is not complete yet.
-    listed: BTreeMap<Key, Object<S>>,
+    listed: BTreeMap<Key, KubeObject<S>>,
 }
 
-impl<S: Spec> Default for Store<S> {
+impl<S: ObjectSpec> Default for KindStore<S> {
     fn default() -> Self {
         Self { objects: BTreeMap::new(), listed: BTreeMap::new() }
     }
 }
 
-impl<S: Spec> Store<S> {
-    pub(super) fn get(&self, key: &Key) -> Option<&Object<S>> {
+impl<S: ObjectSpec> KindStore<S> {
+    pub(super) fn get(&self, key: &Key) -> Option<&KubeObject<S>> {
         self.objects.get(key)
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = &Object<S>> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = &KubeObject<S>> {
         self.objects.values()
     }
 
-    pub(super) fn in_namespace(&self, namespace: &str) -> impl Iterator<Item = &Object<S>> {
+    pub(super) fn in_namespace(&self, namespace: &str) -> impl Iterator<Item = &KubeObject<S>> {
         let from_namespace = self.objects.range(Key::new(namespace, "")..).map(|(_, object)| object);
         from_namespace.take_while(move |object| object.namespace() == namespace)
     }
 
-    pub(super) fn oldest_first(&self) -> Vec<&Object<S>> {
+    pub(super) fn oldest_first(&self) -> Vec<&KubeObject<S>> {
         let mut objects: Vec<_> = self.iter().collect();
         objects.sort_by_key(|object| object.meta.age());
         objects
     }
 
-    fn replace(&mut self, kind: Kind, key: Key, new: Option<Object<S>>) -> Stale {
+    fn replace(&mut self, kind: Kind, key: Key, new: Option<KubeObject<S>>) -> Staleness {
         let old = self.objects.remove(&key);
         let stale = match (&old, &new) {
-            (None, None) => Stale::Nothing,
-            _ if old.iter().chain(&new).all(|object| object.spec.is_output()) => Stale::Writes,
-            (Some(old), Some(new)) if old.translates_like(new) => Stale::after_minor_change(kind),
-            _ => Stale::after_change(kind),
+            (None, None) => Staleness::Nothing,
+            _ if old.iter().chain(&new).all(|object| object.spec.is_output()) => Staleness::Writes,
+            (Some(old), Some(new)) if old.translates_like(new) => Staleness::after_minor_change(kind),
+            _ => Staleness::after_change(kind),
         };
 
         if let Some(object) = new {
@@ -196,19 +201,19 @@ impl<S: Spec> Store<S> {
 }
 
 /// A store whose kind is known only at run time.
-pub(super) trait AnyStore {
-    fn metadata(&self, key: &Key) -> Option<&Metadata>;
-    fn all_metadata(&self) -> Box<dyn Iterator<Item = &Metadata> + '_>;
+pub(super) trait AnyKindStore {
+    fn metadata(&self, key: &Key) -> Option<&KubeMetadata>;
+    fn all_metadata(&self) -> Box<dyn Iterator<Item = &KubeMetadata> + '_>;
     fn clear(&mut self);
-    fn handle_event(&mut self, kind: Kind, event: Event<RawObject>) -> Stale;
+    fn handle_event(&mut self, kind: Kind, event: CollectionEvent<RawObject>) -> Staleness;
 }
 
-impl<S: Spec> AnyStore for Store<S> {
-    fn metadata(&self, key: &Key) -> Option<&Metadata> {
+impl<S: ObjectSpec> AnyKindStore for KindStore<S> {
+    fn metadata(&self, key: &Key) -> Option<&KubeMetadata> {
         Some(&self.get(key)?.meta)
     }
 
-    fn all_metadata(&self) -> Box<dyn Iterator<Item = &Metadata> + '_> {
+    fn all_metadata(&self) -> Box<dyn Iterator<Item = &KubeMetadata> + '_> {
         Box::new(self.iter().map(|object| &object.meta))
     }
 
@@ -216,25 +221,25 @@ impl<S: Spec> AnyStore for Store<S> {
         *self = Self::default();
     }
 
-    fn handle_event(&mut self, kind: Kind, event: Event<RawObject>) -> Stale {
+    fn handle_event(&mut self, kind: Kind, event: CollectionEvent<RawObject>) -> Staleness {
         match event {
-            Event::Init => {
+            CollectionEvent::Init => {
                 self.listed.clear();
-                Stale::Nothing
+                Staleness::Nothing
             }
-            Event::InitApply(raw) => {
-                if let Some(object) = Object::<S>::read(kind, raw) {
+            CollectionEvent::InitApply(raw) => {
+                if let Some(object) = KubeObject::<S>::read(kind, raw) {
                     self.listed.insert(object.key().clone(), object);
                 }
-                Stale::Nothing
+                Staleness::Nothing
             }
-            Event::InitDone(_) => {
+            CollectionEvent::InitDone(_) => {
                 self.objects = std::mem::take(&mut self.listed);
-                Stale::References
+                Staleness::References
             }
-            Event::Apply(raw) => self.replace(kind, raw.key(), Object::read(kind, raw)),
-            Event::Delete(raw) => self.replace(kind, raw.key(), None),
-            Event::Bookmark(_) | Event::Lost => Stale::Nothing,
+            CollectionEvent::Apply(raw) => self.replace(kind, raw.key(), KubeObject::read(kind, raw)),
+            CollectionEvent::Delete(raw) => self.replace(kind, raw.key(), None),
+            CollectionEvent::Bookmark(_) | CollectionEvent::Lost => Staleness::Nothing,
         }
     }
 }

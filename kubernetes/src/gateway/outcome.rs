@@ -8,9 +8,9 @@ use overlay_routes::kubernetes::service::Transport;
 use overlay_routes::kubernetes::{Key, Plan, ingress};
 
 use super::kind::{Kind, ObjectId};
-use super::resources::condition::Reason;
-use super::resources::reference::{Reference, Verbatim};
-use super::shape::Shape;
+use super::resources::condition::ConditionReason;
+use super::resources::reference::{ObjectRef, VerbatimValue};
+use super::shape::WorkloadShape;
 
 /// The most ancestors that the status of a policy can have.
 pub(super) const MAX_ANCESTORS: usize = 16;
@@ -18,43 +18,43 @@ pub(super) const NO_LISTENER_SERVED: &str = "none of its listeners can be served
 
 /// The reason and the message of a condition that is not as it should be.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Fault {
-    pub(super) reason: Reason,
+pub(super) struct ConditionFault {
+    pub(super) reason: ConditionReason,
     pub(super) message: String,
 }
 
-impl Fault {
-    pub(super) fn new(reason: Reason, message: impl ToString) -> Self {
+impl ConditionFault {
+    pub(super) fn new(reason: ConditionReason, message: impl ToString) -> Self {
         Self { reason, message: message.to_string() }
     }
 
     /// The same message, for another condition.
-    pub(super) fn with_reason(&self, reason: Reason) -> Self {
+    pub(super) fn with_reason(&self, reason: ConditionReason) -> Self {
         Self::new(reason, &self.message)
     }
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Outcome {
+pub(super) struct TranslationOutcome {
     /// By the name of their Deployment, Service and ServiceAccount.
-    pub(super) proxies: BTreeMap<Key, Proxies>,
+    pub(super) proxies: BTreeMap<Key, ProxyGroup>,
     /// The routes of each Service in the mesh as JSON, by the ConfigMap that takes them to the nodes.
     pub(super) mesh: BTreeMap<Key, String>,
-    pub(super) verdicts: BTreeMap<ObjectId, Verdict>,
-    pub(super) notices: Vec<Notice>,
+    pub(super) verdicts: BTreeMap<ObjectId, ObjectVerdict>,
+    pub(super) notices: Vec<ClassNotice>,
 }
 
 /// A warning about a class of Ingresses, which has no status.
 #[derive(Debug, Clone)]
-pub(super) struct Notice {
+pub(super) struct ClassNotice {
     pub(super) object: ObjectId,
     pub(super) message: String,
 }
 
-impl Outcome {
+impl TranslationOutcome {
     /// Adds the verdict on a route for one of its parents.
     pub(super) fn add_parent(&mut self, route: ObjectId, verdict: ParentVerdict) {
-        if let Verdict::Route(parents) = self.verdicts.entry(route).or_insert(Verdict::Route(Vec::new())) {
+        if let ObjectVerdict::Route(parents) = self.verdicts.entry(route).or_insert(ObjectVerdict::Route(Vec::new())) {
             parents.push(verdict);
             parents.sort_by_key(|parent| parent.index);
         }
@@ -63,7 +63,7 @@ impl Outcome {
 
 /// The proxies of one Gateway, or of one class of Ingresses.
 #[derive(Debug, Clone)]
-pub(super) struct Proxies {
+pub(super) struct ProxyGroup {
     /// The Gateway, or the IngressClass, which need not exist.
     pub(super) owner: ObjectId,
     /// The ports of their Service. It stays as it is while there are none.
@@ -71,7 +71,7 @@ pub(super) struct Proxies {
     /// The addresses that are asked for.
     pub(super) addresses: Vec<String>,
     /// Their objects stay as they are while a Gateway's parameters have a fault.
-    pub(super) shape: Result<Shape, Fault>,
+    pub(super) shape: Result<WorkloadShape, ConditionFault>,
     pub(super) plan: Arc<Plan>,
 }
 
@@ -90,8 +90,8 @@ impl ExposedPort {
 }
 
 #[derive(Debug, Clone, PartialEq)]
-pub(super) enum Verdict {
-    Class(Option<Fault>),
+pub(super) enum ObjectVerdict {
+    Class(Option<ConditionFault>),
     Gateway(Box<ListenersVerdict>),
     ListenerSet(Box<ListenersVerdict>),
     /// A route, for each of its parents that is ours.
@@ -108,9 +108,9 @@ pub(super) enum Verdict {
 pub(super) struct ListenersVerdict {
     pub(super) proxies: Key,
     /// The reason why it is not accepted, whatever its listeners are.
-    pub(super) refusal: Option<Fault>,
+    pub(super) refusal: Option<ConditionFault>,
     /// The fault of the certificate that a Gateway shows to backends.
-    pub(super) unresolved: Option<Fault>,
+    pub(super) unresolved: Option<ConditionFault>,
     /// Whether clients without a valid certificate are served.
     pub(super) is_insecure: bool,
     pub(super) listener_sets: Option<usize>,
@@ -128,8 +128,8 @@ pub(super) struct ListenerVerdict {
     pub(super) name: String,
     pub(super) kinds: Vec<Kind>,
     pub(super) routes: usize,
-    pub(super) refusal: Option<Fault>,
-    pub(super) unresolved: Option<Fault>,
+    pub(super) refusal: Option<ConditionFault>,
+    pub(super) unresolved: Option<ConditionFault>,
     /// Whether the proxies get it.
     pub(super) is_served: bool,
 }
@@ -142,15 +142,15 @@ pub(super) struct ParentVerdict {
     pub(super) proxies: Option<Key>,
     /// The ConfigMap that has the route, if the parent is a Service.
     pub(super) config_map: Option<Key>,
-    pub(super) refusal: Option<Fault>,
-    pub(super) unresolved: Option<Fault>,
+    pub(super) refusal: Option<ConditionFault>,
+    pub(super) unresolved: Option<ConditionFault>,
     /// The first of its rules that is not valid.
-    pub(super) invalid_rule: Option<Fault>,
+    pub(super) invalid_rule: Option<ConditionFault>,
 }
 
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct AncestorVerdict {
-    pub(super) ancestor: Verbatim<Reference>,
-    pub(super) refusal: Option<Fault>,
-    pub(super) unresolved: Option<Fault>,
+    pub(super) ancestor: VerbatimValue<ObjectRef>,
+    pub(super) refusal: Option<ConditionFault>,
+    pub(super) unresolved: Option<ConditionFault>,
 }

@@ -12,12 +12,12 @@ use serde_json::{Value, json};
 use super::kind::Kind;
 use super::object::Gateway;
 use super::objects::Objects;
-use super::outcome::Fault;
+use super::outcome::ConditionFault;
 use super::proxy_names::name_for;
 use super::resources::builtin::DataKey;
-use super::resources::condition::Reason;
+use super::resources::condition::ConditionReason;
 use super::settings::GatewaySettings;
-use super::shape::{Exposure, ServiceShape, ServiceShapeError, Shape, TrafficPolicy};
+use super::shape::{ExternalTrafficPolicy, ProxyServiceType, ServiceShape, ServiceShapeError, WorkloadShape};
 
 /// Room for about 200 source ranges.
 const MAX_TEXT_BYTES: usize = 4096;
@@ -25,24 +25,31 @@ const MAX_TEXT_BYTES: usize = 4096;
 const MAX_REPLICAS: u32 = 32;
 
 /// The shape of a Gateway's proxies.
-pub(super) fn shape(objects: &Objects, settings: &GatewaySettings, gateway: &Gateway) -> Result<Shape, Fault> {
+pub(super) fn shape(
+    objects: &Objects,
+    settings: &GatewaySettings,
+    gateway: &Gateway,
+) -> Result<WorkloadShape, ConditionFault> {
     let Some(reference) = &gateway.spec.infrastructure.parameters_ref else { return Ok(settings.shape.clone()) };
     if !reference.is(Kind::ConfigMap) {
-        return Err(Fault::new(Reason::InvalidParameters, "parametersRef must name a ConfigMap, with the group \"\""));
+        return Err(ConditionFault::new(
+            ConditionReason::InvalidParameters,
+            "parametersRef must name a ConfigMap, with the group \"\"",
+        ));
     }
 
     let key = reference.local_key(gateway.namespace());
-    read(objects, &key)
-        .and_then(|parameters| parameters.apply_to(&settings.shape))
-        .map_err(|error| Fault::new(Reason::InvalidParameters, format!("the ConfigMap {key} cannot be used: {error}")))
+    read(objects, &key).and_then(|parameters| parameters.apply_to(&settings.shape)).map_err(|error| {
+        ConditionFault::new(ConditionReason::InvalidParameters, format!("the ConfigMap {key} cannot be used: {error}"))
+    })
 }
 
 /// The reason why a Gateway gets no proxies. Those that run are kept as they are if the parameters turn invalid.
-pub(super) fn refusal(objects: &Objects, settings: &GatewaySettings, gateway: &Gateway) -> Option<Fault> {
+pub(super) fn refusal(objects: &Objects, settings: &GatewaySettings, gateway: &Gateway) -> Option<ConditionFault> {
     let proxies = name_for(gateway.key());
     if settings.class_at(&proxies).is_some() {
         let why = format!("a class of Ingresses has the proxies {proxies}; give this Gateway another name");
-        return Some(Fault::new(Reason::Invalid, why));
+        return Some(ConditionFault::new(ConditionReason::Invalid, why));
     }
 
     if objects.deployments.get(&proxies).is_some() { None } else { shape(objects, settings, gateway).err() }
@@ -66,23 +73,23 @@ enum ParametersError {
 
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-struct Parameters {
+struct GatewayParameters {
     replicas: Option<u32>,
-    resources: Option<Resources>,
+    resources: Option<ResourceRequirements>,
     service: ServiceParameters,
 }
 
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-struct Resources {
-    requests: BTreeMap<Resource, String>,
-    limits: BTreeMap<Resource, String>,
+struct ResourceRequirements {
+    requests: BTreeMap<ResourceName, String>,
+    limits: BTreeMap<ResourceName, String>,
 }
 
 /// Other resources are devices, which can bring tolerations with them.
 #[derive(PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-enum Resource {
+enum ResourceName {
     Cpu,
     Memory,
     EphemeralStorage,
@@ -91,13 +98,13 @@ enum Resource {
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "camelCase")]
 struct ServiceParameters {
-    r#type: Option<Exposure>,
-    external_traffic_policy: Option<TrafficPolicy>,
+    r#type: Option<ProxyServiceType>,
+    external_traffic_policy: Option<ExternalTrafficPolicy>,
     load_balancer_class: Option<String>,
     load_balancer_source_ranges: Option<Vec<String>>,
 }
 
-fn read(objects: &Objects, key: &Key) -> Result<Parameters, ParametersError> {
+fn read(objects: &Objects, key: &Key) -> Result<GatewayParameters, ParametersError> {
     let text = objects.config_maps.get(key).and_then(|config_map| config_map.spec.get(DataKey::Parameters));
     let text = text.ok_or(ParametersError::Missing)?;
     if text.len() > MAX_TEXT_BYTES {
@@ -106,8 +113,8 @@ fn read(objects: &Objects, key: &Key) -> Result<Parameters, ParametersError> {
     serde_saphyr::from_str(text).map_err(|error| ParametersError::Unreadable(error.into()))
 }
 
-impl Parameters {
-    fn apply_to(self, general: &Shape) -> Result<Shape, ParametersError> {
+impl GatewayParameters {
+    fn apply_to(self, general: &WorkloadShape) -> Result<WorkloadShape, ParametersError> {
         if self.replicas.is_some_and(|replicas| !(1..=MAX_REPLICAS).contains(&replicas)) {
             return Err(ParametersError::Replicas);
         }
@@ -120,7 +127,8 @@ impl Parameters {
             ..ServiceShape::default()
         };
         let resources: Option<Value> = self.resources.map(|resources| json!(resources));
-        let shape = Shape { replicas: self.replicas, resources, service, ..Shape::default() }.or(general);
+        let shape =
+            WorkloadShape { replicas: self.replicas, resources, service, ..WorkloadShape::default() }.or(general);
 
         if let Some(field) = lifted_restriction(&shape.service, &general.service) {
             return Err(ParametersError::Restricted(field));
@@ -137,7 +145,7 @@ fn lifted_restriction(own: &ServiceShape, general: &ServiceShape) -> Option<&'st
         || !general.annotations.is_empty()
         || !general.labels.is_empty();
     let bypasses_balancer =
-        own.service_type() == Exposure::NodePort && general.service_type() == Exposure::LoadBalancer;
+        own.service_type() == ProxyServiceType::NodePort && general.service_type() == ProxyServiceType::LoadBalancer;
 
     if own.service_type() > general.service_type() || (configures_balancer && bypasses_balancer) {
         Some("type")

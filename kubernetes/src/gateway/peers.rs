@@ -16,10 +16,10 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::client::TlsStream;
 
-use super::identity::Identity;
-use super::objects::Stale;
-use super::role::{Feeder, Holder, Report};
-use super::state::Shared;
+use super::identity::ControllerIdentity;
+use super::objects::Staleness;
+use super::role::{Feeder, LeaseHolder, StandbyReport};
+use super::state::SharedController;
 use super::translate::HostnameOwners;
 use crate::admission::tls::{receive, receive_at_most, send};
 
@@ -32,12 +32,12 @@ const STANDBY_MARGIN: Duration = Duration::from_millis(500);
 #[derive(Serialize, Deserialize)]
 pub(super) struct PeerHello {
     pub(super) proof: String,
-    pub(super) purpose: Purpose,
+    pub(super) purpose: ConnectionPurpose,
 }
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Purpose {
+pub(super) enum ConnectionPurpose {
     /// Reports and directives take turns.
     Link,
     /// The session of a proxy follows.
@@ -48,7 +48,7 @@ pub(super) enum Purpose {
 
 /// The leader's response to a report.
 #[derive(Serialize, Deserialize)]
-struct Direction {
+struct LeaderDirective {
     feeder: SocketAddr,
     /// The leader's host name owners, if the standby has others.
     holders: Option<HostnameOwners>,
@@ -56,15 +56,19 @@ struct Direction {
 }
 
 #[derive(Clone)]
-pub(super) struct Peers {
-    pub(super) controller: Shared,
-    pub(super) identity: Rc<Identity>,
+pub(super) struct ControllerPeers {
+    pub(super) controller: SharedController,
+    pub(super) identity: Rc<ControllerIdentity>,
     /// This controller's own address.
     pub(super) address: SocketAddr,
 }
 
-impl Peers {
-    pub(super) async fn connect(&self, peer: SocketAddr, purpose: Purpose) -> io::Result<TlsStream<TcpStream>> {
+impl ControllerPeers {
+    pub(super) async fn connect(
+        &self,
+        peer: SocketAddr,
+        purpose: ConnectionPurpose,
+    ) -> io::Result<TlsStream<TcpStream>> {
         let connecting = async {
             let stream = TcpStream::connect(peer).await?;
             stream.set_nodelay(true)?;
@@ -83,7 +87,7 @@ impl Peers {
         hello: GatewayHello,
         feeder: SocketAddr,
     ) -> io::Result<()> {
-        let (mut from_feeder, mut to_feeder) = split(self.connect(feeder, Purpose::Proxy(hello)).await?);
+        let (mut from_feeder, mut to_feeder) = split(self.connect(feeder, ConnectionPurpose::Proxy(hello)).await?);
         let (mut from_proxy, mut to_proxy) = split(proxy);
         tokio::select! {
             ended = copy(&mut from_feeder, &mut to_proxy) => ended.map(drop),
@@ -95,7 +99,7 @@ impl Peers {
     pub(super) async fn follow_leader(&self) -> Infallible {
         let mut last_missed = None;
         loop {
-            if let Holder::Peer(leader) = self.lease_holder() {
+            if let LeaseHolder::Peer(leader) = self.lease_holder() {
                 let ended = self.report_to(leader).await;
                 let was_linked = self.controller.change_role(|role| role.directed.take().is_some());
                 if let Err(error) = ended
@@ -118,15 +122,15 @@ impl Peers {
         let controller = &self.controller;
         let directing = async {
             let mut last_compared = None;
-            while self.lease_holder() == Holder::Here {
-                let report: Report = self.unless_silent(Duration::ZERO, receive(&mut stream)).await?;
+            while self.lease_holder() == LeaseHolder::Here {
+                let report: StandbyReport = self.unless_silent(Duration::ZERO, receive(&mut stream)).await?;
                 controller.handle_translation(report.translation_time);
                 let tolerance = controller.max_silence();
                 controller.change_role(|role| role.handle_report(id, &report, tolerance, Instant::now()));
 
                 let feeder = if let Feeder::Peer(standby) = controller.feeder() { standby } else { self.address };
                 let holders = self.correction(&report, &mut last_compared);
-                let directive = Direction { feeder, holders, translation_time: controller.translation_time() };
+                let directive = LeaderDirective { feeder, holders, translation_time: controller.translation_time() };
                 self.unless_silent(Duration::ZERO, send(&mut stream, &directive)).await?;
             }
             Ok(())
@@ -139,9 +143,9 @@ impl Peers {
 
     /// The host name owners for a standby that has derived others from the same objects. Each difference is corrected only once, because it
     /// may last while the two have different values.
-    fn correction(&self, report: &Report, last_compared: &mut Option<[u64; 2]>) -> Option<HostnameOwners> {
+    fn correction(&self, report: &StandbyReport, last_compared: &mut Option<[u64; 2]>) -> Option<HostnameOwners> {
         let state = self.controller.state.borrow();
-        if state.stale >= Stale::Routes || !state.role.progress.is_level_with(&report.progress) {
+        if state.stale >= Staleness::Routes || !state.role.progress.is_level_with(&report.progress) {
             return None;
         }
 
@@ -152,17 +156,18 @@ impl Peers {
 
     async fn report_to(&self, leader: SocketAddr) -> io::Result<()> {
         let controller = &self.controller;
-        let mut stream = self.connect(leader, Purpose::Link).await?;
-        while self.lease_holder() == Holder::Peer(leader) {
+        let mut stream = self.connect(leader, ConnectionPurpose::Link).await?;
+        while self.lease_holder() == LeaseHolder::Peer(leader) {
             let progress = controller.state.borrow().role.progress.clone();
             let holders_digest = controller.state.borrow().owners_digest;
             let translation_time = controller.translation_time();
             let exchange = async {
-                send(&mut stream, &Report { address: self.address, progress, holders_digest, translation_time })
+                send(&mut stream, &StandbyReport { address: self.address, progress, holders_digest, translation_time })
                     .await?;
                 receive_at_most(&mut stream, MAX_UPDATE_BYTES).await
             };
-            let Direction { feeder, holders, translation_time } = self.unless_silent(STANDBY_MARGIN, exchange).await?;
+            let LeaderDirective { feeder, holders, translation_time } =
+                self.unless_silent(STANDBY_MARGIN, exchange).await?;
             controller.handle_translation(translation_time);
 
             let feeder = if feeder == self.address { Feeder::Here } else { Feeder::Peer(feeder) };
@@ -170,7 +175,7 @@ impl Peers {
             if let Some(holders) = holders {
                 controller.change(|state| {
                     holders.restore(&mut state.cache);
-                    Stale::Routes
+                    Staleness::Routes
                 });
             }
 
@@ -194,7 +199,7 @@ impl Peers {
         Err(io::ErrorKind::TimedOut.into())
     }
 
-    fn lease_holder(&self) -> Holder {
+    fn lease_holder(&self) -> LeaseHolder {
         self.controller.state.borrow().role.election.holder()
     }
 }

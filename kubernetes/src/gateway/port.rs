@@ -17,8 +17,8 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_rustls::server::TlsStream;
 
 use super::control_socket;
-use super::feed::Feed;
-use super::peers::{PeerHello, Peers, Purpose};
+use super::feed::ProxyFeed;
+use super::peers::{ConnectionPurpose, ControllerPeers, PeerHello};
 use super::role::Feeder;
 use crate::admission::tls::receive;
 
@@ -34,28 +34,28 @@ const MIN_SLOT_HOLD: Duration = Duration::from_secs(1);
 /// The time after which a standby sends a proxy away to look for the leader. A dead leader's Lease has expired by then.
 const MAX_FEED_WITHOUT_LEADER: Duration = Duration::from_secs(20);
 
-pub(super) struct Port {
-    feed: Feed,
-    peers: Peers,
-    connections: RefCell<BTreeMap<u64, Connection>>,
+pub(super) struct FeedListener {
+    feed: ProxyFeed,
+    peers: ControllerPeers,
+    connections: RefCell<BTreeMap<u64, FeedConnection>>,
 }
 
-struct Connection {
+struct FeedConnection {
     from: IpAddr,
     is_peer: bool,
 }
 
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum Hello {
+enum FeedHello {
     Proxy(GatewayHello),
     Peer(PeerHello),
 }
 
-type Stream = TlsStream<TcpStream>;
+type FeedStream = TlsStream<TcpStream>;
 
-impl Port {
-    pub(super) fn new(feed: Feed, peers: Peers) -> Rc<Self> {
+impl FeedListener {
+    pub(super) fn new(feed: ProxyFeed, peers: ControllerPeers) -> Rc<Self> {
         Rc::new(Self { feed, peers, connections: RefCell::default() })
     }
 
@@ -72,7 +72,7 @@ impl Port {
             }
 
             id += 1;
-            self.connections.borrow_mut().insert(id, Connection { from: from.ip(), is_peer: false });
+            self.connections.borrow_mut().insert(id, FeedConnection { from: from.ip(), is_peer: false });
             let port = Rc::clone(&self);
             tokio::task::spawn_local(async move {
                 if let Err(error) = port.serve_connection(stream, from, id).await {
@@ -100,29 +100,29 @@ impl Port {
         let (hello, stream) = timeout(HANDSHAKE_TIMEOUT, handshake).await??;
 
         let ended = match hello {
-            Hello::Proxy(hello) => self.serve_proxy(stream, hello, id).await,
-            Hello::Peer(hello) => self.serve_peer(stream, hello, from.ip(), id).await,
+            FeedHello::Proxy(hello) => self.serve_proxy(stream, hello, id).await,
+            FeedHello::Peer(hello) => self.serve_peer(stream, hello, from.ip(), id).await,
         };
         sleep_until(earliest_end).await;
         ended
     }
 
-    async fn serve_peer(&self, stream: Stream, hello: PeerHello, from: IpAddr, id: u64) -> io::Result<()> {
+    async fn serve_peer(&self, stream: FeedStream, hello: PeerHello, from: IpAddr, id: u64) -> io::Result<()> {
         if !self.peers.identity.accepts(&hello.proof) {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
-        self.connections.borrow_mut().insert(id, Connection { from, is_peer: true });
+        self.connections.borrow_mut().insert(id, FeedConnection { from, is_peer: true });
 
         let controller = &self.feed.controller;
         match hello.purpose {
-            Purpose::Link => self.peers.serve_standby(stream, id).await,
+            ConnectionPurpose::Link => self.peers.serve_standby(stream, id).await,
             _ if !controller.is_feeding() => Ok(()),
-            Purpose::Proxy(hello) => self.serve_proxy(stream, hello, id).await,
-            Purpose::Control => control_socket::serve_peer(controller, stream).await,
+            ConnectionPurpose::Proxy(hello) => self.serve_proxy(stream, hello, id).await,
+            ConnectionPurpose::Control => control_socket::serve_peer(controller, stream).await,
         }
     }
 
-    async fn serve_proxy(&self, stream: Stream, hello: GatewayHello, id: u64) -> io::Result<()> {
+    async fn serve_proxy(&self, stream: FeedStream, hello: GatewayHello, id: u64) -> io::Result<()> {
         let controller = &self.feed.controller;
         let feeder = controller.feeder();
         let session = async {

@@ -6,12 +6,12 @@ use overlay_control::Timestamp;
 use overlay_control::api::{GatewayReport, Problem, ProxySetReport};
 use overlay_routes::kubernetes::Key;
 
-use super::outcome::{Proxies, Verdict};
-use super::state::State;
+use super::outcome::{ObjectVerdict, ProxyGroup};
+use super::state::ControllerState;
 use super::{addresses, certificates};
 use crate::problems::shortened;
 
-pub(super) fn build(state: &State, now: Timestamp) -> GatewayReport {
+pub(super) fn build(state: &ControllerState, now: Timestamp) -> GatewayReport {
     let mut report =
         GatewayReport { is_leader: state.is_leader, problems: problems(state), ..GatewayReport::default() };
     for (key, proxies) in desired_proxies(state) {
@@ -37,23 +37,23 @@ pub(super) fn build(state: &State, now: Timestamp) -> GatewayReport {
 }
 
 /// The sets of proxies that should run.
-pub(super) fn desired_proxies(state: &State) -> impl Iterator<Item = (&Key, &Proxies)> {
+pub(super) fn desired_proxies(state: &ControllerState) -> impl Iterator<Item = (&Key, &ProxyGroup)> {
     state.outcome.proxies.iter().filter(|(_, proxies)| !proxies.ports.is_empty())
 }
 
-pub(super) fn connected(state: &State, proxies: &Key) -> usize {
+pub(super) fn connected(state: &ControllerState, proxies: &Key) -> usize {
     state.sessions.get(proxies).map_or(0, BTreeMap::len)
 }
 
 /// The watches and writes that fail at present.
-pub(super) fn problems(state: &State) -> Vec<Problem> {
+pub(super) fn problems(state: &ControllerState) -> Vec<Problem> {
     let next = "correct the value, quota or permission that this names; the controller keeps trying";
     let writes = state.write_errors.iter().take(GatewayReport::MAX_WARNINGS);
     let writes = writes.map(|(object, why)| problem("WRITE_FAILED", format!("{object} cannot be written"), why, next));
     state.api_problems.all().into_iter().chain(writes).collect()
 }
 
-fn warn_of_proxies(report: &mut GatewayReport, state: &State, key: &Key, proxies: &Proxies) {
+fn warn_of_proxies(report: &mut GatewayReport, state: &ControllerState, key: &Key, proxies: &ProxyGroup) {
     let sessions = state.sessions.get(key).into_iter().flat_map(BTreeMap::keys);
     let mut seen = BTreeSet::new();
     for Problem { what, why, next, .. } in sessions.filter_map(|id| state.proxy_problems.get(id)).flatten() {
@@ -64,9 +64,9 @@ fn warn_of_proxies(report: &mut GatewayReport, state: &State, key: &Key, proxies
     }
 }
 
-fn warn_of_ingresses(report: &mut GatewayReport, state: &State) {
+fn warn_of_ingresses(report: &mut GatewayReport, state: &ControllerState) {
     for (id, verdict) in &state.outcome.verdicts {
-        if let Verdict::Ingress { verdict, .. } = verdict
+        if let ObjectVerdict::Ingress { verdict, .. } = verdict
             && verdict.is_refused()
         {
             let reasons: Vec<_> = verdict.refusals.iter().map(ToString::to_string).collect();
@@ -76,7 +76,7 @@ fn warn_of_ingresses(report: &mut GatewayReport, state: &State) {
     }
 }
 
-fn warn_of_certificates(report: &mut GatewayReport, state: &State, now: Timestamp) {
+fn warn_of_certificates(report: &mut GatewayReport, state: &ControllerState, now: Timestamp) {
     let now = (now.unix_ms() / 1000).cast_signed();
     let mut ending: Vec<_> =
         certificates::in_use(state).into_iter().filter(|(_, validity)| validity.is_ending(now)).collect();

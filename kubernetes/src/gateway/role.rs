@@ -15,10 +15,10 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-pub(super) use self::election::{Election, Holder, LEASE_DURATION, LeaseRecord, Step};
-use self::progress::Lag;
-pub(super) use self::progress::Progress;
-pub(super) use self::silence::Silence;
+pub(super) use self::election::{LEASE_DURATION, LeaderElection, LeaseHolder, LeaseRecord, LeaseWrite};
+use self::progress::WatchLag;
+pub(super) use self::progress::WatchProgress;
+pub(super) use self::silence::SilenceLimit;
 
 /// The silence of the API server after which a controller counts as cut off. It asks for the Lease every second.
 const MAX_API_SILENCE: Duration = Duration::from_secs(4);
@@ -33,9 +33,9 @@ const PROXIES_MOVE_WITHIN: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 pub(super) struct ControllerRole {
-    pub(super) election: Election,
-    pub(super) progress: Progress,
-    pub(super) silence: Silence,
+    pub(super) election: LeaderElection,
+    pub(super) progress: WatchProgress,
+    pub(super) silence: SilenceLimit,
     /// The feeder that the leader has named, for as long as the leader answers.
     pub(super) directed: Option<Feeder>,
     /// The pods of controllers that know no Lease, each with the time at which its deletion was seen. `None` until they are listed.
@@ -44,7 +44,7 @@ pub(super) struct ControllerRole {
     replicas: u32,
     api_heard: Option<Instant>,
     /// The standbys that report to this controller, by their connection.
-    standbys: BTreeMap<u64, Standby>,
+    standbys: BTreeMap<u64, StandbyController>,
     /// The standby that feeds while this controller abstains, because the link ends with the Lease.
     successor: Option<SocketAddr>,
 }
@@ -61,19 +61,19 @@ pub(super) enum Feeder {
 
 /// A standby's message to the leader.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Report {
+pub(super) struct StandbyReport {
     pub(super) address: SocketAddr,
-    pub(super) progress: Progress,
+    pub(super) progress: WatchProgress,
     /// The digest of its host name owners.
     pub(super) holders_digest: u64,
     pub(super) translation_time: Duration,
 }
 
 #[derive(Debug)]
-struct Standby {
+struct StandbyController {
     address: SocketAddr,
-    our_lag: Lag,
-    its_lag: Lag,
+    our_lag: WatchLag,
+    its_lag: WatchLag,
     /// The time since which only this controller lags.
     ahead_since: Option<Instant>,
     first_report: Instant,
@@ -82,7 +82,7 @@ struct Standby {
 
 impl ControllerRole {
     pub(super) fn new(pod_name: String, replicas: u32) -> Self {
-        Self { election: Election::new(pod_name), replicas, ..Self::default() }
+        Self { election: LeaderElection::new(pod_name), replicas, ..Self::default() }
     }
 
     pub(super) fn handle_api_response(&mut self, now: Instant) {
@@ -90,11 +90,11 @@ impl ControllerRole {
     }
 
     /// `tolerance` is the time for which one controller may lack a change that the other has.
-    pub(super) fn handle_report(&mut self, connection: u64, report: &Report, tolerance: Duration, now: Instant) {
-        let standby = self.standbys.entry(connection).or_insert_with(|| Standby {
+    pub(super) fn handle_report(&mut self, connection: u64, report: &StandbyReport, tolerance: Duration, now: Instant) {
+        let standby = self.standbys.entry(connection).or_insert_with(|| StandbyController {
             address: report.address,
-            our_lag: Lag::default(),
-            its_lag: Lag::default(),
+            our_lag: WatchLag::default(),
+            its_lag: WatchLag::default(),
             ahead_since: None,
             first_report: now,
             last_report: now,
@@ -117,9 +117,9 @@ impl ControllerRole {
 
     pub(super) fn feeder(&self, now: Instant) -> Feeder {
         match (self.election.holder(), self.directed) {
-            (Holder::Peer(_), Some(feeder)) => feeder,
+            (LeaseHolder::Peer(_), Some(feeder)) => feeder,
             _ if self.election.abstains(now) => self.successor.map_or(Feeder::Here, Feeder::Peer),
-            (Holder::Here, _) if !self.standbys.is_empty() => {
+            (LeaseHolder::Here, _) if !self.standbys.is_empty() => {
                 let ahead = self.standbys.values().find(|standby| standby.ahead_since.is_some());
                 ahead.map_or(Feeder::Here, |standby| Feeder::Peer(standby.address))
             }
@@ -130,12 +130,13 @@ impl ControllerRole {
 
     /// Whether another controller holds the Lease, and does not answer this one.
     pub(super) fn misses_leader(&self) -> bool {
-        matches!(self.election.holder(), Holder::Peer(_)) && self.directed.is_none()
+        matches!(self.election.holder(), LeaseHolder::Peer(_)) && self.directed.is_none()
     }
 
     /// Whether a standby may feed proxies of which the leader hears nothing.
     pub(super) fn misses_standby(&self) -> bool {
-        let relays_all = |standby: &&Standby| standby.last_report >= standby.first_report + PROXIES_MOVE_WITHIN;
+        let relays_all =
+            |standby: &&StandbyController| standby.last_report >= standby.first_report + PROXIES_MOVE_WITHIN;
         self.standbys.values().filter(relays_all).count() + 1 < self.replicas as usize
     }
 

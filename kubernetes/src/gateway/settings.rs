@@ -12,7 +12,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::proxy_names::{SHARED_CLASS, name_for_class};
-use super::shape::{Entries, Shape};
+use super::shape::{StringMap, WorkloadShape};
 
 /// The port at which proxies reach the controller.
 pub(super) const FEED_PORT: u16 = 9823;
@@ -46,24 +46,24 @@ pub(super) struct GatewaySettings {
     pub(super) image_pull_secrets: Value,
     /// The shape of all proxies, unless their class or Gateway overrides it.
     #[serde(flatten)]
-    pub(super) shape: Shape,
-    pub(super) classes: BTreeMap<String, Class>,
+    pub(super) shape: WorkloadShape,
+    pub(super) classes: BTreeMap<String, ClassValues>,
     #[serde(flatten)]
     pub(super) domains: AllowedDomains,
     /// The annotations of the Service of the class `overlay`.
-    ingress_service_annotations: Entries,
+    ingress_service_annotations: StringMap,
     proxy: Table,
 }
 
 /// One entry of `gateway.classes`.
 #[derive(Debug, Clone, Deserialize)]
-pub(super) struct Class {
+pub(super) struct ClassValues {
     #[serde(default)]
     pub(super) default: bool,
     #[serde(flatten)]
     pub(super) ingresses: ClassSettings,
     #[serde(flatten)]
-    shape: Shape,
+    shape: WorkloadShape,
     #[serde(default)]
     proxy: Table,
 }
@@ -97,11 +97,11 @@ impl GatewaySettings {
         Key::new(&self.namespace, &name_for_class(class))
     }
 
-    pub(super) fn class_at(&self, proxies: &Key) -> Option<&Class> {
+    pub(super) fn class_at(&self, proxies: &Key) -> Option<&ClassValues> {
         self.classes.iter().find(|(name, _)| self.proxies_of(name) == *proxies).map(|(_, class)| class)
     }
 
-    pub(super) fn shape_of(&self, class: &str) -> Shape {
+    pub(super) fn shape_of(&self, class: &str) -> WorkloadShape {
         let mut general = self.shape.clone();
         if class == SHARED_CLASS {
             general.service.annotations.extend(self.ingress_service_annotations.clone());
@@ -118,7 +118,7 @@ impl GatewaySettings {
         definition(self.proxy_keys(self.class_at(proxies)))
     }
 
-    fn proxy_keys(&self, class: Option<&Class>) -> Table {
+    fn proxy_keys(&self, class: Option<&ClassValues>) -> Table {
         let mut keys = self.proxy.clone();
         if let Some(class) = class {
             keys.extend(class.proxy.clone());

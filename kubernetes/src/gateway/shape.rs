@@ -10,15 +10,15 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 /// Labels or annotations.
-pub(super) type Entries = BTreeMap<String, String>;
+pub(super) type StringMap = BTreeMap<String, String>;
 
 /// A field is `None` if nothing sets it. Parts of a pod's `spec` are passed on as they are, for the API server to check.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub(super) struct Shape {
+pub(super) struct WorkloadShape {
     pub(super) replicas: Option<u32>,
     pub(super) resources: Option<Value>,
-    pub(super) node_selector: Option<Entries>,
+    pub(super) node_selector: Option<StringMap>,
     pub(super) tolerations: Option<Vec<Value>>,
     pub(super) priority_class_name: Option<String>,
     pub(super) shutdown_delay_seconds: Option<u16>,
@@ -26,7 +26,7 @@ pub(super) struct Shape {
     pub(super) service: ServiceShape,
 }
 
-impl Shape {
+impl WorkloadShape {
     /// Fills in what this shape does not set. Ports and addresses cannot be shared, so they are not inherited.
     pub(super) fn or(self, general: &Self) -> Self {
         let general = general.clone();
@@ -46,8 +46,8 @@ impl Shape {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct ServiceShape {
-    pub(super) r#type: Option<Exposure>,
-    pub(super) external_traffic_policy: Option<TrafficPolicy>,
+    pub(super) r#type: Option<ProxyServiceType>,
+    pub(super) external_traffic_policy: Option<ExternalTrafficPolicy>,
     pub(super) load_balancer_class: Option<String>,
     pub(super) load_balancer_source_ranges: Option<Vec<String>>,
     #[serde(rename = "loadBalancerIP")]
@@ -55,13 +55,13 @@ pub(super) struct ServiceShape {
     #[serde(rename = "externalIPs")]
     pub(super) external_ips: Vec<String>,
     pub(super) node_ports: WebPorts,
-    pub(super) annotations: Entries,
-    pub(super) labels: Entries,
+    pub(super) annotations: StringMap,
+    pub(super) labels: StringMap,
 }
 
 impl ServiceShape {
-    pub(super) fn service_type(&self) -> Exposure {
-        self.r#type.unwrap_or(Exposure::LoadBalancer)
+    pub(super) fn service_type(&self) -> ProxyServiceType {
+        self.r#type.unwrap_or(ProxyServiceType::LoadBalancer)
     }
 
     pub(super) fn class(&self) -> Option<&str> {
@@ -83,8 +83,10 @@ impl ServiceShape {
         }
 
         match self.service_type() {
-            Exposure::NodePort if !self.source_ranges().is_empty() => Err(ServiceShapeError::RangesWithoutBalancer),
-            Exposure::ClusterIp if !self.node_ports.is_empty() => Err(ServiceShapeError::NodePortsOfClusterIp),
+            ProxyServiceType::NodePort if !self.source_ranges().is_empty() => {
+                Err(ServiceShapeError::RangesWithoutBalancer)
+            }
+            ProxyServiceType::ClusterIp if !self.node_ports.is_empty() => Err(ServiceShapeError::NodePortsOfClusterIp),
             _ => Ok(()),
         }
     }
@@ -116,7 +118,7 @@ pub(super) enum ServiceShapeError {
 
 /// The type of a Service. Each includes those before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) enum Exposure {
+pub(super) enum ProxyServiceType {
     #[serde(rename = "ClusterIP")]
     ClusterIp,
     NodePort,
@@ -124,7 +126,7 @@ pub(super) enum Exposure {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum TrafficPolicy {
+pub(super) enum ExternalTrafficPolicy {
     Local,
     Cluster,
 }

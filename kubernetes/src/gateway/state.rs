@@ -10,21 +10,21 @@ use overlay_control::api::{Problem, RequestLog, UpstreamFailure};
 use overlay_routes::kubernetes::{Key, Plan, Source};
 use tokio::sync::{Notify, watch};
 
-use super::instances::{Instances, Resolved, Slices};
+use super::instances::{InstancesByPool, ResolvedBackendNames, SliceIndex};
 use super::kind::ObjectId;
-use super::objects::{Objects, Stale};
-use super::outcome::Outcome;
+use super::objects::{Objects, Staleness};
+use super::outcome::TranslationOutcome;
 use super::resources::builtin::DataKey;
 use super::role::{ControllerRole, Feeder};
 use super::settings::GatewaySettings;
 use super::translate::{HostnameOwners, TranslationCache, translate};
-use crate::problems::Problems;
+use crate::problems::ProblemRegistry;
 
-pub(super) type Shared = Rc<Controller>;
+pub(super) type SharedController = Rc<GatewayController>;
 
-pub(super) struct Controller {
+pub(super) struct GatewayController {
     pub(super) settings: GatewaySettings,
-    pub(super) state: RefCell<State>,
+    pub(super) state: RefCell<ControllerState>,
     /// Wakes the task that translates.
     pub(super) is_stale: Notify,
     /// Wakes the task that writes to the API server.
@@ -39,23 +39,23 @@ pub(super) struct Controller {
 }
 
 #[derive(Default)]
-pub(super) struct State {
+pub(super) struct ControllerState {
     pub(super) role: ControllerRole,
     /// Whether this controller holds the Lease.
     pub(super) is_leader: bool,
     pub(super) objects: Objects,
-    pub(super) stale: Stale,
+    pub(super) stale: Staleness,
     pub(super) cache: TranslationCache,
     /// The digest of the owners of host names after the last translation.
     pub(super) owners_digest: u64,
-    pub(super) outcome: Outcome,
+    pub(super) outcome: TranslationOutcome,
     /// Counts the translations; 0 before the first.
     pub(super) revision: u64,
     /// The version of each object that its verdict is about.
     pub(super) translated: BTreeMap<ObjectId, TranslatedVersion>,
-    pub(super) resolved: Resolved,
+    pub(super) resolved: ResolvedBackendNames,
     /// The routes and instances that each set of proxies is sent.
-    pub(super) published: BTreeMap<Key, Published>,
+    pub(super) published: BTreeMap<Key, ProxySnapshot>,
     /// For each set of proxies, the revision that each connected one has in effect.
     pub(super) sessions: BTreeMap<Key, BTreeMap<u64, u64>>,
     /// The sets of proxies that have just lost a session, with the time. The proxy may only be changing controllers.
@@ -65,7 +65,7 @@ pub(super) struct State {
     /// The same for its problems.
     pub(super) proxy_problems: BTreeMap<u64, Vec<Problem>>,
     /// The watches that fail.
-    pub(super) api_problems: Problems,
+    pub(super) api_problems: ProblemRegistry,
     /// The error of the last write to an object, if that has failed.
     pub(super) write_errors: BTreeMap<ObjectId, String>,
     pub(super) requests: RequestLog,
@@ -80,13 +80,13 @@ pub(super) struct TranslatedVersion {
 }
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct Published {
+pub(super) struct ProxySnapshot {
     pub(super) plan: Arc<Plan>,
-    pub(super) instances: Arc<Instances>,
+    pub(super) instances: Arc<InstancesByPool>,
 }
 
-impl Controller {
-    pub(super) fn new(settings: GatewaySettings, state: State) -> Shared {
+impl GatewayController {
+    pub(super) fn new(settings: GatewaySettings, state: ControllerState) -> SharedController {
         Rc::new(Self {
             settings,
             state: RefCell::new(state),
@@ -100,11 +100,11 @@ impl Controller {
     }
 
     /// Applies a change, and schedules the rebuild that it needs.
-    pub(super) fn change(&self, change: impl FnOnce(&mut State) -> Stale) {
+    pub(super) fn change(&self, change: impl FnOnce(&mut ControllerState) -> Staleness) {
         let mut state = self.state.borrow_mut();
         match change(&mut state) {
-            Stale::Nothing => {}
-            Stale::Writes => self.may_write.notify_one(),
+            Staleness::Nothing => {}
+            Staleness::Writes => self.may_write.notify_one(),
             stale => {
                 state.stale = state.stale.max(stale);
                 self.is_stale.notify_one();
@@ -169,7 +169,7 @@ impl Controller {
     }
 }
 
-impl State {
+impl ControllerState {
     /// The names in DNS that pools have.
     pub(super) fn names(&self) -> BTreeSet<String> {
         let pools = self.published.values().flat_map(|published| &published.plan.pools);
@@ -196,10 +196,10 @@ impl State {
         }
 
         let stale = std::mem::take(&mut self.stale);
-        if stale == Stale::References {
+        if stale == Staleness::References {
             self.cache.forget_references();
         }
-        if stale >= Stale::Routes {
+        if stale >= Staleness::Routes {
             self.translate(settings);
         }
         self.publish();
@@ -222,10 +222,10 @@ impl State {
     }
 
     fn publish(&mut self) {
-        let slices = Slices::of(&self.objects);
+        let slices = SliceIndex::of(&self.objects);
         let published = self.outcome.proxies.iter().map(|(key, proxies)| {
             let instances = Arc::new(slices.instances(proxies, &self.resolved));
-            (key.clone(), Published { plan: Arc::clone(&proxies.plan), instances })
+            (key.clone(), ProxySnapshot { plan: Arc::clone(&proxies.plan), instances })
         });
         self.published = published.collect();
     }

@@ -8,57 +8,61 @@ mod routes;
 use overlay_routes::kubernetes::{Key, ingress};
 
 pub(super) use self::rollout::GracePeriod;
-use self::rollout::{Delivery, Rollout};
+use self::rollout::{ObjectRollout, ProxyDelivery};
 use super::kind::Kind;
-use super::object::{Metadata, StatusAuthor};
-use super::objects::Stale;
-use super::outcome::Verdict;
-use super::resources::status::{AddressStatus, LoadBalancerAddress, Status};
-use super::state::State;
+use super::object::{KubeMetadata, StatusAuthor};
+use super::objects::Staleness;
+use super::outcome::ObjectVerdict;
+use super::resources::status::{AddressStatus, LoadBalancerAddress, ObjectStatus};
+use super::state::ControllerState;
 use super::{addresses, classes};
 
 /// The status to write for an object. `None` if it has the right one, or if more will be known in a moment.
-pub(super) fn update(state: &State, object: &Metadata, grace_period: GracePeriod) -> Option<Status> {
+pub(super) fn update(
+    state: &ControllerState,
+    object: &KubeMetadata,
+    grace_period: GracePeriod,
+) -> Option<ObjectStatus> {
     let id = object.id();
     let revision = match state.translated.get(&id) {
         Some(translated) if translated.generation != object.generation => return None,
         Some(translated) => translated.since_revision,
         None => 0,
     };
-    let rollout = Rollout { state, grace_period, revision };
+    let rollout = ObjectRollout { state, grace_period, revision };
 
     let objects = &state.objects;
     let key = &object.key;
     match state.outcome.verdicts.get(&id) {
-        Some(Verdict::Class(refusal)) => gateways::class(objects.gateway_classes.get(key)?, refusal.as_ref()),
-        Some(Verdict::Gateway(verdict)) => gateways::gateway(&rollout, objects.gateways.get(key)?, verdict),
-        Some(Verdict::ListenerSet(verdict)) => {
+        Some(ObjectVerdict::Class(refusal)) => gateways::class(objects.gateway_classes.get(key)?, refusal.as_ref()),
+        Some(ObjectVerdict::Gateway(verdict)) => gateways::gateway(&rollout, objects.gateways.get(key)?, verdict),
+        Some(ObjectVerdict::ListenerSet(verdict)) => {
             gateways::listener_set(&rollout, objects.listener_sets.get(key)?, verdict)
         }
-        Some(Verdict::Route(parents)) => routes::route(&rollout, objects.routes(id.kind)?.get(key)?, parents),
-        Some(Verdict::Policy(ancestors)) => {
+        Some(ObjectVerdict::Route(parents)) => routes::route(&rollout, objects.routes(id.kind)?.get(key)?, parents),
+        Some(ObjectVerdict::Policy(ancestors)) => {
             let old = match id.kind {
                 Kind::RoutePolicy => &objects.route_policies.get(key)?.status,
                 _ => &objects.backend_tls_policies.get(key)?.status,
             };
             routes::policy(object, old, ancestors)
         }
-        Some(Verdict::Ingress { proxies, verdict }) => {
+        Some(ObjectVerdict::Ingress { proxies, verdict }) => {
             ingress_status(&rollout, &objects.ingresses.get(key)?.status, proxies, verdict)
         }
-        None if state.stale < Stale::Routes && id.kind == Kind::Ingress => departed_ingress_status(state, key),
+        None if state.stale < Staleness::Routes && id.kind == Kind::Ingress => departed_ingress_status(state, key),
         // A route that no longer has a parent of ours loses our entries.
-        None if state.stale < Stale::Routes => routes::route(&rollout, objects.routes(id.kind)?.get(key)?, &[]),
+        None if state.stale < Staleness::Routes => routes::route(&rollout, objects.routes(id.kind)?.get(key)?, &[]),
         None => None,
     }
 }
 
 fn ingress_status(
-    rollout: &Rollout<'_>,
+    rollout: &ObjectRollout<'_>,
     old: &AddressStatus,
     proxies: &Key,
     verdict: &ingress::Verdict,
-) -> Option<Status> {
+) -> Option<ObjectStatus> {
     let objects = &rollout.state.objects;
     let class = &rollout.state.outcome.proxies.get(proxies)?.owner;
     if objects.ingress_classes.get(&class.key).is_some_and(classes::is_foreign) {
@@ -70,7 +74,7 @@ fn ingress_status(
     // An address counts as a claim on the hosts after a restart.
     let is_host_taken = verdict.refusals.iter().any(|refusal| matches!(refusal, ingress::Refusal::HostTaken { .. }));
     let shows_address =
-        had_address && !is_host_taken || !verdict.is_refused() && rollout.delivery(proxies)? == Delivery::Done;
+        had_address && !is_host_taken || !verdict.is_refused() && rollout.delivery(proxies)? == ProxyDelivery::Done;
 
     let mut status = AddressStatus::default();
     if shows_address {
@@ -83,11 +87,11 @@ fn ingress_status(
     if verdict.is_refused() && status != *old {
         status = AddressStatus::default();
     }
-    (status != *old).then_some(Status::Ingress(status))
+    (status != *old).then_some(ObjectStatus::Ingress(status))
 }
 
 /// Takes our address from an Ingress that we no longer serve. Another controller may have the same one, such as a node's.
-fn departed_ingress_status(state: &State, key: &Key) -> Option<Status> {
+fn departed_ingress_status(state: &ControllerState, key: &Key) -> Option<ObjectStatus> {
     let ingress = state.objects.ingresses.get(key)?;
     let shown = ingress.status.load_balancer.ingress.first()?;
 
@@ -100,5 +104,5 @@ fn departed_ingress_status(state: &State, key: &Key) -> Option<Status> {
         }
         StatusAuthor::Other => false,
     };
-    is_ours.then(|| Status::Ingress(AddressStatus::default()))
+    is_ours.then(|| ObjectStatus::Ingress(AddressStatus::default()))
 }

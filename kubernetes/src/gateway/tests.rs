@@ -25,18 +25,18 @@ use serde_json::{Value, json};
 
 use super::kind::{GROUP, Kind, ObjectId};
 use super::object::RawObject;
-use super::objects::Stale;
+use super::objects::Staleness;
 use super::resources::CONTROLLER;
 use super::settings::GatewaySettings;
-use super::state::State;
+use super::state::ControllerState;
 use super::status::{self, GracePeriod};
 use super::{feed, identity, workload};
-use crate::watch::Event;
+use crate::watch::CollectionEvent;
 
 const ANN: &str = "ann:$2y$04$abcdefghijklmnopqrstuu/LVz6MZlItEy42I2juLihZ66HnQx/cy";
 
 struct Cluster {
-    state: State,
+    state: ControllerState,
     settings: GatewaySettings,
     clock: u32,
     /// The last `spec` of each object, by which its generation is counted.
@@ -58,9 +58,9 @@ impl Cluster {
         let mut settings = GatewaySettings::default();
         settings.namespace = "overlay-system".to_owned();
         settings.domains.overlay_domain = "overlay.internal".to_owned();
-        let mut cluster = Self { state: State::default(), settings, clock: 0, specs: BTreeMap::new() };
+        let mut cluster = Self { state: ControllerState::default(), settings, clock: 0, specs: BTreeMap::new() };
         for kind in Kind::ALL {
-            cluster.state.objects.handle_event(*kind, "v1", Event::InitDone(String::new()));
+            cluster.state.objects.handle_event(*kind, "v1", CollectionEvent::InitDone(String::new()));
         }
         cluster.put(Kind::GatewayClass, "overlay", json!({ "controllerName": CONTROLLER }));
         cluster.put(Kind::IngressClass, "overlay", json!({ "controller": "overlay.internal/ingress" }));
@@ -93,15 +93,15 @@ impl Cluster {
         let generation = known.map_or(1, |known| known.generation + i64::from(old_spec != object["spec"]));
         let own = json!({ "namespace": key.namespace, "name": key.name, "uid": created, "creationTimestamp": created, "generation": generation });
         own.as_object().unwrap().iter().for_each(|(field, value)| object["metadata"][field] = value.clone());
-        self.tell(kind, Event::Apply(serde_json::from_value(object).unwrap()));
+        self.tell(kind, CollectionEvent::Apply(serde_json::from_value(object).unwrap()));
     }
 
     fn delete(&mut self, kind: Kind, name: &str) {
         let metadata = json!({ "metadata": { "namespace": key(name).namespace, "name": key(name).name } });
-        self.tell(kind, Event::Delete(serde_json::from_value(metadata).unwrap()));
+        self.tell(kind, CollectionEvent::Delete(serde_json::from_value(metadata).unwrap()));
     }
 
-    fn tell(&mut self, kind: Kind, event: Event<RawObject>) {
+    fn tell(&mut self, kind: Kind, event: CollectionEvent<RawObject>) {
         self.state.stale = self.state.objects.handle_event(kind, "v1", event);
         self.state.refresh(&self.settings);
     }
@@ -212,7 +212,7 @@ fn older_route_cannot_be_edited_to_take_the_name_of_another_namespace() {
         let status = cluster.status(Kind::HttpRoute, name);
         cluster.put_whole(Kind::HttpRoute, name, json!({ "spec": route("shop.test", "web"), "status": status }));
     }
-    (cluster.state.cache, cluster.state.stale) = (Default::default(), Stale::References);
+    (cluster.state.cache, cluster.state.stale) = (Default::default(), Staleness::References);
     cluster.state.refresh(&cluster.settings);
     assert_eq!(cluster.ask("http://shop.test/").unwrap(), "a/web:80");
 
@@ -302,7 +302,7 @@ fn proxy_gets_only_its_own_keys_and_then_only_what_has_changed() {
 
 #[test]
 fn nothing_is_published_until_every_kind_is_known() {
-    let mut state = State { stale: Stale::References, ..State::default() };
+    let mut state = ControllerState { stale: Staleness::References, ..ControllerState::default() };
     for kind in Kind::ALL {
         state.refresh(&GatewaySettings::default());
         assert_eq!(state.revision, 0, "before {kind:?}");

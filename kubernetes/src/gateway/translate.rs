@@ -12,16 +12,20 @@ mod references;
 mod rules;
 
 pub(super) use self::owners::HostnameOwners;
-use self::pass::Pass;
 pub(super) use self::pass::TranslationCache;
+use self::pass::TranslationPass;
 use super::objects::Objects;
-use super::outcome::{Fault, Outcome, Verdict};
+use super::outcome::{ConditionFault, ObjectVerdict, TranslationOutcome};
 use super::resources::CONTROLLER;
-use super::resources::condition::Reason;
+use super::resources::condition::ConditionReason;
 use super::settings::GatewaySettings;
 
-pub(super) fn translate(objects: &Objects, settings: &GatewaySettings, cache: &mut TranslationCache) -> Outcome {
-    let mut pass = Pass::new(objects, settings, cache);
+pub(super) fn translate(
+    objects: &Objects,
+    settings: &GatewaySettings,
+    cache: &mut TranslationCache,
+) -> TranslationOutcome {
+    let mut pass = TranslationPass::new(objects, settings, cache);
     judge_classes(&mut pass);
     gateways::translate(&mut pass);
     mesh::translate(&mut pass);
@@ -31,18 +35,19 @@ pub(super) fn translate(objects: &Objects, settings: &GatewaySettings, cache: &m
     pass.outcome
 }
 
-fn judge_classes(pass: &mut Pass<'_>) {
+fn judge_classes(pass: &mut TranslationPass<'_>) {
     for class in pass.objects.gateway_classes.iter().filter(|class| class.spec.controller_name == CONTROLLER) {
         let why = "a class takes no parameters; use the chart's values, or the parameters of each Gateway";
-        let refusal = class.spec.parameters_ref.is_some().then(|| Fault::new(Reason::InvalidParameters, why));
-        pass.outcome.verdicts.insert(class.meta.id(), Verdict::Class(refusal));
+        let refusal =
+            class.spec.parameters_ref.is_some().then(|| ConditionFault::new(ConditionReason::InvalidParameters, why));
+        pass.outcome.verdicts.insert(class.meta.id(), ObjectVerdict::Class(refusal));
     }
 }
 
-fn judge_policies(pass: &mut Pass<'_>) {
+fn judge_policies(pass: &mut TranslationPass<'_>) {
     for policy in pass.objects.backend_tls_policies.iter() {
         let ancestors = pass.backends.judge(policy, &pass.outcome.proxies);
-        pass.outcome.verdicts.insert(policy.meta.id(), Verdict::Policy(ancestors));
+        pass.outcome.verdicts.insert(policy.meta.id(), ObjectVerdict::Policy(ancestors));
     }
 
     pass.policies.judge(pass.objects, &mut pass.outcome);

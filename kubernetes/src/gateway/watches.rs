@@ -8,9 +8,9 @@ use overlay_routes::kubernetes::lenient;
 use super::kind::Kind;
 use super::object::RawObject;
 use super::resources::builtin::Crd;
-use super::state::Controller;
+use super::state::GatewayController;
 use crate::api;
-use crate::watch::{Event, Watcher};
+use crate::watch::{ApiWatcher, CollectionEvent};
 
 /// How often a missing CRD is looked for. Only the controllers ask.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
@@ -18,7 +18,7 @@ const LOOK_EVERY: Duration = Duration::from_secs(5);
 const MESH_KINDS: [Kind; 6] =
     [Kind::HttpRoute, Kind::GrpcRoute, Kind::ReferenceGrant, Kind::RoutePolicy, Kind::Service, Kind::ConfigMap];
 
-pub(super) async fn follow(controller: &Controller, watcher: &Watcher, kind: Kind) -> Infallible {
+pub(super) async fn follow(controller: &GatewayController, watcher: &ApiWatcher, kind: Kind) -> Infallible {
     let settings = &controller.settings;
     if settings.is_mesh_only && !MESH_KINDS.contains(&kind) {
         controller.change(|state| state.objects.set_absent(kind));
@@ -54,9 +54,9 @@ pub(super) async fn follow(controller: &Controller, watcher: &Watcher, kind: Kin
     }
 }
 
-fn handle_event(controller: &Controller, kind: Kind, version: &'static str, event: Event<RawObject>) {
+fn handle_event(controller: &GatewayController, kind: Kind, version: &'static str, event: CollectionEvent<RawObject>) {
     controller.change(|state| {
-        if !matches!(event, Event::Init | Event::Lost) {
+        if !matches!(event, CollectionEvent::Init | CollectionEvent::Lost) {
             state.role.handle_api_response(Instant::now());
         }
         state.role.progress.handle_event(kind.name(), &event);
@@ -65,7 +65,7 @@ fn handle_event(controller: &Controller, kind: Kind, version: &'static str, even
 }
 
 /// Whether the CRD may exist in a version that is understood.
-async fn has_crd(watcher: &Watcher, kind: Kind) -> bool {
+async fn has_crd(watcher: &ApiWatcher, kind: Kind) -> bool {
     let crds = kube::core::Request::new("/apis/apiextensions.k8s.io/v1/customresourcedefinitions");
     let Ok(request) = crds.get(&format!("{}.{}", kind.plural(), kind.group()), &kube::api::GetParams::default()) else {
         return false;

@@ -11,18 +11,18 @@ use overlay_routes::kubernetes::Key;
 use serde_json::{Value, json};
 
 pub(super) use self::deployment::ControllerEndpoint;
-use self::deployment::Deployment;
-pub(super) use self::manifest::{APPLIED, Manifest};
+use self::deployment::ProxyDeployment;
+pub(super) use self::manifest::{APPLIED, WorkloadManifest};
 use super::addresses::HOST_PORTS;
 use super::classes::CLASS_ANNOTATION;
 use super::kind::{Kind, PROXY_LABEL};
-use super::object::{Gateway, Metadata};
+use super::object::{Gateway, KubeMetadata};
 use super::objects::Objects;
-use super::outcome::Proxies;
+use super::outcome::ProxyGroup;
 use super::proxy_names::label_value;
 pub(super) use super::proxy_names::{hash, name_for};
 use super::settings::GatewaySettings;
-use super::shape::{Entries, Shape};
+use super::shape::{StringMap, WorkloadShape};
 
 /// The kinds of the objects, in the order in which they are made.
 pub(super) const KINDS: [Kind; 4] = [Kind::ServiceAccount, Kind::Service, Kind::Deployment, Kind::DisruptionBudget];
@@ -31,23 +31,23 @@ const GATEWAY_LABEL: &str = "gateway.networking.k8s.io/gateway-name";
 const CLASS_LABEL: &str = "gateway.networking.k8s.io/gateway-class-name";
 
 /// The inputs for the objects of one set of proxies.
-pub(super) struct Workload<'a> {
+pub(super) struct ProxyWorkload<'a> {
     objects: &'a Objects,
     key: &'a Key,
-    proxies: &'a Proxies,
-    shape: &'a Shape,
+    proxies: &'a ProxyGroup,
+    shape: &'a WorkloadShape,
     /// `None` for the proxies of a class.
     gateway: Option<&'a Gateway>,
     settings: &'a GatewaySettings,
     controller: ControllerEndpoint<'a>,
 }
 
-impl<'a> Workload<'a> {
+impl<'a> ProxyWorkload<'a> {
     /// Returns `None` if the Gateway is gone or its parameters are invalid. The objects then stay as they are.
     pub(super) fn new(
         objects: &'a Objects,
         key: &'a Key,
-        proxies: &'a Proxies,
+        proxies: &'a ProxyGroup,
         settings: &'a GatewaySettings,
         controller: ControllerEndpoint<'a>,
     ) -> Option<Self> {
@@ -59,7 +59,7 @@ impl<'a> Workload<'a> {
     }
 
     /// The object of one of the [`KINDS`]; `None` if there should be none.
-    pub(super) fn manifest(&self, kind: Kind) -> Option<Manifest> {
+    pub(super) fn manifest(&self, kind: Kind) -> Option<WorkloadManifest> {
         let Self { proxies, shape, settings, controller, .. } = *self;
         let selector = &json!({ PROXY_LABEL: self.key.name });
         let mut object =
@@ -71,7 +71,8 @@ impl<'a> Workload<'a> {
                 service::defaults(&shape.service)
             }
             Kind::Deployment => {
-                let deployment = Deployment { name: &self.key.name, selector, proxies, shape, settings, controller };
+                let deployment =
+                    ProxyDeployment { name: &self.key.name, selector, proxies, shape, settings, controller };
                 let pod_metadata = json!({ "labels": self.labels(kind), "annotations": self.annotations(kind) });
                 object["spec"] = deployment.spec(self.objects, pod_metadata);
                 deployment.defaults()
@@ -93,7 +94,7 @@ impl<'a> Workload<'a> {
                 Vec::new()
             }
         };
-        Some(Manifest::new(object, defaults))
+        Some(WorkloadManifest::new(object, defaults))
     }
 
     fn metadata(&self, kind: Kind) -> Value {
@@ -109,7 +110,7 @@ impl<'a> Workload<'a> {
         metadata
     }
 
-    fn labels(&self, kind: Kind) -> Entries {
+    fn labels(&self, kind: Kind) -> StringMap {
         let mut labels = self.gateway.map(|gateway| gateway.spec.infrastructure.labels.clone()).unwrap_or_default();
         if kind == Kind::Service {
             labels.extend(self.shape.service.labels.clone());
@@ -124,10 +125,10 @@ impl<'a> Workload<'a> {
         labels
     }
 
-    fn annotations(&self, kind: Kind) -> Entries {
+    fn annotations(&self, kind: Kind) -> StringMap {
         let mut annotations = match self.gateway {
             Some(gateway) => gateway.spec.infrastructure.annotations.clone(),
-            None => Entries::from([(CLASS_ANNOTATION.to_owned(), self.proxies.owner.key.name.clone())]),
+            None => StringMap::from([(CLASS_ANNOTATION.to_owned(), self.proxies.owner.key.name.clone())]),
         };
         if kind != Kind::Service {
             return annotations;
@@ -157,7 +158,7 @@ impl<'a> Workload<'a> {
     }
 }
 
-fn owner_reference(owner: &Metadata) -> Value {
+fn owner_reference(owner: &KubeMetadata) -> Value {
     json!({
         "apiVersion": owner.kind.api_version("v1"),
         "kind": owner.kind.name(),

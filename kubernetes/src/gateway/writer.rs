@@ -15,15 +15,15 @@ use futures_util::future::join_all;
 use kube::Client;
 use tokio::time::{sleep, timeout};
 
-use self::changes::{Action, Change};
-use self::request::{Write, WriteError};
+use self::changes::{ObjectChange, WriteAction};
+use self::request::{ApiWrite, WriteError};
 use super::kind::{Kind, ObjectId};
 use super::objects::Objects;
-use super::outcome::Verdict;
-use super::state::{Controller, State};
+use super::outcome::ObjectVerdict;
+use super::state::{ControllerState, GatewayController};
 use super::status::GracePeriod;
 use super::workload;
-use crate::events::Events;
+use crate::events::EventRecorder;
 
 /// The time that proxies get to connect to a new leader or after a lost session, before a status says that there are none.
 const GRACE_PERIOD: Duration = Duration::from_secs(5);
@@ -41,17 +41,17 @@ const MAX_IN_FLIGHT: usize = 8;
 /// The most Ingresses that get a lesser warning: about as many events as can be written before they are due again.
 const MAX_WARNINGS: usize = 512;
 
-pub(super) struct Writer<'a> {
-    pub(super) controller: &'a Controller,
+pub(super) struct ApiWriter<'a> {
+    pub(super) controller: &'a GatewayController,
     pub(super) client: Client,
     /// The events about refused Ingresses. They have their own queue, so that many warnings delay no refusal.
-    pub(super) refusals: Events,
-    pub(super) warnings: Events,
+    pub(super) refusals: EventRecorder,
+    pub(super) warnings: EventRecorder,
     /// The controller's certificate, in PEM.
     pub(super) certificate: &'a str,
 }
 
-impl Writer<'_> {
+impl ApiWriter<'_> {
     pub(super) async fn run(self) -> Infallible {
         loop {
             self.write_while_leading().await;
@@ -105,7 +105,7 @@ impl Writer<'_> {
         let _ = timeout(at_most, self.controller.may_write.notified()).await;
     }
 
-    fn due_writes(&self, recent: &mut RecentWrites, grace_period: GracePeriod) -> Vec<Write> {
+    fn due_writes(&self, recent: &mut RecentWrites, grace_period: GracePeriod) -> Vec<ApiWrite> {
         let mut state = self.controller.state.borrow_mut();
         recent.remove_expired();
 
@@ -117,7 +117,7 @@ impl Writer<'_> {
                 still_failing.insert(change.object.clone());
             }
             if recent.admit(&change, &state.objects) {
-                writes.push(Write { change, version });
+                writes.push(ApiWrite { change, version });
             }
             if writes.len() == MAX_BATCH {
                 return writes;
@@ -136,7 +136,7 @@ impl Writer<'_> {
 
         let mut warned = 0;
         for ingress in state.objects.ingresses.iter() {
-            let Some(Verdict::Ingress { verdict, .. }) = state.outcome.verdicts.get(&ingress.meta.id()) else {
+            let Some(ObjectVerdict::Ingress { verdict, .. }) = state.outcome.verdicts.get(&ingress.meta.id()) else {
                 continue;
             };
 
@@ -153,14 +153,14 @@ impl Writer<'_> {
         }
     }
 
-    fn handle_result(&self, change: &Change, result: Result<(), WriteError>, recent: &mut RecentWrites) {
+    fn handle_result(&self, change: &ObjectChange, result: Result<(), WriteError>, recent: &mut RecentWrites) {
         // One of our own objects may be deleted again before the watch has shown it.
-        let is_own_object = !matches!(change.action, Action::PatchStatus(_));
+        let is_own_object = !matches!(change.action, WriteAction::PatchStatus(_));
         if result.is_err() || is_own_object {
             recent.allow_retry(&change.object);
         }
 
-        let State { write_errors, outcome, .. } = &mut *self.controller.state.borrow_mut();
+        let ControllerState { write_errors, outcome, .. } = &mut *self.controller.state.borrow_mut();
         let Err(error) = result else {
             write_errors.remove(&change.object);
             return;
@@ -190,13 +190,15 @@ struct LastWrite {
 
 impl RecentWrites {
     /// Records a change as sent, unless it repeats the last one or comes too soon after it.
-    fn admit(&mut self, change: &Change, objects: &Objects) -> bool {
+    fn admit(&mut self, change: &ObjectChange, objects: &Objects) -> bool {
         let existing = objects.metadata(change.object.kind, &change.object.key);
         let version = existing.map(|object| object.resource_version.clone()).unwrap_or_default();
         let digest = match &change.action {
-            Action::PatchStatus(body) | Action::Create(body) | Action::Apply(body) => workload::hash(&body.to_string()),
-            Action::ApplyUnlessForeign(manifest) => manifest.hash.clone(),
-            Action::Delete { uid } => uid.clone(),
+            WriteAction::PatchStatus(body) | WriteAction::Create(body) | WriteAction::Apply(body) => {
+                workload::hash(&body.to_string())
+            }
+            WriteAction::ApplyUnlessForeign(manifest) => manifest.hash.clone(),
+            WriteAction::Delete { uid } => uid.clone(),
         };
 
         if let Some(last) = self.0.get(&change.object) {

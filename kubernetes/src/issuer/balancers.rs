@@ -25,14 +25,14 @@ use serde_json::{Value, json};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
-use self::allocator::{AllocationInputs, Allocator, Change, Plan};
-use self::claim::{Claim, list};
-use super::cluster::{Cluster, Nodes, request};
+use self::allocator::{AddressAllocator, AllocationInputs, AllocationPlan, ServiceStatusChange};
+use self::claim::{AddressClaim, list};
+use super::cluster::{ClusterContext, NodesByName, request};
 use crate::api;
-use crate::edge::{self, Pool};
-use crate::events::{self, Events};
+use crate::edge::{self, AddressPool};
+use crate::events::{self, EventRecorder};
 use crate::policies::key_of;
-use crate::watch::{Collection, Event, Follower};
+use crate::watch::{CollectionEvent, ResourceCollection, WatchLoop};
 
 /// The shortest and the longest time between two rounds. A round notices changed Nodes and repeats failed writes.
 const ROUND_GAP: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
@@ -42,23 +42,23 @@ const PAGE_OBJECTS: u32 = 100;
 const MAX_WARNINGS: usize = 100;
 
 /// The reduced objects of one kind, by key; `None` until they have been listed.
-type Listed<T> = Mutex<Option<BTreeMap<String, T>>>;
+type ObjectCache<T> = Mutex<Option<BTreeMap<String, T>>>;
 
 /// The objects that the watches have delivered.
 #[derive(Default)]
-struct Objects {
-    pools: Listed<Pool>,
-    egress: Listed<Vec<IpAddr>>,
-    services: Listed<Claim>,
+struct AllocatorObjects {
+    pools: ObjectCache<AddressPool>,
+    egress: ObjectCache<Vec<IpAddr>>,
+    services: ObjectCache<AddressClaim>,
     changed: Notify,
 }
 
 /// Runs a round after every change, for ever.
-pub(super) async fn run(cluster: &Cluster) {
-    let (objects, watcher) = (Objects::default(), &cluster.watcher);
-    let ours = |plural| Collection::new(edge::API_VERSION, plural);
+pub(super) async fn run(cluster: &ClusterContext) {
+    let (objects, watcher) = (AllocatorObjects::default(), &cluster.watcher);
+    let ours = |plural| ResourceCollection::new(edge::API_VERSION, plural);
     // The agents report the errors in these objects.
-    let pool = |object: &Value| Some(Pool::of(object, &mut Vec::new()));
+    let pool = |object: &Value| Some(AddressPool::of(object, &mut Vec::new()));
     let egress = |object: &Value| Some(edge::egress_addresses(object));
     tokio::join!(
         objects.watch(watcher.watch_loop("watch AddressPools"), ours(edge::POOLS), &objects.pools, pool),
@@ -68,18 +68,23 @@ pub(super) async fn run(cluster: &Cluster) {
             &objects.egress,
             egress
         ),
-        objects.watch(watcher.watch_loop("watch Services"), Collection::of::<Service>(), &objects.services, Claim::of),
+        objects.watch(
+            watcher.watch_loop("watch Services"),
+            ResourceCollection::of::<Service>(),
+            &objects.services,
+            AddressClaim::of
+        ),
         keep_assigning(cluster, &objects),
     );
 }
 
-impl Objects {
+impl AllocatorObjects {
     /// Follows one kind.
     async fn watch<T>(
         &self,
-        follower: Follower<'_>,
-        collection: Collection,
-        kept: &Listed<T>,
+        follower: WatchLoop<'_>,
+        collection: ResourceCollection,
+        kept: &ObjectCache<T>,
         reduce: impl Fn(&Value) -> Option<T>,
     ) {
         let key = |object: &DynamicObject| {
@@ -90,20 +95,20 @@ impl Objects {
             (key(&object), reduce(&json!(object)))
         };
         let mut listed = BTreeMap::new();
-        let handle = |event: Event<DynamicObject>| {
+        let handle = |event: CollectionEvent<DynamicObject>| {
             let (key, value) = match event {
-                Event::Init => return listed.clear(),
-                Event::InitApply(object) => {
+                CollectionEvent::Init => return listed.clear(),
+                CollectionEvent::InitApply(object) => {
                     let (key, value) = read(object);
                     return listed.extend(value.map(|value| (key, value)));
                 }
-                Event::Bookmark(_) | Event::Lost => return,
-                Event::InitDone(_) => {
+                CollectionEvent::Bookmark(_) | CollectionEvent::Lost => return,
+                CollectionEvent::InitDone(_) => {
                     *kept.lock() = Some(std::mem::take(&mut listed));
                     return self.changed.notify_one();
                 }
-                Event::Apply(object) => read(object),
-                Event::Delete(object) => (key(&object), None),
+                CollectionEvent::Apply(object) => read(object),
+                CollectionEvent::Delete(object) => (key(&object), None),
             };
             let has_changed = kept.lock().as_mut().is_some_and(|all| match value {
                 Some(value) => {
@@ -120,7 +125,7 @@ impl Objects {
     }
 
     /// The next plan; `None` until every kind has been listed.
-    fn plan(&self, allocator: &mut Allocator, nodes: &Nodes) -> Option<Plan> {
+    fn plan(&self, allocator: &mut AddressAllocator, nodes: &NodesByName) -> Option<AllocationPlan> {
         let (pools, egress, services) = (self.pools.lock(), self.egress.lock(), self.services.lock());
         let [pools, _] = edge::split_active_pools(pools.as_ref()?.iter().map(|(name, pool)| (name.as_str(), pool)));
         let inputs = AllocationInputs {
@@ -137,10 +142,10 @@ fn owners<'a>(all: impl Iterator<Item = (&'a String, &'a Vec<IpAddr>)>) -> BTree
     all.flat_map(|(name, addresses)| addresses.iter().map(move |address| (*address, name.as_str()))).collect()
 }
 
-async fn keep_assigning(cluster: &Cluster, objects: &Objects) {
-    let mut allocator = Allocator::default();
+async fn keep_assigning(cluster: &ClusterContext, objects: &AllocatorObjects) {
+    let mut allocator = AddressAllocator::default();
     // Each kind of event has its own queue, so that many waiting Services cannot hold up other events.
-    let queue = || Events::start(cluster.client.clone(), "overlay-issuer", &cluster.settings.node_name);
+    let queue = || EventRecorder::start(cluster.client.clone(), "overlay-issuer", &cluster.settings.node_name);
     let (notices, warnings) = (queue(), queue());
     let own_node = events::node(&cluster.settings.node_name);
     loop {
@@ -181,7 +186,7 @@ async fn keep_assigning(cluster: &Cluster, objects: &Objects) {
 }
 
 /// Writes a Service's status. Returns `false` if the Service has changed or is gone, which its watch is about to show.
-async fn write(client: &Client, change: &Change) -> Result<bool, ApiError> {
+async fn write(client: &Client, change: &ServiceStatusChange) -> Result<bool, ApiError> {
     let [namespace, name] = [&change.service.namespace, &change.service.name].map(|it| it.as_deref().unwrap_or(""));
     let services =
         Api::<DynamicObject>::namespaced_with(client.clone(), namespace, &ApiResource::erase::<Service>(&()));
@@ -196,7 +201,10 @@ async fn write(client: &Client, change: &Change) -> Result<bool, ApiError> {
     request("write the status of Services", call).await
 }
 
-fn record_events(events: &Events, Change { service, assigned, released, .. }: &Change) {
+fn record_events(
+    events: &EventRecorder,
+    ServiceStatusChange { service, assigned, released, .. }: &ServiceStatusChange,
+) {
     let released =
         released.iter().map(|(address, why)| ("OverlayAddressReleased", format!("Released {address}: {why}")));
     let assigned = (!assigned.is_empty()).then(|| ("OverlayAddressAssigned", format!("Assigned {}", list(assigned))));

@@ -16,14 +16,14 @@ use serde_json::json;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::timeout;
 
-use crate::admission::node::NodeInfo;
-use crate::admission::{CONFIG_MAP, Published};
+use crate::admission::node::NodeSummary;
+use crate::admission::{CONFIG_MAP, IssuerConfigMap};
 use crate::api;
-use crate::daemon::Daemon;
-use crate::events::{self, Events};
-use crate::problems::Problems;
-use crate::settings::Settings;
-use crate::watch::{Collection, Event, Watcher};
+use crate::daemon::DaemonClient;
+use crate::events::{self, EventRecorder};
+use crate::problems::ProblemRegistry;
+use crate::settings::EnvSettings;
+use crate::watch::{ApiWatcher, CollectionEvent, ResourceCollection};
 
 /// How long a request to the API server may take. overlayd waits 8 s for a write to the Secret.
 const API_TIMEOUT: Duration = Duration::from_secs(5);
@@ -31,16 +31,16 @@ const API_TIMEOUT: Duration = Duration::from_secs(5);
 const ADMISSIONS: usize = 8;
 
 /// The Nodes by name.
-pub(super) type Nodes = Arc<BTreeMap<String, NodeInfo>>;
+pub(super) type NodesByName = Arc<BTreeMap<String, NodeSummary>>;
 
 /// The state that the issuer's tasks share.
-pub(super) struct Cluster {
-    pub(super) settings: Settings,
+pub(super) struct ClusterContext {
+    pub(super) settings: EnvSettings,
     pub(super) client: Client,
-    pub(super) daemon: Daemon,
-    pub(super) events: Events,
-    pub(super) problems: Problems,
-    pub(super) watcher: Watcher,
+    pub(super) daemon: DaemonClient,
+    pub(super) events: EventRecorder,
+    pub(super) problems: ProblemRegistry,
+    pub(super) watcher: ApiWatcher,
     /// The metrics that the tasks keep for the Prometheus page.
     pub(super) metrics: Mutex<IssuerMetrics>,
     /// Why no node can be admitted at present.
@@ -52,16 +52,16 @@ pub(super) struct Cluster {
     /// Notified when a Node or the ledger has changed.
     pub(super) changed: Notify,
     /// `None` until they have been listed completely.
-    nodes: watch::Sender<Option<Nodes>>,
+    nodes: watch::Sender<Option<NodesByName>>,
 }
 
-impl Cluster {
-    pub(super) fn new(settings: Settings) -> Result<Self, ApiError> {
-        let (client, problems) = (api::connect(&settings)?, Problems::default());
+impl ClusterContext {
+    pub(super) fn new(settings: EnvSettings) -> Result<Self, ApiError> {
+        let (client, problems) = (api::connect(&settings)?, ProblemRegistry::default());
         Ok(Self {
-            daemon: Daemon::new(&settings.socket),
-            events: Events::start(client.clone(), "overlay-issuer", &settings.node_name),
-            watcher: Watcher::new(client.clone(), problems.clone()),
+            daemon: DaemonClient::new(&settings.socket),
+            events: EventRecorder::start(client.clone(), "overlay-issuer", &settings.node_name),
+            watcher: ApiWatcher::new(client.clone(), problems.clone()),
             problems,
             metrics: Mutex::default(),
             blocker: Mutex::new(Some(starting())),
@@ -77,29 +77,31 @@ impl Cluster {
     /// Keeps the Nodes up to date, for ever.
     pub(super) async fn watch_nodes(&self) {
         let mut listed = BTreeMap::new();
-        let handle = |event: Event<Node>| {
+        let handle = |event: CollectionEvent<Node>| {
             let has_changed = match event {
-                Event::Init => return listed.clear(),
-                Event::InitApply(node) => {
-                    let node = NodeInfo::of(&node);
+                CollectionEvent::Init => return listed.clear(),
+                CollectionEvent::InitApply(node) => {
+                    let node = NodeSummary::of(&node);
                     return drop(listed.insert(node.name.clone(), node));
                 }
-                Event::Bookmark(_) | Event::Lost => false,
-                Event::InitDone(_) => {
+                CollectionEvent::Bookmark(_) | CollectionEvent::Lost => false,
+                CollectionEvent::InitDone(_) => {
                     self.nodes.send_replace(Some(Arc::new(std::mem::take(&mut listed))));
                     true
                 }
-                Event::Apply(node) => self.edit(|nodes| {
-                    let node = NodeInfo::of(&node);
+                CollectionEvent::Apply(node) => self.edit(|nodes| {
+                    let node = NodeSummary::of(&node);
                     nodes.insert(node.name.clone(), node.clone()) != Some(node)
                 }),
-                Event::Delete(node) => self.edit(|nodes| nodes.remove(&NodeInfo::of(&node).name).is_some()),
+                CollectionEvent::Delete(node) => {
+                    self.edit(|nodes| nodes.remove(&NodeSummary::of(&node).name).is_some())
+                }
             };
             if has_changed {
                 self.changed.notify_one();
             }
         };
-        self.watcher.watch_loop("watch Nodes").run(Collection::of::<Node>(), handle).await;
+        self.watcher.watch_loop("watch Nodes").run(ResourceCollection::of::<Node>(), handle).await;
     }
 
     pub(super) fn metrics(&self) -> ProgramMetrics {
@@ -108,7 +110,7 @@ impl Cluster {
     }
 
     /// All Nodes as they were last seen.
-    pub(super) async fn nodes(&self) -> Result<Nodes, ApiError> {
+    pub(super) async fn nodes(&self) -> Result<NodesByName, ApiError> {
         let mut nodes = self.nodes.subscribe();
         let listed = timeout(API_TIMEOUT, nodes.wait_for(Option::is_some)).await;
         listed.ok().and_then(|nodes| nodes.ok()?.clone()).ok_or_else(|| {
@@ -123,16 +125,16 @@ impl Cluster {
     }
 
     /// A Node as it is now.
-    pub(super) async fn node(&self, name: &str) -> Result<NodeInfo, ApiError> {
+    pub(super) async fn node(&self, name: &str) -> Result<NodeSummary, ApiError> {
         let node = request("get Nodes", Api::<Node>::all(self.client.clone()).get_opt(name)).await?;
-        node.as_ref().map(NodeInfo::of).ok_or_else(|| {
+        node.as_ref().map(NodeSummary::of).ok_or_else(|| {
             let next = "restart its kubelet, which creates the Node again";
             ApiError::new(Code::JoinRefused, format!("the Node {name} does not exist"), "it was deleted", next)
         })
     }
 
     /// Writes the issuer's ConfigMap, unless it has these values already.
-    pub(super) async fn publish(&self, published: &Published) -> Result<(), ApiError> {
+    pub(super) async fn publish(&self, published: &IssuerConfigMap) -> Result<(), ApiError> {
         let maps = Api::<ConfigMap>::namespaced(self.client.clone(), &self.settings.namespace);
         let present = request("get the ConfigMap overlay-issuer", maps.get_opt(CONFIG_MAP)).await?;
         let present = present.ok_or_else(|| missing("ConfigMap", CONFIG_MAP))?.data.unwrap_or_default();
@@ -150,7 +152,7 @@ impl Cluster {
         self.events.normal(&events::node(node), reason, message);
     }
 
-    fn edit(&self, change: impl FnOnce(&mut BTreeMap<String, NodeInfo>) -> bool) -> bool {
+    fn edit(&self, change: impl FnOnce(&mut BTreeMap<String, NodeSummary>) -> bool) -> bool {
         self.nodes.send_if_modified(|nodes| nodes.as_mut().is_some_and(|nodes| change(Arc::make_mut(nodes))))
     }
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use overlay_control::api::LedgerNode;
 use overlay_wire::{HostId, Prefix};
 
-use crate::admission::node::NodeInfo;
+use crate::admission::node::NodeSummary;
 use crate::api::outermost;
 
 /// How many gateways there are at most.
@@ -16,16 +16,16 @@ const NOT_READY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Tracks how long gateways have been NotReady.
 #[derive(Debug, Default)]
-pub(super) struct Chooser {
+pub(super) struct GatewayChooser {
     not_ready: BTreeMap<HostId, Instant>,
 }
 
-impl Chooser {
+impl GatewayChooser {
     /// Chooses the gateways. If any Node is labelled, only labelled ones are.
-    pub(super) fn choose(&mut self, members: &[LedgerNode], nodes: &[&NodeInfo], now: Instant) -> Vec<HostId> {
+    pub(super) fn choose(&mut self, members: &[LedgerNode], nodes: &[&NodeSummary], now: Instant) -> Vec<HostId> {
         let is_restricted = nodes.iter().any(|node| node.is_labelled);
         let eligible = nodes.iter().filter(|node| node.is_labelled || !is_restricted);
-        let eligible: BTreeMap<&str, &NodeInfo> =
+        let eligible: BTreeMap<&str, &NodeSummary> =
             eligible.map(|node| (node.certificate_info.label.as_str(), *node)).collect();
         let before = std::mem::take(&mut self.not_ready);
         let mut ranked = Vec::new();
@@ -63,12 +63,12 @@ mod tests {
     use super::*;
 
     /// Five Ready nodes, numbered by age.
-    fn nodes() -> Vec<NodeInfo> {
-        (0..5).map(|number| NodeInfo::example(&format!("n{number}"), number, &[])).collect()
+    fn nodes() -> Vec<NodeSummary> {
+        (0..5).map(|number| NodeSummary::example(&format!("n{number}"), number, &[])).collect()
     }
 
-    fn choose(chooser: &mut Chooser, nodes: &[NodeInfo], gateways: &[u8], now: Instant) -> Vec<u8> {
-        let member = |(number, node): (u8, NodeInfo)| LedgerNode {
+    fn choose(chooser: &mut GatewayChooser, nodes: &[NodeSummary], gateways: &[u8], now: Instant) -> Vec<u8> {
+        let member = |(number, node): (u8, NodeSummary)| LedgerNode {
             host: HostId([number; 16]),
             node: node.certificate_info,
             is_gateway: gateways.contains(&number),
@@ -82,7 +82,7 @@ mod tests {
 
     #[test]
     fn gateways_stay_and_the_oldest_ready_nodes_fill_the_gaps() {
-        let (mut chooser, mut nodes, now) = (Chooser::default(), nodes(), Instant::now());
+        let (mut chooser, mut nodes, now) = (GatewayChooser::default(), nodes(), Instant::now());
         assert_eq!(choose(&mut chooser, &nodes, &[], now), [0, 1, 2]);
         assert_eq!(choose(&mut chooser, &nodes, &[2, 3, 4], now), [2, 3, 4]);
         nodes[0].is_ready = false;
@@ -92,7 +92,7 @@ mod tests {
 
     #[test]
     fn gateway_that_stays_not_ready_is_replaced_if_another_node_can_be_had() {
-        let (mut chooser, mut nodes, now) = (Chooser::default(), nodes(), Instant::now());
+        let (mut chooser, mut nodes, now) = (GatewayChooser::default(), nodes(), Instant::now());
         nodes[1].is_ready = false;
         assert_eq!(choose(&mut chooser, &nodes, &[0, 1, 2], now), [0, 1, 2]);
         assert_eq!(choose(&mut chooser, &nodes[..3], &[0, 1, 2], now + NOT_READY_TIMEOUT), [0, 1, 2]);
@@ -111,6 +111,6 @@ mod tests {
     fn labelled_nodes_are_the_only_gateways() {
         let mut nodes = nodes();
         nodes[4].is_labelled = true;
-        assert_eq!(choose(&mut Chooser::default(), &nodes, &[0, 1, 2], Instant::now()), [4]);
+        assert_eq!(choose(&mut GatewayChooser::default(), &nodes, &[0, 1, 2], Instant::now()), [4]);
     }
 }

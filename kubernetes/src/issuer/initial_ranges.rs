@@ -5,8 +5,8 @@ use kube::Api;
 use overlay_control::{ApiError, Code};
 use overlay_wire::Prefix;
 
-use super::cluster::{Cluster, request};
-use crate::admission::node::NodeInfo;
+use super::cluster::{ClusterContext, request};
+use crate::admission::node::NodeSummary;
 use crate::api;
 use crate::settings::parse_ranges;
 
@@ -16,7 +16,7 @@ const K3S_PODS: &str = "10.42.0.0/16";
 const OUTSIDE_POOLS: &str = "10.219.0.0/16 172.29.0.0/16 100.119.0.0/16 fd6f:766c:6f75::/48";
 
 /// The pod ranges and the pool for outside members.
-pub(super) async fn ranges(cluster: &Cluster) -> Result<(Vec<Prefix>, Vec<Prefix>), ApiError> {
+pub(super) async fn ranges(cluster: &ClusterContext) -> Result<(Vec<Prefix>, Vec<Prefix>), ApiError> {
     let (settings, nodes) = (&cluster.settings, cluster.nodes().await?);
     let mut stated = settings.pod_ranges.clone();
     if stated.is_empty() {
@@ -44,7 +44,7 @@ fn pod_subnet(configuration: &str) -> Option<Vec<Prefix>> {
 }
 
 /// The stated ranges, or else that of k3s. They must hold the podCIDRs of the issuer's own node.
-fn pod_ranges(stated: Vec<Prefix>, own: &NodeInfo) -> Result<Vec<Prefix>, ApiError> {
+fn pod_ranges(stated: Vec<Prefix>, own: &NodeSummary) -> Result<Vec<Prefix>, ApiError> {
     let is_guess = stated.is_empty();
     let ranges = if is_guess { parse_ranges(K3S_PODS).unwrap_or_default() } else { stated };
     super::review::check_subnets(own, [], &ranges)?;
@@ -109,11 +109,11 @@ mod tests {
 
     #[test]
     fn pod_range_must_hold_the_issuers_node() {
-        let node = |subnet| NodeInfo::example("n1", 0, &[subnet]);
+        let node = |subnet| NodeSummary::example("n1", 0, &[subnet]);
         assert_eq!(pod_ranges(Vec::new(), &node("10.42.3.0/24")), Ok(ranges(K3S_PODS)));
         assert!(pod_ranges(Vec::new(), &node("10.244.0.0/24")).unwrap_err().why.contains("unknown"));
         assert!(pod_ranges(ranges("10.244.0.0/16"), &node("10.42.3.0/24")).unwrap_err().why.contains("outside"));
-        assert!(pod_ranges(Vec::new(), &NodeInfo::example("n1", 0, &[])).is_err());
+        assert!(pod_ranges(Vec::new(), &NodeSummary::example("n1", 0, &[])).is_err());
     }
 
     #[test]

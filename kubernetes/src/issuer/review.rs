@@ -11,9 +11,9 @@ use overlay_control::{ApiError, Code};
 use overlay_wire::{HostId, Prefix};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use super::cluster::{Cluster, request};
-use crate::admission::node::{NodeInfo, label};
-use crate::admission::{self, Answer, NodeJoinRequest, call_daemon};
+use super::cluster::{ClusterContext, request};
+use crate::admission::node::{NodeSummary, label};
+use crate::admission::{self, NodeJoinRequest, NodeJoinResponse, call_daemon};
 use crate::events;
 use crate::problems::printable;
 
@@ -26,7 +26,7 @@ const USUAL_LENGTH: (u8, u8) = (24, 64);
 
 /// The objects that a token is bound to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Bearer {
+struct TokenBinding {
     node: String,
     node_uid: String,
     pod: String,
@@ -34,12 +34,12 @@ struct Bearer {
 }
 
 /// Answers a node.
-pub(super) async fn answer(cluster: Arc<Cluster>, request: NodeJoinRequest) -> Answer {
+pub(super) async fn answer(cluster: Arc<ClusterContext>, request: NodeJoinRequest) -> NodeJoinResponse {
     let binding = match authenticate(&cluster, &request.token).await {
         Ok(binding) => binding,
         Err(error) => {
             tracing::debug!(why = error.why, "{}", error.what);
-            return Answer::Refused(error);
+            return NodeJoinResponse::Refused(error);
         }
     };
     admit(&cluster, &binding, request.host).await.unwrap_or_else(|error| {
@@ -48,15 +48,15 @@ pub(super) async fn answer(cluster: Arc<Cluster>, request: NodeJoinRequest) -> A
             let message = format!("{}. Why: {}. Next: {}", error.what, error.why, error.next);
             cluster.events.warning(&events::node(&binding.node), "OverlayNodeRefused", &message);
         }
-        Answer::Refused(error)
+        NodeJoinResponse::Refused(error)
     })
 }
 
 /// Refuses a Node without podCIDRs, with one that takes a whole pod range, or with one that an older Node has a right to.
 /// The daemon refuses those outside the pod ranges.
 pub(super) fn check_subnets<'a>(
-    node: &NodeInfo,
-    all: impl IntoIterator<Item = &'a NodeInfo>,
+    node: &NodeSummary,
+    all: impl IntoIterator<Item = &'a NodeSummary>,
     ranges: &[Prefix],
 ) -> Result<(), ApiError> {
     if node.certificate_info.subnets.is_empty() {
@@ -69,7 +69,7 @@ pub(super) fn check_subnets<'a>(
         return Err(refusal(&node.name, why, "delete the Node, and create it again with a smaller podCIDR"));
     }
     let is_older =
-        |other: &&NodeInfo| other.name != node.name && (other.created, &other.name) < (node.created, &node.name);
+        |other: &&NodeSummary| other.name != node.name && (other.created, &other.name) < (node.created, &node.name);
     let fits = |subnet: &Prefix| ranges.iter().any(|range| range.covers(subnet)) && !is_too_large(subnet, ranges);
     let mut older: Vec<_> =
         all.into_iter().filter(is_older).filter(|other| other.certificate_info.subnets.iter().all(fits)).collect();
@@ -78,7 +78,7 @@ pub(super) fn check_subnets<'a>(
         return Ok(());
     }
     older.sort_by_key(|other| (other.created, &other.name));
-    let mut accepted: Vec<&NodeInfo> = Vec::new();
+    let mut accepted: Vec<&NodeSummary> = Vec::new();
     for other in older {
         if accepted.iter().any(|earlier| overlap(other, earlier).is_some()) {
             continue;
@@ -100,13 +100,13 @@ fn is_too_large(subnet: &Prefix, ranges: &[Prefix]) -> bool {
 }
 
 /// A podCIDR of each of two Nodes, if they overlap.
-fn overlap(node: &NodeInfo, other: &NodeInfo) -> Option<(Prefix, Prefix)> {
+fn overlap(node: &NodeSummary, other: &NodeSummary) -> Option<(Prefix, Prefix)> {
     let theirs =
         |subnet: &Prefix| other.certificate_info.subnets.iter().copied().find(|theirs| theirs.overlaps(subnet));
     node.certificate_info.subnets.iter().find_map(|subnet| Some((*subnet, theirs(subnet)?)))
 }
 
-async fn authenticate(cluster: &Cluster, token: &SecretText) -> Result<Bearer, ApiError> {
+async fn authenticate(cluster: &ClusterContext, token: &SecretText) -> Result<TokenBinding, ApiError> {
     let spec = TokenReviewSpec { audiences: Some(vec![AUDIENCE.to_owned()]), token: Some(token.reveal().to_owned()) };
     let (reviews, review) = (Api::all(cluster.client.clone()), TokenReview { spec, ..TokenReview::default() });
     let reviewed = request("create TokenReviews", reviews.create(&PostParams::default(), &review)).await?;
@@ -116,7 +116,7 @@ async fn authenticate(cluster: &Cluster, token: &SecretText) -> Result<Bearer, A
     })
 }
 
-fn binding(status: TokenReviewStatus, namespace: &str) -> Result<Bearer, String> {
+fn binding(status: TokenReviewStatus, namespace: &str) -> Result<TokenBinding, String> {
     if status.authenticated != Some(true) {
         return Err(status.error.unwrap_or_else(|| "the API server does not know it".to_owned()));
     }
@@ -135,7 +135,7 @@ fn binding(status: TokenReviewStatus, namespace: &str) -> Result<Bearer, String>
             Err(format!("it has no {name}; it must be bound to a pod on an existing Node, which takes Kubernetes 1.30"))
         }
     };
-    Ok(Bearer {
+    Ok(TokenBinding {
         node: field("node-name")?,
         node_uid: field("node-uid")?,
         pod: field("pod-name")?,
@@ -143,7 +143,11 @@ fn binding(status: TokenReviewStatus, namespace: &str) -> Result<Bearer, String>
     })
 }
 
-async fn admit(cluster: &Cluster, binding: &Bearer, host: Option<HostId>) -> Result<Answer, ApiError> {
+async fn admit(
+    cluster: &ClusterContext,
+    binding: &TokenBinding,
+    host: Option<HostId>,
+) -> Result<NodeJoinResponse, ApiError> {
     if let Some(blocker) = cluster.blocker.lock().clone() {
         return Err(ApiError { code: Code::NotReady.name().to_owned(), ..blocker });
     }
@@ -156,10 +160,10 @@ async fn admit(cluster: &Cluster, binding: &Bearer, host: Option<HostId>) -> Res
     let subnets = node.certificate_info.subnets.clone();
     // All admissions share one connection, so that a crowd of nodes leaves room on the control socket.
     match call_daemon(&cluster.daemon, NodeMembershipRequest::Admit { node: node.certificate_info, host }).await? {
-        NodeMembershipResponse::Member(contact) => Ok(Answer::Member(contact)),
+        NodeMembershipResponse::Member(contact) => Ok(NodeJoinResponse::Member(contact)),
         NodeMembershipResponse::Invitation(token) => {
             tracing::info!(node = node.name, "invited a node");
-            Ok(Answer::Invitation { token, subnets })
+            Ok(NodeJoinResponse::Invitation { token, subnets })
         }
         _ => Err(admission::unexpected()),
     }
@@ -174,7 +178,7 @@ fn try_acquire_permit<'a>(admissions: &'a Semaphore, node: &str) -> Result<Semap
 }
 
 /// The API server checks that a token's pod exists, but not that its Node does.
-fn check_binding(binding: &Bearer, pod: Option<&Pod>, node: &NodeInfo) -> Result<(), ApiError> {
+fn check_binding(binding: &TokenBinding, pod: Option<&Pod>, node: &NodeSummary) -> Result<(), ApiError> {
     let next = format!("wait up to 10 minutes for the kubelet to renew the token, or delete the pod {}", binding.pod);
     if label(&binding.node_uid) != node.certificate_info.label {
         return Err(refusal(&node.name, "its token is that of an earlier Node with this name".to_owned(), &next));
@@ -212,7 +216,7 @@ mod tests {
         })
     }
 
-    fn binding_of(review: Value) -> Result<Bearer, String> {
+    fn binding_of(review: Value) -> Result<TokenBinding, String> {
         binding(serde_json::from_value(review).unwrap(), "overlay-system")
     }
 
@@ -237,7 +241,7 @@ mod tests {
 
     #[test]
     fn token_of_an_earlier_node_or_another_pod_is_refused() {
-        let (binding, node) = (binding_of(review()).unwrap(), NodeInfo::example("n1", 0, &[]));
+        let (binding, node) = (binding_of(review()).unwrap(), NodeSummary::example("n1", 0, &[]));
         let pod = |uid: &str, node: &str| -> Pod {
             serde_json::from_value(json!({"metadata": {"uid": uid}, "spec": {"nodeName": node, "containers": []}}))
                 .unwrap()
@@ -246,18 +250,18 @@ mod tests {
         for other in [None, Some(pod("v", "n1")), Some(pod("u", "n2"))] {
             assert!(check_binding(&binding, other.as_ref(), &node).is_err());
         }
-        let earlier = Bearer { node_uid: "old".to_owned(), ..binding };
+        let earlier = TokenBinding { node_uid: "old".to_owned(), ..binding };
         assert!(check_binding(&earlier, Some(&pod("u", "n1")), &node).unwrap_err().why.contains("earlier Node"));
     }
 
     #[test]
     fn younger_of_two_overlapping_nodes_is_refused() {
         let nodes = [
-            NodeInfo::example("z", 1, &["10.42.1.0/24"]),
-            NodeInfo::example("a", 2, &["10.42.1.128/25", "fd42::/64"]),
-            NodeInfo::example("b", 2, &["10.42.2.0/24"]),
-            NodeInfo::example("c", 2, &["10.42.2.0/24"]),
-            NodeInfo::example("d", 0, &[]),
+            NodeSummary::example("z", 1, &["10.42.1.0/24"]),
+            NodeSummary::example("a", 2, &["10.42.1.128/25", "fd42::/64"]),
+            NodeSummary::example("b", 2, &["10.42.2.0/24"]),
+            NodeSummary::example("c", 2, &["10.42.2.0/24"]),
+            NodeSummary::example("d", 0, &[]),
         ];
         assert_eq!(accepted(&nodes, "10.42.0.0/16 fd42::/48"), [true, false, true, false, false]);
     }
@@ -265,22 +269,22 @@ mod tests {
     #[test]
     fn refused_node_stands_in_nobodys_way() {
         let nodes = [
-            NodeInfo::example("outside", 0, &["0.0.0.0/0"]),
-            NodeInfo::example("whole", 1, &["10.42.0.0/16"]),
-            NodeInfo::example("first", 2, &["10.42.1.0/24"]),
-            NodeInfo::example("overlapping", 3, &["10.42.0.0/17"]),
-            NodeInfo::example("last", 4, &["10.42.2.0/24"]),
+            NodeSummary::example("outside", 0, &["0.0.0.0/0"]),
+            NodeSummary::example("whole", 1, &["10.42.0.0/16"]),
+            NodeSummary::example("first", 2, &["10.42.1.0/24"]),
+            NodeSummary::example("overlapping", 3, &["10.42.0.0/17"]),
+            NodeSummary::example("last", 4, &["10.42.2.0/24"]),
         ];
         assert_eq!(accepted(&nodes, "10.42.0.0/16")[1..], [false, true, false, true]);
     }
 
     #[test]
     fn range_with_room_for_one_node_may_be_taken_whole() {
-        let node = NodeInfo::example("n1", 0, &["10.42.0.0/24", "fd42::/64"]);
+        let node = NodeSummary::example("n1", 0, &["10.42.0.0/24", "fd42::/64"]);
         assert_eq!(accepted(&[node], "10.42.0.0/24 fd42::/64"), [true]);
     }
 
-    fn accepted(nodes: &[NodeInfo], ranges: &str) -> Vec<bool> {
+    fn accepted(nodes: &[NodeSummary], ranges: &str) -> Vec<bool> {
         let ranges = crate::settings::parse_ranges(ranges).unwrap();
         nodes.iter().map(|node| check_subnets(node, nodes, &ranges).is_ok()).collect()
     }

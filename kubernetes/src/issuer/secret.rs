@@ -15,7 +15,7 @@ use overlay_control::{ApiError, Code};
 use serde_json::{Value, json};
 
 use super::cluster::{missing, request};
-use crate::settings::Settings;
+use crate::settings::EnvSettings;
 
 /// The Secret's name.
 const SECRET: &str = "overlay-authority";
@@ -27,7 +27,7 @@ const HOLDER_ANNOTATION: &str = "overlay/holder";
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// This pod's hold on the Secret.
-pub(super) struct Vault {
+pub(super) struct IssuerSecret {
     secrets: Api<Secret>,
     pods: Api<Pod>,
     pod: String,
@@ -36,8 +36,8 @@ pub(super) struct Vault {
     has_claimed: bool,
 }
 
-impl Vault {
-    pub(super) fn new(client: &Client, settings: &Settings) -> Self {
+impl IssuerSecret {
+    pub(super) fn new(client: &Client, settings: &EnvSettings) -> Self {
         Self {
             secrets: Api::namespaced(client.clone(), &settings.namespace),
             pods: Api::namespaced(client.clone(), &settings.namespace),

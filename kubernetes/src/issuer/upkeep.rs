@@ -14,11 +14,11 @@ use overlay_wire::membership::certificate::MAX_GRANTS;
 use overlay_wire::{HostId, Prefix};
 use tokio::time::{sleep, timeout};
 
-use super::cluster::{Cluster, Nodes, request};
-use super::gateways::{Chooser, fitting_ranges};
+use super::cluster::{ClusterContext, NodesByName, request};
+use super::gateways::{GatewayChooser, fitting_ranges};
 use crate::admission::node::label;
-use crate::admission::{self, Published, call_daemon};
-use crate::daemon::Daemon;
+use crate::admission::{self, IssuerConfigMap, call_daemon};
+use crate::daemon::DaemonClient;
 use crate::{api, events};
 
 /// The shortest and the longest time between two rounds.
@@ -28,25 +28,25 @@ const REFRESH_EVERY: Duration = Duration::from_secs(10);
 
 /// The Service settings that gateways announce.
 #[derive(Debug, Clone)]
-struct Services {
+struct AnnouncedServices {
     /// Oldest first, and without those that overlap the pool, which every node reports.
     ranges: Vec<Prefix>,
     dns: Option<IpAddr>,
 }
 
-struct Upkeep<'a> {
-    cluster: &'a Cluster,
-    daemon: Daemon,
-    chooser: Chooser,
-    published: Published,
+struct LedgerUpkeep<'a> {
+    cluster: &'a ClusterContext,
+    daemon: DaemonClient,
+    chooser: GatewayChooser,
+    published: IssuerConfigMap,
     published_at: Option<Instant>,
-    services: Option<(Services, Instant)>,
+    services: Option<(AnnouncedServices, Instant)>,
 }
 
 /// Runs a round after every change, for ever.
-pub(super) async fn run(cluster: &Cluster, published: Published) {
-    let (daemon, chooser) = (cluster.daemon.clone(), Chooser::default());
-    let mut upkeep = Upkeep { cluster, daemon, chooser, published, published_at: None, services: None };
+pub(super) async fn run(cluster: &ClusterContext, published: IssuerConfigMap) {
+    let (daemon, chooser) = (cluster.daemon.clone(), GatewayChooser::default());
+    let mut upkeep = LedgerUpkeep { cluster, daemon, chooser, published, published_at: None, services: None };
     loop {
         let problems: Vec<_> = upkeep.round().await.into_iter().map(admission::problem).collect();
         for problem in &problems {
@@ -58,7 +58,7 @@ pub(super) async fn run(cluster: &Cluster, published: Published) {
     }
 }
 
-impl Upkeep<'_> {
+impl LedgerUpkeep<'_> {
     /// Returns what failed. One step's failure does not keep the others from running.
     async fn round(&mut self) -> Vec<ApiError> {
         // Without a ledger the loan has ended, which is reported elsewhere.
@@ -76,8 +76,11 @@ impl Upkeep<'_> {
     }
 
     async fn publish(&mut self, ledger: &Ledger) -> Result<(), ApiError> {
-        let desired =
-            Published { host: Some(ledger.issuer), authorities: ledger.authorities.clone(), ..self.published.clone() };
+        let desired = IssuerConfigMap {
+            host: Some(ledger.issuer),
+            authorities: ledger.authorities.clone(),
+            ..self.published.clone()
+        };
         if desired != self.published || self.published_at.is_none_or(|at| at.elapsed() > REFRESH_EVERY) {
             self.cluster.publish(&desired).await?;
             (self.published, self.published_at) = (desired, Some(Instant::now()));
@@ -86,7 +89,7 @@ impl Upkeep<'_> {
     }
 
     /// Removes deleted Nodes. The watch may lag, so a list read after the ledger confirms each deletion.
-    async fn remove_deleted(&self, ledger: &Ledger, nodes: &Nodes) -> Result<(), ApiError> {
+    async fn remove_deleted(&self, ledger: &Ledger, nodes: &NodesByName) -> Result<(), ApiError> {
         if deleted(ledger, nodes.values().map(|node| node.certificate_info.label.clone())).is_empty() {
             return Ok(());
         }
@@ -108,8 +111,8 @@ impl Upkeep<'_> {
         Ok(())
     }
 
-    async fn appoint_gateways(&mut self, ledger: &Ledger, nodes: &Nodes) -> Result<(), ApiError> {
-        let Services { ranges, dns } = self.services().await?;
+    async fn appoint_gateways(&mut self, ledger: &Ledger, nodes: &NodesByName) -> Result<(), ApiError> {
+        let AnnouncedServices { ranges, dns } = self.services().await?;
         if ranges.is_empty() {
             let (why, next) =
                 ("the Service ranges are unknown", "set OVERLAY_SERVICE_RANGES in the ConfigMap overlay-settings");
@@ -148,11 +151,11 @@ impl Upkeep<'_> {
         }
     }
 
-    async fn services(&mut self) -> Result<Services, ApiError> {
+    async fn services(&mut self) -> Result<AnnouncedServices, ApiError> {
         if let Some((services, _)) = self.services.as_ref().filter(|(_, at)| at.elapsed() < REFRESH_EVERY) {
             return Ok(services.clone());
         }
-        let Cluster { client, settings, .. } = self.cluster;
+        let ClusterContext { client, settings, .. } = self.cluster;
         let mut ranges = request("list ServiceCIDRs", api::service_ranges(client, settings)).await?;
         let pool = self.daemon.call(call::kubernetes::Status).await?.pool;
         ranges.retain(|range| !pool.iter().any(|part| part.overlaps(range)));
@@ -161,7 +164,7 @@ impl Upkeep<'_> {
         let addresses = dns.and_then(|service| service.spec?.cluster_ips).unwrap_or_default();
         // Every outside member has the families of the pool, and an IPv4 address always fits a label.
         let dns = addresses.iter().filter_map(|text| text.parse().ok()).min_by_key(IpAddr::is_ipv6);
-        Ok(self.services.insert((Services { ranges, dns }, Instant::now())).0.clone())
+        Ok(self.services.insert((AnnouncedServices { ranges, dns }, Instant::now())).0.clone())
     }
 }
 
@@ -174,13 +177,13 @@ fn deleted(ledger: &Ledger, labels: impl Iterator<Item = String>) -> Vec<&Ledger
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::admission::node::NodeInfo;
+    use crate::admission::node::NodeSummary;
 
     #[test]
     fn node_that_was_created_again_counts_as_deleted() {
         let member = |name| LedgerNode {
             host: HostId([0; 16]),
-            node: NodeInfo::example(name, 0, &[]).certificate_info,
+            node: NodeSummary::example(name, 0, &[]).certificate_info,
             is_gateway: false,
         };
         let ledger =

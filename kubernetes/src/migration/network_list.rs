@@ -16,7 +16,7 @@ const COPY: &str = "00-overlay.conflist";
 
 /// Whether the cluster is moving over from flannel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Move {
+pub(crate) enum MigrationState {
     /// Nodes have the label.
     InProgress,
     /// None has it, or that is not known yet.
@@ -27,7 +27,7 @@ pub(crate) enum Move {
 ///
 /// # Errors
 /// When the node's directory of networks cannot be read or written.
-pub(crate) fn reconcile(state: Move) -> Result<bool> {
+pub(crate) fn reconcile(state: MigrationState) -> Result<bool> {
     reconcile_in(&on_node(CONF_DIR), state)
         .with_context(|| format!("cannot keep {CONF_DIR}/{COPY} up to date on the node"))
 }
@@ -40,12 +40,12 @@ pub(crate) fn remove() -> Result<()> {
     remove_if_there(&on_node(CONF_DIR).join(COPY)).with_context(|| format!("cannot remove {CONF_DIR}/{COPY}"))
 }
 
-fn reconcile_in(directory: &Path, state: Move) -> io::Result<bool> {
+fn reconcile_in(directory: &Path, state: MigrationState) -> io::Result<bool> {
     let is_flannels = |name: &str| name.contains("flannel") && name < NETWORK_LIST;
     let has_flannel = fs::read_dir(directory)?.flatten().any(|entry| is_flannels(&entry.file_name().to_string_lossy()));
     let copy = directory.join(COPY);
     // A node does not fall back to flannel because the labels were removed too early.
-    if has_flannel && (state == Move::InProgress || copy.exists()) {
+    if has_flannel && (state == MigrationState::InProgress || copy.exists()) {
         // A mesh adds its plugin to the first list, which is this one.
         if !copy.exists() {
             put(&copy, &fs::read(directory.join(NETWORK_LIST))?, 0o644)?;
@@ -73,11 +73,11 @@ mod tests {
         network_list::update(&path.join(NETWORK_LIST)).unwrap();
         let ours = fs::read_to_string(path.join(NETWORK_LIST)).unwrap();
         fs::write(&flannel, "theirs").unwrap();
-        assert_eq!(copy_after(Move::NotSeen), None);
-        assert_eq!(copy_after(Move::InProgress).as_deref(), Some(&*ours));
+        assert_eq!(copy_after(MigrationState::NotSeen), None);
+        assert_eq!(copy_after(MigrationState::InProgress).as_deref(), Some(&*ours));
         fs::write(path.join(COPY), ours.replace("1.0.0", "0.4.0")).unwrap();
-        assert_eq!(copy_after(Move::NotSeen).as_deref(), Some(&*ours));
+        assert_eq!(copy_after(MigrationState::NotSeen).as_deref(), Some(&*ours));
         fs::remove_file(flannel).unwrap();
-        assert_eq!(copy_after(Move::InProgress), None);
+        assert_eq!(copy_after(MigrationState::InProgress), None);
     }
 }

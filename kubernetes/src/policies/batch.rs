@@ -8,25 +8,25 @@ use overlay_wire::kubernetes::policy::{ObjectLabels, Pod, Policy, PolicyChanges,
 use crate::tables::chunks::{CHUNK_BYTES, json_bytes};
 
 /// Keys with their new values. They are shared with the store, and copied only one chunk at a time.
-type Changed<T> = Vec<(String, Option<Arc<T>>)>;
+type ChangedEntries<T> = Vec<(String, Option<Arc<T>>)>;
 
 /// Changes that were taken from the store together.
 #[derive(Debug, Default)]
-pub(crate) struct Batch {
-    pub(super) namespaces: Changed<ObjectLabels>,
-    pub(super) nodes: Changed<SelectableNode>,
-    pub(super) policies: Changed<Policy>,
-    pub(super) pods: Changed<Pod>,
+pub(crate) struct PolicyBatch {
+    pub(super) namespaces: ChangedEntries<ObjectLabels>,
+    pub(super) nodes: ChangedEntries<SelectableNode>,
+    pub(super) policies: ChangedEntries<Policy>,
+    pub(super) pods: ChangedEntries<Pod>,
 }
 
-enum Change {
+enum PolicyTableChange {
     Namespace(Option<Arc<ObjectLabels>>),
     Node(Option<Arc<SelectableNode>>),
     Policy(Option<Arc<Policy>>),
     Pod(Option<Arc<Pod>>),
 }
 
-impl Batch {
+impl PolicyBatch {
     /// Splits it into chunks that each fit into a request to overlayd. There are none if nothing has changed.
     ///
     /// What a policy selects comes before the policy, and goes after it. A policy comes before those that it overrides, and
@@ -36,11 +36,15 @@ impl Batch {
             .sort_by_key(|(key, policy)| (policy.is_none(), policy.as_ref().map(|it| it.tier), !key.contains('/')));
         let (namespaces, removed_namespaces) = self.namespaces.into_iter().partition(|(_, labels)| labels.is_some());
         let (nodes, removed_nodes) = self.nodes.into_iter().partition(|(_, node)| node.is_some());
-        let mut changes = (tagged(namespaces, Change::Namespace).chain(tagged(nodes, Change::Node)))
-            .chain(tagged(self.policies, Change::Policy))
-            .chain(tagged(self.pods, Change::Pod))
-            .chain(tagged(removed_namespaces, Change::Namespace).chain(tagged(removed_nodes, Change::Node)))
-            .peekable();
+        let mut changes = (tagged(namespaces, PolicyTableChange::Namespace)
+            .chain(tagged(nodes, PolicyTableChange::Node)))
+        .chain(tagged(self.policies, PolicyTableChange::Policy))
+        .chain(tagged(self.pods, PolicyTableChange::Pod))
+        .chain(
+            tagged(removed_namespaces, PolicyTableChange::Namespace)
+                .chain(tagged(removed_nodes, PolicyTableChange::Node)),
+        )
+        .peekable();
         std::iter::from_fn(move || {
             let (mut chunk, mut filled) = (PolicyChanges::default(), 0);
             while let Some((key, change, bytes)) =
@@ -48,10 +52,10 @@ impl Batch {
             {
                 filled += bytes;
                 match change {
-                    Change::Namespace(labels) => insert(&mut chunk.namespaces, key, labels),
-                    Change::Node(node) => insert(&mut chunk.nodes, key, node),
-                    Change::Policy(policy) => insert(&mut chunk.policies, key, policy),
-                    Change::Pod(pod) => insert(&mut chunk.pods, key, pod),
+                    PolicyTableChange::Namespace(labels) => insert(&mut chunk.namespaces, key, labels),
+                    PolicyTableChange::Node(node) => insert(&mut chunk.nodes, key, node),
+                    PolicyTableChange::Policy(policy) => insert(&mut chunk.policies, key, policy),
+                    PolicyTableChange::Pod(pod) => insert(&mut chunk.pods, key, pod),
                 }
             }
             (filled > 0).then_some(chunk)
@@ -61,9 +65,9 @@ impl Batch {
 
 /// Each change with its key, and its size in bytes of JSON.
 fn tagged<T: serde::Serialize>(
-    changed: Changed<T>,
-    tag: fn(Option<Arc<T>>) -> Change,
-) -> impl Iterator<Item = (String, Change, usize)> {
+    changed: ChangedEntries<T>,
+    tag: fn(Option<Arc<T>>) -> PolicyTableChange,
+) -> impl Iterator<Item = (String, PolicyTableChange, usize)> {
     changed.into_iter().map(move |(key, value)| {
         let bytes = json_bytes(&(&key, value.as_deref()));
         (key, tag(value), bytes)

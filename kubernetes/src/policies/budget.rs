@@ -10,7 +10,7 @@ use overlay_wire::kubernetes::policy::{
     LabelSelector, Namespaces, Party, PodSet, Policy, PolicyRule, Ports, RequestLimit,
 };
 
-use super::list::List;
+use super::list::WatchedList;
 use super::object::close;
 use crate::tables::limits::{MAX_CLUSTER_ENTRIES, MAX_NAMESPACE_ENTRIES};
 
@@ -19,7 +19,7 @@ const MAX_KEPT_SELECTOR: usize = 64;
 
 /// The treatment of a policy beyond the budget.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Cut {
+enum PolicyCut {
     /// It isolates its pods and allows nothing.
     Closed,
     /// It isolates all pods of its namespace and allows nothing.
@@ -30,7 +30,7 @@ enum Cut {
 
 /// The demand of each namespace, and the policies that are cut.
 #[derive(Debug, Default)]
-pub(super) struct Budget {
+pub(super) struct PolicyBudget {
     /// The entries of each namespace's policies, as they were written.
     demands: BTreeMap<String, usize>,
     /// The sum of `demands`.
@@ -40,10 +40,10 @@ pub(super) struct Budget {
     /// The most entries that a namespace got when they were last checked.
     allowance: usize,
     /// By namespace and key.
-    cuts: BTreeMap<String, BTreeMap<String, Cut>>,
+    cuts: BTreeMap<String, BTreeMap<String, PolicyCut>>,
 }
 
-impl Budget {
+impl PolicyBudget {
     /// Counts the change of one policy.
     pub(super) fn count(&mut self, key: &str, before: Option<&Arc<Policy>>, after: Option<&Arc<Policy>>) {
         let [removed, added] = [before, after].map(|policy| policy.map_or(0, |policy| policy_entries(policy)));
@@ -59,7 +59,7 @@ impl Budget {
     }
 
     /// Decides which policies are cut, and marks those whose treatment changed. Returns whether there are any.
-    pub(super) fn enforce(&mut self, list: &mut List<Policy>) -> bool {
+    pub(super) fn enforce(&mut self, list: &mut WatchedList<Policy>) -> bool {
         let allowance = self.fair_allowance();
         let before = std::mem::replace(&mut self.allowance, allowance);
         if before != allowance {
@@ -82,9 +82,9 @@ impl Budget {
     /// The policy as it goes into the tables.
     pub(super) fn limit(&self, key: &str, policy: Arc<Policy>) -> Option<Arc<Policy>> {
         let Some(cut) = self.cuts.get(namespace_of(key)).and_then(|cuts| cuts.get(key)) else { return Some(policy) };
-        (*cut != Cut::Omitted).then(|| {
+        (*cut != PolicyCut::Omitted).then(|| {
             let mut policy = Arc::unwrap_or_clone(policy);
-            if *cut == Cut::Widened {
+            if *cut == PolicyCut::Widened {
                 policy.subject.pods = LabelSelector::default();
             }
             close(&mut policy);
@@ -94,7 +94,7 @@ impl Budget {
 
     /// The keys of the policies that are cut, each with whether all pods of its namespace are isolated for it.
     pub(super) fn cut_policies(&self) -> impl Iterator<Item = (&String, bool)> {
-        self.cuts.values().flatten().map(|(key, cut)| (key, *cut != Cut::Closed))
+        self.cuts.values().flatten().map(|(key, cut)| (key, *cut != PolicyCut::Closed))
     }
 
     /// The largest allowance with which all namespaces fit together. Those that need less leave the rest to the others.
@@ -119,14 +119,15 @@ impl Budget {
 }
 
 /// Cuts a namespace's policies, largest saving first, until the rest fit. A closed policy takes entries too.
-fn choose_cuts(list: &List<Policy>, namespace: &str, allowance: usize) -> BTreeMap<String, Cut> {
+fn choose_cuts(list: &WatchedList<Policy>, namespace: &str, allowance: usize) -> BTreeMap<String, PolicyCut> {
     // `0` follows `/` in ASCII.
     let entries = list.entries.range(format!("{namespace}/")..format!("{namespace}0"));
     let policies = entries.filter_map(|(key, entry)| Some((key, entry.value.as_deref()?)));
     let (mut used, mut savings) = (0, Vec::new());
     for (key, policy) in policies.clone() {
         let (whole, selector) = (policy_entries(policy), set_entries(&policy.subject));
-        let (cut, kept) = if selector > MAX_KEPT_SELECTOR { (Cut::Widened, 1) } else { (Cut::Closed, 1 + selector) };
+        let (cut, kept) =
+            if selector > MAX_KEPT_SELECTOR { (PolicyCut::Widened, 1) } else { (PolicyCut::Closed, 1 + selector) };
         used += whole;
         savings.push((whole - kept, key, cut));
     }
@@ -138,7 +139,7 @@ fn choose_cuts(list: &List<Policy>, namespace: &str, allowance: usize) -> BTreeM
             let mut sorts = BTreeSet::new();
             let merge = |(key, policy): (&String, &Policy)| {
                 let is_first = sorts.insert((policy.egress.is_some(), policy.ingress.is_some(), policy.audit));
-                (key.clone(), if is_first { Cut::Widened } else { Cut::Omitted })
+                (key.clone(), if is_first { PolicyCut::Widened } else { PolicyCut::Omitted })
             };
             return policies.map(merge).collect();
         };
@@ -194,7 +195,7 @@ mod tests {
     fn one_entry_too_many_for_the_namespace_or_the_cluster_is_not_allowed() {
         let allowance = |demands: &[usize]| {
             let named = demands.iter().enumerate().map(|(at, demand)| (at.to_string(), *demand)).collect();
-            Budget { demands: named, total: demands.iter().sum(), ..Budget::default() }.fair_allowance()
+            PolicyBudget { demands: named, total: demands.iter().sum(), ..PolicyBudget::default() }.fair_allowance()
         };
         assert_eq!(allowance(&[200_001]), 200_000);
         assert_eq!(allowance(&[200_000, 200_000]), 200_000);

@@ -7,23 +7,23 @@ use std::collections::BTreeSet;
 use overlay_wire::edge::MAX_ADDRESSES;
 use serde_json::Value;
 
-use super::list::List;
-use super::object::Reduce;
-use crate::edge::{API_VERSION, EgressRule, Pool, split_active_pools};
+use super::list::WatchedList;
+use super::object::ReduceForPolicies;
+use crate::edge::{API_VERSION, AddressPool, EgressRule, split_active_pools};
 use crate::tables::chunks::json_bytes;
 use crate::tables::limits::MAX_EGRESS_BYTES;
-use crate::tables::{Edge, Findings, Kind, ObjectDiagnostic};
+use crate::tables::{EdgeTables, ObjectDiagnostic, ObjectFindings, VersionKind};
 
-const POOL: Kind = (API_VERSION, "AddressPool");
-const EGRESS: Kind = (API_VERSION, "EgressAddress");
+const POOL: VersionKind = (API_VERSION, "AddressPool");
+const EGRESS: VersionKind = (API_VERSION, "EgressAddress");
 
-impl Reduce for Pool {
+impl ReduceForPolicies for AddressPool {
     fn reduce(object: &Value, diagnostics: &mut Vec<ObjectDiagnostic>) -> serde_json::Result<Option<Self>> {
         Ok(Some(Self::of(object, diagnostics)))
     }
 }
 
-impl Reduce for EgressRule {
+impl ReduceForPolicies for EgressRule {
     fn reduce(object: &Value, diagnostics: &mut Vec<ObjectDiagnostic>) -> serde_json::Result<Option<Self>> {
         Self::of(object, diagnostics).map(Some)
     }
@@ -32,8 +32,8 @@ impl Reduce for EgressRule {
 /// The objects of both kinds.
 #[derive(Debug, Default)]
 pub(super) struct EdgeLists {
-    pub(super) pools: List<Pool>,
-    pub(super) egress: List<EgressRule>,
+    pub(super) pools: WatchedList<AddressPool>,
+    pub(super) egress: WatchedList<EgressRule>,
 }
 
 impl EdgeLists {
@@ -42,12 +42,12 @@ impl EdgeLists {
     }
 
     /// The combined edge configuration, if any object has changed since the last call.
-    pub(super) fn take(&mut self) -> Option<Edge> {
+    pub(super) fn take(&mut self) -> Option<EdgeTables> {
         let changed = self.pools.take_changed().len() + self.egress.take_changed().len();
         (changed > 0).then(|| self.combine(|_, _, _| {}))
     }
 
-    pub(super) fn add_findings(&self, findings: &mut Findings) {
+    pub(super) fn add_findings(&self, findings: &mut ObjectFindings) {
         self.egress.add_diagnostics(findings, EGRESS);
         self.pools.add_diagnostics(findings, POOL);
         self.combine(|kind, name, diagnostic| {
@@ -57,11 +57,11 @@ impl EdgeLists {
     }
 
     /// Fills the tables, the oldest object first, and tells `report` about each one that does not fit.
-    fn combine(&self, mut report: impl FnMut(Kind, &str, ObjectDiagnostic)) -> Edge {
+    fn combine(&self, mut report: impl FnMut(VersionKind, &str, ObjectDiagnostic)) -> EdgeTables {
         let [pools, beyond] = split_active_pools(self.pools.values().map(|(name, pool)| (name.as_str(), &**pool)));
         beyond.iter().for_each(|(name, _)| report(POOL, name, ObjectDiagnostic::TooManyPools));
         let balancer_ranges = pools.iter().flat_map(|(_, pool)| &pool.ranges).copied().collect();
-        let mut edge = Edge { balancer_ranges, ..Edge::default() };
+        let mut edge = EdgeTables { balancer_ranges, ..EdgeTables::default() };
         let mut rules: Vec<_> = self.egress.values().collect();
         rules.sort_by_key(|(_, rule)| &rule.created);
         let (mut bytes, mut addresses) = (0, BTreeSet::new());

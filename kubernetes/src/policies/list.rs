@@ -3,16 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::object::Entry;
-use crate::tables::{Findings, Kind};
+use super::object::ListEntry;
+use crate::tables::{ObjectFindings, VersionKind};
 
 /// An update from a watch.
 #[derive(Debug)]
 pub(crate) enum WatchUpdate<T> {
     /// These are all the objects at this `resourceVersion`.
-    All(BTreeMap<String, Entry<T>>, String),
+    All(BTreeMap<String, ListEntry<T>>, String),
     /// One object has changed or is gone, at this `resourceVersion`.
-    One(String, Option<Entry<T>>, String),
+    One(String, Option<ListEntry<T>>, String),
     /// Nothing else has changed up to this `resourceVersion`.
     Bookmark(String),
     /// The watch has failed. The server may come back with an older state, in which versions mean something else.
@@ -21,7 +21,7 @@ pub(crate) enum WatchUpdate<T> {
 
 /// Some of the objects of one kind.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Scope {
+pub(crate) enum ListScope {
     All,
     /// The objects in this namespace.
     Namespace(String),
@@ -31,8 +31,8 @@ pub(crate) enum Scope {
 
 /// The result of a consistent read.
 #[derive(Debug, Clone)]
-pub(crate) struct Census {
-    pub(crate) scope: Scope,
+pub(crate) struct VersionListing {
+    pub(crate) scope: ListScope,
     /// The `resourceVersion` of each object, by key.
     pub(crate) versions: BTreeMap<String, String>,
     /// The `resourceVersion` of the read; empty if the server does not have the kind.
@@ -41,8 +41,8 @@ pub(crate) struct Census {
 
 /// The objects of one kind, by key.
 #[derive(Debug)]
-pub(super) struct List<T> {
-    pub(super) entries: BTreeMap<String, Entry<T>>,
+pub(super) struct WatchedList<T> {
+    pub(super) entries: BTreeMap<String, ListEntry<T>>,
     pub(super) is_complete: bool,
     /// The version up to which the watch has shown every change, if that is known. Within a kind, versions are ascending numbers.
     position: Option<u128>,
@@ -50,13 +50,13 @@ pub(super) struct List<T> {
     pub(super) changed: BTreeSet<String>,
 }
 
-impl<T> Default for List<T> {
+impl<T> Default for WatchedList<T> {
     fn default() -> Self {
         Self { entries: BTreeMap::new(), is_complete: false, position: None, changed: BTreeSet::new() }
     }
 }
 
-impl<T: PartialEq> List<T> {
+impl<T: PartialEq> WatchedList<T> {
     /// Applies an update. Returns the keys whose values have changed, each with its former value.
     pub(super) fn apply(&mut self, update: WatchUpdate<T>) -> Vec<(String, Option<Arc<T>>)> {
         let (mut former, version) = match update {
@@ -97,7 +97,7 @@ impl<T: PartialEq> List<T> {
     }
 
     /// Adds each object's own diagnostics.
-    pub(super) fn add_diagnostics(&self, findings: &mut Findings, kind: Kind) {
+    pub(super) fn add_diagnostics(&self, findings: &mut ObjectFindings, kind: VersionKind) {
         for (key, entry) in &self.entries {
             entry.diagnostics.iter().for_each(|diagnostic| findings.add(kind, key, entry.uid.as_deref(), diagnostic));
         }
@@ -120,15 +120,15 @@ impl<T: PartialEq> List<T> {
     ///
     /// A watch shows changes in order. So it first comes to exactly the objects of the listing, and leaves them only with a change
     /// whose version is after the listing.
-    pub(super) fn has_reached(&self, listing: &Census) -> bool {
+    pub(super) fn has_reached(&self, listing: &VersionListing) -> bool {
         if self.position.zip(listing.version.parse::<u128>().ok()).is_some_and(|(own, read)| own >= read) {
             return true;
         }
         let own = match &listing.scope {
-            Scope::All => self.entries.range::<String, _>(..),
+            ListScope::All => self.entries.range::<String, _>(..),
             // `0` follows `/` in ASCII.
-            Scope::Namespace(name) => self.entries.range(format!("{name}/")..format!("{name}0")),
-            Scope::Name(name) => self.entries.range(name.clone()..=name.clone()),
+            ListScope::Namespace(name) => self.entries.range(format!("{name}/")..format!("{name}0")),
+            ListScope::Name(name) => self.entries.range(name.clone()..=name.clone()),
         };
         self.is_complete && own.map(|(key, entry)| (key, &entry.version)).eq(&listing.versions)
     }

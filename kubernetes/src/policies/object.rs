@@ -21,15 +21,15 @@ const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
 
 /// An object as the API server sent it, reduced. Parsing never fails, so one bad object cannot end a list or a watch.
 #[derive(Debug, Clone)]
-pub(crate) struct Object<T> {
+pub(crate) struct ReducedObject<T> {
     /// `NAMESPACE/NAME`, or the name of an object without a namespace.
     pub(crate) key: String,
-    pub(crate) entry: Entry<T>,
+    pub(crate) entry: ListEntry<T>,
 }
 
 /// The stored form of an object.
 #[derive(Debug, Clone)]
-pub(crate) struct Entry<T> {
+pub(crate) struct ListEntry<T> {
     pub(super) uid: Option<String>,
     /// Its `resourceVersion`.
     pub(crate) version: String,
@@ -40,7 +40,7 @@ pub(crate) struct Entry<T> {
 
 /// A pod of this node that has its own network.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct OwnPod {
+pub(crate) struct ReducedPod {
     pub(super) uid: String,
     /// For a mirror pod, the UID of its static pod.
     pub(super) mirrors: Option<String>,
@@ -50,7 +50,7 @@ pub(crate) struct OwnPod {
 }
 
 /// Reduces one kind of object to the fields that the tables need.
-pub(crate) trait Reduce: Clone + Sized {
+pub(crate) trait ReduceForPolicies: Clone + Sized {
     /// Reduces an object, and adds its faults to `flaws`. `None` leaves it out.
     fn reduce(object: &Value, diagnostics: &mut Vec<ObjectDiagnostic>) -> serde_json::Result<Option<Self>>;
 }
@@ -60,7 +60,7 @@ pub(crate) fn key_of(namespace: Option<&str>, name: &str) -> String {
     namespace.map_or_else(|| name.to_owned(), |namespace| format!("{namespace}/{name}"))
 }
 
-impl<'de, T: Reduce> Deserialize<'de> for Object<T> {
+impl<'de, T: ReduceForPolicies> Deserialize<'de> for ReducedObject<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let object = Value::deserialize(deserializer)?;
         let mut diagnostics = Vec::new();
@@ -71,7 +71,7 @@ impl<'de, T: Reduce> Deserialize<'de> for Object<T> {
         diagnostics.dedup();
         diagnostics.truncate(MAX_DIAGNOSTICS);
         diagnostics.shrink_to_fit();
-        let entry = Entry {
+        let entry = ListEntry {
             uid: metadata(&object, "uid").map(str::to_owned),
             version: metadata(&object, "resourceVersion").unwrap_or_default().to_owned(),
             value: value.map(Arc::new),
@@ -95,7 +95,7 @@ fn if_it_fits<T: Serialize>(value: T, diagnostics: &mut Vec<ObjectDiagnostic>) -
     fits.then_some(value)
 }
 
-impl Reduce for Policy {
+impl ReduceForPolicies for Policy {
     fn reduce(object: &Value, diagnostics: &mut Vec<ObjectDiagnostic>) -> serde_json::Result<Option<Self>> {
         // The items of a list need not have a `kind`, and only a NetworkPolicy has a namespace.
         let Reduced { mut policy, flaws: found, .. } = match metadata(object, "namespace") {
@@ -129,19 +129,19 @@ pub(super) fn close(policy: &mut Policy) {
     }
 }
 
-impl Reduce for ObjectLabels {
+impl ReduceForPolicies for ObjectLabels {
     fn reduce(object: &Value, diagnostics: &mut Vec<ObjectDiagnostic>) -> serde_json::Result<Option<Self>> {
         Ok(if_it_fits(labels(object)?, diagnostics))
     }
 }
 
-impl Reduce for SelectableNode {
+impl ReduceForPolicies for SelectableNode {
     fn reduce(object: &Value, diagnostics: &mut Vec<ObjectDiagnostic>) -> serde_json::Result<Option<Self>> {
         Ok(if_it_fits(NodeObject::deserialize(object)?.reduce().1, diagnostics))
     }
 }
 
-impl Reduce for OwnPod {
+impl ReduceForPolicies for ReducedPod {
     fn reduce(object: &Value, diagnostics: &mut Vec<ObjectDiagnostic>) -> serde_json::Result<Option<Self>> {
         let spec = &object["spec"];
         if spec["hostNetwork"] == true {

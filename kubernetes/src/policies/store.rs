@@ -7,17 +7,17 @@ use std::sync::Arc;
 
 use overlay_wire::kubernetes::policy::{ObjectLabels, Party, Pod, Policy, SelectableNode};
 
-use super::batch::Batch;
-use super::budget::Budget;
+use super::batch::PolicyBatch;
+use super::budget::PolicyBudget;
 use super::edge::EdgeLists;
-use super::list::{Census, List, WatchUpdate};
-use super::object::OwnPod;
-use crate::edge::{EgressRule, Pool};
-use crate::tables::{Edge, Findings, ObjectDiagnostic};
+use super::list::{VersionListing, WatchUpdate, WatchedList};
+use super::object::ReducedPod;
+use crate::edge::{AddressPool, EgressRule};
+use crate::tables::{EdgeTables, ObjectDiagnostic, ObjectFindings};
 
 /// A kind of object that must be up to date before a new pod is released.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Source {
+pub(crate) enum PodDependency {
     Namespaces,
     NetworkPolicies,
     ClusterPolicies,
@@ -27,16 +27,16 @@ pub(crate) enum Source {
 /// The cluster's known policies.
 #[derive(Debug, Default)]
 pub(crate) struct PolicyStore {
-    namespaces: List<ObjectLabels>,
-    network_policies: List<Policy>,
+    namespaces: WatchedList<ObjectLabels>,
+    network_policies: WatchedList<Policy>,
     /// The NetworkPolicies that exceed their budget. It is enforced once for each batch of changes.
-    budget: Budget,
-    cluster_policies: List<Policy>,
+    budget: PolicyBudget,
+    cluster_policies: WatchedList<Policy>,
     /// The keys of the policies that select nodes.
     node_selectors: BTreeSet<String>,
-    nodes: List<SelectableNode>,
+    nodes: WatchedList<SelectableNode>,
     edge: EdgeLists,
-    pods: List<OwnPod>,
+    pods: WatchedList<ReducedPod>,
     /// The namespaces of the pods that are not released yet, by the pods' UIDs.
     waiting: BTreeMap<String, String>,
     /// The pods as last taken, by the UID that the kubelet uses.
@@ -88,7 +88,7 @@ impl PolicyStore {
         self.nodes.is_complete = false;
     }
 
-    pub(crate) fn update_pools(&mut self, update: WatchUpdate<Pool>) {
+    pub(crate) fn update_pools(&mut self, update: WatchUpdate<AddressPool>) {
         self.edge.pools.apply(update);
         self.revision += 1;
     }
@@ -99,12 +99,12 @@ impl PolicyStore {
     }
 
     /// The combined AddressPools and EgressAddresses, if any has changed since the last call.
-    pub(crate) fn take_edge(&mut self) -> Option<Edge> {
+    pub(crate) fn take_edge(&mut self) -> Option<EdgeTables> {
         self.edge.take()
     }
 
     /// Applies an update about this node's pods. Those of the first list need no release, so the other kinds must be listed after it.
-    pub(crate) fn update_pods(&mut self, update: WatchUpdate<OwnPod>) {
+    pub(crate) fn update_pods(&mut self, update: WatchUpdate<ReducedPod>) {
         let is_first_list = !self.pods.is_complete;
         for (key, before) in self.pods.apply(update) {
             self.may_pods_differ = true;
@@ -132,12 +132,12 @@ impl PolicyStore {
     }
 
     /// Whether the store has what a consistent read has shown, or something later.
-    pub(crate) fn has_reached(&self, source: Source, listing: &Census) -> bool {
+    pub(crate) fn has_reached(&self, source: PodDependency, listing: &VersionListing) -> bool {
         match source {
-            Source::Namespaces => self.namespaces.has_reached(listing),
-            Source::NetworkPolicies => self.network_policies.has_reached(listing),
-            Source::ClusterPolicies => self.cluster_policies.has_reached(listing),
-            Source::EgressAddresses => self.edge.egress.has_reached(listing),
+            PodDependency::Namespaces => self.namespaces.has_reached(listing),
+            PodDependency::NetworkPolicies => self.network_policies.has_reached(listing),
+            PodDependency::ClusterPolicies => self.cluster_policies.has_reached(listing),
+            PodDependency::EgressAddresses => self.edge.egress.has_reached(listing),
         }
     }
 
@@ -154,7 +154,7 @@ impl PolicyStore {
     }
 
     /// Takes the whole tables, the baseline for later differences. The caller has checked [`Self::is_complete`].
-    pub(crate) fn take_whole(&mut self) -> Batch {
+    pub(crate) fn take_whole(&mut self) -> PolicyBatch {
         self.enforce_budget();
         self.namespaces.mark_all();
         self.nodes.mark_all();
@@ -168,9 +168,9 @@ impl PolicyStore {
     /// The changes since the tables or a difference were last taken.
     ///
     /// While a new policy waits for the nodes, so does everything else: the next change may remove the policy that it replaces.
-    pub(crate) fn take_difference(&mut self) -> Batch {
+    pub(crate) fn take_difference(&mut self) -> PolicyBatch {
         if !self.is_complete() {
-            return Batch::default();
+            return PolicyBatch::default();
         }
         self.enforce_budget();
         let mut policies = self.network_policies.take_changed();
@@ -179,7 +179,7 @@ impl PolicyStore {
         }
         policies.extend(self.cluster_policies.take_changed());
         let (namespaces, nodes) = (self.namespaces.take_changed(), self.nodes.take_changed());
-        Batch { namespaces, nodes, policies, pods: self.take_pods() }
+        PolicyBatch { namespaces, nodes, policies, pods: self.take_pods() }
     }
 
     /// Forgets what has changed. The next thing to take is then the whole tables.
@@ -197,7 +197,7 @@ impl PolicyStore {
     }
 
     /// Adds the findings about the objects.
-    pub(crate) fn add_findings(&self, findings: &mut Findings) {
+    pub(crate) fn add_findings(&self, findings: &mut ObjectFindings) {
         let cluster_policy = ("policy.networking.k8s.io/v1beta1", "ClusterNetworkPolicy");
         self.cluster_policies.add_diagnostics(findings, cluster_policy);
         let network_policy = ("networking.k8s.io/v1", "NetworkPolicy");

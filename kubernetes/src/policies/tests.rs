@@ -9,7 +9,7 @@ use overlay_wire::kubernetes::policy::{NamedPort, PolicyChanges, PolicyProtocol,
 use serde_json::{Value, json};
 
 use super::*;
-use crate::tables::Findings;
+use crate::tables::ObjectFindings;
 use crate::tables::chunks::json_bytes;
 
 /// A pod of the namespace `shop`, whose UID is `uid-NAME`.
@@ -50,13 +50,13 @@ fn at(version: u32, object: Value) -> Value {
     with(object, &["metadata", "resourceVersion"], json!(version.to_string()))
 }
 
-fn all<T: Reduce>(objects: &[Value]) -> WatchUpdate<T> {
-    let objects = objects.iter().map(|object| serde_json::from_value::<Object<T>>(object.clone()).unwrap());
+fn all<T: ReduceForPolicies>(objects: &[Value]) -> WatchUpdate<T> {
+    let objects = objects.iter().map(|object| serde_json::from_value::<ReducedObject<T>>(object.clone()).unwrap());
     WatchUpdate::All(objects.map(|object| (object.key, object.entry)).collect(), "10".to_owned())
 }
 
-fn one<T: Reduce>(object: Value) -> WatchUpdate<T> {
-    let Object { key, entry } = serde_json::from_value::<Object<T>>(object).unwrap();
+fn one<T: ReduceForPolicies>(object: Value) -> WatchUpdate<T> {
+    let ReducedObject { key, entry } = serde_json::from_value::<ReducedObject<T>>(object).unwrap();
     let version = entry.version.clone();
     WatchUpdate::One(key, Some(entry), version)
 }
@@ -89,7 +89,7 @@ fn difference(store: &mut PolicyStore) -> Vec<PolicyChanges> {
 }
 
 fn whats(store: &PolicyStore) -> Vec<String> {
-    let mut findings = Findings::default();
+    let mut findings = ObjectFindings::default();
     store.add_findings(&mut findings);
     findings.summary().into_iter().map(|problem| problem.what).collect()
 }
@@ -147,10 +147,11 @@ fn census_is_reached_by_the_same_objects_or_by_a_later_version() {
     let elsewhere = with(network_policy("x"), &["metadata", "namespace"], json!("shop-2"));
     let mut store = store(&[], &[at(3, network_policy("old")), at(4, network_policy("kept")), elsewhere]);
     let versions = [("shop/kept", "4"), ("shop/new", "11")].map(|(key, version)| (key.into(), version.into()));
-    let listing = Census { scope: Scope::Namespace("shop".into()), versions: versions.into(), version: "20".into() };
+    let listing =
+        VersionListing { scope: ListScope::Namespace("shop".into()), versions: versions.into(), version: "20".into() };
     let mut after = |update| {
         store.update_network_policies(update);
-        store.has_reached(Source::NetworkPolicies, &listing)
+        store.has_reached(PodDependency::NetworkPolicies, &listing)
     };
     assert!(!after(WatchUpdate::Bookmark("10".into())));
     assert!(!after(one(at(11, network_policy("new")))), "a deleted policy may allow too much");

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use overlay_wire::kubernetes::{Port, Service, ServiceProtocol};
 
-use super::reduce::{Record, ReducedService};
+use super::reduce::{ObjectRecord, ReducedService};
 
 /// A port at which clients outside the cluster reach a Service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -52,19 +52,19 @@ impl fmt::Display for ExternalServicePort {
 }
 
 /// The lowest rank wins: whether the Service has the port from `externalIPs`, then its creation time.
-type Rank = (bool, i64);
+type ClaimRank = (bool, i64);
 
 /// The external ports that Services want, each with the Service's rank and key.
 #[derive(Debug, Default)]
-pub(super) struct ExternalPortClaims(BTreeSet<(ExternalServicePort, Rank, Arc<str>)>);
+pub(super) struct ExternalPortClaims(BTreeSet<(ExternalServicePort, ClaimRank, Arc<str>)>);
 
 impl ExternalPortClaims {
     /// Replaces what one Service wants. Returns the keys of the Services that may have won or lost something by that.
     pub(super) fn replace(
         &mut self,
         key: &str,
-        before: Option<&Record<ReducedService>>,
-        after: Option<&Record<ReducedService>>,
+        before: Option<&ObjectRecord<ReducedService>>,
+        after: Option<&ObjectRecord<ReducedService>>,
     ) -> BTreeSet<String> {
         let (key, before, after) = (Arc::<str>::from(key), requested_ports(before), requested_ports(after));
         let owners = |all: &Self| -> BTreeSet<String> {
@@ -91,8 +91,8 @@ impl ExternalPortClaims {
     }
 }
 
-fn requested_ports(record: Option<&Record<ReducedService>>) -> Vec<(ExternalServicePort, Rank)> {
-    let Some(Record { created_s, value: Some(service), .. }) = record else { return Vec::new() };
+fn requested_ports(record: Option<&ObjectRecord<ReducedService>>) -> Vec<(ExternalServicePort, ClaimRank)> {
+    let Some(ObjectRecord { created_s, value: Some(service), .. }) = record else { return Vec::new() };
     let (mut assigned, mut chosen) =
         (Vec::from_iter(service.health_port.map(ExternalServicePort::health_port)), Vec::new());
     if let Some(external) = &service.entry.external {

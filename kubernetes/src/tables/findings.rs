@@ -5,7 +5,7 @@ use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
 
 use super::diagnostic::ObjectDiagnostic;
-use super::reduce::Record;
+use super::reduce::ObjectRecord;
 
 /// How many diagnostics `status` shows one by one.
 const SHOWN_DIAGNOSTICS: usize = 10;
@@ -14,22 +14,22 @@ const KEPT: usize = 250;
 
 /// The objects that are not active as they were written.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Findings {
-    diagnostics: Vec<(Object, Problem)>,
+pub(crate) struct ObjectFindings {
+    diagnostics: Vec<(FindingSubject, Problem)>,
     diagnostic_count: usize,
 }
 
 /// An object's API version and kind.
-pub(crate) type Kind = (&'static str, &'static str);
+pub(crate) type VersionKind = (&'static str, &'static str);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Object {
-    kind: Kind,
+struct FindingSubject {
+    kind: VersionKind,
     key: String,
     uid: Option<String>,
 }
 
-impl Object {
+impl FindingSubject {
     fn reference(&self) -> ObjectReference {
         let (namespace, name) =
             self.key.split_once('/').map_or((None, &*self.key), |(first, name)| (Some(first), name));
@@ -44,13 +44,13 @@ impl Object {
     }
 }
 
-impl Findings {
+impl ObjectFindings {
     /// Adds an object's own diagnostics, and its conflicts with other objects.
     pub(super) fn add_diagnostics<T>(
         &mut self,
-        kind: Kind,
+        kind: VersionKind,
         key: &str,
-        record: &Record<T>,
+        record: &ObjectRecord<T>,
         others: Vec<ObjectDiagnostic>,
     ) {
         record
@@ -61,10 +61,10 @@ impl Findings {
     }
 
     /// Adds one diagnostic for an object.
-    pub(crate) fn add(&mut self, kind: Kind, key: &str, uid: Option<&str>, diagnostic: &ObjectDiagnostic) {
+    pub(crate) fn add(&mut self, kind: VersionKind, key: &str, uid: Option<&str>, diagnostic: &ObjectDiagnostic) {
         self.diagnostic_count += 1;
         if self.diagnostics.len() < KEPT {
-            let object = Object { kind, key: key.to_owned(), uid: uid.map(str::to_owned) };
+            let object = FindingSubject { kind, key: key.to_owned(), uid: uid.map(str::to_owned) };
             self.diagnostics.push((object, diagnostic.problem(kind.1, key)));
         }
     }

@@ -50,7 +50,7 @@ pub(crate) const QUOTED_BYTES: usize = 200;
 
 /// An object as the API server sent it. Parsing never fails, so one bad object cannot end a list or a watch.
 #[derive(Debug, Clone)]
-pub(crate) struct Parsed<K> {
+pub(crate) struct ParsedResource<K> {
     /// Its name, namespace, UID and version.
     metadata: ObjectMeta,
     object: Result<K, String>,
@@ -58,7 +58,7 @@ pub(crate) struct Parsed<K> {
 
 /// The stored form of an object.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Record<T> {
+pub(crate) struct ObjectRecord<T> {
     pub(super) uid: Option<String>,
     /// When it was created, in seconds since 1970; the largest value if that is not known.
     pub(super) created_s: i64,
@@ -117,7 +117,7 @@ pub(crate) struct ReducedNode {
 }
 
 /// A kind of object that is watched.
-pub(crate) trait Reduce:
+pub(crate) trait ReduceForTables:
     Resource<DynamicType = ()> + DeserializeOwned + Clone + std::fmt::Debug + Send + 'static
 {
     /// The fields that the tables need.
@@ -127,7 +127,7 @@ pub(crate) trait Reduce:
     fn reduce(self, node_name: &str, diagnostics: &mut Vec<ObjectDiagnostic>) -> Option<Self::Reduced>;
 }
 
-impl<K: Reduce> Parsed<K> {
+impl<K: ReduceForTables> ParsedResource<K> {
     /// `NAMESPACE/NAME`, or the name of an object without a namespace.
     pub(crate) fn key(&self) -> String {
         let name = self.metadata.name.as_deref().unwrap_or_default();
@@ -135,7 +135,7 @@ impl<K: Reduce> Parsed<K> {
     }
 
     /// Its stored form; `None` if it is of no concern to the tables.
-    pub(crate) fn record(self, node_name: &str) -> Option<Record<K::Reduced>> {
+    pub(crate) fn record(self, node_name: &str) -> Option<ObjectRecord<K::Reduced>> {
         let created = self.object.as_ref().ok().and_then(|object| object.meta().creation_timestamp.as_ref());
         let created_s = created.map_or(i64::MAX, |time| time.0.as_second());
         let mut diagnostics = Vec::new();
@@ -149,7 +149,7 @@ impl<K: Reduce> Parsed<K> {
         diagnostics.dedup();
         diagnostics.truncate(MAX_DIAGNOSTICS);
         diagnostics.shrink_to_fit();
-        (value.is_some() || !diagnostics.is_empty()).then_some(Record {
+        (value.is_some() || !diagnostics.is_empty()).then_some(ObjectRecord {
             uid: self.metadata.uid,
             created_s,
             value,
@@ -158,7 +158,7 @@ impl<K: Reduce> Parsed<K> {
     }
 }
 
-impl<'de, K: DeserializeOwned> Deserialize<'de> for Parsed<K> {
+impl<'de, K: DeserializeOwned> Deserialize<'de> for ParsedResource<K> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let mut value = Value::deserialize(deserializer)?;
         if let Some(metadata) = value.get_mut("metadata").and_then(Value::as_object_mut) {
@@ -185,7 +185,7 @@ impl<'de, K: DeserializeOwned> Deserialize<'de> for Parsed<K> {
     }
 }
 
-impl<K: Reduce> Resource for Parsed<K> {
+impl<K: ReduceForTables> Resource for ParsedResource<K> {
     type DynamicType = ();
     type Scope = K::Scope;
 
@@ -214,7 +214,7 @@ impl<K: Reduce> Resource for Parsed<K> {
     }
 }
 
-impl Reduce for core_v1::Service {
+impl ReduceForTables for core_v1::Service {
     type Reduced = ReducedService;
 
     fn reduce(self, _: &str, diagnostics: &mut Vec<ObjectDiagnostic>) -> Option<ReducedService> {
@@ -237,7 +237,7 @@ impl Reduce for core_v1::Service {
         let ports: Vec<_> = ports
             .filter_map(|given| port(given.name.clone(), given.protocol.clone(), given.port, diagnostics))
             .collect();
-        let object = external::Object { metadata: &self.metadata, spec: &spec, status: self.status.as_ref() };
+        let object = external::ServiceView { metadata: &self.metadata, spec: &spec, status: self.status.as_ref() };
         let external = object.external(&addresses, ports.len(), diagnostics).map(Box::new);
         let health_port = object.health_port(diagnostics);
         let timeout_s = spec.session_affinity_config.and_then(|config| config.client_ip?.timeout_seconds);
@@ -253,7 +253,7 @@ impl Reduce for core_v1::Service {
     }
 }
 
-impl Reduce for discovery::EndpointSlice {
+impl ReduceForTables for discovery::EndpointSlice {
     type Reduced = ReducedSlice;
 
     fn reduce(self, node_name: &str, diagnostics: &mut Vec<ObjectDiagnostic>) -> Option<ReducedSlice> {
@@ -307,7 +307,7 @@ impl Reduce for discovery::EndpointSlice {
     }
 }
 
-impl Reduce for core_v1::Node {
+impl ReduceForTables for core_v1::Node {
     type Reduced = ReducedNode;
 
     fn reduce(self, _: &str, _: &mut Vec<ObjectDiagnostic>) -> Option<ReducedNode> {
@@ -339,7 +339,7 @@ fn underlay<'a>(texts: impl Iterator<Item = &'a str>) -> Option<Vec<IpAddr>> {
     Some([true, false].into_iter().filter_map(|ipv4| all.iter().copied().find(|it| it.is_ipv4() == ipv4)).collect())
 }
 
-impl Reduce for ServiceCIDR {
+impl ReduceForTables for ServiceCIDR {
     type Reduced = Vec<Prefix>;
 
     fn reduce(self, _: &str, diagnostics: &mut Vec<ObjectDiagnostic>) -> Option<Vec<Prefix>> {

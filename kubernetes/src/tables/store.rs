@@ -12,41 +12,41 @@ use overlay_wire::kubernetes::{Cluster, EndpointSlice, EndpointState, MeshRoutes
 
 use super::diagnostic::ObjectDiagnostic;
 use super::external_ports::{ExternalPortClaims, ExternalServicePort};
-use super::findings::Findings;
+use super::findings::ObjectFindings;
 use super::reduce::mesh::{self, ReducedMesh};
-use super::reduce::{MAX_DIAGNOSTICS, Record, ReducedNode, ReducedService, ReducedSlice};
+use super::reduce::{MAX_DIAGNOSTICS, ObjectRecord, ReducedNode, ReducedService, ReducedSlice};
 use crate::api::outermost;
 use crate::endpoint_state::keep_last_proxies;
 
 /// An update about one kind of object.
 #[derive(Debug)]
-pub(crate) enum Update<T> {
+pub(crate) enum RecordUpdate<T> {
     /// One object has changed or is gone.
-    One(String, Option<Record<T>>),
+    One(String, Option<ObjectRecord<T>>),
     /// These are all the objects that there are.
-    All(BTreeMap<String, Record<T>>),
+    All(BTreeMap<String, ObjectRecord<T>>),
 }
 
 /// The objects of one kind, by key.
 #[derive(Debug)]
-struct List<T> {
-    records: BTreeMap<String, Record<T>>,
+struct RecordList<T> {
+    records: BTreeMap<String, ObjectRecord<T>>,
     is_complete: bool,
 }
 
-impl<T> Default for List<T> {
+impl<T> Default for RecordList<T> {
     fn default() -> Self {
         Self { records: BTreeMap::new(), is_complete: false }
     }
 }
 
-impl<T: PartialEq> List<T> {
+impl<T: PartialEq> RecordList<T> {
     /// Applies an update. Returns the keys whose records have changed, each with its former record.
-    fn apply(&mut self, update: Update<T>) -> Vec<(String, Option<Record<T>>)> {
+    fn apply(&mut self, update: RecordUpdate<T>) -> Vec<(String, Option<ObjectRecord<T>>)> {
         let mut former = match update {
-            Update::One(key, Some(record)) => vec![(key.clone(), self.records.insert(key, record))],
-            Update::One(key, None) => vec![(key.clone(), self.records.remove(&key))],
-            Update::All(records) => {
+            RecordUpdate::One(key, Some(record)) => vec![(key.clone(), self.records.insert(key, record))],
+            RecordUpdate::One(key, None) => vec![(key.clone(), self.records.remove(&key))],
+            RecordUpdate::All(records) => {
                 self.is_complete = true;
                 let before = std::mem::replace(&mut self.records, records);
                 let added = self.records.keys().filter(|key| !before.contains_key(*key));
@@ -78,7 +78,7 @@ pub(crate) struct HealthCheck {
 
 /// The combined AddressPools and EgressAddresses.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Edge {
+pub(crate) struct EdgeTables {
     /// The ranges of all pools.
     pub(crate) balancer_ranges: Vec<AddressRange>,
     /// The EgressAddresses by name.
@@ -87,11 +87,11 @@ pub(crate) struct Edge {
 
 /// The known state of the cluster.
 #[derive(Debug, Default)]
-pub(crate) struct Store {
-    services: List<ReducedService>,
-    slices: List<ReducedSlice>,
-    cidrs: List<Vec<Prefix>>,
-    mesh: List<ReducedMesh>,
+pub(crate) struct ServiceStore {
+    services: RecordList<ReducedService>,
+    slices: RecordList<ReducedSlice>,
+    cidrs: RecordList<Vec<Prefix>>,
+    mesh: RecordList<ReducedMesh>,
     /// Whether the tables wait for `mesh`. Without it, they would take all Services out of the mesh.
     awaits_mesh: bool,
     /// This node's Node as it was last seen; `None` until it has been listed.
@@ -104,7 +104,7 @@ pub(crate) struct Store {
     unmoved: Option<Vec<Prefix>>,
     /// Whether the tables wait for `unmoved`. Without it, they would cut those nodes off.
     awaits_unmoved: bool,
-    edge: Edge,
+    edge: EdgeTables,
     external_ports: ExternalPortClaims,
     /// The Services that have each ClusterIP, as creation time and key. The first one keeps it.
     claims: BTreeMap<IpAddr, BTreeSet<(i64, String)>>,
@@ -121,8 +121,8 @@ pub(crate) struct Store {
     revision: u64,
 }
 
-impl Store {
-    pub(crate) fn update_services(&mut self, update: Update<ReducedService>) {
+impl ServiceStore {
+    pub(crate) fn update_services(&mut self, update: RecordUpdate<ReducedService>) {
         for (key, former) in self.services.apply(update) {
             let (before, after) = (claims_of(former.as_ref()), claims_of(self.services.records.get(&key)));
             for (address, created_s) in &before {
@@ -148,7 +148,7 @@ impl Store {
         }
     }
 
-    pub(crate) fn update_slices(&mut self, update: Update<ReducedSlice>) {
+    pub(crate) fn update_slices(&mut self, update: RecordUpdate<ReducedSlice>) {
         for (key, _) in self.slices.apply(update) {
             self.changed_slices.insert(key);
             self.revision += 1;
@@ -156,7 +156,7 @@ impl Store {
     }
 
     /// Applies an update about the ConfigMaps of the mesh.
-    pub(crate) fn update_mesh(&mut self, update: Update<ReducedMesh>) {
+    pub(crate) fn update_mesh(&mut self, update: RecordUpdate<ReducedMesh>) {
         for (key, _) in self.mesh.apply(update) {
             self.has_cluster_changed |= mesh::service_of(&key).is_none();
             self.changed_mesh.insert(key);
@@ -174,7 +174,7 @@ impl Store {
     }
 
     /// Applies an update about ServiceCIDRs.
-    pub(crate) fn update_cidrs(&mut self, update: Update<Vec<Prefix>>) {
+    pub(crate) fn update_cidrs(&mut self, update: RecordUpdate<Vec<Prefix>>) {
         self.cidrs.apply(update);
         self.declare_ranges(self.cidrs.values().flat_map(|(_, ranges)| ranges).copied().collect());
     }
@@ -193,10 +193,10 @@ impl Store {
     }
 
     /// Applies an update about this node's Node. One that is gone keeps its addresses and its zone, since its pods still run.
-    pub(crate) fn update_node(&mut self, update: Update<ReducedNode>) {
+    pub(crate) fn update_node(&mut self, update: RecordUpdate<ReducedNode>) {
         let record = match update {
-            Update::One(_, record) => record,
-            Update::All(records) => records.into_values().next(),
+            RecordUpdate::One(_, record) => record,
+            RecordUpdate::All(records) => records.into_values().next(),
         };
         let before = self.node.take().unwrap_or_default();
         let node = record.and_then(|it| it.value).unwrap_or_else(|| ReducedNode { is_leaving: true, ..before.clone() });
@@ -242,7 +242,7 @@ impl Store {
         (self.unmoved, self.awaits_unmoved) = (unmoved, false);
     }
 
-    pub(crate) fn set_edge(&mut self, edge: Edge) {
+    pub(crate) fn set_edge(&mut self, edge: EdgeTables) {
         self.has_cluster_changed |= edge != self.edge;
         self.edge = edge;
     }
@@ -339,7 +339,7 @@ impl Store {
     }
 
     /// Adds the findings about the objects.
-    pub(crate) fn add_findings(&self, findings: &mut Findings) {
+    pub(crate) fn add_findings(&self, findings: &mut ObjectFindings) {
         for (key, record) in &self.cidrs.records {
             findings.add_diagnostics(("networking.k8s.io/v1", "ServiceCIDR"), key, record, Vec::new());
         }
@@ -500,8 +500,8 @@ fn external_addresses(service: &Service) -> impl Iterator<Item = IpAddr> {
     service.external.iter().flat_map(|it| it.addresses.iter().chain(&it.balancer_addresses)).copied()
 }
 
-fn claims_of(record: Option<&Record<ReducedService>>) -> Vec<(IpAddr, i64)> {
-    let Some(Record { created_s, value: Some(service), .. }) = record else { return Vec::new() };
+fn claims_of(record: Option<&ObjectRecord<ReducedService>>) -> Vec<(IpAddr, i64)> {
+    let Some(ObjectRecord { created_s, value: Some(service), .. }) = record else { return Vec::new() };
     service.entry.addresses.iter().map(|address| (*address, *created_s)).collect()
 }
 

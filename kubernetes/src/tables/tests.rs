@@ -13,7 +13,7 @@ use overlay_wire::kubernetes::{EndpointState, TableChanges, TrafficPolicy};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
-use super::reduce::{HEADLESS_LABEL, PROXY_NAME_LABEL, Parsed, Reduce};
+use super::reduce::{HEADLESS_LABEL, PROXY_NAME_LABEL, ParsedResource, ReduceForTables};
 use super::*;
 
 /// A Service of the namespace `shop` with TCP port 80.
@@ -66,21 +66,21 @@ fn with(mut object: Value, path: &[&str], value: Value) -> Value {
     object
 }
 
-fn parsed<K: Reduce>(object: &Value) -> Parsed<K> {
+fn parsed<K: ReduceForTables>(object: &Value) -> ParsedResource<K> {
     serde_json::from_value(object.clone()).unwrap()
 }
 
-fn all<K: Reduce>(objects: &[Value]) -> Update<K::Reduced> {
+fn all<K: ReduceForTables>(objects: &[Value]) -> RecordUpdate<K::Reduced> {
     let parsed = objects.iter().map(parsed::<K>);
-    Update::All(parsed.filter_map(|object| Some((object.key(), object.record("n1")?))).collect())
+    RecordUpdate::All(parsed.filter_map(|object| Some((object.key(), object.record("n1")?))).collect())
 }
 
-pub(crate) fn one<K: Reduce>(object: &Value) -> Update<K::Reduced> {
-    Update::One(parsed::<K>(object).key(), parsed::<K>(object).record("n1"))
+pub(crate) fn one<K: ReduceForTables>(object: &Value) -> RecordUpdate<K::Reduced> {
+    RecordUpdate::One(parsed::<K>(object).key(), parsed::<K>(object).record("n1"))
 }
 
-pub(crate) fn store(services: &[Value], slices: &[Value]) -> Store {
-    let mut store = Store::default();
+pub(crate) fn store(services: &[Value], slices: &[Value]) -> ServiceStore {
+    let mut store = ServiceStore::default();
     store.update_node(all::<Node>(&[node("192.0.2.1")]));
     store.update_cidrs(all::<ServiceCIDR>(&[cidr("10.96.0.0/16")]));
     store.update_services(all::<ServiceObject>(services));
@@ -88,13 +88,13 @@ pub(crate) fn store(services: &[Value], slices: &[Value]) -> Store {
     store
 }
 
-fn findings(store: &Store) -> Findings {
-    let mut findings = Findings::default();
+fn findings(store: &ServiceStore) -> ObjectFindings {
+    let mut findings = ObjectFindings::default();
     store.add_findings(&mut findings);
     findings
 }
 
-fn whats(store: &Store) -> Vec<String> {
+fn whats(store: &ServiceStore) -> Vec<String> {
     findings(store).summary().into_iter().map(|problem| problem.what).collect()
 }
 
@@ -106,7 +106,7 @@ fn outcome(services: &[Value], slices: &[Value]) -> (Value, Vec<String>) {
 
 #[test]
 fn tables_wait_for_every_list() {
-    let mut store = Store::default();
+    let mut store = ServiceStore::default();
     store.update_services(all::<ServiceObject>(&[service("web", "10.96.0.5")]));
     store.update_slices(one::<SliceObject>(&slice("web", &[])));
     store.do_without_cidrs();
@@ -241,7 +241,7 @@ fn older_service_keeps_a_shared_address_until_it_is_deleted() {
     let mut store = store(&[service("a", "10.96.0.5"), older], &[]);
     assert_eq!(store.take_whole().unwrap().services.into_keys().collect::<Vec<_>>(), ["shop/z"]);
     assert_eq!(whats(&store), ["Service shop/a is not reachable at 10.96.0.5"]);
-    store.update_services(Update::One("shop/z".to_owned(), None));
+    store.update_services(RecordUpdate::One("shop/z".to_owned(), None));
     let services = store.take_difference().unwrap().services;
     assert!(services["shop/a"].is_some() && services["shop/z"].is_none() && whats(&store).is_empty());
 }
@@ -354,7 +354,7 @@ proptest! {
                     slices.insert(name, object);
                 }
                 4 => {
-                    running.update_slices(Update::One(format!("shop/{name}-1"), None));
+                    running.update_slices(RecordUpdate::One(format!("shop/{name}-1"), None));
                     slices.remove(&name);
                 }
                 _ => {

@@ -22,7 +22,7 @@ const STREAM_PAUSE: Duration = Duration::from_secs(10);
 
 /// Objects of one kind.
 #[derive(Debug, Clone)]
-pub(crate) struct Collection {
+pub(crate) struct ResourceCollection {
     /// The path of its API group and version.
     group: String,
     plural: String,
@@ -36,7 +36,7 @@ pub(crate) struct Collection {
 }
 
 #[derive(Deserialize)]
-struct Page<T> {
+struct ListPage<T> {
     metadata: PageMetadata,
     items: Option<Vec<T>>,
 }
@@ -48,7 +48,7 @@ struct PageMetadata {
     r#continue: Option<String>,
 }
 
-impl Collection {
+impl ResourceCollection {
     /// All objects with this `apiVersion` and plural.
     pub(crate) fn new(api_version: &str, plural: &str) -> Self {
         let group = format!("/{}/{api_version}", if api_version.contains('/') { "apis" } else { "api" });
@@ -101,7 +101,7 @@ impl Collection {
     ) -> kube::Result<String> {
         let mut next = None;
         loop {
-            let page: Page<T> = self.page(client, next).await?;
+            let page: ListPage<T> = self.page(client, next).await?;
             page.items.into_iter().flatten().for_each(&mut take);
             next = page.metadata.r#continue.filter(|token| !token.is_empty());
             if next.is_none() {
@@ -112,7 +112,7 @@ impl Collection {
 
     /// The server's latest `resourceVersion`. It reads only one object.
     pub(super) async fn latest_version(self, client: &Client) -> kube::Result<String> {
-        let page: Page<serde::de::IgnoredAny> = self.metadata_only().in_pages_of(1).page(client, None).await?;
+        let page: ListPage<serde::de::IgnoredAny> = self.metadata_only().in_pages_of(1).page(client, None).await?;
         Ok(page.metadata.resource_version)
     }
 
@@ -120,7 +120,7 @@ impl Collection {
         &self,
         client: &Client,
         continue_token: Option<String>,
-    ) -> kube::Result<Page<T>> {
+    ) -> kube::Result<ListPage<T>> {
         let (field_selector, label_selector) = (self.fields.clone(), self.labels.clone());
         let params = ListParams { field_selector, label_selector, continue_token, ..ListParams::default() };
         let params = params.limit(self.page_objects);

@@ -24,7 +24,7 @@ pub(super) struct HealthState {
 
 /// An HTTP response.
 #[derive(Debug)]
-pub(super) struct Answer {
+pub(super) struct HealthResponse {
     status: &'static str,
     /// The share of traffic that a load balancer should give this node.
     weight: Option<usize>,
@@ -44,7 +44,7 @@ impl HealthState {
     }
 
     /// The answer at a Service's port, whatever the path.
-    pub(super) fn about_service(&self, port: u16) -> Option<Answer> {
+    pub(super) fn about_service(&self, port: u16) -> Option<HealthResponse> {
         let HealthCheck { service, local_endpoints } = self.checks.get(&port)?;
         let (namespace, name) = service.split_once('/')?;
         let body = json!({
@@ -52,11 +52,15 @@ impl HealthState {
             "localEndpoints": local_endpoints,
             "serviceProxyHealthy": self.has_tables,
         });
-        Some(Answer { status: status(self.has_tables && *local_endpoints > 0), weight: Some(*local_endpoints), body })
+        Some(HealthResponse {
+            status: status(self.has_tables && *local_endpoints > 0),
+            weight: Some(*local_endpoints),
+            body,
+        })
     }
 
     /// The answer at the node's port. A node that is leaving fails `/healthz`, so that load balancers drain it.
-    pub(super) fn about_node(&self, path: &str, now: Timestamp) -> Answer {
+    pub(super) fn about_node(&self, path: &str, now: Timestamp) -> HealthResponse {
         let mut body = json!({"lastUpdated": now, "currentTime": now, "healthy": self.has_tables});
         let status = match path {
             "/livez" => status(self.has_tables),
@@ -69,11 +73,11 @@ impl HealthState {
                 "404 Not Found"
             }
         };
-        Answer { status, weight: None, body }
+        HealthResponse { status, weight: None, body }
     }
 }
 
-impl Answer {
+impl HealthResponse {
     /// The response to a request with this method (RFC 9112).
     pub(super) fn emit(&self, method: &str) -> String {
         let body = format!("{:#}\n", self.body);

@@ -10,7 +10,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::answers::SERVER_HEADER;
-use super::server::{Sharing, bind};
+use super::server::{PortSharing, bind};
 
 /// How long a query may take at all addresses together.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -21,7 +21,7 @@ const SYNC_COUNT: &str = "kubeproxy_sync_proxy_rules_duration_seconds_count";
 
 /// Whether a program listens at a port, at any address. Finding out sends no packet, so it can be done often.
 pub(super) fn is_taken(port: u16) -> bool {
-    bind(port, Sharing::Exclusive).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
+    bind(port, PortSharing::Exclusive).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
 }
 
 /// The mode that kube-proxy's metrics server tells; `None` if another program has the port.

@@ -30,9 +30,9 @@ const BACKLOG: i32 = 512;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// A task that ends when this is dropped.
-struct Task(JoinHandle<()>);
+struct AbortOnDrop(JoinHandle<()>);
 
-impl Drop for Task {
+impl Drop for AbortOnDrop {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -40,23 +40,23 @@ impl Drop for Task {
 
 /// Answers single connections.
 #[derive(Clone)]
-struct Responder {
+struct HealthResponder {
     health: Arc<Mutex<HealthState>>,
     node_health_port: u16,
 }
 
 /// The open ports and their connections.
-pub(super) struct Server {
-    responder: Responder,
-    listeners: BTreeMap<u16, Task>,
+pub(super) struct HealthServer {
+    responder: HealthResponder,
+    listeners: BTreeMap<u16, AbortOnDrop>,
     /// Oldest first.
-    connections: Arc<Mutex<VecDeque<Task>>>,
+    connections: Arc<Mutex<VecDeque<AbortOnDrop>>>,
 }
 
-impl Server {
+impl HealthServer {
     pub(super) fn new(health: Arc<Mutex<HealthState>>, node_health_port: u16) -> Self {
         Self {
-            responder: Responder { health, node_health_port },
+            responder: HealthResponder { health, node_health_port },
             listeners: BTreeMap::new(),
             connections: Arc::default(),
         }
@@ -76,19 +76,19 @@ impl Server {
     }
 
     pub(super) fn open(&mut self, port: u16) -> io::Result<()> {
-        let socket = bind(port, Sharing::WithAgents)?;
+        let socket = bind(port, PortSharing::WithAgents)?;
         socket.listen(BACKLOG)?;
         socket.set_nonblocking(true)?;
         let accepting =
             accept(TcpListener::from_std(socket.into())?, self.responder.clone(), Arc::clone(&self.connections));
-        self.listeners.insert(port, Task(tokio::spawn(accepting)));
+        self.listeners.insert(port, AbortOnDrop(tokio::spawn(accepting)));
         Ok(())
     }
 }
 
 /// Who else may listen at a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Sharing {
+pub(super) enum PortSharing {
     Exclusive,
     /// During a rollout, the agents of both pods answer.
     WithAgents,
@@ -96,7 +96,7 @@ pub(super) enum Sharing {
 
 /// Binds a port on all addresses of both families, or only IPv4 on a kernel without IPv6. The socket blocks no other
 /// program until it listens.
-pub(super) fn bind(port: u16, sharing: Sharing) -> io::Result<Socket> {
+pub(super) fn bind(port: u16, sharing: PortSharing) -> io::Result<Socket> {
     let (socket, everywhere) = match Socket::new(Domain::IPV6, Type::STREAM, None) {
         Ok(socket) => {
             socket.set_only_v6(false)?;
@@ -105,12 +105,12 @@ pub(super) fn bind(port: u16, sharing: Sharing) -> io::Result<Socket> {
         Err(_) => (Socket::new(Domain::IPV4, Type::STREAM, None)?, Ipv4Addr::UNSPECIFIED.into()),
     };
     socket.set_reuse_address(true)?;
-    socket.set_reuse_port(sharing == Sharing::WithAgents)?;
+    socket.set_reuse_port(sharing == PortSharing::WithAgents)?;
     socket.bind(&SocketAddr::new(everywhere, port).into())?;
     Ok(socket)
 }
 
-async fn accept(listener: TcpListener, responder: Responder, connections: Arc<Mutex<VecDeque<Task>>>) {
+async fn accept(listener: TcpListener, responder: HealthResponder, connections: Arc<Mutex<VecDeque<AbortOnDrop>>>) {
     loop {
         let Ok((stream, _)) = listener.accept().await else {
             sleep(ACCEPT_PAUSE).await;
@@ -118,7 +118,8 @@ async fn accept(listener: TcpListener, responder: Responder, connections: Arc<Mu
         };
         let responder = responder.clone();
         // A client that is slow or gone needs no answer.
-        let task = Task(tokio::spawn(async move { drop(timeout(CONNECTION_TIMEOUT, responder.serve(stream)).await) }));
+        let task =
+            AbortOnDrop(tokio::spawn(async move { drop(timeout(CONNECTION_TIMEOUT, responder.serve(stream)).await) }));
         let mut open = connections.lock();
         open.retain(|task| !task.0.is_finished());
         if open.len() >= MAX_CONNECTIONS {
@@ -128,7 +129,7 @@ async fn accept(listener: TcpListener, responder: Responder, connections: Arc<Mu
     }
 }
 
-impl Responder {
+impl HealthResponder {
     async fn serve(self, mut stream: TcpStream) -> io::Result<()> {
         let local = stream.local_addr()?;
         if !self.health.lock().is_served(local.ip().to_canonical()) {

@@ -10,14 +10,14 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 
 use super::*;
-use crate::tables::Update;
+use crate::tables::RecordUpdate;
 use crate::tables::tests::{balanced, one, slice, store};
 
 struct Bed {
-    ports: Ports,
+    ports: KubeProxyPorts,
     /// The `healthCheckNodePort` of `shop/web`.
     port: u16,
-    state: State,
+    state: AgentState,
     /// They keep the kernel from giving the ports to other tests.
     _reserved: [socket2::Socket; 3],
 }
@@ -25,14 +25,14 @@ struct Bed {
 impl Bed {
     /// A node whose overlayd has the tables, and which serves NodePorts at 127.0.0.1.
     fn new() -> Self {
-        let reserved = [0; 3].map(|any| server::bind(any, server::Sharing::Exclusive).unwrap());
+        let reserved = [0; 3].map(|any| server::bind(any, server::PortSharing::Exclusive).unwrap());
         let [metrics, node_health, port] =
             reserved.each_ref().map(|it| it.local_addr().unwrap().as_socket().unwrap().port());
         let mut store = store(&[balanced("web", "10.96.0.5", port)], &[]);
         store.declare_node_port_ranges(&["127.0.0.1/32".parse().unwrap()]);
-        let state = State { store: Mutex::new(store), ..State::default() };
+        let state = AgentState { store: Mutex::new(store), ..AgentState::default() };
         state.daemon.send_replace(Some(Ok(KubernetesStatus { services: 1, ..KubernetesStatus::default() })));
-        Self { ports: Ports { metrics, node_health }, port, state, _reserved: reserved }
+        Self { ports: KubeProxyPorts { metrics, node_health }, port, state, _reserved: reserved }
     }
 
     async fn run(&self, test: impl Future<Output = ()>) {
@@ -99,7 +99,7 @@ async fn service_is_healthy_while_it_has_an_endpoint_here_and_overlayd_has_the_t
         bed.state.daemon.send_replace(None);
         until_status(bed.port, "/", 503).await;
         until_status(bed.ports.node_health, "/livez", 503).await;
-        bed.state.change(|store| store.update_services(Update::One("shop/web".to_owned(), None)));
+        bed.state.change(|store| store.update_services(RecordUpdate::One("shop/web".to_owned(), None)));
         until("the port's release", async || !kube_proxy::is_taken(bed.port)).await;
     })
     .await;
@@ -108,7 +108,7 @@ async fn service_is_healthy_while_it_has_an_endpoint_here_and_overlayd_has_the_t
 #[tokio::test]
 async fn agents_of_two_pods_share_a_port_and_keep_it_from_others() {
     let bed = Bed::new();
-    let mut servers = [(); 2].map(|()| Server::new(Arc::default(), bed.ports.node_health));
+    let mut servers = [(); 2].map(|()| HealthServer::new(Arc::default(), bed.ports.node_health));
     servers.iter_mut().for_each(|server| server.open(bed.port).unwrap());
     assert!(kube_proxy::is_taken(bed.port));
 }
@@ -120,7 +120,7 @@ async fn leaving_node_fails_healthz_and_passes_livez() {
     bed.run(async {
         until_status(port, "/healthz?verbose", 200).await;
         until_status(port, "/", 404).await;
-        bed.state.change(|store| store.update_node(Update::One("n1".to_owned(), None)));
+        bed.state.change(|store| store.update_node(RecordUpdate::One("n1".to_owned(), None)));
         assert!(until_status(port, "/healthz", 503).await.contains("\"nodeEligible\": false"));
         until_status(port, "/livez", 200).await;
     })

@@ -13,12 +13,12 @@ use kube::Client;
 use serde::Deserialize;
 use tokio::time::{sleep, timeout};
 
-use super::Restarts;
+use super::RelistSignals;
 use super::sources::{self, CLUSTER_POLICY_VERSIONS};
-use crate::agent::state::State;
+use crate::agent::state::AgentState;
 use crate::api::spread;
-use crate::policies::{Census, PolicyStore, Scope, Source, key_of};
-use crate::watch::{Collection, FIRST_PAUSE};
+use crate::policies::{ListScope, PodDependency, PolicyStore, VersionListing, key_of};
+use crate::watch::{FIRST_PAUSE, ResourceCollection};
 use crate::{api, edge};
 
 /// Completes "cannot …", and names the source of the problems.
@@ -34,20 +34,20 @@ const MAX_PAUSE: Duration = Duration::from_secs(2);
 
 /// An object, of which only its key and version are read.
 #[derive(Deserialize)]
-struct Stamped {
-    metadata: Stamp,
+struct VersionedObject {
+    metadata: VersionMetadata,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct Stamp {
+struct VersionMetadata {
     name: String,
     namespace: Option<String>,
     resource_version: String,
 }
 
 /// Releases the pods that wait, one round at a time.
-pub(super) async fn run(client: &Client, state: &State, restarts: &Restarts) -> Infallible {
+pub(super) async fn run(client: &Client, state: &AgentState, restarts: &RelistSignals) -> Infallible {
     let mut pause = FIRST_PAUSE;
     loop {
         if state.policies.borrow().waiting().is_empty() {
@@ -73,8 +73,8 @@ pub(super) async fn run(client: &Client, state: &State, restarts: &Restarts) -> 
 }
 
 /// Waits until the store has what the reads have shown. Returns whether it has.
-async fn catch_up(state: &State, restarts: &Restarts, listings: &[(Source, Census)]) -> bool {
-    let lagging = |store: &PolicyStore| -> BTreeSet<Source> {
+async fn catch_up(state: &AgentState, restarts: &RelistSignals, listings: &[(PodDependency, VersionListing)]) -> bool {
+    let lagging = |store: &PolicyStore| -> BTreeSet<PodDependency> {
         listings
             .iter()
             .filter(|(source, listing)| !store.has_reached(*source, listing))
@@ -93,8 +93,8 @@ async fn catch_up(state: &State, restarts: &Restarts, listings: &[(Source, Censu
 }
 
 /// Reads the versions of everything that concerns the pods of these namespaces.
-async fn read(client: &Client, namespaces: &BTreeSet<&String>) -> kube::Result<Vec<(Source, Census)>> {
-    let read_each = async |source, collection: Collection, scope: fn(String) -> Scope| {
+async fn read(client: &Client, namespaces: &BTreeSet<&String>) -> kube::Result<Vec<(PodDependency, VersionListing)>> {
+    let read_each = async |source, collection: ResourceCollection, scope: fn(String) -> ListScope| {
         let mut listings = Vec::new();
         for name in namespaces {
             listings.push((source, listing(client, collection.clone(), scope((*name).clone())).await?));
@@ -102,34 +102,37 @@ async fn read(client: &Client, namespaces: &BTreeSet<&String>) -> kube::Result<V
         kube::Result::<_>::Ok(listings)
     };
     let (mut all, policies, cluster_policies, egress) = try_join4(
-        read_each(Source::Namespaces, sources::namespaces(), Scope::Name),
-        read_each(Source::NetworkPolicies, sources::network_policies(), Scope::Namespace),
+        read_each(PodDependency::Namespaces, sources::namespaces(), ListScope::Name),
+        read_each(PodDependency::NetworkPolicies, sources::network_policies(), ListScope::Namespace),
         read_first_served(client, CLUSTER_POLICY_VERSIONS.map(sources::cluster_policies)),
         read_first_served(client, [sources::ours(edge::EGRESS_ADDRESSES)]),
     )
     .await?;
     all.extend(policies);
-    all.extend([(Source::ClusterPolicies, cluster_policies), (Source::EgressAddresses, egress)]);
+    all.extend([(PodDependency::ClusterPolicies, cluster_policies), (PodDependency::EgressAddresses, egress)]);
     Ok(all)
 }
 
 /// Reads a custom kind in the first of these versions that the server has. If it has none, there are no such objects.
-async fn read_first_served(client: &Client, versions: impl IntoIterator<Item = Collection>) -> kube::Result<Census> {
+async fn read_first_served(
+    client: &Client,
+    versions: impl IntoIterator<Item = ResourceCollection>,
+) -> kube::Result<VersionListing> {
     for collection in versions {
-        match listing(client, collection, Scope::All).await {
+        match listing(client, collection, ListScope::All).await {
             Err(error) if api::status_code(&error) == Some(404) => {}
             outcome => return outcome,
         }
     }
-    Ok(Census { scope: Scope::All, versions: BTreeMap::new(), version: String::new() })
+    Ok(VersionListing { scope: ListScope::All, versions: BTreeMap::new(), version: String::new() })
 }
 
-async fn listing(client: &Client, collection: Collection, scope: Scope) -> kube::Result<Census> {
+async fn listing(client: &Client, collection: ResourceCollection, scope: ListScope) -> kube::Result<VersionListing> {
     let mut versions = BTreeMap::new();
-    let note = |Stamped { metadata: Stamp { name, namespace, resource_version } }| {
+    let note = |VersionedObject { metadata: VersionMetadata { name, namespace, resource_version } }| {
         versions.insert(key_of(namespace.as_deref(), &name), resource_version);
     };
     let listed = timeout(READ_TIMEOUT, sources::metadata_in(collection, &scope).list(client, note)).await;
     let version = listed.map_err(|elapsed| kube::Error::Service(Box::new(io::Error::from(elapsed))))??;
-    Ok(Census { scope, versions, version })
+    Ok(VersionListing { scope, versions, version })
 }

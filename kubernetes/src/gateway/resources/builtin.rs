@@ -51,7 +51,7 @@ pub(crate) struct DeploymentStatus {
     pub(crate) ready_replicas: u32,
 }
 
-/// The keys of Secrets and ConfigMaps that anything refers to. Others are kept in memory only in [`Data::map`].
+/// The keys of Secrets and ConfigMaps that anything refers to. Others are kept in memory only in [`ObjectData::map`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum DataKey {
     Parameters,
@@ -81,13 +81,13 @@ impl DataKey {
 
 /// The `data` of a Secret or a ConfigMap. It has no `Debug`, so that it cannot end up in a log.
 #[derive(PartialEq)]
-pub(crate) struct Data {
+pub(crate) struct ObjectData {
     values: BTreeMap<DataKey, String>,
     /// The whole data, if it has the shape of users or of headers. An Ingress may refer to those.
     pub(crate) map: DataMap,
 }
 
-impl Data {
+impl ObjectData {
     /// Keeps only these keys.
     pub(crate) fn select(mut all: DataMap, keys: &[DataKey]) -> Self {
         let values = keys.iter().filter_map(|key| Some((*key, all.remove(key.name())??))).collect();

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) struct Condition {
     pub(crate) r#type: ConditionType,
     pub(crate) status: ConditionStatus,
-    pub(crate) reason: Reason,
+    pub(crate) reason: ConditionReason,
     pub(crate) message: String,
     pub(crate) observed_generation: Option<i64>,
     pub(crate) last_transition_time: Option<String>,
@@ -37,7 +37,7 @@ pub(crate) enum ConditionStatus {
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Reason {
+pub(crate) enum ConditionReason {
     Accepted,
     AddressNotAssigned,
     AddressNotUsable,
@@ -82,7 +82,7 @@ pub(crate) enum Reason {
     Other,
 }
 
-impl Reason {
+impl ConditionReason {
     pub(crate) fn is_listener_conflict(self) -> bool {
         matches!(self, Self::HostnameConflict | Self::ProtocolConflict)
     }

@@ -6,13 +6,13 @@ use std::net::IpAddr;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::reference::Reference;
+use super::reference::ObjectRef;
 
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct GatewayClassSpec {
     pub(crate) controller_name: String,
-    pub(crate) parameters_ref: Option<Reference>,
+    pub(crate) parameters_ref: Option<ObjectRef>,
 }
 
 #[derive(Debug, Default, PartialEq, Deserialize)]
@@ -22,14 +22,14 @@ pub(crate) struct GatewaySpec {
     pub(crate) listeners: Vec<ListenerSpec>,
     pub(crate) addresses: Vec<RequestedAddress>,
     pub(crate) allowed_listeners: AllowedListeners,
-    pub(crate) infrastructure: Infrastructure,
+    pub(crate) infrastructure: GatewayInfrastructure,
     pub(crate) tls: GatewayTls,
 }
 
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ListenerSetSpec {
-    pub(crate) parent_ref: Reference,
+    pub(crate) parent_ref: ObjectRef,
     pub(crate) listeners: Vec<ListenerSpec>,
 }
 
@@ -63,10 +63,10 @@ pub(crate) enum AddressType {
 
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Infrastructure {
+pub(crate) struct GatewayInfrastructure {
     pub(crate) labels: BTreeMap<String, String>,
     pub(crate) annotations: BTreeMap<String, String>,
-    pub(crate) parameters_ref: Option<Reference>,
+    pub(crate) parameters_ref: Option<ObjectRef>,
 }
 
 #[derive(Debug, PartialEq, Deserialize)]
@@ -95,7 +95,7 @@ pub(crate) enum ListenerProtocol {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ListenerTls {
     pub(crate) mode: TlsMode,
-    pub(crate) certificate_refs: Vec<Reference>,
+    pub(crate) certificate_refs: Vec<ObjectRef>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
@@ -108,7 +108,7 @@ pub(crate) enum TlsMode {
 
 #[derive(Debug, PartialEq, Deserialize)]
 pub(crate) struct AllowedRoutes {
-    pub(crate) kinds: Vec<Reference>,
+    pub(crate) kinds: Vec<ObjectRef>,
     pub(crate) namespaces: AllowedNamespaces,
 }
 
@@ -143,7 +143,7 @@ pub(crate) struct GatewayTls {
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct GatewayBackendTls {
-    pub(crate) client_certificate_ref: Option<Reference>,
+    pub(crate) client_certificate_ref: Option<ObjectRef>,
 }
 
 #[derive(Debug, Default, PartialEq, Deserialize)]
@@ -175,7 +175,7 @@ pub(crate) struct TlsConfig {
 #[derive(Debug, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ClientValidation {
-    pub(crate) ca_certificate_refs: Vec<Reference>,
+    pub(crate) ca_certificate_refs: Vec<ObjectRef>,
     pub(crate) mode: ValidationMode,
 }
 

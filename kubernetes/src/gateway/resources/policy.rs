@@ -11,12 +11,12 @@ use overlay_routes::values::{Certificates, Field, Range, Size, Url};
 use overlay_wire::service::Span;
 use serde::Deserialize;
 
-use super::reference::{Reference, Verbatim};
+use super::reference::{ObjectRef, VerbatimValue};
 
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct BackendTlsPolicySpec {
-    pub(crate) target_refs: Vec<Reference>,
+    pub(crate) target_refs: Vec<ObjectRef>,
     pub(crate) validation: BackendValidation,
 }
 
@@ -24,7 +24,7 @@ pub(crate) struct BackendTlsPolicySpec {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct BackendValidation {
     pub(crate) hostname: String,
-    pub(crate) ca_certificate_refs: Vec<Reference>,
+    pub(crate) ca_certificate_refs: Vec<ObjectRef>,
     #[serde(rename = "wellKnownCACertificates")]
     pub(crate) well_known_authorities: WellKnownAuthorities,
     pub(crate) subject_alt_names: Vec<SubjectAltName>,
@@ -48,7 +48,7 @@ pub(crate) struct SubjectAltName {
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct RoutePolicySpec {
-    pub(crate) target_refs: Vec<Verbatim<Reference>>,
+    pub(crate) target_refs: Vec<VerbatimValue<ObjectRef>>,
     pub(crate) basic_auth: BasicAuth,
     pub(crate) cache: Unchecked<Option<bool>>,
     pub(crate) compress: Unchecked<Option<bool>>,
@@ -73,7 +73,7 @@ pub(crate) struct BasicAuth {
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub(crate) struct PolicyForwardAuth {
     #[serde(default)]
-    pub(crate) backend_ref: Reference,
+    pub(crate) backend_ref: ObjectRef,
     pub(crate) path: PathAndQuery,
     #[serde(default)]
     pub(crate) copy: Vec<Field>,

@@ -13,7 +13,7 @@ use crate::gateway::kind::Kind;
 /// A reference to a parent, a backend, a policy's target or a Secret.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Reference {
+pub(crate) struct ObjectRef {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) group: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -28,7 +28,7 @@ pub(crate) struct Reference {
     pub(crate) port: Option<u16>,
 }
 
-impl Reference {
+impl ObjectRef {
     pub(crate) fn to(kind: Kind, key: &Key) -> Self {
         Self { namespace: Some(key.namespace.clone()), name: Some(key.name.clone()), ..Self::to_kind(kind) }
     }
@@ -76,18 +76,18 @@ impl Reference {
 
 /// A value that is written back exactly as it was read, including the fields that we do not know.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Verbatim<T> {
+pub(crate) struct VerbatimValue<T> {
     parsed: T,
     original: Value,
 }
 
-impl<T: Serialize> Verbatim<T> {
+impl<T: Serialize> VerbatimValue<T> {
     pub(crate) fn new(parsed: T) -> Self {
         Self { original: serde_json::to_value(&parsed).expect("all keys are strings"), parsed }
     }
 }
 
-impl<T> Deref for Verbatim<T> {
+impl<T> Deref for VerbatimValue<T> {
     type Target = T;
 
     fn deref(&self) -> &T {
@@ -95,14 +95,14 @@ impl<T> Deref for Verbatim<T> {
     }
 }
 
-impl<'de, T: DeserializeOwned + Default> Deserialize<'de> for Verbatim<T> {
+impl<'de, T: DeserializeOwned + Default> Deserialize<'de> for VerbatimValue<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let original = Value::deserialize(deserializer)?;
         Ok(Self { parsed: lenient::read(&original), original })
     }
 }
 
-impl<T> Serialize for Verbatim<T> {
+impl<T> Serialize for VerbatimValue<T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         self.original.serialize(serializer)
     }
@@ -110,6 +110,6 @@ impl<T> Serialize for Verbatim<T> {
 
 #[derive(Debug, Default, PartialEq, Deserialize)]
 pub(crate) struct ReferenceGrantSpec {
-    pub(crate) from: Vec<Reference>,
-    pub(crate) to: Vec<Reference>,
+    pub(crate) from: Vec<ObjectRef>,
+    pub(crate) to: Vec<ObjectRef>,
 }

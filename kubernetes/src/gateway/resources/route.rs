@@ -8,12 +8,12 @@ use overlay_routes::values::FieldValue;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::reference::{Reference, Verbatim};
+use super::reference::{ObjectRef, VerbatimValue};
 
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct RouteSpec {
-    pub(crate) parent_refs: Vec<Verbatim<Reference>>,
+    pub(crate) parent_refs: Vec<VerbatimValue<ObjectRef>>,
     pub(crate) hostnames: Vec<String>,
     pub(crate) rules: Vec<RuleSpec>,
 }
@@ -23,9 +23,9 @@ pub(crate) struct RouteSpec {
 pub(crate) struct RuleSpec {
     pub(crate) name: Option<String>,
     pub(crate) matches: Vec<RouteMatch>,
-    pub(crate) filters: Vec<Filter>,
+    pub(crate) filters: Vec<RouteFilter>,
     pub(crate) backend_refs: Vec<BackendRef>,
-    pub(crate) timeouts: Timeouts,
+    pub(crate) timeouts: RouteTimeouts,
     pub(crate) retry: Option<RetrySpec>,
     pub(crate) session_persistence: Option<SessionPersistence>,
 }
@@ -97,7 +97,7 @@ pub(crate) struct GrpcMethod {
 #[derive(Debug, PartialEq, Deserialize)]
 #[serde(from = "Value")]
 pub(crate) struct BackendRef {
-    pub(crate) reference: Reference,
+    pub(crate) reference: ObjectRef,
     pub(crate) options: BackendOptions,
 }
 
@@ -110,12 +110,12 @@ impl From<Value> for BackendRef {
 #[derive(Debug, Default, PartialEq, Deserialize)]
 pub(crate) struct BackendOptions {
     pub(crate) weight: Option<u64>,
-    pub(crate) filters: Vec<Filter>,
+    pub(crate) filters: Vec<RouteFilter>,
 }
 
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Timeouts {
+pub(crate) struct RouteTimeouts {
     pub(crate) request: Option<String>,
     pub(crate) backend_request: Option<String>,
 }
@@ -146,7 +146,7 @@ pub(crate) enum SessionType {
 /// A filter. Its type says which of the other fields counts.
 #[derive(Debug, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Filter {
+pub(crate) struct RouteFilter {
     pub(crate) r#type: FilterType,
     pub(crate) request_header_modifier: HeaderFilter,
     pub(crate) response_header_modifier: HeaderFilter,
@@ -154,7 +154,7 @@ pub(crate) struct Filter {
     pub(crate) request_redirect: RedirectFilter,
     pub(crate) cors: CorsFilter,
     pub(crate) request_mirror: MirrorFilter,
-    pub(crate) extension_ref: Reference,
+    pub(crate) extension_ref: ObjectRef,
 }
 
 #[derive(Debug, PartialEq, Eq, Deserialize)]
@@ -185,13 +185,13 @@ impl fmt::Display for FilterType {
 
 #[derive(Debug, PartialEq, Deserialize)]
 pub(crate) struct HeaderFilter {
-    pub(crate) set: Vec<Header>,
-    pub(crate) add: Vec<Header>,
+    pub(crate) set: Vec<HttpHeader>,
+    pub(crate) add: Vec<HttpHeader>,
     pub(crate) remove: Vec<String>,
 }
 
 #[derive(Debug, PartialEq, Deserialize)]
-pub(crate) struct Header {
+pub(crate) struct HttpHeader {
     pub(crate) name: String,
     pub(crate) value: Unchecked<FieldValue>,
 }
@@ -233,7 +233,7 @@ pub(crate) struct CorsFilter {
 #[derive(Debug, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct MirrorFilter {
-    pub(crate) backend_ref: Reference,
+    pub(crate) backend_ref: ObjectRef,
     pub(crate) percent: Option<f64>,
     pub(crate) fraction: Fraction,
 }

@@ -7,17 +7,17 @@ use serde_json::Value;
 use super::CONTROLLER;
 use super::condition::{Condition, ConditionStatus, ConditionType};
 use super::gateway::AddressType;
-use super::reference::{Reference, Verbatim};
+use super::reference::{ObjectRef, VerbatimValue};
 
 /// The status of any kind. It is sent as a merge patch, so fields that it lacks stay as they are.
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
-pub(crate) enum Status {
+pub(crate) enum ObjectStatus {
     GatewayClass(GatewayClassStatus),
     Gateway(GatewayStatus),
     ListenerSet(ListenerSetStatus),
     Route(RouteStatus),
-    Policy(PolicyStatus),
+    Policy(AncestorStatuses),
     Ingress(AddressStatus),
 }
 
@@ -25,11 +25,11 @@ pub(crate) enum Status {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct GatewayClassStatus {
     pub(crate) conditions: Vec<Condition>,
-    pub(crate) supported_features: Vec<Feature>,
+    pub(crate) supported_features: Vec<SupportedFeature>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Feature {
+pub(crate) struct SupportedFeature {
     pub(crate) name: String,
 }
 
@@ -59,7 +59,7 @@ pub(crate) struct ListenerSetStatus {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ListenerStatus {
     pub(crate) name: String,
-    pub(crate) supported_kinds: Vec<Reference>,
+    pub(crate) supported_kinds: Vec<ObjectRef>,
     pub(crate) attached_routes: usize,
     pub(crate) conditions: Vec<Condition>,
 }
@@ -70,7 +70,7 @@ pub(crate) struct RouteStatus {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct PolicyStatus {
+pub(crate) struct AncestorStatuses {
     pub(crate) ancestors: Vec<StatusEntry>,
 }
 
@@ -114,15 +114,15 @@ impl Serialize for StatusEntry {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ParentStatus {
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) parent_ref: Option<Verbatim<Reference>>,
+    pub(crate) parent_ref: Option<VerbatimValue<ObjectRef>>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) ancestor_ref: Option<Verbatim<Reference>>,
+    pub(crate) ancestor_ref: Option<VerbatimValue<ObjectRef>>,
     pub(crate) controller_name: String,
     pub(crate) conditions: Vec<Condition>,
 }
 
 impl ParentStatus {
-    pub(crate) fn is_for(&self, reference: &Verbatim<Reference>) -> bool {
+    pub(crate) fn is_for(&self, reference: &VerbatimValue<ObjectRef>) -> bool {
         self.parent_ref.as_ref().or(self.ancestor_ref.as_ref()) == Some(reference)
     }
 

@@ -25,7 +25,7 @@ pub(in crate::gateway) struct LeaseRecord {
 
 /// The last known holder. It stays the same while the API server is away.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::gateway) enum Holder {
+pub(in crate::gateway) enum LeaseHolder {
     Here,
     Peer(SocketAddr),
     Unknown,
@@ -33,13 +33,13 @@ pub(in crate::gateway) enum Holder {
 
 /// A write over the version that has just been read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::gateway) enum Step {
+pub(in crate::gateway) enum LeaseWrite {
     Claim,
     Release,
 }
 
 #[derive(Debug, Default)]
-pub(in crate::gateway) struct Election {
+pub(in crate::gateway) struct LeaderElection {
     pod_name: String,
     record: LeaseRecord,
     /// The earliest time at which the Lease may be taken.
@@ -55,13 +55,13 @@ pub(in crate::gateway) struct Election {
     has_resigned: bool,
 }
 
-impl Election {
+impl LeaderElection {
     pub(super) fn new(pod_name: String) -> Self {
         Self { pod_name, ..Self::default() }
     }
 
     /// `record` is `None` if there is no Lease.
-    pub(in crate::gateway) fn handle_read(&mut self, record: Option<LeaseRecord>, now: Instant) -> Option<Step> {
+    pub(in crate::gateway) fn handle_read(&mut self, record: Option<LeaseRecord>, now: Instant) -> Option<LeaseWrite> {
         // The holder of a deleted Lease may have renewed it a moment before.
         let exists = record.is_some();
         let record = record.unwrap_or_else(|| LeaseRecord { version: String::new(), ..self.record.clone() });
@@ -75,12 +75,12 @@ impl Election {
 
         let step = self.next_step(now)?;
         match step {
-            Step::Claim => {
+            LeaseWrite::Claim => {
                 self.has_claimed = true;
                 self.unconfirmed.get_or_insert(now);
             }
             // A release may succeed without a response too.
-            Step::Release => self.renewed = None,
+            LeaseWrite::Release => self.renewed = None,
         }
         Some(step)
     }
@@ -111,25 +111,25 @@ impl Election {
         !self.has_resigned && self.renewed.is_some_and(|renewed| now < renewed + RENEW_DEADLINE)
     }
 
-    pub(in crate::gateway) fn holder(&self) -> Holder {
+    pub(in crate::gateway) fn holder(&self) -> LeaseHolder {
         match (&self.record.holder, self.record.address) {
-            _ if self.has_own_name() && self.has_claimed => Holder::Here,
-            (Some(_), Some(address)) if !self.has_own_name() => Holder::Peer(address),
-            _ => Holder::Unknown,
+            _ if self.has_own_name() && self.has_claimed => LeaseHolder::Here,
+            (Some(_), Some(address)) if !self.has_own_name() => LeaseHolder::Peer(address),
+            _ => LeaseHolder::Unknown,
         }
     }
 
-    fn next_step(&self, now: Instant) -> Option<Step> {
+    fn next_step(&self, now: Instant) -> Option<LeaseWrite> {
         let is_candidate = !self.has_resigned && !self.abstains(now);
         if !self.has_own_name() {
             let is_free = self.free_at.is_none_or(|free_at| now >= free_at);
-            return (is_candidate && is_free).then_some(Step::Claim);
+            return (is_candidate && is_free).then_some(LeaseWrite::Claim);
         }
 
         if !is_candidate || !self.has_claimed {
-            return Some(Step::Release);
+            return Some(LeaseWrite::Release);
         }
-        self.renewed.is_none_or(|renewed| now >= renewed + RENEW_EVERY).then_some(Step::Claim)
+        self.renewed.is_none_or(|renewed| now >= renewed + RENEW_EVERY).then_some(LeaseWrite::Claim)
     }
 
     fn has_own_name(&self) -> bool {

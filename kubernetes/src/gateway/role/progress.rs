@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use crate::watch::{Event, Versioned};
+use crate::watch::{CollectionEvent, HasResourceVersion};
 
 /// The position of each watch, by the name of its kind.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(in crate::gateway) struct Progress(BTreeMap<String, Position>);
+pub(in crate::gateway) struct WatchProgress(BTreeMap<String, WatchPosition>);
 
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
-struct Position {
+struct WatchPosition {
     /// The version up to which all changes are known. Lists and bookmarks move it, at different times for each controller.
     reached: Option<u64>,
     /// The version of the last change to an object.
@@ -24,22 +24,24 @@ struct Position {
     listed: u64,
 }
 
-impl Progress {
-    pub(in crate::gateway) fn handle_event(&mut self, kind: &str, event: &Event<impl Versioned>) {
+impl WatchProgress {
+    pub(in crate::gateway) fn handle_event(&mut self, kind: &str, event: &CollectionEvent<impl HasResourceVersion>) {
         let position = self.0.entry(kind.to_owned()).or_default();
         match event {
-            Event::Init => position.listed = 0,
-            Event::InitApply(object) => position.listed = position.listed.max(object.version().parse().unwrap_or(0)),
-            Event::InitDone(version) => {
+            CollectionEvent::Init => position.listed = 0,
+            CollectionEvent::InitApply(object) => {
+                position.listed = position.listed.max(object.version().parse().unwrap_or(0))
+            }
+            CollectionEvent::InitDone(version) => {
                 position.reached = version.parse().ok();
                 position.changed = position.listed;
             }
-            Event::Apply(object) | Event::Delete(object) => {
+            CollectionEvent::Apply(object) | CollectionEvent::Delete(object) => {
                 position.reached = object.version().parse().ok();
                 position.changed = position.reached.unwrap_or(0);
             }
-            Event::Bookmark(version) => position.reached = version.parse().ok(),
-            Event::Lost => {}
+            CollectionEvent::Bookmark(version) => position.reached = version.parse().ok(),
+            CollectionEvent::Lost => {}
         }
     }
 
@@ -66,21 +68,21 @@ impl Progress {
 /// In a busy cluster some newer change is always on its way, so the two may never be level. The lag is overdue from the time that
 /// one target is missed until a later one is reached in time.
 #[derive(Debug, Default)]
-pub(super) struct Lag {
-    target: Option<Target>,
+pub(super) struct WatchLag {
+    target: Option<CatchUpTarget>,
     is_overdue: bool,
 }
 
 /// The other controller's progress at one moment.
 #[derive(Debug)]
-struct Target {
-    progress: Progress,
+struct CatchUpTarget {
+    progress: WatchProgress,
     since: Instant,
     is_missed: bool,
 }
 
-impl Lag {
-    pub(super) fn compare(&mut self, own: &Progress, other: &Progress, tolerance: Duration, now: Instant) {
+impl WatchLag {
+    pub(super) fn compare(&mut self, own: &WatchProgress, other: &WatchProgress, tolerance: Duration, now: Instant) {
         if !own.lacks_change_of(other) {
             *self = Self::default();
             return;
@@ -94,7 +96,7 @@ impl Lag {
             return;
         }
 
-        let reached = self.target.replace(Target { progress: other.clone(), since: now, is_missed: false });
+        let reached = self.target.replace(CatchUpTarget { progress: other.clone(), since: now, is_missed: false });
         self.is_overdue = reached.is_some_and(|target| target.is_missed);
     }
 

@@ -14,12 +14,12 @@ const HALF_LIFE: Duration = Duration::from_secs(600);
 
 /// A decaying maximum of the translation times of all linked controllers.
 #[derive(Debug, Default)]
-pub(in crate::gateway) struct Silence {
+pub(in crate::gateway) struct SilenceLimit {
     peak: Duration,
     measured: Option<Instant>,
 }
 
-impl Silence {
+impl SilenceLimit {
     pub(in crate::gateway) fn handle_translation(&mut self, duration: Duration, now: Instant) {
         if duration > self.translation_time(now) {
             self.peak = duration.min(MAX_TRANSLATION);

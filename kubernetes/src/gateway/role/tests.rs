@@ -4,7 +4,7 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use proptest::prelude::*;
 
 use super::*;
-use crate::watch::Event;
+use crate::watch::CollectionEvent;
 
 const SECOND: Duration = Duration::from_secs(1);
 const PODS: [&str; 2] = ["first", "second"];
@@ -16,8 +16,8 @@ fn address(pod: usize) -> SocketAddr {
 fn started(pod: usize) -> ControllerRole {
     let mut role = ControllerRole::new(PODS[pod].to_owned(), 2);
     role.unelected = Some(BTreeMap::new());
-    role.progress.handle_event("slices", &Event::<ConfigMap>::InitDone("1".to_owned()));
-    role.progress.handle_event("routes", &Event::<ConfigMap>::InitDone("1".to_owned()));
+    role.progress.handle_event("slices", &CollectionEvent::<ConfigMap>::InitDone("1".to_owned()));
+    role.progress.handle_event("routes", &CollectionEvent::<ConfigMap>::InitDone("1".to_owned()));
     role
 }
 
@@ -31,7 +31,7 @@ struct World {
 
 /// A write on its way to the API server.
 struct Write {
-    step: Step,
+    step: LeaseWrite,
     over: Option<LeaseRecord>,
     sent: Instant,
 }
@@ -57,7 +57,7 @@ impl World {
         self.writes += 1;
         self.lease = Some(LeaseRecord {
             version: self.writes.to_string(),
-            holder: (write.step == Step::Claim).then(|| PODS[pod].to_owned()),
+            holder: (write.step == LeaseWrite::Claim).then(|| PODS[pod].to_owned()),
             address: Some(address(pod)),
             duration: LEASE_DURATION,
         });
@@ -90,14 +90,15 @@ impl World {
     fn see_change(&mut self, pod: usize, kind: &str, version: u32) {
         let mut object = ConfigMap::default();
         object.metadata.resource_version = Some(version.to_string());
-        self.pods[pod].progress.handle_event(kind, &Event::Apply(object));
+        self.pods[pod].progress.handle_event(kind, &CollectionEvent::Apply(object));
     }
 
     /// The leader's choice after a report that comes a second later.
     fn report(&mut self) -> Feeder {
         self.now += SECOND;
         let progress = self.pods[1].progress.clone();
-        let report = Report { address: address(1), progress, holders_digest: 0, translation_time: Duration::ZERO };
+        let report =
+            StandbyReport { address: address(1), progress, holders_digest: 0, translation_time: Duration::ZERO };
         self.pods[0].handle_report(1, &report, SECOND, self.now);
         self.pods[0].feeder(self.now)
     }
@@ -115,7 +116,7 @@ fn leader_that_cannot_renew_stops_before_the_standby_begins() {
     assert_eq!(world.writers(), [false, true]);
 
     world.run(60, &[0, 1]);
-    assert_eq!(world.pods[0].election.holder(), Holder::Peer(address(1)));
+    assert_eq!(world.pods[0].election.holder(), LeaseHolder::Peer(address(1)));
 }
 
 #[test]
@@ -182,11 +183,11 @@ fn leader_that_keeps_lagging_hands_the_lease_over_and_feeds_nobody_meanwhile() {
         let mut world = World::new();
         world.see_change(1, "slices", 5);
         for _ in 0..5 {
-            assert_eq!(world.pods[0].election.holder(), Holder::Here);
+            assert_eq!(world.pods[0].election.holder(), LeaseHolder::Here);
             world.report();
             world.run(1, &[0]);
         }
-        assert_eq!(world.pods[0].election.holder(), Holder::Unknown);
+        assert_eq!(world.pods[0].election.holder(), LeaseHolder::Unknown);
 
         world.pods[0].handle_standby_lost(1);
         world.run(3, &[0]);
@@ -244,7 +245,7 @@ fn standby_is_missed_until_its_proxies_have_had_time_to_move() {
 #[test]
 fn limit_of_silence_outlasts_quick_translations_and_decays() {
     let now = Instant::now();
-    let mut silence = Silence::default();
+    let mut silence = SilenceLimit::default();
     silence.handle_translation(SECOND, now);
     silence.handle_translation(Duration::ZERO, now);
     assert_eq!([0, 600, 86_400].map(|age| silence.limit(now + SECOND * age).as_millis()), [4500, 3000, 1500]);
@@ -256,7 +257,7 @@ fn limit_of_silence_outlasts_quick_translations_and_decays() {
 #[test]
 fn changes_in_flight_bookmarks_and_other_kinds_are_no_lag() {
     let mut world = World::new();
-    world.pods[1].progress.handle_event("routes", &Event::<ConfigMap>::Bookmark("99".to_owned()));
+    world.pods[1].progress.handle_event("routes", &CollectionEvent::<ConfigMap>::Bookmark("99".to_owned()));
     world.see_change(1, "only with other values", 99);
     for version in 2..9 {
         world.see_change(0, "slices", version);

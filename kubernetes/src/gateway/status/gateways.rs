@@ -2,18 +2,19 @@
 
 use overlay_routes::kubernetes::Key;
 
-use super::conditions::Conditions;
-use super::rollout::{Delivery, Rollout};
+use super::conditions::ConditionsBuilder;
+use super::rollout::{ObjectRollout, ProxyDelivery};
 use crate::gateway::kind::ObjectId;
-use crate::gateway::object::{Gateway, ListenerSet, Metadata, Object};
-use crate::gateway::outcome::{Fault, ListenerVerdict, ListenersVerdict, NO_LISTENER_SERVED};
-use crate::gateway::resources::condition::{ConditionType, Reason};
+use crate::gateway::object::{Gateway, KubeMetadata, KubeObject, ListenerSet};
+use crate::gateway::outcome::{ConditionFault, ListenerVerdict, ListenersVerdict, NO_LISTENER_SERVED};
+use crate::gateway::resources::condition::{ConditionReason, ConditionType};
 use crate::gateway::resources::gateway::{AddressType, GatewayClassSpec};
-use crate::gateway::resources::reference::Reference;
+use crate::gateway::resources::reference::ObjectRef;
 use crate::gateway::resources::status::{
-    Feature, GatewayAddress, GatewayClassStatus, GatewayStatus, ListenerSetStatus, ListenerStatus, Status,
+    GatewayAddress, GatewayClassStatus, GatewayStatus, ListenerSetStatus, ListenerStatus, ObjectStatus,
+    SupportedFeature,
 };
-use crate::gateway::state::State;
+use crate::gateway::state::ControllerState;
 use crate::gateway::{addresses, workload};
 
 /// The most addresses that the status of a Gateway can have.
@@ -71,39 +72,46 @@ const FEATURES: &[&str] = &[
     "UDPRoute",
 ];
 
-pub(super) fn class(class: &Object<GatewayClassSpec>, refusal: Option<&Fault>) -> Option<Status> {
-    let mut conditions = Conditions::new(&class.meta, &class.status.conditions);
+pub(super) fn class(class: &KubeObject<GatewayClassSpec>, refusal: Option<&ConditionFault>) -> Option<ObjectStatus> {
+    let mut conditions = ConditionsBuilder::new(&class.meta, &class.status.conditions);
     conditions.accepted_unless(refusal);
 
-    let supported_features = FEATURES.iter().map(|name| Feature { name: (*name).to_owned() }).collect();
+    let supported_features = FEATURES.iter().map(|name| SupportedFeature { name: (*name).to_owned() }).collect();
     let status = GatewayClassStatus { conditions: conditions.finish(), supported_features };
-    (status != class.status).then_some(Status::GatewayClass(status))
+    (status != class.status).then_some(ObjectStatus::GatewayClass(status))
 }
 
-pub(super) fn gateway(rollout: &Rollout<'_>, gateway: &Gateway, verdict: &ListenersVerdict) -> Option<Status> {
+pub(super) fn gateway(
+    rollout: &ObjectRollout<'_>,
+    gateway: &Gateway,
+    verdict: &ListenersVerdict,
+) -> Option<ObjectStatus> {
     let delivery = delivery(rollout, verdict)?;
     let old = &gateway.status;
 
-    let mut conditions = Conditions::new(&gateway.meta, &old.conditions);
+    let mut conditions = ConditionsBuilder::new(&gateway.meta, &old.conditions);
     match rollout.state.outcome.proxies.get(&verdict.proxies).map(|proxies| &proxies.shape) {
         Some(Err(fault)) if verdict.refusal.is_none() => {
             let why = format!("{}; its proxies keep their earlier size and ports", fault.message);
-            conditions.accepted_unless(Some(&Fault::new(fault.reason, why)));
+            conditions.accepted_unless(Some(&ConditionFault::new(fault.reason, why)));
         }
         _ => add_acceptance(&mut conditions, verdict),
     }
 
-    let refusal = verdict.refusal.as_ref().map(|fault| fault.with_reason(Reason::Invalid));
+    let refusal = verdict.refusal.as_ref().map(|fault| fault.with_reason(ConditionReason::Invalid));
     conditions.programmed_unless(refusal.or_else(|| blocker(rollout.state, verdict, delivery)).as_ref());
 
     let unresolved = verdict.unresolved.clone().or_else(|| {
         let listener = verdict.listeners.iter().find(|listener| listener.unresolved.is_some())?;
-        Some(Fault::new(Reason::ListenersNotResolved, format!("see the listener {}", listener.name)))
+        Some(ConditionFault::new(ConditionReason::ListenersNotResolved, format!("see the listener {}", listener.name)))
     });
     conditions.resolved_unless(unresolved.as_ref());
 
     if verdict.is_insecure {
-        let warning = Fault::new(Reason::ConfigurationChanged, "clients without a valid certificate are served");
+        let warning = ConditionFault::new(
+            ConditionReason::ConfigurationChanged,
+            "clients without a valid certificate are served",
+        );
         conditions.true_with(ConditionType::InsecureFrontendValidationMode, &warning);
     }
 
@@ -114,29 +122,33 @@ pub(super) fn gateway(rollout: &Rollout<'_>, gateway: &Gateway, verdict: &Listen
         addresses: addresses(rollout.state, &verdict.proxies),
         attached_listener_sets: verdict.listener_sets.or(old.attached_listener_sets),
     };
-    (status != *old).then_some(Status::Gateway(status))
+    (status != *old).then_some(ObjectStatus::Gateway(status))
 }
 
-pub(super) fn listener_set(rollout: &Rollout<'_>, set: &ListenerSet, verdict: &ListenersVerdict) -> Option<Status> {
+pub(super) fn listener_set(
+    rollout: &ObjectRollout<'_>,
+    set: &ListenerSet,
+    verdict: &ListenersVerdict,
+) -> Option<ObjectStatus> {
     let delivery = delivery(rollout, verdict)?;
     let old = &set.status;
 
-    let mut conditions = Conditions::new(&set.meta, &old.conditions);
+    let mut conditions = ConditionsBuilder::new(&set.meta, &old.conditions);
     conditions.accepted_unless(verdict.refusal.as_ref());
     conditions
         .programmed_unless(verdict.refusal.clone().or_else(|| blocker(rollout.state, verdict, delivery)).as_ref());
 
     let listeners = verdict.listeners.iter().map(|verdict| listener(&set.meta, &old.listeners, verdict, delivery));
     let status = ListenerSetStatus { conditions: conditions.finish(), listeners: listeners.collect() };
-    (status != *old).then_some(Status::ListenerSet(status))
+    (status != *old).then_some(ObjectStatus::ListenerSet(status))
 }
 
-fn delivery(rollout: &Rollout<'_>, verdict: &ListenersVerdict) -> Option<Delivery> {
-    if verdict.is_served() { rollout.delivery(&verdict.proxies) } else { Some(Delivery::NoProxy) }
+fn delivery(rollout: &ObjectRollout<'_>, verdict: &ListenersVerdict) -> Option<ProxyDelivery> {
+    if verdict.is_served() { rollout.delivery(&verdict.proxies) } else { Some(ProxyDelivery::NoProxy) }
 }
 
 /// A Gateway is accepted as long as one of its listeners is.
-fn add_acceptance(conditions: &mut Conditions<'_>, verdict: &ListenersVerdict) {
+fn add_acceptance(conditions: &mut ConditionsBuilder<'_>, verdict: &ListenersVerdict) {
     let refused = verdict.listeners.iter().filter(|listener| listener.refusal.is_some());
     let refused: Vec<&str> = refused.map(|listener| listener.name.as_str()).collect();
     if verdict.refusal.is_some() || refused.is_empty() {
@@ -145,7 +157,7 @@ fn add_acceptance(conditions: &mut Conditions<'_>, verdict: &ListenersVerdict) {
     }
 
     let why = format!("these listeners are not accepted: {}", refused.join(", "));
-    let fault = Fault::new(Reason::ListenersNotValid, why);
+    let fault = ConditionFault::new(ConditionReason::ListenersNotValid, why);
     if refused.len() < verdict.listeners.len() {
         conditions.true_with(ConditionType::Accepted, &fault);
     } else {
@@ -154,14 +166,14 @@ fn add_acceptance(conditions: &mut Conditions<'_>, verdict: &ListenersVerdict) {
 }
 
 /// The reason why clients cannot use an accepted Gateway or ListenerSet.
-fn blocker(state: &State, verdict: &ListenersVerdict, delivery: Delivery) -> Option<Fault> {
+fn blocker(state: &ControllerState, verdict: &ListenersVerdict, delivery: ProxyDelivery) -> Option<ConditionFault> {
     if !verdict.is_served() {
-        return Some(Fault::new(Reason::Invalid, NO_LISTENER_SERVED));
+        return Some(ConditionFault::new(ConditionReason::Invalid, NO_LISTENER_SERVED));
     }
 
     let proxies = &verdict.proxies;
     if let Some(why) = workload::KINDS.iter().find_map(|kind| state.write_errors.get(&ObjectId::new(*kind, proxies))) {
-        return Some(Fault::new(Reason::NoResources, why));
+        return Some(ConditionFault::new(ConditionReason::NoResources, why));
     }
 
     let see = |kind| format!("see `kubectl -n {} describe {kind} {}`", proxies.namespace, proxies.name);
@@ -169,7 +181,7 @@ fn blocker(state: &State, verdict: &ListenersVerdict, delivery: Delivery) -> Opt
     for requested in requested_addresses(state, proxies) {
         if !assigned.iter().any(|address| address.ip.as_ref() == Some(requested)) {
             let why = format!("its Service has not got {requested}; {}", see("service"));
-            return Some(Fault::new(Reason::AddressNotUsable, why));
+            return Some(ConditionFault::new(ConditionReason::AddressNotUsable, why));
         }
     }
     if assigned.is_empty() {
@@ -178,21 +190,21 @@ fn blocker(state: &State, verdict: &ListenersVerdict, delivery: Delivery) -> Opt
              chart's value gateway.service.type to NodePort, whose addresses are those of the proxies' nodes; {}",
             see("service")
         );
-        return Some(Fault::new(Reason::AddressNotAssigned, why));
+        return Some(ConditionFault::new(ConditionReason::AddressNotAssigned, why));
     }
 
-    if delivery == Delivery::NoProxy {
+    if delivery == ProxyDelivery::NoProxy {
         let why = format!("none of its proxies has reached the controller; {}", see("deployment"));
-        return Some(Fault::new(Reason::Pending, why));
+        return Some(ConditionFault::new(ConditionReason::Pending, why));
     }
     None
 }
 
-fn requested_addresses<'a>(state: &'a State, proxies: &Key) -> &'a [String] {
+fn requested_addresses<'a>(state: &'a ControllerState, proxies: &Key) -> &'a [String] {
     state.outcome.proxies.get(proxies).map_or(&[], |proxies| &proxies.addresses)
 }
 
-fn addresses(state: &State, proxies: &Key) -> Vec<GatewayAddress> {
+fn addresses(state: &ControllerState, proxies: &Key) -> Vec<GatewayAddress> {
     let requested = requested_addresses(state, proxies);
 
     let mut addresses = Vec::new();
@@ -207,18 +219,24 @@ fn addresses(state: &State, proxies: &Key) -> Vec<GatewayAddress> {
     addresses
 }
 
-fn listener(owner: &Metadata, old: &[ListenerStatus], verdict: &ListenerVerdict, delivery: Delivery) -> ListenerStatus {
+fn listener(
+    owner: &KubeMetadata,
+    old: &[ListenerStatus],
+    verdict: &ListenerVerdict,
+    delivery: ProxyDelivery,
+) -> ListenerStatus {
     let conflict = verdict.refusal.as_ref().filter(|fault| fault.reason.is_listener_conflict());
     let blocker = if verdict.is_served {
-        (delivery == Delivery::NoProxy).then(|| Fault::new(Reason::Pending, "no proxy has it yet"))
+        (delivery == ProxyDelivery::NoProxy)
+            .then(|| ConditionFault::new(ConditionReason::Pending, "no proxy has it yet"))
     } else {
         let cause = verdict.refusal.as_ref().or(verdict.unresolved.as_ref());
         let message = cause.map_or("its Gateway is not accepted", |fault| &fault.message);
-        Some(Fault::new(conflict.map_or(Reason::Invalid, |fault| fault.reason), message))
+        Some(ConditionFault::new(conflict.map_or(ConditionReason::Invalid, |fault| fault.reason), message))
     };
 
     let old = old.iter().find(|listener| listener.name == verdict.name);
-    let mut conditions = Conditions::new(owner, old.map_or(&[], |listener| &listener.conditions));
+    let mut conditions = ConditionsBuilder::new(owner, old.map_or(&[], |listener| &listener.conditions));
     conditions.accepted_unless(verdict.refusal.as_ref());
     conditions.resolved_unless(verdict.unresolved.as_ref());
     conditions.conflicted_if(conflict);
@@ -226,7 +244,7 @@ fn listener(owner: &Metadata, old: &[ListenerStatus], verdict: &ListenerVerdict,
 
     ListenerStatus {
         name: verdict.name.clone(),
-        supported_kinds: verdict.kinds.iter().copied().map(Reference::to_kind).collect(),
+        supported_kinds: verdict.kinds.iter().copied().map(ObjectRef::to_kind).collect(),
         attached_routes: verdict.routes,
         conditions: conditions.finish(),
     }

@@ -2,7 +2,7 @@
 
 use overlay_routes::kubernetes::Key;
 
-use crate::gateway::state::State;
+use crate::gateway::state::ControllerState;
 
 /// Whether the proxies have had time to connect since the controller began to write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -12,27 +12,27 @@ pub(in crate::gateway) enum GracePeriod {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Delivery {
+pub(super) enum ProxyDelivery {
     /// A proxy has the object in effect.
     Done,
     /// No proxy is connected.
     NoProxy,
 }
 
-pub(super) struct Rollout<'a> {
-    pub(super) state: &'a State,
+pub(super) struct ObjectRollout<'a> {
+    pub(super) state: &'a ControllerState,
     pub(super) grace_period: GracePeriod,
     /// The first revision that has the object as it is now.
     pub(super) revision: u64,
 }
 
-impl Rollout<'_> {
+impl ObjectRollout<'_> {
     /// `None` if a proxy is about to confirm the revision, may still connect, or may be with another controller. The status should wait then.
-    pub(super) fn delivery(&self, proxies: &Key) -> Option<Delivery> {
+    pub(super) fn delivery(&self, proxies: &Key) -> Option<ProxyDelivery> {
         match self.state.sessions.get(proxies).and_then(|sessions| sessions.values().max()) {
-            Some(newest) if *newest >= self.revision => Some(Delivery::Done),
+            Some(newest) if *newest >= self.revision => Some(ProxyDelivery::Done),
             None if self.state.reconnecting.contains_key(proxies) || self.may_be_fed_elsewhere(proxies) => None,
-            None if self.grace_period == GracePeriod::Over => Some(Delivery::NoProxy),
+            None if self.grace_period == GracePeriod::Over => Some(ProxyDelivery::NoProxy),
             _ => None,
         }
     }

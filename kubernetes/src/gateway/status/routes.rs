@@ -1,24 +1,28 @@
 //! The statuses of routes and policies. They have one entry for each parent, and those of other controllers are kept.
 
-use super::conditions::Conditions;
-use super::rollout::{Delivery, Rollout};
+use super::conditions::ConditionsBuilder;
+use super::rollout::{ObjectRollout, ProxyDelivery};
 use crate::gateway::kind::{Kind, ObjectId};
-use crate::gateway::object::{Metadata, Route};
+use crate::gateway::object::{KubeMetadata, Route};
 use crate::gateway::outcome::{AncestorVerdict, ParentVerdict};
 use crate::gateway::resources::condition::{ConditionStatus, ConditionType};
-use crate::gateway::resources::reference::{Reference, Verbatim};
-use crate::gateway::resources::status::{ParentStatus, PolicyStatus, RouteStatus, Status, StatusEntry};
+use crate::gateway::resources::reference::{ObjectRef, VerbatimValue};
+use crate::gateway::resources::status::{AncestorStatuses, ObjectStatus, ParentStatus, RouteStatus, StatusEntry};
 
-pub(super) fn route(rollout: &Rollout<'_>, route: &Route, verdicts: &[ParentVerdict]) -> Option<Status> {
+pub(super) fn route(rollout: &ObjectRollout<'_>, route: &Route, verdicts: &[ParentVerdict]) -> Option<ObjectStatus> {
     let own = verdicts.iter().map(|verdict| parent_entry(rollout, route, verdict)).collect::<Option<_>>()?;
-    Some(Status::Route(RouteStatus { parents: merge(&route.status.parents, own)? }))
+    Some(ObjectStatus::Route(RouteStatus { parents: merge(&route.status.parents, own)? }))
 }
 
-pub(super) fn policy(policy: &Metadata, old: &PolicyStatus, verdicts: &[AncestorVerdict]) -> Option<Status> {
+pub(super) fn policy(
+    policy: &KubeMetadata,
+    old: &AncestorStatuses,
+    verdicts: &[AncestorVerdict],
+) -> Option<ObjectStatus> {
     let mut own = Vec::new();
     for verdict in verdicts {
         let old = own_entry(&old.ancestors, &verdict.ancestor);
-        let mut conditions = Conditions::new(policy, old.map_or(&[], |entry| &entry.conditions));
+        let mut conditions = ConditionsBuilder::new(policy, old.map_or(&[], |entry| &entry.conditions));
         conditions.accepted_unless(verdict.refusal.as_ref());
         conditions.resolved_unless(verdict.unresolved.as_ref());
 
@@ -28,14 +32,14 @@ pub(super) fn policy(policy: &Metadata, old: &PolicyStatus, verdicts: &[Ancestor
             ..ParentStatus::default()
         }));
     }
-    Some(Status::Policy(PolicyStatus { ancestors: merge(&old.ancestors, own)? }))
+    Some(ObjectStatus::Policy(AncestorStatuses { ancestors: merge(&old.ancestors, own)? }))
 }
 
 /// `None` if the route is about to reach its proxies or its ConfigMap.
-fn parent_entry(rollout: &Rollout<'_>, route: &Route, verdict: &ParentVerdict) -> Option<StatusEntry> {
+fn parent_entry(rollout: &ObjectRollout<'_>, route: &Route, verdict: &ParentVerdict) -> Option<StatusEntry> {
     let reference = route.spec.parent_refs.get(verdict.index)?;
     let old = own_entry(&route.status.parents, reference);
-    let mut conditions = Conditions::new(&route.meta, old.map_or(&[], |entry| &entry.conditions));
+    let mut conditions = ConditionsBuilder::new(&route.meta, old.map_or(&[], |entry| &entry.conditions));
 
     // A restart of the proxies or of the controller does not rewrite every route.
     let was_accepted = old.and_then(|entry| entry.acceptance(route.meta.generation)) == Some(ConditionStatus::True);
@@ -46,7 +50,7 @@ fn parent_entry(rollout: &Rollout<'_>, route: &Route, verdict: &ParentVerdict) -
     {
         conditions.acceptance_pending(rollout.state.write_errors.get(&ObjectId::new(Kind::ConfigMap, config_map))?);
     } else if let Some(proxies) = &verdict.proxies
-        && rollout.delivery(proxies)? == Delivery::NoProxy
+        && rollout.delivery(proxies)? == ProxyDelivery::NoProxy
     {
         conditions.acceptance_pending("it is valid, but no proxy of the Gateway runs yet");
     } else {
@@ -65,7 +69,7 @@ fn parent_entry(rollout: &Rollout<'_>, route: &Route, verdict: &ParentVerdict) -
     }))
 }
 
-fn own_entry<'a>(entries: &'a [StatusEntry], reference: &Verbatim<Reference>) -> Option<&'a ParentStatus> {
+fn own_entry<'a>(entries: &'a [StatusEntry], reference: &VerbatimValue<ObjectRef>) -> Option<&'a ParentStatus> {
     entries.iter().find(|entry| entry.is_own() && entry.status.is_for(reference)).map(|entry| &entry.status)
 }
 

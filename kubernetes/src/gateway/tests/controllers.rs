@@ -17,15 +17,15 @@ use tokio_rustls::client::TlsStream;
 
 use super::*;
 use crate::admission::tls::{receive, send};
-use crate::events::Events;
-use crate::gateway::identity::{Identity, OwnPod};
-use crate::gateway::lease::Candidate;
-use crate::gateway::peers::Peers;
+use crate::events::EventRecorder;
+use crate::gateway::identity::{ControllerIdentity, ControllerPod};
+use crate::gateway::lease::LeaseCandidate;
+use crate::gateway::peers::ControllerPeers;
 use crate::gateway::role::{ControllerRole, Feeder};
-use crate::gateway::state::Controller;
+use crate::gateway::state::GatewayController;
 use crate::gateway::{serve_and_campaign, translate_on_change};
-use crate::problems::Problems;
-use crate::watch::Watcher;
+use crate::problems::ProblemRegistry;
+use crate::watch::ApiWatcher;
 
 const PROXIES: &str = "infra/edge-overlay";
 /// Less than the duration of the Lease, so no test passes by its expiry.
@@ -75,28 +75,29 @@ fn review(sent: &Value) -> Value {
 }
 
 struct Running {
-    peers: Peers,
-    pod: Rc<OwnPod>,
-    watcher: Watcher,
+    peers: ControllerPeers,
+    pod: Rc<ControllerPod>,
+    watcher: ApiWatcher,
     task: JoinHandle<Infallible>,
 }
 
 impl Running {
     async fn start(name: &str, client: &Client, mut cluster: Cluster) -> Self {
         let account = json!({ "metadata": { "namespace": "infra", "name": "edge-overlay", "uid": "account" } });
-        cluster.tell(Kind::ServiceAccount, Event::Apply(serde_json::from_value(account).unwrap()));
+        cluster.tell(Kind::ServiceAccount, CollectionEvent::Apply(serde_json::from_value(account).unwrap()));
         cluster.state.role = ControllerRole::new(name.to_owned(), 2);
 
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let pod = Rc::new(OwnPod { name: name.to_owned(), address: listener.local_addr().unwrap(), replicas: 2 });
-        let controller = Controller::new(cluster.settings, cluster.state);
-        let identity = Rc::new(Identity::provide(&Api::default_namespaced(client.clone())).await);
-        let peers = Peers { controller: controller.clone(), identity, address: pod.address };
-        let feed = feed::Feed { controller, client: client.clone(), events: Events::new(name, "node").0 };
-        let watcher = Watcher::new(client.clone(), Problems::default());
+        let pod =
+            Rc::new(ControllerPod { name: name.to_owned(), address: listener.local_addr().unwrap(), replicas: 2 });
+        let controller = GatewayController::new(cluster.settings, cluster.state);
+        let identity = Rc::new(ControllerIdentity::provide(&Api::default_namespaced(client.clone())).await);
+        let peers = ControllerPeers { controller: controller.clone(), identity, address: pod.address };
+        let feed = feed::ProxyFeed { controller, client: client.clone(), events: EventRecorder::new(name, "node").0 };
+        let watcher = ApiWatcher::new(client.clone(), ProblemRegistry::default());
 
-        let run = async move |peers: Peers, pod: Rc<OwnPod>, watcher: Watcher| {
-            let candidate = Candidate { controller: &peers.controller, watcher: &watcher, pod: &pod };
+        let run = async move |peers: ControllerPeers, pod: Rc<ControllerPod>, watcher: ApiWatcher| {
+            let candidate = LeaseCandidate { controller: &peers.controller, watcher: &watcher, pod: &pod };
             tokio::select! {
                 never = serve_and_campaign(feed, &peers, &candidate, listener) => never,
                 never = translate_on_change(&peers.controller) => never,
@@ -105,7 +106,7 @@ impl Running {
         Self { task: spawn_local(run(peers.clone(), Rc::clone(&pod), watcher.clone())), peers, pod, watcher }
     }
 
-    async fn until(&self, holds: impl Fn(&State) -> bool) {
+    async fn until(&self, holds: impl Fn(&ControllerState) -> bool) {
         let polling = async {
             while !holds(&self.peers.controller.state.borrow()) {
                 sleep(Duration::from_millis(10)).await;
@@ -134,7 +135,7 @@ impl Running {
 
     fn see_change(&self, version: &str) {
         let object: RawObject = serde_json::from_value(json!({ "metadata": { "resourceVersion": version } })).unwrap();
-        self.peers.controller.change_role(|role| role.progress.handle_event("any", &Event::Apply(object)));
+        self.peers.controller.change_role(|role| role.progress.handle_event("any", &CollectionEvent::Apply(object)));
     }
 }
 
@@ -150,14 +151,14 @@ async fn with_pair(first: Cluster, second: Cluster, test: impl AsyncFnOnce(Runni
     LocalSet::new().run_until(all).await;
 }
 
-fn acknowledgements(state: &State) -> usize {
+fn acknowledgements(state: &ControllerState) -> usize {
     state.sessions.values().flat_map(BTreeMap::values).filter(|revision| **revision == state.revision).count()
 }
 
 #[tokio::test]
 async fn controllers_that_start_together_get_the_same_keys() {
     let secrets = Api::default_namespaced(api_server());
-    let (first, second) = tokio::join!(Identity::provide(&secrets), Identity::provide(&secrets));
+    let (first, second) = tokio::join!(ControllerIdentity::provide(&secrets), ControllerIdentity::provide(&secrets));
     assert_eq!(first.certificate, second.certificate);
     assert_eq!(first.fallback.chain, second.fallback.chain);
 }
@@ -221,7 +222,9 @@ async fn slow_api_server_still_gives_a_leader() {
 async fn stopped_leader_hands_the_lease_over() {
     with_pair(Cluster::new(), Cluster::new(), async |leader, standby| {
         leader.task.abort();
-        Candidate { controller: &leader.peers.controller, watcher: &leader.watcher, pod: &leader.pod }.resign().await;
+        LeaseCandidate { controller: &leader.peers.controller, watcher: &leader.watcher, pod: &leader.pod }
+            .resign()
+            .await;
         standby.until(|state| state.is_leader).await;
     })
     .await;
@@ -244,7 +247,7 @@ async fn relay_needs_both_the_proof_and_a_valid_token() {
 async fn valid_token_of_another_account_gets_no_keys_directly_or_by_relay() {
     let mut cluster = Cluster::new();
     let neighbour = json!({ "metadata": { "namespace": "infra", "name": "default", "uid": "neighbour" } });
-    cluster.tell(Kind::ServiceAccount, Event::Apply(serde_json::from_value(neighbour).unwrap()));
+    cluster.tell(Kind::ServiceAccount, CollectionEvent::Apply(serde_json::from_value(neighbour).unwrap()));
 
     with_pair(cluster, Cluster::new(), async |leader, standby| {
         for controller in [&leader, &standby] {
@@ -273,7 +276,7 @@ async fn standby_with_another_history_gives_hosts_to_the_same_namespace() {
         }
         cluster
     };
-    let serves_holder = |state: &State| {
+    let serves_holder = |state: &ControllerState| {
         let has_its_pool = |proxies| state.published[&key(proxies)].instances.keys().all(|pool| pool.starts_with("a/"));
         [PROXIES, "overlay-system/overlay-ingress"].map(has_its_pool)
     };

@@ -3,7 +3,7 @@
 use overlay_routes::kubernetes::ingress;
 
 use super::*;
-use crate::gateway::outcome::Verdict;
+use crate::gateway::outcome::ObjectVerdict;
 
 const PROXIES: &str = "overlay-system/overlay-ingress";
 
@@ -29,7 +29,7 @@ impl Cluster {
 
     fn verdict(&self, name: &str) -> &ingress::Verdict {
         match &self.state.outcome.verdicts[&ObjectId::new(Kind::Ingress, &key(name))] {
-            Verdict::Ingress { verdict, .. } => verdict,
+            ObjectVerdict::Ingress { verdict, .. } => verdict,
             other => panic!("{other:?}"),
         }
     }

@@ -5,9 +5,9 @@ use overlay_routes::rule::Protocol;
 use overlay_wire::kubernetes::{MeshPort, MeshRoutes};
 
 use super::*;
-use crate::tables::reduce::Parsed;
+use crate::tables::reduce::ParsedResource;
 use crate::tables::reduce::mesh::MESH_LABEL;
-use crate::tables::{Store, Update};
+use crate::tables::{RecordUpdate, ServiceStore};
 
 const SWITCH: &str = "overlay-system/overlay-mesh";
 
@@ -41,13 +41,13 @@ impl Cluster {
 
     /// Writes the ConfigMaps, and returns the ports of `a/api` that an agent reads from them.
     fn ports(&mut self) -> Vec<MeshPort> {
-        let mut store = Store::default();
+        let mut store = ServiceStore::default();
         for (key, routes) in self.state.outcome.mesh.clone() {
             let metadata = json!({ "namespace": key.namespace, "name": key.name, "labels": { MESH_LABEL: "" } });
             let object = json!({ "metadata": metadata, "data": { "routes": routes } });
             self.put_whole(Kind::ConfigMap, &key.to_string(), object.clone());
-            let parsed: Parsed<ConfigMap> = serde_json::from_value(object).unwrap();
-            store.update_mesh(Update::One(parsed.key(), parsed.record("n1")));
+            let parsed: ParsedResource<ConfigMap> = serde_json::from_value(object).unwrap();
+            store.update_mesh(RecordUpdate::One(parsed.key(), parsed.record("n1")));
         }
         let routes: Option<MeshRoutes> = store.take_difference().and_then(|mut it| it.mesh.remove("a/api")?);
         routes.unwrap_or_default().ports

@@ -102,7 +102,7 @@ fn names_of_rules_begin_with_the_object_by_which_proxies_count() {
 fn manual_has_the_metrics_of_the_page_and_of_the_alerts() {
     let manual = include_str!("../../../../docs/reference/gateway.md");
     let alerts = include_str!("../../../../dist/kubernetes/chart/files/gateway-alerts.yml");
-    let text = metrics::page(&State::default()).into_text() + alerts;
+    let text = metrics::page(&ControllerState::default()).into_text() + alerts;
 
     for word in text.split(|c: char| !c.is_ascii_alphabetic() && c != '_') {
         let is_name = word.starts_with("overlay_") || word.starts_with("OverlayGateway");
@@ -114,7 +114,7 @@ fn manual_has_the_metrics_of_the_page_and_of_the_alerts() {
 fn page_has_the_metrics_of_the_manual() {
     let manual = include_str!("../../../../docs/reference/gateway.md");
     let (_, of_controller) = manual.split_once("## Metrics of a controller").unwrap();
-    let text = metrics::page(&State::default()).into_text();
+    let text = metrics::page(&ControllerState::default()).into_text();
 
     for name in of_controller.split('`').filter(|word| word.starts_with("overlay_")) {
         assert!(text.contains(&format!("# TYPE {name} ")), "{name}");

@@ -84,7 +84,7 @@ impl Cluster {
 
     fn forget_owners(&mut self) {
         self.state.cache = Default::default();
-        self.state.stale = Stale::References;
+        self.state.stale = Staleness::References;
         self.state.refresh(&self.settings);
     }
 }

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::gateway::addresses;
-use crate::gateway::writer::changes::{self, Action, Change};
+use crate::gateway::writer::changes::{self, ObjectChange, WriteAction};
 
 const EDGE: &str = "infra/edge-overlay";
 const SHARED: &str = "overlay-system/overlay-ingress";
@@ -14,17 +14,19 @@ impl Cluster {
         self.settings = GatewaySettings::read(values).unwrap();
         self.put(Kind::Service, "overlay-system/overlay-gateway", json!({ "clusterIP": "10.96.0.2" }));
         self.state.cache = Default::default();
-        self.state.stale = Stale::References;
+        self.state.stale = Staleness::References;
         self.state.refresh(&self.settings);
     }
 
     /// Applies and deletes the objects of proxies, as the writer would.
     pub(super) fn write_objects(&mut self) {
-        for Change { object, action } in self.due_changes() {
+        for ObjectChange { object, action } in self.due_changes() {
             let name = object.key.to_string();
             match action {
-                Action::ApplyUnlessForeign(manifest) => self.put_whole(object.kind, &name, manifest.over(&Value::Null)),
-                Action::Delete { .. } => self.delete(object.kind, &name),
+                WriteAction::ApplyUnlessForeign(manifest) => {
+                    self.put_whole(object.kind, &name, manifest.over(&Value::Null))
+                }
+                WriteAction::Delete { .. } => self.delete(object.kind, &name),
                 _ => {}
             }
         }
@@ -41,11 +43,11 @@ impl Cluster {
     fn applied_over(&self, kind: Kind, proxies: &str, live: &Value) -> Option<Value> {
         let change =
             self.due_changes().into_iter().find(|change| change.object == ObjectId::new(kind, &key(proxies)))?;
-        let Action::ApplyUnlessForeign(manifest) = change.action else { return None };
+        let WriteAction::ApplyUnlessForeign(manifest) = change.action else { return None };
         Some(manifest.over(live))
     }
 
-    fn due_changes(&self) -> Vec<Change> {
+    fn due_changes(&self) -> Vec<ObjectChange> {
         changes::all(&self.state, &self.settings, "", GracePeriod::Over).collect()
     }
 

@@ -10,15 +10,15 @@ use overlay_routes::rule::Protocol;
 
 use super::references::{check_grant, resolve_authorities};
 use crate::gateway::kind::Kind;
-use crate::gateway::object::{BackendTlsPolicy, Metadata};
+use crate::gateway::object::{BackendTlsPolicy, KubeMetadata};
 use crate::gateway::objects::Objects;
-use crate::gateway::outcome::{AncestorVerdict, Fault, MAX_ANCESTORS, Proxies};
-use crate::gateway::resources::condition::Reason;
+use crate::gateway::outcome::{AncestorVerdict, ConditionFault, MAX_ANCESTORS, ProxyGroup};
+use crate::gateway::resources::condition::ConditionReason;
 use crate::gateway::resources::policy::WellKnownAuthorities;
-use crate::gateway::resources::reference::{Reference, Verbatim};
+use crate::gateway::resources::reference::{ObjectRef, VerbatimValue};
 
 /// Resolves references to Services.
-pub(super) struct Backends<'a> {
+pub(super) struct BackendResolver<'a> {
     pub(super) objects: &'a Objects,
     domains: &'a AllowedDomains,
     /// The oldest BackendTLSPolicy of each target.
@@ -58,7 +58,7 @@ pub(super) enum MeshRole {
     Consumer,
 }
 
-impl<'a> Backends<'a> {
+impl<'a> BackendResolver<'a> {
     pub(super) fn new(objects: &'a Objects, domains: &'a AllowedDomains) -> Self {
         let mut tls_policies = BTreeMap::new();
         for policy in objects.backend_tls_policies.oldest_first() {
@@ -70,7 +70,11 @@ impl<'a> Backends<'a> {
     }
 
     /// The backend that a route or a policy refers to.
-    pub(super) fn resolve(&self, referrer: &Metadata, reference: &Reference) -> Result<ResolvedBackend, Fault> {
+    pub(super) fn resolve(
+        &self,
+        referrer: &KubeMetadata,
+        reference: &ObjectRef,
+    ) -> Result<ResolvedBackend, ConditionFault> {
         let service = service_key(referrer, reference)?;
         check_grant(self.objects, referrer, Kind::Service, &service)?;
         Ok(self.service(&service, &reference.port_ref(), transport(referrer.kind))?)
@@ -79,10 +83,10 @@ impl<'a> Backends<'a> {
     /// The same for a route whose parent is a Service.
     pub(super) fn resolve_in_mesh(
         &self,
-        route: &Metadata,
-        reference: &Reference,
+        route: &KubeMetadata,
+        reference: &ObjectRef,
         role: MeshRole,
-    ) -> Result<ResolvedBackend, Fault> {
+    ) -> Result<ResolvedBackend, ConditionFault> {
         let key = service_key(route, reference)?;
         // Requests keep their client's identity. A producer would lend that of others, so only a consumer needs no grant.
         if role == MeshRole::Producer {
@@ -92,7 +96,7 @@ impl<'a> Backends<'a> {
         let resolved = self.service(&key, &reference.port_ref(), transport(route.kind))?;
         if !self.objects.services.get(&key).is_some_and(|service| service.spec.has_cluster_ip()) {
             let why = format!("the Service {key} has no ClusterIP, which the mesh needs");
-            return Err(Fault::new(Reason::BackendNotFound, why));
+            return Err(ConditionFault::new(ConditionReason::BackendNotFound, why));
         }
         Ok(resolved.for_mesh())
     }
@@ -132,19 +136,19 @@ impl<'a> Backends<'a> {
         }
     }
 
-    fn tls(&self, policy: &BackendTlsPolicy) -> Result<BackendTls, Fault> {
+    fn tls(&self, policy: &BackendTlsPolicy) -> Result<BackendTls, ConditionFault> {
         let validation = &policy.spec.validation;
         let trust = match validation.well_known_authorities {
             WellKnownAuthorities::System => Trust::System,
             WellKnownAuthorities::None => {
                 let references = &validation.ca_certificate_refs;
-                Trust::Given(resolve_authorities(self.objects, &policy.meta, references, Reason::InvalidKind)?)
+                Trust::Given(resolve_authorities(self.objects, &policy.meta, references, ConditionReason::InvalidKind)?)
             }
         };
 
         let host = &validation.hostname;
         if !is_host_name(host) {
-            return Err(Fault::new(Reason::Invalid, format!("{host} is not a host name")));
+            return Err(ConditionFault::new(ConditionReason::Invalid, format!("{host} is not a host name")));
         }
 
         let alt_names = validation.subject_alt_names.iter();
@@ -157,22 +161,27 @@ impl<'a> Backends<'a> {
     }
 
     /// The verdict on a BackendTLSPolicy, for each Gateway that leads to one of its Services.
-    pub(super) fn judge(&self, policy: &BackendTlsPolicy, gateways: &BTreeMap<Key, Proxies>) -> Vec<AncestorVerdict> {
+    pub(super) fn judge(
+        &self,
+        policy: &BackendTlsPolicy,
+        gateways: &BTreeMap<Key, ProxyGroup>,
+    ) -> Vec<AncestorVerdict> {
         let unresolved = self.tls(policy).err();
         let mut winners = tls_targets(policy).filter_map(|target| self.tls_policies.get(&target));
         let refusal = match winners.find(|winner| winner.key() != policy.key()) {
-            Some(older) => {
-                Some(Fault::new(Reason::Conflicted, format!("the older policy {} has the same target", older.key())))
-            }
-            None => unresolved.as_ref().map(|fault| fault.with_reason(Reason::NoValidCACertificate)),
+            Some(older) => Some(ConditionFault::new(
+                ConditionReason::Conflicted,
+                format!("the older policy {} has the same target", older.key()),
+            )),
+            None => unresolved.as_ref().map(|fault| fault.with_reason(ConditionReason::NoValidCACertificate)),
         };
 
         let pool_prefixes: Vec<String> = tls_targets(policy).map(|target| format!("{}:", target.service)).collect();
         let is_target = |pool: &Pool| pool_prefixes.iter().any(|prefix| pool.key.starts_with(prefix));
         let ancestors = gateways.values().filter(|proxies| proxies.plan.pools.iter().any(|pool| is_target(pool)));
 
-        let verdict = |proxies: &Proxies| AncestorVerdict {
-            ancestor: Verbatim::new(Reference::to(Kind::Gateway, &proxies.owner.key)),
+        let verdict = |proxies: &ProxyGroup| AncestorVerdict {
+            ancestor: VerbatimValue::new(ObjectRef::to(Kind::Gateway, &proxies.owner.key)),
             refusal: refusal.clone(),
             unresolved: unresolved.clone(),
         };
@@ -180,9 +189,9 @@ impl<'a> Backends<'a> {
     }
 }
 
-impl From<ServiceError> for Fault {
+impl From<ServiceError> for ConditionFault {
     fn from(error: ServiceError) -> Self {
-        Self::new(Reason::BackendNotFound, error)
+        Self::new(ConditionReason::BackendNotFound, error)
     }
 }
 
@@ -190,11 +199,11 @@ fn transport(referrer: Kind) -> Transport {
     if referrer == Kind::UdpRoute { Transport::Udp } else { Transport::Tcp }
 }
 
-fn service_key(referrer: &Metadata, reference: &Reference) -> Result<Key, Fault> {
+fn service_key(referrer: &KubeMetadata, reference: &ObjectRef) -> Result<Key, ConditionFault> {
     let key = reference.key(&referrer.key.namespace);
     if !reference.is(Kind::Service) {
         let why = format!("{key} is a {}, and only a Service can be a backend", reference.kind_name());
-        return Err(Fault::new(Reason::InvalidKind, why));
+        return Err(ConditionFault::new(ConditionReason::InvalidKind, why));
     }
     Ok(key)
 }

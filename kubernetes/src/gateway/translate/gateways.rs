@@ -11,31 +11,31 @@ use std::sync::Arc;
 use overlay_routes::gateway::Credential;
 use overlay_routes::kubernetes::Key;
 
-use self::attachment::{Attachment, Binding, ParentRef};
-use self::ownership::Ownership;
+use self::attachment::{ListenerBinding, ParentRef, RouteAttachment};
+use self::ownership::HostnameOwnership;
 use super::listeners::{self, ListenerState};
-use super::pass::Pass;
-use super::rules::Inheritance;
+use super::pass::TranslationPass;
+use super::rules::InheritedSettings;
 use crate::gateway::kind::Kind;
-use crate::gateway::object::{Gateway, ListenerSet, Metadata, Route};
+use crate::gateway::object::{Gateway, KubeMetadata, ListenerSet, Route};
 use crate::gateway::objects::Objects;
 use crate::gateway::outcome::{
-    ExposedPort, Fault, ListenersVerdict, NO_LISTENER_SERVED, ParentVerdict, Proxies, Verdict,
+    ConditionFault, ExposedPort, ListenersVerdict, NO_LISTENER_SERVED, ObjectVerdict, ParentVerdict, ProxyGroup,
 };
 use crate::gateway::resources::CONTROLLER;
-use crate::gateway::resources::condition::Reason;
+use crate::gateway::resources::condition::ConditionReason;
 use crate::gateway::resources::gateway::FromNamespaces;
-use crate::gateway::resources::reference::Reference;
+use crate::gateway::resources::reference::ObjectRef;
 use crate::gateway::{parameters, workload};
 
 /// The objects that refer to one Gateway, the oldest first.
 #[derive(Default)]
-struct Children<'a> {
+struct GatewayChildren<'a> {
     listener_sets: Vec<&'a ListenerSet>,
     routes: Vec<ParentRef<'a>>,
 }
 
-pub(super) fn translate(pass: &mut Pass<'_>) {
+pub(super) fn translate(pass: &mut TranslationPass<'_>) {
     let objects = pass.objects;
     let mut children = children_by_gateway(objects);
 
@@ -45,7 +45,7 @@ pub(super) fn translate(pass: &mut Pass<'_>) {
             continue;
         }
 
-        let Children { listener_sets, routes } = children.remove(gateway.key()).unwrap_or_default();
+        let GatewayChildren { listener_sets, routes } = children.remove(gateway.key()).unwrap_or_default();
         let mut state = GatewayState::read(pass, gateway, &listener_sets);
         state.attach_routes(pass, &routes);
         state.record_verdicts(pass, &listener_sets);
@@ -53,8 +53,8 @@ pub(super) fn translate(pass: &mut Pass<'_>) {
     }
 }
 
-fn children_by_gateway(objects: &Objects) -> BTreeMap<Key, Children<'_>> {
-    let mut children = BTreeMap::<Key, Children<'_>>::new();
+fn children_by_gateway(objects: &Objects) -> BTreeMap<Key, GatewayChildren<'_>> {
+    let mut children = BTreeMap::<Key, GatewayChildren<'_>>::new();
     for set in objects.listener_sets.oldest_first() {
         if let Some(gateway) = gateway_of(set) {
             children.entry(gateway).or_default().listener_sets.push(set);
@@ -79,7 +79,7 @@ fn gateway_of(set: &ListenerSet) -> Option<Key> {
 }
 
 /// The Gateway or ListenerSet that a route refers to, and the Gateway that serves it.
-fn resolve_parent<'a>(objects: &'a Objects, route: &Route, reference: &Reference) -> Option<(&'a Metadata, Key)> {
+fn resolve_parent<'a>(objects: &'a Objects, route: &Route, reference: &ObjectRef) -> Option<(&'a KubeMetadata, Key)> {
     let key = reference.key(route.namespace());
     match reference.kind_or(Kind::Gateway)? {
         Kind::Gateway => Some((&objects.gateways.get(&key)?.meta, key)),
@@ -95,14 +95,14 @@ fn resolve_parent<'a>(objects: &'a Objects, route: &Route, reference: &Reference
 struct GatewayState<'a> {
     gateway: &'a Gateway,
     proxies: Key,
-    refusal: Option<Fault>,
-    client_certificate_fault: Option<Fault>,
+    refusal: Option<ConditionFault>,
+    client_certificate_fault: Option<ConditionFault>,
     /// Its own listeners, and then those of each ListenerSet that it allows.
     listeners: Vec<ListenerState<'a>>,
 }
 
 impl<'a> GatewayState<'a> {
-    fn read(pass: &mut Pass<'a>, gateway: &'a Gateway, sets: &[&'a ListenerSet]) -> Self {
+    fn read(pass: &mut TranslationPass<'a>, gateway: &'a Gateway, sets: &[&'a ListenerSet]) -> Self {
         let objects = pass.objects;
         let client_certificate = client_certificate(pass, gateway);
         let client = client_certificate.as_ref().ok().and_then(Option::as_ref);
@@ -127,20 +127,20 @@ impl<'a> GatewayState<'a> {
         Self { gateway, proxies, refusal, client_certificate_fault: client_certificate.err(), listeners }
     }
 
-    fn attach_routes(&mut self, pass: &mut Pass<'a>, references: &[ParentRef<'a>]) {
+    fn attach_routes(&mut self, pass: &mut TranslationPass<'a>, references: &[ParentRef<'a>]) {
         let attachments: Vec<_> =
             references.iter().map(|reference| reference.bind(pass.objects, &self.listeners)).collect();
         let earlier_claims = pass.earlier_claims.get(&self.proxies);
-        let mut ownership = Ownership::settle(self.gateway.namespace(), &attachments, earlier_claims);
+        let mut ownership = HostnameOwnership::settle(self.gateway.namespace(), &attachments, earlier_claims);
 
-        for Attachment { route, index, bindings } in attachments {
+        for RouteAttachment { route, index, bindings } in attachments {
             let attached = bindings.and_then(|bindings| {
                 ownership.claim(route, &bindings)?;
                 Ok(self.attach(pass, route, &bindings))
             });
             let verdict = attached.unwrap_or_else(|fault| {
                 // The status reports broken references even for a route that is refused.
-                let unresolved = pass.route(route, &Inheritance::default()).unresolved.clone();
+                let unresolved = pass.route(route, &InheritedSettings::default()).unresolved.clone();
                 ParentVerdict { refusal: Some(fault), unresolved, ..ParentVerdict::default() }
             });
             pass.outcome.add_parent(route.meta.id(), ParentVerdict { index, ..verdict });
@@ -156,7 +156,12 @@ impl<'a> GatewayState<'a> {
         pass.cache.claims.insert(self.proxies.clone(), ownership.claims);
     }
 
-    fn attach(&mut self, pass: &mut Pass<'a>, route: &'a Route, bindings: &[Binding<'a>]) -> ParentVerdict {
+    fn attach(
+        &mut self,
+        pass: &mut TranslationPass<'a>,
+        route: &'a Route,
+        bindings: &[ListenerBinding<'a>],
+    ) -> ParentVerdict {
         let mut verdict = ParentVerdict::default();
         for binding in bindings {
             let listener = &mut self.listeners[binding.listener];
@@ -177,14 +182,14 @@ impl<'a> GatewayState<'a> {
         verdict
     }
 
-    fn record_verdicts(&self, pass: &mut Pass<'_>, sets: &[&ListenerSet]) {
+    fn record_verdicts(&self, pass: &mut TranslationPass<'_>, sets: &[&ListenerSet]) {
         let mut attached_sets = 0;
         for set in sets {
             let verdict = self.set_verdict(pass.objects, set);
             if verdict.refusal.is_none() {
                 attached_sets += 1;
             }
-            pass.outcome.verdicts.insert(set.meta.id(), Verdict::ListenerSet(verdict.into()));
+            pass.outcome.verdicts.insert(set.meta.id(), ObjectVerdict::ListenerSet(verdict.into()));
         }
 
         let unresolved = self
@@ -200,32 +205,35 @@ impl<'a> GatewayState<'a> {
             listener_sets: pass.objects.version(Kind::ListenerSet).is_some().then_some(attached_sets),
             ..self.listeners_verdict(&self.gateway.meta)
         };
-        pass.outcome.verdicts.insert(self.gateway.meta.id(), Verdict::Gateway(verdict.into()));
+        pass.outcome.verdicts.insert(self.gateway.meta.id(), ObjectVerdict::Gateway(verdict.into()));
     }
 
     fn set_verdict(&self, objects: &Objects, set: &ListenerSet) -> ListenersVerdict {
         let verdict = self.listeners_verdict(&set.meta);
         let refusal = if !allows_set(objects, self.gateway, set) {
-            Some(Fault::new(Reason::NotAllowed, "allowedListeners of the Gateway does not admit this namespace"))
+            Some(ConditionFault::new(
+                ConditionReason::NotAllowed,
+                "allowedListeners of the Gateway does not admit this namespace",
+            ))
         } else if let Some(fault) = &self.refusal {
-            Some(fault.with_reason(Reason::ParentNotAccepted))
+            Some(fault.with_reason(ConditionReason::ParentNotAccepted))
         } else if !verdict.is_served() {
-            Some(Fault::new(Reason::ListenersNotValid, NO_LISTENER_SERVED))
+            Some(ConditionFault::new(ConditionReason::ListenersNotValid, NO_LISTENER_SERVED))
         } else {
             None
         };
         ListenersVerdict { refusal, ..verdict }
     }
 
-    fn listeners_verdict(&self, owner: &Metadata) -> ListenersVerdict {
+    fn listeners_verdict(&self, owner: &KubeMetadata) -> ListenersVerdict {
         let own = self.listeners.iter().filter(|listener| listener.belongs_to(owner));
         let listeners = own.map(|listener| listener.verdict.clone()).collect();
         ListenersVerdict { proxies: self.proxies.clone(), listeners, ..ListenersVerdict::default() }
     }
 
-    fn record_proxies(self, pass: &mut Pass<'_>) {
+    fn record_proxies(self, pass: &mut TranslationPass<'_>) {
         let plan = plan::build(self.gateway.namespace(), self.listeners);
-        let proxies = Proxies {
+        let proxies = ProxyGroup {
             owner: self.gateway.meta.id(),
             ports: plan.listeners.iter().map(ExposedPort::of).collect(),
             addresses: self
@@ -248,16 +256,19 @@ fn allows_set(objects: &Objects, gateway: &Gateway, set: &ListenerSet) -> bool {
 }
 
 /// The certificate that a Gateway shows to backends.
-fn client_certificate(pass: &mut Pass<'_>, gateway: &Gateway) -> Result<Option<Credential>, Fault> {
+fn client_certificate(pass: &mut TranslationPass<'_>, gateway: &Gateway) -> Result<Option<Credential>, ConditionFault> {
     let Some(reference) = &gateway.spec.tls.backend.client_certificate_ref else { return Ok(None) };
     pass.cache
         .certificates
-        .resolve(pass.objects, &gateway.meta, reference, Reason::InvalidClientCertificateRef)
+        .resolve(pass.objects, &gateway.meta, reference, ConditionReason::InvalidClientCertificateRef)
         .map(Some)
 }
 
-fn address_refusal(gateway: &Gateway) -> Option<Fault> {
+fn address_refusal(gateway: &Gateway) -> Option<ConditionFault> {
     let unsupported = gateway.spec.addresses.iter().find(|address| !address.is_supported())?;
     let quoted = serde_json::Value::from(unsupported.value.as_deref());
-    Some(Fault::new(Reason::UnsupportedAddress, format!("{quoted} is not an address of the type IPAddress")))
+    Some(ConditionFault::new(
+        ConditionReason::UnsupportedAddress,
+        format!("{quoted} is not an address of the type IPAddress"),
+    ))
 }

@@ -9,21 +9,21 @@ use overlay_routes::kubernetes::service::{PortRef, ServiceError, ServiceSpec, Tr
 use overlay_routes::kubernetes::{Key, Pool, maps};
 use overlay_routes::rule::User;
 
-use super::backends::Backends;
-use super::pass::Pass;
+use super::backends::BackendResolver;
+use super::pass::TranslationPass;
 use super::references::{self, CertificateCache};
-use crate::gateway::classes::Classes;
+use crate::gateway::classes::IngressClasses;
 use crate::gateway::kind::{Kind, ObjectId};
-use crate::gateway::object::Object;
-use crate::gateway::outcome::{ExposedPort, Proxies, Verdict};
+use crate::gateway::object::KubeObject;
+use crate::gateway::outcome::{ExposedPort, ObjectVerdict, ProxyGroup};
 use crate::gateway::resources::builtin::DataKey;
 
-pub(super) fn translate(pass: &mut Pass<'_>) {
+pub(super) fn translate(pass: &mut TranslationPass<'_>) {
     if pass.settings.is_mesh_only {
         return;
     }
 
-    let classes = Classes { objects: pass.objects, settings: pass.settings };
+    let classes = IngressClasses { objects: pass.objects, settings: pass.settings };
     pass.cache.default_class = classes.default_class(pass.cache.default_class.take());
     pass.outcome.notices = classes.notices();
     for class in classes.with_proxies() {
@@ -32,14 +32,14 @@ pub(super) fn translate(pass: &mut Pass<'_>) {
 }
 
 /// Builds the plan of the proxies of `class`, which serve the Ingresses of `class_names`.
-fn translate_class(pass: &mut Pass<'_>, class: &str, class_names: BTreeSet<&str>) {
+fn translate_class(pass: &mut TranslationPass<'_>, class: &str, class_names: BTreeSet<&str>) {
     let name = pass.settings.proxies_of(class);
     let values = pass.settings.classes.get(class);
     let without_values = ClassSettings::default();
     let settings = values.map_or(&without_values, |values| &values.ingresses);
 
     let default_class = pass.cache.default_class.as_deref();
-    let mut ingresses: Vec<_> = pass.objects.ingresses.iter().map(Object::view).collect();
+    let mut ingresses: Vec<_> = pass.objects.ingresses.iter().map(KubeObject::view).collect();
     ingresses.retain(|ingress| ingress.class().or(default_class).is_some_and(|class| class_names.contains(class)));
 
     let mut cluster = WatchedCluster {
@@ -52,13 +52,13 @@ fn translate_class(pass: &mut Pass<'_>, class: &str, class_names: BTreeSet<&str>
     let Translation { plan, verdicts } = ingress::translate(&ingresses, settings, &mut cluster, cache);
 
     for (key, verdict) in verdicts {
-        let verdict = Verdict::Ingress { proxies: name.clone(), verdict: verdict.into() };
+        let verdict = ObjectVerdict::Ingress { proxies: name.clone(), verdict: verdict.into() };
         pass.outcome.verdicts.insert(ObjectId { kind: Kind::Ingress, key }, verdict);
     }
 
     // A cluster that uses only Gateways pays for no further balancer.
     let is_needed = values.is_some() || !ingresses.is_empty() || pass.objects.deployments.get(&name).is_some();
-    let proxies = Proxies {
+    let proxies = ProxyGroup {
         owner: ObjectId { kind: Kind::IngressClass, key: Key::new("", class) },
         ports: if is_needed { plan.listeners.iter().map(ExposedPort::of).collect() } else { BTreeSet::new() },
         addresses: Vec::new(),
@@ -69,7 +69,7 @@ fn translate_class(pass: &mut Pass<'_>, class: &str, class_names: BTreeSet<&str>
 }
 
 struct WatchedCluster<'a> {
-    backends: &'a Backends<'a>,
+    backends: &'a BackendResolver<'a>,
     certificates: &'a mut CertificateCache,
     fallback: &'a Credential,
     class_names: BTreeSet<&'a str>,

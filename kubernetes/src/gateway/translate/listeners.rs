@@ -6,26 +6,26 @@ use std::sync::Arc;
 use overlay_routes::gateway::{ANY_HOST, ClientCheck, Credential, Listener, Mode, READY_PORT};
 use overlay_routes::kubernetes::Key;
 
-use super::pass::Pass;
+use super::pass::TranslationPass;
 use super::references::resolve_authorities;
-use super::rules::{Inheritance, TranslatedRoute};
+use super::rules::{InheritedSettings, TranslatedRoute};
 use crate::gateway::kind::Kind;
-use crate::gateway::object::{Gateway, Metadata, Route};
+use crate::gateway::object::{Gateway, KubeMetadata, Route};
 use crate::gateway::objects::Objects;
-use crate::gateway::outcome::{ExposedPort, Fault, ListenerVerdict};
-use crate::gateway::resources::condition::Reason;
+use crate::gateway::outcome::{ConditionFault, ExposedPort, ListenerVerdict};
+use crate::gateway::resources::condition::ConditionReason;
 use crate::gateway::resources::gateway::{
     AllowedNamespaces, FromNamespaces, ListenerProtocol, ListenerSpec, TlsMode, ValidationMode,
 };
 
 /// One listener of a Gateway or of a ListenerSet, while it is translated.
 pub(super) struct ListenerState<'a> {
-    pub(super) owner: &'a Metadata,
+    pub(super) owner: &'a KubeMetadata,
     pub(super) spec: &'a ListenerSpec,
     /// The listener as the proxies get it; `None` if its protocol is unknown.
     pub(super) config: Option<Listener>,
     pub(super) verdict: ListenerVerdict,
-    pub(super) inheritance: Inheritance,
+    pub(super) inheritance: InheritedSettings,
     /// Its routes by host name, the oldest first.
     pub(super) sites: BTreeMap<&'a str, Vec<AttachedRoute<'a>>>,
     route_uids: BTreeSet<&'a str>,
@@ -39,10 +39,10 @@ pub(super) struct AttachedRoute<'a> {
 impl<'a> ListenerState<'a> {
     /// `client` is the certificate that the Gateway shows to backends.
     pub(super) fn read(
-        pass: &mut Pass<'_>,
+        pass: &mut TranslationPass<'_>,
         gateway: &Gateway,
         client: Option<&Credential>,
-        owner: &'a Metadata,
+        owner: &'a KubeMetadata,
         spec: &'a ListenerSpec,
     ) -> Self {
         let mut listener = Self {
@@ -50,7 +50,7 @@ impl<'a> ListenerState<'a> {
             spec,
             config: None,
             verdict: ListenerVerdict { name: spec.name.clone(), ..ListenerVerdict::default() },
-            inheritance: Inheritance::default(),
+            inheritance: InheritedSettings::default(),
             sites: BTreeMap::new(),
             route_uids: BTreeSet::new(),
         };
@@ -65,7 +65,7 @@ impl<'a> ListenerState<'a> {
         listener.choose_route_kinds(pass.objects, mode);
         if spec.port == READY_PORT && mode != Mode::Udp {
             let why = format!("the proxies need the port {READY_PORT} themselves");
-            listener.verdict.refusal = Some(Fault::new(Reason::PortUnavailable, why));
+            listener.verdict.refusal = Some(ConditionFault::new(ConditionReason::PortUnavailable, why));
         }
 
         let is_of_gateway = owner.kind == Kind::Gateway;
@@ -85,7 +85,7 @@ impl<'a> ListenerState<'a> {
         if !is_of_gateway {
             policies.extend(pass.policies.of(owner, None));
         }
-        listener.inheritance = Inheritance::from_listener(mode, policies, client);
+        listener.inheritance = InheritedSettings::from_listener(mode, policies, client);
         listener
     }
 
@@ -107,14 +107,19 @@ impl<'a> ListenerState<'a> {
             (None, Some(kind)) if !has_any_crd => format!("the CRD {kind} is not installed"),
             _ => return,
         };
-        self.verdict.unresolved = Some(Fault::new(Reason::InvalidRouteKinds, why));
+        self.verdict.unresolved = Some(ConditionFault::new(ConditionReason::InvalidRouteKinds, why));
     }
 
-    fn resolve_certificates(&mut self, pass: &mut Pass<'_>) -> Vec<Credential> {
+    fn resolve_certificates(&mut self, pass: &mut TranslationPass<'_>) -> Vec<Credential> {
         let mut certificates = Vec::new();
         let mut faults = Vec::new();
         for reference in &self.spec.tls.certificate_refs {
-            match pass.cache.certificates.resolve(pass.objects, self.owner, reference, Reason::InvalidCertificateRef) {
+            match pass.cache.certificates.resolve(
+                pass.objects,
+                self.owner,
+                reference,
+                ConditionReason::InvalidCertificateRef,
+            ) {
                 Ok(certificate) => certificates.push(certificate),
                 Err(fault) => faults.push(fault),
             }
@@ -123,7 +128,8 @@ impl<'a> ListenerState<'a> {
         if let Some(first) = faults.into_iter().next() {
             self.verdict.unresolved = Some(first);
         } else if certificates.is_empty() {
-            self.verdict.unresolved = Some(Fault::new(Reason::InvalidCertificateRef, "no certificate is named"));
+            self.verdict.unresolved =
+                Some(ConditionFault::new(ConditionReason::InvalidCertificateRef, "no certificate is named"));
         }
         certificates
     }
@@ -132,17 +138,17 @@ impl<'a> ListenerState<'a> {
         let validation = gateway.spec.tls.frontend.validation(self.spec.port)?;
         let references = &validation.ca_certificate_refs;
 
-        match resolve_authorities(objects, &gateway.meta, references, Reason::InvalidCACertificateKind) {
+        match resolve_authorities(objects, &gateway.meta, references, ConditionReason::InvalidCACertificateKind) {
             Ok(ca) => Some(ClientCheck { ca, is_optional: validation.mode == ValidationMode::AllowInsecureFallback }),
             Err(fault) => {
-                self.verdict.refusal = Some(fault.with_reason(Reason::NoValidCACertificate));
+                self.verdict.refusal = Some(fault.with_reason(ConditionReason::NoValidCACertificate));
                 self.verdict.unresolved = Some(fault);
                 None
             }
         }
     }
 
-    pub(super) fn belongs_to(&self, owner: &Metadata) -> bool {
+    pub(super) fn belongs_to(&self, owner: &KubeMetadata) -> bool {
         self.owner.kind == owner.kind && self.owner.key == owner.key
     }
 
@@ -179,7 +185,7 @@ impl<'a> ListenerState<'a> {
         }
     }
 
-    fn conflict_with(&self, other: &Self) -> Option<Fault> {
+    fn conflict_with(&self, other: &Self) -> Option<ConditionFault> {
         let own = self.config.as_ref()?;
         let other = other.config.as_ref()?;
         if ExposedPort::of(own) != ExposedPort::of(other) {
@@ -189,11 +195,11 @@ impl<'a> ListenerState<'a> {
         let can_share_port = own.mode == other.mode || own.mode.is_tls() && other.mode.is_tls();
         if !can_share_port {
             let why = format!("the listener {} uses the same port with another protocol", other.name);
-            return Some(Fault::new(Reason::ProtocolConflict, why));
+            return Some(ConditionFault::new(ConditionReason::ProtocolConflict, why));
         }
         if own.hostname == other.hostname {
             let why = format!("the listener {} has the same port and host name", other.name);
-            return Some(Fault::new(Reason::HostnameConflict, why));
+            return Some(ConditionFault::new(ConditionReason::HostnameConflict, why));
         }
         None
     }
@@ -232,7 +238,7 @@ pub(super) fn admits(
     objects: &Objects,
     allowed: &AllowedNamespaces,
     default: FromNamespaces,
-    owner: &Metadata,
+    owner: &KubeMetadata,
     namespace: &str,
 ) -> bool {
     match allowed.from.unwrap_or(default) {
@@ -255,7 +261,7 @@ fn terminates_tls(mode: Mode) -> bool {
     matches!(mode, Mode::Https | Mode::Terminate)
 }
 
-fn mode(spec: &ListenerSpec) -> Result<Mode, Fault> {
+fn mode(spec: &ListenerSpec) -> Result<Mode, ConditionFault> {
     match &spec.protocol {
         ListenerProtocol::Http => Ok(Mode::Http),
         ListenerProtocol::Https => Ok(Mode::Https),
@@ -265,7 +271,7 @@ fn mode(spec: &ListenerSpec) -> Result<Mode, Fault> {
         ListenerProtocol::Udp => Ok(Mode::Udp),
         ListenerProtocol::Other(name) => {
             let why = format!("the protocol {name} is none of HTTP, HTTPS, TLS, TCP and UDP");
-            Err(Fault::new(Reason::UnsupportedProtocol, why))
+            Err(ConditionFault::new(ConditionReason::UnsupportedProtocol, why))
         }
     }
 }

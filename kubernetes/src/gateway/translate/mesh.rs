@@ -13,15 +13,15 @@ use overlay_routes::kubernetes::{Key, Source};
 use overlay_routes::matching::RegexOrder;
 use overlay_wire::kubernetes::{MeshPort, MeshRoutes};
 
-use super::backends::{Backends, MeshRole};
-use super::pass::Pass;
-use super::rules::{Inheritance, TranslatedRoute};
+use super::backends::{BackendResolver, MeshRole};
+use super::pass::TranslationPass;
+use super::rules::{InheritedSettings, TranslatedRoute};
 use crate::gateway::kind::Kind;
 use crate::gateway::object::Route;
 use crate::gateway::objects::Objects;
-use crate::gateway::outcome::{Fault, ParentVerdict};
-use crate::gateway::resources::condition::Reason;
-use crate::gateway::resources::reference::Reference;
+use crate::gateway::outcome::{ConditionFault, ParentVerdict};
+use crate::gateway::resources::condition::ConditionReason;
+use crate::gateway::resources::reference::ObjectRef;
 use crate::tables::reduce::mesh::config_map_of;
 
 /// The most translated rules of one Service, in KiB. Quoting at most doubles them, and they must fit into one request to overlayd.
@@ -37,7 +37,7 @@ const POOL_BYTES: usize = 384;
 const ALL_CLIENTS: &str = "";
 
 /// One reference of a route to a Service.
-struct Attachment<'a> {
+struct MeshAttachment<'a> {
     route: &'a Route,
     /// Its position in `parentRefs`.
     index: usize,
@@ -49,21 +49,21 @@ struct Attachment<'a> {
 type PortRoutes<'a> = BTreeMap<&'a str, Vec<Arc<TranslatedRoute>>>;
 
 #[derive(Default)]
-struct Mesh<'a> {
+struct MeshBuilder<'a> {
     services: BTreeMap<Key, BTreeMap<u16, PortRoutes<'a>>>,
-    used_bytes: BTreeMap<Budget<'a>, usize>,
+    used_bytes: BTreeMap<BudgetScope<'a>, usize>,
 }
 
 /// A scope in which the size of routes is limited.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Budget<'a> {
+enum BudgetScope<'a> {
     Service(Key),
     Namespace(&'a str),
     Cluster,
 }
 
-impl Budget<'_> {
-    fn check(&self, bytes: usize) -> Result<(), Fault> {
+impl BudgetScope<'_> {
+    fn check(&self, bytes: usize) -> Result<(), ConditionFault> {
         let (max_kib, scope) = match self {
             Self::Service(_) => (MAX_SERVICE_KIB, "a Service"),
             Self::Namespace(_) => (MAX_NAMESPACE_KIB, "a namespace"),
@@ -71,13 +71,13 @@ impl Budget<'_> {
         };
         if bytes > max_kib * 1024 {
             let why = format!("the routes of {scope} may take {max_kib} KiB once translated");
-            return Err(Fault::new(Reason::TooManyRules, why));
+            return Err(ConditionFault::new(ConditionReason::TooManyRules, why));
         }
         Ok(())
     }
 }
 
-pub(super) fn translate(pass: &mut Pass<'_>) {
+pub(super) fn translate(pass: &mut TranslationPass<'_>) {
     let own_namespace = pass.settings.namespace.as_str();
     let is_enabled = pass.objects.config_maps.get(&Key::new(own_namespace, MESH_NAME)).is_some();
     if !is_enabled {
@@ -85,9 +85,9 @@ pub(super) fn translate(pass: &mut Pass<'_>) {
     }
     let config_map = |service: &Key| Key::new(own_namespace, &config_map_of(&service.namespace, &service.name));
 
-    let mut mesh = Mesh::default();
+    let mut mesh = MeshBuilder::default();
     for attachment in attachments(pass.objects) {
-        let translated = pass.route(attachment.route, &Inheritance::from_service(attachment.role));
+        let translated = pass.route(attachment.route, &InheritedSettings::from_service(attachment.role));
         let mut verdict = ParentVerdict {
             index: attachment.index,
             unresolved: translated.unresolved.clone(),
@@ -111,13 +111,13 @@ pub(super) fn translate(pass: &mut Pass<'_>) {
 }
 
 /// Producers come first and then the oldest routes, so that another namespace's route cannot use up an owner's budget.
-fn attachments(objects: &Objects) -> Vec<Attachment<'_>> {
+fn attachments(objects: &Objects) -> Vec<MeshAttachment<'_>> {
     let mut attachments = Vec::new();
     for route in objects.all_routes() {
         for (index, parent) in route.spec.parent_refs.iter().enumerate().filter(|(_, parent)| is_service(parent)) {
             let service = parent.key(route.namespace());
             let role = if service.namespace == route.namespace() { MeshRole::Producer } else { MeshRole::Consumer };
-            attachments.push(Attachment { route, index, service, role });
+            attachments.push(MeshAttachment { route, index, service, role });
         }
     }
 
@@ -125,20 +125,20 @@ fn attachments(objects: &Objects) -> Vec<Attachment<'_>> {
     attachments
 }
 
-fn is_service(parent: &Reference) -> bool {
+fn is_service(parent: &ObjectRef) -> bool {
     parent.kind_name() == Kind::Service.name() && matches!(parent.group.as_deref(), Some("" | "core"))
 }
 
-impl<'a> Mesh<'a> {
+impl<'a> MeshBuilder<'a> {
     fn attach(
         &mut self,
         objects: &Objects,
-        attachment: &Attachment<'a>,
+        attachment: &MeshAttachment<'a>,
         translated: &Arc<TranslatedRoute>,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), ConditionFault> {
         if attachment.route.meta.kind.is_stream_route() {
             let why = "a Service can be the parent only of HTTPRoutes and GRPCRoutes";
-            return Err(Fault::new(Reason::UnsupportedValue, why));
+            return Err(ConditionFault::new(ConditionReason::UnsupportedValue, why));
         }
         let ports = self.ports(objects, attachment)?;
         if translated.rules.is_empty()
@@ -166,11 +166,11 @@ impl<'a> Mesh<'a> {
     }
 
     /// The ports that a route attaches to.
-    fn ports(&self, objects: &Objects, attachment: &Attachment<'_>) -> Result<Vec<u16>, Fault> {
+    fn ports(&self, objects: &Objects, attachment: &MeshAttachment<'_>) -> Result<Vec<u16>, ConditionFault> {
         let key = &attachment.service;
         let Some(service) = objects.services.get(key).filter(|service| service.spec.has_cluster_ip()) else {
             let why = format!("the Service {key} does not exist, or has no ClusterIP");
-            return Err(Fault::new(Reason::NoMatchingParent, why));
+            return Err(ConditionFault::new(ConditionReason::NoMatchingParent, why));
         };
 
         let parent = &attachment.route.spec.parent_refs[attachment.index];
@@ -194,22 +194,25 @@ impl<'a> Mesh<'a> {
 
         if !selects_any {
             let lacking = if names_port { "of this name and number" } else { "that may speak HTTP" };
-            return Err(Fault::new(Reason::NoMatchingParent, format!("the Service {key} has no TCP port {lacking}")));
+            return Err(ConditionFault::new(
+                ConditionReason::NoMatchingParent,
+                format!("the Service {key} has no TCP port {lacking}"),
+            ));
         }
         if allowed.is_empty() {
             let why =
                 format!("the owner of the Service {key} must first give the port a route, or the appProtocol http");
-            return Err(Fault::new(Reason::NotAllowedByListeners, why));
+            return Err(ConditionFault::new(ConditionReason::NotAllowedByListeners, why));
         }
         Ok(allowed)
     }
 
     /// Counts a route against all its budgets, unless it exceeds one.
-    fn reserve(&mut self, attachment: &Attachment<'a>, bytes: usize) -> Result<(), Fault> {
+    fn reserve(&mut self, attachment: &MeshAttachment<'a>, bytes: usize) -> Result<(), ConditionFault> {
         let budgets = [
-            Budget::Service(attachment.service.clone()),
-            Budget::Namespace(attachment.route.namespace()),
-            Budget::Cluster,
+            BudgetScope::Service(attachment.service.clone()),
+            BudgetScope::Namespace(attachment.route.namespace()),
+            BudgetScope::Cluster,
         ];
         for budget in &budgets {
             budget.check(self.used_bytes.get(budget).unwrap_or(&0) + bytes)?;
@@ -223,7 +226,7 @@ impl<'a> Mesh<'a> {
 }
 
 /// A port as it is sent to the nodes.
-fn mesh_port(backends: &Backends<'_>, service: &Key, number: u16, mut by_clients: PortRoutes<'_>) -> MeshPort {
+fn mesh_port(backends: &BackendResolver<'_>, service: &Key, number: u16, mut by_clients: PortRoutes<'_>) -> MeshPort {
     if !by_clients.contains_key(ALL_CLIENTS)
         && let Ok(itself) = backends.service(service, &PortRef::Number(number), Transport::Tcp)
     {

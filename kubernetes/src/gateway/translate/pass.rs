@@ -8,20 +8,20 @@ use overlay_routes::gateway::Credential;
 use overlay_routes::kubernetes::Key;
 use overlay_routes::kubernetes::ingress::IngressCache;
 
-use super::backends::Backends;
-use super::policy::{POLICIES_ANNOTATION, Policies};
+use super::backends::BackendResolver;
+use super::policy::{POLICIES_ANNOTATION, RoutePolicyIndex};
 use super::references::CertificateCache;
-use super::rules::{self, Inheritance, TranslatedRoute};
+use super::rules::{self, InheritedSettings, TranslatedRoute};
 use crate::gateway::object::Route;
 use crate::gateway::objects::Objects;
-use crate::gateway::outcome::Outcome;
+use crate::gateway::outcome::TranslationOutcome;
 use crate::gateway::settings::GatewaySettings;
 
 /// The results that one pass keeps for the next.
 #[derive(Debug, Default)]
 pub(in crate::gateway) struct TranslationCache {
     routes: HashMap<RouteVersion, Arc<TranslatedRoute>>,
-    policies: Option<Arc<Policies>>,
+    policies: Option<Arc<RoutePolicyIndex>>,
     pub(super) certificates: CertificateCache,
     /// By the proxies of their class.
     pub(super) ingresses: BTreeMap<Key, IngressCache>,
@@ -52,26 +52,26 @@ impl TranslationCache {
     }
 }
 
-pub(super) struct Pass<'a> {
+pub(super) struct TranslationPass<'a> {
     pub(super) objects: &'a Objects,
     pub(super) settings: &'a GatewaySettings,
-    pub(super) backends: Backends<'a>,
-    pub(super) policies: Arc<Policies>,
+    pub(super) backends: BackendResolver<'a>,
+    pub(super) policies: Arc<RoutePolicyIndex>,
     pub(super) cache: &'a mut TranslationCache,
     /// The routes of the last pass. Those that are still in use move back into the cache.
     earlier_routes: HashMap<RouteVersion, Arc<TranslatedRoute>>,
     pub(super) earlier_claims: BTreeMap<Key, Claims>,
-    pub(super) outcome: Outcome,
+    pub(super) outcome: TranslationOutcome,
 }
 
-impl<'a> Pass<'a> {
+impl<'a> TranslationPass<'a> {
     pub(super) fn new(objects: &'a Objects, settings: &'a GatewaySettings, cache: &'a mut TranslationCache) -> Self {
-        let backends = Backends::new(objects, &settings.domains);
-        let policies = Arc::clone(cache.policies.get_or_insert_with(|| Arc::new(Policies::new(&backends))));
+        let backends = BackendResolver::new(objects, &settings.domains);
+        let policies = Arc::clone(cache.policies.get_or_insert_with(|| Arc::new(RoutePolicyIndex::new(&backends))));
         Self {
             earlier_routes: std::mem::take(&mut cache.routes),
             earlier_claims: std::mem::take(&mut cache.claims),
-            outcome: Outcome::default(),
+            outcome: TranslationOutcome::default(),
             objects,
             settings,
             backends,
@@ -81,7 +81,7 @@ impl<'a> Pass<'a> {
     }
 
     /// Translates a route, unless that has been done with the same inputs.
-    pub(super) fn route(&mut self, route: &Route, inherited: &Inheritance) -> Arc<TranslatedRoute> {
+    pub(super) fn route(&mut self, route: &Route, inherited: &InheritedSettings) -> Arc<TranslatedRoute> {
         let version = RouteVersion {
             uid: route.meta.uid.clone(),
             generation: route.meta.generation,

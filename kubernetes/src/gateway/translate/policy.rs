@@ -13,14 +13,14 @@ use overlay_routes::gateway::RouteRule;
 use overlay_routes::kubernetes::{Key, Pools};
 
 pub(super) use self::demands::POLICIES_ANNOTATION;
-use self::settings::{DisjointSources, InvalidPolicy, Settings};
-use super::backends::Backends;
+use self::settings::{DisjointSources, InvalidPolicy, RoutePolicySettings};
+use super::backends::BackendResolver;
 use crate::gateway::kind::{Kind, ObjectId};
-use crate::gateway::object::{Metadata, RoutePolicy};
+use crate::gateway::object::{KubeMetadata, RoutePolicy};
 use crate::gateway::objects::Objects;
-use crate::gateway::outcome::{AncestorVerdict, Fault, MAX_ANCESTORS, Outcome, Verdict};
-use crate::gateway::resources::condition::Reason;
-use crate::gateway::resources::reference::{Reference, Verbatim};
+use crate::gateway::outcome::{AncestorVerdict, ConditionFault, MAX_ANCESTORS, ObjectVerdict, TranslationOutcome};
+use crate::gateway::resources::condition::ConditionReason;
+use crate::gateway::resources::reference::{ObjectRef, VerbatimValue};
 use crate::gateway::resources::route::RuleSpec;
 
 /// The reason why a policy cannot be applied to a rule.
@@ -39,13 +39,13 @@ pub(super) enum PolicyError {
 }
 
 #[derive(Debug)]
-pub(super) struct Policy {
+pub(super) struct CheckedRoutePolicy {
     pub(super) key: Key,
     /// `None` if it is demanded, but does not exist.
-    settings: Option<Result<Settings, InvalidPolicy>>,
+    settings: Option<Result<RoutePolicySettings, InvalidPolicy>>,
 }
 
-impl Policy {
+impl CheckedRoutePolicy {
     /// Applies all its settings to a rule for requests, and adds the pool that they need.
     pub(super) fn apply(&self, route: &mut RouteRule, pools: &mut Pools) -> Result<(), PolicyError> {
         let settings = self.settings()?;
@@ -69,20 +69,23 @@ impl Policy {
         if self.settings()?.suits_streams() { Ok(()) } else { Err(PolicyError::NeedsHttp(self.key.clone())) }
     }
 
-    fn settings(&self) -> Result<&Settings, PolicyError> {
+    fn settings(&self) -> Result<&RoutePolicySettings, PolicyError> {
         let settings = self.settings.as_ref().ok_or_else(|| PolicyError::Missing(self.key.clone()))?;
         settings.as_ref().map_err(|why| PolicyError::Invalid(self.key.clone(), why.clone().into()))
     }
 
     /// The fault of a reference to it.
-    fn unresolved(&self) -> Option<Fault> {
-        let reason = if self.settings.is_none() { Reason::PolicyNotFound } else { Reason::PolicyNotValid };
-        self.settings().err().map(|error| Fault::new(reason, error))
+    fn unresolved(&self) -> Option<ConditionFault> {
+        let reason =
+            if self.settings.is_none() { ConditionReason::PolicyNotFound } else { ConditionReason::PolicyNotValid };
+        self.settings().err().map(|error| ConditionFault::new(reason, error))
     }
 }
 
 /// Keeps only the last mention of each policy, which is the narrowest.
-pub(super) fn each_once<'a>(policies: impl DoubleEndedIterator<Item = &'a Arc<Policy>>) -> Vec<&'a Arc<Policy>> {
+pub(super) fn each_once<'a>(
+    policies: impl DoubleEndedIterator<Item = &'a Arc<CheckedRoutePolicy>>,
+) -> Vec<&'a Arc<CheckedRoutePolicy>> {
     let mut seen = BTreeSet::new();
     let mut distinct: Vec<_> = policies.rev().filter(|&policy| seen.insert(&policy.key)).collect();
     distinct.reverse();
@@ -91,29 +94,32 @@ pub(super) fn each_once<'a>(policies: impl DoubleEndedIterator<Item = &'a Arc<Po
 
 /// All policies.
 #[derive(Debug, Default)]
-pub(super) struct Policies {
+pub(super) struct RoutePolicyIndex {
     /// The oldest come first.
-    by_target: BTreeMap<ObjectId, Vec<Attachment>>,
-    by_name: BTreeMap<Key, Arc<Policy>>,
+    by_target: BTreeMap<ObjectId, Vec<PolicyAttachment>>,
+    by_name: BTreeMap<Key, Arc<CheckedRoutePolicy>>,
 }
 
 #[derive(Debug)]
-struct Attachment {
+struct PolicyAttachment {
     /// The listener or rule that the policy is confined to.
     section: Option<String>,
-    policy: Arc<Policy>,
+    policy: Arc<CheckedRoutePolicy>,
 }
 
-impl Policies {
-    pub(super) fn new(backends: &Backends<'_>) -> Self {
+impl RoutePolicyIndex {
+    pub(super) fn new(backends: &BackendResolver<'_>) -> Self {
         let mut policies = Self::default();
         for object in backends.objects.route_policies.oldest_first() {
-            let policy =
-                Arc::new(Policy { key: object.key().clone(), settings: Some(Settings::read(backends, object)) });
+            let policy = Arc::new(CheckedRoutePolicy {
+                key: object.key().clone(),
+                settings: Some(RoutePolicySettings::read(backends, object)),
+            });
 
             for reference in &object.spec.target_refs {
                 let Some(target) = target(object, reference) else { continue };
-                let attachment = Attachment { section: reference.section_name.clone(), policy: Arc::clone(&policy) };
+                let attachment =
+                    PolicyAttachment { section: reference.section_name.clone(), policy: Arc::clone(&policy) };
                 policies.by_target.entry(target).or_default().push(attachment);
             }
             policies.by_name.insert(object.key().clone(), policy);
@@ -122,7 +128,7 @@ impl Policies {
     }
 
     /// The policies of a whole object, and then those of one of its listeners or rules.
-    pub(super) fn of(&self, object: &Metadata, section: Option<&str>) -> Vec<Arc<Policy>> {
+    pub(super) fn of(&self, object: &KubeMetadata, section: Option<&str>) -> Vec<Arc<CheckedRoutePolicy>> {
         let mut policies = self.targeting(object, None);
         policies.extend(demands::of_object(object).map(|key| self.named(key)));
         if section.is_some() {
@@ -132,19 +138,19 @@ impl Policies {
     }
 
     /// The policies of a route and of one of its rules. Those in the rule's filters come last.
-    pub(super) fn of_rule(&self, route: &Metadata, rule: &RuleSpec) -> Vec<Arc<Policy>> {
+    pub(super) fn of_rule(&self, route: &KubeMetadata, rule: &RuleSpec) -> Vec<Arc<CheckedRoutePolicy>> {
         let mut policies = self.of(route, rule.name.as_deref());
         policies.extend(demands::of_rule(route, rule).map(|key| self.named(key)));
         policies
     }
 
     /// The first policy that an object or one of its rules demands in vain.
-    pub(super) fn unmet_demand(&self, object: &Metadata, rules: &[RuleSpec]) -> Option<Fault> {
+    pub(super) fn unmet_demand(&self, object: &KubeMetadata, rules: &[RuleSpec]) -> Option<ConditionFault> {
         demands::all(object, rules).find_map(|key| self.named(key).unresolved())
     }
 
     /// The first policy that targets a listener or rule that the object does not have.
-    pub(super) fn stray_section(&self, objects: &Objects, object: &Metadata) -> Option<Fault> {
+    pub(super) fn stray_section(&self, objects: &Objects, object: &KubeMetadata) -> Option<ConditionFault> {
         let id = object.id();
         let mut attachments = self.by_target.get(&id)?.iter();
         let stray = attachments.find(|attachment| !exists(objects, &id, attachment.section.as_deref()))?;
@@ -155,11 +161,11 @@ impl Policies {
             stray.policy.key,
             stray.section.as_deref()?,
         );
-        Some(Fault::new(Reason::PolicyNotAttached, why))
+        Some(ConditionFault::new(ConditionReason::PolicyNotAttached, why))
     }
 
     /// Records the verdict on each policy: for its targets, and then for those of our objects that demand it.
-    pub(super) fn judge(&self, objects: &Objects, outcome: &mut Outcome) {
+    pub(super) fn judge(&self, objects: &Objects, outcome: &mut TranslationOutcome) {
         let mut demanders = demands::by_policy(objects);
         for policy in objects.route_policies.iter() {
             let mut others = demanders.remove(policy.key()).unwrap_or_default();
@@ -173,23 +179,24 @@ impl Policies {
                         others.remove(&target);
                         self.refusal(policy, &target)
                     }
-                    None => {
-                        Some(Fault::new(Reason::TargetNotFound, "the target, or its listener or rule, does not exist"))
-                    }
+                    None => Some(ConditionFault::new(
+                        ConditionReason::TargetNotFound,
+                        "the target, or its listener or rule, does not exist",
+                    )),
                 };
                 ancestors.push(AncestorVerdict { ancestor: reference.clone(), refusal, unresolved: None });
             }
 
             for object in others.iter().take(MAX_ANCESTORS) {
-                let ancestor = Verbatim::new(Reference::to(object.kind, &object.key));
+                let ancestor = VerbatimValue::new(ObjectRef::to(object.kind, &object.key));
                 ancestors.push(AncestorVerdict { ancestor, refusal: self.refusal(policy, object), unresolved: None });
             }
             ancestors.truncate(MAX_ANCESTORS);
-            outcome.verdicts.insert(policy.meta.id(), Verdict::Policy(ancestors));
+            outcome.verdicts.insert(policy.meta.id(), ObjectVerdict::Policy(ancestors));
         }
     }
 
-    fn targeting(&self, object: &Metadata, section: Option<&str>) -> Vec<Arc<Policy>> {
+    fn targeting(&self, object: &KubeMetadata, section: Option<&str>) -> Vec<Arc<CheckedRoutePolicy>> {
         let attachments = self.by_target.get(&object.id()).into_iter().flatten();
         attachments
             .filter(|attachment| attachment.section.as_deref() == section)
@@ -197,23 +204,23 @@ impl Policies {
             .collect()
     }
 
-    fn named(&self, key: Key) -> Arc<Policy> {
-        self.by_name.get(&key).cloned().unwrap_or_else(|| Arc::new(Policy { key, settings: None }))
+    fn named(&self, key: Key) -> Arc<CheckedRoutePolicy> {
+        self.by_name.get(&key).cloned().unwrap_or_else(|| Arc::new(CheckedRoutePolicy { key, settings: None }))
     }
 
-    fn refusal(&self, policy: &RoutePolicy, target: &ObjectId) -> Option<Fault> {
+    fn refusal(&self, policy: &RoutePolicy, target: &ObjectId) -> Option<ConditionFault> {
         match self.by_name.get(policy.key())?.settings.as_ref()? {
-            Err(why) => Some(Fault::new(Reason::Invalid, format!("{why}; the target answers 500"))),
+            Err(why) => Some(ConditionFault::new(ConditionReason::Invalid, format!("{why}; the target answers 500"))),
             Ok(settings) if target.kind.is_stream_route() && !settings.suits_streams() => {
                 let why = "only sources and denySources apply to this kind; the target is closed";
-                Some(Fault::new(Reason::Invalid, why))
+                Some(ConditionFault::new(ConditionReason::Invalid, why))
             }
             Ok(_) => None,
         }
     }
 }
 
-fn target(policy: &RoutePolicy, reference: &Reference) -> Option<ObjectId> {
+fn target(policy: &RoutePolicy, reference: &ObjectRef) -> Option<ObjectId> {
     Some(ObjectId { kind: reference.kind_or(Kind::Gateway)?, key: reference.local_key(policy.namespace()) })
 }
 

@@ -15,22 +15,27 @@ use tokio_rustls::rustls::{self, InconsistentKeys, RootCertStore};
 
 use crate::admission::tls::provider;
 use crate::gateway::kind::Kind;
-use crate::gateway::object::Metadata;
+use crate::gateway::object::KubeMetadata;
 use crate::gateway::objects::Objects;
-use crate::gateway::outcome::Fault;
+use crate::gateway::outcome::ConditionFault;
 use crate::gateway::resources::builtin::DataKey;
-use crate::gateway::resources::condition::Reason;
-use crate::gateway::resources::reference::Reference;
+use crate::gateway::resources::condition::ConditionReason;
+use crate::gateway::resources::reference::ObjectRef;
 
 /// Checks that an object may refer to another. Whether that exists is not revealed.
-pub(super) fn check_grant(objects: &Objects, referrer: &Metadata, kind: Kind, target: &Key) -> Result<(), Fault> {
+pub(super) fn check_grant(
+    objects: &Objects,
+    referrer: &KubeMetadata,
+    kind: Kind,
+    target: &Key,
+) -> Result<(), ConditionFault> {
     let namespace = &referrer.key.namespace;
     if *namespace == target.namespace {
         return Ok(());
     }
 
-    let is_referrer = |from: &Reference| from.is(referrer.kind) && from.namespace.as_ref() == Some(namespace);
-    let is_target = |to: &Reference| to.is(kind) && to.name.as_ref().is_none_or(|name| *name == target.name);
+    let is_referrer = |from: &ObjectRef| from.is(referrer.kind) && from.namespace.as_ref() == Some(namespace);
+    let is_target = |to: &ObjectRef| to.is(kind) && to.name.as_ref().is_none_or(|name| *name == target.name);
     let mut grants = objects.grants.in_namespace(&target.namespace);
     if grants.any(|grant| grant.spec.from.iter().any(is_referrer) && grant.spec.to.iter().any(is_target)) {
         return Ok(());
@@ -38,7 +43,7 @@ pub(super) fn check_grant(objects: &Objects, referrer: &Metadata, kind: Kind, ta
 
     let why =
         format!("no ReferenceGrant lets a {} of the namespace {namespace} use the {kind} {target}", referrer.kind);
-    Err(Fault::new(Reason::RefNotPermitted, why))
+    Err(ConditionFault::new(ConditionReason::RefNotPermitted, why))
 }
 
 /// Checked certificates by their Secrets. Checking a key takes a millisecond, so it is done once.
@@ -54,29 +59,32 @@ impl CertificateCache {
     pub(super) fn resolve(
         &mut self,
         objects: &Objects,
-        referrer: &Metadata,
-        reference: &Reference,
-        invalid: Reason,
-    ) -> Result<Credential, Fault> {
+        referrer: &KubeMetadata,
+        reference: &ObjectRef,
+        invalid: ConditionReason,
+    ) -> Result<Credential, ConditionFault> {
         let secret = reference.key(&referrer.key.namespace);
         if !reference.is(Kind::Secret) {
-            return Err(Fault::new(invalid, format!("{secret} is not a Secret, and only those can have certificates")));
+            return Err(ConditionFault::new(
+                invalid,
+                format!("{secret} is not a Secret, and only those can have certificates"),
+            ));
         }
 
         check_grant(objects, referrer, Kind::Secret, &secret)?;
-        self.get(objects, &secret).map_err(|error| Fault::new(invalid, error))
+        self.get(objects, &secret).map_err(|error| ConditionFault::new(invalid, error))
     }
 }
 
 /// The PEM of the authorities that some references name. `wrong_kind` is the reason for a reference to another kind.
 pub(super) fn resolve_authorities(
     objects: &Objects,
-    referrer: &Metadata,
-    references: &[Reference],
-    wrong_kind: Reason,
-) -> Result<String, Fault> {
+    referrer: &KubeMetadata,
+    references: &[ObjectRef],
+    wrong_kind: ConditionReason,
+) -> Result<String, ConditionFault> {
     if references.is_empty() {
-        return Err(Fault::new(Reason::InvalidCACertificateRef, "no CA certificate is specified"));
+        return Err(ConditionFault::new(ConditionReason::InvalidCACertificateRef, "no CA certificate is specified"));
     }
 
     let mut pems = Vec::new();
@@ -85,12 +93,13 @@ pub(super) fn resolve_authorities(
         let Some(kind @ (Kind::ConfigMap | Kind::Secret)) = reference.kind_or(Kind::ConfigMap) else {
             let why =
                 format!("{key} is a {}, and authorities come from a ConfigMap or a Secret", reference.kind_name());
-            return Err(Fault::new(wrong_kind, why));
+            return Err(ConditionFault::new(wrong_kind, why));
         };
 
         check_grant(objects, referrer, kind, &key)?;
         pems.push(
-            authorities(objects, kind, &key).map_err(|error| Fault::new(Reason::InvalidCACertificateRef, error))?,
+            authorities(objects, kind, &key)
+                .map_err(|error| ConditionFault::new(ConditionReason::InvalidCACertificateRef, error))?,
         );
     }
     Ok(pems.join("\n"))

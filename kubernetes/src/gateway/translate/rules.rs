@@ -13,14 +13,14 @@ use overlay_routes::rule::Protocol;
 use overlay_routes::{Invalid, Rule, mesh};
 use overlay_wire::service::Span;
 
-use super::backends::{Backends, MeshRole, ResolvedBackend};
-use super::policy::{Policies, Policy, PolicyError, each_once};
+use super::backends::{BackendResolver, MeshRole, ResolvedBackend};
+use super::policy::{CheckedRoutePolicy, PolicyError, RoutePolicyIndex, each_once};
 use crate::gateway::kind::Kind;
-use crate::gateway::object::{Metadata, Route};
-use crate::gateway::outcome::Fault;
-use crate::gateway::resources::condition::Reason;
-use crate::gateway::resources::reference::Reference;
-use crate::gateway::resources::route::{BackendRef, Filter, FilterType, RouteMatch, RuleSpec, SessionType};
+use crate::gateway::object::{KubeMetadata, Route};
+use crate::gateway::outcome::ConditionFault;
+use crate::gateway::resources::condition::ConditionReason;
+use crate::gateway::resources::reference::ObjectRef;
+use crate::gateway::resources::route::{BackendRef, FilterType, RouteFilter, RouteMatch, RuleSpec, SessionType};
 use crate::problems::printable;
 
 /// The wait for the first response of gRPC, where clients bring their own deadlines and streams may begin silent.
@@ -33,8 +33,8 @@ const MAX_CAUSE_BYTES: usize = 256;
 
 /// The settings that a listener or a Service adds to its routes.
 #[derive(Debug, Default)]
-pub(super) struct Inheritance {
-    policies: Vec<Arc<Policy>>,
+pub(super) struct InheritedSettings {
+    policies: Vec<Arc<CheckedRoutePolicy>>,
     /// The certificate that backends are shown.
     client: Option<Credential>,
     /// Whether the proxy has plain bytes, which a BackendTLSPolicy can ask it to encrypt.
@@ -44,8 +44,12 @@ pub(super) struct Inheritance {
     id: String,
 }
 
-impl Inheritance {
-    pub(super) fn from_listener(mode: Mode, policies: Vec<Arc<Policy>>, client: Option<&Credential>) -> Self {
+impl InheritedSettings {
+    pub(super) fn from_listener(
+        mode: Mode,
+        policies: Vec<Arc<CheckedRoutePolicy>>,
+        client: Option<&Credential>,
+    ) -> Self {
         let may_encrypt = matches!(mode, Mode::Http | Mode::Https | Mode::Terminate);
         let policy_names: Vec<_> = policies.iter().map(|policy| policy.key.to_string()).collect();
         let id = format!("{may_encrypt} {:?} {policy_names:?}", client.map(|client| &client.origin));
@@ -68,9 +72,9 @@ pub(super) struct TranslatedRoute {
     pub(super) rules: Arc<[RouteRule]>,
     pub(super) pools: Pools,
     /// The first reference that leads nowhere.
-    pub(super) unresolved: Option<Fault>,
+    pub(super) unresolved: Option<ConditionFault>,
     /// The first rule that is not valid.
-    pub(super) invalid_rule: Option<Fault>,
+    pub(super) invalid_rule: Option<ConditionFault>,
     encoded_len: OnceLock<usize>,
 }
 
@@ -91,7 +95,7 @@ impl TranslatedRoute {
 
 /// The reason why a rule cannot be honoured.
 #[derive(Debug, thiserror::Error)]
-enum RuleError {
+enum RouteRuleError {
     #[error(transparent)]
     Invalid(#[from] Invalid),
     #[error(transparent)]
@@ -109,13 +113,13 @@ enum RuleError {
 }
 
 pub(super) fn translate(
-    backends: &Backends<'_>,
-    policies: &Policies,
+    backends: &BackendResolver<'_>,
+    policies: &RoutePolicyIndex,
     route: &Route,
-    inherited: &Inheritance,
+    inherited: &InheritedSettings,
 ) -> TranslatedRoute {
     let mut translator =
-        Translator { backends, policies, route: &route.meta, inherited, result: TranslatedRoute::default() };
+        RouteTranslator { backends, policies, route: &route.meta, inherited, result: TranslatedRoute::default() };
 
     let mut rules = Vec::new();
     for (spec, number) in at_least(&route.spec.rules, &RuleSpec::default()).iter().zip(1..) {
@@ -139,15 +143,15 @@ fn at_least<'a, T>(list: &'a [T], default: &'a T) -> &'a [T] {
     if list.is_empty() { std::slice::from_ref(default) } else { list }
 }
 
-struct Translator<'a> {
-    backends: &'a Backends<'a>,
-    policies: &'a Policies,
-    route: &'a Metadata,
-    inherited: &'a Inheritance,
+struct RouteTranslator<'a> {
+    backends: &'a BackendResolver<'a>,
+    policies: &'a RoutePolicyIndex,
+    route: &'a KubeMetadata,
+    inherited: &'a InheritedSettings,
     result: TranslatedRoute,
 }
 
-impl Translator<'_> {
+impl RouteTranslator<'_> {
     /// One rule for each match.
     fn rules(&mut self, spec: &RuleSpec, number: usize) -> Vec<RouteRule> {
         let label = spec.name.clone().unwrap_or_else(|| number.to_string());
@@ -179,11 +183,15 @@ impl Translator<'_> {
     }
 
     fn report_invalid(&mut self, message: String) {
-        self.result.invalid_rule.get_or_insert(Fault::new(Reason::UnsupportedValue, message));
+        self.result.invalid_rule.get_or_insert(ConditionFault::new(ConditionReason::UnsupportedValue, message));
     }
 
     /// Everything of a rule but its matches.
-    fn action(&mut self, spec: &RuleSpec, own_policies: &[Arc<Policy>]) -> Result<RouteRule, RuleError> {
+    fn action(
+        &mut self,
+        spec: &RuleSpec,
+        own_policies: &[Arc<CheckedRoutePolicy>],
+    ) -> Result<RouteRule, RouteRuleError> {
         // References are resolved first, so that the status names a broken one even if the rule has another fault.
         let backends = spec.backend_refs.iter().map(|backend| self.backend(&backend.reference)).collect();
         let mut action = RouteRule { backends, mirrors: self.resolve_filters(&spec.filters)?, ..RouteRule::default() };
@@ -202,7 +210,7 @@ impl Translator<'_> {
 
         if let Some(session) = &spec.session_persistence {
             if session.r#type == SessionType::Header {
-                return Err(RuleError::SessionHeader);
+                return Err(RouteRuleError::SessionHeader);
             }
             let cookie = session.session_name.as_deref().unwrap_or(DEFAULT_SESSION_COOKIE);
             action.rule.affinity = Some(parse("affinity", cookie)?);
@@ -218,7 +226,11 @@ impl Translator<'_> {
     }
 
     /// Applies the policies of the Gateway, and then the rule's own.
-    fn apply_policies(&mut self, own_policies: &[Arc<Policy>], action: &mut RouteRule) -> Result<(), PolicyError> {
+    fn apply_policies(
+        &mut self,
+        own_policies: &[Arc<CheckedRoutePolicy>],
+        action: &mut RouteRule,
+    ) -> Result<(), PolicyError> {
         let mut policies = each_once(self.inherited.policies.iter().chain(own_policies)).into_iter();
         if !self.route.kind.is_stream_route() {
             return policies.try_for_each(|policy| policy.apply(action, &mut self.result.pools));
@@ -232,7 +244,7 @@ impl Translator<'_> {
     }
 
     /// Checks that all filters are supported, and returns the mirrors among them.
-    fn resolve_filters(&mut self, specs: &[Filter]) -> Result<Vec<(Backend, f64)>, RuleError> {
+    fn resolve_filters(&mut self, specs: &[RouteFilter]) -> Result<Vec<(Backend, f64)>, RouteRuleError> {
         let mut mirrors = Vec::new();
         for filter in specs {
             match &filter.r#type {
@@ -243,14 +255,14 @@ impl Translator<'_> {
                     }
                 }
                 FilterType::ExtensionRef if !filter.extension_ref.is(Kind::RoutePolicy) => {
-                    let error = RuleError::UnknownExtension {
+                    let error = RouteRuleError::UnknownExtension {
                         group: filter.extension_ref.group.clone().unwrap_or_default(),
                         kind: filter.extension_ref.kind_name().to_owned(),
                     };
-                    self.result.unresolved.get_or_insert(Fault::new(Reason::InvalidKind, &error));
+                    self.result.unresolved.get_or_insert(ConditionFault::new(ConditionReason::InvalidKind, &error));
                     return Err(error);
                 }
-                FilterType::Other(name) => return Err(RuleError::UnsupportedFilter(name.clone())),
+                FilterType::Other(name) => return Err(RouteRuleError::UnsupportedFilter(name.clone())),
                 _ => {}
             }
         }
@@ -258,7 +270,7 @@ impl Translator<'_> {
     }
 
     /// The backend that a reference names. It has no pool if the reference leads nowhere.
-    fn backend(&mut self, reference: &Reference) -> Backend {
+    fn backend(&mut self, reference: &ObjectRef) -> Backend {
         let resolved = match self.inherited.mesh_role {
             None => self.backends.resolve(self.route, reference),
             Some(role) => self.backends.resolve_in_mesh(self.route, reference, role),
@@ -289,7 +301,7 @@ fn with_match(mut action: RouteRule, route_match: &RouteMatch) -> Result<RouteRu
     Ok(action)
 }
 
-fn apply_backend_options(spec: &BackendRef, backend: &mut Backend) -> Result<(), RuleError> {
+fn apply_backend_options(spec: &BackendRef, backend: &mut Backend) -> Result<(), RouteRuleError> {
     backend.weight = spec.options.weight.unwrap_or(1).min(MAX_WEIGHT) as u32;
 
     for filter in &spec.options.filters {
@@ -300,23 +312,23 @@ fn apply_backend_options(spec: &BackendRef, backend: &mut Backend) -> Result<(),
             FilterType::ResponseHeaderModifier => {
                 backend.set_response_headers(&filters::header_changes(&filter.response_header_modifier)?);
             }
-            other => return Err(RuleError::UnsupportedBackendFilter(other.to_string())),
+            other => return Err(RouteRuleError::UnsupportedBackendFilter(other.to_string())),
         }
     }
     Ok(())
 }
 
-fn adapt_to_mesh(rule: &mut Rule) -> Result<(), RuleError> {
+fn adapt_to_mesh(rule: &mut Rule) -> Result<(), RouteRuleError> {
     // Nothing from a Secret may reach the nodes.
     if !rule.basic_auth.is_empty() {
-        return Err(RuleError::NotInMesh("basicAuth"));
+        return Err(RouteRuleError::NotInMesh("basicAuth"));
     }
     if rule.cache {
-        return Err(RuleError::NotInMesh("cache"));
+        return Err(RouteRuleError::NotInMesh("cache"));
     }
     // The proxy would fetch the keys with its own address, which no NetworkPolicy of the route's namespace covers.
     if rule.jwt.as_ref().is_some_and(|jwt| jwt.keys_url.is_some()) {
-        return Err(RuleError::NotInMesh("jwt.keysUrl"));
+        return Err(RouteRuleError::NotInMesh("jwt.keysUrl"));
     }
 
     rule.timeout.get_or_insert_with(mesh_timeout);

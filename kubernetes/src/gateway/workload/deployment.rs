@@ -7,9 +7,9 @@ use serde_json::{Value, json};
 
 use crate::gateway::kind::Kind;
 use crate::gateway::objects::Objects;
-use crate::gateway::outcome::Proxies;
+use crate::gateway::outcome::ProxyGroup;
 use crate::gateway::settings::GatewaySettings;
-use crate::gateway::shape::{Entries, Shape};
+use crate::gateway::shape::{StringMap, WorkloadShape};
 
 /// The user that images without one of their own use by convention.
 const USER: u32 = 70_532;
@@ -31,16 +31,16 @@ pub(in crate::gateway) struct ControllerEndpoint<'a> {
     pub(in crate::gateway) certificate: &'a str,
 }
 
-pub(super) struct Deployment<'a> {
+pub(super) struct ProxyDeployment<'a> {
     pub(super) name: &'a str,
     pub(super) selector: &'a Value,
-    pub(super) proxies: &'a Proxies,
-    pub(super) shape: &'a Shape,
+    pub(super) proxies: &'a ProxyGroup,
+    pub(super) shape: &'a WorkloadShape,
     pub(super) settings: &'a GatewaySettings,
     pub(super) controller: ControllerEndpoint<'a>,
 }
 
-impl Deployment<'_> {
+impl ProxyDeployment<'_> {
     pub(super) fn spec(&self, objects: &Objects, mut pod_metadata: Value) -> Value {
         if self.may_buffer_uploads() {
             pod_metadata["annotations"]["cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes"] =
@@ -71,7 +71,7 @@ impl Deployment<'_> {
             "spec.template.spec.containers.proxy.livenessProbe",
             "spec.template.spec.containers.proxy.readinessProbe",
         ];
-        if self.shape.node_selector.as_ref().is_none_or(Entries::is_empty) {
+        if self.shape.node_selector.as_ref().is_none_or(StringMap::is_empty) {
             fields.push("spec.template.spec.nodeSelector");
         }
         if self.shape.tolerations.as_ref().is_none_or(Vec::is_empty) {
@@ -88,13 +88,13 @@ impl Deployment<'_> {
     /// A new pod may need the host ports of an old one, which must then go first. That is pointless if no node would take the new one.
     fn rolling_update(&self, objects: &Objects) -> Value {
         let required = self.node_selector();
-        let is_selected = |labels: &Entries| required.iter().all(|(name, value)| labels.get(name) == Some(value));
+        let is_selected = |labels: &StringMap| required.iter().all(|(name, value)| labels.get(name) == Some(value));
         let must_free_host_ports =
             !self.shape.host_ports.is_empty() && objects.nodes.iter().any(|node| is_selected(&node.meta.labels));
         json!({ "maxSurge": 1, "maxUnavailable": u8::from(must_free_host_ports) })
     }
 
-    fn node_selector(&self) -> Entries {
+    fn node_selector(&self) -> StringMap {
         let mut labels = self.shape.node_selector.clone().unwrap_or_default();
         labels.entry("kubernetes.io/os".to_owned()).or_insert_with(|| "linux".to_owned());
         labels

@@ -13,14 +13,14 @@ use crate::gateway::proxy_names::hash;
 /// The annotation with the hash of a manifest.
 pub(in crate::gateway) const APPLIED: &str = "overlay/applied";
 
-pub(in crate::gateway) struct Manifest {
+pub(in crate::gateway) struct WorkloadManifest {
     object: Value,
     /// The fields that give way to an edit, as paths with dots. An item of a list is named by its `name`.
     defaults: Vec<&'static str>,
     pub(in crate::gateway) hash: String,
 }
 
-impl Manifest {
+impl WorkloadManifest {
     pub(super) fn new(mut object: Value, defaults: Vec<&'static str>) -> Self {
         let hash = hash(&format!("{object}{}", defaults.join(",")));
         object["metadata"]["annotations"][APPLIED] = hash.as_str().into();

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use crate::gateway::outcome::ExposedPort;
-use crate::gateway::shape::{ServiceShape, TrafficPolicy};
+use crate::gateway::shape::{ExternalTrafficPolicy, ServiceShape};
 
 const BALANCER_FIELDS: [&str; 3] = ["loadBalancerClass", "loadBalancerIP", "loadBalancerSourceRanges"];
 
@@ -13,7 +13,7 @@ pub(super) fn spec(shape: &ServiceShape, selector: &Value, ports: &BTreeSet<Expo
     let mut spec = json!({
         "type": shape.service_type(),
         // With `Local`, the proxies see the clients' addresses.
-        "externalTrafficPolicy": shape.external_traffic_policy.unwrap_or(TrafficPolicy::Local),
+        "externalTrafficPolicy": shape.external_traffic_policy.unwrap_or(ExternalTrafficPolicy::Local),
         "ipFamilyPolicy": "PreferDualStack",
         "selector": selector,
         "ports": ports.iter().map(|exposed| port(shape, *exposed)).collect::<Vec<_>>(),

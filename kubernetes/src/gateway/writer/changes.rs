@@ -6,16 +6,16 @@ use overlay_control::api::{GATEWAY_CONTROLLER, MESH_NAME};
 use overlay_routes::kubernetes::Key;
 use serde_json::{Value, json};
 
-use crate::gateway::classes::Classes;
+use crate::gateway::classes::IngressClasses;
 use crate::gateway::kind::{Kind, ObjectId};
-use crate::gateway::object::Metadata;
-use crate::gateway::objects::Stale;
+use crate::gateway::object::KubeMetadata;
+use crate::gateway::objects::Staleness;
 use crate::gateway::resources::CONTROLLER;
 use crate::gateway::resources::builtin::DataKey;
 use crate::gateway::settings::{FEED_PORT, GatewaySettings};
-use crate::gateway::state::State;
+use crate::gateway::state::ControllerState;
 use crate::gateway::status::{self, GracePeriod};
-use crate::gateway::workload::{self, APPLIED, ControllerEndpoint, Manifest, Workload};
+use crate::gateway::workload::{self, APPLIED, ControllerEndpoint, ProxyWorkload, WorkloadManifest};
 use crate::tables::reduce::mesh::{MESH_LABEL, ROUTES_KEY};
 
 /// The GatewayClass that the controller makes. The chart cannot, because the CRDs may come later.
@@ -35,38 +35,38 @@ const KINDS_WITH_STATUS: [Kind; 11] = [
     Kind::HttpRoute,
 ];
 
-pub(in crate::gateway) struct Change {
+pub(in crate::gateway) struct ObjectChange {
     pub(in crate::gateway) object: ObjectId,
-    pub(in crate::gateway) action: Action,
+    pub(in crate::gateway) action: WriteAction,
 }
 
-pub(in crate::gateway) enum Action {
+pub(in crate::gateway) enum WriteAction {
     PatchStatus(Value),
     Create(Value),
     /// Applies an object that is known to be ours.
     Apply(Value),
     /// Applies an object of the proxies, unless somebody else has one of its name.
-    ApplyUnlessForeign(Manifest),
+    ApplyUnlessForeign(WorkloadManifest),
     Delete {
         uid: String,
     },
 }
 
-impl Change {
-    fn delete(object: &Metadata) -> Self {
-        Self { object: object.id(), action: Action::Delete { uid: object.uid.clone() } }
+impl ObjectChange {
+    fn delete(object: &KubeMetadata) -> Self {
+        Self { object: object.id(), action: WriteAction::Delete { uid: object.uid.clone() } }
     }
 }
 
 /// All changes, the most urgent first. `certificate` is the controller's own, in PEM.
 pub(in crate::gateway) fn all(
-    state: &State,
+    state: &ControllerState,
     settings: &GatewaySettings,
     certificate: &str,
     grace_period: GracePeriod,
-) -> impl Iterator<Item = Change> {
+) -> impl Iterator<Item = ObjectChange> {
     // Nothing is deleted by an outcome that is about to be replaced.
-    let is_current = state.stale < Stale::Routes;
+    let is_current = state.stale < Staleness::Routes;
 
     let mut changes = Vec::from_iter(missing_class(state));
     if let Some(address) = feed_address(state, settings).filter(|_| !settings.is_mesh_only) {
@@ -82,7 +82,7 @@ pub(in crate::gateway) fn all(
     changes.into_iter().chain(statuses(state, grace_period))
 }
 
-fn missing_class(state: &State) -> Option<Change> {
+fn missing_class(state: &ControllerState) -> Option<ObjectChange> {
     let key = Key::new("", CLASS);
     if state.objects.gateway_classes.get(&key).is_some() {
         return None;
@@ -94,24 +94,28 @@ fn missing_class(state: &State) -> Option<Change> {
         "metadata": { "name": CLASS },
         "spec": { "controllerName": CONTROLLER },
     });
-    Some(Change { object: ObjectId { kind: Kind::GatewayClass, key }, action: Action::Create(class) })
+    Some(ObjectChange { object: ObjectId { kind: Kind::GatewayClass, key }, action: WriteAction::Create(class) })
 }
 
-fn feed_address(state: &State, settings: &GatewaySettings) -> Option<SocketAddr> {
+fn feed_address(state: &ControllerState, settings: &GatewaySettings) -> Option<SocketAddr> {
     let service = state.objects.services.get(&Key::new(&settings.namespace, GATEWAY_CONTROLLER))?;
     let address: IpAddr = service.spec.cluster_ip.parse().ok()?;
     Some(SocketAddr::new(address, FEED_PORT))
 }
 
-fn workloads(state: &State, settings: &GatewaySettings, controller: ControllerEndpoint<'_>) -> Vec<Change> {
+fn workloads(
+    state: &ControllerState,
+    settings: &GatewaySettings,
+    controller: ControllerEndpoint<'_>,
+) -> Vec<ObjectChange> {
     let mut changes = Vec::new();
     for (name, proxies) in state.outcome.proxies.iter().filter(|(_, proxies)| !proxies.ports.is_empty()) {
-        let Some(workload) = Workload::new(&state.objects, name, proxies, settings, controller) else { continue };
+        let Some(workload) = ProxyWorkload::new(&state.objects, name, proxies, settings, controller) else { continue };
 
         for kind in workload::KINDS {
             let existing = state.objects.metadata(kind, name).filter(|existing| existing.is_of_proxies());
             let Some(manifest) = workload.manifest(kind) else {
-                changes.extend(existing.map(Change::delete));
+                changes.extend(existing.map(ObjectChange::delete));
                 continue;
             };
 
@@ -119,7 +123,7 @@ fn workloads(state: &State, settings: &GatewaySettings, controller: ControllerEn
             let object = ObjectId::new(kind, name);
             let is_applied = existing.is_some_and(|existing| existing.annotation(APPLIED) == Some(&manifest.hash));
             if !is_applied || state.write_errors.contains_key(&object) {
-                changes.push(Change { object, action: Action::ApplyUnlessForeign(manifest) });
+                changes.push(ObjectChange { object, action: WriteAction::ApplyUnlessForeign(manifest) });
             }
         }
     }
@@ -127,33 +131,33 @@ fn workloads(state: &State, settings: &GatewaySettings, controller: ControllerEn
 }
 
 /// Deletes the proxies of Gateways that have changed or lost their class. Kubernetes itself deletes those of a deleted Gateway.
-fn abandoned_workloads(state: &State) -> impl Iterator<Item = Change> {
+fn abandoned_workloads(state: &ControllerState) -> impl Iterator<Item = ObjectChange> {
     // Our own class is created again if it is deleted, so its Gateways keep their proxies.
     let has_left = |name: &Key| {
         let mut gateways = state.objects.gateways.in_namespace(&name.namespace);
         gateways.any(|gateway| workload::name_for(gateway.key()) == *name && gateway.spec.gateway_class_name != CLASS)
     };
 
-    unused_objects(state).filter(move |object| has_left(&object.key)).map(Change::delete)
+    unused_objects(state).filter(move |object| has_left(&object.key)).map(ObjectChange::delete)
 }
 
 /// Deletes the proxies of classes that have left the chart's values. They would go on serving the routes that they have.
-fn removed_classes(state: &State, settings: &GatewaySettings) -> Vec<Change> {
-    let classes = Classes { objects: &state.objects, settings };
-    let is_due = |object: &&Metadata| {
+fn removed_classes(state: &ControllerState, settings: &GatewaySettings) -> Vec<ObjectChange> {
+    let classes = IngressClasses { objects: &state.objects, settings };
+    let is_due = |object: &&KubeMetadata| {
         classes.removed_owner(object).is_some_and(|class| object.kind != Kind::Service || !classes.keeps_service(class))
     };
-    unused_objects(state).filter(is_due).map(Change::delete).collect()
+    unused_objects(state).filter(is_due).map(ObjectChange::delete).collect()
 }
 
 /// The objects of proxies that have no plan.
-fn unused_objects(state: &State) -> impl Iterator<Item = &Metadata> {
+fn unused_objects(state: &ControllerState) -> impl Iterator<Item = &KubeMetadata> {
     let objects = workload::KINDS.into_iter().flat_map(|kind| state.objects.of_kind(kind).all_metadata());
     objects.filter(|object| object.is_of_proxies() && !state.outcome.proxies.contains_key(&object.key))
 }
 
 /// The chart's ConfigMap owns those with routes, so Kubernetes deletes them when the mesh is turned off.
-fn mesh_config_maps(state: &State, namespace: &str) -> Vec<Change> {
+fn mesh_config_maps(state: &ControllerState, namespace: &str) -> Vec<ObjectChange> {
     let config_maps = &state.objects.config_maps;
     let Some(owner) = config_maps.get(&Key::new(namespace, MESH_NAME)) else { return Vec::new() };
     let owner = json!({ "apiVersion": "v1", "kind": "ConfigMap", "name": MESH_NAME, "uid": owner.meta.uid });
@@ -166,22 +170,23 @@ fn mesh_config_maps(state: &State, namespace: &str) -> Vec<Change> {
             "metadata": { "name": key.name, "labels": { MESH_LABEL: ROUTES_KEY }, "ownerReferences": [owner] },
             "data": { ROUTES_KEY: routes },
         });
-        changes.push(Change { object: ObjectId::new(Kind::ConfigMap, key), action: Action::Apply(manifest) });
+        changes
+            .push(ObjectChange { object: ObjectId::new(Kind::ConfigMap, key), action: WriteAction::Apply(manifest) });
     }
 
     for config_map in config_maps.in_namespace(namespace) {
         if config_map.spec.get(DataKey::MeshRoutes).is_some() && !state.outcome.mesh.contains_key(config_map.key()) {
-            changes.push(Change::delete(&config_map.meta));
+            changes.push(ObjectChange::delete(&config_map.meta));
         }
     }
     changes
 }
 
-fn statuses(state: &State, grace_period: GracePeriod) -> impl Iterator<Item = Change> {
+fn statuses(state: &ControllerState, grace_period: GracePeriod) -> impl Iterator<Item = ObjectChange> {
     let objects = KINDS_WITH_STATUS.into_iter().flat_map(|kind| state.objects.of_kind(kind).all_metadata());
     objects.filter_map(move |object| {
         let status = status::update(state, object, grace_period)?;
         let patch = json!({ "metadata": { "resourceVersion": object.resource_version }, "status": status });
-        Some(Change { object: object.id(), action: Action::PatchStatus(patch) })
+        Some(ObjectChange { object: object.id(), action: WriteAction::PatchStatus(patch) })
     })
 }

@@ -1,10 +1,10 @@
 //! The events about classes of Ingresses, which have no status.
 
-use crate::events::Events;
+use crate::events::EventRecorder;
 use crate::gateway::kind::Kind;
-use crate::gateway::state::State;
+use crate::gateway::state::ControllerState;
 
-pub(super) fn report(state: &State, events: &Events) {
+pub(super) fn report(state: &ControllerState, events: &EventRecorder) {
     for notice in &state.outcome.notices {
         if let Some(object) = state.objects.metadata(notice.object.kind, &notice.object.key) {
             events.warning(&object.reference(), "OverlayIngressClass", &notice.message);

@@ -10,7 +10,7 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 use tokio::time::timeout;
 
-use super::changes::{Action, Change};
+use super::changes::{ObjectChange, WriteAction};
 use crate::api;
 use crate::gateway::kind::{ObjectId, PROXY_LABEL};
 
@@ -24,22 +24,22 @@ pub(super) enum WriteError {
     Api { what: String, why: String },
 }
 
-pub(super) struct Write {
-    pub(super) change: Change,
+pub(super) struct ApiWrite {
+    pub(super) change: ObjectChange,
     /// The version in which the server has the object's kind.
     pub(super) version: &'static str,
 }
 
-impl Write {
+impl ApiWrite {
     pub(super) async fn send(&self, client: &Client) -> Result<(), WriteError> {
         let action = &self.change.action;
         let live = match action {
-            Action::ApplyUnlessForeign(_) => self.read_own(client).await?,
+            WriteAction::ApplyUnlessForeign(_) => self.read_own(client).await?,
             _ => Value::Null,
         };
 
         let Err(error) = call::<IgnoredAny>(client, self.request(&live)).await else { return Ok(()) };
-        let is_apply = matches!(action, Action::Apply(_) | Action::ApplyUnlessForeign(_));
+        let is_apply = matches!(action, WriteAction::Apply(_) | WriteAction::ApplyUnlessForeign(_));
         match api::status_code(&error) {
             // The object has changed or gone meanwhile, and the watch will say so.
             Some(404 | 409) if !is_apply => Ok(()),
@@ -64,15 +64,15 @@ impl Write {
         let collection = self.collection();
         let name = &self.change.object.key.name;
         match &self.change.action {
-            Action::PatchStatus(patch) => {
+            WriteAction::PatchStatus(patch) => {
                 collection.patch_subresource("status", name, &as_manager, &Patch::Merge(patch))
             }
-            Action::Create(object) => collection.create(&PostParams::default(), object.to_string().into_bytes()),
-            Action::Apply(object) => collection.patch(name, &as_manager.force(), &Patch::Apply(object)),
-            Action::ApplyUnlessForeign(manifest) => {
+            WriteAction::Create(object) => collection.create(&PostParams::default(), object.to_string().into_bytes()),
+            WriteAction::Apply(object) => collection.patch(name, &as_manager.force(), &Patch::Apply(object)),
+            WriteAction::ApplyUnlessForeign(manifest) => {
                 collection.patch(name, &as_manager.force(), &Patch::Apply(manifest.over(live)))
             }
-            Action::Delete { uid } => {
+            WriteAction::Delete { uid } => {
                 let preconditions = Some(Preconditions { uid: Some(uid.clone()), resource_version: None });
                 collection.delete(name, &DeleteParams { preconditions, ..DeleteParams::default() })
             }

@@ -9,9 +9,9 @@ use std::net::IpAddr;
 use k8s_openapi::api::core::v1::ObjectReference;
 use overlay_wire::edge::{AddressRange, MAX_ADDRESSES, is_announceable};
 
-use super::claim::{Claim, Wish};
-use super::refusal::{Family, Refusal};
-use crate::edge::Pool;
+use super::claim::{AddressClaim, BalancerRequest};
+use super::refusal::{AllocationRefusal, ServiceIpFamily};
+use crate::edge::AddressPool;
 
 /// How many freed addresses are remembered.
 const REMEMBERED: usize = 1024;
@@ -23,28 +23,28 @@ const SEARCHED: usize = 1 << 16;
 /// The objects that a plan is made from.
 pub(super) struct AllocationInputs<'a> {
     /// The pools in effect by name, the oldest first.
-    pub(super) pools: Vec<(&'a str, &'a Pool)>,
+    pub(super) pools: Vec<(&'a str, &'a AddressPool)>,
     /// The names of EgressAddresses, by address.
     pub(super) egress: BTreeMap<IpAddr, &'a str>,
     /// The names of Nodes, by address.
     pub(super) nodes: BTreeMap<IpAddr, &'a str>,
     /// The Services by key.
-    pub(super) services: &'a BTreeMap<String, Claim>,
+    pub(super) services: &'a BTreeMap<String, AddressClaim>,
 }
 
 /// The statuses to write and the refusals to report.
 #[derive(Debug, Default)]
-pub(super) struct Plan {
-    pub(super) changes: Vec<Change>,
+pub(super) struct AllocationPlan {
+    pub(super) changes: Vec<ServiceStatusChange>,
     /// The Services that lack an address, the oldest first.
-    pub(super) refusals: Vec<(ObjectReference, Refusal)>,
+    pub(super) refusals: Vec<(ObjectReference, AllocationRefusal)>,
     /// The used and the free addresses of each pool.
     pub(super) pools: BTreeMap<String, (u64, u64)>,
 }
 
 /// A new status for one version of a Service.
 #[derive(Debug)]
-pub(super) struct Change {
+pub(super) struct ServiceStatusChange {
     pub(super) service: ObjectReference,
     /// All its addresses, in the order of its families.
     pub(super) addresses: Vec<IpAddr>,
@@ -56,7 +56,7 @@ pub(super) struct Change {
 
 /// Allocation state that the objects do not record.
 #[derive(Debug, Default)]
-pub(super) struct Allocator {
+pub(super) struct AddressAllocator {
     /// By Service, a version and the addresses of all changes that were planned for it. Until the watch shows another version, any
     /// of those changes may have been written.
     planned: BTreeMap<String, (String, Vec<IpAddr>)>,
@@ -67,29 +67,29 @@ pub(super) struct Allocator {
     /// The Service that had each of those.
     former: BTreeMap<IpAddr, String>,
     /// By Service, its request when it last kept all its addresses. Of two that can no longer share one, the one that has changed gives way.
-    settled: BTreeMap<String, Wish>,
+    settled: BTreeMap<String, BalancerRequest>,
 }
 
 /// A Service whose status is ours to write, and what it has been granted so far.
-struct Applicant<'a> {
+struct ServiceAllocation<'a> {
     key: &'a str,
-    claim: &'a Claim,
+    claim: &'a AddressClaim,
     granted: Vec<IpAddr>,
     released: Vec<(IpAddr, String)>,
-    refusals: Vec<Refusal>,
+    refusals: Vec<AllocationRefusal>,
 }
 
-impl Applicant<'_> {
-    fn has(&self, family: Family) -> bool {
-        self.granted.iter().any(|address| Family::of(*address) == family)
+impl ServiceAllocation<'_> {
+    fn has(&self, family: ServiceIpFamily) -> bool {
+        self.granted.iter().any(|address| ServiceIpFamily::of(*address) == family)
     }
 }
 
-impl Allocator {
+impl AddressAllocator {
     /// Plans the changes that these objects call for. Planning again from the same objects gives the same addresses.
-    pub(super) fn plan(&mut self, inputs: &AllocationInputs<'_>) -> Plan {
+    pub(super) fn plan(&mut self, inputs: &AllocationInputs<'_>) -> AllocationPlan {
         self.planned.retain(|key, (version, _)| inputs.services.get(key).is_some_and(|it| it.version == *version));
-        let (mut round, mut allocations) = Round::begin(inputs);
+        let (mut round, mut allocations) = AllocationRound::begin(inputs);
         let held =
             allocations.iter().flat_map(|it| it.claim.assigned.iter().map(|address| (*address, it.key.to_owned())));
         self.note_freed(held.collect());
@@ -113,23 +113,30 @@ impl Allocator {
         for allocation in &mut allocations {
             round.grant_any(allocation, &self.freed);
         }
-        let (mut plan, is_automatic) = (Plan::default(), inputs.pools.iter().any(|(_, pool)| pool.is_automatic));
+        let (mut plan, is_automatic) =
+            (AllocationPlan::default(), inputs.pools.iter().any(|(_, pool)| pool.is_automatic));
         plan.pools = inputs.pools.iter().map(|(name, pool)| ((*name).to_owned(), round.usage(pool))).collect();
-        for Applicant { key, claim, mut granted, released, refusals } in allocations {
+        for ServiceAllocation { key, claim, mut granted, released, refusals } in allocations {
             // Another controller may still serve a Service that does not ask for the overlay.
             let is_for_us = is_automatic || claim.request.as_ref().is_some_and(|request| request.is_explicit);
-            let is_told =
-                |refusal: &Refusal| is_for_us || !inputs.pools.is_empty() && !matches!(refusal, Refusal::NoPool(..));
+            let is_told = |refusal: &AllocationRefusal| {
+                is_for_us || !inputs.pools.is_empty() && !matches!(refusal, AllocationRefusal::NoPool(..))
+            };
             let refusals = refusals.into_iter().filter(is_told);
             plan.refusals.extend(refusals.map(|refusal| (claim.reference(), refusal)));
             let primary = claim.request.as_ref().and_then(|request| request.families.first().copied());
-            granted.sort_by_key(|address| Some(Family::of(*address)) != primary);
+            granted.sort_by_key(|address| Some(ServiceIpFamily::of(*address)) != primary);
             if granted != claim.ingress || granted != claim.assigned {
                 let (_, planned) = self.planned.entry(key.to_owned()).or_insert((claim.version.clone(), Vec::new()));
                 planned.retain(|address| !granted.contains(address));
                 planned.splice(0..0, granted.iter().copied());
                 let assigned = granted.iter().filter(|address| !claim.assigned.contains(address)).copied().collect();
-                plan.changes.push(Change { service: claim.reference(), addresses: granted, assigned, released });
+                plan.changes.push(ServiceStatusChange {
+                    service: claim.reference(),
+                    addresses: granted,
+                    assigned,
+                    released,
+                });
             }
         }
         plan
@@ -151,12 +158,12 @@ impl Allocator {
 type FreeAddresses = VecDeque<(Option<usize>, IpAddr)>;
 
 /// The addresses while one plan is made.
-struct Round<'a> {
+struct AllocationRound<'a> {
     inputs: &'a AllocationInputs<'a>,
     /// The Service that has each address for good: one that is not ours, or one that was granted it.
     owners: BTreeMap<IpAddr, &'a str>,
     /// All Services that were granted each address.
-    assignees: BTreeMap<IpAddr, Vec<(&'a str, &'a Claim)>>,
+    assignees: BTreeMap<IpAddr, Vec<(&'a str, &'a AddressClaim)>>,
     /// The addresses that a Service is giving up. They are free once its status shows that.
     leaving: BTreeSet<IpAddr>,
     /// The Services that have each address in `externalIPs`.
@@ -164,12 +171,12 @@ struct Round<'a> {
     /// How many more addresses may be granted.
     capacity: usize,
     /// By pool and family, free addresses in the order of their use, each with the place at which it was freed.
-    free: BTreeMap<(&'a str, Family), FreeAddresses>,
+    free: BTreeMap<(&'a str, ServiceIpFamily), FreeAddresses>,
 }
 
-impl<'a> Round<'a> {
+impl<'a> AllocationRound<'a> {
     /// Excludes addresses that others own, and returns our Services, oldest first.
-    fn begin(inputs: &'a AllocationInputs<'a>) -> (Self, Vec<Applicant<'a>>) {
+    fn begin(inputs: &'a AllocationInputs<'a>) -> (Self, Vec<ServiceAllocation<'a>>) {
         let is_pooled = |address: &IpAddr| inputs.pools.iter().any(|(_, pool)| pool.contains(*address));
         let (mut owners, mut external) = (BTreeMap::new(), BTreeMap::<_, Vec<_>>::new());
         let (mut allocations, mut uses) = (Vec::new(), BTreeMap::<IpAddr, usize>::new());
@@ -190,7 +197,7 @@ impl<'a> Round<'a> {
                 owners.extend(claim.ingress.iter().filter(|address| is_pooled(address)).map(|address| (*address, key)));
             } else {
                 let (granted, released, refusals) = Default::default();
-                allocations.push(Applicant { key, claim, granted, released, refusals });
+                allocations.push(ServiceAllocation { key, claim, granted, released, refusals });
             }
         }
         allocations.sort_by_key(|allocation| &allocation.claim.created);
@@ -211,7 +218,7 @@ impl<'a> Round<'a> {
     }
 
     /// Lets a Service keep those of these addresses that it may still have.
-    fn keep(&mut self, allocation: &mut Applicant<'a>, addresses: &[IpAddr]) {
+    fn keep(&mut self, allocation: &mut ServiceAllocation<'a>, addresses: &[IpAddr]) {
         for &address in addresses {
             if allocation.granted.contains(&address) {
                 continue;
@@ -229,25 +236,27 @@ impl<'a> Round<'a> {
         }
     }
 
-    fn reason_to_release(&self, allocation: &Applicant<'a>, address: IpAddr) -> Option<String> {
+    fn reason_to_release(&self, allocation: &ServiceAllocation<'a>, address: IpAddr) -> Option<String> {
         let Some(request) = &allocation.claim.request else {
             return Some("the Service is no longer a load balancer of the overlay".to_owned());
         };
-        let family = Family::of(address);
+        let family = ServiceIpFamily::of(address);
         let requested = match self.requested(request) {
             Ok(requested) => requested,
             Err(refusal) => return Some(refusal.why()),
         };
         if !request.families.contains(&family) {
-            return Some(Refusal::OtherFamily(address).why());
+            return Some(AllocationRefusal::OtherFamily(address).why());
         }
-        if allocation.has(family) || requested.iter().any(|other| Family::of(*other) == family && *other != address) {
+        if allocation.has(family)
+            || requested.iter().any(|other| ServiceIpFamily::of(*other) == family && *other != address)
+        {
             return Some("the Service asks for another address".to_owned());
         }
         self.check(allocation.claim, request, address).err().map(|refusal| refusal.why())
     }
 
-    fn grant_requested(&mut self, allocation: &mut Applicant<'a>) {
+    fn grant_requested(&mut self, allocation: &mut ServiceAllocation<'a>) {
         let Some(request) = &allocation.claim.request else { return };
         let requested = match self.requested(request) {
             Ok(requested) => requested,
@@ -260,7 +269,9 @@ impl<'a> Round<'a> {
             let other_user = self.external.get(&address).into_iter().flatten().find(|key| **key != allocation.key);
             match (self.check(allocation.claim, request, address), other_user) {
                 (Err(refusal), _) => allocation.refusals.push(refusal),
-                (Ok(()), Some(key)) => allocation.refusals.push(Refusal::Taken(address, "Service", (*key).to_owned())),
+                (Ok(()), Some(key)) => {
+                    allocation.refusals.push(AllocationRefusal::Taken(address, "Service", (*key).to_owned()))
+                }
                 (Ok(()), None) if self.leaving.contains(&address) => {}
                 (Ok(()), None) => self.grant(allocation, address),
             }
@@ -268,24 +279,24 @@ impl<'a> Round<'a> {
     }
 
     /// Returns an address to the Service that had it, as after an error in its pool.
-    fn restore(&mut self, allocation: &mut Applicant<'a>, address: IpAddr) {
+    fn restore(&mut self, allocation: &mut ServiceAllocation<'a>, address: IpAddr) {
         if self.is_free(address) && self.reason_to_release(allocation, address).is_none() {
             self.grant(allocation, address);
         }
     }
 
     /// Gives a Service an address in each family in which it has none and asks for none.
-    fn grant_any(&mut self, allocation: &mut Applicant<'a>, freed: &VecDeque<IpAddr>) {
+    fn grant_any(&mut self, allocation: &mut ServiceAllocation<'a>, freed: &VecDeque<IpAddr>) {
         let Some(request) = &allocation.claim.request else { return };
         let Ok(requested) = self.requested(request) else { return };
         let mut without_pool = Vec::new();
         for &family in &request.families {
-            if allocation.has(family) || requested.iter().any(|address| Family::of(*address) == family) {
+            if allocation.has(family) || requested.iter().any(|address| ServiceIpFamily::of(*address) == family) {
                 continue;
             }
             match self.pick(request, family, freed) {
                 Ok(address) => self.grant(allocation, address),
-                Err(refusal @ Refusal::NoPool(..)) => without_pool.push(refusal),
+                Err(refusal @ AllocationRefusal::NoPool(..)) => without_pool.push(refusal),
                 Err(refusal) => allocation.refusals.push(refusal),
             }
         }
@@ -296,32 +307,32 @@ impl<'a> Round<'a> {
     }
 
     /// The addresses that a Service asks for, unless it asks for something that makes no sense.
-    fn requested(&self, request: &'a Wish) -> Result<&'a [IpAddr], Refusal> {
+    fn requested(&self, request: &'a BalancerRequest) -> Result<&'a [IpAddr], AllocationRefusal> {
         match &request.pool {
             Some(name) if self.inputs.pools.iter().all(|(other, _)| other != name) => {
-                Err(Refusal::UnknownPool(name.clone()))
+                Err(AllocationRefusal::UnknownPool(name.clone()))
             }
-            _ => request.addresses.as_deref().map_err(Refusal::clone),
+            _ => request.addresses.as_deref().map_err(AllocationRefusal::clone),
         }
     }
 
     /// Whether a Service may have an address. `externalIPs` do not count here: anybody may write them, and they must not take a
     /// load balancer's address away.
-    fn check(&self, claim: &Claim, request: &Wish, address: IpAddr) -> Result<(), Refusal> {
+    fn check(&self, claim: &AddressClaim, request: &BalancerRequest, address: IpAddr) -> Result<(), AllocationRefusal> {
         let mut pools = self.inputs.pools.iter().filter(|(name, _)| request.pool.as_ref().is_none_or(|it| it == name));
         if !pools.any(|(_, pool)| pool.contains(address)) {
-            return Err(Refusal::Outside(address, request.pool.clone()));
+            return Err(AllocationRefusal::Outside(address, request.pool.clone()));
         }
         if !is_usable(address) {
-            return Err(Refusal::Unusable(address));
+            return Err(AllocationRefusal::Unusable(address));
         }
         if let Some(assignees) = self.assignees.get(&address) {
             return assignees.iter().try_for_each(|assignee| claim.may_share(address, *assignee));
         }
         if let Some((kind, name)) = self.owner(address) {
-            return Err(Refusal::Taken(address, kind, name.to_owned()));
+            return Err(AllocationRefusal::Taken(address, kind, name.to_owned()));
         }
-        if self.capacity == 0 { Err(Refusal::Limit) } else { Ok(()) }
+        if self.capacity == 0 { Err(AllocationRefusal::Limit) } else { Ok(()) }
     }
 
     /// The kind and the name of the object that has an address.
@@ -331,17 +342,22 @@ impl<'a> Round<'a> {
     }
 
     /// The free address that has been free for longest, in the pools that a Service may use.
-    fn pick(&mut self, request: &Wish, family: Family, freed: &VecDeque<IpAddr>) -> Result<IpAddr, Refusal> {
+    fn pick(
+        &mut self,
+        request: &BalancerRequest,
+        family: ServiceIpFamily,
+        freed: &VecDeque<IpAddr>,
+    ) -> Result<IpAddr, AllocationRefusal> {
         let inputs = self.inputs;
-        let is_eligible = |(name, pool): &&(&str, &Pool)| {
+        let is_eligible = |(name, pool): &&(&str, &AddressPool)| {
             request.pool.as_ref().map_or(pool.is_automatic, |it| it == name) && ranges(pool, family).next().is_some()
         };
         let pools: Vec<_> = inputs.pools.iter().filter(is_eligible).collect();
         if pools.is_empty() {
-            return Err(Refusal::NoPool(family, request.pool.clone()));
+            return Err(AllocationRefusal::NoPool(family, request.pool.clone()));
         }
         if self.capacity == 0 {
-            return Err(Refusal::Limit);
+            return Err(AllocationRefusal::Limit);
         }
         let mut firsts = Vec::new();
         for (name, pool) in pools {
@@ -353,11 +369,16 @@ impl<'a> Round<'a> {
             self.free.insert((*name, family), free);
         }
         let best = firsts.into_iter().min_by_key(|(place, _)| *place);
-        best.map(|(_, address)| address).ok_or_else(|| Refusal::Exhausted(family, request.pool.clone()))
+        best.map(|(_, address)| address).ok_or_else(|| AllocationRefusal::Exhausted(family, request.pool.clone()))
     }
 
     /// As many free addresses of a pool as one plan can use.
-    fn list_free(&self, pool: &Pool, family: Family, freed: &VecDeque<IpAddr>) -> VecDeque<(Option<usize>, IpAddr)> {
+    fn list_free(
+        &self,
+        pool: &AddressPool,
+        family: ServiceIpFamily,
+        freed: &VecDeque<IpAddr>,
+    ) -> VecDeque<(Option<usize>, IpAddr)> {
         let places: BTreeMap<_, _> = freed.iter().enumerate().map(|(place, address)| (*address, place)).collect();
         let (mut free, mut seen) = (Vec::new(), BTreeSet::new());
         let all = ranges(pool, family).flat_map(|range| range.iter().take(SEARCHED));
@@ -376,21 +397,21 @@ impl<'a> Round<'a> {
     }
 
     /// How many addresses of a pool Services have, and how many are free.
-    fn usage(&self, pool: &Pool) -> (u64, u64) {
+    fn usage(&self, pool: &AddressPool) -> (u64, u64) {
         let all = pool.ranges.iter().flat_map(|range| range.iter().take(2 * COUNTED));
         let free: BTreeSet<IpAddr> = all.filter(|address| self.is_free(*address)).take(COUNTED).collect();
         (self.owners.keys().filter(|address| pool.contains(**address)).count() as u64, free.len() as u64)
     }
 
-    fn grant(&mut self, allocation: &mut Applicant<'a>, address: IpAddr) {
+    fn grant(&mut self, allocation: &mut ServiceAllocation<'a>, address: IpAddr) {
         self.capacity -= usize::from(self.owners.insert(address, allocation.key).is_none());
         self.assignees.entry(address).or_default().push((allocation.key, allocation.claim));
         allocation.granted.push(address);
     }
 }
 
-fn ranges(pool: &Pool, family: Family) -> impl Iterator<Item = &AddressRange> {
-    pool.ranges.iter().filter(move |range| range.is_ipv4() == (family == Family::Ipv4))
+fn ranges(pool: &AddressPool, family: ServiceIpFamily) -> impl Iterator<Item = &AddressRange> {
+    pool.ranges.iter().filter(move |range| range.is_ipv4() == (family == ServiceIpFamily::Ipv4))
 }
 
 /// Whether an address is ever given out. Some equipment takes .0 and .255 for broadcast addresses, and the first address of an IPv6

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::{Value, json};
 
-use super::refusal::{Family, Refusal};
+use super::refusal::{AllocationRefusal, ServiceIpFamily};
 use crate::edge::{created, texts};
 use crate::problems::printable;
 use crate::tables::reduce::{PROXY_NAME_LABEL, QUOTED_BYTES};
@@ -27,7 +27,7 @@ const CONDITION: &str = "overlay.internal/AddressAssigned";
 
 /// A Service that wants an address or stands in the way of one. The others are not kept.
 #[derive(Debug, Clone)]
-pub(super) struct Claim {
+pub(super) struct AddressClaim {
     namespace: String,
     name: String,
     uid: String,
@@ -36,7 +36,7 @@ pub(super) struct Claim {
     /// When it was created, in a form that sorts by time.
     pub(super) created: String,
     /// Its request; `None` unless it is a load balancer of ours.
-    pub(super) request: Option<Wish>,
+    pub(super) request: Option<BalancerRequest>,
     /// The addresses in its status.
     pub(super) ingress: Vec<IpAddr>,
     /// Whether its status also has an entry that is not an address, such as a host name.
@@ -49,15 +49,15 @@ pub(super) struct Claim {
 
 /// A load balancer's request for addresses.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Wish {
+pub(super) struct BalancerRequest {
     /// Its families, the primary one first.
-    pub(super) families: Vec<Family>,
+    pub(super) families: Vec<ServiceIpFamily>,
     /// Whether it names the overlay's class or has one of its annotations.
     pub(super) is_explicit: bool,
     /// Whether one of its two families is enough.
     pub(super) is_flexible: bool,
     /// The addresses that it asks for, at most one of each of its families.
-    pub(super) addresses: Result<Vec<IpAddr>, Refusal>,
+    pub(super) addresses: Result<Vec<IpAddr>, AllocationRefusal>,
     /// The pool that it asks for.
     pub(super) pool: Option<String>,
     /// The protocol and number of each of its ports.
@@ -67,7 +67,7 @@ pub(super) struct Wish {
     local_selector: Option<String>,
 }
 
-impl Claim {
+impl AddressClaim {
     /// Reads a Service; `None` if it is of no concern.
     pub(super) fn of(object: &Value) -> Option<Self> {
         let (metadata, spec, status) = (&object["metadata"], &object["spec"], &object["status"]);
@@ -86,7 +86,7 @@ impl Claim {
             uid: text("uid"),
             version: text("resourceVersion"),
             created: created(object),
-            request: is_ours.then(|| Wish::of(&metadata["annotations"], spec)),
+            request: is_ours.then(|| BalancerRequest::of(&metadata["annotations"], spec)),
             has_other_ingress: entries().count() > ingress.len(),
             ingress,
             assigned: assigned.split(',').filter_map(|text| text.trim().parse().ok()).collect(),
@@ -96,11 +96,11 @@ impl Claim {
     }
 
     /// Checks that it can have an address together with the Service `key`. The answer is the same the other way round.
-    pub(super) fn may_share(&self, address: IpAddr, (key, other): (&str, &Self)) -> Result<(), Refusal> {
+    pub(super) fn may_share(&self, address: IpAddr, (key, other): (&str, &Self)) -> Result<(), AllocationRefusal> {
         let requests = self.request.as_ref().zip(other.request.as_ref());
         let Some((own, theirs)) = requests.filter(|(own, theirs)| !own.ports.is_empty() && !theirs.ports.is_empty())
         else {
-            return Err(Refusal::Taken(address, "Service", key.to_owned()));
+            return Err(AllocationRefusal::Taken(address, "Service", key.to_owned()));
         };
         let is_neighbour = self.namespace == other.namespace;
         let has_same_pods =
@@ -114,7 +114,7 @@ impl Claim {
         } else {
             return Ok(());
         };
-        Err(Refusal::Unshared(address, key.to_owned(), why))
+        Err(AllocationRefusal::Unshared(address, key.to_owned(), why))
     }
 
     /// A reference to this version of the Service.
@@ -131,10 +131,11 @@ impl Claim {
     }
 }
 
-impl Wish {
+impl BalancerRequest {
     fn of(annotations: &Value, spec: &Value) -> Self {
         let given = |value: &Value| value.as_str().map(str::trim).filter(|text| !text.is_empty()).map(str::to_owned);
-        let family = |name| [Family::Ipv4, Family::Ipv6].into_iter().find(|family| family.name() == name);
+        let family =
+            |name| [ServiceIpFamily::Ipv4, ServiceIpFamily::Ipv6].into_iter().find(|family| family.name() == name);
         let families: Vec<_> = texts(&spec["ipFamilies"]).filter_map(family).collect();
         let port = |port: &Value| Some((port["protocol"].as_str().unwrap_or("TCP").to_owned(), port["port"].as_u64()?));
         let requested = given(&annotations[ADDRESSES_ANNOTATION]).or_else(|| given(&spec["loadBalancerIP"]));
@@ -152,16 +153,16 @@ impl Wish {
     }
 }
 
-fn parse_request(text: &str, families: &[Family]) -> Result<Vec<IpAddr>, Refusal> {
-    let malformed = || Refusal::Malformed(printable(text, QUOTED_BYTES));
+fn parse_request(text: &str, families: &[ServiceIpFamily]) -> Result<Vec<IpAddr>, AllocationRefusal> {
+    let malformed = || AllocationRefusal::Malformed(printable(text, QUOTED_BYTES));
     let mut addresses: Vec<IpAddr> = Vec::new();
     for part in text.split(',') {
         let address = part.trim().parse().map_err(|_| malformed())?;
-        if addresses.iter().any(|other| Family::of(*other) == Family::of(address)) {
+        if addresses.iter().any(|other| ServiceIpFamily::of(*other) == ServiceIpFamily::of(address)) {
             return Err(malformed());
         }
-        if !families.contains(&Family::of(address)) {
-            return Err(Refusal::OtherFamily(address));
+        if !families.contains(&ServiceIpFamily::of(address)) {
+            return Err(AllocationRefusal::OtherFamily(address));
         }
         addresses.push(address);
     }

@@ -6,12 +6,12 @@ use std::net::IpAddr;
 use overlay_wire::edge::MAX_ADDRESSES;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Family {
+pub(super) enum ServiceIpFamily {
     Ipv4,
     Ipv6,
 }
 
-impl Family {
+impl ServiceIpFamily {
     pub(super) fn of(address: IpAddr) -> Self {
         if address.is_ipv4() { Self::Ipv4 } else { Self::Ipv6 }
     }
@@ -27,7 +27,7 @@ impl Family {
 
 /// Why a Service does not get an address.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Refusal {
+pub(super) enum AllocationRefusal {
     /// Its request is not one address, or one of each family. Holds the text.
     Malformed(String),
     /// It asks for an address of a family that it does not have.
@@ -43,14 +43,14 @@ pub(super) enum Refusal {
     /// Another load balancer has the address, and the two cannot share it. Holds its name and the reason.
     Unshared(IpAddr, String, String),
     /// None of the pools that it may use has the family. Holds the pool that it asks for.
-    NoPool(Family, Option<String>),
+    NoPool(ServiceIpFamily, Option<String>),
     /// The pools that it may use have no free address of the family. Holds the pool that it asks for.
-    Exhausted(Family, Option<String>),
+    Exhausted(ServiceIpFamily, Option<String>),
     /// The cluster has as many edge addresses as it can.
     Limit,
 }
 
-impl Refusal {
+impl AllocationRefusal {
     /// The cause.
     pub(super) fn why(&self) -> String {
         let pools = |pool: &Option<String>| {
@@ -88,7 +88,7 @@ impl Refusal {
     }
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for AllocationRefusal {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "The Service is waiting for an address. Why: {}. Next: {}", self.why(), self.next())
     }

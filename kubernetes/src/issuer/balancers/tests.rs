@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use overlay_wire::edge::MAX_ADDRESSES;
 use proptest::prelude::*;
 
-use super::refusal::{Family, Refusal};
+use super::refusal::{AllocationRefusal, ServiceIpFamily};
 use super::*;
 
 /// The objects of a cluster, and an API server that checks versions.
 #[derive(Default)]
 struct Bed {
-    allocator: Allocator,
-    pools: BTreeMap<String, Pool>,
+    allocator: AddressAllocator,
+    pools: BTreeMap<String, AddressPool>,
     egress: BTreeMap<String, Vec<IpAddr>>,
     nodes: BTreeMap<String, Vec<IpAddr>>,
     services: BTreeMap<String, Value>,
@@ -46,7 +46,7 @@ impl Bed {
     }
 
     fn pool(&mut self, name: &str, spec: Value) {
-        self.pools.insert(name.to_owned(), Pool::of(&json!({"spec": spec}), &mut Vec::new()));
+        self.pools.insert(name.to_owned(), AddressPool::of(&json!({"spec": spec}), &mut Vec::new()));
     }
 
     /// Changes a Service. A new one is an IPv4 load balancer, and younger than the others.
@@ -59,17 +59,17 @@ impl Bed {
         object["metadata"]["resourceVersion"] = json!(self.version.to_string());
     }
 
-    fn claims(&self) -> BTreeMap<String, Claim> {
-        self.services.iter().filter_map(|(key, object)| Some((key.clone(), Claim::of(object)?))).collect()
+    fn claims(&self) -> BTreeMap<String, AddressClaim> {
+        self.services.iter().filter_map(|(key, object)| Some((key.clone(), AddressClaim::of(object)?))).collect()
     }
 
-    fn plan_from(&mut self, services: &BTreeMap<String, Claim>) -> Plan {
+    fn plan_from(&mut self, services: &BTreeMap<String, AddressClaim>) -> AllocationPlan {
         let [pools, _] = edge::split_active_pools(self.pools.iter().map(|(name, pool)| (name.as_str(), pool)));
         let (egress, nodes) = (owners(self.egress.iter()), owners(self.nodes.iter()));
         self.allocator.plan(&AllocationInputs { pools, egress, nodes, services })
     }
 
-    fn write(&mut self, change: &Change) {
+    fn write(&mut self, change: &ServiceStatusChange) {
         let (name, version) =
             (change.service.name.as_ref().unwrap(), change.service.resource_version.as_ref().unwrap());
         let patch = claim::patch(version, &change.addresses, &Time(Timestamp::UNIX_EPOCH));
@@ -80,7 +80,7 @@ impl Bed {
     }
 
     /// Writes until nothing is left to do, and returns the refusals.
-    fn converge(&mut self) -> Vec<Refusal> {
+    fn converge(&mut self) -> Vec<AllocationRefusal> {
         for _ in 0..4 {
             let plan = self.plan_from(&self.claims());
             if plan.changes.is_empty() {
@@ -92,7 +92,7 @@ impl Bed {
     }
 
     fn addresses(&self, name: &str) -> String {
-        Claim::of(&self.services[name]).map_or_else(String::new, |claim| list(&claim.ingress))
+        AddressClaim::of(&self.services[name]).map_or_else(String::new, |claim| list(&claim.ingress))
     }
 }
 
@@ -103,7 +103,7 @@ fn service_gets_an_address_of_each_of_its_families_that_a_pool_has() {
     bed.put("prefers", dual("PreferDualStack"));
     assert_eq!((bed.converge(), bed.addresses("prefers")), (vec![], "192.0.2.8".to_owned()));
     bed.put("requires", dual("RequireDualStack"));
-    assert_eq!(bed.converge(), [Refusal::NoPool(Family::Ipv6, None)]);
+    assert_eq!(bed.converge(), [AllocationRefusal::NoPool(ServiceIpFamily::Ipv6, None)]);
     bed.pool("six", json!({"addresses": ["2001:db8::/64"]}));
     assert_eq!((bed.converge(), bed.addresses("prefers")), (vec![], "2001:db8::1, 192.0.2.8".to_owned()));
     bed.put("prefers", json!({"spec": {"ipFamilies": ["IPv6"]}}));
@@ -116,7 +116,7 @@ fn cluster_without_pools_gets_no_writes_and_events_only_where_the_overlay_is_ask
     bed.put("web", json!({}));
     bed.put("asks", asking("overlay/pool", "lan"));
     bed.put("cloud", holding("203.0.113.1"));
-    assert_eq!((bed.converge(), bed.version), (vec![Refusal::UnknownPool("lan".to_owned())], 3));
+    assert_eq!((bed.converge(), bed.version), (vec![AllocationRefusal::UnknownPool("lan".to_owned())], 3));
     bed.pool("lan", json!({"addresses": ["192.0.2.8"], "autoAssign": false}));
     assert_eq!((bed.converge(), bed.addresses("web")), (vec![], String::new()));
 }
@@ -165,12 +165,12 @@ fn request_comes_before_an_older_service_that_takes_any_address() {
 fn request_that_cannot_be_met_is_refused_with_its_reason() {
     let address = |text| asking("overlay/addresses", text);
     for (patch, refusal) in [
-        (address("192.0.2.1"), Refusal::Taken(ip("192.0.2.1"), "Service", "first".to_owned())),
-        (address("203.0.113.1"), Refusal::Outside(ip("203.0.113.1"), None)),
-        (address("192.0.2.255"), Refusal::Unusable(ip("192.0.2.255"))),
-        (address("2001:db8::1"), Refusal::OtherFamily(ip("2001:db8::1"))),
-        (address("192.0.2.2,192.0.2.3"), Refusal::Malformed("192.0.2.2,192.0.2.3".to_owned())),
-        (asking("overlay/pool", "wan"), Refusal::UnknownPool("wan".to_owned())),
+        (address("192.0.2.1"), AllocationRefusal::Taken(ip("192.0.2.1"), "Service", "first".to_owned())),
+        (address("203.0.113.1"), AllocationRefusal::Outside(ip("203.0.113.1"), None)),
+        (address("192.0.2.255"), AllocationRefusal::Unusable(ip("192.0.2.255"))),
+        (address("2001:db8::1"), AllocationRefusal::OtherFamily(ip("2001:db8::1"))),
+        (address("192.0.2.2,192.0.2.3"), AllocationRefusal::Malformed("192.0.2.2,192.0.2.3".to_owned())),
+        (asking("overlay/pool", "wan"), AllocationRefusal::UnknownPool("wan".to_owned())),
     ] {
         let mut bed = Bed::with_pool(&["192.0.2.0/24"]);
         bed.put("first", json!({}));
@@ -187,11 +187,11 @@ fn freed_address_is_given_out_last() {
     bed.converge();
     bed.services.remove("a");
     ["b", "c", "d"].into_iter().for_each(|name| bed.put(name, json!({})));
-    assert_eq!(bed.converge(), [Refusal::Exhausted(Family::Ipv4, None)]);
+    assert_eq!(bed.converge(), [AllocationRefusal::Exhausted(ServiceIpFamily::Ipv4, None)]);
     assert_eq!(["b", "c", "d"].map(|name| bed.addresses(name)), ["192.0.2.2", "192.0.2.1", ""]);
     bed.put("b", json!({"spec": {"type": "NodePort"}}));
     assert_eq!((bed.converge(), bed.addresses("d")), (vec![], "192.0.2.2".to_owned()));
-    assert!(Claim::of(&bed.services["b"]).is_none());
+    assert!(AddressClaim::of(&bed.services["b"]).is_none());
 }
 
 #[test]
@@ -200,7 +200,7 @@ fn restarted_issuer_changes_nothing_but_takes_back_what_has_no_pool() {
     bed.put("web", holding("192.0.2.5"));
     bed.converge();
     let version = bed.version;
-    bed.allocator = Allocator::default();
+    bed.allocator = AddressAllocator::default();
     assert_eq!((bed.converge(), bed.version, bed.addresses("web")), (vec![], version, "192.0.2.5".to_owned()));
     (bed.allocator, bed.pools) = Default::default();
     assert_eq!((bed.converge(), bed.addresses("web")), (vec![], String::new()));
@@ -268,7 +268,7 @@ fn ten_thousand_services_get_what_egress_addresses_leave_of_the_limit() {
     let mut bed = Bed::with_pool(&["10.0.0.0/8"]);
     bed.egress.insert("mail".to_owned(), vec![ip("192.0.2.9"), ip("2001:db8::9")]);
     (0..10_000).for_each(|number| bed.put(&format!("s{number}"), json!({})));
-    assert_eq!(bed.converge(), vec![Refusal::Limit; 10_000 - (MAX_ADDRESSES - 2)]);
+    assert_eq!(bed.converge(), vec![AllocationRefusal::Limit; 10_000 - (MAX_ADDRESSES - 2)]);
     assert!(!bed.addresses("s253").is_empty() && bed.addresses("s254").is_empty());
 }
 

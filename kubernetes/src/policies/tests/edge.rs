@@ -3,11 +3,11 @@
 use overlay_wire::edge::MAX_ADDRESSES;
 
 use super::*;
-use crate::tables::Edge;
+use crate::tables::EdgeTables;
 use crate::tables::limits::MAX_POOLS;
 
-fn combine(pools: &[Value], rules: &[Value]) -> (Edge, Vec<String>) {
-    let (mut store, mut findings) = (store(&[], &[]), Findings::default());
+fn combine(pools: &[Value], rules: &[Value]) -> (EdgeTables, Vec<String>) {
+    let (mut store, mut findings) = (store(&[], &[]), ObjectFindings::default());
     store.update_pools(all(pools));
     store.update_egress(all(rules));
     store.add_findings(&mut findings);

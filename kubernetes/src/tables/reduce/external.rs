@@ -19,13 +19,13 @@ pub(super) const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/lo
 const MAX_PAIRS: usize = 16_384;
 
 /// A Service as the API server sent it.
-pub(super) struct Object<'a> {
+pub(super) struct ServiceView<'a> {
     pub(super) metadata: &'a ObjectMeta,
     pub(super) spec: &'a ServiceSpec,
     pub(super) status: Option<&'a ServiceStatus>,
 }
 
-impl Object<'_> {
+impl ServiceView<'_> {
     /// Its external access, given its usable ClusterIPs and the number of its usable ports; `None` if it has none.
     pub(super) fn external(
         &self,

@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use overlay_control::api::MESH_NAME;
 use overlay_wire::kubernetes::MeshRoutes;
 
-use super::{ObjectDiagnostic, QUOTED_BYTES, Reduce, if_small};
+use super::{ObjectDiagnostic, QUOTED_BYTES, ReduceForTables, if_small};
 use crate::problems::printable;
 
 /// The label that they all have.
@@ -34,7 +34,7 @@ pub(crate) fn service_of(key: &str) -> Option<String> {
     Some(format!("{namespace}/{service}"))
 }
 
-impl Reduce for ConfigMap {
+impl ReduceForTables for ConfigMap {
     type Reduced = ReducedMesh;
 
     fn reduce(self, _: &str, diagnostics: &mut Vec<ObjectDiagnostic>) -> Option<ReducedMesh> {

@@ -86,7 +86,7 @@ fn services_share_an_address_unless_a_port_is_the_same_and_then_the_older_keeps_
     store.update_services(one::<ServiceObject>(&rival));
     assert_eq!(left(store.take_difference()), json!({"traffic": "cluster"}));
     assert_eq!(findings(&store).summary()[0].why, "the Service shop/z has 203.0.113.1:80/tcp and keeps it");
-    store.update_services(Update::One("shop/z".to_owned(), None));
+    store.update_services(RecordUpdate::One("shop/z".to_owned(), None));
     assert_eq!(left(store.take_difference())["addresses"], json!(["203.0.113.1"]));
 }
 

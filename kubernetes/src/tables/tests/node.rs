@@ -18,7 +18,7 @@ fn node_ports_follow_the_addresses_of_the_node_and_outlast_it() {
     ]);
     store.update_node(one::<Node>(&with(node(""), &["status", "addresses"], addresses)));
     assert_eq!(node_port_ranges(store.take_difference()), json!(["203.0.113.1/32", "2001:db8::1/128"]));
-    store.update_node(Update::One("n1".to_owned(), None));
+    store.update_node(RecordUpdate::One("n1".to_owned(), None));
     assert_eq!((store.take_difference(), store.node_port_ranges().len()), (None, 2));
 }
 

@@ -2,10 +2,10 @@
 
 use overlay_routes::gateway::ANY_HOST;
 
-use crate::gateway::object::{Metadata, Route};
+use crate::gateway::object::{KubeMetadata, Route};
 use crate::gateway::objects::Objects;
-use crate::gateway::outcome::Fault;
-use crate::gateway::resources::condition::{Condition, ConditionStatus, ConditionType, Reason};
+use crate::gateway::outcome::ConditionFault;
+use crate::gateway::resources::condition::{Condition, ConditionReason, ConditionStatus, ConditionType};
 use crate::gateway::translate::listeners::ListenerState;
 
 /// One reference of a route to a Gateway or to one of its ListenerSets.
@@ -13,19 +13,19 @@ pub(super) struct ParentRef<'a> {
     pub(super) route: &'a Route,
     /// Its position in `parentRefs`.
     pub(super) index: usize,
-    pub(super) parent: &'a Metadata,
+    pub(super) parent: &'a KubeMetadata,
 }
 
 /// A reference with the sites that it selects.
-pub(super) struct Attachment<'a> {
+pub(super) struct RouteAttachment<'a> {
     pub(super) route: &'a Route,
     /// The position of the reference in `parentRefs`.
     pub(super) index: usize,
-    pub(super) bindings: Result<Vec<Binding<'a>>, Fault>,
+    pub(super) bindings: Result<Vec<ListenerBinding<'a>>, ConditionFault>,
 }
 
 /// One host name of a route at one listener.
-pub(super) struct Binding<'a> {
+pub(super) struct ListenerBinding<'a> {
     /// The position of the listener.
     pub(super) listener: usize,
     /// The name as the route writes it, or [`ANY_HOST`].
@@ -37,11 +37,15 @@ pub(super) struct Binding<'a> {
 }
 
 impl<'a> ParentRef<'a> {
-    pub(super) fn bind(&self, objects: &Objects, listeners: &[ListenerState<'_>]) -> Attachment<'a> {
-        Attachment { route: self.route, index: self.index, bindings: self.bindings(objects, listeners) }
+    pub(super) fn bind(&self, objects: &Objects, listeners: &[ListenerState<'_>]) -> RouteAttachment<'a> {
+        RouteAttachment { route: self.route, index: self.index, bindings: self.bindings(objects, listeners) }
     }
 
-    fn bindings(&self, objects: &Objects, listeners: &[ListenerState<'_>]) -> Result<Vec<Binding<'a>>, Fault> {
+    fn bindings(
+        &self,
+        objects: &Objects,
+        listeners: &[ListenerState<'_>],
+    ) -> Result<Vec<ListenerBinding<'a>>, ConditionFault> {
         let route = self.route;
         let reference = &route.spec.parent_refs[self.index];
         let parent = &self.parent.key;
@@ -52,13 +56,13 @@ impl<'a> ParentRef<'a> {
         });
         if selected.is_empty() {
             let why = format!("{parent} has no listener of this name and port");
-            return Err(Fault::new(Reason::NoMatchingParent, why));
+            return Err(ConditionFault::new(ConditionReason::NoMatchingParent, why));
         }
 
         selected.retain(|(_, listener)| listener.allows(objects, route));
         if selected.is_empty() {
             let why = format!("no listener of {parent} allows a {} from {}", route.meta.kind, route.namespace());
-            return Err(Fault::new(Reason::NotAllowedByListeners, why));
+            return Err(ConditionFault::new(ConditionReason::NotAllowedByListeners, why));
         }
 
         let mut hostnames: Vec<&str> = route.spec.hostnames.iter().map(String::as_str).collect();
@@ -70,7 +74,7 @@ impl<'a> ParentRef<'a> {
         for (index, listener) in selected {
             for &hostname in &hostnames {
                 if let Some(common) = intersection(hostname, listener.hostname()) {
-                    bindings.push(Binding {
+                    bindings.push(ListenerBinding {
                         listener: index,
                         hostname,
                         effective_hostname: common.to_owned(),
@@ -81,13 +85,13 @@ impl<'a> ParentRef<'a> {
         }
         if bindings.is_empty() {
             let why = format!("no listener of {parent} takes one of its host names");
-            return Err(Fault::new(Reason::NoMatchingListenerHostname, why));
+            return Err(ConditionFault::new(ConditionReason::NoMatchingListenerHostname, why));
         }
         Ok(bindings)
     }
 }
 
-impl Attachment<'_> {
+impl RouteAttachment<'_> {
     /// Whether the route's status says that it is served as it is now.
     pub(super) fn was_accepted(&self) -> bool {
         self.acceptance().is_some_and(|condition| condition.observed_generation == Some(self.route.meta.generation))

@@ -8,14 +8,14 @@ use std::collections::BTreeSet;
 use overlay_routes::claims::{self, Claims, SHARE_ANNOTATION};
 use overlay_routes::gateway::ANY_HOST;
 
-use super::attachment::{Attachment, Binding, intersection, lies_in};
+use super::attachment::{ListenerBinding, RouteAttachment, intersection, lies_in};
 use super::auxiliary::is_auxiliary;
 use crate::gateway::object::Route;
-use crate::gateway::outcome::Fault;
-use crate::gateway::resources::condition::Reason;
+use crate::gateway::outcome::ConditionFault;
+use crate::gateway::resources::condition::ConditionReason;
 use crate::gateway::translate::listeners::ListenerState;
 
-pub(super) struct Ownership<'a> {
+pub(super) struct HostnameOwnership<'a> {
     gateway_namespace: &'a str,
     /// A name that is held at only one port is written as `HOST:PORT`.
     pub(super) claims: Claims,
@@ -23,10 +23,14 @@ pub(super) struct Ownership<'a> {
     tenant_names: BTreeSet<String>,
 }
 
-impl<'a> Ownership<'a> {
+impl<'a> HostnameOwnership<'a> {
     /// Leaves names with those who had them in the last pass, so that an older route cannot be edited to take one. After a restart, the
     /// statuses say who had them. The other names go to the oldest route.
-    pub(super) fn settle(gateway_namespace: &'a str, attachments: &[Attachment<'_>], earlier: Option<&Claims>) -> Self {
+    pub(super) fn settle(
+        gateway_namespace: &'a str,
+        attachments: &[RouteAttachment<'_>],
+        earlier: Option<&Claims>,
+    ) -> Self {
         let mut ownership = Self { gateway_namespace, claims: Claims::default(), tenant_names: BTreeSet::new() };
         match earlier {
             Some(earlier) => ownership.restore(attachments, earlier),
@@ -41,7 +45,7 @@ impl<'a> Ownership<'a> {
     }
 
     /// Gives a route its names, unless another namespace has one of them.
-    pub(super) fn claim(&mut self, route: &Route, bindings: &[Binding<'_>]) -> Result<(), Fault> {
+    pub(super) fn claim(&mut self, route: &Route, bindings: &[ListenerBinding<'_>]) -> Result<(), ConditionFault> {
         // Routes that name no host share their listener, as the specification demands.
         for binding in bindings.iter().filter(|binding| binding.hostname != ANY_HOST) {
             self.check_available(&binding.effective_hostname, binding.plain_port, route.namespace())?;
@@ -60,7 +64,11 @@ impl<'a> Ownership<'a> {
     }
 
     /// Checks that a listener would not draw another namespace's host away from a wider listener.
-    pub(super) fn check_listener(&self, listener: &ListenerState<'_>, all: &[ListenerState<'_>]) -> Result<(), Fault> {
+    pub(super) fn check_listener(
+        &self,
+        listener: &ListenerState<'_>,
+        all: &[ListenerState<'_>],
+    ) -> Result<(), ConditionFault> {
         let namespace = &listener.owner.key.namespace;
         if namespace == self.gateway_namespace {
             return Ok(());
@@ -78,9 +86,9 @@ impl<'a> Ownership<'a> {
         Ok(())
     }
 
-    fn restore(&mut self, attachments: &[Attachment<'_>], earlier: &Claims) {
+    fn restore(&mut self, attachments: &[RouteAttachment<'_>], earlier: &Claims) {
         let mut port_owners = Vec::new();
-        for Attachment { route, bindings, .. } in attachments {
+        for RouteAttachment { route, bindings, .. } in attachments {
             for binding in bindings.iter().flatten() {
                 let hostname = &binding.effective_hostname;
                 if earlier.is_held(hostname, route.namespace()) {
@@ -100,15 +108,15 @@ impl<'a> Ownership<'a> {
         }
     }
 
-    fn restore_from_statuses(&mut self, attachments: &[Attachment<'_>]) {
+    fn restore_from_statuses(&mut self, attachments: &[RouteAttachment<'_>]) {
         // Guests and the Gateway's namespace are accepted without being owners, so they come last.
         let mut accepted: Vec<_> = attachments.iter().filter(|attachment| attachment.was_accepted()).collect();
-        accepted.sort_by_cached_key(|Attachment { route, .. }| {
+        accepted.sort_by_cached_key(|RouteAttachment { route, .. }| {
             (route.meta.annotation(SHARE_ANNOTATION).is_none(), route.namespace() == self.gateway_namespace)
         });
 
         let mut served_by_tenants = BTreeSet::new();
-        for Attachment { route, bindings, .. } in accepted {
+        for RouteAttachment { route, bindings, .. } in accepted {
             for binding in bindings.iter().flatten() {
                 let site = (&binding.effective_hostname, binding.plain_port);
                 if route.namespace() != self.gateway_namespace {
@@ -126,13 +134,13 @@ impl<'a> Ownership<'a> {
         }
     }
 
-    fn claim_if_available(&mut self, attachment: &Attachment<'_>) {
+    fn claim_if_available(&mut self, attachment: &RouteAttachment<'_>) {
         if let Ok(bindings) = &attachment.bindings {
             let _ = self.claim(attachment.route, bindings);
         }
     }
 
-    fn check_available(&self, hostname: &str, plain_port: Option<u16>, namespace: &str) -> Result<(), Fault> {
+    fn check_available(&self, hostname: &str, plain_port: Option<u16>, namespace: &str) -> Result<(), ConditionFault> {
         // If the Gateway's namespace has the whole name, its guests there are welcome at every port.
         let port = plain_port.filter(|_| !self.claims.is_held(hostname, self.gateway_namespace));
         let owner = self
@@ -142,13 +150,13 @@ impl<'a> Ownership<'a> {
 
         match owner {
             Some(owner) if namespace != self.gateway_namespace => {
-                Err(Fault::new(Reason::HostnameConflict, claims::refusal(hostname, owner)))
+                Err(ConditionFault::new(ConditionReason::HostnameConflict, claims::refusal(hostname, owner)))
             }
             _ => Ok(()),
         }
     }
 
-    fn reserve(&mut self, route: &Route, binding: &Binding<'_>) {
+    fn reserve(&mut self, route: &Route, binding: &ListenerBinding<'_>) {
         let Some(name) = self.claimed_name(route, binding) else { return };
 
         let shared_with = route.meta.annotation(SHARE_ANNOTATION).unwrap_or_default();
@@ -159,7 +167,7 @@ impl<'a> Ownership<'a> {
     }
 
     /// Admits a route's guests to a port that its namespace holds.
-    fn share_port(&mut self, route: &Route, binding: &Binding<'_>) {
+    fn share_port(&mut self, route: &Route, binding: &ListenerBinding<'_>) {
         let Some(shared_with) = route.meta.annotation(SHARE_ANNOTATION) else { return };
         let Some(port) = binding.plain_port else { return };
 
@@ -170,7 +178,7 @@ impl<'a> Ownership<'a> {
     }
 
     /// The entry of `claims` that a route asks for at one listener.
-    fn claimed_name(&self, route: &Route, binding: &Binding<'_>) -> Option<String> {
+    fn claimed_name(&self, route: &Route, binding: &ListenerBinding<'_>) -> Option<String> {
         let hostname = &binding.effective_hostname;
         let is_named = binding.hostname != ANY_HOST;
         let is_exact = !hostname.starts_with('*');

@@ -13,9 +13,9 @@ use overlay_routes::values::{Range, Size};
 use overlay_routes::{Invalid, Rule};
 
 use crate::gateway::object::RoutePolicy;
-use crate::gateway::outcome::Fault;
+use crate::gateway::outcome::ConditionFault;
 use crate::gateway::resources::policy::{PolicyJwt, PolicyRetry};
-use crate::gateway::translate::backends::Backends;
+use crate::gateway::translate::backends::BackendResolver;
 use crate::gateway::translate::references::users;
 
 /// The reason why a policy is not valid.
@@ -26,7 +26,7 @@ pub(in crate::gateway::translate) enum InvalidPolicy {
     #[error(transparent)]
     Secret(#[from] SecretError),
     #[error("{}", .0.message)]
-    Backend(Fault),
+    Backend(ConditionFault),
     #[error("jwt: give either keys or keysUrl")]
     UnclearJwtKeys,
     #[error("jwt and basicAuth need the same header")]
@@ -46,13 +46,13 @@ impl From<Violation> for InvalidPolicy {
 
 /// The settings of a policy. Those that it does not mention are `None`.
 #[derive(Debug)]
-pub(super) struct Settings {
+pub(super) struct RoutePolicySettings {
     basic_auth: Option<Vec<User>>,
     cache: Option<bool>,
     compress: Option<bool>,
     deny_sources: Option<Vec<Range>>,
     fault: Option<rule::Fault>,
-    forward_auth: Option<AuthService>,
+    forward_auth: Option<ForwardAuthService>,
     jwt: Option<Jwt>,
     max_body: Option<Size>,
     max_requests: Option<NonZeroU32>,
@@ -62,7 +62,7 @@ pub(super) struct Settings {
 }
 
 #[derive(Debug)]
-struct AuthService {
+struct ForwardAuthService {
     settings: ForwardAuth,
     backend: Backend,
     pool: Arc<Pool>,
@@ -71,8 +71,8 @@ struct AuthService {
 /// The failure to combine source ranges that do not overlap.
 pub(super) struct DisjointSources;
 
-impl Settings {
-    pub(super) fn read(backends: &Backends<'_>, policy: &RoutePolicy) -> Result<Self, InvalidPolicy> {
+impl RoutePolicySettings {
+    pub(super) fn read(backends: &BackendResolver<'_>, policy: &RoutePolicy) -> Result<Self, InvalidPolicy> {
         let spec = &policy.spec;
         let password_secret = spec.basic_auth.secret_name.as_ref().map(|name| Key::new(policy.namespace(), name));
         let settings = Self {
@@ -177,7 +177,10 @@ impl Settings {
     }
 }
 
-fn auth_service(backends: &Backends<'_>, policy: &RoutePolicy) -> Result<Option<AuthService>, InvalidPolicy> {
+fn auth_service(
+    backends: &BackendResolver<'_>,
+    policy: &RoutePolicy,
+) -> Result<Option<ForwardAuthService>, InvalidPolicy> {
     let Some(spec) = policy.spec.forward_auth.check("forward_auth")? else { return Ok(None) };
 
     let mut resolved = backends.resolve(&policy.meta, &spec.backend_ref).map_err(InvalidPolicy::Backend)?;
@@ -185,7 +188,7 @@ fn auth_service(backends: &Backends<'_>, policy: &RoutePolicy) -> Result<Option<
 
     let sign_in = spec.sign_in.check("forward_auth.sign_in")?;
     let settings = ForwardAuth { to: auth_target(), path: spec.path, copy: spec.copy, sign_in };
-    Ok(Some(AuthService { settings, backend: resolved.backend, pool: Arc::new(resolved.pool) }))
+    Ok(Some(ForwardAuthService { settings, backend: resolved.backend, pool: Arc::new(resolved.pool) }))
 }
 
 fn jwt(spec: PolicyJwt) -> Result<Jwt, Invalid> {

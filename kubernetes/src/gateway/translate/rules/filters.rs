@@ -10,14 +10,14 @@ use overlay_routes::{Invalid, Rule};
 use overlay_wire::service::Span;
 
 use crate::gateway::resources::route::{
-    CorsFilter, Filter, FilterType, Header, HeaderFilter, MirrorFilter, RedirectFilter, RewriteFilter,
+    CorsFilter, FilterType, HeaderFilter, HttpHeader, MirrorFilter, RedirectFilter, RewriteFilter, RouteFilter,
 };
 
 /// The Gateway API's default for `maxAge`.
 const CORS_MAX_AGE_SECONDS: u32 = 5;
 
 /// Sets the key of a rule that a filter stands for, if there is one.
-pub(super) fn apply(filter: &Filter, rule: &mut Rule) -> Result<(), Invalid> {
+pub(super) fn apply(filter: &RouteFilter, rule: &mut Rule) -> Result<(), Invalid> {
     match filter.r#type {
         FilterType::RequestHeaderModifier => {
             let changes = header_changes(&filter.request_header_modifier);
@@ -51,7 +51,7 @@ pub(super) fn mirrored_percent(filter: &MirrorFilter) -> f64 {
     }
 }
 
-fn headers(key: &str, specs: &[Header]) -> Result<BTreeMap<Field, FieldValue>, Invalid> {
+fn headers(key: &str, specs: &[HttpHeader]) -> Result<BTreeMap<Field, FieldValue>, Invalid> {
     // Of names that differ only in case, the one that sorts last counts.
     let sorted: BTreeMap<_, _> = specs.iter().map(|header| (&header.name, &header.value)).collect();
 
