@@ -56,7 +56,7 @@ mod wait;
 
 use overlay_control::api::{ApiError, Done, Request};
 use overlay_control::codes::{Code, exit};
-use overlay_control::{Call, Client};
+use overlay_control::{Call, ControlClient};
 
 use self::assessment::ExposureCheck;
 use crate::args::{Args, Command};
@@ -65,17 +65,17 @@ use crate::output::{CliError, CliResult, Output};
 /// A command's environment, including a connection to the daemon that is opened on first use.
 pub(crate) struct Context<'a> {
     socket: std::path::PathBuf,
-    client: Option<Client>,
+    client: Option<ControlClient>,
     assessment: ExposureCheck,
     pub(crate) output: &'a mut Output,
 }
 
 impl Context<'_> {
     /// The connection to the daemon.
-    pub(crate) fn client(&mut self) -> Result<&mut Client, CliError> {
+    pub(crate) fn client(&mut self) -> Result<&mut ControlClient, CliError> {
         let client = match self.client.take() {
             Some(client) => client,
-            None => Client::connect(&self.socket)?,
+            None => ControlClient::connect(&self.socket)?,
         };
         Ok(self.client.insert(client))
     }
@@ -86,8 +86,8 @@ impl Context<'_> {
     }
 
     /// Opens a separate connection, so that a stream can run alongside requests.
-    pub(crate) fn new_client(&self) -> Result<Client, CliError> {
-        Ok(Client::connect(&self.socket)?)
+    pub(crate) fn new_client(&self) -> Result<ControlClient, CliError> {
+        Ok(ControlClient::connect(&self.socket)?)
     }
 
     /// Drops a failed connection; the next request opens a new one.

@@ -10,7 +10,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use k8s_openapi::api::core::v1::ConfigMap;
-use overlay_control::api::{Contact, NodeMembershipRequest, NodeMembershipResponse, Problem, SecretText, call};
+use overlay_control::api::{MemberContact, NodeMembershipRequest, NodeMembershipResponse, Problem, SecretText, call};
 use overlay_control::{ApiError, ControlError, ProblemCode};
 use overlay_wire::HostId;
 use serde::{Deserialize, Serialize};
@@ -42,7 +42,7 @@ pub(crate) enum NodeJoinResponse {
         subnets: Vec<overlay_wire::Prefix>,
     },
     /// Its membership is in order, and this is where gossip finds the issuer.
-    Member(Contact),
+    Member(MemberContact),
     /// It is not admitted at present.
     Refused(ApiError),
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use overlay_control::api::{ProgramMetrics, call};
 use overlay_control::client::{DEFAULT_TIMEOUT, answer};
 use overlay_control::frame::{
-    self, FrameError, HEADER_BYTES, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, PROTOCOL_VERSION, Reply, ReplyFrame,
+    self, ControlReply, FrameError, HEADER_BYTES, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, PROTOCOL_VERSION, ReplyFrame,
     RequestFrame,
 };
 use overlay_control::{ApiError, Call, Code, ControlError, Request};
@@ -70,12 +70,12 @@ impl DaemonClient {
             Err(_) => return Err(in_a_pod(&ControlError::Timeout(timeout))),
         };
         match reply {
-            Reply::Ok(response) => answer(*response).map_err(|error| in_a_pod(&error)),
-            Reply::Error(error) => Err(error),
+            ControlReply::Ok(response) => answer(*response).map_err(|error| in_a_pod(&error)),
+            ControlReply::Error(error) => Err(error),
         }
     }
 
-    async fn exchange(&self, request: Request) -> Result<Reply, FrameError> {
+    async fn exchange(&self, request: Request) -> Result<ControlReply, FrameError> {
         let bytes = frame::encode(&RequestFrame { version: PROTOCOL_VERSION, request }, MAX_REQUEST_BYTES)?;
         let mut idle = self.idle.lock().await;
         let mut stream = self.send(idle.take(), &bytes).await?;
@@ -145,7 +145,7 @@ mod tests {
         thread::spawn(move || {
             let (mut stream, _) = listener.accept().unwrap();
             frame::read(&mut stream, MAX_REQUEST_BYTES).unwrap();
-            let reply = ReplyFrame { version: PROTOCOL_VERSION, reply: Reply::Ok(Box::new(DONE)) };
+            let reply = ReplyFrame { version: PROTOCOL_VERSION, reply: ControlReply::Ok(Box::new(DONE)) };
             frame::write(&mut stream, &reply, MAX_REPLY_BYTES).unwrap();
         })
     }

@@ -16,7 +16,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use overlay_control::api::{Lending, NodeMembershipRequest, NodeMembershipResponse, SecretText};
+use overlay_control::api::{IssuerStateLoan, NodeMembershipRequest, NodeMembershipResponse, SecretText};
 use overlay_control::{ApiError, Code};
 use rand_core::{OsRng, RngCore as _};
 use tokio::net::TcpListener;
@@ -177,7 +177,7 @@ async fn lend(
     let seeds =
         others.iter().take(SEEDS).map(|node| (node.certificate_info.name.clone(), node.addresses.clone())).collect();
     let session = OsRng.next_u64();
-    let mut lending = Lending { session, state, node: own.certificate_info, addresses: own.addresses, seeds };
+    let mut lending = IssuerStateLoan { session, state, node: own.certificate_info, addresses: own.addresses, seeds };
     for _ in 0..LENDING_STEPS {
         match call_daemon(daemon, NodeMembershipRequest::Lend(Box::new(lending.clone()))).await? {
             NodeMembershipResponse::Lent => return Ok(session),

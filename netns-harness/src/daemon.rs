@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result, anyhow, bail};
 use overlay_control::api::{Request, Response, Status, TakeOver, UpgradeStatus, call};
 use overlay_control::codes::Code;
-use overlay_control::{Client, ControlError, ProblemCode};
+use overlay_control::{ControlClient, ControlError, ProblemCode};
 use std::fs;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -189,9 +189,9 @@ impl Lab {
     }
 
     /// A connection to the control socket of a host's daemon.
-    pub fn control(&self, host: &str) -> Result<Client> {
+    pub fn control(&self, host: &str) -> Result<ControlClient> {
         let path = self.host(host)?.path(SOCKET_PATH);
-        Client::connect(&path).with_context(|| format!("connecting to the daemon of {host}"))
+        ControlClient::connect(&path).with_context(|| format!("connecting to the daemon of {host}"))
     }
 
     /// The status of a host. A daemon that is busy, or lacks its workers' counters, is asked again.

@@ -3,7 +3,7 @@
 mod units;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use overlay_control::api::{MeshRun, ProxyRun, call};
+use overlay_control::api::{MeshRunState, ProxyRunState, call};
 use overlay_packaging::process::run;
 use std::fs;
 use std::path::PathBuf;
@@ -87,7 +87,7 @@ impl Lab {
             proxies
                 .iter()
                 .flat_map(|it| &it.hosts)
-                .any(|it| it.name == host && it.state == ProxyRun::Running)
+                .any(|it| it.name == host && it.state == ProxyRunState::Running)
                 .then_some(())
         };
         wait_for(&format!("the proxy of {host}"), MAX_WAIT, runs).with_context(|| proxy.logged())?;
@@ -98,7 +98,8 @@ impl Lab {
     pub fn start_mesh_proxy(&self, host: &str) -> Result<Proxy> {
         let view = self.attach_proxy(host, "mesh")?;
         let proxy = self.spawn_mesh_proxy(host, view)?;
-        let runs = || (self.control(host).ok()?.call(call::mesh::Status).ok()?.proxy == MeshRun::Running).then_some(());
+        let runs =
+            || (self.control(host).ok()?.call(call::mesh::Status).ok()?.proxy == MeshRunState::Running).then_some(());
         wait_for(&format!("the mesh's proxy of {host}"), MAX_WAIT, runs).with_context(|| proxy.logged())?;
         Ok(proxy)
     }

@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use overlay_control::api::{
-    AddressBook, AddressHold, CheckInfo, DnsStatus, Done, EndpointInfo, EndpointLease, EndpointRequest,
-    EndpointServices, EngineReport, HeldAddress, LabelChange, LimitRate, NetworkCreate, NetworkInfo, Omission,
+    AddressHold, AddressInventory, CheckInfo, DnsStatus, Done, EndpointInfo, EndpointLease, EndpointRequest,
+    EndpointServices, EngineReport, HeldAddress, LabelChange, LimitRate, NetworkCreate, NetworkInfo, OmittedPart,
     PortSelector, PublishRequest, PublishedPort, RememberedAddress, ServiceInfo, call,
 };
-use overlay_control::{Call, Client, Code, ControlError};
+use overlay_control::{Call, Code, ControlClient, ControlError};
 use overlay_wire::gossip::Labels;
 
 use crate::attach::{Namespace, RouteQuery, Sharing};
@@ -28,7 +28,7 @@ const MAX_SINGLE_PORTS: usize = 4;
 
 /// A connection with time limits.
 pub(crate) struct Daemon {
-    client: Client,
+    client: ControlClient,
     socket: PathBuf,
     timeouts: Timeouts,
     /// The sockets that the engine has opened on the ports that it asks for.
@@ -42,7 +42,7 @@ impl Daemon {
 
     /// Connects. All calls on the connection share the time limits.
     pub(crate) fn connect_with(socket: &Path, timeouts: Timeouts) -> Result<Self, ControlError> {
-        let mut client = Client::connect(socket)?;
+        let mut client = ControlClient::connect(socket)?;
         client.set_timeout(BUDGET)?;
         Ok(Self { client, socket: socket.to_owned(), timeouts, engine_sockets: Vec::new() })
     }
@@ -78,7 +78,12 @@ impl Daemon {
     }
 
     /// Reports the omitted parts of a container's configuration, if there are any.
-    pub(crate) fn omit(&mut self, endpoint: &str, omission: Omission, reasons: &[String]) -> Result<(), ControlError> {
+    pub(crate) fn omit(
+        &mut self,
+        endpoint: &str,
+        omission: OmittedPart,
+        reasons: &[String],
+    ) -> Result<(), ControlError> {
         if reasons.is_empty() {
             return Ok(());
         }
@@ -159,7 +164,7 @@ impl Daemon {
             }
             answer => answer?,
         };
-        self.omit(endpoint, Omission::Names, &left_out).map(|()| names)
+        self.omit(endpoint, OmittedPart::Names, &left_out).map(|()| names)
     }
 
     /// The status of the DNS server.
@@ -216,7 +221,7 @@ impl Daemon {
     pub(crate) fn serve(&mut self, services: EndpointServices) -> Result<(), ControlError> {
         let endpoint = services.endpoint.clone();
         let notes = self.call(call::service::Attach(Box::new(services)))?.notes;
-        self.omit(&endpoint, Omission::Services, &notes)
+        self.omit(&endpoint, OmittedPart::Services, &notes)
     }
 
     /// Every service of the cluster, with its instances.
@@ -291,7 +296,7 @@ impl Daemon {
         self.call(call::ipam::Remembered)
     }
 
-    pub(crate) fn addresses(&mut self) -> Result<AddressBook, ControlError> {
+    pub(crate) fn addresses(&mut self) -> Result<AddressInventory, ControlError> {
         self.call(call::AddressList)
     }
 }

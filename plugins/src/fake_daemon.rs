@@ -19,8 +19,10 @@ pub(crate) fn daemon(
             while let Ok(Some(body)) = frame::read(&mut stream, frame::MAX_REQUEST_BYTES) {
                 let request = frame::decode::<frame::RequestFrame>(&body).unwrap().request;
                 let reply = match answer(&request) {
-                    Some(response) => frame::Reply::Ok(Box::new(response)),
-                    None => frame::Reply::Error(ApiError::new(Code::Internal, "refused", "it is a test", "nothing")),
+                    Some(response) => frame::ControlReply::Ok(Box::new(response)),
+                    None => {
+                        frame::ControlReply::Error(ApiError::new(Code::Internal, "refused", "it is a test", "nothing"))
+                    }
                 };
                 let _ = tell.send(request);
                 let reply = frame::ReplyFrame { version: frame::PROTOCOL_VERSION, reply };

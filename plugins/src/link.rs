@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use overlay_control::api::{
     DnsStatus, EndpointInfo, EndpointLease, EndpointRequest, EndpointServices, EndpointState, EngineKind, LimitRate,
-    Omission, link_alias,
+    OmittedPart, link_alias,
 };
 use overlay_control::{Code, ControlError};
 
@@ -105,7 +105,7 @@ pub(crate) fn make(control: Control<'_>, spec: &LinkSpec) -> Result<AttachedLink
         let (host, inside) = configure(&namespace, &lease, mac.as_deref(), &sharing)?;
         claim(&mut daemon, link.clone(), claims, &known)?;
         daemon.name(&lease.name, names)?;
-        daemon.omit(&lease.name, Omission::Labels, labels_left_out)?;
+        daemon.omit(&lease.name, OmittedPart::Labels, labels_left_out)?;
         let dns = daemon.dns()?;
         daemon.commit(lease.lease)?;
         Ok(AttachedLink { lease: lease.clone(), host, inside, dns })
@@ -133,7 +133,7 @@ pub(crate) fn supply(control: Control<'_>, spec: &LinkSpec) -> Result<(), LinkEr
         return Ok(());
     };
     daemon.label(&link.name, request.labels.clone())?;
-    daemon.omit(&link.name, Omission::Labels, &spec.labels_left_out)?;
+    daemon.omit(&link.name, OmittedPart::Labels, &spec.labels_left_out)?;
     let refused = claims.instances(&link.addresses).refused;
     if !refused.is_empty() {
         let endpoint = link.name.clone();

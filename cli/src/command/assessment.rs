@@ -1,6 +1,6 @@
 //! Has the daemon say which entry points a command's changes open and close, or refuse those that open any.
 
-use overlay_control::api::{ApiError, Assessed, Request, Response};
+use overlay_control::api::{ApiError, AssessedResponse, Request, Response};
 use overlay_control::codes::Code;
 
 use super::{Context, retry};
@@ -65,7 +65,7 @@ pub(super) fn send(context: &mut Context<'_>, request: Request) -> Result<Respon
             retry::send(context, &request)
         }
         answer => {
-            let answer: Box<Assessed> = overlay_control::client::answer(answer?)?;
+            let answer: Box<AssessedResponse> = overlay_control::client::answer(answer?)?;
             context.output.add_effects(answer.exposure.notes());
             Ok(answer.response)
         }

@@ -8,7 +8,7 @@ use std::io::{Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-use overlay_control::api::{ApiError, CertificateInfo, Export, SecretText, call};
+use overlay_control::api::{ApiError, AuthorityExport, CertificateInfo, SecretText, call};
 use overlay_control::codes::{Code, exit};
 use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
@@ -80,7 +80,7 @@ pub(super) fn ca(context: &mut Context<'_>, verb: CaCommand) -> CliResult {
             let passphrase = passphrase::read(passphrase.path.as_deref(), PassphraseKind::New)?;
             // Create the file before asking the daemon, because an export takes its half of the pool permanently.
             let out = create(&file)?;
-            let Export { file: export, room } = context
+            let AuthorityExport { file: export, room } = context
                 .membership(call::membership::CaExport { passphrase })
                 .map_err(|failure| remove_failed_export(&file, failure))?;
             write_whole(out, &file, export.reveal())?;

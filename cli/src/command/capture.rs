@@ -11,7 +11,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use overlay_control::api::{ApiError, CaptureRequest, CaptureVerdict, CapturedPacket, KubernetesNames, call};
 use overlay_control::codes::{Code, exit};
-use overlay_control::{Client, ControlError};
+use overlay_control::{ControlClient, ControlError};
 
 use super::{Context, names};
 use crate::args::{CaptureArgs, CaptureVerdictArg};
@@ -90,7 +90,7 @@ pub(super) fn run(context: &mut Context<'_>, args: &CaptureArgs) -> CliResult {
 }
 
 /// Starts a capture on a separate connection.
-pub(super) fn begin(context: &mut Context<'_>, request: CaptureRequest) -> Result<Client, CliError> {
+pub(super) fn begin(context: &mut Context<'_>, request: CaptureRequest) -> Result<ControlClient, CliError> {
     let mut client = context.new_client()?;
     client.call(call::Capture(request))?;
     Ok(client)

@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use overlay_control::Call;
 use overlay_control::api::{
-    ApiError, ClusterPolicyStatus, PolicyHost, PolicyHostState, PolicyStage, PolicyTexts, PolicyWritten, ShadowPolicy,
-    call,
+    ApiError, ClusterPolicyStatus, PolicyHost, PolicyHostState, PolicyStage, PolicyTexts, PublishedRevision,
+    ShadowPolicy, call,
 };
 use overlay_control::codes::{Code, exit};
 use overlay_wire::policy::PolicySet;
@@ -127,7 +127,7 @@ fn ask(context: &mut Context<'_>) -> Result<ClusterPolicyStatus, CliError> {
 }
 
 /// Publishes a policy, then waits until every reachable host has reported its result.
-fn write(context: &mut Context<'_>, request: impl Call<Answer = PolicyWritten>) -> CliResult {
+fn write(context: &mut Context<'_>, request: impl Call<Answer = PublishedRevision>) -> CliResult {
     let written = context.call(request)?;
     let until = Instant::now() + WAIT;
     let status = loop {
@@ -172,7 +172,7 @@ fn write(context: &mut Context<'_>, request: impl Call<Answer = PolicyWritten>) 
 /// Whether a revision is on trial, and only a later trial covers it.
 fn is_beneath_trial(
     context: &mut Context<'_>,
-    written: &PolicyWritten,
+    written: &PublishedRevision,
     status: &ClusterPolicyStatus,
 ) -> Result<bool, CliError> {
     if written.trial.is_none() || status.stage != PolicyStage::OnTrial {
@@ -182,7 +182,7 @@ fn is_beneath_trial(
 }
 
 /// When two changes race, every host picks the same winner. This reports the loss to the other.
-fn check_not_superseded(written: &PolicyWritten, status: &ClusterPolicyStatus) -> Result<(), CliError> {
+fn check_not_superseded(written: &PublishedRevision, status: &ClusterPolicyStatus) -> Result<(), CliError> {
     if (status.revision, &status.hash) == (written.revision, &written.hash) {
         return Ok(());
     }

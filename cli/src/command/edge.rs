@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use overlay_control::api::{ApiError, Done, EdgeAddress, EdgePart, EdgeReport, EgressInfo, call};
+use overlay_control::api::{ApiError, Done, EdgeAddress, EdgeReport, EgressInfo, LocalEdgeRole, call};
 use overlay_control::codes::{Code, exit};
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::edge::{self, Exit, Public, Purpose, TrafficPolicy};
@@ -160,7 +160,8 @@ pub(super) fn public_summary(public: &Public) -> String {
 
 /// The edge addresses in one line, for `status`.
 pub(super) fn summary(addresses: &[EdgeAddress]) -> String {
-    let here: Vec<_> = addresses.iter().filter(|it| it.here == EdgePart::Announcing).map(|it| it.address).collect();
+    let here: Vec<_> =
+        addresses.iter().filter(|it| it.here == LocalEdgeRole::Announcing).map(|it| it.address).collect();
     let vacant = addresses.iter().filter(|it| it.announcer.is_none()).count();
     let count = format!("{} {}", addresses.len(), if addresses.len() == 1 { "address" } else { "addresses" });
     let vacant = if vacant > 0 { format!(", {vacant} not announced") } else { String::new() };
@@ -176,7 +177,7 @@ fn fields(title: &str, lines: &[(&str, String)]) -> String {
     lines.iter().fold(format!("{title}\n"), |text, (name, value)| format!("{text}  {name:<12} {value}\n"))
 }
 
-fn role(role: EdgePart) -> String {
+fn role(role: LocalEdgeRole) -> String {
     role.name().replace('_', " ")
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use overlay_control::api::{EntryPoint, Exposure, Openness, call};
+use overlay_control::api::{EntryPoint, ExposureReport, Openness, call};
 use overlay_control::codes::{Code, exit};
 use overlay_control::{ApiError, first_names};
 use serde_json::json;
@@ -29,7 +29,7 @@ pub(super) fn run(context: &mut Context<'_>, args: &ExposureArgs) -> CliResult {
 }
 
 /// Prints a list, and returns the exit code.
-pub(super) fn print(output: &mut Output, Exposure { ways, unanswered, mut notes }: Exposure) -> CliResult {
+pub(super) fn print(output: &mut Output, ExposureReport { ways, unanswered, mut notes }: ExposureReport) -> CliResult {
     let code = if unanswered.is_empty() { exit::OK } else { exit::DEGRADED };
     if !notes.iter().any(|note| note == OTHER_FIREWALLS) {
         notes.push(OTHER_FIREWALLS.to_owned());

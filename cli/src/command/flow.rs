@@ -3,7 +3,7 @@
 mod selection;
 mod watch;
 
-use overlay_control::api::{ApiError, ContainerEnds, Flow, Flows, KubernetesNames};
+use overlay_control::api::{ApiError, ContainerEnds, FlowInfo, Flows, KubernetesNames};
 use overlay_control::codes::{Code, exit};
 
 use self::selection::FlowSelection;
@@ -56,7 +56,7 @@ pub(super) fn print(output: &mut Output, listed: &Flows) -> Result<(), CliError>
     Ok(())
 }
 
-fn table(flows: &[Flow]) -> TextTable {
+fn table(flows: &[FlowInfo]) -> TextTable {
     let mut header = vec!["PROTOCOL", "SOURCE", "DESTINATION", "STATE", "PEER", "SENT", "RECEIVED", "IDLE", "PATH"];
     header.extend(POD_COLUMNS.into_iter().chain(CONTAINER_COLUMNS));
     let mut table = TextTable::new(&header).with_optional(&["PATH", "IDLE", "PEER", "RECEIVED", "SENT", "STATE"]);

@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 
 use overlay_control::Call;
 use overlay_control::api::{
-    ApiError, DataState, Done, InitRequest, InviteRequest, Joined, RestoreRequest, SecretText, Status, TokenInfo, call,
+    ApiError, DataState, Done, InitRequest, InviteRequest, NewMembership, RestoreRequest, SecretText, Status,
+    TokenInfo, call,
 };
 use overlay_control::codes::{Code, exit};
 use overlay_definitions::definition::Host;
@@ -284,9 +285,9 @@ fn clean_token(bytes: &[u8]) -> String {
 /// Makes this host a member. `is_named` says whether the user chose its name.
 pub(super) fn joined(
     context: &mut Context<'_>,
-    request: impl Call<Answer = Joined>,
+    request: impl Call<Answer = NewMembership>,
     is_named: bool,
-) -> Result<Joined, CliError> {
+) -> Result<NewMembership, CliError> {
     let joined = context.membership(request)?;
     if !is_named && joined.name == "localhost" {
         context.output.remark(
@@ -296,11 +297,11 @@ pub(super) fn joined(
     Ok(joined)
 }
 
-fn report(context: &mut Context<'_>, joined: &Joined, next: &str) -> CliResult {
+fn report(context: &mut Context<'_>, joined: &NewMembership, next: &str) -> CliResult {
     if context.output.json {
         context.output.object("joined", joined)?;
     } else {
-        let Joined { cluster, name, prefixes, .. } = joined;
+        let NewMembership { cluster, name, prefixes, .. } = joined;
         context.output.note(&format!("{name} is a member of {cluster} with {}", units::list(prefixes)))?;
         context.output.note(&format!("next: {next}"))?;
     }

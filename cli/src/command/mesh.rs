@@ -7,7 +7,7 @@ use std::path::Path;
 use clap::Args as _;
 use overlay_control::ProblemCode;
 use overlay_control::api::{
-    ApiError, DefinitionChange, MESH_NAME, MeshRun, MeshServiceInfo, MeshStatus, ServiceInfo, call,
+    ApiError, DefinitionChange, MESH_NAME, MeshRunState, MeshServiceInfo, MeshStatus, ServiceInfo, call,
 };
 use overlay_control::codes::{Code, exit};
 use overlay_definitions::definition::misplaced_key;
@@ -94,8 +94,8 @@ pub(super) fn summary(status: &MeshStatus) -> String {
     let services = format!("{} {}", names.len(), if names.len() == 1 { "service" } else { "services" });
     let rules = if status.has_request_rules { ", and rules about requests" } else { "" };
     let connections = match (status.proxy, status.connections) {
-        (MeshRun::Running, 1) => ", 1 connection".to_owned(),
-        (MeshRun::Running, count) => format!(", {count} connections"),
+        (MeshRunState::Running, 1) => ", 1 connection".to_owned(),
+        (MeshRunState::Running, count) => format!(", {count} connections"),
         _ => String::new(),
     };
     format!("{services}{rules}; proxy {}{connections}", status.proxy.name())

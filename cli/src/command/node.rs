@@ -10,7 +10,7 @@ mod ssh;
 mod target;
 
 use overlay_config::PublicKey;
-use overlay_control::api::{ControlState, PeerKind, Promotion, call};
+use overlay_control::api::{ControlState, PeerKind, PromotionKind, call};
 use overlay_control::codes::exit;
 use overlay_wire::{HostId, Prefix};
 use serde::Serialize;
@@ -52,7 +52,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: NodeCommand) -> CliResult {
             context.change_membership(call::membership::NodeGrant { member }, &done)
         }
         NodeCommand::Promote { member, policy_only } => {
-            let promotion = if policy_only { Promotion::PolicyOnly } else { Promotion::Issuer };
+            let promotion = if policy_only { PromotionKind::PolicyOnly } else { PromotionKind::Issuer };
             let done = format!("{member} can change the cluster");
             if let Some(note) = setup::share_earlier_record(context) {
                 context.output.warn(&note);

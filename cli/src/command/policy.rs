@@ -5,7 +5,9 @@ use std::io::Read;
 use std::net::IpAddr;
 use std::path::Path;
 
-use overlay_control::api::{ApiError, DomainTest, Done, PolicyTest, PolicyView, TestVerdict, Verdict, call};
+use overlay_control::api::{
+    ApiError, DomainTest, Done, PolicyTest, PolicyTestResult, PolicyTestVerdict, PolicyView, call,
+};
 use overlay_control::codes::{Code, exit};
 use overlay_dataplane::policy::RecordedFilter;
 use overlay_dataplane::{CompiledPolicy, Warning};
@@ -229,7 +231,7 @@ fn test_domain(
     packet: PolicyTest,
     to: String,
     unknown: ApiError,
-) -> Result<TestVerdict, CliError> {
+) -> Result<PolicyTestResult, CliError> {
     let test =
         DomainTest { from: packet.from.to_string(), to, protocol: packet.protocol, port: packet.port.unwrap_or(0) };
     match context.call(call::DomainTest(test)) {
@@ -240,17 +242,17 @@ fn test_domain(
     }
 }
 
-fn show_verdict(context: &mut Context<'_>, verdict: &TestVerdict) -> CliResult {
-    let code = if verdict.verdict == Verdict::Allow { exit::OK } else { exit::DENIED };
+fn show_verdict(context: &mut Context<'_>, verdict: &PolicyTestResult) -> CliResult {
+    let code = if verdict.verdict == PolicyTestVerdict::Allow { exit::OK } else { exit::DENIED };
     if context.output.json {
         context.output.object("policy-test", verdict)?;
         return Ok(code);
     }
-    let TestVerdict { verdict, rule, reason, from_owner, to_owner, steps, checks } = verdict;
+    let PolicyTestResult { verdict, rule, reason, from_owner, to_owner, steps, checks } = verdict;
     let word = match verdict {
-        Verdict::Allow => "allow",
-        Verdict::Deny => "deny",
-        Verdict::Reject => "reject",
+        PolicyTestVerdict::Allow => "allow",
+        PolicyTestVerdict::Deny => "deny",
+        PolicyTestVerdict::Reject => "reject",
     };
     match rule {
         Some(rule) => {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use overlay_control::api::{ApiError, Request, Response, call};
 use overlay_control::client::DEFAULT_TIMEOUT;
 use overlay_control::codes::Code;
-use overlay_control::{Client, ControlError};
+use overlay_control::{ControlClient, ControlError};
 use rand_core::{OsRng, RngCore as _};
 
 use super::Context;
@@ -94,7 +94,7 @@ pub(super) fn send(context: &mut Context<'_>, request: &Request) -> Result<Respo
 }
 
 /// `BUSY` also stands for a full table, where waiting does not help. In that case the daemon keeps the connection open.
-fn was_overloaded(client: &mut Client, refusal: &ApiError) -> bool {
+fn was_overloaded(client: &mut ControlClient, refusal: &ApiError) -> bool {
     refusal.code == Code::Busy.name() && matches!(client.call(call::Version), Err(ControlError::Closed))
 }
 

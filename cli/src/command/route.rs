@@ -1,6 +1,6 @@
 //! `overlayctl route`.
 
-use overlay_control::api::{Refusal, RouteAdded, RouteEntry, call};
+use overlay_control::api::{RefusedRoute, RouteAdded, RouteEntry, call};
 use overlay_control::codes::exit;
 use overlay_wire::Prefix;
 
@@ -88,7 +88,7 @@ fn why(context: &mut Context<'_>, target: NameOr<Prefix>) -> CliResult {
         return Ok(code);
     }
     table(context.output, &why.candidates, &format!("nobody owns {}", why.query))?;
-    for Refusal { prefix, owner, why, missing_line } in &why.refused {
+    for RefusedRoute { prefix, owner, why, missing_line } in &why.refused {
         context.output.line(&format!("refused: {prefix} from {owner}: {why}"))?;
         if let Some(line) = missing_line {
             context.output.line(&format!("  missing: {line}"))?;

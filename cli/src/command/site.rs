@@ -6,7 +6,7 @@ mod settings;
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use overlay_control::api::{ApiError, ChangeSource, Done, ProxyRun, SiteDetail, SiteList, call};
+use overlay_control::api::{ApiError, ChangeSource, Done, ProxyRunState, SiteDetail, SiteList, call};
 use overlay_control::codes::{Code, exit};
 use overlay_control::first_names;
 use overlay_definitions::DefinitionSet;
@@ -264,7 +264,7 @@ pub(super) fn summary(list: &SiteList) -> String {
     let waiting = first_names(list.sites.iter().filter(|site| site.is_waiting).map(|site| site.name.as_str()));
     let waiting = if waiting.is_empty() { waiting } else { format!("; waiting: {waiting}") };
     let proxies = list.proxies.iter().map(|proxy| {
-        let running = proxy.hosts.iter().filter(|host| host.state == ProxyRun::Running).count();
+        let running = proxy.hosts.iter().filter(|host| host.state == ProxyRunState::Running).count();
         format!("; proxy {} runs on {running} of {} hosts", proxy.name, proxy.hosts.len())
     });
     format!("{}{faulty}{waiting}{}", list.sites.len() + list.more, proxies.collect::<String>())

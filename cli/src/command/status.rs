@@ -4,8 +4,8 @@ pub(super) mod engines;
 mod systemd;
 
 use overlay_control::api::{
-    ControlState, DataState, FastPathStatus, Handler, Health, KubeProxy, PeerStatus, Problem, ServiceTraffic, Status,
-    call,
+    ControlState, DataState, FastPathStatus, KubeProxy, OverallHealth, PeerStatus, Problem, ServiceTraffic, Status,
+    TrafficHandler, call,
 };
 use overlay_control::codes::exit;
 
@@ -60,9 +60,9 @@ pub(crate) fn run(context: &mut Context<'_>, check: HealthExitCode, view: Status
         }
     }
     Ok(match (check, status.health) {
-        (HealthExitCode::Off, _) | (HealthExitCode::On, Health::Healthy) => exit::OK,
-        (HealthExitCode::On, Health::Degraded) => exit::DEGRADED,
-        (HealthExitCode::On, Health::Unhealthy) => exit::UNHEALTHY,
+        (HealthExitCode::Off, _) | (HealthExitCode::On, OverallHealth::Healthy) => exit::OK,
+        (HealthExitCode::On, OverallHealth::Degraded) => exit::DEGRADED,
+        (HealthExitCode::On, OverallHealth::Unhealthy) => exit::UNHEALTHY,
     })
 }
 
@@ -73,8 +73,8 @@ fn add_local_findings(context: &Context<'_>, status: &mut Status) {
     }
 
     let found = engines::problems(context);
-    if !found.is_empty() && status.health == Health::Healthy {
-        status.health = Health::Degraded;
+    if !found.is_empty() && status.health == OverallHealth::Healthy {
+        status.health = OverallHealth::Degraded;
     }
     status.problems.splice(..0, found);
 }
@@ -82,9 +82,9 @@ fn add_local_findings(context: &Context<'_>, status: &mut Status) {
 fn overview(output: &mut Output, status: &Status) -> Result<(), CliError> {
     let host = &status.host;
     let health = match status.health {
-        Health::Healthy => (TextStyle::Good, "healthy"),
-        Health::Degraded => (TextStyle::Warning, "degraded"),
-        Health::Unhealthy => (TextStyle::Bad, "unhealthy"),
+        OverallHealth::Healthy => (TextStyle::Good, "healthy"),
+        OverallHealth::Degraded => (TextStyle::Warning, "degraded"),
+        OverallHealth::Unhealthy => (TextStyle::Bad, "unhealthy"),
     };
     let ready = if status.ready { "" } else { ", starting" };
     let title = format!("{} in cluster {}: ", host.name, host.cluster);
@@ -291,12 +291,12 @@ fn traffic_summary(traffic: &ServiceTraffic) -> String {
     format!("{pods} for pods; {others} for the node and the outside")
 }
 
-pub(super) fn handler(handler: Handler, traffic: &ServiceTraffic) -> String {
+pub(super) fn handler(handler: TrafficHandler, traffic: &ServiceTraffic) -> String {
     match (handler, traffic.kube_proxy) {
-        (Handler::Overlayd, _) => "overlayd".to_owned(),
-        (Handler::KubeProxy, Some(KubeProxy { mode, running: true, .. })) => format!("kube-proxy ({mode})"),
-        (Handler::KubeProxy, Some(KubeProxy { mode, .. })) => format!("kube-proxy ({mode}, not running)"),
-        (Handler::KubeProxy, None) => "kube-proxy".to_owned(),
+        (TrafficHandler::Overlayd, _) => "overlayd".to_owned(),
+        (TrafficHandler::KubeProxy, Some(KubeProxy { mode, running: true, .. })) => format!("kube-proxy ({mode})"),
+        (TrafficHandler::KubeProxy, Some(KubeProxy { mode, .. })) => format!("kube-proxy ({mode}, not running)"),
+        (TrafficHandler::KubeProxy, None) => "kube-proxy".to_owned(),
     }
 }
 

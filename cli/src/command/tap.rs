@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::sync::mpsc::{SyncSender, sync_channel};
 
-use overlay_control::api::{RequestLine, Tapped, call};
+use overlay_control::api::{RequestLine, TapBatch, call};
 use overlay_control::codes::{Code, exit};
-use overlay_control::{Client, ControlError};
+use overlay_control::{ControlClient, ControlError};
 
 use super::{Context, names};
 use crate::args::{TapArgs, is_name};
@@ -69,7 +69,7 @@ enum TapSource {
 }
 
 impl TapSource {
-    fn tap(self, client: &mut Client, from: Option<u64>) -> Result<Tapped, ControlError> {
+    fn tap(self, client: &mut ControlClient, from: Option<u64>) -> Result<TapBatch, ControlError> {
         match self {
             Self::Sites => client.call(call::site::Tap { from }),
             Self::Mesh => client.call(call::mesh::Tap { from }),
@@ -78,7 +78,7 @@ impl TapSource {
 }
 
 /// Chooses the proxies, and asks each once. A service or a client may have requests in both.
-fn first_batches(context: &mut Context<'_>, args: &TapArgs) -> Result<Vec<(TapSource, Tapped)>, CliError> {
+fn first_batches(context: &mut Context<'_>, args: &TapArgs) -> Result<Vec<(TapSource, TapBatch)>, CliError> {
     let client = context.client()?;
     let mut first = |proxy: TapSource| proxy.tap(client, None).map(|tapped| (proxy, tapped));
     if args.mesh {
@@ -100,10 +100,10 @@ fn first_batches(context: &mut Context<'_>, args: &TapArgs) -> Result<Vec<(TapSo
 fn follow(
     proxy: TapSource,
     socket: &Path,
-    mut tapped: Tapped,
-    batches: &SyncSender<Result<Tapped, ControlError>>,
+    mut tapped: TapBatch,
+    batches: &SyncSender<Result<TapBatch, ControlError>>,
 ) -> Result<(), ControlError> {
-    let mut client = Client::connect(socket)?;
+    let mut client = ControlClient::connect(socket)?;
     loop {
         let from = tapped.next;
         if batches.send(Ok(tapped)).is_err() {
@@ -112,7 +112,7 @@ fn follow(
         tapped = match proxy.tap(&mut client, Some(from)) {
             // A take-over closes the connection.
             Err(ControlError::Closed) => {
-                client = Client::connect(socket)?;
+                client = ControlClient::connect(socket)?;
                 proxy.tap(&mut client, None)?
             }
             tapped => tapped?,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
 use std::time::Instant;
 
-use overlay_control::api::{MeshFigure, SiteFigure, WAIT_BOUNDS_MS, call};
+use overlay_control::api::{MeshStats, SiteStats, WAIT_BOUNDS_MS, call};
 use overlay_control::codes::{Code, exit};
 use serde::Serialize;
 
@@ -18,7 +18,7 @@ use crate::units;
 const MAX_ROWS: usize = 20;
 
 /// Counters by origin and service.
-type StatsByRow = BTreeMap<(RowOrigin, String), SiteFigure>;
+type StatsByRow = BTreeMap<(RowOrigin, String), SiteStats>;
 
 /// The counters at one moment. Those of a proxy that this host does not run are absent.
 struct StatsSample {
@@ -63,8 +63,8 @@ pub(super) fn run(context: &mut Context<'_>, args: &TopArgs) -> CliResult {
 fn read(context: &mut Context<'_>, args: &TopArgs) -> Result<StatsSample, CliError> {
     // The daemon closes a connection that is idle for a minute.
     context.disconnect();
-    let of_site = |it: SiteFigure| ((RowOrigin::Site { site: it.site.clone() }, it.service.clone()), it);
-    let of_pair = |MeshFigure { side, client, counts }| {
+    let of_site = |it: SiteStats| ((RowOrigin::Site { site: it.site.clone() }, it.service.clone()), it);
+    let of_pair = |MeshStats { side, client, counts }| {
         ((RowOrigin::Mesh { client, side: side.map(|side| side.name()) }, counts.service.clone()), counts)
     };
     let sites =
@@ -80,7 +80,7 @@ fn read(context: &mut Context<'_>, args: &TopArgs) -> Result<StatsSample, CliErr
 
 /// The rows that have had requests, the busiest first.
 fn rows(now: &StatsByRow, before: Option<&StatsByRow>, seconds: f64) -> Vec<RateRow> {
-    let nothing = SiteFigure::default();
+    let nothing = SiteStats::default();
     let earlier = |key| before.and_then(|all| all.get(key)).unwrap_or(&nothing);
     let mut rows: Vec<RateRow> = now.iter().filter_map(|(key, it)| rates(&key.0, it, earlier(key), seconds)).collect();
     rows.sort_by(|a, b| b.requests_per_second.total_cmp(&a.requests_per_second));
@@ -138,7 +138,7 @@ struct RateRow {
     audited: Option<u64>,
 }
 
-fn rates(origin: &RowOrigin, now: &SiteFigure, before: &SiteFigure, seconds: f64) -> Option<RateRow> {
+fn rates(origin: &RowOrigin, now: &SiteStats, before: &SiteStats, seconds: f64) -> Option<RateRow> {
     let grown =
         |now: &[u64], before: &[u64]| now.iter().zip(before).map(|(a, b)| a.saturating_sub(*b)).collect::<Vec<u64>>();
     let (statuses, waits) = (grown(&now.statuses, &before.statuses), grown(&now.waits, &before.waits));
@@ -152,7 +152,7 @@ fn rates(origin: &RowOrigin, now: &SiteFigure, before: &SiteFigure, seconds: f64
         .reasons
         .iter()
         .map(|(name, count)| (count.saturating_sub(before.reasons.get(name).map_or(0, |it| *it)), name));
-    let audited = |stats: &SiteFigure| stats.events.get("audited").copied().unwrap_or(0);
+    let audited = |stats: &SiteStats| stats.events.get("audited").copied().unwrap_or(0);
     Some(RateRow {
         origin: origin.clone(),
         service: now.service.clone(),

@@ -14,7 +14,7 @@ use std::time::Instant;
 
 use overlay_control::api::{ApiError, CaptureRequest, REQUESTS_STEP, Trace, TraceOutcome, TraceRequest, TraceStep};
 use overlay_control::codes::{Code, exit};
-use overlay_control::{Client, ControlError};
+use overlay_control::{ControlClient, ControlError};
 
 use self::source::ask;
 use super::{Context, capture, flow, policy};
@@ -162,7 +162,7 @@ fn verdict(outcome: TraceOutcome) -> &'static str {
 }
 
 /// Shows the verdicts on real packets of the flow.
-fn watch(output: &mut Output, client: &mut Client, args: &Words) -> Result<(), CliError> {
+fn watch(output: &mut Output, client: &mut ControlClient, args: &Words) -> Result<(), CliError> {
     let end = Instant::now() + args.watch;
     let mut seen = 0;
     output.flush()?;

@@ -3,7 +3,9 @@
 use std::sync::mpsc;
 
 use overlay_config::{EffectiveSetting, OriginLayer, ValueOrigin};
-use overlay_control::api::{ApiError, EdgeRequest, Request, Response, SaidBy, ServiceRequest, ServiceResponse};
+use overlay_control::api::{
+    ApiError, DefinitionAuthor, EdgeRequest, Request, Response, ServiceRequest, ServiceResponse,
+};
 use overlay_control::codes::Code;
 
 use crate::answers;
@@ -29,7 +31,7 @@ fn shown(before: Before) -> Answer {
     if let Some(Response::Service(answer)) = responses.first_mut()
         && let ServiceResponse::Services(services) = &mut **answer
     {
-        services[0].defined_by = (before == Before::Defined).then(|| SaidBy { host: "h1".into(), at_ms: 1 });
+        services[0].defined_by = (before == Before::Defined).then(|| DefinitionAuthor { host: "h1".into(), at_ms: 1 });
     }
     Ok(responses)
 }

@@ -7,21 +7,23 @@ use overlay_control::api::{
     NetworkHost, NetworkInfo, NetworkRequest, VersionSummary,
 };
 use overlay_control::api::{
-    ApiError, ControlState, DataState, EndpointInfo, EndpointState, Event, Finding, FindingStatus, Flow, FlowUse,
-    Health, HostInfo, PeerKind, PeerStatus, PingProgress, PingReply, PolicyView, Problem, Refusal, RefusedBy, Request,
-    Response, RouteAdded, RouteEntry, RouteWhy, RuleMatch, Severity, Status, TestVerdict, Verdict, VersionInfo,
+    ApiError, ControlState, DataState, EndpointInfo, EndpointState, Event, Finding, FindingStatus, FlowInfo,
+    FlowTableUsage, HostInfo, OverallHealth, PeerKind, PeerStatus, PingProgress, PingReply, PolicyTestResult,
+    PolicyTestVerdict, PolicyView, Problem, RefusedRoute, RefusingMember, Request, Response, RouteAdded, RouteDetail,
+    RouteEntry, RuleMatch, Severity, Status, VersionInfo,
 };
 use overlay_control::api::{
-    CertificateInfo, Export, Invitation, Joined, MembershipRequest, MembershipResponse, SecretText, TokenInfo,
+    AuthorityExport, CertificateInfo, Invitation, MembershipRequest, MembershipResponse, NewMembership, SecretText,
+    TokenInfo,
 };
 use overlay_control::api::{CheckInfo, InstanceInfo, ServiceInfo, ServiceRequest, ServiceResponse};
 use overlay_control::api::{
     ClusterPolicyStatus, PolicyHost, PolicyHostState, PolicyRequest, PolicyRevision, PolicyStage, PolicyTexts,
-    PolicyWritten,
+    PublishedRevision,
 };
 use overlay_control::api::{DnsRequest, DnsStatus, NatRequest, PortProtocol, PublishedPort};
 use overlay_control::api::{LimitInfo, LimitRate, Trace, TraceOutcome, TraceStep};
-use overlay_control::api::{Recovery, RecoveryHost};
+use overlay_control::api::{RecoveryHost, RecoveryReport};
 use overlay_control::codes::Code;
 use overlay_wire::definition::{Key, Kind, VersionId};
 use overlay_wire::gossip::NetworkMode;
@@ -143,7 +145,7 @@ fn status() -> Status {
     Status {
         recovery_key: None,
         removed: false,
-        health: Health::Degraded,
+        health: OverallHealth::Degraded,
         ready: true,
         daemon: version(),
         host: HostInfo {
@@ -161,7 +163,7 @@ fn status() -> Status {
             endpoints: 3,
         },
         peers: peers(),
-        flows: FlowUse { count: 12, limit: 262_144 },
+        flows: FlowTableUsage { count: 12, limit: 262_144 },
         fast_path: Some(overlay_control::api::FastPathStatus {
             enabled: true,
             reason: None,
@@ -201,12 +203,12 @@ fn edge() -> overlay_control::api::EdgeReport {
 
 /// A node whose kube-proxy has stopped and left its rules.
 fn service_traffic() -> overlay_control::api::ServiceTraffic {
-    use overlay_control::api::{Handler, KubeProxy, KubeProxyMode, ServiceTraffic};
+    use overlay_control::api::{KubeProxy, KubeProxyMode, ServiceTraffic, TrafficHandler};
     ServiceTraffic {
-        pods: Handler::Overlayd,
-        node: Handler::KubeProxy,
-        outside: Handler::KubeProxy,
-        health_checks: Handler::Overlayd,
+        pods: TrafficHandler::Overlayd,
+        node: TrafficHandler::KubeProxy,
+        outside: TrafficHandler::KubeProxy,
+        health_checks: TrafficHandler::Overlayd,
         kube_proxy: Some(KubeProxy { mode: KubeProxyMode::Nftables, running: false, has_rules: true }),
     }
 }
@@ -261,14 +263,16 @@ fn membership(request: &MembershipRequest) -> Answer {
     let note = |text: &str| Response::Done { changed: true, notes: vec![text.to_owned()] };
     let answer = |response| Response::Membership(response);
     Ok(vec![match request {
-        MembershipRequest::Init(_) | MembershipRequest::Join { .. } => answer(MembershipResponse::Joined(Joined {
-            cluster: "prod".into(),
-            name: "h1".into(),
-            id: HostId([1; 16]),
-            identity: PublicKey([1; 32]),
-            prefixes: vec![prefix("10.42.1.0/24"), prefix("fd42:0:0:1::/64")],
-            expires: time(2_592_000_000),
-        })),
+        MembershipRequest::Init(_) | MembershipRequest::Join { .. } => {
+            answer(MembershipResponse::Joined(NewMembership {
+                cluster: "prod".into(),
+                name: "h1".into(),
+                id: HostId([1; 16]),
+                identity: PublicKey([1; 32]),
+                prefixes: vec![prefix("10.42.1.0/24"), prefix("fd42:0:0:1::/64")],
+                expires: time(2_592_000_000),
+            }))
+        }
         MembershipRequest::Invite(asked) => answer(MembershipResponse::Invitation(Invitation {
             token: SecretText::new("OVL1-AAAAAAAA-BBBBBBBB".into()),
             id: "0102030405060708".into(),
@@ -286,7 +290,7 @@ fn membership(request: &MembershipRequest) -> Answer {
             certificate("h3", 3, &[]),
         ])),
         MembershipRequest::CaExport { .. } => {
-            answer(MembershipResponse::Export(Export { file: SecretText::new("QUJD".into()), room: 128 }))
+            answer(MembershipResponse::Export(AuthorityExport { file: SecretText::new("QUJD".into()), room: 128 }))
         }
         MembershipRequest::CaRecover(_) => answer(MembershipResponse::Recovery(recovery())),
         MembershipRequest::CertRevoke { .. } => note("02020202020202020202020202020202 is permanently revoked"),
@@ -294,7 +298,7 @@ fn membership(request: &MembershipRequest) -> Answer {
     }])
 }
 
-fn recovery() -> Recovery {
+fn recovery() -> RecoveryReport {
     let time = Some(Timestamp::from_unix_ms(1_795_185_061_000));
     let host = |number: u8, kept| RecoveryHost {
         name: format!("h{number}"),
@@ -306,7 +310,7 @@ fn recovery() -> Recovery {
         cut_off: time.filter(|_| number == 3),
         too_old: number == 4,
     };
-    Recovery {
+    RecoveryReport {
         hosts: vec![host(2, true), host(3, true), host(4, true), host(1, false), host(5, false)],
         notes: Vec::new(),
     }
@@ -343,7 +347,7 @@ pub(crate) fn answer(request: &Request) -> Answer {
             prefix: *prefix,
             changed: true,
             accepted_by: vec!["h2".into()],
-            refused_by: vec![RefusedBy {
+            refused_by: vec![RefusingMember {
                 member: "h3".into(),
                 why: "not in its allow list for h1".into(),
                 missing_line: Some(format!("allow = [\"{prefix}\"]")),
@@ -352,10 +356,10 @@ pub(crate) fn answer(request: &Request) -> Answer {
             grant_command: None,
             grant_refusal: None,
         }),
-        Request::RouteWhy { prefix } => Response::RouteWhy(RouteWhy {
+        Request::RouteWhy { prefix } => Response::RouteWhy(RouteDetail {
             query: *prefix,
             candidates: vec![route("10.42.2.0/24", "h2", "member", "explicit grant")],
-            refused: vec![Refusal {
+            refused: vec![RefusedRoute {
                 prefix: "10.42.2.128/25".parse().expect("a prefix"),
                 owner: "h3".into(),
                 why: "inside the prefix of h2".into(),
@@ -373,8 +377,8 @@ pub(crate) fn answer(request: &Request) -> Answer {
             hits: vec![12, 0],
         }),
         Request::ClusterPolicy(request) => cluster_policy(request),
-        Request::PolicyTest(_) => Response::Verdict(TestVerdict {
-            verdict: Verdict::Reject,
+        Request::PolicyTest(_) => Response::Verdict(PolicyTestResult {
+            verdict: PolicyTestVerdict::Reject,
             rule: Some(RuleMatch { number: 2, rule: "reject any from any to any log".into() }),
             reason: "the first rule that matches decides".into(),
             from_owner: text("h1"),
@@ -383,7 +387,7 @@ pub(crate) fn answer(request: &Request) -> Answer {
             checks: Vec::new(),
         }),
         Request::FlowList { .. } => Response::Flows {
-            flows: vec![Flow {
+            flows: vec![FlowInfo {
                 containers: Default::default(),
                 protocol: "tcp".into(),
                 source: "10.42.1.5:40000".into(),
@@ -696,7 +700,7 @@ fn cluster_policy(request: &PolicyRequest) -> Response {
     };
     match request {
         PolicyRequest::Apply { .. } | PolicyRequest::Confirm | PolicyRequest::Rollback { .. } => {
-            Response::PolicyWritten(PolicyWritten {
+            Response::PolicyWritten(PublishedRevision {
                 trial: None,
                 revision: 7,
                 hash: "0a1b2c3d4e5f".into(),

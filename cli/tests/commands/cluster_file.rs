@@ -8,8 +8,8 @@ use std::process::{Command, Output, Stdio};
 use std::sync::{Arc, Mutex};
 
 use overlay_control::api::{
-    Base, ChangeReport, ChangeSet, ChangeSource, DefinitionFault, DefinitionInfo, DefinitionList, DefinitionRequest,
-    Request, Response, SiteDefinition,
+    BaseVersion, ChangeReport, ChangeSet, ChangeSource, DefinitionFault, DefinitionInfo, DefinitionList,
+    DefinitionRequest, Request, Response, SiteDefinition,
 };
 use overlay_control::{ApiError, Code};
 use overlay_wire::definition::{Key, Kind, VersionId};
@@ -57,8 +57,12 @@ impl Store {
         }
     }
 
-    fn base(&self, key: &Key) -> Base {
-        if self.texts.contains_key(key) { Base::Version(VersionId([self.version; 16])) } else { Base::Absent }
+    fn base(&self, key: &Key) -> BaseVersion {
+        if self.texts.contains_key(key) {
+            BaseVersion::Version(VersionId([self.version; 16]))
+        } else {
+            BaseVersion::Absent
+        }
     }
 
     fn check(&self, request: &ChangeSet) -> Result<ChangeReport, ApiError> {

@@ -6,7 +6,7 @@ use std::process::{Command, Output, Stdio};
 use std::sync::mpsc::{self, Receiver};
 
 use overlay_control::api::{
-    ApiError, Base, ChangeReport, ChangeSet, DefinitionFault, DefinitionInfo, DefinitionList, DefinitionRequest,
+    ApiError, BaseVersion, ChangeReport, ChangeSet, DefinitionFault, DefinitionInfo, DefinitionList, DefinitionRequest,
     Request, Response,
 };
 use overlay_control::codes::Code;
@@ -21,8 +21,8 @@ fn refusal(code: Code) -> ApiError {
     ApiError::new(code, "nothing was changed", "it is refused", "try another")
 }
 
-fn base(version: u8) -> Base {
-    Base::Version(VersionId([version; 16]))
+fn base(version: u8) -> BaseVersion {
+    BaseVersion::Version(VersionId([version; 16]))
 }
 
 /// A definition whose text shows its version: version 1 has the number 71.
@@ -60,7 +60,7 @@ fn daemon(first_answers: Vec<Answer>) -> (Daemon, Receiver<ChangeSet>) {
 }
 
 fn success(request: &ChangeSet) -> Answer {
-    let effective = request.changes.iter().filter(|change| change.text.is_some() || change.base != Base::Absent);
+    let effective = request.changes.iter().filter(|change| change.text.is_some() || change.base != BaseVersion::Absent);
     let changed = effective.map(|change| change.key.clone()).collect();
     Ok(vec![Response::DefinitionChanges(ChangeReport {
         changed,

@@ -4,8 +4,8 @@ use std::cell::Cell;
 use std::sync::mpsc;
 
 use overlay_control::api::{
-    ApiError, MeshRequest, Request, Response, SaidBy, ServiceRequest, ServiceResponse, SiteDefinition, SiteRequest,
-    TraceRequest,
+    ApiError, DefinitionAuthor, MeshRequest, Request, Response, ServiceRequest, ServiceResponse, SiteDefinition,
+    SiteRequest, TraceRequest,
 };
 use overlay_control::codes::Code;
 use overlay_wire::gossip::sites::Subject;
@@ -59,7 +59,7 @@ fn answer(request: &Request) -> Answer {
                 && let ServiceResponse::Services(services) = &mut **answer
             {
                 services[0].public = None;
-                services[0].defined_by = Some(SaidBy { host: "h1".into(), at_ms: 1 });
+                services[0].defined_by = Some(DefinitionAuthor { host: "h1".into(), at_ms: 1 });
                 services[0].vips = vec![[10, 96, 0, 7].into()];
                 services[0]
                     .instances

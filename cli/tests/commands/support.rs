@@ -6,10 +6,10 @@ use std::path::PathBuf;
 use std::process::{Command, Output};
 use std::thread;
 
-use overlay_control::api::Assessed;
+use overlay_control::api::AssessedResponse;
 use overlay_control::api::{ApiError, Request, Response};
 use overlay_control::codes::Code;
-use overlay_control::frame::{self, PROTOCOL_VERSION, Reply, ReplyFrame, RequestFrame};
+use overlay_control::frame::{self, ControlReply, PROTOCOL_VERSION, ReplyFrame, RequestFrame};
 
 /// Answers requests on a socket in a directory of its own until dropped.
 pub(crate) struct Daemon {
@@ -33,12 +33,16 @@ impl Daemon {
                 while let Ok(Some(body)) = frame::read(&mut stream, frame::MAX_DEFINITION_REQUEST_BYTES) {
                     let Ok(asked) = frame::decode::<RequestFrame>(&body) else { break };
                     let replies = match assessed(&asked.request, &answer) {
-                        Ok(responses) => responses.into_iter().map(|response| Reply::Ok(Box::new(response))).collect(),
-                        Err(error) => vec![Reply::Error(error)],
+                        Ok(responses) => {
+                            responses.into_iter().map(|response| ControlReply::Ok(Box::new(response))).collect()
+                        }
+                        Err(error) => vec![ControlReply::Error(error)],
                     };
                     let closes = match replies.first() {
-                        Some(Reply::Error(error)) => error.code == Code::BadFrame.name() || *error == no_capacity(),
-                        Some(Reply::Ok(_)) => false,
+                        Some(ControlReply::Error(error)) => {
+                            error.code == Code::BadFrame.name() || *error == no_capacity()
+                        }
+                        Some(ControlReply::Ok(_)) => false,
                         None => true,
                     };
                     for reply in replies {
@@ -79,7 +83,7 @@ impl Daemon {
 /// Answers a request, which opens nothing if it asks about that.
 fn assessed(request: &Request, answer: &impl Fn(&Request) -> Answer) -> Answer {
     let Request::Assess { request, .. } = request else { return answer(request) };
-    let wrap = |response| Response::Assessed(Box::new(Assessed { response, exposure: Default::default() }));
+    let wrap = |response| Response::Assessed(Box::new(AssessedResponse { response, exposure: Default::default() }));
     Ok(answer(request)?.into_iter().map(wrap).collect())
 }
 

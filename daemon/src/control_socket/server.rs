@@ -9,13 +9,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use overlay_control::api::{
-    ApiError, CaptureRequest, Captured, Event, MAX_POD_WAIT, MeshProxyRequest, MeshRequest, ProxyRequest, Request,
+    ApiError, CaptureBatch, CaptureRequest, Event, MAX_POD_WAIT, MeshProxyRequest, MeshRequest, ProxyRequest, Request,
     Response, SiteRequest,
 };
 use overlay_control::codes::Code;
 use overlay_control::frame::{
-    self, FrameError, HEADER_BYTES, MAX_DEFINITION_REQUEST_BYTES, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, PROTOCOL_VERSION,
-    Reply, ReplyFrame,
+    self, ControlReply, FrameError, HEADER_BYTES, MAX_DEFINITION_REQUEST_BYTES, MAX_REPLY_BYTES, MAX_REQUEST_BYTES,
+    PROTOCOL_VERSION, ReplyFrame,
 };
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -66,14 +66,14 @@ pub(crate) trait RequestHandler: Send + Sync + 'static {
 pub(crate) enum NoCapture {}
 
 impl CaptureBatches for NoCapture {
-    async fn next(&mut self) -> Captured {
+    async fn next(&mut self) -> CaptureBatch {
         match *self {}
     }
 }
 
 /// Packets of a capture, batch by batch.
 pub(crate) trait CaptureBatches: Send {
-    fn next(&mut self) -> impl Future<Output = Captured> + Send;
+    fn next(&mut self) -> impl Future<Output = CaptureBatch> + Send;
 }
 
 /// The open socket.
@@ -218,17 +218,17 @@ async fn serve<B: RequestHandler>(
         let (request, release, _large_slot) =
             match receive(&mut stream, &header[..have], &server.limits, caller, right).await {
                 Ok(ReceivedFrame::Request { request, release, slot }) => (*request, release, slot),
-                Ok(ReceivedFrame::OverQuota(refusal)) => return send(&mut stream, Reply::Error(refusal)).await,
+                Ok(ReceivedFrame::OverQuota(refusal)) => return send(&mut stream, ControlReply::Error(refusal)).await,
                 Err(error) => {
                     // The stream cannot be trusted to be at a frame boundary any more: say why, then close.
                     if let Some(answer) = explain(&error) {
-                        send(&mut stream, Reply::Error(answer)).await?;
+                        send(&mut stream, ControlReply::Error(answer)).await?;
                     }
                     return Err(error);
                 }
             };
         if let Some(why) = right.refusal(&request) {
-            send(&mut stream, Reply::Error(forbidden(why))).await?;
+            send(&mut stream, ControlReply::Error(forbidden(why))).await?;
             continue;
         }
         // These wait all the time, so a take-over does not wait for them. Their callers connect again.
@@ -243,7 +243,7 @@ async fn serve<B: RequestHandler>(
                 _ = wait_for_shutdown(shutdown) => return Ok(()),
                 answer = backend.handle(caller, request) => answer,
             };
-            let reply = answer.map_or_else(Reply::Error, |response| Reply::Ok(Box::new(response)));
+            let reply = answer.map_or_else(ControlReply::Error, |response| ControlReply::Ok(Box::new(response)));
             send(&mut stream, readable_by(release.as_deref(), reply)).await?;
             continue;
         }
@@ -263,7 +263,7 @@ async fn serve<B: RequestHandler>(
             let batches = match backend.capture(request).await {
                 Ok(batches) => batches,
                 Err(error) => {
-                    send(&mut stream, Reply::Error(error)).await?;
+                    send(&mut stream, ControlReply::Error(error)).await?;
                     continue;
                 }
             };
@@ -282,7 +282,7 @@ async fn serve<B: RequestHandler>(
             };
             match admission {
                 Ok(granted) => permit = Some(granted),
-                Err(refusal) => return send(&mut stream, Reply::Error(refusal)).await,
+                Err(refusal) => return send(&mut stream, ControlReply::Error(refusal)).await,
             }
         }
 
@@ -294,8 +294,8 @@ async fn serve<B: RequestHandler>(
     }
 }
 
-fn readable_by(release: Option<&str>, mut reply: Reply) -> Reply {
-    if let Reply::Ok(response) = &mut reply {
+fn readable_by(release: Option<&str>, mut reply: ControlReply) -> ControlReply {
+    if let ControlReply::Ok(response) = &mut reply {
         overlay_definitions::older::answers::adapt(response, release);
     }
     reply
@@ -309,22 +309,22 @@ async fn connect_proxy(
 ) -> Result<(), FrameError> {
     let (response, socket) = match permission.and_then(|response| Ok((response, loopback::connect(address)?))) {
         Ok(opened) => opened,
-        Err(refusal) => return send(stream, Reply::Error(refusal)).await,
+        Err(refusal) => return send(stream, ControlReply::Error(refusal)).await,
     };
 
-    send(stream, Reply::Ok(Box::new(response))).await?;
+    send(stream, ControlReply::Ok(Box::new(response))).await?;
     timeout(REQUEST_DEADLINE, loopback::pass(stream, socket)).await.map_err(io::Error::from)??;
     Ok(())
 }
 
-async fn answer_in_time(backend: &impl RequestHandler, caller: PeerCredentials, request: Request) -> Reply {
+async fn answer_in_time(backend: &impl RequestHandler, caller: PeerCredentials, request: Request) -> ControlReply {
     let deadline = deadline_of(&request);
     let caveat = if request.is_change() { "; the request may have been carried out" } else { "" };
 
     match timeout(deadline, backend.handle(caller, request)).await {
-        Ok(Ok(response)) => Reply::Ok(Box::new(response)),
-        Ok(Err(error)) => Reply::Error(error),
-        Err(_) => Reply::Error(ApiError::new(
+        Ok(Ok(response)) => ControlReply::Ok(Box::new(response)),
+        Ok(Err(error)) => ControlReply::Error(error),
+        Err(_) => ControlReply::Error(ApiError::new(
             Code::Timeout,
             format!("no answer within {} s{caveat}", deadline.as_secs()),
             "the daemon is busy with something that takes longer",
@@ -359,7 +359,7 @@ fn deadline_of(request: &Request) -> Duration {
 /// Sends events until the caller goes away or falls behind.
 async fn follow(stream: &mut UnixStream, mut events: broadcast::Receiver<Event>) -> Result<(), FrameError> {
     let begun = Response::Done { changed: false, notes: Vec::new() };
-    send(stream, Reply::Ok(Box::new(begun))).await?;
+    send(stream, ControlReply::Ok(Box::new(begun))).await?;
     loop {
         let mut byte = [0; 1];
         let event = tokio::select! {
@@ -368,7 +368,7 @@ async fn follow(stream: &mut UnixStream, mut events: broadcast::Receiver<Event>)
             _ = stream.read(&mut byte) => return Ok(()),
         };
         match event {
-            Ok(event) => send(stream, Reply::Ok(Box::new(Response::Event(event)))).await?,
+            Ok(event) => send(stream, ControlReply::Ok(Box::new(Response::Event(event)))).await?,
             Err(broadcast::error::RecvError::Closed) => return Ok(()),
             Err(broadcast::error::RecvError::Lagged(lost)) => {
                 let error = ApiError::new(
@@ -377,7 +377,7 @@ async fn follow(stream: &mut UnixStream, mut events: broadcast::Receiver<Event>)
                     "this watcher reads more slowly than events come",
                     "start again and read faster",
                 );
-                return send(stream, Reply::Error(error)).await;
+                return send(stream, ControlReply::Error(error)).await;
             }
         }
     }
@@ -386,14 +386,14 @@ async fn follow(stream: &mut UnixStream, mut events: broadcast::Receiver<Event>)
 /// Sends captured packets until the caller goes away. One that reads slowly loses packets in the ring, which counts them.
 async fn capture(stream: &mut UnixStream, mut batches: impl CaptureBatches) -> Result<(), FrameError> {
     let begun = Response::Done { changed: false, notes: Vec::new() };
-    send(stream, Reply::Ok(Box::new(begun))).await?;
+    send(stream, ControlReply::Ok(Box::new(begun))).await?;
     loop {
         let mut byte = [0; 1];
         let captured = tokio::select! {
             captured = batches.next() => captured,
             _ = stream.read(&mut byte) => return Ok(()),
         };
-        send(stream, Reply::Ok(Box::new(Response::Captured(Box::new(captured))))).await?;
+        send(stream, ControlReply::Ok(Box::new(Response::Captured(Box::new(captured))))).await?;
     }
 }
 
@@ -443,9 +443,9 @@ fn truncated(error: io::Error) -> FrameError {
     if error.kind() == io::ErrorKind::UnexpectedEof { FrameError::Truncated } else { error.into() }
 }
 
-async fn send(stream: &mut UnixStream, reply: Reply) -> Result<(), FrameError> {
+async fn send(stream: &mut UnixStream, reply: ControlReply) -> Result<(), FrameError> {
     let frame = match frame_of(reply) {
-        Err(FrameError::TooLarge(length)) => frame_of(Reply::Error(ApiError::new(
+        Err(FrameError::TooLarge(length)) => frame_of(ControlReply::Error(ApiError::new(
             Code::Unsupported,
             format!("the response has {length} bytes, more than the limit of {MAX_REPLY_BYTES}"),
             "there are too many objects for one response",
@@ -459,13 +459,13 @@ async fn send(stream: &mut UnixStream, reply: Reply) -> Result<(), FrameError> {
     }
 }
 
-fn frame_of(reply: Reply) -> Result<Vec<u8>, FrameError> {
+fn frame_of(reply: ControlReply) -> Result<Vec<u8>, FrameError> {
     frame::encode(&ReplyFrame { version: PROTOCOL_VERSION, reply }, MAX_REPLY_BYTES)
 }
 
 /// Sends a refusal without waiting for the caller to read it.
 fn refuse_at_once(stream: &UnixStream, error: &ApiError) {
-    if let Ok(frame) = frame_of(Reply::Error(error.clone())) {
+    if let Ok(frame) = frame_of(ControlReply::Error(error.clone())) {
         // A fresh socket's buffer holds this frame; if not, the caller sees the connection close.
         // tokio would not write before it has seen that the socket is ready.
         let _ = socket2::SockRef::from(stream).send(&frame);

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use overlay_control::api::{ApiError, CaptureRequest, DefinitionRequest, Event, Request, Response, Severity};
 use overlay_control::frame::MAX_REQUEST_BYTES;
-use overlay_control::{Client, Code, ControlError, Timestamp};
+use overlay_control::{Code, ControlClient, ControlError, Timestamp};
 use overlay_wire::definition::{Key, Kind};
 use tokio::sync::{broadcast, watch};
 
@@ -87,7 +87,7 @@ fn code(result: Result<Response, ControlError>) -> String {
 fn several_requests_on_one_connection_are_answered() {
     with_server(own(), |path, _| {
         assert_eq!(std::fs::metadata(path).expect("metadata").permissions().mode() & 0o777, 0o660);
-        let mut client = Client::connect(path).expect("connects");
+        let mut client = ControlClient::connect(path).expect("connects");
         for request in [Request::Status, Request::PeerRemove { name: "h2".into() }] {
             let changed = request.is_change();
             let notes = vec![format!("{request:?}")];
@@ -118,11 +118,12 @@ fn second_daemon_is_refused_and_left_over_socket_replaced() {
 #[test]
 fn surplus_connection_is_told_so() {
     with_server(own(), |path, _| {
-        let mut held: Vec<Client> = (0..super::limits::ALL).map(|_| Client::connect(path).expect("connects")).collect();
+        let mut held: Vec<ControlClient> =
+            (0..super::limits::ALL).map(|_| ControlClient::connect(path).expect("connects")).collect();
         for client in &mut held {
             client.call(Request::Version).expect("answered");
         }
-        let mut surplus = Client::connect(path).expect("connects");
+        let mut surplus = ControlClient::connect(path).expect("connects");
         assert_eq!(code(surplus.call(Request::Version)), "BUSY");
     });
 }
@@ -150,13 +151,13 @@ fn oversized_unreadable_and_foreign_version_frames_are_explained() {
 #[test]
 fn follower_gets_events_and_slow_follower_is_closed() {
     with_server(own(), |path, events| {
-        let mut fast = Client::connect(path).expect("connects");
+        let mut fast = ControlClient::connect(path).expect("connects");
         fast.call(Request::EventsFollow).expect("begun");
         events.send(event(1)).expect("somebody follows");
         assert_eq!(fast.next_event().expect("an event"), event(1));
         drop(fast);
 
-        let mut slow = Client::connect(path).expect("connects");
+        let mut slow = ControlClient::connect(path).expect("connects");
         slow.call(Request::EventsFollow).expect("begun");
         for number in 0..2000 {
             // Fails when the follower was closed already, which is what this test is about.
@@ -201,7 +202,7 @@ fn rights_follow_user_and_groups() {
 #[test]
 fn slow_change_runs_to_its_end() {
     with_server(own(), |path, _| {
-        let mut client = Client::connect(path).expect("connects");
+        let mut client = ControlClient::connect(path).expect("connects");
         client.set_timeout(10 * REQUEST_DEADLINE).expect("a timeout");
         let answer = client.call(Request::PeerRemove { name: "slow".into() });
         assert!(matches!(answer, Ok(Response::Done { changed: true, .. })), "{answer:?}");
@@ -231,7 +232,7 @@ fn large_requests_about_definitions_are_answered_one_after_the_other() {
         let key = Key::new(Kind::SITE, "x".repeat(MAX_REQUEST_BYTES));
         let request = Request::Definition(DefinitionRequest::Read { only: Some(vec![key]) });
 
-        let mut client = Client::connect(path).expect("connects");
+        let mut client = ControlClient::connect(path).expect("connects");
         client.call(request.clone()).expect("answered");
         client.call(request).expect("the slot is free again");
     });

@@ -11,7 +11,7 @@ use axum::http::StatusCode;
 use axum::routing::get;
 use overlay_control::api::{
     DeviceRequest, ExposureRequest, MembershipRequest, MembershipResponse, NetworkRequest, Request, Response,
-    TraceRequest, WatchCursor, WatchRequest, Watched, WatchedHosts,
+    TraceRequest, WatchBatch, WatchCursor, WatchRequest, WatchedHosts,
 };
 use overlay_dataplane::Route;
 use overlay_wire::kubernetes::pod_of;
@@ -112,7 +112,7 @@ async fn certificates(State(http): State<Arc<HttpState>>) -> NativeResult {
 #[derive(Serialize)]
 struct RecentFlowsBody {
     #[serde(flatten)]
-    watched: Watched,
+    watched: WatchBatch,
     /// Whether this client may call [`cluster_flows`].
     may_watch_all: bool,
 }

@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use overlay_control::ProblemCode;
-use overlay_control::api::{Handler, KubeProxy, KubeProxyMode, Problem, ServiceTraffic};
+use overlay_control::api::{KubeProxy, KubeProxyMode, Problem, ServiceTraffic, TrafficHandler};
 use overlay_plumbing::kube_proxy;
 
 /// Grace period for rules whose kube-proxy is gone. Every update stops it for a while.
@@ -79,9 +79,10 @@ impl KubeProxyTracker {
             KubeProxyProcess::Absent | KubeProxyProcess::Unknown => None,
         };
         let mode = running.filter(|mode| *mode != KubeProxyMode::Unknown).or(rules).or(running);
-        let handler = |sign: Option<KubeProxyMode>| sign.map_or(Handler::Overlayd, |_| Handler::KubeProxy);
+        let handler =
+            |sign: Option<KubeProxyMode>| sign.map_or(TrafficHandler::Overlayd, |_| TrafficHandler::KubeProxy);
         let traffic = ServiceTraffic {
-            pods: Handler::Overlayd,
+            pods: TrafficHandler::Overlayd,
             node: handler(rules),
             outside: handler(rules),
             health_checks: handler(running),
@@ -121,8 +122,8 @@ fn ipvs() -> Problem {
 
 #[cfg(test)]
 mod tests {
-    use Handler::{KubeProxy as Theirs, Overlayd as Ours};
     use KubeProxyMode::{Iptables, Ipvs, Nftables, Unknown};
+    use TrafficHandler::{KubeProxy as Theirs, Overlayd as Ours};
 
     use super::*;
 

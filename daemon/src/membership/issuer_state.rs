@@ -5,7 +5,9 @@ use std::net::{IpAddr, SocketAddr};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use overlay_config::Config;
-use overlay_control::api::{CertifiedNode, Lending, MembershipResponse, NodeMembershipResponse, Response, SecretText};
+use overlay_control::api::{
+    CertifiedNode, IssuerStateLoan, MembershipResponse, NodeMembershipResponse, Response, SecretText,
+};
 use overlay_control::{ApiError, Code};
 use overlay_plumbing::host_networks::HostNetworks;
 use overlay_routing::gossip::Introduction;
@@ -149,7 +151,7 @@ pub(crate) fn is_current(issuer: &Issuer, signed: &SignedCertificate, node_info:
 }
 
 /// The nodes in the ledger whose addresses the issuer's pod knows.
-pub(crate) fn seeds(issuer: &Issuer, lending: &Lending) -> Vec<Introduction> {
+pub(crate) fn seeds(issuer: &Issuer, lending: &IssuerStateLoan) -> Vec<Introduction> {
     let port = issuer.settings().listen_port;
     let introduce = |(name, addresses): &(String, Vec<IpAddr>)| {
         let (_, signed) = issuer.nodes().find(|(_, signed)| signed.certificate.name == *name)?;

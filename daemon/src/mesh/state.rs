@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use overlay_control::ApiError;
-use overlay_control::api::{MeshRun, MeshServiceInfo, MeshStatus, MeshTables};
+use overlay_control::api::{MeshRunState, MeshServiceInfo, MeshStatus, MeshTables};
 use overlay_director::coordinator::{ProxyKind, SavedMesh};
 use overlay_director::mesh::MeshRequirements;
 use parking_lot::Mutex;
@@ -76,7 +76,7 @@ impl MeshState {
 
     /// The same for `status`; `None` on a host that needs no proxy.
     pub(crate) fn summary(&self, coordinator: &SharedCoordinator) -> Option<MeshStatus> {
-        Some(self.status(coordinator)).filter(|status| status.proxy != MeshRun::Unneeded)
+        Some(self.status(coordinator)).filter(|status| status.proxy != MeshRunState::Unneeded)
     }
 
     /// Saves the state on a blocking thread.

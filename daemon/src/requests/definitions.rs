@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use overlay_control::api::{
-    Base, ChangeReport, ChangeSet, ChangeSource, DefinitionChange, DefinitionInfo, DefinitionList, DefinitionRequest,
-    Done, LostVersion, Response, VersionSummary,
+    BaseVersion, ChangeReport, ChangeSet, ChangeSource, DefinitionChange, DefinitionInfo, DefinitionList,
+    DefinitionRequest, Done, LostVersion, Response, VersionSummary,
 };
 use overlay_control::{ApiError, Timestamp, first_names};
 use overlay_definitions::proposal::{Review, base_of, refusal};
@@ -101,7 +101,7 @@ impl DefinitionRequests {
             // A member's subnets and labels come from its certificate, whatever the store has.
             let entry =
                 current.current(&key).filter(|entry| key.kind != Kind::HOST || self.plain_text(entry).is_some());
-            let base = entry.map_or(Base::Absent, |entry| base_of(entry, now_ms));
+            let base = entry.map_or(BaseVersion::Absent, |entry| base_of(entry, now_ms));
             DefinitionInfo { key, text, base }
         });
         DefinitionList { definitions: definitions.collect(), notes, on_trial, rights }
@@ -167,7 +167,7 @@ impl DefinitionRequests {
 
         let changes = lost.iter().map(|entry| DefinitionChange {
             key: entry.key().clone(),
-            base: Base::Any,
+            base: BaseVersion::Any,
             text: self.plain_text(entry),
         });
         let request = ChangeSet { changes: changes.collect(), trial_ms: None, source: ChangeSource::File };

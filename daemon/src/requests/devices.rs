@@ -9,8 +9,8 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use overlay_config::PublicKey;
 use overlay_control::api::{
-    Base, ChangeSet, DefinitionChange, DeviceAdded, DeviceExpiry, DeviceInfo, DeviceList, DeviceRequest, DeviceStatus,
-    DeviceTunnel, Done, NewDevice, Response,
+    BaseVersion, ChangeSet, DefinitionChange, DeviceAdded, DeviceExpiry, DeviceInfo, DeviceList, DeviceRequest,
+    DeviceStatus, DeviceTunnel, Done, NewDevice, Response,
 };
 use overlay_control::{ApiError, Code};
 use overlay_definitions::trial::possible_texts;
@@ -131,7 +131,7 @@ impl DeviceRequests {
         device: Option<&Device>,
     ) -> Result<Done, ApiError> {
         let text = device.map(|device| self.device_area.text_of(device));
-        let changes = vec![DefinitionChange { key: key.clone(), base: Base::Any, text }];
+        let changes = vec![DefinitionChange { key: key.clone(), base: BaseVersion::Any, text }];
         let request = ChangeSet { changes, ..ChangeSet::default() };
 
         let review = DefinitionWriter::review(&[&*self.device_area], &transaction.current, request).await?;

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use overlay_control::api::{Exposure, ExposureRequest};
+use overlay_control::api::{ExposureReport, ExposureRequest};
 use overlay_control::{ApiError, Code};
 use overlay_director::exposure::{self, ExposureContext, OpeningWatch};
 use overlay_wire::policy::{Selector, project};
@@ -35,7 +35,7 @@ pub(crate) struct ExposureRequests {
 }
 
 impl ExposureRequests {
-    pub(crate) async fn handle(&self, request: ExposureRequest) -> Result<Exposure, ApiError> {
+    pub(crate) async fn handle(&self, request: ExposureRequest) -> Result<ExposureReport, ApiError> {
         let survey_lock = Arc::clone(&self.survey_lock).lock_owned().await;
         let context = self.exposure_reader.exposure_context();
         let sources = match request {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use overlay_config::{MembershipMode, PublicKey};
-use overlay_control::api::{CertificateInfo, MembershipRequest, MembershipResponse, Response, Validity};
+use overlay_control::api::{CertificateInfo, CertificateValidity, MembershipRequest, MembershipResponse, Response};
 use overlay_control::{ApiError, Code, Timestamp};
 use overlay_director::PeerTable;
 use overlay_director::revocation::Reason;
@@ -259,7 +259,7 @@ impl MembershipRequests {
                 info.own = host == self.host_info.id;
                 // A certificate from a retired authority counts as revoked.
                 if revoked.contains(&host) || !authorities.contains(&signed.certificate.ca) {
-                    info.state = Validity::Revoked.name().to_owned();
+                    info.state = CertificateValidity::Revoked.name().to_owned();
                 }
                 info
             })
@@ -277,12 +277,12 @@ fn certificate_info(
 ) -> CertificateInfo {
     let certificate = &signed.certificate;
     let state = match status {
-        Some(CertificateStatus::Expired) => Validity::Expired,
-        Some(CertificateStatus::NotYet) => Validity::Early,
+        Some(CertificateStatus::Expired) => CertificateValidity::Expired,
+        Some(CertificateStatus::NotYet) => CertificateValidity::Early,
         // While the clock is suspect, all count as valid whatever their dates.
-        _ if certificate.is_valid_at(now) => Validity::Valid,
-        _ if now < certificate.not_before => Validity::Early,
-        _ => Validity::Expired,
+        _ if certificate.is_valid_at(now) => CertificateValidity::Valid,
+        _ if now < certificate.not_before => CertificateValidity::Early,
+        _ => CertificateValidity::Expired,
     };
     let time = |seconds: u64| Timestamp::from_unix_ms(seconds.saturating_mul(1000));
     CertificateInfo {

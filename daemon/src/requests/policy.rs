@@ -11,7 +11,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use overlay_config::OriginLayer;
-use overlay_control::api::{PolicyTest, PolicyView, Response, RuleMatch, TestVerdict, Verdict};
+use overlay_control::api::{PolicyTest, PolicyTestResult, PolicyTestVerdict, PolicyView, Response, RuleMatch};
 use overlay_dataplane::trace::describe_policy;
 use overlay_dataplane::{CompiledPolicy, DecidedBy, Decision, Outcome, Stage, Step, Tables, Tuple, explain};
 use overlay_definitions::older;
@@ -167,9 +167,9 @@ impl PolicyRequests {
     ) -> Response {
         let last = steps.last();
         let verdict = match last.map(|step| step.outcome) {
-            Some(Outcome::Pass) => Verdict::Allow,
-            Some(Outcome::Reject(_)) => Verdict::Reject,
-            Some(Outcome::Drop(_)) | None => Verdict::Deny,
+            Some(Outcome::Pass) => PolicyTestVerdict::Allow,
+            Some(Outcome::Reject(_)) => PolicyTestVerdict::Reject,
+            Some(Outcome::Drop(_)) | None => PolicyTestVerdict::Deny,
         };
         let rule = last.and_then(|step| match step.decided_by {
             Some(DecidedBy::Rule(place)) => Some(RuleMatch {
@@ -182,7 +182,7 @@ impl PolicyRequests {
             let why = self.gossip_view.view.load().rib.why_ip(address);
             why.best.map(|claim| if claim.name.is_empty() { "this host".to_owned() } else { claim.name })
         };
-        Response::Verdict(TestVerdict {
+        Response::Verdict(PolicyTestResult {
             verdict,
             rule,
             reason: last.map(|step| step.detail.clone()).unwrap_or_default(),
@@ -192,7 +192,7 @@ impl PolicyRequests {
                 .into_iter()
                 .chain(steps.iter().map(|step| format!("{}: {}", step.stage, step.detail)))
                 .collect(),
-            checks: if verdict == Verdict::Allow { tables.request_checks(tuple) } else { Vec::new() },
+            checks: if verdict == PolicyTestVerdict::Allow { tables.request_checks(tuple) } else { Vec::new() },
         })
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use overlay_control::api::{ProxyReport, Response, Tapped};
+use overlay_control::api::{ProxyReport, Response, TapBatch};
 use overlay_director::coordinator::{Coordinator, ProxyKind, ReportAck};
 use tokio::sync::Notify;
 use tokio::time::timeout;
@@ -45,7 +45,7 @@ impl ProxyLink {
     }
 
     /// Reads the proxy's requests after `from`, and waits a moment if there are none.
-    pub(super) async fn tap(&self, from: Option<u64>) -> Tapped {
+    pub(super) async fn tap(&self, from: Option<u64>) -> TapBatch {
         let read = || self.coordinator.update(|coordinator| coordinator.handle_tap(self.kind, from, Instant::now()));
 
         let arrival = self.lines.notified();

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use overlay_control::api::{Refusal, RefusedBy, Response, RouteAdded, RouteEntry, RouteRole, RouteWhy};
+use overlay_control::api::{RefusedRoute, RefusingMember, Response, RouteAdded, RouteDetail, RouteEntry, RouteRole};
 use overlay_control::{ApiError, Code};
 use overlay_director::View;
 use overlay_routing::gossip::Authority;
@@ -93,7 +93,7 @@ impl RouteRequests {
         let refused = why
             .refused
             .iter()
-            .map(|claim| Refusal {
+            .map(|claim| RefusedRoute {
                 prefix: claim.prefix,
                 owner: claim.name.clone(),
                 why: claim.refusal_reason().unwrap_or_default(),
@@ -101,7 +101,7 @@ impl RouteRequests {
             })
             .collect();
         let candidates = why.best.iter().chain(&why.covering).map(|claim| self.entry(claim)).collect();
-        Response::RouteWhy(RouteWhy { query: prefix, candidates, refused })
+        Response::RouteWhy(RouteDetail { query: prefix, candidates, refused })
     }
 
     pub(super) async fn route_add(&self, prefix: Prefix) -> Result<Response, ApiError> {
@@ -147,7 +147,7 @@ impl RouteRequests {
             let verdict = verdicts.and_then(|all| all.iter().find(|(announced, _)| *announced == prefix));
             match verdict.map(|(_, verdict)| *verdict) {
                 Some(RouteVerdict::Accepted) => outcome.accepted_by.push(member.name.clone()),
-                Some(verdict) => outcome.refused_by.push(RefusedBy {
+                Some(verdict) => outcome.refused_by.push(RefusingMember {
                     member: member.name.clone(),
                     why: verdict.name().to_owned(),
                     // An entry in the file of a certified member would hide this host's certificate there.

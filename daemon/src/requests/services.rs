@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use overlay_control::api::{
-    Candidate, Choice, EndpointServices, EngineKind, InstanceInfo, Response, SaidBy, ServiceInfo, ServiceRequest,
-    ServiceResponse,
+    BalancerCandidate, BalancerChoice, DefinitionAuthor, EndpointServices, EngineKind, InstanceInfo, Response,
+    ServiceInfo, ServiceRequest, ServiceResponse,
 };
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::service::{Frontend, ServiceTable};
@@ -221,7 +221,7 @@ impl ServiceRequests {
                 ejected: state.is_some_and(|state| state.is_ejected(now_ms)),
             }
         };
-        let to_author = |author: &Author| SaidBy { host: author.node.to_string(), at_ms: author.at_ms };
+        let to_author = |author: &Author| DefinitionAuthor { host: author.node.to_string(), at_ms: author.at_ms };
         let public = match self.edge_requests.state.legacy_store.lock().get(Purpose::Public, &service.name) {
             Some(EdgeDefinition::Public(public)) => Some(public.clone()),
             _ => None,
@@ -244,7 +244,7 @@ impl ServiceRequests {
     }
 
     /// The instance of a service that a client would get.
-    pub(crate) fn explain(&self, name: &str, client: IpAddr) -> Result<Vec<Choice>, ApiError> {
+    pub(crate) fn explain(&self, name: &str, client: IpAddr) -> Result<Vec<BalancerChoice>, ApiError> {
         let shared = &self.packet_path.shared;
         let watched = self.service_state.catalogue.load();
         let service = watched.catalogue.services.get(name);
@@ -260,9 +260,9 @@ impl ServiceRequests {
                     () => "",
                 };
                 let share = (u64::from(backend.weight) * 1000).checked_div(all).unwrap_or(0) as u32;
-                Candidate { id: backend.id.to_string(), address: backend.address, share, note: note.to_owned() }
+                BalancerCandidate { id: backend.id.to_string(), address: backend.address, share, note: note.to_owned() }
             };
-            Choice {
+            BalancerChoice {
                 vip: frontend.vip,
                 algorithm: frontend.algorithm.to_string(),
                 chosen: shared.translator.foresee(frontend, client, now_ms),

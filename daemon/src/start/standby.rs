@@ -10,8 +10,8 @@ use std::time::{Duration, SystemTime};
 
 use overlay_config::{ApplyMode, Config, MembershipMode, PublicKey};
 use overlay_control::api::{
-    CaptureRequest, Event, InitRequest, Joined, KubernetesRequest, KubernetesStatus, MembershipRequest,
-    MembershipResponse, Problem, Request, Response, RestoreRequest, SecretText, VersionInfo,
+    CaptureRequest, Event, InitRequest, KubernetesRequest, KubernetesStatus, MembershipRequest, MembershipResponse,
+    NewMembership, Problem, Request, Response, RestoreRequest, SecretText, VersionInfo,
 };
 use overlay_control::frame::PROTOCOL_VERSION;
 use overlay_control::{ApiError, Code, ProblemCode, Timestamp};
@@ -439,11 +439,11 @@ fn refuse_overlap(config: &Config, networks: &HostNetworks, next: &str) -> Resul
 }
 
 /// The answer to the command that made this host a member.
-fn joined(saved: &SavedMembership, identity: &IdentityKey) -> Result<Joined, ApiError> {
+fn joined(saved: &SavedMembership, identity: &IdentityKey) -> Result<NewMembership, ApiError> {
     let certificate = saved.certificate().ok_or_else(|| {
         ApiError::new(Code::Internal, "the certificate cannot be read", "it was made here", "report this")
     })?;
-    Ok(Joined {
+    Ok(NewMembership {
         cluster: saved.cluster.clone(),
         name: certificate.certificate.name.clone(),
         id: identity.host_id(),
@@ -546,7 +546,7 @@ async fn clear_host(state_dir: &Path) {
 mod tests {
     use std::path::Path;
 
-    use overlay_control::api::{CertifiedNode, Lending, NodeMembershipRequest, NodeMembershipResponse};
+    use overlay_control::api::{CertifiedNode, IssuerStateLoan, NodeMembershipRequest, NodeMembershipResponse};
     use overlay_wire::Encapsulation;
     use overlay_wire::policy::DefaultPolicy;
 
@@ -674,7 +674,8 @@ mod tests {
             [FREE, "198.19.0.0/16", "198.18.7.0/25"].map(|text| vec![text.parse().expect("a prefix")]);
         let node = CertifiedNode { name: "n1".to_owned(), label: "uid".to_owned(), subnets: subnets.clone() };
         let lend = |state| {
-            let lending = Lending { session: 1, state, node: node.clone(), addresses: Vec::new(), seeds: Vec::new() };
+            let lending =
+                IssuerStateLoan { session: 1, state, node: node.clone(), addresses: Vec::new(), seeds: Vec::new() };
             NodeMembershipRequest::Lend(Box::new(lending))
         };
         let founded =

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant, SystemTime};
 
 use overlay_control::api::{GatewayRouting, SiteRequest};
-use overlay_control::frame::{MAX_REPLY_BYTES, PROTOCOL_VERSION, Reply, ReplyFrame, RequestFrame};
+use overlay_control::frame::{ControlReply, MAX_REPLY_BYTES, PROTOCOL_VERSION, ReplyFrame, RequestFrame};
 use overlay_control::{ApiError, Code, Request, Response};
 use overlay_routes::gateway::{Listener, Mode};
 use overlay_routes::kubernetes::{Key, Plan};
@@ -103,7 +103,7 @@ async fn ask_peer(peers: &ControllerPeers, address: SocketAddr, frame: &RequestF
 }
 
 fn reply_frame(result: Result<Response, ApiError>) -> ReplyFrame {
-    let reply = result.map_or_else(Reply::Error, |response| Reply::Ok(response.into()));
+    let reply = result.map_or_else(ControlReply::Error, |response| ControlReply::Ok(response.into()));
     ReplyFrame { version: PROTOCOL_VERSION, reply }
 }
 

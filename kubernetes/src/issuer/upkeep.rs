@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use k8s_openapi::api::core::v1::{Node, Service};
 use kube::Api;
 use kube::api::ListParams;
-use overlay_control::api::{Ledger, LedgerNode, NodeMembershipRequest, NodeMembershipResponse, call};
+use overlay_control::api::{LedgerInfo, LedgerNode, NodeMembershipRequest, NodeMembershipResponse, call};
 use overlay_control::{ApiError, Code};
 use overlay_wire::membership::certificate::MAX_GRANTS;
 use overlay_wire::{HostId, Prefix};
@@ -75,7 +75,7 @@ impl LedgerUpkeep<'_> {
         outcomes.into_iter().filter_map(Result::err).filter(|error| error.code != Code::NotIssuer.name()).collect()
     }
 
-    async fn publish(&mut self, ledger: &Ledger) -> Result<(), ApiError> {
+    async fn publish(&mut self, ledger: &LedgerInfo) -> Result<(), ApiError> {
         let desired = IssuerConfigMap {
             host: Some(ledger.issuer),
             authorities: ledger.authorities.clone(),
@@ -89,7 +89,7 @@ impl LedgerUpkeep<'_> {
     }
 
     /// Removes deleted Nodes. The watch may lag, so a list read after the ledger confirms each deletion.
-    async fn remove_deleted(&self, ledger: &Ledger, nodes: &NodesByName) -> Result<(), ApiError> {
+    async fn remove_deleted(&self, ledger: &LedgerInfo, nodes: &NodesByName) -> Result<(), ApiError> {
         if deleted(ledger, nodes.values().map(|node| node.certificate_info.label.clone())).is_empty() {
             return Ok(());
         }
@@ -111,7 +111,7 @@ impl LedgerUpkeep<'_> {
         Ok(())
     }
 
-    async fn appoint_gateways(&mut self, ledger: &Ledger, nodes: &NodesByName) -> Result<(), ApiError> {
+    async fn appoint_gateways(&mut self, ledger: &LedgerInfo, nodes: &NodesByName) -> Result<(), ApiError> {
         let AnnouncedServices { ranges, dns } = self.services().await?;
         if ranges.is_empty() {
             let (why, next) =
@@ -169,7 +169,7 @@ impl LedgerUpkeep<'_> {
 }
 
 /// The nodes in the ledger whose Node is not among these, which are given by their labels.
-fn deleted(ledger: &Ledger, labels: impl Iterator<Item = String>) -> Vec<&LedgerNode> {
+fn deleted(ledger: &LedgerInfo, labels: impl Iterator<Item = String>) -> Vec<&LedgerNode> {
     let labels: BTreeSet<String> = labels.collect();
     ledger.nodes.iter().filter(|member| !labels.contains(&member.node.label)).collect()
 }
@@ -187,7 +187,7 @@ mod tests {
             is_gateway: false,
         };
         let ledger =
-            Ledger { issuer: HostId([0; 16]), authorities: Vec::new(), nodes: vec![member("n1"), member("n2")] };
+            LedgerInfo { issuer: HostId([0; 16]), authorities: Vec::new(), nodes: vec![member("n1"), member("n2")] };
         assert_eq!(deleted(&ledger, ["n1", "another UID"].into_iter().map(label)), [&member("n2")]);
     }
 }

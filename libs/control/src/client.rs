@@ -8,12 +8,15 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use crate::api::{Answer, ApiError, Captured, Event, Request, Response, Row};
+use crate::api::{Answer, ApiError, CaptureBatch, Event, Request, RequestRow, Response};
 use crate::codes::Code;
 use crate::frame::{
-    self, FrameError, MAX_DEFINITION_REQUEST_BYTES, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, PROTOCOL_VERSION, Reply,
+    self, ControlReply, FrameError, MAX_DEFINITION_REQUEST_BYTES, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, PROTOCOL_VERSION,
     ReplyFrame, RequestFrame,
 };
+
+#[doc(hidden)]
+pub use crate::former_names::client::*;
 
 /// The default timeout of a call; the daemon's own deadline is 5 s.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -149,8 +152,8 @@ pub trait Call {
     fn into_request(self) -> Request;
 }
 
-impl<R: Row<Table: Into<Request>, Answer: Answer>> Call for R {
-    type Answer = <R as Row>::Answer;
+impl<R: RequestRow<Table: Into<Request>, Answer: Answer>> Call for R {
+    type Answer = <R as RequestRow>::Answer;
 
     fn into_request(self) -> Request {
         self.into_variant().into()
@@ -168,20 +171,20 @@ pub fn answer<A: Answer>(response: Response) -> Result<A, ControlError> {
 
 /// One connection to the daemon.
 #[derive(Debug)]
-pub struct Client {
+pub struct ControlClient {
     path: PathBuf,
     stream: UnixStream,
     timeout: Duration,
     last_used: Instant,
 }
 
-impl AsFd for Client {
+impl AsFd for ControlClient {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.stream.as_fd()
     }
 }
 
-impl Client {
+impl ControlClient {
     /// Connects to the control socket.
     ///
     /// # Errors
@@ -287,8 +290,8 @@ impl Client {
     ///
     /// # Errors
     /// When the stream ends.
-    pub fn next_captured(&mut self, wait: Option<Duration>) -> Result<Option<Captured>, ControlError> {
-        self.receive_within(wait)?.map(|response| Ok(*answer::<Box<Captured>>(response)?)).transpose()
+    pub fn next_captured(&mut self, wait: Option<Duration>) -> Result<Option<CaptureBatch>, ControlError> {
+        self.receive_within(wait)?.map(|response| Ok(*answer::<Box<CaptureBatch>>(response)?)).transpose()
     }
 
     /// Receives an answer; `None` if none begins within `wait`.
@@ -317,8 +320,8 @@ impl Client {
         let body = body.ok_or(ControlError::Closed)?;
         let reply: ReplyFrame = frame::decode(&body).map_err(|error| self.classify(error))?;
         match reply.reply {
-            Reply::Ok(response) => Ok(*response),
-            Reply::Error(error) => Err(ControlError::Api(error)),
+            ControlReply::Ok(response) => Ok(*response),
+            ControlReply::Error(error) => Err(ControlError::Api(error)),
         }
     }
 
@@ -346,9 +349,9 @@ mod tests {
     fn typed_call_sends_the_json_of_its_variant_and_takes_only_its_own_answer() {
         let (ours, mut theirs) = UnixStream::pair().expect("two ends");
         let mut client =
-            Client { path: PathBuf::new(), stream: ours, timeout: DEFAULT_TIMEOUT, last_used: Instant::now() };
+            ControlClient { path: PathBuf::new(), stream: ours, timeout: DEFAULT_TIMEOUT, last_used: Instant::now() };
         let mut check = |json: &str| {
-            let reply = Reply::Ok(serde_json::from_str(json).expect("a response"));
+            let reply = ControlReply::Ok(serde_json::from_str(json).expect("a response"));
             frame::write(&mut theirs, &ReplyFrame { version: PROTOCOL_VERSION, reply }, MAX_REPLY_BYTES).expect("sent");
             let outcome = client.call(crate::api::call::ipam::Check { fix: true });
             let sent = frame::read(&mut theirs, MAX_REQUEST_BYTES).expect("a frame").expect("still open");
@@ -364,7 +367,7 @@ mod tests {
     fn request_on_a_connection_that_was_closed_for_idling_is_sent_on_a_new_one() {
         let path = std::env::temp_dir().join(format!("overlay-idle-{}", std::process::id()));
         let listener = std::os::unix::net::UnixListener::bind(&path).expect("a socket");
-        let mut client = Client::connect(&path).expect("a connection");
+        let mut client = ControlClient::connect(&path).expect("a connection");
         drop(listener.accept());
         let refused = client.send(Request::Status);
         client.last_used -= IDLE_AFTER;
@@ -382,10 +385,10 @@ mod tests {
         let wait = Duration::from_millis(2);
         let (ours, mut theirs) = UnixStream::pair().expect("two ends");
         let mut client =
-            Client { path: PathBuf::new(), stream: ours, timeout: DEFAULT_TIMEOUT, last_used: Instant::now() };
+            ControlClient { path: PathBuf::new(), stream: ours, timeout: DEFAULT_TIMEOUT, last_used: Instant::now() };
         assert_eq!(client.next_captured(Some(wait)).expect("nothing yet"), None);
-        let sent = Captured { packets: Vec::new(), lost: 7 };
-        let reply = Reply::Ok(Box::new(Response::Captured(Box::new(sent.clone()))));
+        let sent = CaptureBatch { packets: Vec::new(), lost: 7 };
+        let reply = ControlReply::Ok(Box::new(Response::Captured(Box::new(sent.clone()))));
         let frame = frame::encode(&ReplyFrame { version: PROTOCOL_VERSION, reply }, MAX_REPLY_BYTES).expect("a frame");
         let writer = thread::spawn(move || {
             for chunk in frame.chunks(frame.len() / 3) {

@@ -11,6 +11,9 @@ use serde::{Serialize, Serializer};
 
 use crate::api::{ApiError, DefinitionRequest, Request, Response};
 
+#[doc(hidden)]
+pub use crate::former_names::frame::*;
+
 /// The version of the protocol this release speaks.
 pub const PROTOCOL_VERSION: u32 = 1;
 /// The largest body of a request, in bytes.
@@ -47,13 +50,13 @@ pub struct ReplyFrame {
     /// The sender's [`PROTOCOL_VERSION`].
     pub version: u32,
     /// The outcome.
-    pub reply: Reply,
+    pub reply: ControlReply,
 }
 
 /// The outcome of a request.
 #[derive(Debug, Clone, PartialEq, Serialize, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Reply {
+pub enum ControlReply {
     /// It was done.
     Ok(Box<Response>),
     /// It was not done.
@@ -114,10 +117,10 @@ pub fn body_len(header: [u8; HEADER_BYTES], most: usize) -> Result<usize, FrameE
 /// When the version differs or the body is not a `T`.
 pub fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, FrameError> {
     #[derive(serde::Deserialize)]
-    struct Version {
+    struct VersionHeader {
         version: u32,
     }
-    let Version { version: theirs } = serde_json::from_slice(body)?;
+    let VersionHeader { version: theirs } = serde_json::from_slice(body)?;
     if theirs != PROTOCOL_VERSION {
         return Err(FrameError::Version { theirs });
     }
@@ -163,20 +166,20 @@ pub fn decode_request(body: &[u8]) -> Result<Request, FrameError> {
 #[must_use]
 pub fn sender_release(body: &[u8]) -> Option<String> {
     #[derive(serde::Deserialize)]
-    struct Sender {
+    struct ReleaseHeader {
         release: String,
     }
-    serde_json::from_slice(body).ok().map(|sender: Sender| sender.release)
+    serde_json::from_slice(body).ok().map(|sender: ReleaseHeader| sender.release)
 }
 
 /// A body and the bytes behind its frame.
-pub type Split<'a> = (&'a [u8], &'a [u8]);
+pub type BodyAndRest<'a> = (&'a [u8], &'a [u8]);
 
 /// Splits the first frame off a byte string: its body and the bytes behind it, or `None` when more bytes are needed.
 ///
 /// # Errors
 /// When the frame is larger than allowed.
-pub fn split(bytes: &[u8], most: usize) -> Result<Option<Split<'_>>, FrameError> {
+pub fn split(bytes: &[u8], most: usize) -> Result<Option<BodyAndRest<'_>>, FrameError> {
     let Some((header, rest)) = bytes.split_first_chunk::<HEADER_BYTES>() else { return Ok(None) };
     Ok(rest.split_at_checked(body_len(*header, most)?))
 }

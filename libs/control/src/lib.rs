@@ -18,7 +18,10 @@ pub mod problem_codes;
 pub mod time;
 
 pub use api::{ApiError, Event, Request, Response};
-pub use client::{Call, Client, ControlError};
+pub use client::{Call, ControlClient, ControlError};
 pub use codes::Code;
 pub use problem_codes::{INSTALL_TABLES, ProblemCode, first_names};
 pub use time::Timestamp;
+
+#[doc(hidden)]
+pub use crate::former_names::root::*;

@@ -2,9 +2,12 @@
 //!
 //! On the control socket a code is a string, so that a program can show one that only a newer daemon knows.
 
+#[doc(hidden)]
+pub use crate::former_names::problem_codes::*;
+
 /// Where `status` shows a problem.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Scope {
+pub enum ProblemScope {
     /// With the host's own problems.
     Host,
     /// With one peer.
@@ -15,7 +18,7 @@ pub enum Scope {
 
 /// The effect of a problem on a new container's traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Traffic {
+enum TrafficImpact {
     /// Names, services and other hosts still answer.
     Flows,
     /// Some of them may not answer, even if existing connections go on.
@@ -42,12 +45,12 @@ macro_rules! problem_codes {
 
             /// Where it is shown.
             #[must_use]
-            pub fn scope(self) -> Scope {
-                match self { $(Self::$variant => Scope::$scope,)+ }
+            pub fn scope(self) -> ProblemScope {
+                match self { $(Self::$variant => ProblemScope::$scope,)+ }
             }
 
-            fn traffic(self) -> Traffic {
-                match self { $(Self::$variant => Traffic::$traffic,)+ }
+            fn traffic(self) -> TrafficImpact {
+                match self { $(Self::$variant => TrafficImpact::$traffic,)+ }
             }
 
             /// Whether packets flow, in the manual's words.
@@ -540,7 +543,7 @@ impl ProblemCode {
     /// Whether it can be why a new container gets no answer from a name, a service or another host.
     #[must_use]
     pub fn may_stop_traffic(self) -> bool {
-        self.traffic() == Traffic::MayStop
+        self.traffic() == TrafficImpact::MayStop
     }
 
     /// Whether it leaves the host healthy. A status lists such a code under `problems`, where programs look for it.
@@ -584,9 +587,9 @@ mod tests {
         let problems = |scope| ProblemCode::ALL.iter().filter(|code| code.scope() == scope).map(problem).collect();
         let tables = [
             ("| code | exit |", Code::ALL.iter().map(error).collect()),
-            ("| problem | do packets flow? |", problems(Scope::Host)),
-            ("| problem | do packets flow to it? |", problems(Scope::Peer)),
-            ("| fallback |", problems(Scope::Fallback)),
+            ("| problem | do packets flow? |", problems(ProblemScope::Host)),
+            ("| problem | do packets flow to it? |", problems(ProblemScope::Peer)),
+            ("| fallback |", problems(ProblemScope::Fallback)),
         ];
         crate::manual::check_tables("errors.md", tables.map(|(marker, rows)| (marker.to_owned(), rows)));
     }

@@ -6,7 +6,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-use overlay_control::api::{Base, ChangeSet, ChangeSource, DefinitionFault, Pruning};
+use overlay_control::api::{BaseVersion, ChangeSet, ChangeSource, DefinitionFault, PruneRequest};
 use overlay_control::{ApiError, Code};
 use overlay_routing::definitions::{Definitions, Edit, EditError, Entry};
 use overlay_wire::definition::{Content, Key, Kind, Trial};
@@ -141,15 +141,15 @@ impl Review {
 
 /// Returns the base for a change of a version. The end of a trial changes the text, so it changes the base too.
 #[must_use]
-pub fn base_of(entry: &Entry, now_ms: u64) -> Base {
-    if entry.has_lapsed(now_ms) { Base::Lapsed(entry.id()) } else { Base::Version(entry.id()) }
+pub fn base_of(entry: &Entry, now_ms: u64) -> BaseVersion {
+    if entry.has_lapsed(now_ms) { BaseVersion::Lapsed(entry.id()) } else { BaseVersion::Version(entry.id()) }
 }
 
 /// Refuses a pruning request if one of the `existing` definitions has come after its sender read them.
 ///
 /// # Errors
 /// With the first such definition.
-pub fn check_pruning<'a>(request: &Pruning, existing: impl IntoIterator<Item = &'a Key>) -> Result<(), EditError> {
+pub fn check_pruning<'a>(request: &PruneRequest, existing: impl IntoIterator<Item = &'a Key>) -> Result<(), EditError> {
     let seen: BTreeSet<&Key> = request.changes.changes.iter().map(|change| &change.key).chain(&request.kept).collect();
     let is_pruned = |key: &Key| request.kinds.as_ref().is_none_or(|kinds| kinds.contains(&key.kind));
 

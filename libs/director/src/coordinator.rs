@@ -19,7 +19,7 @@ use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::time::Instant;
 
-use overlay_control::api::{ProxyReport, ProxyState, SiteFigure, Tapped, UpstreamFailure};
+use overlay_control::api::{ProxyReport, ProxyState, SiteStats, TapBatch, UpstreamFailure};
 use overlay_routing::definitions::Definitions;
 use overlay_routing::gossip::Mirror;
 
@@ -139,7 +139,7 @@ impl Coordinator {
     }
 
     /// Starts or prolongs a tap, and returns the proxy's requests from a position on.
-    pub fn handle_tap(&mut self, kind: ProxyKind, from: Option<u64>, now: Instant) -> Tapped {
+    pub fn handle_tap(&mut self, kind: ProxyKind, from: Option<u64>, now: Instant) -> TapBatch {
         match kind {
             ProxyKind::Sites => self.sites.supervisor().handle_tap(from, now),
             ProxyKind::Mesh => self.mesh.supervisor().handle_tap(from, now),
@@ -196,12 +196,12 @@ impl Coordinator {
     }
 
     /// Returns the counters of each site and service.
-    pub fn site_metrics(&self) -> impl Iterator<Item = &SiteFigure> {
+    pub fn site_metrics(&self) -> impl Iterator<Item = &SiteStats> {
         self.sites.supervisor.requests.figures.values()
     }
 
     /// Returns the counters of each client and service in the mesh.
-    pub fn mesh_metrics(&self) -> impl Iterator<Item = SiteFigure> {
+    pub fn mesh_metrics(&self) -> impl Iterator<Item = SiteStats> {
         self.mesh.metrics.figures()
     }
 

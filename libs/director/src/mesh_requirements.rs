@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use overlay_control::api::MeshRun;
+use overlay_control::api::MeshRunState;
 use overlay_dataplane::service::{MeshFrontend, MeshTable};
 use overlay_wire::Prefix;
 use serde::{Deserialize, Serialize};
@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 #[serde(default)]
 pub struct MeshRequirements {
     /// The state of the proxy.
-    pub run: MeshRun,
+    pub run: MeshRunState,
     /// The addresses at which it gets new connections.
     pub serving: Vec<IpAddr>,
     /// Its addresses, and those of a proxy that only finishes its connections.
@@ -47,7 +47,7 @@ pub struct MeshServicePort {
 impl MeshRequirements {
     /// The ranges of tickets, on a host that needs the proxy.
     pub(crate) fn ranges(&self) -> impl Iterator<Item = Prefix> {
-        overlay_wire::mesh::ticket_ranges().into_iter().filter(|_| self.run != MeshRun::Unneeded)
+        overlay_wire::mesh::ticket_ranges().into_iter().filter(|_| self.run != MeshRunState::Unneeded)
     }
 
     /// The packet path's table, on such a host.
@@ -60,7 +60,7 @@ impl MeshRequirements {
         });
         Some(Arc::new(MeshTable {
             serving: self.serving.clone(),
-            is_starting: self.run == MeshRun::Starting,
+            is_starting: self.run == MeshRunState::Starting,
             proxies: self.proxies.clone(),
             entrances: frontends.collect(),
             bridged: bridged.to_vec(),

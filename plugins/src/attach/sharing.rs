@@ -12,7 +12,7 @@
 use std::net::IpAddr;
 
 use overlay_control::api::{
-    AddressBook, EndpointInfo, EndpointLease, NetworkInfo, NetworkRequest, PODMAN_OWNER, Request, Response,
+    AddressInventory, EndpointInfo, EndpointLease, NetworkInfo, NetworkRequest, PODMAN_OWNER, Request, Response,
 };
 use overlay_wire::Prefix;
 
@@ -134,7 +134,7 @@ impl Sharing {
             if let Response::Networks(networks) = ask(Request::Network(NetworkRequest::List))? {
                 found.networks = networks;
             }
-            if let Response::Addresses(AddressBook { pool, services, .. }) = ask(Request::AddressList)? {
+            if let Response::Addresses(AddressInventory { pool, services, .. }) = ask(Request::AddressList)? {
                 found.overlay = [pool, services].concat();
             }
         }

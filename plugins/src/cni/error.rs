@@ -103,7 +103,7 @@ mod tests {
 
     #[test]
     fn advice_on_a_node_names_the_pod_instead_of_the_unit() {
-        let missing = overlay_control::Client::connect(std::path::Path::new("/no/such/socket")).err().unwrap();
+        let missing = overlay_control::ControlClient::connect(std::path::Path::new("/no/such/socket")).err().unwrap();
         let error = CniError::from_control(missing, TRY_AGAIN);
         assert!(error.details.contains("systemctl"), "{error}");
         let details = error.on_node().details;

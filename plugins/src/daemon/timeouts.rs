@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_control::api::Request;
-use overlay_control::{Client, ControlError};
+use overlay_control::{ControlClient, ControlError};
 use parking_lot::Mutex;
 
 /// The longest wait for a busy daemon.
@@ -77,7 +77,7 @@ impl Timeouts {
 
 /// Whether the daemon answers a request that costs nothing, or waits for a processor or the disk.
 fn is_alive(socket: &Path, timeout: Duration) -> bool {
-    let Ok(mut client) = Client::connect(socket) else { return false };
+    let Ok(mut client) = ControlClient::connect(socket) else { return false };
     let process = rustix::net::sockopt::socket_peercred(&client).map(|peer| peer.pid.as_raw_nonzero().get());
     if process.is_ok_and(|process| process.unsigned_abs() != std::process::id() && is_busy(process)) {
         return true;
@@ -101,7 +101,7 @@ mod tests {
     use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
     use overlay_control::api::Response;
-    use overlay_control::frame::{self, MAX_REPLY_BYTES, PROTOCOL_VERSION, Reply, ReplyFrame, RequestFrame};
+    use overlay_control::frame::{self, ControlReply, MAX_REPLY_BYTES, PROTOCOL_VERSION, ReplyFrame, RequestFrame};
 
     use super::*;
     use crate::daemon::Daemon;
@@ -120,7 +120,7 @@ mod tests {
                     if frame::decode::<RequestFrame>(&body).unwrap().request != Request::Version {
                         std::thread::sleep(SILENCE * 2);
                     }
-                    let reply = Reply::Ok(Box::new(Response::Done { changed: true, notes: Vec::new() }));
+                    let reply = ControlReply::Ok(Box::new(Response::Done { changed: true, notes: Vec::new() }));
                     let _ =
                         frame::write(&mut stream, &ReplyFrame { version: PROTOCOL_VERSION, reply }, MAX_REPLY_BYTES);
                 });

@@ -5,7 +5,7 @@
 //! removes those that a cut has outdated.
 
 use overlay_control::ControlError;
-use overlay_control::api::{AddressBook, EndpointRequest};
+use overlay_control::api::{AddressInventory, EndpointRequest};
 use overlay_wire::Prefix;
 
 use super::dockerd::DockerContainer;
@@ -27,7 +27,7 @@ impl Driver {
         daemon: &mut Daemon,
         call: &EndpointCall,
         request: &EndpointRequest,
-        book: &AddressBook,
+        book: &AddressInventory,
         splits: Option<u8>,
         expects_more: bool,
     ) -> Result<Vec<Prefix>, ControlError> {

@@ -7,7 +7,7 @@ use std::io;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use overlay_control::api::{AddressBook, DnsStatus, EndpointInfo, EngineReport, Problem};
+use overlay_control::api::{AddressInventory, DnsStatus, EndpointInfo, EngineReport, Problem};
 use overlay_control::{ControlError, ProblemCode, first_names};
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 use serde_json::Value;
@@ -83,7 +83,7 @@ impl Driver {
     }
 
     /// Asks for the daemon's DNS server, unless the known one fits this membership.
-    pub(super) fn ensure_dns_server(&self, book: &AddressBook) {
+    pub(super) fn ensure_dns_server(&self, book: &AddressInventory) {
         let known = *self.sandboxes.overlay.server.lock();
         if !matches!(known, Server::At(server) if book.own.iter().any(|own| own.contains(server))) {
             // The next inspection asks again.
@@ -148,7 +148,7 @@ impl Driver {
         daemon.report(EngineReport::Docker(problems))
     }
 
-    fn stale_networks(&self, book: &AddressBook) -> Option<Problem> {
+    fn stale_networks(&self, book: &AddressInventory) -> Option<Problem> {
         let state = self.state.lock();
         let present =
             || state.networks.iter().filter(|(_, network)| !network.deleted && network.dormant_since.is_none());
@@ -302,7 +302,7 @@ impl Driver {
 }
 
 /// Why a network does not fit this host's subnets, if it does not.
-fn staleness(network: &Network, book: &AddressBook) -> Option<String> {
+fn staleness(network: &Network, book: &AddressInventory) -> Option<String> {
     let (pool, _) = network.gateways.iter().find(|(pool, _)| !book.own.iter().any(|own| own.covers(pool)))?;
     Some(format!(
         "its addresses are in {pool}, and this host now has {}",

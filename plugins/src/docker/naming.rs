@@ -7,7 +7,7 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use overlay_control::ControlError;
-use overlay_control::api::{EndpointServices, EngineKind, Omission};
+use overlay_control::api::{EndpointServices, EngineKind, OmittedPart};
 use overlay_wire::gossip::Labels;
 use overlay_wire::gossip::names::is_domain_name;
 
@@ -168,7 +168,7 @@ impl Driver {
         let unanswered = |error: io::Error| Refusal::new(format!("cannot query dockerd: {error}"));
         let Some(container) = self.container(name, QUERY_TIMEOUT).map_err(unanswered)? else { return Ok(None) };
         let (mut daemon, labels) = (self.daemon(&Deadline::for_attempt())?, RuleLabels::of(endpoint, &container));
-        if labels.omission != Omission::UnknownLabels {
+        if labels.omission != OmittedPart::UnknownLabels {
             daemon.label(&endpoint_name(id), labels.labels.clone())?;
         }
         labels.report(&mut daemon, id)?;
@@ -260,7 +260,7 @@ impl State {
 #[derive(Debug)]
 pub(super) struct RuleLabels {
     pub(super) labels: Labels,
-    pub(super) omission: Omission,
+    pub(super) omission: OmittedPart,
     reasons: Vec<String>,
 }
 
@@ -270,13 +270,13 @@ impl RuleLabels {
             let why =
                 "its image was replaced before the plugin saw it, so its own labels cannot be told from the image's";
             let (labels, reasons) = (endpoint.labels.clone(), vec![why.to_owned()]);
-            return Self { labels, omission: Omission::UnknownLabels, reasons };
+            return Self { labels, omission: OmittedPart::UnknownLabels, reasons };
         };
         if let Some(keys) = unnameable(own) {
             eprintln!("labels of container {:.SHORT_ID$} that rules cannot name: {keys}", container.id);
         }
         let (labels, reasons) = for_rules(&endpoint.labels, own);
-        Self { labels, omission: Omission::Labels, reasons }
+        Self { labels, omission: OmittedPart::Labels, reasons }
     }
 
     /// Reports the missing labels for `status`.

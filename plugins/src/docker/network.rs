@@ -7,7 +7,7 @@
 
 use std::net::IpAddr;
 
-use overlay_control::api::{EndpointLease, EndpointRequest, EngineNetwork, Omission};
+use overlay_control::api::{EndpointLease, EndpointRequest, EngineNetwork, OmittedPart};
 use overlay_control::{Code, ControlError};
 use overlay_wire::Prefix;
 use overlay_wire::gossip::Labels;
@@ -276,7 +276,7 @@ impl Driver {
             owner: Some(format!("{OWNER}{}", call.network)),
             network: cluster.clone(),
             labels,
-            labels_awaited: found.as_ref().is_none_or(|found| found.omission == Omission::UnknownLabels),
+            labels_awaited: found.as_ref().is_none_or(|found| found.omission == OmittedPart::UnknownLabels),
             engine: Some(EngineNetwork { gateways: gateways.clone(), mtu: network.mtu, internal: network.internal }),
             ..EndpointRequest::default()
         };

@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use overlay_control::ControlError;
-use overlay_control::api::{AddressBook, AddressHold};
+use overlay_control::api::{AddressHold, AddressInventory};
 use overlay_wire::Prefix;
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 
@@ -164,7 +164,7 @@ impl Driver {
         }
         let book = daemon.addresses()?;
         self.sandboxes.set_ranges(&book);
-        let AddressBook { held, interface, .. } = book;
+        let AddressInventory { held, interface, .. } = book;
         firewall::set_device(&interface);
         for one in held.iter().filter(|one| one.owner.starts_with(OWNER) && one.age_s >= GRACE_PERIOD_S) {
             let pool = one.owner.strip_prefix(OWNER).unwrap_or_default();

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use overlay_control::api::AddressBook;
+use overlay_control::api::AddressInventory;
 use overlay_wire::Prefix;
 use overlay_wire::dns_relay::RelayedLink;
 use parking_lot::{Condvar, Mutex};
@@ -168,7 +168,7 @@ impl Sandboxes {
     }
 
     /// Notes the addresses of the overlay.
-    pub(super) fn set_ranges(&self, book: &AddressBook) {
+    pub(super) fn set_ranges(&self, book: &AddressInventory) {
         let ranges = [&book.pool[..], &book.services].concat();
         let before = std::mem::replace(&mut *self.ranges.lock(), ranges.clone());
         if before != ranges {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use arc_swap::ArcSwap;
-use overlay_control::api::{CertificateState, ProxyPeer, ProxyRun};
+use overlay_control::api::{CertificateState, ProxyPeer, ProxyRunState};
 use overlay_routes::proxy::{Acme, Challenge, LOCAL_AUTHORITY};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -282,7 +282,7 @@ impl<R: Remote> Manager<R> {
     /// once, and so use up the authority's limits.
     fn may_order(&self, tables: &Tables) -> bool {
         let own = tables.peers.iter().find(|peer| peer.key == self.remote.fingerprint());
-        own.is_some_and(|own| own.host.state == ProxyRun::Running && !tables.revoked.contains(&own.id))
+        own.is_some_and(|own| own.host.state == ProxyRunState::Running && !tables.revoked.contains(&own.id))
     }
 
     fn finish_fetch(&mut self, FinishedFetch { host, result }: FinishedFetch) {

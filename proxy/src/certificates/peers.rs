@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use arc_swap::ArcSwap;
-use overlay_control::api::{ProxyPeer, ProxyRun};
+use overlay_control::api::{ProxyPeer, ProxyRunState};
 use rcgen::{CertificateParams, KeyPair};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -80,7 +80,7 @@ pub(super) struct PeerResponse {
 
 /// The other hosts whose proxy runs.
 pub(super) fn running(tables: &Tables) -> impl Iterator<Item = &ProxyPeer> {
-    tables.others().filter(|peer| peer.host.state == ProxyRun::Running)
+    tables.others().filter(|peer| peer.host.state == ProxyRunState::Running)
 }
 
 /// Handles the request of an authenticated peer.
@@ -282,7 +282,7 @@ mod tests {
     fn only_another_host_of_the_proxy_has_a_key_that_is_accepted() {
         let address = |last: u8| IpAddr::from([10, 0, 0, last]);
         let peer = |name: &str, last: u8| ProxyPeer {
-            host: ProxyHost { name: name.to_owned(), state: ProxyRun::Running, addresses: vec![address(last)] },
+            host: ProxyHost { name: name.to_owned(), state: ProxyRunState::Running, addresses: vec![address(last)] },
             id: name.to_owned(),
             key: format!("key of {name}"),
             certificates: Vec::new(),

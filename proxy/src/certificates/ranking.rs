@@ -6,7 +6,7 @@
 use std::cmp::Ordering;
 use std::time::Duration;
 
-use overlay_control::api::ProxyRun;
+use overlay_control::api::ProxyRunState;
 use overlay_routes::proxy::Challenge;
 
 use super::inner::{domain_of, is_authority};
@@ -31,10 +31,10 @@ pub(super) fn order_delay(name: &str, tables: &Tables) -> Duration {
         .others()
         .filter(|peer| rank(name, &peer.host.name) < own_rank)
         .map(|peer| match peer.host.state {
-            ProxyRun::Running if needs_dns && !peer.has_dns_provider => Duration::ZERO,
-            ProxyRun::Running => TIME_TO_ORDER,
-            ProxyRun::Stopped => TIME_TO_START,
-            ProxyRun::Unreachable => Duration::ZERO,
+            ProxyRunState::Running if needs_dns && !peer.has_dns_provider => Duration::ZERO,
+            ProxyRunState::Running => TIME_TO_ORDER,
+            ProxyRunState::Stopped => TIME_TO_START,
+            ProxyRunState::Unreachable => Duration::ZERO,
         })
         .sum()
 }

@@ -2,11 +2,11 @@
 
 use std::path::{Path, PathBuf};
 
-use overlay_control::{Call, Client, ControlError};
+use overlay_control::{Call, ControlClient, ControlError};
 
 pub(super) struct Connection {
     socket: PathBuf,
-    client: Option<Client>,
+    client: Option<ControlClient>,
 }
 
 impl Connection {
@@ -17,7 +17,7 @@ impl Connection {
     pub(super) fn call<C: Call>(&mut self, request: C) -> Result<C::Answer, ControlError> {
         let mut client = match self.client.take() {
             Some(client) => client,
-            None => Client::connect(&self.socket)?,
+            None => ControlClient::connect(&self.socket)?,
         };
 
         let response = client.call(request)?;

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use overlay_control::api::{Done, ProxyReport, SiteFigure};
+use overlay_control::api::{Done, ProxyReport, SiteStats};
 use overlay_control::{Call, ControlError};
 
 use super::connection::Connection;
@@ -38,7 +38,7 @@ pub(super) struct Reporter<C> {
     shared: &'static Shared,
     connection: Connection,
     to_call: fn(Box<ProxyReport>) -> C,
-    unsent_metrics: Vec<SiteFigure>,
+    unsent_metrics: Vec<SiteStats>,
     collected_at: Instant,
 }
 

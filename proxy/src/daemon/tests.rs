@@ -12,7 +12,7 @@ use overlay_control::api::{
     MeshTables, MeshUpdate, PROXY_NEEDED_FILE, ProxyReport, ProxyRequest, ProxyTables, SiteText, call,
 };
 use overlay_control::frame::{
-    self, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, PROTOCOL_VERSION, Reply, ReplyFrame, RequestFrame,
+    self, ControlReply, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, PROTOCOL_VERSION, ReplyFrame, RequestFrame,
 };
 use overlay_control::{ApiError, Call as _, Code, Request, Response};
 use overlay_wire::mesh::Side;
@@ -35,7 +35,7 @@ const SITE: &str = "shop.test";
 struct FakeDaemon {
     directory: TempDir,
     socket: PathBuf,
-    replies: Sender<Reply>,
+    replies: Sender<ControlReply>,
     requests: Receiver<Request>,
 }
 
@@ -57,7 +57,7 @@ impl FakeDaemon {
     }
 
     fn queue(&self, response: Response) {
-        self.replies.send(Reply::Ok(Box::new(response))).unwrap();
+        self.replies.send(ControlReply::Ok(Box::new(response))).unwrap();
     }
 
     fn queue_sites(&self, tables: ProxyTables) {
@@ -65,7 +65,7 @@ impl FakeDaemon {
     }
 
     fn queue_refusal(&self) {
-        self.replies.send(Reply::Error(ApiError::new(Code::Invalid, "refused", "", ""))).unwrap();
+        self.replies.send(ControlReply::Error(ApiError::new(Code::Invalid, "refused", "", ""))).unwrap();
     }
 
     fn queue_acknowledgements(&self, count: usize) {
@@ -83,7 +83,7 @@ impl FakeDaemon {
     }
 }
 
-fn serve(mut stream: UnixStream, replies: &Receiver<Reply>, requests: &Sender<Request>) {
+fn serve(mut stream: UnixStream, replies: &Receiver<ControlReply>, requests: &Sender<Request>) {
     while let Ok(Some(body)) = frame::read(&mut stream, MAX_REQUEST_BYTES) {
         requests.send(frame::decode::<RequestFrame>(&body).unwrap().request).unwrap();
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
-use overlay_control::api::{SiteFigure, WAIT_BOUNDS_MS};
+use overlay_control::api::{SiteStats, WAIT_BOUNDS_MS};
 use overlay_routes::Reason;
 use parking_lot::Mutex;
 
@@ -50,24 +50,24 @@ impl Series {
     }
 
     /// The responses that have been counted. It resets nothing.
-    pub(super) fn totals(&self) -> SiteFigure {
+    pub(super) fn totals(&self) -> SiteStats {
         let load = |count: &AtomicU64| count.load(Relaxed);
-        SiteFigure {
+        SiteStats {
             statuses: self.statuses.each_ref().map(load),
             waits: self.latencies.each_ref().map(load),
             wait_us: load(&self.latency_us),
             sent_bytes: load(&self.sent_bytes),
             reasons: self.reasons.lock().iter().map(|(reason, count)| (reason.name().to_owned(), *count)).collect(),
-            ..SiteFigure::default()
+            ..SiteStats::default()
         }
     }
 
-    fn take(&self, site: &str, service: &str) -> SiteFigure {
+    fn take(&self, site: &str, service: &str) -> SiteStats {
         let take = |count: &AtomicU64| count.swap(0, Relaxed);
         let reasons = std::mem::take(&mut *self.reasons.lock());
         let events = std::mem::take(&mut *self.events.lock());
 
-        SiteFigure {
+        SiteStats {
             site: site.to_owned(),
             service: service.to_owned(),
             statuses: self.statuses.each_ref().map(take),
@@ -93,7 +93,7 @@ impl Metrics {
     }
 
     /// Takes what has been counted, and forgets the series that no site uses any more.
-    pub(crate) fn take(&self) -> Vec<SiteFigure> {
+    pub(crate) fn take(&self) -> Vec<SiteStats> {
         let mut taken_events = self.taken_events.lock();
         let mut taken = Vec::new();
         self.series.lock().retain(|(site, service), series| {

@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
-use overlay_control::api::SiteFigure;
+use overlay_control::api::SiteStats;
 use overlay_routes::Rule;
 
 use super::metrics::Series;
@@ -28,7 +28,7 @@ pub(crate) struct RouteTotals {
     pub(crate) kind: String,
     pub(crate) namespace: String,
     pub(crate) name: String,
-    pub(crate) counts: SiteFigure,
+    pub(crate) counts: SiteStats,
 }
 
 impl RouteMetrics {

@@ -10,7 +10,7 @@ use http_body_util::{BodyExt as _, Limited};
 use hyper::header::{self, HeaderValue};
 use hyper::http::uri::Authority;
 use hyper::{Request, Response, Uri};
-use overlay_control::Client;
+use overlay_control::ControlClient;
 use overlay_control::api::call;
 use overlay_routes::values::Certificates;
 use tokio::time::timeout;
@@ -109,7 +109,7 @@ impl Fetcher {
             return Ok(self.lookup(host).await?.into_iter().map(|address| SocketAddr::new(address, port)).collect());
         };
         let query = call::proxy::Locate { host: host.to_owned(), port, trusted };
-        let found = tokio::task::spawn_blocking(move || Client::connect(&socket)?.call(query)).await?;
+        let found = tokio::task::spawn_blocking(move || ControlClient::connect(&socket)?.call(query)).await?;
         found.map_err(|error| anyhow!("{error}: {}", error.to_api().why))
     }
 
@@ -122,7 +122,8 @@ impl Fetcher {
         };
         let host = host.to_owned();
         let found =
-            tokio::task::spawn_blocking(move || Client::connect(&socket)?.call(call::proxy::Lookup { host })).await?;
+            tokio::task::spawn_blocking(move || ControlClient::connect(&socket)?.call(call::proxy::Lookup { host }))
+                .await?;
         found.map_err(|error| anyhow!("{error}: {}", error.to_api().why))
     }
 }

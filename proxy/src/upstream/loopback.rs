@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use overlay_control::api::call;
-use overlay_control::{Client, ControlError};
+use overlay_control::{ControlClient, ControlError};
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
 use tokio::net::TcpStream;
 use tokio::sync::Mutex;
@@ -20,7 +20,7 @@ static DAEMON: OnceLock<Mutex<Daemon>> = OnceLock::new();
 
 struct Daemon {
     socket: PathBuf,
-    client: Option<Client>,
+    client: Option<ControlClient>,
 }
 
 /// Names the control socket of the daemon that opens the connections.
@@ -51,11 +51,11 @@ impl Daemon {
             return Ok(descriptor);
         }
 
-        let client = Client::connect(&self.socket).map_err(explain)?;
+        let client = ControlClient::connect(&self.socket).map_err(explain)?;
         self.ask(client, address)
     }
 
-    fn ask(&mut self, mut client: Client, address: SocketAddr) -> io::Result<OwnedFd> {
+    fn ask(&mut self, mut client: ControlClient, address: SocketAddr) -> io::Result<OwnedFd> {
         client.call(call::proxy::Connect { address }).map_err(explain)?;
 
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];

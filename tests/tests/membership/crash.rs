@@ -1,6 +1,6 @@
 //! What a kill, a restart and a clean stop leave.
 
-use overlay_control::api::{Flow, FlowSelector, Request, Response};
+use overlay_control::api::{FlowInfo, FlowSelector, Request, Response};
 use overlay_netns_harness::netns::View;
 use overlay_netns_harness::timing::{MAX_WAIT, within};
 use overlay_netns_harness::{Binaries, HostSpec, WaitError, ping, run_in, wait_for};
@@ -315,7 +315,7 @@ fn wait_traffic(overlay: &Overlay) {
     wait_for("traffic after the restart", LIMIT, || overlay.reaches("h1c1", to).then_some(())).unwrap();
 }
 
-fn flows(overlay: &Overlay, host: &str, protocol: u8, port: u16) -> Vec<Flow> {
+fn flows(overlay: &Overlay, host: &str, protocol: u8, port: u16) -> Vec<FlowInfo> {
     let selector = FlowSelector { protocol: Some(protocol), port: Some(port), ..FlowSelector::default() };
     match overlay.ask(host, Request::FlowList { selector, limit: 10 }).unwrap() {
         Response::Flows { flows, .. } => flows,

@@ -1,6 +1,6 @@
 //! Hosts without a direct path use relays and streams, and say so. `cargo lab soak reach` has all situations and the full counts.
 
-use overlay_control::api::Health;
+use overlay_control::api::OverallHealth;
 use overlay_netns_harness::Nat::{OnlyHttps, Symmetric};
 use overlay_netns_harness::load::{Amount, Content};
 use overlay_netns_harness::timing::MAX_WAIT;
@@ -53,7 +53,8 @@ fn relay_is_named_limited_deaf_to_strangers_and_can_be_switched_off() {
     await_words(lab, "h2", "peer list", "via h1");
     await_words(lab, "h2", &trace, "through the relay h1");
     await_words(lab, "h2", "doctor", "for a direct path, forward UDP 51821");
-    wait_for("health", MAX_WAIT, || (lab.status("h2").unwrap().health == Health::Healthy).then_some(())).unwrap();
+    wait_for("health", MAX_WAIT, || (lab.status("h2").unwrap().health == OverallHealth::Healthy).then_some(()))
+        .unwrap();
     let metrics = |host| http_get(lab.view(host).unwrap().namespace(), "127.0.0.1:9821", "/metrics").unwrap();
     assert!(metrics("h2").contains("overlay_peer_bypass_info{peer=\"h3\",relay=\"h1\"} 1"));
     assert!(!metrics("h1").contains("overlay_relay_forwarded_bytes_total 0"));

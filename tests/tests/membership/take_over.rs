@@ -1,6 +1,6 @@
 //! A new daemon takes a host over, or fails to and harms nobody. `cargo lab soak restart` has the full counts.
 
-use overlay_control::api::{EdgePart, Event, call};
+use overlay_control::api::{Event, LocalEdgeRole, call};
 use overlay_netns_harness::timing::{self, MAX_WAIT};
 use overlay_netns_harness::{Binaries, CONFIG_PATH, HostSpec, Lab, nft, wait_for};
 use overlay_tests::restart::{ROWS, Relay, Site};
@@ -253,12 +253,12 @@ fn requests_under_way_are_finished_and_the_public_address_stays() {
     let is_elected = || {
         matches!(
             [part("h1"), part("h2")],
-            [Some(EdgePart::Announcing), Some(EdgePart::Standby)]
-                | [Some(EdgePart::Standby), Some(EdgePart::Announcing)]
+            [Some(LocalEdgeRole::Announcing), Some(LocalEdgeRole::Standby)]
+                | [Some(LocalEdgeRole::Standby), Some(LocalEdgeRole::Announcing)]
         )
     };
     wait_for("the election", MAX_WAIT, || is_elected().then_some(())).unwrap();
-    let host = if part("h1") == Some(EdgePart::Announcing) { "h1" } else { "h2" };
+    let host = if part("h1") == Some(LocalEdgeRole::Announcing) { "h1" } else { "h2" };
     let index = http::request(lab, host, "GET", "/v1/catalog/services", "").unwrap().index;
     let mut idle = lab.control(host).unwrap();
     idle.set_timeout(MAX_WAIT).unwrap();
@@ -279,7 +279,7 @@ fn requests_under_way_are_finished_and_the_public_address_stays() {
     assert_eq!(listener.trim(), lab.daemon_pid(host).unwrap().to_string(), "the process that clients see");
     // A machine that stalls a daemon moves its addresses too.
     assert!(
-        part(host) == Some(EdgePart::Announcing)
+        part(host) == Some(LocalEdgeRole::Announcing)
             || !timing::in_time("the take-over", Duration::from_secs(3), began.elapsed())
     );
 }

@@ -1,6 +1,6 @@
 //! `overlayctl capture`: what it writes is read by tshark, dropped packets among it, each with what was decided.
 
-use overlay_control::Client;
+use overlay_control::ControlClient;
 use overlay_control::api::{CaptureRequest, Request, Response};
 use overlay_netns_harness::load::{self, Amount, Content, Server};
 use overlay_netns_harness::timing::MAX_WAIT;
@@ -226,7 +226,7 @@ fn captures_are_few_and_a_wrong_filter_is_refused_with_its_place() {
         })
     };
     let path = overlay.lab.host("h2").unwrap().path("/run/overlay/overlayd.sock");
-    let open = || Client::connect(&path).unwrap();
+    let open = || ControlClient::connect(&path).unwrap();
     let refused = open().call(request("host 10.42.1.300")).unwrap_err();
     assert!(refused.to_api().why.contains("word 2: found `10.42.1.300`"), "{refused:?}");
     let begin = || {
@@ -237,7 +237,7 @@ fn captures_are_few_and_a_wrong_filter_is_refused_with_its_place() {
         })
     };
     // The daemon may not have noticed yet that the captures of other tests are gone.
-    let running: Vec<Client> = (0..4).map(|_| wait_for("room", MAX_WAIT, || begin().ok()).unwrap().0).collect();
+    let running: Vec<ControlClient> = (0..4).map(|_| wait_for("room", MAX_WAIT, || begin().ok()).unwrap().0).collect();
     assert_eq!(begin().unwrap_err().to_api().code.as_str(), "BUSY");
     drop(running);
     // The daemon notices that they are gone.

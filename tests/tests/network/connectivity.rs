@@ -1,6 +1,6 @@
 //! Containers on different hosts reach each other over each encapsulation, and the status says so.
 
-use overlay_control::api::{ControlState, DataState, Health};
+use overlay_control::api::{ControlState, DataState, OverallHealth};
 use overlay_netns_harness::load::{self, Amount, Content, Server};
 use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{Binaries, Family, HostSpec, Pings, ping, wait_for};
@@ -45,7 +45,7 @@ fn everything_passes(overlay: &Overlay, encapsulation: &str) {
             let status = overlay.status(host).ok()?;
             let peer = &status.peers[0];
             let shown = if encrypted {
-                status.health == Health::Healthy
+                status.health == OverallHealth::Healthy
             } else {
                 peer.problems.iter().any(|problem| problem.code == "UNAUTHENTICATED_UNDERLAY")
             };

@@ -1,6 +1,6 @@
 //! The policy between a host and its own containers, which the kernel applies on the way over the veth.
 
-use overlay_control::api::{PolicyTest, Request, Response, TestVerdict, Verdict};
+use overlay_control::api::{PolicyTest, PolicyTestResult, PolicyTestVerdict, Request, Response};
 use overlay_netns_harness::netns::{self, View};
 use overlay_netns_harness::timing::{self, MAX_WAIT};
 use overlay_netns_harness::{HostSpec, ping, run_in, wait_for};
@@ -275,7 +275,7 @@ fn answers_end_with_the_permission_to_ask() {
     reset(&overlay);
 }
 
-fn test(overlay: &Overlay, from: End<'_>, to: End<'_>, port: u16) -> TestVerdict {
+fn test(overlay: &Overlay, from: End<'_>, to: End<'_>, port: u16) -> PolicyTestResult {
     let (from, to) = (from.address, to.address);
     let request = PolicyTest { from, to, protocol: 6, port: Some(port), source_port: Some(40_000) };
     let Response::Verdict(verdict) = overlay.ask("h1", Request::PolicyTest(request)).unwrap() else { panic!() };
@@ -320,9 +320,9 @@ fn policy_test_names_the_rule_that_the_kernel_applies() {
             for port in 7160..=7165 {
                 let verdict = test(&overlay, from, to, port);
                 let expected = match verdict.verdict {
-                    Verdict::Allow => Fate::Open,
-                    Verdict::Reject => Fate::Refused,
-                    Verdict::Deny => Fate::Dropped,
+                    PolicyTestVerdict::Allow => Fate::Open,
+                    PolicyTestVerdict::Reject => Fate::Refused,
+                    PolicyTestVerdict::Deny => Fate::Dropped,
                 };
                 let number = verdict.rule.as_ref().map(|rule| rule.number);
                 let before = number.map(|number| counted_in(&listed(&overlay), number));

@@ -1,7 +1,7 @@
 //! Rules about labels between real containers: by role across hosts and on one host, from the first packet on, and by
 //! nobody's word but that of the host that owns the address.
 
-use overlay_control::api::{EndpointInfo, PolicyTest, Request, Response, Verdict};
+use overlay_control::api::{EndpointInfo, PolicyTest, PolicyTestVerdict, Request, Response};
 use overlay_dataplane::pending;
 use overlay_netns_harness::netns::View;
 use overlay_netns_harness::timing::{self, MAX_WAIT};
@@ -295,7 +295,7 @@ fn packets_wait_for_labels_that_are_late_and_are_denied_when_they_do_not_come() 
     let tested = PolicyTest { from, to, protocol: 17, source_port: Some(40_000), port: Some(PORT) };
     match overlay.ask("h2", Request::PolicyTest(tested)).unwrap() {
         Response::Verdict(told) => {
-            assert_eq!(told.verdict, Verdict::Deny);
+            assert_eq!(told.verdict, PolicyTestVerdict::Deny);
             assert!(format!("{told:?}").contains("are not known here"), "{told:?}");
         }
         other => panic!("{}", other.name()),

@@ -1,6 +1,6 @@
 //! The packet filter between containers of different hosts.
 
-use overlay_control::api::{PolicyTest, Request, Response, Verdict};
+use overlay_control::api::{PolicyTest, PolicyTestVerdict, Request, Response};
 use overlay_netns_harness::load::{self, Amount, Content, Server};
 use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{HostSpec, netns, wait_for};
@@ -151,9 +151,9 @@ fn policy_test_names_the_rule_that_decides() {
         let Response::Verdict(verdict) = overlay.ask("h1", request).unwrap() else { panic!() };
         (verdict.verdict, verdict.rule.map(|rule| rule.number))
     };
-    assert_eq!(test(7009), (Verdict::Allow, Some(1)));
-    assert_eq!(test(7010), (Verdict::Reject, Some(2)));
-    assert_eq!(test(7011), (Verdict::Allow, None));
+    assert_eq!(test(7009), (PolicyTestVerdict::Allow, Some(1)));
+    assert_eq!(test(7010), (PolicyTestVerdict::Reject, Some(2)));
+    assert_eq!(test(7011), (PolicyTestVerdict::Allow, None));
     reset(&overlay);
 }
 

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use overlay_control::api::{
-    Base, ChangeReport, ChangeSet, ChangeSource, DefinitionChange, DefinitionFault, Pruning, call,
+    BaseVersion, ChangeReport, ChangeSet, ChangeSource, DefinitionChange, DefinitionFault, PruneRequest, call,
 };
 use overlay_control::{ApiError, Code, first_names};
 use overlay_definitions::file::{ClusterFile, ClusterFileError, SECRET_PREFIX, Secrets};
@@ -130,7 +130,7 @@ impl ActiveDefinitions {
 
     /// Whether a key names a member, whose subnets and labels no file can change or remove.
     pub(super) fn is_member(&self, key: &Key) -> bool {
-        key.kind == Kind::HOST && self.definitions.contains_key(key) && self.current.base(key) == Base::Absent
+        key.kind == Kind::HOST && self.definitions.contains_key(key) && self.current.base(key) == BaseVersion::Absent
     }
 
     fn change(&self, key: &Key, desired: &Definition) -> DefinitionChange {
@@ -196,7 +196,7 @@ impl FileSubmission {
         let kept = seen.filter(|key| !named.contains(key)).cloned().collect();
         if current.daemon == DaemonRelease::WithVersions
             && let Some(report) =
-                call_if_known(context, call::definition::Prune(Pruning { changes: changes.clone(), kinds, kept }))?
+                call_if_known(context, call::definition::Prune(PruneRequest { changes: changes.clone(), kinds, kept }))?
         {
             return Ok(report);
         }

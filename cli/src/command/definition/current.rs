@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use overlay_control::api::{ApiError, Base, DefinitionChange, DefinitionInfo};
+use overlay_control::api::{ApiError, BaseVersion, DefinitionChange, DefinitionInfo};
 use overlay_control::codes::Code;
 use overlay_wire::definition::Key;
 use serde::Serialize;
@@ -30,8 +30,8 @@ impl CurrentDefinitions {
         self.definitions.values()
     }
 
-    pub(crate) fn base(&self, key: &Key) -> Base {
-        self.definitions.get(key).map_or(Base::Absent, |definition| definition.base)
+    pub(crate) fn base(&self, key: &Key) -> BaseVersion {
+        self.definitions.get(key).map_or(BaseVersion::Absent, |definition| definition.base)
     }
 
     pub(crate) fn text(&self, key: &Key) -> Option<&str> {

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use overlay_control::Call;
-use overlay_control::api::{ApiError, Base, ChangeReport, ChangeSet, DefinitionInfo, Done, Request, call};
+use overlay_control::api::{ApiError, BaseVersion, ChangeReport, ChangeSet, DefinitionInfo, Done, Request, call};
 use overlay_control::client::answer;
 use overlay_control::codes::Code;
 use overlay_control::frame::MAX_REQUEST_BYTES;
@@ -44,8 +44,9 @@ pub(crate) fn read_http(context: &mut Context<'_>, only: Option<&Key>) -> Result
 /// Reads at least these definitions. Egress rules are left out, because no command edits one.
 pub(super) fn read(context: &mut Context<'_>, keys: &[Key]) -> Result<CurrentDefinitions, CliError> {
     let mut definitions = Vec::new();
-    let mut found =
-        |kind, name: &str, text| definitions.push(DefinitionInfo { key: Key::new(kind, name), text, base: Base::Any });
+    let mut found = |kind, name: &str, text| {
+        definitions.push(DefinitionInfo { key: Key::new(kind, name), text, base: BaseVersion::Any })
+    };
 
     if keys.iter().any(|key| key.kind.is_http()) {
         for (key, text) in requests::texts(call_if_known(context, call::site::Read { only: None })?.unwrap_or_default())

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use overlay_control::api::{
-    FlowGap, FlowLine, FlowVerdict, WatchFilter, WatchRequest, Watched, WatchedEnd, WatchedHosts, call,
+    FlowGap, FlowLine, FlowVerdict, WatchBatch, WatchFilter, WatchRequest, WatchedEnd, WatchedHosts, call,
 };
 use overlay_control::codes::exit;
 use overlay_wire::packet::protocol;
@@ -34,7 +34,7 @@ pub(super) fn run(context: &mut Context<'_>, args: FlowWatchArgs) -> CliResult {
     let (mut request, mut known) = (request(args)?, BTreeMap::<FlowGap, Instant>::new());
     let mut answered: Option<Instant> = None;
     let (began, first_back_ms) = (Instant::now(), request.back_ms);
-    let (mut gathered, mut is_gathering) = (Watched::default(), true);
+    let (mut gathered, mut is_gathering) = (WatchBatch::default(), true);
     while left > 0 {
         let round = match context.call(call::FlowWatch(Box::new(request.clone()))) {
             Err(_) if answered.is_some_and(|at| at.elapsed() < RETRY_TIMEOUT) => {
@@ -53,7 +53,7 @@ pub(super) fn run(context: &mut Context<'_>, args: FlowWatchArgs) -> CliResult {
         if is_gathering {
             continue;
         }
-        let Watched { mut lines, mut gaps, .. } = std::mem::take(&mut gathered);
+        let WatchBatch { mut lines, mut gaps, .. } = std::mem::take(&mut gathered);
         if is_once && round.has_more {
             let why = "there are more lines than one command gathers; give a filter or a shorter time".to_owned();
             gaps.push(FlowGap { host: "the cluster".to_owned(), why });

@@ -1,6 +1,6 @@
 //! The rules of Ingresses and Gateways as rows of `overlayctl exposure`. It runs in the pod of their controller.
 
-use overlay_control::api::{EntryPoint, EntryPointKind, Exposure, GatewayRouting, Openness, call};
+use overlay_control::api::{EntryPoint, EntryPointKind, ExposureReport, GatewayRouting, Openness, call};
 use overlay_control::codes::exit;
 use overlay_control::first_names;
 use overlay_definitions::exposure::{NameScope, site_entry_points};
@@ -10,7 +10,7 @@ use crate::command::Context;
 use crate::output::CliResult;
 
 pub(super) fn run_here(context: &mut Context<'_>) -> CliResult {
-    let mut exposure = Exposure::default();
+    let mut exposure = ExposureReport::default();
     for listener in context.call(call::site::Listeners)?.unwrap_or_default() {
         for (host, text) in &listener.sites {
             match entry_points_of(&listener, host, text) {

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use overlay_config::Config;
-use overlay_control::api::{ApiError, EntryPoint, Exposure, Flows, INGRESSES_ELSEWHERE, UnansweredHost};
+use overlay_control::api::{ApiError, EntryPoint, ExposureReport, Flows, INGRESSES_ELSEWHERE, UnansweredHost};
 use overlay_control::codes::{Code, exit};
 use serde_json::{Map, json};
 
@@ -147,7 +147,7 @@ impl RemoteCluster {
 
     /// Lists the entry points that the nodes know, and those of Ingresses and Gateways.
     pub(super) fn exposure(&self, output: &mut Output, args: &ExposureArgs) -> CliResult {
-        let mut all = Exposure::default();
+        let mut all = ExposureReport::default();
         if args.from.is_some() {
             self.require_network("listing what a source reaches")?;
         }
@@ -187,7 +187,7 @@ impl RemoteCluster {
     }
 
     /// An incomplete list comes with an exit code, so only the output counts.
-    fn ask_exposure(&self, command: &[&str]) -> Result<Exposure, String> {
+    fn ask_exposure(&self, command: &[&str]) -> Result<ExposureReport, String> {
         let ran = self.kubectl.output_within(command, &Arc::from([]), EXPOSURE_TIMEOUT);
         let (printed, failure) = ran.map_err(|error| error.why)?;
         serde_json::from_slice(&printed)

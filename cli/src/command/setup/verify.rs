@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use overlay_control::ProblemCode;
-use overlay_control::api::{Finding, FindingStatus, Problem, ProxyHost, ProxyRun, Status, call};
+use overlay_control::api::{Finding, FindingStatus, Problem, ProxyHost, ProxyRunState, Status, call};
 use overlay_control::codes::{Code, exit};
 use overlay_plugins::docker_dns::DockerDns;
 
@@ -27,7 +27,7 @@ pub(super) fn run(context: &mut Context<'_>, request: &SetupRequest, report: &mu
     let status = context.call(call::Status)?;
     report.findings.extend(unfinished(&status, request, report));
     report.problems.clone_from(&status.problems);
-    for host in proxy_hosts(&status, request).filter(|host| host.state == ProxyRun::Unreachable) {
+    for host in proxy_hosts(&status, request).filter(|host| host.state == ProxyRunState::Unreachable) {
         report.reminders.push(format!("check the proxy on {}, which does not answer", host.name));
     }
     if report.has(StepState::Declined) {
@@ -124,7 +124,8 @@ fn proxy_hosts<'a>(status: &'a Status, request: &SetupRequest) -> impl Iterator<
 fn stopped_proxy(host: &ProxyHost) -> Option<Finding> {
     let fix = "see `journalctl -u 'overlay-proxy*'` there; if another program has its ports, stop that, or take the host \
                out with `overlayctl proxy set NAME --hosts`";
-    (host.state == ProxyRun::Stopped).then(|| bad("proxy", format!("the proxy does not run on {}", host.name), fix))
+    (host.state == ProxyRunState::Stopped)
+        .then(|| bad("proxy", format!("the proxy does not run on {}", host.name), fix))
 }
 
 fn bad(check: &str, why: String, fix: &str) -> Finding {
@@ -163,7 +164,9 @@ mod tests {
     use std::os::unix::net::UnixListener;
 
     use overlay_control::api::ApiError;
-    use overlay_control::frame::{self, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, PROTOCOL_VERSION, Reply, ReplyFrame};
+    use overlay_control::frame::{
+        self, ControlReply, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, PROTOCOL_VERSION, ReplyFrame,
+    };
 
     use super::*;
     use crate::args::GlobalArgs;
@@ -177,7 +180,7 @@ mod tests {
             for code in [Code::Timeout, Code::Timeout, Code::NotMember] {
                 let (mut stream, _) = listener.accept().unwrap();
                 frame::read(&mut stream, MAX_REQUEST_BYTES).unwrap();
-                let reply = Reply::Error(ApiError::new(code, "", "", ""));
+                let reply = ControlReply::Error(ApiError::new(code, "", "", ""));
                 frame::write(&mut stream, &ReplyFrame { version: PROTOCOL_VERSION, reply }, MAX_REPLY_BYTES).unwrap();
             }
         });

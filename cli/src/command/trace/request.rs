@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use http::request::Parts;
 use overlay_control::api::{
-    ApiError, GATEWAY_CONTROLLER, GatewayRouting, ProxyHost, ProxyInfo, ProxyRun, RuleOrigin, SiteDetail, Status,
+    ApiError, GATEWAY_CONTROLLER, GatewayRouting, ProxyHost, ProxyInfo, ProxyRunState, RuleOrigin, SiteDetail, Status,
     Trace, TraceOutcome, call,
 };
 use overlay_control::codes::Code;
@@ -106,7 +106,7 @@ impl<'a> ClusterProxies<'a> {
                 .any(|edge| public.contains(&edge.address) && edge.announcer.as_deref() == Some(host))
         };
 
-        let mut running: Vec<_> = hosts.filter(|(_, host)| host.state == ProxyRun::Running).collect();
+        let mut running: Vec<_> = hosts.filter(|(_, host)| host.state == ProxyRunState::Running).collect();
         running
             .sort_by_key(|(proxy, host)| (host.name != self.status.host.name, !announces(&proxy.public, &host.name)));
         running
@@ -129,7 +129,7 @@ impl<'a> ClusterProxies<'a> {
 
     /// Whether this host should run a proxy and does not, and no public address leads its visitors to another host.
     fn lacks_own_proxy(self, proxy: &ProxyInfo) -> bool {
-        let is_down = |host: &ProxyHost| host.name == self.status.host.name && host.state != ProxyRun::Running;
+        let is_down = |host: &ProxyHost| host.name == self.status.host.name && host.state != ProxyRunState::Running;
         proxy.public.is_empty() && proxy.hosts.iter().any(is_down)
     }
 
@@ -139,7 +139,7 @@ impl<'a> ClusterProxies<'a> {
             .map(|edge| format!("; {} announces {}", edge.announcer.as_deref().unwrap_or("no host"), edge.address))
             .collect();
         let down =
-            first_names(proxy.hosts.iter().filter(|host| host.state != ProxyRun::Running).map(|host| &host.name));
+            first_names(proxy.hosts.iter().filter(|host| host.state != ProxyRunState::Running).map(|host| &host.name));
         let down = if down.is_empty() { down } else { format!(", and not on {down}") };
         format!("{} runs here{down}{public}", proxy.name)
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use overlay_control::api::{Export, MembershipResponse, Response, SecretText};
+use overlay_control::api::{AuthorityExport, MembershipResponse, Response, SecretText};
 use overlay_control::{ApiError, Code, first_names};
 use overlay_routing::gossip::Authority;
 use overlay_routing::membership::{CaKey, Issuer, KdfCost};
@@ -51,7 +51,7 @@ impl IssuerTask {
         let file = self.commit(pending).await?;
         self.events.info("authority-exported", None, "its key and half of what is left of the pool went into a file");
         let (file, room) = (SecretText::new(STANDARD.encode(file)), self.issuer()?.room());
-        Ok(Response::Membership(MembershipResponse::Export(Export { file, room })))
+        Ok(Response::Membership(MembershipResponse::Export(AuthorityExport { file, room })))
     }
 
     pub(super) async fn import(&mut self, file: Vec<u8>, passphrase: SecretText) -> Result<Response, ApiError> {

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use overlay_control::api::{
-    CertifiedNode, Contact, Ledger, LedgerNode, Lending, NodeMembershipRequest, NodeMembershipResponse, SecretText,
+    CertifiedNode, IssuerStateLoan, LedgerInfo, LedgerNode, MemberContact, NodeMembershipRequest,
+    NodeMembershipResponse, SecretText,
 };
 use overlay_control::{ApiError, Code};
 use overlay_routing::membership::{Gateways, Issuer, Quota, ca_id};
@@ -128,7 +129,7 @@ impl IssuerTask {
         self.issuer.as_ref().filter(|_| self.lent_state.loan.is_some()).ok_or_else(not_lent)
     }
 
-    async fn borrow_state(&mut self, lending: &Lending) -> Result<NodeMembershipResponse, ApiError> {
+    async fn borrow_state(&mut self, lending: &IssuerStateLoan) -> Result<NodeMembershipResponse, ApiError> {
         let config = self.settings.config.load_full();
         let own = self.member_state.certificate().filter(issuer_state::is_node);
         let own = own.ok_or_else(|| issuer_state::foreign(&config.overlay.cluster))?;
@@ -165,13 +166,13 @@ impl IssuerTask {
         Ok(NodeMembershipResponse::Lent)
     }
 
-    fn ledger(&self) -> Result<Ledger, ApiError> {
+    fn ledger(&self) -> Result<LedgerInfo, ApiError> {
         let issuer = self.lent()?;
         let entry = |(host, signed): (HostId, &SignedCertificate)| {
             let is_gateway = signed.certificate.labels.contains_key(GATEWAY_LABEL);
             Some(LedgerNode { host, node: issuer_state::node_info(signed, &issuer.settings().pool)?, is_gateway })
         };
-        Ok(Ledger {
+        Ok(LedgerInfo {
             issuer: self.host_info.id,
             authorities: issuer.trusted().iter().map(|key| ca_id(key).to_string()).collect(),
             nodes: issuer.nodes().filter_map(entry).collect(),
@@ -188,7 +189,7 @@ impl IssuerTask {
         if present.is_some_and(|(known, signed)| Some(known) == host && issuer_state::is_current(issuer, signed, node))
         {
             let own = self.member_state.certificate().ok_or_else(not_lent)?;
-            return Ok(NodeMembershipResponse::Member(Contact {
+            return Ok(NodeMembershipResponse::Member(MemberContact {
                 certificate: STANDARD.encode(own.to_bytes()),
                 endpoints,
             }));

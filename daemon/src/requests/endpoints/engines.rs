@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use overlay_control::api::{EngineReport, Omission, Problem, Response, StoppedContainer, short_id};
+use overlay_control::api::{EngineReport, OmittedPart, Problem, Response, StoppedContainer, short_id};
 use overlay_control::{ApiError, ProblemCode, first_names};
 use overlay_plumbing::PlumbingHandle;
 use overlay_plumbing::attachment::LocalAttachments;
@@ -27,7 +27,7 @@ const MAX_DOCKER_PROBLEMS: usize = 16;
 const DOCKER_SILENCE: Duration = Duration::from_secs(12);
 
 /// The reasons for omissions, by the number of the endpoint's lease.
-type OmissionsByLease = BTreeMap<u64, BTreeMap<Omission, String>>;
+type OmissionsByLease = BTreeMap<u64, BTreeMap<OmittedPart, String>>;
 
 /// Takes the reports of plugins.
 #[derive(Debug)]
@@ -84,7 +84,7 @@ impl EngineRequests {
         Ok(done(true, Vec::new()))
     }
 
-    async fn omit(&self, endpoint: &str, omission: Omission, why: &str) -> Result<(), ApiError> {
+    async fn omit(&self, endpoint: &str, omission: OmittedPart, why: &str) -> Result<(), ApiError> {
         let _guard = self.saving.lock().await;
         let attachments = self.plumbing.read(|plumber| plumber.residents()).await?;
         let attachment =
@@ -107,12 +107,12 @@ impl EngineRequests {
         let attachments = self.plumbing.residents().borrow().clone();
         let awaited = self.plumbing.labels().borrow().awaited.clone();
         let omissions = self.omissions.lock();
-        let mut by_kind: BTreeMap<Omission, Vec<(&str, &str)>> = BTreeMap::new();
+        let mut by_kind: BTreeMap<OmittedPart, Vec<(&str, &str)>> = BTreeMap::new();
         for (endpoint, attachment) in attachments.iter() {
             let name = attachment.names.get(1).unwrap_or(endpoint);
             let is_awaited = attachment.addresses.iter().any(|address| awaited.contains(address));
             for (omission, why) in omissions.get(&attachment.lease).into_iter().flatten() {
-                if *omission != Omission::UnknownLabels || is_awaited {
+                if *omission != OmittedPart::UnknownLabels || is_awaited {
                     by_kind.entry(*omission).or_default().push((name, why));
                 }
             }
@@ -158,32 +158,32 @@ fn cut(text: &str) -> String {
     text.chars().take(MAX_TEXT_CHARS).collect()
 }
 
-fn omitted(omission: Omission, containers: &[(&str, &str)]) -> Option<Problem> {
+fn omitted(omission: OmittedPart, containers: &[(&str, &str)]) -> Option<Problem> {
     let (first, why) = containers.first()?;
     let names = first_names(containers.iter().map(|(name, _)| *name));
     let (code, what, next) = match omission {
-        Omission::UnknownLabels => (
+        OmittedPart::UnknownLabels => (
             ProblemCode::LabelsUnknown,
             format!("the labels of {names} are unknown, so packets that a rule must match by label are dropped"),
             "create the container again, as with `docker compose up --force-recreate`, or set its labels with \
              `overlayctl endpoint label`",
         ),
-        Omission::Labels => (
+        OmittedPart::Labels => (
             ProblemCode::LabelsLeftOut,
             format!("rules do not see some labels of {names}"),
             "create the container again without the labels that it does not need",
         ),
-        Omission::Names => (
+        OmittedPart::Names => (
             ProblemCode::NamesLeftOut,
             format!("the overlay's DNS does not have some names of {names}"),
             "if other hosts need such a name, add an alias of letters, digits and dashes",
         ),
-        Omission::Services => (
+        OmittedPart::Services => (
             ProblemCode::ServicesLeftOut,
             format!("some services of {names} are not registered, and get no site"),
             "correct the label, and create the container again",
         ),
-        Omission::Routes => (
+        OmittedPart::Routes => (
             ProblemCode::RoutesLeftOut,
             format!("{names} may reach distant parts of one network with its address in another"),
             "if those calls are refused, keep the container in one network, or give that network the highest gw-priority",

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use overlay_control::ApiError;
-use overlay_control::api::{AddressBook, AddressHold, Response};
+use overlay_control::api::{AddressHold, AddressInventory, Response};
 
 use crate::requests::done;
 use crate::requests::endpoints::EndpointRequests;
@@ -41,6 +41,6 @@ impl EndpointRequests {
     pub(crate) async fn address_list(&self) -> Result<Response, ApiError> {
         let book = self.plumbing.read(|plumber| plumber.address_book()).await.map_err(|error| refused(&error))?;
         let services = self.settings.config.load().services.cidr.clone();
-        Ok(Response::Addresses(AddressBook { services, ..book }))
+        Ok(Response::Addresses(AddressInventory { services, ..book }))
     }
 }

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Instant, UNIX_EPOCH};
 
 use blake2::{Blake2s256, Digest};
-use overlay_control::api::EdgePart;
+use overlay_control::api::LocalEdgeRole;
 use overlay_control::api::{ControlState, DataState};
 use overlay_dataplane::service::{CONNECT_BOUNDS_US, Frontend, FrontendState, ServiceTable};
 use overlay_director::PeerTable;
@@ -183,7 +183,7 @@ impl MetricsPage {
         let report = self.edge.report.load();
         for purpose in [Purpose::Public, Purpose::Egress] {
             let (name, all) = (purpose.to_string(), report.addresses.iter().filter(|it| it.purpose == purpose));
-            for part in EdgePart::ALL {
+            for part in LocalEdgeRole::ALL {
                 let count = all.clone().filter(|it| it.here == part).count();
                 page.count(Metric::EdgeAddresses, &[&name, part.name()], count as u64);
             }

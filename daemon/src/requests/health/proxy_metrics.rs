@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use overlay_control::api::{MeshFigure, MeshRun, SiteFigure, WAIT_BOUNDS_MS};
+use overlay_control::api::{MeshRunState, MeshStats, SiteStats, WAIT_BOUNDS_MS};
 use overlay_director::coordinator::ProxyKind;
 
 use crate::health::metrics::{Metric, MetricsSnapshot};
@@ -22,7 +22,7 @@ pub(crate) fn put(page: &mut MetricsSnapshot, state: &SiteState, coordinator: &S
     let coordinator = coordinator.read();
     let connections = coordinator.supervisor(ProxyKind::Sites).connections();
     let proxy = coordinator.site_proxy_state();
-    let metrics: Vec<SiteFigure> = coordinator.site_metrics().cloned().collect();
+    let metrics: Vec<SiteStats> = coordinator.site_metrics().cloned().collect();
     drop(coordinator);
 
     page.count(Metric::ProxyUp, &[], proxy.is_serving.into());
@@ -58,14 +58,14 @@ pub(crate) fn put(page: &mut MetricsSnapshot, state: &SiteState, coordinator: &S
 
 pub(crate) fn put_mesh(page: &mut MetricsSnapshot, state: &MeshState, coordinator: &SharedCoordinator) {
     let run = state.requirements.borrow().run;
-    if run == MeshRun::Unneeded {
+    if run == MeshRunState::Unneeded {
         return;
     }
 
     let connections = coordinator.read().supervisor(ProxyKind::Mesh).connections();
-    let metrics: Vec<SiteFigure> = coordinator.read().mesh_metrics().collect();
+    let metrics: Vec<SiteStats> = coordinator.read().mesh_metrics().collect();
 
-    page.count(Metric::MeshUp, &[], (run == MeshRun::Running).into());
+    page.count(Metric::MeshUp, &[], (run == MeshRunState::Running).into());
     page.count(Metric::MeshConnections, &[], connections.into());
     for pair in metrics {
         put_pair(page, &pair.into());
@@ -73,7 +73,7 @@ pub(crate) fn put_mesh(page: &mut MetricsSnapshot, state: &MeshState, coordinato
 }
 
 /// Pairs can be many, so a series begins with its first count.
-fn put_pair(page: &mut MetricsSnapshot, MeshFigure { side, client, counts }: &MeshFigure) {
+fn put_pair(page: &mut MetricsSnapshot, MeshStats { side, client, counts }: &MeshStats) {
     let (side, client, service) = (side.map_or("", |side| side.name()), &*plain(client), &*plain(&counts.service));
     let statuses = CLASSES.into_iter().zip(counts.statuses).map(|(class, count)| (Metric::MeshRequests, class, count));
     let by_label = [(Metric::MeshAnswers, &counts.reasons), (Metric::MeshEvents, &counts.events)];
@@ -88,7 +88,7 @@ fn put_pair(page: &mut MetricsSnapshot, MeshFigure { side, client, counts }: &Me
     }
 }
 
-fn put_waits(page: &mut MetricsSnapshot, metric: Metric, labels: &[&str], figure: &SiteFigure) {
+fn put_waits(page: &mut MetricsSnapshot, metric: Metric, labels: &[&str], figure: &SiteStats) {
     let bounds = WAIT_BOUNDS_MS.iter().map(|ms| *ms as f64 / 1e3).chain([f64::INFINITY]);
     page.histogram(metric, labels, figure.wait_us as f64 / 1e6, bounds.zip(figure.waits).collect());
 }
@@ -106,10 +106,10 @@ mod tests {
 
     #[test]
     fn pair_has_only_the_series_that_have_counted_and_keeps_its_namespaces() {
-        let mut counts = SiteFigure { service: "shop/api".into(), statuses: [0, 7, 0, 0, 0], ..SiteFigure::default() };
+        let mut counts = SiteStats { service: "shop/api".into(), statuses: [0, 7, 0, 0, 0], ..SiteStats::default() };
         counts.events.extend([("audited".into(), 2), ("retry".into(), 0)]);
         let mut page = MetricsSnapshot::default();
-        put_pair(&mut page, &MeshFigure { side: Some(Side::Server), client: "shop/\"web".into(), counts });
+        put_pair(&mut page, &MeshStats { side: Some(Side::Server), client: "shop/\"web".into(), counts });
         let text = page.text().unwrap();
         let series: Vec<&str> = text.lines().filter(|line| line.starts_with("overlay_mesh")).collect();
         let pair = r#"side="server",client="shop/?web",service="shop/api""#;

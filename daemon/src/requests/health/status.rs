@@ -10,10 +10,11 @@ use overlay_config::{MembershipMode, PublicKey};
 use overlay_control::ProblemCode;
 use overlay_control::Timestamp;
 use overlay_control::api::{
-    DataState, FlowUse, Health, HostInfo, Problem, Response, SiteList, Status, Validity, VersionInfo,
+    CertificateValidity, DataState, FlowTableUsage, HostInfo, OverallHealth, Problem, Response, SiteList, Status,
+    VersionInfo,
 };
 use overlay_control::frame::PROTOCOL_VERSION;
-use overlay_control::problem_codes::Scope;
+use overlay_control::problem_codes::ProblemScope;
 use overlay_dataplane::Counters;
 use overlay_definitions::{older, trial};
 use overlay_director::PeerTable;
@@ -171,7 +172,7 @@ impl StatusReport {
         }
         let own = self.member_requests.certificates().into_iter().find(|certificate| certificate.own);
         problems.extend(own.as_ref().and_then(|own| expiring(own.from, own.expires, unix_ms())));
-        if own.is_some_and(|own| own.validity() == Some(Validity::Expired)) {
+        if own.is_some_and(|own| own.validity() == Some(CertificateValidity::Expired)) {
             problems.push(Problem {
                 code: ProblemCode::CertificateExpired.into(),
                 what: "this host's certificate has expired".to_owned(),
@@ -280,14 +281,14 @@ impl StatusReport {
         let expected: Vec<_> = peers.iter().filter(|peer| !peer.id.is_some_and(has_ended)).collect();
         let down = expected.iter().filter(|peer| peer.data == DataState::Down).count();
         let health = if !expected.is_empty() && down == expected.len() {
-            Health::Unhealthy
+            OverallHealth::Unhealthy
         } else if down > 0
             || problems.iter().any(|problem| !problem.is_warning())
             || peers.iter().any(|peer| !peer.problems.is_empty())
         {
-            Health::Degraded
+            OverallHealth::Degraded
         } else {
-            Health::Healthy
+            OverallHealth::Healthy
         };
         let (endpoints, obstacle) =
             plumbing.and_then(Result::ok).unwrap_or_else(|| (self.plumbing.residents().borrow().len(), None));
@@ -319,7 +320,7 @@ impl StatusReport {
                 encapsulation: config.overlay.encapsulation,
                 endpoints: endpoints as u32,
             },
-            flows: FlowUse {
+            flows: FlowTableUsage {
                 count: self.packet_path.conntrack.len() as u64,
                 limit: u64::from(config.limits.conntrack_entries),
             },
@@ -343,7 +344,7 @@ impl StatusReport {
         });
         let all = plumbing.chain(self.host_problems()).chain(self.state_problems()).chain(self.engines.problems());
         let is_fallback =
-            |it: &Problem| ProblemCode::from_name(&it.code).is_some_and(|it| it.scope() == Scope::Fallback);
+            |it: &Problem| ProblemCode::from_name(&it.code).is_some_and(|it| it.scope() == ProblemScope::Fallback);
         let all = all.chain(indirect_paths::fallbacks(&self.gossip_view, &self.settings.config.load()));
         let all = all.chain(cipher::fallback(&self.gossip_view, &self.packet_path, &self.settings.config.load()));
         all.chain(fallbacks::all(&self.packet_path)).partition(|problem| !is_fallback(problem))

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use overlay_control::api::{DryRunEffect, DryRunRequest, DryRunResult, Response, TriedFlow};
+use overlay_control::api::{DryRunEffect, DryRunFlow, DryRunRequest, DryRunResult, Response};
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::history::{Effect, Finding, Recollection, WINDOW, describe_traffic, try_policies};
 use overlay_wire::kubernetes::policy::PolicyTables;
@@ -42,7 +42,7 @@ pub(crate) async fn run(
 fn judge(tables: &PolicyTables, request: DryRunRequest, recollection: Recollection) -> DryRunResult {
     let Recollection { watched, flows, missed } = recollection;
     let dry_run = try_policies(tables, request.policies, request.nodes, flows);
-    let (mut listed, mut not_listed) = (BTreeMap::<_, TriedFlow>::new(), 0);
+    let (mut listed, mut not_listed) = (BTreeMap::<_, DryRunFlow>::new(), 0);
     for finding in dry_run.findings {
         let (connections, flow) = (finding.flow.connections, tried_flow(finding));
         let key = (flow.effect, [&flow.from, &flow.to, &flow.port, &flow.why].map(String::clone));
@@ -69,8 +69,8 @@ fn judge(tables: &PolicyTables, request: DryRunRequest, recollection: Recollecti
     }
 }
 
-fn tried_flow(Finding { flow, effect, why }: Finding) -> TriedFlow {
-    TriedFlow {
+fn tried_flow(Finding { flow, effect, why }: Finding) -> DryRunFlow {
+    DryRunFlow {
         effect: match effect {
             Effect::Forbidden => DryRunEffect::Forbidden,
             Effect::Allowed => DryRunEffect::Allowed,

@@ -3,7 +3,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use overlay_control::api::{
-    Contact, NodeMembership, NodeMembershipRequest, NodeMembershipResponse, NodeMembershipStatus, Response,
+    MemberContact, NodeMembership, NodeMembershipRequest, NodeMembershipResponse, NodeMembershipStatus, Response,
 };
 use overlay_control::{ApiError, Code};
 use overlay_routing::gossip::Introduction;
@@ -74,7 +74,10 @@ impl MembershipRequests {
     }
 
     /// Gossip checks the certificate's signature.
-    async fn introduce(&self, Contact { certificate, endpoints }: Contact) -> Result<NodeMembershipResponse, ApiError> {
+    async fn introduce(
+        &self,
+        MemberContact { certificate, endpoints }: MemberContact,
+    ) -> Result<NodeMembershipResponse, ApiError> {
         let certificate = STANDARD.decode(certificate).ok().and_then(|bytes| SignedCertificate::decode(&bytes).ok());
         let certificate = certificate.ok_or_else(|| {
             let next = "use the same image for the issuer and the nodes";

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use overlay_control::api::{CertificateInfo, Problem, Promotion, Response};
+use overlay_control::api::{CertificateInfo, Problem, PromotionKind, Response};
 use overlay_control::{ApiError, Code, ProblemCode};
 use overlay_routing::gossip::MemberView;
 use overlay_wire::HostId;
@@ -24,7 +24,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(250);
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl MembershipRequests {
-    pub(super) async fn promote(&self, name: &str, promotion: Promotion) -> Result<Response, ApiError> {
+    pub(super) async fn promote(&self, name: &str, promotion: PromotionKind) -> Result<Response, ApiError> {
         let _guard = self.member_state.rights_change.lock().await;
         let (host, held) = self.member_to_change(name).await?;
         if held.is_name_withheld() {
@@ -35,15 +35,16 @@ impl MembershipRequests {
 
         let name = &held.name;
         let (rights, outcome) = match promotion {
-            Promotion::Issuer => (Rights::ISSUER | Rights::POLICY, "is an issuer, and can change the cluster"),
-            Promotion::PolicyOnly => (Rights::POLICY, "has the `policy` permission"),
+            PromotionKind::Issuer => (Rights::ISSUER | Rights::POLICY, "is an issuer, and can change the cluster"),
+            PromotionKind::PolicyOnly => (Rights::POLICY, "has the `policy` permission"),
         };
         let mut notes = vec![format!("{name} {outcome}")];
-        if held.rights.contains(rights) && (promotion == Promotion::PolicyOnly || !self.has_other_key(host).await?) {
+        if held.rights.contains(rights) && (promotion == PromotionKind::PolicyOnly || !self.has_other_key(host).await?)
+        {
             return Ok(done(false, notes));
         }
 
-        if promotion == Promotion::Issuer {
+        if promotion == PromotionKind::Issuer {
             self.send_authority(host, name).await?;
             let capacity = self.member_state.issuer.load().as_ref().map_or(0, |issuer| issuer.capacity);
             notes.push(format!("it got up to half of the free subnets; this host can admit {capacity} more hosts"));

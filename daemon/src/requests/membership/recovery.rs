@@ -6,7 +6,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use overlay_control::api::{
-    MembershipResponse, RecoverRequest, RecoveredAuthority, Recovery, RecoveryHost, RecoveryKeyInfo, Response,
+    MembershipResponse, RecoverRequest, RecoveredAuthority, RecoveryHost, RecoveryKeyInfo, RecoveryReport, Response,
 };
 use overlay_control::{ApiError, Code, Timestamp, first_names};
 use overlay_director::revocation::Reason;
@@ -121,7 +121,7 @@ impl MembershipRequests {
                 first_names(older)
             ));
         }
-        Ok(Response::Membership(MembershipResponse::Recovery(Recovery { hosts, notes })))
+        Ok(Response::Membership(MembershipResponse::Recovery(RecoveryReport { hosts, notes })))
     }
 
     fn check_recoverable(&self) -> Result<(), ApiError> {

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use overlay_config::MembershipMode;
 use overlay_control::ProblemCode;
 use overlay_control::api::{
-    Base, ChangeSet, ChangeSource, ClusterPolicyStatus, DefinitionChange, PolicyHost, PolicyHostState, PolicyRequest,
-    PolicyRevision, PolicyStage, PolicyTexts, PolicyWritten, Problem, Response, ShadowPolicy,
+    BaseVersion, ChangeSet, ChangeSource, ClusterPolicyStatus, DefinitionChange, PolicyHost, PolicyHostState,
+    PolicyRequest, PolicyRevision, PolicyStage, PolicyTexts, Problem, PublishedRevision, Response, ShadowPolicy,
 };
 use overlay_control::{ApiError, Code, first_names};
 use overlay_definitions::older;
@@ -157,7 +157,7 @@ impl ClusterPolicyRequests {
         self.check_right()?;
 
         let changes = ChangeSet {
-            changes: vec![DefinitionChange { key: stored::key(), base: Base::Any, text: Some(text) }],
+            changes: vec![DefinitionChange { key: stored::key(), base: BaseVersion::Any, text: Some(text) }],
             trial_ms: confirm_s.map(|seconds| u64::from(seconds) * 1000),
             source: ChangeSource::Command,
         };
@@ -197,7 +197,7 @@ impl ClusterPolicyRequests {
         let policy = committed.entries.first().map(|entry| stored::read(entry));
         let policy = policy.or_else(|| stored::current(&self.writer.current()));
         let (revision, hash) = policy.map(|policy| (policy.revision, hex(&policy.hash))).unwrap_or_default();
-        Ok(Response::PolicyWritten(PolicyWritten { revision, hash, notes, trial }))
+        Ok(Response::PolicyWritten(PublishedRevision { revision, hash, notes, trial }))
     }
 
     /// Returns the warnings about a proposal's rules.

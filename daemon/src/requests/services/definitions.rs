@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use overlay_control::api::{Base, ChangeSet, DefinitionChange, Done, Response};
+use overlay_control::api::{BaseVersion, ChangeSet, DefinitionChange, Done, Response};
 use overlay_control::{ApiError, first_names};
 use overlay_director::definitions::{Proposal, Review, no_right};
 use overlay_director::{StoredText as _, configured_services, exported_services, is_configured, review_services};
@@ -30,8 +30,11 @@ pub(crate) struct ServiceDefinitions {
 impl ServiceDefinitions {
     /// Defines a service. The response reports a change even if the definition was the same.
     pub(super) async fn define(&self, name: &str, definition: &Definition) -> Result<Response, ApiError> {
-        let change =
-            DefinitionChange { key: Key::new(Kind::SERVICE, name), base: Base::Any, text: Some(definition.to_text()) };
+        let change = DefinitionChange {
+            key: Key::new(Kind::SERVICE, name),
+            base: BaseVersion::Any,
+            text: Some(definition.to_text()),
+        };
         Ok(done(true, self.write(vec![change]).await?.notes))
     }
 
@@ -43,7 +46,7 @@ impl ServiceDefinitions {
 
         // The writer first fetches any versions that this host lacks.
         if is_known || self.writer.has_right() {
-            let removals = keys.map(|key| DefinitionChange { key, base: Base::Any, text: None });
+            let removals = keys.map(|key| DefinitionChange { key, base: BaseVersion::Any, text: None });
             let answer = self.write(removals.into()).await?;
             if answer.changed {
                 return Ok(done(true, answer.notes));

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use overlay_control::ApiError;
 use overlay_control::api::{
-    Base, ChangeSet, ChangeSource, DefinitionChange, Done, EdgeAddress, EdgePart, EdgeReport, EdgeRequest, Response,
+    BaseVersion, ChangeSet, ChangeSource, DefinitionChange, Done, EdgeAddress, EdgeReport, EdgeRequest, LocalEdgeRole,
+    Response,
 };
 use overlay_director::definitions::{Proposal, Review, no_right};
 use overlay_director::{EdgeReviewer, StoredText as _, edge_key};
@@ -77,7 +78,7 @@ impl EdgeRequests {
     /// Writes a definition or a removal. Only an actual change needs the permission.
     async fn write(&self, key: Key, text: Option<String>) -> Result<Done, ApiError> {
         let request =
-            ChangeSet { changes: vec![DefinitionChange { key, base: Base::Any, text }], ..ChangeSet::default() };
+            ChangeSet { changes: vec![DefinitionChange { key, base: BaseVersion::Any, text }], ..ChangeSet::default() };
         if self.writer.has_right() {
             return self.writer.write(&[self], request).await?.into_done();
         }
@@ -103,7 +104,7 @@ impl EdgeRequests {
 
     /// Waits until the addresses are announced or blocked, and says what has become of each.
     async fn await_election(&self, addresses: &[IpAddr]) -> Vec<String> {
-        let is_decided = |address: &EdgeAddress| address.announcer.is_some() || address.here == EdgePart::Blocked;
+        let is_decided = |address: &EdgeAddress| address.announcer.is_some() || address.here == LocalEdgeRole::Blocked;
         let elected = async {
             while !self.reported(addresses).iter().all(is_decided) {
                 tokio::time::sleep(LOOK_EVERY).await;

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use overlay_control::api::{MeshProxyRequest, MeshRequest, MeshRun, MeshTables, MeshUpdate, Response, TicketInfo};
+use overlay_control::api::{MeshProxyRequest, MeshRequest, MeshRunState, MeshTables, MeshUpdate, Response, TicketInfo};
 use overlay_control::{ApiError, Code};
 use overlay_wire::mesh::Side;
 
@@ -54,7 +54,7 @@ impl MeshRequests {
 
     /// Refuses on a host that needs no proxy.
     fn check_proxy(&self) -> Result<(), ApiError> {
-        if self.mesh.requirements.borrow().run != MeshRun::Unneeded {
+        if self.mesh.requirements.borrow().run != MeshRunState::Unneeded {
             return Ok(());
         }
 

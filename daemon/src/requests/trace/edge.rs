@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use overlay_control::api::{EdgeAddress, EdgePart, TraceOutcome, TraceStep};
+use overlay_control::api::{EdgeAddress, LocalEdgeRole, TraceOutcome, TraceStep};
 use overlay_dataplane::egress::Gateway;
 use overlay_dataplane::service::Clients;
 use overlay_dataplane::{Route, Tables};
@@ -59,7 +59,7 @@ impl PacketTracer {
         };
         let text = format!("{address} is the public address of {name}; {announcer} announces it");
         arrival.steps.push(step("edge", TraceOutcome::Pass, text, None));
-        if *here != EdgePart::Announcing {
+        if *here != LocalEdgeRole::Announcing {
             arrival.missing =
                 Some(format!("the packet arrives at {announcer}; run `overlayctl trace` there for the rest"));
             return Some(arrival);

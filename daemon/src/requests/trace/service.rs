@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
-use overlay_control::api::{Candidate, TraceOutcome, TraceStep};
+use overlay_control::api::{BalancerCandidate, TraceOutcome, TraceStep};
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::service::{Backend, Clients, Frontend, NatContext};
 use overlay_plumbing::tables::external_ports::Destination;
@@ -134,10 +134,10 @@ impl PacketTracer {
         // A public address leads where the service's own address of that family does.
         let is_alike = |other: SocketAddr| (other.port(), other.is_ipv4()) == (vip.port(), vip.is_ipv4());
         let choice = choices.into_iter().find(|choice| is_alike(choice.vip));
-        let usable = |candidate: &&Candidate| candidate.share > 0 && candidate.note.is_empty();
+        let usable = |candidate: &&BalancerCandidate| candidate.share > 0 && candidate.note.is_empty();
         let found = choice.as_ref().and_then(|choice| {
             let client = SocketAddr::new(packet.src, packet.src_port);
-            let may_reach = |candidate: &&Candidate| {
+            let may_reach = |candidate: &&BalancerCandidate| {
                 self.with_context(|context| context.may_reach(frontend, client, candidate.address))
             };
             let reaches_any = choice.candidates.iter().any(|candidate| may_reach(&candidate));

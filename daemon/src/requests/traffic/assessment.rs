@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use overlay_control::api::{Assessed, ExposureChange, Response};
+use overlay_control::api::{AssessedResponse, ExposureChange, Response};
 use overlay_control::{ApiError, Code};
 use overlay_director::exposure::{self, Candidate, ExposureContext};
 use overlay_routing::definitions::Definitions;
@@ -119,7 +119,7 @@ impl ExposureAssessor {
             exposure.closed.extend(change.closed);
             exposure.doubts.extend(change.doubts);
         }
-        Ok(Response::Assessed(Box::new(Assessed { response, exposure })))
+        Ok(Response::Assessed(Box::new(AssessedResponse { response, exposure })))
     }
 
     async fn survey(

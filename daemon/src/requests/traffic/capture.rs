@@ -7,7 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use overlay_control::api::{CaptureRequest, CaptureVerdict, Captured, CapturedPacket, MAX_SNAPLEN};
+use overlay_control::api::{CaptureBatch, CaptureRequest, CaptureVerdict, CapturedPacket, MAX_SNAPLEN};
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::capture::Filter;
 use overlay_dataplane::policy::DecidedBy;
@@ -158,7 +158,7 @@ impl CaptureSession {
 }
 
 impl CaptureBatches for CaptureSession {
-    async fn next(&mut self) -> Captured {
+    async fn next(&mut self) -> CaptureBatch {
         self.capture.tap.arrived().await;
         tokio::time::sleep(GATHER).await;
         self.containers.refresh(&mut self.container_index).await;
@@ -169,7 +169,7 @@ impl CaptureBatches for CaptureSession {
             .iter()
             .map(|packet| shown(&self.packet_path.shared, &self.index, &self.container_index, packet))
             .collect();
-        Captured { packets, lost }
+        CaptureBatch { packets, lost }
     }
 }
 

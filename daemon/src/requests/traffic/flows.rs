@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use overlay_control::ApiError;
-use overlay_control::api::{Flow, FlowSelector as RequestedSelector, Response};
+use overlay_control::api::{FlowInfo, FlowSelector as RequestedSelector, Response};
 use overlay_dataplane::{FlowSelector, FlowSnapshot};
 use overlay_wire::packet::protocol;
 
@@ -64,14 +64,14 @@ impl FlowRequests {
 /// The most flows listed per request, which keeps the answer far below the reply size limit.
 const MAX_LISTED: usize = 2000;
 
-fn shown(flow: &FlowSnapshot, peer: Option<String>, index: &NameIndex, containers: &ContainerIndex) -> Flow {
+fn shown(flow: &FlowSnapshot, peer: Option<String>, index: &NameIndex, containers: &ContainerIndex) -> FlowInfo {
     let tuple = &flow.tuple;
     let has_ports = protocol::has_ports(tuple.protocol);
     let end = |address: IpAddr, port: u16| {
         if has_ports { SocketAddr::new(address, port).to_string() } else { address.to_string() }
     };
     let names = index.names(tuple);
-    Flow {
+    FlowInfo {
         protocol: match tuple.protocol {
             protocol::ICMP => "icmp".to_owned(),
             protocol::ICMPV6 => "icmpv6".to_owned(),

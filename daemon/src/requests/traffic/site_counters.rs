@@ -2,14 +2,14 @@
 
 use std::cmp::Reverse;
 
-use overlay_control::api::SiteFigure;
+use overlay_control::api::SiteStats;
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct SiteCounters {
     /// The Unix time of the reading by its host's clock, so that delays and caches do not distort rates.
     pub(crate) at_ms: u64,
-    pub(crate) figures: Vec<SiteFigure>,
+    pub(crate) figures: Vec<SiteStats>,
     /// The number of counters that were left out.
     pub(crate) more: usize,
 }
@@ -35,7 +35,7 @@ mod tests {
 
     #[test]
     fn truncated_reading_keeps_the_busiest_and_counts_the_rest() {
-        let figure = |requests| SiteFigure { statuses: [0, requests, 0, 0, 0], ..SiteFigure::default() };
+        let figure = |requests| SiteStats { statuses: [0, requests, 0, 0, 0], ..SiteStats::default() };
         let mut counters = SiteCounters { at_ms: 0, figures: [1, 9, 5].map(figure).into(), more: 0 };
         let busiest = [9, 5].map(figure);
 

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt as _;
-use overlay_control::api::{FlowGap, WatchCursor, WatchRequest, Watched, WatchedHosts};
+use overlay_control::api::{FlowGap, WatchBatch, WatchCursor, WatchRequest, WatchedHosts};
 use overlay_control::{ApiError, Code};
 
 use crate::flow_watch::{PageRequest, WatchPage};
@@ -36,13 +36,13 @@ fn longest_waiting_first(mut names: Vec<&str>, cursors: &[(String, WatchCursor)]
     names.into_iter().map(str::to_owned).collect()
 }
 
-pub(crate) async fn round(queries: &MemberQueries, own: &str, request: WatchRequest) -> Result<Watched, ApiError> {
+pub(crate) async fn round(queries: &MemberQueries, own: &str, request: WatchRequest) -> Result<WatchBatch, ApiError> {
     if serde_json::to_vec(&request.filter).is_ok_and(|text| text.len() > MAX_FILTER_BYTES) {
         let why = format!("it may have {MAX_FILTER_BYTES} bytes");
         return Err(ApiError::new(Code::Invalid, "the filter is too long", why, "give fewer names, or end one in `*`"));
     }
     let cursors: HashMap<&str, WatchCursor> = request.cursors.iter().map(|(name, it)| (name.as_str(), *it)).collect();
-    let (view, mut watched) = (queries.gossip_view.view.load_full(), Watched::default());
+    let (view, mut watched) = (queries.gossip_view.view.load_full(), WatchBatch::default());
     let members: HashMap<&str, _> = view.members.iter().map(|member| (member.name.as_str(), member)).collect();
     let mut names: Vec<&str> = match &request.hosts {
         WatchedHosts::Local => vec![own],

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use overlay_control::api::{Base, ChangeReport, ChangeSet, ChangeSource, DefinitionChange, Pruning};
+use overlay_control::api::{BaseVersion, ChangeReport, ChangeSet, ChangeSource, DefinitionChange, PruneRequest};
 use overlay_control::{ApiError, Code, first_names};
 use overlay_definitions::proposal::{Proposal, Review, base_of, check_pruning, no_right, refusal};
 use overlay_definitions::trial::{self, Decision, EndTrialRequest, OwnTrials, Verdict};
@@ -100,14 +100,14 @@ impl DefinitionWriter {
         areas: &[&dyn DefinitionArea],
         request: ChangeSet,
     ) -> Result<CommittedChange, ApiError> {
-        self.prune(areas, Pruning { changes: request, kinds: Some(Vec::new()), kept: Vec::new() }).await
+        self.prune(areas, PruneRequest { changes: request, kinds: Some(Vec::new()), kept: Vec::new() }).await
     }
 
     /// The same, unless the pruned kinds have definitions that the request's sender has not seen.
     pub(crate) async fn prune(
         &self,
         areas: &[&dyn DefinitionArea],
-        mut request: Pruning,
+        mut request: PruneRequest,
     ) -> Result<CommittedChange, ApiError> {
         let place = self.enter_queue().await?;
         // Most requests that have waited behind a change of the same definition end here, without asking the cluster.
@@ -355,7 +355,7 @@ fn may_stop_an_attack(entry: &Entry) -> bool {
 }
 
 /// Makes a pruning trial remove the definitions that only another trial has removed. Otherwise they would return when that one lapses.
-fn repeat_removals(areas: &[&dyn DefinitionArea], current: &Definitions, request: &mut Pruning) {
+fn repeat_removals(areas: &[&dyn DefinitionArea], current: &Definitions, request: &mut PruneRequest) {
     if request.changes.trial_ms.is_none() {
         return;
     }
@@ -368,7 +368,7 @@ fn repeat_removals(areas: &[&dyn DefinitionArea], current: &Definitions, request
             if !named.contains(entry.key()) && area.plain_text(entry, now_ms).is_none() {
                 request.changes.changes.push(DefinitionChange {
                     key: entry.key().clone(),
-                    base: Base::Any,
+                    base: BaseVersion::Any,
                     text: None,
                 });
             }
@@ -397,13 +397,15 @@ fn check_bases(areas: &[&dyn DefinitionArea], current: &Definitions, request: &C
 
         let entry = current.current(&change.key);
         let is_current = match change.base {
-            Base::Any => true,
+            BaseVersion::Any => true,
             // The changes of a file are made from the export.
-            Base::Absent if request.source == ChangeSource::File => {
+            BaseVersion::Absent if request.source == ChangeSource::File => {
                 entry.is_none_or(|entry| !area.is_exported(entry, unix_ms()))
             }
-            Base::Absent => entry.and_then(|entry| area.plain_text(entry, unix_ms())).is_none(),
-            Base::Version(_) | Base::Lapsed(_) => entry.is_some_and(|entry| base_of(entry, unix_ms()) == change.base),
+            BaseVersion::Absent => entry.and_then(|entry| area.plain_text(entry, unix_ms())).is_none(),
+            BaseVersion::Version(_) | BaseVersion::Lapsed(_) => {
+                entry.is_some_and(|entry| base_of(entry, unix_ms()) == change.base)
+            }
         };
         if !is_current {
             return Err(refusal(&EditError::Stale(change.key.clone())));

@@ -4,7 +4,8 @@ use std::sync::atomic::Ordering;
 
 use overlay_config::{Config, PublicKey};
 use overlay_control::api::{
-    Lending, NodeMembership, NodeMembershipRequest, NodeMembershipResponse, NodeMembershipStatus, Response, SecretText,
+    IssuerStateLoan, NodeMembership, NodeMembershipRequest, NodeMembershipResponse, NodeMembershipStatus, Response,
+    SecretText,
 };
 use overlay_control::{ApiError, Code};
 use overlay_plumbing::host_networks::HostNetworks;
@@ -89,7 +90,7 @@ impl StandbyHandler {
     }
 
     /// One step towards being the issuer. The certificate is used only once a lent state has it, and so the Secret too.
-    async fn certify_self(&self, lending: &Lending) -> Result<NodeMembershipResponse, ApiError> {
+    async fn certify_self(&self, lending: &IssuerStateLoan) -> Result<NodeMembershipResponse, ApiError> {
         let issuer = issuer_state::restore(&lending.state)?;
         match self.node_status() {
             NodeMembershipStatus::Standby => {}
@@ -160,7 +161,7 @@ fn knows_as_retired(saved: &SavedMembership, issuer: &Issuer) -> bool {
 }
 
 /// The membership of a node that the ledger has, with other nodes as its first peers.
-fn membership_from(issuer: &Issuer, host: HostId, lending: &Lending) -> Option<SavedMembership> {
+fn membership_from(issuer: &Issuer, host: HostId, lending: &IssuerStateLoan) -> Option<SavedMembership> {
     let (_, own) = issuer.nodes().find(|(known, _)| *known == host)?;
     let authorities = issuer.trusted().iter().map(|key| PublicKey(*key.as_bytes())).collect();
     let mut saved = SavedMembership::new(issuer.settings(), authorities, own);

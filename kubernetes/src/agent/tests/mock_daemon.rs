@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use overlay_control::api::{KubernetesRequest, KubernetesStatus, Problem};
 use overlay_control::frame::{
-    self, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, PROTOCOL_VERSION, Reply, ReplyFrame, RequestFrame,
+    self, ControlReply, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, PROTOCOL_VERSION, ReplyFrame, RequestFrame,
 };
 use overlay_control::{ApiError, Code, Request, Response};
 use overlay_wire::kubernetes::policy::PolicyTables;
@@ -77,8 +77,10 @@ async fn serve(mut stream: UnixStream, contents: Arc<Mutex<Contents>>) -> std::i
         stream.read_exact(&mut body).await?;
         let RequestFrame { request, .. } = frame::decode(&body).unwrap();
         let answer = contents.lock().answer(request);
-        let reply =
-            answer.map_or_else(|code| Reply::Error(ApiError::new(code, "", "", "")), |it| Reply::Ok(Box::new(it)));
+        let reply = answer.map_or_else(
+            |code| ControlReply::Error(ApiError::new(code, "", "", "")),
+            |it| ControlReply::Ok(Box::new(it)),
+        );
         stream
             .write_all(&frame::encode(&ReplyFrame { version: PROTOCOL_VERSION, reply }, MAX_REPLY_BYTES).unwrap())
             .await?;

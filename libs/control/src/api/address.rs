@@ -41,7 +41,7 @@ pub struct HeldAddress {
 
 /// The address ranges and the held addresses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AddressBook {
+pub struct AddressInventory {
     /// Prefixes of this host.
     pub own: Vec<Prefix>,
     /// Prefixes of the overlay as a whole.

@@ -1,6 +1,6 @@
 //! The answers whose fields stand directly in their variant of [`Response`](super::Response).
 
-use super::network::Flow;
+use super::network::FlowInfo;
 
 /// The outcome of a change.
 #[derive(Debug, Clone, PartialEq)]
@@ -15,7 +15,7 @@ pub struct Done {
 #[derive(Debug, Clone, PartialEq, serde::Serialize, serde::Deserialize)]
 pub struct Flows {
     /// The flows, at most as many as asked for.
-    pub flows: Vec<Flow>,
+    pub flows: Vec<FlowInfo>,
     /// Whether there are more.
     pub more: bool,
 }

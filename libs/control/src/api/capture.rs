@@ -64,7 +64,7 @@ pub struct CapturedPacket {
 
 /// Packets captured since the last ones.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Captured {
+pub struct CaptureBatch {
     /// The packets, in the order in which they were decided.
     pub packets: Vec<CapturedPacket>,
     /// Matching packets lost for lack of buffer space since the capture began.

@@ -42,7 +42,7 @@ impl ContainerMatch {
     pub fn find(endpoints: &[EndpointInfo], word: &str, domain: &str) -> Self {
         let containers = match endpoints.iter().find(|endpoint| endpoint.name == word) {
             Some(endpoint) => vec![vec![endpoint.clone()]],
-            None => Query::parse(word, domain).map(|query| query.containers(endpoints)).unwrap_or_default(),
+            None => ContainerQuery::parse(word, domain).map(|query| query.containers(endpoints)).unwrap_or_default(),
         };
         Self { word: word.to_owned(), containers }
     }
@@ -95,12 +95,12 @@ fn is_hexadecimal(word: &str) -> bool {
 }
 
 /// A parsed container name, in lower case.
-enum Query {
+enum ContainerQuery {
     Name { label: String, network: Option<String> },
     Address(IpAddr),
 }
 
-impl Query {
+impl ContainerQuery {
     /// Reads `NAME`, `NAME.ctr.DOMAIN`, `NAME.NETWORK.net.DOMAIN` or `HEX.addr.DOMAIN`.
     fn parse(word: &str, domain: &str) -> Option<Self> {
         let word = word.strip_suffix('.').unwrap_or(word).to_ascii_lowercase();

@@ -45,7 +45,7 @@ requests! {
         /// Makes all of these changes, or none.
         Write(request: ChangeSet) => changes: true; answer: ChangeReport,
         /// The same for changes that remove all that a file lacks. It fails with `STALE` if there is more to remove by now.
-        Prune(request: Pruning) => changes: true; answer: ChangeReport,
+        Prune(request: PruneRequest) => changes: true; answer: ChangeReport,
         /// The trials that are running.
         Trials => changes: false; answer: Vec<RunningTrial>,
         /// Keeps all changes on trial.
@@ -102,13 +102,13 @@ pub struct DefinitionInfo {
     /// Its text.
     pub text: String,
     /// The base for a change of it.
-    pub base: Base,
+    pub base: BaseVersion,
 }
 
 /// The state of a definition that a change was made from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Base {
+pub enum BaseVersion {
     /// The change replaces whatever is active.
     Any,
     /// There was no such definition.
@@ -132,7 +132,7 @@ pub struct ChangeSet {
 
 /// Changes after which some kinds have only the definitions that the sender knows of.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Pruning {
+pub struct PruneRequest {
     /// The changes, including the removals.
     pub changes: ChangeSet,
     /// The kinds; `None` for all.
@@ -172,7 +172,7 @@ pub struct DefinitionChange {
     /// Its kind and name.
     pub key: Key,
     /// The state that the change was made from.
-    pub base: Base,
+    pub base: BaseVersion,
     /// The text; `None` for a removal.
     pub text: Option<String>,
 }

@@ -28,7 +28,7 @@ pub struct DryRunResult {
     /// How far back the history reaches; an hour at most.
     pub watched_seconds: u64,
     /// The flows that are affected. A flow between two nodes is in the answers of both.
-    pub flows: Vec<TriedFlow>,
+    pub flows: Vec<DryRunFlow>,
     /// Flows whose outcome is unchanged.
     pub unchanged: u64,
     /// Flows that the overlay's own rules decide, whatever the policies say.
@@ -53,7 +53,7 @@ pub enum DryRunEffect {
 
 /// Connections between two workloads that a change affects alike.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TriedFlow {
+pub struct DryRunFlow {
     /// The effect on them.
     pub effect: DryRunEffect,
     /// `NAMESPACE/POD`, a pattern such as `shop/web-*` for the pods of a controller, or an address.

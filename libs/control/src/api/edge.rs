@@ -35,7 +35,7 @@ requests! {
 /// This host's part in an edge address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum EdgePart {
+pub enum LocalEdgeRole {
     /// It announces the address.
     Announcing,
     /// It would take the address over.
@@ -46,7 +46,7 @@ pub enum EdgePart {
     NotACandidate,
 }
 
-impl EdgePart {
+impl LocalEdgeRole {
     /// All four.
     pub const ALL: [Self; 4] = [Self::Announcing, Self::Standby, Self::Blocked, Self::NotACandidate];
 
@@ -76,7 +76,7 @@ pub struct EdgeAddress {
     /// The first hosts that would take it over, in their order.
     pub standbys: Vec<String>,
     /// This host's part.
-    pub here: EdgePart,
+    pub here: LocalEdgeRole,
     /// Why nobody announces it, or else why this host is not a candidate, or else this host's interface for it.
     pub note: String,
 }

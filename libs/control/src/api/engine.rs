@@ -13,7 +13,7 @@ pub enum EngineReport {
         /// The endpoint's name.
         endpoint: String,
         /// The omitted part.
-        omission: Omission,
+        omission: OmittedPart,
         /// The omitted items and the reasons.
         why: String,
     },
@@ -26,7 +26,7 @@ pub enum EngineReport {
 /// The parts of a container's configuration that a plugin can omit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Omission {
+pub enum OmittedPart {
     /// All its labels, because they cannot be distinguished from its image's.
     UnknownLabels,
     /// Labels that do not fit, or that contradict each other.

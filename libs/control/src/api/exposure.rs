@@ -20,18 +20,18 @@ requests! {
     #[serde(rename_all = "snake_case")]
     pub enum ExposureRequest, mod calls {
         /// Every entry point of the cluster.
-        List => changes: false; answer: Exposure,
+        List => changes: false; answer: ExposureReport,
         /// Everything that one source can reach.
         Reach {
             /// A container, pod, project, device or address.
             from: String,
-        } => changes: false; answer: Exposure,
+        } => changes: false; answer: ExposureReport,
     }
 }
 
 /// A list of entry points, and how far it can be trusted.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Exposure {
+pub struct ExposureReport {
     /// The entry points, the most open first.
     pub ways: Vec<EntryPoint>,
     /// The hosts whose entry points are missing.

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::error::Problem;
-use super::proxy::{PoolInstance, RequestLine, SiteFigure, UpstreamFailure};
+use super::proxy::{PoolInstance, RequestLine, SiteStats, UpstreamFailure};
 
 /// The name in the controller's certificate, and the audience of the proxies' tokens.
 pub const GATEWAY_CONTROLLER: &str = "overlay-gateway";
@@ -34,7 +34,7 @@ pub struct GatewayProxyReport {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub failures: Vec<UpstreamFailure>,
     /// The growth of its counters, while somebody watches them.
-    pub figures: Vec<SiteFigure>,
+    pub figures: Vec<SiteStats>,
     /// The requests for a tap.
     pub lines: Vec<RequestLine>,
     /// The number of those that it had no room for.

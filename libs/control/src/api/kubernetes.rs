@@ -136,13 +136,13 @@ pub struct NetworkPolicyStatus {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceTraffic {
     /// Traffic from pods to ClusterIPs.
-    pub pods: Handler,
+    pub pods: TrafficHandler,
     /// Traffic from the node itself and its hostNetwork pods.
-    pub node: Handler,
+    pub node: TrafficHandler,
     /// Traffic that arrives for NodePorts, `externalIPs` and load balancer addresses.
-    pub outside: Handler,
+    pub outside: TrafficHandler,
     /// The health checks of load balancers.
-    pub health_checks: Handler,
+    pub health_checks: TrafficHandler,
     /// Absent if kube-proxy neither runs nor has rules in the kernel.
     pub kube_proxy: Option<KubeProxy>,
 }
@@ -150,7 +150,7 @@ pub struct ServiceTraffic {
 /// A program that handles traffic for Services.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Handler {
+pub enum TrafficHandler {
     /// The overlay.
     Overlayd,
     /// kube-proxy, or the rules that it has left.

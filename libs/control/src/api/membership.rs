@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::ApiError;
 use super::answer::Done;
 use super::node_membership::{NodeMembershipRequest, NodeMembershipResponse};
-use super::recovery::{RecoverRequest, Recovery, RecoveryKeyInfo};
+use super::recovery::{RecoverRequest, RecoveryKeyInfo, RecoveryReport};
 use super::request_table::requests;
 use super::secret::SecretText;
 use crate::codes::Code;
@@ -57,7 +57,7 @@ pub struct RestoreRequest {
 /// The rights that a promoted member gets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Promotion {
+pub enum PromotionKind {
     /// The `policy` permission, and the authority's key.
     Issuer,
     /// The `policy` permission alone.
@@ -87,16 +87,16 @@ requests! {
     #[serde(rename_all = "snake_case")]
     pub enum MembershipRequest, mod calls {
         /// Creates a cluster with this host as its first issuer.
-        Init(request: InitRequest) => changes: true; answer: Joined,
+        Init(request: InitRequest) => changes: true; answer: NewMembership,
         /// Creates a lost cluster again, with this host as its first issuer.
-        Restore(request: RestoreRequest) => changes: true; answer: Joined,
+        Restore(request: RestoreRequest) => changes: true; answer: NewMembership,
         /// The same for a host that has labels.
         RestoreLabelled {
             /// The host and the backup.
             request: RestoreRequest,
             /// The host's labels.
             labels: BTreeMap<String, String>,
-        } => changes: true; answer: Joined,
+        } => changes: true; answer: NewMembership,
         /// Becomes a member with a token.
         Join {
             /// The token.
@@ -114,7 +114,7 @@ requests! {
             /// The HTTP proxy to use if UDP gets no answer.
             #[serde(default, skip_serializing_if = "Option::is_none")]
             proxy: Option<SecretText>,
-        } => changes: true; answer: Joined,
+        } => changes: true; answer: NewMembership,
         /// Gives the membership up.
         Leave {
             /// Whether the identity stays on disk.
@@ -158,7 +158,7 @@ requests! {
             /// Its name or host id.
             member: String,
             /// The rights that it gets.
-            promotion: Promotion,
+            promotion: PromotionKind,
         } => changes: true; answer: Done,
         /// Takes the rights `policy` and `issuer` from a member.
         NodeDemote {
@@ -183,7 +183,7 @@ requests! {
         CaExport {
             /// The passphrase to encrypt it with.
             passphrase: SecretText,
-        } => changes: true; answer: Export,
+        } => changes: true; answer: AuthorityExport,
         /// Makes this member an issuer.
         CaImport {
             /// The result of `CaExport`, in base64.
@@ -214,7 +214,7 @@ requests! {
             replacement: Option<Vec<u8>>,
         } => changes: true; answer: Done,
         /// Replaces the authority, and makes this host its issuer.
-        CaRecover(request: RecoverRequest) => changes: true; answer: Recovery,
+        CaRecover(request: RecoverRequest) => changes: true; answer: RecoveryReport,
         /// A request about the membership of a Kubernetes cluster.
         Custody(request: NodeMembershipRequest) => changes: true; answer: NodeMembershipResponse,
     }
@@ -230,7 +230,7 @@ impl MembershipRequest {
 
 /// This host's new membership.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Joined {
+pub struct NewMembership {
     /// The cluster's name.
     pub cluster: String,
     /// The host's name.
@@ -311,7 +311,7 @@ pub struct CertificateInfo {
 
 /// The state of a member's certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Validity {
+pub enum CertificateValidity {
     /// It is active.
     Valid,
     /// Its time is over.
@@ -322,7 +322,7 @@ pub enum Validity {
     Revoked,
 }
 
-impl Validity {
+impl CertificateValidity {
     const ALL: [Self; 4] = [Self::Valid, Self::Expired, Self::Early, Self::Revoked];
 
     /// Its name in [`CertificateInfo::state`].
@@ -340,14 +340,14 @@ impl Validity {
 impl CertificateInfo {
     /// Its state, unless only a newer daemon knows that state.
     #[must_use]
-    pub fn validity(&self) -> Option<Validity> {
-        Validity::ALL.into_iter().find(|validity| validity.name() == self.state)
+    pub fn validity(&self) -> Option<CertificateValidity> {
+        CertificateValidity::ALL.into_iter().find(|validity| validity.name() == self.state)
     }
 
     /// Whether it is revoked, or the key that signed it is retired.
     #[must_use]
     pub fn is_revoked(&self) -> bool {
-        self.validity() == Some(Validity::Revoked)
+        self.validity() == Some(CertificateValidity::Revoked)
     }
 
     /// Finds a certificate by name or host id. A name refers to its current owner, and to a revoked host only if no
@@ -377,7 +377,7 @@ impl CertificateInfo {
 
 /// The exported key of the authority.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Export {
+pub struct AuthorityExport {
     /// The key and a part of the issuer's free subnets, encrypted, in base64.
     pub file: SecretText,
     /// How many hosts this issuer can still admit.
@@ -389,7 +389,7 @@ pub struct Export {
 #[serde(rename_all = "snake_case")]
 pub enum MembershipResponse {
     /// This host is a member; packets flow soon.
-    Joined(Joined),
+    Joined(NewMembership),
     /// A token.
     Invitation(Invitation),
     /// Tokens.
@@ -397,11 +397,11 @@ pub enum MembershipResponse {
     /// Certificates.
     Certificates(Vec<CertificateInfo>),
     /// The authority's key.
-    Export(Export),
+    Export(AuthorityExport),
     /// The recovery key.
     RecoveryKey(RecoveryKeyInfo),
     /// The effect of a recovery.
-    Recovery(Recovery),
+    Recovery(RecoveryReport),
     /// An answer about the membership of a Kubernetes cluster.
     Custody(NodeMembershipResponse),
 }

@@ -8,9 +8,9 @@ use overlay_wire::policy::RequestCheck;
 use serde::{Deserialize, Serialize};
 
 use super::Done;
-use super::proxy::{FormerInstance, PoolInstance, PoolShares, ProxyReport, SiteFigure, SiteText, UpstreamFailure};
+use super::proxy::{FormerInstance, PoolInstance, PoolShares, ProxyReport, SiteStats, SiteText, UpstreamFailure};
 use super::request_table::requests;
-use super::site::Tapped;
+use super::site::TapBatch;
 
 /// The mesh proxy's user, and the name of its endpoint and its network namespace.
 pub const MESH_NAME: &str = "overlay-mesh";
@@ -27,12 +27,12 @@ requests! {
         /// The tables of that proxy.
         Tables => changes: false; answer: Box<MeshTables>,
         /// Its counters.
-        Figures => changes: false; answer: Vec<MeshFigure>,
+        Figures => changes: false; answer: Vec<MeshStats>,
         /// Waits a moment for requests that it finishes. It reports them for as long as somebody asks.
         Tap {
             /// The value of `next` in the last answer.
             from: Option<u64>,
-        } => changes: true; answer: Tapped,
+        } => changes: true; answer: TapBatch,
     }
 }
 
@@ -66,7 +66,7 @@ requests! {
 /// The state of a host's mesh proxy.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum MeshRun {
+pub enum MeshRunState {
     /// No service and no rule needs it.
     #[default]
     Unneeded,
@@ -78,7 +78,7 @@ pub enum MeshRun {
     Down,
 }
 
-impl MeshRun {
+impl MeshRunState {
     /// Its name in JSON and tables.
     #[must_use]
     pub fn name(self) -> &'static str {
@@ -96,7 +96,7 @@ impl MeshRun {
 #[serde(default)]
 pub struct MeshStatus {
     /// The state of its proxy.
-    pub proxy: MeshRun,
+    pub proxy: MeshRunState,
     /// The addresses at which that gets new connections.
     pub addresses: Vec<IpAddr>,
     /// The connections of its clients.
@@ -213,13 +213,13 @@ pub struct TicketInfo {
 
 /// The counters of one pair of client and service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MeshFigure {
+pub struct MeshStats {
     /// The side at which they were counted; absent for what belongs to no client.
     pub side: Option<Side>,
     /// The client's name.
     pub client: String,
     /// The counters. Their `service` is the one that has got the requests, and their `site` is empty.
-    pub counts: SiteFigure,
+    pub counts: SiteStats,
 }
 
 /// The `site` of the stats that a mesh proxy reports about a client.
@@ -228,8 +228,8 @@ pub fn caller_key(side: Side, client: &str) -> String {
     format!("{} {client}", side.name())
 }
 
-impl From<SiteFigure> for MeshFigure {
-    fn from(mut counts: SiteFigure) -> Self {
+impl From<SiteStats> for MeshStats {
+    fn from(mut counts: SiteStats) -> Self {
         let key = std::mem::take(&mut counts.site);
         let (side, client) = key.split_once(' ').unwrap_or_default();
         let side = [Side::Client, Side::Server].into_iter().find(|it| it.name() == side);

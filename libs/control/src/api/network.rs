@@ -57,7 +57,7 @@ impl RouteEntry {
 
 /// A refused claim.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Refusal {
+pub struct RefusedRoute {
     /// The prefix claimed.
     pub prefix: Prefix,
     /// The claimant.
@@ -70,18 +70,18 @@ pub struct Refusal {
 
 /// Everything known about one prefix or address.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RouteWhy {
+pub struct RouteDetail {
     /// The query, as a prefix.
     pub query: Prefix,
     /// Accepted claims, the best path first.
     pub candidates: Vec<RouteEntry>,
     /// Refused claims.
-    pub refused: Vec<Refusal>,
+    pub refused: Vec<RefusedRoute>,
 }
 
 /// A host that refuses an announcement.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RefusedBy {
+pub struct RefusingMember {
     /// The member.
     pub member: String,
     /// Why it does not accept it.
@@ -100,7 +100,7 @@ pub struct RouteAdded {
     /// Members that accept it.
     pub accepted_by: Vec<String>,
     /// Members that do not.
-    pub refused_by: Vec<RefusedBy>,
+    pub refused_by: Vec<RefusingMember>,
     /// Members that have not answered yet.
     pub unanswered: Vec<String>,
     /// The command that grants the prefix, where this host's certificate does not cover it.
@@ -162,7 +162,7 @@ pub struct PolicyTest {
 /// The policy's decision about a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Verdict {
+pub enum PolicyTestVerdict {
     /// Passed.
     Allow,
     /// Dropped silently.
@@ -182,9 +182,9 @@ pub struct RuleMatch {
 
 /// The outcome of a policy test.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TestVerdict {
+pub struct PolicyTestResult {
     /// The verdict that the packet would get.
-    pub verdict: Verdict,
+    pub verdict: PolicyTestVerdict,
     /// The rule that decided; absent: the default did.
     pub rule: Option<RuleMatch>,
     /// Why, in one sentence.
@@ -202,7 +202,7 @@ pub struct TestVerdict {
 
 /// One tracked flow.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Flow {
+pub struct FlowInfo {
     /// `tcp`, `udp`, `icmp`, `icmpv6` or a number.
     pub protocol: String,
     /// The initiator, with the port where there is one.

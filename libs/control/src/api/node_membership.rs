@@ -25,7 +25,7 @@ pub struct CertifiedNode {
 
 /// The state that the issuer's pod lends to the daemon of its node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Lending {
+pub struct IssuerStateLoan {
     /// Chosen at random for each loan.
     pub session: u64,
     /// The issuer's state, in base64.
@@ -40,7 +40,7 @@ pub struct Lending {
 
 /// A member and where to find it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Contact {
+pub struct MemberContact {
     /// Its signed certificate, in base64.
     pub certificate: String,
     /// Its endpoints.
@@ -64,7 +64,7 @@ pub enum NodeMembershipRequest {
         state: SecretText,
     },
     /// Lends the state. Answer: `Lent`; or `Save` or `Pending`, after which it must be sent again.
-    Lend(Box<Lending>),
+    Lend(Box<IssuerStateLoan>),
     /// Keeps the loan alive and waits a moment for a change. Answer: `Save` or `Pending`.
     Poll {
         /// The loan's session.
@@ -72,7 +72,7 @@ pub enum NodeMembershipRequest {
         /// The number of the last state that was written to the Secret; 0 before the first.
         saved: u64,
     },
-    /// The nodes in the ledger. Answer: `Ledger`.
+    /// The nodes in the ledger. Answer: `LedgerInfo`.
     Ledger,
     /// Admits a node whose Node object has been checked. Answer: `Member` or `Invitation`.
     Admit {
@@ -115,7 +115,7 @@ pub enum NodeMembershipRequest {
         subnets: Vec<Prefix>,
     },
     /// Tells gossip where a member is. Answer: `Done`.
-    Introduce(Contact),
+    Introduce(MemberContact),
 }
 
 /// A node in the ledger.
@@ -131,7 +131,7 @@ pub struct LedgerNode {
 
 /// The issuer's record of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ledger {
+pub struct LedgerInfo {
     /// The issuer's host id.
     pub issuer: HostId,
     /// The ids of the trusted authorities: two during a rotation, otherwise one.
@@ -189,9 +189,9 @@ pub enum NodeMembershipResponse {
     /// The daemon is the issuer.
     Lent,
     /// The nodes in the ledger.
-    Ledger(Ledger),
+    Ledger(LedgerInfo),
     /// The host is that node's member already. The contact is the issuer's.
-    Member(Contact),
+    Member(MemberContact),
     /// A token for the node.
     Invitation(SecretText),
     /// This host's membership.

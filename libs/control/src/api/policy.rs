@@ -18,16 +18,16 @@ requests! {
             text: String,
             /// Go back after so many seconds unless confirmed; absent: for good.
             confirm_s: Option<u32>,
-        } => changes: true; answer: PolicyWritten,
+        } => changes: true; answer: PublishedRevision,
         /// Keeps the revision that is on trial.
-        Confirm => changes: true; answer: PolicyWritten,
+        Confirm => changes: true; answer: PublishedRevision,
         /// Applies an earlier revision again.
         Rollback {
             /// The revision; 0: no cluster policy, so each host's own applies.
             revision: u64,
             /// Go back after so many seconds unless confirmed; absent: for good.
             confirm_s: Option<u32>,
-        } => changes: true; answer: PolicyWritten,
+        } => changes: true; answer: PublishedRevision,
         /// The newest revision and who has it.
         Status => changes: false; answer: Box<ClusterPolicyStatus>,
         /// The texts to compare.
@@ -141,7 +141,7 @@ pub struct ClusterPolicyStatus {
 
 /// A published revision.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PolicyWritten {
+pub struct PublishedRevision {
     /// Its revision.
     pub revision: u64,
     /// The hash that distinguishes policies with the same revision number.

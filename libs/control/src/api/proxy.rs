@@ -212,7 +212,7 @@ pub struct CertificateState {
 /// The state of a proxy on one host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum ProxyRun {
+pub enum ProxyRunState {
     /// It serves requests.
     Running,
     /// The host answers, but its proxy does not run.
@@ -221,7 +221,7 @@ pub enum ProxyRun {
     Unreachable,
 }
 
-impl ProxyRun {
+impl ProxyRunState {
     /// Its name in JSON and tables.
     #[must_use]
     pub fn name(self) -> &'static str {
@@ -239,7 +239,7 @@ pub struct ProxyHost {
     /// The host's name.
     pub name: String,
     /// The state of its proxy.
-    pub state: ProxyRun,
+    pub state: ProxyRunState,
     /// The addresses from which that calls instances.
     pub addresses: Vec<IpAddr>,
 }
@@ -349,7 +349,7 @@ pub struct ProxyReport {
     /// The connections of clients; absent from a process that has been replaced and only finishes its requests.
     pub connections: Option<u32>,
     /// The growth of its counters since its last report.
-    pub figures: Vec<SiteFigure>,
+    pub figures: Vec<SiteStats>,
     /// The requests for a tap.
     pub lines: Vec<RequestLine>,
     /// The number of those that it had no room for.
@@ -359,7 +359,7 @@ pub struct ProxyReport {
 /// The counters of one site and service.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct SiteFigure {
+pub struct SiteStats {
     /// The site; empty before a request has one.
     pub site: String,
     /// The service; empty before a request has one.
@@ -378,7 +378,7 @@ pub struct SiteFigure {
     pub events: BTreeMap<String, u64>,
 }
 
-impl SiteFigure {
+impl SiteStats {
     /// The most reasons, and the most kinds of event.
     const MAX_COUNTER_KEYS: usize = 64;
 

@@ -42,7 +42,7 @@ pub struct RecoveredAuthority {
 
 /// The effect of a recovery.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Recovery {
+pub struct RecoveryReport {
     /// All hosts that have been members since the given time, kept ones first.
     pub hosts: Vec<RecoveryHost>,
     /// Notes for the user.

@@ -7,9 +7,9 @@ use overlay_wire::policy::PolicySet;
 use overlay_wire::{Encapsulation, Prefix};
 use serde::{Deserialize, Serialize};
 
-use super::address::{AddressBook, HeldAddress};
+use super::address::{AddressInventory, HeldAddress};
 use super::answer::{Done, Flows, Killed, PingStarted, Ready};
-use super::capture::{CaptureRequest, Captured};
+use super::capture::{CaptureBatch, CaptureRequest};
 use super::definition::{ChangeReport, DefinitionList, DefinitionRequest, LostVersion, RunningTrial};
 use super::device::{DeviceAdded, DeviceList, DeviceRequest, DeviceTunnel};
 use super::dns::{DnsRequest, DnsStatus};
@@ -17,34 +17,34 @@ use super::dry_run::DryRunResult;
 use super::edge::{EdgeReport, EdgeRequest};
 use super::endpoint::{EndpointInfo, EndpointLease, EndpointRequest, LabelChange};
 use super::engine::EngineReport;
-use super::exposure::{Exposure, ExposureChange, ExposureRequest};
+use super::exposure::{ExposureChange, ExposureReport, ExposureRequest};
 use super::gateway::GatewayRouting;
 use super::gateway_report::GatewayReport;
 use super::kubernetes::{KubernetesRequest, KubernetesStatus};
 use super::limit::{LimitInfo, LimitRequest};
 use super::membership::{
-    CertificateInfo, Export, Invitation, Joined, MembershipRequest, MembershipResponse, TokenInfo,
+    AuthorityExport, CertificateInfo, Invitation, MembershipRequest, MembershipResponse, NewMembership, TokenInfo,
 };
-use super::mesh::{MeshFigure, MeshProxyRequest, MeshRequest, MeshStatus, MeshTables, MeshUpdate, TicketInfo};
+use super::mesh::{MeshProxyRequest, MeshRequest, MeshStats, MeshStatus, MeshTables, MeshUpdate, TicketInfo};
 use super::nat::{NatRequest, PublishedPort};
 use super::network::{
-    DoctorMode, Event, Finding, Flow, FlowSelector, PingProgress, PolicyView, RouteAdded, RouteEntry, RouteWhy,
-    TestVerdict,
+    DoctorMode, Event, Finding, FlowInfo, FlowSelector, PingProgress, PolicyTestResult, PolicyView, RouteAdded,
+    RouteDetail, RouteEntry,
 };
 use super::networks::{IpamAddress, IpamFinding, IpamRequest, IpamResponse, IpamUsage, NetworkInfo, NetworkRequest};
 use super::node_membership::NodeMembershipResponse;
-use super::policy::{ClusterPolicyStatus, PolicyRequest, PolicyTexts, PolicyWritten};
-use super::proxy::{ProxyRequest, ProxyTables, SiteFigure};
+use super::policy::{ClusterPolicyStatus, PolicyRequest, PolicyTexts, PublishedRevision};
+use super::proxy::{ProxyRequest, ProxyTables, SiteStats};
 use super::recording::{RecordingAnswer, RecordingRequest};
-use super::recovery::{Recovery, RecoveryKeyInfo};
-use super::request_table::{Row, requests};
+use super::recovery::{RecoveryKeyInfo, RecoveryReport};
+use super::request_table::{RequestRow, requests};
 use super::resolve::ResolvedName;
-use super::service::{CheckInfo, Choice, ServiceInfo, ServiceRequest, ServiceResponse};
-use super::site::{SiteDefinition, SiteDetail, SiteList, SiteRequest, Tapped};
+use super::service::{BalancerChoice, CheckInfo, ServiceInfo, ServiceRequest, ServiceResponse};
+use super::site::{SiteDefinition, SiteDetail, SiteList, SiteRequest, TapBatch};
 use super::status::{PeerStatus, Status, VersionInfo};
 use super::trace::{Trace, TraceRequest};
 use super::upgrade::UpgradeStatus;
-use super::watch::{WatchRequest, Watched, WatchedHosts};
+use super::watch::{WatchBatch, WatchRequest, WatchedHosts};
 
 /// An encapsulation, or the one the configuration file asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -125,7 +125,7 @@ requests! {
         RouteWhy {
             /// The prefix; a single address as /32 or /128.
             prefix: Prefix,
-        } => changes: false; answer: RouteWhy as RouteWhy,
+        } => changes: false; answer: RouteDetail as RouteWhy,
         /// The active policy.
         PolicyShow => changes: false; answer: PolicyView as Policy,
         /// Whether a policy would be accepted.
@@ -141,9 +141,9 @@ requests! {
         /// The policy of the whole cluster.
         ClusterPolicy(request: PolicyRequest) => changes: request.is_change(),
         /// Judges a packet.
-        PolicyTest(request: crate::api::PolicyTest) => changes: false; answer: TestVerdict as Verdict,
+        PolicyTest(request: crate::api::PolicyTest) => changes: false; answer: PolicyTestResult as Verdict,
         /// Judges a container's query for a domain, and its connection to the answer.
-        DomainTest(request: crate::api::DomainTest) => changes: false; answer: TestVerdict,
+        DomainTest(request: crate::api::DomainTest) => changes: false; answer: PolicyTestResult,
         /// The path of a packet, on this host and on the other.
         Trace(request: TraceRequest) => changes: request.send; answer: Box<Trace> as Trace,
         /// What is open.
@@ -154,7 +154,7 @@ requests! {
             request: Box<Request>,
             /// Whether it fails with `WOULD_OPEN` unless it is certain to open none.
             refuse_opening: bool,
-        } => changes: request.is_change(); answer: Box<Assessed> as Assessed,
+        } => changes: request.is_change(); answer: Box<AssessedResponse> as Assessed,
         /// The addresses behind a name that a trace would accept.
         Resolve {
             /// The name.
@@ -170,7 +170,7 @@ requests! {
             limit: u32,
         } => changes: false; answer: Flows,
         /// The flows and drops since the last round. Only administrators may ask other hosts.
-        FlowWatch(request: Box<WatchRequest>) => changes: request.hosts != WatchedHosts::Local; answer: Watched as Watched,
+        FlowWatch(request: Box<WatchRequest>) => changes: request.hosts != WatchedHosts::Local; answer: WatchBatch as Watched,
         /// Starts, ends or reads the recordings of flows.
         Recording(request: RecordingRequest) => changes: true; answer: Vec<RecordingAnswer> as Recordings,
         /// Cuts flows.
@@ -213,7 +213,7 @@ requests! {
             address: IpAddr,
         } => changes: true; answer: Done,
         /// Where addresses come from and which are held.
-        AddressList => changes: false; answer: AddressBook as Addresses,
+        AddressList => changes: false; answer: AddressInventory as Addresses,
         /// Published ports.
         Nat(request: NatRequest) => changes: request.is_change(),
         /// Names of containers.
@@ -278,7 +278,7 @@ requests! {
         } => changes: *mode != DoctorMode::Check; answer: Vec<Finding> as Findings,
         /// Membership, certificates and tokens.
         Membership(request: MembershipRequest) => changes: request.is_change(),
-        /// Follow packets: `Done`, then a `Captured` for each batch until the connection closes.
+        /// Follow packets: `Done`, then a `CaptureBatch` for each batch until the connection closes.
         Capture(request: CaptureRequest) => changes: true; answer: Done,
         /// Follow events: `Done`, then an `Event` for each until the connection closes.
         EventsFollow => changes: false; answer: Done,
@@ -302,17 +302,17 @@ requests! {
         /// The policy of the whole cluster, and who has it.
         ClusterPolicy(Box<ClusterPolicyStatus>),
         /// A revision that was published.
-        PolicyWritten(PolicyWritten),
+        PolicyWritten(PublishedRevision),
         /// Policies to compare.
         PolicyTexts(Box<PolicyTexts>),
         /// Limits on rates.
         Limits(Vec<LimitInfo>),
         /// Flows.
-        Flows { flows: Vec<Flow>, more: bool },
+        Flows { flows: Vec<FlowInfo>, more: bool },
         /// Flows cut.
         Killed { count: u64 },
         /// Open entry points.
-        Exposure(Exposure),
+        Exposure(ExposureReport),
         /// Published ports.
         PublishedPorts(Vec<PublishedPort>),
         /// The server of names.
@@ -346,9 +346,9 @@ requests! {
         /// The report of their controller.
         GatewayReport(Option<GatewayReport>),
         /// The counters of a proxy.
-        SiteFigures(Vec<SiteFigure>),
+        SiteFigures(Vec<SiteStats>),
         /// Requests that it has finished.
-        Tapped(Tapped),
+        Tapped(TapBatch),
         /// Its tables, if they have changed.
         ProxyTables(Option<Box<ProxyTables>>),
         /// The mesh.
@@ -356,7 +356,7 @@ requests! {
         /// The tables of its proxy.
         MeshTables(Box<MeshTables>),
         /// That proxy's counters.
-        MeshFigures(Vec<MeshFigure>),
+        MeshFigures(Vec<MeshStats>),
         /// The update for that proxy.
         MeshNews(MeshUpdate),
         /// The meaning of a ticket, if it is valid.
@@ -380,7 +380,7 @@ requests! {
         /// An answer about membership.
         Membership(MembershipResponse),
         /// Packets of a capture.
-        Captured(Box<Captured>),
+        Captured(Box<CaptureBatch>),
         /// One event of a stream.
         Event(Event),
     }
@@ -388,13 +388,13 @@ requests! {
 
 // The answers that are nested in the enum of their area.
 requests!(@answer ServiceResponse, Response::Service(answer) => *answer);
-requests!(@answer Joined, MembershipResponse::Joined(answer) => answer);
+requests!(@answer NewMembership, MembershipResponse::Joined(answer) => answer);
 requests!(@answer Invitation, MembershipResponse::Invitation(answer) => answer);
 requests!(@answer Vec<TokenInfo>, MembershipResponse::Tokens(answer) => answer);
 requests!(@answer Vec<CertificateInfo>, MembershipResponse::Certificates(answer) => answer);
-requests!(@answer Export, MembershipResponse::Export(answer) => answer);
+requests!(@answer AuthorityExport, MembershipResponse::Export(answer) => answer);
 requests!(@answer RecoveryKeyInfo, MembershipResponse::RecoveryKey(answer) => answer);
-requests!(@answer Recovery, MembershipResponse::Recovery(answer) => answer);
+requests!(@answer RecoveryReport, MembershipResponse::Recovery(answer) => answer);
 requests!(@answer NodeMembershipResponse, MembershipResponse::Custody(answer) => answer);
 requests!(@answer Vec<IpamUsage>, IpamResponse::Usage(answer) => answer);
 requests!(@answer Vec<IpamAddress>, IpamResponse::Addresses(answer) => answer);
@@ -402,7 +402,7 @@ requests!(@answer Vec<super::networks::RememberedAddress>, IpamResponse::Remembe
 requests!(@answer Vec<IpamFinding>, IpamResponse::Findings(answer) => answer);
 requests!(@answer Vec<ServiceInfo>, ServiceResponse::Services(answer) => answer);
 requests!(@answer Vec<CheckInfo>, ServiceResponse::Checks(answer) => answer);
-requests!(@answer Vec<Choice>, ServiceResponse::Choice(answer) => answer);
+requests!(@answer Vec<BalancerChoice>, ServiceResponse::Choice(answer) => answer);
 
 /// The content of one variant of [`Response`].
 pub trait Answer: Sized {
@@ -418,7 +418,7 @@ impl Answer for Response {
 
 /// The answer to a change, with its effect.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Assessed {
+pub struct AssessedResponse {
     /// The answer that the request would have had by itself.
     pub response: Response,
     /// The effect.
@@ -426,7 +426,7 @@ pub struct Assessed {
 }
 
 /// A plain request accepts any response.
-impl Row for Request {
+impl RequestRow for Request {
     type Table = Self;
     type Answer = Response;
 

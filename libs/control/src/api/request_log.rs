@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use super::proxy::{RequestLine, SiteFigure};
-use super::site::Tapped;
+use super::proxy::{RequestLine, SiteStats};
+use super::site::TapBatch;
 
 /// The most pairs of site and service that have counters.
 const MAX_SERIES: usize = 16_384;
@@ -17,7 +17,7 @@ const TAP_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Debug, Default)]
 pub struct RequestLog {
     /// The counters, by site and service.
-    pub figures: BTreeMap<(String, String), SiteFigure>,
+    pub figures: BTreeMap<(String, String), SiteStats>,
     lines: VecDeque<RequestLine>,
     /// The number of all requests for a tap so far, the lost ones included.
     line_count: u64,
@@ -26,14 +26,14 @@ pub struct RequestLog {
 
 impl RequestLog {
     /// Adds to the counters. Those that have no room count under an empty site.
-    pub fn add_figures(&mut self, stats: &[SiteFigure]) {
+    pub fn add_figures(&mut self, stats: &[SiteStats]) {
         for more in stats.iter().filter(|it| it.site.len() + it.service.len() < 512) {
             let key = (more.site.clone(), more.service.clone());
             let has_capacity = self.figures.len() < MAX_SERIES || self.figures.contains_key(&key);
-            let empty = |(site, service): &(String, String)| SiteFigure {
+            let empty = |(site, service): &(String, String)| SiteStats {
                 site: site.clone(),
                 service: service.clone(),
-                ..SiteFigure::default()
+                ..SiteStats::default()
             };
             self.figures.entry(if has_capacity { key } else { Default::default() }).or_insert_with_key(empty).add(more);
         }
@@ -63,12 +63,12 @@ impl RequestLog {
     }
 
     /// The requests from a position on, or none for a new tap.
-    pub fn tap(&mut self, from: Option<u64>, now: Instant) -> Tapped {
+    pub fn tap(&mut self, from: Option<u64>, now: Instant) -> TapBatch {
         self.tapped_until = Some(now + TAP_TIMEOUT);
         let new = from.map_or(0, |from| self.line_count.saturating_sub(from));
         let kept = self.lines.len().min(usize::try_from(new).unwrap_or(usize::MAX));
         let lines = self.lines.range(self.lines.len() - kept..).cloned().collect();
-        Tapped { lines, lost: new - kept as u64, next: self.line_count }
+        TapBatch { lines, lost: new - kept as u64, next: self.line_count }
     }
 }
 

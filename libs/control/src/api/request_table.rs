@@ -1,7 +1,7 @@
 //! The macro that turns a table of requests into its enum, its typed calls and their answers.
 
 /// One row of a table of requests, as a type.
-pub trait Row {
+pub trait RequestRow {
     /// The enum of its table.
     type Table;
     /// The daemon's answer to it.
@@ -80,7 +80,7 @@ macro_rules! requests {
         }
     };
     (@row $table:ident $calls:ident $variant:ident [$answer:ty] $inner:tt $($fields:tt)?) => {
-        impl $crate::api::Row for $calls::$variant {
+        impl $crate::api::RequestRow for $calls::$variant {
             type Table = $table;
             type Answer = $answer;
 

@@ -91,7 +91,7 @@ requests! {
             name: String,
             /// The client.
             client: IpAddr,
-        } => changes: false; answer: Vec<Choice>,
+        } => changes: false; answer: Vec<BalancerChoice>,
     }
 }
 
@@ -123,7 +123,7 @@ pub struct EndpointServices {
 
 /// The author of a service's definition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SaidBy {
+pub struct DefinitionAuthor {
     /// The host.
     pub host: String,
     /// The time of the definition, in Unix milliseconds.
@@ -163,9 +163,9 @@ pub struct ServiceInfo {
     /// Its definition.
     pub definition: Definition,
     /// The definition's author; absent if the service has only instances.
-    pub defined_by: Option<SaidBy>,
+    pub defined_by: Option<DefinitionAuthor>,
     /// The authors of conflicting definitions, which are ignored.
-    pub conflicts: Vec<SaidBy>,
+    pub conflicts: Vec<DefinitionAuthor>,
     /// Its instances.
     pub instances: Vec<InstanceInfo>,
     /// Connections opened from this host, since the start.
@@ -201,7 +201,7 @@ pub struct CheckInfo {
 
 /// One instance as the balancing of this host sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Candidate {
+pub struct BalancerCandidate {
     /// Host and id.
     pub id: String,
     /// Where it listens.
@@ -214,7 +214,7 @@ pub struct Candidate {
 
 /// The instance that a client would get.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Choice {
+pub struct BalancerChoice {
     /// The service's address and port.
     pub vip: SocketAddr,
     /// The balancing algorithm.
@@ -222,7 +222,7 @@ pub struct Choice {
     /// The one that the client's next connection gets, where that can be predicted.
     pub chosen: Option<String>,
     /// All candidate instances.
-    pub candidates: Vec<Candidate>,
+    pub candidates: Vec<BalancerCandidate>,
 }
 
 /// Answers about services.
@@ -234,5 +234,5 @@ pub enum ServiceResponse {
     /// Checks.
     Checks(Vec<CheckInfo>),
     /// Choices, one for each port and address.
-    Choice(Vec<Choice>),
+    Choice(Vec<BalancerChoice>),
 }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::answer::Done;
 use super::gateway::GatewayRouting;
 use super::gateway_report::GatewayReport;
-use super::proxy::{CertificateState, PoolInstance, ProxyHost, RequestLine, SiteFigure, UpstreamFailure};
+use super::proxy::{CertificateState, PoolInstance, ProxyHost, RequestLine, SiteStats, UpstreamFailure};
 use super::request_table::requests;
 use crate::time::Timestamp;
 
@@ -56,12 +56,12 @@ requests! {
         /// Rolls them back now.
         Rollback => changes: true; answer: Done,
         /// The counters of this host's proxy.
-        Figures => changes: false; answer: Vec<SiteFigure>,
+        Figures => changes: false; answer: Vec<SiteStats>,
         /// Waits a moment for requests that this host's proxy finishes. The proxy reports them for as long as somebody asks.
         Tap {
             /// The value of `next` in the last answer.
             from: Option<u64>,
-        } => changes: true; answer: Tapped,
+        } => changes: true; answer: TapBatch,
         /// Drops the guards that stopped or displaced containers have left on a name.
         Forget {
             /// The name, or a wildcard for all names below it.
@@ -232,7 +232,7 @@ pub struct SiteList {
 
 /// Requests that a proxy has finished.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Tapped {
+pub struct TapBatch {
     /// The requests, the oldest first.
     pub lines: Vec<RequestLine>,
     /// The number of those that were lost before them.

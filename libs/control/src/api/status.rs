@@ -13,7 +13,7 @@ use crate::time::Timestamp;
 /// The overall health of a host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Health {
+pub enum OverallHealth {
     /// There are no problems.
     Healthy,
     /// Something is wrong; packets flow.
@@ -200,7 +200,7 @@ pub struct HostInfo {
 
 /// How full the flow table is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FlowUse {
+pub struct FlowTableUsage {
     /// Flows tracked.
     pub count: u64,
     /// The capacity of the table.
@@ -242,7 +242,7 @@ pub struct VersionInfo {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Status {
     /// The overall health of the host.
-    pub health: Health,
+    pub health: OverallHealth,
     /// Whether start-up is complete: device, sockets and plumbing exist, and every member was tried.
     pub ready: bool,
     /// The daemon.
@@ -252,7 +252,7 @@ pub struct Status {
     /// Every peer, members first, each group by name.
     pub peers: Vec<PeerStatus>,
     /// How full the flow table is.
-    pub flows: FlowUse,
+    pub flows: FlowTableUsage,
     /// The fast path; absent if the daemon predates it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fast_path: Option<FastPathStatus>,

@@ -153,7 +153,7 @@ pub struct FlowGap {
 
 /// The result of one round.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Watched {
+pub struct WatchBatch {
     /// The lines that are new or have grown, oldest first.
     pub lines: Vec<FlowLine>,
     /// The lines that are missing.

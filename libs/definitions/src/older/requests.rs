@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use overlay_control::ApiError;
 use overlay_control::api::{
-    Base, ChangeSet, ChangeSource, DefinitionChange, EdgeRequest, Request, ServiceRequest, SiteDefinition, SiteRequest,
+    BaseVersion, ChangeSet, ChangeSource, DefinitionChange, EdgeRequest, Request, ServiceRequest, SiteDefinition,
+    SiteRequest,
 };
 use overlay_routes::Invalid;
 use overlay_routing::definitions::Definitions;
@@ -62,7 +63,7 @@ pub fn change_set(definitions: Vec<SiteDefinition>, trial_ms: Option<u64>) -> Re
         texts.insert(key_named(written.kind, &name).map_err(|fault| refusal(&written, &fault))?, text);
     }
 
-    let changes = texts.into_iter().map(|(key, text)| DefinitionChange { key, base: Base::Any, text });
+    let changes = texts.into_iter().map(|(key, text)| DefinitionChange { key, base: BaseVersion::Any, text });
     Ok(ChangeSet { changes: changes.collect(), trial_ms, source: ChangeSource::Command })
 }
 

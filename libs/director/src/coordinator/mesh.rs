@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use overlay_control::api::{MESH_NAME, MeshRun, MeshTables, Problem, ProxyReport, UpstreamFailure};
+use overlay_control::api::{MESH_NAME, MeshRunState, MeshTables, Problem, ProxyReport, UpstreamFailure};
 use overlay_plumbing::attachment::LocalAttachments;
 
 use super::mesh_problems;
@@ -72,10 +72,10 @@ impl Mesh {
 
     pub(super) fn start(&mut self, now: Instant) {
         self.supervisor.start(match self.requirements.run {
-            MeshRun::Unneeded => Phase::Unneeded,
-            MeshRun::Starting => Phase::Starting { since: now },
-            MeshRun::Running => Phase::Running,
-            MeshRun::Down => Phase::Down,
+            MeshRunState::Unneeded => Phase::Unneeded,
+            MeshRunState::Starting => Phase::Starting { since: now },
+            MeshRunState::Running => Phase::Running,
+            MeshRunState::Down => Phase::Down,
         });
 
         self.progress = Progress {
@@ -177,10 +177,10 @@ impl Mesh {
     fn current_requirements(&self) -> MeshRequirements {
         MeshRequirements {
             run: match self.supervisor.phase() {
-                Phase::Unneeded => MeshRun::Unneeded,
-                Phase::Starting { .. } => MeshRun::Starting,
-                Phase::Running => MeshRun::Running,
-                Phase::Down => MeshRun::Down,
+                Phase::Unneeded => MeshRunState::Unneeded,
+                Phase::Starting { .. } => MeshRunState::Starting,
+                Phase::Running => MeshRunState::Running,
+                Phase::Down => MeshRunState::Down,
             },
             serving: self.supervisor.serving_addresses().to_vec(),
             proxies: self.progress.endpoints.iter().flat_map(|endpoint| &endpoint.addresses).copied().collect(),
@@ -197,7 +197,7 @@ impl Feature for Mesh {
     }
 
     fn is_in_use(&self) -> bool {
-        self.requirements.run != MeshRun::Unneeded
+        self.requirements.run != MeshRunState::Unneeded
     }
 
     fn due(&self, context: &RoundContext<'_>) -> Due {

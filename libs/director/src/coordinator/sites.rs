@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_control::ProblemCode;
-use overlay_control::api::{PROXY_NAME, Problem, ProxyReport, ProxyRun, ProxyState, ProxyTables, UpstreamFailure};
+use overlay_control::api::{PROXY_NAME, Problem, ProxyReport, ProxyRunState, ProxyState, ProxyTables, UpstreamFailure};
 use overlay_routing::definitions::{Definitions, Import};
 use overlay_routing::gossip::Mirror;
 use overlay_wire::HostId;
@@ -166,7 +166,8 @@ impl Sites {
         let Some(proxy) = self.plan.list.proxies.iter().find(|proxy| proxy.name == *name) else { return };
 
         let own_name = &host.config.node.name;
-        let has_standby = proxy.hosts.iter().any(|other| other.name != *own_name && other.state == ProxyRun::Running);
+        let has_standby =
+            proxy.hosts.iter().any(|other| other.name != *own_name && other.state == ProxyRunState::Running);
         if has_standby {
             self.supervisor.handle_exit();
         }

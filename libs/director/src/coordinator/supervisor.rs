@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use overlay_control::ProblemCode;
-use overlay_control::api::{Problem, ProxyReport, RequestLog, Tapped};
+use overlay_control::api::{Problem, ProxyReport, RequestLog, TapBatch};
 use overlay_plumbing::attachment::LocalAttachments;
 use serde::{Deserialize, Serialize};
 
@@ -216,7 +216,7 @@ impl ProxySupervisor {
         }
     }
 
-    pub(super) fn handle_tap(&mut self, from: Option<u64>, now: Instant) -> Tapped {
+    pub(super) fn handle_tap(&mut self, from: Option<u64>, now: Instant) -> TapBatch {
         self.has_updates |= !self.requests.is_tapped();
         self.requests.tap(from, now)
     }

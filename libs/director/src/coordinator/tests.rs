@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use overlay_config::Config;
-use overlay_control::api::{MESH_NAME, MeshRun, MeshTables, PROXY_NAME, ProxyTables, SiteDefinition};
+use overlay_control::api::{MESH_NAME, MeshRunState, MeshTables, PROXY_NAME, ProxyTables, SiteDefinition};
 use overlay_control::{ApiError, Code};
 use overlay_plumbing::attachment::LocalAttachment;
 use overlay_routing::definitions::Import;
@@ -41,7 +41,7 @@ struct Seen {
     mesh_tables: Arc<MeshTables>,
     site_problems: Vec<String>,
     mesh_problems: Vec<String>,
-    mesh_run: MeshRun,
+    mesh_run: MeshRunState,
     signals: Vec<(ProxyKind, Demand)>,
     ended_tickets: Vec<IpAddr>,
     acknowledged: WriteId,
@@ -316,7 +316,7 @@ fn slow_plan_of_sites_does_not_delay_the_mesh() {
     driver.report_mesh(address, 0);
     driver.run_except(plans_sites);
 
-    assert_eq!(driver.seen.mesh_run, MeshRun::Running);
+    assert_eq!(driver.seen.mesh_run, MeshRunState::Running);
     assert_eq!(driver.site_count(), 0);
 }
 
@@ -487,7 +487,7 @@ fn saved_proxies_count_as_running_before_the_members_are_heard() {
     driver.run_for(2 * SECOND);
 
     assert!(driver.coordinator.site_proxy_state().is_serving);
-    assert_eq!(driver.seen.mesh_run, MeshRun::Running);
+    assert_eq!(driver.seen.mesh_run, MeshRunState::Running);
     assert_eq!(driver.seen.signals, []);
 }
 

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use overlay_control::ProblemCode;
-use overlay_control::api::{EdgeAddress, EdgePart, Problem};
+use overlay_control::api::{EdgeAddress, LocalEdgeRole, Problem};
 use overlay_routing::gossip::MemberView;
 use overlay_services::edge::{AnnouncerStatus, Placement};
 use overlay_wire::HostId;
@@ -79,17 +79,17 @@ impl Reporting {
 
 const UNSERVED: &str = "the service has no healthy instance of this family";
 
-fn own_part(desired: &DesiredAddress, outcome: Option<&Outcome>) -> (EdgePart, String) {
+fn own_part(desired: &DesiredAddress, outcome: Option<&Outcome>) -> (LocalEdgeRole, String) {
     match (desired.blocker, outcome) {
-        (Some(why), _) => (EdgePart::NotACandidate, why.to_owned()),
-        (None, None) => (EdgePart::NotACandidate, "this host is looking for its interface".to_owned()),
-        (None, Some(Outcome::Unfit(why))) => (EdgePart::NotACandidate, why.clone()),
-        (None, Some(Outcome::Own)) => (EdgePart::Announcing, "this host has it on an interface".to_owned()),
+        (Some(why), _) => (LocalEdgeRole::NotACandidate, why.to_owned()),
+        (None, None) => (LocalEdgeRole::NotACandidate, "this host is looking for its interface".to_owned()),
+        (None, Some(Outcome::Unfit(why))) => (LocalEdgeRole::NotACandidate, why.clone()),
+        (None, Some(Outcome::Own)) => (LocalEdgeRole::Announcing, "this host has it on an interface".to_owned()),
         (None, Some(Outcome::OnLink(interface, status))) => {
             let part = match status {
-                AnnouncerStatus::Announcing { .. } => EdgePart::Announcing,
-                AnnouncerStatus::Standby => EdgePart::Standby,
-                AnnouncerStatus::Blocked(_) => EdgePart::Blocked,
+                AnnouncerStatus::Announcing { .. } => LocalEdgeRole::Announcing,
+                AnnouncerStatus::Standby => LocalEdgeRole::Standby,
+                AnnouncerStatus::Blocked(_) => LocalEdgeRole::Blocked,
             };
             (part, format!("on {interface}"))
         }

@@ -17,7 +17,7 @@ mod watch;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use overlay_control::api::{EdgeReport, EntryPoint, Exposure, INGRESSES_ELSEWHERE};
+use overlay_control::api::{EdgeReport, EntryPoint, ExposureReport, INGRESSES_ELSEWHERE};
 use overlay_control::first_names;
 use overlay_routing::definitions::Definitions;
 use overlay_services::Zone;
@@ -53,7 +53,7 @@ pub struct ExposureContext {
 
 /// Lists every entry point into the cluster.
 #[must_use]
-pub fn list(context: &ExposureContext, reports: &Reports) -> Exposure {
+pub fn list(context: &ExposureContext, reports: &Reports) -> ExposureReport {
     let cluster = Cluster::active(context, reports);
     let survey = Survey::of(&cluster);
 
@@ -66,16 +66,16 @@ pub fn list(context: &ExposureContext, reports: &Reports) -> Exposure {
     let has_tunnels = cluster.tunnels().next().is_some();
     let mut notes = if has_tunnels { unjudged_notes(context, reports) } else { Vec::new() };
     notes.extend(ingress_note(context));
-    Exposure { ways: EntryPoint::joined(entry_points), unanswered: reports.unanswered.clone(), notes }
+    ExposureReport { ways: EntryPoint::joined(entry_points), unanswered: reports.unanswered.clone(), notes }
 }
 
 /// Lists all that these addresses can reach.
 #[must_use]
-pub fn reach(context: &ExposureContext, reports: &Reports, sources: &[IpAddr]) -> Exposure {
+pub fn reach(context: &ExposureContext, reports: &Reports, sources: &[IpAddr]) -> ExposureReport {
     let cluster = Cluster::active(context, reports);
     let ways = Survey::of(&cluster).entry_points_from(sources);
     let notes = unjudged_notes(context, reports).into_iter().chain(ingress_note(context)).collect();
-    Exposure { ways, unanswered: reports.unanswered.clone(), notes }
+    ExposureReport { ways, unanswered: reports.unanswered.clone(), notes }
 }
 
 fn ingress_note(context: &ExposureContext) -> Option<String> {

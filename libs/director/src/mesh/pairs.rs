@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use overlay_control::api::{SiteFigure, WAIT_BOUNDS_MS};
+use overlay_control::api::{SiteStats, WAIT_BOUNDS_MS};
 
 /// The most pairs. Further ones count under an empty client.
 const MAX_PAIRS: usize = 16_384;
@@ -33,23 +33,23 @@ struct Pair {
 }
 
 impl Pair {
-    fn new(metrics: SiteFigure, counted: Instant) -> Self {
-        let SiteFigure { service, statuses, waits, wait_us, sent_bytes, reasons, events, .. } = metrics;
+    fn new(metrics: SiteStats, counted: Instant) -> Self {
+        let SiteStats { service, statuses, waits, wait_us, sent_bytes, reasons, events, .. } = metrics;
         let named_counters = (!reasons.is_empty() || !events.is_empty()).then(|| Box::new([reasons, events]));
         Self { service: service.into(), counted, statuses, waits, wait_us, sent_bytes, named_counters }
     }
 
-    fn metrics(&self, client: &str) -> SiteFigure {
+    fn metrics(&self, client: &str) -> SiteStats {
         let Self { statuses, waits, wait_us, sent_bytes, .. } = *self;
         let [reasons, events] = self.named_counters.as_deref().cloned().unwrap_or_default();
         let (site, service) = (client.to_owned(), self.service.to_string());
-        SiteFigure { site, service, statuses, waits, wait_us, sent_bytes, reasons, events }
+        SiteStats { site, service, statuses, waits, wait_us, sent_bytes, reasons, events }
     }
 }
 
 impl Pairs {
     /// Adds the growth of a pair's counters. The figure's site is the client.
-    pub fn add(&mut self, more: &SiteFigure, now: Instant) {
+    pub fn add(&mut self, more: &SiteStats, now: Instant) {
         let find = |pairs: &[Pair], service: &str| pairs.binary_search_by(|it| (*it.service).cmp(service));
         let is_known = self.by_client.get(&more.site).is_some_and(|pairs| find(pairs, &more.service).is_ok());
         let has_capacity = is_known || self.count < MAX_PAIRS && more.site.len() + more.service.len() < MAX_NAME_BYTES;
@@ -57,7 +57,7 @@ impl Pairs {
         let pairs = self.by_client.entry(client.to_owned()).or_default();
         let at = find(pairs, service).unwrap_or_else(|at| {
             pairs.reserve_exact(1);
-            pairs.insert(at, Pair::new(SiteFigure { service: service.to_owned(), ..SiteFigure::default() }, now));
+            pairs.insert(at, Pair::new(SiteStats { service: service.to_owned(), ..SiteStats::default() }, now));
             self.count += 1;
             at
         });
@@ -76,7 +76,7 @@ impl Pairs {
     }
 
     /// The counters of each pair, with the client in place of the site.
-    pub fn figures(&self) -> impl Iterator<Item = SiteFigure> {
+    pub fn figures(&self) -> impl Iterator<Item = SiteStats> {
         self.by_client.iter().flat_map(|(client, pairs)| pairs.iter().map(|pair| pair.metrics(client)))
     }
 }
@@ -85,10 +85,10 @@ impl Pairs {
 mod tests {
     use super::*;
 
-    fn request(client: usize, service: &str) -> SiteFigure {
+    fn request(client: usize, service: &str) -> SiteStats {
         let (site, service) = (format!("client c{client}"), service.to_owned());
         let events = [("retry".to_owned(), 1)].into();
-        SiteFigure { site, service, statuses: [0, 1, 0, 0, 0], events, ..SiteFigure::default() }
+        SiteStats { site, service, statuses: [0, 1, 0, 0, 0], events, ..SiteStats::default() }
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use overlay_control::api::{ChangeSource, Problem, ProxyRun};
+use overlay_control::api::{ChangeSource, Problem, ProxyRunState};
 use overlay_control::{ApiError, Code, ProblemCode, first_names};
 use overlay_routes::compose::{Base, Closure, SETTINGS_KEY, SettingSet};
 use overlay_routes::proxy::Challenge;
@@ -37,7 +37,7 @@ pub(super) fn problems(definitions: &Definitions, proxies: &[Proxy], here: &Site
     let mut problems: Vec<Problem> = wide.map(|why| problem(why, NAME_BALANCERS.to_owned())).collect();
 
     let mut sites = definitions.sites.values().chain(definitions.composed.values());
-    if host.run == ProxyRun::Running
+    if host.run == ProxyRunState::Running
         && !takes_containers(proxy, host)
         && sites.any(|site| site.checks_sources && proxy.serves(&site.settings))
     {

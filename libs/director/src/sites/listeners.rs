@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use overlay_control::api::ProxyRun;
+use overlay_control::api::ProxyRunState;
 use overlay_routing::ownership::Owner;
 use overlay_wire::edge::is_announceable;
 
@@ -25,7 +25,7 @@ pub(super) fn assemble(
     for proxy in proxies {
         for host in proxy.hosts.iter().filter(|host| host.id.is_some() || !here.has_heard_members) {
             let known = before.iter().find(|known| known.proxy == proxy.name && known.host == host.name);
-            if host.run != ProxyRun::Running {
+            if host.run != ProxyRunState::Running {
                 listeners.extend(known.map(|known| ProxyListener { is_running: false, ..known.clone() }));
             } else if takes_containers(proxy, host) {
                 listeners.extend(listener(proxy, host, known, own_addresses, here));

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use overlay_control::api::ProxyRun;
+use overlay_control::api::ProxyRunState;
 use overlay_services::catalogue::Member;
 use overlay_wire::service::HTTP2_META;
 use overlay_wire::service::claim::{ClaimOptions, SiteClaim};
@@ -84,10 +84,11 @@ impl NameOwners {
             owner.service.clone_from(heir);
             true
         });
-        let hosts = || proxies.iter().flat_map(|proxy| &proxy.hosts).filter(|host| host.run != ProxyRun::Unreachable);
+        let hosts =
+            || proxies.iter().flat_map(|proxy| &proxy.hosts).filter(|host| host.run != ProxyRunState::Unreachable);
         // An unreachable proxy may know who was first, so nobody vouches in its place.
         let mut members = proxies.iter().flat_map(|proxy| &proxy.hosts).filter(|host| host.id.is_some());
-        let are_all_reachable = members.all(|host| host.run != ProxyRun::Unreachable);
+        let are_all_reachable = members.all(|host| host.run != ProxyRunState::Unreachable);
         let may_vouch = are_all_reachable && hosts().any(|host| host.id == Some(here.own));
 
         for (name, services) in valid {

@@ -618,7 +618,7 @@ fn describe_certificate(info: &mut SiteInfo, detail: &mut Detail, serving: &[&Pr
         if let Some(plain) = find(Source::None, name).filter(|_| source != Source::None) {
             state = Some(CertificateState { source: plain.source.clone(), ..state.unwrap_or(plain) });
         }
-        let is_running = host.run == overlay_control::api::ProxyRun::Running;
+        let is_running = host.run == overlay_control::api::ProxyRunState::Running;
         let is_shown = is_running || proxy.running().next().is_none();
         let may_have_one = Source::of(name, settings, Supply { has_file: true, ..supply }) != Source::None;
         if state.is_none() && may_have_one && host.presence.state.unlisted_certificates > 0 {

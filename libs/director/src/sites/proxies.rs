@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use overlay_control::Timestamp;
-use overlay_control::api::{CertificateState, ProxyHost, ProxyInfo, ProxyPeer, ProxyRun, ProxyState};
+use overlay_control::api::{CertificateState, ProxyHost, ProxyInfo, ProxyPeer, ProxyRunState, ProxyState};
 use overlay_routes::ProxyDefinition;
 use overlay_routes::proxy::LOCAL_AUTHORITY;
 use overlay_routes::site::{Settings, Source};
@@ -31,7 +31,7 @@ pub(super) struct Proxy {
 pub(super) struct Host {
     pub(super) name: String,
     pub(super) id: Option<HostId>,
-    pub(super) run: ProxyRun,
+    pub(super) run: ProxyRunState,
     pub(super) presence: Presence,
     pub(super) is_before_0_6: bool,
 }
@@ -64,9 +64,9 @@ pub(super) fn assemble(
         };
         presence.addresses.truncate(MAX_ADDRESSES);
         let run = match (is_reachable, presence.state.is_serving && !presence.addresses.is_empty()) {
-            (false, _) => ProxyRun::Unreachable,
-            (true, false) => ProxyRun::Stopped,
-            (true, true) => ProxyRun::Running,
+            (false, _) => ProxyRunState::Unreachable,
+            (true, false) => ProxyRunState::Stopped,
+            (true, true) => ProxyRunState::Running,
         };
         let is_before_0_6 = id.and_then(|id| here.view.member(id)).is_some_and(lacks_lists);
         Host { name: name.clone(), id, run, presence, is_before_0_6 }
@@ -85,7 +85,7 @@ impl Proxy {
     }
 
     pub(super) fn running(&self) -> impl Iterator<Item = &Host> {
-        self.hosts.iter().filter(|host| host.run == ProxyRun::Running)
+        self.hosts.iter().filter(|host| host.run == ProxyRunState::Running)
     }
 
     pub(super) fn info(&self) -> ProxyInfo {

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay_control::api::{ProxyRun, ProxyTables};
+use overlay_control::api::{ProxyRunState, ProxyTables};
 use overlay_routes::backend_url::is_url;
 use overlay_wire::HostId;
 use serde::{Deserialize, Serialize};
@@ -22,7 +22,7 @@ const MAX_DOWNLOAD_MS: u64 = 30_000;
 #[serde(default)]
 pub(super) struct Dependencies {
     /// The members that a proxy names, with its state there.
-    proxy_hosts: BTreeMap<HostId, ProxyRun>,
+    proxy_hosts: BTreeMap<HostId, ProxyRunState>,
     /// The instances that this host's proxy was told of.
     instances: BTreeSet<ListedInstance>,
 }
@@ -53,7 +53,7 @@ impl Dependencies {
     fn are_proxy_hosts_back(&self, here: &SiteContext<'_>) -> bool {
         self.proxy_hosts.iter().all(|(host, run)| {
             let Some(member) = here.view.member(*host) else { return false };
-            *run == ProxyRun::Unreachable || member.state.is_reachable() && member.host_record.is_some()
+            *run == ProxyRunState::Unreachable || member.state.is_reachable() && member.host_record.is_some()
         })
     }
 

@@ -9,7 +9,7 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use overlay_control::api::{PoolInstance, ProxyRun};
+use overlay_control::api::{PoolInstance, ProxyRunState};
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::trace::describe_policy;
 use overlay_dataplane::{End, Tables};
@@ -146,7 +146,7 @@ impl<'a> UrlPools<'a> {
     /// Chooses the host whose view counts: this one, or else one whose proxy runs.
     fn caller<'p>(&self, serving: &[&'p Proxy]) -> Option<(&'p Proxy, &'p Host)> {
         let hosts = serving.iter().copied().flat_map(|proxy| proxy.hosts.iter().map(move |host| (proxy, host)));
-        hosts.min_by_key(|(_, host)| (host.id != Some(self.here.own), host.run != ProxyRun::Running))
+        hosts.min_by_key(|(_, host)| (host.id != Some(self.here.own), host.run != ProxyRunState::Running))
     }
 
     fn fixed_refusal(&self, url: &BackendUrl, caller: &str) -> Option<String> {

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use overlay_control::api::{ListedClients, PoolInstance, ProxyRun, SiteDetail, SiteList};
+use overlay_control::api::{ListedClients, PoolInstance, ProxyRunState, SiteDetail, SiteList};
 use overlay_dataplane::Tables;
 use overlay_routes::Site;
 use overlay_routes::site::Settings;
@@ -156,7 +156,7 @@ pub(super) fn addresses(
 ) -> ListedName {
     let hosts = list.proxies.iter().filter(|proxy| proxies.contains(&proxy.name)).flat_map(|proxy| &proxy.hosts);
     let own: Vec<IpAddr> =
-        hosts.filter(|host| host.state == ProxyRun::Running).flat_map(|host| host.addresses.clone()).collect();
+        hosts.filter(|host| host.state == ProxyRunState::Running).flat_map(|host| host.addresses.clone()).collect();
 
     let may_have_containers = visitors.iter().any(|visitor| match visitor {
         Visitor::Range(range) => pool.iter().any(|pool| pool.overlaps(range)),

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use overlay_control::api::{
-    AddressBook, AddressHold, HeldAddress, IpamAddress, IpamFinding, IpamUsage, RememberedAddress,
+    AddressHold, AddressInventory, HeldAddress, IpamAddress, IpamFinding, IpamUsage, RememberedAddress,
 };
 use overlay_wire::gossip::NetworkOptions;
 
@@ -109,7 +109,7 @@ impl Plumber {
 
     /// Returns where addresses come from, and which ones plugins have reserved.
     #[must_use]
-    pub fn address_book(&self) -> AddressBook {
+    pub fn address_book(&self) -> AddressInventory {
         self.addresses.address_book()
     }
 

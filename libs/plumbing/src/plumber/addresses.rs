@@ -9,7 +9,7 @@ use std::time::SystemTime;
 
 use arc_swap::ArcSwap;
 use overlay_control::api::{
-    AddressBook, AddressHold, AddressState, EndpointRequest, HeldAddress, IpamAddress, IpamUsage, PROXY_NAME,
+    AddressHold, AddressInventory, AddressState, EndpointRequest, HeldAddress, IpamAddress, IpamUsage, PROXY_NAME,
     RememberedAddress,
 };
 use overlay_wire::Prefix;
@@ -276,8 +276,8 @@ impl Addresses {
     }
 
     /// Returns where addresses come from, and which ones plugins have reserved.
-    pub(super) fn address_book(&self) -> AddressBook {
-        AddressBook {
+    pub(super) fn address_book(&self) -> AddressInventory {
+        AddressInventory {
             own: self.config.own_prefixes.clone(),
             pool: self.config.pool.clone(),
             services: Vec::new(),

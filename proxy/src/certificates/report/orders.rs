@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay_control::api::{CertificateState, ProxyRun};
+use overlay_control::api::{CertificateState, ProxyRunState};
 use overlay_control::{ProblemCode, Timestamp};
 use overlay_routes::proxy::Challenge;
 use overlay_routes::site::Source;
@@ -172,7 +172,7 @@ impl OrderReport<'_> {
     }
 
     fn are_all_hosts_running(&self) -> bool {
-        self.tables.others().all(|peer| peer.host.state == ProxyRun::Running)
+        self.tables.others().all(|peer| peer.host.state == ProxyRunState::Running)
     }
 
     fn add_crowded_domains(&self, report: &mut Report) {

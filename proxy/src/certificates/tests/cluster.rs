@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use overlay_control::api::{Problem, ProxyHost, ProxyPeer, ProxyRun, ProxyState, ProxyTables, SiteText};
+use overlay_control::api::{Problem, ProxyHost, ProxyPeer, ProxyRunState, ProxyState, ProxyTables, SiteText};
 use overlay_routes::site::Source;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -83,7 +83,7 @@ impl Cluster {
     }
 
     /// Stops a host's proxy. The others then see it in `state`.
-    pub(super) fn stop(&mut self, index: usize, state: ProxyRun) {
+    pub(super) fn stop(&mut self, index: usize, state: ProxyRunState) {
         let host = &mut self.hosts[index];
         if let Some(task) = host.task.take() {
             task.abort();
@@ -95,7 +95,7 @@ impl Cluster {
 
     /// Starts a host's proxy anew, with only what it has on disk.
     pub(super) fn restart(&mut self, index: usize) {
-        self.stop(index, ProxyRun::Running);
+        self.stop(index, ProxyRunState::Running);
 
         let host = &mut self.hosts[index];
         host.store = Box::leak(Box::default());
@@ -209,7 +209,7 @@ impl Cluster {
 pub(super) struct Host {
     /// Also its id and its fingerprint.
     pub(super) name: String,
-    pub(super) state: ProxyRun,
+    pub(super) state: ProxyRunState,
     pub(super) needs_old_authority: bool,
     pub(super) store: &'static Store,
     pub(super) reported: ProxyState,
@@ -225,7 +225,7 @@ impl Host {
     fn new(name: String) -> Self {
         Self {
             name,
-            state: ProxyRun::Running,
+            state: ProxyRunState::Running,
             needs_old_authority: false,
             store: Box::leak(Box::default()),
             reported: ProxyState::default(),

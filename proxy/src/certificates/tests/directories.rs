@@ -1,6 +1,6 @@
 //! Changes of the authority's directory, and their rollback.
 
-use overlay_control::api::ProxyRun;
+use overlay_control::api::ProxyRunState;
 use serde_json::json;
 
 use super::cluster::Cluster;
@@ -29,7 +29,7 @@ async fn rollback_orders_nothing_even_after_a_restart() {
 #[tokio::test(start_paused = true)]
 async fn staging_serves_only_names_without_a_good_certificate() {
     let mut cluster = Cluster::start(2);
-    cluster.stop(1, ProxyRun::Unreachable);
+    cluster.stop(1, ProxyRunState::Unreachable);
     let good = cluster.first_certificate().await;
 
     let before = std::mem::replace(&mut cluster.acme, json!({ "directory": STAGING }));

@@ -1,6 +1,6 @@
 //! The report of keys that a revoked host has had.
 
-use overlay_control::api::ProxyRun;
+use overlay_control::api::ProxyRunState;
 use serde_json::json;
 
 use super::DAY;
@@ -14,7 +14,7 @@ async fn replacement_is_shown_while_it_lasts_and_for_a_week_across_restarts() {
     cluster.run(10).await;
     assert_eq!(cluster.hosts[0].problems, []);
 
-    cluster.stop(1, ProxyRun::Unreachable);
+    cluster.stop(1, ProxyRunState::Unreachable);
     let stolen = cluster.hosts.remove(1).name;
     cluster.revoked.insert(stolen.clone());
     cluster.authority.lock().latency_s = 20;

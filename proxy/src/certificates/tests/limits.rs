@@ -3,7 +3,7 @@
 use std::fs;
 
 use overlay_control::Timestamp;
-use overlay_control::api::ProxyRun;
+use overlay_control::api::ProxyRunState;
 use serde_json::json;
 
 use super::authority::{Fault, Step};
@@ -26,7 +26,7 @@ async fn wait_is_shown_and_outlasts_an_edit_and_the_host_that_was_told() {
     let older_request = serde_json::from_value(json!({ "names": [SITE] })).unwrap();
     assert!(peers::respond(older_request, cluster.hosts[0].store).ordering.contains(SITE));
 
-    cluster.stop(0, ProxyRun::Unreachable);
+    cluster.stop(0, ProxyRunState::Unreachable);
     cluster.set_site(SITE, json!({ "to": "other" }));
     cluster.add_sites(["other.example.test"]);
     cluster.acme["email"] = json!("ann@example.test");
@@ -40,7 +40,7 @@ async fn wait_is_shown_and_outlasts_an_edit_and_the_host_that_was_told() {
 #[tokio::test(start_paused = true)]
 async fn host_that_was_down_learns_a_wait_before_it_orders() {
     let mut cluster = Cluster::start(2);
-    cluster.stop(0, ProxyRun::Unreachable);
+    cluster.stop(0, ProxyRunState::Unreachable);
     cluster.run_into(Fault::refusal(Step::NewOrder, 429, HOUR)).await;
 
     cluster.restart(0);

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use overlay_control::api::ProxyRun;
+use overlay_control::api::ProxyRunState;
 use serde_json::json;
 
 use super::authority::REFUSAL;
@@ -48,10 +48,10 @@ async fn new_site_is_ordered_once_after_the_start_delay() {
 #[tokio::test(start_paused = true)]
 async fn unannounced_or_revoked_proxy_does_not_order() {
     let mut cluster = Cluster::start(1);
-    cluster.hosts[0].state = ProxyRun::Stopped;
+    cluster.hosts[0].state = ProxyRunState::Stopped;
     cluster.run(10).await;
 
-    cluster.hosts[0].state = ProxyRun::Running;
+    cluster.hosts[0].state = ProxyRunState::Running;
     cluster.revoked.insert(cluster.hosts[0].name.clone());
     cluster.run(10).await;
     assert_eq!(cluster.orders(), 0);

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use overlay_control::api::ProxyRun;
+use overlay_control::api::ProxyRunState;
 
 use super::authority::{Fault, Step};
 use super::cluster::Cluster;
@@ -94,7 +94,7 @@ async fn host_that_crashes_after_finalizing_is_waited_for_ten_minutes() {
     for (downtime, issued) in [(500, 1), (700, 2)] {
         let mut cluster = Cluster::start(2);
         cluster.run_into(Fault::lost_response(Step::Finalize)).await;
-        cluster.stop(0, ProxyRun::Unreachable);
+        cluster.stop(0, ProxyRunState::Unreachable);
         cluster.skip(downtime).await;
 
         cluster.restart(0);

@@ -1,6 +1,6 @@
 //! Several hosts that take turns to order, and fetch from each other.
 
-use overlay_control::api::ProxyRun;
+use overlay_control::api::ProxyRunState;
 
 use super::cluster::Cluster;
 use super::{DAY, SITE};
@@ -48,7 +48,8 @@ async fn challenge_is_answered_by_every_host_for_five_minutes() {
 
 #[tokio::test(start_paused = true)]
 async fn silent_first_host_is_waited_for_according_to_its_state() {
-    for (state, delay) in [(ProxyRun::Unreachable, 0), (ProxyRun::Stopped, 15), (ProxyRun::Running, 120)] {
+    for (state, delay) in [(ProxyRunState::Unreachable, 0), (ProxyRunState::Stopped, 15), (ProxyRunState::Running, 120)]
+    {
         let mut cluster = Cluster::start(2);
         cluster.stop(0, state);
 
@@ -68,7 +69,7 @@ async fn slow_order_of_a_peer_is_taken_over_only_when_that_peer_dies() {
     cluster.hosts[1].assert_problem("has no certificate on this host", "under way");
 
     cluster.authority.lock().latency_s = 0;
-    cluster.stop(0, ProxyRun::Unreachable);
+    cluster.stop(0, ProxyRunState::Unreachable);
     cluster.run(6).await;
     assert!(cluster.hosts[1].certificate(SITE).is_some());
 }
@@ -76,7 +77,7 @@ async fn slow_order_of_a_peer_is_taken_over_only_when_that_peer_dies() {
 #[tokio::test(start_paused = true)]
 async fn first_host_that_starts_late_fetches_instead_of_ordering() {
     let mut cluster = Cluster::start(2);
-    cluster.stop(0, ProxyRun::Unreachable);
+    cluster.stop(0, ProxyRunState::Unreachable);
     cluster.run(10).await;
 
     cluster.restart(0);
@@ -88,7 +89,7 @@ async fn first_host_that_starts_late_fetches_instead_of_ordering() {
 #[tokio::test(start_paused = true)]
 async fn certificate_that_gossip_has_not_announced_is_found_before_ordering() {
     let mut cluster = Cluster::start(2);
-    cluster.stop(0, ProxyRun::Unreachable);
+    cluster.stop(0, ProxyRunState::Unreachable);
     cluster.run(10).await;
     cluster.hosts[1].reported.certificates.clear();
 
@@ -134,7 +135,7 @@ async fn healed_partition_leaves_the_newer_certificate() {
 #[tokio::test(start_paused = true)]
 async fn revoked_host_that_joined_after_the_order_causes_a_new_key() {
     let mut cluster = Cluster::start(2);
-    cluster.stop(1, ProxyRun::Stopped);
+    cluster.stop(1, ProxyRunState::Stopped);
     let latecomer = cluster.hosts.remove(1);
     let first = cluster.first_certificate().await;
 
@@ -153,11 +154,11 @@ async fn revoked_host_that_joined_after_the_order_causes_a_new_key() {
 #[tokio::test(start_paused = true)]
 async fn replacement_host_serves_the_old_certificate_and_ends_the_back_off() {
     let mut cluster = Cluster::start(3);
-    cluster.stop(2, ProxyRun::Stopped);
+    cluster.stop(2, ProxyRunState::Stopped);
     let replacement = cluster.hosts.remove(2);
     let first = cluster.first_certificate().await;
 
-    cluster.stop(1, ProxyRun::Unreachable);
+    cluster.stop(1, ProxyRunState::Unreachable);
     let dead = cluster.hosts.remove(1);
     cluster.revoked.insert(dead.name);
     cluster.authority.lock().refuses = true;

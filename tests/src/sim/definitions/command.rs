@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use overlay_control::api::{ChangeSet, ChangeSource, Pruning};
+use overlay_control::api::{ChangeSet, ChangeSource, PruneRequest};
 use overlay_definitions::proposal::{Proposal, check_pruning};
 use overlay_definitions::trial::{Decision, EndTrialRequest, OwnTrials, Verdict};
 use overlay_director::Now;
@@ -168,7 +168,7 @@ impl Intent {
         let changes = ChangeSet { changes: Vec::new(), trial_ms: None, source: ChangeSource::File };
         let kept = keys_in_force(read, key.kind).cloned().collect();
 
-        let request = Pruning { changes, kinds: Some(vec![key.kind]), kept };
+        let request = PruneRequest { changes, kinds: Some(vec![key.kind]), kept };
         check_pruning(&request, keys_in_force(newest, key.kind)).is_err()
     }
 

@@ -9,7 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use overlay_control::api::{EntryPointKind, Exposure, PortProtocol, PublishedPort};
+use overlay_control::api::{EntryPointKind, ExposureReport, PortProtocol, PublishedPort};
 use overlay_dataplane::Tuple;
 use overlay_dataplane::service::ServiceTable;
 use overlay_director::exposure::{self, Candidate, ExposureContext, HostReport, KernelPorts, Reports};
@@ -208,7 +208,7 @@ fn read_reports(texts: &BTreeMap<String, String>) -> Reports {
 }
 
 /// All ways, and the time for them. The first host makes its own report, and then the others make theirs side by side.
-fn list(world: &World, size: Size) -> (Exposure, f64) {
+fn list(world: &World, size: Size) -> (ExposureReport, f64) {
     let (texts, report_seconds) = report_texts(world, size);
     let scene = scene(world, 0);
     let (all, seconds) = timed(|| exposure::list(&scene, &read_reports(&texts)));

@@ -20,7 +20,9 @@ mod today;
 mod transcripts;
 
 use engine::{DEFAULT, DRIVER, Docker};
-use overlay_control::api::{AddressBook, EndpointInfo, NetworkHost, NetworkInfo, NetworkRequest, Request, Response};
+use overlay_control::api::{
+    AddressInventory, EndpointInfo, NetworkHost, NetworkInfo, NetworkRequest, Request, Response,
+};
 use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{Container, HostSpec, packages, run_in, wait_for};
 use overlay_tests::silence::misses;
@@ -72,7 +74,7 @@ pub(crate) fn endpoints(overlay: &Overlay, host: &str) -> Vec<EndpointInfo> {
 }
 
 /// Prefixes and held addresses.
-pub(crate) fn book(overlay: &Overlay, host: &str) -> AddressBook {
+pub(crate) fn book(overlay: &Overlay, host: &str) -> AddressInventory {
     match overlay.ask(host, Request::AddressList).unwrap() {
         Response::Addresses(book) => book,
         other => panic!("{}", other.name()),

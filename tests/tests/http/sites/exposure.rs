@@ -5,7 +5,7 @@ use std::process::Output;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use overlay_control::api::{Exposure, Openness};
+use overlay_control::api::{ExposureReport, Openness};
 use overlay_netns_harness::{Binaries, Lab, wait_at_most};
 use overlay_tests::sites::Edge;
 use overlay_tests::{Certified, can_make_namespaces, lab_name};
@@ -39,7 +39,7 @@ fn ensure_refused(lab: &Lab, line: &str, reason: &str) -> Result<()> {
 
 fn await_row(lab: &Lab, name: &str, openness: Openness) -> Result<()> {
     await_success(name, || {
-        let ways = serde_json::from_str::<Exposure>(&ctl(lab, "--json exposure")?)?.ways;
+        let ways = serde_json::from_str::<ExposureReport>(&ctl(lab, "--json exposure")?)?.ways;
         ensure!(ways.iter().any(|way| way.name == name && way.openness == openness), "{ways:#?}");
         Ok(())
     })

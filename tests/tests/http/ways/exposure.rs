@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_control::api::{EntryPoint, EntryPointKind, Exposure, Openness, PROXY_NAME};
+use overlay_control::api::{EntryPoint, EntryPointKind, ExposureReport, Openness, PROXY_NAME};
 use overlay_tests::exposure::{carries, leads_to};
 
 use super::cluster::{Cluster, PORT};
@@ -71,7 +71,7 @@ fn ask(cluster: &Cluster, words: &[&str]) -> Result<Vec<EntryPoint>> {
         printed = cluster.lab().ctl_ok("h2", &[&["--json", "exposure"], words].concat())?;
         Ok(())
     })?;
-    Ok(serde_json::from_str::<Exposure>(&printed).context(printed)?.ways)
+    Ok(serde_json::from_str::<ExposureReport>(&printed).context(printed)?.ways)
 }
 
 /// Asks h2, which has neither servers nor a proxy.

@@ -1,7 +1,7 @@
 //! NodePorts, `externalIPs` and load balancer addresses without kube-proxy, in both families and over TCP and UDP.
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_control::api::Exposure;
+use overlay_control::api::ExposureReport;
 use overlay_netns_harness::kubernetes::{API_HOST, OUTSIDE_HOST};
 use overlay_netns_harness::{http_get, netns, run_in};
 use overlay_tests::kubernetes::checks::{self, ensure_passed, is, is_on, sees};
@@ -70,7 +70,7 @@ pub(crate) fn ensure_listed(shared: &Fixture, name: &str, to: &str, is_right: im
     eventually(&format!("the row of {name}"), || {
         let printed =
             shared.cluster.host(API_HOST).run(&["sh", "-c", "overlayctl --json exposure --kubeconfig $KUBECONFIG"])?;
-        let mut ways = serde_json::from_str::<Exposure>(&printed)?.ways;
+        let mut ways = serde_json::from_str::<ExposureReport>(&printed)?.ways;
         ways.retain(|way| way.name.starts_with(name) && way.destination().contains(to));
         ensure!(!ways.is_empty() && ways.iter().all(|way| is_right(&way.who)), "{printed}");
         Ok(())
@@ -270,7 +270,7 @@ fn source_ranges_keep_other_clients_from_the_balancer_address_only() {
         ensure_listed(shared, "*:51821/tcp", "the issuer", |who| who.contains("token"))?;
         for (pod, is_admitted) in [(&first, false), (&second, true)] {
             let printed = shared.overlayctl("n1", &format!("--json exposure --from default/{}", pod.name))?;
-            let ways = serde_json::from_str::<Exposure>(&printed)?.ways;
+            let ways = serde_json::from_str::<ExposureReport>(&printed)?.ways;
             ensure!(ways.iter().any(|way| way.name.starts_with("203.0.113.4:")) == is_admitted, "{printed}");
 
             let mut open = ways.iter().filter(|way| way.traffic.is_empty()).flat_map(|way| &way.leads_to);

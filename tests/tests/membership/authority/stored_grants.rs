@@ -1,7 +1,7 @@
 //! Route grants as definitions: certificates follow the store through partitions and trials.
 
 use overlay_control::api::{
-    Base, ChangeReport, ChangeSet, ChangeSource, DefinitionChange, DefinitionRequest, Request, Response,
+    BaseVersion, ChangeReport, ChangeSet, ChangeSource, DefinitionChange, DefinitionRequest, Request, Response,
 };
 use overlay_wire::definition::{Key, Kind};
 
@@ -21,7 +21,8 @@ fn wait_networks(lab: &Certified, networks: &[&str]) {
 
 /// Gives a grant on `h1`, as `apply` does.
 fn apply(lab: &Certified, name: &str, trial_ms: Option<u64>) -> ChangeReport {
-    let change = DefinitionChange { key: Key::new(Kind::GRANT, name), base: Base::Any, text: Some("{}".to_owned()) };
+    let change =
+        DefinitionChange { key: Key::new(Kind::GRANT, name), base: BaseVersion::Any, text: Some("{}".to_owned()) };
     let changes = ChangeSet { changes: vec![change], trial_ms, source: ChangeSource::File };
     let mut client = lab.lab.control("h1").unwrap();
     client.set_timeout(LIMIT).unwrap();

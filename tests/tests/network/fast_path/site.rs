@@ -1,7 +1,7 @@
 //! The labs of these tests, and what their daemons say about the fast path.
 
 use anyhow::Result;
-use overlay_control::api::{DataState, FastPathStatus, Flow, FlowSelector, Request, Response, Status};
+use overlay_control::api::{DataState, FastPathStatus, FlowInfo, FlowSelector, Request, Response, Status};
 use overlay_netns_harness::timing::late;
 use overlay_netns_harness::{
     Binaries, CONFIG_PATH, Cluster, Container, Family, HostSpec, Lab, Topology, http_get, run_in, wait_for, wait_slowly,
@@ -200,7 +200,7 @@ impl Site {
     }
 
     /// What a host tracks of a pair's flow.
-    pub(crate) fn flow(&self, host: &str, pair: &Pair) -> Option<Flow> {
+    pub(crate) fn flow(&self, host: &str, pair: &Pair) -> Option<FlowInfo> {
         let Response::Flows { flows, .. } =
             self.ask(host, Request::FlowList { selector: pair.selector(), limit: 1 }).unwrap()
         else {

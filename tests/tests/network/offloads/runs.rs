@@ -1,6 +1,6 @@
 //! Runs of UDP datagrams that are lost on their way. A veth carries a run as one long packet, so a filter can tell it from a datagram.
 
-use overlay_control::api::Health;
+use overlay_control::api::OverallHealth;
 use overlay_netns_harness::{Family, nft, wait_for};
 use overlay_tests::Overlay;
 
@@ -36,7 +36,7 @@ fn spoiled(subject: &str, underlay: Family) -> Option<Overlay> {
     assert!(shown.what.contains("to h2"), "{shown:?}");
     stream(overlay.container("h1c1"), overlay.container("h2c1"));
     // A stream on a busy machine can hold up probes, which shows in the health until the next one is answered.
-    let is_healthy = || overlay.status("h1").unwrap().health == Health::Healthy;
+    let is_healthy = || overlay.status("h1").unwrap().health == OverallHealth::Healthy;
     wait_for("h1 to be healthy", LIMIT, || is_healthy().then_some(())).unwrap();
     assert!(sends_runs(&overlay, "h2", "h1"), "the other direction works, and keeps its runs");
     assert_eq!(fallback(&overlay, "h2", CODE), None);

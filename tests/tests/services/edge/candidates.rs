@@ -1,6 +1,6 @@
 //! Hosts that must not announce an address, although they are named for it.
 
-use overlay_control::api::{EdgeAddress, EdgePart};
+use overlay_control::api::{EdgeAddress, LocalEdgeRole};
 use overlay_netns_harness::{ip, nft, wait_for};
 use overlay_tests::Lan;
 use std::net::IpAddr;
@@ -62,7 +62,7 @@ fn own_address_of_a_member_is_not_taken_while_its_link_is_down() {
     change("link set lan0 down");
     // A host that was going to take the address over would be a standby at this point.
     for host in ["h1", "h3"] {
-        wait_described(&site, host, address, |it| it.announcer.is_none() && it.here == EdgePart::NotACandidate);
+        wait_described(&site, host, address, |it| it.announcer.is_none() && it.here == LocalEdgeRole::NotACandidate);
     }
     change(&format!("address replace {address}/64 dev lan0 nodad"));
     change("link set lan0 up");

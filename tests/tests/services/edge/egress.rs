@@ -1,6 +1,6 @@
 //! Containers that leave with a fixed address.
 
-use overlay_control::api::EdgePart;
+use overlay_control::api::LocalEdgeRole;
 use overlay_netns_harness::netns::View;
 use overlay_netns_harness::timing::{late, within};
 use overlay_netns_harness::{netns, ping, run_in, wait_for};
@@ -197,7 +197,7 @@ fn connection_outlives_the_return_of_a_gateway_that_never_knew_it_was_replaced()
         let mut client = Client::soon(&view, (server, PORT));
         assert!(client.echoes(10));
         let other = if host == "h2" { "h3" } else { "h2" };
-        let announces = |host| site.edge(host).iter().any(|it| it.here == EdgePart::Announcing);
+        let announces = |host| site.edge(host).iter().any(|it| it.here == LocalEdgeRole::Announcing);
         site.lan.isolate(host).unwrap();
         // As late as possible, because a host that has noticed its isolation gives way.
         std::thread::sleep(Duration::from_millis(1100));

@@ -1,6 +1,6 @@
 //! A public address while hosts are killed, frozen, cut off and come back.
 
-use overlay_control::api::EdgePart;
+use overlay_control::api::LocalEdgeRole;
 use overlay_netns_harness::timing::within;
 use overlay_netns_harness::wait_for;
 use overlay_tests::Lan;
@@ -104,7 +104,7 @@ fn hosts_that_each_believe_they_are_alone_have_one_announcer_wherever_a_client_i
         start(&site, host);
     }
     let announcing =
-        || HOSTS.iter().filter(|host| site.edge(host).iter().any(|it| it.here == EdgePart::Announcing)).count();
+        || HOSTS.iter().filter(|host| site.edge(host).iter().any(|it| it.here == LocalEdgeRole::Announcing)).count();
     wait_for("three announcers", LIMIT, || (announcing() == 3).then_some(())).unwrap();
     let joined = Instant::now();
     HOSTS.iter().for_each(|host| site.lan.rejoin(host).unwrap());

@@ -1,6 +1,6 @@
 //! Three hosts on a segment, a machine outside, and a server that says whom it sees.
 
-use overlay_control::api::{EdgeAddress, EdgePart, Problem};
+use overlay_control::api::{EdgeAddress, LocalEdgeRole, Problem};
 use overlay_netns_harness::netns::View;
 use overlay_netns_harness::timing::{MAX_WAIT, late};
 use overlay_netns_harness::{Binaries, Container, HostSpec, Lab, netns, wait_for};
@@ -111,7 +111,7 @@ impl Site {
         let views = || HOSTS.map(|host| self.edge(host).into_iter().find(|it| it.address == address));
         let agreed = || {
             let views: Vec<EdgeAddress> = views().into_iter().collect::<Option<_>>()?;
-            let host = HOSTS[views.iter().position(|it| it.here == EdgePart::Announcing)?];
+            let host = HOSTS[views.iter().position(|it| it.here == LocalEdgeRole::Announcing)?];
             let agrees =
                 |it: &EdgeAddress| it.announcer.as_deref() == Some(host) && it.standbys.len() + 1 == candidates;
             views.iter().all(agrees).then_some(host)

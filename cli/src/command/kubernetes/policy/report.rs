@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use overlay_control::Timestamp;
-use overlay_control::api::{DryRunEffect, DryRunResult, TriedFlow};
+use overlay_control::api::{DryRunEffect, DryRunFlow, DryRunResult};
 use overlay_control::codes::exit;
 use serde::Serialize;
 
@@ -58,7 +58,7 @@ impl ClusterDryRun {
         let mut policies = change.request.policies.values();
         let concerns_egress = policies.any(|policy| policy.as_ref().is_none_or(|policy| policy.egress.is_some()));
         let mut report = Self { warnings: change.warnings, concerns_egress, ..Self::default() };
-        let mut alike: BTreeMap<_, Vec<TriedFlow>> = BTreeMap::new();
+        let mut alike: BTreeMap<_, Vec<DryRunFlow>> = BTreeMap::new();
         for (node, answer) in answers {
             let dry_run = match answer {
                 Ok(dry_run) => dry_run,
@@ -110,7 +110,7 @@ pub(super) fn total(numbers: impl IntoIterator<Item = u64>) -> u64 {
 
 /// Merges several nodes' reports of one flow. Source and destination nodes count the same connections, so the higher
 /// of the two totals is used.
-fn row(flows: &[TriedFlow]) -> Option<DryRunRow> {
+fn row(flows: &[DryRunFlow]) -> Option<DryRunRow> {
     let latest = flows.iter().min_by_key(|flow| flow.idle_seconds)?;
     Some(DryRunRow {
         from: latest.from.clone(),

@@ -11,7 +11,7 @@ mod workload;
 
 use std::collections::BTreeMap;
 
-use overlay_control::api::{Health, Problem};
+use overlay_control::api::{OverallHealth, Problem};
 use overlay_control::codes::exit;
 use serde::Serialize;
 
@@ -29,7 +29,7 @@ use crate::units;
 #[derive(Debug, Serialize)]
 pub(super) struct GatewayOverview {
     /// Absent if no problem was found, but the workloads could not be read.
-    health: Option<Health>,
+    health: Option<OverallHealth>,
     controllers: Option<ControllerSummary>,
     proxies: Vec<ProxySet>,
     problems: Vec<Problem>,
@@ -48,7 +48,7 @@ impl GatewayOverview {
 
         let is_complete = state.controllers.is_some() && state.proxies.is_some();
         Some(Self {
-            health: Some(findings.health()).filter(|health| is_complete || *health != Health::Healthy),
+            health: Some(findings.health()).filter(|health| is_complete || *health != OverallHealth::Healthy),
             controllers,
             proxies,
             problems: findings.report.problems,
@@ -59,18 +59,18 @@ impl GatewayOverview {
 
     pub(super) fn exit_code(&self) -> u8 {
         match self.health {
-            None | Some(Health::Healthy) => exit::OK,
-            Some(Health::Degraded) => exit::DEGRADED,
-            Some(Health::Unhealthy) => exit::UNHEALTHY,
+            None | Some(OverallHealth::Healthy) => exit::OK,
+            Some(OverallHealth::Degraded) => exit::DEGRADED,
+            Some(OverallHealth::Unhealthy) => exit::UNHEALTHY,
         }
     }
 
     pub(super) fn print(&self, output: &mut Output) -> Result<(), CliError> {
         output.line(match self.health {
             None => "gateway      unknown",
-            Some(Health::Healthy) => "gateway      healthy",
-            Some(Health::Degraded) => "gateway      degraded",
-            Some(Health::Unhealthy) => "gateway      unhealthy",
+            Some(OverallHealth::Healthy) => "gateway      healthy",
+            Some(OverallHealth::Degraded) => "gateway      degraded",
+            Some(OverallHealth::Unhealthy) => "gateway      unhealthy",
         })?;
         if let Some(ControllerSummary { ready, wanted, leader }) = &self.controllers {
             let leader = leader.as_ref().map(|pod| format!(", led by {pod}")).unwrap_or_default();

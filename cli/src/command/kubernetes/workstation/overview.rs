@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use overlay_control::api::{DataState, Health, Problem, Status};
+use overlay_control::api::{DataState, OverallHealth, Problem, Status};
 use overlay_control::codes::exit;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -20,7 +20,7 @@ use crate::units;
 /// One node. The first three are absent if its daemon did not answer.
 #[derive(Debug, Serialize)]
 struct NodeOverview {
-    health: Option<Health>,
+    health: Option<OverallHealth>,
     version: Option<String>,
     peers: Option<PeerCounts>,
     name: String,

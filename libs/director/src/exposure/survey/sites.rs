@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use overlay_control::api::{EntryPoint, EntryPointKind, Openness, ProxyHost, ProxyInfo, ProxyRun};
+use overlay_control::api::{EntryPoint, EntryPointKind, Openness, ProxyHost, ProxyInfo, ProxyRunState};
 use overlay_dataplane::DecidedBy;
 use overlay_routes::proxy::ProxyDefinition;
 use overlay_routes::{Rule, guards};
@@ -31,7 +31,7 @@ impl Cluster<'_> {
     }
 
     pub(crate) fn running_proxies(&self, site: &ServedSite) -> impl Iterator<Item = &ProxyHost> {
-        self.proxies_of(site).flat_map(|proxy| &proxy.hosts).filter(|host| host.state == ProxyRun::Running)
+        self.proxies_of(site).flat_map(|proxy| &proxy.hosts).filter(|host| host.state == ProxyRunState::Running)
     }
 
     fn proxy_addresses(&self, site: &ServedSite) -> Vec<IpAddr> {
@@ -269,7 +269,7 @@ impl Survey<'_> {
         let listener_addresses_in = |state: &Cluster<'_>| {
             let mut by_proxy: BTreeMap<String, Vec<ProxyAddressKind>> = BTreeMap::new();
             for proxy in &state.state.plan.list.proxies {
-                let running = proxy.hosts.iter().filter(|host| host.state == ProxyRun::Running);
+                let running = proxy.hosts.iter().filter(|host| host.state == ProxyRunState::Running);
                 by_proxy.insert(
                     proxy.name.clone(),
                     running.flat_map(|host| state.listener_addresses(from, proxy, host)).collect(),
@@ -340,9 +340,10 @@ fn listeners(cluster: &Cluster<'_>) -> Vec<(EntryPoint, bool)> {
 
         for host in &proxy.hosts {
             let name = format!("*:{},{}/tcp", ports[0], ports[1]);
-            entry_points.push((entry_point(name, vec![host.name.clone()], "hosts"), host.state == ProxyRun::Running));
+            entry_points
+                .push((entry_point(name, vec![host.name.clone()], "hosts"), host.state == ProxyRunState::Running));
         }
-        let is_running = proxy.hosts.iter().any(|host| host.state == ProxyRun::Running);
+        let is_running = proxy.hosts.iter().any(|host| host.state == ProxyRunState::Running);
         for address in &proxy.public {
             let name = format!("{},{}/tcp", SocketAddr::new(*address, PUBLIC_PORTS[0]), PUBLIC_PORTS[1]);
             entry_points.push((entry_point(name, Vec::new(), "public"), is_running));

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_control::api::{EntryPoint, EntryPointKind, Exposure};
+use overlay_control::api::{EntryPoint, EntryPointKind, ExposureReport};
 use overlay_netns_harness::machine::Machine;
 use overlay_tests::exposure::{carries, leads_to};
 
@@ -25,7 +25,7 @@ const PUBLISHED: [u16; 2] = [8080, 5442];
 pub(super) fn compare(machine: &Machine, places: &[Place], scan: &BTreeSet<Way>) -> Result<()> {
     let ask = |words: &str| -> Result<Vec<EntryPoint>> {
         let printed = machine.sh(&format!("overlayctl --json exposure {words} || [ $? = 10 ]"))?;
-        Ok(serde_json::from_str::<Exposure>(&printed).context(printed)?.ways)
+        Ok(serde_json::from_str::<ExposureReport>(&printed).context(printed)?.ways)
     };
     let has_port = |ways: &[EntryPoint], port| {
         ways.iter().any(|way| {

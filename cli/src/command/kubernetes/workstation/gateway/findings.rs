@@ -1,6 +1,6 @@
 //! Collects the gateway's faults. Problems are those of its own parts, and decide its health; warnings do not.
 
-use overlay_control::api::{ApiError, GatewayReport, Health, Problem};
+use overlay_control::api::{ApiError, GatewayReport, OverallHealth, Problem};
 
 #[derive(Debug, Default)]
 pub(super) struct GatewayFindings {
@@ -27,13 +27,13 @@ impl FaultCause {
 }
 
 impl GatewayFindings {
-    pub(super) fn health(&self) -> Health {
+    pub(super) fn health(&self) -> OverallHealth {
         if self.has_outage {
-            Health::Unhealthy
+            OverallHealth::Unhealthy
         } else if self.report.problems.is_empty() {
-            Health::Healthy
+            OverallHealth::Healthy
         } else {
-            Health::Degraded
+            OverallHealth::Degraded
         }
     }
 
