@@ -10,7 +10,7 @@ use overlay_control::api::{
 };
 use overlay_control::codes::{Code, exit};
 use overlay_dataplane::policy::RecordedFilter;
-use overlay_dataplane::{CompiledPolicy, Warning};
+use overlay_dataplane::{CompiledPolicy, PolicyWarning};
 use overlay_wire::membership::MAX_POLICY_BYTES;
 use overlay_wire::membership::document::MAX_RULES_BYTES;
 use overlay_wire::policy::{PolicyFile, PolicyFileError, PolicySet, RequestCheck};
@@ -117,7 +117,8 @@ fn add_warnings(notes: &mut Vec<String>, policy: &PolicySet) {
 /// The warnings that hold in every cluster. The compiler sets a rule with an unknown name aside, so it causes no others.
 fn warnings_without_names(policy: &PolicySet) -> Vec<String> {
     let compiled = CompiledPolicy::compile(policy, &|_: &str| None);
-    let holds = |warning: &&Warning| matches!(warning, Warning::Families { .. } | Warning::Shadowed { .. });
+    let holds =
+        |warning: &&PolicyWarning| matches!(warning, PolicyWarning::Families { .. } | PolicyWarning::Shadowed { .. });
     compiled.warnings().iter().filter(holds).map(ToString::to_string).collect()
 }
 

@@ -5,7 +5,9 @@ use std::time::{Duration, SystemTime};
 use overlay_control::api::{ApiError, PeerKind, RecordingAction, RecordingAnswer, RecordingRequest, call};
 use overlay_control::codes::{Code, exit};
 use overlay_control::{Timestamp, first_names};
-use overlay_dataplane::history::{self, Effect, HostRecording, Replay, Replayed, Scope, SuggestionContext};
+use overlay_dataplane::history::{
+    self, ChangeEffect, HostRecording, ReplayReport, ReplayedFlows, SuggestionContext, SuggestionScope,
+};
 use overlay_dataplane::policy::RecordedFilter;
 use overlay_wire::Prefix;
 use overlay_wire::membership::document::MAX_RULES_BYTES;
@@ -197,8 +199,8 @@ pub(super) fn suggest(context: &mut Context<'_>, project: Option<&str>) -> CliRe
             )
             .into());
         }
-        Some(name) => Scope::Project { name, current: &current },
-        None => Scope::Cluster,
+        Some(name) => SuggestionScope::Project { name, current: &current },
+        None => SuggestionScope::Cluster,
     };
     print_suggestion(context, fetched, scope, &current)
 }
@@ -210,18 +212,18 @@ pub(super) fn suggest_missing(context: &mut Context<'_>) -> CliResult {
         None => (None, current_text(context)?),
     };
     let fetched = fetch(context, revision)?;
-    print_suggestion(context, fetched, Scope::Missing, &current)
+    print_suggestion(context, fetched, SuggestionScope::Missing, &current)
 }
 
 fn print_suggestion(
     context: &mut Context<'_>,
     fetched: ClusterRecordings,
-    scope: Scope<'_>,
+    scope: SuggestionScope<'_>,
     current: &str,
 ) -> CliResult {
     let ClusterRecordings { recordings, gaps: mut warnings, summary } = fetched;
     let rules = current.parse().map(|policy: PolicySet| policy.rules).unwrap_or_default();
-    if matches!(scope, Scope::Cluster) && rules.iter().any(|rule| rule.closes_published()) {
+    if matches!(scope, SuggestionScope::Cluster) && rules.iter().any(|rule| rule.closes_published()) {
         warnings.push("Published ports stay closed; `policy try` lists those that need your rules".to_owned());
     }
     let notes =
@@ -243,7 +245,7 @@ fn print_suggestion(
         suggestion.text.lines().try_for_each(|line| context.output.line(line))?;
         context.output.flush()?;
         warnings.iter().for_each(|warning| context.output.warn(warning));
-        if matches!(scope, Scope::Missing) {
+        if matches!(scope, SuggestionScope::Missing) {
             context.output.remark(&format!("rules added: {}", suggestion.allowed));
         }
     }
@@ -294,19 +296,20 @@ pub(super) fn try_policy(context: &mut Context<'_>, policy: &PolicySet) -> CliRe
 pub(super) fn report(
     context: &mut Context<'_>,
     kind: &str,
-    replay: Replay,
+    replay: ReplayReport,
     fetched: &ClusterRecordings,
     nothing: &str,
 ) -> CliResult {
-    let Replay { mut changed, unknown } = replay;
+    let ReplayReport { mut changed, unknown } = replay;
     changed.sort_by_key(|it| (it.effect, !it.fate.is_wanted()));
     let breaks = changed.iter().filter(|it| it.fate.is_wanted()).count();
     let is_known = unknown.is_empty() && fetched.gaps.is_empty();
 
     let (mut table, mut flows) = (TextTable::new(&["WOULD BE", "FROM", "TO", "TRAFFIC", "SEEN", "WHY"]), Vec::new());
-    let changed = changed.into_iter().map(|it| (if it.effect == Effect::Allowed { "allowed" } else { "refused" }, it));
+    let changed =
+        changed.into_iter().map(|it| (if it.effect == ChangeEffect::Allowed { "allowed" } else { "refused" }, it));
     for (effect, flow) in changed.chain(unknown.into_iter().map(|it| ("unknown", it))) {
-        let Replayed { from, to, traffic, fate, count, why, .. } = flow;
+        let ReplayedFlows { from, to, traffic, fate, count, why, .. } = flow;
         let seen = match fate {
             RecordedOutcome::Needed => "set up".to_owned(),
             RecordedOutcome::Unanswered => format!("{}, unanswered", count.max(1)),

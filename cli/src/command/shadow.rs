@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use overlay_control::api::{ApiError, Done, ShadowPolicy, call};
 use overlay_control::codes::{Code, exit};
-use overlay_dataplane::history::{self, Replay};
+use overlay_dataplane::history::{self, ReplayReport};
 use overlay_wire::policy::PolicySet;
 
 use super::recording::{self, ClusterRecordings};
@@ -49,7 +49,7 @@ pub(super) fn enforce(context: &mut Context<'_>, confirm: Option<Duration>) -> C
     Ok(code)
 }
 
-fn findings(context: &mut Context<'_>) -> Result<(ShadowPolicy, ClusterRecordings, Replay), CliError> {
+fn findings(context: &mut Context<'_>) -> Result<(ShadowPolicy, ClusterRecordings, ReplayReport), CliError> {
     let none = || {
         ApiError::new(
             Code::NotFound,
@@ -65,6 +65,6 @@ fn findings(context: &mut Context<'_>) -> Result<(ShadowPolicy, ClusterRecording
     })?;
 
     let fetched = recording::fetch(context, Some(shadow.revision))?;
-    let replay = Replay { changed: history::findings(&fetched.recordings, &rules), unknown: Vec::new() };
+    let replay = ReplayReport { changed: history::findings(&fetched.recordings, &rules), unknown: Vec::new() };
     Ok((shadow, fetched, replay))
 }

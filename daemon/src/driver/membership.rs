@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use overlay_control::api::Severity;
 use overlay_control::{ApiError, Code};
-use overlay_dataplane::FlowSelector;
+use overlay_dataplane::ConntrackSelector;
 use overlay_routing::gossip::{Gossip, GossipEvent, Introduction, Membership};
 use overlay_routing::identity::IdentityPublic;
 use overlay_wire::HostId;
@@ -339,7 +339,10 @@ pub(super) fn cut_revoked(event: &GossipEvent, parts: &DriverParts) {
 fn cut_flows(host: HostId, parts: &DriverParts) {
     if let Some(peer) = parts.peer_table.member(host) {
         parts.packet_path.offloader.take_over();
-        let cut = parts.packet_path.conntrack.kill(&FlowSelector { peer: Some(peer.index), ..FlowSelector::default() });
+        let cut = parts
+            .packet_path
+            .conntrack
+            .kill(&ConntrackSelector { peer: Some(peer.index), ..ConntrackSelector::default() });
         tracing::info!(peer = %peer.name, flows = cut, "flows cut");
     }
 }

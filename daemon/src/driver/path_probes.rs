@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use overlay_dataplane::probing::{Findings, Pace, ProbedPath, Round, Runs};
+use overlay_dataplane::probing::{EchoRound, PathFindings, ProbePace, ProbedPath, RunDelivery};
 use overlay_forwarder::peers::{Peer, PeerKind};
 use overlay_forwarder::probe::{self, DataState};
 use overlay_forwarder::snapshot::Snapshot;
@@ -81,10 +81,10 @@ impl<'a> LivePath<'a> {
     }
 
     /// Sends what is due. Returns the findings before, whether anything was sent, and the findings after.
-    fn advance(&self, parts: &DriverParts, every: Duration, now: Instant) -> (Findings, bool, Findings) {
+    fn advance(&self, parts: &DriverParts, every: Duration, now: Instant) -> (PathFindings, bool, PathFindings) {
         let (before, round, after) = {
             let mut probes = self.peer.probes.lock();
-            let pace = Pace { every, round_trip: probes.round_trip().unwrap_or_default() };
+            let pace = ProbePace { every, round_trip: probes.round_trip().unwrap_or_default() };
             (probes.path.findings(), probes.path.handle_timeout(&self.probed, pace, now), probes.path.findings())
         };
         (
@@ -105,7 +105,7 @@ pub(super) fn echo_ends(host_info: &StaticHostInfo, member: &MemberView) -> Opti
     })
 }
 
-fn packets(round: &Round, ends: (IpAddr, IpAddr), packet_path: &PacketPath) -> Vec<Vec<Vec<u8>>> {
+fn packets(round: &EchoRound, ends: (IpAddr, IpAddr), packet_path: &PacketPath) -> Vec<Vec<Vec<u8>>> {
     let mut place = 0;
     let mut packet = |probe| {
         place += 1;
@@ -114,14 +114,14 @@ fn packets(round: &Round, ends: (IpAddr, IpAddr), packet_path: &PacketPath) -> V
     round.iter().map(|run| run.iter().copied().filter_map(&mut packet).collect()).collect()
 }
 
-fn record(events: &EventLog, name: &str, before: Findings, after: Findings) {
+fn record(events: &EventLog, name: &str, before: PathFindings, after: PathFindings) {
     let events = &events;
     match after.path_mtu {
         same if same == before.path_mtu => {}
         Some(mtu) => events.warn("path-mtu", Some(name), format!("packets above {mtu} bytes are lost on the path")),
         None => events.info("path-mtu", Some(name), "packets as large as the route allows arrive again"),
     }
-    match (before.runs == Runs::Spoiled, after.runs == Runs::Spoiled) {
+    match (before.runs == RunDelivery::Spoiled, after.runs == RunDelivery::Spoiled) {
         (false, true) => {
             events.warn("segmentation-off", Some(name), "batched datagrams are lost; sending them one by one")
         }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use overlay_dataplane::probing::{Findings, PathProber, Runs};
+use overlay_dataplane::probing::{PathFindings, PathProber, RunDelivery};
 use overlay_director::elections::{Orders, Outcome};
 use overlay_director::{Host as _, Input, Step};
 use overlay_forwarder::peers::{Peer, PeerKind};
@@ -151,7 +151,7 @@ fn save_peer(peer: &Arc<Peer>) -> SavedPeerState {
         (state.path.map(|path| (path.to, path.source)), state.tunnel.as_ref().is_some_and(|it| it.has_session()))
     };
     let probes = peer.probes.lock();
-    let Findings { path_mtu, runs } = probes.path.findings();
+    let PathFindings { path_mtu, runs } = probes.path.findings();
     SavedPeerState {
         kind: match peer.kind {
             PeerKind::Member(host) => SavedPeerKind::Member(host),
@@ -165,14 +165,16 @@ fn save_peer(peer: &Arc<Peer>) -> SavedPeerState {
         has_session,
         is_reached: probes.state() == DataState::Up,
         path_mtu,
-        carries_runs: (runs != Runs::Untested).then_some(runs == Runs::Intact),
+        carries_runs: (runs != RunDelivery::Untested).then_some(runs == RunDelivery::Intact),
     }
 }
 
 fn load_findings(parts: &DriverParts, saved: &SavedPeerState) {
-    let runs = saved.carries_runs.map_or(Runs::Untested, |carries| if carries { Runs::Intact } else { Runs::Spoiled });
-    let findings = Findings { path_mtu: saved.path_mtu, runs };
-    if findings != Findings::default() {
+    let runs = saved
+        .carries_runs
+        .map_or(RunDelivery::Untested, |carries| if carries { RunDelivery::Intact } else { RunDelivery::Spoiled });
+    let findings = PathFindings { path_mtu: saved.path_mtu, runs };
+    if findings != PathFindings::default() {
         let peer = parts.peer_table.peer(&saved.kind(), &saved.name, || parts.random());
         peer.probes.lock().path = PathProber::with_findings(findings);
     }

@@ -7,10 +7,10 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Instant;
 
-use overlay_dataplane::history::{Baseline, Described, Description};
+use overlay_dataplane::history::{BaselineFilters, DescribeOutcome, FlowDescription};
 use overlay_dataplane::policy::pod_policy::FlowAge;
-use overlay_dataplane::policy::{LabelUse, Lookup, Query, QueryVerdict, UNNAMED};
-use overlay_dataplane::{CompiledPolicy, DecidedBy, Decision, Route, Tables, Tuple};
+use overlay_dataplane::policy::{LabelUse, LookupVerdict, NameQuery, QueryVerdict, UNNAMED};
+use overlay_dataplane::{CompiledPolicy, DecidedBy, FilterDecision, FlowTuple, OwnerLocation, PacketTables};
 use overlay_plumbing::lease::OwnLabels;
 use overlay_plumbing::ports;
 use overlay_plumbing::ports::table::{NAMES_PORT, SERVICES_PORT};
@@ -27,8 +27,8 @@ const HOST_ADDRESSES: std::ops::RangeInclusive<u8> = 1..=3;
 pub(super) type ServicesByAddress = HashMap<IpAddr, Vec<String>>;
 
 pub(super) struct FlowDescriber<'a> {
-    pub(super) tables: &'a Tables,
-    pub(super) baseline: &'a Baseline,
+    pub(super) tables: &'a PacketTables,
+    pub(super) baseline: &'a BaselineFilters,
     pub(super) shadow: Option<&'a CompiledPolicy>,
     pub(super) naming: FlowNamer<'a>,
     /// The host's DNS servers.
@@ -42,14 +42,14 @@ pub(super) struct FlowDescriber<'a> {
 }
 
 impl FlowDescriber<'_> {
-    pub(super) fn describe(&self, tuple: &Tuple, age: FlowAge) -> Described {
+    pub(super) fn describe(&self, tuple: &FlowTuple, age: FlowAge) -> DescribeOutcome {
         let (client, server) = (SocketAddr::new(tuple.src, tuple.src_port), SocketAddr::new(tuple.dst, tuple.dst_port));
         let called = self.naming.shared.translator.vip_of(tuple.protocol, client, server, Instant::now());
         self.describe_call(tuple, called.map_or(tuple.dst, |called| called.ip()), age)
     }
 
     /// The same for a flow whose source has called another address.
-    pub(super) fn describe_call(&self, tuple: &Tuple, called: IpAddr, age: FlowAge) -> Described {
+    pub(super) fn describe_call(&self, tuple: &FlowTuple, called: IpAddr, age: FlowAge) -> DescribeOutcome {
         let answers = self.tables.policy.learned_about(tuple.src, called);
         let is_expired = answers.are_expired && age == FlowAge::New && self.tables.is_public(called);
         let circumstance = self.resolver(tuple).or(is_expired.then_some(Circumstance::Expired));
@@ -58,12 +58,16 @@ impl FlowDescriber<'_> {
         if let Some(shadow) = self.shadow {
             let (ends, labels) = self.tables.classes_of(tuple, |it| self.is_own(it));
             let decision = shadow.foresee(tuple, ends, labels, is_expired);
-            let leaves_names =
-                || matches!(shadow.judge_lookup(&self.links(tuple.src), UNNAMED), Lookup::Unconcerned | Lookup::Open);
+            let leaves_names = || {
+                matches!(
+                    shadow.judge_lookup(&self.links(tuple.src), UNNAMED),
+                    LookupVerdict::Unconcerned | LookupVerdict::Open
+                )
+            };
             if decision.allows() || circumstance == Some(Circumstance::HostResolver) && !leaves_names() {
-                return Described::Exempt;
+                return DescribeOutcome::Exempt;
             } else if decision.missing().is_some() {
-                return Described::Unknown;
+                return DescribeOutcome::Unknown;
             }
             refused_by = rule_of(decision);
         }
@@ -75,23 +79,23 @@ impl FlowDescriber<'_> {
     }
 
     /// Describes a container's call to a published port, if the shadow policy refuses that sender. Rules see a placeholder otherwise.
-    pub(super) fn describe_masked(&self, flow: &ports::Flow) -> Option<(Described, Tuple)> {
+    pub(super) fn describe_masked(&self, flow: &ports::Flow) -> Option<(DescribeOutcome, FlowTuple)> {
         let shadow = self
             .shadow
             .filter(|it| it.is_snat_address(flow.seen_as) && self.own_labels.known.contains_key(&flow.from))?;
         let masked = to_port(flow.seen_as, flow.answers.ip(), flow.protocol, flow.answers.port());
         let refusal = shadow.predict_masked(&masked, flow.from)?;
-        let tuple = Tuple { src: flow.from, ..masked };
+        let tuple = FlowTuple { src: flow.from, ..masked };
         Some((self.description(&tuple, |description| description.refused_by = rule_of(refusal)), tuple))
     }
 
     /// Describes a query as a flow to its name. The protocol is that of a rule which would only let the name resolve.
-    pub(super) fn describe_lookup(&self, lookup: &LookupEvent) -> Option<(Description, Tuple)> {
+    pub(super) fn describe_lookup(&self, lookup: &LookupEvent) -> Option<(FlowDescription, FlowTuple)> {
         let LookupEvent { client, name, alias, is_for_addresses, .. } = lookup;
         let mut refused_by = None;
         if let Some(shadow) = self.shadow {
             let addresses = &self.links(*client);
-            let query = Query { addresses, name, alias: alias.as_deref(), is_of_cluster: false, has_engine: false };
+            let query = NameQuery { addresses, name, alias: alias.as_deref(), is_of_cluster: false, has_engine: false };
             let QueryVerdict::Refuse(place) = shadow.judge_query(&query) else { return None };
             refused_by = place;
         }
@@ -104,13 +108,13 @@ impl FlowDescriber<'_> {
         // `udp/53` would open the name's addresses as DNS servers.
         let (protocol, port) = if *is_for_addresses { (ICMP, 0) } else { (UDP, NAMES_PORT) };
         Some((
-            Description { ends, defaults: [true; 3], is_counted: true, refused_by },
+            FlowDescription { ends, defaults: [true; 3], is_counted: true, refused_by },
             to_port(*client, *client, protocol, port),
         ))
     }
 
     /// Says whether a flow is a query of Docker's resolver, or may be one.
-    fn resolver(&self, tuple: &Tuple) -> Option<Circumstance> {
+    fn resolver(&self, tuple: &FlowTuple) -> Option<Circumstance> {
         let is_query = tuple.dst_port == NAMES_PORT && [UDP, TCP].contains(&tuple.protocol);
         (is_query && self.docker_containers.contains(&tuple.src)).then(|| {
             let is_of_host = self.resolvers.iter().any(|server| server.ip() == tuple.dst);
@@ -132,12 +136,12 @@ impl FlowDescriber<'_> {
     }
 
     /// Describes a flow's ends and defaults. `complete` adds the rest.
-    fn description(&self, tuple: &Tuple, complete: impl FnOnce(&mut Description)) -> Described {
+    fn description(&self, tuple: &FlowTuple, complete: impl FnOnce(&mut FlowDescription)) -> DescribeOutcome {
         let Some((mut defaults, labels)) = self.baseline.judge(self.tables, tuple, |it| self.is_own(it)) else {
-            return Described::Exempt;
+            return DescribeOutcome::Exempt;
         };
         let (Some(mut from), Some(mut to)) = (self.source(tuple.src), self.end(tuple.dst)) else {
-            return Described::Unknown;
+            return DescribeOutcome::Unknown;
         };
 
         if labels == LabelUse::Ignore {
@@ -153,9 +157,9 @@ impl FlowDescriber<'_> {
         }
 
         let is_counted = from.host.is_empty() || from.host == self.own_name;
-        let mut description = Description { ends: [from, to], defaults, is_counted, refused_by: None };
+        let mut description = FlowDescription { ends: [from, to], defaults, is_counted, refused_by: None };
         complete(&mut description);
-        Described::Known(Box::new(description))
+        DescribeOutcome::Known(Box::new(description))
     }
 
     fn is_own(&self, address: IpAddr) -> bool {
@@ -171,8 +175,8 @@ impl FlowDescriber<'_> {
 
         let owner = tables.owner(address);
         let host = match owner {
-            Some(Route::Local) => self.own_name.to_owned(),
-            Some(Route::Peer(peer)) => {
+            Some(OwnerLocation::Local) => self.own_name.to_owned(),
+            Some(OwnerLocation::Peer(peer)) => {
                 tables.peer(peer).filter(|it| it.member).map(|it| it.name.clone()).unwrap_or_default()
             }
             None => String::new(),
@@ -191,8 +195,8 @@ impl FlowDescriber<'_> {
             (end.role, end.name) = (Role::Host, self.own_name.to_owned());
         } else if tables.in_pool(address) {
             let labels = match owner? {
-                Route::Local => self.own_labels.known.get(&address).cloned(),
-                Route::Peer(_) => self.naming.identities.labels(address),
+                OwnerLocation::Local => self.own_labels.known.get(&address).cloned(),
+                OwnerLocation::Peer(_) => self.naming.identities.labels(address),
             };
             (end.role, end.labels) = (Role::Container, labels?.as_ref().clone());
             (end.name, end.network) =
@@ -204,7 +208,7 @@ impl FlowDescriber<'_> {
     }
 
     /// The tuple that rules see of a flow in the kernel's table, if it runs between this host and one of its containers.
-    pub(super) fn direct(&self, flow: &ports::Flow) -> Option<Tuple> {
+    pub(super) fn direct(&self, flow: &ports::Flow) -> Option<FlowTuple> {
         let is_container = |address| self.own_labels.known.contains_key(&address);
         let is_for_daemon =
             self.tables.local.host.contains(&flow.to.ip()) && [NAMES_PORT, SERVICES_PORT].contains(&flow.to.port());
@@ -226,10 +230,10 @@ impl FlowDescriber<'_> {
     }
 }
 
-pub(super) fn to_port(src: IpAddr, dst: IpAddr, protocol: u8, dst_port: u16) -> Tuple {
-    Tuple { src, dst, protocol, src_port: 0, dst_port }
+pub(super) fn to_port(src: IpAddr, dst: IpAddr, protocol: u8, dst_port: u16) -> FlowTuple {
+    FlowTuple { src, dst, protocol, src_port: 0, dst_port }
 }
 
-fn rule_of(decision: Decision) -> Option<u32> {
+fn rule_of(decision: FilterDecision) -> Option<u32> {
     if let DecidedBy::Rule(place) = decision.by { Some(place) } else { None }
 }

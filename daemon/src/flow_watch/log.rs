@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use overlay_control::api::{EndKind, FlowVerdict, WatchCursor};
-use overlay_dataplane::Tuple;
+use overlay_dataplane::FlowTuple;
 use overlay_wire::packet::protocol::has_ports;
 
 /// Each verdict has its own lines, so that a port scan does not displace the flows. Together they take about 1.5 MiB.
@@ -19,7 +19,7 @@ const MAX_TEXT: usize = 512;
 /// A flow event with its names.
 #[derive(Debug, Clone)]
 pub(super) struct NamedFlowEvent {
-    pub(super) tuple: Tuple,
+    pub(super) tuple: FlowTuple,
     pub(super) verdict: FlowVerdict,
     pub(super) why: String,
     pub(super) count: u64,
@@ -31,7 +31,7 @@ pub(super) struct NamedFlowEvent {
 
 #[derive(Debug)]
 pub(super) struct LineRecord {
-    pub(super) tuple: Tuple,
+    pub(super) tuple: FlowTuple,
     pub(super) verdict: FlowVerdict,
     pub(super) why: Arc<str>,
     pub(super) count: u64,
@@ -43,9 +43,9 @@ pub(super) struct LineRecord {
 }
 
 impl LineRecord {
-    fn key(&self) -> (Tuple, Arc<str>) {
+    fn key(&self) -> (FlowTuple, Arc<str>) {
         let dst_port = if has_ports(self.tuple.protocol) { self.tuple.dst_port } else { 0 };
-        (Tuple { src_port: 0, dst_port, ..self.tuple }, Arc::clone(&self.why))
+        (FlowTuple { src_port: 0, dst_port, ..self.tuple }, Arc::clone(&self.why))
     }
 
     /// Whether both are about the same containers. An address may have gone to another one, and a name may be learned late.
@@ -58,7 +58,7 @@ impl LineRecord {
 #[derive(Debug, Default)]
 struct VerdictLines {
     lines: BTreeMap<u64, Box<LineRecord>>,
-    numbers: HashMap<(Tuple, Arc<str>), u64>,
+    numbers: HashMap<(FlowTuple, Arc<str>), u64>,
     /// The number of the last line that was removed for lack of space.
     forgotten: u64,
 }
@@ -198,7 +198,7 @@ mod tests {
     fn seen(verdict: FlowVerdict, (src_port, dst_port): (u16, u16), client: Option<&str>) -> NamedFlowEvent {
         let (src, dst) = ([10, 42, 1, 4].into(), [10, 42, 2, 4].into());
         let names = [client.map(|name| (Some(EndKind::Container), name.to_owned())), None];
-        let tuple = Tuple { src, dst, protocol: 6, src_port, dst_port };
+        let tuple = FlowTuple { src, dst, protocol: 6, src_port, dst_port };
         NamedFlowEvent {
             tuple,
             verdict,

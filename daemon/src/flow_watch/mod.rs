@@ -13,8 +13,8 @@ use std::sync::Arc;
 use overlay_control::Timestamp;
 use overlay_control::api::{FlowLine, FlowVerdict, WatchCursor, WatchFilter, WatchedEnd};
 use overlay_dataplane::policy::pod_policy::{CompiledPodPolicy, FlowAge};
-use overlay_dataplane::policy::{DecidedBy, DefaultReason, FlowEventBatch, PacketEvent, Ruled};
-use overlay_dataplane::{Tables, Tuple, trace};
+use overlay_dataplane::policy::{DecidedBy, DefaultReason, FlowDecision, FlowEventBatch, PacketEvent};
+use overlay_dataplane::{FlowTuple, PacketTables, trace};
 use overlay_plumbing::ports::table::NAMES_PORT;
 use overlay_wire::packet::protocol::{ICMPV6, UDP};
 use parking_lot::Mutex;
@@ -70,9 +70,9 @@ impl FlowWatcher {
     }
 
     /// Remembers the workers' flow events, and counts `lost` flows that did not fit a table or queue on their way here.
-    pub(crate) fn record(&self, batches: &[FlowEventBatch], lost: u64, tables: &Tables) {
+    pub(crate) fn record(&self, batches: &[FlowEventBatch], lost: u64, tables: &PacketTables) {
         let (naming, now_ms, mut log) = (self.naming(), unix_ms(), self.log.lock());
-        let seen = |tuple: &Tuple, verdict, why, count: u32| NamedFlowEvent {
+        let seen = |tuple: &FlowTuple, verdict, why, count: u32| NamedFlowEvent {
             tuple: *tuple,
             verdict,
             why,
@@ -94,7 +94,7 @@ impl FlowWatcher {
                 );
             }
             // Every new link announces itself to such groups.
-            let is_announcement = |tuple: &Tuple| tuple.protocol == ICMPV6 && tuple.dst.is_multicast();
+            let is_announcement = |tuple: &FlowTuple| tuple.protocol == ICMPV6 && tuple.dst.is_multicast();
             for drop in batch.drops.iter().filter(|it| !is_announcement(&it.tuple)) {
                 log.insert(seen(&drop.tuple, FlowVerdict::Dropped, drop.fate.name().to_owned(), drop.count), now_ms);
             }
@@ -102,11 +102,11 @@ impl FlowWatcher {
     }
 
     /// Remembers the queries that the policy has refused, as flows to this host's DNS server.
-    pub(crate) fn record_refusals(&self, lookups: &[LookupEvent], tables: &Tables) {
+    pub(crate) fn record_refusals(&self, lookups: &[LookupEvent], tables: &PacketTables) {
         let (naming, now_ms, mut log) = (self.naming(), unix_ms(), self.log.lock());
         for LookupEvent { client, name, refused_by, .. } in lookups {
             let (Some(by), Some(dst)) = (refused_by, tables.host_address(*client)) else { continue };
-            let tuple = Tuple { src: *client, dst, protocol: UDP, src_port: 0, dst_port: NAMES_PORT };
+            let tuple = FlowTuple { src: *client, dst, protocol: UDP, src_port: 0, dst_port: NAMES_PORT };
             let names = [naming.name(*client), Some((None, format!("domain:{name}")))];
             let why = format!("DNS gives no answer for {name}; {by}");
             let projects = [naming.project(*client), None];
@@ -147,8 +147,12 @@ impl FlowWatcher {
 }
 
 /// Describes a decision. `gates` are those at the start of its batch: policies may have changed since, or a pod may have ended.
-fn describe_rules(tables: &Tables, pod_policy: Option<&CompiledPodPolicy>, flow: &PacketEvent<Ruled>) -> String {
-    let (tuple, Ruled { decision, list, .. }) = (&flow.tuple, flow.fate);
+fn describe_rules(
+    tables: &PacketTables,
+    pod_policy: Option<&CompiledPodPolicy>,
+    flow: &PacketEvent<FlowDecision>,
+) -> String {
+    let (tuple, FlowDecision { decision, list, .. }) = (&flow.tuple, flow.fate);
     let earlier = |is_closed: bool| {
         let passage = pod_policy?.judge(tuple, FlowAge::New);
         (passage.obstacle().is_some() == is_closed).then_some(pod_policy?.passage_words(tuple, &passage))

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use overlay_control::api::{EndKind, WatchedEnd};
 use overlay_dataplane::service::ServiceTable;
-use overlay_dataplane::{Tables, Tuple};
+use overlay_dataplane::{FlowTuple, PacketTables};
 use overlay_forwarder::shared::Shared;
 use overlay_routing::address_labels::Identities;
 use overlay_services::Zone;
@@ -45,13 +45,13 @@ impl FlowNamer<'_> {
     }
 
     /// The name that the source has last looked up for the destination. It has no kind either.
-    pub(super) fn domain(tables: &Tables, tuple: &Tuple) -> Option<(Option<EndKind>, String)> {
+    pub(super) fn domain(tables: &PacketTables, tuple: &FlowTuple) -> Option<(Option<EndKind>, String)> {
         let name = tables.policy.asked_names(tuple.src, tuple.dst).into_iter().find(|name| domain::is_name(name))?;
         Some((None, format!("domain:{name}")))
     }
 
     /// The service that a client of this host has called, with its port. A packet that no instance got still has its address.
-    pub(super) fn service(&self, tuple: &Tuple) -> Option<(Arc<str>, u16)> {
+    pub(super) fn service(&self, tuple: &FlowTuple) -> Option<(Arc<str>, u16)> {
         if self.services.is_empty() {
             return None;
         }

@@ -11,10 +11,12 @@ use std::time::Instant;
 
 use overlay_control::api::{Problem, RecordingAction};
 use overlay_control::{ProblemCode, Timestamp};
-use overlay_dataplane::history::{self, Baseline, Described, Description, HostRecording, Recording, SCAN_INTERVAL};
+use overlay_dataplane::history::{
+    self, ActiveRecording, BaselineFilters, DescribeOutcome, FlowDescription, HostRecording, SCAN_INTERVAL,
+};
 use overlay_dataplane::policy::FlowEventBatch;
 use overlay_dataplane::policy::pod_policy::FlowAge;
-use overlay_dataplane::{CompiledPolicy, Tuple};
+use overlay_dataplane::{CompiledPolicy, FlowTuple};
 use overlay_plumbing::PlumbingHandle;
 use overlay_plumbing::ports::{Flow, visit_flows};
 use overlay_routing::policy::stored;
@@ -77,7 +79,7 @@ pub(crate) struct RecorderState {
 #[derive(Debug)]
 struct RecordingFilters {
     revision: u64,
-    baseline: Baseline,
+    baseline: BaselineFilters,
     shadow: Option<CompiledPolicy>,
 }
 
@@ -254,10 +256,10 @@ impl FlowRecorder {
         let mut fault = None;
         self.with_describer(state, kind, |recording, describer| {
             let now = unix_now();
-            let describe = |tuple: &Tuple| describer.describe(tuple, FlowAge::Established);
+            let describe = |tuple: &FlowTuple| describer.describe(tuple, FlowAge::Established);
             recording.scan(&self.flow_watch.packet_path.conntrack, describe, Instant::now(), now);
-            let mut record = |described, tuple: &Tuple, outcome| {
-                if let Described::Known(description) = described {
+            let mut record = |described, tuple: &FlowTuple, outcome| {
+                if let DescribeOutcome::Known(description) = described {
                     recording.record(&description, tuple, (outcome, 0), now);
                 }
             };
@@ -290,7 +292,7 @@ impl FlowRecorder {
     }
 
     /// The flows that this host's checks and proxy, and the cluster's devices, are set up to make.
-    fn needs(&self, describer: &FlowDescriber<'_>) -> Vec<(Described, Tuple)> {
+    fn needs(&self, describer: &FlowDescriber<'_>) -> Vec<(DescribeOutcome, FlowTuple)> {
         let (tables, containers) = (describer.tables, || describer.own_labels.known.keys().copied());
         let mut tuples = Vec::new();
         for target in self.service_state.registry.checks().iter().filter_map(|check| target_of(&check.spec.probe)) {
@@ -322,8 +324,9 @@ impl FlowRecorder {
         // A certificate may be due only in two months.
         let renewals = own_proxy.iter().filter(|_| describer.shadow.is_none()).filter_map(|own| {
             let ends = [describer.end(*own)?, RecordedEnd::at(Role::Anyone, Ipv4Addr::UNSPECIFIED.into())];
-            let description = Description { ends, defaults: [true, true, false], is_counted: true, refused_by: None };
-            Some((Described::Known(Box::new(description)), to_port(*own, *own, TCP, 443)))
+            let description =
+                FlowDescription { ends, defaults: [true, true, false], is_counted: true, refused_by: None };
+            Some((DescribeOutcome::Known(Box::new(description)), to_port(*own, *own, TCP, 443)))
         });
         tuples
             .into_iter()
@@ -336,7 +339,7 @@ impl FlowRecorder {
         &self,
         state: &mut RecorderState,
         kind: RecordingKind,
-        work: impl FnOnce(&mut Recording, &FlowDescriber<'_>),
+        work: impl FnOnce(&mut ActiveRecording, &FlowDescriber<'_>),
     ) {
         let RecorderState { recording, findings, filters, .. } = state;
         let Some(recording) = &mut if kind == RecordingKind::AllFlows { recording } else { findings }.recording else {
@@ -353,7 +356,7 @@ impl FlowRecorder {
         filters.take_if(|filters| filters.revision != tables.revision);
         let derive = || RecordingFilters {
             revision: tables.revision,
-            baseline: Baseline::of(tables),
+            baseline: BaselineFilters::of(tables),
             shadow: tables.policy.shadow_filter(&tables.owners),
         };
         let RecordingFilters { baseline, shadow, .. } = &*filters.get_or_insert_with(derive);

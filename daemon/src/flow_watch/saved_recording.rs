@@ -6,7 +6,7 @@
 use std::io::{BufWriter, Write as _};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use overlay_dataplane::history::Recording;
+use overlay_dataplane::history::ActiveRecording;
 use overlay_wire::policy::recorded::{Coverage, Recorded, RecordedFlow};
 use serde::{Deserialize, Serialize};
 
@@ -35,7 +35,7 @@ struct RecordingFile<R> {
 #[derive(Debug, Default)]
 pub(super) struct SavedRecording {
     file: &'static str,
-    pub(super) recording: Option<Recording>,
+    pub(super) recording: Option<ActiveRecording>,
     /// The coverage in the file, and when it was written.
     saved: Option<(Coverage, Instant)>,
     paused_until: Option<Instant>,
@@ -64,13 +64,13 @@ impl SavedRecording {
     /// Replaces the recording with an empty one.
     pub(super) fn begin(&mut self, until: u64, shadow: Option<u64>) {
         let coverage = Coverage { since: unix_now(), until, is_detailed: true, shadow, ..Coverage::default() };
-        let recording = Some(Recording::resume(Recorded { coverage, ..Recorded::default() }));
+        let recording = Some(ActiveRecording::resume(Recorded { coverage, ..Recorded::default() }));
         *self = Self { file: self.file, recording, ..Self::default() };
     }
 
     /// Moves the end of the recording.
     pub(super) fn set_end(&mut self, until: impl FnOnce(&Coverage) -> u64) {
-        if let Some(coverage) = self.recording.as_mut().map(Recording::coverage_mut) {
+        if let Some(coverage) = self.recording.as_mut().map(ActiveRecording::coverage_mut) {
             coverage.until = until(coverage);
             self.paused_until = None;
         }
@@ -113,7 +113,7 @@ impl SavedRecording {
     }
 }
 
-fn load(directory: &StateDir, file: &str) -> Result<Option<Recording>, Box<dyn std::error::Error>> {
+fn load(directory: &StateDir, file: &str) -> Result<Option<ActiveRecording>, Box<dyn std::error::Error>> {
     let Some(bytes) = directory.read(file, MAX_FILE_BYTES)? else { return Ok(None) };
     let RecordingFile { version, mut recorded } = serde_json::from_slice::<RecordingFile<Recorded>>(&bytes)?;
     if version != VERSION {
@@ -126,7 +126,7 @@ fn load(directory: &StateDir, file: &str) -> Result<Option<Recording>, Box<dyn s
         let start = if gaps.len() < MAX_GAPS { gap.0 } else { gaps.pop().map_or(gap.0, |last| last.0) };
         gaps.push((start, gap.1));
     }
-    Ok(Some(Recording::resume(recorded)))
+    Ok(Some(ActiveRecording::resume(recorded)))
 }
 
 /// The part after the ends and flows that a reader has. Flows follow only once it has all ends.

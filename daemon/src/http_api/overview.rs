@@ -13,7 +13,7 @@ use overlay_control::api::{
     DeviceRequest, ExposureRequest, MembershipRequest, MembershipResponse, NetworkRequest, Request, Response,
     TraceRequest, WatchBatch, WatchCursor, WatchRequest, WatchedHosts,
 };
-use overlay_dataplane::Route;
+use overlay_dataplane::OwnerLocation;
 use overlay_wire::kubernetes::pod_of;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -58,9 +58,10 @@ async fn containers(State(http): State<Arc<HttpState>>, pairs: QueryParams) -> N
     let mut all: BTreeMap<(bool, ContainerRow<'_>), BTreeSet<IpAddr>> = BTreeMap::new();
     for (address, name) in pods.iter().map(|(address, name)| (*address, name.as_str())).chain(others) {
         let Some(route) = snapshot.tables.owner(address) else { continue };
-        let host = if route == Route::Local { config.node.name.clone() } else { snapshot.tables.peer_name(route) };
+        let host =
+            if route == OwnerLocation::Local { config.node.name.clone() } else { snapshot.tables.peer_name(route) };
         let container = ContainerRow { host, name, network: zone.network_of(address) };
-        all.entry((route != Route::Local, container)).or_default().insert(address);
+        all.entry((route != OwnerLocation::Local, container)).or_default().insert(address);
     }
     let mut by_network: BTreeMap<&str, usize> = BTreeMap::new();
     all.keys().for_each(|(_, container)| *by_network.entry(container.network).or_default() += 1);

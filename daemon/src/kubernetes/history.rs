@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use overlay_dataplane::history::{AuditLine, Observer, Recollection};
+use overlay_dataplane::history::{AuditLine, FlowObserver, HistorySnapshot};
 use overlay_dataplane::policy::FLOW_EVENT_DELAY;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -32,7 +32,7 @@ const AUDIT_EVENT: &str = "network-policy-audit";
 #[derive(Debug, Default)]
 pub(crate) struct FlowHistory {
     /// Absent while there are no pod policies. Only blocking threads lock it.
-    observer: Mutex<Option<Observer>>,
+    observer: Mutex<Option<FlowObserver>>,
     /// The observer's count of audited flows, by direction.
     audited: [AtomicU64; 2],
     /// Held during a dry run, which copies the history and compiles all policies twice.
@@ -88,7 +88,7 @@ impl HistoryTask {
     }
 
     /// Copies the history, with the flows up to this call. Returns `None` if this host has no pod policies.
-    pub(crate) async fn recall(&self) -> Option<Recollection> {
+    pub(crate) async fn recall(&self) -> Option<HistorySnapshot> {
         sleep(2 * FLOW_EVENT_DELAY).await;
         let mut awaits_pods = self.step(ScanMode::Now).await;
         for _ in 0..POD_WAITS {
@@ -120,7 +120,7 @@ impl HistoryTask {
             *observer = None;
             return false;
         };
-        let observer = observer.get_or_insert_with(|| Observer::new(now));
+        let observer = observer.get_or_insert_with(|| FlowObserver::new(now));
         batches.iter().for_each(|batch| observer.handle_sightings(batch, pod_policy, now));
         observer.handle_missed(lost, now);
         if scan == ScanMode::Now {

@@ -10,7 +10,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use overlay_dataplane::learned::{LearnedAddress, LearnedStats, LearnedTable, LocalPod, Renewal, TrustedDns};
+use overlay_dataplane::learned::{LearnedAddress, LearnedStats, LearnedTable, LocalPod, NameRenewal, TrustedDns};
 use overlay_plumbing::lease::OwnLabels;
 use overlay_services::kubernetes::Tables;
 use overlay_wire::HostId;
@@ -102,7 +102,7 @@ impl LearnedTask {
                 RENEWALS_PER_TICK,
                 Instant::now(),
             );
-            for Renewal { pod, name, is_ipv4 } in due {
+            for NameRenewal { pod, name, is_ipv4 } in due {
                 let (table, lookups) = (Arc::clone(table), self.lookups.clone());
                 renewals.spawn(async move {
                     let response = lookups.ask(*pod.addresses.first()?, &name, is_ipv4).await?;

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use overlay_dataplane::Tables;
+use overlay_dataplane::PacketTables;
 use overlay_plumbing::attachment::LocalAttachments;
 use overlay_routing::address_labels::Identities;
 use overlay_services::Catalogue;
@@ -16,7 +16,7 @@ const GENERATED_BYTES: (usize, usize) = (63, 5);
 /// The sources of names.
 pub(super) struct MeshNamer<'a> {
     pub(super) host: &'a str,
-    pub(super) tables: &'a Tables,
+    pub(super) tables: &'a PacketTables,
     pub(super) catalogue: &'a Catalogue,
     pub(super) attachments: &'a LocalAttachments,
     pub(super) identities: &'a Identities,
@@ -32,7 +32,7 @@ impl MeshNamer<'_> {
             return format!("device:{device}");
         }
         if let Some(peer) = self.tables.spoke(address) {
-            return format!("host:{}", self.tables.peer_name(overlay_dataplane::Route::Peer(peer)));
+            return format!("host:{}", self.tables.peer_name(overlay_dataplane::OwnerLocation::Peer(peer)));
         }
 
         let is_host = self.tables.local.host.contains(&address);
@@ -42,7 +42,7 @@ impl MeshNamer<'_> {
             attachment.given_names().first().or(attachment.names.first()).cloned()
         };
         service.filter(|_| !is_host).or_else(container).unwrap_or_else(|| match self.tables.owner(address) {
-            Some(overlay_dataplane::Route::Local) => format!("host:{}", self.host),
+            Some(overlay_dataplane::OwnerLocation::Local) => format!("host:{}", self.host),
             Some(peer) => format!("host:{}", self.tables.peer_name(peer)),
             None => "outside".to_owned(),
         })

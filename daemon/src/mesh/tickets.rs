@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use overlay_control::api::TicketInfo;
-use overlay_dataplane::{Tables, Tuple};
+use overlay_dataplane::{FlowTuple, PacketTables};
 use overlay_director::coordinator::HostState;
 use overlay_wire::mesh::Side;
 use overlay_wire::packet::protocol;
@@ -38,8 +38,9 @@ pub(crate) fn describe_ticket(side: Side, client: IpAddr, called: SocketAddr, ho
     info
 }
 
-fn request_checks(tables: &Tables, client: IpAddr, called: SocketAddr) -> Vec<RequestCheck> {
-    let tuple = Tuple { src: client, dst: called.ip(), protocol: protocol::TCP, src_port: 0, dst_port: called.port() };
+fn request_checks(tables: &PacketTables, client: IpAddr, called: SocketAddr) -> Vec<RequestCheck> {
+    let tuple =
+        FlowTuple { src: client, dst: called.ip(), protocol: protocol::TCP, src_port: 0, dst_port: called.port() };
     if tables.decide_again(&tuple).allows() {
         return tables.request_checks(&tuple);
     }

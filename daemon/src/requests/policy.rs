@@ -13,7 +13,9 @@ use std::sync::Arc;
 use overlay_config::OriginLayer;
 use overlay_control::api::{PolicyTest, PolicyTestResult, PolicyTestVerdict, PolicyView, Response, RuleMatch};
 use overlay_dataplane::trace::describe_policy;
-use overlay_dataplane::{CompiledPolicy, DecidedBy, Decision, Outcome, Stage, Step, Tables, Tuple, explain};
+use overlay_dataplane::{
+    CompiledPolicy, DecidedBy, FilterDecision, FlowTuple, PacketStage, PacketTables, PathStep, StepOutcome, explain,
+};
 use overlay_definitions::older;
 use overlay_director::rules::{Known, Names};
 use overlay_forwarder::underlay::route::route_to;
@@ -35,11 +37,11 @@ use overlay_wire::definition::Key;
 #[derive(Debug)]
 pub(crate) enum OwnPortOutcome {
     /// A rule refuses its real sender.
-    Refused(Decision),
+    Refused(FilterDecision),
     /// It reaches a server of the daemon, for this reason.
     Served(&'static str),
     /// It goes on to the packet path in this form.
-    Redirected(Tuple),
+    Redirected(FlowTuple),
 }
 
 /// Answers requests about the active policy.
@@ -121,10 +123,10 @@ impl PolicyRequests {
     pub(super) async fn policy_test(
         &self,
         test: &PolicyTest,
-        at_own_port: impl AsyncFnOnce(Tuple) -> Option<OwnPortOutcome>,
+        at_own_port: impl AsyncFnOnce(FlowTuple) -> Option<OwnPortOutcome>,
     ) -> Response {
         label_lookup::fetch_pods(&self.director, &self.packet_path, &[test.from, test.to]).await;
-        let called = Tuple {
+        let called = FlowTuple {
             src: test.from,
             dst: test.to,
             protocol: test.protocol,
@@ -138,18 +140,26 @@ impl PolicyRequests {
         let snapshot = self.packet_path.shared.snapshot.load();
         let tuple = if let Some(OwnPortOutcome::Redirected(redirected)) = own_port { redirected } else { called };
         let mut steps = explain(&snapshot.tables, &tuple, is_own);
-        let step = |stage, outcome, detail, decided_by| Step { stage, outcome, detail, decided_by };
+        let step = |stage, outcome, detail, decided_by| PathStep { stage, outcome, detail, decided_by };
         match own_port {
             Some(OwnPortOutcome::Redirected(redirected)) => {
-                steps.insert(0, step(Stage::Path, Outcome::Pass, format!("the port is published: {redirected}"), None));
+                steps.insert(
+                    0,
+                    step(PacketStage::Path, StepOutcome::Pass, format!("the port is published: {redirected}"), None),
+                );
             }
-            Some(OwnPortOutcome::Served(why)) => steps = vec![step(Stage::Policy, Outcome::Pass, why.to_owned(), None)],
+            Some(OwnPortOutcome::Served(why)) => {
+                steps = vec![step(PacketStage::Policy, StepOutcome::Pass, why.to_owned(), None)]
+            }
             Some(OwnPortOutcome::Refused(refusal)) => {
                 let reason = refusal.drop_reason();
-                let outcome =
-                    if refusal.action == Action::Reject { Outcome::Reject(reason) } else { Outcome::Drop(reason) };
+                let outcome = if refusal.action == Action::Reject {
+                    StepOutcome::Reject(reason)
+                } else {
+                    StepOutcome::Drop(reason)
+                };
                 let text = describe_policy(&snapshot.tables, &called, refusal.by);
-                steps = vec![step(Stage::Policy, outcome, text, Some(refusal.by))];
+                steps = vec![step(PacketStage::Policy, outcome, text, Some(refusal.by))];
             }
             None => {}
         }
@@ -159,17 +169,17 @@ impl PolicyRequests {
     /// The answer for the steps of a test between two addresses. `first` are textual steps that come before them.
     pub(super) fn verdict(
         &self,
-        tables: &Tables,
+        tables: &PacketTables,
         [from, to]: [IpAddr; 2],
-        tuple: &Tuple,
-        steps: &[Step],
+        tuple: &FlowTuple,
+        steps: &[PathStep],
         first: Vec<String>,
     ) -> Response {
         let last = steps.last();
         let verdict = match last.map(|step| step.outcome) {
-            Some(Outcome::Pass) => PolicyTestVerdict::Allow,
-            Some(Outcome::Reject(_)) => PolicyTestVerdict::Reject,
-            Some(Outcome::Drop(_)) | None => PolicyTestVerdict::Deny,
+            Some(StepOutcome::Pass) => PolicyTestVerdict::Allow,
+            Some(StepOutcome::Reject(_)) => PolicyTestVerdict::Reject,
+            Some(StepOutcome::Drop(_)) | None => PolicyTestVerdict::Deny,
         };
         let rule = last.and_then(|step| match step.decided_by {
             Some(DecidedBy::Rule(place)) => Some(RuleMatch {

@@ -29,7 +29,8 @@ use overlay_control::api::{
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::trace::{sample, smallest, steps};
 use overlay_dataplane::{
-    DropReason, Origin, Outcome, PacketQuery, Route, Stage, Tables, Tuple, direct, explain, trace_packet,
+    DropReason, FlowTuple, OwnerLocation, PacketOrigin, PacketQuery, PacketStage, PacketTables, StepOutcome, direct,
+    explain, trace_packet,
 };
 use overlay_director::PeerTable;
 use overlay_forwarder::peers::PeerKind;
@@ -117,13 +118,13 @@ impl PacketTracer {
         let has_ports = overlay_wire::packet::protocol::has_ports(protocol);
         let port = |port| if has_ports { port } else { 0 };
         let (src_port, dst_port) = (port(request.source_port), port(request.port));
-        let tuple = Tuple { src: from, dst: to, protocol, src_port, dst_port };
+        let tuple = FlowTuple { src: from, dst: to, protocol, src_port, dst_port };
         let size = request.size.max(smallest(&tuple));
         let may_fragment = request.may_fragment;
         let packet = gossip::TracedPacket { protocol, src: from, dst: to, src_port, dst_port, size, may_fragment };
         let packet = self.with_sibling(self.with_node_source(packet));
         let from = packet.src;
-        let tuple = Tuple { src: from, ..tuple };
+        let tuple = FlowTuple { src: from, ..tuple };
         self.check_translated_here(&packet)?;
         let arrival = match self.arrival(&packet) {
             Some(arrival) => Some(arrival),
@@ -364,10 +365,10 @@ impl PacketTracer {
             }
             (Some(Owner::Foreign(_)), _) => {
                 let snapshot = self.packet_path.shared.snapshot.load();
-                let Some(Route::Peer(peer)) = snapshot.tables.owner(packet.src) else {
+                let Some(OwnerLocation::Peer(peer)) = snapshot.tables.owner(packet.src) else {
                     return Ok((self.part(packet, PathPart::Source, leases), None));
                 };
-                let name = snapshot.tables.peer_name(Route::Peer(peer));
+                let name = snapshot.tables.peer_name(OwnerLocation::Peer(peer));
                 let missing =
                     format!("{name} is a foreign peer and cannot be asked: the part before this host is not known");
                 let mut path = self.part(packet, PathPart::Destination(peer), leases);
@@ -421,7 +422,7 @@ impl PacketTracer {
         let snapshot = self.packet_path.shared.snapshot.load();
         let tables = &snapshot.tables;
         let gossip::TracedPacket { src, dst, protocol, src_port, dst_port, .. } = *packet;
-        let tuple = Tuple { src, dst, protocol, src_port, dst_port };
+        let tuple = FlowTuple { src, dst, protocol, src_port, dst_port };
         let host = self.settings.config.load().node.name.clone();
         let step = |name: &str, outcome, text: String| TraceStep {
             host: host.clone(),
@@ -439,8 +440,8 @@ impl PacketTracer {
             let Some(mut bytes) = sample(&tuple, packet.size, packet.may_fragment) else { return path };
             let Ok(headers) = Headers::parse(&bytes) else { return path };
             let (origin, segment_len) = match part {
-                PathPart::Source => (Origin::Tun, bytes.len()),
-                PathPart::Destination(peer) => (Origin::Peer(peer), 0),
+                PathPart::Source => (PacketOrigin::Tun, bytes.len()),
+                PathPart::Destination(peer) => (PacketOrigin::Peer(peer), 0),
             };
             let query = PacketQuery { origin, headers: &headers, segment_len, segments: 1 };
             let (verdict, notes) =
@@ -452,7 +453,7 @@ impl PacketTracer {
             let outcome = outcome_of(found.outcome);
             let mut shown = step(&found.stage.to_string(), outcome, found.detail);
             shown.permit = self.permit(tables, packet, found.stage, found.outcome, found.decided_by, part);
-            let is_path = found.stage == Stage::Path;
+            let is_path = found.stage == PacketStage::Path;
             let passes = outcome == TraceOutcome::Pass;
             path.push(shown);
             if is_path && passes && part == PathPart::Source && !(is_direct && tables.is_outside(dst)) {
@@ -481,7 +482,7 @@ impl PacketTracer {
         &self,
         src: IpAddr,
         dst: IpAddr,
-        tables: &Tables,
+        tables: &PacketTables,
         path: &mut Vec<TraceStep>,
         step: &impl Fn(&str, TraceOutcome, String) -> TraceStep,
     ) -> Option<String> {
@@ -508,8 +509,8 @@ impl PacketTracer {
         let target = tables.owner(dst);
         let is_inside = match target {
             _ if tables.spoke(dst).is_some() => true,
-            Some(Route::Local) => !tables.local.announced.iter().any(|prefix| prefix.contains(dst)),
-            Some(Route::Peer(_)) => true,
+            Some(OwnerLocation::Local) => !tables.local.announced.iter().any(|prefix| prefix.contains(dst)),
+            Some(OwnerLocation::Peer(_)) => true,
             None => false,
         };
         let text = match (is_inside, self.settings.config.load().plumbing.masquerade) {
@@ -521,8 +522,8 @@ impl PacketTracer {
         };
         path.push(step("nat", TraceOutcome::Pass, text.to_owned()));
         match target {
-            Some(route @ Route::Peer(_)) => Some(tables.peer_name(route)),
-            Some(Route::Local) | None => None,
+            Some(route @ OwnerLocation::Peer(_)) => Some(tables.peer_name(route)),
+            Some(OwnerLocation::Local) | None => None,
         }
     }
 
@@ -553,7 +554,7 @@ impl PacketTracer {
         &self,
         src: IpAddr,
         dst: IpAddr,
-        tables: &Tables,
+        tables: &PacketTables,
         leases: &[Lease],
         step: &impl Fn(&str, TraceOutcome, String) -> TraceStep,
     ) -> TraceStep {
@@ -587,7 +588,8 @@ impl PacketTracer {
         if tables.local.announced.iter().any(|prefix| prefix.contains(dst)) {
             // The text must fit in 112 characters, in case another host asked.
             let plumbing = &self.settings.config.load().plumbing;
-            let text = if plumbing.masquerade && (plumbing.masquerade_remote || tables.owner(src) == Some(Route::Local))
+            let text = if plumbing.masquerade
+                && (plumbing.masquerade_remote || tables.owner(src) == Some(OwnerLocation::Local))
             {
                 "into the network behind this host, whose machines see this host's address there"
             } else {
@@ -669,7 +671,7 @@ impl PacketTracer {
         if !is_echo || self.owner(src) != Some(Owner::Local) {
             return None;
         }
-        let tuple = Tuple { src, dst, protocol, src_port: 0, dst_port: 0 };
+        let tuple = FlowTuple { src, dst, protocol, src_port: 0, dst_port: 0 };
         let bytes = sample(&tuple, packet.size, packet.may_fragment)?;
         let sent = self.packet_path.workers.inject(bytes);
         sent.then(|| "one echo request was sent as this packet".to_owned())
@@ -698,7 +700,7 @@ fn shown(name: &str) -> &str {
     if name.is_empty() { "this host" } else { name }
 }
 
-fn outcome_of(outcome: Outcome) -> TraceOutcome {
+fn outcome_of(outcome: StepOutcome) -> TraceOutcome {
     use DropReason as R;
     match outcome.reason() {
         None => TraceOutcome::Pass,

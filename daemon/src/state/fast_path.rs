@@ -7,7 +7,7 @@ use std::sync::Arc;
 use overlay_config::Config;
 use overlay_control::api::FastPathStatus;
 use overlay_dataplane::Conntrack;
-use overlay_dataplane::conntrack::Handover;
+use overlay_dataplane::conntrack::OffloadSettings;
 use overlay_forwarder::fast_path::{Device, FastPath, FastPathStats, Programs, remove_programs};
 use overlay_forwarder::shared::SharedRef;
 use overlay_forwarder::snapshot::Snapshot;
@@ -28,7 +28,7 @@ impl FastPathHandle {
         match load(config) {
             Ok(programs) => {
                 let after_packets = config.overlay.fast_path_after_packets.into();
-                let table = Arc::new(table.with_handover(Handover { slots: programs.slots(), after_packets }));
+                let table = Arc::new(table.with_handover(OffloadSettings { slots: programs.slots(), after_packets }));
                 let device = Device { interface, mtu, mark: config.plumbing.mark_socket };
                 (Self(Ok(Arc::new(FastPath::new(programs, device, shared.clone(), table.clone())))), table)
             }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use overlay_control::api::{LimitInfo, LimitRate};
-use overlay_dataplane::{Limit, Rate, RateTable};
+use overlay_dataplane::{DirectionRate, RateTable, SharedLimit};
 use overlay_wire::{PeerIndex, Prefix};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -49,18 +49,18 @@ struct SavedLimit {
 #[derive(Debug)]
 struct LimitEntry {
     saved: SavedLimit,
-    limit: Arc<Limit>,
+    limit: Arc<SharedLimit>,
 }
 
 impl LimitEntry {
     fn new(saved: SavedLimit) -> Self {
-        let limit = Limit::new(&saved.selector, rate(saved.from), rate(saved.to), Instant::now());
+        let limit = SharedLimit::new(&saved.selector, rate(saved.from), rate(saved.to), Instant::now());
         Self { limit: Arc::new(limit), saved }
     }
 }
 
-fn rate(rate: LimitRate) -> Rate {
-    Rate { bits: rate.bits, burst: rate.burst, packets: rate.packets }
+fn rate(rate: LimitRate) -> DirectionRate {
+    DirectionRate { bits: rate.bits, burst: rate.burst, packets: rate.packets }
 }
 
 /// The rate limits of this host.

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use overlay_dataplane::service::ServiceTable;
-use overlay_dataplane::{Conntrack, FlowSelector};
+use overlay_dataplane::{Conntrack, ConntrackSelector};
 use overlay_forwarder::shared::SharedRef;
 use overlay_forwarder::snapshot::Snapshot;
 use overlay_forwarder::worker::Workers;
@@ -39,8 +39,8 @@ impl PacketPath {
     pub(crate) fn end_flows_of(&self, addresses: &[IpAddr]) {
         for address in addresses {
             let end = Some(Prefix::host(*address));
-            self.conntrack.kill(&FlowSelector { src: end, ..FlowSelector::default() });
-            self.conntrack.kill(&FlowSelector { dst: end, ..FlowSelector::default() });
+            self.conntrack.kill(&ConntrackSelector { src: end, ..ConntrackSelector::default() });
+            self.conntrack.kill(&ConntrackSelector { dst: end, ..ConntrackSelector::default() });
             self.shared.translator.end_tickets_of(&[*address]);
         }
     }

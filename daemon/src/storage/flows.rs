@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use blake2::{Blake2s256, Digest};
-use overlay_dataplane::{Conntrack, Cursor, FLOW_BYTES, Pass, Restored, SavedWhile};
+use overlay_dataplane::{Conntrack, FLOW_BYTES, RestoreCounts, SaveCursor, SavePass, SavedWhile};
 use overlay_wire::HostId;
 
 pub use saver::SaveMetrics;
@@ -214,8 +214,8 @@ impl FlowStore {
         put(&header.emit())?;
         let mut left = MAX_FLOWS;
         let mut flows = Vec::new();
-        for pass in [Pass::Assured, Pass::Others] {
-            let mut cursor = Cursor::default();
+        for pass in [SavePass::Assured, SavePass::Others] {
+            let mut cursor = SaveCursor::default();
             let mut more = true;
             while more && left > 0 {
                 more = table.save(pass, &mut cursor, now, &mut flows);
@@ -268,12 +268,12 @@ impl FlowStore {
     }
 }
 
-fn summary(restored: Restored, saved: SavedWhile, gap: Duration) -> String {
+fn summary(restored: RestoreCounts, saved: SavedWhile, gap: Duration) -> String {
     let how = match saved {
         SavedWhile::Stopped => "since the last stop",
         SavedWhile::Running => "after they were last saved",
     };
-    let Restored { flows, expired, refused } = restored;
+    let RestoreCounts { flows, expired, refused } = restored;
     format!("{flows} flows restored {:.1} s {how}; {expired} had expired, {refused} did not fit", gap.as_secs_f64())
 }
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use overlay_control::Code;
 use overlay_dataplane::Conntrack;
-use overlay_dataplane::service::Translator;
+use overlay_dataplane::service::NatTranslator;
 
 use super::link::{FlowTableKind, HandOverError, HandOverFrame, HandOverLink};
 use super::message::{HandOverMessage, VERSIONS, common_version};
@@ -94,7 +94,7 @@ fn messages_of_version_1_are_read_whole() {
 #[test]
 fn flows_of_version_1_are_read_whole() {
     let now = Instant::now();
-    let (filter, services) = (Conntrack::new(1024, [1; 16], now), Translator::new(16_000, [1; 16], now));
+    let (filter, services) = (Conntrack::new(1024, [1; 16], now), NatTranslator::new(16_000, [1; 16], now));
     assert_eq!(filter.apply_changes(include_bytes!("../../../tests/fixtures/hand-over-1/filter-flows"), now), 0);
     assert_eq!(services.apply_changes(include_bytes!("../../../tests/fixtures/hand-over-1/service-flows"), now), 0);
     assert_eq!((filter.len(), services.len()), (6, 2));

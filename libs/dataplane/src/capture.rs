@@ -9,6 +9,9 @@ use std::net::IpAddr;
 use overlay_wire::Prefix;
 use overlay_wire::packet::{Headers, protocol};
 
+#[doc(hidden)]
+pub use crate::former_names::capture::*;
+
 /// The longest expression, in bytes.
 pub const MAX_BYTES: usize = 2048;
 /// The maximum number of parts in an expression, which bounds the time spent matching a packet.
@@ -38,38 +41,38 @@ pub enum FilterError {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Side {
+enum MatchSide {
     Source,
     Destination,
     Either,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-enum Part {
+enum FilterExpr {
     Everything,
-    Net(Side, Prefix),
-    Port(Side, u16, u16),
+    Net(MatchSide, Prefix),
+    Port(MatchSide, u16, u16),
     Protocol(u8),
-    Not(Box<Part>),
-    All(Vec<Part>),
-    Any(Vec<Part>),
+    Not(Box<FilterExpr>),
+    All(Vec<FilterExpr>),
+    Any(Vec<FilterExpr>),
 }
 
 /// A parsed capture filter.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Filter(Part);
+pub struct CaptureFilter(FilterExpr);
 
-impl Default for Filter {
+impl Default for CaptureFilter {
     fn default() -> Self {
-        Self(Part::Everything)
+        Self(FilterExpr::Everything)
     }
 }
 
-impl Filter {
+impl CaptureFilter {
     /// Whether it matches every packet.
     #[must_use]
     pub fn is_everything(&self) -> bool {
-        self.0 == Part::Everything
+        self.0 == FilterExpr::Everything
     }
 
     /// Whether it matches a packet with these headers.
@@ -79,20 +82,22 @@ impl Filter {
     }
 }
 
-fn matches(part: &Part, ends: (IpAddr, IpAddr), ports: Option<(u16, u16)>, number: u8) -> bool {
-    let inner = |part: &Part| matches(part, ends, ports, number);
+fn matches(part: &FilterExpr, ends: (IpAddr, IpAddr), ports: Option<(u16, u16)>, number: u8) -> bool {
+    let inner = |part: &FilterExpr| matches(part, ends, ports, number);
     match part {
-        Part::Everything => true,
-        Part::Net(side, prefix) => side.of(ends, |ip| prefix.contains(ip)),
-        Part::Port(side, low, high) => ports.is_some_and(|ports| side.of(ports, |port| (*low..=*high).contains(&port))),
-        Part::Protocol(own) => *own == number,
-        Part::Not(part) => !inner(part),
-        Part::All(parts) => parts.iter().all(inner),
-        Part::Any(parts) => parts.iter().any(inner),
+        FilterExpr::Everything => true,
+        FilterExpr::Net(side, prefix) => side.of(ends, |ip| prefix.contains(ip)),
+        FilterExpr::Port(side, low, high) => {
+            ports.is_some_and(|ports| side.of(ports, |port| (*low..=*high).contains(&port)))
+        }
+        FilterExpr::Protocol(own) => *own == number,
+        FilterExpr::Not(part) => !inner(part),
+        FilterExpr::All(parts) => parts.iter().all(inner),
+        FilterExpr::Any(parts) => parts.iter().any(inner),
     }
 }
 
-impl Side {
+impl MatchSide {
     fn of<T: Copy>(self, (source, destination): (T, T), test: impl Fn(T) -> bool) -> bool {
         match self {
             Self::Source => test(source),
@@ -102,7 +107,7 @@ impl Side {
     }
 }
 
-impl std::str::FromStr for Filter {
+impl std::str::FromStr for CaptureFilter {
     type Err = FilterError;
 
     fn from_str(text: &str) -> Result<Self, FilterError> {
@@ -114,7 +119,7 @@ impl std::str::FromStr for Filter {
         if tokens.is_empty() {
             return Ok(Self::default());
         }
-        let mut parser = Parser { tokens: &tokens, at: 0, parts: 0 };
+        let mut parser = FilterParser { tokens: &tokens, at: 0, parts: 0 };
         let part = parser.any(0)?;
         match parser.peek() {
             None => Ok(Self(part)),
@@ -125,13 +130,13 @@ impl std::str::FromStr for Filter {
 
 const PART: &str = "host, net, port, proto, from, to, tcp, udp, sctp, icmp, not or a parenthesis";
 
-struct Parser<'a> {
+struct FilterParser<'a> {
     tokens: &'a [&'a str],
     at: usize,
     parts: usize,
 }
 
-impl<'a> Parser<'a> {
+impl<'a> FilterParser<'a> {
     fn peek(&self) -> Option<&'a str> {
         self.tokens.get(self.at).copied()
     }
@@ -154,16 +159,16 @@ impl<'a> Parser<'a> {
         self.unexpected(expected)
     }
 
-    fn any(&mut self, depth: u32) -> Result<Part, FilterError> {
+    fn any(&mut self, depth: u32) -> Result<FilterExpr, FilterError> {
         let mut parts = vec![self.all(depth)?];
         while self.peek().is_some_and(|word| word == "or" || word == "||") {
             self.at += 1;
             parts.push(self.all(depth)?);
         }
-        Ok(if parts.len() == 1 { parts.remove(0) } else { Part::Any(parts) })
+        Ok(if parts.len() == 1 { parts.remove(0) } else { FilterExpr::Any(parts) })
     }
 
-    fn all(&mut self, depth: u32) -> Result<Part, FilterError> {
+    fn all(&mut self, depth: u32) -> Result<FilterExpr, FilterError> {
         let mut parts = vec![self.one(depth)?];
         loop {
             match self.peek() {
@@ -173,17 +178,17 @@ impl<'a> Parser<'a> {
             }
             parts.push(self.one(depth)?);
         }
-        Ok(if parts.len() == 1 { parts.remove(0) } else { Part::All(parts) })
+        Ok(if parts.len() == 1 { parts.remove(0) } else { FilterExpr::All(parts) })
     }
 
-    fn one(&mut self, depth: u32) -> Result<Part, FilterError> {
+    fn one(&mut self, depth: u32) -> Result<FilterExpr, FilterError> {
         self.parts += 1;
         if depth > MAX_DEPTH || self.parts > MAX_PARTS {
             return Err(FilterError::TooLong);
         }
         let word = self.next(PART)?;
         match word {
-            "not" | "!" => Ok(Part::Not(Box::new(self.one(depth + 1)?))),
+            "not" | "!" => Ok(FilterExpr::Not(Box::new(self.one(depth + 1)?))),
             "(" => {
                 let part = self.any(depth + 1)?;
                 match self.next("a closing parenthesis")? {
@@ -192,7 +197,7 @@ impl<'a> Parser<'a> {
                 }
             }
             "src" | "dst" => {
-                let side = if word == "src" { Side::Source } else { Side::Destination };
+                let side = if word == "src" { MatchSide::Source } else { MatchSide::Destination };
                 match self.peek() {
                     Some("host" | "net" | "port") => {
                         let kind = self.next(PART)?;
@@ -201,9 +206,9 @@ impl<'a> Parser<'a> {
                     _ => self.net(side),
                 }
             }
-            "from" => self.net(Side::Source),
-            "to" => self.net(Side::Destination),
-            "host" | "net" | "port" => self.sided(Side::Either, word),
+            "from" => self.net(MatchSide::Source),
+            "to" => self.net(MatchSide::Destination),
+            "host" | "net" | "port" => self.sided(MatchSide::Either, word),
             "proto" => {
                 let name = self.next("a protocol")?;
                 self.protocol(name)
@@ -216,45 +221,47 @@ impl<'a> Parser<'a> {
                         self.parts += 1;
                         let (low, high) = range_of(range)
                             .ok_or_else(|| self.wrong("a port or range, as in tcp/443 or udp/53,1000-2000"))?;
-                        ranges.push(Part::Port(Side::Destination, low, high));
+                        ranges.push(FilterExpr::Port(MatchSide::Destination, low, high));
                     }
-                    Ok(Part::All(vec![own, Part::Any(ranges)]))
+                    Ok(FilterExpr::All(vec![own, FilterExpr::Any(ranges)]))
                 }
                 _ => self.protocol(word),
             },
         }
     }
 
-    fn sided(&mut self, side: Side, kind: &str) -> Result<Part, FilterError> {
+    fn sided(&mut self, side: MatchSide, kind: &str) -> Result<FilterExpr, FilterError> {
         if kind != "port" {
             return self.net(side);
         }
         let word = self.next("a port")?;
         let (low, high) = range_of(word).ok_or_else(|| self.wrong("a port or a range of ports"))?;
-        Ok(Part::Port(side, low, high))
+        Ok(FilterExpr::Port(side, low, high))
     }
 
-    fn net(&mut self, side: Side) -> Result<Part, FilterError> {
+    fn net(&mut self, side: MatchSide) -> Result<FilterExpr, FilterError> {
         let word = self.next("an address or a prefix")?;
         if word == "any" {
-            return Ok(Part::Everything);
+            return Ok(FilterExpr::Everything);
         }
         let prefix = match word.parse::<IpAddr>() {
             Ok(address) => Ok(Prefix::host(address)),
             Err(_) => word.parse::<Prefix>(),
         };
-        prefix.map(|prefix| Part::Net(side, prefix)).map_err(|_| self.wrong("an address, a prefix or any"))
+        prefix.map(|prefix| FilterExpr::Net(side, prefix)).map_err(|_| self.wrong("an address, a prefix or any"))
     }
 
-    fn protocol(&mut self, word: &str) -> Result<Part, FilterError> {
+    fn protocol(&mut self, word: &str) -> Result<FilterExpr, FilterError> {
         Ok(match word {
-            "any" | "ip" => Part::Everything,
-            "tcp" => Part::Protocol(protocol::TCP),
-            "udp" => Part::Protocol(protocol::UDP),
-            "sctp" => Part::Protocol(protocol::SCTP),
-            "icmp" => Part::Any(vec![Part::Protocol(protocol::ICMP), Part::Protocol(protocol::ICMPV6)]),
-            "icmpv6" | "icmp6" => Part::Protocol(protocol::ICMPV6),
-            _ => Part::Protocol(word.parse().map_err(|_| self.wrong(PART))?),
+            "any" | "ip" => FilterExpr::Everything,
+            "tcp" => FilterExpr::Protocol(protocol::TCP),
+            "udp" => FilterExpr::Protocol(protocol::UDP),
+            "sctp" => FilterExpr::Protocol(protocol::SCTP),
+            "icmp" => {
+                FilterExpr::Any(vec![FilterExpr::Protocol(protocol::ICMP), FilterExpr::Protocol(protocol::ICMPV6)])
+            }
+            "icmpv6" | "icmp6" => FilterExpr::Protocol(protocol::ICMPV6),
+            _ => FilterExpr::Protocol(word.parse().map_err(|_| self.wrong(PART))?),
         })
     }
 }
@@ -265,7 +272,7 @@ fn range_of(text: &str) -> Option<(u16, u16)> {
     (low <= high).then_some((low, high))
 }
 
-impl fmt::Display for Filter {
+impl fmt::Display for CaptureFilter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.is_everything() { "everything" } else { "a filter" })
     }
@@ -279,7 +286,7 @@ mod tests {
     use crate::testing::{icmp, segment, udp};
 
     fn takes(filter: &str, packet: &[u8]) -> bool {
-        let filter: Filter = filter.parse().unwrap_or_else(|error| panic!("{filter}: {error}"));
+        let filter: CaptureFilter = filter.parse().unwrap_or_else(|error| panic!("{filter}: {error}"));
         filter.matches(&Headers::parse(packet).expect("a valid packet"))
     }
 
@@ -351,18 +358,18 @@ mod tests {
             ("port 9-1", "word 2: found `9-1`"),
             ("frobnicate", "word 1: found `frobnicate`"),
         ] {
-            let error = filter.parse::<Filter>().expect_err(filter).to_string();
+            let error = filter.parse::<CaptureFilter>().expect_err(filter).to_string();
             assert!(error.contains(told), "`{filter}`: {error}");
         }
-        assert_eq!("( ".repeat(100).parse::<Filter>(), Err(FilterError::TooLong));
-        assert_eq!("not ".repeat(100).parse::<Filter>(), Err(FilterError::TooLong));
-        assert_eq!("tcp ".repeat(100).parse::<Filter>(), Err(FilterError::TooLong));
+        assert_eq!("( ".repeat(100).parse::<CaptureFilter>(), Err(FilterError::TooLong));
+        assert_eq!("not ".repeat(100).parse::<CaptureFilter>(), Err(FilterError::TooLong));
+        assert_eq!("tcp ".repeat(100).parse::<CaptureFilter>(), Err(FilterError::TooLong));
     }
 
     proptest! {
         #[test]
         fn any_text_is_a_filter_or_an_error(text in "[a-z0-9/ ().:!,-]{0,80}") {
-            let _ = text.parse::<Filter>();
+            let _ = text.parse::<CaptureFilter>();
         }
     }
 }

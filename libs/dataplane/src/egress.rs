@@ -15,7 +15,7 @@ pub use crate::former_names::egress::*;
 
 /// The announcer of an egress address.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Gateway {
+pub enum EgressGateway {
     /// This host.
     Here,
     /// A member.
@@ -34,7 +34,7 @@ pub struct EgressRoute {
     /// The egress address of the container's family.
     pub address: IpAddr,
     /// Its announcer.
-    pub gateway: Gateway,
+    pub gateway: EgressGateway,
 }
 
 /// A rule's egress address in a container's family, if any. An invalid rule covers both families and has no gateway.
@@ -82,7 +82,7 @@ impl EgressTable {
     }
 
     /// Whether any of a container's egress routes uses this gateway.
-    pub(crate) fn leaves_through(&self, container: IpAddr, gateway: Gateway) -> bool {
+    pub(crate) fn leaves_through(&self, container: IpAddr, gateway: EgressGateway) -> bool {
         self.chosen.get(&container).is_some_and(|routes| routes.iter().any(|route| route.gateway == gateway))
     }
 }

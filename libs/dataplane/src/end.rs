@@ -4,7 +4,7 @@ use overlay_wire::PeerIndex;
 
 /// Where the owner of an address is.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub enum Route {
+pub enum OwnerLocation {
     /// This host.
     Local,
     /// A peer.
@@ -13,7 +13,7 @@ pub enum Route {
 
 /// The kind of one end of a packet, as the default policy distinguishes them.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub enum End {
+pub enum EndClass {
     /// This host itself.
     Host,
     /// A container of a member, this host included, or another member's host.

@@ -10,30 +10,30 @@ use overlay_wire::mesh::is_ticket;
 use overlay_wire::packet::{Headers, ParseError, Transport};
 use overlay_wire::{Mtu, PeerIndex, mss};
 
-use crate::conntrack::{Admission, Conntrack, FlowCache, FlowSelector, FlowSnapshot, Packet};
+use crate::conntrack::{Conntrack, ConntrackPacket, ConntrackSelector, FlowAdmission, FlowCache, FlowSnapshot};
 use crate::early;
-use crate::fragment::{Fragments, Later};
+use crate::fragment::{FragmentTable, FragmentVerdict};
 use crate::limiter::ReplyLimiter;
-use crate::note::{Notes, Recorder, Rehearsal, Silent, SizeNote, Stage};
-use crate::path::{Exit, Path, PathCache};
-use crate::policy::{FlowEventBatch, Inspection, RuleEvent, RuleLog, Tuple};
-use crate::rate::Load;
-use crate::reason::{Counters, DropReason};
-use crate::reply::{self, Answer};
-use crate::tables::{Route, Tables};
-use crate::verdict::{Origin, Released, Reply, Verdict};
+use crate::note::{DecisionRecorder, NoopRecorder, PacketStage, SizeNote, TraceNotes, TraceRecorder};
+use crate::path::{PathCache, PathExit, ResolvedPath};
+use crate::policy::{FlowEventBatch, FlowTuple, RequestInspection, RuleEvent, RuleLog};
+use crate::rate::PacketCost;
+use crate::reason::{DropReason, EngineCounters};
+use crate::reply::{self, ReplyKind};
+use crate::tables::{OwnerLocation, PacketTables};
+use crate::verdict::{PacketOrigin, ReleasedFragment, ReplyBuffer, Verdict};
 
 /// The shortest time between two sweeps.
 const EXPIRE_PAUSE: Duration = Duration::from_millis(20);
 
 /// Bounds of an engine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Limits {
+pub struct EngineLimits {
     /// Flows tracked at once. 256 bytes of memory each, touched only as flows come.
     pub conntrack_entries: usize,
 }
 
-impl Default for Limits {
+impl Default for EngineLimits {
     fn default() -> Self {
         Self { conntrack_entries: 262_144 }
     }
@@ -48,30 +48,30 @@ pub struct Engine {
     cache: FlowCache,
     paths: PathCache,
     log: RuleLog,
-    fragments: Fragments,
+    fragments: FragmentTable,
     limiter: ReplyLimiter,
     /// A separate limiter for service refusals, which outsiders can trigger. They must not starve path MTU errors.
     refusal_limiter: ReplyLimiter,
-    counters: Counters,
+    counters: EngineCounters,
     start: Instant,
     expired: Instant,
     delay: Duration,
 }
 
 /// The result of the checks, before it becomes a verdict.
-enum Outcome {
-    Go(Path),
+enum CheckResult {
+    Go(ResolvedPath),
     Pending,
     PendingLabels(IpAddr),
     Drop(DropReason),
-    Answer(DropReason, Answer),
+    Answer(DropReason, ReplyKind),
 }
 
 /// A packet to be decided, with its context.
 #[derive(Clone, Copy, Debug)]
 pub struct PacketQuery<'a> {
     /// Where it comes from.
-    pub origin: Origin,
+    pub origin: PacketOrigin,
     /// Its headers.
     pub headers: &'a Headers,
     /// The largest IP packet after segmentation; 0 for a packet from a peer.
@@ -81,9 +81,9 @@ pub struct PacketQuery<'a> {
 }
 
 /// One packet with its context.
-struct Input<'a> {
-    tables: &'a Tables,
-    origin: Origin,
+struct PacketContext<'a> {
+    tables: &'a PacketTables,
+    origin: PacketOrigin,
     headers: &'a Headers,
     segment_len: usize,
     segments: u32,
@@ -94,7 +94,7 @@ impl Engine {
     /// Makes the first worker's engine and the flow table. `seed` keys the table's hashes; mid-stream TCP segments may
     /// create flows for 60 s after `start`.
     #[must_use]
-    pub fn new(limits: Limits, seed: [u8; 16], start: Instant) -> Self {
+    pub fn new(limits: EngineLimits, seed: [u8; 16], start: Instant) -> Self {
         Self::for_worker(&Arc::new(Conntrack::new(limits.conntrack_entries, seed, start)), start)
     }
 
@@ -106,10 +106,10 @@ impl Engine {
             cache: FlowCache::new(),
             paths: PathCache::new(),
             log: RuleLog::new(),
-            fragments: Fragments::default(),
+            fragments: FragmentTable::default(),
             limiter: ReplyLimiter::new(),
             refusal_limiter: ReplyLimiter::new(),
-            counters: Counters::default(),
+            counters: EngineCounters::default(),
             start,
             expired: start,
             delay: Duration::ZERO,
@@ -127,46 +127,46 @@ impl Engine {
     #[expect(clippy::too_many_arguments, reason = "one call per packet; a struct would be built for each")]
     pub fn outbound(
         &mut self,
-        tables: &Tables,
+        tables: &PacketTables,
         headers: &Headers,
         packet: &mut [u8],
         segment_len: usize,
         segments: u32,
         now: Instant,
-        reply: &mut Reply,
+        reply: &mut ReplyBuffer,
     ) -> Verdict {
-        let input = Input { tables, origin: Origin::Tun, headers, segment_len, segments, now };
-        self.run(&mut Silent, &input, packet, reply)
+        let input = PacketContext { tables, origin: PacketOrigin::Tun, headers, segment_len, segments, now };
+        self.run(&mut NoopRecorder, &input, packet, reply)
     }
 
     /// Decides a packet decapsulated from the peer that was authenticated, or whose outer source was checked.
     #[expect(clippy::too_many_arguments, reason = "one call per packet; a struct would be built for each")]
     pub fn inbound(
         &mut self,
-        tables: &Tables,
+        tables: &PacketTables,
         from: PeerIndex,
         headers: &Headers,
         packet: &mut [u8],
         segments: u32,
         now: Instant,
-        reply: &mut Reply,
+        reply: &mut ReplyBuffer,
     ) -> Verdict {
-        let input = Input { tables, origin: Origin::Peer(from), headers, segment_len: 0, segments, now };
-        self.run(&mut Silent, &input, packet, reply)
+        let input = PacketContext { tables, origin: PacketOrigin::Peer(from), headers, segment_len: 0, segments, now };
+        self.run(&mut NoopRecorder, &input, packet, reply)
     }
 
     /// As [`Engine::outbound`] or [`Engine::inbound`], by where the packet came from, and tells how it was decided.
     pub fn explained(
         &mut self,
-        tables: &Tables,
+        tables: &PacketTables,
         query: &PacketQuery<'_>,
         packet: &mut [u8],
         now: Instant,
-        reply: &mut Reply,
-    ) -> (Verdict, Notes) {
+        reply: &mut ReplyBuffer,
+    ) -> (Verdict, TraceNotes) {
         let PacketQuery { origin, headers, segment_len, segments } = *query;
-        let input = Input { tables, origin, headers, segment_len, segments, now };
-        let mut notes = Notes::default();
+        let input = PacketContext { tables, origin, headers, segment_len, segments, now };
+        let mut notes = TraceNotes::default();
         let verdict = self.run(&mut notes, &input, packet, reply);
         (verdict, notes)
     }
@@ -190,28 +190,28 @@ impl Engine {
     }
 
     #[inline]
-    fn run<R: Recorder>(
+    fn run<R: DecisionRecorder>(
         &mut self,
         recorder: &mut R,
-        input: &Input<'_>,
+        input: &PacketContext<'_>,
         packet: &mut [u8],
-        reply: &mut Reply,
+        reply: &mut ReplyBuffer,
     ) -> Verdict {
         let headers = input.headers;
         self.delay = Duration::ZERO;
         match self.decide(recorder, input, packet) {
-            Outcome::Go(path) => {
+            CheckResult::Go(path) => {
                 recorder.note(|notes| {
                     notes.set_path(&path);
-                    notes.reached = Stage::Size;
+                    notes.reached = PacketStage::Size;
                     notes.size = size_note(input, &path);
                 });
                 clamp(input, &path, packet);
                 let mtu = match fit(input.tables, &path, headers, input.segment_len) {
-                    Fit::Whole => None,
-                    Fit::Fragmented(mtu) => Some(mtu),
-                    Fit::TooBig(mtu) => {
-                        return self.answer(input, packet, DropReason::TooBig, Answer::TooBig(mtu), reply);
+                    MtuFit::Whole => None,
+                    MtuFit::Fragmented(mtu) => Some(mtu),
+                    MtuFit::TooBig(mtu) => {
+                        return self.answer(input, packet, DropReason::TooBig, ReplyKind::TooBig(mtu), reply);
                     }
                 };
                 if !input.tables.rates.is_empty() {
@@ -225,29 +225,34 @@ impl Engine {
                 }
                 self.accept(input, &path, mtu)
             }
-            Outcome::Pending => Verdict::PendingFragment,
-            Outcome::PendingLabels(address) => Verdict::PendingLabels(address),
-            Outcome::Drop(reason) => {
+            CheckResult::Pending => Verdict::PendingFragment,
+            CheckResult::PendingLabels(address) => Verdict::PendingLabels(address),
+            CheckResult::Drop(reason) => {
                 self.counters.count_drop(reason, input.segments);
                 Verdict::Drop(reason)
             }
-            Outcome::Answer(reason, answer) => self.answer(input, packet, reason, answer, reply),
+            CheckResult::Answer(reason, answer) => self.answer(input, packet, reason, answer, reply),
         }
     }
 
     /// Every check up to the MTU.
     #[inline]
-    fn decide<R: Recorder>(&mut self, recorder: &mut R, input: &Input<'_>, packet: &[u8]) -> Outcome {
-        let Input { tables, origin, headers, segments, now, .. } = *input;
+    fn decide<R: DecisionRecorder>(
+        &mut self,
+        recorder: &mut R,
+        input: &PacketContext<'_>,
+        packet: &[u8],
+    ) -> CheckResult {
+        let PacketContext { tables, origin, headers, segments, now, .. } = *input;
         // Each host has a metadata service of its own, so such packets never cross between hosts.
-        let link_local = if origin == Origin::Tun { &tables.link_local[..] } else { &[] };
+        let link_local = if origin == PacketOrigin::Tun { &tables.link_local[..] } else { &[] };
         if let Err(reason) = early::check(headers, link_local)
             && !is_with_ticket(input, reason)
         {
-            return Outcome::Drop(reason);
+            return CheckResult::Drop(reason);
         }
         recorder.note(|notes| {
-            notes.reached = Stage::Path;
+            notes.reached = PacketStage::Path;
             notes.source = Some(tables.owner(headers.src));
             notes.target = Some(tables.owner(headers.dst));
             notes.spoke = tables.spoke(headers.src).or_else(|| tables.spoke(headers.dst));
@@ -258,15 +263,15 @@ impl Engine {
         }
         let path = match found {
             Ok(path) => path,
-            Err(DropReason::NoOwner) => return Outcome::Answer(DropReason::NoOwner, Answer::Unreachable),
-            Err(reason) => return Outcome::Drop(reason),
+            Err(DropReason::NoOwner) => return CheckResult::Answer(DropReason::NoOwner, ReplyKind::Unreachable),
+            Err(reason) => return CheckResult::Drop(reason),
         };
         recorder.note(|notes| notes.set_path(&path));
         let peer = match (origin, path.exit) {
-            (Origin::Peer(peer), _) | (_, Exit::Peer(peer)) => Some(peer),
-            (Origin::Tun, Exit::Tun) => tables.spoke(headers.src).or_else(|| tables.spoke(headers.dst)),
+            (PacketOrigin::Peer(peer), _) | (_, PathExit::Peer(peer)) => Some(peer),
+            (PacketOrigin::Tun, PathExit::Tun) => tables.spoke(headers.src).or_else(|| tables.spoke(headers.dst)),
         };
-        let packet_of_flow = Packet { tables, headers, path: &path, peer, segments, now };
+        let packet_of_flow = ConntrackPacket { tables, headers, path: &path, peer, segments, now };
         if headers.is_partial() {
             return self.fragment(recorder, &packet_of_flow, origin, packet);
         }
@@ -274,53 +279,58 @@ impl Engine {
     }
 
     #[inline]
-    fn admit<R: Recorder>(&mut self, recorder: &mut R, packet: &Packet<'_>, bytes: &[u8]) -> Outcome {
+    fn admit<R: DecisionRecorder>(
+        &mut self,
+        recorder: &mut R,
+        packet: &ConntrackPacket<'_>,
+        bytes: &[u8],
+    ) -> CheckResult {
         let admission = match packet.headers.transport {
             Transport::Icmp(icmp) if icmp.is_error => self.conntrack.icmp_error(recorder, packet, bytes),
             _ => self.conntrack.packet(&mut self.cache, &mut self.log, recorder, packet),
         };
         match admission {
-            Admission::Pass => Outcome::Go(*packet.path),
-            Admission::Drop(reason @ (DropReason::TcpNoFlow | DropReason::TcpState))
+            FlowAdmission::Pass => CheckResult::Go(*packet.path),
+            FlowAdmission::Drop(reason @ (DropReason::TcpNoFlow | DropReason::TcpState))
                 if is_unchecked_request(packet) =>
             {
-                Outcome::Answer(reason, Answer::Rejected)
+                CheckResult::Answer(reason, ReplyKind::Rejected)
             }
-            Admission::Drop(reason) => Outcome::Drop(reason),
-            Admission::PendingLabels(address) => Outcome::PendingLabels(address),
-            Admission::Reject(reason) => Outcome::Answer(reason, Answer::Rejected),
+            FlowAdmission::Drop(reason) => CheckResult::Drop(reason),
+            FlowAdmission::PendingLabels(address) => CheckResult::PendingLabels(address),
+            FlowAdmission::Reject(reason) => CheckResult::Answer(reason, ReplyKind::Rejected),
         }
     }
 
     #[cold]
-    fn fragment<R: Recorder>(
+    fn fragment<R: DecisionRecorder>(
         &mut self,
         recorder: &mut R,
-        packet: &Packet<'_>,
-        origin: Origin,
+        packet: &ConntrackPacket<'_>,
+        origin: PacketOrigin,
         bytes: &[u8],
-    ) -> Outcome {
-        recorder.note(|notes| notes.reached = Stage::Fragment);
+    ) -> CheckResult {
+        recorder.note(|notes| notes.reached = PacketStage::Fragment);
         let now_ms = self.now_ms(packet.now);
         let outcome = if packet.headers.is_later_fragment() {
             match self.fragments.later(origin, bytes, packet.headers, now_ms) {
-                Later::Pass(path) => Outcome::Go(path),
-                Later::Pending => Outcome::Pending,
-                Later::Drop(reason) => Outcome::Drop(reason),
+                FragmentVerdict::Pass(path) => CheckResult::Go(path),
+                FragmentVerdict::Pending => CheckResult::Pending,
+                FragmentVerdict::Drop(reason) => CheckResult::Drop(reason),
             }
         } else {
             match self.fragments.first(origin, bytes, packet.headers, now_ms) {
                 Ok(()) => {
                     let outcome = match self.admit(recorder, packet, bytes) {
                         // Fragmented datagrams do not wait for labels.
-                        Outcome::PendingLabels(_) => Outcome::Drop(DropReason::IdentityUnknown),
+                        CheckResult::PendingLabels(_) => CheckResult::Drop(DropReason::IdentityUnknown),
                         outcome => outcome,
                     };
-                    let passed = if let Outcome::Go(path) = &outcome { Some(*path) } else { None };
+                    let passed = if let CheckResult::Go(path) = &outcome { Some(*path) } else { None };
                     self.fragments.decide(origin, packet.headers, passed);
                     outcome
                 }
-                Err(reason) => Outcome::Drop(reason),
+                Err(reason) => CheckResult::Drop(reason),
             }
         };
         self.count_lost_fragments();
@@ -335,20 +345,20 @@ impl Engine {
 
     /// Hands out pending fragments whose first fragment has passed since; call after a batch. Fragments that have become
     /// too big for their peer are dropped and counted.
-    pub fn take_released(&mut self, tables: &Tables, now: Instant, out: &mut Vec<Released>) {
+    pub fn take_released(&mut self, tables: &PacketTables, now: Instant, out: &mut Vec<ReleasedFragment>) {
         for freed in self.fragments.freed() {
             let Ok(headers) = Headers::parse(&freed.packet) else { continue };
             let verdict = match fit(tables, &freed.path, &headers, freed.packet.len()) {
-                Fit::Whole => verdict(&freed.path, None),
-                Fit::Fragmented(mtu) => verdict(&freed.path, Some(mtu)),
-                Fit::TooBig(_) => {
+                MtuFit::Whole => verdict(&freed.path, None),
+                MtuFit::Fragmented(mtu) => verdict(&freed.path, Some(mtu)),
+                MtuFit::TooBig(_) => {
                     self.counters.count_drop(DropReason::TooBig, 1);
                     continue;
                 }
             };
             let traffic = match freed.origin {
-                Origin::Tun => &mut self.counters.outbound,
-                Origin::Peer(_) => &mut self.counters.inbound,
+                PacketOrigin::Tun => &mut self.counters.outbound,
+                PacketOrigin::Peer(_) => &mut self.counters.inbound,
             };
             traffic.add(1, freed.packet.len());
             // The fragment has already waited, so it is charged but never refused; later packets pay the debt.
@@ -356,19 +366,19 @@ impl Engine {
                 tables.rates.charge(
                     (headers.src, headers.dst),
                     peers(tables, &headers, freed.origin, &freed.path),
-                    Load::of(&headers, 1),
+                    PacketCost::of(&headers, 1),
                     now,
                 );
             }
-            out.push(Released { packet: freed.packet, origin: freed.origin, verdict });
+            out.push(ReleasedFragment { packet: freed.packet, origin: freed.origin, verdict });
         }
     }
 
     #[inline]
-    fn accept(&mut self, input: &Input<'_>, path: &Path, mtu: Option<Mtu>) -> Verdict {
+    fn accept(&mut self, input: &PacketContext<'_>, path: &ResolvedPath, mtu: Option<Mtu>) -> Verdict {
         let traffic = match input.origin {
-            Origin::Tun => &mut self.counters.outbound,
-            Origin::Peer(_) => &mut self.counters.inbound,
+            PacketOrigin::Tun => &mut self.counters.outbound,
+            PacketOrigin::Peer(_) => &mut self.counters.inbound,
         };
         traffic.add(input.segments, input.headers.total_len.into());
         verdict(path, mtu)
@@ -377,15 +387,15 @@ impl Engine {
     #[cold]
     fn answer(
         &mut self,
-        input: &Input<'_>,
+        input: &PacketContext<'_>,
         packet: &[u8],
         reason: DropReason,
-        answer: Answer,
-        reply: &mut Reply,
+        answer: ReplyKind,
+        reply: &mut ReplyBuffer,
     ) -> Verdict {
         self.counters.count_drop(reason, input.segments);
         let now_ms = self.now_ms(input.now);
-        let limiter = if matches!(answer, Answer::NoPort) { &mut self.refusal_limiter } else { &mut self.limiter };
+        let limiter = if matches!(answer, ReplyKind::NoPort) { &mut self.refusal_limiter } else { &mut self.limiter };
         let allowed = limiter.take(now_ms);
         if allowed && reply::write(input.tables, packet, input.headers, answer, reply) {
             self.counters.replies += 1;
@@ -399,16 +409,16 @@ impl Engine {
     #[expect(clippy::too_many_arguments, reason = "one call per packet; a struct would be built for each")]
     pub fn refuse(
         &mut self,
-        tables: &Tables,
+        tables: &PacketTables,
         headers: &Headers,
         packet: &[u8],
         segments: u32,
         reason: DropReason,
         now: Instant,
-        reply: &mut Reply,
+        reply: &mut ReplyBuffer,
     ) -> Verdict {
-        let input = Input { tables, origin: Origin::Tun, headers, segment_len: 0, segments, now };
-        self.answer(&input, packet, reason, Answer::NoPort, reply)
+        let input = PacketContext { tables, origin: PacketOrigin::Tun, headers, segment_len: 0, segments, now };
+        self.answer(&input, packet, reason, ReplyKind::NoPort, reply)
     }
 
     /// Counts packets that were dropped before they were decided.
@@ -434,7 +444,7 @@ impl Engine {
     }
 
     /// Takes the flows that the kernel's fast path could carry from now on.
-    pub fn take_offers(&mut self) -> impl Iterator<Item = Tuple> + '_ {
+    pub fn take_offers(&mut self) -> impl Iterator<Item = FlowTuple> + '_ {
         self.log.offers.drain(..)
     }
 
@@ -442,7 +452,7 @@ impl Engine {
     #[cold]
     pub fn note_drop(&mut self, headers: &Headers, reason: DropReason, now: Instant) {
         let (src_port, dst_port) = headers.ports().unwrap_or_default();
-        let tuple = Tuple { src: headers.src, dst: headers.dst, protocol: headers.protocol, src_port, dst_port };
+        let tuple = FlowTuple { src: headers.src, dst: headers.dst, protocol: headers.protocol, src_port, dst_port };
         self.log.flow_events.note_drop(&tuple, reason, now);
     }
 
@@ -481,18 +491,18 @@ impl Engine {
 
     /// Up to `limit` live flows that `selector` chooses; see [`Conntrack::flows`].
     #[must_use]
-    pub fn flows(&self, selector: &FlowSelector, limit: usize, now: Instant) -> Vec<FlowSnapshot> {
+    pub fn flows(&self, selector: &ConntrackSelector, limit: usize, now: Instant) -> Vec<FlowSnapshot> {
         self.conntrack.flows(selector, limit, now)
     }
 
     /// Removes the flows that `selector` chooses; returns how many.
-    pub fn kill(&mut self, selector: &FlowSelector) -> usize {
+    pub fn kill(&mut self, selector: &ConntrackSelector) -> usize {
         self.conntrack.kill(selector)
     }
 
     /// This engine's totals.
     #[must_use]
-    pub fn counters(&self) -> &Counters {
+    pub fn counters(&self) -> &EngineCounters {
         &self.counters
     }
 
@@ -516,30 +526,30 @@ impl Engine {
 #[must_use]
 pub fn trace_packet(
     conntrack: &Conntrack,
-    tables: &Tables,
+    tables: &PacketTables,
     query: &PacketQuery<'_>,
     packet: &mut [u8],
     now: Instant,
-) -> (Verdict, Notes) {
+) -> (Verdict, TraceNotes) {
     let PacketQuery { origin, headers, segment_len, segments } = *query;
     let shadow = Arc::new(conntrack.shadow(headers, packet, now));
     let mut engine = Engine::for_worker(&shadow, now);
-    let input = Input { tables, origin, headers, segment_len, segments, now };
-    let mut recorder = Rehearsal::default();
-    let verdict = engine.run(&mut recorder, &input, packet, &mut Reply::new());
+    let input = PacketContext { tables, origin, headers, segment_len, segments, now };
+    let mut recorder = TraceRecorder::default();
+    let verdict = engine.run(&mut recorder, &input, packet, &mut ReplyBuffer::new());
     (verdict, recorder.0)
 }
 
 /// Whether a packet has a reserved address only because it runs between the mesh's proxy and a ticket. The translator lets no other
 /// container send to one.
 #[cold]
-fn is_with_ticket(input: &Input<'_>, reason: DropReason) -> bool {
-    let Input { tables, origin, headers, .. } = *input;
+fn is_with_ticket(input: &PacketContext<'_>, reason: DropReason) -> bool {
+    let PacketContext { tables, origin, headers, .. } = *input;
     let (ticket, other) = if is_ticket(headers.src) { (headers.src, headers.dst) } else { (headers.dst, headers.src) };
-    (reason, origin) == (DropReason::Martian, Origin::Tun)
+    (reason, origin) == (DropReason::Martian, PacketOrigin::Tun)
         && headers.tcp().is_some()
         && is_ticket(ticket)
-        && tables.owner(ticket) == Some(Route::Local)
+        && tables.owner(ticket) == Some(OwnerLocation::Local)
         && tables.proxies.contains(&other)
         && tables.is_own_container(other)
 }
@@ -547,30 +557,39 @@ fn is_with_ticket(input: &Input<'_>, reason: DropReason) -> bool {
 /// Whether a segment outside any tracked connection seems to be a request on one that is older than a rule about requests. Its
 /// client gets a reset, or it would wait in vain. It is usually this host, whose packets only such a rule leads here.
 #[cold]
-fn is_unchecked_request(packet: &Packet<'_>) -> bool {
-    let Packet { tables, headers, .. } = *packet;
+fn is_unchecked_request(packet: &ConntrackPacket<'_>) -> bool {
+    let ConntrackPacket { tables, headers, .. } = *packet;
     let Some((src_port, dst_port)) = headers.ports() else { return false };
     if !tables.policy.has_request_rules() || headers.payload_len() == 0 || !tables.is_own_container(headers.dst) {
         return false;
     }
 
-    let tuple = Tuple { src: headers.src, dst: headers.dst, protocol: headers.protocol, src_port, dst_port };
+    let tuple = FlowTuple { src: headers.src, dst: headers.dst, protocol: headers.protocol, src_port, dst_port };
     tables.local.host.contains(&tuple.src)
-        || tables.inspection(&tuple) == Inspection::Enforced && tables.decide_again(&tuple).allows()
+        || tables.inspection(&tuple) == RequestInspection::Enforced && tables.decide_again(&tuple).allows()
 }
 
 /// The peers a packet comes from and goes to.
 #[inline]
-fn peers(tables: &Tables, headers: &Headers, origin: Origin, path: &Path) -> (Option<PeerIndex>, Option<PeerIndex>) {
-    let from = if let Origin::Peer(peer) = origin { Some(peer) } else { tables.spoke(headers.src) };
-    let to = if let Exit::Peer(peer) = path.exit { Some(peer) } else { tables.spoke(headers.dst) };
+fn peers(
+    tables: &PacketTables,
+    headers: &Headers,
+    origin: PacketOrigin,
+    path: &ResolvedPath,
+) -> (Option<PeerIndex>, Option<PeerIndex>) {
+    let from = if let PacketOrigin::Peer(peer) = origin { Some(peer) } else { tables.spoke(headers.src) };
+    let to = if let PathExit::Peer(peer) = path.exit { Some(peer) } else { tables.spoke(headers.dst) };
     (from, to)
 }
 
-fn limit<R: Recorder>(recorder: &mut R, input: &Input<'_>, path: &Path) -> Result<Duration, DropReason> {
-    recorder.note(|notes| notes.reached = Stage::Rate);
-    let Input { tables, origin, headers, segments, now, .. } = *input;
-    let load = Load::of(headers, segments);
+fn limit<R: DecisionRecorder>(
+    recorder: &mut R,
+    input: &PacketContext<'_>,
+    path: &ResolvedPath,
+) -> Result<Duration, DropReason> {
+    recorder.note(|notes| notes.reached = PacketStage::Rate);
+    let PacketContext { tables, origin, headers, segments, now, .. } = *input;
+    let load = PacketCost::of(headers, segments);
     let checked =
         tables.rates.check((headers.src, headers.dst), peers(tables, headers, origin, path), load, R::IS_REAL, now);
     checked.map_err(|(reason, index)| {
@@ -579,39 +598,39 @@ fn limit<R: Recorder>(recorder: &mut R, input: &Input<'_>, path: &Path) -> Resul
     })
 }
 
-fn size_note(input: &Input<'_>, path: &Path) -> Option<SizeNote> {
-    let Exit::Peer(peer) = path.exit else { return None };
+fn size_note(input: &PacketContext<'_>, path: &ResolvedPath) -> Option<SizeNote> {
+    let PathExit::Peer(peer) = path.exit else { return None };
     let peer = input.tables.peer(peer)?;
     Some(SizeNote { size: input.segment_len, mtu: inner_mtu(peer.inner_mtu, input.headers.src) })
 }
 
 #[inline]
-fn verdict(path: &Path, mtu: Option<Mtu>) -> Verdict {
+fn verdict(path: &ResolvedPath, mtu: Option<Mtu>) -> Verdict {
     match (path.exit, mtu) {
-        (Exit::Peer(peer), None) => Verdict::Forward(peer),
-        (Exit::Peer(peer), Some(mtu)) => Verdict::ForwardFragmented(peer, mtu),
-        (Exit::Tun, _) => Verdict::Deliver,
+        (PathExit::Peer(peer), None) => Verdict::Forward(peer),
+        (PathExit::Peer(peer), Some(mtu)) => Verdict::ForwardFragmented(peer, mtu),
+        (PathExit::Tun, _) => Verdict::Deliver,
     }
 }
 
 /// Whether a packet fits its peer.
-enum Fit {
+enum MtuFit {
     Whole,
     Fragmented(Mtu),
     TooBig(u16),
 }
 
 #[inline]
-fn fit(tables: &Tables, path: &Path, headers: &Headers, segment_len: usize) -> Fit {
-    let Exit::Peer(peer) = path.exit else { return Fit::Whole };
-    let Some(peer) = tables.peer(peer) else { return Fit::Whole };
+fn fit(tables: &PacketTables, path: &ResolvedPath, headers: &Headers, segment_len: usize) -> MtuFit {
+    let PathExit::Peer(peer) = path.exit else { return MtuFit::Whole };
+    let Some(peer) = tables.peer(peer) else { return MtuFit::Whole };
     let mtu = inner_mtu(peer.inner_mtu, headers.src);
     if segment_len <= usize::from(mtu.get()) {
-        Fit::Whole
+        MtuFit::Whole
     } else if headers.dont_fragment {
-        Fit::TooBig(mtu.get())
+        MtuFit::TooBig(mtu.get())
     } else {
-        Fit::Fragmented(mtu)
+        MtuFit::Fragmented(mtu)
     }
 }
 
@@ -624,14 +643,14 @@ fn inner_mtu(mtu: Mtu, family: IpAddr) -> Mtu {
 
 /// Lowers the MSS of SYN and SYN-ACK to what fits the far end, in both directions.
 #[inline]
-fn clamp(input: &Input<'_>, path: &Path, packet: &mut [u8]) {
+fn clamp(input: &PacketContext<'_>, path: &ResolvedPath, packet: &mut [u8]) {
     let Transport::Tcp(tcp) = &input.headers.transport else { return };
     if !tcp.flags.syn() {
         return;
     }
     let peer = match (input.origin, path.exit) {
-        (Origin::Peer(peer), _) | (_, Exit::Peer(peer)) => peer,
-        (Origin::Tun, Exit::Tun) => return,
+        (PacketOrigin::Peer(peer), _) | (_, PathExit::Peer(peer)) => peer,
+        (PacketOrigin::Tun, PathExit::Tun) => return,
     };
     if let Some(peer) = input.tables.peer(peer) {
         mss::clamp(packet, input.headers, mss::largest(peer.tcp_mtu, input.headers));

@@ -1,38 +1,83 @@
 //! The names that public items had in earlier releases. Each module re-exports its part, hidden, so that outside programs keep compiling.
 
+pub(crate) mod capture {
+    pub use crate::capture::CaptureFilter as Filter;
+}
+
+pub(crate) mod conntrack {
+    pub use crate::conntrack::{
+        ConnectionResets as Resets, ConntrackSelector as FlowSelector, OffloadSettings as Handover,
+        RestoreCounts as Restored, SaveCursor as Cursor, SavePass as Pass, SlotRenewal as Renewal,
+    };
+}
+
 pub(crate) mod egress {
-    pub use crate::egress::EgressRoute as WayOut;
+    pub use crate::egress::{EgressGateway as Gateway, EgressRoute as WayOut};
 }
 
 pub(crate) mod history {
-    pub use crate::history::{NodeDryRun as Trial, describe_traffic as traffic_words};
+    pub use crate::history::{
+        ActiveRecording as Recording, BaselineFilters as Baseline, ChangeEffect as Effect,
+        DescribeOutcome as Described, DryRunFinding as Finding, FlowDescription as Description,
+        FlowObserver as Observer, HistoryEnd as Side, HistorySnapshot as Recollection, NodeDryRun as Trial,
+        PodProfile as Profile, PolicySuggestion as Suggestion, RememberedFlow as Remembered, ReplayedFlows as Replayed,
+        SuggestionScope as Scope, describe_traffic as traffic_words,
+    };
 }
 
 pub(crate) mod learned {
-    pub use crate::learned::LearnedStats as LearnedFigures;
+    pub use crate::learned::{DeliveredPacket as Delivery, LearnedStats as LearnedFigures, NameRenewal as Renewal};
 }
 
 pub(crate) mod policy {
     pub use crate::policy::{
-        DefaultReason as Grounds, FLOW_EVENT_DELAY as SIGHTING_DELAY, FlowEventBatch as SightingBatch,
-        HostDirection as HostWay, PacketEvent as Sighting, pod_policy as gates,
+        AddressSet as Addresses, CallDestination as Destination, DecidingPolicy as Decider, DefaultReason as Grounds,
+        DeviceAccessTable as DeviceTable, FLOW_EVENT_DELAY as SIGHTING_DELAY, FilterDecision as Decision,
+        FlowDecision as Ruled, FlowEventBatch as SightingBatch, FlowTuple as Tuple, GuardedPorts as Guarded,
+        HostDirection as HostWay, KubernetesNode as Node, LearnedAnswers as Answers, LookupVerdict as Lookup,
+        OpenPort as Opening, PacketEvent as Sighting, PolicyWarning as Warning, PublishedPortTable as Published,
+        RequestInspection as Inspection, ServedPorts as Served, pod_policy as gates,
     };
 }
 
 pub(crate) mod policy_pod_policy {
     pub use crate::policy::pod_policy::{
-        CompiledPodPolicy as Gates, PodPolicyBuilder as GateBuilder, PodVerdict as Ruling,
+        CompiledPodPolicy as Gates, DenialSource as Source, KernelPath as Crossing, NetworkPolicySet as Policies,
+        OtherEnd as Counterpart, PermitTraffic as Traffic, PodAddresses as Population, PodFlow as Flow,
+        PodPermit as Permit, PodPolicyBuilder as GateBuilder, PodVerdict as Ruling, PodVerdicts as Passage,
+    };
+}
+
+pub(crate) mod probing {
+    pub use crate::probing::{
+        EchoProbe as Probe, EchoRound as Round, PathFindings as Findings, ProbePace as Pace, RunDelivery as Runs,
     };
 }
 
 pub(crate) mod root {
     pub use crate::{
-        DefaultReason as Grounds, HostDirection as HostWay, PacketQuery as Question, trace_packet as rehearse,
+        AddressSet as Addresses, ConntrackSelector as FlowSelector, DefaultReason as Grounds, DirectionRate as Rate,
+        EndClass as End, EngineCounters as Counters, EngineLimits as Limits, FilterDecision as Decision,
+        FlowTuple as Tuple, HostDirection as HostWay, OpenPort as Opening, OwnerLocation as Route,
+        PacketOrigin as Origin, PacketQuery as Question, PacketStage as Stage, PacketTables as Tables,
+        PathStep as Step, PolicyWarning as Warning, PublishedPortTable as Published, ReleasedFragment as Released,
+        ReplyBuffer as Reply, RestoreCounts as Restored, SaveCursor as Cursor, SavePass as Pass, ServedPorts as Served,
+        SharedLimit as Limit, StepOutcome as Outcome, TraceNotes as Notes, TrafficCount as Traffic,
+        trace_packet as rehearse,
     };
 }
 
 pub(crate) mod service {
-    pub use crate::service::{ForwardOutcome as Way, MeshFrontend as Entrance, NatContext as Scene};
+    pub use crate::service::{
+        BackwardOutcome as Back, ConnectionResets as Resets, FlowEnding as Outcome, FlowResets as Ending,
+        FlowTranslation as Translation, ForwardOutcome as Way, FrontendClients as Clients, MeshFrontend as Entrance,
+        MeshTicket as Ticket, NatContext as Scene, NatTranslator as Translator, OutlierSettings as Outlier,
+        PersistentMemory as LastingMemory, UnlistedAction as Unlisted,
+    };
+}
+
+pub(crate) mod slots {
+    pub use crate::slots::{FlowSlot as Slot, SharedSlots as Slots};
 }
 
 pub(crate) mod trace {

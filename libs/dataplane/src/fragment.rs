@@ -8,9 +8,9 @@ use std::net::IpAddr;
 
 use overlay_wire::packet::{Headers, IPV6_HEADER_LEN, protocol};
 
-use crate::path::Path;
+use crate::path::ResolvedPath;
 use crate::reason::DropReason;
-use crate::verdict::Origin;
+use crate::verdict::PacketOrigin;
 
 /// Most pending fragments of one datagram, and most separate ranges remembered for it.
 const MAX_PER_DATAGRAM: usize = 64;
@@ -24,7 +24,7 @@ const LIFETIME_MS: u64 = 5000;
 
 /// The key of a datagram (RFC 791 section 3.2; RFC 8200 section 4.5, where the protocol does not count).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-struct Key {
+struct FragmentKey {
     origin: u64,
     src: IpAddr,
     dst: IpAddr,
@@ -34,15 +34,15 @@ struct Key {
 
 /// The state of a datagram's first fragment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum State {
+enum DatagramState {
     Undecided,
-    Passed(Path),
+    Passed(ResolvedPath),
     Refused,
 }
 
 #[derive(Debug)]
-struct Datagram {
-    state: State,
+struct TrackedDatagram {
+    state: DatagramState,
     /// Bytes seen, as disjoint ranges in order; touching ones are joined.
     seen: Vec<(u32, u32)>,
     /// Where the last fragment ends.
@@ -53,30 +53,30 @@ struct Datagram {
 
 /// A pending fragment whose datagram passed.
 #[derive(Debug)]
-pub(crate) struct Freed {
+pub(crate) struct FreedFragment {
     pub(crate) packet: Vec<u8>,
-    pub(crate) origin: Origin,
-    pub(crate) path: Path,
+    pub(crate) origin: PacketOrigin,
+    pub(crate) path: ResolvedPath,
 }
 
 /// The verdict on a later fragment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Later {
+pub(crate) enum FragmentVerdict {
     /// Its datagram was allowed, and takes this path.
-    Pass(Path),
+    Pass(ResolvedPath),
     Pending,
     Drop(DropReason),
 }
 
 /// The datagrams whose fragments are in transit.
 #[derive(Debug, Default)]
-pub(crate) struct Fragments {
-    datagrams: BTreeMap<Key, Datagram>,
+pub(crate) struct FragmentTable {
+    datagrams: BTreeMap<FragmentKey, TrackedDatagram>,
     per_source: BTreeMap<IpAddr, u32>,
     pending_bytes: usize,
     /// When the table was last scanned for free space.
     searched_ms: u64,
-    freed: Vec<Freed>,
+    freed: Vec<FreedFragment>,
     /// Pending fragments that were dropped and not yet reported, by reason.
     lost: Vec<(DropReason, u32)>,
 }
@@ -106,16 +106,16 @@ fn payload_offset(packet: &[u8], headers: &Headers) -> Option<usize> {
     Some(at + 8)
 }
 
-fn key(origin: Origin, headers: &Headers) -> Option<Key> {
+fn key(origin: PacketOrigin, headers: &Headers) -> Option<FragmentKey> {
     let origin = match origin {
-        Origin::Tun => u64::MAX,
-        Origin::Peer(peer) => peer.0.into(),
+        PacketOrigin::Tun => u64::MAX,
+        PacketOrigin::Peer(peer) => peer.0.into(),
     };
     let protocol = if headers.is_ipv4() { headers.protocol } else { 0 };
-    Some(Key { origin, src: headers.src, dst: headers.dst, id: headers.fragment?.id, protocol })
+    Some(FragmentKey { origin, src: headers.src, dst: headers.dst, id: headers.fragment?.id, protocol })
 }
 
-impl Datagram {
+impl TrackedDatagram {
     /// Records a fragment's range; an error drops the whole datagram.
     fn enter(&mut self, (start, end): (u32, u32), more: bool) -> Result<(), DropReason> {
         let at = self.seen.partition_point(|(_, seen_end)| *seen_end <= start);
@@ -145,7 +145,7 @@ impl Datagram {
     }
 }
 
-impl Fragments {
+impl FragmentTable {
     pub(crate) fn is_empty(&self) -> bool {
         self.datagrams.is_empty()
     }
@@ -158,7 +158,7 @@ impl Fragments {
     /// Takes in a first fragment, before it is decided. An error drops it and its datagram.
     pub(crate) fn first(
         &mut self,
-        origin: Origin,
+        origin: PacketOrigin,
         packet: &[u8],
         headers: &Headers,
         now_ms: u64,
@@ -170,17 +170,17 @@ impl Fragments {
     }
 
     /// Applies the first fragment's verdict to its datagram: pending fragments are released or dropped.
-    pub(crate) fn decide(&mut self, origin: Origin, headers: &Headers, verdict: Option<Path>) {
+    pub(crate) fn decide(&mut self, origin: PacketOrigin, headers: &Headers, verdict: Option<ResolvedPath>) {
         let Some(key) = key(origin, headers) else { return };
         let Some(path) = verdict else {
             self.refuse(&key, DropReason::FragmentRefused);
             return;
         };
         let Some(datagram) = self.datagrams.get_mut(&key) else { return };
-        datagram.state = State::Passed(path);
+        datagram.state = DatagramState::Passed(path);
         for packet in datagram.pending.drain(..) {
             self.pending_bytes -= packet.len();
-            self.freed.push(Freed { packet, origin, path });
+            self.freed.push(FreedFragment { packet, origin, path });
         }
         if datagram.is_complete() {
             self.forget(&key);
@@ -188,32 +188,40 @@ impl Fragments {
     }
 
     /// Decides a later fragment.
-    pub(crate) fn later(&mut self, origin: Origin, packet: &[u8], headers: &Headers, now_ms: u64) -> Later {
+    pub(crate) fn later(
+        &mut self,
+        origin: PacketOrigin,
+        packet: &[u8],
+        headers: &Headers,
+        now_ms: u64,
+    ) -> FragmentVerdict {
         let (Some(key), Some(range)) = (key(origin, headers), range(packet, headers)) else {
-            return Later::Drop(DropReason::Malformed);
+            return FragmentVerdict::Drop(DropReason::Malformed);
         };
         let more = headers.fragment.is_some_and(|fragment| fragment.more);
         if let Err(reason) = self.enter(key, range, more, now_ms) {
-            return Later::Drop(reason);
+            return FragmentVerdict::Drop(reason);
         }
-        let Some(datagram) = self.datagrams.get_mut(&key) else { return Later::Drop(DropReason::FragmentLimit) };
-        if let State::Passed(path) = datagram.state {
+        let Some(datagram) = self.datagrams.get_mut(&key) else {
+            return FragmentVerdict::Drop(DropReason::FragmentLimit);
+        };
+        if let DatagramState::Passed(path) = datagram.state {
             if datagram.is_complete() {
                 self.forget(&key);
             }
-            return Later::Pass(path);
+            return FragmentVerdict::Pass(path);
         }
         let bytes = packet.get(..usize::from(headers.total_len)).unwrap_or(packet);
         if datagram.pending.len() >= MAX_PER_DATAGRAM || self.pending_bytes + bytes.len() > MAX_PENDING_BYTES {
             self.refuse(&key, DropReason::FragmentLimit);
-            return Later::Drop(DropReason::FragmentLimit);
+            return FragmentVerdict::Drop(DropReason::FragmentLimit);
         }
         self.pending_bytes += bytes.len();
         datagram.pending.push(bytes.to_vec());
-        Later::Pending
+        FragmentVerdict::Pending
     }
 
-    fn enter(&mut self, key: Key, range: (u32, u32), more: bool, now_ms: u64) -> Result<(), DropReason> {
+    fn enter(&mut self, key: FragmentKey, range: (u32, u32), more: bool, now_ms: u64) -> Result<(), DropReason> {
         if self.datagrams.get(&key).is_some_and(|datagram| datagram.deadline_ms <= now_ms) {
             self.time_out(&key);
         }
@@ -221,7 +229,7 @@ impl Fragments {
             self.remember(key, now_ms)?;
         }
         let Some(datagram) = self.datagrams.get_mut(&key) else { return Err(DropReason::FragmentLimit) };
-        if datagram.state == State::Refused {
+        if datagram.state == DatagramState::Refused {
             return Err(DropReason::FragmentRefused);
         }
         if let Err(reason) = datagram.enter(range, more) {
@@ -231,7 +239,7 @@ impl Fragments {
         Ok(())
     }
 
-    fn remember(&mut self, key: Key, now_ms: u64) -> Result<(), DropReason> {
+    fn remember(&mut self, key: FragmentKey, now_ms: u64) -> Result<(), DropReason> {
         // This scans every entry, so do not repeat it for each packet of a flood.
         if self.datagrams.len() >= MAX_DATAGRAMS && self.searched_ms < now_ms {
             self.searched_ms = now_ms;
@@ -243,16 +251,21 @@ impl Fragments {
         }
         *self.per_source.entry(key.src).or_insert(0) += 1;
         let deadline_ms = now_ms + LIFETIME_MS;
-        let datagram =
-            Datagram { state: State::Undecided, seen: Vec::new(), end: None, pending: Vec::new(), deadline_ms };
+        let datagram = TrackedDatagram {
+            state: DatagramState::Undecided,
+            seen: Vec::new(),
+            end: None,
+            pending: Vec::new(),
+            deadline_ms,
+        };
         self.datagrams.insert(key, datagram);
         Ok(())
     }
 
     /// Refuses the rest of a datagram; its pending fragments count as dropped for `reason`.
-    fn refuse(&mut self, key: &Key, reason: DropReason) {
+    fn refuse(&mut self, key: &FragmentKey, reason: DropReason) {
         let Some(datagram) = self.datagrams.get_mut(key) else { return };
-        datagram.state = State::Refused;
+        datagram.state = DatagramState::Refused;
         datagram.seen = Vec::new();
         self.pending_bytes -= datagram.pending.iter().map(Vec::len).sum::<usize>();
         let pending = std::mem::take(&mut datagram.pending).len();
@@ -261,12 +274,12 @@ impl Fragments {
         }
     }
 
-    fn time_out(&mut self, key: &Key) {
+    fn time_out(&mut self, key: &FragmentKey) {
         self.refuse(key, DropReason::FragmentTimeout);
         self.forget(key);
     }
 
-    fn forget(&mut self, key: &Key) {
+    fn forget(&mut self, key: &FragmentKey) {
         if self.datagrams.remove(key).is_none() {
             return;
         }
@@ -279,7 +292,7 @@ impl Fragments {
     }
 
     pub(crate) fn expire(&mut self, now_ms: u64) {
-        let over: Vec<Key> =
+        let over: Vec<FragmentKey> =
             self.datagrams.iter().filter(|(_, d)| d.deadline_ms <= now_ms).map(|(key, _)| *key).collect();
         for key in over {
             self.time_out(&key);
@@ -287,7 +300,7 @@ impl Fragments {
     }
 
     /// Fragments freed since last asked.
-    pub(crate) fn freed(&mut self) -> std::vec::Drain<'_, Freed> {
+    pub(crate) fn freed(&mut self) -> std::vec::Drain<'_, FreedFragment> {
         self.freed.drain(..)
     }
 

@@ -8,19 +8,19 @@ use std::net::IpAddr;
 use overlay_wire::PeerIndex;
 
 const SLOTS: usize = 64;
-/// Pairs noted between two calls of [`Introductions::take`].
+/// Pairs noted between two calls of [`LabelIntroductions::take`].
 const MAX_FRESH: usize = 32;
 
-type Pair = (IpAddr, PeerIndex);
+type ContainerAndPeer = (IpAddr, PeerIndex);
 
 /// The pairs of container and peer that have not been taken yet.
 #[derive(Debug)]
-pub(crate) struct Introductions {
-    known: [Option<(Pair, u64)>; SLOTS],
-    fresh: Vec<Pair>,
+pub(crate) struct LabelIntroductions {
+    known: [Option<(ContainerAndPeer, u64)>; SLOTS],
+    fresh: Vec<ContainerAndPeer>,
 }
 
-impl Introductions {
+impl LabelIntroductions {
     pub(crate) fn new() -> Self {
         Self { known: [None; SLOTS], fresh: Vec::new() }
     }
@@ -44,7 +44,7 @@ impl Introductions {
         self.fresh.is_empty()
     }
 
-    pub(crate) fn take(&mut self) -> Vec<Pair> {
+    pub(crate) fn take(&mut self) -> Vec<ContainerAndPeer> {
         std::mem::take(&mut self.fresh)
     }
 }
@@ -55,7 +55,7 @@ mod tests {
 
     #[test]
     fn pair_is_told_once_for_each_revision_and_never_too_many() {
-        let mut introductions = Introductions::new();
+        let mut introductions = LabelIntroductions::new();
         let source = IpAddr::from([10, 42, 1, 5]);
         for _ in 0..3 {
             introductions.note(source, PeerIndex(1), 7);

@@ -2,9 +2,9 @@
 
 /// One bit for each slot, while a copy is under way.
 #[derive(Debug, Default)]
-pub(crate) struct Journal(Vec<u64>);
+pub(crate) struct DirtySlots(Vec<u64>);
 
-impl Journal {
+impl DirtySlots {
     /// Begins with all slots noted, so that the first pass is the whole table.
     pub(crate) fn begun(slots: usize) -> Self {
         Self(vec![u64::MAX; slots.div_ceil(64)])

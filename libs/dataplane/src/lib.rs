@@ -1,6 +1,6 @@
 //! Decides one packet or one super-packet: source checks, packet filter, connection tracking, fragments, MTU.
 //!
-//! The crate is pure: no sockets, clock or threads of its own. The daemon builds an immutable [`Tables`] snapshot, parses
+//! The crate is pure: no sockets, clock or threads of its own. The daemon builds an immutable [`PacketTables`] snapshot, parses
 //! each inner packet once with `overlay_wire::packet`, and asks its [`Engine`] for a [`Verdict`]: [`Engine::outbound`] for a
 //! packet read from the TUN, [`Engine::inbound`] for one decapsulated from a peer. [`explain`] runs the same decisions
 //! for a tuple without a packet and names what decides. Every drop has a [`DropReason`] with its own counter.
@@ -46,22 +46,24 @@ mod verdict;
 #[cfg(test)]
 mod testing;
 
-pub use conntrack::{Conntrack, Cursor, FLOW_BYTES, FlowSelector, FlowSnapshot, FlowState, Pass, Restored, SavedWhile};
+pub use conntrack::{
+    Conntrack, ConntrackSelector, FLOW_BYTES, FlowSnapshot, FlowState, RestoreCounts, SaveCursor, SavePass, SavedWhile,
+};
 pub use delay::QueueDelay;
-pub use end::End;
-pub use engine::{Engine, Limits, PacketQuery, trace_packet};
+pub use end::EndClass;
+pub use engine::{Engine, EngineLimits, PacketQuery, trace_packet};
 pub use explain::{direct, explain};
 pub use fair::{EvenShares, FairQueue, QueueKey};
-pub use note::{FlowNote, Notes, SizeNote, Stage};
+pub use note::{FlowNote, PacketStage, SizeNote, TraceNotes};
 pub use policy::{
-    Addresses, CompiledPolicy, DecidedBy, Decision, DefaultReason, FlowEnd, HostDirection, HostPolicy, HostRule,
-    LabelUse, Opening, Published, RuleEvent, Served, Tuple, Warning,
+    AddressSet, CompiledPolicy, DecidedBy, DefaultReason, FilterDecision, FlowEnd, FlowTuple, HostDirection,
+    HostPolicy, HostRule, LabelUse, OpenPort, PolicyWarning, PublishedPortTable, RuleEvent, ServedPorts,
 };
-pub use rate::{Limit, MAX_RATE, MIN_BURST, MIN_RATE, Rate, RateTable};
-pub use reason::{Counters, DropReason, Traffic};
-pub use step::{Outcome, Step};
-pub use tables::{LocalAddresses, PeerInfo, Route, Spoke, SpokeKind, Tables};
-pub use verdict::{Origin, Released, Reply, Verdict};
+pub use rate::{DirectionRate, MAX_RATE, MIN_BURST, MIN_RATE, RateTable, SharedLimit};
+pub use reason::{DropReason, EngineCounters, TrafficCount};
+pub use step::{PathStep, StepOutcome};
+pub use tables::{LocalAddresses, OwnerLocation, PacketTables, PeerInfo, Spoke, SpokeKind};
+pub use verdict::{PacketOrigin, ReleasedFragment, ReplyBuffer, Verdict};
 
 #[doc(hidden)]
 pub use crate::former_names::root::*;

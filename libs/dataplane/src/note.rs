@@ -4,15 +4,15 @@ use std::fmt;
 
 use overlay_wire::Mtu;
 
-use crate::end::End;
+use crate::end::EndClass;
 use crate::flow_state::FlowState;
-use crate::path::{Exit, Path};
-use crate::policy::Decision;
-use crate::tables::Route;
+use crate::path::{PathExit, ResolvedPath};
+use crate::policy::FilterDecision;
+use crate::tables::OwnerLocation;
 
 /// One check of the packet path, in the order in which packets pass them.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
-pub enum Stage {
+pub enum PacketStage {
     /// Addresses, options and messages that never belong on the overlay.
     #[default]
     Early,
@@ -32,7 +32,7 @@ pub enum Stage {
     Rate,
 }
 
-impl fmt::Display for Stage {
+impl fmt::Display for PacketStage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Self::Early => "addresses",
@@ -68,73 +68,73 @@ pub struct SizeNote {
 /// The packet path's findings about one packet. Every check before [`reached`](Self::reached) let it pass; the verdict
 /// tells how that one ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Notes {
+pub struct TraceNotes {
     /// The last check that was made.
-    pub reached: Stage,
+    pub reached: PacketStage,
     /// The owner of the source, once looked up.
-    pub source: Option<Option<Route>>,
+    pub source: Option<Option<OwnerLocation>>,
     /// The owner of the destination, once looked up.
-    pub target: Option<Option<Route>>,
+    pub target: Option<Option<OwnerLocation>>,
     /// The spoke that sent it, or else the one that it is for.
     pub spoke: Option<overlay_wire::PeerIndex>,
     /// The classes of source and destination, if there is a path.
-    pub ends: Option<(End, End)>,
+    pub ends: Option<(EndClass, EndClass)>,
     /// The flow it belongs to; `None` for the first packet of a flow.
     pub flow: Option<FlowNote>,
     /// The filter's decision on its flow.
-    pub decision: Option<Decision>,
+    pub decision: Option<FilterDecision>,
     /// The result of the MTU check; `None` if the packet is not encapsulated.
     pub size: Option<SizeNote>,
     /// The index in [`RateTable`](crate::RateTable) of the limit that refused it.
     pub limit: Option<u32>,
 }
 
-impl Notes {
-    pub(crate) fn set_path(&mut self, path: &Path) {
+impl TraceNotes {
+    pub(crate) fn set_path(&mut self, path: &ResolvedPath) {
         self.ends = Some((path.from, path.to));
-        if let Exit::Peer(peer) = path.exit {
-            self.target = Some(Some(Route::Peer(peer)));
+        if let PathExit::Peer(peer) = path.exit {
+            self.target = Some(Some(OwnerLocation::Peer(peer)));
         }
     }
 }
 
 /// Observes the packet path.
-pub(crate) trait Recorder {
+pub(crate) trait DecisionRecorder {
     /// Whether the packet is real: rules count it and limits are charged.
     const IS_REAL: bool;
 
     /// Lets `write` record its findings.
-    fn note(&mut self, write: impl FnOnce(&mut Notes));
+    fn note(&mut self, write: impl FnOnce(&mut TraceNotes));
 }
 
 /// Records nothing.
-pub(crate) struct Silent;
+pub(crate) struct NoopRecorder;
 
-impl Recorder for Silent {
+impl DecisionRecorder for NoopRecorder {
     const IS_REAL: bool = true;
 
     #[inline(always)]
-    fn note(&mut self, _write: impl FnOnce(&mut Notes)) {}
+    fn note(&mut self, _write: impl FnOnce(&mut TraceNotes)) {}
 }
 
-impl Recorder for Notes {
+impl DecisionRecorder for TraceNotes {
     const IS_REAL: bool = true;
 
     #[inline]
-    fn note(&mut self, write: impl FnOnce(&mut Notes)) {
+    fn note(&mut self, write: impl FnOnce(&mut TraceNotes)) {
         write(self);
     }
 }
 
 /// Observes the decision about a packet that is not really sent.
 #[derive(Default)]
-pub(crate) struct Rehearsal(pub(crate) Notes);
+pub(crate) struct TraceRecorder(pub(crate) TraceNotes);
 
-impl Recorder for Rehearsal {
+impl DecisionRecorder for TraceRecorder {
     const IS_REAL: bool = false;
 
     #[inline]
-    fn note(&mut self, write: impl FnOnce(&mut Notes)) {
+    fn note(&mut self, write: impl FnOnce(&mut TraceNotes)) {
         write(&mut self.0);
     }
 }

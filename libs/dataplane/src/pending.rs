@@ -20,7 +20,7 @@ const MAX_PACKETS: usize = 16;
 const MAX_BYTES: usize = 4 << 20;
 
 #[derive(Debug)]
-struct Entry<T> {
+struct PendingPackets<T> {
     since: Instant,
     asked: Option<Instant>,
     packets: Vec<(T, usize)>,
@@ -29,7 +29,7 @@ struct Entry<T> {
 /// Pending packets, by the address whose labels they need.
 #[derive(Debug)]
 pub struct PendingQueue<T> {
-    entries: BTreeMap<IpAddr, Entry<T>>,
+    entries: BTreeMap<IpAddr, PendingPackets<T>>,
     bytes: usize,
 }
 
@@ -65,7 +65,7 @@ impl<T> PendingQueue<T> {
         if !self.has_room(address, bytes, now) {
             return Err(packet);
         }
-        let new = || Entry { since: now, asked: None, packets: Vec::new() };
+        let new = || PendingPackets { since: now, asked: None, packets: Vec::new() };
         let entry = self.entries.entry(address).or_insert_with(new);
         self.bytes += bytes;
         entry.packets.push((packet, bytes));
@@ -86,7 +86,7 @@ impl<T> PendingQueue<T> {
 
     /// The addresses whose labels must be requested now.
     pub fn poll_requests(&mut self, now: Instant) -> Vec<IpAddr> {
-        let is_due = |entry: &Entry<T>| {
+        let is_due = |entry: &PendingPackets<T>| {
             !entry.packets.is_empty()
                 && entry.asked.is_none_or(|asked| now.saturating_duration_since(asked) >= ASK_EVERY)
         };

@@ -41,7 +41,7 @@ const MAX_DEFERRED: (u64, u64) = (4 << 20, 4096);
 
 /// The limit of one direction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Rate {
+pub struct DirectionRate {
     /// Bits of inner IP packets per second.
     pub bits: Option<u64>,
     /// The burst in bytes; `None`: 50 ms' worth, at least 128 KiB.
@@ -50,7 +50,7 @@ pub struct Rate {
     pub packets: Option<u64>,
 }
 
-impl Rate {
+impl DirectionRate {
     /// Whether it limits anything.
     #[must_use]
     pub fn is_limit(&self) -> bool {
@@ -68,12 +68,12 @@ impl Rate {
 
 /// A token bucket, and how long a packet may wait for it.
 #[derive(Debug)]
-struct Bucket {
+struct ShapingBucket {
     tokens: SharedBucket,
     delay_limit_ns: u64,
 }
 
-impl Bucket {
+impl ShapingBucket {
     /// `least` and `most` bound the backlog that may be deferred, in tokens.
     fn new(per_second: u64, burst: u64, (least, most): (u64, u64)) -> Self {
         let rate = bucket::Rate { per_second, burst };
@@ -93,27 +93,28 @@ impl Bucket {
 
 /// One direction's buckets.
 #[derive(Debug)]
-struct Buckets {
-    rate: Rate,
-    bits: Option<Bucket>,
-    packets: Option<Bucket>,
+struct DirectionBuckets {
+    rate: DirectionRate,
+    bits: Option<ShapingBucket>,
+    packets: Option<ShapingBucket>,
 }
 
-impl Buckets {
-    fn new(rate: Rate) -> Self {
+impl DirectionBuckets {
+    fn new(rate: DirectionRate) -> Self {
         let in_bits = |bytes: u64| bytes.saturating_mul(8);
         let waiting = (in_bits(MIN_DEFERRED.0), in_bits(MAX_DEFERRED.0));
-        let bits = rate.bits.zip(rate.burst_bytes()).map(|(bits, burst)| Bucket::new(bits, in_bits(burst), waiting));
+        let bits =
+            rate.bits.zip(rate.burst_bytes()).map(|(bits, burst)| ShapingBucket::new(bits, in_bits(burst), waiting));
         // The burst is a tenth of a second's worth, or the segments of a super-packet.
         let waiting = (MIN_DEFERRED.1, MAX_DEFERRED.1);
-        let packets = rate.packets.map(|packets| Bucket::new(packets, (packets / 10).max(64), waiting));
+        let packets = rate.packets.map(|packets| ShapingBucket::new(packets, (packets / 10).max(64), waiting));
         Self { rate, bits, packets }
     }
 
     /// How long a packet has to wait, in nanoseconds.
     #[inline]
     fn check(&self, now_ns: u64) -> Result<u64, DropReason> {
-        let wait = |bucket: &Option<Bucket>, reason| match bucket {
+        let wait = |bucket: &Option<ShapingBucket>, reason| match bucket {
             Some(bucket) => bucket.wait(now_ns).ok_or(reason),
             None => Ok(0),
         };
@@ -122,7 +123,7 @@ impl Buckets {
     }
 
     #[inline]
-    fn charge(&self, load: Load, now_ns: u64) {
+    fn charge(&self, load: PacketCost, now_ns: u64) {
         if let Some(bucket) = &self.bits {
             bucket.tokens.charge(load.bytes * 8, now_ns);
         }
@@ -134,12 +135,12 @@ impl Buckets {
 
 /// The cost of a packet or super-packet.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Load {
+pub(crate) struct PacketCost {
     bytes: u64,
     packets: u32,
 }
 
-impl Load {
+impl PacketCost {
     #[inline]
     pub(crate) fn of(headers: &Headers, segments: u32) -> Self {
         let repeated = u64::from(segments.saturating_sub(1)) * headers.payload_offset() as u64;
@@ -149,21 +150,21 @@ impl Load {
 
 /// A limit with its state, shared by all workers and kept when tables are replaced.
 #[derive(Debug)]
-pub struct Limit {
+pub struct SharedLimit {
     name: String,
     zero: Instant,
-    from: Buckets,
-    to: Buckets,
+    from: DirectionBuckets,
+    to: DirectionBuckets,
     dropped: [AtomicU64; 2],
 }
 
-impl Limit {
+impl SharedLimit {
     /// Makes a limit with full buckets. `from` is what the limited end sends, `to` what is sent to it; `zero` is any time
     /// before the first packet.
     #[must_use]
-    pub fn new(name: &str, from: Rate, to: Rate, zero: Instant) -> Self {
+    pub fn new(name: &str, from: DirectionRate, to: DirectionRate, zero: Instant) -> Self {
         let dropped = [AtomicU64::new(0), AtomicU64::new(0)];
-        Self { name: name.to_owned(), zero, from: Buckets::new(from), to: Buckets::new(to), dropped }
+        Self { name: name.to_owned(), zero, from: DirectionBuckets::new(from), to: DirectionBuckets::new(to), dropped }
     }
 
     /// Its name in output.
@@ -174,7 +175,7 @@ impl Limit {
 
     /// The rates from and to the limited end.
     #[must_use]
-    pub fn rates(&self) -> (Rate, Rate) {
+    pub fn rates(&self) -> (DirectionRate, DirectionRate) {
         (self.from.rate, self.to.rate)
     }
 
@@ -185,10 +186,10 @@ impl Limit {
     }
 
     #[inline]
-    fn side(&self, side: Side) -> &Buckets {
+    fn side(&self, side: LimitSide) -> &DirectionBuckets {
         match side {
-            Side::From => &self.from,
-            Side::To => &self.to,
+            LimitSide::From => &self.from,
+            LimitSide::To => &self.to,
         }
     }
 
@@ -200,7 +201,7 @@ impl Limit {
 
 /// Which end of a packet is limited.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Side {
+enum LimitSide {
     From = 0,
     To = 1,
 }
@@ -210,13 +211,13 @@ enum Side {
 pub struct RateTable {
     by_address: Option<Fib<u32>>,
     by_peer: Vec<(PeerIndex, u32)>,
-    limits: Vec<Arc<Limit>>,
+    limits: Vec<Arc<SharedLimit>>,
 }
 
 impl RateTable {
     /// Builds the table. A limit applies to its prefixes, by longest match, and to its peer.
     #[must_use]
-    pub fn build(limits: Vec<(Arc<Limit>, Vec<Prefix>, Option<PeerIndex>)>) -> Self {
+    pub fn build(limits: Vec<(Arc<SharedLimit>, Vec<Prefix>, Option<PeerIndex>)>) -> Self {
         let mut table = Self::default();
         let mut addresses = Vec::new();
         for (index, (limit, prefixes, peer)) in (0u32..).zip(limits) {
@@ -232,7 +233,7 @@ impl RateTable {
 
     /// The limits.
     #[must_use]
-    pub fn limits(&self) -> &[Arc<Limit>] {
+    pub fn limits(&self) -> &[Arc<SharedLimit>] {
         &self.limits
     }
 
@@ -259,7 +260,7 @@ impl RateTable {
         &self,
         (src, dst): (IpAddr, IpAddr),
         (peer_from, peer_to): (Option<PeerIndex>, Option<PeerIndex>),
-        load: Load,
+        load: PacketCost,
         is_real: bool,
         now: Instant,
     ) -> Result<Duration, (DropReason, u32)> {
@@ -295,13 +296,13 @@ impl RateTable {
         &self,
         addresses: (IpAddr, IpAddr),
         peers: (Option<PeerIndex>, Option<PeerIndex>),
-        load: Load,
+        load: PacketCost,
         now: Instant,
     ) {
         self.charge_all(self.hits(addresses, peers), load, now);
     }
 
-    fn charge_all(&self, hits: [Option<(u32, Side)>; 4], load: Load, now: Instant) {
+    fn charge_all(&self, hits: [Option<(u32, LimitSide)>; 4], load: PacketCost, now: Instant) {
         for (index, side) in hits.into_iter().flatten() {
             let limit = &self.limits[index as usize];
             limit.side(side).charge(load, limit.now_ns(now));
@@ -314,12 +315,12 @@ impl RateTable {
         &self,
         (src, dst): (IpAddr, IpAddr),
         (from, to): (Option<PeerIndex>, Option<PeerIndex>),
-    ) -> [Option<(u32, Side)>; 4] {
+    ) -> [Option<(u32, LimitSide)>; 4] {
         [
-            self.at(src).map(|index| (index, Side::From)),
-            self.at(dst).map(|index| (index, Side::To)),
-            self.of_peer(from).map(|index| (index, Side::From)),
-            self.of_peer(to).map(|index| (index, Side::To)),
+            self.at(src).map(|index| (index, LimitSide::From)),
+            self.at(dst).map(|index| (index, LimitSide::To)),
+            self.of_peer(from).map(|index| (index, LimitSide::From)),
+            self.of_peer(to).map(|index| (index, LimitSide::To)),
         ]
     }
 }
@@ -333,18 +334,18 @@ mod tests {
 
     const CONTAINER: &str = "10.42.1.5";
 
-    fn table(from: Rate, to: Rate, zero: Instant) -> RateTable {
-        RateTable::build(vec![(Arc::new(Limit::new("web", from, to, zero)), vec![prefix("10.42.1.5/32")], None)])
+    fn table(from: DirectionRate, to: DirectionRate, zero: Instant) -> RateTable {
+        RateTable::build(vec![(Arc::new(SharedLimit::new("web", from, to, zero)), vec![prefix("10.42.1.5/32")], None)])
     }
 
-    fn pass(table: &RateTable, src: &str, dst: &str, load: Load, now: Instant) -> Result<Duration, DropReason> {
+    fn pass(table: &RateTable, src: &str, dst: &str, load: PacketCost, now: Instant) -> Result<Duration, DropReason> {
         table.check((ip(src), ip(dst)), (None, None), load, true, now).map_err(|(reason, _)| reason)
     }
 
     /// The throughput of an endless supply in one direction, in bits per second after the burst.
-    fn measured(rate: Rate, load: Load, gap: Duration, span: Duration) -> f64 {
+    fn measured(rate: DirectionRate, load: PacketCost, gap: Duration, span: Duration) -> f64 {
         let zero = Instant::now();
-        let table = table(rate, Rate::default(), zero);
+        let table = table(rate, DirectionRate::default(), zero);
         let mut passed = 0u64;
         let (mut now, half) = (zero, zero + span / 2);
         while now < zero + span {
@@ -362,11 +363,11 @@ mod tests {
         for megabits in [1u64, 10, 100, 500, 1000, 2000] {
             let bits = megabits * 1_000_000;
             // Single packets, and super-packets of 64 KiB, offered at three times the rate.
-            for load in [Load { bytes: 1400, packets: 1 }, Load { bytes: 65_000, packets: 46 }] {
+            for load in [PacketCost { bytes: 1400, packets: 1 }, PacketCost { bytes: 65_000, packets: 46 }] {
                 let gap = Duration::from_nanos(load.bytes * 8 * NANOS / bits / 3);
                 // Long enough that the super-packet on the edge does not count.
                 let span = (gap * 3 * 200).max(Duration::from_secs(2));
-                let rate = Rate { bits: Some(bits), burst: Some(256 * 1024), packets: None };
+                let rate = DirectionRate { bits: Some(bits), burst: Some(256 * 1024), packets: None };
                 let got = measured(rate, load, gap, span + Duration::from_secs(4));
                 let error = (got / bits as f64 - 1.0).abs();
                 assert!(error < 0.05, "{megabits} Mbit/s, {load:?}: {got}, off by {error:.3}");
@@ -377,9 +378,9 @@ mod tests {
     #[test]
     fn burst_passes_at_once_and_then_only_what_fills() {
         let zero = Instant::now();
-        let rate = Rate { bits: Some(8_000_000), burst: Some(10_000), packets: None };
-        let table = table(rate, Rate::default(), zero);
-        let load = Load { bytes: 1000, packets: 1 };
+        let rate = DirectionRate { bits: Some(8_000_000), burst: Some(10_000), packets: None };
+        let table = table(rate, DirectionRate::default(), zero);
+        let load = PacketCost { bytes: 1000, packets: 1 };
         let waits = |now| -> Vec<Duration> {
             (0..100).filter_map(|_| pass(&table, CONTAINER, "10.42.2.5", load, now).ok()).collect()
         };
@@ -406,15 +407,15 @@ mod tests {
 
     #[test]
     fn packet_after_the_default_burst_waits() {
-        let at_once = |rate: Rate, bytes: u64| {
+        let at_once = |rate: DirectionRate, bytes: u64| {
             let zero = Instant::now();
-            let (table, load) = (table(rate, Rate::default(), zero), Load { bytes, packets: 1 });
+            let (table, load) = (table(rate, DirectionRate::default(), zero), PacketCost { bytes, packets: 1 });
             (0..2000).take_while(|_| pass(&table, CONTAINER, "10.42.2.5", load, zero) == Ok(Duration::ZERO)).count()
         };
-        let bits = |bits| Rate { bits: Some(bits), ..Rate::default() };
+        let bits = |bits| DirectionRate { bits: Some(bits), ..DirectionRate::default() };
         assert_eq!(at_once(bits(80_000_000), 1000), 500, "50 ms of traffic");
         assert_eq!(at_once(bits(8_000_000), 1024), 128, "at least 128 KiB");
-        let packets = |packets| Rate { packets: Some(packets), ..Rate::default() };
+        let packets = |packets| DirectionRate { packets: Some(packets), ..DirectionRate::default() };
         assert_eq!(at_once(packets(10_000), 100), 1000, "100 ms of packets");
         assert_eq!(at_once(packets(100), 100), 64, "at least 64 packets");
     }
@@ -422,8 +423,8 @@ mod tests {
     #[test]
     fn what_waits_is_bounded_in_time_and_in_bytes() {
         let delay_limit = |bits: u64| {
-            let rate = Rate { bits: Some(bits), burst: Some(1), packets: None };
-            Duration::from_nanos(Buckets::new(rate).bits.expect("a bucket").delay_limit_ns)
+            let rate = DirectionRate { bits: Some(bits), burst: Some(1), packets: None };
+            Duration::from_nanos(DirectionBuckets::new(rate).bits.expect("a bucket").delay_limit_ns)
         };
         assert_eq!(delay_limit(MIN_RATE), Duration::from_millis(500));
         assert_eq!(delay_limit(1_000_000), Duration::from_micros(262_144), "32 KiB");
@@ -434,9 +435,9 @@ mod tests {
     #[test]
     fn directions_packets_and_other_addresses_are_told_apart() {
         let zero = Instant::now();
-        let to = Rate { packets: Some(100), ..Rate::default() };
-        let table = table(Rate { bits: Some(MIN_RATE), burst: Some(100), packets: None }, to, zero);
-        let (load, at_once) = (Load { bytes: 10_000, packets: 128 }, Ok(Duration::ZERO));
+        let to = DirectionRate { packets: Some(100), ..DirectionRate::default() };
+        let table = table(DirectionRate { bits: Some(MIN_RATE), burst: Some(100), packets: None }, to, zero);
+        let (load, at_once) = (PacketCost { bytes: 10_000, packets: 128 }, Ok(Duration::ZERO));
         assert_eq!(pass(&table, CONTAINER, "10.42.2.5", load, zero), at_once);
         assert_eq!(pass(&table, CONTAINER, "10.42.2.5", load, zero), Err(DropReason::RateLimit));
         assert_eq!(pass(&table, "10.42.2.5", CONTAINER, load, zero), at_once, "what it gets is counted on its own");
@@ -447,8 +448,12 @@ mod tests {
     #[test]
     fn rehearsal_charges_nothing() {
         let zero = Instant::now();
-        let table = table(Rate { bits: Some(MIN_RATE), burst: Some(100), packets: None }, Rate::default(), zero);
-        let load = Load { bytes: 1000, packets: 1 };
+        let table = table(
+            DirectionRate { bits: Some(MIN_RATE), burst: Some(100), packets: None },
+            DirectionRate::default(),
+            zero,
+        );
+        let load = PacketCost { bytes: 1000, packets: 1 };
         let ends = (ip(CONTAINER), ip("10.42.2.5"));
         for _ in 0..10 {
             assert_eq!(table.check(ends, (None, None), load, false, zero), Ok(Duration::ZERO));
@@ -465,11 +470,11 @@ mod tests {
             gaps in prop::collection::vec(0u64..10_000_000, 1..50),
         ) {
             let zero = Instant::now();
-            let rate = Rate { bits: Some(bits), burst: Some(u64::from(burst)), packets: None };
-            let table = table(rate, Rate::default(), zero);
+            let rate = DirectionRate { bits: Some(bits), burst: Some(u64::from(burst)), packets: None };
+            let table = table(rate, DirectionRate::default(), zero);
             let (mut now, mut last, mut passed, mut largest) = (zero, zero, 0u128, 0u128);
             for (bytes, gap) in sizes.iter().cycle().zip(gaps.iter().cycle()).take(100) {
-                let load = Load { bytes: *bytes, packets: 1 };
+                let load = PacketCost { bytes: *bytes, packets: 1 };
                 if let Ok(wait) = pass(&table, CONTAINER, "10.42.2.5", load, now) {
                     prop_assert!(now + wait >= last, "one overtook another");
                     last = now + wait;

@@ -118,14 +118,14 @@ impl std::fmt::Display for DropReason {
 
 /// Packets and bytes; a super-packet counts as its segments.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Traffic {
+pub struct TrafficCount {
     /// Packets.
     pub packets: u64,
     /// Inner bytes.
     pub bytes: u64,
 }
 
-impl Traffic {
+impl TrafficCount {
     pub(crate) fn add(&mut self, packets: u32, bytes: usize) {
         self.packets += u64::from(packets);
         self.bytes += bytes as u64;
@@ -140,24 +140,24 @@ impl Traffic {
 
 /// One engine's totals since it was created.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Counters {
+pub struct EngineCounters {
     dropped: [u64; DropReason::COUNT],
     /// Accepted on their way out of the TUN.
-    pub outbound: Traffic,
+    pub outbound: TrafficCount,
     /// Accepted on their way in from peers.
-    pub inbound: Traffic,
+    pub inbound: TrafficCount,
     /// Answers built: ICMP errors and TCP resets.
     pub replies: u64,
 }
 
-impl Default for Counters {
+impl Default for EngineCounters {
     fn default() -> Self {
-        let none = Traffic::default();
+        let none = TrafficCount::default();
         Self { dropped: [0; DropReason::COUNT], outbound: none, inbound: none, replies: 0 }
     }
 }
 
-impl Counters {
+impl EngineCounters {
     /// Packets dropped for `reason`.
     #[must_use]
     pub fn dropped(&self, reason: DropReason) -> u64 {
@@ -205,13 +205,13 @@ mod tests {
 
     #[test]
     fn merge_adds_every_counter() {
-        let mut a = Counters::default();
+        let mut a = EngineCounters::default();
         a.count_drop(DropReason::TooBig, 2);
         a.outbound.add(3, 4500);
         let mut b = a.clone();
         b.replies = 1;
         b.merge(&a);
         assert_eq!((b.dropped(DropReason::TooBig), b.total_dropped(), b.replies), (4, 4, 1));
-        assert_eq!(b.outbound, Traffic { packets: 6, bytes: 9000 });
+        assert_eq!(b.outbound, TrafficCount { packets: 6, bytes: 9000 });
     }
 }

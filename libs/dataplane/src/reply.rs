@@ -3,12 +3,12 @@
 use overlay_wire::icmp;
 use overlay_wire::packet::Headers;
 
-use crate::tables::Tables;
-use crate::verdict::Reply;
+use crate::tables::PacketTables;
+use crate::verdict::ReplyBuffer;
 
 /// The kind of reply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Answer {
+pub(crate) enum ReplyKind {
     /// Policy forbids it: a TCP reset or an SCTP ABORT, else ICMP "administratively prohibited".
     Rejected,
     /// Nothing is behind the port: a TCP reset or an SCTP ABORT, else ICMP "port unreachable".
@@ -20,20 +20,26 @@ pub(crate) enum Answer {
 }
 
 /// Writes the answer; false when none may be sent. ICMP errors come from the host's own address.
-pub(crate) fn write(tables: &Tables, packet: &[u8], headers: &Headers, answer: Answer, reply: &mut Reply) -> bool {
-    let is_refusal = matches!(answer, Answer::Rejected | Answer::NoPort);
+pub(crate) fn write(
+    tables: &PacketTables,
+    packet: &[u8],
+    headers: &Headers,
+    answer: ReplyKind,
+    reply: &mut ReplyBuffer,
+) -> bool {
+    let is_refusal = matches!(answer, ReplyKind::Rejected | ReplyKind::NoPort);
     reply.len = match (tables.host_address(headers.src), answer) {
         _ if is_refusal && headers.tcp().is_some() => icmp::build_tcp_reset(headers, &mut reply.buf),
         _ if is_refusal && headers.sctp().is_some() => icmp::build_sctp_abort(packet, headers, &mut reply.buf),
         (None, _) => 0,
-        (Some(source), Answer::Rejected) => icmp::build_admin_prohibited(packet, headers, source, &mut reply.buf),
-        (Some(source), Answer::NoPort) => {
+        (Some(source), ReplyKind::Rejected) => icmp::build_admin_prohibited(packet, headers, source, &mut reply.buf),
+        (Some(source), ReplyKind::NoPort) => {
             icmp::build_error(packet, headers, source, icmp::IcmpError::PortUnreachable, &mut reply.buf)
         }
-        (Some(source), Answer::Unreachable) => {
+        (Some(source), ReplyKind::Unreachable) => {
             icmp::build_error(packet, headers, source, icmp::IcmpError::HostUnreachable, &mut reply.buf)
         }
-        (Some(source), Answer::TooBig(mtu)) => icmp::build_too_big(packet, headers, source, mtu, &mut reply.buf),
+        (Some(source), ReplyKind::TooBig(mtu)) => icmp::build_too_big(packet, headers, source, mtu, &mut reply.buf),
     };
     reply.len != 0
 }

@@ -9,16 +9,19 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, Release};
 use std::sync::atomic::{AtomicU32, AtomicU64};
 
-use crate::reason::Traffic;
+use crate::reason::TrafficCount;
+
+#[doc(hidden)]
+pub use crate::former_names::slots::*;
 
 /// Memory that holds slots.
 pub trait SlotMemory: Debug + Send + Sync {
     /// All slots, used or not.
-    fn slots(&self) -> &[Slot];
+    fn slots(&self) -> &[FlowSlot];
 }
 
-impl SlotMemory for Vec<Slot> {
-    fn slots(&self) -> &[Slot] {
+impl SlotMemory for Vec<FlowSlot> {
+    fn slots(&self) -> &[FlowSlot] {
         self
     }
 }
@@ -26,7 +29,7 @@ impl SlotMemory for Vec<Slot> {
 /// One flow: its original direction, then its reply direction.
 #[derive(Debug, Default)]
 #[repr(C)]
-pub struct Slot(pub [SlotSide; 2]);
+pub struct FlowSlot(pub [SlotSide; 2]);
 
 /// One direction of a flow. All zeros are a valid value.
 #[derive(Debug, Default)]
@@ -52,7 +55,7 @@ impl SlotSide {
     pub(crate) const IS_LIBERAL: u32 = 1 << 8;
 }
 
-impl Slot {
+impl FlowSlot {
     /// Leaves all further packets to the daemon.
     pub fn stop(&self) {
         self.0.iter().for_each(|side| side.generation.store(0, Release));
@@ -75,16 +78,18 @@ impl Slot {
 
     /// The traffic that the kernel has carried in each direction.
     #[must_use]
-    pub fn traffic(&self) -> [Traffic; 2] {
-        self.0.each_ref().map(|side| Traffic { packets: side.packets.load(Relaxed), bytes: side.bytes.load(Relaxed) })
+    pub fn traffic(&self) -> [TrafficCount; 2] {
+        self.0
+            .each_ref()
+            .map(|side| TrafficCount { packets: side.packets.load(Relaxed), bytes: side.bytes.load(Relaxed) })
     }
 }
 
 /// The flow tables' shared handle to the slots.
 #[derive(Clone, Debug)]
-pub struct Slots(Arc<dyn SlotMemory>);
+pub struct SharedSlots(Arc<dyn SlotMemory>);
 
-impl Slots {
+impl SharedSlots {
     /// Uses this memory.
     #[must_use]
     pub fn new(memory: Arc<dyn SlotMemory>) -> Self {
@@ -94,7 +99,7 @@ impl Slots {
     /// The slot with this number.
     #[inline]
     #[must_use]
-    pub fn get(&self, number: u32) -> Option<&Slot> {
+    pub fn get(&self, number: u32) -> Option<&FlowSlot> {
         self.0.slots().get(number as usize)
     }
 }

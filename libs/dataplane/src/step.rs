@@ -1,12 +1,12 @@
 //! One check of the packet path and its outcome, as explanations and traces list them.
 
-use crate::note::Stage;
+use crate::note::PacketStage;
 use crate::policy::DecidedBy;
 use crate::reason::DropReason;
 
 /// How a check ends.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub enum Outcome {
+pub enum StepOutcome {
     /// The next check follows; after the last one the packet passes.
     Pass,
     /// The packet is dropped silently.
@@ -15,7 +15,7 @@ pub enum Outcome {
     Reject(DropReason),
 }
 
-impl Outcome {
+impl StepOutcome {
     /// Why the packet is dropped, if it is.
     #[must_use]
     pub fn reason(self) -> Option<DropReason> {
@@ -28,11 +28,11 @@ impl Outcome {
 
 /// One check with its outcome.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Step {
+pub struct PathStep {
     /// Which check.
-    pub stage: Stage,
+    pub stage: PacketStage,
     /// How it ends.
-    pub outcome: Outcome,
+    pub outcome: StepOutcome,
     /// The finding, as text.
     pub detail: String,
     /// The source of the decision, if the check is the packet filter.

@@ -6,7 +6,7 @@ use overlay_routing::fib::Fib;
 use overlay_wire::{Mtu, PeerIndex, Prefix};
 
 use crate::egress::EgressTable;
-pub use crate::end::Route;
+pub use crate::end::OwnerLocation;
 use crate::policy::CompiledPolicy;
 use crate::rate::RateTable;
 
@@ -54,15 +54,15 @@ pub struct LocalAddresses {
     pub pool: Vec<Prefix>,
     /// The prefixes behind the host that it announces.
     pub announced: Vec<Prefix>,
-    /// The podCIDRs of Kubernetes nodes that are still on flannel. They are [`Route::Local`], because this host's kernel leads there.
+    /// The podCIDRs of Kubernetes nodes that are still on flannel. They are [`OwnerLocation::Local`], because this host's kernel leads there.
     pub unmoved: Vec<Prefix>,
 }
 
 /// Everything a packet is decided with, built whole by the daemon and swapped whole.
 #[derive(Clone, Debug, Default)]
-pub struct Tables {
-    /// The claim on each overlay address; [`Tables::owner`] gives the actual owner.
-    pub owners: Fib<Route>,
+pub struct PacketTables {
+    /// The claim on each overlay address; [`PacketTables::owner`] gives the actual owner.
+    pub owners: Fib<OwnerLocation>,
     /// The prefixes of spokes. `owners` has their peers too.
     pub spokes: Fib<Spoke>,
     /// The networks that this host reaches without the overlay. Outside the pool no peer owns an address in them.
@@ -90,18 +90,21 @@ pub struct Tables {
     pub proxies: Vec<IpAddr>,
 }
 
-impl Tables {
+impl PacketTables {
     /// The owner of an address; `None` for the outside. The addresses of spokes are this host's.
     #[inline]
     #[must_use]
-    pub fn owner(&self, address: IpAddr) -> Option<Route> {
-        if self.spoke(address).is_some() { Some(Route::Local) } else { self.next_hop(address) }
+    pub fn owner(&self, address: IpAddr) -> Option<OwnerLocation> {
+        if self.spoke(address).is_some() { Some(OwnerLocation::Local) } else { self.next_hop(address) }
     }
 
     /// The same with the peers of spokes.
     #[inline]
-    pub(crate) fn next_hop(&self, address: IpAddr) -> Option<Route> {
-        self.owners.lookup(address).copied().filter(|route| *route == Route::Local || !self.is_protected(address))
+    pub(crate) fn next_hop(&self, address: IpAddr) -> Option<OwnerLocation> {
+        self.owners
+            .lookup(address)
+            .copied()
+            .filter(|route| *route == OwnerLocation::Local || !self.is_protected(address))
     }
 
     /// The peer behind an address, if it is a spoke.
@@ -120,7 +123,10 @@ impl Tables {
     /// A more specific prefix of another owner, or a network of the host itself, takes addresses away from a spoke.
     #[inline(never)]
     fn find_spoke(&self, address: IpAddr) -> Option<Spoke> {
-        self.spokes.lookup(address).copied().filter(|spoke| self.next_hop(address) == Some(Route::Peer(spoke.peer)))
+        self.spokes
+            .lookup(address)
+            .copied()
+            .filter(|spoke| self.next_hop(address) == Some(OwnerLocation::Peer(spoke.peer)))
     }
 
     /// Whether the host's own routes lead to an address, whichever peer claims it.
@@ -162,10 +168,12 @@ impl Tables {
 
     /// The name of the owner of a route, in output.
     #[must_use]
-    pub fn peer_name(&self, route: Route) -> String {
+    pub fn peer_name(&self, route: OwnerLocation) -> String {
         match route {
-            Route::Local => "this host".to_owned(),
-            Route::Peer(peer) => self.peer(peer).map_or_else(|| format!("peer {}", peer.0), |peer| peer.name.clone()),
+            OwnerLocation::Local => "this host".to_owned(),
+            OwnerLocation::Peer(peer) => {
+                self.peer(peer).map_or_else(|| format!("peer {}", peer.0), |peer| peer.name.clone())
+            }
         }
     }
 
@@ -173,7 +181,7 @@ impl Tables {
     #[must_use]
     pub fn is_own_container(&self, address: IpAddr) -> bool {
         let local = &self.local;
-        self.owners.lookup(address) == Some(&Route::Local)
+        self.owners.lookup(address) == Some(&OwnerLocation::Local)
             && !local.host.contains(&address)
             && !local.announced.iter().any(|prefix| prefix.contains(address))
             && !self.is_on_flannel(address)

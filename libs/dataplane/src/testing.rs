@@ -96,17 +96,17 @@ pub(crate) fn policy_with(text: &str, identities: Identities) -> CompiledPolicy 
 }
 
 /// The tables of host h1 (`10.42.1.0/24`), which also announces `192.168.7.0/24`.
-pub(crate) fn tables(rules: &str) -> Tables {
+pub(crate) fn tables(rules: &str) -> PacketTables {
     let routes = [
-        ("10.42.1.0/24", Route::Local),
-        ("fd42:0:0:1::/64", Route::Local),
-        ("192.168.7.0/24", Route::Local),
-        ("10.42.2.0/24", Route::Peer(H2)),
-        ("fd42:0:0:2::/64", Route::Peer(H2)),
-        ("10.42.2.128/25", Route::Peer(H3)),
-        ("10.42.3.0/24", Route::Peer(H3)),
-        ("10.99.0.0/24", Route::Peer(FOREIGN)),
-        ("10.42.9.0/24", Route::Peer(PeerIndex(99))),
+        ("10.42.1.0/24", OwnerLocation::Local),
+        ("fd42:0:0:1::/64", OwnerLocation::Local),
+        ("192.168.7.0/24", OwnerLocation::Local),
+        ("10.42.2.0/24", OwnerLocation::Peer(H2)),
+        ("fd42:0:0:2::/64", OwnerLocation::Peer(H2)),
+        ("10.42.2.128/25", OwnerLocation::Peer(H3)),
+        ("10.42.3.0/24", OwnerLocation::Peer(H3)),
+        ("10.99.0.0/24", OwnerLocation::Peer(FOREIGN)),
+        ("10.42.9.0/24", OwnerLocation::Peer(PeerIndex(99))),
     ];
     let peer = |name: &str, mtu, member| PeerInfo {
         name: name.to_owned(),
@@ -115,7 +115,7 @@ pub(crate) fn tables(rules: &str) -> Tables {
         authenticated: true,
         member,
     };
-    Tables {
+    PacketTables {
         spokes: Fib::default(),
         spare_pool: Vec::new(),
         link_local: Vec::new(),
@@ -140,23 +140,23 @@ pub(crate) fn tables(rules: &str) -> Tables {
 
 /// One host's packet path under a clock of its own.
 pub(crate) struct World {
-    pub(crate) tables: Tables,
+    pub(crate) tables: PacketTables,
     pub(crate) engine: Engine,
     pub(crate) now: Instant,
-    pub(crate) reply: Reply,
+    pub(crate) reply: ReplyBuffer,
 }
 
 impl World {
     /// A host with this policy, past the time of mid-stream pickup.
     pub(crate) fn new(rules: &str) -> Self {
-        let mut world = Self::fresh(rules, Limits { conntrack_entries: 1024 });
+        let mut world = Self::fresh(rules, EngineLimits { conntrack_entries: 1024 });
         world.advance(61);
         world
     }
 
-    pub(crate) fn fresh(rules: &str, limits: Limits) -> Self {
+    pub(crate) fn fresh(rules: &str, limits: EngineLimits) -> Self {
         let now = Instant::now();
-        Self { tables: tables(rules), engine: Engine::new(limits, [7; 16], now), now, reply: Reply::new() }
+        Self { tables: tables(rules), engine: Engine::new(limits, [7; 16], now), now, reply: ReplyBuffer::new() }
     }
 
     pub(crate) fn advance(&mut self, seconds: u64) {
@@ -188,12 +188,12 @@ impl World {
     }
 
     pub(crate) fn flows(&self) -> Vec<FlowSnapshot> {
-        self.engine.flows(&FlowSelector::default(), usize::MAX, self.now)
+        self.engine.flows(&ConntrackSelector::default(), usize::MAX, self.now)
     }
 
     /// Limits what the container `10.42.1.5` sends.
-    pub(crate) fn limit(&mut self, from: Rate) {
-        let limit = std::sync::Arc::new(Limit::new("web", from, Rate::default(), self.now));
+    pub(crate) fn limit(&mut self, from: DirectionRate) {
+        let limit = std::sync::Arc::new(SharedLimit::new("web", from, DirectionRate::default(), self.now));
         self.tables.rates = RateTable::build(vec![(limit, vec![prefix("10.42.1.5/32")], None)]);
     }
 

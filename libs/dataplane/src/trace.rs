@@ -6,23 +6,23 @@ use overlay_wire::packet::{Headers, protocol};
 use overlay_wire::policy::Action;
 use overlay_wire::{Mtu, checksum};
 
-use crate::end::End;
-use crate::note::{Notes, Stage};
+use crate::end::EndClass;
+use crate::note::{PacketStage, TraceNotes};
 use crate::pending;
 use crate::policy::domains::is_public;
 use crate::policy::pod_policy::FlowAge;
-use crate::policy::{DecidedBy, DefaultReason, Tuple};
+use crate::policy::{DecidedBy, DefaultReason, FlowTuple};
 use crate::reason::DropReason;
-use crate::step::{Outcome, Step};
-use crate::tables::{Route, Tables};
-use crate::verdict::{Origin, Verdict};
+use crate::step::{PathStep, StepOutcome};
+use crate::tables::{OwnerLocation, PacketTables};
+use crate::verdict::{PacketOrigin, Verdict};
 
 #[doc(hidden)]
 pub use crate::former_names::trace::*;
 
 /// The smallest packet that [`sample`] makes of a protocol and family, in bytes.
 #[must_use]
-pub fn smallest(tuple: &Tuple) -> u16 {
+pub fn smallest(tuple: &FlowTuple) -> u16 {
     let network = if tuple.src.is_ipv4() { 20 } else { 40 };
     network
         + match tuple.protocol {
@@ -36,7 +36,7 @@ pub fn smallest(tuple: &Tuple) -> u16 {
 /// Makes a packet as a flow of this tuple would send it: for TCP a SYN, for SCTP an INIT, for ICMP an echo request; `size` bytes
 /// long, or as small as can be, with the don't-fragment bit as given. `None` when the two addresses are of different families.
 #[must_use]
-pub fn sample(tuple: &Tuple, size: u16, may_fragment: bool) -> Option<Vec<u8>> {
+pub fn sample(tuple: &FlowTuple, size: u16, may_fragment: bool) -> Option<Vec<u8>> {
     let len = size.max(smallest(tuple));
     let mut bytes = match (tuple.src, tuple.dst) {
         (IpAddr::V4(src), IpAddr::V4(dst)) => {
@@ -88,43 +88,63 @@ pub fn sample(tuple: &Tuple, size: u16, may_fragment: bool) -> Option<Vec<u8>> {
 
 /// The steps that a packet took, in order; the last one decides.
 #[must_use]
-pub fn steps(tables: &Tables, tuple: &Tuple, origin: Origin, notes: &Notes, verdict: Verdict) -> Vec<Step> {
+pub fn steps(
+    tables: &PacketTables,
+    tuple: &FlowTuple,
+    origin: PacketOrigin,
+    notes: &TraceNotes,
+    verdict: Verdict,
+) -> Vec<PathStep> {
     let last = match verdict {
-        Verdict::Drop(reason) => Outcome::Drop(reason),
-        Verdict::DropWithReply(reason) => Outcome::Reject(reason),
-        Verdict::PendingLabels(_) => Outcome::Drop(DropReason::IdentityUnknown),
+        Verdict::Drop(reason) => StepOutcome::Drop(reason),
+        Verdict::DropWithReply(reason) => StepOutcome::Reject(reason),
+        Verdict::PendingLabels(_) => StepOutcome::Drop(DropReason::IdentityUnknown),
         Verdict::Forward(_) | Verdict::ForwardFragmented(..) | Verdict::Deliver | Verdict::PendingFragment => {
-            Outcome::Pass
+            StepOutcome::Pass
         }
     };
-    let stages = [Stage::Early, Stage::Path, Stage::Policy, Stage::Flow, Stage::Table, Stage::Size, Stage::Rate];
+    let stages = [
+        PacketStage::Early,
+        PacketStage::Path,
+        PacketStage::Policy,
+        PacketStage::Flow,
+        PacketStage::Table,
+        PacketStage::Size,
+        PacketStage::Rate,
+    ];
     let mut steps = Vec::with_capacity(stages.len());
     for stage in stages {
         let decides = stage == notes.reached;
-        let outcome = if decides { last } else { Outcome::Pass };
+        let outcome = if decides { last } else { StepOutcome::Pass };
         let detail = match stage {
             _ if stage > notes.reached && !decides => None,
-            Stage::Early => Some(match outcome.reason() {
+            PacketStage::Early => Some(match outcome.reason() {
                 None => "addresses and protocol may appear on the overlay".to_owned(),
                 Some(reason) => format!("{tuple} never belongs on the overlay ({reason})"),
             }),
-            Stage::Path => Some(describe_path(tables, tuple, origin, notes, outcome)),
-            Stage::Policy => notes.decision.map(|decision| describe_policy(tables, tuple, decision.by)),
-            Stage::Flow => describe_flow(notes, outcome),
-            Stage::Table => outcome.reason().map(|reason| format!("no capacity for another flow ({reason})")),
-            Stage::Size => describe_size(tuple, notes, verdict),
-            Stage::Rate => describe_rate(tables, notes, outcome),
-            Stage::Fragment => None,
+            PacketStage::Path => Some(describe_path(tables, tuple, origin, notes, outcome)),
+            PacketStage::Policy => notes.decision.map(|decision| describe_policy(tables, tuple, decision.by)),
+            PacketStage::Flow => describe_flow(notes, outcome),
+            PacketStage::Table => outcome.reason().map(|reason| format!("no capacity for another flow ({reason})")),
+            PacketStage::Size => describe_size(tuple, notes, verdict),
+            PacketStage::Rate => describe_rate(tables, notes, outcome),
+            PacketStage::Fragment => None,
         };
-        let by = if stage == Stage::Policy { notes.decision.map(|decision| decision.by) } else { None };
+        let by = if stage == PacketStage::Policy { notes.decision.map(|decision| decision.by) } else { None };
         if let Some(detail) = detail {
-            steps.push(Step { stage, outcome, detail, decided_by: by });
+            steps.push(PathStep { stage, outcome, detail, decided_by: by });
         }
     }
     steps
 }
 
-fn describe_path(tables: &Tables, tuple: &Tuple, origin: Origin, notes: &Notes, outcome: Outcome) -> String {
+fn describe_path(
+    tables: &PacketTables,
+    tuple: &FlowTuple,
+    origin: PacketOrigin,
+    notes: &TraceNotes,
+    outcome: StepOutcome,
+) -> String {
     let owners = format!(
         "{} is {}, {} is {}",
         tuple.src,
@@ -134,23 +154,27 @@ fn describe_path(tables: &Tables, tuple: &Tuple, origin: Origin, notes: &Notes, 
     ) + &describe_domains(tables, tuple);
     if let Some(reason) = outcome.reason() {
         return match origin {
-            Origin::Tun if tables.spoke(tuple.src).is_some() => format!("{owners}: refused from its tunnel ({reason})"),
-            Origin::Tun => format!("{owners}: refused from a container or program of this host ({reason})"),
-            Origin::Peer(peer) => format!("{owners}: refused from {} ({reason})", tables.peer_name(Route::Peer(peer))),
+            PacketOrigin::Tun if tables.spoke(tuple.src).is_some() => {
+                format!("{owners}: refused from its tunnel ({reason})")
+            }
+            PacketOrigin::Tun => format!("{owners}: refused from a container or program of this host ({reason})"),
+            PacketOrigin::Peer(peer) => {
+                format!("{owners}: refused from {} ({reason})", tables.peer_name(OwnerLocation::Peer(peer)))
+            }
         };
     }
     let text = match (origin, notes.target.flatten(), notes.ends) {
-        (_, Some(Route::Peer(peer)), _) => format!("goes to {}", tables.peer_name(Route::Peer(peer))),
+        (_, Some(OwnerLocation::Peer(peer)), _) => format!("goes to {}", tables.peer_name(OwnerLocation::Peer(peer))),
         _ if tables.spoke(tuple.dst).is_some() => "goes into its tunnel".to_owned(),
-        (_, _, Some((_, End::Outside))) => "leaves through this host".to_owned(),
-        (Origin::Peer(_), ..) => "is for this host".to_owned(),
+        (_, _, Some((_, EndClass::Outside))) => "leaves through this host".to_owned(),
+        (PacketOrigin::Peer(_), ..) => "is for this host".to_owned(),
         _ => "stays on this host".to_owned(),
     };
     format!("{owners}: {text}")
 }
 
 /// The names that the source has asked for. If rules have domains, it also says why none of them can match.
-pub(crate) fn describe_domains(tables: &Tables, tuple: &Tuple) -> String {
+pub(crate) fn describe_domains(tables: &PacketTables, tuple: &FlowTuple) -> String {
     let names = tables.policy.asked_names(tuple.src, tuple.dst);
     let matters = tables.policy.has_domain_rules() && tables.is_own_container(tuple.src);
     match names.join(", ") {
@@ -167,7 +191,7 @@ pub(crate) fn describe_domains(tables: &Tables, tuple: &Tuple) -> String {
 
 /// Describes the source of a decision.
 #[must_use]
-pub fn describe_policy(tables: &Tables, tuple: &Tuple, by: DecidedBy) -> String {
+pub fn describe_policy(tables: &PacketTables, tuple: &FlowTuple, by: DecidedBy) -> String {
     let is_allowing =
         |index: u32| tables.policy.rules().get(index as usize).is_some_and(|it| it.action == Action::Allow);
     let may_be_refusal = !matches!(by, DecidedBy::Rule(index) if is_allowing(index));
@@ -176,7 +200,7 @@ pub fn describe_policy(tables: &Tables, tuple: &Tuple, by: DecidedBy) -> String 
 }
 
 /// Says that a flow is refused only because the answer for its destination has expired.
-fn describe_expiry(tables: &Tables, tuple: &Tuple) -> Option<String> {
+fn describe_expiry(tables: &PacketTables, tuple: &FlowTuple) -> Option<String> {
     let (ends, labels) = tables.ends_of(tuple);
     let index = tables.policy.expired_rule(tuple, ends, labels)?;
     let name = tables.policy.learned_about(tuple.src, tuple.dst).asked.into_iter().next()?;
@@ -187,7 +211,7 @@ fn describe_expiry(tables: &Tables, tuple: &Tuple) -> Option<String> {
     Some(format!("; rule {} allows {name}, but its answer has expired: {next}", index + 1))
 }
 
-fn describe_decider(tables: &Tables, tuple: &Tuple, by: DecidedBy) -> String {
+fn describe_decider(tables: &PacketTables, tuple: &FlowTuple, by: DecidedBy) -> String {
     match by {
         DecidedBy::Rule(index) => match tables.policy.rules().get(index as usize) {
             Some(rule) => format!("rule {}: {rule}", index + 1),
@@ -214,14 +238,14 @@ fn describe_decider(tables: &Tables, tuple: &Tuple, by: DecidedBy) -> String {
 }
 
 /// Describes the verdicts of Kubernetes' network policies on this node.
-fn describe_pod_policy(tables: &Tables, tuple: &Tuple) -> Vec<String> {
+fn describe_pod_policy(tables: &PacketTables, tuple: &FlowTuple) -> Vec<String> {
     tables
         .policy
         .gates()
         .map_or_else(Vec::new, |pod_policy| pod_policy.passage_words(tuple, &pod_policy.judge(tuple, FlowAge::New)))
 }
 
-fn describe_flow(notes: &Notes, outcome: Outcome) -> Option<String> {
+fn describe_flow(notes: &TraceNotes, outcome: StepOutcome) -> Option<String> {
     let flow = notes.flow.map(|flow| {
         let text = if flow.is_reply { "a reply in a flow" } else { "part of a flow" };
         format!("{text} that is tracked already ({})", flow.state)
@@ -234,7 +258,7 @@ fn describe_flow(notes: &Notes, outcome: Outcome) -> Option<String> {
     }
 }
 
-fn describe_size(tuple: &Tuple, notes: &Notes, verdict: Verdict) -> Option<String> {
+fn describe_size(tuple: &FlowTuple, notes: &TraceNotes, verdict: Verdict) -> Option<String> {
     let size = notes.size?;
     let (len, mtu) = (size.size, size.mtu.get());
     Some(match verdict {
@@ -247,7 +271,7 @@ fn describe_size(tuple: &Tuple, notes: &Notes, verdict: Verdict) -> Option<Strin
     })
 }
 
-fn describe_rate(tables: &Tables, notes: &Notes, outcome: Outcome) -> Option<String> {
+fn describe_rate(tables: &PacketTables, notes: &TraceNotes, outcome: StepOutcome) -> Option<String> {
     match (outcome.reason(), notes.limit) {
         (Some(reason), Some(index)) => {
             let name = tables.rates.limits().get(index as usize).map_or("", |limit| limit.name());
@@ -258,18 +282,18 @@ fn describe_rate(tables: &Tables, notes: &Notes, outcome: Outcome) -> Option<Str
 }
 
 /// Describes one end of a packet, whose owner is `route`.
-pub(crate) fn describe_end(tables: &Tables, address: IpAddr, route: Option<Route>) -> String {
+pub(crate) fn describe_end(tables: &PacketTables, address: IpAddr, route: Option<OwnerLocation>) -> String {
     match (tables.policy.device_name(address).zip(route), tables.spoke(address)) {
         (Some((name, host)), _) => format!("device:{name} at {}", tables.peer_name(host)),
-        (None, Some(peer)) => format!("behind this host's peer {}", tables.peer_name(Route::Peer(peer))),
+        (None, Some(peer)) => format!("behind this host's peer {}", tables.peer_name(OwnerLocation::Peer(peer))),
         (None, None) => describe_owner(tables, route),
     }
 }
 
 /// Describes the owner of an address.
-fn describe_owner(tables: &Tables, route: Option<Route>) -> String {
+fn describe_owner(tables: &PacketTables, route: Option<OwnerLocation>) -> String {
     match route {
-        Some(Route::Local) => "on this host".to_owned(),
+        Some(OwnerLocation::Local) => "on this host".to_owned(),
         Some(route) => format!("owned by {}", tables.peer_name(route)),
         None => "owned by nobody".to_owned(),
     }
@@ -281,17 +305,17 @@ mod tests {
     use crate::testing::{World, ip};
     use crate::{DropReason, PacketQuery, trace_packet};
 
-    fn traced(world: &World, tuple: &Tuple, size: u16, origin: Origin) -> Vec<Step> {
+    fn traced(world: &World, tuple: &FlowTuple, size: u16, origin: PacketOrigin) -> Vec<PathStep> {
         let mut packet = sample(tuple, size, false).expect("one family");
         let headers = Headers::parse(&packet).expect("a valid packet");
-        let segment_len = if origin == Origin::Tun { packet.len() } else { 0 };
+        let segment_len = if origin == PacketOrigin::Tun { packet.len() } else { 0 };
         let query = PacketQuery { origin, headers: &headers, segment_len, segments: 1 };
         let (verdict, notes) = trace_packet(world.engine.conntrack(), &world.tables, &query, &mut packet, world.now);
         steps(&world.tables, tuple, origin, &notes, verdict)
     }
 
-    fn tuple(src: &str, dst: &str, protocol: u8, dst_port: u16) -> Tuple {
-        Tuple { src: ip(src), dst: ip(dst), protocol, src_port: 1000, dst_port }
+    fn tuple(src: &str, dst: &str, protocol: u8, dst_port: u16) -> FlowTuple {
+        FlowTuple { src: ip(src), dst: ip(dst), protocol, src_port: 1000, dst_port }
     }
 
     #[test]
@@ -315,44 +339,44 @@ mod tests {
     fn steps_end_with_the_one_that_decides() {
         let world = World::new("allow tcp/443 from any to any\ndeny tcp from any to any\ndefault members");
         for (src, dst, port, size, origin, stages, last) in [
-            ("10.42.1.5", "10.42.2.5", 443, 60, Origin::Tun, "addresses path policy size", Outcome::Pass),
+            ("10.42.1.5", "10.42.2.5", 443, 60, PacketOrigin::Tun, "addresses path policy size", StepOutcome::Pass),
             (
                 "10.42.1.5",
                 "10.42.2.5",
                 22,
                 60,
-                Origin::Tun,
+                PacketOrigin::Tun,
                 "addresses path policy",
-                Outcome::Drop(DropReason::PolicyDeny),
+                StepOutcome::Drop(DropReason::PolicyDeny),
             ),
             (
                 "10.42.1.5",
                 "10.42.2.5",
                 443,
                 1500,
-                Origin::Tun,
+                PacketOrigin::Tun,
                 "addresses path policy size",
-                Outcome::Reject(DropReason::TooBig),
+                StepOutcome::Reject(DropReason::TooBig),
             ),
             (
                 "10.42.2.5",
                 "10.42.1.5",
                 443,
                 60,
-                Origin::Peer(crate::testing::H2),
+                PacketOrigin::Peer(crate::testing::H2),
                 "addresses path policy",
-                Outcome::Pass,
+                StepOutcome::Pass,
             ),
             (
                 "10.42.3.5",
                 "10.42.1.5",
                 443,
                 60,
-                Origin::Peer(crate::testing::H2),
+                PacketOrigin::Peer(crate::testing::H2),
                 "addresses path",
-                Outcome::Drop(DropReason::ForeignSource),
+                StepOutcome::Drop(DropReason::ForeignSource),
             ),
-            ("10.42.1.5", "127.0.0.1", 443, 60, Origin::Tun, "addresses", Outcome::Drop(DropReason::Martian)),
+            ("10.42.1.5", "127.0.0.1", 443, 60, PacketOrigin::Tun, "addresses", StepOutcome::Drop(DropReason::Martian)),
         ] {
             let steps = traced(&world, &tuple(src, dst, 6, port), size, origin);
             let names: Vec<String> = steps.iter().map(|step| step.stage.to_string()).collect();

@@ -8,7 +8,7 @@ use crate::reason::DropReason;
 
 /// Where a packet came from.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub enum Origin {
+pub enum PacketOrigin {
     /// Read from the TUN: from this host, its containers, or forwarded by it.
     Tun,
     /// Decapsulated from a peer.
@@ -31,7 +31,7 @@ pub enum Verdict {
     PendingLabels(IpAddr),
     /// Drop silently.
     Drop(DropReason),
-    /// Drop, and send the IP packet in the [`Reply`] back where this packet came from: to the TUN or to the peer.
+    /// Drop, and send the IP packet in the [`ReplyBuffer`] back where this packet came from: to the TUN or to the peer.
     DropWithReply(DropReason),
 }
 
@@ -52,23 +52,23 @@ impl Verdict {
 
 /// A pending fragment whose first fragment has passed.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Released {
+pub struct ReleasedFragment {
     /// The fragment, an IP packet.
     pub packet: Vec<u8>,
     /// Where it came from.
-    pub origin: Origin,
+    pub origin: PacketOrigin,
     /// [`Verdict::Forward`], [`Verdict::ForwardFragmented`] or [`Verdict::Deliver`].
     pub verdict: Verdict,
 }
 
 /// A caller-owned buffer for one IP packet that answers a dropped one.
 #[derive(Clone, Debug)]
-pub struct Reply {
+pub struct ReplyBuffer {
     pub(crate) buf: [u8; Self::CAPACITY],
     pub(crate) len: usize,
 }
 
-impl Reply {
+impl ReplyBuffer {
     /// Room for the largest answer: an ICMPv6 error of 1,280 bytes.
     pub const CAPACITY: usize = 1500;
 
@@ -91,7 +91,7 @@ impl Reply {
     }
 }
 
-impl Default for Reply {
+impl Default for ReplyBuffer {
     fn default() -> Self {
         Self::new()
     }

@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use overlay_dataplane::policy::{DeviceAccess, DeviceTable, HostResolver};
+use overlay_dataplane::policy::{DeviceAccess, DeviceAccessTable, HostResolver};
 use overlay_definitions::older;
 use overlay_plumbing::ipam::RESERVED;
 use overlay_routing::fib::Fib;
@@ -43,8 +43,8 @@ pub(crate) fn filter_table(
     members: &[MemberView],
     policy: &PolicySet,
     names: &impl HostResolver,
-) -> DeviceTable {
-    let mut table = DeviceTable::default();
+) -> DeviceAccessTable {
+    let mut table = DeviceAccessTable::default();
     if devices.by_name.is_empty() {
         return table;
     }

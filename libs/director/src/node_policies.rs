@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use overlay_dataplane::policy::pod_policy::Policies;
+use overlay_dataplane::policy::pod_policy::NetworkPolicySet;
 use overlay_plumbing::lease::PodClaim;
 use overlay_wire::kubernetes::pod_name_label;
 use overlay_wire::kubernetes::policy::{Pod, PolicyTables};
@@ -13,7 +13,7 @@ pub struct NodePolicies {
     /// Absent unless the node enforces policies.
     pub tables: Option<Arc<PolicyTables>>,
     /// The policies of `tables`.
-    pub compiled: Arc<Policies>,
+    pub compiled: Arc<NetworkPolicySet>,
     /// Whether the agent has sent tables in this run, or had switched policies off before. Until then there may be policies that this
     /// node does not know.
     pub is_current: bool,
@@ -31,7 +31,7 @@ impl NodePolicies {
             {
                 Arc::clone(&self.compiled)
             }
-            (_, new) => Arc::new(new.map(Policies::compile).unwrap_or_default()),
+            (_, new) => Arc::new(new.map(NetworkPolicySet::compile).unwrap_or_default()),
         };
         Self { tables, compiled, ..*self }
     }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_control::ApiError;
-use overlay_dataplane::Served;
+use overlay_dataplane::ServedPorts;
 use overlay_routing::gossip::{Gossip, GossipEvent};
 use overlay_routing::policy::{PolicyRefusal, PolicyTracker, read_rules, stored};
 use overlay_wire::gossip::RecordKind;
@@ -150,7 +150,7 @@ impl Policy {
             config,
             set,
             &names,
-            &Served::new(services.served.clone(), set, &names),
+            &ServedPorts::new(services.served.clone(), set, &names),
             &context.inputs.proxies,
         );
         self.is_validating = true;

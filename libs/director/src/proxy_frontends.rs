@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use overlay_dataplane::service::{Backend, Clients, Frontend, FrontendOptions, Unlisted};
+use overlay_dataplane::service::{Backend, Frontend, FrontendClients, FrontendOptions, UnlistedAction};
 use overlay_wire::packet::protocol;
 
 use crate::proxy_requirements::PUBLIC_PORTS;
@@ -41,8 +41,8 @@ impl ProxyFrontends {
             });
 
             let options = FrontendOptions {
-                clients: Clients::InsideAtProxy,
-                unlisted: Unlisted::Keep,
+                clients: FrontendClients::InsideAtProxy,
+                unlisted: UnlistedAction::Keep,
                 ..FrontendOptions::default()
             };
             let next = Frontend::new(

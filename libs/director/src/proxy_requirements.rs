@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use overlay_config::Config;
-use overlay_dataplane::policy::{CompiledPolicy, ProxyPort, ProxyPorts, Warning};
+use overlay_dataplane::policy::{CompiledPolicy, PolicyWarning, ProxyPort, ProxyPorts};
 use overlay_wire::edge::Public;
 use overlay_wire::policy::{DefaultPolicy, PolicySet, Rule};
 use overlay_wire::service::visitor::Visitor;
@@ -130,13 +130,13 @@ pub fn address_user(proxy: &str) -> String {
 pub(crate) const RULE_NAME: &str = "proxy";
 
 /// The warnings about an active policy. It is not a fault if a rule of the user's decides before one that was added for a proxy.
-pub fn policy_warnings(policy: &CompiledPolicy) -> impl Iterator<Item = &Warning> {
+pub fn policy_warnings(policy: &CompiledPolicy) -> impl Iterator<Item = &PolicyWarning> {
     let is_added =
         |at: usize| policy.rules().get(at).is_some_and(|rule| rule.options.name.as_deref() == Some(RULE_NAME));
     policy
         .warnings()
         .iter()
-        .filter(move |warning| !matches!(warning, Warning::Shadowed { rule, .. } if is_added(*rule)))
+        .filter(move |warning| !matches!(warning, PolicyWarning::Shadowed { rule, .. } if is_added(*rule)))
 }
 
 /// The policy with the proxies' rules after its own, so that any rule of the user's comes first. `default deny` gets none.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use overlay_config::Config;
 use overlay_dataplane::policy::HostResolver;
-use overlay_dataplane::{HostPolicy, Served};
+use overlay_dataplane::{HostPolicy, ServedPorts};
 use overlay_plumbing::lease::OwnLabels;
 use overlay_plumbing::protected::ProtectedNetworks;
 use overlay_routing::address_labels::{HostLabels, Identities};
@@ -181,7 +181,7 @@ pub(crate) fn host_policy(
     config: &Config,
     policy: &PolicySet,
     names: &Names<'_>,
-    served: &Served,
+    served: &ServedPorts,
     proxies: &ProxyRequirements,
 ) -> HostPolicy {
     let policy = if names.kind == HostKind::Node {
@@ -241,5 +241,5 @@ pub fn first_host_policy_in(config: &Config, policy: &PolicySet, own: Remembered
     let names = Names::new(config, overlay)
         .with_containers(policy, &more.containers)
         .withholding(more.withheld.into_iter().collect());
-    host_policy(config, policy, &names, &Served::new(served, policy, &names), &more.proxies)
+    host_policy(config, policy, &names, &ServedPorts::new(served, policy, &names), &more.proxies)
 }

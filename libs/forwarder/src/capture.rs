@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use arc_swap::ArcSwap;
-use overlay_dataplane::capture::Filter;
-use overlay_dataplane::{Notes, Origin, Verdict};
+use overlay_dataplane::capture::CaptureFilter;
+use overlay_dataplane::{PacketOrigin, TraceNotes, Verdict};
 use overlay_wire::PeerIndex;
 use overlay_wire::packet::Headers;
 use parking_lot::Mutex;
@@ -32,11 +32,11 @@ pub struct Packet {
     /// The time of capture.
     pub at: SystemTime,
     /// Where it came from.
-    pub origin: Origin,
+    pub origin: PacketOrigin,
     /// Its verdict.
     pub verdict: Verdict,
     /// The details of the decision.
-    pub notes: Notes,
+    pub notes: TraceNotes,
     /// The revision of the tables it was decided with.
     pub revision: u64,
     /// The id of their list of rules.
@@ -53,11 +53,11 @@ pub struct Packet {
 #[derive(Debug, Clone, Copy)]
 pub struct Observation<'a> {
     /// Where the packet came from.
-    pub origin: Origin,
+    pub origin: PacketOrigin,
     /// The verdict.
     pub verdict: Verdict,
     /// How it was decided.
-    pub notes: &'a Notes,
+    pub notes: &'a TraceNotes,
     /// The revision of the active policy.
     pub revision: u64,
     /// The id of its list of rules.
@@ -72,7 +72,7 @@ pub struct Observation<'a> {
 #[derive(Debug, Clone, Default)]
 pub struct Choice {
     /// The filter on their headers.
-    pub filter: Filter,
+    pub filter: CaptureFilter,
     /// Only those from or to this peer.
     pub peer: Option<PeerIndex>,
     /// Only those from or to one of these.
@@ -83,7 +83,7 @@ pub struct Choice {
 
 impl Choice {
     /// Whether a packet is one of them.
-    pub fn takes(&self, headers: Option<&Headers>, origin: Origin, verdict: Verdict, notes: &Notes) -> bool {
+    pub fn takes(&self, headers: Option<&Headers>, origin: PacketOrigin, verdict: Verdict, notes: &TraceNotes) -> bool {
         if self.dropped.is_some_and(|dropped| dropped != verdict.drop_reason().is_some()) {
             return false;
         }
@@ -99,9 +99,9 @@ impl Choice {
 }
 
 /// The peer that a packet came from, or would go to.
-pub fn peer_of(origin: Origin, notes: &Notes) -> Option<PeerIndex> {
+pub fn peer_of(origin: PacketOrigin, notes: &TraceNotes) -> Option<PeerIndex> {
     match (origin, notes.target.flatten()) {
-        (Origin::Peer(peer), _) | (_, Some(overlay_dataplane::Route::Peer(peer))) => Some(peer),
+        (PacketOrigin::Peer(peer), _) | (_, Some(overlay_dataplane::OwnerLocation::Peer(peer))) => Some(peer),
         _ => notes.spoke,
     }
 }
@@ -322,9 +322,9 @@ mod tests {
         let headers = Headers::parse(packet).expect("a packet");
         if captures.is_active() {
             captures.record(&Observation {
-                origin: Origin::Tun,
+                origin: PacketOrigin::Tun,
                 verdict,
-                notes: &Notes::default(),
+                notes: &TraceNotes::default(),
                 revision: 1,
                 rule_list: 1,
                 headers: Some(&headers),

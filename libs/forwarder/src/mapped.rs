@@ -9,7 +9,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::sync::atomic::AtomicU64;
 
-use overlay_dataplane::service::LastingMemory;
+use overlay_dataplane::service::PersistentMemory;
 use rustix::fs::{FallocateFlags, fallocate};
 
 /// The mapping. The file stays when it is dropped.
@@ -48,7 +48,7 @@ impl MappedFile {
     }
 }
 
-impl LastingMemory for MappedFile {
+impl PersistentMemory for MappedFile {
     fn words(&self) -> &[AtomicU64] {
         // SAFETY: the mapping begins at a page, has this length and lives as long as `self`. Any bits are a valid word.
         unsafe { std::slice::from_raw_parts(self.start, self.words) }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use overlay_dataplane::Tuple;
+use overlay_dataplane::FlowTuple;
 use parking_lot::{Condvar, Mutex};
 
 /// Flows that may wait. One that finds no room is offered again a second later.
@@ -12,7 +12,7 @@ const MAX_OFFERS: usize = 4096;
 #[derive(Debug)]
 pub struct Offers {
     /// The flows, and whether the thread has been woken for another reason.
-    waiting: Mutex<(Vec<Tuple>, bool)>,
+    waiting: Mutex<(Vec<FlowTuple>, bool)>,
     arrival: Condvar,
     /// Ends a pause, which new flows do not.
     wake_up: Condvar,
@@ -30,7 +30,7 @@ impl Default for Offers {
 
 impl Offers {
     #[cold]
-    pub(crate) fn push(&self, flows: impl Iterator<Item = Tuple>) {
+    pub(crate) fn push(&self, flows: impl Iterator<Item = FlowTuple>) {
         let mut waiting = self.waiting.lock();
         let space_left = MAX_OFFERS - waiting.0.len();
         waiting.0.extend(flows.take(space_left));
@@ -46,7 +46,7 @@ impl Offers {
     }
 
     /// Waits for a wake-up, for `longest` at most, and returns the flows that have come meanwhile.
-    pub(crate) fn gather(&self, longest: Duration) -> Vec<Tuple> {
+    pub(crate) fn gather(&self, longest: Duration) -> Vec<FlowTuple> {
         let mut waiting = self.waiting.lock();
         if !waiting.1 {
             self.wake_up.wait_for(&mut waiting, longest);
@@ -55,7 +55,7 @@ impl Offers {
     }
 
     /// Waits for flows or a wake-up, for `longest` at most, and moves the flows to `out`.
-    pub(crate) fn take(&self, longest: Duration, out: &mut Vec<Tuple>) {
+    pub(crate) fn take(&self, longest: Duration, out: &mut Vec<FlowTuple>) {
         let mut waiting = self.waiting.lock();
         if waiting.0.is_empty() && !waiting.1 {
             self.arrival.wait_for(&mut waiting, longest);

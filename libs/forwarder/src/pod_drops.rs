@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::net::IpAddr;
 
-use overlay_dataplane::{DropReason, Tables};
+use overlay_dataplane::{DropReason, PacketTables};
 use overlay_wire::packet::Headers;
 use parking_lot::Mutex;
 
@@ -26,7 +26,7 @@ pub struct PodDrops(Mutex<HashMap<(IpAddr, PodEnd, DropReason), u64>>);
 impl PodDrops {
     /// Counts dropped packets for each end that is in this node's prefixes.
     #[cold]
-    pub(crate) fn count(&self, tables: &Tables, headers: &Headers, reason: DropReason, packets: u32) {
+    pub(crate) fn count(&self, tables: &PacketTables, headers: &Headers, reason: DropReason, packets: u32) {
         let is_here = |address: &IpAddr| tables.is_node && tables.local.prefixes.iter().any(|it| it.contains(*address));
         for (address, end) in [(headers.src, PodEnd::Source), (headers.dst, PodEnd::Destination)] {
             if is_here(&address) {

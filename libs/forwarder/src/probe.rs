@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use etherparse::PacketBuilder;
-use overlay_dataplane::probing::{PathProber, Probe};
+use overlay_dataplane::probing::{EchoProbe, PathProber};
 use overlay_wire::packet::{Headers, Transport};
 
 /// Echoes remembered, in seconds at one per second.
@@ -159,7 +159,7 @@ pub fn echo_request(from: IpAddr, to: IpAddr, id: u16, sequence: u16, payload: u
 /// Each request of a round is 16 bytes longer than the one before, which is WireGuard's step. So the member cannot send two answers
 /// in one run, and a fault on its side is not taken for one on ours.
 #[must_use]
-pub fn padded_request((from, to): (IpAddr, IpAddr), id: u16, probe: Probe, position: usize) -> Option<Vec<u8>> {
+pub fn padded_request((from, to): (IpAddr, IpAddr), id: u16, probe: EchoProbe, position: usize) -> Option<Vec<u8>> {
     let mut packet = echo_request(from, to, id, probe.sequence, PAYLOAD + 16 * position)?;
     packet.resize(packet.len().max(probe.size.into()), 0);
     Some(packet)

@@ -10,7 +10,7 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use crossbeam_channel::Sender;
 use overlay_dataplane::RuleEvent;
 use overlay_dataplane::learned::LearnedTable;
-use overlay_dataplane::service::{ServiceTable, Translator};
+use overlay_dataplane::service::{NatTranslator, ServiceTable};
 use overlay_routing::relay::RelayShares;
 use overlay_wire::PeerIndex;
 use overlay_wire::relay::HEADER_BYTES;
@@ -82,7 +82,7 @@ pub enum WorkerEvent {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct WorkerReport {
     /// Decisions.
-    pub engine: overlay_dataplane::Counters,
+    pub engine: overlay_dataplane::EngineCounters,
     /// The loop.
     pub turns: LoopCounters,
 }
@@ -168,7 +168,7 @@ pub struct Shared {
     /// Virtual addresses and their backends.
     pub services: ArcSwap<ServiceTable>,
     /// Flows through virtual addresses.
-    pub translator: Translator,
+    pub translator: NatTranslator,
     /// The addresses that the cluster's DNS gave this node's pods.
     pub learned: Arc<LearnedTable>,
     /// Drops outside the filter.
@@ -228,7 +228,7 @@ impl Shared {
         Arc::new(Self {
             snapshot: ArcSwap::default(),
             services: ArcSwap::default(),
-            translator: Translator::new(1000, [1; 16], now),
+            translator: NatTranslator::new(1000, [1; 16], now),
             learned: Arc::new(LearnedTable::new(now, std::time::Duration::ZERO)),
             counters: PathCounters::default(),
             offload_faults: OffloadFaults::default(),

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use overlay_dataplane::Tables;
+use overlay_dataplane::PacketTables;
 use overlay_dataplane::probing::ProbedPath;
 use overlay_routing::relay::RelayTable;
 use overlay_wire::{Encapsulation, PeerIndex};
@@ -97,7 +97,7 @@ pub struct Relaying {
 #[derive(Debug, Clone, Default)]
 pub struct Snapshot {
     /// Owners, policy, peers' sizes, local addresses.
-    pub tables: Tables,
+    pub tables: PacketTables,
     /// The peers, by [`PeerIndex`].
     pub peers: Vec<PathPeer>,
     /// 24-bit receiver index to peer.

@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use overlay_dataplane::Addresses;
-use overlay_dataplane::policy::Guarded;
+use overlay_dataplane::AddressSet;
+use overlay_dataplane::policy::GuardedPorts;
 use overlay_wire::Prefix;
 use overlay_wire::policy::PortRange;
 
@@ -199,8 +199,8 @@ pub fn rules(config: &PlumbingConfig) -> BTreeSet<RuleSpec> {
 }
 
 /// Whether this host may have one of these addresses. It has none of those that are for containers alone.
-pub(crate) fn may_be_host(config: &PlumbingConfig, addresses: &Addresses) -> bool {
-    let Addresses::Prefixes(prefixes) = addresses else { return true };
+pub(crate) fn may_be_host(config: &PlumbingConfig, addresses: &AddressSet) -> bool {
+    let AddressSet::Prefixes(prefixes) = addresses else { return true };
 
     prefixes.iter().any(|prefix| {
         let is_in_overlay = config.pool.iter().chain(&config.own_prefixes).any(|range| range.covers(prefix));
@@ -209,7 +209,7 @@ pub(crate) fn may_be_host(config: &PlumbingConfig, addresses: &Addresses) -> boo
 }
 
 /// The rules that lead the host's own calls to ports under rules about requests through the daemon. They outlast a flushed nft ruleset.
-pub(crate) fn guarding_rules(config: &PlumbingConfig, guarded: &[Guarded]) -> BTreeSet<RuleSpec> {
+pub(crate) fn guarding_rules(config: &PlumbingConfig, guarded: &[GuardedPorts]) -> BTreeSet<RuleSpec> {
     let mut rules = BTreeSet::new();
     for rule in guarded.iter().filter(|rule| !rule.is_audited && !config.is_node) {
         for ports in rule

@@ -27,7 +27,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use overlay_control::api::{EndpointRequest, LabelChange, PortSelector, Problem, PublishRequest, PublishedPort};
-use overlay_dataplane::{HostPolicy, Published};
+use overlay_dataplane::{HostPolicy, PublishedPortTable};
 use overlay_wire::Prefix;
 use overlay_wire::gossip::names::ContainerNames;
 
@@ -706,7 +706,7 @@ impl Plumber {
 
     /// Returns the packet path's view of the published ports.
     #[must_use]
-    pub fn openings(&self) -> Published {
+    pub fn openings(&self) -> PublishedPortTable {
         self.publisher.openings()
     }
 

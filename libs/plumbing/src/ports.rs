@@ -19,7 +19,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use overlay_control::api::{PortProtocol, PortSelector, PublishRequest, PublishedPort};
-use overlay_dataplane::{Opening, Published};
+use overlay_dataplane::{OpenPort, PublishedPortTable};
 use serde::{Deserialize, Serialize};
 
 use crate::desired::{Attachment, service_addresses};
@@ -191,7 +191,7 @@ impl Ports {
 
     /// The packet path's view of the published ports.
     #[must_use]
-    pub fn openings(&self, config: &PlumbingConfig) -> Published {
+    pub fn openings(&self, config: &PlumbingConfig) -> PublishedPortTable {
         published(self.ports.iter().map(|one| &one.port), &config.host_addresses, service_addresses(config))
     }
 
@@ -230,8 +230,8 @@ pub fn published<'a>(
     ports: impl Iterator<Item = &'a PublishedPort>,
     host_addresses: &[IpAddr],
     placeholders: Vec<IpAddr>,
-) -> Published {
-    let mut targets: Vec<(Opening, bool)> = Vec::new();
+) -> PublishedPortTable {
+    let mut targets: Vec<(OpenPort, bool)> = Vec::new();
     let mut leads = BTreeMap::new();
     for port in ports {
         if port.endpoint.is_none() {
@@ -244,7 +244,7 @@ pub fn published<'a>(
             .filter(|own| own.is_ipv4() == port.target.is_ipv4() && port.host_ip.is_none_or(|ip| ip == **own));
         leads.extend(reached.map(|own| ((port.protocol.number(), *own, port.host_port), port.target)));
     }
-    Published::new(targets, leads.keys().copied().collect(), placeholders).with_leads(leads)
+    PublishedPortTable::new(targets, leads.keys().copied().collect(), placeholders).with_leads(leads)
 }
 
 /// The host address of a request, checked: `None` for every address of the family.
@@ -345,7 +345,7 @@ mod tests {
             (publication(None, 8080, "10.42.1.4:80", Some("web")), publication(None, 8081, "10.42.2.4:80", None));
         let found =
             published([&local.port, &remote.port].into_iter(), &config.host_addresses, service_addresses(&config));
-        let keep = Published::new(
+        let keep = PublishedPortTable::new(
             vec![((6, ip("10.42.1.4"), 80), true)],
             vec![(6, ip("10.42.1.1"), 8080)],
             vec![ip("10.42.1.2"), ip("fd42:0:0:1::2")],
@@ -354,10 +354,10 @@ mod tests {
         let elsewhere = publication(Some("192.0.2.1"), 8080, "10.42.1.4:80", Some("web"));
         let found = published([&elsewhere.port].into_iter(), &config.host_addresses, service_addresses(&config));
         let sources = vec![ip("10.42.1.2"), ip("fd42:0:0:1::2")];
-        assert_eq!(found, Published::new(vec![((6, ip("10.42.1.4"), 80), true)], vec![], sources.clone()));
+        assert_eq!(found, PublishedPortTable::new(vec![((6, ip("10.42.1.4"), 80), true)], vec![], sources.clone()));
         let at_home = publication(Some("127.0.0.1"), 8080, "10.42.1.4:80", Some("web"));
         let found = published([&at_home.port].into_iter(), &config.host_addresses, service_addresses(&config));
-        assert_eq!(found, Published::new(vec![((6, ip("10.42.1.4"), 80), false)], vec![], sources));
+        assert_eq!(found, PublishedPortTable::new(vec![((6, ip("10.42.1.4"), 80), false)], vec![], sources));
     }
 
     #[test]

@@ -14,7 +14,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use overlay_control::api::{EndpointRequest, Problem};
-use overlay_dataplane::{HostPolicy, Published};
+use overlay_dataplane::{HostPolicy, PublishedPortTable};
 use overlay_wire::Prefix;
 use overlay_wire::gossip::NetworkEntry;
 use overlay_wire::gossip::names::ContainerNames;
@@ -99,7 +99,7 @@ pub struct Desired {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Openings {
     /// The published ports.
-    pub published: Published,
+    pub published: PublishedPortTable,
     /// The host's own networks, which no peer may take over.
     pub protected: ProtectedNetworks,
     /// The host's addresses outside the overlay.

@@ -8,7 +8,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use overlay_dataplane::policy::Guarded;
+use overlay_dataplane::policy::GuardedPorts;
 use overlay_wire::packet::protocol;
 
 use crate::PlumbingConfig;
@@ -26,16 +26,17 @@ const LONG_PAUSE: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub(crate) struct UncheckedCalls {
     /// The rules whose connections have been looked at.
-    known: Vec<Guarded>,
+    known: Vec<GuardedPorts>,
 }
 
 impl UncheckedCalls {
     /// Closes the idle connections under those of the rules that are new and enforced.
-    pub(crate) fn close_idle(&mut self, config: &PlumbingConfig, guarded: &[Guarded]) {
+    pub(crate) fn close_idle(&mut self, config: &PlumbingConfig, guarded: &[GuardedPorts]) {
         if self.known == guarded {
             return;
         }
-        let new: Vec<&Guarded> = guarded.iter().filter(|rule| !rule.is_audited && !self.known.contains(rule)).collect();
+        let new: Vec<&GuardedPorts> =
+            guarded.iter().filter(|rule| !rule.is_audited && !self.known.contains(rule)).collect();
         self.known = guarded.to_vec();
 
         if !new.is_empty()
@@ -49,7 +50,7 @@ impl UncheckedCalls {
     }
 }
 
-fn close_idle(config: &PlumbingConfig, rules: &[&Guarded]) -> io::Result<()> {
+fn close_idle(config: &PlumbingConfig, rules: &[&GuardedPorts]) -> io::Result<()> {
     let direct = direct_connections(config, rules)?;
     if direct.is_empty() {
         return Ok(());
@@ -66,7 +67,10 @@ fn close_idle(config: &PlumbingConfig, rules: &[&Guarded]) -> io::Result<()> {
 }
 
 /// The connections to guarded ports that are not marked for the daemon, each as its client and the address that it has called.
-fn direct_connections(config: &PlumbingConfig, rules: &[&Guarded]) -> io::Result<BTreeSet<(SocketAddr, SocketAddr)>> {
+fn direct_connections(
+    config: &PlumbingConfig,
+    rules: &[&GuardedPorts],
+) -> io::Result<BTreeSet<(SocketAddr, SocketAddr)>> {
     let diverted = Mark::of_guarded(config);
     let mut connections = BTreeSet::new();
 
@@ -81,7 +85,7 @@ fn direct_connections(config: &PlumbingConfig, rules: &[&Guarded]) -> io::Result
     Ok(connections)
 }
 
-fn covers(rule: &Guarded, instance: SocketAddr) -> bool {
+fn covers(rule: &GuardedPorts, instance: SocketAddr) -> bool {
     rule.ports.iter().any(|ports| ports.contains(instance.port()))
         && rule.to.iter().any(|prefix| prefix.contains(instance.ip()))
 }

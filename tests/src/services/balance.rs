@@ -92,7 +92,7 @@ fn moved(count: u16) -> f64 {
         Frontend::new("web".into(), ([10, 96, 0, 9], 80).into(), 6, &options, backends(without), Arc::default())
     };
     let whole = table(None);
-    let translator = overlay_dataplane::service::Translator::new(1000, [0; 16], std::time::Instant::now());
+    let translator = overlay_dataplane::service::NatTranslator::new(1000, [0; 16], std::time::Instant::now());
     let mut worst = 0.0_f64;
     for gone in (1..=count).step_by(usize::from(count / 10).max(1)) {
         let rest = table(Some(gone));

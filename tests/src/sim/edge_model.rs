@@ -5,7 +5,7 @@
 
 use std::net::IpAddr;
 
-use overlay_dataplane::egress::Gateway;
+use overlay_dataplane::egress::EgressGateway;
 use overlay_services::edge::AnnouncerStatus;
 use overlay_wire::edge::EdgeDefinition;
 
@@ -32,7 +32,7 @@ fn chosen(config: &HostConfig, definition: &EdgeDefinition) -> Vec<IpAddr> {
     all.filter(|(_, has)| rule.labels.iter().all(|(key, value)| has.get(key) == Some(value))).map(|it| *it.0).collect()
 }
 
-fn gateway(machine: &Machine, container: IpAddr) -> Option<Gateway> {
+fn gateway(machine: &Machine, container: IpAddr) -> Option<EgressGateway> {
     machine.snapshot.tables.egress.way_out(container, [203, 0, 113, 9].into()).map(|way| way.gateway)
 }
 
@@ -47,7 +47,7 @@ pub(super) fn check(at: usize, config: &HostConfig, machine: &Machine) -> Result
         require(gateway(machine, container).is_some(), at, || format!("lets {container} out with its own address"))?;
     }
     for (container, ways) in &machine.snapshot.tables.egress.chosen {
-        let mut here = ways.iter().filter(|way| way.gateway == Gateway::Here);
+        let mut here = ways.iter().filter(|way| way.gateway == EgressGateway::Here);
         let is_translated = here.all(|way| machine.kernel.translates(*container, way.address, &way.exit));
         require(is_translated, at, || format!("lets {container} out before its kernel translates it"))?;
     }
@@ -69,7 +69,8 @@ pub(super) fn check_agreement(hosts: &[(usize, &HostConfig, &Machine)]) -> Resul
                 machine.edge.addresses.iter().any(|it| it.address == address && it.announcer.as_ref() == Some(&name));
             require(is_shown, at, || format!("does not show {name} as the announcer of {address}"))?;
             let expected =
-                [machine.snapshot.named(&name).map_or(Gateway::Here, Gateway::Peer), Gateway::Here].map(Some);
+                [machine.snapshot.named(&name).map_or(EgressGateway::Here, EgressGateway::Peer), EgressGateway::Here]
+                    .map(Some);
             for container in chosen(config, definition) {
                 let found = [machine, there].map(|machine| gateway(machine, container));
                 require(found == expected, at, || format!("and {name} lead {container} to {found:?}"))?;

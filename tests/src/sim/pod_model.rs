@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use overlay_dataplane::Tuple;
+use overlay_dataplane::FlowTuple;
 use overlay_dataplane::policy::pod_policy::{FlowAge, PodVerdict};
 use overlay_director::NodePolicies;
 use overlay_plumbing::lease::PodClaim;
@@ -69,7 +69,7 @@ impl PodModel {
     pub(crate) fn rulings(&self, at: usize, machine: &Machine) -> Vec<(IpAddr, Option<PodVerdict>)> {
         let dst = cast::container(at, 0);
         let judge = |src| {
-            let tuple = Tuple { src, dst, protocol: 6, src_port: 40_000, dst_port: 80 };
+            let tuple = FlowTuple { src, dst, protocol: 6, src_port: 40_000, dst_port: 80 };
             Some(machine.snapshot.tables.policy.gates()?.judge(&tuple, FlowAge::New).obstacle()?.1)
         };
         self.now

@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use overlay_dataplane::End;
+use overlay_dataplane::EndClass;
 use overlay_dataplane::policy::pod_policy::{
-    FlowAge, LearnedNames, PodPolicyBuilder, PodVerdict, Policies, Population, Source,
+    DenialSource, FlowAge, LearnedNames, NetworkPolicySet, PodAddresses, PodPolicyBuilder, PodVerdict,
 };
-use overlay_dataplane::policy::{CompiledPolicy, Node, Tuple};
+use overlay_dataplane::policy::{CompiledPolicy, FlowTuple, KubernetesNode};
 use overlay_formats::objects::{NodeObject, PolicyObject};
 use overlay_tests::kubernetes::policy::generator::Generator;
 use overlay_tests::kubernetes::policy::model::{DnsAnswer, Model, Objects, Protocol, Reason, Traffic, Verdict};
@@ -114,7 +114,7 @@ struct Enforcer {
 impl Enforcer {
     fn all(objects: &Objects) -> Vec<Enforcer> {
         let tables = tables(objects);
-        let policies = Arc::new(Policies::compile(&tables));
+        let policies = Arc::new(NetworkPolicySet::compile(&tables));
         let ranges = |node: &Value| read::<Vec<Prefix>>(&node["spec"]["podCIDRs"]);
         let occupants: Vec<_> = objects.pods.iter().flat_map(occupants).collect();
         let enforcer = |node: &Value| {
@@ -126,10 +126,14 @@ impl Enforcer {
             let mut builder = PodPolicyBuilder::new(Arc::new(Answers(objects.answers.clone())));
             let [uninformed, informed] = [own.clone(), occupants.clone()].map(|occupants| {
                 let node_prefixes = objects.nodes.iter().flat_map(ranges).collect();
-                let population =
-                    Population { own_prefixes: prefixes.clone(), node_prefixes, occupants, ..Population::default() };
+                let population = PodAddresses {
+                    own_prefixes: prefixes.clone(),
+                    node_prefixes,
+                    occupants,
+                    ..PodAddresses::default()
+                };
                 CompiledPolicy::compile(&PolicySet::default(), &|_: &str| None)
-                    .with_node(Some(Node { pods: prefixes.clone(), addresses: underlay.clone() }))
+                    .with_node(Some(KubernetesNode { pods: prefixes.clone(), addresses: underlay.clone() }))
                     .with_gates(Some(Arc::new(builder.build(&policies, &population))))
             });
             let pods = own.iter().map(|(address, _)| *address).collect();
@@ -147,10 +151,10 @@ impl Enforcer {
         mix: &mut Mix,
     ) -> Result<(), String> {
         let (from, to) = (self.end(src), self.end(dst));
-        let is_here = [self.pods.contains(&src), self.pods.contains(&dst) && from != End::Host];
+        let is_here = [self.pods.contains(&src), self.pods.contains(&dst) && from != EndClass::Host];
         let gates = self.informed.gates().expect("it was given gates");
         for (&(protocol, dst_port), verdicts) in traffic.iter().zip(verdicts) {
-            let tuple = Tuple { src, dst, protocol: number(protocol, src), src_port: 40_000, dst_port };
+            let tuple = FlowTuple { src, dst, protocol: number(protocol, src), src_port: 40_000, dst_port };
             let differs = |what: String| {
                 Err(format!("{tuple} on the node of {}: {what}; the model says {verdicts:?}", self.prefixes[0]))
             };
@@ -161,7 +165,9 @@ impl Enforcer {
                 return differs(format!("{informed:?}"));
             }
             match uninformed.missing().map(|end| end.of(&tuple)) {
-                Some(awaited) if self.end(awaited) == End::Member && !self.pods.contains(&awaited) => mix.waits += 1,
+                Some(awaited) if self.end(awaited) == EndClass::Member && !self.pods.contains(&awaited) => {
+                    mix.waits += 1
+                }
                 None if uninformed.allows() == allows => {}
                 _ => return differs(format!("without the labels of other nodes' pods, {uninformed:?}")),
             }
@@ -182,15 +188,15 @@ impl Enforcer {
         Ok(())
     }
 
-    fn end(&self, address: IpAddr) -> End {
+    fn end(&self, address: IpAddr) -> EndClass {
         if self.underlay.contains(&address) || self.prefixes.iter().any(|prefix| prefix.nth(1) == Some(address)) {
-            return End::Host;
+            return EndClass::Host;
         }
         let is_on_overlay = match address {
             IpAddr::V4(v4) => v4.octets()[0] == 10,
             IpAddr::V6(v6) => v6.is_unique_local(),
         };
-        if is_on_overlay { End::Member } else { End::Outside }
+        if is_on_overlay { EndClass::Member } else { EndClass::Outside }
     }
 }
 
@@ -239,8 +245,8 @@ fn number(protocol: Protocol, address: IpAddr) -> u8 {
 }
 
 /// How many rules the policies before the deciding one have.
-fn rules_before(policies: &Policies, gate: PolicyDirection, ruling: PodVerdict) -> Option<usize> {
-    let (PodVerdict::Accepted(rule) | PodVerdict::Denied(Source::Rule(rule))) = ruling else { return None };
+fn rules_before(policies: &NetworkPolicySet, gate: PolicyDirection, ruling: PodVerdict) -> Option<usize> {
+    let (PodVerdict::Accepted(rule) | PodVerdict::Denied(DenialSource::Rule(rule))) = ruling else { return None };
     Some(policies.all()[..rule.policy as usize].iter().map(|(_, it)| it.rules(gate).map_or(0, <[_]>::len)).sum())
 }
 

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
 use overlay_dataplane::CompiledPolicy;
-use overlay_dataplane::policy::{Lookup, Query, QueryVerdict, UNNAMED};
+use overlay_dataplane::policy::{LookupVerdict, NameQuery, QueryVerdict, UNNAMED};
 use overlay_services::{
     Answered, QueryClient, Question, Transport, answer_from_other_networks, failure, question, relayed_for,
 };
@@ -77,7 +77,7 @@ impl ExternalResolver {
         let shared = internal_clients.shared();
         let (addresses, name) = (self.container_addresses(*client), question.name());
         let alias = shared.learned.alias_of(&addresses, &name);
-        let verdict = shared.snapshot.load().tables.policy.judge_query(&Query {
+        let verdict = shared.snapshot.load().tables.policy.judge_query(&NameQuery {
             addresses: &addresses,
             name: &name,
             alias: alias.as_deref(),
@@ -147,7 +147,7 @@ impl ExternalResolver {
     pub(super) fn handle_report(&self, response: &[u8], client: IpAddr) {
         let (shared, addresses) = (self.parts.internal_clients.shared(), self.container_addresses(client));
         let policy = &shared.snapshot.load().tables.policy;
-        let is_harmless = |name: &str| policy.judge_lookup(&addresses, name) < Lookup::Watched;
+        let is_harmless = |name: &str| policy.judge_lookup(&addresses, name) < LookupVerdict::Watched;
         shared.learned.handle_report(&addresses, response, is_harmless, Instant::now());
 
         // Docker answers a single label by itself, for a neighbour.
@@ -168,7 +168,7 @@ impl ExternalResolver {
         let policy = &self.parts.internal_clients.shared().snapshot.load().tables.policy;
         matches!(
             policy.judge_lookup(&self.container_addresses(client), UNNAMED),
-            Lookup::Refused(_) | Lookup::Undecided
+            LookupVerdict::Refused(_) | LookupVerdict::Undecided
         )
     }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use overlay_control::api::Problem;
 use overlay_control::{ProblemCode, first_names};
-use overlay_dataplane::{Tables, Tuple, direct};
+use overlay_dataplane::{FlowTuple, PacketTables, direct};
 use overlay_wire::packet::protocol;
 use overlay_wire::service::{Health, Probe};
 use rand_core::{OsRng, RngCore as _};
@@ -100,11 +100,11 @@ async fn save_periodically(parts: &Arc<CheckParts>, flows: &ServiceFlowFile, mut
 }
 
 /// The rule that would let this host probe one of its own containers, if the policy refuses that.
-fn missing_rule(tables: &Tables, probe: &Probe, service: &str) -> Option<String> {
+fn missing_rule(tables: &PacketTables, probe: &Probe, service: &str) -> Option<String> {
     let to = probe::target(probe)?;
     let src = tables.local.host.iter().copied().find(|own| own.is_ipv4() == to.is_ipv4())?;
     let (dst, dst_port) = (to.ip(), to.port());
-    let tuple = Tuple { src, dst, protocol: protocol::TCP, src_port: 0, dst_port };
+    let tuple = FlowTuple { src, dst, protocol: protocol::TCP, src_port: 0, dst_port };
     let ends = direct(tables, &tuple, |_| false)?;
     let is_refused = !tables.policy.decide(&tuple, ends.0, ends.1).allows();
     // A check of the host has no service.
@@ -177,7 +177,11 @@ mod tests {
                 ..LocalAddresses::default()
             };
             let policy = CompiledPolicy::compile(&policy.parse().unwrap(), &Names);
-            missing_rule(&Tables { policy, local, ..Tables::default() }, &Probe::Http(url.to_owned()), "web")
+            missing_rule(
+                &PacketTables { policy, local, ..PacketTables::default() },
+                &Probe::Http(url.to_owned()),
+                "web",
+            )
         };
         let url = "http://10.42.1.7:8080/healthz";
         let rule = refusal("default deny", url).unwrap();

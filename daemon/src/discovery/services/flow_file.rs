@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use overlay_dataplane::service::{RECENT_WORDS, RecentFlows, SavedFlow, Translator};
+use overlay_dataplane::service::{NatTranslator, RECENT_WORDS, RecentFlows, SavedFlow};
 use overlay_forwarder::mapped::MappedFile;
 use serde::{Deserialize, Serialize};
 
@@ -77,7 +77,7 @@ impl ServiceFlowFile {
     }
 
     /// Makes the table, with the flows of the last run in it.
-    pub(crate) fn restore(&self, capacity: usize, seed: [u8; 16], now: Instant) -> Translator {
+    pub(crate) fn restore(&self, capacity: usize, seed: [u8; 16], now: Instant) -> NatTranslator {
         let boot = BootTime::now().map(|clock| clock.boot).ok();
         let file = self.load(capacity).unwrap_or_else(|cause| {
             tracing::warn!(cause, "connections through virtual addresses are not restored: their file is not used");
@@ -85,10 +85,10 @@ impl ServiceFlowFile {
         });
         let (recent, unsaved) = self.map_recent().map(|memory| RecentFlows::take_over(memory)).unzip();
         let Some(file) = file.filter(|file| file.version == VERSION && Some(file.boot) == boot) else {
-            return Translator::new(capacity, seed, now).with_recent(recent);
+            return NatTranslator::new(capacity, seed, now).with_recent(recent);
         };
         // The same hash seed puts each flow where it was.
-        let translator = Translator::new(capacity, file.seed, now).with_recent(recent);
+        let translator = NatTranslator::new(capacity, file.seed, now).with_recent(recent);
         let flow = |(protocol, client, vip, backend, mask, idle_ms, expects)| SavedFlow {
             protocol,
             client,
@@ -107,8 +107,9 @@ impl ServiceFlowFile {
     }
 
     /// Makes an empty table for the flows of a predecessor that still runs. `seed` and `start` are those of its table.
-    pub(crate) fn succeed(&self, capacity: usize, seed: [u8; 16], start: Instant) -> Translator {
-        Translator::new(capacity, seed, start).with_recent(self.map_recent().map(|memory| RecentFlows::share(memory)))
+    pub(crate) fn succeed(&self, capacity: usize, seed: [u8; 16], start: Instant) -> NatTranslator {
+        NatTranslator::new(capacity, seed, start)
+            .with_recent(self.map_recent().map(|memory| RecentFlows::share(memory)))
     }
 
     fn map_recent(&self) -> Option<Arc<MappedFile>> {
@@ -129,7 +130,7 @@ impl ServiceFlowFile {
     }
 
     /// Saves the flows, unless saving is paused or both the table and the last file are empty.
-    pub(crate) fn save(&self, translator: &Translator, saving: &mut SavePacing) {
+    pub(crate) fn save(&self, translator: &NatTranslator, saving: &mut SavePacing) {
         let start = Instant::now();
         if saving.paused_until.is_some_and(|until| start < until) {
             return;
@@ -175,10 +176,10 @@ mod tests {
     use super::*;
 
     /// A state directory, and a table with one flow.
-    fn world(now: Instant) -> (tempfile::TempDir, ServiceFlowFile, Translator) {
+    fn world(now: Instant) -> (tempfile::TempDir, ServiceFlowFile, NatTranslator) {
         let place = tempfile::tempdir().expect("a directory");
         let directory = Arc::new(StateDir::open(place.path()).expect("a state directory"));
-        let translator = Translator::new(1024, [7; 16], now);
+        let translator = NatTranslator::new(1024, [7; 16], now);
         let at = |text: &str| text.parse::<SocketAddr>().expect("an address");
         let flow = SavedFlow {
             protocol: 6,

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use overlay_control::api::{Finding, FindingStatus, Problem};
 use overlay_control::{ProblemCode, first_names as list};
-use overlay_dataplane::probing::Runs;
+use overlay_dataplane::probing::RunDelivery;
 use overlay_forwarder::kernel::Release;
 use overlay_forwarder::snapshot::{PathPeer, Sending, Snapshot};
 use overlay_wire::Encapsulation;
@@ -34,7 +34,7 @@ pub(crate) fn all(packet_path: &PacketPath) -> Vec<Problem> {
         if let Some(mtu) = findings.path_mtu.filter(|mtu| mtu.saturating_sub(probed.overhead) < probed.ceiling) {
             narrow.entry(mtu).or_default().push(name);
         }
-        if probed.has_runs && findings.runs == Runs::Spoiled {
+        if probed.has_runs && findings.runs == RunDelivery::Spoiled {
             spoiled.push(name);
         }
     }
@@ -94,7 +94,8 @@ fn untested_runs(release: Release, snapshot: &Snapshot) -> Option<Finding> {
         path.probed.is_none() && path.encapsulation == Encapsulation::Wireguard && path.sending == Sending::InRuns
     };
     let at_risk: Vec<&str> = named(snapshot).filter(|(path, _)| is_at_risk(path)).map(|(_, name)| name).collect();
-    let is_proven = named(snapshot).any(|(path, _)| path.peer.probes.lock().path.findings().runs == Runs::Intact);
+    let is_proven =
+        named(snapshot).any(|(path, _)| path.peer.probes.lock().path.findings().runs == RunDelivery::Intact);
     (release.spoils_runs() && !at_risk.is_empty() && !is_proven).then(|| Finding {
         check: "offload".to_owned(),
         status: FindingStatus::Bad,

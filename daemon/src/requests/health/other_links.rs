@@ -2,7 +2,7 @@
 
 use overlay_control::api::Problem;
 use overlay_control::{ProblemCode, first_names};
-use overlay_dataplane::policy::Lookup;
+use overlay_dataplane::policy::LookupVerdict;
 use overlay_forwarder::snapshot::Snapshot;
 use overlay_plumbing::attachment::LocalAttachments;
 use overlay_plumbing::lease::{Lease, LeaseState};
@@ -12,7 +12,7 @@ use overlay_plumbing::other_links;
 pub(super) fn problem(snapshot: &Snapshot, mut leases: Vec<Lease>, attachments: &LocalAttachments) -> Option<Problem> {
     let policy = Some(&snapshot.tables.policy).filter(|policy| policy.has_domain_rules())?;
     leases.retain(|lease| lease.state != LeaseState::Cooling);
-    let is_confined = |lease: &Lease| matches!(policy.judge_lookup(&lease.addresses, ""), Lookup::Refused(_));
+    let is_confined = |lease: &Lease| matches!(policy.judge_lookup(&lease.addresses, ""), LookupVerdict::Refused(_));
     let found = other_links::find(&leases, is_confined).ok()?;
 
     let name = |lease: &Lease| {

@@ -15,7 +15,7 @@ use overlay_control::api::{
 };
 use overlay_control::frame::PROTOCOL_VERSION;
 use overlay_control::problem_codes::ProblemScope;
-use overlay_dataplane::Counters;
+use overlay_dataplane::EngineCounters;
 use overlay_definitions::{older, trial};
 use overlay_director::PeerTable;
 use overlay_forwarder::device::Offload;
@@ -350,7 +350,7 @@ impl StatusReport {
         all.chain(fallbacks::all(&self.packet_path)).partition(|problem| !is_fallback(problem))
     }
 
-    fn drops(&self, counters: &Counters) -> BTreeMap<String, u64> {
+    fn drops(&self, counters: &EngineCounters) -> BTreeMap<String, u64> {
         let filter = counters.drops().map(|(reason, count)| (reason.name().to_owned(), count));
         let path = self.packet_path.shared.counters.all().map(|(reason, count)| (reason.name().to_owned(), count));
         filter.chain(path).filter(|(_, count)| *count > 0).collect()

@@ -6,7 +6,9 @@ use std::time::SystemTime;
 
 use overlay_control::api::{DryRunEffect, DryRunFlow, DryRunRequest, DryRunResult, Response};
 use overlay_control::{ApiError, Code};
-use overlay_dataplane::history::{Effect, Finding, Recollection, WINDOW, describe_traffic, try_policies};
+use overlay_dataplane::history::{
+    ChangeEffect, DryRunFinding, HistorySnapshot, WINDOW, describe_traffic, try_policies,
+};
 use overlay_wire::kubernetes::policy::PolicyTables;
 
 use crate::kubernetes::{HistoryTask, KubernetesState};
@@ -39,8 +41,8 @@ pub(crate) async fn run(
     tokio::task::spawn_blocking(work).await.map_err(|error| internal("the policies could not be tried", error))
 }
 
-fn judge(tables: &PolicyTables, request: DryRunRequest, recollection: Recollection) -> DryRunResult {
-    let Recollection { watched, flows, missed } = recollection;
+fn judge(tables: &PolicyTables, request: DryRunRequest, recollection: HistorySnapshot) -> DryRunResult {
+    let HistorySnapshot { watched, flows, missed } = recollection;
     let dry_run = try_policies(tables, request.policies, request.nodes, flows);
     let (mut listed, mut not_listed) = (BTreeMap::<_, DryRunFlow>::new(), 0);
     for finding in dry_run.findings {
@@ -69,11 +71,11 @@ fn judge(tables: &PolicyTables, request: DryRunRequest, recollection: Recollecti
     }
 }
 
-fn tried_flow(Finding { flow, effect, why }: Finding) -> DryRunFlow {
+fn tried_flow(DryRunFinding { flow, effect, why }: DryRunFinding) -> DryRunFlow {
     DryRunFlow {
         effect: match effect {
-            Effect::Forbidden => DryRunEffect::Forbidden,
-            Effect::Allowed => DryRunEffect::Allowed,
+            ChangeEffect::Forbidden => DryRunEffect::Forbidden,
+            ChangeEffect::Allowed => DryRunEffect::Allowed,
         },
         from: flow.from.to_string(),
         to: flow.to.to_string(),

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use overlay_control::api::{ContainerEnds, ContainerMatch, EndpointInfo, KubernetesNames, short_id};
-use overlay_dataplane::Tuple;
+use overlay_dataplane::FlowTuple;
 use overlay_plumbing::lease::Lease;
 use overlay_plumbing::{PlumbingError, PlumbingHandle};
 use overlay_services::Zone;
@@ -94,7 +94,7 @@ impl ContainerLookup {
 
 impl ContainerIndex {
     /// Names the ends of a packet or a flow, except for those that are pods.
-    pub(crate) fn ends(&self, tuple: &Tuple, pods: &KubernetesNames) -> ContainerEnds {
+    pub(crate) fn ends(&self, tuple: &FlowTuple, pods: &KubernetesNames) -> ContainerEnds {
         let name = |address: IpAddr, is_pod: bool| {
             let own = self.names.get(&address).map(String::as_str);
             own.or_else(|| self.zone.container_at(address)).filter(|_| !is_pod).map(str::to_owned)

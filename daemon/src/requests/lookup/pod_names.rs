@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use overlay_control::api::KubernetesNames;
 use overlay_control::{ApiError, Code};
-use overlay_dataplane::Tuple;
+use overlay_dataplane::FlowTuple;
 use overlay_dataplane::service::{Backend, Frontend, ServiceTable};
 use overlay_forwarder::shared::Shared;
 use overlay_routing::address_labels::Identities;
@@ -206,7 +206,7 @@ impl NameIndex {
     }
 
     /// The names of a packet's or a flow's ends.
-    pub(crate) fn names(&self, tuple: &Tuple) -> KubernetesNames {
+    pub(crate) fn names(&self, tuple: &FlowTuple) -> KubernetesNames {
         let served = |address, port| self.ports.get(&(SocketAddr::new(address, port), tuple.protocol));
         let (source, destination) = (served(tuple.src, tuple.src_port), served(tuple.dst, tuple.dst_port));
         // A hostNetwork pod shares its node's address, so only its port identifies it.
@@ -224,7 +224,7 @@ impl NameIndex {
     }
 
     /// The Service that the client of a flow called, if the client is on this node.
-    fn called(&self, tuple: &Tuple) -> Option<&str> {
+    fn called(&self, tuple: &FlowTuple) -> Option<&str> {
         let (client, backend) =
             (SocketAddr::new(tuple.src, tuple.src_port), SocketAddr::new(tuple.dst, tuple.dst_port));
         self.ports.get(&(backend, tuple.protocol))?;
@@ -336,7 +336,8 @@ pub(crate) mod tests {
         let index = directory().index();
         let names = |from: &str, to: &str| {
             let (from, to): (SocketAddr, SocketAddr) = (from.parse().unwrap(), to.parse().unwrap());
-            let tuple = Tuple { src: from.ip(), dst: to.ip(), protocol: 6, src_port: from.port(), dst_port: to.port() };
+            let tuple =
+                FlowTuple { src: from.ip(), dst: to.ip(), protocol: 6, src_port: from.port(), dst_port: to.port() };
             let KubernetesNames { source_pod, destination_pod, service } = index.names(&tuple);
             [source_pod, destination_pod, service].map(Option::unwrap_or_default)
         };

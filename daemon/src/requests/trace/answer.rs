@@ -4,7 +4,7 @@
 //! same name. An older release shows them one below the other.
 
 use overlay_control::api::{TraceOutcome, TraceStep};
-use overlay_dataplane::Stage;
+use overlay_dataplane::PacketStage;
 use overlay_wire::gossip;
 use overlay_wire::gossip::trace::{MAX_STEP_TEXT, MAX_STEPS};
 
@@ -13,7 +13,7 @@ const MAX_CHUNKS: usize = 5;
 
 /// Encodes steps as a gossip answer.
 pub(super) fn emit(path: &[TraceStep]) -> gossip::TraceAnswer {
-    let filter = Stage::Policy.to_string();
+    let filter = PacketStage::Policy.to_string();
     let mut steps = Vec::new();
     for step in path {
         let chunks = if step.step == filter { chunks(&step.text) } else { vec![step.text.as_str()] };
@@ -89,7 +89,7 @@ mod tests {
 
     fn told(text: &str) -> Vec<TraceStep> {
         let mut path = ["addresses", "owner", "route", "nat"].map(|name| step(name, TraceOutcome::Pass, "x")).to_vec();
-        path.push(step(&Stage::Policy.to_string(), TraceOutcome::Denied, text));
+        path.push(step(&PacketStage::Policy.to_string(), TraceOutcome::Denied, text));
         let answer = emit(&path);
         assert!(answer.steps.len() <= MAX_STEPS && answer.steps.iter().all(|step| step.text.len() <= MAX_STEP_TEXT));
         parse("b", answer)

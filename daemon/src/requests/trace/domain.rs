@@ -10,8 +10,10 @@ use std::time::{Duration, Instant};
 use overlay_control::api::{DomainTest, Response, Trace, TraceOutcome, TraceRequest, TraceStep};
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::learned::{LearnedAddress, LearnedTable, LocalPod, addresses_in};
-use overlay_dataplane::policy::{Query, QueryVerdict};
-use overlay_dataplane::{DecidedBy, DefaultReason, DropReason, Outcome, Stage, Step, Tables, Tuple, explain};
+use overlay_dataplane::policy::{NameQuery, QueryVerdict};
+use overlay_dataplane::{
+    DecidedBy, DefaultReason, DropReason, FlowTuple, PacketStage, PacketTables, PathStep, StepOutcome, explain,
+};
 use overlay_wire::packet::protocol::{ICMP, ICMPV6, has_ports};
 use overlay_wire::policy::{Protocol, domain};
 
@@ -28,10 +30,10 @@ const ASSUMED_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1);
 pub(crate) struct DomainPath {
     /// The outcome of the query, as text.
     pub(crate) query: String,
-    pub(crate) tuple: Tuple,
+    pub(crate) tuple: FlowTuple,
     /// The last one decides. If the query is refused, there is only one.
-    pub(crate) steps: Vec<Step>,
-    pub(crate) tables: Tables,
+    pub(crate) steps: Vec<PathStep>,
+    pub(crate) tables: PacketTables,
     is_answered: bool,
 }
 
@@ -62,7 +64,7 @@ impl PacketTracer {
         let of_filter = steps
             .into_iter()
             .filter(|_| is_answered)
-            .map(|it| step(&it.stage.to_string(), it.detail, it.outcome == Outcome::Pass));
+            .map(|it| step(&it.stage.to_string(), it.detail, it.outcome == StepOutcome::Pass));
         let steps = Vec::from_iter([step("dns", query, is_answered)].into_iter().chain(of_filter));
 
         let outcome = steps.last().map_or(TraceOutcome::Pass, |step| step.outcome);
@@ -99,7 +101,7 @@ impl PacketTracer {
         let alias = shared.learned.alias_of(&addresses, &name);
         let is_of_cluster = lookups.is_of_cluster(&name);
         let query =
-            Query { addresses: &addresses, name: &name, alias: alias.as_deref(), is_of_cluster, has_engine: false };
+            NameQuery { addresses: &addresses, name: &name, alias: alias.as_deref(), is_of_cluster, has_engine: false };
         let is_echo = matches!(test.protocol, ICMP | ICMPV6);
         let protocol = if !is_echo {
             test.protocol
@@ -109,7 +111,7 @@ impl PacketTracer {
             ICMPV6
         };
         let assumed = if source.is_ipv4() { IpAddr::from(ASSUMED_V4) } else { ASSUMED_V6.into() };
-        let mut tuple = Tuple { src: source, dst: assumed, protocol, src_port: 0, dst_port: test.port };
+        let mut tuple = FlowTuple { src: source, dst: assumed, protocol, src_port: 0, dst_port: test.port };
 
         let refusal = match tables.policy.judge_query(&query) {
             QueryVerdict::Refuse(place) => Some((refusal_text(&tables.policy, place), place)),
@@ -119,9 +121,9 @@ impl PacketTracer {
         if let Some((why, place)) = refusal {
             let query = format!("DNS gives no answer for {name}; {why}");
             let decided_by = Some(place.map_or(DecidedBy::Default(DefaultReason::Deny), DecidedBy::Rule));
-            let step = Step {
-                stage: Stage::Policy,
-                outcome: Outcome::Drop(DropReason::PolicyDeny),
+            let step = PathStep {
+                stage: PacketStage::Policy,
+                outcome: StepOutcome::Drop(DropReason::PolicyDeny),
                 detail: query.clone(),
                 decided_by,
             };

@@ -3,9 +3,9 @@
 use std::net::IpAddr;
 
 use overlay_control::api::{EdgeAddress, LocalEdgeRole, TraceOutcome, TraceStep};
-use overlay_dataplane::egress::Gateway;
-use overlay_dataplane::service::Clients;
-use overlay_dataplane::{Route, Tables};
+use overlay_dataplane::egress::EgressGateway;
+use overlay_dataplane::service::FrontendClients;
+use overlay_dataplane::{OwnerLocation, PacketTables};
 use overlay_forwarder::peers::PeerKind;
 use overlay_wire::HostId;
 use overlay_wire::edge::Purpose;
@@ -82,7 +82,8 @@ impl PacketTracer {
         let backend = frontend.and_then(|it| it.backends().iter().find(|backend| takes_connections(backend)));
         arrival.steps.push(match (frontend, backend) {
             (Some(frontend), Some(backend)) => {
-                let mask = table.gateway_address(packet.src).filter(|_| frontend.clients == Clients::OutsideMasked);
+                let mask =
+                    table.gateway_address(packet.src).filter(|_| frontend.clients == FrontendClients::OutsideMasked);
                 let (src, dst) = (mask.unwrap_or(packet.src), backend.address);
                 arrival.translated = Some(TracedPacket { src, dst: dst.ip(), dst_port: dst.port(), ..*packet });
                 let text = format!("{name} leads to an instance such as {} at {dst}, which sees {src}", backend.id);
@@ -105,13 +106,13 @@ impl PacketTracer {
         let snapshot = self.packet_path.shared.snapshot.load();
         let egress =
             snapshot.tables.egress.way_out(packet.src, packet.dst).filter(|_| snapshot.tables.is_outside(packet.dst));
-        let Gateway::Peer(index) = egress?.gateway else { return None };
+        let EgressGateway::Peer(index) = egress?.gateway else { return None };
         let peer = self.peer_table.all_peers().into_iter().find(|peer| peer.index == index)?;
         if let PeerKind::Member(host) = peer.kind { Some(host) } else { None }
     }
 
     /// Advice for a container that has no egress gateway.
-    pub(super) fn gateway_advice(&self, tables: &Tables, src: IpAddr, dst: IpAddr) -> Option<String> {
+    pub(super) fn gateway_advice(&self, tables: &PacketTables, src: IpAddr, dst: IpAddr) -> Option<String> {
         let egress = tables.egress.way_out(src, dst)?;
         let report = self.edge.report.load();
         let found = report.addresses.iter().find(|it| it.address == egress.address);
@@ -121,9 +122,13 @@ impl PacketTracer {
 }
 
 /// Describes the egress rule that applies to a packet, and names the peer that it goes to.
-pub(super) fn describe_egress(tables: &Tables, src: IpAddr, dst: IpAddr) -> Option<(String, Option<String>)> {
+pub(super) fn describe_egress(tables: &PacketTables, src: IpAddr, dst: IpAddr) -> Option<(String, Option<String>)> {
     let egress = tables.egress.way_out(src, dst).filter(|_| tables.is_outside(dst))?;
-    let peer = if let Gateway::Peer(peer) = egress.gateway { Some(tables.peer_name(Route::Peer(peer))) } else { None };
+    let peer = if let EgressGateway::Peer(peer) = egress.gateway {
+        Some(tables.peer_name(OwnerLocation::Peer(peer)))
+    } else {
+        None
+    };
     let through = peer.as_deref().unwrap_or("this host");
     Some((format!("rule {}: it leaves through {through} with the source {}", egress.rule, egress.address), peer))
 }

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use overlay_control::api::{TraceOutcome, TraceStep};
-use overlay_dataplane::{DecidedBy, End};
+use overlay_dataplane::{DecidedBy, EndClass};
 use overlay_forwarder::underlay::route::route_to;
 use overlay_plumbing::lease::Lease;
 use overlay_wire::gossip::TracedPacket;
@@ -164,7 +164,7 @@ impl PacketTracer {
         // No default closes a published port to the host itself.
         let translated = TracedPacket { src, dst: target.ip(), dst_port: target.port(), ..*packet };
         let tuple = tuple_of(&translated);
-        let decision = tables.policy.decide(&tuple, End::Host, End::Member);
+        let decision = tables.policy.decide(&tuple, EndClass::Host, EndClass::Member);
         let is_exempt = sender == SenderKind::Host
             && is_local
             && !decision.allows()

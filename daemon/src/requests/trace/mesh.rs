@@ -7,9 +7,9 @@
 use std::ops::RangeInclusive;
 
 use overlay_control::api::{MESH_STEP, REQUESTS_STEP, TraceOutcome, TraceStep};
-use overlay_dataplane::policy::Inspection;
-use overlay_dataplane::service::{Clients, MeshTable};
-use overlay_dataplane::{DropReason, Tables, Tuple};
+use overlay_dataplane::policy::RequestInspection;
+use overlay_dataplane::service::{FrontendClients, MeshTable};
+use overlay_dataplane::{DropReason, FlowTuple, PacketTables};
 use overlay_routing::ownership::Owner;
 use overlay_wire::gossip::trace::{MAX_STEP_TEXT, MAX_STEPS};
 use overlay_wire::gossip::{self, TracedPacket};
@@ -28,7 +28,8 @@ impl PacketTracer {
     pub(super) fn mesh_step(&self, packet: &TracedPacket) -> Option<TraceStep> {
         let (table, vip) = (self.packet_path.shared.services.load(), (packet.dst, packet.dst_port).into());
         let mesh = table.mesh().filter(|mesh| packet.protocol == protocol::TCP && mesh.takes(packet.src, vip))?;
-        let frontend = table.find_for(packet.src, vip, packet.protocol).filter(|it| it.clients == Clients::Inside)?;
+        let frontend =
+            table.find_for(packet.src, vip, packet.protocol).filter(|it| it.clients == FrontendClients::Inside)?;
         let start = format!("{} is in the mesh", frontend.service);
         Some(match (self.owner(packet.src), mesh.proxy_for(packet.src)) {
             (None, _)
@@ -53,9 +54,9 @@ impl PacketTracer {
     }
 
     /// The step of a connection to a container of this host whose requests have to be checked.
-    pub(super) fn requests_step(&self, tuple: &Tuple, tables: &Tables) -> Option<TraceStep> {
+    pub(super) fn requests_step(&self, tuple: &FlowTuple, tables: &PacketTables) -> Option<TraceStep> {
         let inspection = tables.inspection(tuple);
-        if inspection == Inspection::None || !tables.is_own_container(tuple.dst) {
+        if inspection == RequestInspection::None || !tables.is_own_container(tuple.dst) {
             return None;
         }
         let table = self.packet_path.shared.services.load();
@@ -63,7 +64,7 @@ impl PacketTracer {
         // The texts must fit in 112 characters, in case another host asked.
         let text = match (mesh.and_then(|mesh| mesh.proxy_for(tuple.src)), inspection) {
             (Some(_), _) => format!("{start}: the connection passes this host's proxy, which checks each"),
-            (None, Inspection::Enforced) => return Some(self.down(REQUESTS_STEP, start, mesh)),
+            (None, RequestInspection::Enforced) => return Some(self.down(REQUESTS_STEP, start, mesh)),
             (None, _) => {
                 "rules on audit are about its requests; the proxy does not run, so they pass unchecked".to_owned()
             }
@@ -79,7 +80,7 @@ impl PacketTracer {
         let Some(at) = steps.iter().position(|step| step.step == REQUESTS_STEP) else { return };
         if blocks.any(|block| block.contains(packet.src) && block.contains(packet.dst))
             && snapshot.tables.is_own_container(packet.src)
-            && snapshot.tables.inspection(&tuple_of(packet)) == Inspection::Enforced
+            && snapshot.tables.inspection(&tuple_of(packet)) == RequestInspection::Enforced
         {
             let text =
                 "rules are about its requests, and a neighbour on its bridge would not pass the proxy".to_owned();
@@ -129,8 +130,8 @@ impl PacketTracer {
     }
 }
 
-pub(super) fn tuple_of(&TracedPacket { src, dst, protocol, src_port, dst_port, .. }: &TracedPacket) -> Tuple {
-    Tuple { src, dst, protocol, src_port, dst_port }
+pub(super) fn tuple_of(&TracedPacket { src, dst, protocol, src_port, dst_port, .. }: &TracedPacket) -> FlowTuple {
+    FlowTuple { src, dst, protocol, src_port, dst_port }
 }
 
 /// One page of checks. It has no steps beyond their end.
@@ -168,7 +169,7 @@ mod tests {
     #[test]
     fn no_traced_packet_has_the_size_of_a_page() {
         let address = [10, 42, 0, 4].into();
-        let bare = Tuple { src: address, dst: address, protocol: 47, src_port: 0, dst_port: 0 };
+        let bare = FlowTuple { src: address, dst: address, protocol: 47, src_port: 0, dst_port: 0 };
         assert!(smallest(&bare) > *PAGES.end());
     }
 }

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use overlay_control::api::{Problem, TraceOutcome, TraceStep};
-use overlay_dataplane::{Tables, Tuple};
+use overlay_dataplane::{FlowTuple, PacketTables};
 use overlay_wire::gossip::TracedPacket;
 
 use super::PacketTracer;
@@ -30,7 +30,7 @@ impl PacketTracer {
     }
 
     /// The step of a packet that another firewall drops: in a device's tunnel, or between a container and the TUN.
-    pub(super) fn firewall_step(&self, tuple: &Tuple, tables: &Tables) -> Option<TraceStep> {
+    pub(super) fn firewall_step(&self, tuple: &FlowTuple, tables: &PacketTables) -> Option<TraceStep> {
         let blocked = self.firewalls.latest.load();
         if let Some(closure) = blocked.underlay.as_ref().filter(|_| tables.policy.device_name(tuple.src).is_some())
             && tables.spoke(tuple.src).is_some()

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use overlay_control::api::{TraceOutcome, TraceStep};
 use overlay_dataplane::trace::describe_policy;
-use overlay_dataplane::{Decision, Tuple};
+use overlay_dataplane::{FilterDecision, FlowTuple};
 use overlay_plumbing::ports::table::NAMES_PORT;
 
 use super::PacketTracer;
@@ -14,7 +14,7 @@ use crate::requests::policy::OwnPortOutcome;
 
 impl PacketTracer {
     /// `None` for any other packet, and for those of the host itself and of its peers, which the kernel does not mask.
-    pub(crate) async fn at_own_port(&self, called: &Tuple) -> Option<OwnPortOutcome> {
+    pub(crate) async fn at_own_port(&self, called: &FlowTuple) -> Option<OwnPortOutcome> {
         let sender = self.sender(called.src);
         if matches!(sender, SenderKind::Host | SenderKind::Peer | SenderKind::Spoke) || !self.is_own(called.dst) {
             return None;
@@ -39,13 +39,13 @@ impl PacketTracer {
         };
         let refusal = if src == called.src { None } else { self.sender_refusal(*called, target, is_near).await };
         Some(refusal.map_or(
-            OwnPortOutcome::Redirected(Tuple { src, dst: target.ip(), dst_port: target.port(), ..*called }),
+            OwnPortOutcome::Redirected(FlowTuple { src, dst: target.ip(), dst_port: target.port(), ..*called }),
             OwnPortOutcome::Refused,
         ))
     }
 
     /// Network policies still apply to the queries of pods.
-    async fn at_own_server(&self, called: Tuple) -> Option<OwnPortOutcome> {
+    async fn at_own_server(&self, called: FlowTuple) -> Option<OwnPortOutcome> {
         let is_pod = self.directory().pod_at(called.src).is_some();
         let outcome = self.plumbing.read(move |plumber| {
             let asked = (called.dst, called.dst_port, called.protocol);
@@ -62,7 +62,7 @@ impl PacketTracer {
         outcome.await.ok()?.filter(|outcome| !is_pod || matches!(outcome, OwnPortOutcome::Refused(_)))
     }
 
-    async fn sender_refusal(&self, called: Tuple, target: SocketAddr, is_near: bool) -> Option<Decision> {
+    async fn sender_refusal(&self, called: FlowTuple, target: SocketAddr, is_near: bool) -> Option<FilterDecision> {
         let refusal = self.plumbing.read(move |plumber| {
             let policy = plumber.host_policy();
             if is_near { policy.near_senders() } else { policy.far_senders() }.refusal(&called, target)
@@ -70,13 +70,13 @@ impl PacketTracer {
         refusal.await.ok()?
     }
 
-    async fn is_on_inner_bridge(&self, called: &Tuple) -> bool {
+    async fn is_on_inner_bridge(&self, called: &FlowTuple) -> bool {
         let links = outgoing_interfaces(&[called.src], self.settings.config.load().plumbing.mark_socket);
         let is_bridge = self.plumbing.read(move |plumber| links.iter().any(|link| plumber.masks_callers_on(link)));
         is_bridge.await.unwrap_or_default()
     }
 
-    pub(super) async fn published_target(&self, called: &Tuple) -> Option<SocketAddr> {
+    pub(super) async fn published_target(&self, called: &FlowTuple) -> Option<SocketAddr> {
         let ports = self.plumbing.read(|plumber| plumber.published()).await.ok()?;
         let mut alike = ports
             .into_iter()
@@ -88,7 +88,7 @@ impl PacketTracer {
     }
 
     /// The step at which a rule refuses the real sender.
-    pub(super) fn refusal_step(&self, called: &Tuple, refusal: Decision) -> TraceStep {
+    pub(super) fn refusal_step(&self, called: &FlowTuple, refusal: FilterDecision) -> TraceStep {
         let tables = &self.packet_path.shared.snapshot.load().tables;
         let step = self.own_step("policy", TraceOutcome::Denied, describe_policy(tables, called, refusal.by));
         TraceStep { permit: Some("a rule that allows this sender, in front of any that refuses it".to_owned()), ..step }

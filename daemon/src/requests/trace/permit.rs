@@ -1,6 +1,8 @@
 //! The advice beside a step that stops a packet.
 
-use overlay_dataplane::{DecidedBy, DefaultReason, DropReason, FlowEnd, Outcome, Route, Stage, Tables};
+use overlay_dataplane::{
+    DecidedBy, DefaultReason, DropReason, FlowEnd, OwnerLocation, PacketStage, PacketTables, StepOutcome,
+};
 use overlay_wire::gossip;
 use overlay_wire::policy::Protocol;
 
@@ -10,10 +12,10 @@ impl PacketTracer {
     /// The change that would permit the packet.
     pub(super) fn permit(
         &self,
-        tables: &Tables,
+        tables: &PacketTables,
         packet: &gossip::TracedPacket,
-        stage: Stage,
-        outcome: Outcome,
+        stage: PacketStage,
+        outcome: StepOutcome,
         by: Option<DecidedBy>,
         part: PathPart,
     ) -> Option<String> {
@@ -23,7 +25,7 @@ impl PacketTracer {
         }
         let gossip::TracedPacket { src, dst, protocol, dst_port, .. } = *packet;
         Some(match (stage, reason) {
-            (Stage::Policy, _) => {
+            (PacketStage::Policy, _) => {
                 let kind = Protocol::Number(protocol);
                 let service = if kind.has_ports() { format!("{kind}/{dst_port}") } else { kind.to_string() };
                 let rule = format!(
@@ -75,7 +77,7 @@ impl PacketTracer {
             },
             (_, DropReason::Transit) => format!("{dst} has to belong to this host: `overlayctl route why {dst}`"),
             (_, DropReason::TooBig) => match tables.owner(dst) {
-                Some(Route::Peer(peer)) => {
+                Some(OwnerLocation::Peer(peer)) => {
                     let mtu = tables.peer(peer).map_or(0, |peer| peer.inner_mtu.get());
                     format!("packets of at most {mtu} bytes, or fragmentation; docs/guide/troubleshooting.md")
                 }
@@ -87,7 +89,7 @@ impl PacketTracer {
             (_, DropReason::ConntrackFull | DropReason::SourceShare) => {
                 "fewer flows, or a larger limits.conntrack_entries".to_owned()
             }
-            (Stage::Flow, _) => "a flow that begins with its first packet; `overlayctl flow list`".to_owned(),
+            (PacketStage::Flow, _) => "a flow that begins with its first packet; `overlayctl flow list`".to_owned(),
             _ => return None,
         })
     }

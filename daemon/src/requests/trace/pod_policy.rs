@@ -5,8 +5,8 @@
 use std::net::IpAddr;
 
 use overlay_control::api::{TraceOutcome, TraceStep};
-use overlay_dataplane::policy::pod_policy::{CompiledPodPolicy, Counterpart, Flow, FlowAge, PodVerdict, Source};
-use overlay_dataplane::{Route, Tables, Tuple};
+use overlay_dataplane::policy::pod_policy::{CompiledPodPolicy, DenialSource, FlowAge, OtherEnd, PodFlow, PodVerdict};
+use overlay_dataplane::{FlowTuple, OwnerLocation, PacketTables};
 use overlay_wire::Prefix;
 use overlay_wire::gossip::TracedPacket;
 use overlay_wire::kubernetes::policy::{Pod, PolicyDirection, PolicyProtocol, Tier};
@@ -30,11 +30,11 @@ pub(super) fn opening(
     let (own, other) = if direction == PolicyDirection::Egress { (src, dst) } else { (dst, src) };
     let (pod, policies) = (pod_policy.pod(own)?, pod_policy.policies());
     let counterpart = match pod_policy.class(other) {
-        Some(class) => Counterpart::Pod(class),
-        None if pod_policy.awaits_occupant(other) => Counterpart::Unknown,
-        None => Counterpart::Address,
+        Some(class) => OtherEnd::Pod(class),
+        None if pod_policy.awaits_occupant(other) => OtherEnd::Unknown,
+        None => OtherEnd::Address,
     };
-    let flow = Flow { tuple: &Tuple { src, dst, protocol, src_port, dst_port }, age: FlowAge::New, names: None };
+    let flow = PodFlow { tuple: &FlowTuple { src, dst, protocol, src_port, dst_port }, age: FlowAge::New, names: None };
     let PodVerdict::Denied(source) = policies.judge(direction, pod_policy.class(own)?, counterpart, &flow) else {
         return None;
     };
@@ -48,7 +48,7 @@ pub(super) fn opening(
             packet
         )
     );
-    let Source::Rule(rule) = source else { return Some(policy) };
+    let DenialSource::Rule(rule) = source else { return Some(policy) };
     let text = policies.rule_words(direction, rule);
     Some(match policies.policy(rule.policy)?.1.tier {
         Tier::Admin(_) => format!("an Accept or Pass rule ahead of {text}; no NetworkPolicy overrides the Admin tier"),
@@ -68,14 +68,14 @@ pub(super) fn advise_on_remote(step: &mut TraceStep, pod_policy: &CompiledPodPol
 }
 
 /// Says where the labels of a pod have to come from.
-pub(super) fn labels_advice(tables: &Tables, address: IpAddr) -> String {
+pub(super) fn labels_advice(tables: &PacketTables, address: IpAddr) -> String {
     match tables.owner(address) {
-        Some(route @ Route::Peer(_)) => format!(
+        Some(route @ OwnerLocation::Peer(_)) => format!(
             "the labels of {address}, which {} tells if a pod has that address, it is reachable and its release enforces \
              network policies; `overlayctl status` there shows what it lacks",
             tables.peer_name(route)
         ),
-        Some(Route::Local) | None => format!(
+        Some(OwnerLocation::Local) | None => format!(
             "the labels of {address} and of its namespace, which this node's agent gets from the API server; \
              `overlayctl status` shows what it lacks"
         ),
@@ -108,7 +108,7 @@ fn pod_text(other: &Pod, own: &Pod) -> String {
 mod tests {
     use std::sync::Arc;
 
-    use overlay_dataplane::policy::pod_policy::{PodPolicyBuilder, Policies, Population};
+    use overlay_dataplane::policy::pod_policy::{NetworkPolicySet, PodAddresses, PodPolicyBuilder};
     use overlay_wire::kubernetes::policy::{PolicyTables, Workload};
 
     use super::*;
@@ -128,13 +128,13 @@ mod tests {
             let labels = [("app", name), ("pod-template-hash", "5d")].map(|(k, v)| (k.to_owned(), v.to_owned())).into();
             Workload::Pod(Arc::new(Pod { namespace: namespace.into(), name: name.into(), labels, ports: Vec::new() }))
         };
-        let population = Population {
+        let population = PodAddresses {
             own_prefixes: vec!["10.42.1.0/24".parse().unwrap()],
             node_prefixes: vec!["10.42.2.0/24".parse().unwrap()],
             occupants: vec![(WEB.into(), pod("shop", "web")), (DB.into(), pod("bank", "db"))],
             awaited: Vec::new(),
         };
-        PodPolicyBuilder::default().build(&Arc::new(Policies::compile(&tables)), &population)
+        PodPolicyBuilder::default().build(&Arc::new(NetworkPolicySet::compile(&tables)), &population)
     }
 
     fn packet(src: [u8; 4], protocol: u8) -> TracedPacket {

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use overlay_dataplane::{Route, Tables};
+use overlay_dataplane::{OwnerLocation, PacketTables};
 use overlay_wire::policy::{Rule, Selector};
 
 use super::PacketTracer;
@@ -12,14 +12,14 @@ const USUAL_KEYS: [&str; 5] = ["proxy", "role", "app", "service", "tier"];
 
 impl PacketTracer {
     /// The selector for one end of a flow between these two.
-    pub(super) fn selector(&self, tables: &Tables, end: IpAddr, other: IpAddr) -> String {
+    pub(super) fn selector(&self, tables: &PacketTables, end: IpAddr, other: IpAddr) -> String {
         if let Some(name) = tables.policy.device_name(end) {
             return format!("device:{name}");
         }
 
         let view = self.gossip_view.view.load();
-        let next_hop = |address| tables.spoke(address).map(Route::Peer).or(tables.owner(address));
-        let is_plain = |address| matches!(next_hop(address), Some(Route::Peer(peer)) if tables.peer(peer).is_none_or(|peer| !peer.authenticated));
+        let next_hop = |address| tables.spoke(address).map(OwnerLocation::Peer).or(tables.owner(address));
+        let is_plain = |address| matches!(next_hop(address), Some(OwnerLocation::Peer(peer)) if tables.peer(peer).is_none_or(|peer| !peer.authenticated));
         // Labels do not count over GRE or IPIP, and those of a pod say nothing without its namespace.
         let labels_count = !is_plain(end) && !is_plain(other) && self.directory().pod_at(end).is_none();
         let label = view.identities.labels(end).filter(|_| labels_count).and_then(|labels| {

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use overlay_dataplane::Route;
+use overlay_dataplane::OwnerLocation;
 
 use super::PacketTracer;
 
@@ -28,12 +28,16 @@ impl PacketTracer {
         let tables = &self.packet_path.shared.snapshot.load().tables;
         match tables.owner(source) {
             _ if self.is_own(source) => SenderKind::Host,
-            Some(Route::Local) if tables.spoke(source).is_some() || tables.policy.device_name(source).is_some() => {
+            Some(OwnerLocation::Local)
+                if tables.spoke(source).is_some() || tables.policy.device_name(source).is_some() =>
+            {
                 SenderKind::Spoke
             }
-            Some(Route::Local) if tables.local.prefixes.iter().any(|own| own.contains(source)) => SenderKind::Container,
-            Some(Route::Local) => SenderKind::Behind,
-            Some(Route::Peer(_)) => SenderKind::Peer,
+            Some(OwnerLocation::Local) if tables.local.prefixes.iter().any(|own| own.contains(source)) => {
+                SenderKind::Container
+            }
+            Some(OwnerLocation::Local) => SenderKind::Behind,
+            Some(OwnerLocation::Peer(_)) => SenderKind::Peer,
             None if tables.is_outside(source) => SenderKind::Outside,
             None => SenderKind::Peer,
         }

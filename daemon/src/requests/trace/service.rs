@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use overlay_control::api::{BalancerCandidate, TraceOutcome, TraceStep};
 use overlay_control::{ApiError, Code};
-use overlay_dataplane::service::{Backend, Clients, Frontend, NatContext};
+use overlay_dataplane::service::{Backend, Frontend, FrontendClients, NatContext};
 use overlay_plumbing::tables::external_ports::Destination;
 use overlay_routing::ownership::Owner;
 use overlay_wire::gossip::TracedPacket;
@@ -109,7 +109,7 @@ impl PacketTracer {
         if !frontend.admits(packet.src) {
             return Some((self.outside_source_ranges(packet.src), None));
         }
-        if frontend.clients == Clients::InsideAtProxy {
+        if frontend.clients == FrontendClients::InsideAtProxy {
             return self.proxy_step(packet, frontend);
         }
         let service = &frontend.service;
@@ -192,7 +192,7 @@ impl PacketTracer {
             return refused(TraceOutcome::NoRoute, text, endpoint_advice(&frontend.service));
         };
 
-        let src = if frontend.clients == Clients::OutsideMasked { gateway } else { client };
+        let src = if frontend.clients == FrontendClients::OutsideMasked { gateway } else { client };
         let translated = TracedPacket { src, dst: backend.ip(), dst_port: backend.port(), ..*packet };
         Some(ArrivalSteps::of(
             self.own_step("service", TraceOutcome::Pass, format!("{text}; it sees {src}")),
@@ -321,8 +321,8 @@ fn filter(protocol: u8, clients: &[IpAddr], servers: &BTreeSet<SocketAddr>) -> S
 mod tests {
     use std::net::Ipv6Addr;
 
-    use overlay_dataplane::Tuple;
-    use overlay_dataplane::capture::Filter;
+    use overlay_dataplane::FlowTuple;
+    use overlay_dataplane::capture::CaptureFilter;
     use overlay_dataplane::trace::sample;
     use overlay_wire::packet::Headers;
 
@@ -357,9 +357,9 @@ mod tests {
         for (count, ports) in [(MAX_ENDS as u16, MAX_ENDS as u16), (200, 2), (200, 200)] {
             let servers: BTreeSet<SocketAddr> = (0..count).map(|at| server(at, 65_000 + at % ports)).collect();
             let text = filter(17, &[client; 2], &servers);
-            let filter: Filter = text.parse().unwrap_or_else(|error| panic!("{text}: {error}"));
+            let filter: CaptureFilter = text.parse().unwrap_or_else(|error| panic!("{text}: {error}"));
             let takes = |protocol, to: &SocketAddr| {
-                let tuple = Tuple { src: client, dst: to.ip(), protocol, src_port: 1000, dst_port: to.port() };
+                let tuple = FlowTuple { src: client, dst: to.ip(), protocol, src_port: 1000, dst_port: to.port() };
                 filter.matches(&Headers::parse(&sample(&tuple, 0, false).unwrap()).unwrap())
             };
             assert!(servers.iter().all(|to| takes(17, to) && !takes(6, to)), "{text}");

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use overlay_control::api::{TraceOutcome, TraceStep};
 use overlay_control::{ApiError, Code};
-use overlay_dataplane::{DecidedBy, DefaultReason, DropReason, Route, Tables, Tuple};
+use overlay_dataplane::{DecidedBy, DefaultReason, DropReason, FlowTuple, OwnerLocation, PacketTables};
 use overlay_routing::ownership::Owner;
 use overlay_wire::gossip::TracedPacket;
 use overlay_wire::packet::protocol;
@@ -33,13 +33,13 @@ impl PacketTracer {
     /// Whether a device may call an address. A container in several networks has some that it may not.
     pub(super) fn is_open_to_device(&self, src: IpAddr, dst: IpAddr, dst_port: u16) -> bool {
         let tables = &self.packet_path.shared.snapshot.load().tables;
-        let tuple = Tuple { src, dst, protocol: protocol::TCP, src_port: 0, dst_port };
+        let tuple = FlowTuple { src, dst, protocol: protocol::TCP, src_port: 0, dst_port };
         tables.policy.device_name(src).is_some() && tables.decide_again(&tuple).allows()
     }
 
     /// The last step of a packet that leaves through a spoke's tunnel.
-    pub(super) fn tunnel_step(&self, tables: &Tables, peer: PeerIndex, packet: &TracedPacket) -> TraceStep {
-        let name = tables.peer_name(Route::Peer(peer));
+    pub(super) fn tunnel_step(&self, tables: &PacketTables, peer: PeerIndex, packet: &TracedPacket) -> TraceStep {
+        let name = tables.peer_name(OwnerLocation::Peer(peer));
         let mtu = tables.peer(peer).map_or(Mtu::IPV6_MIN, |peer| peer.inner_mtu);
         let mtu = if packet.dst.is_ipv4() { mtu.get() } else { mtu.max(Mtu::IPV6_MIN).get() };
         if packet.size > mtu && !(packet.may_fragment && packet.dst.is_ipv4()) {
@@ -63,7 +63,7 @@ impl PacketTracer {
     pub(super) fn beyond_spoke(&self, packet: &TracedPacket) -> Option<String> {
         let tables = &self.packet_path.shared.snapshot.load().tables;
         let mut foreign = [packet.src, packet.dst].into_iter().filter(|end| tables.policy.device_name(*end).is_none());
-        let name = tables.peer_name(Route::Peer(foreign.find_map(|end| tables.spoke(end))?));
+        let name = tables.peer_name(OwnerLocation::Peer(foreign.find_map(|end| tables.spoke(end))?));
         Some(format!("{name} is a foreign peer and cannot be asked: its part is not known"))
     }
 
@@ -99,7 +99,7 @@ impl PacketTracer {
     /// The change that would permit a packet, where it differs from that for containers.
     pub(super) fn spoke_advice(
         &self,
-        tables: &Tables,
+        tables: &PacketTables,
         packet: &TracedPacket,
         reason: DropReason,
         by: Option<DecidedBy>,

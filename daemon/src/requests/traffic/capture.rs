@@ -9,9 +9,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use overlay_control::api::{CaptureBatch, CaptureRequest, CaptureVerdict, CapturedPacket, MAX_SNAPLEN};
 use overlay_control::{ApiError, Code};
-use overlay_dataplane::capture::Filter;
+use overlay_dataplane::capture::CaptureFilter;
 use overlay_dataplane::policy::DecidedBy;
-use overlay_dataplane::{Origin, Route, Tuple, Verdict, trace};
+use overlay_dataplane::{FlowTuple, OwnerLocation, PacketOrigin, Verdict, trace};
 use overlay_forwarder::capture::{Capture, Choice, MAX_CAPTURES, Packet, peer_of};
 use overlay_forwarder::shared::SharedRef;
 use overlay_plumbing::PlumbingHandle;
@@ -58,14 +58,15 @@ pub(crate) struct CaptureRequests {
 impl CaptureRequests {
     /// Resolves a request into the selection of packets to capture.
     pub(crate) async fn choice_of(&self, request: &CaptureRequest) -> Result<Choice, ApiError> {
-        let filter: Filter = request.filter.parse().map_err(|error: overlay_dataplane::capture::FilterError| {
-            ApiError::new(
-                Code::Invalid,
-                "the filter cannot be read",
-                error.to_string(),
-                "write it as in `tcp/443 and host 10.42.1.5`; docs/reference/doctor-checks.md has all words",
-            )
-        })?;
+        let filter: CaptureFilter =
+            request.filter.parse().map_err(|error: overlay_dataplane::capture::FilterError| {
+                ApiError::new(
+                    Code::Invalid,
+                    "the filter cannot be read",
+                    error.to_string(),
+                    "write it as in `tcp/443 and host 10.42.1.5`; docs/reference/doctor-checks.md has all words",
+                )
+            })?;
         let peer =
             request.peer.as_deref().map(|name| crate::requests::peer_named(&self.packet_path, name)).transpose()?;
         let addresses = match &request.container {
@@ -174,15 +175,15 @@ impl CaptureBatches for CaptureSession {
 }
 
 /// The tuple of a packet, as the filter sees it.
-fn tuple_of(headers: &Headers) -> Tuple {
+fn tuple_of(headers: &Headers) -> FlowTuple {
     let (src_port, dst_port) = headers.ports().unwrap_or_default();
-    Tuple { src: headers.src, dst: headers.dst, protocol: headers.protocol, src_port, dst_port }
+    FlowTuple { src: headers.src, dst: headers.dst, protocol: headers.protocol, src_port, dst_port }
 }
 
 fn shown(shared: &SharedRef, index: &NameIndex, containers: &ContainerIndex, packet: &Packet) -> CapturedPacket {
     let snapshot = shared.snapshot.load();
     let tables = &snapshot.tables;
-    let name = |peer| tables.peer_name(Route::Peer(peer));
+    let name = |peer| tables.peer_name(OwnerLocation::Peer(peer));
     let verdict = match packet.verdict {
         Verdict::Forward(peer) => format!("forwarded to {}", name(peer)),
         Verdict::ForwardFragmented(peer, mtu) => format!("forwarded to {} in fragments of {mtu}", name(peer)),
@@ -201,7 +202,7 @@ fn shown(shared: &SharedRef, index: &NameIndex, containers: &ContainerIndex, pac
     let names = tuple.as_ref().map(|tuple| index.names(tuple)).unwrap_or_default();
     CapturedPacket {
         at_us: packet.at.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros() as u64),
-        outbound: packet.origin == Origin::Tun,
+        outbound: packet.origin == PacketOrigin::Tun,
         length: packet.length,
         verdict,
         dropped: packet.verdict.drop_reason().map(|reason| reason.name().to_owned()),

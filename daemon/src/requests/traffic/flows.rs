@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use overlay_control::ApiError;
 use overlay_control::api::{FlowInfo, FlowSelector as RequestedSelector, Response};
-use overlay_dataplane::{FlowSelector, FlowSnapshot};
+use overlay_dataplane::{ConntrackSelector, FlowSnapshot};
 use overlay_wire::packet::protocol;
 
 use crate::changes::director_handle::DirectorHandle;
@@ -25,10 +25,10 @@ pub(crate) struct FlowRequests {
 }
 
 impl FlowRequests {
-    fn selector(&self, asked: &RequestedSelector) -> Result<FlowSelector, ApiError> {
+    fn selector(&self, asked: &RequestedSelector) -> Result<ConntrackSelector, ApiError> {
         let peer =
             asked.peer.as_deref().map(|name| crate::requests::peer_named(&self.packet_path, name)).transpose()?;
-        Ok(FlowSelector {
+        Ok(ConntrackSelector {
             protocol: asked.protocol,
             src: asked.from,
             dst: asked.to,

@@ -6,7 +6,8 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use etherparse::PacketBuilder;
 use overlay_dataplane::{
-    CompiledPolicy, Engine, FlowSelector, FlowSnapshot, LocalAddresses, PeerInfo, Reply, Route, Tables, Verdict,
+    CompiledPolicy, ConntrackSelector, Engine, FlowSnapshot, LocalAddresses, OwnerLocation, PacketTables, PeerInfo,
+    ReplyBuffer, Verdict,
 };
 use overlay_routing::fib::Fib;
 use overlay_wire::packet::Headers;
@@ -37,7 +38,7 @@ fn filled(flows: u16) -> Arc<Conntrack> {
         authenticated: true,
         member: true,
     };
-    let tables = Tables {
+    let tables = PacketTables {
         spare_pool: Vec::new(),
         link_local: Vec::new(),
         is_node: false,
@@ -45,8 +46,8 @@ fn filled(flows: u16) -> Arc<Conntrack> {
         proxies: Vec::new(),
         protected: Fib::default(),
         owners: Fib::build(vec![
-            (prefix("10.42.1.0/24"), Route::Local),
-            (prefix("10.42.2.0/24"), Route::Peer(PeerIndex(0))),
+            (prefix("10.42.1.0/24"), OwnerLocation::Local),
+            (prefix("10.42.2.0/24"), OwnerLocation::Peer(PeerIndex(0))),
         ]),
         policy: CompiledPolicy::compile(&policy, &|_: &str| None),
         revision: 1,
@@ -61,14 +62,14 @@ fn filled(flows: u16) -> Arc<Conntrack> {
         let builder = PacketBuilder::ipv4([10, 42, 1, 4], [10, 42, 2, 4], 64).udp(port, 53);
         builder.write(&mut packet, &[0; 8]).expect("memory");
         let headers = Headers::parse(&packet).expect("a packet");
-        let verdict = engine.outbound(&tables, &headers, &mut packet, 36, 1, now, &mut Reply::new());
+        let verdict = engine.outbound(&tables, &headers, &mut packet, 36, 1, now, &mut ReplyBuffer::new());
         assert_eq!(verdict, Verdict::Forward(PeerIndex(0)));
     }
     table
 }
 
 fn shown(table: &Conntrack) -> Vec<FlowSnapshot> {
-    table.flows(&FlowSelector::default(), 1000, Instant::now())
+    table.flows(&ConntrackSelector::default(), 1000, Instant::now())
 }
 
 struct World {

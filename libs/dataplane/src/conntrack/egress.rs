@@ -6,21 +6,21 @@ use std::time::Instant;
 use overlay_wire::icmp::{Quote, tcp_ack_probe};
 use overlay_wire::packet::{Headers, Transport};
 
-use super::entry::Track;
+use super::entry::ProtocolState;
 use super::tcp::TcpState;
-use super::{Conntrack, Direction, FlowKey, Packet, echo_ports, quoted_flow};
-use crate::end::End;
-use crate::path::Exit;
+use super::{Conntrack, ConntrackPacket, FlowDirection, FlowKey, echo_ports, quoted_flow};
+use crate::end::EndClass;
+use crate::path::PathExit;
 
-impl Packet<'_> {
+impl ConntrackPacket<'_> {
     /// Whether it goes from a container to the outside through a gateway, on either of the two hosts.
     pub(super) fn is_egress(&self) -> bool {
-        self.peer.is_some() && self.path.to == End::Outside
+        self.peer.is_some() && self.path.to == EndClass::Outside
     }
 
     /// Whether this host is that gateway.
     pub(super) fn is_at_gateway(&self) -> bool {
-        self.is_egress() && self.path.exit == Exit::Tun
+        self.is_egress() && self.path.exit == PathExit::Tun
     }
 }
 
@@ -40,7 +40,7 @@ impl Conntrack {
         let Some(key) = key else { return false };
         let (now, hash) = (self.tick(now), key.symmetric_hash(&self.secret));
         let mut shard = self.shards[self.shard_of(hash)].lock();
-        let found = shard.find(&key, hash).filter(|(_, direction)| *direction == Direction::Reply);
+        let found = shard.find(&key, hash).filter(|(_, direction)| *direction == FlowDirection::Reply);
         found.and_then(|(handle, _)| shard.get(handle)).is_some_and(|entry| entry.expires > now)
     }
 
@@ -53,7 +53,7 @@ impl Conntrack {
         let (now, mut prompts) = (self.tick(now), Vec::new());
         for shard in &self.shards {
             for (_, entry) in shard.lock().iter().filter(|(_, entry)| entry.expires > now) {
-                let (Track::Tcp(track), tuple) = (&entry.track, entry.original.tuple()) else { continue };
+                let (ProtocolState::Tcp(track), tuple) = (&entry.track, entry.original.tuple()) else { continue };
                 let is_open = matches!(track.state, TcpState::Established | TcpState::FinWait);
                 if is_open && prompts.len() < limit && is_meant(tuple.src, tuple.dst) {
                     let (client, server) = (SocketAddr::new(tuple.src, tuple.src_port), (tuple.dst, tuple.dst_port));

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::key::FlowKey;
 use super::sctp::{SctpState, SctpTrack};
-use super::tcp::{Direction, TcpState, TcpTrack};
-use crate::reason::{DropReason, Traffic};
+use super::tcp::{FlowDirection, TcpState, TcpTrack};
+use crate::reason::{DropReason, TrafficCount};
 
 /// Tenths of a second since the table was created; the unit of timeouts.
 pub(crate) type Tick = u32;
@@ -25,7 +25,7 @@ pub(super) const NO_SLOT: u32 = u32::MAX;
 
 /// State by protocol.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Track {
+pub(crate) enum ProtocolState {
     Tcp(TcpTrack),
     Udp,
     Echo,
@@ -33,7 +33,7 @@ pub(crate) enum Track {
     Sctp(SctpTrack),
 }
 
-impl Track {
+impl ProtocolState {
     /// Whether the protocol opens its flows with a handshake.
     pub(super) fn is_connection(&self) -> bool {
         matches!(self, Self::Tcp(_) | Self::Sctp(_))
@@ -50,13 +50,13 @@ impl Track {
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Entry {
+pub(crate) struct FlowEntry {
     /// The first packet's key.
     pub(crate) original: FlowKey,
     /// The key of packets in the other direction.
     pub(crate) reply: FlowKey,
-    pub(crate) track: Track,
-    pub(crate) traffic: [Traffic; 2],
+    pub(crate) track: ProtocolState,
+    pub(crate) traffic: [TrafficCount; 2],
     /// The revision of the tables when the filter last checked this flow.
     pub(crate) revision: u64,
     /// The creation time, modulo 2^32, because a restored flow is older than the table.
@@ -88,13 +88,13 @@ pub(crate) struct Entry {
     pub(super) next: u32,
 }
 
-impl Entry {
-    pub(crate) fn new(original: FlowKey, track: Track, now: Tick, revision: u64, peer: u32) -> Self {
+impl FlowEntry {
+    pub(crate) fn new(original: FlowKey, track: ProtocolState, now: Tick, revision: u64, peer: u32) -> Self {
         let mut entry = Self {
             original,
             reply: original.reversed(),
             track,
-            traffic: [Traffic::default(); 2],
+            traffic: [TrafficCount::default(); 2],
             revision,
             created: now,
             expires: 0,
@@ -126,7 +126,7 @@ impl Entry {
     /// How long the flow lives without another packet.
     pub(crate) fn timeout(&self) -> Duration {
         let seconds = match (&self.track, self.replied) {
-            (Track::Tcp(tcp), _) => match tcp.state {
+            (ProtocolState::Tcp(tcp), _) => match tcp.state {
                 TcpState::SynSent => 30,
                 TcpState::SynReceived => 60,
                 // Longer than the two hours of RFC 5382, requirement 5, and keepalives of two hours.
@@ -140,15 +140,15 @@ impl Entry {
                 TcpState::Closed => 10,
             },
             // As for TCP, because a program may turn heartbeats off.
-            (Track::Sctp(sctp), _) => match sctp.state {
+            (ProtocolState::Sctp(sctp), _) => match sctp.state {
                 SctpState::Opening => 30,
                 SctpState::Established => 24 * 3600,
                 SctpState::Closed => 10,
             },
-            (Track::Other, true) => 120,
+            (ProtocolState::Other, true) => 120,
             // A resolver sends each query from a new port, so answered queries must not fill its share.
-            (Track::Udp, true) if self.lasts => 120,
-            (Track::Udp | Track::Echo | Track::Other, _) => 30,
+            (ProtocolState::Udp, true) if self.lasts => 120,
+            (ProtocolState::Udp | ProtocolState::Echo | ProtocolState::Other, _) => 30,
         };
         Duration::from_secs(seconds)
     }
@@ -193,7 +193,7 @@ impl Entry {
     }
 
     #[inline]
-    pub(crate) fn count(&mut self, direction: Direction, packets: u32, bytes: usize) {
+    pub(crate) fn count(&mut self, direction: FlowDirection, packets: u32, bytes: usize) {
         self.traffic[direction as usize].add(packets, bytes);
     }
 }

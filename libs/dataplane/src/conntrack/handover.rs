@@ -8,51 +8,51 @@ use std::time::Instant;
 
 use overlay_wire::PeerIndex;
 
-use super::entry::{Entry, MOMENT, NO_SLOT, TICKS_PER_SECOND, Tick, Track};
-use super::{Conntrack, FlowKey, Packet};
-use crate::path::{self, Exit};
+use super::entry::{FlowEntry, MOMENT, NO_SLOT, ProtocolState, TICKS_PER_SECOND, Tick};
+use super::{Conntrack, ConntrackPacket, FlowKey};
+use crate::path::{self, PathExit};
 use crate::policy::pod_policy::FlowAge;
-use crate::policy::{DecidedBy, RuleLog, Tuple};
-use crate::reason::Traffic;
-use crate::slots::{Slot, Slots};
-use crate::tables::{Route, Tables};
-use crate::verdict::Origin;
+use crate::policy::{DecidedBy, FlowTuple, RuleLog};
+use crate::reason::TrafficCount;
+use crate::slots::{FlowSlot, SharedSlots};
+use crate::tables::{OwnerLocation, PacketTables};
+use crate::verdict::PacketOrigin;
 
 /// The delay before a flow that the fast path did not take is offered again.
 const OFFER_EVERY: Tick = TICKS_PER_SECOND;
 
 /// The flow table's settings for the fast path.
 #[derive(Clone, Debug)]
-pub struct Handover {
+pub struct OffloadSettings {
     /// The memory that is shared with the programs.
-    pub slots: Slots,
+    pub slots: SharedSlots,
     /// A flow is offered once it has had this many packets.
     pub after_packets: u64,
 }
 
 /// The two ends of a flow that the kernel may carry: the original source, then the original destination.
-pub type FlowOrigins = [Origin; 2];
+pub type FlowOrigins = [PacketOrigin; 2];
 
 /// The outcome of reviewing a flow's slot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Renewal {
+pub struct SlotRenewal {
     /// The slot.
     pub slot: u32,
     /// The traffic that the kernel has carried in each direction since the last review.
-    pub carried: [Traffic; 2],
+    pub carried: [TrafficCount; 2],
     /// The generation for each direction; 0 leaves it to the daemon.
     pub generations: [u32; 2],
 }
 
 /// The origin of each direction, if the tables allow the flow and it needs no per-packet handling.
 #[must_use]
-pub fn kernel_may_carry(tables: &Tables, tuple: &Tuple) -> Option<FlowOrigins> {
+pub fn kernel_may_carry(tables: &PacketTables, tuple: &FlowTuple) -> Option<FlowOrigins> {
     if tables.spoke(tuple.src).is_some() || tables.spoke(tuple.dst).is_some() {
         return None;
     }
     let origin = |address| match tables.owner(address) {
-        Some(Route::Peer(peer)) => Origin::Peer(peer),
-        Some(Route::Local) | None => Origin::Tun,
+        Some(OwnerLocation::Peer(peer)) => PacketOrigin::Peer(peer),
+        Some(OwnerLocation::Local) | None => PacketOrigin::Tun,
     };
     let origins = [origin(tuple.src), origin(tuple.dst)];
     let forth = path::find(tables, origins[0], tuple.src, tuple.dst).ok()?;
@@ -64,23 +64,23 @@ pub fn kernel_may_carry(tables: &Tables, tuple: &Tuple) -> Option<FlowOrigins> {
         }
         _ => false,
     };
-    let peer = |origin| if let Origin::Peer(peer) = origin { Some(peer) } else { None::<PeerIndex> };
+    let peer = |origin| if let PacketOrigin::Peer(peer) = origin { Some(peer) } else { None::<PeerIndex> };
     let is_limited = tables.rates.concerns((tuple.src, tuple.dst), (peer(origins[0]), peer(origins[1])));
     let is_diverted = tables.egress.way_out(tuple.src, tuple.dst).is_some() && tables.is_outside(tuple.dst);
     (decision.allows() && decision.missing().is_none() && !is_logged && !is_limited && !is_diverted).then_some(origins)
 }
 
-impl Entry {
+impl FlowEntry {
     /// Whether the fast path can track the flow.
     fn is_steady(&self) -> bool {
         match &self.track {
-            Track::Tcp(track) => track.is_steady(),
-            Track::Udp => self.replied && !self.has_bursts,
-            Track::Echo | Track::Other | Track::Sctp(_) => false,
+            ProtocolState::Tcp(track) => track.is_steady(),
+            ProtocolState::Udp => self.replied && !self.has_bursts,
+            ProtocolState::Echo | ProtocolState::Other | ProtocolState::Sctp(_) => false,
         }
     }
 
-    fn count_carried(&mut self, carried: [Traffic; 2], now: Tick) {
+    fn count_carried(&mut self, carried: [TrafficCount; 2], now: Tick) {
         for (total, carried) in self.traffic.iter_mut().zip(carried) {
             total.merge(carried);
         }
@@ -91,8 +91,8 @@ impl Entry {
     }
 
     /// Loads the TCP windows from the kernel's slot.
-    pub(super) fn load_windows(&mut self, slot: &Slot) {
-        if let Track::Tcp(track) = &mut self.track {
+    pub(super) fn load_windows(&mut self, slot: &FlowSlot) {
+        if let ProtocolState::Tcp(track) = &mut self.track {
             track.load(slot);
         }
     }
@@ -101,7 +101,7 @@ impl Entry {
 impl Conntrack {
     /// Lets the table offer flows to the fast path.
     #[must_use]
-    pub fn with_handover(mut self, handover: Handover) -> Self {
+    pub fn with_handover(mut self, handover: OffloadSettings) -> Self {
         self.shards.iter_mut().for_each(|shard| shard.get_mut().share(handover.slots.clone()));
         self.offer_after = handover.after_packets;
         self.slots = Some(handover.slots);
@@ -109,14 +109,14 @@ impl Conntrack {
     }
 
     #[inline]
-    pub(super) fn slot_of(&self, entry: &Entry) -> Option<&Slot> {
+    pub(super) fn slot_of(&self, entry: &FlowEntry) -> Option<&FlowSlot> {
         if entry.slot == NO_SLOT { None } else { self.slots.as_ref()?.get(entry.slot) }
     }
 
     /// Follows up on a packet that has passed: tells the flow's slot about it, or offers the flow.
     #[cold]
-    pub(super) fn follow_up(&self, entry: &mut Entry, log: &mut RuleLog, packet: &Packet<'_>, now: Tick) {
-        let is_inbound = packet.peer.is_some() && packet.path.exit == Exit::Tun;
+    pub(super) fn follow_up(&self, entry: &mut FlowEntry, log: &mut RuleLog, packet: &ConntrackPacket<'_>, now: Tick) {
+        let is_inbound = packet.peer.is_some() && packet.path.exit == PathExit::Tun;
         entry.has_bursts |= packet.segments > 1 && !is_inbound;
         let Some(slot) = self.slot_of(entry) else {
             if entry.is_steady() {
@@ -131,7 +131,7 @@ impl Conntrack {
         if !entry.is_steady() {
             slot.stop();
         }
-        let Track::Tcp(track) = &entry.track else { return };
+        let ProtocolState::Tcp(track) = &entry.track else { return };
         // The slot keeps the windows even when it is stopped, because a program may still be at work on a packet.
         if track.is_opening() {
             entry.slot = NO_SLOT;
@@ -141,11 +141,11 @@ impl Conntrack {
     }
 
     /// Gives a flow a cleared slot, which stays stopped until [`Self::renew`]. Returns false if the flow is no longer eligible.
-    pub fn hand_over(&self, tuple: &Tuple, number: u32, now: Instant) -> bool {
+    pub fn hand_over(&self, tuple: &FlowTuple, number: u32, now: Instant) -> bool {
         let Some(slot) = self.slots.as_ref().and_then(|slots| slots.get(number)) else { return false };
         let handed = self.with_entry(tuple, now, |entry, _| {
             (entry.slot == NO_SLOT && entry.is_steady()).then(|| {
-                if let Track::Tcp(track) = &entry.track {
+                if let ProtocolState::Tcp(track) = &entry.track {
                     track.share(slot);
                 }
                 (entry.slot, entry.offer_at) = (number, 0);
@@ -156,7 +156,7 @@ impl Conntrack {
 
     /// Counts what the kernel has carried, and sets the slot's generations. Returns the packets that the flow has had in each
     /// direction, or `None` if it has ended or the kernel can no longer follow it.
-    pub fn renew(&self, tuple: &Tuple, renewal: &Renewal, now: Instant) -> Option<[u64; 2]> {
+    pub fn renew(&self, tuple: &FlowTuple, renewal: &SlotRenewal, now: Instant) -> Option<[u64; 2]> {
         self.with_entry(tuple, now, |entry, now| {
             let slot = self.slot_of(entry).filter(|_| entry.slot == renewal.slot)?;
             entry.count_carried(renewal.carried, now);
@@ -171,12 +171,12 @@ impl Conntrack {
     }
 
     /// Counts what the kernel has carried, and leaves the slot as it is.
-    pub fn count_carried(&self, tuple: &Tuple, number: u32, carried: [Traffic; 2], now: Instant) {
+    pub fn count_carried(&self, tuple: &FlowTuple, number: u32, carried: [TrafficCount; 2], now: Instant) {
         self.with_entry(tuple, now, |entry, now| (entry.slot == number).then(|| entry.count_carried(carried, now)));
     }
 
     /// Separates a flow from its stopped slot. The flow is not offered again before `offer_at`.
-    pub fn take_back(&self, tuple: &Tuple, number: u32, offer_at: Instant, now: Instant) {
+    pub fn take_back(&self, tuple: &FlowTuple, number: u32, offer_at: Instant, now: Instant) {
         self.with_entry(tuple, now, |entry, _| {
             let slot = self.slot_of(entry).filter(|_| entry.slot == number)?;
             entry.load_windows(slot);
@@ -187,15 +187,15 @@ impl Conntrack {
 
     /// Whether a packet with this tuple would be the reply of a flow.
     #[must_use]
-    pub fn awaits_reply(&self, tuple: &Tuple, now: Instant) -> bool {
+    pub fn awaits_reply(&self, tuple: &FlowTuple, now: Instant) -> bool {
         self.with_entry(&tuple.reversed(), now, |_, _| Some(())).is_some()
     }
 
     pub(super) fn with_entry<T>(
         &self,
-        tuple: &Tuple,
+        tuple: &FlowTuple,
         now: Instant,
-        work: impl FnOnce(&mut Entry, Tick) -> Option<T>,
+        work: impl FnOnce(&mut FlowEntry, Tick) -> Option<T>,
     ) -> Option<T> {
         let key = FlowKey::new(tuple.src, tuple.dst, tuple.protocol, tuple.src_port, tuple.dst_port);
         let (now, hash) = (self.tick(now), key.symmetric_hash(&self.secret));

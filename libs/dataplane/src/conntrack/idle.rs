@@ -5,14 +5,14 @@ use std::time::Instant;
 
 use overlay_wire::icmp::tcp_reset;
 
-use super::entry::Track;
+use super::entry::ProtocolState;
 use super::snapshot::span;
-use super::{Conntrack, Direction};
-use crate::policy::Tuple;
+use super::{Conntrack, FlowDirection};
+use crate::policy::FlowTuple;
 
 /// The resets that close a connection, with the addresses that the filter sees.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Resets {
+pub struct ConnectionResets {
     /// From the server to the client.
     pub to_client: Vec<u8>,
     /// From the client to the server.
@@ -25,14 +25,15 @@ impl Conntrack {
     }
 
     /// The established TCP connections of one shard whose sequence numbers are known.
-    pub(crate) fn steady_connections(&self, shard: usize) -> Vec<Tuple> {
+    pub(crate) fn steady_connections(&self, shard: usize) -> Vec<FlowTuple> {
         let shard = self.shards[shard].lock();
-        let steady = shard.iter().filter(|(_, entry)| matches!(&entry.track, Track::Tcp(track) if track.is_steady()));
+        let steady =
+            shard.iter().filter(|(_, entry)| matches!(&entry.track, ProtocolState::Tcp(track) if track.is_steady()));
         steady.map(|(_, entry)| entry.original.tuple()).collect()
     }
 
     /// The resets for a connection, if it seems idle.
-    pub(crate) fn resets_if_idle(&self, tuple: &Tuple, now: Instant) -> Option<Resets> {
+    pub(crate) fn resets_if_idle(&self, tuple: &FlowTuple, now: Instant) -> Option<ConnectionResets> {
         let client = SocketAddr::new(tuple.src, tuple.src_port);
         let server = SocketAddr::new(tuple.dst, tuple.dst_port);
 
@@ -41,12 +42,12 @@ impl Conntrack {
             if self.slot_of(entry).is_some() {
                 return None;
             }
-            let Track::Tcp(track) = &entry.track else { return None };
+            let ProtocolState::Tcp(track) = &entry.track else { return None };
 
             let silence = entry.timeout().saturating_sub(span(now, entry.expires));
-            (track.is_steady() && track.seems_idle(silence)).then(|| Resets {
-                to_client: tcp_reset(server, client, track.expected_by(Direction::Original)),
-                to_server: tcp_reset(client, server, track.expected_by(Direction::Reply)),
+            (track.is_steady() && track.seems_idle(silence)).then(|| ConnectionResets {
+                to_client: tcp_reset(server, client, track.expected_by(FlowDirection::Original)),
+                to_server: tcp_reset(client, server, track.expected_by(FlowDirection::Reply)),
             })
         })
     }

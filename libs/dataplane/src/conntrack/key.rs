@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use overlay_wire::packet::protocol;
 use siphasher::sip::SipHasher13;
 
-use crate::policy::Tuple;
+use crate::policy::FlowTuple;
 
 /// One direction of a flow. IPv4 addresses are kept in IPv4-mapped form, which never appears on the overlay.
 ///
@@ -86,10 +86,10 @@ impl FlowKey {
     }
 
     /// The tuple the filter sees.
-    pub(crate) fn tuple(&self) -> Tuple {
+    pub(crate) fn tuple(&self) -> FlowTuple {
         let echo = matches!(self.protocol, protocol::ICMP | protocol::ICMPV6);
         let port = |port| if echo { 0 } else { port };
-        Tuple {
+        FlowTuple {
             src: unpack(self.src),
             dst: unpack(self.dst),
             protocol: self.protocol,

@@ -33,30 +33,33 @@ use overlay_wire::packet::{Headers, Sctp, Transport};
 use overlay_wire::policy::Action;
 use parking_lot::Mutex;
 
-pub use handover::{FlowOrigins, Handover, Renewal, kernel_may_carry};
-pub use idle::Resets;
-pub use saved::{Cursor, FLOW_BYTES, Pass, Restored, SavedWhile};
-pub use snapshot::{FlowSelector, FlowSnapshot};
+pub use handover::{FlowOrigins, OffloadSettings, SlotRenewal, kernel_may_carry};
+pub use idle::ConnectionResets;
+pub use saved::{FLOW_BYTES, RestoreCounts, SaveCursor, SavePass, SavedWhile};
+pub use snapshot::{ConntrackSelector, FlowSnapshot};
 
 pub use crate::flow_state::FlowState;
 
 use crate::early;
-use crate::end::End;
-use crate::note::{FlowNote, Recorder, Stage};
-use crate::path::{Exit, Path};
+use crate::end::EndClass;
+use crate::note::{DecisionRecorder, FlowNote, PacketStage};
+use crate::path::{PathExit, ResolvedPath};
 use crate::policy::pod_policy::FlowAge;
-use crate::policy::{Decision, RuleLog, Tuple};
+use crate::policy::{FilterDecision, FlowTuple, RuleLog};
 use crate::reason::DropReason;
-use crate::slots::Slots;
-use crate::tables::Tables;
-pub(crate) use entry::Entry;
-use entry::{MOMENT, NO_SLOT, TICKS_PER_SECOND, Tick, Track};
+use crate::slots::SharedSlots;
+use crate::tables::PacketTables;
+pub(crate) use entry::FlowEntry;
+use entry::{MOMENT, NO_SLOT, ProtocolState, TICKS_PER_SECOND, Tick};
 pub(crate) use key::FlowKey;
 use sctp::{SctpState, SctpTrack};
-use shard::{Handle, Shard};
-use share::Shares;
-pub(crate) use tcp::Direction;
+use shard::{ConntrackShard, FlowHandle};
+use share::SourceShares;
+pub(crate) use tcp::FlowDirection;
 use tcp::{TcpState, TcpTrack, TcpVerdict};
+
+#[doc(hidden)]
+pub use crate::former_names::conntrack::*;
 
 /// Flows in a shard, at most; small enough that a lock is held for nanoseconds.
 const SHARD_FLOWS: usize = 4096;
@@ -75,24 +78,24 @@ const CACHE_SLOTS: usize = 256;
 /// The flow table.
 #[derive(Debug)]
 pub struct Conntrack {
-    shards: Box<[Mutex<Shard>]>,
-    shares: Shares,
+    shards: Box<[Mutex<ConntrackShard>]>,
+    shares: SourceShares,
     secret: [u8; 16],
     start: Instant,
     /// The deadline for creating flows from mid-stream segments.
     pickup_until: AtomicU32,
     sweep: AtomicUsize,
     /// The memory of the kernel's fast path, if there is one.
-    slots: Option<Slots>,
+    slots: Option<SharedSlots>,
     /// A flow with this many packets is offered to the fast path.
     offer_after: u64,
 }
 
 /// One packet that passed the source checks, with all the table needs to know of it.
-pub(crate) struct Packet<'a> {
-    pub(crate) tables: &'a Tables,
+pub(crate) struct ConntrackPacket<'a> {
+    pub(crate) tables: &'a PacketTables,
     pub(crate) headers: &'a Headers,
-    pub(crate) path: &'a Path,
+    pub(crate) path: &'a ResolvedPath,
     /// The peer at the far end.
     pub(crate) peer: Option<PeerIndex>,
     pub(crate) segments: u32,
@@ -101,7 +104,7 @@ pub(crate) struct Packet<'a> {
 
 /// Whether a packet may pass.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Admission {
+pub(crate) enum FlowAdmission {
     Pass,
     Drop(DropReason),
     /// Drop and tell the sender.
@@ -113,30 +116,34 @@ pub(crate) enum Admission {
 /// A cache of recent flow lookups, so that further packets of a flow cost one comparison each.
 #[derive(Clone, Debug)]
 pub(crate) struct FlowCache {
-    flows: [Cached; CACHE_SLOTS],
+    flows: [CachedFlow; CACHE_SLOTS],
     /// The time of the last packet, and its tick. All packets of a worker's batch have the same time.
     clock: Option<(Instant, Tick)>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Cached {
+struct CachedFlow {
     key: FlowKey,
     shard: u32,
-    handle: Handle,
-    direction: Direction,
+    handle: FlowHandle,
+    direction: FlowDirection,
 }
 
 impl FlowCache {
     pub(crate) fn new() -> Self {
         // No packet has an all-zero key: the unspecified address is refused before.
-        let none =
-            Cached { key: FlowKey::default(), shard: 0, handle: Handle::default(), direction: Direction::Original };
+        let none = CachedFlow {
+            key: FlowKey::default(),
+            shard: 0,
+            handle: FlowHandle::default(),
+            direction: FlowDirection::Original,
+        };
         Self { flows: [none; CACHE_SLOTS], clock: None }
     }
 }
 
 /// A packet's upper layer, classified for the table.
-enum Message<'a> {
+enum UpperLayer<'a> {
     Tcp(&'a overlay_wire::packet::Tcp),
     EchoRequest,
     EchoReply,
@@ -154,8 +161,8 @@ impl Conntrack {
         let per_shard = capacity.div_ceil(shards);
         let limit = u32::try_from(capacity.div_ceil(SOURCE_SHARE)).unwrap_or(u32::MAX);
         Self {
-            shards: (0..shards).map(|_| Mutex::new(Shard::new(per_shard))).collect(),
-            shares: Shares::new(limit, secret.map(|byte| !byte)),
+            shards: (0..shards).map(|_| Mutex::new(ConntrackShard::new(per_shard))).collect(),
+            shares: SourceShares::new(limit, secret.map(|byte| !byte)),
             secret,
             start,
             pickup_until: AtomicU32::new(PICKUP_TICKS),
@@ -209,32 +216,32 @@ impl Conntrack {
 
     /// Decides a packet other than an ICMP error or a later fragment, and tracks its flow.
     #[inline]
-    pub(crate) fn packet<R: Recorder>(
+    pub(crate) fn packet<R: DecisionRecorder>(
         &self,
         cache: &mut FlowCache,
         log: &mut RuleLog,
         recorder: &mut R,
-        packet: &Packet<'_>,
-    ) -> Admission {
-        recorder.note(|notes| notes.reached = Stage::Flow);
+        packet: &ConntrackPacket<'_>,
+    ) -> FlowAdmission {
+        recorder.note(|notes| notes.reached = PacketStage::Flow);
         let headers = packet.headers;
         let (message, ports) = match &headers.transport {
             Transport::Tcp(tcp) => {
                 if !tcp::flags_are_valid(tcp.flags) {
-                    return Admission::Drop(DropReason::TcpFlags);
+                    return FlowAdmission::Drop(DropReason::TcpFlags);
                 }
-                (Message::Tcp(tcp), (tcp.src_port, tcp.dst_port))
+                (UpperLayer::Tcp(tcp), (tcp.src_port, tcp.dst_port))
             }
-            Transport::Udp(udp) => (Message::Udp, (udp.src_port, udp.dst_port)),
+            Transport::Udp(udp) => (UpperLayer::Udp, (udp.src_port, udp.dst_port)),
             Transport::Icmp(icmp) => {
                 let Some(ports) = echo_ports(icmp.kind, icmp.id.unwrap_or(0)) else {
-                    return Admission::Drop(DropReason::IcmpType);
+                    return FlowAdmission::Drop(DropReason::IcmpType);
                 };
                 let request = early::is_echo_request(icmp.kind);
-                (if request { Message::EchoRequest } else { Message::EchoReply }, ports)
+                (if request { UpperLayer::EchoRequest } else { UpperLayer::EchoReply }, ports)
             }
-            Transport::Sctp(sctp) => (Message::Sctp(sctp), (sctp.src_port, sctp.dst_port)),
-            Transport::Other | Transport::None => (Message::Other, (0, 0)),
+            Transport::Sctp(sctp) => (UpperLayer::Sctp(sctp), (sctp.src_port, sctp.dst_port)),
+            Transport::Other | Transport::None => (UpperLayer::Other, (0, 0)),
         };
         let key = FlowKey::new(headers.src, headers.dst, headers.protocol, ports.0, ports.1);
         let now = match cache.clock {
@@ -266,7 +273,7 @@ impl Conntrack {
         let at = self.shard_of(hash);
         let mut shard = self.shards[at].lock();
         if let Some((handle, direction)) = shard.find(&key, hash) {
-            cache.flows[slot] = Cached { key, shard: at as u32, handle, direction };
+            cache.flows[slot] = CachedFlow { key, shard: at as u32, handle, direction };
             if let Some(admission) =
                 self.continue_flow(&mut shard, (log, recorder), (handle, direction), &message, packet, now)
             {
@@ -278,15 +285,15 @@ impl Conntrack {
 
     /// Decides a packet of a flow in the table; `None` when the flow is over and the packet may open another.
     #[inline]
-    fn continue_flow<R: Recorder>(
+    fn continue_flow<R: DecisionRecorder>(
         &self,
-        shard: &mut Shard,
+        shard: &mut ConntrackShard,
         (log, recorder): (&mut RuleLog, &mut R),
-        (handle, direction): (Handle, Direction),
-        message: &Message<'_>,
-        packet: &Packet<'_>,
+        (handle, direction): (FlowHandle, FlowDirection),
+        message: &UpperLayer<'_>,
+        packet: &ConntrackPacket<'_>,
         now: Tick,
-    ) -> Option<Admission> {
+    ) -> Option<FlowAdmission> {
         shard.journal.note(handle.slot);
         let entry = shard.get(handle)?;
         if entry.expires <= now {
@@ -298,7 +305,7 @@ impl Conntrack {
             && let Err(admission) = recheck(entry, direction, recorder, packet, now)
         {
             // A flow whose labels must be requested again has not ended.
-            if !matches!(admission, Admission::PendingLabels(_)) {
+            if !matches!(admission, FlowAdmission::PendingLabels(_)) {
                 self.end_denied(shard, handle, now);
             }
             return Some(admission);
@@ -315,7 +322,7 @@ impl Conntrack {
         let was_assured = entry.assured;
         let mut assured = was_assured;
         match (&mut entry.track, message) {
-            (Track::Tcp(track), Message::Tcp(segment)) => {
+            (ProtocolState::Tcp(track), UpperLayer::Tcp(segment)) => {
                 if packet.headers.is_partial() {
                     track.set_liberal();
                 }
@@ -333,15 +340,15 @@ impl Conntrack {
                         if entry.slot != NO_SLOT
                             && track.is_acknowledged(segment, packet.headers.payload_len() as u32, direction) =>
                     {
-                        return Some(Admission::Drop(DropReason::TcpOvertaken));
+                        return Some(FlowAdmission::Drop(DropReason::TcpOvertaken));
                     }
-                    TcpVerdict::Drop(reason) => return Some(Admission::Drop(reason)),
+                    TcpVerdict::Drop(reason) => return Some(FlowAdmission::Drop(reason)),
                 }
-                entry.replied |= direction == Direction::Reply;
+                entry.replied |= direction == FlowDirection::Reply;
             }
-            (Track::Sctp(track), Message::Sctp(sctp)) => {
+            (ProtocolState::Sctp(track), UpperLayer::Sctp(sctp)) => {
                 // An INIT from the far end opens a new association, unless it collides with ours.
-                let is_reversed = track.state == SctpState::Established && direction == Direction::Reply;
+                let is_reversed = track.state == SctpState::Established && direction == FlowDirection::Reply;
                 if sctp.is_init() && (is_reversed || track.state == SctpState::Closed) {
                     if is_reversed && let Some(refusal) = refuse_reversed(recorder, packet, &entry.reply.tuple()) {
                         return Some(refusal);
@@ -351,19 +358,19 @@ impl Conntrack {
                 }
                 track.packet(sctp, direction);
                 assured |= track.state == SctpState::Established;
-                entry.replied |= direction == Direction::Reply;
+                entry.replied |= direction == FlowDirection::Reply;
                 entry.refresh(now);
             }
             (track, message) => {
                 let expected = match message {
-                    Message::EchoRequest => direction == Direction::Original,
-                    Message::EchoReply => direction == Direction::Reply,
-                    Message::Tcp(_) | Message::Udp | Message::Other | Message::Sctp(_) => true,
+                    UpperLayer::EchoRequest => direction == FlowDirection::Original,
+                    UpperLayer::EchoReply => direction == FlowDirection::Reply,
+                    UpperLayer::Tcp(_) | UpperLayer::Udp | UpperLayer::Other | UpperLayer::Sctp(_) => true,
                 };
-                if !expected || matches!(track, Track::Tcp(_)) {
-                    return Some(Admission::Drop(DropReason::IcmpNoFlow));
+                if !expected || matches!(track, ProtocolState::Tcp(_)) {
+                    return Some(FlowAdmission::Drop(DropReason::IcmpNoFlow));
                 }
-                entry.replied |= direction == Direction::Reply;
+                entry.replied |= direction == FlowDirection::Reply;
                 assured |= entry.replied;
                 entry.lasts |= now.wrapping_sub(entry.created) > MOMENT;
                 entry.refresh(now);
@@ -377,13 +384,13 @@ impl Conntrack {
         if assured && !was_assured {
             shard.assure(handle);
         }
-        Some(Admission::Pass)
+        Some(FlowAdmission::Pass)
     }
 
     /// Ends a flow that the filter no longer allows. While mid-stream pickup is possible, the entry stays and the
     /// filter checks each of its packets. Otherwise its next packet would be mistaken for a reply in a connection that
     /// the far end opened.
-    fn end_denied(&self, shard: &mut Shard, handle: Handle, now: Tick) {
+    fn end_denied(&self, shard: &mut ConntrackShard, handle: FlowHandle, now: Tick) {
         let is_connection = shard.get(handle).is_some_and(|entry| entry.track.is_connection());
         if !is_connection || now >= self.pickup_until.load(Ordering::Relaxed) {
             shard.remove(handle.slot, &self.shares);
@@ -393,90 +400,92 @@ impl Conntrack {
     /// Decides a packet that belongs to no flow: checks the filter, and tracks the flow if it may pass.
     #[cold]
     #[expect(clippy::too_many_arguments, reason = "all of it is at hand where it is called")]
-    fn admit<R: Recorder>(
+    fn admit<R: DecisionRecorder>(
         &self,
-        shard: &mut Shard,
+        shard: &mut ConntrackShard,
         log: &mut RuleLog,
         recorder: &mut R,
         (key, hash): (&FlowKey, u64),
-        message: &Message<'_>,
-        packet: &Packet<'_>,
+        message: &UpperLayer<'_>,
+        packet: &ConntrackPacket<'_>,
         now: Tick,
-    ) -> Admission {
+    ) -> FlowAdmission {
         let payload_len = packet.headers.payload_len() as u32;
         let tables = packet.tables;
         recorder.note(|notes| (notes.flow, notes.decision) = (None, None));
-        let mut direction = Direction::Original;
-        let is_mid_stream = matches!(message, Message::Tcp(tcp) if !tcp.flags.syn())
-            || matches!(message, Message::Sctp(sctp) if !sctp.is_init());
+        let mut direction = FlowDirection::Original;
+        let is_mid_stream = matches!(message, UpperLayer::Tcp(tcp) if !tcp.flags.syn())
+            || matches!(message, UpperLayer::Sctp(sctp) if !sctp.is_init());
         let age = if is_mid_stream { FlowAge::Established } else { FlowAge::New };
         let track = match message {
-            Message::Tcp(tcp) if tcp.flags.syn() && !tcp.flags.ack() => Track::Tcp(TcpTrack::open(tcp, payload_len)),
-            Message::Tcp(tcp) => {
+            UpperLayer::Tcp(tcp) if tcp.flags.syn() && !tcp.flags.ack() => {
+                ProtocolState::Tcp(TcpTrack::open(tcp, payload_len))
+            }
+            UpperLayer::Tcp(tcp) => {
                 // A gateway takes over connections at any time. Their own host has tracked them from the start.
                 let is_too_late = now >= self.pickup_until.load(Ordering::Relaxed) && !packet.is_at_gateway();
                 if tcp.flags.rst() || tcp.flags.syn() || is_too_late {
-                    return Admission::Drop(DropReason::TcpNoFlow);
+                    return FlowAdmission::Drop(DropReason::TcpNoFlow);
                 }
                 match pick_up(recorder, key, packet, DropReason::TcpNoFlow) {
                     Ok(found) => direction = found,
                     Err(admission) => return admission,
                 }
-                Track::Tcp(TcpTrack::pick_up(tcp, payload_len, direction))
+                ProtocolState::Tcp(TcpTrack::pick_up(tcp, payload_len, direction))
             }
-            Message::Sctp(sctp) if sctp.is_init() => Track::Sctp(SctpTrack::new(SctpState::Opening)),
-            Message::Sctp(sctp) => {
+            UpperLayer::Sctp(sctp) if sctp.is_init() => ProtocolState::Sctp(SctpTrack::new(SctpState::Opening)),
+            UpperLayer::Sctp(sctp) => {
                 let is_open = |key: FlowKey, direction| ask(packet, &key.tuple(), direction, FlowAge::New).allows();
                 let is_further_path = || {
                     sctp.chunk == overlay_wire::packet::Sctp::HEARTBEAT
-                        && is_open(*key, Direction::Original)
-                        && is_open(key.reversed(), Direction::Reply)
+                        && is_open(*key, FlowDirection::Original)
+                        && is_open(key.reversed(), FlowDirection::Reply)
                 };
                 if !sctp::is_associated(sctp) || now >= self.pickup_until.load(Ordering::Relaxed) && !is_further_path()
                 {
-                    return Admission::Drop(DropReason::SctpNoFlow);
+                    return FlowAdmission::Drop(DropReason::SctpNoFlow);
                 }
                 match pick_up(recorder, key, packet, DropReason::SctpNoFlow) {
                     Ok(found) => direction = found,
                     Err(admission) => return admission,
                 }
-                Track::Sctp(SctpTrack::new(SctpState::Established))
+                ProtocolState::Sctp(SctpTrack::new(SctpState::Established))
             }
-            Message::EchoReply => return Admission::Drop(DropReason::IcmpNoFlow),
-            Message::EchoRequest => Track::Echo,
-            Message::Udp => Track::Udp,
-            Message::Other => Track::Other,
+            UpperLayer::EchoReply => return FlowAdmission::Drop(DropReason::IcmpNoFlow),
+            UpperLayer::EchoRequest => ProtocolState::Echo,
+            UpperLayer::Udp => ProtocolState::Udp,
+            UpperLayer::Other => ProtocolState::Other,
         };
-        if direction == Direction::Original {
+        if direction == FlowDirection::Original {
             let tuple = key.tuple();
-            let decision = ask(packet, &tuple, Direction::Original, age);
-            recorder.note(|notes| (notes.reached, notes.decision) = (Stage::Policy, Some(decision)));
+            let decision = ask(packet, &tuple, FlowDirection::Original, age);
+            recorder.note(|notes| (notes.reached, notes.decision) = (PacketStage::Policy, Some(decision)));
             if R::IS_REAL {
                 tables.policy.record(&tuple, decision, log);
                 log.flow_events.note(&tables.policy, &tuple, (decision, ends(direction, packet.path)), packet.now);
             }
             if let Some(of) = decision.missing() {
-                return Admission::PendingLabels(of.of(&tuple));
+                return FlowAdmission::PendingLabels(of.of(&tuple));
             }
             match decision.action {
                 Action::Allow => {
                     if R::IS_REAL
                         && tables.policy.introduces()
-                        && let Exit::Peer(peer) = packet.path.exit
+                        && let PathExit::Peer(peer) = packet.path.exit
                     {
                         log.introductions.note(tuple.src, peer, tables.revision);
                     }
                 }
                 // A sender that gets no reply retries, and by then we will have heard from the other members.
                 Action::Reject if may_change(tables, &tuple, decision, now) => {
-                    return Admission::Drop(decision.drop_reason());
+                    return FlowAdmission::Drop(decision.drop_reason());
                 }
-                Action::Deny => return Admission::Drop(decision.drop_reason()),
-                Action::Reject => return Admission::Reject(decision.drop_reason()),
+                Action::Deny => return FlowAdmission::Drop(decision.drop_reason()),
+                Action::Reject => return FlowAdmission::Reject(decision.drop_reason()),
             }
         }
-        recorder.note(|notes| notes.reached = Stage::Table);
-        let original = if direction == Direction::Original { *key } else { key.reversed() };
+        recorder.note(|notes| notes.reached = PacketStage::Table);
+        let original = if direction == FlowDirection::Original { *key } else { key.reversed() };
         let source = original.source();
         let is_proxy_with_space = || tables.proxies.contains(&packet.headers.src) && self.shares.allows_proxy(source);
         if !self.shares.allows(source) && !is_proxy_with_space() {
@@ -484,16 +493,16 @@ impl Conntrack {
             let has_space = shard.evict_idle_from(source, now, &self.shares)
                 || tables.is_gateway_address(packet.headers.src) && shard.remove_unconnected_from(source, &self.shares);
             if !has_space || !self.shares.allows(source) {
-                return Admission::Drop(DropReason::SourceShare);
+                return FlowAdmission::Drop(DropReason::SourceShare);
             }
         }
         let peer = packet.peer.map_or(u32::MAX, |peer| peer.0);
-        let mut entry = Entry::new(original, track, now, tables.revision, peer);
-        if direction == Direction::Reply {
+        let mut entry = FlowEntry::new(original, track, now, tables.revision, peer);
+        if direction == FlowDirection::Reply {
             entry.replied = true;
         }
         entry.assured = is_mid_stream;
-        if let Track::Tcp(track) = &mut entry.track {
+        if let ProtocolState::Tcp(track) = &mut entry.track {
             entry.assured = track.state == TcpState::Established;
             // The connection may go through another gateway for a while, and come back.
             if packet.headers.is_partial() || packet.is_at_gateway() {
@@ -502,8 +511,8 @@ impl Conntrack {
         }
         entry.count(direction, packet.segments, packet.headers.total_len.into());
         match shard.insert(entry, hash, now, &self.shares) {
-            Some(_) => Admission::Pass,
-            None => Admission::Drop(DropReason::ConntrackFull),
+            Some(_) => FlowAdmission::Pass,
+            None => FlowAdmission::Drop(DropReason::ConntrackFull),
         }
     }
 
@@ -518,27 +527,32 @@ impl Conntrack {
     }
 
     /// Decides an ICMP error by the packet it quotes, which must have been sent by the error's receiver in a live flow.
-    pub(crate) fn icmp_error<R: Recorder>(&self, recorder: &mut R, packet: &Packet<'_>, bytes: &[u8]) -> Admission {
-        recorder.note(|notes| notes.reached = Stage::Flow);
+    pub(crate) fn icmp_error<R: DecisionRecorder>(
+        &self,
+        recorder: &mut R,
+        packet: &ConntrackPacket<'_>,
+        bytes: &[u8],
+    ) -> FlowAdmission {
+        recorder.note(|notes| notes.reached = PacketStage::Flow);
         let quote = Quote::parse(bytes, packet.headers).filter(|quote| quote.src == packet.headers.dst);
         let Some((key, quoted_seq)) = quote.as_ref().and_then(quoted_flow) else {
-            return Admission::Drop(DropReason::IcmpUnrelated);
+            return FlowAdmission::Drop(DropReason::IcmpUnrelated);
         };
         let now = self.tick(packet.now);
         let hash = key.symmetric_hash(&self.secret);
         let mut shard = self.shards[self.shard_of(hash)].lock();
         let Some((handle, direction)) = shard.find(&key, hash) else {
-            return Admission::Drop(DropReason::IcmpUnrelated);
+            return FlowAdmission::Drop(DropReason::IcmpUnrelated);
         };
         let Some(entry) = shard.get(handle).filter(|entry| entry.expires > now) else {
-            return Admission::Drop(DropReason::IcmpUnrelated);
+            return FlowAdmission::Drop(DropReason::IcmpUnrelated);
         };
         recorder.note(|notes| notes.flow = Some(flow_note(entry, direction.opposite())));
         if entry.revision != packet.tables.revision {
             // The error travels in the opposite direction to the packet it quotes.
             match recheck(entry, direction.opposite(), recorder, packet, now) {
                 Ok(()) => {}
-                Err(Admission::PendingLabels(_)) => return Admission::Drop(DropReason::IdentityUnknown),
+                Err(FlowAdmission::PendingLabels(_)) => return FlowAdmission::Drop(DropReason::IdentityUnknown),
                 Err(admission) => {
                     self.end_denied(&mut shard, handle, now);
                     return admission;
@@ -548,17 +562,17 @@ impl Conntrack {
         if let Some(slot) = self.slot_of(entry) {
             entry.load_windows(slot);
         }
-        let sent = direction == Direction::Original || entry.replied;
+        let sent = direction == FlowDirection::Original || entry.replied;
         let plausible = match (&entry.track, quoted_seq) {
-            (Track::Tcp(track), Some(seq)) => track.quotes(seq, direction),
+            (ProtocolState::Tcp(track), Some(seq)) => track.quotes(seq, direction),
             _ => true,
         };
         if !sent || !plausible {
-            return Admission::Drop(DropReason::IcmpUnrelated);
+            return FlowAdmission::Drop(DropReason::IcmpUnrelated);
         }
         match entry.icmp_error(now) {
-            Ok(()) => Admission::Pass,
-            Err(reason) => Admission::Drop(reason),
+            Ok(()) => FlowAdmission::Pass,
+            Err(reason) => FlowAdmission::Drop(reason),
         }
     }
 }
@@ -588,39 +602,43 @@ fn quoted_flow(quote: &Quote) -> Option<(FlowKey, Option<u32>)> {
 }
 
 /// Finds the direction of a packet from the middle of an unknown connection. It is dropped as `no_flow` if the filter allows neither.
-fn pick_up<R: Recorder>(
+fn pick_up<R: DecisionRecorder>(
     recorder: &mut R,
     key: &FlowKey,
-    packet: &Packet<'_>,
+    packet: &ConntrackPacket<'_>,
     no_flow: DropReason,
-) -> Result<Direction, Admission> {
+) -> Result<FlowDirection, FlowAdmission> {
     let tuple = key.tuple();
-    let forward = ask(packet, &tuple, Direction::Original, FlowAge::Established);
-    let backward = ask(packet, &tuple.reversed(), Direction::Reply, FlowAge::Established);
+    let forward = ask(packet, &tuple, FlowDirection::Original, FlowAge::Established);
+    let backward = ask(packet, &tuple.reversed(), FlowDirection::Reply, FlowAge::Established);
     // If the rules allow both directions, guess from the ports who opened the connection: the server has the lower one.
     // Later rules are checked against that direction.
     let is_answer = !packet.is_egress() && backward.allows() && (tuple.src_port < tuple.dst_port || !forward.allows());
     let is_opener = forward.allows() && !is_answer;
     recorder.note(|notes| notes.decision = Some(if is_opener { forward } else { backward }));
     if is_answer || is_opener {
-        return Ok(if is_opener { Direction::Original } else { Direction::Reply });
+        return Ok(if is_opener { FlowDirection::Original } else { FlowDirection::Reply });
     }
-    let missing = |decision: Decision, tuple| Some(decision.missing()?.of(&tuple));
+    let missing = |decision: FilterDecision, tuple| Some(decision.missing()?.of(&tuple));
     let Some(address) = missing(forward, tuple).or(missing(backward, tuple.reversed())) else {
-        return Err(Admission::Drop(no_flow));
+        return Err(FlowAdmission::Drop(no_flow));
     };
-    recorder.note(|notes| notes.reached = Stage::Policy);
-    Err(Admission::PendingLabels(address))
+    recorder.note(|notes| notes.reached = PacketStage::Policy);
+    Err(FlowAdmission::PendingLabels(address))
 }
 
 /// Asks the filter about a packet that would replace a flow of the other direction; `None` if it may.
 #[cold]
-fn refuse_reversed<R: Recorder>(recorder: &mut R, packet: &Packet<'_>, tuple: &Tuple) -> Option<Admission> {
-    let decision = ask(packet, tuple, Direction::Original, FlowAge::New);
-    recorder.note(|notes| (notes.reached, notes.flow, notes.decision) = (Stage::Policy, None, Some(decision)));
+fn refuse_reversed<R: DecisionRecorder>(
+    recorder: &mut R,
+    packet: &ConntrackPacket<'_>,
+    tuple: &FlowTuple,
+) -> Option<FlowAdmission> {
+    let decision = ask(packet, tuple, FlowDirection::Original, FlowAge::New);
+    recorder.note(|notes| (notes.reached, notes.flow, notes.decision) = (PacketStage::Policy, None, Some(decision)));
     match decision.missing() {
-        Some(of) => Some(Admission::PendingLabels(of.of(tuple))),
-        None => (!decision.allows()).then(|| Admission::Drop(decision.drop_reason())),
+        Some(of) => Some(FlowAdmission::PendingLabels(of.of(tuple))),
+        None => (!decision.allows()).then(|| FlowAdmission::Drop(decision.drop_reason())),
     }
 }
 
@@ -628,26 +646,26 @@ fn refuse_reversed<R: Recorder>(recorder: &mut R, packet: &Packet<'_>, tuple: &T
 /// what the two ends are now. A restored flow is not ended while records from other members may still allow it; it is
 /// checked again at its next packet.
 #[cold]
-fn recheck<R: Recorder>(
-    entry: &mut Entry,
-    direction: Direction,
+fn recheck<R: DecisionRecorder>(
+    entry: &mut FlowEntry,
+    direction: FlowDirection,
     recorder: &mut R,
-    packet: &Packet<'_>,
+    packet: &ConntrackPacket<'_>,
     now: Tick,
-) -> Result<(), Admission> {
+) -> Result<(), FlowAdmission> {
     let tuple = entry.original.tuple();
     let decision = ask(packet, &tuple, direction, FlowAge::Established);
-    recorder.note(|notes| (notes.reached, notes.decision) = (Stage::Policy, Some(decision)));
+    recorder.note(|notes| (notes.reached, notes.decision) = (PacketStage::Policy, Some(decision)));
     if let Some(of) = decision.missing() {
-        return Err(Admission::PendingLabels(of.of(&tuple)));
+        return Err(FlowAdmission::PendingLabels(of.of(&tuple)));
     }
     match decision.action {
         Action::Allow => entry.revision = packet.tables.revision,
         Action::Deny | Action::Reject if entry.restored && may_change(packet.tables, &tuple, decision, now) => {}
-        Action::Deny => return Err(Admission::Drop(DropReason::PolicyRevoked)),
-        Action::Reject => return Err(Admission::Reject(DropReason::PolicyRevoked)),
+        Action::Deny => return Err(FlowAdmission::Drop(DropReason::PolicyRevoked)),
+        Action::Reject => return Err(FlowAdmission::Reject(DropReason::PolicyRevoked)),
     }
-    recorder.note(|notes| notes.reached = Stage::Flow);
+    recorder.note(|notes| notes.reached = PacketStage::Flow);
     if let Some(peer) = packet.peer {
         entry.peer = peer.0;
     }
@@ -655,20 +673,20 @@ fn recheck<R: Recorder>(
 }
 
 /// Whether the filter might allow a refused flow once we have heard from the other members.
-fn may_change(tables: &Tables, tuple: &Tuple, refusal: Decision, now: Tick) -> bool {
+fn may_change(tables: &PacketTables, tuple: &FlowTuple, refusal: FilterDecision, now: Tick) -> bool {
     now < CONVERGENCE_TICKS && tables.policy.depends_on_peers(tuple, refusal)
 }
 
 /// Asks the filter about a flow by the tuple of its first packet; `direction` is that of the packet at hand.
 #[inline]
-fn ask(packet: &Packet<'_>, tuple: &Tuple, direction: Direction, age: FlowAge) -> Decision {
+fn ask(packet: &ConntrackPacket<'_>, tuple: &FlowTuple, direction: FlowDirection, age: FlowAge) -> FilterDecision {
     packet.tables.policy.decide_aged(tuple, ends(direction, packet.path), packet.path.labels, age)
 }
 
 /// The two ends of a flow's first packet, from the path of a packet in this direction.
 #[inline]
-fn ends(direction: Direction, path: &Path) -> (End, End) {
-    if direction == Direction::Original { (path.from, path.to) } else { (path.to, path.from) }
+fn ends(direction: FlowDirection, path: &ResolvedPath) -> (EndClass, EndClass) {
+    if direction == FlowDirection::Original { (path.from, path.to) } else { (path.to, path.from) }
 }
 
 /// Whether `ip` matches an optional prefix.
@@ -677,6 +695,6 @@ fn selected(prefix: Option<overlay_wire::Prefix>, ip: IpAddr) -> bool {
 }
 
 /// Describes the flow of a packet for a trace or a capture.
-fn flow_note(entry: &Entry, direction: Direction) -> FlowNote {
-    FlowNote { state: snapshot::state_of(entry), is_reply: direction == Direction::Reply }
+fn flow_note(entry: &FlowEntry, direction: FlowDirection) -> FlowNote {
+    FlowNote { state: snapshot::state_of(entry), is_reply: direction == FlowDirection::Reply }
 }

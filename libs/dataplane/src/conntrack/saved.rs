@@ -13,12 +13,12 @@ use std::time::{Duration, Instant};
 use overlay_wire::packet::protocol;
 
 use super::Conntrack;
-use super::entry::{Entry, MOMENT, NO_SLOT, TICKS_PER_SECOND, Tick, Track};
+use super::entry::{FlowEntry, MOMENT, NO_SLOT, ProtocolState, TICKS_PER_SECOND, Tick};
 use super::key::{FlowKey, KEY_BYTES};
 use super::sctp::{SctpState, SctpTrack};
 use super::tcp::{TCP_BYTES, TcpState, TcpTrack};
-use crate::journal::Journal;
-use crate::reason::Traffic;
+use crate::journal::DirtySlots;
+use crate::reason::TrafficCount;
 
 /// Bytes of one saved flow.
 pub const FLOW_BYTES: usize = KEY_BYTES + 2 + 8 + 32 + TCP_BYTES;
@@ -34,7 +34,7 @@ const ASSURED: u8 = 2;
 
 /// Which flows a pass writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Pass {
+pub enum SavePass {
     /// Flows both sides have agreed to.
     Assured,
     /// All others.
@@ -52,14 +52,14 @@ pub enum SavedWhile {
 
 /// The progress of a pass.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Cursor {
+pub struct SaveCursor {
     shard: usize,
     slot: usize,
 }
 
 /// The outcome of restoring saved flows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Restored {
+pub struct RestoreCounts {
     /// Flows that were restored.
     pub flows: usize,
     /// Expired.
@@ -71,7 +71,7 @@ pub struct Restored {
 impl Conntrack {
     /// Appends the flows of the next few slots to `out`, [`FLOW_BYTES`] each; false when the pass is over. One lock is held
     /// for microseconds; write `out` away between two calls.
-    pub fn save(&self, pass: Pass, cursor: &mut Cursor, now: Instant, out: &mut Vec<u8>) -> bool {
+    pub fn save(&self, pass: SavePass, cursor: &mut SaveCursor, now: Instant, out: &mut Vec<u8>) -> bool {
         let now = self.tick(now);
         // Allocate before taking the lock.
         out.reserve(SLOTS * FLOW_BYTES);
@@ -79,14 +79,14 @@ impl Conntrack {
         let shard = shard.lock();
         let slots = shard.slots(cursor.slot, SLOTS);
         for entry in slots.iter().filter(|entry| entry.is_live() && entry.expires > now) {
-            if entry.assured == (pass == Pass::Assured) {
+            if entry.assured == (pass == SavePass::Assured) {
                 emit(entry, now, out);
             }
         }
         *cursor = if slots.len() < SLOTS {
-            Cursor { shard: cursor.shard + 1, slot: 0 }
+            SaveCursor { shard: cursor.shard + 1, slot: 0 }
         } else {
-            Cursor { slot: cursor.slot + SLOTS, ..*cursor }
+            SaveCursor { slot: cursor.slot + SLOTS, ..*cursor }
         };
         cursor.shard < self.shards.len()
     }
@@ -94,7 +94,7 @@ impl Conntrack {
     /// A hash that stays the same while no flow but an echo begins, ends or is renewed. It visits every flow.
     #[must_use]
     pub fn fingerprint(&self) -> u64 {
-        let of_entry = |entry: &Entry| {
+        let of_entry = |entry: &FlowEntry| {
             let mut hasher = DefaultHasher::new();
             (entry.original.symmetric_hash(&self.secret), entry.expires, entry.assured).hash(&mut hasher);
             hasher.finish()
@@ -102,7 +102,8 @@ impl Conntrack {
         let mut sum = 0;
         for shard in &self.shards {
             let shard = shard.lock();
-            let entries = shard.iter().map(|(_, entry)| entry).filter(|entry| !matches!(entry.track, Track::Echo));
+            let entries =
+                shard.iter().map(|(_, entry)| entry).filter(|entry| !matches!(entry.track, ProtocolState::Echo));
             sum = entries.map(of_entry).fold(sum, u64::wrapping_add);
         }
         sum
@@ -113,9 +114,9 @@ impl Conntrack {
     ///
     /// If no packet followed the save, every connection is known, so mid-stream pickup is turned off, unless a saved
     /// flow did not fit or stands for SCTP associations whose ports were not saved.
-    pub fn restore(&self, flows: &[u8], saved: SavedWhile, gap: Duration, now: Instant) -> Restored {
+    pub fn restore(&self, flows: &[u8], saved: SavedWhile, gap: Duration, now: Instant) -> RestoreCounts {
         let now = self.tick(now);
-        let mut restored = Restored::default();
+        let mut restored = RestoreCounts::default();
         let (flows, rest) = flows.as_chunks::<FLOW_BYTES>();
         restored.refused += usize::from(!rest.is_empty());
         let mut lacks_ports = false;
@@ -129,7 +130,7 @@ impl Conntrack {
                 continue;
             }
             lacks_ports |= entry.original.protocol() == protocol::SCTP && !entry.track.is_connection();
-            if let Track::Tcp(track) = &mut entry.track {
+            if let ProtocolState::Tcp(track) = &mut entry.track {
                 if saved == SavedWhile::Running {
                     track.forget_windows();
                 }
@@ -163,7 +164,7 @@ impl Conntrack {
     pub fn end_copy(&self) {
         for shard in &self.shards {
             let shard = &mut *shard.lock();
-            (shard.journal, shard.removed) = (Journal::default(), Vec::new());
+            (shard.journal, shard.removed) = (DirtySlots::default(), Vec::new());
         }
     }
 
@@ -205,14 +206,14 @@ impl Conntrack {
     }
 }
 
-fn emit(entry: &Entry, now: Tick, out: &mut Vec<u8>) {
+fn emit(entry: &FlowEntry, now: Tick, out: &mut Vec<u8>) {
     entry.original.emit(out);
     let mark = |set: bool, mark| if set { mark } else { 0 };
     let kind = match entry.track {
-        Track::Udp => 0,
-        Track::Echo => 1,
-        Track::Other | Track::Sctp(_) => 2,
-        Track::Tcp(_) => 3,
+        ProtocolState::Udp => 0,
+        ProtocolState::Echo => 1,
+        ProtocolState::Other | ProtocolState::Sctp(_) => 2,
+        ProtocolState::Tcp(_) => 3,
     };
     out.extend_from_slice(&[kind, mark(entry.replied, REPLIED) | mark(entry.assured, ASSURED)]);
     out.extend_from_slice(&entry.expires.saturating_sub(now).to_be_bytes());
@@ -223,19 +224,19 @@ fn emit(entry: &Entry, now: Tick, out: &mut Vec<u8>) {
     }
     match &entry.track {
         // The fast path may keep forwarding the flow, which advances the windows.
-        Track::Tcp(track) if entry.slot != NO_SLOT => {
+        ProtocolState::Tcp(track) if entry.slot != NO_SLOT => {
             let mut track = *track;
             track.forget_windows();
             track.emit(out);
         }
-        Track::Tcp(track) => track.emit(out),
-        Track::Sctp(track) => out.extend_from_slice(&track.emit()),
-        Track::Udp | Track::Echo | Track::Other => out.extend_from_slice(&[0; TCP_BYTES]),
+        ProtocolState::Tcp(track) => track.emit(out),
+        ProtocolState::Sctp(track) => out.extend_from_slice(&track.emit()),
+        ProtocolState::Udp | ProtocolState::Echo | ProtocolState::Other => out.extend_from_slice(&[0; TCP_BYTES]),
     }
 }
 
 /// Parses one flow; `None` if its state is impossible.
-fn parse(bytes: &[u8; FLOW_BYTES], now: Tick, gap: Duration) -> Option<Entry> {
+fn parse(bytes: &[u8; FLOW_BYTES], now: Tick, gap: Duration) -> Option<FlowEntry> {
     let mut rest = bytes.as_slice();
     let original = FlowKey::parse(take(&mut rest)?)?;
     let [kind, marks] = *take(&mut rest)?;
@@ -248,13 +249,13 @@ fn parse(bytes: &[u8; FLOW_BYTES], now: Tick, gap: Duration) -> Option<Entry> {
     let is_tcp = original.protocol() == protocol::TCP;
     let is_echo = matches!(original.protocol(), protocol::ICMP | protocol::ICMPV6);
     let track = match kind {
-        0 if original.protocol() == protocol::UDP => Track::Udp,
-        1 if is_echo => Track::Echo,
+        0 if original.protocol() == protocol::UDP => ProtocolState::Udp,
+        1 if is_echo => ProtocolState::Echo,
         2 if original.protocol() == protocol::SCTP => {
-            SctpTrack::parse(take(&mut rest)?).map_or(Track::Other, Track::Sctp)
+            SctpTrack::parse(take(&mut rest)?).map_or(ProtocolState::Other, ProtocolState::Sctp)
         }
-        2 if !is_tcp && !is_echo => Track::Other,
-        3 if is_tcp => Track::Tcp(TcpTrack::parse(take(&mut rest)?)?),
+        2 if !is_tcp && !is_echo => ProtocolState::Other,
+        3 if is_tcp => ProtocolState::Tcp(TcpTrack::parse(take(&mut rest)?)?),
         _ => return None,
     };
     if marks & !(REPLIED | ASSURED) != 0 {
@@ -263,16 +264,16 @@ fn parse(bytes: &[u8; FLOW_BYTES], now: Tick, gap: Duration) -> Option<Entry> {
     let replied = marks & REPLIED != 0;
     // A flow that is exempt from eviction must have earned that by being established or answered.
     let agreed = match &track {
-        Track::Tcp(tcp) => !matches!(tcp.state, TcpState::SynSent),
-        Track::Sctp(sctp) => sctp.state != SctpState::Opening,
-        Track::Udp | Track::Echo | Track::Other => replied,
+        ProtocolState::Tcp(tcp) => !matches!(tcp.state, TcpState::SynSent),
+        ProtocolState::Sctp(sctp) => sctp.state != SctpState::Opening,
+        ProtocolState::Udp | ProtocolState::Echo | ProtocolState::Other => replied,
     };
     let gap = Tick::try_from(gap.as_millis() / u128::from(1000 / TICKS_PER_SECOND)).unwrap_or(Tick::MAX);
-    let mut entry = Entry::new(original, track, now, NEVER_ASKED, u32::MAX);
+    let mut entry = FlowEntry::new(original, track, now, NEVER_ASKED, u32::MAX);
     entry.restored = true;
     entry.replied = replied;
     entry.assured = marks & ASSURED != 0 && agreed;
-    entry.traffic = [0, 2].map(|at| Traffic { packets: numbers[at], bytes: numbers[at + 1] });
+    entry.traffic = [0, 2].map(|at| TrafficCount { packets: numbers[at], bytes: numbers[at + 1] });
     // Its last packet set its expiry. Did that packet come more than a moment after the first?
     entry.lasts = left.saturating_add(age) > entry.timeout_ticks() + MOMENT;
     entry.expires = now.saturating_add(left.min(entry.timeout_ticks()).saturating_sub(gap));

@@ -5,7 +5,7 @@
 
 use overlay_wire::packet::Sctp;
 
-use super::tcp::{Direction, TCP_BYTES};
+use super::tcp::{FlowDirection, TCP_BYTES};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum SctpState {
@@ -18,13 +18,13 @@ pub(crate) enum SctpState {
 }
 
 /// The verification tag that each of the two ends sends; 0 until it is seen.
-pub(crate) type Tags = [u32; 2];
+pub(crate) type VerificationTags = [u32; 2];
 
 /// The tracked state of an association.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SctpTrack {
     pub(crate) state: SctpState,
-    tags: Tags,
+    tags: VerificationTags,
 }
 
 /// Whether the sender of a packet has the association. The other chunks are also sent by an end that keeps no state.
@@ -34,7 +34,7 @@ pub(crate) fn is_associated(sctp: &Sctp) -> bool {
 
 /// Notes the tag of a packet from end 0 or 1, and returns whether the packet ends the association. Its receiver ignores one with
 /// a wrong tag, so that ends nothing here either.
-pub(crate) fn ends_association(tags: &mut Tags, sctp: &Sctp, from: usize) -> bool {
+pub(crate) fn ends_association(tags: &mut VerificationTags, sctp: &Sctp, from: usize) -> bool {
     if is_associated(sctp) {
         tags[from] = sctp.tag;
     }
@@ -47,10 +47,10 @@ impl SctpTrack {
         Self { state, tags: [0; 2] }
     }
 
-    pub(crate) fn packet(&mut self, sctp: &Sctp, direction: Direction) {
+    pub(crate) fn packet(&mut self, sctp: &Sctp, direction: FlowDirection) {
         if ends_association(&mut self.tags, sctp, direction as usize) {
             self.state = SctpState::Closed;
-        } else if self.state == SctpState::Opening && direction == Direction::Reply && is_associated(sctp) {
+        } else if self.state == SctpState::Opening && direction == FlowDirection::Reply && is_associated(sctp) {
             self.state = SctpState::Established;
         }
     }

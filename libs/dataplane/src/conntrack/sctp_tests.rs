@@ -8,7 +8,7 @@ use overlay_wire::packet::{Headers, Sctp};
 
 use super::key::KEY_BYTES;
 use super::tcp::TCP_BYTES;
-use super::{Cursor, FLOW_BYTES, Pass, SavedWhile};
+use super::{FLOW_BYTES, SaveCursor, SavePass, SavedWhile};
 use crate::testing::*;
 use crate::*;
 
@@ -40,8 +40,8 @@ fn states(world: &World) -> Vec<FlowState> {
 }
 
 fn saved(world: &World) -> Vec<u8> {
-    let (mut flows, mut cursor) = (Vec::new(), Cursor::default());
-    while world.engine.conntrack().save(Pass::Assured, &mut cursor, world.now, &mut flows) {}
+    let (mut flows, mut cursor) = (Vec::new(), SaveCursor::default());
+    while world.engine.conntrack().save(SavePass::Assured, &mut cursor, world.now, &mut flows) {}
     flows
 }
 
@@ -49,7 +49,7 @@ fn restored(flows: &[u8]) -> World {
     let now = Instant::now();
     let table = Arc::new(Conntrack::new(1024, [9; 16], now));
     assert_eq!(table.restore(flows, SavedWhile::Stopped, Duration::ZERO, now).flows, 1);
-    World { tables: tables(OUT), engine: Engine::for_worker(&table, now), now, reply: Reply::new() }
+    World { tables: tables(OUT), engine: Engine::for_worker(&table, now), now, reply: ReplyBuffer::new() }
 }
 
 #[test]
@@ -102,7 +102,9 @@ fn ports_of_a_closed_association_serve_the_next_at_once() {
 fn association_that_a_policy_cut_is_not_reopened_by_the_far_end() {
     // The second host has just started, and still picks up associations that it does not know.
     let revoked = Verdict::Drop(DropReason::PolicyRevoked);
-    for (world, later) in [(World::new(OUT), NO_FLOW), (World::fresh(OUT, Limits { conntrack_entries: 64 }), revoked)] {
+    for (world, later) in
+        [(World::new(OUT), NO_FLOW), (World::fresh(OUT, EngineLimits { conntrack_entries: 64 }), revoked)]
+    {
         let mut world = associated(world);
         world.set_policy(IN);
         assert_eq!(from_a(&mut world, Sctp::DATA), revoked);

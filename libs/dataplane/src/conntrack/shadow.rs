@@ -8,7 +8,7 @@ use overlay_wire::packet::{Headers, Transport};
 use parking_lot::Mutex;
 
 use super::key::FlowKey;
-use super::shard::Shard;
+use super::shard::ConntrackShard;
 use super::{Conntrack, echo_ports, quoted_flow};
 
 impl Conntrack {
@@ -17,7 +17,7 @@ impl Conntrack {
         let shares = self.shares.shadow();
         let now = self.tick(now);
         let shard = match key_of(headers, bytes) {
-            None => Shard::new(1),
+            None => ConntrackShard::new(1),
             Some(key) => {
                 let hash = key.symmetric_hash(&self.secret);
                 let mut real = self.shards[self.shard_of(hash)].lock();
@@ -33,7 +33,7 @@ impl Conntrack {
                 }
                 let space = usize::from(has_space);
                 drop(real);
-                let mut shard = Shard::new(space + usize::from(found.is_some()));
+                let mut shard = ConntrackShard::new(space + usize::from(found.is_some()));
                 if let Some(mut entry) = found {
                     if let Some(slot) = self.slot_of(&entry) {
                         entry.load_windows(slot);

@@ -3,16 +3,16 @@
 //! All memory is reserved when the shard is made and touched only as flows come, so that an idle table costs nothing
 //! and a busy one never allocates.
 
-use super::entry::{Entry, NO_SLOT, Tick};
+use super::entry::{FlowEntry, NO_SLOT, Tick};
 use super::key::FlowKey;
-use super::share::Shares;
-use super::tcp::Direction;
-use crate::journal::Journal;
-use crate::slots::Slots;
+use super::share::SourceShares;
+use super::tcp::FlowDirection;
+use crate::journal::DirtySlots;
+use crate::slots::SharedSlots;
 
 /// Names a flow in a shard; finds nothing once the flow is gone.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Handle {
+pub(crate) struct FlowHandle {
     pub(super) slot: u32,
     pub(super) generation: u32,
 }
@@ -25,8 +25,8 @@ const SEARCH_OWN: usize = 64;
 const FIRST_INDEX_WORDS: usize = 256;
 
 #[derive(Debug)]
-pub(crate) struct Shard {
-    entries: Vec<Entry>,
+pub(crate) struct ConntrackShard {
+    entries: Vec<FlowEntry>,
     free: Vec<u32>,
     /// Open addressing with linear probing: the low half of the hash and the slot plus one; 0 is empty.
     index: Vec<u64>,
@@ -40,13 +40,13 @@ pub(crate) struct Shard {
     failed_search: Option<([u64; 2], Tick)>,
     capacity: usize,
     /// The fast path's slots, so that removing a flow also stops it in the kernel.
-    kernel_slots: Option<Slots>,
-    pub(super) journal: Journal,
+    kernel_slots: Option<SharedSlots>,
+    pub(super) journal: DirtySlots,
     /// The flows that were removed while the journal is kept, as expired ones.
-    pub(super) removed: Vec<Entry>,
+    pub(super) removed: Vec<FlowEntry>,
 }
 
-impl Shard {
+impl ConntrackShard {
     pub(super) fn new(capacity: usize) -> Self {
         let most_words = (capacity * 2).next_power_of_two();
         let mut index = Vec::with_capacity(most_words);
@@ -63,17 +63,17 @@ impl Shard {
             failed_search: None,
             capacity,
             kernel_slots: None,
-            journal: Journal::default(),
+            journal: DirtySlots::default(),
             removed: Vec::new(),
         }
     }
 
-    pub(super) fn share(&mut self, slots: Slots) {
+    pub(super) fn share(&mut self, slots: SharedSlots) {
         self.kernel_slots = Some(slots);
     }
 
     pub(super) fn begin_journal(&mut self) {
-        self.journal = Journal::begun(self.capacity);
+        self.journal = DirtySlots::begun(self.capacity);
     }
 
     pub(super) fn live(&self) -> usize {
@@ -81,7 +81,7 @@ impl Shard {
     }
 
     pub(super) fn reserved_bytes(&self) -> usize {
-        self.entries.capacity() * size_of::<Entry>() + self.free.capacity() * 4 + self.index.capacity() * 8
+        self.entries.capacity() * size_of::<FlowEntry>() + self.free.capacity() * 4 + self.index.capacity() * 8
     }
 
     #[inline]
@@ -91,7 +91,7 @@ impl Shard {
 
     /// Finds a live flow and the direction `key` goes in it.
     #[inline]
-    pub(super) fn find(&self, key: &FlowKey, hash: u64) -> Option<(Handle, Direction)> {
+    pub(super) fn find(&self, key: &FlowKey, hash: u64) -> Option<(FlowHandle, FlowDirection)> {
         let tag = hash as u32;
         let mut at = tag as usize & self.mask();
         loop {
@@ -102,12 +102,12 @@ impl Shard {
             if (word >> 32) as u32 == tag {
                 let slot = word as u32 - 1;
                 let entry = &self.entries[slot as usize];
-                let handle = Handle { slot, generation: entry.generation };
+                let handle = FlowHandle { slot, generation: entry.generation };
                 if entry.original == *key {
-                    return Some((handle, Direction::Original));
+                    return Some((handle, FlowDirection::Original));
                 }
                 if entry.reply == *key {
-                    return Some((handle, Direction::Reply));
+                    return Some((handle, FlowDirection::Reply));
                 }
             }
             at = (at + 1) & self.mask();
@@ -116,12 +116,18 @@ impl Shard {
 
     /// The flow behind a handle, if it still lives.
     #[inline]
-    pub(super) fn get(&mut self, handle: Handle) -> Option<&mut Entry> {
+    pub(super) fn get(&mut self, handle: FlowHandle) -> Option<&mut FlowEntry> {
         self.entries.get_mut(handle.slot as usize).filter(|entry| entry.live && entry.generation == handle.generation)
     }
 
     /// Inserts a flow; when the shard is full an expired or unassured flow makes room.
-    pub(super) fn insert(&mut self, mut entry: Entry, hash: u64, now: Tick, shares: &Shares) -> Option<Handle> {
+    pub(super) fn insert(
+        &mut self,
+        mut entry: FlowEntry,
+        hash: u64,
+        now: Tick,
+        shares: &SourceShares,
+    ) -> Option<FlowHandle> {
         if self.live >= self.capacity && !self.evict_oldest(now, shares) {
             return None;
         }
@@ -148,7 +154,7 @@ impl Shard {
             self.append(slot);
         }
         add_to_index(&mut self.index, hash, slot);
-        Some(Handle { slot, generation: self.entries[slot as usize].generation })
+        Some(FlowHandle { slot, generation: self.entries[slot as usize].generation })
     }
 
     /// Doubles the index within its reserved memory.
@@ -163,7 +169,7 @@ impl Shard {
         }
     }
 
-    fn evict_oldest(&mut self, now: Tick, shares: &Shares) -> bool {
+    fn evict_oldest(&mut self, now: Tick, shares: &SourceShares) -> bool {
         if self.first != NO_SLOT {
             self.remove(self.first, shares);
             return true;
@@ -172,7 +178,7 @@ impl Shard {
     }
 
     /// Removes one of a source's idle datagram flows, with a bounded amount of work. Returns whether it found one.
-    pub(super) fn evict_idle_from(&mut self, source: [u64; 2], now: Tick, shares: &Shares) -> bool {
+    pub(super) fn evict_idle_from(&mut self, source: [u64; 2], now: Tick, shares: &SourceShares) -> bool {
         if self.failed_search == Some((source, now)) {
             return false;
         }
@@ -189,7 +195,7 @@ impl Shard {
     }
 
     /// Removes one of a source's TCP flows that are not connected, with a bounded amount of work. Returns whether it found one.
-    pub(super) fn remove_unconnected_from(&mut self, source: [u64; 2], shares: &Shares) -> bool {
+    pub(super) fn remove_unconnected_from(&mut self, source: [u64; 2], shares: &SourceShares) -> bool {
         for _ in 0..SEARCH_OWN.min(self.entries.len()) {
             let slot = self.sweep % self.entries.len();
             self.sweep = slot + 1;
@@ -208,13 +214,13 @@ impl Shard {
     }
 
     /// Marks a flow as agreed to by both sides: it can no longer be evicted for one of another source.
-    pub(super) fn assure(&mut self, handle: Handle) {
+    pub(super) fn assure(&mut self, handle: FlowHandle) {
         if self.get(handle).is_some_and(|entry| !std::mem::replace(&mut entry.assured, true)) {
             self.unlink(handle.slot);
         }
     }
 
-    pub(super) fn remove(&mut self, slot: u32, shares: &Shares) {
+    pub(super) fn remove(&mut self, slot: u32, shares: &SourceShares) {
         let Some(entry) = self.entries.get_mut(slot as usize).filter(|entry| entry.live) else { return };
         entry.live = false;
         if self.journal.is_kept() && self.removed.len() < self.capacity {
@@ -237,7 +243,7 @@ impl Shard {
     }
 
     /// Removes expired flows among the next `budget` slots; returns how many.
-    pub(super) fn expire(&mut self, now: Tick, budget: usize, shares: &Shares) -> usize {
+    pub(super) fn expire(&mut self, now: Tick, budget: usize, shares: &SourceShares) -> usize {
         if self.live == 0 {
             return 0;
         }
@@ -273,12 +279,12 @@ impl Shard {
     }
 
     /// Up to `count` slots from `first` on, free ones among them; fewer at the end.
-    pub(super) fn slots(&self, first: usize, count: usize) -> &[Entry] {
+    pub(super) fn slots(&self, first: usize, count: usize) -> &[FlowEntry] {
         let end = first.saturating_add(count).min(self.entries.len());
         self.entries.get(first..end).unwrap_or_default()
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = (u32, &Entry)> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = (u32, &FlowEntry)> {
         (0u32..).zip(&self.entries).filter(|(_, entry)| entry.live)
     }
 

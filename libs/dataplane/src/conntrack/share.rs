@@ -16,7 +16,7 @@ const CELLS: usize = 1 << 15;
 const PROXY_SHARES: u32 = 4;
 
 #[derive(Debug)]
-pub(super) struct Shares {
+pub(super) struct SourceShares {
     rows: Arc<[Box<[AtomicU32]>; 2]>,
     secret: [u8; 16],
     limit: u32,
@@ -24,7 +24,7 @@ pub(super) struct Shares {
     shadow: Option<Mutex<Vec<[u64; 2]>>>,
 }
 
-impl Shares {
+impl SourceShares {
     pub(super) fn new(limit: u32, secret: [u8; 16]) -> Self {
         let row = || (0..CELLS).map(|_| AtomicU32::new(0)).collect();
         Self { rows: Arc::new([row(), row()]), secret, limit, shadow: None }

@@ -5,28 +5,28 @@ use std::time::{Duration, Instant};
 
 use overlay_wire::{PeerIndex, Prefix};
 
-use super::entry::{Entry, TICKS_PER_SECOND, Tick, Track};
+use super::entry::{FlowEntry, ProtocolState, TICKS_PER_SECOND, Tick};
 use super::sctp::SctpState;
 use super::tcp::TcpState;
-use super::{Conntrack, Direction, FlowKey, selected};
+use super::{Conntrack, FlowDirection, FlowKey, selected};
 use crate::flow_state::FlowState;
-use crate::policy::Tuple;
-use crate::reason::Traffic;
-use crate::slots::Slot;
+use crate::policy::FlowTuple;
+use crate::reason::TrafficCount;
+use crate::slots::FlowSlot;
 
 /// One flow at one moment.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FlowSnapshot {
     /// The first packet's tuple.
-    pub tuple: Tuple,
+    pub tuple: FlowTuple,
     /// The tuple of packets in the other direction; differs from the reverse only under translation.
-    pub reply_tuple: Tuple,
+    pub reply_tuple: FlowTuple,
     /// The state.
     pub state: FlowState,
     /// Traffic in the original direction.
-    pub original: Traffic,
+    pub original: TrafficCount,
     /// Traffic in the reply direction.
-    pub reply: Traffic,
+    pub reply: TrafficCount,
     /// Time since the first packet.
     pub age: Duration,
     /// Time since the last packet.
@@ -43,7 +43,7 @@ pub struct FlowSnapshot {
 
 /// A filter for flows; fields that are `None` match everything.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct FlowSelector {
+pub struct ConntrackSelector {
     /// Upper-layer protocol.
     pub protocol: Option<u8>,
     /// Original source.
@@ -58,10 +58,10 @@ pub struct FlowSelector {
     pub peer: Option<PeerIndex>,
 }
 
-impl FlowSelector {
+impl ConntrackSelector {
     /// Whether a flow with this tuple and peer is chosen.
     #[must_use]
-    pub fn matches(&self, tuple: &Tuple, peer: Option<PeerIndex>) -> bool {
+    pub fn matches(&self, tuple: &FlowTuple, peer: Option<PeerIndex>) -> bool {
         self.protocol.is_none_or(|protocol| protocol == tuple.protocol)
             && selected(self.src, tuple.src)
             && selected(self.dst, tuple.dst)
@@ -71,7 +71,7 @@ impl FlowSelector {
     }
 }
 
-fn peer_of(entry: &Entry) -> Option<PeerIndex> {
+fn peer_of(entry: &FlowEntry) -> Option<PeerIndex> {
     (entry.peer != u32::MAX).then_some(PeerIndex(entry.peer))
 }
 
@@ -80,9 +80,9 @@ pub(super) fn span(from: Tick, to: Tick) -> Duration {
 }
 
 /// The state of a flow as people see it.
-pub(super) fn state_of(entry: &Entry) -> FlowState {
+pub(super) fn state_of(entry: &FlowEntry) -> FlowState {
     match (&entry.track, entry.replied) {
-        (Track::Tcp(tcp), _) => match tcp.state {
+        (ProtocolState::Tcp(tcp), _) => match tcp.state {
             TcpState::SynSent => FlowState::SynSent,
             TcpState::SynReceived => FlowState::SynReceived,
             TcpState::Established => FlowState::Established,
@@ -91,14 +91,18 @@ pub(super) fn state_of(entry: &Entry) -> FlowState {
             TcpState::TimeWait => FlowState::TimeWait,
             TcpState::Closed => FlowState::Closed,
         },
-        (Track::Sctp(sctp), _) if sctp.state == SctpState::Established => FlowState::Established,
-        (Track::Sctp(sctp), _) if sctp.state == SctpState::Closed => FlowState::Closed,
-        (Track::Udp | Track::Echo | Track::Other | Track::Sctp(_), true) => FlowState::Replied,
-        (Track::Udp | Track::Echo | Track::Other | Track::Sctp(_), false) => FlowState::Unreplied,
+        (ProtocolState::Sctp(sctp), _) if sctp.state == SctpState::Established => FlowState::Established,
+        (ProtocolState::Sctp(sctp), _) if sctp.state == SctpState::Closed => FlowState::Closed,
+        (ProtocolState::Udp | ProtocolState::Echo | ProtocolState::Other | ProtocolState::Sctp(_), true) => {
+            FlowState::Replied
+        }
+        (ProtocolState::Udp | ProtocolState::Echo | ProtocolState::Other | ProtocolState::Sctp(_), false) => {
+            FlowState::Unreplied
+        }
     }
 }
 
-fn snapshot(entry: &Entry, slot: Option<&Slot>, now: Tick) -> FlowSnapshot {
+fn snapshot(entry: &FlowEntry, slot: Option<&FlowSlot>, now: Tick) -> FlowSnapshot {
     let state = state_of(entry);
     FlowSnapshot {
         tuple: entry.original.tuple(),
@@ -110,7 +114,7 @@ fn snapshot(entry: &Entry, slot: Option<&Slot>, now: Tick) -> FlowSnapshot {
         idle: entry.timeout().saturating_sub(span(now, entry.expires)),
         timeout: span(now, entry.expires),
         peer: peer_of(entry),
-        is_in_kernel: slot.is_some_and(Slot::is_started),
+        is_in_kernel: slot.is_some_and(FlowSlot::is_started),
         is_answered: entry.assured,
     }
 }
@@ -118,7 +122,7 @@ fn snapshot(entry: &Entry, slot: Option<&Slot>, now: Tick) -> FlowSnapshot {
 impl Conntrack {
     /// Up to `limit` live flows that `selector` chooses, ordered by tuple. Each shard is locked once, in turn.
     #[must_use]
-    pub fn flows(&self, selector: &FlowSelector, limit: usize, now: Instant) -> Vec<FlowSnapshot> {
+    pub fn flows(&self, selector: &ConntrackSelector, limit: usize, now: Instant) -> Vec<FlowSnapshot> {
         let now = self.tick(now);
         let mut flows = Vec::new();
         for shard in &self.shards {
@@ -146,7 +150,7 @@ impl Conntrack {
         let key = FlowKey::new(client.ip(), server.ip(), protocol, client.port(), server.port());
         let (now, hash) = (self.tick(now), key.symmetric_hash(&self.secret));
         let mut shard = self.shards[self.shard_of(hash)].lock();
-        let found = shard.find(&key, hash).filter(|(_, direction)| *direction == Direction::Original);
+        let found = shard.find(&key, hash).filter(|(_, direction)| *direction == FlowDirection::Original);
         found.and_then(|(handle, _)| shard.get(handle)).is_some_and(|entry| entry.expires > now)
     }
 
@@ -154,7 +158,7 @@ impl Conntrack {
     pub(crate) fn visit_flows(&self, now: Instant, mut visit: impl FnMut(&FlowSnapshot)) {
         let (now, mut flows) = (self.tick(now), Vec::new());
         for shard in &self.shards {
-            let is_live = |(_, entry): &(u32, &Entry)| entry.expires > now;
+            let is_live = |(_, entry): &(u32, &FlowEntry)| entry.expires > now;
             flows.extend(
                 shard.lock().iter().filter(is_live).map(|(_, entry)| snapshot(entry, self.slot_of(entry), now)),
             );
@@ -163,7 +167,7 @@ impl Conntrack {
     }
 
     /// Removes every flow that `selector` chooses; returns how many. Their next packets are decided as new.
-    pub fn kill(&self, selector: &FlowSelector) -> usize {
+    pub fn kill(&self, selector: &ConntrackSelector) -> usize {
         let mut killed = 0;
         for shard in &self.shards {
             let mut shard = shard.lock();

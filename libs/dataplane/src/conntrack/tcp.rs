@@ -12,7 +12,7 @@ mod shared;
 use overlay_wire::packet::{Tcp, TcpFlags};
 
 use crate::reason::DropReason;
-use exchange::Exchange;
+use exchange::RequestProgress;
 pub(crate) use saved::TCP_BYTES;
 
 /// Slack for acknowledgements that arrive late, in bytes: a window without scaling (van Rooij, section 4.4).
@@ -24,12 +24,12 @@ const LATE_ACK_WINDOW: u32 = 1 << 30;
 
 /// The direction of a packet within its flow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Direction {
+pub(crate) enum FlowDirection {
     Original,
     Reply,
 }
 
-impl Direction {
+impl FlowDirection {
     #[inline]
     pub(crate) fn opposite(self) -> Self {
         match self {
@@ -56,7 +56,7 @@ pub(crate) enum TcpState {
 
 /// One side's sequence numbers and window. All comparisons are modulo 2^32.
 #[derive(Clone, Copy, Default, Debug)]
-struct Side {
+struct TcpSide {
     /// Initial sequence number of the last SYN.
     start: u32,
     /// Highest sequence number sent, plus one.
@@ -66,15 +66,15 @@ struct Side {
     /// Largest window offered, scaled; 0 until the side is heard.
     max_window: u32,
     max_ack: u32,
-    /// The sequence number after the FIN, or after the SYN that [`Side::SYN`] refers to.
+    /// The sequence number after the FIN, or after the SYN that [`TcpSide::SYN`] refers to.
     fin_end: u32,
     scale: u8,
     marks: u8,
     /// Only the server's is used. It fits here without making a flow larger.
-    exchange: Exchange,
+    exchange: RequestProgress,
 }
 
-impl Side {
+impl TcpSide {
     const OFFERED_SCALE: u8 = 1;
     const ACKED: u8 = 2;
     const FIN: u8 = 4;
@@ -97,7 +97,7 @@ impl Side {
             max_window: u32::from(tcp.window).max(1),
             scale: tcp.window_scale.unwrap_or(0),
             marks,
-            exchange: Exchange::NONE,
+            exchange: RequestProgress::NONE,
             ..Self::default()
         }
     }
@@ -106,7 +106,7 @@ impl Side {
 /// Both sides of a connection.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TcpTrack {
-    sides: [Side; 2],
+    sides: [TcpSide; 2],
     pub(crate) state: TcpState,
     /// The windows are too uncertain to enforce: the connection was picked up mid-stream, restarted unnoticed, or
     /// fragmented.
@@ -169,9 +169,9 @@ fn segment_end(tcp: &Tcp, payload_len: u32) -> u32 {
 impl TcpTrack {
     /// A connection opened by a SYN.
     pub(crate) fn open(tcp: &Tcp, payload_len: u32) -> Self {
-        let side = Side::open(tcp, segment_end(tcp, payload_len));
+        let side = TcpSide::open(tcp, segment_end(tcp, payload_len));
         Self {
-            sides: [side, Side::default()],
+            sides: [side, TcpSide::default()],
             state: TcpState::SynSent,
             liberal: false,
             simultaneous: false,
@@ -185,9 +185,9 @@ impl TcpTrack {
     }
 
     /// A connection found in mid-stream; its windows stay unknown, so it is judged liberally.
-    pub(crate) fn pick_up(tcp: &Tcp, payload_len: u32, direction: Direction) -> Self {
+    pub(crate) fn pick_up(tcp: &Tcp, payload_len: u32, direction: FlowDirection) -> Self {
         let mut track = Self {
-            sides: [Side::default(); 2],
+            sides: [TcpSide::default(); 2],
             state: TcpState::Established,
             liberal: true,
             simultaneous: false,
@@ -203,7 +203,7 @@ impl TcpTrack {
     }
 
     /// Judges a segment whose flags are valid and, if it belongs, updates the state.
-    pub(crate) fn segment(&mut self, tcp: &Tcp, payload_len: u32, direction: Direction) -> TcpVerdict {
+    pub(crate) fn segment(&mut self, tcp: &Tcp, payload_len: u32, direction: FlowDirection) -> TcpVerdict {
         let flags = tcp.flags;
         if flags.rst() {
             return self.reset(tcp, direction);
@@ -217,10 +217,10 @@ impl TcpTrack {
         }
         if self.state == TcpState::SynSent {
             return match direction {
-                Direction::Original => TcpVerdict::Drop(DropReason::TcpState),
+                FlowDirection::Original => TcpVerdict::Drop(DropReason::TcpState),
                 // A listener with an old half-open connection answers SYN with a bare ACK; the opener then resets it
                 // (RFC 9293, section 3.5.1).
-                Direction::Reply => TcpVerdict::PassUntouched,
+                FlowDirection::Reply => TcpVerdict::PassUntouched,
             };
         }
         if !self.liberal && self.sides[direction as usize].max_window == 0 {
@@ -240,53 +240,53 @@ impl TcpTrack {
         TcpVerdict::Pass
     }
 
-    fn syn(&mut self, tcp: &Tcp, payload_len: u32, direction: Direction) -> TcpVerdict {
+    fn syn(&mut self, tcp: &Tcp, payload_len: u32, direction: FlowDirection) -> TcpVerdict {
         if self.uncertain && matches!(self.state, TcpState::Established | TcpState::FinWait) {
             return TcpVerdict::Reopen;
         }
         let end = segment_end(tcp, payload_len);
         match (self.state, direction) {
             (TcpState::TimeWait | TcpState::Closed | TcpState::LastAck, _) => TcpVerdict::Reopen,
-            (TcpState::SynSent, Direction::Original) => {
+            (TcpState::SynSent, FlowDirection::Original) => {
                 *self = Self::open(tcp, payload_len);
                 TcpVerdict::Pass
             }
-            (TcpState::SynSent, Direction::Reply) => {
-                self.sides[1] = Side::open(tcp, end);
+            (TcpState::SynSent, FlowDirection::Reply) => {
+                self.sides[1] = TcpSide::open(tcp, end);
                 self.negotiate_scales();
                 self.state = TcpState::SynReceived;
                 self.simultaneous = true;
                 TcpVerdict::Pass
             }
             (TcpState::SynReceived, _) if self.sides[direction as usize].start == tcp.seq => TcpVerdict::Pass,
-            (TcpState::SynReceived, Direction::Original) => {
+            (TcpState::SynReceived, FlowDirection::Original) => {
                 *self = Self::open(tcp, payload_len);
                 TcpVerdict::Pass
             }
             // The other end answers with a challenge ACK (RFC 5961, section 4), or with SYN-ACK if it has forgotten the connection;
             // nothing changes until then.
-            (TcpState::Established | TcpState::FinWait, Direction::Original) => {
-                if let Some(side) = self.sides.iter_mut().find(|side| !side.has(Side::FIN)) {
+            (TcpState::Established | TcpState::FinWait, FlowDirection::Original) => {
+                if let Some(side) = self.sides.iter_mut().find(|side| !side.has(TcpSide::FIN)) {
                     side.fin_end = end;
-                    side.marks |= Side::SYN;
+                    side.marks |= TcpSide::SYN;
                 }
                 TcpVerdict::PassUntouched
             }
-            (TcpState::SynReceived | TcpState::Established | TcpState::FinWait, Direction::Reply) => {
+            (TcpState::SynReceived | TcpState::Established | TcpState::FinWait, FlowDirection::Reply) => {
                 TcpVerdict::Drop(DropReason::TcpState)
             }
         }
     }
 
-    fn syn_ack(&mut self, tcp: &Tcp, payload_len: u32, direction: Direction) -> TcpVerdict {
+    fn syn_ack(&mut self, tcp: &Tcp, payload_len: u32, direction: FlowDirection) -> TcpVerdict {
         let known = self.sides[direction as usize];
         match (self.state, direction) {
-            (TcpState::SynSent, Direction::Reply) => {
+            (TcpState::SynSent, FlowDirection::Reply) => {
                 let opener = &self.sides[0];
                 if !after(tcp.ack, opener.start) || after(tcp.ack, opener.end) {
                     return TcpVerdict::Drop(DropReason::TcpWindow);
                 }
-                self.sides[1] = Side::open(tcp, segment_end(tcp, payload_len));
+                self.sides[1] = TcpSide::open(tcp, segment_end(tcp, payload_len));
                 self.negotiate_scales();
                 self.update(tcp, payload_len, direction);
                 self.state = TcpState::SynReceived;
@@ -296,7 +296,7 @@ impl TcpTrack {
             (TcpState::SynReceived | TcpState::Established | TcpState::FinWait, _)
                 if known.max_window != 0
                     && known.start == tcp.seq
-                    && (direction == Direction::Reply || self.simultaneous) =>
+                    && (direction == FlowDirection::Reply || self.simultaneous) =>
             {
                 if !self.in_window(tcp, payload_len, direction) {
                     return TcpVerdict::Drop(DropReason::TcpWindow);
@@ -305,13 +305,13 @@ impl TcpTrack {
                 TcpVerdict::Pass
             }
             // Both ends have forgotten the connection, and this answers the SYN that passed untouched: another one begins.
-            (TcpState::Established | TcpState::FinWait, Direction::Reply)
-                if self.sides.iter().any(|side| side.has(Side::SYN) && side.fin_end == tcp.ack) =>
+            (TcpState::Established | TcpState::FinWait, FlowDirection::Reply)
+                if self.sides.iter().any(|side| side.has(TcpSide::SYN) && side.fin_end == tcp.ack) =>
             {
                 let start = tcp.ack.wrapping_sub(1);
-                let opener = Side { start, end: tcp.ack, max_end: tcp.ack, max_window: 1, ..Side::default() };
+                let opener = TcpSide { start, end: tcp.ack, max_end: tcp.ack, max_window: 1, ..TcpSide::default() };
                 *self = Self {
-                    sides: [opener, Side::open(tcp, segment_end(tcp, payload_len))],
+                    sides: [opener, TcpSide::open(tcp, segment_end(tcp, payload_len))],
                     state: TcpState::SynReceived,
                     // The opener's window scale was not stored.
                     liberal: true,
@@ -327,20 +327,20 @@ impl TcpTrack {
 
     /// Window scaling counts only when both sides offered it (RFC 7323, section 2.2).
     fn negotiate_scales(&mut self) {
-        if !self.sides.iter().all(|side| side.has(Side::OFFERED_SCALE)) {
+        if !self.sides.iter().all(|side| side.has(TcpSide::OFFERED_SCALE)) {
             for side in &mut self.sides {
                 side.scale = 0;
             }
         }
     }
 
-    fn reset(&mut self, tcp: &Tcp, direction: Direction) -> TcpVerdict {
+    fn reset(&mut self, tcp: &Tcp, direction: FlowDirection) -> TcpVerdict {
         let sender = self.sides[direction as usize];
         let receiver = self.sides[direction.opposite() as usize];
         if self.state == TcpState::SynSent {
             // RFC 9293, section 3.10.7.3: an answer must acknowledge the SYN. The opener may always give up.
             let answers = tcp.flags.ack() && after(tcp.ack, receiver.start) && !after(tcp.ack, receiver.end);
-            if direction == Direction::Reply && !answers {
+            if direction == FlowDirection::Reply && !answers {
                 return TcpVerdict::Drop(DropReason::TcpReset);
             }
             self.state = TcpState::Closed;
@@ -350,7 +350,7 @@ impl TcpTrack {
             // A closed end answers a late segment with a reset. There is nothing left to protect.
             return TcpVerdict::PassUntouched;
         }
-        let acked = receiver.has(Side::ACKED);
+        let acked = receiver.has(TcpSide::ACKED);
         if (acked && before(tcp.seq, receiver.max_ack)) || !self.in_window(tcp, 0, direction) {
             return TcpVerdict::Drop(DropReason::TcpReset);
         }
@@ -365,7 +365,7 @@ impl TcpTrack {
 
     /// Whether a segment lies within van Rooij's four bounds.
     #[inline]
-    fn in_window(&self, tcp: &Tcp, payload_len: u32, direction: Direction) -> bool {
+    fn in_window(&self, tcp: &Tcp, payload_len: u32, direction: FlowDirection) -> bool {
         let sender = &self.sides[direction as usize];
         let receiver = &self.sides[direction.opposite() as usize];
         if self.liberal || sender.max_window == 0 {
@@ -386,7 +386,7 @@ impl TcpTrack {
     /// Whether an out-of-window segment is a bare acknowledgement that was overtaken by more than a window. This
     /// happens to the last segment of a handshake when data is handled on another core. Such a segment carries nothing
     /// new and is harmless. With data or FIN it would be the attack of RFC 5961, section 5.
-    fn is_late_ack(&self, tcp: &Tcp, payload_len: u32, direction: Direction) -> bool {
+    fn is_late_ack(&self, tcp: &Tcp, payload_len: u32, direction: FlowDirection) -> bool {
         let sender = &self.sides[direction as usize];
         let receiver = &self.sides[direction.opposite() as usize];
         let is_recent = |number: u32, end: u32| !before(number, end.wrapping_sub(LATE_ACK_WINDOW));
@@ -401,12 +401,12 @@ impl TcpTrack {
 
     /// Updates both sides from a genuine segment.
     #[inline]
-    fn update(&mut self, tcp: &Tcp, payload_len: u32, direction: Direction) {
+    fn update(&mut self, tcp: &Tcp, payload_len: u32, direction: FlowDirection) {
         let end = segment_end(tcp, payload_len);
         let (originals, replies) = self.sides.split_at_mut(1);
         let (sender, receiver) = match direction {
-            Direction::Original => (&mut originals[0], &mut replies[0]),
-            Direction::Reply => (&mut replies[0], &mut originals[0]),
+            FlowDirection::Original => (&mut originals[0], &mut replies[0]),
+            FlowDirection::Reply => (&mut replies[0], &mut originals[0]),
         };
         let window = if tcp.flags.syn() { u32::from(tcp.window) } else { u32::from(tcp.window) << sender.scale };
         if sender.max_window == 0 {
@@ -423,12 +423,12 @@ impl TcpTrack {
         sender.max_window = sender.max_window.max(window);
         if after(end, sender.end) {
             sender.end = end;
-            let server = if direction == Direction::Reply { &mut *sender } else { &mut *receiver };
+            let server = if direction == FlowDirection::Reply { &mut *sender } else { &mut *receiver };
             server.exchange.note_segment(direction, payload_len);
         }
-        if tcp.flags.ack() && (!sender.has(Side::ACKED) || after(tcp.ack, sender.max_ack)) {
+        if tcp.flags.ack() && (!sender.has(TcpSide::ACKED) || after(tcp.ack, sender.max_ack)) {
             sender.max_ack = tcp.ack;
-            sender.marks |= Side::ACKED;
+            sender.marks |= TcpSide::ACKED;
         }
         if receiver.max_window != 0 && after(end, sender.max_end) {
             receiver.max_window = receiver.max_window.saturating_add(end.wrapping_sub(sender.max_end)).min(1 << 30);
@@ -441,30 +441,30 @@ impl TcpTrack {
 
     /// Advances the state for an in-window segment.
     #[inline]
-    fn advance(&mut self, tcp: &Tcp, payload_len: u32, direction: Direction) {
+    fn advance(&mut self, tcp: &Tcp, payload_len: u32, direction: FlowDirection) {
         let (own, other) = (direction as usize, direction.opposite() as usize);
-        if self.state == TcpState::SynReceived && (direction == Direction::Original || self.simultaneous) {
+        if self.state == TcpState::SynReceived && (direction == FlowDirection::Original || self.simultaneous) {
             self.state = TcpState::Established;
         }
         if tcp.flags.fin() {
-            self.sides.iter_mut().for_each(|side| side.marks &= !Side::SYN);
-            self.sides[own].marks |= Side::FIN;
+            self.sides.iter_mut().for_each(|side| side.marks &= !TcpSide::SYN);
+            self.sides[own].marks |= TcpSide::FIN;
             self.sides[own].fin_end = segment_end(tcp, payload_len);
         }
-        if !self.sides[own].has(Side::FIN) && !self.sides[other].has(Side::FIN) {
+        if !self.sides[own].has(TcpSide::FIN) && !self.sides[other].has(TcpSide::FIN) {
             return;
         }
         let other_side = &mut self.sides[other];
-        if other_side.has(Side::FIN) && tcp.flags.ack() && !before(tcp.ack, other_side.fin_end) {
-            other_side.marks |= Side::FIN_ACKED;
+        if other_side.has(TcpSide::FIN) && tcp.flags.ack() && !before(tcp.ack, other_side.fin_end) {
+            other_side.marks |= TcpSide::FIN_ACKED;
         }
         if matches!(self.state, TcpState::TimeWait | TcpState::Closed) {
             return;
         }
         let all = |mark| self.sides.iter().all(|side| side.has(mark));
-        self.state = if all(Side::FIN) && all(Side::FIN_ACKED) {
+        self.state = if all(TcpSide::FIN) && all(TcpSide::FIN_ACKED) {
             TcpState::TimeWait
-        } else if all(Side::FIN) {
+        } else if all(TcpSide::FIN) {
             TcpState::LastAck
         } else {
             TcpState::FinWait
@@ -477,7 +477,7 @@ impl TcpTrack {
     }
 
     /// Whether a segment of this direction that an ICMP error quotes could be in flight.
-    pub(crate) fn quotes(&self, seq: u32, direction: Direction) -> bool {
+    pub(crate) fn quotes(&self, seq: u32, direction: FlowDirection) -> bool {
         let sender = &self.sides[direction as usize];
         let receiver = &self.sides[direction.opposite() as usize];
         if self.liberal || sender.max_window == 0 {
@@ -490,7 +490,7 @@ impl TcpTrack {
 
 /// The acknowledgement a segment makes; one without ACK repeats the last.
 #[inline]
-fn acknowledged(tcp: &Tcp, receiver: &Side) -> u32 {
+fn acknowledged(tcp: &Tcp, receiver: &TcpSide) -> u32 {
     // Some stacks send RST with ACK set and nothing acknowledged.
     if !tcp.flags.ack() || (tcp.flags.rst() && tcp.ack == 0) { receiver.end } else { tcp.ack }
 }

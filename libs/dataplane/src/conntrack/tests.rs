@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::entry::Entry;
+use super::entry::FlowEntry;
 use super::*;
 use crate::testing::*;
 use crate::*;
@@ -12,14 +12,14 @@ const B: &str = "10.42.2.5";
 
 #[test]
 fn default_capacity_fits_64_mib() {
-    assert!(size_of::<Entry>() <= 256, "{} bytes per flow", size_of::<Entry>());
+    assert!(size_of::<FlowEntry>() <= 256, "{} bytes per flow", size_of::<FlowEntry>());
     let table = Conntrack::new(262_144, [0; 16], Instant::now());
     assert!(table.reserved_bytes() <= 64 << 20, "{} bytes", table.reserved_bytes());
 }
 
 #[test]
 fn flood_behind_a_gateway_address_locks_no_other_client_out() {
-    let mut world = World::fresh("", Limits { conntrack_entries: 8192 });
+    let mut world = World::fresh("", EngineLimits { conntrack_entries: 8192 });
     world.connect("10.42.1.3", 1, B, 80);
     for port in 2..5000 {
         assert_eq!(world.out(&mut segment("10.42.1.3", port, B, 80, SYN, 1, 0, 0)), Verdict::Forward(H2), "{port}");
@@ -30,7 +30,7 @@ fn flood_behind_a_gateway_address_locks_no_other_client_out() {
 
 #[test]
 fn flood_from_one_source_breaks_nobody_else() {
-    let mut world = World::fresh("", Limits { conntrack_entries: 8192 });
+    let mut world = World::fresh("", EngineLimits { conntrack_entries: 8192 });
     for port in 0..200 {
         world.connect(A, 1000 + port, B, 80);
     }
@@ -53,7 +53,7 @@ fn flood_from_one_source_breaks_nobody_else() {
 
 #[test]
 fn flood_from_many_sources_evicts_unanswered_flows_only() {
-    let mut world = World::fresh("", Limits { conntrack_entries: 8192 });
+    let mut world = World::fresh("", EngineLimits { conntrack_entries: 8192 });
     for port in 0..200 {
         world.connect(A, 1000 + port, B, 80);
     }
@@ -191,7 +191,7 @@ fn bare_segments_open_nothing_after_the_first_minute() {
 #[test]
 fn mid_stream_is_picked_up_in_the_first_minute_if_the_rules_allow_either_direction() {
     let rules = "allow tcp/80 from host:h1 to host:h2\ndefault deny";
-    let limits = Limits::default();
+    let limits = EngineLimits::default();
     let mut world = World::fresh(rules, limits);
     assert_eq!(world.from(H2, &mut segment(B, 80, A, 1000, ACK, 77, 99, 500)), Verdict::Deliver, "by its reverse");
     assert_eq!(world.out(&mut segment(A, 1000, B, 80, ACK, 99, 577, 0)), Verdict::Forward(H2));
@@ -205,7 +205,7 @@ fn mid_stream_is_picked_up_in_the_first_minute_if_the_rules_allow_either_directi
 
 #[test]
 fn connection_picked_up_by_an_answer_is_that_of_its_client() {
-    let mut world = World::fresh("default open", Limits::default());
+    let mut world = World::fresh("default open", EngineLimits::default());
     assert_eq!(world.from(H2, &mut segment(B, 80, A, 40_000, ACK, 77, 99, 500)), Verdict::Deliver);
     world.set_policy("allow tcp/80 from host:h1 to host:h2\ndefault deny");
     assert_eq!(world.out(&mut segment(A, 40_000, B, 80, ACK, 99, 577, 0)), Verdict::Forward(H2));
@@ -329,15 +329,16 @@ fn listing_and_killing_choose_by_selector() {
     world.connect(A, 1000, B, 80);
     world.out(&mut udp(A, 1, B, 53, 100));
     world.out(&mut udp("10.42.1.6", 1, "10.42.3.9", 53, 0));
-    let tcp = FlowSelector { protocol: Some(6), ..FlowSelector::default() };
+    let tcp = ConntrackSelector { protocol: Some(6), ..ConntrackSelector::default() };
     let flows = world.engine.flows(&tcp, 10, world.now);
     assert_eq!(flows.len(), 1);
     assert_eq!((flows[0].peer, flows[0].state), (Some(H2), FlowState::Established));
     assert_eq!((flows[0].original.packets, flows[0].reply.packets), (2, 1));
     assert_eq!(flows[0].original.bytes, 48 + 40);
-    let to_h3 = FlowSelector { peer: Some(H3), ..FlowSelector::default() };
+    let to_h3 = ConntrackSelector { peer: Some(H3), ..ConntrackSelector::default() };
     assert_eq!(world.engine.kill(&to_h3), 1);
-    let from_a = FlowSelector { src: Some(prefix("10.42.1.5/32")), src_port: Some(1000), ..FlowSelector::default() };
+    let from_a =
+        ConntrackSelector { src: Some(prefix("10.42.1.5/32")), src_port: Some(1000), ..ConntrackSelector::default() };
     assert_eq!(world.engine.kill(&from_a), 1);
     assert_eq!(world.flows().len(), 1);
     let cut = world.out(&mut segment(A, 1000, B, 80, ACK, 1001, 5001, 0));
@@ -361,14 +362,14 @@ fn table_holds_against_random_churn() {
     use rand_chacha::ChaCha20Rng;
     use rand_core::{RngCore, SeedableRng};
     let mut rng = ChaCha20Rng::seed_from_u64(42);
-    let mut world = World::fresh("default open", Limits { conntrack_entries: 256 });
+    let mut world = World::fresh("default open", EngineLimits { conntrack_entries: 256 });
     let mut mirror = std::collections::BTreeMap::new();
     for step in 0..20_000u32 {
         let port = (rng.next_u32() % 40) as u16 + 1;
         let src = format!("10.42.1.{}", 10 + rng.next_u32() % 20);
         match rng.next_u32() % 10 {
             0 => {
-                let selector = FlowSelector { src_port: Some(port), ..FlowSelector::default() };
+                let selector = ConntrackSelector { src_port: Some(port), ..ConntrackSelector::default() };
                 let expected = mirror.keys().filter(|(_, p)| *p == port).count();
                 assert_eq!(world.engine.kill(&selector), expected, "step {step}");
                 mirror.retain(|(_, p), _| *p != port);

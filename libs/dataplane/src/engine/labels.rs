@@ -4,7 +4,7 @@
 use super::*;
 use crate::policy::{DecidedBy, FlowEnd};
 use crate::testing::*;
-use crate::{Outcome, Tuple, Verdict, explain};
+use crate::{FlowTuple, StepOutcome, Verdict, explain};
 
 const RULES: &str = "allow tcp/80 from role=db to role=web\nallow tcp/5432 from role=web to role=db\ndefault deny";
 
@@ -97,9 +97,9 @@ fn peer_without_authentication_matches_no_rule_about_labels() {
 #[test]
 fn explanation_says_whose_labels_are_missing() {
     let tables = tables(RULES);
-    let tuple = Tuple { src: ip("10.42.2.9"), dst: ip("10.42.1.5"), protocol: 6, src_port: 1000, dst_port: 80 };
+    let tuple = FlowTuple { src: ip("10.42.2.9"), dst: ip("10.42.1.5"), protocol: 6, src_port: 1000, dst_port: 80 };
     let step = explain(&tables, &tuple, |_| false).pop().expect("a step");
-    assert_eq!(step.outcome, Outcome::Drop(DropReason::IdentityUnknown));
+    assert_eq!(step.outcome, StepOutcome::Drop(DropReason::IdentityUnknown));
     assert_eq!(step.decided_by, Some(DecidedBy::Labels { rule: 0, of: FlowEnd::Source }));
     assert!(step.detail.contains("rule 1: allow tcp/80 from role=db to role=web"), "{}", step.detail);
     assert!(step.detail.contains("labels of 10.42.2.9, owned by h2, are not known here"), "{}", step.detail);

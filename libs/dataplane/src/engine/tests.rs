@@ -161,7 +161,7 @@ fn every_reason_is_reached_and_counted() {
             R::RateLimit,
             "",
             Box::new(|w| {
-                w.limit(Rate { bits: Some(1000), burst: Some(20), packets: None });
+                w.limit(DirectionRate { bits: Some(1000), burst: Some(20), packets: None });
                 assert_eq!(w.out(&mut udp(A, 1, B, 80, 100)), Verdict::Forward(H2));
                 w.out(&mut udp(A, 1, B, 80, 100))
             }),
@@ -170,7 +170,7 @@ fn every_reason_is_reached_and_counted() {
             R::PacketRateLimit,
             "",
             Box::new(|w| {
-                w.limit(Rate { packets: Some(1), ..Rate::default() });
+                w.limit(DirectionRate { packets: Some(1), ..DirectionRate::default() });
                 for number in 0..65 {
                     assert_eq!(w.out(&mut udp(A, 1, B, 80, 0)), Verdict::Forward(H2));
                     // Sixty-four at once, and one in debt as soon as anything is there again.
@@ -525,25 +525,25 @@ fn explanation_agrees_with_the_packet_path() {
     ];
     for (src, dst, protocol, dst_port) in cases {
         let mut world = World::new(rules);
-        let tuple = Tuple { src: ip(src), dst: ip(dst), protocol, src_port: 1000, dst_port };
+        let tuple = FlowTuple { src: ip(src), dst: ip(dst), protocol, src_port: 1000, dst_port };
         let steps = explain(&world.tables, &tuple, |_| false);
         let mut bytes = match protocol {
             6 => segment(src, 1000, dst, dst_port, SYN, 1, 0, 0),
             _ => udp(src, 1000, dst, dst_port, 0),
         };
         let verdict = match world.tables.owners.lookup(tuple.src) {
-            Some(Route::Peer(peer)) => world.from(*peer, &mut bytes),
+            Some(OwnerLocation::Peer(peer)) => world.from(*peer, &mut bytes),
             _ => world.out(&mut bytes),
         };
         let last = steps.last().expect("at least one step");
         let expected = match last.outcome {
-            Outcome::Pass => None,
-            Outcome::Drop(reason) => Some(Verdict::Drop(reason)),
-            Outcome::Reject(reason) => Some(Verdict::DropWithReply(reason)),
+            StepOutcome::Pass => None,
+            StepOutcome::Drop(reason) => Some(Verdict::Drop(reason)),
+            StepOutcome::Reject(reason) => Some(Verdict::DropWithReply(reason)),
         };
         assert_eq!(verdict.drop_reason().map(|_| verdict), expected, "{tuple}: {steps:?}");
     }
-    let tuple = Tuple { src: ip(A), dst: ip(B), protocol: 6, src_port: 1, dst_port: 80 };
+    let tuple = FlowTuple { src: ip(A), dst: ip(B), protocol: 6, src_port: 1, dst_port: 80 };
     let steps = explain(&tables(rules), &tuple, |_| false);
     assert_eq!(steps[2].detail, "rule 1: allow tcp/80 from host:h1 to host:h2 name web");
     assert_eq!(steps[2].decided_by, Some(DecidedBy::Rule(0)));
@@ -586,7 +586,7 @@ fn rules_count_what_they_decide_and_log_where_asked() {
 
 #[test]
 fn connection_that_is_forbidden_right_after_a_start_is_not_picked_up_again() {
-    let mut world = World::fresh("", Limits { conntrack_entries: 1024 });
+    let mut world = World::fresh("", EngineLimits { conntrack_entries: 1024 });
     world.connect(A, 1000, B, 80);
     world.set_policy("deny tcp/80 from any to any");
     let data = || segment(A, 1000, B, 80, ACK, 1001, 5001, 10);
@@ -607,7 +607,7 @@ fn route_that_moves_is_followed_at_once() {
     let mut world = World::new("default open");
     assert_eq!(world.out(&mut udp(A, 1, B, 80, 0)), Verdict::Forward(H2));
     assert_eq!(world.from(H2, &mut udp(B, 80, A, 1, 0)), Verdict::Deliver);
-    let routes = [("10.42.1.0/24", Route::Local), ("10.42.2.0/24", Route::Peer(H3))];
+    let routes = [("10.42.1.0/24", OwnerLocation::Local), ("10.42.2.0/24", OwnerLocation::Peer(H3))];
     world.tables.owners = Fib::build(routes.map(|(text, route)| (prefix(text), route)).to_vec());
     world.tables.revision += 1;
     assert_eq!(world.out(&mut udp(A, 1, B, 80, 0)), Verdict::Forward(H3));

@@ -8,7 +8,7 @@ use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{RngCore, SeedableRng};
 
 use super::*;
-use crate::rate::{Limit, Rate, RateTable};
+use crate::rate::{DirectionRate, RateTable, SharedLimit};
 use crate::testing::*;
 
 const SOURCES: [&str; 7] =
@@ -21,9 +21,9 @@ const ENDS: [&str; 8] =
 /// Packets judged in each world.
 const PACKETS: usize = 500;
 
-struct Dice(ChaCha8Rng);
+struct TestRng(ChaCha8Rng);
 
-impl Dice {
+impl TestRng {
     fn below(&mut self, bound: u32) -> u32 {
         self.0.next_u32() % bound
     }
@@ -44,7 +44,7 @@ impl Dice {
     }
 
     /// Addresses that mostly belong where the packet comes from, and ports that mostly belong to few conversations.
-    fn ends(&mut self, origin: Origin) -> (&'static str, &'static str, u16, u16) {
+    fn ends(&mut self, origin: PacketOrigin) -> (&'static str, &'static str, u16, u16) {
         let (client, server) = (self.of(&[1000u16, 1000, 1001]), self.of(&[80u16, 80, 53, 22, 1500]));
         let (sport, dport) = if self.below(2) == 0 { (client, server) } else { (server, client) };
         if self.below(5) == 0 {
@@ -52,15 +52,17 @@ impl Dice {
         }
         let own = self.of(&["10.42.1.5", "10.42.1.5", "10.42.1.6"]);
         let (src, dst) = match origin {
-            Origin::Tun => (own, self.of(&["10.42.2.5", "10.42.2.5", "10.42.2.130", "10.99.0.5", "198.51.100.7"])),
-            Origin::Peer(H2) => ("10.42.2.5", own),
-            Origin::Peer(H3) => ("10.42.2.130", own),
-            Origin::Peer(_) => ("10.99.0.5", own),
+            PacketOrigin::Tun => {
+                (own, self.of(&["10.42.2.5", "10.42.2.5", "10.42.2.130", "10.99.0.5", "198.51.100.7"]))
+            }
+            PacketOrigin::Peer(H2) => ("10.42.2.5", own),
+            PacketOrigin::Peer(H3) => ("10.42.2.130", own),
+            PacketOrigin::Peer(_) => ("10.99.0.5", own),
         };
         (src, dst, sport, dport)
     }
 
-    fn packet(&mut self, origin: Origin, last: Option<&[u8]>) -> Vec<u8> {
+    fn packet(&mut self, origin: PacketOrigin, last: Option<&[u8]>) -> Vec<u8> {
         let (src, dst, sport, dport) = self.ends(origin);
         let len = self.of(&[0usize, 10, 1000, 1180, 1280, 1372, 1400, 3000]);
         let bytes = match self.below(12) {
@@ -91,25 +93,27 @@ impl Dice {
 }
 
 /// The check that decides about a reason.
-fn stage_of(reason: DropReason) -> Stage {
+fn stage_of(reason: DropReason) -> PacketStage {
     use DropReason as R;
     match reason {
-        R::SpoofedSource | R::ForeignSource | R::Transit | R::NoOwner | R::UnknownPeer => Stage::Path,
-        R::PolicyDeny | R::PolicyReject | R::PolicyDefault | R::PolicyRevoked | R::IdentityUnknown => Stage::Policy,
-        R::TcpFlags | R::TcpNoFlow | R::TcpState | R::TcpWindow | R::TcpReset => Stage::Flow,
-        R::SctpNoFlow | R::IcmpNoFlow | R::IcmpUnrelated | R::IcmpRate => Stage::Flow,
-        R::ConntrackFull | R::SourceShare => Stage::Table,
-        R::FragmentOverlap | R::FragmentLimit | R::FragmentTimeout | R::FragmentRefused => Stage::Fragment,
-        R::TooBig => Stage::Size,
-        R::RateLimit | R::PacketRateLimit => Stage::Rate,
-        _ => Stage::Early,
+        R::SpoofedSource | R::ForeignSource | R::Transit | R::NoOwner | R::UnknownPeer => PacketStage::Path,
+        R::PolicyDeny | R::PolicyReject | R::PolicyDefault | R::PolicyRevoked | R::IdentityUnknown => {
+            PacketStage::Policy
+        }
+        R::TcpFlags | R::TcpNoFlow | R::TcpState | R::TcpWindow | R::TcpReset => PacketStage::Flow,
+        R::SctpNoFlow | R::IcmpNoFlow | R::IcmpUnrelated | R::IcmpRate => PacketStage::Flow,
+        R::ConntrackFull | R::SourceShare => PacketStage::Table,
+        R::FragmentOverlap | R::FragmentLimit | R::FragmentTimeout | R::FragmentRefused => PacketStage::Fragment,
+        R::TooBig => PacketStage::Size,
+        R::RateLimit | R::PacketRateLimit => PacketStage::Rate,
+        _ => PacketStage::Early,
     }
 }
 
 fn limited(world: &World) -> RateTable {
-    let rate = Rate { bits: Some(5000), burst: Some(1000), packets: None };
-    let packets = Rate { packets: Some(1), ..Rate::default() };
-    let limit = |name: &str, from, to| Arc::new(Limit::new(name, from, to, world.now));
+    let rate = DirectionRate { bits: Some(5000), burst: Some(1000), packets: None };
+    let packets = DirectionRate { packets: Some(1), ..DirectionRate::default() };
+    let limit = |name: &str, from, to| Arc::new(SharedLimit::new(name, from, to, world.now));
     RateTable::build(vec![
         (limit("a", rate, packets), vec![prefix("10.42.1.5/32")], None),
         (limit("b", packets, rate), vec![], Some(H2)),
@@ -121,10 +125,10 @@ fn trace_equals_reality_on_ten_thousand_random_packets() {
     let mut waited = 0;
     let mut reasons = std::collections::BTreeMap::<Option<DropReason>, usize>::new();
     for seed in 0..24u64 {
-        let mut rng = Dice(ChaCha8Rng::seed_from_u64(seed));
+        let mut rng = TestRng(ChaCha8Rng::seed_from_u64(seed));
         // Some worlds have a table so small that shares and capacity run out, some are too young to refuse mid-stream segments.
         let entries = if seed % 3 == 0 { 64 } else { 1024 };
-        let mut world = World::fresh(&rng.rules(), Limits { conntrack_entries: entries });
+        let mut world = World::fresh(&rng.rules(), EngineLimits { conntrack_entries: entries });
         if seed % 2 == 0 {
             world.advance(61);
         }
@@ -139,7 +143,13 @@ fn trace_equals_reality_on_ten_thousand_random_packets() {
             if rng.below(60) == 0 {
                 world.set_policy(&rng.rules());
             }
-            let origin = rng.of(&[Origin::Tun, Origin::Tun, Origin::Peer(H2), Origin::Peer(H3), Origin::Peer(FOREIGN)]);
+            let origin = rng.of(&[
+                PacketOrigin::Tun,
+                PacketOrigin::Tun,
+                PacketOrigin::Peer(H2),
+                PacketOrigin::Peer(H3),
+                PacketOrigin::Peer(FOREIGN),
+            ]);
             let mut packet = rng.packet(origin, last.as_deref());
             if rng.below(4) == 0 && seed % 3 == 0 {
                 // Many flows of one source.
@@ -148,7 +158,7 @@ fn trace_equals_reality_on_ten_thousand_random_packets() {
             }
             let Ok(headers) = Headers::parse(&packet) else { continue };
             let segments = if headers.tcp().is_some() && packet.len() > 1000 { rng.of(&[1u32, 3]) } else { 1 };
-            let segment_len = if origin == Origin::Tun { packet.len() / segments as usize } else { 0 };
+            let segment_len = if origin == PacketOrigin::Tun { packet.len() / segments as usize } else { 0 };
             let query = PacketQuery { origin, headers: &headers, segment_len, segments };
 
             let hits = world.tables.policy.hits();
@@ -168,7 +178,7 @@ fn trace_equals_reality_on_ten_thousand_random_packets() {
                     assert_eq!(notes, dry_run.1, "{context}");
                     verdict
                 }
-                (_, Origin::Tun) => world.engine.outbound(
+                (_, PacketOrigin::Tun) => world.engine.outbound(
                     &world.tables,
                     &headers,
                     &mut packet,
@@ -177,7 +187,7 @@ fn trace_equals_reality_on_ten_thousand_random_packets() {
                     world.now,
                     &mut world.reply,
                 ),
-                (_, Origin::Peer(peer)) => world.engine.inbound(
+                (_, PacketOrigin::Peer(peer)) => world.engine.inbound(
                     &world.tables,
                     peer,
                     &headers,
@@ -192,9 +202,9 @@ fn trace_equals_reality_on_ten_thousand_random_packets() {
                 Some(reason) => assert_eq!(dry_run.1.reached, stage_of(reason), "{context}"),
                 None if matches!(verdict, Verdict::PendingLabels(_)) => {
                     waited += 1;
-                    assert_eq!(dry_run.1.reached, Stage::Policy, "{context}");
+                    assert_eq!(dry_run.1.reached, PacketStage::Policy, "{context}");
                 }
-                None => assert!(dry_run.1.reached >= Stage::Size, "{context}"),
+                None => assert!(dry_run.1.reached >= PacketStage::Size, "{context}"),
             }
             *reasons.entry(verdict.drop_reason()).or_default() += 1;
             last = Some(packet);
@@ -238,7 +248,7 @@ fn established_flow_names_the_rule_that_keeps_it_and_its_direction() {
     world.connect("10.42.1.5", 1000, "10.42.2.5", 80);
     let mut answer = segment("10.42.2.5", 80, "10.42.1.5", 1000, ACK, 5001, 1001, 100);
     let headers = Headers::parse(&answer).expect("a packet");
-    let query = PacketQuery { origin: Origin::Peer(H2), headers: &headers, segment_len: 0, segments: 1 };
+    let query = PacketQuery { origin: PacketOrigin::Peer(H2), headers: &headers, segment_len: 0, segments: 1 };
     let (verdict, notes) = trace_packet(world.engine.conntrack(), &world.tables, &query, &mut answer, world.now);
     assert_eq!(verdict, Verdict::Deliver);
     let flow = notes.flow.expect("a flow");

@@ -63,7 +63,7 @@ impl QueueKey {
 
 /// A queued packet, linked to the next one.
 #[derive(Debug)]
-struct Node<P> {
+struct QueueNode<P> {
     packet: Option<P>,
     cost: u32,
     next: u32,
@@ -71,16 +71,16 @@ struct Node<P> {
 
 /// The packets of one flow, first to last.
 #[derive(Clone, Copy, Debug)]
-struct Flow {
+struct FlowQueue {
     first: u32,
     last: u32,
     cost: u64,
 }
 
 #[derive(Debug, Default)]
-struct Source {
+struct SourceQueue {
     /// The flow queues, allocated at the source's first packet.
-    flows: Vec<Flow>,
+    flows: Vec<FlowQueue>,
     scheduler: DeficitRoundRobin,
     cost: u64,
 }
@@ -88,16 +88,16 @@ struct Source {
 /// The queued packets. The caller limits their number: see [`Self::drop_longest`].
 #[derive(Debug)]
 pub struct FairQueue<P> {
-    nodes: Vec<Node<P>>,
+    nodes: Vec<QueueNode<P>>,
     /// The head of the free list.
     free: u32,
-    sources: Vec<Source>,
+    sources: Vec<SourceQueue>,
     scheduler: DeficitRoundRobin,
 }
 
 impl<P> Default for FairQueue<P> {
     fn default() -> Self {
-        let sources = (0..SOURCES).map(|_| Source::default()).collect();
+        let sources = (0..SOURCES).map(|_| SourceQueue::default()).collect();
         Self { nodes: Vec::new(), free: NONE, sources, scheduler: DeficitRoundRobin::new(SOURCES) }
     }
 }
@@ -106,7 +106,7 @@ impl<P> FairQueue<P> {
     /// Queues a packet of this size behind the others of its flow.
     pub fn push(&mut self, key: QueueKey, bytes: usize, packet: P) {
         let cost = PER_PACKET + bytes as u32;
-        let node = Node { packet: Some(packet), cost, next: NONE };
+        let node = QueueNode { packet: Some(packet), cost, next: NONE };
         let at = self.free;
         let at = if let Some(free) = self.nodes.get_mut(at as usize) {
             self.free = free.next;
@@ -118,7 +118,7 @@ impl<P> FairQueue<P> {
         };
         let source = &mut self.sources[usize::from(key.source)];
         if source.flows.is_empty() {
-            source.flows = vec![Flow { first: NONE, last: NONE, cost: 0 }; FLOWS];
+            source.flows = vec![FlowQueue { first: NONE, last: NONE, cost: 0 }; FLOWS];
             source.scheduler = DeficitRoundRobin::new(FLOWS);
         }
         let flow = &mut source.flows[usize::from(key.flow)];

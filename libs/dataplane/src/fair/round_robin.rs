@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 const QUANTUM: i32 = 68 << 10;
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Member {
+struct MemberDeficit {
     /// In one of the lists.
     is_listed: bool,
     /// The rest of its quantum; negative after a larger packet.
@@ -17,7 +17,7 @@ struct Member {
 /// The members that have, or had a moment ago, something to send.
 #[derive(Debug, Default)]
 pub(super) struct DeficitRoundRobin {
-    members: Vec<Member>,
+    members: Vec<MemberDeficit>,
     /// Members whose queue was empty; they go first, once.
     fresh: VecDeque<u8>,
     others: VecDeque<u8>,
@@ -27,14 +27,14 @@ impl DeficitRoundRobin {
     /// For at most 256 members.
     pub(super) fn new(members: usize) -> Self {
         let list = || VecDeque::with_capacity(members);
-        Self { members: vec![Member::default(); members], fresh: list(), others: list() }
+        Self { members: vec![MemberDeficit::default(); members], fresh: list(), others: list() }
     }
 
     /// Lists a member that has something to send.
     pub(super) fn join(&mut self, member: u8) {
         let state = &mut self.members[usize::from(member)];
         if !state.is_listed {
-            *state = Member { is_listed: true, deficit: QUANTUM };
+            *state = MemberDeficit { is_listed: true, deficit: QUANTUM };
             self.fresh.push_back(member);
         }
     }

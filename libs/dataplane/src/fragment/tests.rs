@@ -147,8 +147,8 @@ fn held_bytes_and_datagrams_are_bounded() {
 
 #[test]
 fn flood_searches_a_full_table_once_in_a_millisecond() {
-    let mut fragments = super::Fragments::default();
-    let key = |id: u32| super::Key {
+    let mut fragments = super::FragmentTable::default();
+    let key = |id: u32| super::FragmentKey {
         origin: 0,
         src: ip(&format!("10.42.1.{}", id / 512)),
         dst: ip("10.42.2.5"),

@@ -11,7 +11,7 @@ use overlay_wire::bucket::{Rate, TokenBucket};
 use overlay_wire::kubernetes::policy::PolicyDirection;
 
 use super::ends::describe_traffic;
-use crate::policy::Tuple;
+use crate::policy::FlowTuple;
 use crate::policy::pod_policy::{CompiledPodPolicy, EndOwner, FlowAge, PodVerdict};
 
 /// The log rate of a node.
@@ -46,13 +46,13 @@ pub enum AuditLine {
 }
 
 #[derive(Debug)]
-pub(super) struct Audit {
+pub(super) struct AuditLog {
     /// New connections that were audited, by direction.
     pub(super) counts: [u64; 2],
     bucket: TokenBucket,
     /// Recent lines, by source. The bucket bounds their number.
-    recent: BTreeMap<IpAddr, Vec<Logged>>,
-    waiting: Vec<Waiting>,
+    recent: BTreeMap<IpAddr, Vec<LoggedLine>>,
+    waiting: Vec<PendingLine>,
     left_out: u64,
     next_summary: Instant,
     /// The pod policy whose findings about live connections have been logged.
@@ -63,27 +63,27 @@ pub(super) struct Audit {
     next_review: Instant,
     unknown: Vec<IpAddr>,
     /// New flows that have passed before the other pod was known, each with its count and deadline.
-    undecided: Vec<(Tuple, u32, Instant)>,
+    undecided: Vec<(FlowTuple, u32, Instant)>,
 }
 
 #[derive(Debug)]
-struct Logged {
+struct LoggedLine {
     at: Instant,
     /// Without the source port.
-    tuple: Tuple,
+    tuple: FlowTuple,
     why: String,
 }
 
 #[derive(Debug)]
-struct Waiting {
+struct PendingLine {
     until: Instant,
-    tuple: Tuple,
+    tuple: FlowTuple,
     /// Source and destination as text, once they are known.
     ends: [Option<String>; 2],
     cause: String,
 }
 
-impl Audit {
+impl AuditLog {
     pub(super) fn new(now: Instant) -> Self {
         Self {
             counts: [0; 2],
@@ -101,7 +101,13 @@ impl Audit {
         }
     }
 
-    pub(super) fn handle_new_flows(&mut self, pod_policy: &CompiledPodPolicy, tuple: &Tuple, count: u32, now: Instant) {
+    pub(super) fn handle_new_flows(
+        &mut self,
+        pod_policy: &CompiledPodPolicy,
+        tuple: &FlowTuple,
+        count: u32,
+        now: Instant,
+    ) {
         if is_undecided(pod_policy, tuple, FlowAge::New) && self.undecided.len() < MAX_UNKNOWN {
             self.undecided.push((*tuple, count, now + NAME_WAIT));
             self.want_ends(pod_policy, tuple);
@@ -110,7 +116,7 @@ impl Audit {
         }
     }
 
-    fn judge_new_flows(&mut self, pod_policy: &CompiledPodPolicy, tuple: &Tuple, count: u32, now: Instant) {
+    fn judge_new_flows(&mut self, pod_policy: &CompiledPodPolicy, tuple: &FlowTuple, count: u32, now: Instant) {
         for (direction, why) in findings(pod_policy, tuple, FlowAge::New) {
             self.counts[direction as usize] += u64::from(count);
             if !self.log(pod_policy, tuple, "would be dropped", why, now) {
@@ -147,7 +153,7 @@ impl Audit {
     pub(super) fn handle_live_flow(
         &mut self,
         [pod_policy, before]: [&CompiledPodPolicy; 2],
-        tuple: &Tuple,
+        tuple: &FlowTuple,
         now: Instant,
     ) {
         if is_undecided(pod_policy, tuple, FlowAge::Established) {
@@ -180,7 +186,7 @@ impl Audit {
             !logged.is_empty()
         });
         let mut lines = Vec::new();
-        self.waiting.retain_mut(|Waiting { until, tuple, ends, cause }| {
+        self.waiting.retain_mut(|PendingLine { until, tuple, ends, cause }| {
             for (end, address) in ends.iter_mut().zip([tuple.src, tuple.dst]) {
                 *end = end.take().or_else(|| describe_end(pod_policy, address));
             }
@@ -201,8 +207,15 @@ impl Audit {
     }
 
     /// Queues a line unless it repeats a recent one. Returns false if there is no room for it.
-    fn log(&mut self, pod_policy: &CompiledPodPolicy, tuple: &Tuple, outcome: &str, why: String, now: Instant) -> bool {
-        let tuple = Tuple { src_port: 0, ..*tuple };
+    fn log(
+        &mut self,
+        pod_policy: &CompiledPodPolicy,
+        tuple: &FlowTuple,
+        outcome: &str,
+        why: String,
+        now: Instant,
+    ) -> bool {
+        let tuple = FlowTuple { src_port: 0, ..*tuple };
         let recent = self.recent.get(&tuple.src).map_or(&[][..], Vec::as_slice);
         if recent.iter().any(|line| line.tuple == tuple && line.why == why) {
             return true;
@@ -212,12 +225,12 @@ impl Audit {
         }
         self.want_ends(pod_policy, &tuple);
         let ends = [tuple.src, tuple.dst].map(|address| describe_end(pod_policy, address));
-        self.waiting.push(Waiting { until: now + NAME_WAIT, tuple, ends, cause: format!("{outcome}: {why}") });
-        self.recent.entry(tuple.src).or_default().push(Logged { at: now, tuple, why });
+        self.waiting.push(PendingLine { until: now + NAME_WAIT, tuple, ends, cause: format!("{outcome}: {why}") });
+        self.recent.entry(tuple.src).or_default().push(LoggedLine { at: now, tuple, why });
         true
     }
 
-    fn want_ends(&mut self, pod_policy: &CompiledPodPolicy, tuple: &Tuple) {
+    fn want_ends(&mut self, pod_policy: &CompiledPodPolicy, tuple: &FlowTuple) {
         for address in [tuple.src, tuple.dst] {
             let is_unknown = matches!(pod_policy.owner(address), EndOwner::Unknown);
             if is_unknown && self.unknown.len() < MAX_UNKNOWN && !self.unknown.contains(&address) {
@@ -228,7 +241,7 @@ impl Audit {
 }
 
 /// The directions in which a flow passes only thanks to audit, and why. There are none if an enforced policy drops it anyway.
-fn findings(pod_policy: &CompiledPodPolicy, tuple: &Tuple, age: FlowAge) -> Vec<(PolicyDirection, String)> {
+fn findings(pod_policy: &CompiledPodPolicy, tuple: &FlowTuple, age: FlowAge) -> Vec<(PolicyDirection, String)> {
     let verdicts = pod_policy.judge(tuple, age);
     let audited = verdicts.rulings().filter_map(|(direction, verdict)| match verdict {
         PodVerdict::Audited(source) if verdicts.obstacle().is_none() => {
@@ -251,7 +264,7 @@ fn describe_end(pod_policy: &CompiledPodPolicy, address: IpAddr) -> Option<Strin
 }
 
 /// Whether a verdict depends on the unknown labels of a remote pod.
-fn is_undecided(pod_policy: &CompiledPodPolicy, tuple: &Tuple, age: FlowAge) -> bool {
+fn is_undecided(pod_policy: &CompiledPodPolicy, tuple: &FlowTuple, age: FlowAge) -> bool {
     let needs_labels = |(_, verdict)| matches!(verdict, PodVerdict::AwaitsCounterpart(_) | PodVerdict::Undecided(_));
     pod_policy.judge(tuple, age).rulings().any(needs_labels)
 }

@@ -9,15 +9,17 @@ use std::net::IpAddr;
 
 use overlay_wire::kubernetes::policy::{Party, Policy, PolicyChanges, PolicyDirection, PolicyTables, SelectableNode};
 
-use super::ends::Side;
+use super::ends::HistoryEnd;
 use super::interleave::interleave_by_owner;
-use super::store::Remembered;
-use crate::policy::Decider;
-use crate::policy::pod_policy::{Counterpart, Flow, FlowAge, LearnedNames, Passage, PodClass, PodVerdict, Policies};
+use super::store::RememberedFlow;
+use crate::policy::DecidingPolicy;
+use crate::policy::pod_policy::{
+    FlowAge, LearnedNames, NetworkPolicySet, OtherEnd, PodClass, PodFlow, PodVerdict, PodVerdicts,
+};
 
 /// The effect of a change on a flow.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Effect {
+pub enum ChangeEffect {
     /// It passes now, and would not.
     Forbidden,
     /// It does not pass now, and would.
@@ -26,11 +28,11 @@ pub enum Effect {
 
 /// A flow that a change affects.
 #[derive(Debug)]
-pub struct Finding {
+pub struct DryRunFinding {
     /// The flow.
-    pub flow: Remembered,
+    pub flow: RememberedFlow,
     /// The change's effect on it.
-    pub effect: Effect,
+    pub effect: ChangeEffect,
     /// The policy and rule that would decide.
     pub why: String,
 }
@@ -41,7 +43,7 @@ pub struct Finding {
 #[derive(Debug, Default)]
 pub struct NodeDryRun {
     /// The affected flows, interleaved by source namespace and pod so that the list can be truncated fairly.
-    pub findings: Vec<Finding>,
+    pub findings: Vec<DryRunFinding>,
     /// Flows whose outcome stays.
     pub unchanged: u64,
     /// Flows that the overlay's own rules decide.
@@ -57,25 +59,26 @@ pub fn try_policies(
     tables: &PolicyTables,
     mut policies: BTreeMap<String, Option<Policy>>,
     nodes: BTreeMap<String, SelectableNode>,
-    flows: Vec<Remembered>,
+    flows: Vec<RememberedFlow>,
 ) -> NodeDryRun {
     policies.values_mut().flatten().for_each(|policy| policy.audit = false);
     let domains = domains(tables.policies.values().map(AsRef::as_ref).chain(policies.values().flatten()));
     let nodes = nodes.into_iter().filter(|_| tables.nodes.is_empty()).map(|(name, node)| (name, Some(node))).collect();
     let mut changed = tables.clone();
     changed.apply(PolicyChanges { policies, nodes, ..PolicyChanges::default() });
-    let mut versions = Versions { before: Judge::new(tables), after: Judge::new(&changed), domains };
+    let mut versions =
+        PolicyVersions { before: PolicyEvaluator::new(tables), after: PolicyEvaluator::new(&changed), domains };
     let mut dry_run = NodeDryRun::default();
     for flow in flows {
-        let counts_here = flow.from.is_own() || matches!(flow.from, Side::Address(_));
+        let counts_here = flow.from.is_own() || matches!(flow.from, HistoryEnd::Address(_));
         let counter = match versions.compare(&flow) {
-            Comparison::Differs(effect, why) => {
-                dry_run.findings.push(Finding { flow, effect, why });
+            FlowComparison::Differs(effect, why) => {
+                dry_run.findings.push(DryRunFinding { flow, effect, why });
                 continue;
             }
-            Comparison::Same => &mut dry_run.unchanged,
-            Comparison::UpToRules => &mut dry_run.decided_by_rules,
-            Comparison::UnknownPod => &mut dry_run.unknown_pods,
+            FlowComparison::Same => &mut dry_run.unchanged,
+            FlowComparison::UpToRules => &mut dry_run.decided_by_rules,
+            FlowComparison::UnknownPod => &mut dry_run.unknown_pods,
         };
         *counter += if counts_here { flow.connections } else { 0 };
     }
@@ -85,50 +88,50 @@ pub fn try_policies(
     dry_run
 }
 
-enum Comparison {
-    Differs(Effect, String),
+enum FlowComparison {
+    Differs(ChangeEffect, String),
     Same,
     UpToRules,
     UnknownPod,
 }
 
 /// The two sets of policies.
-struct Versions {
-    before: Judge,
-    after: Judge,
+struct PolicyVersions {
+    before: PolicyEvaluator,
+    after: PolicyEvaluator,
     /// A name for each domain of either set.
-    domains: Names,
+    domains: FixedNames,
 }
 
-impl Versions {
-    fn compare(&mut self, flow: &Remembered) -> Comparison {
-        if flow.decider == Decider::Rules {
-            return Comparison::UpToRules;
+impl PolicyVersions {
+    fn compare(&mut self, flow: &RememberedFlow) -> FlowComparison {
+        if flow.decider == DecidingPolicy::Rules {
+            return FlowComparison::UpToRules;
         }
-        let names = Names(flow.names.clone());
+        let names = FixedNames(flow.names.clone());
         let (before, after) = (self.before.judge(flow, &names), self.after.judge(flow, &names));
         let outcomes = [outcome(flow, &before), outcome(flow, &after)];
         // Only the source's node knows the names. If they matter, the flow is left to that node.
         if !flow.from.is_own() && !self.domains.0.is_empty() {
             let with_names = [self.before.judge(flow, &self.domains), self.after.judge(flow, &self.domains)];
             if outcomes != with_names.map(|verdicts| outcome(flow, &verdicts)) {
-                return Comparison::Same;
+                return FlowComparison::Same;
             }
         }
         match (outcomes, after.obstacle()) {
-            ([Some(false), Some(false)] | [Some(true), Some(true)], _) => Comparison::Same,
+            ([Some(false), Some(false)] | [Some(true), Some(true)], _) => FlowComparison::Same,
             ([_, Some(false)], Some((direction, verdict))) if before.obstacle().is_none() => {
-                Comparison::Differs(Effect::Forbidden, self.after.policies.ruling_words(direction, verdict))
+                FlowComparison::Differs(ChangeEffect::Forbidden, self.after.policies.ruling_words(direction, verdict))
             }
             ([Some(false), Some(true)], _) => {
-                Comparison::Differs(Effect::Allowed, self.describe_opening(&before, &after))
+                FlowComparison::Differs(ChangeEffect::Allowed, self.describe_opening(&before, &after))
             }
-            _ => Comparison::UnknownPod,
+            _ => FlowComparison::UnknownPod,
         }
     }
 
     /// Says why the directions that denied the flow now allow it.
-    fn describe_opening(&self, before: &Passage, after: &Passage) -> String {
+    fn describe_opening(&self, before: &PodVerdicts, after: &PodVerdicts) -> String {
         let opened = before.rulings().zip(after.rulings()).filter(|((_, before), _)| !before.allows());
         let reasons = opened.map(|(_, (direction, verdict))| match verdict {
             PodVerdict::Open => format!("no policy would restrict its {direction}"),
@@ -139,8 +142,8 @@ impl Versions {
 }
 
 /// Whether a flow passes; `None` if that depends on a pod that is not known.
-fn outcome(flow: &Remembered, verdicts: &Passage) -> Option<bool> {
-    let has_unknown_end = matches!(flow.from, Side::Unknown(_)) || matches!(flow.to, Side::Unknown(_));
+fn outcome(flow: &RememberedFlow, verdicts: &PodVerdicts) -> Option<bool> {
+    let has_unknown_end = matches!(flow.from, HistoryEnd::Unknown(_)) || matches!(flow.to, HistoryEnd::Unknown(_));
     match verdicts.obstacle() {
         Some((_, PodVerdict::Denied(_))) => Some(false),
         Some(_) => None,
@@ -149,51 +152,49 @@ fn outcome(flow: &Remembered, verdicts: &Passage) -> Option<bool> {
 }
 
 /// One set of policies, with its selector results cached by profile.
-struct Judge {
-    policies: Policies,
+struct PolicyEvaluator {
+    policies: NetworkPolicySet,
     classes: BTreeMap<u64, PodClass>,
 }
 
-impl Judge {
+impl PolicyEvaluator {
     fn new(tables: &PolicyTables) -> Self {
-        Self { policies: Policies::compile(tables), classes: BTreeMap::new() }
+        Self { policies: NetworkPolicySet::compile(tables), classes: BTreeMap::new() }
     }
 
-    fn judge(&mut self, remembered: &Remembered, names: &Names) -> Passage {
-        for profile in [&remembered.from, &remembered.to].into_iter().filter_map(Side::profile) {
+    fn judge(&mut self, remembered: &RememberedFlow, names: &FixedNames) -> PodVerdicts {
+        for profile in [&remembered.from, &remembered.to].into_iter().filter_map(HistoryEnd::profile) {
             // A namespace is often labelled just before a policy selects it, so its labels count as they are now.
             let now = || self.policies.namespace_labels(&profile.pod.namespace);
             let classify = || self.policies.classify_in(&profile.pod, now().unwrap_or(&profile.namespace_labels));
             self.classes.entry(profile.id).or_insert_with(classify);
         }
         let [from, to] = [&remembered.from, &remembered.to].map(|side| match side {
-            Side::Address(_) => Counterpart::Address,
-            side => {
-                side.profile().and_then(|it| self.classes.get(&it.id)).map_or(Counterpart::Unknown, Counterpart::Pod)
-            }
+            HistoryEnd::Address(_) => OtherEnd::Address,
+            side => side.profile().and_then(|it| self.classes.get(&it.id)).map_or(OtherEnd::Unknown, OtherEnd::Pod),
         });
-        let flow = Flow { tuple: &remembered.tuple, age: FlowAge::New, names: Some(names) };
+        let flow = PodFlow { tuple: &remembered.tuple, age: FlowAge::New, names: Some(names) };
         let ask = |direction, subject, other| match subject {
-            Counterpart::Pod(class) => Some(self.policies.judge(direction, class, other, &flow)),
-            Counterpart::Address | Counterpart::Unknown => None,
+            OtherEnd::Pod(class) => Some(self.policies.judge(direction, class, other, &flow)),
+            OtherEnd::Address | OtherEnd::Unknown => None,
         };
-        Passage { egress: ask(PolicyDirection::Egress, from, to), ingress: ask(PolicyDirection::Ingress, to, from) }
+        PodVerdicts { egress: ask(PolicyDirection::Egress, from, to), ingress: ask(PolicyDirection::Ingress, to, from) }
     }
 }
 
 /// Names that count for every address.
 #[derive(Debug)]
-struct Names(Vec<String>);
+struct FixedNames(Vec<String>);
 
-impl LearnedNames for Names {
+impl LearnedNames for FixedNames {
     fn visit(&self, _pod: IpAddr, _address: IpAddr, _age: FlowAge, visit: &mut dyn FnMut(&str)) {
         self.0.iter().for_each(|name| visit(name));
     }
 }
 
 /// The domains that policies have. A pattern with `*` matches itself, so it can stand for a name.
-fn domains<'a>(policies: impl Iterator<Item = &'a Policy>) -> Names {
+fn domains<'a>(policies: impl Iterator<Item = &'a Policy>) -> FixedNames {
     let parties = policies.flat_map(|policy| policy.egress.iter().flatten()).flat_map(|rule| &rule.parties);
     let domains = parties.filter_map(|party| if let Party::Domain(name) = party { Some(name) } else { None });
-    Names(domains.collect::<BTreeSet<_>>().into_iter().cloned().collect())
+    FixedNames(domains.collect::<BTreeSet<_>>().into_iter().cloned().collect())
 }

@@ -1,4 +1,4 @@
-//! The ends of a remembered flow. The pods of one workload are one [`Profile`] as long as policies cannot tell them apart.
+//! The ends of a remembered flow. The pods of one workload are one [`PodProfile`] as long as policies cannot tell them apart.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -16,7 +16,7 @@ const OWN_NODE: &str = ".";
 
 /// Pods as they were when a flow was seen.
 #[derive(Debug)]
-pub struct Profile {
+pub struct PodProfile {
     /// A hash of the rest.
     pub(super) id: u64,
     /// Their common properties. A generated name becomes a pattern such as `web-*`.
@@ -26,30 +26,30 @@ pub struct Profile {
 
 /// One end of a remembered flow.
 #[derive(Clone, Debug)]
-pub enum Side {
+pub enum HistoryEnd {
     /// Pods of this node.
-    OwnPod(Arc<Profile>),
+    OwnPod(Arc<PodProfile>),
     /// Pods of other nodes.
-    OtherPod(Arc<Profile>),
+    OtherPod(Arc<PodProfile>),
     /// An address whose pod has not been reported yet.
     Unknown(IpAddr),
     /// An address that is not a pod's.
     Address(IpAddr),
 }
 
-/// Stands for a [`Side`] in keys.
+/// Stands for a [`HistoryEnd`] in keys.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) enum SideKey {
+pub(super) enum HistoryEndKey {
     OwnPod(u64),
     OtherPod(u64),
     Unknown(IpAddr),
     Address(IpAddr),
 }
 
-impl Side {
+impl HistoryEnd {
     /// The pods, if they are known.
     #[must_use]
-    pub fn profile(&self) -> Option<&Profile> {
+    pub fn profile(&self) -> Option<&PodProfile> {
         match self {
             Self::OwnPod(profile) | Self::OtherPod(profile) => Some(profile),
             Self::Unknown(_) | Self::Address(_) => None,
@@ -62,12 +62,12 @@ impl Side {
         matches!(self, Self::OwnPod(_))
     }
 
-    pub(super) fn key(&self) -> SideKey {
+    pub(super) fn key(&self) -> HistoryEndKey {
         match self {
-            Self::OwnPod(profile) => SideKey::OwnPod(profile.id),
-            Self::OtherPod(profile) => SideKey::OtherPod(profile.id),
-            Self::Unknown(address) => SideKey::Unknown(*address),
-            Self::Address(address) => SideKey::Address(*address),
+            Self::OwnPod(profile) => HistoryEndKey::OwnPod(profile.id),
+            Self::OtherPod(profile) => HistoryEndKey::OtherPod(profile.id),
+            Self::Unknown(address) => HistoryEndKey::Unknown(*address),
+            Self::Address(address) => HistoryEndKey::Address(*address),
         }
     }
 
@@ -82,7 +82,7 @@ impl Side {
             let named =
                 |(name, number, port)| Some(NamedPort { name, protocol: PolicyProtocol::from_number(number)?, port });
             let pod = Pod { namespace, name, labels, ports: ports.into_iter().filter_map(named).collect() };
-            Arc::new(Profile { id: fingerprint(recorded), pod, namespace_labels: Arc::new(namespace_labels) })
+            Arc::new(PodProfile { id: fingerprint(recorded), pod, namespace_labels: Arc::new(namespace_labels) })
         });
         match profile {
             Some(profile) if is_own_pod(end) => Self::OwnPod(profile),
@@ -93,7 +93,7 @@ impl Side {
     }
 }
 
-impl fmt::Display for Side {
+impl fmt::Display for HistoryEnd {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::OwnPod(it) | Self::OtherPod(it) => write!(out, "{}/{}", it.pod.namespace, it.pod.name),

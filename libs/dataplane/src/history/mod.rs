@@ -2,9 +2,9 @@
 //!
 //! All histories keep the workers' flow events in one kind of table. None of this runs on the packet path.
 //!
-//! - On request, any host keeps a [`Recording`] for days, and another of the flows that a shadow policy would refuse. [`suggest`]
+//! - On request, any host keeps a [`ActiveRecording`] for days, and another of the flows that a shadow policy would refuse. [`suggest`]
 //!   makes rules of them, and [`replay`] shows them to the filter of another policy.
-//! - On a Kubernetes node, the [`Observer`] always keeps the last hour, with the pods at both ends as they were, and reports the flows
+//! - On a Kubernetes node, the [`FlowObserver`] always keeps the last hour, with the pods at both ends as they were, and reports the flows
 //!   that only pass because a policy is on audit. [`try_policies`] shows them to other network policies.
 
 mod audit;
@@ -28,23 +28,23 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 pub use audit::AuditLine;
-pub use dry_run::{Effect, Finding, NodeDryRun, try_policies};
-pub use ends::{Profile, Side, describe_traffic};
+pub use dry_run::{ChangeEffect, DryRunFinding, NodeDryRun, try_policies};
+pub use ends::{HistoryEnd, PodProfile, describe_traffic};
 pub use naming::HostRecording;
-pub use recording::{Baseline, Described, Description, Recording, SCAN_INTERVAL};
-pub use replay::{Replay, Replayed, findings, replay, replay_all};
-pub use store::{Remembered, WINDOW};
-pub use suggest::{Scope, Suggestion, SuggestionContext, suggest, suggest_in};
+pub use recording::{ActiveRecording, BaselineFilters, DescribeOutcome, FlowDescription, SCAN_INTERVAL};
+pub use replay::{ReplayReport, ReplayedFlows, findings, replay, replay_all};
+pub use store::{RememberedFlow, WINDOW};
+pub use suggest::{PolicySuggestion, SuggestionContext, SuggestionScope, suggest, suggest_in};
 
 use crate::conntrack::{Conntrack, FlowSnapshot};
 use crate::flow_state::FlowState;
 use crate::path;
 use crate::policy::pod_policy::{CompiledPodPolicy, FlowAge};
-use crate::policy::{Decider, FlowEventBatch, Tuple};
-use crate::tables::{Route, Tables};
-use crate::verdict::Origin;
-use audit::Audit;
-use store::{Count, Store};
+use crate::policy::{DecidingPolicy, FlowEventBatch, FlowTuple};
+use crate::tables::{OwnerLocation, PacketTables};
+use crate::verdict::PacketOrigin;
+use audit::AuditLog;
+use store::{FlowObservation, HistoryStore};
 
 #[doc(hidden)]
 pub use crate::former_names::history::*;
@@ -60,31 +60,37 @@ const MAX_ASKED: usize = 1024;
 
 /// Watches the flows of one node.
 #[derive(Debug)]
-pub struct Observer {
+pub struct FlowObserver {
     since: Instant,
-    store: Store,
-    audit: Audit,
+    store: HistoryStore,
+    audit: AuditLog,
     next_scan: Instant,
     /// The addresses of unknown pods, and when each was asked for.
     asked: BTreeMap<IpAddr, Instant>,
 }
 
-/// A copy of what an [`Observer`] remembers.
+/// A copy of what an [`FlowObserver`] remembers.
 #[derive(Debug)]
-pub struct Recollection {
+pub struct HistorySnapshot {
     /// The time since observation began, which may exceed the history's window.
     pub watched: Duration,
     /// The flows of the last hour.
-    pub flows: Vec<Remembered>,
+    pub flows: Vec<RememberedFlow>,
     /// How many connections of the last hour found no room.
     pub missed: u64,
 }
 
-impl Observer {
+impl FlowObserver {
     /// Begins to watch.
     #[must_use]
     pub fn new(now: Instant) -> Self {
-        Self { since: now, store: Store::new(now), audit: Audit::new(now), next_scan: now, asked: BTreeMap::new() }
+        Self {
+            since: now,
+            store: HistoryStore::new(now),
+            audit: AuditLog::new(now),
+            next_scan: now,
+            asked: BTreeMap::new(),
+        }
     }
 
     /// Records a worker's flow events. `pod_policy` is the active one.
@@ -93,8 +99,14 @@ impl Observer {
         self.store.count_missed(batch.missed, now);
         for event in &batch.sightings {
             let tuple = &event.tuple;
-            self.store.insert([pod_policy, earlier], tuple, event.fate.decider, Count::Opened(event.count), now);
-            if event.fate.decider == Decider::Gates {
+            self.store.insert(
+                [pod_policy, earlier],
+                tuple,
+                event.fate.decider,
+                FlowObservation::Opened(event.count),
+                now,
+            );
+            if event.fate.decider == DecidingPolicy::Gates {
                 let has_ended = |address| pod_policy.pod(address).is_none() && earlier.pod(address).is_some();
                 let pod_policy = if has_ended(tuple.src) || has_ended(tuple.dst) { earlier } else { pod_policy };
                 self.audit.handle_new_flows(pod_policy, tuple, event.count, now);
@@ -108,7 +120,7 @@ impl Observer {
     }
 
     /// Runs the work that is due. Call it about once a second, and after flow events.
-    pub fn handle_timeout(&mut self, tables: &Tables, conntrack: &Conntrack, now: Instant) {
+    pub fn handle_timeout(&mut self, tables: &PacketTables, conntrack: &Conntrack, now: Instant) {
         let Some(pod_policy) = tables.policy.gates() else { return };
         self.store.resolve(pod_policy, now);
         if now >= self.next_scan {
@@ -116,7 +128,7 @@ impl Observer {
         }
         if let Some(before) = self.audit.poll_review(pod_policy, now) {
             conntrack.visit_flows(now, |flow| {
-                if is_open(flow) && flow.idle < WINDOW && decider(tables, &flow.tuple) != Some(Decider::Rules) {
+                if is_open(flow) && flow.idle < WINDOW && decider(tables, &flow.tuple) != Some(DecidingPolicy::Rules) {
                     self.audit.handle_live_flow([pod_policy, &before], &flow.tuple, now);
                 }
             });
@@ -126,16 +138,16 @@ impl Observer {
     /// Notes the long connections that were used lately, and expires old entries.
     ///
     /// An idle connection is left out, because its entry may have outlived its pod, whose address another pod has now.
-    pub fn scan(&mut self, tables: &Tables, conntrack: &Conntrack, now: Instant) {
+    pub fn scan(&mut self, tables: &PacketTables, conntrack: &Conntrack, now: Instant) {
         let Some(pod_policy) = tables.policy.gates() else { return };
         self.next_scan = now + SCAN_EVERY;
         self.store.expire(now);
         let observed_within = now.saturating_duration_since(self.since).min(WINDOW);
         conntrack.visit_flows(now, |flow| {
             if flow.idle <= 2 * SCAN_EVERY && flow.age.saturating_sub(flow.idle) >= LONG && is_open(flow) {
-                let count = Count::Alive { idle: flow.idle, uncounted: (flow.age > observed_within).into() };
+                let count = FlowObservation::Alive { idle: flow.idle, uncounted: (flow.age > observed_within).into() };
                 // The pod policy waits for labels only after the rules have passed the flow on.
-                let decider = decider(tables, &flow.tuple).unwrap_or(Decider::Gates);
+                let decider = decider(tables, &flow.tuple).unwrap_or(DecidingPolicy::Gates);
                 self.store.insert([pod_policy, pod_policy], &flow.tuple, decider, count, now);
             }
         });
@@ -174,9 +186,9 @@ impl Observer {
 
     /// Copies the history.
     #[must_use]
-    pub fn recall(&self, now: Instant) -> Recollection {
+    pub fn recall(&self, now: Instant) -> HistorySnapshot {
         let watched = now.saturating_duration_since(self.since);
-        Recollection { watched, flows: self.store.snapshot(now), missed: self.store.missed(now) }
+        HistorySnapshot { watched, flows: self.store.snapshot(now), missed: self.store.missed(now) }
     }
 }
 
@@ -186,9 +198,13 @@ fn is_open(flow: &FlowSnapshot) -> bool {
 }
 
 /// The decider of a tracked flow; `None` while labels are missing.
-fn decider(tables: &Tables, tuple: &Tuple) -> Option<Decider> {
-    let origin = if let Some(Route::Peer(peer)) = tables.owner(tuple.src) { Origin::Peer(peer) } else { Origin::Tun };
-    let Ok(path) = path::find(tables, origin, tuple.src, tuple.dst) else { return Some(Decider::Rules) };
+fn decider(tables: &PacketTables, tuple: &FlowTuple) -> Option<DecidingPolicy> {
+    let origin = if let Some(OwnerLocation::Peer(peer)) = tables.owner(tuple.src) {
+        PacketOrigin::Peer(peer)
+    } else {
+        PacketOrigin::Tun
+    };
+    let Ok(path) = path::find(tables, origin, tuple.src, tuple.dst) else { return Some(DecidingPolicy::Rules) };
     let ends = (path.from, path.to);
     tables.policy.decider(tuple, tables.policy.decide_aged(tuple, ends, path.labels, FlowAge::Established), ends)
 }

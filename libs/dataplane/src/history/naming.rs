@@ -32,12 +32,12 @@ impl HostRecording {
 }
 
 /// Chooses the selector for an end.
-pub(super) struct Namer<'a> {
+pub(super) struct SelectorChooser<'a> {
     /// The number of different sets of labels that have each label.
     label_counts: HashMap<(&'a String, &'a String), usize>,
 }
 
-impl<'a> Namer<'a> {
+impl<'a> SelectorChooser<'a> {
     pub(super) fn new(recordings: &'a [HostRecording]) -> Self {
         let ends = recordings.iter().flat_map(|recording| &recording.recorded.ends);
         let mut label_counts = HashMap::new();

@@ -9,12 +9,12 @@ use overlay_wire::policy::{Action, DefaultPolicy, PolicySet, Rule, Selector};
 use proptest::prelude::*;
 use proptest::sample::{Index, select};
 
-use super::{Baseline, Description, HostRecording, Recording, replay_all};
+use super::{ActiveRecording, BaselineFilters, FlowDescription, HostRecording, replay_all};
 use crate::learned::tests::response;
 use crate::learned::{LearnedTable, LocalPod};
-use crate::policy::{Lookup, Shadow, Tuple};
+use crate::policy::{CompiledShadow, FlowTuple, LookupVerdict};
 use crate::testing::{World, identities, ip, policy_with, udp};
-use crate::{Outcome, Verdict, explain};
+use crate::{StepOutcome, Verdict, explain};
 
 /// The containers with their labels. The first two are replicas, and the last is on h2.
 const CONTAINERS: [(&str, &str); 4] =
@@ -85,23 +85,23 @@ fn host(policy: &PolicySet) -> World {
 }
 
 fn is_answered(world: &World, container: &str, name: &str) -> bool {
-    !matches!(world.tables.policy.judge_lookup(&[ip(container)], name), Lookup::Refused(_))
+    !matches!(world.tables.policy.judge_lookup(&[ip(container)], name), LookupVerdict::Refused(_))
 }
 
 /// Every call of this host's containers, with the name of its destination.
-fn calls() -> impl Iterator<Item = (Tuple, Option<&'static str>)> {
+fn calls() -> impl Iterator<Item = (FlowTuple, Option<&'static str>)> {
     let destinations =
         CONTAINERS.map(|(it, _)| (it, None)).into_iter().chain(SERVERS.map(|(name, _, it)| (it, Some(name))));
     let pairs =
         destinations.flat_map(|(dst, name)| CONTAINERS[..3].iter().map(move |(src, _)| (ip(src), ip(dst), name)));
     let pairs = pairs.filter(|(src, dst, _)| src != dst);
     pairs.flat_map(|(src, dst, name)| {
-        PORTS.map(|dst_port| (Tuple { src, dst, protocol: 17, src_port: 40_000, dst_port }, name))
+        PORTS.map(|dst_port| (FlowTuple { src, dst, protocol: 17, src_port: 40_000, dst_port }, name))
     })
 }
 
 /// Whether a container gets the address that it calls, and a real packet passes.
-fn works(world: &mut World, tuple: &Tuple, name: Option<&str>) -> bool {
+fn works(world: &mut World, tuple: &FlowTuple, name: Option<&str>) -> bool {
     let src = tuple.src.to_string();
     let mut packet = udp(&src, tuple.src_port, &tuple.dst.to_string(), tuple.dst_port, 1);
     name.is_none_or(|name| is_answered(world, &src, name))
@@ -120,15 +120,15 @@ fn end(world: &World, source: IpAddr, address: IpAddr) -> RecordedEnd {
 }
 
 /// A recording that has both replicas, and then one call.
-fn recording(open: &World, tuple: &Tuple) -> [HostRecording; 1] {
+fn recording(open: &World, tuple: &FlowTuple) -> [HostRecording; 1] {
     let coverage = Coverage { is_detailed: true, ..Coverage::default() };
-    let mut recording = Recording::resume(Recorded { coverage, ..Recorded::default() });
-    let replicas = Tuple { src: ip(CONTAINERS[0].0), dst: ip(CONTAINERS[1].0), dst_port: 1, ..*tuple };
+    let mut recording = ActiveRecording::resume(Recorded { coverage, ..Recorded::default() });
+    let replicas = FlowTuple { src: ip(CONTAINERS[0].0), dst: ip(CONTAINERS[1].0), dst_port: 1, ..*tuple };
     for tuple in [&replicas, tuple] {
-        let (defaults, _) = Baseline::of(&open.tables).judge(&open.tables, tuple, |_| false).unwrap();
+        let (defaults, _) = BaselineFilters::of(&open.tables).judge(&open.tables, tuple, |_| false).unwrap();
         let ends = [tuple.src, tuple.dst].map(|address| end(open, tuple.src, address));
         recording.record(
-            &Description { ends, defaults, is_counted: true, refused_by: None },
+            &FlowDescription { ends, defaults, is_counted: true, refused_by: None },
             tuple,
             (RecordedOutcome::Answered, 1),
             0,
@@ -175,16 +175,16 @@ proptest! {
     #[test]
     fn try_shadow_trace_and_packets_agree(policy in policy()) {
         let (mut enforcing, mut open) = (host(&policy), host(&PolicySet { default: DefaultPolicy::Open, rules: Vec::new() }));
-        let candidate = Shadow { revision: 1, policy: policy_with(&policy.to_string(), identities(&CONTAINERS)) };
+        let candidate = CompiledShadow { revision: 1, policy: policy_with(&policy.to_string(), identities(&CONTAINERS)) };
         open.tables.policy = open.tables.policy.with_shadow(Some(candidate));
         let shadow = open.tables.policy.shadow_filter(&open.tables.owners).unwrap();
 
         for (tuple, name) in calls() {
             let real = works(&mut enforcing, &tuple, name);
             prop_assert!(works(&mut open, &tuple, name), "the shadow policy refuses {tuple}");
-            let has_answer = |filter: &crate::CompiledPolicy| name.is_none_or(|name| !matches!(filter.judge_lookup(&[tuple.src], name), Lookup::Refused(_)));
+            let has_answer = |filter: &crate::CompiledPolicy| name.is_none_or(|name| !matches!(filter.judge_lookup(&[tuple.src], name), LookupVerdict::Refused(_)));
 
-            let traced = explain(&enforcing.tables, &tuple, |_| false).pop().unwrap().outcome == Outcome::Pass;
+            let traced = explain(&enforcing.tables, &tuple, |_| false).pop().unwrap().outcome == StepOutcome::Pass;
             let (ends, labels) = open.tables.classes_of(&tuple, |_| false);
             let foreseen = shadow.foresee(&tuple, ends, labels, false).allows();
             let replay = replay_all(&recording(&open, &tuple), &policy);

@@ -12,13 +12,13 @@ use overlay_wire::Prefix;
 use overlay_wire::policy::DefaultPolicy;
 use overlay_wire::policy::recorded::{Circumstance, Coverage, Recorded, RecordedEnd, RecordedFlow, RecordedOutcome};
 
-use super::table::{FlowTable, Row};
+use super::table::{FlowTable, RowLookup};
 use crate::conntrack::Conntrack;
-use crate::end::End;
+use crate::end::EndClass;
 use crate::explain::direct;
 use crate::policy::domains::is_public;
-use crate::policy::{CompiledPolicy, DecidedBy, DefaultReason, FlowEventBatch, LabelUse, Tuple};
-use crate::tables::Tables;
+use crate::policy::{CompiledPolicy, DecidedBy, DefaultReason, FlowEventBatch, FlowTuple, LabelUse};
+use crate::tables::PacketTables;
 
 /// The interval between scans. A closed connection stays in the flow table, and in the kernel's, for ten seconds.
 pub const SCAN_INTERVAL: Duration = Duration::from_secs(4);
@@ -41,7 +41,7 @@ const MAX_IDLE: Duration = Duration::from_secs(30);
 
 /// A flow with its ends as selectors see them.
 #[derive(Clone, Debug)]
-pub struct Description {
+pub struct FlowDescription {
     /// Its source and its destination.
     pub ends: [RecordedEnd; 2],
     /// Whether it passes without a rule, for each of [`DefaultPolicy::ALL`].
@@ -54,31 +54,31 @@ pub struct Description {
 
 /// The outcome of describing a flow.
 #[derive(Clone, Debug)]
-pub enum Described {
+pub enum DescribeOutcome {
     /// No rule applies to it.
     Exempt,
     /// A container at one end is gone, or not known yet.
     Unknown,
     /// Its description.
-    Known(Box<Description>),
+    Known(Box<FlowDescription>),
 }
 
 /// The filter of one snapshot, without rules, under each default.
 #[derive(Debug)]
-pub struct Baseline([CompiledPolicy; 3]);
+pub struct BaselineFilters([CompiledPolicy; 3]);
 
-impl Baseline {
+impl BaselineFilters {
     /// Derives it from the filter in effect.
     #[must_use]
-    pub fn of(tables: &Tables) -> Self {
+    pub fn of(tables: &PacketTables) -> Self {
         Self(DefaultPolicy::ALL.map(|default| tables.policy.without_rules(default)))
     }
 
     /// Whether a flow passes under each default, and whether labels count for it; `None` if no rule applies to it.
     pub fn judge(
         &self,
-        tables: &Tables,
-        tuple: &Tuple,
+        tables: &PacketTables,
+        tuple: &FlowTuple,
         is_own: impl Fn(IpAddr) -> bool,
     ) -> Option<([bool; 3], LabelUse)> {
         let ((from, to), labels) = tables.classes_of(tuple, is_own);
@@ -97,9 +97,9 @@ impl Baseline {
     }
 }
 
-impl Tables {
+impl PacketTables {
     /// The classes of a flow's ends, and whether their labels count. `is_own` tells this host's addresses outside the overlay.
-    pub fn classes_of(&self, tuple: &Tuple, is_own: impl Fn(IpAddr) -> bool) -> ((End, End), LabelUse) {
+    pub fn classes_of(&self, tuple: &FlowTuple, is_own: impl Fn(IpAddr) -> bool) -> ((EndClass, EndClass), LabelUse) {
         direct(self, tuple, is_own).map_or_else(|| self.ends_of(tuple), |ends| (ends, LabelUse::Count))
     }
 
@@ -112,27 +112,27 @@ impl Tables {
 
 /// A host's recording.
 #[derive(Debug, Default)]
-pub struct Recording {
+pub struct ActiveRecording {
     table: FlowTable,
     /// The numbers of flows that a suggestion would allow and of others: in all, and by source.
     totals: [usize; 2],
     by_source: HashMap<u32, [usize; 2]>,
     /// By tuple without its source port, and by whether it was refused.
-    pending: HashMap<(Tuple, bool), Pending>,
+    pending: HashMap<(FlowTuple, bool), PendingFlow>,
 }
 
 #[derive(Debug)]
-struct Pending {
-    described: Described,
+struct PendingFlow {
+    described: DescribeOutcome,
     count: u64,
     since: Instant,
 }
 
-fn kind_of(tuple: &Tuple) -> Tuple {
-    Tuple { src_port: 0, ..*tuple }
+fn kind_of(tuple: &FlowTuple) -> FlowTuple {
+    FlowTuple { src_port: 0, ..*tuple }
 }
 
-impl Recording {
+impl ActiveRecording {
     /// Continues a saved recording, or begins one that has only its times.
     #[must_use]
     pub fn resume(Recorded { coverage, ends, flows }: Recorded) -> Self {
@@ -158,7 +158,12 @@ impl Recording {
     }
 
     /// Notes the flows that a worker has seen begin.
-    pub fn handle_sightings(&mut self, batch: &FlowEventBatch, describe: impl Fn(&Tuple) -> Described, now: Instant) {
+    pub fn handle_sightings(
+        &mut self,
+        batch: &FlowEventBatch,
+        describe: impl Fn(&FlowTuple) -> DescribeOutcome,
+        now: Instant,
+    ) {
         self.table.recorded.coverage.missed += batch.missed;
         for event in &batch.sightings {
             let key = (kind_of(&event.tuple), !event.fate.decision.allows());
@@ -170,8 +175,8 @@ impl Recording {
             let pending = match self.pending.entry(key) {
                 Entry::Occupied(known) => known.into_mut(),
                 Entry::Vacant(free) => match describe(&event.tuple) {
-                    Described::Exempt => continue,
-                    described => free.insert(Pending { described, count: 0, since: now }),
+                    DescribeOutcome::Exempt => continue,
+                    described => free.insert(PendingFlow { described, count: 0, since: now }),
                 },
             };
             pending.count += u64::from(event.count);
@@ -179,7 +184,13 @@ impl Recording {
     }
 
     /// Records the answered flows of the table, and then the flow events that have had no answer.
-    pub fn scan(&mut self, conntrack: &Conntrack, describe: impl Fn(&Tuple) -> Described, now: Instant, unix_now: u64) {
+    pub fn scan(
+        &mut self,
+        conntrack: &Conntrack,
+        describe: impl Fn(&FlowTuple) -> DescribeOutcome,
+        now: Instant,
+        unix_now: u64,
+    ) {
         let coverage = &self.table.recorded.coverage;
         // A shadow policy judges a flow when it begins. Only an older one that is still in use has had no flow event.
         let watched = coverage.shadow.map(|_| Duration::from_secs(unix_now.saturating_sub(coverage.since)));
@@ -191,19 +202,20 @@ impl Recording {
                 return;
             }
             let pending = self.pending.remove(&(kind_of(&flow.tuple), false));
-            let (earlier, count) = pending.map_or((Described::Unknown, 0), |it| (it.described, it.count));
+            let (earlier, count) = pending.map_or((DescribeOutcome::Unknown, 0), |it| (it.described, it.count));
             match describe(&flow.tuple).or(earlier) {
-                Described::Known(description) => {
+                DescribeOutcome::Known(description) => {
                     self.record(&description, &flow.tuple, (RecordedOutcome::Answered, count), unix_now)
                 }
-                Described::Unknown => self.table.recorded.coverage.missed += count,
-                Described::Exempt => {}
+                DescribeOutcome::Unknown => self.table.recorded.coverage.missed += count,
+                DescribeOutcome::Exempt => {}
             }
         });
 
-        let is_over = |(_, is_refused): &(Tuple, bool), it: &mut Pending| *is_refused || now >= it.since + ANSWER_TIME;
+        let is_over =
+            |(_, is_refused): &(FlowTuple, bool), it: &mut PendingFlow| *is_refused || now >= it.since + ANSWER_TIME;
         for ((tuple, is_refused), pending) in Vec::from_iter(self.pending.extract_if(is_over)) {
-            if let Described::Known(description) = describe(&tuple).or(pending.described) {
+            if let DescribeOutcome::Known(description) = describe(&tuple).or(pending.described) {
                 let fate = if is_refused { RecordedOutcome::Refused } else { RecordedOutcome::Unanswered };
                 self.record(&description, &tuple, (fate, pending.count), unix_now);
             }
@@ -213,12 +225,12 @@ impl Recording {
     /// Records a flow with its outcome and the number of its new connections.
     pub fn record(
         &mut self,
-        description: &Description,
-        tuple: &Tuple,
+        description: &FlowDescription,
+        tuple: &FlowTuple,
         (fate, count): (RecordedOutcome, u64),
         unix_now: u64,
     ) {
-        let Description { ends, defaults, is_counted, refused_by } = description;
+        let FlowDescription { ends, defaults, is_counted, refused_by } = description;
         let flow = RecordedFlow {
             defaults: *defaults,
             count: if *is_counted { count } else { 0 },
@@ -250,7 +262,7 @@ impl Recording {
 
         let row =
             self.table.insert(RecordedFlow { from, to, ..flow }, between, if has_space { MAX_PAIRS } else { 0 })?;
-        if !matches!(row, Row::Known(_)) {
+        if !matches!(row, RowLookup::Known(_)) {
             self.by_source.entry(from).or_default()[class] += 1;
             self.totals[class] += 1;
             self.table.recorded.coverage.kinds += 1;
@@ -259,10 +271,11 @@ impl Recording {
     }
 }
 
-impl Described {
+impl DescribeOutcome {
     /// Chooses between this description and an earlier one. A container that is starting or stopping may lack its services.
     fn or(self, earlier: Self) -> Self {
-        let detail = |it: &Description| it.ends.iter().map(|end| end.services.len() + end.domains.len()).sum::<usize>();
+        let detail =
+            |it: &FlowDescription| it.ends.iter().map(|end| end.services.len() + end.domains.len()).sum::<usize>();
         match (&self, &earlier) {
             (Self::Unknown, _) => earlier,
             // Only a flow event can tell that the flow was opened too late.

@@ -6,15 +6,15 @@ use overlay_wire::Prefix;
 use overlay_wire::policy::PolicySet;
 use overlay_wire::policy::recorded::{ANY_PROTOCOL, Circumstance, RecordedEnd, RecordedFlow, RecordedOutcome, Role};
 
-use super::naming::{HostRecording, Namer};
-use super::{Effect, describe_traffic};
-use crate::policy::{DecidedBy, FilteredEnd, FlowEnd, Lookup, RecordedFilter, UNNAMED};
+use super::naming::{HostRecording, SelectorChooser};
+use super::{ChangeEffect, describe_traffic};
+use crate::policy::{DecidedBy, FilteredEnd, FlowEnd, LookupVerdict, RecordedFilter, UNNAMED};
 
 /// Flows that another policy treats differently.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Replayed {
+pub struct ReplayedFlows {
     /// The difference.
-    pub effect: Effect,
+    pub effect: ChangeEffect,
     /// Their source.
     pub from: String,
     /// Their destination.
@@ -31,51 +31,52 @@ pub struct Replayed {
 
 /// The outcome of a replay.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Replay {
+pub struct ReplayReport {
     /// The flows that the policy would have refused, and then those that it would newly have allowed.
-    pub changed: Vec<Replayed>,
+    pub changed: Vec<ReplayedFlows>,
     /// The flows whose verdict depends on a fact that the recording lacks, each with the effect that it may have.
-    pub unknown: Vec<Replayed>,
+    pub unknown: Vec<ReplayedFlows>,
 }
 
 /// Lists the flows that a policy would have refused, and then those that it would newly have allowed.
 #[must_use]
-pub fn replay(recordings: &[HostRecording], policy: &PolicySet) -> Vec<Replayed> {
+pub fn replay(recordings: &[HostRecording], policy: &PolicySet) -> Vec<ReplayedFlows> {
     replay_all(recordings, policy).changed
 }
 
 /// The same, with the flows of which that is not known.
 #[must_use]
-pub fn replay_all(recordings: &[HostRecording], policy: &PolicySet) -> Replay {
-    let (filter, namer) = (RecordedFilter::new(policy), Namer::new(recordings));
-    let (mut changed, mut unknown) = (Lines::default(), Lines::default());
+pub fn replay_all(recordings: &[HostRecording], policy: &PolicySet) -> ReplayReport {
+    let (filter, namer) = (RecordedFilter::new(policy), SelectorChooser::new(recordings));
+    let (mut changed, mut unknown) = (ReplayLines::default(), ReplayLines::default());
     for recording in recordings {
-        let mut evaluator = Judge::new(&filter, recording);
+        let mut evaluator = FlowEvaluator::new(&filter, recording);
         let names = Vec::from_iter(recording.recorded.ends.iter().map(|end| shown(end, &namer)));
         for (flow, ends) in recording.flows() {
-            let effect = if flow.fate == RecordedOutcome::Refused { Effect::Allowed } else { Effect::Forbidden };
+            let effect =
+                if flow.fate == RecordedOutcome::Refused { ChangeEffect::Allowed } else { ChangeEffect::Forbidden };
             let verdict = evaluator.decide(flow, ends);
             let lines = match (verdict, effect) {
-                (Verdict::Unknown(_), _) => &mut unknown,
-                (Verdict::Passes(_), Effect::Allowed) => &mut changed,
-                (Verdict::Refused(_) | Verdict::Unanswered(_), Effect::Forbidden) => &mut changed,
+                (ReplayVerdict::Unknown(_), _) => &mut unknown,
+                (ReplayVerdict::Passes(_), ChangeEffect::Allowed) => &mut changed,
+                (ReplayVerdict::Refused(_) | ReplayVerdict::Unanswered(_), ChangeEffect::Forbidden) => &mut changed,
                 _ => continue,
             };
             lines.insert(effect, flow, ends[1], &names, || verdict.describe(policy, ends[1]));
         }
     }
-    Replay { changed: changed.into_sorted(), unknown: unknown.into_sorted() }
+    ReplayReport { changed: changed.into_sorted(), unknown: unknown.into_sorted() }
 }
 
 /// Lists the findings that hosts have recorded under a shadow policy.
 #[must_use]
-pub fn findings(recordings: &[HostRecording], shadow: &PolicySet) -> Vec<Replayed> {
-    let (namer, mut lines) = (Namer::new(recordings), Lines::default());
+pub fn findings(recordings: &[HostRecording], shadow: &PolicySet) -> Vec<ReplayedFlows> {
+    let (namer, mut lines) = (SelectorChooser::new(recordings), ReplayLines::default());
     for recording in recordings {
         let names = Vec::from_iter(recording.recorded.ends.iter().map(|end| shown(end, &namer)));
         for (flow, [_, to]) in recording.flows().filter(|(flow, _)| flow.fate != RecordedOutcome::Refused) {
-            let verdict = if to.role == Role::Name { Verdict::Unanswered } else { Verdict::Refused };
-            lines.insert(Effect::Forbidden, flow, to, &names, || verdict(flow.refused_by).describe(shadow, to));
+            let verdict = if to.role == Role::Name { ReplayVerdict::Unanswered } else { ReplayVerdict::Refused };
+            lines.insert(ChangeEffect::Forbidden, flow, to, &names, || verdict(flow.refused_by).describe(shadow, to));
         }
     }
     lines.into_sorted()
@@ -83,19 +84,19 @@ pub fn findings(recordings: &[HostRecording], shadow: &PolicySet) -> Vec<Replaye
 
 /// The verdict on a recorded flow. A number is the index of the deciding rule; without one, the default decides.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Verdict {
+pub(super) enum ReplayVerdict {
     Passes(Option<u32>),
     Refused(Option<u32>),
     /// The query that comes before it gets no answer.
     Unanswered(Option<u32>),
-    Unknown(Lack),
+    Unknown(MissingFact),
     /// Docker's resolver would not make it.
     Unneeded,
 }
 
 /// A fact that a recording lacks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Lack {
+pub(super) enum MissingFact {
     /// Whether the rule at this index matches.
     Match(u32),
     /// Whether a rule refuses the query of one of many containers.
@@ -104,7 +105,7 @@ pub(super) enum Lack {
     Resolver,
 }
 
-impl Verdict {
+impl ReplayVerdict {
     fn describe(self, policy: &PolicySet, to: &RecordedEnd) -> String {
         let rule = |index: u32| Some(format!("rule {}: {}", index + 1, policy.rules.get(index as usize)?));
         let decider =
@@ -115,11 +116,11 @@ impl Verdict {
             }
             Self::Passes(index) | Self::Refused(index) => decider(index),
             Self::Unanswered(index) => format!("no DNS response; {}", decider(index)),
-            Self::Unknown(Lack::Match(index)) => {
+            Self::Unknown(MissingFact::Match(index)) => {
                 format!("the recording lacks an address, alias or sender for {}", decider(Some(index)))
             }
-            Self::Unknown(Lack::Query) => "the recording lacks the address that sent the query".to_owned(),
-            Self::Unknown(Lack::Resolver) => {
+            Self::Unknown(MissingFact::Query) => "the recording lacks the address that sent the query".to_owned(),
+            Self::Unknown(MissingFact::Resolver) => {
                 "the container has its own DNS server, and under a rule with this name the host's would answer"
                     .to_owned()
             }
@@ -129,7 +130,7 @@ impl Verdict {
 }
 
 /// Shows the filter the flows of one recording.
-pub(super) struct Judge<'a> {
+pub(super) struct FlowEvaluator<'a> {
     filter: &'a RecordedFilter,
     is_detailed: bool,
     /// The containers for which Docker's resolver asks a server that is not the host's.
@@ -137,7 +138,7 @@ pub(super) struct Judge<'a> {
     ends: HashMap<(u32, FlowEnd, Prefix), FilteredEnd<'a>>,
 }
 
-impl<'a> Judge<'a> {
+impl<'a> FlowEvaluator<'a> {
     pub(super) fn new(filter: &'a RecordedFilter, recording: &'a HostRecording) -> Self {
         let sources = |is_meant: fn(&RecordedEnd) -> bool| {
             let flows =
@@ -157,7 +158,7 @@ impl<'a> Judge<'a> {
         self.with_own_resolver.contains(&container_key(container))
     }
 
-    pub(super) fn decide(&mut self, flow: &RecordedFlow, [from, to]: [&'a RecordedEnd; 2]) -> Verdict {
+    pub(super) fn decide(&mut self, flow: &RecordedFlow, [from, to]: [&'a RecordedEnd; 2]) -> ReplayVerdict {
         let (filter, is_detailed, has_own_resolver) = (self.filter, self.is_detailed, self.has_own_resolver(from));
         let span = |end: &RecordedEnd| match is_detailed || !end.is_one_of_many() {
             true => Prefix::host(end.address),
@@ -176,18 +177,20 @@ impl<'a> Judge<'a> {
             Some(Circumstance::OwnResolver) => has_own_resolver,
             _ => false,
         };
-        if is_of_engine && matches!(filter.judge_lookup(source, UNNAMED), Lookup::Refused(_) | Lookup::Watched) {
-            return Verdict::Unneeded;
+        if is_of_engine
+            && matches!(filter.judge_lookup(source, UNNAMED), LookupVerdict::Refused(_) | LookupVerdict::Watched)
+        {
+            return ReplayVerdict::Unneeded;
         }
 
         // A detailed recording has each query as a flow of its own, so a connection needs only one of its names.
         let lookups = Vec::from_iter(to.domains.iter().map(|name| filter.judge_lookup(source, name)));
-        let is_refused = |lookup: &&Lookup| matches!(lookup, Lookup::Refused(_));
+        let is_refused = |lookup: &&LookupVerdict| matches!(lookup, LookupVerdict::Refused(_));
         let refusals = lookups.iter().filter(is_refused).count();
-        if let Some(Lookup::Refused(index)) = lookups.iter().find(is_refused)
+        if let Some(LookupVerdict::Refused(index)) = lookups.iter().find(is_refused)
             && (refusals == lookups.len() || !is_detailed)
         {
-            return Verdict::Unanswered(*index);
+            return ReplayVerdict::Unanswered(*index);
         }
 
         let decision = if refusals == 0 {
@@ -199,11 +202,13 @@ impl<'a> Judge<'a> {
         };
         let index = if let DecidedBy::Rule(index) = decision.by { Some(index) } else { None };
         match decision.by {
-            DecidedBy::Labels { rule, .. } if to.role != Role::Name => Verdict::Unknown(Lack::Match(rule)),
-            _ if !decision.allows() && to.role != Role::Name => Verdict::Refused(index),
-            _ if lookups.contains(&Lookup::Undecided) => Verdict::Unknown(Lack::Query),
-            _ if has_own_resolver && lookups.contains(&Lookup::Watched) => Verdict::Unknown(Lack::Resolver),
-            _ => Verdict::Passes(index.filter(|_| to.role != Role::Name)),
+            DecidedBy::Labels { rule, .. } if to.role != Role::Name => ReplayVerdict::Unknown(MissingFact::Match(rule)),
+            _ if !decision.allows() && to.role != Role::Name => ReplayVerdict::Refused(index),
+            _ if lookups.contains(&LookupVerdict::Undecided) => ReplayVerdict::Unknown(MissingFact::Query),
+            _ if has_own_resolver && lookups.contains(&LookupVerdict::Watched) => {
+                ReplayVerdict::Unknown(MissingFact::Resolver)
+            }
+            _ => ReplayVerdict::Passes(index.filter(|_| to.role != Role::Name)),
         }
     }
 }
@@ -215,13 +220,13 @@ fn container_key(end: &RecordedEnd) -> (&String, &BTreeMap<String, String>) {
 
 /// The lines of a list, by their effect, source, destination and traffic.
 #[derive(Default)]
-struct Lines(BTreeMap<(Effect, String, String, String), Replayed>);
+struct ReplayLines(BTreeMap<(ChangeEffect, String, String, String), ReplayedFlows>);
 
-impl Lines {
+impl ReplayLines {
     /// Adds a flow under each name of its destination. `names` are those of its recording's ends.
     fn insert(
         &mut self,
-        effect: Effect,
+        effect: ChangeEffect,
         flow: &RecordedFlow,
         end: &RecordedEnd,
         names: &[String],
@@ -231,15 +236,15 @@ impl Lines {
         for to in domains.chain(end.domains.is_empty().then(|| names[flow.to as usize].clone())) {
             let (from, traffic) = (names[flow.from as usize].clone(), traffic(flow, end));
             let key = (effect, from.clone(), to.clone(), traffic.clone());
-            let new = || Replayed { effect, from, to, traffic, fate: flow.fate, count: 0, why: why() };
+            let new = || ReplayedFlows { effect, from, to, traffic, fate: flow.fate, count: 0, why: why() };
             let line = self.0.entry(key).or_insert_with(new);
             (line.fate, line.count) = (flow.fate.min(line.fate), line.count.saturating_add(flow.count));
         }
     }
 
     /// A query is listed only if no connection to its name is.
-    fn into_sorted(self) -> Vec<Replayed> {
-        let pair = |line: &Replayed| (line.effect, line.from.clone(), line.to.clone());
+    fn into_sorted(self) -> Vec<ReplayedFlows> {
+        let pair = |line: &ReplayedFlows| (line.effect, line.from.clone(), line.to.clone());
         let connections =
             self.0.values().filter(|line| line.traffic != QUERY && line.fate != RecordedOutcome::Unanswered);
         let connections = BTreeSet::from_iter(connections.map(pair));
@@ -250,7 +255,7 @@ impl Lines {
 /// The traffic of a query.
 const QUERY: &str = "dns";
 
-fn shown(end: &RecordedEnd, namer: &Namer<'_>) -> String {
+fn shown(end: &RecordedEnd, namer: &SelectorChooser<'_>) -> String {
     match (end.role, namer.selector(end)) {
         (Role::Container, Some(selector)) if !selector.starts_with("net:") => selector,
         (Role::Container | Role::Host, _) if !end.name.is_empty() => end.name.clone(),

@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 use overlay_wire::Prefix;
 use overlay_wire::policy::recorded::{RecordedEnd, RecordedFlow, RecordedOutcome};
 
-use super::ends::{Side, describe, is_own_pod, is_unknown_pod};
+use super::ends::{HistoryEnd, describe, is_own_pod, is_unknown_pod};
 use super::interleave::interleave_by_owner;
-use super::table::{FlowTable, Row, bytes_of, kind_of};
+use super::table::{FlowTable, RowLookup, bytes_of, kind_of};
 use crate::policy::pod_policy::{CompiledPodPolicy, FlowAge};
-use crate::policy::{Decider, Tuple};
+use crate::policy::{DecidingPolicy, FlowTuple};
 
 /// How long flows are remembered.
 pub const WINDOW: Duration = Duration::from_secs(3600);
@@ -34,17 +34,17 @@ const PERIODS: usize = 12;
 
 /// Connections of the last hour that every policy treats alike.
 #[derive(Clone, Debug)]
-pub struct Remembered {
+pub struct RememberedFlow {
     /// The side that opened them.
-    pub from: Side,
+    pub from: HistoryEnd,
     /// Their destination.
-    pub to: Side,
+    pub to: HistoryEnd,
     /// The addresses, protocol and destination port of one of them.
-    pub tuple: Tuple,
+    pub tuple: FlowTuple,
     /// The domain names under which the source knew the destination.
     pub names: Vec<String>,
     /// The kind of policy that decided them.
-    pub decider: Decider,
+    pub decider: DecidingPolicy,
     /// How many there were.
     pub connections: u64,
     /// The time since the last was seen.
@@ -53,7 +53,7 @@ pub struct Remembered {
 
 /// One observation of a flow.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Count {
+pub(super) enum FlowObservation {
     /// This many connections were opened.
     Opened(u32),
     /// A connection is in the flow table. `uncounted` is 1 if it is too old to have been counted, otherwise 0.
@@ -61,7 +61,7 @@ pub(super) enum Count {
 }
 
 #[derive(Debug)]
-pub(super) struct Store {
+pub(super) struct HistoryStore {
     start: Instant,
     table: FlowTable,
     /// For each of the table's rows; `None` once it has been moved to a row with a known pod.
@@ -69,7 +69,7 @@ pub(super) struct Store {
     weight: usize,
     /// The recent rows with an unknown pod.
     unresolved: BTreeSet<usize>,
-    missed: Tally,
+    missed: WindowCounter,
 }
 
 /// The connections of one row.
@@ -78,12 +78,12 @@ struct RowUse {
     /// The latest pair of addresses.
     addresses: [IpAddr; 2],
     last_seen: Instant,
-    opened: Tally,
+    opened: WindowCounter,
     /// The last scan that found connections older than the window, and how many it found.
     uncounted: (Instant, u32),
 }
 
-impl Store {
+impl HistoryStore {
     pub(super) fn new(start: Instant) -> Self {
         let (table, uses, unresolved, missed) = Default::default();
         Self { start, table, uses, weight: 0, unresolved, missed }
@@ -93,9 +93,9 @@ impl Store {
     pub(super) fn insert(
         &mut self,
         pod_policy: [&CompiledPodPolicy; 2],
-        tuple: &Tuple,
-        decider: Decider,
-        count: Count,
+        tuple: &FlowTuple,
+        decider: DecidingPolicy,
+        count: FlowObservation,
         now: Instant,
     ) {
         let (Some(from), Some(mut to)) = (describe(pod_policy, tuple.src), describe(pod_policy, tuple.dst)) else {
@@ -108,15 +108,15 @@ impl Store {
         }
 
         let addresses = [tuple.src, tuple.dst];
-        let mut used = RowUse { addresses, last_seen: now, opened: Tally::default(), uncounted: (now, 0) };
+        let mut used = RowUse { addresses, last_seen: now, opened: WindowCounter::default(), uncounted: (now, 0) };
         match count {
-            Count::Opened(connections) => used.opened.add(self.period(now), connections),
-            Count::Alive { idle, uncounted } => {
+            FlowObservation::Opened(connections) => used.opened.add(self.period(now), connections),
+            FlowObservation::Alive { idle, uncounted } => {
                 (used.last_seen, used.uncounted.1) = (now.checked_sub(idle).unwrap_or(now), uncounted);
             }
         }
         // The pod policy decides exactly those flows that the overlay's own rules leave open.
-        let defaults = [decider == Decider::Gates; 3];
+        let defaults = [decider == DecidingPolicy::Gates; 3];
         self.add(
             [&from, &to],
             RecordedFlow { defaults, ..RecordedFlow::new(tuple.protocol, tuple.dst_port, RecordedOutcome::Answered) },
@@ -181,16 +181,16 @@ impl Store {
         }
     }
 
-    pub(super) fn snapshot(&self, now: Instant) -> Vec<Remembered> {
-        let sides = Vec::from_iter(self.table.recorded.ends.iter().map(Side::of));
+    pub(super) fn snapshot(&self, now: Instant) -> Vec<RememberedFlow> {
+        let sides = Vec::from_iter(self.table.recorded.ends.iter().map(HistoryEnd::of));
         let remembered = self.rows().map(|(row, used)| {
             let [src, dst] = used.addresses;
-            Remembered {
+            RememberedFlow {
                 from: sides[row.from as usize].clone(),
                 to: sides[row.to as usize].clone(),
-                tuple: Tuple { src, dst, protocol: row.protocol, src_port: 0, dst_port: row.port },
+                tuple: FlowTuple { src, dst, protocol: row.protocol, src_port: 0, dst_port: row.port },
                 names: self.table.ends(row)[1].domains.clone(),
-                decider: if row.defaults[0] { Decider::Gates } else { Decider::Rules },
+                decider: if row.defaults[0] { DecidingPolicy::Gates } else { DecidingPolicy::Rules },
                 connections: used.connections(self.period(now), now),
                 idle: now.saturating_duration_since(used.last_seen),
             }
@@ -210,7 +210,7 @@ impl Store {
         let [Some(from), Some(to)] = ends.map(|end| self.table.index_of(end, usize::MAX)) else { return };
         let between = used.addresses.map(Prefix::host);
         let Some(row) = self.table.insert(RecordedFlow { from, to, ..flow }, between, MAX_PAIRS) else { return };
-        if let Row::NewKind(_) = row {
+        if let RowLookup::NewKind(_) = row {
             self.weight += weight(ends);
         }
         if ends.into_iter().any(is_unknown_pod) {
@@ -292,13 +292,13 @@ impl RowUse {
 
 /// A count over the last [`PERIODS`] periods.
 #[derive(Debug, Default)]
-struct Tally {
+struct WindowCounter {
     latest: u32,
     /// From the latest period backwards.
     counts: [u32; PERIODS],
 }
 
-impl Tally {
+impl WindowCounter {
     fn add(&mut self, period: u32, count: u32) {
         let passed = (period.saturating_sub(self.latest) as usize).min(PERIODS);
         self.counts.rotate_right(passed);
@@ -320,8 +320,8 @@ impl Tally {
     }
 }
 
-fn learned_names(pod_policy: &CompiledPodPolicy, tuple: &Tuple, count: Count) -> Vec<String> {
-    let age = if matches!(count, Count::Opened(_)) { FlowAge::New } else { FlowAge::Established };
+fn learned_names(pod_policy: &CompiledPodPolicy, tuple: &FlowTuple, count: FlowObservation) -> Vec<String> {
+    let age = if matches!(count, FlowObservation::Opened(_)) { FlowAge::New } else { FlowAge::Established };
     let mut names = Vec::new();
     if let Some(learned) = pod_policy.learned_names() {
         learned.visit(tuple.src, tuple.dst, age, &mut |name| names.push(name.to_owned()));

@@ -15,10 +15,10 @@ use overlay_wire::Prefix;
 use overlay_wire::policy::recorded::{Circumstance, RecordedEnd, RecordedFlow, RecordedOutcome, Role};
 use overlay_wire::policy::{DefaultPolicy, PolicySet, Selector, domain, project};
 
-use self::file::{Exceptions, File, Ownership};
-use self::lines::{Lines, UNANSWERED, comment};
-use super::naming::{HostRecording, Namer};
-use super::replay::{Judge, Lack, Verdict};
+use self::file::{LineAuthor, NeededExceptions, PresentFile};
+use self::lines::{SuggestedLines, UNANSWERED, comment};
+use super::naming::{HostRecording, SelectorChooser};
+use super::replay::{FlowEvaluator, MissingFact, ReplayVerdict};
 use crate::policy::RecordedFilter;
 
 /// The most hosts that each get a rule for a health check.
@@ -26,7 +26,7 @@ const MAX_CHECKING_HOSTS: usize = 32;
 
 /// The containers that a suggestion is for.
 #[derive(Debug, Clone, Copy)]
-pub enum Scope<'a> {
+pub enum SuggestionScope<'a> {
     /// All of them.
     Cluster,
     /// Those of one compose project.
@@ -53,7 +53,7 @@ pub struct SuggestionContext {
 
 /// A suggested policy.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Suggestion {
+pub struct PolicySuggestion {
     /// The file.
     pub text: String,
     /// The number of its rules that allow something recorded.
@@ -64,7 +64,7 @@ pub struct Suggestion {
 
 /// Makes the file. `notes` become comments at its top.
 #[must_use]
-pub fn suggest(recordings: &[HostRecording], scope: Scope<'_>, notes: &[String]) -> Suggestion {
+pub fn suggest(recordings: &[HostRecording], scope: SuggestionScope<'_>, notes: &[String]) -> PolicySuggestion {
     suggest_in(recordings, scope, &SuggestionContext::default(), notes)
 }
 
@@ -72,12 +72,12 @@ pub fn suggest(recordings: &[HostRecording], scope: Scope<'_>, notes: &[String])
 #[must_use]
 pub fn suggest_in(
     recordings: &[HostRecording],
-    scope: Scope<'_>,
+    scope: SuggestionScope<'_>,
     around: &SuggestionContext,
     notes: &[String],
-) -> Suggestion {
-    let current = if let Scope::Project { current, .. } = scope { current } else { &around.current };
-    let mut file = File::parse(current, &around.pool);
+) -> PolicySuggestion {
+    let current = if let SuggestionScope::Project { current, .. } = scope { current } else { &around.current };
+    let mut file = PresentFile::parse(current, &around.pool);
     let exceptions = exceptions(&file, recordings);
     let index = file.remove_replaced(scope, &exceptions);
 
@@ -87,18 +87,18 @@ pub fn suggest_in(
     notes.iter().chain(&warnings).for_each(|note| comment(&mut text, note));
     let allowed = lines.write(&mut text, scope, &around.pool);
     let is_empty = allowed == 0 && !lines.has_left_out();
-    if is_empty && matches!(scope, Scope::Missing) {
+    if is_empty && matches!(scope, SuggestionScope::Missing) {
         text.clear();
     }
-    Suggestion { text: file.insert(index, &text, scope), allowed, warnings }
+    PolicySuggestion { text: file.insert(index, &text, scope), allowed, warnings }
 }
 
-fn exceptions(file: &File, recordings: &[HostRecording]) -> Exceptions {
+fn exceptions(file: &PresentFile, recordings: &[HostRecording]) -> NeededExceptions {
     let whole = file.policy(|_, _| true);
     let refusals =
-        file.policy(|_, line| matches!(line.author, Ownership::User | Ownership::ClosesProject) && line.restricts());
+        file.policy(|_, line| matches!(line.author, LineAuthor::User | LineAuthor::ClosesProject) && line.restricts());
     let closes_entry_points = file.closes_entry_points();
-    let mut exceptions = Exceptions::default();
+    let mut exceptions = NeededExceptions::default();
     if refusals.rules.is_empty() && !closes_entry_points {
         return exceptions;
     }
@@ -107,19 +107,21 @@ fn exceptions(file: &File, recordings: &[HostRecording]) -> Exceptions {
         [RecordedFilter::new(&whole), RecordedFilter::new(&PolicySet { default: DefaultPolicy::Open, ..refusals })];
     let mut names = BTreeSet::new();
     for recording in recordings {
-        let [mut of_whole, mut of_refusals] = filters.each_ref().map(|filter| Judge::new(filter, recording));
+        let [mut of_whole, mut of_refusals] = filters.each_ref().map(|filter| FlowEvaluator::new(filter, recording));
         for (flow, ends) in recording.flows().filter(|(flow, _)| flow.fate.is_wanted()) {
             let without = of_refusals.decide(flow, ends);
             let is_entry_point = closes_entry_points && flow.passes_under(DefaultPolicy::Deny);
-            if !is_entry_point && matches!(without, Verdict::Passes(_) | Verdict::Refused(None) | Verdict::Unneeded) {
+            if !is_entry_point
+                && matches!(without, ReplayVerdict::Passes(_) | ReplayVerdict::Refused(None) | ReplayVerdict::Unneeded)
+            {
                 continue;
             }
-            if let Verdict::Passes(Some(index)) = of_whole.decide(flow, ends) {
+            if let ReplayVerdict::Passes(Some(index)) = of_whole.decide(flow, ends) {
                 exceptions.all.insert(index as usize);
                 exceptions.ports.entry(index as usize).or_default().insert(flow.port);
                 exceptions.for_entry_points.extend(is_entry_point.then_some(index as usize));
             }
-            names.extend(ends[1].domains.iter().filter(|_| matches!(without, Verdict::Unanswered(_))));
+            names.extend(ends[1].domains.iter().filter(|_| matches!(without, ReplayVerdict::Unanswered(_))));
         }
     }
 
@@ -132,22 +134,22 @@ fn exceptions(file: &File, recordings: &[HostRecording]) -> Exceptions {
 /// Finds the flows that need a line at `index` in the file.
 fn collect(
     recordings: &[HostRecording],
-    scope: Scope<'_>,
+    scope: SuggestionScope<'_>,
     around: &SuggestionContext,
-    file: &File,
+    file: &PresentFile,
     index: usize,
-) -> Lines {
+) -> SuggestedLines {
     let above = file.policy(|at, line| at < index || line.closes_published());
-    let is_missing = matches!(scope, Scope::Missing);
+    let is_missing = matches!(scope, SuggestionScope::Missing);
     let without_lines = if is_missing { file.policy(|_, _| true) } else { scope.closed(&above) };
     let filters = [
         RecordedFilter::new(&PolicySet { default: DefaultPolicy::Open, ..above.clone() }),
         RecordedFilter::new(&without_lines),
     ];
 
-    let (namer, mut lines) = (Namer::new(recordings), Lines::default());
+    let (namer, mut lines) = (SelectorChooser::new(recordings), SuggestedLines::default());
     for recording in recordings {
-        let [mut of_above, mut of_rest] = filters.each_ref().map(|filter| Judge::new(filter, recording));
+        let [mut of_above, mut of_rest] = filters.each_ref().map(|filter| FlowEvaluator::new(filter, recording));
         let selectors = Vec::from_iter(recording.recorded.ends.iter().map(|end| namer.selector(end)));
         for (flow, ends @ [from, to]) in recording.flows().filter(|(_, ends)| scope.includes(*ends)) {
             let Some(source) = &selectors[flow.from as usize] else { continue };
@@ -155,19 +157,21 @@ fn collect(
             let verdict = of_rest.decide(flow, ends);
             // Strangers are refused all the time.
             let is_own = matches!(from.role, Role::Container | Role::Host | Role::Device);
-            if flow.fate == RecordedOutcome::Refused && !(is_missing && is_own) || verdict == Verdict::Unneeded {
+            if flow.fate == RecordedOutcome::Refused && !(is_missing && is_own) || verdict == ReplayVerdict::Unneeded {
                 continue;
             }
 
             let refusal = match of_above.decide(flow, ends) {
-                Verdict::Refused(Some(rule)) | Verdict::Unanswered(Some(rule)) => above.rules.get(rule as usize),
+                ReplayVerdict::Refused(Some(rule)) | ReplayVerdict::Unanswered(Some(rule)) => {
+                    above.rules.get(rule as usize)
+                }
                 // A rule for the SNAT address would open a closed port to every container.
-                Verdict::Unknown(Lack::Match(rule)) => {
+                ReplayVerdict::Unknown(MissingFact::Match(rule)) => {
                     above.rules.get(rule as usize).filter(|it| it.closes_published())
                 }
                 _ => None,
             };
-            if matches!(verdict, Verdict::Passes(_)) {
+            if matches!(verdict, ReplayVerdict::Passes(_)) {
                 continue;
             } else if let Some(rule) = refusal {
                 if flow.fate.is_wanted() {
@@ -198,7 +202,7 @@ fn collect(
 
 /// Allows a health check from every host, because the next replica may start on another.
 fn add_checks(
-    lines: &mut Lines,
+    lines: &mut SuggestedLines,
     flow: &RecordedFlow,
     [from, to]: [&RecordedEnd; 2],
     destination: Option<&str>,
@@ -210,11 +214,11 @@ fn add_checks(
     }
     for (name, address) in of_family {
         let host = RecordedEnd { name: name.clone(), ..RecordedEnd::at(Role::Host, *address) };
-        lines.insert(flow, [&host, to], &Prefix::host(*address).to_string(), destination, Scope::Cluster);
+        lines.insert(flow, [&host, to], &Prefix::host(*address).to_string(), destination, SuggestionScope::Cluster);
     }
 }
 
-impl Scope<'_> {
+impl SuggestionScope<'_> {
     fn includes(self, ends: [&RecordedEnd; 2]) -> bool {
         let Self::Project { name, .. } = self else { return true };
         ends.iter().any(|end| end.labels.get(project::KEY).is_some_and(|own| own == name))

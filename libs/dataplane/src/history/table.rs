@@ -29,14 +29,14 @@ pub(super) struct FlowTable {
 
 /// The outcome of looking for a flow's row.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Row {
+pub(super) enum RowLookup {
     Known(usize),
     /// The flow is the first of its kind.
     NewKind(usize),
     NewPair(usize),
 }
 
-impl Row {
+impl RowLookup {
     pub(super) fn index(self) -> usize {
         let (Self::Known(index) | Self::NewKind(index) | Self::NewPair(index)) = self;
         index
@@ -60,7 +60,7 @@ impl FlowTable {
     }
 
     /// Counts a flow between two addresses in its row. A kind gets up to `max_rows`; with 0, only an existing row is used.
-    pub(super) fn insert(&mut self, flow: RecordedFlow, between: [Prefix; 2], max_rows: u8) -> Option<Row> {
+    pub(super) fn insert(&mut self, flow: RecordedFlow, between: [Prefix; 2], max_rows: u8) -> Option<RowLookup> {
         let kind = kind_of(&flow);
         let id = fingerprint(&(kind, between));
         let rows = self.kinds.get(&kind).copied();
@@ -73,7 +73,7 @@ impl FlowTable {
             if widened != [from, to] {
                 row.between = Some(widened);
             }
-            return Some(Row::Known(index));
+            return Some(RowLookup::Known(index));
         }
         if max_rows == 0 {
             return None;
@@ -85,7 +85,7 @@ impl FlowTable {
         self.recorded.flows.push(RecordedFlow { between, ..row });
         self.row_indexes.insert(id, index as u32);
         self.kinds.insert(kind, (rows.map_or(0, |(count, _)| count) + 1, index as u32));
-        Some(if rows.is_none() { Row::NewKind(index) } else { Row::NewPair(index) })
+        Some(if rows.is_none() { RowLookup::NewKind(index) } else { RowLookup::NewPair(index) })
     }
 
     /// The two ends of one of the table's rows.

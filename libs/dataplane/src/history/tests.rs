@@ -8,8 +8,8 @@ use overlay_wire::kubernetes::policy::{
 };
 
 use super::*;
-use crate::policy::pod_policy::{LearnedNames, PodPolicyBuilder, Policies, Population};
-use crate::policy::{FLOW_EVENT_DELAY, Tuple};
+use crate::policy::pod_policy::{LearnedNames, NetworkPolicySet, PodAddresses, PodPolicyBuilder};
+use crate::policy::{FLOW_EVENT_DELAY, FlowTuple};
 use crate::testing::{ACK, H2, World, ip, prefix, segment, udp};
 use crate::verdict::Verdict;
 
@@ -36,7 +36,7 @@ struct Node {
     world: World,
     tables: PolicyTables,
     pods: BTreeMap<IpAddr, Pod>,
-    observer: Observer,
+    observer: FlowObserver,
     lines: Vec<String>,
     next_port: u16,
 }
@@ -90,7 +90,7 @@ impl Node {
             (SCANNER, pod("scanner", &[("app", "scanner")])),
             (DB, pod("db", &[("app", "db")])),
         ];
-        let (pods, observer) = (pods.map(|(address, pod)| (ip(address), pod)).into(), Observer::new(world.now));
+        let (pods, observer) = (pods.map(|(address, pod)| (ip(address), pod)).into(), FlowObserver::new(world.now));
         let mut node = Self { world, tables: PolicyTables::default(), pods, observer, lines: Vec::new(), next_port: 0 };
         node.tables.namespaces.insert("shop".into(), Arc::new(labels(&[("team", "red")])));
         node.rebuild();
@@ -98,7 +98,7 @@ impl Node {
     }
 
     fn rebuild(&mut self) {
-        let population = Population {
+        let population = PodAddresses {
             own_prefixes: vec![prefix("10.42.1.0/24")],
             node_prefixes: vec![prefix("10.42.2.0/24")],
             occupants: self
@@ -108,8 +108,8 @@ impl Node {
                 .collect(),
             awaited: Vec::new(),
         };
-        let pod_policy =
-            PodPolicyBuilder::new(Arc::new(OneName)).build(&Arc::new(Policies::compile(&self.tables)), &population);
+        let pod_policy = PodPolicyBuilder::new(Arc::new(OneName))
+            .build(&Arc::new(NetworkPolicySet::compile(&self.tables)), &population);
         self.world.tables.policy = self.world.tables.policy.clone().with_gates(Some(Arc::new(pod_policy)));
         self.world.tables.revision += 1;
     }
@@ -153,7 +153,7 @@ impl Node {
     }
 
     fn tried(&mut self, key: &str, policy: Option<Policy>) -> Vec<String> {
-        let describe = |Finding { flow, effect, .. }| {
+        let describe = |DryRunFinding { flow, effect, .. }| {
             format!("{effect:?} {} {} {} x{}", flow.from, flow.to, flow.tuple.dst_port, flow.connections)
         };
         let mut found: Vec<_> = self.report(key, policy).findings.into_iter().map(describe).collect();
@@ -345,7 +345,7 @@ fn scanning_pod_pushes_out_only_its_own_history_and_every_loss_is_counted() {
         node.send(WEB, DB, 2);
         node.step();
     }
-    let Recollection { flows, missed, .. } = node.observer.recall(node.world.now);
+    let HistorySnapshot { flows, missed, .. } = node.observer.recall(node.world.now);
     assert!((store::CAPACITY / 2..=store::CAPACITY).contains(&flows.len()), "{}", flows.len());
     assert_eq!(flows.iter().map(|flow| flow.connections).sum::<u64>() + missed, 1 + 40 * 1501);
     let findings = node.report("shop/db", Some(ingress("db", Vec::new()))).findings;
@@ -359,10 +359,16 @@ fn kind_of_connection_after_the_16384th_evicts_others() {
     let pod_policy: &CompiledPodPolicy = world.tables.policy.gates().unwrap();
     let mut remember = |ports: std::ops::RangeInclusive<u16>| {
         for dst_port in ports {
-            let tuple = Tuple { src: ip(WEB), dst: ip(DB), protocol: 17, src_port: 40_000, dst_port };
-            observer.store.insert([pod_policy, pod_policy], &tuple, Decider::Gates, Count::Opened(1), world.now);
+            let tuple = FlowTuple { src: ip(WEB), dst: ip(DB), protocol: 17, src_port: 40_000, dst_port };
+            observer.store.insert(
+                [pod_policy, pod_policy],
+                &tuple,
+                DecidingPolicy::Gates,
+                FlowObservation::Opened(1),
+                world.now,
+            );
         }
-        let Recollection { flows, missed, .. } = observer.recall(world.now);
+        let HistorySnapshot { flows, missed, .. } = observer.recall(world.now);
         (flows.len() as u64, missed)
     };
     assert_eq!(remember(1..=16_384), (16_384, 0));

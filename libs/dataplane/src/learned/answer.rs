@@ -20,7 +20,7 @@ const MAX_NAME_BYTES: usize = 253;
 
 /// Names that all lead to the same addresses. TTLs are in seconds.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Answer {
+pub(super) struct ParsedAnswer {
     /// The question's name and those in its chain, each with the lowest TTL of the CNAME records after it.
     pub(super) names: Vec<(String, u32)>,
     /// The question's name.
@@ -30,9 +30,9 @@ pub(super) struct Answer {
     pub(super) alias_ttl: u32,
 }
 
-type Name<'a> = ParsedName<&'a [u8]>;
+type DnsName<'a> = ParsedName<&'a [u8]>;
 
-impl Answer {
+impl ParsedAnswer {
     /// Parses a successful response to one question. A truncated message yields its complete records.
     pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
         let message = Message::from_slice(bytes).ok()?;
@@ -46,7 +46,7 @@ impl Answer {
             let ttl = checked_ttl(record.ttl().as_secs());
             match record.rtype() {
                 Rtype::CNAME => {
-                    let (owner, alias) = record.into_record::<Cname<Name<'_>>>().ok()??.into_owner_and_data();
+                    let (owner, alias) = record.into_record::<Cname<DnsName<'_>>>().ok()??.into_owner_and_data();
                     aliases.push((owner, alias.into_cname(), ttl));
                 }
                 Rtype::A => {
@@ -95,7 +95,7 @@ fn is_label(label: &[u8]) -> bool {
 }
 
 /// A name in lower case and without the final dot, if it can be written without escapes.
-fn text(name: &Name<'_>) -> Option<String> {
+fn text(name: &DnsName<'_>) -> Option<String> {
     let mut text = String::with_capacity(name.compose_len().into());
     for label in name.iter_labels().filter(|label| !label.is_root()) {
         if !is_label(label.as_slice()) {

@@ -27,11 +27,11 @@ pub use pod_names::{GRACE, LearnedAddress, RETENTION};
 
 use crate::conntrack::Conntrack;
 use crate::policy::domains::DomainIndex;
-use crate::policy::pod_policy::{FlowAge, LearnedNames, Policies};
-use crate::policy::{Answers, CompiledPolicy};
-use answer::Answer;
-use pod_names::{Bounds, PodNames, Provenance, Seconds};
-use reassembly::Reassembly;
+use crate::policy::pod_policy::{FlowAge, LearnedNames, NetworkPolicySet};
+use crate::policy::{CompiledPolicy, LearnedAnswers};
+use answer::ParsedAnswer;
+use pod_names::{AnswerSource, EvictionLimits, PodNames, Seconds};
+use reassembly::DnsReassembly;
 
 #[doc(hidden)]
 pub use crate::former_names::learned::*;
@@ -62,7 +62,7 @@ pub struct LocalPod {
 
 /// A packet or super-packet that the filter has accepted for the device, before its source is translated.
 #[derive(Clone, Copy, Debug)]
-pub struct Delivery<'a> {
+pub struct DeliveredPacket<'a> {
     /// Its headers.
     pub headers: &'a Headers,
     /// All its bytes.
@@ -73,7 +73,7 @@ pub struct Delivery<'a> {
 
 /// A name that this host is to look up again for a container.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Renewal {
+pub struct NameRenewal {
     /// The container.
     pub pod: LocalPod,
     /// The name.
@@ -102,27 +102,27 @@ pub struct LearnedTable {
     now: AtomicU32,
     /// The servers' lowest port in the upper half, and their highest in the lower half.
     ports: AtomicU32,
-    scope: RwLock<Scope>,
+    scope: RwLock<LearningScope>,
     learned: AtomicU64,
     evicted: AtomicU64,
 }
 
 #[derive(Debug, Default)]
-struct Scope {
+struct LearningScope {
     dns: TrustedDns,
-    policies: Arc<Policies>,
+    policies: Arc<NetworkPolicySet>,
     rules: Option<Arc<DomainIndex>>,
     /// All addresses of a pod, by each of them.
     siblings: BTreeMap<IpAddr, Arc<[IpAddr]>>,
-    pods: BTreeMap<LocalPod, Arc<Mutex<Shard>>>,
-    by_address: BTreeMap<IpAddr, Arc<Mutex<Shard>>>,
+    pods: BTreeMap<LocalPod, Arc<Mutex<PodShard>>>,
+    by_address: BTreeMap<IpAddr, Arc<Mutex<PodShard>>>,
 }
 
 /// The part of the table that belongs to one pod.
 #[derive(Debug, Default)]
-struct Shard {
+struct PodShard {
     names: PodNames,
-    reassembly: Reassembly,
+    reassembly: DnsReassembly,
 }
 
 impl LearnedTable {
@@ -149,7 +149,7 @@ impl LearnedTable {
     }
 
     /// Sets the policies whose names are evicted last.
-    pub fn set_policies(&self, policies: &Arc<Policies>) {
+    pub fn set_policies(&self, policies: &Arc<NetworkPolicySet>) {
         if !Arc::ptr_eq(&self.scope.read().policies, policies) {
             // Workers do not wait while the old ones are freed.
             let _old = std::mem::replace(&mut self.scope.write().policies, Arc::clone(policies));
@@ -173,18 +173,18 @@ impl LearnedTable {
 
     /// Learns from an answer of this host's DNS server to the container with these addresses.
     pub fn handle_answer(&self, addresses: &[IpAddr], message: &[u8], now: Instant) {
-        if let Some(answer) = Answer::parse(message) {
-            self.insert(addresses, &answer, Provenance::Trusted, now);
+        if let Some(answer) = ParsedAnswer::parse(message) {
+            self.insert(addresses, &answer, AnswerSource::Trusted, now);
         }
     }
 
     /// The same for the target of an alias, whose addresses are then those of the alias too.
     pub fn handle_answer_for(&self, addresses: &[IpAddr], message: &[u8], alias: &str, now: Instant) {
-        let Some(mut answer) = Answer::parse(message) else { return };
+        let Some(mut answer) = ParsedAnswer::parse(message) else { return };
         answer.names.insert(0, (alias.to_owned(), u32::MAX));
         answer.asked = Some(alias.to_owned());
         // The alias counts only as long as its own answer does, so this does not prolong it.
-        self.insert(addresses, &answer, Provenance::Derived, now);
+        self.insert(addresses, &answer, AnswerSource::Derived, now);
     }
 
     /// The name that the container with these addresses was told to be an alias of `target`.
@@ -197,7 +197,7 @@ impl LearnedTable {
 
     /// The lookups that are due: at most one for each container, and `most` in all. Call it every second.
     #[must_use]
-    pub fn poll_renewals(&self, policy: &CompiledPolicy, most: usize, now: Instant) -> Vec<Renewal> {
+    pub fn poll_renewals(&self, policy: &CompiledPolicy, most: usize, now: Instant) -> Vec<NameRenewal> {
         let now = self.advance(now);
         let mut shards = if policy.has_domain_rules() { self.shards() } else { Vec::new() };
         // Containers take turns at being first, so that one with many names holds up no other.
@@ -207,7 +207,7 @@ impl LearnedTable {
         let due = shards.into_iter().filter_map(|(pod, shard)| {
             let allowance = |name: &str| pod.addresses.iter().filter_map(|own| policy.lifetime(*own, name)).max();
             let (name, address) = shard.lock().names.poll_renewal(allowance, now)?;
-            Some(Renewal { pod, name, is_ipv4: address.is_ipv4() })
+            Some(NameRenewal { pod, name, is_ipv4: address.is_ipv4() })
         });
         due.take(most).collect()
     }
@@ -215,20 +215,20 @@ impl LearnedTable {
     /// Extends the entries that the answer to a renewal confirms. It opens no other address.
     pub fn handle_renewal(&self, pod: &LocalPod, message: &[u8], now: Instant) {
         let (now, scope) = (self.advance(now), self.scope.read());
-        let Some((answer, shard)) = Answer::parse(message).zip(scope.pods.get(pod)) else { return };
+        let Some((answer, shard)) = ParsedAnswer::parse(message).zip(scope.pods.get(pod)) else { return };
         let names = &mut shard.lock().names;
         self.learned
-            .fetch_add(names.insert(&names.known_part(answer), Provenance::Derived, scope.bounds(), now), Relaxed);
+            .fetch_add(names.insert(&names.known_part(answer), AnswerSource::Derived, scope.bounds(), now), Relaxed);
     }
 
     /// The same for an answer that the container has got elsewhere. It could have forged that, so only the `harmless` names count.
     pub fn handle_report(&self, addresses: &[IpAddr], message: &[u8], harmless: impl Fn(&str) -> bool, now: Instant) {
-        let Some(mut answer) = Answer::parse(message) else { return };
+        let Some(mut answer) = ParsedAnswer::parse(message) else { return };
         answer.names.retain(|(name, _)| harmless(name));
-        self.insert(addresses, &answer, Provenance::Reported, now);
+        self.insert(addresses, &answer, AnswerSource::Reported, now);
     }
 
-    fn insert(&self, addresses: &[IpAddr], answer: &Answer, provenance: Provenance, now: Instant) {
+    fn insert(&self, addresses: &[IpAddr], answer: &ParsedAnswer, provenance: AnswerSource, now: Instant) {
         if answer.names.is_empty() {
             return;
         }
@@ -281,7 +281,7 @@ impl LearnedTable {
     }
 
     /// Learns from a packet if it completes an answer of the cluster's DNS to a pod.
-    pub fn handle_delivery(&self, delivery: &Delivery<'_>, conntrack: &Conntrack, now: Instant) {
+    pub fn handle_delivery(&self, delivery: &DeliveredPacket<'_>, conntrack: &Conntrack, now: Instant) {
         let headers = delivery.headers;
         if !headers.is_later_fragment() && !self.is_trusted_reply(headers, conntrack, now) {
             return;
@@ -290,11 +290,11 @@ impl LearnedTable {
         let payload = segment.get(headers.l4_header_len()..).unwrap_or_default();
         let (now, scope) = (self.advance(now), self.scope.read());
         let Some(mut shard) = scope.by_address.get(&headers.dst).map(|shard| shard.lock()) else { return };
-        let Shard { names, reassembly } = &mut *shard;
+        let PodShard { names, reassembly } = &mut *shard;
         let mut learn = |message: &[u8]| {
-            let Some(mut answer) = Answer::parse(message) else { return };
+            let Some(mut answer) = ParsedAnswer::parse(message) else { return };
             answer.addresses.retain(|(address, _)| !scope.dns.service_ranges.iter().any(|it| it.contains(*address)));
-            self.learned.fetch_add(names.insert(&answer, Provenance::Trusted, scope.bounds(), now), Relaxed);
+            self.learned.fetch_add(names.insert(&answer, AnswerSource::Trusted, scope.bounds(), now), Relaxed);
             self.evicted.fetch_add(names.take_evicted(), Relaxed);
         };
         match headers.transport {
@@ -371,7 +371,7 @@ impl LearnedTable {
     }
 
     /// A copy of the shard list, so that long work does not block the director and the workers on the scope's lock.
-    fn shards(&self) -> Vec<(LocalPod, Arc<Mutex<Shard>>)> {
+    fn shards(&self) -> Vec<(LocalPod, Arc<Mutex<PodShard>>)> {
         self.scope.read().pods.iter().map(|(pod, shard)| (pod.clone(), Arc::clone(shard))).collect()
     }
 
@@ -390,20 +390,20 @@ impl LearnedNames for LearnedTable {
     }
 
     fn asked(&self, pod: IpAddr, address: IpAddr) -> Vec<String> {
-        let asked = |shard: &Arc<Mutex<Shard>>| shard.lock().names.asked(address, self.now.load(Relaxed));
+        let asked = |shard: &Arc<Mutex<PodShard>>| shard.lock().names.asked(address, self.now.load(Relaxed));
         self.scope.read().by_address.get(&pod).map_or_else(Vec::new, asked)
     }
 
-    fn answers(&self, pod: IpAddr, address: IpAddr) -> Answers {
-        let answers = |shard: &Arc<Mutex<Shard>>| shard.lock().names.answers(address, self.now.load(Relaxed));
+    fn answers(&self, pod: IpAddr, address: IpAddr) -> LearnedAnswers {
+        let answers = |shard: &Arc<Mutex<PodShard>>| shard.lock().names.answers(address, self.now.load(Relaxed));
         self.scope.read().by_address.get(&pod).map(answers).unwrap_or_default()
     }
 }
 
-impl Scope {
-    fn bounds(&self) -> Bounds<'_> {
+impl LearningScope {
+    fn bounds(&self) -> EvictionLimits<'_> {
         let entries = MAX_POD_ENTRIES.min(MAX_ENTRIES / self.pods.len().max(1));
-        Bounds { entries, policies: &self.policies, rules: self.rules.as_deref() }
+        EvictionLimits { entries, policies: &self.policies, rules: self.rules.as_deref() }
     }
 }
 
@@ -420,5 +420,5 @@ fn seconds(time: Duration) -> Seconds {
 /// The addresses in a DNS response, for the name in its question.
 #[must_use]
 pub fn addresses_in(message: &[u8]) -> Vec<IpAddr> {
-    Answer::parse(message).into_iter().flat_map(|answer| answer.addresses).map(|(address, _)| address).collect()
+    ParsedAnswer::parse(message).into_iter().flat_map(|answer| answer.addresses).map(|(address, _)| address).collect()
 }

@@ -5,10 +5,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::answer::{Answer, is_name};
-use crate::policy::Answers;
-use crate::policy::domains::{Allowance, DomainIndex};
-use crate::policy::pod_policy::{FlowAge, Policies};
+use super::answer::{ParsedAnswer, is_name};
+use crate::policy::LearnedAnswers;
+use crate::policy::domains::{DomainIndex, DomainLifetime};
+use crate::policy::pod_policy::{FlowAge, NetworkPolicySet};
 
 /// How long after its TTL an answer still allows new connections. Clients cache answers without regard to the TTL.
 pub const GRACE: Duration = Duration::from_secs(300);
@@ -37,7 +37,7 @@ const MAX_TARGETS: usize = 128;
 
 /// Where an answer came from.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Provenance {
+pub(super) enum AnswerSource {
     /// From a server that is trusted.
     Trusted,
     /// From the container, which could have forged it.
@@ -62,26 +62,26 @@ pub struct LearnedAddress {
 
 /// How many entries a pod may have, and the policies whose names are evicted last.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Bounds<'a> {
+pub(super) struct EvictionLimits<'a> {
     pub(super) entries: usize,
-    pub(super) policies: &'a Policies,
+    pub(super) policies: &'a NetworkPolicySet,
     pub(super) rules: Option<&'a DomainIndex>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct PodNames {
-    by_address: BTreeMap<IpAddr, Vec<Entry>>,
+    by_address: BTreeMap<IpAddr, Vec<NameEntry>>,
     len: usize,
     /// The number of the latest answer.
     answers: u64,
     evicted: u64,
     /// The latest aliases in trusted answers, the newest last.
-    targets: VecDeque<Target>,
+    targets: VecDeque<AliasTarget>,
 }
 
 /// A name to which an alias has led.
 #[derive(Debug)]
-struct Target {
+struct AliasTarget {
     name: String,
     /// The name that the pod had asked for.
     asked: String,
@@ -89,7 +89,7 @@ struct Target {
 }
 
 #[derive(Debug)]
-struct Entry {
+struct NameEntry {
     name: Arc<str>,
     expires: Seconds,
     /// The end that the TTL of a reported answer gives. A lookup of this host's own must confirm the time after `expires`.
@@ -104,13 +104,13 @@ struct Entry {
 
 /// An entry's eviction rank; the lowest goes first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-struct Worth {
-    need: Need,
+struct EvictionRank {
+    need: PolicyNeed,
     answer: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum Need {
+enum PolicyNeed {
     None,
     /// A policy names it, but it has expired.
     Past,
@@ -130,8 +130,14 @@ impl PodNames {
     }
 
     /// Gives each name of an answer all its addresses. Returns how many entries were new or had expired.
-    pub(super) fn insert(&mut self, answer: &Answer, source: Provenance, bounds: Bounds<'_>, now: Seconds) -> u64 {
-        if source == Provenance::Trusted && bounds.rules.is_some() {
+    pub(super) fn insert(
+        &mut self,
+        answer: &ParsedAnswer,
+        source: AnswerSource,
+        bounds: EvictionLimits<'_>,
+        now: Seconds,
+    ) -> u64 {
+        if source == AnswerSource::Trusted && bounds.rules.is_some() {
             self.note_targets(answer, now);
         }
         if answer.addresses.is_empty() {
@@ -144,8 +150,8 @@ impl PodNames {
             for (address, ttl) in &answer.addresses {
                 let ttl = *ttl.min(chain_ttl);
                 let end = |ttl| now.saturating_add(ttl).saturating_add(GRACE.as_secs() as Seconds);
-                let expires = end(if source == Provenance::Reported { ttl.min(MAX_REPORTED_TTL) } else { ttl });
-                let promised = if source == Provenance::Reported { end(ttl) } else { 0 };
+                let expires = end(if source == AnswerSource::Reported { ttl.min(MAX_REPORTED_TTL) } else { ttl });
+                let promised = if source == AnswerSource::Reported { end(ttl) } else { 0 };
                 let entries = self.by_address.entry(*address).or_insert_with(|| Vec::with_capacity(1));
                 if let Some(entry) = entries.iter_mut().find(|entry| *entry.name == **name) {
                     learned += u64::from(entry.expires < now);
@@ -156,7 +162,7 @@ impl PodNames {
                     continue;
                 }
                 let name = Arc::clone(shared.get_or_insert_with(|| Arc::from(name.as_str())));
-                entries.push(Entry { promised, is_asked, answer: self.answers, ..Entry::new(name, expires) });
+                entries.push(NameEntry { promised, is_asked, answer: self.answers, ..NameEntry::new(name, expires) });
                 (self.len, learned) = (self.len + 1, learned + 1);
                 if entries.len() > MAX_NAMES {
                     entries.sort_by_cached_key(|entry| entry.rank(bounds, self.answers, now));
@@ -183,9 +189,9 @@ impl PodNames {
     }
 
     /// The answers for an address that are active, or else the expired ones.
-    pub(super) fn answers(&self, address: IpAddr, now: Seconds) -> Answers {
+    pub(super) fn answers(&self, address: IpAddr, now: Seconds) -> LearnedAnswers {
         let entries = self.by_address.get(&address).map_or(&[][..], Vec::as_slice);
-        let is_active = |entry: &Entry| now <= entry.expires.max(entry.promised);
+        let is_active = |entry: &NameEntry| now <= entry.expires.max(entry.promised);
         let are_expired = !entries.is_empty() && !entries.iter().any(is_active);
         let names = |is_asked| {
             let counting = entries.iter().filter(|it| it.is_asked == is_asked && (are_expired || is_active(it)));
@@ -195,7 +201,7 @@ impl PodNames {
             names.sort();
             names
         };
-        Answers { asked: names(true), aliases: names(false), are_expired }
+        LearnedAnswers { asked: names(true), aliases: names(false), are_expired }
     }
 
     /// The name that the pod was last told to be an alias of `target`.
@@ -206,10 +212,10 @@ impl PodNames {
     /// The name to look up next, with an address of the family to ask for. Its entries are not due again for a while.
     pub(super) fn poll_renewal(
         &mut self,
-        allowance: impl Fn(&str) -> Option<Allowance>,
+        allowance: impl Fn(&str) -> Option<DomainLifetime>,
         now: Seconds,
     ) -> Option<(Arc<str>, IpAddr)> {
-        let is_due = |address: &IpAddr, entries: &[Entry], entry: &Entry| {
+        let is_due = |address: &IpAddr, entries: &[NameEntry], entry: &NameEntry| {
             let is_ending = entry.expires <= now.saturating_add(RENEWAL_LEAD) && entry.next_renewal <= now;
             // Once it has expired, only a new attempt of the pod is worth a lookup.
             if !entry.is_asked || !is_ending || entry.expires < now && !entry.is_used(now) {
@@ -223,7 +229,7 @@ impl PodNames {
 
             let aliases = entries.iter().filter(|it| !it.is_asked).chain([entry]);
             let allowance = aliases.filter_map(|it| allowance(&it.name)).max()?;
-            (is_cut_short || allowance == Allowance::WhileInUse).then(|| (Arc::clone(&entry.name), *address))
+            (is_cut_short || allowance == DomainLifetime::WhileInUse).then(|| (Arc::clone(&entry.name), *address))
         };
         let mut all = self.by_address.iter();
         let (name, address) =
@@ -237,13 +243,13 @@ impl PodNames {
     }
 
     /// Keeps only those addresses of a renewal that the pod has got for its name. The others stay closed.
-    pub(super) fn known_part(&self, mut answer: Answer) -> Answer {
-        let has_name = |entries: &Vec<Entry>| entries.iter().any(|it| Some(&*it.name) == answer.asked.as_deref());
+    pub(super) fn known_part(&self, mut answer: ParsedAnswer) -> ParsedAnswer {
+        let has_name = |entries: &Vec<NameEntry>| entries.iter().any(|it| Some(&*it.name) == answer.asked.as_deref());
         answer.addresses.retain(|(address, _)| self.by_address.get(address).is_some_and(has_name));
         answer
     }
 
-    fn note_targets(&mut self, answer: &Answer, now: Seconds) {
+    fn note_targets(&mut self, answer: &ParsedAnswer, now: Seconds) {
         let Some(asked) = &answer.asked else { return };
         let expires = now.saturating_add(answer.alias_ttl).saturating_add(GRACE.as_secs() as Seconds);
         for (name, _) in answer.names.iter().filter(|(name, _)| name != asked) {
@@ -251,7 +257,7 @@ impl PodNames {
             if self.targets.len() == MAX_TARGETS {
                 self.targets.pop_front();
             }
-            self.targets.push_back(Target { name: name.clone(), asked: asked.clone(), expires });
+            self.targets.push_back(AliasTarget { name: name.clone(), asked: asked.clone(), expires });
         }
     }
 
@@ -271,11 +277,11 @@ impl PodNames {
     }
 
     /// Removes the unused entries whose retention is over, and those beyond a share that has shrunk.
-    pub(super) fn expire(&mut self, bounds: Bounds<'_>, now: Seconds) {
+    pub(super) fn expire(&mut self, bounds: EvictionLimits<'_>, now: Seconds) {
         let is_kept =
-            |entry: &Entry| now <= entry.expires.max(entry.promised).saturating_add(RETENTION.as_secs() as Seconds);
+            |entry: &NameEntry| now <= entry.expires.max(entry.promised).saturating_add(RETENTION.as_secs() as Seconds);
         // Its client may call it at any time, without asking again.
-        let is_renewable = |entry: &Entry| bounds.rules.is_some_and(|rules| rules.renews(&entry.name));
+        let is_renewable = |entry: &NameEntry| bounds.rules.is_some_and(|rules| rules.renews(&entry.name));
         self.retain(|entry| entry.is_used(now) || is_kept(entry) || is_renewable(entry));
         self.evict(bounds, now);
     }
@@ -300,20 +306,20 @@ impl PodNames {
             } else if entries.len() < MAX_NAMES {
                 // A name is saved before its aliases.
                 let is_asked = entries.is_empty();
-                entries.push(Entry { is_asked, ..Entry::new(name, expires_s) });
+                entries.push(NameEntry { is_asked, ..NameEntry::new(name, expires_s) });
                 self.len += 1;
             }
         }
         self.answers += LATEST_ANSWERS;
     }
 
-    fn evict(&mut self, bounds: Bounds<'_>, now: Seconds) {
+    fn evict(&mut self, bounds: EvictionLimits<'_>, now: Seconds) {
         if self.len <= bounds.entries {
             return;
         }
         let count = self.len - (bounds.entries - bounds.entries / EVICTED_PART);
         let ranks = self.by_address.values().flatten().map(|entry| entry.rank(bounds, self.answers, now));
-        let mut order: Vec<(Worth, usize)> = ranks.zip(0..).collect();
+        let mut order: Vec<(EvictionRank, usize)> = ranks.zip(0..).collect();
         order.select_nth_unstable(count - 1);
         let mut stays = vec![true; order.len()];
         order.iter().take(count).for_each(|(_, index)| stays[*index] = false);
@@ -323,7 +329,7 @@ impl PodNames {
     }
 
     /// Visits the entries in the order of `by_address`.
-    fn retain(&mut self, mut stays: impl FnMut(&Entry) -> bool) {
+    fn retain(&mut self, mut stays: impl FnMut(&NameEntry) -> bool) {
         self.by_address.retain(|_, entries| {
             entries.retain(&mut stays);
             entries.shrink_to(2 * entries.len());
@@ -333,7 +339,7 @@ impl PodNames {
     }
 }
 
-impl Entry {
+impl NameEntry {
     fn new(name: Arc<str>, expires: Seconds) -> Self {
         Self { name, expires, promised: 0, used_until: 0, next_renewal: 0, is_asked: false, answer: 0 }
     }
@@ -342,17 +348,17 @@ impl Entry {
         now < self.used_until
     }
 
-    fn rank(&self, bounds: Bounds<'_>, latest_answer: u64, now: Seconds) -> Worth {
+    fn rank(&self, bounds: EvictionLimits<'_>, latest_answer: u64, now: Seconds) -> EvictionRank {
         let is_named = bounds.policies.names_domain(&self.name) || bounds.rules.is_some_and(|it| it.allows(&self.name));
         let (is_used, is_fresh) = (self.is_used(now), now <= self.expires);
         let need = match (is_named, is_used) {
-            (true, _) if is_fresh && latest_answer - self.answer < LATEST_ANSWERS => Need::Imminent,
-            (true, true) => Need::LiveFlow,
-            (true, false) if is_fresh => Need::NewFlows,
-            (true, false) => Need::Past,
-            (false, true) => Need::Possible,
-            (false, false) => Need::None,
+            (true, _) if is_fresh && latest_answer - self.answer < LATEST_ANSWERS => PolicyNeed::Imminent,
+            (true, true) => PolicyNeed::LiveFlow,
+            (true, false) if is_fresh => PolicyNeed::NewFlows,
+            (true, false) => PolicyNeed::Past,
+            (false, true) => PolicyNeed::Possible,
+            (false, false) => PolicyNeed::None,
         };
-        Worth { need, answer: self.answer }
+        EvictionRank { need, answer: self.answer }
     }
 }

@@ -24,8 +24,8 @@ const DATAGRAM_TIMEOUT: Seconds = 5;
 
 /// The open connections and unfinished datagrams of one pod.
 #[derive(Debug, Default)]
-pub(super) struct Reassembly {
-    streams: BTreeMap<Key, Stream>,
+pub(super) struct DnsReassembly {
+    streams: BTreeMap<ReassemblyKey, ReassemblyStream>,
     /// The sum of the streams' buffers.
     bytes: usize,
     /// The number of the latest packet.
@@ -33,13 +33,13 @@ pub(super) struct Reassembly {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum Key {
+enum ReassemblyKey {
     Connection { server: SocketAddr, client: SocketAddr },
     Datagram { src: IpAddr, dst: IpAddr, id: u32 },
 }
 
 #[derive(Debug, Default)]
-struct Stream {
+struct ReassemblyStream {
     /// The sequence number of the SYN-ACK.
     initial: u32,
     /// The sequence number, or the offset in the datagram, of the buffer's first byte.
@@ -54,7 +54,7 @@ struct Stream {
     packet: u64,
 }
 
-impl Reassembly {
+impl DnsReassembly {
     /// Takes a TCP segment from a server, and calls `message` with each message that it completes.
     pub(super) fn handle_segment(
         &mut self,
@@ -65,12 +65,14 @@ impl Reassembly {
     ) {
         let Some(tcp) = headers.tcp() else { return };
         let (server, client) = (SocketAddr::new(headers.src, tcp.src_port), SocketAddr::new(headers.dst, tcp.dst_port));
-        let key = Key::Connection { server, client };
+        let key = ReassemblyKey::Connection { server, client };
         let position = tcp.seq.wrapping_add(tcp.flags.syn().into());
         let mut stream = match self.remove(&key) {
             _ if tcp.flags.rst() => return,
             Some(stream) if !tcp.flags.syn() || stream.initial == tcp.seq => stream,
-            _ if tcp.flags.syn() => Stream { initial: tcp.seq, start: position, ..Stream::default() },
+            _ if tcp.flags.syn() => {
+                ReassemblyStream { initial: tcp.seq, start: position, ..ReassemblyStream::default() }
+            }
             _ => return,
         };
         stream.insert(position, payload);
@@ -100,9 +102,9 @@ impl Reassembly {
         datagram: impl FnOnce(&[u8]),
     ) {
         let Some(fragment) = headers.fragment else { return };
-        let key = Key::Datagram { src: headers.src, dst: headers.dst, id: fragment.id };
+        let key = ReassemblyKey::Datagram { src: headers.src, dst: headers.dst, id: fragment.id };
         let mut stream = match self.remove(&key) {
-            _ if fragment.offset_bytes == 0 => Stream::default(),
+            _ if fragment.offset_bytes == 0 => ReassemblyStream::default(),
             Some(stream) if now <= stream.expires => stream,
             _ => return,
         };
@@ -128,24 +130,24 @@ impl Reassembly {
         (self.streams.len(), self.streams.values().map(|stream| stream.buffer.len()).sum())
     }
 
-    fn insert(&mut self, key: Key, stream: Stream, expires: Seconds) {
+    fn insert(&mut self, key: ReassemblyKey, stream: ReassemblyStream, expires: Seconds) {
         self.packets += 1;
         self.bytes += stream.buffer.len();
-        self.streams.insert(key, Stream { expires, packet: self.packets, ..stream });
+        self.streams.insert(key, ReassemblyStream { expires, packet: self.packets, ..stream });
         while self.streams.len() > MAX_STREAMS || self.bytes > MAX_BYTES {
-            let frees_space = |stream: &Stream| self.bytes <= MAX_BYTES || !stream.buffer.is_empty();
+            let frees_space = |stream: &ReassemblyStream| self.bytes <= MAX_BYTES || !stream.buffer.is_empty();
             let candidates = self.streams.iter().filter(|(_, stream)| frees_space(stream));
             let Some((&idlest, _)) = candidates.min_by_key(|(_, stream)| stream.packet) else { return };
             self.remove(&idlest);
         }
     }
 
-    fn remove(&mut self, key: &Key) -> Option<Stream> {
+    fn remove(&mut self, key: &ReassemblyKey) -> Option<ReassemblyStream> {
         self.streams.remove(key).inspect(|stream| self.bytes -= stream.buffer.len())
     }
 }
 
-impl Stream {
+impl ReassemblyStream {
     /// Stores bytes, except those that were consumed before. It ignores a chunk that lies too far ahead or makes too many gaps.
     fn insert(&mut self, position: u32, data: &[u8]) {
         let distance = position.wrapping_sub(self.start) as i32;

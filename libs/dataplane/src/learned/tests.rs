@@ -9,7 +9,7 @@ use super::pod_names::MAX_NAMES;
 use super::reassembly::{MAX_BYTES, MAX_STREAMS};
 use super::*;
 use crate::testing::{ip, packet, prefix, tables};
-use crate::{Engine, FlowSelector, Limits, Reply, Tables, Verdict};
+use crate::{ConntrackSelector, Engine, EngineLimits, PacketTables, ReplyBuffer, Verdict};
 
 const POD: &str = "10.42.1.5";
 const POD_V6: &str = "fd42:0:0:1::5";
@@ -72,20 +72,20 @@ fn pod(id: &str, addresses: &[&str]) -> LocalPod {
     LocalPod { id: id.to_owned(), addresses: addresses.iter().map(|address| ip(address)).collect() }
 }
 
-fn naming(pattern: &str) -> Arc<Policies> {
+fn naming(pattern: &str) -> Arc<NetworkPolicySet> {
     let parties = vec![Party::Domain(pattern.to_owned())];
     let rule = PolicyRule { name: String::new(), action: RuleAction::Accept, parties, ports: vec![Ports::All] };
     let subject = PodSet { namespaces: Namespaces::Named("a".to_owned()), pods: LabelSelector::default() };
     let policy =
         Policy { tier: Tier::Admin(1), subject, egress: Some(vec![rule]), ingress: None, audit: false, http: None };
     let policies = [("names".to_owned(), Arc::new(policy))].into();
-    Arc::new(Policies::compile(&PolicyTables { policies, ..PolicyTables::default() }))
+    Arc::new(NetworkPolicySet::compile(&PolicyTables { policies, ..PolicyTables::default() }))
 }
 
 struct Node {
     table: LearnedTable,
     engine: Engine,
-    tables: Tables,
+    tables: PacketTables,
     now: Instant,
 }
 
@@ -96,14 +96,15 @@ impl Node {
         let servers = [protocol::UDP, protocol::TCP].map(|protocol| (protocol, SocketAddr::new(ip(DNS), 53)));
         table.set_dns(TrustedDns { servers: servers.into(), service_ranges: vec![prefix("10.96.0.0/16")] });
         table.set_pods([pod("one", &[POD, POD_V6]), pod("two", &[NEIGHBOUR])].into());
-        let engine = Engine::new(Limits { conntrack_entries: 4096 }, [3; 16], now);
+        let engine = Engine::new(EngineLimits { conntrack_entries: 4096 }, [3; 16], now);
         Self { table, engine, tables: tables("default open"), now }
     }
 
     /// Takes a packet through the filter and shows it to the table, as a worker does.
     fn pass(&mut self, mut packet: Vec<u8>) {
         let (headers, len) = (Headers::parse(&packet).unwrap(), packet.len());
-        let verdict = self.engine.outbound(&self.tables, &headers, &mut packet, len, 1, self.now, &mut Reply::new());
+        let verdict =
+            self.engine.outbound(&self.tables, &headers, &mut packet, len, 1, self.now, &mut ReplyBuffer::new());
         assert_eq!(verdict, Verdict::Deliver);
         self.show(&packet);
     }
@@ -111,7 +112,7 @@ impl Node {
     fn show(&self, packet: &[u8]) {
         let headers = &Headers::parse(packet).unwrap();
         if self.table.may_be_answer(headers) {
-            let delivery = Delivery { headers, packet, segment_bytes: None };
+            let delivery = DeliveredPacket { headers, packet, segment_bytes: None };
             self.table.handle_delivery(&delivery, self.engine.conntrack(), self.now);
         }
     }
@@ -255,7 +256,7 @@ fn expired_entry_stays_for_an_hour_and_as_long_as_a_flow_lives() {
     assert_eq!(node.table.figures().entries, 2);
     node.wait(RETENTION);
     assert_eq!([node.names(WEB).len(), node.names("192.0.2.2").len()], [1, 0]);
-    node.engine.kill(&FlowSelector::default());
+    node.engine.kill(&ConntrackSelector::default());
     node.wait(Duration::from_secs(60));
     assert_eq!(node.table.figures().entries, 0);
 }
@@ -432,7 +433,7 @@ proptest! {
                 None => bytes.truncate(byte.into()),
             }
         }
-        let names = Answer::parse(&bytes).map(|answer| answer.names).unwrap_or_default();
+        let names = ParsedAnswer::parse(&bytes).map(|answer| answer.names).unwrap_or_default();
         prop_assert!(names.iter().all(|(name, _)| answer::is_name(name)));
     }
 }

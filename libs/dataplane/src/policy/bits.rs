@@ -6,12 +6,12 @@ use std::ops::Range;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct RuleBits {
     /// One entry per 64 words: which of them are stored, and where the first stored one lies in `words`.
-    summary: Vec<Summary>,
+    summary: Vec<WordSummary>,
     words: Vec<u64>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-struct Summary {
+struct WordSummary {
     present: u64,
     first: u32,
 }
@@ -28,7 +28,7 @@ impl RuleBits {
             let group = (word / 64) as usize;
             while bits.summary.len() <= group {
                 let first = u32::try_from(bits.words.len()).expect("rule numbers are u32, so words are fewer");
-                bits.summary.push(Summary { present: 0, first });
+                bits.summary.push(WordSummary { present: 0, first });
             }
             if last != Some(word) {
                 bits.summary[group].present |= 1 << (word % 64);
@@ -82,9 +82,9 @@ impl RuleBits {
 
 /// A union of sets: the rules that match everything, those of one class of prefixes, and those of one class of labels.
 #[derive(Clone, Copy)]
-pub(super) struct Union<'a>(pub(super) &'a RuleBits, pub(super) &'a RuleBits, pub(super) &'a RuleBits);
+pub(super) struct RuleUnion<'a>(pub(super) &'a RuleBits, pub(super) &'a RuleBits, pub(super) &'a RuleBits);
 
-impl Union<'_> {
+impl RuleUnion<'_> {
     #[inline]
     fn present(&self, group: usize) -> u64 {
         self.0.present(group) | self.1.present(group) | self.2.present(group)
@@ -103,8 +103,8 @@ impl Union<'_> {
 
 /// The lowest rule in all three sets that is not below `from`.
 #[inline]
-pub(super) fn lowest_common(sets: &[Union<'_>; 3], from: u32) -> Option<u32> {
-    let groups = sets.iter().map(Union::groups).min().unwrap_or(0);
+pub(super) fn lowest_common(sets: &[RuleUnion<'_>; 3], from: u32) -> Option<u32> {
+    let groups = sets.iter().map(RuleUnion::groups).min().unwrap_or(0);
     let first = ((from / 4096) as usize, (from / 64) % 64);
     for group in first.0..groups {
         let mut candidates = sets.iter().fold(u64::MAX, |all, set| all & set.present(group));
@@ -181,9 +181,9 @@ mod tests {
                 sets.iter().map(|s| RuleBits::from_sorted(&s.iter().copied().collect::<Vec<_>>())).collect();
             let unions: Vec<BTreeSet<u32>> = sets.chunks(3).map(|three| &(&three[0] | &three[1]) | &three[2]).collect();
             let sets = [
-                Union(&bits[0], &bits[1], &bits[2]),
-                Union(&bits[3], &bits[4], &bits[5]),
-                Union(&bits[6], &bits[7], &bits[8]),
+                RuleUnion(&bits[0], &bits[1], &bits[2]),
+                RuleUnion(&bits[3], &bits[4], &bits[5]),
+                RuleUnion(&bits[6], &bits[7], &bits[8]),
             ];
             for from in [0, from] {
                 let expected = unions[0].range(from..).copied().find(|r| unions[1].contains(r) && unions[2].contains(r));

@@ -1,4 +1,4 @@
-//! From rules to the indexes of [`Matcher`].
+//! From rules to the indexes of [`RuleMatcher`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,23 +10,23 @@ use overlay_wire::policy::{Action, Protocol, Rule, Selector};
 use super::bits::RuleBits;
 use super::domains::DomainIndex;
 use super::labels::LabelIndex;
-use super::matcher::{AddressIndex, Matcher, PortIndex, TrafficIndex};
+use super::matcher::{AddressIndex, PortIndex, RuleMatcher, TrafficIndex};
 use super::queries::{query_rules, refuses_all};
-use super::selector::{Addresses, is_suspended, resolve};
-use super::{HostResolver, Warning};
+use super::selector::{AddressSet, is_suspended, resolve};
+use super::{HostResolver, PolicyWarning};
 
 /// The most rules that are checked for shadowing; a longer list skips the check.
 const SHADOW_SEARCH_RULES: usize = 512;
 
-struct Resolved<'a> {
+struct ResolvedRule<'a> {
     number: u32,
     rule: &'a Rule,
     /// The source addresses; `None` for a label or a domain.
-    from: Option<Addresses>,
-    to: Option<Addresses>,
+    from: Option<AddressSet>,
+    to: Option<AddressSet>,
 }
 
-impl Resolved<'_> {
+impl ResolvedRule<'_> {
     fn shadows(&self, later: &Self) -> bool {
         let (own, theirs) = (self.rule, later.rule);
         let misses_device = |earlier: &Selector, later: &Selector| {
@@ -63,15 +63,15 @@ impl Resolved<'_> {
     }
 
     fn has_family(&self, ipv4: bool) -> bool {
-        let has = |end: &Option<Addresses>| end.as_ref().is_none_or(|addresses| addresses.has_family(ipv4));
+        let has = |end: &Option<AddressSet>| end.as_ref().is_none_or(|addresses| addresses.has_family(ipv4));
         has(&self.from) && has(&self.to)
     }
 }
 
 /// Whether an earlier selector matches every address that a later one does.
-fn covers(earlier: (&Option<Addresses>, &Selector), later: (&Option<Addresses>, &Selector)) -> bool {
+fn covers(earlier: (&Option<AddressSet>, &Selector), later: (&Option<AddressSet>, &Selector)) -> bool {
     match (earlier.0, later.0) {
-        (Some(Addresses::Any), _) => true,
+        (Some(AddressSet::Any), _) => true,
         (Some(own), Some(theirs)) => own.covers(theirs),
         (None, None) => earlier.1 == later.1,
         (Some(_), None) | (None, Some(_)) => false,
@@ -79,9 +79,9 @@ fn covers(earlier: (&Option<Addresses>, &Selector), later: (&Option<Addresses>, 
 }
 
 /// Compiles rules; those that can match nothing are left out of the indexes and give a warning.
-pub(super) fn compile(rules: &[Rule], hosts: &impl HostResolver) -> (Matcher, Vec<Warning>) {
+pub(super) fn compile(rules: &[Rule], hosts: &impl HostResolver) -> (RuleMatcher, Vec<PolicyWarning>) {
     let mut warnings = Vec::new();
-    let mut live: Vec<Resolved<'_>> = Vec::with_capacity(rules.len());
+    let mut live: Vec<ResolvedRule<'_>> = Vec::with_capacity(rules.len());
     for (number, (index, rule)) in (0u32..).zip(rules.iter().enumerate()) {
         if is_suspended(rule, hosts) {
             continue;
@@ -91,9 +91,9 @@ pub(super) fn compile(rules: &[Rule], hosts: &impl HostResolver) -> (Matcher, Ve
             other => resolve(other, index, hosts, &mut warnings).map(Some),
         };
         let (Some(from), Some(to)) = (end(&rule.from), end(&rule.to)) else { continue };
-        let resolved = Resolved { number, rule, from, to };
+        let resolved = ResolvedRule { number, rule, from, to };
         if !resolved.has_family(true) && !resolved.has_family(false) {
-            warnings.push(Warning::Families { rule: index });
+            warnings.push(PolicyWarning::Families { rule: index });
             continue;
         }
         live.push(resolved);
@@ -101,11 +101,11 @@ pub(super) fn compile(rules: &[Rule], hosts: &impl HostResolver) -> (Matcher, Ve
     if live.len() <= SHADOW_SEARCH_RULES {
         for (index, later) in live.iter().enumerate() {
             if let Some(earlier) = live[..index].iter().find(|earlier| earlier.shadows(later)) {
-                warnings.push(Warning::Shadowed { rule: later.number as usize, by: earlier.number as usize });
+                warnings.push(PolicyWarning::Shadowed { rule: later.number as usize, by: earlier.number as usize });
             }
         }
     }
-    let matcher = Matcher {
+    let matcher = RuleMatcher {
         sources: addresses(live.iter().filter_map(|r| Some((r.number, r.from.as_ref()?)))).into(),
         destinations: addresses(live.iter().filter_map(|r| Some((r.number, r.to.as_ref()?)))).into(),
         traffic: traffic(&live).into(),
@@ -116,13 +116,13 @@ pub(super) fn compile(rules: &[Rule], hosts: &impl HostResolver) -> (Matcher, Ve
     (matcher, warnings)
 }
 
-fn addresses<'a>(rules: impl Iterator<Item = (u32, &'a Addresses)>) -> AddressIndex {
+fn addresses<'a>(rules: impl Iterator<Item = (u32, &'a AddressSet)>) -> AddressIndex {
     let mut any = Vec::new();
     let mut by_prefix: BTreeMap<Prefix, Vec<u32>> = BTreeMap::new();
     for (number, addresses) in rules {
         match addresses {
-            Addresses::Any => any.push(number),
-            Addresses::Prefixes(prefixes) => {
+            AddressSet::Any => any.push(number),
+            AddressSet::Prefixes(prefixes) => {
                 for prefix in prefixes {
                     by_prefix.entry(*prefix).or_default().push(number);
                 }
@@ -149,9 +149,9 @@ fn addresses<'a>(rules: impl Iterator<Item = (u32, &'a Addresses)>) -> AddressIn
     AddressIndex { any: RuleBits::from_sorted(&any), class_of: Fib::build(routes), classes }
 }
 
-fn traffic(rules: &[Resolved<'_>]) -> TrafficIndex {
+fn traffic(rules: &[ResolvedRule<'_>]) -> TrafficIndex {
     let mut any = Vec::new();
-    let mut by_protocol: BTreeMap<u8, Vec<&Resolved<'_>>> = BTreeMap::new();
+    let mut by_protocol: BTreeMap<u8, Vec<&ResolvedRule<'_>>> = BTreeMap::new();
     for resolved in rules {
         match resolved.rule.protocol {
             Protocol::Any => any.push(resolved.number),
@@ -171,28 +171,28 @@ fn traffic(rules: &[Resolved<'_>]) -> TrafficIndex {
 }
 
 /// Cuts the ports at every range's edges; within an interval the same rules match. A sweep keeps the set of open rules.
-fn ports(rules: &[&Resolved<'_>]) -> PortIndex {
-    enum Edge {
+fn ports(rules: &[&ResolvedRule<'_>]) -> PortIndex {
+    enum RangeEdge {
         Opens(u32),
         Closes(u32),
     }
-    let mut edges: BTreeMap<u32, Vec<Edge>> = BTreeMap::from([(0, Vec::new())]);
+    let mut edges: BTreeMap<u32, Vec<RangeEdge>> = BTreeMap::from([(0, Vec::new())]);
     let mut open: BTreeMap<u32, u32> = BTreeMap::new();
     for resolved in rules {
         if resolved.rule.ports.is_empty() {
             open.insert(resolved.number, 1);
         }
         for range in &resolved.rule.ports {
-            edges.entry(u32::from(range.first())).or_default().push(Edge::Opens(resolved.number));
-            edges.entry(u32::from(range.last()) + 1).or_default().push(Edge::Closes(resolved.number));
+            edges.entry(u32::from(range.first())).or_default().push(RangeEdge::Opens(resolved.number));
+            edges.entry(u32::from(range.last()) + 1).or_default().push(RangeEdge::Closes(resolved.number));
         }
     }
     let mut index = PortIndex::default();
     for (port, changes) in edges {
         for change in changes {
             match change {
-                Edge::Opens(rule) => *open.entry(rule).or_insert(0) += 1,
-                Edge::Closes(rule) => {
+                RangeEdge::Opens(rule) => *open.entry(rule).or_insert(0) += 1,
+                RangeEdge::Closes(rule) => {
                     if let Some(count) = open.get_mut(&rule) {
                         *count -= 1;
                         if *count == 0 {

@@ -5,7 +5,7 @@ use std::fmt;
 use overlay_wire::packet::protocol;
 use overlay_wire::policy::{Action, DefaultPolicy};
 
-use crate::end::End;
+use crate::end::EndClass;
 
 /// Why the default policy decided as it did.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -100,39 +100,42 @@ impl fmt::Display for DefaultReason {
 }
 
 /// Decides where no rule matches. ICMP stands for echo here: no other message opens a flow.
-pub(super) fn decide(default: DefaultPolicy, number: u8, from: End, to: End) -> (Action, DefaultReason) {
+pub(super) fn decide(default: DefaultPolicy, number: u8, from: EndClass, to: EndClass) -> (Action, DefaultReason) {
     if default == DefaultPolicy::Deny {
         return (Action::Deny, DefaultReason::Deny);
     }
-    let stranger = default == DefaultPolicy::Members && matches!(from, End::Foreign | End::Outside);
+    let stranger = default == DefaultPolicy::Members && matches!(from, EndClass::Foreign | EndClass::Outside);
     match to {
         _ if stranger => (Action::Reject, DefaultReason::Stranger),
-        End::Host if matches!(number, protocol::ICMP | protocol::ICMPV6) => (Action::Allow, DefaultReason::HostEcho),
-        End::Host => (Action::Reject, DefaultReason::HostClosed),
+        EndClass::Host if matches!(number, protocol::ICMP | protocol::ICMPV6) => {
+            (Action::Allow, DefaultReason::HostEcho)
+        }
+        EndClass::Host => (Action::Reject, DefaultReason::HostClosed),
         _ if default == DefaultPolicy::Open => (Action::Allow, DefaultReason::Open),
-        End::Member | End::Behind => (Action::Allow, DefaultReason::Members),
-        End::Outside => (Action::Allow, DefaultReason::Egress),
-        End::Foreign => (Action::Reject, DefaultReason::ForeignPeer),
+        EndClass::Member | EndClass::Behind => (Action::Allow, DefaultReason::Members),
+        EndClass::Outside => (Action::Allow, DefaultReason::Egress),
+        EndClass::Foreign => (Action::Reject, DefaultReason::ForeignPeer),
     }
 }
 
 /// Whether the default lets `from` connect to a container.
-pub(super) fn admits(default: DefaultPolicy, from: End) -> bool {
-    decide(default, protocol::TCP, from, End::Member).0 == Action::Allow
+pub(super) fn admits(default: DefaultPolicy, from: EndClass) -> bool {
+    decide(default, protocol::TCP, from, EndClass::Member).0 == Action::Allow
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const ENDS: [End; 5] = [End::Host, End::Member, End::Behind, End::Foreign, End::Outside];
+    const ENDS: [EndClass; 5] =
+        [EndClass::Host, EndClass::Member, EndClass::Behind, EndClass::Foreign, EndClass::Outside];
 
     #[test]
     fn members_lets_members_talk_and_go_out_and_nothing_else() {
         for from in ENDS {
             for to in ENDS {
-                let member = matches!(from, End::Host | End::Member | End::Behind);
-                let open = matches!(to, End::Member | End::Behind | End::Outside);
+                let member = matches!(from, EndClass::Host | EndClass::Member | EndClass::Behind);
+                let open = matches!(to, EndClass::Member | EndClass::Behind | EndClass::Outside);
                 let allowed = decide(DefaultPolicy::Members, protocol::TCP, from, to).0 == Action::Allow;
                 assert_eq!(allowed, member && open, "{from:?} to {to:?}");
             }
@@ -143,10 +146,10 @@ mod tests {
     fn host_ports_are_closed_but_for_ping_in_every_default() {
         for default in [DefaultPolicy::Open, DefaultPolicy::Members] {
             let closed = (Action::Reject, DefaultReason::HostClosed);
-            assert_eq!(decide(default, protocol::TCP, End::Member, End::Host), closed);
-            assert_eq!(decide(default, protocol::UDP, End::Member, End::Host), closed);
-            assert_eq!(decide(default, protocol::ICMP, End::Member, End::Host).0, Action::Allow);
-            assert_eq!(decide(default, protocol::ICMPV6, End::Member, End::Host).0, Action::Allow);
+            assert_eq!(decide(default, protocol::TCP, EndClass::Member, EndClass::Host), closed);
+            assert_eq!(decide(default, protocol::UDP, EndClass::Member, EndClass::Host), closed);
+            assert_eq!(decide(default, protocol::ICMP, EndClass::Member, EndClass::Host).0, Action::Allow);
+            assert_eq!(decide(default, protocol::ICMPV6, EndClass::Member, EndClass::Host).0, Action::Allow);
         }
     }
 

@@ -14,8 +14,8 @@ use overlay_wire::packet::protocol;
 use overlay_wire::policy::{Action, Rule, Selector};
 use siphasher::sip::SipHasher13;
 
-use super::{CompiledPolicy, DecidedBy, Decision, DefaultReason, Tuple};
-use crate::end::End;
+use super::{CompiledPolicy, DecidedBy, DefaultReason, FilterDecision, FlowTuple};
+use crate::end::EndClass;
 
 const DNS_PORT: u16 = 53;
 /// The ports at which a proxy serves sites on its own address.
@@ -52,7 +52,7 @@ impl DeviceAccess {
 
 /// The cluster's devices.
 #[derive(Clone, Debug, Default)]
-pub struct DeviceTable {
+pub struct DeviceAccessTable {
     /// The devices, under each of their addresses.
     pub by_address: BTreeMap<IpAddr, Arc<DeviceAccess>>,
     /// The addresses of the proxies for sites.
@@ -76,14 +76,14 @@ pub(super) struct DeviceFlow<'a> {
     is_from_device: bool,
     is_to_device: bool,
     /// The decision that no rule can change.
-    pub(super) fixed: Option<Decision>,
+    pub(super) fixed: Option<FilterDecision>,
     /// The decision where no rule matches.
-    pub(super) by_default: Decision,
+    pub(super) by_default: FilterDecision,
 }
 
 impl<'a> DeviceFlow<'a> {
     /// The flow of a recording, which has the default's decision. `are_devices` is about its source and its destination.
-    pub(super) fn recorded(rules: &'a [Rule], are_devices: [bool; 2], by_default: Decision) -> Option<Self> {
+    pub(super) fn recorded(rules: &'a [Rule], are_devices: [bool; 2], by_default: FilterDecision) -> Option<Self> {
         let [is_from_device, is_to_device] = are_devices;
         (is_from_device || is_to_device).then_some(Self {
             rules,
@@ -114,7 +114,7 @@ impl<'a> DeviceFlow<'a> {
 impl CompiledPolicy {
     /// The policy with the cluster's devices.
     #[must_use]
-    pub fn with_devices(self, devices: DeviceTable) -> Self {
+    pub fn with_devices(self, devices: DeviceAccessTable) -> Self {
         Self { devices, ..self }
     }
 
@@ -139,12 +139,12 @@ impl CompiledPolicy {
 
     /// Classifies a flow; `None` if neither end is a device.
     #[inline]
-    pub(super) fn device_flow(&self, tuple: &Tuple, to: End) -> Option<DeviceFlow<'_>> {
+    pub(super) fn device_flow(&self, tuple: &FlowTuple, to: EndClass) -> Option<DeviceFlow<'_>> {
         let has_none = self.devices.by_address.is_empty() && self.devices.unreserved.is_empty();
         if has_none { None } else { self.classify(tuple, to) }
     }
 
-    fn classify(&self, tuple: &Tuple, to: End) -> Option<DeviceFlow<'_>> {
+    fn classify(&self, tuple: &FlowTuple, to: EndClass) -> Option<DeviceFlow<'_>> {
         let source = self.devices.by_address.get(&tuple.src);
         let destination = self.devices.by_address.get(&tuple.dst);
         let is_unreserved = self.devices.unreserved.contains(&tuple.src);
@@ -182,17 +182,17 @@ impl CompiledPolicy {
     }
 
     /// Whether a flow leads to a proxy that would take the device for a container, or grant it its former networks.
-    fn is_unknown_to_proxy(&self, device: &DeviceAccess, tuple: &Tuple) -> bool {
+    fn is_unknown_to_proxy(&self, device: &DeviceAccess, tuple: &FlowTuple) -> bool {
         let confirmed = self.devices.confirmed.get(&SocketAddr::new(tuple.dst, tuple.dst_port));
         tuple.protocol == protocol::TCP && confirmed.is_some_and(|known| !known.contains(&device.fingerprint))
     }
 
-    fn default_for(&self, device: &DeviceAccess, tuple: &Tuple, to: End) -> Decision {
+    fn default_for(&self, device: &DeviceAccess, tuple: &FlowTuple, to: EndClass) -> FilterDecision {
         let is_echo = matches!(tuple.protocol, protocol::ICMP | protocol::ICMPV6);
         if is_echo && device.host_addresses.contains(&tuple.dst) {
             return allow(DefaultReason::DeviceHost);
         }
-        if to != End::Member || self.hosts.contains(&tuple.dst) {
+        if to != EndClass::Member || self.hosts.contains(&tuple.dst) {
             return reject(DefaultReason::DeviceConfined);
         }
 
@@ -210,12 +210,12 @@ impl CompiledPolicy {
     }
 }
 
-fn allow(reason: DefaultReason) -> Decision {
-    Decision { action: Action::Allow, by: DecidedBy::Default(reason) }
+fn allow(reason: DefaultReason) -> FilterDecision {
+    FilterDecision { action: Action::Allow, by: DecidedBy::Default(reason) }
 }
 
-fn reject(reason: DefaultReason) -> Decision {
-    Decision { action: Action::Reject, by: DecidedBy::Default(reason) }
+fn reject(reason: DefaultReason) -> FilterDecision {
+    FilterDecision { action: Action::Reject, by: DecidedBy::Default(reason) }
 }
 
 #[cfg(test)]

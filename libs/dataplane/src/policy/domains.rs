@@ -11,9 +11,9 @@ use overlay_routing::gossip::is_private;
 use overlay_wire::policy::{Action, Rule, Selector};
 
 use super::bits::RuleBits;
-use super::learned_names::{Answers, FlowAge, LearnedNames};
-use super::{CompiledPolicy, DecidedBy, Decision, LabelUse, Tuple};
-use crate::end::{End, Route};
+use super::learned_names::{FlowAge, LearnedAnswers, LearnedNames};
+use super::{CompiledPolicy, DecidedBy, FilterDecision, FlowTuple, LabelUse};
+use crate::end::{EndClass, OwnerLocation};
 
 /// The rules that have a domain.
 #[derive(Debug, Default)]
@@ -29,18 +29,18 @@ pub(crate) struct DomainIndex {
 pub(super) struct DomainContext {
     learned: Option<Arc<dyn LearnedNames>>,
     /// Empty unless a rule has a domain.
-    owners: Fib<Route>,
+    owners: Fib<OwnerLocation>,
 }
 
 /// For how long a rule keeps the addresses of a name open.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Allowance {
+pub(crate) enum DomainLifetime {
     ForTtl,
     WhileInUse,
 }
 
 /// Whether an answer may open an address: it is outside the cluster, and neither private nor link-local.
-pub(crate) fn is_public(owners: &Fib<Route>, address: IpAddr) -> bool {
+pub(crate) fn is_public(owners: &Fib<OwnerLocation>, address: IpAddr) -> bool {
     let address = match address {
         // The well-known prefix of NAT64 (RFC 6052).
         IpAddr::V6(v6) if v6.segments()[..2] == [0x64, 0xff9b] => Ipv4Addr::from_bits(v6.to_bits() as u32).into(),
@@ -96,7 +96,7 @@ impl DomainIndex {
 impl CompiledPolicy {
     /// The policy with the names that this host's containers have looked up, and the owners of addresses.
     #[must_use]
-    pub fn with_learned(self, learned: Option<Arc<dyn LearnedNames>>, owners: &Fib<Route>) -> Self {
+    pub fn with_learned(self, learned: Option<Arc<dyn LearnedNames>>, owners: &Fib<OwnerLocation>) -> Self {
         let owners = if self.has_domain_rules() { owners.clone() } else { Fib::default() };
         Self { domain_context: DomainContext { learned, owners }, ..self }
     }
@@ -127,19 +127,25 @@ impl CompiledPolicy {
 
     /// The rules whose domain a flow's destination has; `None` if no rule has one.
     #[inline]
-    pub(super) fn domain_rules(&self, tuple: &Tuple, ends: (End, End), age: FlowAge) -> Option<RuleBits> {
+    pub(super) fn domain_rules(&self, tuple: &FlowTuple, ends: (EndClass, EndClass), age: FlowAge) -> Option<RuleBits> {
         self.matcher.domains.as_ref().and_then(|index| self.matching_domains(index, tuple, ends, age))
     }
 
     #[cold]
-    fn matching_domains(&self, index: &DomainIndex, tuple: &Tuple, ends: (End, End), age: FlowAge) -> Option<RuleBits> {
+    fn matching_domains(
+        &self,
+        index: &DomainIndex,
+        tuple: &FlowTuple,
+        ends: (EndClass, EndClass),
+        age: FlowAge,
+    ) -> Option<RuleBits> {
         let DomainContext { learned, owners } = &self.domain_context;
-        if ends.0 != End::Member || matches!(ends.1, End::Member | End::Host) {
+        if ends.0 != EndClass::Member || matches!(ends.1, EndClass::Member | EndClass::Host) {
             return None;
         }
 
         let may_open = is_public(owners, tuple.dst);
-        if matches!(owners.lookup(tuple.src), Some(Route::Peer(_))) {
+        if matches!(owners.lookup(tuple.src), Some(OwnerLocation::Peer(_))) {
             return may_open.then(|| index.allowing.clone());
         }
         let mut positions = Vec::new();
@@ -150,16 +156,16 @@ impl CompiledPolicy {
     }
 
     /// For how long the rules allow a container of this host the addresses of a name, if they do.
-    pub(crate) fn lifetime(&self, container: IpAddr, name: &str) -> Option<Allowance> {
+    pub(crate) fn lifetime(&self, container: IpAddr, name: &str) -> Option<DomainLifetime> {
         let covering = RuleBits::from_unsorted(self.matcher.domains.as_ref()?.covering(name).collect());
         let rules =
             self.matcher.source(container).among([&covering; 2]).filter_map(|it| self.set.rules.get(it as usize));
         let allowing = rules.filter(|rule| rule.action == Action::Allow);
-        allowing.map(|rule| if rule.options.renew { Allowance::WhileInUse } else { Allowance::ForTtl }).max()
+        allowing.map(|rule| if rule.options.renew { DomainLifetime::WhileInUse } else { DomainLifetime::ForTtl }).max()
     }
 
     /// The rule that would allow a refused flow, had the answer for its destination not expired.
-    pub(crate) fn expired_rule(&self, tuple: &Tuple, ends: (End, End), labels: LabelUse) -> Option<u32> {
+    pub(crate) fn expired_rule(&self, tuple: &FlowTuple, ends: (EndClass, EndClass), labels: LabelUse) -> Option<u32> {
         let index = self.matcher.domains.as_ref()?;
         let DecidedBy::Rule(position) = self.decide_aged(tuple, ends, labels, FlowAge::Established).by else {
             return None;
@@ -169,7 +175,7 @@ impl CompiledPolicy {
     }
 
     /// The decision of a policy that is not active, and for which no answer has been renewed. `decide` judges the flow at an age.
-    pub(super) fn as_if_renewed(&self, is_expired: bool, decide: impl Fn(FlowAge) -> Decision) -> Decision {
+    pub(super) fn as_if_renewed(&self, is_expired: bool, decide: impl Fn(FlowAge) -> FilterDecision) -> FilterDecision {
         let as_new = decide(FlowAge::New);
         let Some(index) = self.matcher.domains.as_ref().filter(|_| !as_new.allows()) else { return as_new };
 
@@ -184,7 +190,7 @@ impl CompiledPolicy {
 
     /// All that a container of this host has learned about an address.
     #[must_use]
-    pub fn learned_about(&self, container: IpAddr, address: IpAddr) -> Answers {
+    pub fn learned_about(&self, container: IpAddr, address: IpAddr) -> LearnedAnswers {
         self.domain_context.learned.as_ref().map(|learned| learned.answers(container, address)).unwrap_or_default()
     }
 

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::pod_policy::CompiledPodPolicy;
-use super::{CompiledPolicy, DecidedBy, Decision, DefaultReason, Tuple};
+use super::{CompiledPolicy, DecidedBy, DefaultReason, FilterDecision, FlowTuple};
 use crate::DropReason;
-use crate::end::End;
+use crate::end::EndClass;
 
 /// How long flow events are collected before they are handed over.
 pub const FLOW_EVENT_DELAY: Duration = Duration::from_millis(100);
@@ -27,7 +27,7 @@ const SOURCE_SHARE: u16 = 64;
 
 /// The kind of policy that decides a flow.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Decider {
+pub enum DecidingPolicy {
     /// It passes if the pod policy allows it.
     Gates,
     /// The overlay's own rules or their default decide it, whatever Kubernetes' policies say.
@@ -36,20 +36,20 @@ pub enum Decider {
 
 /// The filter's decision on a new flow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Ruled {
+pub struct FlowDecision {
     /// The decision.
-    pub decision: Decision,
+    pub decision: FilterDecision,
     /// The id of the list in which its rule stands: [`CompiledPolicy::list`].
     pub list: u64,
     /// The kind of policy that made it.
-    pub decider: Decider,
+    pub decider: DecidingPolicy,
 }
 
 /// Flows or packets that differ only in their source ports, and had the same outcome.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PacketEvent<Fate> {
     /// The first of them.
-    pub tuple: Tuple,
+    pub tuple: FlowTuple,
     /// The decision, or the reason for the drop.
     pub fate: Fate,
     /// How many there were. A denied flow counts with each attempt.
@@ -62,7 +62,7 @@ pub struct FlowEventBatch {
     /// A node's pod policy at the first flow, which still includes pods that have since ended.
     pub gates: Option<Arc<CompiledPodPolicy>>,
     /// The new flows, allowed or not.
-    pub sightings: Vec<PacketEvent<Ruled>>,
+    pub sightings: Vec<PacketEvent<FlowDecision>>,
     /// How many more flows did not fit.
     pub missed: u64,
     /// The other packets that were dropped.
@@ -85,15 +85,15 @@ pub(crate) struct FlowEventLog {
     /// Set by the first flow event of a batch.
     due_at: Option<Instant>,
     pod_policy: Option<Arc<CompiledPodPolicy>>,
-    flows: Box<Table<Ruled>>,
-    drops: Box<Table<DropReason>>,
+    flows: Box<EventTable<FlowDecision>>,
+    drops: Box<EventTable<DropReason>>,
     /// The reason for which the flow that was noted last is about to be dropped. That drop is not noted again.
     denied: Option<DropReason>,
 }
 
 impl FlowEventLog {
     pub(crate) fn new() -> Self {
-        Self { due_at: None, pod_policy: None, flows: Table::new(), drops: Table::new(), denied: None }
+        Self { due_at: None, pod_policy: None, flows: EventTable::new(), drops: EventTable::new(), denied: None }
     }
 
     /// Notes a new flow, unless it waits for labels.
@@ -101,8 +101,8 @@ impl FlowEventLog {
     pub(crate) fn note(
         &mut self,
         policy: &CompiledPolicy,
-        tuple: &Tuple,
-        decided: (Decision, (End, End)),
+        tuple: &FlowTuple,
+        decided: (FilterDecision, (EndClass, EndClass)),
         now: Instant,
     ) {
         let (decision, ends) = decided;
@@ -112,10 +112,10 @@ impl FlowEventLog {
         }
         self.denied = (!decision.allows()).then(|| decision.drop_reason());
         self.due_at.get_or_insert_with(|| now + FLOW_EVENT_DELAY);
-        self.flows.insert(tuple, Ruled { decision, list: policy.list(), decider });
+        self.flows.insert(tuple, FlowDecision { decision, list: policy.list(), decider });
     }
 
-    pub(crate) fn note_drop(&mut self, tuple: &Tuple, reason: DropReason, now: Instant) {
+    pub(crate) fn note_drop(&mut self, tuple: &FlowTuple, reason: DropReason, now: Instant) {
         if self.denied.take() != Some(reason) {
             self.due_at.get_or_insert_with(|| now + FLOW_EVENT_DELAY);
             self.drops.insert(tuple, reason);
@@ -138,19 +138,24 @@ impl FlowEventLog {
 
 impl CompiledPolicy {
     /// The kind of policy that made a decision; `None` while labels are missing.
-    pub(crate) fn decider(&self, tuple: &Tuple, decision: Decision, (from, to): (End, End)) -> Option<Decider> {
+    pub(crate) fn decider(
+        &self,
+        tuple: &FlowTuple,
+        decision: FilterDecision,
+        (from, to): (EndClass, EndClass),
+    ) -> Option<DecidingPolicy> {
         let is_up_to_pod_policy = match decision.by {
             DecidedBy::Labels { .. } | DecidedBy::PodLabels(_) => return None,
             DecidedBy::Rule(_) | DecidedBy::Default(DefaultReason::Hosts | DefaultReason::Node) => false,
             DecidedBy::Default(_) => decision.allows(),
             DecidedBy::Gate(_) => self.by_default(tuple, from, to).allows(),
         };
-        Some(if is_up_to_pod_policy { Decider::Gates } else { Decider::Rules })
+        Some(if is_up_to_pod_policy { DecidingPolicy::Gates } else { DecidingPolicy::Rules })
     }
 }
 
 #[derive(Debug)]
-struct Table<Fate> {
+struct EventTable<Fate> {
     entries: Vec<PacketEvent<Fate>>,
     /// The position of an entry plus one; zero in a free slot.
     index: [u16; SLOTS],
@@ -158,12 +163,12 @@ struct Table<Fate> {
     missed: u64,
 }
 
-impl<Fate: Copy + Eq> Table<Fate> {
+impl<Fate: Copy + Eq> EventTable<Fate> {
     fn new() -> Box<Self> {
         Box::new(Self { entries: Vec::with_capacity(CAPACITY), index: [0; SLOTS], by_source: [0; SOURCES], missed: 0 })
     }
 
-    fn insert(&mut self, tuple: &Tuple, fate: Fate) {
+    fn insert(&mut self, tuple: &FlowTuple, fate: Fate) {
         let source = mix(fold(tuple.src));
         let traffic = u64::from(tuple.protocol) << 16 | u64::from(tuple.dst_port);
         let hash = mix(mix(source ^ fold(tuple.dst)) ^ traffic) as usize;
@@ -198,8 +203,8 @@ impl<Fate: Copy + Eq> Table<Fate> {
 }
 
 /// Whether the pod policy treats two flows alike. It does not look at the source port.
-fn are_alike(one: &Tuple, other: &Tuple) -> bool {
-    Tuple { src_port: other.src_port, ..*one } == *other
+fn are_alike(one: &FlowTuple, other: &FlowTuple) -> bool {
+    FlowTuple { src_port: other.src_port, ..*one } == *other
 }
 
 fn fold(address: IpAddr) -> u64 {

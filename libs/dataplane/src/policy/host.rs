@@ -11,10 +11,12 @@ use overlay_wire::Prefix;
 use overlay_wire::policy::{Action, DefaultPolicy, PolicySet, PortRange, Protocol, Rule, RuleOptions, Selector};
 
 use super::host_rule::{HostRule, LocalEnds, is_label, within};
-use super::pod_policy::{CompiledPodPolicy, Crossing, PodGroup, PodsOnNode};
-use super::selector::{Addresses, is_suspended};
-use super::{Decision, HostResolver, ProxyPorts, Published, SenderRules, Served, Tuple, default, joined};
-use crate::end::End;
+use super::pod_policy::{CompiledPodPolicy, KernelPath, PodGroup, PodsOnNode};
+use super::selector::{AddressSet, is_suspended};
+use super::{
+    FilterDecision, FlowTuple, HostResolver, ProxyPorts, PublishedPortTable, SenderRules, ServedPorts, default, joined,
+};
+use crate::end::EndClass;
 
 /// Which end opened a flow between this host and one of its containers.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -32,7 +34,7 @@ impl HostDirection {
 
 /// Ports of this host's containers that a rule about requests covers. Connections to them must not get around the daemon.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Guarded {
+pub struct GuardedPorts {
     /// The containers; no prefix lies inside another.
     pub to: Vec<Prefix>,
     /// The TCP ports, sorted and disjoint.
@@ -51,11 +53,11 @@ pub struct HostPolicy {
     next_number: u32,
     /// Whether the host is a Kubernetes node.
     is_node: bool,
-    /// For each [`Crossing`].
+    /// For each [`KernelPath`].
     groups: [Vec<PodGroup>; 3],
-    guarded: Vec<Guarded>,
+    guarded: Vec<GuardedPorts>,
     /// For each of those, the sources of its rule among which the host may be.
-    guarded_sources: Vec<Addresses>,
+    guarded_sources: Vec<AddressSet>,
     public_ports: Vec<SocketAddr>,
     /// The containers to which those are closed by default.
     confined: Vec<Prefix>,
@@ -71,20 +73,22 @@ impl HostPolicy {
         Self::default().with_rules(set, hosts, containers)
     }
 
-    /// Like [`Self::new`] on a Kubernetes node, as [`Node`](super::Node) describes it. Its ports stay closed to internal networks.
+    /// Like [`Self::new`] on a Kubernetes node, as [`KubernetesNode`](super::KubernetesNode) describes it. Its ports stay closed to internal networks.
     /// Rules between two pods are kept, because they exempt translated flows from the pod policy.
     #[must_use]
     pub fn of_node(set: &PolicySet, hosts: &impl HostResolver, containers: &[Prefix], networks: &Networks) -> Self {
         let mut policy = Self { is_node: true, ..Self::default() }.with_rules(set, hosts, containers);
         let internal = own_internal_blocks(networks);
-        if default::admits(policy.default, End::Member) && (internal.has_family(true) || internal.has_family(false)) {
+        if default::admits(policy.default, EndClass::Member)
+            && (internal.has_family(true) || internal.has_family(false))
+        {
             policy.to_host.push(HostRule {
                 number: policy.next_number,
                 action: Action::Reject,
                 protocol: Protocol::Any,
                 ports: Vec::new(),
                 from: internal,
-                to: Addresses::Any,
+                to: AddressSet::Any,
                 options: RuleOptions { name: Some("internal-networks".to_owned()), ..RuleOptions::default() },
             });
         }
@@ -113,9 +117,9 @@ impl HostPolicy {
             if rule.options.http.is_some() {
                 let perhaps = if is_label(&rule.to) { &awaited[..] } else { &[] };
                 let sources = match &from {
-                    _ if !from_host => Addresses::Prefixes(Vec::new()),
+                    _ if !from_host => AddressSet::Prefixes(Vec::new()),
                     Some(addresses) if !is_label(&rule.from) => addresses.clone(),
-                    _ => Addresses::Any,
+                    _ => AddressSet::Any,
                 };
                 policy.guard(rule, sources, to.as_ref(), perhaps, containers);
             }
@@ -129,7 +133,7 @@ impl HostPolicy {
             }
             for (from, to, action, options) in lines {
                 let mut keep =
-                    |from: Addresses, to: Addresses, action: Action, list: fn(&mut Self) -> &mut Vec<HostRule>| {
+                    |from: AddressSet, to: AddressSet, action: Action, list: fn(&mut Self) -> &mut Vec<HostRule>| {
                         if ![true, false].into_iter().any(|ipv4| from.has_family(ipv4) && to.has_family(ipv4)) {
                             return;
                         }
@@ -161,37 +165,37 @@ impl HostPolicy {
     fn guard(
         &mut self,
         rule: &Rule,
-        sources: Addresses,
-        to: Option<&Addresses>,
+        sources: AddressSet,
+        to: Option<&AddressSet>,
         awaited: &[Prefix],
         containers: &[Prefix],
     ) {
         let narrower = |prefix: &Prefix, own: &Prefix| if own.covers(prefix) { *prefix } else { *own };
         let mut covered = awaited.to_vec();
         match to {
-            Some(Addresses::Any) => covered.extend(containers),
-            Some(Addresses::Prefixes(prefixes)) => covered.extend(prefixes.iter().flat_map(|prefix| {
+            Some(AddressSet::Any) => covered.extend(containers),
+            Some(AddressSet::Prefixes(prefixes)) => covered.extend(prefixes.iter().flat_map(|prefix| {
                 containers.iter().filter(|own| own.overlaps(prefix)).map(move |own| narrower(prefix, own))
             })),
             None => {}
         }
-        if let Addresses::Prefixes(to) = Addresses::Prefixes(covered).minimal()
+        if let AddressSet::Prefixes(to) = AddressSet::Prefixes(covered).minimal()
             && !to.is_empty()
         {
-            self.guarded.push(Guarded { to, ports: joined(&rule.ports), is_audited: rule.options.audit });
+            self.guarded.push(GuardedPorts { to, ports: joined(&rule.ports), is_audited: rule.options.audit });
             self.guarded_sources.push(sources);
         }
     }
 
     /// The ports of this host's containers that rules about requests cover.
     #[must_use]
-    pub fn guarded(&self) -> &[Guarded] {
+    pub fn guarded(&self) -> &[GuardedPorts] {
         &self.guarded
     }
 
     /// Those of them whose rules may cover the host's own calls. `may_be_host` says whether the host may have one of some addresses.
     #[must_use]
-    pub fn guarded_for_host(&self, may_be_host: impl Fn(&Addresses) -> bool) -> Vec<Guarded> {
+    pub fn guarded_for_host(&self, may_be_host: impl Fn(&AddressSet) -> bool) -> Vec<GuardedPorts> {
         let rules = self.guarded.iter().zip(&self.guarded_sources);
         rules.filter(|(_, sources)| may_be_host(sources)).map(|(guarded, _)| guarded.clone()).collect()
     }
@@ -199,7 +203,7 @@ impl HostPolicy {
     /// Appends rules for the ports of this host that registrations have opened. The ports stay closed to
     /// internal networks.
     #[must_use]
-    pub fn with_served(mut self, served: &Served, networks: &Networks) -> Self {
+    pub fn with_served(mut self, served: &ServedPorts, networks: &Networks) -> Self {
         for ports in served.open().chunk_by(|a, b| a.ip() == b.ip()) {
             self.open("registered-instances", Prefix::host(ports[0].ip()), ports, networks);
         }
@@ -214,7 +218,7 @@ impl HostPolicy {
             self.open("proxy", family, &[port.at], networks);
             self.public_ports.extend(port.public);
         }
-        if let Addresses::Prefixes(blocks) = own_internal_blocks(networks)
+        if let AddressSet::Prefixes(blocks) = own_internal_blocks(networks)
             && !self.public_ports.is_empty()
         {
             self.confined = blocks;
@@ -225,7 +229,7 @@ impl HostPolicy {
     fn open(&mut self, name: &str, to: Prefix, ports: &[SocketAddr], networks: &Networks) {
         let ranges: Vec<PortRange> = ports.iter().filter_map(|at| PortRange::new(at.port(), at.port())).collect();
         // A rule without ports would match all of them.
-        if ranges.is_empty() || !default::admits(self.default, End::Member) {
+        if ranges.is_empty() || !default::admits(self.default, EndClass::Member) {
             return;
         }
         let opening = HostRule {
@@ -233,8 +237,8 @@ impl HostPolicy {
             action: Action::Allow,
             protocol: Protocol::TCP,
             ports: joined(&ranges),
-            from: Addresses::Any,
-            to: Addresses::Prefixes(vec![to]),
+            from: AddressSet::Any,
+            to: AddressSet::Prefixes(vec![to]),
             options: RuleOptions { name: Some(name.to_owned()), ..RuleOptions::default() },
         };
 
@@ -260,7 +264,7 @@ impl HostPolicy {
     /// The action for another container's flow to one of those that no rule matches.
     #[must_use]
     pub fn public_action(&self) -> Action {
-        default::decide(self.default, 6, End::Member, End::Outside).0
+        default::decide(self.default, 6, EndClass::Member, EndClass::Outside).0
     }
 
     /// The policy with Kubernetes' network policies. `own_addresses` are all addresses of this node: a pod with an egress policy reaches
@@ -268,10 +272,10 @@ impl HostPolicy {
     #[must_use]
     pub fn with_gates(self, pod_policy: &CompiledPodPolicy, own_addresses: &[IpAddr]) -> Self {
         let on_node = PodsOnNode::of(pod_policy);
-        let groups = Crossing::ALL.map(|crossing| match crossing {
-            Crossing::ToNode => on_node.towards_node(own_addresses),
-            Crossing::FromOverlay => on_node.entered_from_overlay(),
-            Crossing::FromNeighbour => on_node.entered_by_neighbours(&[]),
+        let groups = KernelPath::ALL.map(|crossing| match crossing {
+            KernelPath::ToNode => on_node.towards_node(own_addresses),
+            KernelPath::FromOverlay => on_node.entered_from_overlay(),
+            KernelPath::FromNeighbour => on_node.entered_by_neighbours(&[]),
         });
         Self { groups, ..self }
     }
@@ -279,15 +283,15 @@ impl HostPolicy {
     /// Opens hostPorts to the containers of this node that the ingress policies admit. It must follow [`Self::with_gates`], which leaves
     /// them closed.
     #[must_use]
-    pub fn with_host_ports(mut self, pod_policy: &CompiledPodPolicy, published: &Published) -> Self {
-        self.groups[Crossing::FromNeighbour as usize] =
+    pub fn with_host_ports(mut self, pod_policy: &CompiledPodPolicy, published: &PublishedPortTable) -> Self {
+        self.groups[KernelPath::FromNeighbour as usize] =
             PodsOnNode::of(pod_policy).entered_by_neighbours(published.targets());
         self
     }
 
     /// The pods whose policy the kernel enforces on one path. Other pods are not restricted there.
     #[must_use]
-    pub fn groups(&self, crossing: Crossing) -> &[PodGroup] {
+    pub fn groups(&self, crossing: KernelPath) -> &[PodGroup] {
         &self.groups[crossing as usize]
     }
 
@@ -300,7 +304,7 @@ impl HostPolicy {
 
     /// The refusal of a container's call to this host's HTTP API, which is open unless a rule refuses.
     #[must_use]
-    pub fn api_refusal(&self, called: &Tuple) -> Option<Decision> {
+    pub fn api_refusal(&self, called: &FlowTuple) -> Option<FilterDecision> {
         self.written_rules(HostDirection::ToHost).iter().find(|rule| rule.matches(called))?.refusal()
     }
 
@@ -341,22 +345,23 @@ impl HostPolicy {
     /// The action for a flow that no rule matches. ICMP stands for echo, as everywhere in the filter.
     #[must_use]
     pub fn default_action(&self, direction: HostDirection, protocol: u8) -> Action {
-        if self.is_node && (direction == HostDirection::ToContainer || default::admits(self.default, End::Member)) {
+        if self.is_node && (direction == HostDirection::ToContainer || default::admits(self.default, EndClass::Member))
+        {
             return Action::Allow;
         }
         let (from, to) = match direction {
-            HostDirection::ToHost => (End::Member, End::Host),
-            HostDirection::ToContainer => (End::Host, End::Member),
+            HostDirection::ToHost => (EndClass::Member, EndClass::Host),
+            HostDirection::ToContainer => (EndClass::Host, EndClass::Member),
         };
         default::decide(self.default, protocol, from, to).0
     }
 }
 
 /// This host's blocks of internal networks.
-fn own_internal_blocks(networks: &Networks) -> Addresses {
+fn own_internal_blocks(networks: &Networks) -> AddressSet {
     let internal = networks.iter().filter(|(_, network)| network.options.internal);
     let own = internal.flat_map(|(_, network)| &network.said).filter(|said| said.host.is_none());
-    Addresses::Prefixes(own.flat_map(|said| said.blocks.iter().copied()).collect()).minimal()
+    AddressSet::Prefixes(own.flat_map(|said| said.blocks.iter().copied()).collect()).minimal()
 }
 
 #[cfg(test)]
@@ -431,7 +436,7 @@ mod tests {
         let ports: Vec<String> = rule.ports.iter().map(ToString::to_string).collect();
         assert_eq!(ports, ["80-85", "90-96", "100"]);
         let expected = ["10.42.1.0/24", "fd42:0:0:1::/64"].map(|text| text.parse().expect("a prefix")).to_vec();
-        assert_eq!(rule.from, Addresses::Prefixes(expected));
+        assert_eq!(rule.from, AddressSet::Prefixes(expected));
         let all = policy.rules(HostDirection::ToContainer);
         assert_eq!(all.len(), 1, "the host's own end may be in any prefix");
     }

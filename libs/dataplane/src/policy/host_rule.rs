@@ -6,8 +6,8 @@ use std::collections::HashMap;
 use overlay_wire::Prefix;
 use overlay_wire::policy::{Action, PolicySet, PortRange, Protocol, RuleOptions, Selector};
 
-use super::selector::{Addresses, resolve};
-use super::{DecidedBy, Decision, HostResolver, Tuple};
+use super::selector::{AddressSet, resolve};
+use super::{DecidedBy, FilterDecision, FlowTuple, HostResolver};
 
 /// A rule with its selectors resolved and narrowed to this host's containers.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -21,24 +21,25 @@ pub struct HostRule {
     /// Matching destination ports, sorted and disjoint; empty matches every port.
     pub ports: Vec<PortRange>,
     /// The sources; no prefix lies inside another.
-    pub from: Addresses,
+    pub from: AddressSet,
     /// The destinations; no prefix lies inside another.
-    pub to: Addresses,
+    pub to: AddressSet,
     /// The rule's options.
     pub options: RuleOptions,
 }
 
 impl HostRule {
     /// Whether it matches a flow.
-    pub(super) fn matches(&self, tuple: &Tuple) -> bool {
+    pub(super) fn matches(&self, tuple: &FlowTuple) -> bool {
         self.protocol.matches(tuple.protocol)
             && (self.ports.is_empty() || self.ports.iter().any(|range| range.contains(tuple.dst_port)))
             && self.from.contains(tuple.src)
             && self.to.contains(tuple.dst)
     }
 
-    pub(super) fn refusal(&self) -> Option<Decision> {
-        (self.action != Action::Allow).then_some(Decision { action: self.action, by: DecidedBy::Rule(self.number) })
+    pub(super) fn refusal(&self) -> Option<FilterDecision> {
+        (self.action != Action::Allow)
+            .then_some(FilterDecision { action: self.action, by: DecidedBy::Rule(self.number) })
     }
 }
 
@@ -59,20 +60,20 @@ impl<'a, R: HostResolver> LocalEnds<'a, R> {
         Self { set, hosts, containers, awaited, by_label: OnceCell::new() }
     }
 
-    pub(super) fn resolve(&self, selector: &Selector) -> Option<Addresses> {
+    pub(super) fn resolve(&self, selector: &Selector) -> Option<AddressSet> {
         let Selector::Label { key, value } = selector else {
             // The compiled policy has already reported the warnings.
             return resolve(selector, 0, self.hosts, &mut Vec::new());
         };
         let by_label = self.by_label.get_or_init(|| by_label(self.set, self.hosts, self.containers));
-        by_label.get(&(key.as_str(), value.as_str())).cloned().map(Addresses::Prefixes)
+        by_label.get(&(key.as_str(), value.as_str())).cloned().map(AddressSet::Prefixes)
     }
 
     /// The same, where a label also stands for the containers that may turn out to have it.
-    pub(super) fn resolve_with_awaited(&self, selector: &Selector) -> Option<Addresses> {
+    pub(super) fn resolve_with_awaited(&self, selector: &Selector) -> Option<AddressSet> {
         match self.resolve(selector)? {
-            Addresses::Prefixes(known) if is_label(selector) => {
-                Some(Addresses::Prefixes([&known[..], &self.awaited].concat()))
+            AddressSet::Prefixes(known) if is_label(selector) => {
+                Some(AddressSet::Prefixes([&known[..], &self.awaited].concat()))
             }
             other => Some(other),
         }
@@ -107,12 +108,12 @@ pub(super) fn is_label(selector: &Selector) -> bool {
 }
 
 /// The part of `addresses` that can belong to containers.
-pub(super) fn within(addresses: &Addresses, containers: &[Prefix]) -> Addresses {
+pub(super) fn within(addresses: &AddressSet, containers: &[Prefix]) -> AddressSet {
     match addresses {
-        Addresses::Any => Addresses::Any,
-        Addresses::Prefixes(prefixes) => {
+        AddressSet::Any => AddressSet::Any,
+        AddressSet::Prefixes(prefixes) => {
             let own = |prefix: &Prefix| containers.iter().any(|container| container.overlaps(prefix));
-            Addresses::Prefixes(prefixes.iter().copied().filter(own).collect())
+            AddressSet::Prefixes(prefixes.iter().copied().filter(own).collect())
         }
     }
 }

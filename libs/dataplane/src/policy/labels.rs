@@ -36,8 +36,8 @@ pub(super) struct LabelIndex {
 /// The part of the index that follows from the rules alone.
 #[derive(Debug)]
 struct LabelRules {
-    from: Named,
-    to: Named,
+    from: RulesByLabel,
+    to: RulesByLabel,
     unknown: Arc<LabelClass>,
 }
 
@@ -57,9 +57,9 @@ pub(super) static WITHOUT: LabelClass = LabelClass { from: RuleBits::EMPTY, to: 
 
 /// The rules that name a label at one end, ascending.
 #[derive(Debug, Default)]
-struct Named(HashMap<String, HashMap<String, Vec<u32>>>);
+struct RulesByLabel(HashMap<String, HashMap<String, Vec<u32>>>);
 
-impl Named {
+impl RulesByLabel {
     /// The rules that name any of these labels.
     fn met(&self, labels: &Labels) -> RuleBits {
         let named = labels.iter().filter_map(|(key, value)| self.0.get(key)?.get(value));
@@ -74,7 +74,7 @@ impl Named {
 impl LabelIndex {
     /// Indexes the rules that use labels; the index is empty if there are none.
     pub(super) fn new(rules: &[Rule], identities: Option<&Identities>) -> Self {
-        let (mut from, mut to) = (Named::default(), Named::default());
+        let (mut from, mut to) = (RulesByLabel::default(), RulesByLabel::default());
         for (number, rule) in (0u32..).zip(rules) {
             for (selector, list) in [(&rule.from, &mut from), (&rule.to, &mut to)] {
                 if let Selector::Label { key, value } = selector {

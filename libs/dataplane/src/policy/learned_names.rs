@@ -14,7 +14,7 @@ pub enum FlowAge {
 
 /// The answers that have led a pod to one address.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Answers {
+pub struct LearnedAnswers {
     /// The names that it has asked for, sorted.
     pub asked: Vec<String>,
     /// Their aliases, sorted.
@@ -35,7 +35,7 @@ pub trait LearnedNames: fmt::Debug + Send + Sync {
     }
 
     /// The answers that count for a flow which is being opened: those in effect, or else the expired ones.
-    fn answers(&self, pod: IpAddr, address: IpAddr) -> Answers {
-        Answers { asked: self.asked(pod, address), ..Answers::default() }
+    fn answers(&self, pod: IpAddr, address: IpAddr) -> LearnedAnswers {
+        LearnedAnswers { asked: self.asked(pod, address), ..LearnedAnswers::default() }
     }
 }

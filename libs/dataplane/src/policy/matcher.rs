@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use overlay_routing::fib::Fib;
 
-use super::bits::{RuleBits, Union, lowest_common};
+use super::bits::{RuleBits, RuleUnion, lowest_common};
 use super::devices::DeviceFlow;
 use super::domains::DomainIndex;
 use super::labels::{LabelClass, LabelIndex, LabelUse, WITHOUT};
-use super::{FlowEnd, Tuple};
+use super::{FlowEnd, FlowTuple};
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Matcher {
+pub(super) struct RuleMatcher {
     pub(super) sources: Arc<AddressIndex>,
     pub(super) destinations: Arc<AddressIndex>,
     pub(super) traffic: Arc<TrafficIndex>,
@@ -26,7 +26,7 @@ pub(super) struct Matcher {
 /// The rules that match one end of a flow, and those that might.
 #[derive(Clone, Copy)]
 pub(super) struct EndRules<'a> {
-    all: Union<'a>,
+    all: RuleUnion<'a>,
     /// Those of them that depend on something that is not known.
     uncertain: &'a RuleBits,
 }
@@ -34,7 +34,7 @@ pub(super) struct EndRules<'a> {
 impl<'a> EndRules<'a> {
     /// Those that are also in either of two sets, ascending.
     pub(super) fn among(self, [one, other]: [&'a RuleBits; 2]) -> impl Iterator<Item = u32> {
-        let sets = [self.all, self.all, Union(one, other, &NONE)];
+        let sets = [self.all, self.all, RuleUnion(one, other, &NONE)];
         std::iter::successors(lowest_common(&sets, 0), move |rule| lowest_common(&sets, rule + 1))
     }
 
@@ -50,8 +50,8 @@ impl<'a> EndRules<'a> {
 }
 
 /// The rules that match a flow, and those that might.
-pub(super) struct Matches<'a> {
-    sets: [Union<'a>; 3],
+pub(super) struct RuleMatches<'a> {
+    sets: [RuleUnion<'a>; 3],
     /// The rules that only might match the source, and the destination.
     uncertain: [&'a RuleBits; 2],
     device_flow: Option<&'a DeviceFlow<'a>>,
@@ -90,7 +90,7 @@ pub(super) struct PortIndex {
 
 static NONE: RuleBits = RuleBits::EMPTY;
 
-impl Matcher {
+impl RuleMatcher {
     /// The same indexes with other labels.
     pub(super) fn with_labels(&self, labels: LabelIndex) -> Self {
         let Self { sources, destinations, traffic, domains, queries, .. } = self;
@@ -117,7 +117,7 @@ impl Matcher {
     }
 
     #[inline]
-    pub(super) fn lookup(&self, tuple: &Tuple, labels: LabelUse) -> Matches<'_> {
+    pub(super) fn lookup(&self, tuple: &FlowTuple, labels: LabelUse) -> RuleMatches<'_> {
         let (source, destination) = if self.labels.is_empty() || labels == LabelUse::Ignore {
             (&WITHOUT, &WITHOUT)
         } else {
@@ -130,9 +130,15 @@ impl Matcher {
 
     /// The rules that match some traffic between two ends.
     #[inline]
-    pub(super) fn between<'a>(&'a self, from: EndRules<'a>, to: EndRules<'a>, protocol: u8, port: u16) -> Matches<'a> {
+    pub(super) fn between<'a>(
+        &'a self,
+        from: EndRules<'a>,
+        to: EndRules<'a>,
+        protocol: u8,
+        port: u16,
+    ) -> RuleMatches<'a> {
         let sets = [from.all, to.all, self.traffic.lookup(protocol, port)];
-        Matches { sets, uncertain: [from.uncertain, to.uncertain], device_flow: None }
+        RuleMatches { sets, uncertain: [from.uncertain, to.uncertain], device_flow: None }
     }
 }
 
@@ -143,7 +149,7 @@ impl LabelClass {
     }
 }
 
-impl<'a> Matches<'a> {
+impl<'a> RuleMatches<'a> {
     /// Leaves out the rules that are not meant for the flow's devices.
     #[inline]
     pub(super) fn for_devices(self, device_flow: Option<&'a DeviceFlow<'a>>) -> Self {
@@ -198,19 +204,19 @@ impl AddressIndex {
         uncertain: &'a RuleBits,
     ) -> EndRules<'a> {
         let class = self.class_of.lookup(address).and_then(|class| self.classes.get(*class as usize));
-        EndRules { all: Union(&self.any, class.unwrap_or(&NONE), by_labels), uncertain }
+        EndRules { all: RuleUnion(&self.any, class.unwrap_or(&NONE), by_labels), uncertain }
     }
 }
 
 impl TrafficIndex {
     #[inline]
-    fn lookup(&self, protocol: u8, port: u16) -> Union<'_> {
+    fn lookup(&self, protocol: u8, port: u16) -> RuleUnion<'_> {
         if let Some((_, index)) = self.ports.iter().find(|(number, _)| *number == protocol) {
             let interval = index.starts.partition_point(|start| *start <= port).saturating_sub(1);
-            return Union(&self.any, index.rules.get(interval).unwrap_or(&NONE), &NONE);
+            return RuleUnion(&self.any, index.rules.get(interval).unwrap_or(&NONE), &NONE);
         }
         let specific = self.protocols.binary_search_by_key(&protocol, |(number, _)| *number).ok();
         let specific = specific.and_then(|at| self.protocols.get(at)).map_or(&NONE, |(_, rules)| rules);
-        Union(&self.any, specific, &NONE)
+        RuleUnion(&self.any, specific, &NONE)
     }
 }

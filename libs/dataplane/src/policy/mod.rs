@@ -46,26 +46,26 @@ use overlay_wire::packet::protocol;
 use overlay_wire::policy::{Action, DefaultPolicy, PolicySet, PortRange, Rule, Selector};
 
 pub use default::DefaultReason;
-pub use devices::{DeviceAccess, DeviceTable, SITE_PORTS};
-pub use flow_events::{Decider, FLOW_EVENT_DELAY, FlowEventBatch, PacketEvent, Ruled};
-pub use host::{Guarded, HostDirection, HostPolicy};
+pub use devices::{DeviceAccess, DeviceAccessTable, SITE_PORTS};
+pub use flow_events::{DecidingPolicy, FLOW_EVENT_DELAY, FlowDecision, FlowEventBatch, PacketEvent};
+pub use host::{GuardedPorts, HostDirection, HostPolicy};
 pub use host_rule::HostRule;
 pub use labels::LabelUse;
-pub use learned_names::Answers;
-pub use node::Node;
+pub use learned_names::LearnedAnswers;
+pub use node::KubernetesNode;
 pub use proxies::{ProxyPort, ProxyPorts};
-pub use published::{Opening, Published};
-pub use queries::{Lookup, Query, QueryVerdict, UNNAMED};
+pub use published::{OpenPort, PublishedPortTable};
+pub use queries::{LookupVerdict, NameQuery, QueryVerdict, UNNAMED};
 pub use recorded::{FilteredEnd, RecordedFilter};
-pub use requests::Inspection;
-pub use selector::Addresses;
-pub use senders::{Destination, SenderRule, SenderRules};
-pub use served::Served;
-pub use shadow::Shadow;
+pub use requests::RequestInspection;
+pub use selector::AddressSet;
+pub use senders::{CallDestination, SenderRule, SenderRules};
+pub use served::ServedPorts;
+pub use shadow::CompiledShadow;
 
-use crate::end::End;
+use crate::end::EndClass;
 use crate::reason::DropReason;
-use matcher::{Matcher, Matches};
+use matcher::{RuleMatcher, RuleMatches};
 use networks::NetworkIndex;
 use pod_policy::{CompiledPodPolicy, FlowAge, PodVerdict};
 pub use record::RuleEvent;
@@ -80,7 +80,7 @@ const MAX_OPEN_RULES: usize = 64;
 
 /// The filter's view of a flow: the translated tuple of its first packet.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub struct Tuple {
+pub struct FlowTuple {
     /// Source address.
     pub src: IpAddr,
     /// Destination address.
@@ -93,7 +93,7 @@ pub struct Tuple {
     pub dst_port: u16,
 }
 
-impl Tuple {
+impl FlowTuple {
     pub(crate) fn between(protocol: u8, src: SocketAddr, dst: SocketAddr) -> Self {
         Self { src: src.ip(), dst: dst.ip(), protocol, src_port: src.port(), dst_port: dst.port() }
     }
@@ -105,7 +105,7 @@ impl Tuple {
     }
 }
 
-impl fmt::Display for Tuple {
+impl fmt::Display for FlowTuple {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(protocol) = overlay_wire::packet::protocol::name(self.protocol) {
             let end = |ip: IpAddr, port| SocketAddr::new(ip, port);
@@ -160,7 +160,7 @@ pub enum FlowEnd {
 impl FlowEnd {
     /// The address of this end.
     #[must_use]
-    pub fn of(self, tuple: &Tuple) -> IpAddr {
+    pub fn of(self, tuple: &FlowTuple) -> IpAddr {
         match self {
             Self::Source => tuple.src,
             Self::Destination => tuple.dst,
@@ -170,14 +170,14 @@ impl FlowEnd {
 
 /// The filter's decision on a new flow.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub struct Decision {
+pub struct FilterDecision {
     /// Allow, deny or reject.
     pub action: Action,
     /// The source of the decision.
     pub by: DecidedBy,
 }
 
-impl Decision {
+impl FilterDecision {
     /// Whether the flow may pass.
     #[must_use]
     pub fn allows(self) -> bool {
@@ -208,7 +208,7 @@ impl Decision {
 
 /// A warning about a policy that is valid but does not do what it seems to.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum Warning {
+pub enum PolicyWarning {
     /// No member has this name.
     #[error("rule {}: no member is named `{name}`, so the rule matches nothing", rule + 1)]
     UnknownHost {
@@ -304,19 +304,19 @@ pub struct CompiledPolicy {
     set: Arc<PolicySet>,
     /// The prefixes that each name in the rules stood for; `None` if the policy was compiled without labels.
     names: Option<Arc<ResolvedNames>>,
-    matcher: Matcher,
+    matcher: RuleMatcher,
     networks: NetworkIndex,
-    warnings: Vec<Warning>,
-    hits: record::Hits,
-    published: Published,
+    warnings: Vec<PolicyWarning>,
+    hits: record::RuleHits,
+    published: PublishedPortTable,
     /// The index of the line `published closed`.
     closing_rule: Option<u32>,
-    served: Served,
+    served: ServedPorts,
     proxies: ProxyPorts,
-    devices: DeviceTable,
+    devices: DeviceAccessTable,
     domain_context: domains::DomainContext,
     hosts: HashSet<IpAddr>,
-    node: Option<Node>,
+    node: Option<KubernetesNode>,
     pod_policy: Option<Arc<CompiledPodPolicy>>,
     /// The rules that allow something to or from a host, a network or a service by name.
     named_allows: Vec<u32>,
@@ -324,7 +324,7 @@ pub struct CompiledPolicy {
     guarded_ports: Vec<PortRange>,
     /// Whether a NetworkPolicy limits requests.
     has_request_policies: bool,
-    shadow: Option<Arc<Shadow>>,
+    shadow: Option<Arc<CompiledShadow>>,
 }
 
 impl CompiledPolicy {
@@ -339,7 +339,7 @@ impl CompiledPolicy {
     #[must_use]
     pub fn recompile(&self, set: &Arc<PolicySet>, hosts: &impl HostResolver) -> Self {
         let is_same = Arc::ptr_eq(&self.set, set) || self.set.rules == set.rules;
-        let hits = if is_same { self.hits.clone() } else { record::Hits::new(set.rules.len()) };
+        let hits = if is_same { self.hits.clone() } else { record::RuleHits::new(set.rules.len()) };
         let is_named_allow = |rule: &Rule| rule.action == Action::Allow && has_name(rule);
         let named_allows = (0u32..).zip(&set.rules).filter(|(_, rule)| is_named_allow(rule)).map(|it| it.0).collect();
         let (names, (matcher, warnings)) = match (&self.names, hosts.identities()) {
@@ -396,7 +396,7 @@ impl CompiledPolicy {
 
     /// The parts of the policy that are valid but do not do what they seem to.
     #[must_use]
-    pub fn warnings(&self) -> &[Warning] {
+    pub fn warnings(&self) -> &[PolicyWarning] {
         &self.warnings
     }
 
@@ -426,21 +426,21 @@ impl CompiledPolicy {
 
     /// The policy with the ports that this host publishes.
     #[must_use]
-    pub fn with_published(mut self, published: Published) -> Self {
+    pub fn with_published(mut self, published: PublishedPortTable) -> Self {
         self.published = published;
         self
     }
 
     /// The policy with the instances that clients of a public address reach under their own address. They count as published.
     #[must_use]
-    pub fn with_exposed(mut self, instances: &[Opening]) -> Self {
+    pub fn with_exposed(mut self, instances: &[OpenPort]) -> Self {
         self.published = self.published.with_targets(instances);
         self
     }
 
     /// The policy with the ports of this host that registrations have opened.
     #[must_use]
-    pub fn with_served(self, served: Served) -> Self {
+    pub fn with_served(self, served: ServedPorts) -> Self {
         Self { served, ..self }
     }
 
@@ -452,7 +452,7 @@ impl CompiledPolicy {
 
     /// Adds Kubernetes' connectivity guarantees, if this host is a node.
     #[must_use]
-    pub fn with_node(self, node: Option<Node>) -> Self {
+    pub fn with_node(self, node: Option<KubernetesNode>) -> Self {
         Self { node, ..self }
     }
 
@@ -491,21 +491,21 @@ impl CompiledPolicy {
 
     /// Whether a flow between containers is refused only because their networks differ, and its source may reach the outside.
     #[must_use]
-    pub fn only_separates(&self, tuple: &Tuple) -> bool {
-        self.decide(tuple, End::Member, End::Member).by == DecidedBy::Default(DefaultReason::Apart)
-            && !self.networks.is_from_internal(tuple, End::Member)
+    pub fn only_separates(&self, tuple: &FlowTuple) -> bool {
+        self.decide(tuple, EndClass::Member, EndClass::Member).by == DecidedBy::Default(DefaultReason::Apart)
+            && !self.networks.is_from_internal(tuple, EndClass::Member)
     }
 
     /// Whether two addresses inside the overlay belong to containers of different networks.
-    pub(crate) fn are_apart(&self, tuple: &Tuple) -> bool {
-        self.networks.are_apart(tuple, End::Member, End::Member)
+    pub(crate) fn are_apart(&self, tuple: &FlowTuple) -> bool {
+        self.networks.are_apart(tuple, EndClass::Member, EndClass::Member)
     }
 
     /// Whether any rule allows some traffic from one address to another. An earlier rule may still refuse it.
     #[must_use]
     pub fn has_rule_allowing(&self, src: IpAddr, dst: IpAddr) -> bool {
-        let tuple = Tuple { src, dst, protocol: 0, src_port: 0, dst_port: 0 };
-        let device_flow = self.device_flow(&tuple, End::Member);
+        let tuple = FlowTuple { src, dst, protocol: 0, src_port: 0, dst_port: 0 };
+        let device_flow = self.device_flow(&tuple, EndClass::Member);
         let matches = self.matcher.lookup(&tuple, LabelUse::Count);
         let mut rules =
             std::iter::successors(matches.first_between_ends(0), |rule| matches.first_between_ends(rule + 1));
@@ -513,7 +513,7 @@ impl CompiledPolicy {
     }
 
     /// Whether the refusal of a flow depends on what other hosts announce: which networks, services and prefixes exist.
-    pub(crate) fn depends_on_peers(&self, tuple: &Tuple, refusal: Decision) -> bool {
+    pub(crate) fn depends_on_peers(&self, tuple: &FlowTuple, refusal: FilterDecision) -> bool {
         let decides = match refusal.by {
             DecidedBy::Default(DefaultReason::Apart | DefaultReason::DeviceConfined) => return true,
             // An internal network must stay isolated, even while records are missing.
@@ -529,7 +529,7 @@ impl CompiledPolicy {
     }
 
     /// Records that the packet path acted on a decision.
-    pub(crate) fn record(&self, tuple: &Tuple, decision: Decision, log: &mut RuleLog) {
+    pub(crate) fn record(&self, tuple: &FlowTuple, decision: FilterDecision, log: &mut RuleLog) {
         let DecidedBy::Rule(rule) = decision.by else { return };
         self.hits.add(rule);
         let Some(options) = self.set.rules.get(rule as usize).map(|rule| &rule.options) else { return };
@@ -543,27 +543,34 @@ impl CompiledPolicy {
 
     /// Decides a flow by its tuple and the classes of its ends. Label rules apply.
     #[must_use]
-    pub fn decide(&self, tuple: &Tuple, from: End, to: End) -> Decision {
+    pub fn decide(&self, tuple: &FlowTuple, from: EndClass, to: EndClass) -> FilterDecision {
         self.decide_with(tuple, from, to, LabelUse::Count)
     }
 
     /// Decides a flow by its tuple and the classes of its ends. `labels` says whether label rules apply.
     #[must_use]
-    pub fn decide_with(&self, tuple: &Tuple, from: End, to: End, labels: LabelUse) -> Decision {
+    pub fn decide_with(&self, tuple: &FlowTuple, from: EndClass, to: EndClass, labels: LabelUse) -> FilterDecision {
         self.decide_aged(tuple, (from, to), labels, FlowAge::New)
     }
 
     /// The same for a flow that may have been allowed before.
     #[must_use]
-    pub fn decide_aged(&self, tuple: &Tuple, ends: (End, End), labels: LabelUse, age: FlowAge) -> Decision {
+    pub fn decide_aged(
+        &self,
+        tuple: &FlowTuple,
+        ends: (EndClass, EndClass),
+        labels: LabelUse,
+        age: FlowAge,
+    ) -> FilterDecision {
         let mut decision = self.decide_connection(tuple, ends, labels, age);
-        if ends.1 == End::Host && self.closing_rule.is_some_and(|rule| decision.by == DecidedBy::Rule(rule)) {
+        if ends.1 == EndClass::Host && self.closing_rule.is_some_and(|rule| decision.by == DecidedBy::Rule(rule)) {
             decision = self.opened_behind_port(tuple, ends.0, labels).unwrap_or(decision);
         }
         if !decision.allows() && !self.proxies.ports.is_empty() && self.device_name(tuple.src).is_none() {
             decision = self.proxies.overrule(self, tuple, ends, labels, decision.by).unwrap_or(decision);
         }
-        if ends.1 == End::Host && decision.allows() && decision.by != DecidedBy::Default(DefaultReason::DeviceHost) {
+        if ends.1 == EndClass::Host && decision.allows() && decision.by != DecidedBy::Default(DefaultReason::DeviceHost)
+        {
             decision = self.refusal_behind_port(tuple, ends.0, labels, decision.by).unwrap_or(decision);
         }
         if self.has_request_rules() && decision.allows() {
@@ -577,26 +584,32 @@ impl CompiledPolicy {
     #[cold]
     fn refusal_behind_port(
         &self,
-        tuple: &Tuple,
-        from: End,
+        tuple: &FlowTuple,
+        from: EndClass,
         labels: LabelUse,
         allowed_by: DecidedBy,
-    ) -> Option<Decision> {
+    ) -> Option<FilterDecision> {
         let target = self.published.target_of(tuple)?;
-        let led = Tuple { dst: target.ip(), dst_port: target.port(), ..*tuple };
-        let decision = self.decide_connection(&led, (from, End::Member), labels, FlowAge::New);
+        let led = FlowTuple { dst: target.ip(), dst_port: target.port(), ..*tuple };
+        let decision = self.decide_connection(&led, (from, EndClass::Member), labels, FlowAge::New);
         let refusal =
             Some(decision).filter(|decision| !decision.allows()).filter(|decision| decision.by.precedes(allowed_by));
-        refusal.or_else(|| self.unchecked(&led, (from, End::Host), labels))
+        refusal.or_else(|| self.unchecked(&led, (from, EndClass::Host), labels))
     }
 
     #[inline]
-    fn decide_connection(&self, tuple: &Tuple, (from, to): (End, End), labels: LabelUse, age: FlowAge) -> Decision {
+    fn decide_connection(
+        &self,
+        tuple: &FlowTuple,
+        (from, to): (EndClass, EndClass),
+        labels: LabelUse,
+        age: FlowAge,
+    ) -> FilterDecision {
         // Tickets are this host's, and outside the pool.
-        if from == End::Behind && tuple.dst_port == PROXY_PORT && is_ticket(tuple.src)
-            || to == End::Behind && is_ticket(tuple.dst)
+        if from == EndClass::Behind && tuple.dst_port == PROXY_PORT && is_ticket(tuple.src)
+            || to == EndClass::Behind && is_ticket(tuple.dst)
         {
-            return Decision { action: Action::Allow, by: DecidedBy::Default(DefaultReason::Mesh) };
+            return FilterDecision { action: Action::Allow, by: DecidedBy::Default(DefaultReason::Mesh) };
         }
         let device_flow = self.device_flow(tuple, to);
         if let Some(decision) = device_flow.and_then(|flow| flow.fixed) {
@@ -605,13 +618,13 @@ impl CompiledPolicy {
         let by_default = || device_flow.map_or_else(|| self.by_default(tuple, from, to), |flow| flow.by_default);
         let is_echo = matches!(tuple.protocol, protocol::ICMP | protocol::ICMPV6);
         if is_echo && self.hosts.contains(&tuple.src) && self.hosts.contains(&tuple.dst) {
-            return Decision { action: Action::Allow, by: DecidedBy::Default(DefaultReason::Hosts) };
+            return FilterDecision { action: Action::Allow, by: DecidedBy::Default(DefaultReason::Hosts) };
         }
         if self.node.as_ref().is_some_and(|node| node.always_allows(tuple, from, to)) {
-            return Decision { action: Action::Allow, by: DecidedBy::Default(DefaultReason::Node) };
+            return FilterDecision { action: Action::Allow, by: DecidedBy::Default(DefaultReason::Node) };
         }
         if let Some(reason) = self.networks.forbids(tuple, from, to) {
-            return Decision { action: Action::Reject, by: DecidedBy::Default(reason) };
+            return FilterDecision { action: Action::Reject, by: DecidedBy::Default(reason) };
         }
         let by_domain = self.domain_rules(tuple, (from, to), age);
         let matches =
@@ -621,13 +634,13 @@ impl CompiledPolicy {
 
     /// The decision of the first rule that matches, unless one before it might match and would decide otherwise.
     #[inline]
-    fn first_decision(&self, matches: &Matches<'_>, without_rule: impl Fn() -> Decision) -> Decision {
+    fn first_decision(&self, matches: &RuleMatches<'_>, without_rule: impl Fn() -> FilterDecision) -> FilterDecision {
         let decision_of = |rule: Option<u32>| match rule {
-            Some(rule) => Decision { action: self.action(rule), by: DecidedBy::Rule(rule) },
+            Some(rule) => FilterDecision { action: self.action(rule), by: DecidedBy::Rule(rule) },
             None => without_rule(),
         };
         let mut next = 0;
-        let mut open: Option<(Decision, Action)> = None;
+        let mut open: Option<(FilterDecision, Action)> = None;
         for _ in 0..MAX_OPEN_RULES {
             let found = self.first_deciding(matches, next);
             let Some((rule, of)) = found.and_then(|rule| Some((rule, matches.unknown(rule)?))) else {
@@ -640,7 +653,9 @@ impl CompiledPolicy {
             };
             let action = self.action(rule);
             match &open {
-                None => open = Some((Decision { action: Action::Deny, by: DecidedBy::Labels { rule, of } }, action)),
+                None => {
+                    open = Some((FilterDecision { action: Action::Deny, by: DecidedBy::Labels { rule, of } }, action))
+                }
                 Some((unknown, before)) if *before != action => return *unknown,
                 Some(_) => {}
             }
@@ -650,8 +665,8 @@ impl CompiledPolicy {
     }
 
     /// The refusal by the line `published closed`, if the policy has it.
-    fn closing_refusal(&self) -> Option<Decision> {
-        self.closing_rule.map(|rule| Decision { action: Action::Deny, by: DecidedBy::Rule(rule) })
+    fn closing_refusal(&self) -> Option<FilterDecision> {
+        self.closing_rule.map(|rule| FilterDecision { action: Action::Deny, by: DecidedBy::Rule(rule) })
     }
 
     fn action(&self, rule: u32) -> Action {
@@ -659,7 +674,7 @@ impl CompiledPolicy {
     }
 
     /// The decision of Kubernetes' network policies, unless they let the flow pass.
-    fn stopped_by_pod_policy(&self, tuple: &Tuple, age: FlowAge) -> Option<Decision> {
+    fn stopped_by_pod_policy(&self, tuple: &FlowTuple, age: FlowAge) -> Option<FilterDecision> {
         let by = match self.pod_policy.as_ref()?.judge(tuple, age).obstacle()? {
             (PolicyDirection::Egress, PodVerdict::AwaitsSubject)
             | (PolicyDirection::Ingress, PodVerdict::AwaitsCounterpart(_)) => DecidedBy::PodLabels(FlowEnd::Source),
@@ -668,15 +683,17 @@ impl CompiledPolicy {
             }
             (direction, _) => DecidedBy::Gate(direction),
         };
-        Some(Decision { action: Action::Deny, by })
+        Some(FilterDecision { action: Action::Deny, by })
     }
 
     /// The decision where no rule matches.
-    fn by_default(&self, tuple: &Tuple, from: End, to: End) -> Decision {
-        let allow = |reason| Decision { action: Action::Allow, by: DecidedBy::Default(reason) };
+    fn by_default(&self, tuple: &FlowTuple, from: EndClass, to: EndClass) -> FilterDecision {
+        let allow = |reason| FilterDecision { action: Action::Allow, by: DecidedBy::Default(reason) };
         let is_pod = |address| self.node.as_ref().is_some_and(|node| node.is_pod(address));
         let may_reach_host = || {
-            to == End::Host && default::admits(self.set.default, from) && !self.networks.is_from_internal(tuple, from)
+            to == EndClass::Host
+                && default::admits(self.set.default, from)
+                && !self.networks.is_from_internal(tuple, from)
         };
         if let Some(decision) = self.at_published(tuple, from, to) {
             return decision;
@@ -688,9 +705,9 @@ impl CompiledPolicy {
             return allow(DefaultReason::OwnNode);
         }
         // The kernel drops what the outside sends to a pod's own address, so such a packet has been translated.
-        if (from, to) == (End::Outside, End::Member)
+        if (from, to) == (EndClass::Outside, EndClass::Member)
             && is_pod(tuple.dst)
-            && default::admits(self.set.default, End::Member)
+            && default::admits(self.set.default, EndClass::Member)
         {
             return allow(DefaultReason::Exposed);
         }
@@ -698,9 +715,9 @@ impl CompiledPolicy {
         // Traffic that comes through this host belongs to no network, like the host itself.
         let are_apart = || self.networks.are_apart(tuple, from, to) && !self.published.is_snat_address(tuple.src);
         if action == Action::Allow && are_apart() {
-            return Decision { action: Action::Reject, by: DecidedBy::Default(DefaultReason::Apart) };
+            return FilterDecision { action: Action::Reject, by: DecidedBy::Default(DefaultReason::Apart) };
         }
-        Decision { action, by: DecidedBy::Default(reason) }
+        FilterDecision { action, by: DecidedBy::Default(reason) }
     }
 }
 
@@ -710,7 +727,7 @@ fn has_name(rule: &Rule) -> bool {
 }
 
 /// Whether a rule matches a flow, assuming that its names and labels match.
-fn may_match(rule: &Rule, tuple: &Tuple) -> bool {
+fn may_match(rule: &Rule, tuple: &FlowTuple) -> bool {
     let may_be = |end: &Selector, ip: IpAddr| match end {
         Selector::Prefix(prefix) => prefix.contains(ip),
         _ => true,

@@ -7,27 +7,27 @@ use std::net::IpAddr;
 
 use overlay_wire::Prefix;
 
-use super::Tuple;
-use crate::end::End;
+use super::FlowTuple;
+use crate::end::EndClass;
 
 /// This host as a Kubernetes node.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Node {
+pub struct KubernetesNode {
     /// The prefixes of its pods.
     pub pods: Vec<Prefix>,
     /// Its addresses outside the overlay, where pods with `hostNetwork` listen.
     pub addresses: Vec<IpAddr>,
 }
 
-impl Node {
+impl KubernetesNode {
     /// Whether a flow passes whatever the rules say.
     ///
     /// The service address (`.2`) connects to the outside only for the node itself, or for a pod that calls the node through a
     /// Service. The translator asks the rules about that pod.
-    pub(super) fn always_allows(&self, tuple: &Tuple, from: End, to: End) -> bool {
+    pub(super) fn always_allows(&self, tuple: &FlowTuple, from: EndClass, to: EndClass) -> bool {
         match (from, to) {
-            (End::Host, End::Member) => self.is_pod(tuple.dst),
-            (End::Member, End::Outside) => self.pods.iter().any(|pods| pods.nth(2) == Some(tuple.src)),
+            (EndClass::Host, EndClass::Member) => self.is_pod(tuple.dst),
+            (EndClass::Member, EndClass::Outside) => self.pods.iter().any(|pods| pods.nth(2) == Some(tuple.src)),
             _ => false,
         }
     }
@@ -46,15 +46,15 @@ mod tests {
     use super::*;
     use crate::testing::{ip, prefix};
 
-    const HOST: (&str, End) = ("10.42.1.1", End::Host);
-    const POD: (&str, End) = ("10.42.1.7", End::Member);
-    const POD_ELSEWHERE: (&str, End) = ("10.42.2.7", End::Member);
+    const HOST: (&str, EndClass) = ("10.42.1.1", EndClass::Host);
+    const POD: (&str, EndClass) = ("10.42.1.7", EndClass::Member);
+    const POD_ELSEWHERE: (&str, EndClass) = ("10.42.2.7", EndClass::Member);
 
-    fn allows(policy: &str, (src, from): (&str, End), (dst, to): (&str, End)) -> bool {
-        let node = Node { pods: vec![prefix("10.42.1.0/24")], addresses: vec![ip("192.0.2.1")] };
+    fn allows(policy: &str, (src, from): (&str, EndClass), (dst, to): (&str, EndClass)) -> bool {
+        let node = KubernetesNode { pods: vec![prefix("10.42.1.0/24")], addresses: vec![ip("192.0.2.1")] };
         let policy = CompiledPolicy::compile(&policy.parse().unwrap(), &|_: &str| None).with_node(Some(node));
         policy
-            .decide(&Tuple { src: ip(src), dst: ip(dst), protocol: 6, src_port: 40_000, dst_port: 80 }, from, to)
+            .decide(&FlowTuple { src: ip(src), dst: ip(dst), protocol: 6, src_port: 40_000, dst_port: 80 }, from, to)
             .allows()
     }
 
@@ -85,14 +85,14 @@ mod tests {
 
     #[test]
     fn outside_reaches_pods_of_this_node_unless_the_policy_forbids_it() {
-        let outside = ("198.51.100.7", End::Outside);
+        let outside = ("198.51.100.7", EndClass::Outside);
         assert!(allows("default members", outside, POD) && !allows("default members", outside, POD_ELSEWHERE));
         assert!(!allows("default deny", outside, POD) && !allows("deny any from 198.51.100.0/24 to any", outside, POD));
     }
 
     #[test]
     fn node_reaches_endpoints_outside_the_overlay_under_every_policy() {
-        let (mask, outside) = (("10.42.1.2", End::Member), ("192.0.2.100", End::Outside));
+        let (mask, outside) = (("10.42.1.2", EndClass::Member), ("192.0.2.100", EndClass::Outside));
         assert!(allows("default deny", mask, outside));
         assert!(!allows("default deny", POD, outside) && !allows("default deny", mask, POD));
     }

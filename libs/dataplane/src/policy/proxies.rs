@@ -10,8 +10,8 @@ use overlay_wire::packet::protocol;
 use overlay_wire::policy::Action;
 
 use super::pod_policy::FlowAge;
-use super::{CompiledPolicy, DecidedBy, Decision, DefaultReason, LabelUse, Tuple, default};
-use crate::end::End;
+use super::{CompiledPolicy, DecidedBy, DefaultReason, FilterDecision, FlowTuple, LabelUse, default};
+use crate::end::EndClass;
 
 /// One port of a running proxy.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -50,22 +50,23 @@ impl ProxyPorts {
     pub(super) fn overrule(
         &self,
         policy: &CompiledPolicy,
-        tuple: &Tuple,
-        ends: (End, End),
+        tuple: &FlowTuple,
+        ends: (EndClass, EndClass),
         labels: LabelUse,
         refusal: DecidedBy,
-    ) -> Option<Decision> {
+    ) -> Option<FilterDecision> {
         let (from, to) = ends;
-        if tuple.protocol != protocol::TCP || from != End::Member || policy.networks.is_from_internal(tuple, from) {
+        if tuple.protocol != protocol::TCP || from != EndClass::Member || policy.networks.is_from_internal(tuple, from)
+        {
             return None;
         }
         let called = SocketAddr::new(tuple.dst, tuple.dst_port);
         let is_from_here = self.is_local(tuple.src);
         let is_by_default = matches!(refusal, DecidedBy::Default(_));
-        let open = Decision { action: Action::Allow, by: DecidedBy::Default(DefaultReason::Proxy) };
+        let open = FilterDecision { action: Action::Allow, by: DecidedBy::Default(DefaultReason::Proxy) };
 
         // Between this host and its own containers, the rules have seen the address that was called.
-        if is_from_here && to == End::Host {
+        if is_from_here && to == EndClass::Host {
             let is_called = |port: &ProxyPort| {
                 port.public == Some(called) || port.at.port() == called.port() && port.at.is_ipv4() == called.is_ipv4()
             };
@@ -77,14 +78,14 @@ impl ProxyPorts {
             return None;
         }
         // The container's own host has applied its default, and the port is open to the world.
-        if is_by_default && to == End::Host {
+        if is_by_default && to == EndClass::Host {
             return Some(open);
         }
 
         let labels = if is_from_here { LabelUse::Count } else { labels };
         let mut decisions = port.on_host.iter().chain(&port.public).map(|other| {
-            let tuple = Tuple { dst: other.ip(), dst_port: other.port(), ..*tuple };
-            policy.decide_connection(&tuple, (from, End::Outside), labels, FlowAge::New)
+            let tuple = FlowTuple { dst: other.ip(), dst_port: other.port(), ..*tuple };
+            policy.decide_connection(&tuple, (from, EndClass::Outside), labels, FlowAge::New)
         });
         decisions.find(|decision| (decision.allows() || decision.missing().is_some()) && decision.by.precedes(refusal))
     }

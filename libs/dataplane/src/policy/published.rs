@@ -12,31 +12,31 @@ use std::net::{IpAddr, SocketAddr};
 use overlay_wire::policy::Action;
 
 use super::pod_policy::FlowAge;
-use super::{CompiledPolicy, DecidedBy, Decision, DefaultReason, LabelUse, Tuple};
-use crate::end::End;
+use super::{CompiledPolicy, DecidedBy, DefaultReason, FilterDecision, FlowTuple, LabelUse};
+use crate::end::EndClass;
 
 /// One published port: protocol, address, port.
-pub type Opening = (u8, IpAddr, u16);
+pub type OpenPort = (u8, IpAddr, u16);
 
 /// The published ports of this host.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Published {
-    targets: Vec<Opening>,
-    behind: Vec<Opening>,
-    host: Vec<Opening>,
+pub struct PublishedPortTable {
+    targets: Vec<OpenPort>,
+    behind: Vec<OpenPort>,
+    host: Vec<OpenPort>,
     snat_addresses: Vec<IpAddr>,
     /// The targets of public addresses.
-    exposed: Vec<Opening>,
+    exposed: Vec<OpenPort>,
     /// The target of each of `host`.
-    leads: BTreeMap<Opening, SocketAddr>,
+    leads: BTreeMap<OpenPort, SocketAddr>,
 }
 
-impl Published {
+impl PublishedPortTable {
     /// `targets` are the destinations of ports on this host, each with whether others besides the host can reach the
     /// port. `host` are the same ports on the host's overlay addresses. `snat_addresses` are the addresses that replace
     /// those of local containers which connect through the host's address or a service's.
     #[must_use]
-    pub fn new(mut targets: Vec<(Opening, bool)>, mut host: Vec<Opening>, mut snat_addresses: Vec<IpAddr>) -> Self {
+    pub fn new(mut targets: Vec<(OpenPort, bool)>, mut host: Vec<OpenPort>, mut snat_addresses: Vec<IpAddr>) -> Self {
         snat_addresses.sort_unstable();
         targets.sort_unstable();
         host.sort_unstable();
@@ -53,18 +53,18 @@ impl Published {
 
     /// The same with the target of each port on the host's overlay addresses.
     #[must_use]
-    pub fn with_leads(self, leads: BTreeMap<Opening, SocketAddr>) -> Self {
+    pub fn with_leads(self, leads: BTreeMap<OpenPort, SocketAddr>) -> Self {
         Self { leads, ..self }
     }
 
     /// The container to which the kernel leads a flow to one of those.
-    pub(super) fn target_of(&self, tuple: &Tuple) -> Option<SocketAddr> {
+    pub(super) fn target_of(&self, tuple: &FlowTuple) -> Option<SocketAddr> {
         self.leads.get(&(tuple.protocol, tuple.dst, tuple.dst_port)).copied()
     }
 
     /// The same with further destinations, to which a public address leads clients.
     #[must_use]
-    pub fn with_targets(mut self, targets: &[Opening]) -> Self {
+    pub fn with_targets(mut self, targets: &[OpenPort]) -> Self {
         for list in [&mut self.targets, &mut self.behind, &mut self.exposed] {
             list.extend(targets);
             list.sort_unstable();
@@ -73,7 +73,7 @@ impl Published {
     }
 
     /// The destinations of the ports, ascending.
-    pub(super) fn targets(&self) -> &[Opening] {
+    pub(super) fn targets(&self) -> &[OpenPort] {
         &self.targets
     }
 
@@ -84,22 +84,22 @@ impl Published {
 
     /// Whether a published port admits the flow.
     #[inline]
-    pub(super) fn opens(&self, tuple: &Tuple, from: End, to: End) -> bool {
+    pub(super) fn opens(&self, tuple: &FlowTuple, from: EndClass, to: EndClass) -> bool {
         let opening = (tuple.protocol, tuple.dst, tuple.dst_port);
-        let is_inside = matches!(from, End::Member | End::Foreign) && !self.is_snat_address(tuple.src);
+        let is_inside = matches!(from, EndClass::Member | EndClass::Foreign) && !self.is_snat_address(tuple.src);
         match to {
-            End::Host => self.host.binary_search(&opening).is_ok(),
+            EndClass::Host => self.host.binary_search(&opening).is_ok(),
             // Traffic from the host to its containers bypasses this filter, and the kernel's does not open their own addresses.
-            End::Member if from == End::Host => false,
-            End::Member if from == End::Behind => self.behind.binary_search(&opening).is_ok(),
-            End::Member if !is_inside => self.targets.binary_search(&opening).is_ok(),
-            End::Member | End::Behind | End::Foreign | End::Outside => false,
+            EndClass::Member if from == EndClass::Host => false,
+            EndClass::Member if from == EndClass::Behind => self.behind.binary_search(&opening).is_ok(),
+            EndClass::Member if !is_inside => self.targets.binary_search(&opening).is_ok(),
+            EndClass::Member | EndClass::Behind | EndClass::Foreign | EndClass::Outside => false,
         }
     }
 }
 
 /// The ports of several hosts together. Their addresses keep them apart.
-impl FromIterator<Self> for Published {
+impl FromIterator<Self> for PublishedPortTable {
     fn from_iter<T: IntoIterator<Item = Self>>(hosts: T) -> Self {
         let mut all = Self::default();
         for host in hosts {
@@ -120,7 +120,7 @@ impl FromIterator<Self> for Published {
 
 impl CompiledPolicy {
     /// The decision on a flow to a published port that no rule matches. `None` leaves it to the default.
-    pub(super) fn at_published(&self, tuple: &Tuple, from: End, to: End) -> Option<Decision> {
+    pub(super) fn at_published(&self, tuple: &FlowTuple, from: EndClass, to: EndClass) -> Option<FilterDecision> {
         if !self.published.opens(tuple, from, to) {
             return None;
         }
@@ -128,21 +128,26 @@ impl CompiledPolicy {
         let is_exposed = self.published.exposed.binary_search(&(tuple.protocol, tuple.dst, tuple.dst_port)).is_ok();
         // The kernel has judged the clients behind an SNAT address. On a node, Services lead to the same targets.
         let is_exempt =
-            is_exposed || from == End::Host || self.published.is_snat_address(tuple.src) || self.node.is_some();
+            is_exposed || from == EndClass::Host || self.published.is_snat_address(tuple.src) || self.node.is_some();
         match self.closing_rule.filter(|_| !is_exempt) {
-            None => Some(Decision { action: Action::Allow, by: DecidedBy::Default(DefaultReason::Published) }),
+            None => Some(FilterDecision { action: Action::Allow, by: DecidedBy::Default(DefaultReason::Published) }),
             // Such a network may call the container's own address, which looks the same.
-            Some(_) if (from, to) == (End::Behind, End::Member) => None,
-            Some(rule) => Some(Decision { action: Action::Deny, by: DecidedBy::Rule(rule) }),
+            Some(_) if (from, to) == (EndClass::Behind, EndClass::Member) => None,
+            Some(rule) => Some(FilterDecision { action: Action::Deny, by: DecidedBy::Rule(rule) }),
         }
     }
 
     /// The decision of a rule that opens a closed port on the host's overlay address by naming its target.
     #[cold]
-    pub(super) fn opened_behind_port(&self, tuple: &Tuple, from: End, labels: LabelUse) -> Option<Decision> {
+    pub(super) fn opened_behind_port(
+        &self,
+        tuple: &FlowTuple,
+        from: EndClass,
+        labels: LabelUse,
+    ) -> Option<FilterDecision> {
         let target = self.published.target_of(tuple)?;
-        let led = Tuple { dst: target.ip(), dst_port: target.port(), ..*tuple };
-        let decision = self.decide_connection(&led, (from, End::Member), labels, FlowAge::New);
+        let led = FlowTuple { dst: target.ip(), dst_port: target.port(), ..*tuple };
+        let decision = self.decide_connection(&led, (from, EndClass::Member), labels, FlowAge::New);
         Some(decision).filter(|decision| !matches!(decision.by, DecidedBy::Default(_)))
     }
 }
@@ -160,7 +165,7 @@ mod tests {
         let set: PolicySet = text.parse().unwrap();
         let none = |_: &str| None;
         CompiledPolicy::compile(&set, &none).with_published(
-            Published::new(
+            PublishedPortTable::new(
                 vec![((6, ip(TARGET), 80), true), ((6, ip(TARGET), 5432), false)],
                 vec![(6, ip("10.42.1.1"), 8080)],
                 vec![ip("10.42.1.2")],
@@ -169,8 +174,8 @@ mod tests {
         )
     }
 
-    fn tuple(src: &str, dst: &str, protocol: u8, dst_port: u16) -> Tuple {
-        Tuple { src: ip(src), dst: ip(dst), protocol, src_port: 40_000, dst_port }
+    fn tuple(src: &str, dst: &str, protocol: u8, dst_port: u16) -> FlowTuple {
+        FlowTuple { src: ip(src), dst: ip(dst), protocol, src_port: 40_000, dst_port }
     }
 
     #[test]
@@ -179,49 +184,52 @@ mod tests {
         let allows = |src: &str, dst: &str, protocol, port, from, to| {
             policy.decide(&tuple(src, dst, protocol, port), from, to).allows()
         };
-        assert!(allows("192.0.2.9", TARGET, 6, 80, End::Outside, End::Member));
-        assert!(allows("192.168.7.9", TARGET, 6, 80, End::Behind, End::Member), "of a network behind the host");
-        assert!(allows("10.42.1.2", TARGET, 6, 80, End::Member, End::Member), "by the host's address");
-        assert!(allows("127.0.0.1", TARGET, 6, 5432, End::Outside, End::Member), "of the host itself");
-        assert!(allows("10.42.2.9", "10.42.1.1", 6, 8080, End::Member, End::Host), "of another host");
+        assert!(allows("192.0.2.9", TARGET, 6, 80, EndClass::Outside, EndClass::Member));
+        assert!(
+            allows("192.168.7.9", TARGET, 6, 80, EndClass::Behind, EndClass::Member),
+            "of a network behind the host"
+        );
+        assert!(allows("10.42.1.2", TARGET, 6, 80, EndClass::Member, EndClass::Member), "by the host's address");
+        assert!(allows("127.0.0.1", TARGET, 6, 5432, EndClass::Outside, EndClass::Member), "of the host itself");
+        assert!(allows("10.42.2.9", "10.42.1.1", 6, 8080, EndClass::Member, EndClass::Host), "of another host");
         for (src, dst, protocol, port, from, to) in [
-            ("192.0.2.9", TARGET, 17, 80, End::Outside, End::Member),
-            ("192.0.2.9", TARGET, 6, 81, End::Outside, End::Member),
-            ("192.0.2.9", "10.42.1.5", 6, 80, End::Outside, End::Member),
-            ("192.168.7.9", TARGET, 6, 5432, End::Behind, End::Member),
-            ("10.42.1.5", TARGET, 6, 80, End::Member, End::Member),
-            ("10.42.1.1", TARGET, 6, 80, End::Host, End::Member),
-            ("10.42.2.9", TARGET, 6, 80, End::Foreign, End::Member),
-            ("10.42.2.9", "10.42.1.1", 6, 80, End::Member, End::Host),
+            ("192.0.2.9", TARGET, 17, 80, EndClass::Outside, EndClass::Member),
+            ("192.0.2.9", TARGET, 6, 81, EndClass::Outside, EndClass::Member),
+            ("192.0.2.9", "10.42.1.5", 6, 80, EndClass::Outside, EndClass::Member),
+            ("192.168.7.9", TARGET, 6, 5432, EndClass::Behind, EndClass::Member),
+            ("10.42.1.5", TARGET, 6, 80, EndClass::Member, EndClass::Member),
+            ("10.42.1.1", TARGET, 6, 80, EndClass::Host, EndClass::Member),
+            ("10.42.2.9", TARGET, 6, 80, EndClass::Foreign, EndClass::Member),
+            ("10.42.2.9", "10.42.1.1", 6, 80, EndClass::Member, EndClass::Host),
         ] {
             assert!(!allows(src, dst, protocol, port, from, to), "{src} to {dst} {protocol}/{port}");
         }
-        let decision = policy.decide(&tuple("192.0.2.9", TARGET, 6, 80), End::Outside, End::Member);
+        let decision = policy.decide(&tuple("192.0.2.9", TARGET, 6, 80), EndClass::Outside, EndClass::Member);
         assert_eq!(decision.by, DecidedBy::Default(DefaultReason::Published));
     }
 
     #[test]
     fn closed_port_needs_a_rule_wherever_the_line_stands() {
-        let outside = (tuple("192.0.2.9", TARGET, 6, 80), End::Outside, End::Member);
-        let member = (tuple("10.42.2.9", "10.42.1.1", 6, 8080), End::Member, End::Host);
+        let outside = (tuple("192.0.2.9", TARGET, 6, 80), EndClass::Outside, EndClass::Member);
+        let member = (tuple("10.42.2.9", "10.42.1.1", 6, 8080), EndClass::Member, EndClass::Host);
         for default in ["open", "members", "deny"] {
             for (flow, from, to) in [outside, member] {
                 let decide = |rules: &str| policy(&format!("{rules}\ndefault {default}")).decide(&flow, from, to);
                 assert!(decide("").allows(), "the control");
-                assert_eq!(decide("published closed"), Decision { action: Action::Deny, by: DecidedBy::Rule(0) });
+                assert_eq!(decide("published closed"), FilterDecision { action: Action::Deny, by: DecidedBy::Rule(0) });
                 assert!(decide(&format!("published closed\nallow tcp/80 from {} to {TARGET}", flow.src)).allows());
                 assert!(!decide(&format!("published closed\nallow tcp/80 from 192.0.2.8 to {TARGET}")).allows());
             }
         }
         let public = policy("published closed").with_exposed(&[(6, ip(TARGET), 80)]);
-        assert!(public.decide(&outside.0, End::Outside, End::Member).allows());
+        assert!(public.decide(&outside.0, EndClass::Outside, EndClass::Member).allows());
     }
 
     #[test]
     fn rule_that_matches_decides_over_a_published_port() {
         let policy = policy("deny tcp/80 from 192.0.2.0/24 to any\ndefault members");
-        let decision = policy.decide(&tuple("192.0.2.9", TARGET, 6, 80), End::Outside, End::Member);
+        let decision = policy.decide(&tuple("192.0.2.9", TARGET, 6, 80), EndClass::Outside, EndClass::Member);
         assert_eq!((decision.action, decision.by), (Action::Deny, DecidedBy::Rule(0)));
-        assert!(policy.decide(&tuple("198.51.100.9", TARGET, 6, 80), End::Outside, End::Member).allows());
+        assert!(policy.decide(&tuple("198.51.100.9", TARGET, 6, 80), EndClass::Outside, EndClass::Member).allows());
     }
 }

@@ -19,7 +19,7 @@ const PROXY_KEY: &str = "proxy";
 
 /// A query for a name that is not the overlay's.
 #[derive(Clone, Copy, Debug)]
-pub struct Query<'a> {
+pub struct NameQuery<'a> {
     /// All addresses of the container that asks; none for any other client.
     pub addresses: &'a [IpAddr],
     /// The name, in lower case and without a final dot.
@@ -47,7 +47,7 @@ pub enum QueryVerdict {
 
 /// The policy's verdict on a name. Among a container's addresses, the greatest verdict counts.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Lookup {
+pub enum LookupVerdict {
     /// No rule about a domain concerns the container.
     Unconcerned,
     /// It gets no answer, because of the rule at this position, or else because of the default.
@@ -60,10 +60,10 @@ pub enum Lookup {
     Undecided,
 }
 
-impl Lookup {
+impl LookupVerdict {
     /// The final verdict on the query that this is about.
     #[must_use]
-    pub fn verdict(self, query: &Query<'_>) -> QueryVerdict {
+    pub fn verdict(self, query: &NameQuery<'_>) -> QueryVerdict {
         match self {
             Self::Undecided => QueryVerdict::Undecided,
             _ if query.is_of_cluster => QueryVerdict::Forward,
@@ -89,8 +89,8 @@ pub(super) fn query_rules(positions: impl Iterator<Item = u32>, rules: &[Rule]) 
 
 /// The verdict of the rules on one of a container's addresses.
 #[derive(Clone, Copy)]
-struct Say {
-    lookup: Lookup,
+struct AddressVerdict {
+    lookup: LookupVerdict,
     /// The rule that closes the whole outside to it.
     closed_by: Option<u32>,
     /// Whether a rule before that one allows something which may have an outside name.
@@ -107,16 +107,17 @@ impl CompiledPolicy {
     /// Whether the rules may refuse a query of the container with this address, or need to see its answer.
     #[must_use]
     pub fn judges_queries_of(&self, address: IpAddr) -> bool {
-        self.has_domain_rules() || !matches!(self.judge_lookup(&[address], UNNAMED), Lookup::Unconcerned | Lookup::Open)
+        self.has_domain_rules()
+            || !matches!(self.judge_lookup(&[address], UNNAMED), LookupVerdict::Unconcerned | LookupVerdict::Open)
     }
 
     /// Decides a query.
     #[must_use]
-    pub fn judge_query(&self, query: &Query<'_>) -> QueryVerdict {
+    pub fn judge_query(&self, query: &NameQuery<'_>) -> QueryVerdict {
         let sources = Vec::from_iter(query.addresses.iter().map(|address| (*address, self.matcher.source(*address))));
         let by_itself = self.judge_names(&sources, &[query.name]);
         let lookup = match query.alias {
-            Some(alias) if self.judge_names(&sources, &[alias]) == Lookup::Watched => {
+            Some(alias) if self.judge_names(&sources, &[alias]) == LookupVerdict::Watched => {
                 self.judge_names(&sources, &[query.name, alias]).max(by_itself)
             }
             _ => by_itself,
@@ -126,14 +127,14 @@ impl CompiledPolicy {
 
     /// Judges the query of a container with these addresses. The name is in lower case, without a final dot.
     #[must_use]
-    pub fn judge_lookup(&self, addresses: &[IpAddr], name: &str) -> Lookup {
+    pub fn judge_lookup(&self, addresses: &[IpAddr], name: &str) -> LookupVerdict {
         let sources = Vec::from_iter(addresses.iter().map(|address| (*address, self.matcher.source(*address))));
         self.judge_names(&sources, &[name])
     }
 
     /// Judges a query by the first rule that has any of its names. `sources` are the container's addresses, each with its rules.
-    pub(super) fn judge_names(&self, sources: &[(IpAddr, EndRules<'_>)], names: &[&str]) -> Lookup {
-        let Some(applicable) = self.matcher.queries.as_deref() else { return Lookup::Unconcerned };
+    pub(super) fn judge_names(&self, sources: &[(IpAddr, EndRules<'_>)], names: &[&str]) -> LookupVerdict {
+        let Some(applicable) = self.matcher.queries.as_deref() else { return LookupVerdict::Unconcerned };
         let domains = self.matcher.domains.iter();
         let covering = domains.flat_map(|index| names.iter().flat_map(|name| index.covering(name)));
         let covering = RuleBits::from_unsorted(covering.collect());
@@ -141,21 +142,23 @@ impl CompiledPolicy {
         let verdicts = Vec::from_iter(
             sources.iter().map(|(address, rules)| self.address_verdict(*address, *rules, [&covering, applicable])),
         );
-        let lookup = verdicts.iter().map(|address_verdict| address_verdict.lookup).max().unwrap_or(Lookup::Unconcerned);
+        let lookup =
+            verdicts.iter().map(|address_verdict| address_verdict.lookup).max().unwrap_or(LookupVerdict::Unconcerned);
         match verdicts.iter().find_map(|address_verdict| address_verdict.closed_by) {
             Some(position)
-                if lookup == Lookup::Unconcerned
+                if lookup == LookupVerdict::Unconcerned
                     && !verdicts.iter().any(|address_verdict| address_verdict.may_need_names) =>
             {
-                Lookup::Refused(Some(position))
+                LookupVerdict::Refused(Some(position))
             }
             _ => lookup,
         }
     }
 
     /// Goes through those of an address's rules that are in either set.
-    fn address_verdict(&self, address: IpAddr, source: EndRules<'_>, relevant: [&RuleBits; 2]) -> Say {
-        let mut address_verdict = Say { lookup: Lookup::Undecided, closed_by: None, may_need_names: false };
+    fn address_verdict(&self, address: IpAddr, source: EndRules<'_>, relevant: [&RuleBits; 2]) -> AddressVerdict {
+        let mut address_verdict =
+            AddressVerdict { lookup: LookupVerdict::Undecided, closed_by: None, may_need_names: false };
         let allowing = self.matcher.domains.as_ref().map(|index| &index.allowing);
         let allowed_domains = || allowing.into_iter().flat_map(|rules| source.among([rules; 2]));
         if source.among(relevant).chain(allowed_domains()).any(|position| source.is_uncertain(position)) {
@@ -175,15 +178,15 @@ impl CompiledPolicy {
             };
             match &rule.to {
                 Selector::Domain(_) if closes => {
-                    return Say { lookup: Lookup::Refused(Some(position)), ..address_verdict };
+                    return AddressVerdict { lookup: LookupVerdict::Refused(Some(position)), ..address_verdict };
                 }
                 _ if address_verdict.closed_by.is_some() => {}
                 Selector::Domain(_) if rule.action == Action::Allow => {
-                    return Say { lookup: Lookup::Watched, ..address_verdict };
+                    return AddressVerdict { lookup: LookupVerdict::Watched, ..address_verdict };
                 }
                 Selector::Domain(pattern) => is_named |= pattern != "*",
                 _ if closes_outside && has_allowed_domains => {
-                    return Say { lookup: Lookup::Refused(Some(position)), ..address_verdict };
+                    return AddressVerdict { lookup: LookupVerdict::Refused(Some(position)), ..address_verdict };
                 }
                 _ if closes_outside => address_verdict.closed_by = Some(position),
                 to if rule.action == Action::Allow => {
@@ -196,10 +199,10 @@ impl CompiledPolicy {
 
         let reaches_outside = is_open || address_verdict.closed_by.is_none() && self.set.default != DefaultPolicy::Deny;
         address_verdict.lookup = match reaches_outside {
-            true if is_named => Lookup::Watched,
-            true => Lookup::Open,
-            false if has_allowed_domains => Lookup::Refused(None),
-            false => Lookup::Unconcerned,
+            true if is_named => LookupVerdict::Watched,
+            true => LookupVerdict::Open,
+            false if has_allowed_domains => LookupVerdict::Refused(None),
+            false => LookupVerdict::Unconcerned,
         };
         address_verdict
     }

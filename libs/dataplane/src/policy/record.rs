@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use overlay_wire::policy::Action;
 
-use super::Tuple;
+use super::FlowTuple;
 use super::flow_events::FlowEventLog;
-use crate::introductions::Introductions;
+use crate::introductions::LabelIntroductions;
 
 /// Events kept until they are taken.
 const MAX_EVENTS: usize = 64;
@@ -19,13 +19,13 @@ static LISTS: AtomicU64 = AtomicU64::new(0);
 
 /// Hit counts per rule, shared by all policies compiled from the same list.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Hits {
+pub(super) struct RuleHits {
     /// The id of the rule list.
     pub(super) list: u64,
     counts: Arc<[AtomicU64]>,
 }
 
-impl Hits {
+impl RuleHits {
     pub(super) fn new(rules: usize) -> Self {
         let list = LISTS.fetch_add(1, Ordering::Relaxed) + 1;
         Self { list, counts: (0..rules).map(|_| AtomicU64::new(0)).collect() }
@@ -50,7 +50,7 @@ pub struct RuleEvent {
     /// The id of that list: [`CompiledPolicy::list`](super::CompiledPolicy::list).
     pub list: u64,
     /// The flow that was decided.
-    pub tuple: Tuple,
+    pub tuple: FlowTuple,
     /// The decision.
     pub action: Action,
     /// The rule has the option `log`.
@@ -64,10 +64,10 @@ pub struct RuleEvent {
 pub(crate) struct RuleLog {
     events: Vec<RuleEvent>,
     suppressed: u64,
-    pub(crate) introductions: Introductions,
+    pub(crate) introductions: LabelIntroductions,
     pub(crate) flow_events: FlowEventLog,
     /// Flows that the kernel could carry.
-    pub(crate) offers: Vec<Tuple>,
+    pub(crate) offers: Vec<FlowTuple>,
 }
 
 impl RuleLog {
@@ -75,14 +75,14 @@ impl RuleLog {
         Self {
             events: Vec::with_capacity(MAX_EVENTS),
             suppressed: 0,
-            introductions: Introductions::new(),
+            introductions: LabelIntroductions::new(),
             flow_events: FlowEventLog::new(),
             offers: Vec::with_capacity(MAX_OFFERS),
         }
     }
 
     /// Notes a flow for the fast path. One that does not fit is offered again later.
-    pub(crate) fn offer(&mut self, tuple: Tuple) {
+    pub(crate) fn offer(&mut self, tuple: FlowTuple) {
         if self.offers.len() < MAX_OFFERS {
             self.offers.push(tuple);
         }

@@ -18,8 +18,8 @@ use super::bits::RuleBits;
 use super::devices::DeviceFlow;
 use super::learned_names::FlowAge;
 use super::matcher::EndRules;
-use super::queries::{Lookup, UNNAMED, is_wide, query_rules, refuses_all};
-use super::{CompiledPolicy, DecidedBy, Decision, DefaultReason, FlowEnd, HostResolver};
+use super::queries::{LookupVerdict, UNNAMED, is_wide, query_rules, refuses_all};
+use super::{CompiledPolicy, DecidedBy, DefaultReason, FilterDecision, FlowEnd, HostResolver};
 
 /// The keys of the labels that stand for names. No real key has a colon.
 const HOST: &str = "host:";
@@ -125,7 +125,7 @@ impl RecordedFilter {
 
     /// Decides a flow. If the decision is by [`DecidedBy::Labels`], it depends on a fact that the recording lacks.
     #[must_use]
-    pub fn decide(&self, flow: &RecordedFlow, from: &FilteredEnd<'_>, to: &FilteredEnd<'_>) -> Decision {
+    pub fn decide(&self, flow: &RecordedFlow, from: &FilteredEnd<'_>, to: &FilteredEnd<'_>) -> FilterDecision {
         let (policy, matcher) = (&self.policy, &self.policy.matcher);
         let by_default = self.by_default(flow, from.end);
         let are_devices = [from, to].map(|it| it.end.role == Role::Device);
@@ -142,9 +142,9 @@ impl RecordedFilter {
 
     /// Judges a query of a recorded container.
     #[must_use]
-    pub fn judge_lookup(&self, from: &FilteredEnd<'_>, name: &str) -> Lookup {
+    pub fn judge_lookup(&self, from: &FilteredEnd<'_>, name: &str) -> LookupVerdict {
         if !self.policy.judges_queries() {
-            return Lookup::Unconcerned;
+            return LookupVerdict::Unconcerned;
         }
 
         let named = |network| RuleBits::from_unsorted(self.named_rules(from.end, network, FlowEnd::Source));
@@ -173,9 +173,11 @@ impl RecordedFilter {
             let end = self.end(&end, FlowEnd::Source, Prefix::host(end.address), None);
             let is_own = |rule: &&Rule| rule.action == Action::Allow && [source, &Selector::Any].contains(&&rule.from);
             let position = match self.judge_lookup(&end, UNNAMED) {
-                Lookup::Unconcerned => "at the end".to_owned(),
+                LookupVerdict::Unconcerned => "at the end".to_owned(),
                 // One that may reach the outside, and has no domains, is not meant to be confined to any names.
-                Lookup::Open if rules.iter().filter(is_own).any(|rule| matches!(rule.to, Selector::Domain(_))) => {
+                LookupVerdict::Open
+                    if rules.iter().filter(is_own).any(|rule| matches!(rule.to, Selector::Domain(_))) =>
+                {
                     let opening = rules.iter().position(|rule| is_own(&rule) && is_wide(&rule.to));
                     opening.map_or("after its domains".to_owned(), |it| {
                         format!("after its domains and before rule {}", it + 1)
@@ -208,16 +210,18 @@ impl RecordedFilter {
         if side == FlowEnd::Source { class.from } else { class.to }.iter().collect()
     }
 
-    fn by_default(&self, flow: &RecordedFlow, from: &RecordedEnd) -> Decision {
+    fn by_default(&self, flow: &RecordedFlow, from: &RecordedEnd) -> FilterDecision {
         match self.policy.closing_rule {
             Some(rule) if from.circumstance == Some(Circumstance::StandIn) => {
-                Decision { action: Action::Deny, by: DecidedBy::Labels { rule, of: FlowEnd::Source } }
+                FilterDecision { action: Action::Deny, by: DecidedBy::Labels { rule, of: FlowEnd::Source } }
             }
-            Some(rule) if from.role == Role::Anyone => Decision { action: Action::Deny, by: DecidedBy::Rule(rule) },
+            Some(rule) if from.role == Role::Anyone => {
+                FilterDecision { action: Action::Deny, by: DecidedBy::Rule(rule) }
+            }
             _ if flow.passes_under(self.policy.default_policy()) => {
-                Decision { action: Action::Allow, by: DecidedBy::Default(DefaultReason::Open) }
+                FilterDecision { action: Action::Allow, by: DecidedBy::Default(DefaultReason::Open) }
             }
-            _ => Decision { action: Action::Deny, by: DecidedBy::Default(DefaultReason::Deny) },
+            _ => FilterDecision { action: Action::Deny, by: DecidedBy::Default(DefaultReason::Deny) },
         }
     }
 }

@@ -8,13 +8,13 @@ use overlay_wire::packet::protocol;
 use overlay_wire::policy::{Action, PortRange, RequestCheck, Requests, Rule};
 
 use super::learned_names::FlowAge;
-use super::matcher::Matches;
-use super::{CompiledPolicy, DecidedBy, Decision, FlowEnd, LabelUse, Tuple, joined};
-use crate::end::End;
+use super::matcher::RuleMatches;
+use super::{CompiledPolicy, DecidedBy, FilterDecision, FlowEnd, FlowTuple, LabelUse, joined};
+use crate::end::EndClass;
 
 /// Whether the requests of a connection have to be checked.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Inspection {
+pub enum RequestInspection {
     /// No rule is about them.
     None,
     /// Only rules on audit are, so the connection may also pass unchecked.
@@ -25,15 +25,15 @@ pub enum Inspection {
 
 /// A rule that covers a connection.
 #[derive(Clone, Copy, Debug)]
-struct Check<'a> {
-    by: Source<'a>,
+struct CoveringRule<'a> {
+    by: RuleSource<'a>,
     action: Action,
     requests: Option<&'a Requests>,
     is_audited: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Source<'a> {
+enum RuleSource<'a> {
     /// A rule's index, and the end whose unknown labels decide whether it matches.
     Rule(u32, Option<FlowEnd>),
     /// The same for a NetworkPolicy's key.
@@ -56,8 +56,8 @@ impl CompiledPolicy {
 
     /// Whether the requests of an admitted connection have to be checked.
     #[must_use]
-    pub fn inspection(&self, tuple: &Tuple, ends: (End, End), labels: LabelUse) -> Inspection {
-        let mut inspection = Inspection::None;
+    pub fn inspection(&self, tuple: &FlowTuple, ends: (EndClass, EndClass), labels: LabelUse) -> RequestInspection {
+        let mut inspection = RequestInspection::None;
         self.walk(tuple, ends, labels, &mut |check| inspection = inspection.max(check.inspection()));
         inspection
     }
@@ -65,12 +65,13 @@ impl CompiledPolicy {
     /// The checks for those requests; none if no rule is about them. If a rule allows only some, and no later one decides about the
     /// others, the last check refuses them.
     #[must_use]
-    pub fn request_checks(&self, tuple: &Tuple, ends: (End, End), labels: LabelUse) -> Vec<RequestCheck> {
-        let (mut checks, is_enforced) = (Vec::new(), self.inspection(tuple, ends, labels) == Inspection::Enforced);
-        self.walk(tuple, ends, labels, &mut |Check { by, action, requests, is_audited }| {
+    pub fn request_checks(&self, tuple: &FlowTuple, ends: (EndClass, EndClass), labels: LabelUse) -> Vec<RequestCheck> {
+        let (mut checks, is_enforced) =
+            (Vec::new(), self.inspection(tuple, ends, labels) == RequestInspection::Enforced);
+        self.walk(tuple, ends, labels, &mut |CoveringRule { by, action, requests, is_audited }| {
             let by = match by {
                 // Labels can be forgotten while a connection lasts, and a rule that only might match allows nothing.
-                Source::Rule(_, Some(_)) | Source::Policy(_, Some(_)) if action == Action::Allow => {
+                RuleSource::Rule(_, Some(_)) | RuleSource::Policy(_, Some(_)) if action == Action::Allow => {
                     let by = "labels that are not known yet".to_owned();
                     return checks.push(RequestCheck {
                         by,
@@ -79,11 +80,11 @@ impl CompiledPolicy {
                         is_audited: is_audited || !is_enforced,
                     });
                 }
-                Source::Rule(number, _) => match self.rule(number).and_then(|rule| rule.options.name.as_ref()) {
+                RuleSource::Rule(number, _) => match self.rule(number).and_then(|rule| rule.options.name.as_ref()) {
                     Some(name) => format!("rule {} {name}", number + 1),
                     None => format!("rule {}", number + 1),
                 },
-                Source::Policy(name, _) => format!("NetworkPolicy {name}"),
+                RuleSource::Policy(name, _) => format!("NetworkPolicy {name}"),
             };
             checks.push(RequestCheck { by, action, requests: requests.cloned(), is_audited });
         });
@@ -101,7 +102,7 @@ impl CompiledPolicy {
 
     /// The first rule from this one on that may decide about a connection.
     #[inline]
-    pub(super) fn first_deciding(&self, matches: &Matches<'_>, from: u32) -> Option<u32> {
+    pub(super) fn first_deciding(&self, matches: &RuleMatches<'_>, from: u32) -> Option<u32> {
         let mut found = matches.first(from)?;
         while !self.guarded_ports.is_empty() && self.rule(found).is_some_and(Rule::leaves_connections) {
             found = matches.first(found + 1)?;
@@ -112,23 +113,37 @@ impl CompiledPolicy {
     /// The decision that replaces an admission, if the connection's requests cannot be checked: not yet, because labels are missing,
     /// or not at all, because it leads to no container.
     #[cold]
-    pub(super) fn unchecked(&self, tuple: &Tuple, ends: (End, End), labels: LabelUse) -> Option<Decision> {
-        let (mut inspection, mut awaited, mut enforced) = (Inspection::None, None, None);
+    pub(super) fn unchecked(
+        &self,
+        tuple: &FlowTuple,
+        ends: (EndClass, EndClass),
+        labels: LabelUse,
+    ) -> Option<FilterDecision> {
+        let (mut inspection, mut awaited, mut enforced) = (RequestInspection::None, None, None);
         self.walk(tuple, ends, labels, &mut |check| {
             inspection = inspection.max(check.inspection());
-            if let Source::Rule(rule, unknown) = check.by {
+            if let RuleSource::Rule(rule, unknown) = check.by {
                 awaited = awaited.or(unknown.map(|of| DecidedBy::Labels { rule, of }));
-                enforced = enforced.or((check.inspection() == Inspection::Enforced).then_some(DecidedBy::Rule(rule)));
+                enforced =
+                    enforced.or((check.inspection() == RequestInspection::Enforced).then_some(DecidedBy::Rule(rule)));
             }
         });
-        match awaited.filter(|_| inspection == Inspection::Enforced) {
-            Some(by) => Some(Decision { action: Action::Deny, by }),
-            None => enforced.filter(|_| ends.1 != End::Member).map(|by| Decision { action: Action::Reject, by }),
+        match awaited.filter(|_| inspection == RequestInspection::Enforced) {
+            Some(by) => Some(FilterDecision { action: Action::Deny, by }),
+            None => {
+                enforced.filter(|_| ends.1 != EndClass::Member).map(|by| FilterDecision { action: Action::Reject, by })
+            }
         }
     }
 
     /// Visits the rules that cover a connection, or might.
-    fn walk<'a>(&'a self, tuple: &Tuple, (from, to): (End, End), labels: LabelUse, visit: &mut dyn FnMut(Check<'a>)) {
+    fn walk<'a>(
+        &'a self,
+        tuple: &FlowTuple,
+        (from, to): (EndClass, EndClass),
+        labels: LabelUse,
+        visit: &mut dyn FnMut(CoveringRule<'a>),
+    ) {
         let at = self.guarded_ports.partition_point(|range| range.last() < tuple.dst_port);
         let is_guarded = self.guarded_ports.get(at).is_some_and(|range| range.contains(tuple.dst_port));
         if tuple.protocol != protocol::TCP
@@ -147,7 +162,7 @@ impl CompiledPolicy {
         while let Some((number, rule)) = matches.first(next).and_then(|it| Some((it, self.rule(it)?))) {
             let (unknown, requests) = (matches.unknown(number), rule.options.http.as_deref());
             let is_audited = rule.options.audit && requests.is_some();
-            visit(Check { by: Source::Rule(number, unknown), action: rule.action, requests, is_audited });
+            visit(CoveringRule { by: RuleSource::Rule(number, unknown), action: rule.action, requests, is_audited });
             if requests.is_none() && unknown.is_none() {
                 return;
             }
@@ -157,8 +172,8 @@ impl CompiledPolicy {
         // The pod policy is asked only about a connection that no rule decides.
         if let Some(pod_policy) = self.pod_policy.as_ref().filter(|_| self.has_request_policies && !is_admitted) {
             pod_policy.allowed_requests(tuple, &mut |line| {
-                let (by, requests) = (Source::Policy(line.policy, line.unknown), Some(line.requests));
-                visit(Check { by, action: Action::Allow, requests, is_audited: line.is_audited });
+                let (by, requests) = (RuleSource::Policy(line.policy, line.unknown), Some(line.requests));
+                visit(CoveringRule { by, action: Action::Allow, requests, is_audited: line.is_audited });
             });
         }
     }
@@ -168,12 +183,12 @@ impl CompiledPolicy {
     }
 }
 
-impl Check<'_> {
-    fn inspection(&self) -> Inspection {
+impl CoveringRule<'_> {
+    fn inspection(&self) -> RequestInspection {
         match (self.requests, self.is_audited) {
-            (None, _) => Inspection::None,
-            (Some(_), true) => Inspection::Audited,
-            (Some(_), false) => Inspection::Enforced,
+            (None, _) => RequestInspection::None,
+            (Some(_), true) => RequestInspection::Audited,
+            (Some(_), false) => RequestInspection::Enforced,
         }
     }
 }
@@ -183,10 +198,10 @@ mod tests {
     use super::*;
     use crate::testing::{ip, tables};
 
-    const MEMBERS: (End, End) = (End::Member, End::Member);
+    const MEMBERS: (EndClass, EndClass) = (EndClass::Member, EndClass::Member);
 
-    fn to_port(src: &str, dst_port: u16) -> Tuple {
-        Tuple { src: ip(src), dst: ip("10.42.1.5"), protocol: 6, src_port: 40_000, dst_port }
+    fn to_port(src: &str, dst_port: u16) -> FlowTuple {
+        FlowTuple { src: ip(src), dst: ip("10.42.1.5"), protocol: 6, src_port: 40_000, dst_port }
     }
 
     fn checks(policy: &str, src: &str) -> Vec<String> {
@@ -207,20 +222,23 @@ mod tests {
 
     #[test]
     fn rule_that_refuses_requests_leaves_the_connection_to_later_ones() {
-        let decide = |policy, ends: (End, End)| tables(policy).policy.decide(&to_port("10.42.2.5", 80), ends.0, ends.1);
+        let decide = |policy, ends: (EndClass, EndClass)| {
+            tables(policy).policy.decide(&to_port("10.42.2.5", 80), ends.0, ends.1)
+        };
         assert!(decide("deny tcp/80 from any to any http DELETE", MEMBERS).allows());
         assert!(!decide("deny tcp/80 from any to any http DELETE\ndefault deny", MEMBERS).allows());
         assert!(decide("allow tcp/80 from any to any http GET\ndefault deny", MEMBERS).allows());
-        for to in [End::Host, End::Outside, End::Foreign, End::Behind] {
-            assert_eq!(decide("allow tcp/80 from any to any http GET", (End::Member, to)).action, Action::Reject);
-            assert!(decide("allow tcp/80 from any to any http GET audit", (End::Member, to)).allows());
+        for to in [EndClass::Host, EndClass::Outside, EndClass::Foreign, EndClass::Behind] {
+            assert_eq!(decide("allow tcp/80 from any to any http GET", (EndClass::Member, to)).action, Action::Reject);
+            assert!(decide("allow tcp/80 from any to any http GET audit", (EndClass::Member, to)).allows());
         }
     }
 
     #[test]
     fn connection_waits_for_labels_that_decide_only_about_its_requests() {
         for rule in ["allow tcp/80 from role=db to any http GET", "deny tcp/80 from role=db to any http PUT"] {
-            let decide = |port| tables(rule).policy.decide(&to_port("10.42.2.9", port), End::Member, End::Member);
+            let decide =
+                |port| tables(rule).policy.decide(&to_port("10.42.2.9", port), EndClass::Member, EndClass::Member);
             assert_eq!((decide(80).missing(), decide(81).missing()), (Some(FlowEnd::Source), None), "{rule}");
         }
     }

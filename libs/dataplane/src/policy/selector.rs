@@ -6,18 +6,18 @@ use std::net::IpAddr;
 use overlay_wire::Prefix;
 use overlay_wire::policy::{Action, Rule, Selector};
 
-use super::{HostResolver, Warning};
+use super::{HostResolver, PolicyWarning};
 
 /// The addresses a selector stands for.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Addresses {
+pub enum AddressSet {
     /// Every address of both families.
     Any,
     /// The addresses of these prefixes.
     Prefixes(Vec<Prefix>),
 }
 
-impl Addresses {
+impl AddressSet {
     /// Whether every address of `other` is among these.
     pub(super) fn covers(&self, other: &Self) -> bool {
         match (self, other) {
@@ -113,47 +113,47 @@ pub(super) fn resolve(
     selector: &Selector,
     rule: usize,
     hosts: &impl HostResolver,
-    warnings: &mut Vec<Warning>,
-) -> Option<Addresses> {
+    warnings: &mut Vec<PolicyWarning>,
+) -> Option<AddressSet> {
     match selector {
-        Selector::Any => Some(Addresses::Any),
+        Selector::Any => Some(AddressSet::Any),
         // Its addresses differ for each source, and none of them is this host's or a container's.
         Selector::Domain(_) => None,
         // It changes the default.
         Selector::Published => None,
-        Selector::Prefix(prefix) => Some(Addresses::Prefixes(vec![*prefix])),
+        Selector::Prefix(prefix) => Some(AddressSet::Prefixes(vec![*prefix])),
         Selector::Host(name) => match hosts.prefixes(name) {
-            Some(prefixes) if !prefixes.is_empty() => Some(Addresses::Prefixes(prefixes)),
+            Some(prefixes) if !prefixes.is_empty() => Some(AddressSet::Prefixes(prefixes)),
             _ => {
-                warnings.push(Warning::UnknownHost { rule, name: name.clone() });
+                warnings.push(PolicyWarning::UnknownHost { rule, name: name.clone() });
                 None
             }
         },
         Selector::Network(name) => match hosts.network(name) {
             // A network that has no containers yet does not deserve a warning.
-            Some(prefixes) => (!prefixes.is_empty()).then_some(Addresses::Prefixes(prefixes)),
+            Some(prefixes) => (!prefixes.is_empty()).then_some(AddressSet::Prefixes(prefixes)),
             None => {
-                warnings.push(Warning::UnknownNetwork { rule, name: name.clone() });
+                warnings.push(PolicyWarning::UnknownNetwork { rule, name: name.clone() });
                 None
             }
         },
         // These are the local addresses; others with the label are looked up for each packet.
         Selector::Label { key, value } => {
             let carrying = hosts.identities().into_iter().flat_map(|identities| identities.carrying(key, value));
-            Some(Addresses::Prefixes(carrying.map(Prefix::host).collect()))
+            Some(AddressSet::Prefixes(carrying.map(Prefix::host).collect()))
         }
         Selector::Device(name) => match hosts.device(name) {
-            Some(prefixes) => (!prefixes.is_empty()).then_some(Addresses::Prefixes(prefixes)),
+            Some(prefixes) => (!prefixes.is_empty()).then_some(AddressSet::Prefixes(prefixes)),
             None => {
-                warnings.push(Warning::UnknownDevice { rule, name: name.clone() });
+                warnings.push(PolicyWarning::UnknownDevice { rule, name: name.clone() });
                 None
             }
         },
         Selector::Service(name) => match hosts.service(name) {
             // A service without instances does not deserve a warning.
-            Some(prefixes) => (!prefixes.is_empty()).then_some(Addresses::Prefixes(prefixes)),
+            Some(prefixes) => (!prefixes.is_empty()).then_some(AddressSet::Prefixes(prefixes)),
             None => {
-                warnings.push(Warning::UnknownService { rule, name: name.clone() });
+                warnings.push(PolicyWarning::UnknownService { rule, name: name.clone() });
                 None
             }
         },

@@ -9,12 +9,12 @@ use overlay_wire::Prefix;
 use overlay_wire::policy::{Action, PolicySet, Rule, RuleOptions, Selector};
 
 use super::host_rule::{HostRule, LocalEnds, within};
-use super::selector::{Addresses, is_suspended};
-use super::{DecidedBy, Decision, HostResolver, Tuple, joined};
+use super::selector::{AddressSet, is_suspended};
+use super::{DecidedBy, FilterDecision, FlowTuple, HostResolver, joined};
 
 /// The destination of a call that a rule is compared with.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Destination {
+pub enum CallDestination {
     /// The host's address and port.
     Called,
     /// The address and port to which those lead.
@@ -27,7 +27,7 @@ pub struct SenderRule {
     /// The rule. `allow` leaves the call to the packet path.
     pub rule: HostRule,
     /// The destination that it is about.
-    pub destination: Destination,
+    pub destination: CallDestination,
 }
 
 /// The comparisons for the calls behind one SNAT address.
@@ -65,7 +65,7 @@ impl SenderRules {
             let (Some(from), Some(to)) = (resolve(&rule.from), resolve(&rule.to)) else { continue };
 
             let [near, far] = &mut both;
-            let sender = Sender { number, rule, from: &from, containers: ends.containers };
+            let sender = ResolvedSender { number, rule, from: &from, containers: ends.containers };
             near.add(&sender, &service_addresses, within(&to, ends.containers), &to);
             if !is_node {
                 far.add(&sender, &host_addresses, beyond(&to, ends.containers), &to);
@@ -79,26 +79,33 @@ impl SenderRules {
         both
     }
 
-    fn add(&mut self, sender: &Sender<'_>, snat_addresses: &[IpAddr], targets: Addresses, called: &Addresses) {
-        let Sender { number, rule, from, containers } = *sender;
+    fn add(
+        &mut self,
+        sender: &ResolvedSender<'_>,
+        snat_addresses: &[IpAddr],
+        targets: AddressSet,
+        called: &AddressSet,
+    ) {
+        let ResolvedSender { number, rule, from, containers } = *sender;
         let snat_address = snat_addresses.iter().find(|address| from.contains(**address));
         let (senders, action) = match (rule.action, &rule.from, snat_address) {
             // A rule that names the SNAT address is meant for everybody behind it. A wider one opens no closed port to them.
             (Action::Allow, Selector::Prefix(named), Some(address))
                 if self.closing_rule.is_none() || *named == Prefix::host(*address) =>
             {
-                (Addresses::Prefixes(Prefix::truncating(*address, 0).into_iter().collect()), Action::Allow)
+                (AddressSet::Prefixes(Prefix::truncating(*address, 0).into_iter().collect()), Action::Allow)
             }
             // The packet path applies this refusal itself, after any exception that is made for the SNAT address.
             (_, _, Some(_)) if self.closing_rule.is_none() => (from.clone(), Action::Allow),
             _ => (from.clone(), rule.action),
         };
         let own =
-            if *from == Addresses::Any { Addresses::Prefixes(containers.to_vec()) } else { within(from, containers) };
+            if *from == AddressSet::Any { AddressSet::Prefixes(containers.to_vec()) } else { within(from, containers) };
 
-        for (destination, from, to, action) in
-            [(Destination::Target, senders, targets, action), (Destination::Called, own, called.clone(), rule.action)]
-        {
+        for (destination, from, to, action) in [
+            (CallDestination::Target, senders, targets, action),
+            (CallDestination::Called, own, called.clone(), rule.action),
+        ] {
             if [true, false].into_iter().any(|ipv4| from.has_family(ipv4) && to.has_family(ipv4)) {
                 let options = if action == rule.action { rule.options.clone() } else { RuleOptions::default() };
                 let rule = HostRule {
@@ -123,23 +130,24 @@ impl SenderRules {
 
     /// The refusal of a call to a port that leads to `target`, if there is one.
     #[must_use]
-    pub fn refusal(&self, called: &Tuple, target: SocketAddr) -> Option<Decision> {
-        let led = Tuple { dst: target.ip(), dst_port: target.port(), ..*called };
-        let matches =
-            |line: &&SenderRule| line.rule.matches(if line.destination == Destination::Called { called } else { &led });
+    pub fn refusal(&self, called: &FlowTuple, target: SocketAddr) -> Option<FilterDecision> {
+        let led = FlowTuple { dst: target.ip(), dst_port: target.port(), ..*called };
+        let matches = |line: &&SenderRule| {
+            line.rule.matches(if line.destination == CallDestination::Called { called } else { &led })
+        };
         match self.rules.iter().find(matches) {
             Some(line) => line.rule.refusal(),
-            None => self.closing_rule.map(|rule| Decision { action: Action::Deny, by: DecidedBy::Rule(rule) }),
+            None => self.closing_rule.map(|rule| FilterDecision { action: Action::Deny, by: DecidedBy::Rule(rule) }),
         }
     }
 }
 
 /// A rule with its sources resolved.
 #[derive(Clone, Copy)]
-struct Sender<'a> {
+struct ResolvedSender<'a> {
     number: u32,
     rule: &'a Rule,
-    from: &'a Addresses,
+    from: &'a AddressSet,
     containers: &'a [Prefix],
 }
 
@@ -148,9 +156,9 @@ pub(super) fn closing_rule(set: &PolicySet) -> Option<u32> {
 }
 
 /// The part of `addresses` that can lie outside this host's prefixes.
-fn beyond(addresses: &Addresses, containers: &[Prefix]) -> Addresses {
-    let Addresses::Prefixes(prefixes) = addresses else { return Addresses::Any };
-    Addresses::Prefixes(
+fn beyond(addresses: &AddressSet, containers: &[Prefix]) -> AddressSet {
+    let AddressSet::Prefixes(prefixes) = addresses else { return AddressSet::Any };
+    AddressSet::Prefixes(
         prefixes.iter().copied().filter(|prefix| !containers.iter().any(|own| own.covers(prefix))).collect(),
     )
 }
@@ -167,7 +175,7 @@ mod tests {
     /// The number of the rule that refuses a call to port 8080 of the host.
     fn refused_by(rules: &str, sender: &str, target: &str) -> Option<u32> {
         let policy = HostPolicy::new(&rules.parse().unwrap(), &|_: &str| None, &["10.42.1.0/24".parse().unwrap()]);
-        let called = Tuple { src: ip(sender), dst: ip("192.0.2.1"), protocol: 6, src_port: 40_000, dst_port: 8080 };
+        let called = FlowTuple { src: ip(sender), dst: ip("192.0.2.1"), protocol: 6, src_port: 40_000, dst_port: 8080 };
         let list = if target == NEAR { policy.near_senders() } else { policy.far_senders() };
         let DecidedBy::Rule(index) = list.refusal(&called, target.parse().unwrap())?.by else { unreachable!() };
         Some(index + 1)

@@ -11,17 +11,17 @@ use overlay_wire::Prefix;
 use overlay_wire::packet::protocol;
 use overlay_wire::policy::{Action, PolicySet, Protocol, Rule};
 
-use super::selector::{Addresses, resolve};
-use super::{HostResolver, Tuple};
+use super::selector::{AddressSet, resolve};
+use super::{FlowTuple, HostResolver};
 
 /// The TCP ports of this host at which instances are registered.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Served {
+pub struct ServedPorts {
     registered: BTreeSet<SocketAddr>,
     open: BTreeSet<SocketAddr>,
 }
 
-impl Served {
+impl ServedPorts {
     /// Opens those of the ports that no `allow` rule of the policy names. A rule about a device takes nothing from containers.
     #[must_use]
     pub fn new(registered: BTreeSet<SocketAddr>, set: &PolicySet, hosts: &impl HostResolver) -> Self {
@@ -33,7 +33,7 @@ impl Served {
         };
         for (index, rule) in set.rules.iter().enumerate().filter(|(_, rule)| allows_tcp(rule)) {
             let is_named = |at: &SocketAddr| {
-                let address = || Addresses::Prefixes(vec![Prefix::host(at.ip())]);
+                let address = || AddressSet::Prefixes(vec![Prefix::host(at.ip())]);
                 rule.ports.iter().any(|range| range.contains(at.port()))
                     && resolve(&rule.to, index, hosts, &mut Vec::new()).is_some_and(|to| to.covers(&address()))
             };
@@ -43,7 +43,7 @@ impl Served {
     }
 
     /// Whether a flow goes to an open port.
-    pub(super) fn has(&self, tuple: &Tuple) -> bool {
+    pub(super) fn has(&self, tuple: &FlowTuple) -> bool {
         tuple.protocol == protocol::TCP && self.open.contains(&SocketAddr::new(tuple.dst, tuple.dst_port))
     }
 
@@ -67,24 +67,26 @@ impl Served {
 mod tests {
     use super::super::{CompiledPolicy, HostDirection, HostPolicy};
     use super::*;
-    use crate::end::End;
+    use crate::end::EndClass;
     use crate::testing::ip;
 
     /// Whether a flow to the host passes, and how many rules the kernel gets for the host's own containers.
-    fn passes(policy: &str, from: End, (number, dst_port): (u8, u16)) -> (bool, usize) {
+    fn passes(policy: &str, from: EndClass, (number, dst_port): (u8, u16)) -> (bool, usize) {
         let (set, none): (PolicySet, _) = (policy.parse().unwrap(), |_: &str| None);
-        let served = Served::new(["10.42.1.1:8080".parse().unwrap()].into(), &set, &none);
+        let served = ServedPorts::new(["10.42.1.1:8080".parse().unwrap()].into(), &set, &none);
         let kernel =
             HostPolicy::new(&set, &none, &["10.42.1.0/24".parse().unwrap()]).with_served(&served, &Default::default());
-        let tuple = Tuple { src: ip("10.42.2.4"), dst: ip("10.42.1.1"), protocol: number, src_port: 40_000, dst_port };
-        let decision = CompiledPolicy::compile(&set, &none).with_served(served).decide(&tuple, from, End::Host);
+        let tuple =
+            FlowTuple { src: ip("10.42.2.4"), dst: ip("10.42.1.1"), protocol: number, src_port: 40_000, dst_port };
+        let decision = CompiledPolicy::compile(&set, &none).with_served(served).decide(&tuple, from, EndClass::Host);
         (decision.allows(), kernel.rules(HostDirection::ToHost).len())
     }
 
     #[test]
     fn registered_port_is_open_to_members_and_no_other_port_is() {
-        assert_eq!(passes("default members", End::Member, (6, 8080)), (true, 1));
-        for (from, to) in [(End::Member, (6, 22)), (End::Member, (17, 8080)), (End::Foreign, (6, 8080))] {
+        assert_eq!(passes("default members", EndClass::Member, (6, 8080)), (true, 1));
+        for (from, to) in [(EndClass::Member, (6, 22)), (EndClass::Member, (17, 8080)), (EndClass::Foreign, (6, 8080))]
+        {
             assert!(!passes("default members", from, to).0, "{from:?} {to:?}");
         }
     }
@@ -98,7 +100,7 @@ mod tests {
             ("allow tcp/8080 from 10.42.3.0/24 to 10.42.3.1", (true, 1)),
             ("allow tcp/22 from 10.42.3.0/24 to 10.42.1.1", (true, 1)),
         ] {
-            assert_eq!(passes(policy, End::Member, (6, 8080)), expected, "{policy}");
+            assert_eq!(passes(policy, EndClass::Member, (6, 8080)), expected, "{policy}");
         }
     }
 }

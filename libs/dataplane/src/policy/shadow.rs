@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use overlay_routing::fib::Fib;
 
-use super::{CompiledPolicy, DecidedBy, Decision, LabelUse, Tuple};
-use crate::end::{End, Route};
+use super::{CompiledPolicy, DecidedBy, FilterDecision, FlowTuple, LabelUse};
+use crate::end::{EndClass, OwnerLocation};
 
 /// The shadow policy.
 #[derive(Clone, Debug)]
-pub struct Shadow {
+pub struct CompiledShadow {
     /// Its revision.
     pub revision: u64,
     /// Its rules, with the ports that registrations would open under them.
@@ -20,27 +20,33 @@ pub struct Shadow {
 impl CompiledPolicy {
     /// The policy with a candidate beside it.
     #[must_use]
-    pub fn with_shadow(self, shadow: Option<Shadow>) -> Self {
+    pub fn with_shadow(self, shadow: Option<CompiledShadow>) -> Self {
         Self { shadow: shadow.map(Arc::new), ..self }
     }
 
     /// The candidate.
     #[must_use]
-    pub fn shadow(&self) -> Option<&Shadow> {
+    pub fn shadow(&self) -> Option<&CompiledShadow> {
         self.shadow.as_deref()
     }
 
     /// Decides a flow as if this policy had been active. `is_expired` says that it was opened after its DNS answers had expired.
     #[must_use]
-    pub fn foresee(&self, tuple: &Tuple, ends: (End, End), labels: LabelUse, is_expired: bool) -> Decision {
+    pub fn foresee(
+        &self,
+        tuple: &FlowTuple,
+        ends: (EndClass, EndClass),
+        labels: LabelUse,
+        is_expired: bool,
+    ) -> FilterDecision {
         self.as_if_renewed(is_expired, |age| self.decide_aged(tuple, ends, labels, age))
     }
 
     /// The refusal of a container's call to a published port, which the target sees as `masked`.
     #[must_use]
-    pub fn predict_masked(&self, masked: &Tuple, sender: IpAddr) -> Option<Decision> {
-        let of_snat_address = self.decide(masked, End::Member, End::Member);
-        let of_sender = self.decide(&Tuple { src: sender, ..*masked }, End::Member, End::Member);
+    pub fn predict_masked(&self, masked: &FlowTuple, sender: IpAddr) -> Option<FilterDecision> {
+        let of_snat_address = self.decide(masked, EndClass::Member, EndClass::Member);
+        let of_sender = self.decide(&FlowTuple { src: sender, ..*masked }, EndClass::Member, EndClass::Member);
         match of_sender.by {
             DecidedBy::Rule(_) => {
                 (!of_sender.allows() && !of_snat_address.by.precedes(of_sender.by)).then_some(of_sender)
@@ -58,7 +64,7 @@ impl CompiledPolicy {
 
     /// The filter that this host would have under the shadow policy.
     #[must_use]
-    pub fn shadow_filter(&self, owners: &Fib<Route>) -> Option<CompiledPolicy> {
+    pub fn shadow_filter(&self, owners: &Fib<OwnerLocation>) -> Option<CompiledPolicy> {
         let CompiledPolicy { set, matcher, closing_rule, served, named_allows, guarded_ports, .. } =
             self.shadow()?.policy.clone();
         let filter = CompiledPolicy { set, matcher, closing_rule, served, named_allows, guarded_ports, ..self.clone() };

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use overlay_wire::packet::protocol;
 use overlay_wire::policy::Rule;
 
-use super::{CompiledPolicy, DeviceTable, LabelUse, Tuple};
+use super::{CompiledPolicy, DeviceAccessTable, FlowTuple, LabelUse};
 
 impl CompiledPolicy {
     /// The rules that may match some traffic from an address.
@@ -20,7 +20,8 @@ impl CompiledPolicy {
 
     /// The rules that may match some traffic between two addresses, apart from those about domains.
     pub fn rules_between(&self, src: IpAddr, dst: IpAddr) -> impl Iterator<Item = &Rule> {
-        let matches = self.matcher.lookup(&Tuple { src, dst, protocol: 0, src_port: 0, dst_port: 0 }, LabelUse::Count);
+        let matches =
+            self.matcher.lookup(&FlowTuple { src, dst, protocol: 0, src_port: 0, dst_port: 0 }, LabelUse::Count);
         let first = matches.first_between_ends(0);
         self.rules_at(std::iter::successors(first, move |index| matches.first_between_ends(index + 1)))
     }
@@ -42,7 +43,7 @@ impl CompiledPolicy {
 
     /// The cluster's devices, with all that their rights depend on.
     #[must_use]
-    pub fn device_table(&self) -> &DeviceTable {
+    pub fn device_table(&self) -> &DeviceAccessTable {
         &self.devices
     }
 

@@ -23,12 +23,12 @@ fn policy(text: &str) -> CompiledPolicy {
     CompiledPolicy::compile(&text.parse().expect("a valid policy in a test"), &hosts)
 }
 
-fn tuple(src: &str, dst: &str, protocol: u8, dst_port: u16) -> Tuple {
-    Tuple { src: ip(src), dst: ip(dst), protocol, src_port: 40000, dst_port }
+fn tuple(src: &str, dst: &str, protocol: u8, dst_port: u16) -> FlowTuple {
+    FlowTuple { src: ip(src), dst: ip(dst), protocol, src_port: 40000, dst_port }
 }
 
 /// The meaning of the language: the first rule in order that matches, word by word.
-fn walk(set: &PolicySet, tuple: &Tuple) -> Option<u32> {
+fn walk(set: &PolicySet, tuple: &FlowTuple) -> Option<u32> {
     let inside = |selector: &Selector, ip: IpAddr| match selector {
         Selector::Any => true,
         Selector::Prefix(prefix) => prefix.contains(ip),
@@ -53,7 +53,7 @@ fn walk(set: &PolicySet, tuple: &Tuple) -> Option<u32> {
 fn hosts_ping_each_other_whatever_the_rules_say() {
     let policy = policy("default deny\ndeny any from any to any\n").with_hosts([ip("10.42.1.1"), ip("10.42.2.1")]);
     let passes = |src: &str, dst: &str, number: u8| {
-        policy.decide(&tuple(src, dst, number, 0), End::Member, End::Host).action == Action::Allow
+        policy.decide(&tuple(src, dst, number, 0), EndClass::Member, EndClass::Host).action == Action::Allow
     };
     assert!(passes("10.42.2.1", "10.42.1.1", protocol::ICMP));
     assert!(!passes("10.42.2.1", "10.42.1.1", protocol::UDP));
@@ -67,12 +67,12 @@ fn first_match_decides_then_the_default() {
         "deny tcp/22 from 10.42.1.0/24 to any\nallow tcp/20-30 from any to host:h2\nreject any from any to 10.42.2.9\n\
          default members",
     );
-    let decide = |t: Tuple| policy.decide(&t, End::Member, End::Member);
-    let rule = |action, index| Decision { action, by: DecidedBy::Rule(index) };
+    let decide = |t: FlowTuple| policy.decide(&t, EndClass::Member, EndClass::Member);
+    let rule = |action, index| FilterDecision { action, by: DecidedBy::Rule(index) };
     assert_eq!(decide(tuple("10.42.1.5", "10.42.2.9", 6, 22)), rule(Action::Deny, 0));
     assert_eq!(decide(tuple("10.42.3.5", "10.42.2.9", 6, 22)), rule(Action::Allow, 1));
     assert_eq!(decide(tuple("10.42.3.5", "10.42.2.9", 17, 22)), rule(Action::Reject, 2));
-    let by_default = Decision { action: Action::Allow, by: DecidedBy::Default(DefaultReason::Members) };
+    let by_default = FilterDecision { action: Action::Allow, by: DecidedBy::Default(DefaultReason::Members) };
     assert_eq!(decide(tuple("10.42.3.5", "10.42.2.8", 17, 22)), by_default);
 }
 
@@ -93,7 +93,7 @@ fn rules_that_cannot_match_give_warnings_and_match_nothing() {
             "rule 6: never applies, because rule 5 already matches all it matches",
         ]
     );
-    assert!(!policy.decide(&tuple("10.42.1.1", "10.42.2.1", 17, 1), End::Member, End::Member).allows());
+    assert!(!policy.decide(&tuple("10.42.1.1", "10.42.2.1", 17, 1), EndClass::Member, EndClass::Member).allows());
 }
 
 #[test]
@@ -102,7 +102,7 @@ fn ten_thousand_rules_find_the_last() {
         .map(|n| format!("allow tcp/{} from 10.{}.{}.0/24 to any", n % 60_000 + 1, n / 256, n % 256))
         .collect();
     let policy = policy(&format!("{}\ndefault deny", rules.join("\n")));
-    let decision = policy.decide(&tuple("10.39.15.7", "192.0.2.1", 6, 10_000), End::Member, End::Outside);
+    let decision = policy.decide(&tuple("10.39.15.7", "192.0.2.1", 6, 10_000), EndClass::Member, EndClass::Outside);
     assert_eq!(decision.by, DecidedBy::Rule(9999));
 }
 
@@ -133,7 +133,7 @@ fn recompiled_rule_follows_a_name_that_moves() {
         let mut compiled = policy(&format!("default open\ndeny any from any to {name}"));
         for index in [None, Some("10.42.2.0/24"), Some("10.42.3.0/24"), Some("10.42.2.0/24"), None, None] {
             compiled = compiled.recompile(&compiled.set, &Everything(index, Identities::default()));
-            let decision = compiled.decide(&tuple("10.42.1.5", "10.42.2.5", 6, 80), End::Member, End::Member);
+            let decision = compiled.decide(&tuple("10.42.1.5", "10.42.2.5", 6, 80), EndClass::Member, EndClass::Member);
             assert_eq!(decision.allows(), index != Some("10.42.2.0/24"), "{name} at {index:?}");
             assert_eq!(compiled.warnings().is_empty(), index.is_some());
         }
@@ -185,7 +185,7 @@ fn any_end() -> impl Strategy<Value = Selector> {
 }
 
 /// Interprets the rules in order. Returns the action, and whether labels are missing for it.
-fn perhaps(set: &PolicySet, tuple: &Tuple) -> (Action, bool) {
+fn perhaps(set: &PolicySet, tuple: &FlowTuple) -> (Action, bool) {
     let identities = identities(&LABELS);
     let matches = |selector: &Selector, address: IpAddr| match selector {
         Selector::Any => Some(true),
@@ -233,7 +233,7 @@ proptest! {
             if src.is_ipv4() != dst.is_ipv4() {
                 continue;
             }
-            let tuple = Tuple { src, dst, protocol, src_port: 0, dst_port };
+            let tuple = FlowTuple { src, dst, protocol, src_port: 0, dst_port };
             prop_assert_eq!(compiled.matcher.lookup(&tuple, LabelUse::Count).first(0), walk(&set, &tuple));
         }
     }
@@ -253,9 +253,9 @@ proptest! {
         let recompiled = earlier.recompile(&earlier.set, &FixedIdentities(identities(&LABELS)));
         prop_assert!(Arc::ptr_eq(&earlier.matcher.traffic, &recompiled.matcher.traffic));
         for (src, dst) in ends {
-            let tuple = Tuple { src: ip(LABELLED[src]), dst: ip(LABELLED[dst]), protocol: 6, src_port: 0, dst_port: 50 };
-            let decision = compiled.decide(&tuple, End::Member, End::Member);
-            prop_assert_eq!(decision, recompiled.decide(&tuple, End::Member, End::Member));
+            let tuple = FlowTuple { src: ip(LABELLED[src]), dst: ip(LABELLED[dst]), protocol: 6, src_port: 0, dst_port: 50 };
+            let decision = compiled.decide(&tuple, EndClass::Member, EndClass::Member);
+            prop_assert_eq!(decision, recompiled.decide(&tuple, EndClass::Member, EndClass::Member));
             prop_assert_eq!(decision.action, perhaps(&set, &tuple).0, "{:?}", decision);
             prop_assert_eq!(decision.missing().is_some(), perhaps(&set, &tuple).1, "{:?}", decision);
         }

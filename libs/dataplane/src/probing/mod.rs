@@ -15,6 +15,9 @@ use std::time::{Duration, Instant};
 
 use overlay_wire::Encapsulation;
 
+#[doc(hidden)]
+pub use crate::former_names::probing::*;
+
 /// How often the control must be answered before a probe counts as failed. Random loss of a fifth of all packets passes for a
 /// fault in fewer than one check of 100,000.
 const PROOFS: usize = 8;
@@ -46,7 +49,7 @@ pub struct ProbedPath {
 
 /// A path's treatment of runs of datagrams.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Runs {
+pub enum RunDelivery {
     /// No probe has determined this yet.
     #[default]
     Untested,
@@ -58,16 +61,16 @@ pub enum Runs {
 
 /// The results of probing a path.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Findings {
+pub struct PathFindings {
     /// The largest outer packet that arrives, in bytes, where that is less than the kernel believes.
     pub path_mtu: Option<u16>,
     /// The path's treatment of runs.
-    pub runs: Runs,
+    pub runs: RunDelivery,
 }
 
 /// One echo request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Probe {
+pub struct EchoProbe {
     /// Its sequence number.
     pub sequence: u16,
     /// The size to pad it to, in bytes of an inner packet.
@@ -75,11 +78,11 @@ pub struct Probe {
 }
 
 /// The probes of one round, in order. Each inner list is sent as one run.
-pub type Round = Vec<Vec<Probe>>;
+pub type EchoRound = Vec<Vec<EchoProbe>>;
 
 /// The purpose of a probe.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Role {
+enum ProbeRole {
     /// It tests something; the number is its index in the round.
     Test(u8),
     /// It should arrive even where the others cannot.
@@ -88,15 +91,15 @@ enum Role {
 
 /// A probe of the check in progress.
 #[derive(Clone, Copy, Debug)]
-struct Sent {
-    probe: Probe,
-    role: Role,
+struct OutstandingProbe {
+    probe: EchoProbe,
+    role: ProbeRole,
     round: u8,
     is_answered: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-enum Stage {
+enum ProberStage {
     #[default]
     Idle,
     Size,
@@ -105,7 +108,7 @@ enum Stage {
 
 /// The pace of probing.
 #[derive(Clone, Copy, Debug)]
-pub struct Pace {
+pub struct ProbePace {
     /// The pause between two checks.
     pub every: Duration,
     /// The usual round trip to the member.
@@ -116,9 +119,9 @@ pub struct Pace {
 #[derive(Debug, Default)]
 pub struct PathProber {
     path: Option<ProbedPath>,
-    findings: Findings,
-    stage: Stage,
-    sent: Vec<Sent>,
+    findings: PathFindings,
+    stage: ProberStage,
+    sent: Vec<OutstandingProbe>,
     rounds: u8,
     next_sequence: u16,
     due: Option<Instant>,
@@ -130,20 +133,20 @@ pub struct PathProber {
 impl PathProber {
     /// A prober that starts from a predecessor's findings.
     #[must_use]
-    pub fn with_findings(findings: Findings) -> Self {
+    pub fn with_findings(findings: PathFindings) -> Self {
         Self { findings, ..Self::default() }
     }
 
     /// The results so far.
     #[must_use]
-    pub fn findings(&self) -> Findings {
+    pub fn findings(&self) -> PathFindings {
         self.findings
     }
 
     /// Whether a check is in progress.
     #[must_use]
     pub fn is_checking(&self) -> bool {
-        self.stage != Stage::Idle
+        self.stage != ProberStage::Idle
     }
 
     /// Records an answer. Late answers count as long as their check is still in progress.
@@ -155,28 +158,28 @@ impl PathProber {
 
     /// Draws conclusions from the answers so far, and returns the probes that are due. Call it several times a second while the
     /// member answers at all.
-    pub fn handle_timeout(&mut self, path: &ProbedPath, pace: Pace, now: Instant) -> Option<Round> {
+    pub fn handle_timeout(&mut self, path: &ProbedPath, pace: ProbePace, now: Instant) -> Option<EchoRound> {
         if self.path != Some(*path) {
             // The findings stay until the new check has its own: a wrong guess costs less than a black hole.
             (self.path, self.due, self.skip_runs, self.backoff) = (Some(*path), None, 0, 0);
-            self.enter(Stage::Idle);
+            self.enter(ProberStage::Idle);
         }
         if self.due.is_some_and(|due| now < due) {
             return None;
         }
         match self.stage {
-            Stage::Idle => self.enter(Stage::Size),
-            Stage::Size => self.judge_size(path),
-            Stage::Runs => self.judge_runs(),
+            ProberStage::Idle => self.enter(ProberStage::Size),
+            ProberStage::Size => self.judge_size(path),
+            ProberStage::Runs => self.judge_runs(),
         }
         let known = self.known_size(path);
         let planned = match self.stage {
-            Stage::Idle => {
+            ProberStage::Idle => {
                 self.due = Some(now + pace.every);
                 return None;
             }
-            Stage::Size => size::round(&self.sent, path.ceiling, known),
-            Stage::Runs => runs::round(known.unwrap_or(path.ceiling)),
+            ProberStage::Size => size::round(&self.sent, path.ceiling, known),
+            ProberStage::Runs => runs::round(known.unwrap_or(path.ceiling)),
         };
         self.due = Some(now + ROUND.max(pace.round_trip * 2));
         Some(self.number(planned))
@@ -187,7 +190,7 @@ impl PathProber {
         self.findings.path_mtu.map(|mtu| size::bounded(mtu.saturating_sub(path.overhead), path.ceiling))
     }
 
-    fn enter(&mut self, stage: Stage) {
+    fn enter(&mut self, stage: ProberStage) {
         (self.stage, self.rounds, self.sent) = (stage, 0, Vec::new());
     }
 
@@ -198,30 +201,32 @@ impl PathProber {
             None => {}
         }
         self.skip_runs = self.skip_runs.saturating_sub(1);
-        self.enter(if path.has_runs && self.skip_runs == 0 { Stage::Runs } else { Stage::Idle });
+        self.enter(if path.has_runs && self.skip_runs == 0 { ProberStage::Runs } else { ProberStage::Idle });
     }
 
     fn judge_runs(&mut self) {
         match runs::verdict(&self.sent, self.findings.runs) {
-            Runs::Untested if self.rounds < MAX_ROUNDS => return,
-            Runs::Untested => self.skip_runs = self.backoff.max(RUNS_EVERY),
-            Runs::Intact => (self.findings.runs, self.skip_runs, self.backoff) = (Runs::Intact, RUNS_EVERY, 0),
-            Runs::Spoiled => {
+            RunDelivery::Untested if self.rounds < MAX_ROUNDS => return,
+            RunDelivery::Untested => self.skip_runs = self.backoff.max(RUNS_EVERY),
+            RunDelivery::Intact => {
+                (self.findings.runs, self.skip_runs, self.backoff) = (RunDelivery::Intact, RUNS_EVERY, 0)
+            }
+            RunDelivery::Spoiled => {
                 self.backoff = (self.backoff * 2).clamp(1, MAX_BACKOFF);
-                (self.findings.runs, self.skip_runs) = (Runs::Spoiled, self.backoff);
+                (self.findings.runs, self.skip_runs) = (RunDelivery::Spoiled, self.backoff);
             }
         }
-        self.enter(Stage::Idle);
+        self.enter(ProberStage::Idle);
     }
 
     /// Gives the probes of a round their sequence numbers, and remembers them.
-    fn number(&mut self, planned: Vec<Vec<(u16, Role)>>) -> Round {
+    fn number(&mut self, planned: Vec<Vec<(u16, ProbeRole)>>) -> EchoRound {
         let round = self.rounds;
         self.rounds += 1;
         let mut remember = |(size, role)| {
-            let probe = Probe { sequence: self.next_sequence, size };
+            let probe = EchoProbe { sequence: self.next_sequence, size };
             self.next_sequence = self.next_sequence.wrapping_add(1);
-            self.sent.push(Sent { probe, role, round, is_answered: false });
+            self.sent.push(OutstandingProbe { probe, role, round, is_answered: false });
             probe
         };
         planned.into_iter().map(|run| run.into_iter().map(&mut remember).collect()).collect()

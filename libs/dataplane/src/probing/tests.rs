@@ -32,9 +32,9 @@ impl Bench {
     }
 
     /// Runs for some seconds. `arrives` gets a run and an index in it.
-    fn run(&mut self, seconds: u32, mut arrives: impl FnMut(&[Probe], usize) -> bool) -> Findings {
+    fn run(&mut self, seconds: u32, mut arrives: impl FnMut(&[EchoProbe], usize) -> bool) -> PathFindings {
         for _ in 0..seconds * 4 {
-            let pace = Pace { every: EVERY, round_trip: Duration::ZERO };
+            let pace = ProbePace { every: EVERY, round_trip: Duration::ZERO };
             for run in self.prober.handle_timeout(&self.path, pace, self.now).unwrap_or_default() {
                 self.packets += run.len();
                 let arrived = (0..run.len()).filter(|index| arrives(&run, *index));
@@ -52,7 +52,7 @@ impl Bench {
     }
 }
 
-fn up_to(mtu: u16) -> impl Fn(&[Probe], usize) -> bool {
+fn up_to(mtu: u16) -> impl Fn(&[EchoProbe], usize) -> bool {
     move |run, index| run[index].size + PATH.overhead <= mtu
 }
 
@@ -64,7 +64,7 @@ fn lossy(percent: u64, mut state: u64) -> impl FnMut() -> bool {
     }
 }
 
-const HEALTHY: Findings = Findings { path_mtu: None, runs: Runs::Intact };
+const HEALTHY: PathFindings = PathFindings { path_mtu: None, runs: RunDelivery::Intact };
 
 #[test]
 fn healthy_path_is_confirmed_within_a_second_and_costs_little() {
@@ -79,7 +79,7 @@ fn healthy_path_is_confirmed_within_a_second_and_costs_little() {
 fn path_that_narrows_and_widens_again_is_followed() {
     let mut bench = Bench::new();
     for (mtu, found) in [(1500, None), (1400, Some(1400)), (1000, Some(1000)), (1450, Some(1450)), (1480, None)] {
-        assert_eq!(bench.run(15, up_to(mtu)), Findings { path_mtu: found, ..HEALTHY }, "{mtu}");
+        assert_eq!(bench.run(15, up_to(mtu)), PathFindings { path_mtu: found, ..HEALTHY }, "{mtu}");
     }
 }
 
@@ -87,14 +87,14 @@ fn path_that_narrows_and_widens_again_is_followed() {
 fn silent_member_changes_no_finding() {
     let mut bench = Bench::new();
     let found = bench.run(10, |run, index| run.len() == 1 && up_to(1400)(run, index));
-    assert_eq!(found, Findings { path_mtu: Some(1400), runs: Runs::Spoiled });
+    assert_eq!(found, PathFindings { path_mtu: Some(1400), runs: RunDelivery::Spoiled });
     assert_eq!(bench.run(300, |_, _| false), found);
     assert!(bench.prober.sent.len() <= 12 * usize::from(MAX_ROUNDS));
 }
 
 #[test]
 fn every_way_to_spoil_a_run_is_found() {
-    type Fault = fn(&[Probe], usize) -> bool;
+    type Fault = fn(&[EchoProbe], usize) -> bool;
     let faults: [(&str, Fault); 4] = [
         ("all are lost", |run, _| run.len() == 1),
         ("only the first arrives", |_, index| index == 0),
@@ -102,7 +102,7 @@ fn every_way_to_spoil_a_run_is_found() {
         ("runs of one size are lost", |run, _| run.len() == 1 || run[run.len() - 1].size < run[0].size),
     ];
     for (name, fault) in faults {
-        assert_eq!(Bench::new().run(3, fault), Findings { path_mtu: None, runs: Runs::Spoiled }, "{name}");
+        assert_eq!(Bench::new().run(3, fault), PathFindings { path_mtu: None, runs: RunDelivery::Spoiled }, "{name}");
     }
 }
 
@@ -122,12 +122,12 @@ fn spoiled_runs_are_tried_ever_less_often_and_used_again_when_they_arrive() {
 fn runs_that_arrive_only_now_and_then_are_given_up_and_stay_off() {
     let (mut bench, mut runs) = (Bench::new(), 0);
     // Both runs of every fourth round arrive.
-    let mut seldom = |run: &[Probe], index| {
+    let mut seldom = |run: &[EchoProbe], index| {
         runs += usize::from(run.len() > 1 && index == 0);
         run.len() == 1 || (runs - 1) / 2 % 4 == 3
     };
     for seconds in [8, 30, 60, 120] {
-        assert_eq!(bench.run(seconds, &mut seldom).runs, Runs::Spoiled);
+        assert_eq!(bench.run(seconds, &mut seldom).runs, RunDelivery::Spoiled);
     }
 }
 
@@ -138,7 +138,7 @@ fn queue_with_room_for_one_datagram_is_no_fault() {
         singles = if run.len() == 1 { singles + 1 } else { 0 };
         singles == 1 || singles > 4
     });
-    assert_eq!(found, Findings::default());
+    assert_eq!(found, PathFindings::default());
 }
 
 #[test]
@@ -164,7 +164,7 @@ fn new_path_is_probed_at_once() {
 fn path_without_runs_gets_none() {
     let mut bench = Bench::new();
     bench.path.has_runs = false;
-    assert_eq!(bench.run(100, |run, _| run.len() == 1), Findings::default());
+    assert_eq!(bench.run(100, |run, _| run.len() == 1), PathFindings::default());
 }
 
 #[test]
@@ -173,7 +173,7 @@ fn random_loss_is_no_fault() {
         let (mut bench, mut arrives) = (Bench::new(), lossy(percent, percent));
         for _ in 0..3600 {
             let found = bench.run(1, |_, _| arrives());
-            assert!(found.path_mtu.is_none() && found.runs != Runs::Spoiled, "{percent} %: {found:?}");
+            assert!(found.path_mtu.is_none() && found.runs != RunDelivery::Spoiled, "{percent} %: {found:?}");
         }
     }
 }

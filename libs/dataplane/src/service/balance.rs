@@ -12,7 +12,7 @@ const SLOWER_ONE_IN: u64 = 50;
 
 /// The inputs to the choice of a backend.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Draw {
+pub(crate) struct PickInputs {
     /// A hash of the flow, or of the client alone under session affinity; the same on every host.
     pub(crate) flow_hash: u64,
     /// A hash of the client's address.
@@ -26,7 +26,7 @@ pub(crate) struct Draw {
 
 impl Frontend {
     /// Chooses a backend for a new flow among those that `may_have` accepts; an ejected one only if no other is left.
-    pub(crate) fn pick(&self, inputs: &Draw, may_have: impl Fn(&Backend) -> bool) -> Option<&Backend> {
+    pub(crate) fn pick(&self, inputs: &PickInputs, may_have: impl Fn(&Backend) -> bool) -> Option<&Backend> {
         let fits = |backend: &Backend| backend.share() > 0 && may_have(backend);
         if !self.slow_start.is_zero()
             && let Some(found) = self.choose(inputs, &|backend| {
@@ -41,13 +41,13 @@ impl Frontend {
 
     /// Whether a new backend takes this flow. The chance is the fraction of its slow start that has passed, at least a
     /// tenth.
-    fn is_warm(&self, backend: &Backend, inputs: &Draw) -> bool {
+    fn is_warm(&self, backend: &Backend, inputs: &PickInputs) -> bool {
         let age = inputs.now_ms.saturating_sub(backend.state.since_ms.load(Ordering::Relaxed));
         let whole = u64::try_from(self.slow_start.as_millis()).unwrap_or(u64::MAX).max(1);
         age >= whole || inputs.random % whole < age.max(whole / 10)
     }
 
-    fn choose(&self, inputs: &Draw, fits: &dyn Fn(&Backend) -> bool) -> Option<&Backend> {
+    fn choose(&self, inputs: &PickInputs, fits: &dyn Fn(&Backend) -> bool) -> Option<&Backend> {
         let first = match self.algorithm {
             Algorithm::RoundRobin => {
                 for _ in 0..self.round.len() {
@@ -150,7 +150,7 @@ mod tests {
         (0..count)
             .map(|_| {
                 let [flow_hash, client_hash, random] = std::array::from_fn(|_| rng.next_u64());
-                let inputs = Draw { flow_hash, client_hash, random, now_ms: 0, is_admission_probe: false };
+                let inputs = PickInputs { flow_hash, client_hash, random, now_ms: 0, is_admission_probe: false };
                 let picked = frontend.pick(&inputs, |_| true).expect("a backend");
                 frontend.backends().iter().position(|backend| backend.id == picked.id).expect("one of them")
             })
@@ -209,8 +209,13 @@ mod tests {
                 }
                 !ended
             });
-            let inputs =
-                Draw { flow_hash: 0, client_hash: 0, random: rng.next_u64(), now_ms: 0, is_admission_probe: false };
+            let inputs = PickInputs {
+                flow_hash: 0,
+                client_hash: 0,
+                random: rng.next_u64(),
+                now_ms: 0,
+                is_admission_probe: false,
+            };
             let picked = frontend.pick(&inputs, |_| true).expect("a backend");
             let at = frontend.backends().iter().position(|backend| backend.id == picked.id).expect("one of them");
             picked.state.active.fetch_add(1, Ordering::Relaxed);
@@ -238,7 +243,7 @@ mod tests {
             assert_eq!(name.parse(), Ok(algorithm));
             assert_eq!(algorithm.to_string(), name);
             let frontend = frontend(algorithm, &[1, 1, 1, 0]);
-            let inputs = |hash| Draw {
+            let inputs = |hash| PickInputs {
                 flow_hash: hash,
                 client_hash: hash,
                 random: hash,

@@ -16,24 +16,24 @@ pub(super) struct EchoKey {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Echo {
+struct EchoEntry {
     key: EchoKey,
     client: IpAddr,
     sent_ms: u64,
 }
 
 #[derive(Debug)]
-pub(super) struct Echoes(Box<[Option<Echo>]>);
+pub(super) struct EchoTable(Box<[Option<EchoEntry>]>);
 
-impl Default for Echoes {
+impl Default for EchoTable {
     fn default() -> Self {
         Self(vec![None; SLOTS].into())
     }
 }
 
-impl Echoes {
+impl EchoTable {
     pub(super) fn insert(&mut self, key: EchoKey, hash: u64, client: IpAddr, now_ms: u64) {
-        self.0[hash as usize % SLOTS] = Some(Echo { key, client, sent_ms: now_ms });
+        self.0[hash as usize % SLOTS] = Some(EchoEntry { key, client, sent_ms: now_ms });
     }
 
     /// The address that the request was really sent from.

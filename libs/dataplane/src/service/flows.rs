@@ -16,15 +16,15 @@ use std::time::Instant;
 use parking_lot::{Mutex, MutexGuard};
 use siphasher::sip::SipHasher13;
 
-use self::copy::Changes;
-pub(crate) use self::legs::Step;
+use self::copy::ShardChanges;
+pub(crate) use self::legs::LegStep;
 use super::closed_ports::ClosedPorts;
-use super::log::{EndedFlow, Outcome};
-use super::recent::Entry;
+use super::log::{EndedFlow, FlowEnding};
+use super::recent::RecentEntry;
 use super::saved::SavedFlow;
 use super::table::{Backend, BackendState, Frontend, FrontendState};
-use super::tickets::{Leg, Tickets};
-use crate::slots::Slots;
+use super::tickets::{MeshLeg, TicketTable};
+use crate::slots::SharedSlots;
 use overlay_wire::mesh::Side;
 use overlay_wire::packet::protocol;
 
@@ -35,7 +35,7 @@ const SHARE: usize = 8;
 const OUTSIDE_SHARE: usize = 2;
 /// How long a connection waits for an outside client to complete the handshake, in milliseconds.
 const HANDSHAKE_MS: u64 = 60_000;
-/// Slots looked at by one call of [`Flows::expire`].
+/// Slots looked at by one call of [`NatTable::expire`].
 const SWEEP: usize = 512;
 /// Most clients whose backend is remembered, per shard.
 const MAX_AFFINITIES: usize = 4096;
@@ -69,7 +69,7 @@ pub(crate) fn is_connection(protocol: u8) -> bool {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Phase {
+pub(crate) enum NatPhase {
     /// Nothing came back yet.
     Opening,
     /// The backend answered.
@@ -81,7 +81,7 @@ pub(crate) enum Phase {
     Closing,
 }
 
-impl Phase {
+impl NatPhase {
     /// How long a flow lives without a packet, in milliseconds: a connection as long as in the filter's table ([`crate::Conntrack`]), where
     /// `half_closed` says that one end is done; UDP by RFC 4787 section 4.3.
     fn timeout_ms(self, protocol: u8, half_closed: bool) -> u64 {
@@ -102,14 +102,14 @@ impl Phase {
 }
 
 #[derive(Debug)]
-pub(crate) struct Flow {
+pub(crate) struct NatFlow {
     pub(crate) client: SocketAddr,
     pub(crate) vip: SocketAddr,
     pub(crate) protocol: u8,
     pub(crate) backend: SocketAddr,
     /// The source that the backend sees, if it is not the client's own.
     pub(crate) mask: Option<SocketAddr>,
-    pub(crate) phase: Phase,
+    pub(crate) phase: NatPhase,
     /// Backends tried before this one.
     pub(crate) tried: Vec<SocketAddr>,
     /// The client's SYN or INIT, until the backend answers.
@@ -138,11 +138,11 @@ pub(crate) struct Flow {
     /// accepted the cookie of any client.
     pub(crate) unacknowledged: Option<u32>,
     /// Its entry among the recent connections.
-    pub(crate) recent: Option<Entry>,
+    pub(crate) recent: Option<RecentEntry>,
     /// Its slot, while the kernel carries it.
     pub(crate) slot: Option<Box<SlotReader>>,
     /// Its part in the mesh. It does not change while the flow is in the table.
-    pub(crate) leg: Leg,
+    pub(crate) leg: MeshLeg,
     began_ms: u64,
     used_ms: u64,
 }
@@ -150,7 +150,7 @@ pub(crate) struct Flow {
 /// A flow's view of its slot in the kernel's fast path.
 #[derive(Debug)]
 pub(crate) struct SlotReader {
-    slots: Slots,
+    slots: SharedSlots,
     pub(crate) number: u32,
     /// Which side of the slot is the client's.
     client: usize,
@@ -159,14 +159,14 @@ pub(crate) struct SlotReader {
 }
 
 impl SlotReader {
-    pub(crate) fn new(slots: &Slots, number: u32, client: usize) -> Self {
+    pub(crate) fn new(slots: &SharedSlots, number: u32, client: usize) -> Self {
         let traffic = slots.get(number).map(|slot| slot.traffic()).unwrap_or_default();
         let counted = [client, 1 - client].map(|side| traffic[side].bytes);
         Self { slots: slots.clone(), number, client, counted }
     }
 }
 
-impl Flow {
+impl NatFlow {
     /// Counts the bytes that the kernel has carried since the last call, and returns whether there were any.
     pub(crate) fn read_slot(&mut self) -> bool {
         let Some(SlotReader { slots, number, client, counted }) = self.slot.as_deref_mut() else { return false };
@@ -200,7 +200,7 @@ impl Flow {
             protocol: key.protocol,
             backend: backend.address,
             mask,
-            phase: Phase::Opening,
+            phase: NatPhase::Opening,
             tried: Vec::new(),
             syn: None,
             is_unsent: false,
@@ -217,7 +217,7 @@ impl Flow {
             unacknowledged: None,
             recent: None,
             slot: None,
-            leg: Leg::None,
+            leg: MeshLeg::None,
             began_ms: 0,
             used_ms: 0,
         }
@@ -227,7 +227,7 @@ impl Flow {
     pub(crate) fn unlisted(key: &NatKey, backend: SocketAddr, mask: SocketAddr, now: Instant) -> Self {
         let NatKey { protocol, src: client, dst: vip } = *key;
         let saved = SavedFlow { protocol, client, vip, backend, mask: Some(mask), idle_ms: 0, expects: [0; 2] };
-        Self { phase: Phase::Opening, ..Self::restored(&saved, now) }
+        Self { phase: NatPhase::Opening, ..Self::restored(&saved, now) }
     }
 
     /// The same flow, counted and limited as one of a service's port. It must not be in the table yet.
@@ -238,22 +238,22 @@ impl Flow {
     /// Whether it leads to the mesh's proxy, or comes from there.
     #[inline]
     pub(crate) fn is_leg(&self) -> bool {
-        !matches!(self.leg, Leg::None)
+        !matches!(self.leg, MeshLeg::None)
     }
 
     /// Whether it is translated after the filter, on the way to an instance of this host.
     #[inline]
     pub(crate) fn is_inward(&self) -> bool {
         match &self.leg {
-            Leg::None => false,
-            Leg::ToProxy(ticket) => Side::of(ticket.address) == Some(Side::Server),
-            Leg::FromProxy(_) => Side::of(self.vip.ip()) == Some(Side::Server),
+            MeshLeg::None => false,
+            MeshLeg::ToProxy(ticket) => Side::of(ticket.address) == Some(Side::Server),
+            MeshLeg::FromProxy(_) => Side::of(self.vip.ip()) == Some(Side::Server),
         }
     }
 
     /// The client whose flow it is, also if the proxy has opened it.
     pub(crate) fn owner(&self) -> IpAddr {
-        if let Leg::FromProxy(client) = self.leg { client } else { self.client.ip() }
+        if let MeshLeg::FromProxy(client) = self.leg { client } else { self.client.ip() }
     }
 
     /// Whether the flow keeps its destination.
@@ -269,7 +269,7 @@ impl Flow {
             protocol: saved.protocol,
             backend: saved.backend,
             mask: saved.mask,
-            phase: Phase::Open,
+            phase: NatPhase::Open,
             tried: Vec::new(),
             syn: None,
             is_unsent: false,
@@ -286,7 +286,7 @@ impl Flow {
             unacknowledged: None,
             recent: None,
             slot: None,
-            leg: Leg::None,
+            leg: MeshLeg::None,
             began_ms: 0,
             used_ms: 0,
         }
@@ -303,7 +303,7 @@ impl Flow {
             backend.state.active.fetch_add(1, Ordering::Relaxed);
             frontend.state.active.fetch_add(1, Ordering::Relaxed);
         }
-        if self.phase == Phase::Opening {
+        if self.phase == NatPhase::Opening {
             self.state.pending.fetch_sub(1, Ordering::Relaxed);
             self.frontend.pending.fetch_sub(1, Ordering::Relaxed);
             backend.state.pending.fetch_add(1, Ordering::Relaxed);
@@ -313,14 +313,14 @@ impl Flow {
         self.volume = frontend.limits.bytes_per_sec;
     }
 
-    pub(crate) fn enter(&mut self, phase: Phase) {
-        if phase == Phase::Closing && self.phase != Phase::Closing {
+    pub(crate) fn enter(&mut self, phase: NatPhase) {
+        if phase == NatPhase::Closing && self.phase != NatPhase::Closing {
             self.leave_recent();
             self.read_slot();
             let outcome = match self.phase {
-                Phase::Opening => Outcome::Unanswered,
-                _ if self.fins == 0 && is_connection(self.protocol) => Outcome::Reset,
-                _ => Outcome::Done,
+                NatPhase::Opening => FlowEnding::Unanswered,
+                _ if self.fins == 0 && is_connection(self.protocol) => FlowEnding::Reset,
+                _ => FlowEnding::Done,
             };
             self.frontend.log.note(|| EndedFlow {
                 protocol: self.protocol,
@@ -332,10 +332,10 @@ impl Flow {
                 outcome,
             });
         }
-        if self.phase == Phase::Opening && phase != Phase::Opening {
+        if self.phase == NatPhase::Opening && phase != NatPhase::Opening {
             self.state.pending.fetch_sub(1, Ordering::Relaxed);
             self.frontend.pending.fetch_sub(1, Ordering::Relaxed);
-            if phase == Phase::Closing {
+            if phase == NatPhase::Closing {
                 self.frontend.counts.failed.fetch_add(1, Ordering::Relaxed);
             }
         }
@@ -376,8 +376,8 @@ impl Flow {
 
     pub(crate) fn touch(&mut self, now_ms: u64) {
         self.used_ms = now_ms;
-        if self.phase == Phase::Idle {
-            self.enter(Phase::Open);
+        if self.phase == NatPhase::Idle {
+            self.enter(NatPhase::Open);
         }
     }
 
@@ -397,13 +397,13 @@ impl Flow {
 
     /// Whether the client's address may be spoofed.
     fn is_unconfirmed(&self) -> bool {
-        self.is_outside && (self.phase == Phase::Opening || self.unacknowledged.is_some())
+        self.is_outside && (self.phase == NatPhase::Opening || self.unacknowledged.is_some())
     }
 
     fn is_over(&self, now_ms: u64) -> bool {
         self.unacknowledged.is_some() && self.idle_ms(now_ms) > HANDSHAKE_MS
-            || self.phase == Phase::Closing
-                && matches!(self.leg, Leg::FromProxy(_))
+            || self.phase == NatPhase::Closing
+                && matches!(self.leg, MeshLeg::FromProxy(_))
                 && self.idle_ms(now_ms) > PROXY_CLOSING_MS
             || self.idle_ms(now_ms) > self.phase.timeout_ms(self.protocol, self.fins != 0)
     }
@@ -411,7 +411,7 @@ impl Flow {
 
 /// Why a flow could not be added.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Full {
+pub(crate) enum InsertError {
     /// The table is full, or the client has used up its quota.
     Table,
     /// The backend already has a flow with this end.
@@ -420,9 +420,9 @@ pub(crate) enum Full {
 
 /// Hashes flow keys with a secret, so that an attacker cannot target one bucket.
 #[derive(Clone, Debug)]
-pub(crate) struct Keyed([u8; 16]);
+pub(crate) struct KeyedHasher([u8; 16]);
 
-impl BuildHasher for Keyed {
+impl BuildHasher for KeyedHasher {
     type Hasher = SipHasher13;
 
     fn build_hasher(&self) -> SipHasher13 {
@@ -432,12 +432,12 @@ impl BuildHasher for Keyed {
 
 /// The flows whose clients hash alike.
 #[derive(Debug)]
-pub(crate) struct Shard {
-    flows: Vec<Option<Flow>>,
+pub(crate) struct NatShard {
+    flows: Vec<Option<NatFlow>>,
     free: Vec<u32>,
-    by_key: HashMap<NatKey, u32, Keyed>,
-    clients: HashMap<IpAddr, u32, Keyed>,
-    affinities: HashMap<(IpAddr, SocketAddr), (SocketAddr, u64), Keyed>,
+    by_key: HashMap<NatKey, u32, KeyedHasher>,
+    clients: HashMap<IpAddr, u32, KeyedHasher>,
+    affinities: HashMap<(IpAddr, SocketAddr), (SocketAddr, u64), KeyedHasher>,
     /// When the affinities may next be searched for free space.
     affinity_search_ms: u64,
     /// How many flows are of clients outside the overlay.
@@ -446,13 +446,13 @@ pub(crate) struct Shard {
     swept: usize,
     /// The start of the next search for a free SNAT port.
     pub(crate) next_port: u16,
-    changes: Changes,
+    changes: ShardChanges,
     /// Flows in all shards.
     all: Arc<AtomicUsize>,
 }
 
-impl Shard {
-    fn new(capacity: usize, secret: &Keyed, all: &Arc<AtomicUsize>) -> Self {
+impl NatShard {
+    fn new(capacity: usize, secret: &KeyedHasher, all: &Arc<AtomicUsize>) -> Self {
         Self {
             all: Arc::clone(all),
             flows: Vec::new(),
@@ -465,12 +465,12 @@ impl Shard {
             capacity,
             swept: 0,
             next_port: 0,
-            changes: Changes::default(),
+            changes: ShardChanges::default(),
         }
     }
 
     /// The live flow that a packet with this key belongs to, in either direction.
-    pub(crate) fn find(&mut self, key: &NatKey, now_ms: u64) -> Option<(u32, &mut Flow)> {
+    pub(crate) fn find(&mut self, key: &NatKey, now_ms: u64) -> Option<(u32, &mut NatFlow)> {
         let at = *self.by_key.get(key)?;
         if self.flows.get(at as usize)?.as_ref()?.is_over(now_ms) {
             self.remove(at);
@@ -482,14 +482,14 @@ impl Shard {
 
     /// The flow at an index that [`Self::find`] has returned.
     #[inline]
-    pub(crate) fn at(&self, at: u32) -> Option<&Flow> {
+    pub(crate) fn at(&self, at: u32) -> Option<&NatFlow> {
         self.flows.get(at as usize)?.as_ref()
     }
 
     /// Whether a key belongs to a flow that is still active.
     pub(crate) fn is_in_use(&self, key: &NatKey) -> bool {
         let flow = self.by_key.get(key).and_then(|at| self.flows.get(*at as usize)?.as_ref());
-        flow.is_some_and(|flow| flow.phase != Phase::Closing)
+        flow.is_some_and(|flow| flow.phase != NatPhase::Closing)
     }
 
     /// Ends the flow that a key belongs to.
@@ -499,17 +499,17 @@ impl Shard {
         }
     }
 
-    pub(crate) fn add(&mut self, mut flow: Flow, used_ms: u64) -> Result<(), Full> {
+    pub(crate) fn add(&mut self, mut flow: NatFlow, used_ms: u64) -> Result<(), InsertError> {
         let client = flow.owner();
         if !self.has_space(&flow) {
             self.evict_for(&flow, used_ms);
             if !self.has_space(&flow) {
-                return Err(Full::Table);
+                return Err(InsertError::Table);
             }
         }
         let (forward, backward) = (flow.forward(), flow.backward());
         if self.is_in_use(&forward) || self.is_in_use(&backward) {
-            return Err(Full::Taken);
+            return Err(InsertError::Taken);
         }
         // Closed flows make room.
         self.forget(&forward);
@@ -520,7 +520,7 @@ impl Shard {
             flow.state.active.fetch_add(1, Ordering::Relaxed);
             flow.frontend.active.fetch_add(1, Ordering::Relaxed);
         }
-        if flow.phase == Phase::Opening {
+        if flow.phase == NatPhase::Opening {
             flow.state.pending.fetch_add(1, Ordering::Relaxed);
             flow.frontend.pending.fetch_add(1, Ordering::Relaxed);
         }
@@ -538,29 +538,29 @@ impl Shard {
         Ok(())
     }
 
-    fn has_space(&self, new: &Flow) -> bool {
+    fn has_space(&self, new: &NatFlow) -> bool {
         let held = self.clients.get(&new.owner()).copied().unwrap_or(0) as usize;
         self.len() < self.capacity && held < (self.capacity / SHARE).max(1) && !self.is_outside_full(new)
     }
 
-    fn is_outside_full(&self, new: &Flow) -> bool {
+    fn is_outside_full(&self, new: &NatFlow) -> bool {
         new.is_outside && self.outside >= self.capacity.div_ceil(OUTSIDE_SHARE)
     }
 
     /// Evicts flows that matter less than a new one, with a bounded amount of work: closed flows that only wait for
     /// late packets, datagram flows idle for seconds, and connections idle for hours. A client over its share evicts
     /// its own flows. Those of outside clients that have not completed the handshake go too.
-    fn evict_for(&mut self, new: &Flow, now_ms: u64) {
+    fn evict_for(&mut self, new: &NatFlow, now_ms: u64) {
         let (is_full, is_outside_full) = (self.len() >= self.capacity, self.is_outside_full(new));
         for _ in 0..SWEEP.min(self.flows.len()) {
             let at = self.swept % self.flows.len();
             self.swept = at + 1;
-            let is_evictable = |flow: &Flow| {
+            let is_evictable = |flow: &NatFlow| {
                 let competes = is_full || is_outside_full && flow.is_outside || flow.owner() == new.owner();
-                flow.phase == Phase::Closing || competes && (flow.is_abandoned(now_ms) || flow.is_unconfirmed())
+                flow.phase == NatPhase::Closing || competes && (flow.is_abandoned(now_ms) || flow.is_unconfirmed())
             };
             if let Some(flow) = self.flows[at].as_mut().filter(|flow| is_evictable(flow)) {
-                flow.enter(Phase::Closing);
+                flow.enter(NatPhase::Closing);
                 self.remove(at as u32);
                 if self.has_space(new) {
                     return;
@@ -570,7 +570,7 @@ impl Shard {
     }
 
     /// Removes a flow and returns it.
-    pub(crate) fn remove(&mut self, at: u32) -> Option<Flow> {
+    pub(crate) fn remove(&mut self, at: u32) -> Option<NatFlow> {
         let mut flow = self.flows.get_mut(at as usize)?.take()?;
         flow.leave_recent();
         flow.read_slot();
@@ -588,7 +588,7 @@ impl Shard {
             flow.state.active.fetch_sub(1, Ordering::Relaxed);
             flow.frontend.active.fetch_sub(1, Ordering::Relaxed);
         }
-        if flow.phase == Phase::Opening {
+        if flow.phase == NatPhase::Opening {
             flow.state.pending.fetch_sub(1, Ordering::Relaxed);
             flow.frontend.pending.fetch_sub(1, Ordering::Relaxed);
         }
@@ -635,13 +635,13 @@ impl Shard {
     }
 
     /// Removes and returns the flows that match a predicate.
-    pub(crate) fn take_out(&mut self, mut ends: impl FnMut(&Flow) -> bool) -> Vec<Flow> {
-        let ending = |(at, flow): (usize, &Option<Flow>)| flow.as_ref().is_some_and(&mut ends).then_some(at as u32);
+    pub(crate) fn take_out(&mut self, mut ends: impl FnMut(&NatFlow) -> bool) -> Vec<NatFlow> {
+        let ending = |(at, flow): (usize, &Option<NatFlow>)| flow.as_ref().is_some_and(&mut ends).then_some(at as u32);
         let indexes: Vec<u32> = self.flows.iter().enumerate().filter_map(ending).collect();
         indexes.into_iter().filter_map(|at| self.remove(at)).collect()
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &Flow> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &NatFlow> {
         self.flows.iter().flatten()
     }
 
@@ -652,10 +652,10 @@ impl Shard {
             let Some(flow) = self.flows[at].as_mut() else { continue };
             if flow.is_over(now_ms) {
                 // A datagram flow normally ends by going silent.
-                flow.enter(Phase::Closing);
+                flow.enter(NatPhase::Closing);
                 self.remove(at as u32);
-            } else if flow.phase == Phase::Open && flow.is_quiet(now_ms) {
-                flow.enter(Phase::Idle);
+            } else if flow.phase == NatPhase::Open && flow.is_quiet(now_ms) {
+                flow.enter(NatPhase::Idle);
             }
         }
     }
@@ -663,27 +663,27 @@ impl Shard {
 
 /// All flows, shared by the workers.
 #[derive(Debug)]
-pub(crate) struct Flows {
-    shards: Box<[Mutex<Shard>]>,
-    pub(crate) tickets: Tickets,
+pub(crate) struct NatTable {
+    shards: Box<[Mutex<NatShard>]>,
+    pub(crate) tickets: TicketTable,
     /// The SNAT ports of a predecessor's closed connections.
     closed_ports: Mutex<ClosedPorts>,
-    secret: Keyed,
+    secret: KeyedHasher,
     all: Arc<AtomicUsize>,
 }
 
-impl Flows {
+impl NatTable {
     /// A table of at most `capacity` flows; `seed` keys its hashes.
     pub(crate) fn new(capacity: usize, seed: [u8; 16]) -> Self {
-        let secret = Keyed(seed);
+        let secret = KeyedHasher(seed);
         let each = capacity.div_ceil(SHARDS);
         let all = Arc::default();
-        let shards = (0..SHARDS).map(|_| Mutex::new(Shard::new(each, &secret, &all))).collect();
-        Self { shards, tickets: Tickets::default(), closed_ports: Mutex::default(), secret, all }
+        let shards = (0..SHARDS).map(|_| Mutex::new(NatShard::new(each, &secret, &all))).collect();
+        Self { shards, tickets: TicketTable::default(), closed_ports: Mutex::default(), secret, all }
     }
 
     /// Locks the shard for a client's address, or for its mask.
-    pub(crate) fn shard(&self, near: SocketAddr) -> MutexGuard<'_, Shard> {
+    pub(crate) fn shard(&self, near: SocketAddr) -> MutexGuard<'_, NatShard> {
         self.shards[self.shard_of(near)].lock()
     }
 
@@ -693,7 +693,7 @@ impl Flows {
     }
 
     /// Locks the shard that holds a client's affinities.
-    pub(crate) fn memory(&self, client: IpAddr) -> MutexGuard<'_, Shard> {
+    pub(crate) fn memory(&self, client: IpAddr) -> MutexGuard<'_, NatShard> {
         self.shards[(self.secret.hash_one(client) >> 32) as usize % SHARDS].lock()
     }
 
@@ -710,7 +710,7 @@ impl Flows {
     }
 
     /// The shard with this number; `None` past the last.
-    pub(crate) fn nth(&self, number: usize) -> Option<MutexGuard<'_, Shard>> {
+    pub(crate) fn nth(&self, number: usize) -> Option<MutexGuard<'_, NatShard>> {
         self.shards.get(number).map(Mutex::lock)
     }
 

@@ -21,14 +21,14 @@ const LATE_MS: u64 = 100;
 const MAX_PENDING_BYTES: usize = 4 << 20;
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-struct Datagram {
+struct DatagramKey {
     src: IpAddr,
     dst: IpAddr,
     protocol: u8,
     id: u32,
 }
 
-impl Datagram {
+impl DatagramKey {
     fn of(headers: &Headers) -> Option<Self> {
         let id = headers.fragment?.id;
         Some(Self { src: headers.src, dst: headers.dst, protocol: headers.protocol, id })
@@ -36,14 +36,14 @@ impl Datagram {
 }
 
 #[derive(Debug)]
-struct Known {
+struct DatagramEntry {
     ends: Ends,
     until_ms: u64,
-    first: First,
+    first: FirstFragment,
 }
 
 #[derive(Debug)]
-enum First {
+enum FirstFragment {
     Translated,
     /// It waits, untranslated.
     Pending(Box<[u8]>),
@@ -51,7 +51,7 @@ enum First {
     Released(u16),
 }
 
-impl First {
+impl FirstFragment {
     fn bytes(&self) -> usize {
         if let Self::Pending(packet) = self { packet.len() } else { 0 }
     }
@@ -59,23 +59,28 @@ impl First {
 
 /// The datagrams whose first fragment was translated and whose others may follow.
 #[derive(Debug, Default)]
-pub(super) struct Fragmented {
-    datagrams: HashMap<Datagram, Known>,
+pub(super) struct FragmentTranslations {
+    datagrams: HashMap<DatagramKey, DatagramEntry>,
     pending_bytes: usize,
     per_source: HashMap<IpAddr, u32>,
     /// When the table was last scanned for free space.
     searched_ms: u64,
 }
 
-impl Fragmented {
+impl FragmentTranslations {
     /// Remembers the translation of a datagram's first fragment, if there is space.
     pub(super) fn remember(&mut self, headers: &Headers, ends: &Ends, now_ms: u64) {
-        self.insert(headers, Known { ends: *ends, until_ms: now_ms + TIME_MS, first: First::Translated }, now_ms);
+        self.insert(
+            headers,
+            DatagramEntry { ends: *ends, until_ms: now_ms + TIME_MS, first: FirstFragment::Translated },
+            now_ms,
+        );
     }
 
     /// Does the same for a first fragment that must wait for the last; false if there is no room.
     pub(super) fn keep(&mut self, headers: &Headers, packet: &[u8], ends: &Ends, now_ms: u64) -> bool {
-        let known = || Known { ends: *ends, until_ms: now_ms + TIME_MS, first: First::Pending(packet.into()) };
+        let known =
+            || DatagramEntry { ends: *ends, until_ms: now_ms + TIME_MS, first: FirstFragment::Pending(packet.into()) };
         self.pending_bytes + packet.len() <= MAX_PENDING_BYTES && self.insert(headers, known(), now_ms)
     }
 
@@ -83,24 +88,24 @@ impl Fragmented {
     pub(super) fn release(&mut self, last: &Headers) -> Option<Box<[u8]>> {
         let fragment = last.fragment.filter(|fragment| !fragment.more)?;
         let len = fragment.offset_bytes.checked_add(last.total_len - last.l4_offset)?;
-        let known = self.datagrams.get_mut(&Datagram::of(last)?)?;
-        let First::Pending(packet) = &mut known.first else { return None };
+        let known = self.datagrams.get_mut(&DatagramKey::of(last)?)?;
+        let FirstFragment::Pending(packet) = &mut known.first else { return None };
         let packet = std::mem::take(packet);
-        known.first = First::Released(len);
+        known.first = FirstFragment::Released(len);
         self.pending_bytes -= packet.len();
         Some(packet)
     }
 
     /// The length of the datagram whose first fragment was just released.
     pub(super) fn take_len(&mut self, first: &Headers) -> Option<u16> {
-        let known = self.datagrams.get_mut(&Datagram::of(first)?)?;
-        let First::Released(len) = known.first else { return None };
-        known.first = First::Translated;
+        let known = self.datagrams.get_mut(&DatagramKey::of(first)?)?;
+        let FirstFragment::Released(len) = known.first else { return None };
+        known.first = FirstFragment::Translated;
         Some(len)
     }
 
-    fn insert(&mut self, headers: &Headers, known: Known, now_ms: u64) -> bool {
-        let Some(datagram) = Datagram::of(headers) else { return false };
+    fn insert(&mut self, headers: &Headers, known: DatagramEntry, now_ms: u64) -> bool {
+        let Some(datagram) = DatagramKey::of(headers) else { return false };
         if let Some(before) = self.datagrams.get_mut(&datagram) {
             self.pending_bytes = self.pending_bytes - before.first.bytes() + known.first.bytes();
             *before = known;
@@ -128,7 +133,7 @@ impl Fragmented {
 
     /// The translation for a later fragment; `None` if the first fragment is unknown.
     pub(super) fn ends_of(&mut self, headers: &Headers, now_ms: u64) -> Option<Ends> {
-        let Known { ends, until_ms: until, .. } = self.datagrams.get_mut(&Datagram::of(headers)?)?;
+        let DatagramEntry { ends, until_ms: until, .. } = self.datagrams.get_mut(&DatagramKey::of(headers)?)?;
         if *until <= now_ms {
             return None;
         }

@@ -10,7 +10,7 @@ const MAX_FLOWS: usize = 4096;
 
 /// How a flow ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Outcome {
+pub enum FlowEnding {
     /// Both ends closed, or the flow timed out.
     Done,
     /// One end aborted.
@@ -19,7 +19,7 @@ pub enum Outcome {
     Unanswered,
 }
 
-impl Outcome {
+impl FlowEnding {
     /// The word used in output.
     #[must_use]
     pub fn name(self) -> &'static str {
@@ -47,7 +47,7 @@ pub struct EndedFlow {
     /// How long it lasted, in milliseconds.
     pub lasted_ms: u64,
     /// How it ended.
-    pub outcome: Outcome,
+    pub outcome: FlowEnding,
 }
 
 /// The ended flows of one port of a service.

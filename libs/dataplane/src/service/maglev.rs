@@ -14,7 +14,7 @@ const SEED: [u8; 16] = *b"overlay maglev 1";
 pub(crate) struct Maglev(Box<[u16]>);
 
 /// The walk of one backend through the table.
-struct Walk {
+struct BackendWalk {
     backend: u16,
     weight: u32,
     credit: u32,
@@ -23,7 +23,7 @@ struct Walk {
     step: u64,
 }
 
-impl Walk {
+impl BackendWalk {
     /// The next entry that this backend prefers.
     fn next(&mut self) -> usize {
         let index = (self.offset + self.step * self.skip) % SIZE as u64;
@@ -41,12 +41,12 @@ impl Maglev {
             backends.enumerate().map(|(at, (name, weight))| (at, name, weight)).filter(|it| it.2 > 0).collect();
         named.sort_by(|a, b| a.1.cmp(b.1));
         let heaviest = named.iter().map(|it| u32::from(it.2)).max()?;
-        let mut walks: Vec<Walk> = named
+        let mut walks: Vec<BackendWalk> = named
             .iter()
             .filter_map(|(at, name, weight)| {
                 let backend = u16::try_from(*at).ok().filter(|at| *at != u16::MAX)?;
                 let (offset, skip) = (hash(name, 0) % SIZE as u64, hash(name, 1) % (SIZE as u64 - 1) + 1);
-                Some(Walk { backend, weight: (*weight).into(), credit: 0, offset, skip, step: 0 })
+                Some(BackendWalk { backend, weight: (*weight).into(), credit: 0, offset, skip, step: 0 })
             })
             .collect();
         let mut table = vec![u16::MAX; SIZE].into_boxed_slice();

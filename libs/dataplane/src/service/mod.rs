@@ -2,8 +2,8 @@
 //! This happens on the client's host, so that the backend sees the client's address and its own host's filter still
 //! applies.
 //!
-//! Translation wraps the [`Engine`](crate::Engine), which sees only the client and the backend. [`Translator::forward`]
-//! runs before a packet from the TUN is decided, and [`Translator::backward`] before a packet is written to the TUN.
+//! Translation wraps the [`Engine`](crate::Engine), which sees only the client and the backend. [`NatTranslator::forward`]
+//! runs before a packet from the TUN is decided, and [`NatTranslator::backward`] before a packet is written to the TUN.
 
 mod balance;
 mod closed_ports;
@@ -30,22 +30,22 @@ mod weights;
 mod tests;
 
 use crate::conntrack::Conntrack;
-use crate::tables::Tables;
-pub use handover::Translation;
-pub use log::{EndedFlow, FlowLog, Outcome};
+use crate::tables::PacketTables;
+pub use handover::FlowTranslation;
+pub use log::{EndedFlow, FlowEnding, FlowLog};
 pub use mesh_table::{MeshFrontend, MeshTable};
 pub use overlay_wire::service::Algorithm;
-pub use recent::{LastingMemory, RECENT_WORDS, RecentFlows};
+pub use recent::{PersistentMemory, RECENT_WORDS, RecentFlows};
 pub use saved::SavedFlow;
 pub use table::{
-    Backend, BackendState, CONNECT_BOUNDS_US, Clients, Frontend, FrontendOptions, FrontendState, MAX_BACKENDS,
-    NodeAddresses, Outlier, ServiceCounts, ServiceTable, Unlisted,
+    Backend, BackendState, CONNECT_BOUNDS_US, Frontend, FrontendClients, FrontendOptions, FrontendState, MAX_BACKENDS,
+    NodeAddresses, OutlierSettings, ServiceCounts, ServiceTable, UnlistedAction,
 };
-pub use tickets::Ticket;
-pub use translator::{Back, Ending, ForwardOutcome, Translator};
+pub use tickets::MeshTicket;
+pub use translator::{BackwardOutcome, FlowResets, ForwardOutcome, NatTranslator};
 pub use unchecked::{SweepResult, UncheckedSweep};
 
-pub use crate::conntrack::Resets;
+pub use crate::conntrack::ConnectionResets;
 
 #[doc(hidden)]
 pub use crate::former_names::service::*;
@@ -54,7 +54,7 @@ pub use crate::former_names::service::*;
 #[derive(Clone, Copy, Debug)]
 pub struct NatContext<'a> {
     /// Owners and this host's addresses.
-    pub tables: &'a Tables,
+    pub tables: &'a PacketTables,
     /// The services.
     pub services: &'a ServiceTable,
     /// The flows that are tracked, also those that have nothing to do with services.

@@ -10,18 +10,18 @@ use overlay_wire::service::Algorithm;
 use parking_lot::MutexGuard;
 
 use super::NatContext;
-use super::balance::Draw;
-use super::flows::{Flow, Flows, Full, NatKey, Shard, is_connection};
+use super::balance::PickInputs;
+use super::flows::{InsertError, NatFlow, NatKey, NatShard, NatTable, is_connection};
 use super::mesh_table::MeshTable;
 use super::outlier::note_failure;
-use super::table::{Backend, Clients, Frontend};
-use super::tickets::Leg;
-use crate::end::End;
+use super::table::{Backend, Frontend, FrontendClients};
+use super::tickets::MeshLeg;
+use crate::end::EndClass;
 use crate::path::label_use;
 use crate::policy::pod_policy::TRANSLATOR_PORTS;
-use crate::policy::{Decision, Tuple};
+use crate::policy::{FilterDecision, FlowTuple};
 use crate::reason::DropReason;
-use crate::tables::Route;
+use crate::tables::OwnerLocation;
 
 /// How many backends are tried for one flow when the first ones already have a flow from the same client port.
 const MAX_CLASHES: usize = 8;
@@ -34,7 +34,7 @@ const PORTS: u16 = TRANSLATOR_PORTS.end - FIRST_PORT;
 
 /// One moment, by both clocks.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Now {
+pub(super) struct FlowTime {
     /// The system's monotonic time.
     pub(super) at: Instant,
     /// Milliseconds since the table was made.
@@ -43,17 +43,17 @@ pub(super) struct Now {
 
 /// Gives a new flow a backend. `Err` when the packet cannot go anywhere.
 pub(super) fn open(
-    flows: &Flows,
+    flows: &NatTable,
     context: NatContext<'_>,
     frontend: &Frontend,
     key: &NatKey,
-    now: Now,
-) -> Result<Flow, DropReason> {
+    now: FlowTime,
+) -> Result<NatFlow, DropReason> {
     choose(flows, context, frontend, key, admit(frontend, now)?, &[], now)
 }
 
 /// Counts a new flow within its service's limits, and returns its number.
-pub(super) fn admit(frontend: &Frontend, now: Now) -> Result<u64, DropReason> {
+pub(super) fn admit(frontend: &Frontend, now: FlowTime) -> Result<u64, DropReason> {
     let state = &frontend.state;
     let limits = &frontend.limits;
     let is_full = |most: u32, now: &std::sync::atomic::AtomicU32| most > 0 && now.load(Ordering::Relaxed) >= most;
@@ -69,7 +69,7 @@ pub(super) fn admit(frontend: &Frontend, now: Now) -> Result<u64, DropReason> {
 
 /// The mesh, if a connection to a service is for the proxy. Clients outside the overlay are balanced by connection.
 pub(super) fn mesh_for<'a>(context: NatContext<'a>, frontend: &Frontend, key: &NatKey) -> Option<&'a MeshTable> {
-    let is_inside = frontend.clients == Clients::Inside && !context.is_outside_client(key.src.ip());
+    let is_inside = frontend.clients == FrontendClients::Inside && !context.is_outside_client(key.src.ip());
     context
         .services
         .mesh()
@@ -78,16 +78,16 @@ pub(super) fn mesh_for<'a>(context: NatContext<'a>, frontend: &Frontend, key: &N
 
 /// Chooses a backend that is not in `tried`, and builds the flow without inserting it.
 fn choose(
-    flows: &Flows,
+    flows: &NatTable,
     context: NatContext<'_>,
     frontend: &Frontend,
     key: &NatKey,
     sequence: u64,
     tried: &[SocketAddr],
-    now: Now,
-) -> Result<Flow, DropReason> {
+    now: FlowTime,
+) -> Result<NatFlow, DropReason> {
     let client = key.src.ip();
-    let pick_inputs = Draw {
+    let pick_inputs = PickInputs {
         is_admission_probe: mesh_for(context, frontend, key).is_some(),
         ..pick_inputs(flows, frontend, key, sequence, now.ms)
     };
@@ -109,7 +109,7 @@ fn choose(
         let until = now.ms.saturating_add(u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX));
         flows.memory(client).remember(client, frontend.vip, backend.address, until, now.ms);
     }
-    let mut flow = Flow::new(key, frontend, backend, mask, now.at);
+    let mut flow = NatFlow::new(key, frontend, backend, mask, now.at);
     flow.tried = tried.to_vec();
     flow.revision = context.services.revision;
     flow.asked = context.tables.revision;
@@ -118,10 +118,10 @@ fn choose(
 
 /// Picks among some backends: the one that the client had before, or else preferably one that has not failed it.
 fn pick<'a>(
-    flows: &Flows,
+    flows: &NatTable,
     frontend: &'a Frontend,
     client: IpAddr,
-    pick_inputs: &Draw,
+    pick_inputs: &PickInputs,
     may_have: impl Fn(&Backend) -> bool,
 ) -> Option<&'a Backend> {
     let now_ms = pick_inputs.now_ms;
@@ -135,11 +135,11 @@ fn pick<'a>(
 
 /// Inserts a flow. If its backend already has a flow with the same ends, another backend is chosen.
 pub(super) fn insert(
-    flows: &Flows,
+    flows: &NatTable,
     context: NatContext<'_>,
     frontend: &Frontend,
-    mut flow: Flow,
-    now: Now,
+    mut flow: NatFlow,
+    now: FlowTime,
 ) -> Result<SocketAddr, DropReason> {
     let key = NatKey { protocol: flow.protocol, src: flow.client, dst: flow.vip };
     for sequence in 0..MAX_CLASHES {
@@ -150,8 +150,8 @@ pub(super) fn insert(
                 state.picked.fetch_add(1, Ordering::Relaxed);
                 return Ok(backend);
             }
-            Err(Full::Table) => return Err(DropReason::ServiceFlowsFull),
-            Err(Full::Taken) => {}
+            Err(InsertError::Table) => return Err(DropReason::ServiceFlowsFull),
+            Err(InsertError::Taken) => {}
         }
         let avoided = [&tried[..], &[backend]].concat();
         flow = choose(flows, context, frontend, &key, sequence as u64, &avoided, now)?;
@@ -163,11 +163,11 @@ pub(super) fn insert(
 /// Records a failed connect against the backend, and moves the flow to another one if it may. If the flow moved,
 /// returns the client's SYN for resending; otherwise the flow is unchanged.
 pub(super) fn retry(
-    flows: &Flows,
-    mut shard: MutexGuard<'_, Shard>,
+    flows: &NatTable,
+    mut shard: MutexGuard<'_, NatShard>,
     context: NatContext<'_>,
     at: u32,
-    now: Now,
+    now: FlowTime,
 ) -> Option<Box<[u8]>> {
     let old = shard.remove(at)?;
     drop(shard);
@@ -181,7 +181,13 @@ pub(super) fn retry(
 
 /// Records that nothing listens for a flow's datagrams at its backend. The next datagram goes to another backend, if
 /// there is one.
-pub(super) fn leave(flows: &Flows, mut shard: MutexGuard<'_, Shard>, context: NatContext<'_>, at: u32, now: Now) {
+pub(super) fn leave(
+    flows: &NatTable,
+    mut shard: MutexGuard<'_, NatShard>,
+    context: NatContext<'_>,
+    at: u32,
+    now: FlowTime,
+) {
     let Some(old) = shard.remove(at) else { return };
     drop(shard);
     let _ = move_on(flows, context, &old, now);
@@ -189,7 +195,7 @@ pub(super) fn leave(flows: &Flows, mut shard: MutexGuard<'_, Shard>, context: Na
 
 /// Records that a backend failed, and gives its flow, already removed from the table, to another backend if that is
 /// allowed.
-fn move_on(flows: &Flows, context: NatContext<'_>, old: &Flow, now: Now) -> Option<()> {
+fn move_on(flows: &NatTable, context: NatContext<'_>, old: &NatFlow, now: FlowTime) -> Option<()> {
     let frontend = context.services.find_for(old.client.ip(), old.vip, old.protocol)?;
     note_failure(frontend, old.backend, old.client.ip(), now.ms);
     // A retry needs the saved SYN.
@@ -208,7 +214,7 @@ fn move_on(flows: &Flows, context: NatContext<'_>, old: &Flow, now: Now) -> Opti
 }
 
 /// The inputs to the choice of a backend. Those that must agree across hosts are not keyed with this host's secret.
-fn pick_inputs(flows: &Flows, frontend: &Frontend, key: &NatKey, sequence: u64, now_ms: u64) -> Draw {
+fn pick_inputs(flows: &NatTable, frontend: &Frontend, key: &NatKey, sequence: u64, now_ms: u64) -> PickInputs {
     let words = |address: IpAddr| match address {
         IpAddr::V4(v4) => [0, u64::from(u32::from(v4))],
         IpAddr::V6(v6) => [(u128::from(v6) >> 64) as u64, u128::from(v6) as u64],
@@ -223,7 +229,7 @@ fn pick_inputs(flows: &Flows, frontend: &Frontend, key: &NatKey, sequence: u64, 
         super::maglev::hash_words(&[high, low, vip_high, vip_low, ports])
     };
     let random = flows.secret_hash(&[high, low, u64::from(key.src.port()), sequence, now_ms]);
-    Draw { flow_hash, client_hash, random, now_ms, is_admission_probe: false }
+    PickInputs { flow_hash, client_hash, random, now_ms, is_admission_probe: false }
 }
 
 /// The source that the backend should see. Its reply must come back through the packet path, which would not happen for
@@ -231,12 +237,12 @@ fn pick_inputs(flows: &Flows, frontend: &Frontend, key: &NatKey, sequence: u64, 
 /// reply must also be distinguishable from replies to the client's other connections, which may use the same port
 /// because the kernel chose it for another destination. `stand_in` replaces the client's address in any case.
 fn mask(
-    flows: &Flows,
+    flows: &NatTable,
     context: NatContext<'_>,
     backend: &Backend,
     key: &NatKey,
     snat_address: Option<IpAddr>,
-    now: Now,
+    now: FlowTime,
 ) -> Result<Option<SocketAddr>, DropReason> {
     let client = snat_address.unwrap_or(key.src.ip());
     let shown = if context.hides(key.protocol, SocketAddr::new(client, key.src.port()), backend) {
@@ -271,12 +277,15 @@ impl NatContext<'_> {
         let is_masked = match frontend.clients {
             // The gateway address has rights that a spoke lacks.
             _ if self.tables.spoke(src).is_some() => false,
-            Clients::OutsideMasked => true,
-            Clients::InsideAtExternalAddress => {
-                let tuple = Tuple { src, dst, protocol, src_port: client.port(), dst_port: backend.port() };
+            FrontendClients::OutsideMasked => true,
+            FrontendClients::InsideAtExternalAddress => {
+                let tuple = FlowTuple { src, dst, protocol, src_port: client.port(), dst_port: backend.port() };
                 self.tables.policy.only_separates(&tuple)
             }
-            Clients::Inside | Clients::InsideAtProxy | Clients::Gateway | Clients::Outside => false,
+            FrontendClients::Inside
+            | FrontendClients::InsideAtProxy
+            | FrontendClients::Gateway
+            | FrontendClients::Outside => false,
         };
         is_masked.then(|| self.services.gateway_address(src))?
     }
@@ -288,12 +297,12 @@ impl NatContext<'_> {
     #[must_use]
     pub fn sibling_towards(&self, protocol: u8, client: SocketAddr, server: SocketAddr) -> Option<IpAddr> {
         let addresses = self.services.linked_with(client.ip())?;
-        let sent = Tuple::between(protocol, client, server);
+        let sent = FlowTuple::between(protocol, client, server);
         if !self.tables.policy.are_apart(&sent) || !self.tables.in_pool(sent.dst) {
             return None;
         }
         let is_near = |src: &IpAddr| {
-            src.is_ipv4() == client.is_ipv4() && !self.tables.policy.are_apart(&Tuple { src: *src, ..sent })
+            src.is_ipv4() == client.is_ipv4() && !self.tables.policy.are_apart(&FlowTuple { src: *src, ..sent })
         };
         addresses.iter().copied().find(is_near).filter(|_| !self.tables.decide_new(&sent).allows())
     }
@@ -302,20 +311,21 @@ impl NatContext<'_> {
     /// Kubernetes balances without regard to policies.
     #[must_use]
     pub fn may_reach(&self, frontend: &Frontend, client: SocketAddr, backend: SocketAddr) -> bool {
-        if frontend.clients != Clients::Inside || frontend.backends().len() < 2 || self.tables.is_node {
+        if frontend.clients != FrontendClients::Inside || frontend.backends().len() < 2 || self.tables.is_node {
             return true;
         }
         let src = self.sibling_towards(frontend.protocol, client, backend).unwrap_or(client.ip());
-        let decision = self.tables.decide_new(&Tuple { src, ..Tuple::between(frontend.protocol, client, backend) });
+        let decision =
+            self.tables.decide_new(&FlowTuple { src, ..FlowTuple::between(frontend.protocol, client, backend) });
         // The host, and a client that calls itself, are judged under the service address.
         decision.allows() || decision.missing().is_some() || self.hides_from(frontend.protocol, client, backend, None)
     }
 
     /// The policy's refusal of a connection to a proxy, by the address that is called. `None` for any other destination.
     #[must_use]
-    pub fn refusal_at_proxy(&self, protocol: u8, client: SocketAddr, called: SocketAddr) -> Option<Decision> {
-        self.services.find(called, protocol).filter(|frontend| frontend.clients == Clients::InsideAtProxy)?;
-        let tuple = Tuple::between(protocol, client, called);
+    pub fn refusal_at_proxy(&self, protocol: u8, client: SocketAddr, called: SocketAddr) -> Option<FilterDecision> {
+        self.services.find(called, protocol).filter(|frontend| frontend.clients == FrontendClients::InsideAtProxy)?;
+        let tuple = FlowTuple::between(protocol, client, called);
         Some(self.tables.decide_new(&tuple)).filter(|decision| !decision.allows())
     }
 
@@ -345,7 +355,7 @@ impl NatContext<'_> {
         if is_host(address) && self.tables.spoke(from).is_some() {
             return false;
         }
-        (is_served_here || owner == Some(Route::Local))
+        (is_served_here || owner == Some(OwnerLocation::Local))
             && (bridged.is_some_and(|block| block.contains(from))
                 || from == address
                 || is_host(from)
@@ -355,19 +365,19 @@ impl NatContext<'_> {
 }
 
 /// The filter's verdict on a client, by its real address, that connects to a backend on this host itself.
-fn ask(context: NatContext<'_>, protocol: u8, client: SocketAddr, backend: SocketAddr) -> Decision {
-    let tuple = Tuple::between(protocol, client, backend);
+fn ask(context: NatContext<'_>, protocol: u8, client: SocketAddr, backend: SocketAddr) -> FilterDecision {
+    let tuple = FlowTuple::between(protocol, client, backend);
     if context.tables.is_foreign_spoke(tuple.src) {
         let labels = label_use(context.tables, [context.tables.next_hop(tuple.src), None]);
-        return context.tables.policy.decide_with(&tuple, End::Foreign, End::Host, labels);
+        return context.tables.policy.decide_with(&tuple, EndClass::Foreign, EndClass::Host, labels);
     }
-    context.tables.policy.decide(&tuple, End::Member, End::Host)
+    context.tables.policy.decide(&tuple, EndClass::Member, EndClass::Host)
 }
 
 /// Rechecks a flow that was admitted under other tables, and returns the reason if it must end. Only this code knows
 /// the real client when a backend on this host sees the host's address instead.
 #[cold]
-pub(super) fn recheck(context: NatContext<'_>, flow: &mut Flow) -> Option<DropReason> {
+pub(super) fn recheck(context: NatContext<'_>, flow: &mut NatFlow) -> Option<DropReason> {
     let is_host = |address: IpAddr| context.tables.local.host.contains(&address);
     let (client, backend) = (SocketAddr::new(flow.owner(), flow.client.port()), flow.backend);
     let is_hidden = flow.mask.is_some_and(|mask| mask.ip() != client.ip());
@@ -394,7 +404,7 @@ pub(super) fn recheck(context: NatContext<'_>, flow: &mut Flow) -> Option<DropRe
 /// Asks the filter about a client for which the proxy connects to an instance of this host. No packet shows it that pair.
 pub(super) fn check_admitted(context: NatContext<'_>, client: IpAddr, instance: SocketAddr) -> Result<(), DropReason> {
     let tuple =
-        Tuple { src: client, dst: instance.ip(), protocol: protocol::TCP, src_port: 0, dst_port: instance.port() };
+        FlowTuple { src: client, dst: instance.ip(), protocol: protocol::TCP, src_port: 0, dst_port: instance.port() };
     match context.tables.decide_again(&tuple) {
         decision if decision.missing().is_some() => Err(DropReason::IdentityUnknown),
         decision if decision.allows() => Ok(()),
@@ -403,8 +413,8 @@ pub(super) fn check_admitted(context: NatContext<'_>, client: IpAddr, instance: 
 }
 
 /// The same for an inward flow from the proxy that was admitted under other tables.
-pub(super) fn recheck_inward(context: NatContext<'_>, flow: &mut Flow) -> Result<(), DropReason> {
-    if let Leg::FromProxy(client) = flow.leg
+pub(super) fn recheck_inward(context: NatContext<'_>, flow: &mut NatFlow) -> Result<(), DropReason> {
+    if let MeshLeg::FromProxy(client) = flow.leg
         && flow.asked != context.tables.revision
     {
         check_admitted(context, client, flow.backend)?;
@@ -419,12 +429,12 @@ pub(super) fn recheck_inward(context: NatContext<'_>, flow: &mut Flow) -> Result
 ///
 /// After a restart the filter may track a connection that is not known here. It would drop the SYN of a new one with the same ends.
 pub(super) fn free_port(
-    flows: &Flows,
+    flows: &NatTable,
     context: NatContext<'_>,
     key: &NatKey,
     backend: SocketAddr,
     shown: IpAddr,
-    now: Now,
+    now: FlowTime,
 ) -> Result<SocketAddr, DropReason> {
     // Choose the port so that both keys of the flow are in one shard.
     let shard = flows.shard_of(key.src);
@@ -443,8 +453,8 @@ pub(super) fn free_port(
     Ok(mask)
 }
 
-/// See [`Translator::foresee`](super::Translator::foresee).
-pub(super) fn predict(flows: &Flows, frontend: &Frontend, client: IpAddr, now_ms: u64) -> Option<String> {
+/// See [`NatTranslator::foresee`](super::NatTranslator::foresee).
+pub(super) fn predict(flows: &NatTable, frontend: &Frontend, client: IpAddr, now_ms: u64) -> Option<String> {
     let takes = |backend: &&Backend| backend.share() > 0 && !backend.state.is_ejected_for(client, now_ms);
     if frontend.affinity.is_some()
         && let Some(kept) = flows.memory(client).affinity(client, frontend.vip, now_ms)

@@ -6,8 +6,8 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::Ordering::Relaxed;
 
-use super::connect_results::Client;
-use super::table::{Backend, BackendState, Frontend, Outlier};
+use super::connect_results::FailedClient;
+use super::table::{Backend, BackendState, Frontend, OutlierSettings};
 
 /// The most clients whose failures are remembered per backend. The one that failed longest ago makes room.
 const MAX_CLIENTS: usize = 256;
@@ -74,12 +74,12 @@ pub(super) fn note_failure(frontend: &Frontend, address: SocketAddr, client: IpA
     }
 
     let known = failed.clients.iter().position(|it| it.address == client);
-    let new = Client { address: client, failures: 0, ejections: 0, until: 0 };
+    let new = FailedClient { address: client, failures: 0, ejections: 0, until: 0 };
     let mut own = known.map_or(new, |at| failed.clients.remove(at));
     own.failures = own.failures.saturating_add(1);
     if is_due(own.failures) && may_avoid && own.until <= now_ms {
         let ejections = own.ejections.saturating_add(1);
-        own = Client { failures: 0, ejections, until: pause_end(outlier, ejections, now_ms), ..own };
+        own = FailedClient { failures: 0, ejections, until: pause_end(outlier, ejections, now_ms), ..own };
         state.witnesses.shown_until.fetch_max(own.until, Relaxed);
     }
     if failed.clients.len() >= MAX_CLIENTS {
@@ -95,7 +95,7 @@ fn may_eject(frontend: &Frontend, is_out: impl Fn(&Backend) -> bool) -> bool {
     out + 1 < all && (out + 1) * 100 <= all * frontend.outlier.max_percent
 }
 
-fn pause_end(outlier: &Outlier, times: u32, now_ms: u64) -> u64 {
+fn pause_end(outlier: &OutlierSettings, times: u32, now_ms: u64) -> u64 {
     let pause = outlier.base.saturating_mul(times).min(outlier.max);
     now_ms + u64::try_from(pause.as_millis()).unwrap_or(u64::MAX / 2)
 }

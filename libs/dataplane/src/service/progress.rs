@@ -4,20 +4,20 @@ use std::sync::atomic::Ordering;
 
 use overlay_wire::packet::{Headers, Sctp};
 
-use super::flows::{Flow, Phase, is_connection};
-use super::opening::Now;
+use super::flows::{NatFlow, NatPhase, is_connection};
+use super::opening::FlowTime;
 use crate::conntrack::sctp::{ends_association, is_associated};
 
 /// One end of a flow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Side {
+pub(super) enum FlowSide {
     Client = 0,
     Backend = 1,
 }
 
 /// Counts a packet's bytes and checks them against the rate limit.
 #[inline]
-pub(super) fn passes(flow: &mut Flow, headers: &Headers, from: Side, now_ms: u64) -> bool {
+pub(super) fn passes(flow: &mut NatFlow, headers: &Headers, from: FlowSide, now_ms: u64) -> bool {
     let bytes = u64::from(headers.total_len);
     if !flow.frontend.volume.take(bytes, flow.volume, now_ms) {
         flow.frontend.counts.limited.fetch_add(1, Ordering::Relaxed);
@@ -30,39 +30,39 @@ pub(super) fn passes(flow: &mut Flow, headers: &Headers, from: Side, now_ms: u64
 
 /// Updates the flow from a client's packet.
 #[inline]
-pub(super) fn note_client(flow: &mut Flow, headers: &Headers) {
+pub(super) fn note_client(flow: &mut NatFlow, headers: &Headers) {
     if let Some(sctp) = headers.sctp() {
-        return note_chunk(flow, sctp, Side::Client);
+        return note_chunk(flow, sctp, FlowSide::Client);
     }
     let Some(tcp) = headers.tcp() else { return };
     if tcp.flags.ack() {
-        flow.expects[Side::Client as usize] = tcp.ack;
+        flow.expects[FlowSide::Client as usize] = tcp.ack;
         // Only a client that received the backend's SYN knows its sequence number. Data may have followed it.
         flow.unacknowledged.take_if(|syn| (1..=u32::from(u16::MAX)).contains(&tcp.ack.wrapping_sub(*syn)));
     }
     if tcp.flags.rst() {
-        flow.enter(Phase::Closing);
+        flow.enter(NatPhase::Closing);
     } else if tcp.flags.fin() {
         flow.fins |= 1;
         if flow.fins == 3 {
-            flow.enter(Phase::Closing);
+            flow.enter(NatPhase::Closing);
         }
     }
 }
 
 /// Updates the flow from a backend's packet. Returns whether the packet opened it.
 #[inline]
-pub(super) fn note_backend(flow: &mut Flow, headers: &Headers, now: Now) -> bool {
+pub(super) fn note_backend(flow: &mut NatFlow, headers: &Headers, now: FlowTime) -> bool {
     if let Some(sctp) = headers.sctp() {
         return note_backend_chunk(flow, sctp, now);
     }
-    let was_opening = flow.phase == Phase::Opening;
+    let was_opening = flow.phase == NatPhase::Opening;
     let tcp = headers.tcp();
     if let Some(tcp) = tcp.filter(|tcp| tcp.flags.ack()) {
-        flow.expects[Side::Backend as usize] = tcp.ack;
+        flow.expects[FlowSide::Backend as usize] = tcp.ack;
     }
     if tcp.is_some_and(|tcp| tcp.flags.rst()) {
-        flow.enter(Phase::Closing);
+        flow.enter(NatPhase::Closing);
         return false;
     }
     if flow.is_outside
@@ -77,15 +77,15 @@ pub(super) fn note_backend(flow: &mut Flow, headers: &Headers, now: Now) -> bool
     if tcp.is_some_and(|tcp| tcp.flags.fin()) {
         flow.fins |= 2;
         if flow.fins == 3 {
-            flow.enter(Phase::Closing);
+            flow.enter(NatPhase::Closing);
         }
     }
     was_opening
 }
 
 /// Leaves the opening phase at the backend's first answer.
-fn note_answer(flow: &mut Flow, now: Now) {
-    flow.enter(Phase::Open);
+fn note_answer(flow: &mut NatFlow, now: FlowTime) {
+    flow.enter(NatPhase::Open);
     flow.syn = None;
     flow.tried = Vec::new();
     flow.state.note_answer(flow.client.ip());
@@ -97,17 +97,17 @@ fn note_answer(flow: &mut Flow, now: Now) {
 }
 
 /// Notes an SCTP packet's tag, and the end of the association.
-fn note_chunk(flow: &mut Flow, sctp: &Sctp, from: Side) {
+fn note_chunk(flow: &mut NatFlow, sctp: &Sctp, from: FlowSide) {
     if ends_association(&mut flow.expects, sctp, from as usize) {
         flow.fins = if sctp.chunk == Sctp::ABORT { 0 } else { 3 };
-        flow.enter(Phase::Closing);
+        flow.enter(NatPhase::Closing);
     }
 }
 
 /// A backend keeps no state for an INIT, so the association is open only once it has accepted the cookie.
-fn note_backend_chunk(flow: &mut Flow, sctp: &Sctp, now: Now) -> bool {
-    note_chunk(flow, sctp, Side::Backend);
-    if flow.phase == Phase::Opening {
+fn note_backend_chunk(flow: &mut NatFlow, sctp: &Sctp, now: FlowTime) -> bool {
+    note_chunk(flow, sctp, FlowSide::Backend);
+    if flow.phase == NatPhase::Opening {
         note_answer(flow, now);
         flow.unacknowledged = Some(0);
     }

@@ -27,7 +27,7 @@ const BUSY: u64 = 1;
 const SCTP: u64 = 1 << 63;
 
 /// Memory that survives a restart of the daemon.
-pub trait LastingMemory: std::fmt::Debug + Send + Sync {
+pub trait PersistentMemory: std::fmt::Debug + Send + Sync {
     /// Its words, which are zero at first.
     fn words(&self) -> &[AtomicU64];
 }
@@ -35,14 +35,14 @@ pub trait LastingMemory: std::fmt::Debug + Send + Sync {
 /// The table in that memory.
 #[derive(Debug)]
 pub struct RecentFlows {
-    memory: Arc<dyn LastingMemory>,
+    memory: Arc<dyn PersistentMemory>,
     next_number: AtomicU64,
 }
 
 /// The slot of one connection. Dropping it leaves the connection in the table.
 #[derive(Debug)]
-pub(crate) struct Entry {
-    memory: Arc<dyn LastingMemory>,
+pub(crate) struct RecentEntry {
+    memory: Arc<dyn PersistentMemory>,
     slot: usize,
     number: u64,
 }
@@ -50,7 +50,7 @@ pub(crate) struct Entry {
 impl RecentFlows {
     /// Makes an empty table in the memory, and returns the connections that the last run left there.
     #[must_use]
-    pub fn take_over(memory: Arc<dyn LastingMemory>) -> (Self, Vec<SavedFlow>) {
+    pub fn take_over(memory: Arc<dyn PersistentMemory>) -> (Self, Vec<SavedFlow>) {
         let used = memory.words().chunks_exact(SLOT_WORDS).filter(|slot| slot[0].load(Ordering::Acquire) != FREE);
         let left = used.map(|slot| (slot[0].swap(FREE, Ordering::AcqRel), slot));
         let left = left.filter(|(state, _)| *state != BUSY).map(|(number, slot)| parse(number, slot)).collect();
@@ -59,17 +59,17 @@ impl RecentFlows {
 
     /// Shares the memory with a predecessor that still uses it.
     #[must_use]
-    pub fn share(memory: Arc<dyn LastingMemory>) -> Self {
+    pub fn share(memory: Arc<dyn PersistentMemory>) -> Self {
         let numbers = memory.words().iter().step_by(SLOT_WORDS).map(|state| state.load(Ordering::Relaxed) & !SCTP);
         // The predecessor goes on numbering for a few seconds.
         let next_number = AtomicU64::new(numbers.max().unwrap_or(0) + (1 << 32));
         Self { memory, next_number }
     }
 
-    /// The entry at a [position](Entry::position).
-    pub(crate) fn entry_at(&self, (slot, number): (u32, u64)) -> Option<Entry> {
+    /// The entry at a [position](RecentEntry::position).
+    pub(crate) fn entry_at(&self, (slot, number): (u32, u64)) -> Option<RecentEntry> {
         let slot = slot as usize * SLOT_WORDS;
-        (number > BUSY && slot < self.memory.words().len()).then(|| Entry {
+        (number > BUSY && slot < self.memory.words().len()).then(|| RecentEntry {
             memory: Arc::clone(&self.memory),
             slot,
             number,
@@ -77,7 +77,7 @@ impl RecentFlows {
     }
 
     /// Inserts a connection, unless another worker is writing the slot that it would get.
-    pub(crate) fn insert(&self, flow: &SavedFlow) -> Option<Entry> {
+    pub(crate) fn insert(&self, flow: &SavedFlow) -> Option<RecentEntry> {
         let words = self.memory.words();
         let number = self.next_number.fetch_add(1, Ordering::Relaxed);
         let count = words.len() / SLOT_WORDS;
@@ -90,11 +90,11 @@ impl RecentFlows {
         words[slot].compare_exchange(state, BUSY, Ordering::AcqRel, Ordering::Relaxed).ok()?;
         words[slot + 1..].iter().zip(emit(flow)).for_each(|(word, value)| word.store(value, Ordering::Relaxed));
         words[slot].store(number, Ordering::Release);
-        Some(Entry { memory: Arc::clone(&self.memory), slot, number })
+        Some(RecentEntry { memory: Arc::clone(&self.memory), slot, number })
     }
 }
 
-impl Entry {
+impl RecentEntry {
     /// Its slot and its number.
     pub(crate) fn position(&self) -> (u32, u64) {
         ((self.slot / SLOT_WORDS) as u32, self.number)
@@ -134,7 +134,7 @@ fn parse(number: u64, slot: &[AtomicU64]) -> SavedFlow {
 }
 
 #[cfg(test)]
-impl LastingMemory for Vec<AtomicU64> {
+impl PersistentMemory for Vec<AtomicU64> {
     fn words(&self) -> &[AtomicU64] {
         self
     }
@@ -142,7 +142,7 @@ impl LastingMemory for Vec<AtomicU64> {
 
 /// Memory for this many connections.
 #[cfg(test)]
-pub(super) fn memory(slots: usize) -> Arc<dyn LastingMemory> {
+pub(super) fn memory(slots: usize) -> Arc<dyn PersistentMemory> {
     Arc::new((0..slots * SLOT_WORDS).map(|_| AtomicU64::new(0)).collect::<Vec<_>>())
 }
 

@@ -10,7 +10,7 @@ use overlay_wire::Prefix;
 use overlay_wire::bucket::{Millis, Rate, TokenBucket};
 use overlay_wire::service::{Algorithm, ServiceLimits};
 
-use super::connect_results::Witnesses;
+use super::connect_results::ConnectResults;
 use super::log::FlowLog;
 use super::maglev::Maglev;
 use super::mesh_table::MeshTable;
@@ -45,7 +45,7 @@ pub struct BackendState {
     /// When it first appeared, in milliseconds of the flow table's clock.
     pub since_ms: AtomicU64,
     /// Its connect results, per client.
-    pub witnesses: Witnesses,
+    pub witnesses: ConnectResults,
 }
 
 impl BackendState {
@@ -85,7 +85,7 @@ pub struct Backend {
 
 /// The settings of outlier detection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Outlier {
+pub struct OutlierSettings {
     /// Consecutive failures before ejection; 0: never.
     pub consecutive: u32,
     /// The length of the first ejection. The nth lasts n times as long.
@@ -96,7 +96,7 @@ pub struct Outlier {
     pub max_percent: u32,
 }
 
-impl Default for Outlier {
+impl Default for OutlierSettings {
     fn default() -> Self {
         let (base, max) = (Duration::from_secs(10), Duration::from_secs(300));
         Self { consecutive: 3, base, max, max_percent: 50 }
@@ -138,9 +138,9 @@ pub struct FrontendState {
     /// Flows that have ended.
     pub log: FlowLog,
     /// The rate limiter for new connections.
-    pub(crate) opens: Bucket,
+    pub(crate) opens: LazyBucket,
     /// The rate limiter for bytes.
-    pub(crate) volume: Bucket,
+    pub(crate) volume: LazyBucket,
 }
 
 /// The bucket bounds of the connect-time histogram, in microseconds.
@@ -164,9 +164,9 @@ impl FrontendState {
 
 /// A token bucket that workers share, with a burst of one second's worth. It is made at its first use, when the rate is known.
 #[derive(Debug, Default)]
-pub(crate) struct Bucket(parking_lot::Mutex<Option<TokenBucket<Millis>>>);
+pub(crate) struct LazyBucket(parking_lot::Mutex<Option<TokenBucket<Millis>>>);
 
-impl Bucket {
+impl LazyBucket {
     /// Takes tokens if there are enough. `rate` is per second; 0: always.
     pub(crate) fn take(&self, tokens: u64, rate: u64, now_ms: u64) -> bool {
         if rate == 0 {
@@ -193,7 +193,7 @@ pub struct Frontend {
     /// How often a connect that failed is tried at another backend.
     pub retries: u8,
     /// The settings of outlier detection.
-    pub outlier: Outlier,
+    pub outlier: OutlierSettings,
     /// Its limits.
     pub limits: ServiceLimits,
     /// How long a new backend takes to get its whole share.
@@ -201,9 +201,9 @@ pub struct Frontend {
     /// Its counters and state.
     pub state: Arc<FrontendState>,
     /// The treatment of connections to a backend that is no longer listed.
-    pub unlisted: Unlisted,
+    pub unlisted: UnlistedAction,
     /// The kind of client that it serves.
-    pub clients: Clients,
+    pub clients: FrontendClients,
     /// Whether a backend is expected back shortly. Without any, clients then wait instead of being refused.
     pub awaits_backend: bool,
     /// The only clients that may open flows; `None` if all may.
@@ -220,7 +220,7 @@ pub struct Frontend {
 
 /// The treatment of TCP connections to a backend that its frontend no longer lists.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Unlisted {
+pub enum UnlistedAction {
     /// Both ends are reset.
     Reset,
     /// They go on for as long as the frontend exists.
@@ -230,7 +230,7 @@ pub enum Unlisted {
 /// The kind of client that a frontend serves. On a Kubernetes node one port of a virtual address may have a frontend for each kind of
 /// client.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub enum Clients {
+pub enum FrontendClients {
     /// This host, its containers and the networks behind it.
     Inside,
     /// The same clients, at an external address where only the service's ports are translated.
@@ -245,7 +245,7 @@ pub enum Clients {
     InsideAtProxy,
 }
 
-impl Clients {
+impl FrontendClients {
     /// Whether they are machines outside the overlay.
     #[must_use]
     pub fn are_outside(self) -> bool {
@@ -272,7 +272,7 @@ pub struct FrontendOptions {
     /// How often a connect that failed is tried at another backend.
     pub retries: u8,
     /// The settings of outlier detection.
-    pub outlier: Outlier,
+    pub outlier: OutlierSettings,
     /// Its limits.
     pub limits: ServiceLimits,
     /// How long a new backend takes to get its whole share.
@@ -280,16 +280,16 @@ pub struct FrontendOptions {
     /// The most backends that are kept. Only [`Algorithm::Random`] and the two that compare backends suit more than [`MAX_BACKENDS`].
     pub max_backends: usize,
     /// The treatment of connections to a backend that is no longer listed.
-    pub unlisted: Unlisted,
+    pub unlisted: UnlistedAction,
     /// The kind of client that it serves.
-    pub clients: Clients,
+    pub clients: FrontendClients,
     /// Whether a backend is expected back shortly. Without any, clients then wait instead of being refused.
     pub awaits_backend: bool,
 }
 
 impl Default for FrontendOptions {
     fn default() -> Self {
-        let outlier = Outlier::default();
+        let outlier = OutlierSettings::default();
         let (limits, slow_start) = (ServiceLimits::default(), Duration::ZERO);
         Self {
             algorithm: Algorithm::Maglev,
@@ -299,8 +299,8 @@ impl Default for FrontendOptions {
             limits,
             slow_start,
             max_backends: MAX_BACKENDS,
-            unlisted: Unlisted::Reset,
-            clients: Clients::Inside,
+            unlisted: UnlistedAction::Reset,
+            clients: FrontendClients::Inside,
             awaits_backend: false,
         }
     }
@@ -365,7 +365,7 @@ impl Frontend {
     pub fn variant(
         &self,
         vip: SocketAddr,
-        clients: Clients,
+        clients: FrontendClients,
         keeps: impl Fn(&Backend) -> bool,
         state: Arc<FrontendState>,
     ) -> Self {
@@ -453,7 +453,7 @@ pub struct ServiceTable {
     ranges: Vec<Prefix>,
     masks: Vec<IpAddr>,
     frontends: HashMap<(SocketAddr, u8), Arc<Frontend>>,
-    /// The frontends for [`Clients::Gateway`].
+    /// The frontends for [`FrontendClients::Gateway`].
     for_gateway: HashMap<(SocketAddr, u8), Arc<Frontend>>,
     /// The frontends for machines outside the overlay.
     for_outside: HashMap<(SocketAddr, u8), Arc<Frontend>>,
@@ -532,12 +532,14 @@ impl ServiceTable {
         table.frontends.reserve(frontends.size_hint().0);
         for frontend in frontends {
             let map = match frontend.clients {
-                Clients::Inside | Clients::InsideAtExternalAddress | Clients::InsideAtProxy => &mut table.frontends,
-                Clients::Gateway => &mut table.for_gateway,
-                Clients::Outside | Clients::OutsideMasked => &mut table.for_outside,
+                FrontendClients::Inside | FrontendClients::InsideAtExternalAddress | FrontendClients::InsideAtProxy => {
+                    &mut table.frontends
+                }
+                FrontendClients::Gateway => &mut table.for_gateway,
+                FrontendClients::Outside | FrontendClients::OutsideMasked => &mut table.for_outside,
             };
             map.insert((frontend.vip, frontend.protocol), Arc::clone(frontend));
-            if matches!(frontend.clients, Clients::InsideAtExternalAddress | Clients::InsideAtProxy) {
+            if matches!(frontend.clients, FrontendClients::InsideAtExternalAddress | FrontendClients::InsideAtProxy) {
                 table.external_addresses.push(frontend.vip.ip());
             }
         }
@@ -666,15 +668,15 @@ mod tests {
 
     #[test]
     fn rate_that_means_no_limit_is_none() {
-        let bucket = Bucket::default();
+        let bucket = LazyBucket::default();
         assert!((0..3).all(|_| bucket.take(65_535, u64::MAX, 0)));
-        let bucket = Bucket::default();
+        let bucket = LazyBucket::default();
         assert!(bucket.take(2, 2, 0) && !bucket.take(1, 2, 0) && bucket.take(1, 2, 500));
     }
 
     #[test]
     fn time_that_goes_back_between_workers_fills_nothing_twice() {
-        let bucket = Bucket::default();
+        let bucket = LazyBucket::default();
         assert!(bucket.take(2, 2, 1000) && !bucket.take(1, 2, 400) && !bucket.take(1, 2, 1000));
     }
 }

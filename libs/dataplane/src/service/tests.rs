@@ -34,7 +34,7 @@ const MASK: &str = "10.42.1.2";
 struct Host {
     world: World,
     services: ServiceTable,
-    translator: Translator,
+    translator: NatTranslator,
     states: Vec<Arc<BackendState>>,
     /// The block of a bridge that the backends are on.
     bridged: Option<Prefix>,
@@ -47,7 +47,7 @@ fn at(text: &str) -> SocketAddr {
 impl Host {
     fn new(backends: &[&str], options: &FrontendOptions) -> Self {
         let world = World::new("allow any from any to any");
-        let translator = Translator::new(16_000, [3; 16], world.now - Duration::from_secs(1000));
+        let translator = NatTranslator::new(16_000, [3; 16], world.now - Duration::from_secs(1000));
         let states = backends.iter().map(|_| Arc::new(BackendState::default())).collect();
         let mut host = Self { world, services: ServiceTable::default(), translator, states, bridged: None };
         host.serve(backends, options, &[], 1);
@@ -113,10 +113,10 @@ impl Host {
         outcome
     }
 
-    fn backward(&mut self, packet: &mut [u8]) -> Back {
+    fn backward(&mut self, packet: &mut [u8]) -> BackwardOutcome {
         let headers = Headers::parse(packet).expect("a valid packet");
         let back = self.translator.backward(self.context(), &headers, packet, Sums::Complete, false, self.world.now);
-        if back == Back::Translated {
+        if back == BackwardOutcome::Translated {
             check(packet);
         }
         back
@@ -132,7 +132,7 @@ impl Host {
     }
 
     /// The backend's answer to it; what the client gets.
-    fn answer(&mut self, backend: SocketAddr, port: u16, flags: u8) -> (Back, Vec<u8>) {
+    fn answer(&mut self, backend: SocketAddr, port: u16, flags: u8) -> (BackwardOutcome, Vec<u8>) {
         let from = backend.ip().to_string();
         let mut packet = segment(&from, backend.port(), CLIENT, port, flags, 5000, 1001, 0);
         assert_eq!(self.world.from(H2, &mut packet), Verdict::Deliver);
@@ -171,7 +171,7 @@ fn connection_goes_to_a_backend_and_comes_back_from_the_virtual_address() {
     assert_ne!(first, second);
     assert!(TWO.contains(&first.to_string().as_str()));
     let (back, packet) = host.answer(first, 1000, SYN | ACK);
-    assert_eq!(back, Back::Translated);
+    assert_eq!(back, BackwardOutcome::Translated);
     assert_eq!(ends(&packet), (at("10.96.0.1:80"), at("10.42.1.5:1000")));
     // Later segments follow; data both ways.
     let mut data = segment(CLIENT, 1000, VIP, 80, ACK, 1001, 5001, 400);
@@ -180,7 +180,7 @@ fn connection_goes_to_a_backend_and_comes_back_from_the_virtual_address() {
     assert_eq!(host.world.out(&mut data), Verdict::Forward(H2));
     // The same backend, spoken to directly, is not disturbed.
     let mut direct = segment("10.42.2.5", 8080, CLIENT, 2000, SYN | ACK, 1, 1, 0);
-    assert_eq!(host.backward(&mut direct), Back::Direct);
+    assert_eq!(host.backward(&mut direct), BackwardOutcome::Direct);
     let active: u32 = host.states.iter().map(|state| state.active.load(Ordering::Relaxed)).sum();
     assert_eq!((active, host.translator.len()), (2, 2));
 }
@@ -193,7 +193,7 @@ fn flows_end_when_both_sides_are_done_and_their_port_can_be_used_again() {
     assert_eq!(host.forward(&mut segment(CLIENT, 1000, VIP, 80, FIN | ACK, 1001, 5001, 0)), ForwardOutcome::Translated);
     let from = first.ip().to_string();
     let mut fin = segment(&from, 8080, CLIENT, 1000, FIN | ACK, 5001, 1002, 0);
-    assert_eq!(host.backward(&mut fin), Back::Translated);
+    assert_eq!(host.backward(&mut fin), BackwardOutcome::Translated);
     assert_eq!(host.forward(&mut segment(CLIENT, 1000, VIP, 80, ACK, 1002, 5002, 0)), ForwardOutcome::Translated);
     // The next connection from the same port is a new flow.
     let mut again = segment(CLIENT, 1000, VIP, 80, SYN, 90_000, 0, 0);
@@ -221,7 +221,7 @@ fn connection_lasts_as_long_without_a_packet_as_a_straight_one() {
     host.translator.expire(host.world.now);
     // The server has something to say after all.
     let mut data = segment(&backends[0].ip().to_string(), 8080, CLIENT, 1000, ACK, 5001, 1001, 9);
-    assert_eq!(host.backward(&mut data), Back::Translated);
+    assert_eq!(host.backward(&mut data), BackwardOutcome::Translated);
     host.advance(Duration::from_secs(2 * 3600));
     host.translator.expire(host.world.now);
     assert_eq!(host.translator.len(), 1, "the other one was silent for more than a day");
@@ -237,30 +237,30 @@ fn refused_connect_moves_to_another_backend_and_the_client_sees_nothing() {
     let mut host = Host::new(&TWO, &with(Algorithm::RoundRobin));
     let first = host.connect(1000);
     let (back, _) = host.answer(first, 1000, RST | ACK);
-    let Back::Retry(mut syn) = back else { panic!("{back:?}") };
+    let BackwardOutcome::Retry(mut syn) = back else { panic!("{back:?}") };
     assert_eq!(ends(&syn), (at("10.42.1.5:1000"), at("10.96.0.1:80")));
     assert_eq!(host.forward(&mut syn), ForwardOutcome::Translated);
     let second = ends(&syn).1;
     assert_ne!(second, first);
     assert!(matches!(host.world.out(&mut syn), Verdict::Forward(_)));
     let (back, packet) = host.answer(second, 1000, SYN | ACK);
-    assert_eq!(back, Back::Translated);
+    assert_eq!(back, BackwardOutcome::Translated);
     assert_eq!(ends(&packet).0, at("10.96.0.1:80"));
     // A reset after the handshake is the client's to see.
     let mut reset = segment(&second.ip().to_string(), 8080, CLIENT, 1000, RST, 5001, 0, 0);
-    assert_eq!(host.backward(&mut reset), Back::Translated);
+    assert_eq!(host.backward(&mut reset), BackwardOutcome::Translated);
 }
 
 #[test]
 fn refusal_of_every_backend_reaches_the_client() {
     let mut host = Host::new(&TWO, &with(Algorithm::RoundRobin));
     let first = host.connect(1000);
-    let Back::Retry(mut syn) = host.answer(first, 1000, RST | ACK).0 else { panic!("no other backend") };
+    let BackwardOutcome::Retry(mut syn) = host.answer(first, 1000, RST | ACK).0 else { panic!("no other backend") };
     host.forward(&mut syn);
     let second = ends(&syn).1;
     host.world.out(&mut syn);
     let (back, packet) = host.answer(second, 1000, RST | ACK);
-    assert_eq!(back, Back::Translated);
+    assert_eq!(back, BackwardOutcome::Translated);
     assert_eq!(ends(&packet).0, at("10.96.0.1:80"));
 }
 
@@ -275,13 +275,13 @@ fn silent_backend_is_left_when_the_client_asks_again() {
     // The late answer of the one that was left does not appear as the virtual address.
     let from = first.ip().to_string();
     let mut late = segment(&from, 8080, CLIENT, 1000, SYN | ACK, 5000, 1001, 0);
-    assert_eq!(host.backward(&mut late), Back::Direct);
+    assert_eq!(host.backward(&mut late), BackwardOutcome::Direct);
 }
 
 #[test]
 fn backend_that_fails_again_and_again_gets_no_flows_for_a_while_and_one_always_stays() {
     let three = ["10.42.2.5:8080", "10.42.2.6:8080", "10.42.2.7:8080"];
-    let outlier = Outlier { max_percent: 100, ..Outlier::default() };
+    let outlier = OutlierSettings { max_percent: 100, ..OutlierSettings::default() };
     let options =
         FrontendOptions { algorithm: Algorithm::RoundRobin, outlier, retries: 0, ..FrontendOptions::default() };
     let mut host = Host::new(&three, &options);
@@ -336,10 +336,10 @@ fn draining_backend_keeps_its_flows_and_one_that_is_gone_does_not() {
     assert!((2000..2020).all(|port| host.connect(port) == second));
     // Now it leaves for good.
     let rest = [TWO[1 - index]];
-    assert_eq!(host.answer(first, 1000, ACK).0, Back::Translated);
+    assert_eq!(host.answer(first, 1000, ACK).0, BackwardOutcome::Translated);
     host.serve(&rest, &with(Algorithm::RoundRobin), &[], 3);
-    assert_eq!(host.answer(first, 1000, ACK).0, Back::Dropped(DropReason::BackendGone));
-    assert_eq!(host.answer(second, 1001, ACK).0, Back::Translated);
+    assert_eq!(host.answer(first, 1000, ACK).0, BackwardOutcome::Dropped(DropReason::BackendGone));
+    assert_eq!(host.answer(second, 1001, ACK).0, BackwardOutcome::Translated);
     let mut data = segment(CLIENT, 1000, VIP, 80, ACK, 1011, 5001, 10);
     assert_eq!(host.forward(&mut data), ForwardOutcome::Refused(DropReason::BackendGone));
     let mut data = segment(CLIENT, 1001, VIP, 80, ACK, 1001, 5001, 10);
@@ -426,14 +426,14 @@ fn datagrams_leave_a_backend_that_says_that_nobody_takes_them() {
         let ((_, datagram), mut bytes) = (send(host), [0; 576]);
         let len = build_error(&datagram, &Headers::parse(&datagram).expect("a packet"), from, error, &mut bytes);
         let packet = &mut bytes[..len];
-        assert_eq!(host.backward(packet), Back::Translated, "the client hears of it");
+        assert_eq!(host.backward(packet), BackwardOutcome::Translated, "the client hears of it");
         let quote = Quote::parse(packet, &Headers::parse(packet).expect("a packet")).expect("a quote");
         assert_eq!((quote.src, quote.dst), (ip(CLIENT), ip(VIP)));
         send(host).0
     };
     let (first, _) = send(&mut host);
     let mut answer = udp(&first.ip().to_string(), first.port(), CLIENT, 1000, 100);
-    assert_eq!(host.backward(&mut answer), Back::Translated);
+    assert_eq!(host.backward(&mut answer), BackwardOutcome::Translated);
     assert_eq!(next(&mut host, first.ip(), IcmpError::AdminProhibited), first, "others may reach it");
     for neighbour in ["10.42.2.66", "10.42.3.1"] {
         assert_eq!(next(&mut host, ip(neighbour), IcmpError::PortUnreachable), first, "{neighbour} speaks for itself");
@@ -464,7 +464,7 @@ fn errors_about_the_backend_speak_of_the_virtual_address() {
     let headers = Headers::parse(&error).expect("a packet");
     let now = host.world.now;
     let back = host.translator.backward(host.context(), &headers, &mut error, Sums::Complete, true, now);
-    assert_eq!(back, Back::Translated);
+    assert_eq!(back, BackwardOutcome::Translated);
     let headers = Headers::parse(&error).expect("a packet");
     assert!(checksum::verify_transport(&error, &headers));
     let quote = Quote::parse(&error, &headers).expect("a quote");
@@ -485,7 +485,7 @@ fn backend_that_would_answer_past_the_packet_path_sees_the_service_address() {
         assert_eq!(host.world.out(&mut syn), Verdict::Deliver);
         let mut answer = segment(backend, 8080, MASK, src.port(), SYN | ACK, 5000, 1001, 0);
         assert_eq!(host.world.out(&mut answer), Verdict::Deliver);
-        assert_eq!(host.backward(&mut answer), Back::Translated);
+        assert_eq!(host.backward(&mut answer), BackwardOutcome::Translated);
         assert_eq!(ends(&answer), (at("10.96.0.1:80"), at(&format!("{client}:1000"))));
     }
     // A neighbour in routed mode answers through the packet path and sees the client.
@@ -513,7 +513,7 @@ fn client_that_may_not_reach_the_host_any_more_loses_its_connection_to_an_instan
         let shown = ends(&syn).0;
         assert_eq!(shown.ip(), ip(MASK));
         let from_backend = |flags| segment("10.42.1.1", 8080, MASK, shown.port(), flags, 5000, 1001, 0);
-        assert_eq!(host.backward(&mut from_backend(SYN | ACK)), Back::Translated);
+        assert_eq!(host.backward(&mut from_backend(SYN | ACK)), BackwardOutcome::Translated);
         let data = || segment(CLIENT, 1000, VIP, 80, ACK, 1001, 5001, 10);
         host.world.set_policy("deny any from 10.42.1.6 to any\nallow any from any to any");
         assert_eq!(host.forward(&mut data()), ForwardOutcome::Translated, "it is about another one");
@@ -521,7 +521,7 @@ fn client_that_may_not_reach_the_host_any_more_loses_its_connection_to_an_instan
         if client_speaks {
             assert_eq!(host.forward(&mut data()), ForwardOutcome::Refused(DropReason::PolicyRevoked));
         } else {
-            assert_eq!(host.backward(&mut from_backend(ACK)), Back::Dropped(DropReason::PolicyRevoked));
+            assert_eq!(host.backward(&mut from_backend(ACK)), BackwardOutcome::Dropped(DropReason::PolicyRevoked));
         }
         assert!(host.translator.is_empty());
     }
@@ -551,7 +551,7 @@ fn port_that_is_shown_for_a_client_rests_as_long_as_there_are_others() {
         let (mask, _) = ends(&syn);
         assert!(shown.insert(mask), "{mask} is waited for by the backend: its connection ended a moment ago");
         let mut reset = segment("10.42.1.5", 8080, MASK, mask.port(), RST | ACK, 0, 1001, 0);
-        assert_eq!(host.backward(&mut reset), Back::Translated);
+        assert_eq!(host.backward(&mut reset), BackwardOutcome::Translated);
         host.advance(Duration::from_millis(1));
     }
 }
@@ -616,7 +616,7 @@ fn connections_of_a_lost_backend_are_reset_at_both_ends() {
     host.answer(first, 1000, SYN | ACK);
     host.forward(&mut segment(CLIENT, 1000, VIP, 80, ACK, 1001, 5001, 0));
     let rest: Vec<&str> = TWO.into_iter().filter(|address| at(address) != first).collect();
-    let end_orphans = |host: &Host| -> Vec<Ending> {
+    let end_orphans = |host: &Host| -> Vec<FlowResets> {
         (0..)
             .map_while(|part| host.translator.end_orphaned_flows(&host.services, part, host.world.now))
             .flatten()
@@ -666,7 +666,7 @@ fn many_short_questions_of_one_client_leave_room_for_the_next() {
         assert_eq!(host.forward(&mut query), ForwardOutcome::Translated, "port {port}");
         let backend = ends(&query).1;
         let mut answer = udp(&backend.ip().to_string(), backend.port(), CLIENT, port, 100);
-        assert_eq!(host.backward(&mut answer), Back::Translated, "port {port}");
+        assert_eq!(host.backward(&mut answer), BackwardOutcome::Translated, "port {port}");
     }
 }
 
@@ -684,7 +684,7 @@ fn answered_questions_use_no_connections_up_and_their_flows_may_go_on() {
         assert_eq!(host.forward(&mut query), ForwardOutcome::Translated, "port {port}");
         let backend = ends(&query).1;
         let mut answer = udp(&backend.ip().to_string(), backend.port(), CLIENT, port, 100);
-        assert_eq!(host.backward(&mut answer), Back::Translated, "port {port}");
+        assert_eq!(host.backward(&mut answer), BackwardOutcome::Translated, "port {port}");
         last = Some(backend);
     }
     host.advance(Duration::from_secs(20));
@@ -704,7 +704,7 @@ fn flows_are_taken_up_by_a_later_run_before_others_are_heard() {
     let saved = host.translator.save(host.world.now);
     assert_eq!(saved.len(), 1, "only what was answered");
     let mut later = Host::new(&TWO, &with(Algorithm::RoundRobin));
-    later.translator = Translator::new(16_000, host.translator.seed(), later.world.now);
+    later.translator = NatTranslator::new(16_000, host.translator.seed(), later.world.now);
     assert_eq!(later.translator.restore(&saved, later.world.now), 1);
     later.services = ServiceTable::new(vec![prefix("10.96.0.0/16")], Vec::new(), Vec::new(), 1);
     later.services.has_heard_members = false;
@@ -758,9 +758,9 @@ fn connections_of_one_port_by_both_addresses_are_told_apart() {
     assert!(shown.ip() == ip(CLIENT) && shown.port() != 1000 && to == backend, "{shown} {to}");
     host.world.out(&mut direct);
     let (back, answer) = host.answer(backend, shown.port(), SYN | ACK);
-    assert_eq!((back, ends(&answer)), (Back::Translated, (backend, at("10.42.1.5:1000"))));
+    assert_eq!((back, ends(&answer)), (BackwardOutcome::Translated, (backend, at("10.42.1.5:1000"))));
     let mut answer = segment("10.42.2.5", 8080, CLIENT, 1000, ACK, 5001, 1001, 0);
-    assert_eq!(host.backward(&mut answer), Back::Translated);
+    assert_eq!(host.backward(&mut answer), BackwardOutcome::Translated);
     assert_eq!(ends(&answer).0, at("10.96.0.1:80"));
 
     // One that is done gives its port up, and the answers with it.
@@ -773,7 +773,7 @@ fn connections_of_one_port_by_both_addresses_are_told_apart() {
     let outcome = host.translator.direct(host.context(), &headers, &mut direct, Sums::Complete, host.world.now);
     assert_eq!(outcome, ForwardOutcome::Direct);
     let mut answer = segment("10.42.2.5", 8080, CLIENT, 1000, SYN | ACK, 9000, 7001, 0);
-    assert_eq!(host.backward(&mut answer), Back::Direct);
+    assert_eq!(host.backward(&mut answer), BackwardOutcome::Direct);
 
     // And the other way round: a connection to the instance was there first.
     let mut host = Host::new(&["10.42.2.5:8080"], &FrontendOptions::default());

@@ -19,7 +19,7 @@ const ADMITTED_MS: u64 = 2000;
 
 /// The proxy's right to act for one client, towards what that client has called.
 #[derive(Debug)]
-pub struct Ticket {
+pub struct MeshTicket {
     /// The address that stands for it.
     pub address: IpAddr,
     /// The client.
@@ -30,7 +30,7 @@ pub struct Ticket {
     admitted: Mutex<(u64, u64)>,
 }
 
-impl Ticket {
+impl MeshTicket {
     pub(super) fn note_admitted(&self, revision: u64, now_ms: u64) {
         *self.admitted.lock() = (now_ms + ADMITTED_MS, revision);
     }
@@ -43,42 +43,47 @@ impl Ticket {
 
 /// A flow's part in the mesh.
 #[derive(Debug, Clone, Default)]
-pub(crate) enum Leg {
+pub(crate) enum MeshLeg {
     /// It has none.
     #[default]
     None,
     /// It leads from a client to the proxy.
-    ToProxy(Arc<Ticket>),
+    ToProxy(Arc<MeshTicket>),
     /// It leads from the proxy to an instance, for this client.
     FromProxy(IpAddr),
 }
 
 /// The tickets by their addresses. No other lock is taken while its own is held.
 #[derive(Debug, Default)]
-pub(crate) struct Tickets {
+pub(crate) struct TicketTable {
     /// With the time of the next sweep.
-    known: Mutex<(HashMap<IpAddr, Weak<Ticket>>, u64)>,
+    known: Mutex<(HashMap<IpAddr, Weak<MeshTicket>>, u64)>,
     /// Whether any may be of the server's side.
     has_servers: AtomicBool,
 }
 
-impl Tickets {
-    pub(super) fn get(&self, address: IpAddr) -> Option<Arc<Ticket>> {
+impl TicketTable {
+    pub(super) fn get(&self, address: IpAddr) -> Option<Arc<MeshTicket>> {
         self.known.lock().0.get(&address)?.upgrade()
     }
 
     /// Finds or makes the ticket of a client and what it has called. `hash` is a keyed hash of the two.
-    pub(super) fn issue(&self, side: Side, (client, called): (IpAddr, SocketAddr), hash: u64) -> Option<Arc<Ticket>> {
+    pub(super) fn issue(
+        &self,
+        side: Side,
+        (client, called): (IpAddr, SocketAddr),
+        hash: u64,
+    ) -> Option<Arc<MeshTicket>> {
         addresses(side, client, hash).find_map(|address| self.claim(address, (client, called)))
     }
 
     /// The same at one address; `None` if that stands for something else.
-    pub(super) fn claim(&self, address: IpAddr, (client, called): (IpAddr, SocketAddr)) -> Option<Arc<Ticket>> {
+    pub(super) fn claim(&self, address: IpAddr, (client, called): (IpAddr, SocketAddr)) -> Option<Arc<MeshTicket>> {
         let known = &mut self.known.lock().0;
         if let Some(ticket) = known.get(&address).and_then(Weak::upgrade) {
             return ((ticket.client, ticket.called) == (client, called)).then_some(ticket);
         }
-        let ticket = Arc::new(Ticket { address, client, called, admitted: Mutex::default() });
+        let ticket = Arc::new(MeshTicket { address, client, called, admitted: Mutex::default() });
         known.insert(address, Arc::downgrade(&ticket));
         self.has_servers.fetch_or(Side::of(address) == Some(Side::Server), Relaxed);
         Some(ticket)
@@ -101,7 +106,7 @@ impl Tickets {
     }
 }
 
-/// Whether [`Tickets::issue`] may have chosen this address for a client, given the same hash.
+/// Whether [`TicketTable::issue`] may have chosen this address for a client, given the same hash.
 pub(super) fn may_stand_for(address: IpAddr, client: IpAddr, hash: u64) -> bool {
     Side::of(address).is_some_and(|side| addresses(side, client, hash).any(|tried| tried == address))
 }

@@ -16,17 +16,17 @@ use overlay_wire::service::Over;
 use parking_lot::Mutex;
 
 use super::NatContext;
-use super::echoes::Echoes;
-use super::flows::{Flow, Flows, NatKey, Phase, Step, is_connection};
-use super::fragmented::Fragmented;
-use super::opening::{self, Now};
-use super::progress::{Side, note_backend, note_client, passes};
+use super::echoes::EchoTable;
+use super::flows::{LegStep, NatFlow, NatKey, NatPhase, NatTable, is_connection};
+use super::fragmented::FragmentTranslations;
+use super::opening::{self, FlowTime};
+use super::progress::{FlowSide, note_backend, note_client, passes};
 use super::recent::RecentFlows;
 use super::saved::SavedFlow;
-use super::table::{Clients, Frontend, ServiceTable, Unlisted};
-use super::tickets::Leg;
+use super::table::{Frontend, FrontendClients, ServiceTable, UnlistedAction};
+use super::tickets::MeshLeg;
 use crate::reason::DropReason;
-use crate::tables::Route;
+use crate::tables::OwnerLocation;
 
 /// A SYN repeated after this long went unanswered (the first retransmission comes after a second, RFC 6298). One that
 /// comes sooner is a duplicate.
@@ -47,13 +47,13 @@ pub enum ForwardOutcome {
     Refused(DropReason),
     /// It is dropped silently.
     Dropped(DropReason),
-    /// It is a first fragment, and was copied to wait for [`Translator::take_first_fragment`].
+    /// It is a first fragment, and was copied to wait for [`NatTranslator::take_first_fragment`].
     Pending,
 }
 
 /// The result of translating a packet for the TUN.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Back {
+pub enum BackwardOutcome {
     /// It does not belong to a virtual address; nothing was changed.
     Direct,
     /// It comes from the virtual address now.
@@ -73,27 +73,27 @@ pub enum Back {
     },
     /// It cannot be delivered, and the sender gets an error.
     Refused(DropReason),
-    /// It is a first fragment, and was copied to wait for [`Translator::take_first_fragment`].
+    /// It is a first fragment, and was copied to wait for [`NatTranslator::take_first_fragment`].
     Pending,
 }
 
 /// The flows through virtual addresses, shared by all workers.
 #[derive(Debug)]
-pub struct Translator {
-    pub(super) flows: Flows,
-    fragmented: Mutex<Fragmented>,
+pub struct NatTranslator {
+    pub(super) flows: NatTable,
+    fragmented: Mutex<FragmentTranslations>,
     /// How many flows that go to no virtual address were given another source, since the start.
     detours: AtomicU64,
-    echoes: Mutex<Echoes>,
+    echoes: Mutex<EchoTable>,
     recent: Option<RecentFlows>,
     start: Instant,
 }
 
-impl Translator {
+impl NatTranslator {
     /// A table of at most `capacity` flows. `seed` keys its hashes.
     #[must_use]
     pub fn new(capacity: usize, seed: [u8; 16], start: Instant) -> Self {
-        let flows = Flows::new(capacity, seed);
+        let flows = NatTable::new(capacity, seed);
         Self {
             flows,
             fragmented: Mutex::default(),
@@ -110,8 +110,8 @@ impl Translator {
         Self { recent, ..self }
     }
 
-    fn note_recent(&self, flow: &mut Flow, now_ms: u64) {
-        if is_connection(flow.protocol) && flow.phase == Phase::Open {
+    fn note_recent(&self, flow: &mut NatFlow, now_ms: u64) {
+        if is_connection(flow.protocol) && flow.phase == NatPhase::Open {
             flow.recent = self.recent.as_ref().and_then(|recent| recent.insert(&flow.to_saved(now_ms)));
         }
     }
@@ -134,9 +134,9 @@ impl Translator {
         u64::try_from(now.saturating_duration_since(self.start).as_millis()).unwrap_or(u64::MAX)
     }
 
-    fn both(&self, at: Instant) -> (u64, Now) {
+    fn both(&self, at: Instant) -> (u64, FlowTime) {
         let ms = self.now_ms(at);
-        (ms, Now { at, ms })
+        (ms, FlowTime { at, ms })
     }
 
     /// Ends flows whose time is over, with a bounded amount of work. Call about every 100 ms.
@@ -158,7 +158,7 @@ impl Translator {
         if !context.services.is_virtual(headers.dst) {
             return ForwardOutcome::Direct;
         }
-        if context.tables.owner(headers.src) != Some(Route::Local) && !context.is_outside_client(headers.src) {
+        if context.tables.owner(headers.src) != Some(OwnerLocation::Local) && !context.is_outside_client(headers.src) {
             return ForwardOutcome::Dropped(DropReason::SpoofedSource);
         }
         if context.services.mesh().is_some() && is_ticket(headers.dst) {
@@ -197,7 +197,7 @@ impl Translator {
 
     /// Whether a packet to an external address is for a service. A connection that began before the service had the address is not.
     fn is_for_service(&self, context: NatContext<'_>, headers: &Headers, packet: &[u8], now_ms: u64) -> bool {
-        if context.tables.owners.lookup(headers.src) != Some(&Route::Local) {
+        if context.tables.owners.lookup(headers.src) != Some(&OwnerLocation::Local) {
             return false;
         }
         if headers.is_later_fragment() {
@@ -248,7 +248,7 @@ impl Translator {
         headers: &Headers,
         key: &NatKey,
         packet: &[u8],
-        now: Now,
+        now: FlowTime,
     ) -> Result<Ends, ForwardOutcome> {
         let (is_first, now_ms) = (opens(headers), now.ms);
         let mut shard = self.flows.shard(key.src);
@@ -267,13 +267,13 @@ impl Translator {
             let here = here && !(is_first && flow.protocol == protocol::SCTP && !takes_new(context.services, flow));
             let is_connection = is_connection(flow.protocol);
             let is_unsent = std::mem::take(&mut flow.is_unsent);
-            let is_copy = flow.phase == Phase::Opening && (is_unsent || flow.idle_ms(now_ms) < RESEND_MS);
-            if here && !(is_connection && is_first && flow.phase != Phase::Open && !is_copy) {
+            let is_copy = flow.phase == NatPhase::Opening && (is_unsent || flow.idle_ms(now_ms) < RESEND_MS);
+            if here && !(is_connection && is_first && flow.phase != NatPhase::Open && !is_copy) {
                 if flow.revision != context.services.revision {
                     flow.revision = context.services.revision;
                     adopt(context.services, flow);
                 }
-                if !passes(flow, headers, Side::Client, now_ms) {
+                if !passes(flow, headers, FlowSide::Client, now_ms) {
                     return Err(ForwardOutcome::Dropped(DropReason::RateLimit));
                 }
                 note_client(flow, headers);
@@ -284,7 +284,7 @@ impl Translator {
                 shard.remove(at);
                 return Err(ForwardOutcome::Refused(DropReason::BackendGone));
             }
-            if is_connection && flow.phase == Phase::Opening && here {
+            if is_connection && flow.phase == NatPhase::Opening && here {
                 // The client retransmits and the backend has not answered: move to another backend, or stay with this
                 // one.
                 drop(opening::retry(&self.flows, shard, context, at, now));
@@ -321,7 +321,7 @@ impl Translator {
         if !frontend.admits(key.src.ip()) {
             return Err(ForwardOutcome::Dropped(DropReason::SourceRange));
         }
-        if frontend.clients == Clients::InsideAtProxy
+        if frontend.clients == FrontendClients::InsideAtProxy
             && let Some(refusal) = context.refusal_at_proxy(key.protocol, key.src, key.dst)
         {
             // The filter refuses it untranslated, and counts that. One that waits there for labels might leave as it is.
@@ -338,7 +338,9 @@ impl Translator {
         let mut flow = opened.map_err(|reason| match (reason, frontend.limits.over) {
             (DropReason::ServiceLimit, Over::Drop) => ForwardOutcome::Dropped(reason),
             // The client repeats its packet, and a load balancer may then choose a node that has an endpoint.
-            (DropReason::NoBackend, _) if frontend.clients == Clients::Outside => ForwardOutcome::Dropped(reason),
+            (DropReason::NoBackend, _) if frontend.clients == FrontendClients::Outside => {
+                ForwardOutcome::Dropped(reason)
+            }
             (DropReason::NoBackend, _) if frontend.awaits_backend => ForwardOutcome::Dropped(reason),
             _ => refuse(reason),
         })?;
@@ -374,7 +376,7 @@ impl Translator {
         let (near, far) = (SocketAddr::new(headers.src, src_port), SocketAddr::new(headers.dst, dst_port));
         let answers = NatKey { protocol: headers.protocol, src: far, dst: near };
         let mut shard = self.flows.shard(near);
-        let found = shard.find(&answers, self.now_ms(now)).filter(|(_, flow)| flow.phase == Phase::Opening);
+        let found = shard.find(&answers, self.now_ms(now)).filter(|(_, flow)| flow.phase == NatPhase::Opening);
         let Some((at, flow)) = found else { return };
         if reason.is_denial() {
             shard.remove(at);
@@ -409,20 +411,24 @@ impl Translator {
         sums: Sums,
         is_answer: bool,
         now: Instant,
-    ) -> Back {
+    ) -> BackwardOutcome {
         if context.services.is_empty() && self.detours.load(Ordering::Relaxed) == 0 {
-            return Back::Direct;
+            return BackwardOutcome::Direct;
         }
         let (now_ms, now) = self.both(now);
         if headers.is_later_fragment() {
-            return if self.later_fragment(headers, packet, now_ms) { Back::Translated } else { Back::Direct };
+            return if self.later_fragment(headers, packet, now_ms) {
+                BackwardOutcome::Translated
+            } else {
+                BackwardOutcome::Direct
+            };
         }
         if matches!(headers.transport, Transport::Icmp(icmp) if icmp.is_error) {
             if is_answer
                 && self.flows.tickets.has_servers()
-                && self.inward_error(headers, packet, now_ms) != Back::Direct
+                && self.inward_error(headers, packet, now_ms) != BackwardOutcome::Direct
             {
-                return Back::Translated;
+                return BackwardOutcome::Translated;
             }
             return self.backward_error(context, headers, packet, is_answer, now);
         }
@@ -434,7 +440,7 @@ impl Translator {
         let mut shard = self.flows.shard(dst);
         let Some((at, flow)) = shard.find(&key, now_ms).filter(|(_, flow)| flow.backend == src && !flow.is_inward())
         else {
-            return Back::Direct;
+            return BackwardOutcome::Direct;
         };
         if flow.asked != context.tables.revision
             && let Some(reason) = opening::recheck(context, flow)
@@ -442,32 +448,32 @@ impl Translator {
             if reason.is_denial() {
                 shard.remove(at);
             }
-            return Back::Dropped(reason);
+            return BackwardOutcome::Dropped(reason);
         }
-        if flow.phase == Phase::Opening
+        if flow.phase == NatPhase::Opening
             && let Some(tcp) = headers.tcp().filter(|tcp| tcp.flags.syn() && Self::is_admission_probe(context, flow))
             && let Some(probe) = shard.remove(at)
         {
             drop(shard);
             return self.switch_to_proxy(context, probe, tcp.ack, now);
         }
-        let Some(flow) = shard.at(at) else { return Back::Direct };
-        let refused = flow.phase == Phase::Opening
+        let Some(flow) = shard.at(at) else { return BackwardOutcome::Direct };
+        let refused = flow.phase == NatPhase::Opening
             && (headers.tcp().is_some_and(|tcp| tcp.flags.rst())
                 || headers.sctp().is_some_and(|sctp| sctp.chunk == Sctp::ABORT));
         if refused && !is_answer {
             if let Some(syn) = opening::retry(&self.flows, shard, context, at, now) {
-                return Back::Retry(syn);
+                return BackwardOutcome::Retry(syn);
             }
             shard = self.flows.shard(dst);
         }
-        let Some((_, flow)) = shard.find(&key, now_ms) else { return Back::Direct };
+        let Some((_, flow)) = shard.find(&key, now_ms) else { return BackwardOutcome::Direct };
         // The flow stays, so that `end_orphaned_flows` resets both ends.
         if !is_answer && !keeps_backend(context.services, flow, now_ms) {
-            return Back::Dropped(DropReason::BackendGone);
+            return BackwardOutcome::Dropped(DropReason::BackendGone);
         }
-        if !passes(flow, headers, Side::Backend, now_ms) {
-            return Back::Dropped(DropReason::RateLimit);
+        if !passes(flow, headers, FlowSide::Backend, now_ms) {
+            return BackwardOutcome::Dropped(DropReason::RateLimit);
         }
         if note_backend(flow, headers, now) {
             self.note_recent(flow, now_ms);
@@ -476,9 +482,9 @@ impl Translator {
         let ends = Ends { src: Some(flow.vip), dst: flow.mask.map(|_| flow.client) };
         drop(shard);
         match self.change(headers, packet, &ends, sums, now_ms) {
-            ForwardOutcome::Pending => Back::Pending,
-            ForwardOutcome::Dropped(reason) => Back::Dropped(reason),
-            _ => Back::Translated,
+            ForwardOutcome::Pending => BackwardOutcome::Pending,
+            ForwardOutcome::Dropped(reason) => BackwardOutcome::Dropped(reason),
+            _ => BackwardOutcome::Translated,
         }
     }
 
@@ -489,24 +495,24 @@ impl Translator {
         headers: &Headers,
         packet: &mut [u8],
         is_answer: bool,
-        now: Now,
-    ) -> Back {
+        now: FlowTime,
+    ) -> BackwardOutcome {
         let now_ms = now.ms;
         let Some(quote) = Quote::parse(packet, headers).filter(|quote| quote.src == headers.dst) else {
-            return Back::Direct;
+            return BackwardOutcome::Direct;
         };
-        let Some((src, dst)) = quoted_ends(&quote) else { return Back::Direct };
+        let Some((src, dst)) = quoted_ends(&quote) else { return BackwardOutcome::Direct };
         let key = NatKey { protocol: quote.protocol, src: dst, dst: src };
         let mut shard = self.flows.shard(src);
         let Some((at, flow)) = shard.find(&key, now_ms).filter(|(_, flow)| flow.backend == dst && !flow.is_inward())
         else {
-            return Back::Direct;
+            return BackwardOutcome::Direct;
         };
         let (client, vip) = (flow.mask.map(|_| flow.client), flow.vip);
         let has_failed = is_unreachable(headers) && !is_answer;
-        if has_failed && flow.phase == Phase::Opening && flow.syn.is_some() {
+        if has_failed && flow.phase == NatPhase::Opening && flow.syn.is_some() {
             if let Some(syn) = opening::retry(&self.flows, shard, context, at, now) {
-                return Back::Retry(syn);
+                return BackwardOutcome::Retry(syn);
             }
         } else if has_failed
             && flow.protocol == protocol::UDP
@@ -514,7 +520,7 @@ impl Translator {
             && is_its_own(headers, flow, context.services)
         {
             // The datagram is lost. Its sender gets the error and may send it again.
-            flow.enter(Phase::Closing);
+            flow.enter(NatPhase::Closing);
             opening::leave(&self.flows, shard, context, at, now);
         } else {
             drop(shard);
@@ -523,7 +529,7 @@ impl Translator {
         // An error from a router on the path keeps the router's address.
         let from = (headers.src == dst.ip()).then_some(vip);
         rewrite::ends(packet, headers, &Ends { src: from, dst: client }, Sums::Complete);
-        Back::Translated
+        BackwardOutcome::Translated
     }
 
     /// Rewrites the ends, and remembers the translation for the datagram's later fragments.
@@ -602,7 +608,7 @@ fn is_unreachable(headers: &Headers) -> bool {
 /// Whether an unreachable error comes from the backend itself, or from its host because the container is gone. Errors
 /// from others are not trusted. A filter's error concerns this client only, and others may still get in (RFC 1812
 /// section 5.2.7.1, RFC 4443 section 3.1).
-fn is_its_own(headers: &Headers, flow: &Flow, services: &ServiceTable) -> bool {
+fn is_its_own(headers: &Headers, flow: &NatFlow, services: &ServiceTable) -> bool {
     let Transport::Icmp(icmp) = headers.transport else { return false };
     let is_prohibited = match headers.protocol {
         protocol::ICMP => matches!(icmp.code, 9 | 10 | 13),
@@ -612,37 +618,37 @@ fn is_its_own(headers: &Headers, flow: &Flow, services: &ServiceTable) -> bool {
     !is_prohibited && (headers.src == flow.backend.ip() || host() == Some(headers.src))
 }
 
-fn forward_ends(flow: &Flow) -> Ends {
+fn forward_ends(flow: &NatFlow) -> Ends {
     Ends { src: flow.mask, dst: Some(flow.backend) }
 }
 
 /// The same as [`has_valid_backend`], without a lookup while the services have not changed.
 #[inline]
-fn keeps_backend(services: &ServiceTable, flow: &Flow, now_ms: u64) -> bool {
+fn keeps_backend(services: &ServiceTable, flow: &NatFlow, now_ms: u64) -> bool {
     flow.revision == services.revision || has_valid_backend(services, flow, now_ms)
 }
 
 /// Whether a flow may go on using its backend.
-pub(super) fn has_valid_backend(services: &ServiceTable, flow: &Flow, now_ms: u64) -> bool {
+pub(super) fn has_valid_backend(services: &ServiceTable, flow: &NatFlow, now_ms: u64) -> bool {
     if has_lost_link(services, flow) {
         return false;
     }
     if flow.is_detour() || flow.is_leg() {
         // The proxy ends its own connections, and an inward flow is checked at its client's next packet.
-        return !matches!(flow.leg, Leg::ToProxy(_)) || flow.is_inward() || mesh::has_proxy(services, flow);
+        return !matches!(flow.leg, MeshLeg::ToProxy(_)) || flow.is_inward() || mesh::has_proxy(services, flow);
     }
     let frontend = services.find_for(flow.client.ip(), flow.vip, flow.protocol);
-    let is_connected = is_connection(flow.protocol) && flow.phase != Phase::Opening;
+    let is_connected = is_connection(flow.protocol) && flow.phase != NatPhase::Opening;
     match frontend.and_then(|frontend| frontend.backend(flow.backend)) {
         Some(backend) => backend.drained_at == 0 || now_ms < backend.drained_at,
-        None if is_connected && frontend.is_some_and(|frontend| frontend.unlisted == Unlisted::Keep) => true,
+        None if is_connected && frontend.is_some_and(|frontend| frontend.unlisted == UnlistedAction::Keep) => true,
         // Right after the start we have not heard from the other hosts yet.
         None => !services.has_heard_members,
     }
 }
 
 /// Whether a flow is shown under another address of its container, which has left that network since.
-fn has_lost_link(services: &ServiceTable, flow: &Flow) -> bool {
+fn has_lost_link(services: &ServiceTable, flow: &NatFlow) -> bool {
     let client = flow.owner();
     let Some(shown) = flow.mask.map(|mask| mask.ip()).filter(|shown| *shown != client) else { return false };
     let is_of_host =
@@ -654,31 +660,32 @@ fn has_lost_link(services: &ServiceTable, flow: &Flow) -> bool {
 }
 
 /// Whether a flow's backend still gets new flows.
-fn takes_new(services: &ServiceTable, flow: &Flow) -> bool {
+fn takes_new(services: &ServiceTable, flow: &NatFlow) -> bool {
     let frontend = services.find_for(flow.client.ip(), flow.vip, flow.protocol);
     frontend.and_then(|frontend| frontend.backend(flow.backend)).is_some_and(|backend| !backend.draining)
 }
 
 /// Adds a restored flow to its backend's counters.
-fn adopt(services: &ServiceTable, flow: &mut Flow) {
+fn adopt(services: &ServiceTable, flow: &mut NatFlow) {
     let Some(frontend) = services.find_for(flow.client.ip(), flow.vip, flow.protocol) else { return };
     let Some(backend) = frontend.backend(flow.backend) else { return };
     flow.count_with(frontend, backend);
 }
 
-impl Translator {
+impl NatTranslator {
     /// Ends the flows in one shard whose backend is no longer valid. Returns the resets for both ends of each
     /// connection, or `None` past the last shard.
     ///
     /// The client of an SCTP association gets an ABORT in answer to its next packet.
-    pub fn end_orphaned_flows(&self, services: &ServiceTable, part: usize, now: Instant) -> Option<Vec<Ending>> {
+    pub fn end_orphaned_flows(&self, services: &ServiceTable, part: usize, now: Instant) -> Option<Vec<FlowResets>> {
         let now_ms = self.now_ms(now);
         let ended = self.flows.nth(part)?.take_out(|flow| !has_valid_backend(services, flow, now_ms));
-        let connections = ended.into_iter().filter(|flow| flow.protocol == protocol::TCP && flow.phase == Phase::Open);
+        let connections =
+            ended.into_iter().filter(|flow| flow.protocol == protocol::TCP && flow.phase == NatPhase::Open);
         let endings = connections.map(|flow| {
             let [client, backend] = flow.expects;
             let near = flow.mask.unwrap_or(flow.client);
-            Ending {
+            FlowResets {
                 to_client: tcp_reset(flow.vip, flow.client, client),
                 to_backend: tcp_reset(near, flow.backend, backend),
             }
@@ -693,8 +700,9 @@ impl Translator {
         let mut all = Vec::new();
         for part in 0..super::flows::SHARDS {
             let Some(shard) = self.flows.nth(part) else { break };
-            let is_open =
-                |flow: &&Flow| matches!(flow.phase, Phase::Open | Phase::Idle) && flow.unacknowledged.is_none();
+            let is_open = |flow: &&NatFlow| {
+                matches!(flow.phase, NatPhase::Open | NatPhase::Idle) && flow.unacknowledged.is_none()
+            };
             all.extend(shard.iter().filter(is_open).map(|flow| flow.to_saved(now_ms)));
         }
         all
@@ -724,7 +732,7 @@ impl Translator {
         };
         let add = |saved: &SavedFlow| {
             let mut shard = self.flows.shard(saved.client);
-            let Some(flow) = self.flows.with_leg(&shard, Flow::restored(saved, now.at)) else { return false };
+            let Some(flow) = self.flows.with_leg(&shard, NatFlow::restored(saved, now.at)) else { return false };
             let is_detour = flow.is_detour();
             let is_added = shard.add(flow, now_ms.saturating_sub(saved.idle_ms)).is_ok();
             let key = NatKey { protocol: saved.protocol, src: saved.client, dst: saved.vip };
@@ -736,7 +744,7 @@ impl Translator {
             is_added
         };
         let mut fitting: Vec<&SavedFlow> = saved.iter().filter(fits).collect();
-        fitting.sort_by_key(|saved| Step::of(saved));
+        fitting.sort_by_key(|saved| LegStep::of(saved));
         fitting.into_iter().filter(|saved| add(saved)).count()
     }
 
@@ -772,7 +780,7 @@ impl Translator {
 
 /// The resets that end a connection.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Ending {
+pub struct FlowResets {
     /// From the virtual address to the client: for the TUN.
     pub to_client: Vec<u8>,
     /// From the client to the backend: as if it had come from the TUN.

@@ -8,8 +8,8 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use super::NatContext;
-use super::translator::Translator;
-use crate::conntrack::Resets;
+use super::translator::NatTranslator;
+use crate::conntrack::ConnectionResets;
 
 /// The pause after a pass over the flow table.
 const PASS_PAUSE: Duration = Duration::from_millis(100);
@@ -32,7 +32,7 @@ pub struct UncheckedSweep {
 #[derive(Debug, Default)]
 pub struct SweepResult {
     /// The connections to close.
-    pub resets: Vec<Resets>,
+    pub resets: Vec<ConnectionResets>,
     /// The addresses whose labels decide whether a rule covers their connections.
     pub wanted_labels: Vec<IpAddr>,
 }
@@ -40,7 +40,7 @@ pub struct SweepResult {
 impl UncheckedSweep {
     /// Sweeps the next shard, if that is due.
     #[inline]
-    pub fn step(&mut self, translator: &Translator, context: NatContext<'_>, now: Instant) -> Option<SweepResult> {
+    pub fn step(&mut self, translator: &NatTranslator, context: NatContext<'_>, now: Instant) -> Option<SweepResult> {
         if self.next_step.is_some_and(|next_step| now < next_step) {
             return None;
         }
@@ -72,7 +72,13 @@ impl UncheckedSweep {
     }
 
     #[cold]
-    fn sweep(&mut self, shard: usize, translator: &Translator, context: NatContext<'_>, now: Instant) -> SweepResult {
+    fn sweep(
+        &mut self,
+        shard: usize,
+        translator: &NatTranslator,
+        context: NatContext<'_>,
+        now: Instant,
+    ) -> SweepResult {
         let connections = context.conntrack.steady_connections(shard);
         let mut result = SweepResult::default();
         let mut has_busy = false;

@@ -6,8 +6,10 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use overlay_dataplane::policy::pod_policy::{PodPolicyBuilder, Policies, Population};
-use overlay_dataplane::{CompiledPolicy, Engine, Limits, LocalAddresses, PeerInfo, Reply, Route, Tables, Verdict};
+use overlay_dataplane::policy::pod_policy::{NetworkPolicySet, PodAddresses, PodPolicyBuilder};
+use overlay_dataplane::{
+    CompiledPolicy, Engine, EngineLimits, LocalAddresses, OwnerLocation, PacketTables, PeerInfo, ReplyBuffer, Verdict,
+};
 use overlay_routing::fib::Fib;
 use overlay_wire::kubernetes::policy::{
     LabelSelector, Namespaces, Operator, Party, Pod, PodSet, Policy, PolicyProtocol, PolicyRule, PolicyTables, Ports,
@@ -22,9 +24,9 @@ pub const ACK: u8 = 0x10;
 pub const H2: PeerIndex = PeerIndex(0);
 
 pub struct Node {
-    tables: Tables,
+    tables: PacketTables,
     engine: Engine,
-    reply: Reply,
+    reply: ReplyBuffer,
     now: Instant,
 }
 
@@ -45,14 +47,14 @@ impl Node {
         text.push("deny udp from 10.42.0.0/16 to any".to_owned());
         let set: PolicySet = text.join("\n").parse().expect("a valid policy");
         let mut owners = vec![
-            (prefix("10.42.1.0/24"), Route::Local),
-            (prefix("10.42.2.0/24"), Route::Peer(H2)),
-            (prefix("fd42:0:0:1::/64"), Route::Local),
-            (prefix("fd42:0:0:2::/64"), Route::Peer(H2)),
+            (prefix("10.42.1.0/24"), OwnerLocation::Local),
+            (prefix("10.42.2.0/24"), OwnerLocation::Peer(H2)),
+            (prefix("fd42:0:0:1::/64"), OwnerLocation::Local),
+            (prefix("fd42:0:0:2::/64"), OwnerLocation::Peer(H2)),
         ];
         owners.extend(
             (0..routes as u32)
-                .map(|n| (Prefix::host(IpAddr::V4(Ipv4Addr::from(0x0b00_0000 + n * 7))), Route::Peer(H2))),
+                .map(|n| (Prefix::host(IpAddr::V4(Ipv4Addr::from(0x0b00_0000 + n * 7))), OwnerLocation::Peer(H2))),
         );
         let peer = PeerInfo {
             name: "h2".to_owned(),
@@ -68,11 +70,17 @@ impl Node {
             ..LocalAddresses::default()
         };
         let policy = CompiledPolicy::compile(&set, &|_: &str| None);
-        let tables =
-            Tables { owners: Fib::build(owners), policy, revision: 1, peers: vec![peer], local, ..Tables::default() };
+        let tables = PacketTables {
+            owners: Fib::build(owners),
+            policy,
+            revision: 1,
+            peers: vec![peer],
+            local,
+            ..PacketTables::default()
+        };
         let start = Instant::now();
-        let engine = Engine::new(Limits::default(), [3; 16], start);
-        Self { tables, engine, reply: Reply::new(), now: start + Duration::from_secs(61) }
+        let engine = Engine::new(EngineLimits::default(), [3; 16], start);
+        Self { tables, engine, reply: ReplyBuffer::new(), now: start + Duration::from_secs(61) }
     }
 
     /// A Kubernetes node with this many NetworkPolicies. All select its pod `10.42.1.5`, each with a peer and a port of
@@ -111,13 +119,13 @@ impl Node {
             namespaces: [("shop".to_owned(), Arc::default())].into(),
             ..PolicyTables::default()
         };
-        let population = Population {
+        let population = PodAddresses {
             own_prefixes: vec![prefix("10.42.1.0/24")],
             node_prefixes: vec![prefix("10.42.2.0/24")],
             occupants: vec![pod("10.42.1.5", 0), pod("10.42.2.5", count)],
             awaited: Vec::new(),
         };
-        let pod_policy = PodPolicyBuilder::default().build(&Arc::new(Policies::compile(&tables)), &population);
+        let pod_policy = PodPolicyBuilder::default().build(&Arc::new(NetworkPolicySet::compile(&tables)), &population);
         let mut node = Self::new(0, 100);
         node.tables.policy = CompiledPolicy::default().with_gates(Some(Arc::new(pod_policy)));
         node

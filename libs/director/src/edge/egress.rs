@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use overlay_control::api::EgressInfo;
-use overlay_dataplane::egress::{EgressRoute, EgressTable, Gateway, address_for};
+use overlay_dataplane::egress::{EgressGateway, EgressRoute, EgressTable, address_for};
 use overlay_plumbing::lease::OwnLabels;
 use overlay_plumbing::tables::edge::Translation;
 use overlay_wire::edge::{EdgeDefinition, Exit, Purpose};
@@ -135,20 +135,23 @@ impl Choice {
 pub(crate) fn table(
     rules: &[Rule],
     choice: &Choice,
-    gateway: impl Fn(IpAddr, IpAddr, &Exit) -> Gateway,
+    gateway: impl Fn(IpAddr, IpAddr, &Exit) -> EgressGateway,
 ) -> EgressTable {
     let paths = |container: IpAddr, indices: &[usize]| {
         let path = |rule: &Rule| {
             let address = address_for(&rule.exit, container)?;
-            let gateway =
-                if rule.usable.contains(&address) { gateway(container, address, &rule.exit) } else { Gateway::Missing };
+            let gateway = if rule.usable.contains(&address) {
+                gateway(container, address, &rule.exit)
+            } else {
+                EgressGateway::Missing
+            };
             Some(EgressRoute { rule: Arc::clone(&rule.name), exit: Arc::clone(&rule.exit), address, gateway })
         };
         indices.iter().filter_map(|index| path(&rules[*index])).collect::<Vec<_>>()
     };
     let own = choice.own.iter().map(|(it, indices)| (*it, paths(*it, indices)));
     let others = choice.others.iter().map(|(it, indices)| {
-        (*it, paths(*it, indices).into_iter().filter(|path| path.gateway == Gateway::Here).collect::<Vec<_>>())
+        (*it, paths(*it, indices).into_iter().filter(|path| path.gateway == EgressGateway::Here).collect::<Vec<_>>())
     });
     let unchosen = choice.own.iter().filter(|(_, indices)| indices.is_empty()).map(|(it, _)| *it);
     EgressTable {

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use overlay_control::ProblemCode;
 use overlay_control::api::EdgeReport;
-use overlay_dataplane::egress::{EgressTable, Gateway};
+use overlay_dataplane::egress::{EgressGateway, EgressTable};
 use overlay_plumbing::tables::edge::EdgeRules;
 use overlay_routing::gossip::{Gossip, GossipEvent, MemberView, Mirror};
 use overlay_routing::ownership::Owner;
@@ -519,10 +519,14 @@ impl Plan {
         let in_kernel = &context.inputs.edge_rules;
         let gateway = |container, address, exit: &Exit| {
             if let Some(EdgeRole::Announcing { .. }) = self.roles.get(&address) {
-                return if in_kernel.translates(container, address, exit) { Gateway::Here } else { Gateway::Missing };
+                return if in_kernel.translates(container, address, exit) {
+                    EgressGateway::Here
+                } else {
+                    EgressGateway::Missing
+                };
             }
             let peer = self.announcer(address).and_then(|host| context.host.peers().member(host));
-            peer.map_or(Gateway::Missing, |peer| Gateway::Peer(peer.index))
+            peer.map_or(EgressGateway::Missing, |peer| EgressGateway::Peer(peer.index))
         };
         let mut table =
             EgressTable { direct: self.direct.clone(), ..egress::table(&self.rules, &self.selection, gateway) };

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use overlay_dataplane::Opening;
-use overlay_dataplane::service::{Backend, Clients, Frontend, FrontendState, ServiceTable};
+use overlay_dataplane::OpenPort;
+use overlay_dataplane::service::{Backend, Frontend, FrontendClients, FrontendState, ServiceTable};
 use overlay_plumbing::tables::external_ports::{Destination, ExternalPort};
 use overlay_wire::edge::{EdgeDefinition, Public, Purpose, TrafficPolicy};
 use overlay_wire::kubernetes::ServiceProtocol;
@@ -14,7 +14,7 @@ use super::DesiredAddresses;
 use crate::proxy_requirements::PUBLIC_PORTS;
 use crate::{PublicProxy, address_user};
 
-type Key = (SocketAddr, u8, Clients);
+type Key = (SocketAddr, u8, FrontendClients);
 
 /// The frontends and the kernel's external ports for all public addresses.
 #[derive(Debug, Default)]
@@ -24,7 +24,7 @@ pub(crate) struct PublicPorts {
     /// `None` if no service has a public address.
     pub(crate) external_ports: Option<BTreeMap<(ServiceProtocol, ExternalPort), Destination>>,
     /// The instances on this host that see the addresses of their clients.
-    pub(crate) exposed: Vec<Opening>,
+    pub(crate) exposed: Vec<OpenPort>,
     /// The addresses that belong to proxies.
     pub(crate) of_proxies: Vec<IpAddr>,
     /// The addresses whose services this host may not have heard of yet.
@@ -116,10 +116,10 @@ impl PublicPorts {
                         clashes.push((format!("{at} cannot lead to {name}"), format!("{first} has this port already")));
                         continue;
                     }
-                    next.add(self, port, (at, Clients::InsideAtExternalAddress), |_| true);
+                    next.add(self, port, (at, FrontendClients::InsideAtExternalAddress), |_| true);
                     let protocol = ServiceProtocol::ALL.into_iter().find(|it| it.number() == port.protocol);
                     let Some(protocol) = protocol.filter(|_| desired.blocker.is_none()) else { continue };
-                    let clients = if is_local { Clients::Outside } else { Clients::OutsideMasked };
+                    let clients = if is_local { FrontendClients::Outside } else { FrontendClients::OutsideMasked };
                     next.add(self, port, (port.vip, clients), serves);
                     let destination = Destination { address: port.vip, sources: None };
                     next.external_ports
@@ -149,7 +149,7 @@ impl PublicPorts {
         &mut self,
         before: &Self,
         port: &Arc<Frontend>,
-        to: (SocketAddr, Clients),
+        to: (SocketAddr, FrontendClients),
         keeps: impl Fn(&Backend) -> bool,
     ) {
         let key = (to.0, port.protocol, to.1);

@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use overlay_dataplane::policy::{ProxyPorts, Shadow};
-use overlay_dataplane::{CompiledPolicy, End, Published, Served, Tables};
+use overlay_dataplane::policy::{CompiledShadow, ProxyPorts};
+use overlay_dataplane::{CompiledPolicy, EndClass, PacketTables, PublishedPortTable, ServedPorts};
 use overlay_plumbing::ports::published;
 use overlay_routing::definitions::Definitions;
 use overlay_routing::fib::Fib;
@@ -57,15 +57,15 @@ pub(crate) enum Role {
 
 impl Place {
     /// Its class in the filter of a host.
-    pub(crate) fn end_at(self, host: Option<Owner>) -> End {
+    pub(crate) fn end_at(self, host: Option<Owner>) -> EndClass {
         let is_there = self.host == host;
         match self.role {
-            Role::Host if is_there => End::Host,
-            Role::Container | Role::Device | Role::Host => End::Member,
-            Role::Spoke if is_there => End::Foreign,
-            Role::Behind | Role::Spoke => End::Behind,
-            Role::Foreign => End::Foreign,
-            Role::Outside => End::Outside,
+            Role::Host if is_there => EndClass::Host,
+            Role::Container | Role::Device | Role::Host => EndClass::Member,
+            Role::Spoke if is_there => EndClass::Foreign,
+            Role::Behind | Role::Spoke => EndClass::Behind,
+            Role::Foreign => EndClass::Foreign,
+            Role::Outside => EndClass::Outside,
         }
     }
 
@@ -112,7 +112,7 @@ pub(crate) struct Cluster<'a> {
     pub(crate) state: State<'a>,
     pub(crate) hosts: BTreeMap<Owner, Host<'a>>,
     /// This host's tables, with a filter that has the ports and devices of all hosts.
-    pub(crate) tables: Tables,
+    pub(crate) tables: PacketTables,
     pub(crate) ports: Vec<HostedPort>,
     pub(crate) tunnels: Vec<Tunnel>,
     sites: OnceCell<BTreeMap<&'a str, ServedSite>>,
@@ -180,7 +180,7 @@ impl<'a> Cluster<'a> {
             .with_devices(Arc::clone(devices));
 
         let rules = Extended::default().of(Arc::clone(policy), &plan.facts.rules);
-        let candidate = Shadow { revision: 0, policy: filter.recompile(&rules, &names) };
+        let candidate = CompiledShadow { revision: 0, policy: filter.recompile(&rules, &names) };
         filter = filter.with_shadow(Some(candidate)).shadow_filter(&Fib::default()).unwrap_or_default();
 
         // A proxy confirms a device within seconds, so that does not count as a refusal.
@@ -198,7 +198,7 @@ impl<'a> Cluster<'a> {
         let proxies = ProxyPorts { own_prefixes: Vec::new(), ..plan.facts.ports(&host.config, &view.memory) };
         filter
             .with_learned(None, &Fib::default())
-            .with_served(Served::new(registered, &rules, &names))
+            .with_served(ServedPorts::new(registered, &rules, &names))
             .with_published(self.hosts.values().filter_map(published_on).collect())
             .with_exposed(&ports::exposed(&self.ports))
             .with_devices(device_table)
@@ -330,7 +330,7 @@ impl<'a> Cluster<'a> {
 }
 
 /// The filter's view of a host's published ports. They count only for containers that are the host's own.
-fn published_on(host: &Host<'_>) -> Option<Published> {
+fn published_on(host: &Host<'_>) -> Option<PublishedPortTable> {
     let is_own = |address| host.prefixes.iter().any(|prefix| prefix.contains(address));
     let ports = host.report?.published.iter().filter(|port| is_own(port.target.ip()));
     let addresses = host_addresses(host.prefixes);

@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use overlay_config::{Config, ForeignKind};
 use overlay_control::api::{EntryPoint, EntryPointKind, Openness};
 use overlay_control::first_names;
-use overlay_dataplane::service::{Clients, ServiceTable};
+use overlay_dataplane::service::{FrontendClients, ServiceTable};
 use overlay_plumbing::desired::Family;
 use overlay_plumbing::tables::external_ports::{ExternalPort, ExternalPorts};
 
@@ -95,7 +95,8 @@ fn service_ports(context: &ExposureContext, external: &ExternalPorts, services: 
             let backends = frontend.backends().iter().map(|backend| backend.address);
             port.label = frontend.service.to_string();
             port.targets = backends.filter(|to| tables.is_own_container(to.ip()) || !tables.in_pool(to.ip())).collect();
-            port.mask = services.gateway_address(at.ip()).filter(|_| frontend.clients == Clients::OutsideMasked);
+            port.mask =
+                services.gateway_address(at.ip()).filter(|_| frontend.clients == FrontendClients::OutsideMasked);
         }
         ports.extend((!port.targets.is_empty()).then_some(port));
     }

@@ -7,9 +7,9 @@ mod sites;
 use std::cell::Cell;
 use std::net::IpAddr;
 
-use overlay_dataplane::policy::Inspection;
+use overlay_dataplane::policy::RequestInspection;
 use overlay_dataplane::trace::describe_policy;
-use overlay_dataplane::{CompiledPolicy, DecidedBy, DefaultReason, End, LabelUse, Tuple};
+use overlay_dataplane::{CompiledPolicy, DecidedBy, DefaultReason, EndClass, FlowTuple, LabelUse};
 use overlay_routing::ownership::Owner;
 use overlay_wire::gossip::networks::NetworkMode;
 use overlay_wire::packet::protocol::{ICMP, ICMPV6};
@@ -30,13 +30,13 @@ pub(crate) struct Flow {
 }
 
 impl Flow {
-    pub(crate) fn tuple(self) -> Tuple {
+    pub(crate) fn tuple(self) -> FlowTuple {
         let (src, dst) = (self.from.address, self.to.address);
-        Tuple { src, dst, protocol: self.protocol, src_port: CLIENT_PORT, dst_port: self.port }
+        FlowTuple { src, dst, protocol: self.protocol, src_port: CLIENT_PORT, dst_port: self.port }
     }
 
     /// The classes of its ends on a host.
-    fn ends_at(self, host: Option<Owner>) -> (End, End) {
+    fn ends_at(self, host: Option<Owner>) -> (EndClass, EndClass) {
         (self.from.end_at(host), self.to.end_at(host))
     }
 }
@@ -96,7 +96,7 @@ impl Cluster<'_> {
         }
 
         let is_open = decision.allows() || decision.missing().is_some();
-        let is_checked = is_open && filter.inspection(&tuple, last, labels) == Inspection::Enforced;
+        let is_checked = is_open && filter.inspection(&tuple, last, labels) == RequestInspection::Enforced;
         let checks = if is_checked { filter.request_checks(&tuple, last, labels) } else { Vec::new() };
         self.at_own_node(flow, Verdict { is_open, by: Some(decision.by), checks })
     }
@@ -123,7 +123,7 @@ impl Cluster<'_> {
     fn label_use(&self, Flow { from, to, .. }: Flow) -> LabelUse {
         let is_plain_member = |party: Place| {
             let route = self.tables.owner(party.address);
-            matches!(route, Some(overlay_dataplane::Route::Peer(peer)) if self.tables.peer(peer).is_some_and(|it| !it.authenticated))
+            matches!(route, Some(overlay_dataplane::OwnerLocation::Peer(peer)) if self.tables.peer(peer).is_some_and(|it| !it.authenticated))
         };
         let is_plain_peer = |party: Place| {
             let mut plain = self.tunnels().filter(|tunnel| tunnel.is_plain);

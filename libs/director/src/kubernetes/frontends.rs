@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use overlay_dataplane::service::{
-    Algorithm, Backend, Clients, Frontend, FrontendOptions, FrontendState, MAX_BACKENDS, ServiceCounts, Unlisted,
+    Algorithm, Backend, Frontend, FrontendClients, FrontendOptions, FrontendState, MAX_BACKENDS, ServiceCounts,
+    UnlistedAction,
 };
 use overlay_plumbing::tables::external_ports::{Destination, ExternalPort, ExternalPorts};
 use overlay_services::kubernetes::{Share, Tables, Target};
@@ -110,7 +111,7 @@ struct Builder<'a> {
     service: &'a Service,
     key: Arc<str>,
     counts: Arc<ServiceCounts>,
-    before: HashMap<(SocketAddr, u8, Clients), &'a Arc<Frontend>>,
+    before: HashMap<(SocketAddr, u8, FrontendClients), &'a Arc<Frontend>>,
     frontends: Vec<Arc<Frontend>>,
     port_entries: PortEntries,
 }
@@ -126,9 +127,9 @@ impl Builder<'_> {
             targets.retain(|target| !node.is_underlay(port.protocol, target.address.port()));
             targets
         };
-        self.add(vip, port, Clients::Inside, &targets(service.internal_traffic));
+        self.add(vip, port, FrontendClients::Inside, &targets(service.internal_traffic));
         if service.internal_traffic == TrafficPolicy::Local {
-            self.add(vip, port, Clients::Gateway, &targets(TrafficPolicy::Cluster));
+            self.add(vip, port, FrontendClients::Gateway, &targets(TrafficPolicy::Cluster));
         }
         let Some(external) = &service.external else { return };
         let port_entries = external::external_ports(external, vip.ip(), port, node, tables.service_ranges());
@@ -137,12 +138,12 @@ impl Builder<'_> {
         }
         let (any, mut target) = (targets(TrafficPolicy::Cluster), vip);
         match external.traffic {
-            TrafficPolicy::Cluster => self.add(vip, port, Clients::OutsideMasked, &any),
+            TrafficPolicy::Cluster => self.add(vip, port, FrontendClients::OutsideMasked, &any),
             TrafficPolicy::Local => {
                 let mut local = targets(TrafficPolicy::Local);
                 target = external::direct_target(&local, node).unwrap_or(vip);
                 local.retain(|it| node.is_pod(it.address.ip()));
-                self.add(vip, port, Clients::Outside, &local);
+                self.add(vip, port, FrontendClients::Outside, &local);
             }
         }
         for (external_port, sources) in port_entries {
@@ -150,12 +151,14 @@ impl Builder<'_> {
             // Pods outside the ranges need the frontend too, which drops them. Without it they would leave with their node's
             // address, and come back as outside clients that neither the ranges nor a NetworkPolicy can tell from the node.
             if let ExternalPort::Address(address) = external_port {
-                self.insert(self.frontend(address, port, Clients::InsideAtExternalAddress, &any).only_for(sources));
+                self.insert(
+                    self.frontend(address, port, FrontendClients::InsideAtExternalAddress, &any).only_for(sources),
+                );
             }
         }
     }
 
-    fn add(&mut self, vip: SocketAddr, port: &Port, clients: Clients, targets: &[Target<'_>]) {
+    fn add(&mut self, vip: SocketAddr, port: &Port, clients: FrontendClients, targets: &[Target<'_>]) {
         self.insert(self.frontend(vip, port, clients, targets));
     }
 
@@ -165,7 +168,7 @@ impl Builder<'_> {
         self.frontends.push(before.filter(|it| it.is_alike(&next)).map_or_else(|| Arc::new(next), Arc::clone));
     }
 
-    fn frontend(&self, vip: SocketAddr, port: &Port, clients: Clients, targets: &[Target<'_>]) -> Frontend {
+    fn frontend(&self, vip: SocketAddr, port: &Port, clients: FrontendClients, targets: &[Target<'_>]) -> Frontend {
         let namespace = self.key.split_once('/').map_or(&*self.key, |(namespace, _)| namespace);
         let protocol = port.protocol.number();
         let before = self.before.get(&(vip, protocol, clients)).copied();
@@ -186,7 +189,7 @@ fn options(service: &Service, backends: usize) -> FrontendOptions {
         affinity: service.affinity_s.map(|seconds| Duration::from_secs(seconds.into())),
         max_backends: usize::MAX,
         // An endpoint can leave a Service and go on running: its labels or the selector have changed, or it moves to another slice.
-        unlisted: Unlisted::Keep,
+        unlisted: UnlistedAction::Keep,
         ..FrontendOptions::default()
     }
 }
@@ -315,7 +318,7 @@ mod tests {
         text.parse().unwrap()
     }
 
-    fn serving(frontends: &Frontends, clients: Clients) -> Option<Vec<&str>> {
+    fn serving(frontends: &Frontends, clients: FrontendClients) -> Option<Vec<&str>> {
         let frontend = frontends.all().find(|it| it.clients == clients)?;
         Some(frontend.backends().iter().filter(|it| !it.draining).map(|it| &*it.id).collect())
     }
@@ -332,10 +335,13 @@ mod tests {
     fn local_policy_holds_for_the_outside_and_not_for_pods() {
         let both = ["10.42.1.5", "10.42.2.15"];
         let local = exposed(balanced(TrafficPolicy::Local), &both);
-        assert_eq!(serving(&local, Clients::Outside).unwrap(), both[..1]);
-        assert_eq!(serving(&local, Clients::InsideAtExternalAddress).unwrap(), both);
+        assert_eq!(serving(&local, FrontendClients::Outside).unwrap(), both[..1]);
+        assert_eq!(serving(&local, FrontendClients::InsideAtExternalAddress).unwrap(), both);
         assert_eq!(led_to(&local), ["10.96.0.7:80"]);
-        assert_eq!(serving(&exposed(balanced(TrafficPolicy::Cluster), &both), Clients::OutsideMasked).unwrap(), both);
+        assert_eq!(
+            serving(&exposed(balanced(TrafficPolicy::Cluster), &both), FrontendClients::OutsideMasked).unwrap(),
+            both
+        );
     }
 
     #[test]
@@ -355,7 +361,8 @@ mod tests {
             for (range, admitted) in cases {
                 let external = External { balancer_sources: Some(vec![prefix(range)]), ..balanced(traffic) };
                 let frontends = exposed(external, &["10.42.2.15"]);
-                let frontend = frontends.all().find(|it| it.clients == Clients::InsideAtExternalAddress).unwrap();
+                let frontend =
+                    frontends.all().find(|it| it.clients == FrontendClients::InsideAtExternalAddress).unwrap();
                 assert_eq!(pods.map(|pod| frontend.admits(pod)), admitted, "{range}");
             }
         }
@@ -378,7 +385,7 @@ mod tests {
     #[test]
     fn endpoints_on_a_member_that_is_down_get_new_flows_only_if_there_are_no_others() {
         let chosen = |endpoints| exposed(External::default(), endpoints);
-        assert_eq!(serving(&chosen(&["10.42.2.15", "10.42.3.15"]), Clients::Inside).unwrap(), ["10.42.2.15"]);
-        assert_eq!(serving(&chosen(&["10.42.3.15"]), Clients::Inside).unwrap(), ["10.42.3.15"]);
+        assert_eq!(serving(&chosen(&["10.42.2.15", "10.42.3.15"]), FrontendClients::Inside).unwrap(), ["10.42.2.15"]);
+        assert_eq!(serving(&chosen(&["10.42.3.15"]), FrontendClients::Inside).unwrap(), ["10.42.3.15"]);
     }
 }

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use overlay_config::Config;
-use overlay_dataplane::policy::pod_policy::{CompiledPodPolicy, LearnedNames, PodPolicyBuilder, Policies};
-use overlay_dataplane::{HostPolicy, Published};
+use overlay_dataplane::policy::pod_policy::{CompiledPodPolicy, LearnedNames, NetworkPolicySet, PodPolicyBuilder};
+use overlay_dataplane::{HostPolicy, PublishedPortTable};
 use overlay_plumbing::lease::OwnLabels;
 use overlay_routing::gossip::GossipEvent;
 use overlay_wire::Prefix;
@@ -44,7 +44,7 @@ pub(crate) struct PodPolicyManager {
 /// The sources of pod policies, apart from the pods of other nodes.
 #[derive(Debug)]
 struct Basis {
-    policies: Arc<Policies>,
+    policies: Arc<NetworkPolicySet>,
     own: OwnPods,
     own_prefixes: Vec<Prefix>,
     node_prefixes: Vec<Prefix>,
@@ -64,7 +64,7 @@ struct KernelPart {
 struct NodeEntryPoints {
     addresses: Vec<IpAddr>,
     /// Its hostPorts.
-    published: Published,
+    published: PublishedPortTable,
 }
 
 /// How new pod policies differ from those before.
@@ -288,16 +288,16 @@ mod tests {
         PodSet { namespaces: Namespaces::Named("a".to_owned()), pods: LabelSelector::default() }
     }
 
-    fn allowing(party: Party) -> Arc<Policies> {
+    fn allowing(party: Party) -> Arc<NetworkPolicySet> {
         let (parties, ports) = (vec![party], vec![Ports::All]);
         let ingress = Some(vec![PolicyRule { name: String::new(), action: RuleAction::Accept, parties, ports }]);
         let policy =
             Policy { tier: Tier::Namespace, subject: all_pods(), egress: None, ingress, audit: false, http: None };
         let policies = [("a/b".to_owned(), Arc::new(policy))].into();
-        Arc::new(Policies::compile(&PolicyTables { policies, ..PolicyTables::default() }))
+        Arc::new(NetworkPolicySet::compile(&PolicyTables { policies, ..PolicyTables::default() }))
     }
 
-    fn inputs(policies: &Arc<Policies>) -> Basis {
+    fn inputs(policies: &Arc<NetworkPolicySet>) -> Basis {
         let policies = Arc::clone(policies);
         Basis { policies, own: OwnPods::default(), own_prefixes: Vec::new(), node_prefixes: Vec::new() }
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use overlay_dataplane::policy::pod_policy::Population;
+use overlay_dataplane::policy::pod_policy::PodAddresses;
 use overlay_plumbing::lease::OwnLabels;
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::policy::{Pod, Workload};
@@ -29,8 +29,8 @@ impl OwnPods {
     }
 
     /// The population of a node that knows no other node.
-    pub(crate) fn population(&self, own_prefixes: &[Prefix]) -> Population {
-        Population {
+    pub(crate) fn population(&self, own_prefixes: &[Prefix]) -> PodAddresses {
+        PodAddresses {
             own_prefixes: own_prefixes.to_vec(),
             node_prefixes: Vec::new(),
             occupants: self.workloads.iter().map(|(address, workload)| (*address, workload.clone())).collect(),

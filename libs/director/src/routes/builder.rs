@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_config::{Config, ForeignKind, ForeignPeer};
-use overlay_dataplane::probing::{ProbedPath, Runs};
-use overlay_dataplane::{LocalAddresses, PeerInfo, Route, Spoke, SpokeKind, Tables};
+use overlay_dataplane::probing::{ProbedPath, RunDelivery};
+use overlay_dataplane::{LocalAddresses, OwnerLocation, PacketTables, PeerInfo, Spoke, SpokeKind};
 use overlay_forwarder::aes::{Own, Parties, Party};
 use overlay_forwarder::peers::{Peer, PeerKind, PeerState, SendPath, TunnelSettings};
 use overlay_forwarder::probe::ProbeState;
@@ -134,9 +134,9 @@ fn collect_key_owners<'a>(
 /// cannot outvote the others.
 fn sending_where_untested(peer_table: &PeerTable, members: &[MemberInput<'_>]) -> Sending {
     let peers = members.iter().filter_map(|member| peer_table.member(member.view.host));
-    let found: Vec<Runs> = peers.map(|peer| peer.probes.lock().path.findings().runs).collect();
-    let count = |runs: Runs| found.iter().filter(|found| **found == runs).count();
-    if count(Runs::Spoiled) > count(Runs::Intact) { Sending::OneByOne } else { Sending::InRuns }
+    let found: Vec<RunDelivery> = peers.map(|peer| peer.probes.lock().path.findings().runs).collect();
+    let count = |runs: RunDelivery| found.iter().filter(|found| **found == runs).count();
+    if count(RunDelivery::Spoiled) > count(RunDelivery::Intact) { Sending::OneByOne } else { Sending::InRuns }
 }
 
 struct Builder<'a> {
@@ -325,9 +325,9 @@ impl Builder<'_> {
             // A raw socket sends one by one whatever this says.
             _ if !is_wireguard => Sending::InRuns,
             _ if !has_runs => Sending::OneByOne,
-            Runs::Untested => self.untested,
-            Runs::Intact => Sending::InRuns,
-            Runs::Spoiled => Sending::OneByOne,
+            RunDelivery::Untested => self.untested,
+            RunDelivery::Intact => Sending::InRuns,
+            RunDelivery::Spoiled => Sending::OneByOne,
         };
         let probed = |from| ProbedPath { from, to, encapsulation, ceiling: ceiling.get(), overhead, has_runs };
         path.probed = route.filter(|_| member).map(|route| probed(route.source));
@@ -341,9 +341,9 @@ impl Builder<'_> {
 
     /// The underlay addresses of peers that lie inside a prefix of a peer. A member's word alone counts only inside its own prefixes, or
     /// it could take any address away from another.
-    fn claimed_underlay(&self, owners: &Fib<Route>, members: &[MemberInput<'_>]) -> Vec<IpAddr> {
+    fn claimed_underlay(&self, owners: &Fib<OwnerLocation>, members: &[MemberInput<'_>]) -> Vec<IpAddr> {
         let claimant = |address: IpAddr| match owners.lookup_entry(address) {
-            Some((prefix, Route::Peer(peer))) if !prefix.is_default_route() => Some(peer),
+            Some((prefix, OwnerLocation::Peer(peer))) if !prefix.is_default_route() => Some(peer),
             _ => None,
         };
         let found = members.iter().filter_map(|MemberInput { view, .. }| {
@@ -365,18 +365,19 @@ impl Builder<'_> {
 
     fn finish(mut self, rib: &Rib, kubernetes: &Kubernetes, members: &[MemberInput<'_>]) -> Built {
         let gateways = &kubernetes.gateways;
-        let mut routes: Vec<_> = self.spokes.iter().map(|(device, spoke)| (*device, Route::Peer(spoke.peer))).collect();
+        let mut routes: Vec<_> =
+            self.spokes.iter().map(|(device, spoke)| (*device, OwnerLocation::Peer(spoke.peer))).collect();
         let mut remote = Vec::new();
         for claim in rib.best() {
             let route = match claim.owner {
-                Owner::Local => Route::Local,
+                Owner::Local => OwnerLocation::Local,
                 other => match self.owners.get(&other) {
                     Some(index) => {
                         if matches!(other, Owner::Foreign(_)) && self.announces(&claim.prefix) {
                             self.spokes.push((claim.prefix, Spoke { peer: *index, kind: SpokeKind::Network }));
                         }
                         remote.push(claim.prefix);
-                        Route::Peer(*index)
+                        OwnerLocation::Peer(*index)
                     }
                     None => continue,
                 },
@@ -386,25 +387,25 @@ impl Builder<'_> {
         for (range, gateway) in gateways.routes(rib) {
             if let Some(index) = self.owners.get(&Owner::Member(gateway.host)) {
                 remote.push(range);
-                routes.push((range, Route::Peer(*index)));
+                routes.push((range, OwnerLocation::Peer(*index)));
             }
         }
-        routes.extend(gateways.translated.iter().map(|range| (*range, Route::Local)));
+        routes.extend(gateways.translated.iter().map(|range| (*range, OwnerLocation::Local)));
         let views = members.iter().map(|member| member.view);
         let unmoved =
             kubernetes.unmoved.as_ref().map(|listed| flannel::unmoved(listed, &self.config.overlay.pool, rib, views));
         if let Some(unmoved) = &unmoved {
             let of_flannel: ProtectedNetworks = unmoved.iter().copied().collect();
             routes.retain(|(prefix, _)| !of_flannel.covers(prefix));
-            routes.extend(of_flannel.all().iter().map(|prefix| (*prefix, Route::Local)));
+            routes.extend(of_flannel.all().iter().map(|prefix| (*prefix, OwnerLocation::Local)));
         }
         for tickets in &self.tickets {
             routes.retain(|(prefix, _)| !tickets.covers(prefix));
-            routes.push((*tickets, Route::Local));
+            routes.push((*tickets, OwnerLocation::Local));
         }
         let owners = Fib::build(routes);
         // A member's host address counts only if the member owns it.
-        self.hosts.retain(|(address, peer)| owners.lookup(*address) == Some(&Route::Peer(*peer)));
+        self.hosts.retain(|(address, peer)| owners.lookup(*address) == Some(&OwnerLocation::Peer(*peer)));
         let hosts =
             self.hosts.iter().map(|(address, _)| *address).chain(self.host_info.addresses.iter().copied()).collect();
         let learned = LearnedRoutes {
@@ -419,7 +420,7 @@ impl Builder<'_> {
         };
         let (pool, spare_pool) = self.config.split_pool();
         let mut snapshot = Snapshot {
-            tables: Tables {
+            tables: PacketTables {
                 owners,
                 spokes: Fib::build(std::mem::take(&mut self.spokes)),
                 spare_pool,
@@ -432,7 +433,7 @@ impl Builder<'_> {
                     announced: [&learned.announced[..], &gateways.translated].concat(),
                     unmoved: unmoved.unwrap_or_default(),
                 },
-                ..Tables::default()
+                ..PacketTables::default()
             },
             by_source: std::mem::take(&mut self.by_source),
             ..Snapshot::default()

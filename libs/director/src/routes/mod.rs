@@ -9,8 +9,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use overlay_config::MemberConfig;
-use overlay_dataplane::policy::Node;
-use overlay_dataplane::{HostPolicy, Served};
+use overlay_dataplane::policy::KubernetesNode;
+use overlay_dataplane::{HostPolicy, ServedPorts};
 use overlay_forwarder::peers::{Peer, SendPath};
 use overlay_forwarder::snapshot::Snapshot;
 use overlay_forwarder::underlay::Destination;
@@ -98,9 +98,9 @@ impl Routes {
             .with_containers(policy, &context.inputs.containers)
             .remembering(Arc::clone(&self.memory.current))
             .withholding(withheld.clone());
-        let served = Served::new(services.served.clone(), policy, &names);
+        let served = ServedPorts::new(services.served.clone(), policy, &names);
         self.host_policy = host_policy(config, policy, &names, &served, &context.inputs.proxies);
-        let node = (kind == HostKind::Node).then(|| Node { pods: config.node.prefixes.clone(), addresses });
+        let node = (kind == HostKind::Node).then(|| KubernetesNode { pods: config.node.prefixes.clone(), addresses });
         let names = names.with_devices(Arc::clone(&devices));
         let device_table = filter_table(&devices, context, &members, policy, &names);
         let before = &self.snapshot.tables.policy;

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use overlay_dataplane::policy::Shadow;
-use overlay_dataplane::{CompiledPolicy, Served};
+use overlay_dataplane::policy::CompiledShadow;
+use overlay_dataplane::{CompiledPolicy, ServedPorts};
 use overlay_routing::gossip::Gossip;
 use overlay_routing::policy::stored;
 use overlay_wire::policy::{PolicySet, Rule};
@@ -30,10 +30,10 @@ impl ShadowFeed {
         &mut self,
         gossip: &Gossip,
         proxy_rules: &[Rule],
-        before: Option<&Shadow>,
+        before: Option<&CompiledShadow>,
         services: &Services,
         names: &Names<'_>,
-    ) -> Option<Shadow> {
+    ) -> Option<CompiledShadow> {
         let Some((revision, text)) = stored::shadow(gossip.definitions()) else {
             *self = Self::default();
             return None;
@@ -44,6 +44,9 @@ impl ShadowFeed {
 
         let set = self.extended.of(self.rules.clone()?, proxy_rules);
         let policy = before.map_or(&CompiledPolicy::default(), |it| &it.policy).recompile(&set, names);
-        Some(Shadow { revision, policy: policy.with_served(Served::new(services.served.clone(), &set, names)) })
+        Some(CompiledShadow {
+            revision,
+            policy: policy.with_served(ServedPorts::new(services.served.clone(), &set, names)),
+        })
     }
 }

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use overlay_dataplane::service::{
-    Backend, BackendState, Frontend, FrontendOptions, FrontendState, Outlier, ServiceCounts, ServiceTable,
+    Backend, BackendState, Frontend, FrontendOptions, FrontendState, OutlierSettings, ServiceCounts, ServiceTable,
 };
 use overlay_services::Catalogue;
 use overlay_services::catalogue::{Member, Presence, Service};
@@ -217,7 +217,7 @@ impl TableBuilder {
             algorithm: definition.lb,
             affinity: Some(definition.affinity.timeout.duration()).filter(|timeout| !timeout.is_zero()),
             retries: definition.connect_retries,
-            outlier: Outlier {
+            outlier: OutlierSettings {
                 consecutive: outlier.consecutive.into(),
                 base: outlier.base.duration(),
                 max: outlier.max.duration(),

@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use overlay_control::api::{DeviceGroup, PoolInstance, RefusedDevice};
-use overlay_dataplane::policy::{DecidedBy, Decision, DefaultReason, Inspection, LabelUse, SITE_PORTS};
+use overlay_dataplane::policy::{DecidedBy, DefaultReason, FilterDecision, LabelUse, RequestInspection, SITE_PORTS};
 use overlay_dataplane::trace::describe_policy;
-use overlay_dataplane::{End, Tables, Tuple};
+use overlay_dataplane::{EndClass, FlowTuple, PacketTables};
 use overlay_routing::ownership::Owner;
 use overlay_wire::packet::protocol;
 use overlay_wire::policy::{Action, RequestCheck};
@@ -25,14 +25,14 @@ pub(super) type Pools = BTreeMap<String, Vec<PoolInstance>>;
 
 /// Lists the devices that the proxy with these addresses keeps from some of a site's services.
 #[must_use]
-pub fn refused_devices(tables: &Tables, pools: &Pools, proxy: &[IpAddr]) -> Vec<RefusedDevice> {
+pub fn refused_devices(tables: &PacketTables, pools: &Pools, proxy: &[IpAddr]) -> Vec<RefusedDevice> {
     refusals(by_name(tables), tables, pools, proxy)
 }
 
 /// The same for any clients, each with its name.
 pub(super) fn refusals<'a>(
     clients: impl IntoIterator<Item = (&'a str, Client)>,
-    tables: &Tables,
+    tables: &PacketTables,
     pools: &Pools,
     proxy: &[IpAddr],
 ) -> Vec<RefusedDevice> {
@@ -57,7 +57,7 @@ pub(super) fn refusals<'a>(
 }
 
 /// Builds the table of the proxy with these addresses.
-pub(super) fn groups(tables: &Tables, pools: &Pools, proxy: &[IpAddr]) -> Vec<DeviceGroup> {
+pub(super) fn groups(tables: &PacketTables, pools: &Pools, proxy: &[IpAddr]) -> Vec<DeviceGroup> {
     let instances: BTreeSet<SocketAddr> = pools.values().flatten().map(|instance| instance.address).collect();
 
     let mut groups: BTreeMap<BTreeSet<SocketAddr>, DeviceGroup> = BTreeMap::new();
@@ -104,11 +104,11 @@ pub(super) struct Client {
 
 pub(super) enum Refusal {
     Family,
-    Connection(Tuple, DecidedBy),
+    Connection(FlowTuple, DecidedBy),
     Requests,
 }
 
-fn by_name(tables: &Tables) -> BTreeMap<&str, Client> {
+fn by_name(tables: &PacketTables) -> BTreeMap<&str, Client> {
     let mut clients: BTreeMap<&str, Client> = BTreeMap::new();
     for (address, device) in tables.policy.devices() {
         let client = clients.entry(&device.name).or_default();
@@ -119,7 +119,7 @@ fn by_name(tables: &Tables) -> BTreeMap<&str, Client> {
 }
 
 impl Client {
-    pub(super) fn device(tables: &Tables, name: &str) -> Self {
+    pub(super) fn device(tables: &PacketTables, name: &str) -> Self {
         Self { addresses: tables.policy.device_addresses(name), ..Self::default() }
     }
 
@@ -127,17 +127,17 @@ impl Client {
         Self { addresses: vec![address], is_listed: true, ..Self::default() }
     }
 
-    pub(super) fn check(&self, tables: &Tables, instance: SocketAddr, proxy: &[IpAddr]) -> Result<(), Refusal> {
+    pub(super) fn check(&self, tables: &PacketTables, instance: SocketAddr, proxy: &[IpAddr]) -> Result<(), Refusal> {
         let direct = match call(&self.addresses, instance) {
             Some(direct) => direct,
             // The proxy changes the family, and rules that name both ends still have to match.
             None if self.is_listed => {
-                Tuple { src: self.addresses[0], ..call(&[instance.ip()], instance).ok_or(Refusal::Family)? }
+                FlowTuple { src: self.addresses[0], ..call(&[instance.ip()], instance).ok_or(Refusal::Family)? }
             }
             None => return Err(Refusal::Family),
         };
         // This host ignores labels over its plain links, which a direct call may not use.
-        let ends = (End::Member, End::Member);
+        let ends = (EndClass::Member, EndClass::Member);
         for decision in [tables.decide_again(&direct), tables.policy.decide(&direct, ends.0, ends.1)] {
             if !(decision.allows() || self.is_listed && is_overridden_by_list(decision)) {
                 return Err(Refusal::Connection(direct, decision.by));
@@ -146,7 +146,7 @@ impl Client {
 
         // The instance's host judges the requests as the proxy's.
         let with_labels = tables.policy.inspection(&direct, ends, LabelUse::Count);
-        if tables.inspection(&direct).max(with_labels) == Inspection::Enforced {
+        if tables.inspection(&direct).max(with_labels) == RequestInspection::Enforced {
             let proxied = call(proxy, instance).ok_or(Refusal::Requests)?;
             let of_proxy = limits(tables.request_checks(&proxied));
             let of_device =
@@ -160,7 +160,7 @@ impl Client {
 }
 
 impl Refusal {
-    fn describe(&self, tables: &Tables) -> String {
+    fn describe(&self, tables: &PacketTables) -> String {
         match self {
             Self::Family => "the device has no address of that family".to_owned(),
             Self::Connection(tuple, by) => describe_policy(tables, tuple, *by),
@@ -170,7 +170,7 @@ impl Refusal {
 }
 
 /// Whether a refusal only says that nothing has allowed the call.
-fn is_overridden_by_list(refusal: Decision) -> bool {
+fn is_overridden_by_list(refusal: FilterDecision) -> bool {
     let DecidedBy::Default(reason) = refusal.by else { return false };
     !matches!(
         reason,
@@ -179,14 +179,14 @@ fn is_overridden_by_list(refusal: Decision) -> bool {
 }
 
 /// Returns the connection that the policy judges. One address stands for all of loopback, so one rule covers `localhost`.
-pub(super) fn call(from: &[IpAddr], mut to: SocketAddr) -> Option<Tuple> {
+pub(super) fn call(from: &[IpAddr], mut to: SocketAddr) -> Option<FlowTuple> {
     if to.ip().is_loopback() {
         let has_ipv4 = from.iter().any(IpAddr::is_ipv4);
         to.set_ip(if has_ipv4 { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
     }
 
     let src = *from.iter().find(|address| address.is_ipv4() == to.is_ipv4())?;
-    Some(Tuple { src, dst: to.ip(), protocol: protocol::TCP, src_port: CLIENT_PORT, dst_port: to.port() })
+    Some(FlowTuple { src, dst: to.ip(), protocol: protocol::TCP, src_port: CLIENT_PORT, dst_port: to.port() })
 }
 
 /// The checks of a connection's requests, without a last one that allows the rest.

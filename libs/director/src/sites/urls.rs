@@ -12,7 +12,7 @@ use std::net::{IpAddr, SocketAddr};
 use overlay_control::api::{PoolInstance, ProxyRunState};
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::trace::describe_policy;
-use overlay_dataplane::{End, Tables};
+use overlay_dataplane::{EndClass, PacketTables};
 use overlay_routes::Invalid;
 use overlay_routes::backend_url::{self, BackendUrl, SERVER_ID};
 use overlay_routes::site::{self, Table};
@@ -35,9 +35,9 @@ use crate::definitions::{Proposal, Review};
 ///
 /// Such a connection passes no filter, so it is judged here, as one to the outside.
 #[must_use]
-pub fn loopback_refusal(tables: &Tables, proxy: &[IpAddr], to: SocketAddr) -> Option<String> {
+pub fn loopback_refusal(tables: &PacketTables, proxy: &[IpAddr], to: SocketAddr) -> Option<String> {
     let Some(tuple) = call(proxy, to) else { return Some("the proxy has no address".to_owned()) };
-    let decision = tables.policy.decide(&tuple, End::Member, End::Outside);
+    let decision = tables.policy.decide(&tuple, EndClass::Member, EndClass::Outside);
     (!decision.allows()).then(|| describe_policy(tables, &tuple, decision.by))
 }
 

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use overlay_control::api::{ListedClients, PoolInstance, ProxyRunState, SiteDetail, SiteList};
-use overlay_dataplane::Tables;
+use overlay_dataplane::PacketTables;
 use overlay_routes::Site;
 use overlay_routes::site::Settings;
 use overlay_wire::Prefix;
@@ -20,14 +20,14 @@ use crate::{ListedName, ProxyRequirements, View};
 
 /// The devices and containers that lists can name.
 struct Population<'a> {
-    tables: &'a Tables,
+    tables: &'a PacketTables,
     view: &'a View,
     containers: Vec<(IpAddr, &'a Labels)>,
 }
 
 impl<'a> Population<'a> {
     /// The hosts' own addresses and those of the `proxies` stand for other clients, so they do not count as containers here.
-    fn new(tables: &'a Tables, view: &'a View, proxies: &[IpAddr]) -> Self {
+    fn new(tables: &'a PacketTables, view: &'a View, proxies: &[IpAddr]) -> Self {
         let others: BTreeSet<&IpAddr> =
             view.networks.hosts().iter().chain(proxies).chain(tables.policy.devices().keys()).collect();
         let containers = view.identities.known().filter(|(address, _)| !others.contains(address));
@@ -62,7 +62,7 @@ impl<'a> Population<'a> {
 pub(super) fn table<'a>(
     lists: impl Iterator<Item = (&'a [Visitor], Vec<&'a Vec<PoolInstance>>)>,
     requirements: &ProxyRequirements,
-    tables: &Tables,
+    tables: &PacketTables,
     view: &View,
     proxy: &[IpAddr],
 ) -> Option<ListedClients> {
@@ -99,7 +99,7 @@ pub(super) fn table<'a>(
 }
 
 /// Adds to a site who is on its list, and whom the proxies with these addresses keep from its services.
-pub fn add_clients(site: &mut SiteDetail, tables: &Tables, view: &View, proxies: &[IpAddr]) {
+pub fn add_clients(site: &mut SiteDetail, tables: &PacketTables, view: &View, proxies: &[IpAddr]) {
     let settings = Site::parse(&site.info.name, &site.text).map(|site| site.settings).unwrap_or_default();
     if settings.confines_devices() {
         site.refused_devices = devices::refused_devices(tables, &site.pools, proxies);
@@ -124,7 +124,7 @@ pub(crate) fn admits_client(
     client: IpAddr,
     instances: &[SocketAddr],
     proxies: &[IpAddr],
-    tables: &Tables,
+    tables: &PacketTables,
     view: &View,
 ) -> bool {
     let passes = |client: &Client| instances.iter().all(|instance| client.check(tables, *instance, proxies).is_ok());

@@ -51,7 +51,7 @@ pub(crate) unsafe trait Atomics: Sync {
 // SAFETY: two atomic integers, eight bytes.
 unsafe impl Atomics for [AtomicU32; 2] {}
 // SAFETY: two sides of 40 bytes, all of them atomic integers.
-unsafe impl Atomics for overlay_dataplane::slots::Slot {
+unsafe impl Atomics for overlay_dataplane::slots::FlowSlot {
     const PARTS: u32 = 2;
 }
 

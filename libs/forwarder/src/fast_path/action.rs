@@ -3,8 +3,8 @@
 use std::net::{IpAddr, SocketAddr};
 
 use overlay_dataplane::conntrack::FlowOrigins;
-use overlay_dataplane::service::Translation;
-use overlay_dataplane::{Origin, Tuple};
+use overlay_dataplane::service::FlowTranslation;
+use overlay_dataplane::{FlowTuple, PacketOrigin};
 use overlay_wire::gre::{ETHERTYPE_IPV4, ETHERTYPE_IPV6, GreHeader};
 use overlay_wire::ipip::{OUTER_TTL, Outer};
 use overlay_wire::packet::{IPV4_HEADER_LEN, protocol};
@@ -35,9 +35,9 @@ type Ends = (SocketAddr, SocketAddr);
 /// A flow that the tables and the translator allow in the kernel.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Allowed {
-    pub(super) tuple: Tuple,
+    pub(super) tuple: FlowTuple,
     pub(super) origins: FlowOrigins,
-    pub(super) translation: Translation,
+    pub(super) translation: FlowTranslation,
     pub(super) slot: u32,
 }
 
@@ -72,9 +72,9 @@ impl Allowed {
         let ends = [SocketAddr::new(tuple.src, tuple.src_port), SocketAddr::new(tuple.dst, tuple.dst_port)];
         let tracked = (ends[direction], ends[1 - direction]);
         let (arriving, leaving) = match translation {
-            Translation::None => (tracked, tracked),
-            Translation::Client { end, client, vip } if end == direction => ((client, vip), tracked),
-            Translation::Client { client, vip, .. } => (tracked, (vip, client)),
+            FlowTranslation::None => (tracked, tracked),
+            FlowTranslation::Client { end, client, vip } if end == direction => ((client, vip), tracked),
+            FlowTranslation::Client { client, vip, .. } => (tracked, (vip, client)),
         };
         if arriving.0.is_ipv4() != leaving.0.is_ipv4() {
             return None;
@@ -83,20 +83,21 @@ impl Allowed {
         // Packets that come from the outside or go there pass the host's IP stack, which parts them from their socket.
         let (tables, source) = (&snapshot.tables, arriving.0.ip());
         let has_socket = tables.ends_in_container(source) || tables.local.host.contains(&source);
-        if from == Origin::Tun && !(has_socket && tables.owner(tracked.1.ip()).is_some()) {
+        if from == PacketOrigin::Tun && !(has_socket && tables.owner(tracked.1.ip()).is_some()) {
             return None;
         }
         // Most kernels leave a super-packet marked as being in a tunnel, which would mislead a network card.
-        if from != Origin::Tun && tuple.protocol == protocol::TCP && !tables.ends_in_container(leaving.1.ip()) {
+        if from != PacketOrigin::Tun && tuple.protocol == protocol::TCP && !tables.ends_in_container(leaving.1.ip()) {
             return None;
         }
         let (tunnel, largest) = match (from, to) {
-            (Origin::Tun, Origin::Tun) => (None, tun_mtu),
-            (Origin::Peer(_), Origin::Peer(_)) => return None,
-            (Origin::Peer(peer), _) => (Some(self.tunnel(snapshot, peer, from)?), tun_mtu),
-            (_, Origin::Peer(peer)) => (Some(self.tunnel(snapshot, peer, from)?), tables.peer(peer)?.inner_mtu),
+            (PacketOrigin::Tun, PacketOrigin::Tun) => (None, tun_mtu),
+            (PacketOrigin::Peer(_), PacketOrigin::Peer(_)) => return None,
+            (PacketOrigin::Peer(peer), _) => (Some(self.tunnel(snapshot, peer, from)?), tun_mtu),
+            (_, PacketOrigin::Peer(peer)) => (Some(self.tunnel(snapshot, peer, from)?), tables.peer(peer)?.inner_mtu),
         };
-        let device = |end: Origin| tunnel.as_ref().filter(|_| end != Origin::Tun).map(|tunnel| tunnel.path.device);
+        let device =
+            |end: PacketOrigin| tunnel.as_ref().filter(|_| end != PacketOrigin::Tun).map(|tunnel| tunnel.path.device);
         let (arrives_at, leaves_by) = (device(from), device(to));
         let flag = |is_set: bool, flag: u32| if is_set { flag } else { 0 };
         let flags = flag(direction == 1, IS_REPLY) | flag(arriving != leaving, TRANSLATES);
@@ -121,11 +122,11 @@ impl Allowed {
     }
 
     /// The tunnel of packets that come `from` this host or the peer.
-    fn tunnel(&self, snapshot: &Snapshot, peer: PeerIndex, from: Origin) -> Option<Tunnel> {
+    fn tunnel(&self, snapshot: &Snapshot, peer: PeerIndex, from: PacketOrigin) -> Option<Tunnel> {
         let path = snapshot.peer(peer)?;
         let (plain, device, kind) = (path.plain?, path.interface?, path.encapsulation);
         let (local, remote) = (plain.source?, plain.to.ip());
-        let (src, dst) = if from == Origin::Tun {
+        let (src, dst) = if from == PacketOrigin::Tun {
             (self.tuple.protocol == protocol::TCP || path.takes_unfinished_udp).then_some((local, remote))?
         } else {
             let is_accepted =

@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use overlay_dataplane::Tuple;
+use overlay_dataplane::FlowTuple;
 
 /// A flow that ended with fewer packets in the kernel has not paid for its hand-over.
 const BREAK_EVEN_PACKETS: u64 = 32;
@@ -20,7 +20,7 @@ pub(super) struct Admission {
     /// The number of recent short flows minus that of longer ones.
     short_flow_score: i8,
     /// The offers that wait, and since when.
-    delayed: Option<(Vec<Tuple>, Instant)>,
+    delayed: Option<(Vec<FlowTuple>, Instant)>,
 }
 
 impl Admission {
@@ -36,7 +36,7 @@ impl Admission {
     }
 
     /// Lets offers wait. The caller has taken the earlier ones, which are due after its pause of [`DELAY`].
-    pub(super) fn delay(&mut self, offers: Vec<Tuple>, now: Instant) {
+    pub(super) fn delay(&mut self, offers: Vec<FlowTuple>, now: Instant) {
         self.delayed.get_or_insert_with(|| (Vec::new(), now)).0.extend(offers);
     }
 
@@ -45,7 +45,7 @@ impl Admission {
     }
 
     /// The offers that have waited long enough.
-    pub(super) fn take_due(&mut self, now: Instant) -> Vec<Tuple> {
+    pub(super) fn take_due(&mut self, now: Instant) -> Vec<FlowTuple> {
         self.delayed.take_if(|(_, since)| now >= *since + DELAY).map(|(offers, _)| offers).unwrap_or_default()
     }
 }

@@ -21,7 +21,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
-use overlay_dataplane::{Conntrack, Counters, Tuple};
+use overlay_dataplane::{Conntrack, EngineCounters, FlowTuple};
 use overlay_wire::Mtu;
 use parking_lot::Mutex;
 
@@ -71,7 +71,7 @@ pub struct FastPathStats {
     /// Flows in the kernel at most.
     pub limit: u64,
     /// The traffic that the kernel has carried since the start.
-    pub counters: Counters,
+    pub counters: EngineCounters,
     /// Why the kernel carries nothing.
     pub failure: Option<String>,
     /// Why it does not carry flows to some peers.
@@ -163,7 +163,7 @@ impl FastPath {
     }
 
     /// Does what is due, and returns how long until something is due again.
-    fn run_once(&self, offers: &[Tuple], now: Instant) -> Duration {
+    fn run_once(&self, offers: &[FlowTuple], now: Instant) -> Duration {
         let state = &mut *self.state.lock();
         match state.phase {
             Phase::Starting => return SLEEP,

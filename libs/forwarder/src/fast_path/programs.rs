@@ -7,7 +7,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
-use overlay_dataplane::slots::{Slot, SlotMemory, Slots};
+use overlay_dataplane::slots::{FlowSlot, SharedSlots, SlotMemory};
 
 use super::action::{ACTION_BYTES, KEY_BYTES};
 use super::instructions::{INBOUND, OUTBOUND};
@@ -42,8 +42,8 @@ pub(super) struct Settings {
 // SAFETY: atomic integers only, 24 bytes.
 unsafe impl Atomics for Settings {}
 
-impl SlotMemory for SharedArray<Slot> {
-    fn slots(&self) -> &[Slot] {
+impl SlotMemory for SharedArray<FlowSlot> {
+    fn slots(&self) -> &[FlowSlot] {
         self.entries()
     }
 }
@@ -53,7 +53,7 @@ impl SlotMemory for SharedArray<Slot> {
 pub struct Programs {
     settings: SharedArray<Settings>,
     pub(super) actions: HashTable<KEY_BYTES, ACTION_BYTES>,
-    pub(super) slots: Slots,
+    pub(super) slots: SharedSlots,
     pub(super) capacity: u32,
     pub(super) outbound: OwnedFd,
     pub(super) inbound: OwnedFd,
@@ -74,7 +74,7 @@ impl Programs {
         }
         let settings = SharedArray::<Settings>::new(1)?;
         let actions = HashTable::new(2 * capacity)?;
-        let slots = SharedArray::<Slot>::new(capacity)?;
+        let slots = SharedArray::<FlowSlot>::new(capacity)?;
         let maps = [settings.as_fd(), actions.as_fd(), slots.as_fd()];
         let load = |name, instructions| {
             let instructions = with_maps(instructions, &maps);
@@ -82,7 +82,7 @@ impl Programs {
                 .or_else(|_| ebpf::load(Kind::Classifier, name, &without_exchange(&instructions)))
         };
         let (outbound, inbound) = (load("overlay_out", OUTBOUND)?, load("overlay_in", INBOUND)?);
-        let (slots, fingerprint, firewall_changed_ms) = (Slots::new(Arc::new(slots)), 0.into(), 0.into());
+        let (slots, fingerprint, firewall_changed_ms) = (SharedSlots::new(Arc::new(slots)), 0.into(), 0.into());
         let programs = Self { settings, actions, slots, capacity, outbound, inbound, fingerprint, firewall_changed_ms };
         programs.next_generation();
         Ok(programs)
@@ -90,7 +90,7 @@ impl Programs {
 
     /// The memory that the table of flows shares with the programs.
     #[must_use]
-    pub fn slots(&self) -> Slots {
+    pub fn slots(&self) -> SharedSlots {
         self.slots.clone()
     }
 
@@ -134,7 +134,7 @@ mod tests {
     fn programs_also_load_without_the_exchange() {
         let settings = SharedArray::<Settings>::new(1).expect("eBPF is permitted");
         let (actions, slots) =
-            (HashTable::<KEY_BYTES, ACTION_BYTES>::new(2).unwrap(), SharedArray::<Slot>::new(1).unwrap());
+            (HashTable::<KEY_BYTES, ACTION_BYTES>::new(2).unwrap(), SharedArray::<FlowSlot>::new(1).unwrap());
         for program in [OUTBOUND, INBOUND] {
             let program = with_maps(program, &[settings.as_fd(), actions.as_fd(), slots.as_fd()]);
             let older = without_exchange(&program);

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::time::{Duration, Instant};
 
-use overlay_dataplane::conntrack::{FlowOrigins, Renewal, kernel_may_carry};
-use overlay_dataplane::service::{NatContext, ServiceTable, Translation};
-use overlay_dataplane::{Conntrack, Counters, Origin, Traffic, Tuple};
+use overlay_dataplane::conntrack::{FlowOrigins, SlotRenewal, kernel_may_carry};
+use overlay_dataplane::service::{FlowTranslation, NatContext, ServiceTable};
+use overlay_dataplane::{Conntrack, EngineCounters, FlowTuple, PacketOrigin, TrafficCount};
 use overlay_wire::Mtu;
 
 use super::action::{Allowed, FlowAction};
@@ -50,11 +50,11 @@ pub(super) enum Entry {
 /// One flow with a slot.
 #[derive(Debug)]
 struct Carried {
-    tuple: Tuple,
+    tuple: FlowTuple,
     slot: u32,
     timing: Entry,
     origins: FlowOrigins,
-    translation: Translation,
+    translation: FlowTranslation,
     /// When its actions last matched the tables.
     confirmed_at: Instant,
     /// When its peer was last seen without an agreed encapsulation.
@@ -64,7 +64,7 @@ struct Carried {
     /// The entry in the programs' table for each direction.
     actions: [Option<FlowAction>; 2],
     /// The traffic already added to the daemon's counters.
-    counted: [Traffic; 2],
+    counted: [TrafficCount; 2],
     stall_detector: Silence,
     /// When it was stopped, and when it may be offered again.
     stopped: Option<(Instant, Instant)>,
@@ -86,7 +86,9 @@ impl Carried {
 
 /// The peer at one end of a flow.
 fn peer_of(origins: FlowOrigins, snapshot: &Snapshot) -> Option<&PathPeer> {
-    origins.into_iter().find_map(|origin| if let Origin::Peer(peer) = origin { snapshot.peer(peer) } else { None })
+    origins
+        .into_iter()
+        .find_map(|origin| if let PacketOrigin::Peer(peer) = origin { snapshot.peer(peer) } else { None })
 }
 
 /// The inputs of a review. The generation is read first, so that a later change invalidates the result.
@@ -114,7 +116,7 @@ pub(super) struct Table {
     free: Vec<u32>,
     unused: u32,
     /// The traffic that the kernel has carried.
-    pub(super) counters: Counters,
+    pub(super) counters: EngineCounters,
     /// The generation at the last review of all flows.
     reviewed: u32,
 }
@@ -138,7 +140,7 @@ impl Table {
             flows: Vec::new(),
             free: Vec::new(),
             unused: 0,
-            counters: Counters::default(),
+            counters: EngineCounters::default(),
             reviewed: 0,
         }
     }
@@ -159,7 +161,7 @@ impl Table {
     }
 
     /// Gives the kernel those of the flows that are eligible and get a slot.
-    pub(super) fn insert(&mut self, offers: &[Tuple], timing: Entry, now: Instant) {
+    pub(super) fn insert(&mut self, offers: &[FlowTuple], timing: Entry, now: Instant) {
         let inputs = self.inputs(now);
         if self.flows.is_empty() {
             self.reviewed = inputs.generation;
@@ -180,7 +182,7 @@ impl Table {
         self.confirm();
     }
 
-    fn admit(&mut self, tuple: Tuple, slot: u32, timing: Entry, inputs: &Basis) -> Option<Carried> {
+    fn admit(&mut self, tuple: FlowTuple, slot: u32, timing: Entry, inputs: &Basis) -> Option<Carried> {
         self.programs.slots.get(slot)?.clear();
         // This comes first, because it refuses a flow that has a slot already.
         if !self.conntrack.hand_over(&tuple, slot, inputs.now) {
@@ -194,7 +196,7 @@ impl Table {
             self.conntrack.take_back(&tuple, slot, inputs.now + Duration::from_secs(1), inputs.now);
             return None;
         };
-        let (counted, stall_detector) = ([Traffic::default(); 2], Silence::new(inputs.now));
+        let (counted, stall_detector) = ([TrafficCount::default(); 2], Silence::new(inputs.now));
         Some(Carried {
             tuple,
             slot,
@@ -268,7 +270,7 @@ impl Table {
             if runs { inputs.generation } else { 0 }
         });
         let carried = self.count(flow, inputs);
-        let packets = self.conntrack.renew(&flow.tuple, &Renewal { slot: flow.slot, carried, generations }, now);
+        let packets = self.conntrack.renew(&flow.tuple, &SlotRenewal { slot: flow.slot, carried, generations }, now);
         if flow.stopped.is_some() {
             return;
         }
@@ -276,7 +278,7 @@ impl Table {
             self.admission.handle_end(flow.counted.iter().map(|traffic| traffic.packets).sum());
         }
         let is_unanswered = packets.is_some_and(|packets| flow.stall_detector.handle_counts(packets, now));
-        if is_unanswered && flow.origins != [Origin::Tun; 2] {
+        if is_unanswered && flow.origins != [PacketOrigin::Tun; 2] {
             self.stop(flow, now, now + SUSPECTED_FOR);
         } else if !is_allowed || packets.is_none() || flow.stall_detector.idle(now) >= IDLE_FOR {
             self.stop(flow, now, now);
@@ -292,7 +294,7 @@ impl Table {
     }
 
     /// Asks the filter and the translator whether the kernel may carry a flow.
-    fn allowed(&self, tuple: &Tuple, slot: u32, inputs: &Basis) -> Option<Allowed> {
+    fn allowed(&self, tuple: &FlowTuple, slot: u32, inputs: &Basis) -> Option<Allowed> {
         let (tables, learned) = (&inputs.snapshot.tables, &self.shared.learned);
         // Network policies learn addresses from the answers of the cluster's DNS.
         let may_teach = || [tuple.src_port, tuple.dst_port].into_iter().any(|port| learned.may_be_server_port(port));
@@ -315,8 +317,8 @@ impl Table {
 
     /// Whether the host's firewall admits outer packets from here. The programs run before it, so a packet that a worker has
     /// received since its last change must show that.
-    fn passes_firewall(&self, from: Origin, inputs: &Basis, is_kept_for_restart: bool) -> bool {
-        let Origin::Peer(peer) = from else { return true };
+    fn passes_firewall(&self, from: PacketOrigin, inputs: &Basis, is_kept_for_restart: bool) -> bool {
+        let PacketOrigin::Peer(peer) = from else { return true };
         let Some(PathPeer { peer, .. }) = inputs.snapshot.peer(peer) else { return false };
         let heard = peer.counters.last_plain_ms.load(Relaxed);
         let proof_ms =
@@ -327,10 +329,10 @@ impl Table {
     }
 
     /// Adds what the kernel has carried since the last time to the counters of the host and the peer, and returns it.
-    fn count(&mut self, flow: &mut Carried, inputs: &Basis) -> [Traffic; 2] {
+    fn count(&mut self, flow: &mut Carried, inputs: &Basis) -> [TrafficCount; 2] {
         let totals = self.programs.slots.get(flow.slot).map_or(flow.counted, |slot| slot.traffic());
         let before = std::mem::replace(&mut flow.counted, totals);
-        let peer = |origin| if let Origin::Peer(peer) = origin { inputs.snapshot.peer(peer) } else { None };
+        let peer = |origin| if let PacketOrigin::Peer(peer) = origin { inputs.snapshot.peer(peer) } else { None };
         [0, 1].map(|side| {
             let packets = totals[side].packets.saturating_sub(before[side].packets);
             let bytes = totals[side].bytes.saturating_sub(before[side].bytes);
@@ -340,10 +342,10 @@ impl Table {
             if let Some(from) = peer(flow.origins[side]).filter(|_| packets + bytes > 0) {
                 from.peer.counters.received(packets, bytes, self.shared.millis(inputs.now));
             }
-            let carried = Traffic { packets, bytes };
+            let carried = TrafficCount { packets, bytes };
             match flow.origins[side] {
-                Origin::Tun => self.counters.outbound.merge(carried),
-                Origin::Peer(_) => self.counters.inbound.merge(carried),
+                PacketOrigin::Tun => self.counters.outbound.merge(carried),
+                PacketOrigin::Peer(_) => self.counters.inbound.merge(carried),
             }
             carried
         })

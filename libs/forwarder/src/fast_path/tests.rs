@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
-use overlay_dataplane::{FlowSelector, Traffic};
+use overlay_dataplane::{ConntrackSelector, TrafficCount};
 use overlay_wire::offload::VnetHeader;
 
 use super::{FastPath, Programs, REVIEWED_AT_ONCE};
@@ -131,11 +131,11 @@ fn random_packets_leave_as_the_daemon_would_send_them() {
 
         twins.fast_path().state.lock().table.review(twins.now);
         let [slow, fast] = [&twins.slow, &twins.fast].map(|host| {
-            let flows = host.conntrack.flows(&FlowSelector::default(), usize::MAX, twins.now);
+            let flows = host.conntrack.flows(&ConntrackSelector::default(), usize::MAX, twins.now);
             let recent = flows.into_iter().filter(|flow| flow.age < Duration::from_secs(5));
             recent
                 .map(|flow| (flow.tuple, flow.state, [flow.original, flow.reply]))
-                .collect::<Vec<(_, _, [Traffic; 2])>>()
+                .collect::<Vec<(_, _, [TrafficCount; 2])>>()
         });
         assert!(slow.len() > 50);
         assert_eq!(slow, fast, "the flows have the same states and counters");
@@ -167,7 +167,7 @@ fn changed_policy_stops_the_forbidden_and_keeps_the_allowed_at_any_size() {
 fn killed_flow_passes_the_kernel_no_more() {
     Twins::test(3, |twins| {
         let mut conversation = twins.established(0, 1000);
-        assert_eq!([&twins.slow, &twins.fast].map(|host| host.conntrack.kill(&FlowSelector::default())), [1, 1]);
+        assert_eq!([&twins.slow, &twins.fast].map(|host| host.conntrack.kill(&ConntrackSelector::default())), [1, 1]);
         assert!(!twins.step(&mut conversation).1);
     });
 }

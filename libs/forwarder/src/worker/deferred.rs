@@ -9,7 +9,7 @@ use std::io::IoSlice;
 use std::sync::Arc;
 use std::time::Instant;
 
-use overlay_dataplane::Origin;
+use overlay_dataplane::PacketOrigin;
 use overlay_wire::offload::VnetHeader;
 use overlay_wire::packet::Headers;
 use overlay_wire::{Mtu, PeerIndex};
@@ -195,7 +195,7 @@ impl Worker {
                 Target::Peer(peer, index, mtu) => {
                     if let (Some(index), Ok(headers)) = (current_index(snapshot, &peer, index), Headers::parse(bytes)) {
                         let segmentation = Segmentation::of(bytes, &headers, vnet);
-                        let mut packet = SuperPacket::contiguous(Origin::Tun, bytes, &headers, segmentation);
+                        let mut packet = SuperPacket::contiguous(PacketOrigin::Tun, bytes, &headers, segmentation);
                         self.forward(&mut context, &mut packet, index, mtu);
                     }
                 }

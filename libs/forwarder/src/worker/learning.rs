@@ -3,7 +3,7 @@
 //! Every packet for the device passes here right after its verdict: before its source is translated, and before it is deferred or
 //! written. So the addresses in an answer are active on all workers by the time the pod reads it.
 
-use overlay_dataplane::learned::Delivery;
+use overlay_dataplane::learned::DeliveredPacket;
 use overlay_wire::offload::GsoKind;
 
 use super::Worker;
@@ -30,7 +30,7 @@ impl Worker {
         };
         let vnet = &packet.segmentation.vnet;
         let segment_bytes = (vnet.gso != GsoKind::None).then_some(vnet.gso_size.into());
-        let delivery = Delivery { headers: packet.headers, packet: bytes, segment_bytes };
+        let delivery = DeliveredPacket { headers: packet.headers, packet: bytes, segment_bytes };
         self.shared.learned.handle_delivery(&delivery, self.engine.conntrack(), context.now);
     }
 }

@@ -46,7 +46,7 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::Receiver;
 use overlay_dataplane::pending::PendingQueue;
 use overlay_dataplane::service::{ServiceTable, UncheckedSweep};
-use overlay_dataplane::{Engine, Reply};
+use overlay_dataplane::{Engine, ReplyBuffer};
 use overlay_wire::offload::VnetHeader;
 use overlay_wire::offload::coalesce::Joining;
 
@@ -141,7 +141,7 @@ pub struct Worker {
     gathered: Vec<u8>,
     segment_buffer: Vec<u8>,
     spoke_buffers: SpokeBuffers,
-    reply: Reply,
+    reply: ReplyBuffer,
     /// An underlay socket is full. All peers share it, so nothing is sent to any of them (docs/internals/performance.md has what fills it).
     blocked: bool,
     /// Whether the device was empty when it was read last.
@@ -220,7 +220,7 @@ impl Worker {
             gathered: Vec::with_capacity(MAX_PACKET),
             segment_buffer: Vec::with_capacity(MAX_PACKET),
             spoke_buffers: SpokeBuffers::default(),
-            reply: Reply::new(),
+            reply: ReplyBuffer::new(),
             blocked: false,
             has_read_all: false,
             expired_at: now,

@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Instant;
 
-use overlay_dataplane::{DropReason, Origin};
+use overlay_dataplane::{DropReason, PacketOrigin};
 use overlay_wire::offload::coalesce::is_damaged;
 use overlay_wire::offload::{GsoKind, Segments, VnetHeader, complete_checksum};
 use overlay_wire::packet::{Headers, Transport};
@@ -111,7 +111,7 @@ impl Worker {
     ) {
         let Some(segmentation) = self.check_offload(bytes, headers, &vnet) else { return };
         let translated;
-        let mut packet = SuperPacket::contiguous(Origin::Tun, bytes, headers, segmentation);
+        let mut packet = SuperPacket::contiguous(PacketOrigin::Tun, bytes, headers, segmentation);
         if self.services.may_translate() {
             let Some(headers) = self.translate_outbound(context, &mut packet) else { return };
             translated = headers;

@@ -2,7 +2,7 @@
 
 use std::iter;
 
-use overlay_dataplane::Origin;
+use overlay_dataplane::PacketOrigin;
 use overlay_wire::PeerIndex;
 use overlay_wire::offload::coalesce::Entry;
 use overlay_wire::offload::{Segments, VnetHeader};
@@ -40,7 +40,7 @@ impl Segmentation {
 
 /// One or more packets of a flow that get one verdict.
 pub(super) struct SuperPacket<'p> {
-    pub origin: Origin,
+    pub origin: PacketOrigin,
     pub headers: &'p Headers,
     pub segmentation: Segmentation,
     /// The packet itself or, if it is `joined`, the arena of its batch.
@@ -53,7 +53,7 @@ impl<'p> SuperPacket<'p> {
     /// A packet that is stored contiguously.
     #[inline]
     pub(super) fn contiguous(
-        origin: Origin,
+        origin: PacketOrigin,
         bytes: &'p mut [u8],
         headers: &'p Headers,
         segmentation: Segmentation,
@@ -65,7 +65,7 @@ impl<'p> SuperPacket<'p> {
     #[inline]
     pub(super) fn joined(entry: &'p Entry, arena: &'p mut [u8]) -> Self {
         Self {
-            origin: Origin::Peer(PeerIndex(entry.tag)),
+            origin: PacketOrigin::Peer(PeerIndex(entry.tag)),
             headers: &entry.headers,
             segmentation: Segmentation { vnet: VnetHeader::default(), segment_len: 0, segments: entry.segments },
             buffer: arena,

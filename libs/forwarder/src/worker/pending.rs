@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use overlay_dataplane::{DropReason, Origin, Verdict};
+use overlay_dataplane::{DropReason, PacketOrigin, Verdict};
 use overlay_wire::PeerIndex;
 use overlay_wire::offload::VnetHeader;
 use overlay_wire::packet::Headers;
@@ -19,7 +19,7 @@ use crate::snapshot::Snapshot;
 /// A copy of a packet or super-packet that waits for labels.
 #[derive(Debug)]
 pub(super) struct PendingPacket {
-    origin: Origin,
+    origin: PacketOrigin,
     headers: Headers,
     segmentation: Segmentation,
     bytes: Vec<u8>,
@@ -43,7 +43,7 @@ impl PendingPacket {
         [&vnet.emit()[..], &(segment_len as u16).to_be_bytes(), &(segments as u16).to_be_bytes(), &self.bytes].concat()
     }
 
-    fn parse(origin: Origin, mut description: Vec<u8>) -> Option<Self> {
+    fn parse(origin: PacketOrigin, mut description: Vec<u8>) -> Option<Self> {
         let vnet = VnetHeader::parse(&description).ok()?;
         let [a, b, c, d] = *description.get(VnetHeader::LEN..)?.first_chunk()?;
         let (segment_len, segments) = (u16::from_be_bytes([a, b]).into(), u16::from_be_bytes([c, d]).into());
@@ -92,8 +92,8 @@ impl Worker {
         let Some(sibling) = self.shared.sibling.load_full() else { return };
         for pending in self.pending.take() {
             let receiver = match pending.origin {
-                Origin::Peer(index) => snapshot.peer(index).map(|path| path.peer.receiver),
-                Origin::Tun => Some(FROM_DEVICE),
+                PacketOrigin::Peer(index) => snapshot.peer(index).map(|path| path.peer.receiver),
+                PacketOrigin::Tun => Some(FROM_DEVICE),
             };
             if let Some(receiver) = receiver {
                 sibling.send(Parcel { content: Content::Pending, tos: 0, receiver, bytes: &pending.emit() });
@@ -103,7 +103,7 @@ impl Worker {
 
     /// Decides a packet that was pending in the predecessor.
     pub(super) fn take_pending_over(&mut self, peer: Option<PeerIndex>, description: Vec<u8>) {
-        if let Some(pending) = PendingPacket::parse(peer.map_or(Origin::Tun, Origin::Peer), description) {
+        if let Some(pending) = PendingPacket::parse(peer.map_or(PacketOrigin::Tun, PacketOrigin::Peer), description) {
             let snapshot = self.shared.snapshot.load();
             self.decide_again(&mut BatchContext::new(&snapshot, Instant::now()), pending);
             self.blocked = self.transmitter.flush();
@@ -122,7 +122,7 @@ impl Worker {
     /// the instance, so it starts at the filter.
     fn decide_again(&mut self, context: &mut BatchContext<'_>, mut pending: PendingPacket) {
         let PendingPacket { origin, headers, segmentation, bytes } = &mut pending;
-        if *origin == Origin::Tun && self.check_offload(bytes, headers, &segmentation.vnet).is_none() {
+        if *origin == PacketOrigin::Tun && self.check_offload(bytes, headers, &segmentation.vnet).is_none() {
             return;
         }
         let mut packet = pending.as_super_packet();

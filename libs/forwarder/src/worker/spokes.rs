@@ -6,7 +6,7 @@
 use std::io::IoSlice;
 use std::net::IpAddr;
 
-use overlay_dataplane::{DropReason, Origin, Reply};
+use overlay_dataplane::{DropReason, PacketOrigin, ReplyBuffer};
 use overlay_wire::offload::{GsoKind, VnetHeader};
 use overlay_wire::packet::{Headers, Transport};
 use overlay_wire::{Mtu, PeerIndex, icmp, mss};
@@ -94,14 +94,14 @@ impl Worker {
             self.engine.note_drop(&headers, DropReason::TooBig, context.now);
             return self.report_too_big(bytes, &headers, mtu);
         }
-        let mut packet = SuperPacket::contiguous(Origin::Tun, bytes, &headers, segmentation);
+        let mut packet = SuperPacket::contiguous(PacketOrigin::Tun, bytes, &headers, segmentation);
         self.forward(context, &mut packet, peer, is_too_big.then_some(mtu));
     }
 
     /// Sends the error in the spoke's name, so that it is translated, limited and accepted like any other about its flow.
     #[cold]
     fn report_too_big(&mut self, packet: &[u8], headers: &Headers, mtu: Mtu) {
-        let mut error = [0; Reply::CAPACITY];
+        let mut error = [0; ReplyBuffer::CAPACITY];
         let len = icmp::build_too_big(packet, headers, headers.dst, mtu.get(), &mut error);
         if len > 0 {
             self.connects.push(error[..len].into());

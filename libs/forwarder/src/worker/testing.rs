@@ -5,7 +5,7 @@ use std::os::unix::net::UnixDatagram;
 
 use etherparse::PacketBuilder;
 use overlay_dataplane::policy::HostResolver;
-use overlay_dataplane::{CompiledPolicy, Limits, PeerInfo, Route, Tables};
+use overlay_dataplane::{CompiledPolicy, EngineLimits, OwnerLocation, PacketTables, PeerInfo};
 use overlay_routing::address_labels::Identities;
 use overlay_routing::fib::Fib;
 use overlay_wire::policy::PolicySet;
@@ -41,13 +41,16 @@ pub(super) fn snapshot(revision: u64, rules: &str) -> Snapshot {
         authenticated: true,
         member: true,
     };
-    let routes = vec![(prefix("10.42.1.0/24"), Route::Local), (prefix("10.42.2.0/24"), Route::Peer(PeerIndex(0)))];
-    let tables = Tables {
+    let routes = vec![
+        (prefix("10.42.1.0/24"), OwnerLocation::Local),
+        (prefix("10.42.2.0/24"), OwnerLocation::Peer(PeerIndex(0))),
+    ];
+    let tables = PacketTables {
         owners: Fib::build(routes),
         policy: CompiledPolicy::compile(&set, &FixedIdentities(identities)),
         revision,
         peers: vec![peer],
-        ..Tables::default()
+        ..PacketTables::default()
     };
     Snapshot { tables, ..Snapshot::default() }
 }
@@ -63,7 +66,7 @@ pub(super) fn worker(now: Instant) -> (Worker, UnixDatagram, WorkerHandle) {
     let parts = WorkerParts {
         device: DeviceConfig { name: "none".to_owned(), offload: false, mtu: Mtu::ETHERNET, credits: None },
         queue: Queue::of_socket(queue.into()),
-        engine: Engine::new(Limits { conntrack_entries: 64 }, [2; 16], now),
+        engine: Engine::new(EngineLimits { conntrack_entries: 64 }, [2; 16], now),
         commands,
         wake,
         receive: ReceiveSockets::default(),

@@ -3,8 +3,8 @@
 use std::io::IoSlice;
 use std::time::Instant;
 
-use overlay_dataplane::service::{Back, ForwardOutcome, NatContext};
-use overlay_dataplane::{DropReason, Origin, Tuple, Verdict};
+use overlay_dataplane::service::{BackwardOutcome, ForwardOutcome, NatContext};
+use overlay_dataplane::{DropReason, FlowTuple, PacketOrigin, Verdict};
 use overlay_wire::icmp;
 use overlay_wire::offload::{GsoKind, VnetHeader};
 use overlay_wire::packet::{Headers, Transport};
@@ -134,7 +134,7 @@ impl Worker {
     #[cold]
     fn answers_outside_client(&self, headers: &Headers, now: Instant) -> bool {
         let Some((src_port, dst_port)) = headers.ports() else { return false };
-        let tuple = Tuple { src: headers.src, dst: headers.dst, protocol: headers.protocol, src_port, dst_port };
+        let tuple = FlowTuple { src: headers.src, dst: headers.dst, protocol: headers.protocol, src_port, dst_port };
         !self.services.has_address(headers.dst) && self.engine.conntrack().awaits_reply(&tuple, now)
     }
 
@@ -165,34 +165,34 @@ impl Worker {
         let back = match has_mesh
             .then(|| translator.inward(nat_context, headers, bytes, checksum_state(&vnet), context.now))
         {
-            None | Some(Back::Direct) => {
+            None | Some(BackwardOutcome::Direct) => {
                 translator.backward(nat_context, headers, bytes, checksum_state(&vnet), false, context.now)
             }
             Some(back) => back,
         };
         match back {
-            Back::Direct => true,
-            Back::Translated => {
+            BackwardOutcome::Direct => true,
+            BackwardOutcome::Translated => {
                 if let Some(first) = self.shared.translator.take_first_fragment(headers) {
                     self.deliver_first_fragment(context, first);
                 }
                 true
             }
-            Back::Pending => false,
-            Back::Dropped(reason) => {
+            BackwardOutcome::Pending => false,
+            BackwardOutcome::Dropped(reason) => {
                 self.engine.count_drop(reason, vnet.segments(headers.total_len.into()) as u32);
                 self.engine.note_drop(headers, reason, context.now);
                 false
             }
-            Back::Retry(syn) => {
+            BackwardOutcome::Retry(syn) => {
                 self.connects.push(syn);
                 false
             }
-            Back::Turned { reset, syn } => {
+            BackwardOutcome::Turned { reset, syn } => {
                 self.connects.extend(syn.into_iter().chain([reset]));
                 false
             }
-            Back::Refused(reason) => {
+            BackwardOutcome::Refused(reason) => {
                 let (tables, segments) = (&context.snapshot.tables, packet.segmentation.segments);
                 let verdict =
                     self.engine.refuse(tables, headers, packet.head(), segments, reason, context.now, &mut self.reply);
@@ -211,7 +211,7 @@ impl Worker {
         let translator = &self.shared.translator;
         let back =
             translator.backward(self.nat_context(context), &headers, &mut first, Sums::Complete, false, context.now);
-        if back == Back::Translated {
+        if back == BackwardOutcome::Translated {
             self.write_local(context, &VnetHeader::default(), &[IoSlice::new(&first)]);
         }
     }
@@ -240,7 +240,7 @@ impl Worker {
         packet: &SuperPacket<'_>,
         reason: DropReason,
     ) {
-        if packet.origin == Origin::Tun && self.services.may_translate() {
+        if packet.origin == PacketOrigin::Tun && self.services.may_translate() {
             self.shared.translator.note_dropped(packet.headers, reason, context.now);
         }
     }

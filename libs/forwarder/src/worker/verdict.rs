@@ -5,7 +5,7 @@
 
 use std::io::IoSlice;
 
-use overlay_dataplane::{DropReason, Notes, Origin, PacketQuery, Verdict};
+use overlay_dataplane::{DropReason, PacketOrigin, PacketQuery, TraceNotes, Verdict};
 use overlay_wire::offload::{GsoKind, Segments, VnetHeader};
 use overlay_wire::packet::Headers;
 use overlay_wire::{Mtu, PeerIndex, fragment};
@@ -36,10 +36,10 @@ impl Worker {
         let (tables, headers, reply) = (&context.snapshot.tables, packet.headers, &mut self.reply);
         let Segmentation { segment_len, segments, .. } = packet.segmentation;
         match packet.origin {
-            Origin::Tun => {
+            PacketOrigin::Tun => {
                 self.engine.outbound(tables, headers, packet.head_mut(), segment_len, segments, context.now, reply)
             }
-            Origin::Peer(peer) => {
+            PacketOrigin::Peer(peer) => {
                 self.engine.inbound(tables, peer, headers, packet.head_mut(), segments, context.now, reply)
             }
         }
@@ -77,7 +77,7 @@ impl Worker {
         }
         match verdict {
             // Only spokes send through this host, and their packets count as the TUN's.
-            Verdict::Forward(_) | Verdict::ForwardFragmented(..) if packet.origin != Origin::Tun => None,
+            Verdict::Forward(_) | Verdict::ForwardFragmented(..) if packet.origin != PacketOrigin::Tun => None,
             Verdict::Forward(peer) => Some(NextHop::Peer(peer, None)),
             Verdict::ForwardFragmented(peer, mtu) => Some(NextHop::Peer(peer, Some(mtu))),
             Verdict::Deliver => {
@@ -133,13 +133,13 @@ impl Worker {
     }
 
     /// Sends the engine's reply back to where the dropped packet came from.
-    pub(super) fn send_reply(&mut self, context: &mut BatchContext<'_>, origin: Origin) {
+    pub(super) fn send_reply(&mut self, context: &mut BatchContext<'_>, origin: PacketOrigin) {
         match origin {
-            Origin::Tun => {
+            PacketOrigin::Tun => {
                 self.translate_own_reply(context);
                 self.write_reply(context);
             }
-            Origin::Peer(peer) => {
+            PacketOrigin::Peer(peer) => {
                 let mtu = inner_mtu(context.snapshot, peer);
                 self.transmitter.send_to(context, peer, Outgoing::Packet(self.reply.packet()), Inner::own(mtu));
                 // The rest of an inbound batch goes to the device and does not need the lock.
@@ -227,13 +227,13 @@ impl Worker {
     #[inline]
     pub(super) fn capture_drop(&self, context: &BatchContext<'_>, packet: &mut SuperPacket<'_>, reason: DropReason) {
         if self.shared.captures.is_active() {
-            self.capture(context, packet, Verdict::Drop(reason), &Notes::default());
+            self.capture(context, packet, Verdict::Drop(reason), &TraceNotes::default());
         }
     }
 
     /// Shows a packet to the captures; a joined one appears as a single packet.
     #[cold]
-    fn capture(&self, context: &BatchContext<'_>, packet: &mut SuperPacket<'_>, verdict: Verdict, notes: &Notes) {
+    fn capture(&self, context: &BatchContext<'_>, packet: &mut SuperPacket<'_>, verdict: Verdict, notes: &TraceNotes) {
         packet.finish();
         let mut parts = [&[][..]; MAX_PARTS];
         let mut count = 0;
@@ -256,10 +256,10 @@ impl Worker {
     #[inline]
     pub(super) fn capture_malformed(&self, context: &BatchContext<'_>, bytes: &[u8], verdict: Verdict) {
         if self.shared.captures.is_active() {
-            let (notes, revision) = (&Notes::default(), context.snapshot.tables.revision);
+            let (notes, revision) = (&TraceNotes::default(), context.snapshot.tables.revision);
             let rule_list = context.snapshot.tables.policy.list();
             let observation = Observation {
-                origin: Origin::Tun,
+                origin: PacketOrigin::Tun,
                 verdict,
                 notes,
                 revision,

@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use overlay_dataplane::HostPolicy;
-use overlay_dataplane::policy::Guarded;
-use overlay_dataplane::policy::pod_policy::Crossing;
+use overlay_dataplane::policy::GuardedPorts;
+use overlay_dataplane::policy::pod_policy::KernelPath;
 use overlay_wire::Prefix;
 
 use super::outcome::{Reconciled, Scope};
@@ -37,9 +37,9 @@ pub(super) struct Guards {
     callers: Option<Callers>,
     names_host_addresses: bool,
     /// The ports that neighbours on a bridge must not reach.
-    guarded: Vec<Guarded>,
+    guarded: Vec<GuardedPorts>,
     /// The ports that the host must reach through the daemon.
-    guarded_for_host: Vec<Guarded>,
+    guarded_for_host: Vec<GuardedPorts>,
     diverted: Diverted,
     unchecked_calls: UncheckedCalls,
 }
@@ -104,7 +104,7 @@ impl Guards {
     fn keep(&mut self, policy: &HostPolicy, script: String) {
         self.policy = policy.clone();
         (self.host_script, self.guarded) = (script, policy.guarded().to_vec());
-        self.names_host_addresses = !policy.groups(Crossing::ToNode).is_empty();
+        self.names_host_addresses = !policy.groups(KernelPath::ToNode).is_empty();
 
         self.guarded_for_host = guarded::for_host(&self.config, policy);
         if !self.guarded_for_host.is_empty() {
@@ -113,7 +113,7 @@ impl Guards {
     }
 
     /// Returns the ports at which the host's own calls must pass the daemon.
-    pub(super) fn guarded_for_host(&self) -> &[Guarded] {
+    pub(super) fn guarded_for_host(&self) -> &[GuardedPorts] {
         &self.guarded_for_host
     }
 

@@ -11,7 +11,7 @@ use overlay_control::api::display_name;
 use overlay_control::api::{
     CNI_OWNER, PODMAN_OWNER, PortProtocol, PortSelector, PublishRequest, PublishedPort, cni_container,
 };
-use overlay_dataplane::Published;
+use overlay_dataplane::PublishedPortTable;
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::ServiceProtocol;
 
@@ -114,7 +114,7 @@ impl Publisher {
     }
 
     /// Returns the packet path's view of the published ports.
-    pub(super) fn openings(&self) -> Published {
+    pub(super) fn openings(&self) -> PublishedPortTable {
         self.ports.openings(&self.config)
     }
 

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use futures_util::stream::{self, StreamExt as _};
 use overlay_control::api::Problem;
-use overlay_dataplane::policy::Guarded;
+use overlay_dataplane::policy::GuardedPorts;
 use overlay_wire::Prefix;
 
 use super::outcome::{Reconciled, Scope};
@@ -195,7 +195,7 @@ impl Routing {
     }
 
     /// Adds our missing policy rules and removes stale ones.
-    pub(super) async fn reconcile_rules(&mut self, scope: Scope, guarded: &[Guarded], outcome: &mut Reconciled) {
+    pub(super) async fn reconcile_rules(&mut self, scope: Scope, guarded: &[GuardedPorts], outcome: &mut Reconciled) {
         let guarding = desired::guarding_rules(&self.config, guarded);
         if scope == Scope::Changes && guarding == self.guarding {
             return;

@@ -7,7 +7,7 @@
 use std::fmt::Write as _;
 use std::net::IpAddr;
 
-use overlay_dataplane::policy::Guarded;
+use overlay_dataplane::policy::GuardedPorts;
 
 use crate::PlumbingConfig;
 use crate::desired::Attachment;
@@ -15,7 +15,7 @@ use crate::nft::{line, sources};
 
 /// The script that installs the table.
 #[must_use]
-pub fn script(config: &PlumbingConfig, attachments: &[Attachment], guarded: &[Guarded]) -> String {
+pub fn script(config: &PlumbingConfig, attachments: &[Attachment], guarded: &[GuardedPorts]) -> String {
     let (name, group) = (&config.nft_table, config.group);
     let ports: Vec<&Attachment> = attachments.iter().filter(|attachment| attachment.bridge.is_some()).collect();
     let mut text = String::with_capacity(2048);

@@ -10,8 +10,8 @@ mod refused;
 
 use std::ops::RangeInclusive;
 
-use overlay_dataplane::Addresses;
-use overlay_dataplane::policy::{Guarded, HostPolicy};
+use overlay_dataplane::AddressSet;
+use overlay_dataplane::policy::{GuardedPorts, HostPolicy};
 use overlay_wire::Prefix;
 
 use crate::PlumbingConfig;
@@ -24,7 +24,7 @@ const IPV4_HEADER_BYTES: u8 = 20;
 
 /// The ports at which the host's own calls must pass the daemon. A rule about requests covers those calls, or it covers other
 /// clients and the policy refuses the host. A Kubernetes node always reaches its pods.
-pub(crate) fn for_host(config: &PlumbingConfig, policy: &HostPolicy) -> Vec<Guarded> {
+pub(crate) fn for_host(config: &PlumbingConfig, policy: &HostPolicy) -> Vec<GuardedPorts> {
     if policy.is_node() {
         return Vec::new();
     }
@@ -36,15 +36,15 @@ pub(crate) fn for_host(config: &PlumbingConfig, policy: &HostPolicy) -> Vec<Guar
 }
 
 /// Whether a range lies in this host's prefix. The host has the gateway's address of each engine's network there.
-fn may_be_gateway(config: &PlumbingConfig, sources: &Addresses) -> bool {
-    let Addresses::Prefixes(prefixes) = sources else { return true };
+fn may_be_gateway(config: &PlumbingConfig, sources: &AddressSet) -> bool {
+    let AddressSet::Prefixes(prefixes) = sources else { return true };
     let mut ranges = prefixes.iter().filter(|prefix| **prefix != Prefix::host(prefix.addr()));
     ranges.any(|range| config.own_prefixes.iter().any(|own| own.covers(range)))
 }
 
 /// The matches for packets to guarded ports. Lists are written out, because they are short and anonymous sets are slow to load.
-fn matches<'a>(guarded: impl Iterator<Item = &'a Guarded>) -> Vec<String> {
-    let of_rule = |it: &'a Guarded| {
+fn matches<'a>(guarded: impl Iterator<Item = &'a GuardedPorts>) -> Vec<String> {
+    let of_rule = |it: &'a GuardedPorts| {
         it.to.iter().flat_map(|to| {
             let family = if to.is_ipv4() { "ip" } else { "ip6" };
             it.ports.iter().map(move |ports| format!("{family} daddr {to} tcp dport {ports}"))
@@ -59,7 +59,7 @@ fn matches<'a>(guarded: impl Iterator<Item = &'a Guarded>) -> Vec<String> {
 /// Writes the chains that mark the host's packets. They come after the translation of published ports.
 ///
 /// Health checks carry the daemon's mark, and go straight to the instance.
-pub(super) fn host_chains(text: &mut String, config: &PlumbingConfig, guarded: &[Guarded]) {
+pub(super) fn host_chains(text: &mut String, config: &PlumbingConfig, guarded: &[GuardedPorts]) {
     let Mark { value, mask } = Mark::of_guarded(config);
     let divert = format!("meta mark set meta mark & 0x{:x} | 0x{value:x} accept", !mask);
     enforced_chain(text, config, &divert);
@@ -112,7 +112,7 @@ fn enforced_chain(text: &mut String, config: &PlumbingConfig, divert: &str) {
 }
 
 /// Writes the chain that drops a neighbour's packets on a bridge, if it needs one.
-pub(super) fn bridge_chain(text: &mut String, config: &PlumbingConfig, guarded: &[Guarded]) {
+pub(super) fn bridge_chain(text: &mut String, config: &PlumbingConfig, guarded: &[GuardedPorts]) {
     let enforced = matches(guarded.iter().filter(|rule| !rule.is_audited));
     if enforced.is_empty() {
         return;

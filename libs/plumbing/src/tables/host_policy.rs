@@ -23,8 +23,8 @@ use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::net::IpAddr;
 
-use overlay_dataplane::policy::pod_policy::Crossing;
-use overlay_dataplane::{Addresses, HostDirection, HostPolicy, HostRule};
+use overlay_dataplane::policy::pod_policy::KernelPath;
+use overlay_dataplane::{AddressSet, HostDirection, HostPolicy, HostRule};
 use overlay_wire::Prefix;
 use overlay_wire::policy::{Action, PortRange, Protocol};
 
@@ -324,7 +324,7 @@ fn policy_chain(text: &mut String, sets: &mut Sets, policy: &HostPolicy, host_di
     line(text, 2, format_args!("meta l4proto {{ 6, 17 }} jump known_{chain}"));
     text.push_str(&first);
     if host_direction == HostDirection::ToHost {
-        lines(text, &pod_policy::lookups(policy, Crossing::ToNode));
+        lines(text, &pod_policy::lookups(policy, KernelPath::ToNode));
     }
     for rule in openings {
         rule_lines(text, sets, rule, &verdict(rule.action, chain), DELIVERED_TO);
@@ -458,7 +458,7 @@ fn traffic(sets: &mut Sets, rule: &HostRule, FlowFields { port, .. }: FlowFields
 
 /// The matches for a rule's two addresses, one per family unless any address matches; each ends with a space unless empty.
 fn ends(sets: &mut Sets, rule: &HostRule, destination: FlowFields) -> Vec<String> {
-    if rule.from == Addresses::Any && rule.to == Addresses::Any {
+    if rule.from == AddressSet::Any && rule.to == AddressSet::Any {
         return vec![String::new()];
     }
     let mut found = Vec::with_capacity(2);
@@ -472,8 +472,8 @@ fn ends(sets: &mut Sets, rule: &HostRule, destination: FlowFields) -> Vec<String
     found
 }
 
-fn address_match(sets: &mut Sets, addresses: &Addresses, CtAddress { tuple, field }: CtAddress, ipv4: bool) -> String {
-    let Addresses::Prefixes(prefixes) = addresses else { return String::new() };
+fn address_match(sets: &mut Sets, addresses: &AddressSet, CtAddress { tuple, field }: CtAddress, ipv4: bool) -> String {
+    let AddressSet::Prefixes(prefixes) = addresses else { return String::new() };
     let of_family: Vec<Prefix> = prefixes.iter().copied().filter(|prefix| prefix.is_ipv4() == ipv4).collect();
     let family = if ipv4 { "ip" } else { "ip6" };
     match of_family.as_slice() {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use overlay_control::api::{PortProtocol, PublishRequest};
 use overlay_dataplane::HostPolicy;
 use overlay_dataplane::policy::pod_policy::{
-    CompiledPodPolicy, PodPolicyBuilder, Policies, Population, TRANSLATOR_PORTS,
+    CompiledPodPolicy, NetworkPolicySet, PodAddresses, PodPolicyBuilder, TRANSLATOR_PORTS,
 };
 use overlay_wire::kubernetes::ServiceProtocol;
 use overlay_wire::kubernetes::policy::{
@@ -77,7 +77,7 @@ pub(crate) fn pod_policy_of(policies: Vec<Policy>, apps: &[Option<&str>]) -> Com
     let namespaces = [("shop".to_owned(), Arc::default())].into();
     let tables = PolicyTables { policies: policies.collect(), namespaces, ..PolicyTables::default() };
     let mut population =
-        Population { own_prefixes: config(Path::new("/nowhere")).own_prefixes, ..Population::default() };
+        PodAddresses { own_prefixes: config(Path::new("/nowhere")).own_prefixes, ..PodAddresses::default() };
     for (number, name) in apps.iter().enumerate() {
         let Some(name) = name else {
             population.awaited.extend(addresses_of(number));
@@ -91,7 +91,7 @@ pub(crate) fn pod_policy_of(policies: Vec<Policy>, apps: &[Option<&str>]) -> Com
         });
         population.occupants.extend(addresses_of(number).map(|address| (address, Workload::Pod(Arc::clone(&pod)))));
     }
-    PodPolicyBuilder::default().build(&Arc::new(Policies::compile(&tables)), &population)
+    PodPolicyBuilder::default().build(&Arc::new(NetworkPolicySet::compile(&tables)), &population)
 }
 
 /// Makes a socket in a namespace.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use overlay_dataplane::Tuple;
+use overlay_dataplane::FlowTuple;
 use overlay_routing::gossip::Gossip;
 use overlay_wire::definition::{Kind, VersionId};
 use overlay_wire::packet::protocol;
@@ -69,7 +69,7 @@ fn number_in_force(kind: Kind, gossip: &Gossip, machine: &Machine) -> Option<u8>
         Kind::POLICY => {
             let src = cast::container(OBSERVER, 0);
             let dst = cast::container(OBSERVER, 1);
-            let flow_to = |dst_port| Tuple { src, dst, protocol: protocol::TCP, src_port: 40_000, dst_port };
+            let flow_to = |dst_port| FlowTuple { src, dst, protocol: protocol::TCP, src_port: 40_000, dst_port };
             numbers.find(|number| !machine.snapshot.tables.decide_again(&flow_to(denied_port(*number))).allows())
         }
         Kind::NETWORK => {

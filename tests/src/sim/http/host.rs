@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_control::api::{MESH_NAME, MeshTables, PROXY_NAME, ProxyTables};
-use overlay_dataplane::Tuple;
+use overlay_dataplane::FlowTuple;
 use overlay_director::coordinator::{Action, HostState, ProxyKind};
 use overlay_director::definitions::Review;
 use overlay_director::exposure::ExposureContext;
@@ -157,8 +157,13 @@ impl HttpHost {
 
 /// Whether a host's filter lets a proxy connect to a backend.
 pub(super) fn admits(machine: &Machine, proxy: IpAddr, backend: SocketAddr) -> bool {
-    let tuple =
-        Tuple { src: proxy, dst: backend.ip(), protocol: protocol::TCP, src_port: 40_000, dst_port: backend.port() };
+    let tuple = FlowTuple {
+        src: proxy,
+        dst: backend.ip(),
+        protocol: protocol::TCP,
+        src_port: 40_000,
+        dst_port: backend.port(),
+    };
     machine.snapshot.tables.decide_again(&tuple).allows()
 }
 

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_control::api::{EntryPointKind, ExposureReport, PortProtocol, PublishedPort};
-use overlay_dataplane::Tuple;
+use overlay_dataplane::FlowTuple;
 use overlay_dataplane::service::ServiceTable;
 use overlay_director::exposure::{self, Candidate, ExposureContext, HostReport, KernelPorts, Reports};
 use overlay_wire::definition::{Key, Kind};
@@ -260,7 +260,7 @@ fn compare(world: &World, size: Size, scene: &ExposureContext, reports: &Reports
             let rows: Vec<_> = rows.collect();
 
             for dst_port in PORTS.into_iter().filter(|_| src != dst) {
-                let tuple = Tuple { src, dst, protocol: TCP, src_port: 40_000, dst_port };
+                let tuple = FlowTuple { src, dst, protocol: TCP, src_port: 40_000, dst_port };
                 let passes =
                     [near, far].iter().all(|host| machines[*host].snapshot.tables.decide_again(&tuple).allows());
                 comparison.passed += usize::from(passes);

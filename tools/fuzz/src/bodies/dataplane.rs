@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use overlay_dataplane::policy::HostResolver;
 use overlay_dataplane::{
-    CompiledPolicy, Conntrack, Cursor, Engine, FLOW_BYTES, FlowSelector, Limits, LocalAddresses, Pass, PeerInfo,
-    RateTable, Reply, Route, SavedWhile, Tables, Verdict,
+    CompiledPolicy, Conntrack, ConntrackSelector, Engine, EngineLimits, FLOW_BYTES, LocalAddresses, OwnerLocation,
+    PacketTables, PeerInfo, RateTable, ReplyBuffer, SaveCursor, SavePass, SavedWhile, Verdict,
 };
 use overlay_routing::address_labels::{HostLabels, Identities};
 use overlay_routing::fib::Fib;
@@ -28,7 +28,7 @@ const POLICY: &str = "deny tcp/22 from any to 10.42.1.0/24\nreject udp/69 from a
 /// Runs a script; every verdict must be one the tables allow, every answer a valid packet.
 pub fn engine(bytes: &[u8]) {
     let (engine, now) = play(bytes);
-    assert!(engine.flows(&FlowSelector::default(), 100, now).len() <= engine.conntrack().len());
+    assert!(engine.flows(&ConntrackSelector::default(), 100, now).len() <= engine.conntrack().len());
 }
 
 /// Takes up any bytes as saved flows; what was taken up must be written and taken up again as it is.
@@ -61,20 +61,20 @@ pub(crate) fn saved_after(script: &[u8]) -> Vec<u8> {
 
 fn written(table: &Conntrack, now: Instant) -> Vec<u8> {
     let mut flows = Vec::new();
-    for pass in [Pass::Assured, Pass::Others] {
-        let mut cursor = Cursor::default();
+    for pass in [SavePass::Assured, SavePass::Others] {
+        let mut cursor = SaveCursor::default();
         while table.save(pass, &mut cursor, now, &mut flows) {}
     }
     flows
 }
 
 fn play(bytes: &[u8]) -> (Engine, Instant) {
-    static TABLES: OnceLock<[Tables; 2]> = OnceLock::new();
+    static TABLES: OnceLock<[PacketTables; 2]> = OnceLock::new();
     let tables = TABLES.get_or_init(|| [tables(1, POLICY), tables(2, LABELS)]);
     let start = Instant::now();
     let mut now = start;
-    let mut engine = Engine::new(Limits { conntrack_entries: 64 }, [7; 16], start);
-    let mut reply = Reply::new();
+    let mut engine = Engine::new(EngineLimits { conntrack_entries: 64 }, [7; 16], start);
+    let mut reply = ReplyBuffer::new();
     let mut released = Vec::new();
     let mut current = &tables[0];
     let mut input = Input::new(bytes);
@@ -104,7 +104,7 @@ fn play(bytes: &[u8]) -> (Engine, Instant) {
             13 => engine.expire(now),
             14 => current = &tables[usize::from(operation >> 4 & 1)],
             _ => {
-                engine.kill(&FlowSelector::default());
+                engine.kill(&ConntrackSelector::default());
             }
         }
         engine.take_released(current, now, &mut released);
@@ -119,13 +119,13 @@ fn play(bytes: &[u8]) -> (Engine, Instant) {
 }
 
 /// What the tables alone say must hold for a verdict, whatever the state.
-fn check(tables: &Tables, origin: Option<PeerIndex>, headers: &Headers, verdict: Verdict, reply: &Reply) {
+fn check(tables: &PacketTables, origin: Option<PeerIndex>, headers: &Headers, verdict: Verdict, reply: &ReplyBuffer) {
     let owner = |address: IpAddr| tables.owners.lookup(address).copied();
     match verdict {
         Verdict::Forward(peer) | Verdict::ForwardFragmented(peer, _) => {
             assert_eq!(origin, None, "a peer's packet is never passed on");
-            assert_eq!(owner(headers.dst), Some(Route::Peer(peer)));
-            assert_eq!(owner(headers.src), Some(Route::Local));
+            assert_eq!(owner(headers.dst), Some(OwnerLocation::Peer(peer)));
+            assert_eq!(owner(headers.src), Some(OwnerLocation::Local));
             let mtu = tables.peer(peer).expect("the peer exists").inner_mtu;
             match verdict {
                 Verdict::ForwardFragmented(_, size) => {
@@ -137,13 +137,20 @@ fn check(tables: &Tables, origin: Option<PeerIndex>, headers: &Headers, verdict:
         Verdict::Deliver | Verdict::PendingFragment => {
             assert!(!headers.has_source_route);
             if let Some(peer) = origin {
-                assert_eq!(owner(headers.src), Some(Route::Peer(peer)), "the source belongs to the sending peer");
-                assert_eq!(owner(headers.dst), Some(Route::Local));
+                assert_eq!(
+                    owner(headers.src),
+                    Some(OwnerLocation::Peer(peer)),
+                    "the source belongs to the sending peer"
+                );
+                assert_eq!(owner(headers.dst), Some(OwnerLocation::Local));
             }
         }
         Verdict::PendingLabels(address) => {
             assert!([headers.src, headers.dst].contains(&address), "it waits for one of its ends");
-            assert!(matches!(owner(address), Some(Route::Peer(_))), "of its own containers a host knows the labels");
+            assert!(
+                matches!(owner(address), Some(OwnerLocation::Peer(_))),
+                "of its own containers a host knows the labels"
+            );
         }
         Verdict::Drop(_) => {}
         Verdict::DropWithReply(_) => {
@@ -187,7 +194,7 @@ fn identities() -> Identities {
     Identities::new(hosts.into(), uncertain.to_vec())
 }
 
-fn tables(revision: u64, policy: &str) -> Tables {
+fn tables(revision: u64, policy: &str) -> PacketTables {
     let prefix = |text: &str| -> Prefix { text.parse().expect("a fixed prefix parses") };
     let peer = |name: &str, mtu| PeerInfo {
         name: name.to_owned(),
@@ -198,19 +205,19 @@ fn tables(revision: u64, policy: &str) -> Tables {
     };
     let set: PolicySet = policy.parse().expect("a fixed policy parses");
     let own = ["10.42.1.0/24", "fd42:0:0:1::/64"].map(prefix);
-    Tables {
+    PacketTables {
         spokes: Fib::default(),
         spare_pool: Vec::new(),
         link_local: Vec::new(),
         is_node: false,
         proxies: Vec::new(),
         owners: Fib::build(vec![
-            (own[0], Route::Local),
-            (own[1], Route::Local),
-            (prefix("10.42.2.0/24"), Route::Peer(PeerIndex(0))),
-            (prefix("fd42:0:0:2::/64"), Route::Peer(PeerIndex(0))),
-            (prefix("10.42.3.0/24"), Route::Peer(PeerIndex(1))),
-            (prefix("fd42:0:0:3::/64"), Route::Peer(PeerIndex(1))),
+            (own[0], OwnerLocation::Local),
+            (own[1], OwnerLocation::Local),
+            (prefix("10.42.2.0/24"), OwnerLocation::Peer(PeerIndex(0))),
+            (prefix("fd42:0:0:2::/64"), OwnerLocation::Peer(PeerIndex(0))),
+            (prefix("10.42.3.0/24"), OwnerLocation::Peer(PeerIndex(1))),
+            (prefix("fd42:0:0:3::/64"), OwnerLocation::Peer(PeerIndex(1))),
         ]),
         policy: CompiledPolicy::compile(&set, &Labelled(identities())),
         revision,

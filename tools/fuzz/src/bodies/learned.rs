@@ -3,8 +3,8 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use overlay_dataplane::learned::{Delivery, LearnedTable, LocalPod, MAX_POD_ENTRIES, TrustedDns};
-use overlay_dataplane::{Engine, Limits, Reply, Route, Tables};
+use overlay_dataplane::learned::{DeliveredPacket, LearnedTable, LocalPod, MAX_POD_ENTRIES, TrustedDns};
+use overlay_dataplane::{Engine, EngineLimits, OwnerLocation, PacketTables, ReplyBuffer};
 use overlay_routing::fib::Fib;
 use overlay_wire::packet::{Headers, protocol};
 
@@ -36,7 +36,11 @@ pub fn answers(bytes: &[u8]) {
         };
         let Ok(headers) = Headers::parse(&packet) else { continue };
         let segment_bytes = (flags & 0x80 != 0).then_some(position.into());
-        table.handle_delivery(&Delivery { headers: &headers, packet: &packet, segment_bytes }, engine.conntrack(), now);
+        table.handle_delivery(
+            &DeliveredPacket { headers: &headers, packet: &packet, segment_bytes },
+            engine.conntrack(),
+            now,
+        );
     }
     let (saved, entries) = (table.save(), table.figures().entries);
     assert!(entries <= MAX_POD_ENTRIES);
@@ -52,13 +56,15 @@ fn asking(now: Instant) -> (LearnedTable, Engine) {
     let servers = [protocol::UDP, protocol::TCP].map(|protocol| (protocol, SocketAddr::from((SERVER, 53))));
     table.set_dns(TrustedDns { servers: servers.into(), service_ranges: Vec::new() });
     table.set_pods([LocalPod { id: "pod".to_owned(), addresses: vec![IpAddr::from(POD)] }].into());
-    let owners = Fib::build(vec![("10.42.1.0/24".parse().expect("a prefix"), Route::Local)]);
-    let (tables, mut engine) =
-        (Tables { owners, ..Tables::default() }, Engine::new(Limits { conntrack_entries: 64 }, [1; 16], now));
+    let owners = Fib::build(vec![("10.42.1.0/24".parse().expect("a prefix"), OwnerLocation::Local)]);
+    let (tables, mut engine) = (
+        PacketTables { owners, ..PacketTables::default() },
+        Engine::new(EngineLimits { conntrack_entries: 64 }, [1; 16], now),
+    );
     for (protocol, payload) in [(protocol::UDP, udp(TO_SERVER, &[])), (protocol::TCP, tcp(TO_SERVER, 0, 0x02, &[]))] {
         let mut packet = ipv4([POD, SERVER], protocol, 0, &payload);
         let (headers, len) = (Headers::parse(&packet).expect("a valid packet"), packet.len());
-        let verdict = engine.outbound(&tables, &headers, &mut packet, len, 1, now, &mut Reply::new());
+        let verdict = engine.outbound(&tables, &headers, &mut packet, len, 1, now, &mut ReplyBuffer::new());
         assert_eq!(verdict.drop_reason(), None);
     }
     (table, engine)

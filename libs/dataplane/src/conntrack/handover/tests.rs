@@ -6,30 +6,31 @@ use std::time::Duration;
 
 use super::*;
 use crate::testing::*;
-use crate::{Cursor, DropReason, Engine, Pass, Rate, SavedWhile, Verdict};
+use crate::{DirectionRate, DropReason, Engine, SaveCursor, SavePass, SavedWhile, Verdict};
 
 const NEAR: &str = "10.42.1.5";
 const FAR: &str = "10.42.2.5";
 /// How far the kernel moves the stream: more than half of all sequence numbers.
 const CARRIED: u32 = 3 << 30;
 
-fn world(after_packets: u64) -> (World, Slots) {
+fn world(after_packets: u64) -> (World, SharedSlots) {
     let mut world = World::new("default open");
     world.tables.peers[0].authenticated = false;
-    let slots = Slots::new(Arc::new(vec![Slot::default()]));
+    let slots = SharedSlots::new(Arc::new(vec![FlowSlot::default()]));
     let start = world.now - Duration::from_secs(61);
-    let table = Conntrack::new(1024, [7; 16], start).with_handover(Handover { slots: slots.clone(), after_packets });
+    let table =
+        Conntrack::new(1024, [7; 16], start).with_handover(OffloadSettings { slots: slots.clone(), after_packets });
     world.engine = Engine::for_worker(&Arc::new(table), start);
     (world, slots)
 }
 
-fn renew(world: &World, tuple: &Tuple) -> Option<[u64; 2]> {
-    let renewal = Renewal { slot: 0, carried: [Traffic { packets: 5, bytes: 500 }; 2], generations: [1; 2] };
+fn renew(world: &World, tuple: &FlowTuple) -> Option<[u64; 2]> {
+    let renewal = SlotRenewal { slot: 0, carried: [TrafficCount { packets: 5, bytes: 500 }; 2], generations: [1; 2] };
     world.engine.conntrack().renew(tuple, &renewal, world.now)
 }
 
 /// A connection that is in the kernel, which has carried [`CARRIED`] bytes of it.
-fn handed_over() -> (World, Slots, Tuple) {
+fn handed_over() -> (World, SharedSlots, FlowTuple) {
     let (mut world, slots) = world(0);
     world.connect(NEAR, 40_000, FAR, 80);
     let tuple = world.engine.take_offers().next().expect("it is offered");
@@ -42,8 +43,8 @@ fn handed_over() -> (World, Slots, Tuple) {
     (world, slots, tuple)
 }
 
-fn is_started(slots: &Slots) -> bool {
-    slots.get(0).is_some_and(Slot::is_started)
+fn is_started(slots: &SharedSlots) -> bool {
+    slots.get(0).is_some_and(FlowSlot::is_started)
 }
 
 #[test]
@@ -89,8 +90,8 @@ fn segments_are_judged_by_the_windows_that_the_kernel_has_moved() {
 #[test]
 fn flow_that_is_saved_while_in_the_kernel_is_restored_without_windows() {
     let (world, ..) = handed_over();
-    let (mut cursor, mut saved) = (Cursor::default(), Vec::new());
-    while world.engine.conntrack().save(Pass::Assured, &mut cursor, world.now, &mut saved) {}
+    let (mut cursor, mut saved) = (SaveCursor::default(), Vec::new());
+    while world.engine.conntrack().save(SavePass::Assured, &mut cursor, world.now, &mut saved) {}
     let mut next = World::new("default open");
     next.engine.conntrack().restore(&saved, SavedWhile::Stopped, Duration::ZERO, next.now);
     assert_eq!(next.out(&mut segment(NEAR, 40_000, FAR, 80, ACK, 1001 + CARRIED, 5001, 10)), Verdict::Forward(H2));
@@ -99,12 +100,12 @@ fn flow_that_is_saved_while_in_the_kernel_is_restored_without_windows() {
 #[test]
 fn flows_that_are_forbidden_logged_or_limited_stay_with_the_daemon() {
     let (mut world, _, tuple) = handed_over();
-    assert_eq!(kernel_may_carry(&world.tables, &tuple), Some([Origin::Tun, Origin::Peer(H2)]));
+    assert_eq!(kernel_may_carry(&world.tables, &tuple), Some([PacketOrigin::Tun, PacketOrigin::Peer(H2)]));
     for rules in ["deny any from any to any", "allow any from any to any log"] {
         world.set_policy(rules);
         assert_eq!(kernel_may_carry(&world.tables, &tuple), None, "{rules}");
     }
     world.set_policy("default open");
-    world.limit(Rate { bits: Some(1_000_000), ..Rate::default() });
+    world.limit(DirectionRate { bits: Some(1_000_000), ..DirectionRate::default() });
     assert_eq!(kernel_may_carry(&world.tables, &tuple), None);
 }

@@ -18,21 +18,21 @@ const ONE_WAY: &str = "allow any from host:h1 to any\ndefault deny";
 
 fn save(table: &Conntrack, now: Instant) -> Vec<u8> {
     let mut flows = Vec::new();
-    for pass in [Pass::Assured, Pass::Others] {
-        let mut cursor = Cursor::default();
+    for pass in [SavePass::Assured, SavePass::Others] {
+        let mut cursor = SaveCursor::default();
         while table.save(pass, &mut cursor, now, &mut flows) {}
     }
     flows
 }
 
 /// The same host after a restart `gap` later, with another secret and other revisions.
-fn restarted(world: &World, saved: SavedWhile, gap: Duration, rules: &str, capacity: usize) -> (World, Restored) {
+fn restarted(world: &World, saved: SavedWhile, gap: Duration, rules: &str, capacity: usize) -> (World, RestoreCounts) {
     let now = world.now + gap;
     let table = Arc::new(Conntrack::new(capacity, [9; 16], now));
     let restored = table.restore(&save(world.engine.conntrack(), world.now), saved, gap, now);
     let mut tables = tables(rules);
     tables.revision = 1;
-    (World { tables, engine: Engine::for_worker(&table, now), now, reply: Reply::new() }, restored)
+    (World { tables, engine: Engine::for_worker(&table, now), now, reply: ReplyBuffer::new() }, restored)
 }
 
 fn after(world: &World, saved: SavedWhile) -> World {
@@ -117,7 +117,7 @@ proptest! {
         world.engine.conntrack().take_changes(world.now, &mut |flows| assert!(flows.is_empty(), "nothing has changed"));
         let (mut tables, now) = (tables(ONE_WAY), world.now);
         tables.revision = 1;
-        let mut copy = World { tables, engine: Engine::for_worker(&table, now), now, reply: Reply::new() };
+        let mut copy = World { tables, engine: Engine::for_worker(&table, now), now, reply: ReplyBuffer::new() };
         for (number, step) in later.iter().enumerate() {
             prop_assert_eq!(copy.step(step), world.step(step), "step {}: {:?}", number, step);
         }
@@ -172,14 +172,14 @@ proptest! {
                 flow[38] %= 4;
             }
         }
-        let mut world = World::fresh(ONE_WAY, Limits { conntrack_entries: 64 });
+        let mut world = World::fresh(ONE_WAY, EngineLimits { conntrack_entries: 64 });
         let table = Arc::clone(world.engine.conntrack());
         let restored = table.restore(&bytes, SavedWhile::Running, Duration::from_millis(100), world.now);
         prop_assert_eq!(table.len(), restored.flows);
         let records = bytes.len().div_ceil(FLOW_BYTES);
         prop_assert_eq!(restored.flows + restored.expired + restored.refused, records);
         for flow in world.flows() {
-            let Tuple { src, dst, .. } = flow.tuple;
+            let FlowTuple { src, dst, .. } = flow.tuple;
             world.out(&mut udp(&src.to_string(), 1, &dst.to_string(), 2, 0));
         }
         world.advance(24 * 3600 + 1);
@@ -217,12 +217,12 @@ fn time_without_the_daemon_counts() {
     world.out(&mut udp(A, 2, B, 53, 0));
     world.advance(10);
     let (copy, restored) = restarted(&world, SavedWhile::Stopped, Duration::from_secs(19), ONE_WAY, 1024);
-    assert_eq!(restored, Restored { flows: 2, expired: 0, refused: 0 });
+    assert_eq!(restored, RestoreCounts { flows: 2, expired: 0, refused: 0 });
     let flows = copy.flows();
     let unanswered = flows.iter().find(|flow| flow.tuple.src_port == 2).expect("the UDP flow is there");
     assert_eq!((unanswered.timeout, unanswered.age), (Duration::from_secs(1), Duration::from_secs(29)));
     let (copy, restored) = restarted(&world, SavedWhile::Stopped, Duration::from_secs(20), ONE_WAY, 1024);
-    assert_eq!(restored, Restored { flows: 1, expired: 1, refused: 0 });
+    assert_eq!(restored, RestoreCounts { flows: 1, expired: 1, refused: 0 });
     assert_eq!(copy.flows()[0].state, FlowState::Established);
 }
 
@@ -363,7 +363,7 @@ fn connections_may_be_picked_up_where_a_flow_had_no_place() {
 
 #[test]
 fn smaller_table_takes_agreed_flows_and_its_shares_hold() {
-    let mut world = World::fresh("", Limits { conntrack_entries: 8192 });
+    let mut world = World::fresh("", EngineLimits { conntrack_entries: 8192 });
     for n in 0..1000u32 {
         let source = format!("10.42.1.{}", 2 + n % 200);
         world.out(&mut udp(&source, 1000 + (n / 200) as u16, B, 53, 0));
@@ -374,7 +374,7 @@ fn smaller_table_takes_agreed_flows_and_its_shares_hold() {
     assert_eq!(copy.engine.conntrack().len(), 64);
     let verdict = copy.out(&mut segment("10.42.1.250", 1, B, 80, ACK, 1001, 5001, 10));
     assert_eq!(verdict, Verdict::Forward(H2), "the agreed flow came first");
-    let mut one = World::fresh("", Limits { conntrack_entries: 8192 });
+    let mut one = World::fresh("", EngineLimits { conntrack_entries: 8192 });
     for port in 0..500 {
         one.out(&mut udp(A, 1000 + port, B, 53, 0));
     }

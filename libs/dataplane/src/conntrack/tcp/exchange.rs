@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use super::{Direction, TcpTrack};
+use super::{FlowDirection, TcpTrack};
 
 /// Shorter segments begin no message. An idle HTTP/2 connection sends such: a PING with a WINDOW_UPDATE has 30 bytes.
 const MIN_MESSAGE_BYTES: u32 = 31;
@@ -19,7 +19,7 @@ const FULL_SEGMENT_BYTES: u32 = 1460;
 
 /// The progress of the latest request.
 #[derive(Clone, Copy, Default, Debug)]
-pub(super) enum Exchange {
+pub(super) enum RequestProgress {
     /// The client waits for a response.
     Requested,
     /// The response has begun.
@@ -29,18 +29,18 @@ pub(super) enum Exchange {
     Unknown,
 }
 
-impl Exchange {
+impl RequestProgress {
     /// The state before the first request.
     pub(super) const NONE: Self = Self::Answered { segments: 0 };
 
     #[inline]
-    pub(super) fn note_segment(&mut self, direction: Direction, payload_len: u32) {
+    pub(super) fn note_segment(&mut self, direction: FlowDirection, payload_len: u32) {
         match (direction, &mut *self) {
-            (Direction::Reply, Self::Answered { segments }) => *segments = segments.saturating_add(1),
+            (FlowDirection::Reply, Self::Answered { segments }) => *segments = segments.saturating_add(1),
             _ if payload_len < MIN_MESSAGE_BYTES => {}
-            (Direction::Original, _) => *self = Self::Requested,
-            (Direction::Reply, Self::Requested) => *self = Self::Answered { segments: 1 },
-            (Direction::Reply, Self::Unknown) => {}
+            (FlowDirection::Original, _) => *self = Self::Requested,
+            (FlowDirection::Reply, Self::Requested) => *self = Self::Answered { segments: 1 },
+            (FlowDirection::Reply, Self::Unknown) => {}
         }
     }
 }
@@ -61,14 +61,14 @@ impl TcpTrack {
         }
 
         match server.exchange {
-            Exchange::Requested => false,
-            Exchange::Answered { segments: ..=SHORT_RESPONSE_SEGMENTS } => silence >= SHORT_PAUSE,
-            Exchange::Answered { .. } | Exchange::Unknown => silence >= LONG_PAUSE,
+            RequestProgress::Requested => false,
+            RequestProgress::Answered { segments: ..=SHORT_RESPONSE_SEGMENTS } => silence >= SHORT_PAUSE,
+            RequestProgress::Answered { .. } | RequestProgress::Unknown => silence >= LONG_PAUSE,
         }
     }
 
     /// The next sequence number that the sender of this direction expects.
-    pub(crate) fn expected_by(&self, direction: Direction) -> u32 {
+    pub(crate) fn expected_by(&self, direction: FlowDirection) -> u32 {
         self.sides[direction as usize].max_ack
     }
 }

@@ -1,6 +1,6 @@
 //! Saves a connection's state as bytes, and restores it after a restart.
 
-use super::{Exchange, Side, TcpState, TcpTrack};
+use super::{RequestProgress, TcpSide, TcpState, TcpTrack};
 
 /// Bytes of one connection: two sides, the state, the marks.
 pub(crate) const TCP_BYTES: usize = 2 * SIDE_BYTES + 2;
@@ -34,7 +34,7 @@ impl TcpState {
     }
 }
 
-impl Side {
+impl TcpSide {
     fn emit(&self, out: &mut Vec<u8>) {
         for word in [self.start, self.end, self.max_end, self.max_window, self.max_ack, self.fin_end] {
             out.extend_from_slice(&word.to_be_bytes());
@@ -56,7 +56,7 @@ impl Side {
             fin_end: word(5)?,
             scale,
             marks,
-            exchange: Exchange::Unknown,
+            exchange: RequestProgress::Unknown,
         })
     }
 }
@@ -78,7 +78,7 @@ impl TcpTrack {
         let (reply, rest) = rest.split_first_chunk()?;
         let [state, marks] = *rest.first_chunk()?;
         (marks & !(LIBERAL | SIMULTANEOUS | UNCERTAIN) == 0).then_some(Self {
-            sides: [Side::parse(original)?, Side::parse(reply)?],
+            sides: [TcpSide::parse(original)?, TcpSide::parse(reply)?],
             state: *TcpState::ALL.get(usize::from(state))?,
             liberal: marks & LIBERAL != 0,
             simultaneous: marks & SIMULTANEOUS != 0,
@@ -91,7 +91,7 @@ impl TcpTrack {
         self.liberal = true;
         for side in &mut self.sides {
             // The last acknowledgement would refuse genuine resets once the stream is far enough ahead.
-            side.marks &= !Side::ACKED;
+            side.marks &= !TcpSide::ACKED;
         }
     }
 

@@ -5,13 +5,13 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use overlay_wire::packet::Tcp;
 
-use super::{Direction, Exchange, LATE_ACK_WINDOW, Side, TcpState, TcpTrack, after, segment_end};
-use crate::slots::{Slot, SlotSide};
+use super::{FlowDirection, LATE_ACK_WINDOW, RequestProgress, TcpSide, TcpState, TcpTrack, after, segment_end};
+use crate::slots::{FlowSlot, SlotSide};
 
 impl TcpTrack {
     /// Whether the connection is in mid-stream and both sides are known, which is all that the programs understand.
     pub(crate) fn is_steady(&self) -> bool {
-        let is_known = |side: &Side| side.max_window != 0 && side.has(Side::ACKED);
+        let is_known = |side: &TcpSide| side.max_window != 0 && side.has(TcpSide::ACKED);
         self.state == TcpState::Established && !self.uncertain && self.sides.iter().all(is_known)
     }
 
@@ -21,13 +21,13 @@ impl TcpTrack {
     }
 
     /// Whether a segment holds only recently acknowledged data.
-    pub(crate) fn is_acknowledged(&self, tcp: &Tcp, payload_len: u32, direction: Direction) -> bool {
+    pub(crate) fn is_acknowledged(&self, tcp: &Tcp, payload_len: u32, direction: FlowDirection) -> bool {
         let acknowledged = self.sides[direction.opposite() as usize].max_ack;
         acknowledged.wrapping_sub(segment_end(tcp, payload_len)) <= LATE_ACK_WINDOW
     }
 
     /// Writes the windows to a slot that the programs do not use yet.
-    pub(crate) fn share(&self, slot: &Slot) {
+    pub(crate) fn share(&self, slot: &FlowSlot) {
         for (side, shared) in self.sides.iter().zip(&slot.0) {
             shared.end.store(side.end, Relaxed);
             shared.max_end.store(side.max_end, Relaxed);
@@ -38,7 +38,7 @@ impl TcpTrack {
     }
 
     /// Takes the windows from the slot.
-    pub(crate) fn load(&mut self, slot: &Slot) {
+    pub(crate) fn load(&mut self, slot: &FlowSlot) {
         let ends_before = self.sides.map(|side| side.end);
 
         for (side, shared) in self.sides.iter_mut().zip(&slot.0) {
@@ -51,14 +51,14 @@ impl TcpTrack {
         let [from_client, from_server] = [0, 1].map(|side| self.sides[side].end.wrapping_sub(ends_before[side]));
         let [_, server] = &mut self.sides;
         if from_server > 0 {
-            server.exchange = Exchange::Unknown;
+            server.exchange = RequestProgress::Unknown;
         } else {
-            server.exchange.note_segment(Direction::Original, from_client);
+            server.exchange.note_segment(FlowDirection::Original, from_client);
         }
     }
 
     /// Writes back what a segment has changed since [`Self::load`]. The programs may have gone further meanwhile.
-    pub(crate) fn store(&self, slot: &Slot) {
+    pub(crate) fn store(&self, slot: &FlowSlot) {
         let advance = |shared: &AtomicU32, own: u32| {
             let _ = shared.fetch_update(Relaxed, Relaxed, |known| after(own, known).then_some(own));
         };
@@ -71,7 +71,7 @@ impl TcpTrack {
         }
     }
 
-    fn shared_scale(&self, side: &Side) -> u32 {
+    fn shared_scale(&self, side: &TcpSide) -> u32 {
         u32::from(side.scale) | if self.liberal { SlotSide::IS_LIBERAL } else { 0 }
     }
 }

@@ -287,8 +287,8 @@ fn refused_connection_passes_no_data_whatever_it_acknowledges() {
     let data = Absolute { flags: ACK, seq: 1, ack: 1, len: 100, ..syn };
 
     let mut track = TcpTrack::open(&syn.on_the_wire(bases), 0);
-    assert_eq!(track.segment(&reset.on_the_wire(bases), 0, Direction::Reply), TcpVerdict::Pass);
-    let verdict = track.segment(&data.on_the_wire(bases), 100, Direction::Original);
+    assert_eq!(track.segment(&reset.on_the_wire(bases), 0, FlowDirection::Reply), TcpVerdict::Pass);
+    let verdict = track.segment(&data.on_the_wire(bases), 100, FlowDirection::Original);
     assert_eq!(verdict, TcpVerdict::Drop(DropReason::TcpWindow));
 }
 
@@ -315,7 +315,7 @@ proptest! {
                 continue;
             }
             let expected = reference.judge(&segment);
-            let direction = if segment.dir == 0 { Direction::Original } else { Direction::Reply };
+            let direction = if segment.dir == 0 { FlowDirection::Original } else { FlowDirection::Reply };
             let verdict = track.segment(&tcp, segment.len as u32, direction);
             prop_assert_eq!(verdict, expected, "step {}: {:?} in {:?}", step, segment, reference.ends);
             prop_assert_eq!(track.state, reference.state, "step {}: {:?}", step, segment);
@@ -333,7 +333,7 @@ proptest! {
         let real_window = i64::from(window) << 7;
         let syn = Absolute { dir: 0, flags: SYN, seq: 0, ack: 0, len: 0, window: 65_535, scale: Some(7) };
         let mut track = TcpTrack::open(&syn.on_the_wire(bases), 0);
-        let direction = |dir| if dir == 0 { Direction::Original } else { Direction::Reply };
+        let direction = |dir| if dir == 0 { FlowDirection::Original } else { FlowDirection::Reply };
         let mut see = |s: Absolute| track.segment(&s.on_the_wire(bases), s.len as u32, direction(s.dir));
         let syn_ack = Absolute { dir: 1, flags: SYN | ACK, seq: 0, ack: 1, len: 0, window: 65_535, scale: Some(7) };
         prop_assert_eq!(see(syn_ack), TcpVerdict::Pass);
@@ -395,11 +395,11 @@ fn reset_with_an_empty_acknowledgement_counts_as_repeating_the_last() {
     let syn = Absolute { dir: 0, flags: SYN, seq: 0, ack: 0, len: 0, window: 100, scale: None };
     let mut track = TcpTrack::open(&syn.on_the_wire(bases), 0);
     let syn_ack = Absolute { dir: 1, flags: SYN | ACK, seq: 0, ack: 1, len: 0, window: 100, scale: None };
-    assert_eq!(track.segment(&syn_ack.on_the_wire(bases), 0, Direction::Reply), TcpVerdict::Pass);
+    assert_eq!(track.segment(&syn_ack.on_the_wire(bases), 0, FlowDirection::Reply), TcpVerdict::Pass);
     let mut reset =
         Absolute { dir: 0, flags: RST | ACK, seq: 1, ack: 0, len: 0, window: 0, scale: None }.on_the_wire(bases);
     reset.ack = 0;
-    assert_eq!(track.segment(&reset, 0, Direction::Original), TcpVerdict::Pass);
+    assert_eq!(track.segment(&reset, 0, FlowDirection::Original), TcpVerdict::Pass);
     assert_eq!(track.state, TcpState::Closed);
 }
 
@@ -409,7 +409,7 @@ fn bare_acknowledgement_passes_however_much_has_overtaken_it_and_data_does_not()
     let syn = Absolute { dir: 0, flags: SYN, seq: 0, ack: 0, len: 0, window: 64_240, scale: Some(10) };
     let mut track = TcpTrack::open(&syn.on_the_wire(bases), 0);
     let mut see = |s: Absolute| {
-        let direction = if s.dir == 0 { Direction::Original } else { Direction::Reply };
+        let direction = if s.dir == 0 { FlowDirection::Original } else { FlowDirection::Reply };
         track.segment(&s.on_the_wire(bases), s.len as u32, direction)
     };
     let syn_ack = Absolute { dir: 1, flags: SYN | ACK, seq: 0, ack: 1, ..syn };

@@ -7,14 +7,19 @@ use crate::history::{HostRecording, replay_all};
 use crate::policy::FLOW_EVENT_DELAY;
 use crate::testing::{SYN, World, ip, segment};
 
-fn describe(tuple: &Tuple) -> Described {
+fn describe(tuple: &FlowTuple) -> DescribeOutcome {
     let ends = [tuple.src, tuple.dst].map(|address| RecordedEnd::at(Role::Machine, address));
-    Described::Known(Box::new(Description { ends, defaults: [true, true, false], is_counted: true, refused_by: None }))
+    DescribeOutcome::Known(Box::new(FlowDescription {
+        ends,
+        defaults: [true, true, false],
+        is_counted: true,
+        refused_by: None,
+    }))
 }
 
-fn record(recording: &mut Recording, source: &str, port: u16, outcome: RecordedOutcome) {
-    let tuple = Tuple { src: ip(source), dst: ip("192.0.2.1"), protocol: 6, src_port: 0, dst_port: port };
-    let Described::Known(description) = describe(&tuple) else { unreachable!() };
+fn record(recording: &mut ActiveRecording, source: &str, port: u16, outcome: RecordedOutcome) {
+    let tuple = FlowTuple { src: ip(source), dst: ip("192.0.2.1"), protocol: 6, src_port: 0, dst_port: port };
+    let DescribeOutcome::Known(description) = describe(&tuple) else { unreachable!() };
     recording.record(&description, &tuple, (outcome, 1), 7);
 }
 
@@ -27,14 +32,14 @@ fn flow_is_recorded_with_its_fate_even_if_its_container_is_gone_by_the_scan() {
         let _ = world.out(&mut segment("10.42.1.5", 1002, "10.42.2.5", port, SYN, 1000, 0, 0));
     }
 
-    let mut recording = Recording::default();
+    let mut recording = ActiveRecording::default();
     recording.handle_sightings(
         &world.engine.take_sightings(world.now + FLOW_EVENT_DELAY).unwrap(),
         describe,
         world.now,
     );
     for _ in 0..2 {
-        recording.scan(world.engine.conntrack(), |_| Described::Unknown, world.now + SCAN_INTERVAL, 7);
+        recording.scan(world.engine.conntrack(), |_| DescribeOutcome::Unknown, world.now + SCAN_INTERVAL, 7);
     }
 
     let mut flows = Vec::from_iter(recording.recorded().flows.iter().map(|it| (it.port, it.fate, it.count)));
@@ -43,12 +48,12 @@ fn flow_is_recorded_with_its_fate_even_if_its_container_is_gone_by_the_scan() {
         flows,
         [(22, RecordedOutcome::Refused, 1), (80, RecordedOutcome::Answered, 2), (81, RecordedOutcome::Unanswered, 1)]
     );
-    assert_eq!(Recording::resume(recording.recorded().clone()).recorded(), recording.recorded());
+    assert_eq!(ActiveRecording::resume(recording.recorded().clone()).recorded(), recording.recorded());
 }
 
 #[test]
 fn scan_of_one_container_leaves_room_for_all_others_and_a_full_recording_says_so() {
-    let mut recording = Recording::default();
+    let mut recording = ActiveRecording::default();
     (1..=u16::MAX).for_each(|port| record(&mut recording, "10.42.1.5", port, RecordedOutcome::Unanswered));
     record(&mut recording, "10.42.1.5", 80, RecordedOutcome::Answered);
     record(&mut recording, "10.42.1.6", 22, RecordedOutcome::Refused);
@@ -65,9 +70,9 @@ fn scan_of_one_container_leaves_room_for_all_others_and_a_full_recording_says_so
 
 #[test]
 fn kind_keeps_its_first_addresses_and_covers_the_rest() {
-    let mut recording = Recording::default();
+    let mut recording = ActiveRecording::default();
     for last in 100..140 {
-        let tuple = Tuple {
+        let tuple = FlowTuple {
             src: IpAddr::from([192, 0, 2, last]),
             dst: ip("10.42.1.5"),
             protocol: 6,
@@ -76,7 +81,7 @@ fn kind_keeps_its_first_addresses_and_covers_the_rest() {
         };
         let ends = [RecordedEnd::at(Role::Anyone, tuple.src), RecordedEnd::at(Role::Container, tuple.dst)];
         recording.record(
-            &Description { ends, defaults: [true; 3], is_counted: true, refused_by: None },
+            &FlowDescription { ends, defaults: [true; 3], is_counted: true, refused_by: None },
             &tuple,
             (RecordedOutcome::Answered, 1),
             7,
@@ -85,7 +90,7 @@ fn kind_keeps_its_first_addresses_and_covers_the_rest() {
     recording.coverage_mut().is_detailed = true;
     let recorded = recording.recorded().clone();
     assert_eq!((recorded.ends.len(), recorded.flows.len()), (2, 16));
-    assert_eq!(Recording::resume(recorded.clone()).recorded(), &recorded);
+    assert_eq!(ActiveRecording::resume(recorded.clone()).recorded(), &recorded);
 
     let recordings = [HostRecording { host: "h1".to_owned(), recorded }];
     let outcome = |banned: &str| {

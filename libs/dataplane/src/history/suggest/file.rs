@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use overlay_wire::Prefix;
 use overlay_wire::policy::{Action, DefaultPolicy, PolicySet, Protocol, Rule, RuleOptions, Selector, project};
 
-use super::Scope;
+use super::SuggestionScope;
 
 /// The most ports that are listed in place of those of a kept `allow`.
 const MAX_NARROWED_PORTS: usize = 16;
@@ -15,7 +15,7 @@ const NO_ANSWERS: &str = "# Other outside names get no answer, because DNS is a 
 
 /// The author of a line.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Ownership {
+pub(super) enum LineAuthor {
     User,
     /// An earlier suggestion has written it to close DNS for all containers.
     ClosesCluster,
@@ -26,15 +26,15 @@ pub(super) enum Ownership {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Line {
+pub(super) struct PolicyLine {
     text: String,
     rule: Option<Rule>,
     /// The project whose suggested part it is in.
     project: Option<String>,
-    pub(super) author: Ownership,
+    pub(super) author: LineAuthor,
 }
 
-impl Line {
+impl PolicyLine {
     /// Whether it is a rule that refuses connections or requests.
     pub(super) fn restricts(&self) -> bool {
         self.rule.as_ref().is_some_and(|rule| rule.action != Action::Allow || rule.options.http.is_some())
@@ -66,7 +66,7 @@ impl Line {
 
 /// The user's `allow` rules that recorded flows need to get past the user's refusals, by their positions among the rules.
 #[derive(Debug, Default)]
-pub(super) struct Exceptions {
+pub(super) struct NeededExceptions {
     pub(super) all: BTreeSet<usize>,
     /// Those for published ports and devices. A suggested rule in their place could be wider.
     pub(super) for_entry_points: BTreeSet<usize>,
@@ -75,12 +75,12 @@ pub(super) struct Exceptions {
 }
 
 #[derive(Debug)]
-pub(super) struct File {
-    lines: Vec<Line>,
+pub(super) struct PresentFile {
+    lines: Vec<PolicyLine>,
     default: DefaultPolicy,
 }
 
-impl File {
+impl PresentFile {
     pub(super) fn parse(text: &str, pool: &[Prefix]) -> Self {
         let default = text.parse::<PolicySet>().unwrap_or_default().default;
         let (mut lines, mut project) = (Vec::new(), None);
@@ -89,8 +89,8 @@ impl File {
                 project = Some(name.to_owned());
             }
             let rule = line.parse::<PolicySet>().ok().and_then(|mut set| set.rules.pop());
-            let author = rule.as_ref().map_or(Ownership::User, |it| author(it, project.as_deref(), default, pool));
-            lines.push(Line { text: line.to_owned(), rule, project: project.clone(), author });
+            let author = rule.as_ref().map_or(LineAuthor::User, |it| author(it, project.as_deref(), default, pool));
+            lines.push(PolicyLine { text: line.to_owned(), rule, project: project.clone(), author });
             project.take_if(|_| line.starts_with(END));
         }
 
@@ -100,57 +100,58 @@ impl File {
         };
         let last = lines.iter_mut().rfind(|line| line.rule.is_some() && !line.closes_published());
         if let Some(last) = last.filter(|line| line.rule.as_ref().is_some_and(is_catch_all)) {
-            last.author = Ownership::ClosesAll;
+            last.author = LineAuthor::ClosesAll;
         }
         Self { lines, default }
     }
 
     /// Whether it closes entry points that are open under every default, such as published ports.
     pub(super) fn closes_entry_points(&self) -> bool {
-        self.lines.iter().any(|line| line.closes_published() || line.author == Ownership::ClosesAll)
+        self.lines.iter().any(|line| line.closes_published() || line.author == LineAuthor::ClosesAll)
     }
 
     /// The policy that has only some lines. `is_in` gets each with its position.
-    pub(super) fn policy(&self, is_in: impl Fn(usize, &Line) -> bool) -> PolicySet {
+    pub(super) fn policy(&self, is_in: impl Fn(usize, &PolicyLine) -> bool) -> PolicySet {
         let lines = self.lines.iter().enumerate().filter(|(position, line)| is_in(*position, line));
         PolicySet { default: self.default, rules: lines.filter_map(|(_, line)| line.rule.clone()).collect() }
     }
 
     /// Removes the lines that a suggestion replaces, and returns the position for its own.
-    pub(super) fn remove_replaced(&mut self, scope: Scope<'_>, exceptions: &Exceptions) -> usize {
+    pub(super) fn remove_replaced(&mut self, scope: SuggestionScope<'_>, exceptions: &NeededExceptions) -> usize {
         let rule_lines = Vec::from_iter((0..self.lines.len()).filter(|at| self.lines[*at].rule.is_some()));
         let lines_of =
             |rules: &BTreeSet<usize>| BTreeSet::from_iter(rules.iter().filter_map(|it| rule_lines.get(*it).copied()));
         let entry_point_lines = lines_of(&exceptions.for_entry_points);
         let used_ports = &exceptions.ports;
         let exceptions = lines_of(&exceptions.all);
-        let is_refusal = |line: &Line| line.author == Ownership::User && line.restricts();
+        let is_refusal = |line: &PolicyLine| line.author == LineAuthor::User && line.restricts();
 
         match scope {
-            Scope::Cluster => {
+            SuggestionScope::Cluster => {
                 for (at, used) in used_ports.iter().filter_map(|(rule, used)| Some((*rule_lines.get(*rule)?, used))) {
                     self.lines[at].narrow(used);
                 }
-                let stays = |at, line: &Line| line.restricts() || exceptions.contains(&at);
-                self.retain(|_| true, |at, line| line.author != Ownership::ClosesCluster && stays(at, line));
-                let catch_all = self.lines.iter().position(|line| line.author == Ownership::ClosesAll);
+                let stays = |at, line: &PolicyLine| line.restricts() || exceptions.contains(&at);
+                self.retain(|_| true, |at, line| line.author != LineAuthor::ClosesCluster && stays(at, line));
+                let catch_all = self.lines.iter().position(|line| line.author == LineAuthor::ClosesAll);
                 catch_all.map_or(self.lines.len(), |at| self.before(at))
             }
-            Scope::Project { name, .. } => {
-                let is_own = |line: &Line| line.project.as_deref() == Some(name);
+            SuggestionScope::Project { name, .. } => {
+                let is_own = |line: &PolicyLine| line.project.as_deref() == Some(name);
                 let former = self.lines.iter().position(is_own).unwrap_or(0);
-                let opens_port = |at, line: &Line| line.project.is_none() && entry_point_lines.contains(&at);
+                let opens_port = |at, line: &PolicyLine| line.project.is_none() && entry_point_lines.contains(&at);
 
                 let former_positions = self.retain(is_own, |_, line| is_refusal(line));
-                let comes_first =
-                    |(line, at): (&Line, usize)| opens_port(at, line) || is_refusal(line) && !line.closes_published();
+                let comes_first = |(line, at): (&PolicyLine, usize)| {
+                    opens_port(at, line) || is_refusal(line) && !line.closes_published()
+                };
                 self.after(self.lines.iter().zip(former_positions).rposition(comes_first)).max(former)
             }
-            Scope::Missing => {
-                let is_refusal = |line: &Line| is_refusal(line) || line.author == Ownership::ClosesAll;
+            SuggestionScope::Missing => {
+                let is_refusal = |line: &PolicyLine| is_refusal(line) || line.author == LineAuthor::ClosesAll;
                 let first =
                     self.after(self.lines.iter().rposition(|line| is_refusal(line) && !line.closes_published()));
-                let closing = (first..self.lines.len()).find(|at| self.lines[*at].author != Ownership::User);
+                let closing = (first..self.lines.len()).find(|at| self.lines[*at].author != LineAuthor::User);
                 let last_rule = self.lines.iter().rposition(|line| line.rule.is_some());
                 closing.map_or_else(|| self.after(last_rule), |at| self.before(at)).max(first)
             }
@@ -158,23 +159,29 @@ impl File {
     }
 
     /// The text with the suggested lines at a position, and with those that close the scope.
-    pub(super) fn insert(&self, position: usize, suggested: &str, scope: Scope<'_>) -> String {
-        let join = |lines: &[Line]| String::from_iter(lines.iter().flat_map(|line| [&line.text, "\n"]));
+    pub(super) fn insert(&self, position: usize, suggested: &str, scope: SuggestionScope<'_>) -> String {
+        let join = |lines: &[PolicyLine]| String::from_iter(lines.iter().flat_map(|line| [&line.text, "\n"]));
         let (above, below) = (join(&self.lines[..position]), join(&self.lines[position..]));
         let is_new = |text: &&str| self.lines[..position].iter().all(|line| line.rule != text.parse().ok());
         let closing = String::from_iter(closing_lines(scope).split_inclusive('\n').filter(is_new));
         let own = match scope {
-            Scope::Missing if suggested.is_empty() => return above + &below,
-            Scope::Missing => suggested.to_owned(),
-            Scope::Cluster => format!("{suggested}\n{NO_ANSWERS}\n{closing}default deny\n"),
-            Scope::Project { name, .. } => format!("{BEGIN}{name}\n{suggested}\n{NO_ANSWERS}\n{closing}{END}{name}\n"),
+            SuggestionScope::Missing if suggested.is_empty() => return above + &below,
+            SuggestionScope::Missing => suggested.to_owned(),
+            SuggestionScope::Cluster => format!("{suggested}\n{NO_ANSWERS}\n{closing}default deny\n"),
+            SuggestionScope::Project { name, .. } => {
+                format!("{BEGIN}{name}\n{suggested}\n{NO_ANSWERS}\n{closing}{END}{name}\n")
+            }
         };
         let parts = [&above, &own, &below].map(|part| part.trim_matches('\n'));
         Vec::from_iter(parts.into_iter().filter(|part| !part.is_empty())).join("\n\n") + "\n"
     }
 
     /// Of the lines that are `replaced`, keeps only the rules that stay, with the comments above them. Returns the former positions.
-    fn retain(&mut self, replaced: impl Fn(&Line) -> bool, stays: impl Fn(usize, &Line) -> bool) -> Vec<usize> {
+    fn retain(
+        &mut self,
+        replaced: impl Fn(&PolicyLine) -> bool,
+        stays: impl Fn(usize, &PolicyLine) -> bool,
+    ) -> Vec<usize> {
         let mut kept = Vec::new();
         let mut is_above_kept = false;
         for (at, line) in self.lines.iter_mut().enumerate().rev() {
@@ -201,25 +208,25 @@ impl File {
     /// The position before a line's comments, and before the project's part that it is in.
     fn before(&self, at: usize) -> usize {
         let project = &self.lines[at].project;
-        let belongs = |line: &&Line| if project.is_some() { line.project == *project } else { line.is_comment() };
+        let belongs = |line: &&PolicyLine| if project.is_some() { line.project == *project } else { line.is_comment() };
         at - self.lines[..at].iter().rev().take_while(belongs).count()
     }
 }
 
 /// The rules that refuse all else.
-pub(super) fn closing_lines(scope: Scope<'_>) -> String {
+pub(super) fn closing_lines(scope: SuggestionScope<'_>) -> String {
     match scope {
-        Scope::Cluster => "deny any from any to domain:*\n".to_owned(),
-        Scope::Project { name, .. } => format!(
+        SuggestionScope::Cluster => "deny any from any to domain:*\n".to_owned(),
+        SuggestionScope::Project { name, .. } => format!(
             "deny any from project:{name} to domain:*\ndeny any from project:{name} to any\ndeny any from any to project:{name}\n"
         ),
-        Scope::Missing => String::new(),
+        SuggestionScope::Missing => String::new(),
     }
 }
 
-fn author(rule: &Rule, project: Option<&str>, default: DefaultPolicy, pool: &[Prefix]) -> Ownership {
+fn author(rule: &Rule, project: Option<&str>, default: DefaultPolicy, pool: &[Prefix]) -> LineAuthor {
     if rule.action != Action::Deny || rule.protocol != Protocol::Any || rule.options != RuleOptions::default() {
-        return Ownership::User;
+        return LineAuthor::User;
     }
 
     let is_project = |end: &Selector| project.is_some() && project::named_by(end) == project.map(|name| (name, None));
@@ -231,11 +238,11 @@ fn author(rule: &Rule, project: Option<&str>, default: DefaultPolicy, pool: &[Pr
     };
     match (&rule.from, &rule.to) {
         (Selector::Any, to @ Selector::Domain(_)) if is_everybody(to) && default == DefaultPolicy::Deny => {
-            Ownership::ClosesCluster
+            LineAuthor::ClosesCluster
         }
         (from, to) if is_project(from) && is_everybody(to) || is_everybody(from) && is_project(to) => {
-            Ownership::ClosesProject
+            LineAuthor::ClosesProject
         }
-        _ => Ownership::User,
+        _ => LineAuthor::User,
     }
 }

@@ -7,7 +7,7 @@ use overlay_wire::Prefix;
 use overlay_wire::policy::recorded::{ANY_PROTOCOL, RecordedEnd, RecordedFlow, RecordedOutcome, Role};
 use overlay_wire::policy::{DefaultPolicy, MAX_PORT_RANGES, PortRange, Protocol, domain};
 
-use super::Scope;
+use super::SuggestionScope;
 use super::wildcards;
 use crate::history::describe_traffic;
 
@@ -18,32 +18,32 @@ const MAX_LEFT_OUT: usize = 20;
 const MAX_UNRELATED: usize = 40;
 
 /// The ports of each protocol between two selectors, which are given by their texts.
-type Pairs = BTreeMap<(String, String, Protocol), BTreeSet<u16>>;
+type PortsByPair = BTreeMap<(String, String, Protocol), BTreeSet<u16>>;
 
 /// A source, with a protocol and a port that it calls.
-type Call = (String, Protocol, u16);
+type SourceAndPort = (String, Protocol, u16);
 
 #[derive(Default)]
-pub(super) struct Lines {
-    pairs: Pairs,
+pub(super) struct SuggestedLines {
+    pairs: PortsByPair,
     /// The names of each server that was called. Any one of them opens it.
-    servers: BTreeMap<Call, BTreeSet<Vec<String>>>,
+    servers: BTreeMap<SourceAndPort, BTreeSet<Vec<String>>>,
     /// The names that each source needs an answer for, with the traffic of a rule that has no other purpose.
-    lookups: BTreeMap<String, BTreeMap<String, Call>>,
+    lookups: BTreeMap<String, BTreeMap<String, SourceAndPort>>,
     /// The pairs of a source and a domain that is to be renewed.
     renewed: BTreeSet<(String, String)>,
     /// The public addresses that each source has called without a name.
     literals: BTreeMap<String, BTreeSet<String>>,
     /// In a project's part: the flows from devices, and those to published ports. Their rules must not widen the default.
-    of_devices: Pairs,
-    published: Pairs,
+    of_devices: PortsByPair,
+    published: PortsByPair,
     remarks: BTreeMap<String, String>,
     warnings: BTreeSet<String>,
     /// By reason, the flows that get no rule.
-    left_out: BTreeMap<String, BTreeSet<(Call, String)>>,
+    left_out: BTreeMap<String, BTreeSet<(SourceAndPort, String)>>,
 }
 
-impl Lines {
+impl SuggestedLines {
     /// Allows a flow. `destination` is its selector, unless its names stand for it.
     pub(super) fn insert(
         &mut self,
@@ -51,7 +51,7 @@ impl Lines {
         [from, to]: [&RecordedEnd; 2],
         source: &str,
         destination: Option<&str>,
-        scope: Scope<'_>,
+        scope: SuggestionScope<'_>,
     ) {
         let protocol = protocol_of(flow);
         let call = (source.to_owned(), protocol, flow.port);
@@ -74,15 +74,17 @@ impl Lines {
         }
 
         let is_open = flow.passes_under(DefaultPolicy::Deny);
-        let Some(destination) = destination.filter(|_| !is_open || !matches!(scope, Scope::Cluster)) else { return };
+        let Some(destination) = destination.filter(|_| !is_open || !matches!(scope, SuggestionScope::Cluster)) else {
+            return;
+        };
         if to.role == Role::Server {
             self.literals.entry(source.to_owned()).or_default().insert(destination.to_owned());
         }
         let (pairs, selector) = match (from.role, scope) {
-            (Role::Device, Scope::Project { .. }) if is_open => {
+            (Role::Device, SuggestionScope::Project { .. }) if is_open => {
                 (&mut self.of_devices, Prefix::host(from.address).to_string())
             }
-            (Role::Anyone, Scope::Project { .. }) => (&mut self.published, source.to_owned()),
+            (Role::Anyone, SuggestionScope::Project { .. }) => (&mut self.published, source.to_owned()),
             _ => (&mut self.pairs, source.to_owned()),
         };
         pairs.entry((selector.clone(), destination.to_owned(), protocol)).or_default().insert(flow.port);
@@ -137,7 +139,7 @@ impl Lines {
     /// Adds the rules for some names, and notes each source's patterns in `answered`. Returns the selectors of those rules.
     fn allow_names(
         &mut self,
-        named: BTreeMap<Call, BTreeSet<String>>,
+        named: BTreeMap<SourceAndPort, BTreeSet<String>>,
         answered: &mut BTreeMap<String, BTreeSet<String>>,
     ) -> BTreeSet<(String, String)> {
         let mut selectors = BTreeSet::new();
@@ -157,7 +159,10 @@ impl Lines {
     }
 
     /// The names that none of a source's patterns covers.
-    fn remaining_lookups(&self, patterns: &BTreeMap<String, BTreeSet<String>>) -> BTreeMap<Call, BTreeSet<String>> {
+    fn remaining_lookups(
+        &self,
+        patterns: &BTreeMap<String, BTreeSet<String>>,
+    ) -> BTreeMap<SourceAndPort, BTreeSet<String>> {
         let mut remaining = BTreeMap::<_, BTreeSet<_>>::new();
         for (source, lookups) in &self.lookups {
             let has = |pattern: &str| patterns.get(source).is_some_and(|own| own.contains(pattern));
@@ -171,7 +176,7 @@ impl Lines {
     }
 
     /// Writes the remarks, the rules and the flows that are left out. Returns the number of rules that allow something.
-    pub(super) fn write(&self, text: &mut String, scope: Scope<'_>, pool: &[Prefix]) -> usize {
+    pub(super) fn write(&self, text: &mut String, scope: SuggestionScope<'_>, pool: &[Prefix]) -> usize {
         self.remarks.iter().for_each(|(selector, remark)| comment(text, &format!("{selector} {remark}.")));
         let mut source = "";
         for (key @ (from, ..), ports) in &self.pairs {
@@ -181,7 +186,7 @@ impl Lines {
             self.write_rule(text, key, ports);
         }
 
-        if let Scope::Project { name, .. } = scope {
+        if let SuggestionScope::Project { name, .. } = scope {
             if !self.of_devices.is_empty() {
                 text.push_str(
                     "\n# A rule with a device's address is valid only as long as the device has that network.\n",
@@ -216,7 +221,7 @@ impl Lines {
 
     fn write_left_out(&self, text: &mut String) {
         for (reason, flows) in &self.left_out {
-            let has_rule = |((from, protocol, port), to): &&(Call, String)| {
+            let has_rule = |((from, protocol, port), to): &&(SourceAndPort, String)| {
                 self.pairs.get(&(from.clone(), to.clone(), *protocol)).is_some_and(|ports| ports.contains(port))
             };
             let flows = Vec::from_iter(flows.iter().filter(|flow| reason != UNANSWERED || !has_rule(flow)));
@@ -241,12 +246,12 @@ impl Lines {
 
 /// Gives each call the names that it needs. Where several names lead to one address, the calls that were seen with only one of them
 /// tell which is which.
-fn choose_names(servers: &BTreeMap<Call, BTreeSet<Vec<String>>>) -> BTreeMap<Call, BTreeSet<String>> {
+fn choose_names(servers: &BTreeMap<SourceAndPort, BTreeSet<Vec<String>>>) -> BTreeMap<SourceAndPort, BTreeSet<String>> {
     let mut calls =
         Vec::from_iter(servers.iter().flat_map(|(call, servers)| servers.iter().map(move |names| (call, names))));
     calls.sort_by_key(|(_, names)| names.len());
 
-    let mut chosen = BTreeMap::<Call, BTreeSet<String>>::new();
+    let mut chosen = BTreeMap::<SourceAndPort, BTreeSet<String>>::new();
     let mut explained = BTreeSet::new();
     for (call @ (source, ..), names) in calls {
         let own = chosen.entry(call.clone()).or_default();

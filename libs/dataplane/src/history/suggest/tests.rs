@@ -4,7 +4,7 @@ use overlay_wire::policy::recorded::Recorded;
 use proptest::prelude::*;
 
 use super::*;
-use crate::history::{Effect, replay, replay_all};
+use crate::history::{ChangeEffect, replay, replay_all};
 use crate::testing::ip;
 
 fn container(labels: &[(&str, &str)]) -> RecordedEnd {
@@ -62,7 +62,7 @@ fn rules(text: &str) -> Vec<&str> {
 
 #[test]
 fn file_allows_what_was_answered_by_names_that_outlast_containers() {
-    let text = suggest(&recording(shop()), Scope::Cluster, &[]).text;
+    let text = suggest(&recording(shop()), SuggestionScope::Cluster, &[]).text;
     assert_eq!(
         rules(&text),
         [
@@ -79,13 +79,13 @@ fn file_allows_what_was_answered_by_names_that_outlast_containers() {
     assert!(text.contains("#   tcp/22 from project:shop/web to project:shop/db\n") && !text.contains("tcp/5433 "));
 
     let reversed = recording(shop().into_iter().rev().collect());
-    assert_eq!(suggest(&reversed, Scope::Cluster, &[]).text, text);
+    assert_eq!(suggest(&reversed, SuggestionScope::Cluster, &[]).text, text);
     assert!(replay(&reversed, &text.parse().unwrap()).iter().all(|it| it.fate == RecordedOutcome::Unanswered));
 }
 
 #[test]
 fn file_for_a_project_keeps_the_rest_and_replaces_its_own_earlier_part() {
-    let suggested = |current| suggest(&recording(shop()), Scope::Project { name: "shop", current }, &[]).text;
+    let suggested = |current| suggest(&recording(shop()), SuggestionScope::Project { name: "shop", current }, &[]).text;
     let current = "# ours\nreject tcp/23 from any to any\ndefault members\n";
     let text = suggested(current);
 
@@ -108,10 +108,10 @@ fn replay_lists_what_is_refused_and_newly_allowed_with_the_reason() {
     let found = replay(&recording(shop()), &policy.parse().unwrap());
     let lines = Vec::from_iter(found.iter().map(|it| (it.effect, format!("{} {}: {:.20}", it.from, it.to, it.why))));
     let expected = [
-        (Effect::Forbidden, "any project:shop/web: rule 4: reject tcp/8"),
-        (Effect::Forbidden, "h1 project:shop/web: rule 4: reject tcp/8"),
-        (Effect::Forbidden, "project:shop/web domain:nas.lan: no DNS response; def"),
-        (Effect::Allowed, "project:shop/db 198.51.100.8/32: rule 3: allow tcp/25"),
+        (ChangeEffect::Forbidden, "any project:shop/web: rule 4: reject tcp/8"),
+        (ChangeEffect::Forbidden, "h1 project:shop/web: rule 4: reject tcp/8"),
+        (ChangeEffect::Forbidden, "project:shop/web domain:nas.lan: no DNS response; def"),
+        (ChangeEffect::Allowed, "project:shop/db 198.51.100.8/32: rule 3: allow tcp/25"),
     ];
     assert_eq!(lines, expected.map(|(effect, line)| (effect, line.to_owned())));
 }
@@ -122,7 +122,7 @@ fn allow_before_a_refusal_keeps_only_the_ports_that_were_used() {
     for traffic in ["tcp/5000-6000,6379", "tcp"] {
         let current = format!("allow {traffic} from project:shop/web to project:shop/db # ours\n{refusal}\n");
         let around = SuggestionContext { current, ..SuggestionContext::default() };
-        let text = suggest_in(&recording(shop()), Scope::Cluster, &around, &[]).text;
+        let text = suggest_in(&recording(shop()), SuggestionScope::Cluster, &around, &[]).text;
         let narrowed = "allow tcp/5432,5433 from project:shop/web to project:shop/db # ours";
         assert_eq!(rules(&text)[..2], [narrowed, refusal]);
     }
@@ -134,7 +134,7 @@ fn scattered_ports_still_make_one_rule() {
         .map(|it| (container(&[]), container(&[]), it * 7 + (it % 5) * (it % 5) % 5, RecordedOutcome::Answered))
         .collect();
     let recordings = recording(flows);
-    let policy: PolicySet = suggest(&recordings, Scope::Cluster, &[]).text.parse().unwrap();
+    let policy: PolicySet = suggest(&recordings, SuggestionScope::Cluster, &[]).text.parse().unwrap();
     assert_eq!((policy.rules.len(), replay(&recordings, &policy)), (2, Vec::new()));
 }
 
@@ -148,8 +148,8 @@ fn around(current: &str) -> SuggestionContext {
 }
 
 /// The suggestions for the cluster and for the project `shop`.
-fn in_both_scopes(recordings: &[HostRecording], current: &str) -> [Suggestion; 2] {
-    [Scope::Cluster, Scope::Project { name: "shop", current }]
+fn in_both_scopes(recordings: &[HostRecording], current: &str) -> [PolicySuggestion; 2] {
+    [SuggestionScope::Cluster, SuggestionScope::Project { name: "shop", current }]
         .map(|scope| suggest_in(recordings, scope, &around(current), &[]))
 }
 
@@ -172,7 +172,7 @@ fn refusals_and_the_exceptions_in_use_stay_in_front_with_their_comments() {
     let current = "allow tcp/443 from role=agent to domain:github.test\n# The sandbox\ndeny any from role=agent to any\n\
                    deny tcp/80 from 192.0.2.103 to project:shop/web # spam\nallow tcp/22 from any to any\ndefault members\n";
 
-    for Suggestion { text, .. } in in_both_scopes(&recordings, current) {
+    for PolicySuggestion { text, .. } in in_both_scopes(&recordings, current) {
         assert!(text.starts_with(current.split("allow tcp/22").next().unwrap()), "{text}");
         assert!(
             passes(&text, &agent, &github, 443) && passes(&text, &outside(Role::Anyone, "192.0.2.102", &[]), &web, 80)
@@ -189,7 +189,7 @@ fn refusals_and_the_exceptions_in_use_stay_in_front_with_their_comments() {
 fn last_rule_that_refuses_everything_stays_last_and_no_line_is_useless() {
     let current = "allow tcp/80 from 198.51.100.0/24 to project:shop/web\nallow any from 10.42.0.0/16 to any\ndeny any from any to any\n";
     let web = of_project("shop", "web");
-    for Suggestion { text, .. } in in_both_scopes(&recording(shop()), current) {
+    for PolicySuggestion { text, .. } in in_both_scopes(&recording(shop()), current) {
         assert_eq!(rules(&text).last(), Some(&"deny any from any to any"), "{text}");
         assert!(
             replay(&recording(shop()), &text.parse().unwrap()).iter().all(|it| it.fate == RecordedOutcome::Unanswered),
@@ -197,7 +197,7 @@ fn last_rule_that_refuses_everything_stays_last_and_no_line_is_useless() {
         );
         assert!(!passes(&text, &web, &of_project("shop", "db"), 22), "{text}");
         assert!(!passes(&text, &outside(Role::Anyone, "192.0.2.1", &[]), &web, 80), "{text}");
-        let useless = |it: &crate::Warning| matches!(it, crate::Warning::Shadowed { .. });
+        let useless = |it: &crate::PolicyWarning| matches!(it, crate::PolicyWarning::Shadowed { .. });
         assert!(!crate::testing::policy(&text).warnings().iter().any(useless), "{text}");
     }
 }
@@ -207,7 +207,7 @@ fn device_gets_no_rule_that_outlasts_its_networks() {
     let laptop = RecordedEnd { name: "laptop".to_owned(), ..RecordedEnd::at(Role::Device, ip("10.42.1.250")) };
     let mut recordings = recording(vec![(laptop, of_project("shop", "db"), 5432, RecordedOutcome::Answered)]);
     recordings[0].recorded.flows[0].defaults = [true; 3];
-    for Suggestion { text, .. } in in_both_scopes(&recordings, "default members") {
+    for PolicySuggestion { text, .. } in in_both_scopes(&recordings, "default members") {
         let mut later = recordings.clone();
         assert_eq!(replay(&later, &text.parse().unwrap()), [], "{text}");
         later[0].recorded.flows[0].defaults = [false; 3];
@@ -230,7 +230,7 @@ fn queries_of_dockers_resolver_get_no_rule_and_another_resolver_makes_the_verdic
         ])
     };
     for (circumstance, doubts) in [(Circumstance::HostResolver, 0), (Circumstance::OwnResolver, 1)] {
-        for Suggestion { text, warnings, .. } in in_both_scopes(&recorded(circumstance), "default members") {
+        for PolicySuggestion { text, warnings, .. } in in_both_scopes(&recorded(circumstance), "default members") {
             let replay = replay_all(&recorded(circumstance), &text.parse().unwrap());
             assert!(!text.contains("192.0.2.254") && replay.changed.is_empty(), "{text}");
             assert_eq!((replay.unknown.len(), warnings.len()), (doubts, doubts), "{text}");
@@ -267,8 +267,12 @@ fn replay_knows_aliases_lookups_and_expired_answers_or_says_that_it_does_not() {
 
     let name = outside(Role::Name, "0.0.0.0", &["2.0.0.127.list.test"]);
     assert!(!passes(allowed, &web, &name, 53));
-    let text =
-        suggest(&recording(vec![(web.clone(), name.clone(), 53, RecordedOutcome::Answered)]), Scope::Cluster, &[]).text;
+    let text = suggest(
+        &recording(vec![(web.clone(), name.clone(), 53, RecordedOutcome::Answered)]),
+        SuggestionScope::Cluster,
+        &[],
+    )
+    .text;
     assert!(passes(&text, &web, &name, 53), "{text}");
 }
 
@@ -282,7 +286,7 @@ fn names_at_one_address_keep_their_own_ports() {
     let exact = "allow tcp/443 from any to domain:a.test\nallow tcp/587 from any to domain:mail.test\ndefault deny";
     assert_eq!(replay_all(&recordings, &exact.parse().unwrap()), Default::default());
     assert!(
-        suggest(&recordings, Scope::Cluster, &[])
+        suggest(&recordings, SuggestionScope::Cluster, &[])
             .text
             .contains("allow tcp/443 from project:shop/web to domain:a.test renew\n")
     );
@@ -297,7 +301,7 @@ fn many_names_get_a_wildcard_a_crawler_a_warning_and_a_check_all_hosts() {
     let crawled = (0..150).map(|it| call("crawler", format!("site{it}.example")));
     let recordings = recording(videos.chain(crawled).chain(shop()).collect());
 
-    let [Suggestion { text, warnings, .. }, _] = in_both_scopes(&recordings, "default members");
+    let [PolicySuggestion { text, warnings, .. }, _] = in_both_scopes(&recordings, "default members");
     assert_eq!(text.matches("shop/player to").count(), 1, "{text}");
     assert!(text.contains("allow tcp/443 from project:shop/player to domain:*.video.example renew\n"));
     assert!(
@@ -317,11 +321,11 @@ fn missing_lines_are_added_to_the_file_and_outrank_none_of_its_refusals() {
     let stranger = (outside(Role::Server, "203.0.113.9", &[]), of_project("shop", "db"), 22, RecordedOutcome::Refused);
     let later = recording(vec![nightly("backup.test", 443), nightly("mail.test", 25), stranger]);
 
-    for Suggestion { text: current, .. } in
+    for PolicySuggestion { text: current, .. } in
         in_both_scopes(&recording(shop()), "# No mail\ndeny tcp/25 from any to any\n")
     {
-        let missing = |recordings, current| suggest_in(recordings, Scope::Missing, &around(current), &[]);
-        let Suggestion { text, allowed, .. } = missing(&later, &current);
+        let missing = |recordings, current| suggest_in(recordings, SuggestionScope::Missing, &around(current), &[]);
+        let PolicySuggestion { text, allowed, .. } = missing(&later, &current);
         let added = Vec::from_iter(rules(&text).into_iter().filter(|rule| !rules(&current).contains(rule)));
         assert_eq!((added, allowed), (vec!["allow tcp/443 from project:shop/db to domain:backup.test renew"], 1));
         assert!(current.lines().all(|line| text.lines().any(|it| it == line)), "{text}");
@@ -349,7 +353,7 @@ proptest! {
             let from = RecordedEnd { services: vec![own()], ..container(&[(project::KEY, word), ("role", word), (word, "a")]) };
             let host = RecordedEnd { name: own(), ..RecordedEnd::at(Role::Host, ip("10.42.1.1")) };
             let flows = [outside(Role::Server, "198.51.100.7", &[word]), host].map(|to| (from.clone(), to, 443, RecordedOutcome::Answered));
-            suggest(&recording(flows.to_vec()), Scope::Cluster, &[own()]).text
+            suggest(&recording(flows.to_vec()), SuggestionScope::Cluster, &[own()]).text
         };
 
         let text = text_with(&word);

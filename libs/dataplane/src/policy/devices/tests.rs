@@ -1,7 +1,7 @@
 use overlay_wire::Prefix;
 
 use super::*;
-use crate::policy::{HostResolver, Inspection, LabelUse, Published, Served};
+use crate::policy::{HostResolver, LabelUse, PublishedPortTable, RequestInspection, ServedPorts};
 use crate::testing::{ip, prefix};
 
 const HOST: &str = "10.42.1.1";
@@ -47,16 +47,20 @@ fn policy(text: &str) -> CompiledPolicy {
     let devices = [(ip(LAPTOP), device("laptop", "10.42.2.224/27")), (ip(PHONE), device("phone", "10.42.0.0/16"))];
     CompiledPolicy::compile(&text.parse().unwrap(), &Names)
         .with_hosts([ip(HOST), ip(OTHER_HOST)])
-        .with_published(Published::new(Vec::new(), vec![(protocol::TCP, ip(HOST), 80)], Vec::new()))
-        .with_devices(DeviceTable { by_address: devices.into(), proxies: vec![ip(PROXY)], ..DeviceTable::default() })
+        .with_published(PublishedPortTable::new(Vec::new(), vec![(protocol::TCP, ip(HOST), 80)], Vec::new()))
+        .with_devices(DeviceAccessTable {
+            by_address: devices.into(),
+            proxies: vec![ip(PROXY)],
+            ..DeviceAccessTable::default()
+        })
 }
 
-fn tuple(from: &str, to: &str, dst_port: u16) -> Tuple {
-    Tuple { src: ip(from), dst: ip(to), protocol: protocol::TCP, src_port: 40_000, dst_port }
+fn tuple(from: &str, to: &str, dst_port: u16) -> FlowTuple {
+    FlowTuple { src: ip(from), dst: ip(to), protocol: protocol::TCP, src_port: 40_000, dst_port }
 }
 
 fn allows(policy: &CompiledPolicy, from: &str, to: &str, port: u16) -> bool {
-    let end = |address| if address == HOST { End::Host } else { End::Member };
+    let end = |address| if address == HOST { EndClass::Host } else { EndClass::Member };
     policy.decide(&tuple(from, to, port), end(from), end(to)).allows()
 }
 
@@ -107,8 +111,9 @@ fn broad_refusal_holds_with_its_exceptions() {
 #[test]
 fn allowance_for_containers_does_not_spare_a_device_the_rules_about_requests() {
     let policy = policy("allow any from net:default to any\ndeny tcp/80 from any to any http POST");
-    let inspection = |from| policy.inspection(&tuple(from, SHOP, 80), (End::Member, End::Member), LabelUse::Count);
-    assert_eq!((inspection(NEIGHBOUR), inspection(LAPTOP)), (Inspection::None, Inspection::Enforced));
+    let inspection =
+        |from| policy.inspection(&tuple(from, SHOP, 80), (EndClass::Member, EndClass::Member), LabelUse::Count);
+    assert_eq!((inspection(NEIGHBOUR), inspection(LAPTOP)), (RequestInspection::None, RequestInspection::Enforced));
 }
 
 #[test]
@@ -148,7 +153,7 @@ fn container_at_the_address_of_a_device_cannot_use_its_rights_elsewhere() {
 fn rule_about_a_device_leaves_a_registered_port_open() {
     let is_open = |from: &str| {
         let rules = format!("allow tcp/8080 from {from} to any").parse().unwrap();
-        Served::new([(ip(HOST), 8080).into()].into(), &rules, &Names).has(&tuple(NEIGHBOUR, HOST, 8080))
+        ServedPorts::new([(ip(HOST), 8080).into()].into(), &rules, &Names).has(&tuple(NEIGHBOUR, HOST, 8080))
     };
     assert!(is_open("device:laptop") && !is_open("role=admin"));
 }

@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 use super::*;
-use crate::Tables;
+use crate::PacketTables;
 use crate::learned::tests::response;
-use crate::learned::{GRACE, LearnedTable, LocalPod, Renewal};
-use crate::policy::Lookup;
+use crate::learned::{GRACE, LearnedTable, LocalPod, NameRenewal};
+use crate::policy::LookupVerdict;
 use crate::testing::{World, ip, tables};
 
 const WEB: [&str; 2] = ["10.42.1.5", "fd42:0:0:1::5"];
@@ -16,7 +16,7 @@ const SANDBOX: &str = "allow tcp/443 from role=web to domain:*.shop.test\ndefaul
 const RENEWING: &str = "allow tcp/443 from role=web to domain:*.shop.test renew\ndefault deny";
 
 struct Host {
-    tables: Tables,
+    tables: PacketTables,
     learned: Arc<LearnedTable>,
     start: Instant,
 }
@@ -44,13 +44,13 @@ impl Host {
         self.tables.decide_new(&to(src, dst, dst_port)).allows()
     }
 
-    fn lookup(&self, addresses: &[&str], name: &str) -> Lookup {
+    fn lookup(&self, addresses: &[&str], name: &str) -> LookupVerdict {
         self.tables.policy.judge_lookup(&Vec::from_iter(addresses.iter().map(|it| ip(it))), name)
     }
 }
 
-fn to(src: &str, dst: &str, dst_port: u16) -> Tuple {
-    Tuple { src: ip(src), dst: ip(dst), protocol: 6, src_port: 40_000, dst_port }
+fn to(src: &str, dst: &str, dst_port: u16) -> FlowTuple {
+    FlowTuple { src: ip(src), dst: ip(dst), protocol: 6, src_port: 40_000, dst_port }
 }
 
 #[test]
@@ -82,7 +82,7 @@ impl Host {
         self.learned.set_rules(&self.tables.policy);
         self.learned.sweep(World::new("default deny").engine.conntrack(), self.start);
         let due = self.learned.poll_renewals(&self.tables.policy, 16, self.start);
-        for Renewal { pod, name, .. } in &due {
+        for NameRenewal { pod, name, .. } in &due {
             self.learned.handle_renewal(pod, &response(name, &[(name, 5, address)]), self.start);
         }
         due.len()
@@ -182,7 +182,7 @@ fn exit_takes_the_word_of_the_containers_host_for_public_addresses() {
 fn reported_answer_opens_nothing() {
     let host = Host::new(SANDBOX);
     let forged = response("other.test", &[("other.test", 60, "api.shop.test"), ("api.shop.test", 60, SERVER)]);
-    let is_harmless = |name: &str| host.lookup(&WEB, name) < Lookup::Watched;
+    let is_harmless = |name: &str| host.lookup(&WEB, name) < LookupVerdict::Watched;
     host.learned.handle_report(&WEB.map(ip), &forged, is_harmless, host.start);
 
     assert!(!host.allows(WEB[0], SERVER, 443));
@@ -192,19 +192,19 @@ fn reported_answer_opens_nothing() {
 #[test]
 fn container_that_may_reach_only_some_domains_gets_no_other_answers() {
     let host = Host::new(SANDBOX);
-    assert_eq!(host.lookup(&WEB, "api.shop.test"), Lookup::Watched);
+    assert_eq!(host.lookup(&WEB, "api.shop.test"), LookupVerdict::Watched);
     // Only its IPv4 address has the label.
-    assert_eq!(host.lookup(&WEB, "secret.evil.test"), Lookup::Refused(None));
-    assert_eq!(host.lookup(&[BATCH], "secret.evil.test"), Lookup::Unconcerned);
+    assert_eq!(host.lookup(&WEB, "secret.evil.test"), LookupVerdict::Refused(None));
+    assert_eq!(host.lookup(&[BATCH], "secret.evil.test"), LookupVerdict::Unconcerned);
 
     for (rules, expected) in [
-        ("default deny", Lookup::Unconcerned),
-        ("deny any from any to domain:*", Lookup::Refused(Some(0))),
-        ("allow tcp/443 from any to domain:a.test", Lookup::Open),
-        ("allow tcp/443 from any to domain:a.test\nreject any from role=web to any", Lookup::Refused(Some(1))),
-        ("allow tcp/443 from any to 0.0.0.0/0\ndeny any from any to domain:*\ndefault deny", Lookup::Open),
-        ("allow tcp/443 from any to any\nallow tcp/22 from any to domain:b.test\ndefault deny", Lookup::Watched),
-        ("deny tcp/25 from any to domain:b.test", Lookup::Watched),
+        ("default deny", LookupVerdict::Unconcerned),
+        ("deny any from any to domain:*", LookupVerdict::Refused(Some(0))),
+        ("allow tcp/443 from any to domain:a.test", LookupVerdict::Open),
+        ("allow tcp/443 from any to domain:a.test\nreject any from role=web to any", LookupVerdict::Refused(Some(1))),
+        ("allow tcp/443 from any to 0.0.0.0/0\ndeny any from any to domain:*\ndefault deny", LookupVerdict::Open),
+        ("allow tcp/443 from any to any\nallow tcp/22 from any to domain:b.test\ndefault deny", LookupVerdict::Watched),
+        ("deny tcp/25 from any to domain:b.test", LookupVerdict::Watched),
     ] {
         assert_eq!(Host::new(rules).lookup(&WEB[..1], "b.test"), expected, "{rules}");
     }

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use overlay_wire::kubernetes::policy::{ObjectLabels, Pod, PolicyDirection, PolicyProtocol, RuleAction, Tier};
 
-use super::Policies;
-use crate::policy::Inspection;
+use super::NetworkPolicySet;
+use crate::policy::RequestInspection;
 use crate::policy::bits::RuleBits;
 
-/// The selectors of some [`Policies`] that match a pod. It is valid only with those policies.
+/// The selectors of some [`NetworkPolicySet`] that match a pod. It is valid only with those policies.
 #[derive(Debug, Default)]
 pub struct PodClass(pub(super) [DirectionClass; 2]);
 
@@ -18,7 +18,7 @@ pub(super) struct DirectionClass {
     /// The rules of the policies that apply to the pod.
     pub(super) as_subject: RuleBits,
     /// A NetworkPolicy that isolates it; one on audit only if no other does.
-    pub(super) isolation: Option<Isolation>,
+    pub(super) isolation: Option<PodIsolation>,
     /// Whether a policy that is not on audit isolates it or has a rule that denies.
     pub(super) may_drop: bool,
     /// Whether one of those rules allows only some HTTP requests.
@@ -30,7 +30,7 @@ pub(super) struct DirectionClass {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) struct Isolation {
+pub(super) struct PodIsolation {
     pub(super) is_audited: bool,
     pub(super) policy: u32,
 }
@@ -44,7 +44,7 @@ impl PodClass {
     }
 }
 
-impl Policies {
+impl NetworkPolicySet {
     /// Evaluates all selectors for a pod. Returns `None` if there are policies and the pod's namespace is not known.
     #[must_use]
     pub fn classify(&self, pod: &Pod) -> Option<PodClass> {
@@ -65,7 +65,7 @@ impl Policies {
             let isolation = applying().filter_map(|number| {
                 let (_, policy) = self.policy(number)?;
                 let isolates = policy.tier == Tier::Namespace && policy.rules(direction).is_some();
-                isolates.then_some(Isolation { is_audited: policy.audit, policy: number })
+                isolates.then_some(PodIsolation { is_audited: policy.audit, policy: number })
             });
             let mut named: BTreeMap<_, Vec<u32>> = BTreeMap::new();
             for port in &pod.ports {
@@ -80,7 +80,8 @@ impl Policies {
             let denies = |number: u32| {
                 list.rules.get(number as usize).is_some_and(|rule| rule.action == RuleAction::Deny && !rule.is_audited)
             };
-            let limits = |number: u32| list.rules.get(number as usize).is_some_and(|it| it.limit != Inspection::None);
+            let limits =
+                |number: u32| list.rules.get(number as usize).is_some_and(|it| it.limit != RequestInspection::None);
             DirectionClass {
                 is_limited: list.has_limits && as_subject.iter().any(limits),
                 may_drop: isolation.is_some_and(|it| !it.is_audited) || as_subject.iter().any(denies),

@@ -2,11 +2,11 @@
 
 use overlay_wire::kubernetes::policy::{HTTP_ANNOTATION, PolicyDirection, Tier};
 
-use super::{CompiledPodPolicy, Passage, PodVerdict, Policies, RuleRef, Source};
+use super::{CompiledPodPolicy, DenialSource, NetworkPolicySet, PodVerdict, PodVerdicts, RuleRef};
 use crate::pending;
-use crate::policy::Tuple;
+use crate::policy::FlowTuple;
 
-impl Policies {
+impl NetworkPolicySet {
     /// Names a rule, as in `NetworkPolicy shop/web, ingress rule 2`.
     #[must_use]
     pub fn rule_words(&self, direction: PolicyDirection, rule: RuleRef) -> String {
@@ -17,10 +17,10 @@ impl Policies {
 
     /// Says why a pod's policy denies a flow, or would without audit.
     #[must_use]
-    pub fn denial_words(&self, direction: PolicyDirection, source: Source) -> String {
+    pub fn denial_words(&self, direction: PolicyDirection, source: DenialSource) -> String {
         match source {
-            Source::Rule(rule) => format!("{} denies it", self.rule_words(direction, rule)),
-            Source::Isolation(policy) => {
+            DenialSource::Rule(rule) => format!("{} denies it", self.rule_words(direction, rule)),
+            DenialSource::Isolation(policy) => {
                 format!("{} isolates the pod, and no {direction} rule allows it", self.describe_policy(policy))
             }
         }
@@ -77,7 +77,7 @@ impl Policies {
 impl CompiledPodPolicy {
     /// Describes the verdict that stops a flow on this node, or else all its verdicts. The list may be empty.
     #[must_use]
-    pub fn passage_words(&self, tuple: &Tuple, verdicts: &Passage) -> Vec<String> {
+    pub fn passage_words(&self, tuple: &FlowTuple, verdicts: &PodVerdicts) -> Vec<String> {
         let describe = |(direction, verdict)| {
             let (preposition, address) =
                 if direction == PolicyDirection::Egress { ("from", tuple.src) } else { ("to", tuple.dst) };

@@ -6,16 +6,16 @@ use std::ops::Range;
 use overlay_wire::kubernetes::policy::{Party, PolicyDirection, PolicyProtocol, RuleAction};
 
 use super::class::DirectionClass;
-use super::rule_list::{Listed, PortMatches, RuleList};
-use super::{FlowAge, LearnedNames, PodClass, Policies, RuleRef};
+use super::rule_list::{ListedRule, PortMatches, RuleList};
+use super::{FlowAge, LearnedNames, NetworkPolicySet, PodClass, RuleRef};
 use crate::policy::bits::{RuleBits, lowest_accepted};
-use crate::policy::{Inspection, Tuple};
+use crate::policy::{FlowTuple, RequestInspection};
 
 static NONE: RuleBits = RuleBits::EMPTY;
 
 /// The end of a flow that is not the pod being checked.
 #[derive(Clone, Copy, Debug)]
-pub enum Counterpart<'a> {
+pub enum OtherEnd<'a> {
     /// A pod.
     Pod(&'a PodClass),
     /// No pod of this cluster.
@@ -26,9 +26,9 @@ pub enum Counterpart<'a> {
 
 /// A flow that the policies are asked about.
 #[derive(Clone, Copy, Debug)]
-pub struct Flow<'a> {
+pub struct PodFlow<'a> {
     /// Its first packet.
-    pub tuple: &'a Tuple,
+    pub tuple: &'a FlowTuple,
     /// Whether it is new.
     pub age: FlowAge,
     /// The names that its source has learned from DNS.
@@ -37,7 +37,7 @@ pub struct Flow<'a> {
 
 /// Where a denial comes from.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub enum Source {
+pub enum DenialSource {
     /// A rule of a ClusterNetworkPolicy.
     Rule(RuleRef),
     /// The NetworkPolicy with this number isolates the pod, and no rule of any NetworkPolicy allows the flow.
@@ -52,9 +52,9 @@ pub enum PodVerdict {
     /// This rule lets it pass.
     Accepted(RuleRef),
     /// It passes only because the policy that denies it is on audit.
-    Audited(Source),
+    Audited(DenialSource),
     /// It is dropped.
-    Denied(Source),
+    Denied(DenialSource),
     /// It is dropped, because the address is unused on this node.
     Vacant,
     /// It waits for the labels of the pod being checked.
@@ -73,26 +73,26 @@ impl PodVerdict {
     }
 }
 
-impl Policies {
+impl NetworkPolicySet {
     /// Checks one direction of the pod `subject`, for a flow to or from `other`.
     #[must_use]
     pub fn judge(
         &self,
         direction: PolicyDirection,
         subject: &PodClass,
-        other: Counterpart<'_>,
-        flow: &Flow<'_>,
+        other: OtherEnd<'_>,
+        flow: &PodFlow<'_>,
     ) -> PodVerdict {
         if !subject.is_subject(direction) {
             return PodVerdict::Open;
         }
-        let search = Search::new(self, direction, &subject.0[direction as usize], other, flow);
+        let search = RuleSearch::new(self, direction, &subject.0[direction as usize], other, flow);
         let (tier, isolation) = (&search.list.namespace_tier, search.subject.isolation);
         let end = if isolation.is_some_and(|it| !it.is_audited) { tier.end } else { u32::MAX };
         let (mut from, mut audited) = (0, None);
         loop {
             let found = search.first(from..end);
-            if matches!(other, Counterpart::Unknown)
+            if matches!(other, OtherEnd::Unknown)
                 && let Some(rule) = search.awaited(from..end, found)
             {
                 let verdict =
@@ -101,18 +101,18 @@ impl Policies {
             }
             if let Some(isolation) = isolation.filter(|_| found.is_none_or(|rule| rule >= tier.end)) {
                 if !isolation.is_audited {
-                    return PodVerdict::Denied(Source::Isolation(isolation.policy));
+                    return PodVerdict::Denied(DenialSource::Isolation(isolation.policy));
                 }
-                audited.get_or_insert(Source::Isolation(isolation.policy));
+                audited.get_or_insert(DenialSource::Isolation(isolation.policy));
             }
             let Some((number, rule)) = found.and_then(|it| Some((it, search.list.rules.get(it as usize)?))) else {
                 return audited.map_or(PodVerdict::Open, PodVerdict::Audited);
             };
             from = match rule.action {
                 RuleAction::Accept => return audited.map_or(PodVerdict::Accepted(rule.origin), PodVerdict::Audited),
-                RuleAction::Deny if !rule.is_audited => return PodVerdict::Denied(Source::Rule(rule.origin)),
+                RuleAction::Deny if !rule.is_audited => return PodVerdict::Denied(DenialSource::Rule(rule.origin)),
                 RuleAction::Deny => {
-                    audited.get_or_insert(Source::Rule(rule.origin));
+                    audited.get_or_insert(DenialSource::Rule(rule.origin));
                     // The policy's later rules would not have been reached, so they must not open anything.
                     search.list.rules_of(rule.origin.policy).end
                 }
@@ -124,27 +124,27 @@ impl Policies {
 }
 
 /// Finds the rules of one direction that match one flow.
-pub(super) struct Search<'a> {
-    policies: &'a Policies,
+pub(super) struct RuleSearch<'a> {
+    policies: &'a NetworkPolicySet,
     direction: PolicyDirection,
     list: &'a RuleList,
     subject: &'a DirectionClass,
-    other: Counterpart<'a>,
-    flow: &'a Flow<'a>,
+    other: OtherEnd<'a>,
+    flow: &'a PodFlow<'a>,
     /// The address of the other end.
     address: IpAddr,
     protocol: Option<PolicyProtocol>,
     ports: PortMatches<'a>,
 }
 
-impl<'a> Search<'a> {
+impl<'a> RuleSearch<'a> {
     #[inline]
     pub(super) fn new(
-        policies: &'a Policies,
+        policies: &'a NetworkPolicySet,
         direction: PolicyDirection,
         subject: &'a DirectionClass,
-        other: Counterpart<'a>,
-        flow: &'a Flow<'a>,
+        other: OtherEnd<'a>,
+        flow: &'a PodFlow<'a>,
     ) -> Self {
         let (list, tuple) = (policies.list(direction), flow.tuple);
         let address = if direction == PolicyDirection::Egress { tuple.dst } else { tuple.src };
@@ -154,13 +154,13 @@ impl<'a> Search<'a> {
     }
 
     /// The rule for which the flow has to wait for an unknown pod's labels. `found` is the first that matches without them.
-    fn awaited(&self, within: Range<u32>, found: Option<u32>) -> Option<&'a Listed> {
+    fn awaited(&self, within: Range<u32>, found: Option<u32>) -> Option<&'a ListedRule> {
         let tier = &self.list.namespace_tier;
         let Some(found) = found.filter(|rule| tier.contains(rule)) else {
             return self.listed(self.first_possible(within.start..found.unwrap_or(within.end))?);
         };
         // Among NetworkPolicies it matters which ones allow only if they limit requests.
-        let is_limited = || self.subject.is_limited && self.limit() == Some(Inspection::Enforced);
+        let is_limited = || self.subject.is_limited && self.limit() == Some(RequestInspection::Enforced);
         match self.first_possible(within.start..tier.start) {
             Some(rule) => self.listed(rule),
             None if is_limited() => self.uncertain().find(|rule| Some(rule.origin.policy) != self.policy_of(found)),
@@ -184,7 +184,7 @@ impl<'a> Search<'a> {
     }
 
     /// One matching rule of each NetworkPolicy that allows the flow.
-    pub(super) fn allowing(&self) -> impl Iterator<Item = &'a Listed> {
+    pub(super) fn allowing(&self) -> impl Iterator<Item = &'a ListedRule> {
         let tier = &self.list.namespace_tier;
         let first_from = move |from| self.listed(self.first(from..tier.end)?);
         std::iter::successors(first_from(tier.start), move |rule| {
@@ -193,19 +193,19 @@ impl<'a> Search<'a> {
     }
 
     /// The mildest limit among those policies, because they add up. `None` if there are none.
-    pub(super) fn limit(&self) -> Option<Inspection> {
+    pub(super) fn limit(&self) -> Option<RequestInspection> {
         self.allowing().map(|rule| rule.limit).min()
     }
 
     /// The rules of NetworkPolicies that match only if an unknown pod has the right labels.
-    pub(super) fn uncertain(&self) -> impl Iterator<Item = &'a Listed> {
+    pub(super) fn uncertain(&self) -> impl Iterator<Item = &'a ListedRule> {
         let tier = &self.list.namespace_tier;
         let first_from = move |from| self.first_possible(from..tier.end);
         let possible = std::iter::successors(first_from(tier.start), move |rule| first_from(rule + 1));
         possible.filter(|rule| self.first(*rule..rule + 1).is_none()).filter_map(|rule| self.listed(rule))
     }
 
-    fn listed(&self, number: u32) -> Option<&'a Listed> {
+    fn listed(&self, number: u32) -> Option<&'a ListedRule> {
         self.list.rules.get(number as usize)
     }
 
@@ -215,15 +215,14 @@ impl<'a> Search<'a> {
 
     /// The first rule that matches regardless of an unknown pod's labels.
     fn first(&self, within: Range<u32>) -> Option<u32> {
-        let other =
-            if let Counterpart::Pod(class) = self.other { Some(&class.0[self.direction as usize]) } else { None };
+        let other = if let OtherEnd::Pod(class) = self.other { Some(&class.0[self.direction as usize]) } else { None };
         let destination = if self.direction == PolicyDirection::Egress { other } else { Some(self.subject) };
         self.first_with(other.map_or(&NONE, |class| &class.as_party), self.named_by(destination), within)
     }
 
     /// The first rule that an unknown pod may turn out to match.
     fn first_possible(&self, within: Range<u32>) -> Option<u32> {
-        if !matches!(self.other, Counterpart::Unknown) {
+        if !matches!(self.other, OtherEnd::Unknown) {
             return None;
         }
         let named = match self.direction {

@@ -1,6 +1,6 @@
 //! The pod policy as plain lists, for flows that bypass the packet path or whose real ends it cannot see.
 //!
-//! The lists are made by asking [`Policies::judge`], once for each range of ports that the rules treat alike. They are sorted, so the
+//! The lists are made by asking [`NetworkPolicySet::judge`], once for each range of ports that the rules treat alike. They are sorted, so the
 //! same policies and pods give equal lists. No proxy checks these flows, so a rule that limits requests allows none of them.
 
 use std::collections::{BTreeMap, HashMap};
@@ -10,9 +10,11 @@ use std::sync::Arc;
 use overlay_wire::kubernetes::policy::{PolicyDirection, PolicyProtocol, Ports};
 use overlay_wire::packet::protocol;
 
-use super::{CompiledPodPolicy, Counterpart, Entry, Flow, FlowAge, PodClass, PodVerdict, Policies, Site};
+use super::{
+    AddressEntry, CompiledPodPolicy, FlowAge, NetworkPolicySet, OtherEnd, OwningNode, PodClass, PodFlow, PodVerdict,
+};
 use crate::policy::bits::RuleBits;
-use crate::policy::{Opening, Tuple};
+use crate::policy::{FlowTuple, OpenPort};
 
 /// The index of the gateway address in a node's prefix.
 const GATEWAY: u128 = 3;
@@ -22,7 +24,7 @@ pub type PortSpan = (u16, u16);
 
 /// A path on which the kernel enforces a pod's ingress or egress policy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Crossing {
+pub enum KernelPath {
     /// From a pod to an address and port of its node, wherever the kernel then forwards the flow.
     ToNode,
     /// Into a pod, for overlay traffic whose destination the kernel has translated. The client counts as
@@ -32,7 +34,7 @@ pub enum Crossing {
     FromNeighbour,
 }
 
-impl Crossing {
+impl KernelPath {
     /// All three.
     pub const ALL: [Self; 3] = [Self::ToNode, Self::FromOverlay, Self::FromNeighbour];
 }
@@ -43,21 +45,21 @@ pub struct PodGroup {
     /// Their addresses, ascending.
     pub pods: Vec<IpAddr>,
     /// The allowed traffic. No flow matches more than one.
-    pub permits: Vec<Permit>,
+    pub permits: Vec<PodPermit>,
 }
 
 /// Flows that pass a pod's policy.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Permit {
+pub struct PodPermit {
     /// Their protocol and ports.
-    pub traffic: Arc<Traffic>,
+    pub traffic: Arc<PermitTraffic>,
     /// The addresses at their other end, ascending; `None` for any.
     pub others: Option<Vec<IpAddr>>,
 }
 
-/// The protocol and ports of a [`Permit`].
+/// The protocol and ports of a [`PodPermit`].
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Traffic {
+pub struct PermitTraffic {
     /// `None` stands for all protocols that a policy cannot name.
     pub protocol: Option<PolicyProtocol>,
     /// The destination port ranges, sorted and disjoint.
@@ -69,7 +71,7 @@ pub struct Traffic {
 /// The addresses of one node, with their pods.
 pub(in crate::policy) struct PodsOnNode<'a> {
     pod_policy: &'a CompiledPodPolicy,
-    entries: BTreeMap<IpAddr, &'a Entry>,
+    entries: BTreeMap<IpAddr, &'a AddressEntry>,
 }
 
 impl<'a> PodsOnNode<'a> {
@@ -77,13 +79,13 @@ impl<'a> PodsOnNode<'a> {
         let own = pod_policy
             .entries
             .iter()
-            .filter(|(address, _)| pod_policy.prefixes.lookup(**address) == Some(&Site::ThisNode));
+            .filter(|(address, _)| pod_policy.prefixes.lookup(**address) == Some(&OwningNode::ThisNode));
         Self { pod_policy, entries: own.map(|(address, entry)| (*address, entry)).collect() }
     }
 
-    /// The groups for [`Crossing::ToNode`].
+    /// The groups for [`KernelPath::ToNode`].
     pub(in crate::policy) fn towards_node(&self, own_addresses: &[IpAddr]) -> Vec<PodGroup> {
-        let mut calculator = Survey::new(&self.pod_policy.policies, PolicyDirection::Egress);
+        let mut calculator = TrafficCalculator::new(&self.pod_policy.policies, PolicyDirection::Egress);
         let mut by_class = HashMap::new();
         self.groups(PolicyDirection::Egress, |_, class| {
             let permits_of_class = || permits(own_addresses.iter().map(|own| (*own, calculator.traffic(class, *own))));
@@ -91,31 +93,31 @@ impl<'a> PodsOnNode<'a> {
         })
     }
 
-    /// The groups for [`Crossing::FromOverlay`].
+    /// The groups for [`KernelPath::FromOverlay`].
     pub(in crate::policy) fn entered_from_overlay(&self) -> Vec<PodGroup> {
-        let mut calculator = Survey::new(&self.pod_policy.policies, PolicyDirection::Ingress);
+        let mut calculator = TrafficCalculator::new(&self.pod_policy.policies, PolicyDirection::Ingress);
         self.groups(PolicyDirection::Ingress, |pod, class| {
             let gateway = self.pod_policy.prefixes.lookup_entry(pod).and_then(|(prefix, _)| prefix.nth(GATEWAY));
             let traffic = gateway.into_iter().flat_map(|gateway| calculator.traffic(class, gateway));
-            traffic.map(|traffic| Permit { traffic, others: None }).collect()
+            traffic.map(|traffic| PodPermit { traffic, others: None }).collect()
         })
     }
 
-    /// The groups for [`Crossing::FromNeighbour`]. `targets` are the destinations of published ports, ascending.
-    pub(in crate::policy) fn entered_by_neighbours(&self, targets: &[Opening]) -> Vec<PodGroup> {
+    /// The groups for [`KernelPath::FromNeighbour`]. `targets` are the destinations of published ports, ascending.
+    pub(in crate::policy) fn entered_by_neighbours(&self, targets: &[OpenPort]) -> Vec<PodGroup> {
         self.groups(PolicyDirection::Ingress, |pod, class| {
-            let own: Vec<&Opening> = targets.iter().filter(|(_, address, _)| *address == pod).collect();
+            let own: Vec<&OpenPort> = targets.iter().filter(|(_, address, _)| *address == pod).collect();
             let clients = self.entries.iter().filter(|(client, _)| client.is_ipv4() == pod.is_ipv4());
             permits(clients.map(|(client, entry)| {
                 let other = match entry {
-                    Entry::Pod(_, class) => Counterpart::Pod(class),
-                    Entry::Other => Counterpart::Address,
-                    Entry::Awaited => Counterpart::Unknown,
+                    AddressEntry::Pod(_, class) => OtherEnd::Pod(class),
+                    AddressEntry::Other => OtherEnd::Address,
+                    AddressEntry::Awaited => OtherEnd::Unknown,
                 };
-                let mut passing = Passing::default();
+                let mut passing = AllowedPorts::default();
                 for &&(protocol, dst, dst_port) in &own {
                     let Some(named) = PolicyProtocol::from_number(protocol) else { continue };
-                    let tuple = Tuple { src: *client, dst, protocol, src_port: 0, dst_port };
+                    let tuple = FlowTuple { src: *client, dst, protocol, src_port: 0, dst_port };
                     let judge = || {
                         self.pod_policy.policies.judge_without_proxy(
                             PolicyDirection::Ingress,
@@ -137,14 +139,14 @@ impl<'a> PodsOnNode<'a> {
     fn groups(
         &self,
         direction: PolicyDirection,
-        mut permits_of: impl FnMut(IpAddr, &PodClass) -> Vec<Permit>,
+        mut permits_of: impl FnMut(IpAddr, &PodClass) -> Vec<PodPermit>,
     ) -> Vec<PodGroup> {
-        let mut groups: BTreeMap<Vec<Permit>, Vec<IpAddr>> = BTreeMap::new();
+        let mut groups: BTreeMap<Vec<PodPermit>, Vec<IpAddr>> = BTreeMap::new();
         for (address, entry) in &self.entries {
             let permits = match entry {
-                Entry::Pod(_, class) if class.is_subject(direction) => permits_of(*address, class),
-                Entry::Awaited => Vec::new(),
-                Entry::Pod(..) | Entry::Other => continue,
+                AddressEntry::Pod(_, class) if class.is_subject(direction) => permits_of(*address, class),
+                AddressEntry::Awaited => Vec::new(),
+                AddressEntry::Pod(..) | AddressEntry::Other => continue,
             };
             groups.entry(permits).or_default().push(*address);
         }
@@ -153,29 +155,29 @@ impl<'a> PodsOnNode<'a> {
 }
 
 /// Regroups the traffic allowed per address into one permit per kind of traffic.
-fn permits(by_address: impl Iterator<Item = (IpAddr, Vec<Arc<Traffic>>)>) -> Vec<Permit> {
-    let mut by_traffic: BTreeMap<Arc<Traffic>, Vec<IpAddr>> = BTreeMap::new();
+fn permits(by_address: impl Iterator<Item = (IpAddr, Vec<Arc<PermitTraffic>>)>) -> Vec<PodPermit> {
+    let mut by_traffic: BTreeMap<Arc<PermitTraffic>, Vec<IpAddr>> = BTreeMap::new();
     for (address, passing) in by_address {
         passing.into_iter().for_each(|traffic| by_traffic.entry(traffic).or_default().push(address));
     }
     let permit = |(traffic, mut others): (_, Vec<IpAddr>)| {
         others.sort_unstable();
         others.dedup();
-        Permit { traffic, others: Some(others) }
+        PodPermit { traffic, others: Some(others) }
     };
     by_traffic.into_iter().map(permit).collect()
 }
 
 /// A flow to which no domain name applies.
-fn nameless(tuple: &Tuple) -> Flow<'_> {
-    Flow { tuple, age: FlowAge::New, names: None }
+fn nameless(tuple: &FlowTuple) -> PodFlow<'_> {
+    PodFlow { tuple, age: FlowAge::New, names: None }
 }
 
 /// Collects the ports that pass, by protocol and by whether they are audited.
 #[derive(Default)]
-struct Passing(BTreeMap<(Option<PolicyProtocol>, bool), Vec<PortSpan>>);
+struct AllowedPorts(BTreeMap<(Option<PolicyProtocol>, bool), Vec<PortSpan>>);
 
-impl Passing {
+impl AllowedPorts {
     /// The ranges of a protocol must come in ascending order.
     fn insert(&mut self, protocol: Option<PolicyProtocol>, (first, last): PortSpan, verdict: PodVerdict) {
         if !verdict.allows() {
@@ -188,23 +190,23 @@ impl Passing {
         }
     }
 
-    fn into_traffic(self) -> Vec<Arc<Traffic>> {
-        let traffic = |((protocol, is_audited), ports)| Arc::new(Traffic { protocol, ports, is_audited });
+    fn into_traffic(self) -> Vec<Arc<PermitTraffic>> {
+        let traffic = |((protocol, is_audited), ports)| Arc::new(PermitTraffic { protocol, ports, is_audited });
         self.0.into_iter().map(traffic).collect()
     }
 }
 
 /// Computes the traffic that is allowed in one direction between pods and non-pod addresses.
-struct Survey<'a> {
-    policies: &'a Policies,
+struct TrafficCalculator<'a> {
+    policies: &'a NetworkPolicySet,
     direction: PolicyDirection,
     /// Cached results. Pods mostly differ in rules about other pods, which do not matter here.
-    known: HashMap<Outline, Vec<Arc<Traffic>>>,
+    known: HashMap<VerdictKey, Vec<Arc<PermitTraffic>>>,
 }
 
 /// The inputs that determine the verdicts between a pod and an address.
 #[derive(PartialEq, Eq, Hash)]
-struct Outline {
+struct VerdictKey {
     address: IpAddr,
     /// If the pod is isolated, whether that is on audit.
     isolation: Option<bool>,
@@ -213,22 +215,22 @@ struct Outline {
     named_ports: Vec<((PolicyProtocol, u16), RuleBits)>,
 }
 
-impl<'a> Survey<'a> {
-    fn new(policies: &'a Policies, direction: PolicyDirection) -> Self {
+impl<'a> TrafficCalculator<'a> {
+    fn new(policies: &'a NetworkPolicySet, direction: PolicyDirection) -> Self {
         Self { policies, direction, known: HashMap::new() }
     }
 
-    fn traffic(&mut self, subject: &PodClass, address: IpAddr) -> Vec<Arc<Traffic>> {
+    fn traffic(&mut self, subject: &PodClass, address: IpAddr) -> Vec<Arc<PermitTraffic>> {
         let verdict_key = self.verdict_key(subject, address);
         if let Some(known) = self.known.get(&verdict_key) {
             return known.clone();
         }
         let ask = |protocol, dst_port| {
             // The policy looks only at the address of the other end.
-            let tuple = Tuple { src: address, dst: address, protocol, src_port: 0, dst_port };
-            self.policies.judge_without_proxy(self.direction, subject, Counterpart::Address, &nameless(&tuple))
+            let tuple = FlowTuple { src: address, dst: address, protocol, src_port: 0, dst_port };
+            self.policies.judge_without_proxy(self.direction, subject, OtherEnd::Address, &nameless(&tuple))
         };
-        let mut passing = Passing::default();
+        let mut passing = AllowedPorts::default();
         passing.insert(None, (0, u16::MAX), ask(protocol::ICMP, 0));
         for protocol in PolicyProtocol::ALL {
             let edges = self.port_edges(&verdict_key, protocol);
@@ -240,10 +242,10 @@ impl<'a> Survey<'a> {
         self.known.entry(verdict_key).or_insert(passing.into_traffic()).clone()
     }
 
-    fn verdict_key(&self, subject: &PodClass, address: IpAddr) -> Outline {
+    fn verdict_key(&self, subject: &PodClass, address: IpAddr) -> VerdictKey {
         let (list, class) = (self.policies.list(self.direction), &subject.0[self.direction as usize]);
         let naming: Vec<&RuleBits> = list.blocks_of(address).chain([&list.for_anyone]).collect();
-        Outline {
+        VerdictKey {
             address,
             isolation: class.isolation.map(|isolation| isolation.is_audited),
             rules: class.as_subject.iter().filter(|rule| naming.iter().any(|rules| rules.contains(*rule))).collect(),
@@ -257,7 +259,7 @@ impl<'a> Survey<'a> {
     }
 
     /// The first ports of the ranges within which all ports are treated alike, ascending from 0.
-    fn port_edges(&self, verdict_key: &Outline, protocol: PolicyProtocol) -> Vec<u16> {
+    fn port_edges(&self, verdict_key: &VerdictKey, protocol: PolicyProtocol) -> Vec<u16> {
         let list = self.policies.list(self.direction);
         let rule = |number: &u32| self.policies.rule(self.direction, list.rules.get(*number as usize)?.origin);
         let ports = verdict_key.rules.iter().filter_map(rule).flat_map(|rule| &rule.ports);

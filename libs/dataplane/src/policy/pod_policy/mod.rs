@@ -24,15 +24,15 @@ use overlay_routing::fib::Fib;
 use overlay_wire::kubernetes::policy::{Pod, PolicyDirection};
 
 pub use class::PodClass;
-pub use evaluation::{Counterpart, Flow, PodVerdict, Source};
+pub use evaluation::{DenialSource, OtherEnd, PodFlow, PodVerdict};
 pub(super) use kernel::PodsOnNode;
-pub use kernel::{Crossing, Permit, PodGroup, PortSpan, Traffic};
+pub use kernel::{KernelPath, PermitTraffic, PodGroup, PodPermit, PortSpan};
 pub(crate) use owner::EndOwner;
-pub use pod_addresses::{PodPolicyBuilder, Population};
-pub use policies::Policies;
+pub use pod_addresses::{PodAddresses, PodPolicyBuilder};
+pub use policies::NetworkPolicySet;
 pub use rule_list::RuleRef;
 
-use super::Tuple;
+use super::FlowTuple;
 pub use super::learned_names::{FlowAge, LearnedNames};
 
 #[doc(hidden)]
@@ -45,14 +45,14 @@ const RESERVED_ADDRESSES: u128 = 4;
 
 /// One node's verdicts on a flow. A direction that is checked elsewhere, or does not apply, is `None`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Passage {
+pub struct PodVerdicts {
     /// The verdict at the source's egress.
     pub egress: Option<PodVerdict>,
     /// The verdict at the destination's ingress.
     pub ingress: Option<PodVerdict>,
 }
 
-impl Passage {
+impl PodVerdicts {
     /// The directions that apply, in order, with their verdicts.
     pub fn rulings(&self) -> impl Iterator<Item = (PolicyDirection, PodVerdict)> {
         PolicyDirection::ALL
@@ -72,21 +72,21 @@ impl Passage {
 /// The policies of a node, with what it knows about the addresses of the cluster.
 #[derive(Clone, Debug, Default)]
 pub struct CompiledPodPolicy {
-    policies: Arc<Policies>,
-    entries: HashMap<IpAddr, Entry>,
+    policies: Arc<NetworkPolicySet>,
+    entries: HashMap<IpAddr, AddressEntry>,
     /// The prefixes of all nodes.
-    prefixes: Fib<Site>,
+    prefixes: Fib<OwningNode>,
     names: Option<Arc<dyn LearnedNames>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Site {
+enum OwningNode {
     ThisNode,
     OtherNode,
 }
 
 #[derive(Clone, Debug)]
-enum Entry {
+enum AddressEntry {
     Pod(Arc<Pod>, Arc<PodClass>),
     Other,
     /// A pod whose labels, or whose namespace's labels, have not come yet.
@@ -95,21 +95,21 @@ enum Entry {
 
 /// One end of a flow.
 #[derive(Clone, Copy)]
-enum Placement<'a> {
+enum EndLocation<'a> {
     Here(&'a PodClass),
     AwaitedHere,
     /// An unused address of this node.
     Vacant,
     /// The service address. The translator gives it to the node itself, and to a pod that calls itself or may call its node. The kernel
-    /// gives it to a pod that calls a hostPort, and checks both directions for it ([`Crossing`]).
+    /// gives it to a pod that calls a hostPort, and checks both directions for it ([`KernelPath`]).
     Masked,
-    Elsewhere(Counterpart<'a>),
+    Elsewhere(OtherEnd<'a>),
 }
 
 impl CompiledPodPolicy {
     /// The compiled policies.
     #[must_use]
-    pub fn policies(&self) -> &Arc<Policies> {
+    pub fn policies(&self) -> &Arc<NetworkPolicySet> {
         &self.policies
     }
 
@@ -117,67 +117,67 @@ impl CompiledPodPolicy {
     #[must_use]
     pub fn pod(&self, address: IpAddr) -> Option<&Arc<Pod>> {
         match self.entries.get(&address)? {
-            Entry::Pod(pod, _) => Some(pod),
-            Entry::Other | Entry::Awaited => None,
+            AddressEntry::Pod(pod, _) => Some(pod),
+            AddressEntry::Other | AddressEntry::Awaited => None,
         }
     }
 
     /// Whether an address belongs to another node that has not reported its pod.
     #[must_use]
     pub fn awaits_occupant(&self, address: IpAddr) -> bool {
-        matches!(self.locate(address), Placement::Elsewhere(Counterpart::Unknown))
+        matches!(self.locate(address), EndLocation::Elsewhere(OtherEnd::Unknown))
     }
 
     /// The class of the pod at an address, if this node knows it.
     #[must_use]
     pub fn class(&self, address: IpAddr) -> Option<&Arc<PodClass>> {
         match self.entries.get(&address)? {
-            Entry::Pod(_, class) => Some(class),
-            Entry::Other | Entry::Awaited => None,
+            AddressEntry::Pod(_, class) => Some(class),
+            AddressEntry::Other | AddressEntry::Awaited => None,
         }
     }
 
     /// Asks this node's policies about a flow. The caller knows when the node itself is the source, and then does not ask.
     #[must_use]
-    pub fn judge(&self, tuple: &Tuple, age: FlowAge) -> Passage {
+    pub fn judge(&self, tuple: &FlowTuple, age: FlowAge) -> PodVerdicts {
         let (from, to) = (self.locate(tuple.src), self.locate(tuple.dst));
-        let flow = Flow { tuple, age, names: self.names.as_deref() };
-        let ask = |direction, subject: Placement<'_>, other: Placement<'_>| match subject {
-            Placement::Here(class) => Some(self.policies.judge(direction, class, other.as_other_end(), &flow)),
-            Placement::AwaitedHere => Some(PodVerdict::AwaitsSubject),
-            Placement::Vacant => (!self.policies.is_empty()).then_some(PodVerdict::Vacant),
-            Placement::Masked | Placement::Elsewhere(_) => None,
+        let flow = PodFlow { tuple, age, names: self.names.as_deref() };
+        let ask = |direction, subject: EndLocation<'_>, other: EndLocation<'_>| match subject {
+            EndLocation::Here(class) => Some(self.policies.judge(direction, class, other.as_other_end(), &flow)),
+            EndLocation::AwaitedHere => Some(PodVerdict::AwaitsSubject),
+            EndLocation::Vacant => (!self.policies.is_empty()).then_some(PodVerdict::Vacant),
+            EndLocation::Masked | EndLocation::Elsewhere(_) => None,
         };
-        if matches!(from, Placement::Masked) {
-            return Passage::default();
+        if matches!(from, EndLocation::Masked) {
+            return PodVerdicts::default();
         }
-        Passage { egress: ask(PolicyDirection::Egress, from, to), ingress: ask(PolicyDirection::Ingress, to, from) }
+        PodVerdicts { egress: ask(PolicyDirection::Egress, from, to), ingress: ask(PolicyDirection::Ingress, to, from) }
     }
 
-    fn locate(&self, address: IpAddr) -> Placement<'_> {
+    fn locate(&self, address: IpAddr) -> EndLocation<'_> {
         let Some((prefix, node)) = self.prefixes.lookup_entry(address) else {
-            return Placement::Elsewhere(Counterpart::Address);
+            return EndLocation::Elsewhere(OtherEnd::Address);
         };
         let index = address_bits(address) - address_bits(prefix.addr());
         match (node, self.entries.get(&address)) {
-            (Site::ThisNode, _) if index == 2 => Placement::Masked,
-            _ if index < RESERVED_ADDRESSES => Placement::Elsewhere(Counterpart::Address),
-            (_, Some(Entry::Other)) => Placement::Elsewhere(Counterpart::Address),
-            (Site::ThisNode, Some(Entry::Pod(_, class))) => Placement::Here(class),
-            (Site::ThisNode, Some(Entry::Awaited)) => Placement::AwaitedHere,
-            (Site::ThisNode, None) => Placement::Vacant,
-            (Site::OtherNode, Some(Entry::Pod(_, class))) => Placement::Elsewhere(Counterpart::Pod(class)),
-            (Site::OtherNode, Some(Entry::Awaited) | None) => Placement::Elsewhere(Counterpart::Unknown),
+            (OwningNode::ThisNode, _) if index == 2 => EndLocation::Masked,
+            _ if index < RESERVED_ADDRESSES => EndLocation::Elsewhere(OtherEnd::Address),
+            (_, Some(AddressEntry::Other)) => EndLocation::Elsewhere(OtherEnd::Address),
+            (OwningNode::ThisNode, Some(AddressEntry::Pod(_, class))) => EndLocation::Here(class),
+            (OwningNode::ThisNode, Some(AddressEntry::Awaited)) => EndLocation::AwaitedHere,
+            (OwningNode::ThisNode, None) => EndLocation::Vacant,
+            (OwningNode::OtherNode, Some(AddressEntry::Pod(_, class))) => EndLocation::Elsewhere(OtherEnd::Pod(class)),
+            (OwningNode::OtherNode, Some(AddressEntry::Awaited) | None) => EndLocation::Elsewhere(OtherEnd::Unknown),
         }
     }
 }
 
-impl<'a> Placement<'a> {
-    fn as_other_end(self) -> Counterpart<'a> {
+impl<'a> EndLocation<'a> {
+    fn as_other_end(self) -> OtherEnd<'a> {
         match self {
-            Self::Here(class) => Counterpart::Pod(class),
-            Self::AwaitedHere => Counterpart::Unknown,
-            Self::Vacant | Self::Masked => Counterpart::Address,
+            Self::Here(class) => OtherEnd::Pod(class),
+            Self::AwaitedHere => OtherEnd::Unknown,
+            Self::Vacant | Self::Masked => OtherEnd::Address,
             Self::Elsewhere(other_end) => other_end,
         }
     }

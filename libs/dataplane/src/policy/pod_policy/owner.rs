@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use overlay_wire::kubernetes::policy::{ObjectLabels, Pod};
 
-use super::{CompiledPodPolicy, Counterpart, LearnedNames, Placement};
+use super::{CompiledPodPolicy, EndLocation, LearnedNames, OtherEnd};
 
 /// One end of a flow, as the pod policy classifies it.
 #[derive(Clone, Copy, Debug)]
@@ -26,13 +26,13 @@ impl CompiledPodPolicy {
     pub(crate) fn owner(&self, address: IpAddr) -> EndOwner<'_> {
         let known = || self.pod(address).and_then(|pod| Some((pod, self.policies.namespaces.get(&pod.namespace)?)));
         match self.locate(address) {
-            Placement::Here(_) => known().map_or(EndOwner::Unknown, |(pod, labels)| EndOwner::OwnPod(pod, labels)),
-            Placement::Elsewhere(Counterpart::Pod(_)) => {
+            EndLocation::Here(_) => known().map_or(EndOwner::Unknown, |(pod, labels)| EndOwner::OwnPod(pod, labels)),
+            EndLocation::Elsewhere(OtherEnd::Pod(_)) => {
                 known().map_or(EndOwner::Unknown, |(pod, labels)| EndOwner::OtherPod(pod, labels))
             }
-            Placement::AwaitedHere | Placement::Elsewhere(Counterpart::Unknown) => EndOwner::Unknown,
-            Placement::Elsewhere(Counterpart::Address) => EndOwner::Address,
-            Placement::Vacant | Placement::Masked => EndOwner::Exempt,
+            EndLocation::AwaitedHere | EndLocation::Elsewhere(OtherEnd::Unknown) => EndOwner::Unknown,
+            EndLocation::Elsewhere(OtherEnd::Address) => EndOwner::Address,
+            EndLocation::Vacant | EndLocation::Masked => EndOwner::Exempt,
         }
     }
 

@@ -8,11 +8,11 @@ use overlay_routing::fib::Fib;
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::policy::{Pod, Workload};
 
-use super::{CompiledPodPolicy, Entry, LearnedNames, PodClass, Policies, Site};
+use super::{AddressEntry, CompiledPodPolicy, LearnedNames, NetworkPolicySet, OwningNode, PodClass};
 
 /// The workload at each address, as far as one node knows.
 #[derive(Clone, Debug, Default)]
-pub struct Population {
+pub struct PodAddresses {
     /// The prefixes of this node's pods. While there are policies, an address in them that is not listed below is closed.
     pub own_prefixes: Vec<Prefix>,
     /// The prefixes of the other nodes' pods. An address in them that is not listed below is unknown.
@@ -27,7 +27,7 @@ pub struct Population {
 #[derive(Debug, Default)]
 pub struct PodPolicyBuilder {
     names: Option<Arc<dyn LearnedNames>>,
-    policies: Arc<Policies>,
+    policies: Arc<NetworkPolicySet>,
     /// By the address of the pod's allocation, which the entry keeps alive.
     entries: HashMap<usize, (Arc<Pod>, Arc<PodClass>)>,
 }
@@ -40,7 +40,7 @@ impl PodPolicyBuilder {
     }
 
     /// Builds the pod policy. It is quick for pods and policies that are the same allocations as at the last call.
-    pub fn build(&mut self, policies: &Arc<Policies>, pod_addresses: &Population) -> CompiledPodPolicy {
+    pub fn build(&mut self, policies: &Arc<NetworkPolicySet>, pod_addresses: &PodAddresses) -> CompiledPodPolicy {
         let mut before = std::mem::take(&mut self.entries);
         if !Arc::ptr_eq(&self.policies, policies) {
             before.clear();
@@ -51,7 +51,7 @@ impl PodPolicyBuilder {
         let mut entries = HashMap::with_capacity(pod_addresses.occupants.len());
         for (address, workload) in &pod_addresses.occupants {
             let Workload::Pod(pod) = workload else {
-                entries.insert(*address, Entry::Other);
+                entries.insert(*address, AddressEntry::Other);
                 continue;
             };
             let key = Arc::as_ptr(pod).addr();
@@ -60,12 +60,15 @@ impl PodPolicyBuilder {
                 class.or_insert_with(|| policies.classify(pod).map(Arc::new)).clone()
             });
             self.entries.extend(class.iter().map(|class| (key, (Arc::clone(pod), Arc::clone(class)))));
-            entries.insert(*address, class.map_or(Entry::Awaited, |class| Entry::Pod(Arc::clone(pod), class)));
+            entries.insert(
+                *address,
+                class.map_or(AddressEntry::Awaited, |class| AddressEntry::Pod(Arc::clone(pod), class)),
+            );
         }
-        entries.extend(pod_addresses.awaited.iter().map(|address| (*address, Entry::Awaited)));
+        entries.extend(pod_addresses.awaited.iter().map(|address| (*address, AddressEntry::Awaited)));
         let others = pod_addresses.node_prefixes.iter().filter(|prefix| !pod_addresses.own_prefixes.contains(prefix));
-        let sites = others.map(|prefix| (*prefix, Site::OtherNode));
-        let sites = sites.chain(pod_addresses.own_prefixes.iter().map(|prefix| (*prefix, Site::ThisNode)));
+        let sites = others.map(|prefix| (*prefix, OwningNode::OtherNode));
+        let sites = sites.chain(pod_addresses.own_prefixes.iter().map(|prefix| (*prefix, OwningNode::ThisNode)));
         CompiledPodPolicy {
             policies: Arc::clone(policies),
             entries,

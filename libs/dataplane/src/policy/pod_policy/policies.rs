@@ -11,7 +11,7 @@ use super::rule_list::{RuleList, RuleRef};
 
 /// The compiled policies of a cluster.
 #[derive(Debug, Default)]
-pub struct Policies {
+pub struct NetworkPolicySet {
     /// In the order of evaluation.
     policies: Vec<(String, Arc<Policy>)>,
     lists: [RuleList; 2],
@@ -37,7 +37,7 @@ struct SetsByLabel {
     by_label: HashMap<String, HashMap<String, Vec<u32>>>,
 }
 
-impl Policies {
+impl NetworkPolicySet {
     /// Compiles policies, namespaces and nodes. The pods of the tables play no part.
     #[must_use]
     pub fn compile(tables: &PolicyTables) -> Self {

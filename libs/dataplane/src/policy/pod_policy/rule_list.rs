@@ -11,7 +11,7 @@ use overlay_wire::kubernetes::policy::{
     LabelSelector, Party, Policy, PolicyDirection, PolicyProtocol, PolicyRule, Ports, RuleAction, SelectableNode, Tier,
 };
 
-use crate::policy::Inspection;
+use crate::policy::RequestInspection;
 use crate::policy::bits::RuleBits;
 
 static NONE: RuleBits = RuleBits::EMPTY;
@@ -19,7 +19,7 @@ static NONE: RuleBits = RuleBits::EMPTY;
 /// A rule of a policy.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct RuleRef {
-    /// The policy's number, for [`Policies::policy`](super::Policies::policy).
+    /// The policy's number, for [`NetworkPolicySet::policy`](super::NetworkPolicySet::policy).
     pub policy: u32,
     /// The rule's index among the policy's rules for one direction, counted from 0.
     pub place: u32,
@@ -27,19 +27,19 @@ pub struct RuleRef {
 
 /// The parts of a rule that the search needs after a match.
 #[derive(Debug)]
-pub(super) struct Listed {
+pub(super) struct ListedRule {
     pub(super) origin: RuleRef,
     pub(super) action: RuleAction,
     pub(super) is_audited: bool,
     /// Whether it allows only some HTTP requests.
-    pub(super) limit: Inspection,
+    pub(super) limit: RequestInspection,
     /// Whether it has an `ipBlock` with exceptions. The index of addresses leaves those out.
     pub(super) has_exceptions: bool,
     /// Its ranges of more than one port, sorted and disjoint.
     ranges: Vec<(PolicyProtocol, u16, u16)>,
 }
 
-impl Listed {
+impl ListedRule {
     fn new(direction: PolicyDirection, origin: RuleRef, policy: &Policy, rule: &PolicyRule) -> Self {
         let has_exceptions =
             rule.parties.iter().any(|party| matches!(party, Party::Block { except, .. } if !except.is_empty()));
@@ -55,9 +55,9 @@ impl Listed {
             overlaps
         });
         let limit = match policy.http.as_ref().filter(|_| direction == PolicyDirection::Ingress) {
-            None => Inspection::None,
-            Some(limit) if limit.audit || policy.audit => Inspection::Audited,
-            Some(_) => Inspection::Enforced,
+            None => RequestInspection::None,
+            Some(limit) if limit.audit || policy.audit => RequestInspection::Audited,
+            Some(_) => RequestInspection::Enforced,
         };
         Self { origin, action: rule.action, is_audited: policy.audit, limit, has_exceptions, ranges }
     }
@@ -70,7 +70,7 @@ impl Listed {
 
 #[derive(Debug, Default)]
 pub(super) struct RuleList {
-    pub(super) rules: Vec<Listed>,
+    pub(super) rules: Vec<ListedRule>,
     /// The first rule of each policy, and the end of the last.
     starts: Vec<u32>,
     /// The rules of NetworkPolicies. Those of the admin tier come before, and those of the baseline tier after.
@@ -80,7 +80,7 @@ pub(super) struct RuleList {
     pub(super) for_anyone: RuleBits,
     /// All rules that have pods as a party.
     pub(super) for_pods: RuleBits,
-    blocks: Vec<Block>,
+    blocks: Vec<BlockRules>,
     block_of: Fib<u32>,
     /// By pattern; a wildcard is stored without its `*`.
     pub(super) domains: HashMap<String, RuleBits>,
@@ -97,7 +97,7 @@ pub(super) struct RuleList {
 
 /// The rules that name one range of addresses.
 #[derive(Debug)]
-struct Block {
+struct BlockRules {
     rules: RuleBits,
     /// The next wider range.
     parent: Option<u32>,
@@ -108,11 +108,11 @@ struct PortTable {
     /// The rules for every port of the protocol, and for all protocols.
     whole: RuleBits,
     /// By the high byte of the port; empty if no rule has a number.
-    pages: Vec<Page>,
+    pages: Vec<PortPage>,
 }
 
 #[derive(Debug, Default)]
-struct Page {
+struct PortPage {
     /// By the low byte, ascending.
     single: Vec<(u8, RuleBits)>,
     /// The rules with a range that reaches into this page.
@@ -130,7 +130,7 @@ pub(super) struct PortMatches<'a> {
 
 /// The same indexes as lists of rule numbers, while they are being filled.
 #[derive(Default)]
-struct Draft<'a> {
+struct DraftIndexes<'a> {
     for_anyone: Vec<u32>,
     for_pods: Vec<u32>,
     blocks: BTreeMap<Prefix, Vec<u32>>,
@@ -150,11 +150,11 @@ impl RuleList {
         policies: &[(String, Arc<Policy>)],
         nodes: &BTreeMap<String, Arc<SelectableNode>>,
     ) -> Self {
-        let (mut rules, mut starts, mut draft) = (Vec::new(), vec![0], Draft::default());
+        let (mut rules, mut starts, mut draft) = (Vec::new(), vec![0], DraftIndexes::default());
         let (mut next, mut namespace_tier) = (0, 0..0);
         for (number, (_, policy)) in (0u32..).zip(policies) {
             for (place, rule) in (0u32..).zip(policy.rules(direction).unwrap_or_default()) {
-                rules.push(Listed::new(direction, RuleRef { policy: number, place }, policy, rule));
+                rules.push(ListedRule::new(direction, RuleRef { policy: number, place }, policy, rule));
                 draft.insert(next, rule);
                 next += 1;
             }
@@ -169,7 +169,7 @@ impl RuleList {
         let ports = [0, 1, 2].map(|protocol| draft.port_table(protocol));
         let (blocks, block_of) = nest(draft.blocks);
         Self {
-            has_limits: rules.iter().any(|rule| rule.limit != Inspection::None),
+            has_limits: rules.iter().any(|rule| rule.limit != RequestInspection::None),
             rules,
             starts,
             namespace_tier,
@@ -225,7 +225,7 @@ impl RuleList {
     }
 }
 
-impl<'a> Draft<'a> {
+impl<'a> DraftIndexes<'a> {
     fn insert(&mut self, number: u32, rule: &'a PolicyRule) {
         // A rule may name the same thing many times.
         let add = |list: &mut Vec<u32>| list.extend((list.last() != Some(&number)).then_some(number));
@@ -269,7 +269,7 @@ impl<'a> Draft<'a> {
     fn port_table(&self, protocol: usize) -> PortTable {
         let (single, ranges) = (&self.single[protocol], &self.ranges[protocol]);
         let mut pages = Vec::new();
-        pages.resize_with(if single.is_empty() && ranges.is_empty() { 0 } else { 256 }, Page::default);
+        pages.resize_with(if single.is_empty() && ranges.is_empty() { 0 } else { 256 }, PortPage::default);
         for (port, rules) in single {
             let [high, low] = port.to_be_bytes();
             pages[usize::from(high)].single.push((low, RuleBits::from_sorted(rules)));
@@ -282,11 +282,11 @@ impl<'a> Draft<'a> {
 }
 
 /// Links each range to the next wider one. Prefixes sort with the wider ones first, so the open ones form a stack.
-fn nest(ranges: BTreeMap<Prefix, Vec<u32>>) -> (Vec<Block>, Fib<u32>) {
+fn nest(ranges: BTreeMap<Prefix, Vec<u32>>) -> (Vec<BlockRules>, Fib<u32>) {
     let (mut blocks, mut routes, mut open) = (Vec::new(), Vec::new(), Vec::<(Prefix, u32)>::new());
     for (number, (prefix, rules)) in (0u32..).zip(ranges) {
         while open.pop_if(|(wider, _)| !wider.covers(&prefix)).is_some() {}
-        blocks.push(Block { rules: RuleBits::from_unsorted(rules), parent: open.last().map(|(_, wider)| *wider) });
+        blocks.push(BlockRules { rules: RuleBits::from_unsorted(rules), parent: open.last().map(|(_, wider)| *wider) });
         routes.push((prefix, number));
         open.push((prefix, number));
     }

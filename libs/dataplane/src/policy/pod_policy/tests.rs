@@ -6,7 +6,7 @@ use overlay_wire::kubernetes::policy::{
 };
 
 use super::*;
-use crate::policy::{Inspection, Node};
+use crate::policy::{KubernetesNode, RequestInspection};
 use crate::testing::{ACK, H2, SYN, World, ip, policy, prefix, segment};
 use crate::{DropReason, Verdict, explain};
 
@@ -39,13 +39,13 @@ fn web_to_db() -> Policy {
     into_db(Tier::Namespace, vec![rule(RuleAction::Accept, Party::Pods(app("web")), 5432)])
 }
 
-fn pod_addresses() -> Population {
+fn pod_addresses() -> PodAddresses {
     let pod = |(address, name): (&str, &str)| {
         let labels = [("app".to_owned(), name.to_owned())].into();
         let pod = Pod { namespace: "shop".to_owned(), name: name.to_owned(), labels, ports: Vec::new() };
         (ip(address), Workload::Pod(Arc::new(pod)))
     };
-    Population {
+    PodAddresses {
         own_prefixes: vec![prefix("10.42.1.0/24")],
         node_prefixes: vec![prefix("10.42.2.0/24")],
         occupants: [(DB, "db"), (WEB, "web"), (WEB_THERE, "web"), (JOB_THERE, "job")].map(pod).to_vec(),
@@ -53,17 +53,17 @@ fn pod_addresses() -> Population {
     }
 }
 
-fn pod_policy(policies: Vec<Policy>, pod_addresses: &Population) -> Arc<CompiledPodPolicy> {
+fn pod_policy(policies: Vec<Policy>, pod_addresses: &PodAddresses) -> Arc<CompiledPodPolicy> {
     let tables = PolicyTables {
         policies: policies.into_iter().enumerate().map(|(at, it)| (format!("shop/p{at}"), Arc::new(it))).collect(),
         namespaces: [("shop".to_owned(), Arc::default())].into(),
         ..PolicyTables::default()
     };
-    Arc::new(PodPolicyBuilder::default().build(&Arc::new(Policies::compile(&tables)), pod_addresses))
+    Arc::new(PodPolicyBuilder::default().build(&Arc::new(NetworkPolicySet::compile(&tables)), pod_addresses))
 }
 
-fn enforce(world: &mut World, rules: &str, policies: Vec<Policy>, pod_addresses: &Population) {
-    let node = Node { pods: pod_addresses.own_prefixes.clone(), addresses: Vec::new() };
+fn enforce(world: &mut World, rules: &str, policies: Vec<Policy>, pod_addresses: &PodAddresses) {
+    let node = KubernetesNode { pods: pod_addresses.own_prefixes.clone(), addresses: Vec::new() };
     world.tables.policy = policy(rules).with_node(Some(node)).with_gates(Some(pod_policy(policies, pod_addresses)));
     world.tables.revision += 1;
 }
@@ -78,8 +78,8 @@ fn syn(src: &str, dst: &str, port: u16) -> Vec<u8> {
     segment(src, 1000, dst, port, SYN, 1000, 0, 0)
 }
 
-fn tuple(src: &str, dst: &str, dst_port: u16) -> Tuple {
-    Tuple { src: ip(src), dst: ip(dst), protocol: 6, src_port: 1000, dst_port }
+fn tuple(src: &str, dst: &str, dst_port: u16) -> FlowTuple {
+    FlowTuple { src: ip(src), dst: ip(dst), protocol: 6, src_port: 1000, dst_port }
 }
 
 /// A scenario for the test that reaches every drop reason.
@@ -116,7 +116,7 @@ fn address_without_a_known_pod_is_closed_while_there_are_policies() {
     assert_eq!(node_with("", vec![web_to_db()]).from(H2, &mut syn(WEB_THERE, "10.42.1.77", 80)), FORBIDDEN);
     let mut world = node_with("", Vec::new());
     assert_eq!(world.from(H2, &mut syn(WEB_THERE, "10.42.1.77", 80)), Verdict::Deliver);
-    enforce(&mut world, "", Vec::new(), &Population { awaited: vec![ip(WEB)], ..pod_addresses() });
+    enforce(&mut world, "", Vec::new(), &PodAddresses { awaited: vec![ip(WEB)], ..pod_addresses() });
     assert_eq!(world.from(H2, &mut syn(WEB_THERE, WEB, 80)), Verdict::PendingLabels(ip(WEB)));
     assert_eq!(world.out(&mut syn(WEB, WEB_THERE, 80)), Verdict::PendingLabels(ip(WEB)));
 }
@@ -158,14 +158,14 @@ fn audit_replaces_only_the_drops_of_its_own_policy() {
         |policies, port| pod_policy(policies, &pod_addresses()).judge(&tuple(WEB, DB, port), FlowAge::New).ingress;
     let audited = |policy| Policy { audit: true, ..policy };
     let first = RuleRef { policy: 0, place: 0 };
-    assert_eq!(ingress(vec![audited(web_to_db())], 22), Some(PodVerdict::Audited(Source::Isolation(0))));
+    assert_eq!(ingress(vec![audited(web_to_db())], 22), Some(PodVerdict::Audited(DenialSource::Isolation(0))));
     let closed = || into_db(Tier::Namespace, Vec::new());
-    assert_eq!(ingress(vec![audited(web_to_db()), closed()], 22), Some(PodVerdict::Denied(Source::Isolation(1))));
+    assert_eq!(ingress(vec![audited(web_to_db()), closed()], 22), Some(PodVerdict::Denied(DenialSource::Isolation(1))));
     assert_eq!(ingress(vec![audited(web_to_db()), closed()], 5432), Some(PodVerdict::Accepted(first)));
     let deny = || into_db(Tier::Admin(1), vec![rule(RuleAction::Deny, Party::Anyone, 5432)]);
-    assert_eq!(ingress(vec![deny(), web_to_db()], 5432), Some(PodVerdict::Denied(Source::Rule(first))));
-    assert_eq!(ingress(vec![audited(deny()), web_to_db()], 5432), Some(PodVerdict::Audited(Source::Rule(first))));
-    assert_eq!(ingress(vec![audited(deny()), closed()], 5432), Some(PodVerdict::Denied(Source::Isolation(1))));
+    assert_eq!(ingress(vec![deny(), web_to_db()], 5432), Some(PodVerdict::Denied(DenialSource::Rule(first))));
+    assert_eq!(ingress(vec![audited(deny()), web_to_db()], 5432), Some(PodVerdict::Audited(DenialSource::Rule(first))));
+    assert_eq!(ingress(vec![audited(deny()), closed()], 5432), Some(PodVerdict::Denied(DenialSource::Isolation(1))));
 }
 
 #[test]
@@ -206,7 +206,7 @@ fn on_port_80(tier: Tier, action: RuleAction, party: Party) -> Policy {
 }
 
 /// The inspection of a connection to port 80 of `db`, and its checks as text.
-fn checks(policies: Vec<Policy>, src: &str) -> (Inspection, Vec<String>) {
+fn checks(policies: Vec<Policy>, src: &str) -> (RequestInspection, Vec<String>) {
     let (tables, tuple) = (node_with("", policies).tables, tuple(src, DB, 80));
     let text = tables.request_checks(&tuple).into_iter().map(|it| {
         let requests = it.requests.map_or_else(|| "the rest".to_owned(), |it| it.to_string());
@@ -215,7 +215,7 @@ fn checks(policies: Vec<Policy>, src: &str) -> (Inspection, Vec<String>) {
     (tables.inspection(&tuple), text.collect())
 }
 
-fn expected(inspection: Inspection, text: &[&str]) -> (Inspection, Vec<String>) {
+fn expected(inspection: RequestInspection, text: &[&str]) -> (RequestInspection, Vec<String>) {
     (inspection, text.iter().map(|it| (*it).to_owned()).collect())
 }
 
@@ -223,13 +223,13 @@ fn expected(inspection: Inspection, text: &[&str]) -> (Inspection, Vec<String>) 
 fn limits_of_the_policies_that_admit_a_connection_add_up() {
     let both = || vec![web_reads(), limited(Party::Anyone, &["HEAD", "PUT /a"]), web_to_db()];
     let all = ["allow GET /items", "allow HEAD", "allow PUT /a", "deny the rest"];
-    assert_eq!(checks(both(), WEB), expected(Inspection::Enforced, &all));
-    assert_eq!(checks(both(), WEB_THERE), expected(Inspection::Enforced, &all));
-    assert_eq!(checks(both(), JOB_THERE), expected(Inspection::Enforced, &all[1..]));
+    assert_eq!(checks(both(), WEB), expected(RequestInspection::Enforced, &all));
+    assert_eq!(checks(both(), WEB_THERE), expected(RequestInspection::Enforced, &all));
+    assert_eq!(checks(both(), JOB_THERE), expected(RequestInspection::Enforced, &all[1..]));
     let world = node_with("", both());
     assert_eq!(world.tables.request_checks(&tuple(WEB, DB, 80))[0].by, "NetworkPolicy shop/p0");
     for other in [tuple(WEB, DB, 5432), tuple(DB, WEB, 80), tuple(WEB, WEB_THERE, 80), tuple("10.42.1.1", DB, 80)] {
-        assert_eq!(world.tables.inspection(&other), Inspection::None, "{other:?}");
+        assert_eq!(world.tables.inspection(&other), RequestInspection::None, "{other:?}");
     }
     assert!(world.tables.policy.has_request_rules());
     assert!(!node_with("", vec![web_to_db()]).tables.policy.has_request_rules());
@@ -240,16 +240,16 @@ fn only_an_unlimited_policy_or_the_admin_tier_lifts_a_limit() {
     let anyone = |tier, action| on_port_80(tier, action, Party::Anyone);
     let audited_denial = || Policy { audit: true, ..anyone(Tier::Admin(1), RuleAction::Deny) };
     for (others, inspection) in [
-        (vec![anyone(Tier::Namespace, RuleAction::Accept)], Inspection::None),
-        (vec![anyone(Tier::Admin(1), RuleAction::Accept)], Inspection::None),
-        (vec![audited_denial(), anyone(Tier::Admin(2), RuleAction::Accept)], Inspection::None),
-        (vec![audited_denial()], Inspection::Enforced),
+        (vec![anyone(Tier::Namespace, RuleAction::Accept)], RequestInspection::None),
+        (vec![anyone(Tier::Admin(1), RuleAction::Accept)], RequestInspection::None),
+        (vec![audited_denial(), anyone(Tier::Admin(2), RuleAction::Accept)], RequestInspection::None),
+        (vec![audited_denial()], RequestInspection::Enforced),
         (
             vec![anyone(Tier::Admin(1), RuleAction::Pass), anyone(Tier::Admin(2), RuleAction::Accept)],
-            Inspection::Enforced,
+            RequestInspection::Enforced,
         ),
-        (vec![anyone(Tier::Baseline(1), RuleAction::Accept)], Inspection::Enforced),
-        (vec![on_port_80(Tier::Namespace, RuleAction::Accept, Party::Pods(app("job")))], Inspection::Enforced),
+        (vec![anyone(Tier::Baseline(1), RuleAction::Accept)], RequestInspection::Enforced),
+        (vec![on_port_80(Tier::Namespace, RuleAction::Accept, Party::Pods(app("job")))], RequestInspection::Enforced),
     ] {
         assert_eq!(checks([vec![web_reads()], others.clone()].concat(), WEB).0, inspection, "{others:?}");
     }
@@ -261,8 +261,8 @@ fn limit_on_audit_refuses_nothing_even_beside_an_enforced_one() {
     for audited in [Policy { audit: true, ..web_reads() }, Policy { http, ..web_reads() }] {
         let both = || vec![audited.clone(), limited(Party::Anyone, &["HEAD"])];
         let text = ["allow GET /items on audit", "allow HEAD on audit", "deny the rest"];
-        assert_eq!(checks(both(), WEB), expected(Inspection::Audited, &text));
-        assert_eq!(checks(both(), JOB_THERE).0, Inspection::Enforced);
+        assert_eq!(checks(both(), WEB), expected(RequestInspection::Audited, &text));
+        assert_eq!(checks(both(), JOB_THERE).0, RequestInspection::Enforced);
     }
 }
 
@@ -283,7 +283,7 @@ fn unknown_client_waits_if_its_labels_decide_about_its_requests() {
 
 #[test]
 fn rule_that_only_might_match_allows_no_request() {
-    assert_eq!(checks(vec![web_reads()], UNKNOWN), expected(Inspection::Enforced, &["deny any"]));
+    assert_eq!(checks(vec![web_reads()], UNKNOWN), expected(RequestInspection::Enforced, &["deny any"]));
     let web = || Party::Pods(app("web"));
     for perhaps in [
         vec![on_port_80(Tier::Namespace, RuleAction::Accept, web())],
@@ -294,7 +294,7 @@ fn rule_that_only_might_match_allows_no_request() {
         ],
     ] {
         let policies = [vec![limited(Party::Anyone, &["HEAD"])], perhaps].concat();
-        assert_eq!(checks(policies, UNKNOWN), expected(Inspection::Enforced, &["allow HEAD", "deny the rest"]));
+        assert_eq!(checks(policies, UNKNOWN), expected(RequestInspection::Enforced, &["allow HEAD", "deny the rest"]));
     }
 }
 
@@ -304,7 +304,7 @@ fn limited_port_is_closed_on_the_paths_that_only_the_kernel_judges() {
         let pod_policy = pod_policy(vec![policy], &pod_addresses());
         let on_node = PodsOnNode::of(&pod_policy);
         [on_node.entered_from_overlay(), on_node.entered_by_neighbours(&[(6, ip(DB), 80)])].map(|groups| {
-            let is_from_others = |permit: &&Permit| permit.others != Some(vec![ip(DB)]);
+            let is_from_others = |permit: &&PodPermit| permit.others != Some(vec![ip(DB)]);
             groups.iter().flat_map(|group| &group.permits).filter(is_from_others).count()
         })
     };

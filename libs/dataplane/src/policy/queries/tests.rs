@@ -11,14 +11,14 @@ const ROUTES: &str = "deny any from role=agent to 0.0.0.0/0\ndeny any from role=
 const LAN: &str = "allow tcp/445 from role=agent to 192.168.1.9\n";
 const CLOCK: &str = "allow udp/123 from role=agent to any\n";
 
-fn verdict(rules: &str, query: Query<'_>) -> QueryVerdict {
+fn verdict(rules: &str, query: NameQuery<'_>) -> QueryVerdict {
     let addresses = AGENT.map(ip);
     policy_with(rules, identities(&AGENT.map(|it| (it, "role=agent"))))
-        .judge_query(&Query { addresses: &addresses, ..query })
+        .judge_query(&NameQuery { addresses: &addresses, ..query })
 }
 
-fn query(name: &str) -> Query<'_> {
-    Query { addresses: &[], name, alias: None, is_of_cluster: false, has_engine: false }
+fn query(name: &str) -> NameQuery<'_> {
+    NameQuery { addresses: &[], name, alias: None, is_of_cluster: false, has_engine: false }
 }
 
 #[test]
@@ -71,16 +71,19 @@ fn check_names_a_line_that_closes_dns_wherever_a_confined_container_keeps_it() {
 
 #[test]
 fn docker_keeps_only_the_names_that_no_rule_has() {
-    let relayed = |name| Query { has_engine: true, ..query(name) };
+    let relayed = |name| NameQuery { has_engine: true, ..query(name) };
     assert_eq!(verdict(DOMAIN, relayed("a.test")), QueryVerdict::Forward);
     assert_eq!(verdict(DOMAIN, relayed("b.test")), QueryVerdict::LeaveToEngine);
     assert_eq!(verdict(CLOSED, relayed("bare")), QueryVerdict::Refuse(Some(0)));
-    assert_eq!(verdict(CLOSED, Query { is_of_cluster: true, ..relayed("web.cluster.local") }), QueryVerdict::Forward);
+    assert_eq!(
+        verdict(CLOSED, NameQuery { is_of_cluster: true, ..relayed("web.cluster.local") }),
+        QueryVerdict::Forward
+    );
 }
 
 #[test]
 fn target_of_an_allowed_alias_is_answered_unless_an_earlier_rule_refuses_it() {
-    let by = |alias| Query { alias: Some(alias), ..query("edge.cdn.test") };
+    let by = |alias| NameQuery { alias: Some(alias), ..query("edge.cdn.test") };
     let sandbox = [DOMAIN, "deny any from any to domain:*\n", CLOSED].concat();
     assert_eq!(verdict(&sandbox, by("a.test")), QueryVerdict::Forward);
     assert_eq!(verdict(&sandbox, by("b.test")), QueryVerdict::Refuse(Some(1)));
@@ -91,6 +94,9 @@ fn target_of_an_allowed_alias_is_answered_unless_an_earlier_rule_refuses_it() {
 #[test]
 fn unknown_labels_hold_a_query_up_only_if_they_matter() {
     let judge = |rules| policy_with(rules, identities(&[])).judge_lookup(&[ip("10.42.2.9")], "b.test");
-    assert_eq!(judge(CLOSED), Lookup::Undecided);
-    assert_eq!(judge("allow tcp/80 from role=a to role=b\ndeny any from any to domain:*"), Lookup::Refused(Some(1)));
+    assert_eq!(judge(CLOSED), LookupVerdict::Undecided);
+    assert_eq!(
+        judge("allow tcp/80 from role=a to role=b\ndeny any from any to domain:*"),
+        LookupVerdict::Refused(Some(1))
+    );
 }

@@ -8,10 +8,10 @@ use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::time::Instant;
 
-use super::{Flow, Flows, MAX_AFFINITIES, NatKey, Phase, Shard, Step};
-use crate::journal::Journal;
+use super::{LegStep, MAX_AFFINITIES, NatFlow, NatKey, NatPhase, NatShard, NatTable};
+use crate::journal::DirtySlots;
 use crate::service::closed_ports::ClosedPorts;
-use crate::service::recent::{Entry, RecentFlows};
+use crate::service::recent::{RecentEntry, RecentFlows};
 use crate::service::saved::SavedFlow;
 
 const CHANGE_BYTES: usize = 124;
@@ -19,7 +19,7 @@ const CHANGE_BYTES: usize = 124;
 const FLOW: u8 = 0;
 const REMOVAL: u8 = 1;
 const AFFINITY: u8 = 2;
-const PHASES: [Phase; 4] = [Phase::Opening, Phase::Open, Phase::Idle, Phase::Closing];
+const PHASES: [NatPhase; 4] = [NatPhase::Opening, NatPhase::Open, NatPhase::Idle, NatPhase::Closing];
 /// The marks. The lowest two bits say which ends have sent FIN.
 const FINS: u8 = 3;
 const OUTSIDE: u8 = 4;
@@ -28,15 +28,15 @@ const UNSENT: u8 = 16;
 
 /// The changes of one shard that the successor lacks.
 #[derive(Debug, Default)]
-pub(super) struct Changes {
-    pub(super) slots: Journal,
+pub(super) struct ShardChanges {
+    pub(super) slots: DirtySlots,
     removed: Vec<NatKey>,
     affinities: BTreeSet<(IpAddr, SocketAddr)>,
 }
 
-impl Changes {
+impl ShardChanges {
     /// A removal that finds no room leaves the flow to the successor's timeouts.
-    pub(super) fn note_removal(&mut self, flow: &Flow, capacity: usize) {
+    pub(super) fn note_removal(&mut self, flow: &NatFlow, capacity: usize) {
         if self.slots.is_kept() && self.removed.len() < capacity {
             self.removed.push(flow.forward());
         }
@@ -50,7 +50,7 @@ impl Changes {
 }
 
 /// One change. Removals and affinities use only `kind` and some of `flow`.
-struct Change {
+struct NatChange {
     kind: u8,
     flow: SavedFlow,
     phase: u8,
@@ -60,14 +60,14 @@ struct Change {
     recent: (u32, u64),
 }
 
-impl Change {
+impl NatChange {
     fn plain(kind: u8, key: NatKey, backend: SocketAddr, idle_ms: u64) -> Self {
         let NatKey { protocol, src: client, dst: vip } = key;
         let flow = SavedFlow { protocol, client, vip, backend, mask: None, idle_ms, expects: [0; 2] };
         Self { kind, flow, phase: 0, marks: 0, unacknowledged: 0, bytes: [0; 2], recent: (0, 0) }
     }
 
-    fn of(flow: &Flow, now_ms: u64) -> Self {
+    fn of(flow: &NatFlow, now_ms: u64) -> Self {
         let marks =
             [(flow.is_outside, OUTSIDE), (flow.unacknowledged.is_some(), UNACKNOWLEDGED), (flow.is_unsent, UNSENT)];
         Self {
@@ -77,7 +77,7 @@ impl Change {
             marks: marks.iter().fold(flow.fins & FINS, |all, (is_set, mark)| if *is_set { all | mark } else { all }),
             unacknowledged: flow.unacknowledged.unwrap_or(0),
             bytes: flow.bytes,
-            recent: flow.recent.as_ref().map_or((0, 0), Entry::position),
+            recent: flow.recent.as_ref().map_or((0, 0), RecentEntry::position),
         }
     }
 
@@ -85,8 +85,8 @@ impl Change {
         NatKey { protocol: self.flow.protocol, src: self.flow.client, dst: self.flow.vip }
     }
 
-    fn to_flow(&self, recent: Option<&RecentFlows>, now: Instant) -> Option<Flow> {
-        Some(Flow {
+    fn to_flow(&self, recent: Option<&RecentFlows>, now: Instant) -> Option<NatFlow> {
+        Some(NatFlow {
             phase: *PHASES.get(usize::from(self.phase))?,
             fins: self.marks & FINS,
             is_outside: self.marks & OUTSIDE != 0,
@@ -94,7 +94,7 @@ impl Change {
             unacknowledged: (self.marks & UNACKNOWLEDGED != 0).then_some(self.unacknowledged),
             bytes: self.bytes,
             recent: recent.and_then(|recent| recent.entry_at(self.recent)),
-            ..Flow::restored(&self.flow, now)
+            ..NatFlow::restored(&self.flow, now)
         })
     }
 
@@ -141,32 +141,32 @@ impl Change {
     }
 }
 
-impl Shard {
+impl NatShard {
     /// Removals come first, because a new flow may have the key of one that is gone.
     fn take_keyed_changes(&mut self, now_ms: u64, out: &mut Vec<u8>) {
         for key in std::mem::take(&mut self.changes.removed) {
-            Change::plain(REMOVAL, key, key.dst, 0).emit(out);
+            NatChange::plain(REMOVAL, key, key.dst, 0).emit(out);
         }
         for (client, vip) in std::mem::take(&mut self.changes.affinities) {
             if let Some((backend, until_ms)) = self.affinities.get(&(client, vip)) {
                 let key = NatKey { protocol: 0, src: (client, 0).into(), dst: vip };
-                Change::plain(AFFINITY, key, *backend, until_ms.saturating_sub(now_ms)).emit(out);
+                NatChange::plain(AFFINITY, key, *backend, until_ms.saturating_sub(now_ms)).emit(out);
             }
         }
     }
 }
 
-impl Flows {
+impl NatTable {
     pub(crate) fn begin_copy(&self) {
         for shard in &self.shards {
             let mut shard = shard.lock();
             let affinities = shard.affinities.keys().copied().collect();
-            shard.changes = Changes { slots: Journal::begun(shard.capacity), removed: Vec::new(), affinities };
+            shard.changes = ShardChanges { slots: DirtySlots::begun(shard.capacity), removed: Vec::new(), affinities };
         }
     }
 
     pub(crate) fn end_copy(&self) {
-        self.shards.iter().for_each(|shard| shard.lock().changes = Changes::default());
+        self.shards.iter().for_each(|shard| shard.lock().changes = ShardChanges::default());
     }
 
     pub(crate) fn take_changes(&self, now_ms: u64, write: &mut dyn FnMut(&[u8])) {
@@ -179,7 +179,7 @@ impl Flows {
                 let slots = shard.changes.slots.take(&mut word);
                 is_done = slots.is_none();
                 for flow in slots.into_iter().flatten().filter_map(|slot| shard.flows.get(slot)?.as_ref()) {
-                    Change::of(flow, now_ms).emit(&mut out);
+                    NatChange::of(flow, now_ms).emit(&mut out);
                 }
                 drop(shard);
                 write(&out);
@@ -198,7 +198,7 @@ impl Flows {
         let (changes, rest) = bytes.as_chunks();
         let (mut refused, mut detours) = (usize::from(!rest.is_empty()), 0);
         let mut closed_ports = *self.closed_ports.lock();
-        let mut apply = |change: &Change| {
+        let mut apply = |change: &NatChange| {
             let mut shard = self.shard(change.flow.client);
             shard.replace(&change.key());
             if change.kind == REMOVAL {
@@ -209,7 +209,7 @@ impl Flows {
                 return;
             };
 
-            let is_closed = flow.phase == Phase::Closing;
+            let is_closed = flow.phase == NatPhase::Closing;
             if let Some(mask) = flow.mask.filter(|_| is_closed) {
                 closed_ports.insert(mask.port());
             }
@@ -225,19 +225,19 @@ impl Flows {
 
         // Flows that need others come last. A later change with the same key overrides them.
         let mut postponed = HashMap::new();
-        for change in changes.iter().map(Change::parse) {
+        for change in changes.iter().map(NatChange::parse) {
             let SavedFlow { client, vip, backend, idle_ms, .. } = change.flow;
             if change.kind == AFFINITY {
                 self.memory(client.ip()).remember(client.ip(), vip, backend, now_ms.saturating_add(idle_ms), now_ms);
-            } else if change.kind == FLOW && Step::of(&change.flow) > Step::FromClient {
+            } else if change.kind == FLOW && LegStep::of(&change.flow) > LegStep::FromClient {
                 postponed.insert(change.key(), change);
             } else {
                 postponed.remove(&change.key());
                 apply(&change);
             }
         }
-        let mut postponed: Vec<Change> = postponed.into_values().collect();
-        postponed.sort_by_key(|change| Step::of(&change.flow));
+        let mut postponed: Vec<NatChange> = postponed.into_values().collect();
+        postponed.sort_by_key(|change| LegStep::of(&change.flow));
         postponed.iter().for_each(apply);
 
         self.continue_rotation(closed_ports);
@@ -255,7 +255,7 @@ impl Flows {
     }
 }
 
-impl Shard {
+impl NatShard {
     /// Removes an earlier copy of a flow. Its entry among the recent connections is still the predecessor's to remove.
     fn replace(&mut self, key: &NatKey) {
         if let Some((at, flow)) = self.find(key, 0) {

@@ -57,7 +57,7 @@ fn successor_does_not_reuse_the_ports_of_connections_that_have_just_closed() {
         assert_eq!(host.forward(&mut syn), ForwardOutcome::Translated);
         let (mask, _) = ends(&syn);
         let mut reset = segment(CLIENT, 8080, MASK, mask.port(), RST | ACK, 0, 1001, 0);
-        assert_eq!(host.backward(&mut reset), Back::Translated);
+        assert_eq!(host.backward(&mut reset), BackwardOutcome::Translated);
         mask
     };
     // The client is its own backend, so its connections are masked.

@@ -1,14 +1,14 @@
 //! The translator with Kubernetes Services.
 
 use super::*;
-use crate::policy::Node;
-use crate::service::Unlisted;
+use crate::policy::KubernetesNode;
+use crate::service::UnlistedAction;
 
 #[test]
 fn connection_outlives_an_unlisted_backend_only_where_its_service_says_so() {
     for (unlisted, expected) in [
-        (Unlisted::Keep, ForwardOutcome::Translated),
-        (Unlisted::Reset, ForwardOutcome::Refused(DropReason::BackendGone)),
+        (UnlistedAction::Keep, ForwardOutcome::Translated),
+        (UnlistedAction::Reset, ForwardOutcome::Refused(DropReason::BackendGone)),
     ] {
         let options = FrontendOptions { unlisted, ..FrontendOptions::default() };
         let mut host = Host::new(&TWO[..1], &options);
@@ -25,7 +25,7 @@ fn connection_outlives_an_unlisted_backend_only_where_its_service_says_so() {
 fn client_is_masked_where_the_kernel_would_drop_its_packet_or_bypass_the_answer() {
     let source = |client: &str, backend: &str| {
         let mut host = Host::new(&[backend], &FrontendOptions::default());
-        let node = Node { pods: vec![prefix("10.42.1.0/24")], addresses: vec![ip("192.0.2.1")] };
+        let node = KubernetesNode { pods: vec![prefix("10.42.1.0/24")], addresses: vec![ip("192.0.2.1")] };
         host.world.tables.policy = host.world.tables.policy.clone().with_node(Some(node));
         let mut syn = segment(client, 1000, VIP, 80, SYN, 1000, 0, 0);
         assert_eq!(host.forward(&mut syn), ForwardOutcome::Translated);
@@ -42,7 +42,7 @@ const GATEWAY: &str = "10.42.1.3";
 const OWN_POD: &str = "10.42.1.9:8080";
 
 /// A node whose Service leads pods to `TWO[0]`, with a further frontend at port 80 of an address.
-fn node_with(clients: Clients, address: &str, backends: &[&str]) -> Host {
+fn node_with(clients: FrontendClients, address: &str, backends: &[&str]) -> Host {
     let mut host = Host::new(&TWO[..1], &FrontendOptions::default());
     let backend = |address: &&str| Backend {
         address: at(address),
@@ -67,36 +67,36 @@ fn translated(host: &mut Host, client: &str) -> Result<(IpAddr, SocketAddr), For
 #[test]
 fn each_kind_of_client_gets_its_own_backends() {
     let pod = Ok((ip(CLIENT), at(TWO[0])));
-    let mut host = node_with(Clients::Outside, VIP, &[OWN_POD]);
+    let mut host = node_with(FrontendClients::Outside, VIP, &[OWN_POD]);
     assert_eq!([translated(&mut host, OUTSIDE), translated(&mut host, CLIENT)], [Ok((ip(OUTSIDE), at(OWN_POD))), pod]);
-    let mut host = node_with(Clients::Gateway, VIP, &TWO[1..]);
+    let mut host = node_with(FrontendClients::Gateway, VIP, &TWO[1..]);
     assert_eq!([translated(&mut host, GATEWAY), translated(&mut host, CLIENT)], [Ok((ip(GATEWAY), at(TWO[1]))), pod]);
 }
 
 #[test]
 fn masked_client_from_outside_gets_its_answers() {
-    let mut host = node_with(Clients::OutsideMasked, VIP, &TWO[1..]);
+    let mut host = node_with(FrontendClients::OutsideMasked, VIP, &TWO[1..]);
     let mut syn = segment(OUTSIDE, 1000, VIP, 80, SYN, 1000, 0, 0);
     assert_eq!(host.forward(&mut syn), ForwardOutcome::Translated);
     let (seen, backend) = ends(&syn);
     assert_eq!((seen.ip(), backend), (ip(GATEWAY), at(TWO[1])));
     let mut answer = segment(&backend.ip().to_string(), backend.port(), GATEWAY, seen.port(), SYN | ACK, 5000, 1001, 0);
-    assert_eq!(host.backward(&mut answer), Back::Translated);
+    assert_eq!(host.backward(&mut answer), BackwardOutcome::Translated);
     assert_eq!(ends(&answer), (at("10.96.0.1:80"), at("198.51.100.7:1000")));
 }
 
 #[test]
 fn outside_gets_nothing_but_what_is_meant_for_it() {
     let spoofed = Err(ForwardOutcome::Dropped(DropReason::SpoofedSource));
-    assert_eq!(translated(&mut node_with(Clients::Gateway, VIP, &TWO[1..]), OUTSIDE), spoofed);
-    assert_eq!(translated(&mut node_with(Clients::Outside, VIP, &[OWN_POD]), "10.42.2.7"), spoofed);
-    let without_endpoint = translated(&mut node_with(Clients::Outside, VIP, &[]), OUTSIDE);
+    assert_eq!(translated(&mut node_with(FrontendClients::Gateway, VIP, &TWO[1..]), OUTSIDE), spoofed);
+    assert_eq!(translated(&mut node_with(FrontendClients::Outside, VIP, &[OWN_POD]), "10.42.2.7"), spoofed);
+    let without_endpoint = translated(&mut node_with(FrontendClients::Outside, VIP, &[]), OUTSIDE);
     assert_eq!(without_endpoint, Err(ForwardOutcome::Dropped(DropReason::NoBackend)));
 }
 
 #[test]
 fn external_address_is_translated_at_the_ports_of_its_service_alone() {
-    let host = node_with(Clients::InsideAtExternalAddress, "203.0.113.1", &TWO[1..]);
+    let host = node_with(FrontendClients::InsideAtExternalAddress, "203.0.113.1", &TWO[1..]);
     let sent_to = |source_port, port, flags| {
         let mut packet = segment(CLIENT, source_port, "203.0.113.1", port, flags, 1000, 0, 0);
         let headers = Headers::parse(&packet).unwrap();
@@ -114,7 +114,7 @@ fn pod_outside_the_source_ranges_is_dropped_and_does_not_leave_as_its_node() {
         ("10.42.0.0/16", ForwardOutcome::Translated),
         ("192.0.2.0/24", ForwardOutcome::Dropped(DropReason::SourceRange)),
     ] {
-        let mut host = node_with(Clients::InsideAtExternalAddress, "203.0.113.1", &TWO[1..]);
+        let mut host = node_with(FrontendClients::InsideAtExternalAddress, "203.0.113.1", &TWO[1..]);
         let open = host.services.find(at("203.0.113.1:80"), protocol::TCP).unwrap();
         let guarded = open.variant(open.vip, open.clients, |_| true, Arc::clone(&open.state));
         host.services = host.services.joined(&[], [Arc::new(guarded.only_for(Some(&[prefix(range)])))].iter(), 9);
@@ -138,8 +138,8 @@ fn handshake(host: &mut Host, client: &str, ack: u32) -> ForwardOutcome {
 
 #[test]
 fn flood_from_forged_addresses_locks_nobody_out() {
-    let mut host = node_with(Clients::Outside, VIP, &[OWN_POD]);
-    host.translator = Translator::new(1600, [3; 16], host.world.now);
+    let mut host = node_with(FrontendClients::Outside, VIP, &[OWN_POD]);
+    host.translator = NatTranslator::new(1600, [3; 16], host.world.now);
     handshake(&mut host, OUTSIDE, 5001);
     for number in 0..5000 {
         let forged = format!("198.18.{}.{}", number / 256, number % 256);
@@ -155,8 +155,8 @@ fn flood_from_forged_addresses_locks_nobody_out() {
 
 #[test]
 fn outside_clients_leave_half_of_the_table_to_pods() {
-    let mut host = node_with(Clients::Outside, VIP, &[OWN_POD]);
-    host.translator = Translator::new(1600, [3; 16], host.world.now);
+    let mut host = node_with(FrontendClients::Outside, VIP, &[OWN_POD]);
+    host.translator = NatTranslator::new(1600, [3; 16], host.world.now);
     for number in 0..5000 {
         handshake(&mut host, &format!("198.18.{}.{}", number / 256, number % 256), 5001);
     }

@@ -7,7 +7,7 @@ fn open(host: &mut Host, port: u16) -> bool {
     let has_space = host.forward(&mut segment(CLIENT, port, VIP, 80, SYN, 1000, 0, 0)) == ForwardOutcome::Translated;
     if has_space {
         let mut answer = segment("10.42.2.5", 8080, CLIENT, port, SYN | ACK, 5000, 1001, 0);
-        assert_eq!(host.backward(&mut answer), Back::Translated);
+        assert_eq!(host.backward(&mut answer), BackwardOutcome::Translated);
     }
     has_space
 }
@@ -28,7 +28,7 @@ fn connection_idle_for_more_than_24_hours_ends() {
 #[test]
 fn connection_idle_for_more_than_130_minutes_gives_way_in_a_full_table() {
     let mut host = Host::new(&TWO[..1], &FrontendOptions::default());
-    host.translator = Translator::new(16, [3; 16], host.world.now);
+    host.translator = NatTranslator::new(16, [3; 16], host.world.now);
     assert_eq!((1000..1500).filter(|port| open(&mut host, *port)).count(), 16);
     host.advance(Duration::from_secs(130 * 60));
     assert!(!open(&mut host, 2000));

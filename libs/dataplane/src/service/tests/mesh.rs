@@ -5,9 +5,9 @@ use overlay_wire::icmp::tcp_reset;
 use overlay_wire::mesh::{PROXY_PORT, Side, ticket_ranges};
 
 use super::*;
-use crate::policy::Tuple;
-use crate::slots::{Slot, Slots};
-use crate::tables::Route;
+use crate::policy::FlowTuple;
+use crate::slots::{FlowSlot, SharedSlots};
+use crate::tables::OwnerLocation;
 
 const PROXY: &str = "10.42.1.9";
 /// An instance on this host.
@@ -48,9 +48,10 @@ fn mesh() -> MeshTable {
 impl Host {
     fn meshed(rules: &str, mesh: MeshTable) -> Self {
         let mut host = Self::new(&TWO[..1], &FrontendOptions::default());
-        let owners = [(prefix("10.42.1.0/24"), Route::Local), (prefix("10.42.2.0/24"), Route::Peer(H2))];
+        let owners =
+            [(prefix("10.42.1.0/24"), OwnerLocation::Local), (prefix("10.42.2.0/24"), OwnerLocation::Peer(H2))];
         host.world.tables.owners =
-            Fib::build(owners.into_iter().chain(ticket_ranges().map(|it| (it, Route::Local))).collect());
+            Fib::build(owners.into_iter().chain(ticket_ranges().map(|it| (it, OwnerLocation::Local))).collect());
         host.world.tables.proxies = vec![ip(PROXY)];
         host.world.set_policy(rules);
         host.services = host.services.with_mesh(Some(Arc::new(mesh)));
@@ -89,7 +90,7 @@ impl Host {
     }
 
     /// Lets time pass, and returns the resets of a whole sweep.
-    fn sweep_after(&mut self, sweep: &mut UncheckedSweep, pause: Duration) -> Vec<Resets> {
+    fn sweep_after(&mut self, sweep: &mut UncheckedSweep, pause: Duration) -> Vec<ConnectionResets> {
         self.advance(pause);
         let mut resets = Vec::new();
         while let Some(swept) = sweep.step(&self.translator, self.context(), self.world.now) {
@@ -101,11 +102,12 @@ impl Host {
 
     fn carry(&mut self, bytes: &mut [u8]) -> SendOutcome {
         let (src, dst) = ends(bytes);
-        let verdict = if self.world.tables.owner(src.ip()) == Some(Route::Peer(H2)) {
+        let verdict = if self.world.tables.owner(src.ip()) == Some(OwnerLocation::Peer(H2)) {
             self.world.from(H2, bytes)
         } else {
             let (headers, now) = (Headers::parse(bytes).unwrap(), self.world.now);
-            let translate = if self.services.is_virtual(dst.ip()) { Translator::forward } else { Translator::direct };
+            let translate =
+                if self.services.is_virtual(dst.ip()) { NatTranslator::forward } else { NatTranslator::direct };
             match translate(&self.translator, self.context(), &headers, bytes, Sums::Complete, now) {
                 ForwardOutcome::Refused(reason) | ForwardOutcome::Dropped(reason) => return SendOutcome::Lost(reason),
                 _ => self.world.out(bytes),
@@ -116,9 +118,9 @@ impl Host {
         }
         let headers = Headers::parse(bytes).unwrap();
         let inward = self.translator.inward(self.context(), &headers, bytes, Sums::Complete, self.world.now);
-        match if inward == Back::Direct { self.backward(bytes) } else { inward } {
-            Back::Refused(reason) | Back::Dropped(reason) => SendOutcome::Lost(reason),
-            Back::Turned { reset, .. } => SendOutcome::Turned(ends(&reset)),
+        match if inward == BackwardOutcome::Direct { self.backward(bytes) } else { inward } {
+            BackwardOutcome::Refused(reason) | BackwardOutcome::Dropped(reason) => SendOutcome::Lost(reason),
+            BackwardOutcome::Turned { reset, .. } => SendOutcome::Turned(ends(&reset)),
             _ => (check(bytes), SendOutcome::ToDevice(ends(bytes))).1,
         }
     }
@@ -221,13 +223,14 @@ fn nothing_passes_unchecked_unless_the_rule_is_on_audit() {
         host.send((at("10.42.1.5:40000"), at("10.96.0.1:80")), SYN, false),
         SendOutcome::Lost(DropReason::MeshDown)
     );
-    let tuple = Tuple { src: old.0.ip(), dst: old.1.ip(), protocol: protocol::TCP, src_port: 40_000, dst_port: 8080 };
+    let tuple =
+        FlowTuple { src: old.0.ip(), dst: old.1.ip(), protocol: protocol::TCP, src_port: 40_000, dst_port: 8080 };
     host.services = ServiceTable::default();
     assert_eq!(
         host.translator.hand_over(
             host.context(),
             &tuple,
-            &Slots::new(Arc::new(vec![Slot::default()])),
+            &SharedSlots::new(Arc::new(vec![FlowSlot::default()])),
             0,
             host.world.now
         ),
@@ -242,7 +245,7 @@ fn tickets_survive_a_restart_and_a_take_over_with_their_flows() {
     let (ticket, inbound) = (host.call(40_000), (at("10.42.2.5:40000"), at(HERE)));
     let seen = host.open(inbound);
     let (now, start) = (host.world.now, host.world.now - Duration::from_secs(1000));
-    let [restarted, successor] = [(); 2].map(|()| Translator::new(16_000, [3; 16], start));
+    let [restarted, successor] = [(); 2].map(|()| NatTranslator::new(16_000, [3; 16], start));
     assert_eq!(restarted.restore(&host.translator.save(now), now), 2);
     host.translator.begin_copy();
     host.translator.take_changes(now, &mut |changes| assert_eq!(successor.apply_changes(changes, now), 0));
@@ -288,7 +291,7 @@ fn hidden_client_keeps_its_ticket_across_a_restart_and_a_take_over() {
     assert!(seen.iter().all(|(from, _)| from.ip() == ticket), "direct and hidden calls share the ticket");
 
     let (now, start) = (host.world.now, host.world.now - Duration::from_secs(1000));
-    let [restarted, successor] = [(); 2].map(|()| Translator::new(16_000, [3; 16], start));
+    let [restarted, successor] = [(); 2].map(|()| NatTranslator::new(16_000, [3; 16], start));
     // The slots of a busy table are in no order, so a flow may come before the one that hides its client.
     let mut saved = host.translator.save(now);
     saved.reverse();
@@ -326,7 +329,8 @@ fn older_connection_finishes_its_response_and_is_then_closed() {
     assert_eq!(host.sweep_after(&mut sweep, Duration::from_secs(2)), [], "the response may be lost");
 
     assert_eq!(host.send_data(forth, 1101, 5101, 0), SendOutcome::ToDevice(forth));
-    let resets = Resets { to_client: tcp_reset(at(HERE), client, 5101), to_server: tcp_reset(client, at(HERE), 1101) };
+    let resets =
+        ConnectionResets { to_client: tcp_reset(at(HERE), client, 5101), to_server: tcp_reset(client, at(HERE), 1101) };
     assert_eq!(host.sweep_after(&mut sweep, Duration::from_millis(300)), [resets]);
 }
 

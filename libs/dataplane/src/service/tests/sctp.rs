@@ -20,7 +20,7 @@ fn send(host: &mut Host, chunk: u8) -> Result<String, ForwardOutcome> {
 
 fn answer(host: &mut Host, backend: &str, chunk: u8) {
     let mut packet = sctp(backend, POD, chunk, 22);
-    assert_eq!(host.backward(&mut packet), Back::Translated);
+    assert_eq!(host.backward(&mut packet), BackwardOutcome::Translated);
     assert_eq!(packet, sctp(SERVICE, POD, chunk, 22));
 }
 
@@ -66,7 +66,7 @@ fn refused_or_unanswered_init_goes_to_another_backend() {
     let mut host = host();
     let first = send(&mut host, Sctp::INIT).unwrap();
     let back = host.backward(&mut sctp(&first, POD, Sctp::ABORT, 22));
-    assert_eq!(back, Back::Retry(sctp(POD, SERVICE, Sctp::INIT, 0).into()));
+    assert_eq!(back, BackwardOutcome::Retry(sctp(POD, SERVICE, Sctp::INIT, 0).into()));
     let second = send(&mut host, Sctp::INIT).unwrap();
     assert_ne!(second, first);
     answer(&mut host, &second, Sctp::ABORT);
@@ -79,7 +79,7 @@ fn refused_or_unanswered_init_goes_to_another_backend() {
 
 #[test]
 fn client_that_restarts_on_the_same_port_keeps_only_a_backend_that_still_serves() {
-    let options = FrontendOptions { unlisted: Unlisted::Keep, ..with(Algorithm::RoundRobin) };
+    let options = FrontendOptions { unlisted: UnlistedAction::Keep, ..with(Algorithm::RoundRobin) };
     let mut host = Host::new(&TWO[..1], &options);
     associate(&mut host);
     host.states.push(Arc::default());
@@ -98,14 +98,14 @@ fn pod_that_is_its_own_backend_is_masked() {
     let (mask, backend) = ends(&init);
     assert_eq!(mask.ip(), ip(MASK));
     let mut answer = sctp(&backend.to_string(), &mask.to_string(), Sctp::INIT_ACK, 22);
-    assert_eq!(host.backward(&mut answer), Back::Translated);
+    assert_eq!(host.backward(&mut answer), BackwardOutcome::Translated);
     assert_eq!(answer, sctp(SERVICE, POD, Sctp::INIT_ACK, 22));
 }
 
 #[test]
 fn association_outlives_a_restart_whether_it_was_saved_or_not() {
     let (mut host, memory) = (host(), crate::service::recent::memory(16));
-    let empty = |host: &Host| Translator::new(16_000, [3; 16], host.world.now);
+    let empty = |host: &Host| NatTranslator::new(16_000, [3; 16], host.world.now);
     host.translator = empty(&host).with_recent(Some(RecentFlows::take_over(Arc::clone(&memory)).0));
     let backend = associate(&mut host);
     for flows in [host.translator.save(host.world.now), RecentFlows::take_over(memory).1] {
@@ -143,9 +143,12 @@ fn first_fragment_waits_for_the_last_and_gets_the_right_checksum() {
 
     let [mut first, mut last] = fragments(&sctp(&backend, POD, Sctp::DATA, 22));
     let headers = Headers::parse(&last).unwrap();
-    assert_eq!([host.backward(&mut first), host.backward(&mut last)], [Back::Pending, Back::Translated]);
+    assert_eq!(
+        [host.backward(&mut first), host.backward(&mut last)],
+        [BackwardOutcome::Pending, BackwardOutcome::Translated]
+    );
     let mut first = host.translator.take_first_fragment(&headers).unwrap();
-    assert_eq!(host.backward(&mut first), Back::Translated);
+    assert_eq!(host.backward(&mut first), BackwardOutcome::Translated);
     assert_eq!([first.into_vec(), last], fragments(&sctp(SERVICE, POD, Sctp::DATA, 22)));
 }
 

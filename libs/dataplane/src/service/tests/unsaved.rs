@@ -9,7 +9,7 @@ fn open_connection_outlives_two_kills_and_one_that_has_ended_does_not() {
     let start = || {
         let mut host = Host::new(&TWO, &with(Algorithm::RoundRobin));
         let (recent, left) = RecentFlows::take_over(Arc::clone(&memory));
-        host.translator = Translator::new(16_000, [3; 16], host.world.now).with_recent(Some(recent));
+        host.translator = NatTranslator::new(16_000, [3; 16], host.world.now).with_recent(Some(recent));
         let count = host.translator.restore(&left, host.world.now);
         (host, count)
     };
@@ -54,7 +54,7 @@ fn connection_that_was_given_another_port_goes_on_after_a_restart() {
     host.answer(backend, shown.port(), SYN | ACK);
     let saved = host.translator.save(host.world.now);
     let mut later = Host::new(&["10.42.2.5:8080"], &FrontendOptions::default());
-    later.translator = Translator::new(16_000, host.translator.seed(), later.world.now);
+    later.translator = NatTranslator::new(16_000, host.translator.seed(), later.world.now);
     assert_eq!(later.translator.restore(&saved, later.world.now), 2);
     let mut data = segment(CLIENT, 1000, "10.42.2.5", 8080, ACK, 1001, 5001, 10);
     let headers = Headers::parse(&data).unwrap();

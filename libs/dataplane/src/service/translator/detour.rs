@@ -12,17 +12,17 @@ use overlay_wire::rewrite::{Ends, Sums};
 
 use super::super::NatContext;
 use super::super::echoes::EchoKey;
-use super::super::flows::{Flow, NatKey, Phase};
-use super::super::opening::{self, Now};
+use super::super::flows::{NatFlow, NatKey, NatPhase};
+use super::super::opening::{self, FlowTime};
 use super::super::progress::note_client;
-use super::{Back, ForwardOutcome, Translator, forward_ends, opens};
+use super::{BackwardOutcome, ForwardOutcome, NatTranslator, forward_ends, opens};
 use crate::reason::DropReason;
 
 /// The protocol and type of echo requests and replies (RFC 792, RFC 4443).
 const ECHO_REQUESTS: [(u8, u8); 2] = [(protocol::ICMP, 8), (protocol::ICMPV6, 128)];
 const ECHO_REPLIES: [(u8, u8); 2] = [(protocol::ICMP, 0), (protocol::ICMPV6, 129)];
 
-impl Translator {
+impl NatTranslator {
     /// Gives a packet another source if its flow has one, or needs one.
     #[inline]
     pub(super) fn detour(
@@ -66,14 +66,14 @@ impl Translator {
         context: NatContext<'_>,
         headers: &Headers,
         key: &NatKey,
-        now: Now,
+        now: FlowTime,
     ) -> Result<Option<Ends>, DropReason> {
         let answers = NatKey { protocol: key.protocol, src: key.dst, dst: key.src };
         let mut shard = self.flows.shard(key.src);
         match shard.find(key, now.ms) {
             // The answers of a backend to a client are its own flow's.
             Some((_, flow)) if !flow.is_detour() || flow.client != key.src => return Ok(None),
-            Some((at, flow)) if flow.phase == Phase::Closing && opens(headers) => drop(shard.remove(at)),
+            Some((at, flow)) if flow.phase == NatPhase::Closing && opens(headers) => drop(shard.remove(at)),
             Some((_, flow)) => {
                 note_client(flow, headers);
                 flow.touch(now.ms);
@@ -96,7 +96,7 @@ impl Translator {
         let Some(shown) = sibling.or(is_taken.then(|| key.src.ip())) else { return Ok(None) };
 
         let mask = opening::free_port(&self.flows, context, key, key.dst, shown, now)?;
-        let mut flow = Flow::unlisted(key, key.dst, mask, now.at);
+        let mut flow = NatFlow::unlisted(key, key.dst, mask, now.at);
         flow.revision = context.services.revision;
         let ends = forward_ends(&flow);
         self.flows.shard(key.src).add(flow, now.ms).map_err(|_| DropReason::ServiceFlowsFull)?;
@@ -141,16 +141,18 @@ impl Translator {
         headers: &Headers,
         packet: &mut [u8],
         now_ms: u64,
-    ) -> Back {
-        let Transport::Icmp(Icmp { kind, id: Some(id), .. }) = headers.transport else { return Back::Direct };
+    ) -> BackwardOutcome {
+        let Transport::Icmp(Icmp { kind, id: Some(id), .. }) = headers.transport else {
+            return BackwardOutcome::Direct;
+        };
         let Some(own) =
             context.services.linked_with(headers.dst).filter(|_| ECHO_REPLIES.contains(&(headers.protocol, kind)))
         else {
-            return Back::Direct;
+            return BackwardOutcome::Direct;
         };
         let key = EchoKey { shown: headers.dst, server: headers.src, id };
         let client = self.echoes.lock().client_of(key, self.flows.secret_hash_of(key), now_ms);
-        let Some(client) = client.filter(|client| own.contains(client)) else { return Back::Direct };
+        let Some(client) = client.filter(|client| own.contains(client)) else { return BackwardOutcome::Direct };
         self.change(
             headers,
             packet,
@@ -158,6 +160,6 @@ impl Translator {
             Sums::Complete,
             now_ms,
         );
-        Back::Translated
+        BackwardOutcome::Translated
     }
 }

@@ -24,22 +24,22 @@ use overlay_wire::rewrite::{Ends, Sums};
 use overlay_wire::service::Over;
 
 use super::super::NatContext;
-use super::super::flows::{Flow, NatKey, Phase};
-use super::super::opening::{self, Now};
+use super::super::flows::{NatFlow, NatKey, NatPhase};
+use super::super::opening::{self, FlowTime};
 use super::super::progress::{note_backend, note_client};
 use super::super::table::Frontend;
-use super::super::tickets::{Leg, Ticket};
-use super::{Back, ForwardOutcome, Translator, forward_ends, opens, quoted_ends};
-use crate::policy::{Inspection, Tuple};
+use super::super::tickets::{MeshLeg, MeshTicket};
+use super::{BackwardOutcome, ForwardOutcome, NatTranslator, forward_ends, opens, quoted_ends};
+use crate::policy::{FlowTuple, RequestInspection};
 use crate::reason::DropReason;
 
 /// The most data by which a client can overtake a copy of its SYN: a window without scaling.
 const FIRST_WINDOW_BYTES: u32 = 65_535;
 
-impl Translator {
+impl NatTranslator {
     /// The meaning of a ticket, while it is valid.
     #[must_use]
-    pub fn ticket(&self, address: IpAddr) -> Option<Arc<Ticket>> {
+    pub fn ticket(&self, address: IpAddr) -> Option<Arc<MeshTicket>> {
         self.flows.tickets.get(address)
     }
 
@@ -73,7 +73,12 @@ impl Translator {
     }
 
     /// Opens the leg from the proxy to the instance that the ticket's port names.
-    pub(super) fn open_for_client(&self, context: NatContext<'_>, key: &NatKey, now: Now) -> Result<Ends, DropReason> {
+    pub(super) fn open_for_client(
+        &self,
+        context: NatContext<'_>,
+        key: &NatKey,
+        now: FlowTime,
+    ) -> Result<Ends, DropReason> {
         let (ticket, mesh) = self.ticket(key.dst.ip()).zip(context.services.mesh()).ok_or(DropReason::NoTicket)?;
         let client = ticket.client;
         let instance = match Side::of(ticket.address) {
@@ -90,7 +95,7 @@ impl Translator {
             || Side::of(ticket.address) == Some(Side::Server) && mesh.host_addresses.contains(&client);
         let shown = if is_hidden { context.services.mask(client).ok_or(DropReason::NoBackend)? } else { source };
         let mask = opening::free_port(&self.flows, context, key, instance, shown, now)?;
-        self.add_leg(context, Flow::unlisted(key, instance, mask, now.at), Leg::FromProxy(client), now)
+        self.add_leg(context, NatFlow::unlisted(key, instance, mask, now.at), MeshLeg::FromProxy(client), now)
     }
 
     /// Leads a new connection to a service to the proxy, if that is its path now.
@@ -102,7 +107,7 @@ impl Translator {
         context: NatContext<'_>,
         frontend: &Frontend,
         key: &NatKey,
-        now: Now,
+        now: FlowTime,
     ) -> Option<Result<Ends, ForwardOutcome>> {
         let mesh = opening::mesh_for(context, frontend, key)?;
         let Some(proxy) = mesh.proxy_for(key.src.ip()) else {
@@ -120,7 +125,7 @@ impl Translator {
         }
         let opened = opening::admit(frontend, now).and_then(|_| {
             let flow = self.leg_to(context, key, (proxy, &ticket), now)?.counted_with(frontend);
-            self.add_leg(context, flow, Leg::ToProxy(ticket), now)
+            self.add_leg(context, flow, MeshLeg::ToProxy(ticket), now)
         });
         Some(opened.map_err(|reason| match (reason, frontend.limits.over) {
             (DropReason::ServiceLimit, Over::Drop) | (DropReason::ServiceFlowsFull, _) => {
@@ -131,7 +136,7 @@ impl Translator {
     }
 
     /// Whether an instance's answer to this flow's SYN only shows that the client may use the proxy.
-    pub(super) fn is_admission_probe(context: NatContext<'_>, flow: &Flow) -> bool {
+    pub(super) fn is_admission_probe(context: NatContext<'_>, flow: &NatFlow) -> bool {
         let key = flow.forward();
         let frontend = || context.services.find_for(key.src.ip(), key.dst, key.protocol);
         context.services.mesh().is_some()
@@ -140,7 +145,13 @@ impl Translator {
     }
 
     /// Replaces such a flow, which has left the table, by one to the proxy. The instance's program never sees the connection.
-    pub(super) fn switch_to_proxy(&self, context: NatContext<'_>, probe: Flow, expected_seq: u32, now: Now) -> Back {
+    pub(super) fn switch_to_proxy(
+        &self,
+        context: NatContext<'_>,
+        probe: NatFlow,
+        expected_seq: u32,
+        now: FlowTime,
+    ) -> BackwardOutcome {
         let key = probe.forward();
         probe.state.note_answer(key.src.ip());
         let proxy = context.services.mesh().and_then(|mesh| mesh.proxy_for(key.src.ip()));
@@ -150,14 +161,14 @@ impl Translator {
             ticket.note_admitted(context.tables.revision, now.ms);
             let mut flow = self.leg_to(context, &key, (proxy, &ticket), now).ok()?.counted_with(frontend);
             flow.is_unsent = true;
-            self.add_leg(context, flow, Leg::ToProxy(ticket), now).ok()
+            self.add_leg(context, flow, MeshLeg::ToProxy(ticket), now).ok()
         };
         // Without a flow, the repeated SYN is refused or counted for the reason that applies.
         if switched().is_none() {
             probe.frontend.counts.failed.fetch_add(1, Ordering::Relaxed);
         }
         let reset = tcp_reset(probe.mask.unwrap_or(probe.client), probe.backend, expected_seq);
-        Back::Turned { reset: reset.into(), syn: probe.syn }
+        BackwardOutcome::Turned { reset: reset.into(), syn: probe.syn }
     }
 
     /// Translates a packet that the filter has admitted, if it belongs to an inward flow or has to.
@@ -168,27 +179,29 @@ impl Translator {
         packet: &mut [u8],
         sums: Sums,
         now: Instant,
-    ) -> Back {
+    ) -> BackwardOutcome {
         let has_flows = self.flows.tickets.has_servers();
         let side = Side::of(headers.dst);
         if !has_flows && side.is_none() && !context.tables.policy.has_request_rules() {
-            return Back::Direct;
+            return BackwardOutcome::Direct;
         }
         let (now_ms, now) = self.both(now);
         if matches!(headers.transport, Transport::Icmp(icmp) if icmp.is_error) {
             return self.inward_error(headers, packet, now_ms);
         }
-        let Some(tcp) = headers.tcp().filter(|_| side != Some(Side::Client)) else { return Back::Direct };
+        let Some(tcp) = headers.tcp().filter(|_| side != Some(Side::Client)) else { return BackwardOutcome::Direct };
         let key = key_of(headers, (tcp.src_port, tcp.dst_port));
         let found = if has_flows { self.inward_flow(context, headers, &key, now_ms) } else { None };
         let ends = match found {
             Some(ends) => ends,
-            None if side.is_some() && opens(headers) => self.open_for_client(context, &key, now).map_err(Back::Refused),
-            None if side.is_some() => Err(Back::Refused(DropReason::NoTicket)),
+            None if side.is_some() && opens(headers) => {
+                self.open_for_client(context, &key, now).map_err(BackwardOutcome::Refused)
+            }
+            None if side.is_some() => Err(BackwardOutcome::Refused(DropReason::NoTicket)),
             None => self.open_for_server(context, headers, &key, now),
         };
         match ends.map(|ends| self.change(headers, packet, &ends, sums, now_ms)) {
-            Ok(_) => Back::Translated,
+            Ok(_) => BackwardOutcome::Translated,
             Err(back) => back,
         }
     }
@@ -200,20 +213,20 @@ impl Translator {
         headers: &Headers,
         key: &NatKey,
         now_ms: u64,
-    ) -> Option<Result<Ends, Back>> {
+    ) -> Option<Result<Ends, BackwardOutcome>> {
         let mut shard = self.flows.shard(key.src);
         let (at, flow) = shard.find(key, now_ms).filter(|(_, flow)| flow.is_inward() && flow.client == key.src)?;
-        let is_orphaned = matches!(flow.leg, Leg::ToProxy(_)) && !has_proxy(context.services, flow);
+        let is_orphaned = matches!(flow.leg, MeshLeg::ToProxy(_)) && !has_proxy(context.services, flow);
         if is_orphaned || opens(headers) && !is_own_syn(flow, headers) {
             shard.remove(at);
-            return (!opens(headers)).then_some(Err(Back::Refused(DropReason::MeshDown)));
+            return (!opens(headers)).then_some(Err(BackwardOutcome::Refused(DropReason::MeshDown)));
         }
         if let Err(reason) = opening::recheck_inward(context, flow) {
             if !reason.is_denial() {
-                return Some(Err(Back::Dropped(reason)));
+                return Some(Err(BackwardOutcome::Dropped(reason)));
             }
             shard.remove(at);
-            return Some(Err(Back::Refused(reason)));
+            return Some(Err(BackwardOutcome::Refused(reason)));
         }
         note_client(flow, headers);
         flow.touch(now_ms);
@@ -226,30 +239,37 @@ impl Translator {
         context: NatContext<'_>,
         headers: &Headers,
         key: &NatKey,
-        now: Now,
-    ) -> Result<Ends, Back> {
+        now: FlowTime,
+    ) -> Result<Ends, BackwardOutcome> {
         let (tables, tuple) = (context.tables, tuple_of(key));
         // Rules are about the real client, also where the service address stands in for it.
-        let real = self.hidden_client(context, key, now.ms).map(|src| Tuple { src, ..tuple });
+        let real = self.hidden_client(context, key, now.ms).map(|src| FlowTuple { src, ..tuple });
         let real = real.filter(|it| tables.inspection(it) >= tables.inspection(&tuple)).unwrap_or(tuple);
         let inspection = tables.inspection(&real);
-        let needs_proxy = inspection != Inspection::None || opens(headers) && is_diverted_from_host(context, tuple.src);
+        let needs_proxy =
+            inspection != RequestInspection::None || opens(headers) && is_diverted_from_host(context, tuple.src);
         if !needs_proxy || !tables.is_own_container(tuple.dst) {
-            return Err(Back::Direct);
+            return Err(BackwardOutcome::Direct);
         }
-        let unchecked = |back| if inspection == Inspection::Enforced { back } else { Back::Direct };
+        let unchecked = |back| if inspection == RequestInspection::Enforced { back } else { BackwardOutcome::Direct };
         if !opens(headers) {
             // Acknowledgements let a response finish that is under way.
             let has_no_data = headers.payload_len() == 0 && !headers.is_partial();
             let is_harmless = has_no_data
                 || headers.tcp().is_some_and(|tcp| tcp.flags.rst())
                 || context.conntrack.awaits_reply(&tuple, now.at);
-            return Err(if is_harmless { Back::Direct } else { unchecked(Back::Refused(DropReason::MeshBypass)) });
+            return Err(if is_harmless {
+                BackwardOutcome::Direct
+            } else {
+                unchecked(BackwardOutcome::Refused(DropReason::MeshBypass))
+            });
         }
         let mesh = context.services.mesh();
         let Some(proxy) = mesh.and_then(|mesh| mesh.proxy_for(tuple.src)) else {
             let is_expected = mesh.is_none_or(|mesh| mesh.is_starting);
-            return Err(unchecked(if is_expected { Back::Dropped } else { Back::Refused }(DropReason::MeshDown)));
+            return Err(unchecked(if is_expected { BackwardOutcome::Dropped } else { BackwardOutcome::Refused }(
+                DropReason::MeshDown,
+            )));
         };
         let opened = self
             .issue(Side::Server, &NatKey { src: (real.src, 0).into(), ..*key })
@@ -257,13 +277,13 @@ impl Translator {
             .and_then(|ticket| {
                 let mut flow = self.leg_to(context, key, (proxy, &ticket), now)?;
                 flow.is_outside = tables.is_outside(tuple.src);
-                self.add_leg(context, flow, Leg::ToProxy(ticket), now)
+                self.add_leg(context, flow, MeshLeg::ToProxy(ticket), now)
             });
-        opened.map_err(|reason| unchecked(Back::Dropped(reason)))
+        opened.map_err(|reason| unchecked(BackwardOutcome::Dropped(reason)))
     }
 
     /// Whether a connection goes straight to an instance of this host, although its requests must be checked.
-    pub(in crate::service) fn bypasses_proxy(&self, context: NatContext<'_>, tuple: &Tuple, now: Instant) -> bool {
+    pub(in crate::service) fn bypasses_proxy(&self, context: NatContext<'_>, tuple: &FlowTuple, now: Instant) -> bool {
         let now_ms = self.now_ms(now);
         let key = NatKey {
             protocol: tuple.protocol,
@@ -281,7 +301,8 @@ impl Translator {
     /// Whether this host enforces rules about a connection's requests.
     pub(in crate::service) fn must_be_checked(&self, context: NatContext<'_>, key: &NatKey, now_ms: u64) -> bool {
         let tuple = tuple_of(key);
-        let is_enforced_for = |src| context.tables.inspection(&Tuple { src, ..tuple }) == Inspection::Enforced;
+        let is_enforced_for =
+            |src| context.tables.inspection(&FlowTuple { src, ..tuple }) == RequestInspection::Enforced;
 
         context.tables.is_own_container(tuple.dst)
             && (is_enforced_for(tuple.src) || self.hidden_client(context, key, now_ms).is_some_and(is_enforced_for))
@@ -311,7 +332,7 @@ impl Translator {
             self.note_recent(flow, now_ms);
         }
         // Only the client keeps its ticket alive.
-        if matches!(flow.leg, Leg::FromProxy(_)) {
+        if matches!(flow.leg, MeshLeg::FromProxy(_)) {
             flow.touch(now_ms);
         }
         let ends = Ends { src: Some(flow.vip), dst: Some(flow.client) };
@@ -320,17 +341,17 @@ impl Translator {
     }
 
     /// Passes an ICMP error about such a reply to the proxy, which has sent it in the instance's name.
-    pub(super) fn inward_error(&self, headers: &Headers, packet: &mut [u8], now_ms: u64) -> Back {
+    pub(super) fn inward_error(&self, headers: &Headers, packet: &mut [u8], now_ms: u64) -> BackwardOutcome {
         let quote = Quote::parse(packet, headers).filter(|quote| quote.protocol == protocol::TCP);
         let is_inward = quote.as_ref().and_then(quoted_ends).is_some_and(|(src, dst)| {
             let key = NatKey { protocol: protocol::TCP, src: dst, dst: src };
             self.flows.shard(dst).find(&key, now_ms).is_some_and(|(_, flow)| flow.is_inward() && flow.client == dst)
         });
         let is_translated = is_inward && self.forward_error(headers, packet, now_ms) == ForwardOutcome::Translated;
-        if is_translated { Back::Translated } else { Back::Direct }
+        if is_translated { BackwardOutcome::Translated } else { BackwardOutcome::Direct }
     }
 
-    fn issue(&self, side: Side, key: &NatKey) -> Option<Arc<Ticket>> {
+    fn issue(&self, side: Side, key: &NatKey) -> Option<Arc<MeshTicket>> {
         let pair = (key.src.ip(), key.dst);
         self.flows.tickets.issue(side, pair, self.flows.secret_hash_of(pair))
     }
@@ -340,14 +361,20 @@ impl Translator {
         &self,
         context: NatContext<'_>,
         key: &NatKey,
-        (proxy, ticket): (SocketAddr, &Ticket),
-        now: Now,
-    ) -> Result<Flow, DropReason> {
+        (proxy, ticket): (SocketAddr, &MeshTicket),
+        now: FlowTime,
+    ) -> Result<NatFlow, DropReason> {
         let mask = opening::free_port(&self.flows, context, key, proxy, ticket.address, now)?;
-        Ok(Flow::unlisted(key, proxy, mask, now.at))
+        Ok(NatFlow::unlisted(key, proxy, mask, now.at))
     }
 
-    fn add_leg(&self, context: NatContext<'_>, mut flow: Flow, leg: Leg, now: Now) -> Result<Ends, DropReason> {
+    fn add_leg(
+        &self,
+        context: NatContext<'_>,
+        mut flow: NatFlow,
+        leg: MeshLeg,
+        now: FlowTime,
+    ) -> Result<Ends, DropReason> {
         (flow.leg, flow.revision, flow.asked) = (leg, context.services.revision, context.tables.revision);
         let ends = forward_ends(&flow);
         self.flows.shard(flow.client).add(flow, now.ms).map(|()| ends).map_err(|_| DropReason::ServiceFlowsFull)
@@ -355,18 +382,18 @@ impl Translator {
 }
 
 /// Whether the proxy at the end of a flow still has its address.
-pub(super) fn has_proxy(services: &super::ServiceTable, flow: &Flow) -> bool {
+pub(super) fn has_proxy(services: &super::ServiceTable, flow: &NatFlow) -> bool {
     services.mesh().is_some_and(|mesh| mesh.proxies.contains(&flow.backend.ip()))
 }
 
 /// Whether a SYN belongs to this flow. A client repeats it if the answer is lost or late. On a new leg it would get another
 /// sequence number, and the connection would hang or be reset.
-fn is_own_syn(flow: &Flow, headers: &Headers) -> bool {
+fn is_own_syn(flow: &NatFlow, headers: &Headers) -> bool {
     let [_, acknowledged] = flow.expects;
     match flow.phase {
-        Phase::Opening => true,
-        Phase::Open => headers.tcp().is_some_and(|syn| acknowledged.wrapping_sub(syn.seq) <= FIRST_WINDOW_BYTES),
-        Phase::Idle | Phase::Closing => false,
+        NatPhase::Opening => true,
+        NatPhase::Open => headers.tcp().is_some_and(|syn| acknowledged.wrapping_sub(syn.seq) <= FIRST_WINDOW_BYTES),
+        NatPhase::Idle | NatPhase::Closing => false,
     }
 }
 
@@ -382,6 +409,6 @@ fn key_of(headers: &Headers, (src_port, dst_port): (u16, u16)) -> NatKey {
     NatKey { protocol: protocol::TCP, src: (headers.src, src_port).into(), dst: (headers.dst, dst_port).into() }
 }
 
-fn tuple_of(NatKey { protocol, src, dst }: &NatKey) -> Tuple {
-    Tuple { src: src.ip(), dst: dst.ip(), protocol: *protocol, src_port: src.port(), dst_port: dst.port() }
+fn tuple_of(NatKey { protocol, src, dst }: &NatKey) -> FlowTuple {
+    FlowTuple { src: src.ip(), dst: dst.ip(), protocol: *protocol, src_port: src.port(), dst_port: dst.port() }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use overlay_control::api::{EntryPointKind, PublishedPort};
-use overlay_dataplane::Opening;
+use overlay_dataplane::OpenPort;
 use overlay_definitions::stored::StoredText;
 use overlay_routing::ownership::Owner;
 use overlay_services::catalogue::Service;
@@ -49,7 +49,7 @@ pub(super) fn collect(cluster: &Cluster<'_>) -> Vec<HostedPort> {
 }
 
 /// The instances that see the addresses of a public address's clients.
-pub(super) fn exposed(ports: &[HostedPort]) -> Vec<Opening> {
+pub(super) fn exposed(ports: &[HostedPort]) -> Vec<OpenPort> {
     let unmasked =
         ports.iter().map(|it| &it.port).filter(|port| port.kind == EntryPointKind::Public && port.mask.is_none());
     unmasked.flat_map(|port| port.targets.iter().map(|to| (port.protocol, to.ip(), to.port()))).collect()

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use overlay_control::api::{EntryPoint, EntryPointKind, Openness};
 use overlay_control::first_names;
 use overlay_dataplane::policy::pod_policy::{FlowAge, LearnedNames};
-use overlay_dataplane::policy::{Lookup, SITE_PORTS, UNNAMED};
+use overlay_dataplane::policy::{LookupVerdict, SITE_PORTS, UNNAMED};
 use overlay_dataplane::{DecidedBy, DefaultReason};
 use overlay_routing::fib::Fib;
 use overlay_routing::ownership::Owner;
@@ -366,7 +366,7 @@ impl Survey<'_> {
             return Vec::new();
         }
 
-        let may_ask = |name: &str| !matches!(policy.judge_lookup(&[from.address], name), Lookup::Refused(_));
+        let may_ask = |name: &str| !matches!(policy.judge_lookup(&[from.address], name), LookupVerdict::Refused(_));
         let mut entry_points = Vec::new();
 
         if may_ask(UNNAMED) && self.servers_of(from).iter().any(|(_, port)| *port == DNS_PORT) {

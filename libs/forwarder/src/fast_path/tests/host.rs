@@ -10,9 +10,9 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use overlay_dataplane::conntrack::Handover;
+use overlay_dataplane::conntrack::OffloadSettings;
 use overlay_dataplane::service::{Backend, Frontend, FrontendOptions, ServiceTable};
-use overlay_dataplane::{CompiledPolicy, Conntrack, Engine, LocalAddresses, PeerInfo, Route, Tables};
+use overlay_dataplane::{CompiledPolicy, Conntrack, Engine, LocalAddresses, OwnerLocation, PacketTables, PeerInfo};
 use overlay_routing::fib::Fib;
 use overlay_wire::offload::{GsoKind, Segments, VnetHeader, complete_checksum};
 use overlay_wire::packet::{Headers, protocol};
@@ -97,7 +97,7 @@ impl Host {
         let shared = Shared::alone(start);
         let mut conntrack = Conntrack::new(65_536, [2; 16], start);
         if let Some(programs) = &programs {
-            conntrack = conntrack.with_handover(Handover { slots: programs.slots(), after_packets: 0 });
+            conntrack = conntrack.with_handover(OffloadSettings { slots: programs.slots(), after_packets: 0 });
         }
         let conntrack = Arc::new(conntrack);
         let fast_path = programs.map(|programs| {
@@ -250,10 +250,11 @@ fn finish(mut frame: Vec<u8>) -> Vec<Vec<u8>> {
 
 fn snapshot(rules: &str, revision: u64, underlay: u32) -> Snapshot {
     let prefixes = |place: u8| [prefix(&format!("10.42.{place}.0/24")), prefix(&format!("fd42:0:0:{place}::/64"))];
-    let route = |place: u8| if place == PEERS { Route::Local } else { Route::Peer(PeerIndex(place.into())) };
+    let route =
+        |place: u8| if place == PEERS { OwnerLocation::Local } else { OwnerLocation::Peer(PeerIndex(place.into())) };
     let set: PolicySet = rules.parse().expect("a policy");
     let mut snapshot = Snapshot {
-        tables: Tables {
+        tables: PacketTables {
             owners: Fib::build((0..=PEERS).flat_map(|place| prefixes(place).map(|it| (it, route(place)))).collect()),
             policy: CompiledPolicy::compile(&set, &|_: &str| None::<Vec<Prefix>>),
             revision,
@@ -263,7 +264,7 @@ fn snapshot(rules: &str, revision: u64, underlay: u32) -> Snapshot {
                 pool: vec![prefix("10.42.0.0/16"), prefix("fd42::/48")],
                 ..LocalAddresses::default()
             },
-            ..Tables::default()
+            ..PacketTables::default()
         },
         ..Snapshot::default()
     };

@@ -1,7 +1,7 @@
 //! Packets to services that the filter queues or denies.
 
 use etherparse::PacketBuilder;
-use overlay_dataplane::FlowSelector;
+use overlay_dataplane::ConntrackSelector;
 use overlay_dataplane::pending::{DENIED, WAIT};
 use overlay_dataplane::service::{Backend, Frontend, FrontendOptions};
 use overlay_wire::packet::protocol;
@@ -91,7 +91,7 @@ fn pending_packet_to_a_service_is_not_translated_again() {
     worker.inject(&before, &mut connect(), now);
     assert!(!worker.pending.is_empty() && worker.engine.conntrack().is_empty());
     worker.retry_pending(&snapshot(2, "default open"), now);
-    let flows = worker.engine.flows(&FlowSelector::default(), 10, now);
+    let flows = worker.engine.flows(&ConntrackSelector::default(), 10, now);
     let [flow] = flows.as_slice() else { panic!("{flows:?}") };
     assert_eq!((flow.tuple.src_port, flow.tuple.dst_port), (1000, 8080));
     assert_eq!(worker.shared.translator.len(), 1);

@@ -3,7 +3,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use etherparse::PacketBuilder;
-use overlay_dataplane::{PeerInfo, Route, Spoke, SpokeKind};
+use overlay_dataplane::{OwnerLocation, PeerInfo, Spoke, SpokeKind};
 use overlay_routing::fib::Fib;
 use overlay_wire::HostId;
 
@@ -23,9 +23,9 @@ fn hub(rules: &str) -> (Worker, UnixDatagram) {
     let mut snapshot = snapshot(2, rules);
     let tables = &mut snapshot.tables;
     tables.owners = Fib::build(vec![
-        (prefix("10.42.1.0/24"), Route::Local),
-        (prefix("10.42.2.0/24"), Route::Peer(MEMBER)),
-        (prefix("10.99.0.0/24"), Route::Peer(OFFICE)),
+        (prefix("10.42.1.0/24"), OwnerLocation::Local),
+        (prefix("10.42.2.0/24"), OwnerLocation::Peer(MEMBER)),
+        (prefix("10.99.0.0/24"), OwnerLocation::Peer(OFFICE)),
     ]);
     tables.spokes = Fib::build(vec![(prefix("10.99.0.0/24"), Spoke { peer: OFFICE, kind: SpokeKind::Network })]);
     tables.peers.push(PeerInfo { member: false, inner_mtu: Mtu::IPV6_MIN, ..tables.peers[0].clone() });
@@ -99,7 +99,7 @@ fn spoke_reports_errors_only_about_its_own_flows() {
         let request = datagram(REMOTE, called, &[1]);
         worker.receive_opened(MEMBER, 0, &request);
 
-        let mut error = [0; Reply::CAPACITY];
+        let mut error = [0; ReplyBuffer::CAPACITY];
         let len = icmp::build_too_big(&request, &Headers::parse(&request).unwrap(), PRINTER.into(), 1280, &mut error);
         worker.receive_opened(OFFICE, 0, &error[..len]);
         assert_eq!(sent_to(&worker, MEMBER).is_some(), passes);

@@ -6,8 +6,8 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use overlay_dataplane::policy::Guarded;
-use overlay_dataplane::{Addresses, HostDirection, HostPolicy, HostRule};
+use overlay_dataplane::policy::GuardedPorts;
+use overlay_dataplane::{AddressSet, HostDirection, HostPolicy, HostRule};
 use overlay_wire::Prefix;
 use overlay_wire::packet::protocol;
 use overlay_wire::policy::{Action, PortRange, Protocol};
@@ -17,7 +17,7 @@ use crate::PlumbingConfig;
 /// Returns those ports, as the policy decides for the host's overlay addresses.
 ///
 /// A port is left out for a whole range of addresses if the host may call it at any of them.
-pub(super) fn ports(config: &PlumbingConfig, policy: &HostPolicy) -> Vec<Guarded> {
+pub(super) fn ports(config: &PlumbingConfig, policy: &HostPolicy) -> Vec<GuardedPorts> {
     let enforced = policy.guarded().iter().filter(|rule| !rule.is_audited);
     let targets: BTreeSet<Target> = enforced.flat_map(|rule| Target::product(&rule.to, &rule.ports)).collect();
     let default = policy.default_action(HostDirection::ToContainer, protocol::TCP);
@@ -33,14 +33,14 @@ pub(super) fn ports(config: &PlumbingConfig, policy: &HostPolicy) -> Vec<Guarded
 
     refused
         .into_iter()
-        .map(|target| Guarded { to: vec![target.to], ports: vec![target.ports], is_audited: false })
+        .map(|target| GuardedPorts { to: vec![target.to], ports: vec![target.ports], is_audited: false })
         .collect()
 }
 
 fn matches_tcp_from(rule: &HostRule, source: IpAddr) -> bool {
     let has_source = match &rule.from {
-        Addresses::Any => true,
-        Addresses::Prefixes(prefixes) => prefixes.iter().any(|prefix| prefix.contains(source)),
+        AddressSet::Any => true,
+        AddressSet::Prefixes(prefixes) => prefixes.iter().any(|prefix| prefix.contains(source)),
     };
     has_source && [Protocol::Any, Protocol::TCP].contains(&rule.protocol)
 }
@@ -101,8 +101,8 @@ impl Target {
     /// The parts that a rule's destinations and ports match.
     fn parts_under(self, rule: &HostRule) -> Vec<Self> {
         let prefixes = match &rule.to {
-            Addresses::Any => std::slice::from_ref(&self.to),
-            Addresses::Prefixes(prefixes) => prefixes,
+            AddressSet::Any => std::slice::from_ref(&self.to),
+            AddressSet::Prefixes(prefixes) => prefixes,
         };
         let ranges = if rule.ports.is_empty() { std::slice::from_ref(&self.ports) } else { &rule.ports };
 

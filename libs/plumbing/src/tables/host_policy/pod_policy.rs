@@ -5,8 +5,8 @@
 
 use std::net::IpAddr;
 
-use overlay_dataplane::policy::pod_policy::{Crossing, Permit, PodGroup};
-use overlay_dataplane::{Addresses, HostDirection, HostPolicy};
+use overlay_dataplane::policy::pod_policy::{KernelPath, PodGroup, PodPermit};
+use overlay_dataplane::{AddressSet, HostDirection, HostPolicy};
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::policy::PolicyProtocol;
 use overlay_wire::policy::Action;
@@ -48,7 +48,7 @@ impl Layout {
         FAMILIES.map(|(_, ip, _, n)| format!("  {tuple}{ip} {field} vmap @{name}{n}")).to_vec()
     }
 
-    fn of(crossing: Crossing) -> Self {
+    fn of(crossing: KernelPath) -> Self {
         let inward = |name| Self {
             name,
             pod: DELIVERED_TO.address,
@@ -57,37 +57,37 @@ impl Layout {
             host_direction: HostDirection::ToContainer,
         };
         match crossing {
-            Crossing::ToNode => Self {
+            KernelPath::ToNode => Self {
                 name: "to_node",
                 pod: SOURCE,
                 other: ASKED_FOR.address,
                 destination: ASKED_FOR,
                 host_direction: HostDirection::ToHost,
             },
-            Crossing::FromOverlay => inward("from_overlay"),
-            Crossing::FromNeighbour => inward("from_neighbour"),
+            KernelPath::FromOverlay => inward("from_overlay"),
+            KernelPath::FromNeighbour => inward("from_neighbour"),
         }
     }
 }
 
 /// The lines that send a flow through the policy of its pod; none if no pod has one.
-pub(super) fn lookups(policy: &HostPolicy, crossing: Crossing) -> Vec<String> {
+pub(super) fn lookups(policy: &HostPolicy, crossing: KernelPath) -> Vec<String> {
     if policy.groups(crossing).is_empty() { Vec::new() } else { Layout::of(crossing).lookups() }
 }
 
 /// The same for a pod's untracked packets to its node.
 pub(super) fn untracked_lookups(policy: &HostPolicy) -> Vec<String> {
-    if policy.groups(Crossing::ToNode).is_empty() { Vec::new() } else { Layout::UNTRACKED.lookups() }
+    if policy.groups(KernelPath::ToNode).is_empty() { Vec::new() } else { Layout::UNTRACKED.lookups() }
 }
 
 /// The verdict for a pod's queries to the daemon's own servers, which no hand-written rule can forbid.
 pub(super) fn query_verdict(policy: &HostPolicy) -> &'static str {
-    if policy.groups(Crossing::ToNode).is_empty() { "accept" } else { "goto translated_to_node" }
+    if policy.groups(KernelPath::ToNode).is_empty() { "accept" } else { "goto translated_to_node" }
 }
 
 /// Writes the chains and maps of all pod policies, and the chains at the hooks for translated flows.
 pub(super) fn write(text: &mut String, sets: &mut Sets, config: &PlumbingConfig, policy: &HostPolicy) {
-    let crossings: Vec<Crossing> = Crossing::ALL.into_iter().filter(|it| !policy.groups(*it).is_empty()).collect();
+    let crossings: Vec<KernelPath> = KernelPath::ALL.into_iter().filter(|it| !policy.groups(*it).is_empty()).collect();
     if crossings.is_empty() {
         return;
     }
@@ -99,7 +99,8 @@ pub(super) fn write(text: &mut String, sets: &mut Sets, config: &PlumbingConfig,
     ];
     for crossing in crossings {
         let groups = policy.groups(crossing);
-        for layout in [Layout::of(crossing)].iter().chain((crossing == Crossing::ToNode).then_some(&Layout::UNTRACKED))
+        for layout in
+            [Layout::of(crossing)].iter().chain((crossing == KernelPath::ToNode).then_some(&Layout::UNTRACKED))
         {
             for (number, group) in groups.iter().enumerate() {
                 contents.push(format!("chain {}_{number} {{", layout.name));
@@ -114,7 +115,7 @@ pub(super) fn write(text: &mut String, sets: &mut Sets, config: &PlumbingConfig,
     lines(text, &contents);
 }
 
-fn permit_lines(sets: &mut Sets, layout: &Layout, Permit { traffic, others }: &Permit) -> Vec<String> {
+fn permit_lines(sets: &mut Sets, layout: &Layout, PodPermit { traffic, others }: &PodPermit) -> Vec<String> {
     let what = match (traffic.protocol.map(PolicyProtocol::number), traffic.ports.as_slice()) {
         (None, _) => format!("meta l4proto != @{}", sets.name("inet_proto", "6, 17, 132".to_owned())),
         (Some(number), [(0, u16::MAX)]) => format!("meta l4proto {number}"),
@@ -134,14 +135,14 @@ fn permit_lines(sets: &mut Sets, layout: &Layout, Permit { traffic, others }: &P
 
 /// A match for each family that has any of the addresses; each ends with a space.
 fn matches(sets: &mut Sets, addresses: &[IpAddr], end: CtAddress) -> Vec<String> {
-    let addresses = Addresses::Prefixes(addresses.iter().copied().map(Prefix::host).collect());
+    let addresses = AddressSet::Prefixes(addresses.iter().copied().map(Prefix::host).collect());
     let families = [true, false].into_iter().filter(|ipv4| addresses.has_family(*ipv4));
     families.map(|ipv4| address_match(sets, &addresses, end, ipv4)).collect()
 }
 
-fn maps(name: &str, crossing: Crossing, groups: &[PodGroup]) -> [String; 2] {
+fn maps(name: &str, crossing: KernelPath, groups: &[PodGroup]) -> [String; 2] {
     // A map with flags is never changed element by element. The table is replaced, and forgets the flows that it has allowed.
-    let flags = if crossing == Crossing::ToNode { " flags interval;" } else { "" };
+    let flags = if crossing == KernelPath::ToNode { " flags interval;" } else { "" };
     FAMILIES.map(|(ipv4, _, kind, n)| {
         let elements = groups.iter().enumerate().flat_map(|(number, group)| {
             let pods = group.pods.iter().filter(move |pod| pod.is_ipv4() == ipv4);
@@ -153,7 +154,7 @@ fn maps(name: &str, crossing: Crossing, groups: &[PodGroup]) -> [String; 2] {
 
 /// The chain for flows that the kernel has translated. A hand-written rule that allows one exempts it from the pod policy. One that denies it
 /// leaves it to the pod policy, because it is not the kernel that enforces such rules on these paths.
-fn translated_chains(sets: &mut Sets, policy: &HostPolicy, crossing: Crossing) -> Vec<String> {
+fn translated_chains(sets: &mut Sets, policy: &HostPolicy, crossing: KernelPath) -> Vec<String> {
     let Layout { name, pod, destination, host_direction, .. } = Layout::of(crossing);
     let rules = policy.written_rules(host_direction);
     let (mut contents, mut exemptions) = (Vec::new(), Vec::new());
@@ -180,7 +181,7 @@ fn translated_chains(sets: &mut Sets, policy: &HostPolicy, crossing: Crossing) -
 fn hooks(config: &PlumbingConfig, policy: &HostPolicy) -> Vec<String> {
     let (tun, group) = (&config.interface, config.group);
     let mut contents = Vec::new();
-    if !policy.groups(Crossing::ToNode).is_empty() {
+    if !policy.groups(KernelPath::ToNode).is_empty() {
         // Of a pod's packets, the kernel tracks only those for an address of this host.
         contents.extend([
             "chain forward {".to_owned(),
@@ -190,7 +191,7 @@ fn hooks(config: &PlumbingConfig, policy: &HostPolicy) -> Vec<String> {
             "}".to_owned(),
         ]);
     }
-    if !policy.groups(Crossing::FromOverlay).is_empty() {
+    if !policy.groups(KernelPath::FromOverlay).is_empty() {
         contents.extend([
             "chain postrouting {".to_owned(),
             // Here even a flow's first packet has its new source.

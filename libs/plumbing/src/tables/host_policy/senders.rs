@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-use overlay_dataplane::policy::{Destination, SenderRule, SenderRules};
+use overlay_dataplane::policy::{CallDestination, SenderRule, SenderRules};
 use overlay_dataplane::{HostDirection, HostPolicy, HostRule};
 use overlay_wire::policy::{Action, Protocol};
 
@@ -87,11 +87,11 @@ pub(super) fn published_chains(
 }
 
 fn sender_chain(text: &mut String, sets: &mut Sets, config: &PlumbingConfig, chain: &str, senders: &SenderRules) {
-    let can_match = |it: &&SenderRule| it.destination == Destination::Target || may_be_host(config, &it.rule.to);
+    let can_match = |it: &&SenderRule| it.destination == CallDestination::Target || may_be_host(config, &it.rule.to);
     let kept: Vec<&SenderRule> = senders.rules.iter().filter(can_match).collect();
     let mut destinations = kept.iter().map(|it| it.destination);
     let first = rule_chains(text, chain, &kept.iter().map(|it| &it.rule).collect::<Vec<_>>(), |text, rule| {
-        let fields = if destinations.next() == Some(Destination::Called) { ASKED_FOR } else { DELIVERED_TO };
+        let fields = if destinations.next() == Some(CallDestination::Called) { ASKED_FOR } else { DELIVERED_TO };
         rule_lines(text, sets, rule, &uncached(rule.action), fields);
     });
 

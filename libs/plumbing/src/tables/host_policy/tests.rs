@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 
 use overlay_dataplane::policy::HostResolver;
-use overlay_dataplane::{CompiledPolicy, DecidedBy, End, Tuple};
+use overlay_dataplane::{CompiledPolicy, DecidedBy, EndClass, FlowTuple};
 use overlay_routing::address_labels::{HostLabels, Identities};
 use overlay_wire::HostId;
 use overlay_wire::gossip::Labels;
@@ -70,14 +70,14 @@ struct Packet {
     state: &'static str,
     direction: &'static str,
     /// The flow's tuple as its opener sees it.
-    flow: Tuple,
+    flow: FlowTuple,
     icmp: &'static str,
     syn: bool,
 }
 
 impl Packet {
     /// A packet of a flow, its first or a later one, in one direction.
-    fn of(flow: Tuple, host_direction: HostDirection, state: &'static str, direction: &'static str) -> Self {
+    fn of(flow: FlowTuple, host_direction: HostDirection, state: &'static str, direction: &'static str) -> Self {
         let opened_by_container = (host_direction == HostDirection::ToHost) == (direction == "original");
         Self {
             hook: if opened_by_container { "input" } else { "output" },
@@ -336,10 +336,16 @@ fn in_range(value: &str, port: u16) -> bool {
 
 /// Every packet must get the compiled policy's verdict on its flow, and from the same rule unless the flow is cached.
 /// While labels are pending, only passing or not must agree.
-fn check(set: &PolicySet, ruleset: &Ruleset, compiled: &CompiledPolicy, flow: Tuple, host_direction: HostDirection) {
+fn check(
+    set: &PolicySet,
+    ruleset: &Ruleset,
+    compiled: &CompiledPolicy,
+    flow: FlowTuple,
+    host_direction: HostDirection,
+) {
     let (from, to) = match host_direction {
-        HostDirection::ToHost => (End::Member, End::Host),
-        HostDirection::ToContainer => (End::Host, End::Member),
+        HostDirection::ToHost => (EndClass::Member, EndClass::Host),
+        HostDirection::ToContainer => (EndClass::Host, EndClass::Member),
     };
     let decision = compiled.decide(&flow, from, to);
     let outcome = match decision.action {
@@ -455,14 +461,14 @@ proptest! {
             };
             let protocol = if protocol == 1 && src.is_ipv6() { 58 } else { protocol };
             let dst_port = if matches!(protocol, 6 | 17) { port } else { 0 };
-            let flow = Tuple { src, dst, protocol, src_port: 40_000, dst_port };
+            let flow = FlowTuple { src, dst, protocol, src_port: 40_000, dst_port };
             check(&set, &ruleset, &compiled, flow, host_direction);
         }
     }
 }
 
-fn flow(src: &str, dst: &str, protocol: u8, dst_port: u16) -> Tuple {
-    Tuple { src: src.parse().unwrap(), dst: dst.parse().unwrap(), protocol, src_port: 40_000, dst_port }
+fn flow(src: &str, dst: &str, protocol: u8, dst_port: u16) -> FlowTuple {
+    FlowTuple { src: src.parse().unwrap(), dst: dst.parse().unwrap(), protocol, src_port: 40_000, dst_port }
 }
 
 #[test]
@@ -522,8 +528,8 @@ fn allowed_flow_is_known_in_both_directions_and_to_its_own_way_only() {
     assert_eq!(by(flow, HostDirection::ToHost, "established", "reply"), "");
     assert_eq!(by(flow, HostDirection::ToHost, "established", "original"), "");
     assert_eq!(by(flow.reversed(), HostDirection::ToContainer, "established", "original"), "rule 1");
-    assert_eq!(by(Tuple { src_port: 1, ..flow }, HostDirection::ToHost, "established", "reply"), "rule 1");
-    assert_eq!(by(Tuple { src_port: 1, ..flow }, HostDirection::ToHost, "established", "original"), "");
+    assert_eq!(by(FlowTuple { src_port: 1, ..flow }, HostDirection::ToHost, "established", "reply"), "rule 1");
+    assert_eq!(by(FlowTuple { src_port: 1, ..flow }, HostDirection::ToHost, "established", "original"), "");
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use overlay_dataplane::{Addresses, HostDirection, HostPolicy, HostRule};
+use overlay_dataplane::{AddressSet, HostDirection, HostPolicy, HostRule};
 use overlay_wire::Prefix;
 use overlay_wire::policy::Action;
 
@@ -81,7 +81,7 @@ fn with_loopback(rule: &HostRule, config: &PlumbingConfig) -> HostRule {
     let mut rule = rule.clone();
     if names_host
         && !rule.from.contains(loopback)
-        && let Addresses::Prefixes(sources) = &mut rule.from
+        && let AddressSet::Prefixes(sources) = &mut rule.from
     {
         sources.push(Prefix::host(loopback));
     }

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use overlay_dataplane::Published;
-use overlay_dataplane::policy::Node;
+use overlay_dataplane::PublishedPortTable;
+use overlay_dataplane::policy::KubernetesNode;
 use overlay_dataplane::policy::pod_policy::{CompiledPodPolicy, FlowAge, PodVerdict};
 use overlay_routing::networks::Networks;
 use overlay_wire::kubernetes::policy::{Party, Policy, PolicyProtocol, PolicyRule, Ports, RuleAction, Tier};
@@ -70,7 +70,7 @@ fn policies() -> impl Strategy<Value = Vec<Policy>> {
 }
 
 /// Whether a pod policy in the kernel lets a flow pass, and if so whether on audit.
-fn listed(policy: &HostPolicy, crossing: Crossing, flow: &Tuple) -> Option<bool> {
+fn listed(policy: &HostPolicy, crossing: KernelPath, flow: &FlowTuple) -> Option<bool> {
     let Some(group) = policy.groups(crossing).iter().find(|group| group.pods.contains(&flow.dst)) else {
         return Some(false);
     };
@@ -94,7 +94,7 @@ proptest! {
     ) {
         let (set, config) = (PolicySet { default, rules }, config(Path::new("/nowhere")));
         let pod_policy = Arc::new(pod_policy_of(policies, &APPS));
-        let node = Node { pods: config.own_prefixes.clone(), addresses: own_addresses() };
+        let node = KubernetesNode { pods: config.own_prefixes.clone(), addresses: own_addresses() };
         let compiled = CompiledPolicy::compile(&set, &known()).with_node(Some(node)).with_gates(Some(pod_policy.clone()));
         let policy = HostPolicy::of_node(&set, &known(), &config.own_prefixes, &Networks::default());
         let ruleset = Ruleset::read(&script(&config, &policy.with_gates(&pod_policy, &own_addresses())));
@@ -103,9 +103,9 @@ proptest! {
             let src = addresses_of(pod)[usize::from(dst.is_ipv6())];
             let protocol = if protocol == 1 && src.is_ipv6() { 58 } else { protocol };
             let dst_port = if matches!(protocol, 6 | 17 | 132) { port } else { 0 };
-            let flow = Tuple { src, dst, protocol, src_port: 40_000, dst_port };
+            let flow = FlowTuple { src, dst, protocol, src_port: 40_000, dst_port };
             check(&set, &ruleset, &compiled, flow, HostDirection::ToHost);
-            let is_gated = !matches!(compiled.decide(&flow, End::Member, End::Host).by, DecidedBy::Rule(_));
+            let is_gated = !matches!(compiled.decide(&flow, EndClass::Member, EndClass::Host).by, DecidedBy::Rule(_));
             let is_audited = is_gated && matches!(pod_policy.judge(&flow, FlowAge::New).egress, Some(PodVerdict::Audited(_)));
             // A flow that is remembered does not get to the pod policy again.
             prop_assert!(ruleset.audited.take() == is_audited || !seen.insert(flow), "{flow}");
@@ -121,12 +121,12 @@ proptest! {
     ) {
         let pod_policy = pod_policy_of(policies, &APPS);
         let targets = flows.iter().map(|&(_, to, family, protocol, port)| ((protocol, addresses_of(to)[family], port), true));
-        let published = Published::new(targets.collect(), Vec::new(), Vec::new());
+        let published = PublishedPortTable::new(targets.collect(), Vec::new(), Vec::new());
         let policy = HostPolicy::default().with_gates(&pod_policy, &[]).with_host_ports(&pod_policy, &published);
         for (from, to, family, protocol, dst_port) in flows {
             let gateway = ["10.42.1.3", "fd42:0:0:1::3"][family].parse().unwrap();
-            for (crossing, src) in [(Crossing::FromOverlay, gateway), (Crossing::FromNeighbour, addresses_of(from)[family])] {
-                let flow = Tuple { src, dst: addresses_of(to)[family], protocol, src_port: 40_000, dst_port };
+            for (crossing, src) in [(KernelPath::FromOverlay, gateway), (KernelPath::FromNeighbour, addresses_of(from)[family])] {
+                let flow = FlowTuple { src, dst: addresses_of(to)[family], protocol, src_port: 40_000, dst_port };
                 let expected = match pod_policy.judge(&flow, FlowAge::New).ingress.unwrap() {
                     PodVerdict::AwaitsSubject => None,
                     _ if src == flow.dst => Some(false),
@@ -189,7 +189,7 @@ fn ten_thousand_policies_give_the_same_table_every_time_and_the_kernel_takes_it_
         let start = processor_time();
         let policy = with_pod_policy(&pod_policy);
         let derived = processor_time() - start;
-        assert!(policy == with_pod_policy(&again) && policy.groups(Crossing::ToNode).len() == 110);
+        assert!(policy == with_pod_policy(&again) && policy.groups(KernelPath::ToNode).len() == 110);
         let start = processor_time();
         let output = crate::nft::run(&["-f", "-"], &script(&config, &policy)).unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
