@@ -10,8 +10,8 @@ use std::path::Path;
 use overlay_control::api::{ApiError, ChangeSource};
 use overlay_control::codes::{Code, exit};
 use overlay_control::first_names;
-use overlay_definitions::definition::{Definition, Host, is_covered_grant};
-use overlay_definitions::file::{self, ClusterFile, Secrets};
+use overlay_definitions::definition::{Definition, HostDefinition, is_covered_grant};
+use overlay_definitions::file::{self, ClusterFile, SecretSources};
 use overlay_routes::Invalid;
 use overlay_wire::definition::{Key, Kind};
 use serde_json::{Value, json};
@@ -37,7 +37,7 @@ pub(super) fn export(context: &mut Context<'_>) -> CliResult {
     }
 
     // A later release may have written keys that this one refuses.
-    let secrets = Secrets { environment: &BTreeMap::new(), in_force: Some(&definitions) };
+    let secrets = SecretSources { environment: &BTreeMap::new(), in_force: Some(&definitions) };
     for diagnostic in ClusterFile::parse(&export.text, secrets).mistakes {
         notes.push(format!("this release cannot apply the file: {}", Invalid::from(diagnostic)));
     }
@@ -91,9 +91,9 @@ pub(super) fn apply(context: &mut Context<'_>, args: &ApplyArgs) -> CliResult {
 }
 
 /// Reads a host's subnets and labels from a cluster file.
-pub(super) fn read_host(path: &Path, name: &str) -> Result<Host, ApiError> {
+pub(super) fn read_host(path: &Path, name: &str) -> Result<HostDefinition, ApiError> {
     let text = definition::read_text(path)?;
-    let mut file = ClusterFile::parse(&text, Secrets { environment: &BTreeMap::new(), in_force: None });
+    let mut file = ClusterFile::parse(&text, SecretSources { environment: &BTreeMap::new(), in_force: None });
     let refused = |why: String, next: &str| {
         ApiError::new(Code::Invalid, format!("{} was refused, and nothing was changed", path.display()), why, next)
     };

@@ -16,7 +16,7 @@ use overlay_control::api::{
     TokenInfo, call,
 };
 use overlay_control::codes::{Code, exit};
-use overlay_definitions::definition::Host;
+use overlay_definitions::definition::HostDefinition;
 use overlay_definitions::older;
 use overlay_wire::membership::EPHEMERAL_LABEL;
 
@@ -81,7 +81,7 @@ pub(super) fn init(context: &mut Context<'_>, args: InitArgs) -> CliResult {
 fn restore(context: &mut Context<'_>, backup: &Path, args: InitArgs) -> CliResult {
     let InitArgs { member: NewMemberArgs { name, force }, mut subnets, underlay, passphrase_file, file, .. } = args;
     let recorded = file.zip(name.as_deref()).map(|(path, name)| super::cluster_file::read_host(&path, name));
-    let Host { subnets: recorded_subnets, labels } = recorded.transpose()?.unwrap_or_default();
+    let HostDefinition { subnets: recorded_subnets, labels } = recorded.transpose()?.unwrap_or_default();
     subnets.extend(recorded_subnets);
 
     let trusted_underlay = underlay.trusted;

@@ -8,7 +8,7 @@ use overlay_control::api::{
     DefinitionRequest, Done, LostVersion, Response, VersionSummary,
 };
 use overlay_control::{ApiError, Timestamp, first_names};
-use overlay_definitions::proposal::{Review, base_of, refusal};
+use overlay_definitions::proposal::{ProposalReview, base_of, refusal};
 use overlay_definitions::trial::{self, Verdict};
 use overlay_director::exposure::Candidate;
 use overlay_routing::definitions::{Definitions, Edit, EditError, Entry};
@@ -40,7 +40,8 @@ impl DefinitionRequests {
             DefinitionRequest::Read { only } => Ok(Response::Definitions(self.read(only))),
             DefinitionRequest::Check(changes) => {
                 let current = self.writer.current();
-                let Review { edits, faults, mut notes } = DefinitionWriter::review(&areas, &current, changes).await?;
+                let ProposalReview { edits, faults, mut notes } =
+                    DefinitionWriter::review(&areas, &current, changes).await?;
                 if faults.is_empty() {
                     assess_change(&current, || Candidate::Edits(edits.clone())).await?;
                 }
@@ -146,7 +147,11 @@ impl DefinitionRequests {
         if !versions.is_empty() {
             let transaction = self.writer.begin().await?;
             let edits = find_lost(&transaction.current, versions)?.iter().map(|entry| dismissal(entry)).collect();
-            answer = self.writer.commit(transaction, &[], Review { edits, ..Review::default() }).await?.into_done()?;
+            answer = self
+                .writer
+                .commit(transaction, &[], ProposalReview { edits, ..ProposalReview::default() })
+                .await?
+                .into_done()?;
         }
 
         let keys = local.iter().map(|entry| entry.key().clone()).collect();

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use overlay_control::api::SETUP_RECORD;
 use overlay_control::{ApiError, Code};
-use overlay_director::definitions::{Proposal, Review};
+use overlay_director::definitions::{Proposal, ProposalReview};
 use overlay_routing::definitions::{Definitions, Entry};
 use overlay_wire::definition::{Key, Kind};
 use serde_json::Value;
@@ -19,8 +19,8 @@ impl DefinitionArea for SetupRecordArea {
         &[SETUP_RECORD]
     }
 
-    fn review<'a>(&'a self, proposal: &'a Proposal) -> AreaFuture<'a, Review> {
-        let mut review = Review::default();
+    fn review<'a>(&'a self, proposal: &'a Proposal) -> AreaFuture<'a, ProposalReview> {
+        let mut review = ProposalReview::default();
         for (key, text) in proposal.of_kind(SETUP_RECORD) {
             if text.is_none_or(|text| serde_json::from_str(text).is_ok_and(|value: Value| value.is_object())) {
                 review.edits.extend(proposal.edit(key, text.map(str::to_owned)));

@@ -10,7 +10,7 @@ use std::time::Duration;
 use overlay_control::api::Problem;
 use overlay_control::{ApiError, ProblemCode};
 use overlay_definitions::older;
-use overlay_director::definitions::Review;
+use overlay_director::definitions::ProposalReview;
 use overlay_routing::membership::{CertificateSigner, ClusterState, GrantDifference, GrantName, Remedy};
 use overlay_wire::HostId;
 use overlay_wire::definition::{Key, Kind, VersionId};
@@ -145,7 +145,7 @@ impl GrantReconciler {
         if let Some(difference) = due.iter().find(|difference| remedy(difference) == Remedy::Record) {
             let Regrant { member, prefix, .. } = difference.request;
             let edits = table.record(member, prefix, &requests.held_by(member)?.grants);
-            requests.writer.commit(transaction, &[], Review { edits, ..Review::default() }).await?;
+            requests.writer.commit(transaction, &[], ProposalReview { edits, ..ProposalReview::default() }).await?;
 
             let cause = "an issuer of an older release has changed it in the certificate";
             self.events.info("grant-recorded", Some(&difference.version.key().name), cause);

@@ -21,6 +21,9 @@ use serde_json::json;
 pub(crate) use self::tables::{POLICY_RULES, grant_name, key_of_field};
 use crate::http::HttpDefinition;
 
+#[doc(hidden)]
+pub use crate::former_names::definition::*;
+
 /// Definitions by their keys.
 pub type DefinitionSet = BTreeMap<Key, Definition>;
 
@@ -31,7 +34,7 @@ pub enum Definition {
     /// The policy's rules, with their comments.
     Policy(String),
     /// A host's subnets and labels.
-    Host(Host),
+    Host(HostDefinition),
     /// A network's options.
     Network(NetworkDefinition),
     /// A service's ports and settings.
@@ -61,14 +64,14 @@ pub enum Definition {
 /// The parts of a host's certificate that other definitions depend on.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Host {
+pub struct HostDefinition {
     /// Its subnets, at most one of each family.
     pub subnets: BTreeSet<overlay_wire::Prefix>,
     /// Its labels.
     pub labels: BTreeMap<String, String>,
 }
 
-impl Host {
+impl HostDefinition {
     /// Whether it has the labels of another, and those subnets that the other names.
     #[must_use]
     pub fn satisfies(&self, desired: &Self) -> bool {

@@ -16,9 +16,9 @@ mod tests;
 pub use overlay_routes::file::{MAX_FILE_BYTES, decode, parse_table};
 
 pub use self::document::ClusterFileError;
-pub use self::emitter::{Export, emit, export, export_with_rights, show};
+pub use self::emitter::{ExportedFile, emit, export, export_with_rights, show};
 pub use self::reader::ClusterFile;
-pub use self::secrets::{SECRET_PREFIX, Secrets, changed_secrets};
+pub use self::secrets::{SECRET_PREFIX, SecretSources, changed_secrets};
 
 #[doc(hidden)]
 pub use crate::former_names::file::*;

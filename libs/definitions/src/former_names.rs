@@ -1,7 +1,23 @@
 //! The names that public items had in earlier releases. Each module re-exports its part, hidden, so that outside programs keep compiling.
 
+pub(crate) mod definition {
+    pub use crate::definition::HostDefinition as Host;
+}
+
 pub(crate) mod file {
-    pub use crate::file::ClusterFileError as Mistake;
+    pub use crate::file::{ClusterFileError as Mistake, ExportedFile as Export, SecretSources as Secrets};
+}
+
+pub(crate) mod hosts {
+    pub use crate::hosts::HostDefinitions as Hosts;
+}
+
+pub(crate) mod http {
+    pub use crate::http::ParsedSite as SiteDefinition;
+}
+
+pub(crate) mod older {
+    pub use crate::older::ExchangeContext as Exchange;
 }
 
 pub(crate) mod older_requests {
@@ -9,5 +25,11 @@ pub(crate) mod older_requests {
 }
 
 pub(crate) mod older_sites {
-    pub use crate::older::sites::add_placeholders as add_stand_ins;
+    pub use crate::older::sites::{
+        LegacySiteStore as SiteBook, SiteImporter as Importer, add_placeholders as add_stand_ins,
+    };
+}
+
+pub(crate) mod proposal {
+    pub use crate::proposal::ProposalReview as Review;
 }

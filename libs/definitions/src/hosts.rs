@@ -14,17 +14,20 @@ use overlay_wire::kubernetes::NODE_LABEL;
 use overlay_wire::membership::Certificate;
 
 use crate::Definition;
-use crate::definition::{Host, key_named};
-use crate::proposal::{Proposal, Review};
+use crate::definition::{HostDefinition, key_named};
+use crate::proposal::{Proposal, ProposalReview};
 use crate::trial::possible_texts;
 
+#[doc(hidden)]
+pub use crate::former_names::hosts::*;
+
 /// Hosts by their names.
-pub type Hosts = BTreeMap<String, Host>;
+pub type HostDefinitions = BTreeMap<String, HostDefinition>;
 
 /// Returns the members with these certificates. Short-lived hosts are left out, and so are nodes, which Kubernetes decides about.
 #[must_use]
-pub fn members<'a>(certificates: impl IntoIterator<Item = &'a Certificate>, pool: &[Prefix]) -> Hosts {
-    let mut hosts = Hosts::new();
+pub fn members<'a>(certificates: impl IntoIterator<Item = &'a Certificate>, pool: &[Prefix]) -> HostDefinitions {
+    let mut hosts = HostDefinitions::new();
     for certificate in certificates {
         // A host that has picked a former member's name does not get that one's place in the file either.
         let has_name = key_named(Kind::HOST, &certificate.name).is_ok() && !certificate.is_name_withheld();
@@ -34,15 +37,15 @@ pub fn members<'a>(certificates: impl IntoIterator<Item = &'a Certificate>, pool
 
         let granted = certificate.grants.iter().map(|grant| grant.prefix());
         let subnets = granted.filter(|prefix| pool.iter().any(|range| range.covers(prefix))).collect();
-        hosts.insert(certificate.name.clone(), Host { subnets, labels: certificate.labels.clone() });
+        hosts.insert(certificate.name.clone(), HostDefinition { subnets, labels: certificate.labels.clone() });
     }
     hosts
 }
 
 /// Returns the hosts in the store that are not members.
 #[must_use]
-pub fn awaited(store: &Definitions, members: &Hosts, now_ms: u64) -> Hosts {
-    let mut hosts = Hosts::new();
+pub fn awaited(store: &Definitions, members: &HostDefinitions, now_ms: u64) -> HostDefinitions {
+    let mut hosts = HostDefinitions::new();
     for entry in store.of_kind(Kind::HOST).filter(|entry| !members.contains_key(&entry.key().name)) {
         if let Some(Ok(Definition::Host(host))) = entry.text_at(now_ms).map(|text| Definition::parse(entry.key(), text))
         {
@@ -119,8 +122,8 @@ fn subnets_in(name: &str, text: &str) -> BTreeSet<Prefix> {
 
 /// Reviews a proposal's hosts.
 #[must_use]
-pub fn review(proposal: &Proposal, members: &Hosts) -> Review {
-    let mut review = Review::default();
+pub fn review(proposal: &Proposal, members: &HostDefinitions) -> ProposalReview {
+    let mut review = ProposalReview::default();
     for (key, text) in proposal.of_kind(Kind::HOST) {
         let Some(text) = text else {
             review.edits.extend(proposal.edit(key, None));
@@ -151,8 +154,8 @@ pub fn review(proposal: &Proposal, members: &Hosts) -> Review {
     review
 }
 
-fn difference(key: &Key, member: &Host, desired: &Host) -> String {
-    let list = |host: &Host| host.subnets.iter().map(Prefix::to_string).collect::<Vec<_>>().join(" and ");
+fn difference(key: &Key, member: &HostDefinition, desired: &HostDefinition) -> String {
+    let list = |host: &HostDefinition| host.subnets.iter().map(Prefix::to_string).collect::<Vec<_>>().join(" and ");
     let what = if desired.subnets.is_subset(&member.subnets) {
         "has labels that differ from the file".to_owned()
     } else {

@@ -11,15 +11,18 @@ use overlay_routes::site::{self, Settings};
 use overlay_routes::{Invalid, ProxyDefinition, Site};
 use overlay_wire::definition::{Key, Kind};
 
+#[doc(hidden)]
+pub use crate::former_names::http::*;
+
 /// A valid definition of sites or the mesh.
 #[derive(Debug)]
 pub enum HttpDefinition {
     /// A proxy.
     Proxy(ProxyDefinition),
     /// A site.
-    Site(SiteDefinition),
+    Site(ParsedSite),
     /// The permission for labels to claim names.
-    Delegation(SiteDefinition),
+    Delegation(ParsedSite),
     /// The rules for requests to a service.
     ServiceRules(ServiceRules),
     /// The settings of the mesh's proxies.
@@ -30,14 +33,14 @@ pub enum HttpDefinition {
 
 /// A site, or a site as a delegation lets labels claim it.
 #[derive(Debug)]
-pub struct SiteDefinition {
+pub struct ParsedSite {
     /// The keys that only daemons know.
     pub base: Base,
     /// Those for proxies.
     pub site: Site,
 }
 
-impl SiteDefinition {
+impl ParsedSite {
     /// Parses the text of a site.
     ///
     /// # Errors
@@ -67,8 +70,8 @@ impl HttpDefinition {
         let name = &key.name;
         match key.kind {
             Kind::PROXY => ProxyDefinition::parse(text).map(Self::Proxy),
-            Kind::SITE => SiteDefinition::parse(name, text).map(Self::Site),
-            Kind::DELEGATION => SiteDefinition::parse_delegation(text).map(Self::Delegation),
+            Kind::SITE => ParsedSite::parse(name, text).map(Self::Site),
+            Kind::DELEGATION => ParsedSite::parse_delegation(text).map(Self::Delegation),
             Kind::SERVICE_RULES => ServiceRules::parse(name, text).map(Self::ServiceRules),
             Kind::MESH => mesh::settings(text).map(Self::Mesh),
             Kind::SETTINGS => SettingSet::parse(name, text).map(|set| Self::Settings(set.into_site())),

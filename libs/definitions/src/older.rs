@@ -31,6 +31,9 @@ use overlay_routing::gossip::{Gossip, MemberView};
 use overlay_wire::gossip::body::{FEATURE_CLOSED_PORTS, FEATURE_DEFINITIONS, FEATURE_TRIALS};
 use overlay_wire::policy::{PolicySet, Rule};
 
+#[doc(hidden)]
+pub use crate::former_names::older::*;
+
 /// The first release with the store of definitions, with devices, and with the DNS challenge.
 pub const FIRST_WITH_STORE: &str = "0.4.0";
 
@@ -60,7 +63,7 @@ pub fn unenforceable(policy: &PolicySet, members: &[MemberView]) -> Option<Strin
 }
 
 /// This host at the moment at which it exchanges records with older members.
-pub struct Exchange<'a> {
+pub struct ExchangeContext<'a> {
     /// Its gossip.
     pub gossip: &'a mut Gossip,
     /// Its configuration.

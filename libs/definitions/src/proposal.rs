@@ -13,6 +13,9 @@ use overlay_wire::definition::{Content, Key, Kind, Trial};
 
 use crate::older::meaning;
 
+#[doc(hidden)]
+pub use crate::former_names::proposal::*;
+
 /// The length of a trial, in milliseconds.
 const TRIAL_MS: RangeInclusive<u64> = 1000..=24 * 3600 * 1000;
 const UNCHANGED: &str = "nothing was changed";
@@ -116,7 +119,7 @@ impl Proposal {
 
 /// The findings about a proposal.
 #[derive(Debug, Default)]
-pub struct Review {
+pub struct ProposalReview {
     /// The edits that carry it out.
     pub edits: Vec<Edit>,
     /// Its errors. If there are any, no edit is made.
@@ -125,7 +128,7 @@ pub struct Review {
     pub notes: Vec<String>,
 }
 
-impl Review {
+impl ProposalReview {
     /// Records an error in a definition, or in one of its fields.
     pub fn refuse(&mut self, key: &Key, field: Option<&str>, error: ApiError) {
         self.faults.push(DefinitionFault { key: key.clone(), field: field.map(str::to_owned), error });

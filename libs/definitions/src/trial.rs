@@ -13,7 +13,7 @@ use overlay_routing::definitions::{Definitions, Edit, Entry, has_trial};
 use overlay_routing::policy::stored as policy;
 use overlay_wire::definition::{Content, Key, Kind, TrialId};
 
-pub use self::end_request::{Decision, EndTrialRequest, OwnTrials};
+pub use self::end_request::{EndTrialOutcome, EndTrialRequest, OwnTrials};
 use crate::older::meaning;
 
 /// Returns the trials that are running, by their ends.

@@ -4,6 +4,10 @@ pub(crate) mod coordinator {
     pub use crate::coordinator::ReportAck as Receipt;
 }
 
+pub(crate) mod definitions {
+    pub use crate::definitions::ProposalReview as Review;
+}
+
 pub(crate) mod devices {
     pub use crate::devices::DeviceReviewContext as Surroundings;
 }
@@ -25,7 +29,7 @@ pub(crate) mod root {
 
 pub(crate) mod sites {
     pub use crate::sites::{
-        GossipInputs as SiteNews, NameOwners as Holders, SiteContext as Surroundings, active_definitions as in_force,
-        add_placeholders as add_stand_ins,
+        GossipInputs as SiteNews, LegacySiteStore as SiteBook, NameOwners as Holders, SiteContext as Surroundings,
+        active_definitions as in_force, add_placeholders as add_stand_ins,
     };
 }

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use overlay_definitions::older::Exchange;
+use overlay_definitions::older::ExchangeContext;
 use overlay_routing::gossip::Gossip;
 
 use crate::inputs::{Inputs, LocalHostInfo};
@@ -23,9 +23,9 @@ pub(crate) struct StepContext<'a> {
 
 impl StepContext<'_> {
     /// Lends out what the exchange of records with older members needs.
-    pub(crate) fn exchange(&mut self) -> Exchange<'_> {
+    pub(crate) fn exchange(&mut self) -> ExchangeContext<'_> {
         let has_heard_members = self.has_heard_members();
-        Exchange {
+        ExchangeContext {
             gossip: self.gossip,
             config: &self.host_info.config,
             now: self.now,

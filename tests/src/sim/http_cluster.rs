@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use overlay_control::api::SiteDefinition;
 use overlay_director::Now;
-use overlay_director::definitions::{Proposal, Review};
+use overlay_director::definitions::{Proposal, ProposalReview};
 use overlay_director::sites::{KINDS, SiteContext, Verdict, change_set, review, review_verdict};
 use overlay_routing::definitions::Definitions;
 use overlay_wire::Prefix;
@@ -162,7 +162,7 @@ impl HttpCluster {
     fn write(
         &mut self,
         author: usize,
-        decide: impl FnOnce(&Definitions, &SiteContext<'_>) -> Review,
+        decide: impl FnOnce(&Definitions, &SiteContext<'_>) -> ProposalReview,
     ) -> Result<(), Box<Violation>> {
         let instant = self.world.nodes[author].clock(self.world.base, self.world.now);
         let now = Now { instant, unix_ms: self.world.unix_ms(author) };

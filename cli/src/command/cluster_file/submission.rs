@@ -8,7 +8,7 @@ use overlay_control::api::{
     BaseVersion, ChangeReport, ChangeSet, ChangeSource, DefinitionChange, DefinitionFault, PruneRequest, call,
 };
 use overlay_control::{ApiError, Code, first_names};
-use overlay_definitions::file::{ClusterFile, ClusterFileError, SECRET_PREFIX, Secrets};
+use overlay_definitions::file::{ClusterFile, ClusterFileError, SECRET_PREFIX, SecretSources};
 use overlay_definitions::{Definition, DefinitionSet, Key, Kind, older};
 use overlay_wire::definition::TrialId;
 
@@ -209,7 +209,7 @@ impl FileSubmission {
         context.disconnect();
 
         let known = active.as_ref().ok().map(|active| &active.definitions);
-        let file = ClusterFile::parse(text, Secrets { environment: &secret_variables(), in_force: known });
+        let file = ClusterFile::parse(text, SecretSources { environment: &secret_variables(), in_force: known });
         if !file.mistakes.is_empty() {
             let faults = active.map(|active| self.further_faults(context, &active, &file)).unwrap_or_default();
             return Ok(refusal(&file, faults));

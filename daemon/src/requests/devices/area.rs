@@ -6,7 +6,7 @@ use std::sync::Arc;
 use overlay_config::{ForeignKind, MembershipMode};
 use overlay_control::api::{AddressState, DeviceDefinition};
 use overlay_control::{ApiError, Code};
-use overlay_director::definitions::{Proposal, Review};
+use overlay_director::definitions::{Proposal, ProposalReview};
 use overlay_director::devices::{self, DeviceHosts, DeviceReviewContext};
 use overlay_director::{HostKind, StoredText as _, View};
 use overlay_forwarder::wireguard::PublicKeyBytes;
@@ -88,7 +88,7 @@ impl DefinitionArea for DeviceArea {
         Device::KINDS
     }
 
-    fn review<'a>(&'a self, proposal: &'a Proposal) -> AreaFuture<'a, Review> {
+    fn review<'a>(&'a self, proposal: &'a Proposal) -> AreaFuture<'a, ProposalReview> {
         Box::pin(async move {
             self.check_authority()?;
             let used_addresses = self.used_addresses().await?;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use overlay_control::api::{InviteRequest, MembershipResponse, Response};
 use overlay_control::{ApiError, Code, first_names};
-use overlay_definitions::definition::Host;
-use overlay_definitions::hosts::{self, Hosts};
-use overlay_definitions::proposal::{Proposal, Review};
+use overlay_definitions::definition::HostDefinition;
+use overlay_definitions::hosts::{self, HostDefinitions};
+use overlay_definitions::proposal::{Proposal, ProposalReview};
 use overlay_definitions::{Definition, Key, Kind, older};
 use overlay_routing::definitions::{Definitions, Entry};
 use overlay_wire::membership::Rights;
@@ -35,7 +35,7 @@ impl DefinitionArea for HostArea {
         &[Kind::HOST]
     }
 
-    fn review<'a>(&'a self, proposal: &'a Proposal) -> AreaFuture<'a, Review> {
+    fn review<'a>(&'a self, proposal: &'a Proposal) -> AreaFuture<'a, ProposalReview> {
         Box::pin(async {
             let active = self.member_requests.active_certificates();
             let certificates: Vec<_> = active.iter().map(|(_, certificate)| certificate).collect();
@@ -96,8 +96,9 @@ impl MembershipRequests {
                 "this issuer cannot give out {subnets}, so the host gets other subnets than in the cluster's file"
             ));
         } else if request.name.is_none() {
-            let asked =
-                |host: &Host| host.subnets.iter().any(|kept| request.subnets.iter().any(|it| it.overlaps(kept)));
+            let asked = |host: &HostDefinition| {
+                host.subnets.iter().any(|kept| request.subnets.iter().any(|it| it.overlaps(kept)))
+            };
             let owner = awaited.iter().find(|(_, host)| asked(host)).map(|(name, _)| name);
             note = owner.map(|name| format!("the cluster's file reserves the subnet, so the host must join as {name}"));
         }
@@ -118,7 +119,7 @@ impl MembershipRequests {
         all
     }
 
-    fn hosts(&self) -> Hosts {
+    fn hosts(&self) -> HostDefinitions {
         let certificates = self.active_certificates();
         hosts::members(
             certificates.iter().map(|(_, certificate)| certificate),

@@ -12,7 +12,7 @@ use overlay_control::api::{
 };
 use overlay_control::{ApiError, Code, first_names};
 use overlay_definitions::older;
-use overlay_director::definitions::{Proposal, Review, Verdict};
+use overlay_director::definitions::{Proposal, ProposalReview, Verdict};
 use overlay_director::{
     Now, PeerTable, PolicyChange, describe_origin, no_policy_right, plain_policy, policy_edit, review_policy,
 };
@@ -128,7 +128,8 @@ impl ClusterPolicyRequests {
         let key = stored::shadow_key();
         let base = transaction.current.current(&key).map(|entry| entry.id());
         let edits = vec![Edit::Write { key, base, content: Content { text, trial: None } }];
-        let report = self.writer.commit(transaction, &[], Review { edits, notes, ..Review::default() }).await?;
+        let report =
+            self.writer.commit(transaction, &[], ProposalReview { edits, notes, ..ProposalReview::default() }).await?;
         Ok(Response::Done { changed: true, notes: report.notes })
     }
 
@@ -181,7 +182,7 @@ impl ClusterPolicyRequests {
 
         let transaction = self.writer.begin().await?;
         let edits = vec![edit_from(&transaction.current)?];
-        let review = Review { edits, faults: Vec::new(), notes: self.rollback_notes(revision) };
+        let review = ProposalReview { edits, faults: Vec::new(), notes: self.rollback_notes(revision) };
         self.written(self.writer.carry_out(transaction, &[self], review).await?)
     }
 
@@ -387,7 +388,7 @@ impl DefinitionArea for ClusterPolicyRequests {
         &[Kind::POLICY]
     }
 
-    fn review<'a>(&'a self, proposal: &'a Proposal) -> AreaFuture<'a, Review> {
+    fn review<'a>(&'a self, proposal: &'a Proposal) -> AreaFuture<'a, ProposalReview> {
         Box::pin(async move {
             let mut review = review_policy(proposal, &self.policy_state.state.load().tracker, Instant::now());
             // Rules that stay may name something that goes.

@@ -10,7 +10,7 @@ use std::time::Duration;
 use overlay_control::ProblemCode;
 use overlay_control::api::{CertificateInfo, Done, Problem, Response};
 use overlay_control::{ApiError, Code};
-use overlay_director::definitions::Review;
+use overlay_director::definitions::ProposalReview;
 use overlay_routing::definitions::Definitions;
 use overlay_routing::gossip::MemberView;
 use overlay_routing::membership::{GrantRefusal, GrantTable, Taken, grants_after};
@@ -61,10 +61,11 @@ impl MembershipRequests {
         earlier: &Certificate,
     ) -> Result<Done, ApiError> {
         let edits = self.grant_table(&transaction.current, unix_ms()).record(member, prefix, &earlier.grants);
-        let mut error = match self.writer.commit(transaction, &[], Review { edits, ..Review::default() }).await {
-            Ok(report) => return report.into_done(),
-            Err(error) => error,
-        };
+        let mut error =
+            match self.writer.commit(transaction, &[], ProposalReview { edits, ..ProposalReview::default() }).await {
+                Ok(report) => return report.into_done(),
+                Err(error) => error,
+            };
 
         if self.take_back(member, prefix, earlier).await.is_err() {
             error.what = format!("the certificate of {} was changed, but the change is not stored", earlier.name);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use overlay_control::api::{BaseVersion, ChangeSet, DefinitionChange, Done, Response};
 use overlay_control::{ApiError, first_names};
-use overlay_director::definitions::{Proposal, Review, no_right};
+use overlay_director::definitions::{Proposal, ProposalReview, no_right};
 use overlay_director::{StoredText as _, configured_services, exported_services, is_configured, review_services};
 use overlay_routing::definitions::{Definitions, Entry};
 use overlay_wire::definition::{Key, Kind};
@@ -69,7 +69,7 @@ impl DefinitionArea for ServiceDefinitions {
         Definition::KINDS
     }
 
-    fn review<'a>(&'a self, proposal: &'a Proposal) -> AreaFuture<'a, Review> {
+    fn review<'a>(&'a self, proposal: &'a Proposal) -> AreaFuture<'a, ProposalReview> {
         let proposal = proposal.clone();
         let config = self.settings.config.load_full();
         let watched = self.service_state.catalogue.load();

@@ -10,7 +10,7 @@ use overlay_control::api::{
     BaseVersion, ChangeSet, ChangeSource, DefinitionChange, Done, EdgeAddress, EdgeReport, EdgeRequest, LocalEdgeRole,
     Response,
 };
-use overlay_director::definitions::{Proposal, Review, no_right};
+use overlay_director::definitions::{Proposal, ProposalReview, no_right};
 use overlay_director::{EdgeReviewer, StoredText as _, edge_key};
 use overlay_routing::definitions::{Definitions, Entry};
 use overlay_wire::definition::{Key, Kind};
@@ -83,7 +83,7 @@ impl EdgeRequests {
             return self.writer.write(&[self], request).await?.into_done();
         }
 
-        let Review { edits, faults, notes } =
+        let ProposalReview { edits, faults, notes } =
             DefinitionWriter::review(&[self], &self.writer.current(), request).await?;
         match faults.into_iter().next() {
             Some(fault) => Err(fault.error),
@@ -125,7 +125,7 @@ impl DefinitionArea for EdgeRequests {
         EdgeDefinition::KINDS
     }
 
-    fn review<'a>(&'a self, proposal: &'a Proposal) -> AreaFuture<'a, Review> {
+    fn review<'a>(&'a self, proposal: &'a Proposal) -> AreaFuture<'a, ProposalReview> {
         let mut review = self.with_reviewer(proposal, |reviewer| reviewer.review());
 
         // A command that repeats an address also learns where it is.

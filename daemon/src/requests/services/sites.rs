@@ -10,7 +10,7 @@ use overlay_definitions::definition::key_named;
 use overlay_definitions::older::meaning;
 use overlay_director::address_user;
 use overlay_director::coordinator::Coordinator;
-use overlay_director::definitions::{Proposal, Review, Verdict, no_right};
+use overlay_director::definitions::{Proposal, ProposalReview, Verdict, no_right};
 use overlay_director::sites::{self, GossipInputs, Planner, SiteContext, SiteInputs, trusted_servers};
 use overlay_routing::definitions::{Definitions, Edit, Entry};
 use overlay_wire::definition::{Key, Kind};
@@ -52,7 +52,7 @@ impl DefinitionArea for SiteRequests {
         &sites::KINDS
     }
 
-    fn review<'a>(&'a self, proposal: &'a Proposal) -> AreaFuture<'a, Review> {
+    fn review<'a>(&'a self, proposal: &'a Proposal) -> AreaFuture<'a, ProposalReview> {
         Box::pin(async move {
             let copy = proposal.clone();
             let mut review = self.consult(proposal.now_ms, move |here| sites::review(&copy, here)).await?;
@@ -155,7 +155,7 @@ impl SiteRequests {
         Ok(done(answer.changed, answer.notes))
     }
 
-    async fn review_urls(&self, proposal: &Proposal, mut review: Review) -> Result<Review, ApiError> {
+    async fn review_urls(&self, proposal: &Proposal, mut review: ProposalReview) -> Result<ProposalReview, ApiError> {
         // Other changes need not wait for the planner.
         if !proposal.changes.values().flatten().any(|text| text.contains("://")) {
             return Ok(review);

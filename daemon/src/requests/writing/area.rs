@@ -5,7 +5,7 @@ use std::fmt::Debug;
 use std::pin::Pin;
 
 use overlay_control::ApiError;
-use overlay_director::definitions::{Proposal, Review};
+use overlay_director::definitions::{Proposal, ProposalReview};
 use overlay_routing::definitions::{Definitions, Edit, Entry};
 use overlay_wire::definition::{Key, Kind};
 
@@ -18,7 +18,7 @@ pub(crate) trait DefinitionArea: Debug + Send + Sync {
 
     /// Checks the proposal's changes of its kinds against the state after the whole proposal, and names every error.
     /// It changes nothing.
-    fn review<'a>(&'a self, proposal: &'a Proposal) -> AreaFuture<'a, Review>;
+    fn review<'a>(&'a self, proposal: &'a Proposal) -> AreaFuture<'a, ProposalReview>;
 
     /// Waits until committed changes of its kinds are active on this host, and returns notes about them.
     fn settle<'a>(&'a self, _changed: &'a [Key]) -> AreaFuture<'a, Vec<String>> {

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use overlay_control::api::{BaseVersion, ChangeReport, ChangeSet, ChangeSource, DefinitionChange, PruneRequest};
 use overlay_control::{ApiError, Code, first_names};
-use overlay_definitions::proposal::{Proposal, Review, base_of, check_pruning, no_right, refusal};
-use overlay_definitions::trial::{self, Decision, EndTrialRequest, OwnTrials, Verdict};
+use overlay_definitions::proposal::{Proposal, ProposalReview, base_of, check_pruning, no_right, refusal};
+use overlay_definitions::trial::{self, EndTrialOutcome, EndTrialRequest, OwnTrials, Verdict};
 use overlay_director::exposure::Candidate;
 use overlay_routing::definitions::{Definitions, Edit, EditError, Entry};
 use overlay_wire::definition::{Key, Kind, TrialId};
@@ -153,11 +153,11 @@ impl DefinitionWriter {
 
         let decision = end_request.decide(&transaction.current, &self.own_trials.lock(), unix_ms())?;
         let (mut committed, failure) = match decision {
-            Decision::Idle(reason) => {
+            EndTrialOutcome::Idle(reason) => {
                 let report = ChangeReport { notes: vec![reason], ..ChangeReport::default() };
                 (CommittedChange { report, entries: Vec::new() }, None)
             }
-            Decision::End { edits, failure } => {
+            EndTrialOutcome::End { edits, failure } => {
                 let review = self.review_verdict(areas, &transaction.current, verdict, edits).await?;
                 (self.carry_out(transaction, areas, review).await?, failure)
             }
@@ -178,7 +178,7 @@ impl DefinitionWriter {
         current: &Definitions,
         verdict: Verdict,
         edits: Vec<Edit>,
-    ) -> Result<Review, ApiError> {
+    ) -> Result<ProposalReview, ApiError> {
         let done = if verdict == Verdict::Confirm { "confirmed" } else { "rolled back" };
         let keys: BTreeSet<&Key> = edits.iter().map(Edit::key).collect();
         let name = |key: &Key| if key.kind.is_http() { key.name.clone() } else { key.to_string() };
@@ -200,7 +200,7 @@ impl DefinitionWriter {
             notes.extend(area.verdict_notes(current, &active).await?);
         }
         notes.extend((!authors.is_empty()).then(|| format!("that includes changes made on {}", first_names(authors))));
-        Ok(Review { edits, faults: Vec::new(), notes })
+        Ok(ProposalReview { edits, faults: Vec::new(), notes })
     }
 
     /// Waits for the write lock.
@@ -213,11 +213,11 @@ impl DefinitionWriter {
         areas: &[&dyn DefinitionArea],
         current: &Definitions,
         request: ChangeSet,
-    ) -> Result<Review, ApiError> {
+    ) -> Result<ProposalReview, ApiError> {
         check_bases(areas, current, &request)?;
         let proposal = Proposal::new(current.clone(), request, unix_ms())?;
 
-        let mut review = Review::default();
+        let mut review = ProposalReview::default();
         for area in areas {
             if proposal.changes.keys().any(|key| area.kinds().contains(&key.kind)) {
                 review.append(area.review(&proposal).await?);
@@ -231,7 +231,7 @@ impl DefinitionWriter {
         &self,
         transaction: WriteTransaction,
         areas: &[&dyn DefinitionArea],
-        review: Review,
+        review: ProposalReview,
     ) -> Result<ChangeReport, ApiError> {
         Ok(self.carry_out(transaction, areas, review).await?.report)
     }
@@ -241,9 +241,9 @@ impl DefinitionWriter {
         &self,
         transaction: WriteTransaction,
         areas: &[&dyn DefinitionArea],
-        review: Review,
+        review: ProposalReview,
     ) -> Result<CommittedChange, ApiError> {
-        let Review { edits, faults, mut notes } = review;
+        let ProposalReview { edits, faults, mut notes } = review;
         if edits.is_empty() || !faults.is_empty() {
             let report = ChangeReport { faults, notes, ..ChangeReport::default() };
             return Ok(CommittedChange { report, entries: Vec::new() });

@@ -18,7 +18,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::{Definition, Host, misplaced_key};
+use super::{Definition, HostDefinition, misplaced_key};
 
 /// The one key of the policy's table.
 pub(crate) const POLICY_RULES: &str = "rules";
@@ -27,7 +27,7 @@ const GRANTED_TO: &str = " to ";
 
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-struct NetworkTable {
+struct NetworkToml {
     mode: NetworkMode,
     internal: bool,
     pool: Vec<Prefix>,
@@ -35,7 +35,7 @@ struct NetworkTable {
 
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-struct PublicTable {
+struct PublicToml {
     address: Vec<IpAddr>,
     hosts: Vec<String>,
     traffic: TrafficPolicy,
@@ -43,7 +43,7 @@ struct PublicTable {
 
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-struct EgressTable {
+struct EgressToml {
     labels: BTreeMap<String, String>,
     address: Vec<IpAddr>,
     via: Vec<String>,
@@ -53,14 +53,14 @@ struct EgressTable {
 
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-struct GrantTable {
+struct GrantToml {
     prefix: Option<Prefix>,
     member: String,
 }
 
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-struct DeviceTable {
+struct DeviceToml {
     host: String,
     public_key: String,
     addresses: BTreeSet<IpAddr>,
@@ -96,24 +96,18 @@ impl Definition {
             Self::Network(network) => without_defaults(&network),
             Self::Service(service) => service_table(&service),
             Self::PublicAddress(Public { addresses, hosts, traffic }) => {
-                without_defaults(&PublicTable { address: addresses, hosts, traffic })
+                without_defaults(&PublicToml { address: addresses, hosts, traffic })
             }
             Self::Egress(Egress { labels, exit: Exit { addresses, gateways, to, except } }) => {
-                without_defaults(&EgressTable { labels, address: addresses, via: gateways, to, except })
+                without_defaults(&EgressToml { labels, address: addresses, via: gateways, to, except })
             }
             Self::Grant => {
                 let (prefix, member) = split_grant(key).unzip();
-                without_defaults(&GrantTable { prefix, member: member.unwrap_or_default().to_owned() })
+                without_defaults(&GrantToml { prefix, member: member.unwrap_or_default().to_owned() })
             }
             Self::Device(DeviceDefinition { host, public_key, addresses, networks, expires }) => {
                 let addresses = addresses.into_iter().collect();
-                without_defaults(&DeviceTable {
-                    host,
-                    public_key: public_key.to_string(),
-                    addresses,
-                    networks,
-                    expires,
-                })
+                without_defaults(&DeviceToml { host, public_key: public_key.to_string(), addresses, networks, expires })
             }
             Self::Proxy(mut table)
             | Self::Site(mut table)
@@ -151,7 +145,7 @@ pub(crate) fn key_of_field(kind: Kind, field: &str) -> &str {
 
 /// Checks the table of a grant, and returns the grant's name.
 pub(crate) fn grant_name(table: Value) -> Result<String, Invalid> {
-    let GrantTable { prefix, member } = read(table)?;
+    let GrantToml { prefix, member } = read(table)?;
 
     let prefix = prefix.ok_or_else(|| Invalid::new("prefix", "give the network, as in 192.168.7.0/24"))?;
     if !is_name(&member) {
@@ -180,7 +174,7 @@ fn round_percentages(value: &mut Value) {
     }
 }
 
-fn check_host(host: &Host) -> Result<(), Invalid> {
+fn check_host(host: &HostDefinition) -> Result<(), Invalid> {
     let ipv4_count = host.subnets.iter().filter(|subnet| subnet.is_ipv4()).count();
     if ipv4_count > 1 || host.subnets.len() - ipv4_count > 1 {
         return Err(Invalid::new("subnets", "a host has at most one subnet of each family"));
@@ -189,7 +183,7 @@ fn check_host(host: &Host) -> Result<(), Invalid> {
 }
 
 pub(super) fn read_network(table: Table) -> Result<NetworkDefinition, Invalid> {
-    let NetworkTable { mode, internal, pool } = read_with_lists(table, &["pool"])?;
+    let NetworkToml { mode, internal, pool } = read_with_lists(table, &["pool"])?;
     Ok(NetworkDefinition { mode, internal, pool })
 }
 
@@ -258,12 +252,12 @@ fn read_public(mut table: Table) -> Result<Public, Invalid> {
         table.remove("hosts");
     }
 
-    let PublicTable { address, hosts, traffic } = read_with_lists(table, &["address", "hosts"])?;
+    let PublicToml { address, hosts, traffic } = read_with_lists(table, &["address", "hosts"])?;
     Ok(Public { addresses: address, hosts, traffic })
 }
 
 fn read_egress(table: Table) -> Result<Egress, Invalid> {
-    let EgressTable { labels, address, via, to, except } = read_with_lists(table, &["address", "via", "to", "except"])?;
+    let EgressToml { labels, address, via, to, except } = read_with_lists(table, &["address", "via", "to", "except"])?;
     if except.len() > MAX_RANGES {
         return Err(Invalid::new("except", format!("a list has at most {MAX_RANGES} ranges")));
     }
@@ -271,7 +265,7 @@ fn read_egress(table: Table) -> Result<Egress, Invalid> {
 }
 
 pub(super) fn read_device(table: Table) -> Result<DeviceDefinition, Invalid> {
-    let DeviceTable { host, public_key, addresses, networks, expires } =
+    let DeviceToml { host, public_key, addresses, networks, expires } =
         read_with_lists(table, &["addresses", "networks"])?;
     if !is_name(&host) {
         return Err(Invalid::new("host", "give the name of the host that the device connects to"));

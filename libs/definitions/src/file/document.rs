@@ -60,57 +60,57 @@ impl From<ClusterFileError> for Invalid {
 
 /// A value with its line.
 #[derive(Debug, Clone)]
-pub(super) struct Node {
+pub(super) struct TomlNode {
     pub(super) line: usize,
-    pub(super) content: Content,
+    pub(super) content: TomlValue,
 }
 
 #[derive(Debug, Clone)]
-pub(super) enum Content {
+pub(super) enum TomlValue {
     Scalar(Value),
     /// A string whose lines are lines of the file too.
     Lines {
         text: String,
         first_line: usize,
     },
-    List(Vec<Node>),
-    Table(BTreeMap<String, Node>),
+    List(Vec<TomlNode>),
+    Table(BTreeMap<String, TomlNode>),
 }
 
 /// One step from a node to a child.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum PathSegment {
     Key(String),
     Index(usize),
 }
 
 /// The deepest existing node on the path of a fault.
-pub(super) struct Location<'a> {
-    pub(super) steps: Vec<Step>,
+pub(super) struct FaultLocation<'a> {
+    pub(super) steps: Vec<PathSegment>,
     pub(super) line: usize,
     /// The rest of the path, which the file does not have.
     pub(super) missing: &'a str,
 }
 
-impl Node {
+impl TomlNode {
     /// Creates a tree that stands on one line.
     pub(super) fn new(line: usize, value: Value) -> Self {
         let content = match value {
-            Value::Array(items) => Content::List(items.into_iter().map(|item| Self::new(line, item)).collect()),
+            Value::Array(items) => TomlValue::List(items.into_iter().map(|item| Self::new(line, item)).collect()),
             Value::Object(table) => {
-                Content::Table(table.into_iter().map(|(key, child)| (key, Self::new(line, child))).collect())
+                TomlValue::Table(table.into_iter().map(|(key, child)| (key, Self::new(line, child))).collect())
             }
-            scalar => Content::Scalar(scalar),
+            scalar => TomlValue::Scalar(scalar),
         };
         Self { line, content }
     }
 
     pub(super) fn to_json(&self) -> Value {
         match &self.content {
-            Content::Scalar(value) => value.clone(),
-            Content::Lines { text, .. } => text.as_str().into(),
-            Content::List(items) => items.iter().map(Self::to_json).collect(),
-            Content::Table(table) => table.iter().map(|(key, child)| (key.clone(), child.to_json())).collect(),
+            TomlValue::Scalar(value) => value.clone(),
+            TomlValue::Lines { text, .. } => text.as_str().into(),
+            TomlValue::List(items) => items.iter().map(Self::to_json).collect(),
+            TomlValue::Table(table) => table.iter().map(|(key, child)| (key.clone(), child.to_json())).collect(),
         }
     }
 
@@ -120,17 +120,17 @@ impl Node {
 
     pub(super) fn as_str(&self) -> Option<&str> {
         match &self.content {
-            Content::Scalar(Value::String(text)) | Content::Lines { text, .. } => Some(text),
+            TomlValue::Scalar(Value::String(text)) | TomlValue::Lines { text, .. } => Some(text),
             _ => None,
         }
     }
 
     pub(super) fn as_table(&self) -> Option<&BTreeMap<String, Self>> {
-        if let Content::Table(table) = &self.content { Some(table) } else { None }
+        if let TomlValue::Table(table) = &self.content { Some(table) } else { None }
     }
 
     pub(super) fn as_list(&self) -> Option<&[Self]> {
-        if let Content::List(items) = &self.content { Some(items) } else { None }
+        if let TomlValue::List(items) = &self.content { Some(items) } else { None }
     }
 
     pub(super) fn get(&self, key: &str) -> Option<&Self> {
@@ -139,30 +139,30 @@ impl Node {
 
     /// Sets a key, if this is a table.
     pub(super) fn insert(&mut self, key: &str, child: Self) {
-        if let Content::Table(table) = &mut self.content {
+        if let TomlValue::Table(table) = &mut self.content {
             table.insert(key.to_owned(), child);
         }
     }
 
-    pub(super) fn descend(&mut self, steps: &[Step]) -> Option<&mut Self> {
+    pub(super) fn descend(&mut self, steps: &[PathSegment]) -> Option<&mut Self> {
         steps.iter().try_fold(self, |node, step| match (&mut node.content, step) {
-            (Content::Table(table), Step::Key(key)) => table.get_mut(key),
-            (Content::List(items), Step::Index(index)) => items.get_mut(*index),
+            (TomlValue::Table(table), PathSegment::Key(key)) => table.get_mut(key),
+            (TomlValue::List(items), PathSegment::Index(index)) => items.get_mut(*index),
             _ => None,
         })
     }
 
-    pub(super) fn remove(&mut self, steps: &[Step]) -> Option<Self> {
+    pub(super) fn remove(&mut self, steps: &[PathSegment]) -> Option<Self> {
         let (last, parents) = steps.split_last()?;
         match (&mut self.descend(parents)?.content, last) {
-            (Content::Table(table), Step::Key(key)) => table.remove(key),
-            (Content::List(items), Step::Index(index)) if *index < items.len() => Some(items.remove(*index)),
+            (TomlValue::Table(table), PathSegment::Key(key)) => table.remove(key),
+            (TomlValue::List(items), PathSegment::Index(index)) if *index < items.len() => Some(items.remove(*index)),
             _ => None,
         }
     }
 
     /// Follows the path of a fault, such as `rule 2.retry.statuses[0]`, as far as it exists.
-    pub(super) fn locate<'a>(&self, path: &'a str) -> Location<'a> {
+    pub(super) fn locate<'a>(&self, path: &'a str) -> FaultLocation<'a> {
         let mut node = self;
         let mut steps = Vec::new();
         let mut missing = path;
@@ -178,20 +178,20 @@ impl Node {
             }
             missing = missing.strip_prefix('.').unwrap_or(missing);
         }
-        Location { steps, line: node.line, missing }
+        FaultLocation { steps, line: node.line, missing }
     }
 
     /// Returns the first step of a path, the child that it leads to, and the rest of the path.
-    fn first_step<'a>(&self, path: &'a str) -> Option<(Step, &Self, &'a str)> {
+    fn first_step<'a>(&self, path: &'a str) -> Option<(PathSegment, &Self, &'a str)> {
         if let Some(items) = self.as_list() {
             let (index, rest) = split_index(path)?;
-            return Some((Step::Index(index), items.get(index)?, rest));
+            return Some((PathSegment::Index(index), items.get(index)?, rest));
         }
 
         let ends = path.match_indices(['.', '[', ' ']).map(|(end, _)| end).take(MAX_DOTS_IN_KEY);
         std::iter::once(path.len()).chain(ends).find_map(|end| {
             let (key, rest) = path.split_at(end);
-            self.get(key).map(|child| (Step::Key(key.to_owned()), child, rest))
+            self.get(key).map(|child| (PathSegment::Key(key.to_owned()), child, rest))
         })
     }
 }
@@ -208,11 +208,11 @@ fn split_index(path: &str) -> Option<(usize, &str)> {
 }
 
 /// Parses a document into its top-level keys, or returns its syntax errors.
-pub(super) fn parse(text: &str) -> Result<BTreeMap<String, Node>, Vec<ClusterFileError>> {
+pub(super) fn parse(text: &str) -> Result<BTreeMap<String, TomlNode>, Vec<ClusterFileError>> {
     check_size(text).map_err(|error| vec![error])?;
 
     let line_ends = text.match_indices('\n').map(|(offset, _)| offset).collect();
-    let mut builder = Builder { text, line_ends, errors: Vec::new() };
+    let mut builder = TreeBuilder { text, line_ends, errors: Vec::new() };
 
     let root = DeTable::parse(text).map_err(|first| builder.syntax_errors(first))?;
     let root = builder.table(root.into_inner(), 0);
@@ -238,13 +238,13 @@ fn check_size(text: &str) -> Result<(), ClusterFileError> {
 }
 
 /// Turns the parser's offsets into lines.
-struct Builder<'a> {
+struct TreeBuilder<'a> {
     text: &'a str,
     line_ends: Vec<usize>,
     errors: Vec<ClusterFileError>,
 }
 
-impl Builder<'_> {
+impl TreeBuilder<'_> {
     fn line_at(&self, offset: usize) -> usize {
         self.line_ends.partition_point(|end| *end < offset) + 1
     }
@@ -264,11 +264,11 @@ impl Builder<'_> {
         by_line.into_values().collect()
     }
 
-    fn table(&mut self, table: DeTable<'_>, depth: usize) -> BTreeMap<String, Node> {
+    fn table(&mut self, table: DeTable<'_>, depth: usize) -> BTreeMap<String, TomlNode> {
         table.into_iter().map(|(key, value)| (key.into_inner().into_owned(), self.node(value, depth + 1))).collect()
     }
 
-    fn node(&mut self, value: Spanned<DeValue<'_>>, depth: usize) -> Node {
+    fn node(&mut self, value: Spanned<DeValue<'_>>, depth: usize) -> TomlNode {
         let span = value.span();
         let line = self.line_at(span.start);
         if depth > MAX_DEPTH {
@@ -276,31 +276,33 @@ impl Builder<'_> {
         }
 
         let content = match value.into_inner() {
-            DeValue::Table(table) => Content::Table(self.table(table, depth)),
-            DeValue::Array(items) => Content::List(items.into_iter().map(|item| self.node(item, depth + 1)).collect()),
+            DeValue::Table(table) => TomlValue::Table(self.table(table, depth)),
+            DeValue::Array(items) => {
+                TomlValue::List(items.into_iter().map(|item| self.node(item, depth + 1)).collect())
+            }
             DeValue::String(text) => string(text.into_owned(), self.text.get(span).unwrap_or_default(), line),
-            DeValue::Datetime(time) => Content::Scalar(time.to_string().into()),
+            DeValue::Datetime(time) => TomlValue::Scalar(time.to_string().into()),
             scalar => match Value::deserialize(Spanned::new(span, scalar).into_deserializer()) {
-                Ok(value) => Content::Scalar(value),
+                Ok(value) => TomlValue::Scalar(value),
                 Err(error) => return self.refuse(line, error.message()),
             },
         };
-        Node { line, content }
+        TomlNode { line, content }
     }
 
-    fn refuse(&mut self, line: usize, why: &str) -> Node {
+    fn refuse(&mut self, line: usize, why: &str) -> TomlNode {
         self.errors.push(ClusterFileError::new(line, "", why));
-        Node::new(line, Value::Null)
+        TomlNode::new(line, Value::Null)
     }
 }
 
-fn string(text: String, source: &str, line: usize) -> Content {
+fn string(text: String, source: &str, line: usize) -> TomlValue {
     // TOML drops a line break that follows the opening quotes.
     let dropped = usize::from(source.starts_with("\"\"\"\n") || source.starts_with("'''\n"));
 
     if source.matches('\n').count() == text.matches('\n').count() + dropped {
-        Content::Lines { text, first_line: line + dropped }
+        TomlValue::Lines { text, first_line: line + dropped }
     } else {
-        Content::Scalar(text.into())
+        TomlValue::Scalar(text.into())
     }
 }

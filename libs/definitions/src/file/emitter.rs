@@ -6,7 +6,7 @@ use overlay_wire::definition::{Key, Kind};
 use serde_json::Value;
 
 use super::secrets;
-use super::section::{FIRST_LINE, FORMAT, FORMAT_KEY, LAST_LINE, Section};
+use super::section::{FIRST_LINE, FORMAT, FORMAT_KEY, FileSection, LAST_LINE};
 use crate::{Definition, DefinitionSet};
 use overlay_routes::printable::steers_terminal;
 use overlay_routes::site::Table;
@@ -16,7 +16,7 @@ const MAX_HEADER_RATIO: usize = 5;
 
 /// A cluster file, and the secrets that it leaves out.
 #[derive(Debug, Default)]
-pub struct Export {
+pub struct ExportedFile {
     /// The file.
     pub text: String,
     /// The variables that stand for secrets, for each definition that has any.
@@ -25,7 +25,7 @@ pub struct Export {
 
 /// Writes a cluster file. Its comments name the definitions that are `on_trial`, since they may be gone before the file is used.
 #[must_use]
-pub fn export(definitions: &DefinitionSet, on_trial: &[Key]) -> Export {
+pub fn export(definitions: &DefinitionSet, on_trial: &[Key]) -> ExportedFile {
     export_with_rights(definitions, on_trial, &BTreeMap::new())
 }
 
@@ -35,8 +35,8 @@ pub fn export_with_rights(
     definitions: &DefinitionSet,
     on_trial: &[Key],
     rights: &BTreeMap<String, Vec<String>>,
-) -> Export {
-    let mut export = Export::default();
+) -> ExportedFile {
+    let mut export = ExportedFile::default();
     let mut paragraphs = vec![format!("{FIRST_LINE}\n{FORMAT_KEY} = {FORMAT}\n")];
 
     if !on_trial.is_empty() {
@@ -81,7 +81,7 @@ pub fn emit(definitions: &DefinitionSet) -> String {
 
 /// Writes a definition's table, followed by those of its rules.
 fn definition(key: &Key, mut table: Table) -> String {
-    let section = Section::of(key.kind).expect("only known kinds have tables");
+    let section = FileSection::of(key.kind).expect("only known kinds have tables");
     // Site files quote all names.
     let name = if key.kind.is_http() { one_line_string(&key.name) } else { key_text(&key.name) };
     let rule_header = format!("\n[[{}.rule]]\n", section.path(&name));

@@ -3,11 +3,11 @@
 use overlay_wire::membership::document::MAX_RULES_BYTES;
 use overlay_wire::policy::{PolicyFile, PolicyFileError, PolicySetError};
 
-use super::document::{ClusterFileError, Content, Node};
+use super::document::{ClusterFileError, TomlNode, TomlValue};
 use crate::definition::POLICY_RULES as RULES;
 
 /// Returns the policy's text, or every error in its table.
-pub(super) fn read(table: &Node) -> Result<String, Vec<ClusterFileError>> {
+pub(super) fn read(table: &TomlNode) -> Result<String, Vec<ClusterFileError>> {
     let mut errors = Vec::new();
     for (key, value) in table.as_table().into_iter().flatten() {
         if key != RULES {
@@ -28,14 +28,14 @@ pub(super) fn read(table: &Node) -> Result<String, Vec<ClusterFileError>> {
 }
 
 /// Returns an error in one line of the rules, counted from 1.
-fn error_in_line(rules: &Node, number: usize, why: String) -> ClusterFileError {
+fn error_in_line(rules: &TomlNode, number: usize, why: String) -> ClusterFileError {
     match rules.content {
-        Content::Lines { first_line, .. } => ClusterFileError::new(first_line + number - 1, RULES, why),
+        TomlValue::Lines { first_line, .. } => ClusterFileError::new(first_line + number - 1, RULES, why),
         _ => ClusterFileError::new(rules.line, RULES, format!("line {number} of the text: {why}")),
     }
 }
 
-fn read_rules(rules: &Node) -> Result<String, Vec<ClusterFileError>> {
+fn read_rules(rules: &TomlNode) -> Result<String, Vec<ClusterFileError>> {
     let refuse = |why: &str| vec![ClusterFileError::new(rules.line, RULES, why)];
 
     let Some(text) = rules.as_str() else {
@@ -51,7 +51,7 @@ fn read_rules(rules: &Node) -> Result<String, Vec<ClusterFileError>> {
     })
 }
 
-fn faulty_lines(rules: &Node, text: &str) -> Vec<ClusterFileError> {
+fn faulty_lines(rules: &TomlNode, text: &str) -> Vec<ClusterFileError> {
     const DEFAULT_TWICE: &str = "`default` is given twice";
 
     let mut errors = Vec::new();

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use overlay_wire::definition::{Key, Kind, MAX_KEY_BYTES};
 use overlay_wire::service;
 
-use super::document::{self, ClusterFileError, Content, Node};
-use super::secrets::{self, Secrets};
-use super::section::{AMBIGUOUS, FIRST_LINE, FORMAT, FORMAT_KEY, LAST_LINE, SECTIONS, Section, Shape};
+use super::document::{self, ClusterFileError, TomlNode, TomlValue};
+use super::secrets::{self, SecretSources};
+use super::section::{AMBIGUOUS, FIRST_LINE, FORMAT, FORMAT_KEY, FileSection, LAST_LINE, SECTIONS, SectionLayout};
 use super::{policy, search};
 use crate::definition::{grant_name, key_named, key_of_field};
 use crate::{Definition, DefinitionSet};
@@ -27,28 +27,28 @@ pub struct ClusterFile {
     /// Its errors, by line. A file that has any must not be applied.
     pub mistakes: Vec<ClusterFileError>,
     /// The tables of all definitions with a valid name.
-    entries: BTreeMap<Key, Entry>,
+    entries: BTreeMap<Key, RawDefinition>,
 }
 
 /// A definition as it is written.
 #[derive(Debug)]
-struct Entry {
-    section: Section,
+struct RawDefinition {
+    section: FileSection,
     name: String,
-    table: Node,
+    table: TomlNode,
 }
 
 #[derive(Clone, Copy)]
-enum Scope<'a> {
+enum FileScope<'a> {
     Sites,
-    Cluster(Secrets<'a>),
+    Cluster(SecretSources<'a>),
 }
 
 impl ClusterFile {
     /// Parses and checks a cluster file.
     #[must_use]
-    pub fn parse(text: &str, secrets: Secrets<'_>) -> Self {
-        Self::parse_within(text, Scope::Cluster(secrets))
+    pub fn parse(text: &str, secrets: SecretSources<'_>) -> Self {
+        Self::parse_within(text, FileScope::Cluster(secrets))
     }
 
     /// Whether it has a table for a definition, valid or not.
@@ -85,10 +85,10 @@ impl ClusterFile {
     /// Parses and checks a site file.
     #[must_use]
     pub fn parse_site_file(text: &str) -> Self {
-        Self::parse_within(text, Scope::Sites)
+        Self::parse_within(text, FileScope::Sites)
     }
 
-    fn parse_within(text: &str, scope: Scope<'_>) -> Self {
+    fn parse_within(text: &str, scope: FileScope<'_>) -> Self {
         let text = normalise(text);
         let mut file = Self::default();
 
@@ -101,7 +101,7 @@ impl ClusterFile {
     }
 
     /// Fails with an error that makes further checks pointless.
-    fn read(&mut self, text: &str, scope: Scope<'_>) -> Result<(), ClusterFileError> {
+    fn read(&mut self, text: &str, scope: FileScope<'_>) -> Result<(), ClusterFileError> {
         check_whole(text)?;
         let mut root = match document::parse(text) {
             Ok(root) => root,
@@ -111,7 +111,7 @@ impl ClusterFile {
             }
         };
 
-        if matches!(scope, Scope::Sites) {
+        if matches!(scope, FileScope::Sites) {
             refuse_cluster_file(&root)?;
         }
         let format = root.remove(FORMAT_KEY);
@@ -133,7 +133,7 @@ impl ClusterFile {
         check_limits(&entries)?;
 
         let is_blank = entries.is_empty() && format.is_none() && self.mistakes.is_empty();
-        if is_blank && matches!(scope, Scope::Cluster(_)) {
+        if is_blank && matches!(scope, FileScope::Cluster(_)) {
             let why = "it has no definition, and a failed export would look the same";
             return Err(ClusterFileError::of_file(format!(
                 "{why}; write `{FORMAT_KEY} = {FORMAT}` into it if that is intended"
@@ -150,7 +150,7 @@ impl ClusterFile {
     }
 
     /// Checks and inserts one definition, and returns its errors.
-    fn insert(&mut self, mut entry: Entry, scope: Scope<'_>) -> Vec<ClusterFileError> {
+    fn insert(&mut self, mut entry: RawDefinition, scope: FileScope<'_>) -> Vec<ClusterFileError> {
         let line = entry.table.line;
         if entry.has_split_name() {
             return vec![ClusterFileError::new(
@@ -170,8 +170,8 @@ impl ClusterFile {
         }
 
         let mut errors = match scope {
-            Scope::Sites => Vec::new(),
-            Scope::Cluster(secrets) => secrets.fill(&key, &mut entry.table),
+            FileScope::Sites => Vec::new(),
+            FileScope::Cluster(secrets) => secrets.fill(&key, &mut entry.table),
         };
         match entry.definition(&key) {
             Ok(definition) if errors.is_empty() => _ = self.definitions.insert(key.clone(), definition),
@@ -184,7 +184,7 @@ impl ClusterFile {
     }
 }
 
-impl Entry {
+impl RawDefinition {
     fn path(&self) -> String {
         let name: String = self.name.chars().take(MAX_KEY_BYTES).collect();
         self.section.path(&format!("\"{name}\""))
@@ -223,7 +223,7 @@ impl Entry {
     fn errors_beside(&self, in_name: Invalid) -> Vec<ClusterFileError> {
         let mut errors = self.definition(&Key::new(self.section.kind, "any")).err().unwrap_or_default();
         // The name of a grant is made of its keys, whose errors are listed already.
-        if self.section.layout == Shape::Named {
+        if self.section.layout == SectionLayout::Named {
             errors.push(ClusterFileError { line: Some(self.table.line), fault: in_name });
         }
         errors
@@ -244,37 +244,37 @@ fn check_whole(text: &str) -> Result<(), ClusterFileError> {
     Ok(())
 }
 
-fn refuse_cluster_file(root: &BTreeMap<String, Node>) -> Result<(), ClusterFileError> {
+fn refuse_cluster_file(root: &BTreeMap<String, TomlNode>) -> Result<(), ClusterFileError> {
     const WHY: &str = "only a cluster file has this; use `overlayctl diff` and `overlayctl apply`";
 
     for (name, node) in root {
-        if name == FORMAT_KEY || Section::named(name).is_some_and(|section| !section.kind.is_http()) {
+        if name == FORMAT_KEY || FileSection::named(name).is_some_and(|section| !section.kind.is_http()) {
             return Err(ClusterFileError::new(node.line, name, WHY));
         }
     }
     Ok(())
 }
 
-fn split_section(name: &str, node: Node, scope: Scope<'_>) -> Result<Vec<Entry>, ClusterFileError> {
+fn split_section(name: &str, node: TomlNode, scope: FileScope<'_>) -> Result<Vec<RawDefinition>, ClusterFileError> {
     let line = node.line;
-    let Some(section) = Section::named(name) else {
-        let is_allowed = |section: &Section| matches!(scope, Scope::Cluster(_)) || section.kind.is_http();
-        let patterns: Vec<String> = SECTIONS.into_iter().filter(is_allowed).map(Section::pattern).collect();
+    let Some(section) = FileSection::named(name) else {
+        let is_allowed = |section: &FileSection| matches!(scope, FileScope::Cluster(_)) || section.kind.is_http();
+        let patterns: Vec<String> = SECTIONS.into_iter().filter(is_allowed).map(FileSection::pattern).collect();
         return Err(ClusterFileError::new(line, name, format!("the tables of this file are {}", patterns.join(", "))));
     };
 
-    let unnamed = |table| Entry { section, name: String::new(), table };
+    let unnamed = |table| RawDefinition { section, name: String::new(), table };
     match (section.layout, node.content) {
-        (Shape::Single, content @ Content::Table(_)) => Ok(vec![unnamed(Node { line, content })]),
-        (Shape::List, Content::List(tables)) => Ok(tables.into_iter().map(unnamed).collect()),
-        (Shape::Named, Content::Table(tables)) => {
-            Ok(tables.into_iter().map(|(name, table)| Entry { section, name, table }).collect())
+        (SectionLayout::Single, content @ TomlValue::Table(_)) => Ok(vec![unnamed(TomlNode { line, content })]),
+        (SectionLayout::List, TomlValue::List(tables)) => Ok(tables.into_iter().map(unnamed).collect()),
+        (SectionLayout::Named, TomlValue::Table(tables)) => {
+            Ok(tables.into_iter().map(|(name, table)| RawDefinition { section, name, table }).collect())
         }
         _ => Err(ClusterFileError::new(line, name, format!("write this as {}", section.pattern()))),
     }
 }
 
-fn check_limits(entries: &[Entry]) -> Result<(), ClusterFileError> {
+fn check_limits(entries: &[RawDefinition]) -> Result<(), ClusterFileError> {
     const SITES: &str = "sites, delegations, proxies and rules of services";
 
     let check = |count: usize, limit: usize, unit: &str| {

@@ -6,7 +6,7 @@
 use overlay_wire::definition::{Key, Kind};
 use serde_json::{Value, json};
 
-use super::document::{ClusterFileError, Content, Location, Node, Step};
+use super::document::{ClusterFileError, FaultLocation, PathSegment, TomlNode, TomlValue};
 use crate::Definition;
 use overlay_routes::values::Invalid;
 
@@ -16,12 +16,12 @@ const RULE: &str = "rule";
 const ONLY_RULE: &str = "rule 1";
 
 /// Returns the errors of a table whose check has failed with `first`.
-pub(super) fn all_errors(key: &Key, table: &Node, first: Invalid) -> Vec<ClusterFileError> {
+pub(super) fn all_errors(key: &Key, table: &TomlNode, first: Invalid) -> Vec<ClusterFileError> {
     let budget_bytes = EFFORT * table.json_bytes();
-    let mut search = Search { key, table: table.clone(), removed: Vec::new(), budget_bytes, errors: Vec::new() };
+    let mut search = ErrorSearch { key, table: table.clone(), removed: Vec::new(), budget_bytes, errors: Vec::new() };
 
     let has_rules = matches!(key.kind, Kind::SITE | Kind::DELEGATION | Kind::SERVICE_RULES | Kind::SETTINGS);
-    match table.get(RULE).and_then(Node::as_list) {
+    match table.get(RULE).and_then(TomlNode::as_list) {
         // A fault of the list itself, such as its length, would be lost among the single rules.
         Some(rules) if has_rules && first.key != RULE && !first.key.is_empty() => search.check_rules(rules),
         _ => _ = search.repair(),
@@ -37,20 +37,20 @@ pub(super) fn all_errors(key: &Key, table: &Node, first: Invalid) -> Vec<Cluster
     errors
 }
 
-struct Search<'a> {
+struct ErrorSearch<'a> {
     key: &'a Key,
-    table: Node,
+    table: TomlNode,
     /// The paths of the values that were taken out.
-    removed: Vec<Vec<Step>>,
+    removed: Vec<Vec<PathSegment>>,
     budget_bytes: usize,
     errors: Vec<ClusterFileError>,
 }
 
-impl Search<'_> {
-    fn check_rules(&mut self, rules: &[Node]) {
+impl ErrorSearch<'_> {
+    fn check_rules(&mut self, rules: &[TomlNode]) {
         // The site's own keys come first. A valid rule replaces the others, since a site with rules needs no `to`.
         if let Some(first) = rules.first() {
-            self.set_rule(Node::new(first.line, json!({ "to": "any" })));
+            self.set_rule(TomlNode::new(first.line, json!({ "to": "any" })));
         }
         let is_valid = self.repair();
         self.errors.retain(|error| !error.fault.key.starts_with(ONLY_RULE));
@@ -74,14 +74,14 @@ impl Search<'_> {
         }
     }
 
-    fn set_rule(&mut self, mut rule: Node) {
+    fn set_rule(&mut self, mut rule: TomlNode) {
         // `false` is valid only while the site has the key that it switches off.
-        if let Content::Table(keys) = &mut rule.content {
+        if let TomlValue::Table(keys) = &mut rule.content {
             keys.retain(|key, value| {
-                !matches!(value.content, Content::Scalar(Value::Bool(false))) || !self.was_removed(&[], key)
+                !matches!(value.content, TomlValue::Scalar(Value::Bool(false))) || !self.was_removed(&[], key)
             });
         }
-        self.table.insert(RULE, Node { line: rule.line, content: Content::List(vec![rule]) });
+        self.table.insert(RULE, TomlNode { line: rule.line, content: TomlValue::List(vec![rule]) });
     }
 
     /// Records and repairs faults for as long as it can. Returns whether the table has become valid.
@@ -103,9 +103,9 @@ impl Search<'_> {
     }
 
     /// Returns a fault's path and location. A value that a rule has inherited is blamed on the site.
-    fn locate<'p>(&self, path: &'p str) -> (&'p str, Location<'p>) {
+    fn locate<'p>(&self, path: &'p str) -> (&'p str, FaultLocation<'p>) {
         let location = self.table.locate(path);
-        if matches!(&location.steps[..], [Step::Key(key), Step::Index(_)] if key == RULE) {
+        if matches!(&location.steps[..], [PathSegment::Key(key), PathSegment::Index(_)] if key == RULE) {
             let in_site = self.table.locate(location.missing);
             if !in_site.steps.is_empty() {
                 return (location.missing, in_site);
@@ -114,7 +114,7 @@ impl Search<'_> {
         (path, location)
     }
 
-    fn is_caused_by_repair(&self, location: &Location<'_>) -> bool {
+    fn is_caused_by_repair(&self, location: &FaultLocation<'_>) -> bool {
         let steps = &location.steps;
         match location.missing {
             "" => self.removed.iter().any(|path| path.len() > steps.len() && path.starts_with(steps)),
@@ -125,24 +125,26 @@ impl Search<'_> {
         }
     }
 
-    fn was_removed(&self, parent: &[Step], key: &str) -> bool {
-        self.removed.iter().any(|path| matches!(path.strip_prefix(parent), Some([Step::Key(last)]) if last == key))
+    fn was_removed(&self, parent: &[PathSegment], key: &str) -> bool {
+        self.removed
+            .iter()
+            .any(|path| matches!(path.strip_prefix(parent), Some([PathSegment::Key(last)]) if last == key))
     }
 
     /// Returns whether anything could be changed.
-    fn repair_at(&mut self, location: Location<'_>) -> bool {
+    fn repair_at(&mut self, location: FaultLocation<'_>) -> bool {
         if let Some(value) = dummy_value(location.missing)
             && let Some(parent) = self.table.descend(&location.steps)
             && parent.as_table().is_some()
         {
-            parent.insert(location.missing, Node::new(location.line, value));
+            parent.insert(location.missing, TomlNode::new(location.line, value));
             return true;
         }
 
         // The next item of a list moves into the gap, and must not be taken for one that was repaired.
         self.removed.retain(|path| !path.starts_with(&location.steps));
         let is_removed = self.table.remove(&location.steps).is_some();
-        let has_lost_last_rule = self.table.get(RULE).and_then(Node::as_list).is_some_and(<[Node]>::is_empty);
+        let has_lost_last_rule = self.table.get(RULE).and_then(TomlNode::as_list).is_some_and(<[TomlNode]>::is_empty);
         self.removed.push(location.steps);
         is_removed && !has_lost_last_rule
     }

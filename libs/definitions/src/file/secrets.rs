@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use overlay_wire::definition::Key;
 use serde_json::{Value, json};
 
-use super::document::{ClusterFileError, Node, Step};
+use super::document::{ClusterFileError, PathSegment, TomlNode};
 use crate::{Definition, DefinitionSet};
 use overlay_routes::site::Table;
 use overlay_routes::values::quoted;
@@ -61,16 +61,16 @@ const MAX_NAME_CHARS: usize = 24;
 
 /// The sources of the values that placeholders stand for.
 #[derive(Debug, Clone, Copy)]
-pub struct Secrets<'a> {
+pub struct SecretSources<'a> {
     /// The environment's variables, which take precedence.
     pub environment: &'a BTreeMap<String, String>,
     /// The active definitions. Without them a missing value is not an error, and the file can only be checked, not applied.
     pub in_force: Option<&'a DefinitionSet>,
 }
 
-impl Secrets<'_> {
+impl SecretSources<'_> {
     /// Replaces the placeholders in a table. One without a value gets a dummy value, so that the other checks can run.
-    pub(super) fn fill(&self, key: &Key, table: &mut Node) -> Vec<ClusterFileError> {
+    pub(super) fn fill(&self, key: &Key, table: &mut TomlNode) -> Vec<ClusterFileError> {
         let slots = secret_slots(key, table);
         if slots.is_empty() {
             return Vec::new();
@@ -93,7 +93,7 @@ impl Secrets<'_> {
         errors
     }
 
-    fn check<'v>(&self, slot: &Slot, variable: &str, value: Option<&'v String>) -> Result<&'v str, String> {
+    fn check<'v>(&self, slot: &SecretSlot, variable: &str, value: Option<&'v String>) -> Result<&'v str, String> {
         if !variable.starts_with(SECRET_PREFIX) {
             return Err(format!("`secret` names an environment variable that begins with {SECRET_PREFIX}"));
         }
@@ -121,7 +121,7 @@ pub fn changed_secrets(key: &Key, old: &Definition, new: &Definition) -> Vec<Str
 
 /// Replaces the secrets in a table by placeholders, and returns the names of their variables.
 pub(super) fn hide(key: &Key, table: &mut Table) -> Vec<String> {
-    let mut tree = Node::new(0, table.clone().into());
+    let mut tree = TomlNode::new(0, table.clone().into());
     let mut variables = Vec::new();
 
     for (variable, slot) in secret_slots(key, &tree) {
@@ -135,15 +135,15 @@ pub(super) fn hide(key: &Key, table: &mut Table) -> Vec<String> {
 }
 
 /// Returns a table's size as compact JSON without its placeholders, which can be longer than their secrets.
-pub(super) fn least_bytes(table: &Node) -> usize {
-    let rules = table.get("rule").and_then(Node::as_list).unwrap_or_default();
+pub(super) fn least_bytes(table: &TomlNode) -> usize {
+    let rules = table.get("rule").and_then(TomlNode::as_list).unwrap_or_default();
     let slots = rules.iter().chain([table]).flat_map(|part| slots(part, &[]));
     let placeholders = slots.filter(|slot| placeholder(&slot.value).is_some());
     table.json_bytes() - placeholders.map(|slot| slot.value.json_bytes()).sum::<usize>()
 }
 
 /// Takes a table's secrets out of the messages that quote them.
-pub(super) fn redact(key: &Key, table: &Node, errors: &mut [ClusterFileError]) {
+pub(super) fn redact(key: &Key, table: &TomlNode, errors: &mut [ClusterFileError]) {
     let mut by_line: BTreeMap<Option<usize>, Vec<String>> = BTreeMap::new();
     for (_, slot) in secret_slots(key, table) {
         by_line.entry(Some(slot.value.line)).or_default().extend(slot.value.as_str().map(quoted));
@@ -157,17 +157,17 @@ pub(super) fn redact(key: &Key, table: &Node, errors: &mut [ClusterFileError]) {
 }
 
 /// A place that can hold a secret.
-struct Slot {
+struct SecretSlot {
     /// The path to it from the definition's table.
-    steps: Vec<Step>,
+    steps: Vec<PathSegment>,
     /// Its dotted key inside its rule.
     path: String,
     /// The name of the header or parameter; `None` for a URL.
     field: Option<String>,
-    value: Node,
+    value: TomlNode,
 }
 
-impl Slot {
+impl SecretSlot {
     fn holds_secret(&self) -> bool {
         placeholder(&self.value).is_some() || self.value.as_str().is_some_and(|value| self.is_secret(value))
     }
@@ -187,30 +187,31 @@ impl Slot {
         if self.path.ends_with(".path") { "/" } else { "https://secret.invalid/" }
     }
 
-    fn set(&self, table: &mut Node, value: Value) {
+    fn set(&self, table: &mut TomlNode, value: Value) {
         if let Some(node) = table.descend(&self.steps) {
-            *node = Node::new(node.line, value);
+            *node = TomlNode::new(node.line, value);
         }
     }
 }
 
 /// Returns the secrets of a definition by their variables.
 fn values(key: &Key, definition: &Definition) -> BTreeMap<String, String> {
-    let table = Node::new(0, definition.keys().cloned().unwrap_or_default().into());
+    let table = TomlNode::new(0, definition.keys().cloned().unwrap_or_default().into());
     let slots = secret_slots(key, &table).into_iter();
     slots.filter_map(|(variable, slot)| Some((variable, slot.value.as_str()?.to_owned()))).collect()
 }
 
 /// Returns the slots that hold a secret or a placeholder, each after the variable that an export names for it.
-fn secret_slots(key: &Key, table: &Node) -> Vec<(String, Slot)> {
+fn secret_slots(key: &Key, table: &TomlNode) -> Vec<(String, SecretSlot)> {
     let mut parts = vec![(Vec::new(), table)];
-    for (index, rule) in table.get("rule").and_then(Node::as_list).into_iter().flatten().enumerate() {
-        parts.push((vec![Step::Key("rule".to_owned()), Step::Index(index)], rule));
+    for (index, rule) in table.get("rule").and_then(TomlNode::as_list).into_iter().flatten().enumerate() {
+        parts.push((vec![PathSegment::Key("rule".to_owned()), PathSegment::Index(index)], rule));
     }
 
-    let mut by_place: BTreeMap<u32, Vec<Slot>> = BTreeMap::new();
+    let mut by_place: BTreeMap<u32, Vec<SecretSlot>> = BTreeMap::new();
     for (steps, part) in parts {
-        let (secret, open): (Vec<Slot>, Vec<Slot>) = slots(part, &steps).into_iter().partition(Slot::holds_secret);
+        let (secret, open): (Vec<SecretSlot>, Vec<SecretSlot>) =
+            slots(part, &steps).into_iter().partition(SecretSlot::holds_secret);
         let rule = if steps.is_empty() { 0 } else { rule_identity(part, &open) };
         for slot in secret {
             let place = json!([key.kind.name(), key.name, rule, slot.path]);
@@ -233,8 +234,9 @@ fn secret_slots(key: &Key, table: &Node) -> Vec<(String, Slot)> {
 }
 
 /// Returns a checksum of a rule's destination, and of its conditions that are not secret.
-fn rule_identity(rule: &Node, open: &[Slot]) -> u32 {
-    let mut identity: Vec<Value> = RULE_IDENTITY.iter().map(|key| rule.get(key).map(Node::to_json).into()).collect();
+fn rule_identity(rule: &TomlNode, open: &[SecretSlot]) -> u32 {
+    let mut identity: Vec<Value> =
+        RULE_IDENTITY.iter().map(|key| rule.get(key).map(TomlNode::to_json).into()).collect();
     for slot in open.iter().filter(|slot| slot.path.starts_with("header.") || slot.path.starts_with("query.")) {
         identity.push(json!([slot.path, slot.value.to_json()]));
     }
@@ -247,28 +249,28 @@ fn checksum(value: &Value) -> u32 {
 }
 
 /// Returns the slots of a rule, or those of a definition outside its rules.
-fn slots(part: &Node, steps: &[Step]) -> Vec<Slot> {
-    let find = |path: &str| path.split('.').try_fold(part, Node::get);
-    let steps_to = |path: &str| -> Vec<Step> {
-        steps.iter().cloned().chain(path.split('.').map(|key| Step::Key(key.to_owned()))).collect()
+fn slots(part: &TomlNode, steps: &[PathSegment]) -> Vec<SecretSlot> {
+    let find = |path: &str| path.split('.').try_fold(part, TomlNode::get);
+    let steps_to = |path: &str| -> Vec<PathSegment> {
+        steps.iter().cloned().chain(path.split('.').map(|key| PathSegment::Key(key.to_owned()))).collect()
     };
     let mut slots = Vec::new();
 
     for path in URL_KEYS {
         if let Some(value) = find(path) {
-            slots.push(Slot { steps: steps_to(path), path: path.to_owned(), field: None, value: value.clone() });
+            slots.push(SecretSlot { steps: steps_to(path), path: path.to_owned(), field: None, value: value.clone() });
         }
     }
 
     for path in VALUE_TABLES {
-        for (field, mut value) in find(path).and_then(Node::as_table).into_iter().flatten() {
+        for (field, mut value) in find(path).and_then(TomlNode::as_table).into_iter().flatten() {
             let mut steps = steps_to(path);
-            steps.push(Step::Key(field.clone()));
+            steps.push(PathSegment::Key(field.clone()));
             if let Some(pattern) = value.get("regex") {
-                steps.push(Step::Key("regex".to_owned()));
+                steps.push(PathSegment::Key("regex".to_owned()));
                 value = pattern;
             }
-            slots.push(Slot {
+            slots.push(SecretSlot {
                 steps,
                 path: format!("{path}.{field}"),
                 field: Some(field.clone()),
@@ -280,7 +282,7 @@ fn slots(part: &Node, steps: &[Step]) -> Vec<Slot> {
 }
 
 /// Returns the variable that a placeholder names.
-fn placeholder(value: &Node) -> Option<&str> {
+fn placeholder(value: &TomlNode) -> Option<&str> {
     if value.as_table()?.len() == 1 { value.get(PLACEHOLDER_KEY)?.as_str() } else { None }
 }
 

@@ -12,14 +12,14 @@ pub(super) const LAST_LINE: &str = "# End of the export.";
 
 /// The table that holds the definitions of one kind.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Section {
+pub(super) struct FileSection {
     pub(super) name: &'static str,
     pub(super) kind: Kind,
-    pub(super) layout: Shape,
+    pub(super) layout: SectionLayout,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Shape {
+pub(super) enum SectionLayout {
     /// The section is the only definition of its kind.
     Single,
     /// It has a table for each name.
@@ -32,25 +32,25 @@ pub(super) enum Shape {
 pub(super) const AMBIGUOUS: &str = "service";
 
 /// The sections. Of two for one kind, an export writes the first.
-pub(super) const SECTIONS: [Section; 15] = [
-    Section { name: "host", kind: Kind::HOST, layout: Shape::Named },
-    Section { name: "policy", kind: Kind::POLICY, layout: Shape::Single },
-    Section { name: "network", kind: Kind::NETWORK, layout: Shape::Named },
-    Section { name: "service_definition", kind: Kind::SERVICE, layout: Shape::Named },
-    Section { name: "public", kind: Kind::PUBLIC_ADDRESS, layout: Shape::Named },
-    Section { name: "egress", kind: Kind::EGRESS, layout: Shape::Named },
-    Section { name: "grant", kind: Kind::GRANT, layout: Shape::List },
-    Section { name: "device", kind: Kind::DEVICE, layout: Shape::Named },
-    Section { name: "proxy", kind: Kind::PROXY, layout: Shape::Named },
-    Section { name: "settings", kind: Kind::SETTINGS, layout: Shape::Named },
-    Section { name: "site", kind: Kind::SITE, layout: Shape::Named },
-    Section { name: "allow", kind: Kind::DELEGATION, layout: Shape::Named },
-    Section { name: AMBIGUOUS, kind: Kind::SERVICE_RULES, layout: Shape::Named },
-    Section { name: "mesh_service", kind: Kind::SERVICE_RULES, layout: Shape::Named },
-    Section { name: "mesh", kind: Kind::MESH, layout: Shape::Single },
+pub(super) const SECTIONS: [FileSection; 15] = [
+    FileSection { name: "host", kind: Kind::HOST, layout: SectionLayout::Named },
+    FileSection { name: "policy", kind: Kind::POLICY, layout: SectionLayout::Single },
+    FileSection { name: "network", kind: Kind::NETWORK, layout: SectionLayout::Named },
+    FileSection { name: "service_definition", kind: Kind::SERVICE, layout: SectionLayout::Named },
+    FileSection { name: "public", kind: Kind::PUBLIC_ADDRESS, layout: SectionLayout::Named },
+    FileSection { name: "egress", kind: Kind::EGRESS, layout: SectionLayout::Named },
+    FileSection { name: "grant", kind: Kind::GRANT, layout: SectionLayout::List },
+    FileSection { name: "device", kind: Kind::DEVICE, layout: SectionLayout::Named },
+    FileSection { name: "proxy", kind: Kind::PROXY, layout: SectionLayout::Named },
+    FileSection { name: "settings", kind: Kind::SETTINGS, layout: SectionLayout::Named },
+    FileSection { name: "site", kind: Kind::SITE, layout: SectionLayout::Named },
+    FileSection { name: "allow", kind: Kind::DELEGATION, layout: SectionLayout::Named },
+    FileSection { name: AMBIGUOUS, kind: Kind::SERVICE_RULES, layout: SectionLayout::Named },
+    FileSection { name: "mesh_service", kind: Kind::SERVICE_RULES, layout: SectionLayout::Named },
+    FileSection { name: "mesh", kind: Kind::MESH, layout: SectionLayout::Single },
 ];
 
-impl Section {
+impl FileSection {
     pub(super) fn named(name: &str) -> Option<Self> {
         SECTIONS.into_iter().find(|section| section.name == name)
     }
@@ -62,16 +62,16 @@ impl Section {
     /// Returns the dotted key of a definition's table, given its name as TOML.
     pub(super) fn path(self, name: &str) -> String {
         match self.layout {
-            Shape::Named => format!("{}.{name}", self.name),
-            Shape::Single | Shape::List => self.name.to_owned(),
+            SectionLayout::Named => format!("{}.{name}", self.name),
+            SectionLayout::Single | SectionLayout::List => self.name.to_owned(),
         }
     }
 
     /// Returns the line that begins a definition, given its name as TOML.
     pub(super) fn header(self, name: &str) -> String {
         match self.layout {
-            Shape::List => format!("[[{}]]", self.path(name)),
-            Shape::Single | Shape::Named => format!("[{}]", self.path(name)),
+            SectionLayout::List => format!("[[{}]]", self.path(name)),
+            SectionLayout::Single | SectionLayout::Named => format!("[{}]", self.path(name)),
         }
     }
 

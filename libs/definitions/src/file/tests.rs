@@ -12,7 +12,7 @@ const EXAMPLE: &str = include_str!("../../../../examples/cluster.toml");
 
 fn read_with(text: &str, active: &DefinitionSet, environment: &[(&str, &str)]) -> ClusterFile {
     let environment = environment.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect();
-    ClusterFile::parse(text, Secrets { environment: &environment, in_force: Some(active) })
+    ClusterFile::parse(text, SecretSources { environment: &environment, in_force: Some(active) })
 }
 
 fn parse(text: &str) -> Result<DefinitionSet, Vec<Invalid>> {
@@ -24,7 +24,7 @@ fn parse(text: &str) -> Result<DefinitionSet, Vec<Invalid>> {
     }
 }
 
-fn export(definitions: &DefinitionSet) -> Export {
+fn export(definitions: &DefinitionSet) -> ExportedFile {
     super::export(definitions, &[])
 }
 

@@ -9,7 +9,7 @@ use overlay_wire::definition::{Author, Kind};
 use overlay_wire::edge::{EdgeDefinition, Purpose};
 use overlay_wire::gossip::edge::{EdgeDefinitions, TimedEdgeDefinition};
 
-use super::Exchange;
+use super::ExchangeContext;
 use super::timed::{import_of, is_update, plain_versions};
 use crate::stored::{ParsedDefinitions, edge_key};
 
@@ -23,7 +23,7 @@ pub fn edge_imports(legacy: &Book, owner: &Author) -> Vec<Import> {
 /// Imports the updates in a member's records, if it is an older author. Returns whether some are from a fast clock, and have to be
 /// tried again.
 pub fn import(
-    here: &mut Exchange<'_>,
+    here: &mut ExchangeContext<'_>,
     known: &ParsedDefinitions<EdgeDefinition>,
     member: &MemberView,
     versions: &BTreeMap<DefinitionKey, TimedEdgeDefinition>,
@@ -48,7 +48,7 @@ pub fn import(
 }
 
 /// Publishes the active definitions in the older formats, and returns the contents of the state file.
-pub fn export(here: &mut Exchange<'_>, known: &ParsedDefinitions<EdgeDefinition>) -> Book {
+pub fn export(here: &mut ExchangeContext<'_>, known: &ParsedDefinitions<EdgeDefinition>) -> Book {
     let mut versions = BTreeMap::new();
     for version in plain_versions(known, here.unix_ms) {
         let key = version.entry.key();

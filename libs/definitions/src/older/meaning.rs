@@ -35,7 +35,7 @@ pub(crate) fn explicit<'a>(store: &Definitions, entry: &Entry, text: &'a str, no
     }
 
     let Ok(mut table) = site::table(text) else { return text.into() };
-    let old = Defaults { normalises: Some(true), returns_url: Some(true) };
+    let old = ChangedDefaults { normalises: Some(true), returns_url: Some(true) };
     if old.fill(store, key.kind, &mut table, now_ms).is_empty() { text.into() } else { site::text(table).into() }
 }
 
@@ -45,9 +45,9 @@ pub(crate) fn explicit<'a>(store: &Definitions, entry: &Entry, text: &'a str, no
 pub fn inherit(store: &Definitions, key: &Key, table: &mut Table, now_ms: u64) -> Option<String> {
     let entry = store.current(key).filter(|entry| entry.version().imported_rank > 0 && KINDS.contains(&key.kind))?;
     let values = match text_at(store, entry, now_ms) {
-        Some(text) => Defaults::of(site::table(&text).ok()?),
+        Some(text) => ChangedDefaults::of(site::table(&text).ok()?),
         // A new definition under an old name has today's defaults. They are written out, or it would look like one that may mean either.
-        None => Defaults { normalises: Some(false), returns_url: Some(false) },
+        None => ChangedDefaults { normalises: Some(false), returns_url: Some(false) },
     };
 
     let kept = values.fill(store, key.kind, table, now_ms);
@@ -64,7 +64,7 @@ pub fn warning(store: &Definitions, now_ms: u64) -> Option<Problem> {
     let mut unsure = Vec::new();
     for entry in rewritten {
         let Some(Ok(mut table)) = entry.text_at(now_ms).map(site::table) else { continue };
-        let any = Defaults { normalises: Some(true), returns_url: Some(true) };
+        let any = ChangedDefaults { normalises: Some(true), returns_url: Some(true) };
         let missing = any.fill(store, entry.key().kind, &mut table, now_ms);
         unsure.extend(missing.into_iter().map(|(name, _)| format!("`{name}` of {}", entry.key())));
     }
@@ -79,12 +79,12 @@ pub fn warning(store: &Definitions, now_ms: u64) -> Option<Problem> {
 }
 
 /// Values for the keys whose default has changed.
-struct Defaults {
+struct ChangedDefaults {
     normalises: Option<bool>,
     returns_url: Option<bool>,
 }
 
-impl Defaults {
+impl ChangedDefaults {
     fn of(mut table: Table) -> Self {
         let mut returns_url = None;
         for_each_rule(&mut table, |rule| returns_url = returns_url.or_else(|| rule.get(RETURN_URL)?.as_bool()));

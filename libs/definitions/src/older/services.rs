@@ -12,7 +12,7 @@ use overlay_wire::definition::{Author, Key, Kind};
 use overlay_wire::gossip::services::{HostZone, TimedDefinition};
 use overlay_wire::service::Definition;
 
-use super::Exchange;
+use super::ExchangeContext;
 use super::timed::{import_of, is_update, plain_versions};
 use crate::stored::{ParsedDefinitions, ParsedVersion, configured_text, is_configured};
 
@@ -55,7 +55,7 @@ impl ServiceMirror {
     /// Imports the updates from older members and from this host's state file.
     pub fn import(
         &self,
-        here: &mut Exchange<'_>,
+        here: &mut ExchangeContext<'_>,
         known: &ParsedDefinitions<Definition>,
         saved: &PlainServices,
         members: &[MemberView],
@@ -102,7 +102,7 @@ impl ServiceMirror {
     /// Publishes the active definitions in the older formats. Returns the contents of the state file, if those have changed.
     pub fn export(
         &mut self,
-        here: &mut Exchange<'_>,
+        here: &mut ExchangeContext<'_>,
         known: &ParsedDefinitions<Definition>,
         saved: &PlainServices,
         place: HostZone,
@@ -130,7 +130,7 @@ impl ServiceMirror {
         changed_file
     }
 
-    fn publish(&mut self, here: &mut Exchange<'_>, all: &PlainServices, place: HostZone) {
+    fn publish(&mut self, here: &mut ExchangeContext<'_>, all: &PlainServices, place: HostZone) {
         let mirror = here.gossip.mirror();
         let mut published = PlainServices::default();
         published.adopt(all, |name, _| match mirror {
@@ -148,7 +148,7 @@ impl ServiceMirror {
 
 /// Returns the saved versions that do not merely repeat the store: those of the configuration, and those not imported yet.
 #[must_use]
-pub fn own_versions(here: &Exchange<'_>, saved: &PlainServices) -> PlainServices {
+pub fn own_versions(here: &ExchangeContext<'_>, saved: &PlainServices) -> PlainServices {
     let configured = &here.config.services.definitions;
     let mut own = PlainServices::default();
     own.adopt(saved, |name, version| configured.contains_key(name) || awaits_import(here, name, version));
@@ -157,7 +157,7 @@ pub fn own_versions(here: &Exchange<'_>, saved: &PlainServices) -> PlainServices
 
 /// Returns the versions of the services that older authors still define. Their removals must not expire until those hosts go.
 fn contested_versions<'a>(
-    here: &mut Exchange<'_>,
+    here: &mut ExchangeContext<'_>,
     known: &'a ParsedDefinitions<Definition>,
 ) -> Vec<&'a ParsedVersion<Definition>> {
     let mut versions = Vec::new();
@@ -170,7 +170,7 @@ fn contested_versions<'a>(
     versions
 }
 
-fn awaits_import(here: &Exchange<'_>, name: &str, version: &TimedDefinition) -> bool {
+fn awaits_import(here: &ExchangeContext<'_>, name: &str, version: &TimedDefinition) -> bool {
     match here.gossip.definitions().register(&Key::new(Kind::SERVICE, name)).map(Register::newest) {
         Some(entry) => version.at_ms > entry.version().rank.max(entry.plain_timestamp(u64::MAX)),
         None => !version.is_expired(here.unix_ms),
@@ -189,7 +189,7 @@ fn updates(
 
 /// Returns the services of the configuration that the store lacks, or has not marked as such.
 fn configured_imports(
-    here: &Exchange<'_>,
+    here: &ExchangeContext<'_>,
     known: &ParsedDefinitions<Definition>,
     saved: &PlainServices,
     own: &Author,

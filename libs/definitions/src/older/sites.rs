@@ -25,7 +25,7 @@ pub use crate::former_names::older_sites::*;
 /// How often versions that cannot be imported yet are looked at.
 const RETRY_MS: u64 = 5000;
 /// The definitions of sites, proxies and delegations, as 0.3.0 keeps them.
-pub type SiteBook = Book<EntryKey, Content>;
+pub type LegacySiteStore = Book<EntryKey, Content>;
 
 /// The file does not say which other host wrote a version.
 const UNKNOWN_HOST: HostId = HostId([0; 16]);
@@ -52,9 +52,9 @@ impl OlderEntry {
 /// The versions in members' documents that the store lacks. They wait while they are dated in the future, or while their
 /// publisher is not known as an older author.
 #[derive(Debug, Default)]
-pub struct Importer(BTreeMap<HostId, Vec<Import>>);
+pub struct SiteImporter(BTreeMap<HostId, Vec<Import>>);
 
-impl Importer {
+impl SiteImporter {
     /// Takes the entries of a member's document.
     pub fn handle_entries(&mut self, host: HostId, entries: Entries) {
         let author = Author { host, name: String::new() };

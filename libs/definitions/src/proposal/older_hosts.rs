@@ -11,13 +11,13 @@ use overlay_wire::gossip::body::FEATURE_MESH;
 use overlay_wire::gossip::sites::Subject;
 use serde_json::Value;
 
-use super::{Proposal, Review};
+use super::{Proposal, ProposalReview};
 use crate::older::keys::{needed_key_of_0_5, without_keys_of_0_5};
 use crate::older::sites::texts;
 use crate::older::{is_before_0_5, lacks_store, placeholder};
 
 /// Fits a review's edits of sites and the mesh to the members' releases.
-pub fn check(proposal: &Proposal, members: &[MemberView], review: &mut Review) {
+pub fn check(proposal: &Proposal, members: &[MemberView], review: &mut ProposalReview) {
     omit_keys_unknown_to_0_4(proposal, members, review);
     if !refuse_keys_of_0_5(proposal, members, review) {
         check_0_3(proposal, members, review);
@@ -25,7 +25,7 @@ pub fn check(proposal: &Proposal, members: &[MemberView], review: &mut Review) {
 }
 
 /// Refuses the changes after which an older host would meet a key that it cannot do without. Returns whether there are any.
-fn refuse_keys_of_0_5(proposal: &Proposal, members: &[MemberView], review: &mut Review) -> bool {
+fn refuse_keys_of_0_5(proposal: &Proposal, members: &[MemberView], review: &mut ProposalReview) -> bool {
     let older = OlderHosts::among(proposal, members.iter().filter(|member| is_before_0_5(member)));
     if older.all.is_empty() {
         return false;
@@ -72,7 +72,7 @@ fn ran_proxy(proposal: &Proposal, host: &str) -> bool {
 }
 
 /// Leaves out the keys that 0.4.0 lacks, while a member runs it. That release reads the store itself, so it can get no placeholder.
-fn omit_keys_unknown_to_0_4(proposal: &Proposal, members: &[MemberView], review: &mut Review) {
+fn omit_keys_unknown_to_0_4(proposal: &Proposal, members: &[MemberView], review: &mut ProposalReview) {
     let older = members.iter().filter(|member| is_before_0_5(member) && !lacks_store(member));
     let hosts = first_names(older.map(|member| &member.name));
     if hosts.is_empty() {
@@ -104,7 +104,7 @@ fn omit_keys_unknown_to_0_4(proposal: &Proposal, members: &[MemberView], review:
 }
 
 /// Refuses the first newer key of a definition that a host of 0.3.0 serves, and warns of those that are closed there anyway.
-fn check_0_3(proposal: &Proposal, members: &[MemberView], review: &mut Review) {
+fn check_0_3(proposal: &Proposal, members: &[MemberView], review: &mut ProposalReview) {
     let older = OlderHosts::among(proposal, members.iter().filter(|member| lacks_store(member)));
     if older.all.is_empty() {
         return;

@@ -31,7 +31,7 @@ pub struct EndTrialRequest<'a> {
 
 /// The effect of a request to end trials.
 #[derive(Debug)]
-pub enum Decision {
+pub enum EndTrialOutcome {
     /// There is nothing to do, for this reason.
     Idle(String),
     /// Trials end.
@@ -100,11 +100,11 @@ impl EndTrialRequest<'_> {
     ///
     /// # Errors
     /// When the named trial has ended the other way or is unknown, or when there is nothing to end and no good reason for that.
-    pub fn decide(&self, store: &Definitions, own: &OwnTrials, now_ms: u64) -> Result<Decision, ApiError> {
+    pub fn decide(&self, store: &Definitions, own: &OwnTrials, now_ms: u64) -> Result<EndTrialOutcome, ApiError> {
         if let Some(id) = self.id
             && let Some(reason) = self.check_named(store, id, now_ms)?
         {
-            return Ok(Decision::Idle(reason));
+            return Ok(EndTrialOutcome::Idle(reason));
         }
 
         let awaited = match self.verdict {
@@ -114,7 +114,7 @@ impl EndTrialRequest<'_> {
         let edits = self.edits(store, now_ms);
         let failure = awaited.iter().find_map(|id| self.failure(store, *id, &edits, now_ms));
         if !edits.is_empty() {
-            return Ok(Decision::End { edits, failure });
+            return Ok(EndTrialOutcome::End { edits, failure });
         }
 
         if let Some(failure) = failure {
@@ -122,10 +122,10 @@ impl EndTrialRequest<'_> {
         }
         // Another pipeline's confirmation without an id has kept this one's trial too.
         if let Some(id) = awaited.iter().find(|id| stage(store, **id, self.kinds, now_ms) == Some(TrialStage::Kept)) {
-            return Ok(Decision::Idle(already_kept(*id)));
+            return Ok(EndTrialOutcome::Idle(already_kept(*id)));
         }
         check_idle(store, self.kinds, own.unchanged_at_ms, now_ms)?;
-        Ok(Decision::Idle(NOTHING_TRIED.to_owned()))
+        Ok(EndTrialOutcome::Idle(NOTHING_TRIED.to_owned()))
     }
 
     /// Returns the first end among the trials that it concerns.

@@ -18,7 +18,7 @@ use overlay_wire::service::{SpecError, is_service_name};
 
 use super::may_assign;
 use super::plain::{DeviceHosts, parse_expiry};
-use crate::definitions::{Proposal, Review};
+use crate::definitions::{Proposal, ProposalReview};
 use overlay_definitions::stored::{StoredText as _, malformed};
 
 /// The most devices of a cluster. Each is a peer of its host, and a host is built for as many members.
@@ -44,11 +44,11 @@ pub struct DeviceReviewContext<'a> {
 
 /// Reviews a proposal's changes of devices.
 #[must_use]
-pub fn review(proposal: &Proposal, context: &DeviceReviewContext<'_>) -> Review {
+pub fn review(proposal: &Proposal, context: &DeviceReviewContext<'_>) -> ProposalReview {
     let Proposal { current, now_ms, .. } = proposal;
     let keys = current.of_kind(Kind::DEVICE).map(|entry| entry.key());
     let devices = keys.filter_map(|key| Some((key, Device::in_force(current, key, *now_ms)?))).collect();
-    let mut reviewer = Reviewer { proposal, context, devices, changed: Vec::new(), review: Review::default() };
+    let mut reviewer = Reviewer { proposal, context, devices, changed: Vec::new(), review: ProposalReview::default() };
 
     for (key, text) in proposal.of_kind(Kind::DEVICE) {
         let Some(text) = text else {
@@ -95,7 +95,7 @@ struct Reviewer<'a> {
     devices: BTreeMap<&'a Key, Device>,
     /// The devices that are new, or have another host, key or address.
     changed: Vec<&'a Key>,
-    review: Review,
+    review: ProposalReview,
 }
 
 impl<'a> Reviewer<'a> {

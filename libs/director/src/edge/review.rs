@@ -17,7 +17,7 @@ use serde_json::Value;
 
 use super::desired::common_hosts;
 use crate::address_user;
-use crate::definitions::{Proposal, Review};
+use crate::definitions::{Proposal, ProposalReview};
 use overlay_definitions::stored::{StoredText as _, edge_key, invalid};
 
 const UNCHANGED: &str = "nothing was changed";
@@ -61,11 +61,11 @@ enum Role {
 impl EdgeReviewer<'_> {
     /// Reviews the proposal's public addresses and egress rules.
     #[must_use]
-    pub fn review(&self) -> Review {
+    pub fn review(&self) -> ProposalReview {
         let Proposal { current, source, now_ms, .. } = self.proposal;
         let users = self.users();
         let count: usize = EdgeDefinition::KINDS.iter().map(|kind| self.proposal.outcome(*kind).len()).sum();
-        let mut review = Review::default();
+        let mut review = ProposalReview::default();
 
         for (key, text) in EdgeDefinition::KINDS.iter().flat_map(|kind| self.proposal.of_kind(*kind)) {
             let definition = match text.map(|text| EdgeDefinition::parse(key, text)) {
@@ -106,7 +106,7 @@ impl EdgeReviewer<'_> {
         self.check_among(&self.users(), name, definition).map(drop)
     }
 
-    fn check_hosts(&self, key: &Key, definition: &EdgeDefinition, review: &mut Review) {
+    fn check_hosts(&self, key: &Key, definition: &EdgeDefinition, review: &mut ProposalReview) {
         let Proposal { current, source, now_ms, .. } = self.proposal;
         let is_member =
             |host: &String| *host == self.config.node.name || self.members.iter().any(|member| member.name == *host);
@@ -329,7 +329,7 @@ mod tests {
     }
 
     /// Reviews changes to a cluster in which `a` and `b` have port 80, each at its own address.
-    fn review(source: ChangeSource, changes: &[(Key, Option<String>)]) -> Review {
+    fn review(source: ChangeSource, changes: &[(Key, Option<String>)]) -> ProposalReview {
         let mut current = Definitions::default();
         for (key, text) in [service("a", 80), service("b", 80), public("a", 1, &[]), public("b", 2, &[])] {
             let author = Author { host: HostId([1; 16]), name: "h1".to_owned() };

@@ -12,7 +12,7 @@ use overlay_wire::gossip::NetworkOptions;
 use overlay_wire::gossip::networks::{DEFAULT_NETWORK, MAX_POOL_PREFIXES, is_network_name};
 
 use super::stored::{MAX_DEFINED_NETWORKS, defined_networks, options_of, stored_text};
-use crate::definitions::{Proposal, Review};
+use crate::definitions::{Proposal, ProposalReview};
 
 /// The state outside the store that a review depends on.
 #[derive(Debug)]
@@ -39,8 +39,8 @@ impl NetworkReviewContext<'_> {
 
 /// Reviews a proposal's changes of networks.
 #[must_use]
-pub fn review(proposal: &Proposal, context: &NetworkReviewContext<'_>) -> Review {
-    let mut reviewer = Reviewer { proposal, context, review: Review::default() };
+pub fn review(proposal: &Proposal, context: &NetworkReviewContext<'_>) -> ProposalReview {
+    let mut reviewer = Reviewer { proposal, context, review: ProposalReview::default() };
     for (key, text) in proposal.of_kind(Kind::NETWORK) {
         match text.map(serde_json::from_str) {
             Some(Ok(definition)) => reviewer.define(key, definition),
@@ -105,7 +105,7 @@ pub fn check_pool(pool: &[Prefix], overlay: &[Prefix]) -> Result<(), ApiError> {
 struct Reviewer<'a> {
     proposal: &'a Proposal,
     context: &'a NetworkReviewContext<'a>,
-    review: Review,
+    review: ProposalReview,
 }
 
 impl Reviewer<'_> {

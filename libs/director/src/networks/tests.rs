@@ -10,7 +10,7 @@ use overlay_wire::gossip::{NetworkEntry, NetworkOptions};
 
 use super::stored::stored_text;
 use super::{Correction, NetworkReviewContext, StoredNetwork, plain_text, review};
-use crate::definitions::{Proposal, Review};
+use crate::definitions::{Proposal, ProposalReview};
 
 const NOW_MS: u64 = 1_800_000_000_000;
 const CLOSED: &str = r#"{"mode":"routed","internal":true,"pool":[]}"#;
@@ -24,7 +24,7 @@ fn own() -> NetworkOptions {
 }
 
 /// Reviews a change of a network that has containers on this host.
-fn propose(current: &Definitions, text: Option<&str>, trial_ms: Option<u64>) -> Review {
+fn propose(current: &Definitions, text: Option<&str>, trial_ms: Option<u64>) -> ProposalReview {
     let networks = [(key().name, NetworkEntry { options: own(), blocks: Vec::new() })].into();
     let announcement = Announcement { host: None, name: "h1".to_owned(), decides: true, networks };
     let networks = Networks::new(&[announcement], &Rib::default(), Vec::new());

@@ -12,7 +12,7 @@ use overlay_wire::policy::{PolicyFile, PolicyFileError, PolicySet, PolicySetErro
 
 use super::change::{PolicyChange, caught_up, policy_edit};
 use crate::Now;
-use crate::definitions::{Proposal, Review, Verdict, end_trials};
+use crate::definitions::{Proposal, ProposalReview, Verdict, end_trials};
 
 const UNCHANGED: &str = "nothing was changed";
 /// The most wrong lines that one review names.
@@ -32,10 +32,10 @@ pub fn plain_policy(entry: &Entry, _: &PolicyTracker, now_ms: u64) -> Option<Str
 ///
 /// A command always makes a revision. In a file, the active rules are not a change, unless they are only on trial.
 #[must_use]
-pub fn review_policy(proposal: &Proposal, tracker: &PolicyTracker, instant: Instant) -> Review {
+pub fn review_policy(proposal: &Proposal, tracker: &PolicyTracker, instant: Instant) -> ProposalReview {
     let now = Now { instant, unix_ms: proposal.now_ms };
     let tracker = caught_up(tracker, &proposal.current, now);
-    let mut review = Review::default();
+    let mut review = ProposalReview::default();
 
     for (key, text) in proposal.of_kind(Kind::POLICY) {
         if *key != stored::key() {

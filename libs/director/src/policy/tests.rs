@@ -10,12 +10,12 @@ use overlay_wire::definition::Author;
 
 use super::{end_policy_trial, plain_policy, review_policy};
 use crate::Now;
-use crate::definitions::{Proposal, Review, Verdict};
+use crate::definitions::{Proposal, ProposalReview, Verdict};
 
 const NOW_MS: u64 = 1_800_000_000_000;
 const RULES: &str = "# ours\nallow tcp/80 from any to service:api http GET /items\ndefault deny\n";
 
-fn review(current: &Definitions, text: Option<&str>, trial_ms: Option<u64>) -> Review {
+fn review(current: &Definitions, text: Option<&str>, trial_ms: Option<u64>) -> ProposalReview {
     let changes = [(stored::key(), text.map(str::to_owned))].into();
     let proposal = Proposal { current: current.clone(), changes, trial_ms, source: ChangeSource::File, now_ms: NOW_MS };
     review_policy(&proposal, &PolicyTracker::default(), Instant::now())

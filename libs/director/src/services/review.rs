@@ -12,20 +12,20 @@ use overlay_wire::definition::{Key, Kind};
 use overlay_wire::service::{Definition, ServiceMode, SpecError};
 
 use super::export::exported_services;
-use crate::definitions::{Proposal, Review};
+use crate::definitions::{Proposal, ProposalReview};
 use overlay_definitions::stored::{StoredText as _, invalid, malformed};
 
 const UNCHANGED: &str = "the service was not changed";
 
 /// Reviews the services of a proposal on a host with this configuration and catalogue.
 #[must_use]
-pub fn review_services(proposal: &Proposal, config: &ServicesConfig, catalogue: &Catalogue) -> Review {
+pub fn review_services(proposal: &Proposal, config: &ServicesConfig, catalogue: &Catalogue) -> ProposalReview {
     let mut reviewer = Reviewer {
         proposal,
         config,
         exported: BTreeMap::new(),
         requesters: BTreeMap::new(),
-        review: Review::default(),
+        review: ProposalReview::default(),
     };
     if proposal.source == ChangeSource::File {
         reviewer.exported = exported_services(&proposal.current, &config.cidr, proposal.now_ms);
@@ -54,7 +54,7 @@ struct Reviewer<'a> {
     exported: BTreeMap<Key, Definition>,
     /// The services that request each address afterwards; empty for a command, which may request an address that is taken.
     requesters: BTreeMap<IpAddr, BTreeSet<&'a str>>,
-    review: Review,
+    review: ProposalReview,
 }
 
 impl Reviewer<'_> {

@@ -20,7 +20,7 @@ use serde_json::Value;
 use super::definitions::Outline;
 use super::proxies::lacks_lists;
 use super::{KINDS, SiteContext, exposure, weak_hashes};
-use crate::definitions::{Proposal, Review, Verdict, end_trials};
+use crate::definitions::{Proposal, ProposalReview, Verdict, end_trials};
 
 /// The most definitions. Older hosts have room for no more.
 const MAX_DEFINITIONS: usize = 16_384;
@@ -33,9 +33,14 @@ const SHRINK: &str = "remove some sites, or use wildcards";
 
 /// Checks a proposal's changes of these kinds, except for the proxies' [`public_addresses`].
 #[must_use]
-pub fn review(proposal: &Proposal, here: &SiteContext<'_>) -> Review {
-    let mut reviewer =
-        Reviewer { proposal, here, definers: here.definer_names(), noted: BTreeSet::new(), review: Review::default() };
+pub fn review(proposal: &Proposal, here: &SiteContext<'_>) -> ProposalReview {
+    let mut reviewer = Reviewer {
+        proposal,
+        here,
+        definers: here.definer_names(),
+        noted: BTreeSet::new(),
+        review: ProposalReview::default(),
+    };
     for (key, text) in proposal.changes.iter().filter(|(key, _)| key.kind.is_http()) {
         match text {
             Some(text) => reviewer.write(key, text),
@@ -62,9 +67,9 @@ pub fn review(proposal: &Proposal, here: &SiteContext<'_>) -> Review {
 
 /// Returns the edits that end the running trials, with warnings about protection that this removes.
 #[must_use]
-pub fn review_verdict(current: &Definitions, verdict: Verdict, here: &SiteContext<'_>) -> Review {
+pub fn review_verdict(current: &Definitions, verdict: Verdict, here: &SiteContext<'_>) -> ProposalReview {
     let edits = end_trials(current, &KINDS, verdict, here.now_ms);
-    Review { notes: verdict_notes(current, &edits, here), edits, faults: Vec::new() }
+    ProposalReview { notes: verdict_notes(current, &edits, here), edits, faults: Vec::new() }
 }
 
 /// Returns the warnings about protection that the end of trials removes.
@@ -95,7 +100,7 @@ struct Reviewer<'a> {
     definers: BTreeSet<&'a str>,
     /// The objections to hosts that have a note already.
     noted: BTreeSet<String>,
-    review: Review,
+    review: ProposalReview,
 }
 
 impl<'a> Reviewer<'a> {

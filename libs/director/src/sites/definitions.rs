@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use overlay_control::api::RuleOrigin;
 use overlay_definitions::definition::key_named;
-use overlay_definitions::http::SiteDefinition;
+use overlay_definitions::http::ParsedSite;
 use overlay_definitions::http_entries;
 use overlay_definitions::older::meaning;
 use overlay_routes::compose::{Base, Closure, Composed, INHERIT_KEY, Recipe, Sets, SettingSet, compose};
@@ -86,14 +86,14 @@ impl Protection {
 
 impl Outline {
     pub(super) fn parse(name: &str, text: &str) -> Result<Self, Invalid> {
-        Ok(Self::of_definition(text, SiteDefinition::parse(name, text)?))
+        Ok(Self::of_definition(text, ParsedSite::parse(name, text)?))
     }
 
     fn parse_delegation(text: &str) -> Result<Self, Invalid> {
-        Ok(Self::of_definition(text, SiteDefinition::parse_delegation(text)?))
+        Ok(Self::of_definition(text, ParsedSite::parse_delegation(text)?))
     }
 
-    fn of_definition(text: &str, SiteDefinition { base, site }: SiteDefinition) -> Self {
+    fn of_definition(text: &str, ParsedSite { base, site }: ParsedSite) -> Self {
         Self { base, ..Self::of(text, site) }
     }
 

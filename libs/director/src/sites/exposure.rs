@@ -18,7 +18,7 @@ use super::effective::Texts;
 use super::listeners::takes_containers;
 use super::proxies::Proxy;
 use super::{SiteContext, privacy};
-use crate::definitions::{Proposal, Review};
+use crate::definitions::{Proposal, ProposalReview};
 
 const NAME_BALANCERS: &str = "list only the addresses of your load balancers";
 
@@ -214,7 +214,7 @@ pub(super) fn notes(store: &Store, edits: &[Edit], here: &SiteContext<'_>) -> Ve
 }
 
 /// Refuses the changes after which a defined site or a delegation would not go with its sets.
-pub(super) fn check_closures(proposal: &Proposal, review: &mut Review) {
+pub(super) fn check_closures(proposal: &Proposal, review: &mut ProposalReview) {
     let before = |key: &Key| proposal.current.text(key, proposal.now_ms);
     let after = |key: &Key| match proposal.changes.get(key) {
         Some(text) => text.as_deref(),

@@ -13,7 +13,7 @@ use overlay_wire::service::claim::ClaimOptions;
 use serde::{Deserialize, Serialize};
 
 use super::effective::covering;
-use crate::definitions::Review;
+use crate::definitions::ProposalReview;
 
 /// The most guards that a host keeps.
 const MAX_GUARDS: usize = 16_384;
@@ -83,7 +83,7 @@ impl KeptGuards {
     }
 
     /// Returns the edit that ends the guards of a name, or of all names below a wildcard, with what that opens.
-    pub(super) fn forget(&self, pattern: &str, store: &Store) -> Review {
+    pub(super) fn forget(&self, pattern: &str, store: &Store) -> ProposalReview {
         let is_meant = |name: &str| {
             name == pattern || pattern == "*" || pattern.strip_prefix("*.").is_some_and(|domain| is_below(name, domain))
         };
@@ -92,7 +92,7 @@ impl KeptGuards {
             lost.entry(name).or_default().push(guard);
         }
         if lost.is_empty() {
-            return Review::default();
+            return ProposalReview::default();
         }
 
         let note = |(name, guards): (&String, Vec<&Guard>)| {
@@ -104,7 +104,7 @@ impl KeptGuards {
         let key = Key::new(Kind::KEPT_GUARDS, pattern);
         let base = store.current(&key).map(|entry| entry.id());
         let edit = Edit::Write { key, base, content: Content { text: None, trial: None } };
-        Review { edits: vec![edit], notes: lost.into_iter().map(note).collect(), faults: Vec::new() }
+        ProposalReview { edits: vec![edit], notes: lost.into_iter().map(note).collect(), faults: Vec::new() }
     }
 
     fn all(&self) -> impl Iterator<Item = (&String, &Guard)> {

@@ -39,7 +39,7 @@ use std::net::IpAddr;
 use overlay_config::Config;
 use overlay_control::api::ProxyState;
 pub use overlay_definitions::older::requests::{active_definitions, change_set};
-pub use overlay_definitions::older::sites::{SiteBook, add_placeholders};
+pub use overlay_definitions::older::sites::{LegacySiteStore, add_placeholders};
 pub use overlay_routes::backend_url::url_passes;
 use overlay_routing::definitions::Definitions;
 use overlay_services::Catalogue;

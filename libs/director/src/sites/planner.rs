@@ -25,9 +25,9 @@ use super::recovery::{Dependencies, Recovery};
 use super::urls::UrlPools;
 use super::{SiteContext, claims, devices, exposure, listeners, privacy, visitors};
 use crate::ProxyRequirements;
-use crate::definitions::{Proposal, Review};
+use crate::definitions::{Proposal, ProposalReview};
 use crate::former_instances::FormerInstances;
-use overlay_definitions::older::sites::{self as older, Importer, OlderEntry};
+use overlay_definitions::older::sites::{self as older, OlderEntry, SiteImporter};
 
 /// How often a host looks whether the download that delays its first tables has ended.
 const DOWNLOAD_POLL_MS: u64 = 1000;
@@ -40,7 +40,7 @@ pub struct Planner {
     guards: KeptGuards,
     definitions: Definitions,
     presences: Presences,
-    importer: Importer,
+    importer: SiteImporter,
     former: FormerInstances,
     backend_access: BackendAccess,
     recovery: Recovery,
@@ -185,7 +185,7 @@ impl Planner {
         proposal: &Proposal,
         inputs: &SiteInputs,
         gossip_inputs: &GossipInputs,
-        review: &mut Review,
+        review: &mut ProposalReview,
     ) {
         let here = inputs.surroundings(gossip_inputs, proposal.now_ms);
         let proxies = proxies::assemble(&self.definitions, &self.presences, &inputs.own_addresses, &here);
@@ -194,7 +194,7 @@ impl Planner {
 
     /// Returns the edit that ends the guards which labels have left on a name, or on the names below a wildcard.
     #[must_use]
-    pub fn forget_guards(&self, name: &str, store: &overlay_routing::definitions::Definitions) -> Review {
+    pub fn forget_guards(&self, name: &str, store: &overlay_routing::definitions::Definitions) -> ProposalReview {
         self.guards.forget(name, store)
     }
 

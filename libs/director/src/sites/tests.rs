@@ -23,7 +23,7 @@ use overlay_wire::service::claim::SITE_META;
 use overlay_wire::service::{CheckStatus, Definition, HOSTS_META, Health, Instance, Locality, LocalityMode};
 
 use super::*;
-use crate::definitions::{Proposal, Review};
+use crate::definitions::{Proposal, ProposalReview};
 
 const OWN: HostId = HostId([1; 16]);
 /// A host that may define sites, and runs an older release.
@@ -53,7 +53,7 @@ struct Cluster {
 }
 
 /// Applies a review's edits, without signatures.
-pub(crate) fn commit(store: &mut Definitions, review: Review, now_ms: u64) -> Result<(), ApiError> {
+pub(crate) fn commit(store: &mut Definitions, review: ProposalReview, now_ms: u64) -> Result<(), ApiError> {
     if let Some(fault) = review.faults.into_iter().next() {
         return Err(fault.error);
     }
@@ -139,7 +139,7 @@ impl Cluster {
         }
     }
 
-    fn review(&self, request: ChangeSet) -> Review {
+    fn review(&self, request: ChangeSet) -> ProposalReview {
         let proposal = Proposal::new(self.store.clone(), request, self.now_ms).unwrap();
         review(&proposal, &self.inputs().surroundings(&self.gossip_inputs(), self.now_ms))
     }
@@ -273,7 +273,7 @@ fn member_without_the_right_defines_nothing_and_an_unreadable_site_is_closed() {
     for (host, text, expected) in
         [(3, r#"{"to":"evil"}"#, "a"), (2, r#"{"to":"b","of_a_later_release":1}"#, "b"), (2, r#"{"to":"c"}"#, "c")]
     {
-        let mut theirs = SiteBook::default();
+        let mut theirs = LegacySiteStore::default();
         cluster.now_ms += 10;
         theirs.write(
             (Subject::Site, "s.test".into()),

@@ -29,7 +29,7 @@ use super::inputs::SiteInputs;
 use super::lookups::{Lookup, Lookups, Resolved};
 use super::pools::{Pool, Scope};
 use super::proxies::{Host, Proxy};
-use crate::definitions::{Proposal, Review};
+use crate::definitions::{Proposal, ProposalReview};
 
 /// Returns the rule or default that keeps the proxy with these addresses from a port on loopback.
 ///
@@ -117,7 +117,7 @@ impl<'a> UrlPools<'a> {
     }
 
     /// Refuses the new URLs of a proposal that are forbidden whatever a lookup says.
-    pub(super) fn review(&self, proposal: &Proposal, review: &mut Review) {
+    pub(super) fn review(&self, proposal: &Proposal, review: &mut ProposalReview) {
         for (key, text) in &proposal.changes {
             let Some(Ok(table)) = text.as_deref().filter(|_| key.kind.is_http()).map(site::table) else { continue };
             let before = proposal.current.text(key, proposal.now_ms).and_then(|text| site::table(text).ok());

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use overlay_control::api::{ChangeSet, ChangeSource, PruneRequest};
 use overlay_definitions::proposal::{Proposal, check_pruning};
-use overlay_definitions::trial::{Decision, EndTrialRequest, OwnTrials, Verdict};
+use overlay_definitions::trial::{EndTrialOutcome, EndTrialRequest, OwnTrials, Verdict};
 use overlay_director::Now;
 use overlay_routing::definitions::{Definitions, Edit, EditError, Entry};
 use overlay_routing::gossip::{Delivery, Gossip};
@@ -156,8 +156,8 @@ impl Command {
         now_ms: u64,
     ) -> Vec<Edit> {
         let decision = ruling.decide(newest, own_trials, now_ms);
-        self.has_failed = matches!(decision, Err(_) | Ok(Decision::End { failure: Some(_), .. }));
-        if let Ok(Decision::End { edits, .. }) = decision { edits } else { Vec::new() }
+        self.has_failed = matches!(decision, Err(_) | Ok(EndTrialOutcome::End { failure: Some(_), .. }));
+        if let Ok(EndTrialOutcome::End { edits, .. }) = decision { edits } else { Vec::new() }
     }
 }
 

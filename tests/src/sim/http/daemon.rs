@@ -8,7 +8,7 @@ use overlay_config::Config;
 use overlay_control::ApiError;
 use overlay_control::api::Problem;
 use overlay_director::coordinator::{Coordinator, HostState, Input, Job, JobResult, ProxyKind, SavedMesh};
-use overlay_director::definitions::Review;
+use overlay_director::definitions::ProposalReview;
 use overlay_director::exposure::ExposureContext;
 use overlay_director::sites::{GossipInputs, Plan, Planner, SavedSites, SiteContext};
 use overlay_director::{Director, Input as DirectorInput, Now, Outputs};
@@ -179,7 +179,7 @@ impl Daemon {
         &mut self,
         gossip: &mut Gossip,
         now: Now,
-        decide: impl FnOnce(&Definitions, &SiteContext<'_>) -> Review,
+        decide: impl FnOnce(&Definitions, &SiteContext<'_>) -> ProposalReview,
     ) {
         let inputs = self.coordinator.site_inputs(&self.host);
         let news = GossipInputs::read(gossip, &self.host.view, &BTreeSet::new());

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use overlay_control::api::{MESH_NAME, MeshTables, PROXY_NAME, ProxyTables};
 use overlay_dataplane::FlowTuple;
 use overlay_director::coordinator::{Action, HostState, ProxyKind};
-use overlay_director::definitions::Review;
+use overlay_director::definitions::ProposalReview;
 use overlay_director::exposure::ExposureContext;
 use overlay_director::sites::SiteContext;
 use overlay_director::{Director, Now, Outputs};
@@ -69,7 +69,7 @@ impl HttpHost {
         &mut self,
         gossip: &mut Gossip,
         now: Now,
-        decide: impl FnOnce(&Definitions, &SiteContext<'_>) -> Review,
+        decide: impl FnOnce(&Definitions, &SiteContext<'_>) -> ProposalReview,
     ) {
         self.daemon.as_mut().expect("the daemon runs").write(gossip, now, decide);
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use overlay_definitions::DefinitionSet;
-use overlay_definitions::file::{self, ClusterFile, Secrets};
+use overlay_definitions::file::{self, ClusterFile, SecretSources};
 use overlay_routes::printable::steers_terminal;
 use overlay_wire::definition::Version;
 
@@ -11,7 +11,7 @@ use overlay_wire::definition::Version;
 pub fn cluster_file(bytes: &[u8]) {
     let Ok(text) = file::decode(bytes.to_vec()) else { return };
     let read = |text: &str, in_force: &DefinitionSet| {
-        ClusterFile::parse(text, Secrets { environment: &BTreeMap::new(), in_force: Some(in_force) })
+        ClusterFile::parse(text, SecretSources { environment: &BTreeMap::new(), in_force: Some(in_force) })
     };
 
     let first = read(&text, &DefinitionSet::new());

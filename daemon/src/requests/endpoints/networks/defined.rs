@@ -5,7 +5,7 @@ use std::sync::Arc;
 use overlay_control::api::Done;
 use overlay_control::{ApiError, Code, first_names};
 use overlay_definitions::older;
-use overlay_director::definitions::{Proposal, Review};
+use overlay_director::definitions::{Proposal, ProposalReview};
 use overlay_director::networks::{
     self, Correction, MAX_DEFINED_NETWORKS, NetworkReviewContext, StoredNetwork, defined_networks,
 };
@@ -74,7 +74,7 @@ impl DefinedNetworks {
         self.director.call(DirectorRequest::Turn).await?;
         let Some(edit) = needed(&transaction.current)? else { return Ok(unchanged) };
 
-        let review = Review { edits: vec![edit], notes: vec![note], ..Review::default() };
+        let review = ProposalReview { edits: vec![edit], notes: vec![note], ..ProposalReview::default() };
         self.writer.commit(transaction, &[self], review).await?.into_done()
     }
 
@@ -158,7 +158,7 @@ impl DefinitionArea for DefinedNetworks {
         &[Kind::NETWORK]
     }
 
-    fn review<'a>(&'a self, proposal: &'a Proposal) -> AreaFuture<'a, Review> {
+    fn review<'a>(&'a self, proposal: &'a Proposal) -> AreaFuture<'a, ProposalReview> {
         Box::pin(async move {
             let leases = self.plumbing.read(|plumber| plumber.endpoints()).await?;
             let used_here = leases.iter().map(|lease| lease.network_name().to_owned()).collect();

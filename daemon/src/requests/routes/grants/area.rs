@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use overlay_control::{ApiError, Code, first_names};
-use overlay_director::definitions::{Proposal, Review};
+use overlay_director::definitions::{Proposal, ProposalReview};
 use overlay_routing::definitions::{Definitions, Entry};
 use overlay_routing::membership::{GrantDifference, GrantName, GrantObstacle, GrantTable};
 use overlay_wire::definition::{Key, Kind};
@@ -31,7 +31,7 @@ impl DefinitionArea for GrantArea {
         &[Kind::GRANT]
     }
 
-    fn review<'a>(&'a self, proposal: &'a Proposal) -> AreaFuture<'a, Review> {
+    fn review<'a>(&'a self, proposal: &'a Proposal) -> AreaFuture<'a, ProposalReview> {
         Box::pin(async { Ok(self.check(proposal)) })
     }
 
@@ -84,9 +84,9 @@ impl DefinitionArea for GrantArea {
 }
 
 impl GrantArea {
-    fn check(&self, proposal: &Proposal) -> Review {
+    fn check(&self, proposal: &Proposal) -> ProposalReview {
         let requests = &self.member_requests;
-        let mut review = Review::default();
+        let mut review = ProposalReview::default();
         let mut changes = BTreeMap::new();
         for (key, text) in proposal.of_kind(Kind::GRANT) {
             let action = if text.is_some() { GrantAction::Give } else { GrantAction::End };

@@ -61,7 +61,7 @@ impl Cluster {
         services.into_iter().map(|(key, definition)| (key, Some(definition.to_text()))).collect()
     }
 
-    fn review(&self, changes: Texts, source: ChangeSource) -> Review {
+    fn review(&self, changes: Texts, source: ChangeSource) -> ProposalReview {
         let proposal = Proposal { current: self.store.clone(), changes, trial_ms: None, source, now_ms: self.now_ms };
         review_services(&proposal, &self.config, &self.catalogue())
     }

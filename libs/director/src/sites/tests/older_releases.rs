@@ -32,7 +32,7 @@ fn document_has_definitions_only_for_older_members_and_its_echo_is_no_news() {
 fn state_file_has_all_definitions_in_the_older_format() {
     let mut cluster = varied();
     let file = cluster.save();
-    let book = SiteBook::load(serde_json::from_value(file["definitions"].clone()).unwrap());
+    let book = LegacySiteStore::load(serde_json::from_value(file["definitions"].clone()).unwrap());
     assert_eq!(book.own().len(), 3);
     assert_eq!(book.definitions().count(), 2);
 
@@ -71,7 +71,7 @@ fn version_waits_for_its_time_and_for_the_right_of_its_publisher() {
     const LATER_MS: u64 = 24 * 3600 * 1000;
 
     let mut cluster = Cluster::new();
-    let mut theirs = SiteBook::default();
+    let mut theirs = LegacySiteStore::default();
     theirs.write((Subject::Proxy, "edge".to_owned()), None, LATER_MS);
     cluster.planner.handle_parts(OLDER, &sites::emit(&theirs.all()));
     assert_eq!(cluster.plan_with(&cluster.gossip_inputs()).imports, []);
