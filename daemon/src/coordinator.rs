@@ -9,8 +9,8 @@ use std::time::Instant;
 
 use overlay_control::ApiError;
 use overlay_control::api::{MESH_NEEDED_FILE, PROXY_NEEDED_FILE, Problem};
-use overlay_director::Now;
-use overlay_director::coordinator::{Action, Coordinator, Demand, JobResult, ProxyKind};
+use overlay_director::ClockReading;
+use overlay_director::coordinator::{Coordinator, CoordinatorAction, JobResult, ProxyDemand, ProxyKind};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -82,7 +82,7 @@ impl CoordinatorTask {
 
     fn run_iteration(&self, jobs: &mut JobSet) {
         let host = self.host_reader.read();
-        let now = Now { instant: Instant::now(), unix_ms: unix_ms() };
+        let now = ClockReading { instant: Instant::now(), unix_ms: unix_ms() };
 
         for action in self.coordinator.run_iteration(&host, now) {
             self.apply(action, jobs);
@@ -92,37 +92,37 @@ impl CoordinatorTask {
         }
     }
 
-    fn apply(&self, action: Action, jobs: &mut JobSet) {
+    fn apply(&self, action: CoordinatorAction, jobs: &mut JobSet) {
         match action {
-            Action::Run(job) => _ = jobs.spawn(Arc::clone(&self.job_runner).run(job)),
-            Action::SendSiteTables(tables) => _ = self.sites.tables.send_replace(tables),
-            Action::SendMeshTables(tables) => _ = self.mesh.tables.send_replace(tables),
-            Action::SignalDemand(kind, demand) => self.signal_demand(kind, demand),
-            Action::EndTickets(addresses) => self.packet_path.shared.translator.end_tickets_of(&addresses),
-            Action::ShowSites(plan) => {
+            CoordinatorAction::Run(job) => _ = jobs.spawn(Arc::clone(&self.job_runner).run(job)),
+            CoordinatorAction::SendSiteTables(tables) => _ = self.sites.tables.send_replace(tables),
+            CoordinatorAction::SendMeshTables(tables) => _ = self.mesh.tables.send_replace(tables),
+            CoordinatorAction::SignalDemand(kind, demand) => self.signal_demand(kind, demand),
+            CoordinatorAction::EndTickets(addresses) => self.packet_path.shared.translator.end_tickets_of(&addresses),
+            CoordinatorAction::ShowSites(plan) => {
                 self.sites.plan.store(plan);
                 self.sites.planned.notify_one();
             }
-            Action::ShowMesh(services) => self.mesh.services.store(Arc::new(services)),
-            Action::ShowProblems(ProxyKind::Sites, problems) => {
+            CoordinatorAction::ShowMesh(services) => self.mesh.services.store(Arc::new(services)),
+            CoordinatorAction::ShowProblems(ProxyKind::Sites, problems) => {
                 self.report(ProblemSource::Sites, "site-problem", &problems)
             }
-            Action::ShowProblems(ProxyKind::Mesh, problems) => {
+            CoordinatorAction::ShowProblems(ProxyKind::Mesh, problems) => {
                 self.report(ProblemSource::Mesh, "mesh-problem", &problems)
             }
-            Action::AcknowledgeWrites(last) => self.coordinator.acknowledge_writes(last),
+            CoordinatorAction::AcknowledgeWrites(last) => self.coordinator.acknowledge_writes(last),
         }
     }
 
     /// Writes or removes the file that systemd watches. The daemon has no right to start a service itself.
-    fn signal_demand(&self, kind: ProxyKind, demand: Demand) {
+    fn signal_demand(&self, kind: ProxyKind, demand: ProxyDemand) {
         let (file_name, proxy) = match kind {
             ProxyKind::Sites => (PROXY_NEEDED_FILE, "the proxy"),
             ProxyKind::Mesh => (MESH_NEEDED_FILE, "the mesh's proxy"),
         };
         let file = self.settings.config.load().paths.socket.with_file_name(file_name);
 
-        if demand == Demand::Unwanted {
+        if demand == ProxyDemand::Unwanted {
             let _ = std::fs::remove_file(file);
         } else if let Err(error) = std::fs::write(&file, "") {
             tracing::warn!(cause = %error, file = %file.display(), "systemd cannot be asked to start {proxy}");

@@ -6,7 +6,7 @@ use arc_swap::ArcSwap;
 use overlay_control::ApiError;
 use overlay_control::api::ProxyTables;
 use overlay_director::ProxyRequirements;
-use overlay_director::sites::{Checkpoint, Plan, Planner, SavedSites};
+use overlay_director::sites::{SavedSites, SiteCheckpoint, SitePlanner, SitesPlan};
 use overlay_wire::HostId;
 use overlay_wire::definition::Author;
 use parking_lot::Mutex;
@@ -23,7 +23,7 @@ const VERSION: u16 = 1;
 #[derive(Debug)]
 pub(crate) struct SiteState {
     /// The last plan.
-    pub(crate) plan: ArcSwap<Plan>,
+    pub(crate) plan: ArcSwap<SitesPlan>,
     /// Wakes the watch for new entry points after each plan.
     pub(crate) planned: Notify,
     /// The director's input.
@@ -31,7 +31,7 @@ pub(crate) struct SiteState {
     /// The proxy's tables. Their revision is 0 until the first complete plan.
     pub(crate) tables: watch::Sender<Arc<ProxyTables>>,
     /// Only blocking threads lock it, because it is held while planning and saving.
-    planner: Mutex<Planner>,
+    planner: Mutex<SitePlanner>,
     own: HostId,
     /// `None` once the host has left its cluster.
     file: Mutex<Option<TwoSlotFile>>,
@@ -46,7 +46,7 @@ impl SiteState {
         directory: &Arc<StateDir>,
         definitions: &DefinitionState,
         own: &Author,
-    ) -> Result<(Self, Checkpoint), StateFileError> {
+    ) -> Result<(Self, SiteCheckpoint), StateFileError> {
         let (file, loaded) = TwoSlotFile::open(directory, FILE, VERSION)?;
         let parsed = loaded.map_or(Ok(SavedSites::default()), |loaded| serde_json::from_slice(&loaded.payload));
         let mut saved = parsed.unwrap_or_else(|error| {
@@ -62,7 +62,7 @@ impl SiteState {
             requirements: watch::Sender::new(Arc::new(checkpoint.facts.clone())),
             planned: Notify::new(),
             tables: watch::Sender::default(),
-            planner: Mutex::new(Planner::load(checkpoint.clone())),
+            planner: Mutex::new(SitePlanner::load(checkpoint.clone())),
             own: own.host,
             file: Mutex::new(Some(file)),
         };
@@ -73,7 +73,7 @@ impl SiteState {
     pub(crate) async fn with_planner<T: Send + 'static>(
         self: &Arc<Self>,
         worker: &str,
-        work: impl FnOnce(&mut Planner) -> T + Send + 'static,
+        work: impl FnOnce(&mut SitePlanner) -> T + Send + 'static,
     ) -> Result<T, ApiError> {
         let state = Arc::clone(self);
         let thread = tokio::task::spawn_blocking(move || work(&mut state.planner.lock()));
@@ -83,7 +83,7 @@ impl SiteState {
     /// Saves the planner's state.
     pub(crate) async fn save(self: &Arc<Self>) -> Result<(), ApiError> {
         let state = Arc::clone(self);
-        let save = move |planner: &mut Planner| planner.save(state.own, unix_ms(), |saved| state.persist(saved));
+        let save = move |planner: &mut SitePlanner| planner.save(state.own, unix_ms(), |saved| state.persist(saved));
         self.with_planner("writer of sites", save).await?
     }
 

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use overlay_config::Config;
 use overlay_control::ApiError;
-use overlay_director::Input;
-use overlay_director::coordinator::Publication;
+use overlay_director::DirectorInput;
+use overlay_director::coordinator::SitePublication;
 pub use overlay_director::sites::GossipInputs;
 use overlay_routing::definitions::{Definitions, Edit, EditError, Entry};
 use overlay_routing::gossip::{Introduction, MemberView, PastMember};
@@ -50,7 +50,7 @@ pub enum DirectorRequest {
     /// A request about the cluster's definitions.
     Definitions(StoreRequest),
     /// Pass an input on.
-    Input(Box<Input>),
+    Input(Box<DirectorInput>),
     /// Announce the networks that the plumbing has now.
     Networks(oneshot::Sender<Result<(), ApiError>>),
     /// Publish the services registered here, and reply once this host uses them.
@@ -62,7 +62,7 @@ pub enum DirectorRequest {
     /// Read these members' documents about sites. Changes nothing.
     ReadSites(BTreeSet<HostId>, oneshot::Sender<GossipInputs>),
     /// Publish this host's, and import older members' definitions. The reply comes once the proxies' requirements are active.
-    PublishSites(Publication, oneshot::Sender<()>),
+    PublishSites(SitePublication, oneshot::Sender<()>),
     /// Apply the Kubernetes tables, and reply once the packet path has them.
     Kubernetes(oneshot::Sender<()>),
     /// Apply the compiled network policies. The reply is as for `Labels`.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use overlay_director::coordinator::{HostState, Input};
+use overlay_director::coordinator::{CoordinatorInput, HostState};
 use overlay_plumbing::PlumbingHandle;
 use overlay_plumbing::attachment::LocalAttachments;
 use tokio::sync::watch;
@@ -64,12 +64,12 @@ impl HostReader {
 
 impl HostChanges {
     /// Waits for the next change.
-    pub(crate) async fn next(&mut self) -> Input {
+    pub(crate) async fn next(&mut self) -> CoordinatorInput {
         tokio::select! {
-            Ok(()) = self.catalogue.changed() => Input::Catalogue,
-            Ok(()) = self.attachments.changed() => Input::Residents,
-            Ok(()) = self.kubernetes.changed() => Input::Kubernetes,
-            Ok(()) = self.filter.changed() => Input::Filter,
+            Ok(()) = self.catalogue.changed() => CoordinatorInput::Catalogue,
+            Ok(()) = self.attachments.changed() => CoordinatorInput::Residents,
+            Ok(()) = self.kubernetes.changed() => CoordinatorInput::Kubernetes,
+            Ok(()) = self.filter.changed() => CoordinatorInput::Filter,
             else => std::future::pending().await,
         }
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use overlay_control::ApiError;
-use overlay_director::coordinator::{Job, JobResult, ProxyKind};
+use overlay_director::coordinator::{CoordinatorJob, JobResult, ProxyKind};
 
 use crate::changes::director_handle::{DirectorHandle, DirectorRequest};
 use crate::kubernetes::KubernetesState;
@@ -22,34 +22,34 @@ pub(crate) struct JobRunner {
 
 impl JobRunner {
     /// Runs a job. It fails only if the director or a thread has ended.
-    pub(super) async fn run(self: Arc<Self>, job: Job) -> Result<JobResult, ApiError> {
+    pub(super) async fn run(self: Arc<Self>, job: CoordinatorJob) -> Result<JobResult, ApiError> {
         match job {
-            Job::PlanSites { inputs, unread } => {
+            CoordinatorJob::PlanSites { inputs, unread } => {
                 let update = self.director.call(|done| DirectorRequest::ReadSites(unread, done)).await?;
                 let planning = self
                     .sites
                     .with_planner("planner of sites", move |planner| planner.plan(&inputs, &update, unix_ms()));
                 Ok(JobResult::SitesPlanned(Box::new(planning.await?)))
             }
-            Job::OpenSiteWays { facts, publication } => {
+            CoordinatorJob::OpenSiteWays { facts, publication } => {
                 if let Some(facts) = facts {
                     self.sites.requirements.send_replace(facts);
                 }
                 self.director.call(|done| DirectorRequest::PublishSites(publication, done)).await?;
                 Ok(JobResult::WayOpened(ProxyKind::Sites))
             }
-            Job::SaveSites => Ok(JobResult::Saved(ProxyKind::Sites, self.sites.save().await)),
-            Job::PlanMesh(job) => {
+            CoordinatorJob::SaveSites => Ok(JobResult::Saved(ProxyKind::Sites, self.sites.save().await)),
+            CoordinatorJob::PlanMesh(job) => {
                 let thread = tokio::task::spawn_blocking(move || job.run(&self.kubernetes.receiver, unix_ms()));
                 let planned = thread.await.map_err(|_| ended("planner of the mesh"))?;
                 Ok(JobResult::MeshPlanned(Box::new(planned)))
             }
-            Job::OpenMeshWays(facts) => {
+            CoordinatorJob::OpenMeshWays(facts) => {
                 self.mesh.requirements.send_replace(facts);
                 self.director.call(DirectorRequest::Turn).await?;
                 Ok(JobResult::WayOpened(ProxyKind::Mesh))
             }
-            Job::SaveMesh(saved) => Ok(JobResult::Saved(ProxyKind::Mesh, self.mesh.save(saved).await)),
+            CoordinatorJob::SaveMesh(saved) => Ok(JobResult::Saved(ProxyKind::Mesh, self.mesh.save(saved).await)),
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use overlay_director::sites::Resolved;
+use overlay_director::sites::ResolvedAddresses;
 
 use crate::state::coordinator::SharedCoordinator;
 
@@ -24,11 +24,11 @@ pub(super) fn start(shared: &Arc<SharedCoordinator>, name: &str) {
     }
 }
 
-fn resolve(name: &str) -> Result<Resolved, String> {
+fn resolve(name: &str) -> Result<ResolvedAddresses, String> {
     let found = overlay_resolver::lookup(name, 0).map_err(|error| error.to_string())?;
     let addresses: Vec<IpAddr> = found.iter().map(SocketAddr::ip).collect();
 
     let listed = overlay_resolver::in_hosts_file(name);
     let is_from_hosts_file = addresses.iter().all(|address| listed.contains(address));
-    Ok(Resolved { addresses, is_from_hosts_file })
+    Ok(ResolvedAddresses { addresses, is_from_hosts_file })
 }

@@ -6,8 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
-use overlay_director::elections::{Orders, Outcomes};
-use overlay_director::{Event, Input, Outputs, PolicyValidation, Step, TimedTask, coordinator};
+use overlay_director::elections::{ElectionOrders, ElectionOutcomes};
+use overlay_director::{
+    DirectorInput, DirectorOutputs, DirectorStep, LogEvent, PolicyValidation, TimedTask, coordinator,
+};
 use overlay_plumbing::{Desired, PlumbingHandle};
 use overlay_routing::gossip::GossipEvent;
 use overlay_routing::policy::PolicyRefusal;
@@ -50,12 +52,12 @@ impl PlumbingQueue {
 }
 
 impl Driver {
-    pub(super) fn apply(&mut self, mut out: Outputs, now: Instant) {
+    pub(super) fn apply(&mut self, mut out: DirectorOutputs, now: Instant) {
         out.gossip.iter().for_each(|event| self.handle_gossip_event(event, now));
         self.apply_tables(&mut out);
         self.apply_services(&mut out);
         self.apply_edge(&mut out, now);
-        for Event(severity, kind, subject, cause) in out.events {
+        for LogEvent(severity, kind, subject, cause) in out.events {
             self.parts.events.record(severity, kind, subject.as_deref(), cause);
         }
         for peer in out.low_order_keys {
@@ -65,7 +67,7 @@ impl Driver {
         if let Some(at) = self.channels.membership.end_iteration(&self.parts, &self.gossip, now) {
             self.director.schedule(TimedTask::Save, at);
         }
-        if !self.director.is_deferred(Step::Gates) {
+        if !self.director.is_deferred(DirectorStep::Gates) {
             let taken = Some(self.io.plumbing.policies).filter(|number| *number == self.io.plumbing.policies_taken);
             self.io.pod_policy_requests.drain(..).for_each(|done| _ = done.send(taken));
         }
@@ -77,7 +79,7 @@ impl Driver {
             GossipEvent::RecordChanged { key }
                 if key.kind == RecordKind::SITES && key.owner != self.gossip.host_id() =>
             {
-                self.parts.coordinator.notify(coordinator::Input::Document(key.owner));
+                self.parts.coordinator.notify(coordinator::CoordinatorInput::Document(key.owner));
             }
             GossipEvent::DefinitionsChanged => {
                 let gossip = &self.gossip;
@@ -106,13 +108,13 @@ impl Driver {
         self.channels.membership.handle_event(event, &self.parts, &self.gossip);
     }
 
-    fn apply_tables(&mut self, out: &mut Outputs) {
+    fn apply_tables(&mut self, out: &mut DirectorOutputs) {
         let (parts, path) = (&self.parts, &self.parts.packet_path);
         if let Some(policy) = out.policy.take() {
             parts.policy_state.state.store(Arc::new(policy));
             self.channels.membership.must_save = true;
         }
-        if out.steps.contains(&Step::Frontends) {
+        if out.steps.contains(&DirectorStep::Frontends) {
             // A new endpoint of the DNS Service is trusted before it gets its first query.
             path.shared.learned.set_dns(trusted_dns(parts.kubernetes.receiver.lock().tables()));
         }
@@ -156,13 +158,13 @@ impl Driver {
             let outcome = plumbing.change(async move |plumber| plumber.apply_host_policy(&policy)).await;
             let outcome = outcome.map_err(|error| PolicyRefusal::System(error.to_string()));
             // The driver may have ended meanwhile.
-            let _ = changes.send(DirectorRequest::Input(Box::new(Input::PolicyTried(trial, outcome)))).await;
+            let _ = changes.send(DirectorRequest::Input(Box::new(DirectorInput::PolicyTried(trial, outcome)))).await;
         });
     }
 
-    fn apply_services(&self, out: &mut Outputs) {
+    fn apply_services(&self, out: &mut DirectorOutputs) {
         let (parts, state, own) = (&self.parts, &self.parts.service_state, self.gossip.host_id());
-        if out.steps.contains(&Step::Catalogue) {
+        if out.steps.contains(&DirectorStep::Catalogue) {
             state.may_define.store(self.gossip.may_define_services(own), Relaxed);
             state.grant.store(self.gossip.service_patterns(own).map(|text| Arc::new(text.to_owned())));
         }
@@ -181,13 +183,13 @@ impl Driver {
             parts.name_state.upstreams.cluster.store(dns);
         }
         if let Some(refused) = out.service_problems.take() {
-            parts.coordinator.notify(coordinator::Input::MembersHeard);
+            parts.coordinator.notify(coordinator::CoordinatorInput::MembersHeard);
             let away = instances::problems(&state.registry);
             parts.report(ProblemSource::Services, &[("service-refused", refused), ("instance-away", away)]);
         }
     }
 
-    fn apply_edge(&mut self, out: &mut Outputs, now: Instant) {
+    fn apply_edge(&mut self, out: &mut DirectorOutputs, now: Instant) {
         if let Some(orders) = out.elections.take() {
             self.order_elections(orders);
         }
@@ -200,20 +202,22 @@ impl Driver {
             state.takeovers.fetch_add(out.takeovers, Relaxed);
             state.report.store(Arc::new(report));
         }
-        if out.steps.contains(&Step::Edge) && (state.is_unsaved.swap(false, Relaxed) || out.has_new_edge_definitions) {
+        if out.steps.contains(&DirectorStep::Edge)
+            && (state.is_unsaved.swap(false, Relaxed) || out.has_new_edge_definitions)
+        {
             let state = Arc::clone(state);
             tokio::task::spawn_blocking(move || state.save());
         }
     }
 
-    pub(super) fn order_elections(&mut self, orders: Orders) {
+    pub(super) fn order_elections(&mut self, orders: ElectionOrders) {
         if self.io.take_over_state.is_muted {
             self.io.take_over_state.orders = Some(orders);
             return;
         }
         let (neighbours, outcomes) = (&mut self.io.neighbours, &self.feeds.outcomes);
         if neighbours.take_if(|it| orders.addresses.is_empty() || !it.is_running()).is_some() {
-            outcomes.send_replace(Outcomes::new());
+            outcomes.send_replace(ElectionOutcomes::new());
         }
         if neighbours.is_none() && !orders.addresses.is_empty() {
             let mark = self.parts.settings.config.load().plumbing.mark_socket;

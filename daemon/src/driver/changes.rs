@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use overlay_config::{ApplyMode, Config};
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::RuleEvent;
-use overlay_director::{Input, Step};
+use overlay_director::{DirectorInput, DirectorStep};
 use overlay_forwarder::peers::PeerKind;
 use overlay_forwarder::shared::WorkerEvent;
 use tokio::sync::oneshot;
@@ -28,11 +28,13 @@ impl Driver {
             DirectorRequest::Definitions(request) => self.handle_store_request(request, now),
             DirectorRequest::Input(input) => self.feed(*input),
             DirectorRequest::Rebuild(done) => {
-                self.feed(Input::Host);
+                self.feed(DirectorInput::Host);
                 self.reply_after(&[], done, ());
             }
-            DirectorRequest::Services(done) => self.reply_after(&[Step::Instances, Step::Catalogue], done, ()),
-            DirectorRequest::Edge(done) => self.reply_after(&[Step::Edge], done, ()),
+            DirectorRequest::Services(done) => {
+                self.reply_after(&[DirectorStep::Instances, DirectorStep::Catalogue], done, ())
+            }
+            DirectorRequest::Edge(done) => self.reply_after(&[DirectorStep::Edge], done, ()),
             DirectorRequest::Turn(done) => self.reply_after(&[], done, ()),
             DirectorRequest::ReadSites(members, done) => {
                 let view = self.parts.gossip_view.view.load();
@@ -43,7 +45,7 @@ impl Driver {
                 self.reply_after(&[], done, ());
             }
             DirectorRequest::Kubernetes(done) => {
-                self.feed(Input::Kubernetes);
+                self.feed(DirectorInput::Kubernetes);
                 self.run_iteration();
                 let _ = done.send(());
             }
@@ -62,12 +64,12 @@ impl Driver {
                         next,
                     )
                 });
-                self.feed(Input::Host);
+                self.feed(DirectorInput::Host);
                 self.reply_after(&[], done, outcome);
             }
             DirectorRequest::Membership(change) => {
                 if self.channels.membership.handle_change(change, &self.parts, &mut self.gossip) {
-                    self.feed(Input::Host);
+                    self.feed(DirectorInput::Host);
                 }
             }
             DirectorRequest::Ask(members, query, listener) => {
@@ -108,7 +110,7 @@ impl Driver {
     }
 
     /// Replies once these steps, and all that are stale, are active.
-    pub(super) fn reply_after<T>(&mut self, steps: &[Step], done: oneshot::Sender<T>, outcome: T) {
+    pub(super) fn reply_after<T>(&mut self, steps: &[DirectorStep], done: oneshot::Sender<T>, outcome: T) {
         self.director.request(steps);
         self.run_iteration();
         let _ = done.send(outcome);

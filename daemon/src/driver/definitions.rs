@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use overlay_director::Step;
+use overlay_director::DirectorStep;
 use overlay_director::definitions::{DefinitionMonitor, delivery_notes};
 use overlay_routing::definitions::Definitions;
 use tokio::sync::oneshot;
@@ -31,7 +31,7 @@ impl Driver {
             StoreRequest::Sign(edits, done) => _ = done.send(self.gossip.sign_edits(edits, unix_ms())),
             StoreRequest::Commit(entries, done) => {
                 self.gossip.commit_definitions(entries, now);
-                self.reply_after(&[Step::Catalogue], done, ());
+                self.reply_after(&[DirectorStep::Catalogue], done, ());
             }
             StoreRequest::AwaitReceipts(done) => self.io.store.awaits_acks = Some(done),
             StoreRequest::Saved(generation) => self.gossip.handle_definitions_saved(generation, now),
@@ -41,7 +41,7 @@ impl Driver {
             }
             StoreRequest::Discard(keys, done) => {
                 self.gossip.discard_unconfirmed(&keys, now);
-                self.reply_after(&[Step::Catalogue], done, ());
+                self.reply_after(&[DirectorStep::Catalogue], done, ());
             }
         }
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
-use overlay_director::{Director, Input, move_path};
+use overlay_director::{Director, DirectorInput, move_path};
 use overlay_forwarder::peers::PeerKind;
 use overlay_forwarder::probe::{self, DataState};
 use overlay_routing::gossip::{DataPath, Gossip};
@@ -76,9 +76,9 @@ pub(super) fn probe(
             let mut probes = peer.probes.lock();
             (probes.state(), probes.is_late(now), probes.shortest_round_trip(), probes.send(now), probes.state())
         };
-        shortest.into_iter().for_each(|took| director.handle_input(Input::RoundTrip(member.host, took), now));
+        shortest.into_iter().for_each(|took| director.handle_input(DirectorInput::RoundTrip(member.host, took), now));
         if after == DataState::Down {
-            director.handle_input(Input::DataPathLost(member.host), now);
+            director.handle_input(DirectorInput::DataPathLost(member.host), now);
             gossip.note_data_path(member.host, DataPath::Fails, now);
             if let Some(endpoint) = member.endpoint.filter(|_| member.state.is_reachable()) {
                 // The tunnel may have been redirected by a packet that took another path.
@@ -88,7 +88,7 @@ pub(super) fn probe(
                 parts.events.warn("data-down", Some(&member.name), "three data-path probes in a row were lost");
             }
         } else {
-            director.handle_input(Input::DataPathFound(member.host), now);
+            director.handle_input(DirectorInput::DataPathFound(member.host), now);
             gossip.note_data_path(member.host, if is_late { DataPath::Late } else { DataPath::Works }, now);
         }
         if let Some(packet) = probe::echo_request(from, to, parts.packet_path.shared.probe_id, sequence, probe::PAYLOAD)

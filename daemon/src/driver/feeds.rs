@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use overlay_director::elections::Outcomes;
+use overlay_director::elections::ElectionOutcomes;
 use overlay_director::mesh::MeshRequirements;
-use overlay_director::{Input, NodePolicies, ProxyRequirements};
+use overlay_director::{DirectorInput, NodePolicies, ProxyRequirements};
 use overlay_plumbing::Openings;
 use overlay_plumbing::attachment::{LocalAttachments, linked};
 use overlay_plumbing::lease::OwnLabels;
@@ -18,8 +18,8 @@ use crate::kubernetes::local_pods;
 
 pub(super) struct DirectorFeeds {
     /// The threads of the elections write to it.
-    pub(super) outcomes: watch::Sender<Outcomes>,
-    elections: InputFeed<Outcomes>,
+    pub(super) outcomes: watch::Sender<ElectionOutcomes>,
+    elections: InputFeed<ElectionOutcomes>,
     openings: InputFeed<Openings>,
     names: InputFeed<BTreeMap<String, Vec<IpAddr>>>,
     labels: InputFeed<Arc<OwnLabels>>,
@@ -33,7 +33,7 @@ pub(super) struct DirectorFeeds {
 
 impl DirectorFeeds {
     pub(super) fn new(parts: &DriverParts) -> Self {
-        let (outcomes, elections) = watch::channel(Outcomes::new());
+        let (outcomes, elections) = watch::channel(ElectionOutcomes::new());
         Self {
             outcomes,
             elections: InputFeed::new(elections),
@@ -66,7 +66,7 @@ impl DirectorFeeds {
     }
 
     /// Delivers every value that has changed, so that a request sees whatever happened before it was sent.
-    pub(super) fn deliver(&mut self, parts: &DriverParts, feed: impl FnMut(Input)) {
+    pub(super) fn deliver(&mut self, parts: &DriverParts, feed: impl FnMut(DirectorInput)) {
         let (registry, learned) = (&parts.service_state.registry, &parts.packet_path.shared.learned);
         let attachments = self.attachments.take().inspect(|attachments| _ = registry.keep_attached(attachments));
         let registered = self.registry.take().map(|_| {
@@ -74,24 +74,27 @@ impl DirectorFeeds {
             let attachments = self.attachments.0.borrow().clone();
             registry.keep_attached(&attachments);
             registry.follow_host(&parts.host_info.addresses, &parts.settings.config.load().node.prefixes);
-            Input::Registry
+            DirectorInput::Registry
         });
         let inputs = [
             attachments.as_ref().map(|attachments| {
-                Input::Containers(
+                DirectorInput::Containers(
                     attachments.values().map(|it| it.addresses.clone()).chain(linked(attachments)).collect(),
                 )
             }),
-            attachments.map(|attachments| Input::Linked(linked(&attachments).collect())),
+            attachments.map(|attachments| DirectorInput::Linked(linked(&attachments).collect())),
             registered,
-            self.proxies.take().map(Input::Proxies),
-            self.mesh.take().map(Input::Mesh),
-            self.elections.take().map(Input::Elections),
-            self.openings.take().map(Input::Openings),
-            self.names.take().map(Input::Names),
-            self.labels.take().inspect(|labels| learned.set_pods(local_pods(labels))).map(Input::Labels),
-            self.edge_rules.take().map(Input::EdgeRules),
-            self.policies.take().inspect(|policies| learned.set_policies(&policies.compiled)).map(Input::NodePolicies),
+            self.proxies.take().map(DirectorInput::Proxies),
+            self.mesh.take().map(DirectorInput::Mesh),
+            self.elections.take().map(DirectorInput::Elections),
+            self.openings.take().map(DirectorInput::Openings),
+            self.names.take().map(DirectorInput::Names),
+            self.labels.take().inspect(|labels| learned.set_pods(local_pods(labels))).map(DirectorInput::Labels),
+            self.edge_rules.take().map(DirectorInput::EdgeRules),
+            self.policies
+                .take()
+                .inspect(|policies| learned.set_policies(&policies.compiled))
+                .map(DirectorInput::NodePolicies),
         ];
         inputs.into_iter().flatten().for_each(feed);
     }

@@ -9,7 +9,7 @@ use std::time::Instant;
 use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
 use overlay_dataplane::RateTable;
-use overlay_director::{Host, PeerTable};
+use overlay_director::{DirectorHost, PeerTable};
 use overlay_forwarder::aes::{Own, Party};
 use overlay_forwarder::peers::{Peer, PeerKind, TunnelSettings, Unread};
 use overlay_forwarder::snapshot::Snapshot;
@@ -87,7 +87,7 @@ impl DriverParts {
     }
 }
 
-impl Host for DriverParts {
+impl DirectorHost for DriverParts {
     fn peers(&self) -> &PeerTable {
         &self.peer_table
     }

@@ -26,7 +26,9 @@ mod traces;
 
 use std::time::{Duration, Instant};
 
-use overlay_director::{Director, Host as _, Input, Now, PolicyState, SavedDirector, Start, TimedTask};
+use overlay_director::{
+    ClockReading, Director, DirectorHost as _, DirectorInput, PolicyState, SavedDirector, StartState, TimedTask,
+};
 use overlay_forwarder::shared::{Datagram, WorkerEvent};
 use overlay_routing::gossip::Gossip;
 use overlay_services::Watched;
@@ -94,8 +96,8 @@ struct IoState {
     time_floor: time_floor::SavedTimeFloor,
 }
 
-fn now() -> Now {
-    Now { instant: Instant::now(), unix_ms: unix_ms() }
+fn now() -> ClockReading {
+    ClockReading { instant: Instant::now(), unix_ms: unix_ms() }
 }
 
 impl Driver {
@@ -106,7 +108,7 @@ impl Driver {
         channels: DriverChannels,
         saved: Option<SavedDirector>,
     ) -> Self {
-        let start = Start {
+        let start = StartState {
             at: parts.packet_path.shared.start,
             config: parts.settings.config.load_full(),
             mtu: parts.host_info.mtu,
@@ -119,7 +121,7 @@ impl Driver {
             Some(saved) => Director::load(start, saved, &parts),
             None => Director::new(start),
         };
-        director.handle_input(Input::Remembered(parts.policy_state.names.loaded.clone()), Instant::now());
+        director.handle_input(DirectorInput::Remembered(parts.policy_state.names.loaded.clone()), Instant::now());
         Self { director, gossip, feeds: feeds::DirectorFeeds::new(&parts), parts, channels, io: IoState::default() }
     }
 
@@ -190,15 +192,15 @@ impl Driver {
         }
     }
 
-    fn feed(&mut self, input: Input) {
+    fn feed(&mut self, input: DirectorInput) {
         self.director.handle_input(input, Instant::now());
     }
 
     fn feed_config(&mut self) {
         let (config, streams) = (self.parts.settings.config.load_full(), &self.parts.gossip_view.streams);
         relays::configure(&mut self.gossip, streams, &config, self.channels.membership.saved().as_ref());
-        self.feed(Input::Config(config));
-        self.feed(Input::Endpoints(self.parts.gossip_view.own_endpoints.load().to_vec()));
+        self.feed(DirectorInput::Config(config));
+        self.feed(DirectorInput::Endpoints(self.parts.gossip_view.own_endpoints.load().to_vec()));
     }
 
     async fn handle_timeout(&mut self) {
@@ -243,10 +245,10 @@ impl Driver {
         let sends_plain = self.parts.packet_path.shared.snapshot.load().peers.iter().any(|path| path.plain.is_some());
         let has_ipsec = sends_plain && self.parts.has_ipsec_policies();
         if std::mem::replace(&mut self.io.has_ipsec, has_ipsec) != has_ipsec {
-            self.feed(Input::Host);
+            self.feed(DirectorInput::Host);
         }
         if self.io.mtus.have_moved(&self.parts) | self.io.path_probes.advance(&self.parts, Instant::now()) {
-            self.feed(Input::Paths);
+            self.feed(DirectorInput::Paths);
         }
 
         self.io.activity.is_idle = !sends_plain;

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_dataplane::probing::{PathFindings, PathProber, RunDelivery};
-use overlay_director::elections::{Orders, Outcome};
-use overlay_director::{Host as _, Input, Step};
+use overlay_director::elections::{ElectionOrders, ElectionOutcome};
+use overlay_director::{DirectorHost as _, DirectorInput, DirectorStep};
 use overlay_forwarder::peers::{Peer, PeerKind};
 use overlay_forwarder::probe::DataState;
 use overlay_forwarder::shared::Datagram;
@@ -27,7 +27,7 @@ const TERMS_VALID_FOR: Duration = Duration::from_secs(5);
 pub(super) struct TakeOverState {
     /// Whether a predecessor still speaks for this host. Nothing is sent until then, and the elections' orders wait.
     pub(super) is_muted: bool,
-    pub(super) orders: Option<Orders>,
+    pub(super) orders: Option<ElectionOrders>,
     /// The addresses that the elections begin with, and when they were last known to be announced.
     terms: Option<(EdgeTerms, Instant)>,
     /// The records that the successor has.
@@ -59,8 +59,9 @@ impl Driver {
         let (now, snapshot) = (Instant::now(), self.parts.packet_path.shared.snapshot.load());
         let present = snapshot.by_receiver.values().filter_map(|index| snapshot.peer(*index));
         let since = |address| self.io.neighbours.as_ref().and_then(|it| it.announced_since(address)).unwrap_or(now);
-        let election =
-            |(address, outcome): (&IpAddr, &Outcome)| (*address, save_election(outcome.clone(), since(*address), now));
+        let election = |(address, outcome): (&IpAddr, &ElectionOutcome)| {
+            (*address, save_election(outcome.clone(), since(*address), now))
+        };
         SavedDriver {
             director: (occasion == SaveReason::First).then(|| self.director.save(&self.parts, now)),
             peers: present.map(|path| save_peer(&path.peer)).collect(),
@@ -84,8 +85,8 @@ impl Driver {
             .outcomes
             .send_replace(elections.into_iter().map(|(address, it)| (address, load_election(it))).collect());
         self.feed_config();
-        self.feed(Input::Host);
-        self.director.request(&[Step::Catalogue]);
+        self.feed(DirectorInput::Host);
+        self.director.request(&[DirectorStep::Catalogue]);
         self.run_iteration();
         // Building a tunnel has set its path, but the predecessor has learned better from packets.
         for saved in &peers {
@@ -180,26 +181,30 @@ fn load_findings(parts: &DriverParts, saved: &SavedPeerState) {
     }
 }
 
-fn save_election(outcome: Outcome, since: Instant, now: Instant) -> SavedElection {
+fn save_election(outcome: ElectionOutcome, since: Instant, now: Instant) -> SavedElection {
     match outcome {
-        Outcome::OnLink(interface, AnnouncerStatus::Announcing { rivals }) => {
+        ElectionOutcome::OnLink(interface, AnnouncerStatus::Announcing { rivals }) => {
             SavedElection::Announcing { interface, age: now.saturating_duration_since(since), rivals }
         }
-        Outcome::OnLink(interface, AnnouncerStatus::Standby) => SavedElection::Standby { interface },
-        Outcome::OnLink(interface, AnnouncerStatus::Blocked(Mac(by))) => SavedElection::Blocked { interface, by },
-        Outcome::Own => SavedElection::Own,
-        Outcome::Unfit(why) => SavedElection::Unfit(why),
+        ElectionOutcome::OnLink(interface, AnnouncerStatus::Standby) => SavedElection::Standby { interface },
+        ElectionOutcome::OnLink(interface, AnnouncerStatus::Blocked(Mac(by))) => {
+            SavedElection::Blocked { interface, by }
+        }
+        ElectionOutcome::Own => SavedElection::Own,
+        ElectionOutcome::Unfit(why) => SavedElection::Unfit(why),
     }
 }
 
-fn load_election(saved: SavedElection) -> Outcome {
+fn load_election(saved: SavedElection) -> ElectionOutcome {
     match saved {
         SavedElection::Announcing { interface, rivals, .. } => {
-            Outcome::OnLink(interface, AnnouncerStatus::Announcing { rivals })
+            ElectionOutcome::OnLink(interface, AnnouncerStatus::Announcing { rivals })
         }
-        SavedElection::Standby { interface } => Outcome::OnLink(interface, AnnouncerStatus::Standby),
-        SavedElection::Blocked { interface, by } => Outcome::OnLink(interface, AnnouncerStatus::Blocked(Mac(by))),
-        SavedElection::Own => Outcome::Own,
-        SavedElection::Unfit(why) => Outcome::Unfit(why),
+        SavedElection::Standby { interface } => ElectionOutcome::OnLink(interface, AnnouncerStatus::Standby),
+        SavedElection::Blocked { interface, by } => {
+            ElectionOutcome::OnLink(interface, AnnouncerStatus::Blocked(Mac(by)))
+        }
+        SavedElection::Own => ElectionOutcome::Own,
+        SavedElection::Unfit(why) => ElectionOutcome::Unfit(why),
     }
 }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use overlay_director::elections::{Orders, Outcome, Outcomes};
+use overlay_director::elections::{ElectionOrders, ElectionOutcome, ElectionOutcomes};
 use overlay_forwarder::neighbours::{NeighbourSocket, wait};
 use overlay_services::edge::{Announcer, AnnouncerStatus, Candidacy};
 use overlay_wire::HostId;
@@ -38,7 +38,7 @@ struct ElectionShared {
 
 #[derive(Debug, Clone, Default)]
 struct ElectionInput {
-    orders: Orders,
+    orders: ElectionOrders,
     announce_links: BTreeMap<IpAddr, AnnounceLink>,
     hand_over: Option<IpAddr>,
     is_stopping: bool,
@@ -70,7 +70,7 @@ impl ElectionThreads {
     pub(crate) fn start(
         host: HostId,
         mark: u32,
-        outcomes: watch::Sender<Outcomes>,
+        outcomes: watch::Sender<ElectionOutcomes>,
         inherited: EdgeTerms,
     ) -> io::Result<Self> {
         let (wake, woken) = UnixDatagram::pair()?;
@@ -104,7 +104,7 @@ impl ElectionThreads {
     }
 
     /// Replaces the orders.
-    pub(crate) fn order(&self, orders: Orders) {
+    pub(crate) fn order(&self, orders: ElectionOrders) {
         let (is_same, has_same_addresses) = {
             let known = &self.shared.input.lock().orders;
             (*known == orders, known.addresses.keys().eq(orders.addresses.keys()))
@@ -150,13 +150,13 @@ struct ElectionLoop {
     /// Sockets by interface index and whether they are IPv4.
     sockets: BTreeMap<(u32, bool), NeighbourSocket>,
     /// The outcomes, apart from the roles in them.
-    fixed: Outcomes,
+    fixed: ElectionOutcomes,
     /// A predecessor's terms, until the first scan. Its outcomes stay active until then.
     inherited: Option<EdgeTerms>,
 }
 
 impl ElectionLoop {
-    fn run(mut self, shared: &ElectionShared, woken: &UnixDatagram, outcomes: &watch::Sender<Outcomes>) {
+    fn run(mut self, shared: &ElectionShared, woken: &UnixDatagram, outcomes: &watch::Sender<ElectionOutcomes>) {
         let mut roles = Vec::new();
         loop {
             let is_woken = std::iter::from_fn(|| woken.recv(&mut [0]).ok()).count() > 0;
@@ -195,8 +195,8 @@ impl ElectionLoop {
         for (address, order) in &input.orders.addresses {
             let outcome = match input.announce_links.get(address) {
                 None => continue,
-                Some(AnnounceLink::Own) => Outcome::Own,
-                Some(AnnounceLink::Nowhere(why)) => Outcome::Unfit(why.clone()),
+                Some(AnnounceLink::Own) => ElectionOutcome::Own,
+                Some(AnnounceLink::Nowhere(why)) => ElectionOutcome::Unfit(why.clone()),
                 Some(AnnounceLink::Link(interface)) => {
                     let key = (interface.index, address.is_ipv4());
                     let opened = match self.sockets.entry(key) {
@@ -208,9 +208,11 @@ impl ElectionLoop {
                             candidacies
                                 .insert(*address, Candidacy { link: key.0, mac: interface.mac, turn: order.turn });
                             listening.entry(key).or_default().push(*address);
-                            Outcome::OnLink(interface.name.clone(), AnnouncerStatus::Standby)
+                            ElectionOutcome::OnLink(interface.name.clone(), AnnouncerStatus::Standby)
                         }
-                        Err(error) => Outcome::Unfit(format!("no packet socket opens on {}: {error}", interface.name)),
+                        Err(error) => {
+                            ElectionOutcome::Unfit(format!("no packet socket opens on {}: {error}", interface.name))
+                        }
                     }
                 }
             };
@@ -242,10 +244,10 @@ impl ElectionLoop {
         }
     }
 
-    fn outcomes(&self) -> Outcomes {
+    fn outcomes(&self) -> ElectionOutcomes {
         let mut outcomes = self.fixed.clone();
         for (address, role) in self.announcer.standings() {
-            if let Some(Outcome::OnLink(_, known)) = outcomes.get_mut(&address) {
+            if let Some(ElectionOutcome::OnLink(_, known)) = outcomes.get_mut(&address) {
                 *known = role;
             }
         }

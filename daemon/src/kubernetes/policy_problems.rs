@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
-use overlay_director::Census;
+use overlay_director::PodStats;
 use overlay_wire::Prefix;
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 use overlay_wire::policy::{Action, Protocol, Rule, Selector};
@@ -15,7 +15,7 @@ const LABEL_GRACE: Duration = Duration::from_secs(5);
 const MAX_NAMED: usize = 4;
 
 /// Reports the pods of this node whose labels are missing or too large.
-pub(crate) fn pod_problems(pod_stats: &Census, now: Instant) -> Vec<Problem> {
+pub(crate) fn pod_problems(pod_stats: &PodStats, now: Instant) -> Vec<Problem> {
     let late = pod_stats.awaited.iter().filter(|(_, since)| now.saturating_duration_since(**since) >= LABEL_GRACE);
     let missing = listed(late.map(|(name, _)| name)).map(|pods| Problem {
         code: ProblemCode::KubernetesLabels.into(),
@@ -78,7 +78,7 @@ mod tests {
     fn missing_labels_are_a_problem_only_after_a_while() {
         let start = Instant::now();
         let mut pod_stats =
-            Census { awaited: (0..6).map(|pod| (format!("a/{pod}"), start)).collect(), ..Census::default() };
+            PodStats { awaited: (0..6).map(|pod| (format!("a/{pod}"), start)).collect(), ..PodStats::default() };
         assert_eq!(pod_problems(&pod_stats, start), []);
         pod_stats.too_large.push("a/big".to_owned());
         let [missing, too_large] = &pod_problems(&pod_stats, start + LABEL_GRACE)[..] else { panic!("two problems") };

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use overlay_control::ProblemCode;
 use overlay_control::api::{KubeProxyMode, NetworkPolicyStatus, Problem, ServiceTraffic};
-use overlay_director::{Census, NodePolicies};
+use overlay_director::{NodePolicies, PodStats};
 use overlay_services::kubernetes::{Receiver, Tables};
 use overlay_wire::kubernetes::policy::PolicyTables;
 use overlay_wire::kubernetes::policy::{Policy, Tier};
@@ -37,7 +37,7 @@ pub(crate) struct KubernetesState {
     /// The policies of the save that began last. They can be newer than those in effect.
     written: Mutex<Option<Arc<PolicyTables>>>,
     /// The director's count of pods.
-    pub(crate) pod_stats: Mutex<Census>,
+    pub(crate) pod_stats: Mutex<PodStats>,
     /// When the tables last changed in this run.
     pub(crate) changed: watch::Sender<Option<SystemTime>>,
     /// The handler of each kind of Service traffic, if this host is a node. The task writes it.

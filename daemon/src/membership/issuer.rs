@@ -23,7 +23,7 @@ use overlay_control::api::{
 };
 use overlay_control::{ApiError, Code, Timestamp, first_names};
 use overlay_director::PeerTable;
-use overlay_director::revocation::Reason;
+use overlay_director::revocation::RevocationReason;
 use overlay_routing::gossip::{Authority, JoinOrigin};
 use overlay_routing::identity::{IdentityKey, IdentityPublic};
 use overlay_routing::membership::{
@@ -516,12 +516,12 @@ impl IssuerTask {
                 Ok(done("the certificate is renewed"))
             }
             IssuerRequest::Revoke(host) => {
-                self.save_reason(host, Reason::Compromised).await?;
+                self.save_reason(host, RevocationReason::Compromised).await?;
                 let pending = self.trusted_issuer()?.revoke(host).map_err(|error| refused(&error))?;
                 let records = self.commit(pending).await?;
                 Ok(Response::Done { changed: true, notes: self.cut_off(host, records).await? })
             }
-            IssuerRequest::Forget(host, Reason::Retired) if self.is_removable(host) => {
+            IssuerRequest::Forget(host, RevocationReason::Retired) if self.is_removable(host) => {
                 let name = self.gossip_view.name_of(host, &self.peer_table);
                 self.remove_ephemeral(&[host]).await?;
                 Ok(done(format!("the short-lived host {name} is removed, and its subnets are free")))
@@ -531,7 +531,7 @@ impl IssuerTask {
                 let pending = self.trusted_issuer()?.forget(host, unix_now()).map_err(|error| refused(&error))?;
                 let forgotten = self.commit(pending).await?;
                 let mut notes = self.cut_off(host, forgotten.records).await?;
-                if reason == Reason::Retired {
+                if reason == RevocationReason::Retired {
                     notes.push(format!("proxies keep their keys; `overlayctl cert revoke {host}` still replaces them"));
                 }
                 notes.extend(forgotten.freed.iter().map(|(prefix, at)| {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use overlay_control::ApiError;
 use overlay_control::api::{InviteRequest, NodeMembershipRequest, Problem, Response, SecretText};
-use overlay_director::revocation::Reason;
+use overlay_director::revocation::RevocationReason;
 use overlay_routing::membership::{CaKey, RecoveryPlan};
 use overlay_routing::membership::{TokenInUse, TokenView};
 use overlay_wire::gossip::Record;
@@ -58,7 +58,7 @@ pub(crate) enum IssuerRequest {
     RenewOwn,
     Revoke(HostId),
     /// Revoke a host and release its subnets.
-    Forget(HostId, Reason),
+    Forget(HostId, RevocationReason),
     /// The authority's key, encrypted.
     Export(SecretText),
     /// Become an issuer.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use overlay_control::api::Problem;
 use overlay_control::{ProblemCode, first_names};
-use overlay_director::{View, privileged_hosts};
+use overlay_director::{ClusterView, privileged_hosts};
 
 use crate::edge::EdgeState;
 use crate::sites::SiteState;
@@ -44,7 +44,7 @@ impl NamedHosts {
     }
 
     /// The members that lack rights which go by their name.
-    pub(crate) fn problems(&self, view: &View) -> Vec<Problem> {
+    pub(crate) fn problems(&self, view: &ClusterView) -> Vec<Problem> {
         if view.withheld.is_empty() {
             return Vec::new();
         }

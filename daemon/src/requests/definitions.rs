@@ -10,7 +10,7 @@ use overlay_control::api::{
 use overlay_control::{ApiError, Timestamp, first_names};
 use overlay_definitions::proposal::{ProposalReview, base_of, refusal};
 use overlay_definitions::trial::{self, Verdict};
-use overlay_director::exposure::Candidate;
+use overlay_director::exposure::ReviewedChange;
 use overlay_routing::definitions::{Definitions, Edit, EditError, Entry};
 use overlay_wire::definition::{Key, Kind, TrialId, VersionId};
 
@@ -43,7 +43,7 @@ impl DefinitionRequests {
                 let ProposalReview { edits, faults, mut notes } =
                     DefinitionWriter::review(&areas, &current, changes).await?;
                 if faults.is_empty() {
-                    assess_change(&current, || Candidate::Edits(edits.clone())).await?;
+                    assess_change(&current, || ReviewedChange::Edits(edits.clone())).await?;
                 }
                 notes.extend(self.reservations(&current));
 

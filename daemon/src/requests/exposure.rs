@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use overlay_control::api::{ExposureReport, ExposureRequest};
 use overlay_control::{ApiError, Code};
-use overlay_director::exposure::{self, ExposureContext, OpeningWatch};
+use overlay_director::exposure::{self, ExposureContext, ExposureWatcher};
 use overlay_wire::policy::{Selector, project};
 use tokio::sync::{Mutex, watch};
 
@@ -85,7 +85,7 @@ impl ExposureRequests {
         let mut openings = reader.host_reader.plumbing.openings();
 
         let follow = async {
-            let mut known = OpeningWatch::default();
+            let mut known = ExposureWatcher::default();
             loop {
                 let started = Instant::now();
                 let is_planned = reader.sites.tables.borrow().revision != 0;
@@ -107,7 +107,7 @@ impl ExposureRequests {
         }
     }
 
-    async fn scan(&self, mut known: OpeningWatch, is_planned: bool) -> Result<OpeningWatch, ApiError> {
+    async fn scan(&self, mut known: ExposureWatcher, is_planned: bool) -> Result<ExposureWatcher, ApiError> {
         let context = self.exposure_reader.exposure_context();
         let report = self.exposure_reader.report(context.clone()).await?;
         let (opened, known) = on_thread(move || (known.update(&context, report, is_planned), known)).await?;

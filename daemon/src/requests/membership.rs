@@ -12,7 +12,7 @@ use overlay_config::{MembershipMode, PublicKey};
 use overlay_control::api::{CertificateInfo, CertificateValidity, MembershipRequest, MembershipResponse, Response};
 use overlay_control::{ApiError, Code, Timestamp};
 use overlay_director::PeerTable;
-use overlay_director::revocation::Reason;
+use overlay_director::revocation::RevocationReason;
 use overlay_routing::gossip::{Authority, CertificateStatus};
 use overlay_routing::membership::ca_id;
 use overlay_wire::HostId;
@@ -83,11 +83,11 @@ impl MembershipRequests {
             MembershipRequest::NodeDemote { member } => self.demote(&member).await,
             MembershipRequest::NodeForget { member } => {
                 let host = self.host_to_cut_off(&member)?;
-                self.ask_issuer(IssuerRequest::Forget(host, Reason::Compromised)).await
+                self.ask_issuer(IssuerRequest::Forget(host, RevocationReason::Compromised)).await
             }
             MembershipRequest::NodeRetire { member } => {
                 let host = self.host_to_cut_off(&member)?;
-                self.ask_issuer(IssuerRequest::Forget(host, Reason::Retired)).await
+                self.ask_issuer(IssuerRequest::Forget(host, RevocationReason::Retired)).await
             }
             MembershipRequest::RouteGrant { prefix, member } => self.regrant(prefix, &member, GrantAction::Give).await,
             MembershipRequest::RouteRevoke { prefix, member } => self.regrant(prefix, &member, GrantAction::End).await,

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use overlay_config::PublicKey;
 use overlay_control::ProblemCode;
 use overlay_control::api::{ControlState, DataState, PeerKind as ShownKind, PeerStatus, Problem};
-use overlay_director::{PeerTable, View};
+use overlay_director::{ClusterView, PeerTable};
 use overlay_forwarder::peers::{Peer, PeerKind};
 use overlay_forwarder::probe;
 use overlay_forwarder::snapshot::PathPeer;
@@ -170,7 +170,7 @@ impl PeerReport {
         }
     }
 
-    fn add_indirect_path(&self, status: &mut PeerStatus, member: &MemberView, view: &View) {
+    fn add_indirect_path(&self, status: &mut PeerStatus, member: &MemberView, view: &ClusterView) {
         let Some(indirect_path) = member.bypass else { return };
         let no_path = indirect_paths::no_direct_path(&self.gossip_view, &self.settings.config.load(), member);
         let relay = indirect_paths::relay_of(view, member);

@@ -17,7 +17,7 @@ use overlay_dataplane::{
     CompiledPolicy, DecidedBy, FilterDecision, FlowTuple, PacketStage, PacketTables, PathStep, StepOutcome, explain,
 };
 use overlay_definitions::older;
-use overlay_director::rules::{Known, Names};
+use overlay_director::rules::{OverlayState, PolicyNames};
 use overlay_forwarder::underlay::route::route_to;
 use overlay_wire::policy::{Action, PolicySet, Rule, Selector};
 
@@ -98,9 +98,14 @@ impl PolicyRequests {
         let view = self.gossip_view.view.load();
         let config = self.settings.config.load();
         let services = &self.service_state.catalogue.load().catalogue;
-        let known =
-            Known { rib: &view.rib, networks: &view.networks, identities: &view.identities, services, kind: view.kind };
-        let names = Names::new(&config, known).with_devices(Arc::clone(&view.devices));
+        let known = OverlayState {
+            rib: &view.rib,
+            networks: &view.networks,
+            identities: &view.identities,
+            services,
+            kind: view.kind,
+        };
+        let names = PolicyNames::new(&config, known).with_devices(Arc::clone(&view.devices));
         let compiled = CompiledPolicy::compile(policy, &NamesAfter { names, changes, view: &view, services });
         let doubts = policy.doubts();
         let without_dns = (compiled.has_domain_rules() && !config.dns.enabled)

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use overlay_control::api::{RefusedRoute, RefusingMember, Response, RouteAdded, RouteDetail, RouteEntry, RouteRole};
 use overlay_control::{ApiError, Code};
-use overlay_director::View;
+use overlay_director::ClusterView;
 use overlay_routing::gossip::Authority;
 use overlay_routing::ownership::Owner;
 use overlay_routing::rib::{Claim, ClaimSource};
@@ -33,7 +33,7 @@ pub(crate) struct RouteRequests {
 }
 
 /// The routes to the Service ranges of Kubernetes, on a member outside the cluster.
-fn gateway_entries(view: &View) -> impl Iterator<Item = RouteEntry> {
+fn gateway_entries(view: &ClusterView) -> impl Iterator<Item = RouteEntry> {
     view.gateways.routes(&view.rib).map(|(prefix, gateway)| RouteEntry {
         prefix,
         owner: gateway.name.clone(),

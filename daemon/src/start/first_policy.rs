@@ -8,7 +8,7 @@ use std::time::Instant;
 use overlay_config::Config;
 use overlay_control::ApiError;
 use overlay_dataplane::HostPolicy;
-use overlay_director::rules::{Circumstances, Remembered, first_host_policy_in};
+use overlay_director::rules::{LastRunContext, LastRunState, first_host_policy_in};
 use overlay_director::{HostKind, PolicyState, host_addresses, with_initial_pod_policy};
 use overlay_plumbing::lease::LeaseStore;
 use overlay_plumbing::network_store::Ledger;
@@ -40,8 +40,8 @@ pub(super) fn remembered_host_policy(
             .extend(host_addresses(&config.node.prefixes).into_iter().map(|it| (it, own.labels.clone().into())));
     }
     let ((services, served), kind) = (saved_services(process, config, own.as_ref()), HostKind::of(own.as_ref()));
-    let remembered = Remembered { networks: ledger.networks(), labels: labels.clone(), services, served, kind };
-    let more = Circumstances {
+    let remembered = LastRunState { networks: ledger.networks(), labels: labels.clone(), services, served, kind };
+    let more = LastRunContext {
         containers: leases.containers(),
         proxies: Arc::clone(&sites.requirements.borrow()),
         withheld: own.filter(Certificate::is_name_withheld).map(|own| own.name),
@@ -98,7 +98,7 @@ mod tests {
         ] {
             let services = registry.first_catalogue("h1", None);
             let served = registry.served(&services, "h1");
-            let own = Remembered {
+            let own = LastRunState {
                 networks: BTreeMap::new(),
                 labels: OwnLabels::default(),
                 services,

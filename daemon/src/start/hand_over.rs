@@ -7,7 +7,7 @@ use futures_util::FutureExt as _;
 use overlay_config::{Config, durable};
 use overlay_control::api::TakeOver;
 use overlay_control::{ApiError, Code};
-use overlay_director::View;
+use overlay_director::ClusterView;
 use overlay_forwarder::peers::PeerKind;
 use overlay_forwarder::probe::DataState;
 use overlay_forwarder::shared::HandshakeMessage;
@@ -126,7 +126,7 @@ struct HandshakePath {
     relay_boot_epoch: Option<u64>,
 }
 
-fn handshake_path_to(host: HostId, view: &View) -> HandshakePath {
+fn handshake_path_to(host: HostId, view: &ClusterView) -> HandshakePath {
     let member = |host: HostId| view.members.iter().find(|member| member.host == host);
     let boot_epoch = |host: HostId| Some(member(host)?.host_record.as_ref()?.boot_epoch);
 

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use std::ops::Deref;
 
 use overlay_control::ApiError;
-use overlay_director::Now;
-use overlay_director::coordinator::{Action, Coordinator, HostState, Input, WriteId};
+use overlay_director::ClockReading;
+use overlay_director::coordinator::{Coordinator, CoordinatorAction, CoordinatorInput, HostState, WriteId};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
@@ -38,7 +38,7 @@ impl SharedCoordinator {
         result
     }
 
-    pub(crate) fn notify(&self, input: Input) {
+    pub(crate) fn notify(&self, input: CoordinatorInput) {
         self.update(|coordinator| coordinator.handle_input(input));
     }
 
@@ -48,14 +48,14 @@ impl SharedCoordinator {
     }
 
     /// Runs one iteration, and returns its actions. Only the coordinator's task calls this.
-    pub(crate) fn run_iteration(&self, host: &HostState, now: Now) -> Vec<Action> {
+    pub(crate) fn run_iteration(&self, host: &HostState, now: ClockReading) -> Vec<CoordinatorAction> {
         let mut coordinator = self.coordinator.lock();
         coordinator.handle_turn(host, now);
         std::iter::from_fn(|| coordinator.poll_action()).collect()
     }
 
     /// Returns the names that are due for a lookup. Only the coordinator's task calls this.
-    pub(crate) fn poll_lookups(&self, now: Now) -> Vec<String> {
+    pub(crate) fn poll_lookups(&self, now: ClockReading) -> Vec<String> {
         self.coordinator.lock().poll_lookups(now.instant)
     }
 

@@ -6,18 +6,18 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use overlay_config::HostName;
-use overlay_director::{PeerTable, View};
+use overlay_director::{ClusterView, PeerTable};
 use overlay_routing::gossip::{IndirectPath, MemberView, is_private};
 use overlay_wire::HostId;
 use overlay_wire::gossip::body::{FEATURE_NAT, FEATURE_RELAYS};
 
 use super::streams::StreamTable;
 
-/// The latest [`View`], and how this host is seen.
+/// The latest [`ClusterView`], and how this host is seen.
 #[derive(Debug, Default)]
 pub struct GossipView {
     /// The state of gossip at the last rebuild.
-    pub(crate) view: ArcSwap<View>,
+    pub(crate) view: ArcSwap<ClusterView>,
     /// Where members reach this host.
     pub(crate) own_endpoints: ArcSwap<Vec<SocketAddr>>,
     /// The DNS names in the members' `node.endpoints`.

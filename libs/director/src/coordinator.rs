@@ -1,6 +1,6 @@
 //! The coordinator keeps sites and the mesh in effect on one host, and supervises the proxy of each.
 //!
-//! Both work in rounds: plan, open the packet path, tell the proxy, save, report. Anything slow is a [`Job`] that the driver runs
+//! Both work in rounds: plan, open the packet path, tell the proxy, save, report. Anything slow is a [`CoordinatorJob`] that the driver runs
 //! elsewhere. Sites and the mesh have separate rounds, so a long plan for one never holds up the other.
 //!
 //! Most `handle_*` methods only take note. After any of them, and when [`Coordinator::poll_timeout`] has passed, the driver
@@ -23,13 +23,15 @@ use overlay_control::api::{ProxyReport, ProxyState, SiteStats, TapBatch, Upstrea
 use overlay_routing::definitions::Definitions;
 use overlay_routing::gossip::Mirror;
 
-use self::mesh::Mesh;
-pub use self::messages::{Action, HostState, Input, Job, JobResult, Publication, SavedMesh, WriteId};
-use self::round::{Feature as _, RoundContext, Rounds};
-use self::sites::Sites;
-pub use self::supervisor::{Demand, ProxyKind, ProxySupervisor, ReportAck};
-use crate::Now;
-use crate::sites::{Checkpoint, Resolved, SiteInputs};
+use self::mesh::MeshFeature;
+pub use self::messages::{
+    CoordinatorAction, CoordinatorInput, CoordinatorJob, HostState, JobResult, SavedMesh, SitePublication, WriteId,
+};
+use self::round::{ProxyFeature as _, RoundContext, RoundRunner};
+use self::sites::SitesFeature;
+pub use self::supervisor::{ProxyDemand, ProxyKind, ProxySupervisor, ReportAck};
+use crate::ClockReading;
+use crate::sites::{ResolvedAddresses, SiteCheckpoint, SiteInputs};
 
 #[doc(hidden)]
 pub use crate::former_names::coordinator::*;
@@ -37,22 +39,22 @@ pub use crate::former_names::coordinator::*;
 /// The state machine for sites and the mesh.
 #[derive(Debug)]
 pub struct Coordinator {
-    sites: Sites,
-    site_rounds: Rounds,
-    mesh: Mesh,
-    mesh_rounds: Rounds,
-    actions: VecDeque<Action>,
+    sites: SitesFeature,
+    site_rounds: RoundRunner,
+    mesh: MeshFeature,
+    mesh_rounds: RoundRunner,
+    actions: VecDeque<CoordinatorAction>,
 }
 
 impl Coordinator {
     /// Creates a stopped coordinator from the saved state. The director must start with the same requirements.
     #[must_use]
-    pub fn new(sites: Checkpoint, mesh: SavedMesh) -> Self {
+    pub fn new(sites: SiteCheckpoint, mesh: SavedMesh) -> Self {
         Self {
-            sites: Sites::new(sites),
-            site_rounds: Rounds::default(),
-            mesh: Mesh::new(mesh),
-            mesh_rounds: Rounds::default(),
+            sites: SitesFeature::new(sites),
+            site_rounds: RoundRunner::default(),
+            mesh: MeshFeature::new(mesh),
+            mesh_rounds: RoundRunner::default(),
             actions: VecDeque::new(),
         }
     }
@@ -73,7 +75,7 @@ impl Coordinator {
     }
 
     /// Notes a change on this host or in the cluster.
-    pub fn handle_input(&mut self, input: Input) {
+    pub fn handle_input(&mut self, input: CoordinatorInput) {
         self.sites.handle_input(input);
         self.mesh.handle_input(input);
     }
@@ -83,7 +85,7 @@ impl Coordinator {
         self.sites.handle_definitions(definitions, mirror);
     }
 
-    /// Notes that a request has written definitions to the store. [`Action::AcknowledgeWrites`] says when they are active.
+    /// Notes that a request has written definitions to the store. [`CoordinatorAction::AcknowledgeWrites`] says when they are active.
     pub fn handle_write(&mut self) -> WriteId {
         self.sites.handle_write()
     }
@@ -110,7 +112,7 @@ impl Coordinator {
     }
 
     /// Takes the answer for a name of [`Self::poll_lookups`], or the cause of its failure.
-    pub fn handle_lookup(&mut self, name: &str, result: Result<Resolved, String>) {
+    pub fn handle_lookup(&mut self, name: &str, result: Result<ResolvedAddresses, String>) {
         self.sites.handle_lookup(name, result);
     }
 
@@ -147,7 +149,7 @@ impl Coordinator {
     }
 
     /// Does all work that is due, up to the next jobs.
-    pub fn handle_turn(&mut self, host: &HostState, now: Now) {
+    pub fn handle_turn(&mut self, host: &HostState, now: ClockReading) {
         let mut context = RoundContext { host, now, actions: &mut self.actions };
 
         self.site_rounds.advance(&mut self.sites, &mut context);
@@ -159,7 +161,7 @@ impl Coordinator {
     }
 
     /// Returns the driver's next action. Actions must be applied in order.
-    pub fn poll_action(&mut self) -> Option<Action> {
+    pub fn poll_action(&mut self) -> Option<CoordinatorAction> {
         self.actions.pop_front()
     }
 
@@ -211,7 +213,7 @@ impl Coordinator {
         if self.mesh.supervisor.is_serving() { &self.mesh.failures } else { &[] }
     }
 
-    fn rounds(&mut self, kind: ProxyKind) -> &mut Rounds {
+    fn rounds(&mut self, kind: ProxyKind) -> &mut RoundRunner {
         match kind {
             ProxyKind::Sites => &mut self.site_rounds,
             ProxyKind::Mesh => &mut self.mesh_rounds,

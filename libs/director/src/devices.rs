@@ -23,8 +23,8 @@ use overlay_wire::policy::PolicySet;
 
 pub use self::plain::DeviceHosts;
 pub use self::review::{DeviceReviewContext, check_name, review};
-use crate::Step;
-pub use crate::known_devices::{DeviceState, Devices, KnownDevice};
+use crate::DirectorStep;
+pub use crate::known_devices::{DeviceState, KnownDevice, KnownDevices};
 use crate::step_context::StepContext;
 use overlay_definitions::stored::ParsedDefinitions;
 
@@ -38,7 +38,7 @@ const WRONG_CLOCK_SLEEP: Duration = Duration::from_secs(5);
 
 /// Builds the filter's table.
 pub(crate) fn filter_table(
-    devices: &Devices,
+    devices: &KnownDevices,
     context: &StepContext<'_>,
     members: &[MemberView],
     policy: &PolicySet,
@@ -73,7 +73,7 @@ pub(crate) fn filter_table(
 
 /// The rights of the devices, under each of their addresses. `host_addresses` gives those at which a device may ask for names.
 pub(crate) fn access_by_address(
-    devices: &Devices,
+    devices: &KnownDevices,
     names: &impl HostResolver,
     host_addresses: impl Fn(&KnownDevice) -> Vec<IpAddr>,
 ) -> BTreeMap<IpAddr, Arc<DeviceAccess>> {
@@ -113,7 +113,7 @@ impl DeviceFeed {
     }
 
     /// Returns the devices as they are now, and has the routes built again when one expires.
-    pub(crate) fn refresh(&mut self, context: &mut StepContext<'_>, members: &[MemberView]) -> Devices {
+    pub(crate) fn refresh(&mut self, context: &mut StepContext<'_>, members: &[MemberView]) -> KnownDevices {
         self.definitions.refresh(context.gossip.definitions(), context.unix_ms);
         let rib = context.gossip.rib();
         // A device that may have expired stays out.
@@ -148,16 +148,16 @@ impl DeviceFeed {
             };
 
             if device.expires_unix.is_some() && expiry_time > unix_now {
-                context.scheduler.mark_at(Step::Routes, context.now + WRONG_CLOCK_SLEEP);
+                context.scheduler.mark_at(DirectorStep::Routes, context.now + WRONG_CLOCK_SLEEP);
             } else if let Some(end) = device.expires_unix.filter(|_| state == DeviceState::Active) {
                 let remaining = Duration::from_secs(end).saturating_sub(Duration::from_millis(context.unix_ms));
                 // The device's own host closes the tunnel, so the others need not watch the clock as closely.
                 let longest = if is_here { MAX_SLEEP } else { MAX_SLEEP * 120 };
-                context.scheduler.mark_at(Step::Routes, context.now + remaining.min(longest));
+                context.scheduler.mark_at(DirectorStep::Routes, context.now + remaining.min(longest));
             }
             by_name.insert(key.name.clone(), KnownDevice { device, host_name, is_here, state });
         }
-        Devices { by_name, unreadable: self.definitions.unreadable.clone() }
+        KnownDevices { by_name, unreadable: self.definitions.unreadable.clone() }
     }
 }
 

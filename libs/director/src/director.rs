@@ -11,21 +11,24 @@ use overlay_wire::HostId;
 use overlay_wire::policy::Selector;
 use serde::{Deserialize, Serialize};
 
-use crate::edge::{Edge, SavedEdge};
-use crate::inputs::{Inputs, LISTENING_TIME, LocalHostInfo};
-use crate::install::{Installer, Revisions};
-use crate::kubernetes::{Kubernetes, SavedGateway};
-use crate::memory::Memory;
+use crate::edge::{EdgeManager, SavedEdge};
+use crate::inputs::{LISTENING_TIME, LatestInputs, LocalHostInfo};
+use crate::install::{TableInstaller, TableRevisions};
+use crate::kubernetes::{KubernetesManager, SavedGateway};
+use crate::memory::NameMemoryUpdater;
 use crate::networks::NetworkFeed;
-use crate::pod_policy::{PodPolicyManager, Roster, SavedRoster};
-use crate::policy::Policy;
-use crate::proxy_requirements::Extended;
-use crate::routes::Routes;
-use crate::scheduler::Agenda;
-use crate::services::{self, SavedServices, Services};
+use crate::pod_policy::{LeasePodCache, PodPolicyManager, SavedPodCache};
+use crate::policy::PolicyRollout;
+use crate::proxy_requirements::ExtendedPolicy;
+use crate::routes::RouteManager;
+use crate::scheduler::StepScheduler;
+use crate::services::{self, CatalogueManager, SavedServices};
 use crate::step_context::StepContext;
 use crate::zone::ZoneBuilder;
-use crate::{Host, Input, Now, Outputs, PolicyChange, Revision, Start, Step, TimedTask, host_addresses};
+use crate::{
+    ClockReading, DirectorHost, DirectorInput, DirectorOutputs, DirectorStep, PolicyChange, RevisionId, StartState,
+    TimedTask, host_addresses,
+};
 
 /// The most steps of one recomputation. Each rarely runs more than twice, and the rest would stay due.
 const MAX_STEPS: usize = 100;
@@ -34,27 +37,27 @@ const MAX_STEPS: usize = 100;
 #[derive(Debug)]
 pub struct Director {
     host_info: LocalHostInfo,
-    inputs: Inputs,
-    scheduler: Agenda,
-    out: Outputs,
-    parts: Parts,
+    inputs: LatestInputs,
+    scheduler: StepScheduler,
+    out: DirectorOutputs,
+    parts: DirectorParts,
 }
 
 #[derive(Debug, Default)]
-struct Parts {
-    kubernetes: Kubernetes,
-    services: Services,
+struct DirectorParts {
+    kubernetes: KubernetesManager,
+    services: CatalogueManager,
     zone: ZoneBuilder,
     pod_policy: PodPolicyManager,
-    routes: Routes,
-    edge: Edge,
-    installer: Installer,
-    policy: Policy,
-    extended: Extended,
+    routes: RouteManager,
+    edge: EdgeManager,
+    installer: TableInstaller,
+    policy: PolicyRollout,
+    extended: ExtendedPolicy,
     networks: NetworkFeed,
 }
 
-/// The state that a successor cannot recompute from gossip, the inputs and [`Start`]. Times count from the moment of saving.
+/// The state that a successor cannot recompute from gossip, the inputs and [`StartState`]. Times count from the moment of saving.
 ///
 /// It lacks what the packet path writes: tunnels, counters and the ejections of backends. The grace periods of problems begin again.
 #[derive(Debug, Serialize, Deserialize)]
@@ -63,40 +66,40 @@ pub struct SavedDirector {
     gateway: SavedGateway,
     services: SavedServices,
     zone: ZoneBuilder,
-    pods: SavedRoster,
+    pods: SavedPodCache,
     edge: SavedEdge,
-    revisions: Revisions,
+    revisions: TableRevisions,
 }
 
-impl Parts {
-    fn run(&mut self, step: Step, context: &mut StepContext<'_>) {
+impl DirectorParts {
+    fn run(&mut self, step: DirectorStep, context: &mut StepContext<'_>) {
         let Self { kubernetes, services, zone, pod_policy, routes, edge, installer, policy, extended, networks: _ } =
             self;
         let mut active_policy = || extended.of(policy.active(context.host_info), &context.inputs.proxies.rules);
         match step {
-            Step::Labels => {
+            DirectorStep::Labels => {
                 context.gossip.await_labels(&context.inputs.labels.awaited);
                 context.gossip.publish_labels(&context.inputs.labels.known, context.now);
             }
-            Step::Names => context.gossip.publish_names(context.inputs.names.clone(), context.now),
-            Step::Instances => services::publish(context),
-            Step::Networks => NetworkFeed::publish(context),
-            Step::Frontends => kubernetes.update_frontends(context),
-            Step::Catalogue => {
+            DirectorStep::Names => context.gossip.publish_names(context.inputs.names.clone(), context.now),
+            DirectorStep::Instances => services::publish(context),
+            DirectorStep::Networks => NetworkFeed::publish(context),
+            DirectorStep::Frontends => kubernetes.update_frontends(context),
+            DirectorStep::Catalogue => {
                 let active_policy = active_policy();
                 services.assemble(context, kubernetes, &active_policy);
             }
-            Step::Zone => zone.build(context, services, &routes.view.devices),
-            Step::Gates => pod_policy.build(context),
-            Step::Routes => {
+            DirectorStep::Zone => zone.build(context, services, &routes.view.devices),
+            DirectorStep::Gates => pod_policy.build(context),
+            DirectorStep::Routes => {
                 let active_policy = active_policy();
                 routes.build(context, kubernetes, services, &active_policy);
             }
-            Step::Edge => edge.refresh(context, &routes.view, services, pod_policy.own_pods()),
-            Step::ServiceTable => installer.service_table(context, services, kubernetes, edge),
-            Step::Snapshot => installer.snapshot(context, routes, pod_policy, edge),
-            Step::Plumbing => installer.plumbing(context, routes, pod_policy, edge),
-            Step::Policy => policy.advance(context, services, pod_policy, &routes.view),
+            DirectorStep::Edge => edge.refresh(context, &routes.view, services, pod_policy.own_pods()),
+            DirectorStep::ServiceTable => installer.service_table(context, services, kubernetes, edge),
+            DirectorStep::Snapshot => installer.snapshot(context, routes, pod_policy, edge),
+            DirectorStep::Plumbing => installer.plumbing(context, routes, pod_policy, edge),
+            DirectorStep::Policy => policy.advance(context, services, pod_policy, &routes.view),
         }
     }
 
@@ -114,105 +117,134 @@ impl Parts {
 impl Director {
     /// A director whose first recomputation builds everything.
     #[must_use]
-    pub fn new(start: Start) -> Self {
-        let Start { at, config, mtu, has_kernel_tunnels, policy, catalogue, learned_names } = start;
+    pub fn new(start: StartState) -> Self {
+        let StartState { at, config, mtu, has_kernel_tunnels, policy, catalogue, learned_names } = start;
         let addresses = host_addresses(&config.node.prefixes);
         let host_info =
             LocalHostInfo { config, addresses, mtu, has_kernel_tunnels, listening_until: at + LISTENING_TIME };
         let pod_policy = learned_names.map(PodPolicyManager::new).unwrap_or_default();
-        let parts =
-            Parts { services: Services::new(catalogue), pod_policy, policy: Policy::new(policy), ..Parts::default() };
-        let mut scheduler = Agenda::new(at);
-        scheduler.mark(&[Step::Labels, Step::Names, Step::Instances, Step::Frontends, Step::Catalogue]);
-        scheduler.mark(&[Step::Networks, Step::Zone, Step::Routes, Step::Policy]);
-        Self { host_info, inputs: Inputs::default(), scheduler, out: Outputs::default(), parts }
+        let parts = DirectorParts {
+            services: CatalogueManager::new(catalogue),
+            pod_policy,
+            policy: PolicyRollout::new(policy),
+            ..DirectorParts::default()
+        };
+        let mut scheduler = StepScheduler::new(at);
+        scheduler.mark(&[
+            DirectorStep::Labels,
+            DirectorStep::Names,
+            DirectorStep::Instances,
+            DirectorStep::Frontends,
+            DirectorStep::Catalogue,
+        ]);
+        scheduler.mark(&[DirectorStep::Networks, DirectorStep::Zone, DirectorStep::Routes, DirectorStep::Policy]);
+        Self { host_info, inputs: LatestInputs::default(), scheduler, out: DirectorOutputs::default(), parts }
     }
 
     /// Stores an input, and marks the steps that read it.
-    pub fn handle_input(&mut self, input: Input, now: Instant) {
+    pub fn handle_input(&mut self, input: DirectorInput, now: Instant) {
         let Self { host_info, inputs, scheduler, out, parts } = self;
-        let stale: &[Step] = match input {
-            Input::Config(config) => {
+        let stale: &[DirectorStep] = match input {
+            DirectorInput::Config(config) => {
                 host_info.config = config;
-                return self.handle_input(Input::Host, now);
+                return self.handle_input(DirectorInput::Host, now);
             }
-            Input::Openings(openings) => {
+            DirectorInput::Openings(openings) => {
                 let has_mesh = inputs.mesh.ranges().next().is_some();
-                scheduler.mark_if(has_mesh && inputs.openings.addresses != openings.addresses, Step::ServiceTable);
+                scheduler
+                    .mark_if(has_mesh && inputs.openings.addresses != openings.addresses, DirectorStep::ServiceTable);
                 inputs.openings = openings;
-                return self.handle_input(Input::Host, now);
+                return self.handle_input(DirectorInput::Host, now);
             }
-            Input::Host => {
-                scheduler.mark_at(Step::Catalogue, now + services::DEBOUNCE);
-                &[Step::Zone, Step::Routes]
+            DirectorInput::Host => {
+                scheduler.mark_at(DirectorStep::Catalogue, now + services::DEBOUNCE);
+                &[DirectorStep::Zone, DirectorStep::Routes]
             }
-            Input::Registry => {
-                scheduler.mark_at(Step::Catalogue, now + services::DEBOUNCE);
-                &[Step::Instances]
+            DirectorInput::Registry => {
+                scheduler.mark_at(DirectorStep::Catalogue, now + services::DEBOUNCE);
+                &[DirectorStep::Instances]
             }
-            Input::Remembered(saved) => {
-                parts.routes.memory = Memory::load(saved);
-                &[Step::Routes]
+            DirectorInput::Remembered(saved) => {
+                parts.routes.memory = NameMemoryUpdater::load(saved);
+                &[DirectorStep::Routes]
             }
-            Input::Labels(labels) => store(&mut inputs.labels, labels, &[Step::Labels, Step::Gates]),
-            Input::Names(names) => store(&mut inputs.names, names, &[Step::Names, Step::Zone]),
-            Input::Proxies(proxies) => {
+            DirectorInput::Labels(labels) => {
+                store(&mut inputs.labels, labels, &[DirectorStep::Labels, DirectorStep::Gates])
+            }
+            DirectorInput::Names(names) => store(&mut inputs.names, names, &[DirectorStep::Names, DirectorStep::Zone]),
+            DirectorInput::Proxies(proxies) => {
                 let (before, now) = (replace(&mut inputs.proxies, proxies), &inputs.proxies);
-                scheduler.mark_if(before.rules != now.rules || before.addresses != now.addresses, Step::Routes);
+                scheduler.mark_if(before.rules != now.rules || before.addresses != now.addresses, DirectorStep::Routes);
                 if before.listeners != now.listeners || before.public != now.public {
-                    scheduler.mark(&[Step::Routes, Step::ServiceTable]);
+                    scheduler.mark(&[DirectorStep::Routes, DirectorStep::ServiceTable]);
                 }
-                scheduler.mark_if(before.confirmed_devices != now.confirmed_devices, Step::Routes);
-                scheduler.mark_if(before.names != now.names || before.private_names != now.private_names, Step::Zone);
-                scheduler.mark_if(before.listed_names != now.listed_names, Step::Zone);
-                return scheduler.mark_if(before.public != now.public, Step::Edge);
+                scheduler.mark_if(before.confirmed_devices != now.confirmed_devices, DirectorStep::Routes);
+                scheduler.mark_if(
+                    before.names != now.names || before.private_names != now.private_names,
+                    DirectorStep::Zone,
+                );
+                scheduler.mark_if(before.listed_names != now.listed_names, DirectorStep::Zone);
+                return scheduler.mark_if(before.public != now.public, DirectorStep::Edge);
             }
-            Input::Mesh(mesh) => {
+            DirectorInput::Mesh(mesh) => {
                 let (before, now) = (replace(&mut inputs.mesh, mesh), &inputs.mesh);
-                scheduler.mark_if(before.proxies != now.proxies || before.ranges().ne(now.ranges()), Step::Routes);
-                return scheduler.mark_if(before != *now, Step::ServiceTable);
+                scheduler
+                    .mark_if(before.proxies != now.proxies || before.ranges().ne(now.ranges()), DirectorStep::Routes);
+                return scheduler.mark_if(before != *now, DirectorStep::ServiceTable);
             }
-            Input::PolicyTried(validation, outcome) => {
+            DirectorInput::PolicyTried(validation, outcome) => {
                 if outcome.is_ok() {
                     // A rebuild during the validation may have given the kernel the old policy again.
                     parts.installer.forget_plumbing();
-                    scheduler.mark(&[Step::Routes]);
+                    scheduler.mark(&[DirectorStep::Routes]);
                 }
                 parts.policy.handle_outcome(validation, outcome, out, now);
-                &[Step::Policy]
+                &[DirectorStep::Policy]
             }
             // Members or a busy cluster can cause the rest at any rate, so it leaves the budget in effect.
-            Input::Linked(linked) => {
-                return scheduler.mark(store(&mut inputs.linked, linked, &[Step::Zone, Step::ServiceTable]));
+            DirectorInput::Linked(linked) => {
+                return scheduler.mark(store(
+                    &mut inputs.linked,
+                    linked,
+                    &[DirectorStep::Zone, DirectorStep::ServiceTable],
+                ));
             }
-            Input::Containers(containers) => {
-                let stale = store(&mut inputs.containers, containers, &[Step::Routes]);
+            DirectorInput::Containers(containers) => {
+                let stale = store(&mut inputs.containers, containers, &[DirectorStep::Routes]);
                 let rules = parts.routes.snapshot.tables.policy.rules();
                 let mut ends = rules.iter().flat_map(|rule| [&rule.from, &rule.to]);
                 return scheduler.mark(if ends.any(|end| matches!(end, Selector::Service(_))) { stale } else { &[] });
             }
-            Input::Endpoints(endpoints) => {
-                return scheduler.mark(store(&mut inputs.endpoints, endpoints, &[Step::Edge]));
+            DirectorInput::Endpoints(endpoints) => {
+                return scheduler.mark(store(&mut inputs.endpoints, endpoints, &[DirectorStep::Edge]));
             }
-            Input::EdgeRules(rules) => return scheduler.mark(store(&mut inputs.edge_rules, rules, &[Step::Edge])),
-            Input::Elections(outcomes) => return scheduler.mark(store(&mut inputs.elections, outcomes, &[Step::Edge])),
-            Input::Kubernetes => return scheduler.mark(&[Step::Frontends]),
-            Input::NodePolicies(policies) => {
+            DirectorInput::EdgeRules(rules) => {
+                return scheduler.mark(store(&mut inputs.edge_rules, rules, &[DirectorStep::Edge]));
+            }
+            DirectorInput::Elections(outcomes) => {
+                return scheduler.mark(store(&mut inputs.elections, outcomes, &[DirectorStep::Edge]));
+            }
+            DirectorInput::Kubernetes => return scheduler.mark(&[DirectorStep::Frontends]),
+            DirectorInput::NodePolicies(policies) => {
                 inputs.policies = policies;
-                return scheduler.defer(Step::Gates);
+                return scheduler.defer(DirectorStep::Gates);
             }
-            Input::Paths => return scheduler.defer(Step::Routes),
-            Input::DataPathLost(host) => return scheduler.mark_if(parts.services.lost.insert(host), Step::Catalogue),
-            Input::RoundTrip(host, took) => {
-                return scheduler.mark_if(parts.services.measure(host, took), Step::Catalogue);
+            DirectorInput::Paths => return scheduler.defer(DirectorStep::Routes),
+            DirectorInput::DataPathLost(host) => {
+                return scheduler.mark_if(parts.services.lost.insert(host), DirectorStep::Catalogue);
             }
-            Input::DataPathFound(host) => return scheduler.mark_if(parts.services.lost.remove(&host), Step::Catalogue),
+            DirectorInput::RoundTrip(host, took) => {
+                return scheduler.mark_if(parts.services.measure(host, took), DirectorStep::Catalogue);
+            }
+            DirectorInput::DataPathFound(host) => {
+                return scheduler.mark_if(parts.services.lost.remove(&host), DirectorStep::Catalogue);
+            }
         };
         self.request(stale);
     }
 
     /// Has the next recomputation run these steps, and also those that wait for the budget.
-    pub fn request(&mut self, steps: &[Step]) {
+    pub fn request(&mut self, steps: &[DirectorStep]) {
         self.scheduler.mark(steps);
         self.scheduler.ignore_budget();
     }
@@ -225,15 +257,15 @@ impl Director {
         &mut self,
         request: PolicyChange,
         gossip: &mut Gossip,
-        now: Now,
-    ) -> Result<Revision, ApiError> {
+        now: ClockReading,
+    ) -> Result<RevisionId, ApiError> {
         self.parts.policy.handle_timeout(&mut self.scheduler, &mut self.out, now);
         self.scheduler.ignore_budget();
         self.parts.policy.publish(request, gossip, now)
     }
 
     /// Takes gossip's events, and runs every step that is stale or due. Call [`Self::end_turn`] once the result is applied.
-    pub fn recompute(&mut self, gossip: &mut Gossip, host: &dyn Host, now: Now) -> Outputs {
+    pub fn recompute(&mut self, gossip: &mut Gossip, host: &dyn DirectorHost, now: ClockReading) -> DirectorOutputs {
         let Self { host_info, inputs, scheduler, out, parts } = self;
         gossip.set_wall_clock(now.unix_ms, now.instant);
         parts.policy.handle_timeout(scheduler, out, now);
@@ -280,7 +312,7 @@ impl Director {
 
     /// Whether a stale step waits for the budget.
     #[must_use]
-    pub fn is_deferred(&self, step: Step) -> bool {
+    pub fn is_deferred(&self, step: DirectorStep) -> bool {
         self.scheduler.is_deferred(step)
     }
 
@@ -309,8 +341,8 @@ impl Director {
 
     /// The state for a successor.
     #[must_use]
-    pub fn save(&self, host: &dyn Host, now: Instant) -> SavedDirector {
-        let Parts {
+    pub fn save(&self, host: &dyn DirectorHost, now: Instant) -> SavedDirector {
+        let DirectorParts {
             kubernetes,
             services,
             zone,
@@ -335,20 +367,21 @@ impl Director {
 
     /// A director that goes on where another has stopped. Give it all inputs again before its first recomputation.
     #[must_use]
-    pub fn load(start: Start, saved: SavedDirector, host: &dyn Host) -> Self {
+    pub fn load(start: StartState, saved: SavedDirector, host: &dyn DirectorHost) -> Self {
         let SavedDirector { listening_for, gateway, services, zone, pods, edge, revisions } = saved;
         let (now, mut director) = (start.at, Self::new(start));
         director.host_info.listening_until = now + listening_for.min(LISTENING_TIME);
         let parts = &mut director.parts;
         parts.kubernetes.load(gateway, now);
         parts.services.load(services, host, now);
-        (parts.zone, parts.pod_policy.pod_cache, parts.installer.revisions) = (zone, Roster::load(pods), revisions);
-        parts.edge = Edge::load(edge);
+        (parts.zone, parts.pod_policy.pod_cache, parts.installer.revisions) =
+            (zone, LeasePodCache::load(pods), revisions);
+        parts.edge = EdgeManager::load(edge);
         director
     }
 }
 
 /// Stores an input, and returns the steps that read it if it has changed.
-fn store<T: PartialEq>(known: &mut T, value: T, readers: &'static [Step]) -> &'static [Step] {
+fn store<T: PartialEq>(known: &mut T, value: T, readers: &'static [DirectorStep]) -> &'static [DirectorStep] {
     if replace(known, value) == *known { &[] } else { readers }
 }

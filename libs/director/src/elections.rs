@@ -5,9 +5,12 @@ use std::net::IpAddr;
 
 use overlay_services::edge::AnnouncerStatus;
 
+#[doc(hidden)]
+pub use crate::former_names::elections::*;
+
 /// The director's order for one address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Order {
+pub struct ElectionOrder {
     /// How many hosts should take it before this one.
     pub turn: u8,
     /// Whether this host announces it, and should hand it over when it is idle.
@@ -16,16 +19,16 @@ pub struct Order {
 
 /// The orders for all addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Orders {
+pub struct ElectionOrders {
     /// The addresses that this host may announce.
-    pub addresses: BTreeMap<IpAddr, Order>,
+    pub addresses: BTreeMap<IpAddr, ElectionOrder>,
     /// How many other members it reaches.
     pub reach: u8,
 }
 
 /// This host's role for one address.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Outcome {
+pub enum ElectionOutcome {
     /// This host takes part in its election, on the interface with this name.
     OnLink(String, AnnouncerStatus),
     /// This host has it on an interface.
@@ -35,4 +38,4 @@ pub enum Outcome {
 }
 
 /// This host's role for each address.
-pub type Outcomes = BTreeMap<IpAddr, Outcome>;
+pub type ElectionOutcomes = BTreeMap<IpAddr, ElectionOutcome>;

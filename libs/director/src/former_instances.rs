@@ -18,10 +18,10 @@ const ENDED_MS: u64 = 30_000;
 
 /// The instances that a proxy has been told of, by address, host and id.
 #[derive(Debug, Default)]
-pub(crate) struct FormerInstances(BTreeMap<(SocketAddr, String, String), State>);
+pub(crate) struct FormerInstances(BTreeMap<(SocketAddr, String, String), ListingState>);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
+enum ListingState {
     Listed,
     Unlisted,
     Ended { since_ms: u64 },
@@ -35,24 +35,24 @@ impl FormerInstances {
         catalogue: &Catalogue,
         now_ms: u64,
     ) -> Vec<FormerInstance> {
-        self.0.retain(|_, state| !matches!(state, State::Ended { since_ms } if *since_ms + ENDED_MS <= now_ms));
-        for state in self.0.values_mut().filter(|state| **state == State::Listed) {
-            *state = State::Unlisted;
+        self.0.retain(|_, state| !matches!(state, ListingState::Ended { since_ms } if *since_ms + ENDED_MS <= now_ms));
+        for state in self.0.values_mut().filter(|state| **state == ListingState::Listed) {
+            *state = ListingState::Unlisted;
         }
         // Nothing says when a URL's server has ended.
         for instance in pools.iter().filter(|(key, _)| !is_url(key)).flat_map(|(_, pool)| pool) {
-            self.0.insert((instance.address, instance.host.clone(), instance.id.clone()), State::Listed);
+            self.0.insert((instance.address, instance.host.clone(), instance.id.clone()), ListingState::Listed);
         }
 
         let mut live = None;
         let mut gone = None;
         let mut former = Vec::new();
-        for ((address, host, id), state) in self.0.iter_mut().filter(|(_, state)| **state != State::Listed) {
+        for ((address, host, id), state) in self.0.iter_mut().filter(|(_, state)| **state != ListingState::Listed) {
             let live = live.get_or_insert_with(|| live_instances(catalogue));
             let has_ended =
                 live.get(&(host.as_str(), id.as_str())).is_none_or(|instance| !listens_at(instance, *address));
-            if has_ended && *state == State::Unlisted {
-                *state = State::Ended { since_ms: now_ms };
+            if has_ended && *state == ListingState::Unlisted {
+                *state = ListingState::Ended { since_ms: now_ms };
             }
 
             let instance = PoolInstance { address: *address, host: host.clone(), id: id.clone(), weight: 0 };

@@ -27,7 +27,7 @@ use overlay_wire::service::Instance;
 use overlay_wire::{HostId, Mtu, Prefix};
 use parking_lot::Mutex;
 
-use crate::elections::Outcomes;
+use crate::elections::ElectionOutcomes;
 use crate::mesh_requirements::MeshRequirements;
 use crate::{NameMemory, NodePolicies, PeerTable, PolicyState, PolicyValidation, ProxyRequirements};
 
@@ -36,7 +36,7 @@ pub(crate) const LISTENING_TIME: Duration = Duration::from_secs(5);
 
 /// One reading of both clocks.
 #[derive(Debug, Clone, Copy)]
-pub struct Now {
+pub struct ClockReading {
     /// The monotonic clock.
     pub instant: Instant,
     /// The wall clock, in milliseconds since 1970.
@@ -45,7 +45,7 @@ pub struct Now {
 
 /// The state in which a director begins.
 #[derive(Debug)]
-pub struct Start {
+pub struct StartState {
     /// When this host began to listen to members.
     pub at: Instant,
     /// The active configuration.
@@ -64,7 +64,7 @@ pub struct Start {
 
 /// A change on this host. It only marks steps as stale.
 #[derive(Debug)]
-pub enum Input {
+pub enum DirectorInput {
     /// A new configuration.
     Config(Arc<Config>),
     /// The underlay addresses that this host publishes.
@@ -82,7 +82,7 @@ pub enum Input {
     /// The rules for edge addresses that its kernel has.
     EdgeRules(Arc<EdgeRules>),
     /// The outcomes of the elections on its links.
-    Elections(Outcomes),
+    Elections(ElectionOutcomes),
     /// The meaning that the names in rules had in its last run.
     Remembered(Arc<NameMemory>),
     /// The compiled network policies.
@@ -110,7 +110,7 @@ pub enum Input {
 }
 
 /// The tables that the director shares with other tasks, and its queries to the host.
-pub trait Host {
+pub trait DirectorHost {
     /// The peers, whose tunnels the director opens and closes.
     fn peers(&self) -> &PeerTable;
     /// The Kubernetes tables.
@@ -161,9 +161,9 @@ pub(crate) struct LocalHostInfo {
     pub(crate) listening_until: Instant,
 }
 
-/// The latest value of each [`Input`].
+/// The latest value of each [`DirectorInput`].
 #[derive(Debug, Default)]
-pub(crate) struct Inputs {
+pub(crate) struct LatestInputs {
     pub(crate) endpoints: Vec<SocketAddr>,
     pub(crate) labels: Arc<OwnLabels>,
     pub(crate) names: BTreeMap<String, Vec<IpAddr>>,
@@ -171,7 +171,7 @@ pub(crate) struct Inputs {
     pub(crate) containers: Vec<Vec<IpAddr>>,
     pub(crate) openings: Openings,
     pub(crate) edge_rules: Arc<EdgeRules>,
-    pub(crate) elections: Outcomes,
+    pub(crate) elections: ElectionOutcomes,
     pub(crate) policies: NodePolicies,
     pub(crate) proxies: Arc<ProxyRequirements>,
     pub(crate) mesh: Arc<MeshRequirements>,

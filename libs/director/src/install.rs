@@ -9,18 +9,18 @@ use overlay_plumbing::{Desired, LearnedRoutes};
 use overlay_wire::Prefix;
 use serde::{Deserialize, Serialize};
 
-use crate::edge::Edge;
-use crate::kubernetes::Kubernetes;
+use crate::edge::EdgeManager;
+use crate::kubernetes::KubernetesManager;
 use crate::pod_policy::PodPolicyManager;
 use crate::proxy_frontends::ProxyFrontends;
-use crate::routes::Routes;
-use crate::services::Services;
+use crate::routes::RouteManager;
+use crate::services::CatalogueManager;
 use crate::step_context::StepContext;
-use crate::{HostKind, Step};
+use crate::{DirectorStep, HostKind};
 
 #[derive(Debug, Default)]
-pub(crate) struct Installer {
-    pub(crate) revisions: Revisions,
+pub(crate) struct TableInstaller {
+    pub(crate) revisions: TableRevisions,
     /// The ranges of the overlay's own services in the last table, and the entry points of Kubernetes' Services.
     own_ranges: Vec<Prefix>,
     node_ports: Arc<ExternalPorts>,
@@ -30,18 +30,18 @@ pub(crate) struct Installer {
 
 /// Live flows are checked again when the revision of a table moves.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
-pub(crate) struct Revisions {
+pub(crate) struct TableRevisions {
     services: u64,
     snapshot: u64,
 }
 
-impl Installer {
+impl TableInstaller {
     pub(crate) fn service_table(
         &mut self,
         context: &mut StepContext<'_>,
-        services: &Services,
-        kubernetes: &Kubernetes,
-        edge: &Edge,
+        services: &CatalogueManager,
+        kubernetes: &KubernetesManager,
+        edge: &EdgeManager,
     ) {
         let frontends = &kubernetes.frontends;
         self.revisions.services += 1;
@@ -59,16 +59,16 @@ impl Installer {
             Some(table.on_node(addresses.unwrap_or_default()).with_mesh(mesh).with_linked(&context.inputs.linked));
         if self.own_ranges != services.table.ranges() || !Arc::ptr_eq(&self.node_ports, frontends.external_ports()) {
             (self.own_ranges, self.node_ports) = (services.table.ranges().to_vec(), frontends.external_ports().clone());
-            context.scheduler.mark(&[Step::Plumbing]);
+            context.scheduler.mark(&[DirectorStep::Plumbing]);
         }
     }
 
     pub(crate) fn snapshot(
         &mut self,
         context: &mut StepContext<'_>,
-        routes: &mut Routes,
+        routes: &mut RouteManager,
         pod_policy: &mut PodPolicyManager,
-        edge: &Edge,
+        edge: &EdgeManager,
     ) {
         let is_rebuilt = std::mem::take(&mut routes.is_rebuilt);
         // Only a snapshot that is active already has to be copied.
@@ -87,9 +87,9 @@ impl Installer {
     pub(crate) fn plumbing(
         &mut self,
         context: &mut StepContext<'_>,
-        routes: &Routes,
+        routes: &RouteManager,
         pod_policy: &mut PodPolicyManager,
-        edge: &Edge,
+        edge: &EdgeManager,
     ) {
         let is_node = HostKind::in_gossip(context.gossip) == HostKind::Node;
         let external_ports = match &edge.public.external_ports {

@@ -10,7 +10,7 @@ use overlay_wire::service::SpecError;
 
 /// The devices of the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Devices {
+pub struct KnownDevices {
     /// The readable ones.
     pub by_name: BTreeMap<String, KnownDevice>,
     /// The definitions that this release cannot read.
@@ -43,7 +43,7 @@ pub enum DeviceState {
     Unreserved,
 }
 
-impl Devices {
+impl KnownDevices {
     /// The devices to which this host has a tunnel.
     pub(crate) fn served_here(&self) -> impl Iterator<Item = (&str, &Device)> {
         let served = self.by_name.iter().filter(|(_, known)| known.is_here && known.state == DeviceState::Active);

@@ -1,7 +1,7 @@
 //! The director decides what a host applies: the packet path's tables, the kernel's routes and rules, names, and its own records.
 //!
-//! It has no sockets, files, threads or clock, so the daemon and the simulator run the same code. A driver gives it [`Input`]s, calls
-//! [`Director::recompute`], applies the [`Outputs`], and only then sends gossip's datagrams. [`Step`] has the order of the work.
+//! It has no sockets, files, threads or clock, so the daemon and the simulator run the same code. A driver gives it [`DirectorInput`]s, calls
+//! [`Director::recompute`], applies the [`DirectorOutputs`], and only then sends gossip's datagrams. [`DirectorStep`] has the order of the work.
 //!
 //! Sites and the mesh have a state machine of their own beside the director, the [`coordinator`].
 
@@ -45,26 +45,26 @@ mod zone;
 
 pub use director::{Director, SavedDirector};
 pub use edge::{EdgeReviewer, common_hosts};
-pub use inputs::{Host, Input, Now, Start, host_addresses};
+pub use inputs::{ClockReading, DirectorHost, DirectorInput, StartState, host_addresses};
 pub use memory::privileged_hosts;
 pub use name_memory::NameMemory;
 pub use node_policies::NodePolicies;
-pub use outputs::{Census, Event, Outputs, PolicyState, PolicyStatuses, PolicyValidation};
+pub use outputs::{DirectorOutputs, LogEvent, PodStats, PolicyState, PolicyStatuses, PolicyValidation};
 pub use overlay_definitions::older::edge::edge_imports;
 pub use overlay_definitions::stored::{StoredText, edge_key, is_configured};
 pub use peer_table::PeerTable;
 pub use pod_policy::with_initial_pod_policy;
 pub use policy::{
-    PolicyChange, PolicyEdit, Revision, describe_origin, end_policy_trial, no_policy_right, plain_policy, policy_edit,
-    review_policy,
+    PolicyChange, PolicyEdit, RevisionId, describe_origin, end_policy_trial, no_policy_right, plain_policy,
+    policy_edit, review_policy,
 };
 pub use proxy_requirements::{
     ListedName, ProxyListener, ProxyRequirements, PublicProxy, address_user, policy_warnings,
 };
 pub use routes::{foreign_address, move_path};
-pub use scheduler::{Step, TimedTask};
+pub use scheduler::{DirectorStep, TimedTask};
 pub use services::{configured_services, exported_services, review_services};
-pub use view::{Gateways, HostKind, View};
+pub use view::{ClusterView, GatewayNodes, HostKind};
 
 #[doc(hidden)]
 pub use crate::former_names::root::*;

@@ -10,15 +10,15 @@ use overlay_services::Catalogue;
 use overlay_wire::policy::{Action, PolicySet, Selector};
 use overlay_wire::{HostId, Prefix};
 
-use crate::Step;
+use crate::DirectorStep;
 use crate::inputs::LISTENING_TIME;
-use crate::name_memory::{ByHost, INTERNAL_NETWORKS, NameMemory};
+use crate::name_memory::{INTERNAL_NETWORKS, NameMemory, PrefixesByHost};
 use crate::rules::{further_addresses, whole_container_services};
 use crate::step_context::StepContext;
 
 /// Keeps the memory up to date.
 #[derive(Debug, Default)]
-pub(crate) struct Memory {
+pub(crate) struct NameMemoryUpdater {
     pub(crate) current: Arc<NameMemory>,
     /// The memory of the last run. All of it counts until this host has heard from the members.
     loaded: Arc<NameMemory>,
@@ -26,7 +26,7 @@ pub(crate) struct Memory {
     confirmed: BTreeSet<(String, HostId)>,
 }
 
-impl Memory {
+impl NameMemoryUpdater {
     pub(crate) fn load(saved: Arc<NameMemory>) -> Self {
         Self { current: Arc::clone(&saved), loaded: saved, confirmed: BTreeSet::new() }
     }
@@ -61,13 +61,13 @@ impl Memory {
                     if heard_at <= context.now || confirmed_before.contains(&(selector.clone(), *host)) {
                         continue;
                     }
-                    context.scheduler.mark_at(Step::Routes, heard_at);
+                    context.scheduler.mark_at(DirectorStep::Routes, heard_at);
                 }
                 hosts.insert(*host, prefixes.clone());
             }
             for (host, prefixes) in self.loaded.selectors.get(selector).into_iter().flatten() {
                 hosts.entry(*host).or_default().extend(prefixes);
-                context.scheduler.mark_at(Step::Routes, context.host_info.listening_until);
+                context.scheduler.mark_at(DirectorStep::Routes, context.host_info.listening_until);
             }
         }
         selectors.retain(|_, hosts| !hosts.is_empty());
@@ -115,12 +115,12 @@ fn announced(
     members: &[MemberView],
     policy: &PolicySet,
     catalogue: &Catalogue,
-) -> BTreeMap<String, ByHost> {
+) -> BTreeMap<String, PrefixesByHost> {
     let ids: HashMap<&str, HostId> = members.iter().map(|member| (member.name.as_str(), member.host)).collect();
     let whole = whole_container_services(policy);
     let mut containers: HashMap<HostId, Vec<Vec<IpAddr>>> = HashMap::new();
     let mut of_service = |name: &str| {
-        let mut hosts = ByHost::new();
+        let mut hosts = PrefixesByHost::new();
         for member in catalogue.services.get(name).iter().flat_map(|service| &service.members) {
             if let Some(host) = ids.get(&*member.node) {
                 hosts.entry(*host).or_default().insert(Prefix::host(member.instance.address));
@@ -136,7 +136,7 @@ fn announced(
     let rib = context.gossip.rib();
     let networks = context.gossip.networks();
     let of_network = |name: &str| {
-        let mut hosts = ByHost::new();
+        let mut hosts = PrefixesByHost::new();
         for block in networks.get(name).into_iter().flat_map(|network| network.blocks()) {
             if let Some(Owner::Member(host)) = rib.owner(block.addr()) {
                 hosts.entry(host).or_default().insert(block);

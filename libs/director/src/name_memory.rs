@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) const INTERNAL_NETWORKS: &str = "internal networks";
 
 /// The prefixes of one service or network, by the other host that has them.
-pub(crate) type ByHost = BTreeMap<HostId, BTreeSet<Prefix>>;
+pub(crate) type PrefixesByHost = BTreeMap<HostId, BTreeSet<Prefix>>;
 
 /// The meaning of the names in the policy.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -19,7 +19,7 @@ pub struct NameMemory {
     /// The identity for which each host name in an `allow` rule stands.
     pub(crate) hosts: BTreeMap<String, HostId>,
     /// By the text of the selector.
-    pub(crate) selectors: BTreeMap<String, ByHost>,
+    pub(crate) selectors: BTreeMap<String, PrefixesByHost>,
 }
 
 impl NameMemory {

@@ -10,8 +10,8 @@ use overlay_routing::gossip::{GossipEvent, Mirror};
 use overlay_wire::definition::Kind;
 
 pub use self::review::{NetworkReviewContext, check_name, check_pool, review};
-pub use self::stored::{Correction, MAX_DEFINED_NETWORKS, StoredNetwork, defined_networks, plain_text};
-use crate::Step;
+pub use self::stored::{MAX_DEFINED_NETWORKS, NetworkCorrection, StoredNetwork, defined_networks, plain_text};
+use crate::DirectorStep;
 use crate::step_context::StepContext;
 
 #[doc(hidden)]
@@ -34,7 +34,7 @@ impl NetworkFeed {
         let mirror = Some(context.gossip.mirror());
         context
             .scheduler
-            .mark_if(mirror != self.mirror || !current.has_same(&self.seen, Kind::NETWORK), Step::Networks);
+            .mark_if(mirror != self.mirror || !current.has_same(&self.seen, Kind::NETWORK), DirectorStep::Networks);
         self.seen = current.clone();
         self.mirror = mirror;
     }

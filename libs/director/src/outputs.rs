@@ -19,19 +19,19 @@ use overlay_wire::gossip::services::TimedDefinition;
 use overlay_wire::membership::PolicyStatus;
 use overlay_wire::policy::PolicySet;
 
-use crate::elections::Orders;
-use crate::{Step, View};
+use crate::elections::ElectionOrders;
+use crate::{ClusterView, DirectorStep};
 
 /// Everything that has changed; `None` stands for "as before". Tables for packets should be applied before the names and reports
 /// that lead clients to them.
 #[derive(Debug, Default)]
-pub struct Outputs {
+pub struct DirectorOutputs {
     /// The steps that have run.
-    pub steps: BTreeSet<Step>,
+    pub steps: BTreeSet<DirectorStep>,
     /// The events that were taken from gossip.
     pub gossip: Vec<GossipEvent>,
     /// Lines for the event log.
-    pub events: Vec<Event>,
+    pub events: Vec<LogEvent>,
     /// The names of peers that get no tunnel because their key is a low-order point.
     pub low_order_keys: Vec<String>,
     /// The cluster's policy. It has to be saved.
@@ -47,10 +47,10 @@ pub struct Outputs {
     /// Rules to try in the kernel after that.
     pub trial: Option<PolicyValidation>,
     /// The state of gossip that goes with the snapshot.
-    pub view: Option<Arc<View>>,
+    pub view: Option<Arc<ClusterView>>,
     /// The catalogue.
     pub catalogue: Option<Watched>,
-    /// The next answer to [`Host::definitions`](crate::Host::definitions). It has to be saved.
+    /// The next answer to [`DirectorHost::definitions`](crate::DirectorHost::definitions). It has to be saved.
     pub service_definitions: Option<(BTreeMap<String, TimedDefinition>, BTreeSet<String>)>,
     /// The problems of services.
     pub service_problems: Option<Vec<Problem>>,
@@ -59,9 +59,9 @@ pub struct Outputs {
     /// The gateway, if any, whose certificate names the DNS server of Kubernetes.
     pub dns_gateway: Option<Option<Gateway>>,
     /// The pods that the pod policies know.
-    pub census: Option<Census>,
+    pub census: Option<PodStats>,
     /// The orders for the elections on this host's links.
-    pub elections: Option<Orders>,
+    pub elections: Option<ElectionOrders>,
     /// The egress addresses with a new gateway, to which containers have to show their connections.
     pub prompts: BTreeSet<IpAddr>,
     /// The locations of edge addresses, and their problems.
@@ -74,15 +74,15 @@ pub struct Outputs {
 
 /// A line for the event log: its severity, kind, subject and cause.
 #[derive(Debug)]
-pub struct Event(pub Severity, pub &'static str, pub Option<String>, pub String);
+pub struct LogEvent(pub Severity, pub &'static str, pub Option<String>, pub String);
 
-impl Outputs {
+impl DirectorOutputs {
     pub(crate) fn info(&mut self, kind: &'static str, subject: Option<&str>, cause: impl Into<String>) {
-        self.events.push(Event(Severity::Info, kind, subject.map(str::to_owned), cause.into()));
+        self.events.push(LogEvent(Severity::Info, kind, subject.map(str::to_owned), cause.into()));
     }
 
     pub(crate) fn warn(&mut self, kind: &'static str, subject: Option<&str>, cause: impl Into<String>) {
-        self.events.push(Event(Severity::Warn, kind, subject.map(str::to_owned), cause.into()));
+        self.events.push(LogEvent(Severity::Warn, kind, subject.map(str::to_owned), cause.into()));
     }
 }
 
@@ -109,7 +109,7 @@ pub struct PolicyValidation {
 
 /// The pods that the pod policies know, and those that they cannot serve.
 #[derive(Debug, Clone, Default)]
-pub struct Census {
+pub struct PodStats {
     /// How many pods of this node have labels and a link.
     pub own: usize,
     /// How many pods of other nodes are known.

@@ -17,22 +17,24 @@ use overlay_wire::gossip::RecordKind;
 use overlay_wire::membership::PolicyMade;
 use overlay_wire::policy::PolicySet;
 
-pub use self::change::{PolicyChange, PolicyEdit, Revision, no_policy_right, policy_edit};
+pub use self::change::{PolicyChange, PolicyEdit, RevisionId, no_policy_right, policy_edit};
 pub use self::file::{end_policy_trial, plain_policy, review_policy};
 use crate::definitions::refusal;
 use crate::inputs::LocalHostInfo;
 use crate::pod_policy::PodPolicyManager;
-use crate::rules::{Known, Names, host_policy};
-use crate::scheduler::Agenda;
-use crate::services::Services;
+use crate::rules::{OverlayState, PolicyNames, host_policy};
+use crate::scheduler::StepScheduler;
+use crate::services::CatalogueManager;
 use crate::step_context::StepContext;
-use crate::{HostKind, Now, Outputs, PolicyState, PolicyStatuses, PolicyValidation, Step, View};
+use crate::{
+    ClockReading, ClusterView, DirectorOutputs, DirectorStep, HostKind, PolicyState, PolicyStatuses, PolicyValidation,
+};
 
 /// The shortest pause before the step runs again by itself.
 const MIN_PAUSE: Duration = Duration::from_millis(10);
 
 #[derive(Debug, Default)]
-pub(crate) struct Policy {
+pub(crate) struct PolicyRollout {
     tracker: PolicyTracker,
     /// The active rules, if they are the cluster's.
     rules: Option<Arc<PolicySet>>,
@@ -41,7 +43,7 @@ pub(crate) struct Policy {
     is_validating: bool,
 }
 
-impl Policy {
+impl PolicyRollout {
     pub(crate) fn new(state: PolicyState) -> Self {
         Self { tracker: state.tracker, rules: state.rules, ..Self::default() }
     }
@@ -51,7 +53,7 @@ impl Policy {
         Arc::clone(self.rules.as_ref().unwrap_or(&host_info.config.policy))
     }
 
-    pub(crate) fn handle_event(&mut self, event: &GossipEvent, context: &mut StepContext<'_>, view: &View) {
+    pub(crate) fn handle_event(&mut self, event: &GossipEvent, context: &mut StepContext<'_>, view: &ClusterView) {
         match event {
             GossipEvent::PolicyChanged(_) => self.follow_store(context, view),
             // The store may have ended the trial.
@@ -62,11 +64,11 @@ impl Policy {
             GossipEvent::MemberRevoked { .. } => self.read_statuses(context),
             _ => return,
         }
-        context.scheduler.mark(&[Step::Policy]);
+        context.scheduler.mark(&[DirectorStep::Policy]);
     }
 
     /// Takes the current version. That of the event may be outdated, as when the saved store was loaded after it.
-    fn follow_store(&mut self, context: &mut StepContext<'_>, view: &View) {
+    fn follow_store(&mut self, context: &mut StepContext<'_>, view: &ClusterView) {
         let Some(policy) = context.gossip.policy() else { return };
         let Some(entry) = context.gossip.definitions().current(&stored::key()) else { return };
         if !self.tracker.follow_entry(policy, entry, context.unix_ms, context.now) {
@@ -95,10 +97,15 @@ impl Policy {
     }
 
     /// Ends a trial whose time is over. The wall clock can jump, so this is asked in every iteration.
-    pub(crate) fn handle_timeout(&mut self, scheduler: &mut Agenda, out: &mut Outputs, now: Now) {
+    pub(crate) fn handle_timeout(
+        &mut self,
+        scheduler: &mut StepScheduler,
+        out: &mut DirectorOutputs,
+        now: ClockReading,
+    ) {
         if self.tracker.handle_timeout(now.unix_ms / 1000, now.instant) {
             out.warn("policy-lapsed", None, "nobody confirmed the policy on trial: the previous one is active again");
-            scheduler.mark(&[Step::Policy]);
+            scheduler.mark(&[DirectorStep::Policy]);
         }
     }
 
@@ -106,12 +113,16 @@ impl Policy {
     pub(crate) fn advance(
         &mut self,
         context: &mut StepContext<'_>,
-        services: &Services,
+        services: &CatalogueManager,
         pod_policy: &PodPolicyManager,
-        view: &View,
+        view: &ClusterView,
     ) {
         // A trial may have arrived in this iteration, after its end.
-        self.handle_timeout(context.scheduler, context.out, Now { instant: context.now, unix_ms: context.unix_ms });
+        self.handle_timeout(
+            context.scheduler,
+            context.out,
+            ClockReading { instant: context.now, unix_ms: context.unix_ms },
+        );
         if !self.is_validating {
             self.validate_in_kernel(context, services, pod_policy, view);
         }
@@ -121,7 +132,7 @@ impl Policy {
         }
         context.out.policy = Some(PolicyState { tracker: self.tracker.clone(), rules: self.rules.clone() });
         if let Some(due) = self.tracker.poll_timeout() {
-            context.scheduler.mark_at(Step::Policy, due.max(context.now + MIN_PAUSE));
+            context.scheduler.mark_at(DirectorStep::Policy, due.max(context.now + MIN_PAUSE));
         }
     }
 
@@ -129,9 +140,9 @@ impl Policy {
     fn validate_in_kernel(
         &mut self,
         context: &mut StepContext<'_>,
-        services: &Services,
+        services: &CatalogueManager,
         pod_policy: &PodPolicyManager,
-        view: &View,
+        view: &ClusterView,
     ) {
         let Some(rules) = self.tracker.poll_rules() else { return };
         let parsed = match rules.text.as_deref().map(read_rules).transpose() {
@@ -141,9 +152,9 @@ impl Policy {
         let (config, gossip) = (&context.host_info.config, &*context.gossip);
         let (rib, networks, identities) = (&gossip.rib(), &gossip.networks(), &gossip.identities());
         let kind = HostKind::in_gossip(gossip);
-        let known = Known { rib, networks, identities, services: &services.watched.catalogue, kind };
+        let known = OverlayState { rib, networks, identities, services: &services.watched.catalogue, kind };
         let set = parsed.as_ref().unwrap_or(&config.policy);
-        let names = Names::new(config, known)
+        let names = PolicyNames::new(config, known)
             .with_containers(set, &context.inputs.containers)
             .withholding(view.withheld.clone());
         let policy = host_policy(
@@ -162,7 +173,7 @@ impl Policy {
         &mut self,
         trial: PolicyValidation,
         outcome: Result<(), PolicyRefusal>,
-        out: &mut Outputs,
+        out: &mut DirectorOutputs,
         now: Instant,
     ) {
         self.is_validating = false;
@@ -180,7 +191,12 @@ impl Policy {
         self.tracker.handle_outcome(trial.rules, outcome, now);
     }
 
-    pub(crate) fn publish(&self, request: PolicyChange, gossip: &mut Gossip, now: Now) -> Result<Revision, ApiError> {
+    pub(crate) fn publish(
+        &self,
+        request: PolicyChange,
+        gossip: &mut Gossip,
+        now: ClockReading,
+    ) -> Result<RevisionId, ApiError> {
         let PolicyEdit { edit, revision } = policy_edit(request, &self.tracker, gossip.definitions(), now)?;
         let entries = gossip.sign_edits(vec![edit], now.unix_ms).map_err(|error| refusal(&error))?;
         gossip.commit_definitions(entries, now.instant);

@@ -16,7 +16,7 @@ use crate::{ProxyListener, ProxyRequirements, address_user};
 pub(crate) struct ProxyFrontends(BTreeMap<SocketAddr, Arc<Frontend>>);
 
 /// The proxy behind an address, and its ports on the hosts that can answer.
-type Target<'a> = (&'a str, Vec<(&'a ProxyListener, SocketAddr)>);
+type ProxyTarget<'a> = (&'a str, Vec<(&'a ProxyListener, SocketAddr)>);
 
 impl ProxyFrontends {
     pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<Frontend>> {
@@ -59,8 +59,12 @@ impl ProxyFrontends {
     }
 }
 
-fn targets<'a>(requirements: &'a ProxyRequirements, own: &str, usable: &[IpAddr]) -> BTreeMap<SocketAddr, Target<'a>> {
-    let mut targets = BTreeMap::<SocketAddr, Target<'a>>::new();
+fn targets<'a>(
+    requirements: &'a ProxyRequirements,
+    own: &str,
+    usable: &[IpAddr],
+) -> BTreeMap<SocketAddr, ProxyTarget<'a>> {
+    let mut targets = BTreeMap::<SocketAddr, ProxyTarget<'a>>::new();
     for proxy in &requirements.public {
         // A proxy that runs only on older releases is still reached by the underlay.
         if proxy.is_served

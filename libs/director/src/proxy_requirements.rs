@@ -141,9 +141,9 @@ pub fn policy_warnings(policy: &CompiledPolicy) -> impl Iterator<Item = &PolicyW
 
 /// The policy with the proxies' rules after its own, so that any rule of the user's comes first. `default deny` gets none.
 #[derive(Debug, Default)]
-pub(crate) struct Extended(Option<(Arc<PolicySet>, Arc<PolicySet>)>);
+pub(crate) struct ExtendedPolicy(Option<(Arc<PolicySet>, Arc<PolicySet>)>);
 
-impl Extended {
+impl ExtendedPolicy {
     /// The result is the same `Arc` for as long as both parts stay the same.
     pub(crate) fn of(&mut self, policy: Arc<PolicySet>, rules: &[Rule]) -> Arc<PolicySet> {
         if rules.is_empty() || policy.default == DefaultPolicy::Deny {

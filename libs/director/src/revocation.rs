@@ -7,16 +7,19 @@ use std::collections::BTreeSet;
 
 use overlay_wire::HostId;
 
+#[doc(hidden)]
+pub use crate::former_names::revocation::*;
+
 /// An issuer's statement about a revoked host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reason {
+pub enum RevocationReason {
     /// Its keys are in no stranger's hands.
     Retired,
     /// They may be. This holds without a mark too, and its mark overrules the other.
     Compromised,
 }
 
-impl Reason {
+impl RevocationReason {
     /// The id that states this reason for a host.
     #[must_use]
     pub fn mark(self, host: HostId) -> HostId {
@@ -37,6 +40,7 @@ impl Reason {
 
 /// The revoked ids that a host's proxy is told. Its own is always among them, so that it stops ordering.
 pub(crate) fn distrusted(revoked: &BTreeSet<HostId>, own: HostId) -> BTreeSet<String> {
-    let is_distrusted = |host: &&HostId| **host == own || Reason::of(**host, revoked) == Reason::Compromised;
+    let is_distrusted =
+        |host: &&HostId| **host == own || RevocationReason::of(**host, revoked) == RevocationReason::Compromised;
     revoked.iter().filter(is_distrusted).map(ToString::to_string).collect()
 }

@@ -17,12 +17,15 @@ use overlay_wire::Prefix;
 use overlay_wire::gossip::NetworkEntry;
 use overlay_wire::policy::{Action, PolicySet, Rule, Selector};
 
-use crate::known_devices::Devices;
+use crate::known_devices::KnownDevices;
 use crate::{HostKind, NameMemory, ProxyRequirements};
+
+#[doc(hidden)]
+pub use crate::former_names::rules::*;
 
 /// The current state of the overlay's addresses.
 #[derive(Debug, Clone, Copy)]
-pub struct Known<'a> {
+pub struct OverlayState<'a> {
     /// Their owners.
     pub rib: &'a Rib,
     /// Which networks they are in.
@@ -37,7 +40,7 @@ pub struct Known<'a> {
 
 /// The members, networks and services that rules may name.
 #[derive(Debug)]
-pub struct Names<'a> {
+pub struct PolicyNames<'a> {
     members: HashMap<String, Vec<Prefix>>,
     networks: &'a Networks,
     identities: &'a Identities,
@@ -47,14 +50,14 @@ pub struct Names<'a> {
     further: HashMap<String, Vec<Prefix>>,
     memory: Arc<NameMemory>,
     withheld: BTreeSet<String>,
-    devices: Arc<Devices>,
+    devices: Arc<KnownDevices>,
 }
 
-impl<'a> Names<'a> {
+impl<'a> PolicyNames<'a> {
     /// Collects the prefixes of each member.
     #[must_use]
-    pub fn new(config: &Config, overlay: Known<'a>) -> Self {
-        let Known { rib, networks, identities, services, kind } = overlay;
+    pub fn new(config: &Config, overlay: OverlayState<'a>) -> Self {
+        let OverlayState { rib, networks, identities, services, kind } = overlay;
         let mut members: HashMap<String, Vec<Prefix>> = HashMap::new();
         members.insert(config.node.name.clone(), config.node.prefixes.clone());
         for claim in rib.best() {
@@ -88,7 +91,7 @@ impl<'a> Names<'a> {
 
     /// Adds the devices. The kernel's part of a policy needs none, because their packets always pass the daemon.
     #[must_use]
-    pub fn with_devices(self, devices: Arc<Devices>) -> Self {
+    pub fn with_devices(self, devices: Arc<KnownDevices>) -> Self {
         Self { devices, ..self }
     }
 
@@ -123,7 +126,7 @@ impl<'a> Names<'a> {
     }
 }
 
-impl HostResolver for Names<'_> {
+impl HostResolver for PolicyNames<'_> {
     fn prefixes(&self, name: &str) -> Option<Vec<Prefix>> {
         self.members.get(name).cloned()
     }
@@ -180,7 +183,7 @@ pub(crate) fn further_addresses(instances: &BTreeSet<Prefix>, containers: &[Vec<
 pub(crate) fn host_policy(
     config: &Config,
     policy: &PolicySet,
-    names: &Names<'_>,
+    names: &PolicyNames<'_>,
     served: &ServedPorts,
     proxies: &ProxyRequirements,
 ) -> HostPolicy {
@@ -194,7 +197,7 @@ pub(crate) fn host_policy(
 
 /// The state that this host saved in its last run.
 #[derive(Debug)]
-pub struct Remembered {
+pub struct LastRunState {
     /// Its networks.
     pub networks: BTreeMap<String, NetworkEntry>,
     /// The labels of its addresses.
@@ -209,7 +212,7 @@ pub struct Remembered {
 
 /// The rest of that state, on which some rules depend.
 #[derive(Debug, Default)]
-pub struct Circumstances {
+pub struct LastRunContext {
     /// The addresses of each container.
     pub containers: Vec<Vec<IpAddr>>,
     /// The requirements of proxies.
@@ -220,14 +223,19 @@ pub struct Circumstances {
 
 /// The kernel's part of a policy before anything is learned of other members.
 #[must_use]
-pub fn first_host_policy(config: &Config, policy: &PolicySet, own: Remembered) -> HostPolicy {
-    first_host_policy_in(config, policy, own, Circumstances::default())
+pub fn first_host_policy(config: &Config, policy: &PolicySet, own: LastRunState) -> HostPolicy {
+    first_host_policy_in(config, policy, own, LastRunContext::default())
 }
 
 /// The same with all that this host has saved, which makes it the policy that the last run left in the kernel.
 #[must_use]
-pub fn first_host_policy_in(config: &Config, policy: &PolicySet, own: Remembered, more: Circumstances) -> HostPolicy {
-    let Remembered { networks, labels, services, served, kind } = own;
+pub fn first_host_policy_in(
+    config: &Config,
+    policy: &PolicySet,
+    own: LastRunState,
+    more: LastRunContext,
+) -> HostPolicy {
+    let LastRunState { networks, labels, services, served, kind } = own;
     let announcement = Announcement { host: None, name: config.node.name.clone(), decides: true, networks };
     let local =
         LocalClaims { name: config.node.name.clone(), prefixes: config.node.prefixes.clone(), announced: Vec::new() };
@@ -237,8 +245,8 @@ pub fn first_host_policy_in(config: &Config, policy: &PolicySet, own: Remembered
     let hosts = BTreeMap::from([(None, Arc::new(HostLabels { addresses }))]);
     let identities = Identities::new(hosts, labels.awaited.into_iter().map(Prefix::host).collect());
 
-    let overlay = Known { rib: &rib, networks: &networks, identities: &identities, services: &services, kind };
-    let names = Names::new(config, overlay)
+    let overlay = OverlayState { rib: &rib, networks: &networks, identities: &identities, services: &services, kind };
+    let names = PolicyNames::new(config, overlay)
         .with_containers(policy, &more.containers)
         .withholding(more.withheld.into_iter().collect());
     host_policy(config, policy, &names, &ServedPorts::new(served, policy, &names), &more.proxies)

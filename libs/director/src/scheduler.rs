@@ -21,7 +21,7 @@ const ON_TIME: Duration = Duration::from_millis(5);
 
 /// The steps of a recomputation. The first stale one runs next, and marks those that depend on what it has changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Step {
+pub enum DirectorStep {
     /// Publishes the labels of this host's containers.
     Labels,
     /// Publishes their names.
@@ -67,17 +67,17 @@ pub enum TimedTask {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Timer {
-    Step(Step),
+enum TimerKey {
+    Step(DirectorStep),
     TimedTask(TimedTask),
 }
 
 #[derive(Debug)]
-pub(crate) struct Agenda {
+pub(crate) struct StepScheduler {
     started: Instant,
-    deadlines: BTreeMap<Timer, Instant>,
+    deadlines: BTreeMap<TimerKey, Instant>,
     /// Stale steps that wait for the budget.
-    deferred: BTreeSet<Step>,
+    deferred: BTreeSet<DirectorStep>,
     /// When the reserve will be full again.
     refilled_at: Instant,
     /// Whether this iteration ignores the budget.
@@ -86,34 +86,34 @@ pub(crate) struct Agenda {
     has_drawn: bool,
 }
 
-impl Agenda {
+impl StepScheduler {
     pub(crate) fn new(now: Instant) -> Self {
         let deadlines = [TimedTask::Probe, TimedTask::CheckPaths, TimedTask::ScanUnderlay]
-            .map(|it| (Timer::TimedTask(it), now))
+            .map(|it| (TimerKey::TimedTask(it), now))
             .into();
         Self { started: now, deadlines, deferred: BTreeSet::new(), refilled_at: now, is_urgent: true, has_drawn: false }
     }
 
     /// Marks steps to run at once.
-    pub(crate) fn mark(&mut self, steps: &[Step]) {
+    pub(crate) fn mark(&mut self, steps: &[DirectorStep]) {
         steps.iter().flat_map(|step| with_prerequisite(*step)).for_each(|step| self.mark_at(step, self.started));
     }
 
-    pub(crate) fn mark_if(&mut self, is_stale: bool, step: Step) {
+    pub(crate) fn mark_if(&mut self, is_stale: bool, step: DirectorStep) {
         self.mark(is_stale.then_some(step).as_slice());
     }
 
     /// Marks a step to run at a time, if not before. A run clears the deadline.
-    pub(crate) fn mark_at(&mut self, step: Step, at: Instant) {
-        self.set(Timer::Step(step), at);
+    pub(crate) fn mark_at(&mut self, step: DirectorStep, at: Instant) {
+        self.set(TimerKey::Step(step), at);
     }
 
     /// Marks a step to run as soon as the budget allows.
-    pub(crate) fn defer(&mut self, step: Step) {
+    pub(crate) fn defer(&mut self, step: DirectorStep) {
         self.deferred.extend(with_prerequisite(step));
     }
 
-    pub(crate) fn is_deferred(&self, step: Step) -> bool {
+    pub(crate) fn is_deferred(&self, step: DirectorStep) -> bool {
         self.deferred.contains(&step)
     }
 
@@ -123,26 +123,26 @@ impl Agenda {
     }
 
     pub(crate) fn schedule(&mut self, task: TimedTask, at: Instant) {
-        self.set(Timer::TimedTask(task), at);
+        self.set(TimerKey::TimedTask(task), at);
     }
 
     pub(crate) fn cancel(&mut self, task: TimedTask) {
-        self.deadlines.remove(&Timer::TimedTask(task));
+        self.deadlines.remove(&TimerKey::TimedTask(task));
     }
 
-    pub(crate) fn poll_step(&mut self, now: Instant) -> Option<Step> {
-        let due = self.due(now).find_map(|timer| if let Timer::Step(step) = timer { Some(step) } else { None });
+    pub(crate) fn poll_step(&mut self, now: Instant) -> Option<DirectorStep> {
+        let due = self.due(now).find_map(|timer| if let TimerKey::Step(step) = timer { Some(step) } else { None });
         let deferred = self.deferred.first().copied().filter(|_| self.is_urgent || self.budget_at() <= now);
         let step = due.into_iter().chain(deferred).min()?;
-        self.deadlines.remove(&Timer::Step(step));
+        self.deadlines.remove(&TimerKey::Step(step));
         self.has_drawn |= self.deferred.remove(&step) && !self.is_urgent;
         Some(step)
     }
 
     pub(crate) fn poll_task(&mut self, now: Instant) -> Option<TimedTask> {
         let task =
-            self.due(now).find_map(|timer| if let Timer::TimedTask(task) = timer { Some(task) } else { None })?;
-        let due = self.deadlines.remove(&Timer::TimedTask(task)).filter(|due| now < *due + ON_TIME).unwrap_or(now);
+            self.due(now).find_map(|timer| if let TimerKey::TimedTask(task) = timer { Some(task) } else { None })?;
+        let due = self.deadlines.remove(&TimerKey::TimedTask(task)).filter(|due| now < *due + ON_TIME).unwrap_or(now);
         let period_ms = match task {
             TimedTask::Probe if now < self.started + QUICK_PROBES_FOR => 100,
             TimedTask::Probe => 1_000,
@@ -167,7 +167,7 @@ impl Agenda {
         (self.is_urgent, self.has_drawn) = (false, false);
     }
 
-    fn due(&self, now: Instant) -> impl Iterator<Item = Timer> {
+    fn due(&self, now: Instant) -> impl Iterator<Item = TimerKey> {
         self.deadlines.iter().filter(move |(_, at)| **at <= now).map(|(timer, _)| *timer)
     }
 
@@ -175,21 +175,21 @@ impl Agenda {
         self.refilled_at.checked_sub(RESERVE).unwrap_or(self.started)
     }
 
-    fn set(&mut self, timer: Timer, at: Instant) {
+    fn set(&mut self, timer: TimerKey, at: Instant) {
         self.deadlines.entry(timer).and_modify(|due| *due = at.min(*due)).or_insert(at);
     }
 }
 
 /// Pod policies hold the prefixes of nodes, so whatever outdates routes outdates them too.
-fn with_prerequisite(step: Step) -> impl Iterator<Item = Step> {
-    (step == Step::Routes).then_some(Step::Gates).into_iter().chain([step])
+fn with_prerequisite(step: DirectorStep) -> impl Iterator<Item = DirectorStep> {
+    (step == DirectorStep::Routes).then_some(DirectorStep::Gates).into_iter().chain([step])
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn run_iteration(scheduler: &mut Agenda, now: Instant) -> Vec<Step> {
+    fn run_iteration(scheduler: &mut StepScheduler, now: Instant) -> Vec<DirectorStep> {
         let steps = std::iter::from_fn(|| scheduler.poll_step(now)).collect();
         scheduler.end_iteration(now, Duration::from_millis(20));
         steps
@@ -198,30 +198,36 @@ mod tests {
     #[test]
     fn stale_steps_run_once_in_their_order_and_not_before_their_time() {
         let (now, wait) = (Instant::now(), Duration::from_millis(20));
-        let mut scheduler = Agenda::new(now);
-        scheduler.mark(&[Step::Plumbing, Step::Routes, Step::Labels]);
-        scheduler.defer(Step::Routes);
-        scheduler.mark_at(Step::Edge, now + wait);
-        scheduler.mark_at(Step::Edge, now + 2 * wait);
-        assert_eq!(run_iteration(&mut scheduler, now), [Step::Labels, Step::Gates, Step::Routes, Step::Plumbing]);
-        assert_eq!(run_iteration(&mut scheduler, now + wait), [Step::Edge]);
+        let mut scheduler = StepScheduler::new(now);
+        scheduler.mark(&[DirectorStep::Plumbing, DirectorStep::Routes, DirectorStep::Labels]);
+        scheduler.defer(DirectorStep::Routes);
+        scheduler.mark_at(DirectorStep::Edge, now + wait);
+        scheduler.mark_at(DirectorStep::Edge, now + 2 * wait);
+        assert_eq!(
+            run_iteration(&mut scheduler, now),
+            [DirectorStep::Labels, DirectorStep::Gates, DirectorStep::Routes, DirectorStep::Plumbing]
+        );
+        assert_eq!(run_iteration(&mut scheduler, now + wait), [DirectorStep::Edge]);
         assert_eq!(run_iteration(&mut scheduler, now + 2 * wait), []);
     }
 
     #[test]
     fn member_that_moves_all_the_time_takes_a_fifth_of_the_time_at_most() {
         let start = Instant::now();
-        let (mut scheduler, mut rebuilds) = (Agenda::new(start), Vec::new());
+        let (mut scheduler, mut rebuilds) = (StepScheduler::new(start), Vec::new());
         run_iteration(&mut scheduler, start);
         for ms in 0..60_000 {
-            scheduler.defer(Step::Routes);
-            if run_iteration(&mut scheduler, start + Duration::from_millis(ms)).contains(&Step::Routes) {
+            scheduler.defer(DirectorStep::Routes);
+            if run_iteration(&mut scheduler, start + Duration::from_millis(ms)).contains(&DirectorStep::Routes) {
                 rebuilds.push(ms);
             }
         }
         assert_eq!(rebuilds[..3], [0, 1, 2], "the first changes count at once");
         assert!((600..=621).contains(&rebuilds.len()), "{}", rebuilds.len());
         scheduler.ignore_budget();
-        assert_eq!(run_iteration(&mut scheduler, start + Duration::from_millis(59_999)), [Step::Gates, Step::Routes]);
+        assert_eq!(
+            run_iteration(&mut scheduler, start + Duration::from_millis(59_999)),
+            [DirectorStep::Gates, DirectorStep::Routes]
+        );
     }
 }

@@ -5,20 +5,20 @@ use std::time::Instant;
 use overlay_definitions::older::ExchangeContext;
 use overlay_routing::gossip::Gossip;
 
-use crate::inputs::{Inputs, LocalHostInfo};
-use crate::scheduler::Agenda;
-use crate::{Host, Outputs};
+use crate::inputs::{LatestInputs, LocalHostInfo};
+use crate::scheduler::StepScheduler;
+use crate::{DirectorHost, DirectorOutputs};
 
 /// A part reads the inputs and the time, publishes records to gossip, marks other steps, and adds to the outputs.
 pub(crate) struct StepContext<'a> {
     pub(crate) host_info: &'a LocalHostInfo,
-    pub(crate) inputs: &'a Inputs,
-    pub(crate) host: &'a dyn Host,
+    pub(crate) inputs: &'a LatestInputs,
+    pub(crate) host: &'a dyn DirectorHost,
     pub(crate) now: Instant,
     pub(crate) unix_ms: u64,
     pub(crate) gossip: &'a mut Gossip,
-    pub(crate) scheduler: &'a mut Agenda,
-    pub(crate) out: &'a mut Outputs,
+    pub(crate) scheduler: &'a mut StepScheduler,
+    pub(crate) out: &'a mut DirectorOutputs,
 }
 
 impl StepContext<'_> {

@@ -15,12 +15,12 @@ use overlay_wire::kubernetes::NODE_LABEL;
 use overlay_wire::membership::Certificate;
 use overlay_wire::{HostId, Prefix};
 
-use crate::known_devices::Devices;
+use crate::known_devices::KnownDevices;
 use crate::{NameMemory, PeerTable};
 
 /// The state of gossip at the last rebuild.
 #[derive(Debug, Default)]
-pub struct View {
+pub struct ClusterView {
     /// Every member.
     pub members: Vec<MemberView>,
     /// Routes.
@@ -52,9 +52,9 @@ pub struct View {
     /// Whether this host is a Kubernetes node.
     pub kind: HostKind,
     /// The gateways of a Kubernetes cluster.
-    pub gateways: Gateways,
+    pub gateways: GatewayNodes,
     /// The devices of the cluster.
-    pub devices: Arc<Devices>,
+    pub devices: Arc<KnownDevices>,
 }
 
 /// A host's role in Kubernetes.
@@ -82,7 +82,7 @@ impl HostKind {
 
 /// The nodes that translate the addresses of Kubernetes Services for members outside the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Gateways {
+pub struct GatewayNodes {
     /// The names of all of them.
     pub names: Vec<String>,
     /// The one that this host uses, unless it is a node itself.
@@ -91,7 +91,7 @@ pub struct Gateways {
     pub translated: Vec<Prefix>,
 }
 
-impl Gateways {
+impl GatewayNodes {
     /// The ranges that this host reaches through its gateway, with that gateway. A member's claim on the same prefix comes first.
     pub fn routes<'a>(&'a self, rib: &'a Rib) -> impl Iterator<Item = (Prefix, &'a Gateway)> {
         let all = self.chosen.iter().flat_map(|gateway| gateway.ranges.iter().map(move |range| (*range, gateway)));
@@ -99,7 +99,7 @@ impl Gateways {
     }
 }
 
-impl View {
+impl ClusterView {
     /// The last known name of a host.
     #[must_use]
     pub fn name_of(&self, host: HostId, peers: &PeerTable) -> String {

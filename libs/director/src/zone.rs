@@ -7,10 +7,10 @@ use overlay_services::Zone;
 use overlay_wire::gossip::RecordKind;
 use serde::{Deserialize, Serialize};
 
-use crate::devices::Devices;
-use crate::services::{Services, is_restarting};
+use crate::devices::KnownDevices;
+use crate::services::{CatalogueManager, is_restarting};
 use crate::step_context::StepContext;
-use crate::{Step, host_addresses};
+use crate::{DirectorStep, host_addresses};
 
 /// Whether an event may change the zone.
 fn concerns(event: &GossipEvent) -> bool {
@@ -37,11 +37,11 @@ pub(crate) struct ZoneBuilder {
 impl ZoneBuilder {
     pub(crate) fn handle_event(event: &GossipEvent, context: &mut StepContext<'_>) {
         if concerns(event) {
-            context.scheduler.defer(Step::Zone);
+            context.scheduler.defer(DirectorStep::Zone);
         }
     }
 
-    pub(crate) fn build(&mut self, context: &mut StepContext<'_>, services: &Services, devices: &Devices) {
+    pub(crate) fn build(&mut self, context: &mut StepContext<'_>, services: &CatalogueManager, devices: &KnownDevices) {
         let config = &context.host_info.config;
         let prefixes = config.overlay.pool.iter().chain(&config.node.prefixes).chain(&config.services.cidr);
         let prefixes: Vec<_> = prefixes.copied().collect();

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use overlay_control::api::SiteDefinition;
-use overlay_director::Now;
+use overlay_director::ClockReading;
 use overlay_director::definitions::{Proposal, ProposalReview};
 use overlay_director::sites::{KINDS, SiteContext, Verdict, change_set, review, review_verdict};
 use overlay_routing::definitions::Definitions;
@@ -165,7 +165,7 @@ impl HttpCluster {
         decide: impl FnOnce(&Definitions, &SiteContext<'_>) -> ProposalReview,
     ) -> Result<(), Box<Violation>> {
         let instant = self.world.nodes[author].clock(self.world.base, self.world.now);
-        let now = Now { instant, unix_ms: self.world.unix_ms(author) };
+        let now = ClockReading { instant, unix_ms: self.world.unix_ms(author) };
         let Node { role: Role::Honest(gossip), http: Some(http), .. } = &mut self.world.nodes[author] else {
             panic!("definitions are written only on running hosts");
         };

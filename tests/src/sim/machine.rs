@@ -10,9 +10,10 @@ use overlay_config::{Config, MemberConfig, PublicKey};
 use overlay_control::api::EdgeReport;
 use overlay_dataplane::RateTable;
 use overlay_dataplane::service::MeshTable;
-use overlay_director::elections::{Outcome, Outcomes};
+use overlay_director::elections::{ElectionOutcome, ElectionOutcomes};
 use overlay_director::{
-    Director, Host, Input, NodePolicies, Now, Outputs, PeerTable, PolicyState, Start, Step, StoredText,
+    ClockReading, Director, DirectorHost, DirectorInput, DirectorOutputs, DirectorStep, NodePolicies, PeerTable,
+    PolicyState, StartState, StoredText,
 };
 use overlay_forwarder::peers::{Peer, PeerKind, TunnelSettings, Unread};
 use overlay_forwarder::snapshot::{PathPeer, Snapshot};
@@ -158,10 +159,10 @@ impl HostConfig {
         !self.is_disk_full
     }
 
-    fn start(&self, at: Instant) -> Start {
+    fn start(&self, at: Instant) -> StartState {
         let (config, mtu) = (self.file(), cast::own_host(self.index).mtu);
         let (policy, catalogue) = (PolicyState::default(), Watched::default());
-        Start { at, config, mtu, has_kernel_tunnels: false, policy, catalogue, learned_names: None }
+        StartState { at, config, mtu, has_kernel_tunnels: false, policy, catalogue, learned_names: None }
     }
 }
 
@@ -171,7 +172,7 @@ pub(crate) struct Machine {
     pub(crate) director: Director,
     pub(crate) announcer: Announcer,
     memory: Memory,
-    outcomes: Outcomes,
+    outcomes: ElectionOutcomes,
     /// The generation of the definitions on disk; `None` until they are loaded.
     saved_generation: Option<u64>,
     /// Rules on their way into the kernel, and when they arrive.
@@ -209,7 +210,7 @@ impl Machine {
                 kubernetes: Mutex::new(Receiver::restored(config.services.clone())),
                 rng,
             },
-            outcomes: Outcomes::new(),
+            outcomes: ElectionOutcomes::new(),
             saved_generation: None,
             installing: None,
             kernel: Arc::default(),
@@ -236,16 +237,16 @@ impl Machine {
             gossip.publish_networks(&config.networks, now).expect("the networks are few");
         }
         for input in [
-            Input::Config(config.file()),
-            Input::Labels(Arc::new(config.containers.clone())),
-            Input::Openings(config.openings.clone()),
-            Input::NodePolicies(config.policies.clone()),
-            Input::EdgeRules(Arc::clone(&self.kernel)),
-            Input::Elections(self.outcomes.clone()),
+            DirectorInput::Config(config.file()),
+            DirectorInput::Labels(Arc::new(config.containers.clone())),
+            DirectorInput::Openings(config.openings.clone()),
+            DirectorInput::NodePolicies(config.policies.clone()),
+            DirectorInput::EdgeRules(Arc::clone(&self.kernel)),
+            DirectorInput::Elections(self.outcomes.clone()),
         ] {
             self.director.handle_input(input, now);
         }
-        self.director.request(&[Step::Instances, Step::Catalogue]);
+        self.director.request(&[DirectorStep::Instances, DirectorStep::Catalogue]);
     }
 
     /// Replaces the director by a successor that has only its state as text.
@@ -262,19 +263,25 @@ impl Machine {
     }
 
     /// One turn, as the daemon's driver makes it. Returns the outputs that are left to the referee.
-    pub(crate) fn turn(&mut self, config: &mut HostConfig, gossip: &mut Gossip, clocks: Now) -> Outputs {
+    pub(crate) fn turn(
+        &mut self,
+        config: &mut HostConfig,
+        gossip: &mut Gossip,
+        clocks: ClockReading,
+    ) -> DirectorOutputs {
         let now = clocks.instant;
         commit_writes(config, gossip, clocks);
         // No packets are carried here, and the underlay never changes.
         while self.director.poll_chore(now).is_some() {}
         if let Some((_, rules)) = self.installing.take_if(|(at, _)| *at <= now) {
             self.kernel = Arc::clone(&rules);
-            self.director.handle_input(Input::EdgeRules(rules), now);
+            self.director.handle_input(DirectorInput::EdgeRules(rules), now);
         }
         self.announcer.handle_timeout(now);
-        let outcomes = self.announcer.standings().map(|(address, it)| (address, Outcome::OnLink("lan0".into(), it)));
+        let outcomes =
+            self.announcer.standings().map(|(address, it)| (address, ElectionOutcome::OnLink("lan0".into(), it)));
         if std::mem::replace(&mut self.outcomes, outcomes.collect()) != self.outcomes {
-            self.director.handle_input(Input::Elections(self.outcomes.clone()), now);
+            self.director.handle_input(DirectorInput::Elections(self.outcomes.clone()), now);
         }
         let mut out = self.director.recompute(gossip, &Answers(config, &self.memory), clocks);
         self.director.end_turn(now, Duration::ZERO);
@@ -297,7 +304,7 @@ impl Machine {
         }
     }
 
-    fn apply(&mut self, out: &mut Outputs, config: &HostConfig, now: Instant) {
+    fn apply(&mut self, out: &mut DirectorOutputs, config: &HostConfig, now: Instant) {
         if let Some(snapshot) = out.snapshot.take() {
             for (host, path) in paths(&snapshot) {
                 self.tunnels.remove(&host);
@@ -309,7 +316,7 @@ impl Machine {
             self.installing = Some((now + NFT_TIME, desired.routes.edge.unwrap_or_default()));
         }
         if let Some(trial) = out.trial.take() {
-            self.director.handle_input(Input::PolicyTried(trial, Ok(())), now);
+            self.director.handle_input(DirectorInput::PolicyTried(trial, Ok(())), now);
         }
         if let Some(table) = out.services.take() {
             self.frontends = table.frontends().map(|frontend| frontend.vip).collect();
@@ -331,7 +338,7 @@ impl Machine {
 }
 
 /// Commits a host's pending changes without asking for the write lock.
-fn commit_writes(config: &mut HostConfig, gossip: &mut Gossip, now: Now) {
+fn commit_writes(config: &mut HostConfig, gossip: &mut Gossip, now: ClockReading) {
     let mut edits = Vec::new();
     for (key, content) in std::mem::take(&mut config.writes) {
         let base = gossip.definitions().current(&key).map(|entry| entry.id());
@@ -355,7 +362,7 @@ pub(crate) fn paths(snapshot: &Snapshot) -> impl Iterator<Item = (HostId, &PathP
 /// A host with one underlay address, no firewall, no IPsec and no limits.
 struct Answers<'a>(&'a HostConfig, &'a Memory);
 
-impl Host for Answers<'_> {
+impl DirectorHost for Answers<'_> {
     fn peers(&self) -> &PeerTable {
         &self.1.peers
     }

@@ -1,7 +1,7 @@
 //! Saves the reason for a revocation. The revocation that follows publishes both.
 
 use overlay_control::{ApiError, Code, first_names};
-use overlay_director::revocation::Reason;
+use overlay_director::revocation::RevocationReason;
 use overlay_wire::HostId;
 use overlay_wire::gossip::body::FEATURE_DEFINITIONS;
 use overlay_wire::membership::Rights;
@@ -10,13 +10,13 @@ use super::IssuerTask;
 use crate::membership::refusals::refused;
 
 impl IssuerTask {
-    pub(super) async fn save_reason(&mut self, host: HostId, reason: Reason) -> Result<(), ApiError> {
+    pub(super) async fn save_reason(&mut self, host: HostId, reason: RevocationReason) -> Result<(), ApiError> {
         let own = self.trusted_issuer()?.revoked().to_vec();
         let revoked = self.revoked().into_iter().chain(own).collect();
-        let before = Reason::of(host, &revoked);
+        let before = RevocationReason::of(host, &revoked);
 
         match reason {
-            Reason::Retired if before == Reason::Compromised && revoked.contains(&host) => {
+            RevocationReason::Retired if before == RevocationReason::Compromised && revoked.contains(&host) => {
                 return Err(ApiError::new(
                     Code::Conflict,
                     "the host can no longer be retired",
@@ -24,10 +24,12 @@ impl IssuerTask {
                     "leave out --retired",
                 ));
             }
-            Reason::Retired => self.check_proxy_releases(host)?,
+            RevocationReason::Retired => self.check_proxy_releases(host)?,
             // An issuer always gets the mark, because it could still declare itself retired.
-            Reason::Compromised if before == Reason::Compromised && !self.is_issuer(host) => return Ok(()),
-            Reason::Compromised => {}
+            RevocationReason::Compromised if before == RevocationReason::Compromised && !self.is_issuer(host) => {
+                return Ok(());
+            }
+            RevocationReason::Compromised => {}
         }
 
         let pending = self.trusted_issuer()?.revoke(reason.mark(host)).map_err(|error| refused(&error))?;

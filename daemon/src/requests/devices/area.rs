@@ -8,7 +8,7 @@ use overlay_control::api::{AddressState, DeviceDefinition};
 use overlay_control::{ApiError, Code};
 use overlay_director::definitions::{Proposal, ProposalReview};
 use overlay_director::devices::{self, DeviceHosts, DeviceReviewContext};
-use overlay_director::{HostKind, StoredText as _, View};
+use overlay_director::{ClusterView, HostKind, StoredText as _};
 use overlay_forwarder::wireguard::PublicKeyBytes;
 use overlay_plumbing::PlumbingHandle;
 use overlay_routing::definitions::{Definitions, Entry};
@@ -52,11 +52,11 @@ impl DeviceArea {
         Err(ApiError::new(Code::Unsupported, UNCHANGED, why, next))
     }
 
-    fn hosts<'a>(&self, own_name: &'a str, view: &'a View) -> DeviceHosts<'a> {
+    fn hosts<'a>(&self, own_name: &'a str, view: &'a ClusterView) -> DeviceHosts<'a> {
         DeviceHosts { own: self.host_info.id, own_name, members: &view.members }
     }
 
-    fn nodes(&self, view: &View) -> Vec<HostId> {
+    fn nodes(&self, view: &ClusterView) -> Vec<HostId> {
         let is_node = |host: &HostId| {
             let signed = self.member_state.certificate_of(*host, &self.gossip_view);
             HostKind::of(signed.as_ref().map(|signed| &signed.certificate)) == HostKind::Node

@@ -9,7 +9,7 @@ use overlay_control::api::{
     MembershipResponse, RecoverRequest, RecoveredAuthority, RecoveryHost, RecoveryKeyInfo, RecoveryReport, Response,
 };
 use overlay_control::{ApiError, Code, Timestamp, first_names};
-use overlay_director::revocation::Reason;
+use overlay_director::revocation::RevocationReason;
 use overlay_routing::gossip::PastMember;
 use overlay_routing::membership::{CaKey, Issuer, RecoveryKey, RecoveryPlan};
 use overlay_wire::HostId;
@@ -182,12 +182,13 @@ impl MembershipRequests {
     /// The new authority's revocations: the hosts that are left out, and then all earlier ones but those of kept hosts.
     fn revoked_after(&self, plan: &RecoveryPlan, pardoned: &[HostId]) -> Vec<HostId> {
         // The mark makes proxies replace their keys, even if the thief has declared the host retired.
-        let left_out = plan.left_out.iter().flat_map(|member| [member.host, Reason::Compromised.mark(member.host)]);
+        let left_out =
+            plan.left_out.iter().flat_map(|member| [member.host, RevocationReason::Compromised.mark(member.host)]);
         let mut revoked: Vec<HostId> = left_out.collect();
 
         let mut earlier: BTreeSet<HostId> = (**self.member_state.revoked.load()).clone();
         for host in plan.members().chain(&plan.left_out).map(|member| member.host).chain(pardoned.iter().copied()) {
-            for id in [host, Reason::Compromised.mark(host), Reason::Retired.mark(host)] {
+            for id in [host, RevocationReason::Compromised.mark(host), RevocationReason::Retired.mark(host)] {
                 earlier.remove(&id);
             }
         }

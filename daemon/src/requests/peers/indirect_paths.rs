@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use overlay_config::Config;
 use overlay_control::api::Problem;
 use overlay_control::{ProblemCode, first_names};
-use overlay_director::View;
+use overlay_director::ClusterView;
 use overlay_forwarder::underlay::route::are_private_elsewhere;
 use overlay_routing::gossip::{IndirectPath, MemberView};
 use overlay_wire::gossip::body::{FEATURE_INDIRECT_PATHS, FEATURE_USES_RELAYS};
@@ -15,7 +15,7 @@ use crate::requests::peers::no_path::{self, OwnSide};
 use crate::state::gossip_view::GossipView;
 
 /// The relay through which a member is reached.
-pub(crate) fn relay_of<'a>(view: &'a View, member: &MemberView) -> Option<&'a MemberView> {
+pub(crate) fn relay_of<'a>(view: &'a ClusterView, member: &MemberView) -> Option<&'a MemberView> {
     let Some(IndirectPath::Relay(relay)) = member.bypass else { return None };
     view.members.get(view.members.binary_search_by_key(&relay, |it| it.host).ok()?)
 }

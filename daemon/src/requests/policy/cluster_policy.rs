@@ -14,7 +14,7 @@ use overlay_control::{ApiError, Code, first_names};
 use overlay_definitions::older;
 use overlay_director::definitions::{Proposal, ProposalReview, Verdict};
 use overlay_director::{
-    Now, PeerTable, PolicyChange, describe_origin, no_policy_right, plain_policy, policy_edit, review_policy,
+    ClockReading, PeerTable, PolicyChange, describe_origin, no_policy_right, plain_policy, policy_edit, review_policy,
 };
 use overlay_routing::definitions::{Definitions, Edit, Entry};
 use overlay_routing::gossip::{MemberState, MemberView};
@@ -173,7 +173,7 @@ impl ClusterPolicyRequests {
     /// Publishes an earlier revision's rules as they were, even if this release cannot read them.
     async fn roll_back(&self, revision: u64, confirm_s: Option<u32>) -> Result<Response, ApiError> {
         let edit_from = |current: &Definitions| {
-            let now = Now { instant: Instant::now(), unix_ms: unix_ms() };
+            let now = ClockReading { instant: Instant::now(), unix_ms: unix_ms() };
             let change = PolicyChange::Rollback(revision, confirm_s);
             policy_edit(change, &self.policy_state.state.load().tracker, current, now).map(|made| made.edit)
         };

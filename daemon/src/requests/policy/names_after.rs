@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use overlay_dataplane::policy::HostResolver;
-use overlay_director::View;
+use overlay_director::ClusterView;
 use overlay_services::Catalogue;
 use overlay_wire::Prefix;
 use overlay_wire::definition::{Key, Kind};
@@ -12,7 +12,7 @@ pub(super) struct NamesAfter<'a, R> {
     /// The names in effect.
     pub(super) names: R,
     pub(super) changes: &'a BTreeMap<Key, Option<String>>,
-    pub(super) view: &'a View,
+    pub(super) view: &'a ClusterView,
     pub(super) services: &'a Catalogue,
 }
 

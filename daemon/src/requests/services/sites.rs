@@ -11,7 +11,7 @@ use overlay_definitions::older::meaning;
 use overlay_director::address_user;
 use overlay_director::coordinator::Coordinator;
 use overlay_director::definitions::{Proposal, ProposalReview, Verdict, no_right};
-use overlay_director::sites::{self, GossipInputs, Planner, SiteContext, SiteInputs, trusted_servers};
+use overlay_director::sites::{self, GossipInputs, SiteContext, SiteInputs, SitePlanner, trusted_servers};
 use overlay_routing::definitions::{Definitions, Edit, Entry};
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::edge::{EdgeDefinition, Public};
@@ -142,7 +142,7 @@ impl SiteRequests {
 
         let transaction = self.writer.begin().await?;
         let store = transaction.current.clone();
-        let work = move |planner: &mut Planner| planner.forget_guards(&name, &store);
+        let work = move |planner: &mut SitePlanner| planner.forget_guards(&name, &store);
         let review = self.sites.with_planner("planner of sites", work).await?;
 
         let answer = self.writer.commit(transaction, &[], review).await?.into_done()?;
@@ -163,7 +163,7 @@ impl SiteRequests {
 
         let (inputs, update) = self.read_inputs().await?;
         let proposal = proposal.clone();
-        let work = move |planner: &mut Planner| {
+        let work = move |planner: &mut SitePlanner| {
             planner.review_urls(&proposal, &inputs, &update, &mut review);
             review
         };

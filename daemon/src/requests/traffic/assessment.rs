@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use overlay_control::api::{AssessedResponse, ExposureChange, Response};
 use overlay_control::{ApiError, Code};
-use overlay_director::exposure::{self, Candidate, ExposureContext};
+use overlay_director::exposure::{self, ExposureContext, ReviewedChange};
 use overlay_routing::definitions::Definitions;
 use overlay_wire::policy::PolicySet;
 use parking_lot::Mutex;
@@ -61,17 +61,17 @@ struct ChangeAssessment {
 /// When the request refuses openings, and the change opens an entry point or might.
 pub(crate) async fn assess_change(
     current: &Definitions,
-    candidate: impl FnOnce() -> Candidate,
+    candidate: impl FnOnce() -> ReviewedChange,
 ) -> Result<(), ApiError> {
     assess(|context| (ExposureContext { definitions: current.clone(), ..context }, candidate())).await
 }
 
 /// The same for a new policy of this host alone.
 pub(crate) async fn assess_own_policy(policy: Arc<PolicySet>) -> Result<(), ApiError> {
-    assess(|context| (context, Candidate::OwnPolicy(policy))).await
+    assess(|context| (context, ReviewedChange::OwnPolicy(policy))).await
 }
 
-async fn assess(describe: impl FnOnce(ExposureContext) -> (ExposureContext, Candidate)) -> Result<(), ApiError> {
+async fn assess(describe: impl FnOnce(ExposureContext) -> (ExposureContext, ReviewedChange)) -> Result<(), ApiError> {
     let Ok(assessment) = ASSESSMENT.try_with(Arc::clone) else { return Ok(()) };
     let assessor = Arc::clone(&assessment.assessor);
     let (context, candidate) = describe(assessor.exposure_reader.exposure_context());
@@ -125,7 +125,7 @@ impl ExposureAssessor {
     async fn survey(
         self: Arc<Self>,
         context: ExposureContext,
-        candidate: Candidate,
+        candidate: ReviewedChange,
         purpose: SurveyPurpose,
     ) -> ExposureChange {
         let change = self.try_survey(context, candidate, purpose).await;
@@ -135,7 +135,7 @@ impl ExposureAssessor {
     async fn try_survey(
         &self,
         context: ExposureContext,
-        candidate: Candidate,
+        candidate: ReviewedChange,
         purpose: SurveyPurpose,
     ) -> Result<ExposureChange, ApiError> {
         let own = self.exposure_reader.report(context.clone()).await?;

@@ -4,7 +4,7 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 
 use overlay_control::ApiError;
-use overlay_director::exposure::{ExposureContext, HostReport, KernelPorts};
+use overlay_director::exposure::{ExposureContext, HostExposure, KernelPorts};
 use serde::{Deserialize, Serialize};
 
 use crate::coordinator::HostReader;
@@ -26,7 +26,7 @@ pub(crate) struct ExposureReader {
     pub(crate) sites: Arc<SiteState>,
 }
 
-/// A part of the JSON of a [`HostReport`].
+/// A part of the JSON of a [`HostExposure`].
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ReportPage {
     pub(crate) text: String,
@@ -50,7 +50,7 @@ impl ExposureReader {
         }
     }
 
-    pub(crate) async fn report(&self, exposure_context: ExposureContext) -> Result<HostReport, ApiError> {
+    pub(crate) async fn report(&self, exposure_context: ExposureContext) -> Result<HostExposure, ApiError> {
         let kernel = self.host_reader.plumbing.read(|plumber| KernelPorts {
             published: plumber.published(),
             entrances: plumber.entrances(),
@@ -58,7 +58,7 @@ impl ExposureReader {
         });
         let kernel = kernel.await?;
         let services = self.host_reader.packet_path.shared.services.load_full();
-        on_thread(move || HostReport::new(&exposure_context, kernel, &services)).await
+        on_thread(move || HostExposure::new(&exposure_context, kernel, &services)).await
     }
 
     /// The JSON of this host's report.

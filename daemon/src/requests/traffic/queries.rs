@@ -14,7 +14,7 @@ use futures_util::{StreamExt as _, stream};
 use overlay_control::api::{CheckInfo, RecordingAction};
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::policy::FLOW_EVENT_DELAY;
-use overlay_director::exposure::{HostReport, Reports};
+use overlay_director::exposure::{ExposureReports, HostExposure};
 use overlay_routing::gossip::{CertificateStatus, MemberView};
 use overlay_wire::gossip::body::FEATURE_QUERIES;
 use overlay_wire::gossip::query::{MAX_CHUNK_BYTES, MAX_CHUNKS};
@@ -172,7 +172,7 @@ impl MemberQueries {
     }
 
     /// Asks all members what they have open, and gives up on those that have not answered in time.
-    pub(crate) async fn add_reports(&self, reports: &mut Reports, timeout: Duration) {
+    pub(crate) async fn add_reports(&self, reports: &mut ExposureReports, timeout: Duration) {
         let view = self.gossip_view.view.load_full();
         let deadline = tokio::time::Instant::now() + timeout;
 
@@ -188,7 +188,7 @@ impl MemberQueries {
         }
     }
 
-    async fn report_of(&self, member: &MemberView) -> Result<HostReport, String> {
+    async fn report_of(&self, member: &MemberView) -> Result<HostExposure, String> {
         let mut whole: ReportPage = self.ask(member, &MemberQuery::Exposure(0)).await?;
         if whole.total_bytes > MAX_REPORT_BYTES {
             return Err("it has too many ports to send; run the command there".to_owned());

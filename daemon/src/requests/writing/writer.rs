@@ -13,7 +13,7 @@ use overlay_control::api::{BaseVersion, ChangeReport, ChangeSet, ChangeSource, D
 use overlay_control::{ApiError, Code, first_names};
 use overlay_definitions::proposal::{Proposal, ProposalReview, base_of, check_pruning, no_right, refusal};
 use overlay_definitions::trial::{self, EndTrialOutcome, EndTrialRequest, OwnTrials, Verdict};
-use overlay_director::exposure::Candidate;
+use overlay_director::exposure::ReviewedChange;
 use overlay_routing::definitions::{Definitions, Edit, EditError, Entry};
 use overlay_wire::definition::{Key, Kind, TrialId};
 use tokio::sync::{Mutex, OwnedMutexGuard};
@@ -250,7 +250,7 @@ impl DefinitionWriter {
         }
 
         let WriteTransaction { current, lock } = transaction;
-        assess_change(&current, || Candidate::Edits(edits.clone())).await?;
+        assess_change(&current, || ReviewedChange::Edits(edits.clone())).await?;
         notes.extend(trial::permanence_note(&current, &edits, unix_ms()));
         notes.extend(trial::overlap_note(&current, &edits, unix_ms()));
 

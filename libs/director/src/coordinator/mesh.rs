@@ -12,10 +12,10 @@ use overlay_control::api::{MESH_NAME, MeshRunState, MeshTables, Problem, ProxyRe
 use overlay_plumbing::attachment::LocalAttachments;
 
 use super::mesh_problems;
-use super::messages::{Action, HostState, Input, Job, SavedMesh};
-use super::round::{Due, Feature, RoundContext};
-use super::supervisor::{Demand, Phase, ProxyEndpoint, ProxyKind, ProxySupervisor, ReportAck};
-use crate::mesh::{MeshPlan, MeshPlanJob, MeshPlanner, MeshRequirements, Pairs, PlannedMesh};
+use super::messages::{CoordinatorAction, CoordinatorInput, CoordinatorJob, HostState, SavedMesh};
+use super::round::{ProxyFeature, RoundContext, RoundDue};
+use super::supervisor::{ProxyDemand, ProxyEndpoint, ProxyKind, ProxyPhase, ProxySupervisor, ReportAck};
+use crate::mesh::{MeshPlan, MeshPlanJob, MeshPlanner, MeshRequirements, PairMetrics, PlannedMesh};
 use crate::sites::MeshDefinitions;
 
 /// How long a proxy that nothing needs any more may finish its connections.
@@ -24,9 +24,9 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(3600);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
-pub(super) struct Mesh {
+pub(super) struct MeshFeature {
     pub(super) supervisor: ProxySupervisor,
-    pub(super) metrics: Pairs,
+    pub(super) metrics: PairMetrics,
     /// The failures towards instances that the proxy has last reported.
     pub(super) failures: Vec<UpstreamFailure>,
     /// `None` until this host has heard from the members.
@@ -35,12 +35,12 @@ pub(super) struct Mesh {
     requirements: Arc<MeshRequirements>,
     /// The proxy's tables. Their revision is 0 until the first plan.
     tables: Arc<MeshTables>,
-    progress: Progress,
+    progress: MeshProgress,
 }
 
 /// The state that is reset at every start.
 #[derive(Debug, Default)]
-struct Progress {
+struct MeshProgress {
     is_plan_outdated: bool,
     has_new_attachments: bool,
     /// A job takes the planner along, and its result brings it back.
@@ -57,42 +57,42 @@ struct Progress {
     must_save: bool,
 }
 
-impl Mesh {
+impl MeshFeature {
     pub(super) fn new(saved: SavedMesh) -> Self {
         Self {
             supervisor: ProxySupervisor::new(ProxyKind::Mesh, saved.proxies),
-            metrics: Pairs::default(),
+            metrics: PairMetrics::default(),
             failures: Vec::new(),
             definitions: None,
             requirements: Arc::new(saved.facts),
             tables: Arc::default(),
-            progress: Progress::default(),
+            progress: MeshProgress::default(),
         }
     }
 
     pub(super) fn start(&mut self, now: Instant) {
         self.supervisor.start(match self.requirements.run {
-            MeshRunState::Unneeded => Phase::Unneeded,
-            MeshRunState::Starting => Phase::Starting { since: now },
-            MeshRunState::Running => Phase::Running,
-            MeshRunState::Down => Phase::Down,
+            MeshRunState::Unneeded => ProxyPhase::Unneeded,
+            MeshRunState::Starting => ProxyPhase::Starting { since: now },
+            MeshRunState::Running => ProxyPhase::Running,
+            MeshRunState::Down => ProxyPhase::Down,
         });
 
-        self.progress = Progress {
+        self.progress = MeshProgress {
             is_plan_outdated: true,
             planner: MeshPlanner::after(&self.requirements.ways),
             endpoints: self.supervisor.endpoints(),
-            ..Progress::default()
+            ..MeshProgress::default()
         };
     }
 
-    pub(super) fn handle_input(&mut self, input: Input) {
+    pub(super) fn handle_input(&mut self, input: CoordinatorInput) {
         match input {
-            Input::Catalogue | Input::Kubernetes => self.progress.is_plan_outdated = true,
-            Input::Residents => self.progress.has_new_attachments = true,
+            CoordinatorInput::Catalogue | CoordinatorInput::Kubernetes => self.progress.is_plan_outdated = true,
+            CoordinatorInput::Residents => self.progress.has_new_attachments = true,
             // Every iteration looks for rules about requests.
-            Input::Filter => {}
-            Input::Document(_) | Input::MembersHeard => {}
+            CoordinatorInput::Filter => {}
+            CoordinatorInput::Document(_) | CoordinatorInput::MembersHeard => {}
         }
     }
 
@@ -103,8 +103,8 @@ impl Mesh {
         }
     }
 
-    pub(super) fn handle_plan(&mut self, mut planned: PlannedMesh, actions: &mut VecDeque<Action>) {
-        actions.push_back(Action::ShowMesh(take(&mut planned.plan.list)));
+    pub(super) fn handle_plan(&mut self, mut planned: PlannedMesh, actions: &mut VecDeque<CoordinatorAction>) {
+        actions.push_back(CoordinatorAction::ShowMesh(take(&mut planned.plan.list)));
 
         self.progress.planner = planned.planner;
         self.progress.plan = Some(planned.plan);
@@ -152,7 +152,7 @@ impl Mesh {
             }
         }
         if !released.is_empty() {
-            context.actions.push_back(Action::EndTickets(released));
+            context.actions.push_back(CoordinatorAction::EndTickets(released));
         }
     }
 
@@ -170,17 +170,17 @@ impl Mesh {
             self.progress.last_needed.take_if(|last_needed| *last_needed + timeout <= now);
         }
 
-        let demand = if self.progress.last_needed.is_some() { Demand::Wanted } else { Demand::Unwanted };
+        let demand = if self.progress.last_needed.is_some() { ProxyDemand::Wanted } else { ProxyDemand::Unwanted };
         self.supervisor.handle_demand(demand, now);
     }
 
     fn current_requirements(&self) -> MeshRequirements {
         MeshRequirements {
             run: match self.supervisor.phase() {
-                Phase::Unneeded => MeshRunState::Unneeded,
-                Phase::Starting { .. } => MeshRunState::Starting,
-                Phase::Running => MeshRunState::Running,
-                Phase::Down => MeshRunState::Down,
+                ProxyPhase::Unneeded => MeshRunState::Unneeded,
+                ProxyPhase::Starting { .. } => MeshRunState::Starting,
+                ProxyPhase::Running => MeshRunState::Running,
+                ProxyPhase::Down => MeshRunState::Down,
             },
             serving: self.supervisor.serving_addresses().to_vec(),
             proxies: self.progress.endpoints.iter().flat_map(|endpoint| &endpoint.addresses).copied().collect(),
@@ -189,7 +189,7 @@ impl Mesh {
     }
 }
 
-impl Feature for Mesh {
+impl ProxyFeature for MeshFeature {
     const KIND: ProxyKind = ProxyKind::Mesh;
 
     fn supervisor(&mut self) -> &mut ProxySupervisor {
@@ -200,10 +200,10 @@ impl Feature for Mesh {
         self.requirements.run != MeshRunState::Unneeded
     }
 
-    fn due(&self, context: &RoundContext<'_>) -> Due {
+    fn due(&self, context: &RoundContext<'_>) -> RoundDue {
         let has_updates =
             if self.is_in_use() { self.progress.has_new_attachments } else { context.host.has_request_rules };
-        if has_updates || self.progress.is_plan_outdated { Due::At(context.now.instant) } else { Due::Never }
+        if has_updates || self.progress.is_plan_outdated { RoundDue::At(context.now.instant) } else { RoundDue::Never }
     }
 
     fn handle_tick(&mut self, now: Instant) {
@@ -211,7 +211,7 @@ impl Feature for Mesh {
         self.metrics.handle_timeout(now);
     }
 
-    fn plan(&mut self, context: &mut RoundContext<'_>) -> Option<Job> {
+    fn plan(&mut self, context: &mut RoundContext<'_>) -> Option<CoordinatorJob> {
         let is_outdated = take(&mut self.progress.is_plan_outdated);
         let due_ms = self.progress.plan.as_ref().and_then(|plan| plan.due_ms);
         let has_expired = due_ms.is_some_and(|due_ms| due_ms <= context.now.unix_ms);
@@ -221,7 +221,7 @@ impl Feature for Mesh {
 
         let definitions = self.definitions.clone()?;
         let planner = take(&mut self.progress.planner);
-        Some(Job::PlanMesh(MeshPlanJob {
+        Some(CoordinatorJob::PlanMesh(MeshPlanJob {
             planner,
             definitions,
             catalogue: Arc::clone(&context.host.catalogue),
@@ -229,7 +229,7 @@ impl Feature for Mesh {
         }))
     }
 
-    fn open_path(&mut self, context: &mut RoundContext<'_>) -> Option<Job> {
+    fn open_path(&mut self, context: &mut RoundContext<'_>) -> Option<CoordinatorJob> {
         self.follow_attachments(context);
         self.update_demand(context.host, context.now.instant);
 
@@ -246,7 +246,7 @@ impl Feature for Mesh {
 
         self.requirements = Arc::new(requirements);
         self.progress.must_save = true;
-        Some(Job::OpenMeshWays(Arc::clone(&self.requirements)))
+        Some(CoordinatorJob::OpenMeshWays(Arc::clone(&self.requirements)))
     }
 
     fn tell_proxy(&mut self, context: &mut RoundContext<'_>) {
@@ -283,26 +283,26 @@ impl Feature for Mesh {
             former: plan.former.clone(),
             numbers: plan.ways.numbers.clone(),
         });
-        context.actions.push_back(Action::SendMeshTables(Arc::clone(&self.tables)));
+        context.actions.push_back(CoordinatorAction::SendMeshTables(Arc::clone(&self.tables)));
     }
 
     fn has_tables(&self) -> bool {
         self.progress.plan.is_some()
     }
 
-    fn save(&mut self) -> Option<Job> {
+    fn save(&mut self) -> Option<CoordinatorJob> {
         if !take(&mut self.progress.must_save) {
             return None;
         }
 
         let saved =
             SavedMesh { facts: MeshRequirements::clone(&self.requirements), proxies: self.progress.endpoints.clone() };
-        Some(Job::SaveMesh(saved))
+        Some(CoordinatorJob::SaveMesh(saved))
     }
 
     fn problems(&self, host: &HostState, unsaved: Option<Problem>) -> Option<Vec<Problem>> {
         let mut problems = Vec::new();
-        if self.supervisor.phase() == Phase::Down {
+        if self.supervisor.phase() == ProxyPhase::Down {
             problems.push(mesh_problems::outage(host));
         }
         if let Some(plan) = &self.progress.plan {

@@ -16,10 +16,10 @@ use overlay_wire::HostId;
 use overlay_wire::gossip::sites::{Parts, Sites};
 use serde::{Deserialize, Serialize};
 
-use super::supervisor::{Demand, ProxyEndpoint, ProxyKind};
+use super::supervisor::{ProxyDemand, ProxyEndpoint, ProxyKind};
 use crate::mesh::{MeshPlanJob, MeshRequirements, PlannedMesh};
-use crate::sites::{Plan, PlannedSites, SiteInputs};
-use crate::{Now, ProxyRequirements, View};
+use crate::sites::{PlannedSites, SiteInputs, SitesPlan};
+use crate::{ClockReading, ClusterView, ProxyRequirements};
 
 /// The host as it is now. The driver reads it afresh for every iteration.
 #[derive(Debug, Clone)]
@@ -29,7 +29,7 @@ pub struct HostState {
     /// Its configuration.
     pub config: Arc<Config>,
     /// The members and their addresses.
-    pub view: Arc<View>,
+    pub view: Arc<ClusterView>,
     /// The cluster's services.
     pub catalogue: Arc<Catalogue>,
     /// This host's endpoints, including those of its proxies.
@@ -44,7 +44,7 @@ pub struct HostState {
 
 /// A change that may call for a round at once. Other changes to the [`HostState`] are noticed within a second.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Input {
+pub enum CoordinatorInput {
     /// The catalogue has changed.
     Catalogue,
     /// An endpoint was attached or detached.
@@ -65,19 +65,19 @@ pub struct WriteId(pub(super) u64);
 
 /// An instruction to the driver.
 #[derive(Debug)]
-pub enum Action {
+pub enum CoordinatorAction {
     /// Start a job, and hand back its result later.
-    Run(Job),
+    Run(CoordinatorJob),
     /// Give the proxy for sites these tables.
     SendSiteTables(Arc<ProxyTables>),
     /// Give the mesh proxy these tables.
     SendMeshTables(Arc<MeshTables>),
     /// Ask the service manager to start a proxy, or withdraw that request.
-    SignalDemand(ProxyKind, Demand),
+    SignalDemand(ProxyKind, ProxyDemand),
     /// End the tickets of containers that have gone, before others get their addresses.
     EndTickets(Vec<IpAddr>),
     /// Answer queries about sites from this plan.
-    ShowSites(Arc<Plan>),
+    ShowSites(Arc<SitesPlan>),
     /// Answer queries about the mesh from this list.
     ShowMesh(Vec<MeshServiceInfo>),
     /// Replace the problems of sites, or those of the mesh.
@@ -88,8 +88,8 @@ pub enum Action {
 
 /// Work that takes time. Sites and the mesh each have at most one job in flight.
 #[derive(Debug)]
-pub enum Job {
-    /// Read the definitions and documents from gossip, and call [`Planner::plan`](crate::sites::Planner::plan).
+pub enum CoordinatorJob {
+    /// Read the definitions and documents from gossip, and call [`SitePlanner::plan`](crate::sites::SitePlanner::plan).
     PlanSites {
         /// The inputs of the plan.
         inputs: SiteInputs,
@@ -101,9 +101,9 @@ pub enum Job {
         /// The requirements, if they have changed.
         facts: Option<Arc<ProxyRequirements>>,
         /// The changes for gossip.
-        publication: Publication,
+        publication: SitePublication,
     },
-    /// Call [`Planner::save`](crate::sites::Planner::save).
+    /// Call [`SitePlanner::save`](crate::sites::SitePlanner::save).
     SaveSites,
     /// Call [`MeshPlanJob::run`].
     PlanMesh(MeshPlanJob),
@@ -115,7 +115,7 @@ pub enum Job {
 
 /// The changes that a plan of sites makes in gossip.
 #[derive(Debug)]
-pub struct Publication {
+pub struct SitePublication {
     /// This host's document, if it has changed.
     pub(super) document: Option<Parts>,
     /// The members that should get it first.
@@ -124,9 +124,9 @@ pub struct Publication {
     pub(super) imports: Vec<Import>,
 }
 
-impl Publication {
+impl SitePublication {
     /// Makes the changes.
-    pub fn apply(self, gossip: &mut Gossip, now: Now) {
+    pub fn apply(self, gossip: &mut Gossip, now: ClockReading) {
         if let Some(document) = &self.document {
             gossip.publish_table::<Sites>(document, &self.first_to, now.instant);
         }
@@ -134,7 +134,7 @@ impl Publication {
     }
 }
 
-/// The result of a [`Job`].
+/// The result of a [`CoordinatorJob`].
 #[derive(Debug)]
 pub enum JobResult {
     /// The plan of sites is ready.

@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 use overlay_control::api::Problem;
 use overlay_control::{ApiError, ProblemCode};
 
-use super::messages::{Action, HostState, Job};
+use super::messages::{CoordinatorAction, CoordinatorJob, HostState};
 use super::supervisor::{ProxyKind, ProxySupervisor};
-use crate::Now;
+use crate::ClockReading;
 
 /// The time between rounds while a feature is in use. Proxies report at the same rate.
 const TICK: Duration = Duration::from_secs(1);
@@ -21,8 +21,8 @@ const MAX_PAUSE: Duration = Duration::from_secs(1);
 /// The context of a step.
 pub(super) struct RoundContext<'a> {
     pub(super) host: &'a HostState,
-    pub(super) now: Now,
-    pub(super) actions: &'a mut VecDeque<Action>,
+    pub(super) now: ClockReading,
+    pub(super) actions: &'a mut VecDeque<CoordinatorAction>,
 }
 
 impl RoundContext<'_> {
@@ -34,7 +34,7 @@ impl RoundContext<'_> {
 
 /// How soon a feature needs a round.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Due {
+pub(super) enum RoundDue {
     /// A request is waiting, so the pause is skipped.
     Immediately,
     /// At this time or at the end of the pause, whichever is later.
@@ -44,7 +44,7 @@ pub(super) enum Due {
 }
 
 /// Sites or the mesh. A feature supplies the steps of a round, and has no say in their order.
-pub(super) trait Feature {
+pub(super) trait ProxyFeature {
     const KIND: ProxyKind;
 
     fn supervisor(&mut self) -> &mut ProxySupervisor;
@@ -52,15 +52,15 @@ pub(super) trait Feature {
     /// Whether it needs a tick every second.
     fn is_in_use(&self) -> bool;
 
-    fn due(&self, context: &RoundContext<'_>) -> Due;
+    fn due(&self, context: &RoundContext<'_>) -> RoundDue;
 
     fn handle_tick(&mut self, now: Instant);
 
     /// Asks for a new plan, if the last one is outdated.
-    fn plan(&mut self, context: &mut RoundContext<'_>) -> Option<Job>;
+    fn plan(&mut self, context: &mut RoundContext<'_>) -> Option<CoordinatorJob>;
 
     /// Hands new requirements to the packet path, if there are any.
-    fn open_path(&mut self, context: &mut RoundContext<'_>) -> Option<Job>;
+    fn open_path(&mut self, context: &mut RoundContext<'_>) -> Option<CoordinatorJob>;
 
     /// Sends the proxy its tables, if they have changed.
     fn tell_proxy(&mut self, context: &mut RoundContext<'_>);
@@ -69,14 +69,14 @@ pub(super) trait Feature {
     fn has_tables(&self) -> bool;
 
     /// Asks for its state to be saved, if that has changed.
-    fn save(&mut self) -> Option<Job>;
+    fn save(&mut self) -> Option<CoordinatorJob>;
 
     /// Lists its problems, including a failure to save. Returns `None` while it is too early to tell.
     fn problems(&self, host: &HostState, unsaved: Option<Problem>) -> Option<Vec<Problem>>;
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Step {
+enum RoundStep {
     Plan,
     OpenPath,
     TellProxy,
@@ -86,35 +86,42 @@ enum Step {
 }
 
 /// The steps of every round.
-const ORDER: [Step; 6] = [Step::Plan, Step::OpenPath, Step::TellProxy, Step::StartProxy, Step::Save, Step::Report];
+const ORDER: [RoundStep; 6] = [
+    RoundStep::Plan,
+    RoundStep::OpenPath,
+    RoundStep::TellProxy,
+    RoundStep::StartProxy,
+    RoundStep::Save,
+    RoundStep::Report,
+];
 
 /// The rounds of one feature.
 #[derive(Debug, Default)]
-pub(super) struct Rounds {
+pub(super) struct RoundRunner {
     /// `None` while the coordinator is stopped.
-    schedule: Option<Schedule>,
-    current: Option<Round>,
+    schedule: Option<RoundSchedule>,
+    current: Option<ActiveRound>,
     /// The start of the next round, as of the last iteration.
     deadline: Option<Instant>,
     save_error: Option<ApiError>,
 }
 
 #[derive(Debug)]
-struct Schedule {
+struct RoundSchedule {
     next_tick: Instant,
     paused_until: Instant,
 }
 
 #[derive(Debug)]
-struct Round {
+struct ActiveRound {
     began: Instant,
-    remaining: std::slice::Iter<'static, Step>,
+    remaining: std::slice::Iter<'static, RoundStep>,
     has_job_in_flight: bool,
 }
 
-impl Rounds {
+impl RoundRunner {
     pub(super) fn start(&mut self, now: Instant) {
-        let schedule = Schedule { next_tick: now, paused_until: now };
+        let schedule = RoundSchedule { next_tick: now, paused_until: now };
         *self = Self { schedule: Some(schedule), ..Self::default() };
     }
 
@@ -138,7 +145,7 @@ impl Rounds {
     }
 
     /// Continues the current round, or begins one that is due.
-    pub(super) fn advance(&mut self, feature: &mut impl Feature, context: &mut RoundContext<'_>) {
+    pub(super) fn advance(&mut self, feature: &mut impl ProxyFeature, context: &mut RoundContext<'_>) {
         let now = context.now.instant;
         if self.next_round(feature, context).is_some_and(|start| start <= now) {
             self.begin_round(feature, now);
@@ -148,7 +155,7 @@ impl Rounds {
         self.deadline = self.next_round(feature, context);
     }
 
-    fn next_round(&self, feature: &mut impl Feature, context: &RoundContext<'_>) -> Option<Instant> {
+    fn next_round(&self, feature: &mut impl ProxyFeature, context: &RoundContext<'_>) -> Option<Instant> {
         if self.current.is_some() {
             return None;
         }
@@ -156,9 +163,9 @@ impl Rounds {
         let now = context.now.instant;
 
         let for_feature = match feature.due(context) {
-            Due::Immediately => return Some(now),
-            Due::At(time) => Some(time),
-            Due::Never => None,
+            RoundDue::Immediately => return Some(now),
+            RoundDue::At(time) => Some(time),
+            RoundDue::Never => None,
         };
         let for_proxy = feature.supervisor().has_updates().then_some(now);
         let for_tick = feature.is_in_use().then_some(schedule.next_tick);
@@ -167,7 +174,7 @@ impl Rounds {
         Some(earliest.max(schedule.paused_until))
     }
 
-    fn begin_round(&mut self, feature: &mut impl Feature, now: Instant) {
+    fn begin_round(&mut self, feature: &mut impl ProxyFeature, now: Instant) {
         if let Some(schedule) = &mut self.schedule
             && schedule.next_tick <= now
             && feature.is_in_use()
@@ -177,16 +184,16 @@ impl Rounds {
         }
 
         feature.supervisor().clear_updates();
-        self.current = Some(Round { began: now, remaining: ORDER.iter(), has_job_in_flight: false });
+        self.current = Some(ActiveRound { began: now, remaining: ORDER.iter(), has_job_in_flight: false });
     }
 
-    fn continue_round(&mut self, feature: &mut impl Feature, context: &mut RoundContext<'_>) {
+    fn continue_round(&mut self, feature: &mut impl ProxyFeature, context: &mut RoundContext<'_>) {
         let Some(mut round) = self.current.take_if(|round| !round.has_job_in_flight) else { return };
 
         while let Some(step) = round.remaining.next() {
             if let Some(job) = self.run_step(*step, feature, context) {
-                context.actions.push_back(Action::Run(job));
-                self.current = Some(Round { has_job_in_flight: true, ..round });
+                context.actions.push_back(CoordinatorAction::Run(job));
+                self.current = Some(ActiveRound { has_job_in_flight: true, ..round });
                 return;
             }
         }
@@ -197,27 +204,32 @@ impl Rounds {
         }
     }
 
-    fn run_step<F: Feature>(&self, step: Step, feature: &mut F, context: &mut RoundContext<'_>) -> Option<Job> {
+    fn run_step<F: ProxyFeature>(
+        &self,
+        step: RoundStep,
+        feature: &mut F,
+        context: &mut RoundContext<'_>,
+    ) -> Option<CoordinatorJob> {
         match step {
-            Step::Plan => feature.plan(context),
-            Step::OpenPath => feature.open_path(context),
-            Step::TellProxy => {
+            RoundStep::Plan => feature.plan(context),
+            RoundStep::OpenPath => feature.open_path(context),
+            RoundStep::TellProxy => {
                 feature.tell_proxy(context);
                 None
             }
-            Step::StartProxy => {
+            RoundStep::StartProxy => {
                 if feature.has_tables()
                     && let Some(demand) = feature.supervisor().poll_signal(context.now.instant)
                 {
-                    context.actions.push_back(Action::SignalDemand(F::KIND, demand));
+                    context.actions.push_back(CoordinatorAction::SignalDemand(F::KIND, demand));
                 }
                 None
             }
-            Step::Save => feature.save(),
-            Step::Report => {
+            RoundStep::Save => feature.save(),
+            RoundStep::Report => {
                 let unsaved = self.save_error.as_ref().map(|error| not_saved(F::KIND, error));
                 if let Some(problems) = feature.problems(context.host, unsaved) {
-                    context.actions.push_back(Action::ShowProblems(F::KIND, problems));
+                    context.actions.push_back(CoordinatorAction::ShowProblems(F::KIND, problems));
                 }
                 None
             }

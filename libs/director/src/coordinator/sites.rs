@@ -15,12 +15,13 @@ use overlay_wire::HostId;
 use overlay_wire::definition::Kind;
 use overlay_wire::gossip::sites::Parts;
 
-use super::messages::{Action, HostState, Input, Job, Publication, WriteId};
-use super::round::{Due, Feature, RoundContext};
-use super::supervisor::{Demand, Phase, ProxyEndpoint, ProxyKind, ProxySupervisor, ReportAck};
+use super::messages::{CoordinatorAction, CoordinatorInput, CoordinatorJob, HostState, SitePublication, WriteId};
+use super::round::{ProxyFeature, RoundContext, RoundDue};
+use super::supervisor::{ProxyDemand, ProxyEndpoint, ProxyKind, ProxyPhase, ProxySupervisor, ReportAck};
 use crate::ProxyRequirements;
 use crate::sites::{
-    Checkpoint, LookupSchedule, MeshDefinitions, Plan, PlannedSites, Resolved, SiteInputs, has_claims, has_same_sites,
+    LookupSchedule, MeshDefinitions, PlannedSites, ResolvedAddresses, SiteCheckpoint, SiteInputs, SitesPlan,
+    has_claims, has_same_sites,
 };
 
 /// The most bytes of a proxy's state, which every member stores.
@@ -31,7 +32,7 @@ const OVERSIZED_AUTHORITY_BYTES: usize = 4096;
 const MAX_KEY_CHARS: usize = 64;
 
 #[derive(Debug)]
-pub(super) struct Sites {
+pub(super) struct SitesFeature {
     pub(super) supervisor: ProxySupervisor,
     pub(super) lookups: LookupSchedule,
     /// The TCP ports at which this daemon listens.
@@ -46,17 +47,17 @@ pub(super) struct Sites {
     definitions: Definitions,
     mirror: Mirror,
     /// The plan in effect, without its tables and document.
-    plan: Arc<Plan>,
+    plan: Arc<SitesPlan>,
     /// The requirements that the director has been given.
     requirements: Arc<ProxyRequirements>,
     /// The proxy's tables. Their revision is 0 until the first complete plan.
     tables: Arc<ProxyTables>,
-    progress: Progress,
+    progress: SitesProgress,
 }
 
 /// The state that is reset at every start.
 #[derive(Debug, Default)]
-struct Progress {
+struct SitesProgress {
     has_updates: bool,
     has_new_definitions: bool,
     is_in_use: bool,
@@ -65,7 +66,7 @@ struct Progress {
     /// The last write that the newest plan includes.
     planned_write: WriteId,
     /// A plan for which the packet path is not open yet.
-    pending_plan: Option<Plan>,
+    pending_plan: Option<SitesPlan>,
     /// Whether the packet path and the proxy may act on the newest plan.
     is_plan_complete: bool,
     /// The versions from older members that gossip has not been given yet.
@@ -77,8 +78,8 @@ struct Progress {
     must_save: bool,
 }
 
-impl Sites {
-    pub(super) fn new(saved: Checkpoint) -> Self {
+impl SitesFeature {
+    pub(super) fn new(saved: SiteCheckpoint) -> Self {
         let endpoint =
             ProxyEndpoint { name: PROXY_NAME.to_owned(), addresses: Vec::new(), is_serving: saved.proxy.is_serving };
 
@@ -95,27 +96,27 @@ impl Sites {
             plan: Arc::default(),
             requirements: Arc::new(saved.facts),
             tables: Arc::default(),
-            progress: Progress::default(),
+            progress: SitesProgress::default(),
         }
     }
 
     pub(super) fn start(&mut self, host: &HostState) {
-        self.supervisor.start(Phase::Unneeded);
+        self.supervisor.start(ProxyPhase::Unneeded);
         self.unread.extend(host.view.members.iter().map(|member| member.host));
         // Only a plan can tell that there are no sites.
-        self.progress = Progress { has_updates: true, is_in_use: true, ..Progress::default() };
+        self.progress = SitesProgress { has_updates: true, is_in_use: true, ..SitesProgress::default() };
     }
 
-    pub(super) fn handle_input(&mut self, input: Input) {
+    pub(super) fn handle_input(&mut self, input: CoordinatorInput) {
         match input {
-            Input::Catalogue => self.progress.has_updates = true,
-            Input::Residents => self.progress.has_updates |= self.progress.is_in_use,
-            Input::Kubernetes | Input::Filter => {}
-            Input::Document(member) => {
+            CoordinatorInput::Catalogue => self.progress.has_updates = true,
+            CoordinatorInput::Residents => self.progress.has_updates |= self.progress.is_in_use,
+            CoordinatorInput::Kubernetes | CoordinatorInput::Filter => {}
+            CoordinatorInput::Document(member) => {
                 self.unread.insert(member);
                 self.progress.has_updates = true;
             }
-            Input::MembersHeard => {
+            CoordinatorInput::MembersHeard => {
                 self.progress.has_updates |= !self.has_heard_members;
                 self.has_heard_members = true;
             }
@@ -146,7 +147,7 @@ impl Sites {
         self.progress.must_save = planned.must_save;
     }
 
-    pub(super) fn handle_lookup(&mut self, name: &str, result: Result<Resolved, String>) {
+    pub(super) fn handle_lookup(&mut self, name: &str, result: Result<ResolvedAddresses, String>) {
         self.progress.has_updates |= self.lookups.handle_result(name, result);
     }
 
@@ -221,7 +222,7 @@ impl Sites {
         self.progress.inputs.as_ref().is_some_and(|inputs| inputs.has_heard_members)
     }
 
-    fn activate(&mut self, mut plan: Plan, context: &mut RoundContext<'_>) {
+    fn activate(&mut self, mut plan: SitesPlan, context: &mut RoundContext<'_>) {
         let tables = take(&mut plan.tables);
         if self.progress.is_plan_complete {
             self.lookups.handle_names(&plan.urls.lookups);
@@ -240,8 +241,8 @@ impl Sites {
             || !plan.problems.is_empty();
 
         self.plan = Arc::new(plan);
-        context.actions.push_back(Action::ShowSites(Arc::clone(&self.plan)));
-        context.actions.push_back(Action::AcknowledgeWrites(self.progress.planned_write));
+        context.actions.push_back(CoordinatorAction::ShowSites(Arc::clone(&self.plan)));
+        context.actions.push_back(CoordinatorAction::AcknowledgeWrites(self.progress.planned_write));
     }
 
     /// Sends tables under a new revision, unless the proxy has the same already.
@@ -259,11 +260,11 @@ impl Sites {
         }
 
         self.tables = Arc::new(tables);
-        context.actions.push_back(Action::SendSiteTables(Arc::clone(&self.tables)));
+        context.actions.push_back(CoordinatorAction::SendSiteTables(Arc::clone(&self.tables)));
     }
 }
 
-impl Feature for Sites {
+impl ProxyFeature for SitesFeature {
     const KIND: ProxyKind = ProxyKind::Sites;
 
     fn supervisor(&mut self) -> &mut ProxySupervisor {
@@ -274,24 +275,24 @@ impl Feature for Sites {
         self.progress.is_in_use
     }
 
-    fn due(&self, context: &RoundContext<'_>) -> Due {
+    fn due(&self, context: &RoundContext<'_>) -> RoundDue {
         if self.has_unplanned_write() {
-            return Due::Immediately;
+            return RoundDue::Immediately;
         }
         if self.progress.has_updates {
-            return Due::At(context.now.instant);
+            return RoundDue::At(context.now.instant);
         }
 
-        let Some(due_ms) = self.plan.due_ms else { return Due::Never };
+        let Some(due_ms) = self.plan.due_ms else { return RoundDue::Never };
         let remaining = Duration::from_millis(due_ms.saturating_sub(context.now.unix_ms));
-        context.now.instant.checked_add(remaining).map_or(Due::Never, Due::At)
+        context.now.instant.checked_add(remaining).map_or(RoundDue::Never, RoundDue::At)
     }
 
     fn handle_tick(&mut self, now: Instant) {
         self.supervisor.handle_tick(now);
     }
 
-    fn plan(&mut self, context: &mut RoundContext<'_>) -> Option<Job> {
+    fn plan(&mut self, context: &mut RoundContext<'_>) -> Option<CoordinatorJob> {
         self.progress.has_updates = false;
 
         let inputs = self.inputs(context.host);
@@ -302,10 +303,10 @@ impl Feature for Sites {
         self.progress.inputs = Some(inputs.clone());
         self.progress.planned_write = self.last_write;
         self.progress.has_new_definitions = false;
-        Some(Job::PlanSites { inputs, unread: take(&mut self.unread) })
+        Some(CoordinatorJob::PlanSites { inputs, unread: take(&mut self.unread) })
     }
 
-    fn open_path(&mut self, _: &mut RoundContext<'_>) -> Option<Job> {
+    fn open_path(&mut self, _: &mut RoundContext<'_>) -> Option<CoordinatorJob> {
         let progress = &mut self.progress;
         let plan = progress.pending_plan.as_mut()?;
 
@@ -328,9 +329,9 @@ impl Feature for Sites {
         if facts.is_none() && document.is_none() && imports.is_empty() {
             return None;
         }
-        Some(Job::OpenSiteWays {
+        Some(CoordinatorJob::OpenSiteWays {
             facts,
-            publication: Publication { document, first_to: plan.waiting.clone(), imports },
+            publication: SitePublication { document, first_to: plan.waiting.clone(), imports },
         })
     }
 
@@ -344,7 +345,7 @@ impl Feature for Sites {
             self.send_tables(ProxyTables::clone(&self.tables), context);
         }
 
-        let demand = if self.tables.proxy.is_some() { Demand::Wanted } else { Demand::Unwanted };
+        let demand = if self.tables.proxy.is_some() { ProxyDemand::Wanted } else { ProxyDemand::Unwanted };
         self.supervisor.handle_demand(demand, context.now.instant);
     }
 
@@ -352,8 +353,8 @@ impl Feature for Sites {
         self.tables.revision != 0
     }
 
-    fn save(&mut self) -> Option<Job> {
-        take(&mut self.progress.must_save).then_some(Job::SaveSites)
+    fn save(&mut self) -> Option<CoordinatorJob> {
+        take(&mut self.progress.must_save).then_some(CoordinatorJob::SaveSites)
     }
 
     fn problems(&self, _: &HostState, unsaved: Option<Problem>) -> Option<Vec<Problem>> {
@@ -362,7 +363,7 @@ impl Feature for Sites {
         }
 
         let mut problems = Vec::new();
-        if self.supervisor.phase() == Phase::Down
+        if self.supervisor.phase() == ProxyPhase::Down
             && let Some((name, _)) = &self.tables.proxy
         {
             problems.push(outage(name));

@@ -67,7 +67,7 @@ impl ProxyKind {
 
 /// Whether this host should run a proxy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Demand {
+pub enum ProxyDemand {
     /// It should.
     Wanted,
     /// It should not.
@@ -85,7 +85,7 @@ pub enum ReportAck {
 
 /// A phase of a proxy's life cycle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Phase {
+pub(super) enum ProxyPhase {
     Unneeded,
     /// It is needed and does not serve, which is not a fault yet.
     Starting {
@@ -108,17 +108,17 @@ pub(super) struct ProxyEndpoint {
 #[derive(Debug)]
 pub struct ProxySupervisor {
     kind: ProxyKind,
-    phase: Phase,
+    phase: ProxyPhase,
     /// The oldest comes first.
-    processes: Vec<Process>,
+    processes: Vec<SupervisedProcess>,
     /// `None` if the service manager must be told at once.
-    last_signal: Option<Signal>,
+    last_signal: Option<DemandSignal>,
     has_updates: bool,
     pub(super) requests: RequestLog,
 }
 
 #[derive(Debug, Default)]
-struct Process {
+struct SupervisedProcess {
     endpoint: ProxyEndpoint,
     /// Whether its state was reported to this daemon, and not loaded from a file.
     has_reported_state: bool,
@@ -128,12 +128,12 @@ struct Process {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Signal {
-    demand: Demand,
+struct DemandSignal {
+    demand: ProxyDemand,
     sent: Instant,
 }
 
-impl Process {
+impl SupervisedProcess {
     fn is_serving(&self) -> bool {
         self.endpoint.is_serving && self.silent_ticks <= MAX_SILENT_TICKS
     }
@@ -161,8 +161,11 @@ impl ProxySupervisor {
     pub(super) fn new(kind: ProxyKind, saved: Vec<ProxyEndpoint>) -> Self {
         Self {
             kind,
-            phase: Phase::Unneeded,
-            processes: saved.into_iter().map(|endpoint| Process { endpoint, ..Process::default() }).collect(),
+            phase: ProxyPhase::Unneeded,
+            processes: saved
+                .into_iter()
+                .map(|endpoint| SupervisedProcess { endpoint, ..SupervisedProcess::default() })
+                .collect(),
             last_signal: None,
             has_updates: false,
             requests: RequestLog::default(),
@@ -170,7 +173,7 @@ impl ProxySupervisor {
     }
 
     /// Enters a phase, and forgets the last signal, because another daemon may have sent a different one since.
-    pub(super) fn start(&mut self, phase: Phase) {
+    pub(super) fn start(&mut self, phase: ProxyPhase) {
         self.phase = phase;
         self.last_signal = None;
     }
@@ -230,35 +233,35 @@ impl ProxySupervisor {
 
     /// Forgets the processes whose endpoints have gone. Their addresses may be given to other containers.
     pub(super) fn handle_attachments(&mut self, attachments: &LocalAttachments) {
-        self.processes.retain(|Process { endpoint, .. }| {
+        self.processes.retain(|SupervisedProcess { endpoint, .. }| {
             attachments.get(&endpoint.name).is_some_and(|attachment| attachment.addresses == endpoint.addresses)
         });
     }
 
     /// Moves the life cycle on.
-    pub(super) fn handle_demand(&mut self, demand: Demand, now: Instant) {
-        if demand == Demand::Unwanted {
-            self.phase = Phase::Unneeded;
+    pub(super) fn handle_demand(&mut self, demand: ProxyDemand, now: Instant) {
+        if demand == ProxyDemand::Unwanted {
+            self.phase = ProxyPhase::Unneeded;
             return;
         }
         if self.is_serving() {
-            self.phase = Phase::Running;
+            self.phase = ProxyPhase::Running;
             return;
         }
 
         match self.phase {
             // Connections wait for a mesh proxy that is starting. Once it has failed, they are refused instead.
-            Phase::Running if self.kind == ProxyKind::Mesh => self.phase = Phase::Down,
-            Phase::Unneeded | Phase::Running => self.start(Phase::Starting { since: now }),
-            Phase::Starting { since } if since + START_TIMEOUT <= now => self.phase = Phase::Down,
-            Phase::Starting { .. } | Phase::Down => {}
+            ProxyPhase::Running if self.kind == ProxyKind::Mesh => self.phase = ProxyPhase::Down,
+            ProxyPhase::Unneeded | ProxyPhase::Running => self.start(ProxyPhase::Starting { since: now }),
+            ProxyPhase::Starting { since } if since + START_TIMEOUT <= now => self.phase = ProxyPhase::Down,
+            ProxyPhase::Starting { .. } | ProxyPhase::Down => {}
         }
     }
 
     /// Returns the demand if the service manager must hear it: when it changes, and repeatedly while the proxy is missing.
-    pub(super) fn poll_signal(&mut self, now: Instant) -> Option<Demand> {
-        let demand = if self.phase == Phase::Unneeded { Demand::Unwanted } else { Demand::Wanted };
-        let is_missing = matches!(self.phase, Phase::Starting { .. } | Phase::Down);
+    pub(super) fn poll_signal(&mut self, now: Instant) -> Option<ProxyDemand> {
+        let demand = if self.phase == ProxyPhase::Unneeded { ProxyDemand::Unwanted } else { ProxyDemand::Wanted };
+        let is_missing = matches!(self.phase, ProxyPhase::Starting { .. } | ProxyPhase::Down);
 
         if let Some(last) = self.last_signal {
             let must_repeat = is_missing && last.sent + SIGNAL_INTERVAL <= now;
@@ -267,11 +270,11 @@ impl ProxySupervisor {
             }
         }
 
-        self.last_signal = Some(Signal { demand, sent: now });
+        self.last_signal = Some(DemandSignal { demand, sent: now });
         Some(demand)
     }
 
-    pub(super) fn phase(&self) -> Phase {
+    pub(super) fn phase(&self) -> ProxyPhase {
         self.phase
     }
 
@@ -295,10 +298,10 @@ impl ProxySupervisor {
     }
 
     pub(super) fn endpoints(&self) -> Vec<ProxyEndpoint> {
-        self.processes.iter().map(Process::current_endpoint).collect()
+        self.processes.iter().map(SupervisedProcess::current_endpoint).collect()
     }
 
-    fn newest_serving(&self) -> Option<&Process> {
+    fn newest_serving(&self) -> Option<&SupervisedProcess> {
         self.processes.iter().rfind(|process| process.is_serving())
     }
 
@@ -307,7 +310,7 @@ impl ProxySupervisor {
             return index;
         }
 
-        self.processes.push(Process::default());
+        self.processes.push(SupervisedProcess::default());
         let excess = self.processes.len().saturating_sub(MAX_PROCESSES);
         self.processes.drain(..excess);
         self.processes.len() - 1

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use super::*;
 use crate::definitions::Proposal;
 use crate::sites::tests::commit;
-use crate::sites::{GossipInputs, Planner, SavedSites, change_set, review};
+use crate::sites::{GossipInputs, SavedSites, SitePlanner, change_set, review};
 
 const OWN: HostId = HostId([1; 16]);
 const CONFIG: &str =
@@ -25,12 +25,12 @@ const SECOND: Duration = Duration::from_secs(1);
 
 struct Driver {
     coordinator: Coordinator,
-    planner: Planner,
+    planner: SitePlanner,
     store: Definitions,
     host: HostState,
-    now: Now,
+    now: ClockReading,
     disk: Result<(), ApiError>,
-    jobs: Vec<Job>,
+    jobs: Vec<CoordinatorJob>,
     seen: Seen,
 }
 
@@ -42,7 +42,7 @@ struct Seen {
     site_problems: Vec<String>,
     mesh_problems: Vec<String>,
     mesh_run: MeshRunState,
-    signals: Vec<(ProxyKind, Demand)>,
+    signals: Vec<(ProxyKind, ProxyDemand)>,
     ended_tickets: Vec<IpAddr>,
     acknowledged: WriteId,
     site_plans: usize,
@@ -61,11 +61,11 @@ impl Driver {
             snapshot: Arc::default(),
             has_request_rules: false,
         };
-        let now = Now { instant: Instant::now(), unix_ms: 1_000_000 };
+        let now = ClockReading { instant: Instant::now(), unix_ms: 1_000_000 };
         let mut coordinator = Coordinator::new(sites.checkpoint.clone(), mesh);
         coordinator.handle_start(&host, now.instant);
 
-        let planner = Planner::load(sites.checkpoint);
+        let planner = SitePlanner::load(sites.checkpoint);
         Self {
             coordinator,
             planner,
@@ -81,7 +81,7 @@ impl Driver {
     /// A host without definitions that has heard from the members.
     fn idle() -> Self {
         let mut driver = Self::load(SavedSites::default(), SavedMesh::default());
-        driver.coordinator.handle_input(Input::MembersHeard);
+        driver.coordinator.handle_input(CoordinatorInput::MembersHeard);
         driver.run_for(SECOND);
         driver
     }
@@ -129,7 +129,7 @@ impl Driver {
         };
 
         Arc::make_mut(&mut self.host.residents).insert(name.to_owned(), attachment);
-        self.coordinator.handle_input(Input::Residents);
+        self.coordinator.handle_input(CoordinatorInput::Residents);
         address
     }
 
@@ -142,48 +142,50 @@ impl Driver {
 
         while let Some(action) = self.coordinator.poll_action() {
             match action {
-                Action::Run(job) => self.jobs.push(job),
-                Action::SendSiteTables(tables) => self.seen.site_tables = tables,
-                Action::SendMeshTables(tables) => self.seen.mesh_tables = tables,
-                Action::SignalDemand(kind, demand) => self.seen.signals.push((kind, demand)),
-                Action::EndTickets(addresses) => self.seen.ended_tickets.extend(addresses),
-                Action::AcknowledgeWrites(last) => self.seen.acknowledged = last,
-                Action::ShowProblems(kind, problems) => {
+                CoordinatorAction::Run(job) => self.jobs.push(job),
+                CoordinatorAction::SendSiteTables(tables) => self.seen.site_tables = tables,
+                CoordinatorAction::SendMeshTables(tables) => self.seen.mesh_tables = tables,
+                CoordinatorAction::SignalDemand(kind, demand) => self.seen.signals.push((kind, demand)),
+                CoordinatorAction::EndTickets(addresses) => self.seen.ended_tickets.extend(addresses),
+                CoordinatorAction::AcknowledgeWrites(last) => self.seen.acknowledged = last,
+                CoordinatorAction::ShowProblems(kind, problems) => {
                     let codes = problems.into_iter().map(|problem| problem.code).collect();
                     match kind {
                         ProxyKind::Sites => self.seen.site_problems = codes,
                         ProxyKind::Mesh => self.seen.mesh_problems = codes,
                     }
                 }
-                Action::ShowSites(_) | Action::ShowMesh(_) => {}
+                CoordinatorAction::ShowSites(_) | CoordinatorAction::ShowMesh(_) => {}
             }
         }
     }
 
-    fn finish(&mut self, job: Job) {
+    fn finish(&mut self, job: CoordinatorJob) {
         let result = match job {
-            Job::PlanSites { inputs, .. } => {
+            CoordinatorJob::PlanSites { inputs, .. } => {
                 self.seen.site_plans += 1;
                 assert!(self.seen.site_plans < 100, "the coordinator plans without end");
                 let gossip_inputs = GossipInputs::alone(OWN, &self.store);
                 JobResult::SitesPlanned(Box::new(self.planner.plan(&inputs, &gossip_inputs, self.now.unix_ms)))
             }
-            Job::OpenSiteWays { .. } => JobResult::WayOpened(ProxyKind::Sites),
-            Job::SaveSites => {
+            CoordinatorJob::OpenSiteWays { .. } => JobResult::WayOpened(ProxyKind::Sites),
+            CoordinatorJob::SaveSites => {
                 JobResult::Saved(ProxyKind::Sites, self.planner.save(OWN, self.now.unix_ms, |_| self.disk.clone()))
             }
-            Job::PlanMesh(job) => JobResult::MeshPlanned(Box::new(job.run(&Mutex::default(), self.now.unix_ms))),
-            Job::OpenMeshWays(requirements) => {
+            CoordinatorJob::PlanMesh(job) => {
+                JobResult::MeshPlanned(Box::new(job.run(&Mutex::default(), self.now.unix_ms)))
+            }
+            CoordinatorJob::OpenMeshWays(requirements) => {
                 self.seen.mesh_run = requirements.run;
                 JobResult::WayOpened(ProxyKind::Mesh)
             }
-            Job::SaveMesh(_) => JobResult::Saved(ProxyKind::Mesh, self.disk.clone()),
+            CoordinatorJob::SaveMesh(_) => JobResult::Saved(ProxyKind::Mesh, self.disk.clone()),
         };
         self.coordinator.handle_job_result(result);
     }
 
     /// Finishes all jobs but the slow ones, while no time passes.
-    fn run_except(&mut self, is_slow: fn(&Job) -> bool) {
+    fn run_except(&mut self, is_slow: fn(&CoordinatorJob) -> bool) {
         self.iterate();
         while let Some(index) = self.jobs.iter().position(|job| !is_slow(job)) {
             let job = self.jobs.remove(index);
@@ -218,12 +220,12 @@ fn serving(connections: u32) -> ProxyReport {
     ProxyReport { state: Some((state, Vec::new())), connections: Some(connections), ..ProxyReport::default() }
 }
 
-fn opens_path(job: &Job) -> bool {
-    matches!(job, Job::OpenSiteWays { .. } | Job::OpenMeshWays(_))
+fn opens_path(job: &CoordinatorJob) -> bool {
+    matches!(job, CoordinatorJob::OpenSiteWays { .. } | CoordinatorJob::OpenMeshWays(_))
 }
 
-fn plans_sites(job: &Job) -> bool {
-    matches!(job, Job::PlanSites { .. })
+fn plans_sites(job: &CoordinatorJob) -> bool {
+    matches!(job, CoordinatorJob::PlanSites { .. })
 }
 
 fn full_disk() -> Result<(), ApiError> {
@@ -234,7 +236,7 @@ fn full_disk() -> Result<(), ApiError> {
 fn unused_cluster_has_no_timer_and_plans_no_sites() {
     let mut driver = Driver::idle();
     driver.host.catalogue = Arc::default();
-    driver.coordinator.handle_input(Input::Catalogue);
+    driver.coordinator.handle_input(CoordinatorInput::Catalogue);
     driver.run_for(SECOND);
 
     assert_eq!(driver.seen.site_plans, 1);
@@ -282,7 +284,7 @@ fn plan_begun_before_the_members_were_heard_reaches_no_proxy() {
     driver.define_proxy();
     driver.run_except(opens_path);
 
-    driver.coordinator.handle_input(Input::MembersHeard);
+    driver.coordinator.handle_input(CoordinatorInput::MembersHeard);
     driver.run_except(plans_sites);
     assert_eq!(driver.seen.site_tables.revision, 0);
     assert_eq!(driver.seen.signals, []);
@@ -339,7 +341,7 @@ fn write_during_a_round_is_acknowledged_by_the_next() {
 #[test]
 fn pause_after_a_slow_round_holds_back_members_but_not_writers() {
     let mut driver = Driver::idle();
-    let document = Input::Document(HostId([2; 16]));
+    let document = CoordinatorInput::Document(HostId([2; 16]));
     driver.coordinator.handle_input(document);
     driver.iterate();
     driver.skip(3 * SECOND);
@@ -364,7 +366,7 @@ fn unconfirmed_site_goes_at_the_end_of_its_trial() {
     // Gossip ends the trial, and passes the changed store on.
     driver.store.lapse_trials(driver.now.unix_ms + 1);
     driver.coordinator.handle_definitions(&driver.store, Mirror::Nothing);
-    driver.coordinator.handle_input(Input::Document(OWN));
+    driver.coordinator.handle_input(CoordinatorInput::Document(OWN));
     driver.run_for(SECOND);
     assert_eq!(driver.site_count(), 0);
 }
@@ -428,7 +430,7 @@ fn unneeded_mesh_proxy_stays_until_its_connections_end() {
     driver.report_mesh(address, 0);
     driver.run_for(SECOND);
     assert!(!driver.seen.mesh_tables.is_wanted);
-    assert_eq!(driver.seen.signals.last(), Some(&(ProxyKind::Mesh, Demand::Unwanted)));
+    assert_eq!(driver.seen.signals.last(), Some(&(ProxyKind::Mesh, ProxyDemand::Unwanted)));
 }
 
 #[test]

@@ -11,7 +11,7 @@ use overlay_routing::gossip::{Delivery, Gossip};
 use overlay_wire::HostId;
 use overlay_wire::definition::message::OfferAck;
 
-use crate::Now;
+use crate::ClockReading;
 
 /// The most losses that `status` lists one by one.
 const MAX_LISTED: usize = 5;
@@ -51,7 +51,7 @@ pub struct DefinitionMonitor {
 
 impl DefinitionMonitor {
     /// Returns the present problems. Call it after every change, and every few seconds.
-    pub fn problems(&mut self, gossip: &Gossip, now: Now) -> Vec<Problem> {
+    pub fn problems(&mut self, gossip: &Gossip, now: ClockReading) -> Vec<Problem> {
         let mut problems = losses(gossip.definitions(), now.unix_ms);
 
         let unconfirmed = self.unconfirmed(gossip, now);
@@ -78,7 +78,7 @@ impl DefinitionMonitor {
     }
 
     /// Returns the versions that have been active only here for too long.
-    pub fn unconfirmed(&mut self, gossip: &Gossip, now: Now) -> Vec<Arc<Entry>> {
+    pub fn unconfirmed(&mut self, gossip: &Gossip, now: ClockReading) -> Vec<Arc<Entry>> {
         let entries = gossip.unconfirmed_definitions(now.unix_ms);
         if entries.is_empty() || gossip.is_receiving_definitions() {
             self.unconfirmed_since = None;

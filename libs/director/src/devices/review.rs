@@ -48,7 +48,8 @@ pub fn review(proposal: &Proposal, context: &DeviceReviewContext<'_>) -> Proposa
     let Proposal { current, now_ms, .. } = proposal;
     let keys = current.of_kind(Kind::DEVICE).map(|entry| entry.key());
     let devices = keys.filter_map(|key| Some((key, Device::in_force(current, key, *now_ms)?))).collect();
-    let mut reviewer = Reviewer { proposal, context, devices, changed: Vec::new(), review: ProposalReview::default() };
+    let mut reviewer =
+        DeviceReviewer { proposal, context, devices, changed: Vec::new(), review: ProposalReview::default() };
 
     for (key, text) in proposal.of_kind(Kind::DEVICE) {
         let Some(text) = text else {
@@ -88,7 +89,7 @@ fn invalid(error: &SpecError) -> ApiError {
     ApiError::new(Code::Invalid, UNCHANGED, error.to_string(), next)
 }
 
-struct Reviewer<'a> {
+struct DeviceReviewer<'a> {
     proposal: &'a Proposal,
     context: &'a DeviceReviewContext<'a>,
     /// All devices, with the changes that have passed so far.
@@ -98,7 +99,7 @@ struct Reviewer<'a> {
     review: ProposalReview,
 }
 
-impl<'a> Reviewer<'a> {
+impl<'a> DeviceReviewer<'a> {
     fn define(&mut self, key: &'a Key, text: &str) -> Result<(), SpecError> {
         let Some(device) = self.read(key, text)? else { return Ok(()) };
         let Proposal { current, now_ms, .. } = self.proposal;

@@ -14,23 +14,23 @@ use overlay_wire::kubernetes::Cluster;
 use overlay_wire::kubernetes::policy::{Namespaces, PodSet, PolicyTables, Workload};
 
 use super::DesiredAddresses;
-use crate::pod_policy::OwnPods;
+use crate::pod_policy::OwnPodAddresses;
 
 /// Containers, each with the egress addresses that it uses.
-pub(crate) type Sources = BTreeMap<IpAddr, BTreeSet<IpAddr>>;
+pub(crate) type EgressByContainer = BTreeMap<IpAddr, BTreeSet<IpAddr>>;
 
 /// One egress rule.
 #[derive(Debug)]
-pub(crate) struct Rule {
+pub(crate) struct ActiveEgressRule {
     name: Arc<str>,
-    selector: Chooser,
+    selector: EgressSelector,
     exit: Arc<Exit>,
     /// Those of its addresses that no other definition has taken.
     usable: Vec<IpAddr>,
 }
 
 #[derive(Debug)]
-enum Chooser {
+enum EgressSelector {
     Labels(Labels),
     Pods(PodSet),
 }
@@ -40,22 +40,22 @@ pub(crate) fn rules(
     cluster: &Cluster,
     definitions: &[(String, EdgeDefinition)],
     desired: &DesiredAddresses,
-) -> Vec<Rule> {
+) -> Vec<ActiveEgressRule> {
     let rule = |name: &str, selector, exit: &Exit| {
         let usable = exit.addresses.iter().copied().filter(|it| desired.belongs_to(*it, Purpose::Egress, name));
-        Rule { name: name.into(), selector, exit: Arc::new(exit.clone()), usable: usable.collect() }
+        ActiveEgressRule { name: name.into(), selector, exit: Arc::new(exit.clone()), usable: usable.collect() }
     };
-    let of_pods = cluster.egress.iter().map(|(name, it)| rule(name, Chooser::Pods(it.pods.clone()), &it.exit));
+    let of_pods = cluster.egress.iter().map(|(name, it)| rule(name, EgressSelector::Pods(it.pods.clone()), &it.exit));
     let of_commands = definitions.iter().filter_map(|(name, definition)| match definition {
-        EdgeDefinition::Egress(it) => Some(rule(name, Chooser::Labels(it.labels.clone()), &it.exit)),
+        EdgeDefinition::Egress(it) => Some(rule(name, EgressSelector::Labels(it.labels.clone()), &it.exit)),
         EdgeDefinition::Public(_) => None,
     });
-    let mut rules: Vec<Rule> = of_pods.chain(of_commands).collect();
+    let mut rules: Vec<ActiveEgressRule> = of_pods.chain(of_commands).collect();
     rules.sort_by(|a, b| a.name.cmp(&b.name));
     rules
 }
 
-impl Rule {
+impl ActiveEgressRule {
     /// The hosts that may be its gateway.
     pub(crate) fn gateways(&self) -> &[String] {
         &self.exit.gateways
@@ -64,21 +64,25 @@ impl Rule {
 
 /// Which rules choose each container, by their indices.
 #[derive(Debug, Default)]
-pub(crate) struct Choice {
+pub(crate) struct EgressSelection {
     /// This host's containers. Those whose labels are not known yet are left out.
     own: BTreeMap<IpAddr, Vec<usize>>,
     /// Those of other hosts that this host may be the gateway of.
     others: BTreeMap<IpAddr, Vec<usize>>,
 }
 
-impl Choice {
+impl EgressSelection {
     /// Asks the rules about this host's containers.
-    pub(crate) fn new(rules: &[Rule], labels: &OwnLabels, pods: Option<(&OwnPods, &PolicyTables)>) -> Self {
+    pub(crate) fn new(
+        rules: &[ActiveEgressRule],
+        labels: &OwnLabels,
+        pods: Option<(&OwnPodAddresses, &PolicyTables)>,
+    ) -> Self {
         let of_pods: BTreeSet<&IpAddr> = labels.pods.values().flat_map(|(_, addresses)| addresses).collect();
-        let chooses = |rule: &Rule, address: &IpAddr, has: &Labels| match &rule.selector {
-            Chooser::Labels(desired) => Some(desired.iter().all(|(key, value)| has.get(key) == Some(value))),
-            Chooser::Pods(_) if !of_pods.contains(address) => Some(false),
-            Chooser::Pods(set) => {
+        let chooses = |rule: &ActiveEgressRule, address: &IpAddr, has: &Labels| match &rule.selector {
+            EgressSelector::Labels(desired) => Some(desired.iter().all(|(key, value)| has.get(key) == Some(value))),
+            EgressSelector::Pods(_) if !of_pods.contains(address) => Some(false),
+            EgressSelector::Pods(set) => {
                 let (pods, tables) = pods?;
                 let Workload::Pod(pod) = pods.workloads.get(address)? else { return Some(false) };
                 let is_in_namespace = match &set.namespaces {
@@ -100,8 +104,14 @@ impl Choice {
     }
 
     /// Adds a container of another host, for those of its rules that name this host.
-    pub(crate) fn add_other(&mut self, rules: &[Rule], this_host: &str, container: IpAddr, uses: &BTreeSet<IpAddr>) {
-        let is_meant = |rule: &Rule| {
+    pub(crate) fn add_other(
+        &mut self,
+        rules: &[ActiveEgressRule],
+        this_host: &str,
+        container: IpAddr,
+        uses: &BTreeSet<IpAddr>,
+    ) {
+        let is_meant = |rule: &ActiveEgressRule| {
             rule.usable.iter().any(|address| uses.contains(address)) && rule.gateways().iter().any(|it| it == this_host)
         };
         let indices: Vec<usize> = (0..rules.len()).filter(|index| is_meant(&rules[*index])).collect();
@@ -111,7 +121,7 @@ impl Choice {
     }
 
     /// This host's containers with their egress addresses, for the gateways.
-    pub(crate) fn sources(&self, rules: &[Rule]) -> Sources {
+    pub(crate) fn sources(&self, rules: &[ActiveEgressRule]) -> EgressByContainer {
         let uses = |container: &IpAddr, indices: &[usize]| {
             let addresses = indices.iter().flat_map(|index| &rules[*index].usable).copied();
             addresses.filter(|address| address.is_ipv4() == container.is_ipv4()).collect::<BTreeSet<_>>()
@@ -120,10 +130,10 @@ impl Choice {
     }
 
     /// The rules as `overlayctl` shows them.
-    pub(crate) fn infos(&self, rules: &[Rule]) -> Vec<EgressInfo> {
-        let info = |(index, rule): (usize, &Rule)| EgressInfo {
+    pub(crate) fn infos(&self, rules: &[ActiveEgressRule]) -> Vec<EgressInfo> {
+        let info = |(index, rule): (usize, &ActiveEgressRule)| EgressInfo {
             name: rule.name.to_string(),
-            labels: if let Chooser::Labels(labels) = &rule.selector { Some(labels.clone()) } else { None },
+            labels: if let EgressSelector::Labels(labels) = &rule.selector { Some(labels.clone()) } else { None },
             exit: Exit::clone(&rule.exit),
             chosen: self.own.iter().filter(|(_, indices)| indices.contains(&index)).map(|(it, _)| *it).collect(),
         };
@@ -133,12 +143,12 @@ impl Choice {
 
 /// The packet path's table, without its direct destinations. `gateway` gets a container, a usable egress address and its rule.
 pub(crate) fn table(
-    rules: &[Rule],
-    choice: &Choice,
+    rules: &[ActiveEgressRule],
+    choice: &EgressSelection,
     gateway: impl Fn(IpAddr, IpAddr, &Exit) -> EgressGateway,
 ) -> EgressTable {
     let paths = |container: IpAddr, indices: &[usize]| {
-        let path = |rule: &Rule| {
+        let path = |rule: &ActiveEgressRule| {
             let address = address_for(&rule.exit, container)?;
             let gateway = if rule.usable.contains(&address) {
                 gateway(container, address, &rule.exit)
@@ -163,7 +173,7 @@ pub(crate) fn table(
 }
 
 /// The kernel's translations for the rules that name this host as a gateway.
-pub(crate) fn kernel_rules(rules: &[Rule], choice: &Choice, this_host: &str) -> Vec<Translation> {
+pub(crate) fn kernel_rules(rules: &[ActiveEgressRule], choice: &EgressSelection, this_host: &str) -> Vec<Translation> {
     let mut translations = Vec::new();
     for (index, rule) in rules.iter().enumerate().filter(|(_, it)| it.gateways().iter().any(|it| it == this_host)) {
         for address in &rule.usable {

@@ -28,16 +28,16 @@ use serde::{Deserialize, Serialize};
 
 pub use self::desired::common_hosts;
 use self::desired::{DesiredAddresses, EdgeContext};
-use self::egress::{Choice, Rule, Sources};
+use self::egress::{ActiveEgressRule, EgressByContainer, EgressSelection};
 use self::public::PublicPorts;
-use self::report::Reporting;
+use self::report::EdgeReporter;
 pub use self::review::EdgeReviewer;
-use crate::elections::{Order, Orders, Outcome, Outcomes};
-use crate::pod_policy::OwnPods;
-use crate::services::Services;
+use crate::elections::{ElectionOrder, ElectionOrders, ElectionOutcome, ElectionOutcomes};
+use crate::pod_policy::OwnPodAddresses;
+use crate::services::CatalogueManager;
 use crate::step_context::StepContext;
 use crate::view::announced_in_use;
-use crate::{Step, View};
+use crate::{ClusterView, DirectorStep};
 use overlay_definitions::older;
 use overlay_definitions::stored::ParsedDefinitions;
 
@@ -54,19 +54,19 @@ const PROMPT_ROUNDS: u8 = 2;
 
 /// A host's records about edge addresses.
 #[derive(Debug, Default, PartialEq)]
-struct Records {
+struct EdgeRecords {
     stances: BTreeMap<IpAddr, EdgeRole>,
-    sources: Sources,
+    sources: EgressByContainer,
     definitions: BTreeMap<DefinitionKey, TimedEdgeDefinition>,
 }
 
 /// The decisions of one refresh.
-struct Plan {
+struct EdgePlan {
     desired: DesiredAddresses,
-    rules: Vec<Rule>,
+    rules: Vec<ActiveEgressRule>,
     roles: BTreeMap<IpAddr, EdgeRole>,
     placements: BTreeMap<IpAddr, Placement>,
-    selection: Choice,
+    selection: EgressSelection,
     direct: BTreeSet<IpAddr>,
 }
 
@@ -79,7 +79,7 @@ pub(crate) struct SavedEdge {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Edge {
+pub(crate) struct EdgeManager {
     pub(crate) public: PublicPorts,
     pub(crate) table: EgressTable,
     /// `None` while the cluster has no edge addresses.
@@ -91,8 +91,8 @@ pub(crate) struct Edge {
     definitions: ParsedDefinitions<EdgeDefinition>,
     /// The share of them that was last published for older hosts.
     mirror: Option<Mirror>,
-    own: Records,
-    members: BTreeMap<HostId, Records>,
+    own: EdgeRecords,
+    members: BTreeMap<HostId, EdgeRecords>,
     /// The members whose records have changed since they were read.
     changed: BTreeSet<HostId>,
     /// The same for their lists of containers, and when those may be read next.
@@ -105,14 +105,14 @@ pub(crate) struct Edge {
     /// The last announcer of each egress address with its term, and the prompts that are still to be sent.
     gateways: BTreeMap<IpAddr, (HostId, u32)>,
     prompts: BTreeMap<IpAddr, (u8, Instant)>,
-    reporting: Reporting,
+    reporting: EdgeReporter,
 }
 
-impl Edge {
+impl EdgeManager {
     pub(crate) fn handle_event(&mut self, event: &GossipEvent, context: &mut StepContext<'_>) {
         if matches!(event, GossipEvent::DefinitionsChanged) {
             let has_changed = self.definitions.is_outdated(context.gossip.definitions());
-            context.scheduler.mark_if(has_changed || self.mirror != Some(context.gossip.mirror()), Step::Edge);
+            context.scheduler.mark_if(has_changed || self.mirror != Some(context.gossip.mirror()), DirectorStep::Edge);
         }
         if let GossipEvent::RecordChanged { key } = event
             && [EdgeRoles::KIND, EgressSources::KIND, EdgeDefinitions::KIND].contains(&key.kind)
@@ -120,7 +120,7 @@ impl Edge {
         {
             if key.kind == EgressSources::KIND { &mut self.changed_sources } else { &mut self.changed }
                 .insert(key.owner);
-            context.scheduler.mark_at(Step::Edge, context.now + DEBOUNCE);
+            context.scheduler.mark_at(DirectorStep::Edge, context.now + DEBOUNCE);
         }
     }
 
@@ -139,7 +139,7 @@ impl Edge {
         let owners = owners.into_iter().map(|(address, host)| (address, HostId(host))).collect();
         Self {
             is_loaded: true,
-            own: Records { stances, ..Records::default() },
+            own: EdgeRecords { stances, ..EdgeRecords::default() },
             rivals,
             owners,
             blocked,
@@ -171,20 +171,20 @@ impl Edge {
                 self.members.entry(host).or_default().sources = gossip.table_of::<EgressSources>(host);
             }
         }
-        self.members.retain(|_, records| *records != Records::default());
+        self.members.retain(|_, records| *records != EdgeRecords::default());
     }
 
     /// Brings everything about edge addresses up to date. It costs next to nothing in a cluster without any.
     pub(crate) fn refresh(
         &mut self,
         context: &mut StepContext<'_>,
-        view: &View,
-        services: &Services,
-        pods: Option<&OwnPods>,
+        view: &ClusterView,
+        services: &CatalogueManager,
+        pods: Option<&OwnPodAddresses>,
     ) {
         // A public address must not come into force before its service's definition, which may close ports.
         if services.definitions.is_outdated(context.gossip.definitions()) {
-            return context.scheduler.mark(&[Step::Catalogue, Step::Edge]);
+            return context.scheduler.mark(&[DirectorStep::Catalogue, DirectorStep::Edge]);
         }
 
         let config = &context.host_info.config;
@@ -193,7 +193,7 @@ impl Edge {
         let own_name = view.listed_name(&config.node.name);
         self.read_records(context.gossip, members, context.now);
         if let Some(at) = self.sources_due.filter(|_| !self.changed_sources.is_empty()) {
-            context.scheduler.mark_at(Step::Edge, at);
+            context.scheduler.mark_at(DirectorStep::Edge, at);
         }
         self.refresh_definitions(context, members);
         let definitions = self.active_definitions(services);
@@ -211,7 +211,7 @@ impl Edge {
         desired.problems.extend(self.definitions.problem(ProblemCode::AddressInvalid));
         let is_in_use = !desired.usable.is_empty() || !desired.problems.is_empty() || !rules.is_empty();
         if is_in_use {
-            context.scheduler.mark_at(Step::Edge, context.now + REFRESH_EVERY);
+            context.scheduler.mark_at(DirectorStep::Edge, context.now + REFRESH_EVERY);
         } else if self.kernel.is_none() && !self.is_loaded {
             return;
         }
@@ -228,10 +228,10 @@ impl Edge {
             .iter()
             .for_each(|proxy| public.add_proxy(proxy, &context.host_info.addresses, &mut desired));
         if public.exposed != self.public.exposed {
-            context.scheduler.defer(Step::Routes);
+            context.scheduler.defer(DirectorStep::Routes);
         }
-        context.scheduler.mark_if(!self.public.has_frontends_of(&public), Step::ServiceTable);
-        context.scheduler.mark_if(public.external_ports != self.public.external_ports, Step::Plumbing);
+        context.scheduler.mark_if(!self.public.has_frontends_of(&public), DirectorStep::ServiceTable);
+        context.scheduler.mark_if(public.external_ports != self.public.external_ports, DirectorStep::Plumbing);
         self.public = public;
 
         for (_, desired) in desired.usable.iter_mut().filter(|(it, _)| !inputs.edge_rules.addresses.contains(it)) {
@@ -243,10 +243,10 @@ impl Edge {
         let blocked = placements.iter().filter(|(_, it)| it.blocked_by.is_some() && it.announcer.is_none());
         self.blocked = blocked.map(|(address, _)| *address).collect();
         if self.blocked != desired.blocked {
-            context.scheduler.mark_at(Step::Edge, context.now + DEBOUNCE);
+            context.scheduler.mark_at(DirectorStep::Edge, context.now + DEBOUNCE);
         }
         let selection = self.choose_containers(context, &rules, view, pods);
-        let plan = Plan {
+        let plan = EdgePlan {
             direct: direct_destinations(context, &rules, members),
             desired,
             rules,
@@ -259,8 +259,8 @@ impl Edge {
         context.out.elections = Some(plan.orders(context.gossip.host_id(), reach));
         let (kernel, table) =
             (is_in_use.then(|| Arc::new(plan.kernel_rules(context, view))), plan.egress_table(context));
-        context.scheduler.mark_if(kernel != self.kernel, Step::Plumbing);
-        context.scheduler.mark_if(table != self.table, Step::Snapshot);
+        context.scheduler.mark_if(kernel != self.kernel, DirectorStep::Plumbing);
+        context.scheduler.mark_if(table != self.table, DirectorStep::Snapshot);
         (self.kernel, self.table) = (kernel, table);
         self.prompt_clients(context, &plan);
         self.report(context, &plan, view);
@@ -268,7 +268,7 @@ impl Edge {
         self.is_loaded = false;
     }
 
-    fn report(&mut self, context: &mut StepContext<'_>, plan: &Plan, view: &View) {
+    fn report(&mut self, context: &mut StepContext<'_>, plan: &EdgePlan, view: &ClusterView) {
         let (own, name) = (context.gossip.host_id(), &context.host_info.config.node.name);
         let name_of = |host| if host == own { name.clone() } else { view.name_of(host, context.host.peers()) };
         let (addresses, mut problems) = self.reporting.report(plan, &context.inputs.elections, name_of, context.now);
@@ -283,7 +283,7 @@ impl Edge {
             if let Some(records) = self.members.get(&member.host)
                 && older::edge::import(&mut context.exchange(), &self.definitions, member, &records.definitions)
             {
-                context.scheduler.mark_at(Step::Edge, context.now + EARLY_RETRY);
+                context.scheduler.mark_at(DirectorStep::Edge, context.now + EARLY_RETRY);
             }
         }
         has_changed |= self.definitions.refresh(context.gossip.definitions(), context.unix_ms);
@@ -301,7 +301,7 @@ impl Edge {
     /// Returns the definitions with their names, the oldest first.
     ///
     /// A service whose definition is unreadable gets no public address here, because that would open its instances' own ports.
-    fn active_definitions(&self, services: &Services) -> Vec<(String, EdgeDefinition)> {
+    fn active_definitions(&self, services: &CatalogueManager) -> Vec<(String, EdgeDefinition)> {
         let is_unreadable =
             |service: &str| services.definitions.unreadable.contains_key(&Key::new(Kind::SERVICE, service));
 
@@ -357,10 +357,10 @@ impl Edge {
     fn own_roles(
         &self,
         desired: &DesiredAddresses,
-        outcomes: &Outcomes,
+        outcomes: &ElectionOutcomes,
         members: &[MemberView],
     ) -> BTreeMap<IpAddr, EdgeRole> {
-        let term_of = |records: &Records, address| match records.stances.get(&address) {
+        let term_of = |records: &EdgeRecords, address| match records.stances.get(&address) {
             Some(EdgeRole::Announcing { term }) => Some(*term),
             _ => None,
         };
@@ -372,22 +372,24 @@ impl Edge {
         };
         let conflicts = conflicts(outcomes);
         let has_new_conflict = |address| conflicts.get(&address) > self.rivals.get(&address);
-        let role = |(&address, outcome): (&IpAddr, &Outcome)| {
+        let role = |(&address, outcome): (&IpAddr, &ElectionOutcome)| {
             let hosts = &desired.usable.get(&address).filter(|desired| desired.blocker.is_none())?.hosts;
             let role = match outcome {
-                Outcome::Own | Outcome::OnLink(_, AnnouncerStatus::Announcing { .. }) => EdgeRole::Announcing {
-                    term: match term_of(&self.own, address) {
-                        // A new term makes the containers' hosts show their connections again.
-                        Some(term) if has_new_conflict(address) => {
-                            next_term(address, hosts).max(term.saturating_add(1))
-                        }
-                        Some(term) => term,
-                        None => next_term(address, hosts),
-                    },
-                },
-                Outcome::OnLink(_, AnnouncerStatus::Standby) => EdgeRole::Standby,
-                Outcome::OnLink(_, AnnouncerStatus::Blocked(mac)) => EdgeRole::Blocked { by: mac.0 },
-                Outcome::Unfit(_) => return None,
+                ElectionOutcome::Own | ElectionOutcome::OnLink(_, AnnouncerStatus::Announcing { .. }) => {
+                    EdgeRole::Announcing {
+                        term: match term_of(&self.own, address) {
+                            // A new term makes the containers' hosts show their connections again.
+                            Some(term) if has_new_conflict(address) => {
+                                next_term(address, hosts).max(term.saturating_add(1))
+                            }
+                            Some(term) => term,
+                            None => next_term(address, hosts),
+                        },
+                    }
+                }
+                ElectionOutcome::OnLink(_, AnnouncerStatus::Standby) => EdgeRole::Standby,
+                ElectionOutcome::OnLink(_, AnnouncerStatus::Blocked(mac)) => EdgeRole::Blocked { by: mac.0 },
+                ElectionOutcome::Unfit(_) => return None,
             };
             Some((address, role))
         };
@@ -415,12 +417,12 @@ impl Edge {
     fn choose_containers(
         &self,
         context: &StepContext<'_>,
-        rules: &[Rule],
-        view: &View,
-        pods: Option<&OwnPods>,
-    ) -> Choice {
+        rules: &[ActiveEgressRule],
+        view: &ClusterView,
+        pods: Option<&OwnPodAddresses>,
+    ) -> EgressSelection {
         let mut selection =
-            Choice::new(rules, &context.inputs.labels, pods.zip(context.inputs.policies.tables.as_deref()));
+            EgressSelection::new(rules, &context.inputs.labels, pods.zip(context.inputs.policies.tables.as_deref()));
         let own_name = view.listed_name(&context.host_info.config.node.name);
         for (host, records) in &self.members {
             for (container, uses) in &records.sources {
@@ -433,8 +435,8 @@ impl Edge {
     }
 
     /// After a change of gateway, makes this host's containers show their connections to the new one.
-    fn prompt_clients(&mut self, context: &mut StepContext<'_>, plan: &Plan) {
-        let (Plan { desired, placements, .. }, now) = (plan, context.now);
+    fn prompt_clients(&mut self, context: &mut StepContext<'_>, plan: &EdgePlan) {
+        let (EdgePlan { desired, placements, .. }, now) = (plan, context.now);
         let Self { gateways, prompts, table, .. } = self;
         gateways.retain(|address, _| placements.contains_key(address));
         for (address, placement) in placements {
@@ -453,7 +455,7 @@ impl Edge {
         context.out.prompts.extend(due.into_iter().filter(|_| !table.chosen.is_empty()));
     }
 
-    fn publish(&mut self, context: &mut StepContext<'_>, plan: Plan, members: &[MemberView]) {
+    fn publish(&mut self, context: &mut StepContext<'_>, plan: EdgePlan, members: &[MemberView]) {
         let (sources, roles, rules, now) = (plan.selection.sources(&plan.rules), plan.roles, &plan.rules, context.now);
         if self.is_loaded || sources != self.own.sources {
             let gateways: Vec<HostId> = members.iter().filter(|it| is_gateway(rules, it)).map(|it| it.host).collect();
@@ -474,32 +476,33 @@ impl Edge {
         for address in before.difference(&after) {
             context.out.info("address-released", Some(&address.to_string()), "this host no longer answers for it");
         }
-        let uses =
-            |records: &Records| records.sources.values().flatten().any(|it| after.contains(it) && !before.contains(it));
+        let uses = |records: &EdgeRecords| {
+            records.sources.values().flatten().any(|it| after.contains(it) && !before.contains(it))
+        };
         let waiting: Vec<HostId> = self.members.iter().filter(|(_, it)| uses(it)).map(|(host, _)| *host).collect();
         context.gossip.publish_table::<EdgeRoles>(&roles, &waiting, now);
         self.own.stances = roles;
     }
 }
 
-impl Plan {
-    fn orders(&self, own: HostId, reach: usize) -> Orders {
+impl EdgePlan {
+    fn orders(&self, own: HostId, reach: usize) -> ElectionOrders {
         let byte = |count: usize| u8::try_from(count).unwrap_or(u8::MAX);
         let order = |(address, placement): (&IpAddr, &Placement)| {
             let desired = self.desired.usable.get(address).filter(|desired| desired.blocker.is_none())?;
             let is_announcer = placement.announcer == Some(own);
             let ahead = placement.standbys.iter().take_while(|host| **host != own && !is_announcer).count();
             let is_surplus = is_announcer && placement.is_surplus && !desired.has(Purpose::Egress);
-            Some((*address, Order { turn: byte(ahead), is_surplus }))
+            Some((*address, ElectionOrder { turn: byte(ahead), is_surplus }))
         };
-        Orders { addresses: self.placements.iter().filter_map(order).collect(), reach: byte(reach) }
+        ElectionOrders { addresses: self.placements.iter().filter_map(order).collect(), reach: byte(reach) }
     }
 
     fn announcer(&self, address: IpAddr) -> Option<HostId> {
         self.placements.get(&address)?.announcer
     }
 
-    fn kernel_rules(&self, context: &StepContext<'_>, view: &View) -> EdgeRules {
+    fn kernel_rules(&self, context: &StepContext<'_>, view: &ClusterView) -> EdgeRules {
         let translations =
             egress::kernel_rules(&self.rules, &self.selection, &view.listed_name(&context.host_info.config.node.name));
         let is_elsewhere = |address: &IpAddr| self.announcer(*address).is_some_and(|it| it != context.gossip.host_id());
@@ -540,7 +543,11 @@ impl Plan {
 }
 
 /// The addresses of the cluster's hosts. Only a gateway's own word counts, or any member could exempt a destination from the rules.
-fn direct_destinations(context: &StepContext<'_>, rules: &[Rule], members: &[MemberView]) -> BTreeSet<IpAddr> {
+fn direct_destinations(
+    context: &StepContext<'_>,
+    rules: &[ActiveEgressRule],
+    members: &[MemberView],
+) -> BTreeSet<IpAddr> {
     if rules.is_empty() {
         return BTreeSet::new();
     }
@@ -551,14 +558,14 @@ fn direct_destinations(context: &StepContext<'_>, rules: &[Rule], members: &[Mem
 }
 
 /// For each address that this host announces and has seen a conflict over, how often it has.
-fn conflicts(outcomes: &Outcomes) -> BTreeMap<IpAddr, u32> {
-    let count = |(address, outcome): (&IpAddr, &Outcome)| match outcome {
-        Outcome::OnLink(_, AnnouncerStatus::Announcing { rivals }) if *rivals > 0 => Some((*address, *rivals)),
+fn conflicts(outcomes: &ElectionOutcomes) -> BTreeMap<IpAddr, u32> {
+    let count = |(address, outcome): (&IpAddr, &ElectionOutcome)| match outcome {
+        ElectionOutcome::OnLink(_, AnnouncerStatus::Announcing { rivals }) if *rivals > 0 => Some((*address, *rivals)),
         _ => None,
     };
     outcomes.iter().filter_map(count).collect()
 }
 
-fn is_gateway(rules: &[Rule], member: &MemberView) -> bool {
+fn is_gateway(rules: &[ActiveEgressRule], member: &MemberView) -> bool {
     rules.iter().any(|rule| rule.gateways().contains(&member.name))
 }

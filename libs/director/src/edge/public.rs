@@ -14,13 +14,13 @@ use super::DesiredAddresses;
 use crate::proxy_requirements::PUBLIC_PORTS;
 use crate::{PublicProxy, address_user};
 
-type Key = (SocketAddr, u8, FrontendClients);
+type PublicFrontendKey = (SocketAddr, u8, FrontendClients);
 
 /// The frontends and the kernel's external ports for all public addresses.
 #[derive(Debug, Default)]
 pub(crate) struct PublicPorts {
     /// Each frontend, with the service's own that it was made from.
-    frontends: HashMap<Key, (Arc<Frontend>, Arc<Frontend>)>,
+    frontends: HashMap<PublicFrontendKey, (Arc<Frontend>, Arc<Frontend>)>,
     /// `None` if no service has a public address.
     pub(crate) external_ports: Option<BTreeMap<(ServiceProtocol, ExternalPort), Destination>>,
     /// The instances on this host that see the addresses of their clients.
@@ -39,7 +39,7 @@ impl PublicPorts {
 
     /// Whether the packet path has the same frontends with the other.
     pub(crate) fn has_frontends_of(&self, other: &Self) -> bool {
-        let is_there = |(key, (_, it)): (&Key, &(_, Arc<Frontend>))| {
+        let is_there = |(key, (_, it)): (&PublicFrontendKey, &(_, Arc<Frontend>))| {
             other.frontends.get(key).is_some_and(|(_, theirs)| Arc::ptr_eq(it, theirs))
         };
         self.external_ports.is_some() == other.external_ports.is_some()

@@ -12,9 +12,9 @@ use overlay_wire::HostId;
 use overlay_wire::edge::Purpose;
 use overlay_wire::gossip::body::FEATURE_EDGE;
 
-use super::Plan;
+use super::EdgePlan;
 use super::desired::DesiredAddress;
-use crate::elections::{Outcome, Outcomes};
+use crate::elections::{ElectionOutcome, ElectionOutcomes};
 
 /// How long an address may be without an announcer before that is a problem. An election takes less.
 const GRACE_PERIOD: Duration = Duration::from_secs(5);
@@ -24,21 +24,21 @@ const MAX_PROBLEMS: usize = 8;
 
 /// Remembers since when addresses have no announcer, or two.
 #[derive(Debug, Default)]
-pub(crate) struct Reporting {
+pub(crate) struct EdgeReporter {
     unannounced_since: BTreeMap<IpAddr, Instant>,
     conflicting_since: BTreeMap<IpAddr, Instant>,
 }
 
-impl Reporting {
+impl EdgeReporter {
     /// The addresses as this host sees them, and their problems.
     pub(crate) fn report(
         &mut self,
-        plan: &Plan,
-        outcomes: &Outcomes,
+        plan: &EdgePlan,
+        outcomes: &ElectionOutcomes,
         name_of: impl Fn(HostId) -> String,
         now: Instant,
     ) -> (Vec<EdgeAddress>, Vec<Problem>) {
-        let Plan { desired, placements, .. } = plan;
+        let EdgePlan { desired, placements, .. } = plan;
         let (before, mut problems) = (std::mem::take(&mut self.unannounced_since), desired.problems.clone());
         let (doubled, mut addresses) = (std::mem::take(&mut self.conflicting_since), Vec::new());
         for (address, desired) in &desired.usable {
@@ -79,13 +79,15 @@ impl Reporting {
 
 const UNSERVED: &str = "the service has no healthy instance of this family";
 
-fn own_part(desired: &DesiredAddress, outcome: Option<&Outcome>) -> (LocalEdgeRole, String) {
+fn own_part(desired: &DesiredAddress, outcome: Option<&ElectionOutcome>) -> (LocalEdgeRole, String) {
     match (desired.blocker, outcome) {
         (Some(why), _) => (LocalEdgeRole::NotACandidate, why.to_owned()),
         (None, None) => (LocalEdgeRole::NotACandidate, "this host is looking for its interface".to_owned()),
-        (None, Some(Outcome::Unfit(why))) => (LocalEdgeRole::NotACandidate, why.clone()),
-        (None, Some(Outcome::Own)) => (LocalEdgeRole::Announcing, "this host has it on an interface".to_owned()),
-        (None, Some(Outcome::OnLink(interface, status))) => {
+        (None, Some(ElectionOutcome::Unfit(why))) => (LocalEdgeRole::NotACandidate, why.clone()),
+        (None, Some(ElectionOutcome::Own)) => {
+            (LocalEdgeRole::Announcing, "this host has it on an interface".to_owned())
+        }
+        (None, Some(ElectionOutcome::OnLink(interface, status))) => {
             let part = match status {
                 AnnouncerStatus::Announcing { .. } => LocalEdgeRole::Announcing,
                 AnnouncerStatus::Standby => LocalEdgeRole::Standby,

@@ -38,17 +38,17 @@ pub struct EdgeReviewer<'a> {
 }
 
 /// The users of each address.
-type Users = BTreeMap<IpAddr, Vec<User>>;
+type AddressUsers = BTreeMap<IpAddr, Vec<AddressUser>>;
 
 #[derive(Clone)]
-struct User {
+struct AddressUser {
     purpose: Purpose,
     name: String,
-    role: Role,
+    role: AddressUse,
 }
 
 #[derive(Clone)]
-enum Role {
+enum AddressUse {
     /// A service or an egress rule, which can share its address.
     Definition {
         hosts: Vec<String>,
@@ -133,7 +133,12 @@ impl EdgeReviewer<'_> {
     }
 
     /// Checks a definition against the other users of its addresses, and returns notes.
-    fn check_among(&self, users: &Users, name: &str, definition: &EdgeDefinition) -> Result<Vec<String>, ApiError> {
+    fn check_among(
+        &self,
+        users: &AddressUsers,
+        name: &str,
+        definition: &EdgeDefinition,
+    ) -> Result<Vec<String>, ApiError> {
         let Config { overlay, node, services, .. } = self.config;
         let user = self.user(name, definition);
         let mut notes = Vec::new();
@@ -155,9 +160,9 @@ impl EdgeReviewer<'_> {
     fn check_sharing(
         &self,
         address: IpAddr,
-        user: &User,
+        user: &AddressUser,
         hosts: &[String],
-        users: &Users,
+        users: &AddressUsers,
     ) -> Result<Option<String>, ApiError> {
         let owners: BTreeSet<_> = self
             .in_use
@@ -192,11 +197,11 @@ impl EdgeReviewer<'_> {
     }
 
     /// Returns the hosts of the other user, or the reason why such users cannot share an address.
-    fn hosts_to_share<'u>(&self, user: &User, other: &'u User) -> Result<&'u [String], String> {
+    fn hosts_to_share<'u>(&self, user: &AddressUser, other: &'u AddressUser) -> Result<&'u [String], String> {
         let hosts = match (&user.role, &other.role) {
-            (Role::Proxy, _) | (_, Role::Proxy) => return Err("a proxy cannot share an address".to_owned()),
-            (_, Role::Kubernetes) => return Err("Kubernetes cannot share an address".to_owned()),
-            (_, Role::Definition { hosts, .. }) => hosts,
+            (AddressUse::Proxy, _) | (_, AddressUse::Proxy) => return Err("a proxy cannot share an address".to_owned()),
+            (_, AddressUse::Kubernetes) => return Err("Kubernetes cannot share an address".to_owned()),
+            (_, AddressUse::Definition { hosts, .. }) => hosts,
         };
 
         if let Some(older) = self.members.iter().find(|member| member.lacks(FEATURE_SHARING)) {
@@ -209,9 +214,9 @@ impl EdgeReviewer<'_> {
     }
 
     /// Returns the users of all addresses after the proposal.
-    fn users(&self) -> Users {
-        let mut users = Users::new();
-        let mut insert = |addresses: &[IpAddr], user: User| {
+    fn users(&self) -> AddressUsers {
+        let mut users = AddressUsers::new();
+        let mut insert = |addresses: &[IpAddr], user: AddressUser| {
             for address in addresses {
                 users.entry(*address).or_default().push(user.clone());
             }
@@ -221,7 +226,7 @@ impl EdgeReviewer<'_> {
             if !is_proxy(&used.name) && self.proposal.current.current(&edge_key(used.purpose, &used.name)).is_none() {
                 insert(
                     &[used.address],
-                    User { purpose: used.purpose, name: used.name.clone(), role: Role::Kubernetes },
+                    AddressUser { purpose: used.purpose, name: used.name.clone(), role: AddressUse::Kubernetes },
                 );
             }
         }
@@ -235,21 +240,21 @@ impl EdgeReviewer<'_> {
         for (name, text) in self.proposal.outcome(Kind::PROXY) {
             insert(
                 &proxy_addresses(text),
-                User { purpose: Purpose::Public, name: address_user(name), role: Role::Proxy },
+                AddressUser { purpose: Purpose::Public, name: address_user(name), role: AddressUse::Proxy },
             );
         }
         users
     }
 
-    fn user(&self, name: &str, definition: &EdgeDefinition) -> User {
+    fn user(&self, name: &str, definition: &EdgeDefinition) -> AddressUser {
         let purpose = definition.purpose();
         let hosts = definition.hosts().to_vec();
         let role = match purpose {
-            Purpose::Public if is_proxy(name) => Role::Proxy,
-            Purpose::Public => Role::Definition { hosts, ports: self.ports(name) },
-            Purpose::Egress => Role::Definition { hosts, ports: Vec::new() },
+            Purpose::Public if is_proxy(name) => AddressUse::Proxy,
+            Purpose::Public => AddressUse::Definition { hosts, ports: self.ports(name) },
+            Purpose::Egress => AddressUse::Definition { hosts, ports: Vec::new() },
         };
-        User { purpose, name: name.to_owned(), role }
+        AddressUser { purpose, name: name.to_owned(), role }
     }
 
     /// Returns the ports of a service after the proposal.
@@ -268,15 +273,15 @@ impl EdgeReviewer<'_> {
     }
 }
 
-impl User {
+impl AddressUser {
     fn id(&self) -> (Purpose, &str) {
         (self.purpose, &self.name)
     }
 
     fn ports(&self) -> &[(u16, PortProtocol)] {
         match &self.role {
-            Role::Definition { ports, .. } => ports,
-            Role::Proxy | Role::Kubernetes => &[],
+            AddressUse::Definition { ports, .. } => ports,
+            AddressUse::Proxy | AddressUse::Kubernetes => &[],
         }
     }
 

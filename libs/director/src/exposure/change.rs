@@ -12,23 +12,23 @@ use overlay_wire::definition::{Author, Key, Kind};
 use overlay_wire::device::Device;
 use overlay_wire::policy::{PolicySet, published_text};
 
-use super::cluster::{Cluster, State};
-use super::survey::Survey;
-use super::{ExposureContext, Reports, unjudged_notes};
-use crate::devices::{DeviceState, Devices, KnownDevice};
+use super::cluster::{ClusterModel, ClusterVariant};
+use super::survey::ExposureSurvey;
+use super::{ExposureContext, ExposureReports, unjudged_notes};
+use crate::devices::{DeviceState, KnownDevice, KnownDevices};
 use crate::plain_policy;
-use crate::sites::{GossipInputs, Plan, Planner, SiteInputs};
+use crate::sites::{GossipInputs, SiteInputs, SitePlanner, SitesPlan};
 
 /// A change that has passed its review.
 #[derive(Debug, Clone)]
-pub enum Candidate {
+pub enum ReviewedChange {
     /// Edits of the cluster's definitions.
     Edits(Vec<Edit>),
     /// A new policy for this host alone, in a cluster that has none.
     OwnPolicy(Arc<PolicySet>),
 }
 
-impl Candidate {
+impl ReviewedChange {
     /// Whether it can open or close anything.
     #[must_use]
     pub fn concerns_entry_points(&self) -> bool {
@@ -73,13 +73,13 @@ impl Candidate {
     }
 }
 
-/// Compares the cluster as it is now with the cluster after a change. `planning` is for a candidate that [needs it](Candidate::needs_planner).
+/// Compares the cluster as it is now with the cluster after a change. `planning` is for a candidate that [needs it](ReviewedChange::needs_planner).
 #[must_use]
 pub fn assess(
     context: &ExposureContext,
-    reports: &Reports,
-    candidate: &Candidate,
-    planning: Option<(Planner, SiteInputs, GossipInputs)>,
+    reports: &ExposureReports,
+    candidate: &ReviewedChange,
+    planning: Option<(SitePlanner, SiteInputs, GossipInputs)>,
 ) -> ExposureChange {
     let doubt = |why: String| ExposureChange { doubts: vec![why], ..ExposureChange::default() };
     let definitions = match definitions_after(context, candidate) {
@@ -91,20 +91,20 @@ pub fn assess(
     };
     let devices = devices_after(context, candidate, &definitions);
     let plans = planning.map(|planning| plans(planning, context, &definitions));
-    let [plan_before, plan_after] = plans.as_ref().map_or([&*context.plan; 2], <[Plan; 2]>::each_ref);
+    let [plan_before, plan_after] = plans.as_ref().map_or([&*context.plan; 2], <[SitesPlan; 2]>::each_ref);
 
-    let active_state = State {
+    let active_state = ClusterVariant {
         definitions: &context.definitions,
         policy: &context.policy,
         devices: &context.host.view.devices,
         plan: plan_before,
     };
-    let proposed = State { definitions: &definitions, policy: &policy, devices: &devices, plan: plan_after };
-    let before = Cluster::new(context, reports, active_state);
-    let after = Cluster::new(context, reports, proposed);
+    let proposed = ClusterVariant { definitions: &definitions, policy: &policy, devices: &devices, plan: plan_after };
+    let before = ClusterModel::new(context, reports, active_state);
+    let after = ClusterModel::new(context, reports, proposed);
 
     let has_new_policy = policy != context.policy;
-    let entry_points = |survey: &Survey<'_>| {
+    let entry_points = |survey: &ExposureSurvey<'_>| {
         let mut entry_points =
             [survey.public_entry_points(), survey.site_entry_points(), grants(survey, candidate)].concat();
         if has_new_policy {
@@ -116,8 +116,8 @@ pub fn assess(
         entry_points.retain(|entry_point| entry_point.openness != Openness::Nobody);
         EntryPoint::joined(entry_points)
     };
-    let opening = Survey::of(&after).beyond(&before);
-    let (opened, closed) = (entry_points(&opening), entry_points(&Survey::of(&before).beyond(&after)));
+    let opening = ExposureSurvey::of(&after).beyond(&before);
+    let (opened, closed) = (entry_points(&opening), entry_points(&ExposureSurvey::of(&before).beyond(&after)));
 
     let mut doubts = changed_networks(context, candidate, &definitions);
     if has_new_policy {
@@ -135,14 +135,18 @@ pub fn assess(
     ExposureChange { opened, closed, doubts }
 }
 
-fn definitions_after(context: &ExposureContext, candidate: &Candidate) -> Result<Definitions, String> {
-    let Candidate::Edits(edits) = candidate else { return Ok(context.definitions.clone()) };
+fn definitions_after(context: &ExposureContext, candidate: &ReviewedChange) -> Result<Definitions, String> {
+    let ReviewedChange::Edits(edits) = candidate else { return Ok(context.definitions.clone()) };
     let author = Author { host: context.host.id, name: context.host.config.node.name.clone() };
     context.definitions.after(edits.clone(), &author, context.now_ms).map_err(|error| error.to_string())
 }
 
-fn policy_after(context: &ExposureContext, candidate: &Candidate, definitions: &Definitions) -> Option<Arc<PolicySet>> {
-    if let Candidate::OwnPolicy(policy) = candidate {
+fn policy_after(
+    context: &ExposureContext,
+    candidate: &ReviewedChange,
+    definitions: &Definitions,
+) -> Option<Arc<PolicySet>> {
+    if let ReviewedChange::OwnPolicy(policy) = candidate {
         return Some(Arc::clone(policy));
     }
     if !candidate.changes(&[Kind::POLICY]) {
@@ -156,7 +160,11 @@ fn policy_after(context: &ExposureContext, candidate: &Candidate, definitions: &
     }
 }
 
-fn devices_after(context: &ExposureContext, candidate: &Candidate, definitions: &Definitions) -> Arc<Devices> {
+fn devices_after(
+    context: &ExposureContext,
+    candidate: &ReviewedChange,
+    definitions: &Definitions,
+) -> Arc<KnownDevices> {
     let mut devices = Arc::clone(&context.host.view.devices);
     for key in candidate.keys().filter(|key| key.kind == Kind::DEVICE) {
         let by_name = &mut Arc::make_mut(&mut devices).by_name;
@@ -172,10 +180,10 @@ fn devices_after(context: &ExposureContext, candidate: &Candidate, definitions: 
 
 /// Plans both states from the same inputs, so that a container which starts meanwhile is not taken for part of the change.
 fn plans(
-    (mut planner, inputs, mut gossip_inputs): (Planner, SiteInputs, GossipInputs),
+    (mut planner, inputs, mut gossip_inputs): (SitePlanner, SiteInputs, GossipInputs),
     context: &ExposureContext,
     after: &Definitions,
-) -> [Plan; 2] {
+) -> [SitesPlan; 2] {
     [&context.definitions, after].map(|definitions| {
         gossip_inputs.definitions = definitions.clone();
         planner.plan(&inputs, &gossip_inputs, context.now_ms).plan
@@ -183,8 +191,8 @@ fn plans(
 }
 
 /// The grants that only the surveyed state has. Each lets the members accept a network, once its host announces that.
-fn grants(survey: &Survey<'_>, candidate: &Candidate) -> Vec<EntryPoint> {
-    let is_in = |cluster: &Cluster<'_>, key| cluster.state.definitions.text(key, cluster.context.now_ms).is_some();
+fn grants(survey: &ExposureSurvey<'_>, candidate: &ReviewedChange) -> Vec<EntryPoint> {
+    let is_in = |cluster: &ClusterModel<'_>, key| cluster.state.definitions.text(key, cluster.context.now_ms).is_some();
     let granted = candidate.keys().filter(|key| key.kind == Kind::GRANT && is_in(survey.cluster, key));
 
     let entry_point = |key: &Key| EntryPoint {
@@ -200,7 +208,7 @@ fn grants(survey: &Survey<'_>, candidate: &Candidate) -> Vec<EntryPoint> {
 }
 
 /// The doubts about internal networks that may cease to be so. That depends on what their hosts announce afterwards.
-fn changed_networks(context: &ExposureContext, candidate: &Candidate, definitions: &Definitions) -> Vec<String> {
+fn changed_networks(context: &ExposureContext, candidate: &ReviewedChange, definitions: &Definitions) -> Vec<String> {
     let is_internal = |key: &Key| context.host.view.networks.get(&key.name).is_some_and(|it| it.options.internal);
     let stays_internal = |key: &Key| {
         let definition = definitions.text(key, context.now_ms).map(serde_json::from_str::<serde_json::Value>);

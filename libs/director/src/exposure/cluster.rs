@@ -23,26 +23,26 @@ use overlay_wire::policy::PolicySet;
 
 pub(crate) use self::ports::HostedPort;
 pub(crate) use self::sites::ServedSite;
-pub(crate) use self::tunnels::Tunnel;
+pub(crate) use self::tunnels::TunnelSource;
 use super::ExposureContext;
-use super::report::{HostReport, Reports};
-use crate::devices::{Devices, access_by_address};
+use super::report::{ExposureReports, HostExposure};
+use crate::devices::{KnownDevices, access_by_address};
 use crate::host_addresses;
-use crate::proxy_requirements::Extended;
-use crate::rules::{Known, Names};
-use crate::sites::Plan;
+use crate::proxy_requirements::ExtendedPolicy;
+use crate::rules::{OverlayState, PolicyNames};
+use crate::sites::SitesPlan;
 
 /// One end of a flow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct FlowParty {
     pub(crate) address: IpAddr,
     /// The host that it is on or behind; `None` for the outside.
     pub(crate) host: Option<Owner>,
-    pub(crate) role: Role,
+    pub(crate) role: FlowPartyKind,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Role {
+pub(crate) enum FlowPartyKind {
     Container,
     Host,
     Device,
@@ -55,17 +55,17 @@ pub(crate) enum Role {
     Outside,
 }
 
-impl Place {
+impl FlowParty {
     /// Its class in the filter of a host.
     pub(crate) fn end_at(self, host: Option<Owner>) -> EndClass {
         let is_there = self.host == host;
         match self.role {
-            Role::Host if is_there => EndClass::Host,
-            Role::Container | Role::Device | Role::Host => EndClass::Member,
-            Role::Spoke if is_there => EndClass::Foreign,
-            Role::Behind | Role::Spoke => EndClass::Behind,
-            Role::Foreign => EndClass::Foreign,
-            Role::Outside => EndClass::Outside,
+            FlowPartyKind::Host if is_there => EndClass::Host,
+            FlowPartyKind::Container | FlowPartyKind::Device | FlowPartyKind::Host => EndClass::Member,
+            FlowPartyKind::Spoke if is_there => EndClass::Foreign,
+            FlowPartyKind::Behind | FlowPartyKind::Spoke => EndClass::Behind,
+            FlowPartyKind::Foreign => EndClass::Foreign,
+            FlowPartyKind::Outside => EndClass::Outside,
         }
     }
 
@@ -74,11 +74,15 @@ impl Place {
         let is_near = self.host == to.host;
         match (self.role, to.role) {
             _ if self.address == to.address || self.address.is_ipv4() != to.address.is_ipv4() => false,
-            (Role::Container, Role::Outside) => true,
-            (Role::Outside, Role::Container) | (Role::Container | Role::Host | Role::Behind, Role::Foreign) => is_near,
-            (Role::Foreign, Role::Container | Role::Host | Role::Behind) => is_near,
-            (Role::Outside | Role::Foreign, _) | (_, Role::Outside | Role::Foreign) => false,
-            (Role::Behind, Role::Behind) => !is_near,
+            (FlowPartyKind::Container, FlowPartyKind::Outside) => true,
+            (FlowPartyKind::Outside, FlowPartyKind::Container)
+            | (FlowPartyKind::Container | FlowPartyKind::Host | FlowPartyKind::Behind, FlowPartyKind::Foreign) => {
+                is_near
+            }
+            (FlowPartyKind::Foreign, FlowPartyKind::Container | FlowPartyKind::Host | FlowPartyKind::Behind) => is_near,
+            (FlowPartyKind::Outside | FlowPartyKind::Foreign, _)
+            | (_, FlowPartyKind::Outside | FlowPartyKind::Foreign) => false,
+            (FlowPartyKind::Behind, FlowPartyKind::Behind) => !is_near,
             _ => true,
         }
     }
@@ -86,13 +90,13 @@ impl Place {
 
 /// A host of the cluster.
 #[derive(Debug)]
-pub(crate) struct Host<'a> {
+pub(crate) struct ClusterHost<'a> {
     pub(crate) name: &'a str,
     pub(crate) prefixes: &'a [Prefix],
-    pub(crate) report: Option<&'a HostReport>,
+    pub(crate) report: Option<&'a HostExposure>,
 }
 
-impl Host<'_> {
+impl ClusterHost<'_> {
     /// One of the addresses that it keeps for itself, in the family of another: 1 is its own, and 2 and 3 stand in for clients.
     pub(crate) fn numbered(&self, number: u128, like: IpAddr) -> Option<IpAddr> {
         self.prefixes.iter().find(|prefix| prefix.is_ipv4() == like.is_ipv4())?.nth(number)
@@ -100,44 +104,44 @@ impl Host<'_> {
 }
 
 /// The parts of the cluster that a change can replace.
-pub(crate) struct State<'a> {
+pub(crate) struct ClusterVariant<'a> {
     pub(crate) definitions: &'a Definitions,
     pub(crate) policy: &'a Arc<PolicySet>,
-    pub(crate) devices: &'a Arc<Devices>,
-    pub(crate) plan: &'a Plan,
+    pub(crate) devices: &'a Arc<KnownDevices>,
+    pub(crate) plan: &'a SitesPlan,
 }
 
-pub(crate) struct Cluster<'a> {
+pub(crate) struct ClusterModel<'a> {
     pub(crate) context: &'a ExposureContext,
-    pub(crate) state: State<'a>,
-    pub(crate) hosts: BTreeMap<Owner, Host<'a>>,
+    pub(crate) state: ClusterVariant<'a>,
+    pub(crate) hosts: BTreeMap<Owner, ClusterHost<'a>>,
     /// This host's tables, with a filter that has the ports and devices of all hosts.
     pub(crate) tables: PacketTables,
     pub(crate) ports: Vec<HostedPort>,
-    pub(crate) tunnels: Vec<Tunnel>,
+    pub(crate) tunnels: Vec<TunnelSource>,
     sites: OnceCell<BTreeMap<&'a str, ServedSite>>,
-    containers: OnceCell<Containers>,
+    containers: OnceCell<ClusterContainers>,
 }
 
 /// The containers of all hosts.
 #[derive(Debug, Default)]
-pub(crate) struct Containers {
+pub(crate) struct ClusterContainers {
     /// Each address, with the container's name.
-    pub(crate) all: Vec<(Place, String)>,
+    pub(crate) all: Vec<(FlowParty, String)>,
     /// The positions of each network's containers, without proxies.
     pub(crate) by_network: BTreeMap<String, Vec<usize>>,
     by_address: HashMap<IpAddr, usize>,
 }
 
-impl<'a> Cluster<'a> {
-    pub(crate) fn active(context: &'a ExposureContext, reports: &'a Reports) -> Self {
+impl<'a> ClusterModel<'a> {
+    pub(crate) fn active(context: &'a ExposureContext, reports: &'a ExposureReports) -> Self {
         let ExposureContext { definitions, policy, plan, host, .. } = context;
-        Self::new(context, reports, State { definitions, policy, devices: &host.view.devices, plan })
+        Self::new(context, reports, ClusterVariant { definitions, policy, devices: &host.view.devices, plan })
     }
 
-    pub(crate) fn new(context: &'a ExposureContext, reports: &'a Reports, state: State<'a>) -> Self {
+    pub(crate) fn new(context: &'a ExposureContext, reports: &'a ExposureReports, state: ClusterVariant<'a>) -> Self {
         let node = &context.host.config.node;
-        let host = |name: &'a str, prefixes| Host { name, prefixes, report: reports.answered.get(name) };
+        let host = |name: &'a str, prefixes| ClusterHost { name, prefixes, report: reports.answered.get(name) };
         let mut hosts = BTreeMap::from([(Owner::Local, host(&node.name, &node.prefixes[..]))]);
         for member in &context.host.view.members {
             let prefixes = member.host_record.as_ref().map_or(&[][..], |record| &record.prefixes);
@@ -156,7 +160,7 @@ impl<'a> Cluster<'a> {
             containers: OnceCell::new(),
         };
         cluster.ports = ports::collect(&cluster);
-        cluster.tunnels = Tunnel::collect(&cluster);
+        cluster.tunnels = TunnelSource::collect(&cluster);
         let own_filter = std::mem::take(&mut cluster.tables.policy);
         cluster.tables.policy = cluster.joint_filter(own_filter);
         cluster
@@ -164,22 +168,22 @@ impl<'a> Cluster<'a> {
 
     /// Gives this host's filter the state's rules, and all that the other hosts' filters know.
     fn joint_filter(&self, mut filter: CompiledPolicy) -> CompiledPolicy {
-        let (host, State { policy, devices, plan, .. }) = (&self.context.host, &self.state);
+        let (host, ClusterVariant { policy, devices, plan, .. }) = (&self.context.host, &self.state);
         let view = &host.view;
-        let known = Known {
+        let known = OverlayState {
             rib: &view.rib,
             networks: &view.networks,
             identities: &view.identities,
             services: &host.catalogue,
             kind: view.kind,
         };
-        let names = Names::new(&host.config, known)
+        let names = PolicyNames::new(&host.config, known)
             .with_containers(policy, &self.linked_containers())
             .remembering(Arc::clone(&view.memory))
             .withholding(view.withheld.clone())
             .with_devices(Arc::clone(devices));
 
-        let rules = Extended::default().of(Arc::clone(policy), &plan.facts.rules);
+        let rules = ExtendedPolicy::default().of(Arc::clone(policy), &plan.facts.rules);
         let candidate = CompiledShadow { revision: 0, policy: filter.recompile(&rules, &names) };
         filter = filter.with_shadow(Some(candidate)).shadow_filter(&Fib::default()).unwrap_or_default();
 
@@ -221,38 +225,39 @@ impl<'a> Cluster<'a> {
         if host == self.context.host.id { Owner::Local } else { Owner::Member(host) }
     }
 
-    pub(crate) fn host_named(&self, name: &str) -> Option<(Owner, &Host<'a>)> {
+    pub(crate) fn host_named(&self, name: &str) -> Option<(Owner, &ClusterHost<'a>)> {
         self.hosts.iter().find(|(_, host)| host.name == name).map(|(owner, host)| (*owner, host))
     }
 
     /// Finds out what has an address.
-    pub(crate) fn party(&self, address: IpAddr) -> Place {
+    pub(crate) fn party(&self, address: IpAddr) -> FlowParty {
         let rib = &self.context.host.view.rib;
         if rib.is_in_subnet(address)
             && let Some((owner, host)) = rib.owner(address).and_then(|owner| self.hosts.get_key_value(&owner))
         {
             let role = if host.numbered(1, address) == Some(address) {
-                Role::Host
+                FlowPartyKind::Host
             } else if self.tables.policy.device_name(address).is_some() {
-                Role::Device
+                FlowPartyKind::Device
             } else {
-                Role::Container
+                FlowPartyKind::Container
             };
-            return Place { address, host: Some(*owner), role };
+            return FlowParty { address, host: Some(*owner), role };
         }
 
-        let has_address = |host: &Host<'_>| host.report.is_some_and(|report| report.addresses.contains(&address));
+        let has_address =
+            |host: &ClusterHost<'_>| host.report.is_some_and(|report| report.addresses.contains(&address));
         if let Some((owner, _)) = self.hosts.iter().find(|(_, host)| has_address(host)) {
-            return Place { address, host: Some(*owner), role: Role::Host };
+            return FlowParty { address, host: Some(*owner), role: FlowPartyKind::Host };
         }
         // A default route says nothing about any particular address.
-        let is_around = |tunnel: &&Tunnel| tunnel.prefix.contains(address) && !tunnel.prefix.is_default_route();
+        let is_around = |tunnel: &&TunnelSource| tunnel.prefix.contains(address) && !tunnel.prefix.is_default_route();
         let tunnel = self
             .tunnels
             .iter()
             .filter(is_around)
-            .max_by_key(|tunnel| (tunnel.prefix.len(), tunnel.role == Role::Spoke));
-        tunnel.map_or(Place { address, host: None, role: Role::Outside }, |tunnel| tunnel.party(address))
+            .max_by_key(|tunnel| (tunnel.prefix.len(), tunnel.role == FlowPartyKind::Spoke));
+        tunnel.map_or(FlowParty { address, host: None, role: FlowPartyKind::Outside }, |tunnel| tunnel.party(address))
     }
 
     /// The ranges in which no client outside the overlay has its address.
@@ -268,7 +273,7 @@ impl<'a> Cluster<'a> {
         announced.map(|claim| (claim.prefix, claim.owner))
     }
 
-    pub(crate) fn tunnels(&self) -> impl Iterator<Item = &Tunnel> {
+    pub(crate) fn tunnels(&self) -> impl Iterator<Item = &TunnelSource> {
         self.tunnels.iter()
     }
 
@@ -276,7 +281,7 @@ impl<'a> Cluster<'a> {
         self.sites.get_or_init(|| ServedSite::collect(self.state.plan))
     }
 
-    pub(crate) fn containers(&self) -> &Containers {
+    pub(crate) fn containers(&self) -> &ClusterContainers {
         self.containers.get_or_init(|| self.collect_containers())
     }
 
@@ -287,14 +292,16 @@ impl<'a> Cluster<'a> {
             return containers.all[*at].1.clone();
         }
         match self.party(address) {
-            Place { role: Role::Host, host: Some(owner), .. } => format!("host:{}", self.hosts[&owner].name),
+            FlowParty { role: FlowPartyKind::Host, host: Some(owner), .. } => {
+                format!("host:{}", self.hosts[&owner].name)
+            }
             _ => {
                 self.tables.policy.device_name(address).map_or_else(|| address.to_string(), |it| format!("device:{it}"))
             }
         }
     }
 
-    fn collect_containers(&self) -> Containers {
+    fn collect_containers(&self) -> ClusterContainers {
         let (host, zone) = (&self.context.host, &self.context.zone);
         let mut names: BTreeMap<IpAddr, Option<String>> = BTreeMap::new();
         names.extend(host.view.identities.known().map(|(address, labels)| (address, pod_of(labels))));
@@ -309,12 +316,13 @@ impl<'a> Cluster<'a> {
 
         let devices = self.state.devices.by_name.values();
         let of_devices: BTreeSet<&IpAddr> = devices.flat_map(|known| &known.device.addresses).collect();
-        let mut containers = Containers::default();
+        let mut containers = ClusterContainers::default();
         for (address, name) in names {
             let party = self.party(address);
-            let is_placeholder = |host: &Host<'_>| [2, 3].iter().any(|it| host.numbered(*it, address) == Some(address));
+            let is_placeholder =
+                |host: &ClusterHost<'_>| [2, 3].iter().any(|it| host.numbered(*it, address) == Some(address));
             let is_placeholder = party.host.is_some_and(|owner| is_placeholder(&self.hosts[&owner]));
-            if party.role != Role::Container || is_placeholder || of_devices.contains(&address) {
+            if party.role != FlowPartyKind::Container || is_placeholder || of_devices.contains(&address) {
                 continue;
             }
 
@@ -330,7 +338,7 @@ impl<'a> Cluster<'a> {
 }
 
 /// The filter's view of a host's published ports. They count only for containers that are the host's own.
-fn published_on(host: &Host<'_>) -> Option<PublishedPortTable> {
+fn published_on(host: &ClusterHost<'_>) -> Option<PublishedPortTable> {
     let is_own = |address| host.prefixes.iter().any(|prefix| prefix.contains(address));
     let ports = host.report?.published.iter().filter(|port| is_own(port.target.ip()));
     let addresses = host_addresses(host.prefixes);

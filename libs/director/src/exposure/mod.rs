@@ -4,7 +4,7 @@
 //! range to the packet filter. Sites are judged by the functions that their proxies' tables come from.
 //!
 //! A host knows the cluster's definitions, containers and routes from gossip, but not the other hosts' ports and peers. Those come
-//! in a [`HostReport`] from each.
+//! in a [`HostExposure`] from each.
 
 mod change;
 mod cluster;
@@ -23,14 +23,17 @@ use overlay_routing::definitions::Definitions;
 use overlay_services::Zone;
 use overlay_wire::policy::PolicySet;
 
-pub use self::change::{Candidate, assess};
-use self::cluster::Cluster;
-pub use self::report::{HostReport, KernelPorts, Reports};
-use self::survey::Survey;
-pub use self::watch::OpeningWatch;
+pub use self::change::{ReviewedChange, assess};
+use self::cluster::ClusterModel;
+pub use self::report::{ExposureReports, HostExposure, KernelPorts};
+use self::survey::ExposureSurvey;
+pub use self::watch::ExposureWatcher;
 use crate::HostKind;
 use crate::coordinator::HostState;
-use crate::sites::Plan;
+use crate::sites::SitesPlan;
+
+#[doc(hidden)]
+pub use crate::former_names::exposure::*;
 
 /// The cluster as one host knows it at one moment.
 #[derive(Debug, Clone)]
@@ -40,7 +43,7 @@ pub struct ExposureContext {
     /// The names of containers.
     pub zone: Arc<Zone>,
     /// The sites.
-    pub plan: Arc<Plan>,
+    pub plan: Arc<SitesPlan>,
     /// The definitions.
     pub definitions: Definitions,
     /// The active policy, without the rules that are added for proxies.
@@ -53,9 +56,9 @@ pub struct ExposureContext {
 
 /// Lists every entry point into the cluster.
 #[must_use]
-pub fn list(context: &ExposureContext, reports: &Reports) -> ExposureReport {
-    let cluster = Cluster::active(context, reports);
-    let survey = Survey::of(&cluster);
+pub fn list(context: &ExposureContext, reports: &ExposureReports) -> ExposureReport {
+    let cluster = ClusterModel::active(context, reports);
+    let survey = ExposureSurvey::of(&cluster);
 
     // Each host has judged its own ports, with its own policy and its own pods' network policies.
     let mut entry_points: Vec<EntryPoint> = reports.answered.values().flat_map(|report| report.ways.clone()).collect();
@@ -71,9 +74,9 @@ pub fn list(context: &ExposureContext, reports: &Reports) -> ExposureReport {
 
 /// Lists all that these addresses can reach.
 #[must_use]
-pub fn reach(context: &ExposureContext, reports: &Reports, sources: &[IpAddr]) -> ExposureReport {
-    let cluster = Cluster::active(context, reports);
-    let ways = Survey::of(&cluster).entry_points_from(sources);
+pub fn reach(context: &ExposureContext, reports: &ExposureReports, sources: &[IpAddr]) -> ExposureReport {
+    let cluster = ClusterModel::active(context, reports);
+    let ways = ExposureSurvey::of(&cluster).entry_points_from(sources);
     let notes = unjudged_notes(context, reports).into_iter().chain(ingress_note(context)).collect();
     ExposureReport { ways, unanswered: reports.unanswered.clone(), notes }
 }
@@ -86,9 +89,9 @@ fn ingress_note(context: &ExposureContext) -> Option<String> {
 }
 
 /// Names the hosts whose filters this host cannot stand in for.
-fn unjudged_notes(context: &ExposureContext, reports: &Reports) -> Vec<String> {
+fn unjudged_notes(context: &ExposureContext, reports: &ExposureReports) -> Vec<String> {
     let own = report::fingerprint(&context.policy);
-    let hosts_with = |has: &dyn Fn(&HostReport) -> bool| {
+    let hosts_with = |has: &dyn Fn(&HostExposure) -> bool| {
         let others = reports.answered.iter().filter(|(host, _)| **host != context.host.config.node.name);
         first_names(others.filter(|(_, report)| has(report)).map(|(host, _)| host))
     };

@@ -11,11 +11,11 @@ use overlay_plumbing::desired::Family;
 use overlay_plumbing::tables::external_ports::{ExternalPort, ExternalPorts};
 
 use super::ExposureContext;
-use super::cluster::Cluster;
-use super::report::{ForwardedPort, HostReport, KernelPorts, PeerRanges, Reports, fingerprint};
-use super::survey::Survey;
+use super::cluster::ClusterModel;
+use super::report::{ExposureReports, ForwardedPort, HostExposure, KernelPorts, PeerRanges, fingerprint};
+use super::survey::ExposureSurvey;
 
-impl HostReport {
+impl HostExposure {
     /// Makes this host's report.
     #[must_use]
     pub fn new(context: &ExposureContext, kernel: KernelPorts, services: &ServiceTable) -> Self {
@@ -47,15 +47,15 @@ impl HostReport {
         };
 
         let alone = report.clone().alone(context);
-        report.ways = Survey::of(&Cluster::active(context, &alone)).host_port_entry_points();
+        report.ways = ExposureSurvey::of(&ClusterModel::active(context, &alone)).host_port_entry_points();
         report.ways.extend(listeners(config));
         report
     }
 
     /// The reports of a cluster in which only this host has been asked.
     #[must_use]
-    pub fn alone(self, context: &ExposureContext) -> Reports {
-        let mut reports = Reports::default();
+    pub fn alone(self, context: &ExposureContext) -> ExposureReports {
+        let mut reports = ExposureReports::default();
         reports.insert(context.host.config.node.name.clone(), Ok(self));
         reports
     }

@@ -21,7 +21,7 @@ const TUNNELS: [u8; 3] = [4, 41, 47];
 
 /// A prefix without the narrower ones that were cut out of it.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct AddressRange {
+pub(crate) struct AddressClass {
     pub(crate) prefix: Prefix,
     /// One of its addresses.
     pub(crate) sample: IpAddr,
@@ -36,13 +36,13 @@ pub(crate) fn everywhere(like: IpAddr) -> Prefix {
 }
 
 /// Divides a prefix at the `cuts`, and leaves out the `excluded` ones. A range comes after those around it.
-pub(crate) fn divide(whole: Prefix, cuts: impl IntoIterator<Item = Prefix>, excluded: &[Prefix]) -> Vec<AddressRange> {
+pub(crate) fn divide(whole: Prefix, cuts: impl IntoIterator<Item = Prefix>, excluded: &[Prefix]) -> Vec<AddressClass> {
     let unroutable = UNROUTABLE.iter().filter_map(|text| text.parse().ok());
     let excluded: Vec<Prefix> = excluded.iter().copied().chain(unroutable).filter(|it| whole.covers(it)).collect();
     let inside = cuts.into_iter().chain(excluded.iter().copied()).filter(|cut| whole.covers(cut));
     let sorted = Vec::from_iter(BTreeSet::from_iter(inside.chain([whole])));
 
-    let mut ranges: Vec<AddressRange> = Vec::new();
+    let mut ranges: Vec<AddressClass> = Vec::new();
     let mut around: Vec<usize> = Vec::new();
     for (at, prefix) in sorted.iter().enumerate().filter(|(_, it)| !excluded.iter().any(|hole| hole.covers(it))) {
         // A prefix sorts just before those that it covers. If they fill it, it has no address of its own.
@@ -50,14 +50,14 @@ pub(crate) fn divide(whole: Prefix, cuts: impl IntoIterator<Item = Prefix>, excl
         while around.pop_if(|wider| !ranges[*wider].prefix.covers(prefix)).is_some() {}
 
         let sample = rest.nth(1).unwrap_or(rest.addr());
-        ranges.push(AddressRange { prefix: *prefix, sample, parent: around.last().copied() });
+        ranges.push(AddressClass { prefix: *prefix, sample, parent: around.last().copied() });
         around.push(ranges.len() - 1);
     }
     ranges
 }
 
 /// Says which of the ranges are open.
-pub(crate) fn describe_sources(ranges: &[AddressRange], is_open: &[bool]) -> (Openness, String) {
+pub(crate) fn describe_sources(ranges: &[AddressClass], is_open: &[bool]) -> (Openness, String) {
     let (mut allowed, mut refused, mut allowed_again) = (Vec::new(), Vec::new(), Vec::new());
     for (range, open) in ranges.iter().zip(is_open) {
         let mut ancestors = std::iter::successors(range.parent, |at| ranges[*at].parent);

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 /// The ports, peers and listeners of one host.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct HostReport {
+pub struct HostExposure {
     /// Its ports and listeners, as it has judged them itself.
     pub(crate) ways: Vec<EntryPoint>,
     pub(crate) published: Vec<PublishedPort>,
@@ -83,14 +83,14 @@ pub struct KernelPorts {
 
 /// The reports of all hosts.
 #[derive(Debug, Clone, Default)]
-pub struct Reports {
-    pub(crate) answered: BTreeMap<String, HostReport>,
+pub struct ExposureReports {
+    pub(crate) answered: BTreeMap<String, HostExposure>,
     pub(crate) unanswered: Vec<UnansweredHost>,
 }
 
-impl Reports {
+impl ExposureReports {
     /// Adds a host's report, or the reason why there is none.
-    pub fn insert(&mut self, host: String, report: Result<HostReport, String>) {
+    pub fn insert(&mut self, host: String, report: Result<HostExposure, String>) {
         match report {
             Ok(mut report) => {
                 // A host speaks only for itself.

@@ -15,21 +15,21 @@ use overlay_wire::gossip::networks::NetworkMode;
 use overlay_wire::packet::protocol::{ICMP, ICMPV6};
 use overlay_wire::policy::{DefaultPolicy, RequestCheck};
 
-use super::cluster::{Cluster, Place, Role};
+use super::cluster::{ClusterModel, FlowParty, FlowPartyKind};
 
 /// The first dynamic port (RFC 6335), which stands for any client's.
 const CLIENT_PORT: u16 = 49_152;
 
 /// The first packet of a connection.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Flow {
-    pub(crate) from: Place,
-    pub(crate) to: Place,
+pub(crate) struct SampleFlow {
+    pub(crate) from: FlowParty,
+    pub(crate) to: FlowParty,
     pub(crate) protocol: u8,
     pub(crate) port: u16,
 }
 
-impl Flow {
+impl SampleFlow {
     pub(crate) fn tuple(self) -> FlowTuple {
         let (src, dst) = (self.from.address, self.to.address);
         FlowTuple { src, dst, protocol: self.protocol, src_port: CLIENT_PORT, dst_port: self.port }
@@ -43,7 +43,7 @@ impl Flow {
 
 /// The verdict on a flow.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Verdict {
+pub(crate) struct SampleVerdict {
     pub(crate) is_open: bool,
     /// `None` if no filter sees the flow.
     pub(crate) by: Option<DecidedBy>,
@@ -51,7 +51,7 @@ pub(crate) struct Verdict {
     pub(crate) checks: Vec<RequestCheck>,
 }
 
-impl Verdict {
+impl SampleVerdict {
     pub(crate) fn unfiltered(is_open: bool) -> Self {
         Self { is_open, by: None, checks: Vec::new() }
     }
@@ -71,17 +71,17 @@ impl Verdict {
     }
 }
 
-impl Cluster<'_> {
+impl ClusterModel<'_> {
     /// Judges a flow on the hosts of both its ends.
-    pub(crate) fn judge(&self, flow: Flow) -> Verdict {
+    pub(crate) fn judge(&self, flow: SampleFlow) -> SampleVerdict {
         self.judge_with(&self.tables.policy, flow)
     }
 
     /// The same with another filter. A flow that depends on labels which this host lacks counts as open.
-    pub(crate) fn judge_with(&self, filter: &CompiledPolicy, flow: Flow) -> Verdict {
-        let Flow { from, to, .. } = flow;
+    pub(crate) fn judge_with(&self, filter: &CompiledPolicy, flow: SampleFlow) -> SampleVerdict {
+        let SampleFlow { from, to, .. } = flow;
         if self.share_a_bridge(from, to) {
-            return Verdict::unfiltered(true);
+            return SampleVerdict::unfiltered(true);
         }
 
         let tuple = flow.tuple();
@@ -98,18 +98,19 @@ impl Cluster<'_> {
         let is_open = decision.allows() || decision.missing().is_some();
         let is_checked = is_open && filter.inspection(&tuple, last, labels) == RequestInspection::Enforced;
         let checks = if is_checked { filter.request_checks(&tuple, last, labels) } else { Vec::new() };
-        self.at_own_node(flow, Verdict { is_open, by: Some(decision.by), checks })
+        self.at_own_node(flow, SampleVerdict { is_open, by: Some(decision.by), checks })
     }
 
     /// Pods may call their own node. The filter grants that to this host's pods at every host, so it is corrected here.
-    fn at_own_node(&self, Flow { from, to, protocol, .. }: Flow, verdict: Verdict) -> Verdict {
+    fn at_own_node(&self, SampleFlow { from, to, protocol, .. }: SampleFlow, verdict: SampleVerdict) -> SampleVerdict {
         let by_default =
-            |is_open, reasons| Verdict { is_open, by: Some(DecidedBy::Default(reasons)), checks: Vec::new() };
+            |is_open, reasons| SampleVerdict { is_open, by: Some(DecidedBy::Default(reasons)), checks: Vec::new() };
         if from.host != to.host && verdict.has_reason(&[DefaultReason::OwnNode]) {
             return by_default([ICMP, ICMPV6].contains(&protocol), DefaultReason::HostEcho);
         }
 
-        let is_to_own_host = (from.role, to.role) == (Role::Container, Role::Host) && from.host == to.host;
+        let is_to_own_host =
+            (from.role, to.role) == (FlowPartyKind::Container, FlowPartyKind::Host) && from.host == to.host;
         let is_other_node = |owner| owner != Owner::Local && self.hosts[&owner].report.is_some_and(|it| it.is_node);
         let is_default =
             matches!(verdict.by, Some(DecidedBy::Default(_))) && self.state.policy.default != DefaultPolicy::Deny;
@@ -120,14 +121,15 @@ impl Cluster<'_> {
     }
 
     /// Labels count for nothing over GRE and IPIP. This host knows that of its own links, and of the foreign peers of all hosts.
-    fn label_use(&self, Flow { from, to, .. }: Flow) -> LabelUse {
-        let is_plain_member = |party: Place| {
+    fn label_use(&self, SampleFlow { from, to, .. }: SampleFlow) -> LabelUse {
+        let is_plain_member = |party: FlowParty| {
             let route = self.tables.owner(party.address);
             matches!(route, Some(overlay_dataplane::OwnerLocation::Peer(peer)) if self.tables.peer(peer).is_some_and(|it| !it.authenticated))
         };
-        let is_plain_peer = |party: Place| {
+        let is_plain_peer = |party: FlowParty| {
             let mut plain = self.tunnels().filter(|tunnel| tunnel.is_plain);
-            matches!(party.role, Role::Foreign | Role::Spoke) && plain.any(|it| it.prefix.contains(party.address))
+            matches!(party.role, FlowPartyKind::Foreign | FlowPartyKind::Spoke)
+                && plain.any(|it| it.prefix.contains(party.address))
         };
 
         let is_own = [from.host, to.host].contains(&Some(Owner::Local));
@@ -135,8 +137,8 @@ impl Cluster<'_> {
         if is_plain(from) || is_plain(to) { LabelUse::Ignore } else { LabelUse::Count }
     }
 
-    fn share_a_bridge(&self, from: Place, to: Place) -> bool {
-        if from.host != to.host || [from.role, to.role] != [Role::Container; 2] {
+    fn share_a_bridge(&self, from: FlowParty, to: FlowParty) -> bool {
+        if from.host != to.host || [from.role, to.role] != [FlowPartyKind::Container; 2] {
             return false;
         }
         let [one, other] = [from, to].map(|party| self.context.zone.network_of(party.address));
@@ -145,7 +147,7 @@ impl Cluster<'_> {
     }
 
     /// Says what has decided about a flow.
-    pub(crate) fn describe(&self, flow: Flow, verdict: &Verdict) -> Vec<String> {
+    pub(crate) fn describe(&self, flow: SampleFlow, verdict: &SampleVerdict) -> Vec<String> {
         let Some(by) = verdict.by else { return Vec::new() };
         let checks = verdict.checks.iter().filter(|check| check.requests.is_some()).map(|check| check.by.clone());
         [describe_policy(&self.tables, &flow.tuple(), by)].into_iter().chain(checks).collect()
@@ -154,7 +156,7 @@ impl Cluster<'_> {
 
 /// How much a list says about one source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Detail {
+pub(crate) enum SurveyDetail {
     /// Its entry point into the cluster.
     EntryPoint,
     /// Only the containers of this host that rules open to it, each by name.
@@ -163,20 +165,20 @@ pub(crate) enum Detail {
 }
 
 /// Lists the entry points of one state of the cluster.
-pub(crate) struct Survey<'a> {
-    pub(crate) cluster: &'a Cluster<'a>,
+pub(crate) struct ExposureSurvey<'a> {
+    pub(crate) cluster: &'a ClusterModel<'a>,
     /// Whatever is open in this state too is left out.
-    pub(crate) baseline: Option<&'a Cluster<'a>>,
+    pub(crate) baseline: Option<&'a ClusterModel<'a>>,
     /// Whether a flow could not be compared, because its labels are not known here.
     pub(crate) lacks_labels: Cell<bool>,
 }
 
-impl<'a> Survey<'a> {
-    pub(crate) fn of(cluster: &'a Cluster<'a>) -> Self {
+impl<'a> ExposureSurvey<'a> {
+    pub(crate) fn of(cluster: &'a ClusterModel<'a>) -> Self {
         Self { cluster, baseline: None, lacks_labels: Cell::new(false) }
     }
 
-    pub(crate) fn beyond(self, baseline: &'a Cluster<'a>) -> Self {
+    pub(crate) fn beyond(self, baseline: &'a ClusterModel<'a>) -> Self {
         Self { baseline: Some(baseline), ..self }
     }
 
@@ -186,14 +188,14 @@ impl<'a> Survey<'a> {
     }
 
     /// Asks for a verdict, and closes it if the baseline lets as much through.
-    pub(crate) fn verdict(&self, judge: impl Fn(&Cluster<'_>) -> Verdict) -> Verdict {
+    pub(crate) fn verdict(&self, judge: impl Fn(&ClusterModel<'_>) -> SampleVerdict) -> SampleVerdict {
         let verdict = judge(self.cluster);
         let Some(before) = self.baseline.filter(|_| verdict.is_open).map(judge) else { return verdict };
 
         if before.awaits_labels() {
             self.lacks_labels.set(true);
         }
-        Verdict { is_open: !before.covers(&verdict), ..verdict }
+        SampleVerdict { is_open: !before.covers(&verdict), ..verdict }
     }
 
     /// Whether an address is a proxy's.

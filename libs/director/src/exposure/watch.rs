@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_control::api::{EntryPoint, EntryPointKind, Openness};
 
-use super::cluster::Cluster;
-use super::survey::{Detail, Survey};
-use super::{ExposureContext, HostReport};
+use super::cluster::ClusterModel;
+use super::survey::{ExposureSurvey, SurveyDetail};
+use super::{ExposureContext, HostExposure};
 
 /// Remembers the entry points that lead to this host's containers or through its proxy.
 #[derive(Debug, Default)]
-pub struct OpeningWatch {
+pub struct ExposureWatcher {
     /// The open entry points, apart from sites. `None` before the first look.
     entry_points: Option<BTreeSet<EntryPoint>>,
     /// The sites that had an instance. `None` before the first complete plan.
@@ -26,13 +26,13 @@ struct KnownSite {
     entry_points: BTreeSet<EntryPoint>,
 }
 
-impl OpeningWatch {
+impl ExposureWatcher {
     /// Returns the entry points that have opened since the last call. Sites count once their plan `is_complete`.
-    pub fn update(&mut self, context: &ExposureContext, report: HostReport, is_complete: bool) -> Vec<EntryPoint> {
+    pub fn update(&mut self, context: &ExposureContext, report: HostExposure, is_complete: bool) -> Vec<EntryPoint> {
         let mut entry_points = report.ways.clone();
         let reports = report.alone(context);
-        let cluster = Cluster::active(context, &reports);
-        let survey = Survey::of(&cluster);
+        let cluster = ClusterModel::active(context, &reports);
+        let survey = ExposureSurvey::of(&cluster);
 
         let is_own = |address| context.host.snapshot.tables.is_own_container(address);
         entry_points.extend(
@@ -40,7 +40,7 @@ impl OpeningWatch {
                 it.kind == EntryPointKind::Public && it.targets.iter().any(|to| is_own(to.ip()))
             }),
         );
-        for entry_point in survey.tunnel_entry_points_in(Detail::OwnContainers) {
+        for entry_point in survey.tunnel_entry_points_in(SurveyDetail::OwnContainers) {
             entry_points.extend(
                 entry_point
                     .leads_to
@@ -59,7 +59,7 @@ impl OpeningWatch {
         EntryPoint::joined(opened)
     }
 
-    fn update_sites(&mut self, survey: &Survey<'_>) -> Vec<EntryPoint> {
+    fn update_sites(&mut self, survey: &ExposureSurvey<'_>) -> Vec<EntryPoint> {
         let cluster = survey.cluster;
         let (own, has_proxy) = (&cluster.context.host.config.node.name, cluster.state.plan.proxy_ports.is_some());
         let mut before = self.sites.take();

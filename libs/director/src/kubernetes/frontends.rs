@@ -22,13 +22,13 @@ type PortEntries = Vec<((ServiceProtocol, ExternalPort), Destination)>;
 
 /// The frontends of all Services, the ranges of their addresses, and their external ports.
 #[derive(Debug, Default)]
-pub(crate) struct Frontends {
+pub(crate) struct KubernetesFrontends {
     by_service: BTreeMap<String, Vec<Arc<Frontend>>>,
     port_entries: BTreeMap<String, PortEntries>,
     external_ports: Arc<ExternalPorts>,
 }
 
-impl Frontends {
+impl KubernetesFrontends {
     /// The ranges that ClusterIPs come from.
     pub(crate) fn ranges(&self) -> &[Prefix] {
         &self.external_ports.service_ranges
@@ -85,7 +85,7 @@ fn build(
     node: ThisNode<'_>,
 ) -> (Vec<Arc<Frontend>>, PortEntries) {
     let Some(service) = tables.service(key) else { return Default::default() };
-    let mut builder = Builder {
+    let mut builder = FrontendBuilder {
         tables,
         node,
         service,
@@ -105,7 +105,7 @@ fn build(
 }
 
 /// Builds one Service.
-struct Builder<'a> {
+struct FrontendBuilder<'a> {
     tables: &'a Tables,
     node: ThisNode<'a>,
     service: &'a Service,
@@ -116,7 +116,7 @@ struct Builder<'a> {
     port_entries: PortEntries,
 }
 
-impl Builder<'_> {
+impl FrontendBuilder<'_> {
     /// Adds the frontends and external ports of a port at a ClusterIP. `internalTrafficPolicy` is for clients inside that call the ClusterIP,
     /// and `externalTrafficPolicy` for clients outside. All others get any endpoint.
     fn add_port(&mut self, vip: SocketAddr, port: &Port) {
@@ -218,7 +218,7 @@ mod tests {
     #[derive(Default)]
     struct Node {
         tables: Tables,
-        frontends: Frontends,
+        frontends: KubernetesFrontends,
         underlay_port: u16,
     }
 
@@ -280,7 +280,7 @@ mod tests {
     }
 
     /// The frontends of a Service at 10.96.0.7:80 with these endpoints, of which those below .10 are on this node, 10.42.1.0/24.
-    fn exposed(external: External, endpoints: &[&str]) -> Frontends {
+    fn exposed(external: External, endpoints: &[&str]) -> KubernetesFrontends {
         let ports = vec![Port { name: String::new(), protocol: ServiceProtocol::Tcp, port: 80 }];
         let endpoint = |address: &&str| Endpoint {
             address: address.parse().unwrap(),
@@ -300,7 +300,7 @@ mod tests {
             ports,
             endpoints: endpoints.iter().map(endpoint).collect(),
         };
-        let (mut tables, mut frontends) = (Tables::default(), Frontends::default());
+        let (mut tables, mut frontends) = (Tables::default(), KubernetesFrontends::default());
         let changed = tables.apply(TableChanges {
             cluster: Some(Cluster { service_ranges: vec![prefix("10.96.0.0/12")], ..Cluster::default() }),
             services: [("shop/web".to_owned(), Some(service))].into(),
@@ -318,12 +318,12 @@ mod tests {
         text.parse().unwrap()
     }
 
-    fn serving(frontends: &Frontends, clients: FrontendClients) -> Option<Vec<&str>> {
+    fn serving(frontends: &KubernetesFrontends, clients: FrontendClients) -> Option<Vec<&str>> {
         let frontend = frontends.all().find(|it| it.clients == clients)?;
         Some(frontend.backends().iter().filter(|it| !it.draining).map(|it| &*it.id).collect())
     }
 
-    fn led_to(frontends: &Frontends) -> Vec<String> {
+    fn led_to(frontends: &KubernetesFrontends) -> Vec<String> {
         frontends.external_ports().entrances.values().map(|it| it.address.to_string()).collect()
     }
 

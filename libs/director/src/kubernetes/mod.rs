@@ -19,9 +19,9 @@ use overlay_wire::{HostId, Prefix};
 use serde::{Deserialize, Serialize};
 
 use self::external::ThisNode;
-use self::frontends::Frontends;
+use self::frontends::KubernetesFrontends;
 use crate::step_context::StepContext;
-use crate::{Gateways, HostKind, Step};
+use crate::{DirectorStep, GatewayNodes, HostKind};
 
 /// How long a gateway that was stopped cleanly is waited for. It takes its connections up again when it is back.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(10);
@@ -35,9 +35,9 @@ pub(crate) struct SavedGateway {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Kubernetes {
-    pub(crate) frontends: Frontends,
-    pub(crate) gateways: Gateways,
+pub(crate) struct KubernetesManager {
+    pub(crate) frontends: KubernetesFrontends,
+    pub(crate) gateways: GatewayNodes,
     /// Whether the next update follows a predecessor, which has taken the list of changed Services.
     is_loaded: bool,
     /// The host of the chosen gateway.
@@ -51,7 +51,7 @@ pub(crate) struct Kubernetes {
     avoided: ProtectedNetworks,
 }
 
-impl Kubernetes {
+impl KubernetesManager {
     /// The Service ranges that this host reaches, by its own tables or through a gateway.
     fn ranges(&self) -> impl Iterator<Item = &Prefix> {
         self.frontends.ranges().iter().chain(self.gateways.chosen.iter().flat_map(|gateway| &gateway.ranges))
@@ -94,12 +94,12 @@ impl Kubernetes {
         }
         let (pods, pool) = (&config.node.prefixes, &config.overlay.pool);
         let node = ThisNode { pods, pool, underlay_port: config.overlay.listen_port, down: Some(&self.avoided) };
-        context.scheduler.mark_if(self.frontends.update(receiver.tables(), changed, node), Step::ServiceTable);
+        context.scheduler.mark_if(self.frontends.update(receiver.tables(), changed, node), DirectorStep::ServiceTable);
         // The overlay's own services may have to make room.
-        context.scheduler.mark_if(ranges != self.frontends.ranges(), Step::Catalogue);
+        context.scheduler.mark_if(ranges != self.frontends.ranges(), DirectorStep::Catalogue);
         let before = std::mem::replace(&mut self.unmoved, receiver.tables().unmoved().map(<[Prefix]>::to_vec));
-        context.scheduler.mark_if(before != self.unmoved, Step::Routes);
-        context.scheduler.mark(&[Step::Edge]);
+        context.scheduler.mark_if(before != self.unmoved, DirectorStep::Routes);
+        context.scheduler.mark(&[DirectorStep::Edge]);
     }
 
     pub(crate) fn save(&self, now: Instant) -> SavedGateway {
@@ -127,13 +127,15 @@ impl Kubernetes {
             .iter()
             .filter(|it| it.state == MemberState::New)
             .partition(|it| it.since + FIRST_ANSWER <= context.now);
-        awaited.iter().for_each(|member| context.scheduler.mark_at(Step::Catalogue, member.since + FIRST_ANSWER));
+        awaited
+            .iter()
+            .for_each(|member| context.scheduler.mark_at(DirectorStep::Catalogue, member.since + FIRST_ANSWER));
         let silent = members.iter().filter(|it| it.state == MemberState::Down).chain(unheard).map(|it| it.host);
         let hosts: BTreeSet<HostId> = silent.chain(lost.iter().copied()).collect();
         let (rib, pool) = (context.gossip.rib(), &context.host_info.config.overlay.pool);
         let claims = rib.best().filter(|claim| matches!(claim.owner, Owner::Member(host) if hosts.contains(&host)));
         let down = claims.map(|claim| claim.prefix).filter(|it| pool.iter().any(|range| range.covers(it))).collect();
-        context.scheduler.mark_if(std::mem::replace(&mut self.down, down) != self.down, Step::Frontends);
+        context.scheduler.mark_if(std::mem::replace(&mut self.down, down) != self.down, DirectorStep::Frontends);
     }
 
     /// Follows the certificates and the health of the gateways. `lost` are the members without a data path.
@@ -157,7 +159,7 @@ impl Kubernetes {
         let awaited = stopped.map(|it| it.since + RESTART_TIMEOUT).filter(|deadline| *deadline > context.now);
         self.awaited_until = awaited.or(self.awaited_until).filter(|deadline| *deadline > context.now);
         if let Some(deadline) = self.awaited_until {
-            context.scheduler.mark_at(Step::Catalogue, deadline);
+            context.scheduler.mark_at(DirectorStep::Catalogue, deadline);
         }
         let is_awaited = |host| Some(host) == current && self.awaited_until.is_some();
         let answers = |host| is_awaited(host) || reachable.contains(&host) && !lost.contains(&host);
@@ -168,7 +170,7 @@ impl Kubernetes {
         self.current = chosen.as_ref().map(|gateway| gateway.host);
         // A gateway translates by its tables, so it takes only the ranges that it has them for.
         let translated = this.iter().flat_map(|it| it.granted_parts(self.frontends.ranges())).collect();
-        let next = Gateways { names: all.iter().map(|it| it.name.clone()).collect(), chosen, translated };
+        let next = GatewayNodes { names: all.iter().map(|it| it.name.clone()).collect(), chosen, translated };
         if next == self.gateways {
             return;
         }
@@ -181,7 +183,7 @@ impl Kubernetes {
         }
         context.out.dns_gateway = Some(next.chosen.as_ref().or(all.first()).cloned());
         self.gateways = next;
-        context.scheduler.mark(&[Step::Routes]);
+        context.scheduler.mark(&[DirectorStep::Routes]);
     }
 }
 

@@ -6,7 +6,7 @@ use overlay_services::Catalogue;
 use overlay_services::kubernetes::Receiver;
 use parking_lot::Mutex;
 
-use super::{MeshPlan, MeshPlanner, Switched};
+use super::{MeshPlan, MeshPlanner, MeshedPorts};
 use crate::sites::MeshDefinitions;
 
 /// The planner with its inputs.
@@ -33,7 +33,7 @@ impl MeshPlanJob {
     #[must_use]
     pub fn run(self, kubernetes: &Mutex<Receiver>, now_ms: u64) -> PlannedMesh {
         let Self { mut planner, definitions, catalogue, host } = self;
-        let mut switched = Switched { host, ..Switched::default() };
+        let mut switched = MeshedPorts { host, ..MeshedPorts::default() };
         switched.add_own(&definitions, &catalogue);
         // The endpoints of Kubernetes are not followed, because they keep their connections.
         switched.former = planner.former.update(&switched.pools, &catalogue, now_ms);

@@ -6,10 +6,10 @@ use overlay_services::kubernetes::{Share, Tables, Target};
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::ServiceProtocol;
 
-use super::meshed_ports::Switched;
+use super::meshed_ports::MeshedPorts;
 use crate::kubernetes::avoided_prefixes;
 
-impl Switched {
+impl MeshedPorts {
     /// Adds the Services that are the parents of routes. It looks at no others but their backends.
     pub fn add_kubernetes(&mut self, tables: &Tables) {
         self.add_kubernetes_avoiding(tables, &[]);
@@ -79,7 +79,7 @@ mod tests {
             "slices": { "a/next-1": { "service": "a/next", "ports": port("web", 8080), "endpoints": endpoints } },
             "mesh": { "a/api": { "ports": [routed(80), routed(90)] }, "a/gone": { "ports": [routed(80)] } },
         });
-        let (mut tables, mut switched) = (Tables::default(), Switched::default());
+        let (mut tables, mut switched) = (Tables::default(), MeshedPorts::default());
         tables.apply(serde_json::from_value(changes).unwrap());
         switched.add_kubernetes(&tables);
         let ports: Vec<_> = switched.ports.iter().map(|(it, _)| (it.name.as_str(), it.port)).collect();
@@ -88,7 +88,7 @@ mod tests {
             switched.pools["a/next:81"].iter().map(|it| format!("{} {}", it.address, it.weight)).collect();
         assert_eq!(pool, ["10.42.1.5:8080 1", "10.42.1.6:8080 0", "[fd42::5]:8080 1"]);
 
-        let mut switched = Switched::default();
+        let mut switched = MeshedPorts::default();
         switched.add_kubernetes_avoiding(&tables, &["10.42.1.5/32".parse().unwrap()]);
         let weights: Vec<_> = switched.pools["a/next:81"].iter().map(|instance| instance.weight).collect();
         assert_eq!(weights, [0, 1, 1], "an endpoint on a member that is down is avoided");

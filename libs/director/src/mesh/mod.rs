@@ -17,8 +17,8 @@ use overlay_control::ProblemCode;
 use overlay_control::api::{FormerInstance, MeshService, MeshServiceInfo, PoolInstance, PoolShares, Problem};
 
 pub use self::job::{MeshPlanJob, PlannedMesh};
-pub use self::meshed_ports::Switched;
-pub use self::pairs::Pairs;
+pub use self::meshed_ports::MeshedPorts;
+pub use self::pairs::PairMetrics;
 use crate::former_instances::FormerInstances;
 pub use crate::mesh_requirements::{MeshRequirements, MeshServicePort, MeshServicePorts};
 
@@ -58,14 +58,14 @@ pub struct MeshPlan {
 /// The state that lasts from one plan to the next.
 #[derive(Debug, Default)]
 pub struct MeshPlanner {
-    ports: BTreeMap<(String, u16), Known>,
+    ports: BTreeMap<(String, u16), TrackedMeshPort>,
     pools: BTreeMap<String, Vec<PoolInstance>>,
     numbers: BTreeMap<SocketAddr, u16>,
     former: FormerInstances,
 }
 
 #[derive(Debug)]
-struct Known {
+struct TrackedMeshPort {
     service: MeshService,
     /// When it is forgotten, once it has left the mesh.
     ends_ms: Option<u64>,
@@ -81,8 +81,8 @@ impl MeshPlanner {
     }
 
     /// Works out everything that follows from the ports that are in the mesh now.
-    pub fn plan(&mut self, switched: Switched, now_ms: u64) -> MeshPlan {
-        let Switched { ports, mut pools, shares, former, left_out, .. } = switched;
+    pub fn plan(&mut self, switched: MeshedPorts, now_ms: u64) -> MeshPlan {
+        let MeshedPorts { ports, mut pools, shares, former, left_out, .. } = switched;
         self.forget_ended(&former);
 
         let mut plan = MeshPlan { shares, former, ..MeshPlan::default() };
@@ -97,7 +97,7 @@ impl MeshPlanner {
             info.instances =
                 instances().filter(|it| it.weight > 0).map(|it| it.address).collect::<BTreeSet<_>>().len() as u32;
             plan.list.push(info);
-            self.ports.insert(key, Known { service, ends_ms: None, targets });
+            self.ports.insert(key, TrackedMeshPort { service, ends_ms: None, targets });
         }
         for (key, mut known) in before {
             known.service.is_ending = true;
@@ -113,7 +113,7 @@ impl MeshPlanner {
         let has_capacity = self.number_instances();
         pools.values_mut().for_each(|instances| instances.retain(|it| self.numbers.contains_key(&it.address)));
         plan.problems = problems(&plan.list, left_out, has_capacity);
-        for Known { service, ends_ms, targets } in self.ports.values() {
+        for TrackedMeshPort { service, ends_ms, targets } in self.ports.values() {
             plan.services.push(service.clone());
             let (at, to) = (addresses(service).collect(), targets.keys().copied().collect());
             plan.ways.ports.push(MeshServicePort { at, is_open: !service.is_ending, to });

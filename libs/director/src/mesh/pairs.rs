@@ -14,14 +14,14 @@ const RETENTION: Duration = Duration::from_secs(3600);
 
 /// The counters of all pairs.
 #[derive(Debug, Default)]
-pub struct Pairs {
+pub struct PairMetrics {
     /// Each client's pairs, sorted by service.
-    by_client: BTreeMap<String, Vec<Pair>>,
+    by_client: BTreeMap<String, Vec<PairCounters>>,
     count: usize,
 }
 
 #[derive(Debug)]
-struct Pair {
+struct PairCounters {
     service: Box<str>,
     counted: Instant,
     statuses: [u64; 5],
@@ -32,7 +32,7 @@ struct Pair {
     named_counters: Option<Box<[BTreeMap<String, u64>; 2]>>,
 }
 
-impl Pair {
+impl PairCounters {
     fn new(metrics: SiteStats, counted: Instant) -> Self {
         let SiteStats { service, statuses, waits, wait_us, sent_bytes, reasons, events, .. } = metrics;
         let named_counters = (!reasons.is_empty() || !events.is_empty()).then(|| Box::new([reasons, events]));
@@ -47,23 +47,23 @@ impl Pair {
     }
 }
 
-impl Pairs {
+impl PairMetrics {
     /// Adds the growth of a pair's counters. The figure's site is the client.
     pub fn add(&mut self, more: &SiteStats, now: Instant) {
-        let find = |pairs: &[Pair], service: &str| pairs.binary_search_by(|it| (*it.service).cmp(service));
+        let find = |pairs: &[PairCounters], service: &str| pairs.binary_search_by(|it| (*it.service).cmp(service));
         let is_known = self.by_client.get(&more.site).is_some_and(|pairs| find(pairs, &more.service).is_ok());
         let has_capacity = is_known || self.count < MAX_PAIRS && more.site.len() + more.service.len() < MAX_NAME_BYTES;
         let (client, service) = if has_capacity { (&*more.site, &*more.service) } else { ("", "") };
         let pairs = self.by_client.entry(client.to_owned()).or_default();
         let at = find(pairs, service).unwrap_or_else(|at| {
             pairs.reserve_exact(1);
-            pairs.insert(at, Pair::new(SiteStats { service: service.to_owned(), ..SiteStats::default() }, now));
+            pairs.insert(at, PairCounters::new(SiteStats { service: service.to_owned(), ..SiteStats::default() }, now));
             self.count += 1;
             at
         });
         let mut sum = pairs[at].metrics("");
         sum.add(more);
-        pairs[at] = Pair::new(sum, now);
+        pairs[at] = PairCounters::new(sum, now);
     }
 
     /// Forgets the pairs that have had no request for long.
@@ -93,7 +93,7 @@ mod tests {
 
     #[test]
     fn pairs_add_up_are_bounded_and_are_forgotten_when_idle() {
-        let (mut pairs, start) = (Pairs::default(), Instant::now());
+        let (mut pairs, start) = (PairMetrics::default(), Instant::now());
         (0..MAX_PAIRS + 5).for_each(|client| pairs.add(&request(client, "api"), start));
         pairs.add(&request(0, "api"), start + RETENTION / 2);
         let beyond = pairs.figures().find(|it| it.site.is_empty()).map(|it| it.statuses[1]);

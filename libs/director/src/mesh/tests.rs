@@ -2,7 +2,7 @@ use overlay_control::api::MeshRules;
 
 use super::*;
 
-fn switched(name: &str, instances: &[&str]) -> Switched {
+fn switched(name: &str, instances: &[&str]) -> MeshedPorts {
     let instance =
         |at: &&str| PoolInstance { address: at.parse().unwrap(), host: "h".into(), id: (*at).into(), weight: 1 };
     let service = MeshService {
@@ -14,7 +14,7 @@ fn switched(name: &str, instances: &[&str]) -> Switched {
         is_ending: false,
     };
     let pools = [(name.to_owned(), instances.iter().map(instance).collect())].into();
-    Switched { ports: vec![(service, MeshServiceInfo::default())], pools, ..Switched::default() }
+    MeshedPorts { ports: vec![(service, MeshServiceInfo::default())], pools, ..MeshedPorts::default() }
 }
 
 #[test]
@@ -33,13 +33,13 @@ fn instance_stays_in_reach_of_tickets_until_the_proxy_has_heard_that_it_is_gone(
 fn port_that_leaves_the_mesh_serves_its_connections_until_another_service_gets_its_address() {
     let mut planner = MeshPlanner::default();
     planner.plan(switched("api", &["10.42.1.5:80"]), 0);
-    let ending = planner.plan(Switched::default(), 1);
+    let ending = planner.plan(MeshedPorts::default(), 1);
     assert!(ending.services[0].is_ending && !ending.ways.ports[0].is_open && ending.list.is_empty());
     assert_eq!((ending.pools["api"].len(), ending.due_ms), (1, Some(1 + ENDING_MS)));
     let names: Vec<String> = planner.plan(switched("other", &[]), 2).services.into_iter().map(|it| it.name).collect();
     assert_eq!(names, ["other"]);
-    planner.plan(Switched::default(), 3);
-    assert!(planner.plan(Switched::default(), 3 + ENDING_MS).services.is_empty());
+    planner.plan(MeshedPorts::default(), 3);
+    assert!(planner.plan(MeshedPorts::default(), 3 + ENDING_MS).services.is_empty());
 }
 
 #[test]
@@ -60,7 +60,7 @@ fn port_that_has_left_the_mesh_loses_an_instance_that_ends() {
 
     for has_ended in [false, true] {
         let former = vec![FormerInstance { instance: first.pools["api"][0].clone(), has_ended, may_be_running: true }];
-        let plan = planner.plan(Switched { former, ..Switched::default() }, 1);
+        let plan = planner.plan(MeshedPorts { former, ..MeshedPorts::default() }, 1);
         assert_eq!(plan.pools["api"].is_empty(), has_ended);
     }
 }

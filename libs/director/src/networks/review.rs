@@ -40,7 +40,7 @@ impl NetworkReviewContext<'_> {
 /// Reviews a proposal's changes of networks.
 #[must_use]
 pub fn review(proposal: &Proposal, context: &NetworkReviewContext<'_>) -> ProposalReview {
-    let mut reviewer = Reviewer { proposal, context, review: ProposalReview::default() };
+    let mut reviewer = NetworkReviewer { proposal, context, review: ProposalReview::default() };
     for (key, text) in proposal.of_kind(Kind::NETWORK) {
         match text.map(serde_json::from_str) {
             Some(Ok(definition)) => reviewer.define(key, definition),
@@ -102,13 +102,13 @@ pub fn check_pool(pool: &[Prefix], overlay: &[Prefix]) -> Result<(), ApiError> {
     Ok(())
 }
 
-struct Reviewer<'a> {
+struct NetworkReviewer<'a> {
     proposal: &'a Proposal,
     context: &'a NetworkReviewContext<'a>,
     review: ProposalReview,
 }
 
-impl Reviewer<'_> {
+impl NetworkReviewer<'_> {
     fn define(&mut self, key: &Key, definition: NetworkDefinition) {
         let Proposal { current, now_ms, .. } = self.proposal;
         let stored = current.current(key).and_then(|entry| options_of(entry, *now_ms));

@@ -31,7 +31,7 @@ pub enum StoredNetwork {
 
 /// The step that brings a host's part in a network in line with the store.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Correction {
+pub enum NetworkCorrection {
     /// Take these options.
     Follow(NetworkOptions),
     /// Leave the network as soon as nothing on the host uses it.
@@ -63,12 +63,12 @@ impl StoredNetwork {
 
     /// Returns the step that a host with these options has to take.
     #[must_use]
-    pub fn correction(self, own: &NetworkOptions) -> Option<Correction> {
+    pub fn correction(self, own: &NetworkOptions) -> Option<NetworkCorrection> {
         match self {
             Self::Defined(network) if network.options != *own && network.governs(own) => {
-                Some(Correction::Follow(network.options))
+                Some(NetworkCorrection::Follow(network.options))
             }
-            Self::Removed { at_unix } if own.created_unix <= at_unix => Some(Correction::Leave),
+            Self::Removed { at_unix } if own.created_unix <= at_unix => Some(NetworkCorrection::Leave),
             _ => None,
         }
     }

@@ -9,7 +9,7 @@ use overlay_wire::definition::{Author, Content, Key, Kind, Trial};
 use overlay_wire::gossip::{NetworkEntry, NetworkOptions};
 
 use super::stored::stored_text;
-use super::{Correction, NetworkReviewContext, StoredNetwork, plain_text, review};
+use super::{NetworkCorrection, NetworkReviewContext, StoredNetwork, plain_text, review};
 use crate::definitions::{Proposal, ProposalReview};
 
 const NOW_MS: u64 = 1_800_000_000_000;
@@ -57,7 +57,7 @@ fn defined_network_is_exported_as_written_and_its_hosts_follow() {
     assert!(propose(&current, Some(r#"{"internal":true}"#), None).edits.is_empty());
 
     let correction = StoredNetwork::read(&current, "web", NOW_MS).correction(&own());
-    assert_eq!(correction, Some(Correction::Follow(NetworkOptions { internal: true, ..own() })));
+    assert_eq!(correction, Some(NetworkCorrection::Follow(NetworkOptions { internal: true, ..own() })));
 }
 
 #[test]
@@ -80,7 +80,7 @@ fn pruned_or_lapsed_network_is_left_unless_it_was_made_again() {
 
     for current in [pruned, tried] {
         let stored = StoredNetwork::read(&current, "web", NOW_MS + 2000);
-        assert_eq!(stored.clone().correction(&own()), Some(Correction::Leave));
+        assert_eq!(stored.clone().correction(&own()), Some(NetworkCorrection::Leave));
         assert_eq!(stored.correction(&made_again), None);
     }
 }
@@ -88,7 +88,7 @@ fn pruned_or_lapsed_network_is_left_unless_it_was_made_again() {
 #[test]
 fn network_from_before_a_trial_gets_its_options_back() {
     let stored = StoredNetwork::read(&closed(Some(2000)), "web", NOW_MS + 2000);
-    assert_eq!(stored.correction(&NetworkOptions { internal: true, ..own() }), Some(Correction::Follow(own())));
+    assert_eq!(stored.correction(&NetworkOptions { internal: true, ..own() }), Some(NetworkCorrection::Follow(own())));
 }
 
 #[test]

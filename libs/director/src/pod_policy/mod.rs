@@ -18,9 +18,9 @@ use overlay_routing::gossip::GossipEvent;
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::policy::{PolicyDirection, Workload};
 
-pub(crate) use self::pods::{OwnPods, Roster, SavedRoster};
+pub(crate) use self::pods::{LeasePodCache, OwnPodAddresses, SavedPodCache};
 use crate::step_context::StepContext;
-use crate::{Census, HostKind, NodePolicies, Step, host_addresses};
+use crate::{DirectorStep, HostKind, NodePolicies, PodStats, host_addresses};
 
 /// How long updates of other nodes' pods are gathered while no policy needs them. The flow history and `trace` still read them.
 const DEBOUNCE: Duration = Duration::from_millis(250);
@@ -30,29 +30,29 @@ pub(crate) struct PodPolicyManager {
     /// The names that containers have looked up.
     pub(crate) learned: Option<Arc<dyn LearnedNames>>,
     builder: PodPolicyBuilder,
-    pub(crate) pod_cache: Roster,
+    pub(crate) pod_cache: LeasePodCache,
     /// The pod policies in the snapshot, with what they were built from.
-    built: Option<(Arc<CompiledPodPolicy>, Basis)>,
+    built: Option<(Arc<CompiledPodPolicy>, PodPolicyInputs)>,
     /// Whether gossip knows other pods than the pod policies do.
-    remote_pods: RemotePods,
+    remote_pods: RemotePodChange,
     /// Whether a decision can have changed since the last snapshot.
     pub(crate) has_new_decisions: bool,
-    kernel: KernelPart,
-    pod_stats: Census,
+    kernel: KernelPodPolicy,
+    pod_stats: PodStats,
 }
 
 /// The sources of pod policies, apart from the pods of other nodes.
 #[derive(Debug)]
-struct Basis {
+struct PodPolicyInputs {
     policies: Arc<NetworkPolicySet>,
-    own: OwnPods,
+    own: OwnPodAddresses,
     own_prefixes: Vec<Prefix>,
     node_prefixes: Vec<Prefix>,
 }
 
 /// The policy between containers and this host, before and after the pod policies were added.
 #[derive(Debug, Default)]
-struct KernelPart {
+struct KernelPodPolicy {
     rules: HostPolicy,
     entry_points: NodeEntryPoints,
     /// Absent when it has to be computed again.
@@ -69,14 +69,14 @@ struct NodeEntryPoints {
 
 /// How new pod policies differ from those before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Difference {
+enum PodPolicyChange {
     None,
     /// They know other pods, and decide the same.
     Knowledge,
     Decisions,
 }
 
-impl Basis {
+impl PodPolicyInputs {
     fn is_same_here(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.policies, &other.policies)
             && (&self.own, &self.own_prefixes) == (&other.own, &other.own_prefixes)
@@ -93,25 +93,29 @@ impl Basis {
 }
 
 /// Compares the pod policies of two sets of inputs. `remote` says whether the pods of other nodes have changed.
-fn difference(old: Option<&Basis>, new: Option<&Basis>, remote: RemotePods) -> Difference {
+fn difference(
+    old: Option<&PodPolicyInputs>,
+    new: Option<&PodPolicyInputs>,
+    remote: RemotePodChange,
+) -> PodPolicyChange {
     match (old, new) {
-        (None, None) => Difference::None,
+        (None, None) => PodPolicyChange::None,
         (Some(old), Some(new)) if old.is_same_here(new) => {
-            if remote == RemotePods::Same && old.node_prefixes == new.node_prefixes {
-                Difference::None
+            if remote == RemotePodChange::Same && old.node_prefixes == new.node_prefixes {
+                PodPolicyChange::None
             } else if new.needs_remote_pods() {
-                Difference::Decisions
+                PodPolicyChange::Decisions
             } else {
-                Difference::Knowledge
+                PodPolicyChange::Knowledge
             }
         }
-        _ if old.into_iter().chain(new).all(Basis::is_open) => Difference::Knowledge,
-        _ => Difference::Decisions,
+        _ if old.into_iter().chain(new).all(PodPolicyInputs::is_open) => PodPolicyChange::Knowledge,
+        _ => PodPolicyChange::Decisions,
     }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-enum RemotePods {
+enum RemotePodChange {
     #[default]
     Same,
     Changed,
@@ -134,21 +138,21 @@ impl PodPolicyManager {
     }
 
     /// The workloads at this node's addresses, if it has pod policies.
-    pub(crate) fn own_pods(&self) -> Option<&OwnPods> {
+    pub(crate) fn own_pods(&self) -> Option<&OwnPodAddresses> {
         self.inputs().map(|inputs| &inputs.own)
     }
 
-    fn inputs(&self) -> Option<&Basis> {
+    fn inputs(&self) -> Option<&PodPolicyInputs> {
         self.built.as_ref().map(|(_, inputs)| inputs)
     }
 
     pub(crate) fn handle_event(&mut self, event: &GossipEvent, context: &mut StepContext<'_>) {
         if matches!(event, GossipEvent::PodsChanged) {
-            self.remote_pods = RemotePods::Changed;
-            if self.inputs().is_some_and(Basis::needs_remote_pods) {
-                context.scheduler.defer(Step::Gates);
+            self.remote_pods = RemotePodChange::Changed;
+            if self.inputs().is_some_and(PodPolicyInputs::needs_remote_pods) {
+                context.scheduler.defer(DirectorStep::Gates);
             } else {
-                context.scheduler.mark_at(Step::Gates, context.now + DEBOUNCE);
+                context.scheduler.mark_at(DirectorStep::Gates, context.now + DEBOUNCE);
             }
         }
     }
@@ -157,7 +161,7 @@ impl PodPolicyManager {
     pub(crate) fn combined_host_policy(&mut self, context: &StepContext<'_>, rules: &HostPolicy) -> &HostPolicy {
         let (entry_points, pod_policy, kernel) = (node_entry_points(context), self.current(), &mut self.kernel);
         if (&kernel.rules, &kernel.entry_points) != (rules, &entry_points) {
-            *kernel = KernelPart { rules: rules.clone(), entry_points, combined: None };
+            *kernel = KernelPodPolicy { rules: rules.clone(), entry_points, combined: None };
         }
         kernel
             .combined
@@ -171,21 +175,21 @@ impl PodPolicyManager {
 
     pub(crate) fn build(&mut self, context: &mut StepContext<'_>) {
         let difference = self.update(context);
-        self.has_new_decisions |= difference == Difference::Decisions;
-        context.scheduler.mark_if(difference != Difference::None, Step::Snapshot);
-        context.scheduler.mark_if(self.kernel.combined.is_none(), Step::Plumbing);
-        context.scheduler.mark(&[Step::Edge]);
+        self.has_new_decisions |= difference == PodPolicyChange::Decisions;
+        context.scheduler.mark_if(difference != PodPolicyChange::None, DirectorStep::Snapshot);
+        context.scheduler.mark_if(self.kernel.combined.is_none(), DirectorStep::Plumbing);
+        context.scheduler.mark(&[DirectorStep::Edge]);
         context.out.census = Some(self.pod_stats.clone());
     }
 
-    fn update(&mut self, context: &mut StepContext<'_>) -> Difference {
+    fn update(&mut self, context: &mut StepContext<'_>) -> PodPolicyChange {
         let policies = &context.inputs.policies;
         let is_node = HostKind::in_gossip(context.gossip) == HostKind::Node;
         let own = is_node.then(|| self.pod_cache.join(&context.inputs.labels, policies));
         if let Some(own) = &own {
             self.publish_pods(context, own);
         }
-        let inputs = own.filter(|own| own.need_pod_policy(policies)).map(|own| Basis {
+        let inputs = own.filter(|own| own.need_pod_policy(policies)).map(|own| PodPolicyInputs {
             policies: Arc::clone(&policies.compiled),
             own,
             own_prefixes: context.host_info.config.node.prefixes.clone(),
@@ -193,7 +197,7 @@ impl PodPolicyManager {
         });
         let remote = std::mem::take(&mut self.remote_pods);
         let difference = difference(self.inputs(), inputs.as_ref(), remote);
-        if difference == Difference::None {
+        if difference == PodPolicyChange::None {
             return difference;
         }
         if !self.inputs().zip(inputs.as_ref()).is_some_and(|(old, new)| old.is_same_here(new)) {
@@ -215,7 +219,7 @@ impl PodPolicyManager {
     }
 
     /// Lets other nodes ask for this node's pods, and records which pods cannot be served.
-    fn publish_pods(&mut self, context: &mut StepContext<'_>, own: &OwnPods) {
+    fn publish_pods(&mut self, context: &mut StepContext<'_>, own: &OwnPodAddresses) {
         let now = context.now;
         let too_large = context.gossip.publish_pods(&own.workloads, now);
         let name = |address| match own.workloads.get(address)? {
@@ -254,7 +258,7 @@ pub fn with_initial_pod_policy(
     leases: &OwnLabels,
     policies: &NodePolicies,
 ) -> HostPolicy {
-    let own = Roster::default().join(leases, policies);
+    let own = LeasePodCache::default().join(leases, policies);
     let build = || PodPolicyBuilder::default().build(&policies.compiled, &own.population(&config.node.prefixes));
     // The plumbing finds the other entry points, which stay closed to restricted pods until the director begins.
     let entry_points =
@@ -297,18 +301,23 @@ mod tests {
         Arc::new(NetworkPolicySet::compile(&PolicyTables { policies, ..PolicyTables::default() }))
     }
 
-    fn inputs(policies: &Arc<NetworkPolicySet>) -> Basis {
+    fn inputs(policies: &Arc<NetworkPolicySet>) -> PodPolicyInputs {
         let policies = Arc::clone(policies);
-        Basis { policies, own: OwnPods::default(), own_prefixes: Vec::new(), node_prefixes: Vec::new() }
+        PodPolicyInputs {
+            policies,
+            own: OwnPodAddresses::default(),
+            own_prefixes: Vec::new(),
+            node_prefixes: Vec::new(),
+        }
     }
 
     #[test]
     fn remote_pods_move_the_revision_only_if_a_rule_selects_pods() {
         let after = |policies, remote| difference(Some(&inputs(&policies)), Some(&inputs(&policies)), remote);
-        assert_eq!(after(Arc::default(), RemotePods::Changed), Difference::Knowledge);
-        assert_eq!(after(allowing(Party::Anyone), RemotePods::Changed), Difference::Knowledge);
-        assert_eq!(after(allowing(Party::Pods(all_pods())), RemotePods::Changed), Difference::Decisions);
-        assert_eq!(after(allowing(Party::Pods(all_pods())), RemotePods::Same), Difference::None);
+        assert_eq!(after(Arc::default(), RemotePodChange::Changed), PodPolicyChange::Knowledge);
+        assert_eq!(after(allowing(Party::Anyone), RemotePodChange::Changed), PodPolicyChange::Knowledge);
+        assert_eq!(after(allowing(Party::Pods(all_pods())), RemotePodChange::Changed), PodPolicyChange::Decisions);
+        assert_eq!(after(allowing(Party::Pods(all_pods())), RemotePodChange::Same), PodPolicyChange::None);
     }
 
     #[test]
@@ -316,13 +325,16 @@ mod tests {
         let (open, closed) = (inputs(&Arc::default()), inputs(&allowing(Party::Anyone)));
         let mut waiting = inputs(&open.policies);
         waiting.own.awaited.push([10, 42, 1, 9].into());
-        let between = |old, new| difference(old, new, RemotePods::Same);
+        let between = |old, new| difference(old, new, RemotePodChange::Same);
         let recompiled = inputs(&Arc::default());
-        assert_eq!([between(None, Some(&open)), between(Some(&open), Some(&recompiled))], [Difference::Knowledge; 2]);
+        assert_eq!(
+            [between(None, Some(&open)), between(Some(&open), Some(&recompiled))],
+            [PodPolicyChange::Knowledge; 2]
+        );
         for other in [&closed, &waiting] {
             let all =
                 [between(Some(&open), Some(other)), between(Some(other), Some(&open)), between(Some(other), None)];
-            assert_eq!(all, [Difference::Decisions; 3]);
+            assert_eq!(all, [PodPolicyChange::Decisions; 3]);
         }
     }
 }

@@ -13,7 +13,7 @@ use crate::NodePolicies;
 
 /// The workloads at this node's addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct OwnPods {
+pub(crate) struct OwnPodAddresses {
     /// The addresses whose workloads are known.
     pub(crate) workloads: BTreeMap<IpAddr, Workload>,
     /// The addresses of pods that are cut off until their labels are known.
@@ -22,7 +22,7 @@ pub(crate) struct OwnPods {
     pub(crate) awaited_names: BTreeSet<String>,
 }
 
-impl OwnPods {
+impl OwnPodAddresses {
     /// Whether the node needs pod policies: it enforces network policies, or it has pods that it may have policies for.
     pub(crate) fn need_pod_policy(&self, policies: &NodePolicies) -> bool {
         policies.tables.is_some() || !self.awaited.is_empty()
@@ -41,27 +41,28 @@ impl OwnPods {
 
 /// Remembers the pod of each lease. A pod that is deleted by force keeps running for a moment, and keeps its policies.
 #[derive(Debug, Default)]
-pub(crate) struct Roster {
+pub(crate) struct LeasePodCache {
     /// The UID and the last known state, by the number of the lease.
     pods: BTreeMap<u64, (String, Arc<Pod>)>,
 }
 
-pub(crate) type SavedRoster = Vec<(u64, String, Pod)>;
+pub(crate) type SavedPodCache = Vec<(u64, String, Pod)>;
 
-impl Roster {
-    pub(crate) fn save(&self) -> SavedRoster {
+impl LeasePodCache {
+    pub(crate) fn save(&self) -> SavedPodCache {
         self.pods.iter().map(|(lease, (uid, pod))| (*lease, uid.clone(), Pod::clone(pod))).collect()
     }
 
-    pub(crate) fn load(saved: SavedRoster) -> Self {
+    pub(crate) fn load(saved: SavedPodCache) -> Self {
         Self { pods: saved.into_iter().map(|(lease, uid, pod)| (lease, (uid, Arc::new(pod)))).collect() }
     }
 
     /// Says who has the addresses of these leases.
-    pub(crate) fn join(&mut self, leases: &OwnLabels, policies: &NodePolicies) -> OwnPods {
+    pub(crate) fn join(&mut self, leases: &OwnLabels, policies: &NodePolicies) -> OwnPodAddresses {
         let mut before = std::mem::take(&mut self.pods);
         let all = leases.known.keys().chain(&leases.awaited);
-        let mut own = OwnPods { workloads: all.map(|at| (*at, Workload::Other)).collect(), ..OwnPods::default() };
+        let mut own =
+            OwnPodAddresses { workloads: all.map(|at| (*at, Workload::Other)).collect(), ..OwnPodAddresses::default() };
         if policies.are_off() {
             return own;
         }

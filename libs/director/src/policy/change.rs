@@ -6,10 +6,10 @@ use overlay_routing::gossip::{CertificateStatus, MemberView};
 use overlay_routing::policy::{HISTORY, PolicyTracker, stored};
 use overlay_wire::membership::{PolicyDocument, PolicyMade, Rights};
 
-use crate::Now;
+use crate::ClockReading;
 
 /// The number and the hash of a revision.
-pub type Revision = (u64, [u8; 32]);
+pub type RevisionId = (u64, [u8; 32]);
 
 /// A change to the cluster's policy. With a number of seconds, it lapses after them unless it is confirmed.
 #[derive(Debug)]
@@ -28,7 +28,7 @@ pub struct PolicyEdit {
     /// The edit.
     pub edit: Edit,
     /// The revision that it makes.
-    pub revision: Revision,
+    pub revision: RevisionId,
 }
 
 /// Returns the edit that makes a change. The tracker supplies the history and the time of a trial; it may be behind the store.
@@ -39,7 +39,7 @@ pub fn policy_edit(
     change: PolicyChange,
     tracker: &PolicyTracker,
     current: &Definitions,
-    now: Now,
+    now: ClockReading,
 ) -> Result<PolicyEdit, ApiError> {
     let tracker = caught_up(tracker, current, now);
     let draft = |made, rules, trial_secs| tracker.draft(made, rules, trial_secs, now.unix_ms.div_ceil(1000));
@@ -76,7 +76,7 @@ pub fn no_policy_right(members: &[MemberView]) -> ApiError {
 }
 
 /// Returns a copy of the tracker that has seen the store's current version and the present time.
-pub(super) fn caught_up(tracker: &PolicyTracker, current: &Definitions, now: Now) -> PolicyTracker {
+pub(super) fn caught_up(tracker: &PolicyTracker, current: &Definitions, now: ClockReading) -> PolicyTracker {
     let mut tracker = tracker.clone();
     if let Some(entry) = current.current(&stored::key()) {
         tracker.follow_entry(&stored::read(entry), entry, now.unix_ms, now.instant);

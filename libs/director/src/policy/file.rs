@@ -11,7 +11,7 @@ use overlay_wire::membership::PolicyDocument;
 use overlay_wire::policy::{PolicyFile, PolicyFileError, PolicySet, PolicySetError, published_text, written_text};
 
 use super::change::{PolicyChange, caught_up, policy_edit};
-use crate::Now;
+use crate::ClockReading;
 use crate::definitions::{Proposal, ProposalReview, Verdict, end_trials};
 
 const UNCHANGED: &str = "nothing was changed";
@@ -33,7 +33,7 @@ pub fn plain_policy(entry: &Entry, _: &PolicyTracker, now_ms: u64) -> Option<Str
 /// A command always makes a revision. In a file, the active rules are not a change, unless they are only on trial.
 #[must_use]
 pub fn review_policy(proposal: &Proposal, tracker: &PolicyTracker, instant: Instant) -> ProposalReview {
-    let now = Now { instant, unix_ms: proposal.now_ms };
+    let now = ClockReading { instant, unix_ms: proposal.now_ms };
     let tracker = caught_up(tracker, &proposal.current, now);
     let mut review = ProposalReview::default();
 
@@ -67,7 +67,7 @@ pub fn end_policy_trial(
     _: &PolicyTracker,
     current: &Definitions,
     verdict: Verdict,
-    now: Now,
+    now: ClockReading,
 ) -> Result<Option<Edit>, ApiError> {
     Ok(end_trials(current, &[Kind::POLICY], verdict, now.unix_ms).into_iter().next())
 }

@@ -9,7 +9,7 @@ use overlay_wire::HostId;
 use overlay_wire::definition::Author;
 
 use super::{end_policy_trial, plain_policy, review_policy};
-use crate::Now;
+use crate::ClockReading;
 use crate::definitions::{Proposal, ProposalReview, Verdict};
 
 const NOW_MS: u64 = 1_800_000_000_000;
@@ -60,7 +60,7 @@ fn removal_on_trial_ends_by_verdict_or_by_time() {
     assert_eq!(exported(&on_trial, NOW_MS + 2000).as_deref(), Some(RULES));
     assert_eq!(review(&on_trial, None, None).edits.len(), 1, "the same text confirms");
 
-    let now = Now { instant: Instant::now(), unix_ms: NOW_MS };
+    let now = ClockReading { instant: Instant::now(), unix_ms: NOW_MS };
     for (verdict, expected) in [(Verdict::Confirm, None), (Verdict::Rollback, Some(RULES))] {
         let mut current = on_trial.clone();
         commit(&mut current, end_policy_trial(&PolicyTracker::default(), &on_trial, verdict, now).unwrap());

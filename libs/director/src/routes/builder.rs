@@ -30,12 +30,12 @@ use overlay_wire::relay::{HEADER_BYTES, StreamId};
 use overlay_wire::{Encapsulation, HostId, Mtu, PeerIndex, Prefix};
 
 use super::flannel;
-use crate::devices::Devices;
+use crate::devices::KnownDevices;
 use crate::inputs::LocalHostInfo;
-use crate::kubernetes::Kubernetes;
+use crate::kubernetes::KubernetesManager;
 use crate::step_context::StepContext;
 use crate::view::announced_in_use;
-use crate::{Host, Outputs, PeerTable};
+use crate::{DirectorHost, DirectorOutputs, PeerTable};
 
 /// MTU assumed while a peer's address is not known.
 const ASSUMED_MTU: u16 = 1500;
@@ -55,7 +55,7 @@ pub(super) struct MemberInput<'a> {
     pub(super) indirect_path: Option<SendPath>,
 }
 
-pub(super) struct Built {
+pub(super) struct BuiltRoutes {
     /// The snapshot without its filter.
     pub(super) snapshot: Snapshot,
     /// The plain packets that this host accepts from each member.
@@ -69,14 +69,14 @@ pub(super) struct Built {
 pub(super) fn build(
     context: &mut StepContext<'_>,
     members: &[MemberInput<'_>],
-    devices: &Devices,
-    kubernetes: &Kubernetes,
-) -> Built {
+    devices: &KnownDevices,
+    kubernetes: &KubernetesManager,
+) -> BuiltRoutes {
     let (host_info, host, rib) = (context.host_info, context.host, context.gossip.rib());
     let (config, has_kernel_tunnels) = (&*host_info.config, host_info.has_kernel_tunnels);
     let underlay = Underlay { trusted: &config.overlay.trusted_underlay, has_kernel_tunnels };
     let validated_sources = members.iter().filter_map(|member| member.view.validated_source);
-    let mut builder = Builder {
+    let mut builder = RouteBuilder {
         host_info,
         tickets: context.inputs.mesh.ranges().collect(),
         host,
@@ -139,12 +139,12 @@ fn sending_where_untested(peer_table: &PeerTable, members: &[MemberInput<'_>]) -
     if count(RunDelivery::Spoiled) > count(RunDelivery::Intact) { Sending::OneByOne } else { Sending::InRuns }
 }
 
-struct Builder<'a> {
+struct RouteBuilder<'a> {
     host_info: &'a LocalHostInfo,
     /// The ranges of the mesh's tickets, which are this host's.
     tickets: Vec<Prefix>,
-    host: &'a dyn Host,
-    out: &'a mut Outputs,
+    host: &'a dyn DirectorHost,
+    out: &'a mut DirectorOutputs,
     config: &'a Config,
     key_owners: KeyOwners<'a>,
     plain_rules: PlainRules<'a>,
@@ -164,7 +164,7 @@ struct Builder<'a> {
     now: Instant,
 }
 
-impl Builder<'_> {
+impl RouteBuilder<'_> {
     fn member(&mut self, input: &MemberInput<'_>) {
         let view = input.view;
         let peer = self.host.peers().peer(&PeerKind::Member(view.host), &view.name, || self.host.random());
@@ -363,7 +363,7 @@ impl Builder<'_> {
         addresses.filter(is_exempt).collect::<std::collections::BTreeSet<_>>().into_iter().collect()
     }
 
-    fn finish(mut self, rib: &Rib, kubernetes: &Kubernetes, members: &[MemberInput<'_>]) -> Built {
+    fn finish(mut self, rib: &Rib, kubernetes: &KubernetesManager, members: &[MemberInput<'_>]) -> BuiltRoutes {
         let gateways = &kubernetes.gateways;
         let mut routes: Vec<_> =
             self.spokes.iter().map(|(device, spoke)| (*device, OwnerLocation::Peer(spoke.peer))).collect();
@@ -451,7 +451,7 @@ impl Builder<'_> {
             snapshot.tables.peers.push(info);
         }
         snapshot.tables.rates = self.host.rates(&snapshot);
-        Built { snapshot, plain: self.plain, learned, hosts }
+        BuiltRoutes { snapshot, plain: self.plain, learned, hosts }
     }
 }
 

@@ -25,36 +25,36 @@ use overlay_wire::policy::{PolicySet, Selector};
 use overlay_wire::relay::RelayHeader;
 
 pub use self::builder::foreign_address;
-use self::builder::{Built, MemberInput};
+use self::builder::{BuiltRoutes, MemberInput};
 use self::shadow::ShadowFeed;
 use crate::devices::{DeviceFeed, filter_table};
-use crate::kubernetes::Kubernetes;
-use crate::memory::Memory;
-use crate::rules::{Known, Names, host_policy};
-use crate::services::Services;
+use crate::kubernetes::KubernetesManager;
+use crate::memory::NameMemoryUpdater;
+use crate::rules::{OverlayState, PolicyNames, host_policy};
+use crate::services::CatalogueManager;
 use crate::step_context::StepContext;
-use crate::{HostKind, PeerTable, Step, View};
+use crate::{ClusterView, DirectorStep, HostKind, PeerTable};
 
 #[derive(Debug, Default)]
-pub(crate) struct Routes {
+pub(crate) struct RouteManager {
     pub(crate) snapshot: Arc<Snapshot>,
     /// Whether the snapshot still lacks its pod policies and edge addresses.
     pub(crate) is_rebuilt: bool,
     pub(crate) learned: LearnedRoutes,
     /// The kernel's part of the policy, without the pod policies.
     pub(crate) host_policy: HostPolicy,
-    pub(crate) view: Arc<View>,
-    pub(crate) memory: Memory,
+    pub(crate) view: Arc<ClusterView>,
+    pub(crate) memory: NameMemoryUpdater,
     devices: DeviceFeed,
     shadow: ShadowFeed,
     /// The new endpoints of members that have moved.
     moved: BTreeMap<HostId, SocketAddr>,
 }
 
-impl Routes {
+impl RouteManager {
     pub(crate) fn handle_event(&mut self, event: &GossipEvent, context: &mut StepContext<'_>) {
         if matters(event) {
-            context.scheduler.defer(Step::Routes);
+            context.scheduler.defer(DirectorStep::Routes);
         }
         match event {
             GossipEvent::EndpointChanged { host, endpoint } => _ = self.moved.insert(*host, *endpoint),
@@ -63,12 +63,12 @@ impl Routes {
             GossipEvent::DefinitionsChanged
                 if self.devices.is_outdated(context) || self.shadow.is_outdated(context) =>
             {
-                context.scheduler.mark(&[Step::Routes])
+                context.scheduler.mark(&[DirectorStep::Routes])
             }
             GossipEvent::RecordChanged { key }
                 if key.kind == RecordKind::NAMES && self.memory.depends_on(key.owner) =>
             {
-                context.scheduler.defer(Step::Routes)
+                context.scheduler.defer(DirectorStep::Routes)
             }
             _ => {}
         }
@@ -77,23 +77,23 @@ impl Routes {
     pub(crate) fn build(
         &mut self,
         context: &mut StepContext<'_>,
-        kubernetes: &Kubernetes,
-        services: &Services,
+        kubernetes: &KubernetesManager,
+        services: &CatalogueManager,
         policy: &Arc<PolicySet>,
     ) {
         let (config, members) = (&context.host_info.config, context.gossip.members());
         let devices = Arc::new(self.devices.refresh(context, &members));
-        context.scheduler.mark_if(devices.served_here().ne(self.view.devices.served_here()), Step::Zone);
-        let Built { mut snapshot, plain, learned, hosts } =
+        context.scheduler.mark_if(devices.served_here().ne(self.view.devices.served_here()), DirectorStep::Zone);
+        let BuiltRoutes { mut snapshot, plain, learned, hosts } =
             builder::build(context, &member_inputs(context, &members), &devices, kubernetes);
         self.memory.update(context, &members, policy, &services.watched.catalogue);
         let withheld = self.memory.withheld(context, &members);
         let gossip = &*context.gossip;
         let (rib, networks, identities) = (gossip.rib(), gossip.networks(), gossip.identities());
         let (kind, catalogue) = (HostKind::in_gossip(gossip), &services.watched.catalogue);
-        let known = Known { rib: &rib, networks: &networks, identities: &identities, services: catalogue, kind };
+        let known = OverlayState { rib: &rib, networks: &networks, identities: &identities, services: catalogue, kind };
         let Openings { published, protected, addresses, .. } = context.inputs.openings.clone();
-        let names = Names::new(config, known)
+        let names = PolicyNames::new(config, known)
             .without(&protected, config)
             .with_containers(policy, &context.inputs.containers)
             .remembering(Arc::clone(&self.memory.current))
@@ -133,7 +133,7 @@ impl Routes {
         let options = networks.iter().map(|(name, network)| (name.to_owned(), network.options.clone())).collect();
         self.learned = LearnedRoutes { networks: options, ..learned };
         (self.snapshot, self.is_rebuilt) = (Arc::new(snapshot), true);
-        self.view = Arc::new(View {
+        self.view = Arc::new(ClusterView {
             verdicts: gossip.announced_verdicts(),
             observed: gossip.observed_addresses().into_iter().collect(),
             outside: gossip.outside_endpoints().to_vec(),
@@ -153,7 +153,7 @@ impl Routes {
             devices,
         });
         context.out.view = Some(Arc::clone(&self.view));
-        context.scheduler.mark(&[Step::Edge, Step::Snapshot, Step::Plumbing]);
+        context.scheduler.mark(&[DirectorStep::Edge, DirectorStep::Snapshot, DirectorStep::Plumbing]);
     }
 }
 

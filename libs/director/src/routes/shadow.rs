@@ -8,9 +8,9 @@ use overlay_routing::gossip::Gossip;
 use overlay_routing::policy::stored;
 use overlay_wire::policy::{PolicySet, Rule};
 
-use crate::proxy_requirements::Extended;
-use crate::rules::Names;
-use crate::services::Services;
+use crate::proxy_requirements::ExtendedPolicy;
+use crate::rules::PolicyNames;
+use crate::services::CatalogueManager;
 use crate::step_context::StepContext;
 
 #[derive(Debug, Default)]
@@ -18,7 +18,7 @@ pub(super) struct ShadowFeed {
     revision: Option<u64>,
     /// `None` too if this release cannot read them. The host's findings then say so.
     rules: Option<Arc<PolicySet>>,
-    extended: Extended,
+    extended: ExtendedPolicy,
 }
 
 impl ShadowFeed {
@@ -31,8 +31,8 @@ impl ShadowFeed {
         gossip: &Gossip,
         proxy_rules: &[Rule],
         before: Option<&CompiledShadow>,
-        services: &Services,
-        names: &Names<'_>,
+        services: &CatalogueManager,
+        names: &PolicyNames<'_>,
     ) -> Option<CompiledShadow> {
         let Some((revision, text)) = stored::shadow(gossip.definitions()) else {
             *self = Self::default();

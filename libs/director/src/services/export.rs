@@ -12,7 +12,7 @@ use overlay_wire::service::Definition;
 
 use overlay_definitions::stored::{StoredText as _, is_configured};
 
-struct Service<'a> {
+struct ExportedService<'a> {
     key: &'a Key,
     definition: Definition,
     at_ms: u64,
@@ -32,7 +32,7 @@ pub fn exported_services(store: &Definitions, ranges: &[Prefix], now_ms: u64) ->
     for entry in store.of_kind(Kind::SERVICE) {
         let Some(text) = entry.text_at(now_ms) else { continue };
         let Ok(definition) = Definition::parse(entry.key(), text) else { continue };
-        services.push(Service {
+        services.push(ExportedService {
             key: entry.key(),
             definition,
             at_ms: entry.plain_timestamp(now_ms),
@@ -45,8 +45,8 @@ pub fn exported_services(store: &Definitions, ranges: &[Prefix], now_ms: u64) ->
     services.into_iter().map(|service| (service.key.clone(), service.definition)).collect()
 }
 
-fn pin_addresses(services: &mut [Service<'_>], ranges: &[Prefix]) {
-    let addresses = |services: &[Service<'_>]| {
+fn pin_addresses(services: &mut [ExportedService<'_>], ranges: &[Prefix]) {
+    let addresses = |services: &[ExportedService<'_>]| {
         virtual_addresses(
             services.iter().map(|service| (service.key.name.as_str(), &service.definition, service.at_ms)),
             ranges,

@@ -30,9 +30,9 @@ use serde::{Deserialize, Serialize};
 pub use self::export::{configured_services, exported_services};
 pub use self::review::review_services;
 use self::table::{SavedBackend, TableBuilder, TableInput};
-use crate::kubernetes::Kubernetes;
+use crate::kubernetes::KubernetesManager;
 use crate::step_context::StepContext;
-use crate::{Host, Step, host_addresses};
+use crate::{DirectorHost, DirectorStep, host_addresses};
 use overlay_definitions::older::services::{PlainServices, ServiceMirror, own_versions};
 use overlay_definitions::stored::ParsedDefinitions;
 
@@ -42,7 +42,7 @@ pub(crate) const DEBOUNCE: Duration = Duration::from_millis(20);
 const RESTART_TIME: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Default)]
-pub(crate) struct Services {
+pub(crate) struct CatalogueManager {
     assembler: Assembler,
     pub(crate) definitions: ParsedDefinitions<Definition>,
     mirror: ServiceMirror,
@@ -68,7 +68,7 @@ pub(crate) struct SavedServices {
     lost: Vec<[u8; 16]>,
 }
 
-impl Services {
+impl CatalogueManager {
     pub(crate) fn new(watched: Watched) -> Self {
         Self { watched, ..Self::default() }
     }
@@ -76,10 +76,10 @@ impl Services {
     pub(crate) fn handle_event(&self, event: &GossipEvent, context: &mut StepContext<'_>) {
         if matches!(event, GossipEvent::DefinitionsChanged) {
             let has_changed = self.definitions.is_outdated(context.gossip.definitions());
-            context.scheduler.mark_if(has_changed || self.mirror.is_outdated(context.gossip), Step::Catalogue);
+            context.scheduler.mark_if(has_changed || self.mirror.is_outdated(context.gossip), DirectorStep::Catalogue);
         }
         if concerns(event) || matches!(event, GossipEvent::PathChanged { .. }) {
-            context.scheduler.mark_at(Step::Catalogue, context.now + DEBOUNCE);
+            context.scheduler.mark_at(DirectorStep::Catalogue, context.now + DEBOUNCE);
         }
     }
 
@@ -89,14 +89,19 @@ impl Services {
         self.distances.insert(host, distance) != Some(distance) && prefers_near(&self.watched.catalogue)
     }
 
-    pub(crate) fn assemble(&mut self, context: &mut StepContext<'_>, kubernetes: &mut Kubernetes, policy: &PolicySet) {
+    pub(crate) fn assemble(
+        &mut self,
+        context: &mut StepContext<'_>,
+        kubernetes: &mut KubernetesManager,
+        policy: &PolicySet,
+    ) {
         let (config, now, members) = (&context.host_info.config, context.now, context.gossip.members());
         let known: BTreeSet<HostId> = members.iter().map(|member| member.host).collect();
         self.lost.retain(|host| known.contains(host));
         self.distances.retain(|host, _| known.contains(host));
         let restarting = || members.iter().filter(|member| is_restarting(member, now));
         let before = replace(&mut self.restarting, restarting().map(|member| member.name.clone()).collect());
-        context.scheduler.mark_if(before != self.restarting, Step::Zone);
+        context.scheduler.mark_if(before != self.restarting, DirectorStep::Zone);
         kubernetes.follow_gateways(context, &members, &self.lost);
         kubernetes.follow_members(context, &members, &self.lost);
         let (ranges, has_heard_members) = (kubernetes.free_ranges(config), context.has_heard_members());
@@ -126,30 +131,32 @@ impl Services {
         catalogue.expired = self.tables.expired(balancer_ms);
         catalogue.down_prefixes = kubernetes.down.all().to_vec();
         if let Some(remaining) = self.tables.next_expiry(balancer_ms) {
-            context.scheduler.mark_at(Step::Catalogue, now + remaining);
+            context.scheduler.mark_at(DirectorStep::Catalogue, now + remaining);
         }
 
         let catalogue = Arc::new(catalogue);
         context
             .scheduler
-            .mark_if(replace(&mut self.served, context.host.served(&catalogue)) != self.served, Step::Routes);
+            .mark_if(replace(&mut self.served, context.host.served(&catalogue)) != self.served, DirectorStep::Routes);
         if has_heard_members {
             let mut problems = problems::find(context, kubernetes, &catalogue);
             problems.extend(self.definitions.problem(ProblemCode::ServiceRefused));
             context.out.service_problems = Some(problems);
         }
         if let Some(next) = self.watched.next(catalogue) {
-            context.scheduler.mark_if(has_moved(policy, &self.watched.catalogue, &next.catalogue), Step::Routes);
-            context.scheduler.mark(&[Step::Zone]);
+            context
+                .scheduler
+                .mark_if(has_moved(policy, &self.watched.catalogue, &next.catalogue), DirectorStep::Routes);
+            context.scheduler.mark(&[DirectorStep::Zone]);
             context.out.catalogue = Some(next.clone());
             self.watched = next;
         }
-        context.scheduler.mark(&[Step::Edge]);
+        context.scheduler.mark(&[DirectorStep::Edge]);
         // New backends need the routes to their hosts.
         context.scheduler.ignore_budget();
         let deadlines = restarting().map(|member| member.since + RESTART_TIME).chain(self.assembler.poll_timeout());
         for deadline in deadlines.chain((!has_heard_members).then_some(context.host_info.listening_until + DEBOUNCE)) {
-            context.scheduler.mark_at(Step::Catalogue, deadline);
+            context.scheduler.mark_at(DirectorStep::Catalogue, deadline);
         }
     }
 
@@ -207,16 +214,16 @@ impl Services {
         });
         let [before, after] =
             [&self.table, &table].map(|table| (table.revision, table.has_heard_members, table.ranges()));
-        context.scheduler.mark_if(before != after || bridged != self.bridged, Step::ServiceTable);
+        context.scheduler.mark_if(before != after || bridged != self.bridged, DirectorStep::ServiceTable);
         (self.table, self.bridged) = (table, bridged);
     }
 
-    pub(crate) fn save(&self, host: &dyn Host, now: Instant) -> SavedServices {
+    pub(crate) fn save(&self, host: &dyn DirectorHost, now: Instant) -> SavedServices {
         let lost = self.lost.iter().map(|host| host.0).collect();
         SavedServices { assembler: self.assembler.save(now), backends: self.tables.save(host.balancer_ms(now)), lost }
     }
 
-    pub(crate) fn load(&mut self, saved: SavedServices, host: &dyn Host, now: Instant) {
+    pub(crate) fn load(&mut self, saved: SavedServices, host: &dyn DirectorHost, now: Instant) {
         self.assembler = Assembler::load(saved.assembler, now);
         self.tables = TableBuilder::load(saved.backends, host.balancer_ms(now));
         self.lost = saved.lost.into_iter().map(HostId).collect();

@@ -9,10 +9,10 @@ use overlay_services::Catalogue;
 use overlay_services::catalogue::Service;
 use overlay_wire::service::{Definition, MAX_PORTS};
 
-use crate::kubernetes::Kubernetes;
+use crate::kubernetes::KubernetesManager;
 use crate::step_context::StepContext;
 
-pub(super) fn find(context: &StepContext<'_>, kubernetes: &Kubernetes, catalogue: &Catalogue) -> Vec<Problem> {
+pub(super) fn find(context: &StepContext<'_>, kubernetes: &KubernetesManager, catalogue: &Catalogue) -> Vec<Problem> {
     let (config, granted) = (&context.host_info.config, context.gossip.service_patterns(context.gossip.host_id()));
     // An expired certificate and a revoked host are problems of their own.
     let has_right = context.gossip.certificate().is_none_or(|own| own.certificate.rights.contains(DEFINING_RIGHT));

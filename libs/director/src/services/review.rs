@@ -20,7 +20,7 @@ const UNCHANGED: &str = "the service was not changed";
 /// Reviews the services of a proposal on a host with this configuration and catalogue.
 #[must_use]
 pub fn review_services(proposal: &Proposal, config: &ServicesConfig, catalogue: &Catalogue) -> ProposalReview {
-    let mut reviewer = Reviewer {
+    let mut reviewer = ServiceReviewer {
         proposal,
         config,
         exported: BTreeMap::new(),
@@ -47,7 +47,7 @@ pub fn review_services(proposal: &Proposal, config: &ServicesConfig, catalogue: 
     reviewer.review
 }
 
-struct Reviewer<'a> {
+struct ServiceReviewer<'a> {
     proposal: &'a Proposal,
     config: &'a ServicesConfig,
     /// The present services as a file has them; empty for a command.
@@ -57,7 +57,7 @@ struct Reviewer<'a> {
     review: ProposalReview,
 }
 
-impl Reviewer<'_> {
+impl ServiceReviewer<'_> {
     fn remove(&mut self, key: &Key) {
         let Proposal { current, changes, now_ms, .. } = self.proposal;
         self.review.edits.extend(self.proposal.edit(key, None));

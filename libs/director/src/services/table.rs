@@ -19,7 +19,7 @@ use overlay_wire::packet::protocol;
 use serde::{Deserialize, Serialize};
 
 /// A frontend by its address and protocol.
-type Key = (SocketAddr, u8);
+type FrontendAddress = (SocketAddr, u8);
 
 /// A backend by its service, host and id.
 type BackendKey = (Arc<str>, Arc<str>, String);
@@ -47,7 +47,7 @@ pub(crate) struct TableInput<'a> {
 
 /// A backend that was there before.
 #[derive(Debug)]
-struct Tracked {
+struct TrackedBackend {
     state: Arc<BackendState>,
     timers: Timers,
     /// When its connections are reset.
@@ -61,8 +61,8 @@ pub(crate) struct SavedBackend([String; 3], [Option<u64>; 3]);
 /// Makes one table after the other.
 #[derive(Debug, Default)]
 pub(crate) struct TableBuilder {
-    backends: HashMap<BackendKey, Tracked>,
-    frontends: BTreeMap<Key, Arc<Frontend>>,
+    backends: HashMap<BackendKey, TrackedBackend>,
+    frontends: BTreeMap<FrontendAddress, Arc<Frontend>>,
     /// Each service's counters, which outlive its ports.
     counts: HashMap<Arc<str>, Arc<ServiceCounts>>,
     revision: u64,
@@ -70,7 +70,7 @@ pub(crate) struct TableBuilder {
 
 impl TableBuilder {
     pub(crate) fn save(&self, now_ms: u64) -> Vec<SavedBackend> {
-        let save = |((service, host, id), it): (&BackendKey, &Tracked)| {
+        let save = |((service, host, id), it): (&BackendKey, &TrackedBackend)| {
             let times = [Some(it.state.since_ms.load(Relaxed)), it.timers.draining_since_ms, it.timers.away_since_ms];
             let ages = times.map(|since| Some(now_ms.saturating_sub(since?)));
             SavedBackend([service.to_string(), host.to_string(), id.clone()], ages)
@@ -84,7 +84,7 @@ impl TableBuilder {
             let state = Arc::new(BackendState::default());
             state.since_ms.store(usable.unwrap_or(now_ms), Relaxed);
             let timers = Timers { draining_since_ms: draining, away_since_ms: away };
-            ((service.into(), host.into(), id), Tracked { state, timers, deadline_ms: None })
+            ((service.into(), host.into(), id), TrackedBackend { state, timers, deadline_ms: None })
         };
         Self { backends: saved.into_iter().map(load).collect(), ..Self::default() }
     }
@@ -156,13 +156,13 @@ impl TableBuilder {
     }
 
     /// Carries over what is known of a service's backends.
-    fn keep(&mut self, service: &Service, now_ms: u64, to: &mut HashMap<BackendKey, Tracked>) {
+    fn keep(&mut self, service: &Service, now_ms: u64, to: &mut HashMap<BackendKey, TrackedBackend>) {
         for member in &service.members {
             let key = (Arc::clone(&service.name), Arc::clone(&member.node), member.instance.id.clone());
             let mut tracked = self.backends.remove(&key).unwrap_or_else(|| {
                 let state = BackendState::default();
                 state.since_ms.store(now_ms, Relaxed);
-                Tracked { state: Arc::new(state), timers: Timers::default(), deadline_ms: None }
+                TrackedBackend { state: Arc::new(state), timers: Timers::default(), deadline_ms: None }
             });
             if !member.is_usable() {
                 // Its slow start begins again when it is back.
@@ -177,9 +177,9 @@ impl TableBuilder {
     fn frontend(
         &self,
         service: &Service,
-        key: Key,
+        key: FrontendAddress,
         members: &[(&Member, u16, u16)],
-        known: &HashMap<BackendKey, Tracked>,
+        known: &HashMap<BackendKey, TrackedBackend>,
         counts: &Arc<ServiceCounts>,
         input: &TableInput<'_>,
     ) -> Arc<Frontend> {

@@ -11,7 +11,7 @@ use overlay_wire::policy::Rule;
 use serde::{Deserialize, Serialize};
 
 use super::SiteContext;
-use super::proxies::Proxy;
+use super::proxies::PlannedProxy;
 use crate::proxy_requirements::RULE_NAME;
 
 /// How long access stays open after its site has stopped using it, if the instance lasts as long.
@@ -21,7 +21,7 @@ pub(super) const MAX_RULES: usize = 4096;
 
 /// An instance at one of its ports.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct Destination {
+pub(super) struct BackendAddress {
     pub(super) service: String,
     pub(super) host: String,
     pub(super) id: String,
@@ -31,7 +31,7 @@ pub(super) struct Destination {
     pub(super) is_local: bool,
 }
 
-impl Destination {
+impl BackendAddress {
     pub(super) fn of_url(url: &BackendUrl, host: &str, address: SocketAddr) -> Self {
         Self { service: url.to_string(), host: host.to_owned(), id: String::new(), address, is_local: false }
     }
@@ -50,12 +50,12 @@ impl Destination {
 
 /// Each destination with a proxy's name, and since when no site has used that access.
 #[derive(Debug, Default)]
-pub(super) struct BackendAccess(BTreeMap<(Destination, String), Option<u64>>);
+pub(super) struct BackendAccess(BTreeMap<(BackendAddress, String), Option<u64>>);
 
 /// One entry as it is saved.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SavedAccess {
-    to: Destination,
+    to: BackendAddress,
     proxy: String,
     unused_ms: Option<u64>,
 }
@@ -80,7 +80,7 @@ impl BackendAccess {
     }
 
     /// Opens access, if a container of the default network would need a rule for it.
-    pub(super) fn open(&mut self, proxy: &str, to: &Destination, here: &SiteContext<'_>) {
+    pub(super) fn open(&mut self, proxy: &str, to: &BackendAddress, here: &SiteContext<'_>) {
         let (networks, address) = (&here.view.networks, to.address.ip());
         let is_own = *to.host == *here.config.node.name;
         // Any host can register any address as an external instance, also one in another host's network.
@@ -97,12 +97,12 @@ impl BackendAccess {
     }
 
     /// Opens a port of this host to the proxy that runs here.
-    pub(super) fn open_locally(&mut self, proxy: &str, to: &Destination) {
-        self.0.insert((Destination { is_local: true, ..to.clone() }, proxy.to_owned()), None);
+    pub(super) fn open_locally(&mut self, proxy: &str, to: &BackendAddress) {
+        self.0.insert((BackendAddress { is_local: true, ..to.clone() }, proxy.to_owned()), None);
     }
 
     /// The rules for the connections that begin or end on this host; those in use first if there are too many.
-    pub(super) fn rules(&self, proxies: &[Proxy], host: &str) -> Vec<Rule> {
+    pub(super) fn rules(&self, proxies: &[PlannedProxy], host: &str) -> Vec<Rule> {
         let mut pairs: Vec<(bool, IpAddr, SocketAddr)> = Vec::new();
         for ((to, proxy), unused_ms) in &self.0 {
             let hosts = proxies.iter().filter(|it| it.name == *proxy).flat_map(|proxy| &proxy.hosts);

@@ -17,7 +17,7 @@ use overlay_wire::edge::Public;
 use overlay_wire::gossip::body::FEATURE_DOCUMENTS;
 use serde_json::Value;
 
-use super::definitions::Outline;
+use super::definitions::SiteOutline;
 use super::proxies::lacks_lists;
 use super::{KINDS, SiteContext, exposure, weak_hashes};
 use crate::definitions::{Proposal, ProposalReview, Verdict, end_trials};
@@ -34,7 +34,7 @@ const SHRINK: &str = "remove some sites, or use wildcards";
 /// Checks a proposal's changes of these kinds, except for the proxies' [`public_addresses`].
 #[must_use]
 pub fn review(proposal: &Proposal, here: &SiteContext<'_>) -> ProposalReview {
-    let mut reviewer = Reviewer {
+    let mut reviewer = SiteReviewer {
         proposal,
         here,
         definers: here.definer_names(),
@@ -93,7 +93,7 @@ pub fn public_addresses(edits: &[Edit]) -> BTreeMap<Key, Public> {
     found
 }
 
-struct Reviewer<'a> {
+struct SiteReviewer<'a> {
     proposal: &'a Proposal,
     here: &'a SiteContext<'a>,
     /// The names of the hosts whose instances serve a site without `hosts`.
@@ -103,7 +103,7 @@ struct Reviewer<'a> {
     review: ProposalReview,
 }
 
-impl<'a> Reviewer<'a> {
+impl<'a> SiteReviewer<'a> {
     fn write(&mut self, key: &Key, text: &str) {
         match self.text_to_store(key, text) {
             Ok(text) => self.review.edits.extend(self.proposal.edit(key, Some(text))),
@@ -204,7 +204,7 @@ impl<'a> Reviewer<'a> {
 
         let targets = match *kind {
             Kind::SETTINGS => SettingSet::parse(name, text)?.targets(),
-            _ => Outline::parse(name, text)?.services(self.here),
+            _ => SiteOutline::parse(name, text)?.services(self.here),
         };
         let services = targets.iter().filter_map(|target| self.here.catalogue.services.get(target.service.as_str()));
         let mut hosts: BTreeSet<&str> =

@@ -13,10 +13,10 @@ use overlay_wire::service::HOSTS_META;
 use overlay_wire::service::claim::{ClaimOptions, SITE_META, SiteClaim};
 
 use super::SiteContext;
-use super::definitions::{Definitions, Outline};
-use super::name_owners::{ByService, Claimant, Contests, MAX_CLAIMED, NameOwner, NameOwners};
-use super::paths::{ClaimedPath, Division, MAX_PATHS};
-use super::proxies::Proxy;
+use super::definitions::{SiteDefinitions, SiteOutline};
+use super::name_owners::{ClaimingInstance, ClaimsByName, ClaimsByService, MAX_CLAIMED, NameOwner, NameOwners};
+use super::paths::{ClaimedPath, MAX_PATHS, NameClaims};
+use super::proxies::PlannedProxy;
 
 /// The most names of one instance, and the most refusals that are explained.
 const MAX_NAMES: usize = 32;
@@ -24,14 +24,14 @@ const MAX_REFUSED: usize = 1024;
 
 /// A name with the services that have its paths.
 #[derive(Debug)]
-pub(super) struct Claim {
+pub(super) struct ClaimedName {
     pub(super) paths: Vec<ClaimedPath>,
     pub(super) delegation: String,
 }
 
 /// A claim that does not count.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Refusal {
+pub(super) struct RefusedSiteClaim {
     pub(super) name: String,
     pub(super) path: String,
     pub(super) service: String,
@@ -41,11 +41,11 @@ pub(super) struct Refusal {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Claims {
-    pub(super) held: BTreeMap<String, Claim>,
+pub(super) struct SiteClaims {
+    pub(super) held: BTreeMap<String, ClaimedName>,
     /// The claims whose instances are not healthy yet.
-    pub(super) starting: BTreeMap<String, Claim>,
-    pub(super) refused: Vec<Refusal>,
+    pub(super) starting: BTreeMap<String, ClaimedName>,
+    pub(super) refused: Vec<RefusedSiteClaim>,
     /// The guards that labels have put on whole names, now or earlier.
     pub(super) kept: BTreeMap<String, ClaimOptions>,
     /// Those of these names that a defined site has, each with that site.
@@ -84,26 +84,26 @@ pub(super) fn conflicting_site<'a>(defined: &Names<&'a String>, name: &str, patt
 /// Judges all claims, and updates the owners. `add_guards` also gets the claims that a defined site has displaced.
 pub(super) fn assign(
     owners: &mut NameOwners,
-    definitions: &Definitions,
-    proxies: &[Proxy],
+    definitions: &SiteDefinitions,
+    proxies: &[PlannedProxy],
     here: &SiteContext<'_>,
-    add_guards: impl FnOnce(&Contests<'_>, &mut Claims),
-) -> Claims {
+    add_guards: impl FnOnce(&ClaimsByName<'_>, &mut SiteClaims),
+) -> SiteClaims {
     let delegated = definitions.delegated();
     let defined = definitions.defined();
     let conflicting_site = |name: &str, pattern: &str| conflicting_site(&defined, name, pattern);
-    let mut claims = Claims::default();
+    let mut claims = SiteClaims::default();
 
     let members = here.catalogue.services.values().flat_map(|service| &service.members);
     let claimants =
-        members.filter_map(|member| Some(Claimant { member, claim: SiteClaim::parse(&member.instance.meta)? }));
-    let claimants: Vec<Claimant<'_>> = claimants.collect();
+        members.filter_map(|member| Some(ClaimingInstance { member, claim: SiteClaim::parse(&member.instance.meta)? }));
+    let claimants: Vec<ClaimingInstance<'_>> = claimants.collect();
     let named = claimants.iter().flat_map(|claimant| {
         (0..=MAX_NAMES).zip(&claimant.claim.names).map(move |(at, name)| (claimant, at, name.as_str()))
     });
 
-    let mut valid = Contests::new();
-    let mut displaced = Contests::new();
+    let mut valid = ClaimsByName::new();
+    let mut displaced = ClaimsByName::new();
     for (claimant, at, name) in named {
         let member = claimant.member;
         let (service, host) = (member.instance.service.as_str(), &*member.node);
@@ -137,7 +137,7 @@ pub(super) fn assign(
                 ),
                 None => ("labels may claim only names that `site allow` has delegated".to_owned(), allow(name, &[])),
             },
-            Some((pattern, Outline { settings, .. })) => match conflicting_site(name, pattern) {
+            Some((pattern, SiteOutline { settings, .. })) => match conflicting_site(name, pattern) {
                 Some(site) => is_defined(site),
                 None if !is_listed(&settings.hosts, host, &BTreeSet::new()) => {
                     (format!("the delegation {pattern} does not name {host}"), allow(pattern, &settings.hosts))
@@ -162,13 +162,13 @@ pub(super) fn assign(
         owners.follow(&valid, proxies, here);
     }
 
-    let nobody = ByService::new();
+    let nobody = ClaimsByService::new();
     let is_full = owners.0.len() >= MAX_CLAIMED;
     for name in owners.0.keys().chain(valid.keys()).cloned().collect::<BTreeSet<_>>() {
         let Some((pattern, delegation)) = delegated.find(&name) else { continue };
         let services = valid.get(&name).unwrap_or(&nobody);
-        let name_claims = Division { name: &name, services, is_shared: delegation.base.is_shared };
-        let claim = |owner: &NameOwner| Claim { paths: name_claims.paths(owner), delegation: (*pattern).clone() };
+        let name_claims = NameClaims { name: &name, services, is_shared: delegation.base.is_shared };
+        let claim = |owner: &NameOwner| ClaimedName { paths: name_claims.paths(owner), delegation: (*pattern).clone() };
 
         if let Some(owner) = owners.0.get_mut(&name) {
             if here.has_heard_members {
@@ -192,8 +192,8 @@ pub(super) fn assign(
     claims
 }
 
-impl Claims {
-    fn refuse_losers(&mut self, name_claims: &Division<'_>, owner: &NameOwner, paths: &[ClaimedPath]) {
+impl SiteClaims {
+    fn refuse_losers(&mut self, name_claims: &NameClaims<'_>, owner: &NameOwner, paths: &[ClaimedPath]) {
         let guests = name_claims.invited_by(owner);
         let owner = &owner.service;
 
@@ -217,9 +217,9 @@ impl Claims {
         }
     }
 
-    fn refuse(&mut self, name: &str, claimant: &Claimant<'_>, why: String, next: String) {
-        let Claimant { member, claim } = claimant;
-        let refusal = Refusal {
+    fn refuse(&mut self, name: &str, claimant: &ClaimingInstance<'_>, why: String, next: String) {
+        let ClaimingInstance { member, claim } = claimant;
+        let refusal = RefusedSiteClaim {
             name: name.to_owned(),
             path: claim.path.clone(),
             service: member.instance.service.clone(),

@@ -12,13 +12,13 @@ use overlay_services::catalogue::Member;
 use overlay_wire::service::claim::{ClaimOptions, SITE_META};
 
 use super::SiteContext;
-use super::claims::{Claim, Claims};
-use super::definitions::{Definitions, Outline};
+use super::claims::{ClaimedName, SiteClaims};
+use super::definitions::{SiteDefinitions, SiteOutline};
 use super::paths::ClaimedPath;
-use super::pools::{Pool, Scope};
+use super::pools::{SitePool, TrustScope};
 
-/// Brings [`Definitions::composed`] up to date. A site is composed again only if its recipe has changed.
-pub(super) fn update(definitions: &mut Definitions, claims: &Claims, domain: &str) {
+/// Brings [`SiteDefinitions::composed`] up to date. A site is composed again only if its recipe has changed.
+pub(super) fn update(definitions: &mut SiteDefinitions, claims: &SiteClaims, domain: &str) {
     let proxies = definitions.proxies.iter().map(|(name, parsed)| (name.as_str(), &parsed.1));
     let has_proxy_sets = proxies.clone().any(|(_, proxy)| !proxy.settings.is_empty());
 
@@ -48,8 +48,8 @@ pub(super) fn update(definitions: &mut Definitions, claims: &Claims, domain: &st
 
         let known = definitions.composed.remove(name).filter(|known| known.recipe == recipe);
         let outline = known.unwrap_or_else(|| {
-            let outline = plain(&recipe).filter(|_| kept.is_none()).unwrap_or_else(|| Outline::compose(&recipe));
-            Arc::new(Outline { recipe, own_targets: definition.targets.clone(), ..outline })
+            let outline = plain(&recipe).filter(|_| kept.is_none()).unwrap_or_else(|| SiteOutline::compose(&recipe));
+            Arc::new(SiteOutline { recipe, own_targets: definition.targets.clone(), ..outline })
         });
         composed.insert(name.clone(), outline);
     }
@@ -57,17 +57,17 @@ pub(super) fn update(definitions: &mut Definitions, claims: &Claims, domain: &st
 }
 
 /// A claim of nothing but a name keeps the delegation's rules as they were written.
-fn plain(recipe: &Recipe) -> Option<Outline> {
+fn plain(recipe: &Recipe) -> Option<SiteOutline> {
     let [part] = &recipe.parts[..] else { return None };
     if !part.path.is_empty() || part.options != ClaimOptions::default() || !recipe.base.settings.is_empty() {
         return None;
     }
 
     let text = site::claimed(&recipe.base.text, &part.to.service, part.speaks_http2.then_some("http2")).ok()?;
-    Outline::parse(&recipe.name, &text).ok()
+    SiteOutline::parse(&recipe.name, &text).ok()
 }
 
-fn parts(claim: &Claim, delegation: &Outline) -> Vec<Part> {
+fn parts(claim: &ClaimedName, delegation: &SiteOutline) -> Vec<Part> {
     let part = |claimed: &ClaimedPath| Part {
         path: claimed.path.clone(),
         to: target_of(claim, claimed),
@@ -78,7 +78,7 @@ fn parts(claim: &Claim, delegation: &Outline) -> Vec<Part> {
 }
 
 /// A service with several paths has other instances for each. A made-up name of a port tells their pools apart.
-fn target_of(claim: &Claim, claimed: &ClaimedPath) -> Target {
+fn target_of(claim: &ClaimedName, claimed: &ClaimedPath) -> Target {
     let mut target = Target { service: claimed.service.clone(), port: None };
     let has_several = claim.paths.iter().filter(|other| other.service == claimed.service).count() > 1;
     if has_several && !claimed.path.is_empty() {
@@ -91,21 +91,21 @@ fn target_of(claim: &Claim, claimed: &ClaimedPath) -> Target {
 
 /// Returns the instances of one of a site's targets. Each definition that names the target has to trust them.
 pub(super) fn pool(
-    outline: &Outline,
-    claim: Option<&Claim>,
+    outline: &SiteOutline,
+    claim: Option<&ClaimedName>,
     target: &Target,
-    scope: Scope<'_>,
+    scope: TrustScope<'_>,
     here: &SiteContext<'_>,
-) -> Pool {
+) -> SitePool {
     let paths = claim.map_or(&[][..], |claim| &claim.paths);
     let claimed = claim.and_then(|claim| paths.iter().find(|claimed| target_of(claim, claimed) == *target));
-    let any_name = Scope { claim: None, ..scope };
-    let of_sets: Vec<Scope<'_>> =
-        outline.sets_naming(target).map(|(_, set)| Scope { hosts: set.hosts(), ..any_name }).collect();
+    let any_name = TrustScope { claim: None, ..scope };
+    let of_sets: Vec<TrustScope<'_>> =
+        outline.sets_naming(target).map(|(_, set)| TrustScope { hosts: set.hosts(), ..any_name }).collect();
     let among = |target: &Target, scope, is_selected: &dyn Fn(&Member) -> bool| {
         let is_trusted = |member: &Member| of_sets.iter().skip(1).all(|other| other.trusts(&member.node));
         let scope = of_sets.first().copied().unwrap_or(scope);
-        Pool::among(here.catalogue, target, scope, &here.config.node.name, |member| {
+        SitePool::among(here.catalogue, target, scope, &here.config.node.name, |member| {
             is_selected(member) && is_trusted(member)
         })
     };

@@ -20,12 +20,12 @@ use overlay_routes::{Invalid, ProxyDefinition, Site, closed, guards};
 use overlay_routing::definitions::Definitions as Store;
 use overlay_wire::definition::{Key, Kind};
 
-use super::effective::{LackingGuards, Texts};
+use super::effective::{DefinitionTexts, MissingGuards};
 use super::{SiteContext, has_same_sites};
 
 /// The parts of a site that concern the daemon.
 #[derive(Debug, Default)]
-pub(super) struct Outline {
+pub(super) struct SiteOutline {
     pub(super) text: String,
     pub(super) settings: Settings,
     pub(super) targets: BTreeSet<Target>,
@@ -40,7 +40,7 @@ pub(super) struct Outline {
     /// The services that decide about its requests.
     pub(super) login_services: BTreeSet<String>,
     /// The protection of the widest rule that leads to each target.
-    pub(super) protection: BTreeMap<Target, Protection>,
+    pub(super) protection: BTreeMap<Target, ProtectionLevel>,
     /// For a definition, its keys.
     pub(super) base: Base,
     /// For a composed site, its ingredients.
@@ -54,13 +54,13 @@ pub(super) struct Outline {
 
 /// How far a rule keeps strangers out.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Protection {
+pub(super) enum ProtectionLevel {
     None,
     Limited,
     Guarded,
 }
 
-impl Protection {
+impl ProtectionLevel {
     fn by_target(site: &Site) -> BTreeMap<Target, Self> {
         let mut rules = Vec::from_iter(site.rules.iter().rev());
         rules.sort_by_key(|rule| (rule.exact.is_some() || rule.regex.is_some(), rule.prefix().len()));
@@ -84,7 +84,7 @@ impl Protection {
     }
 }
 
-impl Outline {
+impl SiteOutline {
     pub(super) fn parse(name: &str, text: &str) -> Result<Self, Invalid> {
         Ok(Self::of_definition(text, ParsedSite::parse(name, text)?))
     }
@@ -140,7 +140,7 @@ impl Outline {
             sources: site.rules.iter().flat_map(|rule| rule.sources.clone()).collect(),
             has_guards: guards::has_any(&site),
             login_services: logins.map(|login| login.to.service.clone()).collect(),
-            protection: Protection::by_target(&site),
+            protection: ProtectionLevel::by_target(&site),
             settings: site.settings,
             ..Self::default()
         }
@@ -179,16 +179,16 @@ pub struct MeshDefinitions {
 }
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct Definitions {
+pub(super) struct SiteDefinitions {
     pub(super) mesh: MeshDefinitions,
-    pub(super) sites: BTreeMap<String, Arc<Outline>>,
+    pub(super) sites: BTreeMap<String, Arc<SiteOutline>>,
     /// Each has the delegation's own text, and the settings of a site claimed under it.
-    pub(super) delegations: BTreeMap<String, Arc<Outline>>,
+    pub(super) delegations: BTreeMap<String, Arc<SiteOutline>>,
     pub(super) proxies: BTreeMap<String, Arc<(String, ProxyDefinition)>>,
     pub(super) sets: Sets,
     /// The sites that labels have claimed or that name sets, from the last plan.
-    pub(super) composed: BTreeMap<String, Arc<Outline>>,
-    pub(super) lacking_guards: Vec<LackingGuards>,
+    pub(super) composed: BTreeMap<String, Arc<SiteOutline>>,
+    pub(super) lacking_guards: Vec<MissingGuards>,
     /// The definitions that cannot be read.
     pub(super) faults: Vec<(Key, Invalid)>,
     /// The ends of the sites' trials.
@@ -197,7 +197,7 @@ pub(super) struct Definitions {
     pub(super) source: Store,
 }
 
-impl Definitions {
+impl SiteDefinitions {
     pub(super) fn read(&mut self, store: &Store, now_ms: u64) {
         if has_same_sites(store, &self.source) {
             return;
@@ -215,14 +215,14 @@ impl Definitions {
 
             let Some(text) = meaning::text_at(store, entry, now_ms) else { continue };
             let text = &*text;
-            let is_same = |known: &Outline| known.text == text;
+            let is_same = |known: &SiteOutline| known.text == text;
             let read = match (*kind, key_named(*kind, name)) {
                 (_, Err(fault)) => Err(fault),
                 (Kind::SITE, _) => {
-                    carry((&mut before.sites, &mut self.sites), name, is_same, || Outline::parse(name, text))
+                    carry((&mut before.sites, &mut self.sites), name, is_same, || SiteOutline::parse(name, text))
                 }
                 (Kind::DELEGATION, _) => carry((&mut before.delegations, &mut self.delegations), name, is_same, || {
-                    Outline::parse_delegation(text)
+                    SiteOutline::parse_delegation(text)
                 }),
                 (Kind::SERVICE_RULES, _) => {
                     let (maps, parse) =
@@ -250,7 +250,7 @@ impl Definitions {
 
         if !self.delegations.is_empty() {
             let proxies = self.proxies.iter().map(|(name, parsed)| (name.as_str(), parsed.1.clone())).collect();
-            let texts = Texts { proxies, text_of: &|key| store.text(key, now_ms) };
+            let texts = DefinitionTexts { proxies, text_of: &|key| store.text(key, now_ms) };
             self.lacking_guards = texts.missing_guards(self.sites.keys().map(String::as_str));
         }
     }
@@ -263,8 +263,8 @@ impl Definitions {
 
         let closed = closed::closed(text);
         match kind {
-            Kind::SITE => replace(&mut self.sites, name, Outline::parse(name, &closed)),
-            Kind::DELEGATION => replace(&mut self.delegations, name, Outline::parse_delegation(&closed)),
+            Kind::SITE => replace(&mut self.sites, name, SiteOutline::parse(name, &closed)),
+            Kind::DELEGATION => replace(&mut self.delegations, name, SiteOutline::parse_delegation(&closed)),
             Kind::SERVICE_RULES => replace(&mut self.mesh.services, name, ServiceOutline::parse(name, &closed)),
             _ => {}
         }
@@ -302,18 +302,18 @@ impl Definitions {
     }
 
     /// The delegations by the names that they cover.
-    pub(super) fn delegated(&self) -> Names<(&String, &Outline)> {
+    pub(super) fn delegated(&self) -> Names<(&String, &SiteOutline)> {
         let mut names = Names::default();
         self.delegations.iter().for_each(|(pattern, outline)| names.insert(pattern, (pattern, &**outline)));
         names
     }
 }
 
-type Parsed<T> = BTreeMap<String, Arc<T>>;
+type ParsedByName<T> = BTreeMap<String, Arc<T>>;
 
 /// Moves a definition from one map to the next, and parses it only if it has changed.
 fn carry<T>(
-    (before, next): (&mut Parsed<T>, &mut Parsed<T>),
+    (before, next): (&mut ParsedByName<T>, &mut ParsedByName<T>),
     name: &str,
     is_same: impl Fn(&T) -> bool,
     parse: impl FnOnce() -> Result<T, Invalid>,
@@ -325,7 +325,7 @@ fn carry<T>(
     Ok(())
 }
 
-fn replace<T>(all: &mut Parsed<T>, name: &str, parsed: Result<T, Invalid>) {
+fn replace<T>(all: &mut ParsedByName<T>, name: &str, parsed: Result<T, Invalid>) {
     match parsed {
         Ok(parsed) => all.insert(name.to_owned(), Arc::new(parsed)),
         Err(_) => all.remove(name),

@@ -15,25 +15,25 @@ use overlay_wire::packet::protocol;
 use overlay_wire::policy::{Action, RequestCheck};
 
 use super::SiteContext;
-use super::proxies::Proxy;
+use super::proxies::PlannedProxy;
 use crate::host_addresses;
 
 /// The first dynamic port (RFC 6335), which stands for any client's.
 const CLIENT_PORT: u16 = 49_152;
 
-pub(super) type Pools = BTreeMap<String, Vec<PoolInstance>>;
+pub(super) type InstancePools = BTreeMap<String, Vec<PoolInstance>>;
 
 /// Lists the devices that the proxy with these addresses keeps from some of a site's services.
 #[must_use]
-pub fn refused_devices(tables: &PacketTables, pools: &Pools, proxy: &[IpAddr]) -> Vec<RefusedDevice> {
+pub fn refused_devices(tables: &PacketTables, pools: &InstancePools, proxy: &[IpAddr]) -> Vec<RefusedDevice> {
     refusals(by_name(tables), tables, pools, proxy)
 }
 
 /// The same for any clients, each with its name.
 pub(super) fn refusals<'a>(
-    clients: impl IntoIterator<Item = (&'a str, Client)>,
+    clients: impl IntoIterator<Item = (&'a str, DeviceClient)>,
     tables: &PacketTables,
-    pools: &Pools,
+    pools: &InstancePools,
     proxy: &[IpAddr],
 ) -> Vec<RefusedDevice> {
     let mut refused = Vec::new();
@@ -57,7 +57,7 @@ pub(super) fn refusals<'a>(
 }
 
 /// Builds the table of the proxy with these addresses.
-pub(super) fn groups(tables: &PacketTables, pools: &Pools, proxy: &[IpAddr]) -> Vec<DeviceGroup> {
+pub(super) fn groups(tables: &PacketTables, pools: &InstancePools, proxy: &[IpAddr]) -> Vec<DeviceGroup> {
     let instances: BTreeSet<SocketAddr> = pools.values().flatten().map(|instance| instance.address).collect();
 
     let mut groups: BTreeMap<BTreeSet<SocketAddr>, DeviceGroup> = BTreeMap::new();
@@ -71,7 +71,7 @@ pub(super) fn groups(tables: &PacketTables, pools: &Pools, proxy: &[IpAddr]) -> 
 }
 
 /// Lists the overlay's ports that serve sites, each with the fingerprints that its proxy has reported.
-pub(super) fn confirmed(proxies: &[Proxy], here: &SiteContext<'_>) -> BTreeMap<SocketAddr, BTreeSet<u64>> {
+pub(super) fn confirmed(proxies: &[PlannedProxy], here: &SiteContext<'_>) -> BTreeMap<SocketAddr, BTreeSet<u64>> {
     let mut confirmed = BTreeMap::new();
     for (proxy, host) in proxies.iter().flat_map(|proxy| proxy.hosts.iter().map(move |host| (proxy, host))) {
         let mut add = |addresses: &[IpAddr], ports: [u16; 2]| {
@@ -95,21 +95,21 @@ pub(super) fn confirmed(proxies: &[Proxy], here: &SiteContext<'_>) -> BTreeMap<S
 }
 
 #[derive(Default)]
-pub(super) struct Client {
+pub(super) struct DeviceClient {
     addresses: Vec<IpAddr>,
     fingerprint: u64,
     /// Whether a site's list has it, so that it needs no access of its own.
     is_listed: bool,
 }
 
-pub(super) enum Refusal {
+pub(super) enum DeviceRefusal {
     Family,
     Connection(FlowTuple, DecidedBy),
     Requests,
 }
 
-fn by_name(tables: &PacketTables) -> BTreeMap<&str, Client> {
-    let mut clients: BTreeMap<&str, Client> = BTreeMap::new();
+fn by_name(tables: &PacketTables) -> BTreeMap<&str, DeviceClient> {
+    let mut clients: BTreeMap<&str, DeviceClient> = BTreeMap::new();
     for (address, device) in tables.policy.devices() {
         let client = clients.entry(&device.name).or_default();
         client.addresses.push(*address);
@@ -118,7 +118,7 @@ fn by_name(tables: &PacketTables) -> BTreeMap<&str, Client> {
     clients
 }
 
-impl Client {
+impl DeviceClient {
     pub(super) fn device(tables: &PacketTables, name: &str) -> Self {
         Self { addresses: tables.policy.device_addresses(name), ..Self::default() }
     }
@@ -127,39 +127,44 @@ impl Client {
         Self { addresses: vec![address], is_listed: true, ..Self::default() }
     }
 
-    pub(super) fn check(&self, tables: &PacketTables, instance: SocketAddr, proxy: &[IpAddr]) -> Result<(), Refusal> {
+    pub(super) fn check(
+        &self,
+        tables: &PacketTables,
+        instance: SocketAddr,
+        proxy: &[IpAddr],
+    ) -> Result<(), DeviceRefusal> {
         let direct = match call(&self.addresses, instance) {
             Some(direct) => direct,
             // The proxy changes the family, and rules that name both ends still have to match.
             None if self.is_listed => {
-                FlowTuple { src: self.addresses[0], ..call(&[instance.ip()], instance).ok_or(Refusal::Family)? }
+                FlowTuple { src: self.addresses[0], ..call(&[instance.ip()], instance).ok_or(DeviceRefusal::Family)? }
             }
-            None => return Err(Refusal::Family),
+            None => return Err(DeviceRefusal::Family),
         };
         // This host ignores labels over its plain links, which a direct call may not use.
         let ends = (EndClass::Member, EndClass::Member);
         for decision in [tables.decide_again(&direct), tables.policy.decide(&direct, ends.0, ends.1)] {
             if !(decision.allows() || self.is_listed && is_overridden_by_list(decision)) {
-                return Err(Refusal::Connection(direct, decision.by));
+                return Err(DeviceRefusal::Connection(direct, decision.by));
             }
         }
 
         // The instance's host judges the requests as the proxy's.
         let with_labels = tables.policy.inspection(&direct, ends, LabelUse::Count);
         if tables.inspection(&direct).max(with_labels) == RequestInspection::Enforced {
-            let proxied = call(proxy, instance).ok_or(Refusal::Requests)?;
+            let proxied = call(proxy, instance).ok_or(DeviceRefusal::Requests)?;
             let of_proxy = limits(tables.request_checks(&proxied));
             let of_device =
                 [tables.request_checks(&direct), tables.policy.request_checks(&direct, ends, LabelUse::Count)];
             if of_device.into_iter().any(|checks| limits(checks) != of_proxy) {
-                return Err(Refusal::Requests);
+                return Err(DeviceRefusal::Requests);
             }
         }
         Ok(())
     }
 }
 
-impl Refusal {
+impl DeviceRefusal {
     fn describe(&self, tables: &PacketTables) -> String {
         match self {
             Self::Family => "the device has no address of that family".to_owned(),

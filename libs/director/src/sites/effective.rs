@@ -14,20 +14,20 @@ use overlay_wire::definition::{Key, Kind};
 const MAX_MISSING: usize = 10;
 
 /// One state of the definitions.
-pub(super) struct Texts<'a> {
+pub(super) struct DefinitionTexts<'a> {
     pub(super) proxies: Vec<(&'a str, ProxyDefinition)>,
     pub(super) text_of: &'a dyn Fn(&Key) -> Option<&'a str>,
 }
 
 /// A defined site that is more open than the delegation around it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct LackingGuards {
+pub(super) struct MissingGuards {
     site: String,
     delegation: String,
     guards: BTreeSet<String>,
 }
 
-impl LackingGuards {
+impl MissingGuards {
     pub(super) fn problem(&self) -> Problem {
         let Self { site, delegation, guards } = self;
         Problem {
@@ -42,7 +42,7 @@ impl LackingGuards {
     }
 }
 
-impl<'a> Texts<'a> {
+impl<'a> DefinitionTexts<'a> {
     /// Reads these proxies.
     pub(super) fn new(
         proxies: impl IntoIterator<Item = &'a str>,
@@ -81,7 +81,7 @@ impl<'a> Texts<'a> {
     }
 
     /// Compares sites with the delegations around them.
-    pub(super) fn missing_guards<'n>(&self, sites: impl Iterator<Item = &'n str>) -> Vec<LackingGuards> {
+    pub(super) fn missing_guards<'n>(&self, sites: impl Iterator<Item = &'n str>) -> Vec<MissingGuards> {
         let open = Site::parse("open", r#"{"to":"claimant"}"#).ok();
         let has_guards = |site: &Site| open.as_ref().is_some_and(|open| !guards::lost(site, open).is_empty());
         let mut guarded: BTreeMap<Key, Option<Site>> = BTreeMap::new();
@@ -96,7 +96,7 @@ impl<'a> Texts<'a> {
             self.base(&key).filter(|base| !base.stands_alone)?;
             let site = self.site(&key)?.ok()?;
             let guards = guards::lost_against_clients(delegation, &site);
-            (!guards.is_empty()).then_some(LackingGuards { site: key.name, delegation: around.name, guards })
+            (!guards.is_empty()).then_some(MissingGuards { site: key.name, delegation: around.name, guards })
         };
         sites.filter_map(compare).take(MAX_MISSING).collect()
     }

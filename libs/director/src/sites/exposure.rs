@@ -13,17 +13,21 @@ use overlay_routes::{ProxyDefinition, Site, guards};
 use overlay_routing::definitions::{Definitions as Store, Edit};
 use overlay_wire::definition::{Key, Kind};
 
-use super::definitions::Definitions;
-use super::effective::Texts;
+use super::definitions::SiteDefinitions;
+use super::effective::DefinitionTexts;
 use super::listeners::takes_containers;
-use super::proxies::Proxy;
+use super::proxies::PlannedProxy;
 use super::{SiteContext, privacy};
 use crate::definitions::{Proposal, ProposalReview};
 
 const NAME_BALANCERS: &str = "list only the addresses of your load balancers";
 
 /// The ways around `sources` and `deny_sources` at this host's proxy.
-pub(super) fn problems(definitions: &Definitions, proxies: &[Proxy], here: &SiteContext<'_>) -> Vec<Problem> {
+pub(super) fn problems(
+    definitions: &SiteDefinitions,
+    proxies: &[PlannedProxy],
+    here: &SiteContext<'_>,
+) -> Vec<Problem> {
     let mut hosts = proxies.iter().flat_map(|proxy| proxy.hosts.iter().map(move |host| (proxy, host)));
     let Some((proxy, host)) = hosts.find(|(_, host)| host.id == Some(here.own)) else { return Vec::new() };
     let name = &proxy.name;
@@ -129,7 +133,8 @@ pub(super) fn notes(store: &Store, edits: &[Edit], here: &SiteContext<'_>) -> Ve
         let keys = store.of_kind(kind).map(|entry| entry.key()).chain(written.keys());
         keys.filter(|key| key.kind == kind).map(|key| key.name.as_str()).collect()
     };
-    let (old_texts, new_texts) = (Texts::new(names(Kind::PROXY), &before), Texts::new(names(Kind::PROXY), &after));
+    let (old_texts, new_texts) =
+        (DefinitionTexts::new(names(Kind::PROXY), &before), DefinitionTexts::new(names(Kind::PROXY), &after));
 
     let mut notes = Vec::new();
     let lacked = old_texts.missing_guards(names(Kind::SITE).into_iter());
@@ -223,7 +228,8 @@ pub(super) fn check_closures(proposal: &Proposal, review: &mut ProposalReview) {
 
     let mut proxies: BTreeSet<&str> = proposal.outcome(Kind::PROXY).into_keys().collect();
     proxies.extend(proposal.current.of_kind(Kind::PROXY).map(|entry| entry.key().name.as_str()));
-    let (old_texts, new_texts) = (Texts::new(proxies.clone(), &before), Texts::new(proxies, &after));
+    let (old_texts, new_texts) =
+        (DefinitionTexts::new(proxies.clone(), &before), DefinitionTexts::new(proxies, &after));
     let with_sets = || new_texts.proxies.iter().filter(|(_, proxy)| !proxy.settings.is_empty());
 
     for kind in [Kind::SITE, Kind::DELEGATION] {

@@ -10,26 +10,26 @@ use overlay_routes::values::Target;
 use overlay_wire::service::claim::{ClaimOptions, FOREIGN_GUARDS_META, FOREIGN_LIMITS_META};
 
 use super::SiteContext;
-use super::claims::Claim;
-use super::definitions::{Outline, Protection};
-use super::pools::Pool;
-use super::proxies::Proxy;
+use super::claims::ClaimedName;
+use super::definitions::{ProtectionLevel, SiteOutline};
+use super::pools::SitePool;
+use super::proxies::PlannedProxy;
 
 /// A problem for the site's proxies and some other hosts.
-pub(super) struct Finding {
+pub(super) struct SiteFinding {
     pub(super) problem: Problem,
     pub(super) hosts: BTreeSet<Arc<str>>,
 }
 
-impl Finding {
-    fn of_claim(claim: Option<&Claim>, problem: Problem) -> Self {
+impl SiteFinding {
+    fn of_claim(claim: Option<&ClaimedName>, problem: Problem) -> Self {
         let paths = claim.into_iter().flat_map(|claim| &claim.paths);
         Self { problem, hosts: paths.flat_map(|path| path.instances.keys().cloned()).collect() }
     }
 }
 
 /// One finding for each reason why rules of a site are closed.
-pub(super) fn closures(name: &str, outline: &Outline, claim: Option<&Claim>) -> Vec<Finding> {
+pub(super) fn closures(name: &str, outline: &SiteOutline, claim: Option<&ClaimedName>) -> Vec<SiteFinding> {
     let finding = |(path, closure): &(String, Closure)| {
         let next = match closure {
             Closure::MissingSet(set) => {
@@ -43,13 +43,21 @@ pub(super) fn closures(name: &str, outline: &Outline, claim: Option<&Claim>) -> 
             _ => "correct the labels or the definitions; `overlayctl site export` shows the latter".to_owned(),
         };
         let what = format!("requests for {name}{path} are refused");
-        Finding::of_claim(claim, Problem { code: ProblemCode::SiteClosed.into(), what, why: closure.to_string(), next })
+        SiteFinding::of_claim(
+            claim,
+            Problem { code: ProblemCode::SiteClosed.into(), what, why: closure.to_string(), next },
+        )
     };
     outline.closures.iter().map(finding).collect()
 }
 
 /// Names the hosts of proxies that do not see a claim, because it has more than names.
-pub(super) fn older_proxies(name: &str, claim: &Claim, serving: &[&Proxy], here: &SiteContext<'_>) -> Option<Finding> {
+pub(super) fn older_proxies(
+    name: &str,
+    claim: &ClaimedName,
+    serving: &[&PlannedProxy],
+    here: &SiteContext<'_>,
+) -> Option<SiteFinding> {
     if claim.paths.iter().all(|claimed| claimed.path.is_empty() && claimed.options == ClaimOptions::default()) {
         return None;
     }
@@ -66,16 +74,16 @@ pub(super) fn older_proxies(name: &str, claim: &Claim, serving: &[&Proxy], here:
         why: "releases before 0.4.0 see only the containers that claim nothing but a name".to_owned(),
         next: format!("upgrade {older}, or run the proxy on other hosts"),
     };
-    Some(Finding::of_claim(Some(claim), problem))
+    Some(SiteFinding::of_claim(Some(claim), problem))
 }
 
 /// Names the hosts of proxies that cannot read a site's list.
 pub(super) fn proxies_without_lists(
     name: &str,
-    outline: &Outline,
-    claim: Option<&Claim>,
-    serving: &[&Proxy],
-) -> Option<Finding> {
+    outline: &SiteOutline,
+    claim: Option<&ClaimedName>,
+    serving: &[&PlannedProxy],
+) -> Option<SiteFinding> {
     let hosts = serving.iter().flat_map(|proxy| &proxy.hosts).filter(|host| host.is_before_0_6);
     let older = first_names(hosts.map(|host| &host.name));
     if older.is_empty() || outline.settings.visitors.is_empty() {
@@ -90,21 +98,21 @@ pub(super) fn proxies_without_lists(
             .to_owned(),
         next: format!("upgrade {older}, or run the proxy on other hosts"),
     };
-    Some(Finding::of_claim(claim, problem))
+    Some(SiteFinding::of_claim(claim, problem))
 }
 
 /// Looks for instances that another proxy would guard, and this site does not.
 pub(super) fn unguarded(
     name: &str,
-    outline: &Outline,
+    outline: &SiteOutline,
     target: &Target,
-    pool: &Pool,
+    pool: &SitePool,
     here: &SiteContext<'_>,
-) -> Option<Finding> {
+) -> Option<SiteFinding> {
     let keys: &[&str] = match outline.protection.get(target)? {
-        Protection::None => &[FOREIGN_GUARDS_META, FOREIGN_LIMITS_META],
-        Protection::Limited => &[FOREIGN_GUARDS_META],
-        Protection::Guarded => return None,
+        ProtectionLevel::None => &[FOREIGN_GUARDS_META, FOREIGN_LIMITS_META],
+        ProtectionLevel::Limited => &[FOREIGN_GUARDS_META],
+        ProtectionLevel::Guarded => return None,
     };
 
     let mut guards = None;
@@ -125,5 +133,5 @@ pub(super) fn unguarded(
                if it may be open, add the label overlay.service.unguarded=true"
             .to_owned(),
     };
-    Some(Finding { problem, hosts })
+    Some(SiteFinding { problem, hosts })
 }

@@ -9,23 +9,23 @@ use overlay_routing::definitions::Definitions as Store;
 use overlay_wire::service::claim::ClaimOptions;
 
 use super::SiteContext;
-use super::claims::{Claim, Claims, conflicting_site};
-use super::definitions::{Definitions, Outline};
-use super::kept_guards::{Guard, KeptGuards, forgotten_at};
-use super::name_owners::{ByService, Claimant, Contests};
+use super::claims::{ClaimedName, SiteClaims, conflicting_site};
+use super::definitions::{SiteDefinitions, SiteOutline};
+use super::kept_guards::{KeptGuard, KeptGuards, forgotten_at};
+use super::name_owners::{ClaimingInstance, ClaimsByName, ClaimsByService};
 use super::paths::ClaimedPath;
-use super::pools::Scope;
+use super::pools::TrustScope;
 
 /// The definitions, by the names that they cover.
-struct Owners<'a> {
-    definitions: &'a Definitions,
+struct DefinitionsByName<'a> {
+    definitions: &'a SiteDefinitions,
     defined: Names<&'a String>,
-    delegated: Names<(&'a String, &'a Outline)>,
+    delegated: Names<(&'a String, &'a SiteOutline)>,
 }
 
-impl<'a> Owners<'a> {
+impl<'a> DefinitionsByName<'a> {
     /// The delegation under which labels can have a name.
-    fn delegation(&self, name: &str) -> Option<(&'a String, &'a Outline)> {
+    fn delegation(&self, name: &str) -> Option<(&'a String, &'a SiteOutline)> {
         self.delegated
             .find(name)
             .copied()
@@ -38,7 +38,7 @@ impl<'a> Owners<'a> {
     }
 
     fn needs_its_delegation(&self, name: &str) -> bool {
-        let is_guarded = |it: &Outline| it.has_guards || it.base.settings.iter().any(|set| self.is_guard(set));
+        let is_guarded = |it: &SiteOutline| it.has_guards || it.base.settings.iter().any(|set| self.is_guard(set));
         self.has_wider_site(name) && self.delegation(name).is_some_and(|(_, delegation)| is_guarded(delegation))
     }
 
@@ -47,7 +47,7 @@ impl<'a> Owners<'a> {
         !matches!(self.definitions.sets.get(set), Some(Ok(set)) if !set.is_guard())
     }
 
-    fn guards_of(&self, claimants: &[&Claimant<'_>]) -> ClaimOptions {
+    fn guards_of(&self, claimants: &[&ClaimingInstance<'_>]) -> ClaimOptions {
         let mut guards = ClaimOptions::default();
         claimants.iter().for_each(|claimant| guards.add_guards(&claimant.claim.options));
         guards.settings.retain(|set| self.is_guard(set));
@@ -60,13 +60,14 @@ impl KeptGuards {
     /// valid, and those to names that a defined site has.
     pub(super) fn apply(
         &mut self,
-        labelled: &Contests<'_>,
-        claims: &mut Claims,
-        definitions: &Definitions,
+        labelled: &ClaimsByName<'_>,
+        claims: &mut SiteClaims,
+        definitions: &SiteDefinitions,
         store: &Store,
         here: &SiteContext<'_>,
     ) {
-        let owners = Owners { definitions, defined: definitions.defined(), delegated: definitions.delegated() };
+        let owners =
+            DefinitionsByName { definitions, defined: definitions.defined(), delegated: definitions.delegated() };
         for (name, guards) in &mut self.0 {
             let rank = forgotten_at(store, name);
             guards.retain(|guard| guard.since_rank >= rank);
@@ -80,7 +81,7 @@ impl KeptGuards {
             for (owner @ [service, host, path], claimants) in by_owner(services) {
                 let holds_path = held.iter().any(|claimed| claimed.path == path && claimed.service == service);
                 let serves_site = definitions.sites.get(name).is_some_and(|site| {
-                    let scope = Scope {
+                    let scope = TrustScope {
                         hosts: &site.settings.hosts,
                         definers: &definers,
                         withheld: &here.view.withheld,
@@ -99,19 +100,19 @@ impl KeptGuards {
                 {
                     capacity -= 1;
                     let [service, host, path] = owner.map(str::to_owned);
-                    guards.push(Guard {
+                    guards.push(KeptGuard {
                         service,
                         host,
                         path,
                         since_rank: forgotten_at(store, name),
-                        ..Guard::default()
+                        ..KeptGuard::default()
                     });
                 }
                 let Some(guard) = guards.iter_mut().find(|guard| guard.owner() == owner) else { continue };
 
                 // A set can add destinations and conflicts, so a defined site only keeps those that the name had.
                 let sets_before = owners.delegation(name).is_none().then(|| guard.options.settings.clone());
-                let guards_of = |claimants: &[&Claimant<'_>]| {
+                let guards_of = |claimants: &[&ClaimingInstance<'_>]| {
                     let mut guards = owners.guards_of(claimants);
                     guards.settings.retain(|set| sets_before.as_ref().is_none_or(|before| before.contains(set)));
                     guards
@@ -134,9 +135,13 @@ impl KeptGuards {
     }
 }
 
-impl Guard {
+impl KeptGuard {
     /// Takes the guards that its service's instances ask for now.
-    fn update(&mut self, claimants: &[&Claimant<'_>], guards_of: impl Fn(&[&Claimant<'_>]) -> ClaimOptions) {
+    fn update(
+        &mut self,
+        claimants: &[&ClaimingInstance<'_>],
+        guards_of: impl Fn(&[&ClaimingInstance<'_>]) -> ClaimOptions,
+    ) {
         let staying: Vec<_> = claimants.iter().copied().filter(|it| !it.member.instance.draining).collect();
         let asked = guards_of(&staying);
 
@@ -150,32 +155,33 @@ impl Guard {
 }
 
 /// Groups the claims to a name by service, host and path. One that cannot be read may be meant as a guard, so it changes none.
-fn by_owner<'a>(services: &ByService<'a>) -> BTreeMap<[&'a str; 3], Vec<&'a Claimant<'a>>> {
+fn by_owner<'a>(services: &ClaimsByService<'a>) -> BTreeMap<[&'a str; 3], Vec<&'a ClaimingInstance<'a>>> {
     let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for claimant in services.values().flatten().copied().filter(|claimant| claimant.claim.options.fault.is_none()) {
-        let Claimant { member, claim } = claimant;
+        let ClaimingInstance { member, claim } = claimant;
         groups.entry([&*member.instance.service, &*member.node, &*claim.path]).or_default().push(claimant);
     }
     groups
 }
 
 /// Adds a name's guards to whatever serves it now.
-fn add_to_claims(name: &str, guards: &[Guard], claims: &mut Claims, owners: &Owners<'_>) {
+fn add_to_claims(name: &str, guards: &[KeptGuard], claims: &mut SiteClaims, owners: &DefinitionsByName<'_>) {
     let mut kept = ClaimOptions::default();
     guards.iter().for_each(|guard| kept.add_guards(&guard.options));
-    let mut left_behind: Vec<&Guard> = guards.iter().filter(|guard| !guard.is_in_use).collect();
+    let mut left_behind: Vec<&KeptGuard> = guards.iter().filter(|guard| !guard.is_in_use).collect();
 
     if let Some((pattern, _)) = owners.delegation(name) {
         if !claims.held.contains_key(name) && owners.has_wider_site(name) {
             let starting = claims.starting.remove(name);
-            claims
-                .held
-                .insert(name.to_owned(), starting.unwrap_or(Claim { paths: Vec::new(), delegation: pattern.clone() }));
+            claims.held.insert(
+                name.to_owned(),
+                starting.unwrap_or(ClaimedName { paths: Vec::new(), delegation: pattern.clone() }),
+            );
         }
         let Some(claim) = claims.held.get_mut(name).or(claims.starting.get_mut(name)) else { return };
 
         // Nobody needs to hear of a guard that the name has anyway, as during a restart.
-        let has_anyway = |guard: &Guard| {
+        let has_anyway = |guard: &KeptGuard| {
             claim.paths.iter().any(|it| it.path == guard.path && it.options.has_guards_of(&guard.options))
         };
         left_behind.retain(|guard| !has_anyway(guard));
@@ -191,7 +197,7 @@ fn add_to_claims(name: &str, guards: &[Guard], claims: &mut Claims, owners: &Own
     if !left_behind.is_empty() {
         let problem = Problem {
             code: ProblemCode::SiteGuardKept.into(),
-            what: format!("{name} keeps {}", first_names(left_behind.into_iter().map(Guard::describe))),
+            what: format!("{name} keeps {}", first_names(left_behind.into_iter().map(KeptGuard::describe))),
             why: "a label's guard stays when its container stops or loses the name".to_owned(),
             next: format!("if the name no longer needs it, run `overlayctl site forget {name}`"),
         };
@@ -200,7 +206,7 @@ fn add_to_claims(name: &str, guards: &[Guard], claims: &mut Claims, owners: &Own
 }
 
 /// Keeps each set on its path. Without a service, that path stays without instances, so no shorter prefix gets its requests.
-fn keep_paths(claim: &mut Claim, guards: &[Guard]) {
+fn keep_paths(claim: &mut ClaimedName, guards: &[KeptGuard]) {
     let is_unclaimed = claim.paths.is_empty();
     for guard in guards {
         if let Some(claimed) = claim.paths.iter_mut().find(|claimed| claimed.path == guard.path) {

@@ -15,15 +15,15 @@ use overlay_wire::gossip::RecordKind;
 use overlay_wire::gossip::sites::{Parts, Sites};
 
 use super::SiteContext;
-use super::lookups::Lookups;
-use crate::View;
+use super::lookups::NameLookups;
+use crate::ClusterView;
 
 /// The inputs that come from this host. [`SiteContext`] describes them.
 #[derive(Debug, Clone)]
 pub struct SiteInputs {
     pub(crate) own: HostId,
     pub(crate) config: Arc<Config>,
-    pub(crate) view: Arc<View>,
+    pub(crate) view: Arc<ClusterView>,
     pub(crate) catalogue: Arc<Catalogue>,
     pub(crate) proxy: Box<ProxyState>,
     pub(crate) endpoint: Vec<IpAddr>,
@@ -35,7 +35,7 @@ pub struct SiteInputs {
     /// Whether new tables need a new plan: the proxy judges devices or listed containers, or calls loopback.
     pub(crate) follows_filter: bool,
     /// The addresses of the names in URLs.
-    pub(crate) lookups: Arc<Lookups>,
+    pub(crate) lookups: Arc<NameLookups>,
     /// The TCP ports at which this daemon listens.
     pub(crate) daemon_ports: Vec<u16>,
 }
@@ -93,7 +93,7 @@ impl SiteInputs {
 impl GossipInputs {
     /// Reads the definitions, the rights of all hosts, and the documents of the `unread` members.
     #[must_use]
-    pub fn read(gossip: &Gossip, view: &View, unread: &BTreeSet<HostId>) -> Self {
+    pub fn read(gossip: &Gossip, view: &ClusterView, unread: &BTreeSet<HostId>) -> Self {
         let hosts = view.members.iter().map(|member| member.host).chain([gossip.host_id()]);
 
         let mut downloads = gossip.shortfalls().missing;

@@ -22,11 +22,11 @@ const MAX_PUBLISHED_BYTES: usize = 200_000;
 
 /// The guards of each name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct KeptGuards(pub(super) BTreeMap<String, Vec<Guard>>);
+pub(super) struct KeptGuards(pub(super) BTreeMap<String, Vec<KeptGuard>>);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Guard {
+pub(super) struct KeptGuard {
     pub(super) service: String,
     pub(super) host: String,
     pub(super) path: String,
@@ -87,7 +87,7 @@ impl KeptGuards {
         let is_meant = |name: &str| {
             name == pattern || pattern == "*" || pattern.strip_prefix("*.").is_some_and(|domain| is_below(name, domain))
         };
-        let mut lost: BTreeMap<&String, Vec<&Guard>> = BTreeMap::new();
+        let mut lost: BTreeMap<&String, Vec<&KeptGuard>> = BTreeMap::new();
         for (name, guard) in self.all().filter(|(name, guard)| is_meant(name) && !guard.is_in_use) {
             lost.entry(name).or_default().push(guard);
         }
@@ -95,10 +95,10 @@ impl KeptGuards {
             return ProposalReview::default();
         }
 
-        let note = |(name, guards): (&String, Vec<&Guard>)| {
+        let note = |(name, guards): (&String, Vec<&KeptGuard>)| {
             format!(
                 "warning: this removes protection from {name}: {}",
-                first_names(guards.into_iter().map(Guard::describe))
+                first_names(guards.into_iter().map(KeptGuard::describe))
             )
         };
         let key = Key::new(Kind::KEPT_GUARDS, pattern);
@@ -107,7 +107,7 @@ impl KeptGuards {
         ProposalReview { edits: vec![edit], notes: lost.into_iter().map(note).collect(), faults: Vec::new() }
     }
 
-    fn all(&self) -> impl Iterator<Item = (&String, &Guard)> {
+    fn all(&self) -> impl Iterator<Item = (&String, &KeptGuard)> {
         self.0.iter().flat_map(|(name, guards)| guards.iter().map(move |guard| (name, guard)))
     }
 
@@ -116,7 +116,7 @@ impl KeptGuards {
     }
 }
 
-impl Guard {
+impl KeptGuard {
     pub(super) fn owner(&self) -> [&str; 3] {
         [&self.service, &self.host, &self.path]
     }
@@ -149,7 +149,7 @@ mod tests {
     #[test]
     fn guards_beyond_the_document_are_counted() {
         let guards =
-            |count| KeptGuards((0..count).map(|it| (format!("site{it}.test"), vec![Guard::default()])).collect());
+            |count| KeptGuards((0..count).map(|it| (format!("site{it}.test"), vec![KeptGuard::default()])).collect());
         assert_eq!(guards(100).unpublished(), 0);
         let many = guards(MAX_GUARDS);
         assert!(many.unpublished() > 0 && many.unpublished() + many.to_publish().all().count() == MAX_GUARDS);

@@ -8,7 +8,7 @@ use overlay_routing::ownership::Owner;
 use overlay_wire::edge::is_announceable;
 
 use super::SiteContext;
-use super::proxies::{Host, Proxy};
+use super::proxies::{PlannedProxy, PlannedProxyHost};
 use crate::{ProxyListener, host_addresses};
 
 /// The most addresses of one host that are led to its proxy.
@@ -16,7 +16,7 @@ const MAX_ADDRESSES: usize = 32;
 
 /// The listeners of all proxies. A host that is not heard keeps the one that it had `before`.
 pub(super) fn assemble(
-    proxies: &[Proxy],
+    proxies: &[PlannedProxy],
     before: &[ProxyListener],
     own_addresses: &[IpAddr],
     here: &SiteContext<'_>,
@@ -36,14 +36,14 @@ pub(super) fn assemble(
 }
 
 /// Whether the proxy listens at its host's overlay address. It must not choose the ports, or it could open any of its host.
-pub(super) fn takes_containers(proxy: &Proxy, host: &Host) -> bool {
+pub(super) fn takes_containers(proxy: &PlannedProxy, host: &PlannedProxyHost) -> bool {
     let state = &host.presence.state;
     state.ports == proxy.definition.ports && state.listens_at.is_some_and(|address| address.is_unspecified())
 }
 
 fn listener(
-    proxy: &Proxy,
-    host: &Host,
+    proxy: &PlannedProxy,
+    host: &PlannedProxyHost,
     known: Option<&ProxyListener>,
     own_addresses: &[IpAddr],
     here: &SiteContext<'_>,

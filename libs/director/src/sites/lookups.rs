@@ -23,7 +23,7 @@ const MAX_ADDRESSES: usize = 16;
 /// The answer of a host's resolver.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Resolved {
+pub struct ResolvedAddresses {
     /// The addresses.
     pub addresses: Vec<IpAddr>,
     /// Whether `/etc/hosts` lists them all, so that they are the administrator's choice.
@@ -33,30 +33,30 @@ pub struct Resolved {
 /// The state of one name. It is empty until the first lookup ends.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Lookup {
+pub(crate) struct NameLookup {
     /// The last answer.
-    pub(super) resolved: Resolved,
+    pub(super) resolved: ResolvedAddresses,
     /// The cause, if a later lookup has failed.
     pub(super) failure: Option<String>,
 }
 
-pub(crate) type Lookups = BTreeMap<String, Lookup>;
+pub(crate) type NameLookups = BTreeMap<String, NameLookup>;
 
 #[derive(Debug, Default)]
 pub(crate) struct LookupSchedule {
-    pub(crate) results: Arc<Lookups>,
+    pub(crate) results: Arc<NameLookups>,
     /// The start of each name's last lookup.
     started: BTreeMap<String, Instant>,
     in_flight: BTreeSet<String>,
 }
 
 impl LookupSchedule {
-    pub(crate) fn new(saved: Lookups) -> Self {
+    pub(crate) fn new(saved: NameLookups) -> Self {
         Self { results: Arc::new(saved), ..Self::default() }
     }
 
     /// Follows the names that a plan has used, and forgets all others.
-    pub(crate) fn handle_names(&mut self, used: &Lookups) {
+    pub(crate) fn handle_names(&mut self, used: &NameLookups) {
         if used.keys().eq(self.results.keys()) {
             return;
         }
@@ -91,13 +91,13 @@ impl LookupSchedule {
     }
 
     /// Takes the result of a lookup, and returns whether it changes anything.
-    pub(crate) fn handle_result(&mut self, name: &str, result: Result<Resolved, String>) -> bool {
+    pub(crate) fn handle_result(&mut self, name: &str, result: Result<ResolvedAddresses, String>) -> bool {
         self.in_flight.remove(name);
         let Some(known) = self.results.get(name) else { return false };
 
         let lookup = match result {
-            Ok(resolved) => Lookup { resolved: resolved.in_order(), failure: None },
-            Err(cause) => Lookup { resolved: known.resolved.clone(), failure: Some(cause) },
+            Ok(resolved) => NameLookup { resolved: resolved.in_order(), failure: None },
+            Err(cause) => NameLookup { resolved: known.resolved.clone(), failure: Some(cause) },
         };
         if lookup == *known {
             return false;
@@ -108,7 +108,7 @@ impl LookupSchedule {
     }
 }
 
-impl Resolved {
+impl ResolvedAddresses {
     /// Sorts and bounds the addresses. Servers rotate them, which is not a change.
     pub(super) fn in_order(&self) -> Self {
         let all: BTreeSet<IpAddr> = self.addresses.iter().map(IpAddr::to_canonical).collect();
@@ -122,12 +122,15 @@ impl Resolved {
 mod tests {
     use super::*;
 
-    fn names(count: usize) -> Lookups {
-        (0..count).map(|number| (format!("n{number}"), Lookup::default())).collect()
+    fn names(count: usize) -> NameLookups {
+        (0..count).map(|number| (format!("n{number}"), NameLookup::default())).collect()
     }
 
-    fn answer(last_bytes: [u8; 2]) -> Resolved {
-        Resolved { addresses: last_bytes.map(|last| [192, 0, 2, last].into()).into(), is_from_hosts_file: false }
+    fn answer(last_bytes: [u8; 2]) -> ResolvedAddresses {
+        ResolvedAddresses {
+            addresses: last_bytes.map(|last| [192, 0, 2, last].into()).into(),
+            is_from_hosts_file: false,
+        }
     }
 
     #[test]

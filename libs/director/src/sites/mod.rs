@@ -52,16 +52,16 @@ pub use self::definitions::{MeshDefinitions, ServiceOutline};
 pub use self::devices::refused_devices;
 pub use self::inputs::{GossipInputs, SiteInputs};
 pub(crate) use self::lookups::LookupSchedule;
-pub use self::lookups::Resolved;
+pub use self::lookups::ResolvedAddresses;
 pub use self::name_owners::NameOwners;
-pub use self::plan::Plan;
-pub use self::planner::{Checkpoint, PlannedSites, Planner, SavedSites};
+pub use self::plan::SitesPlan;
+pub use self::planner::{PlannedSites, SavedSites, SiteCheckpoint, SitePlanner};
 pub(crate) use self::pools::pool_of;
 pub use self::servers::trusted_servers;
 pub use self::urls::loopback_refusal;
 pub use self::visitors::add_clients;
 pub(crate) use self::visitors::admits_client;
-use crate::View;
+use crate::ClusterView;
 pub use crate::definitions::Verdict;
 
 #[doc(hidden)]
@@ -83,7 +83,7 @@ pub struct SiteContext<'a> {
     /// Its configuration.
     pub config: &'a Config,
     /// The members and their addresses.
-    pub view: &'a View,
+    pub view: &'a ClusterView,
     /// The services.
     pub catalogue: &'a Catalogue,
     /// The hosts that may write for the whole cluster, this one perhaps among them.

@@ -12,7 +12,7 @@ use overlay_wire::service::claim::{ClaimOptions, SiteClaim};
 use serde::{Deserialize, Serialize};
 
 use super::SiteContext;
-use super::proxies::Proxy;
+use super::proxies::PlannedProxy;
 
 /// How long a name stays with its owner after the last claim, so that a restart does not lose it.
 const GRACE_MS: u64 = 30_000;
@@ -22,14 +22,14 @@ const WITNESS_WAIT_MS: u64 = 30_000;
 pub(super) const MAX_CLAIMED: usize = 8192;
 
 /// An instance with its claim.
-pub(super) struct Claimant<'a> {
+pub(super) struct ClaimingInstance<'a> {
     pub(super) member: &'a Member,
     pub(super) claim: SiteClaim,
 }
 
-pub(super) type ByService<'a> = BTreeMap<&'a str, Vec<&'a Claimant<'a>>>;
+pub(super) type ClaimsByService<'a> = BTreeMap<&'a str, Vec<&'a ClaimingInstance<'a>>>;
 /// The valid claims to each name or path.
-pub(super) type Contests<'a> = BTreeMap<String, ByService<'a>>;
+pub(super) type ClaimsByName<'a> = BTreeMap<String, ClaimsByService<'a>>;
 
 /// The owners of claimed names.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,7 +63,7 @@ impl NameOwner {
 }
 
 impl NameOwners {
-    pub(super) fn follow(&mut self, valid: &Contests<'_>, proxies: &[Proxy], here: &SiteContext<'_>) {
+    pub(super) fn follow(&mut self, valid: &ClaimsByName<'_>, proxies: &[PlannedProxy], here: &SiteContext<'_>) {
         self.0.retain(|name, owner| {
             let services = valid.get(name.as_str());
             let is_claiming = services.is_some_and(|services| services.contains_key(owner.service.as_str()));
@@ -156,7 +156,7 @@ impl NameOwners {
     }
 }
 
-pub(super) fn speak_http2(claimants: &[&Claimant<'_>]) -> bool {
+pub(super) fn speak_http2(claimants: &[&ClaimingInstance<'_>]) -> bool {
     let (key, expected) = HTTP2_META;
     claimants.iter().all(|claimant| claimant.member.instance.meta.get(key).is_some_and(|value| value == expected))
 }

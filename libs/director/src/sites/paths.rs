@@ -10,8 +10,8 @@ use overlay_services::catalogue::Member;
 use overlay_wire::service::claim::ClaimOptions;
 
 use super::SiteContext;
-use super::name_owners::{ByService, Claimant, Contests, NameOwner, speak_http2};
-use super::proxies::Proxy;
+use super::name_owners::{ClaimingInstance, ClaimsByName, ClaimsByService, NameOwner, speak_http2};
+use super::proxies::PlannedProxy;
 
 /// The most paths of one name.
 pub(super) const MAX_PATHS: usize = 64;
@@ -28,16 +28,16 @@ pub(super) struct ClaimedPath {
 }
 
 /// The valid claims to one name.
-pub(super) struct Division<'a> {
+pub(super) struct NameClaims<'a> {
     pub(super) name: &'a str,
-    pub(super) services: &'a ByService<'a>,
+    pub(super) services: &'a ClaimsByService<'a>,
     /// Whether the delegation consents for all.
     pub(super) is_shared: bool,
 }
 
-impl<'a> Division<'a> {
+impl<'a> NameClaims<'a> {
     /// Updates the owners of the paths.
-    pub(super) fn follow(&self, owner: &mut NameOwner, proxies: &[Proxy], here: &SiteContext<'_>) {
+    pub(super) fn follow(&self, owner: &mut NameOwner, proxies: &[PlannedProxy], here: &SiteContext<'_>) {
         self.hand_over(owner);
 
         let partners = self.invited_by(owner);
@@ -106,7 +106,7 @@ impl<'a> Division<'a> {
         self.claimants(service).any(|claimant| claimant.claim.options.share.contains(partner))
     }
 
-    fn claimants(&self, service: &str) -> impl Iterator<Item = &'a Claimant<'a>> + use<'a> {
+    fn claimants(&self, service: &str) -> impl Iterator<Item = &'a ClaimingInstance<'a>> + use<'a> {
         self.services.get(service).into_iter().flatten().copied()
     }
 
@@ -129,8 +129,8 @@ impl<'a> Division<'a> {
         owner: &NameOwner,
         partners: &BTreeSet<String>,
         held: &BTreeMap<String, NameOwner>,
-    ) -> Contests<'a> {
-        let mut claims_by_path = Contests::new();
+    ) -> ClaimsByName<'a> {
+        let mut claims_by_path = ClaimsByName::new();
         for (service, claimants) in
             self.services.iter().filter(|(service, _)| self.admits(&owner.service, partners, service))
         {
@@ -153,7 +153,7 @@ impl ClaimedPath {
         self.instances.get(&member.node).is_some_and(|ids| ids.contains(&member.instance.id))
     }
 
-    fn add_instances(&mut self, claimants: &[&Claimant<'_>]) {
+    fn add_instances(&mut self, claimants: &[&ClaimingInstance<'_>]) {
         self.options = joint_options(claimants);
         self.speaks_http2 = speak_http2(claimants);
 
@@ -172,7 +172,7 @@ fn transport(options: &ClaimOptions) -> (bool, bool) {
 }
 
 /// Instances differ during a rollout. A guard that any of them asks for holds for all, whatever its health.
-fn joint_options(claimants: &[&Claimant<'_>]) -> ClaimOptions {
+fn joint_options(claimants: &[&ClaimingInstance<'_>]) -> ClaimOptions {
     let mut joint = ClaimOptions::default();
     for options in claimants.iter().map(|claimant| &claimant.claim.options) {
         joint.add_guards(options);

@@ -21,12 +21,12 @@ use overlay_wire::service::visitor::Visitor;
 use overlay_wire::{HostId, Prefix};
 
 use super::backend_access::{self, BackendAccess, MAX_RULES};
-use super::claims::Claims;
-use super::definitions::{Definitions, MeshDefinitions, Outline};
-use super::effective::LackingGuards;
-use super::findings::{self, Finding};
-use super::pools::{self, Pool, Scope};
-use super::proxies::Proxy;
+use super::claims::SiteClaims;
+use super::definitions::{MeshDefinitions, SiteDefinitions, SiteOutline};
+use super::effective::MissingGuards;
+use super::findings::{self, SiteFinding};
+use super::pools::{self, SitePool, TrustScope};
+use super::proxies::PlannedProxy;
 use super::urls::{UrlNeeds, UrlPools};
 use super::{SiteContext, composition, visitors};
 use crate::{ProxyRequirements, PublicProxy, host_addresses};
@@ -42,7 +42,7 @@ const UNKNOWN_SOURCE: &str = "unknown";
 
 /// The result of planning.
 #[derive(Debug, Default)]
-pub struct Plan {
+pub struct SitesPlan {
     /// The tables of this host's proxy, without their revisions.
     pub tables: ProxyTables,
     /// The requirements to pass to the director.
@@ -66,26 +66,26 @@ pub struct Plan {
     /// The host's ports for HTTP and HTTPS, while its proxy listens at them.
     pub proxy_ports: Option<[u16; 2]>,
     pub(crate) urls: UrlNeeds,
-    details: Names<Detail>,
+    details: Names<PlannedSiteDetail>,
     /// The claims that wait for their first healthy instance. No proxy knows them.
-    waiting_claims: BTreeMap<String, Detail>,
-    pools: BTreeMap<String, Pool>,
+    waiting_claims: BTreeMap<String, PlannedSiteDetail>,
+    pools: BTreeMap<String, SitePool>,
     /// The failures that running proxies report, by site and host.
     failures: BTreeMap<String, BTreeMap<String, Vec<UpstreamFailure>>>,
 }
 
 #[derive(Debug)]
-struct Detail {
+struct PlannedSiteDetail {
     /// Its position in the list.
     at: usize,
-    outline: Arc<Outline>,
+    outline: Arc<SiteOutline>,
     targets: BTreeSet<Target>,
     scope: String,
     is_inner: bool,
     certificates: BTreeMap<String, CertificateState>,
 }
 
-impl Detail {
+impl PlannedSiteDetail {
     fn published_names(&self) -> BTreeSet<String> {
         let ordered = self.certificates.values().filter(|state| state.source == Source::Acme.name());
         ordered.filter(|_| self.outline.settings.is_hidden()).map(|state| state.name.clone()).collect()
@@ -93,14 +93,14 @@ impl Detail {
 }
 
 /// The certificates of each host's proxy, by source and name.
-type Held<'a> = BTreeMap<(&'a str, &'a str, &'a str), &'a CertificateState>;
+type HeldCertificates<'a> = BTreeMap<(&'a str, &'a str, &'a str), &'a CertificateState>;
 
-impl Plan {
+impl SitesPlan {
     pub(super) fn new(
-        (definitions, backend_access): (&mut Definitions, &mut BackendAccess),
+        (definitions, backend_access): (&mut SiteDefinitions, &mut BackendAccess),
         urls: &mut UrlPools<'_>,
-        proxies: &[Proxy],
-        claims: Claims,
+        proxies: &[PlannedProxy],
+        claims: SiteClaims,
         here: &SiteContext<'_>,
     ) -> Self {
         let (host, mut plan) = (&here.config.node.name, Self::default());
@@ -113,19 +113,19 @@ impl Plan {
         let held = hosts.flat_map(|host| {
             host.presence.state.certificates.iter().map(move |it| ((&*host.name, &*it.source, &*it.name), it))
         });
-        let (held, mut opened): (Held<'_>, _) = (held.collect(), BTreeSet::new());
+        let (held, mut opened): (HeldCertificates<'_>, _) = (held.collect(), BTreeSet::new());
         backend_access.begin_plan(here);
         let all: BTreeMap<_, _> = definitions.sites.iter().chain(&definitions.composed).collect();
         for (name, outline) in all {
             let claim = claims.held.get(name).or(claims.starting.get(name));
-            let scope = Scope {
+            let scope = TrustScope {
                 hosts: &outline.settings.hosts,
                 definers: &definers,
                 withheld: &here.view.withheld,
                 // A composed site shares no pools with others.
                 claim: definitions.composed.contains_key(name).then_some(name.as_str()),
             };
-            let serving: Vec<&Proxy> = proxies.iter().filter(|proxy| proxy.serves(&outline.settings)).collect();
+            let serving: Vec<&PlannedProxy> = proxies.iter().filter(|proxy| proxy.serves(&outline.settings)).collect();
             let mut found = findings::closures(name, outline, claim);
             found.extend(claim.and_then(|claim| findings::older_proxies(name, claim, &serving, here)));
             found.extend(findings::proxies_without_lists(name, outline, claim, &serving));
@@ -136,7 +136,7 @@ impl Plan {
                     let trusted = outline
                         .sets_naming(target)
                         .next()
-                        .map_or(scope, |(_, set)| Scope { hosts: set.hosts(), ..scope });
+                        .map_or(scope, |(_, set)| TrustScope { hosts: set.hosts(), ..scope });
                     urls.add(&url, key, trusted, &serving, &mut plan.pools, backend_access);
                     continue;
                 }
@@ -154,7 +154,7 @@ impl Plan {
                 }
             }
             let is_inner = is_below(name, &plan.tables.domain);
-            let mut detail = Detail {
+            let mut detail = PlannedSiteDetail {
                 at: plan.list.sites.len(),
                 outline: Arc::clone(outline),
                 targets,
@@ -184,7 +184,7 @@ impl Plan {
             if others.any(|other| detail.certificates.get(&other.name).is_some_and(has_file)) {
                 plan.tables.certified_elsewhere.insert(name.clone());
             }
-            for Finding { problem, hosts } in found.into_iter().take(MAX_SHOWN) {
+            for SiteFinding { problem, hosts } in found.into_iter().take(MAX_SHOWN) {
                 info.notes.push(format!("{}: {}", problem.what, problem.why));
                 if is_served_here || hosts.contains(host.as_str()) {
                     plan.add_problem(problem);
@@ -192,7 +192,7 @@ impl Plan {
             }
             plan.add_site(info, detail, &serving, is_served_here);
         }
-        plan.warnings = definitions.lacking_guards.iter().map(LackingGuards::problem).collect();
+        plan.warnings = definitions.lacking_guards.iter().map(MissingGuards::problem).collect();
         plan.warnings.extend(claims.kept_warnings.values().take(MAX_SHOWN).cloned());
         plan.add_rules(backend_access.rules(proxies, host));
         plan.tables.delegations = own.map(|own| acme_delegations(own, definitions, &plan.list)).unwrap_or_default();
@@ -203,9 +203,9 @@ impl Plan {
         plan
     }
 
-    fn add_proxies(&mut self, proxies: &[Proxy], own: Option<&Proxy>, here: &SiteContext<'_>) {
+    fn add_proxies(&mut self, proxies: &[PlannedProxy], own: Option<&PlannedProxy>, here: &SiteContext<'_>) {
         let (config, hosts) = (here.config, || proxies.iter().flat_map(|proxy| &proxy.hosts));
-        self.list.proxies = proxies.iter().map(Proxy::info).collect();
+        self.list.proxies = proxies.iter().map(PlannedProxy::info).collect();
         self.waiting = hosts().filter_map(|host| host.id).filter(|id| *id != here.own).collect();
         self.facts.addresses = hosts().flat_map(|host| &host.presence.addresses).copied().collect();
         let public = proxies.iter().filter(|proxy| !proxy.definition.public.is_empty()).map(|proxy| PublicProxy {
@@ -274,8 +274,8 @@ impl Plan {
         }
     }
 
-    fn add_failures(&mut self, proxies: &[Proxy]) {
-        for host in proxies.iter().flat_map(Proxy::running) {
+    fn add_failures(&mut self, proxies: &[PlannedProxy]) {
+        for host in proxies.iter().flat_map(PlannedProxy::running) {
             for failure in UpstreamFailure::bounded(&host.presence.state.failures) {
                 let by_host = self.failures.entry(failure.site.clone()).or_default();
                 by_host.entry(host.name.clone()).or_default().push(failure);
@@ -284,7 +284,7 @@ impl Plan {
     }
 
     /// Lists a claim that is not served yet. It becomes a problem once a host says why its instance is unhealthy.
-    fn add_waiting_claim(&mut self, mut info: SiteInfo, detail: Detail, is_served_here: bool) {
+    fn add_waiting_claim(&mut self, mut info: SiteInfo, detail: PlannedSiteDetail, is_served_here: bool) {
         info.is_waiting = true;
         for target in &detail.outline.targets {
             let Some(pool) = self.pools.get(&pool_key(target, &detail.scope)) else { continue };
@@ -304,7 +304,13 @@ impl Plan {
         self.list.sites.push(info);
     }
 
-    fn add_site(&mut self, mut info: SiteInfo, detail: Detail, serving: &[&Proxy], is_served_here: bool) {
+    fn add_site(
+        &mut self,
+        mut info: SiteInfo,
+        detail: PlannedSiteDetail,
+        serving: &[&PlannedProxy],
+        is_served_here: bool,
+    ) {
         let name = info.name.clone();
         if serving.is_empty() {
             info.notes.push("no proxy serves it".to_owned());
@@ -424,7 +430,7 @@ impl Plan {
     }
 
     /// The settings of the sites that are served.
-    pub(super) fn settings(&self) -> impl Iterator<Item = (&SiteInfo, &Outline)> {
+    pub(super) fn settings(&self) -> impl Iterator<Item = (&SiteInfo, &SiteOutline)> {
         self.details.values().map(|detail| (&self.list.sites[detail.at], &*detail.outline))
     }
 
@@ -438,7 +444,7 @@ impl Plan {
         self.facts.rules.extend(rules);
     }
 
-    fn add_faults(&mut self, definitions: &Definitions, claims: Claims) {
+    fn add_faults(&mut self, definitions: &SiteDefinitions, claims: SiteClaims) {
         let runs_proxy = self.tables.proxy.is_some();
         for (key, fault) in &definitions.faults {
             self.report_invalid(key, fault);
@@ -557,8 +563,12 @@ impl Plan {
 }
 
 /// The delegations for which a proxy may order certificates, each with its claimed names.
-fn acme_delegations(proxy: &Proxy, definitions: &Definitions, list: &SiteList) -> BTreeMap<String, BTreeSet<String>> {
-    let may_order = |outline: &Outline| {
+fn acme_delegations(
+    proxy: &PlannedProxy,
+    definitions: &SiteDefinitions,
+    list: &SiteList,
+) -> BTreeMap<String, BTreeSet<String>> {
+    let may_order = |outline: &SiteOutline| {
         let settings = &outline.settings;
         let has_other_source =
             settings.passthrough || settings.certificate.is_some_and(|source| source != Source::Acme);
@@ -579,7 +589,13 @@ fn acme_delegations(proxy: &Proxy, definitions: &Definitions, list: &SiteList) -
     delegations
 }
 
-fn describe_certificate(info: &mut SiteInfo, detail: &mut Detail, serving: &[&Proxy], held: &Held<'_>, now_ms: u64) {
+fn describe_certificate(
+    info: &mut SiteInfo,
+    detail: &mut PlannedSiteDetail,
+    serving: &[&PlannedProxy],
+    held: &HeldCertificates<'_>,
+    now_ms: u64,
+) {
     let (name, settings) = (info.name.as_str(), &detail.outline.settings);
     if settings.passthrough {
         return info.certificate = "passthrough".to_owned();

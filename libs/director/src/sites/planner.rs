@@ -13,15 +13,15 @@ use overlay_wire::gossip::sites::{self, Parts};
 use serde::{Deserialize, Serialize};
 
 use super::backend_access::{BackendAccess, SavedAccess};
-use super::definitions::Definitions;
+use super::definitions::SiteDefinitions;
 use super::inputs::{GossipInputs, SiteInputs};
 use super::kept_guards::KeptGuards;
-use super::lookups::Lookups;
+use super::lookups::NameLookups;
 use super::name_owners::NameOwners;
-use super::plan::Plan;
-use super::presence::{Presence, Presences};
-use super::proxies::{self, Proxy};
-use super::recovery::{Dependencies, Recovery};
+use super::plan::SitesPlan;
+use super::presence::{ProxyPresence, ProxyPresences};
+use super::proxies::{self, PlannedProxy};
+use super::recovery::{PlanDependencies, RecoveryPhase};
 use super::urls::UrlPools;
 use super::{SiteContext, claims, devices, exposure, listeners, privacy, visitors};
 use crate::ProxyRequirements;
@@ -34,17 +34,17 @@ const DOWNLOAD_POLL_MS: u64 = 1000;
 
 /// The state that lasts from one plan to the next.
 #[derive(Debug, Default)]
-pub struct Planner {
+pub struct SitePlanner {
     /// The owners of claimed names.
     pub holders: NameOwners,
     guards: KeptGuards,
-    definitions: Definitions,
-    presences: Presences,
+    definitions: SiteDefinitions,
+    presences: ProxyPresences,
     importer: SiteImporter,
     former: FormerInstances,
     backend_access: BackendAccess,
-    recovery: Recovery,
-    checkpoint: Checkpoint,
+    recovery: RecoveryPhase,
+    checkpoint: SiteCheckpoint,
     is_unsaved: bool,
 }
 
@@ -55,30 +55,30 @@ pub struct SavedSites {
     definitions: Vec<OlderEntry>,
     /// The results of the last plan.
     #[serde(default, rename = "beside")]
-    pub checkpoint: Checkpoint,
+    pub checkpoint: SiteCheckpoint,
 }
 
 /// The results that a restarted daemon relies on until it has heard from the members and from its proxy.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Checkpoint {
+pub struct SiteCheckpoint {
     holders: NameOwners,
     #[serde(skip_serializing_if = "KeptGuards::is_empty")]
     guards: KeptGuards,
     /// The requirements that were active.
     pub facts: ProxyRequirements,
     pub(crate) proxy: ProxyState,
-    presences: BTreeMap<HostId, Presence>,
+    presences: BTreeMap<HostId, ProxyPresence>,
     ways: Vec<SavedAccess>,
-    dependencies: Option<Dependencies>,
+    dependencies: Option<PlanDependencies>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) lookups: Lookups,
+    pub(crate) lookups: NameLookups,
 }
 
 /// A plan on its way to the coordinator.
 #[derive(Debug)]
 pub struct PlannedSites {
-    pub(crate) plan: Plan,
+    pub(crate) plan: SitesPlan,
     /// Whether the host knew enough. Otherwise neither the packet path nor the proxy may act on the plan.
     pub(crate) is_complete: bool,
     /// The versions from older members that the store lacks.
@@ -94,10 +94,10 @@ impl SavedSites {
     }
 }
 
-impl Planner {
+impl SitePlanner {
     /// Creates a planner that goes on from an earlier run.
     #[must_use]
-    pub fn load(checkpoint: Checkpoint) -> Self {
+    pub fn load(checkpoint: SiteCheckpoint) -> Self {
         let mut planner = Self {
             holders: checkpoint.holders.clone(),
             guards: checkpoint.guards.clone(),
@@ -119,7 +119,7 @@ impl Planner {
     pub fn plan(&mut self, inputs: &SiteInputs, gossip_inputs: &GossipInputs, now_ms: u64) -> PlannedSites {
         let mut here = inputs.surroundings(gossip_inputs, now_ms);
         self.recovery.advance(self.checkpoint.dependencies.as_ref(), gossip_inputs, &here);
-        let is_complete = self.recovery == Recovery::Complete;
+        let is_complete = self.recovery == RecoveryPhase::Complete;
         here.has_heard_members &= is_complete;
 
         self.read(gossip_inputs, &here);
@@ -138,7 +138,8 @@ impl Planner {
             self.guards.apply(labelled, claims, &self.definitions, &gossip_inputs.definitions, &here);
         });
         let mut urls = UrlPools::new(inputs, &gossip_inputs.definitions, &proxies, &here);
-        let mut plan = Plan::new((&mut self.definitions, &mut self.backend_access), &mut urls, &proxies, claims, &here);
+        let mut plan =
+            SitesPlan::new((&mut self.definitions, &mut self.backend_access), &mut urls, &proxies, claims, &here);
         plan.urls = urls.needs;
         plan.facts.listeners =
             listeners::assemble(&proxies, &self.checkpoint.facts.listeners, &inputs.own_addresses, &here);
@@ -226,7 +227,7 @@ impl Planner {
     }
 
     /// The record of a host that is away may be out of date, so it does not count.
-    fn adopt_guards(&mut self, proxies: &[Proxy], gossip_inputs: &GossipInputs, here: &SiteContext<'_>) {
+    fn adopt_guards(&mut self, proxies: &[PlannedProxy], gossip_inputs: &GossipInputs, here: &SiteContext<'_>) {
         let of_proxies = proxies.iter().flat_map(|proxy| &proxy.hosts).filter_map(|host| host.id);
         for host in of_proxies.chain(here.definers.iter().copied()) {
             if here.view.member(host).is_some_and(|member| member.state.is_reachable())
@@ -239,8 +240,8 @@ impl Planner {
 
     fn document(
         &self,
-        proxies: &[Proxy],
-        lookups: &Lookups,
+        proxies: &[PlannedProxy],
+        lookups: &NameLookups,
         gossip_inputs: &GossipInputs,
         here: &SiteContext<'_>,
     ) -> Parts {
@@ -249,10 +250,10 @@ impl Planner {
         let mut hosts = proxies.iter().flat_map(|proxy| &proxy.hosts);
         let guards = self.guards.to_publish();
         if let Some(own) = hosts.find(|host| host.id == Some(here.own)) {
-            let presence = Presence { holders: self.holders.contested(), guards, ..own.presence.clone() };
+            let presence = ProxyPresence { holders: self.holders.contested(), guards, ..own.presence.clone() };
             presence.with_lookups(lookups).add_to(&mut document);
         } else if here.definers.contains(&here.own) && !guards.is_empty() {
-            Presence { guards, ..Presence::default() }.add_to(&mut document);
+            ProxyPresence { guards, ..ProxyPresence::default() }.add_to(&mut document);
         }
         sites::emit(&document)
     }
@@ -263,14 +264,14 @@ impl Planner {
         // Names expire only once the members have been heard.
         if inputs.has_heard_members {
             due.push(match self.recovery {
-                Recovery::Complete => self.holders.due_ms(),
-                Recovery::Starting | Recovery::Waiting { .. } => Some(now_ms + DOWNLOAD_POLL_MS),
+                RecoveryPhase::Complete => self.holders.due_ms(),
+                RecoveryPhase::Starting | RecoveryPhase::Waiting { .. } => Some(now_ms + DOWNLOAD_POLL_MS),
             });
         }
         due.into_iter().flatten().min()
     }
 
-    fn checkpoint_of(&self, plan: &Plan, proxies: &[Proxy], here: &SiteContext<'_>) -> Checkpoint {
+    fn checkpoint_of(&self, plan: &SitesPlan, proxies: &[PlannedProxy], here: &SiteContext<'_>) -> SiteCheckpoint {
         // Failures come and go too often to be saved.
         let mut proxy = here.proxy.clone();
         proxy.failures.clear();
@@ -286,19 +287,19 @@ impl Planner {
         }
 
         let own_proxy = plan.tables.proxy.as_ref().map(|(name, _)| name);
-        Checkpoint {
+        SiteCheckpoint {
             holders: self.holders.clone(),
             guards: self.guards.clone(),
             facts: plan.facts.clone(),
             proxy,
             presences,
             ways: self.backend_access.save(&here.config.node.name, own_proxy),
-            dependencies: (!proxies.is_empty()).then(|| Dependencies::of(proxies, &plan.tables, here.own)),
+            dependencies: (!proxies.is_empty()).then(|| PlanDependencies::of(proxies, &plan.tables, here.own)),
             lookups: plan.urls.lookups.clone(),
         }
     }
 
-    fn remember(&mut self, checkpoint: Checkpoint) {
+    fn remember(&mut self, checkpoint: SiteCheckpoint) {
         self.presences.remembered.clone_from(&checkpoint.presences);
         self.presences.remembered_addresses.clone_from(&checkpoint.facts.addresses);
         self.checkpoint = checkpoint;

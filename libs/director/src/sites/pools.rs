@@ -16,7 +16,7 @@ use overlay_services::lifecycle::{Phase, phases};
 use overlay_services::locality::shares_among;
 use overlay_wire::service::{Health, LocalityMode, PortProtocol, ServicePort, UDP_META};
 
-use super::backend_access::Destination;
+use super::backend_access::BackendAddress;
 use super::claims::{is_listed, names_of};
 
 /// The longest cause that is taken from another host.
@@ -27,7 +27,7 @@ pub(super) const INSTANCE_ADVICE: &str = "have its server listen on 0.0.0.0 at t
 
 /// The instances that a site trusts.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Scope<'a> {
+pub(super) struct TrustScope<'a> {
     /// Their hosts; `definers` if empty.
     pub(super) hosts: &'a [String],
     pub(super) definers: &'a BTreeSet<&'a str>,
@@ -37,7 +37,7 @@ pub(super) struct Scope<'a> {
     pub(super) claim: Option<&'a str>,
 }
 
-impl Scope<'_> {
+impl TrustScope<'_> {
     pub(super) fn describe(&self) -> String {
         format!("{}/{}", self.hosts.join(","), self.claim.unwrap_or_default())
     }
@@ -48,7 +48,7 @@ impl Scope<'_> {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Pool {
+pub(crate) struct SitePool {
     /// The instances that have not ended, those with a share first.
     pub(crate) instances: Vec<PoolInstance>,
     /// Their shares, if those differ from their weights.
@@ -56,7 +56,7 @@ pub(crate) struct Pool {
     /// Whether distant instances serve despite a strict locality, because no near one does.
     pub(super) exceeds_locality: bool,
     /// All trusted instances that have the port, whatever their health.
-    pub(super) destinations: Vec<Destination>,
+    pub(super) destinations: Vec<BackendAddress>,
     pub(super) has_trusted: bool,
     /// The hosts whose instances are not trusted.
     pub(super) ignored: BTreeSet<Arc<str>>,
@@ -71,15 +71,15 @@ pub(crate) struct Pool {
 }
 
 /// A trusted instance that has the requested port.
-struct Candidate<'a> {
+struct PoolCandidate<'a> {
     member: &'a Member,
     phase: Phase,
     address: SocketAddr,
 }
 
-impl Pool {
+impl SitePool {
     /// The pool of the proxy on the host `own`.
-    pub(super) fn new(catalogue: &Catalogue, target: &Target, scope: Scope<'_>, own: &str) -> Self {
+    pub(super) fn new(catalogue: &Catalogue, target: &Target, scope: TrustScope<'_>, own: &str) -> Self {
         Self::among(catalogue, target, scope, own, |_| true)
     }
 
@@ -87,7 +87,7 @@ impl Pool {
     pub(super) fn among(
         catalogue: &Catalogue,
         target: &Target,
-        scope: Scope<'_>,
+        scope: TrustScope<'_>,
         own: &str,
         is_selected: impl Fn(&Member) -> bool,
     ) -> Self {
@@ -111,14 +111,14 @@ impl Pool {
 
             let Some(port) = port_of(service, target.port.as_deref(), member) else { continue };
             let address = SocketAddr::new(member.instance.address, port);
-            pool.destinations.push(Destination {
+            pool.destinations.push(BackendAddress {
                 service: target.service.clone(),
                 host: member.node.to_string(),
                 id: member.instance.id.clone(),
                 address,
                 is_local: false,
             });
-            candidates.push(Candidate { member, phase, address });
+            candidates.push(PoolCandidate { member, phase, address });
             if let Some(cause) = member.cause() {
                 let cause = cause.chars().filter(|letter| !letter.is_control()).take(MAX_CAUSE_CHARS).collect();
                 pool.causes.entry(Arc::clone(&member.node)).or_insert(cause);
@@ -169,8 +169,8 @@ impl Pool {
     }
 
     /// Adds the candidates that have not ended. Only those in the `chosen` phase get new requests.
-    fn add_instances(&mut self, candidates: &[Candidate<'_>], chosen: Phase) {
-        for Candidate { member, phase, address } in
+    fn add_instances(&mut self, candidates: &[PoolCandidate<'_>], chosen: Phase) {
+        for PoolCandidate { member, phase, address } in
             candidates.iter().filter(|candidate| candidate.phase != Phase::Ended)
         {
             self.instances.push(PoolInstance {
@@ -183,7 +183,7 @@ impl Pool {
     }
 
     /// Divides requests as the packet path divides connections.
-    fn add_shares(&mut self, candidates: &[Candidate<'_>], service: &Service, catalogue: &Catalogue, own: &str) {
+    fn add_shares(&mut self, candidates: &[PoolCandidate<'_>], service: &Service, catalogue: &Catalogue, own: &str) {
         let has_warning = candidates.iter().any(|candidate| candidate.member.health() == Health::Warning);
         if service.definition.locality.mode == LocalityMode::Off && !has_warning {
             return;
@@ -205,7 +205,7 @@ impl Pool {
 }
 
 /// Returns the next step for a site whose target has no instance.
-pub(super) fn advice(site: &str, target: &Target, pool: &Pool) -> String {
+pub(super) fn advice(site: &str, target: &Target, pool: &SitePool) -> String {
     if !pool.causes.is_empty() {
         return INSTANCE_ADVICE.to_owned();
     }
@@ -216,14 +216,14 @@ pub(super) fn advice(site: &str, target: &Target, pool: &Pool) -> String {
 }
 
 /// The pool of a service's instances on all hosts, for the proxy on the host `own`.
-pub(crate) fn pool_of(catalogue: &Catalogue, target: &Target, own: &str) -> Pool {
-    let scope = Scope {
+pub(crate) fn pool_of(catalogue: &Catalogue, target: &Target, own: &str) -> SitePool {
+    let scope = TrustScope {
         hosts: &[overlay_routes::site::ALL_HOSTS.to_owned()],
         definers: &BTreeSet::new(),
         withheld: &BTreeSet::new(),
         claim: None,
     };
-    Pool::new(catalogue, target, scope, own)
+    SitePool::new(catalogue, target, scope, own)
 }
 
 /// The port of an instance. Without a wish it is the service's port `http`, or else 80, or else its first.

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use super::SiteContext;
 use super::kept_guards::KeptGuards;
-use super::lookups::Lookups;
+use super::lookups::NameLookups;
 
 /// An endpoint has one address of each family.
 pub(super) const MAX_ADDRESSES: usize = 2;
@@ -29,7 +29,7 @@ const MAX_LOOKUP_BYTES: usize = 200_000;
 /// The state of a host's proxy, as the host signs it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Presence {
+pub(super) struct ProxyPresence {
     pub(super) state: ProxyState,
     /// The addresses of its endpoint.
     pub(super) addresses: Vec<IpAddr>,
@@ -39,15 +39,15 @@ pub(super) struct Presence {
     pub(super) holders: BTreeMap<String, String>,
     /// The addresses of the names in its sites' URLs, which other hosts only show.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(super) lookups: Lookups,
+    pub(super) lookups: NameLookups,
     /// The guards of labels that no running instance shows. An administrator's host without a proxy publishes only these.
     #[serde(skip_serializing_if = "KeptGuards::is_empty")]
     pub(super) guards: KeptGuards,
 }
 
-impl Presence {
+impl ProxyPresence {
     /// Adds as many lookups as there is room for.
-    pub(super) fn with_lookups(mut self, lookups: &Lookups) -> Self {
+    pub(super) fn with_lookups(mut self, lookups: &NameLookups) -> Self {
         let mut bytes = 0;
         for (name, lookup) in lookups {
             bytes += name.len() + serde_json::to_vec(lookup).map_or(0, |json| json.len());
@@ -67,16 +67,16 @@ impl Presence {
 
 /// The presences of the members.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Presences {
+pub(super) struct ProxyPresences {
     /// A text is parsed only if a proxy names its host or that is an administrator's, because any member can publish one.
-    published: BTreeMap<HostId, (String, OnceLock<Option<Presence>>)>,
+    published: BTreeMap<HostId, (String, OnceLock<Option<ProxyPresence>>)>,
     /// The presences in the last plan that was applied.
-    pub(super) remembered: BTreeMap<HostId, Presence>,
+    pub(super) remembered: BTreeMap<HostId, ProxyPresence>,
     /// The addresses of all proxies in that plan. The state file of 0.3.0 has only these.
     pub(super) remembered_addresses: Vec<IpAddr>,
 }
 
-impl Presences {
+impl ProxyPresences {
     /// Takes the presence out of a member's document.
     pub(super) fn handle_document(&mut self, host: HostId, document: &mut Entries) {
         // An empty document says nothing: it has not arrived yet, or an older release has withdrawn it at a restart.
@@ -101,9 +101,9 @@ impl Presences {
     }
 
     /// Returns the newest presence of a member.
-    pub(super) fn of(&self, member: &MemberView, here: &SiteContext<'_>) -> Presence {
+    pub(super) fn of(&self, member: &MemberView, here: &SiteContext<'_>) -> ProxyPresence {
         if member.lacks(FEATURE_DOCUMENTS) || here.revoked.contains(&member.host) {
-            return Presence::default();
+            return ProxyPresence::default();
         }
 
         let remembered = self.remembered.get(&member.host);
@@ -112,7 +112,7 @@ impl Presences {
                 parsed.get_or_init(|| serde_json::from_str(text).ok()).clone().unwrap_or_default()
             }
             (None, Some(remembered)) => remembered.clone(),
-            (None, None) => Presence { addresses: self.remembered_addresses.clone(), ..Presence::default() },
+            (None, None) => ProxyPresence { addresses: self.remembered_addresses.clone(), ..ProxyPresence::default() },
         };
 
         // Rules are made for these addresses, so a host can name only its own. Its routes may not have arrived yet.

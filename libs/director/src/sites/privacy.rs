@@ -15,19 +15,23 @@ use overlay_wire::policy::{Action, Rule, Selector};
 use overlay_wire::service::visitor::Visitor;
 
 use super::SiteContext;
-use super::definitions::{Definitions, Outline};
-use super::effective::Texts;
-use super::plan::Plan;
-use super::proxies::{Proxy, lacks_lists};
+use super::definitions::{SiteDefinitions, SiteOutline};
+use super::effective::DefinitionTexts;
+use super::plan::SitesPlan;
+use super::proxies::{PlannedProxy, lacks_lists};
 use crate::definitions::Proposal;
 
 /// The label of a proxy's endpoint.
 const PROXY_LABEL: &str = "proxy";
 
 /// The warnings about the proxies that every host shows.
-pub(super) fn warnings(definitions: &Definitions, proxies: &[Proxy], here: &SiteContext<'_>) -> Vec<Problem> {
+pub(super) fn warnings(
+    definitions: &SiteDefinitions,
+    proxies: &[PlannedProxy],
+    here: &SiteContext<'_>,
+) -> Vec<Problem> {
     let mut warnings = Vec::new();
-    for Proxy { name, hosts, .. } in proxies {
+    for PlannedProxy { name, hosts, .. } in proxies {
         if hosts.iter().any(|host| host.has_old_local_authority()) {
             warnings.push(Problem {
                 code: ProblemCode::OldAuthority.into(),
@@ -120,7 +124,7 @@ pub(super) fn local_domain_note(old: Option<&ProxyDefinition>, new: &ProxyDefini
     })
 }
 
-impl Plan {
+impl SitesPlan {
     /// The notes on a proposal that depend on the sites and keys in use.
     #[must_use]
     pub fn notes_on(&self, proposal: &Proposal) -> Vec<String> {
@@ -129,8 +133,9 @@ impl Plan {
             None => proposal.current.text(key, proposal.now_ms),
         };
         let before = |key: &Key| proposal.current.text(key, proposal.now_ms);
-        let old = Texts::new(proposal.current.of_kind(Kind::PROXY).map(|entry| entry.key().name.as_str()), &before);
-        let new = Texts::new(proposal.outcome(Kind::PROXY).into_keys(), &after);
+        let old =
+            DefinitionTexts::new(proposal.current.of_kind(Kind::PROXY).map(|entry| entry.key().name.as_str()), &before);
+        let new = DefinitionTexts::new(proposal.outcome(Kind::PROXY).into_keys(), &after);
 
         let mut notes = self.publication_notes(proposal, &old, &new);
         for proxy in self.list.proxies.iter().filter(|proxy| !proxy.authority_holders.is_empty()) {
@@ -147,8 +152,13 @@ impl Plan {
     }
 
     /// Names what the certificates of hidden sites will put into public logs, or have put there.
-    fn publication_notes(&self, proposal: &Proposal, old: &Texts<'_>, new: &Texts<'_>) -> Vec<String> {
-        let ordered = |texts: &Texts<'_>, name: &str, settings: &Settings| -> BTreeSet<String> {
+    fn publication_notes(
+        &self,
+        proposal: &Proposal,
+        old: &DefinitionTexts<'_>,
+        new: &DefinitionTexts<'_>,
+    ) -> Vec<String> {
+        let ordered = |texts: &DefinitionTexts<'_>, name: &str, settings: &Settings| -> BTreeSet<String> {
             let keys = |pattern: &str| [Kind::SITE, Kind::DELEGATION].map(|kind| Key::new(kind, pattern));
             let is_defined = |pattern: &str| texts.first_defined(keys(pattern).into_iter()).is_some();
             let serving = texts
@@ -160,7 +170,7 @@ impl Plan {
                 .filter_map(|(_, proxy)| ordered_name(name, settings, proxy, &self.tables.domain, is_defined))
                 .collect()
         };
-        let ordered_for = |texts: &Texts<'_>, key: &Key| match texts.in_charge(key) {
+        let ordered_for = |texts: &DefinitionTexts<'_>, key: &Key| match texts.in_charge(key) {
             Some((own, Ok(site))) if own == *key => ordered(texts, &key.name, &site.settings),
             _ => BTreeSet::new(),
         };
@@ -229,7 +239,7 @@ impl Plan {
                 && rule.from != rule.to
         })?;
 
-        let is_open = |(_, site): &(_, &Outline)| {
+        let is_open = |(_, site): &(_, &SiteOutline)| {
             site.settings.private && site.settings.visitors.is_empty() && site.sources.is_empty()
         };
         let sites = first_names(self.settings().filter(is_open).map(|(info, _)| &info.name));

@@ -13,48 +13,48 @@ use overlay_routing::gossip::MemberView;
 use overlay_wire::HostId;
 
 use super::SiteContext;
-use super::definitions::Definitions;
-use super::presence::{MAX_ADDRESSES, Presence, Presences};
+use super::definitions::SiteDefinitions;
+use super::presence::{MAX_ADDRESSES, ProxyPresence, ProxyPresences};
 
 /// The end of the year 9999, which is the latest date in a certificate (RFC 5280, 4.1.2.5).
 const LATEST_EXPIRY_S: u64 = 253_402_300_799;
 
 #[derive(Debug)]
-pub(super) struct Proxy {
+pub(super) struct PlannedProxy {
     pub(super) name: String,
     pub(super) text: String,
     pub(super) definition: ProxyDefinition,
-    pub(super) hosts: Vec<Host>,
+    pub(super) hosts: Vec<PlannedProxyHost>,
 }
 
 #[derive(Debug)]
-pub(super) struct Host {
+pub(super) struct PlannedProxyHost {
     pub(super) name: String,
     pub(super) id: Option<HostId>,
     pub(super) run: ProxyRunState,
-    pub(super) presence: Presence,
+    pub(super) presence: ProxyPresence,
     pub(super) is_before_0_6: bool,
 }
 
 /// All proxies. A host that two of them name runs the first.
 pub(super) fn assemble(
-    definitions: &Definitions,
-    presences: &Presences,
+    definitions: &SiteDefinitions,
+    presences: &ProxyPresences,
     own_addresses: &[IpAddr],
     here: &SiteContext<'_>,
-) -> Vec<Proxy> {
+) -> Vec<PlannedProxy> {
     let host = |name: &String| {
         let (id, is_reachable, mut presence) = if here.view.withheld.contains(name) {
-            (None, false, Presence::default())
+            (None, false, ProxyPresence::default())
         } else if *name == here.config.node.name {
             (
                 Some(here.own),
                 true,
-                Presence {
+                ProxyPresence {
                     state: here.proxy.clone(),
                     addresses: here.endpoint.to_vec(),
                     host_addresses: Some(own_addresses.to_vec()),
-                    ..Presence::default()
+                    ..ProxyPresence::default()
                 },
             )
         } else {
@@ -69,22 +69,22 @@ pub(super) fn assemble(
             (true, true) => ProxyRunState::Running,
         };
         let is_before_0_6 = id.and_then(|id| here.view.member(id)).is_some_and(lacks_lists);
-        Host { name: name.clone(), id, run, presence, is_before_0_6 }
+        PlannedProxyHost { name: name.clone(), id, run, presence, is_before_0_6 }
     };
     let mut taken = BTreeSet::new();
     let proxies = definitions.proxies.iter().map(|(name, parsed)| {
         let hosts = parsed.1.hosts.iter().filter(|name| taken.insert(*name)).map(host).collect();
-        Proxy { name: name.clone(), text: parsed.0.clone(), definition: parsed.1.clone(), hosts }
+        PlannedProxy { name: name.clone(), text: parsed.0.clone(), definition: parsed.1.clone(), hosts }
     });
     proxies.collect()
 }
 
-impl Proxy {
+impl PlannedProxy {
     pub(super) fn serves(&self, site: &Settings) -> bool {
         site.proxies.is_empty() || site.proxies.contains(&self.name)
     }
 
-    pub(super) fn running(&self) -> impl Iterator<Item = &Host> {
+    pub(super) fn running(&self) -> impl Iterator<Item = &PlannedProxyHost> {
         self.hosts.iter().filter(|host| host.run == ProxyRunState::Running)
     }
 
@@ -98,7 +98,7 @@ impl Proxy {
 
         ProxyInfo {
             name: self.name.clone(),
-            hosts: self.hosts.iter().map(Host::info).collect(),
+            hosts: self.hosts.iter().map(PlannedProxyHost::info).collect(),
             public: self.definition.public.clone(),
             acme: self.definition.acme.as_ref().map(|acme| acme.directory.0.to_string()),
             authorities: authorities.into_iter().map(str::to_owned).collect(),
@@ -110,7 +110,8 @@ impl Proxy {
     }
 
     fn hosts_with_authorities(&self) -> Vec<String> {
-        let all: BTreeSet<&String> = self.running().flat_map(Host::authorities).map(|it| &it.fingerprint).collect();
+        let all: BTreeSet<&String> =
+            self.running().flat_map(PlannedProxyHost::authorities).map(|it| &it.fingerprint).collect();
         let owners = self.running().filter(|host| !all.is_empty() && host.authorities().count() == all.len());
         owners.map(|host| host.name.clone()).collect()
     }
@@ -126,18 +127,18 @@ impl Proxy {
     }
 
     /// Whether a host has the inner authority or a name's certificate, and no other running host does.
-    fn is_sole_owner(&self, host: &Host) -> bool {
+    fn is_sole_owner(&self, host: &PlannedProxyHost) -> bool {
         let mut names: BTreeSet<&String> = host.shared().map(|certificate| &certificate.name).collect();
 
         let others = self.running().filter(|other| other.name != host.name);
-        for certificate in others.flat_map(Host::shared) {
+        for certificate in others.flat_map(PlannedProxyHost::shared) {
             names.remove(&certificate.name);
         }
         !names.is_empty()
     }
 }
 
-impl Host {
+impl PlannedProxyHost {
     /// Whether it runs a release without the store of definitions.
     pub(super) fn is_older(&self, here: &SiteContext<'_>) -> bool {
         self.id.and_then(|id| here.view.member(id)).is_some_and(overlay_definitions::older::lacks_store)

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::SiteContext;
 use super::inputs::GossipInputs;
-use super::proxies::Proxy;
+use super::proxies::PlannedProxy;
 
 /// The longest wait for a member's large list of instances. It arrives at 48 KiB/s.
 const MAX_DOWNLOAD_MS: u64 = 30_000;
@@ -20,7 +20,7 @@ const MAX_DOWNLOAD_MS: u64 = 30_000;
 /// The state of the cluster that a plan relied on.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Dependencies {
+pub(super) struct PlanDependencies {
     /// The members that a proxy names, with its state there.
     proxy_hosts: BTreeMap<HostId, ProxyRunState>,
     /// The instances that this host's proxy was told of.
@@ -34,8 +34,8 @@ struct ListedInstance {
     gets_requests: bool,
 }
 
-impl Dependencies {
-    pub(super) fn of(proxies: &[Proxy], tables: &ProxyTables, own: HostId) -> Self {
+impl PlanDependencies {
+    pub(super) fn of(proxies: &[PlannedProxy], tables: &ProxyTables, own: HostId) -> Self {
         let others = proxies.iter().flat_map(|proxy| &proxy.hosts).filter(|host| host.id != Some(own));
         let services = tables.pools.iter().filter(|(key, _)| !is_url(key));
         let instances = services.flat_map(|(_, pool)| pool).map(|instance| ListedInstance {
@@ -72,7 +72,7 @@ impl Dependencies {
 
 /// The progress of a host since its start.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum Recovery {
+pub(super) enum RecoveryPhase {
     #[default]
     Starting,
     Waiting {
@@ -81,11 +81,11 @@ pub(super) enum Recovery {
     Complete,
 }
 
-impl Recovery {
+impl RecoveryPhase {
     /// Moves on. `saved` is absent if the last run had no proxies, or has not recorded its dependencies.
     pub(super) fn advance(
         &mut self,
-        saved: Option<&Dependencies>,
+        saved: Option<&PlanDependencies>,
         gossip_inputs: &GossipInputs,
         here: &SiteContext<'_>,
     ) {
@@ -101,7 +101,7 @@ impl Recovery {
 }
 
 fn knows_enough(
-    saved: Option<&Dependencies>,
+    saved: Option<&PlanDependencies>,
     gossip_inputs: &GossipInputs,
     here: &SiteContext<'_>,
     waited_ms: u64,

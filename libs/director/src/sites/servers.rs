@@ -8,7 +8,7 @@ use overlay_routing::ownership::Owner;
 
 use super::SiteContext;
 use super::definitions::service_at;
-use super::pools::{Pool, Scope};
+use super::pools::{SitePool, TrustScope};
 
 /// The servers among those at a host name and port that `trusted` hosts or nobody in the cluster stand for.
 ///
@@ -22,11 +22,11 @@ pub fn trusted_servers(
     here: &SiteContext<'_>,
 ) -> Vec<SocketAddr> {
     let definers = here.definer_names();
-    let scope = Scope { hosts: trusted, definers: &definers, withheld: &here.view.withheld, claim: None };
+    let scope = TrustScope { hosts: trusted, definers: &definers, withheld: &here.view.withheld, claim: None };
 
     let mut names = [host.to_owned()].into_iter().chain(resolved.iter().map(ToString::to_string));
     if let Some(target) = names.find_map(|name| service_at(&name, port, here)) {
-        let instances = Pool::new(here.catalogue, &target, scope, &here.config.node.name).instances;
+        let instances = SitePool::new(here.catalogue, &target, scope, &here.config.node.name).instances;
         return instances.iter().filter(|instance| instance.weight > 0).map(|instance| instance.address).collect();
     }
 

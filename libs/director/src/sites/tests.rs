@@ -37,7 +37,7 @@ struct Cluster {
     proxy: ProxyState,
     /// Whether the host has only just started.
     is_listening: bool,
-    planner: Planner,
+    planner: SitePlanner,
     lookups: LookupSchedule,
     /// Host, service and claimed name.
     instances: Vec<(&'static str, &'static str, Option<&'static str>)>,
@@ -166,7 +166,7 @@ impl Cluster {
         self.planner.plan(&self.inputs(), gossip_inputs, self.now_ms)
     }
 
-    fn plan(&mut self) -> Plan {
+    fn plan(&mut self) -> SitesPlan {
         self.store.lapse_trials(self.now_ms);
         self.plan_with(&self.gossip_inputs()).plan
     }
@@ -187,7 +187,7 @@ impl Cluster {
     fn restart(&mut self) {
         let mut saved: SavedSites = serde_json::from_value(self.save()).unwrap();
         self.store.import(saved.take_imports(&author()), self.now_ms);
-        self.planner = Planner::load(saved.checkpoint);
+        self.planner = SitePlanner::load(saved.checkpoint);
         self.is_listening = true;
     }
 
@@ -311,7 +311,7 @@ fn shop_on(hosts: &[&'static str]) -> Cluster {
     cluster
 }
 
-fn weights(plan: &Plan) -> Vec<u16> {
+fn weights(plan: &SitesPlan) -> Vec<u16> {
     plan.tables.pools.values().flatten().map(|instance| instance.weight).collect()
 }
 
@@ -334,7 +334,7 @@ fn instance_on_an_absent_host_stays_and_gets_requests_only_as_the_last_resort() 
 
 #[test]
 fn instance_of_a_changed_site_is_followed_until_it_ends() {
-    let ends = |plan: Plan| Vec::from_iter(plan.tables.former.iter().map(|former| former.has_ended));
+    let ends = |plan: SitesPlan| Vec::from_iter(plan.tables.former.iter().map(|former| former.has_ended));
     let mut cluster = shop_on(&["h2"]);
     assert!(ends(cluster.plan()).is_empty());
 

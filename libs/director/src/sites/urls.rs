@@ -21,14 +21,14 @@ use overlay_routing::definitions::Definitions;
 use overlay_routing::ownership::Owner;
 use serde_json::Value;
 
-use self::guard::{Guard, Refusal};
+use self::guard::{UrlGuard, UrlRefusal};
 use super::SiteContext;
-use super::backend_access::{BackendAccess, Destination};
+use super::backend_access::{BackendAccess, BackendAddress};
 use super::devices::call;
 use super::inputs::SiteInputs;
-use super::lookups::{Lookup, Lookups, Resolved};
-use super::pools::{Pool, Scope};
-use super::proxies::{Host, Proxy};
+use super::lookups::{NameLookup, NameLookups, ResolvedAddresses};
+use super::pools::{SitePool, TrustScope};
+use super::proxies::{PlannedProxy, PlannedProxyHost};
 use crate::definitions::{Proposal, ProposalReview};
 
 /// Returns the rule or default that keeps the proxy with these addresses from a port on loopback.
@@ -45,7 +45,7 @@ pub fn loopback_refusal(tables: &PacketTables, proxy: &[IpAddr], to: SocketAddr)
 #[derive(Debug, Default)]
 pub(crate) struct UrlNeeds {
     /// Their names, each as the plan has found it.
-    pub(crate) lookups: Lookups,
+    pub(crate) lookups: NameLookups,
     /// The servers on loopback to which the daemon connects the proxy.
     pub(super) loopback: BTreeSet<SocketAddr>,
     /// Whether a URL leads to loopback, even if it is refused.
@@ -58,17 +58,17 @@ pub(super) struct UrlPools<'a> {
     pub(super) needs: UrlNeeds,
     inputs: &'a SiteInputs,
     store: &'a Definitions,
-    proxies: &'a [Proxy],
+    proxies: &'a [PlannedProxy],
     here: &'a SiteContext<'a>,
     /// It grows with the cluster, and most plans do not need it.
-    guard: OnceCell<Guard<'a>>,
+    guard: OnceCell<UrlGuard<'a>>,
 }
 
 impl<'a> UrlPools<'a> {
     pub(super) fn new(
         inputs: &'a SiteInputs,
         store: &'a Definitions,
-        proxies: &'a [Proxy],
+        proxies: &'a [PlannedProxy],
         here: &'a SiteContext<'a>,
     ) -> Self {
         Self { needs: UrlNeeds::default(), inputs, store, proxies, here, guard: OnceCell::new() }
@@ -79,9 +79,9 @@ impl<'a> UrlPools<'a> {
         &mut self,
         url: &BackendUrl,
         key: String,
-        scope: Scope<'_>,
-        serving: &[&Proxy],
-        pools: &mut BTreeMap<String, Pool>,
+        scope: TrustScope<'_>,
+        serving: &[&PlannedProxy],
+        pools: &mut BTreeMap<String, SitePool>,
         backend_access: &mut BackendAccess,
     ) {
         let Some((proxy, caller)) = self.caller(serving) else { return };
@@ -89,7 +89,7 @@ impl<'a> UrlPools<'a> {
         let is_called_here = caller.id == Some(self.here.own);
 
         for address in pool.instances.iter().map(|instance| instance.address) {
-            let destination = |host: &str| Destination::of_url(url, host, address);
+            let destination = |host: &str| BackendAddress::of_url(url, host, address);
 
             // A name must not open a container's port, because whoever answers for it would choose the container.
             if let backend_url::Host::Address(literal) = url.host
@@ -110,7 +110,7 @@ impl<'a> UrlPools<'a> {
     }
 
     /// Whether this host has registered an instance at one of its addresses outside the overlay, where a site may lead.
-    pub(super) fn is_own_server(&self, to: &Destination) -> bool {
+    pub(super) fn is_own_server(&self, to: &BackendAddress) -> bool {
         to.host == self.here.config.node.name
             && self.inputs.own_addresses.contains(&to.address.ip())
             && self.guard().check(to.address, &to.host).is_ok()
@@ -123,7 +123,7 @@ impl<'a> UrlPools<'a> {
             let before = proposal.current.text(key, proposal.now_ms).and_then(|text| site::table(text).ok());
             let known = before.as_ref().map(urls_of).unwrap_or_default();
 
-            let serving: Vec<&Proxy> = self.proxies.iter().filter(|proxy| is_for(&table, proxy)).collect();
+            let serving: Vec<&PlannedProxy> = self.proxies.iter().filter(|proxy| is_for(&table, proxy)).collect();
             let caller = self.caller(&serving).map_or(&self.here.config.node.name, |(_, host)| &host.name);
 
             for (field, url) in urls_of(&table) {
@@ -139,12 +139,12 @@ impl<'a> UrlPools<'a> {
         }
     }
 
-    fn guard(&self) -> &Guard<'a> {
-        self.guard.get_or_init(|| Guard::new(self.inputs, self.store, self.proxies, self.here))
+    fn guard(&self) -> &UrlGuard<'a> {
+        self.guard.get_or_init(|| UrlGuard::new(self.inputs, self.store, self.proxies, self.here))
     }
 
     /// Chooses the host whose view counts: this one, or else one whose proxy runs.
-    fn caller<'p>(&self, serving: &[&'p Proxy]) -> Option<(&'p Proxy, &'p Host)> {
+    fn caller<'p>(&self, serving: &[&'p PlannedProxy]) -> Option<(&'p PlannedProxy, &'p PlannedProxyHost)> {
         let hosts = serving.iter().copied().flat_map(|proxy| proxy.hosts.iter().map(move |host| (proxy, host)));
         hosts.min_by_key(|(_, host)| (host.id != Some(self.here.own), host.run != ProxyRunState::Running))
     }
@@ -161,13 +161,19 @@ impl<'a> UrlPools<'a> {
         self.guard().check_name(name).err().map(|refusal| format!("the name {name} {refusal}"))
     }
 
-    fn pool(&mut self, url: &BackendUrl, scope: Scope<'_>, proxy: &Proxy, caller: &Host) -> Pool {
-        let mut pool = Pool { has_trusted: true, fault: self.name_refusal(url), ..Pool::default() };
+    fn pool(
+        &mut self,
+        url: &BackendUrl,
+        scope: TrustScope<'_>,
+        proxy: &PlannedProxy,
+        caller: &PlannedProxyHost,
+    ) -> SitePool {
+        let mut pool = SitePool { has_trusted: true, fault: self.name_refusal(url), ..SitePool::default() };
         if pool.fault.is_some() {
             return pool;
         }
 
-        let Lookup { resolved, failure } = self.look_up(url, caller);
+        let NameLookup { resolved, failure } = self.look_up(url, caller);
         let mut refusals = Vec::new();
         for to in resolved.in_order().addresses.into_iter().map(|address| SocketAddr::new(address, url.port)) {
             let verdict = self
@@ -180,26 +186,26 @@ impl<'a> UrlPools<'a> {
             }
         }
 
-        let describe = |(to, refusal): &(SocketAddr, Refusal)| format!("the address {to} {refusal}");
+        let describe = |(to, refusal): &(SocketAddr, UrlRefusal)| format!("the address {to} {refusal}");
         let failure = failure.map(|cause| format!("{} cannot look up {}: {cause}", caller.name, url.host));
         if pool.instances.is_empty() {
             pool.fault = refusals.first().map(describe).or(failure);
             return pool;
         }
 
-        pool.notes.extend(refusals.iter().find(|(_, refusal)| *refusal != Refusal::Family).map(describe));
+        pool.notes.extend(refusals.iter().find(|(_, refusal)| *refusal != UrlRefusal::Family).map(describe));
         pool.notes.extend(failure.map(|failure| format!("{failure}; its last addresses stay in use")));
         prefer_ipv4(&mut pool);
         pool
     }
 
     /// Returns the addresses that a URL has on a host, and notes the needs of this one.
-    fn look_up(&mut self, url: &BackendUrl, caller: &Host) -> Lookup {
+    fn look_up(&mut self, url: &BackendUrl, caller: &PlannedProxyHost) -> NameLookup {
         let name = url.host.to_string();
         let is_called_here = caller.id == Some(self.here.own);
 
         let lookup = if let Some(addresses) = url.host.fixed_addresses() {
-            Lookup { resolved: Resolved { addresses, is_from_hosts_file: false }, failure: None }
+            NameLookup { resolved: ResolvedAddresses { addresses, is_from_hosts_file: false }, failure: None }
         } else if is_called_here {
             let lookup = self.inputs.lookups.get(&name).cloned().unwrap_or_default();
             self.needs.lookups.insert(name, lookup.clone());
@@ -218,35 +224,35 @@ impl<'a> UrlPools<'a> {
         &self,
         url: &BackendUrl,
         address: IpAddr,
-        resolved: &Resolved,
-        scope: Scope<'_>,
-    ) -> Result<(), Refusal> {
+        resolved: &ResolvedAddresses,
+        scope: TrustScope<'_>,
+    ) -> Result<(), UrlRefusal> {
         if url.host.fixed_addresses().is_some() {
             return Ok(());
         }
         if address.is_loopback() && !resolved.is_from_hosts_file {
-            return Err(Refusal::LoopbackFromDns);
+            return Err(UrlRefusal::LoopbackFromDns);
         }
 
         match self.owner(address) {
-            Some(host) if !scope.trusts(host) => Err(Refusal::Untrusted(host.to_owned())),
+            Some(host) if !scope.trusts(host) => Err(UrlRefusal::Untrusted(host.to_owned())),
             _ => Ok(()),
         }
     }
 
-    fn check_reach(&self, to: SocketAddr, proxy: &Proxy, caller: &Host) -> Result<(), Refusal> {
+    fn check_reach(&self, to: SocketAddr, proxy: &PlannedProxy, caller: &PlannedProxyHost) -> Result<(), UrlRefusal> {
         let from = &caller.presence.addresses;
         if from.is_empty() {
             return Ok(());
         }
-        let tuple = call(from, to).ok_or(Refusal::Family)?;
+        let tuple = call(from, to).ok_or(UrlRefusal::Family)?;
 
         if to.ip().is_loopback()
             && let Some(filter) = &self.inputs.device_filter
             && let Some(why) = loopback_refusal(&filter.tables, from, to)
         {
             let rule = format!("allow tcp/{} from proxy={} to {}", to.port(), proxy.name, tuple.dst);
-            return Err(Refusal::Policy { why, rule });
+            return Err(UrlRefusal::Policy { why, rule });
         }
         Ok(())
     }
@@ -270,7 +276,7 @@ fn server(url: &BackendUrl, address: SocketAddr) -> PoolInstance {
 }
 
 /// Makes IPv6 addresses standbys. Many servers listen only on IPv4, and another user could take their port on `::1`.
-fn prefer_ipv4(pool: &mut Pool) {
+fn prefer_ipv4(pool: &mut SitePool) {
     let addresses = pool.instances.iter().map(|instance| instance.address);
     let shares: BTreeMap<_, _> = addresses.filter(SocketAddr::is_ipv4).map(|address| (address, 1)).collect();
     if !shares.is_empty() && shares.len() < pool.instances.len() {
@@ -279,7 +285,7 @@ fn prefer_ipv4(pool: &mut Pool) {
 }
 
 /// Whether a definition names a proxy, or none.
-fn is_for(definition: &Table, proxy: &Proxy) -> bool {
+fn is_for(definition: &Table, proxy: &PlannedProxy) -> bool {
     match definition.get("proxies") {
         Some(Value::Array(names)) => names.iter().any(|name| *name == proxy.name),
         Some(Value::String(name)) => *name == proxy.name,

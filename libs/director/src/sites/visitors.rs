@@ -14,20 +14,20 @@ use overlay_wire::gossip::Labels;
 use overlay_wire::policy::{Action, Selector, project};
 use overlay_wire::service::visitor::Visitor;
 
-use super::devices::{self, Client};
+use super::devices::{self, DeviceClient};
 use crate::proxy_requirements::PUBLIC_PORTS;
-use crate::{ListedName, ProxyRequirements, View};
+use crate::{ClusterView, ListedName, ProxyRequirements};
 
 /// The devices and containers that lists can name.
-struct Population<'a> {
+struct KnownVisitors<'a> {
     tables: &'a PacketTables,
-    view: &'a View,
+    view: &'a ClusterView,
     containers: Vec<(IpAddr, &'a Labels)>,
 }
 
-impl<'a> Population<'a> {
+impl<'a> KnownVisitors<'a> {
     /// The hosts' own addresses and those of the `proxies` stand for other clients, so they do not count as containers here.
-    fn new(tables: &'a PacketTables, view: &'a View, proxies: &[IpAddr]) -> Self {
+    fn new(tables: &'a PacketTables, view: &'a ClusterView, proxies: &[IpAddr]) -> Self {
         let others: BTreeSet<&IpAddr> =
             view.networks.hosts().iter().chain(proxies).chain(tables.policy.devices().keys()).collect();
         let containers = view.identities.known().filter(|(address, _)| !others.contains(address));
@@ -63,7 +63,7 @@ pub(super) fn table<'a>(
     lists: impl Iterator<Item = (&'a [Visitor], Vec<&'a Vec<PoolInstance>>)>,
     requirements: &ProxyRequirements,
     tables: &PacketTables,
-    view: &View,
+    view: &ClusterView,
     proxy: &[IpAddr],
 ) -> Option<ListedClients> {
     let mut instances: BTreeMap<&Visitor, BTreeSet<SocketAddr>> = BTreeMap::new();
@@ -79,14 +79,14 @@ pub(super) fn table<'a>(
         return None;
     }
 
-    let population = Population::new(tables, view, &requirements.addresses);
+    let population = KnownVisitors::new(tables, view, &requirements.addresses);
     let can_refuse =
         tables.policy.rules().iter().any(|rule| rule.action != Action::Allow || rule.options.http.is_some());
     let mut table = ListedClients::default();
     for (visitor, instances) in instances {
         let members = population.members(visitor);
         for member in members.iter().filter(|member| can_refuse || tables.policy.device_name(**member).is_some()) {
-            let client = Client::listed(*member);
+            let client = DeviceClient::listed(*member);
             for instance in instances.iter().filter(|instance| client.check(tables, **instance, proxy).is_err()) {
                 table.denied.entry(*member).or_default().insert(*instance);
             }
@@ -99,13 +99,13 @@ pub(super) fn table<'a>(
 }
 
 /// Adds to a site who is on its list, and whom the proxies with these addresses keep from its services.
-pub fn add_clients(site: &mut SiteDetail, tables: &PacketTables, view: &View, proxies: &[IpAddr]) {
+pub fn add_clients(site: &mut SiteDetail, tables: &PacketTables, view: &ClusterView, proxies: &[IpAddr]) {
     let settings = Site::parse(&site.info.name, &site.text).map(|site| site.settings).unwrap_or_default();
     if settings.confines_devices() {
         site.refused_devices = devices::refused_devices(tables, &site.pools, proxies);
     }
 
-    let population = Population::new(tables, view, proxies);
+    let population = KnownVisitors::new(tables, view, proxies);
     let mut judged = BTreeSet::new();
     for visitor in &settings.visitors {
         let members = population.members(visitor);
@@ -114,7 +114,7 @@ pub fn add_clients(site: &mut SiteDetail, tables: &PacketTables, view: &View, pr
         }
         judged.extend(members);
     }
-    let named = |address| (tables.policy.device_name(address).map_or("", |name| name), Client::listed(address));
+    let named = |address| (tables.policy.device_name(address).map_or("", |name| name), DeviceClient::listed(address));
     site.refused_devices.extend(devices::refusals(judged.into_iter().map(named), tables, &site.pools, proxies));
 }
 
@@ -125,13 +125,14 @@ pub(crate) fn admits_client(
     instances: &[SocketAddr],
     proxies: &[IpAddr],
     tables: &PacketTables,
-    view: &View,
+    view: &ClusterView,
 ) -> bool {
-    let passes = |client: &Client| instances.iter().all(|instance| client.check(tables, *instance, proxies).is_ok());
+    let passes =
+        |client: &DeviceClient| instances.iter().all(|instance| client.check(tables, *instance, proxies).is_ok());
     let device = tables.policy.device_name(client);
     if let Some(name) = device
         && settings.confines_devices()
-        && !passes(&Client::device(tables, name))
+        && !passes(&DeviceClient::device(tables, name))
     {
         return false;
     }
@@ -141,9 +142,9 @@ pub(crate) fn admits_client(
 
     let labels = view.identities.labels(client).unwrap_or_default();
     let containers = if device.is_some() { Vec::new() } else { vec![(client, &*labels)] };
-    let population = Population { tables, view, containers };
+    let population = KnownVisitors { tables, view, containers };
     settings.visitors.iter().any(|visitor| population.members(visitor).contains(&client))
-        && passes(&Client::listed(client))
+        && passes(&DeviceClient::listed(client))
 }
 
 /// Returns the addresses of a site that these proxies serve.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use overlay_definitions::trial::OwnTrials;
-use overlay_director::Now;
+use overlay_director::ClockReading;
 use overlay_routing::definitions::{Definitions, Entry};
 use overlay_routing::gossip::{Delivery, Gossip};
 use overlay_wire::HostId;
@@ -218,9 +218,9 @@ impl DefinitionCluster {
         self.hosts[host].destroyed.iter().any(|disk| self.model.includes(disk, entry))
     }
 
-    pub(super) fn now(&self, host: usize) -> Now {
+    pub(super) fn now(&self, host: usize) -> ClockReading {
         let instant = self.world.nodes[host].clock(self.world.base, self.world.now());
-        Now { instant, unix_ms: self.world.unix_ms(host) }
+        ClockReading { instant, unix_ms: self.world.unix_ms(host) }
     }
 
     /// Fails the run with a sentence whose subject is a host.

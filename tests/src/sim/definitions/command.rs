@@ -7,7 +7,7 @@ use std::time::Duration;
 use overlay_control::api::{ChangeSet, ChangeSource, PruneRequest};
 use overlay_definitions::proposal::{Proposal, check_pruning};
 use overlay_definitions::trial::{EndTrialOutcome, EndTrialRequest, OwnTrials, Verdict};
-use overlay_director::Now;
+use overlay_director::ClockReading;
 use overlay_routing::definitions::{Definitions, Edit, EditError, Entry};
 use overlay_routing::gossip::{Delivery, Gossip};
 use overlay_wire::HostId;
@@ -82,7 +82,7 @@ impl Command {
         disk: &mut HostConfig,
         own_trials: &mut OwnTrials,
         model: &mut Model,
-        now: Now,
+        now: ClockReading,
     ) -> Progress {
         self.step = match &self.step {
             Step::Read => {

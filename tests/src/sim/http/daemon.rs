@@ -7,11 +7,13 @@ use std::time::Instant;
 use overlay_config::Config;
 use overlay_control::ApiError;
 use overlay_control::api::Problem;
-use overlay_director::coordinator::{Coordinator, HostState, Input, Job, JobResult, ProxyKind, SavedMesh};
+use overlay_director::coordinator::{
+    Coordinator, CoordinatorInput, CoordinatorJob, HostState, JobResult, ProxyKind, SavedMesh,
+};
 use overlay_director::definitions::ProposalReview;
 use overlay_director::exposure::ExposureContext;
-use overlay_director::sites::{GossipInputs, Plan, Planner, SavedSites, SiteContext};
-use overlay_director::{Director, Input as DirectorInput, Now, Outputs};
+use overlay_director::sites::{GossipInputs, SavedSites, SiteContext, SitePlanner, SitesPlan};
+use overlay_director::{ClockReading, Director, DirectorInput, DirectorOutputs};
 use overlay_routing::definitions::Definitions;
 use overlay_routing::gossip::{Gossip, GossipEvent};
 use overlay_routing::networks::Networks;
@@ -49,15 +51,15 @@ impl File {
 #[derive(Debug)]
 pub(super) struct Daemon {
     pub(super) coordinator: Coordinator,
-    planner: Planner,
+    planner: SitePlanner,
     /// Gossip's definitions, as the coordinator knows them.
     pub(super) definitions: Definitions,
     pub(super) host: HostState,
     /// The jobs in flight, each with the time at which it takes effect.
-    pub(super) jobs: Vec<(Instant, Job)>,
+    pub(super) jobs: Vec<(Instant, CoordinatorJob)>,
     /// The networks that the host knew when its newest plan of sites began.
     pub(super) planned_networks: Arc<Networks>,
-    pub(super) plan: Arc<Plan>,
+    pub(super) plan: Arc<SitesPlan>,
     zone: Option<Arc<Zone>>,
     pub(super) site_table: Table,
     pub(super) mesh_table: Table,
@@ -79,7 +81,7 @@ impl Daemon {
 
         Self {
             coordinator,
-            planner: Planner::load(sites.checkpoint),
+            planner: SitePlanner::load(sites.checkpoint),
             definitions: Definitions::default(),
             host,
             jobs: Vec::new(),
@@ -95,7 +97,7 @@ impl Daemon {
     }
 
     /// Passes the results of the director's turn on to the coordinator.
-    pub(super) fn follow_director(&mut self, outputs: &Outputs, machine: &Machine) {
+    pub(super) fn follow_director(&mut self, outputs: &DirectorOutputs, machine: &Machine) {
         self.host.snapshot = Arc::clone(&machine.snapshot);
         if let Some(view) = &outputs.view {
             self.host.view = Arc::clone(view);
@@ -105,10 +107,10 @@ impl Daemon {
         }
         if !Arc::ptr_eq(&self.host.catalogue, &machine.catalogue) {
             self.host.catalogue = Arc::clone(&machine.catalogue);
-            self.coordinator.handle_input(Input::Catalogue);
+            self.coordinator.handle_input(CoordinatorInput::Catalogue);
         }
         if outputs.service_problems.is_some() {
-            self.coordinator.handle_input(Input::MembersHeard);
+            self.coordinator.handle_input(CoordinatorInput::MembersHeard);
         }
 
         for event in &outputs.gossip {
@@ -116,7 +118,7 @@ impl Daemon {
                 && key.kind == RecordKind::SITES
                 && key.owner != self.host.id
             {
-                self.coordinator.handle_input(Input::Document(key.owner));
+                self.coordinator.handle_input(CoordinatorInput::Document(key.owner));
             }
         }
     }
@@ -134,36 +136,44 @@ impl Daemon {
         })
     }
 
-    pub(super) fn start_job(&mut self, job: Job, end: Instant) {
-        if matches!(job, Job::PlanSites { .. }) {
+    pub(super) fn start_job(&mut self, job: CoordinatorJob, end: Instant) {
+        if matches!(job, CoordinatorJob::PlanSites { .. }) {
             self.planned_networks = Arc::clone(&self.host.view.networks);
         }
         self.jobs.push((end, job));
     }
 
     /// Finishes the jobs that are due. The director's turn must follow before the coordinator's.
-    pub(super) fn finish_jobs(&mut self, files: &mut Files, director: &mut Director, gossip: &mut Gossip, now: Now) {
+    pub(super) fn finish_jobs(
+        &mut self,
+        files: &mut Files,
+        director: &mut Director,
+        gossip: &mut Gossip,
+        now: ClockReading,
+    ) {
         let due: Vec<_> = self.jobs.extract_if(.., |(end, _)| *end <= now.instant).collect();
 
         for (_, job) in due {
             let result = match job {
-                Job::PlanSites { inputs, unread } => {
+                CoordinatorJob::PlanSites { inputs, unread } => {
                     let news = GossipInputs::read(gossip, &self.host.view, &unread);
                     JobResult::SitesPlanned(Box::new(self.planner.plan(&inputs, &news, now.unix_ms)))
                 }
-                Job::OpenSiteWays { facts, publication } => {
+                CoordinatorJob::OpenSiteWays { facts, publication } => {
                     publication.apply(gossip, now);
                     self.open_way(ProxyKind::Sites, facts.map(DirectorInput::Proxies), director, now)
                 }
-                Job::SaveSites => {
+                CoordinatorJob::SaveSites => {
                     let outcome = self.planner.save(self.host.id, now.unix_ms, |saved| files.sites.save(saved));
                     JobResult::Saved(ProxyKind::Sites, outcome)
                 }
-                Job::PlanMesh(job) => JobResult::MeshPlanned(Box::new(job.run(&Mutex::default(), now.unix_ms))),
-                Job::OpenMeshWays(facts) => {
+                CoordinatorJob::PlanMesh(job) => {
+                    JobResult::MeshPlanned(Box::new(job.run(&Mutex::default(), now.unix_ms)))
+                }
+                CoordinatorJob::OpenMeshWays(facts) => {
                     self.open_way(ProxyKind::Mesh, Some(DirectorInput::Mesh(facts)), director, now)
                 }
-                Job::SaveMesh(saved) => JobResult::Saved(ProxyKind::Mesh, files.mesh.save(&saved)),
+                CoordinatorJob::SaveMesh(saved) => JobResult::Saved(ProxyKind::Mesh, files.mesh.save(&saved)),
             };
             self.coordinator.handle_job_result(result);
         }
@@ -178,7 +188,7 @@ impl Daemon {
     pub(super) fn write(
         &mut self,
         gossip: &mut Gossip,
-        now: Now,
+        now: ClockReading,
         decide: impl FnOnce(&Definitions, &SiteContext<'_>) -> ProposalReview,
     ) {
         let inputs = self.coordinator.site_inputs(&self.host);
@@ -191,7 +201,13 @@ impl Daemon {
         self.coordinator.handle_write();
     }
 
-    fn open_way(&self, kind: ProxyKind, facts: Option<DirectorInput>, director: &mut Director, now: Now) -> JobResult {
+    fn open_way(
+        &self,
+        kind: ProxyKind,
+        facts: Option<DirectorInput>,
+        director: &mut Director,
+        now: ClockReading,
+    ) -> JobResult {
         if let Some(facts) = facts
             && self.drops_facts_of != Some(kind)
         {

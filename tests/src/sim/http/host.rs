@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use overlay_control::api::{MESH_NAME, MeshTables, PROXY_NAME, ProxyTables};
 use overlay_dataplane::FlowTuple;
-use overlay_director::coordinator::{Action, HostState, ProxyKind};
+use overlay_director::coordinator::{CoordinatorAction, HostState, ProxyKind};
 use overlay_director::definitions::ProposalReview;
 use overlay_director::exposure::ExposureContext;
 use overlay_director::sites::SiteContext;
-use overlay_director::{Director, Now, Outputs};
+use overlay_director::{ClockReading, Director, DirectorOutputs};
 use overlay_plumbing::attachment::LocalAttachment;
 use overlay_routing::definitions::Definitions;
 use overlay_routing::gossip::Gossip;
@@ -68,7 +68,7 @@ impl HttpHost {
     pub(crate) fn write(
         &mut self,
         gossip: &mut Gossip,
-        now: Now,
+        now: ClockReading,
         decide: impl FnOnce(&Definitions, &SiteContext<'_>) -> ProposalReview,
     ) {
         self.daemon.as_mut().expect("the daemon runs").write(gossip, now, decide);
@@ -80,7 +80,7 @@ impl HttpHost {
         config: &HostConfig,
         director: &mut Director,
         gossip: &mut Gossip,
-        now: Now,
+        now: ClockReading,
     ) {
         if let Some(daemon) = &mut self.daemon {
             daemon.finish_jobs(&mut self.files, director, gossip, now);
@@ -108,10 +108,10 @@ impl HttpHost {
     /// Lets the proxies report, makes the coordinator's turn, and applies its actions.
     pub(crate) fn after_director(
         &mut self,
-        outputs: &Outputs,
+        outputs: &DirectorOutputs,
         machine: &Machine,
         rng: &mut ChaCha8Rng,
-        now: Now,
+        now: ClockReading,
     ) -> Result<(), Broken> {
         let Self { site_proxy, mesh_proxy, daemon: Some(daemon), .. } = self else { return Ok(()) };
         daemon.follow_director(outputs, machine);
@@ -124,21 +124,27 @@ impl HttpHost {
 
         while let Some(action) = daemon.coordinator.poll_action() {
             match action {
-                Action::Run(job) => daemon.start_job(job, now.instant + job_time(rng)),
-                Action::SendSiteTables(tables) => {
+                CoordinatorAction::Run(job) => daemon.start_job(job, now.instant + job_time(rng)),
+                CoordinatorAction::SendSiteTables(tables) => {
                     check_site_ways(&tables, site_proxy.address, &daemon.planned_networks, machine)?;
                     daemon.site_table = Table::for_sites(&tables);
                 }
-                Action::SendMeshTables(tables) => {
+                CoordinatorAction::SendMeshTables(tables) => {
                     check_mesh_ways(&tables, machine)?;
                     daemon.mesh_table = Table::for_mesh(&tables);
                 }
-                Action::SignalDemand(ProxyKind::Sites, demand) => site_proxy.handle_signal(demand, now.instant),
-                Action::SignalDemand(ProxyKind::Mesh, demand) => mesh_proxy.handle_signal(demand, now.instant),
-                Action::ShowSites(plan) => daemon.plan = plan,
-                Action::ShowProblems(ProxyKind::Sites, problems) => daemon.site_problems = problems,
-                Action::ShowProblems(ProxyKind::Mesh, problems) => daemon.mesh_problems = problems,
-                Action::EndTickets(_) | Action::ShowMesh(_) | Action::AcknowledgeWrites(_) => {}
+                CoordinatorAction::SignalDemand(ProxyKind::Sites, demand) => {
+                    site_proxy.handle_signal(demand, now.instant)
+                }
+                CoordinatorAction::SignalDemand(ProxyKind::Mesh, demand) => {
+                    mesh_proxy.handle_signal(demand, now.instant)
+                }
+                CoordinatorAction::ShowSites(plan) => daemon.plan = plan,
+                CoordinatorAction::ShowProblems(ProxyKind::Sites, problems) => daemon.site_problems = problems,
+                CoordinatorAction::ShowProblems(ProxyKind::Mesh, problems) => daemon.mesh_problems = problems,
+                CoordinatorAction::EndTickets(_)
+                | CoordinatorAction::ShowMesh(_)
+                | CoordinatorAction::AcknowledgeWrites(_) => {}
             }
         }
 

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use overlay_control::api::{MeshTables, PoolInstance, ProxyReport, ProxyState, ProxyTables, SiteText, pool_key};
-use overlay_director::coordinator::{Demand, ReportAck};
+use overlay_director::coordinator::{ProxyDemand, ReportAck};
 
 /// The time from the daemon's signal to the first report.
 const START_TIME: Duration = Duration::from_millis(300);
@@ -98,8 +98,8 @@ impl ModelProxy {
         self.process.as_ref().map(|process| process.table.backends())
     }
 
-    pub(super) fn handle_signal(&mut self, demand: Demand, now: Instant) {
-        if demand == Demand::Wanted && !self.is_broken && self.process.is_none() {
+    pub(super) fn handle_signal(&mut self, demand: ProxyDemand, now: Instant) {
+        if demand == ProxyDemand::Wanted && !self.is_broken && self.process.is_none() {
             let next_report = now + START_TIME;
             self.process =
                 Some(Process { table: Table::default(), next_report, last_receipt: ReportAck::StateMissing });

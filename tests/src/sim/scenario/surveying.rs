@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use overlay_control::api::{EntryPointKind, ExposureReport, PortProtocol, PublishedPort};
 use overlay_dataplane::FlowTuple;
 use overlay_dataplane::service::ServiceTable;
-use overlay_director::exposure::{self, Candidate, ExposureContext, HostReport, KernelPorts, Reports};
+use overlay_director::exposure::{self, ExposureContext, ExposureReports, HostExposure, KernelPorts, ReviewedChange};
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::device::Device;
 use overlay_wire::gossip::sites::Subject;
@@ -64,7 +64,7 @@ pub(super) fn run(request: &Request) -> Result<Outcome, Box<Violation>> {
     let source = size.container(size.hosts - 1, 0);
     let (_, reach_seconds) = timed(|| exposure::reach(&scene, &reports, &[source]));
 
-    let without_rules = Candidate::OwnPolicy(Arc::default());
+    let without_rules = ReviewedChange::OwnPolicy(Arc::default());
     let (change, change_seconds) = timed(|| exposure::assess(&scene, &reports, &without_rules, None));
     let memory_mib = memory_mib(|| {
         let reports = reports.clone();
@@ -192,15 +192,15 @@ fn report_texts(world: &World, size: Size) -> (BTreeMap<String, String>, f64) {
             KernelPorts { published: (0..size.containers).step_by(10).map(port).collect(), ..Default::default() };
 
         let scene = scene(world, host);
-        let (report, seconds) = timed(|| HostReport::new(&scene, kernel.clone(), &ServiceTable::default()));
+        let (report, seconds) = timed(|| HostExposure::new(&scene, kernel.clone(), &ServiceTable::default()));
         texts.insert(cast::own_host(host).name, serde_json::to_string(&report).expect("a report is JSON"));
         slowest = slowest.max(seconds);
     }
     (texts, slowest)
 }
 
-fn read_reports(texts: &BTreeMap<String, String>) -> Reports {
-    let mut reports = Reports::default();
+fn read_reports(texts: &BTreeMap<String, String>) -> ExposureReports {
+    let mut reports = ExposureReports::default();
     for (host, text) in texts {
         reports.insert(host.clone(), serde_json::from_str(text).map_err(|error| error.to_string()));
     }
@@ -244,7 +244,7 @@ struct Comparison {
 }
 
 /// Compares the first host's lists for some sources with the filters of the hosts at both ends of each flow.
-fn compare(world: &World, size: Size, scene: &ExposureContext, reports: &Reports) -> Comparison {
+fn compare(world: &World, size: Size, scene: &ExposureContext, reports: &ExposureReports) -> Comparison {
     let machines: Vec<_> = world.directors().map(|(_, _, machine)| machine).collect();
     let devices = size.devices().take(2).map(|host| (host, cast::container(host, DEVICE)));
     let containers = [0, size.hosts - 1].map(|host| (host, size.container(host, 0)));

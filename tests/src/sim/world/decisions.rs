@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use overlay_director::Now;
+use overlay_director::ClockReading;
 use overlay_wire::neighbour::Frame;
 use overlay_wire::{Encapsulation, HostId};
 
@@ -76,7 +76,7 @@ impl World {
 
     /// Lets a host's director decide, and checks what must always hold.
     pub(super) fn decide(&mut self, index: usize) -> Result<(), Box<Violation>> {
-        let now = Now { instant: self.nodes[index].clock(self.base, self.now), unix_ms: self.unix_ms(index) };
+        let now = ClockReading { instant: self.nodes[index].clock(self.base, self.now), unix_ms: self.unix_ms(index) };
         let Node { role: Role::Honest(gossip), config: Some(config), machine: Some(machine), http, .. } =
             &mut self.nodes[index]
         else {

@@ -7,7 +7,7 @@ use overlay_control::{ApiError, Code, first_names};
 use overlay_definitions::older;
 use overlay_director::definitions::{Proposal, ProposalReview};
 use overlay_director::networks::{
-    self, Correction, MAX_DEFINED_NETWORKS, NetworkReviewContext, StoredNetwork, defined_networks,
+    self, MAX_DEFINED_NETWORKS, NetworkCorrection, NetworkReviewContext, StoredNetwork, defined_networks,
 };
 use overlay_plumbing::PlumbingHandle;
 use overlay_routing::definitions::{Definitions, Edit, Entry};
@@ -129,7 +129,9 @@ impl DefinedNetworks {
     async fn correct(&self, name: &str, own: NetworkOptions) -> Result<(), ApiError> {
         let Some(correction) = self.stored(name).correction(&own) else { return Ok(()) };
         let network = name.to_owned();
-        if correction == Correction::Leave && self.plumbing.read(move |plumber| plumber.uses_network(&network)).await? {
+        if correction == NetworkCorrection::Leave
+            && self.plumbing.read(move |plumber| plumber.uses_network(&network)).await?
+        {
             return Ok(());
         }
 
@@ -140,8 +142,8 @@ impl DefinedNetworks {
                 return Ok(false);
             }
             match correction {
-                Correction::Follow(options) => plumber.set_network_options(&network, options).map(|()| false),
-                Correction::Leave => plumber.leave_network(&network),
+                NetworkCorrection::Follow(options) => plumber.set_network_options(&network, options).map(|()| false),
+                NetworkCorrection::Leave => plumber.leave_network(&network),
             }
         });
 

@@ -18,7 +18,7 @@ fn full_report(problems: Vec<Problem>) -> ProxyReport {
 fn running(kind: ProxyKind, now: Instant) -> ProxySupervisor {
     let mut supervisor = ProxySupervisor::new(kind, Vec::new());
     supervisor.handle_report("proxy", &[], full_report(Vec::new()));
-    supervisor.handle_demand(Demand::Wanted, now);
+    supervisor.handle_demand(ProxyDemand::Wanted, now);
     supervisor.clear_updates();
     supervisor
 }
@@ -28,7 +28,7 @@ fn fall_silent(supervisor: &mut ProxySupervisor, now: Instant) {
         assert!(supervisor.is_serving());
         supervisor.handle_tick(now);
     }
-    supervisor.handle_demand(Demand::Wanted, now);
+    supervisor.handle_demand(ProxyDemand::Wanted, now);
 }
 
 #[test]
@@ -39,10 +39,10 @@ fn missing_proxy_is_asked_for_every_five_seconds_and_is_down_after_ten() {
 
         for second in 0..20 {
             let now = start + Duration::from_secs(second);
-            supervisor.handle_demand(Demand::Wanted, now);
+            supervisor.handle_demand(ProxyDemand::Wanted, now);
 
             assert_eq!(supervisor.poll_signal(now).is_some(), second % 5 == 0, "at {second} s");
-            assert_eq!(supervisor.phase() == Phase::Down, second >= 10, "at {second} s");
+            assert_eq!(supervisor.phase() == ProxyPhase::Down, second >= 10, "at {second} s");
         }
     }
 }
@@ -52,18 +52,20 @@ fn demand_for_a_running_proxy_is_signalled_only_when_it_changes() {
     let now = Instant::now();
     let later = now + SIGNAL_INTERVAL;
     let mut supervisor = running(ProxyKind::Sites, now);
-    assert_eq!(supervisor.poll_signal(now), Some(Demand::Wanted));
+    assert_eq!(supervisor.poll_signal(now), Some(ProxyDemand::Wanted));
     assert_eq!(supervisor.poll_signal(later), None);
 
-    supervisor.handle_demand(Demand::Unwanted, later);
-    assert_eq!(supervisor.poll_signal(later), Some(Demand::Unwanted));
+    supervisor.handle_demand(ProxyDemand::Unwanted, later);
+    assert_eq!(supervisor.poll_signal(later), Some(ProxyDemand::Unwanted));
     assert_eq!(supervisor.poll_signal(later + SIGNAL_INTERVAL), None);
 }
 
 #[test]
 fn silent_proxy_gets_time_to_restart_for_sites_but_not_in_the_mesh() {
     let now = Instant::now();
-    for (kind, expected) in [(ProxyKind::Sites, Phase::Starting { since: now }), (ProxyKind::Mesh, Phase::Down)] {
+    for (kind, expected) in
+        [(ProxyKind::Sites, ProxyPhase::Starting { since: now }), (ProxyKind::Mesh, ProxyPhase::Down)]
+    {
         let mut supervisor = running(kind, now);
         fall_silent(&mut supervisor, now);
 

@@ -12,7 +12,7 @@ use overlay_wire::definition::{Key, Kind};
 use overlay_wire::edge::{EdgeDefinition, Public, TrafficPolicy};
 use overlay_wire::service::{Definition, ServicePort};
 
-use super::{Cluster, Host};
+use super::{ClusterHost, ClusterModel};
 use crate::exposure::ranges::everywhere;
 use crate::exposure::report::ForwardedPort;
 
@@ -29,7 +29,7 @@ pub(crate) struct HostedPort {
 }
 
 /// The forwarded ports of all hosts.
-pub(super) fn collect(cluster: &Cluster<'_>) -> Vec<HostedPort> {
+pub(super) fn collect(cluster: &ClusterModel<'_>) -> Vec<HostedPort> {
     let mut ports = Vec::new();
     for (owner, host) in &cluster.hosts {
         let Some(report) = host.report else { continue };
@@ -55,7 +55,7 @@ pub(super) fn exposed(ports: &[HostedPort]) -> Vec<OpenPort> {
     unmasked.flat_map(|port| port.targets.iter().map(|to| (port.protocol, to.ip(), to.port()))).collect()
 }
 
-fn published(port: &PublishedPort, host: &Host<'_>) -> ForwardedPort {
+fn published(port: &PublishedPort, host: &ClusterHost<'_>) -> ForwardedPort {
     let target = port.target.ip();
     let is_near = host.prefixes.iter().any(|prefix| prefix.contains(target));
     ForwardedPort {
@@ -70,7 +70,7 @@ fn published(port: &PublishedPort, host: &Host<'_>) -> ForwardedPort {
     }
 }
 
-fn public_ports(cluster: &Cluster<'_>, name: &str, public: &Public) -> Vec<HostedPort> {
+fn public_ports(cluster: &ClusterModel<'_>, name: &str, public: &Public) -> Vec<HostedPort> {
     let service = service_in(cluster, name);
     let mut ports = Vec::new();
 
@@ -103,7 +103,7 @@ fn public_ports(cluster: &Cluster<'_>, name: &str, public: &Public) -> Vec<Hoste
 }
 
 /// A service with the definition that it has in this state.
-fn service_in(cluster: &Cluster<'_>, name: &str) -> Service {
+fn service_in(cluster: &ClusterModel<'_>, name: &str) -> Service {
     let known = cluster.context.host.catalogue.services.get(name).map(|service| Service::clone(service));
     let mut service = known.unwrap_or_else(|| Service {
         name: name.into(),

@@ -8,7 +8,7 @@ use overlay_control::api::{EntryPoint, SiteDetail};
 use overlay_definitions::exposure::{NameScope, site_entry_points};
 use overlay_routes::{Rule, Site};
 
-use crate::sites::Plan;
+use crate::sites::SitesPlan;
 
 /// A site of a plan.
 #[derive(Debug)]
@@ -19,7 +19,7 @@ pub(crate) struct ServedSite {
 }
 
 impl ServedSite {
-    pub(crate) fn collect(plan: &Plan) -> BTreeMap<&str, Self> {
+    pub(crate) fn collect(plan: &SitesPlan) -> BTreeMap<&str, Self> {
         let names = plan.list.sites.iter().map(|info| info.name.as_str());
         names.filter_map(|name| Some((name, Self { detail: plan.site(name)?, parsed: OnceCell::new() }))).collect()
     }

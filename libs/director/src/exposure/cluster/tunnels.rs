@@ -7,19 +7,19 @@ use overlay_control::api::EntryPointKind;
 use overlay_routing::ownership::Owner;
 use overlay_wire::Prefix;
 
-use super::{Cluster, Place, Role};
+use super::{ClusterModel, FlowParty, FlowPartyKind};
 use crate::devices::DeviceState;
 use crate::exposure::ranges::{everywhere, prefix_name};
 use crate::host_addresses;
 
 /// Addresses that send into the cluster through one host.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Tunnel {
+pub(crate) struct TunnelSource {
     pub(crate) kind: EntryPointKind,
     pub(crate) name: String,
     pub(crate) prefix: Prefix,
     pub(crate) host: Owner,
-    pub(crate) role: Role,
+    pub(crate) role: FlowPartyKind,
     /// Whether it speaks GRE or IPIP.
     pub(crate) is_plain: bool,
     /// A device's key and networks. A change of either lets somebody in who could not come before.
@@ -27,8 +27,8 @@ pub(crate) struct Tunnel {
     pub(crate) networks: BTreeSet<String>,
 }
 
-impl Tunnel {
-    pub(crate) fn collect(cluster: &Cluster<'_>) -> Vec<Self> {
+impl TunnelSource {
+    pub(crate) fn collect(cluster: &ClusterModel<'_>) -> Vec<Self> {
         let tunnel = |kind, name: &str, prefix, host, role| Self {
             kind,
             name: name.to_owned(),
@@ -52,7 +52,7 @@ impl Tunnel {
                     name,
                     Prefix::host(*address),
                     cluster.owner_of(device.host),
-                    Role::Device,
+                    FlowPartyKind::Device,
                 )
             }));
         }
@@ -63,14 +63,15 @@ impl Tunnel {
             let of_host = Vec::from_iter(of_host.chain(own.iter().filter(|_| owner == Owner::Local)));
             for (peer, prefix) in report.peers.iter().flat_map(|peer| peer.prefixes.iter().map(move |it| (peer, *it))) {
                 let is_announced = of_host.iter().any(|wider| !wider.is_default_route() && wider.covers(&prefix));
-                let role = if is_announced { Role::Spoke } else { Role::Foreign };
+                let role = if is_announced { FlowPartyKind::Spoke } else { FlowPartyKind::Foreign };
                 tunnels.push(Self {
                     is_plain: peer.is_plain,
                     ..tunnel(EntryPointKind::Peer, &peer.name, prefix, owner, role)
                 });
             }
 
-            let trusted = |name: &str, prefix| tunnel(EntryPointKind::Network, name, prefix, owner, Role::Outside);
+            let trusted =
+                |name: &str, prefix| tunnel(EntryPointKind::Network, name, prefix, owner, FlowPartyKind::Outside);
             tunnels.extend(report.trusted_sources.iter().map(|prefix| trusted("`trusted_sources`", *prefix)));
             for interface in &report.trusted_interfaces {
                 let families = host_addresses(cluster.hosts[&owner].prefixes).into_iter().map(everywhere);
@@ -79,15 +80,21 @@ impl Tunnel {
         }
 
         for (prefix, owner) in announced {
-            if !tunnels.iter().any(|it| it.role == Role::Spoke && it.prefix == prefix) {
-                tunnels.push(tunnel(EntryPointKind::Network, &prefix_name(&prefix), prefix, owner, Role::Behind));
+            if !tunnels.iter().any(|it| it.role == FlowPartyKind::Spoke && it.prefix == prefix) {
+                tunnels.push(tunnel(
+                    EntryPointKind::Network,
+                    &prefix_name(&prefix),
+                    prefix,
+                    owner,
+                    FlowPartyKind::Behind,
+                ));
             }
         }
         tunnels
     }
 
-    pub(crate) fn party(&self, address: IpAddr) -> Place {
-        Place { address, host: Some(self.host), role: self.role }
+    pub(crate) fn party(&self, address: IpAddr) -> FlowParty {
+        FlowParty { address, host: Some(self.host), role: self.role }
     }
 
     pub(crate) fn is_same(&self, other: &Self) -> bool {

@@ -8,14 +8,14 @@ use overlay_dataplane::{DecidedBy, DefaultReason};
 use overlay_routing::ownership::Owner;
 use overlay_wire::Prefix;
 
-use super::{Flow, Survey, Verdict};
-use crate::exposure::cluster::{Cluster, HostedPort, Place, Role};
-use crate::exposure::ranges::{self, AddressRange, divide, everywhere, pod_policy_blocks, prefix_of, protocol_name};
+use super::{ExposureSurvey, SampleFlow, SampleVerdict};
+use crate::exposure::cluster::{ClusterModel, FlowParty, FlowPartyKind, HostedPort};
+use crate::exposure::ranges::{self, AddressClass, divide, everywhere, pod_policy_blocks, prefix_of, protocol_name};
 use crate::exposure::report::ForwardedPort;
 
 impl HostedPort {
     /// Its row, without anything about clients.
-    fn entry_point(&self, cluster: &Cluster<'_>) -> EntryPoint {
+    fn entry_point(&self, cluster: &ClusterModel<'_>) -> EntryPoint {
         let ForwardedPort { kind, at, protocol, label, targets, key, .. } = &self.port;
         let name = match at.port() {
             0 => at.ip().to_string(),
@@ -30,74 +30,83 @@ impl HostedPort {
     }
 
     /// The flow that the filter sees for an outside client.
-    fn flow(&self, cluster: &Cluster<'_>, client: IpAddr, target: SocketAddr) -> Flow {
+    fn flow(&self, cluster: &ClusterModel<'_>, client: IpAddr, target: SocketAddr) -> SampleFlow {
         let to = cluster.party(target.ip());
         let from = match self.port.mask.map(|mask| cluster.party(mask)) {
             Some(mask) => mask,
-            None if cluster.tables.is_outside(client) => Place { address: client, host: to.host, role: Role::Outside },
-            None => Place { address: client, host: to.host, role: Role::Behind },
+            None if cluster.tables.is_outside(client) => {
+                FlowParty { address: client, host: to.host, role: FlowPartyKind::Outside }
+            }
+            None => FlowParty { address: client, host: to.host, role: FlowPartyKind::Behind },
         };
-        Flow { from, to, protocol: self.port.protocol, port: target.port() }
+        SampleFlow { from, to, protocol: self.port.protocol, port: target.port() }
     }
 }
 
-impl Cluster<'_> {
+impl ClusterModel<'_> {
     /// Judges an outside client's call to a port, which leads it to one of its targets.
-    fn judge_port(&self, hosted: &HostedPort, client: IpAddr, target: SocketAddr) -> Verdict {
+    fn judge_port(&self, hosted: &HostedPort, client: IpAddr, target: SocketAddr) -> SampleVerdict {
         let found = self.ports.binary_search_by_key(&hosted.identity(), HostedPort::identity);
         let Some(hosted) = found.ok().map(|at| &self.ports[at]).filter(|it| it.port.targets.contains(&target)) else {
-            return Verdict::unfiltered(false);
+            return SampleVerdict::unfiltered(false);
         };
         let ForwardedPort { kind, mask, .. } = &hosted.port;
         if !hosted.port.admits(client) {
-            return Verdict::unfiltered(false);
+            return SampleVerdict::unfiltered(false);
         }
 
         let flow = hosted.flow(self, client, target);
-        if mask.is_none() && flow.to.role != Role::Container {
-            return Verdict::unfiltered(true);
+        if mask.is_none() && flow.to.role != FlowPartyKind::Container {
+            return SampleVerdict::unfiltered(true);
         }
         let is_masked_port = *kind == EntryPointKind::Port && mask.is_some();
         self.refusal_of_sender(flow, client).filter(|_| is_masked_port).unwrap_or_else(|| self.judge(flow))
     }
 
     /// The refusal of the real sender behind a placeholder address at a published port.
-    fn refusal_of_sender(&self, masked: Flow, sender: IpAddr) -> Option<Verdict> {
+    fn refusal_of_sender(&self, masked: SampleFlow, sender: IpAddr) -> Option<SampleVerdict> {
         let refusal = self.tables.policy.predict_masked(&masked.tuple(), sender)?;
-        Some(Verdict { is_open: false, by: Some(refusal.by), checks: Vec::new() })
+        Some(SampleVerdict { is_open: false, by: Some(refusal.by), checks: Vec::new() })
     }
 
     /// The verdicts on the ways by which a source inside the overlay can call a port.
-    fn judge_port_inside(&self, hosted: &HostedPort, from: Place, target: SocketAddr) -> Vec<(Flow, Verdict)> {
+    fn judge_port_inside(
+        &self,
+        hosted: &HostedPort,
+        from: FlowParty,
+        target: SocketAddr,
+    ) -> Vec<(SampleFlow, SampleVerdict)> {
         let ForwardedPort { kind, at, protocol, mask, .. } = hosted.port;
         let host = &self.hosts[&hosted.host];
-        let direct = Flow { from, to: self.party(target.ip()), protocol, port: target.port() };
-        let is_container = from.role == Role::Container;
-        let judged = |flow: Flow| (flow, self.judge(flow));
+        let direct = SampleFlow { from, to: self.party(target.ip()), protocol, port: target.port() };
+        let is_container = from.role == FlowPartyKind::Container;
+        let judged = |flow: SampleFlow| (flow, self.judge(flow));
 
         // A container's own host translates the address of a service. Networks are not kept apart there.
         if kind != EntryPointKind::Port {
             let (flow, mut verdict) = judged(direct);
-            let is_confined =
-                self.judge(Flow { to: Place { address: at.ip(), host: None, role: Role::Outside }, ..direct });
+            let is_confined = self.judge(SampleFlow {
+                to: FlowParty { address: at.ip(), host: None, role: FlowPartyKind::Outside },
+                ..direct
+            });
             verdict.is_open |= verdict.has_reason(&[DefaultReason::Apart]);
             verdict.is_open &= !is_confined.has_reason(&[DefaultReason::Internal]);
             verdict.is_open &= !is_container || hosted.port.admits(from.address);
-            return if is_container || from.role == Role::Host { vec![(flow, verdict)] } else { Vec::new() };
+            return if is_container || from.role == FlowPartyKind::Host { vec![(flow, verdict)] } else { Vec::new() };
         }
 
-        if from.host == Some(hosted.host) && from.role == Role::Host {
+        if from.host == Some(hosted.host) && from.role == FlowPartyKind::Host {
             // No default closes a port to its own host.
             let verdict = self.judge(direct);
             let is_open = verdict.is_open || matches!(verdict.by, Some(DecidedBy::Default(_)));
-            return vec![(direct, Verdict { is_open, ..verdict })];
+            return vec![(direct, SampleVerdict { is_open, ..verdict })];
         }
         if at.ip().is_loopback() {
             return Vec::new();
         }
         if from.host == Some(hosted.host) && is_container {
             let Some(placeholder) = mask.or(host.numbered(2, at.ip())) else { return Vec::new() };
-            let masked = Flow { from: self.party(placeholder), ..direct };
+            let masked = SampleFlow { from: self.party(placeholder), ..direct };
             return vec![
                 self.refusal_of_sender(masked, from.address).map_or_else(|| judged(masked), |it| (direct, it)),
             ];
@@ -107,7 +116,7 @@ impl Cluster<'_> {
             |address: &IpAddr| address.is_ipv4() == at.is_ipv4() && (at.ip().is_unspecified() || *address == at.ip());
         let mut verdicts = Vec::new();
         if let Some(own) = host.numbered(1, at.ip()).filter(|own| is_bound(own) && mask.is_none()) {
-            let flow = Flow { to: self.party(own), port: at.port(), ..direct };
+            let flow = SampleFlow { to: self.party(own), port: at.port(), ..direct };
             verdicts.extend(from.has_path_to(flow.to).then(|| judged(flow)));
         }
         // Outside the overlay, the port sees an address of the caller's host.
@@ -116,8 +125,12 @@ impl Cluster<'_> {
             report.into_iter().flat_map(|report| report.addresses.iter().copied())
         };
         let leaves = |address: IpAddr| {
-            let flow = Flow { to: Place { address, host: None, role: Role::Outside }, port: at.port(), ..direct };
-            from.role == Role::Host || is_container && self.judge(flow).is_open
+            let flow = SampleFlow {
+                to: FlowParty { address, host: None, role: FlowPartyKind::Outside },
+                port: at.port(),
+                ..direct
+            };
+            from.role == FlowPartyKind::Host || is_container && self.judge(flow).is_open
         };
         if addresses_of(Some(hosted.host)).filter(is_bound).any(leaves) {
             let clients = addresses_of(from.host).filter(|address| address.is_ipv4() == at.is_ipv4());
@@ -127,7 +140,7 @@ impl Cluster<'_> {
     }
 }
 
-impl Survey<'_> {
+impl ExposureSurvey<'_> {
     /// The ports of the hosts that have reported.
     pub(crate) fn host_port_entry_points(&self) -> Vec<EntryPoint> {
         self.port_entry_points(|port| port.kind != EntryPointKind::Public)
@@ -148,7 +161,7 @@ impl Survey<'_> {
     fn port_entry_point(
         &self,
         hosted: &HostedPort,
-        divisions: &mut HashMap<Vec<Prefix>, Vec<AddressRange>>,
+        divisions: &mut HashMap<Vec<Prefix>, Vec<AddressClass>>,
     ) -> EntryPoint {
         let (cluster, port) = (self.cluster, &hosted.port);
         let mut entry_point = hosted.entry_point(cluster);
@@ -209,7 +222,7 @@ impl Survey<'_> {
     }
 
     /// The ports that a source can use.
-    pub(crate) fn ports_from(&self, from: Place) -> Vec<EntryPoint> {
+    pub(crate) fn ports_from(&self, from: FlowParty) -> Vec<EntryPoint> {
         let cluster = self.cluster;
         let mut entry_points = Vec::new();
 
@@ -220,11 +233,12 @@ impl Survey<'_> {
             }
 
             // A machine in an announced network can also call the hosts as any outside client does.
-            let is_outside_client =
-                matches!(from.role, Role::Outside | Role::Behind) && !at.is_loopback() && !cluster.tables.in_pool(at);
+            let is_outside_client = matches!(from.role, FlowPartyKind::Outside | FlowPartyKind::Behind)
+                && !at.is_loopback()
+                && !cluster.tables.in_pool(at);
             let judged = hosted.port.targets.iter().flat_map(|target| {
                 let mut verdicts = match from.role {
-                    Role::Outside => Vec::new(),
+                    FlowPartyKind::Outside => Vec::new(),
                     _ => cluster.judge_port_inside(hosted, from, *target),
                 };
                 verdicts.extend(is_outside_client.then(|| {

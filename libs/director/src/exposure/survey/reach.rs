@@ -16,8 +16,8 @@ use overlay_wire::packet::protocol::{TCP, UDP};
 use overlay_wire::policy::{Action, Selector};
 use parking_lot::Mutex;
 
-use super::{Detail, Flow, Survey, Verdict};
-use crate::exposure::cluster::{Cluster, Place, Role, Tunnel};
+use super::{ExposureSurvey, SampleFlow, SampleVerdict, SurveyDetail};
+use crate::exposure::cluster::{ClusterModel, FlowParty, FlowPartyKind, TunnelSource};
 use crate::exposure::ranges::{
     TrafficCuts, TrafficRange, divide, everywhere, pod_policy_blocks, prefix_name, prefix_names, prefix_of,
 };
@@ -31,7 +31,7 @@ const TRIVIAL: [DefaultReason; 2] = [DefaultReason::HostEcho, DefaultReason::Dev
 
 /// The traffic that one decision lets through to a destination.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-struct Access {
+struct AllowedTraffic {
     /// Empty if that is all.
     traffic: Vec<TrafficRange>,
     by: Option<DecidedBy>,
@@ -39,22 +39,24 @@ struct Access {
 }
 
 /// An access, with the first flow that had it.
-type Sampled = (Access, Flow, Verdict);
+type SampledTraffic = (AllowedTraffic, SampleFlow, SampleVerdict);
 
-impl Survey<'_> {
+impl ExposureSurvey<'_> {
     /// The entry points of all devices, networks and foreign peers.
     pub(crate) fn tunnel_entry_points(&self) -> Vec<EntryPoint> {
-        self.tunnel_entry_points_in(Detail::EntryPoint)
+        self.tunnel_entry_points_in(SurveyDetail::EntryPoint)
     }
 
-    pub(crate) fn tunnel_entry_points_in(&self, detail: Detail) -> Vec<EntryPoint> {
+    pub(crate) fn tunnel_entry_points_in(&self, detail: SurveyDetail) -> Vec<EntryPoint> {
         let mut entry_points = Vec::new();
         for tunnel in self.cluster.tunnels() {
             // All that a new tunnel reaches is new, whatever the baseline would allow its address.
             match self.baseline.map(|baseline| baseline.tunnels().find(|other| other.is_same(tunnel))) {
-                Some(None) => {
-                    entry_points.extend(Survey::of(self.cluster).entry_points_of(tunnel, &BTreeSet::new(), detail))
-                }
+                Some(None) => entry_points.extend(ExposureSurvey::of(self.cluster).entry_points_of(
+                    tunnel,
+                    &BTreeSet::new(),
+                    detail,
+                )),
                 Some(Some(before)) => entry_points.extend(self.entry_points_of(tunnel, &before.networks, detail)),
                 None => entry_points.extend(self.entry_points_of(tunnel, &BTreeSet::new(), detail)),
             }
@@ -69,13 +71,18 @@ impl Survey<'_> {
     }
 
     /// The rows of a tunnel. `known_networks` are those that a device has in the baseline too.
-    fn entry_points_of(&self, tunnel: &Tunnel, known_networks: &BTreeSet<String>, detail: Detail) -> Vec<EntryPoint> {
+    fn entry_points_of(
+        &self,
+        tunnel: &TunnelSource,
+        known_networks: &BTreeSet<String>,
+        detail: SurveyDetail,
+    ) -> Vec<EntryPoint> {
         let cluster = self.cluster;
         let cuts = self.filters().flat_map(|filter| {
             filter.rules().iter().filter_map(|rule| prefix_of(&rule.from)).chain(pod_policy_blocks(filter))
         });
         let others = cluster.tunnels().map(|other| other.prefix).filter(|other| other.len() > tunnel.prefix.len());
-        let mut excluded = if tunnel.role == Role::Device { Vec::new() } else { cluster.inner_ranges() };
+        let mut excluded = if tunnel.role == FlowPartyKind::Device { Vec::new() } else { cluster.inner_ranges() };
         excluded.extend(others);
         let ranges = divide(tunnel.prefix, cuts, &excluded);
 
@@ -89,13 +96,14 @@ impl Survey<'_> {
             // The network of a device may have no container yet.
             let containers = &cluster.containers().by_network;
             let empty = tunnel.networks.difference(known_networks).filter(|name| !containers.contains_key(*name));
-            own.extend(empty.filter(|_| detail == Detail::EntryPoint).map(|name| EntryPoint {
+            own.extend(empty.filter(|_| detail == SurveyDetail::EntryPoint).map(|name| EntryPoint {
                 leads_to: vec![format!("net:{name}")],
                 decided_by: vec![DefaultReason::DeviceNetwork.to_string()],
                 ..EntryPoint::default()
             }));
             own.iter_mut().for_each(|entry_point| entry_point.openness = Openness::Restricted);
-            if own.is_empty() && self.baseline.is_none() && range.parent.is_none() && detail == Detail::EntryPoint {
+            if own.is_empty() && self.baseline.is_none() && range.parent.is_none() && detail == SurveyDetail::EntryPoint
+            {
                 let leads_to = vec!["nothing".to_owned()];
                 own.push(EntryPoint { openness: Openness::Nobody, leads_to, ..EntryPoint::default() });
             }
@@ -125,11 +133,11 @@ impl Survey<'_> {
         let mut users: BTreeMap<EntryPoint, BTreeSet<String>> = BTreeMap::new();
         for address in sources {
             let from = self.cluster.party(*address);
-            let mut entry_points = self.direct_entry_points(from, Detail::Everything);
-            if from.role == Role::Container {
+            let mut entry_points = self.direct_entry_points(from, SurveyDetail::Everything);
+            if from.role == FlowPartyKind::Container {
                 entry_points.extend(self.own_servers(from));
                 entry_points.extend(self.instances_from(from));
-                entry_points.extend(self.range_entry_points(from, everywhere(*address), Role::Outside, None));
+                entry_points.extend(self.range_entry_points(from, everywhere(*address), FlowPartyKind::Outside, None));
                 entry_points.extend(self.domain_entry_points(from));
             }
             entry_points.extend(self.ports_from(from));
@@ -150,32 +158,32 @@ impl Survey<'_> {
     }
 
     /// The containers, hosts, devices, networks and sites that a source reaches through the overlay.
-    fn direct_entry_points(&self, from: Place, detail: Detail) -> Vec<EntryPoint> {
+    fn direct_entry_points(&self, from: FlowParty, detail: SurveyDetail) -> Vec<EntryPoint> {
         let cluster = self.cluster;
         let containers = cluster.containers();
         let of_pod_policy = TrafficCuts::of_pod_policy(&cluster.tables.policy);
 
         let hosts = cluster.hosts.values().flat_map(|host| host_addresses(host.prefixes));
-        let devices = cluster.tunnels().filter(|it| it.role == Role::Device).map(|it| it.prefix.addr());
-        let others = hosts.chain(devices).filter(|_| detail != Detail::OwnContainers).map(|it| cluster.party(it));
-        let parties: Vec<Place> = containers.all.iter().map(|(party, _)| *party).chain(others).collect();
+        let devices = cluster.tunnels().filter(|it| it.role == FlowPartyKind::Device).map(|it| it.prefix.addr());
+        let others = hosts.chain(devices).filter(|_| detail != SurveyDetail::OwnContainers).map(|it| cluster.party(it));
+        let parties: Vec<FlowParty> = containers.all.iter().map(|(party, _)| *party).chain(others).collect();
 
-        let mut groups: HashMap<Access, (Vec<String>, Vec<usize>)> = HashMap::new();
+        let mut groups: HashMap<AllowedTraffic, (Vec<String>, Vec<usize>)> = HashMap::new();
         for (at, to) in parties.iter().enumerate().filter(|(_, to)| from.has_path_to(**to)) {
-            if detail == Detail::OwnContainers && to.host != Some(Owner::Local) {
+            if detail == SurveyDetail::OwnContainers && to.host != Some(Owner::Local) {
                 continue;
             }
             for (access, flow, verdict) in
                 self.access(from, *to, of_pod_policy.clone(), |state, flow| state.judge(flow))
             {
                 let is_selected = match detail {
-                    Detail::EntryPoint => !verdict.has_reason(&TRIVIAL),
-                    Detail::OwnContainers => matches!(verdict.by, Some(DecidedBy::Rule(_))),
-                    Detail::Everything => true,
+                    SurveyDetail::EntryPoint => !verdict.has_reason(&TRIVIAL),
+                    SurveyDetail::OwnContainers => matches!(verdict.by, Some(DecidedBy::Rule(_))),
+                    SurveyDetail::Everything => true,
                 };
                 // Sites and published ports have rows of their own.
                 let is_listed_apart = verdict.has_reason(&[DefaultReason::Proxy])
-                    || to.role == Role::Host && verdict.has_reason(&[DefaultReason::Published]);
+                    || to.role == FlowPartyKind::Host && verdict.has_reason(&[DefaultReason::Published]);
                 if is_selected && !is_listed_apart {
                     groups.entry(access).or_insert_with(|| (cluster.describe(flow, &verdict), Vec::new())).1.push(at);
                 }
@@ -187,8 +195,11 @@ impl Survey<'_> {
             let names = self.destination_names(from, &parties, members, &access, detail);
             entry_points.push(entry_point(&access, names, description));
         }
-        if detail != Detail::OwnContainers {
-            for tunnel in cluster.tunnels().filter(|it| matches!(it.role, Role::Behind | Role::Spoke | Role::Foreign)) {
+        if detail != SurveyDetail::OwnContainers {
+            for tunnel in cluster
+                .tunnels()
+                .filter(|it| matches!(it.role, FlowPartyKind::Behind | FlowPartyKind::Spoke | FlowPartyKind::Foreign))
+            {
                 // A default route is the outside.
                 if !tunnel.prefix.is_default_route() && !tunnel.prefix.contains(from.address) {
                     entry_points.extend(self.range_entry_points(from, tunnel.prefix, tunnel.role, Some(tunnel.host)));
@@ -203,16 +214,18 @@ impl Survey<'_> {
     /// Names the destinations at some positions. A network stands for its containers if it has no others.
     fn destination_names(
         &self,
-        from: Place,
-        parties: &[Place],
+        from: FlowParty,
+        parties: &[FlowParty],
         members: Vec<usize>,
-        access: &Access,
-        detail: Detail,
+        access: &AllowedTraffic,
+        detail: SurveyDetail,
     ) -> Vec<String> {
         let mut members = BTreeSet::from_iter(members);
         let mut names = BTreeSet::new();
 
-        for (network, all) in self.cluster.containers().by_network.iter().filter(|_| detail != Detail::OwnContainers) {
+        for (network, all) in
+            self.cluster.containers().by_network.iter().filter(|_| detail != SurveyDetail::OwnContainers)
+        {
             let mut callable = all.iter().filter(|at| from.has_path_to(parties[**at])).peekable();
             // A rule may well be about a small network's only container, and not about the next one.
             let is_about_network = all.len() > 8 || !matches!(access.by, Some(DecidedBy::Rule(_)));
@@ -223,7 +236,8 @@ impl Survey<'_> {
         }
         names.extend(members.into_iter().map(|at| self.cluster.name_at(parties[at].address)));
 
-        let more = names.len().saturating_sub(if detail == Detail::EntryPoint { MAX_DESTINATIONS } else { usize::MAX });
+        let more =
+            names.len().saturating_sub(if detail == SurveyDetail::EntryPoint { MAX_DESTINATIONS } else { usize::MAX });
         let mut names: Vec<String> = names.into_iter().collect();
         names.truncate(names.len() - more);
         names.extend((more > 0).then(|| format!("~{more} more; use --from")));
@@ -233,11 +247,11 @@ impl Survey<'_> {
     /// Goes through all traffic from one party to another, and groups the open part by its decisions.
     fn access(
         &self,
-        from: Place,
-        to: Place,
+        from: FlowParty,
+        to: FlowParty,
         mut cuts: TrafficCuts,
-        judge: impl Fn(&Cluster<'_>, Flow) -> Verdict,
-    ) -> Vec<Sampled> {
+        judge: impl Fn(&ClusterModel<'_>, SampleFlow) -> SampleVerdict,
+    ) -> Vec<SampledTraffic> {
         self.filters()
             .flat_map(|filter| filter.rules_between(from.address, to.address))
             .for_each(|it| cuts.add_rule(it));
@@ -246,11 +260,11 @@ impl Survey<'_> {
         }
 
         let ranges = cuts.ranges();
-        let mut found: Vec<Sampled> = Vec::new();
+        let mut found: Vec<SampledTraffic> = Vec::new();
         let mut open_ranges = 0;
         for range in &ranges {
             let (protocol, port) = range.sample(to.address);
-            let flow = Flow { from, to, protocol, port };
+            let flow = SampleFlow { from, to, protocol, port };
             let verdict = self.verdict(|state| judge(state, flow));
             if !verdict.is_open {
                 continue;
@@ -260,12 +274,12 @@ impl Survey<'_> {
             let (by, limits_requests) = (verdict.by, !verdict.checks.is_empty());
             match found.iter_mut().find(|(it, ..)| (it.by, it.limits_requests) == (by, limits_requests)) {
                 Some((access, ..)) => range.append_to(&mut access.traffic),
-                None => found.push((Access { traffic: vec![*range], by, limits_requests }, flow, verdict)),
+                None => found.push((AllowedTraffic { traffic: vec![*range], by, limits_requests }, flow, verdict)),
             }
         }
 
         // Where all is open anyway, a published port is not an exception.
-        let is_exception = |(.., verdict): &&Sampled| !verdict.has_reason(&[DefaultReason::Published]);
+        let is_exception = |(.., verdict): &&SampledTraffic| !verdict.has_reason(&[DefaultReason::Published]);
         if open_ranges == ranges.len() && found.iter().filter(is_exception).count() == 1 {
             found.retain(|sampled| is_exception(&sampled));
             found[0].0.traffic.clear();
@@ -274,7 +288,7 @@ impl Survey<'_> {
     }
 
     /// The ports of a destination that the filter treats differently without a rule.
-    fn special_ports(&self, to: Place) -> Vec<(u8, u16)> {
+    fn special_ports(&self, to: FlowParty) -> Vec<(u8, u16)> {
         let cluster = self.cluster;
         let mut ports = Vec::new();
 
@@ -286,7 +300,7 @@ impl Survey<'_> {
         if let Some(pod) = cluster.tables.policy.gates().and_then(|pod_policy| pod_policy.pod(to.address)) {
             ports.extend(pod.ports.iter().map(|named| (named.protocol.number(), named.port)));
         }
-        if let (Role::Host, Some(host)) = (to.role, to.host.map(|owner| &cluster.hosts[&owner])) {
+        if let (FlowPartyKind::Host, Some(host)) = (to.role, to.host.map(|owner| &cluster.hosts[&owner])) {
             ports.extend([(TCP, DNS_PORT), (UDP, DNS_PORT)]);
             let listeners = cluster.state.plan.facts.listeners.iter().filter(|it| it.host == host.name);
             ports.extend(listeners.flat_map(|listener| listener.ports).map(|port| (TCP, port)));
@@ -299,9 +313,15 @@ impl Survey<'_> {
     }
 
     /// The parts of a network or of the outside that a source reaches. A part that differs from the one around it gets its own rows.
-    fn range_entry_points(&self, from: Place, whole: Prefix, role: Role, host: Option<Owner>) -> Vec<EntryPoint> {
+    fn range_entry_points(
+        &self,
+        from: FlowParty,
+        whole: Prefix,
+        role: FlowPartyKind,
+        host: Option<Owner>,
+    ) -> Vec<EntryPoint> {
         let cluster = self.cluster;
-        if !from.has_path_to(Place { address: whole.addr(), host, role }) {
+        if !from.has_path_to(FlowParty { address: whole.addr(), host, role }) {
             return Vec::new();
         }
 
@@ -309,15 +329,15 @@ impl Survey<'_> {
             filter.rules_from(from.address).filter_map(|rule| prefix_of(&rule.to)).chain(pod_policy_blocks(filter))
         });
         let mut excluded = cluster.inner_ranges();
-        let tunnels = cluster.tunnels().filter(|tunnel| tunnel.role != Role::Outside);
+        let tunnels = cluster.tunnels().filter(|tunnel| tunnel.role != FlowPartyKind::Outside);
         excluded.extend(tunnels.map(|tunnel| tunnel.prefix).filter(|other| other.len() > whole.len()));
         let ranges = divide(whole, cuts, &excluded);
 
         let of_pod_policy = TrafficCuts::of_pod_policy(&cluster.tables.policy);
-        let mut reached: Vec<Vec<Access>> = Vec::new();
+        let mut reached: Vec<Vec<AllowedTraffic>> = Vec::new();
         let mut entry_points = Vec::new();
         for range in &ranges {
-            let to = Place { address: range.sample, host, role };
+            let to = FlowParty { address: range.sample, host, role };
             let found = self.access(from, to, of_pod_policy.clone(), |state, flow| state.judge(flow));
             reached.push(found.iter().map(|(access, ..)| access.clone()).collect());
 
@@ -328,7 +348,7 @@ impl Survey<'_> {
                 entry_points.extend(self.entry_points_or_refusal(
                     &name,
                     found,
-                    Flow { from, to, protocol: TCP, port: 1 },
+                    SampleFlow { from, to, protocol: TCP, port: 1 },
                     None,
                 ));
             }
@@ -340,25 +360,25 @@ impl Survey<'_> {
     fn entry_points_or_refusal(
         &self,
         name: &str,
-        found: Vec<Sampled>,
-        flow: Flow,
-        refusal: Option<Verdict>,
+        found: Vec<SampledTraffic>,
+        flow: SampleFlow,
+        refusal: Option<SampleVerdict>,
     ) -> Vec<EntryPoint> {
         let cluster = self.cluster;
         if found.is_empty() && self.baseline.is_none() {
             let verdict = refusal.unwrap_or_else(|| cluster.judge(flow));
-            let refused = Access { traffic: Vec::new(), by: verdict.by, limits_requests: false };
+            let refused = AllowedTraffic { traffic: Vec::new(), by: verdict.by, limits_requests: false };
             let row = entry_point(&refused, vec![name.to_owned()], cluster.describe(flow, &verdict));
             return vec![EntryPoint { openness: Openness::Nobody, ..row }];
         }
-        let row = |(access, flow, verdict): Sampled| {
+        let row = |(access, flow, verdict): SampledTraffic| {
             entry_point(&access, vec![name.to_owned()], cluster.describe(flow, &verdict))
         };
         found.into_iter().map(row).collect()
     }
 
     /// The domains that rules name for a container, and its queries for other names.
-    fn domain_entry_points(&self, from: Place) -> Vec<EntryPoint> {
+    fn domain_entry_points(&self, from: FlowParty) -> Vec<EntryPoint> {
         let cluster = self.cluster;
         let policy = &cluster.tables.policy;
         let network = cluster.context.host.view.networks.get(cluster.context.zone.network_of(from.address));
@@ -384,7 +404,7 @@ impl Survey<'_> {
         let prefixes = policy.rules_from(from.address).filter_map(|rule| prefix_of(&rule.to));
         let outside = divide(everywhere(from.address), prefixes, &cluster.inner_ranges());
         let Some(unnamed) = outside.first().filter(|_| !rules.is_empty()) else { return entry_points };
-        let to = Place { address: unnamed.sample, host: None, role: Role::Outside };
+        let to = FlowParty { address: unnamed.sample, host: None, role: FlowPartyKind::Outside };
 
         let mut cuts = TrafficCuts::default();
         rules.iter().for_each(|rule| cuts.add_rule(rule));
@@ -396,12 +416,12 @@ impl Survey<'_> {
             let name = pattern.replace('*', "-");
             answer.0.lock().clone_from(&name);
 
-            let judge = |state: &Cluster<'_>, flow| state.judge_with(&filter, flow);
+            let judge = |state: &ClusterModel<'_>, flow| state.judge_with(&filter, flow);
             let mut found = if may_ask(&name) { self.access(from, to, cuts.clone(), judge) } else { Vec::new() };
             // What a default allows is in the row of the whole outside.
             found.retain(|(access, ..)| rule.action != Action::Allow || matches!(access.by, Some(DecidedBy::Rule(_))));
             if !found.is_empty() || rule.action != Action::Allow {
-                let flow = Flow { from, to, protocol: TCP, port: 1 };
+                let flow = SampleFlow { from, to, protocol: TCP, port: 1 };
                 entry_points.extend(self.entry_points_or_refusal(
                     &format!("domain:{pattern}"),
                     found,
@@ -414,28 +434,28 @@ impl Survey<'_> {
     }
 
     /// The daemon's servers on a container's host. No default closes them, and only the API can be closed by a rule.
-    fn own_servers(&self, from: Place) -> Option<EntryPoint> {
+    fn own_servers(&self, from: FlowParty) -> Option<EntryPoint> {
         let cluster = self.cluster;
         let to = cluster.party(cluster.hosts[&from.host?].numbered(1, from.address)?);
         let is_open = |(protocol, port): &&(u8, u16)| {
-            let verdict = cluster.judge(Flow { from, to, protocol: *protocol, port: *port });
+            let verdict = cluster.judge(SampleFlow { from, to, protocol: *protocol, port: *port });
             *port == DNS_PORT || verdict.is_open || !matches!(verdict.by, Some(DecidedBy::Rule(_)))
         };
 
         let ports = BTreeSet::from_iter(self.servers_of(from).iter().filter(is_open));
         let traffic =
             ports.into_iter().map(|&(protocol, port)| TrafficRange::Ports { protocol, first: port, last: port });
-        let access = Access { traffic: traffic.collect(), by: None, limits_requests: false };
+        let access = AllowedTraffic { traffic: traffic.collect(), by: None, limits_requests: false };
         let description = vec!["a host serves DNS and its API to its containers".to_owned()];
         (!access.traffic.is_empty()).then(|| entry_point(&access, vec![cluster.name_at(to.address)], description))
     }
 
-    fn servers_of(&self, party: Place) -> &[(u8, u16)] {
+    fn servers_of(&self, party: FlowParty) -> &[(u8, u16)] {
         party.host.and_then(|owner| self.cluster.hosts[&owner].report).map_or(&[], |report| &report.servers)
     }
 }
 
-fn entry_point(access: &Access, leads_to: Vec<String>, mut decided_by: Vec<String>) -> EntryPoint {
+fn entry_point(access: &AllowedTraffic, leads_to: Vec<String>, mut decided_by: Vec<String>) -> EntryPoint {
     if decided_by.is_empty() {
         decided_by.push("containers on one bridge are not filtered".to_owned());
     }

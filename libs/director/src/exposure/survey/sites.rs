@@ -11,8 +11,8 @@ use overlay_wire::definition::{Key, Kind};
 use overlay_wire::packet::protocol::TCP;
 use overlay_wire::policy::DefaultPolicy;
 
-use super::{Detail, Flow, Survey, Verdict};
-use crate::exposure::cluster::{Cluster, Place, Role, ServedSite};
+use super::{ExposureSurvey, SampleFlow, SampleVerdict, SurveyDetail};
+use crate::exposure::cluster::{ClusterModel, FlowParty, FlowPartyKind, ServedSite};
 use crate::proxy_requirements::PUBLIC_PORTS;
 use crate::sites::admits_client;
 
@@ -25,7 +25,7 @@ enum ProxyAddressKind {
     Own,
 }
 
-impl Cluster<'_> {
+impl ClusterModel<'_> {
     fn proxies_of(&self, site: &ServedSite) -> impl Iterator<Item = &ProxyInfo> {
         self.state.plan.list.proxies.iter().filter(|proxy| site.detail.info.proxies.contains(&proxy.name))
     }
@@ -39,11 +39,11 @@ impl Cluster<'_> {
     }
 
     /// The policy's refusal of all calls from a site's proxies to these instances. `None` if some pass, or nothing is there to judge.
-    fn refusal_behind(&self, site: &ServedSite, instances: &[SocketAddr]) -> Option<(Flow, Verdict)> {
+    fn refusal_behind(&self, site: &ServedSite, instances: &[SocketAddr]) -> Option<(SampleFlow, SampleVerdict)> {
         let mut refusal = None;
         for from in self.proxy_addresses(site).into_iter().map(|address| self.party(address)) {
             for instance in instances.iter().filter(|instance| instance.is_ipv4() == from.address.is_ipv4()) {
-                let flow = Flow { from, to: self.party(instance.ip()), protocol: TCP, port: instance.port() };
+                let flow = SampleFlow { from, to: self.party(instance.ip()), protocol: TCP, port: instance.port() };
                 let verdict = self.judge(flow);
                 // The hosts on its way add a rule for the proxy, unless the default is `deny`.
                 let gets_rule = self.state.policy.default != DefaultPolicy::Deny;
@@ -57,31 +57,32 @@ impl Cluster<'_> {
     }
 
     /// The rules about requests that stand between a site's proxies and its instances.
-    fn checks_behind(&self, site: &ServedSite, instances: &[SocketAddr]) -> Verdict {
+    fn checks_behind(&self, site: &ServedSite, instances: &[SocketAddr]) -> SampleVerdict {
         let proxies = self.proxy_addresses(site).into_iter().filter(|_| self.tables.policy.has_request_rules());
         let pairs = proxies.flat_map(|from| instances.iter().map(move |to| (from, *to)));
         let mut pairs = pairs.filter(|(from, to)| from.is_ipv4() == to.is_ipv4());
 
-        let flow = |(from, to): (IpAddr, SocketAddr)| Flow {
+        let flow = |(from, to): (IpAddr, SocketAddr)| SampleFlow {
             from: self.party(from),
             to: self.party(to.ip()),
             protocol: TCP,
             port: to.port(),
         };
         let checks = pairs.next().map(|pair| self.judge(flow(pair)).checks).unwrap_or_default();
-        Verdict { is_open: true, by: None, checks }
+        SampleVerdict { is_open: true, by: None, checks }
     }
 
     /// Whether the policy lets a rule's requests on to its instances.
-    fn judge_rule(&self, site: &ServedSite, instances: &[SocketAddr]) -> Verdict {
+    fn judge_rule(&self, site: &ServedSite, instances: &[SocketAddr]) -> SampleVerdict {
         self.refusal_behind(site, instances).map_or_else(|| self.checks_behind(site, instances), |(_, verdict)| verdict)
     }
 
     /// The listener addresses of a proxy's host that are open to a source.
-    fn listener_addresses(&self, from: Place, proxy: &ProxyInfo, host: &ProxyHost) -> Vec<ProxyAddressKind> {
-        let is_open =
-            |to: Place, port| from.has_path_to(to) && self.judge(Flow { from, to, protocol: TCP, port }).is_open;
-        let outside = |address| Place { address, host: None, role: Role::Outside };
+    fn listener_addresses(&self, from: FlowParty, proxy: &ProxyInfo, host: &ProxyHost) -> Vec<ProxyAddressKind> {
+        let is_open = |to: FlowParty, port| {
+            from.has_path_to(to) && self.judge(SampleFlow { from, to, protocol: TCP, port }).is_open
+        };
+        let outside = |address| FlowParty { address, host: None, role: FlowPartyKind::Outside };
         let mut listener_addresses = Vec::new();
 
         let is_own_open = |address: &IpAddr| PUBLIC_PORTS.into_iter().any(|port| is_open(self.party(*address), port));
@@ -100,28 +101,31 @@ impl Cluster<'_> {
         });
         let is_public_open =
             || proxy.public.iter().any(|it| PUBLIC_PORTS.into_iter().any(|port| is_open(outside(*it), port)));
-        if matches!(from.role, Role::Outside | Role::Behind | Role::Host) || is_host_open || is_public_open() {
+        if matches!(from.role, FlowPartyKind::Outside | FlowPartyKind::Behind | FlowPartyKind::Host)
+            || is_host_open
+            || is_public_open()
+        {
             listener_addresses.push(ProxyAddressKind::Host);
         }
         listener_addresses
     }
 
     /// Whether a site lets a client through one of its rules, apart from logins.
-    fn admits(&self, site: &ServedSite, rule: &Rule, from: Place, listener_address: ProxyAddressKind) -> bool {
+    fn admits(&self, site: &ServedSite, rule: &Rule, from: FlowParty, listener_address: ProxyAddressKind) -> bool {
         let Some(settings) = site.site().map(|site| &site.settings) else { return false };
         let exists_on_host =
             !settings.private && (!site.detail.is_inner || !rule.sources.is_empty() || !settings.visitors.is_empty());
         if listener_address == ProxyAddressKind::Host && !exists_on_host {
             return false;
         }
-        if matches!(from.role, Role::Container | Role::Device) {
+        if matches!(from.role, FlowPartyKind::Container | FlowPartyKind::Device) {
             let (instances, proxies) = (site.instances(rule), self.proxy_addresses(site));
             return rule.admits(from.address)
                 && admits_client(settings, from.address, &instances, &proxies, &self.tables, &self.context.host.view);
         }
 
         // A host can also call from its addresses outside the overlay.
-        let host = from.host.filter(|_| from.role == Role::Host && listener_address == ProxyAddressKind::Host);
+        let host = from.host.filter(|_| from.role == FlowPartyKind::Host && listener_address == ProxyAddressKind::Host);
         let outer = host.and_then(|owner| self.hosts[&owner].report).into_iter().flat_map(|report| &report.addresses);
         outer.chain([&from.address]).any(|address| {
             let is_visitor = settings.visitors.iter().any(|visitor| visitor.has_address(*address));
@@ -130,7 +134,7 @@ impl Cluster<'_> {
     }
 }
 
-impl Survey<'_> {
+impl ExposureSurvey<'_> {
     /// The rules of all sites, and the ports of their proxies.
     pub(crate) fn site_entry_points(&self) -> Vec<EntryPoint> {
         let mut entry_points = self.proxy_entry_points();
@@ -177,11 +181,11 @@ impl Survey<'_> {
     fn opened_entry_points(
         &self,
         site: &ServedSite,
-        baseline: &Cluster<'_>,
+        baseline: &ClusterModel<'_>,
         before: Option<&ServedSite>,
     ) -> Vec<EntryPoint> {
         let cluster = self.cluster;
-        let hosts_in = |state: &Cluster<'_>, site| {
+        let hosts_in = |state: &ClusterModel<'_>, site| {
             BTreeSet::from_iter(state.proxies_of(site).flat_map(|proxy| &proxy.hosts).map(|host| host.name.clone()))
         };
         let hosts = hosts_in(cluster, site);
@@ -240,13 +244,13 @@ impl Survey<'_> {
     }
 
     /// The instances that a proxy reaches only because it serves their sites.
-    pub(crate) fn instances_from(&self, from: Place) -> Vec<EntryPoint> {
+    pub(crate) fn instances_from(&self, from: FlowParty) -> Vec<EntryPoint> {
         let cluster = self.cluster;
         let mut names_by_port: BTreeMap<u16, BTreeSet<String>> = BTreeMap::new();
         for site in cluster.sites().values().filter(|site| cluster.proxy_addresses(site).contains(&from.address)) {
             let instances = site.detail.pools.values().flatten().map(|instance| instance.address);
             for instance in instances.filter(|instance| instance.is_ipv4() == from.address.is_ipv4()) {
-                let flow = Flow { from, to: cluster.party(instance.ip()), protocol: TCP, port: instance.port() };
+                let flow = SampleFlow { from, to: cluster.party(instance.ip()), protocol: TCP, port: instance.port() };
                 if !cluster.judge(flow).is_open && cluster.refusal_behind(site, &[instance]).is_none() {
                     names_by_port.entry(instance.port()).or_default().insert(cluster.name_at(instance.ip()));
                 }
@@ -264,9 +268,9 @@ impl Survey<'_> {
     }
 
     /// The rules of sites that a source can use. As part of an entry point into the cluster, only those count that strangers cannot.
-    pub(crate) fn sites_from(&self, from: Place, detail: Detail) -> Vec<EntryPoint> {
+    pub(crate) fn sites_from(&self, from: FlowParty, detail: SurveyDetail) -> Vec<EntryPoint> {
         let cluster = self.cluster;
-        let listener_addresses_in = |state: &Cluster<'_>| {
+        let listener_addresses_in = |state: &ClusterModel<'_>| {
             let mut by_proxy: BTreeMap<String, Vec<ProxyAddressKind>> = BTreeMap::new();
             for proxy in &state.state.plan.list.proxies {
                 let running = proxy.hosts.iter().filter(|host| host.state == ProxyRunState::Running);
@@ -279,7 +283,7 @@ impl Survey<'_> {
         };
         let listener_addresses = listener_addresses_in(cluster);
         let listener_addresses_before = self.baseline.map(listener_addresses_in).unwrap_or_default();
-        let can_use = |state: &Cluster<'_>,
+        let can_use = |state: &ClusterModel<'_>,
                        listener_addresses: &BTreeMap<String, Vec<ProxyAddressKind>>,
                        site: &ServedSite,
                        rule| {
@@ -290,7 +294,7 @@ impl Survey<'_> {
         let mut entry_points = Vec::new();
         for (name, site) in cluster.sites() {
             let info = &site.detail.info;
-            if detail == Detail::Everything {
+            if detail == SurveyDetail::Everything {
                 let rows = site.entry_points().into_iter().zip(self.current_entry_points(site));
                 let usable = rows.filter(|((rule, _), entry_point)| {
                     entry_point.openness != Openness::Nobody && can_use(cluster, &listener_addresses, site, rule)
@@ -314,7 +318,7 @@ impl Survey<'_> {
             }
         }
 
-        if detail == Detail::Everything || entry_points.is_empty() {
+        if detail == SurveyDetail::Everything || entry_points.is_empty() {
             return entry_points;
         }
         let leads_to = entry_points.iter().flat_map(|entry_point| entry_point.leads_to.clone()).collect();
@@ -323,7 +327,7 @@ impl Survey<'_> {
 }
 
 /// The ports of all proxies, by host and by public address, each with whether it answers.
-fn listeners(cluster: &Cluster<'_>) -> Vec<(EntryPoint, bool)> {
+fn listeners(cluster: &ClusterModel<'_>) -> Vec<(EntryPoint, bool)> {
     let mut entry_points = Vec::new();
     for proxy in &cluster.state.plan.list.proxies {
         let text = cluster.state.definitions.text(&Key::new(Kind::PROXY, &proxy.name), cluster.context.now_ms);

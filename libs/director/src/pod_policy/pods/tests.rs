@@ -53,7 +53,7 @@ fn sent(tables: Option<PolicyTables>) -> NodePolicies {
 }
 
 /// One word for each lease.
-fn joined(pod_cache: &mut Roster, leases: &OwnLabels, policies: &NodePolicies) -> String {
+fn joined(pod_cache: &mut LeasePodCache, leases: &OwnLabels, policies: &NodePolicies) -> String {
     let own = pod_cache.join(leases, policies);
     if !own.need_pod_policy(policies) {
         return "no gates".to_owned();
@@ -72,14 +72,14 @@ fn lease_finds_its_pod_by_uid_and_only_without_one_by_name() {
     let long = "x".repeat(200);
     let leases = leases(&[claim(Some("1"), "web"), claim(Some("old"), "web"), claim(None, &long), claim(None, "gone")]);
     let policies = sent(Some(with_policy(tables(&[("1", "web", "a"), ("2", &long, "b")]))));
-    assert_eq!(joined(&mut Roster::default(), &leases, &policies), "other a awaited b awaited");
-    let own = Roster::default().join(&leases, &policies);
+    assert_eq!(joined(&mut LeasePodCache::default(), &leases, &policies), "other a awaited b awaited");
+    let own = LeasePodCache::default().join(&leases, &policies);
     assert_eq!(Vec::from_iter(own.awaited_names), ["shop/gone", "shop/web"]);
 }
 
 #[test]
 fn deleted_pod_keeps_its_last_labels_as_long_as_its_lease() {
-    let (mut pod_cache, both) = (Roster::default(), leases(&[claim(Some("1"), "web"), claim(None, "db")]));
+    let (mut pod_cache, both) = (LeasePodCache::default(), leases(&[claim(Some("1"), "web"), claim(None, "db")]));
     let state = |pods: &[(&str, &str, &str)]| sent(Some(with_policy(tables(pods))));
     assert_eq!(joined(&mut pod_cache, &both, &state(&[("1", "web", "a"), ("2", "db", "b")])), "other a b");
     assert_eq!(joined(&mut pod_cache, &both, &state(&[("1", "web", "c"), ("2", "db", "d")])), "other c d");
@@ -92,14 +92,14 @@ fn deleted_pod_keeps_its_last_labels_as_long_as_its_lease() {
 #[test]
 fn lost_or_stale_file_cuts_off_unknown_pods_until_the_agent_is_heard() {
     let leases = leases(&[claim(Some("1"), "web"), claim(Some("2"), "new"), claim(None, "old")]);
-    let join = |policies| joined(&mut Roster::default(), &leases, &policies);
+    let join = |policies| joined(&mut LeasePodCache::default(), &leases, &policies);
     let known = || Some(tables(&[("1", "web", "a")]));
     assert_eq!(join(restored(None)), "other awaited awaited awaited");
     assert_eq!(join(restored(known())), "other a awaited awaited");
     assert_eq!(join(sent(known())), "other a unknown unknown");
     assert_eq!(join(sent(None)), "no gates");
     assert_eq!(
-        Vec::from_iter(Roster::default().join(&leases, &sent(None)).workloads.into_values()),
+        Vec::from_iter(LeasePodCache::default().join(&leases, &sent(None)).workloads.into_values()),
         vec![Workload::Other; 4]
     );
 }
@@ -107,8 +107,8 @@ fn lost_or_stale_file_cuts_off_unknown_pods_until_the_agent_is_heard() {
 #[test]
 fn upgrade_cuts_off_no_pod() {
     let upgraded = NodePolicies { is_upgrade: true, ..NodePolicies::default() }.with_tables(None);
-    assert_eq!(joined(&mut Roster::default(), &leases(&[claim(None, "old")]), &upgraded), "no gates");
-    assert_eq!(joined(&mut Roster::default(), &leases(&[claim(Some("1"), "new")]), &upgraded), "other awaited");
+    assert_eq!(joined(&mut LeasePodCache::default(), &leases(&[claim(None, "old")]), &upgraded), "no gates");
+    assert_eq!(joined(&mut LeasePodCache::default(), &leases(&[claim(Some("1"), "new")]), &upgraded), "other awaited");
 }
 
 #[test]
@@ -118,7 +118,7 @@ fn pod_is_admitted_once_it_can_be_judged_or_policies_are_off() {
     assert!(!restored(Some(known.clone())).admits(&web), "its policies may be stale");
     assert!(sent(Some(known)).admits(&web) && sent(None).admits(&web));
     assert!(!restored(None).admits(&web) && !sent(Some(tables(&[]))).admits(&web) && !homeless.admits(&web));
-    assert_eq!(joined(&mut Roster::default(), &leases(&[web]), &homeless), "other awaited");
+    assert_eq!(joined(&mut LeasePodCache::default(), &leases(&[web]), &homeless), "other awaited");
 }
 
 #[test]

@@ -105,7 +105,7 @@ fn new_host_takes_the_guards_of_one_that_saw_them() {
     witness.run(&[WIKI, API]);
     witness.run(&[API]);
 
-    let mut presences = presence::Presences::default();
+    let mut presences = presence::ProxyPresences::default();
     presences.handle_document(OLDER, &mut sites::parse(&witness.plan().published));
     let mut guards = KeptGuards::default();
     guards.adopt(presences.guards_of(OLDER).unwrap(), &witness.store);

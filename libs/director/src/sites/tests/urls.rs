@@ -13,7 +13,7 @@ fn leading_to(url: &str) -> Cluster {
     cluster
 }
 
-fn plan(cluster: &mut Cluster) -> Plan {
+fn plan(cluster: &mut Cluster) -> SitesPlan {
     let inputs = SiteInputs {
         endpoint: vec![[10, 42, 1, 2].into()],
         own_addresses: vec![[192, 0, 2, 1].into()],
@@ -23,13 +23,13 @@ fn plan(cluster: &mut Cluster) -> Plan {
     cluster.planner.plan(&inputs, &cluster.gossip_inputs(), cluster.now_ms).plan
 }
 
-fn answer(cluster: &mut Cluster, addresses: &str) -> Plan {
+fn answer(cluster: &mut Cluster, addresses: &str) -> SitesPlan {
     let addresses = addresses.split(' ').map(|address| address.parse().unwrap()).collect();
-    cluster.lookups.handle_result("nas.lan", Ok(Resolved { addresses, is_from_hosts_file: false }));
+    cluster.lookups.handle_result("nas.lan", Ok(ResolvedAddresses { addresses, is_from_hosts_file: false }));
     plan(cluster)
 }
 
-fn servers(plan: &Plan) -> Vec<String> {
+fn servers(plan: &SitesPlan) -> Vec<String> {
     plan.tables.pools.values().flatten().map(|instance| instance.address.to_string()).collect()
 }
 

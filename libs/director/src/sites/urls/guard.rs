@@ -17,14 +17,14 @@ use crate::host_addresses;
 use crate::sites::SiteContext;
 use crate::sites::definitions::service_at;
 use crate::sites::inputs::SiteInputs;
-use crate::sites::proxies::Proxy;
+use crate::sites::proxies::PlannedProxy;
 
 /// The default port of `metrics.listen`. Members do not publish theirs.
 const METRICS_PORT: u16 = 9821;
 
 /// The reason why an address or a name gets no requests. Its text follows that address or name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Refusal {
+pub(super) enum UrlRefusal {
     #[error("is {0}, which no site may route to")]
     Forbidden(#[from] Forbidden),
     #[error("is a port of overlayd, which no site may route to")]
@@ -44,9 +44,9 @@ pub(super) enum Refusal {
 }
 
 /// The cluster's own addresses and ports.
-pub(super) struct Guard<'a> {
+pub(super) struct UrlGuard<'a> {
     here: &'a SiteContext<'a>,
-    proxies: &'a [Proxy],
+    proxies: &'a [PlannedProxy],
     /// The hosts that have each address. Behind NATs, several may.
     hosts: BTreeMap<IpAddr, BTreeSet<&'a str>>,
     /// The ports at which this daemon listens, with those that the kernel has chosen.
@@ -55,11 +55,11 @@ pub(super) struct Guard<'a> {
     public: BTreeSet<IpAddr>,
 }
 
-impl<'a> Guard<'a> {
+impl<'a> UrlGuard<'a> {
     pub(super) fn new(
         inputs: &'a SiteInputs,
         store: &Definitions,
-        proxies: &'a [Proxy],
+        proxies: &'a [PlannedProxy],
         here: &'a SiteContext<'a>,
     ) -> Self {
         let mut hosts: BTreeMap<IpAddr, BTreeSet<&str>> = BTreeMap::new();
@@ -85,24 +85,24 @@ impl<'a> Guard<'a> {
     }
 
     /// Refuses the names of services, containers and inner sites, which would get around a site's `hosts`.
-    pub(super) fn check_name(&self, name: &str) -> Result<(), Refusal> {
+    pub(super) fn check_name(&self, name: &str) -> Result<(), UrlRefusal> {
         let domain = self.here.config.dns.domain.trim_end_matches('.').to_ascii_lowercase();
         if is_below(name.trim_end_matches('.'), &domain) || service_at(name, 0, self.here).is_some() {
-            return Err(Refusal::Shared);
+            return Err(UrlRefusal::Shared);
         }
         Ok(())
     }
 
     /// Checks a call by the proxy on the host `caller`.
-    pub(super) fn check(&self, to: SocketAddr, caller: &str) -> Result<(), Refusal> {
+    pub(super) fn check(&self, to: SocketAddr, caller: &str) -> Result<(), UrlRefusal> {
         check_address(to.ip())?;
 
         let to = SocketAddr::new(final_address(to.ip()), to.port());
         if self.is_proxy(to) {
-            return Err(Refusal::Proxy);
+            return Err(UrlRefusal::Proxy);
         }
         if self.is_service(to.ip()) {
-            return Err(Refusal::Shared);
+            return Err(UrlRefusal::Shared);
         }
 
         if to.ip().is_loopback() {
@@ -121,7 +121,7 @@ impl<'a> Guard<'a> {
     }
 
     fn is_proxy(&self, to: SocketAddr) -> bool {
-        let has_address = |proxy: &Proxy| {
+        let has_address = |proxy: &PlannedProxy| {
             proxy.definition.public.contains(&to.ip())
                 || proxy.hosts.iter().any(|host| host.presence.addresses.contains(&to.ip()))
         };
@@ -135,14 +135,14 @@ impl<'a> Guard<'a> {
             || self.here.catalogue.services.values().any(|service| service.vips.contains(&address))
     }
 
-    fn check_port(&self, host: &str, to: SocketAddr) -> Result<(), Refusal> {
+    fn check_port(&self, host: &str, to: SocketAddr) -> Result<(), UrlRefusal> {
         if self.proxies.iter().any(|proxy| listens_at(proxy, host, to)) {
-            return Err(Refusal::Proxy);
+            return Err(UrlRefusal::Proxy);
         }
 
         let is_redirected = self.is_in_pool(to.ip()) && [NAMES_PORT, SERVICES_PORT].contains(&to.port());
         if is_redirected || self.daemon_ports(host, to.ip()).contains(&to.port()) {
-            return Err(Refusal::Daemon);
+            return Err(UrlRefusal::Daemon);
         }
         Ok(())
     }
@@ -181,7 +181,7 @@ fn addresses_of(member: &MemberView) -> Vec<IpAddr> {
 }
 
 /// Whether a proxy has a port at one of a host's addresses.
-fn listens_at(proxy: &Proxy, host: &str, to: SocketAddr) -> bool {
+fn listens_at(proxy: &PlannedProxy, host: &str, to: SocketAddr) -> bool {
     let Some(host) = proxy.hosts.iter().find(|known| known.name == host) else { return false };
     let state = &host.presence.state;
 
