@@ -10,7 +10,7 @@ use std::ops::RangeInclusive;
 use std::process::{Command, Stdio};
 
 use overlay_control::{ApiError, Code};
-use overlay_formats::ruleset::{Destination, Link, Packet, Tracking, network, tables};
+use overlay_formats::ruleset::{ConntrackState, PacketDestination, PacketInterface, PacketPattern, network, tables};
 use overlay_wire::Prefix;
 
 /// The kernel's default range of ephemeral ports.
@@ -86,13 +86,13 @@ fn port_range(setting: &str) -> Option<RangeInclusive<u16>> {
 
 /// The input chain that drops the most queries. firewalld is skipped, because it has a zone for Docker's interfaces.
 fn closed_chain(ruleset: &str, query: &DnsQuery) -> Option<(Closed, String)> {
-    let packet = Packet {
-        input: Link::StartingWith(&DOCKER_BRIDGES),
-        output: Link::Other,
+    let packet = PacketPattern {
+        input: PacketInterface::StartingWith(&DOCKER_BRIDGES),
+        output: PacketInterface::Other,
         sources: &query.clients,
-        destination: Destination::Local(query.server),
+        destination: PacketDestination::Local(query.server),
         ports: query.ports.clone(),
-        tracking: Tracking::Translated,
+        tracking: ConntrackState::Translated,
     };
     let mut found: Option<(Closed, String)> = None;
     for table in tables(ruleset).iter().filter(|table| table.name != "firewalld") {

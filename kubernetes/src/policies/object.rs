@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use overlay_formats::objects::{ClusterPolicyObject, NetworkPolicyObject, NodeObject, Reduced};
+use overlay_formats::objects::{ClusterPolicyObject, NetworkPolicyObject, NodeObject, ReducedPolicy};
 use overlay_wire::kubernetes::policy::{
     LabelSelector, NamedPort, Namespaces, ObjectLabels, Pod, Policy, PolicyProtocol, PolicyRule, RuleAction,
     SelectableNode, Tier,
@@ -98,7 +98,7 @@ fn if_it_fits<T: Serialize>(value: T, diagnostics: &mut Vec<ObjectDiagnostic>) -
 impl ReduceForPolicies for Policy {
     fn reduce(object: &Value, diagnostics: &mut Vec<ObjectDiagnostic>) -> serde_json::Result<Option<Self>> {
         // The items of a list need not have a `kind`, and only a NetworkPolicy has a namespace.
-        let Reduced { mut policy, flaws: found, .. } = match metadata(object, "namespace") {
+        let ReducedPolicy { mut policy, flaws: found, .. } = match metadata(object, "namespace") {
             Some(_) => NetworkPolicyObject::deserialize(object)?.reduce(),
             None => ClusterPolicyObject::deserialize(object)?.reduce(),
         };

@@ -1,5 +1,16 @@
 //! The names that public items had in earlier releases. Each module re-exports its part, hidden, so that outside programs keep compiling.
 
 pub(crate) mod objects {
-    pub use crate::objects::PolicyDiagnostic as Flaw;
+    pub use crate::objects::{
+        PolicyDiagnostic as Flaw, PolicyFallback as Fallback, PolicyFault as Fault, PolicyMetadata as Metadata,
+        PolicyPart as Part, ReducedPolicy as Reduced,
+    };
+}
+
+pub(crate) mod ruleset {
+    pub use crate::ruleset::{
+        ConntrackState as Tracking, NftChain as Chain, NftRule as Rule, NftTable as Table,
+        PacketDestination as Destination, PacketInterface as Link, PacketPattern as Packet,
+        PossibleVerdicts as Outcomes,
+    };
 }

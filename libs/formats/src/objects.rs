@@ -13,12 +13,12 @@ mod values;
 use serde::Deserialize;
 
 pub use cluster_policy::ClusterPolicyObject;
-pub use diagnostic::{Fallback, Fault, Part, PolicyDiagnostic};
+pub use diagnostic::{PolicyDiagnostic, PolicyFallback, PolicyFault, PolicyPart};
 pub use network_policy::NetworkPolicyObject;
 pub use node::NodeObject;
 
 use overlay_wire::kubernetes::policy::{AUDIT_ANNOTATION, HTTP_AUDIT_ANNOTATION, Policy, RequestLimit};
-use values::Lenient;
+use values::LenientValue;
 
 #[doc(hidden)]
 pub use crate::former_names::objects::*;
@@ -36,7 +36,7 @@ pub enum PolicyObject {
 impl PolicyObject {
     /// The policy that is enforced for this object.
     #[must_use]
-    pub fn reduce(&self) -> Reduced {
+    pub fn reduce(&self) -> ReducedPolicy {
         match self {
             Self::NetworkPolicy(object) => object.reduce(),
             Self::ClusterNetworkPolicy(object) => object.reduce(),
@@ -46,7 +46,7 @@ impl PolicyObject {
 
 /// A policy, and where it differs from its object.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Reduced {
+pub struct ReducedPolicy {
     /// `NAMESPACE/NAME` for a NetworkPolicy, and `NAME` for a ClusterNetworkPolicy.
     pub key: String,
     /// The policy to enforce. Each rule keeps its position in the object.
@@ -58,31 +58,31 @@ pub struct Reduced {
 /// The metadata of a policy.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
-pub struct Metadata {
+pub struct PolicyMetadata {
     /// Its name.
     pub name: String,
     /// Its namespace. A NetworkPolicy without one is in `default`.
     pub namespace: Option<String>,
-    annotations: Option<Annotations>,
+    annotations: Option<PolicyAnnotations>,
 }
 
 #[derive(Debug, Clone, Deserialize)]
-struct Annotations {
+struct PolicyAnnotations {
     #[serde(rename = "overlay/audit")]
-    audit: Option<Lenient<String>>,
+    audit: Option<LenientValue<String>>,
     #[serde(rename = "overlay/http")]
-    http: Option<Lenient<String>>,
+    http: Option<LenientValue<String>>,
     #[serde(rename = "overlay/http-audit")]
-    http_audit: Option<Lenient<String>>,
+    http_audit: Option<LenientValue<String>>,
 }
 
-impl Metadata {
+impl PolicyMetadata {
     fn is_audited(&self, diagnostics: &mut Vec<PolicyDiagnostic>) -> bool {
         is_true(self.annotations.as_ref().and_then(|all| all.audit.as_ref())).unwrap_or_else(|fault| {
             diagnostics.push(PolicyDiagnostic {
-                part: Part::Annotation(AUDIT_ANNOTATION),
+                part: PolicyPart::Annotation(AUDIT_ANNOTATION),
                 fault,
-                fallback: Fallback::Enforced,
+                fallback: PolicyFallback::Enforced,
             });
             false
         })
@@ -90,10 +90,10 @@ impl Metadata {
 
     /// Applies the annotations about HTTP requests to a policy that is otherwise complete.
     fn limit_requests(&self, policy: &mut Policy, diagnostics: &mut Vec<PolicyDiagnostic>) {
-        let Some(Annotations { http: Some(text), http_audit, .. }) = &self.annotations else { return };
+        let Some(PolicyAnnotations { http: Some(text), http_audit, .. }) = &self.annotations else { return };
         let audit = is_true(http_audit.as_ref()).unwrap_or_else(|fault| {
-            let part = Part::Annotation(HTTP_AUDIT_ANNOTATION);
-            diagnostics.push(PolicyDiagnostic { part, fault, fallback: Fallback::LimitEnforced });
+            let part = PolicyPart::Annotation(HTTP_AUDIT_ANNOTATION);
+            diagnostics.push(PolicyDiagnostic { part, fault, fallback: PolicyFallback::LimitEnforced });
             false
         });
         let lines = text.get().and_then(|text| requests::lines(text));
@@ -101,10 +101,10 @@ impl Metadata {
     }
 }
 
-fn is_true(annotation: Option<&Lenient<String>>) -> Result<bool, Fault> {
-    match annotation.map(Lenient::get).transpose()?.map(String::as_str) {
+fn is_true(annotation: Option<&LenientValue<String>>) -> Result<bool, PolicyFault> {
+    match annotation.map(LenientValue::get).transpose()?.map(String::as_str) {
         None | Some("false") => Ok(false),
         Some("true") => Ok(true),
-        Some(value) => Err(Fault::invalid("value", value, "\"true\" or \"false\"")),
+        Some(value) => Err(PolicyFault::invalid("value", value, "\"true\" or \"false\"")),
     }
 }

@@ -1,6 +1,6 @@
 //! Other programs' firewall rules, read from the text that `nft list` prints (nft(8)).
 //!
-//! [`tables`] splits a listing into tables, chains and rules. [`Table::fates`] follows a [`Packet`] through them.
+//! [`tables`] splits a listing into tables, chains and rules. [`NftTable::fates`] follows a [`PacketPattern`] through them.
 //! Unrecognised text is never an error: it is treated as a condition that may or may not match.
 
 mod chain_verdict;
@@ -8,35 +8,40 @@ mod verdicts;
 
 use std::collections::BTreeMap;
 
-pub use chain_verdict::{Citation, Judgement};
-pub use verdicts::{Destination, Ends, Link, Outcomes, Packet, Tracking, network};
+pub use chain_verdict::{ChainVerdict, RuleCitation};
+pub use verdicts::{
+    ConntrackState, PacketAddresses, PacketDestination, PacketInterface, PacketPattern, PossibleVerdicts, network,
+};
+
+#[doc(hidden)]
+pub use crate::former_names::ruleset::*;
 
 /// The tokens of a rule, without quotes.
-pub type Rule<'a> = Vec<&'a str>;
+pub type NftRule<'a> = Vec<&'a str>;
 
 /// A table of a listing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Table<'a> {
+pub struct NftTable<'a> {
     /// Its family, such as `ip` or `inet`.
     pub family: &'a str,
     /// Its name.
     pub name: &'a str,
     /// Its chains by name.
-    pub chains: BTreeMap<&'a str, Chain<'a>>,
+    pub chains: BTreeMap<&'a str, NftChain<'a>>,
 }
 
 /// A chain of a table.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Chain<'a> {
+pub struct NftChain<'a> {
     /// The hook that it is attached to, for a base chain of type `filter`.
     pub hook: Option<&'a str>,
     /// Whether its policy is `drop`.
     pub policy_drops: bool,
     /// Its rules, in order.
-    pub rules: Vec<Rule<'a>>,
+    pub rules: Vec<NftRule<'a>>,
 }
 
-impl Chain<'_> {
+impl NftChain<'_> {
     /// Says whether the chain drops what none of its rules accepts, by its policy or by a rule without conditions.
     #[must_use]
     pub fn drops_by_default(&self) -> bool {
@@ -44,7 +49,7 @@ impl Chain<'_> {
     }
 }
 
-impl<'a> Table<'a> {
+impl<'a> NftTable<'a> {
     /// Says whether packets of the given family (IPv4 or IPv6) pass through this table.
     #[must_use]
     pub fn sees(&self, ipv4: bool) -> bool {
@@ -52,7 +57,7 @@ impl<'a> Table<'a> {
     }
 
     /// Returns the filter chains at a hook, with their names.
-    pub fn chains_at(&self, hook: &str) -> impl Iterator<Item = (&'a str, &Chain<'a>)> {
+    pub fn chains_at(&self, hook: &str) -> impl Iterator<Item = (&'a str, &NftChain<'a>)> {
         self.chains.iter().filter(move |(_, chain)| chain.hook == Some(hook)).map(|(name, chain)| (*name, chain))
     }
 
@@ -78,20 +83,20 @@ fn is_drop(tokens: &[&str]) -> bool {
 
 /// Splits a listing into its tables.
 #[must_use]
-pub fn tables(listing: &str) -> Vec<Table<'_>> {
-    let mut tables: Vec<Table<'_>> = Vec::new();
+pub fn tables(listing: &str) -> Vec<NftTable<'_>> {
+    let mut tables: Vec<NftTable<'_>> = Vec::new();
     // The chain that is being read, and how many chains without a name are open inside it.
     let (mut current, mut nested) = (None, 0_usize);
     for line in listing.lines() {
         let tokens = tokens(line);
         if let ["table", family, name, "{", ..] = tokens[..] {
-            tables.push(Table { family, name, chains: BTreeMap::new() });
+            tables.push(NftTable { family, name, chains: BTreeMap::new() });
             (current, nested) = (None, 0);
             continue;
         }
         let Some(table) = tables.last_mut() else { continue };
         if let ["chain", name, "{", ..] = tokens[..] {
-            table.chains.insert(name, Chain::default());
+            table.chains.insert(name, NftChain::default());
             current = Some(name);
             continue;
         }

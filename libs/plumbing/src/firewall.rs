@@ -14,7 +14,7 @@ pub mod sources;
 use std::cell::RefCell;
 use std::fmt;
 
-use overlay_formats::ruleset::{self, Chain, Table};
+use overlay_formats::ruleset::{self, NftChain, NftTable};
 
 use crate::error::problem;
 use crate::{PlumbingError, nft};
@@ -38,9 +38,9 @@ enum Manager {
 /// A base chain of another firewall.
 #[derive(Debug, Clone, Copy)]
 struct Foreign<'a> {
-    table: &'a Table<'a>,
+    table: &'a NftTable<'a>,
     name: &'a str,
-    chain: &'a Chain<'a>,
+    chain: &'a NftChain<'a>,
 }
 
 impl Foreign<'_> {
@@ -104,8 +104,8 @@ impl fmt::Display for Foreign<'_> {
 }
 
 /// The filter chains at a hook that IP packets pass, outside the tables named after `ours`.
-fn chains_at<'a>(hook: &'a str, tables: &'a [Table<'a>], ours: &'a str) -> impl Iterator<Item = Foreign<'a>> {
-    let is_foreign = move |table: &&Table<'_>| {
+fn chains_at<'a>(hook: &'a str, tables: &'a [NftTable<'a>], ours: &'a str) -> impl Iterator<Item = Foreign<'a>> {
+    let is_foreign = move |table: &&NftTable<'_>| {
         !matches!(table.name.strip_prefix(ours), Some("" | "-host" | "-nat" | "-services" | "-edge"))
     };
     let of_ip = tables.iter().filter(is_foreign).filter(|table| table.sees(true) || table.sees(false));
@@ -146,7 +146,7 @@ pub fn suspects(chains: &str, ours: &str, hooks: &[&str]) -> Result<String, Plum
         Err(PlumbingError::Nft { .. }) => Ok(String::new()),
         other => other,
     };
-    let may_drop = |chain: &Chain<'_>| {
+    let may_drop = |chain: &NftChain<'_>| {
         let is_refusal = |word: &&str| matches!(*word, "drop" | "reject" | "REJECT" | "DOCKER-USER");
         let has_refusals = chain.hook == Some("forward") && chain.rules.iter().flatten().any(is_refusal);
         chain.drops_by_default() || sources::is_checked_by(chain) || has_refusals

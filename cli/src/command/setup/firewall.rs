@@ -139,13 +139,13 @@ pub(super) fn plan(firewalls: &[Firewall], needs: &FirewallNeeds) -> FirewallPla
     plan
 }
 
-fn closed_input_chain(table: &ruleset::Table<'_>) -> Option<String> {
+fn closed_input_chain(table: &ruleset::NftTable<'_>) -> Option<String> {
     let (name, _) = table.chains_at("input").find(|(_, chain)| is_closed(chain))?;
     Some(format!("{} {} {name}", table.family, table.name))
 }
 
 /// ufw sets the policy of the chain that leads to its rules, but puts no rule there that drops.
-fn is_closed(chain: &ruleset::Chain<'_>) -> bool {
+fn is_closed(chain: &ruleset::NftChain<'_>) -> bool {
     let leads_to_ufw =
         chain.rules.iter().flatten().any(|word| ["ufw-before-input", "ufw6-before-input"].contains(word));
     if leads_to_ufw { chain.rules.iter().any(|rule| ruleset::only_drops(rule)) } else { chain.drops_by_default() }

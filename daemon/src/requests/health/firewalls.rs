@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwap;
 use overlay_control::ProblemCode;
 use overlay_control::api::{PROXY_NAME, PortProtocol, Problem};
-use overlay_formats::ruleset::{self, Destination, Link, Packet, Table, Tracking};
+use overlay_formats::ruleset::{self, ConntrackState, NftTable, PacketDestination, PacketInterface, PacketPattern};
 use overlay_plumbing::firewall::{self, COMMENT, forward, legacy};
 use overlay_plumbing::{PlumbingError, PlumbingHandle};
 use overlay_wire::service::visitor::Visitor;
@@ -28,7 +28,7 @@ const WEB_PORTS: [u16; 2] = [80, 443];
 /// The source of the certificate of a site that speaks plain HTTP.
 const NO_CERTIFICATE: &str = "none";
 /// Stands for the link of any container.
-const CONTAINER: Link<'static> = Link::Named("ov0000000000");
+const CONTAINER: PacketInterface<'static> = PacketInterface::Named("ov0000000000");
 
 /// Reads the other firewalls on request.
 #[derive(Debug)]
@@ -91,7 +91,7 @@ struct WebPort {
 
 /// An input chain of another firewall.
 struct InputChain<'a> {
-    table: &'a Table<'a>,
+    table: &'a NftTable<'a>,
     name: &'a str,
     drops_by_default: bool,
 }
@@ -129,7 +129,8 @@ impl FirewallReader {
         let chains = firewall::chains()?;
         let tables = ruleset::tables(&chains);
         let mut foreign = tables.iter().filter(|table| !is_named_after(table, ours));
-        let filters = |table: &Table<'_>| table.chains_at("input").chain(table.chains_at("forward")).next().is_some();
+        let filters =
+            |table: &NftTable<'_>| table.chains_at("input").chain(table.chains_at("forward")).next().is_some();
         if foreign.any(filters) || legacy::may_have_filter() { firewall::ruleset() } else { Ok(String::new()) }
     }
 
@@ -179,16 +180,16 @@ impl FirewallReader {
 }
 
 impl BlockedTraffic {
-    fn find(tables: &[Table<'_>], needs: &NeededPorts) -> Self {
+    fn find(tables: &[NftTable<'_>], needs: &NeededPorts) -> Self {
         let chains: Vec<InputChain<'_>> = input_chains(tables, &needs.table).collect();
         let inner_links = ["lo", "docker", "ov*", needs.tun.as_str()];
-        let from_outside = |address: &IpAddr, port: u16| Packet {
-            input: Link::NotStartingWith(&inner_links),
-            output: Link::Other,
+        let from_outside = |address: &IpAddr, port: u16| PacketPattern {
+            input: PacketInterface::NotStartingWith(&inner_links),
+            output: PacketInterface::Other,
             sources: &[],
-            destination: Destination::Local(*address),
+            destination: PacketDestination::Local(*address),
             ports: port..=port,
-            tracking: Tracking::New,
+            tracking: ConntrackState::New,
         };
         let closing = |protocol: PortProtocol, port: u16| {
             let closes = |chain: &&InputChain<'_>| {
@@ -221,7 +222,7 @@ impl ClosedPort {
 }
 
 impl InputChain<'_> {
-    fn drops(&self, protocol: PortProtocol, packet: &Packet<'_>) -> bool {
+    fn drops(&self, protocol: PortProtocol, packet: &PacketPattern<'_>) -> bool {
         let verdicts = match protocol {
             PortProtocol::Tcp => self.table.tcp_fates(self.name, packet),
             PortProtocol::Udp => self.table.fates(self.name, packet),
@@ -250,13 +251,13 @@ impl InputChain<'_> {
 
     /// The closure of the DNS server, whose port the chain sees in place of port 53.
     fn names(&self, server: SocketAddr) -> Option<ClosedPort> {
-        let query = Packet {
+        let query = PacketPattern {
             input: CONTAINER,
-            output: Link::Other,
+            output: PacketInterface::Other,
             sources: &[],
-            destination: Destination::Local(server.ip()),
+            destination: PacketDestination::Local(server.ip()),
             ports: server.port()..=server.port(),
-            tracking: Tracking::Translated,
+            tracking: ConntrackState::Translated,
         };
         let problem = Problem {
             code: ProblemCode::Firewall.into(),
@@ -269,7 +270,7 @@ impl InputChain<'_> {
 
     /// The command that opens a port.
     fn opening(&self, protocol: &str, port: u16) -> String {
-        let Table { family, name: table, chains } = self.table;
+        let NftTable { family, name: table, chains } = self.table;
         if *table == "firewalld" {
             format!("firewall-cmd --permanent --add-port={port}/{protocol} && firewall-cmd --reload")
         } else if chains.keys().any(|chain| chain.starts_with("ufw")) {
@@ -290,19 +291,23 @@ impl std::fmt::Display for InputChain<'_> {
 }
 
 /// The input chains outside the tables that are named after `ours`.
-fn input_chains<'a>(tables: &'a [Table<'a>], ours: &'a str) -> impl Iterator<Item = InputChain<'a>> {
+fn input_chains<'a>(tables: &'a [NftTable<'a>], ours: &'a str) -> impl Iterator<Item = InputChain<'a>> {
     tables.iter().filter(move |table| !is_named_after(table, ours)).flat_map(|table| {
         let chains = table.chains_at("input");
         chains.map(move |(name, chain)| InputChain { table, name, drops_by_default: chain.drops_by_default() })
     })
 }
 
-fn is_named_after(table: &Table<'_>, ours: &str) -> bool {
+fn is_named_after(table: &NftTable<'_>, ours: &str) -> bool {
     table.name.strip_prefix(ours).is_some_and(|ending| ending.is_empty() || ending.starts_with('-'))
 }
 
 /// The first forward chain among some tables that drops the overlay's packets.
-fn forwarding(tables: &[Table<'_>], needs: &NeededPorts, is_selected: impl Fn(&&Table<'_>) -> bool) -> Option<Problem> {
+fn forwarding(
+    tables: &[NftTable<'_>],
+    needs: &NeededPorts,
+    is_selected: impl Fn(&&NftTable<'_>) -> bool,
+) -> Option<Problem> {
     let mut selected = tables.iter().filter(is_selected);
     selected.find_map(|table| forward::problems(std::slice::from_ref(table), &needs.table, &needs.tun).pop())
 }

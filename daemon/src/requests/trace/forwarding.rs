@@ -3,7 +3,9 @@
 use std::net::{IpAddr, SocketAddr};
 
 use overlay_control::api::{TraceOutcome, TraceStep};
-use overlay_formats::ruleset::{self, Destination, Ends, Judgement, Link, Packet, Tracking};
+use overlay_formats::ruleset::{
+    self, ChainVerdict, ConntrackState, PacketAddresses, PacketDestination, PacketInterface, PacketPattern,
+};
 use overlay_plumbing::firewall::refusals;
 use overlay_plumbing::lease::Lease;
 use overlay_wire::Prefix;
@@ -52,7 +54,7 @@ impl PacketTracer {
             return None;
         }
 
-        let tracking = if called.dst == translated.dst { Tracking::New } else { Tracking::Translated };
+        let tracking = if called.dst == translated.dst { ConntrackState::New } else { ConntrackState::Translated };
         let mut legs = Vec::new();
         legs.extend(
             in_link.as_deref().filter(|_| outside(translated.dst).is_none()).map(|link| (link, tun.as_str(), tracking)),
@@ -62,41 +64,44 @@ impl PacketTracer {
         if self.plumbing.read(|plumber| plumber.shortcut_obstacle().is_some()).await.unwrap_or(true) {
             let link_of =
                 |address| leases.iter().find(|lease| lease.addresses.contains(&address)).map(Lease::interface_on_host);
-            legs.extend(link_of(translated.src).map(|link| (link, tun.as_str(), Tracking::Untracked)));
+            legs.extend(link_of(translated.src).map(|link| (link, tun.as_str(), ConntrackState::Untracked)));
             let is_from_host = self.is_own(translated.src);
             legs.extend(
-                link_of(translated.dst).filter(|_| !is_from_host).map(|link| (tun.as_str(), link, Tracking::Untracked)),
+                link_of(translated.dst)
+                    .filter(|_| !is_from_host)
+                    .map(|link| (tun.as_str(), link, ConntrackState::Untracked)),
             );
         }
 
         let blocked = self.firewalls.latest.load_full();
         let tables = ruleset::tables(&blocked.listing);
-        let destination = if translated.dst.is_ipv4() { Destination::ForwardedV4 } else { Destination::ForwardedV6 };
+        let destination =
+            if translated.dst.is_ipv4() { PacketDestination::ForwardedV4 } else { PacketDestination::ForwardedV6 };
         let mut doubt = None;
         for (input, output, tracking) in legs {
             let ports = translated.dst_port..=translated.dst_port;
-            let packet = Packet {
-                input: Link::Named(input),
-                output: Link::Named(output),
+            let packet = PacketPattern {
+                input: PacketInterface::Named(input),
+                output: PacketInterface::Named(output),
                 sources: &[],
                 destination,
                 ports,
                 tracking,
             };
-            let ends = Ends {
+            let ends = PacketAddresses {
                 protocol: translated.protocol,
-                source: Prefix::host(if input == tun || tracking == Tracking::Untracked {
+                source: Prefix::host(if input == tun || tracking == ConntrackState::Untracked {
                     translated.src
                 } else {
                     called.src
                 }),
                 destination: Prefix::host(translated.dst),
-                called: (tracking != Tracking::Untracked).then_some(SocketAddr::new(called.dst, called.dst_port)),
+                called: (tracking != ConntrackState::Untracked).then_some(SocketAddr::new(called.dst, called.dst_port)),
             };
             match refusals::judge(&tables, &config.plumbing.nft_table, &packet, &ends) {
-                Judgement::Passes => {}
-                Judgement::Unsure(cited) => doubt = Some(format!("cannot tell whether {cited} drops it")),
-                Judgement::Dropped(cited) => {
+                ChainVerdict::Passes => {}
+                ChainVerdict::Unsure(cited) => doubt = Some(format!("cannot tell whether {cited} drops it")),
+                ChainVerdict::Dropped(cited) => {
                     let permit = Some("a change to that firewall".to_owned());
                     let step = self.own_step("firewall", TraceOutcome::Dropped, format!("{cited} drops it"));
                     replace_delivery(steps, TraceStep { permit, ..step });

@@ -1,6 +1,6 @@
 //! The reduction in `overlay_formats::objects`, which has no JSON parser of its own to be tested with.
 
-use overlay_formats::objects::{NodeObject, PolicyObject, Reduced};
+use overlay_formats::objects::{NodeObject, PolicyObject, ReducedPolicy};
 use overlay_wire::kubernetes::policy::{
     AUDIT_ANNOTATION, HTTP_ANNOTATION, HTTP_AUDIT_ANNOTATION, Policy, PolicyRule, RuleAction, Tier,
 };
@@ -9,15 +9,15 @@ use serde_json::{Value, json};
 use crate::policies::budget::policy_entries;
 use crate::policies::object::close;
 
-fn reduce(object: Value) -> Reduced {
+fn reduce(object: Value) -> ReducedPolicy {
     serde_json::from_value::<PolicyObject>(object).unwrap().reduce()
 }
 
-fn namespaced(spec: Value) -> Reduced {
+fn namespaced(spec: Value) -> ReducedPolicy {
     reduce(json!({"kind": "NetworkPolicy", "metadata": {"namespace": "shop", "name": "p"}, "spec": spec}))
 }
 
-fn cluster_wide(subject: Value, egress: Value) -> Reduced {
+fn cluster_wide(subject: Value, egress: Value) -> ReducedPolicy {
     let spec = json!({"tier": "Baseline", "priority": 7, "subject": subject, "egress": egress});
     reduce(json!({"kind": "ClusterNetworkPolicy", "metadata": {"name": "p"}, "spec": spec}))
 }
@@ -44,7 +44,7 @@ fn policy_types_have_defaults_and_rules_of_other_types_are_ignored() {
         (json!({"policyTypes": ["Egress"], "ingress": [{}]}), (None, Some(0))),
         (json!({"policyTypes": ["Ingress"], "ingress": [{}, {}], "egress": [7]}), (Some(2), None)),
     ] {
-        let Reduced { key, policy, flaws } = namespaced(spec.clone());
+        let ReducedPolicy { key, policy, flaws } = namespaced(spec.clone());
         assert_eq!((policy.ingress.map(|it| it.len()), policy.egress.map(|it| it.len())), expected, "{spec}");
         assert_eq!((key.as_str(), flaws), ("shop/p", vec![]));
     }
@@ -101,7 +101,7 @@ fn network_policy_with_an_odd_spec_or_subject_only_isolates() {
         json!({"podSelector": odd_selector(), "ingress": [{}], "egress": [{}]}),
         json!({"policyTypes": ["Up"]}),
     ] {
-        let Reduced { policy, flaws, .. } = namespaced(spec);
+        let ReducedPolicy { policy, flaws, .. } = namespaced(spec);
         assert_eq!((policy.ingress, policy.egress, flaws.len()), (Some(vec![]), Some(vec![]), 1));
     }
 }
@@ -129,7 +129,7 @@ fn cluster_policy_keeps_every_kind_of_peer_and_protocol() {
         {"sctp": {}}, {"destinationNamedPort": "web"},
     ]);
     let rule = json!({"name": "r", "action": "Accept", "to": to, "protocols": protocols});
-    let Reduced { key, policy, flaws } = cluster_wide(json!({"namespaces": {}}), json!([rule]));
+    let ReducedPolicy { key, policy, flaws } = cluster_wide(json!({"namespaces": {}}), json!([rule]));
     assert_eq!((key.as_str(), policy.tier, &policy.ingress, flaws), ("p", Tier::Baseline(7), &None, vec![]));
     let pods = json!({"pods": {"namespaces": {"selected": []}, "pods": []}});
     let parties = json!([pods, {"nodes": []}, {"block": {"range": "::/0"}}, {"domain": "*.example.com"}]);
@@ -154,13 +154,13 @@ fn odd_rule_of_a_cluster_policy_fails_closed_and_keeps_its_place() {
             odd["action"] = json!(action);
             odd.clone()
         });
-        let Reduced { policy, flaws, .. } = cluster_wide(fine.clone(), json!(rules));
+        let ReducedPolicy { policy, flaws, .. } = cluster_wide(fine.clone(), json!(rules));
         let rules = policy.egress.unwrap();
         assert!(rules[0].action == RuleAction::Accept && rules[0].parties.is_empty() && flaws.len() == 3, "{odd}");
         assert_eq!(rules[1..], [(); 2].map(|()| PolicyRule::denying_all(String::new())), "{odd}");
     }
     let rules = json!([{"action": "Log", "to": [fine]}, {"action": "Deny", "to": [{"domainNames": ["a.com"]}]}]);
-    let Reduced { policy, flaws, .. } = cluster_wide(fine, rules);
+    let ReducedPolicy { policy, flaws, .. } = cluster_wide(fine, rules);
     assert_eq!(policy.egress.unwrap(), [(); 2].map(|()| PolicyRule::denying_all(String::new())));
     let expected =
         "spec.egress[0] has the action \"Log\" instead of Accept, Deny or Pass, so the rule denies all traffic";
@@ -193,7 +193,8 @@ fn node_has_the_addresses_of_its_status_and_the_first_of_each_pod_range() {
 /// A NetworkPolicy with one ingress rule, the number of that rule's ports, and the diagnostics as text.
 fn annotated(annotations: &Value, ports: &Value) -> (Policy, usize, Vec<String>) {
     let (metadata, spec) = (json!({"name": "p", "annotations": annotations}), json!({"ingress": [{"ports": ports}]}));
-    let Reduced { policy, flaws, .. } = reduce(json!({"kind": "NetworkPolicy", "metadata": metadata, "spec": spec}));
+    let ReducedPolicy { policy, flaws, .. } =
+        reduce(json!({"kind": "NetworkPolicy", "metadata": metadata, "spec": spec}));
     let kept = policy.ingress.as_ref().unwrap()[0].ports.len();
     (policy, kept, flaws.iter().map(ToString::to_string).collect())
 }
@@ -251,7 +252,7 @@ fn limit_in_the_wrong_place_is_a_flaw_and_opens_nothing() {
     let metadata = json!({"name": "p", "annotations": {HTTP_ANNOTATION: "GET"}});
     let rules = ["Accept", "Deny"].map(|action| json!({"action": action, "from": [{"namespaces": {}}]}));
     let spec = json!({"tier": "Admin", "priority": 7, "subject": {"namespaces": {}}, "ingress": rules});
-    let Reduced { policy, flaws, .. } =
+    let ReducedPolicy { policy, flaws, .. } =
         reduce(json!({"kind": "ClusterNetworkPolicy", "metadata": metadata, "spec": spec}));
     let ports: Vec<usize> = policy.ingress.unwrap().iter().map(|rule| rule.ports.len()).collect();
     assert_eq!((policy.http, ports, flaws.len()), (None, vec![0, 1], 1));

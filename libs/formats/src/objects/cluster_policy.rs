@@ -5,8 +5,8 @@
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use super::values::{Lenient, Selector, all_ports, items, port_range, range};
-use super::{Fallback, Fault, Metadata, Part, PolicyDiagnostic, Reduced};
+use super::values::{LenientValue, RawSelector, all_ports, items, port_range, range};
+use super::{PolicyDiagnostic, PolicyFallback, PolicyFault, PolicyMetadata, PolicyPart, ReducedPolicy};
 use overlay_wire::kubernetes::policy::{
     LabelSelector, Namespaces, Party, PodSet, Policy, PolicyDirection, PolicyProtocol, PolicyRule, Ports, RuleAction,
     Tier,
@@ -20,67 +20,67 @@ const MAX_DOMAIN_BYTES: usize = 253;
 pub struct ClusterPolicyObject {
     /// Its name.
     #[serde(default)]
-    pub metadata: Metadata,
-    spec: Option<Lenient<Spec>>,
+    pub metadata: PolicyMetadata,
+    spec: Option<LenientValue<ClusterPolicySpec>>,
 }
 
 #[derive(Debug, Clone, Deserialize)]
-struct Spec {
+struct ClusterPolicySpec {
     #[serde(default)]
     tier: String,
     #[serde(default)]
     priority: i32,
-    subject: Option<Box<Lenient<Peer>>>,
-    ingress: Option<Vec<Rule>>,
-    egress: Option<Vec<Rule>>,
+    subject: Option<Box<LenientValue<ClusterPolicyPeer>>>,
+    ingress: Option<Vec<ClusterPolicyRule>>,
+    egress: Option<Vec<ClusterPolicyRule>>,
 }
 
 #[derive(Debug, Clone, Deserialize)]
-struct Rule {
+struct ClusterPolicyRule {
     name: Option<String>,
     action: Option<String>,
-    from: Option<Lenient<Vec<Peer>>>,
-    to: Option<Lenient<Vec<Peer>>>,
-    protocols: Option<Lenient<Vec<Protocol>>>,
+    from: Option<LenientValue<Vec<ClusterPolicyPeer>>>,
+    to: Option<LenientValue<Vec<ClusterPolicyPeer>>>,
+    protocols: Option<LenientValue<Vec<ClusterPolicyProtocol>>>,
     /// Drafts of the API had this in place of `protocols`. To ignore it would open every port.
     ports: Option<IgnoredAny>,
 }
 
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct Peer {
-    namespaces: Option<Selector>,
-    pods: Option<Pods>,
-    nodes: Option<Selector>,
+struct ClusterPolicyPeer {
+    namespaces: Option<RawSelector>,
+    pods: Option<NamespacedPods>,
+    nodes: Option<RawSelector>,
     networks: Option<Vec<String>>,
     domain_names: Option<Vec<String>>,
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default, deny_unknown_fields)]
-struct Pods {
-    namespace_selector: Selector,
-    pod_selector: Selector,
+struct NamespacedPods {
+    namespace_selector: RawSelector,
+    pod_selector: RawSelector,
 }
 
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "camelCase")]
-enum Protocol {
-    Tcp(Transport),
-    Udp(Transport),
-    Sctp(Transport),
+enum ClusterPolicyProtocol {
+    Tcp(ProtocolPorts),
+    Udp(ProtocolPorts),
+    Sctp(ProtocolPorts),
     DestinationNamedPort(String),
 }
 
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct Transport {
-    destination_port: Option<Port>,
+struct ProtocolPorts {
+    destination_port: Option<ClusterPolicyPort>,
 }
 
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "camelCase")]
-enum Port {
+enum ClusterPolicyPort {
     Number(i64),
     Range { start: i64, end: i64 },
 }
@@ -88,13 +88,17 @@ enum Port {
 impl ClusterPolicyObject {
     /// The policy that is enforced for this object.
     #[must_use]
-    pub fn reduce(&self) -> Reduced {
+    pub fn reduce(&self) -> ReducedPolicy {
         let mut flaws = Vec::new();
         let audit = self.metadata.is_audited(&mut flaws);
-        let mut policy = match self.spec.as_ref().map_or(Err(Fault::Has("no content")), Lenient::get) {
+        let mut policy = match self.spec.as_ref().map_or(Err(PolicyFault::Has("no content")), LenientValue::get) {
             Ok(spec) => spec.reduce(&mut flaws),
             Err(fault) => {
-                flaws.push(PolicyDiagnostic { part: Part::Field("spec"), fault, fallback: Fallback::OnlyDenies });
+                flaws.push(PolicyDiagnostic {
+                    part: PolicyPart::Field("spec"),
+                    fault,
+                    fallback: PolicyFallback::OnlyDenies,
+                });
                 let rules = Some(vec![PolicyRule::denying_all(String::new())]);
                 Policy {
                     tier: Tier::Admin(0),
@@ -107,7 +111,7 @@ impl ClusterPolicyObject {
             }
         };
         self.metadata.limit_requests(&mut policy, &mut flaws);
-        Reduced { key: self.metadata.name.clone(), policy: Policy { audit, ..policy }, flaws }
+        ReducedPolicy { key: self.metadata.name.clone(), policy: Policy { audit, ..policy }, flaws }
     }
 }
 
@@ -115,29 +119,29 @@ fn all_pods() -> PodSet {
     PodSet { namespaces: Namespaces::Selected(LabelSelector::default()), pods: LabelSelector::default() }
 }
 
-impl Spec {
+impl ClusterPolicySpec {
     fn reduce(&self, diagnostics: &mut Vec<PolicyDiagnostic>) -> Policy {
         let (tier, tier_fault) = match self.tier.as_str() {
             "Admin" => (Tier::Admin(self.priority), None),
             "Baseline" => (Tier::Baseline(self.priority), None),
-            other => (Tier::Admin(self.priority), Some(Fault::invalid("value", other, "Admin or Baseline"))),
+            other => (Tier::Admin(self.priority), Some(PolicyFault::invalid("value", other, "Admin or Baseline"))),
         };
         let mut subject_fault = None;
         let subject = self.subject.as_ref().and_then(|peer| peer.get().ok()).filter(|peer| peer.fields() == 1);
         let subject = subject.and_then(|peer| peer.pod_set(&mut subject_fault)).unwrap_or_else(|| {
-            subject_fault = Some(Fault::Has("something other than either namespaces or pods"));
+            subject_fault = Some(PolicyFault::Has("something other than either namespaces or pods"));
             all_pods()
         });
         let only_denies = tier_fault.is_some() || subject_fault.is_some();
         for (path, fault) in [("spec.tier", tier_fault), ("spec.subject", subject_fault)] {
             diagnostics.extend(fault.map(|fault| PolicyDiagnostic {
-                part: Part::Field(path),
+                part: PolicyPart::Field(path),
                 fault,
-                fallback: Fallback::OnlyDenies,
+                fallback: PolicyFallback::OnlyDenies,
             }));
         }
 
-        let mut reduce = |direction, rules: &[Rule]| {
+        let mut reduce = |direction, rules: &[ClusterPolicyRule]| {
             let reduced = rules.iter().enumerate().map(|(index, rule)| rule.reduce(direction, index, diagnostics));
             let reduced = reduced.map(|rule| match rule.action {
                 RuleAction::Accept if only_denies => PolicyRule { parties: Vec::new(), ports: Vec::new(), ..rule },
@@ -158,59 +162,59 @@ impl Spec {
     }
 }
 
-impl Rule {
+impl ClusterPolicyRule {
     fn reduce(&self, direction: PolicyDirection, index: usize, diagnostics: &mut Vec<PolicyDiagnostic>) -> PolicyRule {
         let name = self.name.clone().unwrap_or_default();
         let action = match self.action.as_deref().unwrap_or_default() {
             "Accept" => Ok(RuleAction::Accept),
             "Deny" => Ok(RuleAction::Deny),
             "Pass" => Ok(RuleAction::Pass),
-            other => Err(Fault::invalid("action", other, "Accept, Deny or Pass")),
+            other => Err(PolicyFault::invalid("action", other, "Accept, Deny or Pass")),
         };
-        let part = Part::Rule(direction, index);
+        let part = PolicyPart::Rule(direction, index);
         match action.clone().and_then(|action| Ok((action, self.parties(direction, action)?, self.ports()?))) {
             Ok((action, parties, ports)) => PolicyRule { name, action, parties, ports },
             Err(fault) if action == Ok(RuleAction::Accept) => {
-                diagnostics.push(PolicyDiagnostic { part, fault, fallback: Fallback::MatchesNothing });
+                diagnostics.push(PolicyDiagnostic { part, fault, fallback: PolicyFallback::MatchesNothing });
                 PolicyRule { name, action: RuleAction::Accept, parties: Vec::new(), ports: Vec::new() }
             }
             Err(fault) => {
-                diagnostics.push(PolicyDiagnostic { part, fault, fallback: Fallback::DeniesAll });
+                diagnostics.push(PolicyDiagnostic { part, fault, fallback: PolicyFallback::DeniesAll });
                 PolicyRule::denying_all(name)
             }
         }
     }
 
-    fn parties(&self, direction: PolicyDirection, action: RuleAction) -> Result<Vec<Party>, Fault> {
+    fn parties(&self, direction: PolicyDirection, action: RuleAction) -> Result<Vec<Party>, PolicyFault> {
         let peers = if direction == PolicyDirection::Ingress { &self.from } else { &self.to };
         let mut parties = Vec::new();
-        for peer in peers.as_ref().map(Lenient::get).transpose()?.into_iter().flatten() {
+        for peer in peers.as_ref().map(LenientValue::get).transpose()?.into_iter().flatten() {
             peer.reduce(&mut parties)?;
         }
         if parties.is_empty() {
-            return Err(Fault::Has("no peers"));
+            return Err(PolicyFault::Has("no peers"));
         }
         if direction == PolicyDirection::Ingress && !parties.iter().all(|party| matches!(party, Party::Pods(_))) {
-            return Err(Fault::Has("a peer that only egress rules can have"));
+            return Err(PolicyFault::Has("a peer that only egress rules can have"));
         }
         if action != RuleAction::Accept && parties.iter().any(|party| matches!(party, Party::Domain(_))) {
-            return Err(Fault::Has("domainNames, which only the action Accept supports"));
+            return Err(PolicyFault::Has("domainNames, which only the action Accept supports"));
         }
         Ok(parties)
     }
 
-    fn ports(&self) -> Result<Vec<Ports>, Fault> {
+    fn ports(&self) -> Result<Vec<Ports>, PolicyFault> {
         if self.ports.is_some() {
-            return Err(Fault::Has("the field ports instead of protocols"));
+            return Err(PolicyFault::Has("the field ports instead of protocols"));
         }
-        match self.protocols.as_ref().map(Lenient::get).transpose()? {
-            Some(protocols) if !protocols.is_empty() => protocols.iter().map(Protocol::reduce).collect(),
+        match self.protocols.as_ref().map(LenientValue::get).transpose()? {
+            Some(protocols) if !protocols.is_empty() => protocols.iter().map(ClusterPolicyProtocol::reduce).collect(),
             _ => Ok(vec![Ports::All]),
         }
     }
 }
 
-impl Peer {
+impl ClusterPolicyPeer {
     /// How many of its fields are set. The API asks for exactly one.
     fn fields(&self) -> usize {
         let selectors = [self.namespaces.is_some(), self.pods.is_some(), self.nodes.is_some()];
@@ -218,7 +222,7 @@ impl Peer {
         selectors.into_iter().chain(lists).filter(|is_set| *is_set).count()
     }
 
-    fn pod_set(&self, fault: &mut Option<Fault>) -> Option<PodSet> {
+    fn pod_set(&self, fault: &mut Option<PolicyFault>) -> Option<PodSet> {
         let (namespaces, pods) = match (&self.namespaces, &self.pods) {
             (Some(namespaces), _) => (namespaces.widen(fault), LabelSelector::default()),
             (None, Some(both)) => (both.namespace_selector.widen(fault), both.pod_selector.widen(fault)),
@@ -227,9 +231,9 @@ impl Peer {
         Some(PodSet { namespaces: Namespaces::Selected(namespaces), pods })
     }
 
-    fn reduce(&self, parties: &mut Vec<Party>) -> Result<(), Fault> {
+    fn reduce(&self, parties: &mut Vec<Party>) -> Result<(), PolicyFault> {
         if self.fields() != 1 {
-            return Err(Fault::Has("a peer that does not set exactly one field"));
+            return Err(PolicyFault::Has("a peer that does not set exactly one field"));
         }
         let mut fault = None;
         parties.extend(self.pod_set(&mut fault).map(Party::Pods));
@@ -244,30 +248,30 @@ impl Peer {
     }
 }
 
-fn domain(text: &str) -> Result<String, Fault> {
+fn domain(text: &str) -> Result<String, PolicyFault> {
     let name = text.strip_suffix('.').unwrap_or(text);
     let is_label = |label: &str| {
         !label.is_empty() && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
     };
     if name.len() > MAX_DOMAIN_BYTES || !name.strip_prefix("*.").unwrap_or(name).split('.').all(is_label) {
-        return Err(Fault::invalid("domain name", text, "one like example.com or *.example.com"));
+        return Err(PolicyFault::invalid("domain name", text, "one like example.com or *.example.com"));
     }
     Ok(name.to_ascii_lowercase())
 }
 
-impl Protocol {
-    fn reduce(&self) -> Result<Ports, Fault> {
+impl ClusterPolicyProtocol {
+    fn reduce(&self) -> Result<Ports, PolicyFault> {
         let (protocol, transport) = match self {
             Self::Tcp(transport) => (PolicyProtocol::Tcp, transport),
             Self::Udp(transport) => (PolicyProtocol::Udp, transport),
             Self::Sctp(transport) => (PolicyProtocol::Sctp, transport),
-            Self::DestinationNamedPort(name) if name.is_empty() => return Err(Fault::Has("an empty port name")),
+            Self::DestinationNamedPort(name) if name.is_empty() => return Err(PolicyFault::Has("an empty port name")),
             Self::DestinationNamedPort(name) => return Ok(Ports::Named { protocol: None, name: name.clone() }),
         };
         match transport.destination_port {
             None => Ok(all_ports(protocol)),
-            Some(Port::Number(port)) => port_range(protocol, port, port),
-            Some(Port::Range { start, end }) => port_range(protocol, start, end),
+            Some(ClusterPolicyPort::Number(port)) => port_range(protocol, port, port),
+            Some(ClusterPolicyPort::Range { start, end }) => port_range(protocol, start, end),
         }
     }
 }

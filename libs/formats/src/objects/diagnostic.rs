@@ -11,11 +11,11 @@ const QUOTED_CHARACTERS: usize = 64;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PolicyDiagnostic {
     /// Where it is.
-    pub part: Part,
+    pub part: PolicyPart,
     /// The fault in that part.
-    pub fault: Fault,
+    pub fault: PolicyFault,
     /// The substitute that is enforced.
-    pub fallback: Fallback,
+    pub fallback: PolicyFallback,
 }
 
 impl fmt::Display for PolicyDiagnostic {
@@ -26,7 +26,7 @@ impl fmt::Display for PolicyDiagnostic {
 
 /// A part of a policy's object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Part {
+pub enum PolicyPart {
     /// The annotation with this key.
     Annotation(&'static str),
     /// The field at this path.
@@ -35,7 +35,7 @@ pub enum Part {
     Rule(PolicyDirection, usize),
 }
 
-impl fmt::Display for Part {
+impl fmt::Display for PolicyPart {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Annotation(key) => write!(out, "the annotation {key}"),
@@ -45,9 +45,9 @@ impl fmt::Display for Part {
     }
 }
 
-/// The fault in a [`Part`].
+/// The fault in a [`PolicyPart`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Fault {
+pub enum PolicyFault {
     /// It does not have the shape that the API defines.
     #[error("has an unknown field, or a value of the wrong type")]
     Unreadable,
@@ -66,15 +66,15 @@ pub enum Fault {
     Has(&'static str),
 }
 
-impl Fault {
+impl PolicyFault {
     pub(super) fn invalid(what: &'static str, value: &str, expected: &'static str) -> Self {
         Self::Invalid { what, value: value.chars().take(QUOTED_CHARACTERS).collect(), expected }
     }
 }
 
-/// The substitute that is enforced for a [`Part`].
+/// The substitute that is enforced for a [`PolicyPart`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fallback {
+pub enum PolicyFallback {
     /// The policy is not on audit.
     Enforced,
     /// The limit on requests is not on audit.
@@ -93,7 +93,7 @@ pub enum Fallback {
     OnlyDenies,
 }
 
-impl fmt::Display for Fallback {
+impl fmt::Display for PolicyFallback {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.write_str(match self {
             Self::Enforced => "the policy is enforced",

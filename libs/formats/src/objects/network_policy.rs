@@ -2,8 +2,8 @@
 
 use serde::Deserialize;
 
-use super::values::{Lenient, Selector, all_ports, items, port_range, range};
-use super::{Fallback, Fault, Metadata, Part, PolicyDiagnostic, Reduced};
+use super::values::{LenientValue, RawSelector, all_ports, items, port_range, range};
+use super::{PolicyDiagnostic, PolicyFallback, PolicyFault, PolicyMetadata, PolicyPart, ReducedPolicy};
 use overlay_wire::kubernetes::policy::{
     LabelSelector, Namespaces, Party, PodSet, Policy, PolicyDirection, PolicyProtocol, PolicyRule, Ports, RuleAction,
     Tier,
@@ -14,46 +14,46 @@ use overlay_wire::kubernetes::policy::{
 pub struct NetworkPolicyObject {
     /// Its name and namespace.
     #[serde(default)]
-    pub metadata: Metadata,
-    spec: Option<Lenient<Spec>>,
+    pub metadata: PolicyMetadata,
+    spec: Option<LenientValue<NetworkPolicySpec>>,
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Spec {
-    pod_selector: Option<Selector>,
+struct NetworkPolicySpec {
+    pod_selector: Option<RawSelector>,
     policy_types: Option<Vec<String>>,
-    ingress: Option<Vec<Lenient<Rule>>>,
-    egress: Option<Vec<Lenient<Rule>>>,
+    ingress: Option<Vec<LenientValue<NetworkPolicyRule>>>,
+    egress: Option<Vec<LenientValue<NetworkPolicyRule>>>,
 }
 
 /// An unknown field may narrow the rule, so it must not be ignored.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Rule {
-    from: Option<Vec<Lenient<Peer>>>,
-    to: Option<Vec<Lenient<Peer>>>,
-    ports: Option<Vec<Lenient<Port>>>,
+struct NetworkPolicyRule {
+    from: Option<Vec<LenientValue<NetworkPolicyPeer>>>,
+    to: Option<Vec<LenientValue<NetworkPolicyPeer>>>,
+    ports: Option<Vec<LenientValue<NetworkPolicyPort>>>,
 }
 
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct Peer {
-    pod_selector: Option<Selector>,
-    namespace_selector: Option<Selector>,
-    ip_block: Option<Block>,
+struct NetworkPolicyPeer {
+    pod_selector: Option<RawSelector>,
+    namespace_selector: Option<RawSelector>,
+    ip_block: Option<IpBlock>,
 }
 
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Block {
+struct IpBlock {
     cidr: String,
     except: Option<Vec<String>>,
 }
 
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct Port {
+struct NetworkPolicyPort {
     protocol: Option<String>,
     port: Option<NumberOrName>,
     end_port: Option<i64>,
@@ -69,7 +69,7 @@ enum NumberOrName {
 impl NetworkPolicyObject {
     /// The policy that is enforced for this object.
     #[must_use]
-    pub fn reduce(&self) -> Reduced {
+    pub fn reduce(&self) -> ReducedPolicy {
         let namespace = self.metadata.namespace.as_deref().filter(|name| !name.is_empty()).unwrap_or("default");
         let mut flaws = Vec::new();
         let mut policy = Policy {
@@ -80,34 +80,36 @@ impl NetworkPolicyObject {
             audit: self.metadata.is_audited(&mut flaws),
             http: None,
         };
-        match self.spec.as_ref().map_or(Ok(&Spec::default()), Lenient::get) {
+        match self.spec.as_ref().map_or(Ok(&NetworkPolicySpec::default()), LenientValue::get) {
             Ok(spec) => spec.fill(&mut policy, namespace, &mut flaws),
-            Err(fault) => {
-                flaws.push(PolicyDiagnostic { part: Part::Field("spec"), fault, fallback: Fallback::OnlyDenies })
-            }
+            Err(fault) => flaws.push(PolicyDiagnostic {
+                part: PolicyPart::Field("spec"),
+                fault,
+                fallback: PolicyFallback::OnlyDenies,
+            }),
         }
         self.metadata.limit_requests(&mut policy, &mut flaws);
-        Reduced { key: format!("{namespace}/{}", self.metadata.name), policy, flaws }
+        ReducedPolicy { key: format!("{namespace}/{}", self.metadata.name), policy, flaws }
     }
 }
 
-impl Spec {
+impl NetworkPolicySpec {
     fn fill(&self, policy: &mut Policy, namespace: &str, diagnostics: &mut Vec<PolicyDiagnostic>) {
         let mut subject_fault = None;
         policy.subject.pods = self.pod_selector.as_ref().map(|it| it.widen(&mut subject_fault)).unwrap_or_default();
         let types = items(&self.policy_types);
         let unknown_type = types.iter().find(|name| *name != "Ingress" && *name != "Egress");
-        let type_fault = unknown_type.map(|name| Fault::invalid("type", name, "Ingress or Egress"));
+        let type_fault = unknown_type.map(|name| PolicyFault::invalid("type", name, "Ingress or Egress"));
         let only_denies = subject_fault.is_some() || type_fault.is_some();
         for (path, fault) in [("spec.podSelector", subject_fault), ("spec.policyTypes", type_fault)] {
             diagnostics.extend(fault.map(|fault| PolicyDiagnostic {
-                part: Part::Field(path),
+                part: PolicyPart::Field(path),
                 fault,
-                fallback: Fallback::OnlyDenies,
+                fallback: PolicyFallback::OnlyDenies,
             }));
         }
 
-        let mut reduce = |direction, name: &str, is_default: bool, rules: &[Lenient<Rule>]| {
+        let mut reduce = |direction, name: &str, is_default: bool, rules: &[LenientValue<NetworkPolicyRule>]| {
             let is_listed = types.iter().any(|listed| listed == name) || unknown_type.is_some();
             (is_listed || (types.is_empty() && is_default)).then(|| {
                 let rules = rules.iter().enumerate().filter(|_| !only_denies);
@@ -120,28 +122,28 @@ impl Spec {
 }
 
 fn reduce_rule(
-    rule: &Lenient<Rule>,
+    rule: &LenientValue<NetworkPolicyRule>,
     direction: PolicyDirection,
     index: usize,
     namespace: &str,
     diagnostics: &mut Vec<PolicyDiagnostic>,
 ) -> PolicyRule {
-    let part = Part::Rule(direction, index);
+    let part = PolicyPart::Rule(direction, index);
     let lists = rule.get().and_then(|rule| match (direction, &rule.from, &rule.to) {
         (PolicyDirection::Ingress, peers, None) | (PolicyDirection::Egress, None, peers) => {
             Ok((items(peers), items(&rule.ports)))
         }
-        _ => Err(Fault::Has("the peers of the other direction")),
+        _ => Err(PolicyFault::Has("the peers of the other direction")),
     });
     let (parties, ports) = match lists {
         Ok((peers, ports)) => {
             let mut report =
-                |fault| diagnostics.push(PolicyDiagnostic { part, fault, fallback: Fallback::EntryLeftOut });
+                |fault| diagnostics.push(PolicyDiagnostic { part, fault, fallback: PolicyFallback::EntryLeftOut });
             let parties = reduce_list(peers, Party::Anyone, |peer| peer.reduce(namespace), &mut report);
-            (parties, reduce_list(ports, Ports::All, Port::reduce, &mut report))
+            (parties, reduce_list(ports, Ports::All, NetworkPolicyPort::reduce, &mut report))
         }
         Err(fault) => {
-            diagnostics.push(PolicyDiagnostic { part, fault, fallback: Fallback::MatchesNothing });
+            diagnostics.push(PolicyDiagnostic { part, fault, fallback: PolicyFallback::MatchesNothing });
             (Vec::new(), Vec::new())
         }
     };
@@ -150,10 +152,10 @@ fn reduce_rule(
 
 /// A list that is empty in the object matches everything. One that becomes empty here matches nothing.
 fn reduce_list<T, R>(
-    entries: &[Lenient<T>],
+    entries: &[LenientValue<T>],
     everything: R,
-    reduce: impl Fn(&T) -> Result<R, Fault>,
-    report: &mut impl FnMut(Fault),
+    reduce: impl Fn(&T) -> Result<R, PolicyFault>,
+    report: &mut impl FnMut(PolicyFault),
 ) -> Vec<R> {
     if entries.is_empty() {
         return vec![everything];
@@ -163,39 +165,39 @@ fn reduce_list<T, R>(
     reduced
 }
 
-impl Peer {
-    fn reduce(&self, namespace: &str) -> Result<Party, Fault> {
+impl NetworkPolicyPeer {
+    fn reduce(&self, namespace: &str) -> Result<Party, PolicyFault> {
         match (&self.ip_block, &self.namespace_selector, &self.pod_selector) {
-            (None, None, None) => Err(Fault::Has("an empty peer")),
-            (Some(Block { cidr, except }), None, None) => {
+            (None, None, None) => Err(PolicyFault::Has("an empty peer")),
+            (Some(IpBlock { cidr, except }), None, None) => {
                 let except = items(except).iter().map(|text| range(text)).collect::<Result<_, _>>()?;
                 Ok(Party::Block { range: range(cidr)?, except })
             }
-            (Some(_), ..) => Err(Fault::Has("a peer with both an ipBlock and a selector")),
+            (Some(_), ..) => Err(PolicyFault::Has("a peer with both an ipBlock and a selector")),
             (None, namespaces, pods) => Ok(Party::Pods(PodSet {
                 namespaces: match namespaces {
                     Some(selector) => Namespaces::Selected(selector.reduce()?),
                     None => Namespaces::Named(namespace.to_owned()),
                 },
-                pods: pods.as_ref().map(Selector::reduce).transpose()?.unwrap_or_default(),
+                pods: pods.as_ref().map(RawSelector::reduce).transpose()?.unwrap_or_default(),
             })),
         }
     }
 }
 
-impl Port {
-    fn reduce(&self) -> Result<Ports, Fault> {
+impl NetworkPolicyPort {
+    fn reduce(&self) -> Result<Ports, PolicyFault> {
         let protocol = match self.protocol.as_deref() {
             None | Some("TCP") => PolicyProtocol::Tcp,
             Some("UDP") => PolicyProtocol::Udp,
             Some("SCTP") => PolicyProtocol::Sctp,
-            Some(other) => return Err(Fault::invalid("protocol", other, "TCP, UDP or SCTP")),
+            Some(other) => return Err(PolicyFault::invalid("protocol", other, "TCP, UDP or SCTP")),
         };
         match (&self.port, self.end_port) {
             (Some(NumberOrName::Number(first)), last) => port_range(protocol, *first, last.unwrap_or(*first)),
-            (_, Some(_)) => Err(Fault::Has("an endPort without a numbered port")),
+            (_, Some(_)) => Err(PolicyFault::Has("an endPort without a numbered port")),
             (Some(NumberOrName::Name(name)), None) if !name.bytes().any(|byte| byte.is_ascii_lowercase()) => {
-                Err(Fault::invalid("port name", name, "a number without quotes or a name with a letter"))
+                Err(PolicyFault::invalid("port name", name, "a number without quotes or a name with a letter"))
             }
             (Some(NumberOrName::Name(name)), None) => Ok(Ports::Named { protocol: Some(protocol), name: name.clone() }),
             (None, None) => Ok(all_ports(protocol)),

@@ -11,20 +11,20 @@ use overlay_wire::kubernetes::policy::{ObjectLabels, SelectableNode};
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
 pub struct NodeObject {
-    metadata: Metadata,
-    spec: Option<Spec>,
-    status: Option<Status>,
+    metadata: RawNodeMetadata,
+    spec: Option<RawNodeSpec>,
+    status: Option<RawNodeStatus>,
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
-struct Metadata {
+struct RawNodeMetadata {
     name: String,
     labels: Option<ObjectLabels>,
 }
 
 #[derive(Debug, Clone, Deserialize)]
-struct Spec {
+struct RawNodeSpec {
     #[serde(rename = "podCIDR")]
     first_pod_range: Option<String>,
     #[serde(rename = "podCIDRs")]
@@ -32,12 +32,12 @@ struct Spec {
 }
 
 #[derive(Debug, Clone, Deserialize)]
-struct Status {
-    addresses: Option<Vec<Address>>,
+struct RawNodeStatus {
+    addresses: Option<Vec<RawNodeAddress>>,
 }
 
 #[derive(Debug, Clone, Deserialize)]
-struct Address {
+struct RawNodeAddress {
     address: Option<String>,
 }
 

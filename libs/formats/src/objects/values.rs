@@ -6,23 +6,23 @@ use std::net::IpAddr;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use super::Fault;
+use super::PolicyFault;
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::policy::{LabelSelector, ObjectLabels, Operator, PolicyProtocol, Ports, Requirement};
 
 /// A value that may be malformed without failing the object that contains it.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(untagged)]
-pub(super) enum Lenient<T> {
+pub(super) enum LenientValue<T> {
     Read(T),
     Unreadable(IgnoredAny),
 }
 
-impl<T> Lenient<T> {
-    pub(super) fn get(&self) -> Result<&T, Fault> {
+impl<T> LenientValue<T> {
+    pub(super) fn get(&self) -> Result<&T, PolicyFault> {
         match self {
             Self::Read(value) => Ok(value),
-            Self::Unreadable(_) => Err(Fault::Unreadable),
+            Self::Unreadable(_) => Err(PolicyFault::Unreadable),
         }
     }
 }
@@ -34,28 +34,28 @@ pub(super) fn items<T>(list: &Option<Vec<T>>) -> &[T] {
 
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub(super) struct Selector {
+pub(super) struct RawSelector {
     match_labels: Option<ObjectLabels>,
-    match_expressions: Option<Vec<Expression>>,
+    match_expressions: Option<Vec<MatchExpression>>,
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
-struct Expression {
+struct MatchExpression {
     key: String,
     operator: String,
     values: Option<BTreeSet<String>>,
 }
 
-impl Selector {
-    pub(super) fn reduce(&self) -> Result<LabelSelector, Fault> {
+impl RawSelector {
+    pub(super) fn reduce(&self) -> Result<LabelSelector, PolicyFault> {
         let mut fault = None;
         let selector = self.widen(&mut fault);
         fault.map_or(Ok(selector), Err)
     }
 
     /// Drops invalid expressions, so the result selects at least what was meant. Equal selectors give equal results.
-    pub(super) fn widen(&self, fault: &mut Option<Fault>) -> LabelSelector {
+    pub(super) fn widen(&self, fault: &mut Option<PolicyFault>) -> LabelSelector {
         let labels = self.match_labels.iter().flatten().map(|(key, value)| Requirement {
             key: key.clone(),
             operator: Operator::In,
@@ -71,19 +71,19 @@ impl Selector {
     }
 }
 
-impl Expression {
-    fn reduce(&self) -> Result<Requirement, Fault> {
+impl MatchExpression {
+    fn reduce(&self) -> Result<Requirement, PolicyFault> {
         let values = self.values.clone().unwrap_or_default();
         let operator = match (self.operator.as_str(), values.is_empty()) {
             ("In", false) => Operator::In,
             ("NotIn", false) => Operator::NotIn,
             ("Exists", true) => Operator::Exists,
             ("DoesNotExist", true) => Operator::DoesNotExist,
-            ("In" | "NotIn", true) => return Err(Fault::Has("the operator In or NotIn without values")),
+            ("In" | "NotIn", true) => return Err(PolicyFault::Has("the operator In or NotIn without values")),
             ("Exists" | "DoesNotExist", false) => {
-                return Err(Fault::Has("the operator Exists or DoesNotExist with values"));
+                return Err(PolicyFault::Has("the operator Exists or DoesNotExist with values"));
             }
-            (other, _) => return Err(Fault::invalid("operator", other, "In, NotIn, Exists or DoesNotExist")),
+            (other, _) => return Err(PolicyFault::invalid("operator", other, "In, NotIn, Exists or DoesNotExist")),
         };
         Ok(Requirement { key: self.key.clone(), operator, values })
     }
@@ -91,27 +91,27 @@ impl Expression {
 
 /// Parses a CIDR. Host bits are cleared, as Kubernetes does. Programs disagree about leading zeros and about IPv4 addresses that
 /// are written as IPv6, so those are refused.
-pub(super) fn range(text: &str) -> Result<Prefix, Fault> {
+pub(super) fn range(text: &str) -> Result<Prefix, PolicyFault> {
     let parse = || {
         let (address, length) = text.split_once('/')?;
         let address = address.parse().ok().filter(|address: &IpAddr| address.to_canonical() == *address)?;
         Prefix::truncating(address, length.parse().ok()?).ok()
     };
-    parse().ok_or_else(|| Fault::invalid("range", text, "one like 192.0.2.0/24"))
+    parse().ok_or_else(|| PolicyFault::invalid("range", text, "one like 192.0.2.0/24"))
 }
 
 pub(super) fn all_ports(protocol: PolicyProtocol) -> Ports {
     Ports::Numbered { protocol, first: 0, last: u16::MAX }
 }
 
-pub(super) fn port_range(protocol: PolicyProtocol, first: i64, last: i64) -> Result<Ports, Fault> {
+pub(super) fn port_range(protocol: PolicyProtocol, first: i64, last: i64) -> Result<Ports, PolicyFault> {
     let port = |number: i64| {
         let port = u16::try_from(number).ok().filter(|port| *port != 0);
-        port.ok_or_else(|| Fault::invalid("port", &number.to_string(), "one from 1 to 65535"))
+        port.ok_or_else(|| PolicyFault::invalid("port", &number.to_string(), "one from 1 to 65535"))
     };
     let (first, last) = (port(first)?, port(last)?);
     if first > last {
-        return Err(Fault::Has("a range of ports that ends before it starts"));
+        return Err(PolicyFault::Has("a range of ports that ends before it starts"));
     }
     Ok(Ports::Numbered { protocol, first, last })
 }

@@ -2,20 +2,20 @@
 
 use std::fmt;
 
-use super::Table;
-use super::verdicts::{Ends, MAX_JUMP_DEPTH, Packet, Protocol};
+use super::NftTable;
+use super::verdicts::{MAX_JUMP_DEPTH, NftProtocol, PacketAddresses, PacketPattern};
 
 /// The most rules that are read for one packet. Chains that call each other many times could take for ever.
 const MAX_STEPS: usize = 200_000;
 
 /// A rule, or the policy of a chain.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Citation {
+pub struct RuleCitation {
     chain: String,
     rule: Option<String>,
 }
 
-impl Citation {
+impl RuleCitation {
     /// Says whether it is a rule, and not a policy.
     #[must_use]
     pub fn is_rule(&self) -> bool {
@@ -23,7 +23,7 @@ impl Citation {
     }
 }
 
-impl fmt::Display for Citation {
+impl fmt::Display for RuleCitation {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.rule {
             Some(rule) => write!(out, "the rule `{rule}` in chain {}", self.chain),
@@ -34,24 +34,24 @@ impl fmt::Display for Citation {
 
 /// The verdict of a base chain on a packet.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Judgement {
+pub enum ChainVerdict {
     /// Nothing drops it.
     Passes,
     /// It is certainly dropped.
-    Dropped(Citation),
+    Dropped(RuleCitation),
     /// It may be dropped, on a condition that is not known.
-    Unsure(Citation),
+    Unsure(RuleCitation),
 }
 
-impl Table<'_> {
+impl NftTable<'_> {
     /// Follows a packet through a base chain, and names what drops it.
     #[must_use]
-    pub fn judge(&self, chain: &str, packet: &Packet<'_>, ends: &Ends) -> Judgement {
+    pub fn judge(&self, chain: &str, packet: &PacketPattern<'_>, ends: &PacketAddresses) -> ChainVerdict {
         if !self.sees(packet.is_ipv4()) {
-            return Judgement::Passes;
+            return ChainVerdict::Passes;
         }
 
-        let mut walk = Walk { table: self, packet, ends, steps: 0, may_pass: false, drops: Vec::new() };
+        let mut walk = TableWalk { table: self, packet, ends, steps: 0, may_pass: false, drops: Vec::new() };
         if walk.may_return(chain, true, 0) {
             if self.chains.get(chain).is_some_and(|chain| chain.policy_drops) {
                 walk.note_drop(chain, None, true);
@@ -62,31 +62,31 @@ impl Table<'_> {
 
         let surest = walk.drops.iter().find(|(is_sure, _)| *is_sure).or(walk.drops.first());
         match surest {
-            None => Judgement::Passes,
-            Some((_, cited)) if walk.may_pass => Judgement::Unsure(cited.clone()),
-            Some((_, cited)) => Judgement::Dropped(cited.clone()),
+            None => ChainVerdict::Passes,
+            Some((_, cited)) if walk.may_pass => ChainVerdict::Unsure(cited.clone()),
+            Some((_, cited)) => ChainVerdict::Dropped(cited.clone()),
         }
     }
 }
 
 /// One packet on its way through a table.
-struct Walk<'w> {
-    table: &'w Table<'w>,
-    packet: &'w Packet<'w>,
-    ends: &'w Ends,
+struct TableWalk<'w> {
+    table: &'w NftTable<'w>,
+    packet: &'w PacketPattern<'w>,
+    ends: &'w PacketAddresses,
     steps: usize,
     may_pass: bool,
     /// The first doubtful drop and the first certain one, each with whether it is certain.
-    drops: Vec<(bool, Citation)>,
+    drops: Vec<(bool, RuleCitation)>,
 }
 
-impl Walk<'_> {
+impl TableWalk<'_> {
     /// Reads a chain that the packet reaches, certainly or perhaps. Returns whether it may come back from it.
     fn may_return(&mut self, chain: &str, is_reached: bool, depth: usize) -> bool {
         let mut may_return = false;
         for rule in self.table.chains.get(chain).into_iter().flat_map(|chain| &chain.rules) {
             self.steps += 1;
-            let protocol = Protocol::of(self.ends.protocol);
+            let protocol = NftProtocol::of(self.ends.protocol);
             let Some((matches, verdict)) = self.packet.decide(protocol, Some(self.ends), rule) else { continue };
             let is_sure = matches && is_reached && !may_return;
             let is_readable = depth < MAX_JUMP_DEPTH && self.steps < MAX_STEPS;
@@ -117,16 +117,16 @@ impl Walk<'_> {
         if self.drops.iter().any(|(known, _)| *known == is_sure) {
             return;
         }
-        let Table { family, name, .. } = self.table;
+        let NftTable { family, name, .. } = self.table;
         let rule =
             rule.map(|tokens| tokens.iter().copied().filter(|token| *token != "counter").collect::<Vec<_>>().join(" "));
-        self.drops.push((is_sure, Citation { chain: format!("{chain} of table {family} {name}"), rule }));
+        self.drops.push((is_sure, RuleCitation { chain: format!("{chain} of table {family} {name}"), rule }));
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Destination, Link, Tracking, network, tables};
+    use super::super::{ConntrackState, PacketDestination, PacketInterface, network, tables};
     use super::*;
 
     fn judged(rules: &str, source: &str) -> String {
@@ -134,21 +134,25 @@ mod tests {
             "table ip filter {{\nchain FORWARD {{\ntype filter hook forward priority 0; policy drop;\njump MINE\n\
              oifname overlay0 accept\n}}\nchain MINE {{\n{rules}\n}}\n}}"
         );
-        let packet = Packet {
-            input: Link::Named("eth0"),
-            output: Link::Named("overlay0"),
+        let packet = PacketPattern {
+            input: PacketInterface::Named("eth0"),
+            output: PacketInterface::Named("overlay0"),
             sources: &[],
-            destination: Destination::ForwardedV4,
+            destination: PacketDestination::ForwardedV4,
             ports: 80..=80,
-            tracking: Tracking::Translated,
+            tracking: ConntrackState::Translated,
         };
         let called = "192.0.2.1:5442".parse().ok();
-        let ends =
-            Ends { protocol: 6, source: network(source).unwrap(), destination: network("10.52.1.4").unwrap(), called };
+        let ends = PacketAddresses {
+            protocol: 6,
+            source: network(source).unwrap(),
+            destination: network("10.52.1.4").unwrap(),
+            called,
+        };
         match tables(&listing)[0].judge("FORWARD", &packet, &ends) {
-            Judgement::Passes => "passes".to_owned(),
-            Judgement::Dropped(cited) => format!("dropped by {cited}"),
-            Judgement::Unsure(cited) => format!("perhaps {cited}"),
+            ChainVerdict::Passes => "passes".to_owned(),
+            ChainVerdict::Dropped(cited) => format!("dropped by {cited}"),
+            ChainVerdict::Unsure(cited) => format!("perhaps {cited}"),
         }
     }
 

@@ -2,13 +2,13 @@
 
 use super::*;
 
-const PACKET: Packet<'static> = Packet {
-    input: Link::Named("ov1"),
-    output: Link::Named("overlay0"),
+const PACKET: PacketPattern<'static> = PacketPattern {
+    input: PacketInterface::Named("ov1"),
+    output: PacketInterface::Named("overlay0"),
     sources: &[],
-    destination: Destination::ForwardedV4,
+    destination: PacketDestination::ForwardedV4,
     ports: 1..=u16::MAX,
-    tracking: Tracking::Untracked,
+    tracking: ConntrackState::Untracked,
 };
 
 fn listing(rules: &str) -> String {

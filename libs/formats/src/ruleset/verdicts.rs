@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 
-use super::{Table, is_drop};
+use super::{NftTable, is_drop};
 use overlay_wire::Prefix;
 
 /// The ports that clients send from.
@@ -14,7 +14,7 @@ pub(super) const MAX_JUMP_DEPTH: usize = 16;
 
 /// An interface that a packet passes, as far as it is known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Link<'a> {
+pub enum PacketInterface<'a> {
     /// It has this name.
     Named(&'a str),
     /// Its name begins with one of these.
@@ -27,7 +27,7 @@ pub enum Link<'a> {
 
 /// Where a packet goes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Destination {
+pub enum PacketDestination {
     /// To this address of the host.
     Local(IpAddr),
     /// To some IPv4 address elsewhere.
@@ -38,7 +38,7 @@ pub enum Destination {
 
 /// The conntrack state of a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Tracking {
+pub enum ConntrackState {
     /// It is not tracked.
     Untracked,
     /// It is new, and its destination was translated.
@@ -49,12 +49,12 @@ pub enum Tracking {
 
 /// The protocol of a packet, by the name and the number that rules give it.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Protocol {
+pub(super) struct NftProtocol {
     name: &'static str,
     number: &'static str,
 }
 
-impl Protocol {
+impl NftProtocol {
     pub(super) fn of(number: u8) -> Self {
         match number {
             1 => Self { name: "icmp", number: "1" },
@@ -67,29 +67,29 @@ impl Protocol {
     }
 }
 
-const UDP: Protocol = Protocol { name: "udp", number: "17" };
-const TCP: Protocol = Protocol { name: "tcp", number: "6" };
+const UDP: NftProtocol = NftProtocol { name: "udp", number: "17" };
+const TCP: NftProtocol = NftProtocol { name: "tcp", number: "6" };
 
 /// A packet, as far as it is known.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Packet<'a> {
+pub struct PacketPattern<'a> {
     /// The interface it arrived on.
-    pub input: Link<'a>,
+    pub input: PacketInterface<'a>,
     /// The interface it leaves by.
-    pub output: Link<'a>,
+    pub output: PacketInterface<'a>,
     /// The networks it may come from; empty means any.
     pub sources: &'a [Prefix],
     /// Where it goes.
-    pub destination: Destination,
+    pub destination: PacketDestination,
     /// The ports it may go to.
     pub ports: RangeInclusive<u16>,
     /// Its state.
-    pub tracking: Tracking,
+    pub tracking: ConntrackState,
 }
 
 /// The protocol and the addresses of a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Ends {
+pub struct PacketAddresses {
     /// The number of its protocol.
     pub protocol: u8,
     /// The addresses that it may come from.
@@ -102,7 +102,7 @@ pub struct Ends {
 
 /// The possible verdicts on a packet.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Outcomes {
+pub struct PossibleVerdicts {
     /// It may be accepted.
     pub accepted: bool,
     /// It may be dropped. A rule that drops on an unrecognised condition is assumed to be an exception and is ignored.
@@ -111,38 +111,39 @@ pub struct Outcomes {
     passed: bool,
 }
 
-impl Table<'_> {
+impl NftTable<'_> {
     /// Follows a UDP packet through a base chain and the chains it leads to. A table of another family accepts it.
     #[must_use]
-    pub fn fates(&self, chain: &str, packet: &Packet<'_>) -> Outcomes {
+    pub fn fates(&self, chain: &str, packet: &PacketPattern<'_>) -> PossibleVerdicts {
         self.verdicts_of(chain, packet, UDP)
     }
 
     /// The same for a TCP packet.
     #[must_use]
-    pub fn tcp_fates(&self, chain: &str, packet: &Packet<'_>) -> Outcomes {
+    pub fn tcp_fates(&self, chain: &str, packet: &PacketPattern<'_>) -> PossibleVerdicts {
         self.verdicts_of(chain, packet, TCP)
     }
 
-    fn verdicts_of(&self, chain: &str, packet: &Packet<'_>, protocol: Protocol) -> Outcomes {
+    fn verdicts_of(&self, chain: &str, packet: &PacketPattern<'_>, protocol: NftProtocol) -> PossibleVerdicts {
         if !self.sees(packet.is_ipv4()) {
-            return Outcomes { accepted: true, ..Outcomes::default() };
+            return PossibleVerdicts { accepted: true, ..PossibleVerdicts::default() };
         }
-        let Outcomes { accepted, dropped, passed } = self.follow(chain, packet, protocol, 0, &mut BTreeMap::new());
+        let PossibleVerdicts { accepted, dropped, passed } =
+            self.follow(chain, packet, protocol, 0, &mut BTreeMap::new());
         let drops = self.chains.get(chain).is_some_and(|chain| chain.policy_drops);
-        Outcomes { accepted: accepted || passed && !drops, dropped: dropped || passed && drops, passed: false }
+        PossibleVerdicts { accepted: accepted || passed && !drops, dropped: dropped || passed && drops, passed: false }
     }
 
     fn follow<'s>(
         &'s self,
         chain: &str,
-        packet: &Packet<'_>,
-        protocol: Protocol,
+        packet: &PacketPattern<'_>,
+        protocol: NftProtocol,
         depth: usize,
-        known: &mut BTreeMap<&'s str, Outcomes>,
-    ) -> Outcomes {
-        const ANY: Outcomes = Outcomes { accepted: true, dropped: true, passed: true };
-        let mut outcomes = Outcomes::default();
+        known: &mut BTreeMap<&'s str, PossibleVerdicts>,
+    ) -> PossibleVerdicts {
+        const ANY: PossibleVerdicts = PossibleVerdicts { accepted: true, dropped: true, passed: true };
+        let mut outcomes = PossibleVerdicts::default();
         for rule in self.chains.get(chain).into_iter().flat_map(|chain| &chain.rules) {
             let Some((is_sure, verdict)) = packet.decide(protocol, None, rule) else { continue };
             let next = match verdict {
@@ -156,9 +157,9 @@ impl Table<'_> {
                         next
                     }
                 },
-                ["accept", ..] => Outcomes { accepted: true, ..Outcomes::default() },
-                ["return", ..] => Outcomes { passed: true, ..Outcomes::default() },
-                _ => Outcomes { dropped: true, ..Outcomes::default() },
+                ["accept", ..] => PossibleVerdicts { accepted: true, ..PossibleVerdicts::default() },
+                ["return", ..] => PossibleVerdicts { passed: true, ..PossibleVerdicts::default() },
+                _ => PossibleVerdicts { dropped: true, ..PossibleVerdicts::default() },
             };
             let comes_back = next.passed && matches!(verdict, ["jump", ..]);
             outcomes.accepted |= next.accepted;
@@ -168,11 +169,11 @@ impl Table<'_> {
                 return outcomes;
             }
         }
-        Outcomes { passed: true, ..outcomes }
+        PossibleVerdicts { passed: true, ..outcomes }
     }
 }
 
-impl Link<'_> {
+impl PacketInterface<'_> {
     /// Whether a rule's interface name, or a pattern ending in `*`, matches this interface.
     fn is(self, name: &str) -> Option<bool> {
         match (self, name.strip_suffix('*')) {
@@ -188,11 +189,11 @@ impl Link<'_> {
     }
 }
 
-impl Packet<'_> {
+impl PacketPattern<'_> {
     pub(super) fn is_ipv4(&self) -> bool {
         match self.destination {
-            Destination::Local(address) => address.is_ipv4(),
-            forwarded => forwarded == Destination::ForwardedV4,
+            PacketDestination::Local(address) => address.is_ipv4(),
+            forwarded => forwarded == PacketDestination::ForwardedV4,
         }
     }
 
@@ -200,13 +201,13 @@ impl Packet<'_> {
     /// match or the rule has no verdict.
     pub(super) fn decide<'r, 'w>(
         &self,
-        protocol: Protocol,
-        ends: Option<&Ends>,
+        protocol: NftProtocol,
+        ends: Option<&PacketAddresses>,
         rule: &'r [&'w str],
     ) -> Option<(bool, &'r [&'w str])> {
-        let is_translated = self.tracking == Tracking::Translated;
-        let state = if self.tracking == Tracking::Untracked { "untracked" } else { "new" };
-        let local = if let Destination::Local(address) = self.destination { Some(address) } else { None };
+        let is_translated = self.tracking == ConntrackState::Translated;
+        let state = if self.tracking == ConntrackState::Untracked { "untracked" } else { "new" };
+        let local = if let PacketDestination::Local(address) = self.destination { Some(address) } else { None };
         let (mut tokens, mut is_sure) = (rule, true);
         loop {
             let (holds, rest) = match tokens {

@@ -1,7 +1,7 @@
 //! Other firewalls' forward chains that drop by default, and the commands that open them for the overlay.
 
 use overlay_control::api::Problem;
-use overlay_formats::ruleset::{Destination, Link, Packet, Table, Tracking};
+use overlay_formats::ruleset::{ConntrackState, NftTable, PacketDestination, PacketInterface, PacketPattern};
 
 use super::{COMMENT, FIREWALL, Foreign, Manager, chains_at, problem};
 
@@ -9,7 +9,7 @@ use super::{COMMENT, FIREWALL, Foreign, Manager, chains_at, problem};
 pub use crate::former_names::firewall_forward::*;
 
 /// Stands for the link of any container.
-pub(super) const CONTAINER: Link<'static> = Link::Named("ov0000000000");
+pub(super) const CONTAINER: PacketInterface<'static> = PacketInterface::Named("ov0000000000");
 
 /// The command that makes firewalld accept packets whose destination another program has translated.
 pub(super) const ALLOW_TRANSLATED: &str =
@@ -57,7 +57,7 @@ pub struct Obstacle {
 
 /// Finds the forward chains of others that do not let packets from and to the TUN pass.
 #[must_use]
-pub fn blocking_chains(tables: &[Table<'_>], ours: &str, tun: &str) -> Vec<Obstacle> {
+pub fn blocking_chains(tables: &[NftTable<'_>], ours: &str, tun: &str) -> Vec<Obstacle> {
     let closed = closed_chains(tables, ours, tun);
     let directions = [(Some(tun), None), (None, Some(tun))];
     let mut all: Vec<Obstacle> =
@@ -68,7 +68,7 @@ pub fn blocking_chains(tables: &[Table<'_>], ours: &str, tun: &str) -> Vec<Obsta
 }
 
 pub(super) fn closed_chains<'a>(
-    tables: &'a [Table<'a>],
+    tables: &'a [NftTable<'a>],
     ours: &'a str,
     tun: &'a str,
 ) -> impl Iterator<Item = Foreign<'a>> {
@@ -78,15 +78,15 @@ pub(super) fn closed_chains<'a>(
 /// Whether a chain must see the overlay's packets, so that no shortcut may skip it: it stops them, or hands them to a chain that
 /// picks among them. A zone of firewalld picks by the ends of a packet alone, and those are known.
 #[must_use]
-pub fn must_see(tables: &[Table<'_>], ours: &str, tun: &str) -> bool {
+pub fn must_see(tables: &[NftTable<'_>], ours: &str, tun: &str) -> bool {
     let admits = |word: &str| word == "accept" || word.starts_with("filter_FWD_");
     dropping(tables, ours).any(|found| !is_open(&found, tun) || !has_rules_for(found.table, tun, admits))
 }
 
 /// Whether a chain is open for the TUN. How much an `accept` rule admits is the administrator's decision.
 fn is_open(found: &Foreign<'_>, tun: &str) -> bool {
-    let directions = [(CONTAINER, Link::Named(tun)), (Link::Named(tun), CONTAINER)];
-    let passes = |(input, output)| !drops(found, input, output, Tracking::Untracked);
+    let directions = [(CONTAINER, PacketInterface::Named(tun)), (PacketInterface::Named(tun), CONTAINER)];
+    let passes = |(input, output)| !drops(found, input, output, ConntrackState::Untracked);
     has_rules_for(found.table, tun, |word| word == "accept")
         || has_rules_for(found.table, tun, |word| matches!(word, "accept" | "jump" | "goto"))
             && directions.into_iter().all(passes)
@@ -94,7 +94,7 @@ fn is_open(found: &Foreign<'_>, tun: &str) -> bool {
 
 /// Reports the [`blocking_chains`] as problems.
 #[must_use]
-pub fn problems(tables: &[Table<'_>], ours: &str, tun: &str) -> Vec<Problem> {
+pub fn problems(tables: &[NftTable<'_>], ours: &str, tun: &str) -> Vec<Problem> {
     let to_problem = |Obstacle { chain, remedy }| {
         // Under its unit the daemon may neither take the lock of the old iptables nor write ufw's files.
         let line = remedy.line();
@@ -111,9 +111,13 @@ pub fn problems(tables: &[Table<'_>], ours: &str, tun: &str) -> Vec<Problem> {
 }
 
 /// Finds the chains that drop traffic between neighbours on a bridge. They see it only with `br_netfilter`.
-pub fn bridge_problems<'a>(tables: &'a [Table<'a>], ours: &'a str, bridge: &'a str) -> impl Iterator<Item = Problem> {
-    let link = Link::Named(bridge);
-    dropping(tables, ours).filter(move |found| drops(found, link, link, Tracking::Untracked)).map(move |found| {
+pub fn bridge_problems<'a>(
+    tables: &'a [NftTable<'a>],
+    ours: &'a str,
+    bridge: &'a str,
+) -> impl Iterator<Item = Problem> {
+    let link = PacketInterface::Named(bridge);
+    dropping(tables, ours).filter(move |found| drops(found, link, link, ConntrackState::Untracked)).map(move |found| {
         problem(
             FIREWALL,
             format!("{found} drops packets between the containers on bridge {bridge}"),
@@ -125,8 +129,10 @@ pub fn bridge_problems<'a>(tables: &'a [Table<'a>], ours: &'a str, bridge: &'a s
 
 /// Reports a problem if firewalld rejects packets to published ports, whatever its zones allow.
 #[must_use]
-pub fn port_problem(tables: &[Table<'_>], ours: &str, tun: &str) -> Option<Problem> {
-    let rejects = |found: &Foreign<'_>| drops(found, Link::Other, Link::Named(tun), Tracking::Translated);
+pub fn port_problem(tables: &[NftTable<'_>], ours: &str, tun: &str) -> Option<Problem> {
+    let rejects = |found: &Foreign<'_>| {
+        drops(found, PacketInterface::Other, PacketInterface::Named(tun), ConntrackState::Translated)
+    };
     dropping(tables, ours).filter(|found| found.manager() == Manager::Firewalld).find(rejects).map(|_| {
         problem(
             FIREWALL,
@@ -137,20 +143,25 @@ pub fn port_problem(tables: &[Table<'_>], ours: &str, tun: &str) -> Option<Probl
     })
 }
 
-fn dropping<'a>(tables: &'a [Table<'a>], ours: &'a str) -> impl Iterator<Item = Foreign<'a>> {
+fn dropping<'a>(tables: &'a [NftTable<'a>], ours: &'a str) -> impl Iterator<Item = Foreign<'a>> {
     chains_at("forward", tables, ours).filter(|found| found.chain.drops_by_default())
 }
 
 /// Whether a chain drops every such packet of a family.
-fn drops(found: &Foreign<'_>, input: Link<'_>, output: Link<'_>, tracking: Tracking) -> bool {
-    [Destination::ForwardedV4, Destination::ForwardedV6].into_iter().any(|destination| {
-        let packet = Packet { input, output, sources: &[], destination, ports: 1..=u16::MAX, tracking };
+fn drops(
+    found: &Foreign<'_>,
+    input: PacketInterface<'_>,
+    output: PacketInterface<'_>,
+    tracking: ConntrackState,
+) -> bool {
+    [PacketDestination::ForwardedV4, PacketDestination::ForwardedV6].into_iter().any(|destination| {
+        let packet = PacketPattern { input, output, sources: &[], destination, ports: 1..=u16::MAX, tracking };
         !found.table.fates(found.name, &packet).accepted
     })
 }
 
 /// Whether a table has rules for packets from and to the TUN, each with a word that `is_verdict` picks.
-fn has_rules_for(table: &Table<'_>, tun: &str, is_verdict: impl Fn(&str) -> bool) -> bool {
+fn has_rules_for(table: &NftTable<'_>, tun: &str, is_verdict: impl Fn(&str) -> bool) -> bool {
     let is_tun = |name: &&str| {
         let name = name.trim_end_matches(',');
         name == tun || name.strip_suffix('*').is_some_and(|stem| tun.starts_with(stem))
@@ -194,7 +205,7 @@ fn remedy(found: &Foreign<'_>, interface: &str, directions: &[(Option<&str>, Opt
 
 /// Commands for a zone that admits the packets of an interface, and a policy for traffic into that zone. firewalld
 /// refuses to create either twice, so those that exist are left out.
-fn firewalld(table: &Table<'_>, interface: &str) -> Vec<(String, String)> {
+fn firewalld(table: &NftTable<'_>, interface: &str) -> Vec<(String, String)> {
     let permanent = |args: String| format!("firewall-cmd --permanent {args}");
     let pair = |apply, undo| (permanent(apply), permanent(undo));
     let reload = || "firewall-cmd --reload".to_owned();
@@ -232,7 +243,7 @@ fn firewalld(table: &Table<'_>, interface: &str) -> Vec<(String, String)> {
 }
 
 /// The zone that firewalld has put an interface in.
-fn zone_of<'a>(table: &Table<'a>, interface: &str) -> Option<&'a str> {
+fn zone_of<'a>(table: &NftTable<'a>, interface: &str) -> Option<&'a str> {
     table.rules().find_map(|rule| match rule {
         ["iifname", name, "jump" | "goto", chain] if *name == interface => {
             let zone = chain.strip_prefix("filter_FWD_").filter(|zone| !zone.starts_with("policy_"))?;

@@ -6,7 +6,7 @@
 use std::net::SocketAddr;
 
 use overlay_control::api::Problem;
-use overlay_formats::ruleset::{Destination, Link, Packet, Table, Tracking};
+use overlay_formats::ruleset::{ConntrackState, NftTable, PacketDestination, PacketInterface, PacketPattern};
 
 use super::forward::{ALLOW_TRANSLATED, CONTAINER};
 use super::{COMMENT, FIREWALL, Foreign, Manager, chains_at, problem};
@@ -16,7 +16,7 @@ pub const INPUT_DROPPED: &str = "INPUT_DROPPED";
 
 /// Finds the chains whose table has no rule that opens the UDP port.
 #[must_use]
-pub fn port_problems(tables: &[Table<'_>], ours: &str, port: u16) -> Vec<Problem> {
+pub fn port_problems(tables: &[NftTable<'_>], ours: &str, port: u16) -> Vec<Problem> {
     let to_problem = |found: Foreign<'_>| {
         let command = match found.manager() {
             Manager::Ufw => format!("ufw allow {port}/udp"),
@@ -39,18 +39,18 @@ pub fn port_problems(tables: &[Table<'_>], ours: &str, port: u16) -> Vec<Problem
 
 /// Finds the chains that drop containers' queries to a server of this daemon. They see the port it listens on, not port 53.
 pub fn server_problems<'a>(
-    tables: &'a [Table<'a>],
+    tables: &'a [NftTable<'a>],
     ours: &'a str,
     server: SocketAddr,
 ) -> impl Iterator<Item = Problem> {
     let address = server.ip();
-    let query = Packet {
+    let query = PacketPattern {
         input: CONTAINER,
-        output: Link::Other,
+        output: PacketInterface::Other,
         sources: &[],
-        destination: Destination::Local(address),
+        destination: PacketDestination::Local(address),
         ports: server.port()..=server.port(),
-        tracking: Tracking::Translated,
+        tracking: ConntrackState::Translated,
     };
     dropping(tables, ours).filter(move |found| !found.table.fates(found.name, &query).accepted).map(move |found| {
         let family = if address.is_ipv4() { "ip" } else { "ip6" };
@@ -68,7 +68,7 @@ pub fn server_problems<'a>(
     })
 }
 
-fn dropping<'a>(tables: &'a [Table<'a>], ours: &'a str) -> impl Iterator<Item = Foreign<'a>> {
+fn dropping<'a>(tables: &'a [NftTable<'a>], ours: &'a str) -> impl Iterator<Item = Foreign<'a>> {
     chains_at("input", tables, ours).filter(|found| found.chain.drops_by_default())
 }
 

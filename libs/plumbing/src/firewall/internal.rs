@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use overlay_formats::ruleset::{self, Table, only_drops};
+use overlay_formats::ruleset::{self, NftTable, only_drops};
 
 use super::{chains, legacy, list};
 
@@ -13,8 +13,9 @@ const DOCKER_TABLE: &str = "docker-bridges";
 #[must_use]
 pub fn bridges() -> BTreeSet<String> {
     let chains = chains().unwrap_or_default();
-    let is_dockers = |table: &Table<'_>| matches!((table.family, table.name), ("ip" | "ip6", "filter" | DOCKER_TABLE));
-    let listed = |table: Table<'_>| list(&format!("table {} {}", table.family, table.name)).ok();
+    let is_dockers =
+        |table: &NftTable<'_>| matches!((table.family, table.name), ("ip" | "ip6", "filter" | DOCKER_TABLE));
+    let listed = |table: NftTable<'_>| list(&format!("table {} {}", table.family, table.name)).ok();
     let tables: String = ruleset::tables(&chains).into_iter().filter(is_dockers).filter_map(listed).collect();
     confined_interfaces(&(tables + &legacy::listing()))
 }

@@ -3,7 +3,7 @@
 //!
 //! These are the only rules that the daemon adds to another program's table by itself. Their comment tells them from all others.
 
-use overlay_formats::ruleset::Table;
+use overlay_formats::ruleset::NftTable;
 
 use super::forward::closed_chains;
 use super::{Foreign, Manager};
@@ -17,13 +17,13 @@ const ON_BRIDGES: &str = "iifname \"ob*\" oifname \"ob*\"";
 ///
 /// # Errors
 /// When `nft` cannot be run or refuses.
-pub fn open(tables: &[Table<'_>], ours: &str, tun: &str) -> Result<bool, PlumbingError> {
+pub fn open(tables: &[NftTable<'_>], ours: &str, tun: &str) -> Result<bool, PlumbingError> {
     let directions = [format!("iifname \"{tun}\""), format!("oifname \"{tun}\"")];
     accept(closed_chains(tables, ours, tun), &directions)
 }
 
 /// The same for Docker's chain alone.
-pub(crate) fn open_dockers(tables: &[Table<'_>], ours: &str, tun: &str) -> Result<bool, PlumbingError> {
+pub(crate) fn open_dockers(tables: &[NftTable<'_>], ours: &str, tun: &str) -> Result<bool, PlumbingError> {
     let directions = [format!("iifname \"{tun}\""), format!("oifname \"{tun}\""), ON_BRIDGES.to_owned()];
     accept(closed_chains(tables, ours, tun).filter(|found| found.manager() == Manager::Docker), &directions)
 }

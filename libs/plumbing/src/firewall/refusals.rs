@@ -2,7 +2,10 @@
 
 use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
-use overlay_formats::ruleset::{Destination, Ends, Judgement, Link, Packet, Table, Tracking, only_drops};
+use overlay_formats::ruleset::{
+    ChainVerdict, ConntrackState, NftTable, PacketAddresses, PacketDestination, PacketInterface, PacketPattern,
+    only_drops,
+};
 use overlay_wire::packet::protocol::TCP;
 
 use super::forward::{CONTAINER, closed_chains};
@@ -14,13 +17,13 @@ const NODE_COMMENT: &str = "overlayd node";
 
 /// The verdict of the other firewalls' forward chains on a packet.
 #[must_use]
-pub fn judge(tables: &[Table<'_>], ours: &str, packet: &Packet<'_>, ends: &Ends) -> Judgement {
-    let mut doubt = Judgement::Passes;
+pub fn judge(tables: &[NftTable<'_>], ours: &str, packet: &PacketPattern<'_>, ends: &PacketAddresses) -> ChainVerdict {
+    let mut doubt = ChainVerdict::Passes;
     for found in chains_at("forward", tables, ours) {
         match found.table.judge(found.name, packet, ends) {
-            Judgement::Passes => {}
-            dropped @ Judgement::Dropped(_) => return dropped,
-            unsure @ Judgement::Unsure(_) => doubt = unsure,
+            ChainVerdict::Passes => {}
+            dropped @ ChainVerdict::Dropped(_) => return dropped,
+            unsure @ ChainVerdict::Unsure(_) => doubt = unsure,
         }
     }
     doubt
@@ -28,20 +31,26 @@ pub fn judge(tables: &[Table<'_>], ours: &str, packet: &Packet<'_>, ends: &Ends)
 
 /// Names a rule that drops all that this host's containers send into the overlay, or get from it. Chains that lack our accept rules are
 /// reported with their remedy instead.
-pub(crate) fn blocking(tables: &[Table<'_>], config: &PlumbingConfig) -> Option<Problem> {
-    let tun = Link::Named(&config.interface);
+pub(crate) fn blocking(tables: &[NftTable<'_>], config: &PlumbingConfig) -> Option<Problem> {
+    let tun = PacketInterface::Named(&config.interface);
     if closed_chains(tables, &config.nft_table, &config.interface).next().is_some() {
         return None;
     }
 
     for own in &config.own_prefixes {
         let pool = *config.pool.iter().find(|pool| pool.covers(own)).unwrap_or(own);
-        let destination = if own.is_ipv4() { Destination::ForwardedV4 } else { Destination::ForwardedV6 };
+        let destination = if own.is_ipv4() { PacketDestination::ForwardedV4 } else { PacketDestination::ForwardedV6 };
         for (input, output, from, to) in [(CONTAINER, tun, *own, pool), (tun, CONTAINER, pool, *own)] {
-            let packet =
-                Packet { input, output, sources: &[], destination, ports: 1..=u16::MAX, tracking: Tracking::Untracked };
-            let ends = Ends { protocol: TCP, source: from, destination: to, called: None };
-            if let Judgement::Dropped(cited) = judge(tables, &config.nft_table, &packet, &ends)
+            let packet = PacketPattern {
+                input,
+                output,
+                sources: &[],
+                destination,
+                ports: 1..=u16::MAX,
+                tracking: ConntrackState::Untracked,
+            };
+            let ends = PacketAddresses { protocol: TCP, source: from, destination: to, called: None };
+            if let ChainVerdict::Dropped(cited) = judge(tables, &config.nft_table, &packet, &ends)
                 && cited.is_rule()
             {
                 return Some(problem(
@@ -60,7 +69,7 @@ pub(crate) fn blocking(tables: &[Table<'_>], config: &PlumbingConfig) -> Option<
 }
 
 /// Names a chain in which an accept rule for the TUN hides a refusal of the owner's, as those of releases up to 0.5.0 do.
-pub(crate) fn bypassed(tables: &[Table<'_>], config: &PlumbingConfig) -> Option<Problem> {
+pub(crate) fn bypassed(tables: &[NftTable<'_>], config: &PlumbingConfig) -> Option<Problem> {
     let is_ours = |rule: &[&str], manager: Manager| {
         // The plugin moves its own rules.
         let is_fixed = rule.contains(&NODE_COMMENT) || manager == Manager::Other && rule.contains(&super::COMMENT);

@@ -4,7 +4,7 @@
 //! to the container's link. Such a rule drops it. The daemon's own tables have checked that source already.
 
 use overlay_control::api::Problem;
-use overlay_formats::ruleset::{Chain, Table};
+use overlay_formats::ruleset::{NftChain, NftTable};
 
 use super::{COMMENT, FIREWALL, Manager, chains_at, problem};
 
@@ -14,7 +14,7 @@ const LOOSEN_FIREWALLD: &str = "sed -i -E 's/^(IPv6_rpfilter=)strict/\\1loose/; 
 
 /// Finds the chains that drop such packets. `carries` says whether the overlay has IPv4, or else IPv6.
 #[must_use]
-pub fn problems(tables: &[Table<'_>], ours: &str, tun: &str, carries: impl Fn(bool) -> bool) -> Vec<Problem> {
+pub fn problems(tables: &[NftTable<'_>], ours: &str, tun: &str, carries: impl Fn(bool) -> bool) -> Vec<Problem> {
     let mut all = Vec::new();
     for found in ["prerouting", "forward"].into_iter().flat_map(|hook| chains_at(hook, tables, ours)) {
         let is_exempt =
@@ -43,7 +43,7 @@ pub fn problems(tables: &[Table<'_>], ours: &str, tun: &str, carries: impl Fn(bo
 }
 
 /// Whether a chain has such a rule.
-pub(super) fn is_checked_by(chain: &Chain<'_>) -> bool {
+pub(super) fn is_checked_by(chain: &NftChain<'_>) -> bool {
     chain.rules.iter().any(|rule| is_strict_check(rule, true) || is_strict_check(rule, false))
 }
 

@@ -6,7 +6,7 @@
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use overlay_formats::ruleset::{Destination, Link, Packet, Table, Tracking};
+use overlay_formats::ruleset::{ConntrackState, NftTable, PacketDestination, PacketInterface, PacketPattern};
 
 use super::{FirewallNeeds, FirewallPlan, FirewallPort, RuleEffect};
 use crate::command::setup::programs;
@@ -51,7 +51,7 @@ pub(crate) struct Iptables {
 
 impl Iptables {
     /// Takes charge of a table whose `INPUT` chain keeps containers from their DNS server, or has our rules already.
-    pub(super) fn survey(table: &Table<'_>) -> Option<Self> {
+    pub(super) fn survey(table: &NftTable<'_>) -> Option<Self> {
         let is_ipv4 = match (table.family, table.name) {
             ("ip", "filter") => true,
             ("ip6", "filter") => false,
@@ -149,16 +149,16 @@ fn program(is_ipv4: bool) -> &'static str {
     if is_ipv4 { "iptables" } else { "ip6tables" }
 }
 
-fn drops_queries(table: &Table<'_>, is_ipv4: bool) -> bool {
+fn drops_queries(table: &NftTable<'_>, is_ipv4: bool) -> bool {
     // The host may have no overlay address yet. No rule names this one.
     let server: IpAddr = if is_ipv4 { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let query = Packet {
-        input: Link::Other,
-        output: Link::Other,
+    let query = PacketPattern {
+        input: PacketInterface::Other,
+        output: PacketInterface::Other,
         sources: &[],
-        destination: Destination::Local(server),
+        destination: PacketDestination::Local(server),
         ports: 32_768..=32_768,
-        tracking: Tracking::Translated,
+        tracking: ConntrackState::Translated,
     };
     !table.fates("INPUT", &query).accepted
 }
