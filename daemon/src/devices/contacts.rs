@@ -13,7 +13,7 @@ use overlay_config::PublicKey;
 use overlay_control::Timestamp;
 use overlay_director::PeerTable;
 use overlay_director::devices::KnownDevice;
-use overlay_forwarder::peers::{Peer, PeerKind};
+use overlay_forwarder::peers::{TunnelPeer, TunnelPeerKind};
 use overlay_forwarder::shared::HandshakeMessage;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -77,8 +77,8 @@ enum ContactFileError {
 
 impl DeviceContacts {
     /// Returns the peer of one of this host's devices.
-    pub(crate) fn peer(&self, known: &KnownDevice) -> Option<Arc<Peer>> {
-        self.peer_table.find_peer(&PeerKind::Device(known.device.public_key)).filter(|_| known.is_here)
+    pub(crate) fn peer(&self, known: &KnownDevice) -> Option<Arc<TunnelPeer>> {
+        self.peer_table.find_peer(&TunnelPeerKind::Device(known.device.public_key)).filter(|_| known.is_here)
     }
 
     pub(crate) fn is_connected(&self, known: &KnownDevice) -> bool {
@@ -113,7 +113,7 @@ impl DeviceContacts {
             let mut state = peer.state.lock();
             let is_lost = state.tunnel.is_some() && state.path.is_none();
             if is_lost && self.packet_path.shared.handshakes.try_send(HandshakeMessage::Wanted(peer.index)).is_ok() {
-                Peer::learn_path(&mut state, contact.endpoint, contact.source);
+                TunnelPeer::learn_path(&mut state, contact.endpoint, contact.source);
             }
         }
     }

@@ -8,7 +8,7 @@ use overlay_config::{ApplyMode, Config};
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::RuleEvent;
 use overlay_director::{DirectorInput, DirectorStep};
-use overlay_forwarder::peers::PeerKind;
+use overlay_forwarder::peers::TunnelPeerKind;
 use overlay_forwarder::shared::WorkerEvent;
 use tokio::sync::oneshot;
 
@@ -233,7 +233,7 @@ impl Driver {
             WorkerEvent::FlowsBegan(pairs) => {
                 let snapshot = self.parts.packet_path.shared.snapshot.load();
                 for (container, peer) in &pairs {
-                    if let Some(PeerKind::Member(host)) = snapshot.peer(*peer).map(|path| &path.peer.kind) {
+                    if let Some(TunnelPeerKind::Member(host)) = snapshot.peer(*peer).map(|path| &path.peer.kind) {
                         self.director.introduce(*container, *host, &mut self.gossip, Instant::now());
                     }
                 }

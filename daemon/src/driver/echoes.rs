@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
 use overlay_director::{Director, DirectorInput, move_path};
-use overlay_forwarder::peers::PeerKind;
-use overlay_forwarder::probe::{self, DataState};
+use overlay_forwarder::peers::TunnelPeerKind;
+use overlay_forwarder::probe::{self, DataPathState};
 use overlay_routing::gossip::{DataPath, Gossip};
 use overlay_wire::HostId;
 
@@ -52,7 +52,7 @@ impl IdleDetector {
 pub(super) fn probe_late(parts: &DriverParts, gossip: &mut Gossip, director: &mut Director) {
     let (now, lost) = (Instant::now(), director.lost_members().clone());
     let peers = parts.peer_table.all_peers().into_iter().filter(|peer| peer.probes.lock().is_late(now));
-    let late = peers.filter_map(|peer| if let PeerKind::Member(host) = peer.kind { Some(host) } else { None });
+    let late = peers.filter_map(|peer| if let TunnelPeerKind::Member(host) = peer.kind { Some(host) } else { None });
     let selected: BTreeSet<HostId> = late.take(MAX_LATE).chain(lost.iter().copied().take(MAX_LATE)).collect();
     probe(parts, gossip, director, |host| selected.contains(&host));
     if !lost.is_subset(director.lost_members()) {
@@ -77,7 +77,7 @@ pub(super) fn probe(
             (probes.state(), probes.is_late(now), probes.shortest_round_trip(), probes.send(now), probes.state())
         };
         shortest.into_iter().for_each(|took| director.handle_input(DirectorInput::RoundTrip(member.host, took), now));
-        if after == DataState::Down {
+        if after == DataPathState::Down {
             director.handle_input(DirectorInput::DataPathLost(member.host), now);
             gossip.note_data_path(member.host, DataPath::Fails, now);
             if let Some(endpoint) = member.endpoint.filter(|_| member.state.is_reachable()) {

@@ -10,12 +10,12 @@ use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
 use overlay_dataplane::RateTable;
 use overlay_director::{DirectorHost, PeerTable};
-use overlay_forwarder::aes::{Own, Party};
-use overlay_forwarder::peers::{Peer, PeerKind, TunnelSettings, Unread};
+use overlay_forwarder::aes::{AesParty, LocalParty};
+use overlay_forwarder::peers::{PresharedKeyError, TunnelPeer, TunnelPeerKind, TunnelSettings};
 use overlay_forwarder::snapshot::Snapshot;
-use overlay_forwarder::underlay::Destination;
+use overlay_forwarder::underlay::OuterDestination;
 use overlay_forwarder::underlay::route::{UnderlayRoute, interface_to, route_to};
-use overlay_forwarder::wireguard::Tunnel;
+use overlay_forwarder::wireguard::WireguardTunnel;
 use overlay_plumbing::PlumbingHandle;
 use overlay_services::Catalogue;
 use overlay_services::edge::Book;
@@ -128,7 +128,7 @@ impl DirectorHost for DriverParts {
         route_to(to, self.settings.config.load().plumbing.mark_socket).ok()
     }
 
-    fn interface_to(&self, to: &Destination) -> Option<u32> {
+    fn interface_to(&self, to: &OuterDestination) -> Option<u32> {
         interface_to(to.to.ip(), to.source, self.settings.config.load().plumbing.mark_socket).ok()
     }
 
@@ -140,21 +140,21 @@ impl DirectorHost for DriverParts {
         self.plumbing.problems().iter().any(|problem| problem.code == ProblemCode::ForwardDropped.name())
     }
 
-    fn preshared_key(&self, peer: &Peer, file: Option<&Path>) -> Result<Option<[u8; 32]>, Unread> {
+    fn preshared_key(&self, peer: &TunnelPeer, file: Option<&Path>) -> Result<Option<[u8; 32]>, PresharedKeyError> {
         peer.state.lock().read_preshared(file)
     }
 
-    fn tunnel(&self, peer: &Peer, public_key: &[u8; 32], settings: &TunnelSettings) -> Tunnel {
-        let is_device = matches!(peer.kind, PeerKind::Device(_));
+    fn tunnel(&self, peer: &TunnelPeer, public_key: &[u8; 32], settings: &TunnelSettings) -> WireguardTunnel {
+        let is_device = matches!(peer.kind, TunnelPeerKind::Device(_));
         let keys = if is_device { &self.host_info.device_keys } else { &self.host_info.keys };
-        Tunnel::new(keys, public_key, settings.preshared, settings.keepalive, peer.receiver)
+        WireguardTunnel::new(keys, public_key, settings.preshared, settings.keepalive, peer.receiver)
     }
 
-    fn aes(&self) -> Option<Own> {
+    fn aes(&self) -> Option<LocalParty> {
         let config = self.settings.config.load();
-        offers_aes(&config).then(|| Own {
+        offers_aes(&config).then(|| LocalParty {
             cluster: overlay_routing::gossip::cluster_id(&config.overlay.cluster),
-            party: Party { id: self.host_info.id, key: self.host_info.keys.public() },
+            party: AesParty { id: self.host_info.id, key: self.host_info.keys.public() },
             lanes: self.packet_path.workers.count() as u8,
         })
     }

@@ -29,7 +29,7 @@ use std::time::{Duration, Instant};
 use overlay_director::{
     ClockReading, Director, DirectorHost as _, DirectorInput, PolicyState, SavedDirector, StartState, TimedTask,
 };
-use overlay_forwarder::shared::{Datagram, WorkerEvent};
+use overlay_forwarder::shared::{ReceivedDatagram, WorkerEvent};
 use overlay_routing::gossip::Gossip;
 use overlay_services::Watched;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -58,7 +58,7 @@ const TICK: Duration = Duration::from_secs(1);
 /// The driver's connections to the workers and the other tasks.
 pub(crate) struct DriverChannels {
     pub(crate) sockets: GossipSockets,
-    pub(crate) datagrams: mpsc::Receiver<Datagram>,
+    pub(crate) datagrams: mpsc::Receiver<ReceivedDatagram>,
     pub(crate) worker_events: mpsc::Receiver<WorkerEvent>,
     pub(crate) changes: mpsc::Receiver<DirectorRequest>,
     pub(crate) membership: MembershipLink,
@@ -143,7 +143,7 @@ impl Driver {
                 _ = stop.changed() => break,
                 Some(first) = self.channels.datagrams.recv() => {
                     let waiting = std::iter::from_fn(|| self.channels.datagrams.try_recv().ok());
-                    for Datagram { from, local, bytes, .. } in [first].into_iter().chain(waiting.take(DATAGRAMS_PER_BATCH)) {
+                    for ReceivedDatagram { from, local, bytes, .. } in [first].into_iter().chain(waiting.take(DATAGRAMS_PER_BATCH)) {
                         self.gossip.handle_datagram_to(local, from, &bytes, Instant::now());
                     }
                     // Gossip's answers come at the same time as the echoes, which do not wake this task.

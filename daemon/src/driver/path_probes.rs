@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_dataplane::probing::{EchoRound, PathFindings, ProbePace, ProbedPath, RunDelivery};
-use overlay_forwarder::peers::{Peer, PeerKind};
-use overlay_forwarder::probe::{self, DataState};
+use overlay_forwarder::peers::{TunnelPeer, TunnelPeerKind};
+use overlay_forwarder::probe::{self, DataPathState};
 use overlay_forwarder::snapshot::Snapshot;
 use overlay_routing::gossip::MemberView;
 use overlay_wire::Prefix;
@@ -63,7 +63,7 @@ impl PathProbes {
 /// The path to a member that answers.
 struct LivePath<'a> {
     member: &'a MemberView,
-    peer: Arc<Peer>,
+    peer: Arc<TunnelPeer>,
     probed: ProbedPath,
     ends: (IpAddr, IpAddr),
     is_checking: bool,
@@ -71,11 +71,11 @@ struct LivePath<'a> {
 
 impl<'a> LivePath<'a> {
     fn to(member: &'a MemberView, parts: &DriverParts, snapshot: &Snapshot) -> Option<Self> {
-        let peer = parts.peer_table.find_peer(&PeerKind::Member(member.host))?;
+        let peer = parts.peer_table.find_peer(&TunnelPeerKind::Member(member.host))?;
         let probed = snapshot.peer(peer.index)?.probed?;
         let is_checking = {
             let probes = peer.probes.lock();
-            (probes.state() == DataState::Up).then(|| probes.path.is_checking())?
+            (probes.state() == DataPathState::Up).then(|| probes.path.is_checking())?
         };
         Some(Self { member, peer, probed, ends: echo_ends(&parts.host_info, member)?, is_checking })
     }

@@ -3,7 +3,7 @@
 
 use std::os::fd::AsRawFd as _;
 
-use overlay_forwarder::underlay::{Destination, OuterFragments, SendBatch};
+use overlay_forwarder::underlay::{OuterDestination, OuterFragments, SendBatch};
 use overlay_routing::gossip::Transmit;
 use overlay_wire::gossip::envelope::{MAX_DATAGRAM_BYTES, MAX_SENT_BYTES};
 
@@ -28,7 +28,7 @@ impl SourceSender {
     /// Sends one; what cannot be sent is lost, as any datagram may be. A source that is gone is left to the kernel.
     pub(super) fn send(&mut self, sockets: &GossipSockets, transmit: &Transmit) {
         let socket = if transmit.to.is_ipv4() { &sockets.udp4 } else { &sockets.udp6 };
-        let destination = Destination { to: transmit.to, source: transmit.source, tos: 0 };
+        let destination = OuterDestination { to: transmit.to, source: transmit.source, tos: 0 };
         // A relay's header may take a datagram beyond the smallest MTU of IPv6.
         let is_large = transmit.bytes.len() > MAX_SENT_BYTES;
         self.0.set_ttl(transmit.ttl);

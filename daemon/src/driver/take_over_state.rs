@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 use overlay_dataplane::probing::{PathFindings, PathProber, RunDelivery};
 use overlay_director::elections::{ElectionOrders, ElectionOutcome};
 use overlay_director::{DirectorHost as _, DirectorInput, DirectorStep};
-use overlay_forwarder::peers::{Peer, PeerKind};
-use overlay_forwarder::probe::DataState;
-use overlay_forwarder::shared::Datagram;
+use overlay_forwarder::peers::{TunnelPeer, TunnelPeerKind};
+use overlay_forwarder::probe::DataPathState;
+use overlay_forwarder::shared::ReceivedDatagram;
 use overlay_routing::gossip::SentRecords;
 use overlay_services::edge::AnnouncerStatus;
 use overlay_wire::neighbour::Mac;
@@ -49,7 +49,7 @@ impl Driver {
             SaveReason::First => self.io.take_over_state.sent = SentRecords::default(),
             SaveReason::Update => {}
             SaveReason::Last => {
-                while let Ok(Datagram { from, local, bytes, .. }) = self.channels.datagrams.try_recv() {
+                while let Ok(ReceivedDatagram { from, local, bytes, .. }) = self.channels.datagrams.try_recv() {
                     self.gossip.handle_datagram_to(local, from, &bytes, Instant::now());
                 }
                 self.transmit();
@@ -93,7 +93,7 @@ impl Driver {
             if let (Some(peer), Some((to, source))) = (self.parts.peer_table.find_peer(&saved.kind()), saved.path) {
                 let mut state = peer.state.lock();
                 if state.tunnel.as_ref().is_some_and(|tunnel| !tunnel.has_session()) {
-                    Peer::learn_path(&mut state, to, source);
+                    TunnelPeer::learn_path(&mut state, to, source);
                 }
             }
         }
@@ -125,12 +125,12 @@ impl Driver {
 }
 
 impl SavedPeerState {
-    pub(crate) fn kind(&self) -> PeerKind {
+    pub(crate) fn kind(&self) -> TunnelPeerKind {
         match self.kind {
-            SavedPeerKind::Member(host) => PeerKind::Member(host),
-            SavedPeerKind::Wireguard(key) if self.is_device => PeerKind::Device(key),
-            SavedPeerKind::Wireguard(key) => PeerKind::ForeignWireguard(key),
-            SavedPeerKind::Plain(address, encapsulation) => PeerKind::ForeignPlain(address, encapsulation),
+            SavedPeerKind::Member(host) => TunnelPeerKind::Member(host),
+            SavedPeerKind::Wireguard(key) if self.is_device => TunnelPeerKind::Device(key),
+            SavedPeerKind::Wireguard(key) => TunnelPeerKind::ForeignWireguard(key),
+            SavedPeerKind::Plain(address, encapsulation) => TunnelPeerKind::ForeignPlain(address, encapsulation),
         }
     }
 }
@@ -146,7 +146,7 @@ pub(crate) fn terms(elections: &BTreeMap<IpAddr, SavedElection>, now: Instant) -
     elections.iter().filter_map(term).collect()
 }
 
-fn save_peer(peer: &Arc<Peer>) -> SavedPeerState {
+fn save_peer(peer: &Arc<TunnelPeer>) -> SavedPeerState {
     let (path, has_session) = {
         let state = peer.state.lock();
         (state.path.map(|path| (path.to, path.source)), state.tunnel.as_ref().is_some_and(|it| it.has_session()))
@@ -155,16 +155,16 @@ fn save_peer(peer: &Arc<Peer>) -> SavedPeerState {
     let PathFindings { path_mtu, runs } = probes.path.findings();
     SavedPeerState {
         kind: match peer.kind {
-            PeerKind::Member(host) => SavedPeerKind::Member(host),
-            PeerKind::ForeignWireguard(key) | PeerKind::Device(key) => SavedPeerKind::Wireguard(key),
-            PeerKind::ForeignPlain(address, encapsulation) => SavedPeerKind::Plain(address, encapsulation),
+            TunnelPeerKind::Member(host) => SavedPeerKind::Member(host),
+            TunnelPeerKind::ForeignWireguard(key) | TunnelPeerKind::Device(key) => SavedPeerKind::Wireguard(key),
+            TunnelPeerKind::ForeignPlain(address, encapsulation) => SavedPeerKind::Plain(address, encapsulation),
         },
-        is_device: matches!(peer.kind, PeerKind::Device(_)),
+        is_device: matches!(peer.kind, TunnelPeerKind::Device(_)),
         name: peer.name.clone(),
         receiver: peer.receiver,
         path,
         has_session,
-        is_reached: probes.state() == DataState::Up,
+        is_reached: probes.state() == DataPathState::Up,
         path_mtu,
         carries_runs: (runs != RunDelivery::Untested).then_some(runs == RunDelivery::Intact),
     }

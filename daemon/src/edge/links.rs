@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use overlay_forwarder::neighbours::Interface;
-use overlay_forwarder::underlay::route::{Whereabouts, locate};
+use overlay_forwarder::neighbours::EthernetInterface;
+use overlay_forwarder::underlay::route::{AddressLocation, locate};
 use overlay_plumbing::tables::edge::destinations_in_use;
 
 /// How long an address is surplus before it is handed over. Hosts that have just come may go again.
@@ -22,7 +22,7 @@ const AFTER_RETURN: Duration = Duration::from_secs(1800);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum AnnounceLink {
     /// On this interface.
-    Link(Interface),
+    Link(EthernetInterface),
     /// The host has the address on an interface, so its kernel announces it.
     Own,
     /// Nowhere, for this reason.
@@ -33,13 +33,15 @@ pub(super) enum AnnounceLink {
 pub(super) fn announce_links(addresses: &[IpAddr], mark: u32) -> BTreeMap<IpAddr, AnnounceLink> {
     let mut interfaces = BTreeMap::new();
     let mut attachment = |address| match locate(address, mark) {
-        Whereabouts::Here => AnnounceLink::Own,
-        Whereabouts::Elsewhere => AnnounceLink::Nowhere("no interface of this host is in its network".to_owned()),
-        Whereabouts::OnLink(index) => match interfaces.entry(index).or_insert_with(|| Interface::find(index)) {
-            Some(interface) if interface.is_running => AnnounceLink::Link(interface.clone()),
-            Some(interface) => AnnounceLink::Nowhere(format!("{} has no carrier", interface.name)),
-            None => AnnounceLink::Nowhere("this host's interface in its network is not Ethernet".to_owned()),
-        },
+        AddressLocation::Here => AnnounceLink::Own,
+        AddressLocation::Elsewhere => AnnounceLink::Nowhere("no interface of this host is in its network".to_owned()),
+        AddressLocation::OnLink(index) => {
+            match interfaces.entry(index).or_insert_with(|| EthernetInterface::find(index)) {
+                Some(interface) if interface.is_running => AnnounceLink::Link(interface.clone()),
+                Some(interface) => AnnounceLink::Nowhere(format!("{} has no carrier", interface.name)),
+                None => AnnounceLink::Nowhere("this host's interface in its network is not Ethernet".to_owned()),
+            }
+        }
     };
     addresses.iter().map(|address| (*address, attachment(*address))).collect()
 }

@@ -7,7 +7,7 @@ use std::time::Instant;
 use overlay_control::api::{EndKind, WatchedEnd};
 use overlay_dataplane::service::ServiceTable;
 use overlay_dataplane::{FlowTuple, PacketTables};
-use overlay_forwarder::shared::Shared;
+use overlay_forwarder::shared::ForwarderState;
 use overlay_routing::address_labels::Identities;
 use overlay_services::Zone;
 use overlay_wire::kubernetes::pod_of;
@@ -19,7 +19,7 @@ pub(super) struct FlowNamer<'a> {
     pub(super) zone: Arc<Zone>,
     pub(super) identities: Arc<Identities>,
     pub(super) services: Arc<ServiceTable>,
-    pub(super) shared: &'a Shared,
+    pub(super) shared: &'a ForwarderState,
 }
 
 impl FlowNamer<'_> {

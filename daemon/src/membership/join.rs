@@ -21,7 +21,7 @@ use super::token_names;
 use crate::process::errors::{internal, socket_error};
 use crate::state::streams::StreamEnd;
 use overlay_forwarder::underlay::route::are_private_elsewhere;
-use overlay_forwarder::underlay::{Family, Port, SocketError, open_udp};
+use overlay_forwarder::underlay::{ListenPort, SocketError, UnderlayFamily, open_udp};
 
 /// Long enough for several retransmissions over a bad path.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
@@ -121,9 +121,9 @@ async fn exchange(
     (calls, udp_port): (&mut JoinCalls, u16),
 ) -> Result<(JoinEvent, Option<StreamEnd>), ApiError> {
     let (port, mark) = (config.overlay.listen_port, config.plumbing.mark_socket);
-    let v4 = socket(open_udp(Family::V4, Port::Alone(port), mark).map_err(socket_error)?)?;
+    let v4 = socket(open_udp(UnderlayFamily::V4, ListenPort::Alone(port), mark).map_err(socket_error)?)?;
     // A kernel without IPv6 has no such socket. Any other failure is reported.
-    let v6 = match open_udp(Family::V6, Port::Alone(port), mark) {
+    let v6 = match open_udp(UnderlayFamily::V6, ListenPort::Alone(port), mark) {
         Ok(fd) => Some(socket(fd)?),
         Err(SocketError::Io { source, .. }) if source.raw_os_error() == Some(libc::EAFNOSUPPORT) => None,
         Err(error) => return Err(socket_error(error)),

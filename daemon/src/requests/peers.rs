@@ -15,7 +15,7 @@ use overlay_config::PublicKey;
 use overlay_control::ProblemCode;
 use overlay_control::api::{ControlState, DataState, PeerKind as ShownKind, PeerStatus, Problem};
 use overlay_director::{ClusterView, PeerTable};
-use overlay_forwarder::peers::{Peer, PeerKind};
+use overlay_forwarder::peers::{TunnelPeer, TunnelPeerKind};
 use overlay_forwarder::probe;
 use overlay_forwarder::snapshot::PathPeer;
 use overlay_routing::gossip::{IndirectPath, MemberState, MemberView};
@@ -49,7 +49,7 @@ pub(crate) struct PeerReport {
 impl PeerReport {
     /// Whether packets that a peer sends on its own arrived lately.
     pub(super) fn data_heard(&self, member: Option<HostId>) -> bool {
-        let peer = member.and_then(|host| self.peer_table.find_peer(&PeerKind::Member(host)));
+        let peer = member.and_then(|host| self.peer_table.find_peer(&TunnelPeerKind::Member(host)));
         let last = peer.map_or(0, |peer| peer.counters.last_rx_ms.load(std::sync::atomic::Ordering::Relaxed));
         self.packet_path.age_of(last, Instant::now()).is_some_and(|age| age < DATA_HEARD_WITHIN)
     }
@@ -64,7 +64,7 @@ impl PeerReport {
         };
         let mut shown = Vec::new();
         for member in &view.members {
-            let Some(peer) = self.peer_table.find_peer(&PeerKind::Member(member.host)) else { continue };
+            let Some(peer) = self.peer_table.find_peer(&TunnelPeerKind::Member(member.host)) else { continue };
             let Some(path) = snapshot.peer(peer.index) else { continue };
             let mut status = self.peer_status(&peer, path, now);
             status.name.clone_from(&member.name);
@@ -101,13 +101,13 @@ impl PeerReport {
         shown.sort_by(|a, b| a.name.cmp(&b.name));
         let mut foreign: Vec<PeerStatus> = Vec::new();
         for (place, configured) in config.peers.iter().enumerate() {
-            let kind = PeerKind::foreign(&configured.kind);
+            let kind = TunnelPeerKind::foreign(&configured.kind);
             let Some(peer) = self.peer_table.find_peer(&kind) else { continue };
             let Some(path) = snapshot.peer(peer.index) else { continue };
             let mut status = self.peer_status(&peer, path, now);
             status.name.clone_from(&configured.name);
             status.kind = ShownKind::Foreign;
-            if let PeerKind::ForeignWireguard(key) = &kind {
+            if let TunnelPeerKind::ForeignWireguard(key) = &kind {
                 status.public_key = Some(PublicKey(*key));
             }
             status.subnets = subnets(Owner::Foreign(place as u32));
@@ -123,7 +123,7 @@ impl PeerReport {
         shown
     }
 
-    fn peer_status(&self, peer: &Peer, path: &PathPeer, now: Instant) -> PeerStatus {
+    fn peer_status(&self, peer: &TunnelPeer, path: &PathPeer, now: Instant) -> PeerStatus {
         let state = peer.state.lock();
         let endpoint = match path.plain {
             Some(plain) => Some(plain.to.ip().to_string()),
@@ -183,18 +183,18 @@ impl PeerReport {
         status.no_direct_path = Some(indirect_paths::fallback(status.relay.as_deref(), vec![&member.name], no_path));
     }
 
-    fn add_probes(&self, status: &mut PeerStatus, peer: &Peer, now: Instant) {
+    fn add_probes(&self, status: &mut PeerStatus, peer: &TunnelPeer, now: Instant) {
         let probes = peer.probes.lock();
         status.data = data_state(probes.state());
         status.rtt_us = probes.round_trip().map(|rtt| rtt.as_micros() as u64);
-        if probes.state() != probe::DataState::Unknown {
+        if probes.state() != probe::DataPathState::Unknown {
             status.loss_percent = Some((probes.loss(now) * 1000.0).round() / 10.0);
         }
     }
 }
 
 /// The problem with the preshared key of a foreign peer.
-fn preshared_problem(peer: &Peer, name: &str) -> Option<Problem> {
+fn preshared_problem(peer: &TunnelPeer, name: &str) -> Option<Problem> {
     let state = peer.state.lock();
     let why = state.preshared_problem.clone()?;
     let outcome = if state.tunnel.is_some() { "its tunnel ends with the next restart" } else { "it has no tunnel" };
@@ -208,16 +208,16 @@ fn preshared_problem(peer: &Peer, name: &str) -> Option<Problem> {
 }
 
 /// A member's data state, from its probes.
-pub(super) fn data_state(state: probe::DataState) -> DataState {
+pub(super) fn data_state(state: probe::DataPathState) -> DataState {
     match state {
-        probe::DataState::Up => DataState::Up,
-        probe::DataState::Down => DataState::Down,
-        probe::DataState::Unknown => DataState::Idle,
+        probe::DataPathState::Up => DataState::Up,
+        probe::DataPathState::Down => DataState::Down,
+        probe::DataPathState::Unknown => DataState::Idle,
     }
 }
 
 /// A foreign peer's data state, from the age of its last packet.
-pub(super) fn foreign_state(packet_path: &PacketPath, peer: &Peer, now: Instant) -> DataState {
+pub(super) fn foreign_state(packet_path: &PacketPath, peer: &TunnelPeer, now: Instant) -> DataState {
     match packet_path.age_of(peer.counters.last_rx_ms.load(Relaxed), now) {
         Some(age) if age < FOREIGN_IDLE => DataState::Up,
         _ => DataState::Idle,

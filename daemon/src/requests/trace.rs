@@ -33,7 +33,7 @@ use overlay_dataplane::{
     explain, trace_packet,
 };
 use overlay_director::PeerTable;
-use overlay_forwarder::peers::PeerKind;
+use overlay_forwarder::peers::TunnelPeerKind;
 use overlay_plumbing::PlumbingHandle;
 use overlay_plumbing::lease::{Lease, LeaseState};
 use overlay_routing::ownership::Owner;
@@ -356,7 +356,7 @@ impl PacketTracer {
                 if path.last().is_none_or(|step| step.outcome == TraceOutcome::Pass) {
                     let peer = self
                         .peer_table
-                        .find_peer(&PeerKind::Member(host))
+                        .find_peer(&TunnelPeerKind::Member(host))
                         .map_or(PeerIndex(u32::MAX), |peer| peer.index);
                     path.extend(self.part(packet, PathPart::Destination(peer), leases));
                     self.stop_peer_packet(packet, &mut path).await;
@@ -644,7 +644,7 @@ impl PacketTracer {
         let is_gateway = target.is_none() && report.egress.iter().any(|rule| rule.exit.gateways.contains(&own));
         let part = match (source, target) {
             (Some(Owner::Member(host)), _) if host == requester && (target == Some(Owner::Local) || is_gateway) => {
-                let peer = self.peer_table.find_peer(&PeerKind::Member(host));
+                let peer = self.peer_table.find_peer(&TunnelPeerKind::Member(host));
                 peer.map(|peer| PathPart::Destination(peer.index))
             }
             (Some(Owner::Local), Some(Owner::Member(host))) if host == requester => Some(PathPart::Source),

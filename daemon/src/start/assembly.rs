@@ -14,16 +14,16 @@ use overlay_dataplane::Conntrack;
 use overlay_dataplane::learned::LearnedTable;
 use overlay_director::SavedDirector;
 use overlay_director::coordinator::Coordinator;
-use overlay_forwarder::capture::Captures;
+use overlay_forwarder::capture::CaptureSet;
 use overlay_forwarder::counters::PathCounters;
-use overlay_forwarder::device::{Offload, OffloadFaults, Queue};
+use overlay_forwarder::device::{OffloadFaults, OffloadMode, TunQueue};
 use overlay_forwarder::peers::LockWaits;
-use overlay_forwarder::shared::{HandshakeMessage, Shared};
+use overlay_forwarder::shared::{ForwarderState, HandshakeMessage};
 use overlay_forwarder::sizes;
 use overlay_forwarder::snapshot::Snapshot;
 use overlay_forwarder::underlay::route::route_to;
-use overlay_forwarder::wireguard::Keys;
-use overlay_forwarder::worker::{WorkerHandle, Workers};
+use overlay_forwarder::wireguard::WireguardKeyPair;
+use overlay_forwarder::worker::{WorkerHandle, WorkerPool};
 use overlay_plumbing::{Beginning, PlumbingHandle};
 use overlay_routing::gossip::{Gossip, GossipConfig, cluster_id};
 use overlay_routing::identity::IdentityKey;
@@ -94,9 +94,9 @@ fn identity(config: &Config) -> Result<IdentityKey, ApiError> {
     })
 }
 
-fn wireguard_keys(config: &Config) -> Result<Keys, ApiError> {
+fn wireguard_keys(config: &Config) -> Result<WireguardKeyPair, ApiError> {
     if let Some(path) = &config.overlay.private_key_file {
-        return secret::read_key(path).map(|key| Keys::from_secret(*key)).map_err(|error| {
+        return secret::read_key(path).map(|key| WireguardKeyPair::from_secret(*key)).map_err(|error| {
             ApiError::new(
                 Code::Identity,
                 format!("the WireGuard key {} cannot be used", path.display()),
@@ -110,7 +110,7 @@ fn wireguard_keys(config: &Config) -> Result<Keys, ApiError> {
     }
     let mut secret = zeroize::Zeroizing::new([0; 32]);
     OsRng.fill_bytes(secret.as_mut());
-    Ok(Keys::from_secret(*secret))
+    Ok(WireguardKeyPair::from_secret(*secret))
 }
 
 fn no_descriptor(error: std::io::Error) -> ApiError {
@@ -161,7 +161,8 @@ pub(super) async fn assemble_member(
         SharedHostSettings::of(&config).ok_or_else(|| internal("a member cannot start", "it has no cluster"))?;
     let (identity, take_back_state) = (identity(&config)?, std::mem::take(&mut process.take_back_state));
     let run = inherited_run.as_ref().map(|inherited_run| &inherited_run.run);
-    let keys = run.map_or_else(|| wireguard_keys(&config), |run| Ok(Keys::from_secret(*run.wireguard_secret)))?;
+    let keys =
+        run.map_or_else(|| wireguard_keys(&config), |run| Ok(WireguardKeyPair::from_secret(*run.wireguard_secret)))?;
     let least_epoch = process.duplicates.least_epoch(unix_ms()).max(take_back_state.least_epoch);
     let new_epoch = || storage::next_boot_epoch(&config.paths.state_dir, least_epoch);
     let boot_epoch = run.is_none().then(new_epoch).transpose()?;
@@ -170,7 +171,7 @@ pub(super) async fn assemble_member(
         membership.iter().flat_map(|membership| &membership.peers).filter_map(|peer| peer.endpoints.first().copied());
     let mtu = tun_mtu(&config, seen);
     let mut ports = PacketPorts::open(&config, mtu, &process.descriptors)?;
-    if ports.queues[0].offload() == Offload::None {
+    if ports.queues[0].offload() == OffloadMode::None {
         // The plain device has one queue.
         shared_settings.workers = 1;
     }
@@ -212,7 +213,7 @@ pub(super) async fn assemble_member(
         packet_path,
         identity: identity.public(),
         keys: keys.clone(),
-        device_keys: Keys::from_secret(*identity.device_secret()),
+        device_keys: WireguardKeyPair::from_secret(*identity.device_secret()),
         mtu,
         kernel_tunnels,
         offload: queue.offload(),
@@ -279,7 +280,7 @@ async fn start_plumbing(
     mtu: Mtu,
     start_mode: Beginning,
     kubernetes: &KubernetesState,
-    queue: &Queue,
+    queue: &TunQueue,
     found: HostAtStart,
 ) -> Result<(PlumbingHandle, JoinHandle<()>), ApiError> {
     let mut ranges = [&config.services.cidr[..], kubernetes.receiver.lock().tables().service_ranges()].concat();
@@ -301,7 +302,7 @@ async fn start_plumbing(
 async fn check_kernel_tunnels(
     config: &Config,
     plumbing: &PlumbingHandle,
-    queue: &Queue,
+    queue: &TunQueue,
     found: HostAtStart,
 ) -> Result<BTreeMap<String, String>, ApiError> {
     let tunnels = plumbing.kernel_tunnels().await.unwrap_or_default();
@@ -318,7 +319,7 @@ async fn check_kernel_tunnels(
 fn packet_path(
     config: &Config,
     mtu: Mtu,
-    shared: Arc<Shared>,
+    shared: Arc<ForwarderState>,
     workers: usize,
     tables_start: Instant,
 ) -> Result<(PacketPath, Vec<WorkerInbox>), ApiError> {
@@ -330,7 +331,7 @@ fn packet_path(
         (0..workers).map(|_| WorkerHandle::channel().map(|(handle, commands, wake)| (handle, (commands, wake))));
     let (handles, inboxes): (Vec<_>, Vec<_>) = channels.collect::<Result<_, _>>().map_err(no_descriptor)?;
     Ok((
-        PacketPath { shared, workers: Workers::new(handles), conntrack, offloader, is_recording: false.into() },
+        PacketPath { shared, workers: WorkerPool::new(handles), conntrack, offloader, is_recording: false.into() },
         inboxes,
     ))
 }
@@ -373,7 +374,7 @@ fn restored_kubernetes(process: &ProcessState, host: HostId, events: &EventLog) 
 /// The receiving ends of the workers' channels.
 struct WorkerReceivers {
     handshake_messages: crossbeam_channel::Receiver<HandshakeMessage>,
-    datagrams: mpsc::Receiver<overlay_forwarder::shared::Datagram>,
+    datagrams: mpsc::Receiver<overlay_forwarder::shared::ReceivedDatagram>,
     worker_events: mpsc::Receiver<overlay_forwarder::shared::WorkerEvent>,
 }
 
@@ -384,7 +385,7 @@ fn shared_state(
     service_flows: &ServiceFlowFile,
     start: Instant,
     run: Option<&RunConstants>,
-) -> (Arc<Shared>, WorkerReceivers) {
+) -> (Arc<ForwarderState>, WorkerReceivers) {
     let (handshakes, handshake_messages) = crossbeam_channel::bounded::<HandshakeMessage>(HANDSHAKE_QUEUE);
     let (gossip_datagrams, datagrams) = mpsc::channel(GOSSIP_QUEUE);
     let (worker_event, worker_events) = mpsc::channel(64);
@@ -395,7 +396,7 @@ fn shared_state(
         Some(inherited) => service_flows.succeed(capacity, inherited.translator_seed, tables_start(start, run)),
         None => service_flows.restore(capacity, translator_seed, start),
     };
-    let shared = Arc::new(Shared {
+    let shared = Arc::new(ForwarderState {
         snapshot: ArcSwap::from_pointee(Snapshot::default()),
         services: ArcSwap::default(),
         translator,
@@ -411,8 +412,8 @@ fn shared_state(
         sightings: Default::default(),
         pod_drops: Default::default(),
         offers: Default::default(),
-        pings: overlay_forwarder::ping::Pings::default(),
-        captures: Arc::new(Captures::new(Duration::from_secs(config.limits.capture_back_seconds.into()))),
+        pings: overlay_forwarder::ping::PingTable::default(),
+        captures: Arc::new(CaptureSet::new(Duration::from_secs(config.limits.capture_back_seconds.into()))),
         sibling: Default::default(),
         handshakes,
         gossip: gossip_datagrams,
@@ -422,7 +423,7 @@ fn shared_state(
 }
 
 /// Removes what a failed start has put on the host.
-async fn undo(queue: &Queue, plumbing: &PlumbingHandle, found: HostAtStart) {
+async fn undo(queue: &TunQueue, plumbing: &PlumbingHandle, found: HostAtStart) {
     remove_device(queue, found);
     if found == HostAtStart::Bare {
         stop_plumbing(plumbing).await;
@@ -502,7 +503,7 @@ fn issuer(
 /// The driver's channels, and the number of this start.
 struct DirectorInputs {
     boot_epoch: u64,
-    datagrams: mpsc::Receiver<overlay_forwarder::shared::Datagram>,
+    datagrams: mpsc::Receiver<overlay_forwarder::shared::ReceivedDatagram>,
     worker_events: mpsc::Receiver<overlay_forwarder::shared::WorkerEvent>,
     changes: mpsc::Receiver<DirectorRequest>,
     work: mpsc::Sender<IssuerWork>,

@@ -8,8 +8,8 @@ use overlay_config::{Config, durable};
 use overlay_control::api::TakeOver;
 use overlay_control::{ApiError, Code};
 use overlay_director::ClusterView;
-use overlay_forwarder::peers::PeerKind;
-use overlay_forwarder::probe::DataState;
+use overlay_forwarder::peers::TunnelPeerKind;
+use overlay_forwarder::probe::DataPathState;
 use overlay_forwarder::shared::HandshakeMessage;
 use overlay_routing::gossip::IndirectPath;
 use overlay_wire::HostId;
@@ -137,8 +137,8 @@ fn handshake_path_to(host: HostId, view: &ClusterView) -> HandshakePath {
 
 /// The members that data probes come back from.
 pub(super) fn reached(parts: &MemberParts) -> Vec<HostId> {
-    let peers = parts.peer_table.all_peers().into_iter().filter(|peer| peer.probes.lock().state() == DataState::Up);
-    peers.filter_map(|peer| if let PeerKind::Member(host) = peer.kind { Some(host) } else { None }).collect()
+    let peers = parts.peer_table.all_peers().into_iter().filter(|peer| peer.probes.lock().state() == DataPathState::Up);
+    peers.filter_map(|peer| if let TunnelPeerKind::Member(host) = peer.kind { Some(host) } else { None }).collect()
 }
 
 /// Gives a running member to a successor. Returns the member if the successor has failed before the switch.

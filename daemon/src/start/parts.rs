@@ -9,7 +9,7 @@ use arc_swap::ArcSwap;
 use overlay_config::Config;
 use overlay_director::coordinator::Coordinator;
 use overlay_director::{PolicyState, host_addresses};
-use overlay_forwarder::wireguard::Keys;
+use overlay_forwarder::wireguard::WireguardKeyPair;
 use overlay_plumbing::PlumbingHandle;
 use overlay_routing::identity::IdentityPublic;
 use overlay_services::{Watched, Zone};
@@ -43,11 +43,11 @@ use crate::state::settings::DaemonSettings;
 pub(super) struct PartInputs {
     pub(super) packet_path: PacketPath,
     pub(super) identity: IdentityPublic,
-    pub(super) keys: Keys,
-    pub(super) device_keys: Keys,
+    pub(super) keys: WireguardKeyPair,
+    pub(super) device_keys: WireguardKeyPair,
     pub(super) mtu: Mtu,
     pub(super) kernel_tunnels: BTreeMap<String, String>,
-    pub(super) offload: overlay_forwarder::device::Offload,
+    pub(super) offload: overlay_forwarder::device::OffloadMode,
     pub(super) tells_joined_udp: bool,
     pub(super) work: mpsc::Sender<IssuerWork>,
     pub(super) leave: watch::Sender<bool>,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use overlay_config::Config;
 use overlay_control::ApiError;
-use overlay_forwarder::device::{Credits, DeviceConfig, DeviceError, Queue, QueueIndex};
+use overlay_forwarder::device::{DeviceConfig, DeviceError, QueueIndex, SourceCredits, TunQueue};
 use overlay_wire::Mtu;
 
 use super::sockets::{UnderlaySockets, open_sockets};
@@ -24,7 +24,7 @@ pub(super) enum HostAtStart {
 /// The TUN's queues and the underlay's sockets, one set for each worker.
 pub(super) struct PacketPorts {
     pub(super) device: DeviceConfig,
-    pub(super) queues: Vec<Queue>,
+    pub(super) queues: Vec<TunQueue>,
     pub(super) sockets: UnderlaySockets,
     pub(super) found: HostAtStart,
 }
@@ -33,7 +33,7 @@ impl PacketPorts {
     /// Opens those of the first worker, and creates the device if it does not exist.
     pub(super) fn open(config: &Config, mtu: Mtu, descriptors: &DescriptorStore) -> Result<Self, ApiError> {
         let sockets = open_sockets(config, descriptors)?;
-        let credits = Credits::new().inspect_err(|error| {
+        let credits = SourceCredits::new().inspect_err(|error| {
             tracing::info!(cause = %error, "no eBPF: a container that floods the overlay costs this host more");
         });
         let name = config.overlay.interface.clone();
@@ -78,19 +78,20 @@ pub(super) fn has_queue(interface: &str, descriptors: &DescriptorStore) -> bool 
     first.is_some_and(|queue| overlay_forwarder::device::is_attached(queue.as_fd()))
 }
 
-fn open_queue(device: &DeviceConfig, index: usize, descriptors: &DescriptorStore) -> Result<Queue, ApiError> {
+fn open_queue(device: &DeviceConfig, index: usize, descriptors: &DescriptorStore) -> Result<TunQueue, ApiError> {
     let (name, index) = (queue_name(&device.name, index), QueueIndex(index as u16));
-    if let Some(queue) = descriptors.get(&name, DescriptorLifetime::Member).and_then(|fd| Queue::adopt(fd, index).ok())
+    if let Some(queue) =
+        descriptors.get(&name, DescriptorLifetime::Member).and_then(|fd| TunQueue::adopt(fd, index).ok())
     {
         return Ok(queue);
     }
-    Queue::open(device, index)
+    TunQueue::open(device, index)
         .map_err(device_error)
         .inspect(|it| descriptors.insert(&name, DescriptorLifetime::Member, it.as_fd()))
 }
 
 /// After a failed start, lets a new device disappear when its last queue is closed.
-pub(super) fn remove_device(queue: &Queue, found: HostAtStart) {
+pub(super) fn remove_device(queue: &TunQueue, found: HostAtStart) {
     if found == HostAtStart::Bare
         && let Err(error) = overlay_forwarder::device::clear_persistence(queue)
     {

@@ -7,7 +7,7 @@ use overlay_config::Config;
 use overlay_control::ApiError;
 use overlay_forwarder::underlay::socket::{duplicate, steer_lanes};
 use overlay_forwarder::underlay::{
-    Encapsulator, Family, Port, RawProtocol, SocketError, encapsulator, open_raw, open_udp, segment_sizes,
+    Encapsulator, ListenPort, RawProtocol, SocketError, UnderlayFamily, encapsulator, open_raw, open_udp, segment_sizes,
 };
 use overlay_forwarder::worker::{RawSocket, ReceiveSockets, SendSockets};
 use socket2::SockRef;
@@ -31,15 +31,15 @@ fn open_pair(
 ) -> Result<[Option<Arc<OwnedFd>>; 2], ApiError> {
     let (number, mark) = (config.overlay.listen_port, config.plumbing.mark_socket);
     // The first bind is exclusive, which proves that the port is free. Shared binds cannot.
-    let port = if worker == 0 { Port::Alone(number) } else { Port::Shared(number) };
+    let port = if worker == 0 { ListenPort::Alone(number) } else { ListenPort::Shared(number) };
     let open = |family| {
         descriptors.open(&format!("udp/{}/{number}/{worker}", version(family)), DescriptorLifetime::Member, || {
             open_udp(family, port, mark)
         })
     };
-    let udp4 = open(Family::V4).map_err(socket_error)?;
+    let udp4 = open(UnderlayFamily::V4).map_err(socket_error)?;
     // A kernel without IPv6 has no such socket; any other failure is reported.
-    let udp6 = match open(Family::V6) {
+    let udp6 = match open(UnderlayFamily::V6) {
         Ok(fd) => Some(Arc::new(fd)),
         Err(SocketError::Io { source, .. }) if source.raw_os_error() == Some(libc::EAFNOSUPPORT) => None,
         Err(error) => return Err(socket_error(error)),
@@ -47,8 +47,8 @@ fn open_pair(
     Ok([Some(Arc::new(udp4)), udp6])
 }
 
-fn version(family: Family) -> u8 {
-    if family == Family::V4 { 4 } else { 6 }
+fn version(family: UnderlayFamily) -> u8 {
+    if family == UnderlayFamily::V4 { 4 } else { 6 }
 }
 
 /// Opens the sockets of the first worker.
@@ -56,7 +56,8 @@ pub(super) fn open_sockets(config: &Config, descriptors: &DescriptorStore) -> Re
     let (first, mark) = (open_pair(config, 0, descriptors)?, config.plumbing.mark_socket);
     let mut raw = Vec::new();
     if config.may_send_plain() {
-        let families = if first[1].is_some() { &[Family::V4, Family::V6][..] } else { &[Family::V4][..] };
+        let families =
+            if first[1].is_some() { &[UnderlayFamily::V4, UnderlayFamily::V6][..] } else { &[UnderlayFamily::V4][..] };
         for &family in families {
             for protocol in RawProtocol::ALL {
                 let name = |kind| format!("{kind}/{}/{}", version(family), protocol.number());

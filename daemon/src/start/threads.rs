@@ -10,8 +10,8 @@ use overlay_control::ApiError;
 use overlay_dataplane::{Engine, SavedWhile};
 use overlay_forwarder::handshake::HandshakeThread;
 use overlay_forwarder::shared::{HandshakeMessage, WorkerCommand};
-use overlay_forwarder::wireguard::Keys;
-use overlay_forwarder::worker::{Progress, Worker, WorkerParts};
+use overlay_forwarder::wireguard::WireguardKeyPair;
+use overlay_forwarder::worker::{ReceiveProgress, Worker, WorkerParts};
 
 use super::ports::PacketPorts;
 use crate::process::errors::internal;
@@ -29,7 +29,7 @@ pub(super) type WorkerInbox = (Receiver<WorkerCommand>, OwnedFd);
 pub(super) struct ThreadInputs {
     /// One inbox per worker.
     pub(super) worker_inboxes: Vec<WorkerInbox>,
-    pub(super) keys: Keys,
+    pub(super) keys: WireguardKeyPair,
     pub(super) handshake_messages: Receiver<HandshakeMessage>,
 }
 
@@ -64,7 +64,7 @@ impl PacketThreads {
         let barrier = StartBarrier(open, queues.len() + 1);
         let PacketPath { shared, conntrack, .. } = &*parts.packet_path;
         let mut workers = Vec::new();
-        let progress = Progress::of_workers((0..queues.len()).map(|index| sockets.receive(index).udp));
+        let progress = ReceiveProgress::of_workers((0..queues.len()).map(|index| sockets.receive(index).udp));
         for (index, ((queue, progress), (commands, wake))) in
             queues.into_iter().zip(progress).zip(worker_inboxes).enumerate()
         {

@@ -8,7 +8,7 @@ use overlay_config::Config;
 use overlay_control::api::FastPathStatus;
 use overlay_dataplane::Conntrack;
 use overlay_dataplane::conntrack::OffloadSettings;
-use overlay_forwarder::fast_path::{Device, FastPath, FastPathStats, Programs, remove_programs};
+use overlay_forwarder::fast_path::{FastPath, FastPathDevice, FastPathPrograms, FastPathStats, remove_programs};
 use overlay_forwarder::shared::SharedRef;
 use overlay_forwarder::snapshot::Snapshot;
 use overlay_wire::Mtu;
@@ -29,7 +29,7 @@ impl FastPathHandle {
             Ok(programs) => {
                 let after_packets = config.overlay.fast_path_after_packets.into();
                 let table = Arc::new(table.with_handover(OffloadSettings { slots: programs.slots(), after_packets }));
-                let device = Device { interface, mtu, mark: config.plumbing.mark_socket };
+                let device = FastPathDevice { interface, mtu, mark: config.plumbing.mark_socket };
                 (Self(Ok(Arc::new(FastPath::new(programs, device, shared.clone(), table.clone())))), table)
             }
             Err(reason) => {
@@ -101,7 +101,7 @@ pub(crate) fn remove(interface: &str) {
     }
 }
 
-fn load(config: &Config) -> Result<Programs, String> {
+fn load(config: &Config) -> Result<FastPathPrograms, String> {
     let switched_off = [
         (!config.overlay.fast_path, "overlay.fast_path is false"),
         (!config.overlay.offload, "overlay.offload is false"),
@@ -110,7 +110,7 @@ fn load(config: &Config) -> Result<Programs, String> {
     if let Some((_, reason)) = switched_off.into_iter().find(|(is_off, _)| *is_off) {
         return Err(reason.to_owned());
     }
-    Programs::load(config.limits.conntrack_entries / TRACKED_PER_SLOT).map_err(|error| {
+    FastPathPrograms::load(config.limits.conntrack_entries / TRACKED_PER_SLOT).map_err(|error| {
         if error.raw_os_error() == Some(libc::EPERM) {
             return "eBPF is not permitted: it needs CAP_BPF, and before Linux 5.11 also LimitMEMLOCK=32M".to_owned();
         }

@@ -6,7 +6,7 @@ use std::time::SystemTime;
 
 use overlay_config::Config;
 use overlay_director::host_addresses;
-use overlay_forwarder::wireguard::Keys;
+use overlay_forwarder::wireguard::WireguardKeyPair;
 use overlay_plumbing::{self, Border, Masquerade, PlumbingConfig, UnderlayTracking};
 use overlay_routing::identity::IdentityPublic;
 use overlay_wire::{Cipher, HostId, Mtu};
@@ -71,9 +71,9 @@ pub struct StaticHostInfo {
     pub(crate) id: HostId,
     pub(crate) identity: IdentityPublic,
     /// Our WireGuard keys.
-    pub(crate) keys: Keys,
+    pub(crate) keys: WireguardKeyPair,
     /// Our WireGuard keys towards devices, which outlast a restart.
-    pub(crate) device_keys: Keys,
+    pub(crate) device_keys: WireguardKeyPair,
     /// MTU of the TUN.
     pub(crate) mtu: Mtu,
     /// Our overlay addresses.
@@ -83,5 +83,5 @@ pub struct StaticHostInfo {
     /// Kernel tunnels that conflict with plain encapsulations.
     pub(crate) kernel_tunnels: BTreeMap<String, String>,
     /// Whether super-packets cross the device.
-    pub(crate) offload: overlay_forwarder::device::Offload,
+    pub(crate) offload: overlay_forwarder::device::OffloadMode,
 }

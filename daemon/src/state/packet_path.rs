@@ -10,7 +10,7 @@ use overlay_dataplane::service::ServiceTable;
 use overlay_dataplane::{Conntrack, ConntrackSelector};
 use overlay_forwarder::shared::SharedRef;
 use overlay_forwarder::snapshot::Snapshot;
-use overlay_forwarder::worker::Workers;
+use overlay_forwarder::worker::WorkerPool;
 use overlay_wire::Prefix;
 
 use crate::state::fast_path::FastPathHandle;
@@ -20,7 +20,7 @@ use crate::state::fast_path::FastPathHandle;
 pub struct PacketPath {
     /// Shared with the packet path.
     pub(crate) shared: SharedRef,
-    pub(crate) workers: Workers,
+    pub(crate) workers: WorkerPool,
     /// The flow table.
     pub(crate) conntrack: Arc<Conntrack>,
     /// The kernel's fast path.

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use overlay_dataplane::learned::LearnedStats;
-use overlay_forwarder::peers::PeerKind;
+use overlay_forwarder::peers::TunnelPeerKind;
 
 use super::link::{FlowTableKind, HandOverError, HandOverFrame, HandOverLink, STEP_WITHIN};
 use super::message::HandOverMessage;
@@ -40,8 +40,10 @@ impl<'a> FlowCopy<'a> {
             link.send(&HandOverMessage::Names(SavedPod::all_of(&shared.learned)))?;
         }
         let snapshot = shared.snapshot.load();
-        let numbered =
-            snapshot.peers.iter().filter(|it| it.gre.sequence && matches!(it.peer.kind, PeerKind::ForeignPlain(..)));
+        let numbered = snapshot
+            .peers
+            .iter()
+            .filter(|it| it.gre.sequence && matches!(it.peer.kind, TunnelPeerKind::ForeignPlain(..)));
         link.send(&HandOverMessage::FlowsEnd(
             numbered.map(|it| (it.peer.receiver, it.peer.state.lock().gre_sequence)).collect(),
         ))

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use overlay_control::{ApiError, Code};
 use overlay_forwarder::shared::HandshakeMessage;
-use overlay_forwarder::sibling::Sibling;
+use overlay_forwarder::sibling::SiblingConnection;
 use overlay_forwarder::succession::open_for_successor;
 use overlay_wire::HostId;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
@@ -194,7 +194,8 @@ impl Successor {
         signals: &mut Signals,
     ) -> (Option<TakeBackState>, Result<(), ApiError>) {
         let offered = async {
-            let (sibling, end) = Sibling::pair().map_err(|error| failure("no hand-over could begin", error))?;
+            let (sibling, end) =
+                SiblingConnection::pair().map_err(|error| failure("no hand-over could begin", error))?;
             let sibling = Arc::new(sibling);
             source.packet_path.shared.sibling.store(Some(Arc::clone(&sibling)));
             self.offer(HandOverMode::Running(version, Box::new(run)), reached, sockets, Some(end))
@@ -319,7 +320,7 @@ impl HandOverSource {
     fn answer(
         &self,
         link: &HandOverLink,
-        sibling: Arc<Sibling>,
+        sibling: Arc<SiblingConnection>,
         take_back_state: &mut Option<TakeBackState>,
     ) -> Result<(), HandOverError> {
         let (path, deadline) = (&*self.packet_path, Instant::now() + PREPARED_WITHIN);

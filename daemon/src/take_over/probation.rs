@@ -8,7 +8,7 @@ use overlay_config::durable;
 use overlay_control::api::TakeOver;
 use overlay_control::{ApiError, first_names};
 use overlay_director::PeerTable;
-use overlay_forwarder::probe::DataState;
+use overlay_forwarder::probe::DataPathState;
 use overlay_routing::gossip::{DownReason, MemberState, MemberView};
 use overlay_wire::HostId;
 use tokio::sync::watch;
@@ -133,7 +133,8 @@ impl Probation {
             let is_missed = |member: &&MemberView| {
                 let is_gone = member.state == MemberState::Down
                     && (has_witnesses || member.down_reason == Some(DownReason::Left));
-                let answers = peers.member(member.host).is_some_and(|peer| peer.probes.lock().state() == DataState::Up);
+                let answers =
+                    peers.member(member.host).is_some_and(|peer| peer.probes.lock().state() == DataPathState::Up);
                 !answers && !is_gone && members.contains(&member.host)
             };
             let missed: Vec<&str> = view.members.iter().filter(is_missed).map(|member| member.name.as_str()).collect();

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use overlay_config::{Config, MembershipMode, secret};
-use overlay_forwarder::wireguard::Keys;
+use overlay_forwarder::wireguard::WireguardKeyPair;
 use overlay_routing::identity::IdentityKey;
 use serde::{Deserialize, Serialize};
 
@@ -42,7 +42,7 @@ impl SharedHostSettings {
         let (node, overlay, plumbing) = (&config.node, &config.overlay, &config.plumbing);
         let identity = secret::read_key(&node.identity_file).map(|key| IdentityKey::from_bytes(&key).host_id());
         let wireguard_key = overlay.private_key_file.as_deref().and_then(|path| secret::read_key(path).ok());
-        let public = wireguard_key.map(|key| overlay_config::PublicKey(Keys::from_secret(*key).public()));
+        let public = wireguard_key.map(|key| overlay_config::PublicKey(WireguardKeyPair::from_secret(*key).public()));
         let list = |prefixes: &[overlay_wire::Prefix]| prefixes.iter().map(|it| format!("{it} ")).collect::<String>();
         let settings = [
             ("node.name", node.name.clone()),

@@ -12,8 +12,8 @@ use overlay_config::Config;
 use overlay_control::api::TakeOver;
 use overlay_control::{ApiError, Code, first_names};
 use overlay_director::PeerTable;
-use overlay_forwarder::peers::PeerKind;
-use overlay_forwarder::sibling::Sibling;
+use overlay_forwarder::peers::TunnelPeerKind;
+use overlay_forwarder::sibling::SiblingConnection;
 use overlay_forwarder::succession::{make_sessions, receive_from_predecessor};
 use overlay_wire::HostId;
 use tokio::task::spawn_blocking;
@@ -67,7 +67,7 @@ pub(crate) struct ReceivedOffer {
 pub(crate) struct InheritedRun {
     pub(crate) run: RunConstants,
     link: Arc<HandOverLink>,
-    sibling: Arc<Sibling>,
+    sibling: Arc<SiblingConnection>,
     /// Its peers, as of the last state.
     peers: Vec<SavedPeerState>,
 }
@@ -132,7 +132,7 @@ impl Predecessor {
         let (stopped_because, inherited_run) = match (handing, sibling) {
             (HandOverMode::Stopped(why), _) => (Some(why), None),
             (HandOverMode::Running(version, run), Some(end)) if (VERSIONS.0..=VERSIONS.1).contains(&version) => {
-                let (link, sibling) = (Arc::clone(&self.link), Arc::new(Sibling::new(end)));
+                let (link, sibling) = (Arc::clone(&self.link), Arc::new(SiblingConnection::new(end)));
                 (None, Some(InheritedRun { run: *run, link, sibling, peers: Vec::new() }))
             }
             (HandOverMode::Running(..), _) => return Err(HandOverError::unexpected_message().to_api(WHAT)),
@@ -186,7 +186,7 @@ impl InheritedRun {
         let needed = self
             .peers
             .iter()
-            .filter(|it| it.has_session && (it.is_reached || !matches!(it.kind(), PeerKind::Member(_))));
+            .filter(|it| it.has_session && (it.is_reached || !matches!(it.kind(), TunnelPeerKind::Member(_))));
         let mut peers: Vec<_> = needed.filter_map(|it| table.find_peer(&it.kind())).collect();
         peers.retain(|peer| peer.state.lock().tunnel.is_some());
         let sibling = Arc::clone(&self.sibling);
@@ -195,7 +195,7 @@ impl InheritedRun {
                 .await?;
         Ok(silent
             .iter()
-            .filter_map(|peer| if let PeerKind::Member(host) = peer.kind { Some(host) } else { None })
+            .filter_map(|peer| if let TunnelPeerKind::Member(host) = peer.kind { Some(host) } else { None })
             .collect())
     }
 
@@ -204,8 +204,9 @@ impl InheritedRun {
     /// # Errors
     /// With the names of those that it still reaches.
     pub(crate) fn check_unreached(&self, silent: &[HostId]) -> Result<(), ApiError> {
-        let is_missed =
-            |it: &&SavedPeerState| it.is_reached && silent.iter().any(|host| it.kind() == PeerKind::Member(*host));
+        let is_missed = |it: &&SavedPeerState| {
+            it.is_reached && silent.iter().any(|host| it.kind() == TunnelPeerKind::Member(*host))
+        };
         let names: Vec<&str> = self.peers.iter().filter(is_missed).map(|it| it.name.as_str()).collect();
         if names.is_empty() {
             Ok(())
@@ -217,7 +218,7 @@ impl InheritedRun {
     /// The members that the predecessor reached at the last state.
     pub(crate) fn reached(&self) -> Vec<HostId> {
         let reached = self.peers.iter().filter(|it| it.is_reached);
-        reached.filter_map(|it| if let PeerKind::Member(host) = it.kind() { Some(host) } else { None }).collect()
+        reached.filter_map(|it| if let TunnelPeerKind::Member(host) = it.kind() { Some(host) } else { None }).collect()
     }
 
     /// Copies all flows.

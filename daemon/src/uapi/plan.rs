@@ -15,7 +15,7 @@ use overlay_config::{ForeignKind, ForeignPeer, PublicKey};
 use overlay_wire::Prefix;
 
 use super::request::{AllowedIpChange, PeerChange, SecretBytes, SetOperation};
-use overlay_forwarder::wireguard::{Keys, PublicKeyBytes, is_low_order};
+use overlay_forwarder::wireguard::{PublicKeyBytes, WireguardKeyPair, is_low_order};
 
 /// A peer that the interface shows and does not change.
 #[derive(Debug, Clone, Default)]
@@ -100,7 +100,7 @@ fn interface(set: &SetOperation, present: &InterfaceState) -> Result<(), UapiRef
     let whole = set.is_whole();
     if let Some(key) = &set.private_key {
         let unnamed = whole && **key == [0; 32];
-        if !unnamed && Keys::from_secret(**key).public() != present.public_key {
+        if !unnamed && WireguardKeyPair::from_secret(**key).public() != present.public_key {
             return Err(not_permitted(
                 "the private key differs from the one in use",
                 "write it to overlay.private_key_file and restart overlayd",

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use overlay_config::{Config, ForeignKind, secret};
 use overlay_control::{ApiError, Code};
 use overlay_director::PeerTable;
-use overlay_forwarder::peers::{Peer, PeerKind};
+use overlay_forwarder::peers::{TunnelPeer, TunnelPeerKind};
 use overlay_routing::ownership::Owner;
 use overlay_wire::Prefix;
 use rand_core::{OsRng, RngCore};
@@ -38,7 +38,7 @@ fn read(path: &Path) -> Option<SecretBytes> {
 }
 
 /// A peer's current endpoint.
-fn current_endpoint(peer: Option<&Peer>) -> Option<SocketAddr> {
+fn current_endpoint(peer: Option<&TunnelPeer>) -> Option<SocketAddr> {
     peer?.state.lock().path.map(|path| path.to)
 }
 
@@ -72,7 +72,7 @@ impl WgDevice {
             else {
                 continue;
             };
-            let peer = self.peer_table.find_peer(&PeerKind::ForeignWireguard(public_key.0));
+            let peer = self.peer_table.find_peer(&TunnelPeerKind::ForeignWireguard(public_key.0));
             let fixed = ReadOnlyPeer {
                 public_key: public_key.0,
                 endpoint: current_endpoint(peer.as_deref()).or(*endpoint),
@@ -90,7 +90,7 @@ impl WgDevice {
         device
     }
 
-    fn shown(&self, fixed: &ReadOnlyPeer, peer: Option<&Peer>, preshared: PresharedKeyView) -> UapiPeer {
+    fn shown(&self, fixed: &ReadOnlyPeer, peer: Option<&TunnelPeer>, preshared: PresharedKeyView) -> UapiPeer {
         let handshake = peer.and_then(|peer| peer.state.lock().tunnel.as_ref()?.last_handshake());
         UapiPeer {
             public_key: fixed.public_key,
@@ -105,12 +105,12 @@ impl WgDevice {
     }
 
     /// The members whose WireGuard key is known, by name.
-    fn members(&self) -> Vec<(ReadOnlyPeer, Option<std::sync::Arc<Peer>>)> {
+    fn members(&self) -> Vec<(ReadOnlyPeer, Option<std::sync::Arc<TunnelPeer>>)> {
         let view = self.gossip_view.view.load();
         let mut members = Vec::new();
         for member in &view.members {
             let Some(record) = &member.host_record else { continue };
-            let peer = self.peer_table.find_peer(&PeerKind::Member(member.host));
+            let peer = self.peer_table.find_peer(&TunnelPeerKind::Member(member.host));
             let owned = view.rib.best().filter(|claim| claim.owner == Owner::Member(member.host));
             let subnets: Vec<Prefix> = owned.map(|claim| claim.prefix).collect();
             let fixed = ReadOnlyPeer {
@@ -135,7 +135,7 @@ impl WgDevice {
             else {
                 continue;
             };
-            let running = self.peer_table.find_peer(&PeerKind::ForeignWireguard(public_key.0));
+            let running = self.peer_table.find_peer(&TunnelPeerKind::ForeignWireguard(public_key.0));
             fixed.push(ReadOnlyPeer {
                 name: peer.name.clone(),
                 public_key: public_key.0,

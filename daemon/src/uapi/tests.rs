@@ -8,12 +8,12 @@ use proptest::prelude::*;
 use super::plan::{InterfaceState, ReadOnlyPeer, SetPlan, UapiRefusal, plan};
 use super::request::{AllowedIpChange, SecretBytes, SetOperation, UapiParseError, UapiRequest};
 use super::show::{PresharedKeyView, UapiDevice, UapiPeer};
-use overlay_forwarder::wireguard::Keys;
+use overlay_forwarder::wireguard::WireguardKeyPair;
 
 const OWN: [u8; 32] = [5; 32];
 
 fn public(seed: u8) -> [u8; 32] {
-    Keys::from_secret([seed; 32]).public()
+    WireguardKeyPair::from_secret([seed; 32]).public()
 }
 
 fn hex(key: &[u8; 32]) -> String {

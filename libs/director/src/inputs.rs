@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 use overlay_config::Config;
 use overlay_dataplane::RateTable;
 use overlay_dataplane::policy::pod_policy::LearnedNames;
-use overlay_forwarder::aes::Own;
-use overlay_forwarder::peers::{Peer, TunnelSettings, Unread};
+use overlay_forwarder::aes::LocalParty;
+use overlay_forwarder::peers::{PresharedKeyError, TunnelPeer, TunnelSettings};
 use overlay_forwarder::snapshot::Snapshot;
-use overlay_forwarder::underlay::Destination;
+use overlay_forwarder::underlay::OuterDestination;
 use overlay_forwarder::underlay::route::UnderlayRoute;
-use overlay_forwarder::wireguard::Tunnel;
+use overlay_forwarder::wireguard::WireguardTunnel;
 use overlay_plumbing::Openings;
 use overlay_plumbing::lease::OwnLabels;
 use overlay_plumbing::tables::edge::EdgeRules;
@@ -132,7 +132,7 @@ pub trait DirectorHost {
     /// The kernel's route to an underlay address.
     fn route_to(&self, to: SocketAddr) -> Option<UnderlayRoute>;
     /// The interface by which plain packets would leave.
-    fn interface_to(&self, to: &Destination) -> Option<u32>;
+    fn interface_to(&self, to: &OuterDestination) -> Option<u32>;
     /// Whether the kernel has IPsec policies.
     fn has_ipsec_policies(&self) -> bool;
     /// Whether another firewall drops forwarded packets.
@@ -141,11 +141,11 @@ pub trait DirectorHost {
     ///
     /// # Errors
     /// When there should be one, and it cannot be read.
-    fn preshared_key(&self, peer: &Peer, file: Option<&Path>) -> Result<Option<[u8; 32]>, Unread>;
+    fn preshared_key(&self, peer: &TunnelPeer, file: Option<&Path>) -> Result<Option<[u8; 32]>, PresharedKeyError>;
     /// A new tunnel to a peer.
-    fn tunnel(&self, peer: &Peer, public_key: &[u8; 32], settings: &TunnelSettings) -> Tunnel;
+    fn tunnel(&self, peer: &TunnelPeer, public_key: &[u8; 32], settings: &TunnelSettings) -> WireguardTunnel;
     /// This host's part in AES keys; `None` unless it asks for that cipher and has the instructions.
-    fn aes(&self) -> Option<Own>;
+    fn aes(&self) -> Option<LocalParty>;
     /// An unpredictable number.
     fn random(&self) -> u32;
 }

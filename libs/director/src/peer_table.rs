@@ -4,7 +4,7 @@ use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 
 use dashmap::DashMap;
-use overlay_forwarder::peers::{Peer, PeerKind};
+use overlay_forwarder::peers::{TunnelPeer, TunnelPeerKind};
 use overlay_wire::{HostId, PeerIndex};
 use parking_lot::Mutex;
 
@@ -14,13 +14,13 @@ const COOLDOWN_INDEXES: usize = 1024;
 /// The peers, by kind and by index.
 #[derive(Debug, Default)]
 pub struct PeerTable {
-    peers: DashMap<PeerKind, Arc<Peer>>,
+    peers: DashMap<TunnelPeerKind, Arc<TunnelPeer>>,
     order: Mutex<PeerOrder>,
 }
 
 #[derive(Debug, Default)]
 struct PeerOrder {
-    all: Vec<Arc<Peer>>,
+    all: Vec<Arc<TunnelPeer>>,
     /// The receiver indexes that are taken.
     receivers: HashSet<u32>,
     /// The indexes of retired peers, oldest first.
@@ -29,7 +29,7 @@ struct PeerOrder {
 
 impl PeerTable {
     /// The peer of this kind, made when it is new.
-    pub fn peer(&self, kind: &PeerKind, name: &str, random: impl Fn() -> u32) -> Arc<Peer> {
+    pub fn peer(&self, kind: &TunnelPeerKind, name: &str, random: impl Fn() -> u32) -> Arc<TunnelPeer> {
         if let Some(peer) = self.peers.get(kind) {
             return Arc::clone(peer.value());
         }
@@ -42,7 +42,7 @@ impl PeerTable {
                 break candidate;
             }
         };
-        let peer = Arc::new(Peer::new(index, kind.clone(), name.to_owned(), receiver));
+        let peer = Arc::new(TunnelPeer::new(index, kind.clone(), name.to_owned(), receiver));
         if reused.is_some() {
             let former = std::mem::replace(&mut order.all[index.0 as usize], Arc::clone(&peer));
             order.receivers.remove(&former.receiver);
@@ -55,7 +55,7 @@ impl PeerTable {
 
     /// Forgets a member that does not come back.
     pub fn retire(&self, host: HostId) {
-        if let Some((_, peer)) = self.peers.remove(&PeerKind::Member(host)) {
+        if let Some((_, peer)) = self.peers.remove(&TunnelPeerKind::Member(host)) {
             self.order.lock().retired.push_back(peer.index);
         }
     }
@@ -67,19 +67,19 @@ impl PeerTable {
 
     /// The peer of this kind, if there ever was one.
     #[must_use]
-    pub fn find_peer(&self, kind: &PeerKind) -> Option<Arc<Peer>> {
+    pub fn find_peer(&self, kind: &TunnelPeerKind) -> Option<Arc<TunnelPeer>> {
         self.peers.get(kind).map(|peer| Arc::clone(peer.value()))
     }
 
     /// The peer of a member, if there ever was one.
     #[must_use]
-    pub fn member(&self, host: HostId) -> Option<Arc<Peer>> {
-        self.find_peer(&PeerKind::Member(host))
+    pub fn member(&self, host: HostId) -> Option<Arc<TunnelPeer>> {
+        self.find_peer(&TunnelPeerKind::Member(host))
     }
 
     /// Every peer that ever was, by index.
     #[must_use]
-    pub fn all_peers(&self) -> Vec<Arc<Peer>> {
+    pub fn all_peers(&self) -> Vec<Arc<TunnelPeer>> {
         self.order.lock().all.clone()
     }
 }
@@ -93,7 +93,7 @@ mod tests {
         let table = PeerTable::default();
         for number in 0..5_000_u32 {
             let host = HostId(u128::from(number).to_be_bytes());
-            let peer = table.peer(&PeerKind::Member(host), "ci", || number << 8);
+            let peer = table.peer(&TunnelPeerKind::Member(host), "ci", || number << 8);
             assert!(Arc::ptr_eq(&table.all_peers()[peer.index.0 as usize], &peer));
             table.retire(host);
         }

@@ -17,18 +17,21 @@ use overlay_wire::packet::Headers;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+#[doc(hidden)]
+pub use crate::former_names::capture::*;
+
 /// The most concurrent captures, not counting the history.
 pub const MAX_CAPTURES: usize = 4;
 /// Memory of one ring, for packets and their metadata.
 const RING_BYTES: usize = 16 << 20;
 /// Memory per packet besides its bytes.
-const OVERHEAD: usize = size_of::<Packet>() + 16;
+const OVERHEAD: usize = size_of::<CaptureRecord>() + 16;
 /// Bytes kept of each packet for `--back`.
 const HISTORY_SNAPLEN: usize = 256;
 
 /// A captured packet with its verdict.
 #[derive(Debug, Clone)]
-pub struct Packet {
+pub struct CaptureRecord {
     /// The time of capture.
     pub at: SystemTime,
     /// Where it came from.
@@ -51,7 +54,7 @@ pub struct Packet {
 
 /// A packet as a worker passes it to the captures.
 #[derive(Debug, Clone, Copy)]
-pub struct Observation<'a> {
+pub struct ObservedPacket<'a> {
     /// Where the packet came from.
     pub origin: PacketOrigin,
     /// The verdict.
@@ -70,7 +73,7 @@ pub struct Observation<'a> {
 
 /// Which packets go into a ring.
 #[derive(Debug, Clone, Default)]
-pub struct Choice {
+pub struct CaptureSelector {
     /// The filter on their headers.
     pub filter: CaptureFilter,
     /// Only those from or to this peer.
@@ -81,7 +84,7 @@ pub struct Choice {
     pub dropped: Option<bool>,
 }
 
-impl Choice {
+impl CaptureSelector {
     /// Whether a packet is one of them.
     pub fn takes(&self, headers: Option<&Headers>, origin: PacketOrigin, verdict: Verdict, notes: &TraceNotes) -> bool {
         if self.dropped.is_some_and(|dropped| dropped != verdict.drop_reason().is_some()) {
@@ -116,28 +119,28 @@ enum WhenFull {
 }
 
 #[derive(Debug, Default)]
-struct Ring {
-    packets: VecDeque<Packet>,
+struct PacketRing {
+    packets: VecDeque<CaptureRecord>,
     bytes: usize,
     lost: u64,
 }
 
 /// One ring and its selection of packets.
 #[derive(Debug)]
-pub struct Tap {
-    selector: Choice,
+pub struct CaptureTap {
+    selector: CaptureSelector,
     snaplen: usize,
     when_full: WhenFull,
-    ring: Mutex<Ring>,
+    ring: Mutex<PacketRing>,
     arrived: Notify,
 }
 
-impl Tap {
-    fn new(selector: Choice, snaplen: usize, when_full: WhenFull) -> Self {
+impl CaptureTap {
+    fn new(selector: CaptureSelector, snaplen: usize, when_full: WhenFull) -> Self {
         Self { selector, snaplen, when_full, ring: Mutex::default(), arrived: Notify::new() }
     }
 
-    fn record(&self, observation: &Observation<'_>) {
+    fn record(&self, observation: &ObservedPacket<'_>) {
         if !self.selector.takes(observation.headers, observation.origin, observation.verdict, observation.notes) {
             return;
         }
@@ -147,7 +150,7 @@ impl Tap {
             let space_left = self.snaplen - bytes.len();
             bytes.extend_from_slice(&part[..part.len().min(space_left)]);
         }
-        let packet = Packet {
+        let packet = CaptureRecord {
             at: SystemTime::now(),
             origin: observation.origin,
             verdict: observation.verdict,
@@ -161,7 +164,7 @@ impl Tap {
         self.push(packet);
     }
 
-    fn push(&self, packet: Packet) {
+    fn push(&self, packet: CaptureRecord) {
         let cost = OVERHEAD + packet.bytes.len();
         let mut ring = self.ring.lock();
         match self.when_full {
@@ -195,7 +198,7 @@ impl Tap {
     }
 
     /// Takes packets up to this many bytes, and returns them with the number lost so far.
-    pub fn take(&self, most: usize) -> (Vec<Packet>, u64) {
+    pub fn take(&self, most: usize) -> (Vec<CaptureRecord>, u64) {
         let mut ring = self.ring.lock();
         let (mut taken, mut bytes) = (Vec::new(), 0);
         while bytes < most
@@ -214,23 +217,23 @@ impl Tap {
 
 /// Every ring.
 #[derive(Debug, Default)]
-pub struct Captures {
+pub struct CaptureSet {
     /// Whether any packet has to be looked at.
     active: AtomicBool,
-    taps: ArcSwap<Vec<Arc<Tap>>>,
-    history: Option<Arc<Tap>>,
+    taps: ArcSwap<Vec<Arc<CaptureTap>>>,
+    history: Option<Arc<CaptureTap>>,
     /// Captures begin and end one at a time.
     changing: Mutex<()>,
 }
 
-impl Captures {
+impl CaptureSet {
     /// Keeps a history of this length, unless it is zero.
     #[must_use]
     pub fn new(back: Duration) -> Self {
-        let selector = Choice::default();
+        let selector = CaptureSelector::default();
         let history =
-            (!back.is_zero()).then(|| Arc::new(Tap::new(selector, HISTORY_SNAPLEN, WhenFull::DropOldest(back))));
-        let taps: Vec<Arc<Tap>> = history.iter().cloned().collect();
+            (!back.is_zero()).then(|| Arc::new(CaptureTap::new(selector, HISTORY_SNAPLEN, WhenFull::DropOldest(back))));
+        let taps: Vec<Arc<CaptureTap>> = history.iter().cloned().collect();
         Self {
             active: AtomicBool::new(!taps.is_empty()),
             taps: ArcSwap::from_pointee(taps),
@@ -247,7 +250,7 @@ impl Captures {
 
     /// Takes a packet.
     #[cold]
-    pub fn record(&self, observation: &Observation<'_>) {
+    pub fn record(&self, observation: &ObservedPacket<'_>) {
         for tap in self.taps.load().iter() {
             tap.record(observation);
         }
@@ -259,17 +262,22 @@ impl Captures {
     }
 
     /// Starts a capture, preceded by the last `back` of the history; `None` if the limit on captures is reached.
-    pub fn begin(self: &Arc<Self>, selector: Choice, snaplen: usize, back: Option<Duration>) -> Option<Capture> {
+    pub fn begin(
+        self: &Arc<Self>,
+        selector: CaptureSelector,
+        snaplen: usize,
+        back: Option<Duration>,
+    ) -> Option<CaptureHandle> {
         let _changing = self.changing.lock();
         let taps = self.taps.load();
         if taps.len() - usize::from(self.keeps()) >= MAX_CAPTURES {
             return None;
         }
-        let tap = Arc::new(Tap::new(selector, snaplen, WhenFull::DropNewest));
+        let tap = Arc::new(CaptureTap::new(selector, snaplen, WhenFull::DropNewest));
         let since = back.and_then(|back| SystemTime::now().checked_sub(back));
         if let (Some(history), Some(since)) = (&self.history, since) {
             // The worker waits while they are copied, 16 MiB at most.
-            let earlier: Vec<Packet> =
+            let earlier: Vec<CaptureRecord> =
                 history.ring.lock().packets.iter().filter(|packet| packet.at >= since).cloned().collect();
             for mut packet in earlier {
                 if tap.selector.takes(packet.headers.as_ref(), packet.origin, packet.verdict, &packet.notes) {
@@ -279,26 +287,26 @@ impl Captures {
                 }
             }
         }
-        let mut next: Vec<Arc<Tap>> = taps.iter().cloned().collect();
+        let mut next: Vec<Arc<CaptureTap>> = taps.iter().cloned().collect();
         next.push(Arc::clone(&tap));
         self.taps.store(Arc::new(next));
         self.active.store(true, Ordering::Relaxed);
-        Some(Capture { captures: Arc::clone(self), tap })
+        Some(CaptureHandle { captures: Arc::clone(self), tap })
     }
 }
 
 /// A capture under way; it ends when this is dropped.
 #[derive(Debug)]
-pub struct Capture {
-    captures: Arc<Captures>,
+pub struct CaptureHandle {
+    captures: Arc<CaptureSet>,
     /// Where its packets arrive.
-    pub tap: Arc<Tap>,
+    pub tap: Arc<CaptureTap>,
 }
 
-impl Drop for Capture {
+impl Drop for CaptureHandle {
     fn drop(&mut self) {
         let _changing = self.captures.changing.lock();
-        let left: Vec<Arc<Tap>> =
+        let left: Vec<Arc<CaptureTap>> =
             self.captures.taps.load().iter().filter(|tap| !Arc::ptr_eq(tap, &self.tap)).cloned().collect();
         self.captures.active.store(!left.is_empty(), Ordering::Relaxed);
         self.captures.taps.store(Arc::new(left));
@@ -318,10 +326,10 @@ mod tests {
         packet
     }
 
-    fn show(captures: &Captures, packet: &[u8], verdict: Verdict) {
+    fn show(captures: &CaptureSet, packet: &[u8], verdict: Verdict) {
         let headers = Headers::parse(packet).expect("a packet");
         if captures.is_active() {
-            captures.record(&Observation {
+            captures.record(&ObservedPacket {
                 origin: PacketOrigin::Tun,
                 verdict,
                 notes: &TraceNotes::default(),
@@ -333,13 +341,13 @@ mod tests {
         }
     }
 
-    fn selector(filter: &str, dropped: Option<bool>) -> Choice {
-        Choice { filter: filter.parse().expect("a filter"), dropped, ..Choice::default() }
+    fn selector(filter: &str, dropped: Option<bool>) -> CaptureSelector {
+        CaptureSelector { filter: filter.parse().expect("a filter"), dropped, ..CaptureSelector::default() }
     }
 
     #[test]
     fn packets_are_looked_at_only_while_someone_captures() {
-        let captures = Arc::new(Captures::new(Duration::ZERO));
+        let captures = Arc::new(CaptureSet::new(Duration::ZERO));
         assert!(!captures.is_active());
         let capture = captures.begin(selector("udp/53", Some(true)), 40, None).expect("room");
         assert!(captures.is_active());
@@ -356,12 +364,12 @@ mod tests {
 
     #[test]
     fn full_ring_drops_and_counts_and_captures_are_few() {
-        let captures = Arc::new(Captures::new(Duration::ZERO));
-        let capture = captures.begin(Choice::default(), 65_535, None).expect("room");
-        let more: Vec<Capture> =
+        let captures = Arc::new(CaptureSet::new(Duration::ZERO));
+        let capture = captures.begin(CaptureSelector::default(), 65_535, None).expect("room");
+        let more: Vec<CaptureHandle> =
             (1..MAX_CAPTURES).filter_map(|_| captures.begin(selector("tcp", None), 64, None)).collect();
         assert_eq!(1 + more.len(), 4);
-        assert!(captures.begin(Choice::default(), 64, None).is_none());
+        assert!(captures.begin(CaptureSelector::default(), 64, None).is_none());
         let packet = udp(53, 60_000);
         let fit = (16 << 20) / (packet.len() + OVERHEAD);
         for _ in 0..fit + 10 {
@@ -375,7 +383,7 @@ mod tests {
 
     #[test]
     fn what_was_kept_comes_first_and_no_more_than_was_asked_for() {
-        let captures = Arc::new(Captures::new(Duration::from_secs(30)));
+        let captures = Arc::new(CaptureSet::new(Duration::from_secs(30)));
         assert!(captures.is_active() && captures.keeps());
         show(&captures, &udp(53, 1000), Verdict::Deliver);
         show(&captures, &udp(80, 1000), Verdict::Deliver);
@@ -384,7 +392,7 @@ mod tests {
         let (packets, _) = capture.tap.take(usize::MAX);
         let lengths: Vec<(u32, usize)> = packets.iter().map(|packet| (packet.length, packet.bytes.len())).collect();
         assert_eq!(lengths, [(1028, HISTORY_SNAPLEN), (38, 38)]);
-        let fresh = captures.begin(Choice::default(), 64, Some(Duration::ZERO)).expect("room");
+        let fresh = captures.begin(CaptureSelector::default(), 64, Some(Duration::ZERO)).expect("room");
         assert!(fresh.tap.take(usize::MAX).0.is_empty());
     }
 }

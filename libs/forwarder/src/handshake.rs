@@ -9,14 +9,16 @@ use overlay_wire::PeerIndex;
 use parking_lot::MutexGuard;
 
 use crate::counters::PathDrop;
-use crate::peers::{Peer, PeerKind, PeerState, SendPath};
-use crate::shared::{Datagram, HandshakeMessage, SharedRef};
-use crate::sibling::{Content, Parcel};
+use crate::peers::{PeerState, SendPath, TunnelPeer, TunnelPeerKind};
+use crate::shared::{HandshakeMessage, ReceivedDatagram, SharedRef};
+use crate::sibling::{SiblingMessage, SiblingMessageKind};
 use crate::snapshot::{PathPeer, Snapshot};
 use crate::underlay::socket::steer_lanes;
-use crate::underlay::{Destination, OuterFragments, SendBatch};
-use crate::wireguard::lanes::LocalHost;
-use crate::wireguard::{Admission, DATA_OVERHEAD, Front, HANDSHAKE_MAX, Keys, PublicKeyBytes, receiver_index};
+use crate::underlay::{OuterDestination, OuterFragments, SendBatch};
+use crate::wireguard::lanes::LocalLanes;
+use crate::wireguard::{
+    DATA_OVERHEAD, HANDSHAKE_MAX, HandshakeGuard, HandshakeVerdict, PublicKeyBytes, WireguardKeyPair, receiver_index,
+};
 use crate::worker::{inner_mtu, needs_fragments};
 
 /// How often every tunnel's timers run; the engine wants at most 250 ms.
@@ -33,10 +35,10 @@ const LANE_MESSAGES: usize = 128;
 /// The thread's state.
 pub struct HandshakeThread {
     shared: SharedRef,
-    guard: Front,
+    guard: HandshakeGuard,
     /// The guard for the key that devices know.
-    device_guard: Option<Front>,
-    local: LocalHost,
+    device_guard: Option<HandshakeGuard>,
+    local: LocalLanes,
     messages: Receiver<HandshakeMessage>,
     sockets: [Option<Arc<OwnedFd>>; 2],
     batch: SendBatch,
@@ -48,14 +50,14 @@ impl HandshakeThread {
     #[must_use]
     pub fn new(
         shared: SharedRef,
-        keys: Keys,
+        keys: WireguardKeyPair,
         messages: Receiver<HandshakeMessage>,
         sockets: [Option<Arc<OwnedFd>>; 2],
     ) -> Self {
         Self {
-            guard: Front::new(keys, Instant::now()),
+            guard: HandshakeGuard::new(keys, Instant::now()),
             device_guard: None,
-            local: LocalHost::new(1),
+            local: LocalLanes::new(1),
             shared,
             messages,
             sockets,
@@ -67,13 +69,13 @@ impl HandshakeThread {
     /// Sets the number of workers, over which members spread their packets.
     #[must_use]
     pub fn with_workers(self, workers: usize) -> Self {
-        Self { local: LocalHost::new(workers), ..self }
+        Self { local: LocalLanes::new(workers), ..self }
     }
 
     /// Sets this host's keys towards devices.
     #[must_use]
-    pub fn with_device_keys(self, keys: Keys) -> Self {
-        Self { device_guard: Some(Front::new(keys, Instant::now())), ..self }
+    pub fn with_device_keys(self, keys: WireguardKeyPair) -> Self {
+        Self { device_guard: Some(HandshakeGuard::new(keys, Instant::now())), ..self }
     }
 
     /// Runs until it is stopped.
@@ -120,33 +122,39 @@ impl HandshakeThread {
         }
     }
 
-    fn received(&mut self, snapshot: &Snapshot, datagram: &Datagram, now: Instant) {
+    fn received(&mut self, snapshot: &Snapshot, datagram: &ReceivedDatagram, now: Instant) {
         // The successor checks its responses itself. Here a large cluster's would pass for a flood.
         if let Some(sibling) = &*self.shared.sibling.load()
             && let Some(receiver) = receiver_index(&datagram.bytes).map(|index| index >> 8)
             && !snapshot.by_receiver.contains_key(&receiver)
         {
-            sibling.send(Parcel { content: Content::Response, tos: 0, receiver, bytes: &datagram.bytes });
+            sibling.send(SiblingMessage {
+                content: SiblingMessageKind::Response,
+                tos: 0,
+                receiver,
+                bytes: &datagram.bytes,
+            });
             return;
         }
         let (mut out, header) = ([0; HANDSHAKE_MAX], datagram.answer_header);
-        let back = SendPath { destination: Destination { to: datagram.from, source: datagram.local, tos: 0 }, header };
+        let back =
+            SendPath { destination: OuterDestination { to: datagram.from, source: datagram.local, tos: 0 }, header };
         let mut admission = self.guard.admit(datagram.from, &datagram.bytes, now, &mut out);
-        let is_from_device = admission == Admission::WRONG_KEY;
+        let is_from_device = admission == HandshakeVerdict::WRONG_KEY;
         if is_from_device && let Some(guard) = &mut self.device_guard {
             admission = guard.admit(datagram.from, &datagram.bytes, now, &mut out);
         }
         let path = match admission {
-            Admission::Initiation(public) if is_from_device => {
-                snapshot.peers.iter().find(|path| path.peer.kind == PeerKind::Device(public))
+            HandshakeVerdict::Initiation(public) if is_from_device => {
+                snapshot.peers.iter().find(|path| path.peer.kind == TunnelPeerKind::Device(public))
             }
-            Admission::Initiation(public) => by_key(snapshot, &public),
-            Admission::Answer(index) => snapshot.by_receiver.get(&index).and_then(|index| snapshot.peer(*index)),
-            Admission::Cookie(len) => {
+            HandshakeVerdict::Initiation(public) => by_key(snapshot, &public),
+            HandshakeVerdict::Answer(index) => snapshot.by_receiver.get(&index).and_then(|index| snapshot.peer(*index)),
+            HandshakeVerdict::Cookie(len) => {
                 self.send(&back, &out[..len]);
                 return;
             }
-            Admission::Drop(_) => {
+            HandshakeVerdict::Drop(_) => {
                 self.shared.counters.add(PathDrop::Handshake, 1);
                 return;
             }
@@ -164,7 +172,7 @@ impl HandshakeThread {
         // An initiator's address is learned only from its first data packet.
         if outcome.is_answer {
             if header.is_none() {
-                Peer::learn_path(&mut state, datagram.from, datagram.local);
+                TunnelPeer::learn_path(&mut state, datagram.from, datagram.local);
             }
         } else if !outcome.authenticated && datagram.bytes.first() != Some(&3) {
             self.shared.counters.add(PathDrop::Handshake, 1);
@@ -185,7 +193,7 @@ impl HandshakeThread {
     fn send_lanes(&mut self, path: &PathPeer, state: &mut MutexGuard<'_, PeerState>, now: Instant) {
         let is_unused = state.tunnel.as_ref().is_none_or(|tunnel| tunnel.lanes.is_unused());
         // A hello would keep the session of a plain pair alive.
-        if !matches!(path.peer.kind, PeerKind::Member(_)) || is_unused && !path.encapsulation.is_encrypted() {
+        if !matches!(path.peer.kind, TunnelPeerKind::Member(_)) || is_unused && !path.encapsulation.is_encrypted() {
             return;
         }
 
@@ -276,7 +284,7 @@ impl HandshakeThread {
         self.send_lanes(path, &mut state, now);
         drop(state);
         // Other implementations forget an unconfirmed session at the next handshake, which the predecessor may have made meanwhile.
-        if !matches!(path.peer.kind, PeerKind::Member(_)) {
+        if !matches!(path.peer.kind, TunnelPeerKind::Member(_)) {
             self.renew(path, now);
         }
     }
@@ -309,8 +317,8 @@ impl HandshakeThread {
 }
 
 fn by_key<'s>(snapshot: &'s Snapshot, public: &PublicKeyBytes) -> Option<&'s PathPeer> {
-    snapshot.peers.iter().filter(|path| !matches!(path.peer.kind, PeerKind::Device(_))).find(|path| {
-        matches!(&path.peer.kind, PeerKind::ForeignWireguard(key) if key == public)
+    snapshot.peers.iter().filter(|path| !matches!(path.peer.kind, TunnelPeerKind::Device(_))).find(|path| {
+        matches!(&path.peer.kind, TunnelPeerKind::ForeignWireguard(key) if key == public)
             || path.peer.state.lock().public_key.as_ref() == Some(public)
     })
 }
@@ -349,16 +357,17 @@ impl std::fmt::Debug for HandshakeThread {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shared::Shared;
+    use crate::shared::ForwarderState;
 
     #[test]
     fn packets_for_a_peer_that_is_never_reached_are_dropped_and_counted() {
         let now = Instant::now();
-        let shared = Shared::alone(now);
+        let shared = ForwarderState::alone(now);
         let (_, messages) = crossbeam_channel::bounded(1);
-        let mut thread = HandshakeThread::new(shared.clone(), Keys::from_secret([1; 32]), messages, [None, None]);
+        let mut thread =
+            HandshakeThread::new(shared.clone(), WireguardKeyPair::from_secret([1; 32]), messages, [None, None]);
         // Neither its key nor its address is known.
-        let peer = Peer::new(PeerIndex(0), PeerKind::ForeignWireguard([2; 32]), "h2".to_owned(), 1);
+        let peer = TunnelPeer::new(PeerIndex(0), TunnelPeerKind::ForeignWireguard([2; 32]), "h2".to_owned(), 1);
         let (path, snapshot) = (PathPeer::of(peer), Snapshot::default());
         assert_eq!(path.peer.state.lock().queue_pending(&[0; 20], now), 0);
         for (seconds, dropped) in [(1, 0), (2, 1), (3, 1)] {

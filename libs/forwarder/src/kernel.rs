@@ -3,11 +3,14 @@
 
 use std::fmt;
 
+#[doc(hidden)]
+pub use crate::former_names::kernel::*;
+
 /// The numbers of a kernel release.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Release(u32, u32, u32);
+pub struct KernelRelease(u32, u32, u32);
 
-impl Release {
+impl KernelRelease {
     /// The release of the running kernel.
     pub fn running() -> Option<Self> {
         Self::parse(&std::fs::read_to_string("/proc/sys/kernel/osrelease").ok()?)
@@ -31,7 +34,7 @@ impl Release {
     }
 }
 
-impl fmt::Display for Release {
+impl fmt::Display for KernelRelease {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}.{}", self.0, self.1, self.2)
     }
@@ -52,9 +55,9 @@ mod tests {
             ("7.1.4-arch1-1", true, false),
             ("7.1.5", false, false),
         ] {
-            let release = Release::parse(text).expect("a release");
+            let release = KernelRelease::parse(text).expect("a release");
             assert_eq!((release.spoils_runs(), release.loses_joined_udp_in_tunnels()), (runs, tunnels), "{text}");
         }
-        assert_eq!(["", "linux", "7", "7.", "99999999999.1"].map(Release::parse), [None; 5]);
+        assert_eq!(["", "linux", "7", "7.", "99999999999.1"].map(KernelRelease::parse), [None; 5]);
     }
 }

@@ -16,6 +16,9 @@ use socket2::{Domain, SockFilter, Socket, Type};
 
 use crate::netlink;
 
+#[doc(hidden)]
+pub use crate::former_names::neighbours::*;
+
 /// Room for any frame that is of interest.
 const FRAME_BYTES: usize = 256;
 /// The most frames that one call reads, so that a flood cannot hold up timers.
@@ -38,7 +41,7 @@ const RETURN: u16 = (libc::BPF_RET | libc::BPF_K) as u16;
 
 /// An Ethernet interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Interface {
+pub struct EthernetInterface {
     /// Its number.
     pub index: u32,
     /// Its name.
@@ -49,7 +52,7 @@ pub struct Interface {
     pub is_running: bool,
 }
 
-impl Interface {
+impl EthernetInterface {
     /// Asks the kernel about an interface; `None` if it is gone or does not use ARP.
     #[must_use]
     pub fn find(index: u32) -> Option<Self> {

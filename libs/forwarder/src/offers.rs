@@ -5,12 +5,15 @@ use std::time::Duration;
 use overlay_dataplane::FlowTuple;
 use parking_lot::{Condvar, Mutex};
 
+#[doc(hidden)]
+pub use crate::former_names::offers::*;
+
 /// Flows that may wait. One that finds no room is offered again a second later.
 const MAX_OFFERS: usize = 4096;
 
 /// Flows that the kernel could carry, and nobody has looked at yet.
 #[derive(Debug)]
-pub struct Offers {
+pub struct OfferQueue {
     /// The flows, and whether the thread has been woken for another reason.
     waiting: Mutex<(Vec<FlowTuple>, bool)>,
     arrival: Condvar,
@@ -18,7 +21,7 @@ pub struct Offers {
     wake_up: Condvar,
 }
 
-impl Default for Offers {
+impl Default for OfferQueue {
     fn default() -> Self {
         Self {
             waiting: Mutex::new((Vec::with_capacity(MAX_OFFERS), false)),
@@ -28,7 +31,7 @@ impl Default for Offers {
     }
 }
 
-impl Offers {
+impl OfferQueue {
     #[cold]
     pub(crate) fn push(&self, flows: impl Iterator<Item = FlowTuple>) {
         let mut waiting = self.waiting.lock();

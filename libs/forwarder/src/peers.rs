@@ -15,10 +15,10 @@ use overlay_wire::relay::{HEADER_BYTES, StreamId};
 use overlay_wire::{Encapsulation, HostId, PeerIndex};
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::underlay::Destination;
-use crate::wireguard::lanes::Label;
-use crate::wireguard::order::Order;
-use crate::wireguard::{Pace, PublicKeyBytes, Tunnel};
+use crate::underlay::OuterDestination;
+use crate::wireguard::lanes::LaneLabel;
+use crate::wireguard::order::SendOrder;
+use crate::wireguard::{PublicKeyBytes, RetryPace, WireguardTunnel};
 
 #[doc(hidden)]
 pub use crate::former_names::peers::*;
@@ -33,7 +33,7 @@ const ASK_EVERY: Duration = Duration::from_millis(100);
 
 /// The kind and identity of a peer.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum PeerKind {
+pub enum TunnelPeerKind {
     /// A member of the cluster.
     Member(HostId),
     /// A `[[peer]]` entry that speaks WireGuard, by public key.
@@ -44,7 +44,7 @@ pub enum PeerKind {
     Device(PublicKeyBytes),
 }
 
-impl PeerKind {
+impl TunnelPeerKind {
     /// The identity of a `[[peer]]` entry.
     #[must_use]
     pub fn foreign(kind: &ForeignKind) -> Self {
@@ -58,21 +58,21 @@ impl PeerKind {
 
     /// How soon initiations to this peer are repeated.
     #[must_use]
-    pub fn pace(&self) -> Pace {
-        if matches!(self, Self::Member(_)) { Pace::Quick } else { Pace::Protocol }
+    pub fn pace(&self) -> RetryPace {
+        if matches!(self, Self::Member(_)) { RetryPace::Quick } else { RetryPace::Protocol }
     }
 }
 
 /// A packet that waits for a session.
 #[derive(Debug)]
-struct Pending {
+struct StagedPacket {
     at: Instant,
     bytes: Vec<u8>,
 }
 
 /// The configured preshared key cannot be read.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Unread;
+pub struct PresharedKeyError;
 
 /// A tunnel's settings besides the peer's key. A change rebuilds the tunnel.
 #[derive(Clone, PartialEq, Eq, Default)]
@@ -95,7 +95,7 @@ impl std::fmt::Debug for TunnelSettings {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SendPath {
     /// The peer, its relay, or a stream.
-    pub destination: Destination,
+    pub destination: OuterDestination,
     /// The header that goes in front, if the destination is a relay.
     pub header: Option<[u8; HEADER_BYTES]>,
 }
@@ -113,7 +113,7 @@ impl SendPath {
 #[derive(Debug, Default)]
 pub struct PeerState {
     /// The WireGuard tunnel, once the peer's key is known.
-    pub tunnel: Option<Tunnel>,
+    pub tunnel: Option<WireguardTunnel>,
     /// The key the tunnel was built for.
     pub public_key: Option<PublicKeyBytes>,
     /// Another peer's key that this peer claimed to have, as last reported.
@@ -125,25 +125,25 @@ pub struct PeerState {
     /// Why the file that the configuration names now cannot be read.
     pub preshared_problem: Option<String>,
     /// The peer's direct path, which follows its newest datagram.
-    pub path: Option<Destination>,
+    pub path: Option<OuterDestination>,
     /// The address that gossip has just left, and until when datagrams from there do not move the path.
     former: Option<(SocketAddr, Instant)>,
     /// The relay or stream that gossip has chosen instead. No datagram changes it.
     pub bypass: Option<SendPath>,
     /// Which workers have sealed datagrams for it and not sent them yet.
-    pub order: Order,
+    pub order: SendOrder,
     /// Next sequence number of a GRE peer that has them.
     pub gre_sequence: u32,
     /// The sequence numbers received from such a peer.
     pub gre_received: ReceiveSequence,
-    pending: VecDeque<Pending>,
+    pending: VecDeque<StagedPacket>,
     asked_at: Option<Instant>,
 }
 
 impl PeerState {
     /// Whether no packet waits, and the tunnel has no short timers.
     pub(crate) fn allows_slow_tick(&self) -> bool {
-        self.pending.is_empty() && self.tunnel.as_ref().is_none_or(Tunnel::allows_slow_tick)
+        self.pending.is_empty() && self.tunnel.as_ref().is_none_or(WireguardTunnel::allows_slow_tick)
     }
 
     /// Where the peer's WireGuard datagrams go.
@@ -158,7 +158,7 @@ impl PeerState {
     ///
     /// # Errors
     /// When there is no key. The tunnel is then removed, because it must not run without the configured key.
-    pub fn read_preshared(&mut self, file: Option<&Path>) -> Result<Option<[u8; 32]>, Unread> {
+    pub fn read_preshared(&mut self, file: Option<&Path>) -> Result<Option<[u8; 32]>, PresharedKeyError> {
         match file.map(secret::read_key).transpose() {
             Ok(key) => {
                 self.preshared_problem = None;
@@ -175,7 +175,7 @@ impl PeerState {
                 if known.is_none() {
                     (self.tunnel, self.public_key, self.path) = (None, None, None);
                 }
-                known.map(Some).ok_or(Unread)
+                known.map(Some).ok_or(PresharedKeyError)
             }
         }
     }
@@ -197,13 +197,13 @@ impl PeerState {
             self.pending.pop_front();
             dropped += 1;
         }
-        self.pending.push_back(Pending { at: now, bytes: packet.to_vec() });
+        self.pending.push_back(StagedPacket { at: now, bytes: packet.to_vec() });
         dropped
     }
 
     /// Drops the pending packets that waited too long, and returns how many.
     pub fn drop_aged(&mut self, now: Instant) -> u64 {
-        let timeout = self.tunnel.as_ref().map(Tunnel::pace).unwrap_or_default().pending_timeout();
+        let timeout = self.tunnel.as_ref().map(WireguardTunnel::pace).unwrap_or_default().pending_timeout();
         let mut dropped = 0;
         while self.pending.front().is_some_and(|oldest| now.saturating_duration_since(oldest.at) > timeout) {
             self.pending.pop_front();
@@ -277,11 +277,11 @@ impl LockWaits {
 
 /// One peer.
 #[derive(Debug)]
-pub struct Peer {
+pub struct TunnelPeer {
     /// Its index in every snapshot.
     pub index: PeerIndex,
     /// Its kind and identity.
-    pub kind: PeerKind,
+    pub kind: TunnelPeerKind,
     /// Its name in output.
     pub name: String,
     /// The upper 24 bits of every receiver index we hand to it.
@@ -294,10 +294,10 @@ pub struct Peer {
     pub probes: Mutex<crate::probe::ProbeState>,
 }
 
-impl Peer {
+impl TunnelPeer {
     /// A peer without tunnel or path.
     #[must_use]
-    pub fn new(index: PeerIndex, kind: PeerKind, name: String, receiver: u32) -> Self {
+    pub fn new(index: PeerIndex, kind: TunnelPeerKind, name: String, receiver: u32) -> Self {
         Self {
             index,
             kind,
@@ -317,13 +317,13 @@ impl Peer {
 
     /// Takes the label off one of its data messages. Only members write labels.
     #[inline]
-    pub(crate) fn take_label(&self, datagram: &mut [u8]) -> Label {
-        if matches!(self.kind, PeerKind::Member(_)) { Label::take(datagram) } else { Label::default() }
+    pub(crate) fn take_label(&self, datagram: &mut [u8]) -> LaneLabel {
+        if matches!(self.kind, TunnelPeerKind::Member(_)) { LaneLabel::take(datagram) } else { LaneLabel::default() }
     }
 
     /// Moves the direct path to where an authenticated, newest packet came from, unless that is a stream.
     pub fn learn_path(state: &mut PeerState, from: SocketAddr, local: Option<IpAddr>) -> bool {
-        let path = Destination { to: from, source: local, tos: 0 };
+        let path = OuterDestination { to: from, source: local, tos: 0 };
         let is_straggler = || state.former.is_some_and(|(former, until)| former == from && Instant::now() < until);
         if state.path == Some(path) || StreamId::at(from).is_some() || is_straggler() {
             return false;
@@ -343,17 +343,17 @@ impl Peer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wireguard::Keys;
+    use crate::wireguard::WireguardKeyPair;
 
     #[test]
     fn straggler_does_not_undo_a_choice_but_a_new_address_does() {
         let (mut state, [old, chosen, new]) = (PeerState::default(), [1, 2, 3].map(|it| ([192, 0, 2, it], 9).into()));
-        Peer::learn_path(&mut state, old, None);
-        Peer::choose_path(&mut state, chosen, None);
+        TunnelPeer::learn_path(&mut state, old, None);
+        TunnelPeer::choose_path(&mut state, chosen, None);
         state.former.as_mut().unwrap().1 += Duration::from_secs(1000);
-        assert!(!Peer::learn_path(&mut state, old, None));
-        assert!(Peer::learn_path(&mut state, new, None));
-        Peer::choose_path(&mut state, old, None);
+        assert!(!TunnelPeer::learn_path(&mut state, old, None));
+        assert!(TunnelPeer::learn_path(&mut state, new, None));
+        TunnelPeer::choose_path(&mut state, old, None);
         assert_eq!(state.path.unwrap().to, old);
     }
 
@@ -361,7 +361,7 @@ mod tests {
     fn gre_and_ipip_peers_at_one_address_are_two() {
         let endpoint = IpAddr::from([192, 0, 2, 9]);
         let gre = ForeignKind::Gre { endpoint, key: None, checksum: false, sequence: false };
-        assert_ne!(PeerKind::foreign(&gre), PeerKind::foreign(&ForeignKind::Ipip { endpoint }));
+        assert_ne!(TunnelPeerKind::foreign(&gre), TunnelPeerKind::foreign(&ForeignKind::Ipip { endpoint }));
     }
 
     #[test]
@@ -369,15 +369,16 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let [here, missing] = ["here", "missing"].map(|name| directory.path().join(name));
         secret::write_key(&here, &[9; 32]).expect("written");
-        let keys = Keys::from_secret([1; 32]);
+        let keys = WireguardKeyPair::from_secret([1; 32]);
         let mut state = PeerState::default();
         let build = |state: &mut PeerState, preshared| {
-            state.tunnel = Some(Tunnel::new(&keys, &Keys::from_secret([2; 32]).public(), preshared, None, 0));
+            state.tunnel =
+                Some(WireguardTunnel::new(&keys, &WireguardKeyPair::from_secret([2; 32]).public(), preshared, None, 0));
             state.settings.preshared = preshared;
         };
         assert_eq!(state.read_preshared(None), Ok(None));
         build(&mut state, None);
-        assert_eq!(state.read_preshared(Some(&missing)), Err(Unread));
+        assert_eq!(state.read_preshared(Some(&missing)), Err(PresharedKeyError));
         assert!(state.tunnel.is_none() && state.preshared_problem.is_some());
 
         let key = state.read_preshared(Some(&here)).expect("readable");
@@ -387,7 +388,7 @@ mod tests {
         std::fs::remove_file(&here).expect("removed");
         assert_eq!(state.read_preshared(Some(&here)), Ok(key));
         assert!(state.tunnel.is_some() && state.preshared_problem.is_some());
-        assert_eq!(state.read_preshared(Some(&missing)), Err(Unread));
+        assert_eq!(state.read_preshared(Some(&missing)), Err(PresharedKeyError));
         assert!(state.tunnel.is_none());
     }
 
@@ -407,9 +408,9 @@ mod tests {
 
     #[test]
     fn packet_for_a_foreign_peer_waits_for_the_repeated_initiation() {
-        let key = Keys::from_secret([2; 32]).public();
-        let tunnel = Tunnel::new(&Keys::from_secret([1; 32]), &key, None, None, 0);
-        let tunnel = Some(tunnel.with_pace(PeerKind::ForeignWireguard(key).pace()));
+        let key = WireguardKeyPair::from_secret([2; 32]).public();
+        let tunnel = WireguardTunnel::new(&WireguardKeyPair::from_secret([1; 32]), &key, None, None, 0);
+        let tunnel = Some(tunnel.with_pace(TunnelPeerKind::ForeignWireguard(key).pace()));
         let (mut state, start) = (PeerState { tunnel, ..PeerState::default() }, Instant::now());
         state.queue_pending(&[1], start);
         assert_eq!([10_000, 10_001].map(|ms| state.drop_aged(start + Duration::from_millis(ms))), [0, 1]);

@@ -6,17 +6,20 @@ use std::time::Instant;
 use overlay_control::api::{PingProgress, PingReply};
 use parking_lot::Mutex;
 
+#[doc(hidden)]
+pub use crate::former_names::ping::*;
+
 /// Pings remembered; the oldest is forgotten first.
 const KEPT: usize = 64;
 
 #[derive(Debug, Default)]
-struct State {
+struct PingTableState {
     next: u64,
-    pings: BTreeMap<u64, Ping>,
+    pings: BTreeMap<u64, ActivePing>,
 }
 
 #[derive(Debug)]
-struct Ping {
+struct ActivePing {
     progress: PingProgress,
     id: u16,
     sent: Vec<Option<Instant>>,
@@ -24,9 +27,9 @@ struct Ping {
 
 /// All pings.
 #[derive(Debug, Default)]
-pub struct Pings(Mutex<State>);
+pub struct PingTable(Mutex<PingTableState>);
 
-impl Pings {
+impl PingTable {
     /// Starts a ping and returns its number. `id` is the ICMP identifier that its echoes carry.
     pub fn begin(&self, progress: PingProgress, id: u16, count: u32) -> u64 {
         let mut state = self.0.lock();
@@ -35,7 +38,7 @@ impl Pings {
         }
         state.next += 1;
         let number = state.next;
-        state.pings.insert(number, Ping { progress, id, sent: vec![None; count as usize] });
+        state.pings.insert(number, ActivePing { progress, id, sent: vec![None; count as usize] });
         number
     }
 

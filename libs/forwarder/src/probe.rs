@@ -8,6 +8,9 @@ use etherparse::PacketBuilder;
 use overlay_dataplane::probing::{EchoProbe, PathProber};
 use overlay_wire::packet::{Headers, Transport};
 
+#[doc(hidden)]
+pub use crate::former_names::probe::*;
+
 /// Echoes remembered, in seconds at one per second.
 const WINDOW: usize = 32;
 /// Echoes lost in a row before the data path counts as down.
@@ -18,7 +21,7 @@ const LOST_IN_A_ROW: u32 = 3;
 const LOST_FOR: Duration = Duration::from_millis(750);
 
 #[derive(Clone, Copy, Debug)]
-struct Sent {
+struct DataPathProbe {
     sequence: u16,
     at: Instant,
     /// Its round trip, once it is answered.
@@ -28,7 +31,7 @@ struct Sent {
 /// The probe results of one peer.
 #[derive(Debug, Default)]
 pub struct ProbeState {
-    sent: [Option<Sent>; WINDOW],
+    sent: [Option<DataPathProbe>; WINDOW],
     next: u16,
     /// Echoes in a row that had no answer when the next was sent, and when the first of them was sent.
     unanswered: u32,
@@ -42,7 +45,7 @@ pub struct ProbeState {
 
 /// Whether packets reach a peer and come back.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum DataState {
+pub enum DataPathState {
     /// No echo was sent yet, or the first ones are still under way.
     Unknown,
     /// An echo came back, and it is not down since.
@@ -63,7 +66,7 @@ impl ProbeState {
         }
         let sequence = self.next;
         self.next = self.next.wrapping_add(1);
-        self.sent[usize::from(sequence) % WINDOW] = Some(Sent { sequence, at: now, took: None });
+        self.sent[usize::from(sequence) % WINDOW] = Some(DataPathProbe { sequence, at: now, took: None });
         sequence
     }
 
@@ -99,11 +102,11 @@ impl ProbeState {
 
     /// The data path's state.
     #[must_use]
-    pub fn state(&self) -> DataState {
+    pub fn state(&self) -> DataPathState {
         match self.last_answer {
-            _ if self.is_down => DataState::Down,
-            Some(_) => DataState::Up,
-            None => DataState::Unknown,
+            _ if self.is_down => DataPathState::Down,
+            Some(_) => DataPathState::Up,
+            None => DataPathState::Unknown,
         }
     }
 
@@ -122,7 +125,9 @@ impl ProbeState {
     /// Share of echoes lost of those remembered and due, 0 to 1.
     #[must_use]
     pub fn loss(&self, now: Instant) -> f64 {
-        let due = |sent: &&Sent| sent.took.is_some() || now.saturating_duration_since(sent.at) > Duration::from_secs(1);
+        let due = |sent: &&DataPathProbe| {
+            sent.took.is_some() || now.saturating_duration_since(sent.at) > Duration::from_secs(1)
+        };
         let all = self.sent.iter().flatten().filter(due).count();
         let lost = self.sent.iter().flatten().filter(due).filter(|sent| sent.took.is_none()).count();
         if all == 0 { 0.0 } else { lost as f64 / all as f64 }
@@ -190,18 +195,18 @@ mod tests {
         let mut probes = ProbeState::default();
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
-        assert_eq!(probes.state(), DataState::Unknown);
+        assert_eq!(probes.state(), DataPathState::Unknown);
         let first = probes.send(start);
         assert_eq!(probes.answer(first, at(3)), Some(Duration::from_millis(3)));
-        assert_eq!(probes.state(), DataState::Up);
+        assert_eq!(probes.state(), DataPathState::Up);
         for ms in [1000, 1250, 1500] {
             probes.send(at(ms));
-            assert_eq!(probes.state(), DataState::Up);
+            assert_eq!(probes.state(), DataPathState::Up);
         }
         let last = probes.send(at(1750));
-        assert_eq!(probes.state(), DataState::Down);
+        assert_eq!(probes.state(), DataPathState::Down);
         assert!(probes.answer(last, at(1753)).is_some());
-        assert_eq!(probes.state(), DataState::Up);
+        assert_eq!(probes.state(), DataPathState::Up);
     }
 
     #[test]
@@ -212,19 +217,19 @@ mod tests {
         let first = probes.send(start);
         for ms in (100..=700).step_by(100) {
             probes.send(at(ms));
-            assert_eq!(probes.state(), DataState::Unknown, "after {ms} ms");
+            assert_eq!(probes.state(), DataPathState::Unknown, "after {ms} ms");
         }
         assert!(probes.answer(first, at(710)).is_some());
         // From here on all are lost; the one sent at 700 ms is the first without an answer.
         for ms in (800..=1400).step_by(100) {
             probes.send(at(ms));
-            assert_eq!(probes.state(), DataState::Up, "after {ms} ms");
+            assert_eq!(probes.state(), DataPathState::Up, "after {ms} ms");
         }
         probes.send(at(1500));
-        assert_eq!(probes.state(), DataState::Down);
+        assert_eq!(probes.state(), DataPathState::Down);
         // One that counted as lost was only late.
         assert_eq!(probes.answer(first + 8, at(1550)), Some(Duration::from_millis(750)));
-        assert_eq!(probes.state(), DataState::Up);
+        assert_eq!(probes.state(), DataPathState::Up);
     }
 
     #[test]

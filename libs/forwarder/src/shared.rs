@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use crate::counters::PathCounters;
 use crate::device::OffloadFaults;
 use crate::peers::LockWaits;
-use crate::sibling::Sibling;
+use crate::sibling::SiblingConnection;
 use crate::snapshot::Snapshot;
 
 #[doc(hidden)]
@@ -27,7 +27,7 @@ pub use crate::former_names::shared::*;
 
 /// A datagram handed from a worker to the control side.
 #[derive(Debug)]
-pub struct Datagram {
+pub struct ReceivedDatagram {
     /// The sender.
     pub from: SocketAddr,
     /// Our address it came to.
@@ -42,7 +42,7 @@ pub struct Datagram {
 #[derive(Debug)]
 pub enum HandshakeMessage {
     /// A WireGuard message of kind 1 to 3.
-    Received(Datagram),
+    Received(ReceivedDatagram),
     /// A packet waits for a session with this peer, or a message about AES keys or lanes waits to be sent.
     Wanted(PeerIndex),
     /// Make a new session with this peer, even if it has one.
@@ -114,7 +114,7 @@ impl WorkerReport {
 
 /// The traffic that this host relays for others.
 #[derive(Debug, Default)]
-pub struct Relayed {
+pub struct RelayedTraffic {
     pub(crate) shares: Mutex<RelayShares>,
     /// The datagrams that it has sent on.
     pub datagrams: AtomicU64,
@@ -162,7 +162,7 @@ pub enum WorkerCommand {
 
 /// Shared by all threads.
 #[derive(Debug)]
-pub struct Shared {
+pub struct ForwarderState {
     /// The current routes, peers and policy.
     pub snapshot: ArcSwap<Snapshot>,
     /// Virtual addresses and their backends.
@@ -186,31 +186,31 @@ pub struct Shared {
     /// Lock contention between workers.
     pub lock_waits: LockWaits,
     /// The traffic of other pairs.
-    pub relayed: Relayed,
+    pub relayed: RelayedTraffic,
     /// New flows and dropped packets.
     pub sightings: crate::flow_events::FlowEventQueue,
     /// The drops of a Kubernetes node's pods.
     pub pod_drops: crate::pod_drops::PodDrops,
     /// Flows for the kernel's fast path.
-    pub offers: crate::offers::Offers,
+    pub offers: crate::offers::OfferQueue,
     /// Pings under way.
-    pub pings: crate::ping::Pings,
+    pub pings: crate::ping::PingTable,
     /// Captures of packets.
-    pub captures: Arc<crate::capture::Captures>,
+    pub captures: Arc<crate::capture::CaptureSet>,
     /// The other process of a take-over that is under way.
-    pub sibling: ArcSwapOption<Sibling>,
+    pub sibling: ArcSwapOption<SiblingConnection>,
     /// To the handshake thread.
     pub handshakes: Sender<HandshakeMessage>,
     /// To the gossip task.
-    pub gossip: tokio::sync::mpsc::Sender<Datagram>,
+    pub gossip: tokio::sync::mpsc::Sender<ReceivedDatagram>,
     /// To the supervisor.
     pub events: tokio::sync::mpsc::Sender<WorkerEvent>,
 }
 
 /// Shared state behind a counted pointer.
-pub type SharedRef = Arc<Shared>;
+pub type SharedRef = Arc<ForwarderState>;
 
-impl Shared {
+impl ForwarderState {
     /// Milliseconds since the start.
     #[must_use]
     pub fn millis(&self, now: Instant) -> u64 {
@@ -219,7 +219,7 @@ impl Shared {
 }
 
 #[cfg(test)]
-impl Shared {
+impl ForwarderState {
     /// For the test of one thread: nobody hears what it sends.
     pub(crate) fn alone(now: Instant) -> SharedRef {
         let (handshakes, _) = crossbeam_channel::bounded(1);
@@ -237,12 +237,12 @@ impl Shared {
             probe_id: 0,
             waits_for_labels: AtomicU32::new(0),
             lock_waits: LockWaits::default(),
-            relayed: Relayed::default(),
+            relayed: RelayedTraffic::default(),
             sightings: Default::default(),
             pod_drops: Default::default(),
             offers: Default::default(),
-            pings: crate::ping::Pings::default(),
-            captures: Arc::new(crate::capture::Captures::new(std::time::Duration::ZERO)),
+            pings: crate::ping::PingTable::default(),
+            captures: Arc::new(crate::capture::CaptureSet::new(std::time::Duration::ZERO)),
             sibling: ArcSwapOption::empty(),
             handshakes,
             gossip,

@@ -16,6 +16,9 @@ use arc_swap::ArcSwap;
 use overlay_wire::PeerIndex;
 use socket2::{Domain, Socket, Type};
 
+#[doc(hidden)]
+pub use crate::former_names::sibling::*;
+
 const HEAD_BYTES: usize = 6;
 /// Room for a message with the largest packet and what describes it.
 pub(crate) const MAX_MESSAGE_BYTES: usize = 65_535 + 64;
@@ -26,7 +29,7 @@ pub(crate) const FROM_DEVICE: u32 = u32::MAX;
 
 /// What a message contains.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Content {
+pub(crate) enum SiblingMessageKind {
     /// To the successor: the response to one of its handshakes, or a cookie reply.
     Response = 1,
     /// To the predecessor: a datagram of one of its sessions.
@@ -39,8 +42,8 @@ pub(crate) enum Content {
 
 /// One message.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Parcel<'a> {
-    pub(crate) content: Content,
+pub(crate) struct SiblingMessage<'a> {
+    pub(crate) content: SiblingMessageKind,
     pub(crate) tos: u8,
     pub(crate) receiver: u32,
     pub(crate) bytes: &'a [u8],
@@ -48,13 +51,13 @@ pub(crate) struct Parcel<'a> {
 
 /// The connection to the other process.
 #[derive(Debug)]
-pub struct Sibling {
+pub struct SiblingConnection {
     socket: Socket,
     /// In the successor: its peer for each receiver index of the predecessor.
     peers: ArcSwap<HashMap<u32, PeerIndex>>,
 }
 
-impl Sibling {
+impl SiblingConnection {
     /// Makes the predecessor's end, and the descriptor of the successor's.
     ///
     /// # Errors
@@ -87,7 +90,7 @@ impl Sibling {
     }
 
     /// Sends a message without waiting. Returns whether there was space.
-    pub(crate) fn send(&self, message: Parcel<'_>) -> bool {
+    pub(crate) fn send(&self, message: SiblingMessage<'_>) -> bool {
         let [a, b, c, d] = message.receiver.to_be_bytes();
         let head = [message.content as u8, message.tos, a, b, c, d];
         let parts = [IoSlice::new(&head), IoSlice::new(message.bytes)];
@@ -102,7 +105,7 @@ impl Sibling {
         &self,
         buffer: &'a mut [u8],
         timeout: Option<Duration>,
-    ) -> io::Result<Option<Parcel<'a>>> {
+    ) -> io::Result<Option<SiblingMessage<'a>>> {
         self.socket.set_read_timeout(timeout)?;
         let len = match (&self.socket).read(buffer) {
             Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
@@ -113,8 +116,13 @@ impl Sibling {
         let Some((&[kind, tos, a, b, c, d], bytes)) = buffer[..len].split_first_chunk::<HEAD_BYTES>() else {
             return Ok(None);
         };
-        let known = [Content::Response, Content::Sealed, Content::Opened, Content::Pending];
+        let known = [
+            SiblingMessageKind::Response,
+            SiblingMessageKind::Sealed,
+            SiblingMessageKind::Opened,
+            SiblingMessageKind::Pending,
+        ];
         let content = known.into_iter().find(|content| *content as u8 == kind);
-        Ok(content.map(|content| Parcel { content, tos, receiver: u32::from_be_bytes([a, b, c, d]), bytes }))
+        Ok(content.map(|content| SiblingMessage { content, tos, receiver: u32::from_be_bytes([a, b, c, d]), bytes }))
     }
 }

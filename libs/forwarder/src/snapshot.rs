@@ -10,8 +10,11 @@ use overlay_dataplane::probing::ProbedPath;
 use overlay_routing::relay::RelayTable;
 use overlay_wire::{Encapsulation, PeerIndex};
 
-use crate::peers::Peer;
-use crate::underlay::Destination;
+use crate::peers::TunnelPeer;
+use crate::underlay::OuterDestination;
+
+#[doc(hidden)]
+pub use crate::former_names::snapshot::*;
 
 /// The GRE header options of a peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -28,7 +31,7 @@ pub struct GreOptions {
 
 /// How a peer's WireGuard datagrams are handed to the kernel.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Sending {
+pub enum SendMode {
     /// Many of one size in one buffer, which the kernel or the network card cuts (`UDP_SEGMENT`).
     #[default]
     InRuns,
@@ -40,13 +43,13 @@ pub enum Sending {
 #[derive(Clone, Debug)]
 pub struct PathPeer {
     /// The peer.
-    pub peer: Arc<Peer>,
+    pub peer: Arc<TunnelPeer>,
     /// How packets to it are carried.
     pub encapsulation: Encapsulation,
     /// The plain encapsulation in which packets from it are accepted, besides WireGuard.
     pub accepts_plain: Option<Encapsulation>,
     /// Where plain packets go, and from which of our addresses; `None` while the peer's source is not validated.
-    pub plain: Option<Destination>,
+    pub plain: Option<OuterDestination>,
     /// The interface by which they leave, where the kernel can be given them whole.
     pub interface: Option<u32>,
     /// Whether it finishes the checksum of UDP in plain packets, which a virtual underlay leaves to the receiver.
@@ -56,7 +59,7 @@ pub struct PathPeer {
     /// Its GRE header options.
     pub gre: GreOptions,
     /// How WireGuard datagrams leave.
-    pub sending: Sending,
+    pub sending: SendMode,
     /// The bytes that a relayed path needs beyond those of a direct one.
     pub relay_overhead: u16,
     /// The path to probe; `None` for a foreign peer, and while there is no route.
@@ -65,7 +68,7 @@ pub struct PathPeer {
 
 impl PathPeer {
     /// A peer over WireGuard alone, of whose path nothing is known.
-    pub fn of(peer: impl Into<Arc<Peer>>) -> Self {
+    pub fn of(peer: impl Into<Arc<TunnelPeer>>) -> Self {
         Self {
             peer: peer.into(),
             encapsulation: Encapsulation::Wireguard,
@@ -75,7 +78,7 @@ impl PathPeer {
             takes_unfinished_udp: false,
             awaits_plain: false,
             gre: GreOptions::default(),
-            sending: Sending::InRuns,
+            sending: SendMode::InRuns,
             relay_overhead: 0,
             probed: None,
         }
@@ -84,13 +87,13 @@ impl PathPeer {
 
 /// This host's part in relaying.
 #[derive(Debug, Clone, Default)]
-pub struct Relaying {
+pub struct RelaySnapshot {
     /// Whom it relays for, and whose relayed datagrams it accepts.
     pub table: RelayTable,
     /// The most that it relays, in bytes per second; 0 for no limit.
     pub limit: u64,
     /// How those datagrams leave.
-    pub sending: Sending,
+    pub sending: SendMode,
 }
 
 /// Everything the packet path needs from the control side.
@@ -105,7 +108,7 @@ pub struct Snapshot {
     /// Outer source and kind of plain packets to peer; only validated, unique sources stand here.
     pub by_source: HashMap<(IpAddr, Encapsulation), PeerIndex>,
     /// Relays.
-    pub relaying: Relaying,
+    pub relaying: RelaySnapshot,
     /// How long a busy worker looks for the next packet before it sleeps.
     pub poll: Duration,
 }

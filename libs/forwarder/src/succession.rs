@@ -16,12 +16,12 @@ use overlay_wire::relay::HEADER_BYTES;
 
 use crate::counters::PathDrop;
 use crate::handshake::{flush, push};
-use crate::peers::{Peer, PeerKind};
-use crate::shared::{HandshakeMessage, Shared, WorkerCommand};
-use crate::sibling::{Content, FROM_DEVICE, MAX_MESSAGE_BYTES, Parcel, Sibling};
+use crate::peers::{TunnelPeer, TunnelPeerKind};
+use crate::shared::{ForwarderState, HandshakeMessage, WorkerCommand};
+use crate::sibling::{FROM_DEVICE, MAX_MESSAGE_BYTES, SiblingConnection, SiblingMessage, SiblingMessageKind};
 use crate::underlay::{OuterFragments, SendBatch};
-use crate::wireguard::{HANDSHAKE_MAX, Tunnel, receiver_index};
-use crate::worker::Workers;
+use crate::wireguard::{HANDSHAKE_MAX, WireguardTunnel, receiver_index};
+use crate::worker::WorkerPool;
 
 /// The waits after each initiation. A member has room for seven sessions beside the one in use, and each initiation may take one.
 const WAITS: [Duration; 4] =
@@ -35,8 +35,8 @@ const PAUSE: Duration = Duration::from_millis(10);
 const MOVED_WITHIN: Duration = Duration::from_millis(500);
 
 /// A peer without a session.
-struct Awaited {
-    peer: Arc<Peer>,
+struct PendingPeer {
+    peer: Arc<TunnelPeer>,
     attempts: usize,
     due: Instant,
 }
@@ -46,21 +46,21 @@ struct Awaited {
 /// # Errors
 /// When the predecessor is gone.
 pub fn make_sessions(
-    peers: Vec<Arc<Peer>>,
+    peers: Vec<Arc<TunnelPeer>>,
     sockets: &[Option<Arc<OwnedFd>>; 2],
-    sibling: &Sibling,
-) -> io::Result<Vec<Arc<Peer>>> {
+    sibling: &SiblingConnection,
+) -> io::Result<Vec<Arc<TunnelPeer>>> {
     let (mut silent, mut burst_at) = (Vec::new(), Instant::now());
-    let mut awaited: HashMap<u32, Awaited> =
-        peers.into_iter().map(|peer| (peer.receiver, Awaited { peer, attempts: 0, due: burst_at })).collect();
+    let mut awaited: HashMap<u32, PendingPeer> =
+        peers.into_iter().map(|peer| (peer.receiver, PendingPeer { peer, attempts: 0, due: burst_at })).collect();
     let (mut batch, mut buffer) =
         (SendBatch::new(BURST * (HEADER_BYTES + HANDSHAKE_MAX), false), vec![0; MAX_MESSAGE_BYTES]);
     let mut out = [0; HANDSHAKE_MAX];
     while !awaited.is_empty() {
         let now = Instant::now();
         if now >= burst_at {
-            let is_over = |it: &Awaited| {
-                let is_member = matches!(it.peer.kind, PeerKind::Member(_));
+            let is_over = |it: &PendingPeer| {
+                let is_member = matches!(it.peer.kind, TunnelPeerKind::Member(_));
                 it.due <= now && it.attempts >= if is_member { WAITS.len() } else { FOREIGN_ATTEMPTS }
             };
             silent.extend(awaited.extract_if(|_, it| is_over(it)).map(|(_, it)| it.peer));
@@ -76,13 +76,13 @@ pub fn make_sessions(
             flush(&mut batch, sockets);
             burst_at = Instant::now() + PAUSE;
         }
-        let Some(Parcel { content: Content::Response, receiver, bytes, .. }) =
+        let Some(SiblingMessage { content: SiblingMessageKind::Response, receiver, bytes, .. }) =
             sibling.receive(&mut buffer, Some(PAUSE))?
         else {
             continue;
         };
         // The confirming keepalive is left in `out`.
-        let mut is_answered = |it: &Awaited| {
+        let mut is_answered = |it: &PendingPeer| {
             let mut state = it.peer.state.lock();
             state.tunnel.as_mut().is_some_and(|tunnel| tunnel.handle_handshake(bytes, now, &mut out).is_answer)
         };
@@ -94,10 +94,10 @@ pub fn make_sessions(
 }
 
 /// In the predecessor: opens the datagrams of its sessions for the successor, until the connection ends.
-pub fn open_for_successor(shared: &Shared, sibling: &Sibling) {
+pub fn open_for_successor(shared: &ForwarderState, sibling: &SiblingConnection) {
     let (mut buffer, mut packet) = (vec![0; MAX_MESSAGE_BYTES], vec![0; MAX_MESSAGE_BYTES]);
     while let Ok(message) = sibling.receive(&mut buffer, None) {
-        let Some(message) = message.filter(|message| message.content == Content::Sealed) else { continue };
+        let Some(message) = message.filter(|message| message.content == SiblingMessageKind::Sealed) else { continue };
         let snapshot = shared.snapshot.load();
         let header = DataHeader::parse(message.bytes);
         let index = header.map(|header| header.index).or_else(|| receiver_index(message.bytes));
@@ -114,33 +114,38 @@ pub fn open_for_successor(shared: &Shared, sibling: &Sibling) {
         });
         if let Some(opened) = opened {
             let (receiver, bytes) = (path.peer.receiver, &packet[opened]);
-            sibling.send(Parcel { content: Content::Opened, receiver, bytes, ..message });
+            sibling.send(SiblingMessage { content: SiblingMessageKind::Opened, receiver, bytes, ..message });
         }
     }
 }
 
 /// Opens a datagram of the main session or of a lane's. Returns the length of its packet.
-fn open_wireguard(peer: &Peer, tunnel: &mut Tunnel, datagram: &[u8], packet: &mut [u8]) -> Option<usize> {
+fn open_wireguard(
+    peer: &TunnelPeer,
+    tunnel: &mut WireguardTunnel,
+    datagram: &[u8],
+    packet: &mut [u8],
+) -> Option<usize> {
     let mut datagram = datagram.to_vec();
     let label = peer.take_label(&mut datagram);
     Some(tunnel.open_labelled(label, &datagram, packet).ok()?.len)
 }
 
 /// In the successor: gives the predecessor's packets to the first worker, until the connection ends.
-pub fn receive_from_predecessor(shared: &Shared, sibling: &Sibling, workers: &Workers) {
+pub fn receive_from_predecessor(shared: &ForwarderState, sibling: &SiblingConnection, workers: &WorkerPool) {
     let (mut buffer, switched_at) = (vec![0; MAX_MESSAGE_BYTES], Instant::now());
     let mut renewed_at: HashMap<PeerIndex, Instant> = HashMap::new();
     while let Ok(message) = sibling.receive(&mut buffer, None) {
-        let Some(Parcel { content, tos, receiver, bytes }) = message else { continue };
+        let Some(SiblingMessage { content, tos, receiver, bytes }) = message else { continue };
         let command = match (content, sibling.peer(receiver)) {
-            (Content::Opened, Some(peer)) => {
+            (SiblingMessageKind::Opened, Some(peer)) => {
                 let since = renewed_at.entry(peer).or_insert(switched_at);
                 if since.elapsed() > MOVED_WITHIN && shared.handshakes.try_send(HandshakeMessage::Renew(peer)).is_ok() {
                     *since = Instant::now();
                 }
                 WorkerCommand::Opened { peer, tos, packet: bytes.to_vec() }
             }
-            (Content::Pending, peer) if peer.is_some() || receiver == FROM_DEVICE => {
+            (SiblingMessageKind::Pending, peer) if peer.is_some() || receiver == FROM_DEVICE => {
                 WorkerCommand::Pending { peer, description: bytes.to_vec() }
             }
             _ => continue,

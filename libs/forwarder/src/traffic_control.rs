@@ -23,23 +23,23 @@ const NAME: u16 = 7;
 
 /// Where a device runs a program.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Hook {
+pub(crate) enum TcHook {
     Ingress,
     Egress,
 }
 
 /// The attachment point of one filter.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct Filter {
+pub(crate) struct TcFilter {
     pub(crate) device: u32,
-    pub(crate) hook: Hook,
+    pub(crate) hook: TcHook,
     /// Lower numbers run first.
     pub(crate) priority: u16,
     /// Tells filters of one priority apart.
     pub(crate) handle: u32,
 }
 
-impl Filter {
+impl TcFilter {
     /// Puts a program there, in place of the one that was there. The device gets its queue if it has none.
     ///
     /// # Errors
@@ -49,7 +49,7 @@ impl Filter {
         match netlink::ask(queue, NLM_F_CREATE | NLM_F_EXCL) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             // The older queue `ingress` has the same place, and would run an egress filter on ingress.
-            Err(error) if self.hook == Hook::Egress && !devices_with_queue()?.contains(&(self.device, true)) => {
+            Err(error) if self.hook == TcHook::Egress && !devices_with_queue()?.contains(&(self.device, true)) => {
                 return Err(error);
             }
             _ => {}
@@ -71,7 +71,7 @@ impl Filter {
     pub(crate) fn detach(self) -> io::Result<()> {
         netlink::ask(RouteNetlinkMessage::DelTrafficFilter(self.message()), 0)?;
         let is_empty =
-            filters(self.device, Hook::Ingress)?.is_empty() && filters(self.device, Hook::Egress)?.is_empty();
+            filters(self.device, TcHook::Ingress)?.is_empty() && filters(self.device, TcHook::Egress)?.is_empty();
         if is_empty && devices_with_queue()?.contains(&(self.device, true)) {
             netlink::ask(RouteNetlinkMessage::DelQueueDiscipline(queue(self.device)), 0)?;
         }
@@ -91,10 +91,10 @@ impl Filter {
 ///
 /// # Errors
 /// When the kernel refuses.
-pub(crate) fn filters(device: u32, hook: Hook) -> io::Result<Vec<(Filter, Option<String>)>> {
+pub(crate) fn filters(device: u32, hook: TcHook) -> io::Result<Vec<(TcFilter, Option<String>)>> {
     let answers = netlink::dump(RouteNetlinkMessage::GetTrafficFilter(at_hook(device, hook)))?;
     let read = |answer: &Vec<u8>| {
-        let filter = Filter { device, hook, priority: (word(answer, 16)? >> 16) as u16, handle: word(answer, 8)? };
+        let filter = TcFilter { device, hook, priority: (word(answer, 16)? >> 16) as u16, handle: word(answer, 8)? };
         let attributes = answer.get(HEADER..)?;
         let is_program = text(attributes, KIND).is_some_and(|kind| kind == TcFilterBpf::KIND);
         let name = attribute(attributes, OPTIONS).filter(|_| is_program).and_then(|options| text(options, NAME));
@@ -124,9 +124,9 @@ fn queue(device: u32) -> TcMessage {
     queue
 }
 
-fn at_hook(device: u32, hook: Hook) -> TcMessage {
+fn at_hook(device: u32, hook: TcHook) -> TcMessage {
     let mut message = TcMessage::with_index(device as i32);
-    let minor = if hook == Hook::Ingress { TcHandle::MIN_INGRESS } else { TcHandle::MIN_EGRESS };
+    let minor = if hook == TcHook::Ingress { TcHandle::MIN_INGRESS } else { TcHandle::MIN_EGRESS };
     message.header.parent = TcHandle { major: TcHandle::CLSACT.major, minor };
     message
 }

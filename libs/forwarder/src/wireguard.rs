@@ -8,7 +8,7 @@
 //! - handshakes pass the first MAC and, under load, a cookie bound to address and port and a limit per source, before any
 //!   Diffie-Hellman; the library's own shared limiter never triggers;
 //! - the highest counter is tracked, so that only the newest authenticated packet moves an endpoint;
-//! - an initiation is repeated sooner than the protocol's five seconds where that is safe ([`Pace`]);
+//! - an initiation is repeated sooner than the protocol's five seconds where that is safe ([`RetryPace`]);
 //! - received data is always acknowledged, by a keepalive if nothing else is sent;
 //! - handshakes bear the right time after the clock was put forward (the library reads it once for each tunnel);
 //! - a peer with a keepalive is tried for ever;
@@ -35,13 +35,16 @@ use boringtun::x25519::{PublicKey, StaticSecret};
 use overlay_wire::lanes::{KeyMessage, MESSAGE_BYTES};
 use rand_core::OsRng;
 
-pub use guard::{Admission, Front};
-use lanes::{Check, Gaps, Label, Lanes, LocalHost, Message};
-pub use timers::Pace;
-use timers::{Attempt, Due, Unanswered};
+pub use guard::{HandshakeGuard, HandshakeVerdict};
+use lanes::{CounterGaps, LaneLabel, LaneMessage, LocalLanes, OwnPortCheck, PeerLanes};
+pub use timers::RetryPace;
+use timers::{KeepaliveTimer, PendingInitiation, RetryStep};
 
-use crate::aes::{Agreement, Handshake, Transmit};
+use crate::aes::{AgreementDatagram, CompletedHandshake, KeyAgreement};
 use crate::clock::since_boot;
+
+#[doc(hidden)]
+pub use crate::former_names::wireguard::*;
 
 /// Bytes that sealing adds: message header (16) and tag (16).
 pub const DATA_OVERHEAD: usize = 32;
@@ -63,19 +66,19 @@ const CLOCK_STEP: Duration = Duration::from_secs(1);
 pub type PublicKeyBytes = [u8; 32];
 
 /// The two messages of a handshake.
-pub(crate) type Initiation = [u8; HANDSHAKE_MAX];
-pub(crate) type Response = [u8; 92];
+pub(crate) type InitiationBytes = [u8; HANDSHAKE_MAX];
+pub(crate) type ResponseBytes = [u8; 92];
 /// A sealed message about lanes.
 pub(crate) type LaneDatagram = [u8; lanes::MESSAGE_BYTES + DATA_OVERHEAD];
 
 /// Our X25519 key pair.
 #[derive(Clone)]
-pub struct Keys {
+pub struct WireguardKeyPair {
     secret: StaticSecret,
     public: PublicKey,
 }
 
-impl Keys {
+impl WireguardKeyPair {
     /// Takes a secret; clamped as RFC 7748 says.
     #[must_use]
     pub fn from_secret(secret: [u8; 32]) -> Self {
@@ -97,7 +100,7 @@ impl Keys {
     }
 }
 
-impl fmt::Debug for Keys {
+impl fmt::Debug for WireguardKeyPair {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Keys(..)")
     }
@@ -122,7 +125,7 @@ pub enum SealError {
 
 /// Why a datagram was not opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum OpenError {
+pub enum WireguardOpenError {
     /// The counter is at the end of its range.
     #[error("counter out of range")]
     CounterLimit,
@@ -145,7 +148,7 @@ pub enum OpenError {
 
 /// The result of opening a datagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Opened {
+pub struct OpenedPacket {
     /// Bytes of the inner packet; zero for a keepalive or a message about AES keys or lanes.
     pub len: usize,
     /// No packet with a higher counter was seen: its sender's address is the peer's newest.
@@ -171,14 +174,14 @@ struct SessionState {
     began: Instant,
     /// The peer's process, by the upper 24 bits of its index.
     process: u32,
-    gaps: Gaps,
+    gaps: CounterGaps,
 }
 
 /// A tunnel to one peer. Every method is called under that peer's lock.
-pub struct Tunnel {
+pub struct WireguardTunnel {
     /// The AES keys that were agreed in its sessions.
-    pub aes: Agreement,
-    pub(crate) lanes: Lanes,
+    pub aes: KeyAgreement,
+    pub(crate) lanes: PeerLanes,
     tunn: Tunn,
     build: Box<dyn Fn() -> Tunn + Send + Sync>,
     /// The wall clock and the boot clock when the library's tunnel was built. From then on the library follows the boot
@@ -186,9 +189,9 @@ pub struct Tunnel {
     built_at: (SystemTime, Duration),
     sealed: u64,
     newest: (u32, u64),
-    pace: Pace,
-    initiation: Option<Attempt>,
-    unanswered: Unanswered,
+    pace: RetryPace,
+    initiation: Option<PendingInitiation>,
+    unanswered: KeepaliveTimer,
     last_handshake: Option<Instant>,
     /// The sessions, by their index modulo the library's number of sessions.
     sessions: [Option<SessionState>; SESSIONS],
@@ -197,14 +200,14 @@ pub struct Tunnel {
     has_ticked: bool,
 }
 
-impl Tunnel {
+impl WireguardTunnel {
     /// Builds a tunnel without a session. `index` is the 24-bit receiver index that the peer will write.
     ///
     /// # Panics
     /// When `index` has more than 24 bits.
     #[must_use]
     pub fn new(
-        keys: &Keys,
+        keys: &WireguardKeyPair,
         peer: &PublicKeyBytes,
         preshared: Option<[u8; 32]>,
         keepalive: Option<u16>,
@@ -213,21 +216,21 @@ impl Tunnel {
         assert!(index < 1 << 24, "a receiver index has 24 bits");
         let (keys, peer) = (keys.clone(), PublicKey::from(*peer));
         let build = move || {
-            // `Front` limits the rate, so the library's limiter must never trigger.
+            // `HandshakeGuard` limits the rate, so the library's limiter must never trigger.
             let unlimited = Arc::new(RateLimiter::new(&keys.public, u64::MAX));
             Tunn::new(keys.secret.clone(), peer, preshared, keepalive, index, Some(unlimited))
         };
         Self {
-            aes: Agreement::new(index),
-            lanes: Lanes::default(),
+            aes: KeyAgreement::new(index),
+            lanes: PeerLanes::default(),
             tunn: build(),
             build: Box::new(build),
             built_at: (SystemTime::now(), since_boot()),
             sealed: 0,
             newest: (0, 0),
-            pace: Pace::default(),
+            pace: RetryPace::default(),
             initiation: None,
-            unanswered: Unanswered::Nothing,
+            unanswered: KeepaliveTimer::Nothing,
             last_handshake: None,
             sessions: Default::default(),
             current_began: None,
@@ -237,13 +240,13 @@ impl Tunnel {
 
     /// Sets how soon initiations are repeated.
     #[must_use]
-    pub fn with_pace(self, pace: Pace) -> Self {
+    pub fn with_pace(self, pace: RetryPace) -> Self {
         Self { pace, ..self }
     }
 
     /// How soon initiations are repeated.
     #[must_use]
-    pub fn pace(&self) -> Pace {
+    pub fn pace(&self) -> RetryPace {
         self.pace
     }
 
@@ -276,7 +279,7 @@ impl Tunnel {
             self.lanes.handle_process(theirs >> 8);
         }
         self.sealed += 1;
-        self.unanswered = Unanswered::Nothing;
+        self.unanswered = KeepaliveTimer::Nothing;
         Ok(len)
     }
 
@@ -285,9 +288,9 @@ impl Tunnel {
     /// # Errors
     /// When it does not authenticate, was seen before, or is malformed.
     #[inline]
-    pub fn open(&mut self, datagram: &[u8], out: &mut [u8]) -> Result<Opened, OpenError> {
+    pub fn open(&mut self, datagram: &[u8], out: &mut [u8]) -> Result<OpenedPacket, WireguardOpenError> {
         let (Some(receiver), Some(counter)) = (receiver_index(datagram), counter(datagram)) else {
-            return Err(OpenError::Malformed);
+            return Err(WireguardOpenError::Malformed);
         };
         let mut len = open(&mut self.tunn, datagram, counter, out)?;
         self.follow_session(receiver);
@@ -295,7 +298,7 @@ impl Tunnel {
             session.gaps.handle_opened(counter);
             // The library leaves the plaintext of a packet of length zero in place.
             if len == 0
-                && let Some(message) = Message::parse(&out[..datagram.len() - DATA_OVERHEAD])
+                && let Some(message) = LaneMessage::parse(&out[..datagram.len() - DATA_OVERHEAD])
             {
                 self.lanes.handle_message(message, session.process);
             }
@@ -313,13 +316,20 @@ impl Tunnel {
         if newest {
             self.newest = (receiver, counter);
         }
-        Ok(Opened { len, newest })
+        Ok(OpenedPacket { len, newest })
     }
 
     /// As [`Self::open`], in the session that the datagram's label named. Workers open a lane's datagrams without the tunnel.
-    pub(crate) fn open_labelled(&mut self, label: Label, datagram: &[u8], out: &mut [u8]) -> Result<Opened, OpenError> {
+    pub(crate) fn open_labelled(
+        &mut self,
+        label: LaneLabel,
+        datagram: &[u8],
+        out: &mut [u8],
+    ) -> Result<OpenedPacket, WireguardOpenError> {
         match label.session {
-            Some(number) => self.lanes.receiver.session(number).ok_or(OpenError::NoSession)?.lock().open(datagram, out),
+            Some(number) => {
+                self.lanes.receiver.session(number).ok_or(WireguardOpenError::NoSession)?.lock().open(datagram, out)
+            }
             None => self.open(datagram, out),
         }
     }
@@ -344,7 +354,7 @@ impl Tunnel {
     }
 
     /// The next datagram about lanes. To be called until `None`, with every tick.
-    pub(crate) fn poll_lanes(&mut self, local: &LocalHost, now: Instant) -> Option<LaneDatagram> {
+    pub(crate) fn poll_lanes(&mut self, local: &LocalLanes, now: Instant) -> Option<LaneDatagram> {
         if !self.has_session() {
             self.lanes.handle_no_session();
             return None;
@@ -384,8 +394,8 @@ impl Tunnel {
             return None;
         }
         match self.aes.poll_transmit(now, &mut OsRng)? {
-            Transmit::Message(message) => self.seal(&message.emit(), out).ok(),
-            Transmit::Check(datagram) => {
+            AgreementDatagram::Message(message) => self.seal(&message.emit(), out).ok(),
+            AgreementDatagram::Check(datagram) => {
                 out[..datagram.len()].copy_from_slice(&datagram);
                 Some(datagram.len())
             }
@@ -398,7 +408,7 @@ impl Tunnel {
             return None;
         }
         let len = self.format_initiation(out)?;
-        self.initiation = Some(Attempt::new(out, 0, now));
+        self.initiation = Some(PendingInitiation::new(out, 0, now));
         Some(len)
     }
 
@@ -440,13 +450,13 @@ impl Tunnel {
             self.sealed = 0;
             let own = if is_answer { receiver_index(datagram) } else { sender_index(out) };
             if let Some((own, theirs)) = own.zip(sender_index(datagram)) {
-                let session = SessionState { began: now, process: theirs >> 8, gaps: Gaps::default() };
+                let session = SessionState { began: now, process: theirs >> 8, gaps: CounterGaps::default() };
                 self.sessions[own as usize % SESSIONS] = Some(session);
                 self.lanes.handle_handshake();
                 if is_answer {
                     self.follow_session(own);
                 }
-                self.aes.handle_handshake(Handshake { theirs, unconfirmed: (!is_answer).then_some(own) }, now);
+                self.aes.handle_handshake(CompletedHandshake { theirs, unconfirmed: (!is_answer).then_some(own) }, now);
             }
             if is_answer {
                 self.initiation = None;
@@ -495,23 +505,25 @@ impl Tunnel {
         let owes_keepalive = self.unanswered.tick(now);
         if let Some(attempt) = self.initiation {
             let is_answered = self.has_session() && self.last_handshake.is_some_and(|at| at >= attempt.at);
-            match if is_answered { Due::End } else { attempt.due(self.pace, now) } {
-                Due::Nothing => {}
-                Due::Repeat => {
+            match if is_answered { RetryStep::End } else { attempt.due(self.pace, now) } {
+                RetryStep::Nothing => {}
+                RetryStep::Repeat => {
                     let len = self.format_initiation(out);
-                    self.initiation = Some(Attempt::new(out, attempt.repeats + 1, now));
+                    self.initiation = Some(PendingInitiation::new(out, attempt.repeats + 1, now));
                     return len;
                 }
                 // Without an answer the library repeats from here on, every five seconds, for ninety.
-                Due::End => self.initiation = None,
+                RetryStep::End => self.initiation = None,
             }
         }
         match self.tunn.update_timers(out) {
             TunnResult::WriteToNetwork(message) => {
                 match message_kind(message) {
                     // No packet may start a second handshake while this one is under way.
-                    Some(1) if self.pace == Pace::Protocol => self.initiation = Some(Attempt::new(message, 0, now)),
-                    Some(4) => self.unanswered = Unanswered::Nothing,
+                    Some(1) if self.pace == RetryPace::Protocol => {
+                        self.initiation = Some(PendingInitiation::new(message, 0, now))
+                    }
+                    Some(4) => self.unanswered = KeepaliveTimer::Nothing,
                     _ => {}
                 }
                 Some(message.len())
@@ -522,7 +534,7 @@ impl Tunnel {
                 self.initiate(now, out)
             }
             _ if owes_keepalive => {
-                self.unanswered = Unanswered::Nothing;
+                self.unanswered = KeepaliveTimer::Nothing;
                 self.has_session().then(|| self.seal(&[], out).ok()).flatten()
             }
             _ => None,
@@ -530,7 +542,7 @@ impl Tunnel {
     }
 }
 
-impl fmt::Debug for Tunnel {
+impl fmt::Debug for WireguardTunnel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Tunnel").field("sealed", &self.sealed).finish_non_exhaustive()
     }
@@ -541,18 +553,18 @@ pub(crate) struct LaneSession {
     tunn: Box<Tunn>,
     highest: Option<u64>,
     /// A check that was opened and still needs its answer.
-    pub(crate) check: Option<Check>,
+    pub(crate) check: Option<OwnPortCheck>,
 }
 
 impl LaneSession {
-    fn initiate(&mut self) -> Option<Initiation> {
+    fn initiate(&mut self) -> Option<InitiationBytes> {
         match self.tunn.format_handshake_initiation(&mut [0; HANDSHAKE_MAX], true) {
             TunnResult::WriteToNetwork(initiation) => initiation.try_into().ok(),
             _ => None,
         }
     }
 
-    fn respond(&mut self, initiation: &Initiation) -> Option<Response> {
+    fn respond(&mut self, initiation: &InitiationBytes) -> Option<ResponseBytes> {
         match self.tunn.decapsulate(None, initiation, &mut [0; HANDSHAKE_MAX]) {
             TunnResult::WriteToNetwork(response) => response.try_into().ok(),
             _ => None,
@@ -560,23 +572,23 @@ impl LaneSession {
     }
 
     /// Returns whether the response fits. The keepalive that would confirm the session is left out, since the responder never seals.
-    fn complete(&mut self, response: &Response) -> bool {
+    fn complete(&mut self, response: &ResponseBytes) -> bool {
         matches!(self.tunn.decapsulate(None, response, &mut [0; HANDSHAKE_MAX]), TunnResult::WriteToNetwork(_))
     }
 
-    /// As [`Tunnel::seal`].
+    /// As [`WireguardTunnel::seal`].
     #[inline]
     pub(crate) fn seal(&mut self, packet: &[u8], out: &mut [u8]) -> Result<usize, SealError> {
         seal(&mut self.tunn, packet, out)
     }
 
-    /// As [`Tunnel::open`].
+    /// As [`WireguardTunnel::open`].
     #[inline]
-    pub(crate) fn open(&mut self, datagram: &[u8], out: &mut [u8]) -> Result<Opened, OpenError> {
-        let counter = counter(datagram).ok_or(OpenError::Malformed)?;
+    pub(crate) fn open(&mut self, datagram: &[u8], out: &mut [u8]) -> Result<OpenedPacket, WireguardOpenError> {
+        let counter = counter(datagram).ok_or(WireguardOpenError::Malformed)?;
         let len = open(&mut self.tunn, datagram, counter, out)?;
         if len == 0
-            && let Some(Message::Check(check)) = Message::parse(&out[..datagram.len() - DATA_OVERHEAD])
+            && let Some(LaneMessage::Check(check)) = LaneMessage::parse(&out[..datagram.len() - DATA_OVERHEAD])
         {
             self.check = Some(check);
         }
@@ -585,7 +597,7 @@ impl LaneSession {
         if newest {
             self.highest = Some(counter);
         }
-        Ok(Opened { len, newest })
+        Ok(OpenedPacket { len, newest })
     }
 }
 
@@ -603,22 +615,22 @@ fn seal(tunn: &mut Tunn, packet: &[u8], out: &mut [u8]) -> Result<usize, SealErr
 
 /// Returns the length of the inner packet.
 #[inline]
-fn open(tunn: &mut Tunn, datagram: &[u8], counter: u64, out: &mut [u8]) -> Result<usize, OpenError> {
+fn open(tunn: &mut Tunn, datagram: &[u8], counter: u64, out: &mut [u8]) -> Result<usize, WireguardOpenError> {
     if counter >= REJECT_AFTER_MESSAGES {
-        return Err(OpenError::CounterLimit);
+        return Err(WireguardOpenError::CounterLimit);
     }
     if out.len() < datagram.len() {
-        return Err(OpenError::OutputTooShort);
+        return Err(WireguardOpenError::OutputTooShort);
     }
     match tunn.decapsulate(None, datagram, out) {
         TunnResult::WriteToTunnelV4(packet, _) | TunnResult::WriteToTunnelV6(packet, _) => Ok(packet.len()),
         TunnResult::Done => Ok(0),
-        TunnResult::WriteToNetwork(_) => Err(OpenError::Malformed),
+        TunnResult::WriteToNetwork(_) => Err(WireguardOpenError::Malformed),
         TunnResult::Err(error) => Err(match error {
-            WireGuardError::DuplicateCounter | WireGuardError::InvalidCounter => OpenError::Replay,
-            WireGuardError::NoCurrentSession | WireGuardError::WrongIndex => OpenError::NoSession,
-            WireGuardError::InvalidAeadTag => OpenError::Authentication,
-            _ => OpenError::Malformed,
+            WireGuardError::DuplicateCounter | WireGuardError::InvalidCounter => WireguardOpenError::Replay,
+            WireGuardError::NoCurrentSession | WireGuardError::WrongIndex => WireguardOpenError::NoSession,
+            WireGuardError::InvalidAeadTag => WireguardOpenError::Authentication,
+            _ => WireguardOpenError::Malformed,
         }),
     }
 }
@@ -656,7 +668,7 @@ fn counter(datagram: &[u8]) -> Option<u64> {
 }
 
 /// Reads the initiator's public key out of an initiation (one Diffie-Hellman).
-fn initiator(keys: &Keys, datagram: &[u8]) -> Option<PublicKeyBytes> {
+fn initiator(keys: &WireguardKeyPair, datagram: &[u8]) -> Option<PublicKeyBytes> {
     match Tunn::parse_incoming_packet(datagram) {
         Ok(Packet::HandshakeInit(message)) => {
             parse_handshake_anon(&keys.secret, &keys.public, &message).ok().map(|half| half.peer_static_public)
@@ -666,10 +678,10 @@ fn initiator(keys: &Keys, datagram: &[u8]) -> Option<PublicKeyBytes> {
 }
 
 /// The library's own first-MAC and cookie check.
-struct Macs(RateLimiter);
+struct CookieChecker(RateLimiter);
 
-impl Macs {
-    fn new(keys: &Keys, per_second: u64) -> Self {
+impl CookieChecker {
+    fn new(keys: &WireguardKeyPair, per_second: u64) -> Self {
         Self(RateLimiter::new(&keys.public, per_second))
     }
 

@@ -15,11 +15,11 @@ use overlay_director::{
     ClockReading, Director, DirectorHost, DirectorInput, DirectorOutputs, DirectorStep, NodePolicies, PeerTable,
     PolicyState, StartState, StoredText,
 };
-use overlay_forwarder::peers::{Peer, PeerKind, TunnelSettings, Unread};
+use overlay_forwarder::peers::{PresharedKeyError, TunnelPeer, TunnelPeerKind, TunnelSettings};
 use overlay_forwarder::snapshot::{PathPeer, Snapshot};
-use overlay_forwarder::underlay::Destination;
+use overlay_forwarder::underlay::OuterDestination;
 use overlay_forwarder::underlay::route::UnderlayRoute;
-use overlay_forwarder::wireguard::{Keys, Tunnel};
+use overlay_forwarder::wireguard::{WireguardKeyPair, WireguardTunnel};
 use overlay_plumbing::Openings;
 use overlay_plumbing::lease::OwnLabels;
 use overlay_plumbing::tables::edge::EdgeRules;
@@ -356,7 +356,7 @@ pub(crate) fn paths(snapshot: &Snapshot) -> impl Iterator<Item = (HostId, &PathP
     snapshot
         .peers
         .iter()
-        .filter_map(|path| if let PeerKind::Member(host) = path.peer.kind { Some((host, path)) } else { None })
+        .filter_map(|path| if let TunnelPeerKind::Member(host) = path.peer.kind { Some((host, path)) } else { None })
 }
 
 /// A host with one underlay address, no firewall, no IPsec and no limits.
@@ -403,7 +403,7 @@ impl DirectorHost for Answers<'_> {
         Some(UnderlayRoute { source: cast::address(self.0.index).ip(), mtu: 1500 })
     }
 
-    fn interface_to(&self, _: &Destination) -> Option<u32> {
+    fn interface_to(&self, _: &OuterDestination) -> Option<u32> {
         Some(LAN)
     }
 
@@ -415,15 +415,15 @@ impl DirectorHost for Answers<'_> {
         false
     }
 
-    fn preshared_key(&self, _: &Peer, _: Option<&Path>) -> Result<Option<[u8; 32]>, Unread> {
+    fn preshared_key(&self, _: &TunnelPeer, _: Option<&Path>) -> Result<Option<[u8; 32]>, PresharedKeyError> {
         Ok(None)
     }
 
-    fn tunnel(&self, peer: &Peer, public_key: &[u8; 32], _: &TunnelSettings) -> Tunnel {
-        Tunnel::new(&Keys::from_secret([7; 32]), public_key, None, None, peer.receiver)
+    fn tunnel(&self, peer: &TunnelPeer, public_key: &[u8; 32], _: &TunnelSettings) -> WireguardTunnel {
+        WireguardTunnel::new(&WireguardKeyPair::from_secret([7; 32]), public_key, None, None, peer.receiver)
     }
 
-    fn aes(&self) -> Option<overlay_forwarder::aes::Own> {
+    fn aes(&self) -> Option<overlay_forwarder::aes::LocalParty> {
         None
     }
 

@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use overlay_forwarder::shared::Shared;
+use overlay_forwarder::shared::ForwarderState;
 use overlay_plumbing::PlumbingHandle;
 
 use crate::state::gossip_view::GossipView;
@@ -19,7 +19,7 @@ pub(crate) struct InternalClients {
 }
 
 impl InternalClients {
-    pub(super) fn shared(&self) -> &Shared {
+    pub(super) fn shared(&self) -> &ForwarderState {
         &self.packet_path.shared
     }
 

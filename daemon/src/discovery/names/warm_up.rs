@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use overlay_forwarder::shared::Shared;
+use overlay_forwarder::shared::ForwarderState;
 
 /// The longest warm-up after a start.
 const WARM_UP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -16,7 +16,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_PENDING_QUERIES: usize = 1000;
 
 /// Whether negative answers are reliable: the service table is complete, or the warm-up has timed out.
-pub(crate) fn is_warmed_up(shared: &Shared) -> bool {
+pub(crate) fn is_warmed_up(shared: &ForwarderState) -> bool {
     shared.services.load().has_heard_members || shared.start.elapsed() >= WARM_UP_TIMEOUT
 }
 

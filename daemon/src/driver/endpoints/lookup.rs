@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use overlay_config::{Config, EndpointOwner, HostName};
 use overlay_director::PeerTable;
-use overlay_forwarder::peers::PeerKind;
+use overlay_forwarder::peers::TunnelPeerKind;
 use overlay_routing::gossip::{Gossip, is_reachable_from_elsewhere};
 use tokio::sync::{Notify, mpsc};
 
@@ -228,8 +228,11 @@ fn activities(
                 if is_reached { PeerActivity::Responsive } else { PeerActivity::Silent }
             }
             EndpointOwner::Peer(peer) => {
-                let kind =
-                    config.peers.iter().find(|other| other.name == peer).map(|peer| PeerKind::foreign(&peer.kind));
+                let kind = config
+                    .peers
+                    .iter()
+                    .find(|other| other.name == peer)
+                    .map(|peer| TunnelPeerKind::foreign(&peer.kind));
                 let peer = kind.and_then(|kind| peer_table.find_peer(&kind));
                 let heard = peer.map_or(0, |peer| peer.counters.last_rx_ms.load(std::sync::atomic::Ordering::Relaxed));
                 let is_heard = packet_path.age_of(heard, now).is_some_and(|age| age < FOREIGN_SILENCE);

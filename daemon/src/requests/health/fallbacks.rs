@@ -6,8 +6,8 @@ use std::time::Instant;
 use overlay_control::api::{Finding, FindingStatus, Problem};
 use overlay_control::{ProblemCode, first_names as list};
 use overlay_dataplane::probing::RunDelivery;
-use overlay_forwarder::kernel::Release;
-use overlay_forwarder::snapshot::{PathPeer, Sending, Snapshot};
+use overlay_forwarder::kernel::KernelRelease;
+use overlay_forwarder::snapshot::{PathPeer, SendMode, Snapshot};
 use overlay_wire::Encapsulation;
 
 use crate::state::packet_path::PacketPath;
@@ -84,14 +84,16 @@ pub(crate) fn findings(packet_path: &PacketPath) -> Vec<Finding> {
         undo: None,
     };
     let mut findings: Vec<Finding> = all(packet_path).into_iter().map(finding).collect();
-    findings.extend(Release::running().and_then(|release| untested_runs(release, &packet_path.shared.snapshot.load())));
+    findings.extend(
+        KernelRelease::running().and_then(|release| untested_runs(release, &packet_path.shared.snapshot.load())),
+    );
     findings
 }
 
 /// Foreign peers answer no probes. Unless a member shows that runs arrive, a kernel that is known to spoil them is worth a warning.
-fn untested_runs(release: Release, snapshot: &Snapshot) -> Option<Finding> {
+fn untested_runs(release: KernelRelease, snapshot: &Snapshot) -> Option<Finding> {
     let is_at_risk = |path: &PathPeer| {
-        path.probed.is_none() && path.encapsulation == Encapsulation::Wireguard && path.sending == Sending::InRuns
+        path.probed.is_none() && path.encapsulation == Encapsulation::Wireguard && path.sending == SendMode::InRuns
     };
     let at_risk: Vec<&str> = named(snapshot).filter(|(path, _)| is_at_risk(path)).map(|(_, name)| name).collect();
     let is_proven =
@@ -142,20 +144,20 @@ mod tests {
     use overlay_wire::{Mtu, PeerIndex};
 
     use super::*;
-    use overlay_forwarder::peers::{Peer, PeerKind};
+    use overlay_forwarder::peers::{TunnelPeer, TunnelPeerKind};
 
     #[test]
     fn kernel_that_spoils_runs_is_named_where_no_probe_can_tell() {
-        let peer = Peer::new(PeerIndex(0), PeerKind::ForeignWireguard([1; 32]), "laptop".to_owned(), 7);
+        let peer = TunnelPeer::new(PeerIndex(0), TunnelPeerKind::ForeignWireguard([1; 32]), "laptop".to_owned(), 7);
         let mut snapshot = Snapshot { peers: vec![PathPeer::of(peer)], ..Snapshot::default() };
         snapshot.by_receiver.insert(7, PeerIndex(0));
         let (name, mtu) = ("laptop".to_owned(), Mtu::ETHERNET);
         snapshot.tables.peers.push(PeerInfo { name, inner_mtu: mtu, tcp_mtu: mtu, authenticated: true, member: false });
-        let [faulty, sound] = ["7.0.0-14-generic", "7.1.5"].map(|text| Release::parse(text).expect("a release"));
+        let [faulty, sound] = ["7.0.0-14-generic", "7.1.5"].map(|text| KernelRelease::parse(text).expect("a release"));
         let finding = untested_runs(faulty, &snapshot).expect("a finding");
         assert!(finding.why.contains("Linux 7.0.0") && finding.why.contains("laptop"), "{finding:?}");
         assert_eq!(untested_runs(sound, &snapshot), None);
-        snapshot.peers[0].sending = Sending::OneByOne;
+        snapshot.peers[0].sending = SendMode::OneByOne;
         assert_eq!(untested_runs(faulty, &snapshot), None);
     }
 

@@ -12,7 +12,7 @@ use overlay_control::api::LocalEdgeRole;
 use overlay_control::api::{ControlState, DataState};
 use overlay_dataplane::service::{CONNECT_BOUNDS_US, Frontend, FrontendState, ServiceTable};
 use overlay_director::PeerTable;
-use overlay_forwarder::peers::{Peer, PeerKind};
+use overlay_forwarder::peers::{TunnelPeer, TunnelPeerKind};
 use overlay_forwarder::shared::WorkerReport;
 use overlay_forwarder::snapshot::Snapshot;
 use overlay_plumbing::PlumbingHandle;
@@ -256,7 +256,7 @@ impl MetricsPage {
             (self.gossip_view.view.load(), self.packet_path.shared.snapshot.load(), self.settings.config.load());
         let now = Instant::now();
         for member in &view.members {
-            let Some(peer) = self.peer_table.find_peer(&PeerKind::Member(member.host)) else { continue };
+            let Some(peer) = self.peer_table.find_peer(&TunnelPeerKind::Member(member.host)) else { continue };
             if !self.put_peer(page, &snapshot, &peer, &member.name, "member", now) {
                 continue;
             }
@@ -284,7 +284,7 @@ impl MetricsPage {
         page.count(Metric::RelayedBytes, &[], relayed.bytes.load(Relaxed));
         page.count(Metric::RelayStreams, &[], self.gossip_view.streams.count() as u64);
         for foreign in &config.peers {
-            let Some(peer) = self.peer_table.find_peer(&PeerKind::foreign(&foreign.kind)) else { continue };
+            let Some(peer) = self.peer_table.find_peer(&TunnelPeerKind::foreign(&foreign.kind)) else { continue };
             if self.put_peer(page, &snapshot, &peer, &foreign.name, "foreign", now) {
                 put_data(page, &foreign.name, foreign_state(&self.packet_path, &peer, now));
             }
@@ -296,7 +296,7 @@ impl MetricsPage {
         &self,
         page: &mut MetricsSnapshot,
         snapshot: &Snapshot,
-        peer: &Peer,
+        peer: &TunnelPeer,
         name: &str,
         kind: &str,
         now: Instant,

@@ -18,8 +18,8 @@ use overlay_control::problem_codes::ProblemScope;
 use overlay_dataplane::EngineCounters;
 use overlay_definitions::{older, trial};
 use overlay_director::PeerTable;
-use overlay_forwarder::device::Offload;
-use overlay_forwarder::peers::PeerKind;
+use overlay_forwarder::device::OffloadMode;
+use overlay_forwarder::peers::TunnelPeerKind;
 use overlay_forwarder::probe;
 use overlay_plumbing::PlumbingHandle;
 use overlay_plumbing::firewall::input::INPUT_DROPPED;
@@ -232,8 +232,8 @@ impl StatusReport {
         let mut missing = Vec::new();
         let tried = now.saturating_duration_since(self.packet_path.shared.start) >= READY_WITHOUT_MEMBERS;
         for member in &view.members {
-            let peer = self.peer_table.find_peer(&PeerKind::Member(member.host));
-            let up = peer.is_some_and(|peer| peer.probes.lock().state() == probe::DataState::Up);
+            let peer = self.peer_table.find_peer(&TunnelPeerKind::Member(member.host));
+            let up = peer.is_some_and(|peer| peer.probes.lock().state() == probe::DataPathState::Up);
             if !up && (!tried || member.state.is_reachable()) {
                 missing.push(format!("no packet has come back from {} yet", member.name));
             }
@@ -364,7 +364,7 @@ impl StatusReport {
         problems.extend(slow_disk::of_current_write(&config.paths.state_dir));
         problems.extend(fallbacks::problem(&self.packet_path));
         problems.extend(crate::requests::health::next_start::problem(&self.settings));
-        if config.overlay.offload && self.host_info.offload == Offload::None {
+        if config.overlay.offload && self.host_info.offload == OffloadMode::None {
             problems.push(Problem {
                 code: ProblemCode::NoOffload.into(),
                 what: "the TUN device does not support offloads".to_owned(),

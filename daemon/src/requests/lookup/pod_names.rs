@@ -12,7 +12,7 @@ use overlay_control::api::KubernetesNames;
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::FlowTuple;
 use overlay_dataplane::service::{Backend, Frontend, ServiceTable};
-use overlay_forwarder::shared::Shared;
+use overlay_forwarder::shared::ForwarderState;
 use overlay_routing::address_labels::Identities;
 use overlay_wire::gossip::Labels;
 use overlay_wire::gossip::identities::{check_labels, fits_record};
@@ -49,7 +49,7 @@ pub(crate) struct PodDirectory {
     identities: Arc<Identities>,
     services: Arc<ServiceTable>,
     /// The packet path, whose translator knows the connections of this host's clients.
-    shared: Option<Arc<Shared>>,
+    shared: Option<Arc<ForwarderState>>,
 }
 
 impl PodDirectory {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use overlay_control::api::{PeerKind as ShownKind, PeerStatus, PingProgress};
 use overlay_director::PeerTable;
-use overlay_forwarder::peers::PeerKind;
+use overlay_forwarder::peers::TunnelPeerKind;
 use overlay_forwarder::underlay::refusal::is_refused;
 use overlay_forwarder::{probe, sizes, worker};
 use overlay_routing::gossip::{MemberState, MemberView};
@@ -277,7 +277,7 @@ impl PeerProber {
 
     /// Finds the largest packet that is echoed. Each round tries many sizes at once and narrows the range.
     async fn find_size(&self, member: Option<HostId>, target: EchoTarget) -> Option<PathSizes> {
-        let peer = self.peer_table.find_peer(&PeerKind::Member(member?))?;
+        let peer = self.peer_table.find_peer(&TunnelPeerKind::Member(member?))?;
         let (advertised, outside, overhead) = advertised_size(&self.packet_path, peer.index)?;
         let wait = SIZE_ROUND + peer.probes.lock().round_trip().unwrap_or_default().min(MAX_ROUND_TRIP);
         let mut sizes = PathSizes { advertised, largest: advertised.min(SMALLEST), overhead, route: None };

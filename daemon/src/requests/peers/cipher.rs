@@ -5,8 +5,8 @@ use std::time::Instant;
 use overlay_config::Config;
 use overlay_control::api::Problem;
 use overlay_control::{ProblemCode, first_names};
-use overlay_forwarder::peers::PeerKind;
-use overlay_forwarder::probe::DataState;
+use overlay_forwarder::peers::TunnelPeerKind;
+use overlay_forwarder::probe::DataPathState;
 use overlay_wire::Cipher;
 use overlay_wire::gossip::body::FEATURE_AES;
 
@@ -22,9 +22,9 @@ pub(crate) fn fallback(gossip_view: &GossipView, packet_path: &PacketPath, confi
     let (view, snapshot, now) = (gossip_view.view.load(), packet_path.shared.snapshot.load(), Instant::now());
     let (mut unasked, mut unanswered) = (Vec::new(), Vec::new());
     for path in snapshot.peers.iter().filter(|path| path.encapsulation.is_encrypted()) {
-        let PeerKind::Member(host) = path.peer.kind else { continue };
+        let TunnelPeerKind::Member(host) = path.peer.kind else { continue };
         let has_keys = path.peer.state.lock().tunnel.as_ref().is_some_and(|it| it.aes.source_ports(now).is_some());
-        if has_keys || path.peer.probes.lock().state() != DataState::Up {
+        if has_keys || path.peer.probes.lock().state() != DataPathState::Up {
             continue;
         }
         if let Some(member) = view.members.iter().find(|member| member.host == host) {

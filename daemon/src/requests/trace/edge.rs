@@ -6,7 +6,7 @@ use overlay_control::api::{EdgeAddress, LocalEdgeRole, TraceOutcome, TraceStep};
 use overlay_dataplane::egress::EgressGateway;
 use overlay_dataplane::service::FrontendClients;
 use overlay_dataplane::{OwnerLocation, PacketTables};
-use overlay_forwarder::peers::PeerKind;
+use overlay_forwarder::peers::TunnelPeerKind;
 use overlay_wire::HostId;
 use overlay_wire::edge::Purpose;
 use overlay_wire::gossip::TracedPacket;
@@ -108,7 +108,7 @@ impl PacketTracer {
             snapshot.tables.egress.way_out(packet.src, packet.dst).filter(|_| snapshot.tables.is_outside(packet.dst));
         let EgressGateway::Peer(index) = egress?.gateway else { return None };
         let peer = self.peer_table.all_peers().into_iter().find(|peer| peer.index == index)?;
-        if let PeerKind::Member(host) = peer.kind { Some(host) } else { None }
+        if let TunnelPeerKind::Member(host) = peer.kind { Some(host) } else { None }
     }
 
     /// Advice for a container that has no egress gateway.

@@ -12,7 +12,7 @@ use overlay_control::{ApiError, Code};
 use overlay_dataplane::capture::CaptureFilter;
 use overlay_dataplane::policy::DecidedBy;
 use overlay_dataplane::{FlowTuple, OwnerLocation, PacketOrigin, Verdict, trace};
-use overlay_forwarder::capture::{Capture, Choice, MAX_CAPTURES, Packet, peer_of};
+use overlay_forwarder::capture::{CaptureHandle, CaptureRecord, CaptureSelector, MAX_CAPTURES, peer_of};
 use overlay_forwarder::shared::SharedRef;
 use overlay_plumbing::PlumbingHandle;
 use overlay_wire::packet::Headers;
@@ -38,7 +38,7 @@ pub(crate) struct CaptureSession {
     director: Arc<DirectorHandle>,
     gossip_view: Arc<GossipView>,
     packet_path: Arc<PacketPath>,
-    capture: Capture,
+    capture: CaptureHandle,
     index: NameIndex,
     containers: Arc<ContainerLookup>,
     container_index: ContainerIndex,
@@ -57,7 +57,7 @@ pub(crate) struct CaptureRequests {
 
 impl CaptureRequests {
     /// Resolves a request into the selection of packets to capture.
-    pub(crate) async fn choice_of(&self, request: &CaptureRequest) -> Result<Choice, ApiError> {
+    pub(crate) async fn choice_of(&self, request: &CaptureRequest) -> Result<CaptureSelector, ApiError> {
         let filter: CaptureFilter =
             request.filter.parse().map_err(|error: overlay_dataplane::capture::FilterError| {
                 ApiError::new(
@@ -74,7 +74,7 @@ impl CaptureRequests {
             Some(name) => Some(self.addresses_of(name).await?),
         };
         let dropped = request.verdict.map(|verdict| verdict == CaptureVerdict::Deny);
-        Ok(Choice { filter, peer, addresses, dropped })
+        Ok(CaptureSelector { filter, peer, addresses, dropped })
     }
 
     /// The addresses of a container or a pod; for a Service, its own and its endpoints', since packets are seen after translation.
@@ -146,7 +146,7 @@ impl CaptureRequests {
 
 impl CaptureSession {
     /// Asks for the labels of addresses that are seen for the first time, so that later packets have names.
-    fn ask_for_labels(&mut self, packets: &[Packet]) {
+    fn ask_for_labels(&mut self, packets: &[CaptureRecord]) {
         if self.asked.len() > MAX_ASKED {
             self.asked.clear();
         }
@@ -180,7 +180,7 @@ fn tuple_of(headers: &Headers) -> FlowTuple {
     FlowTuple { src: headers.src, dst: headers.dst, protocol: headers.protocol, src_port, dst_port }
 }
 
-fn shown(shared: &SharedRef, index: &NameIndex, containers: &ContainerIndex, packet: &Packet) -> CapturedPacket {
+fn shown(shared: &SharedRef, index: &NameIndex, containers: &ContainerIndex, packet: &CaptureRecord) -> CapturedPacket {
     let snapshot = shared.snapshot.load();
     let tables = &snapshot.tables;
     let name = |peer| tables.peer_name(OwnerLocation::Peer(peer));

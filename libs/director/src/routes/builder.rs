@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 use overlay_config::{Config, ForeignKind, ForeignPeer};
 use overlay_dataplane::probing::{ProbedPath, RunDelivery};
 use overlay_dataplane::{LocalAddresses, OwnerLocation, PacketTables, PeerInfo, Spoke, SpokeKind};
-use overlay_forwarder::aes::{Own, Parties, Party};
-use overlay_forwarder::peers::{Peer, PeerKind, PeerState, SendPath, TunnelSettings};
+use overlay_forwarder::aes::{AesParties, AesParty, LocalParty};
+use overlay_forwarder::peers::{PeerState, SendPath, TunnelPeer, TunnelPeerKind, TunnelSettings};
 use overlay_forwarder::probe::ProbeState;
 use overlay_forwarder::sizes;
-use overlay_forwarder::snapshot::{GreOptions, PathPeer, Relaying, Sending, Snapshot};
-use overlay_forwarder::underlay::Destination;
+use overlay_forwarder::snapshot::{GreOptions, PathPeer, RelaySnapshot, SendMode, Snapshot};
+use overlay_forwarder::underlay::OuterDestination;
 use overlay_forwarder::underlay::route::UnderlayRoute;
 use overlay_forwarder::wireguard::is_low_order;
 use overlay_plumbing::LearnedRoutes;
@@ -106,10 +106,10 @@ pub(super) fn build(
     for (name, device) in devices.served_here() {
         builder.device(name, device);
     }
-    let sending = if config.overlay.udp_segmentation { builder.untested } else { Sending::OneByOne };
+    let sending = if config.overlay.udp_segmentation { builder.untested } else { SendMode::OneByOne };
     let mut built = builder.finish(&rib, kubernetes, members);
     let limit = u64::from(config.relay.rate) * 1_000_000 / 8;
-    built.snapshot.relaying = Relaying { table: context.gossip.relay_table(), limit, sending };
+    built.snapshot.relaying = RelaySnapshot { table: context.gossip.relay_table(), limit, sending };
     built.snapshot.poll = Duration::from_micros(config.overlay.poll_us.into());
     built
 }
@@ -132,11 +132,11 @@ fn collect_key_owners<'a>(
 
 /// Runs are spoiled by this host's kernel or card, so paths that were not probed follow the majority of those that were. One member
 /// cannot outvote the others.
-fn sending_where_untested(peer_table: &PeerTable, members: &[MemberInput<'_>]) -> Sending {
+fn sending_where_untested(peer_table: &PeerTable, members: &[MemberInput<'_>]) -> SendMode {
     let peers = members.iter().filter_map(|member| peer_table.member(member.view.host));
     let found: Vec<RunDelivery> = peers.map(|peer| peer.probes.lock().path.findings().runs).collect();
     let count = |runs: RunDelivery| found.iter().filter(|found| **found == runs).count();
-    if count(RunDelivery::Spoiled) > count(RunDelivery::Intact) { Sending::OneByOne } else { Sending::InRuns }
+    if count(RunDelivery::Spoiled) > count(RunDelivery::Intact) { SendMode::OneByOne } else { SendMode::InRuns }
 }
 
 struct RouteBuilder<'a> {
@@ -159,15 +159,15 @@ struct RouteBuilder<'a> {
     /// Whether plain packets may go past the kernel's output.
     may_redirect: bool,
     /// How datagrams leave on paths that were not probed.
-    untested: Sending,
-    aes: Option<Own>,
+    untested: SendMode,
+    aes: Option<LocalParty>,
     now: Instant,
 }
 
 impl RouteBuilder<'_> {
     fn member(&mut self, input: &MemberInput<'_>) {
         let view = input.view;
-        let peer = self.host.peers().peer(&PeerKind::Member(view.host), &view.name, || self.host.random());
+        let peer = self.host.peers().peer(&TunnelPeerKind::Member(view.host), &view.name, || self.host.random());
         let endpoint = view.validated_source.or(view.endpoint);
         let first_hop = input.indirect_path.map(|indirect| indirect.destination.to).or(endpoint);
         let mut route = first_hop.and_then(|to| self.host.route_to(to));
@@ -180,7 +180,8 @@ impl RouteBuilder<'_> {
                 None => self.tunnel(&peer, &record.wireguard_key, endpoint, TunnelSettings::default()),
             }
             let own = self.aes.filter(|_| record.features & FEATURE_AES != 0);
-            let parties = own.map(|own| Parties { own, peer: Party { id: view.host, key: record.wireguard_key } });
+            let parties =
+                own.map(|own| AesParties { own, peer: AesParty { id: view.host, key: record.wireguard_key } });
             peer.state.lock().tunnel.iter_mut().for_each(|tunnel| tunnel.aes.set_parties(parties, self.now));
             self.hosts.extend(record.prefixes.iter().map(|prefix| (prefix.host_address(), peer.index)));
         }
@@ -229,7 +230,8 @@ impl RouteBuilder<'_> {
             }
             ForeignKind::Wireguard { .. } | ForeignKind::Ipip { .. } => GreOptions::default(),
         };
-        let peer = self.host.peers().peer(&PeerKind::foreign(&foreign.kind), &foreign.name, || self.host.random());
+        let peer =
+            self.host.peers().peer(&TunnelPeerKind::foreign(&foreign.kind), &foreign.name, || self.host.random());
         if let ForeignKind::Wireguard { public_key, preshared_key_file, persistent_keepalive, .. } = &foreign.kind {
             let preshared = self.host.preshared_key(&peer, preshared_key_file.as_deref());
             if let Ok(preshared) = preshared {
@@ -255,7 +257,7 @@ impl RouteBuilder<'_> {
     fn device(&mut self, name: &str, device: &Device) {
         // A member or a foreign peer may have the same name.
         let name = format!("device:{name}");
-        let peer = self.host.peers().peer(&PeerKind::Device(device.public_key), &name, || self.host.random());
+        let peer = self.host.peers().peer(&TunnelPeerKind::Device(device.public_key), &name, || self.host.random());
         self.tunnel(&peer, &device.public_key, None, TunnelSettings::default());
 
         let spoke = Spoke { peer: peer.index, kind: SpokeKind::Device };
@@ -269,7 +271,13 @@ impl RouteBuilder<'_> {
     }
 
     /// Builds a peer's tunnel, or keeps the one it has when nothing it was built from changed.
-    fn tunnel(&mut self, peer: &Peer, public_key: &[u8; 32], found: Option<SocketAddr>, settings: TunnelSettings) {
+    fn tunnel(
+        &mut self,
+        peer: &TunnelPeer,
+        public_key: &[u8; 32],
+        found: Option<SocketAddr>,
+        settings: TunnelSettings,
+    ) {
         let mut state = peer.state.lock();
         if !state.keep_tunnel(public_key, &settings) {
             if is_low_order(public_key) {
@@ -283,12 +291,12 @@ impl RouteBuilder<'_> {
             state.path = None;
         }
         if let (None, Some(to)) = (state.path, found) {
-            state.path = Some(Destination { to, source: None, tos: 0 });
+            state.path = Some(OuterDestination { to, source: None, tos: 0 });
         }
     }
 
     /// Leaves a member without a tunnel that says it has the key of another peer.
-    fn refuse_key(&mut self, peer: &Peer, public_key: &[u8; 32], owner: &str) {
+    fn refuse_key(&mut self, peer: &TunnelPeer, public_key: &[u8; 32], owner: &str) {
         let mut state = peer.state.lock();
         (state.tunnel, state.public_key, state.path) = (None, None, None);
         if state.refused_key.replace(*public_key) != Some(*public_key) {
@@ -310,7 +318,7 @@ impl RouteBuilder<'_> {
         theirs: Option<Mtu>,
     ) {
         let (to, route) = underlay.unwrap_or((IpAddr::from([0; 4]), None));
-        let (encapsulation, member) = (path.encapsulation, matches!(path.peer.kind, PeerKind::Member(_)));
+        let (encapsulation, member) = (path.encapsulation, matches!(path.peer.kind, TunnelPeerKind::Member(_)));
         let findings = path.peer.probes.lock().path.findings();
         let overhead = sizes::overhead(encapsulation, to, &path.gre) + path.relay_overhead;
         let route_mtu = route.map_or(ASSUMED_MTU, |route| route.mtu);
@@ -323,11 +331,11 @@ impl RouteBuilder<'_> {
         let has_runs = is_wireguard && self.config.overlay.udp_segmentation;
         path.sending = match findings.runs {
             // A raw socket sends one by one whatever this says.
-            _ if !is_wireguard => Sending::InRuns,
-            _ if !has_runs => Sending::OneByOne,
+            _ if !is_wireguard => SendMode::InRuns,
+            _ if !has_runs => SendMode::OneByOne,
             RunDelivery::Untested => self.untested,
-            RunDelivery::Intact => Sending::InRuns,
-            RunDelivery::Spoiled => Sending::OneByOne,
+            RunDelivery::Intact => SendMode::InRuns,
+            RunDelivery::Spoiled => SendMode::OneByOne,
         };
         let probed = |from| ProbedPath { from, to, encapsulation, ceiling: ceiling.get(), overhead, has_runs };
         path.probed = route.filter(|_| member).map(|route| probed(route.source));
@@ -456,11 +464,11 @@ impl RouteBuilder<'_> {
 }
 
 /// Applies a member's indirect path, or ends it. Returns the bytes that it needs beyond a direct path to its first hop.
-fn set_indirect_path(peer: &Peer, input: &MemberInput<'_>, endpoint: Option<SocketAddr>) -> u16 {
+fn set_indirect_path(peer: &TunnelPeer, input: &MemberInput<'_>, endpoint: Option<SocketAddr>) -> u16 {
     let state = &mut *peer.state.lock();
     let before = std::mem::replace(&mut state.bypass, input.indirect_path);
     if let (Some(_), None, Some(to)) = (before, input.indirect_path, endpoint) {
-        Peer::learn_path(state, to, input.source);
+        TunnelPeer::learn_path(state, to, input.source);
     }
     let Some(indirect) = input.indirect_path.filter(|indirect| indirect.header.is_some()) else { return 0 };
     // The relay may reach the member over IPv6, whose header has 20 bytes more.
@@ -469,14 +477,17 @@ fn set_indirect_path(peer: &Peer, input: &MemberInput<'_>, endpoint: Option<Sock
 }
 
 /// Where plain packets go. They have no port.
-fn plain_destination(local: IpAddr, remote: IpAddr) -> Destination {
-    Destination { to: SocketAddr::new(remote, 0), source: Some(local), tos: 0 }
+fn plain_destination(local: IpAddr, remote: IpAddr) -> OuterDestination {
+    OuterDestination { to: SocketAddr::new(remote, 0), source: Some(local), tos: 0 }
 }
 
 /// Where a foreign peer is on the underlay, as far as that is known.
 #[must_use]
 pub fn foreign_address(peer_table: &PeerTable, foreign: &ForeignPeer) -> Option<SocketAddr> {
-    current_endpoint(&*peer_table.find_peer(&PeerKind::foreign(&foreign.kind))?, configured_address(&foreign.kind))
+    current_endpoint(
+        &*peer_table.find_peer(&TunnelPeerKind::foreign(&foreign.kind))?,
+        configured_address(&foreign.kind),
+    )
 }
 
 fn configured_address(kind: &ForeignKind) -> Option<SocketAddr> {
@@ -487,7 +498,7 @@ fn configured_address(kind: &ForeignKind) -> Option<SocketAddr> {
 }
 
 /// The address to ask the route to a foreign peer for: a WireGuard peer may be elsewhere than configured.
-fn current_endpoint(peer: &Peer, configured: Option<SocketAddr>) -> Option<SocketAddr> {
+fn current_endpoint(peer: &TunnelPeer, configured: Option<SocketAddr>) -> Option<SocketAddr> {
     let learned = peer.state.lock().path.map(|path| path.to);
     // Connecting a UDP socket to port zero is refused; any port asks the same route.
     let mut to = learned.or(configured)?;
@@ -495,7 +506,7 @@ fn current_endpoint(peer: &Peer, configured: Option<SocketAddr>) -> Option<Socke
     Some(to)
 }
 
-fn gone(peer: Arc<Peer>, mtu: Mtu) -> (PathPeer, PeerInfo) {
+fn gone(peer: Arc<TunnelPeer>, mtu: Mtu) -> (PathPeer, PeerInfo) {
     // When it comes back it is new, as a tunnel device that was deleted and made again. No packet waits for it, and no answer of
     // its is late.
     *peer.state.lock() = PeerState::default();
@@ -510,8 +521,13 @@ mod tests {
 
     use super::*;
 
-    fn peer(index: u32, name: &str) -> Arc<Peer> {
-        Arc::new(Peer::new(PeerIndex(index), PeerKind::Member(HostId([index as u8; 16])), name.to_owned(), index))
+    fn peer(index: u32, name: &str) -> Arc<TunnelPeer> {
+        Arc::new(TunnelPeer::new(
+            PeerIndex(index),
+            TunnelPeerKind::Member(HostId([index as u8; 16])),
+            name.to_owned(),
+            index,
+        ))
     }
 
     #[test]
@@ -541,7 +557,7 @@ mod tests {
         assert_eq!(current_endpoint(&peer, None), None);
         assert_eq!(current_endpoint(&peer, configured), Some(SocketAddr::from(([192, 0, 2, 1], 1))));
         let roamed: SocketAddr = "[2001:db8::7]:51820".parse().expect("an address");
-        Peer::learn_path(&mut peer.state.lock(), roamed, None);
+        TunnelPeer::learn_path(&mut peer.state.lock(), roamed, None);
         assert_eq!(current_endpoint(&peer, configured), Some(roamed));
         assert_eq!(current_endpoint(&peer, None), Some(roamed));
     }

@@ -11,9 +11,9 @@ use std::sync::Arc;
 use overlay_config::MemberConfig;
 use overlay_dataplane::policy::KubernetesNode;
 use overlay_dataplane::{HostPolicy, ServedPorts};
-use overlay_forwarder::peers::{Peer, SendPath};
+use overlay_forwarder::peers::{SendPath, TunnelPeer};
 use overlay_forwarder::snapshot::Snapshot;
-use overlay_forwarder::underlay::Destination;
+use overlay_forwarder::underlay::OuterDestination;
 use overlay_plumbing::{LearnedRoutes, Openings};
 use overlay_routing::fib::Fib;
 use overlay_routing::gossip::{Authority, Gossip, GossipEvent, MemberView};
@@ -170,7 +170,7 @@ fn member_inputs<'a>(context: &StepContext<'_>, members: &'a [MemberView]) -> Ve
         };
         let source = view.validated_source.and_then(|to| context.gossip.source_towards(view.host, to));
         let path = |(hop, header): (Hop, Option<RelayHeader>)| SendPath {
-            destination: Destination { to: hop.to, source: hop.source, tos: 0 },
+            destination: OuterDestination { to: hop.to, source: hop.source, tos: 0 },
             header: header.map(|header| header.emit()),
         };
         let (gre, indirect_path) =
@@ -184,7 +184,7 @@ fn member_inputs<'a>(context: &StepContext<'_>, members: &'a [MemberView]) -> Ve
 /// Points a member's tunnel at the endpoint where it answers, until packets prove a newer one.
 pub fn move_path(peers: &PeerTable, gossip: &Gossip, host: HostId, endpoint: SocketAddr) {
     if let Some(peer) = peers.member(host) {
-        Peer::choose_path(&mut peer.state.lock(), endpoint, gossip.source_towards(host, endpoint));
+        TunnelPeer::choose_path(&mut peer.state.lock(), endpoint, gossip.source_towards(host, endpoint));
     }
 }
 

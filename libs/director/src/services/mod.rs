@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use overlay_config::Config;
 use overlay_control::ProblemCode;
 use overlay_dataplane::service::ServiceTable;
-use overlay_forwarder::probe::DataState;
+use overlay_forwarder::probe::DataPathState;
 use overlay_routing::definitions::Entry;
 use overlay_routing::gossip::{DownReason, GossipEvent, IndirectPath, MemberView, ungranted_name};
 use overlay_services::assembly::{Assembler, HostServices, Input, MemberServices, SavedAssembler};
@@ -287,7 +287,7 @@ fn member_services(context: &mut StepContext<'_>, members: &[MemberView]) -> Vec
             may_define: context.gossip.may_define_services(member.host),
         };
         let peer = context.host.peers().member(member.host);
-        let is_cut = peer.is_some_and(|peer| peer.probes.lock().state() == DataState::Down);
+        let is_cut = peer.is_some_and(|peer| peer.probes.lock().state() == DataPathState::Down);
         let has_left = member.down_reason == Some(DownReason::Left);
         MemberServices { host, is_reachable: member.state.is_reachable() && !is_cut, has_left }
     };

@@ -10,16 +10,16 @@ use std::time::{Duration, Instant};
 use overlay_wire::lanes::{DataHeader, HEADER_BYTES, KeyMessage, TAG_BYTES};
 use rand_core::RngCore;
 
-use super::keys::{OpeningKeys, Parties};
-use super::receiver::Receiver;
-use super::sender::{Load, Request, Reservation, Sender};
+use super::keys::{AesParties, OpeningKeys};
+use super::receiver::AesReceiver;
+use super::sender::{AesSender, CounterReservation, KeyRequest, ReservationRequest};
 
 /// How long an offer waits for the initiator to confirm its session. A successor does so only when it takes the host over.
 const CONFIRM_WITHIN: Duration = Duration::from_secs(10);
 
 /// A completed WireGuard handshake.
 #[derive(Clone, Copy, Debug)]
-pub struct Handshake {
+pub struct CompletedHandshake {
     /// The peer's index of the session. Its upper 24 bits differ between the peer's processes.
     pub theirs: u32,
     /// This host's index, if the peer began the handshake and has yet to use the session.
@@ -28,7 +28,7 @@ pub struct Handshake {
 
 /// A datagram for the peer.
 #[derive(Clone, Copy, Debug)]
-pub enum Transmit {
+pub enum AgreementDatagram {
     /// To be sealed in the WireGuard session.
     Message(KeyMessage),
     /// To be sent as it is.
@@ -36,25 +36,25 @@ pub enum Transmit {
 }
 
 /// The AES keys with one member.
-pub struct Agreement {
+pub struct KeyAgreement {
     /// `None` unless both ends ask for AES.
-    parties: Option<Parties>,
-    unconfirmed: Option<Handshake>,
-    sender: Sender,
-    receiver: Receiver,
+    parties: Option<AesParties>,
+    unconfirmed: Option<CompletedHandshake>,
+    sender: AesSender,
+    receiver: AesReceiver,
 }
 
-impl Agreement {
+impl KeyAgreement {
     /// An agreement that is turned off. `receiver` is the 24-bit number by which this host finds the peer.
     #[must_use]
     pub fn new(receiver: u32) -> Self {
-        Self { parties: None, unconfirmed: None, sender: Sender::default(), receiver: Receiver::new(receiver) }
+        Self { parties: None, unconfirmed: None, sender: AesSender::default(), receiver: AesReceiver::new(receiver) }
     }
 
     /// Turns AES on or off. The peer's keys stay until they expire, because it may not know yet.
-    pub fn set_parties(&mut self, parties: Option<Parties>, now: Instant) {
+    pub fn set_parties(&mut self, parties: Option<AesParties>, now: Instant) {
         if std::mem::replace(&mut self.parties, parties) != parties {
-            self.sender = Sender::default();
+            self.sender = AesSender::default();
             self.sender.offer_at(now);
         }
     }
@@ -66,7 +66,7 @@ impl Agreement {
     }
 
     /// Starts on new keys. The old ones go on meanwhile, unless the peer is a new process that lacks them.
-    pub fn handle_handshake(&mut self, handshake: Handshake, now: Instant) {
+    pub fn handle_handshake(&mut self, handshake: CompletedHandshake, now: Instant) {
         self.unconfirmed = handshake.unconfirmed.map(|_| handshake);
         self.sender.keep_only_for(handshake.theirs >> 8);
         self.sender.offer_at(if self.unconfirmed.is_some() { now + CONFIRM_WITHIN } else { now });
@@ -76,14 +76,14 @@ impl Agreement {
     #[inline]
     pub fn handle_packet(&mut self, session: u32, now: impl FnOnce() -> Instant) {
         if let Some(confirmed) = self.unconfirmed.filter(|it| it.unconfirmed == Some(session)) {
-            self.handle_handshake(Handshake { unconfirmed: None, ..confirmed }, now());
+            self.handle_handshake(CompletedHandshake { unconfirmed: None, ..confirmed }, now());
         }
     }
 
     /// Drops all keys, because there is no session.
     pub fn handle_no_session(&mut self, now: Instant) {
         self.receiver.clear();
-        self.sender = Sender::default();
+        self.sender = AesSender::default();
         self.sender.offer_at(now);
     }
 
@@ -110,23 +110,23 @@ impl Agreement {
     }
 
     /// Runs the timers, and returns the next datagram. To be called until `None`, at least every 250 ms.
-    pub fn poll_transmit(&mut self, now: Instant, rng: &mut impl RngCore) -> Option<Transmit> {
+    pub fn poll_transmit(&mut self, now: Instant, rng: &mut impl RngCore) -> Option<AgreementDatagram> {
         if let Some(answer) = self.receiver.poll_transmit(now) {
-            return Some(Transmit::Message(answer));
+            return Some(AgreementDatagram::Message(answer));
         }
         Some(match self.sender.poll_transmit(self.parties?.own.lanes, now, rng)? {
-            Request::Offer(offer) => Transmit::Message(offer),
-            Request::Check(mut run) => {
+            KeyRequest::Offer(offer) => AgreementDatagram::Message(offer),
+            KeyRequest::Check(mut run) => {
                 let mut datagram = [0; HEADER_BYTES + TAG_BYTES];
                 run.seal(&mut datagram);
-                Transmit::Check(datagram)
+                AgreementDatagram::Check(datagram)
             }
         })
     }
 
     /// Takes counters for packets to the peer; `None` if they must go by WireGuard.
     #[inline]
-    pub fn reserve(&mut self, load: &Load, now: Instant) -> Option<Reservation> {
+    pub fn reserve(&mut self, load: &ReservationRequest, now: Instant) -> Option<CounterReservation> {
         self.sender.reserve(load, now)
     }
 
@@ -137,7 +137,7 @@ impl Agreement {
         self.receiver.keys(index)
     }
 
-    /// Whether a packet that was [`newest`](super::Opened::newest) still is, and has the peer's newest keys. Only then may it move the
+    /// Whether a packet that was [`newest`](super::OpenedAesPacket::newest) still is, and has the peer's newest keys. Only then may it move the
     /// peer's address.
     #[must_use]
     pub fn is_newest(&self, header: &DataHeader) -> bool {
@@ -151,7 +151,7 @@ impl Agreement {
     }
 }
 
-impl fmt::Debug for Agreement {
+impl fmt::Debug for KeyAgreement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Agreement").field("is_wanted", &self.is_wanted()).finish_non_exhaustive()
     }

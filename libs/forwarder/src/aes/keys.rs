@@ -1,6 +1,6 @@
 //! The key schedule (HKDF-SHA-256, RFC 5869), and sealing and opening with its keys (NIST SP 800-38D).
 //!
-//! No nonce is used twice: a [`SealingKey`] is derived once from a fresh share of its owner, and only it makes a [`Run`]. Neither can
+//! No nonce is used twice: a [`SealingKey`] is derived once from a fresh share of its owner, and only it makes a [`CounterRange`]. Neither can
 //! be cloned or stored.
 
 use std::fmt;
@@ -25,7 +25,7 @@ pub(super) const MAX_FAILURES: u64 = 1 << 32;
 
 /// One end of a pair.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Party {
+pub struct AesParty {
     /// Its host id.
     pub id: HostId,
     /// Its public WireGuard key.
@@ -34,36 +34,36 @@ pub struct Party {
 
 /// This host's part in all its pairs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Own {
+pub struct LocalParty {
     /// The cluster's id.
     pub cluster: [u8; 32],
     /// This host.
-    pub party: Party,
+    pub party: AesParty,
     /// Its number of workers.
     pub lanes: u8,
 }
 
 /// The two ends of a pair.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Parties {
+pub struct AesParties {
     /// This host.
-    pub own: Own,
+    pub own: LocalParty,
     /// The other.
-    pub peer: Party,
+    pub peer: AesParty,
 }
 
 /// All inputs of one direction's keys.
-pub(super) struct Schedule<'a> {
+pub(super) struct KeySchedule<'a> {
     pub(super) cluster: &'a [u8; 32],
     /// The sender, then the receiver.
-    pub(super) ends: [&'a Party; 2],
+    pub(super) ends: [&'a AesParty; 2],
     /// Their shares, in the same order.
     pub(super) shares: [&'a Share; 2],
     pub(super) index: u32,
     pub(super) lanes: u8,
 }
 
-impl Schedule<'_> {
+impl KeySchedule<'_> {
     fn keys(&self) -> impl Iterator<Item = LessSafeKey> {
         let secret = Salt::new(HKDF_SHA256, LABEL).extract([self.shares[0].0, self.shares[1].0].as_flattened());
         let ([from, to], index) = (self.ends, self.index.to_be_bytes());
@@ -104,23 +104,23 @@ pub(super) struct SealingKey {
 impl SealingKey {
     /// Takes counters for packets of at most `longest` bytes; `None` if the key may not seal that much more.
     #[inline]
-    pub(super) fn reserve(&mut self, count: u32, longest: usize, port: SourcePort, stamp: u32) -> Option<Run> {
+    pub(super) fn reserve(&mut self, count: u32, longest: usize, port: SourcePort, stamp: u32) -> Option<CounterRange> {
         let cost = u64::from(count) * longest.div_ceil(PACKET_BYTES).max(1) as u64;
         self.used = Some(self.used + cost).filter(|used| *used <= MAX_PACKETS)?;
         let next = DataHeader { port, stamp, ..self.next };
         self.next.counter += count;
-        Some(Run { key: Arc::clone(&self.key), next, left: count })
+        Some(CounterRange { key: Arc::clone(&self.key), next, left: count })
     }
 }
 
 /// Consecutive counters of one lane. Each seals one packet.
-pub struct Run {
+pub struct CounterRange {
     key: Arc<LessSafeKey>,
     next: DataHeader,
     left: u32,
 }
 
-impl Run {
+impl CounterRange {
     /// The header of the next packet.
     #[must_use]
     pub fn header(&self) -> &DataHeader {
@@ -160,7 +160,7 @@ pub enum AesOpenError {
 
 /// The result of opening a data packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Opened {
+pub struct OpenedAesPacket {
     /// The bytes that follow the header, with padding; zero for a check.
     pub len: usize,
     /// It came from the shared port, and no lane has delivered a later one. So its address is the sender's newest.
@@ -191,7 +191,7 @@ impl OpeningKeys {
     /// # Errors
     /// When it is forged or replayed. Its bytes must not be read then.
     #[inline]
-    pub fn open(&self, header: &DataHeader, datagram: &mut [u8]) -> Result<Opened, AesOpenError> {
+    pub fn open(&self, header: &DataHeader, datagram: &mut [u8]) -> Result<OpenedAesPacket, AesOpenError> {
         let lane = self.lanes.get(usize::from(header.lane)).filter(|_| !self.is_retired());
         let (lane, sealed) = lane.zip(datagram.get_mut(HEADER_BYTES..)).ok_or(AesOpenError::NoKey)?;
         let nonce = Nonce::assume_unique_for_key(header.nonce());
@@ -205,7 +205,7 @@ impl OpeningKeys {
             return Err(AesOpenError::Replay);
         }
         if packet.first().is_none_or(|first| *first == 0) {
-            return Ok(Opened { len: 0, newest: false });
+            return Ok(OpenedAesPacket { len: 0, newest: false });
         }
         if !self.has_carried() {
             self.has_carried.store(true, Relaxed);
@@ -214,7 +214,7 @@ impl OpeningKeys {
             && header.port == SourcePort::Shared
             && header.stamp > self.latest.load(Relaxed)
             && header.stamp > self.latest.fetch_max(header.stamp, Relaxed);
-        Ok(Opened { len: packet.len(), newest })
+        Ok(OpenedAesPacket { len: packet.len(), newest })
     }
 
     pub(super) fn latest_stamp(&self) -> u32 {
@@ -233,7 +233,7 @@ impl OpeningKeys {
     }
 }
 
-impl fmt::Debug for Run {
+impl fmt::Debug for CounterRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Run").field("next", &self.next).finish_non_exhaustive()
     }

@@ -1,6 +1,6 @@
 //! AES-256-GCM between members, with keys that are agreed inside their WireGuard sessions (ADR 11).
 //!
-//! The two directions of a pair are independent. [`Agreement`] holds both under the peer's lock. It hands out a [`Run`] of counters for
+//! The two directions of a pair are independent. [`KeyAgreement`] holds both under the peer's lock. It hands out a [`CounterRange`] of counters for
 //! sealing and the [`OpeningKeys`] for opening, so the cipher itself runs without that lock.
 
 mod agreement;
@@ -10,9 +10,12 @@ mod sender;
 #[cfg(test)]
 mod tests;
 
-pub use agreement::{Agreement, Handshake, Transmit};
-pub use keys::{AesOpenError, Opened, OpeningKeys, Own, Parties, Party, Run};
-pub use sender::{Load, Reservation};
+pub use agreement::{AgreementDatagram, CompletedHandshake, KeyAgreement};
+pub use keys::{AesOpenError, AesParties, AesParty, CounterRange, LocalParty, OpenedAesPacket, OpeningKeys};
+pub use sender::{CounterReservation, ReservationRequest};
+
+#[doc(hidden)]
+pub use crate::former_names::aes::*;
 
 /// Whether the processor has instructions for AES and GHASH. The library's portable code is slower than ChaCha20.
 #[must_use]

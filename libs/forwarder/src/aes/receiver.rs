@@ -8,7 +8,7 @@ use overlay_wire::bucket::{Rate, TokenBucket};
 use overlay_wire::lanes::{DataHeader, KeyMessage, MAX_LANES, Share};
 use rand_core::RngCore;
 
-use super::keys::{KeptShare, OpeningKeys, Parties, Schedule, random_share};
+use super::keys::{AesParties, KeptShare, KeySchedule, OpeningKeys, random_share};
 
 /// The sets of keys that are kept. The newest that has carried packets is always among them.
 const KEPT: usize = 4;
@@ -18,23 +18,23 @@ const OFFERS: Rate = Rate { per_second: 5, burst: 10 };
 const MAX_ANSWERS: usize = 2 * MAX_LANES as usize;
 const RETIRE_EVERY: Duration = Duration::from_secs(1);
 
-struct Accepted {
+struct AcceptedKeys {
     keys: Arc<OpeningKeys>,
     /// The shares, to answer a repeated offer with the same keys.
     shares: [KeptShare; 2],
     expires_at: Instant,
 }
 
-pub(super) struct Receiver {
+pub(super) struct AesReceiver {
     /// The index of the newest keys.
     index: u32,
-    accepted: VecDeque<Accepted>,
+    accepted: VecDeque<AcceptedKeys>,
     answers: VecDeque<KeyMessage>,
     retired_at: Option<Instant>,
     offers: Option<TokenBucket>,
 }
 
-impl Receiver {
+impl AesReceiver {
     /// `receiver` is the 24-bit number by which this host finds the peer.
     pub(super) fn new(receiver: u32) -> Self {
         Self {
@@ -48,7 +48,7 @@ impl Receiver {
 
     pub(super) fn handle_offer(
         &mut self,
-        parties: &Parties,
+        parties: &AesParties,
         (offered, lanes): (Share, u8),
         (now, session_ends): (Instant, Instant),
         rng: &mut impl RngCore,
@@ -60,21 +60,26 @@ impl Receiver {
         let at = known.unwrap_or_else(|| {
             self.index = self.index & !0xff | self.index.wrapping_add(1) & 0xff;
             let (share, ends) = (random_share(rng), [&parties.peer, &parties.own.party]);
-            let schedule =
-                Schedule { cluster: &parties.own.cluster, ends, shares: [&offered, &share], index: self.index, lanes };
+            let schedule = KeySchedule {
+                cluster: &parties.own.cluster,
+                ends,
+                shares: [&offered, &share],
+                index: self.index,
+                lanes,
+            };
             let keys = Arc::new(schedule.into_opening());
             if self.accepted.len() == KEPT {
                 let in_use = self.accepted.iter().rposition(|it| it.keys.has_carried());
                 self.accepted.remove(usize::from(in_use == Some(0)));
             }
-            self.accepted.push_back(Accepted {
+            self.accepted.push_back(AcceptedKeys {
                 keys,
                 shares: [offered, share].map(KeptShare),
                 expires_at: session_ends,
             });
             self.accepted.len() - 1
         });
-        let Accepted { keys, shares: [_, share], expires_at } = &self.accepted[at];
+        let AcceptedKeys { keys, shares: [_, share], expires_at } = &self.accepted[at];
         let lifetime_s = expires_at.saturating_duration_since(now).as_secs().try_into().unwrap_or(u16::MAX);
         self.answer(KeyMessage::Accept { offered, share: share.0, index: keys.index, lifetime_s });
     }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use overlay_wire::lanes::{KeyMessage, SourcePort};
 use rand_core::RngCore;
 
-use super::keys::{KeptShare, MAX_PACKETS, Parties, Run, Schedule, SealingKey, random_share};
+use super::keys::{AesParties, CounterRange, KeptShare, KeySchedule, MAX_PACKETS, SealingKey, random_share};
 use crate::source_port::PortProof;
 
 /// How long the keys in use outlast an unanswered offer or check.
@@ -26,7 +26,7 @@ const BUSY_PACKETS: u32 = 64;
 
 /// The packets of one reservation.
 #[derive(Clone, Copy, Debug)]
-pub struct Load {
+pub struct ReservationRequest {
     /// The worker's lane.
     pub lane: u8,
     /// How many there are.
@@ -37,16 +37,16 @@ pub struct Load {
     pub direct: Option<SocketAddr>,
 }
 
-/// The counters for a [`Load`].
+/// The counters for a [`ReservationRequest`].
 #[derive(Debug)]
-pub struct Reservation {
+pub struct CounterReservation {
     /// Those of its packets.
-    pub run: Run,
+    pub run: CounterRange,
     /// That of a check from the lane's own port, if one is due. It is padded to the MTU, because that port may take another path.
-    pub check: Option<Run>,
+    pub check: Option<CounterRange>,
 }
 
-struct Keys {
+struct SealingKeys {
     index: u32,
     lanes: Vec<SealingKey>,
     made_at: Instant,
@@ -55,7 +55,7 @@ struct Keys {
     heard: (Instant, u32),
 }
 
-impl Keys {
+impl SealingKeys {
     #[inline]
     fn stamp(&self, now: Instant) -> u32 {
         now.saturating_duration_since(self.made_at).as_millis() as u32 + 1
@@ -63,27 +63,27 @@ impl Keys {
 }
 
 /// The step that waits for the receiver's answer.
-enum Awaited {
+enum PendingStep {
     Offer {
         share: KeptShare,
         made_at: Instant,
     },
     /// The check of new keys.
-    Check(Keys),
+    Check(SealingKeys),
     /// The check of the keys in use.
     Recheck,
 }
 
 /// A datagram of the sender.
-pub(super) enum Request {
+pub(super) enum KeyRequest {
     Offer(KeyMessage),
-    Check(Run),
+    Check(CounterRange),
 }
 
 #[derive(Default)]
-pub(super) struct Sender {
-    current: Option<Keys>,
-    awaited: Option<Awaited>,
+pub(super) struct AesSender {
+    current: Option<SealingKeys>,
+    awaited: Option<PendingStep>,
     /// Since when the receiver has owed an answer, and when the request is sent next.
     waiting: Option<(Instant, Instant)>,
     /// When to ask for new keys.
@@ -92,7 +92,7 @@ pub(super) struct Sender {
     ports: Vec<PortProof<(u32, u32)>>,
 }
 
-impl Sender {
+impl AesSender {
     /// Asks for new keys at a time, in place of any that are being agreed.
     pub(super) fn offer_at(&mut self, at: Instant) {
         (self.offer_at, self.awaited) = (Some(at), None);
@@ -103,33 +103,39 @@ impl Sender {
         self.current.take_if(|keys| keys.index >> 8 != process);
     }
 
-    fn await_answer(&mut self, awaited: Awaited, now: Instant) {
+    fn await_answer(&mut self, awaited: PendingStep, now: Instant) {
         self.awaited = Some(awaited);
         self.waiting = Some((self.waiting.map_or(now, |(since, _)| since), now));
     }
 
-    pub(super) fn handle_message(&mut self, parties: &Parties, message: &KeyMessage, now: Instant, ends_at: Instant) {
+    pub(super) fn handle_message(
+        &mut self,
+        parties: &AesParties,
+        message: &KeyMessage,
+        now: Instant,
+        ends_at: Instant,
+    ) {
         match (*message, self.awaited.take()) {
             // The offer is consumed here, so its share yields keys only once.
             (
                 KeyMessage::Accept { offered, share, index, lifetime_s },
-                Some(Awaited::Offer { share: own, made_at }),
+                Some(PendingStep::Offer { share: own, made_at }),
             ) if offered == own.0 => {
                 let (cluster, lanes) = (&parties.own.cluster, parties.own.lanes);
                 let ends = [&parties.own.party, &parties.peer];
-                let lanes = Schedule { cluster, ends, shares: [&own.0, &share], index, lanes }.into_sealing();
+                let lanes = KeySchedule { cluster, ends, shares: [&own.0, &share], index, lanes }.into_sealing();
                 let dropped_at = ends_at.min(made_at + Duration::from_secs(lifetime_s.into()));
                 let expires_at = dropped_at.checked_sub(MARGIN).unwrap_or(now);
                 self.ports.resize_with(lanes.len(), PortProof::default);
                 self.await_answer(
-                    Awaited::Check(Keys { index, lanes, made_at: now, expires_at, heard: (now, 0) }),
+                    PendingStep::Check(SealingKeys { index, lanes, made_at: now, expires_at, heard: (now, 0) }),
                     now,
                 );
             }
-            (KeyMessage::Heard { index, lane: 0, .. }, Some(Awaited::Check(keys))) if keys.index == index => {
-                (self.current, self.waiting) = (Some(Keys { heard: (now, 0), ..keys }), None);
+            (KeyMessage::Heard { index, lane: 0, .. }, Some(PendingStep::Check(keys))) if keys.index == index => {
+                (self.current, self.waiting) = (Some(SealingKeys { heard: (now, 0), ..keys }), None);
             }
-            (KeyMessage::Heard { index, lane: 0, .. }, Some(Awaited::Recheck)) if self.uses(index) => {
+            (KeyMessage::Heard { index, lane: 0, .. }, Some(PendingStep::Recheck)) if self.uses(index) => {
                 self.current.iter_mut().for_each(|keys| keys.heard = (now, 0));
                 self.waiting = None;
             }
@@ -140,7 +146,7 @@ impl Sender {
                 }
             }
             (KeyMessage::Retire { index }, awaited) => {
-                self.awaited = awaited.filter(|it| !matches!(it, Awaited::Check(keys) if keys.index == index));
+                self.awaited = awaited.filter(|it| !matches!(it, PendingStep::Check(keys) if keys.index == index));
                 self.current.take_if(|keys| keys.index == index);
             }
             (_, awaited) => self.awaited = awaited,
@@ -156,46 +162,46 @@ impl Sender {
         self.offer_at.into_iter().chain(repeat_at).any(|at| at <= now)
     }
 
-    pub(super) fn poll_transmit(&mut self, lanes: u8, now: Instant, rng: &mut impl RngCore) -> Option<Request> {
+    pub(super) fn poll_transmit(&mut self, lanes: u8, now: Instant, rng: &mut impl RngCore) -> Option<KeyRequest> {
         self.current.take_if(|keys| now >= keys.expires_at);
-        self.awaited.take_if(|it| matches!(it, Awaited::Check(keys) if now >= keys.expires_at));
-        let is_worn = |keys: &Keys| keys.lanes.iter().any(|key| key.used > MAX_PACKETS / 2);
+        self.awaited.take_if(|it| matches!(it, PendingStep::Check(keys) if now >= keys.expires_at));
+        let is_worn = |keys: &SealingKeys| keys.lanes.iter().any(|key| key.used > MAX_PACKETS / 2);
         if self.offer_at.take_if(|at| *at <= now).is_some()
             || self.awaited.is_none() && self.current.as_ref().is_some_and(is_worn)
         {
-            self.await_answer(Awaited::Offer { share: KeptShare(random_share(rng)), made_at: now }, now);
+            self.await_answer(PendingStep::Offer { share: KeptShare(random_share(rng)), made_at: now }, now);
         }
-        let is_unproven = |keys: &Keys| keys.heard.1 >= RECHECK_PACKETS && now >= keys.heard.0 + RECHECK_EVERY;
+        let is_unproven = |keys: &SealingKeys| keys.heard.1 >= RECHECK_PACKETS && now >= keys.heard.0 + RECHECK_EVERY;
         if self.awaited.is_none() && self.current.as_ref().is_some_and(is_unproven) {
-            self.await_answer(Awaited::Recheck, now);
+            self.await_answer(PendingStep::Recheck, now);
         }
         let (since, repeat_at) = self.waiting?;
         let is_late = now >= since + ANSWER_WITHIN;
         if let Some(keys) = self.current.take_if(|_| is_late)
-            && matches!(self.awaited, Some(Awaited::Recheck))
+            && matches!(self.awaited, Some(PendingStep::Recheck))
         {
-            self.awaited = Some(Awaited::Check(keys));
+            self.awaited = Some(PendingStep::Check(keys));
         }
         if now < repeat_at {
             return None;
         }
         self.waiting = Some((since, now + REPEAT_AFTER[usize::from(is_late)]));
         let keys = match (&mut self.awaited, &mut self.current) {
-            (Some(Awaited::Offer { share, .. }), _) => {
-                return Some(Request::Offer(KeyMessage::Offer { share: share.0, lanes }));
+            (Some(PendingStep::Offer { share, .. }), _) => {
+                return Some(KeyRequest::Offer(KeyMessage::Offer { share: share.0, lanes }));
             }
-            (Some(Awaited::Check(keys)), _) | (Some(Awaited::Recheck), Some(keys)) => keys,
+            (Some(PendingStep::Check(keys)), _) | (Some(PendingStep::Recheck), Some(keys)) => keys,
             _ => {
                 (self.awaited, self.waiting) = (None, None);
                 return None;
             }
         };
         let stamp = keys.stamp(now);
-        keys.lanes.first_mut()?.reserve(1, 0, SourcePort::Shared, stamp).map(Request::Check)
+        keys.lanes.first_mut()?.reserve(1, 0, SourcePort::Shared, stamp).map(KeyRequest::Check)
     }
 
     #[inline]
-    pub(super) fn reserve(&mut self, load: &Load, now: Instant) -> Option<Reservation> {
+    pub(super) fn reserve(&mut self, load: &ReservationRequest, now: Instant) -> Option<CounterReservation> {
         let keys = self.current.as_mut().filter(|keys| now < keys.expires_at)?;
         let (stamp, lane) = (keys.stamp(now), usize::from(load.lane));
         keys.heard.1 = keys.heard.1.saturating_add(load.count);
@@ -208,7 +214,7 @@ impl Sender {
             port.handle_check_sent((keys.index, check.header().counter), now);
         }
         let from = if port.is_proven(now) { SourcePort::Own } else { SourcePort::Shared };
-        Some(Reservation { run: key.reserve(load.count, load.longest, from, stamp)?, check })
+        Some(CounterReservation { run: key.reserve(load.count, load.longest, from, stamp)?, check })
     }
 
     pub(super) fn source_ports(&self, now: Instant) -> Option<u8> {

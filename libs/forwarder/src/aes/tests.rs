@@ -10,20 +10,21 @@ use overlay_wire::lanes::{DataHeader, HEADER_BYTES, KeyMessage, Share, SourcePor
 use rand_chacha::ChaCha20Rng;
 use rand_core::SeedableRng as _;
 
-use super::keys::{MAX_FAILURES, MAX_PACKETS, Schedule};
+use super::keys::{KeySchedule, MAX_FAILURES, MAX_PACKETS};
 use super::*;
 
 const LANES: u8 = 3;
 const CONTENT: &[u8] = b"sixteen bytes ok";
 const SESSION: Duration = Duration::from_secs(180);
 const TICK: Duration = Duration::from_millis(200);
-const PARTIES: [Party; 2] = [Party { id: HostId([2; 16]), key: [3; 32] }, Party { id: HostId([4; 16]), key: [5; 32] }];
+const PARTIES: [AesParty; 2] =
+    [AesParty { id: HostId([2; 16]), key: [3; 32] }, AesParty { id: HostId([4; 16]), key: [5; 32] }];
 
-fn parties(of: usize) -> Option<Parties> {
-    Some(Parties { own: Own { cluster: [1; 32], party: PARTIES[of], lanes: LANES }, peer: PARTIES[1 - of] })
+fn parties(of: usize) -> Option<AesParties> {
+    Some(AesParties { own: LocalParty { cluster: [1; 32], party: PARTIES[of], lanes: LANES }, peer: PARTIES[1 - of] })
 }
 
-fn seal(run: &mut Run, content: &[u8]) -> Vec<u8> {
+fn seal(run: &mut CounterRange, content: &[u8]) -> Vec<u8> {
     let mut datagram = [&[0; HEADER_BYTES], content, &[0; TAG_BYTES]].concat();
     run.seal(&mut datagram);
     datagram
@@ -35,13 +36,13 @@ fn header(datagram: &[u8]) -> DataHeader {
 
 /// The first end sends to the second.
 struct Pair {
-    ends: [Agreement; 2],
+    ends: [KeyAgreement; 2],
     /// Their 24-bit indexes.
     processes: [u32; 2],
     now: Instant,
     session_ends: Instant,
     rng: ChaCha20Rng,
-    is_lost: fn(&Transmit) -> bool,
+    is_lost: fn(&AgreementDatagram) -> bool,
     /// Every message that was delivered, with its receiver.
     delivered: Vec<(usize, KeyMessage)>,
     direct: Option<SocketAddr>,
@@ -50,7 +51,7 @@ struct Pair {
 impl Pair {
     fn new() -> Self {
         let (now, processes) = (Instant::now(), [7, 8]);
-        let (ends, rng) = (processes.map(Agreement::new), ChaCha20Rng::seed_from_u64(1));
+        let (ends, rng) = (processes.map(KeyAgreement::new), ChaCha20Rng::seed_from_u64(1));
         let delivered = Vec::new();
         let mut pair =
             Self { ends, processes, now, session_ends: now, rng, is_lost: |_| false, delivered, direct: None };
@@ -68,15 +69,17 @@ impl Pair {
     fn shake_hands(&mut self) {
         self.session_ends = self.now + SESSION;
         for at in 0..2 {
-            self.ends[at]
-                .handle_handshake(Handshake { theirs: self.processes[1 - at] << 8, unconfirmed: None }, self.now);
+            self.ends[at].handle_handshake(
+                CompletedHandshake { theirs: self.processes[1 - at] << 8, unconfirmed: None },
+                self.now,
+            );
         }
     }
 
     /// Replaces an end by a new process.
     fn restart(&mut self, at: usize) {
         self.processes[at] += 2;
-        self.ends[at] = Agreement::new(self.processes[at]);
+        self.ends[at] = KeyAgreement::new(self.processes[at]);
         self.ends[at].set_parties(parties(at), self.now);
     }
 
@@ -90,8 +93,8 @@ impl Pair {
             while let Some(transmit) = self.ends[from].poll_transmit(self.now, &mut self.rng) {
                 match transmit {
                     _ if (self.is_lost)(&transmit) => {}
-                    Transmit::Message(message) => self.deliver(1 - from, message),
-                    Transmit::Check(check) => _ = self.open_at(1 - from, &check),
+                    AgreementDatagram::Message(message) => self.deliver(1 - from, message),
+                    AgreementDatagram::Check(check) => _ = self.open_at(1 - from, &check),
                 }
             }
         }
@@ -104,15 +107,15 @@ impl Pair {
         }
     }
 
-    fn reserve(&mut self, lane: u8, count: u32) -> Option<Reservation> {
-        self.ends[0].reserve(&Load { lane, count, longest: CONTENT.len(), direct: self.direct }, self.now)
+    fn reserve(&mut self, lane: u8, count: u32) -> Option<CounterReservation> {
+        self.ends[0].reserve(&ReservationRequest { lane, count, longest: CONTENT.len(), direct: self.direct }, self.now)
     }
 
     fn seal(&mut self, lane: u8) -> Option<Vec<u8>> {
         Some(seal(&mut self.reserve(lane, 1)?.run, CONTENT))
     }
 
-    fn open_at(&mut self, at: usize, datagram: &[u8]) -> Result<Opened, AesOpenError> {
+    fn open_at(&mut self, at: usize, datagram: &[u8]) -> Result<OpenedAesPacket, AesOpenError> {
         let (header, mut datagram) = (DataHeader::parse(datagram).ok_or(AesOpenError::NoKey)?, datagram.to_vec());
         let opened =
             self.ends[at].opening_keys(header.index).ok_or(AesOpenError::NoKey)?.open(&header, &mut datagram)?;
@@ -135,7 +138,7 @@ impl Pair {
     }
 }
 
-fn sealed_by(schedule: Schedule<'_>) -> Vec<String> {
+fn sealed_by(schedule: KeySchedule<'_>) -> Vec<String> {
     let datagram = |mut key: keys::SealingKey| seal(&mut key.reserve(1, 16, SourcePort::Shared, 9).unwrap(), CONTENT);
     schedule
         .into_sealing()
@@ -144,9 +147,9 @@ fn sealed_by(schedule: Schedule<'_>) -> Vec<String> {
         .collect()
 }
 
-fn schedule() -> Schedule<'static> {
+fn schedule() -> KeySchedule<'static> {
     let (ends, shares) = ([&PARTIES[0], &PARTIES[1]], [&Share([6; 32]), &Share([7; 32])]);
-    Schedule { cluster: &[1; 32], ends, shares, index: 0x0a0b_0c01, lanes: 2 }
+    KeySchedule { cluster: &[1; 32], ends, shares, index: 0x0a0b_0c01, lanes: 2 }
 }
 
 /// The manual's vectors were computed with Python's `hmac` and OpenSSL's AES-GCM.
@@ -160,13 +163,13 @@ fn key_schedule_gives_the_vectors_of_the_manual() {
 
 #[test]
 fn every_input_of_the_schedule_changes_the_key() {
-    let others = [Party { id: HostId([9; 16]), ..PARTIES[0] }, Party { key: [9; 32], ..PARTIES[0] }];
+    let others = [AesParty { id: HostId([9; 16]), ..PARTIES[0] }, AesParty { key: [9; 32], ..PARTIES[0] }];
     let ([a, b], [x, y], z) = (schedule().ends, schedule().shares, &Share([9; 32]));
-    let mut changed = vec![schedule(), Schedule { cluster: &[9; 32], ..schedule() }];
-    changed.extend([Schedule { index: 1, ..schedule() }, Schedule { lanes: 3, ..schedule() }]);
-    changed.extend([[y, x], [z, y], [x, z]].map(|shares| Schedule { shares, ..schedule() }));
+    let mut changed = vec![schedule(), KeySchedule { cluster: &[9; 32], ..schedule() }];
+    changed.extend([KeySchedule { index: 1, ..schedule() }, KeySchedule { lanes: 3, ..schedule() }]);
+    changed.extend([[y, x], [z, y], [x, z]].map(|shares| KeySchedule { shares, ..schedule() }));
     changed.extend(
-        [[b, a], [&others[0], b], [&others[1], b], [a, &others[0]]].map(|ends| Schedule { ends, ..schedule() }),
+        [[b, a], [&others[0], b], [&others[1], b], [a, &others[0]]].map(|ends| KeySchedule { ends, ..schedule() }),
     );
     // The ciphertext without header and tag depends on key and nonce alone.
     let streams: Vec<String> = changed.into_iter().flat_map(sealed_by).map(|hex| hex[32..64].to_owned()).collect();
@@ -193,7 +196,8 @@ fn no_key_and_nonce_repeat_across_rekeys_workers_restarts_and_replayed_messages(
         pair.now += 5 * TICK;
         pair.exchange();
         // Runs are reserved in turn, and sealed side by side. New keys all begin with the same stamp and counter.
-        let runs: Vec<Run> = (0..2 * LANES).map(|it| pair.reserve(it % LANES, 20).expect("keys").run).collect();
+        let runs: Vec<CounterRange> =
+            (0..2 * LANES).map(|it| pair.reserve(it % LANES, 20).expect("keys").run).collect();
         std::thread::scope(|scope| {
             let start = |mut run| scope.spawn(move || (0..20).map(|_| seal(&mut run, CONTENT)).collect::<Vec<_>>());
             for datagram in
@@ -255,7 +259,7 @@ fn stalled_lane_and_own_port_do_not_move_the_address() {
 fn busy_lane_uses_its_own_port_only_while_checks_prove_it_for_that_address() {
     let mut pair = Pair::agreed();
     let port = |pair: &mut Pair, lane, is_heard: bool| {
-        let Reservation { run, check } = pair.reserve(lane, 64).unwrap();
+        let CounterReservation { run, check } = pair.reserve(lane, 64).unwrap();
         check.filter(|_| is_heard).into_iter().for_each(|mut check| _ = pair.open(&seal(&mut check, &[])));
         pair.advance(2 * TICK);
         run.header().port == SourcePort::Own
@@ -273,11 +277,11 @@ fn busy_lane_uses_its_own_port_only_while_checks_prove_it_for_that_address() {
 
 #[test]
 fn keys_are_used_only_once_a_check_was_heard_whatever_is_lost() {
-    let losses: [fn(&Transmit) -> bool; 4] = [
-        |it| matches!(it, Transmit::Message(KeyMessage::Offer { .. })),
-        |it| matches!(it, Transmit::Message(KeyMessage::Accept { .. })),
-        |it| matches!(it, Transmit::Check(_)),
-        |it| matches!(it, Transmit::Message(KeyMessage::Heard { .. })),
+    let losses: [fn(&AgreementDatagram) -> bool; 4] = [
+        |it| matches!(it, AgreementDatagram::Message(KeyMessage::Offer { .. })),
+        |it| matches!(it, AgreementDatagram::Message(KeyMessage::Accept { .. })),
+        |it| matches!(it, AgreementDatagram::Check(_)),
+        |it| matches!(it, AgreementDatagram::Message(KeyMessage::Heard { .. })),
     ];
     for is_lost in losses {
         let mut pair = Pair { is_lost, ..Pair::new() };
@@ -303,7 +307,9 @@ fn keys_are_used_only_once_a_check_was_heard_whatever_is_lost() {
 fn keys_in_use_rest_while_their_checks_are_lost() {
     let mut pair = Pair::agreed();
     let first = pair.carries();
-    for (is_lost, expected) in [((|_| false) as fn(&Transmit) -> bool, first), (|_| true, None), (|_| false, first)] {
+    for (is_lost, expected) in
+        [((|_| false) as fn(&AgreementDatagram) -> bool, first), (|_| true, None), (|_| false, first)]
+    {
         pair.is_lost = is_lost;
         pair.reserve(0, 4);
         pair.advance(25 * TICK);
@@ -343,7 +349,8 @@ fn keys_end_with_their_session_first_at_the_sender() {
 fn successor_of_the_peer_ends_the_keys_at_once_and_gets_an_offer_when_it_confirms() {
     let mut pair = Pair::agreed();
     pair.restart(1);
-    pair.ends[0].handle_handshake(Handshake { theirs: pair.processes[1] << 8, unconfirmed: Some(77) }, pair.now);
+    pair.ends[0]
+        .handle_handshake(CompletedHandshake { theirs: pair.processes[1] << 8, unconfirmed: Some(77) }, pair.now);
     for (session, has_keys) in [(76, false), (77, true)] {
         pair.ends[0].handle_packet(session, || pair.now);
         pair.advance(TICK);
@@ -366,7 +373,7 @@ fn key_is_renewed_at_half_its_packets_and_seals_none_beyond_them() {
     let mut pair = Pair::agreed();
     let first = pair.carries();
     // Large packets count by their size.
-    let jumbo = |count: u64| Load { lane: 2, count: count as u32, longest: 4 * 2048, direct: None };
+    let jumbo = |count: u64| ReservationRequest { lane: 2, count: count as u32, longest: 4 * 2048, direct: None };
     assert!(pair.ends[0].reserve(&jumbo(MAX_PACKETS / 4), pair.now).is_some());
     assert!(pair.reserve(2, 1).is_none());
     pair.exchange();

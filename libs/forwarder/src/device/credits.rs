@@ -9,26 +9,26 @@ use std::os::fd::{AsFd as _, OwnedFd};
 use std::sync::atomic::Ordering;
 
 use super::fast;
-use crate::ebpf::code::{Code, Condition, Helper, Operation, Register, Width};
-use crate::ebpf::{self, Kind, Numbers};
-use Register::{R0, R1, R2, R6, R7, R10};
+use crate::ebpf::code::{AccessWidth, AluOperation, BpfAssembler, BpfHelper, BpfRegister, JumpCondition};
+use crate::ebpf::{self, NumberArray, ProgramType};
+use BpfRegister::{R0, R1, R2, R6, R7, R10};
 
 /// The bytes that each source may write to the device, by its number in `overlay_dataplane::QueueKey`.
 #[derive(Debug)]
-pub struct Credits {
+pub struct SourceCredits {
     /// Zero is unlimited; else one more than the bytes that are left.
-    left: Numbers,
+    left: NumberArray,
     program: OwnedFd,
 }
 
-impl Credits {
+impl SourceCredits {
     /// Loads the program.
     ///
     /// # Errors
     /// When the kernel has no eBPF, or does not permit it.
     pub fn new() -> io::Result<Self> {
-        let left = Numbers::new()?;
-        let program = ebpf::load(Kind::SocketFilter, "overlay_credit", &program(&left))?;
+        let left = NumberArray::new()?;
+        let program = ebpf::load(ProgramType::SocketFilter, "overlay_credit", &program(&left))?;
         Ok(Self { left, program })
     }
 
@@ -55,29 +55,46 @@ impl Credits {
 }
 
 /// Finds the source as `QueueKey::of` does: from the last byte of the address and the one that tells hosts apart.
-fn program(left: &Numbers) -> Vec<u64> {
-    let mut code = Code::default();
+fn program(left: &NumberArray) -> Vec<u64> {
+    let mut code = BpfAssembler::default();
     let (ipv6, look, pass, refuse) = (code.label(), code.label(), code.label(), code.label());
-    code.with_register(Operation::Move, R6, R1).load_packet(Width::Byte, 0).with(Operation::ShiftRight, R0, 4);
-    code.jump(Condition::Equal, R0, 6, ipv6);
-    code.load_packet(Width::Byte, 12 + 2).with_register(Operation::Move, R7, R0).load_packet(Width::Byte, 12 + 3);
-    code.jump(Condition::Always, R0, 0, look);
+    code.with_register(AluOperation::Move, R6, R1).load_packet(AccessWidth::Byte, 0).with(
+        AluOperation::ShiftRight,
+        R0,
+        4,
+    );
+    code.jump(JumpCondition::Equal, R0, 6, ipv6);
+    code.load_packet(AccessWidth::Byte, 12 + 2)
+        .with_register(AluOperation::Move, R7, R0)
+        .load_packet(AccessWidth::Byte, 12 + 3);
+    code.jump(JumpCondition::Always, R0, 0, look);
     code.place(ipv6);
-    code.load_packet(Width::Byte, 8 + 7).with_register(Operation::Move, R7, R0).load_packet(Width::Byte, 8 + 15);
+    code.load_packet(AccessWidth::Byte, 8 + 7)
+        .with_register(AluOperation::Move, R7, R0)
+        .load_packet(AccessWidth::Byte, 8 + 15);
     code.place(look);
-    code.with(Operation::Multiply, R7, 37).with_register(Operation::Xor, R0, R7).with(Operation::And, R0, 0xff);
-    code.store(Width::Word, (R10, -4), R0).load_map(R1, left.as_fd());
-    code.with_register(Operation::Move, R2, R10).with(Operation::Add, R2, -4).call(Helper::MapLookup);
+    code.with(AluOperation::Multiply, R7, 37).with_register(AluOperation::Xor, R0, R7).with(
+        AluOperation::And,
+        R0,
+        0xff,
+    );
+    code.store(AccessWidth::Word, (R10, -4), R0).load_map(R1, left.as_fd());
+    code.with_register(AluOperation::Move, R2, R10).with(AluOperation::Add, R2, -4).call(BpfHelper::MapLookup);
     // The length of the packet is the first field of the context.
-    code.load(Width::Word, R2, (R6, 0));
-    code.jump(Condition::Equal, R0, 0, pass).load(Width::Word, R1, (R0, 0)).jump(Condition::Equal, R1, 0, pass);
+    code.load(AccessWidth::Word, R2, (R6, 0));
+    code.jump(JumpCondition::Equal, R0, 0, pass).load(AccessWidth::Word, R1, (R0, 0)).jump(
+        JumpCondition::Equal,
+        R1,
+        0,
+        pass,
+    );
     // Two processors may race here and lose one update; the next grant corrects that.
-    code.with_register(Operation::Subtract, R1, R2).jump(Condition::SignedAtMost, R1, 0, refuse);
-    code.store(Width::Word, (R0, 0), R1);
+    code.with_register(AluOperation::Subtract, R1, R2).jump(JumpCondition::SignedAtMost, R1, 0, refuse);
+    code.store(AccessWidth::Word, (R0, 0), R1);
     code.place(pass);
-    code.with_register(Operation::Move, R0, R2).exit();
+    code.with_register(AluOperation::Move, R0, R2).exit();
     code.place(refuse);
-    code.with(Operation::Move, R0, 0).exit();
+    code.with(AluOperation::Move, R0, 0).exit();
     code.finish()
 }
 
@@ -111,7 +128,7 @@ mod tests {
     #[test]
     #[ignore = "needs the lab: cargo lab test"]
     fn source_puts_no_more_into_the_device_than_it_was_granted() {
-        let credits = Credits::new().expect("eBPF is permitted");
+        let credits = SourceCredits::new().expect("eBPF is permitted");
         for (loud, other) in [("10.42.1.5", "10.42.1.6"), ("fd42:0:0:1::5", "fd42:0:0:1::6")] {
             let [loud, other] = [loud, other].map(|ip| packet(ip.parse().unwrap()));
             let passes = |packet: &[u8]| run(&credits.program, packet) as usize;

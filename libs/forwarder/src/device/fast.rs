@@ -10,7 +10,7 @@ use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 
 use overlay_wire::offload::VnetHeader;
 
-use super::{DeviceError, Offload};
+use super::{DeviceError, OffloadMode};
 use crate::tuntap::{attach, index_of, ioctl, open_driver, request};
 
 const TUNSETPERSIST: libc::c_ulong = 0x4004_54cb;
@@ -28,7 +28,7 @@ const TUN_F_USO6: libc::c_ulong = 0x40;
 
 /// A step of opening a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum OpenStep {
     Open,
     Name,
     Attach,
@@ -39,7 +39,7 @@ pub(super) enum Step {
     Configure,
 }
 
-impl Step {
+impl OpenStep {
     fn name(self) -> &'static str {
         match self {
             Self::Open => "open",
@@ -57,16 +57,16 @@ impl Step {
 /// Which step of opening failed.
 #[derive(Debug, thiserror::Error)]
 #[error("{}: {source}", step.name())]
-pub(super) struct OpenError {
-    step: Step,
+pub(super) struct OpenStepError {
+    step: OpenStep,
     source: io::Error,
 }
 
-impl OpenError {
+impl OpenStepError {
     /// Whether the kernel refused only a feature that the plain device does not need.
     pub(super) fn wants_plain(&self) -> bool {
-        matches!(self.step, Step::Offload | Step::HeaderSize)
-            || (self.step == Step::Attach && self.source.raw_os_error() == Some(libc::EINVAL))
+        matches!(self.step, OpenStep::Offload | OpenStep::HeaderSize)
+            || (self.step == OpenStep::Attach && self.source.raw_os_error() == Some(libc::EINVAL))
     }
 
     pub(super) fn into_device_error(self, name: &str) -> DeviceError {
@@ -75,50 +75,50 @@ impl OpenError {
 }
 
 /// Turns the kernel's answer into the error a user can act on.
-pub(super) fn classify(step: Step, name: &str, source: io::Error) -> DeviceError {
+pub(super) fn classify(step: OpenStep, name: &str, source: io::Error) -> DeviceError {
     let name = name.to_owned();
     match (step, source.raw_os_error()) {
-        (Step::Open, Some(libc::ENOENT | libc::ENODEV | libc::ENXIO)) => DeviceError::NoTunDriver,
+        (OpenStep::Open, Some(libc::ENOENT | libc::ENODEV | libc::ENXIO)) => DeviceError::NoTunDriver,
         (_, Some(libc::EPERM | libc::EACCES)) => DeviceError::NotPermitted { name },
-        (Step::Attach, Some(libc::EBUSY)) => DeviceError::Busy { name },
+        (OpenStep::Attach, Some(libc::EBUSY)) => DeviceError::Busy { name },
         _ => DeviceError::Io { step: step.name(), name, source },
     }
 }
 
 /// Opens `/dev/net/tun`, attaches a queue to the device and switches on what the kernel offers.
-pub(super) fn open(name: &str) -> Result<(OwnedFd, Offload), OpenError> {
-    let fail = |step| move |source| OpenError { step, source };
-    let fd = open_driver().map_err(fail(Step::Open))?;
+pub(super) fn open(name: &str) -> Result<(OwnedFd, OffloadMode), OpenStepError> {
+    let fail = |step| move |source| OpenStepError { step, source };
+    let fd = open_driver().map_err(fail(OpenStep::Open))?;
     let flags = libc::IFF_TUN | libc::IFF_NO_PI | libc::IFF_VNET_HDR | libc::IFF_MULTI_QUEUE;
-    let mut request = request(name).map_err(fail(Step::Name))?;
+    let mut request = request(name).map_err(fail(OpenStep::Name))?;
     match attach(&fd, &mut request, flags) {
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) && discard_left(name, false).unwrap_or(false) => {
             attach(&fd, &mut request, flags)
         }
         attached => attached,
     }
-    .map_err(fail(Step::Attach))?;
+    .map_err(fail(OpenStep::Attach))?;
     let size: libc::c_int = VnetHeader::LEN as libc::c_int;
     // SAFETY: TUNSETVNETHDRSZ reads one int.
-    ioctl(unsafe { libc::ioctl(fd.as_raw_fd(), TUNSETVNETHDRSZ, &size) }).map_err(fail(Step::HeaderSize))?;
+    ioctl(unsafe { libc::ioctl(fd.as_raw_fd(), TUNSETVNETHDRSZ, &size) }).map_err(fail(OpenStep::HeaderSize))?;
     let little: libc::c_int = 1;
     // SAFETY: TUNSETVNETLE reads one int.
-    ioctl(unsafe { libc::ioctl(fd.as_raw_fd(), TUNSETVNETLE, &little) }).map_err(fail(Step::HeaderSize))?;
-    let offload = enable_offloads(&fd).map_err(fail(Step::Offload))?;
-    set_persistent(&fd, true).map_err(fail(Step::Persist))?;
+    ioctl(unsafe { libc::ioctl(fd.as_raw_fd(), TUNSETVNETLE, &little) }).map_err(fail(OpenStep::HeaderSize))?;
+    let offload = enable_offloads(&fd).map_err(fail(OpenStep::Offload))?;
+    set_persistent(&fd, true).map_err(fail(OpenStep::Persist))?;
     Ok((fd, offload))
 }
 
 /// Switches on the offloads that the kernel has.
-pub(super) fn enable_offloads(fd: &OwnedFd) -> io::Result<Offload> {
+pub(super) fn enable_offloads(fd: &OwnedFd) -> io::Result<OffloadMode> {
     let tcp = TUN_F_CSUM | TUN_F_TSO4 | TUN_F_TSO6 | TUN_F_TSO_ECN;
     // SAFETY: TUNSETOFFLOAD takes its flags by value.
     let with_udp = unsafe { libc::ioctl(fd.as_raw_fd(), TUNSETOFFLOAD, tcp | TUN_F_USO4 | TUN_F_USO6) };
     if with_udp == 0 {
-        return Ok(Offload::TcpAndUdp);
+        return Ok(OffloadMode::TcpAndUdp);
     }
     // SAFETY: as above.
-    ioctl(unsafe { libc::ioctl(fd.as_raw_fd(), TUNSETOFFLOAD, tcp) }).map(|()| Offload::Tcp)
+    ioctl(unsafe { libc::ioctl(fd.as_raw_fd(), TUNSETOFFLOAD, tcp) }).map(|()| OffloadMode::Tcp)
 }
 
 /// Removes a TUN device that an earlier run left with a different number of queues, which the kernel refuses to open.

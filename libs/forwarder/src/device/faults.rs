@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use overlay_wire::offload::coalesce::Joining;
 
-use crate::kernel::Release;
+use crate::kernel::KernelRelease;
 use crate::underlay::socket::pose_as_tunnel;
-use crate::underlay::{Destination, OuterFragments, SendBatch};
+use crate::underlay::{OuterDestination, OuterFragments, SendBatch};
 
 /// How long nothing is joined after the device refused a joined packet, in milliseconds. Trying again costs one system call.
 const PAUSE_MS: u64 = 10_000;
@@ -59,7 +59,7 @@ impl OffloadFaults {
     pub fn probe(offered: Joining) -> Self {
         let by_release = |error: io::Error| {
             tracing::debug!(cause = %error, "UDP coalescing in tunnels cannot be probed; the kernel version decides");
-            Release::running().is_some_and(Release::loses_joined_udp_in_tunnels)
+            KernelRelease::running().is_some_and(KernelRelease::loses_joined_udp_in_tunnels)
         };
         let loses = offered == Joining::TcpAndUdp && tunnel_gets_joined_udp().unwrap_or_else(by_release);
         Self { tunnels_lose_joined_udp: loses, ..Self::default() }
@@ -83,7 +83,7 @@ fn tunnel_gets_joined_udp() -> io::Result<bool> {
     // Zeros in front mean "not ESP" (RFC 3948, section 2.2), so the datagram goes on to the socket.
     const DATAGRAM: [u8; 32] = [0; 32];
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?;
-    let to = Destination { to: socket.local_addr()?, source: None, tos: 0 };
+    let to = OuterDestination { to: socket.local_addr()?, source: None, tos: 0 };
     socket.connect(to.to)?;
     socket.set_read_timeout(Some(LOOPBACK))?;
     pose_as_tunnel(&socket)?;

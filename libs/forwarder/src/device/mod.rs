@@ -12,11 +12,14 @@ use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::sync::Arc;
 
-pub use credits::Credits;
+pub use credits::SourceCredits;
 pub use faults::OffloadFaults;
 use overlay_wire::Mtu;
 use overlay_wire::offload::VnetHeader;
 use overlay_wire::offload::coalesce::Joining;
+
+#[doc(hidden)]
+pub use crate::former_names::device::*;
 
 /// The index of a TUN queue and its worker.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -32,7 +35,7 @@ pub struct DeviceConfig {
     /// Interface MTU.
     pub mtu: Mtu,
     /// The limits per source, if the kernel supports them.
-    pub credits: Option<Arc<Credits>>,
+    pub credits: Option<Arc<SourceCredits>>,
 }
 
 /// Why the device could not be opened.
@@ -73,7 +76,7 @@ pub enum DeviceError {
 
 /// The kinds of super-packet that a queue supports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Offload {
+pub enum OffloadMode {
     /// None: plain packets, no virtio-net header.
     None,
     /// TCP segmentation both ways.
@@ -84,13 +87,13 @@ pub enum Offload {
 
 /// One opened queue.
 #[derive(Debug)]
-pub struct Queue {
+pub struct TunQueue {
     fd: OwnedFd,
     index: QueueIndex,
-    offload: Offload,
+    offload: OffloadMode,
 }
 
-impl Queue {
+impl TunQueue {
     /// Opens a queue of the device, creating the device where it does not exist.
     ///
     /// With `offload` set, the device without virtio-net headers is the automatic fallback; [`Self::offload`] tells
@@ -111,7 +114,7 @@ impl Queue {
     /// When its device is gone.
     pub fn adopt(fd: OwnedFd, index: QueueIndex) -> io::Result<Self> {
         let has_headers = crate::tuntap::flags(fd.as_fd())? & libc::IFF_VNET_HDR != 0;
-        let offload = if has_headers { fast::enable_offloads(&fd)? } else { Offload::None };
+        let offload = if has_headers { fast::enable_offloads(&fd)? } else { OffloadMode::None };
         Ok(Self { fd, index, offload })
     }
 
@@ -129,10 +132,10 @@ impl Queue {
     /// A queue without a device: packets are read from a socket and written to it.
     #[cfg(test)]
     pub fn of_socket(fd: OwnedFd) -> Self {
-        Self { fd, index: QueueIndex(0), offload: Offload::None }
+        Self { fd, index: QueueIndex(0), offload: OffloadMode::None }
     }
 
-    fn open_device(config: &DeviceConfig) -> Result<(OwnedFd, Offload), DeviceError> {
+    fn open_device(config: &DeviceConfig) -> Result<(OwnedFd, OffloadMode), DeviceError> {
         if config.offload {
             match fast::open(&config.name) {
                 Ok(opened) => return Ok(opened),
@@ -142,7 +145,7 @@ impl Queue {
                 }
             }
         }
-        Ok((plain::open(&config.name)?, Offload::None))
+        Ok((plain::open(&config.name)?, OffloadMode::None))
     }
 
     /// The queue's index.
@@ -153,7 +156,7 @@ impl Queue {
 
     /// The kinds of super-packet that the queue supports.
     #[must_use]
-    pub fn offload(&self) -> Offload {
+    pub fn offload(&self) -> OffloadMode {
         self.offload
     }
 
@@ -161,9 +164,9 @@ impl Queue {
     #[must_use]
     pub fn joining(&self) -> Joining {
         match self.offload {
-            Offload::None => Joining::Off,
-            Offload::Tcp => Joining::Tcp,
-            Offload::TcpAndUdp => Joining::TcpAndUdp,
+            OffloadMode::None => Joining::Off,
+            OffloadMode::Tcp => Joining::Tcp,
+            OffloadMode::TcpAndUdp => Joining::TcpAndUdp,
         }
     }
 
@@ -178,7 +181,7 @@ impl Queue {
     /// # Errors
     /// `WouldBlock` when none waits; EBADFD when the device vanished.
     pub fn read(&self, buffer: &mut [u8]) -> io::Result<(VnetHeader, usize)> {
-        if self.offload == Offload::None {
+        if self.offload == OffloadMode::None {
             return Ok((VnetHeader::default(), fast::read(&self.fd, buffer)?));
         }
         let mut header = [0; VnetHeader::LEN];
@@ -192,11 +195,11 @@ impl Queue {
     /// # Errors
     /// EIO when the device is down, EBADFD when it vanished.
     pub fn write(&self, parts: &[IoSlice<'_>]) -> io::Result<()> {
-        fast::writev(&self.fd, if self.offload == Offload::None { &parts[1..] } else { parts })
+        fast::writev(&self.fd, if self.offload == OffloadMode::None { &parts[1..] } else { parts })
     }
 }
 
-impl AsFd for Queue {
+impl AsFd for TunQueue {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.fd.as_fd()
     }
@@ -241,7 +244,7 @@ pub fn use_files_as(uid: u32, gid: u32) {
 ///
 /// # Errors
 /// When the kernel refuses.
-pub fn clear_persistence(queue: &Queue) -> io::Result<()> {
+pub fn clear_persistence(queue: &TunQueue) -> io::Result<()> {
     fast::set_persistent(&queue.fd, false)
 }
 
@@ -261,7 +264,7 @@ mod tests {
             assert!(std::process::Command::new("sh").args(["-c", script]).status().unwrap().success());
             let open = |offload| {
                 let config = DeviceConfig { name: "overlay0".into(), offload, mtu: Mtu::ETHERNET, credits: None };
-                let open = || Queue::open(&config, QueueIndex(0)).map(|queue| queue.offload());
+                let open = || TunQueue::open(&config, QueueIndex(0)).map(|queue| queue.offload());
                 // A process that another test starts holds the last queue open until it has executed its program.
                 let again = |_| {
                     std::thread::sleep(std::time::Duration::from_millis(100));
@@ -269,9 +272,9 @@ mod tests {
                 };
                 (0..50).fold(open(), |opened, _| opened.or_else(again))
             };
-            assert_ne!(open(true).unwrap(), Offload::None);
-            assert_eq!(open(false).unwrap(), Offload::None);
-            assert_ne!(open(true).unwrap(), Offload::None);
+            assert_ne!(open(true).unwrap(), OffloadMode::None);
+            assert_eq!(open(false).unwrap(), OffloadMode::None);
+            assert_ne!(open(true).unwrap(), OffloadMode::None);
         };
         std::thread::spawn(test).join().unwrap();
     }

@@ -7,7 +7,7 @@ use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use tun_tap::{Iface, Mode};
 
 use super::DeviceError;
-use super::fast::{Step, classify, discard_left, set_persistent};
+use super::fast::{OpenStep, classify, discard_left, set_persistent};
 
 /// Opens the plain device, non-blocking and persistent.
 pub(super) fn open(name: &str) -> Result<OwnedFd, DeviceError> {
@@ -26,14 +26,14 @@ pub(super) fn open(name: &str) -> Result<OwnedFd, DeviceError> {
         }
         attached => attached,
     };
-    let iface = attached.map_err(|error| classify(Step::Attach, name, error))?;
+    let iface = attached.map_err(|error| classify(OpenStep::Attach, name, error))?;
     // SAFETY: `iface` owns the descriptor and lives until the end of this function.
     let borrowed = unsafe { BorrowedFd::borrow_raw(iface.as_raw_fd()) };
-    let fd = borrowed.try_clone_to_owned().map_err(|error| classify(Step::Duplicate, name, error))?;
+    let fd = borrowed.try_clone_to_owned().map_err(|error| classify(OpenStep::Duplicate, name, error))?;
     // SAFETY: F_SETFL takes its flags by value.
     if unsafe { libc::fcntl(fd.as_raw_fd(), libc::F_SETFL, libc::O_NONBLOCK) } < 0 {
-        return Err(classify(Step::Configure, name, std::io::Error::last_os_error()));
+        return Err(classify(OpenStep::Configure, name, std::io::Error::last_os_error()));
     }
-    set_persistent(&fd, true).map_err(|error| classify(Step::Persist, name, error))?;
+    set_persistent(&fd, true).map_err(|error| classify(OpenStep::Persist, name, error))?;
     Ok(fd)
 }

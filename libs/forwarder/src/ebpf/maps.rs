@@ -15,7 +15,7 @@ const BPF_MAP_TYPE_ARRAY: u32 = 2;
 const BPF_F_NO_PREALLOC: u32 = 1;
 const BPF_F_MMAPABLE: u32 = 1 << 10;
 const BPF_NOEXIST: u64 = 1;
-/// The length of a [`Numbers`].
+/// The length of a [`NumberArray`].
 const NUMBERS: u32 = 1024;
 
 /// `struct { … } BPF_MAP_CREATE` of `union bpf_attr`.
@@ -31,7 +31,7 @@ struct MapCreate {
 /// The part of `union bpf_attr` for commands on one element.
 #[repr(C)]
 #[derive(Default)]
-struct Element {
+struct MapElement {
     map: u32,
     padding: u32,
     key: u64,
@@ -43,32 +43,32 @@ struct Element {
 ///
 /// # Safety
 /// It consists of atomic integers only, and the size of each part is a multiple of eight bytes, as that of an array's entry is.
-pub(crate) unsafe trait Atomics: Sync {
+pub(crate) unsafe trait AtomicValue: Sync {
     /// The number of equal array entries that one value spans.
     const PARTS: u32 = 1;
 }
 
 // SAFETY: two atomic integers, eight bytes.
-unsafe impl Atomics for [AtomicU32; 2] {}
+unsafe impl AtomicValue for [AtomicU32; 2] {}
 // SAFETY: two sides of 40 bytes, all of them atomic integers.
-unsafe impl Atomics for overlay_dataplane::slots::FlowSlot {
+unsafe impl AtomicValue for overlay_dataplane::slots::FlowSlot {
     const PARTS: u32 = 2;
 }
 
 /// An array that this process reads and writes without a system call. It begins as zeros.
 #[derive(Debug)]
-pub(crate) struct SharedArray<T: Atomics> {
+pub(crate) struct SharedArray<T: AtomicValue> {
     map: OwnedFd,
     memory: NonNull<T>,
     len: usize,
 }
 
 // SAFETY: the memory is shared by its nature, and only reached as atomics.
-unsafe impl<T: Atomics> Send for SharedArray<T> {}
+unsafe impl<T: AtomicValue> Send for SharedArray<T> {}
 // SAFETY: as above.
-unsafe impl<T: Atomics> Sync for SharedArray<T> {}
+unsafe impl<T: AtomicValue> Sync for SharedArray<T> {}
 
-impl<T: Atomics> SharedArray<T> {
+impl<T: AtomicValue> SharedArray<T> {
     /// Makes an array of `len` entries.
     ///
     /// # Errors
@@ -102,13 +102,13 @@ impl<T: Atomics> SharedArray<T> {
     }
 }
 
-impl<T: Atomics> AsFd for SharedArray<T> {
+impl<T: AtomicValue> AsFd for SharedArray<T> {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.map.as_fd()
     }
 }
 
-impl<T: Atomics> Drop for SharedArray<T> {
+impl<T: AtomicValue> Drop for SharedArray<T> {
     fn drop(&mut self) {
         // SAFETY: the mapping is ours, and nothing borrows from it any more.
         unsafe { libc::munmap(self.memory.as_ptr().cast(), self.len * size_of::<T>()) };
@@ -117,9 +117,9 @@ impl<T: Atomics> Drop for SharedArray<T> {
 
 /// 1,024 numbers that programs read and this process writes. Each is the first word of its entry.
 #[derive(Debug)]
-pub(crate) struct Numbers(SharedArray<[AtomicU32; 2]>);
+pub(crate) struct NumberArray(SharedArray<[AtomicU32; 2]>);
 
-impl Numbers {
+impl NumberArray {
     /// All zeros.
     ///
     /// # Errors
@@ -135,7 +135,7 @@ impl Numbers {
     }
 }
 
-impl AsFd for Numbers {
+impl AsFd for NumberArray {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.0.as_fd()
     }
@@ -162,7 +162,7 @@ impl<const KEY: usize, const VALUE: usize> HashTable<KEY, VALUE> {
     /// # Errors
     /// When the key is taken, or there is no room.
     pub(crate) fn insert(&self, key: &[u8; KEY], value: &[u8; VALUE]) -> io::Result<()> {
-        let mut element = Element { value: value.as_ptr() as u64, flags: BPF_NOEXIST, ..self.element(key) };
+        let mut element = MapElement { value: value.as_ptr() as u64, flags: BPF_NOEXIST, ..self.element(key) };
         bpf(BPF_MAP_UPDATE_ELEM, &mut element).map(drop)
     }
 
@@ -171,8 +171,8 @@ impl<const KEY: usize, const VALUE: usize> HashTable<KEY, VALUE> {
         let _ = bpf(BPF_MAP_DELETE_ELEM, &mut self.element(key));
     }
 
-    fn element(&self, key: &[u8; KEY]) -> Element {
-        Element { map: self.0.as_raw_fd() as u32, key: key.as_ptr() as u64, ..Element::default() }
+    fn element(&self, key: &[u8; KEY]) -> MapElement {
+        MapElement { map: self.0.as_raw_fd() as u32, key: key.as_ptr() as u64, ..MapElement::default() }
     }
 }
 

@@ -10,14 +10,14 @@ mod maps;
 use std::io;
 use std::os::fd::{FromRawFd, OwnedFd};
 
-pub(crate) use maps::{Atomics, HashTable, Numbers, SharedArray};
+pub(crate) use maps::{AtomicValue, HashTable, NumberArray, SharedArray};
 
 const BPF_PROG_LOAD: libc::c_int = 5;
 
 /// Where a program is attached.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u32)]
-pub(crate) enum Kind {
+pub(crate) enum ProgramType {
     /// To a socket or a TUN queue; the result is how many bytes are kept.
     SocketFilter = 1,
     /// To a device's ingress or egress (tc-bpf(8)); the result is the verdict.
@@ -55,7 +55,7 @@ fn own(descriptor: libc::c_long) -> OwnedFd {
 ///
 /// # Errors
 /// When the kernel has no eBPF or refuses it; if it finds fault with the program, the error has its reason.
-pub(crate) fn load(kind: Kind, name: &str, instructions: &[u64]) -> io::Result<OwnedFd> {
+pub(crate) fn load(kind: ProgramType, name: &str, instructions: &[u64]) -> io::Result<OwnedFd> {
     let mut attributes = ProgramLoad {
         kind: kind as u32,
         count: instructions.len() as u32,

@@ -10,7 +10,7 @@ use overlay_wire::ipip::{OUTER_TTL, Outer};
 use overlay_wire::packet::{IPV4_HEADER_LEN, protocol};
 use overlay_wire::{Encapsulation, Mtu, PeerIndex};
 
-use super::next_hops::{NextHops, Path};
+use super::next_hops::{NextHops, OuterPath};
 use crate::snapshot::Snapshot;
 
 pub(super) const KEY_BYTES: usize = ENDS_BYTES + 12;
@@ -30,11 +30,11 @@ const IS_REPLY: u32 = 1;
 const TRANSLATES: u32 = 2;
 
 /// A source and a destination.
-type Ends = (SocketAddr, SocketAddr);
+type SocketAddrPair = (SocketAddr, SocketAddr);
 
 /// A flow that the tables and the translator allow in the kernel.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Allowed {
+pub(super) struct AllowedFlow {
     pub(super) tuple: FlowTuple,
     pub(super) origins: FlowOrigins,
     pub(super) translation: FlowTranslation,
@@ -53,13 +53,13 @@ pub(super) struct FlowAction {
 }
 
 /// The outer headers between this host and a peer, and their path.
-struct Tunnel {
-    path: Path,
+struct TunnelHeaders {
+    path: OuterPath,
     headers: [u8; OUTER_BYTES],
     len: usize,
 }
 
-impl Allowed {
+impl AllowedFlow {
     /// The action for one direction: 0 is the original one. `None` if the daemon has to carry it.
     pub(super) fn action(
         &self,
@@ -122,7 +122,7 @@ impl Allowed {
     }
 
     /// The tunnel of packets that come `from` this host or the peer.
-    fn tunnel(&self, snapshot: &Snapshot, peer: PeerIndex, from: PacketOrigin) -> Option<Tunnel> {
+    fn tunnel(&self, snapshot: &Snapshot, peer: PeerIndex, from: PacketOrigin) -> Option<TunnelHeaders> {
         let path = snapshot.peer(peer)?;
         let (plain, device, kind) = (path.plain?, path.interface?, path.encapsulation);
         let (local, remote) = (plain.source?, plain.to.ip());
@@ -157,7 +157,7 @@ impl Allowed {
             gre.emit(&mut headers[len..len + gre.buffer_len()]);
             len += gre.buffer_len();
         }
-        Some(Tunnel { path: Path { local, remote, device }, headers, len })
+        Some(TunnelHeaders { path: OuterPath { local, remote, device }, headers, len })
     }
 }
 
@@ -167,7 +167,7 @@ fn emit_words(words: &[u32], out: &mut [u8]) {
     }
 }
 
-fn emit_ends((source, destination): Ends, out: &mut [u8]) {
+fn emit_ends((source, destination): SocketAddrPair, out: &mut [u8]) {
     for (at, end) in [source, destination].into_iter().enumerate() {
         emit_address(end.ip(), &mut out[16 * at..]);
         out[32 + 2 * at..][..2].copy_from_slice(&end.port().to_be_bytes());

@@ -12,18 +12,18 @@ use overlay_dataplane::FlowTuple;
 const BREAK_EVEN_PACKETS: u64 = 32;
 /// An offer waits between one and two such periods. That is short beside any transfer that would notice.
 pub(super) const DELAY: Duration = Duration::from_millis(25);
-/// The limit of [`Admission::short_flow_score`] in both directions, so that a few flows of the other kind reverse the decision.
+/// The limit of [`AdmissionControl::short_flow_score`] in both directions, so that a few flows of the other kind reverse the decision.
 const MAX_SCORE: i8 = 4;
 
 #[derive(Debug, Default)]
-pub(super) struct Admission {
+pub(super) struct AdmissionControl {
     /// The number of recent short flows minus that of longer ones.
     short_flow_score: i8,
     /// The offers that wait, and since when.
     delayed: Option<(Vec<FlowTuple>, Instant)>,
 }
 
-impl Admission {
+impl AdmissionControl {
     /// Whether offers should wait.
     pub(super) fn should_delay(&self) -> bool {
         self.short_flow_score > 0
@@ -56,7 +56,7 @@ mod tests {
 
     #[test]
     fn short_flows_make_offers_wait_until_a_few_longer_ones_have_ended() {
-        let mut admission = Admission::default();
+        let mut admission = AdmissionControl::default();
         assert!(!admission.should_delay());
 
         (0..1000).for_each(|_| admission.handle_end(7));

@@ -11,9 +11,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::link::{LinkAttribute, LinkHeader, LinkLayerType, LinkMessage};
 
-use super::programs::Programs;
+use super::programs::FastPathPrograms;
 use crate::netlink;
-use crate::traffic_control::{self, Filter, Hook};
+use crate::traffic_control::{self, TcFilter, TcHook};
 
 /// How the names of our filters begin.
 const PREFIX: &str = "overlay-fast";
@@ -22,8 +22,8 @@ const PRIORITY: u16 = 65_000;
 
 /// The filters of this daemon.
 #[derive(Debug)]
-pub(super) struct Hooks {
-    programs: Arc<Programs>,
+pub(super) struct ProgramHooks {
+    programs: Arc<FastPathPrograms>,
     interface: String,
     /// The result of the last attempt to attach the TUN's filter.
     tun: Result<(), String>,
@@ -31,18 +31,18 @@ pub(super) struct Hooks {
     devices: BTreeMap<u32, Result<(), String>>,
 }
 
-impl Hooks {
-    pub(super) fn new(programs: Arc<Programs>, interface: &str) -> Self {
+impl ProgramHooks {
+    pub(super) fn new(programs: Arc<FastPathPrograms>, interface: &str) -> Self {
         Self { programs, interface: interface.to_owned(), tun: Ok(()), devices: BTreeMap::new() }
     }
 
-    pub(super) fn programs(&self) -> Arc<Programs> {
+    pub(super) fn programs(&self) -> Arc<FastPathPrograms> {
         Arc::clone(&self.programs)
     }
 
     /// Whether the TUN has the program of a daemon with this very fingerprint.
     pub(super) fn finds_own_name(&self) -> bool {
-        link_named(&self.interface).is_ok_and(|tun| self.has_name(self.filter(tun.index, Hook::Egress)))
+        link_named(&self.interface).is_ok_and(|tun| self.has_name(self.filter(tun.index, TcHook::Egress)))
     }
 
     /// Replaces the last run's programs with ours. The queues stay, because recreating one interrupts its device.
@@ -56,12 +56,13 @@ impl Hooks {
     pub(super) fn repair(&mut self) {
         let attached = link_named(&self.interface).and_then(|tun| {
             self.programs.settings().tun.store(tun.index, Relaxed);
-            self.ensure(self.filter(tun.index, Hook::Egress))
+            self.ensure(self.filter(tun.index, TcHook::Egress))
         });
         self.tun = attached.map_err(|error| format!("no program can be attached to {}: {error}", self.interface));
         // A device that has failed or is gone is tried again when a flow needs it.
         let devices = std::mem::take(&mut self.devices).into_iter().filter(|(_, attached)| attached.is_ok());
-        self.devices = devices.filter(|(device, _)| self.ensure(self.filter(*device, Hook::Ingress)).is_ok()).collect();
+        self.devices =
+            devices.filter(|(device, _)| self.ensure(self.filter(*device, TcHook::Ingress)).is_ok()).collect();
     }
 
     /// Whether flows can use this underlay device, or the TUN alone.
@@ -90,20 +91,20 @@ impl Hooks {
         if header.link_layer_type != LinkLayerType::Ether {
             return Err(format!("{name} is not an Ethernet device, so the daemon carries the flows that use it"));
         }
-        let attached = self.ensure(self.filter(device, Hook::Ingress));
+        let attached = self.ensure(self.filter(device, TcHook::Ingress));
         attached.map_err(|error| format!("no program can be attached to {name}: {error}"))
     }
 
-    fn ensure(&self, filter: Filter) -> io::Result<()> {
+    fn ensure(&self, filter: TcFilter) -> io::Result<()> {
         if self.has_name(filter) { Ok(()) } else { self.attach(filter) }
     }
 
-    fn attach(&self, filter: Filter) -> io::Result<()> {
-        let program = if filter.hook == Hook::Egress { &self.programs.outbound } else { &self.programs.inbound };
+    fn attach(&self, filter: TcFilter) -> io::Result<()> {
+        let program = if filter.hook == TcHook::Egress { &self.programs.outbound } else { &self.programs.inbound };
         filter.attach(program.as_fd(), &self.name())
     }
 
-    fn has_name(&self, filter: Filter) -> bool {
+    fn has_name(&self, filter: TcFilter) -> bool {
         traffic_control::filters(filter.device, filter.hook).is_ok_and(|all| all.contains(&(filter, Some(self.name()))))
     }
 
@@ -112,9 +113,9 @@ impl Hooks {
     }
 
     /// Daemons with different TUNs may share an underlay device, so the handle is made from the TUN's name.
-    fn filter(&self, device: u32, hook: Hook) -> Filter {
+    fn filter(&self, device: u32, hook: TcHook) -> TcFilter {
         let handle = self.interface.bytes().fold(1u32, |sum, byte| sum.wrapping_mul(31).wrapping_add(byte.into()));
-        Filter { device, hook, priority: PRIORITY, handle: handle | 1 << 31 }
+        TcFilter { device, hook, priority: PRIORITY, handle: handle | 1 << 31 }
     }
 }
 
@@ -133,14 +134,15 @@ pub fn remove_programs(interface: Option<&str>) -> io::Result<bool> {
 }
 
 /// The fast path's filters whose TUN matches `is_chosen`.
-fn find(is_chosen: impl Fn(&str) -> bool) -> io::Result<Vec<Filter>> {
+fn find(is_chosen: impl Fn(&str) -> bool) -> io::Result<Vec<TcFilter>> {
     let is_match = |name: &str| {
         let tun = name.strip_prefix(PREFIX).and_then(|rest| rest.strip_prefix(':')?.rsplit_once(':'));
         tun.is_some_and(|(tun, _)| is_chosen(tun))
     };
     let mut found = Vec::new();
     for (device, has_egress) in traffic_control::devices_with_queue()? {
-        for hook in [Hook::Ingress, Hook::Egress].into_iter().filter(|hook| has_egress || *hook == Hook::Ingress) {
+        for hook in [TcHook::Ingress, TcHook::Egress].into_iter().filter(|hook| has_egress || *hook == TcHook::Ingress)
+        {
             let all = traffic_control::filters(device, hook)?.into_iter();
             found.extend(all.filter(|(_, name)| name.as_deref().is_some_and(is_match)).map(|(filter, _)| filter));
         }

@@ -26,11 +26,11 @@ use overlay_wire::Mtu;
 use parking_lot::Mutex;
 
 use crate::shared::SharedRef;
-use hooks::Hooks;
+use hooks::ProgramHooks;
 pub use hooks::remove_programs;
 use next_hops::NextHops;
-pub use programs::Programs;
-use table::{Entry, Table};
+pub use programs::FastPathPrograms;
+use table::{OffloadTable, OffloadTiming};
 
 #[doc(hidden)]
 pub use crate::former_names::fast_path::*;
@@ -54,7 +54,7 @@ const SLEEP: Duration = Duration::from_secs(3600);
 
 /// The overlay's device, as the fast path needs to know it.
 #[derive(Clone, Debug)]
-pub struct Device {
+pub struct FastPathDevice {
     /// The name of the TUN.
     pub interface: String,
     /// Its MTU.
@@ -80,7 +80,7 @@ pub struct FastPathStats {
 
 /// Whose programs are attached.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Phase {
+enum AttachPhase {
     /// Nobody has looked yet.
     Starting,
     /// Those of the last run, until then.
@@ -90,9 +90,9 @@ enum Phase {
 }
 
 #[derive(Debug)]
-struct State {
-    table: Table,
-    phase: Phase,
+struct FastPathState {
+    table: OffloadTable,
+    phase: AttachPhase,
     review_at: Instant,
     /// The earliest time for a review that a new generation asks for.
     cooldown_until: Instant,
@@ -103,9 +103,9 @@ struct State {
 /// The fast path of one daemon.
 #[derive(Debug)]
 pub struct FastPath {
-    programs: Arc<Programs>,
+    programs: Arc<FastPathPrograms>,
     shared: SharedRef,
-    state: Mutex<State>,
+    state: Mutex<FastPathState>,
     is_stopped: AtomicBool,
     /// Whether the programs of the last run may still be attached.
     may_overlap: AtomicBool,
@@ -114,14 +114,19 @@ pub struct FastPath {
 impl FastPath {
     /// Puts the parts together; nothing is attached yet. `conntrack` must have the slots of `programs`.
     #[must_use]
-    pub fn new(programs: Programs, device: Device, shared: SharedRef, conntrack: Arc<Conntrack>) -> Self {
+    pub fn new(
+        programs: FastPathPrograms,
+        device: FastPathDevice,
+        shared: SharedRef,
+        conntrack: Arc<Conntrack>,
+    ) -> Self {
         programs.settings().mark.store(device.mark, SeqCst);
         let programs = Arc::new(programs);
-        let hooks = Hooks::new(Arc::clone(&programs), &device.interface);
-        let table = Table::new(hooks, NextHops::new(device.mark), shared.clone(), conntrack, device.mtu);
-        let state = Mutex::new(State {
+        let hooks = ProgramHooks::new(Arc::clone(&programs), &device.interface);
+        let table = OffloadTable::new(hooks, NextHops::new(device.mark), shared.clone(), conntrack, device.mtu);
+        let state = Mutex::new(FastPathState {
             table,
-            phase: Phase::Starting,
+            phase: AttachPhase::Starting,
             review_at: shared.start,
             cooldown_until: shared.start,
             is_held: false,
@@ -155,10 +160,10 @@ impl FastPath {
         state.table.admission.delay(offers, now);
     }
 
-    fn insert_delayed(state: &mut State, now: Instant) {
+    fn insert_delayed(state: &mut FastPathState, now: Instant) {
         let due = state.table.admission.take_due(now);
         if !due.is_empty() && !state.is_held {
-            state.table.insert(&due, Entry::Delayed, now);
+            state.table.insert(&due, OffloadTiming::Delayed, now);
         }
     }
 
@@ -166,14 +171,14 @@ impl FastPath {
     fn run_once(&self, offers: &[FlowTuple], now: Instant) -> Duration {
         let state = &mut *self.state.lock();
         match state.phase {
-            Phase::Starting => return SLEEP,
-            Phase::Overlapping(until) if now < until => return until - now,
-            Phase::Overlapping(_) => self.attach(state, now),
-            Phase::Attached(at) if now >= at + REPAIR_EVERY && (state.table.len() > 0 || !offers.is_empty()) => {
+            AttachPhase::Starting => return SLEEP,
+            AttachPhase::Overlapping(until) if now < until => return until - now,
+            AttachPhase::Overlapping(_) => self.attach(state, now),
+            AttachPhase::Attached(at) if now >= at + REPAIR_EVERY && (state.table.len() > 0 || !offers.is_empty()) => {
                 state.table.hooks.repair();
-                state.phase = Phase::Attached(now);
+                state.phase = AttachPhase::Attached(now);
             }
-            Phase::Attached(_) => {}
+            AttachPhase::Attached(_) => {}
         }
         if now >= state.review_at || state.table.is_outdated() && now >= state.cooldown_until {
             let began = Instant::now();
@@ -184,7 +189,7 @@ impl FastPath {
             state.review_at = now + (took * PAUSE_FACTOR).clamp(REVIEW_EVERY, MAX_PAUSE);
         }
         if !offers.is_empty() && !state.is_held {
-            state.table.insert(offers, Entry::Immediate, now);
+            state.table.insert(offers, OffloadTiming::Immediate, now);
         }
         Self::insert_delayed(state, now);
 
@@ -204,7 +209,7 @@ impl FastPath {
     pub fn begin(&self) {
         let (state, now) = (&mut *self.state.lock(), Instant::now());
         if state.table.hooks.finds_own_name() {
-            state.phase = Phase::Overlapping(now + OVERLAP);
+            state.phase = AttachPhase::Overlapping(now + OVERLAP);
             self.may_overlap.store(true, SeqCst);
         } else {
             self.attach(state, now);
@@ -229,9 +234,9 @@ impl FastPath {
         }
         let (state, now) = (&mut *self.state.lock(), Instant::now());
         match state.phase {
-            Phase::Starting => {}
-            Phase::Overlapping(_) => self.attach(state, now),
-            Phase::Attached(_) => state.table.hooks.repair(),
+            AttachPhase::Starting => {}
+            AttachPhase::Overlapping(_) => self.attach(state, now),
+            AttachPhase::Attached(_) => state.table.hooks.repair(),
         }
         self.shared.offers.wake();
     }
@@ -240,18 +245,18 @@ impl FastPath {
     pub fn take_over(&self) {
         if self.may_overlap.swap(false, SeqCst) {
             let state = &mut *self.state.lock();
-            if let Phase::Overlapping(_) = state.phase {
+            if let AttachPhase::Overlapping(_) = state.phase {
                 self.attach(state, Instant::now());
             }
         }
     }
 
-    fn attach(&self, state: &mut State, now: Instant) {
+    fn attach(&self, state: &mut FastPathState, now: Instant) {
         if let Err(error) = state.table.hooks.replace_predecessor() {
             tracing::warn!(cause = %error, "the previous run's fast path is still attached; it stops within 10 s");
         }
         state.table.hooks.repair();
-        state.phase = Phase::Attached(now);
+        state.phase = AttachPhase::Attached(now);
     }
 
     /// Makes sure that the kernel carries only what the current snapshot, services and captures allow.

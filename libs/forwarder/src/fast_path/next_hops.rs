@@ -17,7 +17,7 @@ const ROOT: u32 = 0;
 
 /// The underlay addresses of this host and a peer, and the device between them.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) struct Path {
+pub(super) struct OuterPath {
     pub(super) local: IpAddr,
     pub(super) remote: IpAddr,
     pub(super) device: u32,
@@ -28,7 +28,7 @@ pub(super) struct Path {
 pub(super) struct NextHops {
     /// The mark of outer packets.
     mark: u32,
-    by_path: BTreeMap<Path, Option<IpAddr>>,
+    by_path: BTreeMap<OuterPath, Option<IpAddr>>,
     /// The result of [`may_route_by_protocol`], once it has been needed.
     may_route_by_protocol: Option<bool>,
 }
@@ -39,7 +39,7 @@ impl NextHops {
     }
 
     /// The gateway of a path, or the peer itself if it is on the link.
-    pub(super) fn get(&mut self, path: Path) -> Option<IpAddr> {
+    pub(super) fn get(&mut self, path: OuterPath) -> Option<IpAddr> {
         if *self.may_route_by_protocol.get_or_insert_with(may_route_by_protocol) {
             return None;
         }
@@ -65,7 +65,7 @@ fn may_route_by_protocol() -> bool {
     })
 }
 
-fn look_up(path: Path, mark: u32) -> Option<IpAddr> {
+fn look_up(path: OuterPath, mark: u32) -> Option<IpAddr> {
     let answer = netlink::ask(RouteNetlinkMessage::GetRoute(query(path, mark)), 0);
     let Ok(Some(RouteNetlinkMessage::NewRoute(route))) = answer else { return None };
     if route.header.kind != RouteType::Unicast || !route.attributes.contains(&RouteAttribute::Oif(path.device)) {
@@ -83,7 +83,7 @@ fn look_up(path: Path, mark: u32) -> Option<IpAddr> {
 }
 
 /// The lookup that `bpf_redirect_neigh` makes when it is given no next hop.
-fn query(path: Path, mark: u32) -> RouteMessage {
+fn query(path: OuterPath, mark: u32) -> RouteMessage {
     let (family, bits) = match path.remote {
         IpAddr::V4(_) => (AddressFamily::Inet, 32),
         IpAddr::V6(_) => (AddressFamily::Inet6, 128),

@@ -11,7 +11,7 @@ use overlay_dataplane::slots::{FlowSlot, SharedSlots, SlotMemory};
 
 use super::action::{ACTION_BYTES, KEY_BYTES};
 use super::instructions::{INBOUND, OUTBOUND};
-use crate::ebpf::{self, Atomics, HashTable, Kind, SharedArray};
+use crate::ebpf::{self, AtomicValue, HashTable, ProgramType, SharedArray};
 
 /// The opcode that loads a constant of 64 bits, in two instructions.
 const LOAD_WIDE: u64 = 0x18;
@@ -26,7 +26,7 @@ const STORE: u64 = 0x2163;
 /// The settings for all flows: `struct settings` in `program.c`.
 #[derive(Debug)]
 #[repr(C)]
-pub(super) struct Settings {
+pub(super) struct ProgramSettings {
     /// The programs do nothing from this moment of the boot's clock on.
     pub(super) valid_until_ns: AtomicU64,
     /// A direction is carried only while its slot has this generation.
@@ -40,7 +40,7 @@ pub(super) struct Settings {
 }
 
 // SAFETY: atomic integers only, 24 bytes.
-unsafe impl Atomics for Settings {}
+unsafe impl AtomicValue for ProgramSettings {}
 
 impl SlotMemory for SharedArray<FlowSlot> {
     fn slots(&self) -> &[FlowSlot] {
@@ -50,8 +50,8 @@ impl SlotMemory for SharedArray<FlowSlot> {
 
 /// The loaded programs, with empty maps and attached nowhere.
 #[derive(Debug)]
-pub struct Programs {
-    settings: SharedArray<Settings>,
+pub struct FastPathPrograms {
+    settings: SharedArray<ProgramSettings>,
     pub(super) actions: HashTable<KEY_BYTES, ACTION_BYTES>,
     pub(super) slots: SharedSlots,
     pub(super) capacity: u32,
@@ -63,7 +63,7 @@ pub struct Programs {
     pub(super) firewall_changed_ms: AtomicU64,
 }
 
-impl Programs {
+impl FastPathPrograms {
     /// Loads the programs, with room for `capacity` flows.
     ///
     /// # Errors
@@ -72,14 +72,14 @@ impl Programs {
         if cfg!(target_endian = "big") {
             return Err(io::Error::new(io::ErrorKind::Unsupported, "they are built for little-endian processors"));
         }
-        let settings = SharedArray::<Settings>::new(1)?;
+        let settings = SharedArray::<ProgramSettings>::new(1)?;
         let actions = HashTable::new(2 * capacity)?;
         let slots = SharedArray::<FlowSlot>::new(capacity)?;
         let maps = [settings.as_fd(), actions.as_fd(), slots.as_fd()];
         let load = |name, instructions| {
             let instructions = with_maps(instructions, &maps);
-            ebpf::load(Kind::Classifier, name, &instructions)
-                .or_else(|_| ebpf::load(Kind::Classifier, name, &without_exchange(&instructions)))
+            ebpf::load(ProgramType::Classifier, name, &instructions)
+                .or_else(|_| ebpf::load(ProgramType::Classifier, name, &without_exchange(&instructions)))
         };
         let (outbound, inbound) = (load("overlay_out", OUTBOUND)?, load("overlay_in", INBOUND)?);
         let (slots, fingerprint, firewall_changed_ms) = (SharedSlots::new(Arc::new(slots)), 0.into(), 0.into());
@@ -94,7 +94,7 @@ impl Programs {
         self.slots.clone()
     }
 
-    pub(super) fn settings(&self) -> &Settings {
+    pub(super) fn settings(&self) -> &ProgramSettings {
         &self.settings.entries()[0]
     }
 
@@ -132,14 +132,14 @@ mod tests {
     #[test]
     #[ignore = "needs the lab: cargo lab test"]
     fn programs_also_load_without_the_exchange() {
-        let settings = SharedArray::<Settings>::new(1).expect("eBPF is permitted");
+        let settings = SharedArray::<ProgramSettings>::new(1).expect("eBPF is permitted");
         let (actions, slots) =
             (HashTable::<KEY_BYTES, ACTION_BYTES>::new(2).unwrap(), SharedArray::<FlowSlot>::new(1).unwrap());
         for program in [OUTBOUND, INBOUND] {
             let program = with_maps(program, &[settings.as_fd(), actions.as_fd(), slots.as_fd()]);
             let older = without_exchange(&program);
             assert_ne!(older, program);
-            ebpf::load(Kind::Classifier, "overlay_test", &older).unwrap();
+            ebpf::load(ProgramType::Classifier, "overlay_test", &older).unwrap();
         }
     }
 }

@@ -7,14 +7,14 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// When each direction of a flow has last moved.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Silence {
+pub(super) struct StallDetector {
     packets: [u64; 2],
     moved_at: [Instant; 2],
     /// For each direction, since when it has kept sending without an answer.
     unanswered_since: [Option<Instant>; 2],
 }
 
-impl Silence {
+impl StallDetector {
     pub(super) fn new(now: Instant) -> Self {
         Self { packets: [0; 2], moved_at: [now; 2], unanswered_since: [None; 2] }
     }
@@ -53,7 +53,7 @@ mod tests {
     /// When the flow is given up, in milliseconds, if packets pass at these moments.
     fn given_up(sent: &[u64], heard: &[u64]) -> Option<u64> {
         let start = Instant::now();
-        let mut stall = Silence::new(start);
+        let mut stall = StallDetector::new(start);
         (0..20_000).step_by(250).find(|ms| {
             let counts = [sent, heard].map(|moments| moments.iter().filter(|at| *at <= ms).count() as u64);
             stall.handle_counts(counts, start + Duration::from_millis(*ms))

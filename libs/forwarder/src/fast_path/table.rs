@@ -12,14 +12,14 @@ use overlay_dataplane::service::{FlowTranslation, NatContext, ServiceTable};
 use overlay_dataplane::{Conntrack, EngineCounters, FlowTuple, PacketOrigin, TrafficCount};
 use overlay_wire::Mtu;
 
-use super::action::{Allowed, FlowAction};
-use super::admission::Admission;
-use super::hooks::Hooks;
+use super::action::{AllowedFlow, FlowAction};
+use super::admission::AdmissionControl;
+use super::hooks::ProgramHooks;
 use super::next_hops::NextHops;
-use super::programs::Programs;
-use super::stall::Silence;
+use super::programs::FastPathPrograms;
+use super::stall::StallDetector;
 use crate::clock::since_boot;
-use crate::peers::PeerKind;
+use crate::peers::TunnelPeerKind;
 use crate::shared::SharedRef;
 use crate::snapshot::{PathPeer, Snapshot};
 
@@ -42,17 +42,17 @@ const FOREIGN_FIREWALL_PROOF_MS: u64 = 30_000;
 
 /// Whether a flow went to the kernel as soon as it was offered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Entry {
+pub(super) enum OffloadTiming {
     Immediate,
     Delayed,
 }
 
 /// One flow with a slot.
 #[derive(Debug)]
-struct Carried {
+struct OffloadedFlow {
     tuple: FlowTuple,
     slot: u32,
-    timing: Entry,
+    timing: OffloadTiming,
     origins: FlowOrigins,
     translation: FlowTranslation,
     /// When its actions last matched the tables.
@@ -65,12 +65,12 @@ struct Carried {
     actions: [Option<FlowAction>; 2],
     /// The traffic already added to the daemon's counters.
     counted: [TrafficCount; 2],
-    stall_detector: Silence,
+    stall_detector: StallDetector,
     /// When it was stopped, and when it may be offered again.
     stopped: Option<(Instant, Instant)>,
 }
 
-impl Carried {
+impl OffloadedFlow {
     /// Whether the flow keeps actions that the tables no longer give it. It does while its peer's daemon restarts, because that
     /// host's kernel carries the flow as before.
     fn outlasts_restart(&mut self, snapshot: &Snapshot, now: Instant) -> bool {
@@ -92,7 +92,7 @@ fn peer_of(origins: FlowOrigins, snapshot: &Snapshot) -> Option<&PathPeer> {
 }
 
 /// The inputs of a review. The generation is read first, so that a later change invalidates the result.
-struct Basis {
+struct ReviewInputs {
     generation: u32,
     firewall_changed_ms: u64,
     snapshot: Arc<Snapshot>,
@@ -103,15 +103,15 @@ struct Basis {
 
 /// The flows in the kernel.
 #[derive(Debug)]
-pub(super) struct Table {
-    programs: Arc<Programs>,
+pub(super) struct OffloadTable {
+    programs: Arc<FastPathPrograms>,
     shared: SharedRef,
     conntrack: Arc<Conntrack>,
     tun_mtu: Mtu,
-    pub(super) hooks: Hooks,
+    pub(super) hooks: ProgramHooks,
     pub(super) next_hops: NextHops,
-    pub(super) admission: Admission,
-    flows: Vec<Carried>,
+    pub(super) admission: AdmissionControl,
+    flows: Vec<OffloadedFlow>,
     /// Slots that were used before; those from `unused` on never were.
     free: Vec<u32>,
     unused: u32,
@@ -121,9 +121,9 @@ pub(super) struct Table {
     reviewed: u32,
 }
 
-impl Table {
+impl OffloadTable {
     pub(super) fn new(
-        hooks: Hooks,
+        hooks: ProgramHooks,
         next_hops: NextHops,
         shared: SharedRef,
         conntrack: Arc<Conntrack>,
@@ -136,7 +136,7 @@ impl Table {
             tun_mtu,
             hooks,
             next_hops,
-            admission: Admission::default(),
+            admission: AdmissionControl::default(),
             flows: Vec::new(),
             free: Vec::new(),
             unused: 0,
@@ -161,7 +161,7 @@ impl Table {
     }
 
     /// Gives the kernel those of the flows that are eligible and get a slot.
-    pub(super) fn insert(&mut self, offers: &[FlowTuple], timing: Entry, now: Instant) {
+    pub(super) fn insert(&mut self, offers: &[FlowTuple], timing: OffloadTiming, now: Instant) {
         let inputs = self.inputs(now);
         if self.flows.is_empty() {
             self.reviewed = inputs.generation;
@@ -182,7 +182,13 @@ impl Table {
         self.confirm();
     }
 
-    fn admit(&mut self, tuple: FlowTuple, slot: u32, timing: Entry, inputs: &Basis) -> Option<Carried> {
+    fn admit(
+        &mut self,
+        tuple: FlowTuple,
+        slot: u32,
+        timing: OffloadTiming,
+        inputs: &ReviewInputs,
+    ) -> Option<OffloadedFlow> {
         self.programs.slots.get(slot)?.clear();
         // This comes first, because it refuses a flow that has a slot already.
         if !self.conntrack.hand_over(&tuple, slot, inputs.now) {
@@ -192,12 +198,12 @@ impl Table {
         let is_taken = |(_, actions): &(_, [Option<FlowAction>; 2])| {
             actions.iter().any(Option::is_some) && self.insert_actions(actions)
         };
-        let Some((Allowed { origins, translation, .. }, actions)) = planned.filter(is_taken) else {
+        let Some((AllowedFlow { origins, translation, .. }, actions)) = planned.filter(is_taken) else {
             self.conntrack.take_back(&tuple, slot, inputs.now + Duration::from_secs(1), inputs.now);
             return None;
         };
-        let (counted, stall_detector) = ([TrafficCount::default(); 2], Silence::new(inputs.now));
-        Some(Carried {
+        let (counted, stall_detector) = ([TrafficCount::default(); 2], StallDetector::new(inputs.now));
+        Some(OffloadedFlow {
             tuple,
             slot,
             timing,
@@ -253,7 +259,7 @@ impl Table {
         self.flows = flows;
     }
 
-    fn review_one(&mut self, flow: &mut Carried, inputs: &Basis) {
+    fn review_one(&mut self, flow: &mut OffloadedFlow, inputs: &ReviewInputs) {
         let now = inputs.now;
         let allowed = flow.stopped.is_none().then(|| self.allowed(&flow.tuple, flow.slot, inputs)).flatten();
         let allowed = allowed.filter(|it| it.origins == flow.origins && it.translation == flow.translation);
@@ -274,7 +280,7 @@ impl Table {
         if flow.stopped.is_some() {
             return;
         }
-        if packets.is_none() && flow.timing == Entry::Immediate {
+        if packets.is_none() && flow.timing == OffloadTiming::Immediate {
             self.admission.handle_end(flow.counted.iter().map(|traffic| traffic.packets).sum());
         }
         let is_unanswered = packets.is_some_and(|packets| flow.stall_detector.handle_counts(packets, now));
@@ -285,7 +291,7 @@ impl Table {
         }
     }
 
-    fn stop(&self, flow: &mut Carried, now: Instant, offer_at: Instant) {
+    fn stop(&self, flow: &mut OffloadedFlow, now: Instant, offer_at: Instant) {
         if let Some(slot) = self.programs.slots.get(flow.slot) {
             slot.stop();
         }
@@ -294,7 +300,7 @@ impl Table {
     }
 
     /// Asks the filter and the translator whether the kernel may carry a flow.
-    fn allowed(&self, tuple: &FlowTuple, slot: u32, inputs: &Basis) -> Option<Allowed> {
+    fn allowed(&self, tuple: &FlowTuple, slot: u32, inputs: &ReviewInputs) -> Option<AllowedFlow> {
         let (tables, learned) = (&inputs.snapshot.tables, &self.shared.learned);
         // Network policies learn addresses from the answers of the cluster's DNS.
         let may_teach = || [tuple.src_port, tuple.dst_port].into_iter().any(|port| learned.may_be_server_port(port));
@@ -304,11 +310,11 @@ impl Table {
         let origins = kernel_may_carry(tables, tuple)?;
         let scene = NatContext { tables, services: &inputs.services, conntrack: &self.conntrack };
         let translation = self.shared.translator.hand_over(scene, tuple, &self.programs.slots, slot, inputs.now)?;
-        Some(Allowed { tuple: *tuple, origins, translation, slot })
+        Some(AllowedFlow { tuple: *tuple, origins, translation, slot })
     }
 
     /// The actions that such a flow can have now.
-    fn actions(&mut self, allowed: &Allowed, inputs: &Basis) -> [Option<FlowAction>; 2] {
+    fn actions(&mut self, allowed: &AllowedFlow, inputs: &ReviewInputs) -> [Option<FlowAction>; 2] {
         [0, 1].map(|direction| {
             let action = allowed.action(direction, &inputs.snapshot, self.tun_mtu, &mut self.next_hops);
             action.filter(|action| self.hooks.serve(action.arrives_at.or(action.leaves_by)))
@@ -317,19 +323,19 @@ impl Table {
 
     /// Whether the host's firewall admits outer packets from here. The programs run before it, so a packet that a worker has
     /// received since its last change must show that.
-    fn passes_firewall(&self, from: PacketOrigin, inputs: &Basis, is_kept_for_restart: bool) -> bool {
+    fn passes_firewall(&self, from: PacketOrigin, inputs: &ReviewInputs, is_kept_for_restart: bool) -> bool {
         let PacketOrigin::Peer(peer) = from else { return true };
         let Some(PathPeer { peer, .. }) = inputs.snapshot.peer(peer) else { return false };
         let heard = peer.counters.last_plain_ms.load(Relaxed);
         let proof_ms =
-            if matches!(peer.kind, PeerKind::Member(_)) { FIREWALL_PROOF_MS } else { FOREIGN_FIREWALL_PROOF_MS };
+            if matches!(peer.kind, TunnelPeerKind::Member(_)) { FIREWALL_PROOF_MS } else { FOREIGN_FIREWALL_PROOF_MS };
         let is_since_change = inputs.firewall_changed_ms == 0 || heard > inputs.firewall_changed_ms + QUEUED_MS;
         // No worker takes a plain packet of a peer that is restarting.
         heard > 0 && is_since_change && (is_kept_for_restart || heard + proof_ms > self.shared.millis(inputs.now))
     }
 
     /// Adds what the kernel has carried since the last time to the counters of the host and the peer, and returns it.
-    fn count(&mut self, flow: &mut Carried, inputs: &Basis) -> [TrafficCount; 2] {
+    fn count(&mut self, flow: &mut OffloadedFlow, inputs: &ReviewInputs) -> [TrafficCount; 2] {
         let totals = self.programs.slots.get(flow.slot).map_or(flow.counted, |slot| slot.traffic());
         let before = std::mem::replace(&mut flow.counted, totals);
         let peer = |origin| if let PacketOrigin::Peer(peer) = origin { inputs.snapshot.peer(peer) } else { None };
@@ -357,8 +363,8 @@ impl Table {
         self.programs.settings().valid_until_ns.store(until.as_nanos() as u64, SeqCst);
     }
 
-    fn inputs(&self, now: Instant) -> Basis {
-        Basis {
+    fn inputs(&self, now: Instant) -> ReviewInputs {
+        ReviewInputs {
             generation: self.programs.settings().generation.load(SeqCst),
             firewall_changed_ms: self.programs.firewall_changed_ms.load(SeqCst),
             snapshot: self.shared.snapshot.load_full(),

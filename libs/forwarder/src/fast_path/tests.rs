@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use overlay_dataplane::{ConntrackSelector, TrafficCount};
 use overlay_wire::offload::VnetHeader;
 
-use super::{FastPath, Programs, REVIEWED_AT_ONCE};
+use super::{FastPath, FastPathPrograms, REVIEWED_AT_ONCE};
 use host::{Host, Output, PEERS};
 use traffic::{Arrival, Conversation, Dice, Kind};
 
@@ -31,7 +31,7 @@ impl Twins {
         let thread = std::thread::spawn(move || {
             let now = Instant::now();
             let slow = Host::new(None, now);
-            let programs = Programs::load(1024).expect("the kernel takes the programs");
+            let programs = FastPathPrograms::load(1024).expect("the kernel takes the programs");
             let fast = Host::new(Some(programs), now);
             test(&mut Self { slow, fast, now, dice: Dice::new(seed) });
         });
@@ -122,7 +122,7 @@ fn random_packets_leave_as_the_daemon_would_send_them() {
         // Before Linux 6.3 a program cannot take off an outer header of the other family.
         let is_mixed = |kind: Kind| kind.place < PEERS && kind.is_ipv4 != (kind.place < 3);
         for (kind, is_reply) in kinds.iter().flat_map(|kind| [(*kind, false), (*kind, true)]) {
-            let is_old = || crate::kernel::Release::running() < crate::kernel::Release::parse("6.3");
+            let is_old = || crate::kernel::KernelRelease::running() < crate::kernel::KernelRelease::parse("6.3");
             assert!(
                 carried.contains(&(kind, is_reply)) || is_reply && is_mixed(kind) && is_old(),
                 "{kind:?} {is_reply}"

@@ -12,7 +12,7 @@ pub(super) const CONTROL_LEN: usize = 128;
 /// Control message bytes, aligned as `cmsghdr` wants.
 #[repr(C, align(8))]
 #[derive(Clone, Copy)]
-pub(super) struct Control(pub [u8; CONTROL_LEN]);
+pub(super) struct ControlBuffer(pub [u8; CONTROL_LEN]);
 
 /// Writes a socket address; its length in bytes.
 pub(super) fn write_address(address: SocketAddr, storage: &mut libc::sockaddr_storage) -> libc::socklen_t {
@@ -64,12 +64,12 @@ pub(super) fn read_address(storage: &libc::sockaddr_storage) -> Option<SocketAdd
 
 /// Builds the control messages of one send.
 pub(super) struct ControlWriter<'a> {
-    buffer: &'a mut Control,
+    buffer: &'a mut ControlBuffer,
     used: usize,
 }
 
 impl<'a> ControlWriter<'a> {
-    pub(super) fn new(buffer: &'a mut Control) -> Self {
+    pub(super) fn new(buffer: &'a mut ControlBuffer) -> Self {
         Self { buffer, used: 0 }
     }
 
@@ -206,7 +206,7 @@ mod tests {
 
     #[test]
     fn control_messages_read_back() {
-        let mut buffer = Control([0; CONTROL_LEN]);
+        let mut buffer = ControlBuffer([0; CONTROL_LEN]);
         let mut writer = ControlWriter::new(&mut buffer);
         writer.traffic_class(false, 0xb9);
         let used = writer.len();

@@ -13,7 +13,10 @@ pub mod send;
 pub mod socket;
 
 pub use encapsulator::{Encapsulator, EncapsulatorBatch};
-pub use receive::{ReceiveBatch, Received, UdpMessage};
+pub use receive::{ReceiveBatch, SocketMessage, UdpMessage};
 pub use segment_sizes::SegmentSizes;
-pub use send::{Destination, Flushed, SendBatch};
-pub use socket::{Family, OuterFragments, Port, RawProtocol, SocketError, open_raw, open_udp};
+pub use send::{FlushOutcome, OuterDestination, SendBatch};
+pub use socket::{ListenPort, OuterFragments, RawProtocol, SocketError, UnderlayFamily, open_raw, open_udp};
+
+#[doc(hidden)]
+pub use crate::former_names::underlay::*;

@@ -9,11 +9,14 @@ use std::ops::Range;
 use std::os::fd::RawFd;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use super::address::{CONTROL_LEN, Control, read_address, read_control};
+use super::address::{CONTROL_LEN, ControlBuffer, read_address, read_control};
+
+#[doc(hidden)]
+pub use crate::former_names::underlay_receive::*;
 
 /// One received message: a datagram, or a run of equal-size datagrams joined by the kernel.
 #[derive(Clone, Copy, Debug)]
-pub struct Received<Bytes> {
+pub struct SocketMessage<Bytes> {
     /// The bytes, or their place; may hold several datagrams of [`Self::segment`] bytes, the last one shorter.
     pub bytes: Bytes,
     /// Bytes per datagram; the length of all when there is one.
@@ -33,7 +36,7 @@ pub struct Received<Bytes> {
 }
 
 /// A message that was received into the caller's memory.
-pub type UdpMessage = Received<Range<usize>>;
+pub type UdpMessage = SocketMessage<Range<usize>>;
 
 /// The size at which a batch is full, as far as that can be predicted. It is limited because later packets wait for the
 /// batch.
@@ -48,7 +51,7 @@ pub struct ReceiveBatch {
     buffers: Vec<u8>,
     buffer_len: usize,
     names: Vec<libc::sockaddr_storage>,
-    controls: Vec<Control>,
+    controls: Vec<ControlBuffer>,
     vectors: Vec<libc::iovec>,
     headers: Vec<libc::mmsghdr>,
     /// When the last batch was received, since 1970.
@@ -76,7 +79,7 @@ impl ReceiveBatch {
             buffers: Vec::new(),
             buffer_len,
             names: vec![name; messages],
-            controls: vec![Control([0; CONTROL_LEN]); messages],
+            controls: vec![ControlBuffer([0; CONTROL_LEN]); messages],
             vectors: vec![vector; messages],
             headers: vec![header; messages],
             received: Duration::ZERO,
@@ -150,24 +153,24 @@ impl ReceiveBatch {
     /// # Panics
     /// When `index` is not below the count the last call returned.
     #[must_use]
-    pub fn message(&self, index: usize) -> Option<Received<&[u8]>> {
+    pub fn message(&self, index: usize) -> Option<SocketMessage<&[u8]>> {
         self.describe(index, |place| &self.buffers[place])
     }
 
     /// As [`Self::message`], with the place of its bytes in the memory that was passed to [`Self::receive_into`].
     #[must_use]
-    pub fn locate(&self, index: usize) -> Option<Received<Range<usize>>> {
+    pub fn locate(&self, index: usize) -> Option<SocketMessage<Range<usize>>> {
         self.describe(index, |place| place)
     }
 
-    fn describe<Bytes>(&self, index: usize, bytes: impl FnOnce(Range<usize>) -> Bytes) -> Option<Received<Bytes>> {
+    fn describe<Bytes>(&self, index: usize, bytes: impl FnOnce(Range<usize>) -> Bytes) -> Option<SocketMessage<Bytes>> {
         let header = &self.headers[index];
         let len = (header.msg_len as usize).min(self.buffer_len);
         let start = index * self.buffer_len;
         let bytes = bytes(start..start + len);
         let control = read_control(&header.msg_hdr);
         let segment = control.segment.map_or(len, usize::from).max(1);
-        Some(Received {
+        Some(SocketMessage {
             bytes,
             segment,
             from: read_address(&self.names[index])?,

@@ -80,7 +80,7 @@ fn is_gateway(attribute: &RouteAttribute) -> bool {
 
 /// Where an address is, as seen from this host.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Whereabouts {
+pub enum AddressLocation {
     /// It is one of this host's own.
     Here,
     /// It is in the network of the interface with this number.
@@ -91,12 +91,12 @@ pub enum Whereabouts {
 
 /// Says where marked packets would find an address.
 #[must_use]
-pub fn locate(address: IpAddr, mark: u32) -> Whereabouts {
-    let Ok(route) = look_up(address, None, mark) else { return Whereabouts::Elsewhere };
+pub fn locate(address: IpAddr, mark: u32) -> AddressLocation {
+    let Ok(route) = look_up(address, None, mark) else { return AddressLocation::Elsewhere };
     match (route.header.kind, interface_of(&route)) {
-        (RouteType::Local, _) => Whereabouts::Here,
-        (RouteType::Unicast, Some(index)) if !route.attributes.iter().any(is_gateway) => Whereabouts::OnLink(index),
-        _ => Whereabouts::Elsewhere,
+        (RouteType::Local, _) => AddressLocation::Here,
+        (RouteType::Unicast, Some(index)) if !route.attributes.iter().any(is_gateway) => AddressLocation::OnLink(index),
+        _ => AddressLocation::Elsewhere,
     }
 }
 

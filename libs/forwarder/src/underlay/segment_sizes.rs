@@ -14,10 +14,10 @@ use std::time::Duration;
 use overlay_wire::packet::protocol;
 
 use super::socket::attach_filter;
-use super::{Family, RawProtocol, ReceiveBatch, Received, open_raw};
-use crate::ebpf::code::Register::{R0, R1, R6, R7, R8, R9};
-use crate::ebpf::code::{Code, Condition, Label, Operation, Width};
-use crate::ebpf::{self, Kind};
+use super::{RawProtocol, ReceiveBatch, SocketMessage, UnderlayFamily, open_raw};
+use crate::ebpf::code::BpfRegister::{R0, R1, R6, R7, R8, R9};
+use crate::ebpf::code::{AccessWidth, AluOperation, BpfAssembler, JumpCondition, JumpLabel};
+use crate::ebpf::{self, ProgramType};
 
 /// Where `gso_size` lies in `struct __sk_buff` (Linux 5.7).
 const GSO_SIZE: i16 = 176;
@@ -42,8 +42,8 @@ const FUTURE: Duration = Duration::from_secs(10);
 ///
 /// # Errors
 /// When the kernel has no eBPF, does not permit it, or is older than Linux 5.7.
-pub fn open(family: Family, protocol: RawProtocol, mark: u32) -> io::Result<OwnedFd> {
-    let program = ebpf::load(Kind::SocketFilter, "overlay_joined", &program(family, protocol))?;
+pub fn open(family: UnderlayFamily, protocol: RawProtocol, mark: u32) -> io::Result<OwnedFd> {
+    let program = ebpf::load(ProgramType::SocketFilter, "overlay_joined", &program(family, protocol))?;
     let socket = open_raw(family, protocol, mark).map_err(io::Error::other)?;
     attach_filter(&socket, program.as_fd())?;
     // Discard packets that arrived before the filter was attached.
@@ -54,14 +54,14 @@ pub fn open(family: Family, protocol: RawProtocol, mark: u32) -> io::Result<Owne
 
 /// The kernel's note about one joined packet.
 #[derive(Debug)]
-struct Note {
+struct SegmentNote {
     arrived: Duration,
     segment: usize,
     head: [u8; COMPARED],
 }
 
-impl Note {
-    fn of(message: &Received<&[u8]>) -> Option<Self> {
+impl SegmentNote {
+    fn of(message: &SocketMessage<&[u8]>) -> Option<Self> {
         let segment = message.bytes.len().checked_sub(HEADERS).filter(|segment| *segment > 0)?;
         let mut head = [0; COMPARED];
         let len = message.bytes.len().min(COMPARED);
@@ -69,7 +69,7 @@ impl Note {
         Some(Self { arrived: message.arrived?, segment, head })
     }
 
-    fn is_about(&self, packet: &Received<&[u8]>) -> bool {
+    fn is_about(&self, packet: &SocketMessage<&[u8]>) -> bool {
         let head = &self.head[..(self.segment + HEADERS).min(COMPARED)];
         Some(self.arrived) == packet.arrived && packet.bytes.starts_with(head)
     }
@@ -80,7 +80,7 @@ impl Note {
 pub struct SegmentSizes {
     socket: Arc<OwnedFd>,
     batch: ReceiveBatch,
-    notes: VecDeque<Note>,
+    notes: VecDeque<SegmentNote>,
     /// The socket was found empty since the packets in hand were received.
     is_drained: bool,
     /// How many notes the socket has had no room for.
@@ -105,18 +105,18 @@ impl SegmentSizes {
     /// The bytes of payload in each segment of a packet; `None` if it was not joined. TCP has a note only where its checksum field
     /// does not show that it was joined.
     #[inline]
-    pub fn find(&mut self, packet: &Received<&[u8]>) -> Option<usize> {
+    pub fn find(&mut self, packet: &SocketMessage<&[u8]>) -> Option<usize> {
         if self.is_drained && self.notes.is_empty() { None } else { self.search(packet) }
     }
 
     /// Whether notes were lost at about the time of this packet.
     #[inline]
     #[must_use]
-    pub fn may_have_lost_note(&self, packet: &Received<&[u8]>) -> bool {
+    pub fn may_have_lost_note(&self, packet: &SocketMessage<&[u8]>) -> bool {
         self.lost_at.is_some_and(|lost| packet.arrived.is_none_or(|arrived| lost.abs_diff(arrived) < RECENT))
     }
 
-    fn search(&mut self, packet: &Received<&[u8]>) -> Option<usize> {
+    fn search(&mut self, packet: &SocketMessage<&[u8]>) -> Option<usize> {
         let arrived = packet.arrived?;
         // The socket holds a few thousand notes at most; the bound is for a flood that never lets it run empty.
         for _ in 0..MAX_READS {
@@ -138,7 +138,7 @@ impl SegmentSizes {
         let overflows = if count > 0 { super::socket::drops(&self.socket) } else { Some(self.overflows) };
         let has_overflowed = overflows != Some(self.overflows);
         self.overflows = overflows.unwrap_or(self.overflows);
-        for note in (0..count).filter_map(|i| Note::of(&self.batch.message(i)?)) {
+        for note in (0..count).filter_map(|i| SegmentNote::of(&self.batch.message(i)?)) {
             let is_full = self.notes.len() == KEPT;
             if is_full {
                 self.notes.pop_front();
@@ -153,34 +153,43 @@ impl SegmentSizes {
 
 /// Keeps a note of each joined packet, except for TCP with the pseudo-header sum as its checksum: that is most of the traffic, and
 /// shows by itself. `R6` is the context, `R7` where the inner packet begins, `R8` a sum and `R9` the segment size.
-fn program(family: Family, protocol: RawProtocol) -> Vec<u64> {
-    let mut code = Code::default();
+fn program(family: UnderlayFamily, protocol: RawProtocol) -> Vec<u64> {
+    let mut code = BpfAssembler::default();
     let (ipv6, compare, note, none) = (code.label(), code.label(), code.label(), code.label());
-    code.with_register(Operation::Move, R6, R1).load(Width::Word, R9, (R6, GSO_SIZE));
-    code.jump(Condition::Equal, R9, 0, none);
+    code.with_register(AluOperation::Move, R6, R1).load(AccessWidth::Word, R9, (R6, GSO_SIZE));
+    code.jump(JumpCondition::Equal, R9, 0, none);
     // An IPv6 socket sees the payload alone, and an IPv4 header with options is never joined.
-    let outer = if family == Family::V4 { 20 } else { 0 };
-    code.with(Operation::Move, R7, outer);
+    let outer = if family == UnderlayFamily::V4 { 20 } else { 0 };
+    code.with(AluOperation::Move, R7, outer);
     if protocol == RawProtocol::Gre {
-        code.with(Operation::Add, R7, 4);
+        code.with(AluOperation::Add, R7, 4);
         // The flags for a checksum, a key and a sequence number each add four bytes.
         for flag in [7, 5, 4] {
-            code.load_packet(Width::Byte, outer).with(Operation::ShiftRight, R0, flag).with(Operation::And, R0, 1);
-            code.with(Operation::Multiply, R0, 4).with_register(Operation::Add, R7, R0);
+            code.load_packet(AccessWidth::Byte, outer).with(AluOperation::ShiftRight, R0, flag).with(
+                AluOperation::And,
+                R0,
+                1,
+            );
+            code.with(AluOperation::Multiply, R0, 4).with_register(AluOperation::Add, R7, R0);
         }
     }
-    code.load_packet_from(Width::Byte, (R7, 0)).with(Operation::ShiftRight, R0, 4).jump(Condition::Equal, R0, 6, ipv6);
+    code.load_packet_from(AccessWidth::Byte, (R7, 0)).with(AluOperation::ShiftRight, R0, 4).jump(
+        JumpCondition::Equal,
+        R0,
+        6,
+        ipv6,
+    );
     sum_pseudo_header(&mut code, &IPV4, note);
-    code.jump(Condition::Always, R0, 0, compare).place(ipv6);
+    code.jump(JumpCondition::Always, R0, 0, compare).place(ipv6);
     sum_pseudo_header(&mut code, &IPV6, note);
-    code.place(compare).with_register(Operation::Xor, R0, R8).jump(Condition::Equal, R0, 0, none);
-    code.place(note).with_register(Operation::Move, R0, R9).with(Operation::Add, R0, HEADERS as i32).exit();
-    code.place(none).with(Operation::Move, R0, 0).exit();
+    code.place(compare).with_register(AluOperation::Xor, R0, R8).jump(JumpCondition::Equal, R0, 0, none);
+    code.place(note).with_register(AluOperation::Move, R0, R9).with(AluOperation::Add, R0, HEADERS as i32).exit();
+    code.place(none).with(AluOperation::Move, R0, 0).exit();
     code.finish()
 }
 
 /// Where the fields of an IP header lie.
-struct Layout {
+struct IpHeaderLayout {
     protocol: i32,
     length: i32,
     /// Bytes that the length counts besides the payload.
@@ -188,20 +197,20 @@ struct Layout {
     addresses: std::ops::Range<i32>,
 }
 
-const IPV4: Layout = Layout { protocol: 9, length: 2, counted: 20, addresses: 12..20 };
-const IPV6: Layout = Layout { protocol: 6, length: 4, counted: 0, addresses: 8..40 };
+const IPV4: IpHeaderLayout = IpHeaderLayout { protocol: 9, length: 2, counted: 20, addresses: 12..20 };
+const IPV6: IpHeaderLayout = IpHeaderLayout { protocol: 6, length: 4, counted: 0, addresses: 8..40 };
 
 /// Leaves the sum of the TCP pseudo-header in `R8` and the checksum field in `R0`; jumps to `other` for other protocols.
-fn sum_pseudo_header(code: &mut Code, layout: &Layout, other: Label) {
+fn sum_pseudo_header(code: &mut BpfAssembler, layout: &IpHeaderLayout, other: JumpLabel) {
     let tcp = i32::from(protocol::TCP);
-    code.load_packet_from(Width::Byte, (R7, layout.protocol)).jump(Condition::NotEqual, R0, tcp, other);
-    code.with(Operation::Move, R8, tcp - layout.counted);
+    code.load_packet_from(AccessWidth::Byte, (R7, layout.protocol)).jump(JumpCondition::NotEqual, R0, tcp, other);
+    code.with(AluOperation::Move, R8, tcp - layout.counted);
     for at in layout.addresses.clone().step_by(2).chain([layout.length]) {
-        code.load_packet_from(Width::Half, (R7, at)).with_register(Operation::Add, R8, R0);
+        code.load_packet_from(AccessWidth::Half, (R7, at)).with_register(AluOperation::Add, R8, R0);
     }
     for _ in 0..2 {
-        code.with_register(Operation::Move, R0, R8).with(Operation::ShiftRight, R0, 16);
-        code.with(Operation::And, R8, 0xffff).with_register(Operation::Add, R8, R0);
+        code.with_register(AluOperation::Move, R0, R8).with(AluOperation::ShiftRight, R0, 16);
+        code.with(AluOperation::And, R8, 0xffff).with_register(AluOperation::Add, R8, R0);
     }
-    code.load_packet_from(Width::Half, (R7, layout.addresses.end + 16));
+    code.load_packet_from(AccessWidth::Half, (R7, layout.addresses.end + 16));
 }

@@ -12,8 +12,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::fd::RawFd;
 use std::time::{Duration, Instant};
 
-use super::address::{CONTROL_LEN, Control, ControlWriter, write_address};
+use super::address::{CONTROL_LEN, ControlBuffer, ControlWriter, write_address};
 use super::socket::{OuterFragments, TTL, set_outer_fragments};
+
+#[doc(hidden)]
+pub use crate::former_names::underlay_send::*;
 
 /// Most datagrams in one run (`UDP_MAX_SEGMENTS` of the oldest kernels with `UDP_SEGMENT`).
 const MAX_SEGMENTS: usize = 64;
@@ -30,7 +33,7 @@ const SET_BACK: u32 = 3;
 
 /// Where a datagram goes and from which of our addresses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Destination {
+pub struct OuterDestination {
     /// The peer's address.
     pub to: SocketAddr,
     /// Our address it learned last, kept as long as it works.
@@ -41,7 +44,7 @@ pub struct Destination {
 
 /// The result of a flush.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Flushed {
+pub struct FlushOutcome {
     /// Datagrams the kernel refused for good.
     pub refused: u64,
     /// Datagrams larger than the path's MTU.
@@ -55,12 +58,12 @@ pub struct Flushed {
 }
 
 #[derive(Clone, Copy)]
-struct Run {
+struct DatagramRun {
     start: usize,
     len: usize,
     segment: usize,
     count: usize,
-    destination: Destination,
+    destination: OuterDestination,
     lane: Option<u8>,
     fragments: OuterFragments,
     /// The previous datagram was part of this run, and was sent alone because the kernel refused the whole run.
@@ -71,7 +74,7 @@ struct Run {
 pub struct SendBatch {
     arena: Vec<u8>,
     used: usize,
-    runs: Vec<Run>,
+    runs: Vec<DatagramRun>,
     segmentation: bool,
     /// The time to live of IPv4 datagrams; 0 for that of the socket.
     ttl: u8,
@@ -82,7 +85,7 @@ pub struct SendBatch {
     /// When it refused last.
     refused: Option<Instant>,
     names: Vec<libc::sockaddr_storage>,
-    controls: Vec<Control>,
+    controls: Vec<ControlBuffer>,
     vectors: Vec<libc::iovec>,
     headers: Vec<libc::mmsghdr>,
 }
@@ -106,7 +109,7 @@ impl SendBatch {
             singles: Vec::new(),
             refused: None,
             names: vec![name; MESSAGES],
-            controls: vec![Control([0; CONTROL_LEN]); MESSAGES],
+            controls: vec![ControlBuffer([0; CONTROL_LEN]); MESSAGES],
             vectors: vec![vector; MESSAGES],
             headers: vec![header; MESSAGES],
         }
@@ -160,7 +163,7 @@ impl SendBatch {
 
     /// Takes the first `len` bytes of the space last reserved as a datagram.
     #[inline]
-    pub fn commit(&mut self, len: usize, destination: &Destination) {
+    pub fn commit(&mut self, len: usize, destination: &OuterDestination) {
         let start = self.used;
         self.used += len;
         if self.segmentation
@@ -184,16 +187,16 @@ impl SendBatch {
     /// As [`Self::commit`], for a datagram that is not to be joined with those before it. One that may be fragmented has to come
     /// this way: the kernel does not cut and fragment at once.
     #[cold]
-    pub fn commit_alone(&mut self, len: usize, destination: &Destination, fragments: OuterFragments) {
+    pub fn commit_alone(&mut self, len: usize, destination: &OuterDestination, fragments: OuterFragments) {
         let start = self.used;
         self.used += len;
         self.start_run(start, len, destination, fragments);
     }
 
     #[inline]
-    fn start_run(&mut self, start: usize, len: usize, destination: &Destination, fragments: OuterFragments) {
+    fn start_run(&mut self, start: usize, len: usize, destination: &OuterDestination, fragments: OuterFragments) {
         let destination = *destination;
-        self.runs.push(Run {
+        self.runs.push(DatagramRun {
             start,
             len,
             segment: len,
@@ -206,7 +209,7 @@ impl SendBatch {
     }
 
     /// Adds a copied datagram; false when the batch is full.
-    pub fn push(&mut self, bytes: &[u8], destination: &Destination, fragments: OuterFragments) -> bool {
+    pub fn push(&mut self, bytes: &[u8], destination: &OuterDestination, fragments: OuterFragments) -> bool {
         let Some(space) = self.reserve(bytes.len()) else { return false };
         space.copy_from_slice(bytes);
         match fragments {
@@ -217,11 +220,11 @@ impl SendBatch {
     }
 
     /// Hands everything to the kernel, as far as it takes it.
-    pub fn flush(&mut self, fd: RawFd) -> Flushed {
+    pub fn flush(&mut self, fd: RawFd) -> FlushOutcome {
         if !self.singles.is_empty() {
             self.forget_singles(Instant::now());
         }
-        let mut flushed = Flushed::default();
+        let mut flushed = FlushOutcome::default();
         let mut done = 0;
         let mut socket_is = OuterFragments::Never;
         let mut set_back = 0;
@@ -294,14 +297,14 @@ impl SendBatch {
     }
 
     /// Changes the run so that it may pass after all; false when there is nothing left to try.
-    fn recover(&mut self, at: usize, error: &io::Error, flushed: &mut Flushed) -> bool {
+    fn recover(&mut self, at: usize, error: &io::Error, flushed: &mut FlushOutcome) -> bool {
         let run = self.runs[at];
         // Kernels before 2025 also return this when a run's datagrams exceed the device's MTU. A single datagram gets
         // the real error.
         if run.count > 1 && !run.is_rest && error.raw_os_error() == Some(libc::EINVAL) {
             let (start, len) = (run.start + run.segment, run.len - run.segment);
-            self.runs[at] = Run { len: run.segment, count: 1, ..run };
-            self.runs.insert(at + 1, Run { start, len, count: run.count - 1, is_rest: true, ..run });
+            self.runs[at] = DatagramRun { len: run.segment, count: 1, ..run };
+            self.runs.insert(at + 1, DatagramRun { start, len, count: run.count - 1, is_rest: true, ..run });
             return true;
         }
         // A source address that has vanished: ENETUNREACH on recent kernels, EINVAL on older ones.
@@ -324,7 +327,7 @@ impl SendBatch {
             self.singles.push(to);
             // Refused everywhere, as it seems.
             self.segmentation = self.singles.len() < MAX_SINGLES;
-            let singles: Vec<Run> = self
+            let singles: Vec<DatagramRun> = self
                 .runs
                 .drain(at..)
                 .flat_map(|run| {
@@ -335,7 +338,7 @@ impl SendBatch {
                         }
                         let offset = i * run.segment;
                         let len = run.segment.min(run.len - offset);
-                        Run { start: run.start + offset, len, segment: len, count: 1, ..run }
+                        DatagramRun { start: run.start + offset, len, segment: len, count: 1, ..run }
                     })
                 })
                 .collect();
@@ -403,11 +406,11 @@ mod tests {
     use super::*;
     use crate::underlay::receive::ReceiveBatch;
 
-    fn pair() -> (UdpSocket, UdpSocket, Destination) {
+    fn pair() -> (UdpSocket, UdpSocket, OuterDestination) {
         let a = UdpSocket::bind("127.0.0.1:0").expect("a socket");
         let b = UdpSocket::bind("127.0.0.1:0").expect("a socket");
         let to = b.local_addr().expect("bound");
-        (a, b, Destination { to, source: None, tos: 0 })
+        (a, b, OuterDestination { to, source: None, tos: 0 })
     }
 
     fn receive_all(socket: &UdpSocket, datagrams: usize) -> Vec<Vec<u8>> {
@@ -433,7 +436,7 @@ mod tests {
             assert!(batch.push(datagram, &to, OuterFragments::Never));
         }
         assert_eq!(batch.runs.len(), 2, "a shorter datagram ends a run");
-        assert_eq!(batch.flush(a.as_raw_fd()), Flushed::default());
+        assert_eq!(batch.flush(a.as_raw_fd()), FlushOutcome::default());
         assert!(batch.is_empty());
         assert_eq!(receive_all(&b, sent.len()), sent);
     }
@@ -456,7 +459,7 @@ mod tests {
         for _ in 0..3 {
             batch.push(&[1; 50], &to, OuterFragments::Never);
         }
-        let mut flushed = Flushed::default();
+        let mut flushed = FlushOutcome::default();
         assert!(batch.recover(0, &io::Error::from_raw_os_error(libc::EIO), &mut flushed));
         assert!(flushed.segmentation_lost);
         assert_eq!(batch.runs.iter().map(|run| (run.len, run.count)).collect::<Vec<_>>(), [(50, 1); 3]);
@@ -469,7 +472,7 @@ mod tests {
         for to in [near, near, far, far] {
             batch.push(&[1; 50], &to, OuterFragments::Never);
         }
-        assert!(batch.recover(0, &io::Error::from_raw_os_error(libc::EIO), &mut Flushed::default()));
+        assert!(batch.recover(0, &io::Error::from_raw_os_error(libc::EIO), &mut FlushOutcome::default()));
         for to in [near, near, far, far] {
             batch.push(&[1; 50], &to, OuterFragments::Never);
         }
@@ -482,7 +485,7 @@ mod tests {
         let mut batch = SendBatch::new(1 << 20, true);
         let push = |batch: &mut SendBatch| (0..3).all(|_| batch.push(&[1; 50], &to, OuterFragments::Never));
         let runs = |batch: &SendBatch| batch.runs.iter().map(|run| (run.start, run.count)).collect::<Vec<_>>();
-        let (invalid, mut flushed) = (io::Error::from_raw_os_error(libc::EINVAL), Flushed::default());
+        let (invalid, mut flushed) = (io::Error::from_raw_os_error(libc::EINVAL), FlushOutcome::default());
         assert!(push(&mut batch) && batch.recover(0, &invalid, &mut flushed));
         assert_eq!((runs(&batch), flushed.segmentation_lost), (vec![(0, 1), (50, 2)], false));
         // The first one passed, so it is not their length.
@@ -506,7 +509,7 @@ mod tests {
         // As if the kernel had refused three at once.
         (batch.runs[1].count, batch.runs[1].is_rest) = (2, true);
         batch.push(b"after", &to, OuterFragments::Never);
-        assert_eq!(batch.flush(a.as_raw_fd()), Flushed { too_big: 3, ..Flushed::default() });
+        assert_eq!(batch.flush(a.as_raw_fd()), FlushOutcome { too_big: 3, ..FlushOutcome::default() });
         assert_eq!(receive_all(&b, 1), [b"after".to_vec()]);
     }
 
@@ -515,7 +518,7 @@ mod tests {
         let (a, b, to) = pair();
         let gone = "198.51.100.77".parse().expect("an address");
         let mut batch = SendBatch::new(4096, true);
-        batch.push(b"hello", &Destination { source: Some(gone), ..to }, OuterFragments::Never);
+        batch.push(b"hello", &OuterDestination { source: Some(gone), ..to }, OuterFragments::Never);
         assert_eq!(batch.flush(a.as_raw_fd()).source_lost, Some(gone));
         assert_eq!(receive_all(&b, 1), [b"hello".to_vec()]);
     }
@@ -549,7 +552,7 @@ mod tests {
         }
         assert_eq!(batch.runs.iter().map(|run| run.count).collect::<Vec<_>>(), [2, 1, 1, 1, 1, 1]);
         assert_eq!([0, 1, 2, 3, 5].map(|from| batch.fill(from)), [1, 1, 1, 2, 1]);
-        assert_eq!(batch.flush(a.as_raw_fd()), Flushed::default());
+        assert_eq!(batch.flush(a.as_raw_fd()), FlushOutcome::default());
         assert_eq!(receive_all(&b, sent.len()), sent);
         assert_eq!(discover(None), before);
     }

@@ -12,6 +12,9 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::wireguard::lanes::{LANE_AT, OWN_PORT};
 
+#[doc(hidden)]
+pub use crate::former_names::underlay_socket::*;
+
 /// The size of the send buffer. The receive buffer is four times as large, and the kernel doubles both. A TCP stream
 /// fills any buffer and delays other packets: by 5 ms with 8 MiB, and by 2.6 ms with 1 MiB, which costs a tenth of its
 /// rate.
@@ -36,7 +39,7 @@ pub enum OuterFragments {
 
 /// IP version of the underlay.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum Family {
+pub enum UnderlayFamily {
     /// IPv4.
     V4,
     /// IPv6.
@@ -229,19 +232,19 @@ pub(crate) fn grow_send_buffer(socket: &Socket, bytes: usize) {
     }
 }
 
-fn common(socket: &Socket, family: Family, mark: u32) -> Result<(), SocketError> {
+fn common(socket: &Socket, family: UnderlayFamily, mark: u32) -> Result<(), SocketError> {
     socket.set_nonblocking(true).map_err(fail("make a socket non-blocking"))?;
     socket.set_mark(mark).map_err(fail("mark an underlay socket"))?;
     grow_buffers(socket);
     set_int(socket, libc::SOL_SOCKET, libc::SO_TIMESTAMPNS, 1).map_err(fail("enable receive timestamps"))?;
     let options: &[(libc::c_int, libc::c_int, libc::c_int)] = match family {
-        Family::V4 => &[
+        UnderlayFamily::V4 => &[
             (libc::IPPROTO_IP, libc::IP_PKTINFO, 1),
             (libc::IPPROTO_IP, libc::IP_RECVTOS, 1),
             (libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, PMTUDISC_PROBE),
             (libc::IPPROTO_IP, libc::IP_TTL, TTL as libc::c_int),
         ],
-        Family::V6 => &[
+        UnderlayFamily::V6 => &[
             (libc::IPPROTO_IPV6, libc::IPV6_RECVPKTINFO, 1),
             (libc::IPPROTO_IPV6, libc::IPV6_RECVTCLASS, 1),
             (libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER, PMTUDISC_PROBE),
@@ -256,7 +259,7 @@ fn common(socket: &Socket, family: Family, mark: u32) -> Result<(), SocketError>
 
 /// A UDP port to listen on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Port {
+pub enum ListenPort {
     /// By one socket; refused while anybody else has it.
     Alone(u16),
     /// By several sockets of this user: the kernel leads each sender to one of them (SO_REUSEPORT, socket(7)).
@@ -267,22 +270,22 @@ pub enum Port {
 ///
 /// # Errors
 /// When the port is taken or a capability is missing.
-pub fn open_udp(family: Family, port: Port, mark: u32) -> Result<OwnedFd, SocketError> {
+pub fn open_udp(family: UnderlayFamily, port: ListenPort, mark: u32) -> Result<OwnedFd, SocketError> {
     let domain = match family {
-        Family::V4 => Domain::IPV4,
-        Family::V6 => Domain::IPV6,
+        UnderlayFamily::V4 => Domain::IPV4,
+        UnderlayFamily::V6 => Domain::IPV6,
     };
     let socket = Socket::new(domain, Type::DGRAM.cloexec(), Some(Protocol::UDP)).map_err(fail("open a UDP socket"))?;
     let port = match port {
-        Port::Alone(port) => port,
-        Port::Shared(port) => {
+        ListenPort::Alone(port) => port,
+        ListenPort::Shared(port) => {
             socket.set_reuse_port(true).map_err(fail("share the UDP port"))?;
             port
         }
     };
     let address: SocketAddr = match family {
-        Family::V4 => (Ipv4Addr::UNSPECIFIED, port).into(),
-        Family::V6 => {
+        UnderlayFamily::V4 => (Ipv4Addr::UNSPECIFIED, port).into(),
+        UnderlayFamily::V6 => {
             socket.set_only_v6(true).map_err(fail("restrict a socket to IPv6"))?;
             (Ipv6Addr::UNSPECIFIED, port).into()
         }
@@ -308,9 +311,9 @@ pub fn open_udp(family: Family, port: Port, mark: u32) -> Result<OwnedFd, Socket
 ///
 /// # Errors
 /// When no port or descriptor is left.
-pub(crate) fn open_sending(family: Family, like: &OwnedFd) -> Result<OwnedFd, SocketError> {
+pub(crate) fn open_sending(family: UnderlayFamily, like: &OwnedFd) -> Result<OwnedFd, SocketError> {
     let mark = socket2::SockRef::from(like).mark().map_err(fail("read a socket's mark"))?;
-    let socket = open_udp(family, Port::Alone(0), mark)?;
+    let socket = open_udp(family, ListenPort::Alone(0), mark)?;
     let mut keep_nothing = [step(libc::BPF_RET | libc::BPF_K, 0)];
     let program = libc::sock_fprog { len: 1, filter: keep_nothing.as_mut_ptr() };
     set(&socket, libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &program).map_err(fail("filter a socket"))?;
@@ -321,10 +324,10 @@ pub(crate) fn open_sending(family: Family, like: &OwnedFd) -> Result<OwnedFd, So
 ///
 /// # Errors
 /// When CAP_NET_RAW is missing.
-pub fn open_raw(family: Family, protocol: RawProtocol, mark: u32) -> Result<OwnedFd, SocketError> {
+pub fn open_raw(family: UnderlayFamily, protocol: RawProtocol, mark: u32) -> Result<OwnedFd, SocketError> {
     let domain = match family {
-        Family::V4 => Domain::IPV4,
-        Family::V6 => Domain::IPV6,
+        UnderlayFamily::V4 => Domain::IPV4,
+        UnderlayFamily::V6 => Domain::IPV6,
     };
     let number = i32::from(protocol.number());
     let socket =

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use overlay_wire::bucket::{Rate, TokenBucket};
 
-use super::{HANDSHAKE_MAX, Keys, Macs, PublicKeyBytes, initiator, message_kind, receiver_index};
+use super::{CookieChecker, HANDSHAKE_MAX, PublicKeyBytes, WireguardKeyPair, initiator, message_kind, receiver_index};
 
 /// Messages per second and source, and the burst (wireguard-go `ratelimiter.go` has 20 and 5).
 const PER_SOURCE: Rate = Rate { per_second: 20, burst: 10 };
@@ -25,7 +25,7 @@ const COOKIE_ABOVE: u64 = 200;
 
 /// The verdict on a handshake message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Admission {
+pub enum HandshakeVerdict {
     /// An initiation from the owner of this key.
     Initiation(PublicKeyBytes),
     /// A response or cookie reply for the tunnel with this 24-bit index.
@@ -36,15 +36,15 @@ pub enum Admission {
     Drop(&'static str),
 }
 
-impl Admission {
+impl HandshakeVerdict {
     /// The verdict on a message that was not made for our key.
     pub(crate) const WRONG_KEY: Self = Self::Drop("handshake_mac");
 }
 
 /// The first checks on the handshake path.
-pub struct Front {
-    keys: Keys,
-    macs: Macs,
+pub struct HandshakeGuard {
+    keys: WireguardKeyPair,
+    macs: CookieChecker,
     /// Messages whose MACs were right since `reset_at`. Those beyond [`COOKIE_ABOVE`] came with a cookie.
     verified: u64,
     reset_at: Instant,
@@ -52,11 +52,11 @@ pub struct Front {
     port_hash: RandomState,
 }
 
-impl Front {
+impl HandshakeGuard {
     /// Builds the guard for our key pair.
     #[must_use]
-    pub fn new(keys: Keys, now: Instant) -> Self {
-        let macs = Macs::new(&keys, COOKIE_ABOVE);
+    pub fn new(keys: WireguardKeyPair, now: Instant) -> Self {
+        let macs = CookieChecker::new(&keys, COOKIE_ABOVE);
         Self { keys, macs, verified: 0, reset_at: now, sources: HashMap::new(), port_hash: RandomState::new() }
     }
 
@@ -67,15 +67,15 @@ impl Front {
         datagram: &[u8],
         now: Instant,
         out: &mut [u8; HANDSHAKE_MAX],
-    ) -> Admission {
+    ) -> HandshakeVerdict {
         let expected = match message_kind(datagram) {
             Some(1) => 148,
             Some(2) => 92,
             Some(3) => 64,
-            _ => return Admission::Drop("handshake_malformed"),
+            _ => return HandshakeVerdict::Drop("handshake_malformed"),
         };
         if datagram.len() != expected {
-            return Admission::Drop("handshake_malformed");
+            return HandshakeVerdict::Drop("handshake_malformed");
         }
         if now.saturating_duration_since(self.reset_at) >= Duration::from_secs(1) {
             self.reset_at = now;
@@ -85,22 +85,22 @@ impl Front {
         // The library binds its cookie to an address only; a keyed hash of address and port stands in for one.
         match self.macs.verify(self.bound_to_port(from), datagram, out) {
             Ok(None) => {}
-            Ok(Some(len)) => return Admission::Cookie(len),
-            Err(()) => return Admission::WRONG_KEY,
+            Ok(Some(len)) => return HandshakeVerdict::Cookie(len),
+            Err(()) => return HandshakeVerdict::WRONG_KEY,
         }
         // A cookie reply has no MACs, and its tunnel takes it only with the right tag.
         if expected != 64 {
             self.verified += 1;
             if self.verified > COOKIE_ABOVE && !self.take_token(from.ip(), now) {
-                return Admission::Drop("handshake_rate");
+                return HandshakeVerdict::Drop("handshake_rate");
             }
         }
         if let Some(index) = receiver_index(datagram) {
-            return Admission::Answer(index >> 8);
+            return HandshakeVerdict::Answer(index >> 8);
         }
         match initiator(&self.keys, datagram) {
-            Some(public) => Admission::Initiation(public),
-            None => Admission::Drop("handshake_authentication"),
+            Some(public) => HandshakeVerdict::Initiation(public),
+            None => HandshakeVerdict::Drop("handshake_authentication"),
         }
     }
 
@@ -133,7 +133,7 @@ impl Front {
     }
 }
 
-impl std::fmt::Debug for Front {
+impl std::fmt::Debug for HandshakeGuard {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Front").field("sources", &self.sources.len()).finish_non_exhaustive()
     }

@@ -22,14 +22,14 @@ use std::time::{Duration, Instant};
 use overlay_wire::lanes::MAX_LANES;
 
 use super::LaneSession;
-use budget::Budget;
-pub(crate) use gaps::Gaps;
-pub(crate) use label::{FlowHash, LANE_AT, Label, OWN_PORT};
-pub(crate) use message::{Check, Greeting, MESSAGE_BYTES, Message};
-use receiver::Receiver;
+use budget::SessionBudget;
+pub(crate) use gaps::CounterGaps;
+pub(crate) use label::{FlowHash, LANE_AT, LaneLabel, OWN_PORT};
+pub(crate) use message::{HelloBody, LaneMessage, MESSAGE_BYTES, OwnPortCheck};
+use receiver::LaneReceiver;
 pub(crate) use receiver::ReceivingSession;
-use sender::Sender;
-pub(crate) use sender::{Demand, PortChoice, SendingSession, SendingSessions};
+use sender::LaneSender;
+pub(crate) use sender::{LaneDemand, PortChoice, SendingSession, SendingSessions};
 
 /// A peer gets this many hellos after each handshake, until it answers. Releases before 0.4.0 never do.
 const MAX_HELLOS: u8 = 4;
@@ -46,45 +46,45 @@ const MAX_RECEIVING: usize = 2 * MAX_SENDING;
 
 /// This host's part in the lanes of all its pairs.
 #[derive(Debug)]
-pub(crate) struct LocalHost {
+pub(crate) struct LocalLanes {
     pub(crate) workers: u8,
-    sending: Budget,
-    receiving: Budget,
+    sending: SessionBudget,
+    receiving: SessionBudget,
 }
 
-impl LocalHost {
+impl LocalLanes {
     pub(crate) fn new(workers: usize) -> Self {
         Self {
             workers: workers.clamp(1, MAX_LANES.into()) as u8,
-            sending: Budget::new(MAX_SENDING),
-            receiving: Budget::new(MAX_RECEIVING),
+            sending: SessionBudget::new(MAX_SENDING),
+            receiving: SessionBudget::new(MAX_RECEIVING),
         }
     }
 
-    fn hello(&self) -> Greeting {
-        Greeting { workers: self.workers, answers_checks: true }
+    fn hello(&self) -> HelloBody {
+        HelloBody { workers: self.workers, answers_checks: true }
     }
 }
 
 /// The lanes of both directions with one member, under its lock.
 #[derive(Default)]
-pub(crate) struct Lanes {
+pub(crate) struct PeerLanes {
     /// The peer's process that the main session leads to, by the upper 24 bits of its indexes.
     process: Option<u32>,
     /// `None` until that process has shown that it knows lanes.
-    pub(crate) sender: Option<Sender>,
-    pub(crate) receiver: Receiver,
+    pub(crate) sender: Option<LaneSender>,
+    pub(crate) receiver: LaneReceiver,
     hellos_left: u8,
     hello_sent_at: Option<Instant>,
-    inbox: VecDeque<Message>,
+    inbox: VecDeque<LaneMessage>,
     /// When a worker last waited for a datagram that then did not open.
     forgery_at: Option<Instant>,
-    /// When datagrams of two lanes last arrived joined and caused a [`Message::Stop`].
+    /// When datagrams of two lanes last arrived joined and caused a [`LaneMessage::Stop`].
     joined_at: Option<Instant>,
     owes_stop: bool,
 }
 
-impl Lanes {
+impl PeerLanes {
     /// Returns all lanes to the main session after its handshake. The peer may have lost their sessions.
     pub(super) fn handle_handshake(&mut self) {
         self.hellos_left = MAX_HELLOS;
@@ -112,16 +112,16 @@ impl Lanes {
     }
 
     /// Queues a message of one of the peer's processes. The peer repeats those that do not fit.
-    pub(super) fn handle_message(&mut self, message: Message, process: u32) {
+    pub(super) fn handle_message(&mut self, message: LaneMessage, process: u32) {
         if self.process == Some(process) && self.inbox.len() < MAX_INBOX {
             self.inbox.push_back(message);
         }
     }
 
     /// Queues the answer to a check that came in a lane's session.
-    pub(crate) fn handle_check(&mut self, check: Check) {
+    pub(crate) fn handle_check(&mut self, check: OwnPortCheck) {
         if self.inbox.len() < MAX_INBOX {
-            self.inbox.push_back(Message::Check(check));
+            self.inbox.push_back(LaneMessage::Check(check));
         }
     }
 
@@ -158,13 +158,13 @@ impl Lanes {
     /// Runs the timers and the handshakes, and returns the next message. To be called until `None`.
     pub(super) fn poll_transmit(
         &mut self,
-        local: &LocalHost,
+        local: &LocalLanes,
         new_session: &dyn Fn() -> LaneSession,
         now: Instant,
-    ) -> Option<Message> {
+    ) -> Option<LaneMessage> {
         self.receiver.handle_timeout(now);
         if std::mem::take(&mut self.owes_stop) {
-            return Some(Message::Stop);
+            return Some(LaneMessage::Stop);
         }
 
         while let Some(message) = self.inbox.pop_front() {
@@ -181,43 +181,43 @@ impl Lanes {
 
     fn answer(
         &mut self,
-        message: &Message,
-        local: &LocalHost,
+        message: &LaneMessage,
+        local: &LocalLanes,
         new_session: &dyn Fn() -> LaneSession,
         now: Instant,
-    ) -> Option<Message> {
+    ) -> Option<LaneMessage> {
         match message {
-            Message::Hello(hello) | Message::HelloReply(hello) => {
-                self.sender.get_or_insert_with(|| Sender::new(local.workers, *hello, now));
-                matches!(message, Message::Hello(_)).then_some(Message::HelloReply(local.hello()))
+            LaneMessage::Hello(hello) | LaneMessage::HelloReply(hello) => {
+                self.sender.get_or_insert_with(|| LaneSender::new(local.workers, *hello, now));
+                matches!(message, LaneMessage::Hello(_)).then_some(LaneMessage::HelloReply(local.hello()))
             }
-            Message::Initiation { lane, handshake } => {
+            LaneMessage::Initiation { lane, handshake } => {
                 self.receiver.handle_initiation(*lane, handshake, &local.receiving, new_session, now)
             }
-            Message::Stop => {
-                self.sender = Some(Sender::new(1, Greeting { workers: 1, answers_checks: false }, now));
+            LaneMessage::Stop => {
+                self.sender = Some(LaneSender::new(1, HelloBody { workers: 1, answers_checks: false }, now));
                 None
             }
-            Message::Check(check) => Some(Message::Heard(*check)),
-            Message::Heard(check) => {
+            LaneMessage::Check(check) => Some(LaneMessage::Heard(*check)),
+            LaneMessage::Heard(check) => {
                 self.sender.as_ref()?.handle_heard(*check);
                 None
             }
-            Message::Response { lane, session, handshake } => {
+            LaneMessage::Response { lane, session, handshake } => {
                 self.sender.as_mut()?.handle_response(*lane, *session, handshake);
                 None
             }
         }
     }
 
-    fn poll_hello(&mut self, local: &LocalHost, now: Instant) -> Option<Message> {
+    fn poll_hello(&mut self, local: &LocalLanes, now: Instant) -> Option<LaneMessage> {
         if self.hellos_left == 0 || self.hello_sent_at.is_some_and(|at| now < at + HELLO_EVERY) {
             return None;
         }
 
         self.hellos_left -= 1;
         self.hello_sent_at = Some(now);
-        Some(Message::Hello(local.hello()))
+        Some(LaneMessage::Hello(local.hello()))
     }
 }
 

@@ -9,6 +9,9 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
+#[doc(hidden)]
+pub use crate::former_names::wireguard_order::*;
+
 /// How far a counter may be ahead of an unsent one. `boringtun` accepts 1,024, the smallest window in use; the rest is left for what
 /// the handshake thread seals.
 const MAX_AHEAD: u64 = 896;
@@ -19,21 +22,21 @@ const MAX_WAIT: Duration = Duration::from_millis(200);
 
 /// How often a worker has flushed.
 #[derive(Debug, Default)]
-struct Flushes {
+struct FlushCounter {
     count: Mutex<u64>,
     changed: Condvar,
 }
 
 /// A worker's flush count, which it publishes to the others.
 #[derive(Debug, Default)]
-pub struct Sender {
-    flushes: Arc<Flushes>,
+pub struct FlushPublisher {
+    flushes: Arc<FlushCounter>,
     /// The number of the batch being filled; the same as the count of flushes.
     batch: u64,
     has_sealed: bool,
 }
 
-impl Sender {
+impl FlushPublisher {
     /// Reports that the batch was offered to the kernel. Nobody waits for what a full socket refused, since that could
     /// take arbitrarily long.
     #[inline]
@@ -48,14 +51,14 @@ impl Sender {
 
 /// A worker's latest batch with datagrams for one peer.
 #[derive(Debug, Clone)]
-pub struct Batch {
-    flushes: Arc<Flushes>,
+pub struct WorkerBatch {
+    flushes: Arc<FlushCounter>,
     number: u64,
     /// The position of its first datagram among all for this peer; `None` once nobody has to wait for it.
     first: Option<u64>,
 }
 
-impl Batch {
+impl WorkerBatch {
     /// Waits until it is flushed, for 200 ms at most. The caller has flushed its own batch and holds no peer's lock, so two workers
     /// never wait for each other.
     pub fn wait(&self) {
@@ -63,7 +66,7 @@ impl Batch {
         self.flushes.changed.wait_while_for(&mut count, |count| *count == self.number, MAX_WAIT);
     }
 
-    fn is_of(&self, sender: &Sender) -> bool {
+    fn is_of(&self, sender: &FlushPublisher) -> bool {
         Arc::ptr_eq(&self.flushes, &sender.flushes)
     }
 }
@@ -73,24 +76,24 @@ impl Batch {
 pub enum FlushFirst {
     /// Flush its own batch.
     Own,
-    /// Flush its own batch, wait for this one, and then call [`Order::forget`].
-    Other(Batch),
+    /// Flush its own batch, wait for this one, and then call [`SendOrder::forget`].
+    Other(WorkerBatch),
 }
 
 /// Each worker's send position for one peer, under the peer's lock.
 #[derive(Debug, Default)]
-pub struct Order {
+pub struct SendOrder {
     sealed: u64,
-    batches: Vec<Batch>,
+    batches: Vec<WorkerBatch>,
 }
 
-impl Order {
+impl SendOrder {
     /// Reserves the next `count` positions for a worker's batch.
     ///
     /// # Errors
     /// When a batch has to be sent first; nothing is reserved then.
     #[inline]
-    pub fn reserve(&mut self, sender: &mut Sender, count: u64) -> Result<(), FlushFirst> {
+    pub fn reserve(&mut self, sender: &mut FlushPublisher, count: u64) -> Result<(), FlushFirst> {
         // A super-packet of tiny segments can fill the window alone. It counts as shorter, or it might never be sent.
         let end = self.sealed + count.min(FLUSH_BEHIND);
         let mut own = None;
@@ -105,7 +108,7 @@ impl Order {
             }
         }
         match own {
-            Some(Batch { number, first: Some(first), .. }) if *number == sender.batch => {
+            Some(WorkerBatch { number, first: Some(first), .. }) if *number == sender.batch => {
                 if end - *first > FLUSH_BEHIND {
                     return Err(FlushFirst::Own);
                 }
@@ -113,7 +116,7 @@ impl Order {
             Some(batch) => (batch.number, batch.first) = (sender.batch, Some(self.sealed)),
             None => {
                 let flushes = Arc::clone(&sender.flushes);
-                self.batches.push(Batch { flushes, number: sender.batch, first: Some(self.sealed) });
+                self.batches.push(WorkerBatch { flushes, number: sender.batch, first: Some(self.sealed) });
             }
         }
         (self.sealed, sender.has_sealed) = (self.sealed + count, true);
@@ -121,7 +124,7 @@ impl Order {
     }
 
     /// Stops waiting for a batch, flushed or not.
-    pub fn forget(&mut self, waited: &Batch) {
+    pub fn forget(&mut self, waited: &WorkerBatch) {
         for batch in &mut self.batches {
             if Arc::ptr_eq(&batch.flushes, &waited.flushes) && batch.number == waited.number {
                 batch.first = None;
@@ -135,7 +138,7 @@ mod tests {
     use super::*;
 
     /// Sends single datagrams until another worker is in the way, 5,000 at most; how many, and the batch in the way.
-    fn run(order: &mut Order, sender: &mut Sender) -> (u64, Option<Batch>) {
+    fn run(order: &mut SendOrder, sender: &mut FlushPublisher) -> (u64, Option<WorkerBatch>) {
         for sent in 0..5000 {
             if let Err(FlushFirst::Other(batch)) = order.reserve(sender, 1) {
                 return (sent, Some(batch));
@@ -147,7 +150,8 @@ mod tests {
 
     #[test]
     fn worker_stays_within_the_window_of_an_unsent_batch_until_that_is_flushed() {
-        let (mut order, mut slow, mut quick) = (Order::default(), Sender::default(), Sender::default());
+        let (mut order, mut slow, mut quick) =
+            (SendOrder::default(), FlushPublisher::default(), FlushPublisher::default());
         order.reserve(&mut slow, 10).expect("nobody else sends");
         let (sent, batch) = run(&mut order, &mut quick);
         assert_eq!(10 + sent, MAX_AHEAD);
@@ -158,7 +162,8 @@ mod tests {
 
     #[test]
     fn worker_that_never_flushes_is_waited_for_once() {
-        let (mut order, mut stuck, mut quick) = (Order::default(), Sender::default(), Sender::default());
+        let (mut order, mut stuck, mut quick) =
+            (SendOrder::default(), FlushPublisher::default(), FlushPublisher::default());
         order.reserve(&mut stuck, 1).expect("nobody else sends");
         let batch = run(&mut order, &mut quick).1.expect("one in the way");
         batch.wait();
@@ -168,11 +173,11 @@ mod tests {
 
     #[test]
     fn long_batch_is_flushed_early_and_a_run_of_any_length_gets_its_turn() {
-        let (mut order, mut sender) = (Order::default(), Sender::default());
+        let (mut order, mut sender) = (SendOrder::default(), FlushPublisher::default());
         order.reserve(&mut sender, FLUSH_BEHIND).expect("an empty batch");
         assert!(matches!(order.reserve(&mut sender, 1), Err(FlushFirst::Own)));
         sender.handle_flush();
-        order.reserve(&mut Sender::default(), 1).expect("another worker");
+        order.reserve(&mut FlushPublisher::default(), 1).expect("another worker");
         order.reserve(&mut sender, 2 * MAX_AHEAD).expect("an empty batch");
     }
 }

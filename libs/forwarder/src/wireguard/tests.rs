@@ -6,17 +6,17 @@ use std::time::{Duration, Instant};
 use super::*;
 
 struct Pair {
-    a: Tunnel,
-    b: Tunnel,
-    b_keys: Keys,
+    a: WireguardTunnel,
+    b: WireguardTunnel,
+    b_keys: WireguardKeyPair,
     a_public: PublicKeyBytes,
 }
 
 fn pair() -> Pair {
-    let (a_keys, b_keys) = (Keys::from_secret([1; 32]), Keys::from_secret([2; 32]));
+    let (a_keys, b_keys) = (WireguardKeyPair::from_secret([1; 32]), WireguardKeyPair::from_secret([2; 32]));
     Pair {
-        a: Tunnel::new(&a_keys, &b_keys.public(), None, None, 0xa1_b2_c3),
-        b: Tunnel::new(&b_keys, &a_keys.public(), None, None, 0x01_02_03),
+        a: WireguardTunnel::new(&a_keys, &b_keys.public(), None, None, 0xa1_b2_c3),
+        b: WireguardTunnel::new(&b_keys, &a_keys.public(), None, None, 0x01_02_03),
         a_public: a_keys.public(),
         b_keys,
     }
@@ -39,7 +39,7 @@ fn connect(pair: &mut Pair) {
     let outcome = pair.a.handle_handshake(&y[..reply], now, &mut x);
     assert!(outcome.established && outcome.authenticated);
     let keepalive = outcome.reply.expect("a keepalive");
-    assert_eq!(pair.b.open(&x[..keepalive], &mut [0; 200]), Ok(Opened { len: 0, newest: true }));
+    assert_eq!(pair.b.open(&x[..keepalive], &mut [0; 200]), Ok(OpenedPacket { len: 0, newest: true }));
     assert!(pair.b.has_session());
 }
 
@@ -81,7 +81,7 @@ fn short_output_is_refused_not_a_panic() {
     assert_eq!(pair.a.seal(&packet(), &mut [0; 60]), Err(SealError::OutputTooShort));
     let mut sealed = [0; 300];
     let len = pair.a.seal(&packet(), &mut sealed).expect("a session");
-    assert_eq!(pair.b.open(&sealed[..len], &mut [0; 20]), Err(OpenError::OutputTooShort));
+    assert_eq!(pair.b.open(&sealed[..len], &mut [0; 20]), Err(WireguardOpenError::OutputTooShort));
 }
 
 #[test]
@@ -91,13 +91,13 @@ fn replay_and_counter_at_the_limit_are_refused() {
     let (mut sealed, mut opened) = ([0; 300], [0; 300]);
     let len = pair.a.seal(&packet(), &mut sealed).expect("a session");
     assert!(pair.b.open(&sealed[..len], &mut opened).is_ok());
-    assert_eq!(pair.b.open(&sealed[..len], &mut opened), Err(OpenError::Replay));
+    assert_eq!(pair.b.open(&sealed[..len], &mut opened), Err(WireguardOpenError::Replay));
     for counter in [u64::MAX, REJECT_AFTER_MESSAGES] {
         sealed[8..16].copy_from_slice(&counter.to_le_bytes());
-        assert_eq!(pair.b.open(&sealed[..len], &mut opened), Err(OpenError::CounterLimit));
+        assert_eq!(pair.b.open(&sealed[..len], &mut opened), Err(WireguardOpenError::CounterLimit));
     }
     sealed[8..16].copy_from_slice(&(REJECT_AFTER_MESSAGES - 1).to_le_bytes());
-    assert_eq!(pair.b.open(&sealed[..len], &mut opened), Err(OpenError::Authentication));
+    assert_eq!(pair.b.open(&sealed[..len], &mut opened), Err(WireguardOpenError::Authentication));
 }
 
 #[test]
@@ -145,7 +145,7 @@ fn low_order_points_are_named() {
     for point in points {
         assert!(is_low_order(&point), "{point:?}");
     }
-    assert!(!is_low_order(&Keys::from_secret([9; 32]).public()));
+    assert!(!is_low_order(&WireguardKeyPair::from_secret([9; 32]).public()));
 }
 
 #[test]
@@ -153,43 +153,43 @@ fn front_reads_the_initiator_and_drops_strangers_forms() {
     let mut pair = pair();
     let now = Instant::now();
     let from: SocketAddr = "192.0.2.7:5".parse().expect("an address");
-    let mut guard = Front::new(pair.b_keys.clone(), now);
+    let mut guard = HandshakeGuard::new(pair.b_keys.clone(), now);
     let (mut message, mut out) = ([0; HANDSHAKE_MAX], [0; HANDSHAKE_MAX]);
     pair.a.initiate(now, &mut message).expect("an initiation");
-    assert_eq!(guard.admit(from, &message, now, &mut out), Admission::Initiation(pair.a_public));
+    assert_eq!(guard.admit(from, &message, now, &mut out), HandshakeVerdict::Initiation(pair.a_public));
     let mut forged = message;
     forged[140] ^= 1;
     forged[120] ^= 1;
-    assert_eq!(guard.admit(from, &forged, now, &mut out), Admission::Drop("handshake_mac"));
-    assert_eq!(guard.admit(from, &message[..147], now, &mut out), Admission::Drop("handshake_malformed"));
+    assert_eq!(guard.admit(from, &forged, now, &mut out), HandshakeVerdict::Drop("handshake_mac"));
+    assert_eq!(guard.admit(from, &message[..147], now, &mut out), HandshakeVerdict::Drop("handshake_malformed"));
 }
 
 #[test]
 fn forged_messages_cost_the_member_whose_address_they_bear_nothing() {
     let mut pair = pair();
     let now = Instant::now();
-    let mut guard = Front::new(pair.b_keys.clone(), now);
+    let mut guard = HandshakeGuard::new(pair.b_keys.clone(), now);
     let (mut message, mut out) = ([0; HANDSHAKE_MAX], [0; HANDSHAKE_MAX]);
     let from: SocketAddr = "192.0.2.1:5".parse().expect("an address");
     let mut forged = [0; HANDSHAKE_MAX];
     forged[0] = 1;
     for _ in 0..2000 {
-        assert_eq!(guard.admit(from, &forged, now, &mut out), Admission::Drop("handshake_mac"));
+        assert_eq!(guard.admit(from, &forged, now, &mut out), HandshakeVerdict::Drop("handshake_mac"));
     }
     pair.a.initiate(now, &mut message).expect("an initiation");
-    assert_eq!(guard.admit(from, &message, now, &mut out), Admission::Initiation(pair.a_public));
+    assert_eq!(guard.admit(from, &message, now, &mut out), HandshakeVerdict::Initiation(pair.a_public));
 }
 
 #[test]
 fn one_source_runs_out_of_tokens_and_recovers() {
     let mut pair = pair();
     let now = Instant::now();
-    let mut guard = Front::new(pair.b_keys.clone(), now);
+    let mut guard = HandshakeGuard::new(pair.b_keys.clone(), now);
     let (mut message, mut out) = ([0; HANDSHAKE_MAX], [0; HANDSHAKE_MAX]);
     pair.a.initiate(now, &mut message).expect("an initiation");
     let from: SocketAddr = "192.0.2.1:5".parse().expect("an address");
     let asked = (0..=300).find_map(|_| match guard.admit(from, &message, now, &mut out) {
-        Admission::Cookie(len) => Some(len),
+        HandshakeVerdict::Cookie(len) => Some(len),
         _ => None,
     });
     let cookie = out[..asked.expect("a cookie under load")].to_vec();
@@ -198,8 +198,8 @@ fn one_source_runs_out_of_tokens_and_recovers() {
     let mut passed = 0;
     for _ in 0..100 {
         match guard.admit(from, &message[..len], now, &mut out) {
-            Admission::Initiation(_) => passed += 1,
-            other => assert_eq!(other, Admission::Drop("handshake_rate")),
+            HandshakeVerdict::Initiation(_) => passed += 1,
+            other => assert_eq!(other, HandshakeVerdict::Drop("handshake_rate")),
         }
     }
     assert_eq!(passed, 10);
@@ -209,7 +209,7 @@ fn one_source_runs_out_of_tokens_and_recovers() {
 #[test]
 fn hosts_of_one_rack_that_start_together_are_all_heard() {
     let now = Instant::now();
-    let mut guard = Front::new(pair().b_keys, now);
+    let mut guard = HandshakeGuard::new(pair().b_keys, now);
     let mut rack = |count: u16| {
         let ip = |number| IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, number]);
         (0..count).filter(|number| !guard.take_token(ip(*number), now)).count()
@@ -223,13 +223,13 @@ fn hosts_of_one_rack_that_start_together_are_all_heard() {
 fn under_load_a_cookie_is_asked_for_and_honoured() {
     let mut pair = pair();
     let now = Instant::now();
-    let mut guard = Front::new(pair.b_keys.clone(), now);
+    let mut guard = HandshakeGuard::new(pair.b_keys.clone(), now);
     let (mut message, mut out) = ([0; HANDSHAKE_MAX], [0; HANDSHAKE_MAX]);
     pair.a.initiate(now, &mut message).expect("an initiation");
     let mut cookie = None;
     for i in 0..=300u16 {
         let from = SocketAddr::from(([198, 51, (i >> 8) as u8, i as u8], 5));
-        if let Admission::Cookie(len) = guard.admit(from, &message, now, &mut out) {
+        if let HandshakeVerdict::Cookie(len) = guard.admit(from, &message, now, &mut out) {
             cookie = Some((from, out[..len].to_vec()));
             break;
         }
@@ -239,10 +239,10 @@ fn under_load_a_cookie_is_asked_for_and_honoured() {
     let outcome = pair.a.handle_handshake(&cookie, now, &mut out);
     assert!(!outcome.authenticated && outcome.reply.is_none());
     let len = pair.a.format_initiation(&mut message).expect("a repeat");
-    assert!(matches!(guard.admit(from, &message[..len], now, &mut out), Admission::Initiation(_)));
+    assert!(matches!(guard.admit(from, &message[..len], now, &mut out), HandshakeVerdict::Initiation(_)));
     // The cookie is bound to the port.
     let other_port = SocketAddr::new(from.ip(), 6);
-    assert!(matches!(guard.admit(other_port, &message[..len], now, &mut out), Admission::Cookie(_)));
+    assert!(matches!(guard.admit(other_port, &message[..len], now, &mut out), HandshakeVerdict::Cookie(_)));
 }
 
 #[test]
@@ -307,11 +307,11 @@ fn first_initiation_is_repeated_within_a_second() {
 /// As [`pair`], where `b` is a foreign peer of `a`.
 fn foreign_pair() -> Pair {
     let pair = pair();
-    Pair { a: pair.a.with_pace(Pace::Protocol), ..pair }
+    Pair { a: pair.a.with_pace(RetryPace::Protocol), ..pair }
 }
 
 /// Whether neither timers nor packets cause an initiation for almost five seconds.
-fn waits_for_its_answer(tunnel: &mut Tunnel, sent: Instant) -> bool {
+fn waits_for_its_answer(tunnel: &mut WireguardTunnel, sent: Instant) -> bool {
     let mut out = [0; HANDSHAKE_MAX];
     let mut ticks = (0..25).map(|tick| sent + Duration::from_millis(200) * tick);
     ticks.all(|now| tunnel.tick(now, &mut out).is_none() && tunnel.initiate(now, &mut out).is_none())
@@ -336,7 +336,7 @@ fn initiation_to_a_foreign_peer_is_not_repeated_for_five_seconds_also_after_a_se
 #[test]
 fn packet_starts_no_second_handshake_beside_that_of_a_persistent_keepalive() {
     let Pair { b_keys, a_public, .. } = pair();
-    let mut tunnel = Tunnel::new(&b_keys, &a_public, None, Some(1), 1).with_pace(Pace::Protocol);
+    let mut tunnel = WireguardTunnel::new(&b_keys, &a_public, None, Some(1), 1).with_pace(RetryPace::Protocol);
     // The library reads the clock itself.
     std::thread::sleep(Duration::from_secs(1));
     let now = Instant::now();
@@ -349,7 +349,7 @@ fn cookie_of_a_foreign_peer_is_used_at_once() {
     let mut pair = foreign_pair();
     let (now, mut message, mut cookie) = (Instant::now(), [0; HANDSHAKE_MAX], [0; HANDSHAKE_MAX]);
     pair.a.initiate(now, &mut message).expect("an initiation");
-    let under_load = Macs::new(&pair.b_keys, 0);
+    let under_load = CookieChecker::new(&pair.b_keys, 0);
     let from = IpAddr::from([192, 0, 2, 1]);
     let len = under_load.verify(from, &message, &mut cookie).expect("a valid MAC").expect("a cookie");
     pair.a.handle_handshake(&cookie[..len], now, &mut message);
@@ -363,7 +363,7 @@ fn cookie_of_a_foreign_peer_is_used_at_once() {
 fn answer_within_one_tick_is_acknowledged_by_one_keepalive_after_ten_seconds() {
     let mut pair = pair();
     connect(&mut pair);
-    let cross = |from: &mut Tunnel, to: &mut Tunnel| {
+    let cross = |from: &mut WireguardTunnel, to: &mut WireguardTunnel| {
         let mut sealed = [0; 300];
         let len = from.seal(&packet(), &mut sealed).expect("a session");
         to.open(&sealed[..len], &mut [0; 300]).expect("authentic");

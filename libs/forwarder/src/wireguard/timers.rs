@@ -13,7 +13,7 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How soon an unanswered initiation is repeated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Pace {
+pub enum RetryPace {
     /// After 250 ms at first. Safe between members, which keep every session they have answered with.
     #[default]
     Quick,
@@ -22,7 +22,7 @@ pub enum Pace {
     Protocol,
 }
 
-impl Pace {
+impl RetryPace {
     /// How long a packet waits for a session: long enough for a repeat and its answer.
     #[must_use]
     pub fn pending_timeout(self) -> Duration {
@@ -35,7 +35,7 @@ impl Pace {
 
 /// An initiation that has not been answered.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Attempt {
+pub(super) struct PendingInitiation {
     /// When it was sent.
     pub(super) at: Instant,
     /// Early repeats so far.
@@ -46,9 +46,9 @@ pub(super) struct Attempt {
     is_refused: bool,
 }
 
-/// The next step of an [`Attempt`].
+/// The next step of an [`PendingInitiation`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Due {
+pub(super) enum RetryStep {
     Nothing,
     /// An early repeat.
     Repeat,
@@ -56,7 +56,7 @@ pub(super) enum Due {
     End,
 }
 
-impl Attempt {
+impl PendingInitiation {
     pub(super) fn new(initiation: &[u8], repeats: usize, now: Instant) -> Self {
         Self { at: now, repeats, index: super::sender_index(initiation), is_refused: false }
     }
@@ -66,12 +66,12 @@ impl Attempt {
         self.is_refused |= index == self.index;
     }
 
-    pub(super) fn due(&self, pace: Pace, now: Instant) -> Due {
+    pub(super) fn due(&self, pace: RetryPace, now: Instant) -> RetryStep {
         let waited = now.saturating_duration_since(self.at);
-        match RETRIES.get(self.repeats).filter(|_| pace == Pace::Quick || self.is_refused) {
-            Some(wait) if waited >= *wait => Due::Repeat,
-            None if pace == Pace::Quick || waited >= REKEY_TIMEOUT => Due::End,
-            _ => Due::Nothing,
+        match RETRIES.get(self.repeats).filter(|_| pace == RetryPace::Quick || self.is_refused) {
+            Some(wait) if waited >= *wait => RetryStep::Repeat,
+            None if pace == RetryPace::Quick || waited >= REKEY_TIMEOUT => RetryStep::End,
+            _ => RetryStep::Nothing,
         }
     }
 }
@@ -82,7 +82,7 @@ impl Attempt {
 /// library concludes that we sent last, and the peer starts a new handshake for lack of a keepalive. Here the order of the calls
 /// decides, and the packet path reads no clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Unanswered {
+pub(super) enum KeepaliveTimer {
     /// It has not.
     Nothing,
     /// It has, after the last tick.
@@ -91,7 +91,7 @@ pub(super) enum Unanswered {
     Since(Instant),
 }
 
-impl Unanswered {
+impl KeepaliveTimer {
     #[inline]
     pub(super) fn handle_data(&mut self) {
         if matches!(self, Self::Nothing) {

@@ -10,12 +10,12 @@ use overlay_dataplane::{FairQueue, QueueKey};
 use overlay_wire::offload::{GsoKind, MAX_SUPER_PACKET_SEGMENTS, VnetHeader};
 use overlay_wire::packet::Headers;
 
-use super::buffers::{Buffers, PooledPacket};
+use super::buffers::{BufferPool, PooledPacket};
 use super::context::BatchContext;
-use super::outbound::Read;
+use super::outbound::DeviceRead;
 use super::{ENOUGH_BYTES, READS, Worker};
 use crate::counters::PathDrop;
-use crate::device::Credits;
+use crate::device::SourceCredits;
 use crate::snapshot::Snapshot;
 
 /// Memory for the backlog, in bytes: more than the largest window of a TCP connection that nobody tuned (6 MiB), so that
@@ -74,7 +74,7 @@ impl Backlog {
         self.used == 0
     }
 
-    fn push(&mut self, buffers: &mut Buffers, read: &mut Box<[u8]>, len: usize, vnet: VnetHeader) {
+    fn push(&mut self, buffers: &mut BufferPool, read: &mut Box<[u8]>, len: usize, vnet: VnetHeader) {
         // A packet that cannot be parsed is dropped when it leaves the queue, and counted there.
         let key = Headers::parse(&read[..len]).map_or_else(|_| QueueKey::default(), |headers| QueueKey::of(&headers));
         let packet = buffers.take_from(read, len);
@@ -89,7 +89,7 @@ impl Backlog {
     }
 
     /// Drops packets until the backlog fits its memory. Returns how many.
-    fn evict_excess(&mut self, buffers: &mut Buffers, now: Instant) -> u64 {
+    fn evict_excess(&mut self, buffers: &mut BufferPool, now: Instant) -> u64 {
         let mut dropped = 0;
         while self.used > MAX_BYTES
             && let Some(QueuedPacket { key, packet, vnet }) = self.queue.drop_longest()
@@ -109,7 +109,7 @@ impl Backlog {
     }
 
     /// Throttles sources that lost a lot to the rate at which their packets are sent, and forgets those that have calmed down.
-    fn throttle_heavy_sources(&mut self, credits: Option<&Credits>, now: Instant) {
+    fn throttle_heavy_sources(&mut self, credits: Option<&SourceCredits>, now: Instant) {
         let queue = &self.queue;
         self.heavy_sources.retain_mut(|heavy| {
             let has_expired = now.saturating_duration_since(heavy.at) >= THROTTLE_TIMEOUT;
@@ -167,12 +167,12 @@ impl Worker {
         let (mut count, mut dropped) = (0, 0);
         while count < AHEAD_READS {
             match self.read_one(&mut buffer) {
-                Read::Packet(vnet, len) => {
+                DeviceRead::Packet(vnet, len) => {
                     self.backlog.push(&mut self.buffers, &mut buffer, len, vnet);
                     dropped += self.backlog.evict_excess(&mut self.buffers, now);
                 }
-                Read::Unusable => {}
-                Read::Nothing => break,
+                DeviceRead::Unusable => {}
+                DeviceRead::Nothing => break,
             }
             count += 1;
         }

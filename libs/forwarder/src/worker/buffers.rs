@@ -31,9 +31,9 @@ impl PooledPacket {
 
 /// The buffers of a worker that are not in use.
 #[derive(Debug, Default)]
-pub(super) struct Buffers([Vec<Box<[u8]>>; 2]);
+pub(super) struct BufferPool([Vec<Box<[u8]>>; 2]);
 
-impl Buffers {
+impl BufferPool {
     /// Bytes of memory that a packet of this length would take; `None` if it is longer than any.
     pub(super) fn capacity_for(len: usize) -> Option<usize> {
         SIZES.into_iter().find(|size| len <= *size)
@@ -82,13 +82,13 @@ mod tests {
 
     #[test]
     fn packets_are_kept_whole_and_buffers_used_again() {
-        let mut buffers = Buffers::default();
+        let mut buffers = BufferPool::default();
         let mut read = vec![1; MAX_PACKET + 1].into_boxed_slice();
         for len in [0, 1, 2048, 2049, MAX_PACKET] {
             read.fill(7);
             let packet = buffers.take_from(&mut read, len);
             assert_eq!(packet.bytes(), vec![7; len]);
-            assert_eq!((read.len(), Some(packet.capacity())), (MAX_PACKET + 1, Buffers::capacity_for(len)));
+            assert_eq!((read.len(), Some(packet.capacity())), (MAX_PACKET + 1, BufferPool::capacity_for(len)));
             buffers.recycle(packet);
             let copied = buffers.copy([&[3][..], &vec![4; len]].into_iter()).unwrap();
             assert_eq!((copied.bytes().len(), copied.bytes()[0]), (len + 1, 3));

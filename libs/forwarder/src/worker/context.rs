@@ -7,7 +7,7 @@ use overlay_wire::PeerIndex;
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::peers::{LockWaits, PeerState, SendPath};
-use crate::snapshot::{PathPeer, Sending, Snapshot};
+use crate::snapshot::{PathPeer, SendMode, Snapshot};
 use crate::wireguard::lanes::{FlowHash, SendingSession, SendingSessions};
 
 /// The context in which a batch of packets is handled.
@@ -32,31 +32,31 @@ pub(super) struct LockedPeer<'s> {
     /// Whether its tunnel has a session.
     pub usable: bool,
     /// The path's setting, which probes override.
-    pub sending: Sending,
+    pub sending: SendMode,
 }
 
 /// How a peer's WireGuard datagrams leave.
-pub(super) struct Exit {
+pub(super) struct SendPlan {
     pub path: SendPath,
     pub is_direct: bool,
-    pub sending: Sending,
+    pub sending: SendMode,
 }
 
 /// Everything that sealing in lanes needs from under the peer's lock.
 pub(super) struct LaneRoute {
     peer: PeerIndex,
     pub sessions: Arc<SendingSessions>,
-    pub send_plan: Exit,
+    pub send_plan: SendPlan,
 }
 
 impl LockedPeer<'_> {
     /// `None` without a main session or an address.
     #[inline]
-    pub(super) fn send_plan(&self) -> Option<Exit> {
+    pub(super) fn send_plan(&self) -> Option<SendPlan> {
         if !self.usable {
             return None;
         }
-        Some(Exit { path: self.state.way()?, is_direct: self.state.bypass.is_none(), sending: self.sending })
+        Some(SendPlan { path: self.state.way()?, is_direct: self.state.bypass.is_none(), sending: self.sending })
     }
 
     /// `None` unless the flow's lane has a session of its own.

@@ -9,14 +9,14 @@ use overlay_dataplane::RuleEvent;
 const EVERY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
-pub(super) struct Decisions {
+pub(super) struct DecisionPacer {
     /// Set after a report: when the next one may be sent.
     next: Option<Instant>,
     /// Decisions in reports that did not arrive.
     lost: u64,
 }
 
-impl Decisions {
+impl DecisionPacer {
     /// The report that is due, if any: events, and how many more there were. `take` moves what the filter has to the vector.
     pub(super) fn due(
         &mut self,
@@ -51,7 +51,7 @@ mod tests {
 
     #[test]
     fn first_decision_is_told_at_once_and_a_flood_once_a_second_to_its_end() {
-        let (mut decisions, start) = (Decisions::default(), Instant::now());
+        let (mut decisions, start) = (DecisionPacer::default(), Instant::now());
         assert_eq!((decisions.due(start, |_| 0), decisions.timeout(start)), (None, None));
         let (mut waiting, mut told) = (0, Vec::new());
         for ms in 0..2500 {
@@ -70,7 +70,7 @@ mod tests {
 
     #[test]
     fn report_that_did_not_arrive_is_counted_in_the_next() {
-        let (mut decisions, start) = (Decisions::default(), Instant::now());
+        let (mut decisions, start) = (DecisionPacer::default(), Instant::now());
         assert!(decisions.due(start, |_| 3).is_some());
         decisions.note_lost(3);
         assert_eq!(decisions.due(start + EVERY, |_| 0), Some((Vec::new(), 3)));

@@ -15,11 +15,11 @@ use overlay_wire::packet::Headers;
 use overlay_wire::{Mtu, PeerIndex};
 
 use super::Worker;
-use super::buffers::{Buffers, PooledPacket};
+use super::buffers::{BufferPool, PooledPacket};
 use super::context::BatchContext;
 use super::packet::{Segmentation, SuperPacket};
 use super::verdict::NextHop;
-use crate::peers::Peer;
+use crate::peers::TunnelPeer;
 use crate::snapshot::Snapshot;
 
 /// Most bytes of buffers in use.
@@ -31,11 +31,11 @@ const PAIRS: usize = 256;
 
 /// A next hop that stays valid when the snapshot changes.
 #[derive(Debug, Clone)]
-pub(super) enum Target {
+pub(super) enum DeferredTarget {
     /// Into the TUN.
     Device,
     /// To a peer, with the index that it had and the size of fragments, if any.
-    Peer(Arc<Peer>, PeerIndex, Option<Mtu>),
+    Peer(Arc<TunnelPeer>, PeerIndex, Option<Mtu>),
 }
 
 /// A packet and the time at which it is due.
@@ -45,7 +45,7 @@ struct DeferredPacket {
     /// Keeps packets in order that are due at the same time.
     number: u64,
     pair: u8,
-    target: Target,
+    target: DeferredTarget,
     vnet: VnetHeader,
     packet: PooledPacket,
 }
@@ -115,13 +115,13 @@ impl DeferredQueue {
     /// Queues a copy of a packet. Returns whether there was space.
     fn insert<'a>(
         &mut self,
-        buffers: &mut Buffers,
+        buffers: &mut BufferPool,
         leaves: Instant,
-        target: Target,
+        target: DeferredTarget,
         vnet: VnetHeader,
         parts: impl Iterator<Item = &'a [u8]> + Clone,
     ) -> bool {
-        let capacity = Buffers::capacity_for(parts.clone().map(<[u8]>::len).sum());
+        let capacity = BufferPool::capacity_for(parts.clone().map(<[u8]>::len).sum());
         if capacity.is_none_or(|capacity| self.used + capacity > MAX_BYTES) {
             return false;
         }
@@ -146,7 +146,7 @@ impl DeferredQueue {
 
     /// Sets aside due packets for peers, so that packets for the device behind them can leave.
     fn set_aside(&mut self, now: Instant) {
-        let is_stuck = |entry: &DeferredPacket| entry.leaves <= now && matches!(entry.target, Target::Peer(..));
+        let is_stuck = |entry: &DeferredPacket| entry.leaves <= now && matches!(entry.target, DeferredTarget::Peer(..));
         while self.heap.peek().is_some_and(is_stuck) {
             self.aside.extend(self.heap.pop());
         }
@@ -168,10 +168,10 @@ impl Worker {
     /// Queues the packet that was decided last until its delay is over. If the queue is full, the packet is dropped and counted.
     pub(super) fn defer(&mut self, context: &BatchContext<'_>, packet: &SuperPacket<'_>, hop: NextHop) {
         let target = match hop {
-            NextHop::Device => Target::Device,
+            NextHop::Device => DeferredTarget::Device,
             NextHop::Peer(index, mtu) => {
                 let Some(path) = context.snapshot.peer(index) else { return };
-                Target::Peer(Arc::clone(&path.peer), index, mtu)
+                DeferredTarget::Peer(Arc::clone(&path.peer), index, mtu)
             }
         };
         let Segmentation { vnet, segments, .. } = packet.segmentation;
@@ -191,8 +191,8 @@ impl Worker {
             count += 1;
             let bytes = packet.bytes_mut();
             match target {
-                Target::Device => self.write_local(&mut context, &vnet, &[IoSlice::new(bytes)]),
-                Target::Peer(peer, index, mtu) => {
+                DeferredTarget::Device => self.write_local(&mut context, &vnet, &[IoSlice::new(bytes)]),
+                DeferredTarget::Peer(peer, index, mtu) => {
                     if let (Some(index), Ok(headers)) = (current_index(snapshot, &peer, index), Headers::parse(bytes)) {
                         let segmentation = Segmentation::of(bytes, &headers, vnet);
                         let mut packet = SuperPacket::contiguous(PacketOrigin::Tun, bytes, &headers, segmentation);
@@ -207,7 +207,7 @@ impl Worker {
 }
 
 /// Finds a peer whose index may have changed since the packet was deferred; `None` if the peer is gone.
-fn current_index(snapshot: &Snapshot, peer: &Arc<Peer>, index: PeerIndex) -> Option<PeerIndex> {
+fn current_index(snapshot: &Snapshot, peer: &Arc<TunnelPeer>, index: PeerIndex) -> Option<PeerIndex> {
     let is_same = |path: &crate::snapshot::PathPeer| Arc::ptr_eq(&path.peer, peer);
     if snapshot.peer(index).is_some_and(is_same) {
         return Some(index);
@@ -223,10 +223,16 @@ mod tests {
     use super::super::MAX_PACKET;
     use super::super::testing::{datagram, worker, written};
     use super::*;
-    use crate::peers::PeerKind;
+    use crate::peers::TunnelPeerKind;
 
     fn insert(deferred: &mut DeferredQueue, leaves: Instant, bytes: &[u8]) -> bool {
-        deferred.insert(&mut Buffers::default(), leaves, Target::Device, VnetHeader::default(), std::iter::once(bytes))
+        deferred.insert(
+            &mut BufferPool::default(),
+            leaves,
+            DeferredTarget::Device,
+            VnetHeader::default(),
+            std::iter::once(bytes),
+        )
     }
 
     #[test]
@@ -274,11 +280,12 @@ mod tests {
     fn packets_for_the_device_leave_while_an_underlay_socket_is_full() {
         let now = Instant::now();
         let (mut worker, device, _handle) = worker(now);
-        let peer = Arc::new(Peer::new(PeerIndex(0), PeerKind::ForeignWireguard([1; 32]), "h2".to_owned(), 1));
-        for (number, target) in [(0, Target::Peer(peer, PeerIndex(0), None)), (1, Target::Device)] {
+        let peer =
+            Arc::new(TunnelPeer::new(PeerIndex(0), TunnelPeerKind::ForeignWireguard([1; 32]), "h2".to_owned(), 1));
+        for (number, target) in [(0, DeferredTarget::Peer(peer, PeerIndex(0), None)), (1, DeferredTarget::Device)] {
             let packet = datagram(number);
             let parts = std::iter::once(&packet[..]);
-            assert!(worker.deferred.insert(&mut Buffers::default(), now, target, VnetHeader::default(), parts));
+            assert!(worker.deferred.insert(&mut BufferPool::default(), now, target, VnetHeader::default(), parts));
         }
         worker.blocked = true;
         worker.run_once(now);
@@ -291,7 +298,7 @@ mod tests {
         let (mut deferred, now) = (DeferredQueue::default(), Instant::now());
         let packet = vec![7; MAX_PACKET];
         let kept = (0..1000).filter(|_| insert(&mut deferred, now, &packet)).count();
-        assert_eq!(Some(kept), Buffers::capacity_for(MAX_PACKET).map(|capacity| (32 << 20) / capacity));
+        assert_eq!(Some(kept), BufferPool::capacity_for(MAX_PACKET).map(|capacity| (32 << 20) / capacity));
         while deferred.pop_due(now).is_some() {}
         assert_eq!(deferred.used, 0);
         assert!(insert(&mut deferred, now, &packet));

@@ -16,9 +16,9 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 
 /// All workers of the daemon.
 #[derive(Clone, Debug)]
-pub struct Workers(Arc<[WorkerHandle]>);
+pub struct WorkerPool(Arc<[WorkerHandle]>);
 
-impl Workers {
+impl WorkerPool {
     /// The workers in the order of their queues.
     #[must_use]
     pub fn new(workers: Vec<WorkerHandle>) -> Self {

@@ -21,12 +21,12 @@ use super::packet::SuperPacket;
 use super::transmit::Transmitter;
 use super::{RawSocket, ReceiveSockets, Worker};
 use crate::counters::PathDrop;
-use crate::peers::{Peer, PeerKind};
+use crate::peers::{TunnelPeer, TunnelPeerKind};
 use crate::shared::SharedRef;
 use crate::snapshot::{GreOptions, Snapshot};
-use crate::underlay::{Family, RawProtocol, ReceiveBatch, Received, SegmentSizes, UdpMessage};
+use crate::underlay::{RawProtocol, ReceiveBatch, SegmentSizes, SocketMessage, UdpMessage, UnderlayFamily};
 use crate::{pages, probe};
-use sealed::{Packet, Unsealer};
+use sealed::{PacketLocation, Unsealer};
 
 /// Messages received with one call from the UDP socket; each may hold 64 datagrams.
 const UDP_MESSAGES: usize = 16;
@@ -43,11 +43,11 @@ const UDP_AT: usize = ARENA - UDP_MESSAGES * UDP_BUFFER;
 /// Largest message of a raw socket: the kernel's receive offload joins the TCP segments inside IPIP and GRE packets.
 const RAW_BUFFER: usize = 65_535;
 
-/// Which receiving sockets may be readable, in the order of [`Inbound::descriptors`].
+/// Which receiving sockets may be readable, in the order of [`InboundReceiver::descriptors`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Ready(u32);
+pub(super) struct ReadySockets(u32);
 
-impl Ready {
+impl ReadySockets {
     pub(super) const ALL: Self = Self(u32::MAX);
     pub(super) const NONE: Self = Self(0);
 
@@ -70,25 +70,25 @@ impl Ready {
 
 /// How an inner packet came, and so who has verified its checksum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Carrier {
+enum ArrivalKind {
     /// Sealed by a member, which has verified it (`Worker::check_offload`).
     Member,
     /// In WireGuard from a foreign peer; nobody has verified it.
     Foreign,
     /// On a raw socket. The kernel has verified it only if it joined several packets.
-    Raw(Joined),
+    Raw(CoalesceReport),
 }
 
-impl Carrier {
+impl ArrivalKind {
     #[inline]
-    fn sealed_by(peer: &Peer) -> Self {
-        if matches!(peer.kind, PeerKind::Member(_)) { Self::Member } else { Self::Foreign }
+    fn sealed_by(peer: &TunnelPeer) -> Self {
+        if matches!(peer.kind, TunnelPeerKind::Member(_)) { Self::Member } else { Self::Foreign }
     }
 }
 
 /// The kernel's report on whether it joined a raw socket's packet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Joined {
+enum CoalesceReport {
     /// It was joined from segments with this many bytes of payload.
     From(usize),
     /// Nothing: either it was not joined, or it is TCP, whose checksum field shows that.
@@ -101,15 +101,15 @@ enum Joined {
 
 /// The kind of packet that a raw socket receives.
 #[derive(Clone, Copy, Debug)]
-struct RawKind {
-    family: Family,
+struct RawSocketKind {
+    family: UnderlayFamily,
     protocol: RawProtocol,
 }
 
 /// The receiving half of a worker.
-pub(super) struct Inbound {
+pub(super) struct InboundReceiver {
     /// Only these are read: a call that finds nothing costs as much as one that finds a packet.
-    pub(super) ready: Ready,
+    pub(super) ready: ReadySockets,
     shared: SharedRef,
     udp: Vec<Arc<OwnedFd>>,
     raw: Vec<(RawSocket, Option<SegmentSizes>)>,
@@ -128,10 +128,10 @@ pub(super) struct Inbound {
     shares: EvenShares,
 }
 
-impl Inbound {
+impl InboundReceiver {
     pub(super) fn new(shared: SharedRef, sockets: ReceiveSockets, mtu: usize) -> Self {
         Self {
-            ready: Ready::ALL,
+            ready: ReadySockets::ALL,
             shared,
             udp: sockets.udp,
             raw: sockets.raw.into_iter().map(|raw| (raw.clone(), raw.notes.map(SegmentSizes::new))).collect(),
@@ -181,14 +181,14 @@ impl Inbound {
             let (front, received) = self.arena.split_at_mut(UDP_AT);
             let datagram = &mut received[start..message.bytes.end.min(start + message.segment)];
             let (peer, at, len) = match unsealer.take(datagram, message, &mut front[self.used..], out) {
-                Some((peer, Packet::InBuffer(len))) => {
+                Some((peer, PacketLocation::InBuffer(len))) => {
                     self.used += len;
                     (peer, self.used - len, len)
                 }
-                Some((peer, Packet::InPlace(place))) => (peer, UDP_AT + start + place.start, place.len()),
+                Some((peer, PacketLocation::InPlace(place))) => (peer, UDP_AT + start + place.start, place.len()),
                 None => continue,
             };
-            let (_, len) = self.take_inner(at, len, peer.index, message.tos, joining, Carrier::sealed_by(peer));
+            let (_, len) = self.take_inner(at, len, peer.index, message.tos, joining, ArrivalKind::sealed_by(peer));
             unsealer.count_bytes(len);
         }
     }
@@ -202,7 +202,7 @@ impl Inbound {
         peer: PeerIndex,
         mut outer_tos: u8,
         joining: Joining,
-        arrival: Carrier,
+        arrival: ArrivalKind,
     ) -> (u32, usize) {
         let packet = &mut self.arena[start..start + len];
         let Ok(mut headers) = Headers::parse(packet) else {
@@ -220,12 +220,12 @@ impl Inbound {
             return (1, len);
         }
         let len = usize::from(headers.total_len);
-        if let Carrier::Raw(joined) = arrival
+        if let ArrivalKind::Raw(joined) = arrival
             && let Some(packets) = self.take_joined(start, &headers, peer, joined)
         {
             return (packets, len);
         }
-        let trust = if arrival == Carrier::Member { Trust::Authenticated } else { Trust::Unverified };
+        let trust = if arrival == ArrivalKind::Member { Trust::Authenticated } else { Trust::Unverified };
         self.coalescer.push(&self.arena, start, &headers, peer.0, joining, trust);
         (1, len)
     }
@@ -233,27 +233,29 @@ impl Inbound {
     /// Adds a packet that the kernel joined to the batch as a super-packet, and returns how many it was. `None`: it is an ordinary
     /// packet, or has just been made one.
     #[inline]
-    fn take_joined(&mut self, start: usize, headers: &Headers, peer: PeerIndex, joined: Joined) -> Option<u32> {
+    fn take_joined(&mut self, start: usize, headers: &Headers, peer: PeerIndex, joined: CoalesceReport) -> Option<u32> {
         let packet = &mut self.arena[start..start + usize::from(headers.total_len)];
         let is_oversized = packet.len() > self.mtu;
         let segment = match (headers.transport, joined) {
-            (Transport::Tcp(_), Joined::NoNote | Joined::Never | Joined::Unknown)
+            (Transport::Tcp(_), CoalesceReport::NoNote | CoalesceReport::Never | CoalesceReport::Unknown)
                 if !joined_by_kernel(packet, headers) =>
             {
                 return None;
             }
             // TCP can be segmented at any boundary.
             (Transport::Tcp(_), _) => self.mtu.saturating_sub(headers.payload_offset()),
-            (Transport::Udp(_), Joined::From(segment)) => segment,
+            (Transport::Udp(_), CoalesceReport::From(segment)) => segment,
             // The sender's fast path left the checksum to a network card, and a virtual underlay has none.
-            (Transport::Udp(_), Joined::Never) if !is_oversized && joined_by_kernel(packet, headers) => usize::MAX,
+            (Transport::Udp(_), CoalesceReport::Never) if !is_oversized && joined_by_kernel(packet, headers) => {
+                usize::MAX
+            }
             (Transport::Udp(_), _)
                 if (is_oversized || joined_by_kernel(packet, headers)) && is_damaged(packet, headers) =>
             {
                 // If forwarded, it would be answered with "too big", and its sender would shrink datagrams that already
                 // fit.
                 self.shared.counters.add(PathDrop::UdpJoined, 1);
-                if joined == Joined::Unknown {
+                if joined == CoalesceReport::Unknown {
                     self.shared.offload_faults.inseparable.note(self.shared.millis(Instant::now()));
                 }
                 return Some(1);
@@ -272,16 +274,16 @@ impl Inbound {
     fn take_raw(
         &mut self,
         context: &mut BatchContext<'_>,
-        message: &Received<&[u8]>,
-        joined: Joined,
-        kind: RawKind,
+        message: &SocketMessage<&[u8]>,
+        joined: CoalesceReport,
+        kind: RawSocketKind,
         joining: Joining,
     ) {
         if message.truncated {
             self.shared.counters.add(PathDrop::Truncated, 1);
             return;
         }
-        let (snapshot, now, RawKind { family, protocol }) = (context.snapshot, context.now, kind);
+        let (snapshot, now, RawSocketKind { family, protocol }) = (context.snapshot, context.now, kind);
         self.note_wait(message.waited, now);
         // The sender must be a validated peer before anything is parsed. An IPv6 raw socket delivers only the payload.
         let source: IpAddr = message.from.ip();
@@ -291,14 +293,14 @@ impl Inbound {
             return;
         };
         let (payload, tos) = match family {
-            Family::V4 => match Outer::parse_ipv4(message.bytes) {
+            UnderlayFamily::V4 => match Outer::parse_ipv4(message.bytes) {
                 Ok((outer, payload)) => (payload, outer.tos),
                 Err(_) => {
                     self.shared.counters.add(PathDrop::Inner, 1);
                     return;
                 }
             },
-            Family::V6 => (message.bytes, message.tos),
+            UnderlayFamily::V6 => (message.bytes, message.tos),
         };
         let Some(locked) = context.lock_peer(index, &self.shared.lock_waits) else { return };
         if locked.path.accepts_plain != Some(kind) {
@@ -327,7 +329,7 @@ impl Inbound {
             return;
         };
         space.copy_from_slice(inner);
-        let (packets, len) = self.take_inner(start, inner.len(), index, tos, joining, Carrier::Raw(joined));
+        let (packets, len) = self.take_inner(start, inner.len(), index, tos, joining, ArrivalKind::Raw(joined));
         self.used += len;
         let (counters, now_ms) = (&locked.path.peer.counters, self.shared.millis(now));
         counters.received(packets.into(), len as u64, now_ms);
@@ -338,11 +340,12 @@ impl Inbound {
 /// Checks and removes a GRE header.
 fn strip_gre<'a>(
     packet: &'a [u8],
-    joined: Joined,
+    joined: CoalesceReport,
     options: &GreOptions,
     received: &mut ReceiveSequence,
 ) -> Result<&'a [u8], PathDrop> {
-    let parsed = if let Joined::From(_) = joined { GreHeader::parse_joined(packet) } else { GreHeader::parse(packet) };
+    let parsed =
+        if let CoalesceReport::From(_) = joined { GreHeader::parse_joined(packet) } else { GreHeader::parse(packet) };
     let (header, inner) = parsed.map_err(|_| PathDrop::GreHeader)?;
     let key_fits = header.key == options.key || (options.previous_key.is_some() && header.key == options.previous_key);
     if !key_fits {
@@ -372,7 +375,7 @@ impl Worker {
             }
             let fd = self.inbound.udp[i].as_raw_fd();
             self.progress.begin_batch();
-            let Inbound { udp_batch, arena, .. } = &mut self.inbound;
+            let InboundReceiver { udp_batch, arena, .. } = &mut self.inbound;
             let (count, is_empty) = udp_batch.receive_into(fd, &mut arena[UDP_AT..]).unwrap_or((0, true));
             let mut unsealer = Unsealer::new(&self.shared, &self.progress, BatchContext::new(snapshot, now));
             for i in 0..count {
@@ -397,7 +400,7 @@ impl Worker {
                 continue;
             }
             let (raw, _) = &self.inbound.raw[i];
-            let (fd, kind) = (raw.fd.as_raw_fd(), RawKind { family: raw.family, protocol: raw.protocol });
+            let (fd, kind) = (raw.fd.as_raw_fd(), RawSocketKind { family: raw.family, protocol: raw.protocol });
             let mut batch = std::mem::replace(&mut self.inbound.raw_batch, ReceiveBatch::new(0, 0));
             let (count, is_empty) = batch.receive(fd).unwrap_or((0, true));
             if count > 0 {
@@ -405,10 +408,10 @@ impl Worker {
                 self.inbound.raw[i].1.iter_mut().for_each(SegmentSizes::expect_more);
                 for message in (0..count).filter_map(|i| batch.message(i)) {
                     let sizes = self.inbound.raw[i].1.as_mut();
-                    let joined = sizes.map_or(Joined::Unknown, |sizes| match sizes.find(&message) {
-                        Some(segment) => Joined::From(segment),
-                        None if sizes.may_have_lost_note(&message) => Joined::NoNote,
-                        None => Joined::Never,
+                    let joined = sizes.map_or(CoalesceReport::Unknown, |sizes| match sizes.find(&message) {
+                        Some(segment) => CoalesceReport::From(segment),
+                        None if sizes.may_have_lost_note(&message) => CoalesceReport::NoNote,
+                        None => CoalesceReport::Never,
                     });
                     self.inbound.take_raw(&mut context, &message, joined, kind, joining);
                 }
@@ -433,7 +436,7 @@ impl Worker {
         space.copy_from_slice(packet);
         path.peer.counters.received(1, packet.len() as u64, self.shared.millis(now));
         self.refresh_services(now);
-        self.inbound.take_inner(0, packet.len(), peer, tos, Joining::Off, Carrier::sealed_by(&path.peer));
+        self.inbound.take_inner(0, packet.len(), peer, tos, Joining::Off, ArrivalKind::sealed_by(&path.peer));
         self.deliver_batch(&snapshot, now);
         self.blocked = self.transmitter.flush();
     }
@@ -481,7 +484,7 @@ impl Worker {
     /// get congestion signals and slow down.
     fn exceeds_share(&mut self, headers: &Headers, now: Instant) -> bool {
         let key = QueueKey::of(headers);
-        let Inbound { shares, is_overloaded, .. } = &mut self.inbound;
+        let InboundReceiver { shares, is_overloaded, .. } = &mut self.inbound;
         if *is_overloaded && headers.tcp().is_none() && shares.is_used_up(key, now) {
             return true;
         }

@@ -50,24 +50,27 @@ use overlay_dataplane::{Engine, ReplyBuffer};
 use overlay_wire::offload::VnetHeader;
 use overlay_wire::offload::coalesce::Joining;
 
-use crate::device::{DeviceConfig, Queue, QueueIndex, clear_persistence};
+use crate::device::{DeviceConfig, QueueIndex, TunQueue, clear_persistence};
 use crate::shared::{LoopCounters, SharedRef, WorkerCommand, WorkerEvent, WorkerReport};
 use crate::snapshot::Snapshot;
-use crate::underlay::{Family, RawProtocol};
+use crate::underlay::{RawProtocol, UnderlayFamily};
 use backlog::Backlog;
-use buffers::Buffers;
-use decisions::Decisions;
+use buffers::BufferPool;
+use decisions::DecisionPacer;
 use deferred::DeferredQueue;
-pub use handle::{WorkerHandle, Workers};
-use inbound::{Inbound, Ready};
+pub use handle::{WorkerHandle, WorkerPool};
+use inbound::{InboundReceiver, ReadySockets};
 use load::{LoadChange, LoadMeter};
 use pending::PendingPacket;
-pub use progress::Progress;
+pub use progress::ReceiveProgress;
 use spokes::SpokeBuffers;
 use transmit::Transmitter;
 pub(crate) use transmit::needs_fragments;
-pub use transmit::{Outgoing, SendSockets};
-use watch::Watch;
+pub use transmit::{OutgoingPackets, SendSockets};
+use watch::EpollWatch;
+
+#[doc(hidden)]
+pub use crate::former_names::worker::*;
 
 /// An iteration stops reading after this many packets or bytes, because nothing is flushed until the iteration ends.
 const READS: usize = 64;
@@ -98,7 +101,7 @@ pub struct RawSocket {
     /// The socket.
     pub fd: Arc<OwnedFd>,
     /// The underlay's IP version.
-    pub family: Family,
+    pub family: UnderlayFamily,
     /// The protocol.
     pub protocol: RawProtocol,
     /// The socket that tells which of its packets were joined, where the kernel allows one.
@@ -120,18 +123,18 @@ pub struct Worker {
     index: QueueIndex,
     shared: SharedRef,
     device: DeviceConfig,
-    queue: Option<Queue>,
+    queue: Option<TunQueue>,
     reopen_at: Instant,
     engine: Engine,
     commands: Receiver<WorkerCommand>,
     wake: OwnedFd,
-    watch: Watch,
+    watch: EpollWatch,
     transmitter: Transmitter,
-    inbound: Inbound,
-    progress: Progress,
+    inbound: InboundReceiver,
+    progress: ReceiveProgress,
     deferred: DeferredQueue,
     backlog: Backlog,
-    buffers: Buffers,
+    buffers: BufferPool,
     load: LoadMeter,
     read_buffer: Box<[u8]>,
     fragment_buffer: Box<[u8]>,
@@ -147,7 +150,7 @@ pub struct Worker {
     /// Whether the device was empty when it was read last.
     has_read_all: bool,
     expired_at: Instant,
-    decisions: Decisions,
+    decisions: DecisionPacer,
     listen_port: u16,
     loop_counters: LoopCounters,
     pending: PendingQueue<PendingPacket>,
@@ -174,7 +177,7 @@ pub struct WorkerParts {
     /// The device, to open it again when it vanishes.
     pub device: DeviceConfig,
     /// The opened queue.
-    pub queue: Queue,
+    pub queue: TunQueue,
     /// Filter and flow table.
     pub engine: Engine,
     /// From the control side.
@@ -196,16 +199,16 @@ impl Worker {
     /// When no descriptor is left.
     pub fn new(shared: SharedRef, parts: WorkerParts) -> std::io::Result<Self> {
         let now = Instant::now();
-        let inbound = Inbound::new(shared.clone(), parts.receive, usize::from(parts.device.mtu.get()));
+        let inbound = InboundReceiver::new(shared.clone(), parts.receive, usize::from(parts.device.mtu.get()));
         Ok(Self {
             transmitter: Transmitter::new(shared.clone(), parts.queue.index(), &parts.send),
-            watch: Watch::new(parts.wake.as_raw_fd(), inbound.descriptors())?,
+            watch: EpollWatch::new(parts.wake.as_raw_fd(), inbound.descriptors())?,
             inbound,
-            progress: Progress::alone(),
+            progress: ReceiveProgress::alone(),
             index: parts.queue.index(),
             deferred: DeferredQueue::default(),
             backlog: Backlog::default(),
-            buffers: Buffers::default(),
+            buffers: BufferPool::default(),
             load: LoadMeter::default(),
             shared,
             device: parts.device,
@@ -224,7 +227,7 @@ impl Worker {
             blocked: false,
             has_read_all: false,
             expired_at: now,
-            decisions: Decisions::default(),
+            decisions: DecisionPacer::default(),
             listen_port: parts.listen_port,
             loop_counters: LoopCounters::default(),
             pending: PendingQueue::default(),
@@ -241,7 +244,7 @@ impl Worker {
 
     /// Lets it keep pace with the other workers of the same UDP port.
     #[must_use]
-    pub fn with_progress(self, progress: Progress) -> Self {
+    pub fn with_progress(self, progress: ReceiveProgress) -> Self {
         Self { progress, ..self }
     }
 
@@ -260,7 +263,7 @@ impl Worker {
             } else {
                 busy = busy.wrapping_add(1);
                 if busy.is_multiple_of(READ_ALL_EVERY) {
-                    (self.inbound.ready, self.has_read_all) = (Ready::ALL, false);
+                    (self.inbound.ready, self.has_read_all) = (ReadySockets::ALL, false);
                 }
             }
             while let Ok(command) = self.commands.try_recv() {
@@ -328,7 +331,7 @@ impl Worker {
             None => return,
             Some(LoadChange::Resumed) => WorkerEvent::TrafficResumed,
             Some(LoadChange::Ended) => {
-                self.buffers = Buffers::default();
+                self.buffers = BufferPool::default();
                 self.inbound.release_buffers();
                 self.transmitter.release_buffers();
                 WorkerEvent::BuffersFreed
@@ -351,7 +354,7 @@ impl Worker {
 
     /// Whether the device and the sockets were empty when they were read last, and no deferred packet is due.
     fn has_read_everything(&self, now: Instant) -> bool {
-        self.has_read_all && self.inbound.ready == Ready::NONE && !self.deferred.is_due(now)
+        self.has_read_all && self.inbound.ready == ReadySockets::NONE && !self.deferred.is_due(now)
     }
 
     /// Sleeps until a descriptor is ready, and records which. `now` is when the last iteration began.
@@ -370,7 +373,7 @@ impl Worker {
         let longest = self.unchecked_sweep.poll_timeout().map_or(longest, |due| until(due).min(longest));
         let next = self.deferred.next();
         let next = next.map(|next| next.saturating_duration_since(Instant::now()));
-        let device = self.queue.as_ref().map(Queue::raw_fd);
+        let device = self.queue.as_ref().map(TunQueue::raw_fd);
         let longest = next.map_or(longest, |next| next.min(longest));
         let woken = self.watch.sleep(device, self.transmitter.blocked_sockets(), longest, next.is_some());
         if woken.by_command {
@@ -455,7 +458,7 @@ impl Worker {
             return;
         }
         self.reopen_at = now + REOPEN_EVERY;
-        if let Ok(queue) = Queue::open(&self.device, self.index) {
+        if let Ok(queue) = TunQueue::open(&self.device, self.index) {
             self.queue = Some(queue);
             self.report_device_event(WorkerEvent::DeviceBack);
         }

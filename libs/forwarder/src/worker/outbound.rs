@@ -17,7 +17,7 @@ use crate::shared::WorkerEvent;
 use crate::snapshot::Snapshot;
 
 /// The result of one read from the device.
-pub(super) enum Read {
+pub(super) enum DeviceRead {
     /// A packet or super-packet, and its length.
     Packet(VnetHeader, usize),
     /// One that cannot be used; it is counted.
@@ -28,20 +28,20 @@ pub(super) enum Read {
 
 impl Worker {
     /// Reads once into the front of a buffer of at least [`MAX_PACKET`] bytes.
-    pub(super) fn read_one(&mut self, buffer: &mut [u8]) -> Read {
-        let Some(queue) = &self.queue else { return Read::Nothing };
+    pub(super) fn read_one(&mut self, buffer: &mut [u8]) -> DeviceRead {
+        let Some(queue) = &self.queue else { return DeviceRead::Nothing };
         match queue.read(&mut buffer[..MAX_PACKET]) {
-            Ok((vnet, len)) => Read::Packet(vnet, len),
+            Ok((vnet, len)) => DeviceRead::Packet(vnet, len),
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                 self.shared.counters.add(PathDrop::Offload, 1);
-                Read::Unusable
+                DeviceRead::Unusable
             }
             Err(error) => {
                 if device::vanished(&error) {
                     self.device_lost();
                 }
                 self.has_read_all = true;
-                Read::Nothing
+                DeviceRead::Nothing
             }
         }
     }
@@ -53,12 +53,12 @@ impl Worker {
         let (mut count, mut bytes) = (0, 0);
         while count < READS && bytes < ENOUGH_BYTES {
             match self.read_one(&mut buffer) {
-                Read::Packet(vnet, len) => {
+                DeviceRead::Packet(vnet, len) => {
                     bytes += len;
                     self.outbound(&mut context, &mut buffer[..len], vnet);
                 }
-                Read::Unusable => {}
-                Read::Nothing => break,
+                DeviceRead::Unusable => {}
+                DeviceRead::Nothing => break,
             }
             count += 1;
         }

@@ -13,7 +13,7 @@ use super::Worker;
 use super::context::BatchContext;
 use super::packet::{Segmentation, SuperPacket};
 use crate::shared::WorkerEvent;
-use crate::sibling::{Content, FROM_DEVICE, Parcel};
+use crate::sibling::{FROM_DEVICE, SiblingMessage, SiblingMessageKind};
 use crate::snapshot::Snapshot;
 
 /// A copy of a packet or super-packet that waits for labels.
@@ -96,7 +96,12 @@ impl Worker {
                 PacketOrigin::Tun => Some(FROM_DEVICE),
             };
             if let Some(receiver) = receiver {
-                sibling.send(Parcel { content: Content::Pending, tos: 0, receiver, bytes: &pending.emit() });
+                sibling.send(SiblingMessage {
+                    content: SiblingMessageKind::Pending,
+                    tos: 0,
+                    receiver,
+                    bytes: &pending.emit(),
+                });
             }
         }
     }

@@ -17,14 +17,14 @@ const PAUSE_FACTOR: u32 = 50;
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
-pub(super) struct Polling {
+pub(super) struct BusyPoller {
     /// The longest poll; zero for none.
     pub(super) limit: Duration,
     streak: u8,
     paused_until: Option<Instant>,
 }
 
-impl Polling {
+impl BusyPoller {
     /// Whether a wait that begins now starts with a poll.
     pub(super) fn is_worthwhile(&self, now: Instant) -> bool {
         self.streak >= STREAK && self.paused_until.is_none_or(|until| now >= until)
@@ -62,12 +62,12 @@ mod tests {
     fn only_a_streak_of_short_waits_on_a_free_processor_leads_to_polling() {
         let (now, short) = (Instant::now(), Duration::from_micros(50));
         let after = |limit, waits: u8| {
-            let mut polling = Polling { limit, ..Polling::default() };
+            let mut polling = BusyPoller { limit, ..BusyPoller::default() };
             (0..waits).for_each(|_| polling.handle_wait(short));
             polling
         };
         assert!(!after(short, STREAK - 1).is_worthwhile(now) && !after(Duration::ZERO, 100).is_worthwhile(now));
-        let polls_after = |event: fn(&mut Polling, Instant)| {
+        let polls_after = |event: fn(&mut BusyPoller, Instant)| {
             let mut polling = after(2 * short, STREAK);
             event(&mut polling, now);
             polling.is_worthwhile(now)

@@ -15,7 +15,7 @@ const LOOK_EVERY: Duration = Duration::from_micros(50);
 /// Aligned so that two workers do not share a cache line.
 #[derive(Debug)]
 #[repr(align(64))]
-struct Receiver {
+struct WorkerPosition {
     sockets: Vec<Arc<OwnedFd>>,
     /// The arrival of the message that it began last, in nanoseconds since 1970.
     position: AtomicU64,
@@ -23,7 +23,7 @@ struct Receiver {
     has_batch: AtomicBool,
 }
 
-impl Receiver {
+impl WorkerPosition {
     fn has_reached(&self, arrived_ns: u64) -> bool {
         if self.position.load(Ordering::Acquire) >= arrived_ns {
             return true;
@@ -35,18 +35,18 @@ impl Receiver {
 
 /// One worker's view of how far all workers have got with their UDP sockets.
 #[derive(Debug)]
-pub struct Progress {
-    receivers: Arc<[Receiver]>,
+pub struct ReceiveProgress {
+    receivers: Arc<[WorkerPosition]>,
     own: usize,
 }
 
-impl Progress {
+impl ReceiveProgress {
     /// Makes the view of each worker from its UDP sockets.
     #[must_use]
     pub fn of_workers(sockets: impl IntoIterator<Item = Vec<Arc<OwnedFd>>>) -> Vec<Self> {
-        let receivers: Arc<[Receiver]> = sockets
+        let receivers: Arc<[WorkerPosition]> = sockets
             .into_iter()
-            .map(|sockets| Receiver { sockets, position: 0.into(), has_batch: false.into() })
+            .map(|sockets| WorkerPosition { sockets, position: 0.into(), has_batch: false.into() })
             .collect();
         (0..receivers.len()).map(|own| Self { receivers: Arc::clone(&receivers), own }).collect()
     }
@@ -90,7 +90,7 @@ impl Progress {
     }
 
     #[inline]
-    fn own(&self) -> &Receiver {
+    fn own(&self) -> &WorkerPosition {
         &self.receivers[self.own]
     }
 }
@@ -110,7 +110,7 @@ mod tests {
     #[test]
     fn worker_is_waited_for_while_it_may_have_an_older_datagram() {
         let (sender, socket) = UnixDatagram::pair().unwrap();
-        let worker = Progress::of_workers([vec![Arc::new(socket.try_clone().unwrap().into())]]).remove(0);
+        let worker = ReceiveProgress::of_workers([vec![Arc::new(socket.try_clone().unwrap().into())]]).remove(0);
         let has_caught_up = || worker.receivers[0].has_reached(1000);
         assert!(has_caught_up(), "idle");
 

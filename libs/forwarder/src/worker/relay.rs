@@ -7,11 +7,11 @@ use overlay_wire::relay::RelayHeader;
 use super::context::BatchContext;
 use super::transmit::Transmitter;
 use crate::counters::PathDrop;
-use crate::shared::Shared;
-use crate::underlay::{Destination, UdpMessage};
+use crate::shared::ForwarderState;
+use crate::underlay::{OuterDestination, UdpMessage};
 
 pub(super) fn send_on(
-    shared: &Shared,
+    shared: &ForwarderState,
     context: &mut BatchContext<'_>,
     (header, inner): (&RelayHeader, &[u8]),
     message: &UdpMessage,
@@ -26,7 +26,7 @@ pub(super) fn send_on(
     }
     // A full batch is sent at once.
     context.unlock_peer();
-    let destination = Destination { to: hop.to, source: hop.source, tos: message.tos };
+    let destination = OuterDestination { to: hop.to, source: hop.source, tos: message.tos };
     if out.relay((&header.emit(), inner), &destination, relaying.sending) {
         shared.relayed.datagrams.fetch_add(1, Relaxed);
         shared.relayed.bytes.fetch_add(bytes, Relaxed);

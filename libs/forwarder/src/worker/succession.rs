@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, Sender};
 
 use super::Worker;
-use super::inbound::Ready;
+use super::inbound::ReadySockets;
 
 /// The longest wait for a full underlay socket to take the backlog. No packet passes meanwhile.
 const BACKLOG_WITHIN: Duration = Duration::from_millis(50);
@@ -25,7 +25,7 @@ impl Worker {
     pub(super) fn hand_over(&mut self, done: &Sender<()>) {
         let began = Instant::now();
         self.progress.stop();
-        (self.inbound.ready, self.has_read_all) = (Ready::NONE, true);
+        (self.inbound.ready, self.has_read_all) = (ReadySockets::NONE, true);
         while (self.blocked || !self.backlog.is_empty() || !self.connects.is_empty())
             && began.elapsed() < BACKLOG_WITHIN
         {

@@ -12,7 +12,7 @@ use overlay_wire::policy::PolicySet;
 use overlay_wire::{Mtu, PeerIndex, Prefix};
 
 use super::*;
-use crate::shared::Shared;
+use crate::shared::ForwarderState;
 
 pub(super) fn prefix(text: &str) -> Prefix {
     text.parse().expect("a prefix")
@@ -57,7 +57,7 @@ pub(super) fn snapshot(revision: u64, rules: &str) -> Snapshot {
 
 /// A worker without sockets, and the other end of its device: it reads what is sent there, and writes what is received there.
 pub(super) fn worker(now: Instant) -> (Worker, UnixDatagram, WorkerHandle) {
-    let shared = Shared::alone(now);
+    let shared = ForwarderState::alone(now);
     shared.snapshot.store(Arc::new(snapshot(1, "default open")));
     let (handle, commands, wake) = WorkerHandle::channel().expect("a descriptor is left");
     let (device, queue) = UnixDatagram::pair().expect("a descriptor is left");
@@ -65,7 +65,7 @@ pub(super) fn worker(now: Instant) -> (Worker, UnixDatagram, WorkerHandle) {
     device.set_read_timeout(Some(Duration::from_secs(5))).expect("a socket");
     let parts = WorkerParts {
         device: DeviceConfig { name: "none".to_owned(), offload: false, mtu: Mtu::ETHERNET, credits: None },
-        queue: Queue::of_socket(queue.into()),
+        queue: TunQueue::of_socket(queue.into()),
         engine: Engine::new(EngineLimits { conntrack_entries: 64 }, [2; 16], now),
         commands,
         wake,
@@ -97,7 +97,7 @@ impl Worker {
     /// Runs iterations until nothing is left to read.
     pub(crate) fn drain(&mut self, now: Instant) {
         loop {
-            (self.inbound.ready, self.has_read_all) = (Ready::ALL, false);
+            (self.inbound.ready, self.has_read_all) = (ReadySockets::ALL, false);
             if self.run_once(now) == 0 {
                 return;
             }

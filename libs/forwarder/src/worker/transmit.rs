@@ -19,13 +19,13 @@ use super::context::{BatchContext, LockedPeer};
 use crate::counters::PathDrop;
 use crate::device::QueueIndex;
 use crate::shared::SharedRef;
-use crate::snapshot::{Sending, Snapshot};
-use crate::underlay::{Destination, Encapsulator, EncapsulatorBatch, OuterFragments, RawProtocol};
-use crate::wireguard::order::Sender;
-use batched_socket::{Outlet, UDP_BATCH_BYTES};
-use lane::Lane;
-pub(super) use outgoing::Inner;
-pub use outgoing::Outgoing;
+use crate::snapshot::{SendMode, Snapshot};
+use crate::underlay::{Encapsulator, EncapsulatorBatch, OuterDestination, OuterFragments, RawProtocol};
+use crate::wireguard::order::FlushPublisher;
+use batched_socket::{BatchedSocket, UDP_BATCH_BYTES};
+use lane::AesLane;
+pub(super) use outgoing::InnerInfo;
+pub use outgoing::OutgoingPackets;
 pub(crate) use outgoing::needs_fragments;
 
 /// Bytes gathered before a flush for raw sockets, which take packets one by one.
@@ -53,19 +53,19 @@ pub struct SendSockets {
 /// The sending half of a worker.
 pub(super) struct Transmitter {
     shared: SharedRef,
-    udp: [Option<Outlet>; 2],
-    raw: [[Option<Outlet>; 3]; 2],
+    udp: [Option<BatchedSocket>; 2],
+    raw: [[Option<BatchedSocket>; 3]; 2],
     encapsulator: Option<EncapsulatorBatch>,
-    lane: Lane,
+    lane: AesLane,
     scratch: Box<[u8]>,
     headers: [u8; HEADERS],
-    sender: Sender,
+    sender: FlushPublisher,
 }
 
 impl Transmitter {
     pub(super) fn new(shared: SharedRef, worker: QueueIndex, sockets: &SendSockets) -> Self {
-        let udp = |fd: &Option<Arc<OwnedFd>>| fd.clone().map(|fd| Outlet::new(fd, UDP_BATCH_BYTES, true));
-        let raw = |fd: &Option<Arc<OwnedFd>>| fd.clone().map(|fd| Outlet::new(fd, RAW_BATCH_BYTES, false));
+        let udp = |fd: &Option<Arc<OwnedFd>>| fd.clone().map(|fd| BatchedSocket::new(fd, UDP_BATCH_BYTES, true));
+        let raw = |fd: &Option<Arc<OwnedFd>>| fd.clone().map(|fd| BatchedSocket::new(fd, RAW_BATCH_BYTES, false));
         Self {
             shared,
             udp: [udp(&sockets.udp4), udp(&sockets.udp6)],
@@ -78,10 +78,10 @@ impl Transmitter {
                     })
                     .ok()
             }),
-            lane: Lane::new(worker),
+            lane: AesLane::new(worker),
             scratch: vec![0; SCRATCH].into_boxed_slice(),
             headers: [0; HEADERS],
-            sender: Sender::default(),
+            sender: FlushPublisher::default(),
         }
     }
 
@@ -90,8 +90,8 @@ impl Transmitter {
         &mut self,
         context: &mut BatchContext<'_>,
         peer: PeerIndex,
-        outgoing: Outgoing<'_>,
-        inner: Inner,
+        outgoing: OutgoingPackets<'_>,
+        inner: InnerInfo,
     ) {
         let Some(path) = context.snapshot.peer(peer) else { return };
         let (packets, bytes) = self.encapsulate_for(context, peer, outgoing, inner);
@@ -106,8 +106,8 @@ impl Transmitter {
         &mut self,
         context: &mut BatchContext<'_>,
         peer: PeerIndex,
-        outgoing: Outgoing<'_>,
-        inner: Inner,
+        outgoing: OutgoingPackets<'_>,
+        inner: InnerInfo,
     ) -> (u64, u64) {
         let now = context.now;
         let may_leave_main_session = context.may_leave_main_session;
@@ -147,13 +147,13 @@ impl Transmitter {
             }
             let mut context = BatchContext::new(snapshot, Instant::now());
             let Some(locked) = context.lock_peer(peer, &self.shared.lock_waits) else { break };
-            locked.sending = Sending::InRuns;
+            locked.sending = SendMode::InRuns;
             for packet in run {
-                let (outgoing, size) = (Outgoing::Packet(packet), packet.len());
+                let (outgoing, size) = (OutgoingPackets::Packet(packet), packet.len());
                 let (sent, _) = match locked.path.encapsulation {
                     Encapsulation::Wireguard if !locked.usable => break,
                     Encapsulation::Wireguard => {
-                        self.seal_in_main_session(locked, outgoing, Inner::own(size), None, Instant::now())
+                        self.seal_in_main_session(locked, outgoing, InnerInfo::own(size), None, Instant::now())
                     }
                     Encapsulation::Ipip | Encapsulation::Gre => self.plain(locked, &outgoing, 0, size),
                 };
@@ -169,8 +169,8 @@ impl Transmitter {
     pub(super) fn relay(
         &mut self,
         (header, inner): (&[u8], &[u8]),
-        destination: &Destination,
-        sending: Sending,
+        destination: &OuterDestination,
+        sending: SendMode,
     ) -> bool {
         let Some(socket) = &mut self.udp[usize::from(destination.to.is_ipv6())] else { return false };
         let len = header.len() + inner.len();
@@ -182,7 +182,13 @@ impl Transmitter {
         true
     }
 
-    fn plain(&mut self, locked: &mut LockedPeer<'_>, outgoing: &Outgoing<'_>, tos: u8, inner_mtu: usize) -> (u64, u64) {
+    fn plain(
+        &mut self,
+        locked: &mut LockedPeer<'_>,
+        outgoing: &OutgoingPackets<'_>,
+        tos: u8,
+        inner_mtu: usize,
+    ) -> (u64, u64) {
         let count = outgoing.count();
         let Some(path) = locked.path.plain else {
             self.shared.counters.add(PathDrop::NoPath, count as u64);
@@ -215,7 +221,7 @@ impl Transmitter {
             self.shared.counters.add(PathDrop::NoPath, count as u64);
             return (0, 0);
         };
-        let destination = Destination { tos: ecn::encapsulate(tos), ..path };
+        let destination = OuterDestination { tos: ecn::encapsulate(tos), ..path };
         let (mut packets, mut bytes) = (0, 0);
         for i in 0..count {
             let header = gre.map(|options| GreHeader {
@@ -252,7 +258,7 @@ impl Transmitter {
         interface: u32,
         mut outer: Outer,
         gre: Option<(Option<u32>, bool)>,
-        outgoing: &Outgoing<'_>,
+        outgoing: &OutgoingPackets<'_>,
     ) -> (u64, u64) {
         let Some(batch) = &mut self.encapsulator else { return (0, 0) };
         let gre = gre.map(|(key, inner_v4)| GreHeader {
@@ -273,7 +279,7 @@ impl Transmitter {
         };
         let (mut packets, mut bytes) = (0, 0);
         let count = outgoing.count();
-        if let Outgoing::Segments(segments) = outgoing {
+        if let OutgoingPackets::Segments(segments) = outgoing {
             let (whole, vnet) = segments.whole();
             if vnet.gso != GsoKind::Udp && whole.len() + MAX_IN_FRONT <= usize::from(u16::MAX) {
                 if push(&vnet, whole) {

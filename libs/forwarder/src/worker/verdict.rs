@@ -12,9 +12,9 @@ use overlay_wire::{Mtu, PeerIndex, fragment};
 
 use super::context::BatchContext;
 use super::packet::{MAX_PARTS, Segmentation, SuperPacket};
-use super::transmit::{Inner, Outgoing};
+use super::transmit::{InnerInfo, OutgoingPackets};
 use super::{Worker, inner_mtu};
-use crate::capture::Observation;
+use crate::capture::ObservedPacket;
 use crate::counters::PathDrop;
 
 /// Where an accepted packet goes.
@@ -141,7 +141,12 @@ impl Worker {
             }
             PacketOrigin::Peer(peer) => {
                 let mtu = inner_mtu(context.snapshot, peer);
-                self.transmitter.send_to(context, peer, Outgoing::Packet(self.reply.packet()), Inner::own(mtu));
+                self.transmitter.send_to(
+                    context,
+                    peer,
+                    OutgoingPackets::Packet(self.reply.packet()),
+                    InnerInfo::own(mtu),
+                );
                 // The rest of an inbound batch goes to the device and does not need the lock.
                 context.unlock_peer();
             }
@@ -169,13 +174,13 @@ impl Worker {
         }
         let (headers, vnet, mtu) = (packet.headers, packet.segmentation.vnet, inner_mtu(context.snapshot, peer));
         let outgoing = match vnet.gso {
-            GsoKind::None => Outgoing::Packet(packet.head()),
+            GsoKind::None => OutgoingPackets::Packet(packet.head()),
             _ => match Segments::new(packet.head_mut(), headers, &vnet) {
-                Ok(segments) => Outgoing::Segments(segments),
+                Ok(segments) => OutgoingPackets::Segments(segments),
                 Err(_) => return self.shared.counters.add(PathDrop::Offload, 1),
             },
         };
-        self.transmitter.send_to(context, peer, outgoing, Inner::of(headers, mtu));
+        self.transmitter.send_to(context, peer, outgoing, InnerInfo::of(headers, mtu));
     }
 
     /// Fragments a packet for a peer. A super-packet is first cut into its segments.
@@ -191,8 +196,8 @@ impl Worker {
                 self.transmitter.send_to(
                     context,
                     peer,
-                    Outgoing::Packet(fragment),
-                    Inner::of(headers, mtu.get().into()),
+                    OutgoingPackets::Packet(fragment),
+                    InnerInfo::of(headers, mtu.get().into()),
                 );
             });
             if split.is_err() {
@@ -241,7 +246,7 @@ impl Worker {
             *slot = part;
             count += 1;
         }
-        self.shared.captures.record(&Observation {
+        self.shared.captures.record(&ObservedPacket {
             origin: packet.origin,
             verdict,
             notes,
@@ -258,7 +263,7 @@ impl Worker {
         if self.shared.captures.is_active() {
             let (notes, revision) = (&TraceNotes::default(), context.snapshot.tables.revision);
             let rule_list = context.snapshot.tables.policy.list();
-            let observation = Observation {
+            let observation = ObservedPacket {
                 origin: PacketOrigin::Tun,
                 verdict,
                 notes,

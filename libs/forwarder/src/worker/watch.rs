@@ -5,8 +5,8 @@ use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::time::{Duration, Instant};
 
-use super::inbound::Ready;
-use super::polling::Polling;
+use super::inbound::ReadySockets;
+use super::polling::BusyPoller;
 
 /// Descriptors that may wait to become writable at once: the UDP and raw sockets of both families, the lane's own, and the packet socket.
 const MAX_OUTPUTS: usize = 11;
@@ -19,25 +19,25 @@ const FIRST_SOCKET: u64 = 2;
 
 /// The descriptors that were ready at the end of a sleep.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Woken {
+pub(super) struct WakeEvents {
     /// A command waits.
     pub(super) by_command: bool,
     /// The device has packets, or has vanished.
     pub(super) by_device: bool,
     /// The receiving sockets that are readable.
-    pub(super) sockets: Ready,
+    pub(super) sockets: ReadySockets,
 }
 
 /// The descriptors of one worker.
 #[derive(Debug)]
-pub(super) struct Watch {
+pub(super) struct EpollWatch {
     epoll: OwnedFd,
     /// The device's queue, while it wakes.
     device: Option<RawFd>,
-    pub(super) polling: Polling,
+    pub(super) polling: BusyPoller,
 }
 
-impl Watch {
+impl EpollWatch {
     /// Watches the wake-up descriptor and the receiving sockets, which are identified by their index in `sockets`.
     ///
     /// # Errors
@@ -51,7 +51,7 @@ impl Watch {
             }
             OwnedFd::from_raw_fd(fd)
         };
-        let watch = Self { epoll, device: None, polling: Polling::default() };
+        let watch = Self { epoll, device: None, polling: BusyPoller::default() };
         watch.control(libc::EPOLL_CTL_ADD, wake, WAKE, libc::EPOLLIN)?;
         for (fd, name) in sockets.zip(FIRST_SOCKET..) {
             watch.control(libc::EPOLL_CTL_ADD, fd, name, libc::EPOLLIN)?;
@@ -91,7 +91,7 @@ impl Watch {
         outputs: impl Iterator<Item = RawFd>,
         longest: Duration,
         is_fine: bool,
-    ) -> Woken {
+    ) -> WakeEvents {
         let mut polled =
             [libc::pollfd { fd: self.epoll.as_raw_fd(), events: libc::POLLIN, revents: 0 }; MAX_OUTPUTS + 1];
         let mut count = 1;
@@ -123,7 +123,7 @@ impl Watch {
             count = self.wait(&mut events, milliseconds);
         }
         self.polling.handle_wait(began.elapsed());
-        let mut woken = Woken { by_command: false, by_device: false, sockets: Ready::NONE };
+        let mut woken = WakeEvents { by_command: false, by_device: false, sockets: ReadySockets::NONE };
         for event in &events[..count] {
             match event.u64 {
                 WAKE => woken.by_command = true,

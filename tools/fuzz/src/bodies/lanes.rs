@@ -3,7 +3,9 @@
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
-use overlay_forwarder::aes::{Agreement, Handshake, Load, Own, Parties, Party, Transmit};
+use overlay_forwarder::aes::{
+    AesParties, AesParty, AgreementDatagram, CompletedHandshake, KeyAgreement, LocalParty, ReservationRequest,
+};
 use overlay_wire::HostId;
 use overlay_wire::lanes::{DataHeader, HEADER_BYTES, KeyMessage, MAX_LANES, MESSAGE_BYTES, TAG_BYTES};
 use overlay_wire::packet::Headers;
@@ -26,9 +28,9 @@ pub fn formats(bytes: &[u8]) {
     }
 }
 
-fn parties(of: usize) -> Parties {
-    let party = |at: usize| Party { id: HostId([at as u8; 16]), key: [at as u8; 32] };
-    Parties { own: Own { cluster: [1; 32], party: party(of), lanes: 2 }, peer: party(1 - of) }
+fn parties(of: usize) -> AesParties {
+    let party = |at: usize| AesParty { id: HostId([at as u8; 16]), key: [at as u8; 32] };
+    AesParties { own: LocalParty { cluster: [1; 32], party: party(of), lanes: 2 }, peer: party(1 - of) }
 }
 
 /// No keystream is used twice, no packet opens twice or changed, and the pair has keys again after a quiet handshake.
@@ -74,7 +76,7 @@ pub fn agreement(bytes: &[u8]) {
 }
 
 struct World {
-    ends: [Agreement; 2],
+    ends: [KeyAgreement; 2],
     now: Instant,
     session_ends: Instant,
     rng: ChaCha20Rng,
@@ -87,7 +89,7 @@ struct World {
 impl World {
     fn new() -> Self {
         let (now, rng) = (Instant::now(), ChaCha20Rng::seed_from_u64(1));
-        let mut ends = [0, 1].map(Agreement::new);
+        let mut ends = [0, 1].map(KeyAgreement::new);
         (0..2).for_each(|at| ends[at].set_parties(Some(parties(at)), now));
         let (sent, keystreams, opened) = Default::default();
         Self { ends, now, session_ends: now + Duration::from_secs(180), rng, sent, keystreams, opened }
@@ -95,14 +97,14 @@ impl World {
 
     fn shake_hands(&mut self, at: usize, unconfirmed: Option<u32>) {
         self.session_ends = self.now + Duration::from_secs(180);
-        self.ends[at].handle_handshake(Handshake { theirs: (1 - at as u32) << 8, unconfirmed }, self.now);
+        self.ends[at].handle_handshake(CompletedHandshake { theirs: (1 - at as u32) << 8, unconfirmed }, self.now);
     }
 
     fn poll(&mut self, at: usize) {
         for _ in 0..1000 {
             self.sent[at].push(match self.ends[at].poll_transmit(self.now, &mut self.rng) {
-                Some(Transmit::Message(message)) => message.emit().to_vec(),
-                Some(Transmit::Check(check)) => check.to_vec(),
+                Some(AgreementDatagram::Message(message)) => message.emit().to_vec(),
+                Some(AgreementDatagram::Check(check)) => check.to_vec(),
                 None => return,
             });
         }
@@ -118,7 +120,8 @@ impl World {
     }
 
     fn seal(&mut self, at: usize, lane: u8) -> Option<Vec<u8>> {
-        let load = Load { lane, count: 1, longest: CONTENT.len(), direct: Some(([192, 0, 2, 1], 9).into()) };
+        let load =
+            ReservationRequest { lane, count: 1, longest: CONTENT.len(), direct: Some(([192, 0, 2, 1], 9).into()) };
         let mut datagram = [[0; 16], CONTENT, [0; 16]].concat();
         self.ends[at].reserve(&load, self.now)?.run.seal(&mut datagram);
         assert!(self.keystreams.insert(datagram[HEADER_BYTES..][..CONTENT.len()].to_vec()), "a nonce was used twice");

@@ -20,14 +20,14 @@ use overlay_wire::policy::PolicySet;
 use overlay_wire::{Encapsulation, Mtu, PeerIndex, Prefix};
 use socket2::{Domain, Protocol, Socket, Type};
 
-use crate::device::{DeviceConfig, Queue, QueueIndex};
-use crate::fast_path::{Device, FastPath, Programs};
-use crate::peers::{Peer, PeerKind};
-use crate::shared::{Shared, SharedRef};
+use crate::device::{DeviceConfig, QueueIndex, TunQueue};
+use crate::fast_path::{FastPath, FastPathDevice, FastPathPrograms};
+use crate::peers::{TunnelPeer, TunnelPeerKind};
+use crate::shared::{ForwarderState, SharedRef};
 use crate::snapshot::{GreOptions, PathPeer, Snapshot};
 use crate::tuntap;
 use crate::underlay::socket::open_packet;
-use crate::underlay::{Destination, Encapsulator, Family, RawProtocol, open_raw, segment_sizes};
+use crate::underlay::{Encapsulator, OuterDestination, RawProtocol, UnderlayFamily, open_raw, segment_sizes};
 use crate::worker::{RawSocket, ReceiveSockets, SendSockets, Worker, WorkerHandle, WorkerParts};
 
 /// The peers: IPIP, GRE, and GRE with a key; first over IPv4, then over IPv6. The place after them is this host.
@@ -82,26 +82,26 @@ pub(super) struct Host {
 
 impl Host {
     /// Moves this thread to a new namespace and makes the host there.
-    pub(super) fn new(programs: Option<Programs>, start: Instant) -> Self {
+    pub(super) fn new(programs: Option<FastPathPrograms>, start: Instant) -> Self {
         // SAFETY: takes its argument by value, and only this thread is moved.
         let unshared = unsafe { libc::unshare(libc::CLONE_NEWNET) };
         assert_eq!(unshared, 0, "no network namespace can be made");
         let mtu = Mtu::new(TUN_MTU).expect("an MTU");
         let device = DeviceConfig { name: "tun0".to_owned(), offload: true, mtu, credits: None };
-        let queue = Queue::open(&device, QueueIndex(0)).expect("a TUN");
+        let queue = TunQueue::open(&device, QueueIndex(0)).expect("a TUN");
         let (tap, underlay_index) = tuntap::open_tap("eth0").expect("a tap");
         configure();
         // SAFETY: the name ends with a zero.
         let tun_index = unsafe { libc::if_nametoindex(c"tun0".as_ptr()) };
 
-        let shared = Shared::alone(start);
+        let shared = ForwarderState::alone(start);
         let mut conntrack = Conntrack::new(65_536, [2; 16], start);
         if let Some(programs) = &programs {
             conntrack = conntrack.with_handover(OffloadSettings { slots: programs.slots(), after_packets: 0 });
         }
         let conntrack = Arc::new(conntrack);
         let fast_path = programs.map(|programs| {
-            let device = Device { interface: "tun0".to_owned(), mtu, mark: 0 };
+            let device = FastPathDevice { interface: "tun0".to_owned(), mtu, mark: 0 };
             FastPath::new(programs, device, shared.clone(), conntrack.clone())
         });
         fast_path.iter().for_each(|fast_path| fast_path.set_fingerprint(1));
@@ -109,7 +109,7 @@ impl Host {
         let mut receive = ReceiveSockets::default();
         let encapsulator = Arc::new(Encapsulator::new("tun0-out", 0).expect("a device"));
         let mut send = SendSockets { encapsulator: Some(encapsulator.clone()), ..SendSockets::default() };
-        for family in [Family::V4, Family::V6] {
+        for family in [UnderlayFamily::V4, UnderlayFamily::V6] {
             for protocol in RawProtocol::ALL {
                 let fd = Arc::new(open_raw(family, protocol, 0).expect("a raw socket"));
                 let notes = segment_sizes::open(family, protocol, 0).ok().map(Arc::new);
@@ -275,11 +275,11 @@ fn snapshot(rules: &str, revision: u64, underlay: u32) -> Snapshot {
         snapshot.peers.push(PathPeer {
             encapsulation,
             accepts_plain: Some(encapsulation),
-            plain: Some(Destination { to: SocketAddr::new(remote, 0), source: Some(local), tos: 0 }),
+            plain: Some(OuterDestination { to: SocketAddr::new(remote, 0), source: Some(local), tos: 0 }),
             interface: Some(underlay),
             takes_unfinished_udp: true,
             gre: GreOptions { key, ..GreOptions::default() },
-            ..PathPeer::of(Peer::new(index, PeerKind::ForeignPlain(remote, encapsulation), name.clone(), 0))
+            ..PathPeer::of(TunnelPeer::new(index, TunnelPeerKind::ForeignPlain(remote, encapsulation), name.clone(), 0))
         });
         snapshot.tables.peers.push(PeerInfo { name, inner_mtu: mtu, tcp_mtu: mtu, authenticated: false, member: true });
     }

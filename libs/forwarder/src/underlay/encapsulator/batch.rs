@@ -11,7 +11,7 @@ use overlay_wire::gre::GreHeader;
 use overlay_wire::ipip::Outer;
 use overlay_wire::offload::{GsoKind, VnetHeader};
 
-use super::program::{LINK, Shape};
+use super::program::{HeaderShape, LINK};
 
 /// Packets handed over with one call.
 const MESSAGES: usize = 64;
@@ -83,7 +83,7 @@ impl EncapsulatorBatch {
         inner: &[u8],
     ) -> bool {
         let gre_len = gre.map_or(0, GreHeader::buffer_len);
-        let shape = Shape { is_ipv6: outer.dst.is_ipv6(), gre: gre_len };
+        let shape = HeaderShape { is_ipv6: outer.dst.is_ipv6(), gre: gre_len };
         let in_front = (LINK + outer.buffer_len() + gre_len) as u16;
         let len = VnetHeader::LEN + usize::from(in_front) + inner.len();
         let start = self.used;

@@ -21,7 +21,7 @@ use rtnetlink::packet_route::link::{AfSpecInet6, AfSpecUnspec, In6AddrGenMode, L
 pub use batch::EncapsulatorBatch;
 
 use super::socket::open_packet;
-use crate::traffic_control::{Filter, Hook};
+use crate::traffic_control::{TcFilter, TcHook};
 use crate::{netlink, tuntap};
 
 /// Largest packet that the device takes whole: none is refused for its size here.
@@ -81,7 +81,7 @@ impl Encapsulator {
     /// # Errors
     /// When the kernel refuses.
     pub fn attach(&self) -> io::Result<()> {
-        Filter { device: self.index, hook: Hook::Egress, priority: 1, handle: 1 }
+        TcFilter { device: self.index, hook: TcHook::Egress, priority: 1, handle: 1 }
             .attach(self.program.as_fd(), program::NAME)
     }
 

@@ -9,14 +9,14 @@ const WINDOW: u64 = 1024;
 const LOST_BEHIND: u64 = 896;
 
 #[derive(Default)]
-pub(crate) struct Gaps {
+pub(crate) struct CounterGaps {
     /// All counters below it are opened or given up.
     first_missing: u64,
     /// A ring with a bit for each opened counter from `first_missing` on.
     opened: [u64; WINDOW as usize / 64],
 }
 
-impl Gaps {
+impl CounterGaps {
     /// Whether opening this counter would push a missing one out of the window.
     #[inline]
     pub(crate) fn would_overrun(&self, counter: u64) -> bool {
@@ -69,7 +69,7 @@ mod tests {
 
     /// The counters at which a worker would wait.
     fn waits(counters: impl Iterator<Item = u64>) -> Vec<u64> {
-        let mut gaps = Gaps::default();
+        let mut gaps = CounterGaps::default();
         let mut waits = Vec::new();
         for counter in counters {
             if gaps.would_overrun(counter) {

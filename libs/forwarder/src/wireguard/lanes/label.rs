@@ -20,7 +20,7 @@ pub(super) const LANES: usize = 62;
 
 /// The lane and session of a data message. The default leaves the message as it is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Label {
+pub(crate) struct LaneLabel {
     /// `None` leaves the choice of the worker to the kernel.
     pub(crate) lane: Option<u8>,
     /// The receiver's number for the lane's session; `None` for the main session.
@@ -29,7 +29,7 @@ pub(crate) struct Label {
     pub(crate) is_from_own_port: bool,
 }
 
-impl Label {
+impl LaneLabel {
     /// Writes the label into a sealed data message.
     #[inline]
     pub(crate) fn write(self, datagram: &mut [u8]) {
@@ -123,12 +123,12 @@ mod tests {
 
     #[test]
     fn label_takes_the_top_of_the_counter_and_leaves_no_trace() {
-        let label = Label { lane: Some(2), session: NonZeroU8::new(9), is_from_own_port: true };
+        let label = LaneLabel { lane: Some(2), session: NonZeroU8::new(9), is_from_own_port: true };
         let mut header = [0; 16];
         label.write(&mut header);
         assert_eq!(header[8..], [0, 0, 0, 0, 0, 0, 9, 0x83]);
-        assert_eq!(Label::take(&mut header[..15]), Label::default());
-        assert_eq!(Label::take(&mut header), label);
+        assert_eq!(LaneLabel::take(&mut header[..15]), LaneLabel::default());
+        assert_eq!(LaneLabel::take(&mut header), label);
         assert_eq!(header, [0; 16]);
     }
 }

@@ -7,7 +7,7 @@ use std::num::NonZeroU8;
 use overlay_wire::lanes::MAX_LANES;
 
 use super::label::LANES;
-use crate::wireguard::{Initiation, Response};
+use crate::wireguard::{InitiationBytes, ResponseBytes};
 
 /// The size of every message.
 pub(crate) const MESSAGE_BYTES: usize = 160;
@@ -28,13 +28,13 @@ const ANSWERS_CHECKS: u8 = 1;
 
 /// The fields of a hello and of its reply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Greeting {
+pub(crate) struct HelloBody {
     pub(crate) workers: u8,
     /// Release 0.4.0 does not, and would take a worker's own port for this host's address.
     pub(crate) answers_checks: bool,
 }
 
-impl Greeting {
+impl HelloBody {
     fn flags(self) -> u8 {
         if self.answers_checks { ANSWERS_CHECKS } else { 0 }
     }
@@ -42,30 +42,30 @@ impl Greeting {
 
 /// One check of a worker's own port.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Check {
+pub(crate) struct OwnPortCheck {
     pub(crate) worker: u8,
     pub(crate) number: u8,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Message {
+pub(crate) enum LaneMessage {
     /// The sender knows lanes, and asks whether the receiver does.
-    Hello(Greeting),
+    Hello(HelloBody),
     /// It does.
-    HelloReply(Greeting),
+    HelloReply(HelloBody),
     /// The sender asks for a session for one of its lanes.
-    Initiation { lane: u8, handshake: Initiation },
+    Initiation { lane: u8, handshake: InitiationBytes },
     /// The receiver has made that session, and knows it by this number.
-    Response { lane: u8, session: NonZeroU8, handshake: Response },
+    Response { lane: u8, session: NonZeroU8, handshake: ResponseBytes },
     /// The receiver gets datagrams of different lanes joined, so flows keep their order only without lanes.
     Stop,
     /// The sender asks whether a worker's own port gets through. It alone travels in a lane's session, padded to the MTU.
-    Check(Check),
+    Check(OwnPortCheck),
     /// It does.
-    Heard(Check),
+    Heard(OwnPortCheck),
 }
 
-impl Message {
+impl LaneMessage {
     /// Reads a message; `None` for anything else. The padding is left to later releases.
     pub(crate) fn parse(plaintext: &[u8]) -> Option<Self> {
         let (&[START, kind, 0, 0, number, session], rest) = plaintext.split_first_chunk::<HANDSHAKE_AT>()? else {
@@ -73,8 +73,8 @@ impl Message {
         };
         let is_workers = (1..=MAX_LANES).contains(&number);
         let is_lane = usize::from(number) < LANES;
-        let hello = Greeting { workers: number, answers_checks: session & ANSWERS_CHECKS != 0 };
-        let check = Check { worker: number, number: session };
+        let hello = HelloBody { workers: number, answers_checks: session & ANSWERS_CHECKS != 0 };
+        let check = OwnPortCheck { worker: number, number: session };
 
         match kind {
             HELLO if is_workers => Some(Self::Hello(hello)),

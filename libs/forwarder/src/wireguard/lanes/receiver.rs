@@ -7,10 +7,10 @@ use std::time::Instant;
 use overlay_wire::bucket::{Rate, TokenBucket};
 use parking_lot::Mutex;
 
-use super::budget::{Budget, Permit};
+use super::budget::{SessionBudget, SessionPermit};
 use super::label::LANES;
-use super::message::Message;
-use crate::wireguard::{Initiation, LaneSession, REJECT_AFTER_TIME};
+use super::message::LaneMessage;
+use crate::wireguard::{InitiationBytes, LaneSession, REJECT_AFTER_TIME};
 
 /// The sessions kept for one lane. Packets may still be under way in those that were replaced.
 const KEPT: usize = 4;
@@ -20,26 +20,26 @@ const INITIATIONS: Rate = Rate { per_second: 8, burst: LANES as u64 };
 /// A lane's own session. Any worker may open with it, because the datagrams from a relay all reach one.
 pub(crate) type ReceivingSession = Arc<Mutex<LaneSession>>;
 
-struct Accepted {
+struct AcceptedSession {
     number: NonZeroU8,
     lane: u8,
     session: ReceivingSession,
     /// A repeated initiation gets the same response.
-    initiation: Initiation,
-    response: Message,
+    initiation: InitiationBytes,
+    response: LaneMessage,
     expires_at: Instant,
-    _permit: Permit,
+    _permit: SessionPermit,
 }
 
 #[derive(Default)]
-pub(crate) struct Receiver {
+pub(crate) struct LaneReceiver {
     /// Oldest first.
-    accepted: Vec<Accepted>,
+    accepted: Vec<AcceptedSession>,
     last_number: u8,
     initiations: Option<TokenBucket>,
 }
 
-impl Receiver {
+impl LaneReceiver {
     /// The session that a label names.
     #[inline]
     pub(crate) fn session(&self, number: NonZeroU8) -> Option<&ReceivingSession> {
@@ -50,11 +50,11 @@ impl Receiver {
     pub(super) fn handle_initiation(
         &mut self,
         lane: u8,
-        initiation: &Initiation,
-        budget: &Budget,
+        initiation: &InitiationBytes,
+        budget: &SessionBudget,
         new_session: &dyn Fn() -> LaneSession,
         now: Instant,
-    ) -> Option<Message> {
+    ) -> Option<LaneMessage> {
         if let Some(accepted) = self.accepted.iter().find(|accepted| accepted.initiation == *initiation) {
             return Some(accepted.response);
         }
@@ -68,8 +68,8 @@ impl Receiver {
 
         self.evict_oldest(lane);
         let number = self.next_number();
-        let response = Message::Response { lane, session: number, handshake };
-        self.accepted.push(Accepted {
+        let response = LaneMessage::Response { lane, session: number, handshake };
+        self.accepted.push(AcceptedSession {
             number,
             lane,
             session: Arc::new(Mutex::new(session)),

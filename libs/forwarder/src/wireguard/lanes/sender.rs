@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use super::budget::{Budget, Permit};
-use super::label::{FlowHash, Label};
-use super::message::{Check, Greeting, Message};
+use super::budget::{SessionBudget, SessionPermit};
+use super::label::{FlowHash, LaneLabel};
+use super::message::{HelloBody, LaneMessage, OwnPortCheck};
 use crate::source_port::PortProof;
-use crate::wireguard::order::Order;
-use crate::wireguard::{Initiation, LaneSession, Response};
+use crate::wireguard::order::SendOrder;
+use crate::wireguard::{InitiationBytes, LaneSession, ResponseBytes};
 
 /// Lanes are busy when they put this many packets into the main session within [`BUSY_WITHIN`]. Carrying these costs several
 /// times as much as a handshake.
@@ -37,17 +37,17 @@ struct WorkerPort(Mutex<PortProof<u8>>);
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct PortChoice {
     pub(crate) is_own: bool,
-    pub(crate) check: Option<Check>,
+    pub(crate) check: Option<OwnPortCheck>,
 }
 
 /// A lane's own session. It is aligned so that two workers do not share a cache line.
 #[repr(align(64))]
 pub(crate) struct SendingSession {
     pub(crate) session: LaneSession,
-    pub(crate) label: Label,
+    pub(crate) label: LaneLabel,
     /// Any worker may read a flow that gets no replies, so several can seal here.
-    pub(crate) order: Order,
-    _permit: Permit,
+    pub(crate) order: SendOrder,
+    _permit: SessionPermit,
 }
 
 /// The sessions of all lanes towards one peer. A worker keeps them for one batch, and needs no lock to choose one.
@@ -76,7 +76,7 @@ impl SendingSessions {
         let check = proof.handle_packets(to, count, OWN_PORT_PACKETS, now).then(|| {
             let number = proof.last_check().map_or(0, |last| last.wrapping_add(1));
             proof.handle_check_sent(number, now);
-            Check { worker, number }
+            OwnPortCheck { worker, number }
         });
         PortChoice { is_own: proof.is_proven(now), check }
     }
@@ -87,22 +87,22 @@ impl SendingSessions {
 }
 
 /// A session whose initiation has not been answered.
-struct Attempt {
+struct PendingSession {
     session: LaneSession,
-    handshake: Initiation,
+    handshake: InitiationBytes,
     sent_at: Instant,
-    permit: Permit,
+    permit: SessionPermit,
 }
 
 /// The recent packets in the main session.
-struct Usage {
+struct RecentUsage {
     since: Instant,
     packets: usize,
     /// One bit for each lane that had any.
     lanes: u64,
 }
 
-impl Usage {
+impl RecentUsage {
     fn new(now: Instant) -> Self {
         Self { since: now, packets: 0, lanes: 0 }
     }
@@ -110,30 +110,30 @@ impl Usage {
 
 /// Whether the handshake thread has work.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Demand {
+pub(crate) enum LaneDemand {
     Light,
     /// A lane wants a session.
     Busy,
 }
 
-pub(crate) struct Sender {
+pub(crate) struct LaneSender {
     lanes: u8,
-    usage: Usage,
+    usage: RecentUsage,
     /// One bit for each lane that wants a session.
     busy_lanes: u64,
-    attempts: BTreeMap<u8, Attempt>,
+    attempts: BTreeMap<u8, PendingSession>,
     sessions: Option<Arc<SendingSessions>>,
     /// One for each worker here, or none if the peer answers no checks. They outlast the sessions.
     ports: Arc<[WorkerPort]>,
 }
 
-impl Sender {
+impl LaneSender {
     /// Makes at least one lane for each worker here, and equally many for each worker of the peer.
-    pub(super) fn new(own_workers: u8, peer: Greeting, now: Instant) -> Self {
+    pub(super) fn new(own_workers: u8, peer: HelloBody, now: Instant) -> Self {
         let ports = if peer.answers_checks { own_workers } else { 0 };
         Self {
             lanes: own_workers.next_multiple_of(peer.workers),
-            usage: Usage::new(now),
+            usage: RecentUsage::new(now),
             busy_lanes: 0,
             attempts: BTreeMap::new(),
             sessions: None,
@@ -155,19 +155,19 @@ impl Sender {
 
     /// Counts a lane's packets in the main session.
     #[inline]
-    pub(crate) fn handle_packets(&mut self, lane: u8, packets: usize, now: Instant) -> Demand {
+    pub(crate) fn handle_packets(&mut self, lane: u8, packets: usize, now: Instant) -> LaneDemand {
         if now > self.usage.since + BUSY_WITHIN {
-            self.usage = Usage::new(now);
+            self.usage = RecentUsage::new(now);
         }
         self.usage.packets += packets;
         self.usage.lanes |= 1 << lane;
         if self.usage.packets < BUSY_PACKETS {
-            return Demand::Light;
+            return LaneDemand::Light;
         }
 
         self.busy_lanes |= self.usage.lanes;
-        self.usage = Usage::new(now);
-        Demand::Busy
+        self.usage = RecentUsage::new(now);
+        LaneDemand::Busy
     }
 
     /// The number of workers that send from a port of their own.
@@ -175,7 +175,7 @@ impl Sender {
         self.ports.iter().filter(|port| port.0.lock().is_proven(now)).count()
     }
 
-    pub(super) fn handle_heard(&self, check: Check) {
+    pub(super) fn handle_heard(&self, check: OwnPortCheck) {
         if let Some(port) = self.ports.get(usize::from(check.worker)) {
             port.0.lock().handle_heard(check.number);
         }
@@ -186,24 +186,24 @@ impl Sender {
         self.attempts.clear();
     }
 
-    pub(super) fn handle_response(&mut self, lane: u8, number: NonZeroU8, handshake: &Response) {
+    pub(super) fn handle_response(&mut self, lane: u8, number: NonZeroU8, handshake: &ResponseBytes) {
         // The response to an earlier attempt does not fit, and leaves this one as it is.
         if self.attempts.get_mut(&lane).is_some_and(|attempt| attempt.session.complete(handshake))
-            && let Some(Attempt { session, permit, .. }) = self.attempts.remove(&lane)
+            && let Some(PendingSession { session, permit, .. }) = self.attempts.remove(&lane)
             && let Some(sessions) = &self.sessions
         {
-            let label = Label { lane: Some(lane), session: Some(number), is_from_own_port: false };
-            let session = SendingSession { session, label, order: Order::default(), _permit: permit };
+            let label = LaneLabel { lane: Some(lane), session: Some(number), is_from_own_port: false };
+            let session = SendingSession { session, label, order: SendOrder::default(), _permit: permit };
             sessions.by_lane[usize::from(lane)].get_or_init(|| Mutex::new(session));
         }
     }
 
     pub(super) fn poll_transmit(
         &mut self,
-        budget: &Budget,
+        budget: &SessionBudget,
         new_session: &dyn Fn() -> LaneSession,
         now: Instant,
-    ) -> Option<Message> {
+    ) -> Option<LaneMessage> {
         if self.sessions(now).is_none() {
             self.drop_sessions();
         }
@@ -212,7 +212,7 @@ impl Sender {
             let lane = self.busy_lanes.trailing_zeros() as u8;
             self.busy_lanes &= !(1 << lane);
             if let Some(handshake) = self.initiate(lane, budget, new_session, now) {
-                return Some(Message::Initiation { lane, handshake });
+                return Some(LaneMessage::Initiation { lane, handshake });
             }
         }
         None
@@ -222,10 +222,10 @@ impl Sender {
     fn initiate(
         &mut self,
         lane: u8,
-        budget: &Budget,
+        budget: &SessionBudget,
         new_session: &dyn Fn() -> LaneSession,
         now: Instant,
-    ) -> Option<Initiation> {
+    ) -> Option<InitiationBytes> {
         let sessions = self.sessions.get_or_insert_with(|| {
             let by_lane = (0..self.lanes).map(|_| OnceLock::new()).collect();
             Arc::new(SendingSessions { by_lane, expires_at: now + LIFETIME, ports: Arc::clone(&self.ports) })
@@ -245,7 +245,7 @@ impl Sender {
         let permit = budget.take()?;
         let mut session = new_session();
         let handshake = session.initiate()?;
-        self.attempts.insert(lane, Attempt { session, handshake, sent_at: now, permit });
+        self.attempts.insert(lane, PendingSession { session, handshake, sent_at: now, permit });
         Some(handshake)
     }
 }

@@ -5,22 +5,22 @@ use overlay_wire::packet::Headers;
 use proptest::prelude::*;
 
 use super::*;
-use crate::wireguard::{HANDSHAKE_MAX, Keys, LaneDatagram, OpenError, Tunnel};
+use crate::wireguard::{HANDSHAKE_MAX, LaneDatagram, WireguardKeyPair, WireguardOpenError, WireguardTunnel};
 
 const BUSY: usize = 1000;
 
 /// One process of a host.
 struct End {
-    tunnel: Tunnel,
-    local: LocalHost,
+    tunnel: WireguardTunnel,
+    local: LocalLanes,
 }
 
 impl End {
     /// Host 1 or 2, with a tunnel to the other.
     fn new(host: u8, process: u32, workers: usize) -> Self {
-        let peer = Keys::from_secret([3 - host; 32]).public();
-        let tunnel = Tunnel::new(&Keys::from_secret([host; 32]), &peer, None, None, process);
-        Self { tunnel, local: LocalHost::new(workers) }
+        let peer = WireguardKeyPair::from_secret([3 - host; 32]).public();
+        let tunnel = WireguardTunnel::new(&WireguardKeyPair::from_secret([host; 32]), &peer, None, None, process);
+        Self { tunnel, local: LocalLanes::new(workers) }
     }
 
     /// Begins a main session. Returns the keepalive that would confirm it.
@@ -54,9 +54,9 @@ impl End {
         Some(datagram[..len].to_vec())
     }
 
-    fn open(&mut self, datagram: &[u8]) -> Result<usize, OpenError> {
+    fn open(&mut self, datagram: &[u8]) -> Result<usize, WireguardOpenError> {
         let mut datagram = datagram.to_vec();
-        let label = Label::take(&mut datagram);
+        let label = LaneLabel::take(&mut datagram);
         self.tunnel.open_labelled(label, &datagram, &mut [0; 256]).map(|opened| opened.len)
     }
 }
@@ -155,15 +155,15 @@ fn unequal_hosts_have_lanes_for_all_workers_of_both() {
 fn replayed_handshakes_and_packets_are_refused_in_every_session() {
     let mut pair = Pair::new(2, 2);
     for initiation in pair.make_busy(0..2) {
-        assert_eq!(pair.receiver.open(&initiation), Err(OpenError::Replay));
+        assert_eq!(pair.receiver.open(&initiation), Err(WireguardOpenError::Replay));
     }
     assert!(pair.receiver.messages(pair.now).is_empty());
 
     let mut datagram = pair.sender.seal(0, pair.now).unwrap();
     pair.receiver.open(&datagram).unwrap();
-    assert_eq!(pair.receiver.open(&datagram), Err(OpenError::Replay));
+    assert_eq!(pair.receiver.open(&datagram), Err(WireguardOpenError::Replay));
     for session in 0..=u8::MAX {
-        Label { lane: Some(1), session: session.try_into().ok(), is_from_own_port: false }.write(&mut datagram);
+        LaneLabel { lane: Some(1), session: session.try_into().ok(), is_from_own_port: false }.write(&mut datagram);
         assert!(pair.receiver.open(&datagram).is_err(), "relabelled as {session}");
     }
     assert!(pair.carries(0) && pair.carries(1));
@@ -172,7 +172,7 @@ fn replayed_handshakes_and_packets_are_refused_in_every_session() {
 #[test]
 fn lost_response_is_repeated_without_a_second_session() {
     let mut pair = Pair::new(2, 2);
-    pair.receiver.local.receiving = Budget::new(1);
+    pair.receiver.local.receiving = SessionBudget::new(1);
     pair.sender.load(0, BUSY, pair.now);
     pair.receiver.open(&pair.sender.messages(pair.now)[0]).unwrap();
     assert_eq!(pair.receiver.messages(pair.now).len(), 1);
@@ -214,14 +214,14 @@ fn sender_gives_a_session_up_before_the_receiver_does() {
 
     pair.now += Duration::from_secs(5);
     pair.exchange();
-    assert_eq!(pair.receiver.open(&too_late), Err(OpenError::NoSession));
+    assert_eq!(pair.receiver.open(&too_late), Err(WireguardOpenError::NoSession));
 }
 
 #[test]
 fn lanes_beyond_the_budget_stay_in_the_main_session_until_there_is_room() {
     let mut pair = Pair::new(4, 4);
-    pair.sender.local.sending = Budget::new(3);
-    pair.receiver.local.receiving = Budget::new(2);
+    pair.sender.local.sending = SessionBudget::new(3);
+    pair.receiver.local.receiving = SessionBudget::new(2);
     assert_eq!(pair.make_busy(0..4).len(), 3);
     assert_eq!(pair.sessions(), 2);
 
@@ -241,7 +241,7 @@ fn successor_gets_no_label_until_it_has_answered_itself() {
 
     pair.sender.open(&confirmation).unwrap();
     let mut straggler = [0; size_of::<LaneDatagram>()];
-    pair.receiver.tunnel.seal(&Message::Hello(pair.receiver.local.hello()).emit(), &mut straggler).unwrap();
+    pair.receiver.tunnel.seal(&LaneMessage::Hello(pair.receiver.local.hello()).emit(), &mut straggler).unwrap();
     pair.sender.open(&straggler).unwrap();
     pair.sender.messages(pair.now);
     assert!(pair.sender.tunnel.lanes.sender.is_none());
@@ -297,9 +297,9 @@ fn own_port_carries_packets_only_while_the_peer_confirms_it_and_outlasts_a_rekey
 #[test]
 fn release_without_checks_gets_none() {
     // The hello of 0.4.0.
-    let Some(Message::Hello(hello)) = Message::parse(&[0x40, 5, 0, 0, 2, 0]) else { panic!("no greeting") };
+    let Some(LaneMessage::Hello(hello)) = LaneMessage::parse(&[0x40, 5, 0, 0, 2, 0]) else { panic!("no greeting") };
     let mut pair = Pair::new(2, 2);
-    pair.sender.tunnel.lanes.sender = Some(Sender::new(2, hello, pair.now));
+    pair.sender.tunnel.lanes.sender = Some(LaneSender::new(2, hello, pair.now));
     pair.make_busy(0..2);
 
     let sessions = pair.sender.tunnel.lanes.sender.as_ref().unwrap().sessions(pair.now).unwrap();
@@ -339,8 +339,8 @@ proptest! {
 
         for (kind, number, handshake_kind, rest) in messages {
             let plaintext = [&[0x40, kind, 0, 0, number, number, handshake_kind, 0, 0, 0], &rest[..]].concat();
-            let Some(message) = Message::parse(&plaintext) else { continue };
-            prop_assert_eq!(Message::parse(&message.emit()), Some(message));
+            let Some(message) = LaneMessage::parse(&plaintext) else { continue };
+            prop_assert_eq!(LaneMessage::parse(&message.emit()), Some(message));
             prop_assert!(Headers::parse(&plaintext).is_err(), "a container could send it");
             pair.sender.tunnel.lanes.handle_message(message, 2);
             pair.receiver.tunnel.lanes.handle_message(message, 1);

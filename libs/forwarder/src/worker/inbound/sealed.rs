@@ -12,20 +12,20 @@ use parking_lot::MutexGuard;
 
 use crate::aes::{AesOpenError, OpeningKeys};
 use crate::counters::PathDrop;
-use crate::peers::Peer;
-use crate::shared::{Datagram, HandshakeMessage, Shared};
-use crate::sibling::{Content, Parcel};
-use crate::underlay::{Destination, UdpMessage};
+use crate::peers::TunnelPeer;
+use crate::shared::{ForwarderState, HandshakeMessage, ReceivedDatagram};
+use crate::sibling::{SiblingMessage, SiblingMessageKind};
+use crate::underlay::{OuterDestination, UdpMessage};
 use crate::wireguard::lanes::ReceivingSession;
-use crate::wireguard::{OpenError, Opened, message_kind, receiver_index};
+use crate::wireguard::{OpenedPacket, WireguardOpenError, message_kind, receiver_index};
 use crate::worker::context::BatchContext;
-use crate::worker::progress::Progress;
+use crate::worker::progress::ReceiveProgress;
 use crate::worker::relay::send_on;
 use crate::worker::transmit::Transmitter;
 
 /// The place of an opened packet.
 #[derive(Debug)]
-pub(super) enum Packet {
+pub(super) enum PacketLocation {
     /// At the start of the caller's buffer, with this length.
     InBuffer(usize),
     /// Within its datagram.
@@ -34,7 +34,7 @@ pub(super) enum Packet {
 
 /// Whether a datagram's source address is that of its sender.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Came {
+enum ArrivalPath {
     Direct,
     Relayed,
 }
@@ -43,33 +43,33 @@ enum Came {
 struct CachedLane {
     number: NonZeroU8,
     session: ReceivingSession,
-    path: Option<Destination>,
+    path: Option<OuterDestination>,
 }
 
 /// The lane of the sender's last datagram, and the start of the message that held it.
 #[derive(Clone, Copy)]
-struct Steered {
+struct LastLane {
     message: usize,
     lane: Option<u8>,
 }
 
 /// The state of one batch. Consecutive datagrams of a peer share one lookup and one update of its counters.
 pub(super) struct Unsealer<'s> {
-    shared: &'s Shared,
-    progress: &'s Progress,
+    shared: &'s ForwarderState,
+    progress: &'s ReceiveProgress,
     pub(super) context: BatchContext<'s>,
     /// The sender of the last datagram, and its packets and bytes that are not counted yet.
-    sender: Option<&'s Peer>,
+    sender: Option<&'s TunnelPeer>,
     uncounted: (u64, u64),
     /// The AES keys that were used last, with their index.
     keys: Option<(u32, Arc<OpeningKeys>)>,
     /// The sender's lane that was used last.
     lane: Option<CachedLane>,
-    last_lane: Option<Steered>,
+    last_lane: Option<LastLane>,
 }
 
 impl<'s> Unsealer<'s> {
-    pub(super) fn new(shared: &'s Shared, progress: &'s Progress, context: BatchContext<'s>) -> Self {
+    pub(super) fn new(shared: &'s ForwarderState, progress: &'s ReceiveProgress, context: BatchContext<'s>) -> Self {
         Self { shared, progress, context, sender: None, uncounted: (0, 0), keys: None, lane: None, last_lane: None }
     }
 
@@ -81,14 +81,15 @@ impl<'s> Unsealer<'s> {
         message: &UdpMessage,
         buffer: &mut [u8],
         out: &mut Transmitter,
-    ) -> Option<(&'s Peer, Packet)> {
-        let (at, arrival) = if is_data(datagram) { (0, Came::Direct) } else { self.sort(datagram, message, out)? };
+    ) -> Option<(&'s TunnelPeer, PacketLocation)> {
+        let (at, arrival) =
+            if is_data(datagram) { (0, ArrivalPath::Direct) } else { self.sort(datagram, message, out)? };
         let datagram = &mut datagram[at..];
         let Some(header) = DataHeader::parse(datagram) else {
             return self.open_wireguard(datagram, arrival, message, buffer, out);
         };
         let (peer, len) = self.open_aes(&header, (datagram, arrival), message)?;
-        Some((peer, Packet::InPlace(at + lanes::HEADER_BYTES..at + lanes::HEADER_BYTES + len)))
+        Some((peer, PacketLocation::InPlace(at + lanes::HEADER_BYTES..at + lanes::HEADER_BYTES + len)))
     }
 
     /// Counts the bytes of the packet that was taken last.
@@ -98,7 +99,7 @@ impl<'s> Unsealer<'s> {
     }
 
     /// Passes on a datagram that is not a data packet. If a relay has wrapped one for this host, returns where it begins.
-    fn sort(&mut self, datagram: &[u8], message: &UdpMessage, out: &mut Transmitter) -> Option<(usize, Came)> {
+    fn sort(&mut self, datagram: &[u8], message: &UdpMessage, out: &mut Transmitter) -> Option<(usize, ArrivalPath)> {
         let is_sealed = |inner: &[u8]| message_kind(inner).is_some() || is_data(inner);
         match RelayHeader::parse(datagram).ok().filter(|(_, inner)| is_sealed(inner)) {
             Some((header, inner)) if header.leg == Leg::ToRelay => {
@@ -106,9 +107,12 @@ impl<'s> Unsealer<'s> {
             }
             Some((header, inner)) => match self.context.snapshot.relaying.table.accept(&header) {
                 None => self.shared.counters.add(PathDrop::RelayRefused, 1),
-                Some(_) if is_data(inner) => return Some((relay::HEADER_BYTES, Came::Relayed)),
+                Some(_) if is_data(inner) => return Some((relay::HEADER_BYTES, ArrivalPath::Relayed)),
                 Some(answer) => {
-                    self.pass_handshake(Datagram { answer_header: Some(answer.emit()), ..copy(inner, message) });
+                    self.pass_handshake(ReceivedDatagram {
+                        answer_header: Some(answer.emit()),
+                        ..copy(inner, message)
+                    });
                 }
             },
             None if message_kind(datagram).is_some() => self.pass_handshake(copy(datagram, message)),
@@ -121,7 +125,7 @@ impl<'s> Unsealer<'s> {
         None
     }
 
-    fn pass_handshake(&self, datagram: Datagram) {
+    fn pass_handshake(&self, datagram: ReceivedDatagram) {
         if self.shared.handshakes.try_send(HandshakeMessage::Received(datagram)).is_err() {
             self.shared.counters.add(PathDrop::HandshakeQueue, 1);
         }
@@ -129,7 +133,7 @@ impl<'s> Unsealer<'s> {
 
     /// The peer that a datagram's index names.
     #[inline]
-    fn sender(&mut self, index: u32, datagram: &[u8], message: &UdpMessage) -> Option<&'s Peer> {
+    fn sender(&mut self, index: u32, datagram: &[u8], message: &UdpMessage) -> Option<&'s TunnelPeer> {
         if self.sender.is_none_or(|peer| peer.receiver != index >> 8) {
             self.update_counters();
             self.last_lane = None;
@@ -154,11 +158,11 @@ impl<'s> Unsealer<'s> {
     fn open_wireguard(
         &mut self,
         datagram: &mut [u8],
-        arrival: Came,
+        arrival: ArrivalPath,
         message: &UdpMessage,
         buffer: &mut [u8],
         out: &mut Transmitter,
-    ) -> Option<(&'s Peer, Packet)> {
+    ) -> Option<(&'s TunnelPeer, PacketLocation)> {
         let peer = self.sender(receiver_index(datagram).unwrap_or(0), datagram, message)?;
         let label = peer.take_label(datagram);
         let opened = match label.session {
@@ -171,10 +175,10 @@ impl<'s> Unsealer<'s> {
             if opened.len == 0 {
                 self.answer_check(peer);
             }
-        } else if opened.newest && arrival == Came::Direct {
+        } else if opened.newest && arrival == ArrivalPath::Direct {
             self.learn_path(peer, message);
         }
-        let last_lane = Steered { message: message.bytes.start, lane: label.lane };
+        let last_lane = LastLane { message: message.bytes.start, lane: label.lane };
         if self
             .last_lane
             .replace(last_lane)
@@ -183,22 +187,22 @@ impl<'s> Unsealer<'s> {
             self.report_joined_lanes(peer);
         }
         self.uncounted.0 += 1;
-        (opened.len > 0).then_some((peer, Packet::InBuffer(opened.len)))
+        (opened.len > 0).then_some((peer, PacketLocation::InBuffer(opened.len)))
     }
 
     #[inline]
     fn open_in_main_session(
         &mut self,
-        peer: &Peer,
+        peer: &TunnelPeer,
         datagram: &[u8],
-        arrival: Came,
+        arrival: ArrivalPath,
         buffer: &mut [u8],
         out: &mut Transmitter,
-    ) -> Result<Opened, OpenError> {
+    ) -> Result<OpenedPacket, WireguardOpenError> {
         let now = self.context.now;
         let waits = &self.shared.lock_waits;
-        let locked = self.context.lock_peer(peer.index, waits).ok_or(OpenError::NoSession)?;
-        let must_wait = arrival == Came::Direct
+        let locked = self.context.lock_peer(peer.index, waits).ok_or(WireguardOpenError::NoSession)?;
+        let must_wait = arrival == ArrivalPath::Direct
             && locked
                 .state
                 .tunnel
@@ -212,7 +216,7 @@ impl<'s> Unsealer<'s> {
             });
         }
 
-        let tunnel = locked.state.tunnel.as_mut().ok_or(OpenError::NoSession)?;
+        let tunnel = locked.state.tunnel.as_mut().ok_or(WireguardOpenError::NoSession)?;
         let opened = tunnel.open(datagram, buffer);
         if must_wait && opened.is_err() {
             tunnel.lanes.handle_forgery(now);
@@ -230,11 +234,11 @@ impl<'s> Unsealer<'s> {
     #[inline]
     fn open_in_lane(
         &mut self,
-        peer: &Peer,
+        peer: &TunnelPeer,
         number: NonZeroU8,
         datagram: &[u8],
         buffer: &mut [u8],
-    ) -> Result<Opened, OpenError> {
+    ) -> Result<OpenedPacket, WireguardOpenError> {
         self.context.unlock_peer();
         if self.lane.as_ref().is_none_or(|lane| lane.number != number) {
             let state = peer.lock(&self.shared.lock_waits);
@@ -242,12 +246,12 @@ impl<'s> Unsealer<'s> {
             self.lane = session.map(|session| CachedLane { number, session: Arc::clone(session), path: state.path });
         }
 
-        self.lane.as_ref().ok_or(OpenError::NoSession)?.session.lock().open(datagram, buffer)
+        self.lane.as_ref().ok_or(WireguardOpenError::NoSession)?.session.lock().open(datagram, buffer)
     }
 
     /// Has the check answered that the last lane's session has just opened, if there is one.
     #[cold]
-    fn answer_check(&mut self, peer: &Peer) {
+    fn answer_check(&mut self, peer: &TunnelPeer) {
         self.context.unlock_peer();
         let Some(check) = self.lane.as_ref().and_then(|lane| lane.session.lock().check.take()) else { return };
 
@@ -258,7 +262,7 @@ impl<'s> Unsealer<'s> {
     }
 
     #[cold]
-    fn report_joined_lanes(&mut self, peer: &Peer) {
+    fn report_joined_lanes(&mut self, peer: &TunnelPeer) {
         let now = self.context.now;
         let Some(locked) = self.context.lock_peer(peer.index, &self.shared.lock_waits) else { return };
         if locked.state.tunnel.as_mut().is_some_and(|tunnel| tunnel.lanes.handle_joined(now)) {
@@ -271,7 +275,7 @@ impl<'s> Unsealer<'s> {
 
     /// Follows a peer to the source of its newest datagram.
     #[inline]
-    fn learn_path(&mut self, peer: &Peer, message: &UdpMessage) {
+    fn learn_path(&mut self, peer: &TunnelPeer, message: &UdpMessage) {
         let known = self.lane.as_ref().and_then(|lane| lane.path);
         if known.is_some_and(|path| path.to == message.from && path.source == message.local) {
             return;
@@ -279,7 +283,7 @@ impl<'s> Unsealer<'s> {
 
         self.lane = None;
         if let Some(locked) = self.context.lock_peer(peer.index, &self.shared.lock_waits) {
-            Peer::learn_path(&mut locked.state, message.from, message.local);
+            TunnelPeer::learn_path(&mut locked.state, message.from, message.local);
         }
     }
 
@@ -287,9 +291,9 @@ impl<'s> Unsealer<'s> {
     fn open_aes(
         &mut self,
         header: &DataHeader,
-        (datagram, arrival): (&mut [u8], Came),
+        (datagram, arrival): (&mut [u8], ArrivalPath),
         message: &UdpMessage,
-    ) -> Option<(&'s Peer, usize)> {
+    ) -> Option<(&'s TunnelPeer, usize)> {
         let (shared, peer) = (self.shared, self.sender(header.index, datagram, message)?);
         self.context.unlock_peer();
         if self.keys.as_ref().is_none_or(|(index, _)| *index != header.index) {
@@ -309,10 +313,10 @@ impl<'s> Unsealer<'s> {
             wake_handshakes(shared, peer);
             return None;
         }
-        if opened.newest && arrival == Came::Direct {
+        if opened.newest && arrival == ArrivalPath::Direct {
             let mut state = peer.lock(&shared.lock_waits);
             if state.tunnel.as_ref().is_some_and(|tunnel| tunnel.aes.is_newest(header)) {
-                Peer::learn_path(&mut state, message.from, message.local);
+                TunnelPeer::learn_path(&mut state, message.from, message.local);
             }
         }
         self.uncounted.0 += 1;
@@ -326,12 +330,12 @@ impl Drop for Unsealer<'_> {
     }
 }
 
-fn drop_reason(error: OpenError) -> PathDrop {
+fn drop_reason(error: WireguardOpenError) -> PathDrop {
     match error {
-        OpenError::NoSession => PathDrop::UnknownSession,
-        OpenError::Authentication => PathDrop::Authentication,
-        OpenError::Replay | OpenError::CounterLimit => PathDrop::Replay,
-        OpenError::Malformed | OpenError::OutputTooShort => PathDrop::Malformed,
+        WireguardOpenError::NoSession => PathDrop::UnknownSession,
+        WireguardOpenError::Authentication => PathDrop::Authentication,
+        WireguardOpenError::Replay | WireguardOpenError::CounterLimit => PathDrop::Replay,
+        WireguardOpenError::Malformed | WireguardOpenError::OutputTooShort => PathDrop::Malformed,
     }
 }
 
@@ -342,23 +346,25 @@ fn is_data(datagram: &[u8]) -> bool {
 
 /// Has the handshake thread send a peer's messages about AES keys and lanes now. If its queue is full, they go with its next tick.
 #[cold]
-fn wake_handshakes(shared: &Shared, peer: &Peer) {
+fn wake_handshakes(shared: &ForwarderState, peer: &TunnelPeer) {
     let _ = shared.handshakes.try_send(HandshakeMessage::Wanted(peer.index));
 }
 
 /// Passes on a datagram of an unknown session if that is the predecessor's, and drops it otherwise.
 #[cold]
-fn pass_to_predecessor(shared: &Shared, index: u32, datagram: &[u8], tos: u8) {
+fn pass_to_predecessor(shared: &ForwarderState, index: u32, datagram: &[u8], tos: u8) {
     let (sibling, receiver) = (shared.sibling.load(), index >> 8);
     let sibling = sibling.as_ref().filter(|sibling| sibling.peer(receiver).is_some());
-    if !sibling.is_some_and(|it| it.send(Parcel { content: Content::Sealed, tos, receiver, bytes: datagram })) {
+    if !sibling.is_some_and(|it| {
+        it.send(SiblingMessage { content: SiblingMessageKind::Sealed, tos, receiver, bytes: datagram })
+    }) {
         shared.counters.add(PathDrop::UnknownSession, 1);
     }
 }
 
 /// Copies an unauthenticated datagram for another thread. No handshake or gossip is longer than [`MAX_DATAGRAM_BYTES`], so one more
 /// byte is enough for the reader to refuse it, and a stranger cannot fill the queues with 64 KiB each.
-pub(super) fn copy(datagram: &[u8], message: &UdpMessage) -> Datagram {
+pub(super) fn copy(datagram: &[u8], message: &UdpMessage) -> ReceivedDatagram {
     let kept = datagram.get(..=MAX_DATAGRAM_BYTES).unwrap_or(datagram);
-    Datagram { from: message.from, local: message.local, answer_header: None, bytes: kept.into() }
+    ReceivedDatagram { from: message.from, local: message.local, answer_header: None, bytes: kept.into() }
 }

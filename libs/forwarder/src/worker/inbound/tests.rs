@@ -10,9 +10,9 @@ use overlay_wire::lanes::DataHeader;
 
 use super::sealed::copy;
 use super::*;
-use crate::aes::{Load, Own, Parties, Party};
+use crate::aes::{AesParties, AesParty, LocalParty, ReservationRequest};
 use crate::snapshot::PathPeer;
-use crate::wireguard::{HANDSHAKE_MAX, Keys, Tunnel};
+use crate::wireguard::{HANDSHAKE_MAX, WireguardKeyPair, WireguardTunnel};
 use crate::worker::pending::tests::worker;
 
 /// The number by which the peer's tunnel is found.
@@ -27,16 +27,16 @@ fn segment(sequence: u32, len: usize) -> Vec<u8> {
 }
 
 /// A snapshot with one peer.
-fn snapshot(kind: PeerKind, tunnel: Option<Tunnel>) -> Snapshot {
-    let peer = Peer::new(PeerIndex(0), kind, "h2".to_owned(), RECEIVER);
+fn snapshot(kind: TunnelPeerKind, tunnel: Option<WireguardTunnel>) -> Snapshot {
+    let peer = TunnelPeer::new(PeerIndex(0), kind, "h2".to_owned(), RECEIVER);
     peer.state.lock().tunnel = tunnel;
     let by_receiver = HashMap::from([(RECEIVER, PeerIndex(0))]);
     Snapshot { peers: vec![PathPeer::of(peer)], by_receiver, ..Snapshot::default() }
 }
 
-fn message<Bytes>(segment: usize, bytes: Bytes) -> Received<Bytes> {
+fn message<Bytes>(segment: usize, bytes: Bytes) -> SocketMessage<Bytes> {
     let from = ([192, 0, 2, 2], 51820).into();
-    Received { bytes, segment, from, local: None, tos: 0, arrived: None, waited: Duration::ZERO, truncated: false }
+    SocketMessage { bytes, segment, from, local: None, tos: 0, arrived: None, waited: Duration::ZERO, truncated: false }
 }
 
 /// Has a worker take datagrams as one batch, without delivering their packets.
@@ -51,17 +51,17 @@ fn take(worker: &mut Worker, snapshot: &Snapshot, datagrams: &[Vec<u8>]) {
     }
 }
 
-fn sealed(tunnel: &mut Tunnel, packet: &[u8]) -> Vec<u8> {
+fn sealed(tunnel: &mut WireguardTunnel, packet: &[u8]) -> Vec<u8> {
     let mut sealed = [0; 300];
     let len = tunnel.seal(packet, &mut sealed).expect("a session");
     sealed[..len].to_vec()
 }
 
 /// Our tunnel and the peer's, with a session.
-fn tunnels(now: Instant) -> (Tunnel, Tunnel) {
-    let [own, other] = [[1; 32], [2; 32]].map(Keys::from_secret);
-    let mut ours = Tunnel::new(&own, &other.public(), None, None, RECEIVER);
-    let mut theirs = Tunnel::new(&other, &own.public(), None, None, 1);
+fn tunnels(now: Instant) -> (WireguardTunnel, WireguardTunnel) {
+    let [own, other] = [[1; 32], [2; 32]].map(WireguardKeyPair::from_secret);
+    let mut ours = WireguardTunnel::new(&own, &other.public(), None, None, RECEIVER);
+    let mut theirs = WireguardTunnel::new(&other, &own.public(), None, None, 1);
     let (mut request, mut answer) = ([0; HANDSHAKE_MAX], [0; HANDSHAKE_MAX]);
     let len = theirs.initiate(now, &mut request).expect("an initiation");
     let len = ours.handle_handshake(&request[..len], now, &mut answer).reply.expect("a response");
@@ -81,17 +81,17 @@ fn damaged_packet_of_a_foreign_peer_is_not_joined() {
         take(&mut worker, &snapshot, &[sealed(&mut theirs, &segment(1, 100)), sealed(&mut theirs, second)]);
         worker.inbound.coalescer.entries().iter().map(|entry| entry.segments).collect::<Vec<_>>()
     };
-    let foreign = || PeerKind::ForeignWireguard([2; 32]);
+    let foreign = || TunnelPeerKind::ForeignWireguard([2; 32]);
     assert_eq!(joined(foreign(), &segment(101, 100)), [2]);
     assert_eq!(joined(foreign(), &damaged), [1, 1]);
     // A member would not have sent it.
-    assert_eq!(joined(PeerKind::Member(HostId([2; 16])), &damaged), [2]);
+    assert_eq!(joined(TunnelPeerKind::Member(HostId([2; 16])), &damaged), [2]);
 }
 
 #[test]
 fn packets_that_the_kernel_joined_are_counted_each() {
     let now = Instant::now();
-    let mut snapshot = snapshot(PeerKind::Member(HostId([2; 16])), None);
+    let mut snapshot = snapshot(TunnelPeerKind::Member(HostId([2; 16])), None);
     let [from, to] = [2, 1].map(|last| IpAddr::from([192, 0, 2, last]));
     snapshot.by_source.insert((from, Encapsulation::Ipip), PeerIndex(0));
     snapshot.peers[0].accepts_plain = Some(Encapsulation::Ipip);
@@ -104,11 +104,11 @@ fn packets_that_the_kernel_joined_are_counted_each() {
     let outer = Outer { src: from, dst: to, protocol: 4, tos: 0, ttl: 64, payload_len: headers.total_len };
     assert_eq!(outer.emit(&mut bytes), Some(20));
     let mut inbound = worker(ServiceTable::default(), now).inbound;
-    let kind = RawKind { family: Family::V4, protocol: RawProtocol::Ipv4 };
+    let kind = RawSocketKind { family: UnderlayFamily::V4, protocol: RawProtocol::Ipv4 };
     inbound.take_raw(
         &mut BatchContext::new(&snapshot, now),
         &message(bytes.len(), &bytes[..]),
-        Joined::NoNote,
+        CoalesceReport::NoNote,
         kind,
         Joining::Tcp,
     );
@@ -127,11 +127,12 @@ fn oversized_datagram_is_queued_just_long_enough_to_be_refused() {
 fn aes_packets_are_joined_with_wireguards_and_a_forged_or_revoked_one_is_only_counted() {
     let now = Instant::now();
     let (mut ours, mut theirs) = tunnels(now);
-    let [one, two] = [1, 2].map(|it| Party { id: HostId([it; 16]), key: [it; 32] });
+    let [one, two] = [1, 2].map(|it| AesParty { id: HostId([it; 16]), key: [it; 32] });
     for (tunnel, party, peer) in [(&mut ours, one, two), (&mut theirs, two, one)] {
-        tunnel.aes.set_parties(Some(Parties { own: Own { cluster: [0; 32], party, lanes: 2 }, peer }), now);
+        tunnel.aes.set_parties(Some(AesParties { own: LocalParty { cluster: [0; 32], party, lanes: 2 }, peer }), now);
     }
-    let (snapshot, mut worker) = (snapshot(PeerKind::Member(two.id), Some(ours)), worker(ServiceTable::default(), now));
+    let (snapshot, mut worker) =
+        (snapshot(TunnelPeerKind::Member(two.id), Some(ours)), worker(ServiceTable::default(), now));
     let (peer, mut out) = (&snapshot.peers[0].peer, [0; HANDSHAKE_MAX]);
     for _ in 0..3 {
         while let Some(len) = theirs.poll_aes(Instant::now(), &mut out) {
@@ -146,7 +147,7 @@ fn aes_packets_are_joined_with_wireguards_and_a_forged_or_revoked_one_is_only_co
     assert!(worker.inbound.coalescer.entries().is_empty(), "messages about keys are not packets");
     let mut in_lane = |lane, sequence| {
         let mut datagram = [&[0; 16][..], &segment(sequence, 100), &[0; 20]].concat();
-        let reserved = theirs.aes.reserve(&Load { lane, count: 1, longest: 144, direct: None }, now);
+        let reserved = theirs.aes.reserve(&ReservationRequest { lane, count: 1, longest: 144, direct: None }, now);
         reserved.expect("keys").run.seal(&mut datagram);
         datagram
     };

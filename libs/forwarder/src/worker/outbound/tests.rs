@@ -7,7 +7,7 @@ use overlay_dataplane::service::ServiceTable;
 use overlay_wire::{PeerIndex, checksum};
 
 use super::*;
-use crate::peers::{Peer, PeerKind};
+use crate::peers::{TunnelPeer, TunnelPeerKind};
 use crate::snapshot::PathPeer;
 use crate::worker::pending::tests::worker;
 use crate::worker::testing::snapshot;
@@ -35,7 +35,8 @@ fn segment(len: usize) -> Vec<u8> {
 /// The packet that leaves for the other host, where only port 53 is open, or the drop reason.
 fn sent(mut packet: Vec<u8>, vnet: VnetHeader) -> Result<Vec<u8>, &'static str> {
     let now = Instant::now();
-    let peer = PathPeer::of(Peer::new(PeerIndex(0), PeerKind::ForeignWireguard([1; 32]), "h2".to_owned(), 1));
+    let peer =
+        PathPeer::of(TunnelPeer::new(PeerIndex(0), TunnelPeerKind::ForeignWireguard([1; 32]), "h2".to_owned(), 1));
     let rules = "allow udp/53 from any to any\ndefault deny";
     let snapshot = Snapshot { peers: vec![peer], ..snapshot(1, rules) };
     let mut worker = worker(ServiceTable::default(), now);

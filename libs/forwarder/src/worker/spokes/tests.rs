@@ -8,7 +8,7 @@ use overlay_routing::fib::Fib;
 use overlay_wire::HostId;
 
 use super::*;
-use crate::peers::{Peer, PeerKind};
+use crate::peers::{TunnelPeer, TunnelPeerKind};
 use crate::snapshot::PathPeer;
 use crate::worker::testing::{prefix, snapshot, worker, written};
 
@@ -29,8 +29,10 @@ fn hub(rules: &str) -> (Worker, UnixDatagram) {
     ]);
     tables.spokes = Fib::build(vec![(prefix("10.99.0.0/24"), Spoke { peer: OFFICE, kind: SpokeKind::Network })]);
     tables.peers.push(PeerInfo { member: false, inner_mtu: Mtu::IPV6_MIN, ..tables.peers[0].clone() });
-    for (index, kind) in [(MEMBER, PeerKind::Member(HostId([2; 16]))), (OFFICE, PeerKind::ForeignWireguard([3; 32]))] {
-        snapshot.peers.push(PathPeer::of(Peer::new(index, kind, String::new(), index.0)));
+    for (index, kind) in
+        [(MEMBER, TunnelPeerKind::Member(HostId([2; 16]))), (OFFICE, TunnelPeerKind::ForeignWireguard([3; 32]))]
+    {
+        snapshot.peers.push(PathPeer::of(TunnelPeer::new(index, kind, String::new(), index.0)));
     }
 
     let (worker, tun, _) = worker(Instant::now());

@@ -4,27 +4,27 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::Arc;
 
 use crate::counters::PathDrop;
-use crate::shared::{Shared, WorkerEvent};
-use crate::snapshot::Sending;
-use crate::underlay::{Destination, Flushed, OuterFragments, SendBatch};
+use crate::shared::{ForwarderState, WorkerEvent};
+use crate::snapshot::SendMode;
+use crate::underlay::{FlushOutcome, OuterDestination, OuterFragments, SendBatch};
 
 /// Bytes of datagrams gathered before a flush: sixteen super-packets with their overhead.
 pub(super) const UDP_BATCH_BYTES: usize = 16 * (65_535 + 64 * 64);
 
 /// A socket and its send batch.
-pub(super) struct Outlet {
+pub(super) struct BatchedSocket {
     pub(super) fd: Arc<OwnedFd>,
     pub(super) batch: SendBatch,
 }
 
-impl Outlet {
+impl BatchedSocket {
     pub(super) fn new(fd: Arc<OwnedFd>, bytes: usize, segmentation: bool) -> Self {
         Self { fd, batch: SendBatch::new(bytes, segmentation) }
     }
 
     /// Room for one datagram, after a flush if the batch is full; `None` if the socket is full too.
     #[inline]
-    pub(super) fn reserve(&mut self, len: usize, shared: &Shared) -> Option<&mut [u8]> {
+    pub(super) fn reserve(&mut self, len: usize, shared: &ForwarderState) -> Option<&mut [u8]> {
         if self.batch.reserve(len).is_none() {
             self.flush(shared);
         }
@@ -32,7 +32,7 @@ impl Outlet {
     }
 
     /// Hands the batch to the kernel. Returns whether the socket is full.
-    pub(super) fn flush(&mut self, shared: &Shared) -> bool {
+    pub(super) fn flush(&mut self, shared: &ForwarderState) -> bool {
         let flushed = self.batch.flush(self.fd.as_raw_fd());
         report(shared, flushed);
         flushed.blocked
@@ -42,19 +42,19 @@ impl Outlet {
     pub(super) fn commit(
         &mut self,
         len: usize,
-        destination: &Destination,
+        destination: &OuterDestination,
         fragments: OuterFragments,
-        sending: Sending,
+        sending: SendMode,
     ) {
         match (fragments, sending) {
-            (OuterFragments::Never, Sending::InRuns) => self.batch.commit(len, destination),
+            (OuterFragments::Never, SendMode::InRuns) => self.batch.commit(len, destination),
             _ => self.batch.commit_alone(len, destination, fragments),
         }
     }
 }
 
-fn report(shared: &Shared, flushed: Flushed) {
-    if flushed == Flushed::default() {
+fn report(shared: &ForwarderState, flushed: FlushOutcome) {
+    if flushed == FlushOutcome::default() {
         return;
     }
     shared.counters.add(PathDrop::UnderlayRefused, flushed.refused);

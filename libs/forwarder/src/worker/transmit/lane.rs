@@ -6,37 +6,37 @@ use std::time::{Duration, Instant};
 use overlay_wire::ecn;
 use overlay_wire::lanes::{HEADER_BYTES, SourcePort, TAG_BYTES};
 
-use super::batched_socket::{Outlet, UDP_BATCH_BYTES};
-use super::outgoing::{Outgoing, padded};
-use crate::aes::{Load, Reservation};
+use super::batched_socket::{BatchedSocket, UDP_BATCH_BYTES};
+use super::outgoing::{OutgoingPackets, padded};
+use crate::aes::{CounterReservation, ReservationRequest};
 use crate::counters::PathDrop;
 use crate::device::QueueIndex;
 use crate::peers::SendPath;
-use crate::shared::Shared;
+use crate::shared::ForwarderState;
 use crate::sizes::PADDING;
-use crate::snapshot::Sending;
+use crate::snapshot::SendMode;
 use crate::underlay::socket::open_sending;
-use crate::underlay::{Family, OuterFragments};
+use crate::underlay::{OuterFragments, UnderlayFamily};
 use crate::worker::context::LockedPeer;
 
 /// The pause after a port could not be opened.
 const REOPEN_AFTER: Duration = Duration::from_secs(60);
 
 /// Everything that sealing needs from under the peer's lock.
-pub(super) struct Grant {
-    reservation: Reservation,
+pub(super) struct SealInputs {
+    reservation: CounterReservation,
     path: SendPath,
-    sending: Sending,
+    sending: SendMode,
 }
 
-pub(super) struct Lane {
+pub(super) struct AesLane {
     pub(super) number: u8,
     /// Its own ports for IPv4 and IPv6, opened for their first check.
-    pub(super) ports: [Option<Outlet>; 2],
+    pub(super) ports: [Option<BatchedSocket>; 2],
     failed_at: Option<Instant>,
 }
 
-impl Lane {
+impl AesLane {
     pub(super) fn new(worker: QueueIndex) -> Self {
         Self { number: u8::try_from(worker.0).unwrap_or(u8::MAX), ports: [None, None], failed_at: None }
     }
@@ -46,27 +46,31 @@ impl Lane {
     pub(super) fn reserve(
         &self,
         locked: &mut LockedPeer<'_>,
-        outgoing: &Outgoing<'_>,
+        outgoing: &OutgoingPackets<'_>,
         tos: u8,
         now: Instant,
-    ) -> Option<Grant> {
+    ) -> Option<SealInputs> {
         let state = &mut *locked.state;
         state.tunnel.as_ref().filter(|tunnel| locked.usable && tunnel.aes.is_wanted())?;
         let mut path = state.way()?;
         path.destination.tos = ecn::encapsulate(tos);
         let (count, longest) = (outgoing.count() as u32, outgoing.longest().next_multiple_of(PADDING));
-        let load =
-            Load { lane: self.number, count, longest, direct: state.bypass.is_none().then_some(path.destination.to) };
-        Some(Grant { reservation: state.tunnel.as_mut()?.aes.reserve(&load, now)?, path, sending: locked.sending })
+        let load = ReservationRequest {
+            lane: self.number,
+            count,
+            longest,
+            direct: state.bypass.is_none().then_some(path.destination.to),
+        };
+        Some(SealInputs { reservation: state.tunnel.as_mut()?.aes.reserve(&load, now)?, path, sending: locked.sending })
     }
 
     /// Seals the packets straight into a socket's batch. Returns how many there were, and their bytes.
     pub(super) fn send(
         &mut self,
-        shared: &Shared,
-        listening: &mut [Option<Outlet>; 2],
-        Grant { reservation: Reservation { mut run, check }, path, sending }: Grant,
-        outgoing: &Outgoing<'_>,
+        shared: &ForwarderState,
+        listening: &mut [Option<BatchedSocket>; 2],
+        SealInputs { reservation: CounterReservation { mut run, check }, path, sending }: SealInputs,
+        outgoing: &OutgoingPackets<'_>,
         inner_mtu: usize,
     ) -> (u64, u64) {
         let (family, count) = (usize::from(path.destination.to.is_ipv6()), outgoing.count());
@@ -80,7 +84,7 @@ impl Lane {
                 HEADER_BYTES + inner_mtu + TAG_BYTES,
                 &path.destination,
                 OuterFragments::Never,
-                Sending::OneByOne,
+                SendMode::OneByOne,
             );
         }
         let ports = if run.header().port == SourcePort::Own { &mut self.ports } else { listening };
@@ -112,10 +116,10 @@ impl Lane {
 
     /// The lane's own port. Without it no check is sent, so packets keep the shared port.
     #[cold]
-    pub(super) fn open_port(&mut self, family: usize, like: &Outlet) -> Option<&mut Outlet> {
+    pub(super) fn open_port(&mut self, family: usize, like: &BatchedSocket) -> Option<&mut BatchedSocket> {
         if self.ports[family].is_none() && self.failed_at.is_none_or(|at| at.elapsed() >= REOPEN_AFTER) {
-            match open_sending([Family::V4, Family::V6][family], &like.fd) {
-                Ok(fd) => self.ports[family] = Some(Outlet::new(Arc::new(fd), UDP_BATCH_BYTES, true)),
+            match open_sending([UnderlayFamily::V4, UnderlayFamily::V6][family], &like.fd) {
+                Ok(fd) => self.ports[family] = Some(BatchedSocket::new(Arc::new(fd), UDP_BATCH_BYTES, true)),
                 Err(error) => {
                     tracing::warn!(cause = %error, lane = self.number, "a lane has no source port of its own");
                     self.failed_at = Some(Instant::now());

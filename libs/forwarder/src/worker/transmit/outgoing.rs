@@ -12,7 +12,7 @@ use crate::wireguard::lanes::FlowHash;
 
 /// The properties of inner packets that shape their outer ones.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::worker) struct Inner {
+pub(in crate::worker) struct InnerInfo {
     /// DSCP and ECN.
     pub(super) tos: u8,
     /// The bound that padding keeps, and beyond which IPv6 may be fragmented outside.
@@ -20,7 +20,7 @@ pub(in crate::worker) struct Inner {
     pub(super) flow: FlowHash,
 }
 
-impl Inner {
+impl InnerInfo {
     #[inline]
     pub(in crate::worker) fn of(headers: &Headers, mtu: usize) -> Self {
         Self { tos: headers.tos, mtu, flow: FlowHash::of(headers) }
@@ -34,14 +34,14 @@ impl Inner {
 
 /// One packet to send, or the segments of a super-packet.
 #[derive(Debug)]
-pub enum Outgoing<'a> {
+pub enum OutgoingPackets<'a> {
     /// One inner packet.
     Packet(&'a [u8]),
     /// A super-packet.
     Segments(Segments<&'a mut [u8]>),
 }
 
-impl Outgoing<'_> {
+impl OutgoingPackets<'_> {
     pub(super) fn count(&self) -> usize {
         match self {
             Self::Packet(_) => 1,

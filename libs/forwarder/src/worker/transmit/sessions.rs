@@ -7,14 +7,14 @@ use overlay_wire::ecn;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::Transmitter;
-use super::outgoing::{Inner, Outgoing, padded};
+use super::outgoing::{InnerInfo, OutgoingPackets, padded};
 use crate::counters::PathDrop;
 use crate::shared::HandshakeMessage;
-use crate::underlay::Destination;
-use crate::wireguard::lanes::{Check, Demand, FlowHash, Label, Message, PortChoice, SendingSession};
+use crate::underlay::OuterDestination;
+use crate::wireguard::lanes::{FlowHash, LaneDemand, LaneLabel, LaneMessage, OwnPortCheck, PortChoice, SendingSession};
 use crate::wireguard::order::FlushFirst;
 use crate::wireguard::{DATA_OVERHEAD, HANDSHAKE_MAX, SealError};
-use crate::worker::context::{Exit, LaneRoute, LockedPeer};
+use crate::worker::context::{LaneRoute, LockedPeer, SendPlan};
 
 impl Transmitter {
     /// The lane of packets that go in the main session, if the peer knows lanes. A busy lane asks for a session of its own.
@@ -28,7 +28,7 @@ impl Transmitter {
     ) -> Option<u8> {
         let sender = locked.state.tunnel.as_mut()?.lanes.sender.as_mut()?;
         let lane = sender.lane(flow)?;
-        if sender.handle_packets(lane, packets, now) == Demand::Busy {
+        if sender.handle_packets(lane, packets, now) == LaneDemand::Busy {
             // If the queue is full, the next tick does it.
             let _ = self.shared.handshakes.try_send(HandshakeMessage::Wanted(locked.index));
         }
@@ -39,8 +39,8 @@ impl Transmitter {
     pub(super) fn seal_in_main_session(
         &mut self,
         locked: &mut LockedPeer<'_>,
-        outgoing: Outgoing<'_>,
-        inner: Inner,
+        outgoing: OutgoingPackets<'_>,
+        inner: InnerInfo,
         mut lane: Option<u8>,
         now: Instant,
     ) -> (u64, u64) {
@@ -63,7 +63,7 @@ impl Transmitter {
             lane = None;
         }
 
-        self.seal(&plan, Label { lane, ..Label::default() }, outgoing, inner, |packet, out| {
+        self.seal(&plan, LaneLabel { lane, ..LaneLabel::default() }, outgoing, inner, |packet, out| {
             tunnel.seal(packet, out).inspect_err(|_| locked.usable = false)
         })
     }
@@ -74,7 +74,7 @@ impl Transmitter {
         &mut self,
         route: &LaneRoute,
         lane: &Mutex<SendingSession>,
-        inner: Inner,
+        inner: InnerInfo,
         packets: usize,
         now: Instant,
     ) -> bool {
@@ -88,12 +88,18 @@ impl Transmitter {
 
     /// A check is as long as the MTU, because the port may take another path.
     #[cold]
-    fn send_check(&mut self, route: &LaneRoute, lane: &Mutex<SendingSession>, check: Check, inner_mtu: usize) {
+    fn send_check(&mut self, route: &LaneRoute, lane: &Mutex<SendingSession>, check: OwnPortCheck, inner_mtu: usize) {
         let family = usize::from(route.send_plan.path.destination.to.is_ipv6());
         if self.udp[family].as_ref().is_some_and(|listening| self.lane.open_port(family, listening).is_some()) {
-            let mut padded = Message::Check(check).emit().to_vec();
+            let mut padded = LaneMessage::Check(check).emit().to_vec();
             padded.resize(inner_mtu.max(padded.len()), 0);
-            self.seal_in_lane_session(route, lane, true, Outgoing::Packet(&padded), Inner::own(padded.len()));
+            self.seal_in_lane_session(
+                route,
+                lane,
+                true,
+                OutgoingPackets::Packet(&padded),
+                InnerInfo::own(padded.len()),
+            );
         }
     }
 
@@ -103,8 +109,8 @@ impl Transmitter {
         route: &LaneRoute,
         lane: &Mutex<SendingSession>,
         is_from_own_port: bool,
-        outgoing: Outgoing<'_>,
-        inner: Inner,
+        outgoing: OutgoingPackets<'_>,
+        inner: InnerInfo,
     ) -> (u64, u64) {
         let mut lane = lane.try_lock().unwrap_or_else(|| self.shared.lock_waits.count(|| lane.lock()));
         while let Err(flush_first) = lane.order.reserve(&mut self.sender, outgoing.count() as u64) {
@@ -114,7 +120,7 @@ impl Transmitter {
             }
         }
 
-        let label = Label { is_from_own_port, ..lane.label };
+        let label = LaneLabel { is_from_own_port, ..lane.label };
         self.seal(&route.send_plan, label, outgoing, inner, |packet, out| lane.session.seal(packet, out))
     }
 
@@ -122,14 +128,14 @@ impl Transmitter {
     #[inline]
     fn seal(
         &mut self,
-        plan: &Exit,
-        mut label: Label,
-        outgoing: Outgoing<'_>,
-        inner: Inner,
+        plan: &SendPlan,
+        mut label: LaneLabel,
+        outgoing: OutgoingPackets<'_>,
+        inner: InnerInfo,
         mut seal: impl FnMut(&[u8], &mut [u8]) -> Result<usize, SealError>,
     ) -> (u64, u64) {
         let count = outgoing.count() as u64;
-        let destination = Destination { tos: ecn::encapsulate(inner.tos), ..plan.path.destination };
+        let destination = OuterDestination { tos: ecn::encapsulate(inner.tos), ..plan.path.destination };
         let sockets = if label.is_from_own_port { &mut self.lane.ports } else { &mut self.udp };
         let Some(socket) = &mut sockets[usize::from(destination.to.is_ipv6())] else {
             self.shared.counters.add(PathDrop::NoPath, count);
@@ -187,7 +193,7 @@ impl Transmitter {
         }
     }
 
-    fn wait_for_session(&mut self, locked: &mut LockedPeer<'_>, outgoing: &Outgoing<'_>, now: Instant) {
+    fn wait_for_session(&mut self, locked: &mut LockedPeer<'_>, outgoing: &OutgoingPackets<'_>, now: Instant) {
         let mut dropped = 0;
         for i in 0..outgoing.count() {
             let len = outgoing.emit(i, &mut self.scratch);

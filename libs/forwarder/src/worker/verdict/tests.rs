@@ -6,7 +6,7 @@ use etherparse::PacketBuilder;
 use overlay_wire::offload::coalesce::{Coalescer, Joining, Trust};
 
 use super::*;
-use crate::peers::{Peer, PeerKind};
+use crate::peers::{TunnelPeer, TunnelPeerKind};
 use crate::snapshot::{PathPeer, Snapshot};
 use crate::worker::testing::{snapshot, worker, written};
 
@@ -21,7 +21,7 @@ fn datagram(src: [u8; 4], dst: [u8; 4], payload: &[u8]) -> Vec<u8> {
 
 /// The peer has no session, so whatever is sent to it stays in its queue.
 fn with_peer(revision: u64, rules: &str) -> Snapshot {
-    let peer = Peer::new(PeerIndex(0), PeerKind::ForeignWireguard([1; 32]), "h2".to_owned(), 1);
+    let peer = TunnelPeer::new(PeerIndex(0), TunnelPeerKind::ForeignWireguard([1; 32]), "h2".to_owned(), 1);
     let mut snapshot = Snapshot { peers: vec![PathPeer::of(peer)], ..snapshot(revision, rules) };
     snapshot.tables.local.host = vec![[10, 42, 1, 1].into()];
     snapshot
