@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use overlay_control::api::Problem;
-use overlay_routes::limit::Limiter;
+use overlay_routes::limit::RateLimiter;
 use overlay_routes::site::TlsVersion;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -54,7 +54,7 @@ pub(crate) struct Shared {
     pub(crate) refused_clients: RefusedClients,
     pub(crate) clients: Clients,
     pub(crate) tickets: Tickets,
-    pub(crate) limiter: Mutex<Limiter>,
+    pub(crate) limiter: Mutex<RateLimiter>,
     /// Hashes the keys of the limiter, so that no client can aim at another's bucket.
     pub(crate) secret: RandomState,
     pub(crate) passwords: Passwords,

@@ -15,9 +15,9 @@ mod verifiers;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, anyhow};
-use overlay_routes::gateway::{BackendTls, Trust, authorities};
+use overlay_routes::gateway::{BackendTrust, ServiceTls, authorities};
 use overlay_routes::site::TlsVersion;
-use overlay_routes::values::Certificates;
+use overlay_routes::values::CertificateList;
 use tokio_rustls::rustls::client::danger::ServerCertVerifier;
 use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::CertificateDer;
@@ -53,7 +53,7 @@ pub(crate) fn client_builder() -> ConfigBuilder<ClientConfig, WantsVerifier> {
     builder.with_safe_default_protocol_versions().expect("the provider has suites for both versions")
 }
 
-fn roots(given: &Certificates) -> Result<Arc<RootCertStore>> {
+fn roots(given: &CertificateList) -> Result<Arc<RootCertStore>> {
     let mut roots = RootCertStore::empty();
     given.0.iter().try_for_each(|der| roots.add(CertificateDer::from(&der[..])))?;
     Ok(Arc::new(roots))
@@ -75,7 +75,7 @@ pub(crate) fn is_current(der: &[u8], unix_seconds: u64) -> bool {
 }
 
 /// The settings for clients, still without a certificate. If clients must show one, no session is resumed, so that it is always verified.
-pub(crate) fn for_clients(client_ca: Option<&Certificates>, lowest: TlsVersion) -> Result<ServerSettings> {
+pub(crate) fn for_clients(client_ca: Option<&CertificateList>, lowest: TlsVersion) -> Result<ServerSettings> {
     if let Some(ca) = client_ca {
         return Ok(ServerSettings::new(Arc::new(verifiers::TrustedClient::new(ca)?), lowest));
     }
@@ -89,7 +89,7 @@ pub(crate) fn for_clients(client_ca: Option<&Certificates>, lowest: TlsVersion) 
 }
 
 /// The settings for asking clients for a certificate, and serving them whatever they show.
-pub(crate) fn for_any_client(client_ca: &Certificates) -> Result<ServerSettings> {
+pub(crate) fn for_any_client(client_ca: &CertificateList) -> Result<ServerSettings> {
     let verifier = Arc::new(verifiers::AnyClient(roots(client_ca)?.subjects()));
     Ok(ServerSettings::new(verifier, TlsVersion::Tls12))
 }
@@ -123,7 +123,7 @@ impl ServerSettings {
 }
 
 /// The settings for calling a server whose certificate comes from these authorities, or from the system's.
-pub(crate) fn for_servers(ca: Option<&Certificates>, protocol: &[u8]) -> Result<Arc<ClientConfig>> {
+pub(crate) fn for_servers(ca: Option<&CertificateList>, protocol: &[u8]) -> Result<Arc<ClientConfig>> {
     let verifier = TrustedServer { store: TrustStore::of(ca)?, names: None };
     Ok(Arc::new(client_config(Arc::new(verifier), protocol)))
 }
@@ -134,15 +134,15 @@ pub(crate) fn for_any_server(protocol: &[u8]) -> Arc<ClientConfig> {
 }
 
 /// The settings for calling a Service of Kubernetes.
-pub(crate) fn for_backend(settings: &BackendTls, protocol: &[u8]) -> Result<Arc<ClientConfig>> {
+pub(crate) fn for_backend(settings: &ServiceTls, protocol: &[u8]) -> Result<Arc<ClientConfig>> {
     let names = Some(settings.names.clone());
     let verifier: Arc<dyn ServerCertVerifier> = match &settings.trust {
-        Trust::System => Arc::new(TrustedServer { store: TrustStore::of(None)?, names }),
-        Trust::Given(pem) => {
+        BackendTrust::System => Arc::new(TrustedServer { store: TrustStore::of(None)?, names }),
+        BackendTrust::Given(pem) => {
             let listed = authorities(pem).map_err(|why| anyhow!(why))?;
             Arc::new(TrustedServer { store: TrustStore::of(Some(&listed))?, names })
         }
-        Trust::Anybody => Arc::new(AnyServer),
+        BackendTrust::Anybody => Arc::new(AnyServer),
     };
 
     let mut config = client_config(verifier, protocol);

@@ -12,7 +12,7 @@ use overlay_control::codes::{Code, exit};
 use overlay_control::first_names;
 use overlay_definitions::definition::{Definition, HostDefinition, is_covered_grant};
 use overlay_definitions::file::{self, ClusterFile, SecretSources};
-use overlay_routes::Invalid;
+use overlay_routes::ValidationError;
 use overlay_wire::definition::{Key, Kind};
 use serde_json::{Value, json};
 
@@ -39,7 +39,7 @@ pub(super) fn export(context: &mut Context<'_>) -> CliResult {
     // A later release may have written keys that this one refuses.
     let secrets = SecretSources { environment: &BTreeMap::new(), in_force: Some(&definitions) };
     for diagnostic in ClusterFile::parse(&export.text, secrets).mistakes {
-        notes.push(format!("this release cannot apply the file: {}", Invalid::from(diagnostic)));
+        notes.push(format!("this release cannot apply the file: {}", ValidationError::from(diagnostic)));
     }
 
     let output = &mut *context.output;
@@ -100,7 +100,7 @@ pub(super) fn read_host(path: &Path, name: &str) -> Result<HostDefinition, ApiEr
 
     if let Some(diagnostic) = file.mistakes.into_iter().next() {
         return Err(refused(
-            Invalid::from(diagnostic).to_string(),
+            ValidationError::from(diagnostic).to_string(),
             "correct it; `overlayctl diff` lists all its errors",
         ));
     }

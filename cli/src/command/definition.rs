@@ -11,8 +11,8 @@ use overlay_control::api::{ApiError, Done, ServiceInfo, call};
 use overlay_control::codes::Code;
 use overlay_definitions::definition::key_named;
 use overlay_definitions::{Definition, file};
-use overlay_routes::Invalid;
-use overlay_routes::site::{self, Table};
+use overlay_routes::ValidationError;
+use overlay_routes::site::{self, KeyTable};
 use overlay_wire::definition::{Key, Kind};
 use serde_json::Value;
 
@@ -27,11 +27,11 @@ use crate::output::{CliError, CliResult};
 /// A definition with its keys.
 pub(super) struct DefinitionDraft {
     key: Key,
-    pub(super) table: Table,
+    pub(super) table: KeyTable,
 }
 
 /// The error for a fault in a definition.
-pub(super) fn usage(kind: Kind, fault: Invalid) -> ApiError {
+pub(super) fn usage(kind: Kind, fault: ValidationError) -> ApiError {
     let page = if matches!(kind, Kind::SERVICE_RULES | Kind::MESH) { "mesh" } else { "sites" };
     let next = format!("correct it; docs/reference/{page}.md describes every key");
     ApiError::new(Code::Invalid, "nothing was changed", fault.to_string(), next)
@@ -58,7 +58,7 @@ impl DefinitionDraft {
 
 /// The options that set keys and take them away. Files that they name have been read.
 pub(super) struct KeyEdits<'a> {
-    set: Vec<Table>,
+    set: Vec<KeyTable>,
     unset: &'a [String],
 }
 
@@ -66,7 +66,7 @@ impl<'a> KeyEdits<'a> {
     pub(super) fn parse(kind: Kind, set: &[String], unset: &'a [String]) -> Result<Self, ApiError> {
         if unset.iter().any(|key| key == "hosts") && !matches!(kind, Kind::SERVICE_RULES | Kind::MESH) {
             let why = "it cannot be removed; name other hosts with --hosts";
-            return Err(usage(kind, Invalid::new("hosts", why)));
+            return Err(usage(kind, ValidationError::new("hosts", why)));
         }
 
         let set = set.iter().map(|setting| parse_setting(kind, setting)).collect::<Result<_, _>>()?;
@@ -74,7 +74,7 @@ impl<'a> KeyEdits<'a> {
     }
 
     /// Takes keys away, then sets the others, and returns the definition's text.
-    pub(super) fn apply(&self, mut table: Table) -> String {
+    pub(super) fn apply(&self, mut table: KeyTable) -> String {
         for key in self.unset {
             let (parents, last) = key.rsplit_once('.').unwrap_or(("", key));
             let mut parents = parents.split('.').filter(|parent| !parent.is_empty());
@@ -110,7 +110,7 @@ pub(super) fn to_toml(key: &Key, text: &str) -> String {
 }
 
 /// Sets a list, unless it is empty.
-pub(super) fn set_list(table: &mut Table, key: &str, values: &[impl ToString]) {
+pub(super) fn set_list(table: &mut KeyTable, key: &str, values: &[impl ToString]) {
     if !values.is_empty() {
         table.insert(key.to_owned(), values.iter().map(ToString::to_string).collect());
     }
@@ -154,8 +154,9 @@ pub(super) fn find_service(context: &mut Context<'_>, name: &str) -> Result<Opti
 }
 
 /// Parses `KEY=VALUE`. A value that is not valid TOML is a text.
-fn parse_setting(kind: Kind, setting: &str) -> Result<Table, ApiError> {
-    let (key, value) = setting.split_once('=').ok_or_else(|| usage(kind, Invalid::new("--set", "write KEY=VALUE")))?;
+fn parse_setting(kind: Kind, setting: &str) -> Result<KeyTable, ApiError> {
+    let (key, value) =
+        setting.split_once('=').ok_or_else(|| usage(kind, ValidationError::new("--set", "write KEY=VALUE")))?;
     let quoted = |text: &str| file::parse_table(&format!("{key} = {}", Value::from(text)));
     match value.trim().strip_prefix('@') {
         Some(path) => file::parse_table(&format!("{key} = {}", files::read_value(key, Path::new(path))?)),
@@ -164,10 +165,10 @@ fn parse_setting(kind: Kind, setting: &str) -> Result<Table, ApiError> {
             file::parse_table(setting).ok().filter(|_| !value.contains('#')).map_or_else(|| quoted(value.trim()), Ok)
         }
     }
-    .map_err(|fault| usage(kind, Invalid::new(format!("--set {}", key.trim()), fault.why)))
+    .map_err(|fault| usage(kind, ValidationError::new(format!("--set {}", key.trim()), fault.why)))
 }
 
-fn merge(table: &mut Table, more: Table) {
+fn merge(table: &mut KeyTable, more: KeyTable) {
     for (key, value) in more {
         match (table.get_mut(&key), value) {
             (Some(Value::Object(known)), Value::Object(value)) => merge(known, value),
@@ -182,7 +183,7 @@ mod tests {
 
     #[test]
     fn settings_are_toml_or_text_and_join_their_tables() {
-        let (mut table, parse_setting) = (Table::new(), |setting| parse_setting(Kind::SITE, setting));
+        let (mut table, parse_setting) = (KeyTable::new(), |setting| parse_setting(Kind::SITE, setting));
         for setting in
             ["compress=true", "rate_limit.rate=10/s", "rate_limit.burst = 5", "sources=['10.0.0.0/8']", "a=1#2"]
         {

@@ -12,9 +12,9 @@ use overlay_control::api::{
 use overlay_control::codes::{Code, exit};
 use overlay_definitions::definition::misplaced_key;
 use overlay_definitions::{DefinitionSet, file};
-use overlay_routes::Invalid;
+use overlay_routes::ValidationError;
 use overlay_routes::mesh::{self, ServiceRules};
-use overlay_routes::site::Table as Keys;
+use overlay_routes::site::KeyTable as Keys;
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::gossip::Labels;
 use overlay_wire::service::{Definition, MESH_META};
@@ -249,7 +249,7 @@ fn is_labelled(service: &ServiceInfo) -> bool {
 }
 
 fn read_rules(path: &Path) -> Result<Keys, ApiError> {
-    let refused = |fault: Invalid| ApiError {
+    let refused = |fault: ValidationError| ApiError {
         what: format!("{} was refused", path.display()),
         ..definition::usage(Kind::SERVICE_RULES, fault)
     };

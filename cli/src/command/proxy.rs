@@ -9,7 +9,7 @@ use overlay_control::api::{ApiError, Done, EndpointRequest, EndpointState, PROXY
 use overlay_control::codes::{Code, exit};
 use overlay_plugins::attach::Namespace;
 use overlay_routes::proxy::refuse_credentials;
-use overlay_routes::site::{self, Table as Keys};
+use overlay_routes::site::{self, KeyTable as Keys};
 use overlay_wire::definition::Kind;
 use overlay_wire::edge::MAX_HOSTS;
 use overlay_wire::gossip::Labels;

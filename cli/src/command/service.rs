@@ -26,7 +26,7 @@ struct ServiceOutput<'a> {
     mesh: Vec<&'a MeshServiceInfo>,
     /// Its rules for requests.
     #[serde(skip_serializing_if = "Option::is_none")]
-    rules: Option<&'a overlay_routes::site::Table>,
+    rules: Option<&'a overlay_routes::site::KeyTable>,
 }
 
 impl<'a> ServiceOutput<'a> {

@@ -11,8 +11,8 @@ use overlay_control::codes::{Code, exit};
 use overlay_control::first_names;
 use overlay_definitions::DefinitionSet;
 use overlay_definitions::file::{self, ClusterFile};
-use overlay_routes::Invalid;
-use overlay_routes::site::{self, Source, Table as Keys};
+use overlay_routes::ValidationError;
+use overlay_routes::site::{self, CertificateSource, KeyTable as Keys};
 use overlay_wire::definition::{Key, Kind};
 use serde_json::{Value, json};
 
@@ -116,7 +116,7 @@ fn define(context: &mut Context<'_>, start: EditBase, args: &SiteArgs) -> CliRes
                 first_names(refused)
             ));
         }
-        if info.certificate == Source::None.name() {
+        if info.certificate == CertificateSource::None.name() {
             context.output.remark(&format!(
                 "{name} speaks plain HTTP, because its proxy has neither --acme nor a certificate for it"
             ));
@@ -152,7 +152,8 @@ fn read_file(path: &Path) -> Result<ClusterFile, ApiError> {
     let refused = |why: &str, next| ApiError::new(Code::Invalid, format!("{} was refused", path.display()), why, next);
 
     if !file.mistakes.is_empty() {
-        let mut faults: Vec<_> = file.mistakes.iter().take(5).map(|it| Invalid::from(it.clone()).to_string()).collect();
+        let mut faults: Vec<_> =
+            file.mistakes.iter().take(5).map(|it| ValidationError::from(it.clone()).to_string()).collect();
         faults.extend((file.mistakes.len() > 5).then(|| format!("and {} more", file.mistakes.len() - 5)));
         return Err(refused(&faults.join("; "), "correct it; docs/reference/sites.md describes every key"));
     }

@@ -2,15 +2,15 @@
 
 use overlay_control::api::{ApiError, GatewayRouting, Request, Response, SiteRequest};
 use overlay_control::codes::{Code, exit};
-use overlay_routes::gateway::{Backend, RouteRule, SiteRules};
+use overlay_routes::gateway::{RouteBackend, RouteRule, SiteRules};
 use overlay_routes::matching::RegexOrder;
-use overlay_routes::nginx::{Extras, NewQuery};
+use overlay_routes::nginx::{NewQuery, NginxExtras};
 use serde_json::json;
 
 use crate::support::{Daemon, code, stderr, stdout};
 
 fn to_web() -> RouteRule {
-    let backend = Backend { pool: Some("shop/web:80".to_owned()), weight: 1, ..Backend::default() };
+    let backend = RouteBackend { pool: Some("shop/web:80".to_owned()), weight: 1, ..RouteBackend::default() };
     RouteRule { backends: vec![backend], ..RouteRule::default() }
 }
 
@@ -55,7 +55,7 @@ fn headers_of_a_balancer_are_not_ignored_silently() {
 #[test]
 fn rewritten_query_is_shown() {
     let query = Some(NewQuery { template: "page=1".to_owned(), keeps_sent: true });
-    let rule = RouteRule { nginx: Some(Extras { query, ..Extras::default() }.into()), ..to_web() };
+    let rule = RouteRule { nginx: Some(NginxExtras { query, ..NginxExtras::default() }.into()), ..to_web() };
     expect(rule, "http://shop.test/a?b=2", exit::OK, "/a?page=1&b=2");
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use overlay_routes::kubernetes::Key;
+use overlay_routes::kubernetes::ObjectKey;
 use overlay_routes::kubernetes::service::ServiceType;
 use overlay_wire::kubernetes::EndpointState;
 
@@ -16,7 +16,7 @@ use crate::endpoint_state::endpoint_state;
 pub(super) const HOST_PORTS: &str = "overlay/host-ports";
 
 /// The outermost addresses. A Service that waits for its balancer has none, because DNS records would follow a temporary address.
-pub(super) fn of(objects: &Objects, proxies: &Key) -> Vec<LoadBalancerAddress> {
+pub(super) fn of(objects: &Objects, proxies: &ObjectKey) -> Vec<LoadBalancerAddress> {
     // Somebody else's Service of the same name does not count.
     let Some(service) = objects.services.get(proxies).filter(|service| service.meta.is_of_proxies()) else {
         return Vec::new();
@@ -39,7 +39,7 @@ pub(super) fn of(objects: &Objects, proxies: &Key) -> Vec<LoadBalancerAddress> {
 }
 
 /// The addresses of the nodes with a ready proxy. If none is ready, the others keep the DNS records alive.
-fn of_nodes<'a>(objects: &'a Objects, proxies: &Key) -> BTreeSet<&'a String> {
+fn of_nodes<'a>(objects: &'a Objects, proxies: &ObjectKey) -> BTreeSet<&'a String> {
     let slices = objects.endpoint_slices.in_namespace(&proxies.namespace);
     let slices = slices.filter(|slice| slice.meta.labels.get(SERVICE_LABEL) == Some(&proxies.name));
     let mut endpoints: Vec<_> = slices.flat_map(|slice| &slice.spec.endpoints).collect();
@@ -50,6 +50,6 @@ fn of_nodes<'a>(objects: &'a Objects, proxies: &Key) -> BTreeSet<&'a String> {
     }
 
     let names = endpoints.into_iter().filter_map(|endpoint| endpoint.node_name.as_ref());
-    let nodes = names.filter_map(|name| objects.nodes.get(&Key::new("", name)));
+    let nodes = names.filter_map(|name| objects.nodes.get(&ObjectKey::new("", name)));
     nodes.flat_map(|node| node.spec.outermost()).collect()
 }

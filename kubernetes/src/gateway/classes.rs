@@ -8,7 +8,7 @@
 
 use std::collections::BTreeSet;
 
-use overlay_routes::kubernetes::Key;
+use overlay_routes::kubernetes::ObjectKey;
 
 use super::object::{KubeMetadata, KubeObject};
 use super::objects::Objects;
@@ -138,6 +138,6 @@ impl<'a> IngressClasses<'a> {
     }
 
     fn object(self, name: &str) -> Option<&'a IngressClass> {
-        self.objects.ingress_classes.get(&Key::new("", name))
+        self.objects.ingress_classes.get(&ObjectKey::new("", name))
     }
 }

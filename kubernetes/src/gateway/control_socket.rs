@@ -10,9 +10,9 @@ use std::time::{Duration, Instant, SystemTime};
 use overlay_control::api::{GatewayRouting, SiteRequest};
 use overlay_control::frame::{ControlReply, MAX_REPLY_BYTES, PROTOCOL_VERSION, ReplyFrame, RequestFrame};
 use overlay_control::{ApiError, Code, Request, Response};
-use overlay_routes::gateway::{Listener, Mode};
-use overlay_routes::kubernetes::{Key, Plan};
-use overlay_routes::names::{Names, certificate_names};
+use overlay_routes::gateway::{ListenerMode, PlannedListener};
+use overlay_routes::kubernetes::{GatewayPlan, ObjectKey};
+use overlay_routes::names::{HostNameMap, certificate_names};
 use overlay_routes::rewrite::Scheme;
 use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -159,7 +159,7 @@ async fn respond(controller: &GatewayController, request: Request) -> Result<Res
 fn trace(
     state: &ControllerState,
     settings: &GatewaySettings,
-    key: &Key,
+    key: &ObjectKey,
     scheme: Scheme,
     host: &str,
     port: u16,
@@ -172,14 +172,14 @@ fn trace(
 fn describe(
     state: &ControllerState,
     settings: &GatewaySettings,
-    key: &Key,
-    listener: &Listener,
+    key: &ObjectKey,
+    listener: &PlannedListener,
     host: Option<&str>,
 ) -> Option<GatewayRouting> {
     let proxies = state.outcome.proxies.get(key).filter(|proxies| !proxies.ports.is_empty())?;
     let published = state.published.get(key)?;
 
-    let mut all_sites = Names::default();
+    let mut all_sites = HostNameMap::default();
     for (name, site) in published.plan.sites.get(&listener.name).into_iter().flatten() {
         all_sites.insert(name, (name, site));
     }
@@ -205,7 +205,7 @@ fn describe(
         port: listener.port,
         demands_certificate: listener.clients.as_ref().is_some_and(|check| !check.is_optional),
         secrets: certificates.map(|certificate| certificate.origin.clone()).collect(),
-        is_passthrough: listener.mode == Mode::Passthrough,
+        is_passthrough: listener.mode == ListenerMode::Passthrough,
         normalises_paths: settings.normalises_paths(key),
         pools: pools.map(|(pool, instances)| (pool.clone(), instances.clone())).collect(),
         sites: sites.iter().map(|(name, site)| ((*name).clone(), site.text().to_owned())).collect(),
@@ -213,12 +213,12 @@ fn describe(
     })
 }
 
-fn find_listener<'a>(plan: &'a Plan, scheme: Scheme, host: &str, port: u16) -> Option<&'a Listener> {
-    let mut listeners = Names::default();
+fn find_listener<'a>(plan: &'a GatewayPlan, scheme: Scheme, host: &str, port: u16) -> Option<&'a PlannedListener> {
+    let mut listeners = HostNameMap::default();
     for listener in plan.listeners.iter().filter(|listener| listener.port == port) {
         let speaks_scheme = match scheme {
             Scheme::Https => listener.mode.is_tls(),
-            Scheme::Http => listener.mode == Mode::Http,
+            Scheme::Http => listener.mode == ListenerMode::Http,
         };
         if speaks_scheme {
             listeners.insert(&listener.hostname, listener);

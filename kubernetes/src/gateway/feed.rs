@@ -11,7 +11,7 @@ use kube::{Api, Client};
 use overlay_control::api::{
     GATEWAY_CONTROLLER, GatewayHello, GatewayProxyReport, GatewayUpdate, MAX_PROXY_REPORT_BYTES, UpstreamFailure,
 };
-use overlay_routes::kubernetes::Key;
+use overlay_routes::kubernetes::ObjectKey;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 use tokio::time::timeout;
 
@@ -41,7 +41,7 @@ pub(super) struct ProxyFeed {
 
 /// The ServiceAccount that a proxy's token belongs to.
 struct ProxyAccount {
-    key: Key,
+    key: ObjectKey,
     uid: String,
 }
 
@@ -53,7 +53,7 @@ enum FeedRefusal {
     #[error("the API server does not accept the pod's token")]
     InvalidToken,
     #[error("the service account {0} is not that of a Gateway's proxies")]
-    UnknownAccount(Key),
+    UnknownAccount(ObjectKey),
 }
 
 /// An update, and the state that a proxy has after it.
@@ -115,7 +115,7 @@ impl ProxyFeed {
         let user = status.user.unwrap_or_default();
         let account = user.username.as_ref().and_then(|name| name.strip_prefix("system:serviceaccount:"));
         let (namespace, name) = account.and_then(|account| account.split_once(':')).ok_or(FeedRefusal::InvalidToken)?;
-        Ok(ProxyAccount { key: Key::new(namespace, name), uid: user.uid.unwrap_or_default() })
+        Ok(ProxyAccount { key: ObjectKey::new(namespace, name), uid: user.uid.unwrap_or_default() })
     }
 
     /// Sends updates for as long as the account is that of a set of proxies.
@@ -182,7 +182,7 @@ impl ProxyFeed {
         Some(PendingUpdate { update, snapshot, revision: state.revision })
     }
 
-    fn handle_report(&self, proxies: &Key, id: u64, report: GatewayProxyReport) {
+    fn handle_report(&self, proxies: &ObjectKey, id: u64, report: GatewayProxyReport) {
         let mut state = self.controller.state.borrow_mut();
         if state.counted_until.is_some() {
             state.requests.add_figures(&report.figures);

@@ -15,7 +15,7 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::Api;
 use kube::api::PostParams;
 use overlay_control::api::GATEWAY_CONTROLLER;
-use overlay_routes::gateway::Credential;
+use overlay_routes::gateway::TlsCredential;
 use tokio::time::sleep;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -60,7 +60,7 @@ pub(super) struct ControllerIdentity {
     /// A hash of the private key, by which a controller proves itself to another.
     pub(super) proof: String,
     /// The certificate for the hosts of Ingresses that have none.
-    pub(super) fallback: Credential,
+    pub(super) fallback: TlsCredential,
 }
 
 impl ControllerIdentity {
@@ -143,7 +143,7 @@ struct StoredPair {
 }
 
 impl StoredPair {
-    fn read(&self, secret: &Secret) -> Option<Credential> {
+    fn read(&self, secret: &Secret) -> Option<TlsCredential> {
         let text = |name: &str| Some(String::from_utf8_lossy(&secret.data.as_ref()?.get(name)?.0).into_owned());
         Some(credential(text(self.chain)?, text(self.key)?))
     }
@@ -161,7 +161,7 @@ impl StoredPair {
 }
 
 /// Makes a key, and a certificate that it has signed itself.
-pub(super) fn self_signed(name: &str) -> Result<Credential> {
+pub(super) fn self_signed(name: &str) -> Result<TlsCredential> {
     let made = rcgen::generate_simple_self_signed([name.to_owned()])?;
     let pem = |label: &str, der: &[u8]| {
         let lines: String = der.chunks(48).map(|line| STANDARD.encode(line) + "\n").collect();
@@ -170,6 +170,6 @@ pub(super) fn self_signed(name: &str) -> Result<Credential> {
     Ok(credential(pem("CERTIFICATE", made.cert.der()), pem("PRIVATE KEY", &made.signing_key.serialize_der())))
 }
 
-fn credential(chain: String, key: String) -> Credential {
-    Credential { origin: "a self-signed certificate".to_owned(), chain, key, hosts: Some(Vec::new()) }
+fn credential(chain: String, key: String) -> TlsCredential {
+    TlsCredential { origin: "a self-signed certificate".to_owned(), chain, key, hosts: Some(Vec::new()) }
 }

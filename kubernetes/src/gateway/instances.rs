@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, SocketAddr};
 
 use overlay_control::api::PoolInstance;
-use overlay_routes::kubernetes::{Key, Source};
+use overlay_routes::kubernetes::{InstanceSource, ObjectKey};
 use overlay_wire::kubernetes::EndpointState;
 
 use super::kind::Kind;
@@ -51,10 +51,10 @@ impl<'a> SliceIndex<'a> {
     }
 
     /// `owner` is the kind of object that the proxies belong to.
-    fn instances_of(&self, source: &Source, owner: Kind, resolved: &ResolvedBackendNames) -> Vec<PoolInstance> {
+    fn instances_of(&self, source: &InstanceSource, owner: Kind, resolved: &ResolvedBackendNames) -> Vec<PoolInstance> {
         let mut instances = match source {
-            Source::Service(service, port_name) => self.endpoints(service, port_name, owner),
-            Source::Name(name, port) => {
+            InstanceSource::Service(service, port_name) => self.endpoints(service, port_name, owner),
+            InstanceSource::Name(name, port) => {
                 let instance = |ip: &IpAddr| PoolInstance {
                     address: SocketAddr::new(*ip, *port),
                     host: ip.to_string(),
@@ -75,7 +75,7 @@ impl<'a> SliceIndex<'a> {
     }
 
     /// Endpoints that are not ready stay without weight, so that their requests in flight are finished.
-    fn endpoints(&self, service: &Key, port_name: &str, owner: Kind) -> Vec<PoolInstance> {
+    fn endpoints(&self, service: &ObjectKey, port_name: &str, owner: Kind) -> Vec<PoolInstance> {
         let mut endpoints = Vec::new();
         for slice in self.by_service.get(&(service.namespace.as_str(), service.name.as_str())).into_iter().flatten() {
             let port = match slice.ports.iter().find(|port| port.name == port_name) {
@@ -97,7 +97,7 @@ impl<'a> SliceIndex<'a> {
     }
 
     /// The port that ingress-nginx takes if a slice, which somebody has written by hand, lacks the one of the Service.
-    fn port_in_nginx(&self, service: &Key, port_name: &str, slice: &EndpointSlice) -> Option<u16> {
+    fn port_in_nginx(&self, service: &ObjectKey, port_name: &str, slice: &EndpointSlice) -> Option<u16> {
         if let Some(first) = slice.ports.first().filter(|_| port_name.is_empty()) {
             return first.port;
         }

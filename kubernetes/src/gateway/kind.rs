@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use overlay_routes::kubernetes::Key;
+use overlay_routes::kubernetes::ObjectKey;
 
 use crate::watch::ResourceCollection;
 
@@ -103,11 +103,11 @@ impl fmt::Display for Kind {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ObjectId {
     pub(super) kind: Kind,
-    pub(super) key: Key,
+    pub(super) key: ObjectKey,
 }
 
 impl ObjectId {
-    pub(super) fn new(kind: Kind, key: &Key) -> Self {
+    pub(super) fn new(kind: Kind, key: &ObjectKey) -> Self {
         Self { kind, key: key.clone() }
     }
 }

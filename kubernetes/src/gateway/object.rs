@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::ObjectReference;
 use overlay_control::api::GATEWAY_CONTROLLER;
 use overlay_routes::kubernetes::ingress::{Annotations, IngressObject, IngressSpec};
 use overlay_routes::kubernetes::service::ServiceSpec;
-use overlay_routes::kubernetes::{Key, lenient, maps};
+use overlay_routes::kubernetes::{ObjectKey, lenient, maps};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -52,7 +52,7 @@ impl<S: ObjectSpec> KubeObject<S> {
         })
     }
 
-    pub(super) fn key(&self) -> &Key {
+    pub(super) fn key(&self) -> &ObjectKey {
         &self.meta.key
     }
 
@@ -95,7 +95,7 @@ pub(super) enum StatusAuthor {
 /// The fields that objects of all kinds have.
 pub(super) struct KubeMetadata {
     pub(super) kind: Kind,
-    pub(super) key: Key,
+    pub(super) key: ObjectKey,
     pub(super) uid: String,
     pub(super) resource_version: String,
     pub(super) generation: i64,
@@ -121,7 +121,7 @@ impl KubeMetadata {
 
         Self {
             kind,
-            key: Key { namespace: raw.namespace, name: raw.name },
+            key: ObjectKey { namespace: raw.namespace, name: raw.name },
             uid: raw.uid,
             resource_version: raw.resource_version,
             generation: raw.generation,
@@ -147,7 +147,7 @@ impl KubeMetadata {
     }
 
     /// The order in which objects win a conflict: the older first, and then by name.
-    pub(super) fn age(&self) -> (&str, &Key) {
+    pub(super) fn age(&self) -> (&str, &ObjectKey) {
         (&self.created, &self.key)
     }
 
@@ -209,8 +209,8 @@ impl RawManager {
 }
 
 impl RawObject {
-    pub(super) fn key(&self) -> Key {
-        Key::new(&self.metadata.namespace, &self.metadata.name)
+    pub(super) fn key(&self) -> ObjectKey {
+        ObjectKey::new(&self.metadata.namespace, &self.metadata.name)
     }
 
     pub(super) fn has_label(&self, label: &str) -> bool {

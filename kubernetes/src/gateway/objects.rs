@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use overlay_routes::kubernetes::Key;
+use overlay_routes::kubernetes::ObjectKey;
 use overlay_routes::kubernetes::ingress::IngressSpec;
 use overlay_routes::kubernetes::service::ServiceSpec;
 
@@ -76,7 +76,7 @@ impl Objects {
         *self.versions.get(&kind)?
     }
 
-    pub(super) fn metadata(&self, kind: Kind, key: &Key) -> Option<&KubeMetadata> {
+    pub(super) fn metadata(&self, kind: Kind, key: &ObjectKey) -> Option<&KubeMetadata> {
         self.of_kind(kind).metadata(key)
     }
 
@@ -153,9 +153,9 @@ impl Staleness {
 
 /// The objects of one kind.
 pub(super) struct KindStore<S: ObjectSpec> {
-    objects: BTreeMap<Key, KubeObject<S>>,
+    objects: BTreeMap<ObjectKey, KubeObject<S>>,
     /// The objects of a list that is not complete yet.
-    listed: BTreeMap<Key, KubeObject<S>>,
+    listed: BTreeMap<ObjectKey, KubeObject<S>>,
 }
 
 impl<S: ObjectSpec> Default for KindStore<S> {
@@ -165,7 +165,7 @@ impl<S: ObjectSpec> Default for KindStore<S> {
 }
 
 impl<S: ObjectSpec> KindStore<S> {
-    pub(super) fn get(&self, key: &Key) -> Option<&KubeObject<S>> {
+    pub(super) fn get(&self, key: &ObjectKey) -> Option<&KubeObject<S>> {
         self.objects.get(key)
     }
 
@@ -174,7 +174,7 @@ impl<S: ObjectSpec> KindStore<S> {
     }
 
     pub(super) fn in_namespace(&self, namespace: &str) -> impl Iterator<Item = &KubeObject<S>> {
-        let from_namespace = self.objects.range(Key::new(namespace, "")..).map(|(_, object)| object);
+        let from_namespace = self.objects.range(ObjectKey::new(namespace, "")..).map(|(_, object)| object);
         from_namespace.take_while(move |object| object.namespace() == namespace)
     }
 
@@ -184,7 +184,7 @@ impl<S: ObjectSpec> KindStore<S> {
         objects
     }
 
-    fn replace(&mut self, kind: Kind, key: Key, new: Option<KubeObject<S>>) -> Staleness {
+    fn replace(&mut self, kind: Kind, key: ObjectKey, new: Option<KubeObject<S>>) -> Staleness {
         let old = self.objects.remove(&key);
         let stale = match (&old, &new) {
             (None, None) => Staleness::Nothing,
@@ -202,14 +202,14 @@ impl<S: ObjectSpec> KindStore<S> {
 
 /// A store whose kind is known only at run time.
 pub(super) trait AnyKindStore {
-    fn metadata(&self, key: &Key) -> Option<&KubeMetadata>;
+    fn metadata(&self, key: &ObjectKey) -> Option<&KubeMetadata>;
     fn all_metadata(&self) -> Box<dyn Iterator<Item = &KubeMetadata> + '_>;
     fn clear(&mut self);
     fn handle_event(&mut self, kind: Kind, event: CollectionEvent<RawObject>) -> Staleness;
 }
 
 impl<S: ObjectSpec> AnyKindStore for KindStore<S> {
-    fn metadata(&self, key: &Key) -> Option<&KubeMetadata> {
+    fn metadata(&self, key: &ObjectKey) -> Option<&KubeMetadata> {
         Some(&self.get(key)?.meta)
     }
 

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use overlay_routes::gateway::{Listener, Mode};
-use overlay_routes::kubernetes::service::Transport;
-use overlay_routes::kubernetes::{Key, Plan, ingress};
+use overlay_routes::gateway::{ListenerMode, PlannedListener};
+use overlay_routes::kubernetes::service::TransportProtocol;
+use overlay_routes::kubernetes::{GatewayPlan, ObjectKey, ingress};
 
 use super::kind::{Kind, ObjectId};
 use super::resources::condition::ConditionReason;
@@ -37,9 +37,9 @@ impl ConditionFault {
 #[derive(Debug, Default)]
 pub(super) struct TranslationOutcome {
     /// By the name of their Deployment, Service and ServiceAccount.
-    pub(super) proxies: BTreeMap<Key, ProxyGroup>,
+    pub(super) proxies: BTreeMap<ObjectKey, ProxyGroup>,
     /// The routes of each Service in the mesh as JSON, by the ConfigMap that takes them to the nodes.
-    pub(super) mesh: BTreeMap<Key, String>,
+    pub(super) mesh: BTreeMap<ObjectKey, String>,
     pub(super) verdicts: BTreeMap<ObjectId, ObjectVerdict>,
     pub(super) notices: Vec<ClassNotice>,
 }
@@ -72,19 +72,20 @@ pub(super) struct ProxyGroup {
     pub(super) addresses: Vec<String>,
     /// Their objects stay as they are while a Gateway's parameters have a fault.
     pub(super) shape: Result<WorkloadShape, ConditionFault>,
-    pub(super) plan: Arc<Plan>,
+    pub(super) plan: Arc<GatewayPlan>,
 }
 
 /// A port of the proxies' Service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ExposedPort {
     pub(super) number: u16,
-    pub(super) transport: Transport,
+    pub(super) transport: TransportProtocol,
 }
 
 impl ExposedPort {
-    pub(super) fn of(listener: &Listener) -> Self {
-        let transport = if listener.mode == Mode::Udp { Transport::Udp } else { Transport::Tcp };
+    pub(super) fn of(listener: &PlannedListener) -> Self {
+        let transport =
+            if listener.mode == ListenerMode::Udp { TransportProtocol::Udp } else { TransportProtocol::Tcp };
         Self { number: listener.port, transport }
     }
 }
@@ -99,14 +100,14 @@ pub(super) enum ObjectVerdict {
     /// A policy, for each of its ancestors.
     Policy(Vec<AncestorVerdict>),
     Ingress {
-        proxies: Key,
-        verdict: Box<ingress::Verdict>,
+        proxies: ObjectKey,
+        verdict: Box<ingress::IngressVerdict>,
     },
 }
 
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct ListenersVerdict {
-    pub(super) proxies: Key,
+    pub(super) proxies: ObjectKey,
     /// The reason why it is not accepted, whatever its listeners are.
     pub(super) refusal: Option<ConditionFault>,
     /// The fault of the certificate that a Gateway shows to backends.
@@ -139,9 +140,9 @@ pub(super) struct ParentVerdict {
     /// Its position in `parentRefs`.
     pub(super) index: usize,
     /// The proxies that serve the route, if any listener that has it is served.
-    pub(super) proxies: Option<Key>,
+    pub(super) proxies: Option<ObjectKey>,
     /// The ConfigMap that has the route, if the parent is a Service.
-    pub(super) config_map: Option<Key>,
+    pub(super) config_map: Option<ObjectKey>,
     pub(super) refusal: Option<ConditionFault>,
     pub(super) unresolved: Option<ConditionFault>,
     /// The first of its rules that is not valid.

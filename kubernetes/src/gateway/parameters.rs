@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use overlay_routes::kubernetes::Key;
+use overlay_routes::kubernetes::ObjectKey;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -104,7 +104,7 @@ struct ServiceParameters {
     load_balancer_source_ranges: Option<Vec<String>>,
 }
 
-fn read(objects: &Objects, key: &Key) -> Result<GatewayParameters, ParametersError> {
+fn read(objects: &Objects, key: &ObjectKey) -> Result<GatewayParameters, ParametersError> {
     let text = objects.config_maps.get(key).and_then(|config_map| config_map.spec.get(DataKey::Parameters));
     let text = text.ok_or(ParametersError::Missing)?;
     if text.len() > MAX_TEXT_BYTES {

@@ -1,7 +1,7 @@
 //! The name of each set of proxies, which all its objects have.
 
 use blake2::{Blake2s256, Digest as _};
-use overlay_routes::kubernetes::Key;
+use overlay_routes::kubernetes::ObjectKey;
 
 /// The class of Ingresses that always exists. Hand-made classes share its proxies.
 pub(super) const SHARED_CLASS: &str = "overlay";
@@ -14,12 +14,12 @@ pub(super) fn hash(given: &str) -> String {
 }
 
 /// The name of a Gateway's proxies. It is the Gateway's with `-overlay`, unless a Service cannot have that.
-pub(super) fn name_for(gateway: &Key) -> Key {
+pub(super) fn name_for(gateway: &ObjectKey) -> ObjectKey {
     let given = &gateway.name;
     let plain = format!("{given}-overlay");
     // No plain name ends like a shortened one.
     let name = if suits_service(&plain) { plain } else { format!("overlay-{}", shortened(given, 32)) };
-    Key::new(&gateway.namespace, &name)
+    ObjectKey::new(&gateway.namespace, &name)
 }
 
 /// The name of the proxies that a class of Ingresses has to itself.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_control::Timestamp;
 use overlay_control::api::{GatewayReport, Problem, ProxySetReport};
-use overlay_routes::kubernetes::Key;
+use overlay_routes::kubernetes::ObjectKey;
 
 use super::outcome::{ObjectVerdict, ProxyGroup};
 use super::state::ControllerState;
@@ -37,11 +37,11 @@ pub(super) fn build(state: &ControllerState, now: Timestamp) -> GatewayReport {
 }
 
 /// The sets of proxies that should run.
-pub(super) fn desired_proxies(state: &ControllerState) -> impl Iterator<Item = (&Key, &ProxyGroup)> {
+pub(super) fn desired_proxies(state: &ControllerState) -> impl Iterator<Item = (&ObjectKey, &ProxyGroup)> {
     state.outcome.proxies.iter().filter(|(_, proxies)| !proxies.ports.is_empty())
 }
 
-pub(super) fn connected(state: &ControllerState, proxies: &Key) -> usize {
+pub(super) fn connected(state: &ControllerState, proxies: &ObjectKey) -> usize {
     state.sessions.get(proxies).map_or(0, BTreeMap::len)
 }
 
@@ -53,7 +53,7 @@ pub(super) fn problems(state: &ControllerState) -> Vec<Problem> {
     state.api_problems.all().into_iter().chain(writes).collect()
 }
 
-fn warn_of_proxies(report: &mut GatewayReport, state: &ControllerState, key: &Key, proxies: &ProxyGroup) {
+fn warn_of_proxies(report: &mut GatewayReport, state: &ControllerState, key: &ObjectKey, proxies: &ProxyGroup) {
     let sessions = state.sessions.get(key).into_iter().flat_map(BTreeMap::keys);
     let mut seen = BTreeSet::new();
     for Problem { what, why, next, .. } in sessions.filter_map(|id| state.proxy_problems.get(id)).flatten() {

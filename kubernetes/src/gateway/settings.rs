@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result};
 use overlay_routes::ProxyDefinition;
-use overlay_routes::kubernetes::Key;
+use overlay_routes::kubernetes::ObjectKey;
 use overlay_routes::kubernetes::ingress::ClassSettings;
 use overlay_routes::kubernetes::service::AllowedDomains;
-use overlay_routes::site::{Table, text};
+use overlay_routes::site::{KeyTable, text};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -52,7 +52,7 @@ pub(super) struct GatewaySettings {
     pub(super) domains: AllowedDomains,
     /// The annotations of the Service of the class `overlay`.
     ingress_service_annotations: StringMap,
-    proxy: Table,
+    proxy: KeyTable,
 }
 
 /// One entry of `gateway.classes`.
@@ -65,7 +65,7 @@ pub(super) struct ClassValues {
     #[serde(flatten)]
     shape: WorkloadShape,
     #[serde(default)]
-    proxy: Table,
+    proxy: KeyTable,
 }
 
 impl GatewaySettings {
@@ -93,11 +93,11 @@ impl GatewaySettings {
     }
 
     /// The name of the proxies that a class has to itself.
-    pub(super) fn proxies_of(&self, class: &str) -> Key {
-        Key::new(&self.namespace, &name_for_class(class))
+    pub(super) fn proxies_of(&self, class: &str) -> ObjectKey {
+        ObjectKey::new(&self.namespace, &name_for_class(class))
     }
 
-    pub(super) fn class_at(&self, proxies: &Key) -> Option<&ClassValues> {
+    pub(super) fn class_at(&self, proxies: &ObjectKey) -> Option<&ClassValues> {
         self.classes.iter().find(|(name, _)| self.proxies_of(name) == *proxies).map(|(_, class)| class)
     }
 
@@ -109,16 +109,16 @@ impl GatewaySettings {
         self.classes.get(class).map(|class| class.shape.clone()).unwrap_or_default().or(&general)
     }
 
-    pub(super) fn normalises_paths(&self, proxies: &Key) -> bool {
+    pub(super) fn normalises_paths(&self, proxies: &ObjectKey) -> bool {
         self.proxy_keys(self.class_at(proxies)).get("normalise_paths") == Some(&Value::Bool(true))
     }
 
     /// The definition that a set of proxies gets.
-    pub(super) fn proxy_text(&self, proxies: &Key) -> String {
+    pub(super) fn proxy_text(&self, proxies: &ObjectKey) -> String {
         definition(self.proxy_keys(self.class_at(proxies)))
     }
 
-    fn proxy_keys(&self, class: Option<&ClassValues>) -> Table {
+    fn proxy_keys(&self, class: Option<&ClassValues>) -> KeyTable {
         let mut keys = self.proxy.clone();
         if let Some(class) = class {
             keys.extend(class.proxy.clone());
@@ -130,12 +130,12 @@ impl GatewaySettings {
     }
 }
 
-fn definition(mut keys: Table) -> String {
+fn definition(mut keys: KeyTable) -> String {
     keys.insert("hosts".to_owned(), json!("pod"));
     text(keys)
 }
 
-fn check_proxy(keys: Table) -> Result<()> {
+fn check_proxy(keys: KeyTable) -> Result<()> {
     if let Some(key) = keys.keys().find(|key| !PROXY_KEYS.contains(&key.as_str())) {
         anyhow::bail!("it has {key}, and can have only {}", PROXY_KEYS.join(", "));
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_control::api::{Problem, RequestLog, UpstreamFailure};
-use overlay_routes::kubernetes::{Key, Plan, Source};
+use overlay_routes::kubernetes::{GatewayPlan, InstanceSource, ObjectKey};
 use tokio::sync::{Notify, watch};
 
 use super::instances::{InstancesByPool, ResolvedBackendNames, SliceIndex};
@@ -55,11 +55,11 @@ pub(super) struct ControllerState {
     pub(super) translated: BTreeMap<ObjectId, TranslatedVersion>,
     pub(super) resolved: ResolvedBackendNames,
     /// The routes and instances that each set of proxies is sent.
-    pub(super) published: BTreeMap<Key, ProxySnapshot>,
+    pub(super) published: BTreeMap<ObjectKey, ProxySnapshot>,
     /// For each set of proxies, the revision that each connected one has in effect.
-    pub(super) sessions: BTreeMap<Key, BTreeMap<u64, u64>>,
+    pub(super) sessions: BTreeMap<ObjectKey, BTreeMap<u64, u64>>,
     /// The sets of proxies that have just lost a session, with the time. The proxy may only be changing controllers.
-    pub(super) reconnecting: BTreeMap<Key, Instant>,
+    pub(super) reconnecting: BTreeMap<ObjectKey, Instant>,
     /// The failures towards instances that each connected proxy has last reported, by its session.
     pub(super) failures: BTreeMap<u64, Vec<UpstreamFailure>>,
     /// The same for its problems.
@@ -81,7 +81,7 @@ pub(super) struct TranslatedVersion {
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct ProxySnapshot {
-    pub(super) plan: Arc<Plan>,
+    pub(super) plan: Arc<GatewayPlan>,
     pub(super) instances: Arc<InstancesByPool>,
 }
 
@@ -174,12 +174,12 @@ impl ControllerState {
     pub(super) fn names(&self) -> BTreeSet<String> {
         let pools = self.published.values().flat_map(|published| &published.plan.pools);
         pools
-            .filter_map(|pool| if let Source::Name(name, _) = &pool.source { Some(name.clone()) } else { None })
+            .filter_map(|pool| if let InstanceSource::Name(name, _) = &pool.source { Some(name.clone()) } else { None })
             .collect()
     }
 
     /// Whether a ConfigMap of the mesh has the routes that it should.
-    pub(super) fn is_written(&self, config_map: &Key) -> bool {
+    pub(super) fn is_written(&self, config_map: &ObjectKey) -> bool {
         let known = self.objects.config_maps.get(config_map).and_then(|object| object.spec.get(DataKey::MeshRoutes));
         known == self.outcome.mesh.get(config_map).map(String::as_str)
     }

@@ -5,7 +5,7 @@ mod gateways;
 mod rollout;
 mod routes;
 
-use overlay_routes::kubernetes::{Key, ingress};
+use overlay_routes::kubernetes::{ObjectKey, ingress};
 
 pub(super) use self::rollout::GracePeriod;
 use self::rollout::{ObjectRollout, ProxyDelivery};
@@ -60,8 +60,8 @@ pub(super) fn update(
 fn ingress_status(
     rollout: &ObjectRollout<'_>,
     old: &AddressStatus,
-    proxies: &Key,
-    verdict: &ingress::Verdict,
+    proxies: &ObjectKey,
+    verdict: &ingress::IngressVerdict,
 ) -> Option<ObjectStatus> {
     let objects = &rollout.state.objects;
     let class = &rollout.state.outcome.proxies.get(proxies)?.owner;
@@ -72,7 +72,8 @@ fn ingress_status(
     // DNS records follow the address, so it stays while the proxies are away or the Ingress is refused.
     let had_address = !old.load_balancer.ingress.is_empty();
     // An address counts as a claim on the hosts after a restart.
-    let is_host_taken = verdict.refusals.iter().any(|refusal| matches!(refusal, ingress::Refusal::HostTaken { .. }));
+    let is_host_taken =
+        verdict.refusals.iter().any(|refusal| matches!(refusal, ingress::IngressRefusal::HostTaken { .. }));
     let shows_address =
         had_address && !is_host_taken || !verdict.is_refused() && rollout.delivery(proxies)? == ProxyDelivery::Done;
 
@@ -91,7 +92,7 @@ fn ingress_status(
 }
 
 /// Takes our address from an Ingress that we no longer serve. Another controller may have the same one, such as a node's.
-fn departed_ingress_status(state: &ControllerState, key: &Key) -> Option<ObjectStatus> {
+fn departed_ingress_status(state: &ControllerState, key: &ObjectKey) -> Option<ObjectStatus> {
     let ingress = state.objects.ingresses.get(key)?;
     let shown = ingress.status.load_balancer.ingress.first()?;
 

@@ -17,9 +17,9 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use overlay_routes::gateway::{self, Entry, SitePlan};
-use overlay_routes::kubernetes::Key;
-use overlay_routes::names::Names;
+use overlay_routes::gateway::{self, RuleEntry, SitePlan};
+use overlay_routes::kubernetes::ObjectKey;
+use overlay_routes::names::HostNameMap;
 use overlay_routes::{Reason, Site};
 use serde_json::{Value, json};
 
@@ -43,8 +43,8 @@ struct Cluster {
     specs: BTreeMap<ObjectId, Value>,
 }
 
-fn key(name: &str) -> Key {
-    name.split_once('/').map_or(Key::new("", name), |(namespace, name)| Key::new(namespace, name))
+fn key(name: &str) -> ObjectKey {
+    name.split_once('/').map_or(ObjectKey::new("", name), |(namespace, name)| ObjectKey::new(namespace, name))
 }
 
 fn route(host: &str, service: &str) -> Value {
@@ -125,8 +125,13 @@ impl Cluster {
     }
 
     /// The rule that takes a request at a listener.
-    fn ask_at(&self, (proxies, listener): (&str, &str), url: &str, headers: &[(&str, &str)]) -> Result<Entry, Reason> {
-        let mut sites = Names::<(SitePlan, Site)>::default();
+    fn ask_at(
+        &self,
+        (proxies, listener): (&str, &str),
+        url: &str,
+        headers: &[(&str, &str)],
+    ) -> Result<RuleEntry, Reason> {
+        let mut sites = HostNameMap::<(SitePlan, Site)>::default();
         let texts = self.state.published[&key(proxies)].plan.sites.get(listener).into_iter().flatten();
         texts.for_each(|(name, site)| sites.insert(name, SitePlan::parse(site.text()).unwrap()));
         let request =
@@ -383,7 +388,7 @@ fn endpoints_that_are_leaving_get_requests_only_if_no_other_does() {
 #[test]
 fn every_gateway_has_a_name_of_its_own_that_a_service_can_have() {
     let names = ["web", "a.b", "a-b", "1st", &"x".repeat(253), &"x".repeat(252)]
-        .map(|it| workload::name_for(&Key::new("n", it)).name);
+        .map(|it| workload::name_for(&ObjectKey::new("n", it)).name);
     assert_eq!(names[0], "web-overlay");
     assert_eq!(names.iter().collect::<std::collections::BTreeSet<_>>().len(), names.len());
     assert!(

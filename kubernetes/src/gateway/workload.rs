@@ -7,7 +7,7 @@ mod deployment;
 mod manifest;
 mod service;
 
-use overlay_routes::kubernetes::Key;
+use overlay_routes::kubernetes::ObjectKey;
 use serde_json::{Value, json};
 
 pub(super) use self::deployment::ControllerEndpoint;
@@ -33,7 +33,7 @@ const CLASS_LABEL: &str = "gateway.networking.k8s.io/gateway-class-name";
 /// The inputs for the objects of one set of proxies.
 pub(super) struct ProxyWorkload<'a> {
     objects: &'a Objects,
-    key: &'a Key,
+    key: &'a ObjectKey,
     proxies: &'a ProxyGroup,
     shape: &'a WorkloadShape,
     /// `None` for the proxies of a class.
@@ -46,7 +46,7 @@ impl<'a> ProxyWorkload<'a> {
     /// Returns `None` if the Gateway is gone or its parameters are invalid. The objects then stay as they are.
     pub(super) fn new(
         objects: &'a Objects,
-        key: &'a Key,
+        key: &'a ObjectKey,
         proxies: &'a ProxyGroup,
         settings: &'a GatewaySettings,
         controller: ControllerEndpoint<'a>,

@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_control::api::{DeviceDefinition, NetworkDefinition};
 use overlay_control::{ApiError, Code};
-use overlay_routes::Invalid;
+use overlay_routes::ValidationError;
 use overlay_routes::mesh;
 use overlay_routes::names::site_name;
-use overlay_routes::site::{self, Table};
+use overlay_routes::site::{self, KeyTable};
 use overlay_routes::values::{quoted, read};
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::edge::{Egress, Public};
@@ -48,17 +48,17 @@ pub enum Definition {
     /// A laptop or phone.
     Device(DeviceDefinition),
     /// A proxy.
-    Proxy(Table),
+    Proxy(KeyTable),
     /// A site.
-    Site(Table),
+    Site(KeyTable),
     /// The permission for labels to claim names.
-    Delegation(Table),
+    Delegation(KeyTable),
     /// The rules for requests to a service.
-    ServiceRules(Table),
+    ServiceRules(KeyTable),
     /// The settings of the mesh's proxies.
-    Mesh(Table),
+    Mesh(KeyTable),
     /// A set of keys that sites share.
-    Settings(Table),
+    Settings(KeyTable),
 }
 
 /// The parts of a host's certificate that other definitions depend on.
@@ -84,7 +84,7 @@ impl Definition {
     ///
     /// # Errors
     /// When the text is not a definition of its kind, as one from a later release may be.
-    pub fn parse(key: &Key, text: &str) -> Result<Self, Invalid> {
+    pub fn parse(key: &Key, text: &str) -> Result<Self, ValidationError> {
         if key.kind == Kind::POLICY {
             return Ok(Self::Policy(text.to_owned()));
         }
@@ -103,7 +103,7 @@ impl Definition {
     }
 
     /// Creates a definition of sites or the mesh.
-    fn with_keys(kind: Kind, table: Table) -> Result<Self, Invalid> {
+    fn with_keys(kind: Kind, table: KeyTable) -> Result<Self, ValidationError> {
         Ok(match kind {
             Kind::PROXY => Self::Proxy(table),
             Kind::SITE => Self::Site(table),
@@ -111,7 +111,7 @@ impl Definition {
             Kind::SERVICE_RULES => Self::ServiceRules(table),
             Kind::MESH => Self::Mesh(table),
             Kind::SETTINGS => Self::Settings(table),
-            _ => return Err(Invalid::new("", "this release does not know its kind")),
+            _ => return Err(ValidationError::new("", "this release does not know its kind")),
         })
     }
 
@@ -133,7 +133,7 @@ impl Definition {
 
     /// Returns its keys, if it is of sites or the mesh.
     #[must_use]
-    pub fn keys(&self) -> Option<&Table> {
+    pub fn keys(&self) -> Option<&KeyTable> {
         match self {
             Self::Proxy(table)
             | Self::Site(table)
@@ -149,7 +149,7 @@ impl Definition {
     ///
     /// # Errors
     /// The first fault, with its key.
-    pub fn check(&self, key: &Key) -> Result<(), Invalid> {
+    pub fn check(&self, key: &Key) -> Result<(), ValidationError> {
         match self.keys() {
             Some(_) => HttpDefinition::parse(key, &self.to_text()).map(drop),
             None => tables::check(key, self),
@@ -167,7 +167,7 @@ impl Definition {
 ///
 /// # Errors
 /// When no definition of that kind can have the name.
-pub fn key_named(kind: Kind, name: &str) -> Result<Key, Invalid> {
+pub fn key_named(kind: Kind, name: &str) -> Result<Key, ValidationError> {
     let why = match kind {
         Kind::SITE | Kind::DELEGATION => return Ok(Key::new(kind, site_name(name)?)),
         Kind::MESH => return Ok(Key::new(kind, mesh::NAME)),
@@ -182,7 +182,7 @@ pub fn key_named(kind: Kind, name: &str) -> Result<Key, Invalid> {
         }
         _ => SpecError::name(name),
     };
-    Err(Invalid::new("", why))
+    Err(ValidationError::new("", why))
 }
 
 /// Whether a definition is a grant that a wider one to the same member makes needless. The cluster does not keep such a grant.
@@ -195,14 +195,14 @@ pub fn is_covered_grant(key: &Key, all: &DefinitionSet) -> bool {
 
 /// Returns a key among a service's rules for requests that belongs to its definition instead.
 #[must_use]
-pub fn misplaced_key(rules: &Table) -> Option<&'static str> {
+pub fn misplaced_key(rules: &KeyTable) -> Option<&'static str> {
     let own = service::Definition::KEYS.iter().filter(|key| **key != "ports" && !site::is_key(key));
     own.copied().find(|key| rules.contains_key(*key))
 }
 
 /// Returns the refusal of a definition of sites or the mesh.
 #[must_use]
-pub fn refusal(key: &Key, fault: &Invalid) -> ApiError {
+pub fn refusal(key: &Key, fault: &ValidationError) -> ApiError {
     let what = format!("the {} {} was refused, and nothing was changed", key.kind.noun(), key.name);
     ApiError::new(Code::Invalid, what, fault.to_string(), "correct it; docs/reference/sites.md describes every key")
 }

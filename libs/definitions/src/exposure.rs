@@ -3,7 +3,7 @@
 use overlay_control::api::{EntryPoint, EntryPointKind, Openness};
 use overlay_control::first_names;
 use overlay_routes::matching::describe;
-use overlay_routes::site::Settings;
+use overlay_routes::site::SiteSettings;
 use overlay_routes::values::Range;
 use overlay_routes::{Rule, Site};
 use overlay_wire::service::visitor::Visitor;
@@ -55,7 +55,7 @@ fn rule_name(site: &str, rule: &Rule) -> String {
     if has_only_prefix { format!("{site}{}", rule.prefix()) } else { format!("{site} ({})", describe(rule)) }
 }
 
-fn add_addresses(entry_point: &mut EntryPoint, settings: &Settings, rule: &Rule, scope: NameScope) {
+fn add_addresses(entry_point: &mut EntryPoint, settings: &SiteSettings, rule: &Rule, scope: NameScope) {
     let visitors = first_names(settings.visitors.iter().map(ToString::to_string));
     let lists_everybody =
         settings.visitors.iter().any(|visitor| matches!(visitor, Visitor::Range(range) if range.is_default_route()));
@@ -87,7 +87,7 @@ fn add_addresses(entry_point: &mut EntryPoint, settings: &Settings, rule: &Rule,
     }
 }
 
-fn add_logins(entry_point: &mut EntryPoint, settings: &Settings, rule: &Rule) {
+fn add_logins(entry_point: &mut EntryPoint, settings: &SiteSettings, rule: &Rule) {
     let logins = [
         ("client_ca", "a certificate", settings.client_ca.is_some()),
         ("basic_auth", "a password", !rule.basic_auth.is_empty()),

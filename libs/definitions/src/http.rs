@@ -5,10 +5,10 @@
 
 use std::collections::BTreeSet;
 
-use overlay_routes::compose::{Base, SettingSet};
+use overlay_routes::compose::{BaseDefinition, SettingSet};
 use overlay_routes::mesh::{self, ServiceRules};
-use overlay_routes::site::{self, Settings};
-use overlay_routes::{Invalid, ProxyDefinition, Site};
+use overlay_routes::site::{self, SiteSettings};
+use overlay_routes::{ProxyDefinition, Site, ValidationError};
 use overlay_wire::definition::{Key, Kind};
 
 #[doc(hidden)]
@@ -35,7 +35,7 @@ pub enum HttpDefinition {
 #[derive(Debug)]
 pub struct ParsedSite {
     /// The keys that only daemons know.
-    pub base: Base,
+    pub base: BaseDefinition,
     /// Those for proxies.
     pub site: Site,
 }
@@ -45,8 +45,8 @@ impl ParsedSite {
     ///
     /// # Errors
     /// The first fault, with its key.
-    pub fn parse(name: &str, text: &str) -> Result<Self, Invalid> {
-        let base = Base::of_site(text)?;
+    pub fn parse(name: &str, text: &str) -> Result<Self, ValidationError> {
+        let base = BaseDefinition::of_site(text)?;
         Ok(Self { site: Site::parse(name, &base.text)?, base })
     }
 
@@ -54,8 +54,8 @@ impl ParsedSite {
     ///
     /// # Errors
     /// The first fault, with its key.
-    pub fn parse_delegation(text: &str) -> Result<Self, Invalid> {
-        let base = Base::of_delegation(text)?;
+    pub fn parse_delegation(text: &str) -> Result<Self, ValidationError> {
+        let base = BaseDefinition::of_delegation(text)?;
         // A claimed name is never a wildcard.
         Ok(Self { site: Site::parse("claimed", &site::claimed(&base.text, "claimant", None)?)?, base })
     }
@@ -66,7 +66,7 @@ impl HttpDefinition {
     ///
     /// # Errors
     /// The first fault, with its key.
-    pub fn parse(key: &Key, text: &str) -> Result<Self, Invalid> {
+    pub fn parse(key: &Key, text: &str) -> Result<Self, ValidationError> {
         let name = &key.name;
         match key.kind {
             Kind::PROXY => ProxyDefinition::parse(text).map(Self::Proxy),
@@ -75,7 +75,7 @@ impl HttpDefinition {
             Kind::SERVICE_RULES => ServiceRules::parse(name, text).map(Self::ServiceRules),
             Kind::MESH => mesh::settings(text).map(Self::Mesh),
             Kind::SETTINGS => SettingSet::parse(name, text).map(|set| Self::Settings(set.into_site())),
-            _ => Err(Invalid::new("", "this release does not know its kind")),
+            _ => Err(ValidationError::new("", "this release does not know its kind")),
         }
     }
 
@@ -100,7 +100,7 @@ impl HttpDefinition {
 
     /// Returns its settings for whole connections, unless it is of a proxy.
     #[must_use]
-    pub fn settings(&self) -> Option<&Settings> {
+    pub fn settings(&self) -> Option<&SiteSettings> {
         match self {
             Self::Site(definition) | Self::Delegation(definition) => Some(&definition.site.settings),
             Self::ServiceRules(rules) => Some(&rules.site.settings),

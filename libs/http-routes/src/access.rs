@@ -8,8 +8,11 @@ use overlay_wire::policy::{Action, RequestCheck, Requests};
 
 use crate::Reason;
 use crate::forwarded::remove_alike;
-use crate::normalise::{self, Checked, HostForm, Paths, other_readings};
+use crate::normalise::{self, CheckedRequest, HostForm, PathForm, other_readings};
 use crate::readings;
+
+#[doc(hidden)]
+pub use crate::former_names::access::*;
 
 /// The escapes that servers turn into separators or dot segments, in one round of decoding or in two.
 const SEPARATORS: [&str; 5] = ["%2F", "%5C", "%252F", "%255C", "%252E"];
@@ -21,7 +24,7 @@ const PATH_OVERRIDES: &[&str] = OVERRIDES.split_at(3).1;
 
 /// The policy's verdict on a request, from the mildest to the strictest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Access<'a> {
+pub enum AccessVerdict<'a> {
     /// It passes, by this rule if one has decided.
     Allowed(Option<&'a str>),
     /// It passes, but this rule on audit would refuse it.
@@ -31,12 +34,17 @@ pub enum Access<'a> {
 }
 
 /// Judges a request as it was sent, and leaves it in the form in which it may be forwarded.
-pub fn admit<'a>(checks: &'a [RequestCheck], head: &mut Parts, checked: &mut Checked, paths: Paths) -> Access<'a> {
-    let on_method = Dependence::of(checks, Requests::depends_on_method);
-    let on_path = Dependence::of(checks, Requests::depends_on_path);
+pub fn admit<'a>(
+    checks: &'a [RequestCheck],
+    head: &mut Parts,
+    checked: &mut CheckedRequest,
+    paths: PathForm,
+) -> AccessVerdict<'a> {
+    let on_method = DependentRule::of(checks, Requests::depends_on_method);
+    let on_path = DependentRule::of(checks, Requests::depends_on_path);
     let on_either = on_method.max(on_path);
 
-    let mut objection = Access::Allowed(None);
+    let mut objection = AccessVerdict::Allowed(None);
     if head.method == Method::CONNECT {
         objection = on_either.object(Reason::NoConnect);
     }
@@ -46,14 +54,14 @@ pub fn admit<'a>(checks: &'a [RequestCheck], head: &mut Parts, checked: &mut Che
     if checked.host_form == HostForm::Invalid {
         objection = objection.max(on_path.object(Reason::BadHost));
     }
-    if let Access::Refused(..) = objection {
+    if let AccessVerdict::Refused(..) = objection {
         return objection;
     }
 
-    if let Dependence::Enforced(rule) = on_either
+    if let DependentRule::Enforced(rule) = on_either
         && let Err(reason) = checked.allow_only_websocket(&head.method)
     {
-        return Access::Refused(rule, reason);
+        return AccessVerdict::Refused(rule, reason);
     }
     remove_overrides(checks, &mut head.headers);
     objection.max(admit_path(checks, head, on_path, paths))
@@ -61,13 +69,13 @@ pub fn admit<'a>(checks: &'a [RequestCheck], head: &mut Parts, checked: &mut Che
 
 /// The strictest rule that depends on some part of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Dependence<'a> {
+enum DependentRule<'a> {
     None,
     Audited(&'a str),
     Enforced(&'a str),
 }
 
-impl<'a> Dependence<'a> {
+impl<'a> DependentRule<'a> {
     fn of(checks: &'a [RequestCheck], depends: fn(&Requests) -> bool) -> Self {
         // No request gets past an enforced rule that covers them all.
         let is_selective = |requests: &Requests| requests.depends_on_method() || requests.depends_on_path();
@@ -91,76 +99,84 @@ impl<'a> Dependence<'a> {
     }
 
     /// The verdict on a request in which that part is ambiguous.
-    fn object(self, reason: Reason) -> Access<'a> {
+    fn object(self, reason: Reason) -> AccessVerdict<'a> {
         match self {
-            Self::None => Access::Allowed(None),
-            Self::Audited(rule) => Access::Audited(rule),
-            Self::Enforced(rule) => Access::Refused(rule, reason),
+            Self::None => AccessVerdict::Allowed(None),
+            Self::Audited(rule) => AccessVerdict::Audited(rule),
+            Self::Enforced(rule) => AccessVerdict::Refused(rule, reason),
         }
     }
 }
 
 /// Keeps the path unless one of its readings is refused, and otherwise tries its normal form, which has fewer.
-fn admit_path<'a>(checks: &'a [RequestCheck], head: &mut Parts, on_path: Dependence<'a>, paths: Paths) -> Access<'a> {
-    if on_path == Dependence::None || !head.uri.path().starts_with('/') {
+fn admit_path<'a>(
+    checks: &'a [RequestCheck],
+    head: &mut Parts,
+    on_path: DependentRule<'a>,
+    paths: PathForm,
+) -> AccessVerdict<'a> {
+    if on_path == DependentRule::None || !head.uri.path().starts_with('/') {
         return first_match(checks, head.method.as_str(), "/");
     }
-    if let Dependence::Enforced(rule) = on_path
+    if let DependentRule::Enforced(rule) = on_path
         && let Err(reason) = normalise::to_origin_form(&mut head.uri)
     {
-        return Access::Refused(rule, reason);
+        return AccessVerdict::Refused(rule, reason);
     }
 
     let method = head.method.as_str();
     let path = head.uri.path();
     if normalise::is_normal(path)
-        && let allowed @ Access::Allowed(_) = judge(checks, head)
+        && let allowed @ AccessVerdict::Allowed(_) = judge(checks, head)
     {
         return allowed;
     }
 
     let readings = match paths {
-        Paths::AsSent => readings::of(path),
-        Paths::Normalised => None,
+        PathForm::AsSent => readings::of(path),
+        PathForm::Normalised => None,
     };
     let as_sent = readings.iter().flatten().map(|reading| first_match(checks, method, reading)).max();
     let as_sent = as_sent.unwrap_or_else(|| on_path.object(Reason::BadPath).max(first_match(checks, method, path)));
 
     let normal = normalise::target(&head.uri);
     match (as_sent, normal) {
-        (Access::Refused(..), Ok(normal)) if matches!(on_path, Dependence::Enforced(_)) => {
+        (AccessVerdict::Refused(..), Ok(normal)) if matches!(on_path, DependentRule::Enforced(_)) => {
             head.uri = normal;
             judge(checks, head)
         }
-        (Access::Refused(rule, _), Err(reason)) if matches!(on_path, Dependence::Enforced(_)) => {
-            Access::Refused(rule, reason)
+        (AccessVerdict::Refused(rule, _), Err(reason)) if matches!(on_path, DependentRule::Enforced(_)) => {
+            AccessVerdict::Refused(rule, reason)
         }
         // Enforcing the rule would not refuse a request whose normal form passes.
-        (Access::Audited(_), Ok(normal)) => as_sent.min(judge_path(checks, method, normal.path())),
+        (AccessVerdict::Audited(_), Ok(normal)) => as_sent.min(judge_path(checks, method, normal.path())),
         _ => as_sent,
     }
 }
 
 /// Judges a normalised request by the checks of its connection.
 #[must_use]
-pub fn judge<'a>(checks: &'a [RequestCheck], head: &Parts) -> Access<'a> {
+pub fn judge<'a>(checks: &'a [RequestCheck], head: &Parts) -> AccessVerdict<'a> {
     judge_path(checks, head.method.as_str(), head.uri.path())
 }
 
-fn judge_path<'a>(checks: &'a [RequestCheck], method: &str, path: &str) -> Access<'a> {
+fn judge_path<'a>(checks: &'a [RequestCheck], method: &str, path: &str) -> AccessVerdict<'a> {
     let has_separator = path.contains('%') && SEPARATORS.iter().any(|it| path.to_ascii_uppercase().contains(it));
     let Some(readings) = other_readings(path).ok().filter(|_| !has_separator) else {
         let strictest = checks.iter().filter(|it| it.requests.is_some()).min_by_key(|it| it.is_audited);
         return match strictest {
-            None => Access::Allowed(None),
-            Some(check) if check.is_audited => Access::Audited(&check.by).max(first_match(checks, method, path)),
-            Some(check) => Access::Refused(&check.by, Reason::BadPath),
+            None => AccessVerdict::Allowed(None),
+            Some(check) if check.is_audited => AccessVerdict::Audited(&check.by).max(first_match(checks, method, path)),
+            Some(check) => AccessVerdict::Refused(&check.by, Reason::BadPath),
         };
     };
-    readings.iter().map(|path| first_match(checks, method, path)).fold(first_match(checks, method, path), Access::max)
+    readings
+        .iter()
+        .map(|path| first_match(checks, method, path))
+        .fold(first_match(checks, method, path), AccessVerdict::max)
 }
 
-fn first_match<'a>(checks: &'a [RequestCheck], method: &str, path: &str) -> Access<'a> {
+fn first_match<'a>(checks: &'a [RequestCheck], method: &str, path: &str) -> AccessVerdict<'a> {
     // A rule that allows other requests, an enforced one if possible, and a refusal on audit.
     let (mut passed_over, mut audited): (Option<&RequestCheck>, _) = (None, None);
     for check in checks {
@@ -168,16 +184,16 @@ fn first_match<'a>(checks: &'a [RequestCheck], method: &str, path: &str) -> Acce
         match (is_covered, check.action == Action::Allow) {
             (false, true) if passed_over.is_none_or(|it| it.is_audited) => passed_over = Some(check),
             (false, _) => {}
-            (true, true) => return audited.unwrap_or(Access::Allowed(Some(&check.by))),
-            (true, false) if check.is_audited => audited = audited.or(Some(Access::Audited(&check.by))),
+            (true, true) => return audited.unwrap_or(AccessVerdict::Allowed(Some(&check.by))),
+            (true, false) if check.is_audited => audited = audited.or(Some(AccessVerdict::Audited(&check.by))),
             // The connection was let in by rules on audit alone, and those let every request in.
             (true, false) if check.requests.is_none() && passed_over.is_some_and(|it| it.is_audited) => {
-                return audited.unwrap_or(Access::Audited(&check.by));
+                return audited.unwrap_or(AccessVerdict::Audited(&check.by));
             }
-            (true, false) => return Access::Refused(&check.by, Reason::RequestDenied),
+            (true, false) => return AccessVerdict::Refused(&check.by, Reason::RequestDenied),
         }
     }
-    audited.unwrap_or(Access::Allowed(None))
+    audited.unwrap_or(AccessVerdict::Allowed(None))
 }
 
 /// Removes the headers by which a request could become another one after it was judged, as far as an enforced rule depends on them.
@@ -191,12 +207,12 @@ pub fn remove_overrides(checks: &[RequestCheck], headers: &mut HeaderMap) {
 /// The names of the headers that [`remove_overrides`] removes.
 #[must_use]
 pub fn overrides(checks: &[RequestCheck]) -> &'static [&'static str] {
-    let on_method = Dependence::of(checks, Requests::depends_on_method);
-    let on_path = Dependence::of(checks, Requests::depends_on_path);
+    let on_method = DependentRule::of(checks, Requests::depends_on_method);
+    let on_path = DependentRule::of(checks, Requests::depends_on_path);
     match (on_method, on_path) {
-        (Dependence::Enforced(_), Dependence::Enforced(_)) => &OVERRIDES,
-        (Dependence::Enforced(_), _) => METHOD_OVERRIDES,
-        (_, Dependence::Enforced(_)) => PATH_OVERRIDES,
+        (DependentRule::Enforced(_), DependentRule::Enforced(_)) => &OVERRIDES,
+        (DependentRule::Enforced(_), _) => METHOD_OVERRIDES,
+        (_, DependentRule::Enforced(_)) => PATH_OVERRIDES,
         _ => &[],
     }
 }
@@ -221,12 +237,12 @@ mod tests {
     fn verdict(lines: &[&str], request: &str) -> &'static str {
         let mut head = head(request, &[("host", "a")]);
         match normalise::framing(&mut head) {
-            Ok(mut checked) => admit(&checks(lines), &mut head, &mut checked, Paths::AsSent).to_word(),
+            Ok(mut checked) => admit(&checks(lines), &mut head, &mut checked, PathForm::AsSent).to_word(),
             Err(reason) => reason.name(),
         }
     }
 
-    impl Access<'_> {
+    impl AccessVerdict<'_> {
         fn to_word(self) -> &'static str {
             match self {
                 Self::Allowed(_) => "allowed",

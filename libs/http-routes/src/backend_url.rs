@@ -9,6 +9,9 @@ use std::str::FromStr;
 use http::{HeaderMap, HeaderValue};
 use rustls_pki_types::DnsName;
 
+#[doc(hidden)]
+pub use crate::former_names::backend_url::*;
+
 /// The id of a URL's server among the instances of a pool.
 pub const SERVER_ID: &str = "the server";
 
@@ -36,14 +39,14 @@ pub struct BackendUrl {
     /// Whether the scheme is `https`.
     pub is_secure: bool,
     /// The host.
-    pub host: Host,
+    pub host: UrlHost,
     /// The port, which may be the scheme's.
     pub port: u16,
 }
 
 /// The host of a URL.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Host {
+pub enum UrlHost {
     /// A name, in lower case.
     Name(String),
     /// An address. A mapped one is held as IPv4.
@@ -66,14 +69,14 @@ pub enum UrlError {
     #[error("the URL's port must be a number from 1 to 65535")]
     Port,
     #[error("{0} is {1}, which no site may route to")]
-    Address(IpAddr, Forbidden),
+    Address(IpAddr, ForbiddenAddress),
 }
 
 /// A kind of address that no URL may lead to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the messages describe the variants")]
-pub enum Forbidden {
+pub enum ForbiddenAddress {
     #[error("a link-local address")]
     LinkLocal,
     #[error("a cloud's metadata service")]
@@ -104,10 +107,12 @@ pub fn url_passes(headers: &HeaderMap) -> usize {
 ///
 /// # Errors
 /// The kind of a forbidden address.
-pub fn check_address(address: IpAddr) -> Result<(), Forbidden> {
+pub fn check_address(address: IpAddr) -> Result<(), ForbiddenAddress> {
     match final_address(address) {
         // That would be the translator's own.
-        translated if translated.is_loopback() && !address.to_canonical().is_loopback() => Err(Forbidden::Reserved),
+        translated if translated.is_loopback() && !address.to_canonical().is_loopback() => {
+            Err(ForbiddenAddress::Reserved)
+        }
         IpAddr::V4(address) => check_v4(address),
         IpAddr::V6(address) => check_v6(address),
     }
@@ -125,32 +130,32 @@ pub fn final_address(address: IpAddr) -> IpAddr {
     }
 }
 
-fn check_v4(address: Ipv4Addr) -> Result<(), Forbidden> {
+fn check_v4(address: Ipv4Addr) -> Result<(), ForbiddenAddress> {
     match address.octets() {
-        [169, 254, ..] => Err(Forbidden::LinkLocal),
-        [0 | 224..=255, ..] => Err(Forbidden::Reserved),
-        _ if METADATA_V4.contains(&address) => Err(Forbidden::Metadata),
+        [169, 254, ..] => Err(ForbiddenAddress::LinkLocal),
+        [0 | 224..=255, ..] => Err(ForbiddenAddress::Reserved),
+        _ if METADATA_V4.contains(&address) => Err(ForbiddenAddress::Metadata),
         _ => Ok(()),
     }
 }
 
-fn check_v6(address: Ipv6Addr) -> Result<(), Forbidden> {
+fn check_v6(address: Ipv6Addr) -> Result<(), ForbiddenAddress> {
     match address.segments() {
         _ if address.is_loopback() => Ok(()),
-        [0xfe80..=0xfebf, ..] => Err(Forbidden::LinkLocal),
+        [0xfe80..=0xfebf, ..] => Err(ForbiddenAddress::LinkLocal),
         // The low ranges and Teredo have further ways to embed IPv4, such as local NAT64 (RFC 8215).
-        [0..=0x100 | 0xfec0..=0xffff, ..] | [0x2001, 0, ..] => Err(Forbidden::Reserved),
-        _ if METADATA_V6.contains(&address) => Err(Forbidden::Metadata),
+        [0..=0x100 | 0xfec0..=0xffff, ..] | [0x2001, 0, ..] => Err(ForbiddenAddress::Reserved),
+        _ if METADATA_V6.contains(&address) => Err(ForbiddenAddress::Metadata),
         _ => Ok(()),
     }
 }
 
 impl BackendUrl {
-    /// Returns the host and port as a `Host` header has them.
+    /// Returns the host and port as a `UrlHost` header has them.
     #[must_use]
     pub fn authority(&self) -> String {
         let host = match &self.host {
-            Host::Address(IpAddr::V6(address)) => format!("[{address}]"),
+            UrlHost::Address(IpAddr::V6(address)) => format!("[{address}]"),
             host => host.to_string(),
         };
         let default_port = if self.is_secure { HTTPS_PORT } else { HTTP_PORT };
@@ -178,8 +183,8 @@ impl FromStr for BackendUrl {
         }
 
         match authority.rsplit_once(':').filter(|_| !authority.ends_with(']')) {
-            Some((host, port)) => Ok(Self { is_secure, host: Host::parse(host)?, port: parse_port(port)? }),
-            None => Ok(Self { is_secure, host: Host::parse(authority)?, port: default_port }),
+            Some((host, port)) => Ok(Self { is_secure, host: UrlHost::parse(host)?, port: parse_port(port)? }),
+            None => Ok(Self { is_secure, host: UrlHost::parse(authority)?, port: default_port }),
         }
     }
 }
@@ -191,7 +196,7 @@ impl fmt::Display for BackendUrl {
     }
 }
 
-impl Host {
+impl UrlHost {
     /// Returns its addresses if they need no lookup. `localhost` is always loopback (RFC 6761, section 6.3).
     #[must_use]
     pub fn fixed_addresses(&self) -> Option<Vec<IpAddr>> {
@@ -224,7 +229,7 @@ impl Host {
     }
 }
 
-impl fmt::Display for Host {
+impl fmt::Display for UrlHost {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Name(name) => f.write_str(name),

@@ -6,6 +6,9 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU32, AtomicU64};
 
+#[doc(hidden)]
+pub use crate::former_names::balance::*;
+
 /// The failures in a row that eject an instance.
 const FAILURES_TO_EJECT: u32 = 5;
 /// The same for attempts to connect.
@@ -24,7 +27,7 @@ const MAX_RETRIES: u32 = 200;
 
 /// The end of an attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Outcome {
+pub enum AttemptOutcome {
     /// The instance has answered.
     Answered,
     /// It has answered 502, 503 or 504, or not at all. Clients can cause a 500 at will, so that counts as a normal response.
@@ -35,7 +38,7 @@ pub enum Outcome {
 
 /// The load and recent failures of one instance, for all rules together.
 #[derive(Debug, Default)]
-pub struct Health {
+pub struct InstanceHealth {
     /// The requests under way.
     pub in_flight: AtomicU32,
     failures: AtomicU32,
@@ -44,17 +47,17 @@ pub struct Health {
     ejected_until_ms: AtomicU64,
 }
 
-impl Health {
+impl InstanceHealth {
     /// Notes the end of an attempt, and returns whether it has ejected the instance.
-    pub fn note(&self, outcome: Outcome, now_ms: u64) -> bool {
-        if outcome == Outcome::Answered {
+    pub fn note(&self, outcome: AttemptOutcome, now_ms: u64) -> bool {
+        if outcome == AttemptOutcome::Answered {
             if self.failures.load(Relaxed) > 0 {
                 self.reset();
             }
             return false;
         }
         let refusals = match outcome {
-            Outcome::Unreachable => self.refusals.load(Relaxed).saturating_add(1),
+            AttemptOutcome::Unreachable => self.refusals.load(Relaxed).saturating_add(1),
             _ => 0,
         };
         self.refusals.store(refusals, Relaxed);
@@ -113,17 +116,22 @@ impl Health {
 }
 
 /// An instance that can be chosen.
-pub trait Candidate {
+pub trait WeightedInstance {
     /// Its share of the requests, above zero.
     fn weight(&self) -> u16;
     /// Its health.
-    fn health(&self) -> &Health;
+    fn health(&self) -> &InstanceHealth;
 }
 
 /// Chooses among the candidates that `is_eligible` accepts; `None` if all of those are unreachable and none is due for a probe.
 ///
 /// If more than half are ejected, the fault is probably not theirs, and only the unreachable ones stay out.
-pub fn choose<T: Candidate>(all: &[T], is_eligible: impl Fn(&T) -> bool, random: u64, now_ms: u64) -> Option<&T> {
+pub fn choose<T: WeightedInstance>(
+    all: &[T],
+    is_eligible: impl Fn(&T) -> bool,
+    random: u64,
+    now_ms: u64,
+) -> Option<&T> {
     let is_panic = all.iter().filter(|it| it.health().is_ejected(now_ms)).count() * 2 > all.len();
     let draw = |random: u64, taken: Option<&T>| {
         let usable = all.iter().filter(|it| {
@@ -149,12 +157,12 @@ pub fn choose<T: Candidate>(all: &[T], is_eligible: impl Fn(&T) -> bool, random:
 
 /// The retries that a service may still get. It starts full.
 #[derive(Debug, Default)]
-pub struct Budget {
+pub struct RetryBudget {
     /// The requests that it takes to fill it again.
     debt: AtomicU32,
 }
 
-impl Budget {
+impl RetryBudget {
     /// Counts a request.
     pub fn earn(&self) {
         let _ = self.debt.fetch_update(Relaxed, Relaxed, |debt| debt.checked_sub(1));
@@ -171,22 +179,22 @@ impl Budget {
 mod tests {
     use super::*;
 
-    struct One(usize, u16, Health);
+    struct One(usize, u16, InstanceHealth);
 
-    impl Candidate for One {
+    impl WeightedInstance for One {
         fn weight(&self) -> u16 {
             self.1
         }
 
-        fn health(&self) -> &Health {
+        fn health(&self) -> &InstanceHealth {
             &self.2
         }
     }
 
     /// Sends a request every 10 ms, and counts them by instance.
-    fn run(weights: &[u16], requests: u64, outcome: impl Fn(usize) -> Outcome) -> Vec<u64> {
+    fn run(weights: &[u16], requests: u64, outcome: impl Fn(usize) -> AttemptOutcome) -> Vec<u64> {
         let all: Vec<One> =
-            weights.iter().enumerate().map(|(at, weight)| One(at, *weight, Health::default())).collect();
+            weights.iter().enumerate().map(|(at, weight)| One(at, *weight, InstanceHealth::default())).collect();
         let mut counts = vec![0; all.len()];
         for n in 1..=requests {
             if let Some(One(at, _, health)) = choose(&all, |_| true, n.wrapping_mul(0x9e37_79b9_7f4a_7c15), n * 10) {
@@ -199,33 +207,33 @@ mod tests {
 
     #[test]
     fn idle_instances_get_requests_by_weight() {
-        let counts = run(&[1, 3], 4000, |_| Outcome::Answered);
+        let counts = run(&[1, 3], 4000, |_| AttemptOutcome::Answered);
         assert!(counts[0].abs_diff(1000) < 50, "{counts:?}");
     }
 
     #[test]
     fn one_failing_instance_of_four_causes_under_a_tenth_of_round_robins_errors() {
-        let counts = run(&[1; 4], 6000, |at| if at == 0 { Outcome::Failed } else { Outcome::Answered });
+        let counts = run(&[1; 4], 6000, |at| if at == 0 { AttemptOutcome::Failed } else { AttemptOutcome::Answered });
         assert!((5..150).contains(&counts[0]) && counts.iter().sum::<u64>() == 6000, "{counts:?}");
     }
 
     #[test]
     fn errors_of_all_instances_open_no_circuit_but_refusals_do() {
-        assert_eq!(run(&[1; 2], 1000, |_| Outcome::Failed).iter().sum::<u64>(), 1000);
-        let counts = run(&[1], 1000, |_| Outcome::Unreachable);
+        assert_eq!(run(&[1; 2], 1000, |_| AttemptOutcome::Failed).iter().sum::<u64>(), 1000);
+        let counts = run(&[1], 1000, |_| AttemptOutcome::Unreachable);
         assert!((10..20).contains(&counts[0]), "{counts:?}");
     }
 
     #[test]
     fn busier_of_two_loses() {
-        let all = [One(0, 1, Health::default()), One(1, 1, Health::default())];
+        let all = [One(0, 1, InstanceHealth::default()), One(1, 1, InstanceHealth::default())];
         all[0].2.in_flight.store(1, Relaxed);
         assert!([0, u64::MAX].iter().all(|random| choose(&all, |_| true, *random, 0).unwrap().0 == 1));
     }
 
     #[test]
     fn retries_settle_at_a_fifth_of_the_requests() {
-        let budget = Budget::default();
+        let budget = RetryBudget::default();
         let retries = (0..10_000).inspect(|_| budget.earn()).filter(|_| budget.spend()).count();
         assert!((2100..=2200).contains(&retries), "{retries}");
     }

@@ -11,10 +11,13 @@ use bytes::Bytes;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{Method, StatusCode};
 
-pub use self::freshness::{Audience, Freshness};
-use self::freshness::{Directives, date};
+pub use self::freshness::{CacheAudience, CacheFreshness};
+use self::freshness::{CacheControl, date};
 use crate::matching::field;
 use crate::normalise::tokens;
+
+#[doc(hidden)]
+pub use crate::former_names::cache::*;
 
 /// The most responses for one target.
 const MAX_VARIANTS: usize = 16;
@@ -25,14 +28,14 @@ pub const CONDITIONS: [HeaderName; 2] = [header::IF_NONE_MATCH, header::IF_MODIF
 
 /// A response in the cache.
 #[derive(Debug, Clone)]
-pub struct Stored {
+pub struct CachedResponse {
     /// Its status.
     pub status: StatusCode,
     /// Its headers.
     pub headers: HeaderMap,
     /// Its body.
     pub body: Bytes,
-    freshness: Freshness,
+    freshness: CacheFreshness,
     /// The rule that fetched it.
     rule: u64,
     /// The request's values of the headers in `Vary`.
@@ -45,7 +48,7 @@ pub fn is_cacheable(method: &Method, request: &HeaderMap) -> bool {
     let others = [header::RANGE, header::IF_MATCH, header::IF_UNMODIFIED_SINCE];
     *method == Method::GET
         && !others.iter().any(|name| request.contains_key(name))
-        && !Directives::of(request).has("no-store")
+        && !CacheControl::of(request).has("no-store")
 }
 
 /// A copy that does not keep the buffer of its connection alive.
@@ -53,14 +56,14 @@ fn detached(value: &HeaderValue) -> HeaderValue {
     HeaderValue::from_bytes(value.as_bytes()).unwrap_or_else(|_| value.clone())
 }
 
-impl Stored {
+impl CachedResponse {
     /// A response that still lacks its body.
     #[must_use]
     pub fn new(
         rule: u64,
         request: &HeaderMap,
         (status, headers): (StatusCode, &HeaderMap),
-        freshness: Freshness,
+        freshness: CacheFreshness,
     ) -> Self {
         let varied = tokens(headers, header::VARY).filter_map(|name| name.parse::<HeaderName>().ok());
         let selected_by = varied.map(|name| (name.clone(), field(request, &name).map(Into::into))).collect();
@@ -145,23 +148,23 @@ pub fn is_unchanged(request: &HeaderMap, response: &HeaderMap) -> bool {
 
 /// The responses for one target.
 #[derive(Debug, Default)]
-struct Variants {
+struct CachedVariants {
     /// The newest comes last.
-    responses: Vec<Arc<Stored>>,
+    responses: Vec<Arc<CachedResponse>>,
     used: u64,
     bytes: usize,
 }
 
 /// The stored responses, by URL.
 #[derive(Debug, Default)]
-pub struct Cache {
-    entries: BTreeMap<Arc<str>, Variants>,
+pub struct ResponseCache {
+    entries: BTreeMap<Arc<str>, CachedVariants>,
     by_use: BTreeMap<u64, Arc<str>>,
     uses: u64,
     bytes: usize,
 }
 
-impl Cache {
+impl ResponseCache {
     /// The memory in use.
     #[must_use]
     pub fn bytes(&self) -> usize {
@@ -169,7 +172,7 @@ impl Cache {
     }
 
     /// The response that fits a request, whether it is fresh or not.
-    pub fn find(&mut self, url: &str, rule: u64, request: &HeaderMap) -> Option<Arc<Stored>> {
+    pub fn find(&mut self, url: &str, rule: u64, request: &HeaderMap) -> Option<Arc<CachedResponse>> {
         let variants = self.entries.get_mut(url)?;
         self.uses += 1;
         let key = self.by_use.remove(&std::mem::replace(&mut variants.used, self.uses))?;
@@ -178,7 +181,7 @@ impl Cache {
     }
 
     /// Stores a response in place of the one for the same requests, within `capacity` bytes.
-    pub fn insert(&mut self, url: &str, stored: Arc<Stored>, capacity: usize) {
+    pub fn insert(&mut self, url: &str, stored: Arc<CachedResponse>, capacity: usize) {
         let mut responses = self.take(url);
         responses.retain(|old| old.rule != stored.rule || old.selected_by != stored.selected_by);
         responses.push(stored);
@@ -187,7 +190,7 @@ impl Cache {
             (url.into(), url.len() + responses.iter().map(|it| it.bytes()).sum::<usize>());
         (self.uses, self.bytes) = (self.uses + 1, self.bytes + bytes);
         self.by_use.insert(self.uses, Arc::clone(&url));
-        self.entries.insert(url, Variants { responses, used: self.uses, bytes });
+        self.entries.insert(url, CachedVariants { responses, used: self.uses, bytes });
         self.shrink(capacity);
     }
 
@@ -205,7 +208,7 @@ impl Cache {
         }
     }
 
-    fn take(&mut self, url: &str) -> Vec<Arc<Stored>> {
+    fn take(&mut self, url: &str) -> Vec<Arc<CachedResponse>> {
         let Some(variants) = self.entries.remove(url) else { return Vec::new() };
         self.by_use.remove(&variants.used);
         self.bytes -= variants.bytes;
@@ -237,19 +240,20 @@ mod tests {
     use super::*;
     use crate::normalise::tests::head;
 
-    fn stored(rule: u64, language: &str) -> Arc<Stored> {
+    fn stored(rule: u64, language: &str) -> Arc<CachedResponse> {
         let request = head("GET /", &[("accept-language", language)]).headers;
         let response = head("GET /", &[("cache-control", "max-age=9"), ("vary", "Accept-Language")]).headers;
-        let freshness = Freshness::of((StatusCode::OK, &response), freshness::Audience::Anybody, 0..0).unwrap();
-        Arc::new(Stored {
+        let freshness =
+            CacheFreshness::of((StatusCode::OK, &response), freshness::CacheAudience::Anybody, 0..0).unwrap();
+        Arc::new(CachedResponse {
             body: vec![0; 1000].into(),
-            ..Stored::new(rule, &request, (StatusCode::OK, &response), freshness)
+            ..CachedResponse::new(rule, &request, (StatusCode::OK, &response), freshness)
         })
     }
 
     #[test]
     fn answer_belongs_to_its_rule_and_the_headers_that_it_varies_by() {
-        let mut cache = Cache::default();
+        let mut cache = ResponseCache::default();
         cache.insert("u", stored(1, "de"), usize::MAX);
         let mut has =
             |rule, language| cache.find("u", rule, &head("GET /", &[("accept-language", language)]).headers).is_some();
@@ -258,7 +262,7 @@ mod tests {
 
     #[test]
     fn least_recently_used_goes_and_the_memory_stays_bounded() {
-        let (mut cache, request) = (Cache::default(), head("GET /", &[("accept-language", "de")]).headers);
+        let (mut cache, request) = (ResponseCache::default(), head("GET /", &[("accept-language", "de")]).headers);
         for n in 0..100 {
             cache.insert(&n.to_string(), stored(1, "de"), 10_000);
             assert!(cache.find("0", 1, &request).is_some() && cache.bytes() <= 10_000);

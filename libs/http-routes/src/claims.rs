@@ -5,14 +5,17 @@
 use std::collections::BTreeMap;
 
 use crate::gateway::ANY_HOST;
-use crate::names::Names;
+use crate::names::HostNameMap;
+
+#[doc(hidden)]
+pub use crate::former_names::claims::*;
 
 /// The annotation by which the owner of a name lets other namespaces use it: their names with commas between, or `*`.
 pub const SHARE_ANNOTATION: &str = "overlay/share-hosts";
 
 /// The owners of names.
 #[derive(Debug, Default)]
-pub struct Claims(Names<HostOwner>);
+pub struct HostClaims(HostNameMap<HostOwner>);
 
 #[derive(Debug)]
 struct HostOwner {
@@ -20,7 +23,7 @@ struct HostOwner {
     guests: Vec<String>,
 }
 
-impl Claims {
+impl HostClaims {
     /// The other namespace that keeps this one from a name.
     #[must_use]
     pub fn obstacle(&self, name: &str, namespace: &str) -> Option<&str> {
@@ -67,7 +70,7 @@ mod tests {
 
     #[test]
     fn name_stays_with_its_first_namespace_unless_that_shares_it() {
-        let mut claims = Claims::default();
+        let mut claims = HostClaims::default();
         claims.insert("old.example.com", "old", "");
         claims.insert("*.example.com", "wide", "guest");
         claims.insert("old.example.com", "wide", "*");

@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use crate::rule::Rule;
-use crate::site::{self, Table};
-use crate::values::{Range, Target, read};
+use crate::site::{self, KeyTable};
+use crate::values::{Range, RuleTarget, read};
 
 /// The name of the rule that closes a site. It shows in `trace` and in the access log.
 pub const CLOSING_RULE: &str = "needs-a-newer-release";
@@ -49,7 +49,7 @@ pub fn is_refusing(rule: &Rule) -> bool {
 }
 
 /// Keys that close a rule in every release. No client gets as far as the redirect, but a rule needs a destination.
-pub(crate) fn refusing_keys() -> Table {
+pub(crate) fn refusing_keys() -> KeyTable {
     let keys = [("deny_sources", json!(["0.0.0.0/0", "::/0"])), ("redirect", json!({ "path": "/" }))];
     keys.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
 }
@@ -63,7 +63,7 @@ fn closing_rule() -> Value {
 
 /// Returns those keys of [`closed`] that every release reads.
 #[must_use]
-pub fn closed_table(written: &Table) -> Table {
+pub fn closed_table(written: &KeyTable) -> KeyTable {
     let mut closed = written.clone();
     closed.retain(|key, value| match key.as_str() {
         "certificate" => matches!(value.as_str(), Some("files" | "inner" | "none")),
@@ -80,13 +80,13 @@ pub fn closed_table(written: &Table) -> Table {
     closed
 }
 
-fn services(written: &Table) -> BTreeSet<&str> {
+fn services(written: &KeyTable) -> BTreeSet<&str> {
     let targets = rules(written).chain([written]).flatten().flat_map(|(key, value)| targets_under(key, value));
-    targets.filter(|target| read::<Target>(json!(target)).is_ok_and(|target| !target.is_url())).collect()
+    targets.filter(|target| read::<RuleTarget>(json!(target)).is_ok_and(|target| !target.is_url())).collect()
 }
 
 /// Returns the rules of a definition that has not been checked.
-pub fn rules(site: &Table) -> impl Iterator<Item = &Table> {
+pub fn rules(site: &KeyTable) -> impl Iterator<Item = &KeyTable> {
     site.get("rule").into_iter().flat_map(items).filter_map(Value::as_object)
 }
 

@@ -17,42 +17,45 @@ use std::collections::{BTreeMap, BTreeSet};
 use overlay_wire::service::visitor::{self, Visitor};
 use serde_json::{Value, json};
 
-pub use self::closed_reason::Closure;
-use self::layer::Layer;
-pub use self::recipe::{Base, INHERIT_KEY, Part, Recipe, SETTINGS_KEY, Sets};
-use self::rules::Composer;
-pub use self::rules::Origin;
+pub use self::closed_reason::ClosedReason;
+use self::layer::RuleLayer;
+pub use self::recipe::{BaseDefinition, ClaimedPart, INHERIT_KEY, SETTINGS_KEY, SettingSets, SiteRecipe};
+use self::rules::RuleComposer;
+pub use self::rules::RuleProvenance;
 pub use self::set::SettingSet;
 use crate::closed::refusing_keys;
-use crate::keys::Keyed as _;
-use crate::site::{self, Settings, Site, Table};
+use crate::keys::HasKeys as _;
+use crate::site::{self, KeyTable, Site, SiteSettings};
+
+#[doc(hidden)]
+pub use crate::former_names::compose::*;
 
 /// The keys that a closed site keeps, because they say where it is served.
 const PLACEMENT_KEYS: [&str; 3] = ["hosts", "proxies", "certificate"];
 
 /// A site that a proxy can serve.
 #[derive(Debug)]
-pub struct Composed {
+pub struct ComposedSite {
     /// Its definition.
     pub text: String,
     /// The same, parsed.
     pub site: Site,
     /// One for each rule.
-    pub origins: Vec<Origin>,
+    pub origins: Vec<RuleProvenance>,
 }
 
 /// Composes a site. This cannot fail, or the name's requests would go to a wildcard: a faulty site refuses them instead.
 #[must_use]
-pub fn compose(recipe: &Recipe) -> Composed {
+pub fn compose(recipe: &SiteRecipe) -> ComposedSite {
     try_compose(recipe).unwrap_or_else(|reason| closed(recipe, reason))
 }
 
-fn try_compose(recipe: &Recipe) -> Result<Composed, Closure> {
+fn try_compose(recipe: &SiteRecipe) -> Result<ComposedSite, ClosedReason> {
     let written = site::table(&recipe.base.text)?;
-    let base = Layer::parse("", written.clone())?;
+    let base = RuleLayer::parse("", written.clone())?;
 
     let mut table = written;
-    table.retain(|key, _| Settings::key(key).is_some());
+    table.retain(|key, _| SiteSettings::key(key).is_some());
     site::make_lists(&mut table, &["rate_limit"])?;
     add_privacy(recipe, &mut table);
     add_visitors(recipe, &base, &mut table)?;
@@ -63,14 +66,15 @@ fn try_compose(recipe: &Recipe) -> Result<Composed, Closure> {
         }
     }
 
-    let (mut rules, origins): (Vec<Table>, Vec<Origin>) = Composer::new(recipe, &base).rules()?.into_iter().unzip();
+    let (mut rules, origins): (Vec<KeyTable>, Vec<RuleProvenance>) =
+        RuleComposer::new(recipe, &base).rules()?.into_iter().unzip();
     remove_needless_groups(&mut rules);
 
     if is_passthrough(&table) {
         if let Some(reason) = origins.iter().find_map(|origin| origin.closure.clone()) {
             return Err(reason);
         }
-        let [mut only] = <[Table; 1]>::try_from(rules).map_err(|_| Closure::Passthrough)?;
+        let [mut only] = <[KeyTable; 1]>::try_from(rules).map_err(|_| ClosedReason::Passthrough)?;
         only.remove("name");
         table.extend(only);
     } else {
@@ -78,10 +82,10 @@ fn try_compose(recipe: &Recipe) -> Result<Composed, Closure> {
     }
 
     let text = site::text(table);
-    Ok(Composed { site: Site::parse(&recipe.name, &text)?, text, origins })
+    Ok(ComposedSite { site: Site::parse(&recipe.name, &text)?, text, origins })
 }
 
-fn closed(recipe: &Recipe, reason: Closure) -> Composed {
+fn closed(recipe: &SiteRecipe, reason: ClosedReason) -> ComposedSite {
     let mut table = site::table(&recipe.base.text).unwrap_or_default();
     // Otherwise a certificate would be ordered for it.
     if is_passthrough(&table) {
@@ -102,11 +106,11 @@ fn closed(recipe: &Recipe, reason: Closure) -> Composed {
     let (text, site) = parse(site::text(table))
         .or_else(|_| parse(site::text(refusing_keys())))
         .expect("the refusing keys make a valid site");
-    Composed { text, site, origins: vec![Origin { settings: Vec::new(), closure: Some(reason) }] }
+    ComposedSite { text, site, origins: vec![RuleProvenance { settings: Vec::new(), closure: Some(reason) }] }
 }
 
 /// Makes the whole name private if any label or set asks for it.
-fn add_privacy(recipe: &Recipe, table: &mut Table) {
+fn add_privacy(recipe: &SiteRecipe, table: &mut KeyTable) {
     let by_label = recipe.labels().any(|options| options.is_private);
     if by_label || recipe.usable_sets().any(|(_, set)| set.layer.site.settings.private) {
         table.insert("private".to_owned(), true.into());
@@ -114,7 +118,7 @@ fn add_privacy(recipe: &Recipe, table: &mut Table) {
 }
 
 /// Admits only the visitors that every list has, so a label can narrow its delegation's list and never widen it.
-fn add_visitors(recipe: &Recipe, base: &Layer, table: &mut Table) -> Result<(), Closure> {
+fn add_visitors(recipe: &SiteRecipe, base: &RuleLayer, table: &mut KeyTable) -> Result<(), ClosedReason> {
     let own: BTreeSet<Visitor> = base.site.settings.visitors.iter().cloned().collect();
     let mut is_by_label = own.is_empty();
     let mut lists: Vec<_> = Some(own).filter(|own| !own.is_empty()).into_iter().chain(recipe.label_lists()).collect();
@@ -126,7 +130,7 @@ fn add_visitors(recipe: &Recipe, base: &Layer, table: &mut Table) -> Result<(), 
 
     let Some(common) = lists.into_iter().reduce(|one, other| visitor::common(&one, &other)) else { return Ok(()) };
     if common.is_empty() {
-        return Err(Closure::Conflict("visitors".to_owned()));
+        return Err(ClosedReason::Conflict("visitors".to_owned()));
     }
     table.insert("visitors".to_owned(), json!(common));
 
@@ -140,13 +144,13 @@ fn add_visitors(recipe: &Recipe, base: &Layer, table: &mut Table) -> Result<(), 
     Ok(())
 }
 
-fn is_passthrough(table: &Table) -> bool {
+fn is_passthrough(table: &KeyTable) -> bool {
     table.get("passthrough") == Some(&json!(true))
 }
 
 /// Only a limit that is spread over several rules needs its group, which older proxies cannot read.
-fn remove_needless_groups(rules: &mut [Table]) {
-    let mut by_group: BTreeMap<String, Vec<&mut Table>> = BTreeMap::new();
+fn remove_needless_groups(rules: &mut [KeyTable]) {
+    let mut by_group: BTreeMap<String, Vec<&mut KeyTable>> = BTreeMap::new();
     let limits = rules.iter_mut().filter_map(|rule| rule.get_mut("rate_limit")?.as_array_mut()).flatten();
     for limit in limits.filter_map(Value::as_object_mut) {
         by_group.entry(site::text(limit.clone())).or_default().push(limit);

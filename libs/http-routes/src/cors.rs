@@ -9,6 +9,9 @@ use serde::{Deserialize, Serialize};
 use crate::names::is_below;
 use crate::values::{FieldValue, parsed};
 
+#[doc(hidden)]
+pub use crate::former_names::cors::*;
+
 parsed! {
     /// An origin, whose host may begin with a wildcard, or `*`.
     Origin(String), "an origin such as https://app.example.com or https://*.example.com, without a path",
@@ -21,7 +24,7 @@ parsed! {
 /// The other origins whose pages may use a site.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Cors {
+pub struct CorsPolicy {
     /// The origins.
     pub origins: Vec<Origin>,
     /// The methods that they may use beyond GET, HEAD and POST; `*` allows all.
@@ -47,7 +50,7 @@ pub fn is_preflight(head: &Parts) -> bool {
     head.method == Method::OPTIONS && has(header::ORIGIN) && has(header::ACCESS_CONTROL_REQUEST_METHOD)
 }
 
-impl Cors {
+impl CorsPolicy {
     /// The request's origin, if it is allowed.
     #[must_use]
     pub fn allowed(&self, request: &HeaderMap) -> Option<HeaderValue> {
@@ -107,7 +110,8 @@ mod tests {
 
     #[test]
     fn wildcard_allows_subdomains_with_the_same_scheme_and_port() {
-        let cors: Cors = crate::values::read(serde_json::json!({ "origins": ["https://*.example.com"] })).unwrap();
+        let cors: CorsPolicy =
+            crate::values::read(serde_json::json!({ "origins": ["https://*.example.com"] })).unwrap();
         let is_allowed = |origin| cors.allowed(&head("GET /", &[("origin", origin)]).headers).is_some();
         assert!(is_allowed("https://a.b.example.com"));
         let others = [

@@ -7,37 +7,37 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-pub use self::login::{AuthTextPart, Login, Subrequest};
-use crate::nginx::Extras;
+pub use self::login::{AuthSubrequest, AuthTextPart, IngressLogin};
+use crate::nginx::NginxExtras;
 use crate::reason::Reason;
 use crate::rewrite::HeaderChanges;
-use crate::rule::{Protocol, Rule};
-use crate::values::{Invalid, Target, Targets, read};
+use crate::rule::{Rule, UpstreamProtocol};
+use crate::values::{RuleTarget, ValidationError, WeightedTargets, read};
 
 /// A [`RouteRule`](crate::gateway::RouteRule) as it is sent to a proxy.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Entry {
+pub struct RuleEntry {
     /// The keys of a [`Rule`], without `to`.
     pub rule: Map<String, Value>,
     /// The Services that get the requests. Without any, and without a redirect, the response is 500.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub backends: Vec<Backend>,
+    pub backends: Vec<RouteBackend>,
     /// The Services that get copies, each with its share in percent.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub mirrors: Vec<(Backend, f64)>,
+    pub mirrors: Vec<(RouteBackend, f64)>,
     /// The Service behind the rule's `forward_auth`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub auth: Option<Backend>,
+    pub auth: Option<RouteBackend>,
     /// The details of an Ingress's authentication.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub login: Option<Box<Login>>,
+    pub login: Option<Box<IngressLogin>>,
     /// For each rate limit, the object that has set it. Rules with the same share its buckets.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub limit_owners: Vec<String>,
     /// The further settings of an Ingress.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub nginx: Option<Box<Extras>>,
+    pub nginx: Option<Box<NginxExtras>>,
     /// The fault for which it answers 500. Only `trace` shows it; clients never see it.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub closed_because: String,
@@ -52,15 +52,15 @@ pub struct Entry {
     pub redirect_suffix: String,
     /// The entry that proxies from 0.4.0 on use in place of this one. `SitePlan::parse` puts it there.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub since_0_4: Option<Box<Entry>>,
+    pub since_0_4: Option<Box<RuleEntry>>,
 }
 
-impl Entry {
+impl RuleEntry {
     /// Checks it, and returns its rule.
     ///
     /// # Errors
     /// The first fault, with its key.
-    pub fn to_rule(&self) -> Result<Rule, Invalid> {
+    pub fn to_rule(&self) -> Result<Rule, ValidationError> {
         let mut rule: Rule = read(Value::Object(self.rule.clone()))?;
         self.backends.iter().try_for_each(|backend| backend.header_changes().map(drop))?;
         check_auth(&rule, self.auth.as_ref())?;
@@ -72,8 +72,9 @@ impl Entry {
             path.0.push_str(&self.redirect_suffix);
         }
 
-        let target = |backend: &Backend| Target { service: backend.pool.clone().unwrap_or_default(), port: None };
-        rule.to = Targets(self.backends.iter().map(|backend| (target(backend), backend.weight)).collect());
+        let target =
+            |backend: &RouteBackend| RuleTarget { service: backend.pool.clone().unwrap_or_default(), port: None };
+        rule.to = WeightedTargets(self.backends.iter().map(|backend| (target(backend), backend.weight)).collect());
         Ok(rule)
     }
 
@@ -86,10 +87,10 @@ impl Entry {
     }
 }
 
-pub(crate) fn check_auth(rule: &Rule, auth: Option<&Backend>) -> Result<(), Invalid> {
+pub(crate) fn check_auth(rule: &Rule, auth: Option<&RouteBackend>) -> Result<(), ValidationError> {
     let has_service = auth.is_some_and(|backend| backend.pool.is_some());
     if rule.forward_auth.is_some() != has_service {
-        return Err(Invalid::new("forward_auth", "it has no service"));
+        return Err(ValidationError::new("forward_auth", "it has no service"));
     }
     Ok(())
 }
@@ -97,16 +98,16 @@ pub(crate) fn check_auth(rule: &Rule, auth: Option<&Backend>) -> Result<(), Inva
 /// One port of a Service, and the way to speak to it.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Backend {
+pub struct RouteBackend {
     /// The key of its instances; `None` for a reference that is not valid, whose share of the requests gets 500.
     pub pool: Option<String>,
     /// Its share of the requests.
     pub weight: u32,
     /// Its protocol.
-    pub protocol: Protocol,
+    pub protocol: UpstreamProtocol,
     /// TLS to it.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub tls: Option<BackendTls>,
+    pub tls: Option<ServiceTls>,
     /// The host in subrequests to it, if it decides about requests.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
@@ -118,7 +119,7 @@ pub struct Backend {
     pub response_headers: Value,
 }
 
-impl Backend {
+impl RouteBackend {
     /// Sets its changes to the headers of requests.
     pub fn set_request_headers(&mut self, changes: &HeaderChanges) {
         self.request_headers = serde_json::to_value(changes).expect("header names are strings");
@@ -133,28 +134,28 @@ impl Backend {
     ///
     /// # Errors
     /// When they are not valid.
-    pub fn header_changes(&self) -> Result<[Option<Box<HeaderChanges>>; 2], Invalid> {
+    pub fn header_changes(&self) -> Result<[Option<Box<HeaderChanges>>; 2], ValidationError> {
         Ok([read(self.request_headers.clone())?, read(self.response_headers.clone())?])
     }
 }
 
 /// TLS to a Service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BackendTls {
+pub struct ServiceTls {
     /// The server name that is sent.
     pub server_name: Option<String>,
     /// The authorities of its certificates.
-    pub trust: Trust,
+    pub trust: BackendTrust,
     /// The DNS names and URIs of which its certificates must have one.
     pub names: Vec<String>,
     /// The certificate that the proxy shows.
-    pub client: Option<Credential>,
+    pub client: Option<TlsCredential>,
 }
 
 /// The authorities that a backend's certificate may come from.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Trust {
+pub enum BackendTrust {
     /// The public ones.
     System,
     /// These, in PEM.
@@ -165,7 +166,7 @@ pub enum Trust {
 
 /// A certificate chain and its key, in PEM.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Credential {
+pub struct TlsCredential {
     /// The Secret that has them.
     pub origin: String,
     /// The chain.
@@ -176,7 +177,7 @@ pub struct Credential {
     pub hosts: Option<Vec<String>>,
 }
 
-impl fmt::Debug for Credential {
+impl fmt::Debug for TlsCredential {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Credential").field("origin", &self.origin).finish_non_exhaustive()
     }

@@ -1,7 +1,7 @@
 //! Files as editors and shells save them.
 
-use crate::site::Table;
-use crate::values::Invalid;
+use crate::site::KeyTable;
+use crate::values::ValidationError;
 
 /// The most bytes of a file. The 4 MiB of sites can take six times as much when they are escaped.
 pub const MAX_FILE_BYTES: usize = 32 << 20;
@@ -10,11 +10,11 @@ pub const MAX_FILE_BYTES: usize = 32 << 20;
 ///
 /// # Errors
 /// With the line of a syntax error.
-pub fn parse_table(text: &str) -> Result<Table, Invalid> {
+pub fn parse_table(text: &str) -> Result<KeyTable, ValidationError> {
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     toml::from_str(text).map_err(|error: toml::de::Error| {
         let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
-        Invalid::new(format!("line {}", before.matches('\n').count() + 1), error.message())
+        ValidationError::new(format!("line {}", before.matches('\n').count() + 1), error.message())
     })
 }
 
@@ -22,7 +22,7 @@ pub fn parse_table(text: &str) -> Result<Table, Invalid> {
 ///
 /// # Errors
 /// With the first line that is in neither encoding.
-pub fn decode(bytes: Vec<u8>) -> Result<String, Invalid> {
+pub fn decode(bytes: Vec<u8>) -> Result<String, ValidationError> {
     match bytes.as_slice() {
         [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes),
         [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes),
@@ -32,7 +32,7 @@ pub fn decode(bytes: Vec<u8>) -> Result<String, Invalid> {
     }
 }
 
-fn decode_utf16(bytes: &[u8], to_unit: fn([u8; 2]) -> u16) -> Result<String, Invalid> {
+fn decode_utf16(bytes: &[u8], to_unit: fn([u8; 2]) -> u16) -> Result<String, ValidationError> {
     let (pairs, rest) = bytes.as_chunks();
     let mut text = String::with_capacity(pairs.len());
 
@@ -43,7 +43,7 @@ fn decode_utf16(bytes: &[u8], to_unit: fn([u8; 2]) -> u16) -> Result<String, Inv
     if rest.is_empty() { Ok(text) } else { Err(fault_after(text.as_bytes())) }
 }
 
-fn fault_after(valid: &[u8]) -> Invalid {
+fn fault_after(valid: &[u8]) -> ValidationError {
     let line = valid.split(|byte| *byte == b'\n').count();
-    Invalid::new(format!("line {line}"), "this is neither UTF-8 nor UTF-16")
+    ValidationError::new(format!("line {line}"), "this is neither UTF-8 nor UTF-16")
 }

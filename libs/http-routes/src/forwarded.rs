@@ -33,7 +33,7 @@ const OTHER_SPOOFABLE: [&str; 6] =
 
 /// The client of a request that has come through trusted proxies.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Origin {
+pub struct ForwardedClient {
     /// The last address in the chain that is not trusted.
     pub client: IpAddr,
     /// The value of `X-Forwarded-For` from the client on.
@@ -44,7 +44,7 @@ pub struct Origin {
 
 /// Reads what a trusted `peer` says about its client.
 #[must_use]
-pub fn origin(headers: &HeaderMap, peer: IpAddr, trusted: &[Range]) -> Origin {
+pub fn origin(headers: &HeaderMap, peer: IpAddr, trusted: &[Range]) -> ForwardedClient {
     let lines = headers.get_all(FOR).iter().rev();
     let listed = lines.flat_map(|line| line.as_bytes().rsplit(|byte| *byte == b','));
     let address = |bytes: &[u8]| {
@@ -59,7 +59,7 @@ pub fn origin(headers: &HeaderMap, peer: IpAddr, trusted: &[Range]) -> Origin {
         (client, chain) = (earlier, format!("{earlier}, {chain}"));
     }
     let is_https = tokens(headers, PROTO).last().map(|scheme| scheme.eq_ignore_ascii_case("https"));
-    Origin { client, chain: HeaderValue::try_from(chain).expect("addresses are ASCII"), is_https }
+    ForwardedClient { client, chain: HeaderValue::try_from(chain).expect("addresses are ASCII"), is_https }
 }
 
 /// Whether a name begins with another, for a server that does not tell `-` from `_` or `.`, as CGI does not.

@@ -15,12 +15,14 @@ pub use self::client_certificates::{
     CLIENT_HEADERS, ClientCertificates, VerifyClient, is_open_over_http, revocation_lists,
 };
 pub use self::rules::{OlderProxies, RouteRule, SiteRules, auth_target, covering_rule};
-pub use crate::entry::{AuthTextPart, Backend, BackendTls, Credential, Entry, Login, Subrequest, Trust};
+pub use crate::entry::{
+    AuthSubrequest, AuthTextPart, BackendTrust, IngressLogin, RouteBackend, RuleEntry, ServiceTls, TlsCredential,
+};
 use crate::matching::RegexOrder;
-use crate::normalise::{Checked, Paths};
+use crate::normalise::{CheckedRequest, PathForm};
 use crate::reason::Reason;
-use crate::site::{Site, Table};
-use crate::values::{Certificates, Invalid};
+use crate::site::{KeyTable, Site};
+use crate::values::{CertificateList, ValidationError};
 
 #[doc(hidden)]
 pub use crate::former_names::gateway::*;
@@ -32,7 +34,7 @@ pub const READY_PORT: u16 = 9822;
 
 /// One port and host name of a Gateway.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Listener {
+pub struct PlannedListener {
     /// Its name, which is unique among those of its proxies.
     pub name: String,
     /// Its port.
@@ -40,17 +42,17 @@ pub struct Listener {
     /// The hosts that it takes, written like the name of a site.
     pub hostname: String,
     /// Its protocol.
-    pub mode: Mode,
+    pub mode: ListenerMode,
     /// Its certificates. The first serves the clients that fit no other.
-    pub certificates: Vec<Credential>,
+    pub certificates: Vec<TlsCredential>,
     /// The certificates that clients must show.
     pub clients: Option<ClientCheck>,
 }
 
-impl Listener {
+impl PlannedListener {
     /// A listener without certificates.
     #[must_use]
-    pub fn new(name: &str, port: u16, mode: Mode, hostname: &str) -> Self {
+    pub fn new(name: &str, port: u16, mode: ListenerMode, hostname: &str) -> Self {
         Self {
             name: name.to_owned(),
             port,
@@ -65,7 +67,7 @@ impl Listener {
 /// The protocol of a listener.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Mode {
+pub enum ListenerMode {
     /// Plain HTTP.
     Http,
     /// HTTP over TLS.
@@ -80,7 +82,7 @@ pub enum Mode {
     Udp,
 }
 
-impl Mode {
+impl ListenerMode {
     /// Whether its connections begin with a TLS hello. Such listeners can share a port.
     #[must_use]
     pub fn is_tls(self) -> bool {
@@ -101,15 +103,15 @@ pub struct ClientCheck {
 ///
 /// # Errors
 /// When it is anything but certificates.
-pub fn authorities(pem: &str) -> Result<Certificates, &'static str> {
+pub fn authorities(pem: &str) -> Result<CertificateList, &'static str> {
     let why = "it is not a PEM certificate bundle, or it also contains a private key";
-    Certificates::try_from(pem.to_owned()).map_err(|_| why)
+    CertificateList::try_from(pem.to_owned()).map_err(|_| why)
 }
 
 /// The keys of a rule that takes at least the requests of a path or an expression that is not valid.
 #[must_use]
 #[deprecated(note = "use `covering_rule`")]
-pub fn starting_like(path: &str) -> Table {
+pub fn starting_like(path: &str) -> KeyTable {
     covering_rule(path).to_table()
 }
 
@@ -122,7 +124,7 @@ pub struct SitePlan {
     /// The precedence among its regular expressions.
     pub order: RegexOrder,
     /// Its rules.
-    pub entries: Vec<Entry>,
+    pub entries: Vec<RuleEntry>,
     /// The certificates that the clients of all its rules must show.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub clients: Option<Box<ClientCertificates>>,
@@ -142,15 +144,15 @@ impl SitePlan {
     ///
     /// # Errors
     /// The first fault.
-    pub fn parse(text: &str) -> Result<(Self, Site), Invalid> {
-        let mut plan: Self = serde_json::from_str(text).map_err(|error| Invalid::new("", error.to_string()))?;
+    pub fn parse(text: &str) -> Result<(Self, Site), ValidationError> {
+        let mut plan: Self = serde_json::from_str(text).map_err(|error| ValidationError::new("", error.to_string()))?;
         for entry in &mut plan.entries {
             if let Some(newer) = entry.since_0_4.take() {
                 *entry = *newer;
             }
         }
 
-        let rules = plan.entries.iter().map(Entry::to_rule).collect::<Result<_, _>>()?;
+        let rules = plan.entries.iter().map(RuleEntry::to_rule).collect::<Result<_, _>>()?;
         let site = Site::of_entries(rules, &plan.entries, plan.order);
         Ok((plan, site))
     }
@@ -173,8 +175,8 @@ pub fn route<T>(
     sites: impl IntoIterator<Item = T>,
     parts: impl Fn(&T) -> (&Site, bool),
     head: &mut Parts,
-    checked: &mut Checked,
-    paths: Paths,
+    checked: &mut CheckedRequest,
+    paths: PathForm,
 ) -> Option<(T, Result<usize, Reason>)> {
     try_in_order(sites, parts, head, |site, head| site.route(head, checked, paths))
 }
@@ -240,7 +242,7 @@ mod tests {
     #[test]
     fn authentication_without_its_service_is_no_rule() {
         let rule = json!({ "forward_auth": { "to": "auth", "path": "/" } }).as_object().unwrap().clone();
-        assert_eq!(Entry { rule, ..Entry::default() }.to_rule().unwrap_err().key, "forward_auth");
+        assert_eq!(RuleEntry { rule, ..RuleEntry::default() }.to_rule().unwrap_err().key, "forward_auth");
     }
 
     #[test]

@@ -8,8 +8,8 @@ use overlay_wire::service::visitor;
 
 use crate::closed::items;
 use crate::matching::describe;
-use crate::site::{Plain, Source};
-use crate::values::{Range, Target};
+use crate::site::{CertificateSource, PlainHttp};
+use crate::values::{Range, RuleTarget};
 use crate::{Rule, Site};
 
 #[doc(hidden)]
@@ -19,8 +19,9 @@ pub use crate::former_names::guards::*;
 #[must_use]
 pub fn lost(before: &Site, after: &Site) -> BTreeSet<String> {
     let mut lost = BTreeSet::new();
-    let allows_plain =
-        |site: &Site| site.settings.http == Plain::Serve || site.settings.certificate == Some(Source::None);
+    let allows_plain = |site: &Site| {
+        site.settings.http == PlainHttp::Serve || site.settings.certificate == Some(CertificateSource::None)
+    };
     if has_lost_privacy(before, after) {
         lost.insert("`private`".to_owned());
     }
@@ -158,8 +159,8 @@ fn lost_keys(old: &Rule, new: &Rule) -> impl Iterator<Item = &'static str> {
 
     // The way to another server, such as the pages of a login, takes nothing from that to the old one.
     let is_comparable = old.to.0.iter().any(|(one, _)| new.to.0.iter().any(|(other, _)| is_same_server(one, other)));
-    let was = Encryption::of(old).filter(|_| is_comparable).unwrap_or(Encryption::None);
-    let is = Encryption::of(new).unwrap_or(was);
+    let was = BackendEncryption::of(old).filter(|_| is_comparable).unwrap_or(BackendEncryption::None);
+    let is = BackendEncryption::of(new).unwrap_or(was);
 
     let keys = [
         ("sources", admits_more),
@@ -169,14 +170,14 @@ fn lost_keys(old: &Rule, new: &Rule) -> impl Iterator<Item = &'static str> {
         ("forward_auth", old.forward_auth.is_some() && new.forward_auth.is_none()),
         ("skip_login", old.authenticates() && new.authenticates() && !cover(&old.skip_login, &new.skip_login)),
         ("rate_limit", !old.rate_limit.is_empty() && new.rate_limit.is_empty()),
-        ("tls", was > Encryption::None && is == Encryption::None),
-        ("tls.verify", was == Encryption::Verified && is == Encryption::Unverified),
+        ("tls", was > BackendEncryption::None && is == BackendEncryption::None),
+        ("tls.verify", was == BackendEncryption::Verified && is == BackendEncryption::Unverified),
         ("respond", old.responds_with_error() && !new.to.0.is_empty()),
     ];
     keys.into_iter().filter(|(_, is_lost)| *is_lost).map(|(key, _)| key)
 }
 
-fn is_same_server(one: &Target, other: &Target) -> bool {
+fn is_same_server(one: &RuleTarget, other: &RuleTarget) -> bool {
     match (one.url(), other.url()) {
         (Some(one), Some(other)) => one.host == other.host,
         _ => one.service == other.service,
@@ -185,13 +186,13 @@ fn is_same_server(one: &Target, other: &Target) -> bool {
 
 /// The protection of requests on their way from the proxy.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Encryption {
+enum BackendEncryption {
     None,
     Unverified,
     Verified,
 }
 
-impl Encryption {
+impl BackendEncryption {
     /// The weakest among a rule's targets, if it has any.
     fn of(rule: &Rule) -> Option<Self> {
         let with_tls = if rule.tls.as_ref().is_none_or(|tls| tls.verify) { Self::Verified } else { Self::Unverified };

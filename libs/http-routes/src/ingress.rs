@@ -6,14 +6,17 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-use crate::claims::Claims;
-pub use crate::kubernetes::ingress::path::{Matching, PathKind};
+use crate::claims::HostClaims;
+pub use crate::kubernetes::ingress::path::{PathKind, PathMatching};
 pub use crate::kubernetes::ingress::settings::UpstreamTls;
-use crate::kubernetes::ingress::{ClassSettings, IngressSpec, Verdict, Warning, parsed, path, settings};
+use crate::kubernetes::ingress::{ClassSettings, IngressSpec, IngressVerdict, IngressWarning, parsed, path, settings};
 use crate::kubernetes::lenient;
 use crate::kubernetes::service::PortRef;
-use crate::rule::Protocol;
-use crate::site::Table;
+use crate::rule::UpstreamProtocol;
+use crate::site::KeyTable;
+
+#[doc(hidden)]
+pub use crate::former_names::ingress::*;
 
 const NEEDS_TYPED_VIEW: &str = "it has a snippet, a variable or a login that only `kubernetes::ingress` translates";
 
@@ -53,7 +56,7 @@ pub struct IngressPath {
 #[derive(Debug, Clone, Default)]
 pub struct Settings {
     /// The keys that all its rules get.
-    pub rule: Table,
+    pub rule: KeyTable,
     /// The path that backends get, in which `${1}` stands for a group of the Ingress's path.
     pub rewrite_target: Option<String>,
     /// The path to which `/` is redirected.
@@ -67,7 +70,7 @@ pub struct Settings {
     /// Whether the backend ends TLS.
     pub is_passthrough: bool,
     /// The protocol of the backends.
-    pub protocol: Protocol,
+    pub protocol: UpstreamProtocol,
     /// TLS to them.
     pub tls: Option<UpstreamTls>,
     /// The Secret with the users of basic authentication.
@@ -107,7 +110,7 @@ impl Ingress {
     #[must_use]
     pub fn read(annotations: &Value, spec: &Value) -> Self {
         let spec: IngressSpec = lenient::read(spec);
-        let typed = parsed::Ingress::read(&lenient::read(annotations), &spec, &ClassSettings::default());
+        let typed = parsed::ParsedIngress::read(&lenient::read(annotations), &spec, &ClassSettings::default());
         let server_snippet = typed.settings.server_snippet.as_ref().map(|_| "server-snippet".to_owned());
         let clients = typed.settings.logins.clients.as_ref().map(|_| "auth-tls-secret".to_owned());
         Self {
@@ -139,7 +142,7 @@ impl Ingress {
     }
 
     /// Takes its names for its namespace, which shares them as `shared` says. If another has one, it is refused and loses its paths there.
-    pub fn claim(&mut self, claims: &mut Claims, (namespace, shared): (&str, &str)) {
+    pub fn claim(&mut self, claims: &mut HostClaims, (namespace, shared): (&str, &str)) {
         let mut typed = self.typed_hosts();
         typed.claim(claims, namespace, shared);
 
@@ -151,30 +154,30 @@ impl Ingress {
 
     /// The matching that one of its paths needs.
     #[must_use]
-    pub fn matching(&self, path: &IngressPath) -> Matching {
+    pub fn matching(&self, path: &IngressPath) -> PathMatching {
         self.typed_hosts().matching(&path.typed_match())
     }
 
     /// A typed Ingress with the same hosts and paths.
-    fn typed_hosts(&self) -> parsed::Ingress {
+    fn typed_hosts(&self) -> parsed::ParsedIngress {
         let redirects_www = self.settings.as_ref().is_ok_and(|settings| settings.redirects_www);
-        parsed::Ingress {
+        parsed::ParsedIngress {
             paths: self.paths.iter().map(IngressPath::typed_match).collect(),
-            settings: settings::Settings {
+            settings: settings::IngressSettings {
                 redirects_www,
                 uses_regex: self.uses_regex,
                 guards_hosts: self.guards_hosts.clone(),
                 ..Default::default()
             },
-            verdict: Verdict::default(),
+            verdict: IngressVerdict::default(),
         }
     }
 }
 
-fn ignored_annotation(warning: Warning) -> Option<String> {
+fn ignored_annotation(warning: IngressWarning) -> Option<String> {
     match warning {
-        Warning::IgnoredAnnotation(name) | Warning::UnknownAnnotation(name) => Some(name),
-        Warning::Differs { name, .. } | Warning::IgnoredValue { name, .. } => Some(name),
+        IngressWarning::IgnoredAnnotation(name) | IngressWarning::UnknownAnnotation(name) => Some(name),
+        IngressWarning::Differs { name, .. } | IngressWarning::IgnoredValue { name, .. } => Some(name),
         _ => None,
     }
 }
@@ -207,13 +210,13 @@ impl IngressPath {
     ///
     /// # Errors
     /// When it is not a valid path or expression.
-    pub fn condition(&self, matching: Matching) -> Result<Table, String> {
+    pub fn condition(&self, matching: PathMatching) -> Result<KeyTable, String> {
         self.typed_match().condition(matching).map(|rule| rule.to_table()).map_err(|refusal| refusal.to_string())
     }
 
     /// The keys of a rule that takes at least its requests, even if it is not valid.
     #[must_use]
-    pub fn widest_condition(&self, matching: Matching) -> Table {
+    pub fn widest_condition(&self, matching: PathMatching) -> KeyTable {
         self.typed_match().widest_condition(matching).to_table()
     }
 
@@ -240,9 +243,9 @@ impl IngressPath {
 }
 
 impl Settings {
-    fn from_typed(typed: settings::Settings) -> Self {
+    fn from_typed(typed: settings::IngressSettings) -> Self {
         let header = |condition: &settings::CanaryMatch| {
-            let is_for_canary = condition.destination == settings::Destination::Canary;
+            let is_for_canary = condition.destination == settings::CanaryDestination::Canary;
             (json!({ condition.header.0.as_str(): condition.value }), is_for_canary)
         };
 

@@ -10,7 +10,10 @@ use http::{HeaderName, HeaderValue};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::values::{Certificates, Field, Url};
+use crate::values::{CertificateList, Field, Url};
+
+#[doc(hidden)]
+pub use crate::former_names::jwt::*;
 
 /// How far the issuer's clock may be from the proxy's.
 const LEEWAY_SECONDS: f64 = 60.0;
@@ -30,17 +33,17 @@ const STALE_AFTER_MS: u64 = 300_000;
 /// The tokens that a rule accepts.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Jwt {
+pub struct JwtPolicy {
     /// The value of `iss`.
     pub issuer: String,
     /// A value of `aud`.
     pub audience: String,
     /// The issuer's keys.
-    pub keys: Option<Keys>,
+    pub keys: Option<JwtKeySet>,
     /// The place from which the proxy fetches them.
     pub keys_url: Option<Url>,
     /// The authorities of that server's certificate; those of the system if absent.
-    pub ca: Option<Certificates>,
+    pub ca: Option<CertificateList>,
     /// The claims that the backend gets, each with its header.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub claims: BTreeMap<String, Field>,
@@ -48,7 +51,7 @@ pub struct Jwt {
 
 /// A public key.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Key {
+pub enum JwtKey {
     /// An RSA modulus and exponent.
     Rsa(Vec<u8>, Vec<u8>),
     /// An uncompressed point on P-256 or P-384.
@@ -56,15 +59,15 @@ pub enum Key {
     /// An Ed25519 key.
     Ed(Vec<u8>),
     /// A key that its issuer has published for one algorithm (RFC 8725, section 3.1).
-    Only(String, Box<Key>),
+    Only(String, Box<JwtKey>),
 }
 
 /// A set of keys, each with its id. Keys of other kinds, and for other uses, are left out.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(try_from = "String")]
-pub struct Keys(pub Vec<(Option<String>, Key)>);
+pub struct JwtKeySet(pub Vec<(Option<String>, JwtKey)>);
 
-impl TryFrom<String> for Keys {
+impl TryFrom<String> for JwtKeySet {
     type Error = &'static str;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
@@ -77,14 +80,14 @@ impl TryFrom<String> for Keys {
             let part = |name: &str| URL_SAFE_NO_PAD.decode(key[name].as_str()?.trim_end_matches('=')).ok();
             let number = |name| Some(part(name)?.into_iter().skip_while(|byte| *byte == 0).collect());
             let public = match (key["kty"].as_str()?, key["crv"].as_str()) {
-                ("RSA", _) => Key::Rsa(number("n")?, number("e")?),
-                ("EC", Some("P-256" | "P-384")) => Key::Ec([vec![4], part("x")?, part("y")?].concat()),
-                ("OKP", Some("Ed25519")) => Key::Ed(part("x")?),
+                ("RSA", _) => JwtKey::Rsa(number("n")?, number("e")?),
+                ("EC", Some("P-256" | "P-384")) => JwtKey::Ec([vec![4], part("x")?, part("y")?].concat()),
+                ("OKP", Some("Ed25519")) => JwtKey::Ed(part("x")?),
                 _ => return None,
             };
             // The curve of any other key leaves no choice.
             let public = match (key["alg"].as_str(), &public) {
-                (Some(algorithm), Key::Rsa(..)) => Key::Only(algorithm.to_owned(), Box::new(public)),
+                (Some(algorithm), JwtKey::Rsa(..)) => JwtKey::Only(algorithm.to_owned(), Box::new(public)),
                 _ => public,
             };
             key.get("use").is_none_or(|it| it == "sig").then(|| (key["kid"].as_str().map(str::to_owned), public))
@@ -101,7 +104,7 @@ impl TryFrom<String> for Keys {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the messages describe the variants")]
-pub enum Rejection {
+pub enum JwtRejection {
     #[error("the request has no bearer token")]
     Missing,
     #[error("the request has several Authorization headers")]
@@ -134,7 +137,7 @@ pub enum Rejection {
 
 /// A token whose signature has not been verified.
 #[derive(Debug)]
-pub struct Token<'a> {
+pub struct UnverifiedToken<'a> {
     /// The value of `alg`.
     pub algorithm: String,
     /// The value of `kid`.
@@ -146,25 +149,25 @@ pub struct Token<'a> {
     claims: Value,
 }
 
-impl<'a> TryFrom<&'a str> for Token<'a> {
-    type Error = Rejection;
+impl<'a> TryFrom<&'a str> for UnverifiedToken<'a> {
+    type Error = JwtRejection;
 
-    fn try_from(text: &'a str) -> Result<Self, Rejection> {
-        let decode = |part| URL_SAFE_NO_PAD.decode(part).map_err(|_| Rejection::Malformed);
-        let json = |part| serde_json::from_slice::<Value>(&decode(part)?).map_err(|_| Rejection::Malformed);
-        let (signed, signature) = text.rsplit_once('.').ok_or(Rejection::Malformed)?;
-        let (header, claims) = signed.split_once('.').ok_or(Rejection::Malformed)?;
+    fn try_from(text: &'a str) -> Result<Self, JwtRejection> {
+        let decode = |part| URL_SAFE_NO_PAD.decode(part).map_err(|_| JwtRejection::Malformed);
+        let json = |part| serde_json::from_slice::<Value>(&decode(part)?).map_err(|_| JwtRejection::Malformed);
+        let (signed, signature) = text.rsplit_once('.').ok_or(JwtRejection::Malformed)?;
+        let (header, claims) = signed.split_once('.').ok_or(JwtRejection::Malformed)?;
 
         let header = json(header)?;
         if header.get("crit").is_some() {
-            return Err(Rejection::CriticalExtension);
+            return Err(JwtRejection::CriticalExtension);
         }
         if !may_grant_access(&header["typ"]) {
-            return Err(Rejection::Purpose);
+            return Err(JwtRejection::Purpose);
         }
 
         Ok(Self {
-            algorithm: header["alg"].as_str().ok_or(Rejection::Malformed)?.to_owned(),
+            algorithm: header["alg"].as_str().ok_or(JwtRejection::Malformed)?.to_owned(),
             key_id: header["kid"].as_str().map(str::to_owned),
             signed,
             signature: decode(signature)?,
@@ -173,7 +176,7 @@ impl<'a> TryFrom<&'a str> for Token<'a> {
     }
 }
 
-impl<'a> Token<'a> {
+impl<'a> UnverifiedToken<'a> {
     /// Parses the compact form.
     #[must_use]
     pub fn parse(text: &'a str) -> Option<Self> {
@@ -181,19 +184,19 @@ impl<'a> Token<'a> {
     }
 
     /// The keys that may have signed it.
-    pub fn candidates<'k>(&self, keys: &'k Keys) -> impl Iterator<Item = &'k Key> {
+    pub fn candidates<'k>(&self, keys: &'k JwtKeySet) -> impl Iterator<Item = &'k JwtKey> {
         let named = keys.0.iter().filter(|(id, _)| id.is_none() || self.key_id.is_none() || *id == self.key_id);
         named.filter_map(|(_, key)| match key {
-            Key::Only(algorithm, key) => (*algorithm == self.algorithm).then_some(&**key),
+            JwtKey::Only(algorithm, key) => (*algorithm == self.algorithm).then_some(&**key),
             key => Some(key),
         })
     }
 }
 
-impl Jwt {
+impl JwtPolicy {
     /// Whether a token's claims are acceptable at a time.
     #[must_use]
-    pub fn accepts(&self, token: &Token<'_>, unix_seconds: u64) -> bool {
+    pub fn accepts(&self, token: &UnverifiedToken<'_>, unix_seconds: u64) -> bool {
         self.check_claims(token, unix_seconds).is_ok()
     }
 
@@ -201,41 +204,41 @@ impl Jwt {
     ///
     /// # Errors
     /// The first check that fails.
-    pub fn check_claims(&self, token: &Token<'_>, unix_seconds: u64) -> Result<(), Rejection> {
+    pub fn check_claims(&self, token: &UnverifiedToken<'_>, unix_seconds: u64) -> Result<(), JwtRejection> {
         let claims = &token.claims;
         if claims["iss"] != *self.issuer {
-            return Err(Rejection::Issuer);
+            return Err(JwtRejection::Issuer);
         }
         if claims["events"].get(LOGOUT_EVENT).is_some() {
-            return Err(Rejection::Purpose);
+            return Err(JwtRejection::Purpose);
         }
 
         let audiences = claims["aud"].as_array().map_or(std::slice::from_ref(&claims["aud"]), Vec::as_slice);
         if !audiences.iter().any(|audience| *audience == *self.audience) {
-            return Err(Rejection::Audience);
+            return Err(JwtRejection::Audience);
         }
 
         let now = unix_seconds as f64;
-        let end = claims["exp"].as_f64().ok_or(Rejection::NoExpiry)?;
+        let end = claims["exp"].as_f64().ok_or(JwtRejection::NoExpiry)?;
         if now >= end + LEEWAY_SECONDS {
-            return Err(Rejection::Expired);
+            return Err(JwtRejection::Expired);
         }
         if let Some(start) = claims.get("nbf")
             && start.as_f64().is_none_or(|start| now + LEEWAY_SECONDS < start)
         {
-            return Err(Rejection::NotValidYet);
+            return Err(JwtRejection::NotValidYet);
         }
 
         // A clock that is far behind would let expired tokens in. Some issuers wrongly write milliseconds.
         let issued = claims["iat"].as_f64().filter(|issued| *issued < MAX_UNIX_SECONDS);
         if issued.is_some_and(|issued| issued > now + MAX_CLOCK_LAG_SECONDS) {
-            return Err(Rejection::ClockBehind);
+            return Err(JwtRejection::ClockBehind);
         }
         Ok(())
     }
 
     /// The headers that tell the backend a token's claims.
-    pub fn headers(&self, token: &Token<'_>) -> impl Iterator<Item = (HeaderName, HeaderValue)> {
+    pub fn headers(&self, token: &UnverifiedToken<'_>) -> impl Iterator<Item = (HeaderName, HeaderValue)> {
         self.claims.iter().filter_map(|(claim, Field(name))| {
             let value = token.claims.get(claim).or_else(|| nested(&token.claims, claim))?;
             let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
@@ -289,10 +292,10 @@ mod tests {
 
     #[test]
     fn issuer_audience_and_times_all_count() {
-        let jwt: Jwt = crate::values::read(json!({ "issuer": "i", "audience": "a" })).unwrap();
+        let jwt: JwtPolicy = crate::values::read(json!({ "issuer": "i", "audience": "a" })).unwrap();
         let accepts = |claims: Value| {
             let [header, claims] = [json!({ "alg": "ES256" }), claims].map(|it| URL_SAFE_NO_PAD.encode(it.to_string()));
-            jwt.accepts(&Token::parse(&format!("{header}.{claims}.")).unwrap(), 1000)
+            jwt.accepts(&UnverifiedToken::parse(&format!("{header}.{claims}.")).unwrap(), 1000)
         };
         assert!(accepts(json!({ "iss": "i", "aud": ["x", "a"], "exp": 1001, "nbf": 999 })));
         for bad in [
@@ -310,7 +313,7 @@ mod tests {
 
     #[test]
     fn secret_keys_are_refused() {
-        let keys = |key: Value| Keys::try_from(json!({ "keys": [key] }).to_string());
+        let keys = |key: Value| JwtKeySet::try_from(json!({ "keys": [key] }).to_string());
         assert!(keys(json!({ "kty": "OKP", "crv": "Ed25519", "x": "AA" })).is_ok());
         assert!(keys(json!({ "kty": "OKP", "crv": "Ed25519", "x": "AA", "d": "AA" })).is_err());
         assert!(keys(json!({ "kty": "oct", "k": "AA" })).is_err());

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 /// The part of a site's traffic that a key is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Scope {
+pub(crate) enum KeyScope {
     /// It chooses the requests of one rule, so a site cannot have it.
     Match,
     /// It acts on requests, which the proxy has to read.
@@ -15,7 +15,7 @@ pub(crate) enum Scope {
 
 /// The form in which a key's value is written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Form {
+pub(crate) enum KeyForm {
     /// As its type demands.
     Single,
     /// As a list that is not empty, or as one value without brackets.
@@ -23,19 +23,19 @@ pub(crate) enum Form {
 }
 
 /// One key of the struct `T`.
-pub(crate) struct Key<T> {
+pub(crate) struct KeyDescriptor<T> {
     pub(crate) name: &'static str,
-    pub(crate) scope: Scope,
-    pub(crate) form: Form,
+    pub(crate) scope: KeyScope,
+    pub(crate) form: KeyForm,
     /// Copies this key's value from the second struct to the first.
     pub(crate) inherit: fn(&mut T, &T),
 }
 
 /// A struct whose fields are the keys of a definition.
-pub(crate) trait Keyed: Sized + 'static {
-    const KEYS: &'static [Key<Self>];
+pub(crate) trait HasKeys: Sized + 'static {
+    const KEYS: &'static [KeyDescriptor<Self>];
 
-    fn key(name: &str) -> Option<&'static Key<Self>> {
+    fn key(name: &str) -> Option<&'static KeyDescriptor<Self>> {
         Self::KEYS.iter().find(|key| key.name == name)
     }
 }
@@ -69,7 +69,7 @@ impl KeyValue for bool {
     }
 }
 
-/// Declares a struct and implements [`Keyed`] for it. Each field ends with `=> SCOPE FORM`.
+/// Declares a struct and implements [`HasKeys`] for it. Each field ends with `=> SCOPE FORM`.
 macro_rules! keyed {
     (
         $(#[$meta:meta])*
@@ -86,11 +86,11 @@ macro_rules! keyed {
             )+
         }
 
-        impl $crate::keys::Keyed for $name {
-            const KEYS: &'static [$crate::keys::Key<Self>] = &[$($crate::keys::Key {
+        impl $crate::keys::HasKeys for $name {
+            const KEYS: &'static [$crate::keys::KeyDescriptor<Self>] = &[$($crate::keys::KeyDescriptor {
                 name: stringify!($field),
-                scope: $crate::keys::Scope::$scope,
-                form: $crate::keys::Form::$form,
+                scope: $crate::keys::KeyScope::$scope,
+                form: $crate::keys::KeyForm::$form,
                 inherit: |heir, parent| heir.$field.clone_from(&parent.$field),
             },)+];
         }

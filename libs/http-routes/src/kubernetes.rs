@@ -8,5 +8,8 @@ pub mod maps;
 mod plan;
 pub mod service;
 
-pub use self::key::Key;
-pub use self::plan::{Plan, Pool, Pools, Source};
+pub use self::key::ObjectKey;
+pub use self::plan::{GatewayPlan, InstanceSource, PlannedPool, PlannedPools};
+
+#[doc(hidden)]
+pub use crate::former_names::kubernetes::*;

@@ -57,7 +57,7 @@ pub use proxy::ProxyDefinition;
 pub use reason::Reason;
 pub use rule::Rule;
 pub use site::Site;
-pub use values::Invalid;
+pub use values::ValidationError;
 
 #[doc(hidden)]
 pub use crate::former_names::root::*;

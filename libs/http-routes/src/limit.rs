@@ -11,6 +11,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::values::parsed;
 
+#[doc(hidden)]
+pub use crate::former_names::limit::*;
+
 /// The most buckets of one limit, and of all. Beyond that, new clients of a limit share one.
 const MAX_BUCKETS: (usize, usize) = (32_768, 262_144);
 /// The shortest time between two searches for buckets that are full again.
@@ -29,7 +32,7 @@ parsed! {
 /// The requests that share a bucket.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Deserialize)]
 #[serde(try_from = "String")]
-pub enum By {
+pub enum LimitBy {
     /// Those of one client.
     #[default]
     Client,
@@ -39,13 +42,13 @@ pub enum By {
     Header(HeaderName),
 }
 
-impl By {
+impl LimitBy {
     fn is_default(&self) -> bool {
         *self == Self::default()
     }
 }
 
-impl TryFrom<String> for By {
+impl TryFrom<String> for LimitBy {
     type Error = &'static str;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
@@ -67,8 +70,8 @@ pub struct RateLimit {
     /// How many may come at once; the rate's own number if absent.
     pub burst: Option<NonZeroU32>,
     /// Which requests count together.
-    #[serde(default, skip_serializing_if = "By::is_default")]
-    pub by: By,
+    #[serde(default, skip_serializing_if = "LimitBy::is_default")]
+    pub by: LimitBy,
     /// A name under which equal limits in several rules of a site count together.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub group: Option<String>,
@@ -85,7 +88,7 @@ pub fn client_key(address: IpAddr) -> IpAddr {
 
 /// The buckets of all limits.
 #[derive(Debug, Default)]
-pub struct Limiter {
+pub struct RateLimiter {
     /// By limit and client, each with the time at which it is certainly full.
     buckets: BTreeMap<(u64, u64), (TokenBucket<Millis>, u64)>,
     /// The number of each limit's buckets.
@@ -93,7 +96,7 @@ pub struct Limiter {
     swept_ms: u64,
 }
 
-impl Limiter {
+impl RateLimiter {
     /// Counts a request. `key` has the hashes of the limit and of the client.
     ///
     /// # Errors
@@ -135,7 +138,7 @@ mod tests {
 
     #[test]
     fn burst_passes_and_then_the_rate_counts_for_each_client() {
-        let (mut limiter, limit) = (Limiter::default(), limit());
+        let (mut limiter, limit) = (RateLimiter::default(), limit());
         let mut passes = |client, now_ms| limiter.take(&limit, (1, client), now_ms).is_ok();
         assert_eq!([passes(1, 0), passes(1, 0), passes(1, 0), passes(2, 0)], [true, true, false, true]);
         assert_eq!([passes(1, 9_999), passes(1, 10_000), passes(1, 10_001)], [false, true, false]);
@@ -143,7 +146,7 @@ mod tests {
 
     #[test]
     fn flood_of_clients_is_bounded_and_gets_no_free_pass() {
-        let (mut limiter, limit) = (Limiter::default(), limit());
+        let (mut limiter, limit) = (RateLimiter::default(), limit());
         let passed =
             (1..=MAX_BUCKETS.0 as u64 + 100).filter(|client| limiter.take(&limit, (1, *client), 0).is_ok()).count();
         assert_eq!((passed, limiter.buckets.len()), (MAX_BUCKETS.0 + 2, MAX_BUCKETS.0 + 1));

@@ -6,9 +6,12 @@ use overlay_wire::service::claim::is_within;
 use crate::Rule;
 use crate::rewrite::{Scheme, split_port};
 
+#[doc(hidden)]
+pub use crate::former_names::location::*;
+
 /// The two views of one request.
 #[derive(Debug, Clone, Copy)]
-pub struct Relocation<'a> {
+pub struct LocationRewrite<'a> {
     /// The rule that has rewritten it.
     pub rule: &'a Rule,
     /// The scheme that the client has used.
@@ -19,7 +22,7 @@ pub struct Relocation<'a> {
     pub aliases: &'a [&'a str],
 }
 
-impl Relocation<'_> {
+impl LocationRewrite<'_> {
     /// Returns the value of `Location` for the client, unless it leads elsewhere or needs no change.
     #[must_use]
     pub fn apply(&self, location: &HeaderValue) -> Option<HeaderValue> {
@@ -89,7 +92,7 @@ mod tests {
         let rule = read(json!({ "path": "/nas/admin", "rewrite": { "prefix": "/admin", "location": true } })).unwrap();
         let aliases = ["nas.lan:5000", "192.0.2.7:5000"];
         let location_rewrite =
-            Relocation { rule: &rule, scheme: Scheme::Https, authority: "a.test", aliases: &aliases };
+            LocationRewrite { rule: &rule, scheme: Scheme::Https, authority: "a.test", aliases: &aliases };
 
         for (location, expected) in [
             ("http://192.0.2.7:5000/login?to=/x#y", Some("https://a.test/nas/login?to=/x#y")),

@@ -14,13 +14,16 @@ use std::collections::BTreeMap;
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue};
 
-use self::evasion::Evasion;
+use self::evasion::EvasionIndex;
 pub(crate) use self::evasion::loose;
-use self::nesting::Nesting;
-use crate::entry::Entry;
+use self::nesting::RuleNesting;
+use crate::entry::RuleEntry;
 use crate::normalise::{decoded, other_readings};
 use crate::reason::Reason;
 use crate::rule::Rule;
+
+#[doc(hidden)]
+pub use crate::former_names::matching::*;
 
 /// The names of the criteria in [`rank`], for explanations.
 const CRITERIA: [&str; 5] =
@@ -28,15 +31,15 @@ const CRITERIA: [&str; 5] =
 
 /// The positions of a site's rules, each list in the order of precedence.
 #[derive(Debug, Default)]
-pub struct Index {
+pub struct RuleIndex {
     exact: BTreeMap<Box<str>, Vec<usize>>,
     regex: Vec<usize>,
     prefixes: BTreeMap<Box<str>, Vec<usize>>,
     longest_prefix: usize,
     /// The rules without a path.
     rest: Vec<usize>,
-    evasion: Evasion,
-    nesting: Nesting,
+    evasion: EvasionIndex,
+    nesting: RuleNesting,
 }
 
 /// The precedence among the rules of a site that have a regular expression.
@@ -55,9 +58,9 @@ pub(crate) fn rank(rule: &Rule) -> [usize; 5] {
     [kind, rule.prefix().len(), usize::from(!rule.method.is_empty()), rule.header.len(), rule.query.len()]
 }
 
-impl Index {
+impl RuleIndex {
     /// `entries` has one item for each rule in Kubernetes, and none elsewhere.
-    pub(crate) fn new(rules: &[Rule], entries: &[Entry], regex_order: RegexOrder) -> Self {
+    pub(crate) fn new(rules: &[Rule], entries: &[RuleEntry], regex_order: RegexOrder) -> Self {
         let (mut index, mut order) = (Self::default(), rules.iter().enumerate().collect::<Vec<_>>());
         order.sort_by_key(|(_, rule)| Reverse(rank(rule)));
         for (at, rule) in order {
@@ -73,8 +76,8 @@ impl Index {
         if regex_order == RegexOrder::Written {
             index.regex.sort_unstable();
         }
-        index.evasion = Evasion::new(rules, entries);
-        index.nesting = Nesting::of(entries);
+        index.evasion = EvasionIndex::new(rules, entries);
+        index.nesting = RuleNesting::of(entries);
         index
     }
 
@@ -140,23 +143,23 @@ pub(crate) fn fits_path(rule: &Rule, path: &str) -> bool {
 }
 
 /// The first condition besides the path that a request does not meet.
-enum Miss<'a> {
+enum UnmetCondition<'a> {
     Method,
     Header(&'a HeaderName),
     Query(&'a str),
 }
 
-fn miss<'a>(rule: &'a Rule, head: &Parts) -> Option<Miss<'a>> {
+fn miss<'a>(rule: &'a Rule, head: &Parts) -> Option<UnmetCondition<'a>> {
     if !rule.method.is_empty() && !rule.method.iter().any(|method| method.0 == head.method) {
-        return Some(Miss::Method);
+        return Some(UnmetCondition::Method);
     }
     let header =
         rule.header.iter().find(|(name, expected)| !field(&head.headers, &name.0).is_some_and(|it| expected.fits(&it)));
-    header.map(|(name, _)| Miss::Header(&name.0)).or_else(|| {
+    header.map(|(name, _)| UnmetCondition::Header(&name.0)).or_else(|| {
         let query = head.uri.query().filter(|_| !rule.query.is_empty()).unwrap_or_default();
         let found =
             rule.query.iter().find(|(name, expected)| !parameter(query, name).is_some_and(|it| expected.fits(&it)));
-        found.map(|(name, _)| Miss::Query(name))
+        found.map(|(name, _)| UnmetCondition::Query(name))
     })
 }
 
@@ -196,9 +199,9 @@ pub fn why_not(rule: &Rule, winner: Option<&Rule>, head: &Parts) -> (String, boo
         return ("the path does not match".to_owned(), false);
     }
     let why = match miss(rule, head) {
-        Some(Miss::Method) => format!("the method is {}", head.method),
-        Some(Miss::Header(name)) => format!("the header {name} is missing or differs"),
-        Some(Miss::Query(name)) => format!("the parameter {name} is missing or differs"),
+        Some(UnmetCondition::Method) => format!("the method is {}", head.method),
+        Some(UnmetCondition::Header(name)) => format!("the header {name} is missing or differs"),
+        Some(UnmetCondition::Query(name)) => format!("the parameter {name} is missing or differs"),
         None => {
             let better = winner.and_then(|winner| rank(winner).iter().zip(rank(rule)).position(|(a, b)| *a != b));
             better.map_or("it matches, but the winner comes first".to_owned(), |at| {
@@ -233,8 +236,9 @@ mod tests {
             { "regex": "/api/v[0-9]/x.*" },
             { "exact": "/api/v2/x" },
         ]));
-        let find =
-            |line, fields: &[_]| Index::new(&rules, &[], RegexOrder::Ranked).find(&rules, &head(line, fields)).unwrap();
+        let find = |line, fields: &[_]| {
+            RuleIndex::new(&rules, &[], RegexOrder::Ranked).find(&rules, &head(line, fields)).unwrap()
+        };
         let canary = [("x-canary", "1")];
         assert_eq!([find("GET /apiary", &[]), find("GET /api", &[]), find("GET /api/?%76=a+b&v=c", &[])], [0, 1, 2]);
         assert_eq!(
@@ -249,8 +253,9 @@ mod tests {
     #[test]
     fn path_that_a_server_could_read_as_another_rules_is_refused() {
         let rules = rules(json!([{}, { "path": "/admin/users" }, { "path": "/a@b" }]));
-        let find =
-            |path: &str| Index::new(&rules, &[], RegexOrder::Ranked).find(&rules, &head(&format!("GET {path}"), &[]));
+        let find = |path: &str| {
+            RuleIndex::new(&rules, &[], RegexOrder::Ranked).find(&rules, &head(&format!("GET {path}"), &[]))
+        };
         for bad in ["/admin%2Fusers", "/admin;x/users", "/admin/users;x", "/%2Fadmin/users", "/admin%5Cusers", "/a%40b"]
         {
             assert_eq!(find(bad), Err(Reason::BadPath), "{bad}");
@@ -270,7 +275,7 @@ mod tests {
             };
             let (rules, head) = (rules(written.iter().map(rule).collect()), head(&format!("GET {path}"), &[]));
             let matching = (0..rules.len()).filter(|at| fits_path(&rules[*at], &path) && miss(&rules[*at], &head).is_none());
-            prop_assert_eq!(Index::new(&rules, &[], RegexOrder::Ranked).find(&rules, &head).ok(), matching.min_by_key(|at| Reverse(rank(&rules[*at]))));
+            prop_assert_eq!(RuleIndex::new(&rules, &[], RegexOrder::Ranked).find(&rules, &head).ok(), matching.min_by_key(|at| Reverse(rank(&rules[*at]))));
         }
     }
 }

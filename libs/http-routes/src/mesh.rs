@@ -5,7 +5,7 @@ use serde_json::Value;
 use crate::proxy::ProxyDefinition;
 use crate::site::{self, DESTINATIONS, Site, make_lists};
 use crate::site_urls::urls_of;
-use crate::values::{Invalid, read};
+use crate::values::{ValidationError, read};
 
 /// The name of the mesh's one definition.
 pub const NAME: &str = "mesh";
@@ -34,14 +34,14 @@ impl ServiceRules {
     ///
     /// # Errors
     /// The first fault, with its key.
-    pub fn parse(service: &str, text: &str) -> Result<Self, Invalid> {
+    pub fn parse(service: &str, text: &str) -> Result<Self, ValidationError> {
         let mut table = site::table(text)?;
-        let at_edge = |key: &str| Invalid::new(key, "only a site has this key");
+        let at_edge = |key: &str| ValidationError::new(key, "only a site has this key");
         if let Some(key) = EDGE_KEYS.into_iter().find(|key| table.contains_key(*key)) {
             return Err(at_edge(key));
         }
         if let Some((key, _)) = urls_of(&table).first() {
-            return Err(Invalid::new(key, "only a site can lead to a URL; name a service"));
+            return Err(ValidationError::new(key, "only a site can lead to a URL; name a service"));
         }
         make_lists(&mut table, &["ports"])?;
         let ports = table.remove("ports").map_or(Ok(Vec::new()), read).map_err(|fault| fault.below("ports"))?;
@@ -63,10 +63,10 @@ impl ServiceRules {
 ///
 /// # Errors
 /// The first fault, with its key.
-pub fn settings(text: &str) -> Result<ProxyDefinition, Invalid> {
+pub fn settings(text: &str) -> Result<ProxyDefinition, ValidationError> {
     let mut table = site::table(text)?;
     if let Some(key) = table.keys().find(|key| !SETTINGS.contains(&key.as_str())) {
-        return Err(Invalid::new(key, format!("the keys of the mesh are {}", SETTINGS.join(", "))));
+        return Err(ValidationError::new(key, format!("the keys of the mesh are {}", SETTINGS.join(", "))));
     }
     table.insert("hosts".to_owned(), site::ALL_HOSTS.into());
     table.entry("max_connections").or_insert(Value::from(16_384));
@@ -78,7 +78,7 @@ pub fn settings(text: &str) -> Result<ProxyDefinition, Invalid> {
 mod tests {
     use super::*;
     use crate::normalise::tests::head;
-    use crate::rule::Protocol;
+    use crate::rule::UpstreamProtocol;
 
     #[test]
     fn requests_that_no_rule_takes_go_to_the_service_itself() {
@@ -86,7 +86,10 @@ mod tests {
         let ServiceRules { ports, site, .. } = ServiceRules::parse("api", text).unwrap();
         let rule = |fields| &site.rules[site.find(&head("GET /", fields)).unwrap()];
         assert_eq!([rule(&[]), rule(&[("x-canary", "1")])].map(|it| it.to.0[0].0.to_string()), ["api", "next"]);
-        assert_eq!((ports, rule(&[]).protocol, rule(&[]).timeout().as_secs()), (vec![80], Protocol::Same, 3600));
+        assert_eq!(
+            (ports, rule(&[]).protocol, rule(&[]).timeout().as_secs()),
+            (vec![80], UpstreamProtocol::Same, 3600)
+        );
     }
 
     #[test]

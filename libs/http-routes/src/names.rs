@@ -4,7 +4,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::values::{Invalid, quoted};
+use crate::values::{ValidationError, quoted};
+
+#[doc(hidden)]
+pub use crate::former_names::names::*;
 
 /// The longest name (RFC 1035, section 2.3.4).
 pub const MAX_NAME_BYTES: usize = 253;
@@ -26,7 +29,7 @@ pub fn is_host_name(text: &str) -> bool {
 ///
 /// # Errors
 /// When it is no such name.
-pub fn site_name(text: &str) -> Result<String, Invalid> {
+pub fn site_name(text: &str) -> Result<String, ValidationError> {
     let name = text.strip_suffix('.').unwrap_or(text).to_ascii_lowercase();
     if name == "*" || is_host_name(name.strip_prefix("*.").unwrap_or(&name)) {
         return Ok(name);
@@ -36,7 +39,7 @@ pub fn site_name(text: &str) -> Result<String, Invalid> {
     } else {
         "write an international name in its ASCII form, which begins with xn--"
     };
-    Err(Invalid::new("", format!("{} is not the name of a site: {how}", quoted(text))))
+    Err(ValidationError::new("", format!("{} is not the name of a site: {how}", quoted(text))))
 }
 
 /// The names in a certificate that would cover a host, the better first.
@@ -58,19 +61,19 @@ pub fn is_below(name: &str, domain: &str) -> bool {
 
 /// Values by the name of a site.
 #[derive(Debug)]
-pub struct Names<T> {
+pub struct HostNameMap<T> {
     exact: BTreeMap<Box<str>, T>,
     /// By the part after `*`.
     wildcards: BTreeMap<Box<str>, T>,
 }
 
-impl<T> Default for Names<T> {
+impl<T> Default for HostNameMap<T> {
     fn default() -> Self {
         Self { exact: BTreeMap::new(), wildcards: BTreeMap::new() }
     }
 }
 
-impl<T> Names<T> {
+impl<T> HostNameMap<T> {
     /// Adds a value, or replaces it.
     pub fn insert(&mut self, name: &str, value: T) {
         match name.strip_prefix('*') {
@@ -115,7 +118,7 @@ mod tests {
 
     #[test]
     fn most_specific_name_wins() {
-        let mut names = Names::default();
+        let mut names = HostNameMap::default();
         ["a.example.com", "*.example.com", "*.b.example.com"].into_iter().for_each(|name| names.insert(name, name));
         let found = ["a.example.com", "x.a.example.com", "x.b.example.com", "example.com", "xexample.com"];
         let expected = [Some("a.example.com"), Some("*.example.com"), Some("*.b.example.com"), None, None];

@@ -1,4 +1,4 @@
-//! The behaviour of ingress-nginx that no key of a [`Rule`](crate::Rule) describes. Every rule of an Ingress has [`Extras`].
+//! The behaviour of ingress-nginx that no key of a [`Rule`](crate::Rule) describes. Every rule of an Ingress has [`NginxExtras`].
 
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
 use regex_lite::Captures;
@@ -6,9 +6,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::headers::remove_where;
 use crate::reason::Reason;
-use crate::values::{Field, FieldValue, Pattern};
-use crate::variables::Text;
+use crate::values::{AnchoredRegex, Field, FieldValue};
+use crate::variables::NginxText;
 use crate::{forwarded, normalise};
+
+#[doc(hidden)]
+pub use crate::former_names::nginx::*;
 
 pub(crate) const FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");
 /// The statuses to which nginx's `add_header` applies without `always`.
@@ -17,9 +20,9 @@ pub(crate) const SUCCESSES: [u16; 10] = [200, 201, 204, 206, 301, 302, 303, 304,
 /// The further settings of an Ingress's rule. Proxies before 0.4.0 skip them.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Extras {
+pub struct NginxExtras {
     /// The names that variables refer to.
-    pub origin: Origin,
+    pub origin: SourceObjects,
     /// Whether the rule takes only requests that would otherwise go to a rule of its own namespace.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_nested: bool,
@@ -37,7 +40,7 @@ pub struct Extras {
     pub response_headers: Vec<HeaderEdit>,
     /// The `Host` that the backend gets.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub host: Option<Text>,
+    pub host: Option<NginxText>,
     /// The query that the backend gets.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub query: Option<NewQuery>,
@@ -46,7 +49,7 @@ pub struct Extras {
     pub forwarded_prefix: Option<String>,
     /// The key that chooses the instance.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub hash_by: Option<Text>,
+    pub hash_by: Option<NginxText>,
     /// The attributes of the affinity cookie.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cookie: Option<CookieAttributes>,
@@ -89,16 +92,16 @@ impl HeaderNames {
     }
 }
 
-impl Extras {
+impl NginxExtras {
     /// Fills in [`Self::forwarded_prefix`] for the target that was sent. As in nginx, a group that the rule lacks is empty.
     #[must_use]
-    pub fn forwarded_prefix_edit(&self, regex: Option<&Pattern>, sent: &Uri) -> Option<HeaderEdit<HeaderValue>> {
+    pub fn forwarded_prefix_edit(&self, regex: Option<&AnchoredRegex>, sent: &Uri) -> Option<HeaderEdit<HeaderValue>> {
         let template = self.forwarded_prefix.as_ref()?;
         let path = normalise::path(sent.path()).unwrap_or_default();
         let groups = regex.and_then(|regex| regex.0.captures(&path));
         let value = fill(template, groups.as_ref(), str::to_owned);
         let value = HeaderValue::try_from(value).unwrap_or(HeaderValue::from_static(""));
-        Some(HeaderEdit { name: Field(FORWARDED_PREFIX), value, operation: Operation::Set })
+        Some(HeaderEdit { name: Field(FORWARDED_PREFIX), value, operation: HeaderOperation::Set })
     }
 }
 
@@ -117,7 +120,7 @@ fn fill(template: &str, groups: Option<&Captures<'_>>, escape: impl Fn(&str) -> 
 /// The objects that a rule comes from.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Origin {
+pub struct SourceObjects {
     /// Their namespace.
     pub namespace: String,
     /// The Ingress.
@@ -139,19 +142,19 @@ pub struct CookieAttributes {
 
 /// A change to one header. An empty value is never sent, so setting it removes the header.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HeaderEdit<Value = Text> {
+pub struct HeaderEdit<Value = NginxText> {
     /// The header.
     pub name: Field,
     /// Its value.
     pub value: Value,
     /// The kind of change.
-    pub operation: Operation,
+    pub operation: HeaderOperation,
 }
 
 /// The kinds of [`HeaderEdit`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Operation {
+pub enum HeaderOperation {
     /// Replaces the header and its look-alikes.
     Set,
     /// Adds a line.
@@ -164,9 +167,11 @@ impl HeaderEdit<HeaderValue> {
     /// Changes the headers of a request, or of a response with a status. A full map gets no further header.
     pub fn apply(self, headers: &mut HeaderMap, status: Option<StatusCode>) {
         match self.operation {
-            Operation::Set => forwarded::remove_alike(headers, &[&self.name.0]),
-            Operation::AddOnSuccess if !status.is_some_and(|status| SUCCESSES.contains(&status.as_u16())) => return,
-            Operation::Add | Operation::AddOnSuccess => {}
+            HeaderOperation::Set => forwarded::remove_alike(headers, &[&self.name.0]),
+            HeaderOperation::AddOnSuccess if !status.is_some_and(|status| SUCCESSES.contains(&status.as_u16())) => {
+                return;
+            }
+            HeaderOperation::Add | HeaderOperation::AddOnSuccess => {}
         }
         if !self.value.is_empty() {
             let _ = headers.try_append(self.name.0, self.value);
@@ -188,7 +193,7 @@ impl NewQuery {
     ///
     /// # Errors
     /// When the result is not a valid target.
-    pub fn apply(&self, regex: Option<&Pattern>, sent: &Uri, new_path: &str) -> Result<Uri, Reason> {
+    pub fn apply(&self, regex: Option<&AnchoredRegex>, sent: &Uri, new_path: &str) -> Result<Uri, Reason> {
         let path = normalise::path(sent.path())?;
         let groups = regex.and_then(|regex| regex.0.captures(&path));
 

@@ -13,10 +13,13 @@ use http::uri::PathAndQuery;
 use http::{Method, Uri};
 
 pub(crate) use self::checked::HostForm;
-pub use self::checked::{Checked, framing};
+pub use self::checked::{CheckedRequest, framing};
 pub use crate::headers::{has_token, tokens};
 use crate::headers::{is_proxy_login, remove_connection_headers, remove_where};
 use crate::reason::Reason;
+
+#[doc(hidden)]
+pub use crate::former_names::normalise::*;
 
 /// The most bytes of a path that rules are matched against. In [`request`], the query counts too.
 pub const MAX_TARGET_BYTES: usize = 16 * 1024;
@@ -26,7 +29,7 @@ pub const MAX_FIELDS: usize = 100;
 /// The form in which instances get paths. It is written as the boolean `normalise_paths`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Deserialize)]
 #[serde(from = "bool")]
-pub enum Paths {
+pub enum PathForm {
     /// As the client has sent them, wherever the rules allow it.
     #[default]
     AsSent,
@@ -34,7 +37,7 @@ pub enum Paths {
     Normalised,
 }
 
-impl From<bool> for Paths {
+impl From<bool> for PathForm {
     fn from(is_normalised: bool) -> Self {
         if is_normalised { Self::Normalised } else { Self::AsSent }
     }
@@ -44,7 +47,7 @@ impl From<bool> for Paths {
 ///
 /// # Errors
 /// With the reason for the response.
-pub fn request(head: &mut Parts) -> Result<Checked, Reason> {
+pub fn request(head: &mut Parts) -> Result<CheckedRequest, Reason> {
     let mut checked = for_site(head)?;
     checked.allow_only_websocket(&head.method)?;
     check_method(&head.method)?;
@@ -67,7 +70,7 @@ pub fn request(head: &mut Parts) -> Result<Checked, Reason> {
 ///
 /// # Errors
 /// With the reason for the response.
-pub fn for_site(head: &mut Parts) -> Result<Checked, Reason> {
+pub fn for_site(head: &mut Parts) -> Result<CheckedRequest, Reason> {
     if head.method == Method::CONNECT {
         return Err(Reason::NoConnect);
     }

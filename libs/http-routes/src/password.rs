@@ -8,6 +8,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
 
+#[doc(hidden)]
+pub use crate::former_names::password::*;
+
 /// At 14, one check takes about a second.
 const BCRYPT_COSTS: RangeInclusive<u32> = 4..=14;
 /// The highest number takes about as long.
@@ -29,14 +32,14 @@ const UNKNOWN: &str = "this is not a hash of bcrypt, apr1, SHA-1 or SHA-2, and p
 /// A user with the hash of a password.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(try_from = "String")]
-pub struct User {
+pub struct HtpasswdUser {
     /// The name.
     pub name: String,
     /// The hash, which [`PasswordHash::parse`] reads.
     pub hash: String,
 }
 
-impl User {
+impl HtpasswdUser {
     /// Whether its hash is bcrypt, the only kind that releases before 0.4.0 read.
     #[must_use]
     pub fn is_bcrypt(&self) -> bool {
@@ -50,7 +53,7 @@ impl User {
     }
 }
 
-impl TryFrom<String> for User {
+impl TryFrom<String> for HtpasswdUser {
     type Error = &'static str;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
@@ -75,7 +78,7 @@ impl TryFrom<String> for User {
 /// A fault in a password file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {why}")]
-pub struct FileError {
+pub struct HtpasswdError {
     /// The line, from 1.
     pub line: usize,
     /// The cause.
@@ -86,7 +89,7 @@ pub struct FileError {
 ///
 /// # Errors
 /// With the first line that is not a user, or if there are no users.
-pub fn parse_file(text: &str) -> Result<Vec<User>, FileError> {
+pub fn parse_file(text: &str) -> Result<Vec<HtpasswdUser>, HtpasswdError> {
     let mut users = Vec::new();
 
     for (line, number) in text.replace("\r\n", "\n").split(['\n', '\r']).zip(1..) {
@@ -96,11 +99,11 @@ pub fn parse_file(text: &str) -> Result<Vec<User>, FileError> {
         }
 
         let end = line.match_indices(':').nth(1).map_or(line.len(), |(index, _)| index);
-        let user = User::try_from(line[..end].to_owned());
-        users.push(user.map_err(|why| FileError { line: number, why })?);
+        let user = HtpasswdUser::try_from(line[..end].to_owned());
+        users.push(user.map_err(|why| HtpasswdError { line: number, why })?);
     }
 
-    if users.is_empty() { Err(FileError { line: 1, why: "it has no users" }) } else { Ok(users) }
+    if users.is_empty() { Err(HtpasswdError { line: 1, why: "it has no users" }) } else { Ok(users) }
 }
 
 /// A checked hash of a password.
@@ -215,7 +218,7 @@ mod tests {
             (sha256(1_000_001), "rounds"),
             (format!("$2y$15${}", "a".repeat(53)), "cost"),
         ] {
-            let why = User::try_from(format!("ann:{hash}")).unwrap_err();
+            let why = HtpasswdUser::try_from(format!("ann:{hash}")).unwrap_err();
             assert!(why.contains(cause), "{hash}: {why}");
         }
     }

@@ -8,10 +8,13 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::names::is_below;
-use crate::normalise::Paths;
+use crate::normalise::PathForm;
 use crate::rewrite::HostName;
-use crate::site::{Table, make_lists, table};
-use crate::values::{Certificates, Invalid, Range, Size, Url, read};
+use crate::site::{KeyTable, make_lists, table};
+use crate::values::{CertificateList, Range, Size, Url, ValidationError, read};
+
+#[doc(hidden)]
+pub use crate::former_names::proxy::*;
 
 /// The directory of Let's Encrypt.
 const DIRECTORY: &str = "https://acme-v02.api.letsencrypt.org/directory";
@@ -51,7 +54,7 @@ pub struct ProxyDefinition {
     /// Its public addresses.
     pub public: Vec<IpAddr>,
     /// The authority from which it orders certificates.
-    pub acme: Option<Acme>,
+    pub acme: Option<AcmeSettings>,
     /// The domains whose names its own authority signs.
     pub local_domains: Vec<HostName>,
     /// The sets of settings that all its sites get.
@@ -61,7 +64,7 @@ pub struct ProxyDefinition {
     /// Whether instances get their other `X-Forwarded-` headers.
     pub keep_forwarded: bool,
     /// The form in which instances get paths, unless their site sets it.
-    pub normalise_paths: Paths,
+    pub normalise_paths: PathForm,
     /// The load balancers in front of it that send a PROXY header.
     pub proxy_protocol: Vec<Range>,
     /// The ports for HTTP and HTTPS on its hosts, to which the public addresses lead.
@@ -96,7 +99,7 @@ impl Default for ProxyDefinition {
             settings: Vec::new(),
             trusted: Vec::new(),
             keep_forwarded: false,
-            normalise_paths: Paths::AsSent,
+            normalise_paths: PathForm::AsSent,
             proxy_protocol: Vec::new(),
             ports: [80, 443],
             https_port: 443,
@@ -115,19 +118,19 @@ impl Default for ProxyDefinition {
 /// An ACME authority (RFC 8555).
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Acme {
+pub struct AcmeSettings {
     /// Its directory.
     pub directory: Url,
     /// The contact address of the account.
     pub email: Option<String>,
     /// The authorities of the directory's own certificate; those of the system if absent.
-    pub ca: Option<Certificates>,
+    pub ca: Option<CertificateList>,
     /// The method by which the proxy proves that a name is its own.
-    pub challenge: Challenge,
+    pub challenge: AcmeChallenge,
     /// The authority's profile for the certificates.
     pub profile: Option<String>,
     /// The resolvers that find the zone of a DNS challenge; the host's if empty.
-    pub resolvers: Vec<Resolver>,
+    pub resolvers: Vec<ResolverAddress>,
     /// The longest wait until the zone's servers have the record.
     pub dns_timeout: Option<Span>,
     /// A fixed wait that replaces asking those servers.
@@ -136,14 +139,14 @@ pub struct Acme {
     pub single_names: bool,
 }
 
-impl Default for Acme {
+impl Default for AcmeSettings {
     fn default() -> Self {
         let directory = Url(http::Uri::from_static(DIRECTORY));
         Self {
             directory,
             email: None,
             ca: None,
-            challenge: Challenge::Http,
+            challenge: AcmeChallenge::Http,
             profile: None,
             resolvers: Vec::new(),
             dns_timeout: None,
@@ -153,16 +156,16 @@ impl Default for Acme {
     }
 }
 
-impl Acme {
-    fn check_dns_keys(&self) -> Result<(), Invalid> {
+impl AcmeSettings {
+    fn check_dns_keys(&self) -> Result<(), ValidationError> {
         if self.resolvers.len() > MAX_RESOLVERS {
-            return Err(Invalid::new("acme.resolvers", format!("name at most {MAX_RESOLVERS}")));
+            return Err(ValidationError::new("acme.resolvers", format!("name at most {MAX_RESOLVERS}")));
         }
         if self.dns_timeout.is_some_and(|wait| wait < Span::from_secs(1) || wait > MAX_DNS_WAIT) {
-            return Err(Invalid::new("acme.dns_timeout", "write 1s to 1h"));
+            return Err(ValidationError::new("acme.dns_timeout", "write 1s to 1h"));
         }
         if self.dns_delay.is_some_and(|wait| wait > MAX_DNS_WAIT) {
-            return Err(Invalid::new("acme.dns_delay", "write at most 1h"));
+            return Err(ValidationError::new("acme.dns_delay", "write at most 1h"));
         }
         Ok(())
     }
@@ -171,9 +174,9 @@ impl Acme {
 /// The address of a recursive DNS server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
-pub struct Resolver(pub SocketAddr);
+pub struct ResolverAddress(pub SocketAddr);
 
-impl TryFrom<String> for Resolver {
+impl TryFrom<String> for ResolverAddress {
     type Error = &'static str;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
@@ -191,7 +194,7 @@ impl TryFrom<String> for Resolver {
 /// A kind of ACME challenge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
-pub enum Challenge {
+pub enum AcmeChallenge {
     /// A request at port 80.
     Http,
     /// A handshake at port 443 (RFC 8737).
@@ -200,7 +203,7 @@ pub enum Challenge {
     Dns,
 }
 
-impl TryFrom<String> for Challenge {
+impl TryFrom<String> for AcmeChallenge {
     type Error = &'static str;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
@@ -217,13 +220,13 @@ impl TryFrom<String> for Challenge {
 ///
 /// # Errors
 /// The first such key. Its value is not quoted.
-pub fn refuse_credentials(table: &Table) -> Result<(), Invalid> {
+pub fn refuse_credentials(table: &KeyTable) -> Result<(), ValidationError> {
     for (key, value) in table {
         let name = key.to_ascii_lowercase();
         if CREDENTIAL_KEYWORDS.iter().any(|word| name.contains(word)) {
             let why = "every member stores a definition, so the DNS provider and all credentials belong in \
                        /etc/overlay-proxy/acme.env on the proxy's hosts";
-            return Err(Invalid::new(key, why));
+            return Err(ValidationError::new(key, why));
         }
         if let Value::Object(inner) = value {
             refuse_credentials(inner).map_err(|fault| fault.below(key))?;
@@ -234,8 +237,8 @@ pub fn refuse_credentials(table: &Table) -> Result<(), Invalid> {
 
 /// The name that an authority would validate for a site. Only the DNS challenge lets a domain stand for its wildcard.
 #[must_use]
-pub fn validated_name<'a>(site: &'a str, acme: Option<&Acme>) -> &'a str {
-    let has_dns_challenge = acme.is_some_and(|acme| acme.challenge == Challenge::Dns);
+pub fn validated_name<'a>(site: &'a str, acme: Option<&AcmeSettings>) -> &'a str {
+    let has_dns_challenge = acme.is_some_and(|acme| acme.challenge == AcmeChallenge::Dns);
     site.strip_prefix("*.").filter(|_| has_dns_challenge).unwrap_or(site)
 }
 
@@ -258,7 +261,7 @@ impl ProxyDefinition {
     ///
     /// # Errors
     /// The first fault, with its key.
-    pub fn parse(text: &str) -> Result<Self, Invalid> {
+    pub fn parse(text: &str) -> Result<Self, ValidationError> {
         let mut table = table(text)?;
         refuse_credentials(&table)?;
         make_lists(&mut table, &["hosts", "otlp_hosts", "public", "trusted", "proxy_protocol"])?;
@@ -272,7 +275,7 @@ impl ProxyDefinition {
         let proxy: Self = read(Value::Object(table))?;
         let is_repeated = |(at, host): (usize, &String)| proxy.hosts[..at].contains(host);
         let acme = proxy.acme.as_ref();
-        acme.map_or(Ok(()), Acme::check_dns_keys)?;
+        acme.map_or(Ok(()), AcmeSettings::check_dns_keys)?;
         let faults = [
             (
                 !(1..=MAX_HOSTS).contains(&proxy.hosts.len()) || proxy.hosts.iter().enumerate().any(is_repeated),
@@ -308,7 +311,7 @@ impl ProxyDefinition {
         faults
             .into_iter()
             .find(|(is_fault, ..)| *is_fault)
-            .map_or(Ok(proxy.clone()), |(_, key, why)| Err(Invalid::new(key, why)))
+            .map_or(Ok(proxy.clone()), |(_, key, why)| Err(ValidationError::new(key, why)))
     }
 }
 
@@ -318,14 +321,14 @@ mod tests {
 
     use super::*;
 
-    fn parse(acme: Value) -> Result<Acme, Invalid> {
+    fn parse(acme: Value) -> Result<AcmeSettings, ValidationError> {
         ProxyDefinition::parse(&json!({ "hosts": "h1", "acme": acme }).to_string()).map(|proxy| proxy.acme.unwrap())
     }
 
     #[test]
     fn resolver_needs_no_port_or_brackets() {
         let acme = parse(json!({ "challenge": "dns-01", "resolvers": "2001:db8::1" })).unwrap();
-        assert_eq!(acme.resolvers, [Resolver("[2001:db8::1]:53".parse().unwrap())]);
+        assert_eq!(acme.resolvers, [ResolverAddress("[2001:db8::1]:53".parse().unwrap())]);
     }
 
     #[test]

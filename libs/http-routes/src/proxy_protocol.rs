@@ -2,6 +2,9 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+#[doc(hidden)]
+pub use crate::former_names::proxy_protocol::*;
+
 const SIGNATURE: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
 const TEXT_START: &[u8] = b"PROXY ";
 /// The longest line of version 1.
@@ -11,7 +14,7 @@ const MAX_BODY_BYTES: usize = 4096;
 
 /// The result of reading the start of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Header {
+pub enum ProxyHeader {
     /// More bytes are needed.
     Partial,
     /// It is no such header.
@@ -22,26 +25,28 @@ pub enum Header {
 
 /// Reads the start of a connection.
 #[must_use]
-pub fn parse(bytes: &[u8]) -> Header {
+pub fn parse(bytes: &[u8]) -> ProxyHeader {
     let begins = |start: &[u8]| bytes.iter().zip(start).all(|(a, b)| a == b);
     if begins(SIGNATURE) {
-        let Some(&[command, family, high, low]) = bytes.get(12..16) else { return Header::Partial };
+        let Some(&[command, family, high, low]) = bytes.get(12..16) else { return ProxyHeader::Partial };
         let length = usize::from(u16::from_be_bytes([high, low]));
         if !matches!(command, 0x20 | 0x21) || length > MAX_BODY_BYTES {
-            return Header::Invalid;
+            return ProxyHeader::Invalid;
         }
-        let Some(body) = bytes.get(16..16 + length) else { return Header::Partial };
+        let Some(body) = bytes.get(16..16 + length) else { return ProxyHeader::Partial };
         let addresses = match (command, family) {
             (0x21, 0x11) => binary::<4>(body).map(Some),
             (0x21, 0x21) => binary::<16>(body).map(Some),
             _ => Some(None),
         };
-        return addresses.map_or(Header::Invalid, |addresses| Header::Whole(16 + length, addresses));
+        return addresses.map_or(ProxyHeader::Invalid, |addresses| ProxyHeader::Whole(16 + length, addresses));
     }
     match bytes.windows(2).take(MAX_TEXT_BYTES - 1).position(|pair| pair == b"\r\n") {
-        Some(end) => text(&bytes[..end]).map_or(Header::Invalid, |addresses| Header::Whole(end + 2, addresses)),
-        None if begins(TEXT_START) && bytes.len() < MAX_TEXT_BYTES => Header::Partial,
-        None => Header::Invalid,
+        Some(end) => {
+            text(&bytes[..end]).map_or(ProxyHeader::Invalid, |addresses| ProxyHeader::Whole(end + 2, addresses))
+        }
+        None if begins(TEXT_START) && bytes.len() < MAX_TEXT_BYTES => ProxyHeader::Partial,
+        None => ProxyHeader::Invalid,
     }
 }
 
@@ -93,13 +98,13 @@ mod tests {
     fn both_versions_are_read_byte_by_byte() {
         let addresses = ("192.0.2.1:5".parse().unwrap(), "[2001:db8::1]:443".parse().unwrap());
         for header in [emit(addresses.0, addresses.1), b"PROXY TCP6 ::ffff:192.0.2.1 2001:db8::1 5 443\r\n".to_vec()] {
-            assert!((0..header.len()).all(|length| parse(&header[..length]) == Header::Partial));
-            assert_eq!(parse(&[&header[..], b"GET"].concat()), Header::Whole(header.len(), Some(addresses)));
+            assert!((0..header.len()).all(|length| parse(&header[..length]) == ProxyHeader::Partial));
+            assert_eq!(parse(&[&header[..], b"GET"].concat()), ProxyHeader::Whole(header.len(), Some(addresses)));
         }
         for bad in
             [&b"GET / HTTP/1.1\r\n"[..], b"\x16\x03", b"PROXY TCP4 a b 1 2\r\n", &[TEXT_START, &[b'x'; 200]].concat()]
         {
-            assert_eq!(parse(bad), Header::Invalid);
+            assert_eq!(parse(bad), ProxyHeader::Invalid);
         }
     }
 }

@@ -2,8 +2,8 @@
 
 use crate::ProxyDefinition;
 use crate::names::is_below;
-use crate::proxy::Challenge;
-use crate::site::{Settings, Source};
+use crate::proxy::AcmeChallenge;
+use crate::site::{CertificateSource, SiteSettings};
 
 /// Whether a name lies below a top-level domain for which public authorities sign.
 #[must_use]
@@ -31,12 +31,12 @@ pub fn ordered_wildcard(name: &str, is_defined: impl Fn(&str) -> bool) -> Option
 /// The name that a proxy orders for a hidden site that has no file. `domain` is the overlay's.
 pub fn ordered_name(
     name: &str,
-    site: &Settings,
+    site: &SiteSettings,
     proxy: &ProxyDefinition,
     domain: &str,
     is_defined: impl Fn(&str) -> bool,
 ) -> Option<String> {
-    let is_forced = site.certificate == Some(Source::Acme);
+    let is_forced = site.certificate == Some(CertificateSource::Acme);
     let is_own = is_below(name, domain) || proxy.is_local(name);
     if site.passthrough || !is_forced && (is_own || site.certificate.is_some()) {
         return None;
@@ -44,8 +44,8 @@ pub fn ordered_name(
 
     let is_wildcard = name.starts_with('*');
     match proxy.acme.as_ref()?.challenge {
-        Challenge::Dns if is_wildcard => wildcard_for(name),
-        Challenge::Dns => Some(ordered_wildcard(name, is_defined).unwrap_or_else(|| name.to_owned())),
+        AcmeChallenge::Dns if is_wildcard => wildcard_for(name),
+        AcmeChallenge::Dns => Some(ordered_wildcard(name, is_defined).unwrap_or_else(|| name.to_owned())),
         _ => (is_forced && !is_wildcard).then(|| name.to_owned()),
     }
 }

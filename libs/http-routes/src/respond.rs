@@ -4,7 +4,7 @@ use http::{HeaderValue, StatusCode};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::values::{FieldValue, Invalid, read};
+use crate::values::{FieldValue, ValidationError, read};
 
 /// The statuses that never have content (RFC 9110, sections 15.3.5, 15.3.6 and 15.4.5).
 const WITHOUT_CONTENT: [StatusCode; 3] = [StatusCode::NO_CONTENT, StatusCode::RESET_CONTENT, StatusCode::NOT_MODIFIED];
@@ -51,26 +51,32 @@ impl FixedResponse {
 }
 
 impl TryFrom<Value> for FixedResponse {
-    type Error = Invalid;
+    type Error = ValidationError;
 
-    fn try_from(written: Value) -> Result<Self, Invalid> {
+    fn try_from(written: Value) -> Result<Self, ValidationError> {
         let RawResponse { status, body, content_type } = read(match written {
             Value::Number(status) => json!({ "status": status }),
             // As a body, it would make a refusal look like a success.
             Value::String(text) if text.parse::<StatusCode>().is_ok() => {
-                return Err(Invalid::new("", "write a status without quotes, or put this text into `respond.body`"));
+                return Err(ValidationError::new(
+                    "",
+                    "write a status without quotes, or put this text into `respond.body`",
+                ));
             }
             Value::String(body) => json!({ "body": body }),
             table @ Value::Object(_) => table,
-            _ => return Err(Invalid::new("", "give a status, a string, or a table with `status` and `body`")),
+            _ => return Err(ValidationError::new("", "give a status, a string, or a table with `status` and `body`")),
         })?;
 
         let status = match u16::try_from(status.unwrap_or(200)) {
             Ok(code @ 200..=599) => StatusCode::from_u16(code).expect("it has three digits"),
-            _ => return Err(Invalid::new("status", "write 200 to 599")),
+            _ => return Err(ValidationError::new("status", "write 200 to 599")),
         };
         if WITHOUT_CONTENT.contains(&status) && !body.is_empty() {
-            return Err(Invalid::new("body", format!("a response with the status {} has none", status.as_u16())));
+            return Err(ValidationError::new(
+                "body",
+                format!("a response with the status {} has none", status.as_u16()),
+            ));
         }
         Ok(Self { status, body, content_type })
     }

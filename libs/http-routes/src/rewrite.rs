@@ -12,7 +12,10 @@ use crate::names::is_host_name;
 use crate::normalise::{self, has_dot_segment};
 use crate::readings;
 use crate::reason::Reason;
-use crate::values::{Field, FieldValue, Pattern, parsed, quoted};
+use crate::values::{AnchoredRegex, Field, FieldValue, parsed, quoted};
+
+#[doc(hidden)]
+pub use crate::former_names::rewrite::*;
 
 parsed! {
     /// A path in its normal form.
@@ -72,14 +75,14 @@ pub(crate) fn split_port(authority: &str) -> (&str, Option<u16>) {
 
 /// The part of a rule that has matched the path.
 #[derive(Debug, Clone, Copy)]
-pub struct Matched<'a> {
+pub struct MatchedPath<'a> {
     /// Its prefix, without a final slash.
     pub prefix: &'a str,
     /// Its regular expression.
-    pub regex: Option<&'a Pattern>,
+    pub regex: Option<&'a AnchoredRegex>,
 }
 
-impl Matched<'_> {
+impl MatchedPath<'_> {
     /// Fills the groups of a path into a template.
     fn expand(self, template: &str, path: &str) -> String {
         let Some(groups) = self.regex.and_then(|regex| regex.0.captures(path)) else { return template.to_owned() };
@@ -100,7 +103,7 @@ impl Matched<'_> {
 /// A change to the host and path that a backend gets.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Rewrite {
+pub struct UrlRewrite {
     /// The new host, which may be an address and have a port.
     #[serde(deserialize_with = "authority")]
     pub host: Option<HostName>,
@@ -116,12 +119,12 @@ pub struct Rewrite {
     pub prefix: Option<Path>,
 }
 
-impl Rewrite {
+impl UrlRewrite {
     /// The target that the backend gets.
     ///
     /// # Errors
     /// When the client's part of it would climb out of the new path.
-    pub fn apply(&self, matched: Matched<'_>, uri: &Uri) -> Result<Uri, Reason> {
+    pub fn apply(&self, matched: MatchedPath<'_>, uri: &Uri) -> Result<Uri, Reason> {
         let path = match (&self.path, &self.prefix) {
             _ if !uri.path().starts_with('/') => return Ok(uri.clone()),
             (Some(template), _) => new_path(uri.path(), |path| matched.expand(&template.0, path))?,
@@ -223,11 +226,11 @@ impl Redirect {
     /// The value of `Location` for a request.
     ///
     /// # Errors
-    /// As [`Rewrite::apply`].
+    /// As [`UrlRewrite::apply`].
     pub fn location(
         &self,
-        matched: Matched<'_>,
-        (scheme, checked): (Scheme, &normalise::Checked),
+        matched: MatchedPath<'_>,
+        (scheme, checked): (Scheme, &normalise::CheckedRequest),
         uri: &Uri,
     ) -> Result<HeaderValue, Reason> {
         if self.host.is_none() {
@@ -245,7 +248,7 @@ impl Redirect {
     }
 
     /// The new path, query and fragment. The client's query follows the redirect's own.
-    fn target(&self, matched: Matched<'_>, uri: &Uri) -> Result<String, Reason> {
+    fn target(&self, matched: MatchedPath<'_>, uri: &Uri) -> Result<String, Reason> {
         let sent = if uri.path().starts_with('/') { uri.path() } else { "/" };
         let template = self.path.as_ref().map_or("", |template| &template.0);
         let (template, fragment) = template.split_at(template.find('#').unwrap_or(template.len()));
@@ -318,16 +321,16 @@ mod tests {
             ("/foo", "/foo", "/", "/"),
             ("/bar", "", "/xyz", "/xyz/bar"),
         ] {
-            let rewrite: Rewrite = read(json!({ "prefix": with })).unwrap();
-            assert_eq!(rewrite.apply(Matched { prefix, regex: None }, &path.parse().unwrap()).unwrap(), expected);
+            let rewrite: UrlRewrite = read(json!({ "prefix": with })).unwrap();
+            assert_eq!(rewrite.apply(MatchedPath { prefix, regex: None }, &path.parse().unwrap()).unwrap(), expected);
         }
     }
 
     #[test]
     fn group_cannot_climb_out_of_the_new_path() {
-        let (rewrite, regex): (Rewrite, Pattern) =
+        let (rewrite, regex): (UrlRewrite, AnchoredRegex) =
             (read(json!({ "path": "/files/$1" })).unwrap(), read(json!("/f(.*)")).unwrap());
-        let apply = |path: &str| rewrite.apply(Matched { prefix: "", regex: Some(&regex) }, &path.parse().unwrap());
+        let apply = |path: &str| rewrite.apply(MatchedPath { prefix: "", regex: Some(&regex) }, &path.parse().unwrap());
         assert_eq!(apply("/f/a").unwrap(), "/files/a");
         assert_eq!([apply("/f../secret"), apply("/f..%2Fsecret")], [Err(Reason::BadPath), Err(Reason::BadPath)]);
     }
@@ -338,7 +341,7 @@ mod tests {
         let checked = normalise::request(&mut sent).unwrap();
         let location = |redirect| {
             let redirect: Redirect = read(redirect).unwrap();
-            redirect.location(Matched { prefix: "", regex: None }, (Scheme::Http, &checked), &sent.uri).unwrap()
+            redirect.location(MatchedPath { prefix: "", regex: None }, (Scheme::Http, &checked), &sent.uri).unwrap()
         };
         assert_eq!(location(json!({ "host": "new" })), "http://new:8080/a?b");
         assert_eq!(location(json!({ "scheme": "https" })), "https://shop/a?b");
@@ -347,7 +350,7 @@ mod tests {
 
     #[test]
     fn host_may_be_an_address_and_have_a_port() {
-        let is_taken = |host: &str| read::<Rewrite>(json!({ "host": host })).is_ok();
+        let is_taken = |host: &str| read::<UrlRewrite>(json!({ "host": host })).is_ok();
         for host in ["192.0.2.7", "localhost:11434", "[2001:db8::7]:80", "[::1]", "my_app"] {
             assert!(is_taken(host), "{host}");
         }
@@ -358,7 +361,7 @@ mod tests {
         let mut sent = head("GET /", &[("host", "shop:8080")]);
         let checked = normalise::request(&mut sent).unwrap();
         let redirect: Redirect = read(json!({ "host": "192.0.2.7:81" })).unwrap();
-        let location = redirect.location(Matched { prefix: "", regex: None }, (Scheme::Http, &checked), &sent.uri);
+        let location = redirect.location(MatchedPath { prefix: "", regex: None }, (Scheme::Http, &checked), &sent.uri);
         assert_eq!(location.unwrap(), "http://192.0.2.7:81/");
     }
 

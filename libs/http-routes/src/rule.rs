@@ -13,15 +13,18 @@ use overlay_wire::service::Span;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-pub use self::check::{Limits, LintPolicy, Violation};
-use crate::cors::Cors;
-use crate::jwt::Jwt;
+pub use self::check::{LintPolicy, RuleLimits, RuleViolation};
+use crate::cors::CorsPolicy;
+use crate::jwt::JwtPolicy;
 use crate::keys::keyed;
 use crate::limit::RateLimit;
-pub use crate::password::User;
+pub use crate::password::HtpasswdUser;
 use crate::respond::FixedResponse;
-use crate::rewrite::{HeaderChanges, HostName, Matched, Path, Redirect, Rewrite};
-use crate::values::{Certificates, Field, Invalid, Method, Pattern, Range, Size, Target, Targets, is_in, parsed};
+use crate::rewrite::{HeaderChanges, HostName, MatchedPath, Path, Redirect, UrlRewrite};
+use crate::values::{
+    AnchoredRegex, CertificateList, Field, Method, Range, RuleTarget, Size, ValidationError, WeightedTargets, is_in,
+    parsed,
+};
 
 #[doc(hidden)]
 pub use crate::former_names::rule::*;
@@ -43,7 +46,7 @@ keyed! {
         /// The whole path.
         pub exact: Option<Path> => Match Single,
         /// An expression for the whole path.
-        pub regex: Option<Pattern> => Match Single,
+        pub regex: Option<AnchoredRegex> => Match Single,
         /// The methods; all if empty.
         pub method: Vec<Method> => Match List,
         /// Headers that must all match.
@@ -51,25 +54,25 @@ keyed! {
         /// Query parameters that must all match.
         pub query: BTreeMap<String, ValueMatch> => Match Single,
         /// The services that get the requests; empty if the proxy responds itself.
-        pub to: Targets => Connection Single,
+        pub to: WeightedTargets => Connection Single,
         /// The place to which clients are sent.
         pub redirect: Option<Box<Redirect>> => Request Single,
         /// The response, in place of a service's.
         pub respond: Option<Box<FixedResponse>> => Request Single,
         /// The change to the host and path.
-        pub rewrite: Option<Box<Rewrite>> => Request Single,
+        pub rewrite: Option<Box<UrlRewrite>> => Request Single,
         /// The changes to the request's headers.
         pub request_headers: Option<Box<HeaderChanges>> => Request Single,
         /// The changes to the response's headers.
         pub response_headers: Option<Box<HeaderChanges>> => Request Single,
         /// The service that gets copies.
-        pub mirror: Option<Box<Mirror>> => Request Single,
+        pub mirror: Option<Box<RequestMirror>> => Request Single,
         /// The other origins that may use it.
-        pub cors: Option<Box<Cors>> => Request Single,
+        pub cors: Option<Box<CorsPolicy>> => Request Single,
         /// The cookie that keeps a client with one instance.
         pub affinity: Option<CookieName> => Request Single,
         /// The protocol that the instances speak.
-        pub protocol: Protocol => Request Single,
+        pub protocol: UpstreamProtocol => Request Single,
         /// TLS to the instances.
         pub tls: Option<Box<BackendTls>> => Request Single,
         /// Whether the instances expect a PROXY header.
@@ -81,9 +84,9 @@ keyed! {
         /// The time for which requests and streams may go on after their instance has ended.
         pub drain_timeout: Option<Span> => Connection Single,
         /// The retries beyond those that are always safe.
-        pub retry: Option<Box<Retry>> => Request Single,
+        pub retry: Option<Box<RetryPolicy>> => Request Single,
         /// The delays and errors that it injects.
-        pub fault: Option<Box<Fault>> => Request Single,
+        pub fault: Option<Box<FaultInjection>> => Request Single,
         /// The most requests in flight to one of its services.
         pub max_requests: Option<NonZeroU32> => Request Single,
         /// The largest body of a request.
@@ -95,9 +98,9 @@ keyed! {
         /// The clients that may not.
         pub deny_sources: Vec<Range> => Connection List,
         /// The users who may use it, with the hashes of their passwords.
-        pub basic_auth: Vec<User> => Request List,
+        pub basic_auth: Vec<HtpasswdUser> => Request List,
         /// The tokens that it accepts.
-        pub jwt: Option<Box<Jwt>> => Request Single,
+        pub jwt: Option<Box<JwtPolicy>> => Request Single,
         /// The service that decides about each request.
         pub forward_auth: Option<Box<ForwardAuth>> => Request Single,
         /// Whether a `forward_auth.sign_in` that is a path gets the client's whole URL.
@@ -118,7 +121,7 @@ pub enum ValueMatch {
     /// This text.
     Exactly(String),
     /// A text that matches.
-    Like(Pattern),
+    Like(AnchoredRegex),
 }
 
 /// The former name of [`ValueMatch`].
@@ -152,9 +155,9 @@ impl TryFrom<Value> for ValueMatch {
 /// A service that gets copies of requests. Its responses are dropped.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Mirror {
+pub struct RequestMirror {
     /// The service.
-    pub to: Target,
+    pub to: RuleTarget,
     /// The share of requests; all if absent.
     pub percent: Option<f64>,
 }
@@ -168,7 +171,7 @@ parsed! {
 /// The protocol between the proxy and an instance.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Protocol {
+pub enum UpstreamProtocol {
     /// HTTP/1.1.
     #[default]
     Http1,
@@ -179,7 +182,7 @@ pub enum Protocol {
     Same,
 }
 
-impl Protocol {
+impl UpstreamProtocol {
     /// Whether a request of this version goes on over HTTP/2.
     #[must_use]
     pub fn is_http2_for(self, client: http::Version) -> bool {
@@ -190,7 +193,7 @@ impl Protocol {
 /// A delay or an error, for testing how clients cope with it.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Fault {
+pub struct FaultInjection {
     /// The pause before the request goes on. It counts towards the rule's timeout.
     pub delay: Option<Span>,
     /// The status of the response, in place of the service's.
@@ -206,7 +209,7 @@ pub struct BackendTls {
     /// The name that their certificates must have. It can be empty for a URL, or if they are not verified.
     pub name: HostName,
     /// The trusted authorities, or the certificates themselves; those of the system if absent.
-    pub ca: Option<Certificates>,
+    pub ca: Option<CertificateList>,
     /// Whether their certificates are checked.
     pub verify: bool,
 }
@@ -224,7 +227,7 @@ impl BackendTls {
 #[serde(deny_unknown_fields, expecting = "a table with `name`, `ca` or `verify`")]
 struct RawBackendTls {
     name: Option<HostName>,
-    ca: Option<Certificates>,
+    ca: Option<CertificateList>,
     /// Left out unless it is false, because older releases do not know it.
     #[serde(skip_serializing_if = "Option::is_none")]
     verify: Option<bool>,
@@ -254,7 +257,7 @@ impl From<BackendTls> for RawBackendTls {
 /// Retries of requests that an instance has received.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Retry {
+pub struct RetryPolicy {
     /// The most retries of one request; 2 if absent.
     pub attempts: Option<u8>,
     /// The statuses that are retried.
@@ -286,7 +289,7 @@ parsed! {
 #[serde(deny_unknown_fields)]
 pub struct ForwardAuth {
     /// The service.
-    pub to: Target,
+    pub to: RuleTarget,
     /// The path that is asked for.
     pub path: PathAndQuery,
     /// The headers of its response that the backend gets.
@@ -305,8 +308,8 @@ impl Rule {
 
     /// Its match of the path, for rewrites and redirects.
     #[must_use]
-    pub fn matched(&self) -> Matched<'_> {
-        Matched { prefix: self.prefix(), regex: self.regex.as_ref() }
+    pub fn matched(&self) -> MatchedPath<'_> {
+        MatchedPath { prefix: self.prefix(), regex: self.regex.as_ref() }
     }
 
     /// The wait for a response's head.
@@ -350,7 +353,7 @@ impl Rule {
     }
 
     /// Every service that it sends anything to.
-    pub fn targets(&self) -> impl Iterator<Item = &Target> {
+    pub fn targets(&self) -> impl Iterator<Item = &RuleTarget> {
         let others = self.mirror.iter().map(|it| &it.to).chain(self.forward_auth.iter().map(|it| &it.to));
         self.to.0.iter().map(|(target, _)| target).chain(others)
     }
@@ -374,7 +377,7 @@ impl Rule {
     }
 
     /// Checks a rule of a site.
-    pub(crate) fn check(&self) -> Result<(), Invalid> {
-        Ok(self.check_within(&Limits::SITE)?)
+    pub(crate) fn check(&self) -> Result<(), ValidationError> {
+        Ok(self.check_within(&RuleLimits::SITE)?)
     }
 }

@@ -15,17 +15,20 @@ use overlay_wire::service::visitor::Visitor;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-use self::definition::Definition;
-use self::form::Dependence;
+use self::definition::SiteParts;
+use self::form::RequestDependencies;
 pub use self::tls_version::TlsVersion;
-use crate::entry::Entry;
-use crate::keys::{Keyed as _, keyed};
+use crate::entry::RuleEntry;
+use crate::keys::{HasKeys as _, keyed};
 use crate::limit::RateLimit;
-use crate::matching::{Index, RegexOrder};
-use crate::normalise::Paths;
+use crate::matching::{RegexOrder, RuleIndex};
+use crate::normalise::PathForm;
 use crate::reason::Reason;
 use crate::rule::Rule;
-use crate::values::{Certificates, Invalid, Target};
+use crate::values::{CertificateList, RuleTarget, ValidationError};
+
+#[doc(hidden)]
+pub use crate::former_names::site::*;
 
 /// The value of `hosts` that allows every host.
 pub const ALL_HOSTS: &str = "all";
@@ -33,26 +36,26 @@ pub const ALL_HOSTS: &str = "all";
 pub const DESTINATIONS: [&str; 3] = ["to", "redirect", "respond"];
 
 /// The keys of a definition.
-pub type Table = Map<String, Value>;
+pub type KeyTable = Map<String, Value>;
 
 /// A checked site.
 #[derive(Debug)]
 pub struct Site {
     /// Its own settings.
-    pub settings: Settings,
+    pub settings: SiteSettings,
     /// Its rules, as they were written.
     pub rules: Box<[Rule]>,
     /// Whether the last rule is made of the site's own destination.
     has_default: bool,
-    index: Index,
-    dependencies: Dependence,
+    index: RuleIndex,
+    dependencies: RequestDependencies,
 }
 
 keyed! {
     /// The settings of a whole site.
     #[derive(Debug, Clone, Default, Deserialize)]
     #[serde(default)]
-    pub struct Settings {
+    pub struct SiteSettings {
         /// The hosts whose instances may serve it; those with the `policy` permission if empty.
         pub hosts: Vec<String> => Connection List,
         /// The proxies that serve it; all if empty.
@@ -62,11 +65,11 @@ keyed! {
         /// Who may open it; everybody if empty.
         pub visitors: Vec<Visitor> => Connection List,
         /// The treatment of plain HTTP.
-        pub http: Plain => Request Single,
-        /// The source of its certificate; chosen by [`Source::of`] if absent.
-        pub certificate: Option<Source> => Request Single,
+        pub http: PlainHttp => Request Single,
+        /// The source of its certificate; chosen by [`CertificateSource::of`] if absent.
+        pub certificate: Option<CertificateSource> => Request Single,
         /// The authorities of the certificates that clients must show.
-        pub client_ca: Option<Certificates> => Request Single,
+        pub client_ca: Option<CertificateList> => Request Single,
         /// The lowest version of TLS that clients may use.
         pub min_tls: Option<TlsVersion> => Request Single,
         /// Whether the instances end TLS themselves.
@@ -74,14 +77,14 @@ keyed! {
         /// The limits on all its requests together.
         pub rate_limit: Vec<RateLimit> => Request List,
         /// The form in which its instances get paths; that of its proxy if absent.
-        pub normalise_paths: Option<Paths> => Request Single,
+        pub normalise_paths: Option<PathForm> => Request Single,
     }
 }
 
 /// The treatment of requests without TLS, at a site that has a source of certificates.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Plain {
+pub enum PlainHttp {
     /// They are sent to HTTPS.
     #[default]
     Redirect,
@@ -92,7 +95,7 @@ pub enum Plain {
 /// The source of a site's certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Source {
+pub enum CertificateSource {
     /// The proxy's directory of certificates.
     Files,
     /// An ACME authority.
@@ -105,7 +108,7 @@ pub enum Source {
 
 /// The inputs to the choice of a source of certificates.
 #[derive(Debug, Clone, Copy)]
-pub struct Supply {
+pub struct AvailableSources {
     /// Whether a file covers the name.
     pub has_file: bool,
     /// Whether the name lies in the overlay's domain, or in a local one of the proxy.
@@ -114,23 +117,23 @@ pub struct Supply {
     pub has_acme: bool,
 }
 
-impl Source {
+impl CertificateSource {
     /// The source for a site of this name.
     #[must_use]
-    pub fn of(name: &str, settings: &Settings, available: Supply) -> Self {
+    pub fn of(name: &str, settings: &SiteSettings, available: AvailableSources) -> Self {
         settings.certificate.unwrap_or(match available {
-            Supply { has_file: true, .. } => Self::Files,
-            Supply { is_inner: true, .. } => Self::Inner,
+            AvailableSources { has_file: true, .. } => Self::Files,
+            AvailableSources { is_inner: true, .. } => Self::Inner,
             // With the DNS challenge, `names::validated_name` has taken the wildcard off.
-            Supply { has_acme: true, .. } if !name.starts_with('*') => Self::Acme,
-            Supply { has_acme, .. } if has_acme || settings.needs_tls() => Self::Files,
+            AvailableSources { has_acme: true, .. } if !name.starts_with('*') => Self::Acme,
+            AvailableSources { has_acme, .. } if has_acme || settings.needs_tls() => Self::Files,
             _ => Self::None,
         })
     }
 
     /// The source for a site whose file has expired, is gone or cannot be used. Another source may step in, but plain HTTP may not.
     #[must_use]
-    pub fn after_file(name: &str, settings: &Settings, available: Supply) -> Self {
+    pub fn after_file(name: &str, settings: &SiteSettings, available: AvailableSources) -> Self {
         match Self::of(name, settings, available) {
             Self::None if settings.certificate.is_none() => Self::Files,
             source => source,
@@ -153,16 +156,19 @@ impl Source {
 ///
 /// # Errors
 /// When it is too long, or no JSON object.
-pub fn table(text: &str) -> Result<Table, Invalid> {
+pub fn table(text: &str) -> Result<KeyTable, ValidationError> {
     if text.len() > MAX_TEXT_BYTES {
-        return Err(Invalid::new("", format!("it takes {} bytes, and {MAX_TEXT_BYTES} are allowed", text.len())));
+        return Err(ValidationError::new(
+            "",
+            format!("it takes {} bytes, and {MAX_TEXT_BYTES} are allowed", text.len()),
+        ));
     }
-    serde_json::from_str(text).map_err(|error| Invalid::new("", error.to_string()))
+    serde_json::from_str(text).map_err(|error| ValidationError::new("", error.to_string()))
 }
 
 /// The text of a definition. Equal tables have equal texts.
 #[must_use]
-pub fn text(table: Table) -> String {
+pub fn text(table: KeyTable) -> String {
     let mut value = Value::Object(table);
     value.sort_all_objects();
     value.to_string()
@@ -171,21 +177,23 @@ pub fn text(table: Table) -> String {
 /// Whether a site can have a key of this name.
 #[must_use]
 pub fn is_key(name: &str) -> bool {
-    name == "rule" || Rule::key(name).is_some() || Settings::key(name).is_some()
+    name == "rule" || Rule::key(name).is_some() || SiteSettings::key(name).is_some()
 }
 
 /// Turns single values into lists, under these keys.
-pub(crate) fn make_lists(table: &mut Table, keys: &[&str]) -> Result<(), Invalid> {
+pub(crate) fn make_lists(table: &mut KeyTable, keys: &[&str]) -> Result<(), ValidationError> {
     for (key, value) in table.iter_mut().filter(|(key, _)| keys.contains(&key.as_str())) {
         make_list(key, value)?;
     }
     Ok(())
 }
 
-fn make_list(key: &str, value: &mut Value) -> Result<(), Invalid> {
+fn make_list(key: &str, value: &mut Value) -> Result<(), ValidationError> {
     match value {
         // An empty list of sources or users would otherwise let everybody in.
-        Value::Array(list) if list.is_empty() => return Err(Invalid::new(key, "the list is empty; leave the key out")),
+        Value::Array(list) if list.is_empty() => {
+            return Err(ValidationError::new(key, "the list is empty; leave the key out"));
+        }
         Value::Array(_) | Value::Bool(false) => {}
         _ => *value = Value::Array(vec![value.take()]),
     }
@@ -197,8 +205,8 @@ impl Site {
     ///
     /// # Errors
     /// The first fault, with its key.
-    pub fn parse(name: &str, text: &str) -> Result<Self, Invalid> {
-        let Definition { settings, shared, mut rules } = Definition::read(name, table(text)?)?;
+    pub fn parse(name: &str, text: &str) -> Result<Self, ValidationError> {
+        let SiteParts { settings, shared, mut rules } = SiteParts::read(name, table(text)?)?;
 
         let has_default = rules.is_empty() || shared.destinations() > 0;
         if has_default {
@@ -218,11 +226,11 @@ impl Site {
     }
 
     /// The same for a Gateway, with the entry that each rule comes from.
-    pub(crate) fn of_entries(rules: Vec<Rule>, entries: &[Entry], order: RegexOrder) -> Self {
+    pub(crate) fn of_entries(rules: Vec<Rule>, entries: &[RuleEntry], order: RegexOrder) -> Self {
         Self {
-            settings: Settings::default(),
-            index: Index::new(&rules, entries, order),
-            dependencies: Dependence::of(&rules),
+            settings: SiteSettings::default(),
+            index: RuleIndex::new(&rules, entries, order),
+            dependencies: RequestDependencies::of(&rules),
             rules: rules.into(),
             has_default: false,
         }
@@ -257,12 +265,12 @@ impl Site {
 
     /// Every service that it sends anything to.
     #[must_use]
-    pub fn targets(&self) -> BTreeSet<Target> {
+    pub fn targets(&self) -> BTreeSet<RuleTarget> {
         self.rules.iter().flat_map(Rule::targets).cloned().collect()
     }
 }
 
-impl Settings {
+impl SiteSettings {
     /// Whether it does not exist for some clients, so that its name is meant to stay unknown.
     #[must_use]
     pub fn is_hidden(&self) -> bool {
@@ -281,18 +289,20 @@ impl Settings {
         self.client_ca.is_some() || self.min_tls.is_some()
     }
 
-    fn check(&self, name: &str) -> Result<(), Invalid> {
-        if self.min_tls.is_some() && self.certificate == Some(Source::None) {
-            return Err(Invalid::new("min_tls", "a site without a certificate cannot use TLS"));
+    fn check(&self, name: &str) -> Result<(), ValidationError> {
+        if self.min_tls.is_some() && self.certificate == Some(CertificateSource::None) {
+            return Err(ValidationError::new("min_tls", "a site without a certificate cannot use TLS"));
         }
-        if self.client_ca.is_some() && (self.http == Plain::Serve || self.certificate == Some(Source::None)) {
-            return Err(Invalid::new(
+        if self.client_ca.is_some()
+            && (self.http == PlainHttp::Serve || self.certificate == Some(CertificateSource::None))
+        {
+            return Err(ValidationError::new(
                 "client_ca",
                 "clients without TLS present no certificate, so the site cannot also serve plain HTTP",
             ));
         }
-        if self.certificate == Some(Source::Acme) && name == "*" {
-            return Err(Invalid::new(
+        if self.certificate == Some(CertificateSource::Acme) && name == "*" {
+            return Err(ValidationError::new(
                 "certificate",
                 "no authority signs a certificate for all names; use `files`, or a name such as *.example.com",
             ));
@@ -305,13 +315,13 @@ impl Settings {
 ///
 /// # Errors
 /// When the delegation names no hosts, or a destination of its own.
-pub fn claimed(delegation: &str, service: &str, protocol: Option<&str>) -> Result<String, Invalid> {
+pub fn claimed(delegation: &str, service: &str, protocol: Option<&str>) -> Result<String, ValidationError> {
     let mut table = table(delegation)?;
     if !table.contains_key("hosts") {
-        return Err(Invalid::new("hosts", "name the hosts whose containers may claim such names"));
+        return Err(ValidationError::new("hosts", "name the hosts whose containers may claim such names"));
     }
     if let Some(key) = DESTINATIONS.into_iter().find(|key| table.contains_key(*key)) {
-        return Err(Invalid::new(key, "a claimed name leads to the service that claims it"));
+        return Err(ValidationError::new(key, "a claimed name leads to the service that claims it"));
     }
     table.insert("to".to_owned(), service.into());
     if let Some(protocol) = protocol.filter(|_| !table.contains_key("passthrough")) {
@@ -326,7 +336,7 @@ mod tests {
 
     use super::*;
 
-    fn parse(site: Value) -> Result<Site, Invalid> {
+    fn parse(site: Value) -> Result<Site, ValidationError> {
         Site::parse("shop.example.com", &site.to_string())
     }
 
@@ -371,13 +381,15 @@ mod tests {
 
     #[test]
     fn site_is_never_plain_because_its_certificate_is_missing() {
-        let available = |has_acme| Supply { has_file: false, is_inner: false, has_acme };
-        let (open, closed) =
-            (Settings::default(), Settings { client_ca: Some(Certificates(Vec::new())), ..Settings::default() });
-        assert_eq!(Source::of("a.com", &open, available(false)), Source::None);
-        assert_eq!(Source::of("a.com", &open, available(true)), Source::Acme);
-        assert_eq!(Source::of("*.a.com", &open, available(true)), Source::Files);
-        assert_eq!(Source::of("a.com", &closed, available(false)), Source::Files);
+        let available = |has_acme| AvailableSources { has_file: false, is_inner: false, has_acme };
+        let (open, closed) = (
+            SiteSettings::default(),
+            SiteSettings { client_ca: Some(CertificateList(Vec::new())), ..SiteSettings::default() },
+        );
+        assert_eq!(CertificateSource::of("a.com", &open, available(false)), CertificateSource::None);
+        assert_eq!(CertificateSource::of("a.com", &open, available(true)), CertificateSource::Acme);
+        assert_eq!(CertificateSource::of("*.a.com", &open, available(true)), CertificateSource::Files);
+        assert_eq!(CertificateSource::of("a.com", &closed, available(false)), CertificateSource::Files);
     }
 
     #[test]
@@ -395,11 +407,11 @@ mod tests {
 
     #[test]
     fn manual_describes_every_key() {
-        use crate::keys::Keyed as _;
+        use crate::keys::HasKeys as _;
 
         let manual = include_str!("../../../docs/reference/sites.md");
         let of_rules = Rule::KEYS.iter().map(|key| key.name);
-        for name in of_rules.chain(Settings::KEYS.iter().map(|key| key.name)) {
+        for name in of_rules.chain(SiteSettings::KEYS.iter().map(|key| key.name)) {
             let is_described = manual.contains(&format!("`{name}`")) || manual.contains(&format!("`{name}."));
             assert!(is_described, "docs/reference/sites.md lacks `{name}`");
         }

@@ -3,11 +3,11 @@
 use serde_json::Value;
 
 use crate::backend_url::BackendUrl;
-use crate::site::Table;
+use crate::site::KeyTable;
 
 /// Lists the valid URLs that a definition leads to, each with its key.
 #[must_use]
-pub fn urls_of(definition: &Table) -> Vec<(String, BackendUrl)> {
+pub fn urls_of(definition: &KeyTable) -> Vec<(String, BackendUrl)> {
     let rules = match definition.get("rule") {
         Some(Value::Array(rules)) => rules.as_slice(),
         Some(single) => std::slice::from_ref(single),
@@ -21,7 +21,7 @@ pub fn urls_of(definition: &Table) -> Vec<(String, BackendUrl)> {
     found
 }
 
-fn in_rule(rule: &Table, parent: &str) -> Vec<(String, BackendUrl)> {
+fn in_rule(rule: &KeyTable, parent: &str) -> Vec<(String, BackendUrl)> {
     // serde also reads a table from the list of its values, where `to` comes first.
     let nested = |key| rule.get(key).and_then(|table| table.get("to").or(table.get(0)));
     let values = [("to", rule.get("to")), ("mirror.to", nested("mirror")), ("forward_auth.to", nested("forward_auth"))];

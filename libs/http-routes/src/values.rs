@@ -16,6 +16,9 @@ use serde_json::Value;
 
 use crate::backend_url::{self, BackendUrl, UrlError};
 
+#[doc(hidden)]
+pub use crate::former_names::values::*;
+
 /// The most services that one rule divides its requests among.
 const MAX_TARGETS: usize = 16;
 /// The most bytes of a compiled regular expression. Matching takes time in proportion to it.
@@ -27,14 +30,14 @@ const OWN_FIELDS: [&str; 7] =
 /// Why a definition is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{key}{}{why}", if key.is_empty() { "" } else { ": " })]
-pub struct Invalid {
+pub struct ValidationError {
     /// The path of the key at fault; empty for the whole.
     pub key: String,
     /// The cause.
     pub why: String,
 }
 
-impl Invalid {
+impl ValidationError {
     /// Builds the error.
     pub fn new(key: impl Into<String>, why: impl Into<String>) -> Self {
         Self { key: key.into(), why: why.into() }
@@ -52,10 +55,13 @@ impl Invalid {
 ///
 /// # Errors
 /// When the value is not a `T`.
-pub fn read<T: DeserializeOwned>(value: Value) -> Result<T, Invalid> {
+pub fn read<T: DeserializeOwned>(value: Value) -> Result<T, ValidationError> {
     serde_path_to_error::deserialize(value).map_err(|error| {
         let key = error.path().to_string();
-        Invalid::new(if key == "." { String::new() } else { key }, in_toml_terms(error.into_inner().to_string()))
+        ValidationError::new(
+            if key == "." { String::new() } else { key },
+            in_toml_terms(error.into_inner().to_string()),
+        )
     })
 }
 
@@ -174,9 +180,9 @@ parsed! {
 /// Certificates in DER, written as PEM.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Deserialize)]
 #[serde(try_from = "String")]
-pub struct Certificates(pub Vec<Vec<u8>>);
+pub struct CertificateList(pub Vec<Vec<u8>>);
 
-impl TryFrom<String> for Certificates {
+impl TryFrom<String> for CertificateList {
     type Error = &'static str;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
@@ -202,9 +208,9 @@ impl TryFrom<String> for Certificates {
 /// A regular expression that has to match a whole text.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(try_from = "String")]
-pub struct Pattern(pub Box<Regex>);
+pub struct AnchoredRegex(pub Box<Regex>);
 
-impl Pattern {
+impl AnchoredRegex {
     /// The expression as it was written.
     #[must_use]
     pub fn source(&self) -> &str {
@@ -213,7 +219,7 @@ impl Pattern {
     }
 }
 
-impl TryFrom<String> for Pattern {
+impl TryFrom<String> for AnchoredRegex {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
@@ -229,14 +235,14 @@ impl TryFrom<String> for Pattern {
 /// A service and which of its ports, or the URL of a server.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(try_from = "String")]
-pub struct Target {
+pub struct RuleTarget {
     /// The service, or the whole URL in its normal form.
     pub service: String,
     /// The number or name of the port.
     pub port: Option<String>,
 }
 
-impl Target {
+impl RuleTarget {
     /// Whether it names a server by URL.
     #[must_use]
     pub fn is_url(&self) -> bool {
@@ -250,7 +256,7 @@ impl Target {
     }
 }
 
-impl TryFrom<String> for Target {
+impl TryFrom<String> for RuleTarget {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
@@ -271,7 +277,7 @@ impl TryFrom<String> for Target {
     }
 }
 
-impl fmt::Display for Target {
+impl fmt::Display for RuleTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.service)?;
         self.port.iter().try_for_each(|port| write!(f, ":{port}"))
@@ -281,15 +287,15 @@ impl fmt::Display for Target {
 /// Services with their weights, of which at least one is above zero.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(try_from = "Value")]
-pub struct Targets(pub Vec<(Target, u32)>);
+pub struct WeightedTargets(pub Vec<(RuleTarget, u32)>);
 
-impl Targets {
+impl WeightedTargets {
     /// The position of the target that a random number chooses.
     #[must_use]
     pub fn choose(&self, random: u32) -> usize {
         let total: u64 = self.0.iter().map(|(_, weight)| u64::from(*weight)).sum();
         let (point, mut sum) = ((u64::from(random) * total) >> 32, 0);
-        let reaches = |(_, weight): &(Target, u32)| {
+        let reaches = |(_, weight): &(RuleTarget, u32)| {
             sum += u64::from(*weight);
             point < sum
         };
@@ -297,7 +303,7 @@ impl Targets {
     }
 }
 
-impl TryFrom<Value> for Targets {
+impl TryFrom<Value> for WeightedTargets {
     type Error = String;
 
     fn try_from(value: Value) -> Result<Self, String> {
@@ -305,7 +311,7 @@ impl TryFrom<Value> for Targets {
             let weight = weight.as_u64().filter(|weight| *weight <= 1_000_000);
             Ok((name.try_into()?, weight.ok_or("a weight is a whole number from 0 to 1,000,000")? as u32))
         };
-        let all: Vec<(Target, u32)> = match value {
+        let all: Vec<(RuleTarget, u32)> = match value {
             Value::String(name) => vec![(name.try_into()?, 1)],
             Value::Object(weights) => weights.into_iter().map(weighted).collect::<Result<_, String>>()?,
             _ => return Err("give a service, a URL, or weights as in { api = 90, api-next = 10 }".to_owned()),
@@ -325,7 +331,7 @@ mod tests {
 
     #[test]
     fn weights_divide_the_random_numbers_and_zero_gets_none() {
-        let targets: Targets = read(json!({ "a": 90, "b": 0, "c": 10 })).unwrap();
+        let targets: WeightedTargets = read(json!({ "a": 90, "b": 0, "c": 10 })).unwrap();
         let mut counts = [0; 3];
         (0..1000).for_each(|n| counts[targets.choose(n * (u32::MAX / 1000) + 5000)] += 1);
         assert_eq!(counts, [900, 0, 100]);
@@ -333,23 +339,23 @@ mod tests {
 
     #[test]
     fn pattern_cannot_escape_its_anchors() {
-        let pattern = Pattern::try_from("/a|/b".to_owned()).unwrap();
+        let pattern = AnchoredRegex::try_from("/a|/b".to_owned()).unwrap();
         assert!(pattern.0.is_match("/b") && !pattern.0.is_match("/a/x") && !pattern.0.is_match("/x/b"));
-        assert!(Pattern::try_from("/a)|(/b".to_owned()).is_err());
+        assert!(AnchoredRegex::try_from("/a)|(/b".to_owned()).is_err());
     }
 
     #[test]
     fn private_key_among_certificates_is_refused() {
         let certificate = include_str!("authority.test.pem").replace('\n', "\r\n");
-        assert_eq!(Certificates::try_from(certificate.repeat(2)).unwrap().0.len(), 2);
-        assert!(Certificates::try_from(certificate.replacen("MII", "MIJ", 1)).is_err());
-        assert!(Certificates::try_from(format!("{certificate}-----BEGIN EC PRIVATE KEY-----")).is_err());
-        assert!(Certificates::try_from("/etc/ca.pem".to_owned()).is_err());
+        assert_eq!(CertificateList::try_from(certificate.repeat(2)).unwrap().0.len(), 2);
+        assert!(CertificateList::try_from(certificate.replacen("MII", "MIJ", 1)).is_err());
+        assert!(CertificateList::try_from(format!("{certificate}-----BEGIN EC PRIVATE KEY-----")).is_err());
+        assert!(CertificateList::try_from("/etc/ca.pem".to_owned()).is_err());
     }
 
     #[test]
     fn value_of_the_wrong_type_is_explained_without_rust_types() {
-        let why = read::<crate::rule::Retry>(3.into()).unwrap_err().why;
+        let why = read::<crate::rule::RetryPolicy>(3.into()).unwrap_err().why;
         assert_eq!(why, "invalid type: integer `3`, expected a table; name one of its keys after a dot");
     }
 }

@@ -4,19 +4,22 @@ use serde::{Deserialize, Serialize};
 
 use crate::values::quoted;
 
+#[doc(hidden)]
+pub use crate::former_names::variables::*;
+
 /// The most variables in one text, which bounds its expansion.
 pub(crate) const MAX_VARIABLES: usize = 16;
 
 /// One line of text with variables.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct Text {
+pub struct NginxText {
     source: String,
-    parts: Vec<Part>,
+    parts: Vec<TextPart>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Part {
+enum TextPart {
     Literal(String),
     Variable(Variable),
 }
@@ -78,7 +81,7 @@ pub enum TextError {
     TooManyVariables,
 }
 
-impl Text {
+impl NginxText {
     /// Parses a text in which `$name` and `${name}` are variables.
     ///
     /// # Errors
@@ -92,14 +95,14 @@ impl Text {
         }
 
         let mut segments = source.split('$');
-        let mut parts = vec![Part::Literal(segments.next().unwrap_or_default().to_owned())];
+        let mut parts = vec![TextPart::Literal(segments.next().unwrap_or_default().to_owned())];
         for segment in segments {
             let name_end = segment.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(segment.len());
             let in_braces = segment.strip_prefix('{').and_then(|rest| rest.split_once('}'));
             let (name, rest) = in_braces.unwrap_or(segment.split_at(name_end));
 
             let variable = Variable::named(name).ok_or_else(|| TextError::UnknownVariable(name.to_owned()))?;
-            parts.extend([Part::Variable(variable), Part::Literal(rest.to_owned())]);
+            parts.extend([TextPart::Variable(variable), TextPart::Literal(rest.to_owned())]);
         }
         Ok(Self { source: source.to_owned(), parts })
     }
@@ -113,8 +116,8 @@ impl Text {
     /// Its variables, in their order.
     pub fn variables(&self) -> impl Iterator<Item = &Variable> {
         self.parts.iter().filter_map(|part| match part {
-            Part::Variable(variable) => Some(variable),
-            Part::Literal(_) => None,
+            TextPart::Variable(variable) => Some(variable),
+            TextPart::Literal(_) => None,
         })
     }
 
@@ -123,15 +126,15 @@ impl Text {
         let mut expanded = Vec::new();
         for part in &self.parts {
             match part {
-                Part::Literal(text) => expanded.extend(text.as_bytes()),
-                Part::Variable(variable) => append(variable, &mut expanded),
+                TextPart::Literal(text) => expanded.extend(text.as_bytes()),
+                TextPart::Variable(variable) => append(variable, &mut expanded),
             }
         }
         expanded
     }
 }
 
-impl TryFrom<String> for Text {
+impl TryFrom<String> for NginxText {
     type Error = TextError;
 
     fn try_from(source: String) -> Result<Self, TextError> {
@@ -139,8 +142,8 @@ impl TryFrom<String> for Text {
     }
 }
 
-impl From<Text> for String {
-    fn from(text: Text) -> Self {
+impl From<NginxText> for String {
+    fn from(text: NginxText) -> Self {
         text.source
     }
 }

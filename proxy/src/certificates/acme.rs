@@ -13,7 +13,7 @@ use std::time::Duration;
 use instant_acme::{
     Account, AuthorizationStatus, ChallengeStatus, ChallengeType, Identifier, NewOrder, Order, OrderStatus,
 };
-use overlay_routes::proxy::{Acme, Challenge};
+use overlay_routes::proxy::{AcmeChallenge, AcmeSettings};
 use parking_lot::Mutex;
 use rcgen::{CertificateParams, DistinguishedName, KeyPair, PKCS_ECDSA_P256_SHA256};
 use tokio::time::{Instant, sleep};
@@ -54,7 +54,7 @@ pub(super) trait OrderHooks: Sync {
 }
 
 pub(super) struct AcmeClient<R> {
-    pub(super) settings: Arc<Acme>,
+    pub(super) settings: Arc<AcmeSettings>,
     pub(super) directory: String,
     account: LazyAccount<R>,
     journal: &'static Mutex<Journal>,
@@ -62,7 +62,12 @@ pub(super) struct AcmeClient<R> {
 
 impl<R: Remote> AcmeClient<R> {
     /// Creates a client, without contacting the authority yet.
-    pub(super) fn new(settings: Acme, remote: Arc<R>, storage: Storage, journal: &'static Mutex<Journal>) -> Self {
+    pub(super) fn new(
+        settings: AcmeSettings,
+        remote: Arc<R>,
+        storage: Storage,
+        journal: &'static Mutex<Journal>,
+    ) -> Self {
         let settings = Arc::new(settings);
         let account = LazyAccount::new(remote, Arc::clone(&settings), storage);
         Self { directory: settings.directory.0.to_string(), settings, account, journal }
@@ -262,9 +267,9 @@ impl<R: Remote> AcmeClient<R> {
         hooks: &impl OrderHooks,
     ) -> Result<(), OrderError> {
         let kind = match self.settings.challenge {
-            Challenge::Http => ChallengeType::Http01,
-            Challenge::TlsAlpn => ChallengeType::TlsAlpn01,
-            Challenge::Dns => ChallengeType::Dns01,
+            AcmeChallenge::Http => ChallengeType::Http01,
+            AcmeChallenge::TlsAlpn => ChallengeType::TlsAlpn01,
+            AcmeChallenge::Dns => ChallengeType::Dns01,
         };
 
         let mut authorizations = order.authorizations();

@@ -16,7 +16,7 @@ use hyper::Uri;
 use instant_acme::ExternalAccountKey;
 use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
-use overlay_routes::proxy::{Acme, Challenge};
+use overlay_routes::proxy::{AcmeChallenge, AcmeSettings};
 
 pub(super) use self::fault::Fault;
 pub(super) use self::providers::{Api, Cloudflare, CloudflareLogin, Provider, Rfc2136, Webhook, WebhookMode};
@@ -90,7 +90,7 @@ impl Credentials {
     }
 
     /// The problems of the file for a proxy with these settings.
-    pub(super) fn problems(&self, settings: Option<&Acme>) -> Vec<Problem> {
+    pub(super) fn problems(&self, settings: Option<&AcmeSettings>) -> Vec<Problem> {
         let path = self.path.display();
         let mut problems = Vec::new();
         let mut add = |what: &str, why: String, next: &str| {
@@ -98,7 +98,7 @@ impl Credentials {
         };
 
         if let Some(settings) = settings {
-            if settings.challenge == Challenge::Dns
+            if settings.challenge == AcmeChallenge::Dns
                 && let Err(fault) = self.provider()
             {
                 add("this host cannot order certificates by DNS", format!("{path}: {fault}"), fault.advice());

@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use instant_acme::ExternalAccountKey;
-use overlay_routes::proxy::{Acme, Challenge};
+use overlay_routes::proxy::{AcmeChallenge, AcmeSettings};
 use overlay_wire::service::Span;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
@@ -85,8 +85,8 @@ impl DnsSolver {
     }
 
     /// Whether this host has the credentials that the challenge needs.
-    pub(super) fn can_order(&self, settings: &Acme) -> bool {
-        settings.challenge != Challenge::Dns || self.credentials.load().provider().is_ok()
+    pub(super) fn can_order(&self, settings: &AcmeSettings) -> bool {
+        settings.challenge != AcmeChallenge::Dns || self.credentials.load().provider().is_ok()
     }
 
     /// A number that changes with the credentials, and not with a restart.
@@ -94,7 +94,7 @@ impl DnsSolver {
         self.credentials.load().revision()
     }
 
-    pub(super) fn external_account(&self, settings: &Acme) -> Result<Option<ExternalAccountKey>, DnsError> {
+    pub(super) fn external_account(&self, settings: &AcmeSettings) -> Result<Option<ExternalAccountKey>, DnsError> {
         Ok(self.credentials.load().external_account(&settings.directory.0)?)
     }
 
@@ -108,7 +108,7 @@ impl DnsSolver {
     /// The record is removed when the result is dropped, and also if this fails or is cancelled.
     pub(super) async fn present(
         &self,
-        settings: &Acme,
+        settings: &AcmeSettings,
         domain: &str,
         key_authorization: &str,
     ) -> Result<Published<TxtRecord>, DnsError> {
@@ -132,7 +132,7 @@ impl DnsSolver {
     async fn place(
         &self,
         record: &mut Record,
-        settings: &Acme,
+        settings: &AcmeSettings,
         provider: &Provider,
     ) -> Result<(TxtRecord, Location), DnsError> {
         let mut locator = Locator::new(settings);

@@ -1,7 +1,7 @@
 //! The reasons why an order fails (RFC 8555, section 6.7), and the advice for each.
 
 use instant_acme::Problem;
-use overlay_routes::proxy::Challenge;
+use overlay_routes::proxy::AcmeChallenge;
 use serde::{Deserialize, Serialize};
 
 /// The longest cause that is kept. It may quote the authority.
@@ -121,9 +121,9 @@ impl ErrorKind {
         )
     }
 
-    pub(super) fn advice(self, challenge: Challenge) -> &'static str {
+    pub(super) fn advice(self, challenge: AcmeChallenge) -> &'static str {
         match (self, challenge) {
-            (Self::RateLimited, Challenge::Dns) => "wait until the authority's rate limit allows it",
+            (Self::RateLimited, AcmeChallenge::Dns) => "wait until the authority's rate limit allows it",
             (Self::RateLimited, _) => {
                 "wait until the authority's rate limit allows it; with `--acme-dns`, many names share one certificate"
             }
@@ -131,11 +131,13 @@ impl ErrorKind {
             (Self::Unreachable | Self::NotFound, _) => {
                 "check `acme.directory` and `acme.ca`, and that the policy lets the proxy reach the authority"
             }
-            (Self::Validation, Challenge::Http) => "check that the name leads to the proxy's port 80 from the internet",
-            (Self::Validation, Challenge::TlsAlpn) => {
+            (Self::Validation, AcmeChallenge::Http) => {
+                "check that the name leads to the proxy's port 80 from the internet"
+            }
+            (Self::Validation, AcmeChallenge::TlsAlpn) => {
                 "check that the name leads to the proxy's port 443 from the internet, and that nothing in front of it terminates TLS"
             }
-            (Self::Validation | Self::Lookup, Challenge::Dns) => {
+            (Self::Validation | Self::Lookup, AcmeChallenge::Dns) => {
                 "check that the DNS provider serves the zone that the authority sees; if it is slow, set `acme.dns_delay`"
             }
             (Self::Lookup, _) => "give the name a public address in DNS, or use `--acme-dns`",

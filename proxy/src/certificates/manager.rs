@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::Result;
 use arc_swap::ArcSwap;
 use overlay_control::api::{CertificateState, ProxyPeer, ProxyRunState};
-use overlay_routes::proxy::{Acme, Challenge, LOCAL_AUTHORITY};
+use overlay_routes::proxy::{AcmeChallenge, AcmeSettings, LOCAL_AUTHORITY};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
@@ -255,7 +255,7 @@ impl<R: Remote> Manager<R> {
         );
 
         // Peers know this before the challenge is switched on, so they keep to their ranks from the first order.
-        let by_dns = Acme { challenge: Challenge::Dns, ..tables.settings.acme.clone().unwrap_or_default() };
+        let by_dns = AcmeSettings { challenge: AcmeChallenge::Dns, ..tables.settings.acme.clone().unwrap_or_default() };
         let has_dns_provider = self.remote.can_order(&by_dns);
         self.status.change_state(|state| state.has_dns_provider = has_dns_provider);
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use overlay_routes::proxy::Challenge;
+use overlay_routes::proxy::AcmeChallenge;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
@@ -200,7 +200,7 @@ impl<R: Remote> OrderHooks for AcmeOrder<'_, R> {
     async fn present(&self, response: ChallengeResponse) -> Result<(), OrderError> {
         let settings = &self.client.settings;
 
-        if settings.challenge != Challenge::Dns {
+        if settings.challenge != AcmeChallenge::Dns {
             // The authority may connect to any host of the proxy.
             self.order.store.challenges.insert(response.clone());
             self.order.tell_peers(&PeerRequest { challenge: Some(response), ..PeerRequest::default() }).await;

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use overlay_routes::names::certificate_names;
-use overlay_routes::site::Source;
+use overlay_routes::site::CertificateSource;
 
 use super::store::Store;
 use crate::storage::Storage;
@@ -30,7 +30,7 @@ pub(super) fn update<'a>(store: &Store, storage: &Storage, tables: &'a Tables) -
     let mut plain = BTreeSet::new();
     let mut waiting = Vec::new();
     for site in tables.sites.values().filter(|site| !site.site.settings.passthrough) {
-        if store.source(site, &site.name, tables) == Source::None {
+        if store.source(site, &site.name, tables) == CertificateSource::None {
             plain.insert(site.name.clone());
         } else if store.stays_plain(site, &site.name, tables) && !is_certified_elsewhere(site) {
             plain.insert(site.name.clone());

@@ -7,7 +7,7 @@ use std::cmp::Ordering;
 use std::time::Duration;
 
 use overlay_control::api::ProxyRunState;
-use overlay_routes::proxy::Challenge;
+use overlay_routes::proxy::AcmeChallenge;
 
 use super::inner::{domain_of, is_authority};
 use super::public_pki::Grade;
@@ -25,7 +25,7 @@ const TIME_TO_START: Duration = Duration::from_secs(15);
 pub(super) fn order_delay(name: &str, tables: &Tables) -> Duration {
     let own_rank = rank(name, &tables.host);
     let needs_dns =
-        !is_authority(name) && tables.settings.acme.as_ref().is_some_and(|acme| acme.challenge == Challenge::Dns);
+        !is_authority(name) && tables.settings.acme.as_ref().is_some_and(|acme| acme.challenge == AcmeChallenge::Dns);
 
     tables
         .others()

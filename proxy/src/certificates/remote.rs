@@ -5,7 +5,7 @@ use bytes::Bytes;
 use hyper::{Request, Response};
 use instant_acme::ExternalAccountKey;
 use overlay_control::api::ProxyPeer;
-use overlay_routes::proxy::Acme;
+use overlay_routes::proxy::AcmeSettings;
 
 use super::challenges::ChallengeResponse;
 use super::error::OrderError;
@@ -33,24 +33,24 @@ pub(super) trait Remote: Send + Sync + 'static {
 
     fn call_authority(
         &self,
-        settings: &Acme,
+        settings: &AcmeSettings,
         request: Request<Bytes>,
     ) -> impl Future<Output = Result<Response<Bytes>>> + Send;
 
     /// Creates the record for a challenge, and waits until the authority can see it.
     fn publish_record(
         &self,
-        settings: &Acme,
+        settings: &AcmeSettings,
         response: &ChallengeResponse,
     ) -> impl Future<Output = Result<Published<Self::TxtRecord>, OrderError>> + Send;
 
     /// Whether this host has the credentials that the kind of challenge needs.
-    fn can_order(&self, settings: &Acme) -> bool;
+    fn can_order(&self, settings: &AcmeSettings) -> bool;
 
     /// A number that changes with the credentials.
     fn credentials_revision(&self) -> u64;
 
-    fn external_account(&self, settings: &Acme) -> Result<Option<ExternalAccountKey>, OrderError>;
+    fn external_account(&self, settings: &AcmeSettings) -> Result<Option<ExternalAccountKey>, OrderError>;
 
     /// Takes the credentials out of a text.
     fn redact(&self, text: &str) -> String;

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use overlay_control::api::{CertificateState, Problem};
 use overlay_control::{ProblemCode, Timestamp};
-use overlay_routes::site::Source;
+use overlay_routes::site::CertificateSource;
 
 pub(super) use self::orders::OrderReport;
 use super::requirements::{MAX_ORDERED, SiteFault};
@@ -104,7 +104,7 @@ impl Report {
                      it serves plain HTTP only if you set its `certificate` to `none`"
                 );
                 self.add_problem(&missing, reason.explanation(), &next);
-                self.add_missing(state(name, Source::Files, None));
+                self.add_missing(state(name, CertificateSource::Files, None));
             }
             SiteFault::ExpiringFile(expiry) => self.add_problem(
                 &format!("the certificate of {name} {expiry}"),
@@ -116,14 +116,14 @@ impl Report {
 
     /// Adds a site that speaks plain HTTP until it has a certificate.
     pub(super) fn add_plain(&mut self, name: &str) {
-        self.add_missing(state(name, Source::None, None));
+        self.add_missing(state(name, CertificateSource::None, None));
     }
 
     fn add_unordered(&mut self, name: &str, why: &str, next: &str) {
         self.add_problem(&format!("no certificate is ordered for {name}"), why, next);
 
         let note = self.note(why.to_owned());
-        self.add_missing(CertificateState { note, ..state(name, Source::Acme, None) });
+        self.add_missing(CertificateState { note, ..state(name, CertificateSource::Acme, None) });
     }
 
     fn add_missing(&mut self, state: CertificateState) {
@@ -141,7 +141,7 @@ impl Report {
 
     pub(super) fn add_files(&mut self, files: &CertificatesByName) {
         for (name, certificate) in files.iter().take(MAX_REPORTED_FILES) {
-            self.certificates.push(state(name, Source::Files, Some(certificate)));
+            self.certificates.push(state(name, CertificateSource::Files, Some(certificate)));
         }
 
         let mut bytes = 0;
@@ -174,7 +174,7 @@ impl Report {
     }
 }
 
-fn state(name: &str, source: Source, certificate: Option<&Certificate>) -> CertificateState {
+fn state(name: &str, source: CertificateSource, certificate: Option<&Certificate>) -> CertificateState {
     CertificateState {
         name: name.to_owned(),
         source: source.name().to_owned(),

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering::Relaxed;
 
 use overlay_routes::names::certificate_names;
-use overlay_routes::site::Source;
+use overlay_routes::site::CertificateSource;
 
 use self::orders::Planner;
 use super::backoff::{Backoff, DefinitionsHash};
@@ -73,14 +73,14 @@ impl<'a> Requirements<'a> {
             }
 
             let outcome = match store.source(site, &site.name, tables) {
-                Source::Inner => requirements.require_inner_authority(site, tables),
-                Source::Acme if tables.settings.acme.is_none() => Err(SiteFault::NoAcmeAuthority),
-                Source::Acme => {
+                CertificateSource::Inner => requirements.require_inner_authority(site, tables),
+                CertificateSource::Acme if tables.settings.acme.is_none() => Err(SiteFault::NoAcmeAuthority),
+                CertificateSource::Acme => {
                     by_acme.push(site.as_ref());
                     Ok(())
                 }
-                Source::Files => check_file(site, tables, store, now_ms),
-                Source::None => Ok(()),
+                CertificateSource::Files => check_file(site, tables, store, now_ms),
+                CertificateSource::None => Ok(()),
             };
             if let Err(fault) = outcome {
                 requirements.faults.push((&site.name, fault));

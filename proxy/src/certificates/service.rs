@@ -9,7 +9,7 @@ use bytes::Bytes;
 use hyper::{Request, Response};
 use instant_acme::ExternalAccountKey;
 use overlay_control::api::ProxyPeer;
-use overlay_routes::proxy::Acme;
+use overlay_routes::proxy::AcmeSettings;
 use tokio::net::TcpListener;
 
 use super::challenges::ChallengeResponse;
@@ -79,19 +79,19 @@ impl Remote for Network {
         self.channel.call(peer, request).await
     }
 
-    async fn call_authority(&self, settings: &Acme, request: Request<Bytes>) -> Result<Response<Bytes>> {
+    async fn call_authority(&self, settings: &AcmeSettings, request: Request<Bytes>) -> Result<Response<Bytes>> {
         self.fetcher.fetch(request, &Trust::new(settings.ca.as_ref(), None)).await
     }
 
     async fn publish_record(
         &self,
-        settings: &Acme,
+        settings: &AcmeSettings,
         response: &ChallengeResponse,
     ) -> Result<Published<TxtRecord>, OrderError> {
         Ok(self.solver.present(settings, &response.name, &response.key_authorization).await?)
     }
 
-    fn can_order(&self, settings: &Acme) -> bool {
+    fn can_order(&self, settings: &AcmeSettings) -> bool {
         self.solver.can_order(settings)
     }
 
@@ -99,7 +99,7 @@ impl Remote for Network {
         self.solver.credentials_revision()
     }
 
-    fn external_account(&self, settings: &Acme) -> Result<Option<ExternalAccountKey>, OrderError> {
+    fn external_account(&self, settings: &AcmeSettings) -> Result<Option<ExternalAccountKey>, OrderError> {
         Ok(self.solver.external_account(settings)?)
     }
 

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use arc_swap::ArcSwap;
 use overlay_routes::names::certificate_names;
 use overlay_routes::proxy::validated_name;
-use overlay_routes::site::{Source, Supply};
+use overlay_routes::site::{AvailableSources, CertificateSource};
 use parking_lot::{Mutex, RwLock};
 
 use super::challenges::Challenges;
@@ -49,28 +49,30 @@ pub(crate) struct Store {
 
 impl Store {
     /// The source of a site's certificate for one of its hosts.
-    pub(crate) fn source(&self, site: &CompiledSite, host: &str, tables: &Tables) -> Source {
+    pub(crate) fn source(&self, site: &CompiledSite, host: &str, tables: &Tables) -> CertificateSource {
         let file = self.file_certificate(host).or_else(|| self.file_certificate(&site.name));
         let has_file = file.as_ref().is_some_and(|certificate| unix_ms() < certificate.valid_ms.end);
-        let available = Supply { has_file, is_inner: tables.signs(site), has_acme: tables.settings.acme.is_some() };
+        let available =
+            AvailableSources { has_file, is_inner: tables.signs(site), has_acme: tables.settings.acme.is_some() };
         let name = validated_name(&site.name, tables.settings.acme.as_ref());
 
         if file.is_some() || self.expected.load().reason(site, host, tables).is_some() {
-            Source::after_file(name, &site.site.settings, available)
+            CertificateSource::after_file(name, &site.site.settings, available)
         } else {
-            Source::of(name, &site.site.settings, available)
+            CertificateSource::of(name, &site.site.settings, available)
         }
     }
 
     /// Whether a site's clients are meant to use TLS.
     pub(crate) fn expects_tls(&self, site: &CompiledSite, host: &str, tables: &Tables) -> bool {
-        self.source(site, host, tables) != Source::None && !self.stays_plain(site, host, tables)
+        self.source(site, host, tables) != CertificateSource::None && !self.stays_plain(site, host, tables)
     }
 
     /// Whether a site that spoke plain HTTP before ACME goes on doing so, because it has no certificate yet.
     pub(super) fn stays_plain(&self, site: &CompiledSite, host: &str, tables: &Tables) -> bool {
         let needs_tls = site.authenticates || site.site.settings.needs_tls();
-        let awaits_acme = site.site.settings.certificate.is_none() && self.source(site, host, tables) == Source::Acme;
+        let awaits_acme =
+            site.site.settings.certificate.is_none() && self.source(site, host, tables) == CertificateSource::Acme;
 
         awaits_acme
             && !needs_tls
@@ -88,9 +90,11 @@ impl Store {
         };
 
         match self.source(site, name, tables) {
-            Source::Files | Source::None => file_or_default(),
-            Source::Acme => self.acme_certificate(&site.name, tables).or_else(|| self.file_certificate(name)),
-            Source::Inner => self
+            CertificateSource::Files | CertificateSource::None => file_or_default(),
+            CertificateSource::Acme => {
+                self.acme_certificate(&site.name, tables).or_else(|| self.file_certificate(name))
+            }
+            CertificateSource::Inner => self
                 .inner_certificate(&site.name, tables.settings.local_authority(&site.name).filter(|_| !site.is_inner)),
         }
     }

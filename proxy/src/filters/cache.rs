@@ -13,7 +13,7 @@ use hyper::body::{Body, Frame, SizeHint};
 use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::http::Extensions;
 use hyper::{StatusCode, Uri};
-use overlay_routes::cache::{Audience, CONDITIONS, Cache, Freshness, Stored, is_unchanged};
+use overlay_routes::cache::{CONDITIONS, CacheAudience, CacheFreshness, CachedResponse, ResponseCache, is_unchanged};
 use overlay_routes::normalise;
 use parking_lot::Mutex;
 
@@ -29,7 +29,7 @@ const GENERATIONS: usize = 32;
 
 #[derive(Debug, Default)]
 pub(crate) struct SharedCache {
-    stored: Mutex<Cache>,
+    stored: Mutex<ResponseCache>,
     header_cases: HeaderCases,
     capacity: AtomicUsize,
     /// The bytes of all bodies: stored ones, those that are still arriving, and evicted ones that clients still read.
@@ -71,7 +71,7 @@ pub(crate) struct CacheKey {
     pub(crate) url: String,
     /// A hash of the site's definition, the rule, the scheme and the path's spelling.
     pub(crate) rule_id: u64,
-    pub(crate) audience: Audience,
+    pub(crate) audience: CacheAudience,
 }
 
 /// The origin of a cacheable request's response.
@@ -111,7 +111,7 @@ pub(crate) struct Lookup {
     key: CacheKey,
     generation: u64,
     requested_ms: u64,
-    stored: Option<Arc<Stored>>,
+    stored: Option<Arc<CachedResponse>>,
     /// The client's own conditions, where those of the cache have taken their place.
     conditions: HeaderMap,
 }
@@ -178,7 +178,7 @@ impl Lookup {
     }
 
     /// Updates a stored response with the headers of a 304, and returns it.
-    fn refresh(&self, stale: &Stored, request: &HeaderMap, not_modified: &HeaderMap) -> ProxyResponse {
+    fn refresh(&self, stale: &CachedResponse, request: &HeaderMap, not_modified: &HeaderMap) -> ProxyResponse {
         let headers = stale.updated(not_modified);
         let header_case = self.header_case_of(stale);
         match self.entry(request, stale.status, &headers) {
@@ -194,7 +194,7 @@ impl Lookup {
         response
     }
 
-    fn header_case_of(&self, stored: &Stored) -> Extensions {
+    fn header_case_of(&self, stored: &CachedResponse) -> Extensions {
         self.cache.header_cases.find(self.key.rule_id, &stored.headers).unwrap_or_default()
     }
 
@@ -223,12 +223,12 @@ impl Lookup {
     }
 
     /// The entry for a response, still without its body; `None` if it may not be stored.
-    fn entry(&self, request: &HeaderMap, status: StatusCode, headers: &HeaderMap) -> Option<Stored> {
-        let freshness = Freshness::of((status, headers), self.key.audience, self.requested_ms..unix_ms())?;
-        Some(Stored::new(self.key.rule_id, request, (status, headers), freshness))
+    fn entry(&self, request: &HeaderMap, status: StatusCode, headers: &HeaderMap) -> Option<CachedResponse> {
+        let freshness = CacheFreshness::of((status, headers), self.key.audience, self.requested_ms..unix_ms())?;
+        Some(CachedResponse::new(self.key.rule_id, request, (status, headers), freshness))
     }
 
-    fn store(&self, mut entry: Stored, body: Bytes) {
+    fn store(&self, mut entry: CachedResponse, body: Bytes) {
         entry.body = body;
         let mut cache = self.cache.stored.lock();
         if self.cache.generation(&self.key.url).load(Relaxed) == self.generation {
@@ -238,7 +238,7 @@ impl Lookup {
 }
 
 /// A response from the cache, or 304 if the client's conditions show that it has this version.
-fn stored_response(stored: &Stored, mut headers: HeaderMap, conditions: &HeaderMap) -> ProxyResponse {
+fn stored_response(stored: &CachedResponse, mut headers: HeaderMap, conditions: &HeaderMap) -> ProxyResponse {
     let mut response = ProxyResponse::default();
     if stored.status == StatusCode::OK && is_unchanged(conditions, &headers) {
         *response.status_mut() = StatusCode::NOT_MODIFIED;
@@ -258,7 +258,7 @@ struct Filling {
     copy: CountedBody,
     max_bytes: usize,
     /// `None` once it is stored or given up.
-    entry: Option<Stored>,
+    entry: Option<CachedResponse>,
     lookup: Lookup,
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
-use overlay_routes::rule::Fault;
+use overlay_routes::rule::FaultInjection;
 
 use crate::status::{MAX_SHOWN, problem};
 use crate::tables::{CompiledSite, Tables};
@@ -59,11 +59,11 @@ fn fallback(compiled: &CompiledSite, owner: Owner) -> Option<Problem> {
     Some(problem(code, what, why, format!("when the test is over, {remedy}")))
 }
 
-fn percent(fault: &Fault) -> f64 {
+fn percent(fault: &FaultInjection) -> f64 {
     fault.percent.unwrap_or(100.0)
 }
 
-fn effect(fault: &Fault) -> Option<String> {
+fn effect(fault: &FaultInjection) -> Option<String> {
     match (fault.delay, fault.status) {
         (Some(delay), Some(status)) => Some(format!("a delay of {delay} and the status {status}")),
         (Some(delay), None) => Some(format!("a delay of {delay}")),

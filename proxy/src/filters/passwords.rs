@@ -12,7 +12,7 @@ use hyper::HeaderMap;
 use hyper::header::HeaderValue;
 use overlay_routes::Reason;
 use overlay_routes::limit::client_key;
-use overlay_routes::rule::User;
+use overlay_routes::rule::HtpasswdUser;
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, Semaphore};
 
@@ -52,7 +52,7 @@ impl Passwords {
     /// The name of the user whose password a request has.
     pub(crate) async fn check(
         &self,
-        users: &[User],
+        users: &[HtpasswdUser],
         realm: &str,
         headers: &HeaderMap,
         client: IpAddr,
@@ -133,7 +133,7 @@ impl Passwords {
 }
 
 /// The user whose hash an unknown name is checked against. Hashes differ in cost, so clients must not be able to predict it.
-fn placeholder_user<'a>(users: &'a [User], name: &[u8]) -> Option<&'a User> {
+fn placeholder_user<'a>(users: &'a [HtpasswdUser], name: &[u8]) -> Option<&'a HtpasswdUser> {
     let choice = digest::short(&[&users.first()?.hash, &String::from_utf8_lossy(name)]);
     users.get(choice as usize % users.len())
 }

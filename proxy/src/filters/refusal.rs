@@ -2,7 +2,7 @@
 
 use hyper::header::{self, HeaderValue};
 use overlay_routes::Reason;
-use overlay_routes::jwt::Rejection;
+use overlay_routes::jwt::JwtRejection;
 
 use crate::response::{EarlyResponse, ProxyResponse, Source, local_response};
 
@@ -23,10 +23,10 @@ impl Refusal {
     }
 
     /// Asks for a token, and names the check that has failed (RFC 6750, section 3).
-    pub(super) fn of_token(realm: &str, rejection: Rejection) -> Self {
+    pub(super) fn of_token(realm: &str, rejection: JwtRejection) -> Self {
         let error = match rejection {
-            Rejection::Missing => String::new(),
-            Rejection::Repeated => format!(", error=\"invalid_request\", error_description=\"{rejection}\""),
+            JwtRejection::Missing => String::new(),
+            JwtRejection::Repeated => format!(", error=\"invalid_request\", error_description=\"{rejection}\""),
             _ => format!(", error=\"invalid_token\", error_description=\"{rejection}\""),
         };
 

@@ -9,7 +9,7 @@ use hyper::header::AUTHORIZATION;
 use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
 use overlay_routes::Reason;
-use overlay_routes::jwt::{Jwt, Key, KeyAge, Keys, Rejection, Token};
+use overlay_routes::jwt::{JwtKey, JwtKeySet, JwtPolicy, JwtRejection, KeyAge, UnverifiedToken};
 use overlay_routes::values::Url;
 use parking_lot::Mutex;
 use ring::signature::{self, RsaPublicKeyComponents, UnparsedPublicKey};
@@ -43,7 +43,7 @@ struct Issuer {
 
 #[derive(Debug, Clone, Default)]
 struct Known {
-    keys: Option<Arc<Keys>>,
+    keys: Option<Arc<JwtKeySet>>,
     fetched_ms: u64,
     tried_ms: u64,
     failure: Option<String>,
@@ -53,7 +53,7 @@ impl Issuers {
     /// The headers for the backend, if the request has a valid token. `hosts` may supply the keys.
     pub(crate) async fn check(
         &self,
-        jwt: &Jwt,
+        jwt: &JwtPolicy,
         realm: &str,
         hosts: Option<&[String]>,
         headers: &HeaderMap,
@@ -63,7 +63,7 @@ impl Issuers {
         let token = bearer_token(headers).map_err(refuse)?;
         let unix_now = unix_ms() / 1000;
         if unix_now < EARLIEST_UNIX {
-            return Err(refuse(Rejection::ClockBehind));
+            return Err(refuse(JwtRejection::ClockBehind));
         }
         jwt.check_claims(&token, unix_now).map_err(refuse)?;
 
@@ -81,9 +81,9 @@ impl Issuers {
         &self,
         url: &Url,
         trust: Trust,
-        token: &Token<'_>,
+        token: &UnverifiedToken<'_>,
         fetcher: &'static Fetcher,
-    ) -> Result<Arc<Keys>, Refusal> {
+    ) -> Result<Arc<JwtKeySet>, Refusal> {
         let issuer = Arc::clone(self.0.lock().entry((url.0.to_string(), trust.clone())).or_default());
         let Known { keys, fetched_ms, tried_ms, .. } = issuer.cached.lock().clone();
         let has_key = keys.as_ref().is_some_and(|keys| token.candidates(keys).next().is_some());
@@ -151,8 +151,9 @@ impl Issuers {
 impl Issuer {
     async fn fetch(&self, url: Url, trust: &Trust, fetcher: &Fetcher) {
         let body = fetcher.get(url.0, trust).await;
-        let keys = body
-            .and_then(|body| Keys::try_from(String::from_utf8_lossy(&body).into_owned()).map_err(|why| anyhow!(why)));
+        let keys = body.and_then(|body| {
+            JwtKeySet::try_from(String::from_utf8_lossy(&body).into_owned()).map_err(|why| anyhow!(why))
+        });
 
         let mut cached = self.cached.lock();
         cached.tried_ms = now_ms();
@@ -164,46 +165,48 @@ impl Issuer {
     }
 }
 
-fn bearer_token(headers: &HeaderMap) -> Result<Token<'_>, Rejection> {
+fn bearer_token(headers: &HeaderMap) -> Result<UnverifiedToken<'_>, JwtRejection> {
     if headers.get_all(AUTHORIZATION).iter().count() > 1 {
-        return Err(Rejection::Repeated);
+        return Err(JwtRejection::Repeated);
     }
-    Token::try_from(super::credentials(headers, "Bearer").ok_or(Rejection::Missing)?)
+    UnverifiedToken::try_from(super::credentials(headers, "Bearer").ok_or(JwtRejection::Missing)?)
 }
 
-fn check_signature(token: &Token<'_>, keys: &Keys) -> Result<(), Rejection> {
+fn check_signature(token: &UnverifiedToken<'_>, keys: &JwtKeySet) -> Result<(), JwtRejection> {
     if !ALGORITHMS.contains(&token.algorithm.as_str()) {
-        return Err(Rejection::Algorithm);
+        return Err(JwtRejection::Algorithm);
     }
     if token.candidates(keys).next().is_none() {
-        return Err(Rejection::UnknownKey);
+        return Err(JwtRejection::UnknownKey);
     }
     if !token.candidates(keys).any(|key| is_signed_by(token, key)) {
-        return Err(Rejection::Signature);
+        return Err(JwtRejection::Signature);
     }
     Ok(())
 }
 
 /// Whether a key has signed a token. The key's kind limits the algorithms, so `none` and HMAC never pass.
-fn is_signed_by(token: &Token<'_>, key: &Key) -> bool {
+fn is_signed_by(token: &UnverifiedToken<'_>, key: &JwtKey) -> bool {
     let message = token.signed.as_bytes();
     let given = &token.signature[..];
     let rsa = |n: &[u8], e: &[u8], scheme| RsaPublicKeyComponents { n, e }.verify(scheme, message, given);
 
     let verified = match (token.algorithm.as_str(), key) {
-        ("RS256", Key::Rsa(n, e)) => rsa(n, e, &signature::RSA_PKCS1_2048_8192_SHA256),
-        ("RS384", Key::Rsa(n, e)) => rsa(n, e, &signature::RSA_PKCS1_2048_8192_SHA384),
-        ("RS512", Key::Rsa(n, e)) => rsa(n, e, &signature::RSA_PKCS1_2048_8192_SHA512),
-        ("PS256", Key::Rsa(n, e)) => rsa(n, e, &signature::RSA_PSS_2048_8192_SHA256),
-        ("PS384", Key::Rsa(n, e)) => rsa(n, e, &signature::RSA_PSS_2048_8192_SHA384),
-        ("PS512", Key::Rsa(n, e)) => rsa(n, e, &signature::RSA_PSS_2048_8192_SHA512),
-        ("ES256", Key::Ec(point)) => {
+        ("RS256", JwtKey::Rsa(n, e)) => rsa(n, e, &signature::RSA_PKCS1_2048_8192_SHA256),
+        ("RS384", JwtKey::Rsa(n, e)) => rsa(n, e, &signature::RSA_PKCS1_2048_8192_SHA384),
+        ("RS512", JwtKey::Rsa(n, e)) => rsa(n, e, &signature::RSA_PKCS1_2048_8192_SHA512),
+        ("PS256", JwtKey::Rsa(n, e)) => rsa(n, e, &signature::RSA_PSS_2048_8192_SHA256),
+        ("PS384", JwtKey::Rsa(n, e)) => rsa(n, e, &signature::RSA_PSS_2048_8192_SHA384),
+        ("PS512", JwtKey::Rsa(n, e)) => rsa(n, e, &signature::RSA_PSS_2048_8192_SHA512),
+        ("ES256", JwtKey::Ec(point)) => {
             UnparsedPublicKey::new(&signature::ECDSA_P256_SHA256_FIXED, point).verify(message, given)
         }
-        ("ES384", Key::Ec(point)) => {
+        ("ES384", JwtKey::Ec(point)) => {
             UnparsedPublicKey::new(&signature::ECDSA_P384_SHA384_FIXED, point).verify(message, given)
         }
-        ("EdDSA" | "Ed25519", Key::Ed(key)) => UnparsedPublicKey::new(&signature::ED25519, key).verify(message, given),
+        ("EdDSA" | "Ed25519", JwtKey::Ed(key)) => {
+            UnparsedPublicKey::new(&signature::ED25519, key).verify(message, given)
+        }
         _ => return false,
     };
     verified.is_ok()

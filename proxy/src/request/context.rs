@@ -7,7 +7,7 @@ use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use overlay_routes::headers::remove_where;
 use overlay_routes::nginx::HeaderEdit;
-use overlay_routes::normalise::Checked;
+use overlay_routes::normalise::CheckedRequest;
 use overlay_routes::rewrite::Scheme;
 use overlay_routes::{Rule, access, forwarded};
 use tokio::time::Instant;
@@ -53,7 +53,7 @@ pub(super) struct Route {
     pub(super) mode: Mode<ResolvedTicket>,
     pub(super) compiled: Arc<CompiledSite>,
     pub(super) rule_index: usize,
-    pub(super) checked: Checked,
+    pub(super) checked: CheckedRequest,
 }
 
 impl<'a> RequestContext<'a> {

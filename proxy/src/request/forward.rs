@@ -8,10 +8,10 @@ use std::time::Duration;
 use hyper::StatusCode;
 use hyper::body::Body as _;
 use hyper::header::{self, HeaderValue};
-use overlay_routes::cache::{self, Audience};
+use overlay_routes::cache::{self, CacheAudience};
 use overlay_routes::normalise;
 use overlay_routes::rewrite::Scheme;
-use overlay_routes::rule::Fault;
+use overlay_routes::rule::FaultInjection;
 use overlay_routes::{Reason, Rule};
 
 use super::context::{RequestContext, Route};
@@ -107,7 +107,7 @@ fn failure_response(reason: Reason, attempts: &Attempts) -> ProxyResponse {
 }
 
 /// The rule's fault, if it hits this request.
-pub(super) fn draw_fault(rule: &Rule) -> Option<&Fault> {
+pub(super) fn draw_fault(rule: &Rule) -> Option<&FaultInjection> {
     rule.fault.as_deref().filter(|fault| fastrand::f64() * 100.0 < fault.percent.unwrap_or(100.0))
 }
 
@@ -115,7 +115,7 @@ pub(super) fn draw_fault(rule: &Rule) -> Option<&Fault> {
 pub(super) async fn inject_fault(
     context: &RequestContext<'_>,
     rule: &Rule,
-    fault: &Fault,
+    fault: &FaultInjection,
 ) -> Result<(), EarlyResponse> {
     context.record.series().count(Event::Fault);
 
@@ -187,7 +187,8 @@ pub(super) fn cache_key(context: &RequestContext<'_>, route: &Route) -> Option<C
     let url = format!("{}{normal}", String::from_utf8_lossy(route.checked.authority.as_bytes()));
     let is_https = context.client.scheme == Scheme::Https;
     let rule_id = route.compiled.id ^ spelling ^ ((route.rule_index as u64) << 1 | u64::from(is_https));
-    let audience = if route.rule().cache && has_user(context, route) { Audience::User } else { Audience::Anybody };
+    let audience =
+        if route.rule().cache && has_user(context, route) { CacheAudience::User } else { CacheAudience::Anybody };
     Some(CacheKey { url, rule_id, audience })
 }
 

@@ -8,7 +8,7 @@ use std::hash::BuildHasher as _;
 use hyper::Method;
 use hyper::header::{self, HeaderMap, HeaderName};
 use overlay_routes::gateway::CLIENT_HEADERS;
-use overlay_routes::limit::{By, client_key};
+use overlay_routes::limit::{LimitBy, client_key};
 use overlay_routes::respond::FixedResponse;
 use overlay_routes::rewrite::{Redirect, Scheme};
 use overlay_routes::{Reason, closed, cors, forwarded};
@@ -86,8 +86,8 @@ fn limit_rate(context: &RequestContext<'_>, route: &Route) -> Result<(), EarlyRe
     let limits = limits.zip(&route.plan().limit_ids);
 
     // A client's own limits come first, so that a client beyond them does not use up those of all.
-    let personal = limits.clone().filter(|(limit, _)| limit.by != By::Site);
-    let common = limits.filter(|(limit, _)| limit.by == By::Site);
+    let personal = limits.clone().filter(|(limit, _)| limit.by != LimitBy::Site);
+    let common = limits.filter(|(limit, _)| limit.by == LimitBy::Site);
 
     for (limit, id) in personal.chain(common) {
         let key = bucket_key(context, route, &limit.by)?;
@@ -101,12 +101,12 @@ fn limit_rate(context: &RequestContext<'_>, route: &Route) -> Result<(), EarlyRe
 }
 
 /// The key that is equal for all requests that share a token bucket.
-fn bucket_key(context: &RequestContext<'_>, route: &Route, by: &By) -> Result<u64, Reason> {
+fn bucket_key(context: &RequestContext<'_>, route: &Route, by: &LimitBy) -> Result<u64, Reason> {
     let secret = &context.shared.secret;
     let header_value = match by {
-        By::Site => return Ok(0),
-        By::Client => None,
-        By::Header(name) => limited_header(&context.head.headers, name)?,
+        LimitBy::Site => return Ok(0),
+        LimitBy::Client => None,
+        LimitBy::Header(name) => limited_header(&context.head.headers, name)?,
     };
     if let Some(value) = header_value {
         return Ok(secret.hash_one(value));

@@ -3,7 +3,7 @@
 use hyper::StatusCode;
 use hyper::header::{self, HeaderName, HeaderValue};
 use hyper::http::uri::{Authority, Uri};
-use overlay_routes::nginx::{Extras, HeaderEdit, Operation};
+use overlay_routes::nginx::{HeaderEdit, HeaderOperation, NginxExtras};
 use overlay_routes::rewrite::Scheme;
 use overlay_routes::values::Field;
 use overlay_routes::{Reason, forwarded};
@@ -21,12 +21,12 @@ const ORIGINAL_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-original-f
 pub(super) const MAX_EXPANDED_BYTES: usize = 128 * 1024;
 
 /// Arranges for `Strict-Transport-Security` on the response, whoever gives it.
-pub(super) fn promise_https(context: &mut RequestContext<'_>, extras: &Extras) {
+pub(super) fn promise_https(context: &mut RequestContext<'_>, extras: &NginxExtras) {
     if context.client.scheme == Scheme::Https
         && let Some(value) = &extras.hsts
     {
         let name = Field(header::STRICT_TRANSPORT_SECURITY);
-        context.response_edits.push(HeaderEdit { name, value: value.0.clone(), operation: Operation::Set });
+        context.response_edits.push(HeaderEdit { name, value: value.0.clone(), operation: HeaderOperation::Set });
     }
 }
 
@@ -65,7 +65,7 @@ pub(super) fn describe_scheme(context: &mut RequestContext<'_>) {
 }
 
 /// Gives a request beyond a rate limit the status that its class asks for.
-pub(super) fn set_limited_status(extras: &Extras, response: &mut ProxyResponse) {
+pub(super) fn set_limited_status(extras: &NginxExtras, response: &mut ProxyResponse) {
     if let Some(status) = extras.limited_status.and_then(|code| StatusCode::from_u16(code).ok())
         && response.extensions().get() == Some(&Reason::RateLimited)
     {
@@ -75,7 +75,7 @@ pub(super) fn set_limited_status(extras: &Extras, response: &mut ProxyResponse) 
 
 /// The changes that follow those of the rule. Their values come from the request as it was before.
 pub(super) struct LastChanges<'a> {
-    extras: &'a Extras,
+    extras: &'a NginxExtras,
     headers: Vec<HeaderEdit<HeaderValue>>,
     host: Vec<u8>,
     sent: Uri,

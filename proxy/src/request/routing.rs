@@ -6,7 +6,7 @@ pub(super) mod mesh;
 mod site;
 
 use hyper::header;
-use overlay_routes::normalise::{self, Checked};
+use overlay_routes::normalise::{self, CheckedRequest};
 use overlay_routes::{Reason, forwarded};
 
 use super::context::{RequestContext, Route};
@@ -60,7 +60,7 @@ fn remove_spoofable(context: &mut RequestContext<'_>, compiled: &CompiledSite) {
 }
 
 /// Records the request as it was sent, even if it is refused.
-fn record_request(context: &mut RequestContext<'_>, checked: Option<&Checked>) {
+fn record_request(context: &mut RequestContext<'_>, checked: Option<&CheckedRequest>) {
     let RequestContext { head, client, record, .. } = context;
     record.describe(|line| {
         line.client = Some(client.address);
@@ -68,7 +68,7 @@ fn record_request(context: &mut RequestContext<'_>, checked: Option<&Checked>) {
         line.protocol = format!("{:?}", head.version);
         line.method = truncated(head.method.as_str().as_bytes());
         line.path = truncated(head.uri.path().as_bytes());
-        line.host = checked.map_or("", Checked::host).to_owned();
+        line.host = checked.map_or("", CheckedRequest::host).to_owned();
         if let Some(user_agent) = head.headers.get(header::USER_AGENT) {
             line.user_agent = truncated(user_agent.as_bytes());
         }

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use hyper::header::{self, HeaderMap, HeaderValue};
-use overlay_routes::location::Relocation;
+use overlay_routes::location::LocationRewrite;
 use overlay_routes::{Reason, cache, cors, forwarded};
 
 use super::context::{RequestContext, Route};
@@ -64,7 +64,7 @@ pub(super) fn location(
     let aliases: Vec<&str> = hosts.into_iter().flatten().flat_map(HeaderValue::to_str).chain([&*address]).collect();
     let Ok(authority) = route.checked.authority.to_str() else { return };
 
-    let location_rewrite = Relocation { rule, scheme: context.client.scheme, authority, aliases: &aliases };
+    let location_rewrite = LocationRewrite { rule, scheme: context.client.scheme, authority, aliases: &aliases };
     if let Some(changed) = response.get(header::LOCATION).and_then(|location| location_rewrite.apply(location)) {
         response.insert(header::LOCATION, changed);
     }

@@ -11,7 +11,7 @@ use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::upgrade::{self, OnUpgrade};
 use hyper::{Method, Request, Response, StatusCode, Version};
 use hyper_util::rt::TokioIo;
-use overlay_routes::rule::Protocol;
+use overlay_routes::rule::UpstreamProtocol;
 use overlay_wire::service::Span;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::Instant;
@@ -34,7 +34,7 @@ pub(crate) const HALF_CLOSED_TIMEOUT: Duration = Duration::from_secs(60);
 /// only for a WebSocket.
 pub(super) fn offer_upgrade(headers: &mut HeaderMap, route: &Route, backend: &Backend) {
     let Some(protocols) = &route.checked.upgrade else { return };
-    if backend.transport.protocol == Protocol::Http2 && !route.checked.is_websocket {
+    if backend.transport.protocol == UpstreamProtocol::Http2 && !route.checked.is_websocket {
         return;
     }
 

@@ -5,11 +5,11 @@ use std::time::UNIX_EPOCH;
 
 use hyper::header::{self, HeaderName};
 use overlay_routes::matching::field;
-use overlay_routes::variables::{Text, Variable, escape};
+use overlay_routes::variables::{NginxText, Variable, escape};
 
 use super::context::{RequestContext, Route};
 
-pub(super) fn expand(text: &Text, context: &RequestContext<'_>, route: &Route) -> Vec<u8> {
+pub(super) fn expand(text: &NginxText, context: &RequestContext<'_>, route: &Route) -> Vec<u8> {
     text.expand(|variable, expanded| expanded.extend_from_slice(&value(variable, context, route).unwrap_or_default()))
 }
 

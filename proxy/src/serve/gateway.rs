@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
-use overlay_routes::gateway::Mode as ListenerProtocol;
+use overlay_routes::gateway::ListenerMode as ListenerProtocol;
 use overlay_routes::site::TlsVersion;
 
 use super::handshake::Handshake;

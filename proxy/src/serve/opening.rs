@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use anyhow::{Result, bail, ensure};
-use overlay_routes::proxy_protocol::{self, Header};
+use overlay_routes::proxy_protocol::{self, ProxyHeader};
 use tokio::io::AsyncReadExt as _;
 
 use super::connection::{self, Protocol};
@@ -73,9 +73,9 @@ impl Opening {
     async fn read_proxy_header(&mut self) -> Result<()> {
         let (length, addresses) = loop {
             match proxy_protocol::parse(&self.buffered) {
-                Header::Partial => self.read_more().await?,
-                Header::Invalid => bail!("the load balancer has sent no PROXY header"),
-                Header::Whole(length, addresses) => break (length, addresses),
+                ProxyHeader::Partial => self.read_more().await?,
+                ProxyHeader::Invalid => bail!("the load balancer has sent no PROXY header"),
+                ProxyHeader::Whole(length, addresses) => break (length, addresses),
             }
         };
         self.buffered.drain(..length);

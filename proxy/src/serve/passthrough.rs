@@ -8,8 +8,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::StatusCode;
 use overlay_routes::Reason;
-use overlay_routes::balance::Outcome;
-use overlay_routes::rule::Protocol;
+use overlay_routes::balance::AttemptOutcome;
+use overlay_routes::rule::UpstreamProtocol;
 use tokio::time::Instant;
 
 use super::opening::Opening;
@@ -118,8 +118,10 @@ async fn connect(backend: &Backend, addresses: Ends, record: &mut Record) -> Res
             line.attempts = tried.len() as u8;
         });
 
-        let result = backend.transport.open(instance.address, Protocol::Http1, addresses).await;
-        instance.health.note(if result.is_ok() { Outcome::Answered } else { Outcome::Unreachable }, now_ms());
+        let result = backend.transport.open(instance.address, UpstreamProtocol::Http1, addresses).await;
+        instance
+            .health
+            .note(if result.is_ok() { AttemptOutcome::Answered } else { AttemptOutcome::Unreachable }, now_ms());
         match &result {
             Ok(_) => instance.failures.note_response(backend.transport.settings_id()),
             Err(error) => {

@@ -8,8 +8,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use overlay_control::ProblemCode;
 use overlay_control::api::{FormerInstance, PoolInstance, PoolShares, Problem, ProxyTables, SiteText};
 use overlay_routes::backend_url::is_url;
-use overlay_routes::names::Names;
-use overlay_routes::{Invalid, ProxyDefinition, placeholder};
+use overlay_routes::names::HostNameMap;
+use overlay_routes::{ProxyDefinition, ValidationError, placeholder};
 use overlay_wire::gossip::sites::Subject;
 
 use super::devices::Devices;
@@ -127,8 +127,13 @@ impl Compiler {
         }
     }
 
-    fn compile_sites(&mut self, texts: &[SiteText], domain: &str, before: &Tables) -> Arc<Names<Arc<CompiledSite>>> {
-        let mut sites = Names::default();
+    fn compile_sites(
+        &mut self,
+        texts: &[SiteText],
+        domain: &str,
+        before: &Tables,
+    ) -> Arc<HostNameMap<Arc<CompiledSite>>> {
+        let mut sites = HostNameMap::default();
         let mut seen = HashSet::new();
         self.refused_sites.clear();
 
@@ -147,7 +152,7 @@ impl Compiler {
                         self.refused_sites.push(problem(ProblemCode::SiteInvalid, what, format!("{why:#}"), UPGRADE));
 
                         // The daemon has read it, so it is of a later release, and may have a guard that the old version lacks.
-                        if why.is::<Invalid>() {
+                        if why.is::<ValidationError>() {
                             let closed = SiteText { text: overlay_routes::closed::closed(&text.text), ..text.clone() };
                             compiled =
                                 CompiledSite::new(&closed, domain, |key| self.service_pool(key)).ok().map(Arc::new);

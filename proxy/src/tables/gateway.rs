@@ -8,8 +8,8 @@ use anyhow::{Context as _, Result, anyhow};
 use overlay_control::ProblemCode;
 use overlay_control::api::{GatewayUpdate, PoolInstance, Problem};
 use overlay_routes::ProxyDefinition;
-use overlay_routes::gateway::{Credential, Listener, Mode, authorities};
-use overlay_routes::names::Names;
+use overlay_routes::gateway::{ListenerMode, PlannedListener, TlsCredential, authorities};
+use overlay_routes::names::HostNameMap;
 use overlay_routes::site::TlsVersion;
 
 use super::listeners::{GatewayListener, Keys, Listeners, PortKey};
@@ -26,7 +26,7 @@ pub(crate) struct GatewayCompiler {
     pools: Compiler,
     instances: BTreeMap<String, Vec<PoolInstance>>,
     /// Without their certificates.
-    listeners: Vec<(Listener, Arc<Keys>)>,
+    listeners: Vec<(PlannedListener, Arc<Keys>)>,
     /// By the hash of their PEM.
     certificates: HashMap<u64, Arc<Certificate>>,
     /// By listener and name.
@@ -107,7 +107,7 @@ impl GatewayCompiler {
 
     fn compile_listeners(&mut self, text: &str) {
         self.refused.retain(|subject, _| matches!(subject, Subject::Settings | Subject::Routes { .. }));
-        let read = serde_json::from_str::<Vec<Listener>>(text).ok().context("they cannot be read");
+        let read = serde_json::from_str::<Vec<PlannedListener>>(text).ok().context("they cannot be read");
         let Some(listeners) = self.note(Subject::AllListeners, read) else { return };
 
         let known = std::mem::take(&mut self.certificates);
@@ -121,9 +121,9 @@ impl GatewayCompiler {
         }
     }
 
-    fn keys(&mut self, listener: &Listener, known: &HashMap<u64, Arc<Certificate>>) -> Result<Keys> {
+    fn keys(&mut self, listener: &PlannedListener, known: &HashMap<u64, Arc<Certificate>>) -> Result<Keys> {
         let mut keys = Keys::default();
-        for Credential { origin, chain, key, hosts } in &listener.certificates {
+        for TlsCredential { origin, chain, key, hosts } in &listener.certificates {
             let id = digest::short(&[chain, key]);
             let certificate = known.get(&id).cloned().map_or_else(|| Certificate::of_pem(chain, key).map(Arc::new), Ok);
             let subject = Subject::Certificate { listener: listener.name.clone(), origin: origin.clone() };
@@ -177,13 +177,13 @@ impl GatewayCompiler {
 
     fn assemble(&self) -> Listeners {
         let mut all = Listeners::default();
-        for (Listener { name, port, hostname, mode, .. }, keys) in &self.listeners {
-            let mut sites = Names::default();
+        for (PlannedListener { name, port, hostname, mode, .. }, keys) in &self.listeners {
+            let mut sites = HostNameMap::default();
             for (host, compiled) in self.sites.get(name).into_iter().flatten() {
                 sites.insert(host, Arc::clone(compiled));
             }
 
-            let port = if *mode == Mode::Udp { PortKey::Udp(*port) } else { PortKey::Tcp(*port) };
+            let port = if *mode == ListenerMode::Udp { PortKey::Udp(*port) } else { PortKey::Tcp(*port) };
             let listener = GatewayListener { keys: Arc::clone(keys), protocol: *mode, sites };
             all.0.entry(port).or_default().insert(hostname, listener);
         }

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use overlay_routes::gateway::Mode as ListenerProtocol;
-use overlay_routes::names::{Names, certificate_names};
+use overlay_routes::gateway::ListenerMode as ListenerProtocol;
+use overlay_routes::names::{HostNameMap, certificate_names};
 
 use super::site::{ClientAuth, CompiledSite};
 use crate::tls::certificate::Certificate;
@@ -25,13 +25,13 @@ impl PortKey {
 
 /// The listeners of each port, by their host names.
 #[derive(Debug, Default)]
-pub(crate) struct Listeners(pub(super) BTreeMap<PortKey, Names<GatewayListener>>);
+pub(crate) struct Listeners(pub(super) BTreeMap<PortKey, HostNameMap<GatewayListener>>);
 
 #[derive(Debug)]
 pub(crate) struct GatewayListener {
     pub(crate) keys: Arc<Keys>,
     pub(crate) protocol: ListenerProtocol,
-    pub(crate) sites: Names<Arc<CompiledSite>>,
+    pub(crate) sites: HostNameMap<Arc<CompiledSite>>,
 }
 
 /// The TLS side of a listener.
@@ -49,7 +49,7 @@ impl Listeners {
     }
 
     pub(crate) fn sites(&self) -> impl Iterator<Item = &Arc<CompiledSite>> {
-        self.0.values().flat_map(Names::values).flat_map(|listener| listener.sites.values())
+        self.0.values().flat_map(HostNameMap::values).flat_map(|listener| listener.sites.values())
     }
 
     /// The listener with the narrowest name that covers a host. No other sees the host's requests.

@@ -17,7 +17,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use overlay_control::api::ProxyPeer;
-use overlay_routes::names::Names;
+use overlay_routes::names::HostNameMap;
 use overlay_routes::values::is_in;
 use overlay_routes::{ProxyDefinition, Reason};
 
@@ -41,7 +41,7 @@ pub(crate) struct Tables {
     /// This host's name.
     pub(crate) host: String,
     pub(crate) domain: String,
-    pub(crate) sites: Arc<Names<Arc<CompiledSite>>>,
+    pub(crate) sites: Arc<HostNameMap<Arc<CompiledSite>>>,
     pub(crate) devices: Devices,
     pub(crate) listed: Listed,
     /// All hosts of the proxy, this one included.

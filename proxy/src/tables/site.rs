@@ -7,12 +7,12 @@ use anyhow::{Context as _, Result};
 use hyper::header::{HeaderName, HeaderValue};
 use overlay_control::api::{SiteText, pool_key};
 use overlay_routes::forwarded::is_credential;
-use overlay_routes::gateway::{self, CLIENT_HEADERS, Entry, Login, SitePlan, Subrequest};
+use overlay_routes::gateway::{self, AuthSubrequest, CLIENT_HEADERS, IngressLogin, RuleEntry, SitePlan};
 use overlay_routes::matching::{self, RegexOrder};
 use overlay_routes::names::is_below;
-use overlay_routes::nginx::Extras;
+use overlay_routes::nginx::NginxExtras;
 use overlay_routes::rewrite::HeaderChanges;
-use overlay_routes::values::Target;
+use overlay_routes::values::RuleTarget;
 use overlay_routes::{Reason, Rule, Site};
 
 use crate::observe::{Observers, Series};
@@ -63,7 +63,7 @@ pub(crate) struct RulePlan {
     pub(crate) backends: Box<[Backend]>,
     pub(crate) mirrors: Box<[Mirror]>,
     pub(crate) forward_auth: Option<Box<Backend>>,
-    pub(crate) login: Option<Box<Login>>,
+    pub(crate) login: Option<Box<IngressLogin>>,
     /// The response to all its requests.
     pub(crate) refusal: Option<Reason>,
     /// The headers that clients cannot send under this rule.
@@ -71,7 +71,7 @@ pub(crate) struct RulePlan {
     /// One for each of the site's rate limits and then the rule's. It lasts for as long as the limit and the rule's conditions.
     pub(crate) limit_ids: Box<[u64]>,
     /// Present in all rules of Ingresses, and in no others.
-    pub(crate) nginx: Option<Box<Extras>>,
+    pub(crate) nginx: Option<Box<NginxExtras>>,
 }
 
 #[derive(Debug)]
@@ -209,13 +209,13 @@ impl RulePlan {
         if has_instance || self.backends.is_empty() { Ok(()) } else { Err(Reason::NoInstance) }
     }
 
-    pub(crate) fn subrequest(&self) -> Option<&Subrequest> {
+    pub(crate) fn subrequest(&self) -> Option<&AuthSubrequest> {
         self.login.as_ref()?.subrequest.as_ref()
     }
 
     fn of_site(text: &SiteText, site: &Site, rule: &Rule, mut pool: impl FnMut(String) -> Arc<Pool>) -> Result<Self> {
         let to_services = Transport::of(rule).context("tls")?;
-        let mut backend = |target: &Target| -> Result<Backend> {
+        let mut backend = |target: &RuleTarget| -> Result<Backend> {
             let transport = match target.url() {
                 None => to_services.clone(),
                 Some(_) if site.settings.passthrough => Transport::plain_to_url(rule),
@@ -250,9 +250,9 @@ impl RulePlan {
 
     fn of_entry(
         site_name: &str,
-        entry: &Entry,
+        entry: &RuleEntry,
         rule: &Rule,
-        mut backend: impl FnMut(&gateway::Backend) -> Result<Backend>,
+        mut backend: impl FnMut(&gateway::RouteBackend) -> Result<Backend>,
     ) -> Result<Self> {
         let backends: Box<[Backend]> = entry.backends.iter().map(&mut backend).collect::<Result<_>>()?;
         let mirrors = entry
@@ -301,7 +301,7 @@ impl Backend {
     }
 
     /// An authentication service takes none of the rule's settings. A skipped check of an appliance must not weaken it.
-    fn for_auth(target: &Target, pool: Arc<Pool>) -> Result<Self> {
+    fn for_auth(target: &RuleTarget, pool: Arc<Pool>) -> Result<Self> {
         let mut backend = Self::new(&target.to_string(), pool, Transport::default());
         if let Some(url) = target.url() {
             backend.transport =
@@ -312,7 +312,7 @@ impl Backend {
     }
 
     fn of_spec(
-        spec: &gateway::Backend,
+        spec: &gateway::RouteBackend,
         transports: &mut Transports,
         pool: impl FnOnce(String) -> Arc<Pool>,
     ) -> Result<Self> {
@@ -329,6 +329,6 @@ impl Backend {
     }
 }
 
-fn identity_fields<'a>(rule: &'a Rule, login: Option<&'a Login>) -> impl Iterator<Item = &'a HeaderName> {
-    rule.identity_fields().chain(login.into_iter().flat_map(Login::identity_fields))
+fn identity_fields<'a>(rule: &'a Rule, login: Option<&'a IngressLogin>) -> impl Iterator<Item = &'a HeaderName> {
+    rule.identity_fields().chain(login.into_iter().flat_map(IngressLogin::identity_fields))
 }

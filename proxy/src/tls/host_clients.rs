@@ -9,7 +9,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result, anyhow};
 use overlay_routes::gateway::{ClientCertificates, VerifyClient, authorities, revocation_lists};
 use overlay_routes::site::TlsVersion;
-use overlay_routes::values::Certificates;
+use overlay_routes::values::CertificateList;
 use parking_lot::Mutex;
 use tokio_rustls::rustls::Error;
 use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
@@ -33,7 +33,7 @@ pub(crate) struct HostClients {
     pub(crate) config: Option<ServerSettings>,
     /// A hash of everything that a verdict depends on.
     id: u64,
-    listed: Certificates,
+    listed: CertificateList,
     verifier: TrustedClient,
     /// By the issuer's name in DER.
     revocations: HashMap<Vec<u8>, Revocations>,

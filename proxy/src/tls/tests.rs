@@ -48,7 +48,7 @@ async fn server_failure(config: Arc<ClientConfig>, name: &'static str, server: T
     result.err().as_ref().map(Failure::of_server)
 }
 
-async fn client_failure(listed: &Certificates, client: TlsConnector) -> Option<Failure> {
+async fn client_failure(listed: &CertificateList, client: TlsConnector) -> Option<Failure> {
     let settings = for_clients(Some(listed), TlsVersion::Tls12).unwrap();
     let server = TlsAcceptor::from(Arc::new(settings.showing(identity("regular"), Group::X25519)));
     let (near, far) = memory::pipe();
@@ -58,9 +58,9 @@ async fn client_failure(listed: &Certificates, client: TlsConnector) -> Option<F
 
 /// Shows a certificate as an instance, a Kubernetes backend and a client, in each version of TLS. All must agree.
 async fn failure(listed: &str, shown: Arc<CertifiedKey>) -> Option<Failure> {
-    let backend = BackendTls {
+    let backend = ServiceTls {
         server_name: None,
-        trust: Trust::Given(pem(listed)),
+        trust: BackendTrust::Given(pem(listed)),
         names: vec!["box.test".into()],
         client: None,
     };

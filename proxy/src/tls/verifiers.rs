@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, LazyLock};
 
-use overlay_routes::values::Certificates;
+use overlay_routes::values::CertificateList;
 use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use tokio_rustls::rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -106,11 +106,11 @@ pub(super) struct TrustStore {
 
 impl TrustStore {
     /// The store of the listed certificates, or else the system's.
-    pub(super) fn of(listed: Option<&Certificates>) -> anyhow::Result<Arc<Self>> {
+    pub(super) fn of(listed: Option<&CertificateList>) -> anyhow::Result<Arc<Self>> {
         static SYSTEM: LazyLock<Arc<TrustStore>> = LazyLock::new(|| Arc::new(TrustStore::load_system()));
 
         let Some(listed) = listed else { return Ok(Arc::clone(&SYSTEM)) };
-        let authorities = Certificates(listed.0.iter().filter(|der| !is_end_entity(der)).cloned().collect());
+        let authorities = CertificateList(listed.0.iter().filter(|der| !is_end_entity(der)).cloned().collect());
         Ok(Arc::new(Self {
             roots: roots(&authorities)?,
             pinned: listed.0.clone(),
@@ -249,12 +249,12 @@ pub(super) struct TrustedClient {
 }
 
 impl TrustedClient {
-    pub(super) fn new(listed: &Certificates) -> anyhow::Result<Self> {
+    pub(super) fn new(listed: &CertificateList) -> anyhow::Result<Self> {
         let mut hints = roots(listed)?.subjects();
         let mut verifiers = Vec::new();
 
         for der in &listed.0 {
-            let root = roots(&Certificates(vec![der.clone()]))?;
+            let root = roots(&CertificateList(vec![der.clone()]))?;
             verifiers.push(WebPkiClientVerifier::builder_with_provider(root, Arc::clone(&PROVIDER)).build()?);
 
             // Browsers offer a pinned certificate only if its issuer is named.

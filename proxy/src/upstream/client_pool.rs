@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use overlay_routes::Reason;
-use overlay_routes::balance::Health;
+use overlay_routes::balance::InstanceHealth;
 use parking_lot::Mutex;
 
 use super::connections::Connections;
@@ -25,7 +25,7 @@ pub(super) struct ClientUpstream {
     pub(super) ticket: IpAddr,
     pub(super) connections: Connections,
     /// The failed attempts to connect. A rule may refuse this client alone, so they do not count for others.
-    pub(super) reachability: Health,
+    pub(super) reachability: InstanceHealth,
 }
 
 impl ClientPool {
@@ -48,7 +48,7 @@ impl ClientPool {
             Arc::new(ClientUpstream {
                 ticket: self.ticket,
                 connections: Connections::default(),
-                reachability: Health::default(),
+                reachability: InstanceHealth::default(),
             })
         });
         Arc::clone(upstream)

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use overlay_routes::backend_url::BackendUrl;
-use overlay_routes::gateway::Backend;
-use overlay_routes::rule::{BackendTls, Protocol};
+use overlay_routes::gateway::RouteBackend;
+use overlay_routes::rule::{BackendTls, UpstreamProtocol};
 use overlay_routes::{Reason, Rule, proxy_protocol};
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::timeout;
@@ -55,7 +55,7 @@ pub(crate) struct Ends {
 pub(crate) struct Transport {
     /// Equal for transports that can share connections of one protocol.
     pub(super) id: u64,
-    pub(crate) protocol: Protocol,
+    pub(crate) protocol: UpstreamProtocol,
     tls: Option<Arc<TlsSettings>>,
     /// Whether a connection begins with a PROXY header, and so belongs to one client.
     pub(super) sends_proxy_header: bool,
@@ -76,7 +76,7 @@ struct TlsSettings {
 pub(crate) struct Transports(HashMap<u64, Transport>);
 
 impl Transports {
-    pub(crate) fn to(&mut self, backend: &Backend) -> anyhow::Result<Transport> {
+    pub(crate) fn to(&mut self, backend: &RouteBackend) -> anyhow::Result<Transport> {
         let plain = Transport { protocol: backend.protocol, ..Transport::default() };
         let Some(backend_tls) = &backend.tls else { return Ok(plain) };
 
@@ -161,7 +161,7 @@ impl Transport {
     pub(crate) async fn open(
         &self,
         address: SocketAddr,
-        protocol: Protocol,
+        protocol: UpstreamProtocol,
         addresses: Ends,
     ) -> Result<Stream, ConnectError> {
         let mut socket = if self.is_to_url && address.ip().is_loopback() {
@@ -175,7 +175,7 @@ impl Transport {
         }
 
         let Some(tls) = &self.tls else { return Ok(Stream::Plain(socket, Bytes::new())) };
-        let config = if protocol == Protocol::Http2 { &tls.http2 } else { &tls.http1 };
+        let config = if protocol == UpstreamProtocol::Http2 { &tls.http2 } else { &tls.http1 };
         secure(socket, config, tls.server_name.clone()).await.map_err(|error| {
             tracing::debug!(%address, %error, "the TLS handshake with an instance has failed");
             ConnectError { reason: Reason::BackendTls, cause: Failure::of_server(&error).explain(tls.peer) }

@@ -12,7 +12,7 @@ use hyper::http::uri::Authority;
 use hyper::{Request, Response, Uri};
 use overlay_control::ControlClient;
 use overlay_control::api::call;
-use overlay_routes::values::Certificates;
+use overlay_routes::values::CertificateList;
 use tokio::time::timeout;
 
 use super::connect;
@@ -41,7 +41,7 @@ pub(crate) struct Trust {
 }
 
 impl Trust {
-    pub(crate) fn new(ca: Option<&Certificates>, hosts: Option<&[String]>) -> Self {
+    pub(crate) fn new(ca: Option<&CertificateList>, hosts: Option<&[String]>) -> Self {
         Self { authorities: ca.map(|ca| ca.0.clone()), hosts: hosts.map(<[_]>::to_vec) }
     }
 }
@@ -98,7 +98,7 @@ impl Fetcher {
         // The certificate identifies the server, so it may run on any host.
         let addresses = self.locate(host, uri.port_u16().unwrap_or(443), None).await?;
         let socket = dial_any(addresses).await?;
-        let ca = trust.authorities.clone().map(Certificates);
+        let ca = trust.authorities.clone().map(CertificateList);
         let config = tls::for_servers(ca.as_ref(), tls::HTTP1)?;
         let secured = connect::secure(socket, &config, host.to_owned().try_into()?).await;
         secured.map_err(|error| anyhow!(tls::Failure::of_server(&error).explain(tls::Peer::OutsideServer)))

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use overlay_routes::balance::{Health, Outcome};
+use overlay_routes::balance::{AttemptOutcome, InstanceHealth};
 
 use super::client_pool::{ClientPool, ClientUpstream};
 use super::connections::{Connections, Idle, LastUse};
@@ -78,7 +78,7 @@ impl Lease {
     }
 
     /// The record of the attempts to connect.
-    pub(super) fn reachability(&self) -> &Health {
+    pub(super) fn reachability(&self) -> &InstanceHealth {
         self.client.as_ref().map_or(&self.instance.health, |client| &client.reachability)
     }
 
@@ -98,12 +98,12 @@ impl Lease {
     }
 
     /// Notes the end of the attempt, and returns whether it has ejected the instance.
-    pub(super) fn note(&self, outcome: Outcome, now_ms: u64) -> bool {
-        if outcome == Outcome::Unreachable {
+    pub(super) fn note(&self, outcome: AttemptOutcome, now_ms: u64) -> bool {
+        if outcome == AttemptOutcome::Unreachable {
             return self.reachability().note(outcome, now_ms);
         }
         if let Some(client) = &self.client {
-            client.reachability.note(Outcome::Answered, now_ms);
+            client.reachability.note(AttemptOutcome::Answered, now_ms);
         }
         self.instance.health.note(outcome, now_ms)
     }

@@ -8,7 +8,7 @@ use arc_swap::ArcSwap;
 use overlay_control::api::PoolInstance;
 use overlay_routes::Reason;
 use overlay_routes::backend_url::SERVER_ID;
-use overlay_routes::balance::{self, Budget, Candidate, Health};
+use overlay_routes::balance::{self, InstanceHealth, RetryBudget, WeightedInstance};
 
 use super::connect::Transport;
 use super::connections::Connections;
@@ -23,7 +23,7 @@ pub(crate) struct Instance {
     pub(crate) name: String,
     /// The value of the cookie that leads to it, on every proxy.
     pub(crate) token: String,
-    pub(crate) health: Health,
+    pub(crate) health: InstanceHealth,
     /// Raised when it has been drained or removed, has failed its check, or has lost its host.
     pub(crate) ended: Signal,
     /// Whether it may still be sending after that.
@@ -48,7 +48,7 @@ impl Instance {
             address: spec.address,
             name: format!("{} on {}", spec.id, spec.host),
             token: format!("{:016x}", digest::short(&[&spec.host, &id])),
-            health: Health::default(),
+            health: InstanceHealth::default(),
             ended: Signal::default(),
             may_be_running: AtomicBool::new(false),
             is_listed: AtomicBool::new(true),
@@ -68,12 +68,12 @@ pub(crate) struct Member {
     pub(crate) weight: u16,
 }
 
-impl Candidate for Member {
+impl WeightedInstance for Member {
     fn weight(&self) -> u16 {
         self.weight.max(1)
     }
 
-    fn health(&self) -> &Health {
+    fn health(&self) -> &InstanceHealth {
         &self.instance.health
     }
 }
@@ -82,7 +82,7 @@ impl Candidate for Member {
 #[derive(Debug, Default)]
 pub(crate) struct Pool {
     pub(crate) members: ArcSwap<Vec<Member>>,
-    pub(super) budget: Budget,
+    pub(super) budget: RetryBudget,
     pub(crate) in_flight: AtomicU32,
 }
 

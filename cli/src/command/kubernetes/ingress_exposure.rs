@@ -4,7 +4,7 @@ use overlay_control::api::{EntryPoint, EntryPointKind, ExposureReport, GatewayRo
 use overlay_control::codes::exit;
 use overlay_control::first_names;
 use overlay_definitions::exposure::{NameScope, site_entry_points};
-use overlay_routes::gateway::{Entry, SitePlan, VerifyClient};
+use overlay_routes::gateway::{RuleEntry, SitePlan, VerifyClient};
 
 use crate::command::Context;
 use crate::output::CliResult;
@@ -54,7 +54,7 @@ fn entry_points_of(listener: &GatewayRouting, host: &str, text: &str) -> Option<
 }
 
 /// Adds the ranges that `satisfy: any` lets past the login.
-fn add_entry(entry_point: &mut EntryPoint, entry: &Entry) {
+fn add_entry(entry_point: &mut EntryPoint, entry: &RuleEntry) {
     let ranges = entry.login.as_ref().and_then(|login| login.satisfy_any.as_deref()).unwrap_or_default();
     if ranges.is_empty() || entry_point.openness != Openness::Authenticated {
         return;

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use overlay_control::api::{ApiError, SecretText};
 use overlay_control::codes::Code;
 use overlay_definitions::definition::{Definition, key_named};
-use overlay_routes::site::Table;
+use overlay_routes::site::KeyTable;
 use overlay_routing::membership::{Token, TokenError};
 use overlay_wire::definition::{Key, Kind};
 use serde_json::json;
@@ -67,7 +67,7 @@ fn domain_name(text: &str) -> Result<String, ApiError> {
 }
 
 /// The keys below `acme` that the user has given.
-fn acme_settings(args: &SetupArgs) -> Result<Table, ApiError> {
+fn acme_settings(args: &SetupArgs) -> Result<KeyTable, ApiError> {
     let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
     let default_directory = variable("OVERLAY_ACME_DIRECTORY").map(|url| url.to_string_lossy().into_owned());
     let directory = args.acme_directory.clone().or(default_directory);
@@ -76,9 +76,10 @@ fn acme_settings(args: &SetupArgs) -> Result<Table, ApiError> {
     let challenge = args.acme_dns.then(|| "dns-01".to_owned());
 
     let given = [("email", args.acme_email.clone()), ("directory", directory), ("ca", ca), ("challenge", challenge)];
-    let settings: Table = given.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?.into()))).collect();
+    let settings: KeyTable =
+        given.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?.into()))).collect();
 
-    let sample = Table::from_iter([("hosts".to_owned(), json!(["sample"])), ("acme".to_owned(), json!(settings))]);
+    let sample = KeyTable::from_iter([("hosts".to_owned(), json!(["sample"])), ("acme".to_owned(), json!(settings))]);
     Definition::Proxy(sample)
         .check(&Key::new(Kind::PROXY, "sample"))
         .map_err(|fault| definition::usage(Kind::PROXY, fault))?;

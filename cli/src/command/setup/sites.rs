@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use overlay_control::api::{ApiError, Done, Status, call};
 use overlay_control::codes::Code;
 use overlay_definitions::Definition;
-use overlay_routes::site::{self, Table};
+use overlay_routes::site::{self, KeyTable};
 use overlay_wire::definition::Key;
 
 use self::changes::SiteChanges;
@@ -81,7 +81,7 @@ fn current(context: &mut Context<'_>) -> Result<SitesSurvey, CliError> {
     SitesSurvey::read(context, &status)
 }
 
-fn read_definitions(context: &mut Context<'_>) -> Result<BTreeMap<Key, Table>, CliError> {
+fn read_definitions(context: &mut Context<'_>) -> Result<BTreeMap<Key, KeyTable>, CliError> {
     let all = definition::read_http(context, None)?.into_iter();
     let own_kinds = all.filter_map(|(key, definition)| match definition {
         Definition::Proxy(table) | Definition::Delegation(table) => Some((key, table)),
@@ -99,7 +99,7 @@ fn write(context: &mut Context<'_>, sites: SitesSurvey, changes: &SiteChanges) -
     let keys: Vec<Key> = changes.edits.iter().map(|edit| edit.key.clone()).collect();
     let updated = definition::update(context, &keys, None, |_, current| {
         for key in &keys {
-            if current.parse::<Table>(key)?.as_ref() != definitions.get(key) {
+            if current.parse::<KeyTable>(key)?.as_ref() != definitions.get(key) {
                 let why = "another command changed it in the meantime";
                 return Err(ApiError::new(Code::Stale, format!("{key} was left alone"), why, "try again").into());
             }

@@ -3,7 +3,7 @@
 use overlay_control::api::ApiError;
 use overlay_control::codes::{Code, exit};
 use overlay_definitions::Definition;
-use overlay_routes::site::Table as Keys;
+use overlay_routes::site::KeyTable as Keys;
 use overlay_wire::definition::Kind;
 use serde_json::json;
 

@@ -3,16 +3,16 @@
 use std::net::SocketAddr;
 
 use overlay_control::api::SiteDetail;
-use overlay_routes::proxy::{Challenge, ProxyDefinition};
-use overlay_routes::site::Source;
+use overlay_routes::proxy::{AcmeChallenge, ProxyDefinition};
+use overlay_routes::site::CertificateSource;
 
 use super::tracer::RequestTracer;
 use crate::units;
 
 /// Adds the step if the site's certificate is ordered that way.
 pub(super) fn show(tracer: &mut RequestTracer, proxy: &ProxyDefinition, site: &SiteDetail) {
-    let Some(acme) = proxy.acme.as_ref().filter(|acme| acme.challenge == Challenge::Dns) else { return };
-    if !site.info.certificate.split(", ").any(|source| source == Source::Acme.name()) {
+    let Some(acme) = proxy.acme.as_ref().filter(|acme| acme.challenge == AcmeChallenge::Dns) else { return };
+    if !site.info.certificate.split(", ").any(|source| source == CertificateSource::Acme.name()) {
         return;
     }
 

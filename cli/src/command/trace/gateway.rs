@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use overlay_control::api::{GatewayRouting, TraceOutcome};
 use overlay_routes::gateway::{self, SitePlan};
-use overlay_routes::normalise::Checked;
+use overlay_routes::normalise::CheckedRequest;
 use overlay_routes::rewrite::Scheme;
 use overlay_routes::values::is_in;
 use overlay_routes::{Reason, Rule, Site};
@@ -18,7 +18,7 @@ pub(super) const SHOW_ENDPOINTS: &str = "see the Service's endpoints with `kubec
 pub(super) fn follow(
     tracer: &mut RequestTracer,
     traced: &mut TracedRequest,
-    checked: &Checked,
+    checked: &CheckedRequest,
     mut all: Vec<GatewayRouting>,
 ) -> Option<SocketAddr> {
     let parse = |it: &GatewayRouting| {
@@ -113,7 +113,7 @@ fn through_logins(
 /// Follows a request through the rules that routes have made. Returns the key of its pool.
 pub(super) fn through_plan(
     tracer: &mut RequestTracer,
-    (traced, checked): (&mut TracedRequest, &Checked),
+    (traced, checked): (&mut TracedRequest, &CheckedRequest),
     (plan, site): (&SitePlan, &Site),
 ) -> Option<String> {
     let at = choose_rule(tracer, site, traced, checked)?;

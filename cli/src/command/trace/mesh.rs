@@ -9,9 +9,9 @@ use overlay_control::api::{
 };
 use overlay_control::codes::Code;
 use overlay_routes::gateway::SitePlan;
-use overlay_routes::normalise::Paths;
+use overlay_routes::normalise::PathForm;
 use overlay_routes::rewrite::Scheme;
-use overlay_routes::{Invalid, Reason, Rule, Site, forwarded, mesh, normalise};
+use overlay_routes::{Reason, Rule, Site, ValidationError, forwarded, mesh, normalise};
 
 use super::gateway::{SHOW_ENDPOINTS, through_plan};
 use super::source;
@@ -73,8 +73,13 @@ pub(super) fn follow(
     head: Parts,
     mut connection: Trace,
 ) -> Result<Trace, CliError> {
-    let mut traced =
-        TracedRequest { head, scheme: Scheme::Http, client: connection.from, is_inside: true, paths: Paths::default() };
+    let mut traced = TracedRequest {
+        head,
+        scheme: Scheme::Http,
+        client: connection.from,
+        is_inside: true,
+        paths: PathForm::default(),
+    };
     let mut trace = Trace {
         port: connection.port,
         names: connection.names.clone(),
@@ -152,7 +157,7 @@ fn route(
     tracer.instance(Some(&instances), "", next)
 }
 
-fn readable<T>(tracer: &mut RequestTracer, rules: Result<T, Invalid>) -> Option<T> {
+fn readable<T>(tracer: &mut RequestTracer, rules: Result<T, ValidationError>) -> Option<T> {
     let unread = |fault| {
         tracer.add("rule", TraceOutcome::Dropped, format!("this overlayctl cannot read the rules: {fault}"), None)
     };

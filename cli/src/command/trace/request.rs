@@ -11,11 +11,11 @@ use overlay_control::api::{
 };
 use overlay_control::codes::Code;
 use overlay_control::{ProblemCode, first_names};
-use overlay_routes::compose::Base;
-use overlay_routes::normalise::{self, Checked, Paths};
+use overlay_routes::compose::BaseDefinition;
+use overlay_routes::normalise::{self, CheckedRequest, PathForm};
 use overlay_routes::proxy::LOCAL_AUTHORITY;
 use overlay_routes::rewrite::Scheme;
-use overlay_routes::site::{Plain, Source};
+use overlay_routes::site::{CertificateSource, PlainHttp};
 use overlay_routes::values::is_in;
 use overlay_routes::{ProxyDefinition, Reason, Rule, Site, forwarded};
 use overlay_wire::definition::Kind;
@@ -183,7 +183,7 @@ fn through_site(
         (_, None) => context.call(packet(args, &args.from, (&own.to_string(), port)))?.from,
     };
 
-    let mut traced = TracedRequest { head, scheme, client, is_inside: cluster.has(client), paths: Paths::default() };
+    let mut traced = TracedRequest { head, scheme, client, is_inside: cluster.has(client), paths: PathForm::default() };
     let mut trace = begin(args, &traced, own);
     match connection {
         Some(ClientConnection::Traced(mut connection)) if connection.outcome != TraceOutcome::Pass => {
@@ -269,7 +269,7 @@ fn read_settings(context: &mut Context<'_>, proxy: &ProxyInfo) -> Option<ProxyDe
 
 fn is_shared(context: &mut Context<'_>, delegation: &str) -> bool {
     let text = read_text(context, Kind::DELEGATION, delegation);
-    text.is_some_and(|text| Base::of_delegation(&text).is_ok_and(|base| base.is_shared))
+    text.is_some_and(|text| BaseDefinition::of_delegation(&text).is_ok_and(|base| base.is_shared))
 }
 
 fn read_text(context: &mut Context<'_>, kind: Kind, name: &str) -> Option<String> {
@@ -307,7 +307,7 @@ fn through_gateways(
             next,
         )
     })?;
-    let mut traced = TracedRequest { head, scheme, client, is_inside: false, paths: Paths::default() };
+    let mut traced = TracedRequest { head, scheme, client, is_inside: false, paths: PathForm::default() };
     let mut tracer = RequestTracer::new(GATEWAY_CONTROLLER.to_owned());
     let mut trace = begin(args, &traced, Ipv4Addr::UNSPECIFIED.into());
     if [forwarded::FOR, forwarded::PROTO].iter().any(|name| traced.head.headers.contains_key(name)) {
@@ -356,7 +356,7 @@ fn parse(args: &Words) -> Result<(Parts, Scheme), ApiError> {
 fn follow(
     tracer: &mut RequestTracer,
     traced: &mut TracedRequest,
-    (checked, detail): (Result<Checked, Reason>, Option<&SiteDetail>),
+    (checked, detail): (Result<CheckedRequest, Reason>, Option<&SiteDetail>),
     proxy: &ProxyHost,
 ) -> Option<(IpAddr, SocketAddr)> {
     let checked = checked.map_or_else(|reason| tracer.refuse("request", reason, "", None), Some)?;
@@ -458,12 +458,12 @@ fn shared_settings(tracer: &mut RequestTracer, rule: &Rule, origin: &RuleOrigin)
 fn certificate(tracer: &mut RequestTracer, scheme: Scheme, site: &Site, detail: &SiteDetail) -> Option<()> {
     let (source, state) = (detail.info.certificate.as_str(), detail.certificates.get(&tracer.host));
     match (scheme, state.and_then(|state| Some((state, state.expires?)))) {
-        (Scheme::Http, _) if state.is_some_and(|state| state.source == Source::None.name()) => {
+        (Scheme::Http, _) if state.is_some_and(|state| state.source == CertificateSource::None.name()) => {
             tracer.pass("https", "plain HTTP is served until the site has its first certificate".to_owned());
         }
         (Scheme::Http, _)
-            if (state.is_some() || !source.split(", ").any(|source| source == Source::None.name()))
-                && site.settings.http == Plain::Redirect =>
+            if (state.is_some() || !source.split(", ").any(|source| source == CertificateSource::None.name()))
+                && site.settings.http == PlainHttp::Redirect =>
         {
             return tracer.refuse("https", Reason::HttpsOnly, "", None);
         }
@@ -490,7 +490,7 @@ fn certificate(tracer: &mut RequestTracer, scheme: Scheme, site: &Site, detail: 
             return (outcome == TraceOutcome::Pass).then_some(());
         }
         (Scheme::Https, None) => {
-            let next = if source == Source::None.name() {
+            let next = if source == CertificateSource::None.name() {
                 "`overlayctl proxy set NAME --acme`, or a file in /etc/overlay-proxy"
             } else {
                 state.and_then(|state| state.note.as_deref()).unwrap_or("`overlayctl status` there says why")

@@ -5,12 +5,12 @@ use std::net::{IpAddr, SocketAddr};
 use http::request::Parts;
 use overlay_control::api::{PoolInstance, Trace, TraceOutcome, TraceRequest, TraceStep, UpstreamFailure, call};
 use overlay_control::codes::Code;
-use overlay_routes::access::{self, Access};
+use overlay_routes::access::{self, AccessVerdict};
 use overlay_routes::closed::CLOSING_RULE;
 use overlay_routes::matching::{describe, why_not};
-use overlay_routes::normalise::{self, Checked, Paths};
+use overlay_routes::normalise::{self, CheckedRequest, PathForm};
 use overlay_routes::rewrite::Scheme;
-use overlay_routes::values::Target;
+use overlay_routes::values::RuleTarget;
 use overlay_routes::{Reason, Rule, Site, cors};
 use overlay_wire::policy::RequestCheck;
 
@@ -201,14 +201,14 @@ impl RequestTracer {
     fn check_l7_rules(&mut self, checks: &[RequestCheck], head: &mut Parts) -> Option<()> {
         let mut checked =
             normalise::framing(head).map_or_else(|reason| self.refuse("request", reason, "", None), Some)?;
-        let access = access::admit(checks, head, &mut checked, Paths::AsSent);
+        let access = access::admit(checks, head, &mut checked, PathForm::AsSent);
 
         let request = format!("{} {}", head.method, head.uri.path());
         let text = match access {
-            Access::Allowed(Some(rule)) => format!("{request} is allowed by {rule}"),
-            Access::Allowed(None) => format!("no rule refuses {request}"),
-            Access::Audited(rule) => format!("{request} passes on audit; it would be refused by {rule}"),
-            Access::Refused(rule, reason) => {
+            AccessVerdict::Allowed(Some(rule)) => format!("{request} is allowed by {rule}"),
+            AccessVerdict::Allowed(None) => format!("no rule refuses {request}"),
+            AccessVerdict::Audited(rule) => format!("{request} passes on audit; it would be refused by {rule}"),
+            AccessVerdict::Refused(rule, reason) => {
                 let permit = match reason {
                     Reason::RequestDenied => format!("a rule with `http {request}` in front"),
                     _ => "a path that every server reads the same way".to_owned(),
@@ -273,15 +273,15 @@ pub(super) struct TracedRequest {
     /// Whether the client is a container or a host of the overlay.
     pub(super) is_inside: bool,
     /// The setting of the proxy that has the request.
-    pub(super) paths: Paths,
+    pub(super) paths: PathForm,
 }
 
 /// Follows a request from its rule to the service that gets most such requests, and rewrites it as the rule does.
 pub(super) fn serve<'a>(
     tracer: &mut RequestTracer,
-    (traced, checked): (&mut TracedRequest, &Checked),
+    (traced, checked): (&mut TracedRequest, &CheckedRequest),
     (site, rule): (&Site, &'a Rule),
-) -> Option<&'a Target> {
+) -> Option<&'a RuleTarget> {
     if !rule.admits(traced.client) {
         if rule.name.as_deref() == Some(CLOSING_RULE) {
             let cause = "A later release has written the site, so it is closed here.";
@@ -358,7 +358,7 @@ pub(super) fn choose_rule(
     tracer: &mut RequestTracer,
     site: &Site,
     traced: &mut TracedRequest,
-    checked: &Checked,
+    checked: &CheckedRequest,
 ) -> Option<usize> {
     let found = site.route(&mut traced.head, &mut checked.clone(), traced.paths);
     if let Err(reason) = found

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 
-use overlay_routes::jwt::Keys;
-use overlay_routes::kubernetes::fields::Unchecked;
+use overlay_routes::jwt::JwtKeySet;
+use overlay_routes::kubernetes::fields::UncheckedField;
 use overlay_routes::limit::RateLimit;
-use overlay_routes::rule::{Fault, PathAndQuery, SignIn};
-use overlay_routes::values::{Certificates, Field, Range, Size, Url};
+use overlay_routes::rule::{FaultInjection, PathAndQuery, SignIn};
+use overlay_routes::values::{CertificateList, Field, Range, Size, Url};
 use overlay_wire::service::Span;
 use serde::Deserialize;
 
@@ -50,17 +50,17 @@ pub(crate) struct SubjectAltName {
 pub(crate) struct RoutePolicySpec {
     pub(crate) target_refs: Vec<VerbatimValue<ObjectRef>>,
     pub(crate) basic_auth: BasicAuth,
-    pub(crate) cache: Unchecked<Option<bool>>,
-    pub(crate) compress: Unchecked<Option<bool>>,
-    pub(crate) deny_sources: Unchecked<Option<Vec<Range>>>,
-    pub(crate) fault: Unchecked<Option<Fault>>,
-    pub(crate) forward_auth: Unchecked<Option<PolicyForwardAuth>>,
-    pub(crate) jwt: Unchecked<Option<PolicyJwt>>,
-    pub(crate) max_body: Unchecked<Option<Size>>,
-    pub(crate) max_requests: Unchecked<Option<NonZeroU32>>,
-    pub(crate) rate_limit: Unchecked<Option<Vec<RateLimit>>>,
-    pub(crate) retry: Unchecked<Option<PolicyRetry>>,
-    pub(crate) sources: Unchecked<Option<Vec<Range>>>,
+    pub(crate) cache: UncheckedField<Option<bool>>,
+    pub(crate) compress: UncheckedField<Option<bool>>,
+    pub(crate) deny_sources: UncheckedField<Option<Vec<Range>>>,
+    pub(crate) fault: UncheckedField<Option<FaultInjection>>,
+    pub(crate) forward_auth: UncheckedField<Option<PolicyForwardAuth>>,
+    pub(crate) jwt: UncheckedField<Option<PolicyJwt>>,
+    pub(crate) max_body: UncheckedField<Option<Size>>,
+    pub(crate) max_requests: UncheckedField<Option<NonZeroU32>>,
+    pub(crate) rate_limit: UncheckedField<Option<Vec<RateLimit>>>,
+    pub(crate) retry: UncheckedField<Option<PolicyRetry>>,
+    pub(crate) sources: UncheckedField<Option<Vec<Range>>>,
 }
 
 #[derive(Debug, Default, PartialEq, Deserialize)]
@@ -78,7 +78,7 @@ pub(crate) struct PolicyForwardAuth {
     #[serde(default)]
     pub(crate) copy: Vec<Field>,
     #[serde(default)]
-    pub(crate) sign_in: Unchecked<Option<SignIn>>,
+    pub(crate) sign_in: UncheckedField<Option<SignIn>>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -86,10 +86,10 @@ pub(crate) struct PolicyForwardAuth {
 pub(crate) struct PolicyJwt {
     pub(crate) issuer: String,
     pub(crate) audience: String,
-    pub(crate) keys: Option<Keys>,
+    pub(crate) keys: Option<JwtKeySet>,
     #[serde(default)]
-    pub(crate) keys_url: Unchecked<Option<Url>>,
-    pub(crate) ca: Option<Certificates>,
+    pub(crate) keys_url: UncheckedField<Option<Url>>,
+    pub(crate) ca: Option<CertificateList>,
     #[serde(default)]
     pub(crate) claims: BTreeMap<String, Field>,
 }

@@ -3,7 +3,7 @@
 use std::ops::Deref;
 
 use overlay_routes::kubernetes::service::PortRef;
-use overlay_routes::kubernetes::{Key, lenient};
+use overlay_routes::kubernetes::{ObjectKey, lenient};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
@@ -29,7 +29,7 @@ pub(crate) struct ObjectRef {
 }
 
 impl ObjectRef {
-    pub(crate) fn to(kind: Kind, key: &Key) -> Self {
+    pub(crate) fn to(kind: Kind, key: &ObjectKey) -> Self {
         Self { namespace: Some(key.namespace.clone()), name: Some(key.name.clone()), ..Self::to_kind(kind) }
     }
 
@@ -55,13 +55,13 @@ impl ObjectRef {
     }
 
     /// The object that it names when it is written in this namespace.
-    pub(crate) fn key(&self, namespace: &str) -> Key {
+    pub(crate) fn key(&self, namespace: &str) -> ObjectKey {
         self.local_key(self.namespace.as_deref().unwrap_or(namespace))
     }
 
     /// The same for a reference that cannot leave its namespace.
-    pub(crate) fn local_key(&self, namespace: &str) -> Key {
-        Key::new(namespace, self.name.as_deref().unwrap_or_default())
+    pub(crate) fn local_key(&self, namespace: &str) -> ObjectKey {
+        ObjectKey::new(namespace, self.name.as_deref().unwrap_or_default())
     }
 
     pub(crate) fn port_ref(&self) -> PortRef {

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use overlay_routes::kubernetes::fields::Unchecked;
+use overlay_routes::kubernetes::fields::UncheckedField;
 use overlay_routes::kubernetes::lenient;
 use overlay_routes::values::FieldValue;
 use serde::Deserialize;
@@ -193,7 +193,7 @@ pub(crate) struct HeaderFilter {
 #[derive(Debug, PartialEq, Deserialize)]
 pub(crate) struct HttpHeader {
     pub(crate) name: String,
-    pub(crate) value: Unchecked<FieldValue>,
+    pub(crate) value: UncheckedField<FieldValue>,
 }
 
 #[derive(Debug, PartialEq, Deserialize)]

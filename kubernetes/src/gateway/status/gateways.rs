@@ -1,6 +1,6 @@
 //! The statuses of GatewayClasses, Gateways and ListenerSets.
 
-use overlay_routes::kubernetes::Key;
+use overlay_routes::kubernetes::ObjectKey;
 
 use super::conditions::ConditionsBuilder;
 use super::rollout::{ObjectRollout, ProxyDelivery};
@@ -200,11 +200,11 @@ fn blocker(state: &ControllerState, verdict: &ListenersVerdict, delivery: ProxyD
     None
 }
 
-fn requested_addresses<'a>(state: &'a ControllerState, proxies: &Key) -> &'a [String] {
+fn requested_addresses<'a>(state: &'a ControllerState, proxies: &ObjectKey) -> &'a [String] {
     state.outcome.proxies.get(proxies).map_or(&[], |proxies| &proxies.addresses)
 }
 
-fn addresses(state: &ControllerState, proxies: &Key) -> Vec<GatewayAddress> {
+fn addresses(state: &ControllerState, proxies: &ObjectKey) -> Vec<GatewayAddress> {
     let requested = requested_addresses(state, proxies);
 
     let mut addresses = Vec::new();

@@ -1,6 +1,6 @@
 //! Says how far the translation of one object has got on its way to the proxies.
 
-use overlay_routes::kubernetes::Key;
+use overlay_routes::kubernetes::ObjectKey;
 
 use crate::gateway::state::ControllerState;
 
@@ -28,7 +28,7 @@ pub(super) struct ObjectRollout<'a> {
 
 impl ObjectRollout<'_> {
     /// `None` if a proxy is about to confirm the revision, may still connect, or may be with another controller. The status should wait then.
-    pub(super) fn delivery(&self, proxies: &Key) -> Option<ProxyDelivery> {
+    pub(super) fn delivery(&self, proxies: &ObjectKey) -> Option<ProxyDelivery> {
         match self.state.sessions.get(proxies).and_then(|sessions| sessions.values().max()) {
             Some(newest) if *newest >= self.revision => Some(ProxyDelivery::Done),
             None if self.state.reconnecting.contains_key(proxies) || self.may_be_fed_elsewhere(proxies) => None,
@@ -38,7 +38,7 @@ impl ObjectRollout<'_> {
     }
 
     /// A proxy turns ready only once some controller has sent it the routes.
-    fn may_be_fed_elsewhere(&self, proxies: &Key) -> bool {
+    fn may_be_fed_elsewhere(&self, proxies: &ObjectKey) -> bool {
         let deployment = self.state.objects.deployments.get(proxies);
         self.state.role.misses_standby() && deployment.is_some_and(|deployment| deployment.status.ready_replicas > 0)
     }

@@ -19,7 +19,7 @@ impl Cluster {
         self.put_whole(Kind::Ingress, name, json!({ "metadata": metadata, "spec": spec }));
     }
 
-    fn get(&self, path: &str, headers: &[(&str, &str)]) -> Result<Entry, Reason> {
+    fn get(&self, path: &str, headers: &[(&str, &str)]) -> Result<RuleEntry, Reason> {
         self.ask_at((PROXIES, "https"), &format!("https://shop.test{path}"), headers)
     }
 
@@ -27,7 +27,7 @@ impl Cluster {
         self.verdict(name).refusals.first().map(ToString::to_string)
     }
 
-    fn verdict(&self, name: &str) -> &ingress::Verdict {
+    fn verdict(&self, name: &str) -> &ingress::IngressVerdict {
         match &self.state.outcome.verdicts[&ObjectId::new(Kind::Ingress, &key(name))] {
             ObjectVerdict::Ingress { verdict, .. } => verdict,
             other => panic!("{other:?}"),

@@ -1,7 +1,7 @@
 //! Routes whose parent is a Service, as far as the tables that a node's agent makes of them.
 
 use k8s_openapi::api::core::v1::ConfigMap;
-use overlay_routes::rule::Protocol;
+use overlay_routes::rule::UpstreamProtocol;
 use overlay_wire::kubernetes::{MeshPort, MeshRoutes};
 
 use super::*;
@@ -54,7 +54,7 @@ impl Cluster {
     }
 
     /// The rule that takes a request from a namespace at the first port.
-    fn ask_from(&mut self, namespace: &str, path: &str) -> Result<Entry, Reason> {
+    fn ask_from(&mut self, namespace: &str, path: &str) -> Result<RuleEntry, Reason> {
         let plans = self.ports().remove(0).plans;
         let (plan, site) = SitePlan::parse(plans.get(namespace).unwrap_or(&plans[""])).unwrap();
         let entry = plan.entries[site.find(&hyper::Request::get(path).body(()).unwrap().into_parts().0)?].clone();
@@ -76,7 +76,7 @@ fn route_of_a_service_is_accepted_once_its_config_map_is_written_and_only_while_
     assert_eq!(ports.iter().map(|it| it.port).collect::<Vec<_>>(), [80, 81]);
     assert_eq!(ports[0].pools["a/next:80"], ("a/next".to_owned(), "http".to_owned()));
     let entry = cluster.ask_from("b", "/items/1").unwrap();
-    assert_eq!((entry.backends[0].protocol, &entry.rule["timeout"]), (Protocol::Same, &json!("1h")));
+    assert_eq!((entry.backends[0].protocol, &entry.rule["timeout"]), (UpstreamProtocol::Same, &json!("1h")));
     assert_eq!(cluster.pool_for("b", "/other"), Err(Reason::NoRule));
 
     cluster.put(Kind::HttpRoute, "a/api", of_api(json!({ "sectionName": "http", "port": 81 }), "a/next"));

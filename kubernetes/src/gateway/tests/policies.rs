@@ -12,7 +12,7 @@ fn office() -> Value {
 }
 
 impl Cluster {
-    fn first_entry(&self, listener: &str) -> Entry {
+    fn first_entry(&self, listener: &str) -> RuleEntry {
         let sites = &self.state.published[&key("infra/edge-overlay")].plan.sites[listener];
         SitePlan::parse(sites.values().next().unwrap().text()).unwrap().0.entries.remove(0)
     }

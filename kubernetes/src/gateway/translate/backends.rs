@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use overlay_routes::gateway::{Backend, BackendTls, Credential, Trust};
-use overlay_routes::kubernetes::service::{AllowedDomains, PortRef, ResolvedPort, ServiceError, Transport};
-use overlay_routes::kubernetes::{Key, Pool, Source};
+use overlay_routes::gateway::{BackendTrust, RouteBackend, ServiceTls, TlsCredential};
+use overlay_routes::kubernetes::service::{AllowedDomains, PortRef, ResolvedPort, ServiceError, TransportProtocol};
+use overlay_routes::kubernetes::{InstanceSource, ObjectKey, PlannedPool};
 use overlay_routes::names::is_host_name;
-use overlay_routes::rule::Protocol;
+use overlay_routes::rule::UpstreamProtocol;
 
 use super::references::{check_grant, resolve_authorities};
 use crate::gateway::kind::Kind;
@@ -27,23 +27,23 @@ pub(super) struct BackendResolver<'a> {
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct TlsTarget {
-    service: Key,
+    service: ObjectKey,
     /// `None` for all ports.
     port_name: Option<String>,
 }
 
 /// A port of a Service as a backend, which has no weight yet.
 pub(super) struct ResolvedBackend {
-    service: Key,
-    pub(super) backend: Backend,
-    pub(super) pool: Pool,
+    service: ObjectKey,
+    pub(super) backend: RouteBackend,
+    pub(super) pool: PlannedPool,
 }
 
 impl ResolvedBackend {
     /// Unless the port declares HTTP/2, the mesh speaks to it in the version of each client.
     pub(super) fn for_mesh(mut self) -> Self {
-        if self.backend.protocol != Protocol::Http2 {
-            self.backend.protocol = Protocol::Same;
+        if self.backend.protocol != UpstreamProtocol::Http2 {
+            self.backend.protocol = UpstreamProtocol::Same;
         }
         self
     }
@@ -104,45 +104,50 @@ impl<'a> BackendResolver<'a> {
     /// One port of a Service.
     pub(super) fn service(
         &self,
-        key: &Key,
+        key: &ObjectKey,
         port: &PortRef,
-        transport: Transport,
+        transport: TransportProtocol,
     ) -> Result<ResolvedBackend, ServiceError> {
         let service = self.objects.services.get(key).ok_or_else(|| ServiceError::NotFound(key.clone()))?;
         let ResolvedPort { pool, protocol } = service.spec.resolve(key, port, transport, self.domains)?;
 
-        let backend = Backend { pool: Some(pool.key.clone()), protocol, ..Backend::default() };
+        let backend = RouteBackend { pool: Some(pool.key.clone()), protocol, ..RouteBackend::default() };
         Ok(ResolvedBackend { service: key.clone(), backend, pool })
     }
 
     /// Adds the TLS settings that a Service's policy demands. If that is not valid, nothing is sent to the backend.
-    pub(super) fn apply_tls_policy(&self, resolved: &mut ResolvedBackend, client: Option<&Credential>) {
+    pub(super) fn apply_tls_policy(&self, resolved: &mut ResolvedBackend, client: Option<&TlsCredential>) {
         let policy_for = |port_name| self.tls_policies.get(&TlsTarget { service: resolved.service.clone(), port_name });
         let Some(policy) = policy_for(self.port_name(resolved)).or_else(|| policy_for(None)) else { return };
 
         match self.tls(policy) {
-            Ok(tls) => resolved.backend.tls = Some(BackendTls { client: client.cloned(), ..tls }),
+            Ok(tls) => resolved.backend.tls = Some(ServiceTls { client: client.cloned(), ..tls }),
             Err(_) => resolved.backend.pool = None,
         }
     }
 
     fn port_name(&self, resolved: &ResolvedBackend) -> Option<String> {
         match &resolved.pool.source {
-            Source::Service(_, port_name) => Some(port_name.clone()),
-            Source::Name(_, number) => {
+            InstanceSource::Service(_, port_name) => Some(port_name.clone()),
+            InstanceSource::Name(_, number) => {
                 let ports = &self.objects.services.get(&resolved.service)?.spec.ports;
                 ports.iter().find(|port| port.port == Some(*number)).map(|port| port.name.clone())
             }
         }
     }
 
-    fn tls(&self, policy: &BackendTlsPolicy) -> Result<BackendTls, ConditionFault> {
+    fn tls(&self, policy: &BackendTlsPolicy) -> Result<ServiceTls, ConditionFault> {
         let validation = &policy.spec.validation;
         let trust = match validation.well_known_authorities {
-            WellKnownAuthorities::System => Trust::System,
+            WellKnownAuthorities::System => BackendTrust::System,
             WellKnownAuthorities::None => {
                 let references = &validation.ca_certificate_refs;
-                Trust::Given(resolve_authorities(self.objects, &policy.meta, references, ConditionReason::InvalidKind)?)
+                BackendTrust::Given(resolve_authorities(
+                    self.objects,
+                    &policy.meta,
+                    references,
+                    ConditionReason::InvalidKind,
+                )?)
             }
         };
 
@@ -157,14 +162,14 @@ impl<'a> BackendResolver<'a> {
         if names.is_empty() {
             names.push(host.clone());
         }
-        Ok(BackendTls { server_name: Some(host.clone()), trust, names, client: None })
+        Ok(ServiceTls { server_name: Some(host.clone()), trust, names, client: None })
     }
 
     /// The verdict on a BackendTLSPolicy, for each Gateway that leads to one of its Services.
     pub(super) fn judge(
         &self,
         policy: &BackendTlsPolicy,
-        gateways: &BTreeMap<Key, ProxyGroup>,
+        gateways: &BTreeMap<ObjectKey, ProxyGroup>,
     ) -> Vec<AncestorVerdict> {
         let unresolved = self.tls(policy).err();
         let mut winners = tls_targets(policy).filter_map(|target| self.tls_policies.get(&target));
@@ -177,7 +182,7 @@ impl<'a> BackendResolver<'a> {
         };
 
         let pool_prefixes: Vec<String> = tls_targets(policy).map(|target| format!("{}:", target.service)).collect();
-        let is_target = |pool: &Pool| pool_prefixes.iter().any(|prefix| pool.key.starts_with(prefix));
+        let is_target = |pool: &PlannedPool| pool_prefixes.iter().any(|prefix| pool.key.starts_with(prefix));
         let ancestors = gateways.values().filter(|proxies| proxies.plan.pools.iter().any(|pool| is_target(pool)));
 
         let verdict = |proxies: &ProxyGroup| AncestorVerdict {
@@ -195,11 +200,11 @@ impl From<ServiceError> for ConditionFault {
     }
 }
 
-fn transport(referrer: Kind) -> Transport {
-    if referrer == Kind::UdpRoute { Transport::Udp } else { Transport::Tcp }
+fn transport(referrer: Kind) -> TransportProtocol {
+    if referrer == Kind::UdpRoute { TransportProtocol::Udp } else { TransportProtocol::Tcp }
 }
 
-fn service_key(referrer: &KubeMetadata, reference: &ObjectRef) -> Result<Key, ConditionFault> {
+fn service_key(referrer: &KubeMetadata, reference: &ObjectRef) -> Result<ObjectKey, ConditionFault> {
     let key = reference.key(&referrer.key.namespace);
     if !reference.is(Kind::Service) {
         let why = format!("{key} is a {}, and only a Service can be a backend", reference.kind_name());

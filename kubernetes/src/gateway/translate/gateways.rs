@@ -8,8 +8,8 @@ mod plan;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use overlay_routes::gateway::Credential;
-use overlay_routes::kubernetes::Key;
+use overlay_routes::gateway::TlsCredential;
+use overlay_routes::kubernetes::ObjectKey;
 
 use self::attachment::{ListenerBinding, ParentRef, RouteAttachment};
 use self::ownership::HostnameOwnership;
@@ -40,7 +40,7 @@ pub(super) fn translate(pass: &mut TranslationPass<'_>) {
     let mut children = children_by_gateway(objects);
 
     for gateway in objects.gateways.iter() {
-        let class = objects.gateway_classes.get(&Key::new("", &gateway.spec.gateway_class_name));
+        let class = objects.gateway_classes.get(&ObjectKey::new("", &gateway.spec.gateway_class_name));
         if class.is_none_or(|class| class.spec.controller_name != CONTROLLER) {
             continue;
         }
@@ -53,8 +53,8 @@ pub(super) fn translate(pass: &mut TranslationPass<'_>) {
     }
 }
 
-fn children_by_gateway(objects: &Objects) -> BTreeMap<Key, GatewayChildren<'_>> {
-    let mut children = BTreeMap::<Key, GatewayChildren<'_>>::new();
+fn children_by_gateway(objects: &Objects) -> BTreeMap<ObjectKey, GatewayChildren<'_>> {
+    let mut children = BTreeMap::<ObjectKey, GatewayChildren<'_>>::new();
     for set in objects.listener_sets.oldest_first() {
         if let Some(gateway) = gateway_of(set) {
             children.entry(gateway).or_default().listener_sets.push(set);
@@ -73,13 +73,17 @@ fn children_by_gateway(objects: &Objects) -> BTreeMap<Key, GatewayChildren<'_>> 
     children
 }
 
-fn gateway_of(set: &ListenerSet) -> Option<Key> {
+fn gateway_of(set: &ListenerSet) -> Option<ObjectKey> {
     let parent = &set.spec.parent_ref;
     parent.is(Kind::Gateway).then(|| parent.key(set.namespace()))
 }
 
 /// The Gateway or ListenerSet that a route refers to, and the Gateway that serves it.
-fn resolve_parent<'a>(objects: &'a Objects, route: &Route, reference: &ObjectRef) -> Option<(&'a KubeMetadata, Key)> {
+fn resolve_parent<'a>(
+    objects: &'a Objects,
+    route: &Route,
+    reference: &ObjectRef,
+) -> Option<(&'a KubeMetadata, ObjectKey)> {
     let key = reference.key(route.namespace());
     match reference.kind_or(Kind::Gateway)? {
         Kind::Gateway => Some((&objects.gateways.get(&key)?.meta, key)),
@@ -94,7 +98,7 @@ fn resolve_parent<'a>(objects: &'a Objects, route: &Route, reference: &ObjectRef
 /// One Gateway, while it is translated.
 struct GatewayState<'a> {
     gateway: &'a Gateway,
-    proxies: Key,
+    proxies: ObjectKey,
     refusal: Option<ConditionFault>,
     client_certificate_fault: Option<ConditionFault>,
     /// Its own listeners, and then those of each ListenerSet that it allows.
@@ -256,7 +260,10 @@ fn allows_set(objects: &Objects, gateway: &Gateway, set: &ListenerSet) -> bool {
 }
 
 /// The certificate that a Gateway shows to backends.
-fn client_certificate(pass: &mut TranslationPass<'_>, gateway: &Gateway) -> Result<Option<Credential>, ConditionFault> {
+fn client_certificate(
+    pass: &mut TranslationPass<'_>,
+    gateway: &Gateway,
+) -> Result<Option<TlsCredential>, ConditionFault> {
     let Some(reference) = &gateway.spec.tls.backend.client_certificate_ref else { return Ok(None) };
     pass.cache
         .certificates

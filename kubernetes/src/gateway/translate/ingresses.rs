@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use overlay_routes::gateway::Credential;
-use overlay_routes::kubernetes::ingress::{self, ClassSettings, Cluster, SecretError, Translation};
-use overlay_routes::kubernetes::service::{PortRef, ServiceError, ServiceSpec, Transport};
-use overlay_routes::kubernetes::{Key, Pool, maps};
-use overlay_routes::rule::User;
+use overlay_routes::gateway::TlsCredential;
+use overlay_routes::kubernetes::ingress::{self, ClassSettings, ClusterLookup, IngressTranslation, SecretError};
+use overlay_routes::kubernetes::service::{PortRef, ServiceError, ServiceSpec, TransportProtocol};
+use overlay_routes::kubernetes::{ObjectKey, PlannedPool, maps};
+use overlay_routes::rule::HtpasswdUser;
 
 use super::backends::BackendResolver;
 use super::pass::TranslationPass;
@@ -49,7 +49,7 @@ fn translate_class(pass: &mut TranslationPass<'_>, class: &str, class_names: BTr
         class_names,
     };
     let cache = pass.cache.ingresses.entry(name.clone()).or_default();
-    let Translation { plan, verdicts } = ingress::translate(&ingresses, settings, &mut cluster, cache);
+    let IngressTranslation { plan, verdicts } = ingress::translate(&ingresses, settings, &mut cluster, cache);
 
     for (key, verdict) in verdicts {
         let verdict = ObjectVerdict::Ingress { proxies: name.clone(), verdict: verdict.into() };
@@ -59,7 +59,7 @@ fn translate_class(pass: &mut TranslationPass<'_>, class: &str, class_names: BTr
     // A cluster that uses only Gateways pays for no further balancer.
     let is_needed = values.is_some() || !ingresses.is_empty() || pass.objects.deployments.get(&name).is_some();
     let proxies = ProxyGroup {
-        owner: ObjectId { kind: Kind::IngressClass, key: Key::new("", class) },
+        owner: ObjectId { kind: Kind::IngressClass, key: ObjectKey::new("", class) },
         ports: if is_needed { plan.listeners.iter().map(ExposedPort::of).collect() } else { BTreeSet::new() },
         addresses: Vec::new(),
         shape: Ok(pass.settings.shape_of(class)),
@@ -71,55 +71,55 @@ fn translate_class(pass: &mut TranslationPass<'_>, class: &str, class_names: BTr
 struct WatchedCluster<'a> {
     backends: &'a BackendResolver<'a>,
     certificates: &'a mut CertificateCache,
-    fallback: &'a Credential,
+    fallback: &'a TlsCredential,
     class_names: BTreeSet<&'a str>,
 }
 
-impl Cluster for WatchedCluster<'_> {
+impl ClusterLookup for WatchedCluster<'_> {
     fn classes(&self) -> BTreeSet<&str> {
         self.class_names.clone()
     }
 
-    fn pool(&self, service: &Key, port: &PortRef) -> Result<Pool, ServiceError> {
-        Ok(self.backends.service(service, port, Transport::Tcp)?.pool)
+    fn pool(&self, service: &ObjectKey, port: &PortRef) -> Result<PlannedPool, ServiceError> {
+        Ok(self.backends.service(service, port, TransportProtocol::Tcp)?.pool)
     }
 
-    fn service(&self, service: &Key) -> Option<&ServiceSpec> {
+    fn service(&self, service: &ObjectKey) -> Option<&ServiceSpec> {
         self.backends.objects.services.get(service).map(|service| &service.spec)
     }
 
-    fn users(&self, secret: &Key) -> Result<Vec<User>, SecretError> {
+    fn users(&self, secret: &ObjectKey) -> Result<Vec<HtpasswdUser>, SecretError> {
         references::users(self.backends.objects, secret)
     }
 
-    fn authorities(&self, secret: &Key) -> Result<String, SecretError> {
+    fn authorities(&self, secret: &ObjectKey) -> Result<String, SecretError> {
         references::authorities(self.backends.objects, Kind::Secret, secret)
     }
 
-    fn revocations(&self, secret: &Key) -> Result<Option<String>, SecretError> {
+    fn revocations(&self, secret: &ObjectKey) -> Result<Option<String>, SecretError> {
         references::revocations(self.backends.objects, secret)
     }
 
-    fn user_map(&self, secret: &Key) -> Result<Vec<User>, SecretError> {
+    fn user_map(&self, secret: &ObjectKey) -> Result<Vec<HtpasswdUser>, SecretError> {
         let users = self.backends.objects.secrets.get(secret).and_then(|object| maps::users(&object.spec.map));
         users.ok_or_else(|| SecretError::NoUserMap(secret.clone()))
     }
 
-    fn header_map(&self, config_map: &Key) -> Result<Vec<(String, String)>, SecretError> {
+    fn header_map(&self, config_map: &ObjectKey) -> Result<Vec<(String, String)>, SecretError> {
         let object = self.backends.objects.config_maps.get(config_map);
         let headers = object.and_then(|object| maps::headers(&object.spec.map));
         headers.ok_or_else(|| SecretError::NoHeaderMap(config_map.clone()))
     }
 
-    fn certificate(&mut self, secret: &Key) -> Result<Credential, SecretError> {
+    fn certificate(&mut self, secret: &ObjectKey) -> Result<TlsCredential, SecretError> {
         self.certificates.get(self.backends.objects, secret)
     }
 
-    fn lacks_key(&self, secret: &Key) -> bool {
+    fn lacks_key(&self, secret: &ObjectKey) -> bool {
         self.backends.objects.secrets.get(secret).is_some_and(|secret| secret.spec.get(DataKey::PrivateKey).is_none())
     }
 
-    fn fallback_certificate(&self) -> Credential {
+    fn fallback_certificate(&self) -> TlsCredential {
         self.fallback.clone()
     }
 }

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use overlay_routes::gateway::{ANY_HOST, ClientCheck, Credential, Listener, Mode, READY_PORT};
-use overlay_routes::kubernetes::Key;
+use overlay_routes::gateway::{ANY_HOST, ClientCheck, ListenerMode, PlannedListener, READY_PORT, TlsCredential};
+use overlay_routes::kubernetes::ObjectKey;
 
 use super::pass::TranslationPass;
 use super::references::resolve_authorities;
@@ -23,7 +23,7 @@ pub(super) struct ListenerState<'a> {
     pub(super) owner: &'a KubeMetadata,
     pub(super) spec: &'a ListenerSpec,
     /// The listener as the proxies get it; `None` if its protocol is unknown.
-    pub(super) config: Option<Listener>,
+    pub(super) config: Option<PlannedListener>,
     pub(super) verdict: ListenerVerdict,
     pub(super) inheritance: InheritedSettings,
     /// Its routes by host name, the oldest first.
@@ -41,7 +41,7 @@ impl<'a> ListenerState<'a> {
     pub(super) fn read(
         pass: &mut TranslationPass<'_>,
         gateway: &Gateway,
-        client: Option<&Credential>,
+        client: Option<&TlsCredential>,
         owner: &'a KubeMetadata,
         spec: &'a ListenerSpec,
     ) -> Self {
@@ -63,7 +63,7 @@ impl<'a> ListenerState<'a> {
         };
 
         listener.choose_route_kinds(pass.objects, mode);
-        if spec.port == READY_PORT && mode != Mode::Udp {
+        if spec.port == READY_PORT && mode != ListenerMode::Udp {
             let why = format!("the proxies need the port {READY_PORT} themselves");
             listener.verdict.refusal = Some(ConditionFault::new(ConditionReason::PortUnavailable, why));
         }
@@ -74,7 +74,7 @@ impl<'a> ListenerState<'a> {
             Some(hostname) if sees_host_names(mode) => hostname,
             _ => ANY_HOST,
         };
-        let mut config = Listener::new(&name, spec.port, mode, hostname);
+        let mut config = PlannedListener::new(&name, spec.port, mode, hostname);
         if terminates_tls(mode) {
             config.certificates = listener.resolve_certificates(pass);
             config.clients = listener.resolve_client_check(pass.objects, gateway);
@@ -89,12 +89,12 @@ impl<'a> ListenerState<'a> {
         listener
     }
 
-    fn choose_route_kinds(&mut self, objects: &Objects, mode: Mode) {
+    fn choose_route_kinds(&mut self, objects: &Objects, mode: ListenerMode) {
         let supported: &[Kind] = match mode {
-            Mode::Http | Mode::Https => &[Kind::HttpRoute, Kind::GrpcRoute],
-            Mode::Passthrough | Mode::Terminate => &[Kind::TlsRoute],
-            Mode::Tcp => &[Kind::TcpRoute],
-            Mode::Udp => &[Kind::UdpRoute],
+            ListenerMode::Http | ListenerMode::Https => &[Kind::HttpRoute, Kind::GrpcRoute],
+            ListenerMode::Passthrough | ListenerMode::Terminate => &[Kind::TlsRoute],
+            ListenerMode::Tcp => &[Kind::TcpRoute],
+            ListenerMode::Udp => &[Kind::UdpRoute],
         };
         let requested = &self.spec.allowed_routes.kinds;
         let is_requested = |kind: &Kind| requested.is_empty() || requested.iter().any(|request| request.is(*kind));
@@ -110,7 +110,7 @@ impl<'a> ListenerState<'a> {
         self.verdict.unresolved = Some(ConditionFault::new(ConditionReason::InvalidRouteKinds, why));
     }
 
-    fn resolve_certificates(&mut self, pass: &mut TranslationPass<'_>) -> Vec<Credential> {
+    fn resolve_certificates(&mut self, pass: &mut TranslationPass<'_>) -> Vec<TlsCredential> {
         let mut certificates = Vec::new();
         let mut faults = Vec::new();
         for reference in &self.spec.tls.certificate_refs {
@@ -246,29 +246,29 @@ pub(super) fn admits(
         FromNamespaces::Same => owner.key.namespace == namespace,
         FromNamespaces::Selector => {
             let Ok(Some(selector)) = crate::edge::selector(&allowed.selector) else { return false };
-            let namespace = objects.namespaces.get(&Key::new("", namespace));
+            let namespace = objects.namespaces.get(&ObjectKey::new("", namespace));
             namespace.is_some_and(|namespace| selector.matches(&namespace.meta.labels))
         }
         FromNamespaces::None => false,
     }
 }
 
-pub(super) fn sees_host_names(mode: Mode) -> bool {
-    !matches!(mode, Mode::Tcp | Mode::Udp)
+pub(super) fn sees_host_names(mode: ListenerMode) -> bool {
+    !matches!(mode, ListenerMode::Tcp | ListenerMode::Udp)
 }
 
-fn terminates_tls(mode: Mode) -> bool {
-    matches!(mode, Mode::Https | Mode::Terminate)
+fn terminates_tls(mode: ListenerMode) -> bool {
+    matches!(mode, ListenerMode::Https | ListenerMode::Terminate)
 }
 
-fn mode(spec: &ListenerSpec) -> Result<Mode, ConditionFault> {
+fn mode(spec: &ListenerSpec) -> Result<ListenerMode, ConditionFault> {
     match &spec.protocol {
-        ListenerProtocol::Http => Ok(Mode::Http),
-        ListenerProtocol::Https => Ok(Mode::Https),
-        ListenerProtocol::Tls if spec.tls.mode == TlsMode::Passthrough => Ok(Mode::Passthrough),
-        ListenerProtocol::Tls => Ok(Mode::Terminate),
-        ListenerProtocol::Tcp => Ok(Mode::Tcp),
-        ListenerProtocol::Udp => Ok(Mode::Udp),
+        ListenerProtocol::Http => Ok(ListenerMode::Http),
+        ListenerProtocol::Https => Ok(ListenerMode::Https),
+        ListenerProtocol::Tls if spec.tls.mode == TlsMode::Passthrough => Ok(ListenerMode::Passthrough),
+        ListenerProtocol::Tls => Ok(ListenerMode::Terminate),
+        ListenerProtocol::Tcp => Ok(ListenerMode::Tcp),
+        ListenerProtocol::Udp => Ok(ListenerMode::Udp),
         ListenerProtocol::Other(name) => {
             let why = format!("the protocol {name} is none of HTTP, HTTPS, TLS, TCP and UDP");
             Err(ConditionFault::new(ConditionReason::UnsupportedProtocol, why))

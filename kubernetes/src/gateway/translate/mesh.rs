@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use overlay_control::api::MESH_NAME;
 use overlay_routes::gateway::SiteRules;
-use overlay_routes::kubernetes::service::{AppProtocol, PortRef, Transport};
-use overlay_routes::kubernetes::{Key, Source};
+use overlay_routes::kubernetes::service::{AppProtocol, PortRef, TransportProtocol};
+use overlay_routes::kubernetes::{InstanceSource, ObjectKey};
 use overlay_routes::matching::RegexOrder;
 use overlay_wire::kubernetes::{MeshPort, MeshRoutes};
 
@@ -41,7 +41,7 @@ struct MeshAttachment<'a> {
     route: &'a Route,
     /// Its position in `parentRefs`.
     index: usize,
-    service: Key,
+    service: ObjectKey,
     role: MeshRole,
 }
 
@@ -50,14 +50,14 @@ type PortRoutes<'a> = BTreeMap<&'a str, Vec<Arc<TranslatedRoute>>>;
 
 #[derive(Default)]
 struct MeshBuilder<'a> {
-    services: BTreeMap<Key, BTreeMap<u16, PortRoutes<'a>>>,
+    services: BTreeMap<ObjectKey, BTreeMap<u16, PortRoutes<'a>>>,
     used_bytes: BTreeMap<BudgetScope<'a>, usize>,
 }
 
 /// A scope in which the size of routes is limited.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum BudgetScope<'a> {
-    Service(Key),
+    Service(ObjectKey),
     Namespace(&'a str),
     Cluster,
 }
@@ -79,11 +79,12 @@ impl BudgetScope<'_> {
 
 pub(super) fn translate(pass: &mut TranslationPass<'_>) {
     let own_namespace = pass.settings.namespace.as_str();
-    let is_enabled = pass.objects.config_maps.get(&Key::new(own_namespace, MESH_NAME)).is_some();
+    let is_enabled = pass.objects.config_maps.get(&ObjectKey::new(own_namespace, MESH_NAME)).is_some();
     if !is_enabled {
         return;
     }
-    let config_map = |service: &Key| Key::new(own_namespace, &config_map_of(&service.namespace, &service.name));
+    let config_map =
+        |service: &ObjectKey| ObjectKey::new(own_namespace, &config_map_of(&service.namespace, &service.name));
 
     let mut mesh = MeshBuilder::default();
     for attachment in attachments(pass.objects) {
@@ -177,7 +178,7 @@ impl<'a> MeshBuilder<'a> {
         let names_port = parent.port.is_some() || parent.section_name.is_some();
         let mut selects_any = false;
         let mut allowed = Vec::new();
-        for port in service.spec.ports.iter().filter(|port| port.transport() == Transport::Tcp) {
+        for port in service.spec.ports.iter().filter(|port| port.transport() == TransportProtocol::Tcp) {
             let Some(number) = port.port else { continue };
             let may_be_http = names_port || port.app_protocol != Some(AppProtocol::Other);
             if !may_be_http || !parent.selects(&port.name, number) {
@@ -226,9 +227,14 @@ impl<'a> MeshBuilder<'a> {
 }
 
 /// A port as it is sent to the nodes.
-fn mesh_port(backends: &BackendResolver<'_>, service: &Key, number: u16, mut by_clients: PortRoutes<'_>) -> MeshPort {
+fn mesh_port(
+    backends: &BackendResolver<'_>,
+    service: &ObjectKey,
+    number: u16,
+    mut by_clients: PortRoutes<'_>,
+) -> MeshPort {
     if !by_clients.contains_key(ALL_CLIENTS)
-        && let Ok(itself) = backends.service(service, &PortRef::Number(number), Transport::Tcp)
+        && let Ok(itself) = backends.service(service, &PortRef::Number(number), TransportProtocol::Tcp)
     {
         by_clients.insert(ALL_CLIENTS, vec![Arc::new(TranslatedRoute::straight_to(itself))]);
     }
@@ -239,7 +245,7 @@ fn mesh_port(backends: &BackendResolver<'_>, service: &Key, number: u16, mut by_
         port.plans.insert(clients.to_owned(), site.text().to_owned());
 
         for pool in routes.iter().flat_map(|route| &route.pools) {
-            if let Source::Service(key, port_name) = &pool.source {
+            if let InstanceSource::Service(key, port_name) = &pool.source {
                 port.pools.insert(pool.key.clone(), (key.to_string(), port_name.clone()));
             }
         }

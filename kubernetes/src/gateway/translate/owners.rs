@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
-use overlay_routes::claims::Claims;
-use overlay_routes::kubernetes::Key;
+use overlay_routes::claims::HostClaims;
+use overlay_routes::kubernetes::ObjectKey;
 use serde::{Deserialize, Serialize};
 
 use super::pass::TranslationCache;
@@ -45,8 +45,8 @@ impl HostnameOwners {
     }
 
     /// Guests are left out, because each translation reads them from the annotations.
-    fn claims(&self, proxies: &Key) -> Option<Claims> {
-        let mut claims = Claims::default();
+    fn claims(&self, proxies: &ObjectKey) -> Option<HostClaims> {
+        let mut claims = HostClaims::default();
         for (name, namespace) in self.0.get(&proxies.to_string())? {
             claims.insert(name, namespace, "");
         }

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use overlay_routes::claims::Claims;
-use overlay_routes::gateway::Credential;
-use overlay_routes::kubernetes::Key;
+use overlay_routes::claims::HostClaims;
+use overlay_routes::gateway::TlsCredential;
+use overlay_routes::kubernetes::ObjectKey;
 use overlay_routes::kubernetes::ingress::IngressCache;
 
 use super::backends::BackendResolver;
@@ -24,12 +24,12 @@ pub(in crate::gateway) struct TranslationCache {
     policies: Option<Arc<RoutePolicyIndex>>,
     pub(super) certificates: CertificateCache,
     /// By the proxies of their class.
-    pub(super) ingresses: BTreeMap<Key, IngressCache>,
+    pub(super) ingresses: BTreeMap<ObjectKey, IngressCache>,
     pub(super) default_class: Option<String>,
     /// The owners of host names, by the proxies of their Gateway.
-    pub(super) claims: BTreeMap<Key, Claims>,
+    pub(super) claims: BTreeMap<ObjectKey, HostClaims>,
     /// The certificate for the hosts of Ingresses that have none.
-    pub(in crate::gateway) fallback: Credential,
+    pub(in crate::gateway) fallback: TlsCredential,
 }
 
 /// Everything that a route's translation depends on, apart from its references.
@@ -60,7 +60,7 @@ pub(super) struct TranslationPass<'a> {
     pub(super) cache: &'a mut TranslationCache,
     /// The routes of the last pass. Those that are still in use move back into the cache.
     earlier_routes: HashMap<RouteVersion, Arc<TranslatedRoute>>,
-    pub(super) earlier_claims: BTreeMap<Key, Claims>,
+    pub(super) earlier_claims: BTreeMap<ObjectKey, HostClaims>,
     pub(super) outcome: TranslationOutcome,
 }
 

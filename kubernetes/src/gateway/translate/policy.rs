@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use overlay_routes::gateway::RouteRule;
-use overlay_routes::kubernetes::{Key, Pools};
+use overlay_routes::kubernetes::{ObjectKey, PlannedPools};
 
 pub(super) use self::demands::POLICIES_ANNOTATION;
 use self::settings::{DisjointSources, InvalidPolicy, RoutePolicySettings};
@@ -27,27 +27,27 @@ use crate::gateway::resources::route::RuleSpec;
 #[derive(Debug, thiserror::Error)]
 pub(super) enum PolicyError {
     #[error("the RoutePolicy {0} does not exist")]
-    Missing(Key),
+    Missing(ObjectKey),
     #[error("the RoutePolicy {0} is not valid: {1}")]
-    Invalid(Key, Box<InvalidPolicy>),
+    Invalid(ObjectKey, Box<InvalidPolicy>),
     #[error("the RoutePolicy {0} needs HTTP")]
-    NeedsHttp(Key),
+    NeedsHttp(ObjectKey),
     #[error("the RoutePolicy {0} and an earlier policy both authenticate in the same way")]
-    SameAuthentication(Key),
+    SameAuthentication(ObjectKey),
     #[error("the RoutePolicy {0} and an earlier policy have no sources in common")]
-    DisjointSources(Key),
+    DisjointSources(ObjectKey),
 }
 
 #[derive(Debug)]
 pub(super) struct CheckedRoutePolicy {
-    pub(super) key: Key,
+    pub(super) key: ObjectKey,
     /// `None` if it is demanded, but does not exist.
     settings: Option<Result<RoutePolicySettings, InvalidPolicy>>,
 }
 
 impl CheckedRoutePolicy {
     /// Applies all its settings to a rule for requests, and adds the pool that they need.
-    pub(super) fn apply(&self, route: &mut RouteRule, pools: &mut Pools) -> Result<(), PolicyError> {
+    pub(super) fn apply(&self, route: &mut RouteRule, pools: &mut PlannedPools) -> Result<(), PolicyError> {
         let settings = self.settings()?;
         if settings.authenticates_like(&route.rule) {
             return Err(PolicyError::SameAuthentication(self.key.clone()));
@@ -97,7 +97,7 @@ pub(super) fn each_once<'a>(
 pub(super) struct RoutePolicyIndex {
     /// The oldest come first.
     by_target: BTreeMap<ObjectId, Vec<PolicyAttachment>>,
-    by_name: BTreeMap<Key, Arc<CheckedRoutePolicy>>,
+    by_name: BTreeMap<ObjectKey, Arc<CheckedRoutePolicy>>,
 }
 
 #[derive(Debug)]
@@ -204,7 +204,7 @@ impl RoutePolicyIndex {
             .collect()
     }
 
-    fn named(&self, key: Key) -> Arc<CheckedRoutePolicy> {
+    fn named(&self, key: ObjectKey) -> Arc<CheckedRoutePolicy> {
         self.by_name.get(&key).cloned().unwrap_or_else(|| Arc::new(CheckedRoutePolicy { key, settings: None }))
     }
 

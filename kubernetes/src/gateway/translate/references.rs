@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use overlay_routes::gateway::{self, Credential};
-use overlay_routes::kubernetes::Key;
+use overlay_routes::gateway::{self, TlsCredential};
+use overlay_routes::kubernetes::ObjectKey;
 use overlay_routes::kubernetes::ingress::SecretError;
-use overlay_routes::password::{self, User};
+use overlay_routes::password::{self, HtpasswdUser};
 use overlay_routes::pem;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -27,7 +27,7 @@ pub(super) fn check_grant(
     objects: &Objects,
     referrer: &KubeMetadata,
     kind: Kind,
-    target: &Key,
+    target: &ObjectKey,
 ) -> Result<(), ConditionFault> {
     let namespace = &referrer.key.namespace;
     if *namespace == target.namespace {
@@ -48,10 +48,10 @@ pub(super) fn check_grant(
 
 /// Checked certificates by their Secrets. Checking a key takes a millisecond, so it is done once.
 #[derive(Debug, Default)]
-pub(super) struct CertificateCache(BTreeMap<Key, Result<Credential, SecretError>>);
+pub(super) struct CertificateCache(BTreeMap<ObjectKey, Result<TlsCredential, SecretError>>);
 
 impl CertificateCache {
-    pub(super) fn get(&mut self, objects: &Objects, secret: &Key) -> Result<Credential, SecretError> {
+    pub(super) fn get(&mut self, objects: &Objects, secret: &ObjectKey) -> Result<TlsCredential, SecretError> {
         self.0.entry(secret.clone()).or_insert_with(|| certificate(objects, secret)).clone()
     }
 
@@ -62,7 +62,7 @@ impl CertificateCache {
         referrer: &KubeMetadata,
         reference: &ObjectRef,
         invalid: ConditionReason,
-    ) -> Result<Credential, ConditionFault> {
+    ) -> Result<TlsCredential, ConditionFault> {
         let secret = reference.key(&referrer.key.namespace);
         if !reference.is(Kind::Secret) {
             return Err(ConditionFault::new(
@@ -106,14 +106,14 @@ pub(super) fn resolve_authorities(
 }
 
 /// The checked `ca.crt` of a Secret or a ConfigMap.
-pub(super) fn authorities(objects: &Objects, kind: Kind, key: &Key) -> Result<String, SecretError> {
+pub(super) fn authorities(objects: &Objects, kind: Kind, key: &ObjectKey) -> Result<String, SecretError> {
     let pem = data(objects, kind, key, DataKey::Authorities)?;
     gateway::authorities(&pem).map_err(|why| invalid_data(kind, key, DataKey::Authorities, why))?;
     Ok(pem)
 }
 
 /// The checked `ca.crl` of a Secret, if it has one.
-pub(super) fn revocations(objects: &Objects, secret: &Key) -> Result<Option<String>, SecretError> {
+pub(super) fn revocations(objects: &Objects, secret: &ObjectKey) -> Result<Option<String>, SecretError> {
     if objects.secrets.get(secret).and_then(|object| object.spec.get(DataKey::Revocations)).is_none_or(str::is_empty) {
         return Ok(None);
     }
@@ -124,13 +124,13 @@ pub(super) fn revocations(objects: &Objects, secret: &Key) -> Result<Option<Stri
 }
 
 /// The users in a Secret's password file. There is at least one.
-pub(super) fn users(objects: &Objects, secret: &Key) -> Result<Vec<User>, SecretError> {
+pub(super) fn users(objects: &Objects, secret: &ObjectKey) -> Result<Vec<HtpasswdUser>, SecretError> {
     let file = data(objects, Kind::Secret, secret, DataKey::Passwords)?;
     password::parse_file(&file).map_err(|fault| invalid_data(Kind::Secret, secret, DataKey::Passwords, fault.why))
 }
 
 /// The certificate and the key of a Secret, checked against each other.
-fn certificate(objects: &Objects, secret: &Key) -> Result<Credential, SecretError> {
+fn certificate(objects: &Objects, secret: &ObjectKey) -> Result<TlsCredential, SecretError> {
     let chain = data(objects, Kind::Secret, secret, DataKey::Certificate)?;
     let key = data(objects, Kind::Secret, secret, DataKey::PrivateKey)?;
 
@@ -141,7 +141,7 @@ fn certificate(objects: &Objects, secret: &Key) -> Result<Credential, SecretErro
 
     check_pair(leaf, private_key)
         .map_err(|error| SecretError::UnusableKey { secret: secret.clone(), why: error.to_string() })?;
-    Ok(Credential { origin: secret.to_string(), chain, key, hosts: None })
+    Ok(TlsCredential { origin: secret.to_string(), chain, key, hosts: None })
 }
 
 /// Checks that a key is usable, and belongs to a certificate.
@@ -162,7 +162,7 @@ fn check_pair(certificate: CertificateDer<'_>, key: PrivateKeyDer<'static>) -> R
 }
 
 /// One value of a Secret or a ConfigMap.
-fn data(objects: &Objects, kind: Kind, key: &Key, field: DataKey) -> Result<String, SecretError> {
+fn data(objects: &Objects, kind: Kind, key: &ObjectKey, field: DataKey) -> Result<String, SecretError> {
     let store = if kind == Kind::Secret { &objects.secrets } else { &objects.config_maps };
     let Some(value) = store.get(key).and_then(|object| object.spec.get(field)) else {
         return Err(SecretError::Missing { kind: kind.name(), object: key.clone(), field: field.name() });
@@ -175,7 +175,7 @@ fn data(objects: &Objects, kind: Kind, key: &Key, field: DataKey) -> Result<Stri
     decoded.ok_or_else(|| SecretError::NotText { secret: key.clone(), field: field.name() })
 }
 
-fn invalid_data(kind: Kind, key: &Key, field: DataKey, why: &'static str) -> SecretError {
+fn invalid_data(kind: Kind, key: &ObjectKey, field: DataKey, why: &'static str) -> SecretError {
     SecretError::Invalid { kind: kind.name(), object: key.clone(), field: field.name(), why }
 }
 

@@ -6,11 +6,11 @@ mod timeouts;
 
 use std::sync::{Arc, OnceLock};
 
-use overlay_routes::gateway::{Backend, Credential, Mode, RouteRule, covering_rule};
-use overlay_routes::kubernetes::Pools;
+use overlay_routes::gateway::{ListenerMode, RouteBackend, RouteRule, TlsCredential, covering_rule};
+use overlay_routes::kubernetes::PlannedPools;
 use overlay_routes::kubernetes::fields::parse;
-use overlay_routes::rule::Protocol;
-use overlay_routes::{Invalid, Rule, mesh};
+use overlay_routes::rule::UpstreamProtocol;
+use overlay_routes::{Rule, ValidationError, mesh};
 use overlay_wire::service::Span;
 
 use super::backends::{BackendResolver, MeshRole, ResolvedBackend};
@@ -36,7 +36,7 @@ const MAX_CAUSE_BYTES: usize = 256;
 pub(super) struct InheritedSettings {
     policies: Vec<Arc<CheckedRoutePolicy>>,
     /// The certificate that backends are shown.
-    client: Option<Credential>,
+    client: Option<TlsCredential>,
     /// Whether the proxy has plain bytes, which a BackendTLSPolicy can ask it to encrypt.
     may_encrypt: bool,
     /// The route's role, if its parent is a Service.
@@ -46,11 +46,11 @@ pub(super) struct InheritedSettings {
 
 impl InheritedSettings {
     pub(super) fn from_listener(
-        mode: Mode,
+        mode: ListenerMode,
         policies: Vec<Arc<CheckedRoutePolicy>>,
-        client: Option<&Credential>,
+        client: Option<&TlsCredential>,
     ) -> Self {
-        let may_encrypt = matches!(mode, Mode::Http | Mode::Https | Mode::Terminate);
+        let may_encrypt = matches!(mode, ListenerMode::Http | ListenerMode::Https | ListenerMode::Terminate);
         let policy_names: Vec<_> = policies.iter().map(|policy| policy.key.to_string()).collect();
         let id = format!("{may_encrypt} {:?} {policy_names:?}", client.map(|client| &client.origin));
         Self { policies, client: client.cloned(), may_encrypt, mesh_role: None, id }
@@ -70,7 +70,7 @@ impl InheritedSettings {
 #[derive(Debug, Default)]
 pub(super) struct TranslatedRoute {
     pub(super) rules: Arc<[RouteRule]>,
-    pub(super) pools: Pools,
+    pub(super) pools: PlannedPools,
     /// The first reference that leads nowhere.
     pub(super) unresolved: Option<ConditionFault>,
     /// The first rule that is not valid.
@@ -83,7 +83,7 @@ impl TranslatedRoute {
     pub(super) fn straight_to(service: ResolvedBackend) -> Self {
         let ResolvedBackend { backend, pool, .. } = service.for_mesh();
         let rule = Rule { name: Some("no route".to_owned()), timeout: Some(mesh_timeout()), ..Rule::default() };
-        let rule = RouteRule { backends: vec![Backend { weight: 1, ..backend }], ..RouteRule::new(rule) };
+        let rule = RouteRule { backends: vec![RouteBackend { weight: 1, ..backend }], ..RouteRule::new(rule) };
         Self { rules: [rule].into(), pools: [Arc::new(pool)].into(), ..Self::default() }
     }
 
@@ -97,7 +97,7 @@ impl TranslatedRoute {
 #[derive(Debug, thiserror::Error)]
 enum RouteRuleError {
     #[error(transparent)]
-    Invalid(#[from] Invalid),
+    Invalid(#[from] ValidationError),
     #[error(transparent)]
     Policy(#[from] PolicyError),
     #[error("the filter {0} is not supported; a RoutePolicy can authenticate")]
@@ -244,7 +244,7 @@ impl RouteTranslator<'_> {
     }
 
     /// Checks that all filters are supported, and returns the mirrors among them.
-    fn resolve_filters(&mut self, specs: &[RouteFilter]) -> Result<Vec<(Backend, f64)>, RouteRuleError> {
+    fn resolve_filters(&mut self, specs: &[RouteFilter]) -> Result<Vec<(RouteBackend, f64)>, RouteRuleError> {
         let mut mirrors = Vec::new();
         for filter in specs {
             match &filter.r#type {
@@ -270,7 +270,7 @@ impl RouteTranslator<'_> {
     }
 
     /// The backend that a reference names. It has no pool if the reference leads nowhere.
-    fn backend(&mut self, reference: &ObjectRef) -> Backend {
+    fn backend(&mut self, reference: &ObjectRef) -> RouteBackend {
         let resolved = match self.inherited.mesh_role {
             None => self.backends.resolve(self.route, reference),
             Some(role) => self.backends.resolve_in_mesh(self.route, reference, role),
@@ -279,7 +279,7 @@ impl RouteTranslator<'_> {
             Ok(resolved) => resolved,
             Err(fault) => {
                 self.result.unresolved.get_or_insert(fault);
-                return Backend::default();
+                return RouteBackend::default();
             }
         };
 
@@ -287,7 +287,7 @@ impl RouteTranslator<'_> {
             self.backends.apply_tls_policy(&mut resolved, self.inherited.client.as_ref());
         }
         if self.route.kind == Kind::GrpcRoute {
-            resolved.backend.protocol = Protocol::Http2;
+            resolved.backend.protocol = UpstreamProtocol::Http2;
         }
 
         self.result.pools.insert(Arc::new(resolved.pool));
@@ -295,13 +295,13 @@ impl RouteTranslator<'_> {
     }
 }
 
-fn with_match(mut action: RouteRule, route_match: &RouteMatch) -> Result<RouteRule, Invalid> {
+fn with_match(mut action: RouteRule, route_match: &RouteMatch) -> Result<RouteRule, ValidationError> {
     action.rule = action.rule.with_match_of(matches::condition(route_match)?);
     action.check()?;
     Ok(action)
 }
 
-fn apply_backend_options(spec: &BackendRef, backend: &mut Backend) -> Result<(), RouteRuleError> {
+fn apply_backend_options(spec: &BackendRef, backend: &mut RouteBackend) -> Result<(), RouteRuleError> {
     backend.weight = spec.options.weight.unwrap_or(1).min(MAX_WEIGHT) as u32;
 
     for filter in &spec.options.filters {

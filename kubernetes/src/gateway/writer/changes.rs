@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use overlay_control::api::{GATEWAY_CONTROLLER, MESH_NAME};
-use overlay_routes::kubernetes::Key;
+use overlay_routes::kubernetes::ObjectKey;
 use serde_json::{Value, json};
 
 use crate::gateway::classes::IngressClasses;
@@ -83,7 +83,7 @@ pub(in crate::gateway) fn all(
 }
 
 fn missing_class(state: &ControllerState) -> Option<ObjectChange> {
-    let key = Key::new("", CLASS);
+    let key = ObjectKey::new("", CLASS);
     if state.objects.gateway_classes.get(&key).is_some() {
         return None;
     }
@@ -98,7 +98,7 @@ fn missing_class(state: &ControllerState) -> Option<ObjectChange> {
 }
 
 fn feed_address(state: &ControllerState, settings: &GatewaySettings) -> Option<SocketAddr> {
-    let service = state.objects.services.get(&Key::new(&settings.namespace, GATEWAY_CONTROLLER))?;
+    let service = state.objects.services.get(&ObjectKey::new(&settings.namespace, GATEWAY_CONTROLLER))?;
     let address: IpAddr = service.spec.cluster_ip.parse().ok()?;
     Some(SocketAddr::new(address, FEED_PORT))
 }
@@ -133,7 +133,7 @@ fn workloads(
 /// Deletes the proxies of Gateways that have changed or lost their class. Kubernetes itself deletes those of a deleted Gateway.
 fn abandoned_workloads(state: &ControllerState) -> impl Iterator<Item = ObjectChange> {
     // Our own class is created again if it is deleted, so its Gateways keep their proxies.
-    let has_left = |name: &Key| {
+    let has_left = |name: &ObjectKey| {
         let mut gateways = state.objects.gateways.in_namespace(&name.namespace);
         gateways.any(|gateway| workload::name_for(gateway.key()) == *name && gateway.spec.gateway_class_name != CLASS)
     };
@@ -159,7 +159,7 @@ fn unused_objects(state: &ControllerState) -> impl Iterator<Item = &KubeMetadata
 /// The chart's ConfigMap owns those with routes, so Kubernetes deletes them when the mesh is turned off.
 fn mesh_config_maps(state: &ControllerState, namespace: &str) -> Vec<ObjectChange> {
     let config_maps = &state.objects.config_maps;
-    let Some(owner) = config_maps.get(&Key::new(namespace, MESH_NAME)) else { return Vec::new() };
+    let Some(owner) = config_maps.get(&ObjectKey::new(namespace, MESH_NAME)) else { return Vec::new() };
     let owner = json!({ "apiVersion": "v1", "kind": "ConfigMap", "name": MESH_NAME, "uid": owner.meta.uid });
 
     let mut changes = Vec::new();

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use overlay_control::api::{DeviceDefinition, NetworkDefinition};
-use overlay_routes::site::{ALL_HOSTS, Table};
-use overlay_routes::values::{Invalid, read};
+use overlay_routes::site::{ALL_HOSTS, KeyTable};
+use overlay_routes::values::{ValidationError, read};
 use overlay_wire::Prefix;
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::edge::{EdgeDefinition, Egress, Exit, MAX_RANGES, Public, TrafficPolicy};
@@ -70,8 +70,8 @@ struct DeviceToml {
 
 impl Definition {
     /// Reads and checks the table of any definition but the policy.
-    pub(crate) fn from_table(key: &Key, table: Value) -> Result<Self, Invalid> {
-        let Value::Object(table) = table else { return Err(Invalid::new("", "this must be a table")) };
+    pub(crate) fn from_table(key: &Key, table: Value) -> Result<Self, ValidationError> {
+        let Value::Object(table) = table else { return Err(ValidationError::new("", "this must be a table")) };
         let definition = match key.kind {
             Kind::HOST => Self::Host(read_with_lists(table, &["subnets"])?),
             Kind::NETWORK => Self::Network(read_network(table)?),
@@ -89,9 +89,9 @@ impl Definition {
     }
 
     /// Returns its table.
-    pub(crate) fn to_table(&self, key: &Key) -> Table {
+    pub(crate) fn to_table(&self, key: &Key) -> KeyTable {
         match self.clone() {
-            Self::Policy(rules) => Table::from_iter([(POLICY_RULES.to_owned(), rules.into())]),
+            Self::Policy(rules) => KeyTable::from_iter([(POLICY_RULES.to_owned(), rules.into())]),
             Self::Host(host) => without_defaults(&host),
             Self::Network(network) => without_defaults(&network),
             Self::Service(service) => service_table(&service),
@@ -123,7 +123,7 @@ impl Definition {
 }
 
 /// Checks a definition that is not of sites or the mesh, and names a fault by the key of its table.
-pub(super) fn check(key: &Key, definition: &Definition) -> Result<(), Invalid> {
+pub(super) fn check(key: &Key, definition: &Definition) -> Result<(), ValidationError> {
     let checked = match definition {
         Definition::Host(host) => return check_host(host),
         Definition::Service(service) => service.check(),
@@ -131,7 +131,7 @@ pub(super) fn check(key: &Key, definition: &Definition) -> Result<(), Invalid> {
         Definition::Egress(egress) => EdgeDefinition::Egress(egress.clone()).check(&key.name),
         _ => Ok(()),
     };
-    checked.map_err(|error| Invalid::new(key_of_field(key.kind, error.field), error.why))
+    checked.map_err(|error| ValidationError::new(key_of_field(key.kind, error.field), error.why))
 }
 
 /// Returns the file's key for the field that a [`SpecError`] names.
@@ -144,12 +144,12 @@ pub(crate) fn key_of_field(kind: Kind, field: &str) -> &str {
 }
 
 /// Checks the table of a grant, and returns the grant's name.
-pub(crate) fn grant_name(table: Value) -> Result<String, Invalid> {
+pub(crate) fn grant_name(table: Value) -> Result<String, ValidationError> {
     let GrantToml { prefix, member } = read(table)?;
 
-    let prefix = prefix.ok_or_else(|| Invalid::new("prefix", "give the network, as in 192.168.7.0/24"))?;
+    let prefix = prefix.ok_or_else(|| ValidationError::new("prefix", "give the network, as in 192.168.7.0/24"))?;
     if !is_name(&member) {
-        return Err(Invalid::new("member", "give the name of the host that may announce the network"));
+        return Err(ValidationError::new("member", "give the name of the host that may announce the network"));
     }
     Ok(format!("{prefix}{GRANTED_TO}{member}"))
 }
@@ -174,28 +174,31 @@ fn round_percentages(value: &mut Value) {
     }
 }
 
-fn check_host(host: &HostDefinition) -> Result<(), Invalid> {
+fn check_host(host: &HostDefinition) -> Result<(), ValidationError> {
     let ipv4_count = host.subnets.iter().filter(|subnet| subnet.is_ipv4()).count();
     if ipv4_count > 1 || host.subnets.len() - ipv4_count > 1 {
-        return Err(Invalid::new("subnets", "a host has at most one subnet of each family"));
+        return Err(ValidationError::new("subnets", "a host has at most one subnet of each family"));
     }
     Ok(())
 }
 
-pub(super) fn read_network(table: Table) -> Result<NetworkDefinition, Invalid> {
+pub(super) fn read_network(table: KeyTable) -> Result<NetworkDefinition, ValidationError> {
     let NetworkToml { mode, internal, pool } = read_with_lists(table, &["pool"])?;
     Ok(NetworkDefinition { mode, internal, pool })
 }
 
-fn read_service(mut table: Table) -> Result<service::Definition, Invalid> {
+fn read_service(mut table: KeyTable) -> Result<service::Definition, ValidationError> {
     complete_lists(&mut table, &["ports", "vip"]);
     if let Some(Value::Array(ports)) = table.get_mut("ports") {
         // A port takes far more memory as a table, so this cannot wait for the check.
         if ports.len() > MAX_PORTS {
-            return Err(Invalid::new("ports", format!("{} ports; a service has at most {MAX_PORTS}", ports.len())));
+            return Err(ValidationError::new(
+                "ports",
+                format!("{} ports; a service has at most {MAX_PORTS}", ports.len()),
+            ));
         }
         for (index, port) in ports.iter_mut().enumerate() {
-            expand_port(port).map_err(|error| Invalid::new(format!("ports[{index}]"), error.why))?;
+            expand_port(port).map_err(|error| ValidationError::new(format!("ports[{index}]"), error.why))?;
         }
     }
 
@@ -221,7 +224,7 @@ fn expand_port(port: &mut Value) -> Result<(), SpecError> {
     Ok(())
 }
 
-fn service_table(definition: &service::Definition) -> Table {
+fn service_table(definition: &service::Definition) -> KeyTable {
     let mut table = without_defaults(definition);
     if let Some(ports) = table.get_mut("ports") {
         *ports = definition.ports.iter().map(port_value).collect();
@@ -235,19 +238,19 @@ fn port_value(port: &ServicePort) -> Value {
 }
 
 /// Explains the likely confusion of a service's two tables.
-fn refuse_service_definition(rules: &Table) -> Result<(), Invalid> {
+fn refuse_service_definition(rules: &KeyTable) -> Result<(), ValidationError> {
     const WHY: &str = "this table has the rules for requests; define the service in [service_definition.NAME]";
 
     if let Some(key) = misplaced_key(rules) {
-        return Err(Invalid::new(key, WHY));
+        return Err(ValidationError::new(key, WHY));
     }
     if rules.get("ports").and_then(|ports| ports.get(0)).is_some_and(|port| !port.is_number()) {
-        return Err(Invalid::new("ports", format!("give numbers, because {WHY}")));
+        return Err(ValidationError::new("ports", format!("give numbers, because {WHY}")));
     }
     Ok(())
 }
 
-fn read_public(mut table: Table) -> Result<Public, Invalid> {
+fn read_public(mut table: KeyTable) -> Result<Public, ValidationError> {
     if table.get("hosts").is_some_and(|hosts| hosts == ALL_HOSTS) {
         table.remove("hosts");
     }
@@ -256,36 +259,37 @@ fn read_public(mut table: Table) -> Result<Public, Invalid> {
     Ok(Public { addresses: address, hosts, traffic })
 }
 
-fn read_egress(table: Table) -> Result<Egress, Invalid> {
+fn read_egress(table: KeyTable) -> Result<Egress, ValidationError> {
     let EgressToml { labels, address, via, to, except } = read_with_lists(table, &["address", "via", "to", "except"])?;
     if except.len() > MAX_RANGES {
-        return Err(Invalid::new("except", format!("a list has at most {MAX_RANGES} ranges")));
+        return Err(ValidationError::new("except", format!("a list has at most {MAX_RANGES} ranges")));
     }
     Ok(Egress { labels, exit: Exit { addresses: address, gateways: via, to, except } })
 }
 
-pub(super) fn read_device(table: Table) -> Result<DeviceDefinition, Invalid> {
+pub(super) fn read_device(table: KeyTable) -> Result<DeviceDefinition, ValidationError> {
     let DeviceToml { host, public_key, addresses, networks, expires } =
         read_with_lists(table, &["addresses", "networks"])?;
     if !is_name(&host) {
-        return Err(Invalid::new("host", "give the name of the host that the device connects to"));
+        return Err(ValidationError::new("host", "give the name of the host that the device connects to"));
     }
     if addresses.is_empty() {
-        return Err(Invalid::new("addresses", "give the device's addresses, from its host's subnet"));
+        return Err(ValidationError::new("addresses", "give the device's addresses, from its host's subnet"));
     }
 
-    let public_key =
-        public_key.parse().map_err(|_| Invalid::new("public_key", "give the 44 characters that `wg pubkey` prints"))?;
+    let public_key = public_key
+        .parse()
+        .map_err(|_| ValidationError::new("public_key", "give the 44 characters that `wg pubkey` prints"))?;
     Ok(DeviceDefinition { host, public_key, addresses: addresses.into_iter().collect(), networks, expires })
 }
 
-fn read_with_lists<T: DeserializeOwned>(mut table: Table, lists: &[&str]) -> Result<T, Invalid> {
+fn read_with_lists<T: DeserializeOwned>(mut table: KeyTable, lists: &[&str]) -> Result<T, ValidationError> {
     complete_lists(&mut table, lists);
     read(table.into())
 }
 
 /// Puts brackets around single values. Unlike in a site, these lists may be empty.
-fn complete_lists(table: &mut Table, lists: &[&str]) {
+fn complete_lists(table: &mut KeyTable, lists: &[&str]) {
     for (key, value) in table {
         if lists.contains(&key.as_str()) && !value.is_array() {
             *value = Value::Array(vec![value.take()]);
@@ -293,13 +297,13 @@ fn complete_lists(table: &mut Table, lists: &[&str]) {
     }
 }
 
-pub(super) fn without_defaults<T: Default + Serialize>(value: &T) -> Table {
-    let Value::Object(mut table) = json!(value) else { return Table::new() };
+pub(super) fn without_defaults<T: Default + Serialize>(value: &T) -> KeyTable {
+    let Value::Object(mut table) = json!(value) else { return KeyTable::new() };
     remove_defaults(&mut table, &json!(T::default()));
     table
 }
 
-fn remove_defaults(table: &mut Table, defaults: &Value) {
+fn remove_defaults(table: &mut KeyTable, defaults: &Value) {
     table.retain(|key, value| *value != defaults[key]);
     for (key, value) in table {
         if let Value::Object(inner) = value {

@@ -9,7 +9,7 @@ use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 use super::MAX_FILE_BYTES;
-use overlay_routes::values::Invalid;
+use overlay_routes::values::ValidationError;
 
 /// The deepest nesting of tables and lists. No valid value lies deeper than 9.
 const MAX_DEPTH: usize = 16;
@@ -30,16 +30,16 @@ pub struct ClusterFileError {
     /// Its line, counted from 1; `None` if it concerns the whole file.
     pub line: Option<usize>,
     /// Its key and cause.
-    pub fault: Invalid,
+    pub fault: ValidationError,
 }
 
 impl ClusterFileError {
     pub(super) fn new(line: usize, key: impl Into<String>, why: impl Into<String>) -> Self {
-        Self { line: Some(line), fault: Invalid::new(key, why) }
+        Self { line: Some(line), fault: ValidationError::new(key, why) }
     }
 
     pub(super) fn of_file(why: impl Into<String>) -> Self {
-        Self { line: None, fault: Invalid::new("", why) }
+        Self { line: None, fault: ValidationError::new("", why) }
     }
 
     pub(super) fn below(self, parent: &str) -> Self {
@@ -47,7 +47,7 @@ impl ClusterFileError {
     }
 }
 
-impl From<ClusterFileError> for Invalid {
+impl From<ClusterFileError> for ValidationError {
     fn from(error: ClusterFileError) -> Self {
         let ClusterFileError { line, fault } = error;
         match line {
@@ -259,7 +259,9 @@ impl TreeBuilder<'_> {
         let mut by_line = BTreeMap::new();
         for error in errors {
             let line = error.span().map(|span| self.line_at(span.start));
-            by_line.entry(line).or_insert_with(|| ClusterFileError { line, fault: Invalid::new("", error.message()) });
+            by_line
+                .entry(line)
+                .or_insert_with(|| ClusterFileError { line, fault: ValidationError::new("", error.message()) });
         }
         by_line.into_values().collect()
     }

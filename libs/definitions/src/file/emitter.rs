@@ -9,7 +9,7 @@ use super::secrets;
 use super::section::{FIRST_LINE, FORMAT, FORMAT_KEY, FileSection, LAST_LINE};
 use crate::{Definition, DefinitionSet};
 use overlay_routes::printable::steers_terminal;
-use overlay_routes::site::Table;
+use overlay_routes::site::KeyTable;
 
 /// The most bytes of headers for each byte of a site's rules. Beyond that, rules are written inline to bound the file's size.
 const MAX_HEADER_RATIO: usize = 5;
@@ -80,7 +80,7 @@ pub fn emit(definitions: &DefinitionSet) -> String {
 }
 
 /// Writes a definition's table, followed by those of its rules.
-fn definition(key: &Key, mut table: Table) -> String {
+fn definition(key: &Key, mut table: KeyTable) -> String {
     let section = FileSection::of(key.kind).expect("only known kinds have tables");
     // Site files quote all names.
     let name = if key.kind.is_http() { one_line_string(&key.name) } else { key_text(&key.name) };
@@ -103,11 +103,11 @@ fn suits_headers(rules: &Value, header: &str) -> bool {
     is_compact && !list.is_empty() && list.iter().all(Value::is_object)
 }
 
-fn lines(table: &Table) -> String {
+fn lines(table: &KeyTable) -> String {
     assignments(table).map(|assignment| assignment + "\n").collect()
 }
 
-fn assignments(table: &Table) -> impl Iterator<Item = String> {
+fn assignments(table: &KeyTable) -> impl Iterator<Item = String> {
     table.iter().map(|(key, value)| format!("{} = {}", key_text(key), value_text(value)))
 }
 

@@ -12,7 +12,7 @@ use super::{policy, search};
 use crate::definition::{grant_name, key_named, key_of_field};
 use crate::{Definition, DefinitionSet};
 use overlay_routes::site;
-use overlay_routes::values::Invalid;
+use overlay_routes::values::ValidationError;
 
 /// The most definitions of one kind, as in the daemon. The kinds of sites and the mesh count together.
 const MAX_DEFINITIONS: usize = 16_384;
@@ -190,7 +190,7 @@ impl RawDefinition {
         self.section.path(&format!("\"{name}\""))
     }
 
-    fn key(&self) -> Result<Key, Invalid> {
+    fn key(&self) -> Result<Key, ValidationError> {
         match self.section.kind {
             Kind::GRANT => Ok(Key::new(Kind::GRANT, grant_name(self.table.to_json())?)),
             kind => key_named(kind, &self.name),
@@ -220,7 +220,7 @@ impl RawDefinition {
     }
 
     /// Returns the fault of its name, and the errors that it would have under a valid one.
-    fn errors_beside(&self, in_name: Invalid) -> Vec<ClusterFileError> {
+    fn errors_beside(&self, in_name: ValidationError) -> Vec<ClusterFileError> {
         let mut errors = self.definition(&Key::new(self.section.kind, "any")).err().unwrap_or_default();
         // The name of a grant is made of its keys, whose errors are listed already.
         if self.section.layout == SectionLayout::Named {

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::document::{ClusterFileError, FaultLocation, PathSegment, TomlNode, TomlValue};
 use crate::Definition;
-use overlay_routes::values::Invalid;
+use overlay_routes::values::ValidationError;
 
 /// The bytes that a search may check, as a multiple of the definition's size.
 const EFFORT: usize = 128;
@@ -16,7 +16,7 @@ const RULE: &str = "rule";
 const ONLY_RULE: &str = "rule 1";
 
 /// Returns the errors of a table whose check has failed with `first`.
-pub(super) fn all_errors(key: &Key, table: &TomlNode, first: Invalid) -> Vec<ClusterFileError> {
+pub(super) fn all_errors(key: &Key, table: &TomlNode, first: ValidationError) -> Vec<ClusterFileError> {
     let budget_bytes = EFFORT * table.json_bytes();
     let mut search = ErrorSearch { key, table: table.clone(), removed: Vec::new(), budget_bytes, errors: Vec::new() };
 

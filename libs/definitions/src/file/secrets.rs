@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::document::{ClusterFileError, PathSegment, TomlNode};
 use crate::{Definition, DefinitionSet};
-use overlay_routes::site::Table;
+use overlay_routes::site::KeyTable;
 use overlay_routes::values::quoted;
 
 /// The beginning of every variable's name. It keeps a file from reading the rest of the environment.
@@ -120,7 +120,7 @@ pub fn changed_secrets(key: &Key, old: &Definition, new: &Definition) -> Vec<Str
 }
 
 /// Replaces the secrets in a table by placeholders, and returns the names of their variables.
-pub(super) fn hide(key: &Key, table: &mut Table) -> Vec<String> {
+pub(super) fn hide(key: &Key, table: &mut KeyTable) -> Vec<String> {
     let mut tree = TomlNode::new(0, table.clone().into());
     let mut variables = Vec::new();
 

@@ -5,7 +5,7 @@ use serde_json::json;
 
 use super::*;
 use crate::{Definition, DefinitionSet, Key, Kind};
-use overlay_routes::Invalid;
+use overlay_routes::ValidationError;
 use overlay_routes::printable::steers_terminal;
 
 const EXAMPLE: &str = include_str!("../../../../examples/cluster.toml");
@@ -15,12 +15,12 @@ fn read_with(text: &str, active: &DefinitionSet, environment: &[(&str, &str)]) -
     ClusterFile::parse(text, SecretSources { environment: &environment, in_force: Some(active) })
 }
 
-fn parse(text: &str) -> Result<DefinitionSet, Vec<Invalid>> {
+fn parse(text: &str) -> Result<DefinitionSet, Vec<ValidationError>> {
     let file = ClusterFile::parse_site_file(text);
     if file.mistakes.is_empty() {
         Ok(file.definitions)
     } else {
-        Err(file.mistakes.into_iter().map(Invalid::from).collect())
+        Err(file.mistakes.into_iter().map(ValidationError::from).collect())
     }
 }
 

@@ -1,7 +1,7 @@
 //! The keys of sites that later releases have added.
 
 use overlay_routes::names::is_host_name;
-use overlay_routes::site::{self, Table};
+use overlay_routes::site::{self, KeyTable};
 use overlay_wire::definition::Kind;
 use serde_json::Value;
 
@@ -10,7 +10,7 @@ pub(super) const RETURN_URL: &str = "return_url";
 const DRAIN_TIMEOUT: &str = "drain_timeout";
 
 /// Removes the keys that releases before 0.5.0 refuse. Neither guards a site. Returns whether there were any.
-pub(super) fn remove_keys_of_0_5(table: &mut Table) -> bool {
+pub(super) fn remove_keys_of_0_5(table: &mut KeyTable) -> bool {
     let mut has_removed = false;
     for_each_rule(table, |rule| {
         has_removed |= rule.remove(DRAIN_TIMEOUT).is_some();
@@ -51,7 +51,7 @@ pub(crate) fn needed_key_of_0_5(kind: Kind, text: &str) -> Option<&'static str> 
 }
 
 /// Visits a definition's own keys, and each of its rules.
-pub(super) fn for_each_rule(table: &mut Table, mut visit: impl FnMut(&mut Table)) {
+pub(super) fn for_each_rule(table: &mut KeyTable, mut visit: impl FnMut(&mut KeyTable)) {
     visit(table);
     let rules = table.get_mut("rule").and_then(Value::as_array_mut).into_iter().flatten();
     rules.filter_map(Value::as_object_mut).for_each(visit);

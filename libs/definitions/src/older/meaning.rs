@@ -10,7 +10,7 @@ use std::borrow::Cow;
 
 use overlay_control::api::Problem;
 use overlay_control::{ProblemCode, first_names};
-use overlay_routes::site::{self, Table};
+use overlay_routes::site::{self, KeyTable};
 use overlay_routing::definitions::{Definitions, Entry};
 use overlay_wire::definition::{Key, Kind};
 use serde_json::Value;
@@ -42,7 +42,7 @@ pub(crate) fn explicit<'a>(store: &Definitions, entry: &Entry, text: &'a str, no
 /// Gives the new keys of a definition from 0.3.0 the active values, where they do not say. Its old file then keeps its meaning too.
 ///
 /// Returns a note if that keeps an old default.
-pub fn inherit(store: &Definitions, key: &Key, table: &mut Table, now_ms: u64) -> Option<String> {
+pub fn inherit(store: &Definitions, key: &Key, table: &mut KeyTable, now_ms: u64) -> Option<String> {
     let entry = store.current(key).filter(|entry| entry.version().imported_rank > 0 && KINDS.contains(&key.kind))?;
     let values = match text_at(store, entry, now_ms) {
         Some(text) => ChangedDefaults::of(site::table(&text).ok()?),
@@ -85,14 +85,14 @@ struct ChangedDefaults {
 }
 
 impl ChangedDefaults {
-    fn of(mut table: Table) -> Self {
+    fn of(mut table: KeyTable) -> Self {
         let mut returns_url = None;
         for_each_rule(&mut table, |rule| returns_url = returns_url.or_else(|| rule.get(RETURN_URL)?.as_bool()));
         Self { normalises: table.get(NORMALISE_PATHS).and_then(Value::as_bool), returns_url }
     }
 
     /// Writes them wherever a definition would otherwise get a default, and returns those that were needed.
-    fn fill(&self, store: &Definitions, kind: Kind, table: &mut Table, now_ms: u64) -> Vec<(&'static str, bool)> {
+    fn fill(&self, store: &Definitions, kind: Kind, table: &mut KeyTable, now_ms: u64) -> Vec<(&'static str, bool)> {
         let mut filled = Vec::new();
 
         let sees_requests = table.get("passthrough") != Some(&Value::Bool(true));

@@ -7,7 +7,7 @@ use overlay_control::api::{
     BaseVersion, ChangeSet, ChangeSource, DefinitionChange, EdgeRequest, Request, ServiceRequest, SiteDefinition,
     SiteRequest,
 };
-use overlay_routes::Invalid;
+use overlay_routes::ValidationError;
 use overlay_routing::definitions::Definitions;
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::edge::{EdgeDefinition, Purpose};
@@ -57,7 +57,7 @@ pub fn change_set(definitions: Vec<SiteDefinition>, trial_ms: Option<u64>) -> Re
         let Some(written) = key_of(subject, &name) else {
             return Err(refusal(
                 &Key::new(Kind::PROXY, name),
-                &Invalid::new("", "a proxy's state is not a definition"),
+                &ValidationError::new("", "a proxy's state is not a definition"),
             ));
         };
         texts.insert(key_named(written.kind, &name).map_err(|fault| refusal(&written, &fault))?, text);

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use overlay_control::first_names;
-use overlay_routes::site::Table;
+use overlay_routes::site::KeyTable;
 use overlay_wire::Prefix;
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::service::LocalityMode;
@@ -84,7 +84,7 @@ pub fn warnings(host: &UpgradedHost) -> Vec<String> {
     warnings
 }
 
-fn tables<'a>(definitions: &'a DefinitionSet, kinds: &[Kind]) -> impl Iterator<Item = (&'a Key, &'a Table)> {
+fn tables<'a>(definitions: &'a DefinitionSet, kinds: &[Kind]) -> impl Iterator<Item = (&'a Key, &'a KeyTable)> {
     let of_kinds = definitions.iter().filter(|(key, _)| kinds.contains(&key.kind));
     of_kinds.filter_map(|(key, definition)| Some((key, definition.keys()?)))
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use overlay_control::api::{
     FormerInstance, MeshRules, MeshService, MeshServiceInfo, PoolInstance, PoolShares, SiteText, pool_key,
 };
-use overlay_routes::values::Target;
+use overlay_routes::values::RuleTarget;
 use overlay_services::Catalogue;
 use overlay_services::catalogue::Service;
 use overlay_wire::service::{MESH_META, PortProtocol};
@@ -91,8 +91,8 @@ fn is_labelled(service: &Service) -> bool {
 }
 
 /// A target that names no port gets the one that the client has called, if its service has that.
-fn at_port(target: &Target, called: u16, catalogue: &Catalogue) -> Target {
+fn at_port(target: &RuleTarget, called: u16, catalogue: &Catalogue) -> RuleTarget {
     let ports = catalogue.services.get(target.service.as_str()).map_or(&[][..], |it| &it.ports);
     let has_it = ports.iter().any(|it| it.port == called && it.protocol == PortProtocol::Tcp);
-    Target { service: target.service.clone(), port: target.port.clone().or(has_it.then(|| called.to_string())) }
+    RuleTarget { service: target.service.clone(), port: target.port.clone().or(has_it.then(|| called.to_string())) }
 }

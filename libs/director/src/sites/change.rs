@@ -10,7 +10,7 @@ use overlay_definitions::older::{self, meaning};
 use overlay_definitions::proposal::older_hosts;
 use overlay_routes::compose::{SETTINGS_KEY, SettingSet};
 use overlay_routes::site::{self, ALL_HOSTS};
-use overlay_routes::{Invalid, ProxyDefinition};
+use overlay_routes::{ProxyDefinition, ValidationError};
 use overlay_routing::definitions::{Definitions, Edit};
 use overlay_wire::definition::{Content, Key, Kind};
 use overlay_wire::edge::Public;
@@ -123,7 +123,7 @@ impl<'a> SiteReviewer<'a> {
         self.review.refuse(key, None, ApiError::new(Code::NotFound, what, why, next));
     }
 
-    fn text_to_store(&mut self, key: &Key, text: &str) -> Result<String, Invalid> {
+    fn text_to_store(&mut self, key: &Key, text: &str) -> Result<String, ValidationError> {
         // An exported text passes even if a later release wrote it.
         if self.proposal.source == ChangeSource::File && self.proposal.current_text(key).as_deref() == Some(text) {
             return Ok(text.to_owned());
@@ -131,7 +131,7 @@ impl<'a> SiteReviewer<'a> {
 
         let Key { kind, name } = key_named(key.kind, &key.name)?;
         if name != key.name {
-            return Err(Invalid::new("", format!("write its name as {name}")));
+            return Err(ValidationError::new("", format!("write its name as {name}")));
         }
         let definition = HttpDefinition::parse(key, text)?;
         let before = self.current_text(key).and_then(|text| HttpDefinition::parse(key, text).ok());
@@ -160,7 +160,7 @@ impl<'a> SiteReviewer<'a> {
     }
 
     /// An older proxy closes only the path whose label names a set that it cannot read, and would serve the name's other paths.
-    fn check_proxies_know_lists(&self) -> Result<(), Invalid> {
+    fn check_proxies_know_lists(&self) -> Result<(), ValidationError> {
         let proxies = self.proposal.outcome(Kind::PROXY).into_values().flat_map(ProxyDefinition::parse);
         let hosts: BTreeSet<String> = proxies.flat_map(|proxy| proxy.hosts).collect();
         let older = self.here.view.members.iter().filter(|member| lacks_lists(member) && hosts.contains(&member.name));
@@ -168,14 +168,14 @@ impl<'a> SiteReviewer<'a> {
         if older.is_empty() {
             return Ok(());
         }
-        Err(Invalid::new(
+        Err(ValidationError::new(
             "visitors",
             format!("the proxy on {older} cannot enforce it in a set; upgrade that host first"),
         ))
     }
 
     /// Refuses a command that would close a site by naming a set that does not exist. A cluster file only gets a warning.
-    fn check_sets(&self, definition: &HttpDefinition, before: Option<&HttpDefinition>) -> Result<(), Invalid> {
+    fn check_sets(&self, definition: &HttpDefinition, before: Option<&HttpDefinition>) -> Result<(), ValidationError> {
         let named = definition.sets();
         if named.is_empty() || self.proposal.source == ChangeSource::File {
             return Ok(());
@@ -186,7 +186,7 @@ impl<'a> SiteReviewer<'a> {
         match named.difference(&known).find(|set| !defined.contains_key(set.as_str())) {
             Some(set) => {
                 let why = format!("there is no set {set}; `overlayctl site settings list` shows them");
-                Err(Invalid::new(SETTINGS_KEY, why))
+                Err(ValidationError::new(SETTINGS_KEY, why))
             }
             None => Ok(()),
         }
@@ -194,7 +194,7 @@ impl<'a> SiteReviewer<'a> {
 
     /// Returns the `hosts` for a site that names none. A command keeps those that it had, or takes those of a new site's
     /// instances. A file counts as it is.
-    fn implied_hosts(&mut self, key: &Key, text: &str) -> Result<Option<Value>, Invalid> {
+    fn implied_hosts(&mut self, key: &Key, text: &str) -> Result<Option<Value>, ValidationError> {
         let Key { kind, name } = key;
         if self.proposal.source == ChangeSource::Command
             && let Some(Ok(mut before)) = self.current_text(key).map(site::table)
@@ -239,7 +239,7 @@ impl<'a> SiteReviewer<'a> {
                 && let Some(why) = self.why_unfit(*kind, host)
             {
                 match self.proposal.source {
-                    ChangeSource::Command => self.refuse(key, &Invalid::new("hosts", why)),
+                    ChangeSource::Command => self.refuse(key, &ValidationError::new("hosts", why)),
                     ChangeSource::File => self.note_unfit_host(key, why),
                 }
             }
@@ -329,7 +329,7 @@ impl<'a> SiteReviewer<'a> {
         self.proposal.current.text(key, self.proposal.now_ms)
     }
 
-    fn refuse(&mut self, key: &Key, fault: &Invalid) {
+    fn refuse(&mut self, key: &Key, fault: &ValidationError) {
         let field = Some(fault.key.as_str()).filter(|field| !field.is_empty());
         self.review.refuse(key, field, refusal(key, fault));
     }

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_control::api::Problem;
-use overlay_routes::names::{Names, is_host_name};
+use overlay_routes::names::{HostNameMap, is_host_name};
 use overlay_routes::site::ALL_HOSTS;
 use overlay_services::Catalogue;
 use overlay_services::catalogue::Member;
@@ -77,7 +77,7 @@ pub(super) fn is_listed(hosts: &[String], host: &str, withheld: &BTreeSet<String
 }
 
 /// The defined site that beats a claim under a delegation. A wildcard does so unless the delegation is at least as narrow.
-pub(super) fn conflicting_site<'a>(defined: &Names<&'a String>, name: &str, pattern: &str) -> Option<&'a String> {
+pub(super) fn conflicting_site<'a>(defined: &HostNameMap<&'a String>, name: &str, pattern: &str) -> Option<&'a String> {
     defined.find(name).copied().filter(|site| *site == name || site.len() > pattern.len())
 }
 

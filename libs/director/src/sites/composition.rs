@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 
-use overlay_routes::compose::{Part, Recipe};
+use overlay_routes::compose::{ClaimedPart, SiteRecipe};
 use overlay_routes::names::is_below;
 use overlay_routes::site;
-use overlay_routes::values::Target;
+use overlay_routes::values::RuleTarget;
 use overlay_services::catalogue::Member;
 use overlay_wire::service::claim::{ClaimOptions, SITE_META};
 
@@ -40,7 +40,7 @@ pub(super) fn update(definitions: &mut SiteDefinitions, claims: &SiteClaims, dom
             continue;
         }
 
-        let mut recipe = Recipe::new(name, base, parts, &definitions.sets);
+        let mut recipe = SiteRecipe::new(name, base, parts, &definitions.sets);
         recipe.is_inner = is_inner;
         if let Some(kept) = kept {
             recipe.keep(kept, &definitions.sets);
@@ -57,7 +57,7 @@ pub(super) fn update(definitions: &mut SiteDefinitions, claims: &SiteClaims, dom
 }
 
 /// A claim of nothing but a name keeps the delegation's rules as they were written.
-fn plain(recipe: &Recipe) -> Option<SiteOutline> {
+fn plain(recipe: &SiteRecipe) -> Option<SiteOutline> {
     let [part] = &recipe.parts[..] else { return None };
     if !part.path.is_empty() || part.options != ClaimOptions::default() || !recipe.base.settings.is_empty() {
         return None;
@@ -67,8 +67,8 @@ fn plain(recipe: &Recipe) -> Option<SiteOutline> {
     SiteOutline::parse(&recipe.name, &text).ok()
 }
 
-fn parts(claim: &ClaimedName, delegation: &SiteOutline) -> Vec<Part> {
-    let part = |claimed: &ClaimedPath| Part {
+fn parts(claim: &ClaimedName, delegation: &SiteOutline) -> Vec<ClaimedPart> {
+    let part = |claimed: &ClaimedPath| ClaimedPart {
         path: claimed.path.clone(),
         to: target_of(claim, claimed),
         speaks_http2: claimed.speaks_http2 && !delegation.settings.passthrough,
@@ -78,8 +78,8 @@ fn parts(claim: &ClaimedName, delegation: &SiteOutline) -> Vec<Part> {
 }
 
 /// A service with several paths has other instances for each. A made-up name of a port tells their pools apart.
-fn target_of(claim: &ClaimedName, claimed: &ClaimedPath) -> Target {
-    let mut target = Target { service: claimed.service.clone(), port: None };
+fn target_of(claim: &ClaimedName, claimed: &ClaimedPath) -> RuleTarget {
+    let mut target = RuleTarget { service: claimed.service.clone(), port: None };
     let has_several = claim.paths.iter().filter(|other| other.service == claimed.service).count() > 1;
     if has_several && !claimed.path.is_empty() {
         let mut hasher = DefaultHasher::new();
@@ -93,7 +93,7 @@ fn target_of(claim: &ClaimedName, claimed: &ClaimedPath) -> Target {
 pub(super) fn pool(
     outline: &SiteOutline,
     claim: Option<&ClaimedName>,
-    target: &Target,
+    target: &RuleTarget,
     scope: TrustScope<'_>,
     here: &SiteContext<'_>,
 ) -> SitePool {
@@ -102,7 +102,7 @@ pub(super) fn pool(
     let any_name = TrustScope { claim: None, ..scope };
     let of_sets: Vec<TrustScope<'_>> =
         outline.sets_naming(target).map(|(_, set)| TrustScope { hosts: set.hosts(), ..any_name }).collect();
-    let among = |target: &Target, scope, is_selected: &dyn Fn(&Member) -> bool| {
+    let among = |target: &RuleTarget, scope, is_selected: &dyn Fn(&Member) -> bool| {
         let is_trusted = |member: &Member| of_sets.iter().skip(1).all(|other| other.trusts(&member.node));
         let scope = of_sets.first().copied().unwrap_or(scope);
         SitePool::among(here.catalogue, target, scope, &here.config.node.name, |member| {
@@ -111,7 +111,7 @@ pub(super) fn pool(
     };
 
     if let Some(claimed) = claimed {
-        return among(&Target { port: None, ..target.clone() }, any_name, &|member| claimed.is_served_by(member));
+        return among(&RuleTarget { port: None, ..target.clone() }, any_name, &|member| claimed.is_served_by(member));
     }
     if !of_sets.is_empty() {
         return among(target, any_name, &|member| !outline.own_targets.contains(target) || scope.trusts(&member.node));

@@ -11,12 +11,14 @@ use overlay_definitions::definition::key_named;
 use overlay_definitions::http::ParsedSite;
 use overlay_definitions::http_entries;
 use overlay_definitions::older::meaning;
-use overlay_routes::compose::{Base, Closure, Composed, INHERIT_KEY, Recipe, Sets, SettingSet, compose};
+use overlay_routes::compose::{
+    BaseDefinition, ClosedReason, ComposedSite, INHERIT_KEY, SettingSet, SettingSets, SiteRecipe, compose,
+};
 use overlay_routes::mesh::{self, ServiceRules};
-use overlay_routes::names::Names;
-use overlay_routes::site::Settings;
-use overlay_routes::values::{Range, Target};
-use overlay_routes::{Invalid, ProxyDefinition, Site, closed, guards};
+use overlay_routes::names::HostNameMap;
+use overlay_routes::site::SiteSettings;
+use overlay_routes::values::{Range, RuleTarget};
+use overlay_routes::{ProxyDefinition, Site, ValidationError, closed, guards};
 use overlay_routing::definitions::Definitions as Store;
 use overlay_wire::definition::{Key, Kind};
 
@@ -27,8 +29,8 @@ use super::{SiteContext, has_same_sites};
 #[derive(Debug, Default)]
 pub(super) struct SiteOutline {
     pub(super) text: String,
-    pub(super) settings: Settings,
-    pub(super) targets: BTreeSet<Target>,
+    pub(super) settings: SiteSettings,
+    pub(super) targets: BTreeSet<RuleTarget>,
     /// The host and port of each server that supplies keys for tokens without TLS.
     pub(super) key_servers: BTreeSet<(String, u16)>,
     /// Whether any rule goes by the client's address.
@@ -40,16 +42,16 @@ pub(super) struct SiteOutline {
     /// The services that decide about its requests.
     pub(super) login_services: BTreeSet<String>,
     /// The protection of the widest rule that leads to each target.
-    pub(super) protection: BTreeMap<Target, ProtectionLevel>,
+    pub(super) protection: BTreeMap<RuleTarget, ProtectionLevel>,
     /// For a definition, its keys.
-    pub(super) base: Base,
+    pub(super) base: BaseDefinition,
     /// For a composed site, its ingredients.
-    pub(super) recipe: Recipe,
+    pub(super) recipe: SiteRecipe,
     /// The targets of a composed site's own definition.
-    pub(super) own_targets: BTreeSet<Target>,
+    pub(super) own_targets: BTreeSet<RuleTarget>,
     pub(super) origins: Vec<RuleOrigin>,
     /// The faults that close rules, each with the shortest of their paths.
-    pub(super) closures: Vec<(String, Closure)>,
+    pub(super) closures: Vec<(String, ClosedReason)>,
 }
 
 /// How far a rule keeps strangers out.
@@ -61,7 +63,7 @@ pub(super) enum ProtectionLevel {
 }
 
 impl ProtectionLevel {
-    fn by_target(site: &Site) -> BTreeMap<Target, Self> {
+    fn by_target(site: &Site) -> BTreeMap<RuleTarget, Self> {
         let mut rules = Vec::from_iter(site.rules.iter().rev());
         rules.sort_by_key(|rule| (rule.exact.is_some() || rule.regex.is_some(), rule.prefix().len()));
 
@@ -85,11 +87,11 @@ impl ProtectionLevel {
 }
 
 impl SiteOutline {
-    pub(super) fn parse(name: &str, text: &str) -> Result<Self, Invalid> {
+    pub(super) fn parse(name: &str, text: &str) -> Result<Self, ValidationError> {
         Ok(Self::of_definition(text, ParsedSite::parse(name, text)?))
     }
 
-    fn parse_delegation(text: &str) -> Result<Self, Invalid> {
+    fn parse_delegation(text: &str) -> Result<Self, ValidationError> {
         Ok(Self::of_definition(text, ParsedSite::parse_delegation(text)?))
     }
 
@@ -97,13 +99,15 @@ impl SiteOutline {
         Self { base, ..Self::of(text, site) }
     }
 
-    pub(super) fn compose(recipe: &Recipe) -> Self {
-        let Composed { text, site, origins } = compose(recipe);
+    pub(super) fn compose(recipe: &SiteRecipe) -> Self {
+        let ComposedSite { text, site, origins } = compose(recipe);
 
         let mut closures = Vec::new();
         for (rule, origin) in site.rules.iter().zip(&origins) {
             let path = rule.exact.as_ref().map_or(rule.prefix(), |exact| &exact.0);
-            closures.extend(origin.closure.clone().filter(Closure::is_fault).map(|closure| (path.to_owned(), closure)));
+            closures.extend(
+                origin.closure.clone().filter(ClosedReason::is_fault).map(|closure| (path.to_owned(), closure)),
+            );
         }
         closures.sort_by_cached_key(|(path, closure)| (closure.to_string(), path.len()));
         closures.dedup_by(|(_, one), (_, other)| one == other);
@@ -121,7 +125,7 @@ impl SiteOutline {
     }
 
     /// The sets that bring a target into the site.
-    pub(super) fn sets_naming(&self, target: &Target) -> impl Iterator<Item = (&String, &SettingSet)> {
+    pub(super) fn sets_naming(&self, target: &RuleTarget) -> impl Iterator<Item = (&String, &SettingSet)> {
         self.recipe.usable_sets().filter(|(_, set)| set.targets().contains(target))
     }
 
@@ -147,7 +151,7 @@ impl SiteOutline {
     }
 
     /// Every service that the site has to trust: its targets, and those that supply its keys.
-    pub(super) fn services(&self, here: &SiteContext<'_>) -> BTreeSet<Target> {
+    pub(super) fn services(&self, here: &SiteContext<'_>) -> BTreeSet<RuleTarget> {
         let keys = self.key_servers.iter().filter_map(|(host, port)| service_at(host, *port, here));
         self.targets.iter().cloned().chain(keys).collect()
     }
@@ -159,11 +163,11 @@ pub struct ServiceOutline {
     text: String,
     pub(crate) site_text: String,
     pub(crate) ports: Vec<u16>,
-    pub(crate) targets: BTreeSet<Target>,
+    pub(crate) targets: BTreeSet<RuleTarget>,
 }
 
 impl ServiceOutline {
-    pub(crate) fn parse(name: &str, text: &str) -> Result<Self, Invalid> {
+    pub(crate) fn parse(name: &str, text: &str) -> Result<Self, ValidationError> {
         let ServiceRules { ports, text: site_text, site } = ServiceRules::parse(name, text)?;
         Ok(Self { text: text.to_owned(), site_text, ports, targets: site.targets() })
     }
@@ -185,12 +189,12 @@ pub(super) struct SiteDefinitions {
     /// Each has the delegation's own text, and the settings of a site claimed under it.
     pub(super) delegations: BTreeMap<String, Arc<SiteOutline>>,
     pub(super) proxies: BTreeMap<String, Arc<(String, ProxyDefinition)>>,
-    pub(super) sets: Sets,
+    pub(super) sets: SettingSets,
     /// The sites that labels have claimed or that name sets, from the last plan.
     pub(super) composed: BTreeMap<String, Arc<SiteOutline>>,
     pub(super) lacking_guards: Vec<MissingGuards>,
     /// The definitions that cannot be read.
-    pub(super) faults: Vec<(Key, Invalid)>,
+    pub(super) faults: Vec<(Key, ValidationError)>,
     /// The ends of the sites' trials.
     pub(super) trials: BTreeMap<String, u64>,
     /// The snapshot that they were read from.
@@ -295,15 +299,15 @@ impl SiteDefinitions {
     }
 
     /// The names of the sites, by the names that they cover.
-    pub(super) fn defined(&self) -> Names<&String> {
-        let mut names = Names::default();
+    pub(super) fn defined(&self) -> HostNameMap<&String> {
+        let mut names = HostNameMap::default();
         self.sites.keys().for_each(|name| names.insert(name, name));
         names
     }
 
     /// The delegations by the names that they cover.
-    pub(super) fn delegated(&self) -> Names<(&String, &SiteOutline)> {
-        let mut names = Names::default();
+    pub(super) fn delegated(&self) -> HostNameMap<(&String, &SiteOutline)> {
+        let mut names = HostNameMap::default();
         self.delegations.iter().for_each(|(pattern, outline)| names.insert(pattern, (pattern, &**outline)));
         names
     }
@@ -316,8 +320,8 @@ fn carry<T>(
     (before, next): (&mut ParsedByName<T>, &mut ParsedByName<T>),
     name: &str,
     is_same: impl Fn(&T) -> bool,
-    parse: impl FnOnce() -> Result<T, Invalid>,
-) -> Result<(), Invalid> {
+    parse: impl FnOnce() -> Result<T, ValidationError>,
+) -> Result<(), ValidationError> {
     next.extend(before.remove_entry(name));
     if !next.get(name).is_some_and(|known| is_same(known)) {
         next.insert(name.to_owned(), Arc::new(parse()?));
@@ -325,7 +329,7 @@ fn carry<T>(
     Ok(())
 }
 
-fn replace<T>(all: &mut ParsedByName<T>, name: &str, parsed: Result<T, Invalid>) {
+fn replace<T>(all: &mut ParsedByName<T>, name: &str, parsed: Result<T, ValidationError>) {
     match parsed {
         Ok(parsed) => all.insert(name.to_owned(), Arc::new(parsed)),
         Err(_) => all.remove(name),
@@ -333,7 +337,7 @@ fn replace<T>(all: &mut ParsedByName<T>, name: &str, parsed: Result<T, Invalid>)
 }
 
 /// The service that has a name or a virtual address.
-pub(super) fn service_at(host: &str, port: u16, here: &SiteContext<'_>) -> Option<Target> {
+pub(super) fn service_at(host: &str, port: u16, here: &SiteContext<'_>) -> Option<RuleTarget> {
     let service = match host.trim_matches(['[', ']']).parse::<IpAddr>() {
         Ok(address) => {
             here.catalogue.services.values().find(|service| service.vips.contains(&address))?.name.to_string()
@@ -345,5 +349,5 @@ pub(super) fn service_at(host: &str, port: u16, here: &SiteContext<'_>) -> Optio
             ends.iter().find_map(|end| name.strip_suffix(end))?.rsplit('.').next()?.to_owned()
         }
     };
-    Some(Target { service, port: Some(port.to_string()) })
+    Some(RuleTarget { service, port: Some(port.to_string()) })
 }

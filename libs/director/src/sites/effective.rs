@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use overlay_control::api::Problem;
 use overlay_control::{ProblemCode, first_names};
-use overlay_routes::compose::{Base, Closure, Recipe, Sets, SettingSet, compose};
+use overlay_routes::compose::{BaseDefinition, ClosedReason, SettingSet, SettingSets, SiteRecipe, compose};
 use overlay_routes::mesh::ServiceRules;
 use overlay_routes::{ProxyDefinition, Site, guards, site};
 use overlay_wire::definition::{Key, Kind};
@@ -53,7 +53,7 @@ impl<'a> DefinitionTexts<'a> {
     }
 
     /// The definition that has the requests for a name: its own, or else the narrowest that covers it.
-    pub(super) fn in_charge(&self, key: &Key) -> Option<(Key, Result<Site, Closure>)> {
+    pub(super) fn in_charge(&self, key: &Key) -> Option<(Key, Result<Site, ClosedReason>)> {
         let (name, text) = (&key.name, (self.text_of)(key));
         let site = match key.kind {
             Kind::SERVICE_RULES => ServiceRules::parse(name, text.unwrap_or("{}")).ok()?.site,
@@ -70,14 +70,14 @@ impl<'a> DefinitionTexts<'a> {
     }
 
     /// Splits a site or a delegation, and adds the sets of its proxies.
-    pub(super) fn base(&self, key: &Key) -> Option<Base> {
+    pub(super) fn base(&self, key: &Key) -> Option<BaseDefinition> {
         let text = (self.text_of)(key)?;
         let base = match key.kind {
-            Kind::DELEGATION => Base::of_delegation(&site::claimed(text, "claimant", None).ok()?),
-            _ => Base::of_site(text),
+            Kind::DELEGATION => BaseDefinition::of_delegation(&site::claimed(text, "claimant", None).ok()?),
+            _ => BaseDefinition::of_site(text),
         };
         let proxies = self.proxies.iter().map(|(name, proxy)| (*name, proxy));
-        Some(base.ok()?.with_sets_of(proxies, false, &Sets::new()))
+        Some(base.ok()?.with_sets_of(proxies, false, &SettingSets::new()))
     }
 
     /// Compares sites with the delegations around them.
@@ -105,21 +105,21 @@ impl<'a> DefinitionTexts<'a> {
         keys.find(|key| (self.text_of)(key).is_some())
     }
 
-    fn site(&self, key: &Key) -> Option<Result<Site, Closure>> {
+    fn site(&self, key: &Key) -> Option<Result<Site, ClosedReason>> {
         let name = if key.kind == Kind::DELEGATION { "claimed" } else { &key.name };
         let base = self.base(key)?;
         if base.settings.is_empty() {
             return Site::parse(name, &base.text).ok().map(Ok);
         }
 
-        let mut sets = Sets::new();
+        let mut sets = SettingSets::new();
         for set in &base.settings {
             let text = (self.text_of)(&Key::new(Kind::SETTINGS, set));
             sets.extend(text.map(|text| (set.clone(), SettingSet::parse(set, text).map(Arc::new))));
         }
 
-        let composed = compose(&Recipe::new(name, base, Vec::new(), &sets));
-        let fault = composed.origins.into_iter().filter_map(|origin| origin.closure).find(Closure::is_fault);
+        let composed = compose(&SiteRecipe::new(name, base, Vec::new(), &sets));
+        let fault = composed.origins.into_iter().filter_map(|origin| origin.closure).find(ClosedReason::is_fault);
         Some(fault.map_or(Ok(composed.site), Err))
     }
 }

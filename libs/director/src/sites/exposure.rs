@@ -5,8 +5,8 @@ use std::net::IpAddr;
 
 use overlay_control::api::{ChangeSource, Problem, ProxyRunState};
 use overlay_control::{ApiError, Code, ProblemCode, first_names};
-use overlay_routes::compose::{Base, Closure, SETTINGS_KEY, SettingSet};
-use overlay_routes::proxy::Challenge;
+use overlay_routes::compose::{BaseDefinition, ClosedReason, SETTINGS_KEY, SettingSet};
+use overlay_routes::proxy::AcmeChallenge;
 use overlay_routes::site::ALL_HOSTS;
 use overlay_routes::values::Range;
 use overlay_routes::{ProxyDefinition, Site, guards};
@@ -88,7 +88,7 @@ fn wide_trust(proxy: &ProxyDefinition, here: &SiteContext<'_>) -> Vec<String> {
 /// Names the hosts that newly need credentials for the DNS challenge, and those whose release does not have it.
 fn dns_challenge_notes(old: Option<&ProxyDefinition>, new: &ProxyDefinition, here: &SiteContext<'_>) -> Vec<String> {
     let hosts_by_dns = |proxy: &ProxyDefinition| match &proxy.acme {
-        Some(acme) if acme.challenge == Challenge::Dns => proxy.hosts.iter().cloned().collect(),
+        Some(acme) if acme.challenge == AcmeChallenge::Dns => proxy.hosts.iter().cloned().collect(),
         _ => BTreeSet::new(),
     };
     let hosts = hosts_by_dns(new);
@@ -249,7 +249,7 @@ pub(super) fn check_closures(proposal: &Proposal, review: &mut ProposalReview) {
             // An export has to restore, and removing a set is a way to close its sites.
             let is_restored = proposal.source == ChangeSource::File && before(&key).is_none();
             let was_closed = matches!(old_texts.in_charge(&key), Some((_, Err(_))));
-            if !is_restored && !was_closed && !matches!(closure, Closure::MissingSet(_)) {
+            if !is_restored && !was_closed && !matches!(closure, ClosedReason::MissingSet(_)) {
                 let what = format!("{changed} was refused, and nothing was changed");
                 let why = format!("{SETTINGS_KEY}: {name} would refuse its requests, because {closure}");
                 let next = "docs/reference/sites.md says how sets combine; `inherit = false` leaves a proxy's out";
@@ -260,7 +260,7 @@ pub(super) fn check_closures(proposal: &Proposal, review: &mut ProposalReview) {
 }
 
 fn sharing_warning(key: &Key, before: Option<&str>, after: Option<&str>) -> Option<String> {
-    let is_shared = |text: &str| Base::of_delegation(text).is_ok_and(|base| base.is_shared);
+    let is_shared = |text: &str| BaseDefinition::of_delegation(text).is_ok_and(|base| base.is_shared);
     let name = &key.name;
     let is_hiding = |text| SettingSet::parse(name, text).is_ok_and(|set| set.into_site().settings.is_hidden());
     match (key.kind, before?, after) {

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use overlay_control::api::Problem;
 use overlay_control::{ProblemCode, first_names};
-use overlay_routes::compose::Closure;
-use overlay_routes::values::Target;
+use overlay_routes::compose::ClosedReason;
+use overlay_routes::values::RuleTarget;
 use overlay_wire::service::claim::{ClaimOptions, FOREIGN_GUARDS_META, FOREIGN_LIMITS_META};
 
 use super::SiteContext;
@@ -30,13 +30,13 @@ impl SiteFinding {
 
 /// One finding for each reason why rules of a site are closed.
 pub(super) fn closures(name: &str, outline: &SiteOutline, claim: Option<&ClaimedName>) -> Vec<SiteFinding> {
-    let finding = |(path, closure): &(String, Closure)| {
+    let finding = |(path, closure): &(String, ClosedReason)| {
         let next = match closure {
-            Closure::MissingSet(set) => {
+            ClosedReason::MissingSet(set) => {
                 format!("define it with `overlayctl site settings add {set} --set KEY=VALUE`, or correct its name")
             }
-            Closure::UnreadableSet(..) => "upgrade this host, or define the set again".to_owned(),
-            Closure::Conflict(key) if outline.recipe.usable_sets().next().is_some() => {
+            ClosedReason::UnreadableSet(..) => "upgrade this host, or define the set again".to_owned(),
+            ClosedReason::Conflict(key) if outline.recipe.usable_sets().next().is_some() => {
                 let sets = first_names(outline.recipe.usable_sets().map(|(name, _)| name));
                 format!("compare `{key}` in its definition and the sets {sets}; `overlayctl site export` shows them")
             }
@@ -105,7 +105,7 @@ pub(super) fn proxies_without_lists(
 pub(super) fn unguarded(
     name: &str,
     outline: &SiteOutline,
-    target: &Target,
+    target: &RuleTarget,
     pool: &SitePool,
     here: &SiteContext<'_>,
 ) -> Option<SiteFinding> {

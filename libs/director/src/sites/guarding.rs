@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use overlay_control::api::Problem;
 use overlay_control::{ProblemCode, first_names};
-use overlay_routes::names::Names;
+use overlay_routes::names::HostNameMap;
 use overlay_routing::definitions::Definitions as Store;
 use overlay_wire::service::claim::ClaimOptions;
 
@@ -19,8 +19,8 @@ use super::pools::TrustScope;
 /// The definitions, by the names that they cover.
 struct DefinitionsByName<'a> {
     definitions: &'a SiteDefinitions,
-    defined: Names<&'a String>,
-    delegated: Names<(&'a String, &'a SiteOutline)>,
+    defined: HostNameMap<&'a String>,
+    delegated: HostNameMap<(&'a String, &'a SiteOutline)>,
 }
 
 impl<'a> DefinitionsByName<'a> {

@@ -9,11 +9,11 @@ use overlay_control::api::{
     pool_key,
 };
 use overlay_control::{ProblemCode, Timestamp, first_names};
-use overlay_routes::Invalid;
-use overlay_routes::names::{Names, certificate_names, is_below};
+use overlay_routes::ValidationError;
+use overlay_routes::names::{HostNameMap, certificate_names, is_below};
 use overlay_routes::proxy::validated_name;
-use overlay_routes::site::{Source, Supply};
-use overlay_routes::values::Target;
+use overlay_routes::site::{AvailableSources, CertificateSource};
+use overlay_routes::values::RuleTarget;
 use overlay_wire::definition::Key;
 use overlay_wire::edge::Public;
 use overlay_wire::gossip::sites::Parts;
@@ -66,7 +66,7 @@ pub struct SitesPlan {
     /// The host's ports for HTTP and HTTPS, while its proxy listens at them.
     pub proxy_ports: Option<[u16; 2]>,
     pub(crate) urls: UrlNeeds,
-    details: Names<PlannedSiteDetail>,
+    details: HostNameMap<PlannedSiteDetail>,
     /// The claims that wait for their first healthy instance. No proxy knows them.
     waiting_claims: BTreeMap<String, PlannedSiteDetail>,
     pools: BTreeMap<String, SitePool>,
@@ -79,7 +79,7 @@ struct PlannedSiteDetail {
     /// Its position in the list.
     at: usize,
     outline: Arc<SiteOutline>,
-    targets: BTreeSet<Target>,
+    targets: BTreeSet<RuleTarget>,
     scope: String,
     is_inner: bool,
     certificates: BTreeMap<String, CertificateState>,
@@ -87,7 +87,7 @@ struct PlannedSiteDetail {
 
 impl PlannedSiteDetail {
     fn published_names(&self) -> BTreeSet<String> {
-        let ordered = self.certificates.values().filter(|state| state.source == Source::Acme.name());
+        let ordered = self.certificates.values().filter(|state| state.source == CertificateSource::Acme.name());
         ordered.filter(|_| self.outline.settings.is_hidden()).map(|state| state.name.clone()).collect()
     }
 }
@@ -180,7 +180,8 @@ impl SitesPlan {
             }
             describe_certificate(&mut info, &mut detail, &serving, &held, here.now_ms);
             let mut others = own.iter().flat_map(|own| &own.hosts).filter(|other| other.name != *host);
-            let has_file = |state: &CertificateState| state.source == Source::Files.name() && state.expires.is_some();
+            let has_file =
+                |state: &CertificateState| state.source == CertificateSource::Files.name() && state.expires.is_some();
             if others.any(|other| detail.certificates.get(&other.name).is_some_and(has_file)) {
                 plan.tables.certified_elsewhere.insert(name.clone());
             }
@@ -484,7 +485,7 @@ impl SitesPlan {
         self.report(ProblemCode::SiteCertificate, what, why, next);
     }
 
-    fn report_invalid(&mut self, key: &Key, fault: &Invalid) {
+    fn report_invalid(&mut self, key: &Key, fault: &ValidationError) {
         let what = format!("the newest definition of the {} {} is not active here", key.kind.noun(), key.name);
         let next = "upgrade this host if a later release wrote it, or define it again".to_owned();
         self.report(ProblemCode::SiteInvalid, what, fault.to_string(), next);
@@ -571,7 +572,7 @@ fn acme_delegations(
     let may_order = |outline: &SiteOutline| {
         let settings = &outline.settings;
         let has_other_source =
-            settings.passthrough || settings.certificate.is_some_and(|source| source != Source::Acme);
+            settings.passthrough || settings.certificate.is_some_and(|source| source != CertificateSource::Acme);
         proxy.definition.acme.is_some() && proxy.serves(settings) && !has_other_source
     };
 
@@ -602,41 +603,43 @@ fn describe_certificate(
     }
     let (mut sources, mut lacking) = (BTreeSet::new(), Vec::new());
     for (proxy, host) in serving.iter().flat_map(|proxy| proxy.hosts.iter().map(move |host| (proxy, host))) {
-        let find =
-            |source: Source, name: &str| held.get(&(host.name.as_str(), source.name(), name)).map(|it| (*it).clone());
+        let find = |source: CertificateSource, name: &str| {
+            held.get(&(host.name.as_str(), source.name(), name)).map(|it| (*it).clone())
+        };
         // A proxy also reports a file that it misses, without a date.
         let is_valid = |state: &CertificateState| state.expires.is_some_and(|end| now_ms < end.unix_ms());
         let file = certificate_names(name)
-            .filter_map(|name| find(Source::Files, &name).or_else(|| host.further_file(&name)))
+            .filter_map(|name| find(CertificateSource::Files, &name).or_else(|| host.further_file(&name)))
             .min_by_key(|state| !is_valid(state));
-        let supply = Supply {
+        let supply = AvailableSources {
             has_file: file.as_ref().is_some_and(is_valid),
             is_inner: detail.is_inner || proxy.definition.is_local(name),
             has_acme: proxy.definition.acme.is_some(),
         };
         let validated = validated_name(name, proxy.definition.acme.as_ref());
         let source = if file.is_some() {
-            Source::after_file(validated, settings, supply)
+            CertificateSource::after_file(validated, settings, supply)
         } else {
-            Source::of(validated, settings, supply)
+            CertificateSource::of(validated, settings, supply)
         };
         let mut state = match source {
-            Source::Files => file,
-            Source::Acme => {
+            CertificateSource::Files => file,
+            CertificateSource::Acme => {
                 certificate_names(name).filter_map(|name| find(source, &name)).min_by_key(|state| !is_valid(state))
             }
-            Source::Inner => {
+            CertificateSource::Inner => {
                 let local = proxy.definition.local_authority(name).filter(|_| !detail.is_inner);
                 local.and_then(|local| find(source, &local)).or_else(|| find(source, ""))
             }
-            Source::None => None,
+            CertificateSource::None => None,
         };
-        if let Some(plain) = find(Source::None, name).filter(|_| source != Source::None) {
+        if let Some(plain) = find(CertificateSource::None, name).filter(|_| source != CertificateSource::None) {
             state = Some(CertificateState { source: plain.source.clone(), ..state.unwrap_or(plain) });
         }
         let is_running = host.run == overlay_control::api::ProxyRunState::Running;
         let is_shown = is_running || proxy.running().next().is_none();
-        let may_have_one = Source::of(name, settings, Supply { has_file: true, ..supply }) != Source::None;
+        let may_have_one = CertificateSource::of(name, settings, AvailableSources { has_file: true, ..supply })
+            != CertificateSource::None;
         if state.is_none() && may_have_one && host.presence.state.unlisted_certificates > 0 {
             sources.extend(is_shown.then_some(UNKNOWN_SOURCE));
             continue;
@@ -644,7 +647,7 @@ fn describe_certificate(
 
         sources.extend(is_shown.then_some(source.name()));
         let expires = state.as_ref().and_then(|state| state.expires);
-        lacking.extend((is_running && source != Source::None && expires.is_none()).then_some(&host.name));
+        lacking.extend((is_running && source != CertificateSource::None && expires.is_none()).then_some(&host.name));
         info.expires = info.expires.into_iter().chain(expires.filter(|_| is_running)).min();
         detail.certificates.extend(state.map(|state| (host.name.clone(), state)));
     }
@@ -657,7 +660,7 @@ fn describe_certificate(
     let mut states = detail.certificates.values();
     let note = states.clone().find_map(|state| state.note.as_ref());
     info.notes.extend(note.map(|note| note.chars().filter(|it| !it.is_control()).take(MAX_NOTE_CHARS).collect()));
-    if states.any(|state| state.source == Source::None.name()) {
+    if states.any(|state| state.source == CertificateSource::None.name()) {
         info.notes.push("it speaks plain HTTP until it has a certificate".to_owned());
     }
 }

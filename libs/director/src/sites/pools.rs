@@ -9,7 +9,7 @@ use std::ptr::from_ref;
 use std::sync::Arc;
 
 use overlay_control::api::{PoolInstance, PoolShares};
-use overlay_routes::values::Target;
+use overlay_routes::values::RuleTarget;
 use overlay_services::Catalogue;
 use overlay_services::catalogue::{Member, Service};
 use overlay_services::lifecycle::{Phase, phases};
@@ -79,14 +79,14 @@ struct PoolCandidate<'a> {
 
 impl SitePool {
     /// The pool of the proxy on the host `own`.
-    pub(super) fn new(catalogue: &Catalogue, target: &Target, scope: TrustScope<'_>, own: &str) -> Self {
+    pub(super) fn new(catalogue: &Catalogue, target: &RuleTarget, scope: TrustScope<'_>, own: &str) -> Self {
         Self::among(catalogue, target, scope, own, |_| true)
     }
 
     /// The same, of only some instances.
     pub(super) fn among(
         catalogue: &Catalogue,
-        target: &Target,
+        target: &RuleTarget,
         scope: TrustScope<'_>,
         own: &str,
         is_selected: impl Fn(&Member) -> bool,
@@ -205,7 +205,7 @@ impl SitePool {
 }
 
 /// Returns the next step for a site whose target has no instance.
-pub(super) fn advice(site: &str, target: &Target, pool: &SitePool) -> String {
+pub(super) fn advice(site: &str, target: &RuleTarget, pool: &SitePool) -> String {
     if !pool.causes.is_empty() {
         return INSTANCE_ADVICE.to_owned();
     }
@@ -216,7 +216,7 @@ pub(super) fn advice(site: &str, target: &Target, pool: &SitePool) -> String {
 }
 
 /// The pool of a service's instances on all hosts, for the proxy on the host `own`.
-pub(crate) fn pool_of(catalogue: &Catalogue, target: &Target, own: &str) -> SitePool {
+pub(crate) fn pool_of(catalogue: &Catalogue, target: &RuleTarget, own: &str) -> SitePool {
     let scope = TrustScope {
         hosts: &[overlay_routes::site::ALL_HOSTS.to_owned()],
         definers: &BTreeSet::new(),

@@ -6,7 +6,7 @@ use overlay_control::api::Problem;
 use overlay_control::{ProblemCode, first_names};
 use overlay_dataplane::policy::SITE_PORTS;
 use overlay_routes::public_names::{is_public_name, ordered_name};
-use overlay_routes::site::{Settings, Source};
+use overlay_routes::site::{CertificateSource, SiteSettings};
 use overlay_routes::values::Range;
 use overlay_routes::{ProxyDefinition, Site};
 use overlay_wire::definition::{Key, Kind};
@@ -59,7 +59,7 @@ pub(super) fn warnings(
 }
 
 /// Whether a site is private although it names addresses outside the overlay.
-fn shuts_out(settings: &Settings, sources: &[Range], here: &SiteContext<'_>) -> bool {
+fn shuts_out(settings: &SiteSettings, sources: &[Range], here: &SiteContext<'_>) -> bool {
     let is_outside = |range| !here.config.overlay.pool.iter().any(|pool| pool.overlaps(range));
     let has_only_outside_sources = !sources.is_empty() && sources.iter().all(|range| is_outside(&range.0));
     let lists_outside = settings.visitors.iter().any(|it| matches!(it, Visitor::Range(range) if is_outside(range)));
@@ -158,7 +158,7 @@ impl SitesPlan {
         old: &DefinitionTexts<'_>,
         new: &DefinitionTexts<'_>,
     ) -> Vec<String> {
-        let ordered = |texts: &DefinitionTexts<'_>, name: &str, settings: &Settings| -> BTreeSet<String> {
+        let ordered = |texts: &DefinitionTexts<'_>, name: &str, settings: &SiteSettings| -> BTreeSet<String> {
             let keys = |pattern: &str| [Kind::SITE, Kind::DELEGATION].map(|kind| Key::new(kind, pattern));
             let is_defined = |pattern: &str| texts.first_defined(keys(pattern).into_iter()).is_some();
             let serving = texts
@@ -182,8 +182,9 @@ impl SitesPlan {
             keys.extend(self.list.delegations.keys().map(|name| Key::new(Kind::DELEGATION, name)));
             keys.extend(proposal.outcome(Kind::SITE).into_keys().map(|name| Key::new(Kind::SITE, name)));
             // Labels may have hidden these.
-            for (info, outline) in
-                self.settings().filter(|(info, _)| info.certificate != Source::Files.name() || info.expires.is_none())
+            for (info, outline) in self
+                .settings()
+                .filter(|(info, _)| info.certificate != CertificateSource::Files.name() || info.expires.is_none())
             {
                 let name = info.name.as_str();
                 for certified in &ordered(new, name, &outline.settings) - &ordered(old, name, &outline.settings) {
@@ -195,14 +196,15 @@ impl SitesPlan {
         let mut notes = Vec::new();
         for key in &keys {
             let site = self.site(&key.name).filter(|site| site.info.name == key.name).unwrap_or_default();
-            let has_file =
-                site.certificates.values().any(|it| it.source == Source::Files.name() && it.expires.is_some());
+            let has_file = site
+                .certificates
+                .values()
+                .any(|it| it.source == CertificateSource::Files.name() && it.expires.is_some());
             let added = &ordered_for(new, key) - &ordered_for(old, key);
             if !added.is_empty()
-                && site
-                    .certificates
-                    .values()
-                    .any(|it| it.source == Source::Acme.name() && it.name == key.name && it.expires.is_some())
+                && site.certificates.values().any(|it| {
+                    it.source == CertificateSource::Acme.name() && it.name == key.name && it.expires.is_some()
+                })
             {
                 notes.push(format!("{} has a certificate with its own name, which stays in the public logs", key.name));
             }

@@ -8,7 +8,7 @@ use overlay_control::Timestamp;
 use overlay_control::api::{CertificateState, ProxyHost, ProxyInfo, ProxyPeer, ProxyRunState, ProxyState};
 use overlay_routes::ProxyDefinition;
 use overlay_routes::proxy::LOCAL_AUTHORITY;
-use overlay_routes::site::{Settings, Source};
+use overlay_routes::site::{CertificateSource, SiteSettings};
 use overlay_routing::gossip::MemberView;
 use overlay_wire::HostId;
 
@@ -80,7 +80,7 @@ pub(super) fn assemble(
 }
 
 impl PlannedProxy {
-    pub(super) fn serves(&self, site: &Settings) -> bool {
+    pub(super) fn serves(&self, site: &SiteSettings) -> bool {
         site.proxies.is_empty() || site.proxies.contains(&self.name)
     }
 
@@ -150,7 +150,7 @@ impl PlannedProxyHost {
     }
 
     fn authorities(&self) -> impl Iterator<Item = &CertificateState> {
-        self.shared().filter(|state| state.source == Source::Inner.name())
+        self.shared().filter(|state| state.source == CertificateSource::Inner.name())
     }
 
     /// Whether it signs local names with the key of a root, as 0.5.0 does.
@@ -167,7 +167,7 @@ impl PlannedProxyHost {
         let expires_s = *self.presence.state.further_files.get(name)?;
         Some(CertificateState {
             name: name.to_owned(),
-            source: Source::Files.name().to_owned(),
+            source: CertificateSource::Files.name().to_owned(),
             expires: Some(Timestamp::from_unix_ms(expires_s.min(LATEST_EXPIRY_S) * 1000)),
             ..CertificateState::default()
         })
@@ -176,7 +176,7 @@ impl PlannedProxyHost {
     /// The certificates that it can give to the proxy's other hosts.
     fn shared(&self) -> impl Iterator<Item = &CertificateState> {
         let certificates = self.presence.state.certificates.iter();
-        certificates.filter(|state| state.source != Source::Files.name() && !state.fingerprint.is_empty())
+        certificates.filter(|state| state.source != CertificateSource::Files.name() && !state.fingerprint.is_empty())
     }
 
     pub(super) fn peer(&self) -> ProxyPeer {

@@ -13,9 +13,9 @@ use overlay_control::api::{PoolInstance, ProxyRunState};
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::trace::describe_policy;
 use overlay_dataplane::{EndClass, PacketTables};
-use overlay_routes::Invalid;
+use overlay_routes::ValidationError;
 use overlay_routes::backend_url::{self, BackendUrl, SERVER_ID};
-use overlay_routes::site::{self, Table};
+use overlay_routes::site::{self, KeyTable};
 use overlay_routes::site_urls::urls_of;
 use overlay_routing::definitions::Definitions;
 use overlay_routing::ownership::Owner;
@@ -92,7 +92,7 @@ impl<'a> UrlPools<'a> {
             let destination = |host: &str| BackendAddress::of_url(url, host, address);
 
             // A name must not open a container's port, because whoever answers for it would choose the container.
-            if let backend_url::Host::Address(literal) = url.host
+            if let backend_url::UrlHost::Address(literal) = url.host
                 && let Some(owner) = self.owner(literal)
             {
                 serving.iter().for_each(|proxy| backend_access.open(&proxy.name, &destination(owner), self.here));
@@ -131,7 +131,7 @@ impl<'a> UrlPools<'a> {
                     && let Some(why) = self.fixed_refusal(&url, caller)
                 {
                     let what = format!("{key} was refused, and nothing was changed");
-                    let why = Invalid::new(&field, why).to_string();
+                    let why = ValidationError::new(&field, why).to_string();
                     let next = "correct it; docs/reference/url-backends.md says where a URL may point";
                     review.refuse(key, Some(&field), ApiError::new(Code::Invalid, what, why, next));
                 }
@@ -157,7 +157,7 @@ impl<'a> UrlPools<'a> {
     }
 
     fn name_refusal(&self, url: &BackendUrl) -> Option<String> {
-        let backend_url::Host::Name(name) = &url.host else { return None };
+        let backend_url::UrlHost::Name(name) = &url.host else { return None };
         self.guard().check_name(name).err().map(|refusal| format!("the name {name} {refusal}"))
     }
 
@@ -285,7 +285,7 @@ fn prefer_ipv4(pool: &mut SitePool) {
 }
 
 /// Whether a definition names a proxy, or none.
-fn is_for(definition: &Table, proxy: &PlannedProxy) -> bool {
+fn is_for(definition: &KeyTable, proxy: &PlannedProxy) -> bool {
     match definition.get("proxies") {
         Some(Value::Array(names)) => names.iter().any(|name| *name == proxy.name),
         Some(Value::String(name)) => *name == proxy.name,

@@ -8,7 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 use overlay_control::api::{ListedClients, PoolInstance, ProxyRunState, SiteDetail, SiteList};
 use overlay_dataplane::PacketTables;
 use overlay_routes::Site;
-use overlay_routes::site::Settings;
+use overlay_routes::site::SiteSettings;
 use overlay_wire::Prefix;
 use overlay_wire::gossip::Labels;
 use overlay_wire::policy::{Action, Selector, project};
@@ -120,7 +120,7 @@ pub fn add_clients(site: &mut SiteDetail, tables: &PacketTables, view: &ClusterV
 
 /// Whether a site's list, and its confinement of devices, let a client inside the overlay through to some instances.
 pub(crate) fn admits_client(
-    settings: &Settings,
+    settings: &SiteSettings,
     client: IpAddr,
     instances: &[SocketAddr],
     proxies: &[IpAddr],

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use overlay_control::first_names;
-use overlay_routes::password::User;
+use overlay_routes::password::HtpasswdUser;
 use overlay_routing::definitions::{Definitions, Edit};
 use serde_json::Value;
 
@@ -35,8 +35,8 @@ fn weak_users(definition: Option<&str>) -> BTreeSet<String> {
             Value::Object(table) => pending.extend(table.iter().map(|(key, value)| (key.as_str(), value))),
             Value::Array(items) => pending.extend(items.iter().map(|item| (key, item))),
             Value::String(line) if key == "basic_auth" => {
-                let user = User::try_from(line.clone()).ok();
-                names.extend(user.filter(User::has_weak_hash).map(|user| user.name));
+                let user = HtpasswdUser::try_from(line.clone()).ok();
+                names.extend(user.filter(HtpasswdUser::has_weak_hash).map(|user| user.name));
             }
             _ => {}
         }

@@ -42,10 +42,13 @@ fn malformed_url_is_refused_with_its_cause() {
 #[test]
 fn forbidden_address_is_found_in_every_embedding() {
     for (addresses, verdict) in [
-        ("169.254.7.7 ::ffff:169.254.7.7 64:ff9b::169.254.7.7 2002:a9fe:707::1 febf::1", Err(Forbidden::LinkLocal)),
-        ("100.100.100.200 64:ff9b::168.63.129.16 fd00:ec2::254 fd20:ce::254", Err(Forbidden::Metadata)),
-        ("0.0.0.0 :: ::ffff:0.0.0.0 224.0.0.1 255.255.255.255 ff02::1", Err(Forbidden::Reserved)),
-        ("::169.254.7.7 ::ffff:0:169.254.7.7 64:ff9b:1::a9fe:707 64:ff9b::127.0.0.1", Err(Forbidden::Reserved)),
+        (
+            "169.254.7.7 ::ffff:169.254.7.7 64:ff9b::169.254.7.7 2002:a9fe:707::1 febf::1",
+            Err(ForbiddenAddress::LinkLocal),
+        ),
+        ("100.100.100.200 64:ff9b::168.63.129.16 fd00:ec2::254 fd20:ce::254", Err(ForbiddenAddress::Metadata)),
+        ("0.0.0.0 :: ::ffff:0.0.0.0 224.0.0.1 255.255.255.255 ff02::1", Err(ForbiddenAddress::Reserved)),
+        ("::169.254.7.7 ::ffff:0:169.254.7.7 64:ff9b:1::a9fe:707 64:ff9b::127.0.0.1", Err(ForbiddenAddress::Reserved)),
         ("169.253.7.7 100.100.100.201 10.0.0.1 fd00::1 2001:db8::1 127.0.1.1 ::1", Ok(())),
     ] {
         for address in addresses.split(' ') {

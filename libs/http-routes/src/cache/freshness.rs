@@ -13,7 +13,7 @@ const MAX_SECONDS: u64 = 1 << 31;
 
 /// Whom a request may have been answered for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Audience {
+pub enum CacheAudience {
     /// The request was anonymous.
     Anybody,
     /// The client has proved who it is, so the response is personal unless it says otherwise.
@@ -21,9 +21,9 @@ pub enum Audience {
 }
 
 /// The directives of `Cache-Control`, with their arguments.
-pub(super) struct Directives<'a>(Vec<(&'a str, Option<&'a str>)>);
+pub(super) struct CacheControl<'a>(Vec<(&'a str, Option<&'a str>)>);
 
-impl<'a> Directives<'a> {
+impl<'a> CacheControl<'a> {
     pub(super) fn of(headers: &'a HeaderMap) -> Self {
         let mut directives = Vec::new();
         for line in headers.get_all(header::CACHE_CONTROL) {
@@ -65,25 +65,29 @@ pub(super) fn date(headers: &HeaderMap, name: HeaderName) -> Option<u64> {
 
 /// The age and the lifetime of a stored response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Freshness {
+pub struct CacheFreshness {
     arrived_ms: u64,
     /// Its age at that time.
     age_ms: u64,
     lifetime_ms: u64,
 }
 
-impl Freshness {
+impl CacheFreshness {
     /// The freshness of a response to GET, which was under way during `asked_ms`, in Unix time. `None` if it must not be stored.
     #[must_use]
-    pub fn of((status, headers): (StatusCode, &HeaderMap), audience: Audience, asked_ms: Range<u64>) -> Option<Self> {
-        let directives = Directives::of(headers);
+    pub fn of(
+        (status, headers): (StatusCode, &HeaderMap),
+        audience: CacheAudience,
+        asked_ms: Range<u64>,
+    ) -> Option<Self> {
+        let directives = CacheControl::of(headers);
         // RFC 9111 would also take `must-revalidate`, but personal pages often have that.
         let is_shared = directives.has("public") || directives.has("s-maxage");
         let is_unknown = directives.has("must-understand") && status.canonical_reason().is_none();
         let is_forbidden = directives.has("no-store") || directives.has("private") || is_unknown;
         let has_odd_vary = headers.get_all(header::VARY).iter().any(|line| line.to_str().is_err());
         // RFC 9111 would allow a cookie, but one user's session must never reach another.
-        let is_personal = audience == Audience::User && !is_shared || headers.contains_key(header::SET_COOKIE);
+        let is_personal = audience == CacheAudience::User && !is_shared || headers.contains_key(header::SET_COOKIE);
         if is_forbidden
             || is_personal
             || has_odd_vary
@@ -120,7 +124,7 @@ impl Freshness {
 
     /// Whether the response is fresh enough for a request.
     pub(super) fn satisfies(&self, request: &HeaderMap, now_ms: u64) -> bool {
-        let (wishes, age_ms) = (Directives::of(request), self.age_ms + now_ms.saturating_sub(self.arrived_ms));
+        let (wishes, age_ms) = (CacheControl::of(request), self.age_ms + now_ms.saturating_sub(self.arrived_ms));
         age_ms + wishes.seconds("min-fresh").unwrap_or(0) * 1000 < self.lifetime_ms
             && wishes.seconds("max-age").is_none_or(|most| age_ms < most * 1000)
             && !wishes.has("no-cache")
@@ -133,8 +137,8 @@ mod tests {
     use crate::normalise::tests::head;
 
     /// The seconds for which a response is served.
-    fn fresh_for(audience: Audience, fields: &[(&str, &str)]) -> Option<u64> {
-        let freshness = Freshness::of((StatusCode::OK, &head("GET /", fields).headers), audience, 0..0)?;
+    fn fresh_for(audience: CacheAudience, fields: &[(&str, &str)]) -> Option<u64> {
+        let freshness = CacheFreshness::of((StatusCode::OK, &head("GET /", fields).headers), audience, 0..0)?;
         (0..100).find(|second| !freshness.satisfies(&HeaderMap::new(), second * 1000))
     }
 
@@ -153,13 +157,13 @@ mod tests {
             (&[(control, "max-age=20"), ("set-cookie", "a=b")], None),
             (&[(control, "max-age=20"), ("vary", "a, *")], None),
         ] {
-            assert_eq!(fresh_for(Audience::Anybody, fields), expected, "{fields:?}");
+            assert_eq!(fresh_for(CacheAudience::Anybody, fields), expected, "{fields:?}");
         }
     }
 
     #[test]
     fn answer_for_a_user_is_stored_only_if_it_says_so() {
-        assert_eq!(fresh_for(Audience::User, &[("cache-control", "max-age=20")]), None);
-        assert_eq!(fresh_for(Audience::User, &[("cache-control", "max-age=20, public")]), Some(20));
+        assert_eq!(fresh_for(CacheAudience::User, &[("cache-control", "max-age=20")]), None);
+        assert_eq!(fresh_for(CacheAudience::User, &[("cache-control", "max-age=20, public")]), Some(20));
     }
 }

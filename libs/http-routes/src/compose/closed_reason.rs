@@ -1,22 +1,22 @@
 //! The reasons why a composed rule refuses all requests.
 
-use crate::values::Invalid;
+use crate::values::ValidationError;
 
 /// Why a site or one of its paths is closed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the messages describe the variants")]
-pub enum Closure {
+pub enum ClosedReason {
     #[error("the set of settings {0} is not defined")]
     MissingSet(String),
     #[error("this release cannot read the set of settings {0}: {1}")]
-    UnreadableSet(String, Invalid),
+    UnreadableSet(String, ValidationError),
     #[error("its claim cannot be read: {0}")]
     BadClaim(String),
     #[error("two of its sets, labels and definition have values for `{0}` that conflict")]
     Conflict(String),
     #[error("its keys are incompatible: {0}")]
-    Invalid(#[from] Invalid),
+    Invalid(#[from] ValidationError),
     #[error("the rule for {0} cannot be combined with the paths of its labels and sets")]
     Entangled(String),
     #[error("`sources` would open this inner name to clients outside the overlay, which a label may not do")]
@@ -31,7 +31,7 @@ pub enum Closure {
     Hidden(String),
 }
 
-impl Closure {
+impl ClosedReason {
     /// Whether somebody has to correct something. Otherwise the path is closed on purpose.
     #[must_use]
     pub fn is_fault(&self) -> bool {

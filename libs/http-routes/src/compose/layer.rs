@@ -5,26 +5,26 @@ use std::collections::BTreeSet;
 
 use overlay_wire::service::claim::is_within;
 
-use super::closed_reason::Closure;
+use super::closed_reason::ClosedReason;
 use super::merge;
-use crate::keys::{Keyed as _, Scope};
+use crate::keys::{HasKeys as _, KeyScope};
 use crate::matching::{describe, fits_path, loose, rank};
 use crate::rule::Rule;
-use crate::site::{self, DESTINATIONS, Site, Table};
-use crate::values::{Invalid, Target};
+use crate::site::{self, DESTINATIONS, KeyTable, Site};
+use crate::values::{RuleTarget, ValidationError};
 
 /// The target of the rules that leave the destination to another layer.
 const PLACEHOLDER: &str = "placeholder:of-another-layer";
 
 /// The paths of one composed rule, apart from those that a narrower rule takes.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Region {
+pub(super) enum PathRegion {
     Exact(String),
     /// It has no final slash.
     Prefix(String),
 }
 
-impl Region {
+impl PathRegion {
     pub(super) fn path(&self) -> &str {
         let (Self::Exact(path) | Self::Prefix(path)) = self;
         path
@@ -61,45 +61,45 @@ impl Region {
 }
 
 #[derive(Debug)]
-pub(super) struct Layer {
+pub(super) struct RuleLayer {
     pub(super) site: Site,
     /// In the order of precedence. The last takes everything.
-    pub(super) entries: Vec<Entry>,
+    pub(super) entries: Vec<LayerEntry>,
 }
 
 /// A rule of a layer.
 #[derive(Debug)]
-pub(super) struct Entry {
+pub(super) struct LayerEntry {
     pub(super) rule: Rule,
     /// Its paths. For a regular expression, a prefix that has them all.
-    pub(super) region: Region,
+    pub(super) region: PathRegion,
     loose_path: String,
     /// Its name, and its conditions other than `path` and `exact`.
-    pub(super) conditions: Table,
+    pub(super) conditions: KeyTable,
     /// Its other keys.
-    pub(super) keys: Table,
+    pub(super) keys: KeyTable,
     pub(super) is_default: bool,
 }
 
-impl Layer {
+impl RuleLayer {
     /// `name` is that of the set, or empty.
-    pub(super) fn parse(name: &str, mut table: Table) -> Result<Self, Invalid> {
+    pub(super) fn parse(name: &str, mut table: KeyTable) -> Result<Self, ValidationError> {
         if !DESTINATIONS.iter().any(|key| table.contains_key(*key)) {
             table.insert("to".to_owned(), PLACEHOLDER.into());
         }
         let site = Site::parse("layer", &site::text(table))?;
 
-        let mut entries: Vec<Entry> = (0..site.rules.len()).map(|at| Entry::new(name, &site, at)).collect();
+        let mut entries: Vec<LayerEntry> = (0..site.rules.len()).map(|at| LayerEntry::new(name, &site, at)).collect();
         entries.sort_by_key(|entry| Reverse(rank(&entry.rule)));
         Ok(Self { site, entries })
     }
 
-    pub(super) fn targets(&self) -> BTreeSet<Target> {
+    pub(super) fn targets(&self) -> BTreeSet<RuleTarget> {
         self.site.targets().into_iter().filter(|target| !is_placeholder(target)).collect()
     }
 
     /// The rules that may win in a region, the best first. The last has no further conditions.
-    pub(super) fn candidates(&self, region: &Region) -> Vec<&Entry> {
+    pub(super) fn candidates(&self, region: &PathRegion) -> Vec<&LayerEntry> {
         let mut found = Vec::new();
         for entry in self.entries.iter().filter(|entry| entry.covers(region)) {
             found.push(entry);
@@ -111,57 +111,57 @@ impl Layer {
     }
 
     /// The rule that wins in a region if no further condition is met.
-    pub(super) fn winner(&self, region: &Region) -> &Entry {
+    pub(super) fn winner(&self, region: &PathRegion) -> &LayerEntry {
         self.candidates(region).pop().unwrap_or(self.default())
     }
 
-    pub(super) fn default(&self) -> &Entry {
+    pub(super) fn default(&self) -> &LayerEntry {
         self.entries.last().expect("a site with a destination has a default rule")
     }
 
     /// The rules that would win in a region for a server that ignores case and final slashes.
-    pub(super) fn look_alikes(&self, region: &Region) -> Vec<&Entry> {
+    pub(super) fn look_alikes(&self, region: &PathRegion) -> Vec<&LayerEntry> {
         let path = loose(region.path());
         let winner = rank(&self.winner(region).rule);
-        let is_alike = |entry: &&Entry| match (&entry.region, region) {
+        let is_alike = |entry: &&LayerEntry| match (&entry.region, region) {
             _ if entry.rule.regex.is_some() || entry.covers(region) => false,
-            (Region::Prefix(_), _) => is_within(&path, &entry.loose_path),
-            (Region::Exact(_), Region::Exact(_)) => path == entry.loose_path,
-            (Region::Exact(_), Region::Prefix(_)) => false,
+            (PathRegion::Prefix(_), _) => is_within(&path, &entry.loose_path),
+            (PathRegion::Exact(_), PathRegion::Exact(_)) => path == entry.loose_path,
+            (PathRegion::Exact(_), PathRegion::Prefix(_)) => false,
         };
         self.entries.iter().take_while(|entry| rank(&entry.rule) > winner).filter(is_alike).collect()
     }
 
     /// The regular expressions that may match in a region.
-    pub(super) fn expressions(&self, region: &Region) -> Vec<&Entry> {
+    pub(super) fn expressions(&self, region: &PathRegion) -> Vec<&LayerEntry> {
         let path = loose(region.path());
         self.entries.iter().filter(|entry| entry.rule.regex.is_some() && is_within(&path, &entry.loose_path)).collect()
     }
 }
 
-impl Entry {
+impl LayerEntry {
     fn new(layer: &str, site: &Site, at: usize) -> Self {
         let mut rule = site.rules[at].clone();
         rule.to.0.retain(|(target, _)| !is_placeholder(target));
         rule.name = Some(format!("{layer} {}", site.rule_name(at)).trim_start().to_owned());
 
-        let is_condition = |key: &str| Rule::key(key).is_some_and(|key| key.scope == Scope::Match);
-        let (mut conditions, mut keys): (Table, Table) =
+        let is_condition = |key: &str| Rule::key(key).is_some_and(|key| key.scope == KeyScope::Match);
+        let (mut conditions, mut keys): (KeyTable, KeyTable) =
             rule.to_table().into_iter().partition(|(key, _)| is_condition(key));
         conditions.retain(|key, _| key != "path" && key != "exact");
         merge::group_limits(&mut keys, format!("{layer} rule {}", at + 1).trim_start());
 
         let region = match (&rule.exact, literal_start(&rule)) {
-            (Some(exact), _) => Region::Exact(exact.0.clone()),
-            (_, Some(start)) => Region::Prefix(start[..start.rfind('/').unwrap_or(0)].to_owned()),
-            _ => Region::Prefix(rule.prefix().to_owned()),
+            (Some(exact), _) => PathRegion::Exact(exact.0.clone()),
+            (_, Some(start)) => PathRegion::Prefix(start[..start.rfind('/').unwrap_or(0)].to_owned()),
+            _ => PathRegion::Prefix(rule.prefix().to_owned()),
         };
         Self { loose_path: loose(region.path()), region, conditions, keys, is_default: site.is_default_rule(at), rule }
     }
 
-    fn covers(&self, region: &Region) -> bool {
+    fn covers(&self, region: &PathRegion) -> bool {
         let is_prefix = self.rule.exact.is_none() && self.rule.regex.is_none();
-        (is_prefix || matches!(region, Region::Exact(_))) && fits_path(&self.rule, region.path())
+        (is_prefix || matches!(region, PathRegion::Exact(_))) && fits_path(&self.rule, region.path())
     }
 
     /// Its rank by the kind and length of its path.
@@ -200,7 +200,7 @@ impl Entry {
     }
 
     /// Returns its keys for a narrower region, whose rule matches a longer prefix.
-    pub(super) fn keys_in(&self, region: &Region) -> Result<Table, Closure> {
+    pub(super) fn keys_in(&self, region: &PathRegion) -> Result<KeyTable, ClosedReason> {
         let mut keys = self.keys.clone();
         if *region == self.region {
             return Ok(keys);
@@ -220,12 +220,12 @@ impl Entry {
         Ok(keys)
     }
 
-    pub(super) fn entangled(&self) -> Closure {
-        Closure::Entangled(describe(&self.rule))
+    pub(super) fn entangled(&self) -> ClosedReason {
+        ClosedReason::Entangled(describe(&self.rule))
     }
 }
 
-fn is_placeholder(target: &Target) -> bool {
+fn is_placeholder(target: &RuleTarget) -> bool {
     target.to_string() == PLACEHOLDER
 }
 

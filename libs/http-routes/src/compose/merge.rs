@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use overlay_wire::service::Span;
 use serde_json::{Value, json};
 
-use super::closed_reason::Closure;
+use super::closed_reason::ClosedReason;
 use crate::rewrite::HeaderChanges;
-use crate::site::Table;
+use crate::site::KeyTable;
 use crate::values::{Range, Size, read};
 
 /// The purpose of a rule's key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Role {
+pub(super) enum KeyRole {
     /// It may protect, so it applies wherever its rule could.
     Guard,
     /// It applies wherever its rule does.
@@ -22,21 +22,21 @@ pub(super) enum Role {
 }
 
 /// Combines two different values; `None` if they cannot both hold.
-type Combine = fn(&Value, &Value) -> Option<Value>;
+type CombineFn = fn(&Value, &Value) -> Option<Value>;
 
-fn treatment(key: &str) -> Option<(Role, Combine)> {
+fn treatment(key: &str) -> Option<(KeyRole, CombineFn)> {
     Some(match key {
-        "sources" => (Role::Guard, intersection),
+        "sources" => (KeyRole::Guard, intersection),
         // The composer works this one out from all logins together.
-        "skip_login" => (Role::Guard, |one, _| Some(one.clone())),
-        "deny_sources" | "rate_limit" => (Role::Guard, union),
-        "max_body" | "max_requests" => (Role::Guard, smaller),
-        "request_headers" | "response_headers" => (Role::Guard, headers),
-        "basic_auth" | "jwt" | "forward_auth" | "return_url" | "cors" | "fault" => (Role::Guard, conflict),
-        "timeout" | "idle_timeout" | "drain_timeout" => (Role::Tuning, longer),
-        "compress" | "retry" => (Role::Tuning, conflict),
-        "to" | "redirect" | "respond" | "rewrite" | "mirror" => (Role::Backend, conflict),
-        "protocol" | "tls" | "proxy_protocol" | "affinity" | "cache" => (Role::Backend, conflict),
+        "skip_login" => (KeyRole::Guard, |one, _| Some(one.clone())),
+        "deny_sources" | "rate_limit" => (KeyRole::Guard, union),
+        "max_body" | "max_requests" => (KeyRole::Guard, smaller),
+        "request_headers" | "response_headers" => (KeyRole::Guard, headers),
+        "basic_auth" | "jwt" | "forward_auth" | "return_url" | "cors" | "fault" => (KeyRole::Guard, conflict),
+        "timeout" | "idle_timeout" | "drain_timeout" => (KeyRole::Tuning, longer),
+        "compress" | "retry" => (KeyRole::Tuning, conflict),
+        "to" | "redirect" | "respond" | "rewrite" | "mirror" => (KeyRole::Backend, conflict),
+        "protocol" | "tls" | "proxy_protocol" | "affinity" | "cache" => (KeyRole::Backend, conflict),
         _ => return None,
     })
 }
@@ -45,26 +45,26 @@ pub(super) fn is_known(key: &str) -> bool {
     treatment(key).is_some()
 }
 
-pub(super) fn role(key: &str) -> Role {
-    treatment(key).map_or(Role::Guard, |(role, _)| role)
+pub(super) fn role(key: &str) -> KeyRole {
+    treatment(key).map_or(KeyRole::Guard, |(role, _)| role)
 }
 
 /// Adds a key to a rule that may have it already.
-pub(super) fn insert(rule: &mut Table, key: &str, value: &Value) -> Result<(), Closure> {
+pub(super) fn insert(rule: &mut KeyTable, key: &str, value: &Value) -> Result<(), ClosedReason> {
     let known = rule.entry(key).or_insert_with(|| value.clone());
     if known != value {
         let combined = treatment(key).and_then(|(_, combine)| combine(known, value));
-        *known = combined.ok_or_else(|| Closure::Conflict(key.to_owned()))?;
+        *known = combined.ok_or_else(|| ClosedReason::Conflict(key.to_owned()))?;
     }
     Ok(())
 }
 
-pub(super) fn insert_all(rule: &mut Table, keys: &Table) -> Result<(), Closure> {
+pub(super) fn insert_all(rule: &mut KeyTable, keys: &KeyTable) -> Result<(), ClosedReason> {
     keys.iter().try_for_each(|(key, value)| insert(rule, key, value))
 }
 
 /// Makes the limits of a rule count together in all rules that they are copied to.
-pub(super) fn group_limits(rule: &mut Table, group: &str) {
+pub(super) fn group_limits(rule: &mut KeyTable, group: &str) {
     let limits = rule.get_mut("rate_limit").and_then(Value::as_array_mut).into_iter().flatten();
     for limit in limits.filter_map(Value::as_object_mut) {
         limit.entry("group").or_insert_with(|| group.into());

@@ -7,12 +7,12 @@ use overlay_wire::service::claim::{ClaimOptions, is_within};
 use overlay_wire::service::is_service_name;
 use overlay_wire::service::visitor::Visitor;
 
-use super::closed_reason::Closure;
+use super::closed_reason::ClosedReason;
 use super::set::SettingSet;
 use crate::ProxyDefinition;
 use crate::closed::{items, rules};
-use crate::site::{self, Table};
-use crate::values::{Invalid, Target, quoted, read};
+use crate::site::{self, KeyTable};
+use crate::values::{RuleTarget, ValidationError, quoted, read};
 
 /// The key by which a site or a delegation names sets.
 pub const SETTINGS_KEY: &str = "settings";
@@ -22,11 +22,11 @@ pub const INHERIT_KEY: &str = "inherit";
 const SHARE_KEY: &str = "share";
 
 /// The sets by name, each with the reason if it cannot be read.
-pub type Sets = BTreeMap<String, Result<Arc<SettingSet>, Invalid>>;
+pub type SettingSets = BTreeMap<String, Result<Arc<SettingSet>, ValidationError>>;
 
 /// The definition of a site or a delegation, split into the keys for proxies and those for the daemon.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Base {
+pub struct BaseDefinition {
     /// The keys for proxies, which have not been checked.
     pub text: String,
     /// The sets that it names.
@@ -37,12 +37,12 @@ pub struct Base {
     pub stands_alone: bool,
 }
 
-impl Base {
+impl BaseDefinition {
     /// Splits the definition of a site.
     ///
     /// # Errors
     /// When `settings` is not a list of names.
-    pub fn of_site(text: &str) -> Result<Self, Invalid> {
+    pub fn of_site(text: &str) -> Result<Self, ValidationError> {
         Self::of_table(site::table(text)?)
     }
 
@@ -50,20 +50,20 @@ impl Base {
     ///
     /// # Errors
     /// When `settings` or `share` is invalid.
-    pub fn of_delegation(text: &str) -> Result<Self, Invalid> {
+    pub fn of_delegation(text: &str) -> Result<Self, ValidationError> {
         let mut table = site::table(text)?;
         let share = table.remove(SHARE_KEY).map(read).transpose().map_err(|fault| fault.below(SHARE_KEY))?;
         Ok(Self { is_shared: share.unwrap_or_default(), ..Self::of_table(table)? })
     }
 
-    fn of_table(mut table: Table) -> Result<Self, Invalid> {
+    fn of_table(mut table: KeyTable) -> Result<Self, ValidationError> {
         site::make_lists(&mut table, &[SETTINGS_KEY])?;
         let named = table.remove(SETTINGS_KEY).map(read).transpose().map_err(|fault| fault.below(SETTINGS_KEY))?;
 
         let settings: BTreeSet<String> = named.unwrap_or_default();
         if let Some(name) = settings.iter().find(|name| !is_service_name(name)) {
             let why = format!("{} is not the name of a set; write several as [\"a\", \"b\"]", quoted(name));
-            return Err(Invalid::new(SETTINGS_KEY, why));
+            return Err(ValidationError::new(SETTINGS_KEY, why));
         }
         let inherits = table.remove(INHERIT_KEY).map(read).transpose().map_err(|fault| fault.below(INHERIT_KEY))?;
         Ok(Self { text: site::text(table), settings, is_shared: false, stands_alone: inherits == Some(false) })
@@ -75,7 +75,7 @@ impl Base {
         mut self,
         proxies: impl IntoIterator<Item = (&'a str, &'a ProxyDefinition)>,
         is_inner: bool,
-        all: &Sets,
+        all: &SettingSets,
     ) -> Self {
         let mut proxies = proxies.into_iter().filter(|(_, proxy)| !proxy.settings.is_empty()).peekable();
         if self.stands_alone || proxies.peek().is_none() {
@@ -103,11 +103,11 @@ impl Base {
 
 /// One path of a claimed name.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Part {
+pub struct ClaimedPart {
     /// The prefix, without a final slash.
     pub path: String,
     /// The service that has it.
-    pub to: Target,
+    pub to: RuleTarget,
     /// Whether its instances speak HTTP/2.
     pub speaks_http2: bool,
     /// The wishes of their labels.
@@ -116,31 +116,31 @@ pub struct Part {
 
 /// Everything that a composed site depends on.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Recipe {
+pub struct SiteRecipe {
     /// The site's name.
     pub name: String,
     /// Whether that lies in the overlay's domain.
     pub is_inner: bool,
     /// Its definition or delegation.
-    pub base: Base,
+    pub base: BaseDefinition,
     /// Its claimed paths; none for a defined site.
-    pub parts: Vec<Part>,
+    pub parts: Vec<ClaimedPart>,
     /// The guards of labels that have no part in it any more. They hold for all its paths.
     kept: ClaimOptions,
-    sets: Sets,
+    sets: SettingSets,
 }
 
-impl Recipe {
+impl SiteRecipe {
     /// Creates a recipe with those of the sets that the base and the parts name.
     #[must_use]
-    pub fn new(name: &str, base: Base, parts: Vec<Part>, all: &Sets) -> Self {
+    pub fn new(name: &str, base: BaseDefinition, parts: Vec<ClaimedPart>, all: &SettingSets) -> Self {
         let named = base.settings.iter().chain(parts.iter().flat_map(|part| &part.options.settings));
         let sets = named.filter_map(|name| Some((name.clone(), all.get(name)?.clone()))).collect();
         Self { name: name.to_owned(), is_inner: false, base, parts, kept: ClaimOptions::default(), sets }
     }
 
     /// Adds the guards of labels that have no part in it any more.
-    pub fn keep(&mut self, guards: &ClaimOptions, all: &Sets) {
+    pub fn keep(&mut self, guards: &ClaimOptions, all: &SettingSets) {
         self.kept.add_guards(guards);
         self.sets.extend(guards.settings.iter().filter_map(|name| Some((name.clone(), all.get(name)?.clone()))));
     }
@@ -158,11 +158,11 @@ impl Recipe {
         self.sets.iter().filter_map(|(name, set)| Some((name, &**set.as_ref().ok()?)))
     }
 
-    pub(super) fn set(&self, name: &str) -> Result<&SettingSet, Closure> {
+    pub(super) fn set(&self, name: &str) -> Result<&SettingSet, ClosedReason> {
         match self.sets.get(name) {
             Some(Ok(set)) => Ok(set),
-            Some(Err(fault)) => Err(Closure::UnreadableSet(name.to_owned(), fault.clone())),
-            None => Err(Closure::MissingSet(name.to_owned())),
+            Some(Err(fault)) => Err(ClosedReason::UnreadableSet(name.to_owned(), fault.clone())),
+            None => Err(ClosedReason::MissingSet(name.to_owned())),
         }
     }
 
@@ -173,12 +173,12 @@ impl Recipe {
     }
 
     /// The part with the longest prefix of a path.
-    pub(super) fn part_at(&self, path: &str) -> Option<&Part> {
+    pub(super) fn part_at(&self, path: &str) -> Option<&ClaimedPart> {
         self.parts.iter().filter(|part| is_within(path, &part.path)).max_by_key(|part| part.path.len())
     }
 
     /// The sets that hold for a part, or for the paths without one.
-    pub(super) fn settings_of<'a>(&'a self, part: Option<&'a Part>) -> BTreeSet<&'a String> {
+    pub(super) fn settings_of<'a>(&'a self, part: Option<&'a ClaimedPart>) -> BTreeSet<&'a String> {
         let of_part = part.into_iter().flat_map(|part| &part.options.settings);
         self.base.settings.iter().chain(&self.kept.settings).chain(of_part).collect()
     }

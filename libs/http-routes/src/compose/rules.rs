@@ -7,54 +7,54 @@ use overlay_wire::gossip::sites::MAX_TEXT_BYTES;
 use overlay_wire::service::claim::is_within;
 use serde_json::{Value, json};
 
-use super::closed_reason::Closure;
-use super::layer::{Entry, Layer, Region};
-use super::merge::{self, Role};
-use super::recipe::{Part, Recipe};
+use super::closed_reason::ClosedReason;
+use super::layer::{LayerEntry, PathRegion, RuleLayer};
+use super::merge::{self, KeyRole};
+use super::recipe::{ClaimedPart, SiteRecipe};
 use crate::closed::refusing_keys;
 use crate::forwarded::{USER, is_alike};
 use crate::matching::describe;
 use crate::rule::Rule;
-use crate::site::{self, Table};
+use crate::site::{self, KeyTable};
 use crate::values::read;
 
 /// The history of a composed rule.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Origin {
+pub struct RuleProvenance {
     /// The sets that hold for it.
     pub settings: Vec<String>,
     /// The reason why it refuses all requests.
-    pub closure: Option<Closure>,
+    pub closure: Option<ClosedReason>,
 }
 
-pub(super) struct Composer<'a> {
-    recipe: &'a Recipe,
-    base: &'a Layer,
+pub(super) struct RuleComposer<'a> {
+    recipe: &'a SiteRecipe,
+    base: &'a RuleLayer,
 }
 
 /// The requests of one composed rule: those of a region that one rule of the base takes.
-struct Cell<'a> {
-    region: Region,
-    entry: &'a Entry,
+struct RuleCell<'a> {
+    region: PathRegion,
+    entry: &'a LayerEntry,
     /// The rules of the base that beat `entry` only by their paths, and so no longer do within the region.
-    overtaken: Vec<&'a Entry>,
+    overtaken: Vec<&'a LayerEntry>,
 }
 
 /// The rule that one layer has for a cell.
 #[derive(Clone, Copy)]
-struct Choice<'a> {
-    layer: &'a Layer,
-    entry: &'a Entry,
+struct LayerChoice<'a> {
+    layer: &'a RuleLayer,
+    entry: &'a LayerEntry,
     /// Whether only a label has asked for the layer.
     is_by_label: bool,
 }
 
-impl Cell<'_> {
+impl RuleCell<'_> {
     fn is_expression(&self) -> bool {
         self.entry.rule.regex.is_some() && self.region == self.entry.region
     }
 
-    fn conditions(&self) -> Table {
+    fn conditions(&self) -> KeyTable {
         let mut conditions = self.entry.conditions.clone();
         if self.is_expression() {
             return conditions;
@@ -62,9 +62,9 @@ impl Cell<'_> {
 
         conditions.remove("regex");
         match &self.region {
-            Region::Exact(path) => conditions.insert("exact".to_owned(), json!(path)),
-            Region::Prefix(path) if path.is_empty() => None,
-            Region::Prefix(path) => conditions.insert("path".to_owned(), json!(path)),
+            PathRegion::Exact(path) => conditions.insert("exact".to_owned(), json!(path)),
+            PathRegion::Prefix(path) if path.is_empty() => None,
+            PathRegion::Prefix(path) => conditions.insert("path".to_owned(), json!(path)),
         };
         if self.entry.is_default && self.region != self.entry.region {
             conditions.insert("name".to_owned(), self.region.path().into());
@@ -73,15 +73,15 @@ impl Cell<'_> {
     }
 }
 
-impl<'a> Composer<'a> {
-    pub(super) fn new(recipe: &'a Recipe, base: &'a Layer) -> Self {
+impl<'a> RuleComposer<'a> {
+    pub(super) fn new(recipe: &'a SiteRecipe, base: &'a RuleLayer) -> Self {
         Self { recipe, base }
     }
 
-    pub(super) fn rules(&self) -> Result<Vec<(Table, Origin)>, Closure> {
+    pub(super) fn rules(&self) -> Result<Vec<(KeyTable, RuleProvenance)>, ClosedReason> {
         let added = self.added_regions();
         let own = self.base.entries.iter().filter(|entry| entry.rule.regex.is_some() || !added.contains(&entry.region));
-        let own = own.map(|entry| Cell { region: entry.region.clone(), entry, overtaken: Vec::new() });
+        let own = own.map(|entry| RuleCell { region: entry.region.clone(), entry, overtaken: Vec::new() });
 
         let mut rules = Vec::new();
         let mut bytes = 0;
@@ -90,7 +90,7 @@ impl<'a> Composer<'a> {
             let (mut rule, closure) = match self.rule(&cell, part) {
                 Ok(rule) => (rule, None),
                 // No rule is wider, so these requests get 404.
-                Err(Closure::Unclaimed) if cell.entry.is_default && cell.region.path().is_empty() && bytes > 0 => {
+                Err(ClosedReason::Unclaimed) if cell.entry.is_default && cell.region.path().is_empty() && bytes > 0 => {
                     continue;
                 }
                 Err(closure) => (refusing_keys(), Some(closure)),
@@ -99,41 +99,41 @@ impl<'a> Composer<'a> {
 
             bytes += site::text(rule.clone()).len();
             if bytes > MAX_TEXT_BYTES {
-                return Err(Closure::TooLarge);
+                return Err(ClosedReason::TooLarge);
             }
             let settings = self.recipe.settings_of(part).into_iter().cloned().collect();
-            rules.push((rule, Origin { settings, closure }));
+            rules.push((rule, RuleProvenance { settings, closure }));
         }
         Ok(rules)
     }
 
     /// The regions that labels and sets cut out of the base's.
-    fn added_regions(&self) -> BTreeSet<Region> {
+    fn added_regions(&self) -> BTreeSet<PathRegion> {
         let of_sets = || self.recipe.usable_sets().flat_map(|(_, set)| &set.layer.entries);
 
-        let mut regions: BTreeSet<Region> = self.recipe.boundaries().cloned().map(Region::Prefix).collect();
+        let mut regions: BTreeSet<PathRegion> = self.recipe.boundaries().cloned().map(PathRegion::Prefix).collect();
         regions.extend(of_sets().map(|entry| entry.region.clone()));
         for part in self.recipe.parts.iter().filter(|part| strips(part)) {
             regions.extend(self.base.entries.iter().chain(of_sets()).flat_map(|entry| entry.region.under(&part.path)));
         }
-        regions.remove(&Region::Prefix(String::new()));
+        regions.remove(&PathRegion::Prefix(String::new()));
         regions
     }
 
-    fn cells_in(&self, region: &Region) -> Vec<Cell<'a>> {
+    fn cells_in(&self, region: &PathRegion) -> Vec<RuleCell<'a>> {
         let candidates = self.base.candidates(region);
 
         let mut cells = Vec::new();
         for (at, entry) in candidates.iter().enumerate() {
             let overtaken = candidates[..at].iter().filter(|better| better.condition_rank() < entry.condition_rank());
-            cells.push(Cell { region: region.clone(), entry, overtaken: overtaken.copied().collect() });
+            cells.push(RuleCell { region: region.clone(), entry, overtaken: overtaken.copied().collect() });
         }
         cells
     }
 
-    fn rule(&self, cell: &Cell<'a>, part: Option<&'a Part>) -> Result<Table, Closure> {
+    fn rule(&self, cell: &RuleCell<'a>, part: Option<&'a ClaimedPart>) -> Result<KeyTable, ClosedReason> {
         if let Some(fault) = part.and_then(|part| part.options.fault.clone()) {
-            return Err(Closure::BadClaim(fault));
+            return Err(ClosedReason::BadClaim(fault));
         }
         let straddles = cell.is_expression() && self.recipe.boundaries().any(|path| cell.entry.may_straddle(path));
         if straddles && !cell.entry.blocks() {
@@ -148,10 +148,11 @@ impl<'a> Composer<'a> {
             return Err(cell.entry.entangled());
         }
 
-        let is_excepted = |part: &Part| part.options.except.iter().any(|path| is_within(cell.region.path(), path));
+        let is_excepted =
+            |part: &ClaimedPart| part.options.except.iter().any(|path| is_within(cell.region.path(), path));
         let claimant = match deciding_rule {
             Some(_) => None,
-            None => Some(part.filter(|part| !is_excepted(part)).ok_or(Closure::Unclaimed)?),
+            None => Some(part.filter(|part| !is_excepted(part)).ok_or(ClosedReason::Unclaimed)?),
         };
 
         let mut keys = self.limits(&choices)?;
@@ -161,20 +162,21 @@ impl<'a> Composer<'a> {
                 ptr::eq(deciding_rule, choice.entry) || is_for_base && choice.entry.destination().is_none()
             });
             let mut own = choice.entry.keys_in(&cell.region)?;
-            own.retain(|key, _| describes_backend || merge::role(key) != Role::Backend);
+            own.retain(|key, _| describes_backend || merge::role(key) != KeyRole::Backend);
             merge::insert_all(&mut keys, &own)?;
         }
 
         // Another spelling of a partner's path leads to the part around it, so that one's stripping counts too.
-        let is_around = |part: &&Part| claimant.is_some() && is_within(cell.region.path(), &part.path);
-        let stripping: Vec<&Part> = self.recipe.parts.iter().filter(is_around).filter(|part| strips(part)).collect();
+        let is_around = |part: &&ClaimedPart| claimant.is_some() && is_within(cell.region.path(), &part.path);
+        let stripping: Vec<&ClaimedPart> =
+            self.recipe.parts.iter().filter(is_around).filter(|part| strips(part)).collect();
 
         let mut all = choices.clone();
-        for choice in choices.iter().filter(|_| deciding_rule.is_none_or(Entry::forwards)) {
+        for choice in choices.iter().filter(|_| deciding_rule.is_none_or(LayerEntry::forwards)) {
             for entry in overlapping_rules(cell, choice, deciding_rule, &stripping)? {
-                let mut guards = entry.keys.iter().filter(|(key, _)| merge::role(key) == Role::Guard);
+                let mut guards = entry.keys.iter().filter(|(key, _)| merge::role(key) == KeyRole::Guard);
                 guards.try_for_each(|(key, value)| merge::insert(&mut keys, key, value))?;
-                all.push(Choice { entry, ..*choice });
+                all.push(LayerChoice { entry, ..*choice });
             }
         }
         keys.remove("skip_login");
@@ -191,37 +193,41 @@ impl<'a> Composer<'a> {
     }
 
     /// Whether a rule within one part leads to the service of another, and so around the sets of that one.
-    fn skips_settings(&self, entry: &Entry, part: Option<&Part>) -> bool {
+    fn skips_settings(&self, entry: &LayerEntry, part: Option<&ClaimedPart>) -> bool {
         let applied = self.recipe.settings_of(part);
-        let is_reached = |other: &&Part| entry.rule.to.0.iter().any(|(to, _)| to.service == other.to.service);
+        let is_reached = |other: &&ClaimedPart| entry.rule.to.0.iter().any(|(to, _)| to.service == other.to.service);
 
         let mut reached = self.recipe.parts.iter().filter(is_reached);
         reached.any(|other| other.options.fault.is_some() || !self.recipe.settings_of(Some(other)).is_subset(&applied))
     }
 
     /// The rule of each layer that has a say in a cell.
-    fn choices(&self, cell: &Cell<'a>, part: Option<&'a Part>) -> Result<Vec<Choice<'a>>, Closure> {
+    fn choices(
+        &self,
+        cell: &RuleCell<'a>,
+        part: Option<&'a ClaimedPart>,
+    ) -> Result<Vec<LayerChoice<'a>>, ClosedReason> {
         let named = self.recipe.settings_of(part);
         for name in &named {
             self.recipe.set(name)?;
         }
 
-        let mut choices = vec![Choice { layer: self.base, entry: cell.entry, is_by_label: false }];
+        let mut choices = vec![LayerChoice { layer: self.base, entry: cell.entry, is_by_label: false }];
         for (name, set) in self.recipe.usable_sets() {
             let entry = set.layer.winner(&cell.region);
             // The pages of a login lie outside the path that it guards.
             let has_page = entry.forwards() || entry.blocks() && part.is_none();
             if named.contains(name) || has_page && !entry.region.path().is_empty() {
                 let is_by_label = !self.recipe.base.settings.contains(name);
-                choices.push(Choice { layer: &set.layer, entry, is_by_label });
+                choices.push(LayerChoice { layer: &set.layer, entry, is_by_label });
             }
         }
         Ok(choices)
     }
 
     /// The limits of those sets that hold for only a part of the site.
-    fn limits(&self, choices: &[Choice<'_>]) -> Result<Table, Closure> {
-        let mut keys = Table::new();
+    fn limits(&self, choices: &[LayerChoice<'_>]) -> Result<KeyTable, ClosedReason> {
+        let mut keys = KeyTable::new();
         for (name, set) in self.recipe.usable_sets() {
             if self.recipe.applies_everywhere(name) || !choices.iter().any(|choice| ptr::eq(choice.layer, &set.layer)) {
                 continue;
@@ -234,43 +240,43 @@ impl<'a> Composer<'a> {
         Ok(keys)
     }
 
-    fn check_inner_name(&self, choices: &[Choice<'_>]) -> Result<(), Closure> {
+    fn check_inner_name(&self, choices: &[LayerChoice<'_>]) -> Result<(), ClosedReason> {
         let mut with_sources = choices.iter().filter(|choice| !choice.entry.rule.sources.is_empty()).peekable();
         if self.recipe.is_inner && with_sources.peek().is_some() && with_sources.all(|choice| choice.is_by_label) {
-            return Err(Closure::OpensInnerName);
+            return Err(ClosedReason::OpensInnerName);
         }
         Ok(())
     }
 }
 
-fn strips(part: &Part) -> bool {
+fn strips(part: &ClaimedPart) -> bool {
     part.options.strips && !part.path.is_empty()
 }
 
 /// The rule that decides where the requests go; `None` if all leave that to the labels.
-fn deciding_rule<'a>(choices: &[Choice<'a>]) -> Result<Option<&'a Entry>, Closure> {
-    let weight = |entry: &Entry| (entry.blocks(), entry.path_rank(), !entry.is_default);
+fn deciding_rule<'a>(choices: &[LayerChoice<'a>]) -> Result<Option<&'a LayerEntry>, ClosedReason> {
+    let weight = |entry: &LayerEntry| (entry.blocks(), entry.path_rank(), !entry.is_default);
     let mut leading = choices.iter().map(|choice| choice.entry).filter(|entry| entry.destination().is_some());
     let Some(best) = leading.clone().rev().max_by_key(|entry| weight(entry)) else { return Ok(None) };
 
     if best.forwards()
         && leading.any(|other| weight(other) == weight(best) && other.destination() != best.destination())
     {
-        return Err(Closure::Conflict("to".to_owned()));
+        return Err(ClosedReason::Conflict("to".to_owned()));
     }
     Ok(Some(best))
 }
 
 /// The further rules of a layer whose guards apply, because some of the cell's requests could be theirs.
 fn overlapping_rules<'a>(
-    cell: &Cell<'a>,
-    choice: &Choice<'a>,
-    deciding_rule: Option<&Entry>,
-    stripping: &[&Part],
-) -> Result<Vec<&'a Entry>, Closure> {
+    cell: &RuleCell<'a>,
+    choice: &LayerChoice<'a>,
+    deciding_rule: Option<&LayerEntry>,
+    stripping: &[&ClaimedPart],
+) -> Result<Vec<&'a LayerEntry>, ClosedReason> {
     let layer = choice.layer;
-    let destination = deciding_rule.and_then(Entry::destination);
-    let routes_elsewhere = |entry: &Entry| entry.destination().is_some_and(|own| Some(own) != destination);
+    let destination = deciding_rule.and_then(LayerEntry::destination);
+    let routes_elsewhere = |entry: &LayerEntry| entry.destination().is_some_and(|own| Some(own) != destination);
 
     let is_base = ptr::eq(choice.entry, cell.entry);
     let mut overlapping_rules = layer.look_alikes(&cell.region);
@@ -282,7 +288,8 @@ fn overlapping_rules<'a>(
     }
 
     if cell.is_expression() && !is_base {
-        let has_overlap = |entry: &&Entry| entry.rule.exact.is_none() && cell.entry.may_straddle(entry.region.path());
+        let has_overlap =
+            |entry: &&LayerEntry| entry.rule.exact.is_none() && cell.entry.may_straddle(entry.region.path());
         overlapping_rules.extend(layer.entries.iter().filter(has_overlap));
         if overlapping_rules.iter().any(|entry| entry.blocks()) {
             return Err(cell.entry.entangled());
@@ -300,7 +307,11 @@ fn overlapping_rules<'a>(
 }
 
 /// The rules of a layer for the path that the instance gets.
-fn after_stripping<'a>(layer: &'a Layer, region: &Region, part: &Part) -> Result<Vec<&'a Entry>, Closure> {
+fn after_stripping<'a>(
+    layer: &'a RuleLayer,
+    region: &PathRegion,
+    part: &ClaimedPart,
+) -> Result<Vec<&'a LayerEntry>, ClosedReason> {
     let stripped = region.moved(&part.path, "/");
 
     let mut entries = layer.candidates(&stripped);
@@ -313,13 +324,13 @@ fn after_stripping<'a>(layer: &'a Layer, region: &Region, part: &Part) -> Result
 
     match entries.iter().find(|entry| entry.destination().is_some()) {
         Some(entry) if entry.has_conditions() || entry.rule.regex.is_some() => Err(entry.entangled()),
-        Some(entry) => Err(Closure::Hidden(describe(&entry.rule))),
+        Some(entry) => Err(ClosedReason::Hidden(describe(&entry.rule))),
         None => Ok(entries),
     }
 }
 
 /// The clients that every login of a cell lets skip. Those of the site's own rule may also skip a set's login that names none.
-fn skipping_ranges(cell: &Cell<'_>, base: &Layer, choices: &[Choice<'_>]) -> Option<Value> {
+fn skipping_ranges(cell: &RuleCell<'_>, base: &RuleLayer, choices: &[LayerChoice<'_>]) -> Option<Value> {
     let logins = choices.iter().filter(|choice| choice.entry.rule.authenticates());
     let mut ranges = logins.map(|login| {
         let of_site = cell.entry.keys.get("skip_login").filter(|_| !ptr::eq(login.layer, base));
@@ -331,7 +342,7 @@ fn skipping_ranges(cell: &Cell<'_>, base: &Layer, choices: &[Choice<'_>]) -> Opt
 }
 
 /// Refuses a layer's change to a header in which another layer names the user.
-fn check_identities(choices: &[Choice<'_>]) -> Result<(), Closure> {
+fn check_identities(choices: &[LayerChoice<'_>]) -> Result<(), ClosedReason> {
     let user = USER;
     for login in choices {
         let rule = &login.entry.rule;
@@ -343,14 +354,14 @@ fn check_identities(choices: &[Choice<'_>]) -> Result<(), Closure> {
         let mut changed =
             changes.flat_map(|changes| changes.set.keys().chain(changes.add.keys()).chain(&changes.remove));
         if changed.any(|name| identity.iter().any(|field| is_alike(name.0.as_str(), field.as_str()))) {
-            return Err(Closure::Conflict("request_headers".to_owned()));
+            return Err(ClosedReason::Conflict("request_headers".to_owned()));
         }
     }
     Ok(())
 }
 
 /// Routes a rule to the service of a part, as its labels ask.
-fn route_to(keys: &mut Table, part: &Part, region: &Region) -> Result<(), Closure> {
+fn route_to(keys: &mut KeyTable, part: &ClaimedPart, region: &PathRegion) -> Result<(), ClosedReason> {
     keys.insert("to".to_owned(), json!(part.to));
     if part.speaks_http2 {
         keys.insert("protocol".to_owned(), "http2".into());
@@ -367,7 +378,7 @@ fn route_to(keys: &mut Table, part: &Part, region: &Region) -> Result<(), Closur
 
     let rewrite = keys.entry("rewrite").or_insert(json!({}));
     if merge::changes_path(rewrite) {
-        return Err(Closure::Conflict("rewrite".to_owned()));
+        return Err(ClosedReason::Conflict("rewrite".to_owned()));
     }
     let stripped = region.moved(&part.path, "/");
     rewrite[stripped.rewrite_key()] = Value::from(stripped.path());

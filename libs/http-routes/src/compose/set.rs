@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use overlay_wire::service::visitor::Visitor;
 use serde_json::{Value, json};
 
-use super::closed_reason::Closure;
-use super::layer::Layer;
+use super::closed_reason::ClosedReason;
+use super::layer::RuleLayer;
 use super::merge;
-use crate::site::{self, DESTINATIONS, Site, Table, TlsVersion};
-use crate::values::{Invalid, Target};
+use crate::site::{self, DESTINATIONS, KeyTable, Site, TlsVersion};
+use crate::values::{RuleTarget, ValidationError};
 
 /// The keys of a whole site that a set may have.
 const SITE_KEYS: [&str; 6] = ["hosts", "private", "visitors", "client_ca", "min_tls", "rule"];
@@ -19,10 +19,10 @@ const CONDITIONS: [&str; 3] = ["name", "path", "exact"];
 /// A checked set.
 #[derive(Debug)]
 pub struct SettingSet {
-    written: Table,
-    pub(super) layer: Layer,
+    written: KeyTable,
+    pub(super) layer: RuleLayer,
     /// Its own `rate_limit`, which its rules do not inherit.
-    pub(super) limits: Table,
+    pub(super) limits: KeyTable,
 }
 
 impl PartialEq for SettingSet {
@@ -38,12 +38,12 @@ impl SettingSet {
     ///
     /// # Errors
     /// The first fault, with its key.
-    pub fn parse(name: &str, text: &str) -> Result<Self, Invalid> {
+    pub fn parse(name: &str, text: &str) -> Result<Self, ValidationError> {
         let written = site::table(text)?;
         if let Some(key) = DESTINATIONS.into_iter().find(|key| written.contains_key(*key)) {
-            return Err(Invalid::new(key, "a set has a destination only in a rule for a path"));
+            return Err(ValidationError::new(key, "a set has a destination only in a rule for a path"));
         }
-        let layer = Layer::parse(name, written.clone())?;
+        let layer = RuleLayer::parse(name, written.clone())?;
 
         check_keys(&written, &SITE_KEYS)?;
         let rules = written.get("rule").and_then(Value::as_array).into_iter().flatten();
@@ -51,24 +51,27 @@ impl SettingSet {
             check_keys(rule, &CONDITIONS).map_err(|fault| fault.below(&format!("rule {number}")))?;
         }
         if written.keys().all(|key| key == "hosts") {
-            return Err(Invalid::new("", "it has no keys, so the sites that name it would be open"));
+            return Err(ValidationError::new("", "it has no keys, so the sites that name it would be open"));
         }
 
         let rules = &layer.site.rules;
         if rules.iter().any(|rule| !rule.skip_login.is_empty()) && !rules.iter().any(crate::Rule::authenticates) {
-            return Err(Invalid::new("skip_login", "a set skips only its own login; put this key beside the login"));
+            return Err(ValidationError::new(
+                "skip_login",
+                "a set skips only its own login; put this key beside the login",
+            ));
         }
 
         // Over plain HTTP, any host of the site that names the set could supply the keys.
         let mut key_urls = layer.site.rules.iter().filter_map(|rule| rule.jwt.as_ref()?.keys_url.as_ref());
         if key_urls.any(|url| url.0.scheme_str() != Some("https")) {
-            return Err(Invalid::new(
+            return Err(ValidationError::new(
                 "jwt.keys_url",
                 "a set needs an https:// URL, or the keys themselves in `jwt.keys`",
             ));
         }
 
-        let mut limits = Table::new();
+        let mut limits = KeyTable::new();
         if !layer.site.settings.rate_limit.is_empty() {
             let rule = crate::Rule { rate_limit: layer.site.settings.rate_limit.clone(), ..Default::default() };
             limits = rule.to_table();
@@ -90,7 +93,7 @@ impl SettingSet {
 
     /// Every service that it sends anything to.
     #[must_use]
-    pub fn targets(&self) -> BTreeSet<Target> {
+    pub fn targets(&self) -> BTreeSet<RuleTarget> {
         self.layer.targets()
     }
 
@@ -111,7 +114,7 @@ impl SettingSet {
     }
 
     /// Adds its requirements for the TLS handshake, which hold for a whole name.
-    pub(super) fn add_site_keys(&self, site: &mut Table) -> Result<(), Closure> {
+    pub(super) fn add_site_keys(&self, site: &mut KeyTable) -> Result<(), ClosedReason> {
         if let Some(authorities) = self.written.get("client_ca") {
             merge::insert(site, "client_ca", authorities)?;
         }
@@ -125,14 +128,14 @@ impl SettingSet {
 }
 
 /// Refuses the keys for which no way of merging is known, so a new key stays out of sets until it has one.
-fn check_keys(table: &Table, further: &[&str]) -> Result<(), Invalid> {
+fn check_keys(table: &KeyTable, further: &[&str]) -> Result<(), ValidationError> {
     if let Some(key) = table.keys().find(|key| !merge::is_known(key) && !further.contains(&key.as_str())) {
-        return Err(Invalid::new(key, "a set cannot have this key; give it to the site or the delegation"));
+        return Err(ValidationError::new(key, "a set cannot have this key; give it to the site or the delegation"));
     }
 
     if table.get("rewrite").is_some_and(merge::changes_path) && !table.contains_key("to") {
         let why = "a new path could get around the site's own rules, so it needs a rule with `to`";
-        return Err(Invalid::new("rewrite", why));
+        return Err(ValidationError::new("rewrite", why));
     }
     Ok(())
 }

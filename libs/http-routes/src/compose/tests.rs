@@ -12,7 +12,7 @@ use crate::Rule;
 use crate::normalise::tests::head;
 
 /// `claims` has the arguments of each part, whose services are s0, s1 and so on.
-fn recipe(base: &Value, sets: &Value, claims: &[&str]) -> Recipe {
+fn recipe(base: &Value, sets: &Value, claims: &[&str]) -> SiteRecipe {
     let parse =
         |(name, set): (&String, &Value)| (name.clone(), SettingSet::parse(name, &set.to_string()).map(Arc::new));
     let sets = sets.as_object().unwrap().iter().map(parse).collect();
@@ -21,12 +21,12 @@ fn recipe(base: &Value, sets: &Value, claims: &[&str]) -> Recipe {
     for (number, args) in claims.iter().enumerate() {
         let meta = [("overlay-site".to_owned(), format!("host=a.test {args}"))].into();
         let SiteClaim { path, options, .. } = SiteClaim::parse(&meta).unwrap();
-        parts.push(Part { path, to: format!("s{number}").try_into().unwrap(), speaks_http2: false, options });
+        parts.push(ClaimedPart { path, to: format!("s{number}").try_into().unwrap(), speaks_http2: false, options });
     }
-    Recipe::new("a.test", Base::of_site(&base.to_string()).unwrap(), parts, &sets)
+    SiteRecipe::new("a.test", BaseDefinition::of_site(&base.to_string()).unwrap(), parts, &sets)
 }
 
-fn composed(base: Value, claims: &[&str]) -> Composed {
+fn composed(base: Value, claims: &[&str]) -> ComposedSite {
     compose(&recipe(&base, &sets(), claims))
 }
 
@@ -47,7 +47,7 @@ fn forwarded_path(rule: &Rule, path: &str) -> String {
     rewrite.apply(rule.matched(), &path.parse().unwrap()).unwrap().to_string()
 }
 
-impl Composed {
+impl ComposedSite {
     fn rule(&self, path: &str) -> &Rule {
         &self.site.rules[self.site.find(&head(&format!("GET {path}"), &[])).unwrap()]
     }
@@ -235,7 +235,7 @@ fn set_responds_at_a_path_that_no_service_has() {
     assert!(compose(&recipe(&json!({}), &sets, &["path=/app settings=s"])).rule("/robots.txt").respond.is_some());
 }
 
-fn any_guards() -> impl Strategy<Value = Table> {
+fn any_guards() -> impl Strategy<Value = KeyTable> {
     let guards = vec![
         ("sources", json!("10.0.0.0/8")),
         ("sources", json!(["10.1.0.0/16", "192.0.2.0/24"])),
@@ -308,7 +308,7 @@ proptest! {
     ) {
         let claims: Vec<String> = claims.iter().map(|(path, args)| format!("path={path} {args}")).collect();
         let recipe = recipe(&base, &json!({ "x": x, "y": y }), &Vec::from_iter(claims.iter().map(String::as_str)));
-        let Composed { site, text, .. } = compose(&recipe);
+        let ComposedSite { site, text, .. } = compose(&recipe);
         let layers = [("", base), ("x", x), ("y", y)].map(|(name, mut layer)| {
             layer["to"] = json!("claimant");
             (name, Site::parse("a.test", &layer.to_string()).unwrap())

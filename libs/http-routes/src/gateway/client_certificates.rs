@@ -7,10 +7,10 @@ use rustls_pki_types::CertificateRevocationListDer;
 use rustls_pki_types::pem::PemObject as _;
 use serde::{Deserialize, Serialize};
 
-use crate::entry::Login;
+use crate::entry::IngressLogin;
 use crate::rewrite::Scheme;
 use crate::rule::Rule;
-use crate::values::{FieldValue, Pattern};
+use crate::values::{AnchoredRegex, FieldValue};
 
 /// The headers with the result of the verification, the subject, the issuer and the certificate.
 pub const CLIENT_HEADERS: [&str; 4] =
@@ -31,7 +31,7 @@ pub struct ClientCertificates {
     /// The most certificates between the client's and the root.
     pub max_intermediates: u32,
     /// The expression that the subject must match, in the form of RFC 2253.
-    pub subject: Option<Pattern>,
+    pub subject: Option<AnchoredRegex>,
     /// The URL for clients whose certificate is missing or not valid.
     pub error_page: Option<FieldValue>,
     /// Whether backends get the certificate itself.
@@ -71,7 +71,7 @@ impl ClientCertificates {
         self.ca.trim() == other.ca.trim()
             && self.crl == other.crl
             && self.verify == other.verify
-            && self.subject.as_ref().map(Pattern::source) == other.subject.as_ref().map(Pattern::source)
+            && self.subject.as_ref().map(AnchoredRegex::source) == other.subject.as_ref().map(AnchoredRegex::source)
     }
 }
 
@@ -95,7 +95,7 @@ impl fmt::Display for ClientCertificates {
 
 /// Whether a plain request needs no certificate, because it is only sent on to HTTPS or asks a solver for one token.
 #[must_use]
-pub fn is_open_over_http(rule: &Rule, login: Option<&Login>, path: &str) -> bool {
+pub fn is_open_over_http(rule: &Rule, login: Option<&IngressLogin>, path: &str) -> bool {
     if let Some(redirect) = &rule.redirect {
         return redirect.scheme == Some(Scheme::Https) && redirect.host.is_none();
     }

@@ -4,12 +4,12 @@ use std::sync::{Arc, OnceLock};
 
 use serde_json::Value;
 
-use super::{Backend, ClientCertificates, Entry, Login, SitePlan};
+use super::{ClientCertificates, IngressLogin, RouteBackend, RuleEntry, SitePlan};
 use crate::entry::check_auth;
 use crate::matching::RegexOrder;
-use crate::nginx::Extras;
-use crate::rule::{Limits, Rule, User};
-use crate::values::{Invalid, Pattern, Target};
+use crate::nginx::NginxExtras;
+use crate::rule::{HtpasswdUser, Rule, RuleLimits};
+use crate::values::{AnchoredRegex, RuleTarget, ValidationError};
 
 /// The longest start of an invalid path that [`covering_rule`] matches on.
 const MAX_COVERED_BYTES: usize = 64;
@@ -20,17 +20,17 @@ pub struct RouteRule {
     /// The rule. Its `to` is empty.
     pub rule: Rule,
     /// The Services that get the requests. Without any, and without a redirect, the response is 500.
-    pub backends: Vec<Backend>,
+    pub backends: Vec<RouteBackend>,
     /// The Services that get copies, each with its share in percent.
-    pub mirrors: Vec<(Backend, f64)>,
+    pub mirrors: Vec<(RouteBackend, f64)>,
     /// The Service behind the rule's `forward_auth`.
-    pub auth: Option<Box<Backend>>,
+    pub auth: Option<Box<RouteBackend>>,
     /// The details of an Ingress's authentication.
-    pub login: Option<Box<Login>>,
+    pub login: Option<Box<IngressLogin>>,
     /// For each rate limit, the object that has set it. Rules with the same owner share its buckets.
     pub limit_owners: Vec<String>,
     /// The further settings of an Ingress.
-    pub nginx: Option<Box<Extras>>,
+    pub nginx: Option<Box<NginxExtras>>,
     /// The fault for which it has no backends.
     pub closed_because: String,
     /// Whether it only keeps other rules from taking the requests of a refused Ingress.
@@ -43,7 +43,7 @@ pub struct RouteRule {
 
 /// The form in which proxies before 0.4.0 get a rule.
 ///
-/// They skip unknown fields of an [`Entry`], which would drop a guard. An unknown key of a [`Rule`] costs them the whole site.
+/// They skip unknown fields of an [`RuleEntry`], which would drop a guard. An unknown key of a [`Rule`] costs them the whole site.
 #[derive(Debug, Clone, Default)]
 pub enum OlderProxies {
     /// They get the rule itself.
@@ -66,9 +66,9 @@ impl RouteRule {
     ///
     /// # Errors
     /// The first fault, with its key.
-    pub fn check(&self) -> Result<(), Invalid> {
+    pub fn check(&self) -> Result<(), ValidationError> {
         check_auth(&self.rule, self.auth.as_deref())?;
-        Ok(self.rule.check_within(&Limits::KUBERNETES)?)
+        Ok(self.rule.check_within(&RuleLimits::KUBERNETES)?)
     }
 
     /// The bytes that it takes in a message.
@@ -77,25 +77,27 @@ impl RouteRule {
         serde_json::to_string(&self.to_entry()).expect("all keys are strings").len()
     }
 
-    fn to_entry(&self) -> Entry {
-        let has_newer_hash = !self.rule.basic_auth.iter().all(User::is_bcrypt);
+    fn to_entry(&self) -> RuleEntry {
+        let has_newer_hash = !self.rule.basic_auth.iter().all(HtpasswdUser::is_bcrypt);
         self.entry_for(if has_newer_hash { &OlderProxies::Refuse } else { &self.older_proxies })
     }
 
-    fn entry_for(&self, older_proxies: &OlderProxies) -> Entry {
+    fn entry_for(&self, older_proxies: &OlderProxies) -> RuleEntry {
         let entry = self.entry_with(&self.rule);
         let with_conditions = |keys: Rule| keys.with_match_of(self.rule.clone());
         let older = match older_proxies {
             OlderProxies::Serve => return entry,
-            OlderProxies::Refuse => {
-                Entry { rule: with_conditions(Rule::default()).to_table(), is_refused: true, ..Entry::default() }
-            }
+            OlderProxies::Refuse => RuleEntry {
+                rule: with_conditions(Rule::default()).to_table(),
+                is_refused: true,
+                ..RuleEntry::default()
+            },
             OlderProxies::ServeAs(keys) => self.entry_with(&with_conditions(Rule::clone(keys))),
         };
-        Entry { since_0_4: Some(entry.into()), ..older }
+        RuleEntry { since_0_4: Some(entry.into()), ..older }
     }
 
-    fn entry_with(&self, rule: &Rule) -> Entry {
+    fn entry_with(&self, rule: &Rule) -> RuleEntry {
         let mut rule = rule.to_table();
         let mut redirect_suffix = String::new();
         if let Some(Value::String(path)) = rule.get_mut("redirect").and_then(|redirect| redirect.get_mut("path"))
@@ -104,7 +106,7 @@ impl RouteRule {
             redirect_suffix = path.split_off(start);
         }
 
-        Entry {
+        RuleEntry {
             rule,
             redirect_suffix,
             backends: self.backends.clone(),
@@ -123,8 +125,8 @@ impl RouteRule {
 
 /// The value of `forward_auth.to` that stands for [`RouteRule::auth`].
 #[must_use]
-pub fn auth_target() -> Target {
-    Target { service: "auth".to_owned(), port: None }
+pub fn auth_target() -> RuleTarget {
+    RuleTarget { service: "auth".to_owned(), port: None }
 }
 
 /// A rule that matches at least the requests that an invalid path or expression was meant to match.
@@ -137,7 +139,7 @@ pub fn covering_rule(path: &str) -> Rule {
     }
 
     let literal = &path[..end.min(MAX_COVERED_BYTES)];
-    let regex = Pattern::try_from(format!("(?i){literal}.*")).expect("a short literal is a valid expression");
+    let regex = AnchoredRegex::try_from(format!("(?i){literal}.*")).expect("a short literal is a valid expression");
     Rule { regex: Some(regex), ..Rule::default() }
 }
 
@@ -192,7 +194,7 @@ impl SiteRules {
     }
 
     /// Older proxies ask for no client certificate, so they serve only certificate authorities there.
-    fn entry(&self, rule: &RouteRule) -> Entry {
+    fn entry(&self, rule: &RouteRule) -> RuleEntry {
         let is_challenge = rule.login.as_ref().is_some_and(|login| login.is_challenge);
         if self.clients.is_some() && !is_challenge { rule.entry_for(&OlderProxies::Refuse) } else { rule.to_entry() }
     }

@@ -24,7 +24,10 @@ mod translation;
 mod verdict;
 
 pub use self::class::{CONFIG_MAP_KEYS, ClassError, ClassSettings};
-pub use self::cluster::{Cluster, SecretError};
+pub use self::cluster::{ClusterLookup, SecretError};
 pub use self::spec::{Annotations, IngressObject, IngressSpec};
-pub use self::translation::{IngressCache, Translation, translate};
-pub use self::verdict::{Fidelity, GENERAL_DIFFERENCES, Refusal, Verdict, Warning};
+pub use self::translation::{IngressCache, IngressTranslation, translate};
+pub use self::verdict::{GENERAL_DIFFERENCES, IngressFidelity, IngressRefusal, IngressVerdict, IngressWarning};
+
+#[doc(hidden)]
+pub use crate::former_names::kubernetes_ingress::*;

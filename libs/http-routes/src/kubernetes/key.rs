@@ -4,14 +4,14 @@ use std::fmt;
 
 /// The namespace and the name of an object.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Key {
+pub struct ObjectKey {
     /// The namespace; empty for a cluster-scoped object.
     pub namespace: String,
     /// The name.
     pub name: String,
 }
 
-impl Key {
+impl ObjectKey {
     /// Builds a key.
     #[must_use]
     pub fn new(namespace: &str, name: &str) -> Self {
@@ -19,7 +19,7 @@ impl Key {
     }
 }
 
-impl fmt::Display for Key {
+impl fmt::Display for ObjectKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if !self.namespace.is_empty() {
             write!(f, "{}/", self.namespace)?;

@@ -14,22 +14,22 @@ use serde_json::{Error, Value};
 /// Reads an object or a part of one.
 #[must_use]
 pub fn read<T: DeserializeOwned + Default>(value: &Value) -> T {
-    let result = T::deserialize(Lenient(value));
+    let result = T::deserialize(LenientDeserializer(value));
     debug_assert!(result.is_ok(), "{} has a field that does not take every value", std::any::type_name::<T>());
     result.unwrap_or_default()
 }
 
-struct Lenient<'a>(&'a Value);
+struct LenientDeserializer<'a>(&'a Value);
 
-type Names = &'static [&'static str];
+type StaticNames = &'static [&'static str];
 
-impl Lenient<'_> {
+impl LenientDeserializer<'_> {
     fn text(&self) -> &str {
         self.0.as_str().unwrap_or_default()
     }
 }
 
-impl<'de> IntoDeserializer<'de, Error> for Lenient<'de> {
+impl<'de> IntoDeserializer<'de, Error> for LenientDeserializer<'de> {
     type Deserializer = Self;
 
     fn into_deserializer(self) -> Self {
@@ -46,7 +46,7 @@ macro_rules! integers {
     )+};
 }
 
-impl<'de> Deserializer<'de> for Lenient<'de> {
+impl<'de> Deserializer<'de> for LenientDeserializer<'de> {
     type Error = Error;
 
     integers! {
@@ -82,7 +82,7 @@ impl<'de> Deserializer<'de> for Lenient<'de> {
         visitor.visit_str(self.text())
     }
 
-    fn deserialize_enum<V: Visitor<'de>>(self, _: &str, _: Names, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_enum<V: Visitor<'de>>(self, _: &str, _: StaticNames, visitor: V) -> Result<V::Value, Error> {
         visitor.visit_enum(self.text().into_deserializer())
     }
 
@@ -92,16 +92,17 @@ impl<'de> Deserializer<'de> for Lenient<'de> {
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         let items = self.0.as_array().map(Vec::as_slice).unwrap_or_default();
-        visitor.visit_seq(SeqDeserializer::new(items.iter().map(Lenient)))
+        visitor.visit_seq(SeqDeserializer::new(items.iter().map(LenientDeserializer)))
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         let entries = self.0.as_object().into_iter().flatten();
-        visitor.visit_map(MapDeserializer::new(entries.map(|(key, value)| (key.as_str(), Lenient(value)))))
+        visitor.visit_map(MapDeserializer::new(entries.map(|(key, value)| (key.as_str(), LenientDeserializer(value)))))
     }
 
-    fn deserialize_struct<V: Visitor<'de>>(self, _: &str, fields: Names, visitor: V) -> Result<V::Value, Error> {
-        visitor.visit_map(MapDeserializer::new(fields.iter().map(|field| (*field, Lenient(&self.0[field])))))
+    fn deserialize_struct<V: Visitor<'de>>(self, _: &str, fields: StaticNames, visitor: V) -> Result<V::Value, Error> {
+        visitor
+            .visit_map(MapDeserializer::new(fields.iter().map(|field| (*field, LenientDeserializer(&self.0[field])))))
     }
 
     serde::forward_to_deserialize_any! {

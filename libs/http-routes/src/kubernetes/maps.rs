@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-use crate::password::User;
+use crate::password::HtpasswdUser;
 
 /// The most bytes of a ConfigMap with headers.
 const MAX_HEADER_BYTES: usize = 2048;
@@ -17,12 +17,12 @@ pub type DataMap = BTreeMap<String, Option<String>>;
 
 /// The users in a Secret of the type `auth-map`; `None` if it is empty or has anything else.
 #[must_use]
-pub fn users(data: &DataMap) -> Option<Vec<User>> {
+pub fn users(data: &DataMap) -> Option<Vec<HtpasswdUser>> {
     let mut users = Vec::new();
     for (name, encoded) in data {
         let encoded = encoded.as_ref().filter(|encoded| encoded.len() <= MAX_ENCODED_HASH_BYTES)?;
         let hash = String::from_utf8(STANDARD.decode(encoded).ok()?).ok()?;
-        users.push(User::try_from(format!("{name}:{hash}")).ok()?);
+        users.push(HtpasswdUser::try_from(format!("{name}:{hash}")).ok()?);
     }
     (!users.is_empty()).then_some(users)
 }

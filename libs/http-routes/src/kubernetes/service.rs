@@ -4,10 +4,13 @@ use std::fmt;
 
 use serde::Deserialize;
 
-use super::key::Key;
-use super::plan::{Pool, Source};
+use super::key::ObjectKey;
+use super::plan::{InstanceSource, PlannedPool};
 use crate::names::is_below;
-use crate::rule::Protocol;
+use crate::rule::UpstreamProtocol;
+
+#[doc(hidden)]
+pub use crate::former_names::kubernetes_service::*;
 
 /// The `spec` of a Service.
 #[derive(Debug, Default, PartialEq, Deserialize)]
@@ -52,7 +55,7 @@ pub struct ServicePort {
     pub port: Option<u16>,
     /// The application protocol that it declares.
     pub app_protocol: Option<AppProtocol>,
-    protocol: Option<Transport>,
+    protocol: Option<TransportProtocol>,
     /// A number or a name.
     #[serde(default)]
     target_port: serde_json::Value,
@@ -61,8 +64,8 @@ pub struct ServicePort {
 impl ServicePort {
     /// Its transport protocol.
     #[must_use]
-    pub fn transport(&self) -> Transport {
-        self.protocol.unwrap_or(Transport::Tcp)
+    pub fn transport(&self) -> TransportProtocol {
+        self.protocol.unwrap_or(TransportProtocol::Tcp)
     }
 
     /// Its `targetPort`; `None` if that is a name.
@@ -107,7 +110,7 @@ pub enum AppProtocol {
 /// The `protocol` of a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
-pub enum Transport {
+pub enum TransportProtocol {
     /// TCP.
     Tcp,
     /// UDP.
@@ -117,7 +120,7 @@ pub enum Transport {
     Other,
 }
 
-impl fmt::Display for Transport {
+impl fmt::Display for TransportProtocol {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Tcp => "TCP",
@@ -172,9 +175,9 @@ impl AllowedDomains {
 #[derive(Debug)]
 pub struct ResolvedPort {
     /// Its instances.
-    pub pool: Pool,
+    pub pool: PlannedPool,
     /// The version of HTTP that it declares.
-    pub protocol: Protocol,
+    pub protocol: UpstreamProtocol,
 }
 
 /// The reason why a reference to a Service leads nowhere.
@@ -182,11 +185,11 @@ pub struct ResolvedPort {
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum ServiceError {
     #[error("the Service {0} does not exist")]
-    NotFound(Key),
+    NotFound(ObjectKey),
     #[error("the Service {service} has no {transport} port {port}")]
-    NoSuchPort { service: Key, transport: Transport, port: PortRef },
+    NoSuchPort { service: ObjectKey, transport: TransportProtocol, port: PortRef },
     #[error("the Service {service} leads to {name}, which the chart's gateway.externalNames does not allow")]
-    ForbiddenName { service: Key, name: String },
+    ForbiddenName { service: ObjectKey, name: String },
 }
 
 impl ServiceSpec {
@@ -202,9 +205,9 @@ impl ServiceSpec {
     /// When it has no such port, or leads to a name that is not allowed.
     pub fn resolve(
         &self,
-        key: &Key,
+        key: &ObjectKey,
         port: &PortRef,
-        transport: Transport,
+        transport: TransportProtocol,
         domains: &AllowedDomains,
     ) -> Result<ResolvedPort, ServiceError> {
         let no_such_port = || ServiceError::NoSuchPort { service: key.clone(), transport, port: port.clone() };
@@ -220,25 +223,25 @@ impl ServiceSpec {
             if !domains.allow(&name) {
                 return Err(ServiceError::ForbiddenName { service: key.clone(), name });
             }
-            Source::Name(name, number)
+            InstanceSource::Name(name, number)
         } else {
-            Source::Service(key.clone(), declared.ok_or_else(no_such_port)?.name.clone())
+            InstanceSource::Service(key.clone(), declared.ok_or_else(no_such_port)?.name.clone())
         };
 
-        let suffix = if transport == Transport::Udp { "/udp" } else { "" };
+        let suffix = if transport == TransportProtocol::Udp { "/udp" } else { "" };
         let protocol = match declared.and_then(|declared| declared.app_protocol) {
-            Some(AppProtocol::Http2) => Protocol::Http2,
-            _ => Protocol::Http1,
+            Some(AppProtocol::Http2) => UpstreamProtocol::Http2,
+            _ => UpstreamProtocol::Http1,
         };
-        Ok(ResolvedPort { pool: Pool { key: format!("{key}:{number}{suffix}"), source }, protocol })
+        Ok(ResolvedPort { pool: PlannedPool { key: format!("{key}:{number}{suffix}"), source }, protocol })
     }
 
     /// Leads the pool of an ExternalName to the `targetPort`. Kubernetes ignores that for such a Service, but ingress-nginx does not.
-    pub(super) fn follow_target_port(&self, key: &Key, port: &PortRef, pool: Pool) -> Pool {
-        let target = self.find_port(port, Transport::Tcp).and_then(ServicePort::target_number);
+    pub(super) fn follow_target_port(&self, key: &ObjectKey, port: &PortRef, pool: PlannedPool) -> PlannedPool {
+        let target = self.find_port(port, TransportProtocol::Tcp).and_then(ServicePort::target_number);
         match (&pool.source, target) {
-            (Source::Name(name, _), Some(target)) => {
-                Pool { key: format!("{key}:{target}"), source: Source::Name(name.clone(), target) }
+            (InstanceSource::Name(name, _), Some(target)) => {
+                PlannedPool { key: format!("{key}:{target}"), source: InstanceSource::Name(name.clone(), target) }
             }
             _ => pool,
         }
@@ -247,7 +250,8 @@ impl ServiceSpec {
     /// Whether ingress-nginx finds another port for the backend of an Ingress, or none.
     pub(super) fn has_other_port_in_nginx(&self, port: &PortRef) -> bool {
         let as_target = PortRef::Target(port.clone().into());
-        let Some(ours) = self.find_port(port, Transport::Tcp).or_else(|| self.find_port(&as_target, Transport::Tcp))
+        let Some(ours) =
+            self.find_port(port, TransportProtocol::Tcp).or_else(|| self.find_port(&as_target, TransportProtocol::Tcp))
         else {
             return false;
         };
@@ -261,7 +265,7 @@ impl ServiceSpec {
         ours.target_number().is_none() && !matches!(port, PortRef::Name(name) if *name == ours.name)
     }
 
-    fn find_port(&self, reference: &PortRef, transport: Transport) -> Option<&ServicePort> {
+    fn find_port(&self, reference: &PortRef, transport: TransportProtocol) -> Option<&ServicePort> {
         self.ports.iter().find(|port| port.transport() == transport && port.is_named_by(reference))
     }
 }

@@ -8,37 +8,37 @@ use std::collections::{BTreeMap, BTreeSet};
 use http::request::Parts;
 use http::{HeaderName, Method};
 
-use super::guard_set::Guards;
-use super::{Index, miss, parameter, rank};
+use super::guard_set::GuardSet;
+use super::{RuleIndex, miss, parameter, rank};
 use crate::access::METHOD_OVERRIDES;
-use crate::entry::Entry;
+use crate::entry::RuleEntry;
 use crate::forwarded::is_alike;
 use crate::normalise::decoded;
 use crate::rule::Rule;
-use crate::values::Pattern;
+use crate::values::AnchoredRegex;
 
 /// The most readings of one request. One that has more is refused.
 const MAX_READINGS: usize = 32;
 
 /// The guarded rules of a site, by the loose form of their paths.
 #[derive(Debug, Default)]
-pub(super) struct Evasion {
+pub(super) struct EvasionIndex {
     /// One for each rule.
-    guards: Vec<Guards>,
+    guards: Vec<GuardSet>,
     /// Whether any two rules have different guards.
     is_uneven: bool,
     by_path: BTreeMap<String, Vec<usize>>,
     /// The expressions, ignoring case.
-    by_regex: Vec<(Pattern, usize)>,
+    by_regex: Vec<(AnchoredRegex, usize)>,
     tests_method: bool,
     tested_headers: Vec<HeaderName>,
     tests_query: bool,
 }
 
-impl Evasion {
-    pub(super) fn new(rules: &[Rule], entries: &[Entry]) -> Self {
-        let guards: Vec<Guards> =
-            rules.iter().enumerate().map(|(at, rule)| Guards::of(rule, entries.get(at))).collect();
+impl EvasionIndex {
+    pub(super) fn new(rules: &[Rule], entries: &[RuleEntry]) -> Self {
+        let guards: Vec<GuardSet> =
+            rules.iter().enumerate().map(|(at, rule)| GuardSet::of(rule, entries.get(at))).collect();
         let is_uneven = guards.windows(2).any(|pair| pair[0] != pair[1]);
         let mut evasion = Self { guards, is_uneven, ..Self::default() };
 
@@ -50,7 +50,7 @@ impl Evasion {
                 continue;
             }
             if let Some(regex) = &rule.regex {
-                let caseless = Pattern::try_from(format!("(?i){}", regex.source()));
+                let caseless = AnchoredRegex::try_from(format!("(?i){}", regex.source()));
                 evasion.by_regex.push((caseless.unwrap_or_else(|_| regex.clone()), at));
             } else if let Some(path) = rule.exact.as_ref().or(rule.path.as_ref()) {
                 evasion.by_path.entry(loose(&path.0)).or_default().push(at);
@@ -69,7 +69,7 @@ impl Evasion {
     /// Whether a request that has the rule `found`, or none, would get around a guard with one of these paths.
     pub(super) fn evades<'a>(
         &self,
-        index: &Index,
+        index: &RuleIndex,
         rules: &[Rule],
         head: &Parts,
         paths: impl Iterator<Item = &'a str>,
@@ -79,7 +79,7 @@ impl Evasion {
             return false;
         }
         let Some(others) = self.other_requests(head, found.map(|at| &rules[at])) else { return true };
-        let unguarded = Guards::default();
+        let unguarded = GuardSet::default();
         let own = found.map_or(&unguarded, |at| &self.guards[at]);
 
         for path in paths {

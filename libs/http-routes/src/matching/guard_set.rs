@@ -5,16 +5,16 @@ use std::fmt::Debug;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
 use crate::Rule;
-use crate::entry::{Entry, Subrequest};
-use crate::variables::{Text, Variable};
+use crate::entry::{AuthSubrequest, RuleEntry};
+use crate::variables::{NginxText, Variable};
 
 /// The guards of one rule, each as a hash of its settings.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Guards(BTreeSet<u64>);
+pub(super) struct GuardSet(BTreeSet<u64>);
 
-impl Guards {
+impl GuardSet {
     /// In Kubernetes, the rule's entry has the rest of its login.
-    pub(super) fn of(rule: &Rule, entry: Option<&Entry>) -> Self {
+    pub(super) fn of(rule: &Rule, entry: Option<&RuleEntry>) -> Self {
         let mut guards = Self::of_logins(rule, entry);
         guards.insert("sources", &rule.sources);
         guards.insert("deny_sources", &rule.deny_sources);
@@ -25,7 +25,7 @@ impl Guards {
         guards
     }
 
-    fn of_logins(rule: &Rule, entry: Option<&Entry>) -> Self {
+    fn of_logins(rule: &Rule, entry: Option<&RuleEntry>) -> Self {
         let mut guards = Self::default();
         guards.insert("basic_auth", &rule.basic_auth);
         guards.insert("jwt", rule.jwt.as_slice());
@@ -62,17 +62,17 @@ impl Guards {
 }
 
 /// Describes the authentication service of an entry, and the settings that shape the request to it.
-fn auth_request(entry: &Entry) -> String {
+fn auth_request(entry: &RuleEntry) -> String {
     let service = &entry.auth;
     let subrequest = entry.login.as_ref().and_then(|login| login.subrequest.as_ref());
-    let (Some(Subrequest { method, target, host, headers, .. }), Some(extras)) = (subrequest, &entry.nginx) else {
+    let (Some(AuthSubrequest { method, target, host, headers, .. }), Some(extras)) = (subrequest, &entry.nginx) else {
         return format!("{service:?}");
     };
 
     // The same text can ask about another Ingress or Service.
     let edits = &extras.input_headers;
     let values = headers.iter().map(|(_, value)| value).chain(edits.iter().map(|edit| &edit.value));
-    let names_origin = values.chain(target).chain(host).flat_map(Text::variables).any(|variable| {
+    let names_origin = values.chain(target).chain(host).flat_map(NginxText::variables).any(|variable| {
         matches!(variable, Variable::Namespace | Variable::IngressName | Variable::ServiceName | Variable::ServicePort)
     });
     let origin = names_origin.then_some(&extras.origin);

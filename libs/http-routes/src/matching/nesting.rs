@@ -2,27 +2,27 @@
 //!
 //! nginx tries such a location only inside the Ingress's own. One expression cannot say that, so the rules behind it decide.
 
-use crate::entry::Entry;
+use crate::entry::RuleEntry;
 
 /// The owner of each rule. It is empty for a site without nested rules.
 #[derive(Debug, Default)]
-pub(super) struct Nesting(Vec<Owner>);
+pub(super) struct RuleNesting(Vec<RuleOwner>);
 
 #[derive(Debug, Default)]
-struct Owner {
+struct RuleOwner {
     namespace: String,
     is_nested: bool,
 }
 
-impl Nesting {
-    pub(super) fn of(entries: &[Entry]) -> Self {
+impl RuleNesting {
+    pub(super) fn of(entries: &[RuleEntry]) -> Self {
         if !entries.iter().flat_map(|entry| &entry.nginx).any(|extras| extras.is_nested) {
             return Self::default();
         }
 
-        let owner = |entry: &Entry| match &entry.nginx {
-            Some(extras) => Owner { namespace: extras.origin.namespace.clone(), is_nested: extras.is_nested },
-            None => Owner::default(),
+        let owner = |entry: &RuleEntry| match &entry.nginx {
+            Some(extras) => RuleOwner { namespace: extras.origin.namespace.clone(), is_nested: extras.is_nested },
+            None => RuleOwner::default(),
         };
         Self(entries.iter().map(owner).collect())
     }

@@ -18,7 +18,7 @@ const HTTP_PROTOCOLS: [&str; 4] = ["h2c", "h2", "http", "tls"];
 
 /// The host and the upgrade of a request whose framing is safe.
 #[derive(Debug, Clone)]
-pub struct Checked {
+pub struct CheckedRequest {
     /// The host with its port, in its normal form; empty if the request names no valid one.
     pub authority: HeaderValue,
     name_bytes: usize,
@@ -43,7 +43,7 @@ pub(crate) enum HostForm {
 ///
 /// # Errors
 /// With the reason for the response.
-pub fn framing(head: &mut Parts) -> Result<Checked, Reason> {
+pub fn framing(head: &mut Parts) -> Result<CheckedRequest, Reason> {
     let mut host = None;
     let mut has_length = false;
     let mut has_connection_headers = false;
@@ -85,7 +85,7 @@ pub fn framing(head: &mut Parts) -> Result<Checked, Reason> {
     Ok(checked)
 }
 
-impl Checked {
+impl CheckedRequest {
     /// The host in lower case, without a port or a final dot.
     #[must_use]
     pub fn host(&self) -> &str {
@@ -161,19 +161,19 @@ fn read_host(
     version: Version,
     field: Option<&HeaderValue>,
     in_target: Option<&HeaderValue>,
-) -> Result<Checked, Reason> {
+) -> Result<CheckedRequest, Reason> {
     let valid = match (field, in_target) {
         (None, _) if version == Version::HTTP_11 => None,
-        (None, None) => return Ok(Checked::without_host(HostForm::Absent)),
-        (Some(host), None) | (None, Some(host)) => Checked::with_host(host),
-        (Some(field), Some(target)) => match (Checked::with_host(field), Checked::with_host(target)) {
+        (None, None) => return Ok(CheckedRequest::without_host(HostForm::Absent)),
+        (Some(host), None) | (None, Some(host)) => CheckedRequest::with_host(host),
+        (Some(field), Some(target)) => match (CheckedRequest::with_host(field), CheckedRequest::with_host(target)) {
             (Some(field), Some(target)) if field.authority == target.authority => Some(field),
             // Only one of the two could be passed on (RFC 9113, section 8.3.1).
             _ if version == Version::HTTP_2 && field != target => return Err(Reason::BadHost),
             _ => None,
         },
     };
-    Ok(valid.unwrap_or_else(|| Checked::without_host(HostForm::Invalid)))
+    Ok(valid.unwrap_or_else(|| CheckedRequest::without_host(HostForm::Invalid)))
 }
 
 fn is_domain(name: &str) -> bool {

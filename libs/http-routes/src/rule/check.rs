@@ -4,14 +4,14 @@
 
 use overlay_wire::service::Span;
 
-use super::{Protocol, Rule};
+use super::{Rule, UpstreamProtocol};
 use crate::normalise::other_readings;
 use crate::rewrite::{Path, Redirect, Template};
-use crate::values::Invalid;
+use crate::values::ValidationError;
 
 /// The limits that depend on where a rule comes from.
 #[derive(Debug, Clone, Copy)]
-pub struct Limits {
+pub struct RuleLimits {
     /// The most retries of one request.
     pub max_retries: u8,
     /// The statuses that a redirect may have.
@@ -20,7 +20,7 @@ pub struct Limits {
     pub likely_mistakes: LintPolicy,
 }
 
-impl Limits {
+impl RuleLimits {
     /// The limits of sites. Every host checks a site for itself, so older hosts would refuse one that goes beyond these.
     pub const SITE: Self =
         Self { max_retries: 5, redirect_statuses: &[301, 302, 303, 307, 308], likely_mistakes: LintPolicy::Refuse };
@@ -46,7 +46,7 @@ pub enum LintPolicy {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the messages describe the variants")]
-pub enum Violation {
+pub enum RuleViolation {
     #[error("give only one of `path`, `exact` and `regex`")]
     SeveralPaths,
     #[error(
@@ -86,7 +86,7 @@ pub enum Violation {
     JwtWithBasicAuth,
 }
 
-impl Violation {
+impl RuleViolation {
     fn key(self) -> &'static str {
         match self {
             Self::SeveralPaths | Self::AmbiguousPath | Self::WildcardInPath => "path",
@@ -107,8 +107,8 @@ impl Violation {
     }
 }
 
-impl From<Violation> for Invalid {
-    fn from(violation: Violation) -> Self {
+impl From<RuleViolation> for ValidationError {
+    fn from(violation: RuleViolation) -> Self {
         Self::new(violation.key(), violation.to_string())
     }
 }
@@ -118,8 +118,8 @@ impl Rule {
     ///
     /// # Errors
     /// The first violation.
-    pub fn check_within(&self, limits: &Limits) -> Result<(), Violation> {
-        let check = Check { rule: self, limits };
+    pub fn check_within(&self, limits: &RuleLimits) -> Result<(), RuleViolation> {
+        let check = RuleChecker { rule: self, limits };
         check.path()?;
         check.destination()?;
         check.forwarding()?;
@@ -129,38 +129,38 @@ impl Rule {
     }
 }
 
-struct Check<'a> {
+struct RuleChecker<'a> {
     rule: &'a Rule,
-    limits: &'a Limits,
+    limits: &'a RuleLimits,
 }
 
-impl Check<'_> {
-    fn lint(&self, violation: Violation) -> Result<(), Violation> {
+impl RuleChecker<'_> {
+    fn lint(&self, violation: RuleViolation) -> Result<(), RuleViolation> {
         match self.limits.likely_mistakes {
             LintPolicy::Refuse => Err(violation),
             LintPolicy::Accept => Ok(()),
         }
     }
 
-    fn path(&self) -> Result<(), Violation> {
+    fn path(&self) -> Result<(), RuleViolation> {
         let Rule { path, exact, regex, .. } = self.rule;
         if path.iter().len() + exact.iter().len() + regex.iter().len() > 1 {
-            return Err(Violation::SeveralPaths);
+            return Err(RuleViolation::SeveralPaths);
         }
 
         let has_one_reading = |path: &Path| other_readings(&path.0).is_ok_and(|readings| readings.is_empty());
         if !path.iter().chain(exact).all(has_one_reading) {
-            self.lint(Violation::AmbiguousPath)?;
+            self.lint(RuleViolation::AmbiguousPath)?;
         }
         if self.rule.prefix().ends_with('*') {
-            self.lint(Violation::WildcardInPath)?;
+            self.lint(RuleViolation::WildcardInPath)?;
         }
         Ok(())
     }
 
-    fn destination(&self) -> Result<(), Violation> {
+    fn destination(&self) -> Result<(), RuleViolation> {
         if self.rule.destinations() != 1 {
-            self.lint(Violation::UnclearDestination)?;
+            self.lint(RuleViolation::UnclearDestination)?;
         }
         if let Some(rewrite) = &self.rule.rewrite {
             self.new_prefix("rewrite.prefix", rewrite.prefix.as_ref(), rewrite.path.as_ref())?;
@@ -171,26 +171,31 @@ impl Check<'_> {
         Ok(())
     }
 
-    fn new_prefix(&self, key: &'static str, prefix: Option<&Path>, path: Option<&Template>) -> Result<(), Violation> {
+    fn new_prefix(
+        &self,
+        key: &'static str,
+        prefix: Option<&Path>,
+        path: Option<&Template>,
+    ) -> Result<(), RuleViolation> {
         if prefix.is_some() && (path.is_some() || self.rule.exact.is_some() || self.rule.regex.is_some()) {
-            self.lint(Violation::MisplacedPrefix { key })?;
+            self.lint(RuleViolation::MisplacedPrefix { key })?;
         }
         Ok(())
     }
 
-    fn redirect(&self, redirect: &Redirect) -> Result<(), Violation> {
+    fn redirect(&self, redirect: &Redirect) -> Result<(), RuleViolation> {
         self.new_prefix("redirect.prefix", redirect.prefix.as_ref(), redirect.path.as_ref())?;
 
         if matches!(redirect, Redirect { scheme: None, host: None, port: None, path: None, prefix: None, .. }) {
-            self.lint(Violation::RedirectLoop)?;
+            self.lint(RuleViolation::RedirectLoop)?;
         }
         if redirect.status.is_some_and(|status| !self.limits.redirect_statuses.contains(&status)) {
-            return Err(Violation::RedirectStatus);
+            return Err(RuleViolation::RedirectStatus);
         }
         Ok(())
     }
 
-    fn forwarding(&self) -> Result<(), Violation> {
+    fn forwarding(&self) -> Result<(), RuleViolation> {
         if let Some(mirror) = &self.rule.mirror {
             percentage("mirror.percent", mirror.percent)?;
         }
@@ -198,10 +203,10 @@ impl Check<'_> {
             && cors.credentials
             && cors.origins.iter().any(|origin| origin.0 == "*")
         {
-            self.lint(Violation::CredentialsForAnyOrigin)?;
+            self.lint(RuleViolation::CredentialsForAnyOrigin)?;
         }
-        if self.rule.proxy_protocol && self.rule.protocol != Protocol::Http1 {
-            return Err(Violation::ProxyProtocolOverHttp2);
+        if self.rule.proxy_protocol && self.rule.protocol != UpstreamProtocol::Http1 {
+            return Err(RuleViolation::ProxyProtocolOverHttp2);
         }
 
         // A URL brings its own name.
@@ -209,63 +214,63 @@ impl Check<'_> {
         let mut called = self.rule.to.0.iter().map(|(target, _)| target).chain(mirror);
         let lacks_name = self.rule.tls.as_ref().is_some_and(|tls| tls.verify && tls.server_name().is_none());
         if lacks_name && called.any(|target| !target.is_url()) {
-            return Err(Violation::NoTlsName);
+            return Err(RuleViolation::NoTlsName);
         }
         Ok(())
     }
 
-    fn fault(&self) -> Result<(), Violation> {
+    fn fault(&self) -> Result<(), RuleViolation> {
         let Some(fault) = &self.rule.fault else { return Ok(()) };
 
         if fault.delay.is_none() && fault.status.is_none() {
-            self.lint(Violation::EmptyFault)?;
+            self.lint(RuleViolation::EmptyFault)?;
         }
         self.error_statuses("fault.status", fault.status.as_slice())?;
         percentage("fault.percent", fault.percent)
     }
 
-    fn timeouts_and_retries(&self) -> Result<(), Violation> {
+    fn timeouts_and_retries(&self) -> Result<(), RuleViolation> {
         self.timeout("timeout", self.rule.timeout)?;
         self.timeout("idle_timeout", self.rule.idle_timeout)?;
 
         let Some(retry) = &self.rule.retry else { return Ok(()) };
         self.timeout("retry.timeout", retry.timeout)?;
         if retry.attempts.is_some_and(|attempts| attempts > self.limits.max_retries) {
-            return Err(Violation::TooManyRetries { max: self.limits.max_retries });
+            return Err(RuleViolation::TooManyRetries { max: self.limits.max_retries });
         }
         self.error_statuses("retry.statuses", &retry.statuses)
     }
 
-    fn timeout(&self, key: &'static str, timeout: Option<Span>) -> Result<(), Violation> {
+    fn timeout(&self, key: &'static str, timeout: Option<Span>) -> Result<(), RuleViolation> {
         if timeout.is_some_and(Span::is_zero) {
-            self.lint(Violation::ZeroTimeout { key })?;
+            self.lint(RuleViolation::ZeroTimeout { key })?;
         }
         Ok(())
     }
 
-    fn error_statuses(&self, key: &'static str, statuses: &[u16]) -> Result<(), Violation> {
+    fn error_statuses(&self, key: &'static str, statuses: &[u16]) -> Result<(), RuleViolation> {
         if statuses.iter().any(|status| !(400..600).contains(status)) {
-            self.lint(Violation::NoErrorStatus { key })?;
+            self.lint(RuleViolation::NoErrorStatus { key })?;
         }
         Ok(())
     }
 
-    fn authentication(&self) -> Result<(), Violation> {
+    fn authentication(&self) -> Result<(), RuleViolation> {
         let Some(jwt) = &self.rule.jwt else { return Ok(()) };
 
         if jwt.keys.is_some() == jwt.keys_url.is_some() {
-            return Err(Violation::UnclearJwtKeys);
+            return Err(RuleViolation::UnclearJwtKeys);
         }
         if !self.rule.basic_auth.is_empty() {
-            return Err(Violation::JwtWithBasicAuth);
+            return Err(RuleViolation::JwtWithBasicAuth);
         }
         Ok(())
     }
 }
 
-fn percentage(key: &'static str, percent: Option<f64>) -> Result<(), Violation> {
+fn percentage(key: &'static str, percent: Option<f64>) -> Result<(), RuleViolation> {
     if percent.is_some_and(|percent| !(0.0..=100.0).contains(&percent)) {
-        return Err(Violation::Percentage { key });
+        return Err(RuleViolation::Percentage { key });
     }
     Ok(())
 }
@@ -277,11 +282,11 @@ mod tests {
     use super::*;
     use crate::values::read;
 
-    fn refused_key(mut keys: Value, limits: &Limits) -> Option<&'static str> {
+    fn refused_key(mut keys: Value, limits: &RuleLimits) -> Option<&'static str> {
         if keys["redirect"].is_null() {
             keys["to"] = json!("web");
         }
-        read::<Rule>(keys).unwrap().check_within(limits).err().map(Violation::key)
+        read::<Rule>(keys).unwrap().check_within(limits).err().map(RuleViolation::key)
     }
 
     #[test]
@@ -298,8 +303,8 @@ mod tests {
             (json!({ "retry": { "attempts": 6 } }), "retry.attempts"),
             (json!({ "retry": { "attempts": 10 } }), "retry.attempts"),
         ] {
-            assert_eq!(refused_key(keys.clone(), &Limits::SITE), Some(key));
-            assert_eq!(refused_key(keys, &Limits::KUBERNETES), None);
+            assert_eq!(refused_key(keys.clone(), &RuleLimits::SITE), Some(key));
+            assert_eq!(refused_key(keys, &RuleLimits::KUBERNETES), None);
         }
     }
 
@@ -312,8 +317,8 @@ mod tests {
             (json!({ "retry": { "attempts": 11 } }), "retry.attempts"),
             (json!({ "jwt": { "issuer": "i", "audience": "a" } }), "jwt"),
         ] {
-            assert_eq!(refused_key(keys.clone(), &Limits::SITE), Some(key));
-            assert_eq!(refused_key(keys, &Limits::KUBERNETES), Some(key));
+            assert_eq!(refused_key(keys.clone(), &RuleLimits::SITE), Some(key));
+            assert_eq!(refused_key(keys, &RuleLimits::KUBERNETES), Some(key));
         }
     }
 }

@@ -8,13 +8,15 @@ use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use serde::{Serialize, Serializer};
 use serde_json::{Map, Value};
 
-use super::{CookieName, PathAndQuery, Protocol, Rule, SignIn, User, ValueMatch};
+use super::{CookieName, HtpasswdUser, PathAndQuery, Rule, SignIn, UpstreamProtocol, ValueMatch};
 use crate::cors::Origin;
-use crate::jwt::{Key, Keys};
+use crate::jwt::{JwtKey, JwtKeySet};
 use crate::keys::KeyValue;
-use crate::limit::{By, Frequency};
+use crate::limit::{Frequency, LimitBy};
 use crate::rewrite::{HostName, Path, Template};
-use crate::values::{Certificates, Field, FieldValue, Method, Pattern, Range, Size, Target, Targets, Url};
+use crate::values::{
+    AnchoredRegex, CertificateList, Field, FieldValue, Method, Range, RuleTarget, Size, Url, WeightedTargets,
+};
 
 /// The length of one coordinate of a point on P-384.
 const P384_COORDINATE_BYTES: usize = 48;
@@ -31,13 +33,13 @@ impl Rule {
     }
 }
 
-impl KeyValue for Targets {
+impl KeyValue for WeightedTargets {
     fn is_default(&self) -> bool {
         self.0.is_empty()
     }
 }
 
-impl KeyValue for Protocol {
+impl KeyValue for UpstreamProtocol {
     fn is_default(&self) -> bool {
         *self == Self::default()
     }
@@ -67,29 +69,29 @@ macro_rules! written_as {
 }
 
 written_as! {
-    By: |by| bucket_key(by);
-    Certificates: |certificates| pem(certificates);
+    LimitBy: |by| bucket_key(by);
+    CertificateList: |certificates| pem(certificates);
     CookieName: |name| name.0;
     Field: |name| name.0;
     FieldValue: |value| String::from_utf8_lossy(value.0.as_bytes());
     Frequency: |frequency| rate(frequency);
     HostName: |name| name.0;
-    Keys: |keys| key_set(keys);
+    JwtKeySet: |keys| key_set(keys);
     Method: |method| method.0;
     Origin: |origin| origin.0;
     Path: |path| path.0;
     PathAndQuery: |target| target.0;
-    Pattern: |pattern| pattern.source();
+    AnchoredRegex: |pattern| pattern.source();
     Range: |range| range.0;
     SignIn: |url| url.0;
     Size: |size| format!("{}B", size.0);
-    Target: |target| target;
+    RuleTarget: |target| target;
     Template: |template| template.0;
     Url: |url| url.0;
-    User: |user| format!("{}:{}", user.name, user.hash);
+    HtpasswdUser: |user| format!("{}:{}", user.name, user.hash);
 }
 
-impl Serialize for Targets {
+impl Serialize for WeightedTargets {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_map(self.0.iter().map(|(target, weight)| (target, weight)))
     }
@@ -104,11 +106,11 @@ impl Serialize for ValueMatch {
     }
 }
 
-fn bucket_key(by: &By) -> String {
+fn bucket_key(by: &LimitBy) -> String {
     match by {
-        By::Client => "client".to_owned(),
-        By::Site => "site".to_owned(),
-        By::Header(name) => format!("header:{name}"),
+        LimitBy::Client => "client".to_owned(),
+        LimitBy::Site => "site".to_owned(),
+        LimitBy::Header(name) => format!("header:{name}"),
     }
 }
 
@@ -120,7 +122,7 @@ fn rate(frequency: &Frequency) -> String {
     }
 }
 
-fn pem(certificates: &Certificates) -> String {
+fn pem(certificates: &CertificateList) -> String {
     let block = |der| format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", STANDARD.encode(der));
     certificates.0.iter().map(block).collect()
 }
@@ -138,26 +140,26 @@ struct Jwk<'a> {
     y: Option<String>,
 }
 
-fn key_set(keys: &Keys) -> Value {
+fn key_set(keys: &JwtKeySet) -> Value {
     let keys: Vec<_> = keys.0.iter().map(|(id, key)| Jwk { kid: id.as_deref(), ..jwk(key) }).collect();
     let mut set = serde_json::json!({ "keys": keys });
     remove_nulls(&mut set);
     set
 }
 
-fn jwk(key: &Key) -> Jwk<'_> {
+fn jwk(key: &JwtKey) -> Jwk<'_> {
     let encode = |bytes: &[u8]| Some(URL_SAFE_NO_PAD.encode(bytes));
     match key {
-        Key::Rsa(modulus, exponent) => Jwk { kty: "RSA", n: encode(modulus), e: encode(exponent), ..Jwk::default() },
-        Key::Ec(point) => {
+        JwtKey::Rsa(modulus, exponent) => Jwk { kty: "RSA", n: encode(modulus), e: encode(exponent), ..Jwk::default() },
+        JwtKey::Ec(point) => {
             // The first byte marks the point as uncompressed.
             let coordinates = point.get(1..).unwrap_or_default();
             let (x, y) = coordinates.split_at(coordinates.len() / 2);
             let curve = if x.len() == P384_COORDINATE_BYTES { "P-384" } else { "P-256" };
             Jwk { kty: "EC", crv: Some(curve), x: encode(x), y: encode(y), ..Jwk::default() }
         }
-        Key::Ed(public) => Jwk { kty: "OKP", crv: Some("Ed25519"), x: encode(public), ..Jwk::default() },
-        Key::Only(algorithm, key) => Jwk { alg: Some(algorithm), ..jwk(key) },
+        JwtKey::Ed(public) => Jwk { kty: "OKP", crv: Some("Ed25519"), x: encode(public), ..Jwk::default() },
+        JwtKey::Only(algorithm, key) => Jwk { alg: Some(algorithm), ..jwk(key) },
     }
 }
 
@@ -194,7 +196,7 @@ mod tests {
 
     #[test]
     fn written_certificates_are_read_back() {
-        let certificates = Certificates::try_from(include_str!("../authority.test.pem").repeat(2)).unwrap();
+        let certificates = CertificateList::try_from(include_str!("../authority.test.pem").repeat(2)).unwrap();
         assert_eq!(read(json!(certificates)), Ok(certificates));
     }
 

@@ -3,10 +3,10 @@
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::{DESTINATIONS, Settings, Table, make_list, text};
-use crate::keys::{Form, Key, Keyed, Scope};
+use super::{DESTINATIONS, KeyTable, SiteSettings, make_list, text};
+use crate::keys::{HasKeys, KeyDescriptor, KeyForm, KeyScope};
 use crate::rule::Rule;
-use crate::values::{Invalid, read};
+use crate::values::{ValidationError, read};
 
 /// The most rules of a site.
 const MAX_RULES: usize = 8192;
@@ -16,33 +16,36 @@ const MAX_INHERITED_BYTES: usize = 4 << 20;
 const SWITCHED_OFF: Value = Value::Bool(false);
 
 /// The parts of a site's definition.
-pub(super) struct Definition {
-    pub(super) settings: Settings,
+pub(super) struct SiteParts {
+    pub(super) settings: SiteSettings,
     /// The keys of a rule that the site has itself. They need not make a valid rule.
     pub(super) shared: Rule,
     /// The checked rules, with all that they inherit.
     pub(super) rules: Vec<Rule>,
 }
 
-impl Definition {
-    pub(super) fn read(name: &str, mut table: Table) -> Result<Self, Invalid> {
+impl SiteParts {
+    pub(super) fn read(name: &str, mut table: KeyTable) -> Result<Self, ValidationError> {
         check_scopes(&table)?;
 
-        let own = Settings::KEYS.iter().filter_map(|key| table.remove_entry(key.name)).collect();
-        let settings: Settings = read_keys(own)?;
+        let own = SiteSettings::KEYS.iter().filter_map(|key| table.remove_entry(key.name)).collect();
+        let settings: SiteSettings = read_keys(own)?;
         settings.check(name)?;
 
         let written = match table.remove("rule") {
             None => Vec::new(),
             Some(Value::Array(written)) => written,
             Some(_) => {
-                return Err(Invalid::new("rule", "write each rule as [[site.\"NAME\".rule]], in double brackets"));
+                return Err(ValidationError::new(
+                    "rule",
+                    "write each rule as [[site.\"NAME\".rule]], in double brackets",
+                ));
             }
         };
-        let inheritance = Inheritance::read(table)?;
+        let inheritance = InheritedKeys::read(table)?;
         if written.len() > MAX_RULES || written.len() * inheritance.text_bytes > MAX_INHERITED_BYTES {
             let why = format!("a site has at most {MAX_RULES} rules, which inherit at most 4 MiB of settings in all");
-            return Err(Invalid::new("rule", why));
+            return Err(ValidationError::new("rule", why));
         }
 
         let mut rules = Vec::new();
@@ -55,22 +58,22 @@ impl Definition {
 }
 
 /// The keys that a site passes on to its rules.
-struct Inheritance {
-    keys: Vec<&'static Key<Rule>>,
+struct InheritedKeys {
+    keys: Vec<&'static KeyDescriptor<Rule>>,
     values: Rule,
     text_bytes: usize,
 }
 
-impl Inheritance {
-    fn read(mut table: Table) -> Result<Self, Invalid> {
+impl InheritedKeys {
+    fn read(mut table: KeyTable) -> Result<Self, ValidationError> {
         complete_lists::<Rule>(&mut table)?;
         let keys = table.keys().filter_map(|name| Rule::key(name)).collect();
         let text_bytes = text(table.clone()).len();
         Ok(Self { keys, values: read(Value::Object(table))?, text_bytes })
     }
 
-    fn read_rule(&self, written: Value) -> Result<Rule, Invalid> {
-        let Value::Object(mut own) = written else { return Err(Invalid::new("", "a rule is a table")) };
+    fn read_rule(&self, written: Value) -> Result<Rule, ValidationError> {
+        let Value::Object(mut own) = written else { return Err(ValidationError::new("", "a rule is a table")) };
         let has_destination = DESTINATIONS.iter().any(|name| own.contains_key(*name));
 
         let mut inherited = Vec::new();
@@ -95,34 +98,37 @@ impl Inheritance {
 }
 
 /// Refuses the keys that a site cannot honour.
-fn check_scopes(table: &Table) -> Result<(), Invalid> {
-    if let Some(key) = Rule::KEYS.iter().find(|key| key.scope == Scope::Match && table.contains_key(key.name)) {
-        return Err(Invalid::new(key.name, "only a rule matches requests; move this into a table `rule`"));
+fn check_scopes(table: &KeyTable) -> Result<(), ValidationError> {
+    if let Some(key) = Rule::KEYS.iter().find(|key| key.scope == KeyScope::Match && table.contains_key(key.name)) {
+        return Err(ValidationError::new(key.name, "only a rule matches requests; move this into a table `rule`"));
     }
 
     let is_passthrough = table.get("passthrough") == Some(&Value::Bool(true));
-    if is_passthrough && let Some(name) = table.keys().find(|name| scope_of(name) != Some(Scope::Connection)) {
-        return Err(Invalid::new(name, "with `passthrough` the proxy sees no requests, so it cannot honour this"));
+    if is_passthrough && let Some(name) = table.keys().find(|name| scope_of(name) != Some(KeyScope::Connection)) {
+        return Err(ValidationError::new(
+            name,
+            "with `passthrough` the proxy sees no requests, so it cannot honour this",
+        ));
     }
     Ok(())
 }
 
-fn scope_of(name: &str) -> Option<Scope> {
-    match Settings::key(name) {
+fn scope_of(name: &str) -> Option<KeyScope> {
+    match SiteSettings::key(name) {
         Some(key) => Some(key.scope),
         None => Rule::key(name).map(|key| key.scope),
     }
 }
 
-fn read_keys<T: Keyed + DeserializeOwned>(mut table: Table) -> Result<T, Invalid> {
+fn read_keys<T: HasKeys + DeserializeOwned>(mut table: KeyTable) -> Result<T, ValidationError> {
     complete_lists::<T>(&mut table)?;
     read(Value::Object(table))
 }
 
 /// Puts brackets around single values where `T` takes a list.
-fn complete_lists<T: Keyed>(table: &mut Table) -> Result<(), Invalid> {
+fn complete_lists<T: HasKeys>(table: &mut KeyTable) -> Result<(), ValidationError> {
     for (name, value) in table {
-        if T::key(name).is_some_and(|key| key.form == Form::List) {
+        if T::key(name).is_some_and(|key| key.form == KeyForm::List) {
             make_list(name, value)?;
         }
     }

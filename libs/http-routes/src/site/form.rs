@@ -6,21 +6,21 @@ use http::{HeaderName, Method, header};
 use super::Site;
 use crate::access::METHOD_OVERRIDES;
 use crate::forwarded::is_alike;
-use crate::limit::{By, RateLimit};
-use crate::normalise::{self, Checked, HostForm, Paths};
+use crate::limit::{LimitBy, RateLimit};
+use crate::normalise::{self, CheckedRequest, HostForm, PathForm};
 use crate::readings;
 use crate::reason::Reason;
 use crate::rule::Rule;
 
 /// The parts of a request that any rule of a site reads.
 #[derive(Debug, Default)]
-pub(super) struct Dependence {
+pub(super) struct RequestDependencies {
     on_path: bool,
     on_method: bool,
     on_headers: Vec<HeaderName>,
 }
 
-impl Dependence {
+impl RequestDependencies {
     pub(super) fn of(rules: &[Rule]) -> Self {
         let mut dependencies = Self::default();
         for rule in rules {
@@ -43,7 +43,7 @@ impl Dependence {
 
     pub(super) fn add_limits(&mut self, limits: &[RateLimit]) {
         for limit in limits {
-            if let By::Header(name) = &limit.by {
+            if let LimitBy::Header(name) = &limit.by {
                 self.add_header(name);
             }
         }
@@ -62,7 +62,7 @@ impl Site {
     ///
     /// # Errors
     /// When no rule matches, or servers could take the request for one of another rule.
-    pub fn route(&self, head: &mut Parts, checked: &mut Checked, paths: Paths) -> Result<usize, Reason> {
+    pub fn route(&self, head: &mut Parts, checked: &mut CheckedRequest, paths: PathForm) -> Result<usize, Reason> {
         if self.dependencies.on_method {
             normalise::check_method(&head.method)?;
         }
@@ -88,7 +88,7 @@ impl Site {
         if self.dependencies.on_path || rule.rewrite.is_some() {
             normalise::to_origin_form(&mut head.uri)?;
         }
-        if rule.cache || paths == Paths::Normalised {
+        if rule.cache || paths == PathForm::Normalised {
             checked.normalise_host(&mut head.headers);
         }
         if rule.forward_auth.is_some() {
@@ -106,13 +106,13 @@ impl Site {
     }
 
     /// Keeps the path if its readings agree on the rule, and otherwise tries its normal form, which has fewer.
-    fn find_in_form(&self, head: &mut Parts, paths: Paths) -> Result<usize, Reason> {
+    fn find_in_form(&self, head: &mut Parts, paths: PathForm) -> Result<usize, Reason> {
         // `OPTIONS *` and `CONNECT host:port` belong to the rule that takes any path.
         if !head.uri.path().starts_with('/') {
             return self.index.find_for_all(&self.rules, head, &["/*"]);
         }
 
-        if paths == Paths::AsSent {
+        if paths == PathForm::AsSent {
             let found = self.find_as_sent(head);
             if found != Err(Reason::BadPath) {
                 return found;
@@ -157,7 +157,7 @@ fn protects_service_of(guarded: &Rule, other: &Rule) -> bool {
 }
 
 /// An authentication service has rules of its own, which may depend on any part of a request.
-fn normalise_for_authentication(head: &mut Parts, checked: &mut Checked) -> Result<(), Reason> {
+fn normalise_for_authentication(head: &mut Parts, checked: &mut CheckedRequest) -> Result<(), Reason> {
     checked.allow_only_websocket(&head.method)?;
     normalise::check_method(&head.method)?;
 

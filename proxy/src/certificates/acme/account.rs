@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use instant_acme::{Account, AccountBuilder, AccountCredentials, NewAccount};
-use overlay_routes::proxy::Acme;
+use overlay_routes::proxy::AcmeSettings;
 use tokio::sync::Mutex;
 
 use super::transport::Transport;
@@ -16,7 +16,7 @@ use crate::tls::certificate::Bundle;
 
 pub(super) struct LazyAccount<R> {
     remote: Arc<R>,
-    settings: Arc<Acme>,
+    settings: Arc<AcmeSettings>,
     storage: Storage,
     file: String,
     state: Mutex<State>,
@@ -34,7 +34,7 @@ enum State {
 }
 
 impl<R: Remote> LazyAccount<R> {
-    pub(super) fn new(remote: Arc<R>, settings: Arc<Acme>, storage: Storage) -> Self {
+    pub(super) fn new(remote: Arc<R>, settings: Arc<AcmeSettings>, storage: Storage) -> Self {
         let file = format!("account-{}", Bundle::file_name(&settings.directory.0.to_string()));
         Self { remote, settings, storage, file, state: Mutex::default() }
     }

@@ -10,7 +10,7 @@ use hyper::header::{DATE, HeaderMap, HeaderName, RETRY_AFTER};
 use hyper::{Method, Request, Response, StatusCode};
 use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient, Problem};
 use overlay_control::Timestamp;
-use overlay_routes::proxy::Acme;
+use overlay_routes::proxy::AcmeSettings;
 
 use crate::certificates::error::{ErrorKind, Extent, OrderError, Wait};
 use crate::certificates::limits::WEEK_MS;
@@ -31,7 +31,7 @@ tokio::task_local! {
 
 pub(super) struct Transport<R> {
     pub(super) remote: Arc<R>,
-    pub(super) settings: Arc<Acme>,
+    pub(super) settings: Arc<AcmeSettings>,
 }
 
 impl<R: Remote> HttpClient for Transport<R> {
@@ -54,7 +54,11 @@ impl<R: Remote> HttpClient for Transport<R> {
     }
 }
 
-async fn send(remote: &impl Remote, settings: &Acme, request: Request<Bytes>) -> Result<Response<Bytes>, OrderError> {
+async fn send(
+    remote: &impl Remote,
+    settings: &AcmeSettings,
+    request: Request<Bytes>,
+) -> Result<Response<Bytes>, OrderError> {
     let method = request.method().clone();
     let result = remote.call_authority(settings, request).await;
     let mut response = result.map_err(|error| OrderError::new(ErrorKind::Unreachable, format!("{error:#}")))?;

@@ -19,8 +19,8 @@ fn read(contents: impl AsRef<[u8]>) -> Credentials {
     read_with(contents, &format!("{TOKEN}\r\n"))
 }
 
-fn by_dns() -> Acme {
-    Acme { challenge: Challenge::Dns, ..Acme::default() }
+fn by_dns() -> AcmeSettings {
+    AcmeSettings { challenge: AcmeChallenge::Dns, ..AcmeSettings::default() }
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn external_account_needs_no_provider_and_can_be_tied_to_an_authority() {
     let applies_to = |url| credentials.external_account(&Uri::from_static(url)).unwrap().is_some();
 
     assert!(applies_to("https://ca.test/dir") && !applies_to("https://other.test/dir"));
-    assert_eq!(credentials.problems(Some(&Acme::default())), []);
+    assert_eq!(credentials.problems(Some(&AcmeSettings::default())), []);
 }
 
 #[test]
@@ -95,7 +95,7 @@ fn missing_file_matters_only_for_dns() {
     let credentials = Credentials::read(tempfile::tempdir().unwrap().path());
 
     assert!(credentials.problems(Some(&by_dns()))[0].why.ends_with("acme.env: the file is missing"));
-    assert_eq!(credentials.problems(Some(&Acme::default())), []);
+    assert_eq!(credentials.problems(Some(&AcmeSettings::default())), []);
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use domain::base::iana::Rtype;
-use overlay_routes::proxy::Resolver;
+use overlay_routes::proxy::ResolverAddress;
 
 use super::error::DnsError;
 use super::exchange::exchange;
@@ -18,7 +18,7 @@ const RESOLVER_FILES: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/res
 pub(super) struct Resolvers(Vec<SocketAddr>);
 
 impl Resolvers {
-    pub(super) fn new(configured: &[Resolver]) -> Self {
+    pub(super) fn new(configured: &[ResolverAddress]) -> Self {
         if !configured.is_empty() {
             return Self(configured.iter().map(|resolver| resolver.0).collect());
         }

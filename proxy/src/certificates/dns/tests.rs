@@ -8,7 +8,7 @@ use std::os::unix::fs::PermissionsExt as _;
 
 use domain::base::iana::Rtype;
 use hyper::StatusCode;
-use overlay_routes::proxy::Resolver;
+use overlay_routes::proxy::ResolverAddress;
 use parking_lot::Mutex;
 use serde_json::json;
 use tempfile::TempDir;
@@ -34,7 +34,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 
 struct Host {
     world: Arc<Mutex<World>>,
-    settings: Acme,
+    settings: AcmeSettings,
     directory: TempDir,
     solver: Arc<DnsSolver>,
     status: Arc<Board>,
@@ -56,8 +56,8 @@ impl Host {
     fn start(world: Arc<Mutex<World>>, directory: TempDir) -> Self {
         static FETCHER: Fetcher = Fetcher(None);
         // The first is down.
-        let resolvers = ["192.0.2.54:53", RESOLVER].map(|address| Resolver(address.parse().unwrap())).into();
-        let settings = Acme { challenge: Challenge::Dns, resolvers, ..Acme::default() };
+        let resolvers = ["192.0.2.54:53", RESOLVER].map(|address| ResolverAddress(address.parse().unwrap())).into();
+        let settings = AcmeSettings { challenge: AcmeChallenge::Dns, resolvers, ..AcmeSettings::default() };
         let solver = Arc::new(DnsSolver::open(directory.path(), &Storage::new(directory.path().into()), &FETCHER));
         let mut host = Self { world, settings, directory, solver, status: Arc::default(), process: JoinSet::new() };
 
@@ -232,7 +232,7 @@ async fn host_orders_only_while_it_has_a_provider() {
     assert!(host.solver.can_order(&host.settings));
 
     host.write("").await;
-    assert!(!host.solver.can_order(&host.settings) && host.solver.can_order(&Acme::default()));
+    assert!(!host.solver.can_order(&host.settings) && host.solver.can_order(&AcmeSettings::default()));
     assert!(host.problems().contains("cannot order certificates by DNS"));
 }
 

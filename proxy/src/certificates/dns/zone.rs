@@ -7,7 +7,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 use domain::base::iana::Rtype;
-use overlay_routes::proxy::Acme;
+use overlay_routes::proxy::AcmeSettings;
 use tokio::task::JoinSet;
 
 use super::error::DnsError;
@@ -43,7 +43,7 @@ pub(super) struct Locator {
 }
 
 impl Locator {
-    pub(super) fn new(settings: &Acme) -> Self {
+    pub(super) fn new(settings: &AcmeSettings) -> Self {
         Self { resolvers: Resolvers::new(&settings.resolvers), has_only_resolvers: settings.dns_delay.is_some() }
     }
 

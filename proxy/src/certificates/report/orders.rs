@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_control::api::{CertificateState, ProxyRunState};
 use overlay_control::{ProblemCode, Timestamp};
-use overlay_routes::proxy::Challenge;
-use overlay_routes::site::Source;
+use overlay_routes::proxy::AcmeChallenge;
+use overlay_routes::site::CertificateSource;
 
 use super::{Report, state};
 use crate::certificates::backoff::{Backoff, Fallback};
@@ -114,7 +114,7 @@ impl OrderReport<'_> {
 
         let note = delay.map(|delay| delay.schedule()).or_else(|| self.origin_note(current.as_deref()?));
         let note = note.and_then(|text| report.note(text));
-        let source = if is_authority(name) { Source::Inner } else { Source::Acme };
+        let source = if is_authority(name) { CertificateSource::Inner } else { CertificateSource::Acme };
         report.certificates.push(CertificateState { failures, note, ..state(name, source, current.as_deref()) });
     }
 
@@ -193,7 +193,7 @@ impl OrderReport<'_> {
                 "Let's Encrypt issues {WEEKLY_CERTIFICATES} new ones a week for a domain, and then one every 202 minutes"
             );
             let next = match self.challenge() {
-                Challenge::Dns => {
+                AcmeChallenge::Dns => {
                     "put the names directly below one domain, so that its wildcard covers them".to_owned()
                 }
                 _ => format!(
@@ -205,7 +205,7 @@ impl OrderReport<'_> {
         }
     }
 
-    fn challenge(&self) -> Challenge {
-        self.tables.settings.acme.as_ref().map_or(Challenge::Http, |acme| acme.challenge)
+    fn challenge(&self) -> AcmeChallenge {
+        self.tables.settings.acme.as_ref().map_or(AcmeChallenge::Http, |acme| acme.challenge)
     }
 }

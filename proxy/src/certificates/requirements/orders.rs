@@ -6,9 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_routes::names::is_below;
-use overlay_routes::proxy::{Acme, Challenge};
+use overlay_routes::proxy::{AcmeChallenge, AcmeSettings};
 use overlay_routes::public_names::{is_public_name, ordered_wildcard, wildcard_for};
-use overlay_routes::site::Source;
+use overlay_routes::site::CertificateSource;
 
 use super::{MAX_ORDERED, Requirement, Requirements, SiteFault};
 use crate::certificates::backoff::{Backoff, DefinitionsHash, Fallback};
@@ -36,9 +36,9 @@ pub(super) struct Planner<'a> {
 }
 
 impl<'a> Planner<'a> {
-    pub(super) fn new(acme: &Acme, tables: &'a Tables, store: &'a Store, backoff: &'a Backoff) -> Self {
+    pub(super) fn new(acme: &AcmeSettings, tables: &'a Tables, store: &'a Store, backoff: &'a Backoff) -> Self {
         let directory = acme.directory.0.to_string();
-        let has_wildcards = acme.challenge == Challenge::Dns;
+        let has_wildcards = acme.challenge == AcmeChallenge::Dns;
 
         // The names may have led to a host that was missing.
         let running: Vec<&String> = peers::running(tables).map(|peer| &peer.id).collect();
@@ -124,7 +124,7 @@ impl<'a> Planner<'a> {
         requirements: &mut Requirements<'_>,
     ) -> Result<(), SiteFault> {
         // The list of suffixes ages, so the administrator can overrule it.
-        let is_forced = site.site.settings.certificate == Some(Source::Acme);
+        let is_forced = site.site.settings.certificate == Some(CertificateSource::Acme);
         if self.is_public && !is_forced && !is_public_name(&site.name) {
             return Err(SiteFault::PrivateName);
         }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use overlay_control::api::{Problem, ProxyHost, ProxyPeer, ProxyRunState, ProxyState, ProxyTables, SiteText};
-use overlay_routes::site::Source;
+use overlay_routes::site::CertificateSource;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -251,7 +251,7 @@ impl Host {
         certificate.key.cert.iter().map(|der| pem("CERTIFICATE", der)).collect()
     }
 
-    pub(super) fn source(&self, name: &str) -> Source {
+    pub(super) fn source(&self, name: &str) -> CertificateSource {
         let tables = self.tables.load();
         self.store.source(tables.sites.get(name).unwrap(), name, &tables)
     }
@@ -280,7 +280,7 @@ impl Host {
 
     fn as_peer(&self) -> ProxyPeer {
         let mut certificates = self.reported.certificates.clone();
-        certificates.retain(|state| state.source != Source::Files.name() && !state.fingerprint.is_empty());
+        certificates.retain(|state| state.source != CertificateSource::Files.name() && !state.fingerprint.is_empty());
 
         ProxyPeer {
             host: ProxyHost { name: self.name.clone(), state: self.state, addresses: Vec::new() },

@@ -3,7 +3,7 @@
 use std::fs;
 use std::os::unix::fs::symlink;
 
-use overlay_routes::site::Source;
+use overlay_routes::site::CertificateSource;
 use serde_json::json;
 
 use super::authority::self_signed;
@@ -122,7 +122,7 @@ async fn future_certificate_takes_over_when_it_becomes_valid() {
 async fn removed_file_never_leads_to_plain_http() {
     let mut cluster = without_acme();
     cluster.run(1).await;
-    assert_eq!(cluster.hosts[0].source(SITE), Source::None);
+    assert_eq!(cluster.hosts[0].source(SITE), CertificateSource::None);
     install(&mut cluster, "shop.pem", &valid_for(DAY)).await;
 
     fs::remove_file(cluster.hosts[0].file("shop.pem")).unwrap();
@@ -131,7 +131,7 @@ async fn removed_file_never_leads_to_plain_http() {
 
     cluster.restart(0);
     assert!(cluster.hosts[0].certificate(SITE).is_none());
-    assert_eq!(cluster.hosts[0].source(SITE), Source::Files);
+    assert_eq!(cluster.hosts[0].source(SITE), CertificateSource::Files);
 }
 
 #[tokio::test(start_paused = true)]
@@ -143,11 +143,11 @@ async fn unreadable_file_keeps_a_site_with_passwords_off_plain_http() {
     write(&cluster, "authority.crt", &valid_for(DAY).chain);
     cluster.run(1).await;
     cluster.hosts[0].assert_problem("authority.crt is refused", "authority.key: No such file");
-    assert_eq!(cluster.hosts[0].source(SITE), Source::None, "a certificate without a key is not a site's");
+    assert_eq!(cluster.hosts[0].source(SITE), CertificateSource::None, "a certificate without a key is not a site's");
 
     symlink("nowhere", cluster.hosts[0].file("dangling.crt")).unwrap();
     cluster.run(1).await;
-    assert_eq!(cluster.hosts[0].source(SITE), Source::Files);
+    assert_eq!(cluster.hosts[0].source(SITE), CertificateSource::Files);
 }
 
 #[tokio::test(start_paused = true)]

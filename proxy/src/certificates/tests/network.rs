@@ -8,7 +8,7 @@ use bytes::Bytes;
 use hyper::{Request, Response};
 use instant_acme::ExternalAccountKey;
 use overlay_control::api::ProxyPeer;
-use overlay_routes::proxy::{Acme, Challenge};
+use overlay_routes::proxy::{AcmeChallenge, AcmeSettings};
 use parking_lot::Mutex;
 
 use super::authority::{self, AuthorityState, Proof};
@@ -63,13 +63,13 @@ impl Remote for FakeRemote {
         Ok(peers::respond(request.clone(), store))
     }
 
-    async fn call_authority(&self, _: &Acme, request: Request<Bytes>) -> Result<Response<Bytes>> {
+    async fn call_authority(&self, _: &AcmeSettings, request: Request<Bytes>) -> Result<Response<Bytes>> {
         authority::respond(&self.authority, request).await
     }
 
     async fn publish_record(
         &self,
-        _: &Acme,
+        _: &AcmeSettings,
         response: &ChallengeResponse,
     ) -> Result<Published<FakeRecord>, OrderError> {
         if self.network.lock().refused_prefix.is_some_and(|prefix| response.name.starts_with(prefix)) {
@@ -83,15 +83,15 @@ impl Remote for FakeRemote {
         Ok(Published { _guard: FakeRecord { proof, authority: Arc::clone(&self.authority) }, name, ttl_s: 120 })
     }
 
-    fn can_order(&self, settings: &Acme) -> bool {
-        settings.challenge != Challenge::Dns || !self.network.lock().hosts_without_provider.contains(&self.host)
+    fn can_order(&self, settings: &AcmeSettings) -> bool {
+        settings.challenge != AcmeChallenge::Dns || !self.network.lock().hosts_without_provider.contains(&self.host)
     }
 
     fn credentials_revision(&self) -> u64 {
         self.network.lock().has_external_account.into()
     }
 
-    fn external_account(&self, _: &Acme) -> Result<Option<ExternalAccountKey>, OrderError> {
+    fn external_account(&self, _: &AcmeSettings) -> Result<Option<ExternalAccountKey>, OrderError> {
         Ok(self.network.lock().has_external_account.then(|| ExternalAccountKey::new("id".to_owned(), b"key")))
     }
 

@@ -149,7 +149,7 @@ async fn stored_response_keeps_its_extensions_across_a_validation() {
     cache.resize(1 << 20);
     let mut request = HeaderMap::new();
     let lookup = || {
-        let key = CacheKey { url: "web/".to_owned(), rule_id: 1, audience: Audience::Anybody };
+        let key = CacheKey { url: "web/".to_owned(), rule_id: 1, audience: CacheAudience::Anybody };
         Lookup::new(cache, key, &HeaderMap::new())
     };
 

@@ -87,13 +87,13 @@ fn md5_crypt(password: &[u8], variant: &str, salt: &str) -> [u8; 16] {
 mod tests {
     use base64::Engine as _;
     use base64::engine::general_purpose::STANDARD;
-    use overlay_routes::password::{User, parse_file};
+    use overlay_routes::password::{HtpasswdUser, parse_file};
 
     use super::*;
 
     #[test]
     fn hash_from_htpasswd_takes_only_its_password() {
-        for User { name, hash } in parse_file(include_str!("users.htpasswd")).unwrap() {
+        for HtpasswdUser { name, hash } in parse_file(include_str!("users.htpasswd")).unwrap() {
             assert!(matches(name.as_bytes(), &hash), "{hash}");
 
             for wrong in ["", &format!("{name}x"), &hash] {

@@ -3,9 +3,9 @@
 use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::http::uri::Authority;
-use overlay_routes::gateway::{AuthTextPart, Subrequest};
+use overlay_routes::gateway::{AuthSubrequest, AuthTextPart};
 use overlay_routes::values::{Range, is_in};
-use overlay_routes::variables::{Text, Variable};
+use overlay_routes::variables::{NginxText, Variable};
 use overlay_routes::{Reason, forwarded};
 
 use crate::filters::forward_auth::{self, Customisation};
@@ -83,14 +83,14 @@ async fn ask_service(context: &RequestContext<'_>, route: &Route) -> Result<Perm
 
 /// An Ingress's settings for its service, with the request that gives their variables a value.
 struct IngressExchange<'a> {
-    settings: &'a Subrequest,
+    settings: &'a AuthSubrequest,
     context: &'a RequestContext<'a>,
     route: &'a Route,
 }
 
 impl Customisation for IngressExchange<'_> {
     fn change_subrequest(&self, head: &mut Parts) -> Result<(), Reason> {
-        let Subrequest { method, target, host, headers, .. } = self.settings;
+        let AuthSubrequest { method, target, host, headers, .. } = self.settings;
         let mut remaining_bytes = MAX_EXPANDED_BYTES;
 
         if let Some(method) = method {
@@ -136,12 +136,12 @@ impl Customisation for IngressExchange<'_> {
 }
 
 impl IngressExchange<'_> {
-    fn expand(&self, text: &Text) -> Vec<u8> {
+    fn expand(&self, text: &NginxText) -> Vec<u8> {
         variables::expand(text, self.context, self.route)
     }
 
     /// Puts the host before a return URL such as `//other.example`, which would send the client there after signing in.
-    fn expand_in_url(&self, text: &Text) -> Vec<u8> {
+    fn expand_in_url(&self, text: &NginxText) -> Vec<u8> {
         let value = |variable: &Variable| variables::value(variable, self.context, self.route).unwrap_or_default();
         let could_leave = !forward_auth::is_local_path(self.context.head.uri.path());
 
@@ -155,7 +155,7 @@ impl IngressExchange<'_> {
     }
 }
 
-fn join(parts: &[AuthTextPart], response: &HeaderMap, expand: impl Fn(&Text) -> Vec<u8>) -> Vec<u8> {
+fn join(parts: &[AuthTextPart], response: &HeaderMap, expand: impl Fn(&NginxText) -> Vec<u8>) -> Vec<u8> {
     let mut joined = Vec::new();
     for part in parts {
         match part {

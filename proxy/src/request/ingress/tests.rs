@@ -16,15 +16,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
 use overlay_control::api::GatewayUpdate;
-use overlay_routes::gateway::{Credential, Entry, SitePlan};
+use overlay_routes::gateway::{RuleEntry, SitePlan, TlsCredential};
 use overlay_routes::kubernetes::ingress::{
-    Annotations, Cluster, Fidelity, IngressCache, IngressObject, IngressSpec, SecretError, Translation, Verdict,
-    translate,
+    Annotations, ClusterLookup, IngressCache, IngressFidelity, IngressObject, IngressSpec, IngressTranslation,
+    IngressVerdict, SecretError, translate,
 };
-use overlay_routes::kubernetes::service::{AllowedDomains, PortRef, ServiceError, ServiceSpec, Transport};
-use overlay_routes::kubernetes::{Key, Pool, lenient};
+use overlay_routes::kubernetes::service::{AllowedDomains, PortRef, ServiceError, ServiceSpec, TransportProtocol};
+use overlay_routes::kubernetes::{ObjectKey, PlannedPool, lenient};
 use overlay_routes::pem;
-use overlay_routes::rule::User;
+use overlay_routes::rule::HtpasswdUser;
 use serde_json::{Value, json};
 use tokio_rustls::TlsConnector;
 
@@ -70,7 +70,7 @@ struct Class {
     auth: Backend,
     objects: Objects,
     cache: IngressCache,
-    translation: Translation,
+    translation: IngressTranslation,
 }
 
 impl Class {
@@ -89,7 +89,7 @@ impl Class {
             auth,
             objects: Objects::default(),
             cache: IngressCache::default(),
-            translation: Translation::default(),
+            translation: IngressTranslation::default(),
         };
         class.apply(settings, ingresses);
         class
@@ -97,10 +97,11 @@ impl Class {
 
     /// The oldest Ingress comes first.
     fn apply(&mut self, settings: Value, ingresses: &[Value]) {
-        let mut parsed: Vec<(Key, String, Annotations, IngressSpec)> = Vec::new();
+        let mut parsed: Vec<(ObjectKey, String, Annotations, IngressSpec)> = Vec::new();
         for (age, object) in ingresses.iter().enumerate() {
             let metadata = &object["metadata"];
-            let key = Key::new(metadata["namespace"].as_str().unwrap_or("default"), metadata["name"].as_str().unwrap());
+            let key =
+                ObjectKey::new(metadata["namespace"].as_str().unwrap_or("default"), metadata["name"].as_str().unwrap());
             parsed.push((
                 key,
                 metadata["creationTimestamp"].as_str().map_or_else(|| format!("{age:03}"), str::to_owned),
@@ -143,13 +144,13 @@ impl Class {
     }
 
     /// The first rule of a host, as a proxy before 0.4.0 reads it.
-    fn older_entry(&self, host: &str) -> Entry {
+    fn older_entry(&self, host: &str) -> RuleEntry {
         let mut plan: SitePlan = serde_json::from_str(self.translation.plan.sites["https"][host].text()).unwrap();
         plan.entries.remove(0)
     }
 
-    fn verdict(&self, name: &str) -> &Verdict {
-        &self.translation.verdicts[&Key::new("default", name)]
+    fn verdict(&self, name: &str) -> &IngressVerdict {
+        &self.translation.verdicts[&ObjectKey::new("default", name)]
     }
 
     async fn http(&self, place: &str, headers: &[&str]) -> Message {
@@ -193,41 +194,41 @@ static ODD_SERVICES: LazyLock<BTreeMap<String, ServiceSpec>> = LazyLock::new(|| 
     }))
 });
 
-fn self_signed(name: &str) -> Credential {
+fn self_signed(name: &str) -> TlsCredential {
     let made = rcgen::generate_simple_self_signed([name.to_owned()]).unwrap();
     let key = pem::encode("PRIVATE KEY", &made.signing_key.serialize_der());
-    Credential { origin: name.to_owned(), chain: pem::encode("CERTIFICATE", made.cert.der()), key, hosts: None }
+    TlsCredential { origin: name.to_owned(), chain: pem::encode("CERTIFICATE", made.cert.der()), key, hosts: None }
 }
 
-impl Cluster for Objects {
+impl ClusterLookup for Objects {
     fn classes(&self) -> BTreeSet<&str> {
         BTreeSet::new()
     }
 
-    fn service(&self, service: &Key) -> Option<&ServiceSpec> {
+    fn service(&self, service: &ObjectKey) -> Option<&ServiceSpec> {
         ODD_SERVICES.get(&service.name)
     }
 
-    fn pool(&self, service: &Key, port: &PortRef) -> Result<Pool, ServiceError> {
+    fn pool(&self, service: &ObjectKey, port: &PortRef) -> Result<PlannedPool, ServiceError> {
         if let Some(spec) = self.service(service) {
             let domains = AllowedDomains { external_names: vec!["*".to_owned()], ..AllowedDomains::default() };
-            return Ok(spec.resolve(service, port, Transport::Tcp, &domains)?.pool);
+            return Ok(spec.resolve(service, port, TransportProtocol::Tcp, &domains)?.pool);
         }
 
         let ports = json!([{ "port": 80, "targetPort": 8080 }, { "port": 443, "targetPort": "web" }]);
         let kind = if service.name == "external-auth" { "ExternalName" } else { "ClusterIP" };
         let spec: ServiceSpec = lenient::read(&json!({ "ports": ports, "type": kind, "externalName": "sso.test" }));
-        Ok(spec.resolve(service, port, Transport::Tcp, &AllowedDomains::default())?.pool)
+        Ok(spec.resolve(service, port, TransportProtocol::Tcp, &AllowedDomains::default())?.pool)
     }
 
-    fn users(&self, secret: &Key) -> Result<Vec<User>, SecretError> {
+    fn users(&self, secret: &ObjectKey) -> Result<Vec<HtpasswdUser>, SecretError> {
         if secret.name == "apr1" {
             return Ok(vec!["a:$apr1$s1avf6ge$pF4A6tPX5Ly7Rxm1k/ltq/".to_owned().try_into().unwrap()]);
         }
         Ok(serde_json::from_value(json!(["ann:$2y$04$abcdefghijklmnopqrstuu/LVz6MZlItEy42I2juLihZ66HnQx/cy"])).unwrap())
     }
 
-    fn authorities(&self, secret: &Key) -> Result<String, SecretError> {
+    fn authorities(&self, secret: &ObjectKey) -> Result<String, SecretError> {
         match secret.name.as_str() {
             "ca" => Ok(self.ca.clone()),
             "absent" => Err(SecretError::NotPem(secret.clone())),
@@ -235,23 +236,23 @@ impl Cluster for Objects {
         }
     }
 
-    fn revocations(&self, _: &Key) -> Result<Option<String>, SecretError> {
+    fn revocations(&self, _: &ObjectKey) -> Result<Option<String>, SecretError> {
         Ok(self.crl.clone())
     }
 
-    fn certificate(&mut self, secret: &Key) -> Result<Credential, SecretError> {
+    fn certificate(&mut self, secret: &ObjectKey) -> Result<TlsCredential, SecretError> {
         if secret.name == "absent" { Err(SecretError::NotPem(secret.clone())) } else { Ok(self_signed(&secret.name)) }
     }
 
-    fn header_map(&self, config_map: &Key) -> Result<Vec<(String, String)>, SecretError> {
+    fn header_map(&self, config_map: &ObjectKey) -> Result<Vec<(String, String)>, SecretError> {
         Ok(vec![("X-Map".to_owned(), config_map.name.clone())])
     }
 
-    fn lacks_key(&self, _: &Key) -> bool {
+    fn lacks_key(&self, _: &ObjectKey) -> bool {
         false
     }
 
-    fn fallback_certificate(&self) -> Credential {
+    fn fallback_certificate(&self) -> TlsCredential {
         self_signed("fallback")
     }
 }

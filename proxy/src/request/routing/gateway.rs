@@ -4,8 +4,8 @@
 
 use std::sync::Arc;
 
-use overlay_routes::gateway::{self, ANY_HOST, Mode as ListenerProtocol};
-use overlay_routes::normalise::{Checked, Paths};
+use overlay_routes::gateway::{self, ANY_HOST, ListenerMode as ListenerProtocol};
+use overlay_routes::normalise::{CheckedRequest, PathForm};
 use overlay_routes::{Reason, forwarded};
 
 use super::{record_match, remove_spoofable};
@@ -20,7 +20,7 @@ pub(super) fn route(
     context: &mut RequestContext<'_>,
     tables: &Tables,
     mut port: u16,
-    mut checked: Checked,
+    mut checked: CheckedRequest,
 ) -> Result<Route, EarlyResponse> {
     let listeners = &tables.listeners;
     let mut listener = listeners.find(PortKey::Tcp(port), checked.host()).ok_or(Reason::NoSite)?;
@@ -70,8 +70,8 @@ fn check_connection(
 fn choose_rule(
     context: &mut RequestContext<'_>,
     listener: &GatewayListener,
-    checked: &mut Checked,
-    paths: Paths,
+    checked: &mut CheckedRequest,
+    paths: PathForm,
 ) -> Result<(Arc<CompiledSite>, usize), Reason> {
     let as_received = checked.clone();
     let host = as_received.host();

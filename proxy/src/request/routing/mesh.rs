@@ -5,8 +5,8 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use overlay_routes::access::{self, Access};
-use overlay_routes::normalise::{Checked, Paths};
+use overlay_routes::access::{self, AccessVerdict};
+use overlay_routes::normalise::{CheckedRequest, PathForm};
 use overlay_routes::{Reason, forwarded};
 use overlay_wire::mesh::Side;
 
@@ -41,7 +41,7 @@ pub(super) fn route(
     context: &mut RequestContext<'_>,
     tables: &Tables,
     resolved: ResolvedTicket,
-    checked: Result<Checked, Reason>,
+    checked: Result<CheckedRequest, Reason>,
 ) -> Result<Route, EarlyResponse> {
     let compiled = choose_site(&tables.mesh, &resolved, context.caller)?;
     context.record.count_under(&resolved.series(&compiled.name, &context.shared.observers));
@@ -90,8 +90,8 @@ fn choose_site<'a>(
 fn check_policy(
     context: &mut RequestContext<'_>,
     resolved: &ResolvedTicket,
-    checked: &mut Checked,
-    paths: Paths,
+    checked: &mut CheckedRequest,
+    paths: PathForm,
 ) -> Result<(), Reason> {
     let checks = &resolved.info().checks;
     if checks.is_empty() {
@@ -99,13 +99,13 @@ fn check_policy(
     }
 
     match access::admit(checks, &mut context.head, checked, paths) {
-        Access::Allowed(_) => {}
-        Access::Audited(rule) => {
+        AccessVerdict::Allowed(_) => {}
+        AccessVerdict::Audited(rule) => {
             context.record.series().count(Event::Audited);
             context.record.describe(|line| line.audited_by = Some(rule.to_owned()));
             context.record.force_log();
         }
-        Access::Refused(rule, reason) => {
+        AccessVerdict::Refused(rule, reason) => {
             context.record.describe(|line| line.refused_by = Some(rule.to_owned()));
             return Err(reason);
         }
@@ -117,8 +117,8 @@ fn check_policy(
 fn choose_rule(
     context: &mut RequestContext<'_>,
     compiled: &CompiledSite,
-    checked: &mut Checked,
-    paths: Paths,
+    checked: &mut CheckedRequest,
+    paths: PathForm,
 ) -> Result<usize, Reason> {
     if !compiled.identity.is_empty() {
         forwarded::remove_alike(&mut context.head.headers, &compiled.identity);

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use hyper::header;
 use overlay_routes::Reason;
-use overlay_routes::normalise::Checked;
-use overlay_routes::rewrite::{Matched, Redirect, Scheme};
-use overlay_routes::site::Plain;
+use overlay_routes::normalise::CheckedRequest;
+use overlay_routes::rewrite::{MatchedPath, Redirect, Scheme};
+use overlay_routes::site::PlainHttp;
 
 use super::{record_match, remove_spoofable};
 use crate::request::context::{RequestContext, Route};
@@ -21,7 +21,7 @@ pub(super) fn route(
     context: &mut RequestContext<'_>,
     tables: &Tables,
     network: Network,
-    mut checked: Checked,
+    mut checked: CheckedRequest,
 ) -> Result<Route, EarlyResponse> {
     intercept_challenge(context, checked.host())?;
 
@@ -69,7 +69,7 @@ fn check_connection(
     tables: &Tables,
     network: Network,
     compiled: &CompiledSite,
-    checked: &Checked,
+    checked: &CheckedRequest,
 ) -> Result<(), EarlyResponse> {
     let settings = &compiled.site.settings;
     let scheme = context.client.scheme;
@@ -89,13 +89,14 @@ fn check_connection(
     }
 
     let has_tls = || context.shared.certificates.expects_tls(compiled, checked.host(), tables);
-    if scheme == Scheme::Http && (needs_own_tls || settings.http == Plain::Redirect && has_tls()) {
+    if scheme == Scheme::Http && (needs_own_tls || settings.http == PlainHttp::Redirect && has_tls()) {
         let port = match network {
             Network::Host => Some(tables.settings.https_port),
             Network::Overlay => None,
         };
         let redirect = Redirect { scheme: Some(Scheme::Https), port, ..Redirect::default() };
-        let location = redirect.location(Matched { prefix: "", regex: None }, (scheme, checked), &context.head.uri)?;
+        let location =
+            redirect.location(MatchedPath { prefix: "", regex: None }, (scheme, checked), &context.head.uri)?;
         return Err(local_response_with(Reason::HttpsOnly, header::LOCATION, location).into());
     }
     Ok(())
@@ -105,7 +106,7 @@ fn choose_rule(
     context: &mut RequestContext<'_>,
     tables: &Tables,
     compiled: &CompiledSite,
-    checked: &mut Checked,
+    checked: &mut CheckedRequest,
 ) -> Result<usize, EarlyResponse> {
     remove_spoofable(context, compiled);
     Ok(compiled.site.route(&mut context.head, checked, tables.settings.normalise_paths)?)

@@ -3,7 +3,7 @@
 use hyper::Response;
 
 use overlay_routes::Reason;
-use overlay_routes::balance::Outcome;
+use overlay_routes::balance::AttemptOutcome;
 
 use crate::protocol::Inbound;
 
@@ -46,15 +46,15 @@ impl Failure {
 }
 
 /// How an attempt counts for the instance's health; `None` if it says nothing about it.
-pub(super) fn outcome(result: &AttemptResult) -> Option<Outcome> {
+pub(super) fn outcome(result: &AttemptResult) -> Option<AttemptOutcome> {
     match result {
-        Ok(response) if matches!(response.status().as_u16(), 502..=504) => Some(Outcome::Failed),
-        Ok(_) => Some(Outcome::Answered),
+        Ok(response) if matches!(response.status().as_u16(), 502..=504) => Some(AttemptOutcome::Failed),
+        Ok(_) => Some(AttemptOutcome::Answered),
         // One rule's wrong TLS settings or protocol must not take the instance from the others.
         Err(Failure::Unreachable(Reason::BackendTls | Reason::BackendClosed | Reason::Timeout)) => {
-            Some(Outcome::Failed)
+            Some(AttemptOutcome::Failed)
         }
-        Err(Failure::Unreachable(_)) => Some(Outcome::Unreachable),
+        Err(Failure::Unreachable(_)) => Some(AttemptOutcome::Unreachable),
         Err(Failure::Unsent | Failure::Stale | Failure::Expired | Failure::Client(_)) => None,
         // A gRPC server cancels a call at the client's own deadline.
         Err(Failure::Reset(h2::Reason::CANCEL)) => None,
@@ -64,6 +64,6 @@ pub(super) fn outcome(result: &AttemptResult) -> Option<Outcome> {
             | Failure::AttemptTimeout
             | Failure::RequestTimeout
             | Failure::InvalidResponse,
-        ) => Some(Outcome::Failed),
+        ) => Some(AttemptOutcome::Failed),
     }
 }

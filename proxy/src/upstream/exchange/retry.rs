@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use overlay_routes::Reason;
-use overlay_routes::balance::Outcome;
+use overlay_routes::balance::AttemptOutcome;
 
 use super::Call;
 use super::failure::{AttemptResult, Failure, outcome};
@@ -44,7 +44,7 @@ impl Retries {
     pub(super) fn update_health(&self, lease: &Lease, result: &AttemptResult) -> bool {
         match outcome(result) {
             // A success needs no time, which saves reading the clock.
-            Some(Outcome::Answered) => lease.note(Outcome::Answered, 0),
+            Some(AttemptOutcome::Answered) => lease.note(AttemptOutcome::Answered, 0),
             // An instance that one request tries again and again has failed once.
             Some(failed) if !self.tried.contains(&lease.instance.address) => lease.note(failed, now_ms()),
             _ => false,

@@ -11,7 +11,7 @@ use overlay_routes::Reason;
 use overlay_routes::backend_url::{mark_url_pass, url_passes};
 use overlay_routes::headers::remove_connection_headers;
 use overlay_routes::normalise::tokens;
-use overlay_routes::rule::Protocol;
+use overlay_routes::rule::UpstreamProtocol;
 
 use super::failure::{AttemptResult, Failure};
 use super::{Attempt, Call};
@@ -45,7 +45,7 @@ pub(super) async fn send(attempt: &Attempt<'_>, lease: &mut Lease) -> AttemptRes
     Ok(response)
 }
 
-async fn connect(attempt: &Attempt<'_>, lease: &Lease, protocol: Protocol) -> Result<Stream, Failure> {
+async fn connect(attempt: &Attempt<'_>, lease: &Lease, protocol: UpstreamProtocol) -> Result<Stream, Failure> {
     let Call { transport, downstream, .. } = attempt.call;
     let opened = transport.open(lease.address(), protocol, downstream.addresses).await;
     opened.map_err(|error| attempt.fail(Failure::Unreachable(error.reason), error.cause))

@@ -8,7 +8,7 @@ const SITE: &str =
 
 /// A request as lines: method, target and headers. Whatever is accepted is its own normal form, and no rewrite leaves its directory.
 pub fn request(bytes: &[u8]) {
-    if let proxy_protocol::Header::Whole(length, _) = proxy_protocol::parse(bytes) {
+    if let proxy_protocol::ProxyHeader::Whole(length, _) = proxy_protocol::parse(bytes) {
         assert!(length <= bytes.len());
     }
     let mut lines = bytes.split(|byte| *byte == b'\n');
@@ -38,7 +38,7 @@ pub fn request(bytes: &[u8]) {
 /// A path that is forwarded belongs to its rule both as it stands and in its normal form.
 fn route_as_sent(site: &Site, mut head: http::request::Parts) {
     let Ok(mut checked) = normalise::framing(&mut head) else { return };
-    let Ok(at) = site.route(&mut head, &mut checked, normalise::Paths::AsSent) else { return };
+    let Ok(at) = site.route(&mut head, &mut checked, normalise::PathForm::AsSent) else { return };
 
     let normal = normalise::path(head.uri.path());
     for path in normal.as_deref().into_iter().chain([head.uri.path()]) {

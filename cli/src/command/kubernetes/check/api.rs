@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use overlay_routes::kubernetes::Key;
+use overlay_routes::kubernetes::ObjectKey;
 use overlay_wire::Prefix;
 use serde::Deserialize;
 use serde_json::Value;
@@ -42,8 +42,8 @@ impl<Spec, Status> Object<Spec, Status> {
         &self.metadata.name
     }
 
-    pub(super) fn key(&self) -> Key {
-        Key::new(&self.metadata.namespace, &self.metadata.name)
+    pub(super) fn key(&self) -> ObjectKey {
+        ObjectKey::new(&self.metadata.namespace, &self.metadata.name)
     }
 
     /// `NAMESPACE/NAME`.

@@ -19,7 +19,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay_routes::kubernetes::ingress::Fidelity;
+use overlay_routes::kubernetes::ingress::IngressFidelity;
 use serde_json::{Value, json};
 
 pub(super) use self::assessment::IngressAssessment;
@@ -94,7 +94,7 @@ impl TargetClass<'_> {
                 note_gaps(&gaps, member.ingress, &mut assessment);
             }
             if self.installed.removed_classes.contains(self.name) {
-                assessment.verdict = Fidelity::Refused;
+                assessment.verdict = IngressFidelity::Refused;
                 assessment.reasons.insert(0, "its class is missing from the chart's value gateway.classes".to_owned());
             }
             if self.cluster.services.is_err() {

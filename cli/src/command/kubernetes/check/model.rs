@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use overlay_routes::kubernetes::ingress::IngressSpec;
 use overlay_routes::kubernetes::service::ServiceSpec;
-use overlay_routes::kubernetes::{Key, lenient};
+use overlay_routes::kubernetes::{ObjectKey, lenient};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -71,8 +71,8 @@ pub(super) struct ClusterObjects {
     pub(super) gateway_controller: ObjectList<Workload>,
     pub(super) local_mtus: Vec<(IpAddr, u32)>,
     /// The Ingresses and Services as the controller's translation reads them.
-    pub(super) ingress_specs: BTreeMap<Key, IngressSpec>,
-    pub(super) service_specs: BTreeMap<Key, ServiceSpec>,
+    pub(super) ingress_specs: BTreeMap<ObjectKey, IngressSpec>,
+    pub(super) service_specs: BTreeMap<ObjectKey, ServiceSpec>,
     pub(super) named: NamedObjects,
 }
 
@@ -85,7 +85,7 @@ fn single<T: DeserializeOwned + Default>(answer: &KubectlAnswer) -> ObjectList<T
     Ok(object.is_object().then(|| lenient::read(object)).into_iter().collect())
 }
 
-fn specs<T: DeserializeOwned + Default>(answer: &KubectlAnswer) -> BTreeMap<Key, T> {
+fn specs<T: DeserializeOwned + Default>(answer: &KubectlAnswer) -> BTreeMap<ObjectKey, T> {
     many::<Object<T>>(answer).into_iter().flatten().map(|object| (object.key(), object.spec)).collect()
 }
 
@@ -126,7 +126,7 @@ impl ClusterObjects {
 
     /// The pod of our DaemonSet, if that is installed.
     pub(super) fn own_pod(&self) -> Option<&PodSpec> {
-        let set = known(&self.daemon_sets).iter().find(|set| set.key() == Key::new(NAMESPACE, DAEMON_SET));
+        let set = known(&self.daemon_sets).iter().find(|set| set.key() == ObjectKey::new(NAMESPACE, DAEMON_SET));
         set.map(|set| &set.spec.template.spec)
     }
 

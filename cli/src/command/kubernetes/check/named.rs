@@ -6,7 +6,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use overlay_routes::kubernetes::Key;
+use overlay_routes::kubernetes::ObjectKey;
 use serde_json::{Value, json};
 
 use crate::command::kubernetes::kubectl::Kubectl;
@@ -35,7 +35,7 @@ impl NamedKind {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct NamedReference {
     pub(super) kind: NamedKind,
-    pub(super) key: Key,
+    pub(super) key: ObjectKey,
 }
 
 impl fmt::Display for NamedReference {
@@ -55,7 +55,7 @@ pub(super) struct NamedObjects {
 
 impl NamedObjects {
     /// The `data` of an object. The first request fails, and marks the object for [`Self::read_requested`].
-    pub(super) fn data(&self, kind: NamedKind, key: &Key) -> Result<&Value, &str> {
+    pub(super) fn data(&self, kind: NamedKind, key: &ObjectKey) -> Result<&Value, &str> {
         if !is_name(&key.namespace) || !is_name(&key.name) {
             return Ok(&Value::Null);
         }
@@ -130,7 +130,7 @@ fn fetch_batch(kubectl: &Kubectl, batch: &[NamedReference]) -> Vec<NamedData> {
 }
 
 /// The line of kubectl's errors that names an object, or else the last one.
-fn line_about<'a>(message: &'a str, key: &Key) -> &'a str {
+fn line_about<'a>(message: &'a str, key: &ObjectKey) -> &'a str {
     let quoted = format!("\"{}\"", key.name);
     message.lines().find(|line| line.contains(&quoted)).or(message.lines().last()).unwrap_or_default()
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use overlay_routes::kubernetes::ingress::{Fidelity, GENERAL_DIFFERENCES};
+use overlay_routes::kubernetes::ingress::{GENERAL_DIFFERENCES, IngressFidelity};
 
 use super::ingresses::{IngressAssessment, MigrationReport};
 use super::model::{CheckFinding, CheckSeverity};
@@ -54,13 +54,14 @@ pub(super) fn report_lines(report: &MigrationReport) -> Vec<String> {
         lines.extend(verdict_lines(&ingresses));
     }
 
-    let count = |verdict: Fidelity| {
+    let count = |verdict: IngressFidelity| {
         let count = report.ingresses.iter().filter(|ingress| ingress.verdict == verdict).count();
         format!("{count} {}", verdict_text(verdict))
     };
-    let mut counts = Vec::from([Fidelity::Same, Fidelity::Different, Fidelity::Refused].map(count));
-    if report.ingresses.iter().any(|ingress| ingress.verdict == Fidelity::NotCompared) {
-        counts.push(count(Fidelity::NotCompared));
+    let mut counts =
+        Vec::from([IngressFidelity::Same, IngressFidelity::Different, IngressFidelity::Refused].map(count));
+    if report.ingresses.iter().any(|ingress| ingress.verdict == IngressFidelity::NotCompared) {
+        counts.push(count(IngressFidelity::NotCompared));
     }
     lines.extend([String::new(), format!("Ingresses: {}", counts.join(", "))]);
     lines
@@ -97,11 +98,11 @@ fn details(ingress: &IngressAssessment) -> Vec<String> {
     details
 }
 
-fn verdict_text(verdict: Fidelity) -> &'static str {
+fn verdict_text(verdict: IngressFidelity) -> &'static str {
     match verdict {
-        Fidelity::Same => "the same",
-        Fidelity::NotCompared => "not compared",
-        Fidelity::Different => "different",
-        Fidelity::Refused => "refused",
+        IngressFidelity::Same => "the same",
+        IngressFidelity::NotCompared => "not compared",
+        IngressFidelity::Different => "different",
+        IngressFidelity::Refused => "refused",
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use overlay_control::api::ApiError;
 use overlay_control::codes::Code;
-use overlay_routes::site::Table;
+use overlay_routes::site::KeyTable;
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::edge::MAX_HOSTS;
 use serde_json::Value;
@@ -20,7 +20,7 @@ const PROXY_NAME: &str = "edge";
 pub(crate) struct DelegatedDomain {
     pub(crate) name: String,
     /// The keys below the proxy's `acme` that the user has given.
-    pub(crate) acme: Table,
+    pub(crate) acme: KeyTable,
 }
 
 /// The proxies and delegations in effect, as this host sees them.
@@ -30,7 +30,7 @@ pub(crate) struct SitesSurvey {
     pub(super) host: Option<String>,
     /// The ids of the other members, by name.
     pub(super) members: BTreeMap<String, String>,
-    pub(super) definitions: BTreeMap<Key, Table>,
+    pub(super) definitions: BTreeMap<Key, KeyTable>,
     pub(super) record: SetupRecord,
 }
 
@@ -48,7 +48,7 @@ pub(crate) struct SiteChanges {
 #[derive(Debug)]
 pub(crate) struct PlannedEdit {
     pub(super) key: Key,
-    pub(super) table: Table,
+    pub(super) table: KeyTable,
     summary: String,
 }
 
@@ -122,7 +122,7 @@ impl SitesSurvey {
     /// Returns the record for the cluster: the written definitions that are still active, and the roles with this host's own.
     pub(super) fn shared_record(&self) -> SharedRecord {
         let written = self.definitions.iter().filter(|(key, table)| self.record.has_written(key, table));
-        let written: Vec<(Key, Table)> = written.map(|(key, table)| (key.clone(), table.clone())).collect();
+        let written: Vec<(Key, KeyTable)> = written.map(|(key, table)| (key.clone(), table.clone())).collect();
 
         let role_in = |key: &Key| if key.kind == Kind::PROXY { SiteRole::Proxy } else { SiteRole::InstancesOnly };
         let own_roles =
@@ -134,7 +134,7 @@ impl SitesSurvey {
         SharedRecord { added, written }
     }
 
-    fn add_proxy(&self, acme: &Table, changes: &mut SiteChanges) {
+    fn add_proxy(&self, acme: &KeyTable, changes: &mut SiteChanges) {
         let mut hosts = self.hosts_with(&[SiteRole::Proxy]);
         if hosts.len() > MAX_HOSTS {
             let left_out = hosts.split_off(MAX_HOSTS).join(", ");
@@ -149,21 +149,27 @@ impl SitesSurvey {
             ));
         }
 
-        let table = Table::from_iter([("acme".to_owned(), acme.clone().into())]);
+        let table = KeyTable::from_iter([("acme".to_owned(), acme.clone().into())]);
         let mut edit = with_hosts(Key::new(Kind::PROXY, PROXY_NAME), table, &hosts);
         edit.summary += &format!(" at ports 80 and 443, and {}", ordering(acme));
         changes.edits.push(edit);
         changes.adds_proxy = true;
     }
 
-    fn use_proxy(&self, key: &Key, table: &Table, desired: &Table, changes: &mut SiteChanges) -> Result<(), ApiError> {
+    fn use_proxy(
+        &self,
+        key: &Key,
+        table: &KeyTable,
+        desired: &KeyTable,
+        changes: &mut SiteChanges,
+    ) -> Result<(), ApiError> {
         if !includes(table, self.own_name()) {
             changes.notes.push(format!("requests arrive at {key}, which runs on {}", hosts_of(table).join(", ")));
         }
 
         let present = match table.get("acme") {
             Some(Value::Object(settings)) => Some(settings.clone()),
-            Some(Value::Bool(true)) => Some(Table::new()),
+            Some(Value::Bool(true)) => Some(KeyTable::new()),
             _ => None,
         };
         let mut acme = present.clone().unwrap_or_default();
@@ -197,7 +203,7 @@ impl SitesSurvey {
             Some((key, table)) => changes.notes.push(advice_to_add(key, table, self.own_name())),
             None => {
                 let hosts = self.hosts_with(&[SiteRole::Proxy, SiteRole::InstancesOnly]);
-                changes.edits.push(with_hosts(Key::new(Kind::DELEGATION, name), Table::new(), &hosts));
+                changes.edits.push(with_hosts(Key::new(Kind::DELEGATION, name), KeyTable::new(), &hosts));
             }
         }
         changes.notes.dedup();
@@ -214,23 +220,23 @@ impl SitesSurvey {
         self.host.as_deref().unwrap_or("this host")
     }
 
-    pub(super) fn proxy_of(&self, host: &str) -> Option<(&Key, &Table)> {
+    pub(super) fn proxy_of(&self, host: &str) -> Option<(&Key, &KeyTable)> {
         self.all(Kind::PROXY).find(|(_, table)| includes(table, host))
     }
 
-    fn all(&self, kind: Kind) -> impl Iterator<Item = (&Key, &Table)> {
+    fn all(&self, kind: Kind) -> impl Iterator<Item = (&Key, &KeyTable)> {
         self.definitions.iter().filter(move |(key, _)| key.kind == kind)
     }
 }
 
-fn hosts_of(table: &Table) -> Vec<&str> {
+fn hosts_of(table: &KeyTable) -> Vec<&str> {
     match table.get("hosts") {
         Some(Value::Array(hosts)) => hosts.iter().filter_map(Value::as_str).collect(),
         single => single.and_then(Value::as_str).into_iter().collect(),
     }
 }
 
-fn includes(table: &Table, host: &str) -> bool {
+fn includes(table: &KeyTable, host: &str) -> bool {
     hosts_of(table).into_iter().any(|listed| listed == host || listed == "all")
 }
 
@@ -238,7 +244,7 @@ fn covers(pattern: &str, name: &str) -> bool {
     pattern == name || pattern.strip_prefix('*').is_some_and(|suffix| name.ends_with(suffix))
 }
 
-fn with_hosts(key: Key, mut table: Table, hosts: &[&str]) -> PlannedEdit {
+fn with_hosts(key: Key, mut table: KeyTable, hosts: &[&str]) -> PlannedEdit {
     table.insert("hosts".to_owned(), hosts.into());
 
     let hosts = hosts.join(", ");
@@ -249,14 +255,14 @@ fn with_hosts(key: Key, mut table: Table, hosts: &[&str]) -> PlannedEdit {
     PlannedEdit { key, table, summary }
 }
 
-fn ordering(acme: &Table) -> String {
+fn ordering(acme: &KeyTable) -> String {
     let authority = acme.get("directory").and_then(Value::as_str).unwrap_or("Let's Encrypt");
     let is_by_dns = acme.get("challenge").is_some_and(|challenge| challenge == "dns-01");
     let method = if is_by_dns { " by DNS, with /etc/overlay-proxy/acme.env," } else { "" };
     format!("orders certificates{method} from {authority}, whose terms you accept")
 }
 
-fn advice_to_add(key: &Key, table: &Table, host: &str) -> String {
+fn advice_to_add(key: &Key, table: &KeyTable, host: &str) -> String {
     let verb = if key.kind == Kind::PROXY { "proxy set" } else { "site allow" };
     let command = format!("overlayctl {verb} '{}' --hosts {},{host}", key.name, hosts_of(table).join(","));
     format!("{key} is not on record as the work of `setup`, so it is left alone; `{command}` adds {host}")

@@ -13,7 +13,7 @@ use std::path::Path;
 use overlay_config::durable;
 use overlay_control::api::{ApiError, SETUP_RECORD};
 use overlay_control::codes::Code;
-use overlay_routes::site::Table;
+use overlay_routes::site::KeyTable;
 use overlay_wire::definition::Key;
 use serde::{Deserialize, Serialize};
 
@@ -42,14 +42,14 @@ pub(super) struct SetupRecord {
     owner: String,
     /// The hosts that `node add` has added, by id, because another machine may take a name.
     pub(super) added: BTreeMap<String, SiteRole>,
-    pub(super) written: Vec<(Key, Table)>,
+    pub(super) written: Vec<(Key, KeyTable)>,
 }
 
 /// The part of the record that all hosts have.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct SharedRecord {
     pub(super) added: BTreeMap<String, SiteRole>,
-    pub(super) written: Vec<(Key, Table)>,
+    pub(super) written: Vec<(Key, KeyTable)>,
 }
 
 impl SharedRecord {
@@ -98,7 +98,7 @@ impl SetupRecord {
         }
     }
 
-    pub(super) fn has_written(&self, key: &Key, table: &Table) -> bool {
+    pub(super) fn has_written(&self, key: &Key, table: &KeyTable) -> bool {
         self.written.iter().any(|(known_key, known_table)| known_key == key && known_table == table)
     }
 }

@@ -6,7 +6,7 @@ use overlay_wire::definition::Kind;
 
 use super::*;
 
-fn table(value: Value) -> Table {
+fn table(value: Value) -> KeyTable {
     serde_json::from_value(value).unwrap()
 }
 

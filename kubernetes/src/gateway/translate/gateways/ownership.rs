@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use overlay_routes::claims::{self, Claims, SHARE_ANNOTATION};
+use overlay_routes::claims::{self, HostClaims, SHARE_ANNOTATION};
 use overlay_routes::gateway::ANY_HOST;
 
 use super::attachment::{ListenerBinding, RouteAttachment, intersection, lies_in};
@@ -18,7 +18,7 @@ use crate::gateway::translate::listeners::ListenerState;
 pub(super) struct HostnameOwnership<'a> {
     gateway_namespace: &'a str,
     /// A name that is held at only one port is written as `HOST:PORT`.
-    pub(super) claims: Claims,
+    pub(super) claims: HostClaims,
     /// The names in `claims` that tenants hold.
     tenant_names: BTreeSet<String>,
 }
@@ -29,9 +29,9 @@ impl<'a> HostnameOwnership<'a> {
     pub(super) fn settle(
         gateway_namespace: &'a str,
         attachments: &[RouteAttachment<'_>],
-        earlier: Option<&Claims>,
+        earlier: Option<&HostClaims>,
     ) -> Self {
-        let mut ownership = Self { gateway_namespace, claims: Claims::default(), tenant_names: BTreeSet::new() };
+        let mut ownership = Self { gateway_namespace, claims: HostClaims::default(), tenant_names: BTreeSet::new() };
         match earlier {
             Some(earlier) => ownership.restore(attachments, earlier),
             None => ownership.restore_from_statuses(attachments),
@@ -86,7 +86,7 @@ impl<'a> HostnameOwnership<'a> {
         Ok(())
     }
 
-    fn restore(&mut self, attachments: &[RouteAttachment<'_>], earlier: &Claims) {
+    fn restore(&mut self, attachments: &[RouteAttachment<'_>], earlier: &HostClaims) {
         let mut port_owners = Vec::new();
         for RouteAttachment { route, bindings, .. } in attachments {
             for binding in bindings.iter().flatten() {

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use overlay_routes::gateway::{Listener, Mode, RouteRule, SiteRules};
-use overlay_routes::kubernetes::Plan;
+use overlay_routes::gateway::{ListenerMode, PlannedListener, RouteRule, SiteRules};
+use overlay_routes::kubernetes::GatewayPlan;
 use overlay_routes::matching::RegexOrder;
-use overlay_routes::names::Names;
+use overlay_routes::names::HostNameMap;
 use overlay_routes::rule::ValueMatch;
 use overlay_routes::values::Field;
 
@@ -14,8 +14,8 @@ use super::auxiliary::is_auxiliary;
 use crate::gateway::kind::Kind;
 use crate::gateway::translate::listeners::{AttachedRoute, ListenerState, sees_host_names};
 
-pub(super) fn build(gateway_namespace: &str, listeners: Vec<ListenerState<'_>>) -> Plan {
-    let mut plan = Plan::default();
+pub(super) fn build(gateway_namespace: &str, listeners: Vec<ListenerState<'_>>) -> GatewayPlan {
+    let mut plan = GatewayPlan::default();
     let mut broken = Vec::new();
     for mut listener in listeners {
         let Some(config) = listener.config.take() else { continue };
@@ -33,15 +33,16 @@ pub(super) fn build(gateway_namespace: &str, listeners: Vec<ListenerState<'_>>) 
     plan
 }
 
-fn add_sites(plan: &mut Plan, gateway_namespace: &str, listener: &ListenerState<'_>, config: &Listener) {
-    let mut wildcard_owners = Names::default();
+fn add_sites(plan: &mut GatewayPlan, gateway_namespace: &str, listener: &ListenerState<'_>, config: &PlannedListener) {
+    let mut wildcard_owners = HostNameMap::default();
     for (hostname, routes) in listener.sites.iter().filter(|(hostname, _)| hostname.starts_with('*')) {
         wildcard_owners.insert(hostname, namespaces(routes));
     }
 
     for (hostname, routes) in &listener.sites {
         // Of several routes for one stream, the oldest gets it.
-        let routes = if matches!(config.mode, Mode::Http | Mode::Https) { &routes[..] } else { &routes[..1] };
+        let routes =
+            if matches!(config.mode, ListenerMode::Http | ListenerMode::Https) { &routes[..] } else { &routes[..1] };
         let has_pages = routes
             .iter()
             .any(|it| it.route.meta.kind == Kind::HttpRoute && it.translated.rules.iter().any(takes_any_path));
@@ -72,13 +73,13 @@ fn namespaces<'a>(routes: &[AttachedRoute<'a>]) -> BTreeSet<&'a str> {
 }
 
 /// A listener without keys or sites that takes the hosts of a broken one. A wider listener would serve them without their policies.
-fn placeholder(served: &[Listener], broken: &Listener) -> Option<Listener> {
+fn placeholder(served: &[PlannedListener], broken: &PlannedListener) -> Option<PlannedListener> {
     let same_port: Vec<_> =
-        served.iter().filter(|listener| listener.port == broken.port && listener.mode != Mode::Udp).collect();
+        served.iter().filter(|listener| listener.port == broken.port && listener.mode != ListenerMode::Udp).collect();
     if same_port.iter().any(|listener| listener.hostname == broken.hostname) {
         return None;
     }
-    Some(Listener::new(&broken.name, broken.port, same_port.first()?.mode, &broken.hostname))
+    Some(PlannedListener::new(&broken.name, broken.port, same_port.first()?.mode, &broken.hostname))
 }
 
 fn takes_any_path(RouteRule { rule, .. }: &RouteRule) -> bool {

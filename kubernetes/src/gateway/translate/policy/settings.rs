@@ -3,14 +3,14 @@
 use std::num::NonZeroU32;
 use std::sync::Arc;
 
-use overlay_routes::gateway::{Backend, RouteRule, auth_target};
-use overlay_routes::jwt::Jwt;
+use overlay_routes::gateway::{RouteBackend, RouteRule, auth_target};
+use overlay_routes::jwt::JwtPolicy;
 use overlay_routes::kubernetes::ingress::SecretError;
-use overlay_routes::kubernetes::{Key, Pool};
+use overlay_routes::kubernetes::{ObjectKey, PlannedPool};
 use overlay_routes::limit::RateLimit;
-use overlay_routes::rule::{self, ForwardAuth, Limits, Retry, User, Violation};
+use overlay_routes::rule::{self, ForwardAuth, HtpasswdUser, RetryPolicy, RuleLimits, RuleViolation};
 use overlay_routes::values::{Range, Size};
-use overlay_routes::{Invalid, Rule};
+use overlay_routes::{Rule, ValidationError};
 
 use crate::gateway::object::RoutePolicy;
 use crate::gateway::outcome::ConditionFault;
@@ -22,7 +22,7 @@ use crate::gateway::translate::references::users;
 #[derive(Debug, Clone, thiserror::Error)]
 pub(in crate::gateway::translate) enum InvalidPolicy {
     #[error(transparent)]
-    Value(#[from] Invalid),
+    Value(#[from] ValidationError),
     #[error(transparent)]
     Secret(#[from] SecretError),
     #[error("{}", .0.message)]
@@ -33,12 +33,12 @@ pub(in crate::gateway::translate) enum InvalidPolicy {
     JwtWithBasicAuth,
 }
 
-impl From<Violation> for InvalidPolicy {
-    fn from(violation: Violation) -> Self {
+impl From<RuleViolation> for InvalidPolicy {
+    fn from(violation: RuleViolation) -> Self {
         match violation {
             // The usual messages would name keys that a policy spells differently.
-            Violation::UnclearJwtKeys => Self::UnclearJwtKeys,
-            Violation::JwtWithBasicAuth => Self::JwtWithBasicAuth,
+            RuleViolation::UnclearJwtKeys => Self::UnclearJwtKeys,
+            RuleViolation::JwtWithBasicAuth => Self::JwtWithBasicAuth,
             violation => Self::Value(violation.into()),
         }
     }
@@ -47,25 +47,25 @@ impl From<Violation> for InvalidPolicy {
 /// The settings of a policy. Those that it does not mention are `None`.
 #[derive(Debug)]
 pub(super) struct RoutePolicySettings {
-    basic_auth: Option<Vec<User>>,
+    basic_auth: Option<Vec<HtpasswdUser>>,
     cache: Option<bool>,
     compress: Option<bool>,
     deny_sources: Option<Vec<Range>>,
-    fault: Option<rule::Fault>,
+    fault: Option<rule::FaultInjection>,
     forward_auth: Option<ForwardAuthService>,
-    jwt: Option<Jwt>,
+    jwt: Option<JwtPolicy>,
     max_body: Option<Size>,
     max_requests: Option<NonZeroU32>,
     rate_limit: Option<Vec<RateLimit>>,
-    retry: Option<Retry>,
+    retry: Option<RetryPolicy>,
     sources: Option<Vec<Range>>,
 }
 
 #[derive(Debug)]
 struct ForwardAuthService {
     settings: ForwardAuth,
-    backend: Backend,
-    pool: Arc<Pool>,
+    backend: RouteBackend,
+    pool: Arc<PlannedPool>,
 }
 
 /// The failure to combine source ranges that do not overlap.
@@ -74,7 +74,7 @@ pub(super) struct DisjointSources;
 impl RoutePolicySettings {
     pub(super) fn read(backends: &BackendResolver<'_>, policy: &RoutePolicy) -> Result<Self, InvalidPolicy> {
         let spec = &policy.spec;
-        let password_secret = spec.basic_auth.secret_name.as_ref().map(|name| Key::new(policy.namespace(), name));
+        let password_secret = spec.basic_auth.secret_name.as_ref().map(|name| ObjectKey::new(policy.namespace(), name));
         let settings = Self {
             forward_auth: auth_service(backends, policy)?,
             basic_auth: password_secret.map(|secret| users(backends.objects, &secret)).transpose()?,
@@ -92,7 +92,7 @@ impl RoutePolicySettings {
 
         let mut alone = RouteRule::default();
         settings.apply_to_requests(&mut alone, "");
-        alone.rule.check_within(&Limits::KUBERNETES)?;
+        alone.rule.check_within(&RuleLimits::KUBERNETES)?;
         alone.check()?;
         Ok(settings)
     }
@@ -118,7 +118,7 @@ impl RoutePolicySettings {
         )
     }
 
-    pub(super) fn auth_pool(&self) -> Option<Arc<Pool>> {
+    pub(super) fn auth_pool(&self) -> Option<Arc<PlannedPool>> {
         self.forward_auth.as_ref().map(|auth| Arc::clone(&auth.pool))
     }
 
@@ -191,14 +191,14 @@ fn auth_service(
     Ok(Some(ForwardAuthService { settings, backend: resolved.backend, pool: Arc::new(resolved.pool) }))
 }
 
-fn jwt(spec: PolicyJwt) -> Result<Jwt, Invalid> {
+fn jwt(spec: PolicyJwt) -> Result<JwtPolicy, ValidationError> {
     let PolicyJwt { issuer, audience, keys, keys_url, ca, claims } = spec;
-    Ok(Jwt { issuer, audience, keys, keys_url: keys_url.check("jwt.keys_url")?, ca, claims })
+    Ok(JwtPolicy { issuer, audience, keys, keys_url: keys_url.check("jwt.keys_url")?, ca, claims })
 }
 
-fn retry(spec: PolicyRetry) -> Retry {
+fn retry(spec: PolicyRetry) -> RetryPolicy {
     let PolicyRetry { attempts, statuses, timeout, backoff, unsafe_methods } = spec;
-    Retry { attempts, statuses, timeout, backoff, unsafe_methods }
+    RetryPolicy { attempts, statuses, timeout, backoff, unsafe_methods }
 }
 
 /// The ranges that lie in both lists. It is never empty, because an empty list would admit everybody.

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use overlay_routes::cors::Cors;
+use overlay_routes::cors::CorsPolicy;
 use overlay_routes::kubernetes::fields::{parse, parse_list, parse_optional};
-use overlay_routes::rewrite::{HeaderChanges, Redirect, Rewrite};
+use overlay_routes::rewrite::{HeaderChanges, Redirect, UrlRewrite};
 use overlay_routes::values::{Field, FieldValue};
-use overlay_routes::{Invalid, Rule};
+use overlay_routes::{Rule, ValidationError};
 use overlay_wire::service::Span;
 
 use crate::gateway::resources::route::{
@@ -17,7 +17,7 @@ use crate::gateway::resources::route::{
 const CORS_MAX_AGE_SECONDS: u32 = 5;
 
 /// Sets the key of a rule that a filter stands for, if there is one.
-pub(super) fn apply(filter: &RouteFilter, rule: &mut Rule) -> Result<(), Invalid> {
+pub(super) fn apply(filter: &RouteFilter, rule: &mut Rule) -> Result<(), ValidationError> {
     match filter.r#type {
         FilterType::RequestHeaderModifier => {
             let changes = header_changes(&filter.request_header_modifier);
@@ -35,7 +35,7 @@ pub(super) fn apply(filter: &RouteFilter, rule: &mut Rule) -> Result<(), Invalid
     Ok(())
 }
 
-pub(super) fn header_changes(filter: &HeaderFilter) -> Result<HeaderChanges, Invalid> {
+pub(super) fn header_changes(filter: &HeaderFilter) -> Result<HeaderChanges, ValidationError> {
     Ok(HeaderChanges {
         add: headers("add", &filter.add)?,
         remove: parse_list("remove", &filter.remove)?,
@@ -51,7 +51,7 @@ pub(super) fn mirrored_percent(filter: &MirrorFilter) -> f64 {
     }
 }
 
-fn headers(key: &str, specs: &[HttpHeader]) -> Result<BTreeMap<Field, FieldValue>, Invalid> {
+fn headers(key: &str, specs: &[HttpHeader]) -> Result<BTreeMap<Field, FieldValue>, ValidationError> {
     // Of names that differ only in case, the one that sorts last counts.
     let sorted: BTreeMap<_, _> = specs.iter().map(|header| (&header.name, &header.value)).collect();
 
@@ -63,16 +63,16 @@ fn headers(key: &str, specs: &[HttpHeader]) -> Result<BTreeMap<Field, FieldValue
     Ok(headers)
 }
 
-fn rewrite(filter: &RewriteFilter) -> Result<Rewrite, Invalid> {
-    Ok(Rewrite {
+fn rewrite(filter: &RewriteFilter) -> Result<UrlRewrite, ValidationError> {
+    Ok(UrlRewrite {
         host: parse_optional("rewrite.host", filter.hostname.as_deref())?,
         path: parse_optional("rewrite.path", filter.path.replace_full_path.as_deref().map(or_root))?,
         prefix: parse_optional("rewrite.prefix", filter.path.replace_prefix_match.as_deref().map(or_root))?,
-        ..Rewrite::default()
+        ..UrlRewrite::default()
     })
 }
 
-fn redirect(filter: &RedirectFilter) -> Result<Redirect, Invalid> {
+fn redirect(filter: &RedirectFilter) -> Result<Redirect, ValidationError> {
     Ok(Redirect {
         host: parse_optional("redirect.host", filter.hostname.as_deref())?,
         path: parse_optional("redirect.path", filter.path.replace_full_path.as_deref().map(or_root))?,
@@ -87,8 +87,8 @@ fn or_root(path: &str) -> &str {
     if path.is_empty() { "/" } else { path }
 }
 
-fn cors(filter: &CorsFilter) -> Result<Cors, Invalid> {
-    Ok(Cors {
+fn cors(filter: &CorsFilter) -> Result<CorsPolicy, ValidationError> {
+    Ok(CorsPolicy {
         expose: parse_list("cors.expose", &filter.expose_headers)?,
         headers: parse_list("cors.headers", &filter.allow_headers)?,
         methods: parse_list("cors.methods", &filter.allow_methods)?,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use overlay_routes::kubernetes::fields::{parse, parse_list, parse_optional};
 use overlay_routes::rule::ValueMatch;
-use overlay_routes::{Invalid, Rule};
+use overlay_routes::{Rule, ValidationError};
 use serde::de::DeserializeOwned;
 
 use crate::gateway::resources::route::{
@@ -15,7 +15,7 @@ use crate::gateway::resources::route::{
 const ANY_SEGMENT: &str = "[^/]+";
 
 /// A rule that matches the same requests, and does nothing with them.
-pub(super) fn condition(spec: &RouteMatch) -> Result<Rule, Invalid> {
+pub(super) fn condition(spec: &RouteMatch) -> Result<Rule, ValidationError> {
     let mut rule = match &spec.method {
         Some(MethodMatch::Grpc(method)) => path(&grpc_path(method))?,
         Some(MethodMatch::Http(method)) => Rule { method: parse_list("method", &[method])?, ..path(&spec.path)? },
@@ -27,7 +27,7 @@ pub(super) fn condition(spec: &RouteMatch) -> Result<Rule, Invalid> {
     Ok(rule)
 }
 
-fn path(spec: &PathMatch) -> Result<Rule, Invalid> {
+fn path(spec: &PathMatch) -> Result<Rule, ValidationError> {
     let value = spec.value.as_deref();
     let mut rule = Rule::default();
     match spec.r#type {
@@ -57,7 +57,7 @@ fn values<Name: DeserializeOwned + Ord>(
     key: &str,
     specs: &[NamedMatch],
     normalise: fn(&str) -> String,
-) -> Result<BTreeMap<Name, ValueMatch>, Invalid> {
+) -> Result<BTreeMap<Name, ValueMatch>, ValidationError> {
     let mut matches = BTreeMap::new();
     for spec in specs {
         let name = normalise(&spec.name);
@@ -70,7 +70,7 @@ fn values<Name: DeserializeOwned + Ord>(
         let value = match (&spec.value, spec.r#type) {
             (Some(text), MatchType::Exact) => ValueMatch::Exactly(text.clone()),
             (Some(regex), MatchType::RegularExpression) => ValueMatch::Like(parse(&key, regex)?),
-            (None, _) => return Err(Invalid::new(key, "it has no value")),
+            (None, _) => return Err(ValidationError::new(key, "it has no value")),
         };
         matches.insert(name, value);
     }

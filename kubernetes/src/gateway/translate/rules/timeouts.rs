@@ -1,8 +1,8 @@
 //! Turns the timeouts and retries of a route into those of a rule.
 
 use overlay_routes::kubernetes::fields::parse_optional;
-use overlay_routes::rule::{Limits, Retry};
-use overlay_routes::{Invalid, Rule};
+use overlay_routes::rule::{RetryPolicy, RuleLimits};
+use overlay_routes::{Rule, ValidationError};
 use overlay_wire::service::Span;
 
 use crate::gateway::resources::route::RuleSpec;
@@ -11,7 +11,7 @@ use crate::gateway::resources::route::RuleSpec;
 const NEVER: Span = Span::from_millis(u32::MAX);
 const DEFAULT_RETRIES: u8 = 2;
 
-pub(super) fn apply(spec: &RuleSpec, rule: &mut Rule) -> Result<(), Invalid> {
+pub(super) fn apply(spec: &RuleSpec, rule: &mut Rule) -> Result<(), ValidationError> {
     let whole_request = timeout(spec.timeouts.request.as_deref())?;
     let each_attempt = timeout(spec.timeouts.backend_request.as_deref())?;
 
@@ -21,14 +21,14 @@ pub(super) fn apply(spec: &RuleSpec, rule: &mut Rule) -> Result<(), Invalid> {
     };
 
     let retries = match retry.attempts {
-        Some(attempts @ 0..) => attempts.min(Limits::KUBERNETES.max_retries.into()) as u8,
+        Some(attempts @ 0..) => attempts.min(RuleLimits::KUBERNETES.max_retries.into()) as u8,
         _ => DEFAULT_RETRIES,
     };
     let attempts = u32::from(retries) + 1;
     let all_attempts = each_attempt.map(|timeout| Span::from_millis(timeout.as_millis().saturating_mul(attempts)));
 
     rule.timeout = whole_request.or(all_attempts);
-    rule.retry = Some(Box::new(Retry {
+    rule.retry = Some(Box::new(RetryPolicy {
         attempts: Some(retries),
         statuses: retry.codes.clone(),
         timeout: each_attempt,
@@ -38,7 +38,7 @@ pub(super) fn apply(spec: &RuleSpec, rule: &mut Rule) -> Result<(), Invalid> {
     Ok(())
 }
 
-fn timeout(text: Option<&str>) -> Result<Option<Span>, Invalid> {
+fn timeout(text: Option<&str>) -> Result<Option<Span>, ValidationError> {
     let timeout: Option<Span> = parse_optional("", text)?;
     Ok(timeout.map(|timeout| if timeout.is_zero() { NEVER } else { timeout }))
 }

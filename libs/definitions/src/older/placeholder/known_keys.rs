@@ -4,7 +4,7 @@
 use overlay_routes::backend_url::is_url;
 use overlay_routes::closed::{items, rules, targets_under};
 use overlay_routes::names::is_host_name;
-use overlay_routes::site::Table;
+use overlay_routes::site::KeyTable;
 use overlay_wire::gossip::sites::Subject;
 use serde_json::Value;
 
@@ -67,13 +67,13 @@ const PROXY_KEYS: [&str; 13] = [
 const ACME_KEYS: [&str; 5] = ["directory", "email", "ca", "challenge", "profile"];
 
 /// Removes the newer keys that a site can do without. None of them guards it, since 0.3.0 normalises every path.
-pub(super) fn reduce_site(table: &mut Table) {
+pub(super) fn reduce_site(table: &mut KeyTable) {
     table.remove(NORMALISE_PATHS);
     remove_keys_of_0_5(table);
 }
 
 /// Removes the newer keys of a proxy. Only `settings` guards sites, and that is refused while such a host runs the proxy.
-pub(super) fn reduce_proxy(table: &mut Table) {
+pub(super) fn reduce_proxy(table: &mut KeyTable) {
     // Any member could otherwise collect the spans.
     if table.contains_key("otlp_hosts") {
         table.remove("otlp");
@@ -89,7 +89,7 @@ pub(super) fn reduce_proxy(table: &mut Table) {
 }
 
 /// Returns the first key of a site that 0.3.0 refuses, for its name or its value.
-pub(super) fn first_newer(subject: Subject, name: &str, site: &Table) -> Option<String> {
+pub(super) fn first_newer(subject: Subject, name: &str, site: &KeyTable) -> Option<String> {
     let is_wildcard = subject == Subject::Site && name.starts_with('*');
     if is_wildcard && site.get("certificate").is_some_and(|source| source == "acme") {
         return Some("certificate".to_owned());
@@ -108,7 +108,7 @@ fn newer_in_rule(key: &str, value: &Value) -> Option<String> {
     }
 
     let Some((_, known)) = TABLE_KEYS.iter().find(|(name, _)| *name == key) else { return Some(key.to_owned()) };
-    let mut inner_keys = items(value).iter().filter_map(Value::as_object).flat_map(Table::keys);
+    let mut inner_keys = items(value).iter().filter_map(Value::as_object).flat_map(KeyTable::keys);
     inner_keys.find(|inner| !known.contains(&inner.as_str())).map(|inner| format!("{key}.{inner}"))
 }
 

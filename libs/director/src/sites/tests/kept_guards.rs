@@ -1,7 +1,7 @@
 //! Guards fail closed: only the service that set one, or an administrator, removes it.
 
 use overlay_routes::Site;
-use overlay_routes::names::Names;
+use overlay_routes::names::HostNameMap;
 use proptest::prelude::*;
 
 use super::*;
@@ -44,7 +44,7 @@ impl Cluster {
 
     /// The outcome of a stranger's request for a.apps.test, without a password.
     fn outcome(&mut self, path: &str) -> Outcome {
-        let mut sites = Names::default();
+        let mut sites = HostNameMap::default();
         for site in self.plan().tables.sites.unwrap() {
             sites.insert(&site.name, Site::parse(&site.name, &site.text).unwrap());
         }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use overlay_plumbing::ports::table::{NAMES_PORT, SERVICES_PORT};
-use overlay_routes::backend_url::{Forbidden, check_address, final_address};
+use overlay_routes::backend_url::{ForbiddenAddress, check_address, final_address};
 use overlay_routes::names::is_below;
 use overlay_routing::definitions::Definitions;
 use overlay_routing::gossip::MemberView;
@@ -26,7 +26,7 @@ const METRICS_PORT: u16 = 9821;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum UrlRefusal {
     #[error("is {0}, which no site may route to")]
-    Forbidden(#[from] Forbidden),
+    Forbidden(#[from] ForbiddenAddress),
     #[error("is a port of overlayd, which no site may route to")]
     Daemon,
     #[error("belongs to a proxy of this cluster, so requests could loop")]

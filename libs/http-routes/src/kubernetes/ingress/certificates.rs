@@ -7,64 +7,69 @@ use std::collections::BTreeSet;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 
-use super::cluster::{Cluster, SecretError};
+use super::cluster::{ClusterLookup, SecretError};
 use super::spec::{IngressObject, IngressTls};
-use super::verdict::Warning;
-use crate::gateway::{ANY_HOST, Credential};
-use crate::kubernetes::Key;
+use super::verdict::IngressWarning;
+use crate::gateway::{ANY_HOST, TlsCredential};
+use crate::kubernetes::ObjectKey;
 use crate::names::{certificate_names, covers};
 
 /// The certificates of one set of proxies.
-pub(super) struct Certificates {
-    default: Option<Result<Certificate, SecretError>>,
-    own: Vec<Credential>,
+pub(super) struct IngressCertificates {
+    default: Option<Result<SecretCertificate, SecretError>>,
+    own: Vec<TlsCredential>,
     /// The hosts that have one of `own`.
     supplied: BTreeSet<String>,
     /// The hosts for which an Ingress asks for TLS.
     secure: BTreeSet<String>,
-    uncovered: Vec<Need>,
+    uncovered: Vec<UncoveredHost>,
 }
 
 /// A host for which its Ingress brings no certificate.
-struct Need {
-    ingress: Key,
+struct UncoveredHost {
+    ingress: ObjectKey,
     host: String,
-    cause: Cause,
+    cause: UncoveredCause,
 }
 
-enum Cause {
+enum UncoveredCause {
     NoTls,
     Unlisted,
     NoSecret,
     Unusable(SecretError),
 }
 
-struct Certificate {
-    credential: Credential,
+struct SecretCertificate {
+    credential: TlsCredential,
     /// Its DNS names; empty if they cannot be read.
     names: Vec<String>,
 }
 
 /// One item of an Ingress's `tls`.
-struct Offer<'a> {
+struct TlsItem<'a> {
     tls: &'a IngressTls,
-    certificate: Option<Result<Certificate, SecretError>>,
+    certificate: Option<Result<SecretCertificate, SecretError>>,
     hosts: Vec<String>,
 }
 
-impl Certificates {
-    pub(super) fn new(default: Option<&Key>, cluster: &mut dyn Cluster) -> Self {
-        let default = default.map(|secret| Certificate::read(cluster, secret));
+impl IngressCertificates {
+    pub(super) fn new(default: Option<&ObjectKey>, cluster: &mut dyn ClusterLookup) -> Self {
+        let default = default.map(|secret| SecretCertificate::read(cluster, secret));
         Self { default, own: Vec::new(), supplied: BTreeSet::new(), secure: BTreeSet::new(), uncovered: Vec::new() }
     }
 
     /// Adds an Ingress with its host names. The oldest must come first.
-    pub(super) fn insert(&mut self, object: IngressObject<'_>, hosts: BTreeSet<String>, cluster: &mut dyn Cluster) {
+    pub(super) fn insert(
+        &mut self,
+        object: IngressObject<'_>,
+        hosts: BTreeSet<String>,
+        cluster: &mut dyn ClusterLookup,
+    ) {
         let mut tls_items = Vec::new();
         for tls in &object.spec.tls {
-            let secret = Key::new(&object.key.namespace, &tls.secret_name);
-            let certificate = (!secret.name.is_empty()).then(|| Certificate::read(cluster, &secret));
-            tls_items.push(Offer { tls, certificate, hosts: Vec::new() });
+            let secret = ObjectKey::new(&object.key.namespace, &tls.secret_name);
+            let certificate = (!secret.name.is_empty()).then(|| SecretCertificate::read(cluster, &secret));
+            tls_items.push(TlsItem { tls, certificate, hosts: Vec::new() });
         }
 
         for host in hosts {
@@ -80,17 +85,17 @@ impl Certificates {
                 self.secure.insert(host.clone());
             }
             let cause = match listed.map(|tls_item| &tls_item.certificate) {
-                Some(Some(Err(error))) => Cause::Unusable(error.clone()),
-                Some(_) => Cause::NoSecret,
-                None if tls_items.is_empty() => Cause::NoTls,
-                None => Cause::Unlisted,
+                Some(Some(Err(error))) => UncoveredCause::Unusable(error.clone()),
+                Some(_) => UncoveredCause::NoSecret,
+                None if tls_items.is_empty() => UncoveredCause::NoTls,
+                None => UncoveredCause::Unlisted,
             };
-            self.uncovered.push(Need { ingress: object.key.clone(), host, cause });
+            self.uncovered.push(UncoveredHost { ingress: object.key.clone(), host, cause });
         }
 
         for tls_item in tls_items.into_iter().filter(|tls_item| !tls_item.hosts.is_empty()) {
             if let Some(Ok(certificate)) = tls_item.certificate {
-                self.own.push(Credential { hosts: Some(tls_item.hosts), ..certificate.credential });
+                self.own.push(TlsCredential { hosts: Some(tls_item.hosts), ..certificate.credential });
             }
         }
     }
@@ -101,38 +106,40 @@ impl Certificates {
     }
 
     /// The warnings about hosts for which no Ingress has a certificate.
-    pub(super) fn warnings(&self) -> impl Iterator<Item = (&Key, Warning)> {
-        self.still_uncovered().filter_map(|Need { ingress, host, cause }| {
+    pub(super) fn warnings(&self) -> impl Iterator<Item = (&ObjectKey, IngressWarning)> {
+        self.still_uncovered().filter_map(|UncoveredHost { ingress, host, cause }| {
             let is_covered = self.default_covers(host);
             let warning = match (cause, &self.default) {
-                (Cause::Unusable(error), _) if is_covered => Warning::DefaultCertificateInstead(error.clone()),
-                (Cause::Unusable(error), _) => Warning::UnusableCertificate(error.clone()),
-                (_, Some(Err(error))) => Warning::UnusableCertificate(error.clone()),
+                (UncoveredCause::Unusable(error), _) if is_covered => {
+                    IngressWarning::DefaultCertificateInstead(error.clone())
+                }
+                (UncoveredCause::Unusable(error), _) => IngressWarning::UnusableCertificate(error.clone()),
+                (_, Some(Err(error))) => IngressWarning::UnusableCertificate(error.clone()),
                 _ if is_covered => return None,
-                (Cause::NoTls, _) => return None,
-                (Cause::Unlisted, _) => Warning::UnlistedHost(host.clone()),
-                (Cause::NoSecret, None) => Warning::NoCertificate,
-                (Cause::NoSecret, Some(_)) => Warning::UncoveredHost(host.clone()),
+                (UncoveredCause::NoTls, _) => return None,
+                (UncoveredCause::Unlisted, _) => IngressWarning::UnlistedHost(host.clone()),
+                (UncoveredCause::NoSecret, None) => IngressWarning::NoCertificate,
+                (UncoveredCause::NoSecret, Some(_)) => IngressWarning::UncoveredHost(host.clone()),
             };
             Some((ingress, warning))
         })
     }
 
     /// The certificates of the listener. The first serves all other names.
-    pub(super) fn into_credentials(mut self, cluster: &dyn Cluster) -> Vec<Credential> {
+    pub(super) fn into_credentials(mut self, cluster: &dyn ClusterLookup) -> Vec<TlsCredential> {
         let hosts = self.still_uncovered().map(|need| &need.host).filter(|host| self.default_covers(host));
         let hosts = Some(hosts.cloned().collect());
 
         let first = match self.default {
-            Some(Ok(certificate)) => Credential { hosts, ..certificate.credential },
+            Some(Ok(certificate)) => TlsCredential { hosts, ..certificate.credential },
             _ => cluster.fallback_certificate(),
         };
         self.own.insert(0, first);
         self.own
     }
 
-    fn choose(&self, tls_items: &[Offer<'_>], host: &str) -> Option<usize> {
-        let find = |fits: &dyn Fn(&Offer<'_>, &Certificate) -> bool| {
+    fn choose(&self, tls_items: &[TlsItem<'_>], host: &str) -> Option<usize> {
+        let find = |fits: &dyn Fn(&TlsItem<'_>, &SecretCertificate) -> bool| {
             tls_items
                 .iter()
                 .position(|tls_item| matches!(&tls_item.certificate, Some(Ok(usable)) if fits(tls_item, usable)))
@@ -146,19 +153,19 @@ impl Certificates {
         matches!(&self.default, Some(Ok(certificate)) if certificate.may_cover(host))
     }
 
-    fn still_uncovered(&self) -> impl Iterator<Item = &Need> {
+    fn still_uncovered(&self) -> impl Iterator<Item = &UncoveredHost> {
         self.uncovered.iter().filter(|need| !self.supplied.contains(&need.host))
     }
 }
 
-impl Offer<'_> {
+impl TlsItem<'_> {
     fn lists(&self, host: &str) -> bool {
         self.tls.hosts.is_empty() || certificate_names(host).any(|name| self.tls.hosts.contains(&name))
     }
 }
 
-impl Certificate {
-    fn read(cluster: &mut dyn Cluster, secret: &Key) -> Result<Self, SecretError> {
+impl SecretCertificate {
+    fn read(cluster: &mut dyn ClusterLookup, secret: &ObjectKey) -> Result<Self, SecretError> {
         let credential = cluster.certificate(secret)?;
         Ok(Self { names: dns_names(&credential.chain).unwrap_or_default(), credential })
     }

@@ -9,8 +9,8 @@ use serde_json::Value;
 use super::annotations;
 use super::protections::PREFIX;
 use super::spec::{Annotations, BUFFERING};
-use super::verdict::{Refusal, Warning};
-use crate::kubernetes::Key;
+use super::verdict::{IngressRefusal, IngressWarning};
+use crate::kubernetes::ObjectKey;
 use crate::values::quoted;
 
 /// The keys of ingress-nginx's ConfigMap that a class takes as annotations of the same name and value.
@@ -48,7 +48,7 @@ const NO_DEFAULTS: [&str; 2] = ["canary", "server-alias"];
 pub struct ClassSettings {
     /// The Secret with the certificate for hosts that have none.
     #[serde(default, deserialize_with = "secret")]
-    pub default_certificate: Option<Key>,
+    pub default_certificate: Option<ObjectKey>,
     /// The annotations that apply unless an Ingress has its own, with or without the prefix of ingress-nginx.
     #[serde(default, deserialize_with = "scalars")]
     pub annotations: Annotations,
@@ -60,12 +60,12 @@ pub struct ClassSettings {
 /// All faults in the default annotations of a class.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
-pub struct ClassError(Vec<Fault>);
+pub struct ClassError(Vec<ClassFault>);
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-enum Fault {
+enum ClassFault {
     #[error(transparent)]
-    Invalid(Refusal),
+    Invalid(IngressRefusal),
     #[error("the annotation {0} is not known; see docs/reference/ingress.md for the names")]
     Unknown(String),
     #[error("the annotation {0} belongs on a single Ingress")]
@@ -88,23 +88,23 @@ impl ClassSettings {
     /// With every unknown name and every invalid value.
     pub fn validate(&self) -> Result<(), ClassError> {
         let (_, verdict) = annotations::read(&Annotations::new(), &self.annotations);
-        let mut faults: Vec<_> = verdict.refusals.into_iter().map(Fault::Invalid).collect();
+        let mut faults: Vec<_> = verdict.refusals.into_iter().map(ClassFault::Invalid).collect();
 
         for warning in verdict.warnings {
             match warning {
-                Warning::UnknownAnnotation(name) => faults.push(Fault::Unknown(name)),
-                Warning::IgnoredValue { name, value, expected } => {
-                    faults.push(Fault::Invalid(Refusal::MalformedAnnotation { name, value, expected }));
+                IngressWarning::UnknownAnnotation(name) => faults.push(ClassFault::Unknown(name)),
+                IngressWarning::IgnoredValue { name, value, expected } => {
+                    faults.push(ClassFault::Invalid(IngressRefusal::MalformedAnnotation { name, value, expected }));
                 }
                 _ => {}
             }
         }
         for name in self.annotations.keys() {
             if NO_DEFAULTS.contains(&name.trim_start_matches(PREFIX)) {
-                faults.push(Fault::NoDefault(name.clone()));
+                faults.push(ClassFault::NoDefault(name.clone()));
             }
             if self.annotations.contains_key(&format!("{PREFIX}{name}")) {
-                faults.push(Fault::Twice(name.clone()));
+                faults.push(ClassFault::Twice(name.clone()));
             }
         }
 
@@ -116,11 +116,11 @@ fn on() -> bool {
     true
 }
 
-fn secret<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Key>, D::Error> {
+fn secret<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<ObjectKey>, D::Error> {
     let text = Option::<String>::deserialize(deserializer)?.unwrap_or_default();
     match text.split('/').collect::<Vec<_>>()[..] {
         [""] => Ok(None),
-        [namespace, name] if !namespace.is_empty() && !name.is_empty() => Ok(Some(Key::new(namespace, name))),
+        [namespace, name] if !namespace.is_empty() && !name.is_empty() => Ok(Some(ObjectKey::new(namespace, name))),
         _ => Err(D::Error::custom(format!("defaultCertificate is {}; write NAMESPACE/SECRET", quoted(&text)))),
     }
 }

@@ -31,10 +31,10 @@ pub(super) enum SyntaxError {
 
 /// Parses a snippet. One that closes the block around it is an error.
 pub(super) fn parse(text: &str) -> Result<Vec<Directive>, SyntaxError> {
-    block(&mut Tokens(text.chars().peekable()), 0)
+    block(&mut Tokenizer(text.chars().peekable()), 0)
 }
 
-fn block(tokens: &mut Tokens<'_>, depth: usize) -> Result<Vec<Directive>, SyntaxError> {
+fn block(tokens: &mut Tokenizer<'_>, depth: usize) -> Result<Vec<Directive>, SyntaxError> {
     if depth > MAX_DEPTH {
         return Err(SyntaxError::TooDeep);
     }
@@ -42,48 +42,48 @@ fn block(tokens: &mut Tokens<'_>, depth: usize) -> Result<Vec<Directive>, Syntax
     let mut directives = Vec::new();
     loop {
         match tokens.read()? {
-            Token::Word(name) => directives.push(directive(name, tokens, depth)?),
-            Token::Mark('}') if depth > 0 => return Ok(directives),
-            Token::Mark(mark) => return Err(SyntaxError::Unexpected(mark)),
-            Token::End if depth > 0 => return Err(SyntaxError::OpenBlock),
-            Token::End => return Ok(directives),
+            NginxToken::Word(name) => directives.push(directive(name, tokens, depth)?),
+            NginxToken::Mark('}') if depth > 0 => return Ok(directives),
+            NginxToken::Mark(mark) => return Err(SyntaxError::Unexpected(mark)),
+            NginxToken::End if depth > 0 => return Err(SyntaxError::OpenBlock),
+            NginxToken::End => return Ok(directives),
         }
     }
 }
 
-fn directive(name: String, tokens: &mut Tokens<'_>, depth: usize) -> Result<Directive, SyntaxError> {
+fn directive(name: String, tokens: &mut Tokenizer<'_>, depth: usize) -> Result<Directive, SyntaxError> {
     let mut arguments = Vec::new();
     loop {
         match tokens.read()? {
-            Token::Word(word) => arguments.push(word),
-            Token::Mark(';') => return Ok(Directive { name, arguments, block: None }),
-            Token::Mark('{') => return Ok(Directive { name, arguments, block: Some(block(tokens, depth + 1)?) }),
-            Token::Mark(_) | Token::End => return Err(SyntaxError::NoSemicolon),
+            NginxToken::Word(word) => arguments.push(word),
+            NginxToken::Mark(';') => return Ok(Directive { name, arguments, block: None }),
+            NginxToken::Mark('{') => return Ok(Directive { name, arguments, block: Some(block(tokens, depth + 1)?) }),
+            NginxToken::Mark(_) | NginxToken::End => return Err(SyntaxError::NoSemicolon),
         }
     }
 }
 
-enum Token {
+enum NginxToken {
     Word(String),
     /// A semicolon or a brace.
     Mark(char),
     End,
 }
 
-struct Tokens<'a>(Peekable<Chars<'a>>);
+struct Tokenizer<'a>(Peekable<Chars<'a>>);
 
-impl Tokens<'_> {
-    fn read(&mut self) -> Result<Token, SyntaxError> {
+impl Tokenizer<'_> {
+    fn read(&mut self) -> Result<NginxToken, SyntaxError> {
         while let Some(first) = self.0.next() {
             match first {
                 '#' => while self.0.next_if(|next| *next != '\n').is_some() {},
-                ';' | '{' | '}' => return Ok(Token::Mark(first)),
-                '"' | '\'' => return self.quoted_word(first).map(Token::Word),
+                ';' | '{' | '}' => return Ok(NginxToken::Mark(first)),
+                '"' | '\'' => return self.quoted_word(first).map(NginxToken::Word),
                 _ if is_space(first) => {}
-                _ => return Ok(Token::Word(self.bare_word(first))),
+                _ => return Ok(NginxToken::Word(self.bare_word(first))),
             }
         }
-        Ok(Token::End)
+        Ok(NginxToken::End)
     }
 
     /// Inside a word, `#`, `}` and quotes are ordinary characters, and so is the brace of `${`.

@@ -6,17 +6,17 @@ mod logins;
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-use self::logins::HostDemand;
-use super::cluster::Cluster;
-use super::layout::{Block, Layout};
-use super::parsed::Ingress;
-use super::path::{IngressPath, Matching, PathKind};
-use super::settings::{Destination, Settings};
+use self::logins::HostCertRequirement;
+use super::cluster::ClusterLookup;
+use super::layout::{HostLayout, LocationBlock};
+use super::parsed::ParsedIngress;
+use super::path::{IngressPath, PathKind, PathMatching};
+use super::settings::{CanaryDestination, IngressSettings};
 use super::snippet::{Snippet, header_line};
 use super::spec::IngressObject;
-use super::verdict::{Refusal, Warning};
-use crate::gateway::{ANY_HOST, Backend, RouteRule, SiteRules};
-use crate::kubernetes::{Key, Pools};
+use super::verdict::{IngressRefusal, IngressWarning};
+use crate::gateway::{ANY_HOST, RouteBackend, RouteRule, SiteRules};
+use crate::kubernetes::{ObjectKey, PlannedPools};
 use crate::matching::RegexOrder;
 use crate::nginx::HeaderEdit;
 use crate::respond::FixedResponse;
@@ -27,16 +27,16 @@ const CANARY_ANNOTATION: &str = "nginx.ingress.kubernetes.io/canary";
 
 /// Everything that the Ingresses say about one host.
 #[derive(Default)]
-pub(super) struct Host<'a> {
+pub(super) struct IngressHost<'a> {
     /// Its paths, those of the oldest Ingress first.
-    pub(super) locations: Vec<Location<'a>>,
+    pub(super) locations: Vec<IngressLocation<'a>>,
     pub(super) has_certificate: bool,
 }
 
 /// One path with its Ingress.
-pub(super) struct Location<'a> {
+pub(super) struct IngressLocation<'a> {
     pub(super) object: IngressObject<'a>,
-    pub(super) ingress: &'a Ingress,
+    pub(super) ingress: &'a ParsedIngress,
     pub(super) path: &'a IngressPath,
 }
 
@@ -46,9 +46,9 @@ pub(super) struct HostSites {
     pub(super) http: Arc<SiteRules>,
     pub(super) https: Arc<SiteRules>,
     pub(super) passthrough: Option<Arc<SiteRules>>,
-    pub(super) pools: Pools,
-    pub(super) refusals: Vec<(Key, Refusal)>,
-    pub(super) warnings: Vec<(Key, Warning)>,
+    pub(super) pools: PlannedPools,
+    pub(super) refusals: Vec<(ObjectKey, IngressRefusal)>,
+    pub(super) warnings: Vec<(ObjectKey, IngressWarning)>,
 }
 
 /// A site in which the first matching expression wins.
@@ -56,18 +56,18 @@ pub(super) fn site(rules: Vec<RouteRule>) -> Arc<SiteRules> {
     Arc::new(SiteRules::new(RegexOrder::Written, vec![rules.into()]))
 }
 
-impl Host<'_> {
-    pub(super) fn build(&self, cluster: &mut dyn Cluster) -> HostSites {
+impl IngressHost<'_> {
+    pub(super) fn build(&self, cluster: &mut dyn ClusterLookup) -> HostSites {
         let matchings = self.locations.iter().map(|location| location.ingress.matching(location.path));
-        let matching = matchings.max().unwrap_or(Matching::Plain);
-        let mut builder = Builder {
+        let matching = matchings.max().unwrap_or(PathMatching::Plain);
+        let mut builder = HostBuilder {
             cluster,
             locations: &self.locations,
             matching,
             server: self.server_snippet(),
             cert_requirement: None,
             tls_source: None,
-            pools: Pools::new(),
+            pools: PlannedPools::new(),
             refusals: Vec::new(),
             warnings: Vec::new(),
         };
@@ -94,7 +94,7 @@ impl Host<'_> {
             if !redirects_to_https && rules.is_some() {
                 builder.warn_of_plain_http(main);
             }
-            blocks.push(Block {
+            blocks.push(LocationBlock {
                 ingress: main.object.key,
                 path: main.path,
                 settings,
@@ -106,7 +106,7 @@ impl Host<'_> {
         }
 
         let layout = builder.layout(blocks);
-        let Builder { cert_requirement, pools, refusals, warnings, .. } = builder;
+        let HostBuilder { cert_requirement, pools, refusals, warnings, .. } = builder;
         let clients = cert_requirement.and_then(|cert_requirement| cert_requirement.clients);
         let [http, https] = [Scheme::Http, Scheme::Https].map(|scheme| {
             let rules = SiteRules::new(RegexOrder::Written, vec![layout.rules(scheme).into()]);
@@ -116,21 +116,21 @@ impl Host<'_> {
     }
 
     /// Merges the server snippets. All of them apply, because each may protect.
-    fn server_snippet(&self) -> Result<Snippet, Refusal> {
+    fn server_snippet(&self) -> Result<Snippet, IngressRefusal> {
         let mut server = Snippet::default();
-        for Location { ingress, path, .. } in &self.locations {
+        for IngressLocation { ingress, path, .. } in &self.locations {
             if ingress.settings.server_snippet.is_some() && path.host == ANY_HOST {
                 continue;
             }
             if let Err(why) = server.merge(&ingress.settings.server) {
                 let annotation = "server-snippet".to_owned();
-                return Err(Refusal::UntranslatableSnippet { annotation, why: why.to_string() });
+                return Err(IngressRefusal::UntranslatableSnippet { annotation, why: why.to_string() });
             }
         }
         Ok(server)
     }
 
-    fn redirects_to_https(&self, location: &Location<'_>) -> bool {
+    fn redirects_to_https(&self, location: &IngressLocation<'_>) -> bool {
         let Some(settings) = location.settings() else { return false };
         if location.path.is_challenge()
             || settings.plain_paths.iter().any(|start| location.path.path.starts_with(start))
@@ -152,8 +152,8 @@ fn passthrough_site(mut route: RouteRule) -> Arc<SiteRules> {
     site(vec![route])
 }
 
-impl Location<'_> {
-    fn settings(&self) -> Option<&Settings> {
+impl IngressLocation<'_> {
+    fn settings(&self) -> Option<&IngressSettings> {
         self.ingress.accepted()
     }
 
@@ -171,79 +171,79 @@ impl Location<'_> {
             || self.settings().is_some_and(|settings| settings.canary.is_some())
     }
 
-    pub(super) fn has_path_of(&self, other: &Location<'_>) -> bool {
+    pub(super) fn has_path_of(&self, other: &IngressLocation<'_>) -> bool {
         self.path.path == other.path.path && self.path.kind == other.path.kind
     }
 
     /// A Secret that an annotation names. It must be in the Ingress's own namespace.
-    fn secret(&self, reference: &str) -> Result<Key, Refusal> {
+    fn secret(&self, reference: &str) -> Result<ObjectKey, IngressRefusal> {
         let own_namespace = self.object.key.namespace.as_str();
         let (namespace, name) = reference.split_once('/').unwrap_or((own_namespace, reference));
         if namespace != own_namespace {
-            return Err(Refusal::ForeignSecret(reference.to_owned()));
+            return Err(IngressRefusal::ForeignSecret(reference.to_owned()));
         }
-        Ok(Key::new(namespace, name))
+        Ok(ObjectKey::new(namespace, name))
     }
 }
 
-struct Builder<'a> {
-    cluster: &'a mut dyn Cluster,
-    locations: &'a [Location<'a>],
-    matching: Matching,
+struct HostBuilder<'a> {
+    cluster: &'a mut dyn ClusterLookup,
+    locations: &'a [IngressLocation<'a>],
+    matching: PathMatching,
     /// The server snippets. An error closes the host.
-    server: Result<Snippet, Refusal>,
-    cert_requirement: Option<HostDemand>,
+    server: Result<Snippet, IngressRefusal>,
+    cert_requirement: Option<HostCertRequirement>,
     /// The location whose TLS settings the others inherit.
-    tls_source: Option<&'a Location<'a>>,
-    pools: Pools,
-    refusals: Vec<(Key, Refusal)>,
-    warnings: Vec<(Key, Warning)>,
+    tls_source: Option<&'a IngressLocation<'a>>,
+    pools: PlannedPools,
+    refusals: Vec<(ObjectKey, IngressRefusal)>,
+    warnings: Vec<(ObjectKey, IngressWarning)>,
 }
 
-impl<'a> Builder<'a> {
-    fn warn(&mut self, location: &Location<'_>, warning: Warning) {
+impl<'a> HostBuilder<'a> {
+    fn warn(&mut self, location: &IngressLocation<'_>, warning: IngressWarning) {
         self.warnings.push((location.object.key.clone(), warning));
     }
 
     /// Returns the value, or refuses the location's Ingress.
-    fn accept<T>(&mut self, location: &Location<'_>, result: Result<T, Refusal>) -> Option<T> {
+    fn accept<T>(&mut self, location: &IngressLocation<'_>, result: Result<T, IngressRefusal>) -> Option<T> {
         result.map_err(|refusal| self.refusals.push((location.object.key.clone(), refusal))).ok()
     }
 
     /// ingress-nginx ignores a `rewrite-target` that equals its path. Here it still makes the host's paths expressions, because they
     /// then cover more, and a protected one must not shrink with an upgrade.
     fn warn_of_idle_rewrites(&mut self) {
-        let needs_regex = |location: &Location<'_>| {
+        let needs_regex = |location: &IngressLocation<'_>| {
             let settings = &location.ingress.settings;
             let is_idle = settings.rewrite_target.as_ref().is_some_and(|target| target.0 == location.path.path);
             settings.has_use_regex || settings.uses_regex && !is_idle
         };
-        if self.matching != Matching::Regex || self.locations.iter().any(needs_regex) {
+        if self.matching != PathMatching::Regex || self.locations.iter().any(needs_regex) {
             return;
         }
 
         for location in self.locations.iter().filter(|it| it.path.path != "/" || it.path.kind == PathKind::Exact) {
             let consequence =
                 "on its host changes no path, but here makes all paths match as case-insensitive prefixes";
-            self.warn(location, Warning::Differs { name: "rewrite-target".to_owned(), consequence });
+            self.warn(location, IngressWarning::Differs { name: "rewrite-target".to_owned(), consequence });
         }
     }
 
     /// For each path, the oldest location that is not a canary. They come in the order in which nginx tries them.
-    fn main_locations(&mut self) -> Vec<&'a Location<'a>> {
+    fn main_locations(&mut self) -> Vec<&'a IngressLocation<'a>> {
         let candidates = self.locations.iter().filter(|location| !location.is_canary());
         // Only the oldest Ingress sets the default backend. If it has one, the others lose it like any other path.
         let oldest = candidates.clone().min_by_key(|location| location.object.order_in_nginx());
         let oldest_without_default = oldest.filter(|oldest| !oldest.object.spec.has_default_backend());
 
-        let mut mains: Vec<&Location<'_>> = Vec::new();
+        let mut mains: Vec<&IngressLocation<'_>> = Vec::new();
         for location in candidates {
             if location.path.kind == PathKind::Default
                 && location.path.host != ANY_HOST
                 && let Some(oldest) = oldest_without_default
             {
                 let holder = oldest.object.key.clone();
-                self.warn(location, Warning::DefaultTaken { host: location.path.host.clone(), holder });
+                self.warn(location, IngressWarning::DefaultTaken { host: location.path.host.clone(), holder });
                 continue;
             }
 
@@ -254,16 +254,19 @@ impl<'a> Builder<'a> {
                     let holder = main.object.key.clone();
                     let path = location.path.path.clone();
                     if location.object.order_in_nginx() < main.object.order_in_nginx() {
-                        self.warn(main, Warning::PathTied { path: path.clone(), rival: location.object.key.clone() });
+                        self.warn(
+                            main,
+                            IngressWarning::PathTied { path: path.clone(), rival: location.object.key.clone() },
+                        );
                     }
-                    self.warn(location, Warning::PathTaken { path, holder });
+                    self.warn(location, IngressWarning::PathTaken { path, holder });
                 }
             }
         }
 
         for canary in self.locations.iter().filter(|location| location.is_canary()) {
             if !mains.iter().any(|main| main.has_path_of(canary)) {
-                self.warn(canary, Warning::LoneCanary(canary.path.path.clone()));
+                self.warn(canary, IngressWarning::LoneCanary(canary.path.path.clone()));
             }
         }
 
@@ -275,25 +278,25 @@ impl<'a> Builder<'a> {
     }
 
     /// Joins the paths with the server snippets.
-    fn layout(&mut self, blocks: Vec<Block<'a>>) -> Layout<'a> {
+    fn layout(&mut self, blocks: Vec<LocationBlock<'a>>) -> HostLayout<'a> {
         let mut oldest = None;
         for location in self.locations.iter().filter(|location| location.path.host != ANY_HOST) {
             if let Some(text) = &location.ingress.settings.server_snippet
                 && *oldest.get_or_insert(text) != text
             {
                 let consequence = "applies, whereas ingress-nginx uses only that of the host's oldest Ingress";
-                self.warn(location, Warning::Differs { name: "server-snippet".to_owned(), consequence });
+                self.warn(location, IngressWarning::Differs { name: "server-snippet".to_owned(), consequence });
             }
         }
 
         let server = self.server.clone().unwrap_or_default();
-        let layout = Layout { blocks, matching: self.matching, server, has_own_server_snippet: oldest.is_some() };
+        let layout = HostLayout { blocks, matching: self.matching, server, has_own_server_snippet: oldest.is_some() };
         self.warnings.extend(layout.warnings());
         layout
     }
 
     /// The headers in the ConfigMap of `custom-headers`. Their values are plain text.
-    fn custom_headers(&mut self, main: &Location<'_>) -> Vec<HeaderEdit> {
+    fn custom_headers(&mut self, main: &IngressLocation<'_>) -> Vec<HeaderEdit> {
         let Some(reference) = &main.ingress.settings.custom_headers else { return Vec::new() };
 
         let edit = |(name, value): &(String, String)| {
@@ -306,12 +309,12 @@ impl<'a> Builder<'a> {
 
         let consequence = "needs a ConfigMap of its own namespace with up to 2 KiB of headers without $, \
                            so responses lack them; list them in response-headers";
-        self.warn(main, Warning::Differs { name: "custom-headers".to_owned(), consequence });
+        self.warn(main, IngressWarning::Differs { name: "custom-headers".to_owned(), consequence });
         Vec::new()
     }
 
     /// The rules of one path, the most specific first; `None` if it is refused. Every look-up is made anyway, to report all faults.
-    fn rules(&mut self, main: &Location<'_>) -> Option<Vec<RouteRule>> {
+    fn rules(&mut self, main: &IngressLocation<'_>) -> Option<Vec<RouteRule>> {
         let route = self.rule_without_backends(main);
         let main_backend = main.has_backend().then(|| self.backend(main, main)).transpose();
         let main_backend = self.accept(main, main_backend)?;
@@ -328,7 +331,7 @@ impl<'a> Builder<'a> {
             let respond = redirect.is_none().then(|| FixedResponse::not_found().into());
             let rule = Rule { redirect, respond, sources, deny_sources, ..Rule::default() };
             let route = RouteRule::new(rule.with_match_of(route.rule));
-            self.accept(main, route.check().map_err(Refusal::InvalidRule))?;
+            self.accept(main, route.check().map_err(IngressRefusal::InvalidRule))?;
             return Some(vec![route]);
         };
 
@@ -344,26 +347,26 @@ impl<'a> Builder<'a> {
                     specific.rule.header.insert(condition.header.clone(), condition.value.clone());
                     specific.backends = match condition.destination {
                         // The main Service stands in while the canary has no pod.
-                        Destination::Canary => {
-                            vec![Backend { weight: 0, ..main_backend.clone() }, canary_backend.clone()]
+                        CanaryDestination::Canary => {
+                            vec![RouteBackend { weight: 0, ..main_backend.clone() }, canary_backend.clone()]
                         }
-                        Destination::Main => vec![main_backend.clone()],
+                        CanaryDestination::Main => vec![main_backend.clone()],
                     };
                     rules.push(specific);
                 }
                 route.backends = vec![
-                    Backend { weight: canary.main_weight, ..main_backend },
-                    Backend { weight: canary.weight, ..canary_backend },
+                    RouteBackend { weight: canary.main_weight, ..main_backend },
+                    RouteBackend { weight: canary.weight, ..canary_backend },
                 ];
             }
         }
         rules.push(route);
 
-        self.accept(main, rules.iter().try_for_each(RouteRule::check).map_err(Refusal::InvalidRule))?;
+        self.accept(main, rules.iter().try_for_each(RouteRule::check).map_err(IngressRefusal::InvalidRule))?;
         Some(rules)
     }
 
-    fn rule_without_backends(&mut self, main: &Location<'_>) -> Option<RouteRule> {
+    fn rule_without_backends(&mut self, main: &IngressLocation<'_>) -> Option<RouteRule> {
         let settings = &main.ingress.settings;
         // This can fail for a valid Ingress, because another one may have made the path an expression.
         let condition = Rule { name: Some(main.rule_name()), ..self.accept(main, main.path.condition(self.matching))? };

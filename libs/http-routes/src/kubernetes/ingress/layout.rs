@@ -5,25 +5,25 @@
 
 use std::cmp::Reverse;
 
-use super::path::{IngressPath, Matching, PathKind};
-use super::settings::Settings;
-use super::snippet::{Action, Overlap, PathOverride, Precedence, Snippet, fixed_value};
-use super::verdict::Warning;
+use super::path::{IngressPath, PathKind, PathMatching};
+use super::settings::IngressSettings;
+use super::snippet::{OverrideAction, OverridePrecedence, PathOverlap, PathOverride, Snippet, fixed_value};
+use super::verdict::IngressWarning;
 use crate::forwarded;
 use crate::gateway::{ANY_HOST, OlderProxies, RouteRule};
-use crate::kubernetes::Key;
+use crate::kubernetes::ObjectKey;
 use crate::kubernetes::service::PortRef;
 use crate::matching::fits_path;
-use crate::nginx::{Extras, HeaderEdit, Origin};
+use crate::nginx::{HeaderEdit, NginxExtras, SourceObjects};
 use crate::rewrite::{HeaderChanges, Path, Redirect, Scheme, Template};
 use crate::rule::Rule;
-use crate::values::Pattern;
+use crate::values::AnchoredRegex;
 
 /// One path of a host with its rules.
-pub(super) struct Block<'a> {
-    pub(super) ingress: &'a Key,
+pub(super) struct LocationBlock<'a> {
+    pub(super) ingress: &'a ObjectKey,
     pub(super) path: &'a IngressPath,
-    pub(super) settings: &'a Settings,
+    pub(super) settings: &'a IngressSettings,
     /// The name and the match of its rules.
     pub(super) condition: Rule,
     /// `None` if it is refused.
@@ -33,17 +33,17 @@ pub(super) struct Block<'a> {
 }
 
 /// Everything that decides about the rules of one host.
-pub(super) struct Layout<'a> {
+pub(super) struct HostLayout<'a> {
     /// The longest path first.
-    pub(super) blocks: Vec<Block<'a>>,
-    pub(super) matching: Matching,
+    pub(super) blocks: Vec<LocationBlock<'a>>,
+    pub(super) matching: PathMatching,
     /// The server snippets of the class and of all its Ingresses.
     pub(super) server: Snippet,
     /// Whether one of those is an Ingress's own, for which earlier releases refused the whole host.
     pub(super) has_own_server_snippet: bool,
 }
 
-impl Layout<'_> {
+impl HostLayout<'_> {
     /// The rules for the clients that use a scheme.
     pub(super) fn rules(&self, scheme: Scheme) -> Vec<RouteRule> {
         let Some(widest) = self.blocks.last() else { return Vec::new() };
@@ -93,7 +93,7 @@ impl Layout<'_> {
     }
 
     /// The cases in which requests find other rules than in nginx.
-    pub(super) fn warnings(&self) -> Vec<(Key, Warning)> {
+    pub(super) fn warnings(&self) -> Vec<(ObjectKey, IngressWarning)> {
         let Some(widest) = self.blocks.last() else { return Vec::new() };
         let unserved_by_server: Vec<_> = self
             .server
@@ -109,13 +109,13 @@ impl Layout<'_> {
 
             if block.path.kind == PathKind::Prefix && self.without_slash(block).is_some() {
                 match self.pattern_with_slash(block) {
-                    Some(_) => warn(Warning::ClosesMore(path.clone())),
-                    None => warn(Warning::NoSlashRedirect(path.clone())),
+                    Some(_) => warn(IngressWarning::ClosesMore(path.clone())),
+                    None => warn(IngressWarning::NoSlashRedirect(path.clone())),
                 }
             }
             for redirect in self.redirects(block, Scheme::Https) {
                 if let (Some(target_block), Some(from)) = (self.foreign_owner(block, &redirect), &redirect.exact) {
-                    warn(Warning::RedirectTaken { path: from.0.clone(), holder: target_block.clone() });
+                    warn(IngressWarning::RedirectTaken { path: from.0.clone(), holder: target_block.clone() });
                 }
             }
 
@@ -131,27 +131,27 @@ impl Layout<'_> {
             let gets_foreign =
                 of_longer_paths.any(|path_override| !block.settings.location.path_overrides.contains(path_override));
             let loses_in_nginx = |path_override: &PathOverride| match (path_override.precedence, self.matching) {
-                (Precedence::Prefix { beats_expressions, .. }, Matching::Regex) => !beats_expressions,
+                (OverridePrecedence::Prefix { beats_expressions, .. }, PathMatching::Regex) => !beats_expressions,
                 // ingress-nginx adds an exact location for each prefix.
-                (Precedence::Regex, Matching::Text) => {
+                (OverridePrecedence::Regex, PathMatching::Text) => {
                     block.path.kind == PathKind::Prefix && path != "/" && path_override.matches(path)
                 }
                 _ => false,
             };
             if gets_foreign && !self.is_exact(block.path) || self.server.path_overrides.iter().any(loses_in_nginx) {
-                warn(Warning::ClosesMore(path.clone()));
+                warn(IngressWarning::ClosesMore(path.clone()));
             }
         }
         warnings
     }
 
     /// The warning for a rewrite whose result no path serves.
-    fn unserved(&self, path_override: &PathOverride, block: &Block<'_>) -> Option<Warning> {
-        let Action::Rewrite { path, .. } = &path_override.action else { return None };
-        self.target_block(path_override, block).is_none().then(|| Warning::UnservedRewrite(path.0.clone()))
+    fn unserved(&self, path_override: &PathOverride, block: &LocationBlock<'_>) -> Option<IngressWarning> {
+        let OverrideAction::Rewrite { path, .. } = &path_override.action else { return None };
+        self.target_block(path_override, block).is_none().then(|| IngressWarning::UnservedRewrite(path.0.clone()))
     }
 
-    fn rules_of(&self, block: &Block<'_>, scheme: Scheme) -> Vec<RouteRule> {
+    fn rules_of(&self, block: &LocationBlock<'_>, scheme: Scheme) -> Vec<RouteRule> {
         let condition = block.condition.clone();
         if scheme == Scheme::Http && block.redirects_to_https {
             let status = Some(block.settings.redirect_status);
@@ -163,7 +163,7 @@ impl Layout<'_> {
             (None, _) => vec![RouteRule { is_refused: true, ..RouteRule::new(condition) }],
             // Its own rule takes the requests, with the expression whose groups it may need.
             (Some(_), Some(path_override))
-                if !path_override.is_refusal() && path_override.precedence != Precedence::Everything =>
+                if !path_override.is_refusal() && path_override.precedence != OverridePrecedence::Everything =>
             {
                 Vec::new()
             }
@@ -173,8 +173,13 @@ impl Layout<'_> {
     }
 
     /// The rules of a path override that rewrites, which are those of the path that serves the result.
-    fn rewritten(&self, path_override: &PathOverride, block: &Block<'_>, scheme: Scheme) -> Option<Vec<RouteRule>> {
-        let Action::Rewrite { path, query, .. } = &path_override.action else { return None };
+    fn rewritten(
+        &self,
+        path_override: &PathOverride,
+        block: &LocationBlock<'_>,
+        scheme: Scheme,
+    ) -> Option<Vec<RouteRule>> {
+        let OverrideAction::Rewrite { path, query, .. } = &path_override.action else { return None };
         let Rule { regex, .. } = path_override.rule();
         let Some(target_block) = self.target_block(path_override, block) else {
             let rule = Rule { name: block.condition.name.clone(), regex, ..Rule::default() };
@@ -205,63 +210,67 @@ impl Layout<'_> {
     }
 
     /// The path whose rules serve a rewritten request. There is none if nginx would take a further step with it.
-    fn target_block<'b>(&'b self, path_override: &PathOverride, block: &'b Block<'b>) -> Option<&'b Block<'b>> {
-        let Action::Rewrite { path, stays, .. } = &path_override.action else { return None };
-        let is_exact = |other: &&Block<'_>| self.is_exact(other.path);
+    fn target_block<'b>(
+        &'b self,
+        path_override: &PathOverride,
+        block: &'b LocationBlock<'b>,
+    ) -> Option<&'b LocationBlock<'b>> {
+        let OverrideAction::Rewrite { path, stays, .. } = &path_override.action else { return None };
+        let is_exact = |other: &&LocationBlock<'_>| self.is_exact(other.path);
         let target_block =
             if *stays { block } else { self.blocks_for(&path.0).find(is_exact).or(self.blocks_for(&path.0).next())? };
 
         let mut others = self.server.path_overrides.iter().chain(&target_block.settings.location.path_overrides);
         let is_taken = !stays && others.any(|other| other != path_override && other.matches(&path.0));
-        let Settings { rewrite_target, rule, .. } = target_block.settings;
+        let IngressSettings { rewrite_target, rule, .. } = target_block.settings;
         (!is_taken && rewrite_target.is_none() && rule.redirect.is_none()).then_some(target_block)
     }
 
     fn is_exact(&self, path: &IngressPath) -> bool {
-        path.kind == PathKind::Exact && self.matching != Matching::Regex
+        path.kind == PathKind::Exact && self.matching != PathMatching::Regex
     }
 
     /// Whether a path override of the server is tried before a path.
     fn comes_before(&self, path_override: &PathOverride, path: &IngressPath) -> bool {
-        let Precedence::Prefix { length, .. } = path_override.precedence else { return true };
+        let OverridePrecedence::Prefix { length, .. } = path_override.precedence else { return true };
         // The location of a `Prefix` ends in a slash.
         let wins_tie = matches!(path.kind, PathKind::Exact | PathKind::Prefix) && !path.path.ends_with('/');
-        self.matching == Matching::Regex || length >= path.path.len() + usize::from(wins_tie)
+        self.matching == PathMatching::Regex || length >= path.path.len() + usize::from(wins_tie)
     }
 
     /// The override that takes the place of a path's rules.
-    fn whole_path_override<'b>(&'b self, block: &'b Block<'_>) -> Option<&'b PathOverride> {
+    fn whole_path_override<'b>(&'b self, block: &'b LocationBlock<'_>) -> Option<&'b PathOverride> {
         let of_server = in_order(&self.server.path_overrides)
             .into_iter()
-            .filter(|path_override| path_override.precedence <= Precedence::First);
+            .filter(|path_override| path_override.precedence <= OverridePrecedence::First);
         of_server.chain(in_order(&block.settings.location.path_overrides)).find(|path_override| {
-            path_override.precedence == Precedence::Everything
+            path_override.precedence == OverridePrecedence::Everything
                 || self.is_exact(block.path) && path_override.matches(&block.path.path)
         })
     }
 
     /// The overrides from a path's own snippets that take a part of its requests.
-    fn nested_overrides<'b>(&self, block: &'b Block<'_>) -> Vec<&'b PathOverride> {
+    fn nested_overrides<'b>(&self, block: &'b LocationBlock<'_>) -> Vec<&'b PathOverride> {
         if block.rules.is_none() {
             return Vec::new();
         }
         let mut path_overrides = in_order(&block.settings.location.path_overrides);
         path_overrides.retain(|path_override| {
-            path_override.precedence != Precedence::Everything
+            path_override.precedence != OverridePrecedence::Everything
                 && !(path_override.is_refusal() && self.is_exact(block.path))
-                && path_override.overlap(block.path, &block.condition) == Overlap::All
+                && path_override.overlap(block.path, &block.condition) == PathOverlap::All
         });
         path_overrides
     }
 
     /// The expression for a `Prefix` such as `/app/` that must leave `/app` out, because a snippet closes that.
-    fn pattern_with_slash(&self, block: &Block<'_>) -> Option<Pattern> {
+    fn pattern_with_slash(&self, block: &LocationBlock<'_>) -> Option<AnchoredRegex> {
         let short = block.path.path.strip_suffix('/').filter(|short| !short.is_empty())?;
-        if block.path.kind != PathKind::Prefix || self.matching != Matching::Text {
+        if block.path.kind != PathKind::Prefix || self.matching != PathMatching::Text {
             return None;
         }
 
-        let closes = |other: &Block<'_>| {
+        let closes = |other: &LocationBlock<'_>| {
             if other.path.path == short {
                 return other.settings.location.closes(short);
             }
@@ -276,31 +285,31 @@ impl Layout<'_> {
     }
 
     /// The paths that match a request's, the longest first.
-    fn blocks_for(&self, requested: &str) -> impl Iterator<Item = &Block<'_>> {
+    fn blocks_for(&self, requested: &str) -> impl Iterator<Item = &LocationBlock<'_>> {
         self.blocks.iter().filter(move |block| fits_path(&block.condition, requested))
     }
 
     /// The redirects that nginx adds for a path. Each has an exact path, which may lie outside it.
-    fn redirects(&self, block: &Block<'_>, scheme: Scheme) -> impl Iterator<Item = Rule> {
+    fn redirects(&self, block: &LocationBlock<'_>, scheme: Scheme) -> impl Iterator<Item = Rule> {
         self.slash_redirect(block).into_iter().chain(block.app_root_redirect(scheme))
     }
 
     /// The Ingress of another namespace whose requests a redirect would take.
-    fn foreign_owner(&self, block: &Block<'_>, redirect: &Rule) -> Option<&Key> {
+    fn foreign_owner(&self, block: &LocationBlock<'_>, redirect: &Rule) -> Option<&ObjectKey> {
         let from = redirect.exact.as_ref().filter(|from| from.0 != block.path.path)?;
         let target_block = self.blocks_for(&from.0).next()?;
         (!target_block.has_namespace_of(block)).then_some(target_block.ingress)
     }
 
     /// `/app` for the path `/app/`, if nginx redirects it because it has no location of its own.
-    fn without_slash<'b>(&self, block: &'b Block<'_>) -> Option<&'b str> {
+    fn without_slash<'b>(&self, block: &'b LocationBlock<'_>) -> Option<&'b str> {
         let short = block.path.path.strip_suffix('/').filter(|short| !short.is_empty() && !short.ends_with('/'))?;
         let is_taken = self.blocks.iter().any(|other| other.path.path == short) || self.server.closes(short);
-        (self.matching != Matching::Regex && !is_taken).then_some(short)
+        (self.matching != PathMatching::Regex && !is_taken).then_some(short)
     }
 
     /// Kubernetes says that a `Prefix` matches without its final slash, so that gets no redirect.
-    fn slash_redirect(&self, block: &Block<'_>) -> Option<Rule> {
+    fn slash_redirect(&self, block: &LocationBlock<'_>) -> Option<Rule> {
         let short = self.without_slash(block).filter(|_| block.rules.is_some())?;
         if self.blocks.iter().any(|other| other.path.kind == PathKind::Prefix && other.path.path == block.path.path) {
             return None;
@@ -316,17 +325,17 @@ impl Layout<'_> {
     }
 
     /// Whether another Service would overwrite a path's affinity cookie, if that were for the whole host.
-    fn shares_cookie(&self, block: &Block<'_>) -> bool {
-        let name = |it: &Block<'_>| it.settings.rule.affinity.as_ref().map(|name| name.0.clone());
+    fn shares_cookie(&self, block: &LocationBlock<'_>) -> bool {
+        let name = |it: &LocationBlock<'_>| it.settings.rule.affinity.as_ref().map(|name| name.0.clone());
         let has_same_pods =
-            |other: &Block<'_>| other.has_namespace_of(block) && other.path.service == block.path.service;
+            |other: &LocationBlock<'_>| other.has_namespace_of(block) && other.path.service == block.path.service;
         !block.settings.has_cookie_path
             && self.blocks.iter().any(|other| name(other) == name(block) && !has_same_pods(other))
     }
 
-    /// Gives a rule its [`Extras`], and keeps it from proxies that would serve it wrongly.
-    fn finish(&self, mut route: RouteRule, block: &Block<'_>, location: &Snippet) -> RouteRule {
-        let mut extras = Extras { origin: block.origin(), ..block.settings.extras.clone() };
+    /// Gives a rule its [`NginxExtras`], and keeps it from proxies that would serve it wrongly.
+    fn finish(&self, mut route: RouteRule, block: &LocationBlock<'_>, location: &Snippet) -> RouteRule {
+        let mut extras = NginxExtras { origin: block.origin(), ..block.settings.extras.clone() };
         for snippet in [&self.server, location] {
             extras.input_headers.extend_from_slice(&snippet.input_headers);
             extras.response_headers.extend_from_slice(&snippet.response_headers);
@@ -366,8 +375,8 @@ impl Layout<'_> {
     }
 }
 
-impl Block<'_> {
-    fn has_namespace_of(&self, other: &Block<'_>) -> bool {
+impl LocationBlock<'_> {
+    fn has_namespace_of(&self, other: &LocationBlock<'_>) -> bool {
         self.ingress.namespace == other.ingress.namespace
     }
 
@@ -387,13 +396,13 @@ impl Block<'_> {
         })
     }
 
-    fn origin(&self) -> Origin {
+    fn origin(&self) -> SourceObjects {
         let port = match &self.path.port {
             PortRef::Name(name) => name.clone(),
             number => number.to_string(),
         };
-        let Key { namespace, name } = self.ingress.clone();
-        Origin { namespace, ingress: name, service: self.path.service.clone(), port }
+        let ObjectKey { namespace, name } = self.ingress.clone();
+        SourceObjects { namespace, ingress: name, service: self.path.service.clone(), port }
     }
 }
 
@@ -401,15 +410,15 @@ impl Block<'_> {
 fn in_order(path_overrides: &[PathOverride]) -> Vec<&PathOverride> {
     let mut ordered = Vec::from_iter(path_overrides);
     ordered.sort_by_key(|path_override| match path_override.precedence {
-        Precedence::Prefix { length, .. } => (Precedence::Regex, Some(Reverse(length))),
-        Precedence::Everything => (Precedence::Server, None),
+        OverridePrecedence::Prefix { length, .. } => (OverridePrecedence::Regex, Some(Reverse(length))),
+        OverridePrecedence::Everything => (OverridePrecedence::Server, None),
         other => (other, None),
     });
     ordered
 }
 
 /// The rule itself sets or removes the header, so no client's value passes in a trailer or through an older proxy.
-fn add_request_header(edit: &HeaderEdit, changes: &mut HeaderChanges, extras: &mut Extras) {
+fn add_request_header(edit: &HeaderEdit, changes: &mut HeaderChanges, extras: &mut NginxExtras) {
     let name = edit.name.clone();
     changes.set.remove(&name);
     extras.request_headers.retain(|earlier| earlier.name != name);

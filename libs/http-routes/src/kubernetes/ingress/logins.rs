@@ -1,24 +1,24 @@
 //! The logins that the annotations of an Ingress stand for, before any Secret or Service is looked up.
 
-use super::verdict::Refusal;
-use crate::gateway::{ClientCertificates, Subrequest};
-use crate::kubernetes::Key;
+use super::verdict::IngressRefusal;
+use crate::gateway::{AuthSubrequest, ClientCertificates};
+use crate::kubernetes::ObjectKey;
 use crate::rule::ForwardAuth;
 use crate::values::Field;
 
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Logins {
-    pub(crate) passwords: Option<Passwords>,
-    pub(crate) service: Option<AuthService>,
+pub(crate) struct LoginSettings {
+    pub(crate) passwords: Option<BasicAuthSettings>,
+    pub(crate) service: Option<AuthUrlService>,
     /// The requirement for all paths of its hosts, also those of other Ingresses.
-    pub(crate) clients: Option<ClientDemand>,
+    pub(crate) clients: Option<ClientCertRequirement>,
     /// Whether an allowed address, a password or the service's permission is enough alone.
     pub(crate) satisfies_any: bool,
     /// The beginnings of the paths that need neither a password nor a permission.
     pub(crate) open_paths: Vec<String>,
 }
 
-impl Logins {
+impl LoginSettings {
     pub(super) fn authenticates(&self) -> bool {
         self.passwords.is_some() || self.service.is_some()
     }
@@ -35,7 +35,7 @@ impl Logins {
 
     /// Whether the users are the keys of their Secret.
     pub(crate) fn has_user_map(&self) -> bool {
-        matches!(self.passwords, Some(Passwords { format: UserFormat::Map, .. }))
+        matches!(self.passwords, Some(BasicAuthSettings { format: UserFormat::Map, .. }))
     }
 
     /// Whether the keys of a rule cannot express them.
@@ -46,25 +46,25 @@ impl Logins {
 
 /// The name of a Secret or a ConfigMap, with or without its namespace.
 #[derive(Debug, Clone)]
-pub(crate) struct Reference {
+pub(crate) struct AnnotationRef {
     pub(crate) text: String,
     /// Whether the class gives it. Only then may it lead to another namespace.
     pub(crate) is_of_class: bool,
 }
 
-impl Reference {
-    pub(super) fn key(&self, ingress: &Key) -> Result<Key, Refusal> {
+impl AnnotationRef {
+    pub(super) fn key(&self, ingress: &ObjectKey) -> Result<ObjectKey, IngressRefusal> {
         let (namespace, name) = self.text.split_once('/').unwrap_or((&ingress.namespace, &self.text));
         if namespace != ingress.namespace && !self.is_of_class {
-            return Err(Refusal::ForeignObject(self.text.clone()));
+            return Err(IngressRefusal::ForeignObject(self.text.clone()));
         }
-        Ok(Key::new(namespace, name))
+        Ok(ObjectKey::new(namespace, name))
     }
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct Passwords {
-    pub(crate) secret: Reference,
+pub(crate) struct BasicAuthSettings {
+    pub(crate) secret: AnnotationRef,
     pub(crate) format: UserFormat,
     pub(crate) realm: Option<String>,
 }
@@ -79,15 +79,15 @@ pub(crate) enum UserFormat {
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct ClientDemand {
-    pub(crate) secret: Reference,
+pub(crate) struct ClientCertRequirement {
+    pub(crate) secret: AnnotationRef,
     /// The requirement without the Secret's contents; `None` if one of its annotations is not valid.
     pub(crate) settings: Option<ClientCertificates>,
 }
 
 /// The service of `auth-url`.
 #[derive(Debug, Clone)]
-pub(crate) struct AuthService {
+pub(crate) struct AuthUrlService {
     /// Its host, perhaps with a final dot; `None` for the request's own.
     pub(crate) host: Option<String>,
     pub(crate) port: u16,
@@ -99,16 +99,16 @@ pub(crate) struct AuthService {
     pub(crate) path: String,
     /// The value of a rule's `forward_auth`.
     pub(crate) rule: ForwardAuth,
-    pub(crate) subrequest: Subrequest,
+    pub(crate) subrequest: AuthSubrequest,
     /// The `configuration-snippet` whose `auth_request_set` is part of `subrequest`.
     pub(crate) snippet: String,
     /// The ConfigMap with further headers for the service.
-    pub(crate) header_map: Option<Reference>,
+    pub(crate) header_map: Option<AnnotationRef>,
     /// Whether the service or the backend could decide differently with `rule` alone.
     pub(crate) is_customised: bool,
 }
 
-impl AuthService {
+impl AuthUrlService {
     /// Its host, unless that is the protected one.
     pub(super) fn other_host(&self, protected: &str) -> Option<&str> {
         self.host.as_deref().filter(|host| host.trim_end_matches('.') != protected)

@@ -3,25 +3,25 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::class::ClassSettings;
-use super::path::{IngressPath, Matching, PathKind};
-use super::settings::Settings;
-use super::snippet::{Overlap, SnippetError};
+use super::path::{IngressPath, PathKind, PathMatching};
+use super::settings::IngressSettings;
+use super::snippet::{PathOverlap, SnippetError};
 use super::spec::{Annotations, IngressSpec};
-use super::verdict::{Refusal, Verdict, Warning};
+use super::verdict::{IngressRefusal, IngressVerdict, IngressWarning};
 use super::{annotations, protections};
-use crate::claims::Claims;
+use crate::claims::HostClaims;
 use crate::gateway::ANY_HOST;
 
 #[derive(Debug)]
-pub(crate) struct Ingress {
+pub(crate) struct ParsedIngress {
     pub(crate) paths: Vec<IngressPath>,
     /// If it is refused, these are incomplete, and no request may be served by them.
-    pub(crate) settings: Settings,
+    pub(crate) settings: IngressSettings,
     /// The verdict before any Service or Secret is looked up.
-    pub(crate) verdict: Verdict,
+    pub(crate) verdict: IngressVerdict,
 }
 
-impl Ingress {
+impl ParsedIngress {
     pub(crate) fn read(annotations: &Annotations, spec: &IngressSpec, class: &ClassSettings) -> Self {
         let (settings, mut verdict) = annotations::read(annotations, &class.annotations);
         if class.refuse_foreign_protections {
@@ -42,21 +42,23 @@ impl Ingress {
                 ] {
                     let consequence = "has no effect in a rule without paths; put it on the Ingress that has them";
                     if is_set {
-                        self.verdict.warn(Warning::Differs { name: name.to_owned(), consequence });
+                        self.verdict.warn(IngressWarning::Differs { name: name.to_owned(), consequence });
                     }
                 }
                 continue;
             }
             if path.service.is_empty() {
-                self.verdict.refuse(Refusal::NotAService(path.path.clone()));
+                self.verdict.refuse(IngressRefusal::NotAService(path.path.clone()));
             }
             if self.settings.is_passthrough && path.host.starts_with('*') {
-                self.verdict.refuse(Refusal::PassthroughWithWildcard);
+                self.verdict.refuse(IngressRefusal::PassthroughWithWildcard);
             }
             if self.settings.server_snippet.is_some() && path.host == ANY_HOST {
                 let annotation = "server-snippet".to_owned();
-                self.verdict
-                    .refuse(Refusal::UntranslatableSnippet { annotation, why: SnippetError::NoHost.to_string() });
+                self.verdict.refuse(IngressRefusal::UntranslatableSnippet {
+                    annotation,
+                    why: SnippetError::NoHost.to_string(),
+                });
             }
             match path.condition(self.matching(path)) {
                 Err(refusal) => self.verdict.refuse(refusal),
@@ -66,11 +68,11 @@ impl Ingress {
                         .location
                         .path_overrides
                         .iter()
-                        .any(|it| it.overlap(path, &condition) == Overlap::Part)
+                        .any(|it| it.overlap(path, &condition) == PathOverlap::Part)
                     {
                         let why = SnippetError::BeyondPath(path.path.clone()).to_string();
                         let annotation = "configuration-snippet".to_owned();
-                        self.verdict.refuse(Refusal::UntranslatableSnippet { annotation, why });
+                        self.verdict.refuse(IngressRefusal::UntranslatableSnippet { annotation, why });
                     }
                 }
             }
@@ -78,7 +80,7 @@ impl Ingress {
     }
 
     /// Its settings, unless it is refused.
-    pub(super) fn accepted(&self) -> Option<&Settings> {
+    pub(super) fn accepted(&self) -> Option<&IngressSettings> {
         (!self.verdict.is_refused()).then_some(&self.settings)
     }
 
@@ -103,7 +105,7 @@ impl Ingress {
     }
 
     /// Takes its names for its namespace. If another namespace has one, it is refused and loses its paths there.
-    pub(crate) fn claim(&mut self, claims: &mut Claims, namespace: &str, shared_with: &str) {
+    pub(crate) fn claim(&mut self, claims: &mut HostClaims, namespace: &str, shared_with: &str) {
         for host in self.names() {
             match claims.obstacle(&host, namespace) {
                 None => claims.insert(&host, namespace, shared_with),
@@ -111,9 +113,9 @@ impl Ingress {
                     let lost = Vec::from_iter(self.paths.extract_if(.., |path| path.host == host));
                     let holder = holder.to_owned();
                     if !lost.is_empty() && lost.iter().all(|path| path.kind == PathKind::Host) {
-                        self.verdict.warn(Warning::RuleIgnored { host, holder });
+                        self.verdict.warn(IngressWarning::RuleIgnored { host, holder });
                     } else {
-                        self.verdict.refuse(Refusal::HostTaken { host, holder });
+                        self.verdict.refuse(IngressRefusal::HostTaken { host, holder });
                     }
                 }
             }
@@ -121,13 +123,13 @@ impl Ingress {
     }
 
     /// The matching that one of its paths needs. A host has the greatest of those of all its paths, in all Ingresses.
-    pub(crate) fn matching(&self, path: &IngressPath) -> Matching {
+    pub(crate) fn matching(&self, path: &IngressPath) -> PathMatching {
         if self.settings.uses_regex && path.kind != PathKind::Host {
-            Matching::Regex
+            PathMatching::Regex
         } else if path.kind == PathKind::Text && path.path != "/" || self.closes_paths() {
-            Matching::Text
+            PathMatching::Text
         } else {
-            Matching::Plain
+            PathMatching::Plain
         }
     }
 }
@@ -139,20 +141,20 @@ pub(crate) fn www_alias(host: &str) -> String {
 
 /// The hosts that an unsupported annotation protects as a whole. No Ingress is served there.
 #[derive(Default)]
-pub(crate) struct GuardedHosts(BTreeMap<String, Refusal>);
+pub(crate) struct GuardedHosts(BTreeMap<String, IngressRefusal>);
 
 impl GuardedHosts {
     /// Adds the hosts of an Ingress, if it has such an annotation.
-    pub(crate) fn insert(&mut self, name: &str, ingress: &Ingress) {
+    pub(crate) fn insert(&mut self, name: &str, ingress: &ParsedIngress) {
         let Some(annotation) = &ingress.settings.guards_hosts else { return };
 
         for path in ingress.paths.iter().filter(|path| path.host != ANY_HOST) {
-            let refusal = Refusal::GuardedHost { annotation: annotation.clone(), ingress: name.to_owned() };
+            let refusal = IngressRefusal::GuardedHost { annotation: annotation.clone(), ingress: name.to_owned() };
             self.0.insert(path.host.clone(), refusal);
         }
     }
 
-    pub(crate) fn refusal(&self, ingress: &Ingress) -> Option<Refusal> {
+    pub(crate) fn refusal(&self, ingress: &ParsedIngress) -> Option<IngressRefusal> {
         ingress.paths.iter().filter(|path| !path.is_challenge()).find_map(|path| self.0.get(&path.host)).cloned()
     }
 }

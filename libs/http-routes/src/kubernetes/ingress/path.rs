@@ -1,6 +1,6 @@
 //! The paths of an Ingress, and the requests that each matches.
 
-use super::verdict::Refusal;
+use super::verdict::IngressRefusal;
 use crate::gateway::covering_rule;
 use crate::kubernetes::service::PortRef;
 use crate::normalise;
@@ -37,7 +37,7 @@ pub enum PathKind {
 
 /// How all paths of one host are matched.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Matching {
+pub enum PathMatching {
     /// By their types.
     Plain,
     /// The same, but as expressions in the order of their lengths, because one is of the kind [`PathKind::Text`].
@@ -48,9 +48,9 @@ pub enum Matching {
 
 impl IngressPath {
     /// A rule that matches its requests, and does nothing with them.
-    pub(crate) fn condition(&self, matching: Matching) -> Result<Rule, Refusal> {
-        if matching == Matching::Regex && !self.path.bytes().all(|byte| byte.is_ascii_graphic()) {
-            return Err(Refusal::UnescapedExpression(self.path.clone()));
+    pub(crate) fn condition(&self, matching: PathMatching) -> Result<Rule, IngressRefusal> {
+        if matching == PathMatching::Regex && !self.path.bytes().all(|byte| byte.is_ascii_graphic()) {
+            return Err(IngressRefusal::UnescapedExpression(self.path.clone()));
         }
 
         // Requests are matched in their normal form.
@@ -58,9 +58,9 @@ impl IngressPath {
         let mut rule = Rule::default();
         match (matching, self.kind) {
             (_, PathKind::Default | PathKind::Host) => {}
-            (Matching::Regex, _) => rule.regex = Some(self.parse(format!("(?i)(?:{}).*", self.path))?),
+            (PathMatching::Regex, _) => rule.regex = Some(self.parse(format!("(?i)(?:{}).*", self.path))?),
             (_, PathKind::Exact) => rule.exact = Some(self.parse(self.path.clone())?),
-            (Matching::Plain, _) => rule.path = Some(self.parse(self.path.clone())?),
+            (PathMatching::Plain, _) => rule.path = Some(self.parse(self.path.clone())?),
             (_, PathKind::Prefix) => {
                 let prefix = regex_lite::escape(normal.trim_end_matches('/'));
                 rule.regex = Some(self.parse(format!("{prefix}(?:/.*)?"))?);
@@ -71,7 +71,7 @@ impl IngressPath {
     }
 
     /// A rule that matches at least its requests, even if it is not valid.
-    pub(crate) fn widest_condition(&self, matching: Matching) -> Rule {
+    pub(crate) fn widest_condition(&self, matching: PathMatching) -> Rule {
         self.condition(matching).unwrap_or_else(|_| covering_rule(&self.path))
     }
 
@@ -94,8 +94,8 @@ impl IngressPath {
     }
 
     /// The narrowest `Path` of a cookie that comes back with its requests.
-    pub(super) fn cookie_path(&self, matching: Matching) -> &str {
-        let start = if matching == Matching::Regex { literal_start(&self.path) } else { &self.path };
+    pub(super) fn cookie_path(&self, matching: PathMatching) -> &str {
+        let start = if matching == PathMatching::Regex { literal_start(&self.path) } else { &self.path };
         let rest = &self.path[start.len()..];
         if !start.starts_with('/') || !start.bytes().all(|byte| byte.is_ascii_graphic() && byte != b';') {
             "/"
@@ -106,8 +106,8 @@ impl IngressPath {
         }
     }
 
-    fn parse<T: TryFrom<String, Error = String>>(&self, text: String) -> Result<T, Refusal> {
-        T::try_from(text).map_err(|why| Refusal::InvalidPath { path: self.path.clone(), why })
+    fn parse<T: TryFrom<String, Error = String>>(&self, text: String) -> Result<T, IngressRefusal> {
+        T::try_from(text).map_err(|why| IngressRefusal::InvalidPath { path: self.path.clone(), why })
     }
 }
 

@@ -1,7 +1,7 @@
 //! Recognises annotations that may protect a backend, and that the proxy cannot honour.
 
 use super::spec::Annotations;
-use super::verdict::{Refusal, Verdict, Warning};
+use super::verdict::{IngressRefusal, IngressVerdict, IngressWarning};
 
 /// The prefix of the annotations of ingress-nginx.
 pub(super) const PREFIX: &str = "nginx.ingress.kubernetes.io/";
@@ -76,29 +76,29 @@ const SURE_PROTECTIONS: [&str; 19] = [
 const OPT_OUT: &str = "overlay/ignore-foreign-protections";
 
 /// Judges the annotations that lack the prefix of ingress-nginx.
-pub(super) fn judge_foreign(annotations: &Annotations, verdict: &mut Verdict) {
+pub(super) fn judge_foreign(annotations: &Annotations, verdict: &mut IngressVerdict) {
     for name in annotations.keys() {
         let is_of_other_nginx = OTHER_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
         if is_of_other_nginx && let Err(refusal) = check_ignorable(name) {
             verdict.refuse(refusal);
         } else if is_foreign_protection(name) {
-            verdict.warn(Warning::ForeignProtection(name.clone()));
+            verdict.warn(IngressWarning::ForeignProtection(name.clone()));
         } else if is_of_other_nginx {
-            verdict.warn(Warning::UnknownAnnotation(name.clone()));
+            verdict.warn(IngressWarning::UnknownAnnotation(name.clone()));
         }
     }
 }
 
 /// Turns the warnings about annotations that surely protect into refusals, unless the Ingress opts out.
-pub(super) fn refuse_foreign(annotations: &Annotations, verdict: &mut Verdict) {
+pub(super) fn refuse_foreign(annotations: &Annotations, verdict: &mut IngressVerdict) {
     if annotations.get(OPT_OUT).is_some_and(|value| value == "true") {
         return;
     }
     for (name, value) in annotations {
-        let warning = Warning::ForeignProtection(name.clone());
+        let warning = IngressWarning::ForeignProtection(name.clone());
         if surely_protects(name, value.trim()) && verdict.warnings.contains(&warning) {
             verdict.warnings.retain(|other| *other != warning);
-            verdict.refuse(Refusal::ForeignProtection(name.clone()));
+            verdict.refuse(IngressRefusal::ForeignProtection(name.clone()));
         }
     }
 }
@@ -115,12 +115,12 @@ fn surely_protects(annotation: &str, value: &str) -> bool {
 }
 
 /// Checks that an annotation for nginx can be ignored without exposing the backend.
-pub(super) fn check_ignorable(annotation: &str) -> Result<(), Refusal> {
+pub(super) fn check_ignorable(annotation: &str) -> Result<(), IngressRefusal> {
     if annotation.contains("snippet") {
-        return Err(Refusal::Snippet(annotation.to_owned()));
+        return Err(IngressRefusal::Snippet(annotation.to_owned()));
     }
     if PROTECTIONS.iter().any(|word| annotation.contains(word)) {
-        return Err(Refusal::UnsupportedProtection(annotation.to_owned()));
+        return Err(IngressRefusal::UnsupportedProtection(annotation.to_owned()));
     }
     Ok(())
 }

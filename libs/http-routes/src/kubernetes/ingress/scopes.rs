@@ -5,36 +5,39 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::host::{Host, Location};
+use super::host::{IngressHost, IngressLocation};
 use super::protections::PREFIX;
-use super::verdict::Warning;
+use super::verdict::IngressWarning;
 use crate::gateway::ANY_HOST;
-use crate::kubernetes::Key;
+use crate::kubernetes::ObjectKey;
 
 /// The starts of the annotations that ingress-nginx stores with a Service's port.
 const OF_UPSTREAM: [&str; 5] = ["affinity", "canary", "service-upstream", "session-cookie-", "upstream-hash-by"];
 
-type Warnings<'a> = Vec<(&'a Key, Warning)>;
+type IngressWarnings<'a> = Vec<(&'a ObjectKey, IngressWarning)>;
 
 /// A path that leads to a Service's port.
-struct User<'a> {
-    location: &'a Location<'a>,
+struct ServiceUse<'a> {
+    location: &'a IngressLocation<'a>,
     /// The oldest canary with that path.
-    canary: Option<&'a Key>,
+    canary: Option<&'a ObjectKey>,
 }
 
 /// The warnings, each with its Ingress.
-pub(super) fn warnings<'a>(hosts: &'a BTreeMap<&str, Host<'a>>) -> Warnings<'a> {
-    let mut warnings = Warnings::new();
+pub(super) fn warnings<'a>(hosts: &'a BTreeMap<&str, IngressHost<'a>>) -> IngressWarnings<'a> {
+    let mut warnings = IngressWarnings::new();
     let mut upstreams = BTreeMap::<_, Vec<_>>::new();
     for (name, host) in hosts {
         judge_host(name, host, &mut warnings);
 
         let canaries: Vec<_> = host.locations.iter().filter(|location| location.is_canary()).collect();
         for location in host.locations.iter().filter(|location| location.has_backend()) {
-            let service = Key::new(&location.object.key.namespace, &location.path.service);
+            let service = ObjectKey::new(&location.object.key.namespace, &location.path.service);
             let canary = canaries.iter().find(|canary| canary.has_path_of(location)).map(|canary| canary.object.key);
-            upstreams.entry((service, location.path.port.to_string())).or_default().push(User { location, canary });
+            upstreams
+                .entry((service, location.path.port.to_string()))
+                .or_default()
+                .push(ServiceUse { location, canary });
         }
     }
 
@@ -44,12 +47,12 @@ pub(super) fn warnings<'a>(hosts: &'a BTreeMap<&str, Host<'a>>) -> Warnings<'a> 
     warnings
 }
 
-fn judge_host<'a>(name: &str, host: &'a Host<'a>, warnings: &mut Warnings<'a>) {
+fn judge_host<'a>(name: &str, host: &'a IngressHost<'a>, warnings: &mut IngressWarnings<'a>) {
     let mut ingresses: Vec<_> = host.locations.iter().filter(|location| !location.is_canary()).collect();
     ingresses.dedup_by_key(|location| location.object.key);
     ingresses.sort_by_cached_key(|location| location.object.order_in_nginx());
-    let mut differs_for_all = |name, owner: &Location<'_>, consequence| {
-        let warning = Warning::DiffersByOther { name, holder: owner.object.key.clone(), consequence };
+    let mut differs_for_all = |name, owner: &IngressLocation<'_>, consequence| {
+        let warning = IngressWarning::DiffersByOther { name, holder: owner.object.key.clone(), consequence };
         warnings.extend(ingresses.iter().map(|location| (location.object.key, warning.clone())));
     };
 
@@ -71,7 +74,8 @@ fn judge_host<'a>(name: &str, host: &'a Host<'a>, warnings: &mut Warnings<'a>) {
         let known = BTreeSet::from_iter(&oldest.ingress.settings.aliases);
         for younger in with_aliases.filter(|it| it.ingress.settings.aliases.iter().any(|it| !known.contains(it))) {
             let consequence = "applies, whereas ingress-nginx takes only the first list of a host, by age";
-            warnings.push((younger.object.key, Warning::Differs { name: "server-alias".to_owned(), consequence }));
+            warnings
+                .push((younger.object.key, IngressWarning::Differs { name: "server-alias".to_owned(), consequence }));
         }
     }
 
@@ -83,15 +87,15 @@ fn judge_host<'a>(name: &str, host: &'a Host<'a>, warnings: &mut Warnings<'a>) {
 
     for location in ingresses.iter().filter(|it| name == ANY_HOST && it.object.spec.has_default_beside_catch_all()) {
         let why = "beside a rule without a host gets other requests in some releases of ingress-nginx than in others";
-        warnings.push((location.object.key, Warning::Uncompared { what: "a defaultBackend", why }));
+        warnings.push((location.object.key, IngressWarning::Uncompared { what: "a defaultBackend", why }));
     }
 }
 
-fn passes_through_in_nginx(host: &Host<'_>, owner: &Location<'_>, oldest: &Location<'_>) -> bool {
+fn passes_through_in_nginx(host: &IngressHost<'_>, owner: &IngressLocation<'_>, oldest: &IngressLocation<'_>) -> bool {
     let Some(root) = host.locations.iter().find(|location| location.path.path == "/" && location.has_backend()) else {
         return false;
     };
-    let leads_to_root = |location: &Location<'_>| {
+    let leads_to_root = |location: &IngressLocation<'_>| {
         location.object.key.namespace == root.object.key.namespace
             && location.path.service == root.path.service
             && location.path.port == root.path.port
@@ -100,7 +104,7 @@ fn passes_through_in_nginx(host: &Host<'_>, owner: &Location<'_>, oldest: &Locat
     owner.object.key == oldest.object.key && asking.all(leads_to_root)
 }
 
-fn judge_upstream<'a>(service: &Key, users: &[User<'a>], warnings: &mut Warnings<'a>) {
+fn judge_upstream<'a>(service: &ObjectKey, users: &[ServiceUse<'a>], warnings: &mut IngressWarnings<'a>) {
     let settings = users.iter().map(|user| (user.location, upstream_settings(user.location)));
     let first_difference = |one: &BTreeSet<(&str, &str)>, other: &BTreeSet<(&str, &str)>| {
         one.symmetric_difference(other).next().map_or_else(String::new, |(name, _)| (*name).to_owned())
@@ -112,7 +116,7 @@ fn judge_upstream<'a>(service: &Key, users: &[User<'a>], warnings: &mut Warnings
     let Some(canary) = mains.clone().find_map(|main| main.canary) else { return };
     for main in mains.filter(|main| main.canary != Some(canary)) {
         let consequence = "gets a share of all paths to this Service in ingress-nginx, but here only of its own";
-        let warning = Warning::DiffersByOther { name: "canary", holder: canary.clone(), consequence };
+        let warning = IngressWarning::DiffersByOther { name: "canary", holder: canary.clone(), consequence };
         warnings.push((main.location.object.key, warning));
     }
 }
@@ -120,9 +124,9 @@ fn judge_upstream<'a>(service: &Key, users: &[User<'a>], warnings: &mut Warnings
 /// Marks all Ingresses of a scope as not compared, unless they agree on a value. `name` says in what two values differ.
 fn warn_of_disagreement<'a, T: PartialEq>(
     scope: &str,
-    values: impl Iterator<Item = (&'a Location<'a>, T)>,
+    values: impl Iterator<Item = (&'a IngressLocation<'a>, T)>,
     name: impl Fn(&T, &T) -> String,
-    warnings: &mut Warnings<'a>,
+    warnings: &mut IngressWarnings<'a>,
 ) {
     let values: Vec<_> = values.collect();
     let Some(first) = values.first() else { return };
@@ -131,16 +135,16 @@ fn warn_of_disagreement<'a, T: PartialEq>(
     for (location, value) in &values {
         let (other, other_value) = if *value == first.1 { dissenter } else { first };
         let other = other.object.key.clone();
-        let warning = Warning::UncomparedPair { scope: scope.to_owned(), other, name: name(value, other_value) };
+        let warning = IngressWarning::UncomparedPair { scope: scope.to_owned(), other, name: name(value, other_value) };
         warnings.push((location.object.key, warning));
     }
 }
 
-fn annotation<'a>(location: &Location<'a>, name: &str) -> Option<&'a str> {
+fn annotation<'a>(location: &IngressLocation<'a>, name: &str) -> Option<&'a str> {
     location.object.annotations.get(&format!("{PREFIX}{name}")).map(|value| value.trim()).filter(|it| !it.is_empty())
 }
 
-fn upstream_settings<'a>(location: &Location<'a>) -> BTreeSet<(&'a str, &'a str)> {
+fn upstream_settings<'a>(location: &IngressLocation<'a>) -> BTreeSet<(&'a str, &'a str)> {
     let annotations = location.object.annotations.iter();
     let own = annotations.filter_map(|(name, value)| Some((name.strip_prefix(PREFIX)?, value.trim())));
     own.filter(|(name, value)| {
@@ -150,8 +154,8 @@ fn upstream_settings<'a>(location: &Location<'a>) -> BTreeSet<(&'a str, &'a str)
 }
 
 /// The Secret that an Ingress's `tls` lists for a host, or else its first. The oldest Ingress with `tls` decides in ingress-nginx.
-fn listed_secret(location: &Location<'_>, host: &str) -> Option<Key> {
+fn listed_secret(location: &IngressLocation<'_>, host: &str) -> Option<ObjectKey> {
     let all = &location.object.spec.tls;
     let tls = all.iter().find(|tls| tls.hosts.iter().any(|listed| listed == host)).or(all.first())?;
-    Some(Key::new(&location.object.key.namespace, &tls.secret_name))
+    Some(ObjectKey::new(&location.object.key.namespace, &tls.secret_name))
 }

@@ -1,16 +1,16 @@
 //! The settings that the annotations of an Ingress stand for.
 
-use super::logins::Logins;
+use super::logins::LoginSettings;
 use super::snippet::Snippet;
-use super::verdict::Refusal;
-use crate::nginx::Extras;
+use super::verdict::IngressRefusal;
+use crate::nginx::NginxExtras;
 use crate::rewrite::Template;
-use crate::rule::{Protocol, Rule, ValueMatch};
+use crate::rule::{Rule, UpstreamProtocol, ValueMatch};
 use crate::values::Field;
 
 /// The annotations of one Ingress.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Settings {
+pub(crate) struct IngressSettings {
     /// Whether it makes the paths of its hosts regular expressions. That counts even if it is refused.
     pub(crate) uses_regex: bool,
     /// Whether it asks for that by `use-regex`, and not only by `rewrite-target`.
@@ -20,7 +20,7 @@ pub(crate) struct Settings {
     /// The keys that all its rules get.
     pub(crate) rule: Rule,
     /// Their further settings, before snippets add to them.
-    pub(crate) extras: Extras,
+    pub(crate) extras: NginxExtras,
     /// Whether it names the path of its affinity cookie.
     pub(crate) has_cookie_path: bool,
     /// The effects of snippets on its own paths.
@@ -52,18 +52,18 @@ pub(crate) struct Settings {
     /// Whether the backend ends TLS.
     pub(crate) is_passthrough: bool,
     /// The protocol of the backends.
-    pub(crate) protocol: Protocol,
+    pub(crate) protocol: UpstreamProtocol,
     /// TLS to them.
     pub(crate) tls: Option<UpstreamTls>,
     /// Its `proxy-ssl-*`, if it has a Secret and the other Ingresses of its hosts may inherit them.
-    pub(crate) tls_for_host: Option<Result<UpstreamTls, Refusal>>,
+    pub(crate) tls_for_host: Option<Result<UpstreamTls, IngressRefusal>>,
     /// Its passwords, authentication service and client certificates.
-    pub(crate) logins: Logins,
+    pub(crate) logins: LoginSettings,
     /// The requests that it takes from another Ingress with the same paths.
     pub(crate) canary: Option<Canary>,
 }
 
-impl Settings {
+impl IngressSettings {
     /// Whether every request that the ranges of `asking` admit reaches the backend of a path, snippets aside.
     pub(super) fn only_forwards(&self, path: &str, asking: &Self) -> bool {
         let Rule { sources, deny_sources, redirect, .. } = &self.rule;
@@ -100,11 +100,11 @@ pub(crate) struct Canary {
 pub(crate) struct CanaryMatch {
     pub(crate) header: Field,
     pub(crate) value: ValueMatch,
-    pub(crate) destination: Destination,
+    pub(crate) destination: CanaryDestination,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Destination {
+pub(crate) enum CanaryDestination {
     Main,
     Canary,
 }

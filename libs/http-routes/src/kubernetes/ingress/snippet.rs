@@ -6,11 +6,11 @@ mod path_override;
 use http::HeaderValue;
 
 pub(super) use self::error::SnippetError;
-pub(super) use self::path_override::{Action, Overlap, PathOverride, Precedence};
+pub(super) use self::path_override::{OverrideAction, OverridePrecedence, PathOverlap, PathOverride};
 use super::directives::Directive;
-use crate::nginx::{HeaderEdit, Operation};
+use crate::nginx::{HeaderEdit, HeaderOperation};
 use crate::values::{Field, FieldValue};
-use crate::variables::Text;
+use crate::variables::NginxText;
 
 /// The most headers and closed paths, which bounds the work for each request.
 pub(super) const MAX_EFFECTS: usize = 256;
@@ -19,7 +19,7 @@ pub(super) const MAX_FAULTS: usize = 16;
 
 /// The block of nginx's configuration into which a snippet goes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Scope {
+pub(super) enum SnippetScope {
     /// A whole host.
     Server,
     /// One path.
@@ -35,13 +35,13 @@ pub(crate) struct Snippet {
     pub(super) response_headers: Vec<HeaderEdit>,
     /// The backend's headers that clients do not get.
     pub(super) hidden_headers: Vec<Field>,
-    pub(super) host: Option<Text>,
+    pub(super) host: Option<NginxText>,
     pub(super) path_overrides: Vec<PathOverride>,
 }
 
 impl Snippet {
     /// Adds the effect of one directive.
-    pub(super) fn add(&mut self, directive: &Directive, scope: Scope) -> Result<(), SnippetError> {
+    pub(super) fn add(&mut self, directive: &Directive, scope: SnippetScope) -> Result<(), SnippetError> {
         let arguments: Vec<&str> = directive.arguments.iter().map(String::as_str).collect();
         match (directive.name.as_str(), &directive.block) {
             ("location", Some(body)) => {
@@ -51,11 +51,11 @@ impl Snippet {
             ("rewrite", None) => self.path_overrides.push(PathOverride::of_rewrite(directive, &arguments, scope)?),
             (_, None) if only_tunes(directive) => {}
             ("return", None) => self.path_overrides.push(PathOverride::of_everything(directive)?),
-            ("deny", None) if scope == Scope::Location => {
+            ("deny", None) if scope == SnippetScope::Location => {
                 self.path_overrides.push(PathOverride::of_everything(directive)?)
             }
             // nginx does not inherit these, because ingress-nginx gives every location its own.
-            ("proxy_set_header", None) if scope == Scope::Server => {}
+            ("proxy_set_header", None) if scope == SnippetScope::Server => {}
             (name, None) => self.add_headers(name, &arguments)?,
             (name, Some(_)) => return Err(SnippetError::Directive(name.to_owned())),
         }
@@ -96,15 +96,19 @@ impl Snippet {
 
     fn add_headers(&mut self, directive: &str, arguments: &[&str]) -> Result<(), SnippetError> {
         let set_all = || arguments.iter().map(|line| header_line(line)).collect::<Result<Vec<_>, _>>();
-        let cleared = |edit| HeaderEdit { value: Text::default(), ..edit };
+        let cleared = |edit| HeaderEdit { value: NginxText::default(), ..edit };
 
         match (directive, arguments) {
             ("more_set_headers", _) => self.response_headers.extend(set_all()?),
             ("more_clear_headers", _) => self.response_headers.extend(set_all()?.into_iter().map(cleared)),
             ("more_set_input_headers", _) => self.input_headers.extend(set_all()?),
             ("more_clear_input_headers", _) => self.input_headers.extend(set_all()?.into_iter().map(cleared)),
-            ("add_header", [name, value]) => self.response_headers.push(edit(name, value, Operation::AddOnSuccess)?),
-            ("add_header", [name, value, "always"]) => self.response_headers.push(edit(name, value, Operation::Add)?),
+            ("add_header", [name, value]) => {
+                self.response_headers.push(edit(name, value, HeaderOperation::AddOnSuccess)?)
+            }
+            ("add_header", [name, value, "always"]) => {
+                self.response_headers.push(edit(name, value, HeaderOperation::Add)?)
+            }
             ("proxy_hide_header" | "grpc_hide_header", [name]) => self.hidden_headers.push(field(name)?),
             ("proxy_set_header" | "grpc_set_header", [name, value]) => self.set_request_header(name, value)?,
             _ => return Err(SnippetError::Directive(directive.to_owned())),
@@ -114,11 +118,11 @@ impl Snippet {
 
     fn set_request_header(&mut self, name: &str, value: &str) -> Result<(), SnippetError> {
         match (name.to_ascii_lowercase().as_str(), value.to_ascii_lowercase().as_str()) {
-            ("host", _) => self.host = Some(Text::parse(value)?),
+            ("host", _) => self.host = Some(NginxText::parse(value)?),
             // These are the usual lines for WebSockets, which work without them.
             ("upgrade", "$http_upgrade" | "websocket") => {}
             ("connection", "" | "upgrade" | "keep-alive" | "$connection_upgrade" | "$http_connection") => {}
-            _ => self.request_headers.push(edit(name, value, Operation::Set)?),
+            _ => self.request_headers.push(edit(name, value, HeaderOperation::Set)?),
         }
         Ok(())
     }
@@ -135,7 +139,7 @@ pub(super) fn only_tunes(directive: &Directive) -> bool {
 /// Parses `Name: value`. A name alone removes its header.
 pub(super) fn header_line(line: &str) -> Result<HeaderEdit, SnippetError> {
     let (name, value) = line.split_once(':').unwrap_or((line, ""));
-    edit(name.trim(), value, Operation::Set)
+    edit(name.trim(), value, HeaderOperation::Set)
 }
 
 /// The value of an edit, if it is the same for all requests and not empty.
@@ -148,9 +152,9 @@ pub(super) fn fixed_value(edit: &HeaderEdit) -> Option<FieldValue> {
 }
 
 /// A long value, such as a content security policy, is often folded over several lines.
-fn edit(name: &str, value: &str, operation: Operation) -> Result<HeaderEdit, SnippetError> {
+fn edit(name: &str, value: &str, operation: HeaderOperation) -> Result<HeaderEdit, SnippetError> {
     let lines: Vec<&str> = value.trim().lines().map(str::trim).collect();
-    Ok(HeaderEdit { name: field(name)?, value: Text::parse(&lines.join(" "))?, operation })
+    Ok(HeaderEdit { name: field(name)?, value: NginxText::parse(&lines.join(" "))?, operation })
 }
 
 /// Options, wildcards and variables would pass for names, and then change nothing.

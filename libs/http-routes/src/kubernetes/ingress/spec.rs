@@ -8,7 +8,7 @@ use serde::Deserialize;
 use super::path::{IngressPath, PathKind};
 use crate::claims::SHARE_ANNOTATION;
 use crate::gateway::ANY_HOST;
-use crate::kubernetes::Key;
+use crate::kubernetes::ObjectKey;
 use crate::kubernetes::service::PortRef;
 
 /// The annotation that names the class if the `spec` does not.
@@ -24,7 +24,7 @@ pub(super) const BUFFERING: &str = "proxy-request-buffering";
 #[derive(Debug, Clone, Copy)]
 pub struct IngressObject<'a> {
     /// Its namespace and name.
-    pub key: &'a Key,
+    pub key: &'a ObjectKey,
     /// Its `creationTimestamp`.
     pub created: &'a str,
     /// Its annotations.
@@ -58,7 +58,7 @@ impl<'a> IngressObject<'a> {
 #[serde(rename_all = "camelCase")]
 pub struct IngressSpec {
     ingress_class_name: Option<String>,
-    default_backend: Option<Backend>,
+    default_backend: Option<IngressBackend>,
     rules: Vec<HostRule>,
     pub(crate) tls: Vec<IngressTls>,
 }
@@ -86,7 +86,7 @@ struct HttpPaths {
 struct HttpPath {
     path: String,
     path_type: PathType,
-    backend: Backend,
+    backend: IngressBackend,
 }
 
 #[derive(Debug, PartialEq, Deserialize)]
@@ -98,7 +98,7 @@ enum PathType {
 }
 
 #[derive(Debug, PartialEq, Deserialize)]
-struct Backend {
+struct IngressBackend {
     service: ServiceBackend,
 }
 
@@ -157,7 +157,7 @@ impl IngressSpec {
     }
 }
 
-impl Backend {
+impl IngressBackend {
     fn at(&self, host: &str, path: &str, kind: PathKind) -> IngressPath {
         let path = if path.is_empty() { "/" } else { path };
         let port = match &self.service.port {

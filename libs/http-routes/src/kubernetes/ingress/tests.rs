@@ -3,11 +3,11 @@
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
-use super::parsed::Ingress;
-use super::settings::Settings;
+use super::parsed::ParsedIngress;
+use super::settings::IngressSettings;
 use crate::kubernetes::lenient;
 
-fn ingress(annotations: &[(&str, &str)], path: &str, kind: &str) -> Ingress {
+fn ingress(annotations: &[(&str, &str)], path: &str, kind: &str) -> ParsedIngress {
     let named = |(name, value): &(&str, &str)| {
         (
             if name.contains('/') { (*name).to_owned() } else { format!("nginx.ingress.kubernetes.io/{name}") },
@@ -17,14 +17,18 @@ fn ingress(annotations: &[(&str, &str)], path: &str, kind: &str) -> Ingress {
     let backend = json!({ "service": { "name": "web", "port": { "number": 80 } } });
     let paths = json!([{ "path": path, "pathType": kind, "backend": backend }]);
     let spec = json!({ "rules": [{ "host": "a.example.com", "http": { "paths": paths } }] });
-    Ingress::read(&annotations.iter().map(named).collect(), &lenient::read(&spec), &super::ClassSettings::default())
+    ParsedIngress::read(
+        &annotations.iter().map(named).collect(),
+        &lenient::read(&spec),
+        &super::ClassSettings::default(),
+    )
 }
 
-fn settings(annotations: &[(&str, &str)]) -> Settings {
+fn settings(annotations: &[(&str, &str)]) -> IngressSettings {
     ingress(annotations, "/", "Prefix").accepted().unwrap().clone()
 }
 
-fn matches(ingress: &Ingress, path: &str) -> bool {
+fn matches(ingress: &ParsedIngress, path: &str) -> bool {
     let rule = ingress.paths[0].widest_condition(ingress.matching(&ingress.paths[0]));
     let site = crate::Site::of_rules(vec![rule], Default::default());
     site.find(&http::Request::get(path).body(()).unwrap().into_parts().0).is_ok()
@@ -63,8 +67,8 @@ fn protection_that_cannot_be_honoured_refuses_the_ingress() {
 #[test]
 fn other_annotations_without_effect_are_named() {
     let read = ingress(&[("proxy-buffer-size", "8k"), ("enable-modsecurity", "false"), ("a.io/b", "c")], "/", "Prefix");
-    assert_eq!(read.verdict.fidelity(), super::Fidelity::Same);
-    assert_eq!(read.verdict.warnings, [super::Warning::IgnoredAnnotation("proxy-buffer-size".to_owned())]);
+    assert_eq!(read.verdict.fidelity(), super::IngressFidelity::Same);
+    assert_eq!(read.verdict.warnings, [super::IngressWarning::IgnoredAnnotation("proxy-buffer-size".to_owned())]);
 }
 
 #[test]
@@ -127,7 +131,7 @@ fn untyped_view_reads_and_claims_like_the_typed_one() {
     let mut ingress = crate::ingress::Ingress::read(&Value::Null, &spec);
     assert_eq!(ingress.settings.as_ref().unwrap().rule["max_body"], "1048576B");
 
-    let mut claims = crate::claims::Claims::default();
+    let mut claims = crate::claims::HostClaims::default();
     claims.insert("a.test", "first", "");
     ingress.claim(&mut claims, ("second", ""));
     assert_eq!(Vec::from_iter(ingress.names()), ["b.test"]);

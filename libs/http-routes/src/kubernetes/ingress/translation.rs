@@ -3,19 +3,19 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::certificates::Certificates;
+use super::certificates::IngressCertificates;
 use super::class::ClassSettings;
-use super::cluster::Cluster;
-use super::host::{self, Host, HostSites, Location};
-use super::parsed::{GuardedHosts, Ingress, www_alias};
+use super::cluster::ClusterLookup;
+use super::host::{self, HostSites, IngressHost, IngressLocation};
+use super::parsed::{GuardedHosts, ParsedIngress, www_alias};
 use super::path::IngressPath;
 use super::scopes;
 use super::spec::{Annotations, IngressObject};
-use super::verdict::{Refusal, Verdict, Warning};
-use crate::claims::Claims;
-use crate::gateway::{ANY_HOST, Listener, Mode, RouteRule};
-use crate::kubernetes::{Key, Plan};
-use crate::nginx::Extras;
+use super::verdict::{IngressRefusal, IngressVerdict, IngressWarning};
+use crate::claims::HostClaims;
+use crate::gateway::{ANY_HOST, ListenerMode, PlannedListener, RouteRule};
+use crate::kubernetes::{GatewayPlan, ObjectKey};
+use crate::nginx::NginxExtras;
 use crate::rewrite::{HostName, Redirect};
 use crate::rule::Rule;
 
@@ -26,18 +26,18 @@ const MAX_ALIAS_BYTES: usize = 8 << 20;
 
 /// The result of [`translate`].
 #[derive(Debug, Default)]
-pub struct Translation {
+pub struct IngressTranslation {
     /// The plan for the proxies.
-    pub plan: Plan,
+    pub plan: GatewayPlan,
     /// The verdict on each Ingress.
-    pub verdicts: BTreeMap<Key, Verdict>,
+    pub verdicts: BTreeMap<ObjectKey, IngressVerdict>,
 }
 
 /// The results that one translation keeps for the next.
 #[derive(Debug, Default)]
 pub struct IngressCache {
     /// The owners of host names; `None` before the first translation.
-    claims: Option<Claims>,
+    claims: Option<HostClaims>,
     /// The settings with which the hosts were built.
     class: ClassSettings,
     hosts: BTreeMap<String, CachedHost>,
@@ -46,12 +46,12 @@ pub struct IngressCache {
 impl IngressCache {
     /// The owners of host names; `None` before the first translation.
     #[must_use]
-    pub fn claims(&self) -> Option<&Claims> {
+    pub fn claims(&self) -> Option<&HostClaims> {
         self.claims.as_ref()
     }
 
     /// Replaces the owners that the next translation starts from.
-    pub fn set_claims(&mut self, claims: Claims) {
+    pub fn set_claims(&mut self, claims: HostClaims) {
         self.claims = Some(claims);
     }
 
@@ -71,31 +71,31 @@ struct CachedHost {
 /// Everything about a location that the sites of its host depend on.
 #[derive(Debug, PartialEq)]
 struct LocationInput {
-    ingress: Key,
+    ingress: ObjectKey,
     created: String,
     path: IngressPath,
     annotations: Annotations,
-    refusals: Vec<Refusal>,
+    refusals: Vec<IngressRefusal>,
 }
 
 struct ParsedObject<'a> {
     object: IngressObject<'a>,
-    ingress: Ingress,
+    ingress: ParsedIngress,
 }
 
 /// The host that an alias stands for, and the Ingress that asks for it.
-struct Alias<'a> {
+struct HostAlias<'a> {
     host: &'a str,
-    ingress: &'a Key,
+    ingress: &'a ObjectKey,
 }
 
 /// Translates the Ingresses that one set of proxies serves.
 pub fn translate(
     objects: &[IngressObject<'_>],
     class: &ClassSettings,
-    cluster: &mut dyn Cluster,
+    cluster: &mut dyn ClusterLookup,
     cache: &mut IngressCache,
-) -> Translation {
+) -> IngressTranslation {
     if cache.class != *class {
         cache.class = class.clone();
         cache.hosts.clear();
@@ -103,22 +103,22 @@ pub fn translate(
 
     let parsed = objects
         .iter()
-        .map(|&object| ParsedObject { object, ingress: Ingress::read(object.annotations, object.spec, class) });
+        .map(|&object| ParsedObject { object, ingress: ParsedIngress::read(object.annotations, object.spec, class) });
     let mut ingresses: Vec<_> = parsed.collect();
     ingresses.sort_by_key(|parsed| (parsed.object.created, parsed.object.key));
     let claims = claim_hosts(&mut ingresses, cache.claims.as_ref());
     refuse_guarded(&mut ingresses);
 
-    let mut translation = Translation::default();
+    let mut translation = IngressTranslation::default();
     let mut hosts = group_by_host(&ingresses);
     let mut aliases = BTreeMap::new();
-    let mut certificates = Certificates::new(class.default_certificate.as_ref(), cluster);
+    let mut certificates = IngressCertificates::new(class.default_certificate.as_ref(), cluster);
     for parsed in &ingresses {
         let mut verdict = parsed.verdict(cluster);
         let mut names = parsed.ingress.names();
         for (alias, host) in parsed.aliases(&claims, &mut verdict) {
             if !hosts.contains_key(alias)
-                && aliases.entry(alias).or_insert(Alias { host, ingress: parsed.object.key }).host == host
+                && aliases.entry(alias).or_insert(HostAlias { host, ingress: parsed.object.key }).host == host
             {
                 names.insert(alias.to_owned());
             }
@@ -151,17 +151,17 @@ pub fn translate(
 
     translation.add_aliases(aliases, &cache.hosts);
 
-    let mut https = Listener::new(HTTPS_LISTENER, 443, Mode::Https, ANY_HOST);
+    let mut https = PlannedListener::new(HTTPS_LISTENER, 443, ListenerMode::Https, ANY_HOST);
     https.certificates = certificates.into_credentials(cluster);
-    translation.plan.listeners.extend([Listener::new(HTTP_LISTENER, 80, Mode::Http, ANY_HOST), https]);
+    translation.plan.listeners.extend([PlannedListener::new(HTTP_LISTENER, 80, ListenerMode::Http, ANY_HOST), https]);
     translation
 }
 
 /// Gives each host to a namespace: to its earlier owner if that still asks for it, or else to the oldest Ingress's.
 ///
 /// An alias is kept in the same way, but a new one gives way to a new host.
-fn claim_hosts(ingresses: &mut [ParsedObject<'_>], earlier: Option<&Claims>) -> Claims {
-    let mut claims = Claims::default();
+fn claim_hosts(ingresses: &mut [ParsedObject<'_>], earlier: Option<&HostClaims>) -> HostClaims {
+    let mut claims = HostClaims::default();
 
     // Other namespaces were served on shared hosts too, so the Ingresses that share their hosts come first.
     let mut candidates: Vec<_> = ingresses.iter().collect();
@@ -208,18 +208,18 @@ fn refuse_guarded(ingresses: &mut [ParsedObject<'_>]) {
     }
 }
 
-fn group_by_host<'a>(ingresses: &'a [ParsedObject<'a>]) -> BTreeMap<&'a str, Host<'a>> {
-    let mut hosts = BTreeMap::<&str, Host<'_>>::new();
+fn group_by_host<'a>(ingresses: &'a [ParsedObject<'a>]) -> BTreeMap<&'a str, IngressHost<'a>> {
+    let mut hosts = BTreeMap::<&str, IngressHost<'_>>::new();
     for ParsedObject { object, ingress } in ingresses {
         for path in &ingress.paths {
-            hosts.entry(&path.host).or_default().locations.push(Location { object: *object, ingress, path });
+            hosts.entry(&path.host).or_default().locations.push(IngressLocation { object: *object, ingress, path });
         }
     }
     hosts
 }
 
-fn reuse_or_build(cached: Option<CachedHost>, host: &Host<'_>, cluster: &mut dyn Cluster) -> CachedHost {
-    let input = |location: &Location<'_>| LocationInput {
+fn reuse_or_build(cached: Option<CachedHost>, host: &IngressHost<'_>, cluster: &mut dyn ClusterLookup) -> CachedHost {
+    let input = |location: &IngressLocation<'_>| LocationInput {
         ingress: location.object.key.clone(),
         created: location.object.created.to_owned(),
         path: location.path.clone(),
@@ -236,9 +236,9 @@ fn reuse_or_build(cached: Option<CachedHost>, host: &Host<'_>, cluster: &mut dyn
 
 impl ParsedObject<'_> {
     /// The verdict before any Service or Secret is looked up.
-    fn verdict(&self, cluster: &dyn Cluster) -> Verdict {
+    fn verdict(&self, cluster: &dyn ClusterLookup) -> IngressVerdict {
         let mut verdict = self.ingress.verdict.clone();
-        verdict.warnings.extend(Warning::for_classes(&cluster.classes()));
+        verdict.warnings.extend(IngressWarning::for_classes(&cluster.classes()));
         verdict.password_secret =
             self.ingress.settings.logins.passwords.as_ref().map(|passwords| passwords.secret.text.clone());
         verdict
@@ -249,7 +249,7 @@ impl ParsedObject<'_> {
         self.ingress.paths.iter().map(|path| path.host.as_str()).filter(|host| *host != ANY_HOST).min()
     }
 
-    fn claim_aliases(&self, claims: &mut Claims, is_entitled: impl Fn(&Claims, &str) -> bool) {
+    fn claim_aliases(&self, claims: &mut HostClaims, is_entitled: impl Fn(&HostClaims, &str) -> bool) {
         if self.aliased_host().is_none() {
             return;
         }
@@ -263,21 +263,23 @@ impl ParsedObject<'_> {
     }
 
     /// The aliases that its namespace may use, each with its host.
-    fn aliases(&self, claims: &Claims, verdict: &mut Verdict) -> Vec<(&str, &str)> {
+    fn aliases(&self, claims: &HostClaims, verdict: &mut IngressVerdict) -> Vec<(&str, &str)> {
         let Some(host) = self.aliased_host() else { return Vec::new() };
 
         let mut free = Vec::new();
         for alias in &self.ingress.settings.aliases {
             match claims.obstacle(alias, &self.object.key.namespace) {
                 None => free.push((alias.as_str(), host)),
-                Some(owner) => verdict.warn(Warning::AliasTaken { host: alias.clone(), holder: owner.to_owned() }),
+                Some(owner) => {
+                    verdict.warn(IngressWarning::AliasTaken { host: alias.clone(), holder: owner.to_owned() })
+                }
             }
         }
         free
     }
 }
 
-impl Translation {
+impl IngressTranslation {
     fn add_host(&mut self, name: &str, sites: &HostSites) {
         for (ingress, refusal) in &sites.refusals {
             self.verdicts.entry(ingress.clone()).or_default().refuse(refusal.clone());
@@ -290,15 +292,15 @@ impl Translation {
         self.plan.insert_site(HTTP_LISTENER, name, Arc::clone(&sites.http));
         self.plan.insert_site(HTTPS_LISTENER, name, Arc::clone(&sites.https));
         if let Some(site) = &sites.passthrough {
-            let listener = Listener::new(&format!("passthrough/{name}"), 443, Mode::Passthrough, name);
+            let listener = PlannedListener::new(&format!("passthrough/{name}"), 443, ListenerMode::Passthrough, name);
             self.plan.insert_site(&listener.name, name, Arc::clone(site));
             self.plan.listeners.push(listener);
         }
     }
 
-    fn add_aliases(&mut self, aliases: BTreeMap<&str, Alias<'_>>, hosts: &BTreeMap<String, CachedHost>) {
+    fn add_aliases(&mut self, aliases: BTreeMap<&str, HostAlias<'_>>, hosts: &BTreeMap<String, CachedHost>) {
         let mut remaining_by_namespace = BTreeMap::new();
-        for (name, Alias { host, ingress }) in aliases {
+        for (name, HostAlias { host, ingress }) in aliases {
             let sites = &hosts[host].sites;
             let bytes = sites.http.text().len() + sites.https.text().len();
             let remaining_bytes = remaining_by_namespace.entry(&ingress.namespace).or_insert(MAX_ALIAS_BYTES);
@@ -308,7 +310,7 @@ impl Translation {
                 self.add_alias(name, sites);
             } else {
                 let consequence = "would copy more than 8 MiB of rules in its namespace, so some names are not served";
-                let warning = Warning::Differs { name: "server-alias".to_owned(), consequence };
+                let warning = IngressWarning::Differs { name: "server-alias".to_owned(), consequence };
                 self.verdicts.entry(ingress.clone()).or_default().warn(warning);
             }
         }
@@ -323,7 +325,7 @@ impl Translation {
     }
 
     /// Redirects the host's alias to it, if one of its Ingresses asks for that.
-    fn add_www_redirect(&mut self, name: &str, host: &Host<'_>) {
+    fn add_www_redirect(&mut self, name: &str, host: &IngressHost<'_>) {
         let Some(location) = host.locations.iter().find(|location| location.ingress.redirects_www()) else { return };
 
         let settings = &location.ingress.settings;
@@ -334,7 +336,7 @@ impl Translation {
             redirect: Some(redirect.into()),
             ..Rule::default()
         });
-        let extras = Extras { hsts: settings.extras.hsts.clone(), ..Extras::default() };
+        let extras = NginxExtras { hsts: settings.extras.hsts.clone(), ..NginxExtras::default() };
         let site = host::site(vec![RouteRule { nginx: Some(extras.into()), ..route }]);
         for listener in [HTTP_LISTENER, HTTPS_LISTENER] {
             self.plan.insert_site(listener, &www_alias(name), Arc::clone(&site));

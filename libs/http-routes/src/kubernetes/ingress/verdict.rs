@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use super::cluster::SecretError;
 use crate::claims;
-use crate::kubernetes::Key;
+use crate::kubernetes::ObjectKey;
 use crate::kubernetes::service::ServiceError;
-use crate::values::{Invalid, quoted};
+use crate::values::{ValidationError, quoted};
 
 /// The differences from ingress-nginx that hold for every Ingress, and so are in no verdict.
 pub const GENERAL_DIFFERENCES: &[&str] = &[
@@ -37,11 +37,11 @@ pub const GENERAL_DIFFERENCES: &[&str] = &[
 
 /// The verdict on one Ingress.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Verdict {
+pub struct IngressVerdict {
     /// Every reason why it is not served.
-    pub refusals: Vec<Refusal>,
+    pub refusals: Vec<IngressRefusal>,
     /// The differences from ingress-nginx, and harmless notes.
-    pub warnings: Vec<Warning>,
+    pub warnings: Vec<IngressWarning>,
     /// The Secret with the passwords that protect it.
     pub password_secret: Option<String>,
 }
@@ -49,7 +49,7 @@ pub struct Verdict {
 /// A verdict in one word.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Fidelity {
+pub enum IngressFidelity {
     /// It is served as by ingress-nginx, apart from the [`GENERAL_DIFFERENCES`].
     Same,
     /// It is served, and no difference is known, but no test has compared some part of it.
@@ -61,18 +61,18 @@ pub enum Fidelity {
     Refused,
 }
 
-impl Verdict {
+impl IngressVerdict {
     /// Sums it up.
     #[must_use]
-    pub fn fidelity(&self) -> Fidelity {
+    pub fn fidelity(&self) -> IngressFidelity {
         if self.is_refused() {
-            Fidelity::Refused
+            IngressFidelity::Refused
         } else if self.differences().next().is_some() {
-            Fidelity::Different
+            IngressFidelity::Different
         } else if self.uncompared().next().is_some() {
-            Fidelity::NotCompared
+            IngressFidelity::NotCompared
         } else {
-            Fidelity::Same
+            IngressFidelity::Same
         }
     }
 
@@ -83,27 +83,27 @@ impl Verdict {
     }
 
     /// The warnings that somebody can notice.
-    pub fn differences(&self) -> impl Iterator<Item = &Warning> {
+    pub fn differences(&self) -> impl Iterator<Item = &IngressWarning> {
         self.warnings.iter().filter(|warning| warning.is_difference())
     }
 
     /// The warnings about what no test has compared.
-    pub fn uncompared(&self) -> impl Iterator<Item = &Warning> {
+    pub fn uncompared(&self) -> impl Iterator<Item = &IngressWarning> {
         self.warnings.iter().filter(|warning| warning.is_uncompared())
     }
 
     /// The harmless warnings.
-    pub fn notes(&self) -> impl Iterator<Item = &Warning> {
+    pub fn notes(&self) -> impl Iterator<Item = &IngressWarning> {
         self.warnings.iter().filter(|warning| !warning.is_difference() && !warning.is_uncompared())
     }
 
-    pub(super) fn refuse(&mut self, refusal: Refusal) {
+    pub(super) fn refuse(&mut self, refusal: IngressRefusal) {
         if !self.refusals.contains(&refusal) {
             self.refusals.push(refusal);
         }
     }
 
-    pub(super) fn warn(&mut self, warning: Warning) {
+    pub(super) fn warn(&mut self, warning: IngressWarning) {
         if !self.warnings.contains(&warning) {
             self.warnings.push(warning);
         }
@@ -114,11 +114,11 @@ impl Verdict {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the messages describe the variants")]
-pub enum Refusal {
+pub enum IngressRefusal {
     #[error("the annotation {name} is {}, which is not {expected}", quoted(value))]
     MalformedAnnotation { name: String, value: String, expected: &'static str },
     #[error("an annotation is not valid: {0}")]
-    InvalidAnnotation(#[from] Invalid),
+    InvalidAnnotation(#[from] ValidationError),
     #[error(
         "the annotation {0} is configuration for nginx, which may protect the backend; \
          replace it with an HTTPRoute or a RoutePolicy"
@@ -155,11 +155,11 @@ pub enum Refusal {
     #[error("auth-tls-secret needs a host in each rule")]
     CertificatesWithoutHost,
     #[error("the Ingress {0} demands client certificates for the whole host, and is refused; correct that one first")]
-    UnusableCertificates(Key),
+    UnusableCertificates(ObjectKey),
     #[error(
         "the older Ingress {0} admits other client certificates to this host; give both the same auth-tls-* annotations"
     )]
-    OtherCertificates(Key),
+    OtherCertificates(ObjectKey),
     #[error("{0} is in another namespace; copy it to that of the Ingress")]
     ForeignObject(String),
     #[error("auth-url needs an Ingress of its own for {0}, without authentication, ranges or rewrites")]
@@ -167,7 +167,7 @@ pub enum Refusal {
     #[error("a snippet closes {0} or gives it a header with variables, so auth-url must name the Service itself")]
     SnippetOnAuthPath(String),
     #[error("the canary's header: {}", .0.why)]
-    InvalidCanary(Invalid),
+    InvalidCanary(ValidationError),
     #[error("the backend of {0} is not a Service")]
     NotAService(String),
     #[error("the path {0} is an expression, so write its spaces and non-ASCII characters as %XX")]
@@ -179,14 +179,14 @@ pub enum Refusal {
     #[error("the Secret {0} is in another namespace")]
     ForeignSecret(String),
     #[error(transparent)]
-    InvalidRule(Invalid),
+    InvalidRule(ValidationError),
     #[error(transparent)]
     Secret(#[from] SecretError),
     #[error(transparent)]
     Service(#[from] ServiceError),
 }
 
-impl Refusal {
+impl IngressRefusal {
     pub(super) fn login(name: &'static str, why: impl ToString) -> Self {
         Self::InvalidLogin { name, why: why.to_string() }
     }
@@ -200,7 +200,7 @@ impl Refusal {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the messages describe the variants")]
-pub enum Warning {
+pub enum IngressWarning {
     #[error("the annotation {0} is another controller's, so any protection that it gives is missing")]
     ForeignProtection(String),
     #[error("the classes {} get the same address, so none of them keeps an Ingress private; \
@@ -237,23 +237,23 @@ pub enum Warning {
     #[error("the path {0} is served without its trailing slash too, where ingress-nginx redirects to it")]
     NoSlashRedirect(String),
     #[error("{path} is not redirected, because the Ingress {holder} of another namespace serves it")]
-    RedirectTaken { path: String, holder: Key },
+    RedirectTaken { path: String, holder: ObjectKey },
     #[error("a snippet of its host may close requests below {0} that nginx lets pass")]
     ClosesMore(String),
     #[error("the older Ingress {holder} has the path {path}")]
-    PathTaken { path: String, holder: Key },
+    PathTaken { path: String, holder: ObjectKey },
     #[error("no other Ingress has the path {0} of this canary")]
     LoneCanary(String),
     #[error(
         "its defaultBackend gets no requests for {host}, because only the oldest Ingress of a host, {holder}, sets that"
     )]
-    DefaultTaken { host: String, holder: Key },
+    DefaultTaken { host: String, holder: ObjectKey },
     #[error("the Ingress {rival} has the path {path} too and is of the same age, so ingress-nginx serves that one")]
-    PathTied { path: String, rival: Key },
+    PathTied { path: String, rival: ObjectKey },
     #[error("for the port {port} of the Service {service}, ingress-nginx finds another targetPort or none")]
-    OtherPort { service: Key, port: String },
+    OtherPort { service: ObjectKey, port: String },
     #[error("{name} of the Ingress {holder} {consequence}")]
-    DiffersByOther { name: &'static str, holder: Key, consequence: &'static str },
+    DiffersByOther { name: &'static str, holder: ObjectKey, consequence: &'static str },
     #[error("{what} {why}")]
     Uncompared { what: &'static str, why: &'static str },
     #[error("the annotation {name} {why}")]
@@ -261,12 +261,12 @@ pub enum Warning {
     #[error(
         "it shares {scope} with the Ingress {other}, whose {name} differs, and ingress-nginx takes only one for both"
     )]
-    UncomparedPair { scope: String, other: Key, name: String },
+    UncomparedPair { scope: String, other: ObjectKey, name: String },
     #[error(transparent)]
     Backend(ServiceError),
 }
 
-impl Warning {
+impl IngressWarning {
     /// Whether clients, backends or operators can notice it.
     #[must_use]
     pub fn is_difference(&self) -> bool {

@@ -7,7 +7,7 @@ use proptest::test_runner::{Config, TestRng, TestRunner};
 use serde_json::{Value, json};
 
 use super::*;
-use crate::access::{self, Access};
+use crate::access::{self, AccessVerdict};
 use crate::gateway;
 use crate::normalise::tests::head;
 
@@ -70,7 +70,7 @@ fn site(rules: Value) -> Site {
 }
 
 /// Checks the first segment that each server sees in every request that `passes` lets through.
-fn check_spellings(passes: impl Fn(&mut Parts, &mut Checked) -> bool, is_public: fn(&str) -> bool) {
+fn check_spellings(passes: impl Fn(&mut Parts, &mut CheckedRequest) -> bool, is_public: fn(&str) -> bool) {
     let segment = (select(NAMES), select(ENDINGS), select(SEPARATORS));
     let segment = segment.prop_map(|(name, ending, separator)| [name, ending, separator].concat());
     let paths = (select(STARTS), proptest::collection::vec(segment, 0..4), select(NAMES));
@@ -91,8 +91,8 @@ fn check_spellings(passes: impl Fn(&mut Parts, &mut Checked) -> bool, is_public:
 }
 
 fn check_sites(sites: &[Site], is_public: fn(&str) -> bool) {
-    let passes = |request: &mut Parts, checked: &mut Checked| {
-        let found = gateway::route(sites, |site| (*site, true), request, checked, Paths::AsSent);
+    let passes = |request: &mut Parts, checked: &mut CheckedRequest| {
+        let found = gateway::route(sites, |site| (*site, true), request, checked, PathForm::AsSent);
         let Some((site, Ok(at))) = found else { return false };
 
         let rule = &site.rules[at];
@@ -141,8 +141,8 @@ fn no_spelling_evades_a_rule_about_requests() {
         is_audited: false,
     };
     let under = |checks: [RequestCheck; 2]| {
-        move |request: &mut Parts, checked: &mut Checked| {
-            matches!(access::admit(&checks, request, checked, Paths::AsSent), Access::Allowed(_))
+        move |request: &mut Parts, checked: &mut CheckedRequest| {
+            matches!(access::admit(&checks, request, checked, PathForm::AsSent), AccessVerdict::Allowed(_))
         }
     };
 
@@ -164,7 +164,7 @@ fn tunnel_is_allowed_unless_its_service_has_a_stricter_rule() {
         let route = |line, protocols| {
             let mut request = head(line, &[("host", "a:1"), ("connection", "Upgrade"), ("upgrade", protocols)]);
             let mut checked = normalise::framing(&mut request)?;
-            site.route(&mut request, &mut checked, Paths::AsSent).map(|_| checked.upgrade)
+            site.route(&mut request, &mut checked, PathForm::AsSent).map(|_| checked.upgrade)
         };
 
         let upgrade = route("POST /", "h2c-14, SPDY/3.1, TLS/1.2, HTTP/2.0").unwrap();
@@ -181,7 +181,7 @@ fn connect_is_refused_where_the_rule_acts_on_each_request() {
     let site = site(json!([{ "rewrite": { "prefix": "/open" } }]));
     let mut request = head("CONNECT /", &[("host", "a")]);
     let mut checked = normalise::framing(&mut request).unwrap();
-    assert_eq!(site.route(&mut request, &mut checked, Paths::AsSent), Err(Reason::NoConnect));
+    assert_eq!(site.route(&mut request, &mut checked, PathForm::AsSent), Err(Reason::NoConnect));
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Runs the cases of `tests/fixtures/ingress-nginx.txt`, whose first lines explain them.
 
-use overlay_routes::kubernetes::Source;
-use overlay_routes::kubernetes::ingress::{GENERAL_DIFFERENCES, Warning};
+use overlay_routes::kubernetes::InstanceSource;
+use overlay_routes::kubernetes::ingress::{GENERAL_DIFFERENCES, IngressWarning};
 use tokio::time::Instant;
 
 use super::*;
@@ -214,8 +214,8 @@ fn is_observed(class: &Class, exchanges: &[Exchange], observation: &str) -> bool
             ("pods", count) => pods.len().to_string() == count,
             ("some", status) => exchanges.iter().any(|it| it.response.target() == status),
             ("port", expected) => class.translation.plan.pools.iter().all(|pool| match &pool.source {
-                Source::Name(_, port) => port.to_string() == expected,
-                Source::Service(_, port) => port == expected,
+                InstanceSource::Name(_, port) => port.to_string() == expected,
+                InstanceSource::Service(_, port) => port == expected,
             }),
             ("same-pod", _) => *is_same_pod,
             ("after", expected) => seconds.to_string() == expected,
@@ -270,7 +270,7 @@ async fn annotation_is_called_the_same_only_if_a_case_has_it() {
     for name in names {
         let class = Class::plain(&[ingress("a.test/", &[(name, "true")])]);
         let verdict = class.verdict("a.test/");
-        let is_unknown = verdict.warnings.contains(&Warning::UnknownAnnotation(name.to_owned()));
+        let is_unknown = verdict.warnings.contains(&IngressWarning::UnknownAnnotation(name.to_owned()));
         let has_case = text.contains(&format!("\n  {name}: ")) || other_tests.contains(&format!("\"{name}\""));
         if is_unknown || !has_case {
             uncovered.push(name);

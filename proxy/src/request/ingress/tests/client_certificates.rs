@@ -220,7 +220,10 @@ async fn plain_http_serves_only_redirects_and_challenges() {
     assert_eq!(class.http("web/", &[]).await.verdict(), DENIED);
     assert_eq!(class.http(&format!("{challenges}/a-_1"), &[]).await.verdict(), OK);
     assert_ne!(class.http(&format!("{challenges}/..%2f..%2f"), &[]).await.status(), 200);
-    assert_eq!(["web/app", "web/"].map(|name| class.verdict(name).fidelity()), [Fidelity::Same, Fidelity::Different]);
+    assert_eq!(
+        ["web/app", "web/"].map(|name| class.verdict(name).fidelity()),
+        [IngressFidelity::Same, IngressFidelity::Different]
+    );
 }
 
 #[tokio::test(start_paused = true)]

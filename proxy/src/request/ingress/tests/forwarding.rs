@@ -52,7 +52,7 @@ async fn path_without_its_final_slash_is_redirected_unless_it_has_a_rule() {
     for place in ["a.test/app/", "a.test/b", "a.test/c"] {
         assert_eq!(class.http(place, &[]).await.verdict(), OK, "{place}");
     }
-    assert_eq!(class.verdict("a.test/c/").fidelity(), Fidelity::Different);
+    assert_eq!(class.verdict("a.test/c/").fidelity(), IngressFidelity::Different);
 }
 
 #[tokio::test(start_paused = true)]
@@ -87,7 +87,7 @@ async fn alias_has_the_guards_of_its_host_and_takes_no_foreign_name() {
     for (place, status) in [("b.test/", 200), ("b.test/admin", 403), ("c.test/", 404), ("x.other.test/", 404)] {
         assert_eq!(class.http(place, &[]).await.status(), status, "{place}");
     }
-    assert_eq!(class.verdict("a.test/").fidelity(), Fidelity::Different);
+    assert_eq!(class.verdict("a.test/").fidelity(), IngressFidelity::Different);
 }
 
 #[tokio::test(start_paused = true)]

@@ -28,7 +28,7 @@ async fn certificate_holds_for_the_paths_of_other_ingresses() {
     assert_eq!(class.handshake("a.test").await.1, "a.test");
     assert_statuses(&class, &[("/b", 308)]).await;
     assert_eq!([class.https("a.test/b/c", &[]).await.status(), class.https("a.test/", &[]).await.status()], [200, 404]);
-    assert_eq!(class.verdict("a.test/host").fidelity(), Fidelity::Same);
+    assert_eq!(class.verdict("a.test/host").fidelity(), IngressFidelity::Same);
 }
 
 #[tokio::test(start_paused = true)]
@@ -47,6 +47,9 @@ async fn what_has_no_effect_is_reported_and_refuses_nothing() {
     for (namespace, object) in [("other", foreign), ("default", host_only(&[("auth-tls-secret", "default/clients")]))] {
         let class = Class::plain(&[ingress("a.test/b", &[]), object]);
         assert_statuses(&class, &[("/b", 200)]).await;
-        assert_eq!(class.translation.verdicts[&Key::new(namespace, "a.test/host")].fidelity(), Fidelity::Different);
+        assert_eq!(
+            class.translation.verdicts[&ObjectKey::new(namespace, "a.test/host")].fidelity(),
+            IngressFidelity::Different
+        );
     }
 }

@@ -12,14 +12,14 @@ fn with_tls(place: &str, secret: &str, listed: &str) -> Value {
 async fn host_gets_the_certificate_that_ingress_nginx_would_show() {
     let settings = json!({ "defaultCertificate": "infra/*.all.test" });
     for (object, secret, status, fidelity) in [
-        (ingress("a.all.test/", &[]), "*.all.test", 200, Fidelity::Same),
-        (with_tls("a.all.test/", "", "a.all.test"), "*.all.test", 308, Fidelity::Same),
-        (with_tls("a.all.test/", "absent", "a.all.test"), "*.all.test", 308, Fidelity::Same),
-        (with_tls("a.all.test/", "wrong.test", "a.all.test"), "*.all.test", 308, Fidelity::Same),
-        (with_tls("a.all.test/", "a.all.test", "a.all.test"), "a.all.test", 308, Fidelity::Same),
-        (with_tls("a.own.test/", "*.own.test", "b.own.test"), "*.own.test", 308, Fidelity::Same),
-        (with_tls("a.own.test/", "b.own.test", "b.own.test"), "*.all.test", 200, Fidelity::Different),
-        (with_tls("a.own.test/", "", "a.own.test"), "*.all.test", 308, Fidelity::Different),
+        (ingress("a.all.test/", &[]), "*.all.test", 200, IngressFidelity::Same),
+        (with_tls("a.all.test/", "", "a.all.test"), "*.all.test", 308, IngressFidelity::Same),
+        (with_tls("a.all.test/", "absent", "a.all.test"), "*.all.test", 308, IngressFidelity::Same),
+        (with_tls("a.all.test/", "wrong.test", "a.all.test"), "*.all.test", 308, IngressFidelity::Same),
+        (with_tls("a.all.test/", "a.all.test", "a.all.test"), "a.all.test", 308, IngressFidelity::Same),
+        (with_tls("a.own.test/", "*.own.test", "b.own.test"), "*.own.test", 308, IngressFidelity::Same),
+        (with_tls("a.own.test/", "b.own.test", "b.own.test"), "*.all.test", 200, IngressFidelity::Different),
+        (with_tls("a.own.test/", "", "a.own.test"), "*.all.test", 308, IngressFidelity::Different),
     ] {
         let class = Class::new(settings.clone(), std::slice::from_ref(&object));
         let place = object["metadata"]["name"].as_str().unwrap();
@@ -33,7 +33,7 @@ async fn host_gets_the_certificate_that_ingress_nginx_would_show() {
 async fn unusable_default_certificate_is_reported() {
     let class = Class::new(json!({ "defaultCertificate": "infra/absent" }), &[ingress("a.test/", &[])]);
     assert_eq!(class.handshake("a.test").await.1, "fallback");
-    assert_eq!(class.verdict("a.test/").fidelity(), Fidelity::Different);
+    assert_eq!(class.verdict("a.test/").fidelity(), IngressFidelity::Different);
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,6 +1,6 @@
 //! Passwords and authentication services, with the annotations from the services' own guides.
 
-use overlay_routes::gateway::Trust;
+use overlay_routes::gateway::BackendTrust;
 
 use super::*;
 use crate::testing::OTHER_CLIENT;
@@ -14,7 +14,7 @@ const REFUSED: (u16, &str) = (503, "ingress_refused");
 
 fn protected(annotations: &[(&str, &str)]) -> Class {
     let class = Class::plain(&[ingress("a.test/", annotations)]);
-    assert!(class.verdict("a.test/").fidelity() < Fidelity::Different, "{:?}", class.verdict("a.test/"));
+    assert!(class.verdict("a.test/").fidelity() < IngressFidelity::Different, "{:?}", class.verdict("a.test/"));
     class
 }
 
@@ -312,12 +312,12 @@ async fn certificate_of_a_service_is_verified_unless_its_owner_says_otherwise() 
     let url = ("auth-url", "https://auth.example.com/verify");
     let [on, off] = ["true", "false"].map(|value| ("auth-url-verify", value));
     for (defaults, own, trust, fidelity) in [
-        (&[][..], &[url][..], Trust::System, Fidelity::Different),
-        (&[], &[url, off], Trust::Anybody, Fidelity::Same),
-        (&[off], &[url], Trust::Anybody, Fidelity::Same),
-        (&[off], &[url, on], Trust::System, Fidelity::Same),
-        (&[url, off], &[], Trust::Anybody, Fidelity::Same),
-        (&[url], &[off], Trust::System, Fidelity::Different),
+        (&[][..], &[url][..], BackendTrust::System, IngressFidelity::Different),
+        (&[], &[url, off], BackendTrust::Anybody, IngressFidelity::Same),
+        (&[off], &[url], BackendTrust::Anybody, IngressFidelity::Same),
+        (&[off], &[url, on], BackendTrust::System, IngressFidelity::Same),
+        (&[url, off], &[], BackendTrust::Anybody, IngressFidelity::Same),
+        (&[url], &[off], BackendTrust::System, IngressFidelity::Different),
     ] {
         let settings = json!({ "annotations": Value::from_iter(defaults.iter().copied()) });
         let class = Class::new(settings, &[ingress("a.test/", own)]);

@@ -15,7 +15,7 @@ async fn closed_paths_stay_within_their_namespace() {
 
     let class = Class::plain(&[ingress("/", &[]), foreign(ingress("/longer", &snippet))]);
     assert_statuses(&class, &[("/secret", 200), ("/SECRET", 200), ("/longer/x", 200)]).await;
-    assert_eq!(class.verdict("/").fidelity(), Fidelity::Same);
+    assert_eq!(class.verdict("/").fidelity(), IngressFidelity::Same);
 }
 
 #[tokio::test(start_paused = true)]
@@ -57,7 +57,7 @@ async fn aliases_are_bounded_in_number_and_size() {
         ]);
 
         assert!(class.translation.plan.sites["http"].len() <= most_sites);
-        assert_eq!(class.verdict("a.test/").fidelity(), Fidelity::Different);
+        assert_eq!(class.verdict("a.test/").fidelity(), IngressFidelity::Different);
         assert_eq!(class.http("z.test/", &[]).await.verdict(), OK);
     }
 }
@@ -71,7 +71,10 @@ async fn guest_of_a_host_does_not_get_its_owners_client_certificate() {
     let class = Class::plain(&[owner, ingress("a.test/own", &[https]), guest]);
 
     let plan: SitePlan = serde_json::from_str(class.translation.plan.sites["https"]["a.test"].text()).unwrap();
-    let has_certificate = |entry: &Entry| entry.backends[0].tls.as_ref().unwrap().client.is_some();
+    let has_certificate = |entry: &RuleEntry| entry.backends[0].tls.as_ref().unwrap().client.is_some();
     assert_eq!(plan.entries.iter().map(has_certificate).collect::<Vec<_>>(), [false, true, true]);
-    assert_eq!(class.translation.verdicts[&Key::new("guest", "a.test/guest")].fidelity(), Fidelity::Different);
+    assert_eq!(
+        class.translation.verdicts[&ObjectKey::new("guest", "a.test/guest")].fidelity(),
+        IngressFidelity::Different
+    );
 }

@@ -33,7 +33,7 @@ async fn directives_that_nextcloud_needs_are_served() {
     assert_eq!(target(&class, "/.well-known/host-meta.json?a").await, "/public.php?service=host-meta&a");
     assert_redirect(&class, "/.well-known/caldav", 301, "http://a.test/remote.php/dav").await;
     assert_statuses(&class, &[("/", 200), ("/data/x", 403), ("/.git", 403), ("/robots.txt", 404)]).await;
-    assert_eq!(class.verdict("a.test/").fidelity(), Fidelity::Same);
+    assert_eq!(class.verdict("a.test/").fidelity(), IngressFidelity::Same);
 }
 
 #[tokio::test(start_paused = true)]
@@ -43,7 +43,7 @@ async fn directives_that_only_tune_get_a_note() {
 
     assert_statuses(&class, &[("/", 200)]).await;
     let verdict = class.verdict("a.test/");
-    assert_eq!((verdict.fidelity(), verdict.notes().count()), (Fidelity::Same, 4));
+    assert_eq!((verdict.fidelity(), verdict.notes().count()), (IngressFidelity::Same, 4));
 }
 
 #[tokio::test(start_paused = true)]
@@ -60,7 +60,7 @@ async fn redirects_take_groups_and_keep_to_their_own_path() {
         let class = Class::plain(&[own, ingress("a.test/", &[])]);
         assert_redirect(&class, asked, status, location).await;
         assert_statuses(&class, &[("/x", 200)]).await;
-        assert_eq!(class.verdict("a.test/").fidelity(), Fidelity::Same, "{snippet}");
+        assert_eq!(class.verdict("a.test/").fidelity(), IngressFidelity::Same, "{snippet}");
     }
 
     for snippet in ["rewrite ^/(.*)$ /x/$1 break;", "rewrite ^/app/a|/x /y redirect;", "rewrite /app/a /y redirect;"] {
@@ -92,6 +92,6 @@ async fn rewrite_gets_round_no_guard_of_its_target() {
             ingress_of_type("a.test/exact", "Exact", &LOGIN),
         ]);
         assert_statuses(&class, &[("/a", 401), ("/b", 503), ("/c", 401), ("/d", 200)]).await;
-        assert_eq!(class.verdict("a.test/").fidelity(), Fidelity::Different);
+        assert_eq!(class.verdict("a.test/").fidelity(), IngressFidelity::Different);
     }
 }

@@ -46,7 +46,7 @@ async fn server_snippet_closes_paths_of_the_whole_host_with_the_precedence_of_ng
     assert_statuses(&class, &[("/", 200), ("/private", 403), ("/privateer", 403), ("/private/open/x", 200)]).await;
     assert_statuses(&class, &[("/api/one", 410), ("/api/ones", 200), ("/.git/x", 404), ("/gone", 451)]).await;
     assert_statuses(&class, &[("/private/open/a.BAK", 404), ("/a.bak.txt", 200), ("/exact.bak", 200)]).await;
-    assert_eq!(class.verdict("a.test/").fidelity(), Fidelity::Same);
+    assert_eq!(class.verdict("a.test/").fidelity(), IngressFidelity::Same);
 }
 
 #[tokio::test(start_paused = true)]
@@ -143,7 +143,9 @@ async fn older_proxy_refuses_a_host_with_a_closed_path_and_serves_the_others() {
 
 #[tokio::test(start_paused = true)]
 async fn custom_headers_come_only_from_the_own_namespace() {
-    for (reference, value, fidelity) in [("default/a", "a", Fidelity::Same), ("other/a", "", Fidelity::Different)] {
+    for (reference, value, fidelity) in
+        [("default/a", "a", IngressFidelity::Same), ("other/a", "", IngressFidelity::Different)]
+    {
         let class = Class::plain(&[ingress("a.test/", &[("custom-headers", reference)])]);
         assert_eq!(class.http("a.test/", &[]).await.header("x-map"), value);
         assert_eq!(class.verdict("a.test/").fidelity(), fidelity);

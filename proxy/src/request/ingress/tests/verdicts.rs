@@ -59,18 +59,18 @@ async fn verdict_has_every_refusal() {
 #[tokio::test(start_paused = true)]
 async fn only_a_noticeable_annotation_is_a_difference() {
     for (name, value, fidelity) in [
-        ("proxy-buffer-size", "8k", Fidelity::Same),
-        ("client-max-body-size", "8m", Fidelity::NotCompared),
-        ("proxy-buffer-size", "8 KB", Fidelity::NotCompared),
-        ("use-regex", "on", Fidelity::Different),
-        ("proxy-request-buffering", "off", Fidelity::Same),
-        ("proxy-request-buffering", "on", Fidelity::Different),
-        ("custom-http-errors", "503", Fidelity::Different),
-        ("proxy-body-size", "5t", Fidelity::Different),
-        ("hsts-max-age", "1y", Fidelity::Different),
-        ("upstream-hash-by", "$unknown", Fidelity::Different),
-        ("server-alias", "~^a", Fidelity::Different),
-        ("alb.ingress.kubernetes.io/auth-type", "none", Fidelity::Different),
+        ("proxy-buffer-size", "8k", IngressFidelity::Same),
+        ("client-max-body-size", "8m", IngressFidelity::NotCompared),
+        ("proxy-buffer-size", "8 KB", IngressFidelity::NotCompared),
+        ("use-regex", "on", IngressFidelity::Different),
+        ("proxy-request-buffering", "off", IngressFidelity::Same),
+        ("proxy-request-buffering", "on", IngressFidelity::Different),
+        ("custom-http-errors", "503", IngressFidelity::Different),
+        ("proxy-body-size", "5t", IngressFidelity::Different),
+        ("hsts-max-age", "1y", IngressFidelity::Different),
+        ("upstream-hash-by", "$unknown", IngressFidelity::Different),
+        ("server-alias", "~^a", IngressFidelity::Different),
+        ("alb.ingress.kubernetes.io/auth-type", "none", IngressFidelity::Different),
     ] {
         let class = Class::plain(&[ingress("a.test/", &[(name, value)])]);
         assert_eq!(class.verdict("a.test/").fidelity(), fidelity, "{name}");
@@ -94,7 +94,7 @@ async fn foreign_protection_is_refused_unless_the_class_or_the_ingress_accepts_i
             [503, 200]
         );
         let lenient = Class::new(json!({ "refuseForeignProtections": false }), &ingresses);
-        assert_eq!(lenient.verdict("a.test/").fidelity(), Fidelity::Different);
+        assert_eq!(lenient.verdict("a.test/").fidelity(), IngressFidelity::Different);
     }
 }
 

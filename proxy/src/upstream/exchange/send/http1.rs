@@ -10,7 +10,7 @@ use hyper::header::{self, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Version};
 use overlay_routes::Reason;
-use overlay_routes::rule::Protocol;
+use overlay_routes::rule::UpstreamProtocol;
 
 use super::{connect, copy_request, root_cause};
 use crate::clock::{ms_at, now_ms};
@@ -81,7 +81,7 @@ pub(super) async fn send(attempt: &Attempt<'_>, lease: &mut Lease) -> AttemptRes
 }
 
 async fn open(attempt: &Attempt<'_>, lease: &Lease, name_case: NameCase) -> Result<Http1Connection, Failure> {
-    let stream = connect(attempt, lease, Protocol::Http1).await?;
+    let stream = connect(attempt, lease, UpstreamProtocol::Http1).await?;
     Http1Connection::open(stream, name_case).await.map_err(|_| Failure::Unsent)
 }
 

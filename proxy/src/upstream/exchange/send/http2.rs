@@ -11,7 +11,7 @@ use hyper::body::Body as _;
 use hyper::http::uri::{Authority, Scheme};
 use hyper::{Method, Request, Response, Uri, Version, header};
 use overlay_routes::Reason;
-use overlay_routes::rule::Protocol;
+use overlay_routes::rule::UpstreamProtocol;
 use tokio::time::timeout;
 
 use super::{connect, copy_request};
@@ -91,7 +91,7 @@ async fn open(attempt: &Attempt<'_>, lease: &Lease) -> Result<Arc<Http2Connectio
         return Err(Failure::Unreachable(Reason::ConnectFailed));
     }
 
-    let stream = connect(attempt, lease, Protocol::Http2).await?;
+    let stream = connect(attempt, lease, UpstreamProtocol::Http2).await?;
     let Ok(opened) = timeout(SETTINGS_TIMEOUT, Http2Connection::open(stream)).await else {
         let cause = "it accepts connections, but does not begin HTTP/2";
         return Err(attempt.fail(Failure::Unreachable(Reason::Timeout), cause));

@@ -1,7 +1,7 @@
 //! The verdict on one Ingress: that of the translation, and what its old controller did beyond it.
 
-use overlay_routes::kubernetes::Key;
-use overlay_routes::kubernetes::ingress::Fidelity;
+use overlay_routes::kubernetes::ObjectKey;
+use overlay_routes::kubernetes::ingress::IngressFidelity;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -22,7 +22,7 @@ pub(crate) struct IngressAssessment {
     class: Option<String>,
     /// The class of ours in which it was judged.
     pub(crate) target: String,
-    pub(crate) verdict: Fidelity,
+    pub(crate) verdict: IngressFidelity,
     /// Every refusal, then every difference, and what was not compared.
     pub(crate) reasons: Vec<String>,
     /// The reasons that it shares with its whole class.
@@ -66,7 +66,7 @@ impl IngressAssessment {
         }
 
         for doubt in translated.uncompared() {
-            assessment.add(Fidelity::NotCompared, doubt.to_string());
+            assessment.add(IngressFidelity::NotCompared, doubt.to_string());
         }
 
         for BehaviourDifference { scope, why, verdict } in differences.iter().filter(|it| it.scope.covers(ingress)) {
@@ -92,12 +92,12 @@ impl IngressAssessment {
     }
 
     pub(super) fn differs(&mut self, why: String) {
-        self.add(Fidelity::Different, why);
+        self.add(IngressFidelity::Different, why);
     }
 
-    fn add(&mut self, verdict: Fidelity, why: String) {
+    fn add(&mut self, verdict: IngressFidelity, why: String) {
         // What was not compared is of no interest while nothing is served.
-        if verdict == Fidelity::NotCompared && self.verdict == Fidelity::Refused {
+        if verdict == IngressFidelity::NotCompared && self.verdict == IngressFidelity::Refused {
             return;
         }
 
@@ -109,12 +109,12 @@ impl IngressAssessment {
 
     /// Whether it is known to be served as before.
     pub(super) fn is_surely_same(&self) -> bool {
-        self.verdict == Fidelity::Same && self.unverified.is_empty()
+        self.verdict == IngressFidelity::Same && self.unverified.is_empty()
     }
 }
 
 /// The Secrets and ConfigMaps that an Ingress names, or gets from its class.
-fn named_objects(ingress: &Ingress, class_values: &Value) -> Vec<Key> {
+fn named_objects(ingress: &Ingress, class_values: &Value) -> Vec<ObjectKey> {
     let certificates: Vec<_> = ingress.spec.tls.iter().map(|tls| tls.secret_name.as_str()).collect();
     let needs_default = certificates.is_empty() || certificates.contains(&"");
     let default = class_values["defaultCertificate"].as_str().filter(|_| needs_default);
@@ -124,8 +124,8 @@ fn named_objects(ingress: &Ingress, class_values: &Value) -> Vec<Key> {
     let annotated = annotations.filter(|(name, _)| REFERENCE_ANNOTATIONS.contains(name)).map(|(_, value)| value.trim());
 
     let key = |reference: &str| match reference.split_once('/') {
-        Some((namespace, name)) => Key::new(namespace, name),
-        None => Key::new(&ingress.metadata.namespace, reference),
+        Some((namespace, name)) => ObjectKey::new(namespace, name),
+        None => ObjectKey::new(&ingress.metadata.namespace, reference),
     };
     certificates.into_iter().chain(default).chain(annotated).map(key).collect()
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use overlay_routes::kubernetes::Key;
+use overlay_routes::kubernetes::ObjectKey;
 
 use super::patterns::NamePatterns;
 use crate::command::kubernetes::check::api::{Container, IngressClass, Object, PodSpec, Workload};
@@ -88,10 +88,10 @@ impl<'a> NginxController<'a> {
     }
 
     /// The object that a setting names as `NAMESPACE/NAME`; `None` if that is malformed or has an unknown variable.
-    pub(super) fn object(&self, reference: &str) -> Option<Key> {
+    pub(super) fn object(&self, reference: &str) -> Option<ObjectKey> {
         let (namespace, name) = reference.split_once('/').unwrap_or((self.namespace(), reference));
         let is_plain = [namespace, name].iter().all(|part| !part.is_empty() && !part.contains(['$', '/']));
-        is_plain.then(|| Key::new(namespace, name))
+        is_plain.then(|| ObjectKey::new(namespace, name))
     }
 }
 

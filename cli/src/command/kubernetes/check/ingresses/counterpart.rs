@@ -1,6 +1,6 @@
 //! The values that replace an old controller, and what they cannot express.
 
-use overlay_routes::kubernetes::ingress::{ClassSettings, Fidelity};
+use overlay_routes::kubernetes::ingress::{ClassSettings, IngressFidelity};
 use serde::Deserialize as _;
 use serde_json::{Value, json};
 
@@ -28,7 +28,7 @@ pub(super) struct BehaviourDifference {
     pub(super) scope: IngressScope,
     pub(super) why: String,
     /// `Different`, or `NotCompared` if there may be none.
-    pub(super) verdict: Fidelity,
+    pub(super) verdict: IngressFidelity,
 }
 
 pub(super) struct MigrationAdvice {
@@ -105,11 +105,11 @@ impl CounterpartClass {
     }
 
     pub(super) fn differs(&mut self, scope: IngressScope, why: impl Into<String>) {
-        self.differences.push(BehaviourDifference { scope, why: why.into(), verdict: Fidelity::Different });
+        self.differences.push(BehaviourDifference { scope, why: why.into(), verdict: IngressFidelity::Different });
     }
 
     pub(super) fn may_differ(&mut self, scope: IngressScope, why: impl Into<String>) {
-        self.differences.push(BehaviourDifference { scope, why: why.into(), verdict: Fidelity::NotCompared });
+        self.differences.push(BehaviourDifference { scope, why: why.into(), verdict: IngressFidelity::NotCompared });
     }
 
     pub(super) fn advise(&mut self, why: impl Into<String>, next: &'static str) {

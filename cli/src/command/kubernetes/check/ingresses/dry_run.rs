@@ -7,13 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use overlay_routes::gateway::{self, Credential};
+use overlay_routes::gateway::{self, TlsCredential};
 use overlay_routes::kubernetes::ingress::{
-    self, ClassSettings, Cluster, IngressCache, IngressObject, SecretError, Verdict,
+    self, ClassSettings, ClusterLookup, IngressCache, IngressObject, IngressVerdict, SecretError,
 };
-use overlay_routes::kubernetes::service::{AllowedDomains, PortRef, ServiceError, ServiceSpec, Transport};
-use overlay_routes::kubernetes::{Key, Pool, Source, lenient, maps};
-use overlay_routes::password::{self, User};
+use overlay_routes::kubernetes::service::{AllowedDomains, PortRef, ServiceError, ServiceSpec, TransportProtocol};
+use overlay_routes::kubernetes::{InstanceSource, ObjectKey, PlannedPool, lenient, maps};
+use overlay_routes::password::{self, HtpasswdUser};
 use overlay_routes::pem::key_pair::{self, PairError};
 use serde::Deserialize as _;
 use serde_json::Value;
@@ -30,7 +30,7 @@ const DEFAULT_DOMAIN: &str = "overlay.internal";
 /// The result of translating the Ingresses of one class.
 #[derive(Default)]
 pub(super) struct IngressDryRun {
-    pub(super) verdicts: BTreeMap<Key, Verdict>,
+    pub(super) verdicts: BTreeMap<ObjectKey, IngressVerdict>,
     /// The names that backends lead to, and that `gateway.externalNames` does not allow.
     pub(super) forbidden_names: BTreeSet<String>,
     /// The Secrets and ConfigMaps that could not be read, each with the cause.
@@ -91,7 +91,7 @@ fn object_of<'a>(placement: &IngressPlacement<'a>, inputs: &'a ClusterObjects) -
 
 struct ListedCluster<'a> {
     /// `None` if they could not be read.
-    services: Option<&'a BTreeMap<Key, ServiceSpec>>,
+    services: Option<&'a BTreeMap<ObjectKey, ServiceSpec>>,
     named: &'a NamedObjects,
     domains: AllowedDomains,
     classes: BTreeSet<&'a str>,
@@ -100,7 +100,7 @@ struct ListedCluster<'a> {
 
 impl ListedCluster<'_> {
     /// The data of an object; `None` if it cannot be read.
-    fn data(&self, kind: NamedKind, key: &Key) -> Option<&Value> {
+    fn data(&self, kind: NamedKind, key: &ObjectKey) -> Option<&Value> {
         let data = self.named.data(kind, key);
         if let Err(why) = data {
             self.dry_run.borrow_mut().unread.insert(NamedReference { kind, key: key.clone() }, why.to_owned());
@@ -108,40 +108,43 @@ impl ListedCluster<'_> {
         data.ok()
     }
 
-    fn secret(&self, secret: &Key) -> Option<&Value> {
+    fn secret(&self, secret: &ObjectKey) -> Option<&Value> {
         self.data(NamedKind::Secret, secret)
     }
 }
 
-impl Cluster for ListedCluster<'_> {
+impl ClusterLookup for ListedCluster<'_> {
     fn classes(&self) -> BTreeSet<&str> {
         self.classes.clone()
     }
 
-    fn pool(&self, key: &Key, port: &PortRef) -> Result<Pool, ServiceError> {
+    fn pool(&self, key: &ObjectKey, port: &PortRef) -> Result<PlannedPool, ServiceError> {
         let Some(services) = &self.services else {
-            return Ok(Pool { key: key.to_string(), source: Source::Service(key.clone(), String::new()) });
+            return Ok(PlannedPool {
+                key: key.to_string(),
+                source: InstanceSource::Service(key.clone(), String::new()),
+            });
         };
 
         let service = services.get(key).ok_or_else(|| ServiceError::NotFound(key.clone()))?;
-        let resolved = service.resolve(key, port, Transport::Tcp, &self.domains);
+        let resolved = service.resolve(key, port, TransportProtocol::Tcp, &self.domains);
         if let Err(ServiceError::ForbiddenName { name, .. }) = &resolved {
             self.dry_run.borrow_mut().forbidden_names.insert(name.clone());
         }
         Ok(resolved?.pool)
     }
 
-    fn service(&self, key: &Key) -> Option<&ServiceSpec> {
+    fn service(&self, key: &ObjectKey) -> Option<&ServiceSpec> {
         self.services?.get(key)
     }
 
-    fn users(&self, secret: &Key) -> Result<Vec<User>, SecretError> {
+    fn users(&self, secret: &ObjectKey) -> Result<Vec<HtpasswdUser>, SecretError> {
         let Some(data) = self.secret(secret) else { return Ok(Vec::new()) };
 
         password::parse_file(&decode(secret, data, "auth")?).map_err(|fault| invalid(secret, "auth", fault.why))
     }
 
-    fn authorities(&self, secret: &Key) -> Result<String, SecretError> {
+    fn authorities(&self, secret: &ObjectKey) -> Result<String, SecretError> {
         let Some(data) = self.secret(secret) else { return Ok(String::new()) };
 
         let pem = decode(secret, data, "ca.crt")?;
@@ -149,7 +152,7 @@ impl Cluster for ListedCluster<'_> {
         Ok(pem)
     }
 
-    fn revocations(&self, secret: &Key) -> Result<Option<String>, SecretError> {
+    fn revocations(&self, secret: &ObjectKey) -> Result<Option<String>, SecretError> {
         let Some(data) = self.secret(secret).filter(|data| !text(&data["ca.crl"]).is_empty()) else { return Ok(None) };
 
         let pem = decode(secret, data, "ca.crl")?;
@@ -157,39 +160,39 @@ impl Cluster for ListedCluster<'_> {
         Ok(Some(pem))
     }
 
-    fn user_map(&self, secret: &Key) -> Result<Vec<User>, SecretError> {
+    fn user_map(&self, secret: &ObjectKey) -> Result<Vec<HtpasswdUser>, SecretError> {
         let Some(data) = self.secret(secret) else { return Ok(Vec::new()) };
 
         maps::users(&lenient::read(data)).ok_or_else(|| SecretError::NoUserMap(secret.clone()))
     }
 
-    fn header_map(&self, config_map: &Key) -> Result<Vec<(String, String)>, SecretError> {
+    fn header_map(&self, config_map: &ObjectKey) -> Result<Vec<(String, String)>, SecretError> {
         let Some(data) = self.data(NamedKind::ConfigMap, config_map) else { return Ok(Vec::new()) };
 
         maps::headers(&lenient::read(data)).ok_or_else(|| SecretError::NoHeaderMap(config_map.clone()))
     }
 
-    fn certificate(&mut self, secret: &Key) -> Result<Credential, SecretError> {
-        let Some(data) = self.secret(secret) else { return Ok(Credential::default()) };
+    fn certificate(&mut self, secret: &ObjectKey) -> Result<TlsCredential, SecretError> {
+        let Some(data) = self.secret(secret) else { return Ok(TlsCredential::default()) };
 
         let chain = decode(secret, data, "tls.crt")?;
         match key_pair::compare(&chain, &decode(secret, data, "tls.key")?) {
-            Ok(()) => Ok(Credential { origin: secret.to_string(), chain, ..Credential::default() }),
+            Ok(()) => Ok(TlsCredential { origin: secret.to_string(), chain, ..TlsCredential::default() }),
             Err(PairError::NotPem) => Err(SecretError::NotPem(secret.clone())),
             Err(error) => Err(SecretError::UnusableKey { secret: secret.clone(), why: error.to_string() }),
         }
     }
 
-    fn lacks_key(&self, secret: &Key) -> bool {
+    fn lacks_key(&self, secret: &ObjectKey) -> bool {
         self.secret(secret).is_some_and(|data| data.is_object() && data["tls.key"].is_null())
     }
 
-    fn fallback_certificate(&self) -> Credential {
-        Credential::default()
+    fn fallback_certificate(&self) -> TlsCredential {
+        TlsCredential::default()
     }
 }
 
-fn decode(secret: &Key, data: &Value, field: &'static str) -> Result<String, SecretError> {
+fn decode(secret: &ObjectKey, data: &Value, field: &'static str) -> Result<String, SecretError> {
     let missing = || SecretError::Missing { kind: NamedKind::Secret.name(), object: secret.clone(), field };
     let bytes = STANDARD.decode(data[field].as_str().ok_or_else(missing)?).ok();
     bytes
@@ -197,6 +200,6 @@ fn decode(secret: &Key, data: &Value, field: &'static str) -> Result<String, Sec
         .ok_or_else(|| SecretError::NotText { secret: secret.clone(), field })
 }
 
-fn invalid(secret: &Key, field: &'static str, why: &'static str) -> SecretError {
+fn invalid(secret: &ObjectKey, field: &'static str, why: &'static str) -> SecretError {
     SecretError::Invalid { kind: NamedKind::Secret.name(), object: secret.clone(), field, why }
 }

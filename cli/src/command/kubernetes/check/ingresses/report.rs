@@ -1,6 +1,6 @@
 //! The result of checking a move of Ingresses.
 
-use overlay_routes::kubernetes::ingress::Fidelity;
+use overlay_routes::kubernetes::ingress::IngressFidelity;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -69,10 +69,10 @@ impl MigrationReport {
                 CheckSeverity::Warning.because(CHECK, format!("{name} would be {how} {}", reasons.join("; ")), GUIDE)
             };
             match verdict {
-                Fidelity::Same => same.push(name),
-                Fidelity::NotCompared => findings.push(warning("served, but was not compared:")),
-                Fidelity::Different => findings.push(warning("served, but")),
-                Fidelity::Refused => findings.push(warning("refused:")),
+                IngressFidelity::Same => same.push(name),
+                IngressFidelity::NotCompared => findings.push(warning("served, but was not compared:")),
+                IngressFidelity::Different => findings.push(warning("served, but")),
+                IngressFidelity::Refused => findings.push(warning("refused:")),
             }
         }
 
@@ -102,7 +102,7 @@ impl MigrationReport {
 
         for BehaviourDifference { scope, why, verdict } in &counterpart.differences {
             match scope {
-                IngressScope::All if *verdict == Fidelity::NotCompared => {
+                IngressScope::All if *verdict == IngressFidelity::NotCompared => {
                     self.warn(format!("all Ingresses of {target} may differ: {why}"), GUIDE);
                 }
                 IngressScope::All => self.warn(format!("all Ingresses of {target} differ: {why}"), GUIDE),

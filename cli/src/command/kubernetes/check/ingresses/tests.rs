@@ -4,7 +4,7 @@ mod privacy;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use overlay_routes::kubernetes::ingress::Fidelity::{self, Different, NotCompared, Refused, Same};
+use overlay_routes::kubernetes::ingress::IngressFidelity::{self, Different, NotCompared, Refused, Same};
 use serde_json::{Value, json};
 
 use super::{MigrationReport, NGINX_PREFIX, merge};
@@ -116,7 +116,7 @@ impl Cluster {
 
     /// Asserts the verdict on an Ingress, and that it has one reason for each of these words.
     #[track_caller]
-    fn expect(&self, name: &str, verdict: Fidelity, expected: &[&str]) {
+    fn expect(&self, name: &str, verdict: IngressFidelity, expected: &[&str]) {
         let report = self.check();
         let found = report.ingresses.iter().find(|ingress| ingress.name == format!("a/{name}")).unwrap();
         assert_eq!((found.verdict, found.reasons.len()), (verdict, expected.len()), "{found:#?}");

@@ -5,18 +5,18 @@ pub(in crate::kubernetes::ingress) mod snippet;
 
 use http::header::AUTHORIZATION;
 
-use super::reader::{Reader, items};
+use super::reader::{AnnotationReader, items};
 use crate::gateway::{ClientCertificates, VerifyClient};
-use crate::kubernetes::ingress::Refusal;
-use crate::kubernetes::ingress::logins::{ClientDemand, Logins, Passwords, UserFormat};
+use crate::kubernetes::ingress::IngressRefusal;
+use crate::kubernetes::ingress::logins::{BasicAuthSettings, ClientCertRequirement, LoginSettings, UserFormat};
 use crate::kubernetes::ingress::path::CHALLENGES;
-use crate::kubernetes::ingress::settings::Settings;
-use crate::values::{Field, FieldValue, Pattern};
+use crate::kubernetes::ingress::settings::IngressSettings;
+use crate::values::{AnchoredRegex, Field, FieldValue};
 
 /// Adds the logins to the other settings of an Ingress.
-pub(super) fn read(reader: &mut Reader<'_>, settings: &mut Settings) {
+pub(super) fn read(reader: &mut AnnotationReader<'_>, settings: &mut IngressSettings) {
     let open_paths = reader.take_default("no-auth-locations").unwrap_or(CHALLENGES);
-    let logins = Logins {
+    let logins = LoginSettings {
         passwords: passwords(reader),
         service: service::read(reader),
         clients: client_cert_requirement(reader),
@@ -25,7 +25,7 @@ pub(super) fn read(reader: &mut Reader<'_>, settings: &mut Settings) {
     };
 
     if settings.is_passthrough && logins.authenticates() {
-        reader.refuse(Refusal::PassthroughWithAuth);
+        reader.refuse(IngressRefusal::PassthroughWithAuth);
     }
     if logins.satisfies_any && logins.authenticates() && !settings.rule.deny_sources.is_empty() {
         reader.differs("satisfy", "does not let a client from a denied range log in");
@@ -44,7 +44,7 @@ fn satisfies_any(value: &str) -> Option<bool> {
     matches!(value, "any" | "all").then_some(value == "any")
 }
 
-fn passwords(reader: &mut Reader<'_>) -> Option<Passwords> {
+fn passwords(reader: &mut AnnotationReader<'_>) -> Option<BasicAuthSettings> {
     reader.text("auth-type")?;
     reader.keyword("auth-type", "basic");
 
@@ -55,16 +55,16 @@ fn passwords(reader: &mut Reader<'_>) -> Option<Passwords> {
     });
     let realm =
         reader.text("auth-realm").map(|realm| realm.replace(|c: char| c.is_control() || "\"\\".contains(c), ""));
-    let secret = reader.reference("auth-secret").ok_or(Refusal::NoPasswordSecret);
-    Some(Passwords { secret: reader.accept(secret)?, format: format.unwrap_or(UserFormat::File), realm })
+    let secret = reader.reference("auth-secret").ok_or(IngressRefusal::NoPasswordSecret);
+    Some(BasicAuthSettings { secret: reader.accept(secret)?, format: format.unwrap_or(UserFormat::File), realm })
 }
 
-fn client_cert_requirement(reader: &mut Reader<'_>) -> Option<ClientDemand> {
+fn client_cert_requirement(reader: &mut AnnotationReader<'_>) -> Option<ClientCertRequirement> {
     let earlier_refusals = reader.verdict.refusals.len();
     let verify = reader.parsed("auth-tls-verify-client", "on, off, optional or optional_no_ca", verify_client);
     let Some(secret) = reader.reference("auth-tls-secret") else {
         if verify.is_some_and(|verify| verify != VerifyClient::Off) {
-            reader.refuse(Refusal::NoAuthoritySecret);
+            reader.refuse(IngressRefusal::NoAuthoritySecret);
         }
         return None;
     };
@@ -78,7 +78,10 @@ fn client_cert_requirement(reader: &mut Reader<'_>) -> Option<ClientDemand> {
         passes_certificate: reader.is_on("auth-tls-pass-certificate-to-upstream"),
         ..ClientCertificates::default()
     };
-    Some(ClientDemand { secret, settings: (reader.verdict.refusals.len() == earlier_refusals).then_some(settings) })
+    Some(ClientCertRequirement {
+        secret,
+        settings: (reader.verdict.refusals.len() == earlier_refusals).then_some(settings),
+    })
 }
 
 fn verify_client(value: &str) -> Option<VerifyClient> {
@@ -86,9 +89,9 @@ fn verify_client(value: &str) -> Option<VerifyClient> {
 }
 
 /// nginx searches the whole subject for the expression, which may be in quotes.
-fn subject_pattern(value: &str) -> Option<Pattern> {
+fn subject_pattern(value: &str) -> Option<AnchoredRegex> {
     let unquoted = ['"', '\''].into_iter().find_map(|quote| value.strip_prefix(quote)?.strip_suffix(quote));
-    let alone = Pattern::try_from(unquoted.unwrap_or(value).to_owned()).ok()?;
+    let alone = AnchoredRegex::try_from(unquoted.unwrap_or(value).to_owned()).ok()?;
     format!(".*(?:{}).*", alone.source()).try_into().ok()
 }
 

@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use crate::kubernetes::ingress::protections::PREFIX;
-use crate::kubernetes::ingress::{Annotations, Verdict, Warning};
+use crate::kubernetes::ingress::{Annotations, IngressVerdict, IngressWarning};
 
 /// The values of an annotation that ingress-nginx accepts.
 #[derive(Clone, Copy)]
-enum Form {
+enum ValueSyntax {
     Flag,
     Number,
     Size,
@@ -28,9 +28,9 @@ enum Form {
     Any,
 }
 
-const COMPARED: &[(Form, &str)] = &[
+const COMPARED: &[(ValueSyntax, &str)] = &[
     (
-        Form::Flag,
+        ValueSyntax::Flag,
         "auth-always-set-cookie auth-keepalive-share-vars auth-tls-pass-certificate-to-upstream canary
          cors-allow-credentials disable-proxy-intercept-errors enable-access-log enable-cors enable-global-auth
          enable-modsecurity enable-opentelemetry enable-owasp-core-rules enable-rewrite-log force-ssl-redirect
@@ -40,7 +40,7 @@ const COMPARED: &[(Form, &str)] = &[
          use-port-in-redirects use-regex",
     ),
     (
-        Form::Number,
+        ValueSyntax::Number,
         "auth-keepalive auth-keepalive-requests auth-keepalive-timeout auth-tls-verify-depth canary-weight
          canary-weight-total cors-max-age global-rate-limit limit-burst-multiplier limit-connections limit-rate
          limit-rate-after limit-rpm limit-rps permanent-redirect-code proxy-buffers-number proxy-connect-timeout
@@ -49,33 +49,36 @@ const COMPARED: &[(Form, &str)] = &[
          upstream-hash-by-subset-size",
     ),
     (
-        Form::Size,
+        ValueSyntax::Size,
         "client-body-buffer-size proxy-body-size proxy-buffer-size proxy-busy-buffers-size proxy-max-temp-file-size",
     ),
-    (Form::Word("on off"), "mirror-request-body proxy-request-buffering proxy-ssl-server-name proxy-ssl-verify"),
-    (Form::Word("balanced persistent"), "affinity-mode"),
-    (Form::Word("sticky legacy"), "affinity-canary-behavior"),
-    (Form::Word("GET HEAD POST PUT PATCH DELETE CONNECT OPTIONS TRACE"), "auth-method"),
-    (Form::Object, "auth-proxy-set-headers auth-tls-secret custom-headers proxy-ssl-secret"),
-    (Form::List, "allowlist-source-range denylist-source-range limit-allowlist limit-whitelist whitelist-source-range"),
+    (ValueSyntax::Word("on off"), "mirror-request-body proxy-request-buffering proxy-ssl-server-name proxy-ssl-verify"),
+    (ValueSyntax::Word("balanced persistent"), "affinity-mode"),
+    (ValueSyntax::Word("sticky legacy"), "affinity-canary-behavior"),
+    (ValueSyntax::Word("GET HEAD POST PUT PATCH DELETE CONNECT OPTIONS TRACE"), "auth-method"),
+    (ValueSyntax::Object, "auth-proxy-set-headers auth-tls-secret custom-headers proxy-ssl-secret"),
     (
-        Form::Text(" "),
+        ValueSyntax::List,
+        "allowlist-source-range denylist-source-range limit-allowlist limit-whitelist whitelist-source-range",
+    ),
+    (
+        ValueSyntax::Text(" "),
         "auth-realm auth-secret auth-tls-error-page canary-by-cookie canary-by-header canary-by-header-value
          session-cookie-domain session-cookie-name",
     ),
-    (Form::Text(", "), "auth-cache-duration auth-response-headers cors-allow-headers cors-allow-methods"),
-    (Form::Text(", *"), "cors-allow-origin cors-expose-headers server-alias"),
-    (Form::Text("$"), "app-root rewrite-target x-forwarded-prefix"),
-    (Form::Text("${} "), "auth-cache-key upstream-hash-by upstream-vhost"),
+    (ValueSyntax::Text(", "), "auth-cache-duration auth-response-headers cors-allow-headers cors-allow-methods"),
+    (ValueSyntax::Text(", *"), "cors-allow-origin cors-expose-headers server-alias"),
+    (ValueSyntax::Text("$"), "app-root rewrite-target x-forwarded-prefix"),
+    (ValueSyntax::Text("${} "), "auth-cache-key upstream-hash-by upstream-vhost"),
     (
-        Form::Text("?&="),
+        ValueSyntax::Text("?&="),
         "auth-request-redirect auth-signin-redirect-param permanent-redirect session-cookie-path temporal-redirect",
     ),
-    (Form::Text("?&=$, "), "auth-signin auth-url"),
-    (Form::Text(r"^$[](){}*+?|&=\"), "canary-by-header-pattern proxy-ssl-name"),
-    (Form::StartsWith("CN="), "auth-tls-match-cn"),
+    (ValueSyntax::Text("?&=$, "), "auth-signin auth-url"),
+    (ValueSyntax::Text(r"^$[](){}*+?|&=\"), "canary-by-header-pattern proxy-ssl-name"),
+    (ValueSyntax::StartsWith("CN="), "auth-tls-match-cn"),
     (
-        Form::Any,
+        ValueSyntax::Any,
         "affinity auth-secret-type auth-snippet auth-tls-verify-client auth-type backend-protocol configuration-snippet
          connection-proxy-header custom-http-errors default-backend fastcgi-index fastcgi-params-configmap
          global-rate-limit-ignored-cidrs global-rate-limit-key global-rate-limit-window load-balance mirror-host
@@ -88,34 +91,38 @@ const COMPARED: &[(Form, &str)] = &[
 /// Our own annotation that restores the behaviour of ingress-nginx.
 const RESTORING: &str = "auth-url-verify";
 
-static FORMS: LazyLock<BTreeMap<&str, Form>> = LazyLock::new(|| {
+static FORMS: LazyLock<BTreeMap<&str, ValueSyntax>> = LazyLock::new(|| {
     COMPARED.iter().flat_map(|(form, names)| names.split_whitespace().map(|name| (name, *form))).collect()
 });
 
 /// Adds a warning for each of an Ingress's own annotations that was not compared, unless its difference is known.
-pub(super) fn judge(annotations: &Annotations, verdict: &mut Verdict) {
+pub(super) fn judge(annotations: &Annotations, verdict: &mut IngressVerdict) {
     if verdict.is_refused() {
         return;
     }
 
     for (name, value) in annotations {
         let Some(name) = name.strip_prefix(PREFIX).filter(|name| *name != RESTORING) else { continue };
-        let is_reported = |warning: &Warning| match warning {
-            Warning::Differs { name: reported, .. } | Warning::IgnoredValue { name: reported, .. } => reported == name,
+        let is_reported = |warning: &IngressWarning| match warning {
+            IngressWarning::Differs { name: reported, .. } | IngressWarning::IgnoredValue { name: reported, .. } => {
+                reported == name
+            }
             _ => false,
         };
         if value.is_empty() || verdict.warnings.iter().any(is_reported) {
             continue;
         }
 
-        let differs = |consequence| Warning::Differs { name: name.to_owned(), consequence };
-        let uncompared = |why| Warning::UncomparedAnnotation { name: name.to_owned(), why };
+        let differs = |consequence| IngressWarning::Differs { name: name.to_owned(), consequence };
+        let uncompared = |why| IngressWarning::UncomparedAnnotation { name: name.to_owned(), why };
         verdict.warn(match FORMS.get(name) {
             Some(form) if form.fits(value) => continue,
             None => uncompared("is not among those that were compared with ingress-nginx"),
-            Some(Form::Flag) => differs("has a spelling that ingress-nginx rejects; write \"true\" or \"false\""),
-            Some(Form::Word(_) | Form::List) => differs("has a value that ingress-nginx rejects"),
-            Some(Form::Object) => differs("lacks its namespace, so ingress-nginx refuses all requests"),
+            Some(ValueSyntax::Flag) => {
+                differs("has a spelling that ingress-nginx rejects; write \"true\" or \"false\"")
+            }
+            Some(ValueSyntax::Word(_) | ValueSyntax::List) => differs("has a value that ingress-nginx rejects"),
+            Some(ValueSyntax::Object) => differs("lacks its namespace, so ingress-nginx refuses all requests"),
             Some(_) => uncompared("has a value that ingress-nginx rejects if it validates annotations"),
         });
     }
@@ -126,7 +133,7 @@ pub(super) fn is_flag(value: &str) -> bool {
     matches!(value, "1" | "t" | "T" | "true" | "True" | "TRUE" | "0" | "f" | "F" | "false" | "False" | "FALSE")
 }
 
-impl Form {
+impl ValueSyntax {
     /// ingress-nginx trims texts, but neither flags nor numbers.
     fn fits(self, value: &str) -> bool {
         let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());

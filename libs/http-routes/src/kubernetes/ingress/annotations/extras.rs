@@ -4,18 +4,18 @@
 
 use http::uri::Authority;
 
-use super::reader::{Reader, boolean, items};
-use crate::kubernetes::ingress::Refusal;
+use super::reader::{AnnotationReader, boolean, items};
+use crate::kubernetes::ingress::IngressRefusal;
 use crate::kubernetes::ingress::path::CHALLENGES;
 use crate::kubernetes::ingress::replacement::braced_groups;
-use crate::kubernetes::ingress::settings::Settings;
+use crate::kubernetes::ingress::settings::IngressSettings;
 use crate::kubernetes::ingress::spec::BUFFERING;
 use crate::names::site_name;
-use crate::nginx::{CookieAttributes, FORWARDED_PREFIX, HeaderEdit, HeaderNames, Operation};
+use crate::nginx::{CookieAttributes, FORWARDED_PREFIX, HeaderEdit, HeaderNames, HeaderOperation};
 use crate::rewrite::HostName;
-use crate::rule::Protocol;
+use crate::rule::UpstreamProtocol;
 use crate::values::{Field, FieldValue};
-use crate::variables::{MAX_VARIABLES, Text};
+use crate::variables::{MAX_VARIABLES, NginxText};
 
 /// The defaults of ingress-nginx.
 const HSTS_SECONDS: u32 = 31_536_000;
@@ -35,7 +35,7 @@ const GLOBAL_IN_NGINX: [&str; 9] = [
     "use-gzip",
 ];
 
-pub(super) fn read(reader: &mut Reader<'_>, settings: &mut Settings) {
+pub(super) fn read(reader: &mut AnnotationReader<'_>, settings: &mut IngressSettings) {
     for name in GLOBAL_IN_NGINX {
         if reader.overrides(name) {
             reader.differs(name, "applies here, whereas ingress-nginx takes that setting only from its ConfigMap");
@@ -51,7 +51,7 @@ pub(super) fn read(reader: &mut Reader<'_>, settings: &mut Settings) {
     settings.extras.hsts = hsts(reader);
     settings.extras.header_names = header_names(reader);
     // nginx streams to gRPC backends in any case.
-    settings.extras.buffers_uploads = buffers_uploads(reader) && settings.protocol == Protocol::Http1;
+    settings.extras.buffers_uploads = buffers_uploads(reader) && settings.protocol == UpstreamProtocol::Http1;
 
     if settings.rule.affinity.is_some() {
         settings.extras.cookie = Some(cookie(reader));
@@ -70,7 +70,7 @@ pub(super) fn read(reader: &mut Reader<'_>, settings: &mut Settings) {
 }
 
 /// A class that sets neither key passes all headers on. One with an invalid value keeps the default of ingress-nginx.
-fn header_names(reader: &mut Reader<'_>) -> HeaderNames {
+fn header_names(reader: &mut AnnotationReader<'_>) -> HeaderNames {
     let underscores = reader.take_default("enable-underscores-in-headers");
     let ignores_invalid = reader.take_default("ignore-invalid-headers");
 
@@ -84,12 +84,12 @@ fn header_names(reader: &mut Reader<'_>) -> HeaderNames {
 }
 
 /// An Ingress has the choice only if its class sets a default, because the proxies have no volume for uploads otherwise.
-fn buffers_uploads(reader: &mut Reader<'_>) -> bool {
+fn buffers_uploads(reader: &mut AnnotationReader<'_>) -> bool {
     let Some(default) = reader.of_class(BUFFERING) else { return false };
     reader.text(BUFFERING).and_then(boolean).or(boolean(default)).unwrap_or(true)
 }
 
-fn hsts(reader: &mut Reader<'_>) -> Option<FieldValue> {
+fn hsts(reader: &mut AnnotationReader<'_>) -> Option<FieldValue> {
     let mut value = format!("max-age={}", reader.number_or_ignored("hsts-max-age").unwrap_or(HSTS_SECONDS));
     if reader.flag_or_ignored("hsts-include-subdomains").unwrap_or(true) {
         value += "; includeSubDomains";
@@ -100,7 +100,7 @@ fn hsts(reader: &mut Reader<'_>) -> Option<FieldValue> {
     if reader.flag_or_ignored("hsts")? { value.try_into().ok() } else { None }
 }
 
-fn cookie(reader: &mut Reader<'_>) -> CookieAttributes {
+fn cookie(reader: &mut AnnotationReader<'_>) -> CookieAttributes {
     let mut attribute = |name| {
         reader.parsed_or_ignored(name, "a cookie's attribute", |value| {
             value.bytes().all(|byte| byte.is_ascii_graphic() && byte != b';').then_some(value)
@@ -120,15 +120,15 @@ fn cookie(reader: &mut Reader<'_>) -> CookieAttributes {
     CookieAttributes { text, is_always_secure: reader.flag_or_ignored("session-cookie-secure") == Some(true) }
 }
 
-fn hash_key(reader: &mut Reader<'_>) -> Option<Text> {
-    let key = Text::parse(reader.text("upstream-hash-by")?).ok();
+fn hash_key(reader: &mut AnnotationReader<'_>) -> Option<NginxText> {
+    let key = NginxText::parse(reader.text("upstream-hash-by")?).ok();
     if key.is_none() {
         reader.differs("upstream-hash-by", "has an unknown variable, so requests with one key reach several pods");
     }
     key
 }
 
-fn aliases(reader: &mut Reader<'_>) -> Vec<String> {
+fn aliases(reader: &mut AnnotationReader<'_>) -> Vec<String> {
     let mut aliases = Vec::new();
     for written in reader.list("server-alias", "").into_iter().flat_map(str::split_whitespace) {
         match site_name(written) {
@@ -144,12 +144,12 @@ fn aliases(reader: &mut Reader<'_>) -> Vec<String> {
     aliases
 }
 
-fn upstream_host(reader: &mut Reader<'_>, settings: &mut Settings) {
+fn upstream_host(reader: &mut AnnotationReader<'_>, settings: &mut IngressSettings) {
     const NAME: &str = "upstream-vhost";
     const EXPECTED: &str = "a host with an optional port, in which all variables are known";
     let Some(written) = reader.text(NAME) else { return };
-    let is_host = |text: &Text| Authority::try_from(text.expand(|_, sample| sample.push(b'1'))).is_ok();
-    let parse = |value| Text::parse(value).ok().filter(is_host);
+    let is_host = |text: &NginxText| Authority::try_from(text.expand(|_, sample| sample.push(b'1'))).is_ok();
+    let parse = |value| NginxText::parse(value).ok().filter(is_host);
 
     // Older proxies know only a fixed name without a port.
     if let Ok(name) = HostName::try_from(written.split(':').next().unwrap_or_default().to_owned()) {
@@ -157,12 +157,13 @@ fn upstream_host(reader: &mut Reader<'_>, settings: &mut Settings) {
         settings.extras.host = reader.parsed_or_ignored(NAME, EXPECTED, parse);
     } else {
         settings.needs_current_proxy = true;
-        settings.extras.host = reader.accept(parse(written).ok_or_else(|| Refusal::malformed(NAME, written, EXPECTED)));
+        settings.extras.host =
+            reader.accept(parse(written).ok_or_else(|| IngressRefusal::malformed(NAME, written, EXPECTED)));
     }
 }
 
 /// The rule itself sets the prefix as plain text, and this replaces it.
-fn variables_in_prefix(reader: &mut Reader<'_>, settings: &mut Settings) {
+fn variables_in_prefix(reader: &mut AnnotationReader<'_>, settings: &mut IngressSettings) {
     const NAME: &str = "x-forwarded-prefix";
     if settings.rewrite_target.is_none() {
         reader.differs(NAME, "is sent, whereas ingress-nginx sends it only with rewrite-target");
@@ -171,8 +172,8 @@ fn variables_in_prefix(reader: &mut Reader<'_>, settings: &mut Settings) {
     let Some(written) = reader.text(NAME).filter(|written| written.contains('$')) else { return };
     if let Some(template) = braced_groups(written).filter(|_| written.matches('$').count() <= MAX_VARIABLES) {
         settings.extras.forwarded_prefix = Some(template);
-    } else if let Ok(value) = Text::parse(written) {
-        let edit = HeaderEdit { name: Field(FORWARDED_PREFIX), value, operation: Operation::Set };
+    } else if let Ok(value) = NginxText::parse(written) {
+        let edit = HeaderEdit { name: Field(FORWARDED_PREFIX), value, operation: HeaderOperation::Set };
         settings.extras.request_headers.push(edit);
     } else {
         reader.differs(
@@ -182,7 +183,7 @@ fn variables_in_prefix(reader: &mut Reader<'_>, settings: &mut Settings) {
     }
 }
 
-fn limits(reader: &mut Reader<'_>, settings: &mut Settings) {
+fn limits(reader: &mut AnnotationReader<'_>, settings: &mut IngressSettings) {
     settings.extras.limited_status = reader.parsed_or_ignored("limit-req-status-code", "400 to 599", |value| {
         value.parse().ok().filter(|status| (400..600).contains(status))
     });

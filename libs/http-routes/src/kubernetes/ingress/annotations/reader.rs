@@ -3,23 +3,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::compared::is_flag;
-use crate::kubernetes::ingress::logins::Reference;
+use crate::kubernetes::ingress::logins::AnnotationRef;
 use crate::kubernetes::ingress::protections::PREFIX;
-use crate::kubernetes::ingress::verdict::Verdict;
-use crate::kubernetes::ingress::{Annotations, Refusal, Warning};
+use crate::kubernetes::ingress::verdict::IngressVerdict;
+use crate::kubernetes::ingress::{Annotations, IngressRefusal, IngressWarning};
 
 /// The annotations of an Ingress over the defaults of its class, without their prefix.
-pub(super) struct Reader<'a> {
+pub(super) struct AnnotationReader<'a> {
     own: BTreeMap<&'a str, &'a str>,
     defaults: BTreeMap<&'a str, &'a str>,
     /// The Ingress's annotations as they are written.
     written: &'a Annotations,
     /// The names that have been asked for.
     taken: BTreeSet<&'a str>,
-    pub(super) verdict: Verdict,
+    pub(super) verdict: IngressVerdict,
 }
 
-impl<'a> Reader<'a> {
+impl<'a> AnnotationReader<'a> {
     pub(super) fn new(annotations: &'a Annotations, defaults: &'a Annotations) -> Self {
         let own = annotations.iter().filter_map(|(name, value)| Some((name.strip_prefix(PREFIX)?, value.trim())));
         let defaults = defaults.iter().map(|(name, value)| (name.trim_start_matches(PREFIX), value.trim()));
@@ -28,7 +28,7 @@ impl<'a> Reader<'a> {
             defaults: defaults.collect(),
             written: annotations,
             taken: BTreeSet::new(),
-            verdict: Verdict::default(),
+            verdict: IngressVerdict::default(),
         }
     }
 
@@ -59,7 +59,7 @@ impl<'a> Reader<'a> {
     /// Drops the Ingress's own value with a note, so that the class's applies.
     pub(super) fn ignore_own(&mut self, name: &str) {
         if self.own.remove(name).is_some() {
-            self.warn(Warning::UnknownAnnotation(name.to_owned()));
+            self.warn(IngressWarning::UnknownAnnotation(name.to_owned()));
         }
     }
 
@@ -77,8 +77,8 @@ impl<'a> Reader<'a> {
         (!value.is_empty()).then_some(value)
     }
 
-    pub(super) fn reference(&mut self, name: &str) -> Option<Reference> {
-        Some(Reference { text: self.text(name)?.to_owned(), is_of_class: !self.overrides(name) })
+    pub(super) fn reference(&mut self, name: &str) -> Option<AnnotationRef> {
+        Some(AnnotationRef { text: self.text(name)?.to_owned(), is_of_class: !self.overrides(name) })
     }
 
     pub(super) fn list(&mut self, name: &str, default: &'a str) -> Vec<&'a str> {
@@ -93,7 +93,7 @@ impl<'a> Reader<'a> {
         parse: impl FnOnce(&'a str) -> Option<T>,
     ) -> Option<T> {
         let value = self.text(name)?;
-        self.accept(parse(value).ok_or_else(|| Refusal::malformed(name, value, expected)))
+        self.accept(parse(value).ok_or_else(|| IngressRefusal::malformed(name, value, expected)))
     }
 
     /// Like [`Self::parsed`], but a bad value only gets a warning, and the class's applies.
@@ -107,7 +107,7 @@ impl<'a> Reader<'a> {
         if let Some(parsed) = parse(value) {
             return Some(parsed);
         }
-        self.warn(Warning::IgnoredValue { name: name.to_owned(), value: value.to_owned(), expected });
+        self.warn(IngressWarning::IgnoredValue { name: name.to_owned(), value: value.to_owned(), expected });
         self.take_default(name).and_then(parse)
     }
 
@@ -146,29 +146,29 @@ impl<'a> Reader<'a> {
     }
 
     /// Returns the value, or refuses the Ingress.
-    pub(super) fn accept<T>(&mut self, result: Result<T, impl Into<Refusal>>) -> Option<T> {
+    pub(super) fn accept<T>(&mut self, result: Result<T, impl Into<IngressRefusal>>) -> Option<T> {
         result.map_err(|error| self.refuse(error.into())).ok()
     }
 
-    pub(super) fn refuse(&mut self, refusal: Refusal) {
+    pub(super) fn refuse(&mut self, refusal: IngressRefusal) {
         self.verdict.refuse(refusal);
     }
 
-    pub(super) fn warn(&mut self, warning: Warning) {
+    pub(super) fn warn(&mut self, warning: IngressWarning) {
         self.verdict.warn(warning);
     }
 
     /// Reports a difference if the annotation is set. `consequence` completes "the annotation NAME …".
     pub(super) fn differs(&mut self, name: &str, consequence: &'static str) {
         if self.text(name).is_some() {
-            self.warn(Warning::Differs { name: name.to_owned(), consequence });
+            self.warn(IngressWarning::Differs { name: name.to_owned(), consequence });
         }
     }
 
     /// Notes that the annotation is not needed, if it is set.
     pub(super) fn harmless(&mut self, name: &str) {
         if self.text(name).is_some() {
-            self.warn(Warning::IgnoredAnnotation(name.to_owned()));
+            self.warn(IngressWarning::IgnoredAnnotation(name.to_owned()));
         }
     }
 }

@@ -7,11 +7,11 @@ use overlay_wire::Prefix;
 use overlay_wire::service::Span;
 use serde::de::DeserializeOwned;
 
-use super::reader::{Reader, items};
-use crate::cors::Cors;
+use super::reader::{AnnotationReader, items};
+use crate::cors::CorsPolicy;
 use crate::kubernetes::fields::{parse, parse_list};
-use crate::kubernetes::ingress::{Refusal, replacement};
-use crate::limit::{By, RateLimit};
+use crate::kubernetes::ingress::{IngressRefusal, replacement};
+use crate::limit::{LimitBy, RateLimit};
 use crate::nginx::FORWARDED_PREFIX;
 use crate::rewrite::{HeaderChanges, Redirect, Template};
 use crate::rule::{CookieName, Rule};
@@ -30,7 +30,7 @@ const CORS_MAX_AGE_SECONDS: u32 = 1_728_000;
 const MAX_SECONDS: u32 = 30 * 86_400;
 const RANGES: &str = "comma-separated addresses and ranges";
 
-pub(super) fn read(reader: &mut Reader<'_>) -> Rule {
+pub(super) fn read(reader: &mut AnnotationReader<'_>) -> Rule {
     let max_body = max_body(reader);
     let read_timeout = timeout(reader, "proxy-read-timeout");
     let send_timeout = timeout(reader, "proxy-send-timeout");
@@ -52,7 +52,7 @@ pub(super) fn read(reader: &mut Reader<'_>) -> Rule {
     }
 }
 
-fn max_body(reader: &mut Reader<'_>) -> Option<Size> {
+fn max_body(reader: &mut AnnotationReader<'_>) -> Option<Size> {
     if reader.text("proxy-body-size").is_none() {
         return Some(MAX_BODY);
     }
@@ -63,22 +63,25 @@ fn max_body(reader: &mut Reader<'_>) -> Option<Size> {
     (number > 0).then_some(Size(number.saturating_mul(unit.bytes)))
 }
 
-struct Unit {
+struct SizeUnit {
     bytes: u64,
     is_of_nginx: bool,
 }
 
 /// A size as nginx writes it, or as people do: `5t`, `100Mi` or `50mb`.
-fn size(text: &str) -> Option<(u64, Unit)> {
+fn size(text: &str) -> Option<(u64, SizeUnit)> {
     let text = text.to_ascii_lowercase();
     let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
     let letter = unit.trim_end_matches('b').trim_end_matches('i');
     let power = ["", "k", "m", "g", "t"].iter().position(|known| *known == letter)?;
-    Some((number.parse().ok()?, Unit { bytes: 1 << (10 * power), is_of_nginx: matches!(unit, "" | "k" | "m" | "g") }))
+    Some((
+        number.parse().ok()?,
+        SizeUnit { bytes: 1 << (10 * power), is_of_nginx: matches!(unit, "" | "k" | "m" | "g") },
+    ))
 }
 
 /// ingress-nginx takes only a number, and ignores the rest. People also write `600s` or `1h`.
-fn timeout(reader: &mut Reader<'_>, name: &str) -> Option<Span> {
+fn timeout(reader: &mut AnnotationReader<'_>, name: &str) -> Option<Span> {
     let is_own = reader.overrides(name);
     let (seconds, has_unit) = reader.parsed_or_ignored(name, "a number of seconds above 0", |value| {
         let (number, unit) = value.split_at(value.find(|c: char| !c.is_ascii_digit()).unwrap_or(value.len()));
@@ -98,17 +101,17 @@ fn timeout(reader: &mut Reader<'_>, name: &str) -> Option<Span> {
 }
 
 /// The setting has two names, and the Ingress's own beats the class's under either.
-fn allowed_ranges(reader: &mut Reader<'_>) -> Vec<Range> {
+fn allowed_ranges(reader: &mut AnnotationReader<'_>) -> Vec<Range> {
     let mut names = ["allowlist-source-range", "whitelist-source-range"];
     names.sort_by_key(|name| !reader.is_own(name));
     let [first, second] = names.map(|name| reader.parsed(name, RANGES, ranges));
     first.or(second).unwrap_or_default()
 }
 
-fn denied_ranges(reader: &mut Reader<'_>) -> Vec<Range> {
+fn denied_ranges(reader: &mut AnnotationReader<'_>) -> Vec<Range> {
     let mut denied = reader.parsed("denylist-source-range", RANGES, ranges).unwrap_or_default();
     if let Some(text) = reader.take_default("block-cidrs") {
-        let blocked = ranges(text).ok_or_else(|| Refusal::malformed("block-cidrs", text, RANGES));
+        let blocked = ranges(text).ok_or_else(|| IngressRefusal::malformed("block-cidrs", text, RANGES));
         denied.extend(reader.accept(blocked).unwrap_or_default());
     }
     denied
@@ -124,7 +127,7 @@ fn ranges(value: &str) -> Option<Vec<Range>> {
     ranges.filter(|ranges| !ranges.is_empty())
 }
 
-fn affinity(reader: &mut Reader<'_>) -> Option<CookieName> {
+fn affinity(reader: &mut AnnotationReader<'_>) -> Option<CookieName> {
     if !reader.keyword("affinity", "cookie") {
         return None;
     }
@@ -132,7 +135,7 @@ fn affinity(reader: &mut Reader<'_>) -> Option<CookieName> {
     reader.accept(parse("affinity", name))
 }
 
-fn rate_limits(reader: &mut Reader<'_>) -> Vec<RateLimit> {
+fn rate_limits(reader: &mut AnnotationReader<'_>) -> Vec<RateLimit> {
     let multiplier = reader.number("limit-burst-multiplier").filter(|factor| *factor > 0).unwrap_or(BURST_MULTIPLIER);
 
     let mut limits = Vec::new();
@@ -143,14 +146,14 @@ fn rate_limits(reader: &mut Reader<'_>) -> Vec<RateLimit> {
         limits.push(RateLimit {
             rate,
             burst: NonZeroU32::new(count.saturating_mul(multiplier)),
-            by: By::Client,
+            by: LimitBy::Client,
             group: None,
         });
     }
     limits
 }
 
-fn cors(reader: &mut Reader<'_>) -> Option<Cors> {
+fn cors(reader: &mut AnnotationReader<'_>) -> Option<CorsPolicy> {
     if reader.guard("enable-cors", false) != Some(true) {
         return None;
     }
@@ -160,7 +163,7 @@ fn cors(reader: &mut Reader<'_>) -> Option<Cors> {
     let credentials = reader.guard("cors-allow-credentials", false).unwrap_or(true) && !origins.contains(&"*");
     let max_age = reader.number("cors-max-age").unwrap_or(CORS_MAX_AGE_SECONDS);
 
-    Some(Cors {
+    Some(CorsPolicy {
         expose: cors_list(reader, "cors-expose-headers", ""),
         headers: cors_list(reader, "cors-allow-headers", CORS_HEADERS),
         methods: cors_list(reader, "cors-allow-methods", CORS_METHODS),
@@ -170,18 +173,18 @@ fn cors(reader: &mut Reader<'_>) -> Option<Cors> {
     })
 }
 
-fn cors_list<T: DeserializeOwned>(reader: &mut Reader<'_>, name: &str, default: &'static str) -> Vec<T> {
+fn cors_list<T: DeserializeOwned>(reader: &mut AnnotationReader<'_>, name: &str, default: &'static str) -> Vec<T> {
     let items = reader.list(name, default);
     reader.accept(parse_list(name, &items)).unwrap_or_default()
 }
 
-fn redirect(reader: &mut Reader<'_>) -> Option<Redirect> {
+fn redirect(reader: &mut AnnotationReader<'_>) -> Option<Redirect> {
     let temporary = redirect_of(reader, "temporal-redirect", 302);
     let permanent = redirect_of(reader, "permanent-redirect", 301);
     temporary.or(permanent)
 }
 
-fn redirect_of(reader: &mut Reader<'_>, name: &str, default_status: u16) -> Option<Redirect> {
+fn redirect_of(reader: &mut AnnotationReader<'_>, name: &str, default_status: u16) -> Option<Redirect> {
     const EXPECTED: &str = "a URL in which only $scheme, $host, $1 to $9 and a final $request_uri are variables";
     let status = match reader.number(&format!("{name}-code")) {
         Some(status @ 300..=308) => status as u16,
@@ -218,7 +221,7 @@ fn literal_redirect(value: &str) -> Option<Redirect> {
     })
 }
 
-fn forwarded_prefix(reader: &mut Reader<'_>) -> Option<HeaderChanges> {
+fn forwarded_prefix(reader: &mut AnnotationReader<'_>) -> Option<HeaderChanges> {
     let prefix = reader.text("x-forwarded-prefix")?;
 
     let name = Field(FORWARDED_PREFIX);

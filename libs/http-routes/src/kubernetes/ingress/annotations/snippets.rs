@@ -1,11 +1,11 @@
 //! The annotations with snippets and with lists of headers. An Ingress's own add to those of its class.
 
 use super::auth::snippet::other_directives;
-use super::reader::{Reader, items};
+use super::reader::{AnnotationReader, items};
 use crate::kubernetes::ingress::directives::{self, Directive};
-use crate::kubernetes::ingress::settings::Settings;
-use crate::kubernetes::ingress::snippet::{MAX_FAULTS, Scope, Snippet, SnippetError, header_line, only_tunes};
-use crate::kubernetes::ingress::{Refusal, Warning};
+use crate::kubernetes::ingress::settings::IngressSettings;
+use crate::kubernetes::ingress::snippet::{MAX_FAULTS, Snippet, SnippetError, SnippetScope, header_line, only_tunes};
+use crate::kubernetes::ingress::{IngressRefusal, IngressWarning};
 use crate::values::{Field, quoted};
 
 /// The most lines in a list of headers.
@@ -13,7 +13,7 @@ const MAX_LINES: usize = 128;
 /// The status with which nginx closes the connection and sends nothing.
 const NO_RESPONSE: u16 = 444;
 
-pub(super) fn read(reader: &mut Reader<'_>, settings: &mut Settings) {
+pub(super) fn read(reader: &mut AnnotationReader<'_>, settings: &mut IngressSettings) {
     const LINES: &str = "lines of `Name: value` with known variables";
     let lines = |text: &str| {
         let lines = text.lines().filter(|line| !line.trim().is_empty());
@@ -30,8 +30,8 @@ pub(super) fn read(reader: &mut Reader<'_>, settings: &mut Settings) {
     settings.location.hidden_headers = both_lists(reader, "hide-headers", "a list of header names", names);
 
     for (scope, name, global_name) in [
-        (Scope::Location, "configuration-snippet", "location-snippet"),
-        (Scope::Server, "server-snippet", "global-server-snippet"),
+        (SnippetScope::Location, "configuration-snippet", "location-snippet"),
+        (SnippetScope::Server, "server-snippet", "global-server-snippet"),
     ] {
         let default = reader.take_default(name);
         let own = reader.text(name).filter(|text| *text != "false");
@@ -43,39 +43,45 @@ pub(super) fn read(reader: &mut Reader<'_>, settings: &mut Settings) {
         }
 
         settings.needs_current_proxy |= own.is_some();
-        if scope == Scope::Server {
+        if scope == SnippetScope::Server {
             settings.server_snippet = own.map(str::to_owned);
         }
     }
 }
 
 fn both_lists<T>(
-    reader: &mut Reader<'_>,
+    reader: &mut AnnotationReader<'_>,
     name: &str,
     expected: &'static str,
     parse: impl Fn(&str) -> Option<Vec<T>>,
 ) -> Vec<T> {
     let default = reader.take_default(name).unwrap_or_default();
-    let parsed = parse(default).ok_or_else(|| Refusal::malformed(name, default, expected));
+    let parsed = parse(default).ok_or_else(|| IngressRefusal::malformed(name, default, expected));
 
     let mut list = reader.accept(parsed).unwrap_or_default();
     list.extend(reader.parsed_or_ignored(name, expected, parse).unwrap_or_default());
     list
 }
 
-fn add_snippet(reader: &mut Reader<'_>, settings: &mut Settings, name: &str, text: &str, scope: Scope) {
+fn add_snippet(
+    reader: &mut AnnotationReader<'_>,
+    settings: &mut IngressSettings,
+    name: &str,
+    text: &str,
+    scope: SnippetScope,
+) {
     let has_other_access_rules = !settings.rule.sources.is_empty() || reader.has("satisfy");
-    let snippet = if scope == Scope::Server { &mut settings.server } else { &mut settings.location };
+    let snippet = if scope == SnippetScope::Server { &mut settings.server } else { &mut settings.location };
     let known_overrides = snippet.path_overrides.len();
 
     let mut add = |directive: &Directive| match directive.name.as_str() {
-        "deny" if has_other_access_rules || scope == Scope::Server => Err(SnippetError::AmbiguousDenial),
+        "deny" if has_other_access_rules || scope == SnippetScope::Server => Err(SnippetError::AmbiguousDenial),
         _ => snippet.add(directive, scope),
     };
     let has_logins = name == "configuration-snippet" && settings.logins.reads_snippet(text);
     let parsed = if has_logins { other_directives(text) } else { directives::parse(text) };
     for directive in parsed.iter().flatten().filter(|directive| only_tunes(directive)).take(MAX_FAULTS) {
-        reader.warn(Warning::IgnoredDirective(quoted(&directive.name).to_string()));
+        reader.warn(IngressWarning::IgnoredDirective(quoted(&directive.name).to_string()));
     }
     let mut faults: Vec<SnippetError> = match parsed {
         Ok(directives) => directives.iter().filter_map(|directive| add(directive).err()).take(MAX_FAULTS).collect(),
@@ -87,13 +93,13 @@ fn add_snippet(reader: &mut Reader<'_>, settings: &mut Settings, name: &str, tex
     }
     if drops_connections(snippet, known_overrides) {
         let consequence = "returns 444, so clients get that status and their connection stays open";
-        reader.warn(Warning::Differs { name: name.to_owned(), consequence });
+        reader.warn(IngressWarning::Differs { name: name.to_owned(), consequence });
     }
-    if scope == Scope::Server && !faults.is_empty() {
+    if scope == SnippetScope::Server && !faults.is_empty() {
         settings.guards_hosts = Some(name.to_owned());
     }
     for fault in faults {
-        reader.refuse(Refusal::UntranslatableSnippet { annotation: name.to_owned(), why: fault.to_string() });
+        reader.refuse(IngressRefusal::UntranslatableSnippet { annotation: name.to_owned(), why: fault.to_string() });
     }
 }
 

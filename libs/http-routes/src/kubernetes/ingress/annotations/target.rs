@@ -1,12 +1,12 @@
 //! The annotation `rewrite-target`: a new path with an optional query, or a URL to which nginx redirects.
 
-use super::reader::Reader;
+use super::reader::AnnotationReader;
 use crate::kubernetes::ingress::replacement::{is_url, redirect, rewrite};
-use crate::kubernetes::ingress::settings::Settings;
+use crate::kubernetes::ingress::settings::IngressSettings;
 
 const NAME: &str = "rewrite-target";
 
-pub(super) fn read(reader: &mut Reader<'_>, settings: &mut Settings) {
+pub(super) fn read(reader: &mut AnnotationReader<'_>, settings: &mut IngressSettings) {
     let Some(written) = reader.text(NAME) else { return };
 
     if is_url(written) {

@@ -1,7 +1,7 @@
 //! Judges the annotations that nothing has read: each is harmless, makes a difference, or refuses the Ingress.
 
-use super::reader::Reader;
-use crate::kubernetes::ingress::{Warning, protections};
+use super::reader::AnnotationReader;
+use crate::kubernetes::ingress::{IngressWarning, protections};
 
 /// Annotations that tune nginx, or that only qualify another one which is off or reported.
 const HARMLESS: &[&str] = &[
@@ -41,20 +41,20 @@ const QUALIFIERS: &[&str] = &[
     "upstream-hash-by-",
 ];
 
-enum Effect {
+enum AnnotationEffect {
     Harmless,
     /// The rest of the sentence "the annotation NAME …".
     Differs(&'static str),
     Unknown,
 }
 
-pub(super) fn judge(reader: &mut Reader<'_>) {
+pub(super) fn judge(reader: &mut AnnotationReader<'_>) {
     for (name, value) in reader.unread() {
         match effect(name, value) {
-            Effect::Differs(consequence) => reader.differs(name, consequence),
-            Effect::Harmless => reader.harmless(name),
-            Effect::Unknown => match protections::check_ignorable(name) {
-                Ok(()) => reader.warn(Warning::UnknownAnnotation(name.to_owned())),
+            AnnotationEffect::Differs(consequence) => reader.differs(name, consequence),
+            AnnotationEffect::Harmless => reader.harmless(name),
+            AnnotationEffect::Unknown => match protections::check_ignorable(name) {
+                Ok(()) => reader.warn(IngressWarning::UnknownAnnotation(name.to_owned())),
                 Err(_) if value == "false" => {}
                 Err(refusal) => reader.refuse(refusal),
             },
@@ -62,10 +62,10 @@ pub(super) fn judge(reader: &mut Reader<'_>) {
     }
 }
 
-fn effect(name: &str, value: &str) -> Effect {
+fn effect(name: &str, value: &str) -> AnnotationEffect {
     let Some(consequence) = consequence(name) else {
         let is_known = HARMLESS.contains(&name) || QUALIFIERS.iter().any(|start| name.starts_with(start));
-        return if is_known { Effect::Harmless } else { Effect::Unknown };
+        return if is_known { AnnotationEffect::Harmless } else { AnnotationEffect::Unknown };
     };
 
     let is_as_here = match name {
@@ -77,7 +77,7 @@ fn effect(name: &str, value: &str) -> Effect {
         "enable-access-log" => false,
         _ => matches!(value, "false" | "off" | "0"),
     };
-    if is_as_here { Effect::Harmless } else { Effect::Differs(consequence) }
+    if is_as_here { AnnotationEffect::Harmless } else { AnnotationEffect::Differs(consequence) }
 }
 
 fn consequence(name: &str) -> Option<&'static str> {

@@ -2,36 +2,40 @@
 
 use std::cmp::Reverse;
 
-use super::{Builder, Location};
+use super::{HostBuilder, IngressLocation};
 use crate::gateway::{
-    ANY_HOST, Backend, BackendTls, ClientCertificates, Login, OlderProxies, RouteRule, Subrequest, Trust,
+    ANY_HOST, AuthSubrequest, BackendTrust, ClientCertificates, IngressLogin, OlderProxies, RouteBackend, RouteRule,
+    ServiceTls,
 };
 use crate::kubernetes::ingress::annotations::auth::snippet::set_header;
-use crate::kubernetes::ingress::logins::{AuthService, Passwords, UserFormat};
-use crate::kubernetes::ingress::snippet::{PathOverride, Precedence};
-use crate::kubernetes::ingress::{Refusal, Warning};
+use crate::kubernetes::ingress::logins::{AuthUrlService, BasicAuthSettings, UserFormat};
+use crate::kubernetes::ingress::snippet::{OverridePrecedence, PathOverride};
+use crate::kubernetes::ingress::{IngressRefusal, IngressWarning};
 use crate::kubernetes::service::{PortRef, ServiceError};
-use crate::kubernetes::{Key, Pool, Source};
-use crate::rule::User;
+use crate::kubernetes::{InstanceSource, ObjectKey, PlannedPool};
+use crate::rule::HtpasswdUser;
 
 /// The requirement for client certificates that the oldest Ingress with `auth-tls-secret` sets for its host.
-pub(super) struct HostDemand {
-    ingress: Key,
+pub(super) struct HostCertRequirement {
+    ingress: ObjectKey,
     /// `None` if it cannot be used, which closes the host.
     pub(super) clients: Option<ClientCertificates>,
 }
 
-impl<'a> Builder<'a> {
-    pub(super) fn host_requirement(&mut self) -> Option<HostDemand> {
+impl<'a> HostBuilder<'a> {
+    pub(super) fn host_requirement(&mut self) -> Option<HostCertRequirement> {
         let mut named =
             self.locations.iter().filter(|location| location.path.host != ANY_HOST && location.has_backend());
         let oldest = named.find(|location| location.ingress.settings.logins.clients.is_some())?;
         let clients = self.own_requirement(oldest);
-        Some(HostDemand { ingress: oldest.object.key.clone(), clients: self.accept(oldest, clients).flatten() })
+        Some(HostCertRequirement {
+            ingress: oldest.object.key.clone(),
+            clients: self.accept(oldest, clients).flatten(),
+        })
     }
 
     /// Adds the logins of a path to its rule. It returns `None` if any is refused, after reporting all.
-    pub(super) fn add_logins(&mut self, main: &Location<'_>, route: &mut RouteRule) -> Option<()> {
+    pub(super) fn add_logins(&mut self, main: &IngressLocation<'_>, route: &mut RouteRule) -> Option<()> {
         let logins = &main.ingress.settings.logins;
         let fits_host = self.check_requirement(main);
         let fits_host = self.accept(main, fits_host);
@@ -49,7 +53,7 @@ impl<'a> Builder<'a> {
         let backend = self.accept(main, backend);
         let subrequest = logins.service.as_ref().map(|service| self.subrequest(main, service)).transpose();
 
-        route.login = Some(Box::new(Login {
+        route.login = Some(Box::new(IngressLogin {
             subrequest: self.accept(main, subrequest)?,
             realm: logins.passwords.as_ref().and_then(|passwords| passwords.realm.clone()),
             satisfy_any: logins.satisfies_any.then(|| route.rule.sources.clone()),
@@ -67,7 +71,7 @@ impl<'a> Builder<'a> {
     }
 
     /// The requirement of a location's own Ingress, if it has one with valid annotations.
-    fn own_requirement(&self, location: &Location<'_>) -> Result<Option<ClientCertificates>, Refusal> {
+    fn own_requirement(&self, location: &IngressLocation<'_>) -> Result<Option<ClientCertificates>, IngressRefusal> {
         let Some(requirement) = &location.ingress.settings.logins.clients else { return Ok(None) };
         let secret = requirement.secret.key(location.object.key)?;
         let ca = self.cluster.authorities(&secret)?;
@@ -81,34 +85,38 @@ impl<'a> Builder<'a> {
     }
 
     /// Checks that the host's requirement protects a path at least as its own Ingress asks.
-    fn check_requirement(&self, main: &Location<'_>) -> Result<(), Refusal> {
+    fn check_requirement(&self, main: &IngressLocation<'_>) -> Result<(), IngressRefusal> {
         let own = self.own_requirement(main)?;
-        let Some(HostDemand { ingress, clients }) = &self.cert_requirement else {
-            return if own.is_some() { Err(Refusal::CertificatesWithoutHost) } else { Ok(()) };
+        let Some(HostCertRequirement { ingress, clients }) = &self.cert_requirement else {
+            return if own.is_some() { Err(IngressRefusal::CertificatesWithoutHost) } else { Ok(()) };
         };
 
         match (clients, own) {
-            _ if main.ingress.settings.is_passthrough => Err(Refusal::PassthroughWithAuth),
+            _ if main.ingress.settings.is_passthrough => Err(IngressRefusal::PassthroughWithAuth),
             // The Ingress at fault is refused already.
             (None, _) if main.path.is_challenge() || ingress == main.object.key => Ok(()),
-            (None, _) => Err(Refusal::UnusableCertificates(ingress.clone())),
+            (None, _) => Err(IngressRefusal::UnusableCertificates(ingress.clone())),
             (Some(clients), Some(own)) if own.is_required() && !own.trusts_like(clients) => {
-                Err(Refusal::OtherCertificates(ingress.clone()))
+                Err(IngressRefusal::OtherCertificates(ingress.clone()))
             }
             (Some(_), _) => Ok(()),
         }
     }
 
     /// Warns if a path that is not redirected needs a client certificate.
-    pub(super) fn warn_of_plain_http(&mut self, main: &Location<'_>) {
+    pub(super) fn warn_of_plain_http(&mut self, main: &IngressLocation<'_>) {
         let clients = self.cert_requirement.as_ref().and_then(|requirement| requirement.clients.as_ref());
         if clients.is_some_and(ClientCertificates::is_required) && !main.path.is_challenge() {
             let consequence = "closes plain HTTP too, which ingress-nginx serves without a certificate";
-            self.warn(main, Warning::Differs { name: "auth-tls-secret".to_owned(), consequence });
+            self.warn(main, IngressWarning::Differs { name: "auth-tls-secret".to_owned(), consequence });
         }
     }
 
-    fn users(&self, main: &Location<'_>, passwords: &Passwords) -> Result<Vec<User>, Refusal> {
+    fn users(
+        &self,
+        main: &IngressLocation<'_>,
+        passwords: &BasicAuthSettings,
+    ) -> Result<Vec<HtpasswdUser>, IngressRefusal> {
         let secret = passwords.secret.key(main.object.key)?;
         Ok(match passwords.format {
             UserFormat::File => self.cluster.users(&secret)?,
@@ -116,12 +124,16 @@ impl<'a> Builder<'a> {
         })
     }
 
-    fn subrequest(&self, main: &Location<'_>, service: &AuthService) -> Result<Subrequest, Refusal> {
+    fn subrequest(
+        &self,
+        main: &IngressLocation<'_>,
+        service: &AuthUrlService,
+    ) -> Result<AuthSubrequest, IngressRefusal> {
         let mut subrequest = service.subrequest.clone();
         if let Some(config_map) = &service.header_map {
             for (name, value) in self.cluster.header_map(&config_map.key(main.object.key)?)? {
                 set_header(&mut subrequest, &name, &value)
-                    .map_err(|why| Refusal::login("auth-proxy-set-headers", why))?;
+                    .map_err(|why| IngressRefusal::login("auth-proxy-set-headers", why))?;
             }
         }
 
@@ -135,7 +147,11 @@ impl<'a> Builder<'a> {
         Ok(subrequest)
     }
 
-    fn auth_backend(&mut self, main: &Location<'_>, service: &AuthService) -> Result<Backend, Refusal> {
+    fn auth_backend(
+        &mut self,
+        main: &IngressLocation<'_>,
+        service: &AuthUrlService,
+    ) -> Result<RouteBackend, IngressRefusal> {
         match service.other_host(&main.path.host) {
             Some(host) => self.auth_on_other_host(main, host, service),
             None => self.auth_on_same_host(main, service),
@@ -143,32 +159,36 @@ impl<'a> Builder<'a> {
     }
 
     /// The backend of an `auth-url` that another path of this host serves.
-    fn auth_on_same_host(&mut self, main: &Location<'_>, service: &AuthService) -> Result<Backend, Refusal> {
+    fn auth_on_same_host(
+        &mut self,
+        main: &IngressLocation<'_>,
+        service: &AuthUrlService,
+    ) -> Result<RouteBackend, IngressRefusal> {
         // Its Service is asked directly, so the Ingress must add nothing to the decision. A page for all paths would admit everybody.
-        let is_fit = |location: &&Location<'_>| {
+        let is_fit = |location: &&IngressLocation<'_>| {
             let path = &location.path.path;
             path != "/" && location.settings().is_some_and(|own| own.only_forwards(path, &main.ingress.settings))
         };
         let Some(location) = self.serving_location(main, service).filter(is_fit) else {
-            return Err(Refusal::NoAuthIngress(service.path.clone()));
+            return Err(IngressRefusal::NoAuthIngress(service.path.clone()));
         };
         if self.snippets_interfere(main, location, &service.path) {
-            return Err(Refusal::SnippetOnAuthPath(service.path.clone()));
+            return Err(IngressRefusal::SnippetOnAuthPath(service.path.clone()));
         }
 
         let backend = self.backend(location, location)?;
         if backend.pool.is_none() {
-            let key = Key::new(&location.object.key.namespace, &location.path.service);
+            let key = ObjectKey::new(&location.object.key.namespace, &location.path.service);
             self.cluster.pool(&key, &location.path.port)?;
         }
         Ok(backend)
     }
 
     /// Whether snippets do something to the path of `auth-url` that a direct request to its Service cannot repeat.
-    fn snippets_interfere(&self, main: &Location<'_>, serving: &Location<'_>, path: &str) -> bool {
+    fn snippets_interfere(&self, main: &IngressLocation<'_>, serving: &IngressLocation<'_>, path: &str) -> bool {
         let snippet = &serving.ingress.settings.location;
         let beats_path = |path_override: &&PathOverride| match path_override.precedence {
-            Precedence::Prefix { length, .. } => length >= serving.path.path.len(),
+            OverridePrecedence::Prefix { length, .. } => length >= serving.path.path.len(),
             _ => true,
         };
         let mut of_server = self.server.iter().flat_map(|server| &server.path_overrides).filter(beats_path);
@@ -184,16 +204,17 @@ impl<'a> Builder<'a> {
     /// The backend of an `auth-url` with a Service of the same namespace, or with a name that the controller looks up.
     fn auth_on_other_host(
         &mut self,
-        main: &Location<'_>,
+        main: &IngressLocation<'_>,
         host: &str,
-        service: &AuthService,
-    ) -> Result<Backend, Refusal> {
+        service: &AuthUrlService,
+    ) -> Result<RouteBackend, IngressRefusal> {
         let port = service.port;
-        let by_name = || Pool { key: format!("{host}:{port}"), source: Source::Name(host.to_owned(), port) };
+        let by_name =
+            || PlannedPool { key: format!("{host}:{port}"), source: InstanceSource::Name(host.to_owned(), port) };
         let labels: Vec<&str> = host.split('.').collect();
         let pool = match labels[..] {
             [name, namespace, "svc", ..] if namespace == main.object.key.namespace => {
-                match self.cluster.pool(&Key::new(namespace, name), &PortRef::Number(port)) {
+                match self.cluster.pool(&ObjectKey::new(namespace, name), &PortRef::Number(port)) {
                     // The URL could have had the external name itself.
                     Err(ServiceError::ForbiddenName { .. }) => by_name(),
                     pool => pool?,
@@ -208,19 +229,28 @@ impl<'a> Builder<'a> {
         if service.is_secure && may_fail {
             let consequence =
                 "needs a certificate from a public authority, or every request gets 503; see auth-url-verify";
-            self.warn(main, Warning::Differs { name: "auth-url".to_owned(), consequence });
+            self.warn(main, IngressWarning::Differs { name: "auth-url".to_owned(), consequence });
         }
-        let tls = service.is_secure.then(|| BackendTls {
+        let tls = service.is_secure.then(|| ServiceTls {
             server_name: Some(name.to_owned()),
-            trust: if service.verify == Some(false) { Trust::Anybody } else { Trust::System },
+            trust: if service.verify == Some(false) { BackendTrust::Anybody } else { BackendTrust::System },
             names: vec![name.to_owned()],
             client: None,
         });
-        Ok(Backend { pool: Some(self.insert_pool(pool)), host: Some(host.to_owned()), tls, ..Backend::default() })
+        Ok(RouteBackend {
+            pool: Some(self.insert_pool(pool)),
+            host: Some(host.to_owned()),
+            tls,
+            ..RouteBackend::default()
+        })
     }
 
     /// The path of this host that a request for `auth-url` would take.
-    fn serving_location(&self, main: &Location<'_>, service: &AuthService) -> Option<&'a Location<'a>> {
+    fn serving_location(
+        &self,
+        main: &IngressLocation<'_>,
+        service: &AuthUrlService,
+    ) -> Option<&'a IngressLocation<'a>> {
         if service.other_host(&main.path.host).is_some() {
             return None;
         }

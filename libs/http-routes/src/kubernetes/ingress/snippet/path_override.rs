@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::Scope;
+use super::SnippetScope;
 use super::error::SnippetError;
 use crate::gateway::RouteRule;
 use crate::kubernetes::ingress::directives::Directive;
@@ -14,23 +14,23 @@ use crate::normalise;
 use crate::respond::FixedResponse;
 use crate::rewrite::{Redirect, Template};
 use crate::rule::Rule;
-use crate::values::Pattern;
+use crate::values::AnchoredRegex;
 
 /// Paths whose requests get a fixed response, a redirect or a rewrite instead of their usual route.
 #[derive(Debug, Clone)]
 pub(crate) struct PathOverride {
-    pub(crate) precedence: Precedence,
-    pattern: Pattern,
+    pub(crate) precedence: OverridePrecedence,
+    pattern: AnchoredRegex,
     /// The text with which all its paths begin, and whether that is its only path.
     start: (String, bool),
-    pub(crate) action: Action,
+    pub(crate) action: OverrideAction,
     /// The directive as it was parsed, by which equal path overrides are known.
     source: Directive,
 }
 
 /// The action for the requests that an override matches.
 #[derive(Debug, Clone)]
-pub(crate) enum Action {
+pub(crate) enum OverrideAction {
     Respond(FixedResponse),
     Redirect(Redirect),
     /// They get another path. They stay with their rules, or else go to those of the new path, which then has no groups.
@@ -43,7 +43,7 @@ pub(crate) enum Action {
 
 /// The ways to name paths, in the order in which nginx tries them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Precedence {
+pub(crate) enum OverridePrecedence {
     /// No path at all, which closes the whole block.
     Everything,
     /// A server's `if` or `rewrite`, which come before any location.
@@ -60,7 +60,7 @@ pub(crate) enum Precedence {
 
 /// The share of a redirect's or rewrite's requests that one path of an Ingress has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Overlap {
+pub(crate) enum PathOverlap {
     Nothing,
     /// A rule has one expression, so it cannot match only what two have in common.
     Part,
@@ -80,21 +80,25 @@ impl PathOverride {
         };
 
         let precedence = match modifier {
-            "=" => Precedence::First,
-            "~" | "~*" => Precedence::Regex,
-            _ => Precedence::Prefix { length: path.len(), beats_expressions: modifier == "^~" },
+            "=" => OverridePrecedence::First,
+            "~" | "~*" => OverridePrecedence::Regex,
+            _ => OverridePrecedence::Prefix { length: path.len(), beats_expressions: modifier == "^~" },
         };
         // Such a location has no backend, and nginx has no files.
         let is_open = body.iter().any(|it| it.name == "allow" && it.arguments == ["all"]);
         let action = match response(body)? {
             Some(action) => action,
-            None if is_open => Action::Respond(FixedResponse::not_found()),
+            None if is_open => OverrideAction::Respond(FixedResponse::not_found()),
             None => return Err(SnippetError::OpenBlock),
         };
         Self::new(source, precedence, (modifier, path), action)
     }
 
-    pub(super) fn of_condition(source: &Directive, body: &[Directive], scope: Scope) -> Result<Self, SnippetError> {
+    pub(super) fn of_condition(
+        source: &Directive,
+        body: &[Directive],
+        scope: SnippetScope,
+    ) -> Result<Self, SnippetError> {
         let joined = source.arguments.join(" ");
         let inner = joined.strip_prefix('(').and_then(|rest| rest.strip_suffix(')')).unwrap_or_default();
         let paths = match inner.split_whitespace().collect::<Vec<_>>()[..] {
@@ -105,9 +109,9 @@ impl PathOverride {
 
         let action = response(body)?.ok_or(SnippetError::OpenBlock)?;
         let precedence = match (scope, &action) {
-            (Scope::Server, _) => Precedence::Server,
-            (Scope::Location, Action::Respond(_)) => Precedence::First,
-            (Scope::Location, _) => Precedence::Last,
+            (SnippetScope::Server, _) => OverridePrecedence::Server,
+            (SnippetScope::Location, OverrideAction::Respond(_)) => OverridePrecedence::First,
+            (SnippetScope::Location, _) => OverridePrecedence::Last,
         };
         Self::new(source, precedence, paths, action)
     }
@@ -115,13 +119,17 @@ impl PathOverride {
     pub(super) fn of_everything(source: &Directive) -> Result<Self, SnippetError> {
         let action = response(std::slice::from_ref(source))?.ok_or(SnippetError::OpenBlock)?;
         // Its rules take the conditions of each path, which need not be expressions.
-        if matches!(&action, Action::Redirect(Redirect { path: Some(path), .. }) if path.0.contains('$')) {
+        if matches!(&action, OverrideAction::Redirect(Redirect { path: Some(path), .. }) if path.0.contains('$')) {
             return Err(SnippetError::Rewrite);
         }
-        Self::new(source, Precedence::Everything, ("~", ""), action)
+        Self::new(source, OverridePrecedence::Everything, ("~", ""), action)
     }
 
-    pub(super) fn of_rewrite(source: &Directive, arguments: &[&str], scope: Scope) -> Result<Self, SnippetError> {
+    pub(super) fn of_rewrite(
+        source: &Directive,
+        arguments: &[&str],
+        scope: SnippetScope,
+    ) -> Result<Self, SnippetError> {
         let (expression, target, flag) = match *arguments {
             [expression, target] => (expression, target, "last"),
             [expression, target, flag] => (expression, target, flag),
@@ -135,21 +143,22 @@ impl PathOverride {
             "redirect" => redirect(302, url),
             "last" | "break" if replacement::is_url(url) => redirect(302, url),
             "last" | "break" if target.starts_with(['/', '$']) => {
-                let stays = flag == "break" && scope == Scope::Location;
+                let stays = flag == "break" && scope == SnippetScope::Location;
                 let rewrite = replacement::rewrite(target).filter(|(path, _)| stays || is_literal(path));
-                rewrite.map(|(path, query)| Action::Rewrite { path, query, stays })
+                rewrite.map(|(path, query)| OverrideAction::Rewrite { path, query, stays })
             }
             _ => None,
         };
-        let precedence = if scope == Scope::Server { Precedence::Server } else { Precedence::Last };
+        let precedence =
+            if scope == SnippetScope::Server { OverridePrecedence::Server } else { OverridePrecedence::Last };
         Self::new(source, precedence, ("~", expression), action.ok_or(SnippetError::Rewrite)?)
     }
 
     fn new(
         source: &Directive,
-        precedence: Precedence,
+        precedence: OverridePrecedence,
         paths: (&str, &str),
-        action: Action,
+        action: OverrideAction,
     ) -> Result<Self, SnippetError> {
         let (modifier, text) = paths;
         let start = if modifier.starts_with('~') { anchored_start(text) } else { (text.to_owned(), modifier == "=") };
@@ -160,23 +169,23 @@ impl PathOverride {
     }
 
     pub(crate) fn is_refusal(&self) -> bool {
-        matches!(self.action, Action::Respond(_))
+        matches!(self.action, OverrideAction::Respond(_))
     }
 
     /// Whether it is inside a path with this condition. A refusal may reach further, because it then only closes more.
-    pub(crate) fn overlap(&self, path: &IngressPath, condition: &Rule) -> Overlap {
+    pub(crate) fn overlap(&self, path: &IngressPath, condition: &Rule) -> PathOverlap {
         let (start, is_whole) = &self.start;
         let has_start = fits_path(condition, start);
-        if self.is_refusal() || self.precedence == Precedence::Everything {
-            Overlap::All
+        if self.is_refusal() || self.precedence == OverridePrecedence::Everything {
+            PathOverlap::All
         } else if *is_whole {
-            if has_start { Overlap::All } else { Overlap::Nothing }
+            if has_start { PathOverlap::All } else { PathOverlap::Nothing }
         } else if has_start && fits_path(condition, &format!("{start}~")) {
-            Overlap::All
+            PathOverlap::All
         } else if has_start || path.path.starts_with(start) {
-            Overlap::Part
+            PathOverlap::Part
         } else {
-            Overlap::Nothing
+            PathOverlap::Nothing
         }
     }
 
@@ -188,9 +197,9 @@ impl PathOverride {
     pub(crate) fn rule(&self) -> Rule {
         let mut rule = Rule { regex: Some(self.pattern.clone()), ..Rule::default() };
         match self.action.clone() {
-            Action::Respond(response) => rule.respond = Some(response.into()),
-            Action::Redirect(redirect) => rule.redirect = Some(redirect.into()),
-            Action::Rewrite { path, .. } => rule.rewrite.get_or_insert_default().path = Some(path),
+            OverrideAction::Respond(response) => rule.respond = Some(response.into()),
+            OverrideAction::Redirect(redirect) => rule.redirect = Some(redirect.into()),
+            OverrideAction::Rewrite { path, .. } => rule.rewrite.get_or_insert_default().path = Some(path),
         }
         rule
     }
@@ -224,7 +233,7 @@ fn anchored_start(expression: &str) -> (String, bool) {
     }
 }
 
-fn redirect(status: u16, target: &str) -> Option<Action> {
+fn redirect(status: u16, target: &str) -> Option<OverrideAction> {
     let redirect = if replacement::is_url(target) {
         replacement::redirect(target)?
     } else if target.starts_with(['/', '$']) && !target.starts_with("//") {
@@ -233,7 +242,7 @@ fn redirect(status: u16, target: &str) -> Option<Action> {
     } else {
         return None;
     };
-    Some(Action::Redirect(Redirect { status: Some(status), ..redirect }))
+    Some(OverrideAction::Redirect(Redirect { status: Some(status), ..redirect }))
 }
 
 /// Whether an expression for `$request_uri` is not about the query, which rules would not see.
@@ -244,7 +253,7 @@ fn names_only_paths(expression: &str) -> bool {
 }
 
 /// nginx matches the decoded path, and rules the escaped one. A text for which that matters is refused.
-fn pattern(modifier: &str, text: &str) -> Result<Pattern, SnippetError> {
+fn pattern(modifier: &str, text: &str) -> Result<AnchoredRegex, SnippetError> {
     let unsupported = || SnippetError::Path(text.to_owned());
     let is_known_escape = |rest: &str| !rest.starts_with(|c: char| c.is_ascii_alphanumeric() && !"bdw".contains(c));
     let is_plain = text.bytes().all(|byte| byte.is_ascii_graphic() && !b"%#\"<>`".contains(&byte));
@@ -255,7 +264,7 @@ fn pattern(modifier: &str, text: &str) -> Result<Pattern, SnippetError> {
     let source = match modifier {
         "~" | "~*" => {
             // A stray parenthesis must not close the group around it.
-            Pattern::try_from(text.to_owned()).map_err(|_| unsupported())?;
+            AnchoredRegex::try_from(text.to_owned()).map_err(|_| unsupported())?;
             let flags = if modifier == "~*" { "i" } else { "" };
             format!(".*?(?{flags}:{text}).*")
         }
@@ -267,12 +276,12 @@ fn pattern(modifier: &str, text: &str) -> Result<Pattern, SnippetError> {
         "" | "^~" => format!("{}.*", regex_lite::escape(text)),
         _ => return Err(unsupported()),
     };
-    Pattern::try_from(source).map_err(|_| unsupported())
+    AnchoredRegex::try_from(source).map_err(|_| unsupported())
 }
 
 /// nginx looks at `internal` first, then at the first `return`, and last at `deny`, wherever they stand.
-fn response(body: &[Directive]) -> Result<Option<Action>, SnippetError> {
-    let respond = |written: serde_json::Value| written.try_into().ok().map(Action::Respond);
+fn response(body: &[Directive]) -> Result<Option<OverrideAction>, SnippetError> {
+    let respond = |written: serde_json::Value| written.try_into().ok().map(OverrideAction::Respond);
     let mut internal = None;
     let mut returned = None;
     let mut denied = None;

@@ -4,16 +4,16 @@ use std::net::Ipv4Addr;
 
 use http::{HeaderName, Uri};
 
-use super::snippet::{self, Captures};
-use crate::gateway::{Subrequest, auth_target};
+use super::snippet::{self, AuthCaptures};
+use crate::gateway::{AuthSubrequest, auth_target};
 use crate::kubernetes::fields::{parse, parse_list};
-use crate::kubernetes::ingress::Refusal;
-use crate::kubernetes::ingress::annotations::reader::Reader;
-use crate::kubernetes::ingress::logins::AuthService;
+use crate::kubernetes::ingress::IngressRefusal;
+use crate::kubernetes::ingress::annotations::reader::AnnotationReader;
+use crate::kubernetes::ingress::logins::AuthUrlService;
 use crate::names::is_host_name;
 use crate::rule::{ForwardAuth, SignIn};
-use crate::values::{Field, Invalid, Method};
-use crate::variables::Text;
+use crate::values::{Field, Method, ValidationError};
+use crate::variables::NginxText;
 
 /// A placeholder for the request's own host, which lets a URL with `$host` be parsed.
 const OWN_HOST: &str = "own-host.invalid";
@@ -44,7 +44,7 @@ const USUAL_HEADERS: [(&str, &str); 3] =
 const REDIRECT_HEADER: &str = "x-auth-request-redirect";
 const RETURN_URL: &str = "$pass_access_scheme://$http_host$escaped_request_uri";
 
-pub(super) fn read(reader: &mut Reader<'_>) -> Option<AuthService> {
+pub(super) fn read(reader: &mut AnnotationReader<'_>) -> Option<AuthUrlService> {
     choose_source(reader);
     for name in TUNING {
         reader.harmless(name);
@@ -58,7 +58,7 @@ pub(super) fn read(reader: &mut Reader<'_>) -> Option<AuthService> {
     reader.text("auth-url")?;
 
     let snippet = reader.text("configuration-snippet").unwrap_or_default();
-    let mut captures = Captures::of(snippet);
+    let mut captures = AuthCaptures::of(snippet);
     let url = reader.parsed("auth-url", "a URL with variables only as its host and in its query", auth_url);
     let mut subrequest = subrequest(reader, &mut captures);
     let plain_sign_in = sign_in(reader, &captures, &mut subrequest);
@@ -68,11 +68,12 @@ pub(super) fn read(reader: &mut Reader<'_>) -> Option<AuthService> {
     let url = url?;
     let target = url.query().map_or_else(|| url.path().to_owned(), |query| format!("{}?{query}", url.path()));
     if target.contains('$') {
-        subrequest.target = reader.accept(Text::parse(&target).map_err(|why| Refusal::login("auth-url", why)));
+        subrequest.target =
+            reader.accept(NginxText::parse(&target).map_err(|why| IngressRefusal::login("auth-url", why)));
     }
 
     let is_secure = url.scheme_str() == Some("https");
-    Some(AuthService {
+    Some(AuthUrlService {
         host: url.host().filter(|host| *host != OWN_HOST).map(str::to_ascii_lowercase),
         port: url.port_u16().unwrap_or(if is_secure { 443 } else { 80 }),
         is_secure,
@@ -87,7 +88,7 @@ pub(super) fn read(reader: &mut Reader<'_>) -> Option<AuthService> {
 }
 
 /// Leaves either the Ingress's service or its class's, as `global-auth-url` does.
-fn choose_source(reader: &mut Reader<'_>) {
+fn choose_source(reader: &mut AnnotationReader<'_>) {
     let is_global_enabled = reader.guard("enable-global-auth", true) != Some(false);
     if reader.is_own("auth-url") || !is_global_enabled {
         for name in EXCHANGE.into_iter().chain(TUNING) {
@@ -100,30 +101,32 @@ fn choose_source(reader: &mut Reader<'_>) {
     }
 }
 
-fn subrequest(reader: &mut Reader<'_>, captures: &mut Captures) -> Subrequest {
+fn subrequest(reader: &mut AnnotationReader<'_>, captures: &mut AuthCaptures) -> AuthSubrequest {
     let field = |name| Field(HeaderName::from_static(name));
-    let usual = USUAL_HEADERS.map(|(name, value)| (field(name), Text::parse(value).expect("the variables are known")));
-    let mut subrequest = Subrequest {
+    let usual =
+        USUAL_HEADERS.map(|(name, value)| (field(name), NginxText::parse(value).expect("the variables are known")));
+    let mut subrequest = AuthSubrequest {
         method: reader.parsed("auth-method", "a method such as GET or POST", method),
         headers: usual.into(),
         identity: std::mem::take(&mut captures.identity),
         always_sets_cookies: reader.is_on("auth-always-set-cookie") || captures.always_sets_cookies,
-        ..Subrequest::default()
+        ..AuthSubrequest::default()
     };
 
-    if let Some(url) = reader.parsed("auth-request-redirect", "a URL with known variables", |url| Text::parse(url).ok())
+    if let Some(url) =
+        reader.parsed("auth-request-redirect", "a URL with known variables", |url| NginxText::parse(url).ok())
     {
         subrequest.headers.push((field(REDIRECT_HEADER), url));
     }
     if let Some(text) = reader.text("auth-snippet") {
         for fault in snippet::apply(text, &mut subrequest, captures) {
-            reader.refuse(Refusal::login("auth-snippet", fault));
+            reader.refuse(IngressRefusal::login("auth-snippet", fault));
         }
     }
     subrequest
 }
 
-fn is_customised(subrequest: &Subrequest) -> bool {
+fn is_customised(subrequest: &AuthSubrequest) -> bool {
     subrequest.method.as_ref().is_some_and(|method| method.0 != http::Method::GET)
         || subrequest.target.is_some()
         || subrequest.host.is_some()
@@ -136,7 +139,11 @@ fn method(value: &str) -> Option<Method> {
     value.parse().ok().filter(|_| is_known).map(Method)
 }
 
-fn forward_auth(target: &str, copied_headers: &[&str], sign_in: Option<SignIn>) -> Result<ForwardAuth, Invalid> {
+fn forward_auth(
+    target: &str,
+    copied_headers: &[&str],
+    sign_in: Option<SignIn>,
+) -> Result<ForwardAuth, ValidationError> {
     Ok(ForwardAuth {
         to: auth_target(),
         copy: parse_list("auth-response-headers", copied_headers)?,
@@ -170,7 +177,11 @@ fn auth_url(value: &str) -> Option<Uri> {
 }
 
 /// Sets the sign-in URL. It returns the nearest value for a rule's `sign_in`, which older proxies use.
-fn sign_in(reader: &mut Reader<'_>, captures: &Captures, subrequest: &mut Subrequest) -> Option<SignIn> {
+fn sign_in(
+    reader: &mut AnnotationReader<'_>,
+    captures: &AuthCaptures,
+    subrequest: &mut AuthSubrequest,
+) -> Option<SignIn> {
     let parameter = reader.text("auth-signin-redirect-param").unwrap_or("rd");
     let is_url = |value: &str| value.starts_with(['/', '$']) || value.contains("://");
     let page = reader.parsed("auth-signin", "a URL or a path", |value| is_url(value).then_some(value))?;
@@ -181,7 +192,7 @@ fn sign_in(reader: &mut Reader<'_>, captures: &Captures, subrequest: &mut Subreq
         Err(_) if plain.is_some() => {
             reader.differs("auth-signin", "has an unknown variable in its way back, so the page gets the client's URL");
         }
-        Err(why) => reader.refuse(Refusal::login("auth-signin", why)),
+        Err(why) => reader.refuse(IngressRefusal::login("auth-signin", why)),
     }
     plain
 }

@@ -6,11 +6,11 @@ use std::sync::LazyLock;
 use http::header::SET_COOKIE;
 use regex_lite::Regex;
 
-use crate::gateway::{AuthTextPart, Subrequest};
+use crate::gateway::{AuthSubrequest, AuthTextPart};
 use crate::kubernetes::ingress::directives::{self, Directive, SyntaxError};
 use crate::kubernetes::ingress::snippet::{MAX_EFFECTS, MAX_FAULTS};
 use crate::values::{Field, quoted};
-use crate::variables::{MAX_VARIABLES, Text, TextError};
+use crate::variables::{MAX_VARIABLES, NginxText, TextError};
 
 /// The script in oauth2-proxy's guide that passes a session's second cookie on. The proxy passes all of them on.
 static COOKIE_SCRIPT: LazyLock<Regex> = LazyLock::new(|| {
@@ -24,7 +24,7 @@ static VARIABLE: LazyLock<Regex> = LazyLock::new(|| Regex::new(r"\$(?:\w+|\{\w+\
 
 /// The reason why a part of `auth-snippet` cannot be translated.
 #[derive(Debug, thiserror::Error)]
-pub(in crate::kubernetes::ingress) enum Fault {
+pub(in crate::kubernetes::ingress) enum AuthSnippetError {
     #[error(transparent)]
     Syntax(#[from] SyntaxError),
     #[error(transparent)]
@@ -39,7 +39,7 @@ pub(in crate::kubernetes::ingress) enum Fault {
 
 /// The variables of `auth_request_set`, and their uses in `configuration-snippet`.
 #[derive(Debug, Default)]
-pub(super) struct Captures {
+pub(super) struct AuthCaptures {
     /// The header of the response for each name; `None` if the variable stays empty.
     variables: BTreeMap<String, Option<Field>>,
     pub(super) identity: Vec<(Field, Vec<AuthTextPart>)>,
@@ -48,29 +48,29 @@ pub(super) struct Captures {
 
 /// Parses `configuration-snippet`, and leaves out the directives that belong to the authentication service.
 pub(in crate::kubernetes::ingress) fn other_directives(text: &str) -> Result<Vec<Directive>, SyntaxError> {
-    Captures::default().take_from(text)
+    AuthCaptures::default().take_from(text)
 }
 
 /// Sets one header of the request to the service.
 pub(in crate::kubernetes::ingress) fn set_header(
-    subrequest: &mut Subrequest,
+    subrequest: &mut AuthSubrequest,
     name: &str,
     value: &str,
-) -> Result<(), Fault> {
-    let text = Text::parse(value)?;
+) -> Result<(), AuthSnippetError> {
+    let text = NginxText::parse(value)?;
     match Field::try_from(name.to_owned()) {
-        Ok(_) if subrequest.headers.len() >= MAX_EFFECTS => return Err(Fault::TooManyHeaders),
+        Ok(_) if subrequest.headers.len() >= MAX_EFFECTS => return Err(AuthSnippetError::TooManyHeaders),
         Ok(field) => subrequest.headers.push((field, text)),
         // The request has no body, and none of the client's headers about the connection.
         Err(_) if value.is_empty() => {}
         Err(_) if name.eq_ignore_ascii_case("host") => subrequest.host = Some(text),
-        Err(_) => return Err(Fault::Header(name.to_owned())),
+        Err(_) => return Err(AuthSnippetError::Header(name.to_owned())),
     }
     Ok(())
 }
 
 /// Applies `auth-snippet`, and returns its faults.
-pub(super) fn apply(text: &str, subrequest: &mut Subrequest, captures: &mut Captures) -> Vec<Fault> {
+pub(super) fn apply(text: &str, subrequest: &mut AuthSubrequest, captures: &mut AuthCaptures) -> Vec<AuthSnippetError> {
     let directives = match directives::parse(text) {
         Ok(directives) => directives,
         Err(error) => return vec![error.into()],
@@ -88,14 +88,14 @@ pub(super) fn apply(text: &str, subrequest: &mut Subrequest, captures: &mut Capt
             | ["proxy_ssl_verify" | "proxy_ssl_server_name", "on"]
             | ["proxy_ssl_trusted_certificate", "/etc/ssl/certs/ca-certificates.crt"]
             | ["proxy_ssl_session_reuse" | "proxy_ssl_verify_depth" | "proxy_buffer_size" | "proxy_buffers", ..] => {}
-            _ => faults.push(Fault::Directive(directive.name.clone())),
+            _ => faults.push(AuthSnippetError::Directive(directive.name.clone())),
         }
     }
     faults.truncate(MAX_FAULTS);
     faults
 }
 
-impl Captures {
+impl AuthCaptures {
     /// Reads `configuration-snippet`. Its faults are reported with its [`other_directives`].
     pub(super) fn of(text: &str) -> Self {
         let mut captures = Self::default();
@@ -113,11 +113,11 @@ impl Captures {
         let mut start = 0;
         for variable in VARIABLE.find_iter(text) {
             let Some(header) = self.variables.get(&variable_name(variable.as_str())) else { continue };
-            text_parts.push(AuthTextPart::Request(Text::parse(&text[start..variable.start()])?));
+            text_parts.push(AuthTextPart::Request(NginxText::parse(&text[start..variable.start()])?));
             text_parts.extend(header.clone().map(AuthTextPart::Response));
             start = variable.end();
         }
-        text_parts.push(AuthTextPart::Request(Text::parse(&text[start..])?));
+        text_parts.push(AuthTextPart::Request(NginxText::parse(&text[start..])?));
         Ok(text_parts)
     }
 
@@ -133,7 +133,7 @@ impl Captures {
     fn take_definition(&mut self, directive: &Directive) -> Option<()> {
         let ["auth_request_set", variable, source] = tokens(directive)[..] else { return None };
         // nginx lets a snippet redefine variables such as `$args`.
-        if Text::parse(variable).is_ok() || VARIABLE.find(source)?.len() != source.len() {
+        if NginxText::parse(variable).is_ok() || VARIABLE.find(source)?.len() != source.len() {
             return None;
         }
         // Only the script for cookies can use these. Anywhere else the variable stays unknown.
