@@ -2,15 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use overlay_monitoring::Page;
+use overlay_monitoring::PrometheusPage;
 
 use super::outcome::ObjectVerdict;
 use super::state::ControllerState;
 use super::{certificates, report};
 use crate::api;
 
-pub(super) fn page(state: &ControllerState) -> Page {
-    let mut page = Page::default();
+pub(super) fn page(state: &ControllerState) -> PrometheusPage {
+    let mut page = PrometheusPage::default();
     page.gauge("overlay_gateway_controller_leader", "1 while it holds the Lease.")
         .sample(&[], u8::from(state.is_leader));
     page.gauge("overlay_gateway_controller_ready", "1 once it has read all objects.")
@@ -32,7 +32,7 @@ pub(super) fn page(state: &ControllerState) -> Page {
     page
 }
 
-fn add_proxies(page: &mut Page, state: &ControllerState) {
+fn add_proxies(page: &mut PrometheusPage, state: &ControllerState) {
     let mut family = page.gauge("overlay_gateway_proxies", "The proxies of each class and Gateway.");
     for (key, _) in report::desired_proxies(state) {
         let deployment = state.objects.deployments.get(key);
@@ -46,7 +46,7 @@ fn add_proxies(page: &mut Page, state: &ControllerState) {
     }
 }
 
-fn add_objects(page: &mut Page, state: &ControllerState) {
+fn add_objects(page: &mut PrometheusPage, state: &ControllerState) {
     let mut refused = BTreeMap::<_, usize>::new();
     for (id, verdict) in &state.outcome.verdicts {
         *refused.entry((id.kind.name(), id.key.namespace.as_str())).or_default() += usize::from(is_refused(verdict));
@@ -70,7 +70,7 @@ fn is_refused(verdict: &ObjectVerdict) -> bool {
     }
 }
 
-fn add_certificates(page: &mut Page, state: &ControllerState) {
+fn add_certificates(page: &mut PrometheusPage, state: &ControllerState) {
     let certificates = certificates::in_use(state);
 
     let mut expiry = page.gauge("overlay_gateway_certificate_expiry_seconds", "A certificate's end, in Unix time.");

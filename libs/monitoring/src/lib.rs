@@ -2,8 +2,12 @@
 
 #![forbid(unsafe_code)]
 
+mod former_names;
 mod page;
 mod server;
 
-pub use page::{Family, Page};
+pub use page::{MetricFamily, PrometheusPage};
 pub use server::serve;
+
+#[doc(hidden)]
+pub use crate::former_names::root::*;

@@ -4,28 +4,28 @@ use std::fmt::{Display, Write as _};
 
 /// A page that is being written.
 #[derive(Debug, Default)]
-pub struct Page(String);
+pub struct PrometheusPage(String);
 
 /// One metric of a page, which takes its samples.
 #[derive(Debug)]
-pub struct Family<'a> {
+pub struct MetricFamily<'a> {
     text: &'a mut String,
     name: &'static str,
 }
 
-impl Page {
+impl PrometheusPage {
     /// Begins a counter, whose name ends in `_total`.
-    pub fn counter(&mut self, name: &'static str, help: &'static str) -> Family<'_> {
+    pub fn counter(&mut self, name: &'static str, help: &'static str) -> MetricFamily<'_> {
         self.begin(name, "counter", help)
     }
 
     /// Begins a gauge.
-    pub fn gauge(&mut self, name: &'static str, help: &'static str) -> Family<'_> {
+    pub fn gauge(&mut self, name: &'static str, help: &'static str) -> MetricFamily<'_> {
         self.begin(name, "gauge", help)
     }
 
     /// Begins a histogram.
-    pub fn histogram(&mut self, name: &'static str, help: &'static str) -> Family<'_> {
+    pub fn histogram(&mut self, name: &'static str, help: &'static str) -> MetricFamily<'_> {
         self.begin(name, "histogram", help)
     }
 
@@ -35,13 +35,13 @@ impl Page {
         self.0
     }
 
-    fn begin(&mut self, name: &'static str, kind: &str, help: &str) -> Family<'_> {
+    fn begin(&mut self, name: &'static str, kind: &str, help: &str) -> MetricFamily<'_> {
         let _ = writeln!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}");
-        Family { text: &mut self.0, name }
+        MetricFamily { text: &mut self.0, name }
     }
 }
 
-impl Family<'_> {
+impl MetricFamily<'_> {
     /// Adds a sample of a counter or a gauge.
     pub fn sample(&mut self, labels: &[(&str, &str)], value: impl Display) {
         self.line("", labels, value);
@@ -84,7 +84,7 @@ mod tests {
 
     #[test]
     fn buckets_accumulate_and_labels_stay_text() {
-        let mut page = Page::default();
+        let mut page = PrometheusPage::default();
         page.gauge("a", "A.").sample(&[("x", "\"}\n\\"), ("y", "")], 1);
         page.histogram("b", "B.").buckets(&[], &[0.5], &[2, 1], 1.25);
 

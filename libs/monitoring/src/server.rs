@@ -17,7 +17,7 @@ use hyper_util::rt::TokioIo;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::page::Page;
+use crate::page::PrometheusPage;
 
 /// One more connection closes the oldest, so idle clients cannot keep a probe out.
 const MAX_CONNECTIONS: usize = 128;
@@ -30,8 +30,8 @@ const PAGE_LIFETIME: Duration = Duration::from_secs(1);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// Answers on the calling task, so `/healthz` fails when that task's thread hangs.
-pub async fn serve(listener: TcpListener, render: impl Fn() -> Page) -> Infallible {
-    let responder = Responder { render, cached: RefCell::default() };
+pub async fn serve(listener: TcpListener, render: impl Fn() -> PrometheusPage) -> Infallible {
+    let responder = MonitoringHandler { render, cached: RefCell::default() };
     let mut connections = VecDeque::<Pin<Box<dyn Future<Output = ()> + '_>>>::new();
     loop {
         let accepted = poll_fn(|context| {
@@ -50,12 +50,12 @@ pub async fn serve(listener: TcpListener, render: impl Fn() -> Page) -> Infallib
     }
 }
 
-struct Responder<F> {
+struct MonitoringHandler<F> {
     render: F,
     cached: RefCell<Option<(Bytes, Instant)>>,
 }
 
-impl<F: Fn() -> Page> Responder<F> {
+impl<F: Fn() -> PrometheusPage> MonitoringHandler<F> {
     async fn serve(&self, stream: TcpStream) {
         let service = service_fn(|request| ready(Ok::<_, Infallible>(self.respond(request.uri().path()))));
         let mut builder = http1::Builder::new();
@@ -101,7 +101,7 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let value = Cell::new(1);
         let render = || {
-            let mut page = Page::default();
+            let mut page = PrometheusPage::default();
             page.gauge("a", "A.").sample(&[], value.get());
             page
         };

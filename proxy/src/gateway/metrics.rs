@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use overlay_control::api::WAIT_BOUNDS_MS;
-use overlay_monitoring::Page;
+use overlay_monitoring::PrometheusPage;
 
 use crate::clock::now_ms;
 use crate::observe::RouteTotals;
@@ -13,8 +13,8 @@ use crate::shared::Shared;
 const MAX_SILENCE_MS: u64 = 10_000;
 const STATUS_CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
 
-pub(super) fn page(shared: &Shared) -> Page {
-    let mut page = Page::default();
+pub(super) fn page(shared: &Shared) -> PrometheusPage {
+    let mut page = PrometheusPage::default();
     add_requests(&mut page, &shared.observers.routes.totals());
 
     let mut events = page.counter("overlay_gateway_events_total", "Retries, ejections and other events.");
@@ -35,7 +35,7 @@ pub(super) fn page(shared: &Shared) -> Page {
     page
 }
 
-fn add_requests(page: &mut Page, routes: &[RouteTotals]) {
+fn add_requests(page: &mut PrometheusPage, routes: &[RouteTotals]) {
     let mut requests = page.counter("overlay_gateway_requests_total", "Requests by the class of their status.");
     for route in routes {
         for (class, count) in STATUS_CLASSES.into_iter().zip(route.counts.statuses) {
