@@ -9,7 +9,7 @@ use std::io;
 use std::net::IpAddr;
 use std::os::fd::{AsRawFd as _, BorrowedFd};
 
-use overlay_netlink::{Client, Request, attribute, number, text};
+use overlay_netlink::{NetlinkClient, NetlinkRequest, attribute, number, text};
 use overlay_wire::Prefix;
 
 pub(crate) use change::{Change, DEFAULT_METRIC, MAIN_TABLE, Route, Selector, everything};
@@ -51,16 +51,16 @@ pub(crate) struct Address {
 
 /// A connection to the kernel. It stays in the namespace of the thread that opened it.
 #[derive(Debug)]
-pub(crate) struct Kernel(Client);
+pub(crate) struct Kernel(NetlinkClient);
 
 impl Kernel {
     pub(crate) fn open() -> io::Result<Self> {
-        Ok(Self(Client::open(libc::NETLINK_ROUTE)?.with_explanations()))
+        Ok(Self(NetlinkClient::open(libc::NETLINK_ROUTE)?.with_explanations()))
     }
 
     /// The link with this name, if there is one.
     pub(crate) fn link(&self, name: &str) -> io::Result<Option<Link>> {
-        let request = Request::new(libc::RTM_GETLINK, 0, &[0; LINK_HEADER]).text(libc::IFLA_IFNAME, name);
+        let request = NetlinkRequest::new(libc::RTM_GETLINK, 0, &[0; LINK_HEADER]).text(libc::IFLA_IFNAME, name);
         match self.0.ask(&request) {
             Ok(reply) => Ok(reply.first().and_then(|message| parse_link(&message.body))),
             Err(error) if error.raw_os_error() == Some(libc::ENODEV) => Ok(None),
@@ -100,12 +100,12 @@ impl Kernel {
             overlay_netlink::put(&mut value, kind, &inner);
         }
         let header = [0, index, 0, 0].map(u32::to_ne_bytes).concat();
-        self.0.ask(&Request::new(libc::RTM_NEWLINK, 0, &header).put(libc::IFLA_AF_SPEC, &value)).map(drop)
+        self.0.ask(&NetlinkRequest::new(libc::RTM_NEWLINK, 0, &header).put(libc::IFLA_AF_SPEC, &value)).map(drop)
     }
 
     /// Removes a link. A missing one is fine.
     pub(crate) fn remove_link(&self, name: &str) -> io::Result<()> {
-        match self.0.ask(&Request::new(libc::RTM_DELLINK, 0, &[0; LINK_HEADER]).text(libc::IFLA_IFNAME, name)) {
+        match self.0.ask(&NetlinkRequest::new(libc::RTM_DELLINK, 0, &[0; LINK_HEADER]).text(libc::IFLA_IFNAME, name)) {
             Err(error) if error.raw_os_error() != Some(libc::ENODEV) => Err(error),
             _ => Ok(()),
         }
@@ -126,25 +126,25 @@ impl Kernel {
                 let flags = if address.is_ipv6() { libc::IFA_F_NODAD as u8 } else { 0 };
                 let start = [family(*address), Prefix::host(*address).len(), flags, libc::RT_SCOPE_UNIVERSE];
                 let request =
-                    Request::new(libc::RTM_NEWADDR, replace, &[start, self.index(link)?.to_ne_bytes()].concat());
+                    NetlinkRequest::new(libc::RTM_NEWADDR, replace, &[start, self.index(link)?.to_ne_bytes()].concat());
                 request.address(libc::IFA_LOCAL, *address).address(libc::IFA_ADDRESS, *address)
             }
             Change::ReplaceRoute(route) => {
                 let scope = if route.gateway.is_some() { libc::RT_SCOPE_UNIVERSE } else { libc::RT_SCOPE_LINK };
                 let flags = if route.is_on_link() { RTNH_F_ONLINK } else { 0 };
                 let header = route_header(route.to, [libc::RTPROT_BOOT, scope, libc::RTN_UNICAST], flags);
-                let request = self.route_request(Request::new(libc::RTM_NEWROUTE, replace, &header), route)?;
+                let request = self.route_request(NetlinkRequest::new(libc::RTM_NEWROUTE, replace, &header), route)?;
                 route.gateway.into_iter().fold(request, |request, gateway| request.address(libc::RTA_GATEWAY, gateway))
             }
             Change::RemoveRoute(route) => {
                 let header = route_header(route.to, [0, libc::RT_SCOPE_NOWHERE, 0], 0);
-                self.route_request(Request::new(libc::RTM_DELROUTE, 0, &header), route)?
+                self.route_request(NetlinkRequest::new(libc::RTM_DELROUTE, 0, &header), route)?
             }
             Change::AddRule { selector, table, priority } => {
                 let rule = |to_len, from_len| {
                     let header =
                         [family(selector.family_of()), to_len, from_len, 0, 0, 0, 0, FR_ACT_TO_TBL, 0, 0, 0, 0];
-                    Request::new(libc::RTM_NEWRULE, libc::NLM_F_CREATE | libc::NLM_F_EXCL, &header)
+                    NetlinkRequest::new(libc::RTM_NEWRULE, libc::NLM_F_CREATE | libc::NLM_F_EXCL, &header)
                 };
                 let request = match *selector {
                     Selector::From(from) => rule(0, Prefix::host(from).len()).address(FRA_SRC, from),
@@ -156,7 +156,7 @@ impl Kernel {
             Change::RemoveRules { family_of, table } => {
                 let mut header = [0; ROUTE_HEADER];
                 header[0] = family(*family_of);
-                let request = Request::new(libc::RTM_DELRULE, 0, &header).number(FRA_TABLE, *table);
+                let request = NetlinkRequest::new(libc::RTM_DELRULE, 0, &header).number(FRA_TABLE, *table);
                 // Each request removes one. It fails when none is left, or when the kernel has no rules of that family.
                 while self.0.ask(&request).is_ok() {}
                 return Ok(());
@@ -170,20 +170,20 @@ impl Kernel {
     }
 
     /// Begins a request that changes a link and sets these of its flags.
-    fn link_request(&self, name: &str, flags: u32) -> io::Result<Request> {
+    fn link_request(&self, name: &str, flags: u32) -> io::Result<NetlinkRequest> {
         let header = [0, self.index(name)?, flags, flags].map(u32::to_ne_bytes).concat();
-        Ok(Request::new(libc::RTM_NEWLINK, 0, &header))
+        Ok(NetlinkRequest::new(libc::RTM_NEWLINK, 0, &header))
     }
 
     /// Adds what identifies a route.
-    fn route_request(&self, request: Request, route: &Route) -> io::Result<Request> {
+    fn route_request(&self, request: NetlinkRequest, route: &Route) -> io::Result<NetlinkRequest> {
         let request = request.address(libc::RTA_DST, route.to.addr()).number(libc::RTA_TABLE, route.table);
         Ok(request.number(libc::RTA_OIF, self.index(&route.interface)?).number(libc::RTA_PRIORITY, route.metric))
     }
 
     /// Dumps all objects of a kind. If changes interrupt every dump, the last one is returned and may be incomplete.
     fn list(&self, kind: u16, header_length: usize) -> io::Result<Vec<Vec<u8>>> {
-        let request = Request::new(kind, libc::NLM_F_DUMP, &vec![0; header_length]);
+        let request = NetlinkRequest::new(kind, libc::NLM_F_DUMP, &vec![0; header_length]);
         Ok(self.0.ask(&request)?.into_iter().map(|message| message.body).collect())
     }
 }

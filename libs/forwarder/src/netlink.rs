@@ -6,7 +6,7 @@ use std::io;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use overlay_netlink::{Client, Message, Request, number};
+use overlay_netlink::{NetlinkClient, NetlinkMessage, NetlinkRequest, number};
 use parking_lot::Mutex;
 use rtnetlink::packet_core::{Emitable as _, NetlinkDeserializable as _, NetlinkHeader};
 use rtnetlink::packet_route::RouteNetlinkMessage;
@@ -38,10 +38,10 @@ pub(crate) fn dump(request: RouteNetlinkMessage) -> io::Result<Vec<Vec<u8>>> {
     Ok(exchange(&request, libc::NLM_F_DUMP)?.into_iter().map(|message| message.body).collect())
 }
 
-fn exchange(request: &RouteNetlinkMessage, flags: i32) -> io::Result<Vec<Message<Vec<u8>>>> {
+fn exchange(request: &RouteNetlinkMessage, flags: i32) -> io::Result<Vec<NetlinkMessage<Vec<u8>>>> {
     let mut body = vec![0; request.buffer_len()];
     request.emit(&mut body);
-    Client::open(libc::NETLINK_ROUTE)?.ask(&Request::new(request.message_type(), flags, &body))
+    NetlinkClient::open(libc::NETLINK_ROUTE)?.ask(&NetlinkRequest::new(request.message_type(), flags, &body))
 }
 
 /// When the kernel last reported that it has no IPsec. Each request makes it look for the module, which starts a
@@ -56,8 +56,8 @@ pub fn has_ipsec_policies() -> bool {
     if WITHOUT_IPSEC.lock().is_some_and(|said| said.elapsed() < CACHED_FOR) {
         return false;
     }
-    match Client::open(libc::NETLINK_XFRM) {
-        Ok(client) => match client.ask(&Request::new(XFRM_MSG_GETSPDINFO, 0, &[0; 4])) {
+    match NetlinkClient::open(libc::NETLINK_XFRM) {
+        Ok(client) => match client.ask(&NetlinkRequest::new(XFRM_MSG_GETSPDINFO, 0, &[0; 4])) {
             Ok(reply) => reply.first().and_then(|answer| number(answer.body.get(OUTPUT_POLICIES..)?)) != Some(0),
             // A process without CAP_NET_ADMIN cannot bypass IPsec either.
             Err(error) => error.raw_os_error() != Some(libc::EPERM),
@@ -84,8 +84,8 @@ pub struct TcpSocket {
 /// Looks up one TCP socket of this network namespace by its two ends (sock_diag(7)), without scanning all sockets. If
 /// there is none, it finds a socket that listens at `local`. With a `cookie`, only that exact socket matches.
 pub fn tcp_socket(local: std::net::SocketAddr, remote: std::net::SocketAddr, cookie: Option<u64>) -> Option<TcpSocket> {
-    let request = Request::new(SOCK_DIAG_BY_FAMILY, 0, &tcp_request(local, remote, cookie));
-    let answer = Client::open(libc::NETLINK_SOCK_DIAG).ok()?.ask(&request).ok()?.pop()?;
+    let request = NetlinkRequest::new(SOCK_DIAG_BY_FAMILY, 0, &tcp_request(local, remote, cookie));
+    let answer = NetlinkClient::open(libc::NETLINK_SOCK_DIAG).ok()?.ask(&request).ok()?.pop()?;
     read_tcp(answer.kind, &answer.body)
 }
 

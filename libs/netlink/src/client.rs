@@ -5,7 +5,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 
 use netlink_sys::{Socket, SocketAddr};
 
-use crate::message::{Message, Request, attribute, messages, number, text};
+use crate::message::{NetlinkMessage, NetlinkRequest, attribute, messages, number, text};
 
 /// The kernel fills the datagrams of a dump up to this size, if the reader has a large enough buffer.
 const DATAGRAM_BYTES: usize = 32 << 10;
@@ -15,9 +15,9 @@ const DUMP_ATTEMPTS: usize = 8;
 
 /// A blocking connection to the kernel. It stays in the network namespace of the thread that opened it.
 #[derive(Debug)]
-pub struct Client(Socket);
+pub struct NetlinkClient(Socket);
 
-impl Client {
+impl NetlinkClient {
     /// Connects with a protocol such as `NETLINK_ROUTE`.
     ///
     /// # Errors
@@ -66,7 +66,7 @@ impl Client {
     ///
     /// # Errors
     /// When the kernel refuses the request, or its reply is cut off.
-    pub fn ask(&self, request: &Request) -> io::Result<Vec<Message<Vec<u8>>>> {
+    pub fn ask(&self, request: &NetlinkRequest) -> io::Result<Vec<NetlinkMessage<Vec<u8>>>> {
         collect(|each| self.visit(request, each))
     }
 
@@ -75,7 +75,7 @@ impl Client {
     ///
     /// # Errors
     /// As [`Self::ask`].
-    pub fn visit(&self, request: &Request, each: Visitor<'_>) -> io::Result<u16> {
+    pub fn visit(&self, request: &NetlinkRequest, each: MessageVisitor<'_>) -> io::Result<u16> {
         self.0.send(&request.emit(), 0)?;
         read_reply(|| self.receive(), each)
     }
@@ -84,7 +84,7 @@ impl Client {
     ///
     /// # Errors
     /// As [`Self::ask`].
-    pub fn transact(&self, requests: &[Request]) -> io::Result<()> {
+    pub fn transact(&self, requests: &[NetlinkRequest]) -> io::Result<()> {
         self.send_batch(requests, Some(batch_mark(libc::NFNL_MSG_BATCH_END)))
     }
 
@@ -92,13 +92,13 @@ impl Client {
     ///
     /// # Errors
     /// As [`Self::ask`].
-    pub fn rehearse(&self, requests: &[Request]) -> io::Result<()> {
+    pub fn rehearse(&self, requests: &[NetlinkRequest]) -> io::Result<()> {
         self.send_batch(requests, None)
     }
 
-    fn send_batch(&self, requests: &[Request], end: Option<Request>) -> io::Result<()> {
+    fn send_batch(&self, requests: &[NetlinkRequest], end: Option<NetlinkRequest>) -> io::Result<()> {
         let begin = batch_mark(libc::NFNL_MSG_BATCH_BEGIN);
-        let batch: Vec<u8> = [&begin].into_iter().chain(requests).chain(&end).flat_map(Request::emit).collect();
+        let batch: Vec<u8> = [&begin].into_iter().chain(requests).chain(&end).flat_map(NetlinkRequest::emit).collect();
         self.0.send(&batch, 0)?;
         requests.iter().try_for_each(|_| read_reply(|| self.receive(), &mut |_| ()).map(drop))
     }
@@ -111,7 +111,7 @@ impl Client {
     }
 }
 
-impl AsFd for Client {
+impl AsFd for NetlinkClient {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.0.as_fd()
     }
@@ -120,12 +120,12 @@ impl AsFd for Client {
 /// The retry budget of one dump. If a list changes between two reads, the kernel may skip entries that still exist, and
 /// sets `NLM_F_DUMP_INTR`.
 #[derive(Debug)]
-pub struct Dump {
+pub struct DumpRetries {
     /// The attempts left, including the current one.
     pub attempts: usize,
 }
 
-impl Dump {
+impl DumpRetries {
     /// Ends an attempt. `flags` is the union over all its messages, including the closing one.
     pub fn should_repeat(&mut self, flags: u16) -> bool {
         self.attempts = self.attempts.saturating_sub(1);
@@ -133,18 +133,18 @@ impl Dump {
     }
 }
 
-fn batch_mark(kind: i32) -> Request {
-    Request::new(kind as u16, 0, &[0, 0, 0, libc::NFNL_SUBSYS_NFTABLES as u8]).unacknowledged()
+fn batch_mark(kind: i32) -> NetlinkRequest {
+    NetlinkRequest::new(kind as u16, 0, &[0, 0, 0, libc::NFNL_SUBSYS_NFTABLES as u8]).unacknowledged()
 }
 
-type Visitor<'a> = &'a mut dyn FnMut(Message<&[u8]>);
+type MessageVisitor<'a> = &'a mut dyn FnMut(NetlinkMessage<&[u8]>);
 
-fn collect(mut attempt: impl FnMut(Visitor<'_>) -> io::Result<u16>) -> io::Result<Vec<Message<Vec<u8>>>> {
-    let mut dump = Dump { attempts: DUMP_ATTEMPTS };
+fn collect(mut attempt: impl FnMut(MessageVisitor<'_>) -> io::Result<u16>) -> io::Result<Vec<NetlinkMessage<Vec<u8>>>> {
+    let mut dump = DumpRetries { attempts: DUMP_ATTEMPTS };
     loop {
         let mut all = Vec::new();
-        let flags = attempt(&mut |Message { kind, flags, port, body }| {
-            all.push(Message { kind, flags, port, body: body.to_vec() });
+        let flags = attempt(&mut |NetlinkMessage { kind, flags, port, body }| {
+            all.push(NetlinkMessage { kind, flags, port, body: body.to_vec() });
         })?;
         if !dump.should_repeat(flags) {
             return Ok(all);
@@ -152,7 +152,7 @@ fn collect(mut attempt: impl FnMut(Visitor<'_>) -> io::Result<u16>) -> io::Resul
     }
 }
 
-fn read_reply(mut receive: impl FnMut() -> io::Result<Vec<u8>>, each: Visitor<'_>) -> io::Result<u16> {
+fn read_reply(mut receive: impl FnMut() -> io::Result<Vec<u8>>, each: MessageVisitor<'_>) -> io::Result<u16> {
     let mut flags = 0;
     loop {
         let datagram = match receive() {
@@ -190,11 +190,11 @@ mod tests {
     use super::*;
 
     fn entry(id: u8, flags: i32) -> Vec<u8> {
-        Request::new(libc::RTM_NEWLINK, flags, &[id; 4]).emit()
+        NetlinkRequest::new(libc::RTM_NEWLINK, flags, &[id; 4]).emit()
     }
 
     fn done(code: i32, flags: i32) -> Vec<u8> {
-        Request::new(libc::NLMSG_DONE as u16, flags, &code.to_ne_bytes()).emit()
+        NetlinkRequest::new(libc::NLMSG_DONE as u16, flags, &code.to_ne_bytes()).emit()
     }
 
     /// The ids of the entries that a caller gets from these datagrams, all of which must be read.
@@ -227,9 +227,9 @@ mod tests {
 
     #[test]
     fn dumps_queries_and_refusals_on_one_socket_get_their_own_replies() {
-        let client = Client::open(libc::NETLINK_ROUTE).unwrap();
+        let client = NetlinkClient::open(libc::NETLINK_ROUTE).unwrap();
         let ask = |flags, index| {
-            client.ask(&Request::new(libc::RTM_GETLINK, flags, &[0, index, 0, 0].map(i32::to_ne_bytes).concat()))
+            client.ask(&NetlinkRequest::new(libc::RTM_GETLINK, flags, &[0, index, 0, 0].map(i32::to_ne_bytes).concat()))
         };
         assert!(!ask(libc::NLM_F_DUMP, 0).unwrap().is_empty());
         assert_eq!(ask(0, 1).unwrap().len(), 1);
@@ -238,9 +238,10 @@ mod tests {
 
     #[test]
     fn refusal_has_the_kernels_explanation_and_a_short_message_is_an_error() {
-        let refused = Request::new(24, 0, &[0; 12]).emit();
+        let refused = NetlinkRequest::new(24, 0, &[0; 12]).emit();
         let start = [&(-libc::EEXIST).to_ne_bytes()[..], &refused].concat();
-        let bytes = Request::new(libc::NLMSG_ERROR as u16, 0, &start).text(NLMSGERR_ATTR_MSG, "Name is taken").emit();
+        let bytes =
+            NetlinkRequest::new(libc::NLMSG_ERROR as u16, 0, &start).text(NLMSGERR_ATTR_MSG, "Name is taken").emit();
         let error = ask([bytes.clone()]).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::AlreadyExists);
         assert!(error.to_string().starts_with("Name is taken: "), "{error}");

@@ -12,13 +12,13 @@ const ATTRIBUTE_KIND: u16 = 0x3fff;
 
 /// A request that is being put together.
 #[derive(Debug)]
-pub struct Request {
+pub struct NetlinkRequest {
     kind: u16,
     flags: u16,
     body: Vec<u8>,
 }
 
-impl Request {
+impl NetlinkRequest {
     /// Begins a request. The kernel acknowledges it, or ends its listing, so every reply has a last message.
     pub fn new(kind: u16, flags: i32, header: &[u8]) -> Self {
         Self { kind, flags: (flags | libc::NLM_F_REQUEST | libc::NLM_F_ACK) as u16, body: header.to_vec() }
@@ -61,7 +61,7 @@ impl Request {
 
 /// A received message, with a borrowed or an owned body.
 #[derive(Debug)]
-pub struct Message<Body> {
+pub struct NetlinkMessage<Body> {
     /// Its type, such as `RTM_NEWLINK`.
     pub kind: u16,
     /// Its flags, such as `NLM_F_REPLACE`.
@@ -73,7 +73,7 @@ pub struct Message<Body> {
 }
 
 /// Splits a datagram into its messages. One that is cut off ends them with an error.
-pub fn messages(mut rest: &[u8]) -> impl Iterator<Item = io::Result<Message<&[u8]>>> {
+pub fn messages(mut rest: &[u8]) -> impl Iterator<Item = io::Result<NetlinkMessage<&[u8]>>> {
     std::iter::from_fn(move || {
         let bytes = Some(std::mem::take(&mut rest)).filter(|bytes| !bytes.is_empty())?;
         let length = number(bytes).unwrap_or_default() as usize;
@@ -82,7 +82,7 @@ pub fn messages(mut rest: &[u8]) -> impl Iterator<Item = io::Result<Message<&[u8
         };
         rest = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
         let [kind, flags] = [4, 6].map(|at| u16::from_ne_bytes([bytes[at], bytes[at + 1]]));
-        Some(Ok(Message { kind, flags, port: number(&bytes[12..])?, body }))
+        Some(Ok(NetlinkMessage { kind, flags, port: number(&bytes[12..])?, body }))
     })
 }
 
@@ -123,7 +123,7 @@ mod tests {
 
     #[test]
     fn attributes_are_padded_and_found_again() {
-        let bytes = Request::new(16, 0, &[]).text(3, "eth0").number(4, 1420).emit();
+        let bytes = NetlinkRequest::new(16, 0, &[]).text(3, "eth0").number(4, 1420).emit();
         assert_eq!((bytes.len(), number(&bytes)), (36, Some(36)));
         let attributes = &bytes[HEADER..];
         assert_eq!(attribute(attributes, 3).map(text).as_deref(), Some("eth0"));
@@ -133,7 +133,7 @@ mod tests {
 
     #[test]
     fn cut_datagram_has_no_message() {
-        let datagram = Request::new(7, 0, &[0; 28]).emit();
+        let datagram = NetlinkRequest::new(7, 0, &[0; 28]).emit();
         let kinds = |bytes| messages(bytes).flatten().map(|message| message.kind).collect::<Vec<_>>();
         assert_eq!(kinds(&datagram), [7]);
         for length in 0..datagram.len() {

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-use overlay_netlink::{Client, Request, attribute, number, text};
+use overlay_netlink::{NetlinkClient, NetlinkRequest, attribute, number, text};
 
 use crate::lease::Lease;
 
@@ -28,7 +28,7 @@ struct Link {
 /// # Errors
 /// When the kernel does not list the host's links.
 pub fn find(leases: &[Lease], is_selected: impl Fn(&Lease) -> bool) -> io::Result<Vec<(&Lease, String)>> {
-    let client = Client::open(libc::NETLINK_ROUTE)?;
+    let client = NetlinkClient::open(libc::NETLINK_ROUTE)?;
     let of_host = BTreeMap::from_iter(links(&client, None)?.into_iter().map(|link| (link.name.clone(), link)));
     let ends = Vec::from_iter(leases.iter().filter_map(|lease| Some((lease, of_host.get(&lease.host_ifname)?))));
     let ours = BTreeSet::from_iter(ends.iter().map(|(_, end)| (end.peer_namespace, end.peer)));
@@ -43,8 +43,8 @@ pub fn find(leases: &[Lease], is_selected: impl Fn(&Lease) -> bool) -> io::Resul
     Ok(found)
 }
 
-fn links(client: &Client, namespace: Option<u32>) -> io::Result<Vec<Link>> {
-    let mut request = Request::new(libc::RTM_GETLINK, libc::NLM_F_DUMP, &[0; HEADER_BYTES]);
+fn links(client: &NetlinkClient, namespace: Option<u32>) -> io::Result<Vec<Link>> {
+    let mut request = NetlinkRequest::new(libc::RTM_GETLINK, libc::NLM_F_DUMP, &[0; HEADER_BYTES]);
     if let Some(id) = namespace {
         request = request.number(libc::IFLA_TARGET_NETNSID, id);
     }

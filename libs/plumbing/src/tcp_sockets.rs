@@ -4,7 +4,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use overlay_netlink::{Client, Request, attribute};
+use overlay_netlink::{NetlinkClient, NetlinkRequest, attribute};
 
 /// Message types (`linux/sock_diag.h`).
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
@@ -48,17 +48,18 @@ pub(crate) struct TcpSocket {
 }
 
 /// The sockets of this thread's network namespace.
-pub(crate) struct TcpSockets(Client);
+pub(crate) struct TcpSockets(NetlinkClient);
 
 impl TcpSockets {
     pub(crate) fn open() -> io::Result<Self> {
-        Client::open(libc::NETLINK_SOCK_DIAG).map(Self)
+        NetlinkClient::open(libc::NETLINK_SOCK_DIAG).map(Self)
     }
 
     pub(crate) fn established(&self) -> io::Result<Vec<TcpSocket>> {
         let mut sockets = Vec::new();
         for family in [libc::AF_INET, libc::AF_INET6] {
-            let request = Request::new(SOCK_DIAG_BY_FAMILY, libc::NLM_F_DUMP, &header(family as u8, &[0; ID_BYTES]));
+            let request =
+                NetlinkRequest::new(SOCK_DIAG_BY_FAMILY, libc::NLM_F_DUMP, &header(family as u8, &[0; ID_BYTES]));
             self.0.visit(&request, &mut |message| sockets.extend(TcpSocket::parse(message.body)))?;
         }
         Ok(sockets)
@@ -66,7 +67,7 @@ impl TcpSockets {
 
     /// Resets a connection at both ends. The kernel needs `CONFIG_INET_DIAG_DESTROY` for that.
     pub(crate) fn abort(&self, socket: &TcpSocket) -> io::Result<()> {
-        match self.0.ask(&Request::new(SOCK_DESTROY, 0, &header(socket.family, &socket.id))) {
+        match self.0.ask(&NetlinkRequest::new(SOCK_DESTROY, 0, &header(socket.family, &socket.id))) {
             // It has ended by itself.
             Err(error) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ESTALE)) => Ok(()),
             outcome => outcome.map(drop),

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use overlay_netlink::{Client, Message, Request, attribute, messages, number};
+use overlay_netlink::{NetlinkClient, NetlinkMessage, NetlinkRequest, attribute, messages, number};
 use overlay_routing::gossip::is_private;
 use overlay_wire::Prefix;
 use parking_lot::Mutex;
@@ -63,7 +63,7 @@ struct Summary {
     family: Family,
     table: u32,
     entries: Entries,
-    notifications: Client,
+    notifications: NetlinkClient,
     read_at: Instant,
     may_be_stale: bool,
 }
@@ -124,8 +124,8 @@ impl LargeTable {
 impl Summary {
     /// Opens the sockets in this thread's namespace, and returns the blocking work.
     fn reader(family: Family, table: u32) -> io::Result<impl FnOnce() -> io::Result<Self> + Send + 'static> {
-        let client = Client::open(libc::NETLINK_ROUTE)?.with_filters();
-        let notifications = Client::open(libc::NETLINK_ROUTE)?;
+        let client = NetlinkClient::open(libc::NETLINK_ROUTE)?.with_filters();
+        let notifications = NetlinkClient::open(libc::NETLINK_ROUTE)?;
         // IPv6 reports the routes that go with a link or an address. IPv4 does not.
         let groups: &[u32] = match family {
             Family::V4 => &[libc::RTNLGRP_IPV4_ROUTE, libc::RTNLGRP_LINK, libc::RTNLGRP_IPV4_IFADDR],
@@ -136,7 +136,8 @@ impl Summary {
         Ok(move || {
             let mut header = [0; ROUTE_HEADER];
             header[0] = family_number(family);
-            let request = Request::new(libc::RTM_GETROUTE, libc::NLM_F_DUMP, &header).number(libc::RTA_TABLE, table);
+            let request =
+                NetlinkRequest::new(libc::RTM_GETROUTE, libc::NLM_F_DUMP, &header).number(libc::RTA_TABLE, table);
 
             let mut entries = Entries::default();
             let listed = client.visit(&request, &mut |message| {
@@ -160,7 +161,7 @@ impl Summary {
         }
     }
 
-    fn apply(&mut self, message: &Message<&[u8]>) {
+    fn apply(&mut self, message: &NetlinkMessage<&[u8]>) {
         let Self { family, table, entries, may_be_stale, .. } = self;
         let field = |offset: usize| message.body.get(offset..).and_then(number);
         match message.kind {
@@ -306,7 +307,7 @@ mod tests {
     fn each_hop_of_a_multipath_route_is_read_and_a_cut_message_has_none() {
         let hop = |link: u32| [&8_u16.to_ne_bytes()[..], &[0, 0], &link.to_ne_bytes()].concat();
         let header = [libc::AF_INET as u8, 0, 0, 0, 254, 0, 0, libc::RTN_UNICAST, 0, 0, 0, 0];
-        let message = Request::new(0, 0, &header).put(libc::RTA_MULTIPATH, &[hop(2), hop(3)].concat()).emit();
+        let message = NetlinkRequest::new(0, 0, &header).put(libc::RTA_MULTIPATH, &[hop(2), hop(3)].concat()).emit();
         let links = |body: &[u8], family, table| {
             let mut links = Vec::new();
             parse(body, family, table, &mut |route| links.extend(route.link));

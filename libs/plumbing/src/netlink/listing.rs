@@ -1,7 +1,7 @@
 //! Queries and dumps over the asynchronous connection, whose messages `rtnetlink` has already parsed.
 
 use futures_util::{Stream, StreamExt as _};
-use overlay_netlink::Dump;
+use overlay_netlink::DumpRetries;
 use rtnetlink::packet_core::{
     ErrorMessage, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
 };
@@ -40,7 +40,7 @@ fn send(
 async fn until_whole<S: Stream<Item = Message> + Unpin>(
     mut ask: impl FnMut() -> Result<S, Error>,
 ) -> Result<Vec<RouteNetlinkMessage>, Error> {
-    let mut dump = Dump { attempts: ATTEMPTS };
+    let mut dump = DumpRetries { attempts: ATTEMPTS };
     loop {
         let answer = read(ask()?).await?;
         if !dump.should_repeat(answer.flags) {

@@ -12,7 +12,7 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::os::fd::{AsFd, OwnedFd};
 
-use overlay_netlink::{Client, Request, put};
+use overlay_netlink::{NetlinkClient, NetlinkRequest, put};
 
 /// Docker's resolver in every container.
 pub(super) const RESOLVER: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, 11), 53);
@@ -58,21 +58,21 @@ pub(super) fn mark(socket: &impl AsFd) -> io::Result<()> {
 /// Whether the kernel refuses tables with an owner, by which the plugin takes a container's queries. Trying changes nothing.
 #[must_use]
 pub fn lacks_owned_tables() -> bool {
-    let outcome = Client::open(libc::NETLINK_NETFILTER).and_then(|client| client.rehearse(&[owned_table()]));
+    let outcome = NetlinkClient::open(libc::NETLINK_NETFILTER).and_then(|client| client.rehearse(&[owned_table()]));
     outcome.is_err_and(|error| matches!(error.raw_os_error(), Some(libc::EINVAL | libc::EOPNOTSUPP)))
 }
 
-fn owned_table() -> Request {
+fn owned_table() -> NetlinkRequest {
     request(libc::NFT_MSG_NEWTABLE, &[TABLE, &NFT_TABLE_F_OWNER.to_be_bytes()])
 }
 
-fn load(table: &[Request]) -> io::Result<OwnedFd> {
-    let owner = Client::open(libc::NETLINK_NETFILTER)?;
+fn load(table: &[NetlinkRequest]) -> io::Result<OwnedFd> {
+    let owner = NetlinkClient::open(libc::NETLINK_NETFILTER)?;
     owner.transact(table)?;
     owner.as_fd().try_clone_to_owned()
 }
 
-fn rewriting_chain(udp_port: u16, tcp_port: u16) -> Vec<Request> {
+fn rewriting_chain(udp_port: u16, tcp_port: u16) -> Vec<NetlinkRequest> {
     let mut requests = table_with_chain(b"filter\0", libc::NF_IP_PRI_RAW);
     for (protocol, checksum, port) in
         [(libc::IPPROTO_UDP, UDP_CHECKSUM, udp_port), (libc::IPPROTO_TCP, TCP_CHECKSUM, tcp_port)]
@@ -89,7 +89,7 @@ fn rewriting_chain(udp_port: u16, tcp_port: u16) -> Vec<Request> {
 }
 
 /// The first translation of a flow wins, so this chain comes just before Docker's.
-fn nat_chain(udp_port: u16, tcp_port: u16) -> Vec<Request> {
+fn nat_chain(udp_port: u16, tcp_port: u16) -> Vec<NetlinkRequest> {
     let mut requests = table_with_chain(b"nat\0", libc::NF_IP_PRI_NAT_DST - 1);
     let [kind, family] = [NFT_NAT_DNAT, libc::NFPROTO_IPV4].map(i32::to_be_bytes);
     for (protocol, port) in [(libc::IPPROTO_UDP, udp_port), (libc::IPPROTO_TCP, tcp_port)] {
@@ -104,13 +104,13 @@ fn nat_chain(udp_port: u16, tcp_port: u16) -> Vec<Request> {
     requests
 }
 
-fn table_with_chain(kind: &[u8], priority: i32) -> Vec<Request> {
+fn table_with_chain(kind: &[u8], priority: i32) -> Vec<NetlinkRequest> {
     let hook = numbered(&[&libc::NF_INET_LOCAL_OUT.to_be_bytes(), &priority.to_be_bytes()]);
     vec![owned_table(), request(libc::NFT_MSG_NEWCHAIN, &[TABLE, UNSET, CHAIN, &hook, UNSET, UNSET, kind])]
 }
 
 /// The kernel puts it in front of the rules that the chain has.
-fn rule(expressions: &[Vec<u8>]) -> Request {
+fn rule(expressions: &[Vec<u8>]) -> NetlinkRequest {
     request(libc::NFT_MSG_NEWRULE, &[TABLE, CHAIN, UNSET, &expressions.concat()])
 }
 
@@ -125,7 +125,7 @@ fn to_resolver(protocol: i32) -> Vec<u8> {
 }
 
 /// The rule that drops unmarked packets to the resolver's address, except at the plugin's port.
-fn drop_others(protocol: i32, own_port: u16) -> Request {
+fn drop_others(protocol: i32, own_port: u16) -> NetlinkRequest {
     let verdict = numbered(&[UNSET, &numbered(&[&libc::NF_DROP.to_be_bytes()])]);
     rule(&[
         compare(DESTINATION, libc::NFT_CMP_EQ, &RESOLVER.ip().octets()),
@@ -149,9 +149,9 @@ fn numbered(values: &[&[u8]]) -> Vec<u8> {
     attributes
 }
 
-fn request(kind: i32, attributes: &[&[u8]]) -> Request {
+fn request(kind: i32, attributes: &[&[u8]]) -> NetlinkRequest {
     let body = [vec![libc::NFPROTO_IPV4 as u8, 0, 0, 0], numbered(attributes)].concat();
-    Request::new((libc::NFNL_SUBSYS_NFTABLES << 8 | kind) as u16, libc::NLM_F_CREATE, &body)
+    NetlinkRequest::new((libc::NFNL_SUBSYS_NFTABLES << 8 | kind) as u16, libc::NLM_F_CREATE, &body)
 }
 
 fn expression(name: &std::ffi::CStr, attributes: &[&[u8]]) -> Vec<u8> {
