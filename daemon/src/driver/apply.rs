@@ -10,7 +10,7 @@ use overlay_director::elections::{ElectionOrders, ElectionOutcomes};
 use overlay_director::{
     DirectorInput, DirectorOutputs, DirectorStep, LogEvent, PolicyValidation, TimedTask, coordinator,
 };
-use overlay_plumbing::{Desired, PlumbingHandle};
+use overlay_plumbing::{DesiredState, PlumbingHandle};
 use overlay_routing::gossip::GossipEvent;
 use overlay_routing::policy::PolicyRefusal;
 use overlay_services::Part;
@@ -31,7 +31,7 @@ const MAX_PROMPTS: usize = 65_536;
 /// Hands the desired state to the plumbing, and tries again in every iteration while that is behind.
 #[derive(Debug, Default)]
 pub(super) struct PlumbingQueue {
-    latest: Option<Desired>,
+    latest: Option<DesiredState>,
     is_pending: bool,
     /// The number of host policies so far, and of those that the plumbing has taken.
     policies: u64,
@@ -39,7 +39,7 @@ pub(super) struct PlumbingQueue {
 }
 
 impl PlumbingQueue {
-    fn push(&mut self, next: Option<Desired>, plumbing: &PlumbingHandle) {
+    fn push(&mut self, next: Option<DesiredState>, plumbing: &PlumbingHandle) {
         if let Some(next) = next {
             let is_same = self.latest.as_ref().is_some_and(|it| Arc::ptr_eq(&it.host_policy, &next.host_policy));
             self.policies += u64::from(!is_same);

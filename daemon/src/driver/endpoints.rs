@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use overlay_config::{Config, MembershipMode};
 use overlay_forwarder::underlay::route::route_to;
-use overlay_plumbing::uplinks::{Ours, Uplinks, watch};
+use overlay_plumbing::uplinks::{OverlayResources, UplinkScanner, watch};
 use overlay_routing::gossip::{Gossip, GossipError, MemberView, OwnHost, ReflexiveUse, is_private};
 use overlay_wire::Prefix;
 use overlay_wire::gossip::body::{BodyError, MAX_ENDPOINTS};
@@ -39,7 +39,7 @@ pub(crate) const ANYWHERE: [SocketAddr; 2] = [
 /// The result of the last scan of this host's underlay.
 #[derive(Debug, Default)]
 pub(crate) struct UnderlayScan {
-    uplinks: Option<Uplinks>,
+    uplinks: Option<UplinkScanner>,
     /// Addresses that others may reach.
     found: BTreeSet<IpAddr>,
     /// The source address that the kernel uses towards each address of a member.
@@ -54,7 +54,7 @@ impl UnderlayScan {
     pub(super) fn open(&mut self, parts: &DriverParts) -> Arc<Notify> {
         let changed = Arc::clone(&parts.director.underlay_changed);
         let config = plumbing_config(&parts.settings.config.load(), parts.host_info.mtu);
-        let opened = watch(&config, Arc::clone(&changed)).and_then(|()| Uplinks::open());
+        let opened = watch(&config, Arc::clone(&changed)).and_then(|()| UplinkScanner::open());
         match opened {
             Ok(uplinks) => self.uplinks = Some(uplinks),
             Err(error) => {
@@ -148,7 +148,7 @@ impl UnderlayScan {
 
 /// Asks the kernel for the addresses that others may reach, and for the private networks that they are on.
 async fn list(
-    uplinks: Uplinks,
+    uplinks: UplinkScanner,
     config: Arc<Config>,
     used: BTreeSet<IpAddr>,
     mut found: BTreeSet<IpAddr>,
@@ -179,10 +179,10 @@ pub(super) fn set_own(gossip: &mut Gossip, config: &Config, mut own: OwnHost, no
     }
 }
 
-fn ours(config: &Config) -> Ours {
+fn ours(config: &Config) -> OverlayResources {
     let (pool, _) = config.split_pool();
     let prefixes = pool.iter().chain(&config.node.prefixes).chain(&config.node.announce);
-    Ours {
+    OverlayResources {
         interface: config.overlay.interface.clone(),
         group: config.plumbing.group,
         route_protocol: config.plumbing.route_protocol,

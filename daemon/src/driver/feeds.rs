@@ -7,7 +7,7 @@ use std::sync::Arc;
 use overlay_director::elections::ElectionOutcomes;
 use overlay_director::mesh::MeshRequirements;
 use overlay_director::{DirectorInput, NodePolicies, ProxyRequirements};
-use overlay_plumbing::Openings;
+use overlay_plumbing::HostBoundary;
 use overlay_plumbing::attachment::{LocalAttachments, linked};
 use overlay_plumbing::lease::OwnLabels;
 use overlay_plumbing::tables::edge::EdgeRules;
@@ -20,7 +20,7 @@ pub(super) struct DirectorFeeds {
     /// The threads of the elections write to it.
     pub(super) outcomes: watch::Sender<ElectionOutcomes>,
     elections: InputFeed<ElectionOutcomes>,
-    openings: InputFeed<Openings>,
+    openings: InputFeed<HostBoundary>,
     names: InputFeed<BTreeMap<String, Vec<IpAddr>>>,
     labels: InputFeed<Arc<OwnLabels>>,
     attachments: InputFeed<LocalAttachments>,

@@ -79,7 +79,7 @@ impl FlowDescriber<'_> {
     }
 
     /// Describes a container's call to a published port, if the shadow policy refuses that sender. Rules see a placeholder otherwise.
-    pub(super) fn describe_masked(&self, flow: &ports::Flow) -> Option<(DescribeOutcome, FlowTuple)> {
+    pub(super) fn describe_masked(&self, flow: &ports::KernelFlow) -> Option<(DescribeOutcome, FlowTuple)> {
         let shadow = self
             .shadow
             .filter(|it| it.is_snat_address(flow.seen_as) && self.own_labels.known.contains_key(&flow.from))?;
@@ -208,7 +208,7 @@ impl FlowDescriber<'_> {
     }
 
     /// The tuple that rules see of a flow in the kernel's table, if it runs between this host and one of its containers.
-    pub(super) fn direct(&self, flow: &ports::Flow) -> Option<FlowTuple> {
+    pub(super) fn direct(&self, flow: &ports::KernelFlow) -> Option<FlowTuple> {
         let is_container = |address| self.own_labels.known.contains_key(&address);
         let is_for_daemon =
             self.tables.local.host.contains(&flow.to.ip()) && [NAMES_PORT, SERVICES_PORT].contains(&flow.to.port());

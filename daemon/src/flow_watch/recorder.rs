@@ -18,7 +18,7 @@ use overlay_dataplane::policy::FlowEventBatch;
 use overlay_dataplane::policy::pod_policy::FlowAge;
 use overlay_dataplane::{CompiledPolicy, FlowTuple};
 use overlay_plumbing::PlumbingHandle;
-use overlay_plumbing::ports::{Flow, visit_flows};
+use overlay_plumbing::ports::{KernelFlow, visit_flows};
 use overlay_routing::policy::stored;
 use overlay_wire::packet::protocol::TCP;
 use overlay_wire::policy::PolicySet;
@@ -266,7 +266,7 @@ impl FlowRecorder {
 
             let mut direct = HashSet::new();
             for address in &describer.tables.local.host {
-                let visit = |flow: Flow| {
+                let visit = |flow: KernelFlow| {
                     direct
                         .extend(describer.direct(&flow).filter(|_| flow.has_reply).map(|tuple| (tuple, flow.to.ip())));
                     if let Some((described, tuple)) = describer.describe_masked(&flow).filter(|_| flow.has_reply) {

@@ -24,7 +24,7 @@ use overlay_forwarder::snapshot::Snapshot;
 use overlay_forwarder::underlay::route::route_to;
 use overlay_forwarder::wireguard::WireguardKeyPair;
 use overlay_forwarder::worker::{WorkerHandle, WorkerPool};
-use overlay_plumbing::{Beginning, PlumbingHandle};
+use overlay_plumbing::{PlumbingHandle, PlumbingStartMode};
 use overlay_routing::gossip::{Gossip, GossipConfig, cluster_id};
 use overlay_routing::identity::IdentityKey;
 use overlay_services::Catalogue;
@@ -190,8 +190,14 @@ pub(super) async fn assemble_member(
     let (sites, site_checkpoint) =
         SiteState::open(process.store.directory(), &definitions, &author).map_err(|error| error.to_api())?;
     let start_mode = match run {
-        Some(run) => Beginning::Held(run.edge_addresses.clone()),
-        None => Beginning::Reconcile(Box::new(remembered_host_policy(process, &config, &policy, &kubernetes, &sites)?)),
+        Some(run) => PlumbingStartMode::Held(run.edge_addresses.clone()),
+        None => PlumbingStartMode::Reconcile(Box::new(remembered_host_policy(
+            process,
+            &config,
+            &policy,
+            &kubernetes,
+            &sites,
+        )?)),
     };
     let (plumbing, plumbing_thread) = start_plumbing(&config, mtu, start_mode, &kubernetes, queue, found).await?;
     let kernel_tunnels = check_kernel_tunnels(&config, &plumbing, queue, found).await?;
@@ -278,7 +284,7 @@ fn tables_start(start: Instant, run: Option<&RunConstants>) -> Instant {
 async fn start_plumbing(
     config: &Config,
     mtu: Mtu,
-    start_mode: Beginning,
+    start_mode: PlumbingStartMode,
     kubernetes: &KubernetesState,
     queue: &TunQueue,
     found: HostAtStart,

@@ -11,7 +11,7 @@ use overlay_dataplane::HostPolicy;
 use overlay_director::rules::{LastRunContext, LastRunState, first_host_policy_in};
 use overlay_director::{HostKind, PolicyState, host_addresses, with_initial_pod_policy};
 use overlay_plumbing::lease::LeaseStore;
-use overlay_plumbing::network_store::Ledger;
+use overlay_plumbing::network_store::NetworkStore;
 use overlay_routing::gossip::SERVICES_LABEL;
 use overlay_services::Catalogue;
 use overlay_wire::membership::Certificate;
@@ -30,7 +30,7 @@ pub(super) fn remembered_host_policy(
     kubernetes: &KubernetesState,
     sites: &SiteState,
 ) -> Result<HostPolicy, ApiError> {
-    let ledger = Ledger::open(&config.paths.state_dir).map_err(|error| plumbing_error(&error))?;
+    let ledger = NetworkStore::open(&config.paths.state_dir).map_err(|error| plumbing_error(&error))?;
     let leases = LeaseStore::open(&config.paths.state_dir).map_err(|error| plumbing_error(&error))?;
     let mut labels = Arc::unwrap_or_clone(leases.labels());
     let own = process.store.saved_membership().and_then(|saved| saved.certificate()).map(|signed| signed.certificate);

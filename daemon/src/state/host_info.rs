@@ -7,7 +7,7 @@ use std::time::SystemTime;
 use overlay_config::Config;
 use overlay_director::host_addresses;
 use overlay_forwarder::wireguard::WireguardKeyPair;
-use overlay_plumbing::{self, Border, Masquerade, PlumbingConfig, UnderlayTracking};
+use overlay_plumbing::{self, BorderExceptions, MasqueradeMode, PlumbingConfig, UnderlayTracking};
 use overlay_routing::identity::IdentityPublic;
 use overlay_wire::{Cipher, HostId, Mtu};
 
@@ -28,7 +28,7 @@ pub(crate) fn plumbing_config(config: &Config, mtu: Mtu) -> PlumbingConfig {
         host_addresses: host_addresses(&config.node.prefixes),
         own_prefixes: config.node.prefixes.clone(),
         pool: config.split_pool().0,
-        tables: overlay_plumbing::Tables {
+        tables: overlay_plumbing::RoutingTables {
             local: plumbing.table_local,
             overlay: plumbing.table_overlay,
             egress: plumbing.table_egress,
@@ -40,11 +40,11 @@ pub(crate) fn plumbing_config(config: &Config, mtu: Mtu) -> PlumbingConfig {
         group: plumbing.group,
         nft_table: plumbing.nft_table.clone(),
         masquerade: match (plumbing.masquerade, plumbing.masquerade_remote) {
-            (true, true) => Masquerade::On,
-            (true, false) => Masquerade::OwnOnly,
-            (false, _) => Masquerade::Off,
+            (true, true) => MasqueradeMode::On,
+            (true, false) => MasqueradeMode::OwnOnly,
+            (false, _) => MasqueradeMode::Off,
         },
-        border: Border {
+        border: BorderExceptions {
             trusted_sources: plumbing.trusted_sources.clone(),
             trusted_interfaces: plumbing.trusted_interfaces.clone(),
             unmasqueraded: plumbing.masquerade_except.clone(),

@@ -15,7 +15,7 @@ use overlay_forwarder::snapshot::Snapshot;
 use overlay_forwarder::underlay::OuterDestination;
 use overlay_forwarder::underlay::route::UnderlayRoute;
 use overlay_forwarder::wireguard::WireguardTunnel;
-use overlay_plumbing::Openings;
+use overlay_plumbing::HostBoundary;
 use overlay_plumbing::lease::OwnLabels;
 use overlay_plumbing::tables::edge::EdgeRules;
 use overlay_routing::policy::PolicyRefusal;
@@ -78,7 +78,7 @@ pub enum DirectorInput {
     /// The addresses of each container, by link and over all its links.
     Containers(Vec<Vec<IpAddr>>),
     /// Its published ports and own networks.
-    Openings(Openings),
+    Openings(HostBoundary),
     /// The rules for edge addresses that its kernel has.
     EdgeRules(Arc<EdgeRules>),
     /// The outcomes of the elections on its links.
@@ -169,7 +169,7 @@ pub(crate) struct LatestInputs {
     pub(crate) names: BTreeMap<String, Vec<IpAddr>>,
     pub(crate) linked: Vec<Vec<IpAddr>>,
     pub(crate) containers: Vec<Vec<IpAddr>>,
-    pub(crate) openings: Openings,
+    pub(crate) openings: HostBoundary,
     pub(crate) edge_rules: Arc<EdgeRules>,
     pub(crate) elections: ElectionOutcomes,
     pub(crate) policies: NodePolicies,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use overlay_config::Config;
 use overlay_dataplane::service::NodeAddresses;
 use overlay_plumbing::tables::external_ports::ExternalPorts;
-use overlay_plumbing::{Desired, LearnedRoutes};
+use overlay_plumbing::{DesiredState, LearnedRoutes};
 use overlay_wire::Prefix;
 use serde::{Deserialize, Serialize};
 
@@ -24,7 +24,7 @@ pub(crate) struct TableInstaller {
     /// The ranges of the overlay's own services in the last table, and the entry points of Kubernetes' Services.
     own_ranges: Vec<Prefix>,
     node_ports: Arc<ExternalPorts>,
-    desired: Option<Desired>,
+    desired: Option<DesiredState>,
     proxies: ProxyFrontends,
 }
 
@@ -110,7 +110,7 @@ impl TableInstaller {
             Some(desired) => Arc::clone(&desired.host_policy),
             None => Arc::new(policy.clone()),
         };
-        self.desired = Some(Desired { routes, host_policy });
+        self.desired = Some(DesiredState { routes, host_policy });
         context.out.plumbing.clone_from(&self.desired);
     }
 

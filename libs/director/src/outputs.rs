@@ -9,7 +9,7 @@ use overlay_control::api::{EdgeReport, Problem, Severity};
 use overlay_dataplane::HostPolicy;
 use overlay_dataplane::service::ServiceTable;
 use overlay_forwarder::snapshot::Snapshot;
-use overlay_plumbing::Desired;
+use overlay_plumbing::DesiredState;
 use overlay_routing::gossip::GossipEvent;
 use overlay_routing::peering::Gateway;
 use overlay_routing::policy::{PolicyTracker, Rules};
@@ -43,7 +43,7 @@ pub struct DirectorOutputs {
     /// The packet path's other tables.
     pub snapshot: Option<Arc<Snapshot>>,
     /// The kernel's routes and rules. The host policy is another `Arc` only if the kernel has to be given it again.
-    pub plumbing: Option<Desired>,
+    pub plumbing: Option<DesiredState>,
     /// Rules to try in the kernel after that.
     pub trial: Option<PolicyValidation>,
     /// The state of gossip that goes with the snapshot.

@@ -15,16 +15,19 @@ use overlay_wire::policy::PortRange;
 use crate::protected::ProtectedNetworks;
 use crate::{LearnedRoutes, PlumbingConfig};
 
+#[doc(hidden)]
+pub use crate::former_names::desired::*;
+
 /// An address family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Family {
+pub enum IpFamily {
     /// IPv4.
     V4,
     /// IPv6.
     V6,
 }
 
-impl Family {
+impl IpFamily {
     /// Both families, IPv4 first.
     pub const ALL: [Self; 2] = [Self::V4, Self::V6];
 
@@ -37,14 +40,14 @@ impl Family {
 
 /// A value in some bits of a packet's mark.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Mark {
+pub struct PacketMark {
     /// The value of the masked bits.
     pub value: u32,
     /// The bits that are compared.
     pub mask: u32,
 }
 
-impl Mark {
+impl PacketMark {
     /// Every single bit is part of some other program's mark, so ours has a whole byte besides. The value is arbitrary; the top byte is
     /// the one that the fewest programs use.
     const SIGNATURE: Self = Self { value: 0x4b00_0000, mask: 0xff00_0000 };
@@ -84,13 +87,13 @@ impl Mark {
 
 /// The packets that a rule matches.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Selector {
+pub enum IpRuleMatch {
     /// Packets that arrived on an interface (`lo`: made on this host).
     Arrived(String),
     /// Packets with a mark.
-    Marked(Mark),
+    Marked(PacketMark),
     /// Packets without a mark.
-    NotMarked(Mark),
+    NotMarked(PacketMark),
     /// TCP packets that are made on this host, and lack some bits in their mark.
     Calls {
         /// Their destination.
@@ -107,20 +110,20 @@ const LAST_SERVER_PORT: u16 = 32_767;
 
 /// One policy routing rule.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct RuleSpec {
+pub struct IpRuleSpec {
     /// The family.
-    pub family: Family,
+    pub family: IpFamily,
     /// Its priority.
     pub priority: u32,
     /// The packets that it matches.
-    pub selector: Selector,
+    pub selector: IpRuleMatch,
     /// The table looked up.
     pub table: u32,
 }
 
 /// Where a route leads.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Target {
+pub enum IpRouteTarget {
     /// Out of an interface.
     Interface(u32),
     /// Nowhere: the sender gets an error.
@@ -140,16 +143,16 @@ pub struct RouteKey {
 
 /// The rest of a route.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct RouteSpec {
+pub struct IpRouteSpec {
     /// Where it leads.
-    pub target: Target,
+    pub target: IpRouteTarget,
     /// The source address the host itself uses towards it.
     pub source: Option<IpAddr>,
 }
 
 /// A container address and the host end of its veth.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Attachment {
+pub struct VethAttachment {
     /// The host end.
     pub host_ifname: String,
     /// The bridge it is a port of, where it is one.
@@ -164,7 +167,7 @@ pub struct Attachment {
     pub internal: bool,
 }
 
-impl Attachment {
+impl VethAttachment {
     /// The interface by which the host reaches the container.
     #[must_use]
     pub fn interface(&self) -> &str {
@@ -174,26 +177,26 @@ impl Attachment {
 
 /// Whether any prefix of the overlay is of this family.
 #[must_use]
-pub fn uses(config: &PlumbingConfig, family: Family) -> bool {
-    config.own_prefixes.iter().chain(&config.pool).any(|p| Family::of(p.addr()) == family)
+pub fn uses(config: &PlumbingConfig, family: IpFamily) -> bool {
+    config.own_prefixes.iter().chain(&config.pool).any(|p| IpFamily::of(p.addr()) == family)
 }
 
 /// The rules of one host.
 #[must_use]
-pub fn rules(config: &PlumbingConfig) -> BTreeSet<RuleSpec> {
+pub fn rules(config: &PlumbingConfig) -> BTreeSet<IpRuleSpec> {
     let base = config.rule_priority;
     let entries = [
-        (base, Selector::Arrived(config.interface.clone()), config.tables.local),
-        (base, Selector::Marked(Mark::of_guarded(config)), config.tables.egress),
-        (base + 1, Selector::Arrived("lo".into()), config.tables.local),
-        (base + 2, Selector::Marked(Mark::of_bridge_replies(config)), config.tables.local),
-        (base + 10, Selector::Marked(Mark::of_containers(config)), config.tables.egress),
-        (base + 20, Selector::NotMarked(Mark::of_bit(config.mark_socket)), config.tables.overlay),
+        (base, IpRuleMatch::Arrived(config.interface.clone()), config.tables.local),
+        (base, IpRuleMatch::Marked(PacketMark::of_guarded(config)), config.tables.egress),
+        (base + 1, IpRuleMatch::Arrived("lo".into()), config.tables.local),
+        (base + 2, IpRuleMatch::Marked(PacketMark::of_bridge_replies(config)), config.tables.local),
+        (base + 10, IpRuleMatch::Marked(PacketMark::of_containers(config)), config.tables.egress),
+        (base + 20, IpRuleMatch::NotMarked(PacketMark::of_bit(config.mark_socket)), config.tables.overlay),
     ];
-    let families = Family::ALL.into_iter().filter(|family| uses(config, *family));
+    let families = IpFamily::ALL.into_iter().filter(|family| uses(config, *family));
     families
         .flat_map(|family| {
-            entries.clone().map(|(priority, selector, table)| RuleSpec { family, priority, selector, table })
+            entries.clone().map(|(priority, selector, table)| IpRuleSpec { family, priority, selector, table })
         })
         .collect()
 }
@@ -209,7 +212,7 @@ pub(crate) fn may_be_host(config: &PlumbingConfig, addresses: &AddressSet) -> bo
 }
 
 /// The rules that lead the host's own calls to ports under rules about requests through the daemon. They outlast a flushed nft ruleset.
-pub(crate) fn guarding_rules(config: &PlumbingConfig, guarded: &[GuardedPorts]) -> BTreeSet<RuleSpec> {
+pub(crate) fn guarding_rules(config: &PlumbingConfig, guarded: &[GuardedPorts]) -> BTreeSet<IpRuleSpec> {
     let mut rules = BTreeSet::new();
     for rule in guarded.iter().filter(|rule| !rule.is_audited && !config.is_node) {
         for ports in rule
@@ -217,10 +220,10 @@ pub(crate) fn guarding_rules(config: &PlumbingConfig, guarded: &[GuardedPorts]) 
             .iter()
             .filter_map(|range| PortRange::new(range.first().max(1), range.last().min(LAST_SERVER_PORT)))
         {
-            rules.extend(rule.to.iter().map(|to| RuleSpec {
-                family: Family::of(to.addr()),
+            rules.extend(rule.to.iter().map(|to| IpRuleSpec {
+                family: IpFamily::of(to.addr()),
                 priority: config.rule_priority,
-                selector: Selector::Calls { to: *to, ports, without: config.mark_socket },
+                selector: IpRuleMatch::Calls { to: *to, ports, without: config.mark_socket },
                 table: config.tables.overlay,
             }));
         }
@@ -233,41 +236,46 @@ pub(crate) fn guarding_rules(config: &PlumbingConfig, guarded: &[GuardedPorts]) 
 pub fn routes(
     config: &PlumbingConfig,
     learned: &LearnedRoutes,
-    attachments: &[Attachment],
+    attachments: &[VethAttachment],
     interface: u32,
-) -> BTreeMap<RouteKey, RouteSpec> {
+) -> BTreeMap<RouteKey, IpRouteSpec> {
     let mut routes = BTreeMap::new();
-    let mut put = |table: u32, destination: Prefix, target: Target, source: Option<IpAddr>| {
-        routes.insert(RouteKey { table, destination }, RouteSpec { target, source });
+    let mut put = |table: u32, destination: Prefix, target: IpRouteTarget, source: Option<IpAddr>| {
+        routes.insert(RouteKey { table, destination }, IpRouteSpec { target, source });
     };
     for own in &config.own_prefixes {
-        put(config.tables.local, *own, Target::Unreachable, None);
+        put(config.tables.local, *own, IpRouteTarget::Unreachable, None);
     }
     // These addresses stand for clients of a service on the host itself, whose replies must return the way the requests came.
     for address in service_addresses(config) {
-        let source = source_for(config, Family::of(address));
-        put(config.tables.local, Prefix::host(address), Target::Interface(interface), source);
+        let source = source_for(config, IpFamily::of(address));
+        put(config.tables.local, Prefix::host(address), IpRouteTarget::Interface(interface), source);
     }
     for device in learned.spokes.iter().filter(|spoke| config.own_prefixes.iter().any(|own| own.covers(spoke))) {
-        put(config.tables.local, *device, Target::Interface(interface), source_for(config, Family::of(device.addr())));
+        put(
+            config.tables.local,
+            *device,
+            IpRouteTarget::Interface(interface),
+            source_for(config, IpFamily::of(device.addr())),
+        );
     }
     for attachment in attachments {
         let Some(index) = attachment.index else { continue };
         for address in &attachment.addresses {
-            let source = source_for(config, Family::of(*address));
-            put(config.tables.local, Prefix::host(*address), Target::Interface(index), source);
+            let source = source_for(config, IpFamily::of(*address));
+            put(config.tables.local, Prefix::host(*address), IpRouteTarget::Interface(index), source);
         }
     }
     for destination in overlay_destinations(config, learned) {
-        let source = source_for(config, Family::of(destination.addr()));
-        put(config.tables.overlay, destination, Target::Interface(interface), source);
+        let source = source_for(config, IpFamily::of(destination.addr()));
+        put(config.tables.overlay, destination, IpRouteTarget::Interface(interface), source);
     }
     // flannel's routes in the main table lead there.
     for destination in learned.unmoved.iter().flatten() {
-        put(config.tables.overlay, *destination, Target::Elsewhere, None);
+        put(config.tables.overlay, *destination, IpRouteTarget::Elsewhere, None);
     }
-    for family in Family::ALL.into_iter().filter(|family| uses(config, *family)) {
-        put(config.tables.egress, default_route(family), Target::Interface(interface), None);
+    for family in IpFamily::ALL.into_iter().filter(|family| uses(config, *family)) {
+        put(config.tables.egress, default_route(family), IpRouteTarget::Interface(interface), None);
     }
     routes
 }
@@ -275,7 +283,7 @@ pub fn routes(
 /// Takes the host's own networks out of table O. A learned prefix inside one gets no route; one inside a learned prefix gets a `throw`
 /// route, after which the host's own tables are asked.
 pub fn exclude_host_networks(
-    routes: &mut BTreeMap<RouteKey, RouteSpec>,
+    routes: &mut BTreeMap<RouteKey, IpRouteSpec>,
     config: &PlumbingConfig,
     learned: &LearnedRoutes,
     protected: &ProtectedNetworks,
@@ -287,7 +295,7 @@ pub fn exclude_host_networks(
         routes.remove(&key(prefix));
     }
     for network in led.iter().flat_map(|prefix| protected.overlapping(prefix)) {
-        routes.entry(key(*network)).or_insert(RouteSpec { target: Target::Elsewhere, source: None });
+        routes.entry(key(*network)).or_insert(IpRouteSpec { target: IpRouteTarget::Elsewhere, source: None });
     }
 }
 
@@ -296,7 +304,7 @@ pub fn exclude_host_networks(
 pub fn overlay_destinations(config: &PlumbingConfig, learned: &LearnedRoutes) -> BTreeSet<Prefix> {
     let fixed: BTreeSet<Prefix> = config.pool.iter().chain(&config.own_prefixes).copied().collect();
     let widest = fixed.iter().filter(|p| !fixed.iter().any(|wider| wider != *p && wider.covers(p)));
-    let virtuals = learned.virtuals.iter().filter(|range| uses(config, Family::of(range.addr())));
+    let virtuals = learned.virtuals.iter().filter(|range| uses(config, IpFamily::of(range.addr())));
     widest.chain(virtuals).copied().chain(learned_destinations(config, learned)).collect()
 }
 
@@ -324,20 +332,20 @@ pub fn service_addresses(config: &PlumbingConfig) -> Vec<IpAddr> {
 /// The address that stands for the outside clients of Kubernetes Services on a node: the third of its first prefix. It is not the host
 /// address, so that they do not get the rights of the node.
 #[must_use]
-pub fn gateway_address(config: &PlumbingConfig, family: Family) -> Option<IpAddr> {
-    config.own_prefixes.iter().find(|prefix| Family::of(prefix.addr()) == family)?.nth(3)
+pub fn gateway_address(config: &PlumbingConfig, family: IpFamily) -> Option<IpAddr> {
+    config.own_prefixes.iter().find(|prefix| IpFamily::of(prefix.addr()) == family)?.nth(3)
 }
 
 /// The host address of a family.
 #[must_use]
-pub fn source_for(config: &PlumbingConfig, family: Family) -> Option<IpAddr> {
-    config.host_addresses.iter().copied().find(|addr| Family::of(*addr) == family)
+pub fn source_for(config: &PlumbingConfig, family: IpFamily) -> Option<IpAddr> {
+    config.host_addresses.iter().copied().find(|addr| IpFamily::of(*addr) == family)
 }
 
-fn default_route(family: Family) -> Prefix {
+fn default_route(family: IpFamily) -> Prefix {
     let any = match family {
-        Family::V4 => IpAddr::from([0, 0, 0, 0]),
-        Family::V6 => IpAddr::from([0u8; 16]),
+        IpFamily::V4 => IpAddr::from([0, 0, 0, 0]),
+        IpFamily::V6 => IpAddr::from([0u8; 16]),
     };
     Prefix::truncating(any, 0).expect("length 0 fits every family")
 }

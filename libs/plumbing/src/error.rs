@@ -9,7 +9,7 @@ use overlay_control::codes::Code;
 use overlay_wire::Prefix;
 use overlay_wire::gossip::identities::LabelError;
 
-use crate::ipam_owner::{Counts, Shortage};
+use crate::ipam_owner::{AddressCounts, ExhaustionCause};
 
 /// A failed step of the host plumbing.
 #[derive(Debug, thiserror::Error)]
@@ -79,9 +79,9 @@ pub enum PlumbingError {
         /// The prefix.
         prefix: Prefix,
         /// Its taken addresses, counted by reason.
-        counts: Counts,
+        counts: AddressCounts,
         /// Why it cannot get more.
-        shortage: Shortage,
+        shortage: ExhaustionCause,
     },
     /// No own prefix lies in the network's pool.
     #[error("network {network} is confined to {}, and no prefix of this host lies there", list(pool))]

@@ -27,7 +27,7 @@ const FIREWALL: &str = "FIREWALL";
 
 /// The firewall that owns a chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Manager {
+enum FirewallManager {
     /// Docker, with its chain `DOCKER-USER`.
     Docker,
     Ufw,
@@ -37,23 +37,23 @@ enum Manager {
 
 /// A base chain of another firewall.
 #[derive(Debug, Clone, Copy)]
-struct Foreign<'a> {
+struct ForeignChain<'a> {
     table: &'a NftTable<'a>,
     name: &'a str,
     chain: &'a NftChain<'a>,
 }
 
-impl Foreign<'_> {
-    fn manager(&self) -> Manager {
+impl ForeignChain<'_> {
+    fn manager(&self) -> FirewallManager {
         let mut chains = self.table.chains.keys();
         if self.table.name == "firewalld" {
-            Manager::Firewalld
+            FirewallManager::Firewalld
         } else if chains.any(|name| name.starts_with("ufw-") || name.starts_with("ufw6-")) {
-            Manager::Ufw
+            FirewallManager::Ufw
         } else if self.table.chains.contains_key("DOCKER-USER") {
-            Manager::Docker
+            FirewallManager::Docker
         } else {
-            Manager::Other
+            FirewallManager::Other
         }
     }
 
@@ -94,7 +94,7 @@ impl Foreign<'_> {
     }
 }
 
-impl fmt::Display for Foreign<'_> {
+impl fmt::Display for ForeignChain<'_> {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.is_legacy() {
             return write!(out, "chain {} of {}", self.name, self.iptables());
@@ -104,12 +104,12 @@ impl fmt::Display for Foreign<'_> {
 }
 
 /// The filter chains at a hook that IP packets pass, outside the tables named after `ours`.
-fn chains_at<'a>(hook: &'a str, tables: &'a [NftTable<'a>], ours: &'a str) -> impl Iterator<Item = Foreign<'a>> {
+fn chains_at<'a>(hook: &'a str, tables: &'a [NftTable<'a>], ours: &'a str) -> impl Iterator<Item = ForeignChain<'a>> {
     let is_foreign = move |table: &&NftTable<'_>| {
         !matches!(table.name.strip_prefix(ours), Some("" | "-host" | "-nat" | "-services" | "-edge"))
     };
     let of_ip = tables.iter().filter(is_foreign).filter(|table| table.sees(true) || table.sees(false));
-    of_ip.flat_map(move |table| table.chains_at(hook).map(move |(name, chain)| Foreign { table, name, chain }))
+    of_ip.flat_map(move |table| table.chains_at(hook).map(move |(name, chain)| ForeignChain { table, name, chain }))
 }
 
 /// Lists every rule of this network namespace, those of `iptables-legacy` included.

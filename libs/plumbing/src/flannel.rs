@@ -13,7 +13,7 @@ const VXLAN_PORT: u16 = 8472;
 
 /// The rules that go into the guard's chains. They use its sets `own` and `unmoved`.
 #[derive(Debug, Default)]
-pub(crate) struct GuardRules {
+pub(crate) struct FlannelRules {
     /// Admits packets from flannel's pods, for this node only. The link's name stands for a reverse-path check, because the IPv6 lookup
     /// of nft's `fib` can end at our `throw` route.
     pub(crate) raw: Vec<String>,
@@ -25,7 +25,7 @@ pub(crate) struct GuardRules {
     pub(crate) nat: Vec<String>,
 }
 
-impl GuardRules {
+impl FlannelRules {
     /// The rules for the podCIDRs of the nodes that are still on flannel. There are none without such nodes.
     pub(crate) fn new(unmoved: &[Prefix]) -> Self {
         let no_vxlan = || format!("  udp dport {VXLAN_PORT} counter drop comment \"encapsulation by a container\"");
@@ -51,7 +51,7 @@ mod tests {
     use std::path::Path;
 
     use crate::LearnedRoutes;
-    use crate::desired::{self, Target};
+    use crate::desired::{self, IpRouteTarget};
     use crate::tables::guard;
     use crate::tests::config;
 
@@ -67,9 +67,9 @@ mod tests {
         let of_overlay = routes.into_iter().filter(|(key, _)| key.table == config.tables.overlay);
         let found: Vec<_> = of_overlay.map(|(key, spec)| (key.destination.to_string(), spec.target)).collect();
         let expected = [
-            ("10.42.0.0/16", Target::Interface(7)),
-            ("10.42.2.0/24", Target::Elsewhere),
-            ("fd42::/48", Target::Interface(7)),
+            ("10.42.0.0/16", IpRouteTarget::Interface(7)),
+            ("10.42.2.0/24", IpRouteTarget::Elsewhere),
+            ("fd42::/48", IpRouteTarget::Interface(7)),
         ];
         assert_eq!(found, expected.map(|(destination, target)| (destination.to_owned(), target)));
     }

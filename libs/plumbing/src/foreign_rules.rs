@@ -8,9 +8,9 @@ use overlay_wire::Prefix;
 use rtnetlink::packet_route::route::RouteHeader;
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleFlags};
 
-use crate::desired::{Family, Mark, uses};
+use crate::desired::{IpFamily, PacketMark, uses};
 use crate::error::problem;
-use crate::netlink::{Kernel, KernelRule, LOCAL_TABLE};
+use crate::netlink::{KernelRule, LOCAL_TABLE, RouteNetlink};
 use crate::{PlumbingConfig, PlumbingError};
 
 /// The code of the problems.
@@ -18,9 +18,9 @@ pub const RULE_CONFLICT: &str = "RULE_CONFLICT";
 
 /// The match conditions of a rule.
 #[derive(Debug, Default)]
-struct Conditions {
+struct RuleConditions {
     priority: u32,
-    mark: Option<Mark>,
+    mark: Option<PacketMark>,
     is_inverted: bool,
     source: Option<Prefix>,
     destination: Option<Prefix>,
@@ -28,7 +28,7 @@ struct Conditions {
     suppressed: Option<u32>,
 }
 
-impl Conditions {
+impl RuleConditions {
     /// `None` for a rule that also asks for an interface, a user, a port or the like: it was meant for particular packets.
     fn of(rule: &KernelRule) -> Option<Self> {
         let header = &rule.message.header;
@@ -46,7 +46,7 @@ impl Conditions {
                 _ => return None,
             }
         }
-        found.mark = mask.map(|mask| Mark { value, mask });
+        found.mark = mask.map(|mask| PacketMark { value, mask });
         (header.tos == 0).then_some(found)
     }
 
@@ -62,7 +62,7 @@ impl Conditions {
     fn takes_containers(&self, config: &PlumbingConfig) -> bool {
         let is_from_here = self.source.is_none_or(|from| config.own_prefixes.iter().any(|own| own.overlaps(&from)));
         let is_to_overlay = self.destination.is_none_or(|to| config.pool.iter().any(|pool| pool.overlaps(&to)));
-        (self.takes_mark(Mark::of_containers(config).value) && is_from_here && is_to_overlay) != self.is_inverted
+        (self.takes_mark(PacketMark::of_containers(config).value) && is_from_here && is_to_overlay) != self.is_inverted
     }
 }
 
@@ -71,21 +71,21 @@ impl Conditions {
 /// # Errors
 /// When the kernel cannot be asked.
 pub async fn conflicts(config: &PlumbingConfig) -> Result<Vec<Problem>, PlumbingError> {
-    find(&Kernel::open()?, config).await
+    find(&RouteNetlink::open()?, config).await
 }
 
-pub(super) async fn find(kernel: &Kernel, config: &PlumbingConfig) -> Result<Vec<Problem>, PlumbingError> {
+pub(super) async fn find(kernel: &RouteNetlink, config: &PlumbingConfig) -> Result<Vec<Problem>, PlumbingError> {
     let mut problems = Vec::new();
-    for family in Family::ALL.into_iter().filter(|family| uses(config, *family)) {
+    for family in IpFamily::ALL.into_iter().filter(|family| uses(config, *family)) {
         let mut is_ahead = true;
         for rule in kernel.rules(family).await? {
             if rule.protocol == config.route_protocol {
                 is_ahead &= rule.table != config.tables.egress;
                 continue;
             }
-            let Some(asked) = Conditions::of(&rule) else { continue };
+            let Some(asked) = RuleConditions::of(&rule) else { continue };
             let name =
-                format!("{} routing rule {}", if family == Family::V4 { "IPv4" } else { "IPv6" }, asked.priority);
+                format!("{} routing rule {}", if family == IpFamily::V4 { "IPv4" } else { "IPv6" }, asked.priority);
             if asked.takes_sockets(config) && keeps_on_host(kernel, family, &rule).await? {
                 problems.push(problem(
                     RULE_CONFLICT,
@@ -121,7 +121,7 @@ fn refuses(rule: &KernelRule) -> bool {
 }
 
 /// Whether packets that match a rule never leave the host, as with a transparent proxy. A rule that picks an uplink may be meant for ours.
-async fn keeps_on_host(kernel: &Kernel, family: Family, rule: &KernelRule) -> Result<bool, PlumbingError> {
+async fn keeps_on_host(kernel: &RouteNetlink, family: IpFamily, rule: &KernelRule) -> Result<bool, PlumbingError> {
     if rule.message.header.action != RuleAction::ToTable || rule.table == u32::from(RouteHeader::RT_TABLE_MAIN) {
         return Ok(refuses(rule));
     }
@@ -132,10 +132,10 @@ async fn keeps_on_host(kernel: &Kernel, family: Family, rule: &KernelRule) -> Re
 
 /// Whether a rule ends the search for some destination that is not this host.
 async fn decides(
-    kernel: &Kernel,
-    family: Family,
+    kernel: &RouteNetlink,
+    family: IpFamily,
     rule: &KernelRule,
-    asked: &Conditions,
+    asked: &RuleConditions,
 ) -> Result<bool, PlumbingError> {
     if rule.message.header.action != RuleAction::ToTable || rule.table == LOCAL_TABLE {
         return Ok(refuses(rule));
@@ -148,7 +148,7 @@ async fn decides(
 }
 
 /// A bit for the daemon's sockets that a rule does not take. Cilium, Kubernetes, Calico and Tailscale leave the lowest ones alone.
-fn free_bit(config: &PlumbingConfig, asked: &Conditions) -> u32 {
+fn free_bit(config: &PlumbingConfig, asked: &RuleConditions) -> u32 {
     let mut bits = [0x10, 0x20, 0x40].into_iter();
     bits.find(|bit| *bit != config.mark_container && !asked.takes_mark(*bit)).unwrap_or(0x8)
 }

@@ -4,22 +4,81 @@ pub(crate) mod attachment {
     pub use crate::attachment::{LocalAttachment as Resident, LocalAttachments as Residents};
 }
 
+pub(crate) mod desired {
+    pub use crate::desired::{
+        IpFamily as Family, IpRouteSpec as RouteSpec, IpRouteTarget as Target, IpRuleMatch as Selector,
+        IpRuleSpec as RuleSpec, PacketMark as Mark, VethAttachment as Attachment,
+    };
+}
+
 pub(crate) mod firewall_forward {
-    pub use crate::firewall::forward::blocking_chains as obstacles;
+    pub use crate::firewall::forward::{
+        BlockingChain as Obstacle, FirewallRemedy as Remedy, blocking_chains as obstacles,
+    };
 }
 
 pub(crate) mod interfaces {
-    pub use crate::interfaces::conflicting_tunnels as tunnels_in_the_way;
+    pub use crate::interfaces::{HostInterface as Interface, conflicting_tunnels as tunnels_in_the_way};
 }
 
 pub(crate) mod ipam {
-    pub use crate::ipam::IpamOwner as Holder;
+    pub use crate::ipam::{
+        AddressCounts as Counts, AddressGrant as Grant, AddressSpace as Space, BlockSupply as Supply,
+        ExhaustionCause as Shortage, IpamOwner as Holder,
+    };
+}
+
+pub(crate) mod network_store {
+    pub use crate::network_store::NetworkStore as Ledger;
+}
+
+pub(crate) mod nft {
+    pub use crate::nft::{NftTableSet as Installation, TableVerification as Verification};
+}
+
+pub(crate) mod nft_script {
+    pub use crate::nft::script::NftScript as Script;
+}
+
+pub(crate) mod ports {
+    pub use crate::ports::{
+        EndedPort as Ended, KernelFlow as Flow, PortPublication as Publication, PortStore as Ports,
+        RecentPorts as Recent,
+    };
+}
+
+pub(crate) mod ports_listeners {
+    pub use crate::ports::listeners::ListeningSocket as Listener;
+}
+
+pub(crate) mod remembered {
+    pub use crate::remembered::AddressAssignee as Tenant;
+}
+
+pub(crate) mod reservations {
+    pub use crate::reservations::AddressReservation as Reservation;
 }
 
 pub(crate) mod root {
-    pub use crate::{attachment as resident, network_store as ledger};
+    pub use crate::{
+        BorderExceptions as Border, DesiredState as Desired, HostBoundary as Openings, MasqueradeMode as Masquerade,
+        PlumbingStartMode as Beginning, ReconcileOutcome as Reconciled, RoutingTables as Tables,
+        attachment as resident, network_store as ledger,
+    };
+}
+
+pub(crate) mod tables_edge {
+    pub use crate::tables::edge::EgressSnat as Translation;
 }
 
 pub(crate) mod tables_external_ports {
-    pub use crate::tables::external_ports::ExternalPort as Entrance;
+    pub use crate::tables::external_ports::{ExternalPort as Entrance, ExternalPortTarget as Destination};
+}
+
+pub(crate) mod tables_shortcut {
+    pub use crate::tables::shortcut::ShortcutInputs as Host;
+}
+
+pub(crate) mod uplinks {
+    pub use crate::uplinks::{OverlayResources as Ours, UplinkScanner as Uplinks};
 }

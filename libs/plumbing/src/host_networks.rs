@@ -10,7 +10,7 @@ use std::net::IpAddr;
 
 use overlay_wire::Prefix;
 
-use crate::netlink::{Kernel, KernelAddress, Link, RoutedNetwork};
+use crate::netlink::{HostLink, KernelAddress, RouteNetlink, RoutedNetwork};
 use crate::{PlumbingError, flannel};
 
 /// A network, or one address, of the host.
@@ -36,18 +36,23 @@ impl HostNetworks {
     /// # Errors
     /// When it cannot be asked.
     pub async fn now(tun: &str, group: u32) -> Result<Self, PlumbingError> {
-        Self::read(&Kernel::open()?, tun, group, None).await
+        Self::read(&RouteNetlink::open()?, tun, group, None).await
     }
 
     /// As [`Self::now`], over a connection that is open; `ours` is the protocol of the daemon's rules.
-    pub(super) async fn read(kernel: &Kernel, tun: &str, group: u32, ours: Option<u8>) -> Result<Self, PlumbingError> {
+    pub(super) async fn read(
+        kernel: &RouteNetlink,
+        tun: &str,
+        group: u32,
+        ours: Option<u8>,
+    ) -> Result<Self, PlumbingError> {
         let mut links = kernel.links().await?;
         links.retain(|link| link.name != tun && link.group != group);
         Ok(Self::of(&links, &kernel.all_addresses().await?, &kernel.reached(ours).await?))
     }
 
-    fn of(links: &[Link], addresses: &[KernelAddress], reached: &[RoutedNetwork]) -> Self {
-        let of_link = |link: &Link| {
+    fn of(links: &[HostLink], addresses: &[KernelAddress], reached: &[RoutedNetwork]) -> Self {
+        let of_link = |link: &HostLink| {
             let (index, interface) = (link.index, link.name.clone());
             let own = addresses.iter().filter(move |address| address.link == index);
             let own = own.map(|address| (Prefix::host(address.ip), true));
@@ -118,8 +123,8 @@ impl fmt::Display for HostNetwork {
 mod tests {
     use super::*;
 
-    fn link(index: u32, name: &str) -> Link {
-        Link {
+    fn link(index: u32, name: &str) -> HostLink {
+        HostLink {
             index,
             name: name.into(),
             mtu: 1500,
@@ -152,7 +157,7 @@ mod tests {
 
     #[test]
     fn range_with_an_address_or_a_network_of_the_host_is_named_with_its_interface() {
-        let links = [link(1, "lo"), link(2, "eth0"), link(3, "wg0"), Link { up: false, ..link(4, "old0") }];
+        let links = [link(1, "lo"), link(2, "eth0"), link(3, "wg0"), HostLink { up: false, ..link(4, "old0") }];
         let addresses = [
             address(1, "127.0.0.1"),
             address(2, "10.0.1.5"),

@@ -3,7 +3,7 @@
 use rtnetlink::packet_route::link::InfoKind;
 
 use crate::PlumbingError;
-use crate::netlink::{Kernel, Link};
+use crate::netlink::{HostLink, RouteNetlink};
 
 #[doc(hidden)]
 pub use crate::former_names::interfaces::*;
@@ -39,7 +39,7 @@ impl TunnelKind {
 
 /// A network interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Interface {
+pub struct HostInterface {
     /// Its name.
     pub name: String,
     /// Whether it is administratively up.
@@ -52,8 +52,8 @@ pub struct Interface {
     pub hardware: Option<Vec<u8>>,
 }
 
-impl From<&Link> for Interface {
-    fn from(link: &Link) -> Self {
+impl From<&HostLink> for HostInterface {
+    fn from(link: &HostLink) -> Self {
         let physical = link.kind.is_none() && link.hardware.iter().any(|byte| *byte != 0);
         Self {
             name: link.name.clone(),
@@ -80,12 +80,12 @@ fn tunnel_kind(kind: &InfoKind) -> Option<TunnelKind> {
 ///
 /// # Errors
 /// When the kernel cannot be asked.
-pub async fn interfaces() -> Result<Vec<Interface>, PlumbingError> {
-    Ok(Kernel::open()?.links().await?.iter().map(Interface::from).collect())
+pub async fn interfaces() -> Result<Vec<HostInterface>, PlumbingError> {
+    Ok(RouteNetlink::open()?.links().await?.iter().map(HostInterface::from).collect())
 }
 
 /// The tunnels that are up, and so would receive plain packets that are meant for us.
 #[must_use]
-pub fn conflicting_tunnels(interfaces: &[Interface]) -> Vec<&Interface> {
+pub fn conflicting_tunnels(interfaces: &[HostInterface]) -> Vec<&HostInterface> {
     interfaces.iter().filter(|interface| interface.up && interface.tunnel.is_some()).collect()
 }

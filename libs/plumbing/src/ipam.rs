@@ -17,7 +17,7 @@ use overlay_wire::Prefix;
 use overlay_wire::gossip::networks::{DEFAULT_NETWORK, MAX_NETWORK_BLOCKS};
 
 use crate::PlumbingError;
-pub use crate::ipam_owner::{Counts, IpamOwner, Shortage};
+pub use crate::ipam_owner::{AddressCounts, ExhaustionCause, IpamOwner};
 
 #[doc(hidden)]
 pub use crate::former_names::ipam::*;
@@ -27,7 +27,7 @@ pub const RESERVED: u128 = 4;
 
 /// The inputs of an allocation.
 #[derive(Debug, Clone, Default)]
-pub struct Space {
+pub struct AddressSpace {
     /// The host's own prefixes.
     pub own: Vec<Prefix>,
     /// The owner of each taken address.
@@ -39,12 +39,12 @@ pub struct Space {
     /// Networks whose blocks are never cut smaller.
     pub uncut: BTreeSet<String>,
     /// Where space for a new address may come from. [`Self::give`] widens this when it has to.
-    pub supply: Supply,
+    pub supply: BlockSupply,
 }
 
 /// Where space for a new address may come from.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Supply {
+pub enum BlockSupply {
     /// Free blocks of the usual size.
     #[default]
     WholeBlocks,
@@ -54,7 +54,7 @@ pub enum Supply {
 
 /// The result of an allocation.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Grant {
+pub struct AddressGrant {
     /// The addresses, at most one of each family.
     pub addresses: Vec<IpAddr>,
     /// Blocks that the network gets for them.
@@ -65,7 +65,7 @@ pub struct Grant {
     pub remainders: Vec<(String, Prefix)>,
 }
 
-impl Grant {
+impl AddressGrant {
     fn of(address: IpAddr) -> Self {
         Self { addresses: vec![address], ..Self::default() }
     }
@@ -78,9 +78,9 @@ impl Grant {
     }
 }
 
-impl Space {
+impl AddressSpace {
     /// Allocates with `find`. If a prefix is exhausted, it retries with empty blocks freed, except those of networks in
-    /// `keep`, and then with the oldest cooldowns ended. If both fail, it repeats them with [`Supply::Pieces`], which
+    /// `keep`, and then with the oldest cooldowns ended. If both fail, it repeats them with [`BlockSupply::Pieces`], which
     /// also leaves the blocks of `keep` whole.
     ///
     /// # Errors
@@ -88,15 +88,15 @@ impl Space {
     pub fn give(
         &self,
         keep: &BTreeSet<String>,
-        find: impl Fn(&Self) -> Result<Grant, PlumbingError>,
-    ) -> Result<Grant, PlumbingError> {
+        find: impl Fn(&Self) -> Result<AddressGrant, PlumbingError>,
+    ) -> Result<AddressGrant, PlumbingError> {
         let found = find(self);
         let Err(PlumbingError::PrefixExhausted { prefix, .. }) = found else { return found };
         let whole = self.with_empty_blocks(&prefix, keep, &find);
         if let Some(grant) = whole.or_else(|| self.with_cooling(&prefix, |space| find(space).ok())) {
             return Ok(grant);
         }
-        let tight = Self { supply: Supply::Pieces, uncut: &self.uncut | keep, ..self.clone() };
+        let tight = Self { supply: BlockSupply::Pieces, uncut: &self.uncut | keep, ..self.clone() };
         let chunk = |space: &Self| space.with_empty_blocks(&prefix, keep, &find);
         chunk(&tight).or_else(|| tight.with_cooling(&prefix, chunk)).map_or(found, Ok)
     }
@@ -105,8 +105,8 @@ impl Space {
         &self,
         prefix: &Prefix,
         keep: &BTreeSet<String>,
-        find: impl Fn(&Self) -> Result<Grant, PlumbingError>,
-    ) -> Option<Grant> {
+        find: impl Fn(&Self) -> Result<AddressGrant, PlumbingError>,
+    ) -> Option<AddressGrant> {
         let is_empty = |(network, block): &(String, Prefix)| {
             let of_family = block.is_ipv4() == prefix.is_ipv4();
             of_family && !keep.contains(network) && self.taken_in(block).next().is_none()
@@ -125,7 +125,7 @@ impl Space {
     }
 
     /// Ends as few cooldowns as necessary, the oldest first.
-    fn with_cooling(&self, prefix: &Prefix, find: impl Fn(&Self) -> Option<Grant>) -> Option<Grant> {
+    fn with_cooling(&self, prefix: &Prefix, find: impl Fn(&Self) -> Option<AddressGrant>) -> Option<AddressGrant> {
         let left = |(address, taken_by): (&IpAddr, &IpamOwner)| match taken_by {
             IpamOwner::Cooling(_, seconds) if address.is_ipv4() == prefix.is_ipv4() => Some((*seconds, *address)),
             _ => None,
@@ -155,8 +155,8 @@ impl Space {
     ///
     /// # Errors
     /// When there is no own prefix, or every address of a family is taken.
-    pub fn allocate(&self, network: &str, pool: &[Prefix]) -> Result<Grant, PlumbingError> {
-        let mut grant = Grant::default();
+    pub fn allocate(&self, network: &str, pool: &[Prefix]) -> Result<AddressGrant, PlumbingError> {
+        let mut grant = AddressGrant::default();
         for ipv4 in [true, false] {
             let prefixes: Vec<&Prefix> = self.own.iter().filter(|p| p.is_ipv4() == ipv4).collect();
             let Some(last) = prefixes.last() else { continue };
@@ -164,12 +164,12 @@ impl Space {
                 continue;
             }
             let found = if network == DEFAULT_NETWORK {
-                prefixes.iter().find_map(|prefix| self.lowest_free(prefix, &self.all_blocks())).map(Grant::of)
+                prefixes.iter().find_map(|prefix| self.lowest_free(prefix, &self.all_blocks())).map(AddressGrant::of)
             } else {
                 let mut in_block = self.blocks_of(network).filter(|block| block.is_ipv4() == ipv4);
-                in_block.find_map(|block| self.lowest_free(&block, &[])).map(Grant::of).or_else(|| {
+                in_block.find_map(|block| self.lowest_free(&block, &[])).map(AddressGrant::of).or_else(|| {
                     let block = self.carve(network, pool, ipv4)?;
-                    Some(Grant { carved: vec![block], ..Grant::of(self.lowest_free(&block, &[])?) })
+                    Some(AddressGrant { carved: vec![block], ..AddressGrant::of(self.lowest_free(&block, &[])?) })
                 })
             };
             let found = found.or_else(|| chunks::largest(self, network, pool, &prefixes));
@@ -188,11 +188,11 @@ impl Space {
     /// When every address of such a family is taken, or there would be no address at all.
     pub fn fill(
         mut self,
-        mut grant: Grant,
+        mut grant: AddressGrant,
         network: &str,
         pool: &[Prefix],
         keep: &BTreeSet<String>,
-    ) -> Result<Grant, PlumbingError> {
+    ) -> Result<AddressGrant, PlumbingError> {
         self.own.retain(|own| grant.addresses.iter().all(|address| address.is_ipv4() != own.is_ipv4()));
         self.blocks.extend(grant.carved.iter().map(|block| (network.to_owned(), *block)));
         match self.give(keep, |space| space.allocate(network, pool)) {
@@ -208,8 +208,8 @@ impl Space {
     ///
     /// # Errors
     /// When one is outside the own prefixes, reserved, taken or another network's, or two are of one family.
-    pub fn claim(&self, network: &str, pool: &[Prefix], requested: &[IpAddr]) -> Result<Grant, PlumbingError> {
-        let mut grant = Grant::default();
+    pub fn claim(&self, network: &str, pool: &[Prefix], requested: &[IpAddr]) -> Result<AddressGrant, PlumbingError> {
+        let mut grant = AddressGrant::default();
         for (position, address) in requested.iter().enumerate() {
             let refuse = |why: String| PlumbingError::AddressRefused { address: *address, why };
             let prefix = self
@@ -250,11 +250,11 @@ impl Space {
     ///
     /// # Errors
     /// When the part is not of this host, or every address of it is taken.
-    pub fn allocate_within(&self, within: &Prefix) -> Result<Grant, PlumbingError> {
+    pub fn allocate_within(&self, within: &Prefix) -> Result<AddressGrant, PlumbingError> {
         if !self.own.iter().any(|own| own.covers(within)) {
             return Err(PlumbingError::NotOwnPrefix(*within));
         }
-        let free = self.lowest_free(within, &self.all_blocks()).map(Grant::of);
+        let free = self.lowest_free(within, &self.all_blocks()).map(AddressGrant::of);
         let found = free.or_else(|| chunks::largest(self, DEFAULT_NETWORK, &[], &[within]));
         found.ok_or_else(|| self.exhausted(DEFAULT_NETWORK, *within))
     }
@@ -263,15 +263,20 @@ impl Space {
     ///
     /// # Errors
     /// When `within` is not of this host, or every address of it is taken or another network's.
-    pub fn allocate_part(&self, network: &str, pool: &[Prefix], within: &Prefix) -> Result<Grant, PlumbingError> {
+    pub fn allocate_part(
+        &self,
+        network: &str,
+        pool: &[Prefix],
+        within: &Prefix,
+    ) -> Result<AddressGrant, PlumbingError> {
         let own = self.own.iter().find(|own| own.covers(within)).ok_or(PlumbingError::NotOwnPrefix(*within))?;
         if let Some(address) = self.blocks_of(network).find_map(|block| self.lowest_free_of_both(&block, within)) {
-            return Ok(Grant::of(address));
+            return Ok(AddressGrant::of(address));
         }
         let has_capacity = self.check_count(network, 1).is_ok();
         let usual = self.candidates(own, pool).filter(|block| has_capacity && block.overlaps(within));
         let whole = usual.filter(|block| self.is_free(own, block)).find_map(|block| {
-            Some(Grant { carved: vec![block], ..Grant::of(self.lowest_free_of_both(&block, within)?) })
+            Some(AddressGrant { carved: vec![block], ..AddressGrant::of(self.lowest_free_of_both(&block, within)?) })
         });
         whole
             .or_else(|| chunks::largest(self, network, pool, &[within]))
@@ -330,12 +335,12 @@ impl Space {
     }
 
     fn usage_of(&self, network: &str, prefix: Prefix, size: u128, set_aside: u128) -> IpamUsage {
-        let mut counts = Counts::default();
+        let mut counts = AddressCounts::default();
         let taken = self.taken.iter().filter(|(address, _)| prefix.contains(**address));
         taken
             .filter(|(address, _)| self.network_of(**address) == network)
             .for_each(|(_, taken_by)| counts.add(taken_by));
-        let Counts { used, resting, reserved } = counts;
+        let AddressCounts { used, resting, reserved } = counts;
         let free = size.saturating_sub(set_aside).saturating_sub(u128::from(used + resting + reserved));
         let free = u64::try_from(free).unwrap_or(u64::MAX);
         IpamUsage { network: network.to_owned(), prefix, used, resting, reserved, free }
@@ -414,7 +419,7 @@ impl Space {
         let is_part = !self.own.contains(&prefix);
         let was_tried =
             |other: &Prefix| if is_part { prefix.overlaps(other) } else { other.is_ipv4() == prefix.is_ipv4() };
-        let (mut counts, mut of_others) = (Counts::default(), 0u128);
+        let (mut counts, mut of_others) = (AddressCounts::default(), 0u128);
         for (address, taken_by) in self.taken.iter().filter(|(address, _)| was_tried(&Prefix::host(**address))) {
             match self.network_of(*address) {
                 owner if owner == network => counts.add(taken_by),
@@ -426,9 +431,9 @@ impl Space {
             of_others = of_others.saturating_add(size(block).min(size(&prefix)));
         }
         let shortage = match of_others {
-            _ if self.check_count(network, 1).is_err() => Shortage::BlockLimit,
-            0 => Shortage::Full,
-            held => Shortage::OtherNetworks(u64::try_from(held).unwrap_or(u64::MAX)),
+            _ if self.check_count(network, 1).is_err() => ExhaustionCause::BlockLimit,
+            0 => ExhaustionCause::Full,
+            held => ExhaustionCause::OtherNetworks(u64::try_from(held).unwrap_or(u64::MAX)),
         };
         PlumbingError::PrefixExhausted { network: network.to_owned(), prefix, counts, shortage }
     }

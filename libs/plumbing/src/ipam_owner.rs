@@ -36,9 +36,9 @@ impl fmt::Display for IpamOwner {
     }
 }
 
-/// Why a network cannot get more address space. It is shown after the network's own [`Counts`].
+/// Why a network cannot get more address space. It is shown after the network's own [`AddressCounts`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Shortage {
+pub enum ExhaustionCause {
     /// The network has all the address space there is.
     Full,
     /// Other networks hold this many addresses: their blocks, and the addresses taken in the default network.
@@ -47,7 +47,7 @@ pub enum Shortage {
     BlockLimit,
 }
 
-impl fmt::Display for Shortage {
+impl fmt::Display for ExhaustionCause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Full => Ok(()),
@@ -60,7 +60,7 @@ impl fmt::Display for Shortage {
 
 /// How many addresses are taken, by reason.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Counts {
+pub struct AddressCounts {
     /// By endpoints.
     pub used: u64,
     /// By their cooldown.
@@ -69,7 +69,7 @@ pub struct Counts {
     pub reserved: u64,
 }
 
-impl Counts {
+impl AddressCounts {
     /// Counts one.
     pub fn add(&mut self, ipam_owner: &IpamOwner) {
         match ipam_owner {
@@ -80,7 +80,7 @@ impl Counts {
     }
 }
 
-impl fmt::Display for Counts {
+impl fmt::Display for AddressCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} in use, {} in cooldown, {} reserved", self.used, self.resting, self.reserved)
     }

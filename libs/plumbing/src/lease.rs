@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::PlumbingError;
 use crate::ipam::IpamOwner;
-use crate::remembered::{Remembered, Tenant};
+use crate::remembered::{AddressAssignee, ReleasedAddress};
 
 /// Version of the lease files.
 pub const VERSION: u32 = 1;
@@ -90,7 +90,7 @@ pub struct Lease {
     pub pod_uid: Option<String>,
     /// The container that gets its addresses back. Leases from older releases have none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub tenant: Option<Tenant>,
+    pub tenant: Option<AddressAssignee>,
     /// Whether the assignee had these addresses before, and so keeps them even if this attempt to attach it fails.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_return: bool,
@@ -360,10 +360,11 @@ impl LeaseStore {
     }
 
     /// Lists the addresses of ended leases that have an assignee.
-    pub(crate) fn remembered(&self) -> impl Iterator<Item = Remembered> {
+    pub(crate) fn remembered(&self) -> impl Iterator<Item = ReleasedAddress> {
         let ended = self.cooling.values().filter_map(|lease| Some((lease, lease.tenant.as_ref()?)));
         ended.flat_map(|(lease, assignee)| {
-            let of = |&address| Remembered { address, assignee: assignee.clone(), released_unix: lease.changed_unix };
+            let of =
+                |&address| ReleasedAddress { address, assignee: assignee.clone(), released_unix: lease.changed_unix };
             lease.addresses.iter().map(of)
         })
     }

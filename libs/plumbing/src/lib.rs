@@ -56,15 +56,15 @@ use overlay_wire::Prefix;
 use overlay_wire::gossip::NetworkOptions;
 
 pub use error::{PlumbingError, TeardownErrors};
-pub use plumber::{Plumber, Reconciled};
-pub use service::{Beginning, Desired, Openings, PlumbingHandle, start, start_with_services};
+pub use plumber::{Plumber, ReconcileOutcome};
+pub use service::{DesiredState, HostBoundary, PlumbingHandle, PlumbingStartMode, start, start_with_services};
 
 #[doc(hidden)]
 pub use crate::former_names::root::*;
 
 /// The routing tables that belong to the daemon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Tables {
+pub struct RoutingTables {
     /// Table L: local containers, and `unreachable` for the rest of the own prefixes.
     pub local: u32,
     /// Table O: everything the overlay reaches.
@@ -84,7 +84,7 @@ pub enum UnderlayTracking {
 
 /// Whether packets from containers to the outside take the host's address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Masquerade {
+pub enum MasqueradeMode {
     /// They leave with the address of the outgoing interface.
     On,
     /// Only those of this host's containers do.
@@ -95,7 +95,7 @@ pub enum Masquerade {
 
 /// The exceptions to the separation of the overlay from the host's other networks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Border {
+pub struct BorderExceptions {
     /// Outside sources that may send to the overlay's addresses.
     pub trusted_sources: Vec<Prefix>,
     /// Interfaces whose packets may do so. A name may end in `*`.
@@ -122,7 +122,7 @@ pub struct PlumbingConfig {
     /// Prefixes that belong to the overlay as a whole.
     pub pool: Vec<Prefix>,
     /// The routing tables.
-    pub tables: Tables,
+    pub tables: RoutingTables,
     /// Priority of the first rule; the others follow within the next 21.
     pub rule_priority: u32,
     /// Route protocol number (rtproto) that marks our rules and routes.
@@ -136,9 +136,9 @@ pub struct PlumbingConfig {
     /// Name of the nft tables (`inet NAME`, `arp NAME`, `inet NAME-host` and others with a suffix).
     pub nft_table: String,
     /// Masquerade of own prefixes towards the outside.
-    pub masquerade: Masquerade,
+    pub masquerade: MasqueradeMode,
     /// The paths between the overlay and the outside that are open.
-    pub border: Border,
+    pub border: BorderExceptions,
     /// Whether the host is a Kubernetes node.
     pub is_node: bool,
     /// Whether iptables' `FORWARD` chain is opened for the overlay if it drops its packets.

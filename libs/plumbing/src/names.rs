@@ -17,7 +17,7 @@ const VERSION: u32 = 1;
 const MAX_NAMES: usize = 16;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-struct File {
+struct NamesFile {
     version: u32,
     /// The names without dots, which all releases can publish.
     names: BTreeMap<u64, Vec<String>>,
@@ -32,7 +32,7 @@ struct File {
 #[derive(Debug)]
 pub struct GivenNames {
     path: PathBuf,
-    file: File,
+    file: NamesFile,
 }
 
 impl GivenNames {
@@ -44,7 +44,7 @@ impl GivenNames {
         let path = state_dir.join("names.json");
         let file = match std::fs::read(&path) {
             Ok(bytes) => parse(&path, &bytes)?,
-            Err(error) if error.kind() == ErrorKind::NotFound => File::default(),
+            Err(error) if error.kind() == ErrorKind::NotFound => NamesFile::default(),
             Err(error) => return Err(PlumbingError::file("read", &path)(error)),
         };
         Ok(Self { path, file })
@@ -120,8 +120,8 @@ impl GivenNames {
         self.replace(next)
     }
 
-    fn replace(&mut self, next: File) -> Result<(), PlumbingError> {
-        let file = File { version: VERSION, ..next };
+    fn replace(&mut self, next: NamesFile) -> Result<(), PlumbingError> {
+        let file = NamesFile { version: VERSION, ..next };
         let bytes = serde_json::to_vec_pretty(&file).expect("a list of names serialises");
         write_durably(&self.path, &bytes)?;
         self.file = file;
@@ -129,9 +129,9 @@ impl GivenNames {
     }
 }
 
-fn parse(path: &Path, bytes: &[u8]) -> Result<File, PlumbingError> {
+fn parse(path: &Path, bytes: &[u8]) -> Result<NamesFile, PlumbingError> {
     let format = |why: String| PlumbingError::StateFormat { path: path.to_owned(), why };
-    let file: File = serde_json::from_slice(bytes).map_err(|error| format(error.to_string()))?;
+    let file: NamesFile = serde_json::from_slice(bytes).map_err(|error| format(error.to_string()))?;
     if file.version > VERSION {
         return Err(format(format!("version {} is newer than {VERSION}", file.version)));
     }

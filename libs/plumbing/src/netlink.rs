@@ -27,7 +27,7 @@ use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RuleMe
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 
 use self::host_routes::{HostRoute, HostRoutes};
-use crate::desired::{Family, Mark, RouteKey, RouteSpec, RuleSpec, Selector, Target};
+use crate::desired::{IpFamily, IpRouteSpec, IpRouteTarget, IpRuleMatch, IpRuleSpec, PacketMark, RouteKey};
 use crate::error::{PlumbingError, errno};
 
 /// Metric of our IPv6 routes: the kernel's own default, written out so that a dump compares equal.
@@ -41,7 +41,7 @@ const BRIDGE_ADDRESS: [u8; 6] = [0x02, 0x42, 0x6f, 0x76, 0x6c, 0x01];
 
 /// A network interface as the kernel shows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Link {
+pub(crate) struct HostLink {
     pub(crate) index: u32,
     pub(crate) name: String,
     pub(crate) mtu: u32,
@@ -79,7 +79,7 @@ pub(crate) struct RoutedNetwork {
 /// A rule in the kernel, with the message that deletes it.
 #[derive(Debug)]
 pub(crate) struct KernelRule {
-    pub(crate) spec: Option<RuleSpec>,
+    pub(crate) spec: Option<IpRuleSpec>,
     pub(crate) table: u32,
     pub(crate) protocol: u8,
     pub(crate) message: RuleMessage,
@@ -89,19 +89,19 @@ pub(crate) struct KernelRule {
 #[derive(Debug)]
 pub(crate) struct KernelRoute {
     pub(crate) key: RouteKey,
-    pub(crate) spec: Option<RouteSpec>,
+    pub(crate) spec: Option<IpRouteSpec>,
     pub(crate) protocol: u8,
     pub(crate) message: RouteMessage,
 }
 
 /// A netlink connection in the network namespace of the thread that opened it.
 #[derive(Debug, Clone)]
-pub(crate) struct Kernel {
+pub(crate) struct RouteNetlink {
     handle: Handle,
     host_routes: HostRoutes,
 }
 
-impl Kernel {
+impl RouteNetlink {
     /// Opens a connection; must run inside a tokio runtime.
     pub(crate) fn open() -> Result<Self, PlumbingError> {
         let (mut connection, handle, _) =
@@ -113,7 +113,7 @@ impl Kernel {
     }
 
     /// Asks for one link. It is absent only if the kernel says so: an answer that cannot be read is an error.
-    pub(crate) async fn link(&self, name: &str) -> Result<Option<Link>, PlumbingError> {
+    pub(crate) async fn link(&self, name: &str) -> Result<Option<HostLink>, PlumbingError> {
         let mut request = LinkMessage::default();
         request.attributes.push(LinkAttribute::IfName(name.into()));
         let answers = listing::ask(&self.handle, RouteNetlinkMessage::GetLink(request), NLM_F_ACK).await;
@@ -125,7 +125,7 @@ impl Kernel {
     }
 
     /// Lists the links. While links come and go without a pause, one may be left out: see [`Self::complete`].
-    pub(crate) async fn links(&self) -> Result<Vec<Link>, PlumbingError> {
+    pub(crate) async fn links(&self) -> Result<Vec<HostLink>, PlumbingError> {
         let listed = listing::all(&self.handle, RouteNetlinkMessage::GetLink(LinkMessage::default())).await;
         Ok(links_of(&listed.map_err(PlumbingError::netlink("list interfaces"))?))
     }
@@ -133,9 +133,9 @@ impl Kernel {
     /// Adds the expected links that exist but are missing from a listing.
     pub(crate) async fn complete(
         &self,
-        mut links: Vec<Link>,
+        mut links: Vec<HostLink>,
         mut expected: BTreeSet<&str>,
-    ) -> Result<Vec<Link>, PlumbingError> {
+    ) -> Result<Vec<HostLink>, PlumbingError> {
         for link in &links {
             expected.remove(link.name.as_str());
         }
@@ -275,7 +275,7 @@ impl Kernel {
     /// are skipped, because their tables may have a hundred thousand routes.
     pub(crate) async fn gateway_links(&self, ours: u8) -> Result<BTreeSet<u32>, PlumbingError> {
         let mut links = BTreeSet::new();
-        for family in Family::ALL {
+        for family in IpFamily::ALL {
             let rules = self.rules(family).await?;
             let tables: BTreeSet<u32> =
                 rules.iter().filter(|rule| rule.protocol != ours).map(|rule| rule.table).collect();
@@ -289,7 +289,7 @@ impl Kernel {
     /// The interfaces by which a default route of the main table leaves through a gateway.
     pub(crate) async fn default_links(&self) -> Result<BTreeSet<u32>, PlumbingError> {
         let mut links = BTreeSet::new();
-        for family in Family::ALL {
+        for family in IpFamily::ALL {
             let routes = self.host_routes(family, u32::from(RouteHeader::RT_TABLE_MAIN)).await?;
             links.extend(routes.iter().filter(|route| route.destination.len() == 0).filter_map(gateway_link));
         }
@@ -300,7 +300,7 @@ impl Kernel {
     /// packet, as other VPNs do. Rules of the protocol `ours` do not count.
     pub(crate) async fn reached(&self, ours: Option<u8>) -> Result<Vec<RoutedNetwork>, PlumbingError> {
         let mut all = Vec::new();
-        for family in Family::ALL {
+        for family in IpFamily::ALL {
             let rules = self.rules(family).await?;
             let general = rules.iter().filter(|rule| Some(rule.protocol) != ours && is_for_all(&rule.message));
             let mut tables: BTreeSet<u32> = general.map(|rule| rule.table).collect();
@@ -328,7 +328,7 @@ impl Kernel {
 
     pub(crate) async fn delete_address(&self, index: u32, addr: IpAddr, len: u8) -> Result<(), PlumbingError> {
         let mut message = AddressMessage::default();
-        message.header.family = address_family(Family::of(addr));
+        message.header.family = address_family(IpFamily::of(addr));
         message.header.prefix_len = len;
         message.header.index = index;
         message.attributes = vec![AddressAttribute::Address(addr), AddressAttribute::Local(addr)];
@@ -336,7 +336,7 @@ impl Kernel {
         tolerate(result, &[libc::EADDRNOTAVAIL, libc::ENODEV], || format!("delete address {addr}/{len}"))
     }
 
-    pub(crate) async fn rules(&self, family: Family) -> Result<Vec<KernelRule>, PlumbingError> {
+    pub(crate) async fn rules(&self, family: IpFamily) -> Result<Vec<KernelRule>, PlumbingError> {
         let mut request = RuleMessage::default();
         request.header.family = address_family(family);
         let rule = |entry| if let RouteNetlinkMessage::NewRule(message) = entry { Some(message) } else { None };
@@ -347,7 +347,7 @@ impl Kernel {
         }
     }
 
-    pub(crate) async fn add_rule(&self, rule: &RuleSpec, protocol: u8) -> Result<(), PlumbingError> {
+    pub(crate) async fn add_rule(&self, rule: &IpRuleSpec, protocol: u8) -> Result<(), PlumbingError> {
         let mut request = self.handle.rule().add().table_id(rule.table).priority(rule.priority);
         let message = request.message_mut();
         message.header.family = address_family(rule.family);
@@ -357,8 +357,8 @@ impl Kernel {
         }
         message.attributes.push(RuleAttribute::Protocol(RouteProtocol::from(protocol)));
         match &rule.selector {
-            Selector::Arrived(name) => message.attributes.push(RuleAttribute::Iifname(name.clone())),
-            Selector::Calls { to, ports, without } => {
+            IpRuleMatch::Arrived(name) => message.attributes.push(RuleAttribute::Iifname(name.clone())),
+            IpRuleMatch::Calls { to, ports, without } => {
                 message.header.dst_len = to.len();
                 message.attributes.extend([
                     RuleAttribute::Iifname("lo".to_owned()),
@@ -368,11 +368,11 @@ impl Kernel {
                     RuleAttribute::FwMask(*without),
                 ]);
             }
-            Selector::Marked(Mark { value, mask }) | Selector::NotMarked(Mark { value, mask }) => {
+            IpRuleMatch::Marked(PacketMark { value, mask }) | IpRuleMatch::NotMarked(PacketMark { value, mask }) => {
                 message.attributes.extend([RuleAttribute::FwMark(*value), RuleAttribute::FwMask(*mask)]);
             }
         }
-        if matches!(rule.selector, Selector::NotMarked(_)) {
+        if matches!(rule.selector, IpRuleMatch::NotMarked(_)) {
             message.header.flags |= RuleFlags::Invert;
         }
         tolerate(request.execute().await, &[libc::EEXIST], || format!("add rule {}", rule.priority))
@@ -384,12 +384,12 @@ impl Kernel {
     }
 
     /// The routes of another program's table, or a summary if they are very many.
-    pub(crate) async fn host_routes(&self, family: Family, table: u32) -> Result<Vec<HostRoute>, PlumbingError> {
+    pub(crate) async fn host_routes(&self, family: IpFamily, table: u32) -> Result<Vec<HostRoute>, PlumbingError> {
         self.host_routes.list(family, table).await.map_err(PlumbingError::NetlinkSocket)
     }
 
     /// All routes of a table of ours.
-    pub(crate) async fn routes(&self, family: Family, table: u32) -> Result<Vec<KernelRoute>, PlumbingError> {
+    pub(crate) async fn routes(&self, family: IpFamily, table: u32) -> Result<Vec<KernelRoute>, PlumbingError> {
         let mut filter = RouteMessage::default();
         filter.header.address_family = address_family(family);
         set_table(&mut filter, table);
@@ -402,8 +402,8 @@ impl Kernel {
         }
     }
 
-    pub(crate) async fn put_route(&self, key: RouteKey, spec: &RouteSpec, protocol: u8) -> Result<(), PlumbingError> {
-        let family = Family::of(key.destination.addr());
+    pub(crate) async fn put_route(&self, key: RouteKey, spec: &IpRouteSpec, protocol: u8) -> Result<(), PlumbingError> {
+        let family = IpFamily::of(key.destination.addr());
         let mut message = RouteMessage::default();
         message.header.address_family = address_family(family);
         message.header.destination_prefix_length = key.destination.len();
@@ -413,18 +413,18 @@ impl Kernel {
             message.attributes.push(RouteAttribute::Destination(key.destination.addr().into()));
         }
         match spec.target {
-            Target::Interface(index) => {
+            IpRouteTarget::Interface(index) => {
                 message.header.kind = RouteType::Unicast;
-                message.header.scope = if family == Family::V4 { RouteScope::Link } else { RouteScope::Universe };
+                message.header.scope = if family == IpFamily::V4 { RouteScope::Link } else { RouteScope::Universe };
                 message.attributes.push(RouteAttribute::Oif(index));
             }
-            Target::Unreachable => message.header.kind = RouteType::Unreachable,
-            Target::Elsewhere => message.header.kind = RouteType::Throw,
+            IpRouteTarget::Unreachable => message.header.kind = RouteType::Unreachable,
+            IpRouteTarget::Elsewhere => message.header.kind = RouteType::Throw,
         }
         if let Some(source) = spec.source {
             message.attributes.push(RouteAttribute::PrefSource(source.into()));
         }
-        if family == Family::V6 {
+        if family == IpFamily::V6 {
             message.attributes.push(RouteAttribute::Priority(IPV6_METRIC));
         }
         let what = format!("add route {} to table {}", key.destination, key.table);
@@ -450,10 +450,10 @@ fn tolerate(
     }
 }
 
-fn address_family(family: Family) -> AddressFamily {
+fn address_family(family: IpFamily) -> AddressFamily {
     match family {
-        Family::V4 => AddressFamily::Inet,
-        Family::V6 => AddressFamily::Inet6,
+        IpFamily::V4 => AddressFamily::Inet,
+        IpFamily::V6 => AddressFamily::Inet6,
     }
 }
 
@@ -472,14 +472,14 @@ fn random_address() -> LinkAttribute {
     LinkAttribute::Address(bytes)
 }
 
-fn links_of(entries: &[RouteNetlinkMessage]) -> Vec<Link> {
+fn links_of(entries: &[RouteNetlinkMessage]) -> Vec<HostLink> {
     let link =
         |entry: &_| if let RouteNetlinkMessage::NewLink(message) = entry { Some(parse_link(message)) } else { None };
     entries.iter().filter_map(link).collect()
 }
 
-pub(crate) fn parse_link(message: &LinkMessage) -> Link {
-    let mut link = Link {
+pub(crate) fn parse_link(message: &LinkMessage) -> HostLink {
+    let mut link = HostLink {
         index: message.header.index,
         name: String::new(),
         mtu: 0,
@@ -561,7 +561,7 @@ fn is_for_all(rule: &RuleMessage) -> bool {
     rule.header.action == RuleAction::ToTable && is_inverted == has_mark && rule.attributes.iter().all(is_general)
 }
 
-fn parse_rule(family: Family, message: RuleMessage) -> KernelRule {
+fn parse_rule(family: IpFamily, message: RuleMessage) -> KernelRule {
     let (mut priority, mut mark, mut mask, mut arrived, mut protocol, mut other) = (0, None, None, None, 0, false);
     let mut table = u32::from(message.header.table);
     let mut destination = None;
@@ -587,22 +587,22 @@ fn parse_rule(family: Family, message: RuleMessage) -> KernelRule {
     let invert = message.header.flags.contains(RuleFlags::Invert);
     let selector = match (arrived, mark) {
         (Some(name), None) if name == "lo" && !invert && destination.is_some() => {
-            destination.zip(ports).zip(mask).map(|((to, ports), without)| Selector::Calls { to, ports, without })
+            destination.zip(ports).zip(mask).map(|((to, ports), without)| IpRuleMatch::Calls { to, ports, without })
         }
         _ if destination.is_some() || ports.is_some() => None,
-        (Some(name), None) if !invert => Some(Selector::Arrived(name)),
-        (None, Some(value)) if !invert => mask.map(|mask| Selector::Marked(Mark { value, mask })),
-        (None, Some(value)) => mask.map(|mask| Selector::NotMarked(Mark { value, mask })),
+        (Some(name), None) if !invert => Some(IpRuleMatch::Arrived(name)),
+        (None, Some(value)) if !invert => mask.map(|mask| IpRuleMatch::Marked(PacketMark { value, mask })),
+        (None, Some(value)) => mask.map(|mask| IpRuleMatch::NotMarked(PacketMark { value, mask })),
         _ => None,
     };
     let plain = !other && message.header.action == RuleAction::ToTable;
-    let spec = selector.filter(|_| plain).map(|selector| RuleSpec { family, priority, selector, table });
+    let spec = selector.filter(|_| plain).map(|selector| IpRuleSpec { family, priority, selector, table });
     KernelRule { spec, table, protocol, message }
 }
 
 /// The routes of a family and table. A kernel without IPv6 answers an IPv6 dump with the routes of all families.
-fn routes_of(messages: Vec<RouteMessage>, family: Family, table: u32) -> Vec<KernelRoute> {
-    let is_asked = |one: &KernelRoute| one.key.table == table && Family::of(one.key.destination.addr()) == family;
+fn routes_of(messages: Vec<RouteMessage>, family: IpFamily, table: u32) -> Vec<KernelRoute> {
+    let is_asked = |one: &KernelRoute| one.key.table == table && IpFamily::of(one.key.destination.addr()) == family;
     messages.into_iter().filter_map(parse_route).filter(is_asked).collect()
 }
 
@@ -628,12 +628,12 @@ fn parse_route(message: RouteMessage) -> Option<KernelRoute> {
     let destination = Prefix::truncating(destination.unwrap_or(any), message.header.destination_prefix_length).ok()?;
     let expected_metric = if any.is_ipv4() { None } else { Some(IPV6_METRIC) };
     let target = match message.header.kind {
-        RouteType::Unicast => oif.map(Target::Interface),
-        RouteType::Unreachable => Some(Target::Unreachable),
-        RouteType::Throw => Some(Target::Elsewhere),
+        RouteType::Unicast => oif.map(IpRouteTarget::Interface),
+        RouteType::Unreachable => Some(IpRouteTarget::Unreachable),
+        RouteType::Throw => Some(IpRouteTarget::Elsewhere),
         _ => None,
     };
-    let spec = target.filter(|_| plain && metric == expected_metric).map(|target| RouteSpec { target, source });
+    let spec = target.filter(|_| plain && metric == expected_metric).map(|target| IpRouteSpec { target, source });
     Some(KernelRoute {
         key: RouteKey { table, destination },
         spec,
@@ -656,19 +656,20 @@ mod tests {
 
     #[test]
     fn routes_of_another_family_or_table_are_left_out() {
-        let everything = |family: Family| {
+        let everything = |family: IpFamily| {
             let mut message = RouteMessage::default();
             message.header.address_family = address_family(family);
             set_table(&mut message, 1002);
             message
         };
-        let answer = || Family::ALL.map(everything).to_vec();
-        for family in Family::ALL {
+        let answer = || IpFamily::ALL.map(everything).to_vec();
+        for family in IpFamily::ALL {
             let found = routes_of(answer(), family, 1002);
-            let families: Vec<Family> = found.iter().map(|route| Family::of(route.key.destination.addr())).collect();
+            let families: Vec<IpFamily> =
+                found.iter().map(|route| IpFamily::of(route.key.destination.addr())).collect();
             assert_eq!(families, [family]);
         }
-        assert!(routes_of(answer(), Family::V4, 1003).is_empty());
+        assert!(routes_of(answer(), IpFamily::V4, 1003).is_empty());
     }
 
     #[test]

@@ -16,13 +16,16 @@ use serde::{Deserialize, Serialize};
 use crate::PlumbingError;
 use crate::lease::write_durably;
 
+#[doc(hidden)]
+pub use crate::former_names::network_store::*;
+
 const VERSION: u32 = 1;
 
 /// The most addresses that can be reserved.
 pub const MAX_RESERVED: usize = 4096;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Content {
+struct NetworkStoreFile {
     version: u32,
     #[serde(default)]
     networks: BTreeMap<String, NetworkEntry>,
@@ -32,26 +35,26 @@ struct Content {
 
 /// The networks, blocks and reservations, as saved.
 #[derive(Debug)]
-pub struct Ledger {
+pub struct NetworkStore {
     path: PathBuf,
-    content: Content,
+    content: NetworkStoreFile,
 }
 
-impl Ledger {
+impl NetworkStore {
     /// Loads the network store. A missing file counts as empty.
     ///
     /// # Errors
     /// When it cannot be read, is damaged or of a newer release.
     pub fn open(state_dir: &Path) -> Result<Self, PlumbingError> {
         let path = state_dir.join("networks.json");
-        let empty = Content { version: VERSION, networks: BTreeMap::new(), reserved: BTreeSet::new() };
+        let empty = NetworkStoreFile { version: VERSION, networks: BTreeMap::new(), reserved: BTreeSet::new() };
         let bytes = match fs::read(&path) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Self { path, content: empty }),
             Err(error) => return Err(PlumbingError::file("read", &path)(error)),
         };
         let damaged = |why: String| PlumbingError::StateFormat { path: path.clone(), why };
-        let content: Content = serde_json::from_slice(&bytes).map_err(|error| damaged(error.to_string()))?;
+        let content: NetworkStoreFile = serde_json::from_slice(&bytes).map_err(|error| damaged(error.to_string()))?;
         if content.version > VERSION {
             return Err(damaged(format!("version {} is newer than {VERSION}", content.version)));
         }
@@ -185,7 +188,7 @@ impl Ledger {
         if next.reserved.remove(&address) { self.save(next).map(|()| true) } else { Ok(false) }
     }
 
-    fn save(&mut self, next: Content) -> Result<(), PlumbingError> {
+    fn save(&mut self, next: NetworkStoreFile) -> Result<(), PlumbingError> {
         NetworksBody::pack(&next.networks).map_err(|error| PlumbingError::TooManyNetworks(error.to_string()))?;
         let bytes = serde_json::to_vec_pretty(&next).expect("networks serialise");
         write_durably(&self.path, &bytes)?;
@@ -205,7 +208,7 @@ mod tests {
     #[test]
     fn sixty_fifth_network_is_refused_with_the_limit() {
         let dir = tempfile::tempdir().unwrap();
-        let mut network_store = Ledger::open(dir.path()).unwrap();
+        let mut network_store = NetworkStore::open(dir.path()).unwrap();
         for number in 0..MAX_NETWORKS {
             assert!(network_store.join(&format!("n{number}"), NetworkOptions::default()).unwrap());
         }
@@ -217,17 +220,17 @@ mod tests {
     #[test]
     fn reopened_ledger_holds_what_was_put() {
         let dir = tempfile::tempdir().unwrap();
-        let mut network_store = Ledger::open(dir.path()).unwrap();
+        let mut network_store = NetworkStore::open(dir.path()).unwrap();
         assert!(network_store.join("web", NetworkOptions { internal: true, ..NetworkOptions::default() }).unwrap());
         assert!(!network_store.join("web", NetworkOptions::default()).unwrap());
         network_store.replace_blocks(&[], &[of_web("10.42.1.224/27")]).unwrap();
         network_store.reserve("10.42.1.9".parse().unwrap()).unwrap();
-        let again = Ledger::open(dir.path()).unwrap();
+        let again = NetworkStore::open(dir.path()).unwrap();
         assert_eq!(again.content, network_store.content);
         assert!(again.network("web").unwrap().options.internal);
         assert!(network_store.leave("web").unwrap() && !network_store.leave("web").unwrap());
         assert!(network_store.release("10.42.1.9".parse().unwrap()).unwrap());
-        assert_eq!(Ledger::open(dir.path()).unwrap().blocks().count(), 0);
+        assert_eq!(NetworkStore::open(dir.path()).unwrap().blocks().count(), 0);
     }
 
     #[test]
@@ -236,7 +239,7 @@ mod tests {
         let path = dir.path().join("networks.json");
         for text in ["{", r#"{"version":2}"#, r#"{"version":1,"networks":{"a/b":{"options":{"created_unix":1}}}}"#] {
             fs::write(&path, text).unwrap();
-            assert!(matches!(Ledger::open(dir.path()), Err(PlumbingError::StateFormat { .. })), "{text}");
+            assert!(matches!(NetworkStore::open(dir.path()), Err(PlumbingError::StateFormat { .. })), "{text}");
             assert_eq!(fs::read_to_string(&path).unwrap(), text);
         }
     }
@@ -244,7 +247,7 @@ mod tests {
     #[test]
     fn blocks_outside_the_hosts_prefixes_go() {
         let dir = tempfile::tempdir().unwrap();
-        let mut network_store = Ledger::open(dir.path()).unwrap();
+        let mut network_store = NetworkStore::open(dir.path()).unwrap();
         network_store.join("web", NetworkOptions::default()).unwrap();
         network_store.replace_blocks(&[], &[of_web("10.42.1.224/27"), of_web("10.42.9.0/27")]).unwrap();
         // Not even root can write a file over a directory.
@@ -253,7 +256,7 @@ mod tests {
         fs::remove_dir(dir.path().join("networks.tmp")).unwrap();
         assert_eq!(network_store.blocks().collect::<Vec<_>>(), [("web", "10.42.1.224/27".parse().unwrap())]);
         network_store.replace_blocks(&["10.42.1.224/27".parse().unwrap()], &[]).unwrap();
-        let again = Ledger::open(dir.path()).unwrap();
+        let again = NetworkStore::open(dir.path()).unwrap();
         assert!(again.blocks().next().is_none() && again.network("web").is_some(), "the network stays");
     }
 }

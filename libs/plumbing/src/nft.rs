@@ -17,9 +17,12 @@ use overlay_wire::Prefix;
 use parking_lot::Mutex;
 
 use crate::PlumbingError;
-use crate::desired::Attachment;
+use crate::desired::VethAttachment;
 use crate::netfilter::{attributes, connect, request};
-use crate::nft::script::Script;
+use crate::nft::script::NftScript;
+
+#[doc(hidden)]
+pub use crate::former_names::nft::*;
 
 /// Matches packets from another engine's containers on this host, such as those on Docker's own networks.
 pub(super) const FROM_OTHERS: &str = "meta iifkind @heard iifname != @unheard";
@@ -86,23 +89,23 @@ pub(super) fn dns_bridge_sets(text: &mut String, dns_blocked: &BTreeSet<String>)
 }
 
 /// The addresses that a container may send from by this link.
-pub(super) fn sources(attachment: &Attachment) -> impl Iterator<Item = IpAddr> {
+pub(super) fn sources(attachment: &VethAttachment) -> impl Iterator<Item = IpAddr> {
     attachment.addresses.iter().chain(&attachment.siblings).copied()
 }
 
-pub(super) fn bindings(attachments: &[Attachment], is_selected: impl Fn(&IpAddr) -> bool) -> Vec<String> {
+pub(super) fn bindings(attachments: &[VethAttachment], is_selected: impl Fn(&IpAddr) -> bool) -> Vec<String> {
     let pairs = attachments.iter().flat_map(|a| sources(a).map(move |addr| (a.interface(), addr)));
     pairs.filter(|(_, addr)| is_selected(addr)).map(|(ifname, addr)| format!("\"{ifname}\" . {addr}")).collect()
 }
 
 /// Tables that are installed together and compared together.
 #[derive(Debug)]
-pub struct Installation {
+pub struct NftTableSet {
     /// Their purpose, for messages.
     pub what: &'static str,
     /// Family and name of each.
     pub tables: Vec<(&'static str, String)>,
-    installed: Option<Installed>,
+    installed: Option<InstalledScript>,
     /// Whether chains and sets may be changed one by one, and not only elements.
     changes_parts: bool,
     /// Whether the latest script failed, which leaves the previous one in effect.
@@ -111,9 +114,9 @@ pub struct Installation {
 
 /// The script that was applied last.
 #[derive(Debug)]
-struct Installed {
-    script: Script,
-    /// The tables as the kernel listed them then; `None` until [`Installation::cache_listing`].
+struct InstalledScript {
+    script: NftScript,
+    /// The tables as the kernel listed them then; `None` until [`NftTableSet::cache_listing`].
     listing: Option<String>,
     /// The latest [`generation`] at which the kernel's tables were known to equal `listing`.
     generation: Option<u32>,
@@ -127,7 +130,7 @@ fn marks(text: &str) -> (usize, usize) {
     (chains, text.matches(" comment \"").count())
 }
 
-impl Installation {
+impl NftTableSet {
     /// Starts with the tables assumed absent.
     #[must_use]
     pub fn new(what: &'static str, tables: Vec<(&'static str, String)>) -> Self {
@@ -164,28 +167,32 @@ impl Installation {
     }
 
     /// Makes the kernel's tables those of `script`, if they differ. Returns whether anything changed. Unless
-    /// `verification` asks for a comparison, an unchanged script is assumed to be active. A call to [`Installation::cache_listing`] should follow.
+    /// `verification` asks for a comparison, an unchanged script is assumed to be active. A call to [`NftTableSet::cache_listing`] should follow.
     ///
     /// # Errors
     /// When `nft` cannot be run or refuses the script; then nothing has changed.
-    pub fn ensure(&mut self, script: impl Into<Script>, verification: Verification) -> Result<bool, PlumbingError> {
+    pub fn ensure(
+        &mut self,
+        script: impl Into<NftScript>,
+        verification: TableVerification,
+    ) -> Result<bool, PlumbingError> {
         let outcome = self.install(script.into(), verification);
         self.is_outdated = outcome.is_err();
         outcome
     }
 
-    fn install(&mut self, script: Script, verification: Verification) -> Result<bool, PlumbingError> {
+    fn install(&mut self, script: NftScript, verification: TableVerification) -> Result<bool, PlumbingError> {
         let known = self.installed.as_ref().filter(|known| known.script == script);
         let is_unsure = match (known, verification) {
-            (Some(_), Verification::Skip) => return Ok(false),
-            (Some(Installed { listing: Some(_), .. }), Verification::Compare) => {
+            (Some(_), TableVerification::Skip) => return Ok(false),
+            (Some(InstalledScript { listing: Some(_), .. }), TableVerification::Compare) => {
                 if self.is_as_listed()? {
                     return Ok(false);
                 }
                 false
             }
             // They were never listed, so a change by another program would go unnoticed.
-            (Some(Installed { listing: None, .. }), Verification::Compare) => true,
+            (Some(InstalledScript { listing: None, .. }), TableVerification::Compare) => true,
             (None, _) => false,
         };
         let is_patched = self.patch(&script, verification)?;
@@ -195,7 +202,7 @@ impl Installation {
                 return Err(refused(self.what, &output));
             }
         }
-        self.installed = Some(Installed { script, listing: None, generation: None, is_patched });
+        self.installed = Some(InstalledScript { script, listing: None, generation: None, is_patched });
         Ok(!is_unsure)
     }
 
@@ -212,8 +219,8 @@ impl Installation {
     }
 
     /// Applies only the difference to a new script, if the tables are assumed unchanged. Returns whether that was possible.
-    fn patch(&self, script: &Script, verification: Verification) -> Result<bool, PlumbingError> {
-        let before = self.installed.as_ref().filter(|_| verification == Verification::Skip);
+    fn patch(&self, script: &NftScript, verification: TableVerification) -> Result<bool, PlumbingError> {
+        let before = self.installed.as_ref().filter(|_| verification == TableVerification::Skip);
         let difference = if self.changes_parts { parts::difference } else { elements::difference };
         let excerpts = before.map(|before| before.script.excerpts(script));
         let Some(changes) = excerpts.and_then(|[old, new]| difference(&old, &new)) else {
@@ -228,7 +235,7 @@ impl Installation {
     /// # Errors
     /// When `nft` cannot be run.
     pub fn cache_listing(&mut self) -> Result<(), PlumbingError> {
-        let Some(Installed { script, listing: None, .. }) = &self.installed else { return Ok(()) };
+        let Some(InstalledScript { script, listing: None, .. }) = &self.installed else { return Ok(()) };
         let generation = generation();
         // Another program may have emptied or deleted them since. In that case, or if listing fails, the next reconcile installs
         // them again.
@@ -237,7 +244,7 @@ impl Installation {
             Ok(listing) => (listing, Ok(())),
             Err(error) => (None, Err(error)),
         };
-        self.installed = self.installed.take().filter(|_| listing.is_some()).map(|installed| Installed {
+        self.installed = self.installed.take().filter(|_| listing.is_some()).map(|installed| InstalledScript {
             listing,
             generation,
             ..installed
@@ -310,7 +317,7 @@ fn without_dynamic_elements(listing: &str) -> String {
 
 /// Whether installed tables are compared with the kernel's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verification {
+pub enum TableVerification {
     /// They are assumed to be unchanged.
     Skip,
     /// They are compared.
@@ -374,13 +381,14 @@ mod tests {
 
     #[test]
     fn tables_are_behind_from_a_refused_script_to_the_next_that_is_in_force() {
-        let mut tables = Installation::new("test", Vec::new());
+        let mut tables = NftTableSet::new("test", Vec::new());
         assert!(!tables.is_up_to_date());
-        tables.installed = Some(Installed { script: "old".into(), listing: None, generation: None, is_patched: false });
-        assert!(tables.ensure("old", Verification::Skip).is_ok() && tables.is_up_to_date());
-        assert!(tables.ensure("no words of nft", Verification::Skip).is_err());
+        tables.installed =
+            Some(InstalledScript { script: "old".into(), listing: None, generation: None, is_patched: false });
+        assert!(tables.ensure("old", TableVerification::Skip).is_ok() && tables.is_up_to_date());
+        assert!(tables.ensure("no words of nft", TableVerification::Skip).is_err());
         assert!(tables.is_installed() && !tables.is_up_to_date());
-        assert!(tables.ensure("old", Verification::Skip).is_ok() && tables.is_up_to_date());
+        assert!(tables.ensure("old", TableVerification::Skip).is_ok() && tables.is_up_to_date());
     }
 
     #[test]
@@ -396,19 +404,19 @@ mod tests {
     fn tables_are_listed_again_only_after_a_rule_has_changed() {
         crate::tests::host::on_host(|_| async {
             let script = "table inet mine\ndelete table inet mine\ntable inet mine {\n  chain one {\n  }\n}\n";
-            let mut tables = Installation::new("test", vec![("inet", "mine".to_owned())]);
-            assert!(tables.ensure(script, Verification::Compare).unwrap());
+            let mut tables = NftTableSet::new("test", vec![("inet", "mine".to_owned())]);
+            assert!(tables.ensure(script, TableVerification::Compare).unwrap());
             tables.cache_listing().unwrap();
             // With a wrong name, any listing would show the tables as missing.
             let names = std::mem::replace(&mut tables.tables, vec![("inet", "absent".to_owned())]);
-            assert!(!tables.ensure(script, Verification::Compare).unwrap());
+            assert!(!tables.ensure(script, TableVerification::Compare).unwrap());
             tables.tables = names;
             let change = |commands: &str| assert!(run(&["-f", "-"], commands).unwrap().status.success());
             change("add table inet other");
-            assert!(!tables.ensure(script, Verification::Compare).unwrap());
+            assert!(!tables.ensure(script, TableVerification::Compare).unwrap());
             assert_eq!(tables.installed.as_ref().unwrap().generation, generation());
             change("add rule inet mine one drop");
-            assert!(tables.ensure(script, Verification::Compare).unwrap());
+            assert!(tables.ensure(script, TableVerification::Compare).unwrap());
             assert!(!tables.list().unwrap().unwrap().contains("drop"));
         });
     }

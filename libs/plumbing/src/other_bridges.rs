@@ -5,13 +5,13 @@
 //! policy decides, as for any port of this host.
 
 use crate::PlumbingConfig;
-use crate::desired::{Mark, service_addresses};
+use crate::desired::{PacketMark, service_addresses};
 use crate::nft::{FROM_OTHERS, TO_OTHERS};
 use overlay_dataplane::policy::pod_policy::TRANSLATOR_PORTS;
 
 /// Lines for the guard.
 #[derive(Debug, Default)]
-pub(super) struct GuardRules {
+pub(super) struct OtherBridgeRules {
     /// For the chain `raw`, before it drops outside packets for overlay addresses.
     pub(super) raw: Vec<String>,
     /// For the chain `forward`, before it drops packets that bypass the filter.
@@ -20,9 +20,9 @@ pub(super) struct GuardRules {
     pub(super) chains: Vec<String>,
 }
 
-impl GuardRules {
+impl OtherBridgeRules {
     pub(super) fn new(config: &PlumbingConfig) -> Self {
-        let (group, Mark { value, mask }) = (config.group, Mark::of_bridge_replies(config));
+        let (group, PacketMark { value, mask }) = (config.group, PacketMark::of_bridge_replies(config));
         let mut rules = Self::default();
         let (mut replies, mut sources) = (Vec::new(), Vec::new());
         for address in service_addresses(config) {
@@ -56,6 +56,6 @@ impl GuardRules {
 
 /// The match for a reply that has been marked.
 pub(super) fn is_reply(config: &PlumbingConfig) -> String {
-    let Mark { value, mask } = Mark::of_bridge_replies(config);
+    let PacketMark { value, mask } = PacketMark::of_bridge_replies(config);
     format!("meta mark & 0x{mask:x} == 0x{value:x} ct direction reply")
 }

@@ -13,7 +13,7 @@ use crate::lease::Lease;
 const HEADER_BYTES: usize = 16;
 
 #[derive(Debug)]
-struct Link {
+struct ContainerLink {
     index: u32,
     name: String,
     /// The index of its peer, and the id of that one's namespace.
@@ -37,23 +37,23 @@ pub fn find(leases: &[Lease], is_selected: impl Fn(&Lease) -> bool) -> io::Resul
     for (lease, end) in ends.into_iter().filter(|(lease, end)| end.peer_namespace.is_some() && is_selected(lease)) {
         // The container may just have ended.
         let inside = links(&client, end.peer_namespace).unwrap_or_default();
-        let is_other = |link: &Link| link.leads_out && !ours.contains(&(end.peer_namespace, Some(link.index)));
+        let is_other = |link: &ContainerLink| link.leads_out && !ours.contains(&(end.peer_namespace, Some(link.index)));
         found.extend(inside.into_iter().find(is_other).map(|link| (lease, link.name)));
     }
     Ok(found)
 }
 
-fn links(client: &NetlinkClient, namespace: Option<u32>) -> io::Result<Vec<Link>> {
+fn links(client: &NetlinkClient, namespace: Option<u32>) -> io::Result<Vec<ContainerLink>> {
     let mut request = NetlinkRequest::new(libc::RTM_GETLINK, libc::NLM_F_DUMP, &[0; HEADER_BYTES]);
     if let Some(id) = namespace {
         request = request.number(libc::IFLA_TARGET_NETNSID, id);
     }
     let mut links = Vec::new();
-    client.visit(&request, &mut |message| links.extend(Link::parse(message.body)))?;
+    client.visit(&request, &mut |message| links.extend(ContainerLink::parse(message.body)))?;
     Ok(links)
 }
 
-impl Link {
+impl ContainerLink {
     fn parse(body: &[u8]) -> Option<Self> {
         let (header, attributes) = body.split_at_checked(HEADER_BYTES)?;
         let value = |kind| attribute(attributes, kind);

@@ -31,71 +31,71 @@ use overlay_dataplane::{HostPolicy, PublishedPortTable};
 use overlay_wire::Prefix;
 use overlay_wire::gossip::names::ContainerNames;
 
-use self::addresses::Addresses;
+use self::addresses::AddressManager;
 pub(super) use self::addresses::OwnNetworks;
-use self::edge::Edge;
-use self::endpoints::Endpoints;
-use self::external::External;
-use self::firewalls::{Firewalls, InUse};
-use self::footprint::Footprints;
+use self::edge::EdgeReconciler;
+use self::endpoints::EndpointManager;
+use self::external::ExternalPortReconciler;
+use self::firewalls::{FeaturesInUse, ForeignFirewalls};
+use self::footprint::FootprintStore;
 use self::foreign_bridges::ForeignBridges;
-use self::guards::{GuardInputs, Guards};
-use self::links::{Links, Veth};
-pub use self::outcome::Reconciled;
-pub(super) use self::outcome::Scope;
-use self::publish::{Publisher, Restrictions, Targets};
-use self::routing::Routing;
-use self::settings::Settings;
-use self::shortcut::Shortcut;
+use self::guards::{GuardInputs, GuardReconciler};
+use self::links::{LinkReconciler, VethSpec};
+pub use self::outcome::ReconcileOutcome;
+pub(super) use self::outcome::ReconcileScope;
+use self::publish::{PortPublisher, PublishTargets, SourceRestrictions};
+use self::routing::RouteReconciler;
+use self::settings::KernelSettings;
+use self::shortcut::ShortcutReconciler;
 use crate::attachment::LocalAttachments;
-use crate::desired::Attachment;
-use crate::interfaces::{Interface, conflicting_tunnels};
+use crate::desired::VethAttachment;
+use crate::interfaces::{HostInterface, conflicting_tunnels};
 use crate::lease::{Lease, OwnLabels};
-use crate::netlink::{Kernel, Link};
+use crate::netlink::{HostLink, RouteNetlink};
 use crate::ports::table::OwnServer;
 use crate::protected::ProtectedNetworks;
 use crate::tables::edge::EdgeRules;
 use crate::tables::external_ports::ExternalPort;
-use crate::tables::host_policy::Callers;
+use crate::tables::host_policy::PublishedPortCallers;
 use crate::{LearnedRoutes, PlumbingConfig, PlumbingError, TeardownErrors, endpoint, foreign_rules};
 
 /// The host plumbing of one daemon, in the network namespace of the thread that made it.
 #[derive(Debug)]
 pub struct Plumber {
     config: Arc<PlumbingConfig>,
-    kernel: Kernel,
-    addresses: Addresses,
-    endpoints: Endpoints,
-    links: Links,
-    routing: Routing,
-    guards: Guards,
-    publisher: Publisher,
-    external: External,
-    edge: Edge,
-    shortcut: Shortcut,
-    settings: Settings,
-    firewalls: Firewalls,
+    kernel: RouteNetlink,
+    addresses: AddressManager,
+    endpoints: EndpointManager,
+    links: LinkReconciler,
+    routing: RouteReconciler,
+    guards: GuardReconciler,
+    publisher: PortPublisher,
+    external: ExternalPortReconciler,
+    edge: EdgeReconciler,
+    shortcut: ShortcutReconciler,
+    settings: KernelSettings,
+    firewalls: ForeignFirewalls,
     foreign_bridges: ForeignBridges,
-    footprints: Footprints,
+    footprints: FootprintStore,
     /// Problems that only a full reconcile finds. The others report them again.
     full_scope_problems: Vec<Problem>,
     /// Other programs' rules that were in the way when rules were last listed.
     rule_conflicts: Vec<Problem>,
     /// The host as the last reconcile saw it; `None` if it failed in any step.
-    cached: Option<Seen>,
+    cached: Option<CachedHostState>,
 }
 
-/// The state that a reconcile of [`Scope::Changes`] does not read again.
+/// The state that a reconcile of [`ReconcileScope::Changes`] does not read again.
 #[derive(Debug)]
-struct Seen {
+struct CachedHostState {
     /// The links, without veths that were made since.
-    links: Vec<Link>,
+    links: Vec<HostLink>,
     /// Whether the host's networks were read.
     has_host_networks: bool,
 }
 
 /// The lease for a requested endpoint, before the reconcile that binds it.
-enum Leased {
+enum RequestedLease {
     /// An earlier request made it.
     Existing(Lease),
     /// This request saved it and made its veth.
@@ -110,20 +110,20 @@ impl Plumber {
     /// When netlink cannot be opened or a state file cannot be loaded.
     pub fn open(config: PlumbingConfig) -> Result<Self, PlumbingError> {
         let config = Arc::new(config);
-        let kernel = Kernel::open()?;
+        let kernel = RouteNetlink::open()?;
         Ok(Self {
-            addresses: Addresses::open(config.clone())?,
-            publisher: Publisher::open(config.clone(), kernel.clone())?,
-            endpoints: Endpoints::open(config.clone(), kernel.clone())?,
-            settings: Settings::open(config.clone())?,
-            footprints: Footprints::open(&config.state_dir),
-            links: Links::new(config.clone(), kernel.clone()),
-            routing: Routing::new(config.clone(), kernel.clone()),
-            guards: Guards::new(config.clone()),
-            external: External::new(config.clone()),
-            edge: Edge::new(config.clone()),
-            shortcut: Shortcut::new(config.clone(), kernel.clone()),
-            firewalls: Firewalls::new(config.clone()),
+            addresses: AddressManager::open(config.clone())?,
+            publisher: PortPublisher::open(config.clone(), kernel.clone())?,
+            endpoints: EndpointManager::open(config.clone(), kernel.clone())?,
+            settings: KernelSettings::open(config.clone())?,
+            footprints: FootprintStore::open(&config.state_dir),
+            links: LinkReconciler::new(config.clone(), kernel.clone()),
+            routing: RouteReconciler::new(config.clone(), kernel.clone()),
+            guards: GuardReconciler::new(config.clone()),
+            external: ExternalPortReconciler::new(config.clone()),
+            edge: EdgeReconciler::new(config.clone()),
+            shortcut: ShortcutReconciler::new(config.clone(), kernel.clone()),
+            firewalls: ForeignFirewalls::new(config.clone()),
             foreign_bridges: ForeignBridges::new(kernel.clone(), config.group),
             full_scope_problems: Vec::new(),
             rule_conflicts: Vec::new(),
@@ -140,12 +140,14 @@ impl Plumber {
     }
 
     /// Repairs the host. A step that fails becomes a problem, and the other steps still run.
-    pub async fn reconcile(&mut self, scope: Scope) -> Reconciled {
+    pub async fn reconcile(&mut self, scope: ReconcileScope) -> ReconcileOutcome {
         let needs_host_networks = self.needs_host_networks();
-        let suffices = |cached: &Seen| scope == Scope::Changes && (cached.has_host_networks || !needs_host_networks);
+        let suffices = |cached: &CachedHostState| {
+            scope == ReconcileScope::Changes && (cached.has_host_networks || !needs_host_networks)
+        };
         match self.cached.take().filter(suffices) {
             Some(cached) => self.reconcile_listed(scope, Ok(cached.links)).await,
-            None => self.reconcile_listed(scope.max(Scope::Routing), self.kernel.links().await).await,
+            None => self.reconcile_listed(scope.max(ReconcileScope::Routing), self.kernel.links().await).await,
         }
     }
 
@@ -156,11 +158,11 @@ impl Plumber {
     /// Like [`Self::reconcile`], from a listing of links that may be incomplete.
     pub(super) async fn reconcile_listed(
         &mut self,
-        scope: Scope,
-        listed: Result<Vec<Link>, PlumbingError>,
-    ) -> Reconciled {
-        let mut outcome = Reconciled::default();
-        let (is_full, looks) = (scope == Scope::Everything, scope != Scope::Changes);
+        scope: ReconcileScope,
+        listed: Result<Vec<HostLink>, PlumbingError>,
+    ) -> ReconcileOutcome {
+        let mut outcome = ReconcileOutcome::default();
+        let (is_full, looks) = (scope == ReconcileScope::Everything, scope != ReconcileScope::Changes);
         let listed_count = listed.as_ref().map_or(0, Vec::len);
         self.footprints.register(&self.config);
         let mut links = match self.links.complete(listed, self.endpoints.leases()).await {
@@ -210,7 +212,7 @@ impl Plumber {
         }
 
         outcome.problems.extend(self.full_scope_problems.iter().cloned());
-        let in_use = InUse::of(self.endpoints.leases(), &self.publisher, self.settings.sysctl());
+        let in_use = FeaturesInUse::of(self.endpoints.leases(), &self.publisher, self.settings.sysctl());
         outcome.problems.extend(self.firewalls.problems(in_use));
         if looks {
             let conflicts = foreign_rules::find(&self.kernel, &self.config).await;
@@ -219,12 +221,17 @@ impl Plumber {
         outcome.problems.extend(self.rule_conflicts.iter().cloned());
         outcome.problems.extend(self.routing.overlaps());
         outcome.problems.extend(self.routing.shadowed());
-        self.cached = (!outcome.has_failed).then_some(Seen { links, has_host_networks });
+        self.cached = (!outcome.has_failed).then_some(CachedHostState { links, has_host_networks });
         outcome
     }
 
     /// Installs the nft tables that filter and translate.
-    fn reconcile_tables(&mut self, scope: Scope, attachments: &Arc<[Attachment]>, outcome: &mut Reconciled) {
+    fn reconcile_tables(
+        &mut self,
+        scope: ReconcileScope,
+        attachments: &Arc<[VethAttachment]>,
+        outcome: &mut ReconcileOutcome,
+    ) {
         self.guards.reconcile_bridge_guard(scope, attachments, outcome);
         if self.publisher.ports().next().is_some() {
             self.guards.set_callers(self.callers());
@@ -248,27 +255,32 @@ impl Plumber {
     }
 
     /// Sets up the `unchecked` veths.
-    async fn reconcile_veths(&mut self, links: &[Link], unchecked: &BTreeSet<&str>, outcome: &mut Reconciled) {
+    async fn reconcile_veths(
+        &mut self,
+        links: &[HostLink],
+        unchecked: &BTreeSet<&str>,
+        outcome: &mut ReconcileOutcome,
+    ) {
         let leases = self.endpoints.leases().all_live().filter(|lease| unchecked.contains(lease.host_ifname.as_str()));
         let arp_ignore = self.settings.sysctl().arp_ignore();
-        let veths: Vec<_> = leases.map(|lease| Veth::of(lease, &self.settings, &self.guards, arp_ignore)).collect();
+        let veths: Vec<_> = leases.map(|lease| VethSpec::of(lease, &self.settings, &self.guards, arp_ignore)).collect();
         self.links.reconcile_veths(&veths, links, &self.settings, outcome).await;
     }
 
     /// Makes packets flow: adds routes and rules, and plans the shortcut.
     async fn reconcile_forwarding(
         &mut self,
-        scope: Scope,
-        links: &[Link],
-        attachments: &Arc<[Attachment]>,
-        outcome: &mut Reconciled,
+        scope: ReconcileScope,
+        links: &[HostLink],
+        attachments: &Arc<[VethAttachment]>,
+        outcome: &mut ReconcileOutcome,
     ) {
         let leases = self.endpoints.leases();
         self.publisher.reconcile_loopback(links, attachments, self.settings.sysctl(), outcome).await;
         let tun = links.iter().find(|link| link.name == self.config.interface);
         match tun {
             Some(tun) => {
-                if scope != Scope::Changes {
+                if scope != ReconcileScope::Changes {
                     self.links.reconcile_tun(tun, &self.settings, outcome).await;
                 }
                 let routes = self.routing.desired_routes(attachments, tun.index, |ip| self.settings.can_carry(ip));
@@ -289,7 +301,7 @@ impl Plumber {
     }
 
     /// Removes what an earlier configuration left under other names. The tables of this one must be active.
-    async fn remove_former(&mut self, outcome: &mut Reconciled) {
+    async fn remove_former(&mut self, outcome: &mut ReconcileOutcome) {
         if !self.footprints.has_former() {
             return;
         }
@@ -351,8 +363,8 @@ impl Plumber {
     /// # Errors
     /// When links cannot be listed.
     pub async fn kernel_tunnels(&self) -> Result<BTreeMap<String, String>, PlumbingError> {
-        let links: Vec<Interface> = self.kernel.links().await?.iter().map(Interface::from).collect();
-        let kind = |tunnel: &Interface| tunnel.tunnel.map(|kind| (tunnel.name.clone(), kind.name().to_owned()));
+        let links: Vec<HostInterface> = self.kernel.links().await?.iter().map(HostInterface::from).collect();
+        let kind = |tunnel: &HostInterface| tunnel.tunnel.map(|kind| (tunnel.name.clone(), kind.name().to_owned()));
         Ok(conflicting_tunnels(&links).into_iter().filter_map(kind).collect())
     }
 
@@ -512,18 +524,18 @@ impl Plumber {
         for (request, identity) in requests {
             leased.push(self.lease(request, identity.as_deref()).await);
         }
-        let is_new = |leased: &Result<Leased, PlumbingError>| matches!(leased, Ok(Leased::New(_)));
+        let is_new = |leased: &Result<RequestedLease, PlumbingError>| matches!(leased, Ok(RequestedLease::New(_)));
         let any_new = leased.iter().any(is_new);
-        let outcome = if any_new { self.reconcile(Scope::Changes).await } else { Reconciled::default() };
+        let outcome = if any_new { self.reconcile(ReconcileScope::Changes).await } else { ReconcileOutcome::default() };
         let (mut leases, mut is_undone) = (Vec::with_capacity(leased.len()), false);
         for leased in leased {
             leases.push(match leased {
                 // It may have been made by an earlier request of this batch.
-                Ok(Leased::Existing(lease)) if any_new => {
+                Ok(RequestedLease::Existing(lease)) if any_new => {
                     self.links.ensure_ready(&lease, &self.guards, &outcome).await.map(|()| lease)
                 }
-                Ok(Leased::Existing(lease)) => Ok(lease),
-                Ok(Leased::New(lease)) => match self.links.ensure_ready(&lease, &self.guards, &outcome).await {
+                Ok(RequestedLease::Existing(lease)) => Ok(lease),
+                Ok(RequestedLease::New(lease)) => match self.links.ensure_ready(&lease, &self.guards, &outcome).await {
                     Ok(()) => Ok(lease),
                     Err(error) => {
                         // The caller gets the original error. A failed clean-up is retried from the saved lease.
@@ -538,16 +550,20 @@ impl Plumber {
         (leases, (any_new && !is_undone).then_some(outcome.problems))
     }
 
-    async fn lease(&mut self, request: &EndpointRequest, identity: Option<&str>) -> Result<Leased, PlumbingError> {
+    async fn lease(
+        &mut self,
+        request: &EndpointRequest,
+        identity: Option<&str>,
+    ) -> Result<RequestedLease, PlumbingError> {
         endpoint::check_names(request)?;
         if let Some(lease) = self.endpoints.resume(request)? {
-            return Ok(Leased::Existing(lease));
+            return Ok(RequestedLease::Existing(lease));
         }
         let placement = self.addresses.place(request, identity, &mut self.endpoints, &self.settings)?;
         // Only a reconcile that lists links creates a bridge, or notices that a veth of the same name was replaced.
         let (name, _) = endpoint::interface_names(&self.config.interface, &request.name);
         self.cached.take_if(|cached| placement.bridge.is_some() || cached.links.iter().any(|link| link.name == name));
-        self.endpoints.create(request, placement).await.map(Leased::New)
+        self.endpoints.create(request, placement).await.map(RequestedLease::New)
     }
 
     /// Marks an endpoint as in use, once the caller has configured the container. It may be repeated.
@@ -564,7 +580,7 @@ impl Plumber {
     /// When the lease is unknown, committed, or cannot be undone.
     pub async fn abort(&mut self, id: u64) -> Result<(), PlumbingError> {
         self.endpoints.abort(id).await?;
-        self.reconcile(Scope::Routing).await;
+        self.reconcile(ReconcileScope::Routing).await;
         Ok(())
     }
 
@@ -576,7 +592,7 @@ impl Plumber {
         let unknown = || PlumbingError::EndpointUnknown(name.to_owned());
         let lease = self.endpoints.leases().live(name).cloned().ok_or_else(unknown)?;
         self.endpoints.end(&lease, self.addresses.plugin_reservations()).await?;
-        self.reconcile(Scope::Routing).await;
+        self.reconcile(ReconcileScope::Routing).await;
         Ok(lease)
     }
 
@@ -660,11 +676,14 @@ impl Plumber {
             self.guards.apply_host_policy(&self.guards.policy().clone())?;
         }
         let restrictions = self.restrictions();
-        let targets =
-            Targets { leases: self.endpoints.leases(), names: self.endpoints.names(), learned: self.routing.learned() };
+        let targets = PublishTargets {
+            leases: self.endpoints.leases(),
+            names: self.endpoints.names(),
+            learned: self.routing.learned(),
+        };
         let ports = self.publisher.publish(requests, beside, targets, &restrictions).await?;
         if ports.iter().any(|(_, is_new)| *is_new) {
-            self.reconcile(Scope::Changes).await;
+            self.reconcile(ReconcileScope::Changes).await;
         }
         Ok(ports)
     }
@@ -677,7 +696,7 @@ impl Plumber {
         let restrictions = self.restrictions();
         let gone = self.publisher.unpublish(selector, &restrictions)?;
         if !gone.is_empty() {
-            self.reconcile(Scope::Routing).await;
+            self.reconcile(ReconcileScope::Routing).await;
         }
         Ok(gone)
     }
@@ -694,7 +713,7 @@ impl Plumber {
         &self,
         protocol: overlay_wire::kubernetes::ServiceProtocol,
         to: std::net::SocketAddr,
-    ) -> Option<crate::tables::external_ports::Destination> {
+    ) -> Option<crate::tables::external_ports::ExternalPortTarget> {
         self.external.destination(protocol, to, self.routing.host_addresses())
     }
 
@@ -721,7 +740,7 @@ impl Plumber {
         self.publisher.set_servers(servers);
         // DNS queries are dropped until the new rules are in place. After that, one on an old flow would be refused.
         self.publisher.forget_earlier_servers();
-        self.reconcile(Scope::Routing).await;
+        self.reconcile(ReconcileScope::Routing).await;
         self.publisher.forget_earlier_servers();
     }
 
@@ -729,7 +748,7 @@ impl Plumber {
         self.addresses.plugin_reservations().of_devices()
     }
 
-    fn callers(&self) -> Callers {
+    fn callers(&self) -> PublishedPortCallers {
         let external_ports = self.routing.learned().external_ports.iter().flat_map(|ports| ports.entrances.keys());
         let public = external_ports.filter_map(|(protocol, external_port)| match external_port {
             ExternalPort::Address(at) if !self.config.is_node => Some((protocol.number(), *at)),
@@ -737,15 +756,15 @@ impl Plumber {
         });
         let is_behind = |address| self.routing.learned().announced.iter().any(|prefix| prefix.contains(address));
         let behind = self.publisher.ports().filter(|port| is_behind(port.target.ip()));
-        Callers {
+        PublishedPortCallers {
             unmasked: self.foreign_bridges.dns_blocked().clone(),
             public: public.collect(),
             behind: behind.map(|port| (port.protocol.number(), port.target)).collect(),
         }
     }
 
-    fn restrictions(&self) -> Restrictions {
-        Restrictions {
+    fn restrictions(&self) -> SourceRestrictions {
+        SourceRestrictions {
             internal: self.addresses.internal_prefixes(&self.endpoints),
             dns_blocked: self.foreign_bridges.dns_blocked().clone(),
             spokes: self.routing.learned().spokes.clone(),

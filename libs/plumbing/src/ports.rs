@@ -9,9 +9,9 @@ mod recent;
 pub mod table;
 pub(crate) mod tracked;
 
-pub use recent::{Ended, Recent};
+pub use recent::{EndedPort, RecentPorts};
 pub(crate) use tracked::forget_of_any_protocol;
-pub use tracked::{Flow, forget, visit_flows};
+pub use tracked::{KernelFlow, forget, visit_flows};
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -22,9 +22,12 @@ use overlay_control::api::{PortProtocol, PortSelector, PublishRequest, Published
 use overlay_dataplane::{OpenPort, PublishedPortTable};
 use serde::{Deserialize, Serialize};
 
-use crate::desired::{Attachment, service_addresses};
+use crate::desired::{VethAttachment, service_addresses};
 use crate::lease::write_durably;
 use crate::{PlumbingConfig, PlumbingError};
+
+#[doc(hidden)]
+pub use crate::former_names::ports::*;
 
 const VERSION: u32 = 1;
 
@@ -36,7 +39,7 @@ const FREE: std::ops::RangeInclusive<u16> = 32_768..=60_999;
 
 /// A published port with the lease it ends with.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Publication {
+pub struct PortPublication {
     /// The port as the API shows it.
     #[serde(flatten)]
     pub port: PublishedPort,
@@ -46,21 +49,21 @@ pub struct Publication {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct File {
+struct PortsFile {
     version: u32,
-    ports: Vec<Publication>,
+    ports: Vec<PortPublication>,
 }
 
 /// The published ports of this host.
 #[derive(Debug, Clone)]
-pub struct Ports {
+pub struct PortStore {
     path: PathBuf,
-    ports: Vec<Publication>,
+    ports: Vec<PortPublication>,
     /// Those that ended with their link; not kept on disk.
-    pub recent: Recent,
+    pub recent: RecentPorts,
 }
 
-impl Ports {
+impl PortStore {
     /// Reads the file; a host without one has published nothing.
     ///
     /// # Errors
@@ -72,11 +75,11 @@ impl Ports {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
             Err(error) => return Err(PlumbingError::file("read", &path)(error)),
         };
-        Ok(Self { path, ports, recent: Recent::default() })
+        Ok(Self { path, ports, recent: RecentPorts::default() })
     }
 
     /// Every published port, in the order they were added.
-    pub fn iter(&self) -> impl Iterator<Item = &Publication> + Clone {
+    pub fn iter(&self) -> impl Iterator<Item = &PortPublication> + Clone {
         self.ports.iter()
     }
 
@@ -138,7 +141,7 @@ impl Ports {
     ///
     /// # Errors
     /// When there are too many.
-    pub fn add(&mut self, publication: Publication) -> Result<(), PlumbingError> {
+    pub fn add(&mut self, publication: PortPublication) -> Result<(), PlumbingError> {
         if self.ports.len() >= MAX_PORTS {
             return Err(PlumbingError::TooManyPorts(MAX_PORTS));
         }
@@ -173,7 +176,7 @@ impl Ports {
     ///
     /// # Errors
     /// When the file cannot be written; then nothing has changed.
-    pub fn retain(&mut self, keep: impl Fn(&Publication) -> bool) -> Result<Vec<PublishedPort>, PlumbingError> {
+    pub fn retain(&mut self, keep: impl Fn(&PortPublication) -> bool) -> Result<Vec<PublishedPort>, PlumbingError> {
         let (retained, gone): (Vec<_>, Vec<_>) = self.ports.iter().cloned().partition(keep);
         if !gone.is_empty() {
             self.replace(retained)?;
@@ -181,8 +184,8 @@ impl Ports {
         Ok(gone.into_iter().map(|one| one.port).collect())
     }
 
-    fn replace(&mut self, ports: Vec<Publication>) -> Result<(), PlumbingError> {
-        let file = File { version: VERSION, ports };
+    fn replace(&mut self, ports: Vec<PortPublication>) -> Result<(), PlumbingError> {
+        let file = PortsFile { version: VERSION, ports };
         let bytes = serde_json::to_vec_pretty(&file).expect("a list of ports serialises");
         write_durably(&self.path, &bytes)?;
         self.ports = file.ports;
@@ -197,7 +200,7 @@ impl Ports {
 
     /// The interfaces that must accept replies to the host's loopback addresses.
     #[must_use]
-    pub fn loopback_interfaces(&self, config: &PlumbingConfig, attachments: &[Attachment]) -> Vec<String> {
+    pub fn loopback_interfaces(&self, config: &PlumbingConfig, attachments: &[VethAttachment]) -> Vec<String> {
         let reached = self
             .ports
             .iter()
@@ -216,9 +219,9 @@ impl Ports {
     }
 }
 
-fn parse(path: &Path, bytes: &[u8]) -> Result<Vec<Publication>, PlumbingError> {
+fn parse(path: &Path, bytes: &[u8]) -> Result<Vec<PortPublication>, PlumbingError> {
     let format = |why: String| PlumbingError::StateFormat { path: path.to_owned(), why };
-    let file: File = serde_json::from_slice(bytes).map_err(|error| format(error.to_string()))?;
+    let file: PortsFile = serde_json::from_slice(bytes).map_err(|error| format(error.to_string()))?;
     if file.version > VERSION {
         return Err(format(format!("version {} is newer than {VERSION}", file.version)));
     }
@@ -279,8 +282,8 @@ mod tests {
         host_port: u16,
         target: &str,
         endpoint: Option<&str>,
-    ) -> Publication {
-        Publication {
+    ) -> PortPublication {
+        PortPublication {
             port: PublishedPort {
                 owner: "cli".into(),
                 host_ip: host_ip.map(|ip| ip.parse().unwrap()),
@@ -296,27 +299,27 @@ mod tests {
     #[test]
     fn reopened_file_holds_what_was_added_and_a_torn_write_changes_nothing() {
         let dir = tempfile::tempdir().unwrap();
-        let mut ports = Ports::open(dir.path()).unwrap();
+        let mut ports = PortStore::open(dir.path()).unwrap();
         let mut more = ports.clone();
         more.add(publication(None, 8080, "10.42.1.4:80", Some("web"))).unwrap();
         more.add(publication(None, 8081, "10.42.2.4:80", None)).unwrap();
-        assert_eq!(Ports::open(dir.path()).unwrap().iter().count(), 0);
+        assert_eq!(PortStore::open(dir.path()).unwrap().iter().count(), 0);
         ports.adopt(more).unwrap();
         std::fs::write(dir.path().join("ports.tmp"), b"{\"ver").unwrap();
-        let again = Ports::open(dir.path()).unwrap();
+        let again = PortStore::open(dir.path()).unwrap();
         assert_eq!(again.ports, ports.ports);
         assert_eq!(ports.retain(|one| one.lease.is_none()).unwrap().len(), 1);
-        assert_eq!(Ports::open(dir.path()).unwrap().iter().count(), 1);
+        assert_eq!(PortStore::open(dir.path()).unwrap().iter().count(), 1);
         for bad in [&b"{}"[..], b"{\"version\":2,\"ports\":[]}", b"garbage"] {
             std::fs::write(dir.path().join("ports.json"), bad).unwrap();
-            assert!(matches!(Ports::open(dir.path()), Err(PlumbingError::StateFormat { .. })));
+            assert!(matches!(PortStore::open(dir.path()), Err(PlumbingError::StateFormat { .. })));
         }
     }
 
     #[test]
     fn port_after_the_4096th_is_refused() {
         let dir = tempfile::tempdir().unwrap();
-        let mut ports = Ports::open(dir.path()).unwrap();
+        let mut ports = PortStore::open(dir.path()).unwrap();
         let mut add = |port| ports.add(publication(None, port, "10.42.1.4:80", None));
         (1..=4096).for_each(|port| add(port).unwrap());
         assert!(matches!(add(4097), Err(PlumbingError::TooManyPorts(4096))));
@@ -325,7 +328,7 @@ mod tests {
     #[test]
     fn holder_is_found_where_addresses_overlap() {
         let dir = tempfile::tempdir().unwrap();
-        let mut ports = Ports::open(dir.path()).unwrap();
+        let mut ports = PortStore::open(dir.path()).unwrap();
         ports.add(publication(Some("192.0.2.1"), 80, "10.42.1.4:80", None)).unwrap();
         ports.add(publication(None, 81, "10.42.1.4:80", None)).unwrap();
         let ip = |text: &str| Some(text.parse().unwrap());
@@ -380,7 +383,7 @@ mod tests {
     #[test]
     fn free_port_is_one_that_nobody_holds() {
         let dir = tempfile::tempdir().unwrap();
-        let mut ports = Ports::open(dir.path()).unwrap();
+        let mut ports = PortStore::open(dir.path()).unwrap();
         let request = PublishRequest {
             owner: "cli".into(),
             host_ip: None,

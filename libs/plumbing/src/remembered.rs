@@ -11,7 +11,10 @@ use overlay_wire::gossip::networks::{DEFAULT_NETWORK, MAX_NETWORK_BLOCKS};
 use serde::{Deserialize, Serialize};
 
 use crate::PlumbingError;
-use crate::ipam::{Grant, IpamOwner, Space, Supply};
+use crate::ipam::{AddressGrant, AddressSpace, BlockSupply, IpamOwner};
+
+#[doc(hidden)]
+pub use crate::former_names::remembered::*;
 
 /// The most addresses that a host remembers. IPv6 blocks never fill up, so nothing else would limit them.
 pub const MAX_REMEMBERED: usize = 2048;
@@ -22,7 +25,7 @@ const MAX_SPARING_BLOCKS: usize = MAX_NETWORK_BLOCKS / 2;
 
 /// The container that an address belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Tenant {
+pub struct AddressAssignee {
     /// Its network.
     pub network: String,
     /// A text that stays the same when it is started or created again.
@@ -31,7 +34,7 @@ pub struct Tenant {
     pub since_unix: u64,
 }
 
-impl Tenant {
+impl AddressAssignee {
     /// Checks an identity that a plugin has sent.
     pub(crate) fn new(network: &str, identity: &str, since_unix: u64) -> Result<Self, PlumbingError> {
         if identity.is_empty() || identity.len() > MAX_IDENTITY_BYTES {
@@ -49,13 +52,13 @@ impl Tenant {
 
 /// A released address with its assignee.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Remembered {
+pub(crate) struct ReleasedAddress {
     pub(crate) address: IpAddr,
-    pub(crate) assignee: Tenant,
+    pub(crate) assignee: AddressAssignee,
     pub(crate) released_unix: u64,
 }
 
-impl Remembered {
+impl ReleasedAddress {
     /// The order in which addresses give way. Each counts as in use for as long again as its container had it, so a stream of
     /// short jobs displaces its own addresses and not that of a stopped database.
     pub(crate) fn rank(&self) -> u64 {
@@ -63,18 +66,18 @@ impl Remembered {
     }
 }
 
-fn addresses_of(remembered: &[Remembered]) -> Vec<IpAddr> {
+fn addresses_of(remembered: &[ReleasedAddress]) -> Vec<IpAddr> {
     remembered.iter().map(|known| known.address).collect()
 }
 
-/// The addresses that are forgotten because there are too many, from a list in the order of [`Remembered::rank`].
-pub(crate) fn surplus(remembered: &[Remembered]) -> Vec<IpAddr> {
+/// The addresses that are forgotten because there are too many, from a list in the order of [`ReleasedAddress::rank`].
+pub(crate) fn surplus(remembered: &[ReleasedAddress]) -> Vec<IpAddr> {
     addresses_of(&remembered[..remembered.len().saturating_sub(MAX_REMEMBERED)])
 }
 
 /// The addresses that any of `assignees` had, the latest first, each with the time since when.
-pub(crate) fn former_addresses(remembered: &[Remembered], assignees: &[Tenant]) -> Vec<(IpAddr, u64)> {
-    let mut own: Vec<&Remembered> =
+pub(crate) fn former_addresses(remembered: &[ReleasedAddress], assignees: &[AddressAssignee]) -> Vec<(IpAddr, u64)> {
+    let mut own: Vec<&ReleasedAddress> =
         remembered.iter().filter(|known| assignees.iter().any(|assignee| assignee.is(&known.assignee))).collect();
     own.sort_by_key(|known| std::cmp::Reverse((known.released_unix, known.assignee.since_unix)));
     own.into_iter().map(|known| (known.address, known.assignee.since_unix)).collect()
@@ -83,13 +86,13 @@ pub(crate) fn former_addresses(remembered: &[Remembered], assignees: &[Tenant]) 
 /// Adds a `former` address of each family that a grant lacks. A new block for it leaves out the `remembered` addresses of other
 /// networks. One that has since become another network's is passed over.
 pub(crate) fn recall(
-    space: &Space,
-    mut grant: Grant,
+    space: &AddressSpace,
+    mut grant: AddressGrant,
     network: &str,
     pool: &[Prefix],
     former: &[(IpAddr, u64)],
-    remembered: &[Remembered],
-) -> Grant {
+    remembered: &[ReleasedAddress],
+) -> AddressGrant {
     let is_released = |owner: &IpamOwner| matches!(owner, IpamOwner::Cooling(..) | IpamOwner::Proxy);
     for (address, _) in former {
         let has_family = grant.addresses.iter().any(|given| given.is_ipv4() == address.is_ipv4());
@@ -97,7 +100,7 @@ pub(crate) fn recall(
             continue;
         }
 
-        let mut view = Space { supply: Supply::Pieces, ..space.clone() };
+        let mut view = AddressSpace { supply: BlockSupply::Pieces, ..space.clone() };
         view.taken.remove(address);
         // The network may have lost its block, in which its other containers' addresses are still cooling down.
         let cooling = view.taken.iter().filter(|(_, owner)| matches!(owner, IpamOwner::Cooling(..)));
@@ -113,22 +116,29 @@ pub(crate) fn recall(
 /// Checks requested addresses. A new block for them leaves out the `remembered` addresses of other networks, if it can.
 ///
 /// # Errors
-/// Those of [`Space::claim`].
+/// Those of [`AddressSpace::claim`].
 pub(crate) fn claim(
-    space: &Space,
+    space: &AddressSpace,
     network: &str,
     pool: &[Prefix],
     requested: &[IpAddr],
-    remembered: &[Remembered],
-) -> Result<Grant, PlumbingError> {
+    remembered: &[ReleasedAddress],
+) -> Result<AddressGrant, PlumbingError> {
     let plain = space.claim(network, pool, requested)?;
-    let is_others = |known: &&Remembered| known.assignee.network != network && !requested.contains(&known.address);
-    let careful = Space { supply: Supply::Pieces, ..withholding(space, network, remembered.iter().filter(is_others)) };
+    let is_others = |known: &&ReleasedAddress| known.assignee.network != network && !requested.contains(&known.address);
+    let careful = AddressSpace {
+        supply: BlockSupply::Pieces,
+        ..withholding(space, network, remembered.iter().filter(is_others))
+    };
     Ok(careful.claim(network, pool, requested).unwrap_or(plain))
 }
 
 /// A space in which a network cannot get these addresses. A new block of its own may lie around those of its containers.
-fn withholding<'a>(space: &Space, network: &str, remembered: impl Iterator<Item = &'a Remembered>) -> Space {
+fn withholding<'a>(
+    space: &AddressSpace,
+    network: &str,
+    remembered: impl Iterator<Item = &'a ReleasedAddress>,
+) -> AddressSpace {
     let mut narrowed = space.clone();
     for known in remembered {
         if !matches!(space.taken.get(&known.address), None | Some(IpamOwner::Cooling(..))) {
@@ -149,16 +159,16 @@ fn withholding<'a>(space: &Space, network: &str, remembered: impl Iterator<Item 
 /// # Errors
 /// Those of `allocate` on a host that remembers nothing.
 pub(crate) fn spare(
-    space: &Space,
+    space: &AddressSpace,
     network: &str,
-    remembered: &[Remembered],
-    allocate: impl Fn(&Space) -> Result<Grant, PlumbingError>,
-) -> Result<Grant, PlumbingError> {
+    remembered: &[ReleasedAddress],
+    allocate: impl Fn(&AddressSpace) -> Result<AddressGrant, PlumbingError>,
+) -> Result<AddressGrant, PlumbingError> {
     let plain = allocate(space)?;
-    let is_touched = |known: &&Remembered| {
+    let is_touched = |known: &&ReleasedAddress| {
         plain.addresses.contains(&known.address) || plain.carved.iter().any(|block| block.contains(known.address))
     };
-    let touched: Vec<&Remembered> = remembered.iter().filter(is_touched).collect();
+    let touched: Vec<&ReleasedAddress> = remembered.iter().filter(is_touched).collect();
     if touched.is_empty() {
         return Ok(plain);
     }
@@ -188,14 +198,14 @@ pub(crate) fn spare(
 }
 
 /// Whether a grant needs no more blocks than the plain one, and ends no other cooldown.
-fn costs_no_more(space: &Space, grant: &Grant, plain: &Grant) -> bool {
+fn costs_no_more(space: &AddressSpace, grant: &AddressGrant, plain: &AddressGrant) -> bool {
     let is_fine = |address: &IpAddr| {
         // The default network has no blocks, but an address in an unused part of the prefix keeps a network from getting that part.
         let is_outside_blocks = grant.carved.is_empty() && space.network_of(*address) == DEFAULT_NETWORK;
         let spoils_block = is_outside_blocks && !space.shares_block(*address, &plain.addresses);
         plain.addresses.contains(address) || !(space.taken.contains_key(address) || spoils_block)
     };
-    let lengths = |grant: &Grant| grant.carved.iter().map(|block| block.len()).collect::<Vec<_>>();
+    let lengths = |grant: &AddressGrant| grant.carved.iter().map(|block| block.len()).collect::<Vec<_>>();
     lengths(grant) == lengths(plain) && grant.freed.len() <= plain.freed.len() && grant.addresses.iter().all(is_fine)
 }
 
@@ -209,18 +219,23 @@ mod tests {
         IpAddr::from([10, 42, 1, last])
     }
 
-    fn host() -> Space {
-        Space { own: vec!["10.42.1.0/24".parse().unwrap()], ..Space::default() }
+    fn host() -> AddressSpace {
+        AddressSpace { own: vec!["10.42.1.0/24".parse().unwrap()], ..AddressSpace::default() }
     }
 
-    fn give(space: &Space, network: &str, remembered: impl IntoIterator<Item = u8>) -> Grant {
+    fn give(space: &AddressSpace, network: &str, remembered: impl IntoIterator<Item = u8>) -> AddressGrant {
         give_beside(space, network, network, remembered)
     }
 
-    fn give_beside(space: &Space, network: &str, former: &str, remembered: impl IntoIterator<Item = u8>) -> Grant {
-        let assignee = Tenant::new(former, "a", 0).unwrap();
-        let known = |last| Remembered { address: ip(last), assignee: assignee.clone(), released_unix: 0 };
-        let remembered: Vec<Remembered> = remembered.into_iter().map(known).collect();
+    fn give_beside(
+        space: &AddressSpace,
+        network: &str,
+        former: &str,
+        remembered: impl IntoIterator<Item = u8>,
+    ) -> AddressGrant {
+        let assignee = AddressAssignee::new(former, "a", 0).unwrap();
+        let known = |last| ReleasedAddress { address: ip(last), assignee: assignee.clone(), released_unix: 0 };
+        let remembered: Vec<ReleasedAddress> = remembered.into_iter().map(known).collect();
         spare(space, network, &remembered, |space| space.give(&BTreeSet::new(), |space| space.allocate(network, &[])))
             .unwrap()
     }
@@ -233,9 +248,12 @@ mod tests {
 
     #[test]
     fn full_block_gives_up_its_first_address_and_does_not_grow() {
-        let space = Space { blocks: vec![("web".into(), "10.42.1.224/27".parse().unwrap())], ..host() };
+        let space = AddressSpace { blocks: vec![("web".into(), "10.42.1.224/27".parse().unwrap())], ..host() };
         let elsewhere_first = [7, 240].into_iter().chain((224..255).filter(|last| *last != 240));
-        assert_eq!(give(&space, "web", elsewhere_first), Grant { addresses: vec![ip(240)], ..Grant::default() });
+        assert_eq!(
+            give(&space, "web", elsewhere_first),
+            AddressGrant { addresses: vec![ip(240)], ..AddressGrant::default() }
+        );
     }
 
     #[test]
@@ -271,8 +289,8 @@ mod tests {
     #[test]
     fn long_tenant_outlasts_later_short_ones() {
         let rank = |since_unix, released_unix| {
-            let assignee = Tenant::new("web", "a", since_unix).unwrap();
-            Remembered { address: ip(4), assignee, released_unix }.rank()
+            let assignee = AddressAssignee::new("web", "a", since_unix).unwrap();
+            ReleasedAddress { address: ip(4), assignee, released_unix }.rank()
         };
         assert!(rank(0, 86_400) > rank(90_000, 90_010));
         assert!(rank(100, 110) < rank(200, 210));

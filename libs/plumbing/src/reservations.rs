@@ -16,7 +16,10 @@ use serde::{Deserialize, Serialize};
 use crate::PlumbingError;
 use crate::ipam::IpamOwner;
 use crate::lease::{COOLDOWN, unix, write_durably};
-use crate::remembered::{Remembered, Tenant};
+use crate::remembered::{AddressAssignee, ReleasedAddress};
+
+#[doc(hidden)]
+pub use crate::former_names::reservations::*;
 
 const VERSION: u32 = 1;
 /// The kind of owner under which the addresses of devices are reserved, as in `device/laptop`.
@@ -35,7 +38,7 @@ pub enum ReservationState {
 
 /// One reserved address.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Reservation {
+pub struct AddressReservation {
     version: u32,
     /// The address.
     pub address: IpAddr,
@@ -50,7 +53,7 @@ pub struct Reservation {
     network: Option<String>,
     /// The container that gets it back.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    tenant: Option<Tenant>,
+    tenant: Option<AddressAssignee>,
 }
 
 /// Returns the kind of an owner: the word before the slash.
@@ -62,7 +65,7 @@ fn kind(owner: &str) -> &str {
 #[derive(Debug)]
 pub struct PluginReservations {
     directory: PathBuf,
-    known: BTreeMap<IpAddr, Reservation>,
+    known: BTreeMap<IpAddr, AddressReservation>,
 }
 
 impl PluginReservations {
@@ -164,10 +167,10 @@ impl PluginReservations {
         &mut self,
         address: IpAddr,
         owner: &str,
-        tenant: Option<Tenant>,
+        tenant: Option<AddressAssignee>,
         now: SystemTime,
     ) -> Result<HeldAddress, PlumbingError> {
-        self.save(Reservation {
+        self.save(AddressReservation {
             version: VERSION,
             address,
             owner: owner.to_owned(),
@@ -187,11 +190,13 @@ impl PluginReservations {
     pub fn assign_network(&mut self, owner: &str, network: &str) -> Result<(), PlumbingError> {
         let owned =
             self.known.values().filter(|entry| entry.state == ReservationState::Reserved && entry.owner == owner);
-        let owned: Vec<Reservation> = owned.cloned().collect();
+        let owned: Vec<AddressReservation> = owned.cloned().collect();
         if owned.iter().any(|entry| entry.network.is_some()) {
             return Ok(());
         }
-        owned.into_iter().try_for_each(|entry| self.save(Reservation { network: Some(network.to_owned()), ..entry }))
+        owned
+            .into_iter()
+            .try_for_each(|entry| self.save(AddressReservation { network: Some(network.to_owned()), ..entry }))
     }
 
     /// Returns the networks for which owners were assigned parts of prefixes. They keep their blocks, because containers return to
@@ -215,16 +220,16 @@ impl PluginReservations {
         &mut self,
         address: IpAddr,
         owner: &str,
-        user: Option<Tenant>,
+        user: Option<AddressAssignee>,
         now: SystemTime,
     ) -> Result<bool, PlumbingError> {
         let entry =
             self.known.get(&address).filter(|entry| entry.state == ReservationState::Reserved && entry.owner == owner);
         let Some(mut entry) = entry.cloned() else { return Ok(false) };
         if let Some(user) = user.filter(|user| !entry.tenant.as_ref().is_some_and(|assignee| assignee.is(user))) {
-            entry.tenant = Some(Tenant { since_unix: entry.changed_unix, ..user });
+            entry.tenant = Some(AddressAssignee { since_unix: entry.changed_unix, ..user });
         }
-        self.save(Reservation { state: ReservationState::Cooling, changed_unix: unix(now), ..entry })?;
+        self.save(AddressReservation { state: ReservationState::Cooling, changed_unix: unix(now), ..entry })?;
         Ok(true)
     }
 
@@ -233,13 +238,13 @@ impl PluginReservations {
     /// # Errors
     /// When a file cannot be removed or written.
     pub fn expire(&mut self, now: SystemTime) -> Result<Vec<IpAddr>, PlumbingError> {
-        let ahead: Vec<Reservation> =
+        let ahead: Vec<AddressReservation> =
             self.known.values().filter(|entry| entry.changed_unix > unix(now)).cloned().collect();
         for entry in ahead {
-            self.save(Reservation { changed_unix: unix(now), ..entry })?;
+            self.save(AddressReservation { changed_unix: unix(now), ..entry })?;
         }
-        let age = |entry: &Reservation| unix(now).saturating_sub(entry.changed_unix);
-        let is_over = |entry: &&Reservation| {
+        let age = |entry: &AddressReservation| unix(now).saturating_sub(entry.changed_unix);
+        let is_over = |entry: &&AddressReservation| {
             entry.state == ReservationState::Cooling && entry.tenant.is_none() && age(entry) >= COOLDOWN.as_secs()
         };
         let over: Vec<IpAddr> = self.known.values().filter(is_over).map(|entry| entry.address).collect();
@@ -250,9 +255,9 @@ impl PluginReservations {
     }
 
     /// Lists the released addresses that have an assignee.
-    pub(crate) fn remembered(&self) -> impl Iterator<Item = Remembered> {
+    pub(crate) fn remembered(&self) -> impl Iterator<Item = ReleasedAddress> {
         self.known.values().filter(|entry| entry.state == ReservationState::Cooling).filter_map(|entry| {
-            Some(Remembered {
+            Some(ReleasedAddress {
                 address: entry.address,
                 assignee: entry.tenant.clone()?,
                 released_unix: entry.changed_unix,
@@ -262,7 +267,7 @@ impl PluginReservations {
 
     /// Returns the name of the device for each address that is reserved for one.
     pub(crate) fn of_devices(&self) -> BTreeMap<IpAddr, String> {
-        let device = |entry: &Reservation| match entry.owner.split_once('/') {
+        let device = |entry: &AddressReservation| match entry.owner.split_once('/') {
             Some((DEVICE_OWNER, name)) => Some((entry.address, name.to_owned())),
             _ => None,
         };
@@ -282,7 +287,7 @@ impl PluginReservations {
             .collect()
     }
 
-    fn save(&mut self, entry: Reservation) -> Result<(), PlumbingError> {
+    fn save(&mut self, entry: AddressReservation) -> Result<(), PlumbingError> {
         let bytes = serde_json::to_vec_pretty(&entry).expect("a reservation serialises");
         write_durably(&self.path(entry.address), &bytes)?;
         self.known.insert(entry.address, entry);
@@ -294,10 +299,10 @@ impl PluginReservations {
     }
 }
 
-fn read(path: &Path) -> Result<Reservation, PlumbingError> {
+fn read(path: &Path) -> Result<AddressReservation, PlumbingError> {
     let bytes = fs::read(path).map_err(PlumbingError::file("read", path))?;
     let format = |why: String| PlumbingError::StateFormat { path: path.to_owned(), why };
-    let entry: Reservation = serde_json::from_slice(&bytes).map_err(|error| format(error.to_string()))?;
+    let entry: AddressReservation = serde_json::from_slice(&bytes).map_err(|error| format(error.to_string()))?;
     if entry.version > VERSION {
         return Err(format(format!("version {} is newer than {VERSION}", entry.version)));
     }

@@ -23,11 +23,11 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 
 use crate::attachment::LocalAttachments;
 use crate::lease::{Lease, OwnLabels};
-use crate::plumber::{OwnNetworks, Plumber, Reconciled, Scope};
+use crate::plumber::{OwnNetworks, Plumber, ReconcileOutcome, ReconcileScope};
 use crate::ports::table::OwnServer;
 use crate::protected::ProtectedNetworks;
 use crate::tables::edge::EdgeRules;
-use crate::watch::{self, Change};
+use crate::watch::{self, KernelChange};
 use crate::{LearnedRoutes, PlumbingConfig, PlumbingError, TeardownErrors};
 
 /// The interval of the periodic full reconcile.
@@ -55,30 +55,31 @@ const IDLE_DELAY: Duration = Duration::from_millis(200);
 /// The most endpoints prepared in one batch.
 const MAX_BATCH: usize = 16;
 
-type Reply<T> = oneshot::Sender<T>;
+type CommandReply<T> = oneshot::Sender<T>;
 
 /// A request with its container's identity, if the plugin has named one.
-type Identified = (EndpointRequest, Option<String>);
+type IdentifiedRequest = (EndpointRequest, Option<String>);
 
 /// Work for the thread, which answers its caller itself.
-type Job = Box<dyn for<'a> FnOnce(&'a mut Plumber, &'a Outputs) -> Pin<Box<dyn Future<Output = ()> + 'a>> + Send>;
+type PlumberJob =
+    Box<dyn for<'a> FnOnce(&'a mut Plumber, &'a PlumbingOutputs) -> Pin<Box<dyn Future<Output = ()> + 'a>> + Send>;
 
-enum Command {
-    Apply(Desired),
+enum PlumberCommand {
+    Apply(DesiredState),
     /// Separate from other jobs, so that queued requests can be batched.
-    Prepare(Identified, Reply<Result<Lease, PlumbingError>>),
-    Run(Job),
+    Prepare(IdentifiedRequest, CommandReply<Result<Lease, PlumbingError>>),
+    Run(PlumberJob),
     /// A job that changes nothing, and so does not put idle work off.
-    Read(Job),
-    /// Stop changing the host until [`Command::Serve`].
-    Hold(Reply<()>),
-    Serve(Vec<OwnServer>, Reply<()>),
-    Stop(Reply<Result<(), TeardownErrors>>),
+    Read(PlumberJob),
+    /// Stop changing the host until [`PlumberCommand::Serve`].
+    Hold(CommandReply<()>),
+    Serve(Vec<OwnServer>, CommandReply<()>),
+    Stop(CommandReply<Result<(), TeardownErrors>>),
 }
 
 /// How the thread begins.
 #[derive(Debug, Clone)]
-pub enum Beginning {
+pub enum PlumbingStartMode {
     /// It reconciles once, with this policy between containers and the host.
     Reconcile(Box<HostPolicy>),
     /// It only reads the host until [`PlumbingHandle::serve`], because a predecessor keeps that up to date. The kernel has the rules for
@@ -88,7 +89,7 @@ pub enum Beginning {
 
 /// The desired state of the host, apart from its endpoints.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Desired {
+pub struct DesiredState {
     /// The overlay's destinations.
     pub routes: LearnedRoutes,
     /// The policy between containers and this host.
@@ -97,7 +98,7 @@ pub struct Desired {
 
 /// The packet path's view of this host's links with the outside.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Openings {
+pub struct HostBoundary {
     /// The published ports.
     pub published: PublishedPortTable,
     /// The host's own networks, which no peer may take over.
@@ -111,9 +112,9 @@ pub struct Openings {
 /// A handle to the plumbing thread; clones share it. Dropping all handles ends the thread and leaves the host as it is.
 #[derive(Debug, Clone)]
 pub struct PlumbingHandle {
-    commands: mpsc::Sender<Command>,
+    commands: mpsc::Sender<PlumberCommand>,
     problems: Arc<Mutex<Vec<Problem>>>,
-    openings: watched::Receiver<Openings>,
+    openings: watched::Receiver<HostBoundary>,
     names: watched::Receiver<ContainerNames>,
     labels: watched::Receiver<Arc<OwnLabels>>,
     attachments: watched::Receiver<LocalAttachments>,
@@ -125,9 +126,9 @@ pub struct PlumbingHandle {
 }
 
 /// The state that the thread publishes to its handles.
-struct Outputs {
+struct PlumbingOutputs {
     problems: Arc<Mutex<Vec<Problem>>>,
-    openings: watched::Sender<Openings>,
+    openings: watched::Sender<HostBoundary>,
     names: watched::Sender<ContainerNames>,
     labels: watched::Sender<Arc<OwnLabels>>,
     attachments: watched::Sender<LocalAttachments>,
@@ -145,8 +146,8 @@ struct Outputs {
 /// When netlink, the leases or the saved settings cannot be opened.
 pub async fn start(
     config: PlumbingConfig,
-    mode: Beginning,
-) -> Result<(PlumbingHandle, Reconciled, JoinHandle<()>), PlumbingError> {
+    mode: PlumbingStartMode,
+) -> Result<(PlumbingHandle, ReconcileOutcome, JoinHandle<()>), PlumbingError> {
     start_with_services(config, mode, Vec::new()).await
 }
 
@@ -156,13 +157,13 @@ pub async fn start(
 /// Those of [`start`].
 pub async fn start_with_services(
     config: PlumbingConfig,
-    mode: Beginning,
+    mode: PlumbingStartMode,
     service_ranges: Vec<Prefix>,
-) -> Result<(PlumbingHandle, Reconciled, JoinHandle<()>), PlumbingError> {
+) -> Result<(PlumbingHandle, ReconcileOutcome, JoinHandle<()>), PlumbingError> {
     let (commands, inbox) = mpsc::channel(QUEUE);
     let (ready, opened) = oneshot::channel();
     let problems = Arc::new(Mutex::new(Vec::new()));
-    let (send_openings, openings) = watched::channel(Openings::default());
+    let (send_openings, openings) = watched::channel(HostBoundary::default());
     let (send_names, names) = watched::channel(ContainerNames::new());
     let (send_internal_addresses, internal_addresses) = watched::channel(BTreeSet::new());
     let (send_labels, labels) = watched::channel(Arc::default());
@@ -170,7 +171,7 @@ pub async fn start_with_services(
     let (send_edge_rules, edge_rules) = watched::channel(Arc::default());
     let (send_firewall, firewall) = watched::channel(());
     let (send_shortcut, shortcut) = watched::channel(None);
-    let outputs = Outputs {
+    let outputs = PlumbingOutputs {
         shortcut: send_shortcut,
         problems: Arc::clone(&problems),
         openings: send_openings,
@@ -212,8 +213,8 @@ impl PlumbingHandle {
     /// Queues the desired state; false if the thread has ended or its queue is full. It is applied before any later
     /// call is answered.
     #[must_use]
-    pub fn try_apply(&self, desired: Desired) -> bool {
-        self.commands.try_send(Command::Apply(desired)).is_ok()
+    pub fn try_apply(&self, desired: DesiredState) -> bool {
+        self.commands.try_send(PlumberCommand::Apply(desired)).is_ok()
     }
 
     /// Runs `work` on the plumbing thread, after everything asked for so far. Watchers see its effects before it returns.
@@ -225,7 +226,7 @@ impl PlumbingHandle {
         work: impl AsyncFnOnce(&mut Plumber) -> Result<T, PlumbingError> + Send + 'static,
     ) -> Result<T, PlumbingError> {
         self.send(|reply| {
-            Command::Run(Box::new(move |plumber, outputs| {
+            PlumberCommand::Run(Box::new(move |plumber, outputs| {
                 Box::pin(async move {
                     let outcome = work(plumber).await;
                     outputs.publish(plumber);
@@ -246,7 +247,7 @@ impl PlumbingHandle {
         read: impl FnOnce(&Plumber) -> T + Send + 'static,
     ) -> Result<T, PlumbingError> {
         self.send(|reply| {
-            Command::Read(Box::new(move |plumber, _| Box::pin(async move { drop(reply.send(read(plumber))) })))
+            PlumberCommand::Read(Box::new(move |plumber, _| Box::pin(async move { drop(reply.send(read(plumber))) })))
         })
         .await
     }
@@ -257,7 +258,7 @@ impl PlumbingHandle {
     /// As there, or when the thread has ended.
     pub async fn kernel_tunnels(&self) -> Result<BTreeMap<String, String>, PlumbingError> {
         self.send(|reply| {
-            Command::Read(Box::new(move |plumber, _| {
+            PlumberCommand::Read(Box::new(move |plumber, _| {
                 Box::pin(async move { drop(reply.send(plumber.kernel_tunnels().await)) })
             }))
         })
@@ -269,7 +270,7 @@ impl PlumbingHandle {
     /// # Errors
     /// When the thread has ended.
     pub async fn hold(&self) -> Result<(), PlumbingError> {
-        self.send(Command::Hold).await
+        self.send(PlumberCommand::Hold).await
     }
 
     /// Leads containers' queries to these servers, and ends a hold.
@@ -277,7 +278,7 @@ impl PlumbingHandle {
     /// # Errors
     /// When the thread has ended.
     pub async fn serve(&self, servers: Vec<OwnServer>) -> Result<(), PlumbingError> {
-        self.send(|reply| Command::Serve(servers, reply)).await
+        self.send(|reply| PlumberCommand::Serve(servers, reply)).await
     }
 
     /// Waits until everything asked for so far is done.
@@ -292,11 +293,11 @@ impl PlumbingHandle {
     ///
     /// # Errors
     /// When the thread has ended.
-    pub async fn reconcile(&self) -> Result<Reconciled, PlumbingError> {
+    pub async fn reconcile(&self) -> Result<ReconcileOutcome, PlumbingError> {
         self.send(|reply| {
-            Command::Run(Box::new(move |plumber, outputs| {
+            PlumberCommand::Run(Box::new(move |plumber, outputs| {
                 Box::pin(async move {
-                    drop(reply.send(reconcile(plumber, Scope::Everything, outputs).await));
+                    drop(reply.send(reconcile(plumber, ReconcileScope::Everything, outputs).await));
                 })
             }))
         })
@@ -320,12 +321,12 @@ impl PlumbingHandle {
         request: EndpointRequest,
         identity: Option<String>,
     ) -> Result<Lease, PlumbingError> {
-        self.send(|reply| Command::Prepare((request, identity), reply)).await?
+        self.send(|reply| PlumberCommand::Prepare((request, identity), reply)).await?
     }
 
     /// Watches the published ports and the host's own networks.
     #[must_use]
-    pub fn openings(&self) -> watched::Receiver<Openings> {
+    pub fn openings(&self) -> watched::Receiver<HostBoundary> {
         self.openings.clone()
     }
 
@@ -383,10 +384,10 @@ impl PlumbingHandle {
     /// # Errors
     /// Every step that failed.
     pub async fn stop(&self) -> Result<(), TeardownErrors> {
-        self.send(Command::Stop).await.map_err(|error| TeardownErrors(vec![error]))?
+        self.send(PlumberCommand::Stop).await.map_err(|error| TeardownErrors(vec![error]))?
     }
 
-    async fn send<T>(&self, command: impl FnOnce(Reply<T>) -> Command) -> Result<T, PlumbingError> {
+    async fn send<T>(&self, command: impl FnOnce(CommandReply<T>) -> PlumberCommand) -> Result<T, PlumbingError> {
         let (reply, answer) = oneshot::channel();
         self.commands.send(command(reply)).await.map_err(|_| PlumbingError::Stopped)?;
         answer.await.map_err(|_| PlumbingError::Stopped)
@@ -395,11 +396,11 @@ impl PlumbingHandle {
 
 async fn serve(
     config: PlumbingConfig,
-    mode: Beginning,
+    mode: PlumbingStartMode,
     service_ranges: &[Prefix],
-    mut inbox: mpsc::Receiver<Command>,
-    ready: Reply<Result<(Reconciled, OwnNetworks), PlumbingError>>,
-    outputs: &Outputs,
+    mut inbox: mpsc::Receiver<PlumberCommand>,
+    ready: CommandReply<Result<(ReconcileOutcome, OwnNetworks), PlumbingError>>,
+    outputs: &PlumbingOutputs,
 ) {
     let (changes, mut changed) = mpsc::channel(4);
     let mut firewall = outputs.firewall.subscribe();
@@ -412,13 +413,13 @@ async fn serve(
     plumber.adopt_routes().await;
     plumber.adopt_virtuals(service_ranges);
     let first = match &mode {
-        Beginning::Reconcile(policy) => {
+        PlumbingStartMode::Reconcile(policy) => {
             plumber.set_host_policy(policy);
-            let first = reconcile(&mut plumber, Scope::Everything, outputs).await;
+            let first = reconcile(&mut plumber, ReconcileScope::Everything, outputs).await;
             plumber.cache_table_listings();
             first
         }
-        Beginning::Held(edge_addresses) => {
+        PlumbingStartMode::Held(edge_addresses) => {
             let first = plumber.scan_host(edge_addresses.clone()).await;
             outputs.publish(&plumber);
             first
@@ -428,7 +429,9 @@ async fn serve(
         return;
     }
     let mut applied = None;
-    if matches!(mode, Beginning::Held(_)) && hold(&mut plumber, &mut inbox, &mut applied, outputs).await.is_break() {
+    if matches!(mode, PlumbingStartMode::Held(_))
+        && hold(&mut plumber, &mut inbox, &mut applied, outputs).await.is_break()
+    {
         return;
     }
     let mut full = interval(FULL_CHECK);
@@ -437,7 +440,7 @@ async fn serve(
     let mut last = Instant::now();
     // The time of the last request.
     let mut asked = last;
-    let mut pending: Option<(Instant, Scope)> = None;
+    let mut pending: Option<(Instant, ReconcileScope)> = None;
     // The retry delay while links wait for their tables, since `nft` may fail only at the start. It doubles until the
     // full check comes first.
     let mut retry_after = MIN_GAP;
@@ -448,17 +451,17 @@ async fn serve(
         let quiet = plumber.idle_work_not_before().map_or(asked + IDLE_DELAY, |at| (asked + IDLE_DELAY).max(at.into()));
         tokio::select! {
             command = inbox.recv() => {
-                if !matches!(command, Some(Command::Read(_))) {
+                if !matches!(command, Some(PlumberCommand::Read(_))) {
                     asked = Instant::now();
                 }
                 let Some(command) = command else { return };
                 let next = match command {
-                    Command::Prepare(request, reply) => prepare_batch(&mut plumber, (request, reply), &mut inbox, outputs).await,
+                    PlumberCommand::Prepare(request, reply) => prepare_batch(&mut plumber, (request, reply), &mut inbox, outputs).await,
                     other => Some(other),
                 };
                 match next {
-                    Some(Command::Stop(reply)) => return drop(reply.send(plumber.remove_all().await)),
-                    Some(Command::Hold(reply)) => {
+                    Some(PlumberCommand::Stop(reply)) => return drop(reply.send(plumber.remove_all().await)),
+                    Some(PlumberCommand::Hold(reply)) => {
                         let _ = reply.send(());
                         if hold(&mut plumber, &mut inbox, &mut applied, outputs).await.is_break() {
                             return;
@@ -469,18 +472,18 @@ async fn serve(
                 }
             }
             Some(change) = changed.recv() => {
-                if change == Change::HostRoutes && !plumber.depends_on_host_routes() {
+                if change == KernelChange::HostRoutes && !plumber.depends_on_host_routes() {
                     continue;
                 }
-                if change == Change::ForeignRules {
+                if change == KernelChange::ForeignRules {
                     let gap = if plumber.has_firewall_problems() { FOREIGN_GAP } else { FOREIGN_GAP_WITHOUT_PROBLEMS };
                     let at = Instant::now() + gap;
                     recheck = Some(recheck.map_or(at, |planned| planned.min(at)));
                     continue;
                 }
-                let scope = if change == Change::Nft { Scope::Everything } else { Scope::Routing };
+                let scope = if change == KernelChange::Nft { ReconcileScope::Everything } else { ReconcileScope::Routing };
                 pending = Some(match pending {
-                    Some((at, Scope::Routing)) => (at, scope),
+                    Some((at, ReconcileScope::Routing)) => (at, scope),
                     Some(already) => already,
                     None => ((Instant::now() + DEBOUNCE).max(last + MIN_GAP), scope),
                 });
@@ -489,12 +492,12 @@ async fn serve(
                 do_idle_work(&mut plumber, &mut firewall, outputs);
             }
             () = sleep_until(due), if pending.is_some() => {
-                let scope = pending.take().map_or(Scope::Everything, |(_, scope)| scope);
+                let scope = pending.take().map_or(ReconcileScope::Everything, |(_, scope)| scope);
                 reconcile(&mut plumber, scope, outputs).await;
                 last = Instant::now();
             }
             () = sleep_until(last + retry_after), if plumber.has_unguarded() => {
-                reconcile(&mut plumber, Scope::Routing, outputs).await;
+                reconcile(&mut plumber, ReconcileScope::Routing, outputs).await;
                 last = Instant::now();
                 retry_after *= 2;
             }
@@ -505,14 +508,14 @@ async fn serve(
             _ = full.tick() => {
                 pending = None;
                 do_idle_work(&mut plumber, &mut firewall, outputs);
-                reconcile(&mut plumber, Scope::Everything, outputs).await;
+                reconcile(&mut plumber, ReconcileScope::Everything, outputs).await;
                 last = Instant::now();
             }
         }
     }
 }
 
-fn do_idle_work(plumber: &mut Plumber, firewall: &mut watched::Receiver<()>, outputs: &Outputs) {
+fn do_idle_work(plumber: &mut Plumber, firewall: &mut watched::Receiver<()>, outputs: &PlumbingOutputs) {
     if firewall.borrow_and_update().has_changed() {
         plumber.note_firewall_change();
     }
@@ -523,25 +526,25 @@ fn do_idle_work(plumber: &mut Plumber, firewall: &mut watched::Receiver<()>, out
 /// Changes nothing on the host until it is told to serve, and then catches up. Breaks if the thread is to end instead.
 async fn hold(
     plumber: &mut Plumber,
-    inbox: &mut mpsc::Receiver<Command>,
-    applied: &mut Option<Desired>,
-    outputs: &Outputs,
+    inbox: &mut mpsc::Receiver<PlumberCommand>,
+    applied: &mut Option<DesiredState>,
+    outputs: &PlumbingOutputs,
 ) -> ControlFlow<()> {
     let mut waiting = Vec::new();
     let (servers, reply) = loop {
         match inbox.recv().await {
             // The host belongs to another daemon, so nothing is removed.
             None => return ControlFlow::Break(()),
-            Some(Command::Stop(reply)) => {
+            Some(PlumberCommand::Stop(reply)) => {
                 let _ = reply.send(Ok(()));
                 return ControlFlow::Break(());
             }
-            Some(Command::Serve(servers, reply)) => break (servers, reply),
-            Some(Command::Apply(desired)) => _ = set_desired(plumber, desired, applied),
-            Some(Command::Read(job)) => job(plumber, outputs).await,
-            Some(Command::Hold(reply)) => _ = reply.send(()),
+            Some(PlumberCommand::Serve(servers, reply)) => break (servers, reply),
+            Some(PlumberCommand::Apply(desired)) => _ = set_desired(plumber, desired, applied),
+            Some(PlumberCommand::Read(job)) => job(plumber, outputs).await,
+            Some(PlumberCommand::Hold(reply)) => _ = reply.send(()),
             // No request is served meanwhile, so only a policy to validate waits here.
-            Some(command @ (Command::Run(_) | Command::Prepare(..))) => waiting.push(command),
+            Some(command @ (PlumberCommand::Run(_) | PlumberCommand::Prepare(..))) => waiting.push(command),
         }
     };
     let outcome = plumber.take_host(servers).await;
@@ -558,14 +561,14 @@ async fn hold(
 /// Returns the command that ended the batch.
 async fn prepare_batch(
     plumber: &mut Plumber,
-    first: (Identified, Reply<Result<Lease, PlumbingError>>),
-    inbox: &mut mpsc::Receiver<Command>,
-    outputs: &Outputs,
-) -> Option<Command> {
+    first: (IdentifiedRequest, CommandReply<Result<Lease, PlumbingError>>),
+    inbox: &mut mpsc::Receiver<PlumberCommand>,
+    outputs: &PlumbingOutputs,
+) -> Option<PlumberCommand> {
     let (mut waiting, mut next) = (vec![first], None);
     while waiting.len() < MAX_BATCH && next.is_none() {
         match inbox.try_recv() {
-            Ok(Command::Prepare(request, reply)) => waiting.push((request, reply)),
+            Ok(PlumberCommand::Prepare(request, reply)) => waiting.push((request, reply)),
             Ok(other) => next = Some(other),
             Err(_) => break,
         }
@@ -575,7 +578,7 @@ async fn prepare_batch(
 }
 
 /// Sets only the parts that changed, so that new routes do not undo a policy under validation. Returns the scope of the reconcile that is due.
-fn set_desired(plumber: &mut Plumber, desired: Desired, applied: &mut Option<Desired>) -> Scope {
+fn set_desired(plumber: &mut Plumber, desired: DesiredState, applied: &mut Option<DesiredState>) -> ReconcileScope {
     let has_new_routes = applied.as_ref().is_none_or(|applied| applied.routes != desired.routes);
     if has_new_routes {
         plumber.set_routes(desired.routes.clone());
@@ -584,14 +587,14 @@ fn set_desired(plumber: &mut Plumber, desired: Desired, applied: &mut Option<Des
         plumber.set_host_policy(&desired.host_policy);
     }
     *applied = Some(desired);
-    if has_new_routes { Scope::Routing } else { Scope::Changes }
+    if has_new_routes { ReconcileScope::Routing } else { ReconcileScope::Changes }
 }
 
 /// Prepares a batch of endpoints, and answers each caller.
 async fn prepare(
     plumber: &mut Plumber,
-    waiting: Vec<(Identified, Reply<Result<Lease, PlumbingError>>)>,
-    outputs: &Outputs,
+    waiting: Vec<(IdentifiedRequest, CommandReply<Result<Lease, PlumbingError>>)>,
+    outputs: &PlumbingOutputs,
 ) {
     let (requests, replies): (Vec<_>, Vec<_>) = waiting.into_iter().unzip();
     let (outcomes, problems) = plumber.prepare_identified(&requests).await;
@@ -604,9 +607,9 @@ async fn prepare(
     }
 }
 
-async fn reconcile(plumber: &mut Plumber, scope: Scope, outputs: &Outputs) -> Reconciled {
+async fn reconcile(plumber: &mut Plumber, scope: ReconcileScope, outputs: &PlumbingOutputs) -> ReconcileOutcome {
     // A table without a listing is installed again.
-    if scope == Scope::Everything && !outputs.is_tampered.swap(false, Ordering::Relaxed) {
+    if scope == ReconcileScope::Everything && !outputs.is_tampered.swap(false, Ordering::Relaxed) {
         plumber.cache_table_listings();
     }
     let outcome = plumber.reconcile(scope).await;
@@ -618,25 +621,30 @@ async fn reconcile(plumber: &mut Plumber, scope: Scope, outputs: &Outputs) -> Re
     outcome
 }
 
-async fn handle(plumber: &mut Plumber, command: Command, applied: &mut Option<Desired>, outputs: &Outputs) {
+async fn handle(
+    plumber: &mut Plumber,
+    command: PlumberCommand,
+    applied: &mut Option<DesiredState>,
+    outputs: &PlumbingOutputs,
+) {
     match command {
-        Command::Apply(desired) => {
+        PlumberCommand::Apply(desired) => {
             let scope = set_desired(plumber, desired, applied);
             reconcile(plumber, scope, outputs).await;
         }
-        Command::Serve(servers, reply) => {
+        PlumberCommand::Serve(servers, reply) => {
             plumber.set_servers(servers).await;
             outputs.publish(plumber);
             let _ = reply.send(());
         }
-        Command::Prepare(request, reply) => prepare(plumber, vec![(request, reply)], outputs).await,
-        Command::Run(job) | Command::Read(job) => job(plumber, outputs).await,
+        PlumberCommand::Prepare(request, reply) => prepare(plumber, vec![(request, reply)], outputs).await,
+        PlumberCommand::Run(job) | PlumberCommand::Read(job) => job(plumber, outputs).await,
         // The loop handles these.
-        Command::Hold(_) | Command::Stop(_) => {}
+        PlumberCommand::Hold(_) | PlumberCommand::Stop(_) => {}
     }
 }
 
-impl Outputs {
+impl PlumbingOutputs {
     fn set_problems(&self, problems: &[Problem]) {
         let mut known = self.problems.lock().unwrap_or_else(PoisonError::into_inner);
         for problem in problems.iter().filter(|problem| !known.contains(problem)) {
@@ -649,7 +657,7 @@ impl Outputs {
     fn publish(&self, plumber: &Plumber) {
         send_if_changed(
             &self.openings,
-            Openings {
+            HostBoundary {
                 published: plumber.openings(),
                 protected: plumber.protected().clone(),
                 addresses: plumber.underlay_addresses().to_vec(),

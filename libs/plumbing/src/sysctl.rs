@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::forwarding::FOR_OVERLAY;
 use self::forwarding::{FOR_ALL, OFF};
-use crate::desired::{Family, uses};
+use crate::desired::{IpFamily, uses};
 use crate::endpoint::is_link_name;
 use crate::error::problem;
 use crate::lease::write_durably;
@@ -30,7 +30,7 @@ const ARP_NEVER: u8 = 8;
 const KEPT_FORWARDING: &str = "/etc/sysctl.d/61-overlayd-forwarding.conf";
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct Undo {
+struct SysctlUndoFile {
     version: u32,
     old: BTreeMap<String, String>,
 }
@@ -46,7 +46,7 @@ pub fn root() -> PathBuf {
 pub struct Sysctl {
     root: PathBuf,
     undo_file: PathBuf,
-    undo: Undo,
+    undo: SysctlUndoFile,
 }
 
 impl Sysctl {
@@ -67,7 +67,7 @@ impl Sysctl {
         let undo = match fs::read(&undo_file) {
             Ok(bytes) => parse_undo(&undo_file, &bytes)?,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                Undo { version: VERSION, old: BTreeMap::new() }
+                SysctlUndoFile { version: VERSION, old: BTreeMap::new() }
             }
             Err(error) => return Err(PlumbingError::file("read", &undo_file)(error)),
         };
@@ -84,14 +84,14 @@ impl Sysctl {
     pub fn ensure(&mut self, config: &PlumbingConfig) -> (Vec<String>, Vec<Problem>) {
         let mut changes = Vec::new();
         let mut problems = Vec::new();
-        for family in Family::ALL.into_iter().filter(|family| uses(config, *family)) {
+        for family in IpFamily::ALL.into_iter().filter(|family| uses(config, *family)) {
             let switch = forwarding::key(family, "all");
             if self.get(&switch).as_deref() != Some(OFF) {
                 continue;
             }
 
             // With forwarding on, `accept_ra=1` means "ignore", and a host that relies on router advertisements would lose its route.
-            let advertised = if family == Family::V6 { self.advertised_interfaces(config) } else { Vec::new() };
+            let advertised = if family == IpFamily::V6 { self.advertised_interfaces(config) } else { Vec::new() };
             let mut results: Vec<_> = advertised.into_iter().map(|key| (self.set(&key, "2"), key, "2")).collect();
             // Kubernetes expects a node to forward everything.
             results.push(if config.is_node {
@@ -116,7 +116,7 @@ impl Sysctl {
                 format!("if nothing does, remove {KEPT_FORWARDING} and reboot; otherwise give that file another name"),
             ));
         }
-        if self.arp_ignore() == ARP_NEVER && uses(config, Family::V4) {
+        if self.arp_ignore() == ARP_NEVER && uses(config, IpFamily::V4) {
             problems.push(problem(
                 "ARP_IGNORE",
                 "arp_ignore is 8 for new interfaces",
@@ -128,7 +128,7 @@ impl Sysctl {
     }
 
     fn advertised_interfaces(&self, config: &PlumbingConfig) -> Vec<String> {
-        let mut names = self.interfaces(Family::V6);
+        let mut names = self.interfaces(IpFamily::V6);
         let ours = [&config.interface, &config.encapsulator];
         names.retain(|name| !matches!(name.as_str(), "all" | "default" | "lo") && !ours.contains(&name));
         // A container must never become this host's router.
@@ -196,7 +196,7 @@ impl Sysctl {
     /// asked for it since.
     pub fn restore(&mut self) -> Vec<PlumbingError> {
         let mut errors = Vec::new();
-        for family in Family::ALL {
+        for family in IpFamily::ALL {
             let switch = forwarding::key(family, "all");
             if self.get(&switch).as_deref() == Some(FOR_OVERLAY)
                 && let Err(error) = self.switch_forwarding(family, OFF)
@@ -206,7 +206,7 @@ impl Sysctl {
         }
 
         let mut old = std::mem::take(&mut self.undo.old);
-        let switch = forwarding::key(Family::V6, "all");
+        let switch = forwarding::key(IpFamily::V6, "all");
         if !old.contains_key(&switch) && self.get(&switch).as_deref() == Some(FOR_ALL) {
             // The interfaces would lose their routes.
             old.retain(|key, _| !key.ends_with("/accept_ra"));
@@ -240,9 +240,9 @@ impl Sysctl {
     }
 }
 
-fn parse_undo(path: &Path, bytes: &[u8]) -> Result<Undo, PlumbingError> {
+fn parse_undo(path: &Path, bytes: &[u8]) -> Result<SysctlUndoFile, PlumbingError> {
     let format = |why: String| PlumbingError::StateFormat { path: path.to_owned(), why };
-    let undo: Undo = serde_json::from_slice(bytes).map_err(|error| format(error.to_string()))?;
+    let undo: SysctlUndoFile = serde_json::from_slice(bytes).map_err(|error| format(error.to_string()))?;
     if undo.version > VERSION {
         return Err(format(format!("version {} is newer than {VERSION}", undo.version)));
     }

@@ -33,7 +33,7 @@ const DATA_SEGMENTS_OUT_AT: usize = 156;
 
 /// A connected socket. Its times and counts are those of segments with data.
 #[derive(Debug)]
-pub(crate) struct TcpSocket {
+pub(crate) struct TcpSocketInfo {
     pub(crate) local: SocketAddr,
     pub(crate) remote: SocketAddr,
     pub(crate) mark: u32,
@@ -55,18 +55,18 @@ impl TcpSockets {
         NetlinkClient::open(libc::NETLINK_SOCK_DIAG).map(Self)
     }
 
-    pub(crate) fn established(&self) -> io::Result<Vec<TcpSocket>> {
+    pub(crate) fn established(&self) -> io::Result<Vec<TcpSocketInfo>> {
         let mut sockets = Vec::new();
         for family in [libc::AF_INET, libc::AF_INET6] {
             let request =
                 NetlinkRequest::new(SOCK_DIAG_BY_FAMILY, libc::NLM_F_DUMP, &header(family as u8, &[0; ID_BYTES]));
-            self.0.visit(&request, &mut |message| sockets.extend(TcpSocket::parse(message.body)))?;
+            self.0.visit(&request, &mut |message| sockets.extend(TcpSocketInfo::parse(message.body)))?;
         }
         Ok(sockets)
     }
 
     /// Resets a connection at both ends. The kernel needs `CONFIG_INET_DIAG_DESTROY` for that.
-    pub(crate) fn abort(&self, socket: &TcpSocket) -> io::Result<()> {
+    pub(crate) fn abort(&self, socket: &TcpSocketInfo) -> io::Result<()> {
         match self.0.ask(&NetlinkRequest::new(SOCK_DESTROY, 0, &header(socket.family, &socket.id))) {
             // It has ended by itself.
             Err(error) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ESTALE)) => Ok(()),
@@ -75,7 +75,7 @@ impl TcpSockets {
     }
 }
 
-impl TcpSocket {
+impl TcpSocketInfo {
     fn parse(message: &[u8]) -> Option<Self> {
         let family = *message.first()?;
         let attributes = message.get(ATTRIBUTES_AT..)?;

@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use super::*;
-use crate::desired::Attachment;
+use crate::desired::VethAttachment;
 pub(crate) use host::config;
 
 #[test]
@@ -78,14 +78,14 @@ fn containers_of_every_host_leave_the_overlay_with_the_host_s_address() {
         rules.map(str::to_owned).collect()
     };
     let announced = ["iifname \"overlay0\" ip daddr @behind4", "iifname \"overlay0\" ip6 daddr @behind6"];
-    assert_eq!(translated(Masquerade::On), [["ip saddr @overlay4", "ip6 saddr @overlay6"], announced].concat());
-    assert_eq!(translated(Masquerade::Off), [] as [&str; 0]);
+    assert_eq!(translated(MasqueradeMode::On), [["ip saddr @overlay4", "ip6 saddr @overlay6"], announced].concat());
+    assert_eq!(translated(MasqueradeMode::Off), [] as [&str; 0]);
 }
 
 #[test]
 fn attachment_without_interface_has_no_route_but_its_prefix_is_unreachable() {
     let config = config(Path::new("/nowhere"));
-    let attachment = Attachment {
+    let attachment = VethAttachment {
         host_ifname: "ov1".into(),
         bridge: None,
         index: None,
@@ -94,13 +94,13 @@ fn attachment_without_interface_has_no_route_but_its_prefix_is_unreachable() {
         internal: true,
     };
     let routes = desired::routes(&config, &LearnedRoutes::default(), &[attachment], 7);
-    let local = |target: desired::Target| -> Vec<String> {
+    let local = |target: desired::IpRouteTarget| -> Vec<String> {
         let to = routes.iter().filter(|(key, spec)| key.table == 1001 && spec.target == target);
         to.map(|(key, _)| key.destination.to_string()).collect()
     };
-    assert_eq!(local(desired::Target::Unreachable), ["10.42.1.0/24", "fd42:0:0:1::/64"]);
+    assert_eq!(local(desired::IpRouteTarget::Unreachable), ["10.42.1.0/24", "fd42:0:0:1::/64"]);
     // Nobody has the service addresses, and the packet path knows for whom they stand.
-    assert_eq!(local(desired::Target::Interface(7)), ["10.42.1.2/32", "fd42:0:0:1::2/128"]);
+    assert_eq!(local(desired::IpRouteTarget::Interface(7)), ["10.42.1.2/32", "fd42:0:0:1::2/128"]);
 }
 
 #[test]
@@ -111,5 +111,5 @@ fn overlay_of_one_family_has_no_rules_of_the_other() {
     config.pool.truncate(1);
     let rules = desired::rules(&config);
     assert_eq!(rules.len(), 6);
-    assert!(rules.iter().all(|rule| rule.family == desired::Family::V4));
+    assert!(rules.iter().all(|rule| rule.family == desired::IpFamily::V4));
 }

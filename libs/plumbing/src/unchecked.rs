@@ -12,9 +12,9 @@ use overlay_dataplane::policy::GuardedPorts;
 use overlay_wire::packet::protocol;
 
 use crate::PlumbingConfig;
-use crate::desired::{Family, Mark};
+use crate::desired::{IpFamily, PacketMark};
 use crate::ports::tracked;
-use crate::tcp_sockets::{TcpSocket, TcpSockets};
+use crate::tcp_sockets::{TcpSocketInfo, TcpSockets};
 
 /// The most segments of a short response: its head and its body.
 const SHORT_RESPONSE_SEGMENTS: u32 = 2;
@@ -71,11 +71,11 @@ fn direct_connections(
     config: &PlumbingConfig,
     rules: &[&GuardedPorts],
 ) -> io::Result<BTreeSet<(SocketAddr, SocketAddr)>> {
-    let diverted = Mark::of_guarded(config);
+    let diverted = PacketMark::of_guarded(config);
     let mut connections = BTreeSet::new();
 
-    for family in Family::ALL {
-        tracked::visit_flows(family == Family::V4, |flow| {
+    for family in IpFamily::ALL {
+        tracked::visit_flows(family == IpFamily::V4, |flow| {
             let is_direct = flow.protocol == protocol::TCP && flow.mark & diverted.mask != diverted.value;
             if is_direct && rules.iter().any(|rule| covers(rule, flow.answers)) {
                 connections.insert((SocketAddr::new(flow.from, flow.from_port), flow.to));
@@ -91,7 +91,7 @@ fn covers(rule: &GuardedPorts, instance: SocketAddr) -> bool {
 }
 
 /// Whether a client seems to have read the whole response to its last request.
-fn seems_idle(socket: &TcpSocket) -> bool {
+fn seems_idle(socket: &TcpSocketInfo) -> bool {
     // The kernel's clock is coarse. If it cannot tell which came last, each request must have had a response.
     let is_answered = socket.since_received < socket.since_sent
         || socket.since_received == socket.since_sent && socket.segments_received >= socket.segments_sent;

@@ -18,14 +18,17 @@ use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::link::InfoKind;
 use tokio::sync::Notify;
 
-use crate::interfaces::Interface;
-use crate::netlink::{Kernel, KernelAddress, Link};
-use crate::watch::{NewLinks, Watching, concerns_uplinks, follow_kernel};
+use crate::interfaces::HostInterface;
+use crate::netlink::{HostLink, KernelAddress, RouteNetlink};
+use crate::watch::{NewLinks, WatchControl, concerns_uplinks, follow_kernel};
 use crate::{PlumbingConfig, PlumbingError};
+
+#[doc(hidden)]
+pub use crate::former_names::uplinks::*;
 
 /// The overlay's own links, routes and prefixes, which are never part of the underlay.
 #[derive(Debug, Clone)]
-pub struct Ours {
+pub struct OverlayResources {
     /// The TUN device.
     pub interface: String,
     /// The interface group of the host ends of container veths.
@@ -38,17 +41,17 @@ pub struct Ours {
 
 /// Asks the kernel for this host's addresses.
 #[derive(Debug, Clone)]
-pub struct Uplinks {
-    kernel: Kernel,
+pub struct UplinkScanner {
+    kernel: RouteNetlink,
 }
 
-impl Uplinks {
+impl UplinkScanner {
     /// Opens a connection in this thread's network namespace; must run inside a tokio runtime.
     ///
     /// # Errors
     /// When netlink cannot be opened.
     pub fn open() -> Result<Self, PlumbingError> {
-        Ok(Self { kernel: Kernel::open()? })
+        Ok(Self { kernel: RouteNetlink::open()? })
     }
 
     /// The qualifying addresses, including `sources`, IPv4 first. `sources` are the addresses that the kernel uses or
@@ -60,7 +63,7 @@ impl Uplinks {
         &self,
         sources: &BTreeSet<IpAddr>,
         trusted: &[Prefix],
-        ours: &Ours,
+        ours: &OverlayResources,
     ) -> Result<BTreeSet<IpAddr>, PlumbingError> {
         let links = self.kernel.links().await?;
         let addresses = self.kernel.all_addresses().await?;
@@ -72,7 +75,11 @@ impl Uplinks {
     ///
     /// # Errors
     /// When the kernel cannot be asked.
-    pub async fn networks(&self, own: &BTreeSet<IpAddr>, ours: &Ours) -> Result<Vec<Prefix>, PlumbingError> {
+    pub async fn networks(
+        &self,
+        own: &BTreeSet<IpAddr>,
+        ours: &OverlayResources,
+    ) -> Result<Vec<Prefix>, PlumbingError> {
         let reached = self.kernel.reached(Some(ours.route_protocol)).await?.into_iter();
         let networks = reached.filter(|it| it.is_on_link).map(|it| it.network);
         Ok(networks.filter(|network| own.iter().any(|address| network.contains(*address))).collect())
@@ -96,21 +103,21 @@ pub fn watch(config: &PlumbingConfig, changed: Arc<Notify>) -> Result<(), Plumbi
         if !new_links.explain(message) && message.is_none_or(|message| concerns_uplinks(message, tables)) {
             changed.notify_one();
         }
-        Watching::Continue
+        WatchControl::Continue
     };
     follow_kernel(&groups, notify).map_err(PlumbingError::NetlinkSocket)
 }
 
 fn counting(
-    links: &[Link],
+    links: &[HostLink],
     addresses: &[KernelAddress],
     gateways: &BTreeSet<u32>,
     sources: &BTreeSet<IpAddr>,
     trusted: &[Prefix],
-    ours: &Ours,
+    ours: &OverlayResources,
 ) -> BTreeSet<IpAddr> {
     let bridges = outward_bridges(links, gateways);
-    let carries_source = |link: &Link| {
+    let carries_source = |link: &HostLink| {
         // The bridge of an engine may have an address in a wide prefix, and the same one on every host.
         let leads_out = matches!(link.kind, Some(InfoKind::Vlan | InfoKind::Bond)) || bridges.contains(&link.index);
         let is_trusted = |ip: IpAddr| leads_out && trusted.iter().any(|prefix| prefix.contains(ip));
@@ -133,13 +140,13 @@ fn counting(
 }
 
 /// The cards of a host that is itself a container are veths. No engine gives such a name to a veth's outer end.
-fn is_nic(link: &Link) -> bool {
+fn is_nic(link: &HostLink) -> bool {
     let is_numbered = link.name.strip_prefix("eth").is_some_and(|number| number.parse::<u8>().is_ok());
-    Interface::from(link).hardware.is_some() || link.kind == Some(InfoKind::Veth) && is_numbered
+    HostInterface::from(link).hardware.is_some() || link.kind == Some(InfoKind::Veth) && is_numbered
 }
 
 /// Bridges that can carry outside traffic: those with a default route, or with a port that is not a container's link.
-pub(super) fn outward_bridges(links: &[Link], default: &BTreeSet<u32>) -> BTreeSet<u32> {
+pub(super) fn outward_bridges(links: &[HostLink], default: &BTreeSet<u32>) -> BTreeSet<u32> {
     let leads_out = |bridge: u32| {
         let mut ports = links.iter().filter(|port| port.controller == Some(bridge));
         default.contains(&bridge) || ports.any(|port| port.kind != Some(InfoKind::Veth))
@@ -154,9 +161,9 @@ mod tests {
 
     const GROUP: u32 = 0x6f76;
 
-    fn link(index: u32, name: &str, kind: Option<InfoKind>) -> Link {
+    fn link(index: u32, name: &str, kind: Option<InfoKind>) -> HostLink {
         let hardware = if name == "lo" { vec![0; 6] } else { vec![2, 0, 0, 0, 0, index as u8] };
-        Link {
+        HostLink {
             index,
             name: name.into(),
             mtu: 1500,
@@ -174,10 +181,10 @@ mod tests {
         KernelAddress { link, ip: ip.parse().expect("an address"), is_stable: true }
     }
 
-    fn found(links: &[Link], addresses: &[KernelAddress], gateways: &[u32], sources: &[&str]) -> Vec<String> {
+    fn found(links: &[HostLink], addresses: &[KernelAddress], gateways: &[u32], sources: &[&str]) -> Vec<String> {
         let sources = sources.iter().map(|ip| ip.parse().expect("an address")).collect();
         let prefixes = vec!["10.42.0.0/16".parse().expect("a prefix")];
-        let ours = Ours { interface: "overlay0".into(), group: GROUP, route_protocol: 99, prefixes };
+        let ours = OverlayResources { interface: "overlay0".into(), group: GROUP, route_protocol: 99, prefixes };
         let trusted: [Prefix; 1] = ["203.0.113.0/24".parse().expect("a prefix")];
         let found = counting(links, addresses, &gateways.iter().copied().collect(), &sources, &trusted, &ours);
         found.iter().map(ToString::to_string).collect()
@@ -228,7 +235,7 @@ mod tests {
             link(2, "eth0.2", Some(InfoKind::Vlan)),
             link(3, "bond0", Some(InfoKind::Bond)),
             link(4, "br0", Some(InfoKind::Bridge)),
-            Link { controller: Some(4), ..link(5, "eth1", None) },
+            HostLink { controller: Some(4), ..link(5, "eth1", None) },
             link(6, "docker0", Some(InfoKind::Bridge)),
             link(7, "tun0", Some(InfoKind::Tun)),
         ];
@@ -242,7 +249,7 @@ mod tests {
 
     #[test]
     fn bridge_with_cables_of_containers_alone_leads_nowhere() {
-        let port = |index, name, kind, bridge| Link { controller: Some(bridge), ..link(index, name, kind) };
+        let port = |index, name, kind, bridge| HostLink { controller: Some(bridge), ..link(index, name, kind) };
         let links = [
             link(2, "docker0", Some(InfoKind::Bridge)),
             port(3, "veth3", Some(InfoKind::Veth), 2),

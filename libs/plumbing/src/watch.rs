@@ -21,7 +21,7 @@ use tokio::sync::{mpsc, watch};
 
 pub(crate) use self::new_links::NewLinks;
 use crate::tables::{edge, external_ports, host_policy};
-use crate::{PlumbingConfig, PlumbingError, Tables, netfilter, nft, ports};
+use crate::{PlumbingConfig, PlumbingError, RoutingTables, netfilter, nft, ports};
 
 /// Multicast group of nf_tables changes (`NFNLGRP_NFTABLES`).
 const NFNLGRP_NFTABLES: u32 = 7;
@@ -41,7 +41,7 @@ const RULE_CHANGES: [u16; 2] = [(10 << 8) | 6, (10 << 8) | 8];
 
 /// The subject of a notification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Change {
+pub(super) enum KernelChange {
     /// Links, addresses, rules or routes.
     Routing,
     /// Routes that are not ours.
@@ -56,7 +56,7 @@ pub(super) enum Change {
 /// `firewall` is marked at every change that somebody else makes to nft, and `is_tampered` is set if it may be one of our tables.
 pub(super) fn start(
     config: &PlumbingConfig,
-    changes: mpsc::Sender<Change>,
+    changes: mpsc::Sender<KernelChange>,
     firewall: watch::Sender<()>,
     is_tampered: Arc<AtomicBool>,
 ) -> Result<(), PlumbingError> {
@@ -72,7 +72,7 @@ pub(super) fn start(
     watch_nft(tables, changes, firewall, is_tampered).map_err(PlumbingError::NetlinkSocket)
 }
 
-fn watch_routing(config: &PlumbingConfig, changes: mpsc::Sender<Change>) -> io::Result<()> {
+fn watch_routing(config: &PlumbingConfig, changes: mpsc::Sender<KernelChange>) -> io::Result<()> {
     let (tables, mut new_links) = (config.tables, NewLinks::new(config.group));
     let groups = [
         MulticastGroup::Link,
@@ -85,19 +85,19 @@ fn watch_routing(config: &PlumbingConfig, changes: mpsc::Sender<Change>) -> io::
     ];
     follow_kernel(&groups, move |message| {
         if new_links.explain(message) {
-            return Watching::Continue;
+            return WatchControl::Continue;
         }
         let is_ours = message.is_none_or(|message| concerns(message, tables));
-        let change = if is_ours { Change::Routing } else { Change::HostRoutes };
+        let change = if is_ours { KernelChange::Routing } else { KernelChange::HostRoutes };
         // A routing daemon must not fill the channel with changes that may be ignored.
         let relevant = is_ours || changes.capacity() == changes.max_capacity();
         let is_over = relevant && changes.try_send(change).is_err() && changes.is_closed();
-        if is_over { Watching::Stop } else { Watching::Continue }
+        if is_over { WatchControl::Stop } else { WatchControl::Continue }
     })
 }
 
 /// Another program that turns forwarding on expects it to work at once.
-fn watch_settings(changes: mpsc::Sender<Change>) -> io::Result<()> {
+fn watch_settings(changes: mpsc::Sender<KernelChange>) -> io::Result<()> {
     let mut socket = TokioSocket::new(NETLINK_ROUTE)?;
     socket.socket_mut().bind(&SocketAddr::new(0, 0))?;
     for group in NETCONF_GROUPS {
@@ -115,7 +115,7 @@ fn watch_settings(changes: mpsc::Sender<Change>) -> io::Result<()> {
                 Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => true,
                 Err(_) => return,
             };
-            if has_changed && changes.send(Change::Nft).await.is_err() {
+            if has_changed && changes.send(KernelChange::Nft).await.is_err() {
                 return;
             }
         }
@@ -124,7 +124,7 @@ fn watch_settings(changes: mpsc::Sender<Change>) -> io::Result<()> {
 }
 
 /// Whether more messages are needed.
-pub(super) enum Watching {
+pub(super) enum WatchControl {
     Continue,
     Stop,
 }
@@ -132,7 +132,7 @@ pub(super) enum Watching {
 /// Passes on every notification of these groups, and `None` when some were lost; must run inside a tokio runtime.
 pub(super) fn follow_kernel(
     groups: &[MulticastGroup],
-    mut notify: impl FnMut(Option<&RouteNetlinkMessage>) -> Watching + Send + 'static,
+    mut notify: impl FnMut(Option<&RouteNetlinkMessage>) -> WatchControl + Send + 'static,
 ) -> io::Result<()> {
     let (connection, handle, mut messages) = rtnetlink::new_multicast_connection(groups)?;
     tokio::spawn(connection);
@@ -143,9 +143,9 @@ pub(super) fn follow_kernel(
             let next = match &message.payload {
                 NetlinkPayload::InnerMessage(inner) => notify(Some(inner)),
                 NetlinkPayload::Overrun(_) => notify(None),
-                _ => Watching::Continue,
+                _ => WatchControl::Continue,
             };
-            if matches!(next, Watching::Stop) {
+            if matches!(next, WatchControl::Stop) {
                 return;
             }
         }
@@ -153,7 +153,7 @@ pub(super) fn follow_kernel(
     Ok(())
 }
 
-fn concerns(message: &RouteNetlinkMessage, tables: Tables) -> bool {
+fn concerns(message: &RouteNetlinkMessage, tables: RoutingTables) -> bool {
     let ours = |table: u32| [tables.local, tables.overlay, tables.egress].contains(&table);
     match message {
         RouteNetlinkMessage::NewRoute(route) | RouteNetlinkMessage::DelRoute(route) => ours(route_table(route)),
@@ -163,7 +163,7 @@ fn concerns(message: &RouteNetlinkMessage, tables: Tables) -> bool {
 }
 
 /// Whether a change may affect the underlay, as all do except those to our own tables.
-pub(super) fn concerns_uplinks(message: &RouteNetlinkMessage, tables: Tables) -> bool {
+pub(super) fn concerns_uplinks(message: &RouteNetlinkMessage, tables: RoutingTables) -> bool {
     match message {
         RouteNetlinkMessage::NewRoute(_) | RouteNetlinkMessage::DelRoute(_) => !concerns(message, tables),
         _ => true,
@@ -180,7 +180,7 @@ fn route_table(route: &RouteMessage) -> u32 {
 
 fn watch_nft(
     tables: [String; 5],
-    changes: mpsc::Sender<Change>,
+    changes: mpsc::Sender<KernelChange>,
     firewall: watch::Sender<()>,
     is_tampered: Arc<AtomicBool>,
 ) -> io::Result<()> {
@@ -197,13 +197,13 @@ fn watch_nft(
                 received.as_ref().ok().is_none_or(|(bytes, _)| tables.iter().any(|it| mentions_table(bytes, it)));
             is_tampered.fetch_or(may_be_ours, Ordering::Relaxed);
             let change = match received {
-                Ok((bytes, _)) if may_be_ours || adds_chain(&bytes) => Change::Nft,
+                Ok((bytes, _)) if may_be_ours || adds_chain(&bytes) => KernelChange::Nft,
                 // A busy firewall must not fill the channel with changes that may be ignored.
                 Ok((bytes, _)) if changes_rules(&bytes) && changes.capacity() == changes.max_capacity() => {
-                    Change::ForeignRules
+                    KernelChange::ForeignRules
                 }
                 Ok(_) => continue,
-                Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => Change::Nft,
+                Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => KernelChange::Nft,
                 Err(error) => {
                     tracing::warn!(%error, "nft notifications ended; the table is still checked every 30 s");
                     return;

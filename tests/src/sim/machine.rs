@@ -20,7 +20,7 @@ use overlay_forwarder::snapshot::{PathPeer, Snapshot};
 use overlay_forwarder::underlay::OuterDestination;
 use overlay_forwarder::underlay::route::UnderlayRoute;
 use overlay_forwarder::wireguard::{WireguardKeyPair, WireguardTunnel};
-use overlay_plumbing::Openings;
+use overlay_plumbing::HostBoundary;
 use overlay_plumbing::lease::OwnLabels;
 use overlay_plumbing::tables::edge::EdgeRules;
 use overlay_routing::definitions::{Definitions, Edit};
@@ -72,7 +72,7 @@ pub(crate) struct HostConfig {
     pub(crate) edge_book: Mutex<Book>,
     pub(crate) containers: OwnLabels,
     /// The addresses that it has reserved for devices.
-    pub(crate) openings: Openings,
+    pub(crate) openings: HostBoundary,
     /// The policy in its file.
     pub(crate) policy: Arc<PolicySet>,
     pub(crate) policies: NodePolicies,
@@ -114,7 +114,7 @@ impl HostConfig {
             writes: BTreeMap::new(),
             edge_book: Mutex::default(),
             containers: OwnLabels::default(),
-            openings: Openings::default(),
+            openings: HostBoundary::default(),
             policy: Arc::default(),
             policies: NodePolicies::default(),
             services: Tables::default(),

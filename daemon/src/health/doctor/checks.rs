@@ -3,8 +3,8 @@
 use overlay_control::api::Problem;
 use overlay_formats::ruleset::tables;
 use overlay_plumbing::PlumbingConfig;
-use overlay_plumbing::desired::{Family, uses};
-use overlay_plumbing::firewall::forward::{Obstacle, blocking_chains};
+use overlay_plumbing::desired::{IpFamily, uses};
+use overlay_plumbing::firewall::forward::{BlockingChain, blocking_chains};
 use overlay_plumbing::interfaces::conflicting_tunnels;
 use overlay_plumbing::sysctl::FOR_OVERLAY;
 
@@ -47,7 +47,7 @@ pub fn all(config: &PlumbingConfig, context: &CheckContext) -> Vec<DoctorCheck> 
 fn forwarding_v4(config: &PlumbingConfig, context: &CheckContext) -> DoctorCheck {
     let name = "forwarding-ipv4";
     match context.ip_forward.as_deref() {
-        _ if !uses(config, Family::V4) => DoctorCheck::skipped(name, "the overlay has no IPv4 prefix"),
+        _ if !uses(config, IpFamily::V4) => DoctorCheck::skipped(name, "the overlay has no IPv4 prefix"),
         Some("1") => DoctorCheck::ok(name, "packets between interfaces are forwarded"),
         Some(FOR_OVERLAY) => DoctorCheck::ok(name, "the overlay's packets are forwarded, and no others"),
         Some(old) => {
@@ -65,7 +65,7 @@ fn forwarding_v4(config: &PlumbingConfig, context: &CheckContext) -> DoctorCheck
 fn forwarding_v6(config: &PlumbingConfig, context: &CheckContext) -> DoctorCheck {
     let name = "forwarding-ipv6";
     match context.ipv6_forwarding.as_deref() {
-        _ if !uses(config, Family::V6) => DoctorCheck::skipped(name, "the overlay has no IPv6 prefix"),
+        _ if !uses(config, IpFamily::V6) => DoctorCheck::skipped(name, "the overlay has no IPv6 prefix"),
         Some("1") => DoctorCheck::ok(name, "packets between interfaces are forwarded"),
         Some(FOR_OVERLAY) => DoctorCheck::ok(name, "the overlay's packets are forwarded, and no others"),
         Some(old) => {
@@ -109,7 +109,7 @@ fn forward_chains(config: &PlumbingConfig, context: &CheckContext) -> Vec<Doctor
     if dropping.is_empty() {
         return vec![DoctorCheck::ok(name, "no other firewall drops forwarded overlay packets")];
     }
-    let check = |Obstacle { chain, remedy }: &Obstacle| {
+    let check = |BlockingChain { chain, remedy }: &BlockingChain| {
         let why = format!("{chain} drops by default: packets between containers and the overlay are dropped there");
         DoctorCheck::fixable(name, why, FixAction::admit(remedy))
     };
@@ -253,12 +253,12 @@ fn mtu(config: &PlumbingConfig, context: &CheckContext) -> DoctorCheck {
         return DoctorCheck::skipped(name, "no peer's address is known, so the path to peers is unknown");
     };
     let available = narrow.mtu.saturating_sub(context.inputs.overhead);
-    if uses(config, Family::V6) && config.mtu < IPV6_MIN_MTU {
+    if uses(config, IpFamily::V6) && config.mtu < IPV6_MIN_MTU {
         let why = format!("the overlay MTU {} is below {IPV6_MIN_MTU}: the kernel has IPv6 off on it", config.mtu);
         let advice = format!("set mtu = {IPV6_MIN_MTU} or more under [overlay] and restart, or leave it out");
         return DoctorCheck::advised(name, why, advice);
     }
-    if uses(config, Family::V6) && available < IPV6_MIN_MTU {
+    if uses(config, IpFamily::V6) && available < IPV6_MIN_MTU {
         let why = format!(
             "{} has MTU {}: {available} bytes remain inside, so IPv6 packets of {} to {IPV6_MIN_MTU} bytes go in two fragments",
             narrow.name,

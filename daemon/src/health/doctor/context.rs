@@ -11,7 +11,7 @@ use overlay_formats::ruleset;
 use overlay_forwarder::netlink;
 use overlay_forwarder::underlay::route::interface_to;
 use overlay_plumbing::endpoint::is_link_name;
-use overlay_plumbing::interfaces::Interface;
+use overlay_plumbing::interfaces::HostInterface;
 use overlay_plumbing::lease::write_durably;
 use overlay_plumbing::sysctl::Sysctl;
 use overlay_plumbing::{PlumbingConfig, firewall};
@@ -145,7 +145,7 @@ pub struct CheckContext {
     /// systemd-networkd, where the host uses it.
     pub networkd: Option<NetworkdState>,
     /// Interfaces.
-    pub interfaces: Vec<Interface>,
+    pub interfaces: Vec<HostInterface>,
     /// Names of the interfaces that lead to peers.
     pub underlay: BTreeSet<String>,
     /// The clock.

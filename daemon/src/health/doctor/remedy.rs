@@ -6,7 +6,7 @@ use std::process::Command;
 
 use serde::{Deserialize, Serialize};
 
-use overlay_plumbing::firewall::forward::Remedy;
+use overlay_plumbing::firewall::forward::FirewallRemedy;
 
 #[doc(hidden)]
 pub use crate::former_names::health_doctor_remedy::*;
@@ -60,13 +60,13 @@ impl FixAction {
 
     /// The actions that admit the TUN's packets in a chain that drops by default.
     #[must_use]
-    pub fn admit(remedy: &Remedy) -> Vec<Self> {
+    pub fn admit(remedy: &FirewallRemedy) -> Vec<Self> {
         let args = |command: &String| command.split_whitespace().map(str::to_owned).collect();
         match remedy {
-            Remedy::Commands(pairs) => {
+            FirewallRemedy::Commands(pairs) => {
                 pairs.iter().map(|(apply, undo)| Self::Run { apply: args(apply), undo: args(undo) }).collect()
             }
-            Remedy::Rules { place, matches } => {
+            FirewallRemedy::Rules { place, matches } => {
                 matches.iter().map(|on| Self::Accept { chain: args(place), matches: args(on), handle: None }).collect()
             }
         }

@@ -12,10 +12,10 @@ use super::context::{CheckContext, MachineRecord, ReachResult, first_machine};
 use super::*;
 use crate::test_host::config;
 use crate::test_host::{on_host, run as sh_result, sh};
-use overlay_plumbing::interfaces::{Interface, TunnelKind};
+use overlay_plumbing::interfaces::{HostInterface, TunnelKind};
 
-fn interface(name: &str, mtu: u32) -> Interface {
-    Interface { name: name.into(), up: true, mtu, tunnel: None, hardware: Some(vec![2, 0, 0, 0, 0, 1]) }
+fn interface(name: &str, mtu: u32) -> HostInterface {
+    HostInterface { name: name.into(), up: true, mtu, tunnel: None, hardware: Some(vec![2, 0, 0, 0, 0, 1]) }
 }
 
 fn healthy() -> CheckContext {
@@ -117,7 +117,7 @@ fn each_fault_is_found_by_its_own_check_with_a_way_out() {
         ("reachable", |f| f.inputs.reach[0].arrived = false),
         ("kernel-tunnel", |f| {
             f.inputs.plain_in_use = true;
-            f.interfaces.push(Interface { tunnel: Some(TunnelKind::Ipip), ..interface("tunl0", 1480) });
+            f.interfaces.push(HostInterface { tunnel: Some(TunnelKind::Ipip), ..interface("tunl0", 1480) });
         }),
         ("clock", |f| f.now_unix = 0),
         ("clock", |f| f.clock_synchronised = Some(false)),
@@ -227,7 +227,10 @@ fn clock_apart_by_a_minute_is_still_good_and_the_direction_is_said() {
 
 #[test]
 fn tunnel_nobody_needs_and_one_wrong_clock_among_many_are_no_faults() {
-    assert_eq!(bad(|f| f.interfaces.push(Interface { tunnel: Some(TunnelKind::Gre), ..interface("gre0", 1480) })), []);
+    assert_eq!(
+        bad(|f| f.interfaces.push(HostInterface { tunnel: Some(TunnelKind::Gre), ..interface("gre0", 1480) })),
+        []
+    );
     let offsets =
         |f: &mut CheckContext| f.inputs.clock_offsets = vec![("a".into(), 9000), ("b".into(), 0), ("c".into(), 0)];
     assert_eq!(bad(offsets), []);

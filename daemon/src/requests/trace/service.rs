@@ -7,7 +7,7 @@ use std::time::Instant;
 use overlay_control::api::{BalancerCandidate, TraceOutcome, TraceStep};
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::service::{Backend, Frontend, FrontendClients, NatContext};
-use overlay_plumbing::tables::external_ports::Destination;
+use overlay_plumbing::tables::external_ports::ExternalPortTarget;
 use overlay_routing::ownership::Owner;
 use overlay_wire::gossip::TracedPacket;
 use overlay_wire::kubernetes::TrafficPolicy;
@@ -166,7 +166,7 @@ impl PacketTracer {
         &self,
         packet: &TracedPacket,
         sender: SenderKind,
-        to: &Destination,
+        to: &ExternalPortTarget,
     ) -> Option<ArrivalSteps> {
         let refused = |outcome, text: String, permit: String| {
             Some(ArrivalSteps::of(TraceStep { permit: Some(permit), ..self.own_step("service", outcome, text) }, None))

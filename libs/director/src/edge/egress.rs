@@ -7,7 +7,7 @@ use std::sync::Arc;
 use overlay_control::api::EgressInfo;
 use overlay_dataplane::egress::{EgressGateway, EgressRoute, EgressTable, address_for};
 use overlay_plumbing::lease::OwnLabels;
-use overlay_plumbing::tables::edge::Translation;
+use overlay_plumbing::tables::edge::EgressSnat;
 use overlay_wire::edge::{EdgeDefinition, Exit, Purpose};
 use overlay_wire::gossip::Labels;
 use overlay_wire::kubernetes::Cluster;
@@ -173,13 +173,13 @@ pub(crate) fn table(
 }
 
 /// The kernel's translations for the rules that name this host as a gateway.
-pub(crate) fn kernel_rules(rules: &[ActiveEgressRule], choice: &EgressSelection, this_host: &str) -> Vec<Translation> {
+pub(crate) fn kernel_rules(rules: &[ActiveEgressRule], choice: &EgressSelection, this_host: &str) -> Vec<EgressSnat> {
     let mut translations = Vec::new();
     for (index, rule) in rules.iter().enumerate().filter(|(_, it)| it.gateways().iter().any(|it| it == this_host)) {
         for address in &rule.usable {
             let chosen = choice.own.iter().chain(&choice.others).filter(|(_, indices)| indices.contains(&index));
             let sources = chosen.map(|(it, _)| *it).filter(|it| it.is_ipv4() == address.is_ipv4()).collect();
-            translations.push(Translation { address: *address, exit: Arc::clone(&rule.exit), sources });
+            translations.push(EgressSnat { address: *address, exit: Arc::clone(&rule.exit), sources });
         }
     }
     translations

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use overlay_dataplane::OpenPort;
 use overlay_dataplane::service::{Backend, Frontend, FrontendClients, FrontendState, ServiceTable};
-use overlay_plumbing::tables::external_ports::{Destination, ExternalPort};
+use overlay_plumbing::tables::external_ports::{ExternalPort, ExternalPortTarget};
 use overlay_wire::edge::{EdgeDefinition, Public, Purpose, TrafficPolicy};
 use overlay_wire::kubernetes::ServiceProtocol;
 
@@ -22,7 +22,7 @@ pub(crate) struct PublicPorts {
     /// Each frontend, with the service's own that it was made from.
     frontends: HashMap<PublicFrontendKey, (Arc<Frontend>, Arc<Frontend>)>,
     /// `None` if no service has a public address.
-    pub(crate) external_ports: Option<BTreeMap<(ServiceProtocol, ExternalPort), Destination>>,
+    pub(crate) external_ports: Option<BTreeMap<(ServiceProtocol, ExternalPort), ExternalPortTarget>>,
     /// The instances on this host that see the addresses of their clients.
     pub(crate) exposed: Vec<OpenPort>,
     /// The addresses that belong to proxies.
@@ -72,7 +72,7 @@ impl PublicPorts {
             };
             for (public, port) in PUBLIC_PORTS.into_iter().zip(ports).filter(|_| !is_blocked) {
                 let external_port = (ServiceProtocol::Tcp, ExternalPort::Address((*address, public).into()));
-                let destination = Destination { address: (*host, port).into(), sources: None };
+                let destination = ExternalPortTarget { address: (*host, port).into(), sources: None };
                 self.external_ports.get_or_insert_default().insert(external_port, destination);
             }
         }
@@ -121,7 +121,7 @@ impl PublicPorts {
                     let Some(protocol) = protocol.filter(|_| desired.blocker.is_none()) else { continue };
                     let clients = if is_local { FrontendClients::Outside } else { FrontendClients::OutsideMasked };
                     next.add(self, port, (port.vip, clients), serves);
-                    let destination = Destination { address: port.vip, sources: None };
+                    let destination = ExternalPortTarget { address: port.vip, sources: None };
                     next.external_ports
                         .get_or_insert_default()
                         .insert((protocol, ExternalPort::Address(at)), destination);

@@ -7,7 +7,7 @@ use overlay_config::{Config, ForeignKind};
 use overlay_control::api::{EntryPoint, EntryPointKind, Openness};
 use overlay_control::first_names;
 use overlay_dataplane::service::{FrontendClients, ServiceTable};
-use overlay_plumbing::desired::Family;
+use overlay_plumbing::desired::IpFamily;
 use overlay_plumbing::tables::external_ports::{ExternalPort, ExternalPorts};
 
 use super::ExposureContext;
@@ -70,10 +70,10 @@ fn service_ports(context: &ExposureContext, external: &ExternalPorts, services: 
     let mut ports = Vec::new();
     for ((protocol, external_port), destination) in &external.entrances {
         let (kind, at) = match *external_port {
-            ExternalPort::NodePort(Family::V4, port) => {
+            ExternalPort::NodePort(IpFamily::V4, port) => {
                 (EntryPointKind::NodePort, (Ipv4Addr::UNSPECIFIED, port).into())
             }
-            ExternalPort::NodePort(Family::V6, port) => {
+            ExternalPort::NodePort(IpFamily::V6, port) => {
                 (EntryPointKind::NodePort, (Ipv6Addr::UNSPECIFIED, port).into())
             }
             ExternalPort::Address(at) => (EntryPointKind::Balancer, at),

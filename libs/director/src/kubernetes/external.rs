@@ -2,9 +2,9 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use overlay_plumbing::desired::Family;
+use overlay_plumbing::desired::IpFamily;
 use overlay_plumbing::protected::ProtectedNetworks;
-use overlay_plumbing::tables::external_ports::{Destination, ExternalPort};
+use overlay_plumbing::tables::external_ports::{ExternalPort, ExternalPortTarget};
 use overlay_services::kubernetes::{Share, Target};
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::{External, Port, ServiceProtocol};
@@ -61,7 +61,7 @@ pub(super) fn external_ports<'a>(
     let node_ports = external.node_ports.iter().filter(|it| it.name == port.name && it.protocol == port.protocol);
     node_ports
         .filter(|it| !node.is_underlay(it.protocol, it.port))
-        .map(|it| (ExternalPort::NodePort(Family::of(cluster_ip), it.port), None))
+        .map(|it| (ExternalPort::NodePort(IpFamily::of(cluster_ip), it.port), None))
         .chain(
             addresses.map(|(address, sources)| (ExternalPort::Address(SocketAddr::new(address, port.port)), sources)),
         )
@@ -76,6 +76,6 @@ pub(super) fn direct_target(local: &[Target<'_>], node: ThisNode<'_>) -> Option<
 }
 
 /// An entry for the kernel's maps.
-pub(super) fn destination(address: SocketAddr, sources: Option<&[Prefix]>) -> Destination {
-    Destination { address, sources: sources.map(<[Prefix]>::to_vec) }
+pub(super) fn destination(address: SocketAddr, sources: Option<&[Prefix]>) -> ExternalPortTarget {
+    ExternalPortTarget { address, sources: sources.map(<[Prefix]>::to_vec) }
 }

@@ -10,7 +10,7 @@ use overlay_dataplane::service::{
     Algorithm, Backend, Frontend, FrontendClients, FrontendOptions, FrontendState, MAX_BACKENDS, ServiceCounts,
     UnlistedAction,
 };
-use overlay_plumbing::tables::external_ports::{Destination, ExternalPort, ExternalPorts};
+use overlay_plumbing::tables::external_ports::{ExternalPort, ExternalPortTarget, ExternalPorts};
 use overlay_services::kubernetes::{Share, Tables, Target};
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::{Port, Service, ServiceProtocol, TrafficPolicy};
@@ -18,7 +18,7 @@ use overlay_wire::kubernetes::{Port, Service, ServiceProtocol, TrafficPolicy};
 use super::external::{self, ThisNode};
 
 /// Entries for the kernel's maps.
-type PortEntries = Vec<((ServiceProtocol, ExternalPort), Destination)>;
+type PortEntries = Vec<((ServiceProtocol, ExternalPort), ExternalPortTarget)>;
 
 /// The frontends of all Services, the ranges of their addresses, and their external ports.
 #[derive(Debug, Default)]

@@ -14,7 +14,7 @@ use overlay_dataplane::{HostPolicy, ServedPorts};
 use overlay_forwarder::peers::{SendPath, TunnelPeer};
 use overlay_forwarder::snapshot::Snapshot;
 use overlay_forwarder::underlay::OuterDestination;
-use overlay_plumbing::{LearnedRoutes, Openings};
+use overlay_plumbing::{HostBoundary, LearnedRoutes};
 use overlay_routing::fib::Fib;
 use overlay_routing::gossip::{Authority, Gossip, GossipEvent, MemberView};
 use overlay_routing::identity::IdentityPublic;
@@ -92,7 +92,7 @@ impl RouteManager {
         let (rib, networks, identities) = (gossip.rib(), gossip.networks(), gossip.identities());
         let (kind, catalogue) = (HostKind::in_gossip(gossip), &services.watched.catalogue);
         let known = OverlayState { rib: &rib, networks: &networks, identities: &identities, services: catalogue, kind };
-        let Openings { published, protected, addresses, .. } = context.inputs.openings.clone();
+        let HostBoundary { published, protected, addresses, .. } = context.inputs.openings.clone();
         let names = PolicyNames::new(config, known)
             .without(&protected, config)
             .with_containers(policy, &context.inputs.containers)

@@ -3,7 +3,7 @@
 use overlay_control::api::Problem;
 use overlay_formats::ruleset::{ConntrackState, NftTable, PacketDestination, PacketInterface, PacketPattern};
 
-use super::{COMMENT, FIREWALL, Foreign, Manager, chains_at, problem};
+use super::{COMMENT, FIREWALL, FirewallManager, ForeignChain, chains_at, problem};
 
 #[doc(hidden)]
 pub use crate::former_names::firewall_forward::*;
@@ -17,7 +17,7 @@ pub(super) const ALLOW_TRANSLATED: &str =
 
 /// How a chain is made to accept some packets.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Remedy {
+pub enum FirewallRemedy {
     /// Commands, each with its undo command. Undo commands run in reverse order.
     Commands(Vec<(String, String)>),
     /// Accept rules behind the other rules of a chain of `nft`.
@@ -29,7 +29,7 @@ pub enum Remedy {
     },
 }
 
-impl Remedy {
+impl FirewallRemedy {
     /// The commands as one line for a shell.
     fn line(&self) -> String {
         let commands: Vec<String> = match self {
@@ -48,20 +48,21 @@ impl Remedy {
 
 /// A chain that drops packets between containers and the overlay.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Obstacle {
+pub struct BlockingChain {
     /// A description of the chain.
     pub chain: String,
     /// The change that opens it.
-    pub remedy: Remedy,
+    pub remedy: FirewallRemedy,
 }
 
 /// Finds the forward chains of others that do not let packets from and to the TUN pass.
 #[must_use]
-pub fn blocking_chains(tables: &[NftTable<'_>], ours: &str, tun: &str) -> Vec<Obstacle> {
+pub fn blocking_chains(tables: &[NftTable<'_>], ours: &str, tun: &str) -> Vec<BlockingChain> {
     let closed = closed_chains(tables, ours, tun);
     let directions = [(Some(tun), None), (None, Some(tun))];
-    let mut all: Vec<Obstacle> =
-        closed.map(|found| Obstacle { chain: found.to_string(), remedy: remedy(&found, tun, &directions) }).collect();
+    let mut all: Vec<BlockingChain> = closed
+        .map(|found| BlockingChain { chain: found.to_string(), remedy: remedy(&found, tun, &directions) })
+        .collect();
     // ufw has a chain for each family and one command for both.
     all.dedup_by(|one, other| one.remedy == other.remedy);
     all
@@ -71,7 +72,7 @@ pub(super) fn closed_chains<'a>(
     tables: &'a [NftTable<'a>],
     ours: &'a str,
     tun: &'a str,
-) -> impl Iterator<Item = Foreign<'a>> {
+) -> impl Iterator<Item = ForeignChain<'a>> {
     dropping(tables, ours).filter(move |found| !is_open(found, tun))
 }
 
@@ -84,7 +85,7 @@ pub fn must_see(tables: &[NftTable<'_>], ours: &str, tun: &str) -> bool {
 }
 
 /// Whether a chain is open for the TUN. How much an `accept` rule admits is the administrator's decision.
-fn is_open(found: &Foreign<'_>, tun: &str) -> bool {
+fn is_open(found: &ForeignChain<'_>, tun: &str) -> bool {
     let directions = [(CONTAINER, PacketInterface::Named(tun)), (PacketInterface::Named(tun), CONTAINER)];
     let passes = |(input, output)| !drops(found, input, output, ConntrackState::Untracked);
     has_rules_for(found.table, tun, |word| word == "accept")
@@ -95,7 +96,7 @@ fn is_open(found: &Foreign<'_>, tun: &str) -> bool {
 /// Reports the [`blocking_chains`] as problems.
 #[must_use]
 pub fn problems(tables: &[NftTable<'_>], ours: &str, tun: &str) -> Vec<Problem> {
-    let to_problem = |Obstacle { chain, remedy }| {
+    let to_problem = |BlockingChain { chain, remedy }| {
         // Under its unit the daemon may neither take the lock of the old iptables nor write ufw's files.
         let line = remedy.line();
         let is_manual = line.contains("tables-legacy ") || line.starts_with("ufw ");
@@ -130,10 +131,10 @@ pub fn bridge_problems<'a>(
 /// Reports a problem if firewalld rejects packets to published ports, whatever its zones allow.
 #[must_use]
 pub fn port_problem(tables: &[NftTable<'_>], ours: &str, tun: &str) -> Option<Problem> {
-    let rejects = |found: &Foreign<'_>| {
+    let rejects = |found: &ForeignChain<'_>| {
         drops(found, PacketInterface::Other, PacketInterface::Named(tun), ConntrackState::Translated)
     };
-    dropping(tables, ours).filter(|found| found.manager() == Manager::Firewalld).find(rejects).map(|_| {
+    dropping(tables, ours).filter(|found| found.manager() == FirewallManager::Firewalld).find(rejects).map(|_| {
         problem(
             FIREWALL,
             "firewalld rejects packets to published ports",
@@ -143,13 +144,13 @@ pub fn port_problem(tables: &[NftTable<'_>], ours: &str, tun: &str) -> Option<Pr
     })
 }
 
-fn dropping<'a>(tables: &'a [NftTable<'a>], ours: &'a str) -> impl Iterator<Item = Foreign<'a>> {
+fn dropping<'a>(tables: &'a [NftTable<'a>], ours: &'a str) -> impl Iterator<Item = ForeignChain<'a>> {
     chains_at("forward", tables, ours).filter(|found| found.chain.drops_by_default())
 }
 
 /// Whether a chain drops every such packet of a family.
 fn drops(
-    found: &Foreign<'_>,
+    found: &ForeignChain<'_>,
     input: PacketInterface<'_>,
     output: PacketInterface<'_>,
     tracking: ConntrackState,
@@ -174,7 +175,7 @@ fn has_rules_for(table: &NftTable<'_>, tun: &str, is_verdict: impl Fn(&str) -> b
 }
 
 /// The remedy that admits the packets of an interface. Each of `directions` names an input interface, an output interface, or both.
-fn remedy(found: &Foreign<'_>, interface: &str, directions: &[(Option<&str>, Option<&str>)]) -> Remedy {
+fn remedy(found: &ForeignChain<'_>, interface: &str, directions: &[(Option<&str>, Option<&str>)]) -> FirewallRemedy {
     let matches = |[from, to]: [&'static str; 2]| {
         directions.iter().map(move |(input, output)| {
             let sides = [input.map(|name| format!("{from} {name}")), output.map(|name| format!("{to} {name}"))];
@@ -186,20 +187,25 @@ fn remedy(found: &Foreign<'_>, interface: &str, directions: &[(Option<&str>, Opt
         let add = found.end().map_or_else(|| format!("-A {chain}"), |index| format!("-I {chain} {}", index + 1));
         let rule =
             |verb: &str, on: &str| format!("{} {verb} {on} -m comment --comment {COMMENT} -j ACCEPT", found.iptables());
-        Remedy::Commands(matches(["-i", "-o"]).map(|on| (rule(&add, &on), rule(&format!("-D {chain}"), &on))).collect())
+        FirewallRemedy::Commands(
+            matches(["-i", "-o"]).map(|on| (rule(&add, &on), rule(&format!("-D {chain}"), &on))).collect(),
+        )
     };
     match found.manager() {
-        Manager::Docker => iptables(),
-        Manager::Other if found.is_legacy() => iptables(),
-        Manager::Other => {
+        FirewallManager::Docker => iptables(),
+        FirewallManager::Other if found.is_legacy() => iptables(),
+        FirewallManager::Other => {
             let index = found.end().map(|index| format!(" index {index}")).unwrap_or_default();
-            Remedy::Rules { place: found.chain_path() + &index, matches: matches(["iifname", "oifname"]).collect() }
+            FirewallRemedy::Rules {
+                place: found.chain_path() + &index,
+                matches: matches(["iifname", "oifname"]).collect(),
+            }
         }
-        Manager::Ufw => {
+        FirewallManager::Ufw => {
             let pair = |on| (format!("ufw route allow {on}"), format!("ufw route delete allow {on}"));
-            Remedy::Commands(matches(["in on", "out on"]).map(pair).collect())
+            FirewallRemedy::Commands(matches(["in on", "out on"]).map(pair).collect())
         }
-        Manager::Firewalld => Remedy::Commands(firewalld(found.table, interface)),
+        FirewallManager::Firewalld => FirewallRemedy::Commands(firewalld(found.table, interface)),
     }
 }
 

@@ -9,7 +9,7 @@ use overlay_control::api::Problem;
 use overlay_formats::ruleset::{ConntrackState, NftTable, PacketDestination, PacketInterface, PacketPattern};
 
 use super::forward::{ALLOW_TRANSLATED, CONTAINER};
-use super::{COMMENT, FIREWALL, Foreign, Manager, chains_at, problem};
+use super::{COMMENT, FIREWALL, FirewallManager, ForeignChain, chains_at, problem};
 
 /// The code of the problem with the UDP port.
 pub const INPUT_DROPPED: &str = "INPUT_DROPPED";
@@ -17,10 +17,12 @@ pub const INPUT_DROPPED: &str = "INPUT_DROPPED";
 /// Finds the chains whose table has no rule that opens the UDP port.
 #[must_use]
 pub fn port_problems(tables: &[NftTable<'_>], ours: &str, port: u16) -> Vec<Problem> {
-    let to_problem = |found: Foreign<'_>| {
+    let to_problem = |found: ForeignChain<'_>| {
         let command = match found.manager() {
-            Manager::Ufw => format!("ufw allow {port}/udp"),
-            Manager::Firewalld => format!("firewall-cmd --permanent --add-port={port}/udp && firewall-cmd --reload"),
+            FirewallManager::Ufw => format!("ufw allow {port}/udp"),
+            FirewallManager::Firewalld => {
+                format!("firewall-cmd --permanent --add-port={port}/udp && firewall-cmd --reload")
+            }
             _ => insert(&found, &format!("-p udp --dport {port}"), &format!("udp dport {port}")),
         };
         problem(
@@ -55,8 +57,8 @@ pub fn server_problems<'a>(
     dropping(tables, ours).filter(move |found| !found.table.fates(found.name, &query).accepted).map(move |found| {
         let family = if address.is_ipv4() { "ip" } else { "ip6" };
         let command = match found.manager() {
-            Manager::Ufw => format!("ufw allow to {address}"),
-            Manager::Firewalld => ALLOW_TRANSLATED.to_owned(),
+            FirewallManager::Ufw => format!("ufw allow to {address}"),
+            FirewallManager::Firewalld => ALLOW_TRANSLATED.to_owned(),
             _ => insert(&found, &format!("-d {address}"), &format!("{family} daddr {address}")),
         };
         problem(
@@ -68,20 +70,20 @@ pub fn server_problems<'a>(
     })
 }
 
-fn dropping<'a>(tables: &'a [NftTable<'a>], ours: &'a str) -> impl Iterator<Item = Foreign<'a>> {
+fn dropping<'a>(tables: &'a [NftTable<'a>], ours: &'a str) -> impl Iterator<Item = ForeignChain<'a>> {
     chains_at("input", tables, ours).filter(|found| found.chain.drops_by_default())
 }
 
-fn firewall(found: &Foreign<'_>) -> String {
+fn firewall(found: &ForeignChain<'_>) -> String {
     match found.manager() {
-        Manager::Ufw => "ufw".to_owned(),
-        Manager::Firewalld => "firewalld".to_owned(),
-        Manager::Docker | Manager::Other => found.to_string(),
+        FirewallManager::Ufw => "ufw".to_owned(),
+        FirewallManager::Firewalld => "firewalld".to_owned(),
+        FirewallManager::Docker | FirewallManager::Other => found.to_string(),
     }
 }
 
 /// The command that puts an accept rule at the head of a chain, given its conditions for both programs.
-fn insert(found: &Foreign<'_>, iptables: &str, nft: &str) -> String {
+fn insert(found: &ForeignChain<'_>, iptables: &str, nft: &str) -> String {
     match (found.table.family, found.name) {
         ("ip" | "ip6", "INPUT") => format!("{} -I INPUT {iptables} -j ACCEPT", found.iptables()),
         _ => format!("nft insert rule {} {nft} accept comment {COMMENT}", found.chain_path()),

@@ -6,7 +6,7 @@
 use overlay_formats::ruleset::NftTable;
 
 use super::forward::closed_chains;
-use super::{Foreign, Manager};
+use super::{FirewallManager, ForeignChain};
 use crate::{PlumbingError, nft};
 
 const COMMENT: &str = "comment \"overlayd node\"";
@@ -25,10 +25,10 @@ pub fn open(tables: &[NftTable<'_>], ours: &str, tun: &str) -> Result<bool, Plum
 /// The same for Docker's chain alone.
 pub(crate) fn open_dockers(tables: &[NftTable<'_>], ours: &str, tun: &str) -> Result<bool, PlumbingError> {
     let directions = [format!("iifname \"{tun}\""), format!("oifname \"{tun}\""), ON_BRIDGES.to_owned()];
-    accept(closed_chains(tables, ours, tun).filter(|found| found.manager() == Manager::Docker), &directions)
+    accept(closed_chains(tables, ours, tun).filter(|found| found.manager() == FirewallManager::Docker), &directions)
 }
 
-fn accept<'a>(chains: impl Iterator<Item = Foreign<'a>>, directions: &[String]) -> Result<bool, PlumbingError> {
+fn accept<'a>(chains: impl Iterator<Item = ForeignChain<'a>>, directions: &[String]) -> Result<bool, PlumbingError> {
     let mut script = String::new();
     for found in chains.filter(|found| (found.table.name, found.name) == ("filter", "FORWARD")) {
         script.extend(

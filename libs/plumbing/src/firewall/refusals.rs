@@ -9,7 +9,7 @@ use overlay_formats::ruleset::{
 use overlay_wire::packet::protocol::TCP;
 
 use super::forward::{CONTAINER, closed_chains};
-use super::{Foreign, Manager, chains_at, problem};
+use super::{FirewallManager, ForeignChain, chains_at, problem};
 use crate::PlumbingConfig;
 
 /// The comment of the rules that the daemon adds by itself.
@@ -70,14 +70,15 @@ pub(crate) fn blocking(tables: &[NftTable<'_>], config: &PlumbingConfig) -> Opti
 
 /// Names a chain in which an accept rule for the TUN hides a refusal of the owner's, as those of releases up to 0.5.0 do.
 pub(crate) fn bypassed(tables: &[NftTable<'_>], config: &PlumbingConfig) -> Option<Problem> {
-    let is_ours = |rule: &[&str], manager: Manager| {
+    let is_ours = |rule: &[&str], manager: FirewallManager| {
         // The plugin moves its own rules.
-        let is_fixed = rule.contains(&NODE_COMMENT) || manager == Manager::Other && rule.contains(&super::COMMENT);
+        let is_fixed =
+            rule.contains(&NODE_COMMENT) || manager == FirewallManager::Other && rule.contains(&super::COMMENT);
         is_fixed && rule.contains(&config.interface.as_str()) && rule.contains(&"accept")
     };
     let is_ban =
         |rule: &[&str]| !only_drops(rule) && rule.iter().any(|word| matches!(*word, "drop" | "reject" | "REJECT"));
-    let hides = |found: &Foreign<'_>| {
+    let hides = |found: &ForeignChain<'_>| {
         found
             .chain
             .rules

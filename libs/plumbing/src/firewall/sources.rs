@@ -6,7 +6,7 @@
 use overlay_control::api::Problem;
 use overlay_formats::ruleset::{NftChain, NftTable};
 
-use super::{COMMENT, FIREWALL, Manager, chains_at, problem};
+use super::{COMMENT, FIREWALL, FirewallManager, chains_at, problem};
 
 /// firewalld has had loose checks since 2.2, where the strict one was renamed from `yes` to `strict`.
 const LOOSEN_FIREWALLD: &str = "sed -i -E 's/^(IPv6_rpfilter=)strict/\\1loose/; s/^(IPv6_rpfilter=)(yes|true)/\\1no/' \
@@ -34,7 +34,7 @@ pub fn problems(tables: &[NftTable<'_>], ours: &str, tun: &str, carries: impl Fn
             format!("{found} drops {family}packets that containers send to each other and to the outside"),
             format!("its strict reverse path filter does not expect their addresses on {tun}"),
             match found.manager() {
-                Manager::Firewalld => LOOSEN_FIREWALLD.to_owned(),
+                FirewallManager::Firewalld => LOOSEN_FIREWALLD.to_owned(),
                 _ => format!("nft insert rule {} iifname {tun} accept comment {COMMENT}", found.chain_path()),
             },
         ));

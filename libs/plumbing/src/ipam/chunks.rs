@@ -12,15 +12,20 @@ use std::net::IpAddr;
 use overlay_wire::Prefix;
 use overlay_wire::gossip::networks::{DEFAULT_NETWORK, MAX_NETWORK_BLOCKS};
 
-use super::{Grant, Space, Supply, size};
+use super::{AddressGrant, AddressSpace, BlockSupply, size};
 
 /// The most blocks that cuts may split a network into. It keeps four of its allowance to grow with.
 const MAX_BLOCKS_AFTER_CUT: usize = MAX_NETWORK_BLOCKS - 4;
 
 /// Gives a network an address in one of `ranges`, from the largest chunk. The default network takes no block: the chunk
 /// just ceases to be another network's.
-pub(super) fn largest(space: &Space, network: &str, pool: &[Prefix], ranges: &[&Prefix]) -> Option<Grant> {
-    if space.supply == Supply::WholeBlocks || space.check_count(network, 1).is_err() {
+pub(super) fn largest(
+    space: &AddressSpace,
+    network: &str,
+    pool: &[Prefix],
+    ranges: &[&Prefix],
+) -> Option<AddressGrant> {
+    if space.supply == BlockSupply::WholeBlocks || space.check_count(network, 1).is_err() {
         return None;
     }
     let own = space.own.iter().filter(|own| own.is_ipv4());
@@ -43,19 +48,20 @@ pub(super) fn largest(space: &Space, network: &str, pool: &[Prefix], ranges: &[&
 
 /// Returns the block for a claimed address: the usual one if it is free, or the largest free chunk of it if it has been
 /// divided among networks already, or if chunks are asked for.
-pub(super) fn around(space: &Space, own: &Prefix, usual: Prefix, address: IpAddr) -> Option<Prefix> {
-    let is_divided = space.supply == Supply::Pieces || space.blocks.iter().any(|(_, block)| block.overlaps(&usual));
+pub(super) fn around(space: &AddressSpace, own: &Prefix, usual: Prefix, address: IpAddr) -> Option<Prefix> {
+    let is_divided =
+        space.supply == BlockSupply::Pieces || space.blocks.iter().any(|(_, block)| block.overlaps(&usual));
     let longest = if is_divided && usual.is_ipv4() { 32 } else { usual.len() };
     let mut blocks = (usual.len()..=longest).filter_map(|len| Prefix::truncating(address, len).ok());
     blocks.find(|block| space.is_free(own, block))
 }
 
 /// Returns the grant of a chunk that can be given, and the number of addresses taken in the block that it is cut from.
-fn offer(space: &Space, network: &str, chunk: Prefix, ranges: &[&Prefix]) -> Option<(usize, Grant)> {
+fn offer(space: &AddressSpace, network: &str, chunk: Prefix, ranges: &[&Prefix]) -> Option<(usize, AddressGrant)> {
     if space.taken_in(&chunk).next().is_some() {
         return None;
     }
-    let mut grant = Grant::of(ranges.iter().find_map(|range| space.lowest_free_of_both(&chunk, range))?);
+    let mut grant = AddressGrant::of(ranges.iter().find_map(|range| space.lowest_free_of_both(&chunk, range))?);
     if network != DEFAULT_NETWORK {
         grant.carved.push(chunk);
     }
@@ -97,7 +103,7 @@ mod tests {
 
     /// A default host that saves grants as the network store does.
     struct Host {
-        space: Space,
+        space: AddressSpace,
         given: BTreeMap<IpAddr, String>,
     }
 
@@ -108,7 +114,7 @@ mod tests {
     impl Host {
         fn new() -> Self {
             let own = vec![subnet(), "fd42:0:0:1::/64".parse().unwrap()];
-            Self { space: Space { own, ..Space::default() }, given: BTreeMap::new() }
+            Self { space: AddressSpace { own, ..AddressSpace::default() }, given: BTreeMap::new() }
         }
 
         fn attach(&mut self, network: &str) -> Result<(), PlumbingError> {
@@ -128,7 +134,7 @@ mod tests {
             }
         }
 
-        fn save(&mut self, network: &str, grant: Grant) {
+        fn save(&mut self, network: &str, grant: AddressGrant) {
             self.space.blocks.retain(|(_, block)| !grant.freed.contains(block));
             let carved = grant.carved.iter().map(|block| (network.to_owned(), *block));
             for (owner, block) in carved.chain(grant.remainders) {

@@ -14,14 +14,18 @@ fn addresses(list: &[&str]) -> Vec<IpAddr> {
     list.iter().map(|a| a.parse().unwrap()).collect()
 }
 
-fn space(own: &[&str], taken: &[&str]) -> Space {
+fn space(own: &[&str], taken: &[&str]) -> AddressSpace {
     let owner = |address: IpAddr| (address, IpamOwner::Endpoint("other".into()));
-    Space { own: prefixes(own), taken: addresses(taken).into_iter().map(owner).collect(), ..Space::default() }
+    AddressSpace {
+        own: prefixes(own),
+        taken: addresses(taken).into_iter().map(owner).collect(),
+        ..AddressSpace::default()
+    }
 }
 
-fn with_blocks(own: &[&str], blocks: &[(&str, &str)]) -> Space {
+fn with_blocks(own: &[&str], blocks: &[(&str, &str)]) -> AddressSpace {
     let blocks = blocks.iter().map(|(network, block)| ((*network).to_owned(), block.parse().unwrap())).collect();
-    Space { blocks, ..space(own, &[]) }
+    AddressSpace { blocks, ..space(own, &[]) }
 }
 
 #[test]
@@ -152,7 +156,7 @@ fn address_that_rests_longest_is_given_where_nothing_else_is_left() {
     }
     space.taken.insert("fd42:0:0:1::4".parse().unwrap(), IpamOwner::Cooling("short".into(), 0));
     let nobody = BTreeSet::new();
-    let give = |space: &Space| space.give(&nobody, |space| space.allocate(DEFAULT_NETWORK, &[]));
+    let give = |space: &AddressSpace| space.give(&nobody, |space| space.allocate(DEFAULT_NETWORK, &[]));
     // The other family has free addresses, so its cooldowns continue.
     assert_eq!(give(&space).unwrap().addresses, addresses(&["10.42.1.9", "fd42:0:0:1::5"]));
     let within = space.give(&nobody, |space| space.allocate_within(&"10.42.1.12/30".parse().unwrap()));
@@ -236,7 +240,7 @@ proptest! {
     ) {
         let names = [DEFAULT_NETWORK, "web", "db", "small"];
         let pools = [vec![], vec![], vec![], prefixes(&["10.42.1.0/25", "fd42:0:0:1::/72"])];
-        let mut space = Space::default();
+        let mut space = AddressSpace::default();
         space.own.push(Prefix::truncating("10.42.1.0".parse().unwrap(), len).unwrap());
         space.own.extend(with_v6.then(|| "fd42:0:0:1::/64".parse::<Prefix>().unwrap()));
         for step in steps {

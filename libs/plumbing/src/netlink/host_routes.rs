@@ -15,7 +15,7 @@ use overlay_routing::gossip::is_private;
 use overlay_wire::Prefix;
 use parking_lot::Mutex;
 
-use crate::desired::Family;
+use crate::desired::IpFamily;
 
 /// A table with more entries than this is summarised.
 const MAX_ENTRIES: usize = 5_000;
@@ -50,32 +50,32 @@ pub(crate) struct HostRoute {
 
 /// The summaries of the large tables.
 #[derive(Debug, Clone, Default)]
-pub(super) struct HostRoutes(Arc<Mutex<BTreeMap<(Family, u32), LargeTable>>>);
+pub(super) struct HostRoutes(Arc<Mutex<BTreeMap<(IpFamily, u32), LargeTable>>>);
 
 #[derive(Debug)]
 struct LargeTable {
-    summary: Summary,
-    next: Option<JoinHandle<io::Result<Summary>>>,
+    summary: TableSummary,
+    next: Option<JoinHandle<io::Result<TableSummary>>>,
 }
 
 #[derive(Debug)]
-struct Summary {
-    family: Family,
+struct TableSummary {
+    family: IpFamily,
     table: u32,
-    entries: Entries,
+    entries: RouteEntries,
     notifications: NetlinkClient,
     read_at: Instant,
     may_be_stale: bool,
 }
 
 #[derive(Debug, Default)]
-struct Entries {
+struct RouteEntries {
     routes: BTreeSet<HostRoute>,
-    detail: Detail,
+    detail: SummaryDetail,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-enum Detail {
+enum SummaryDetail {
     #[default]
     Exact,
     /// Routes to public networks count as default routes.
@@ -86,16 +86,16 @@ enum Detail {
 
 impl HostRoutes {
     /// The routes of a table in this thread's network namespace.
-    pub(super) async fn list(&self, family: Family, table: u32) -> io::Result<Vec<HostRoute>> {
+    pub(super) async fn list(&self, family: IpFamily, table: u32) -> io::Result<Vec<HostRoute>> {
         if let Some(large) = self.0.lock().get_mut(&(family, table))
             && large.follow()?
         {
             return Ok(large.summary.entries.routes.iter().copied().collect());
         }
 
-        let summary = tokio::task::spawn_blocking(Summary::reader(family, table)?).await??;
+        let summary = tokio::task::spawn_blocking(TableSummary::reader(family, table)?).await??;
         let routes = summary.entries.routes.iter().copied().collect();
-        if summary.entries.detail == Detail::Exact {
+        if summary.entries.detail == SummaryDetail::Exact {
             self.0.lock().remove(&(family, table));
         } else {
             self.0.lock().insert((family, table), LargeTable { summary, next: None });
@@ -112,24 +112,25 @@ impl LargeTable {
         }
         self.summary.apply_notifications();
 
-        let Summary { family, table, read_at, may_be_stale, .. } = self.summary;
+        let TableSummary { family, table, read_at, may_be_stale, .. } = self.summary;
         let lifetime = if may_be_stale { LIFETIME_IF_UNSURE } else { LIFETIME };
         if self.next.is_none() && read_at.elapsed() > lifetime {
-            self.next = Some(std::thread::Builder::new().name("routes".into()).spawn(Summary::reader(family, table)?)?);
+            self.next =
+                Some(std::thread::Builder::new().name("routes".into()).spawn(TableSummary::reader(family, table)?)?);
         }
-        Ok(self.summary.entries.detail != Detail::Exact)
+        Ok(self.summary.entries.detail != SummaryDetail::Exact)
     }
 }
 
-impl Summary {
+impl TableSummary {
     /// Opens the sockets in this thread's namespace, and returns the blocking work.
-    fn reader(family: Family, table: u32) -> io::Result<impl FnOnce() -> io::Result<Self> + Send + 'static> {
+    fn reader(family: IpFamily, table: u32) -> io::Result<impl FnOnce() -> io::Result<Self> + Send + 'static> {
         let client = NetlinkClient::open(libc::NETLINK_ROUTE)?.with_filters();
         let notifications = NetlinkClient::open(libc::NETLINK_ROUTE)?;
         // IPv6 reports the routes that go with a link or an address. IPv4 does not.
         let groups: &[u32] = match family {
-            Family::V4 => &[libc::RTNLGRP_IPV4_ROUTE, libc::RTNLGRP_LINK, libc::RTNLGRP_IPV4_IFADDR],
-            Family::V6 => &[libc::RTNLGRP_IPV6_ROUTE],
+            IpFamily::V4 => &[libc::RTNLGRP_IPV4_ROUTE, libc::RTNLGRP_LINK, libc::RTNLGRP_IPV4_IFADDR],
+            IpFamily::V6 => &[libc::RTNLGRP_IPV6_ROUTE],
         };
         groups.iter().try_for_each(|group| notifications.subscribe(*group))?;
 
@@ -139,7 +140,7 @@ impl Summary {
             let request =
                 NetlinkRequest::new(libc::RTM_GETROUTE, libc::NLM_F_DUMP, &header).number(libc::RTA_TABLE, table);
 
-            let mut entries = Entries::default();
+            let mut entries = RouteEntries::default();
             let listed = client.visit(&request, &mut |message| {
                 parse(message.body, family, table, &mut |route| entries.insert(route));
             });
@@ -186,17 +187,18 @@ impl Summary {
     }
 }
 
-impl Entries {
+impl RouteEntries {
     fn insert(&mut self, route: HostRoute) {
         self.routes.extend(self.detail.summarise(route));
-        while self.routes.len() > MAX_ENTRIES && self.detail != Detail::Coarse {
-            self.detail = if self.detail == Detail::Exact { Detail::Private } else { Detail::Coarse };
+        while self.routes.len() > MAX_ENTRIES && self.detail != SummaryDetail::Coarse {
+            self.detail =
+                if self.detail == SummaryDetail::Exact { SummaryDetail::Private } else { SummaryDetail::Coarse };
             self.routes = self.routes.iter().filter_map(|route| self.detail.summarise(*route)).collect();
         }
     }
 }
 
-impl Detail {
+impl SummaryDetail {
     fn keeps(self, route: &HostRoute) -> bool {
         self.length_of(route) == route.destination.len()
     }
@@ -222,12 +224,12 @@ impl Detail {
     }
 }
 
-fn family_number(family: Family) -> u8 {
-    (if family == Family::V4 { libc::AF_INET } else { libc::AF_INET6 }) as u8
+fn family_number(family: IpFamily) -> u8 {
+    (if family == IpFamily::V4 { libc::AF_INET } else { libc::AF_INET6 }) as u8
 }
 
 /// Passes on each next hop of a route, if that is of this family and table. A kernel without IPv6 answers with all families.
-fn parse(body: &[u8], family: Family, table: u32, each: &mut dyn FnMut(HostRoute)) {
+fn parse(body: &[u8], family: IpFamily, table: u32, each: &mut dyn FnMut(HostRoute)) {
     let Some((header, attributes)) = body.split_first_chunk::<ROUTE_HEADER>() else { return };
     let [its_family, length, _, _, short_table, protocol, _, kind, ..] = *header;
     let its_table = attribute(attributes, libc::RTA_TABLE).and_then(number).unwrap_or(short_table.into());
@@ -235,7 +237,7 @@ fn parse(body: &[u8], family: Family, table: u32, each: &mut dyn FnMut(HostRoute
         return;
     }
 
-    let any = if family == Family::V4 { IpAddr::from([0; 4]) } else { IpAddr::from([0_u8; 16]) };
+    let any = if family == IpFamily::V4 { IpAddr::from([0; 4]) } else { IpAddr::from([0_u8; 16]) };
     let network = attribute(attributes, libc::RTA_DST).and_then(address).unwrap_or(any);
     let Ok(destination) = Prefix::truncating(network, length) else { return };
     let metric = attribute(attributes, libc::RTA_PRIORITY).and_then(number).unwrap_or_default();
@@ -281,7 +283,7 @@ mod tests {
     }
 
     fn summary(routes: impl IntoIterator<Item = HostRoute>) -> Vec<String> {
-        let mut entries = Entries::default();
+        let mut entries = RouteEntries::default();
         routes.into_iter().for_each(|route| entries.insert(route));
         entries.routes.iter().map(|route| route.destination.to_string()).collect()
     }
@@ -315,8 +317,8 @@ mod tests {
         };
 
         let body = &message[16..];
-        assert_eq!(links(body, Family::V4, 254), [2, 3]);
-        assert!(links(body, Family::V6, 254).is_empty() && links(body, Family::V4, 7).is_empty());
-        assert!((0..body.len()).all(|length| links(&body[..length], Family::V4, 254).is_empty()));
+        assert_eq!(links(body, IpFamily::V4, 254), [2, 3]);
+        assert!(links(body, IpFamily::V6, 254).is_empty() && links(body, IpFamily::V4, 7).is_empty());
+        assert!((0..body.len()).all(|length| links(&body[..length], IpFamily::V4, 254).is_empty()));
     }
 }

@@ -11,7 +11,7 @@ use rtnetlink::{Error, Handle};
 /// After this many interrupted dumps the last one counts. The notification of the change causes another reconcile.
 const ATTEMPTS: usize = 4;
 
-type Message = NetlinkMessage<RouteNetlinkMessage>;
+type RtnlMessage = NetlinkMessage<RouteNetlinkMessage>;
 
 /// Returns the entries of a list. The connection must pass on the kernel's closing message.
 pub(super) async fn all(handle: &Handle, query: RouteNetlinkMessage) -> Result<Vec<RouteNetlinkMessage>, Error> {
@@ -31,13 +31,13 @@ fn send(
     handle: &Handle,
     query: RouteNetlinkMessage,
     flags: u16,
-) -> Result<impl Stream<Item = Message> + Unpin + use<>, Error> {
+) -> Result<impl Stream<Item = RtnlMessage> + Unpin + use<>, Error> {
     let mut request = NetlinkMessage::from(query);
     request.header.flags = NLM_F_REQUEST | flags;
     handle.clone().request(request)
 }
 
-async fn until_whole<S: Stream<Item = Message> + Unpin>(
+async fn until_whole<S: Stream<Item = RtnlMessage> + Unpin>(
     mut ask: impl FnMut() -> Result<S, Error>,
 ) -> Result<Vec<RouteNetlinkMessage>, Error> {
     let mut dump = DumpRetries { attempts: ATTEMPTS };
@@ -50,13 +50,13 @@ async fn until_whole<S: Stream<Item = Message> + Unpin>(
 }
 
 #[derive(Default)]
-struct Answer {
+struct DumpReply {
     entries: Vec<RouteNetlinkMessage>,
     flags: u16,
 }
 
-async fn read(mut messages: impl Stream<Item = Message> + Unpin) -> Result<Answer, Error> {
-    let mut answer = Answer::default();
+async fn read(mut messages: impl Stream<Item = RtnlMessage> + Unpin) -> Result<DumpReply, Error> {
+    let mut answer = DumpReply::default();
     while let Some(message) = messages.next().await {
         answer.flags |= message.header.flags;
         match message.payload {
@@ -85,18 +85,18 @@ mod tests {
     use crate::error::errno;
 
     /// A dump of `links` links and the closing message. The message at `flagged` marks it as interrupted.
-    fn answer(links: usize, flagged: Option<usize>, code: i32) -> Vec<Message> {
+    fn answer(links: usize, flagged: Option<usize>, code: i32) -> Vec<RtnlMessage> {
         let mut done = DoneMessage::default();
         done.code = code;
-        let mut messages = vec![Message::from(RouteNetlinkMessage::NewLink(LinkMessage::default())); links];
-        messages.push(Message::new(Default::default(), NetlinkPayload::Done(done)));
+        let mut messages = vec![RtnlMessage::from(RouteNetlinkMessage::NewLink(LinkMessage::default())); links];
+        messages.push(RtnlMessage::new(Default::default(), NetlinkPayload::Done(done)));
         if let Some(at) = flagged {
             messages[at].header.flags = NLM_F_DUMP_INTR;
         }
         messages
     }
 
-    async fn listed(answers: Vec<Vec<Message>>) -> Result<usize, Error> {
+    async fn listed(answers: Vec<Vec<RtnlMessage>>) -> Result<usize, Error> {
         let mut answers = answers.into_iter();
         Ok(until_whole(|| Ok(stream::iter(answers.next().unwrap()))).await?.len())
     }

@@ -30,7 +30,7 @@ pub(crate) fn difference(old: &str, new: &str) -> Option<String> {
 
 /// Writes the commands that turn one set into another; `None` if more than elements differ, or the set has flags.
 pub(crate) fn change_set(text: &mut String, table: &str, before: &str, after: &str) -> Option<()> {
-    let (had, desired) = (Set::parse(before)?, Set::parse(after)?);
+    let (had, desired) = (NftSet::parse(before)?, NftSet::parse(after)?);
     if (had.name, had.kind) != (desired.name, desired.kind) || had.kind.contains("flags") {
         return None;
     }
@@ -57,14 +57,14 @@ fn exclusive<'a>(one: &[&'a str], other: &[&'a str]) -> [Vec<&'a str>; 2] {
 }
 
 /// A set or a map as the scripts write it, in one line.
-struct Set<'a> {
+struct NftSet<'a> {
     name: &'a str,
     /// The declaration before the elements.
     kind: &'a str,
     elements: Vec<&'a str>,
 }
 
-impl<'a> Set<'a> {
+impl<'a> NftSet<'a> {
     fn parse(line: &'a str) -> Option<Self> {
         let line = line.trim_start();
         let (name, rest) = line.strip_prefix("set ").or_else(|| line.strip_prefix("map "))?.split_once(" { ")?;

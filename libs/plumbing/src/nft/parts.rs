@@ -8,16 +8,16 @@ use std::collections::BTreeMap;
 use crate::nft::elements::change_set;
 
 /// A table as the scripts write it.
-struct Table<'a> {
+struct ScriptTable<'a> {
     /// Its family and name.
     name: &'a str,
     /// The line of each set or map, by its kind and name.
     sets: BTreeMap<(&'a str, &'a str), &'a str>,
-    chains: BTreeMap<&'a str, Chain<'a>>,
+    chains: BTreeMap<&'a str, ScriptChain<'a>>,
 }
 
 #[derive(Default, PartialEq)]
-struct Chain<'a> {
+struct ScriptChain<'a> {
     /// The line that puts it at a hook.
     hook: Option<&'a str>,
     rules: Vec<&'a str>,
@@ -25,7 +25,7 @@ struct Chain<'a> {
 
 /// The commands that turn the table of one script into that of another; `None` where the table must be replaced.
 pub(crate) fn difference(old: &str, new: &str) -> Option<String> {
-    let (old, new) = (Table::parse(old)?, Table::parse(new)?);
+    let (old, new) = (ScriptTable::parse(old)?, ScriptTable::parse(new)?);
     let table = Some(new.name).filter(|name| *name == old.name)?;
     let mut text = String::new();
     // Chains and sets are made before anything names them, and deleted when nothing does any more.
@@ -65,7 +65,7 @@ fn command(text: &mut String, args: std::fmt::Arguments<'_>) {
     text.push('\n');
 }
 
-impl<'a> Table<'a> {
+impl<'a> ScriptTable<'a> {
     fn parse(script: &'a str) -> Option<Self> {
         let mut lines = script.lines().map(str::trim);
         let name = lines.find_map(|line| line.strip_prefix("table ")?.strip_suffix(" {"))?;
@@ -81,7 +81,7 @@ impl<'a> Table<'a> {
                 ("chain", Some(name)) => {
                     let mut body = lines.by_ref().take_while(|line| *line != "}").peekable();
                     let hook = body.next_if(|line| line.starts_with("type "));
-                    chains.push((name, Chain { hook, rules: body.collect() }));
+                    chains.push((name, ScriptChain { hook, rules: body.collect() }));
                 }
                 _ => return None,
             }

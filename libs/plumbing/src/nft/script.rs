@@ -4,24 +4,27 @@ use std::borrow::Cow;
 use std::fmt;
 use std::sync::Arc;
 
-use crate::desired::Attachment;
+use crate::desired::VethAttachment;
 
-type Writer = Arc<dyn Fn(&[Attachment]) -> String + Send + Sync>;
+#[doc(hidden)]
+pub use crate::former_names::nft_script::*;
+
+type ScriptWriter = Arc<dyn Fn(&[VethAttachment]) -> String + Send + Sync>;
 
 /// Input for `nft -f` that replaces some tables.
 #[derive(Clone)]
-pub enum Script {
+pub enum NftScript {
     /// The text itself.
     Text(String),
     /// Containers' links, and the function that writes the text for any selection of them.
-    PerLink(Arc<[Attachment]>, Writer),
+    PerLink(Arc<[VethAttachment]>, ScriptWriter),
 }
 
-impl Script {
+impl NftScript {
     /// A script to which each routed link adds elements or chains of its own. Links on a bridge may share theirs.
     pub fn per_link(
-        links: &Arc<[Attachment]>,
-        write: impl Fn(&[Attachment]) -> String + Send + Sync + 'static,
+        links: &Arc<[VethAttachment]>,
+        write: impl Fn(&[VethAttachment]) -> String + Send + Sync + 'static,
     ) -> Self {
         Self::PerLink(Arc::clone(links), Arc::new(write))
     }
@@ -55,20 +58,20 @@ pub(crate) fn common_ends<T: PartialEq>(one: &[T], other: &[T]) -> (usize, usize
     (start, one[start..].iter().rev().zip(other[start..].iter().rev()).take_while(|(a, b)| a == b).count())
 }
 
-impl<T: AsRef<str> + ?Sized> From<&T> for Script {
+impl<T: AsRef<str> + ?Sized> From<&T> for NftScript {
     fn from(text: &T) -> Self {
         Self::Text(text.as_ref().to_owned())
     }
 }
 
-impl PartialEq for Script {
+impl PartialEq for NftScript {
     fn eq(&self, other: &Self) -> bool {
         let [own, theirs] = self.excerpts(other);
         own == theirs
     }
 }
 
-impl fmt::Debug for Script {
+impl fmt::Debug for NftScript {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.text().fmt(out)
     }
@@ -87,9 +90,9 @@ mod tests {
     use crate::tests::config;
 
     /// Links 1 and 3 share a bridge, link 2 is internal, and link 4 is gone.
-    fn link(number: u8) -> Attachment {
+    fn link(number: u8) -> VethAttachment {
         let is_bridged = [1, 3].contains(&number);
-        Attachment {
+        VethAttachment {
             host_ifname: format!("ov{number}"),
             bridge: is_bridged.then(|| "ob1".to_owned()),
             index: (number != 4).then_some(if is_bridged { 9 } else { 10 + u32::from(number) }),
@@ -100,14 +103,14 @@ mod tests {
     }
 
     /// The guard and the shortcut.
-    fn scripts(numbers: impl Iterator<Item = u8>, mtu: u32) -> [Script; 2] {
+    fn scripts(numbers: impl Iterator<Item = u8>, mtu: u32) -> [NftScript; 2] {
         let (links, config) = (numbers.map(link).collect(), || config(Path::new("/nowhere")));
-        let host = shortcut::Host { addresses: BTreeSet::new(), mtu, tun_index: 7 };
+        let host = shortcut::ShortcutInputs { addresses: BTreeSet::new(), mtu, tun_index: 7 };
         [
-            Script::per_link(&links, move |it| {
+            NftScript::per_link(&links, move |it| {
                 guard::script(&config(), &LearnedRoutes::default(), &[], it, &BTreeSet::new())
             }),
-            Script::per_link(&links, move |it| shortcut::script(&config(), &LearnedRoutes::default(), it, &host)),
+            NftScript::per_link(&links, move |it| shortcut::script(&config(), &LearnedRoutes::default(), it, &host)),
         ]
     }
 

@@ -8,8 +8,8 @@ use overlay_control::api::{
 use overlay_wire::gossip::NetworkOptions;
 
 use super::addresses::OwnNetworks;
-use super::audit::{self, Repair};
-use super::{Plumber, Scope};
+use super::audit::{self, IpamRepair};
+use super::{Plumber, ReconcileScope};
 use crate::PlumbingError;
 use crate::ipam::IpamOwner;
 
@@ -143,15 +143,17 @@ impl Plumber {
         {
             let outcome = match repair {
                 _ if !fix => None,
-                Repair::Detach(lease) => Some(self.endpoints.end(&lease, self.addresses.plugin_reservations()).await),
-                Repair::RemoveLink(name) => Some(self.kernel.delete_link(&name).await),
-                Repair::Manual => None,
+                IpamRepair::Detach(lease) => {
+                    Some(self.endpoints.end(&lease, self.addresses.plugin_reservations()).await)
+                }
+                IpamRepair::RemoveLink(name) => Some(self.kernel.delete_link(&name).await),
+                IpamRepair::Manual => None,
             };
             let why = outcome.as_ref().and_then(|outcome| outcome.as_ref().err()).map(ToString::to_string);
             findings.push(IpamFinding { what, fixed: outcome.is_some_and(|outcome| outcome.is_ok()), why });
         }
         if findings.iter().any(|finding| finding.fixed) {
-            self.reconcile(Scope::Routing).await;
+            self.reconcile(ReconcileScope::Routing).await;
         }
         Ok(findings)
     }

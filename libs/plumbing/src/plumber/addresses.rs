@@ -16,13 +16,13 @@ use overlay_wire::Prefix;
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 use overlay_wire::gossip::{NetworkEntry, NetworkMode, NetworkOptions};
 
-use super::endpoints::{Endpoints, Placement};
-use super::outcome::Reconciled;
-use super::settings::Settings;
-use crate::ipam::{Grant, IpamOwner, Space, Supply};
+use super::endpoints::{EndpointManager, EndpointPlacement};
+use super::outcome::ReconcileOutcome;
+use super::settings::KernelSettings;
+use crate::ipam::{AddressGrant, AddressSpace, BlockSupply, IpamOwner};
 use crate::lease::{LeaseStore, unix};
-use crate::network_store::Ledger;
-use crate::remembered::{Remembered, Tenant, claim, former_addresses, recall, spare, surplus};
+use crate::network_store::NetworkStore;
+use crate::remembered::{AddressAssignee, ReleasedAddress, claim, former_addresses, recall, spare, surplus};
 use crate::reservations::{DEVICE_OWNER, PluginReservations};
 use crate::{PlumbingConfig, PlumbingError, endpoint};
 
@@ -31,9 +31,9 @@ pub(crate) type OwnNetworks = Arc<ArcSwap<BTreeMap<String, NetworkEntry>>>;
 
 /// The networks, blocks and reservations of this host.
 #[derive(Debug)]
-pub(super) struct Addresses {
+pub(super) struct AddressManager {
     config: Arc<PlumbingConfig>,
-    network_store: Ledger,
+    network_store: NetworkStore,
     plugin_reservations: PluginReservations,
     /// The networks in the network store, for other threads to read.
     own_networks: OwnNetworks,
@@ -41,10 +41,10 @@ pub(super) struct Addresses {
     cluster_networks: BTreeMap<String, NetworkOptions>,
 }
 
-impl Addresses {
+impl AddressManager {
     /// Loads the network store and the reservations of plugins.
     pub(super) fn open(config: Arc<PlumbingConfig>) -> Result<Self, PlumbingError> {
-        let mut network_store = Ledger::open(&config.state_dir)?;
+        let mut network_store = NetworkStore::open(&config.state_dir)?;
         network_store.drop_foreign_blocks(&config.own_prefixes);
         Ok(Self {
             plugin_reservations: PluginReservations::open(&config.state_dir)?,
@@ -120,9 +120,9 @@ impl Addresses {
         &mut self,
         request: &EndpointRequest,
         identity: Option<&str>,
-        endpoints: &mut Endpoints,
-        settings: &Settings,
-    ) -> Result<Placement, PlumbingError> {
+        endpoints: &mut EndpointManager,
+        settings: &KernelSettings,
+    ) -> Result<EndpointPlacement, PlumbingError> {
         let network = request.network.as_deref().unwrap_or(DEFAULT_NETWORK);
         let options = self.network_options(network)?;
         self.check_gateways(request)?;
@@ -131,8 +131,8 @@ impl Addresses {
         let mut grant = claim(&space, network, &options.pool, &request.addresses, &remembered)?;
 
         let implied = endpoint::identity(&self.config, &request.name, &request.interface, request.pod_uid.as_deref());
-        let assignee_of = |identity: &str| Tenant::new(network, identity, unix(SystemTime::now()));
-        let assignees: Vec<Tenant> =
+        let assignee_of = |identity: &str| AddressAssignee::new(network, identity, unix(SystemTime::now()));
+        let assignees: Vec<AddressAssignee> =
             identity.into_iter().chain(implied.as_deref()).map(assignee_of).collect::<Result<_, _>>()?;
         let mut former = former_addresses(&remembered, &assignees);
         if let Some(lease) = endpoints.leases().of_absent_proxy().filter(|_| request.name == PROXY_NAME) {
@@ -145,11 +145,12 @@ impl Addresses {
             }
             grant = recall(&space, grant, network, &options.pool, &former, &remembered);
             let keep = self.plugin_reservations.assigned_networks();
-            let fill = |space: &Space| space.clone().fill(grant.clone(), network, &options.pool, &keep);
+            let fill = |space: &AddressSpace| space.clone().fill(grant.clone(), network, &options.pool, &keep);
             grant = spare(&space, network, &remembered, fill)?;
         }
         let since = former.iter().find(|(address, _)| grant.addresses.contains(address)).map(|(_, since)| *since);
-        let tenant = assignees.into_iter().next().map(|it| Tenant { since_unix: since.unwrap_or(it.since_unix), ..it });
+        let tenant =
+            assignees.into_iter().next().map(|it| AddressAssignee { since_unix: since.unwrap_or(it.since_unix), ..it });
         let is_return = since.is_some();
 
         let is_bridged = options.mode == NetworkMode::Bridge;
@@ -157,14 +158,14 @@ impl Addresses {
         let addresses = grant.addresses;
         self.end_cooldown(&[&addresses[..], &surplus(&remembered)].concat(), endpoints)?;
         if !is_bridged {
-            return Ok(Placement { addresses, tenant, is_return, bridge: None, on_link: Vec::new() });
+            return Ok(EndpointPlacement { addresses, tenant, is_return, bridge: None, on_link: Vec::new() });
         }
         // Neighbours in another block of the network are reached through the gateway, in both directions.
         let around = |block: &Prefix| addresses.iter().any(|address| block.contains(*address));
         let on_link = self.network_store.blocks().filter(|(name, block)| *name == network && around(block));
         let on_link = on_link.map(|(_, block)| block).collect();
         let bridge = Some(endpoint::bridge_name(&self.config.interface, network));
-        Ok(Placement { addresses, tenant, is_return, bridge, on_link })
+        Ok(EndpointPlacement { addresses, tenant, is_return, bridge, on_link })
     }
 
     /// Reserves an address for a plugin that has no endpoint yet. `identity` names the container, if the plugin knows it.
@@ -172,7 +173,7 @@ impl Addresses {
         &mut self,
         request: &AddressHold,
         identity: Option<&str>,
-        endpoints: &mut Endpoints,
+        endpoints: &mut EndpointManager,
     ) -> Result<HeldAddress, PlumbingError> {
         endpoint::check_owner(&request.owner)?;
         let mut space = self.space(endpoints.leases());
@@ -194,7 +195,7 @@ impl Addresses {
 
         let now = SystemTime::now();
         let network = request.network.as_deref().unwrap_or(DEFAULT_NETWORK);
-        let assignee = identity.map(|identity| Tenant::new(network, identity, unix(now))).transpose()?;
+        let assignee = identity.map(|identity| AddressAssignee::new(network, identity, unix(now))).transpose()?;
         let remembered = self.remembered(endpoints.leases());
         let mut former = former_addresses(&remembered, assignee.as_slice());
         former.retain(|(address, _)| request.within.contains(*address));
@@ -205,7 +206,7 @@ impl Addresses {
         // The new reservation replaces the file of an earlier one, so a crash in between forgets nothing.
         endpoints.end_cooldown(&[address])?;
         let since = former.iter().find(|(known, _)| *known == address).map(|(_, since)| *since);
-        let assignee = assignee.map(|it| Tenant { since_unix: since.unwrap_or(it.since_unix), ..it });
+        let assignee = assignee.map(|it| AddressAssignee { since_unix: since.unwrap_or(it.since_unix), ..it });
         let held = self.plugin_reservations.reserve_for(address, &request.owner, assignee, now)?;
         self.end_cooldown(&surplus(&remembered), endpoints)?;
         Ok(held)
@@ -221,7 +222,7 @@ impl Addresses {
         let now = SystemTime::now();
         let network =
             self.network_store.blocks().find(|(_, block)| block.contains(address)).map_or(DEFAULT_NETWORK, |it| it.0);
-        let user = identity.map(|identity| Tenant::new(network, identity, unix(now))).transpose()?;
+        let user = identity.map(|identity| AddressAssignee::new(network, identity, unix(now))).transpose()?;
         self.plugin_reservations.release_for(address, owner, user, now)
     }
 
@@ -239,7 +240,11 @@ impl Addresses {
     }
 
     /// Releases an address that is cooling down, remembered or reserved by hand. Returns why it was taken.
-    pub(super) fn release(&mut self, address: IpAddr, endpoints: &mut Endpoints) -> Result<IpamOwner, PlumbingError> {
+    pub(super) fn release(
+        &mut self,
+        address: IpAddr,
+        endpoints: &mut EndpointManager,
+    ) -> Result<IpamOwner, PlumbingError> {
         let remembered = || {
             let known = self.remembered(endpoints.leases()).into_iter().find(|known| known.address == address)?;
             Some(IpamOwner::Cooling(known.assignee.identity, 0))
@@ -267,7 +272,7 @@ impl Addresses {
     }
 
     /// Removes the reservations of plugins whose cooldown is over.
-    pub(super) fn expire(&mut self, outcome: &mut Reconciled) {
+    pub(super) fn expire(&mut self, outcome: &mut ReconcileOutcome) {
         match self.plugin_reservations.expire(SystemTime::now()) {
             Ok(freed) if freed.is_empty() => {}
             Ok(freed) => outcome.changes.push(format!("freed {} held addresses", freed.len())),
@@ -329,7 +334,7 @@ impl Addresses {
         remembered.sort_by_key(|known| known.address);
 
         let now = unix(SystemTime::now());
-        let shown = |Remembered { address, assignee, released_unix }| RememberedAddress {
+        let shown = |ReleasedAddress { address, assignee, released_unix }| RememberedAddress {
             address,
             network: assignee.network,
             identity: assignee.identity,
@@ -339,18 +344,18 @@ impl Addresses {
     }
 
     /// Returns the released addresses that have an assignee, in the order in which they give way.
-    fn remembered(&self, leases: &LeaseStore) -> Vec<Remembered> {
-        let mut remembered: Vec<Remembered> =
+    fn remembered(&self, leases: &LeaseStore) -> Vec<ReleasedAddress> {
+        let mut remembered: Vec<ReleasedAddress> =
             leases.remembered().chain(self.plugin_reservations.remembered()).collect();
         if let Some(proxy) = leases.of_absent_proxy() {
             remembered.retain(|known| !proxy.addresses.contains(&known.address));
         }
-        remembered.sort_by_key(Remembered::rank);
+        remembered.sort_by_key(ReleasedAddress::rank);
         remembered
     }
 
     /// Returns the prefixes of local containers that are confined to the overlay, by their network or by their engine.
-    pub(super) fn internal_prefixes(&self, endpoints: &Endpoints) -> Vec<Prefix> {
+    pub(super) fn internal_prefixes(&self, endpoints: &EndpointManager) -> Vec<Prefix> {
         let is_internal = |name: &str| self.network_options(name).is_ok_and(|options| options.internal);
         let blocks = self.network_store.blocks().filter(|(name, _)| is_internal(name)).map(|(_, block)| block);
         let mut internal: Vec<Prefix> = blocks.collect();
@@ -363,10 +368,10 @@ impl Addresses {
     fn allocate_for_plugin(
         &self,
         request: &AddressHold,
-        mut space: Space,
-        remembered: &[Remembered],
+        mut space: AddressSpace,
+        remembered: &[ReleasedAddress],
         former: &[(IpAddr, u64)],
-    ) -> Result<Grant, PlumbingError> {
+    ) -> Result<AddressGrant, PlumbingError> {
         let network = request.network.as_deref().unwrap_or(DEFAULT_NETWORK);
         let mut options = self.network_options(network)?;
         if network != DEFAULT_NETWORK {
@@ -382,13 +387,13 @@ impl Addresses {
         if let Some(address) = request.address {
             return claim(&space, network, &options.pool, &[address], remembered);
         }
-        let recalled = recall(&space, Grant::default(), network, &options.pool, former, remembered);
+        let recalled = recall(&space, AddressGrant::default(), network, &options.pool, former, remembered);
         if !recalled.addresses.is_empty() {
             return Ok(recalled);
         }
 
         let keep = self.plugin_reservations.assigned_networks();
-        let find = |space: &Space| match network {
+        let find = |space: &AddressSpace| match network {
             DEFAULT_NETWORK => space.allocate_within(&request.within),
             _ => space.allocate_part(network, &options.pool, &request.within),
         };
@@ -409,7 +414,12 @@ impl Addresses {
     }
 
     /// Saves the blocks that a grant adds or frees. The daemon announces them to the cluster afterwards.
-    fn save_blocks(&mut self, network: &str, options: NetworkOptions, grant: &Grant) -> Result<(), PlumbingError> {
+    fn save_blocks(
+        &mut self,
+        network: &str,
+        options: NetworkOptions,
+        grant: &AddressGrant,
+    ) -> Result<(), PlumbingError> {
         if grant.carved.is_empty() && grant.freed.is_empty() {
             return Ok(());
         }
@@ -423,7 +433,7 @@ impl Addresses {
         saved
     }
 
-    fn end_cooldown(&mut self, addresses: &[IpAddr], endpoints: &mut Endpoints) -> Result<(), PlumbingError> {
+    fn end_cooldown(&mut self, addresses: &[IpAddr], endpoints: &mut EndpointManager) -> Result<(), PlumbingError> {
         addresses.iter().try_for_each(|address| self.plugin_reservations.end_cooldown(*address))?;
         endpoints.end_cooldown(addresses)
     }
@@ -439,17 +449,17 @@ impl Addresses {
     }
 
     /// Collects everything that allocation depends on.
-    fn space(&self, leases: &LeaseStore) -> Space {
+    fn space(&self, leases: &LeaseStore) -> AddressSpace {
         let now = SystemTime::now();
         let reserved = self.network_store.reserved().iter().map(|address| (*address, IpamOwner::Reserved));
         let taken = taken(leases.taken(now).into_iter().chain(reserved).chain(self.plugin_reservations.taken(now)));
-        Space {
+        AddressSpace {
             own: self.config.own_prefixes.clone(),
             taken,
             blocks: self.network_store.blocks().map(|(name, block)| (name.to_owned(), block)).collect(),
             aside: BTreeSet::new(),
             uncut: self.uncut_networks(),
-            supply: Supply::WholeBlocks,
+            supply: BlockSupply::WholeBlocks,
         }
     }
 
@@ -467,7 +477,7 @@ impl Addresses {
 
     /// Like [`Self::space`], but a requested address counts as free if the caller reserved it and no endpoint uses it, or if the
     /// caller had it last.
-    fn space_for(&self, request: &EndpointRequest, leases: &LeaseStore) -> Space {
+    fn space_for(&self, request: &EndpointRequest, leases: &LeaseStore) -> AddressSpace {
         let mut space = self.space(leases);
         let owner = request.owner.as_deref();
         for address in &request.addresses {

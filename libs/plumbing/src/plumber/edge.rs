@@ -7,18 +7,18 @@ use std::sync::Arc;
 use overlay_wire::neighbour::Mac;
 use rtnetlink::packet_route::link::InfoKind;
 
-use super::outcome::{Reconciled, Scope};
+use super::outcome::{ReconcileOutcome, ReconcileScope};
 use crate::PlumbingConfig;
-use crate::netlink::Link;
-use crate::nft::Installation;
-use crate::ports::{Flow, forget_of_any_protocol};
+use crate::netlink::HostLink;
+use crate::nft::NftTableSet;
+use crate::ports::{KernelFlow, forget_of_any_protocol};
 use crate::tables::edge::{self, EdgeRules};
 
 /// The rules for edge addresses and their nft table.
 #[derive(Debug)]
-pub(super) struct Edge {
+pub(super) struct EdgeReconciler {
     config: Arc<PlumbingConfig>,
-    table: Installation,
+    table: NftTableSet,
     /// The rules and their script. Until they are set, the table of an earlier run stays as it is.
     desired: Option<(Arc<EdgeRules>, String)>,
     /// The hardware addresses that the script was written for.
@@ -30,9 +30,9 @@ pub(super) struct Edge {
     is_inherited: bool,
 }
 
-impl Edge {
+impl EdgeReconciler {
     pub(super) fn new(config: Arc<PlumbingConfig>) -> Self {
-        let table = Installation::new("install the rules for edge addresses", vec![("inet", edge::table(&config))]);
+        let table = NftTableSet::new("install the rules for edge addresses", vec![("inet", edge::table(&config))]);
         Self {
             config,
             table,
@@ -52,7 +52,7 @@ impl Edge {
     }
 
     /// Follows the hardware addresses of the host's bridges.
-    pub(super) fn set_links(&mut self, links: &[Link]) {
+    pub(super) fn set_links(&mut self, links: &[HostLink]) {
         let bridges = links.iter().filter(|link| link.kind == Some(InfoKind::Bridge));
         let bridges: BTreeSet<Mac> = bridges.filter_map(|link| link.hardware.first_chunk().copied().map(Mac)).collect();
         if bridges != self.bridges {
@@ -92,11 +92,11 @@ impl Edge {
     }
 
     /// Installs or removes the table.
-    pub(super) fn reconcile(&mut self, scope: Scope, outcome: &mut Reconciled) {
+    pub(super) fn reconcile(&mut self, scope: ReconcileScope, outcome: &mut ReconcileOutcome) {
         let name = edge::table(&self.config);
         let (next, is_new) = match &self.desired {
             Some((rules, script)) => {
-                let may_have_gone = scope == Scope::Everything && self.table.cannot_compare();
+                let may_have_gone = scope == ReconcileScope::Everything && self.table.cannot_compare();
                 let result = self.table.ensure(script, scope.verification());
                 let is_new = result.as_ref().ok().map(|has_changed| *has_changed || may_have_gone);
                 outcome.note_if_changed(result, || format!("installed the rules for edge addresses in {name}"));
@@ -126,7 +126,7 @@ impl Edge {
         let before = &self.installed;
         let was_away =
             |address| now.elsewhere.contains(&address) || now.rivals.get(&address) > before.rivals.get(&address);
-        let is_stale = |flow: &Flow| {
+        let is_stale = |flow: &KernelFlow| {
             let server = flow.answers.ip();
             let is_inside = self.config.pool.iter().chain(&self.config.own_prefixes).any(|it| it.contains(server));
             match now.address_for(flow.from, server) {

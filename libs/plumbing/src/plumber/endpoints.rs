@@ -14,15 +14,15 @@ use overlay_wire::gossip::identities::check_labels;
 use overlay_wire::gossip::names::{ContainerNames, is_domain_name};
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 
-use super::outcome::Reconciled;
-use super::settings::Settings;
+use super::outcome::ReconcileOutcome;
+use super::settings::KernelSettings;
 use crate::attachment::{LocalAttachment, LocalAttachments, shared_namespaces};
-use crate::desired::Attachment;
+use crate::desired::VethAttachment;
 use crate::lease::{COOLDOWN, Lease, LeaseState, LeaseStore, PREPARE_TIMEOUT, VERSION, unix};
 use crate::map_changes::MapChanges;
 use crate::names::GivenNames;
-use crate::netlink::{Kernel, Link};
-use crate::remembered::Tenant;
+use crate::netlink::{HostLink, RouteNetlink};
+use crate::remembered::AddressAssignee;
 use crate::reservations::PluginReservations;
 use crate::{PlumbingConfig, PlumbingError, endpoint};
 
@@ -30,9 +30,9 @@ use crate::{PlumbingConfig, PlumbingError, endpoint};
 const MIN_MTU: u32 = 1280;
 
 #[derive(Debug)]
-pub(super) struct Endpoints {
+pub(super) struct EndpointManager {
     config: Arc<PlumbingConfig>,
-    kernel: Kernel,
+    kernel: RouteNetlink,
     leases: LeaseStore,
     names: GivenNames,
     boot_id: String,
@@ -40,9 +40,9 @@ pub(super) struct Endpoints {
 
 /// Where a new endpoint goes in its network.
 #[derive(Debug)]
-pub(super) struct Placement {
+pub(super) struct EndpointPlacement {
     pub(super) addresses: Vec<IpAddr>,
-    pub(super) tenant: Option<Tenant>,
+    pub(super) tenant: Option<AddressAssignee>,
     /// Whether the assignee had the addresses before.
     pub(super) is_return: bool,
     /// Its bridge, in a network of that mode.
@@ -51,9 +51,9 @@ pub(super) struct Placement {
     pub(super) on_link: Vec<Prefix>,
 }
 
-impl Endpoints {
+impl EndpointManager {
     /// Loads the leases and the names.
-    pub(super) fn open(config: Arc<PlumbingConfig>, kernel: Kernel) -> Result<Self, PlumbingError> {
+    pub(super) fn open(config: Arc<PlumbingConfig>, kernel: RouteNetlink) -> Result<Self, PlumbingError> {
         Ok(Self {
             names: GivenNames::open(&config.state_dir)?,
             leases: LeaseStore::open(&config.state_dir)?,
@@ -96,9 +96,9 @@ impl Endpoints {
     pub(super) async fn create(
         &mut self,
         request: &EndpointRequest,
-        placement: Placement,
+        placement: EndpointPlacement,
     ) -> Result<Lease, PlumbingError> {
-        let Placement { addresses, tenant, is_return, bridge, on_link } = placement;
+        let EndpointPlacement { addresses, tenant, is_return, bridge, on_link } = placement;
         let engine = request.engine.clone().unwrap_or_default();
         let gateways = if engine.gateways.is_empty() {
             endpoint::gateways(&addresses, &self.config.host_addresses)
@@ -180,7 +180,7 @@ impl Endpoints {
     fn start_cooldown(&mut self, lease: &Lease) -> Result<(), PlumbingError> {
         let of_older_release = || {
             let identity = endpoint::identity(&self.config, &lease.name, &lease.interface, lease.pod_uid.as_deref())?;
-            Tenant::new(lease.network_name(), &identity, lease.changed_unix).ok()
+            AddressAssignee::new(lease.network_name(), &identity, lease.changed_unix).ok()
         };
         let tenant = lease.tenant.clone().or_else(of_older_release);
         let changed_unix = unix(SystemTime::now());
@@ -190,9 +190,9 @@ impl Endpoints {
     /// Ends leases whose veth is gone or whose caller never came back, and removes those whose cooldown is over.
     pub(super) async fn expire(
         &mut self,
-        links: &[Link],
+        links: &[HostLink],
         plugin_reservations: &PluginReservations,
-        outcome: &mut Reconciled,
+        outcome: &mut ReconcileOutcome,
     ) {
         let now = SystemTime::now();
         if let Err(error) = self.leases.clamp_timestamps(now) {
@@ -273,7 +273,7 @@ impl Endpoints {
     }
 
     /// Removes the names of endpoints that have ended.
-    pub(super) fn prune_names(&mut self, outcome: &mut Reconciled) {
+    pub(super) fn prune_names(&mut self, outcome: &mut ReconcileOutcome) {
         let live: BTreeSet<u64> = self.leases.all_live().map(|lease| lease.id).collect();
         if let Err(error) = self.names.retain(|lease| live.contains(&lease)) {
             outcome.report(&error);
@@ -281,7 +281,7 @@ impl Endpoints {
     }
 
     /// Updates the names of this host's containers, each with its working addresses. Returns whether they have changed.
-    pub(super) fn update_names(&self, names: &mut ContainerNames, settings: &Settings) -> bool {
+    pub(super) fn update_names(&self, names: &mut ContainerNames, settings: &KernelSettings) -> bool {
         let mut pairs: Vec<(Cow<'_, str>, IpAddr)> = Vec::new();
         for lease in self.leases.all_live().filter(|lease| lease.state == LeaseState::Committed) {
             for name in self.names.of(lease.id).iter().map(Cow::from).chain(own_name(lease)) {
@@ -326,7 +326,7 @@ impl Endpoints {
     }
 
     /// Describes every endpoint as routes and nft tables need it.
-    pub(super) fn veth_attachments(&self, links: &[Link], settings: &Settings) -> Arc<[Attachment]> {
+    pub(super) fn veth_attachments(&self, links: &[HostLink], settings: &KernelSettings) -> Arc<[VethAttachment]> {
         let indices: BTreeMap<&str, u32> = links.iter().map(|link| (link.name.as_str(), link.index)).collect();
         let by_namespace = shared_namespaces(self.leases.all_live().map(|lease| (lease.netns.as_str(), lease)));
         // A container with several links may answer on any of them, whichever one the packet arrived on.
@@ -334,7 +334,7 @@ impl Endpoints {
             let same = by_namespace.get(lease.netns.as_str()).into_iter().flatten();
             same.filter(|other| other.name != lease.name).flat_map(|other| other.addresses.iter().copied()).collect()
         };
-        let attachment = |lease: &Lease| Attachment {
+        let attachment = |lease: &Lease| VethAttachment {
             host_ifname: lease.host_ifname.clone(),
             bridge: lease.bridge.clone(),
             index: indices.get(lease.interface_on_host()).copied(),

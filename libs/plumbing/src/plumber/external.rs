@@ -6,17 +6,17 @@ use std::sync::Arc;
 
 use overlay_wire::kubernetes::ServiceProtocol;
 
-use super::outcome::{Reconciled, Scope};
+use super::outcome::{ReconcileOutcome, ReconcileScope};
 use crate::PlumbingConfig;
-use crate::nft::Installation;
-use crate::ports::{Flow, forget, forget_of_any_protocol};
-use crate::tables::external_ports::{self, Destination, ExternalPort, ExternalPorts};
+use crate::nft::NftTableSet;
+use crate::ports::{KernelFlow, forget, forget_of_any_protocol};
+use crate::tables::external_ports::{self, ExternalPort, ExternalPortTarget, ExternalPorts};
 
 /// The external ports and their nft table.
 #[derive(Debug)]
-pub(super) struct External {
+pub(super) struct ExternalPortReconciler {
     config: Arc<PlumbingConfig>,
-    table: Installation,
+    table: NftTableSet,
     /// The ports and their script. Until they are set, the table of an earlier run stays as it is.
     desired: Option<(Arc<ExternalPorts>, String)>,
     /// The bridges that the script was written for.
@@ -24,9 +24,9 @@ pub(super) struct External {
     active: Arc<ExternalPorts>,
 }
 
-impl External {
+impl ExternalPortReconciler {
     pub(super) fn new(config: Arc<PlumbingConfig>) -> Self {
-        let table = Installation::new("install the ports of Services", vec![("inet", external_ports::table(&config))]);
+        let table = NftTableSet::new("install the ports of Services", vec![("inet", external_ports::table(&config))]);
         Self { config, table, desired: None, outward: BTreeSet::new(), active: Arc::default() }
     }
 
@@ -53,7 +53,7 @@ impl External {
         protocol: ServiceProtocol,
         to: SocketAddr,
         host_addresses: &[IpAddr],
-    ) -> Option<Destination> {
+    ) -> Option<ExternalPortTarget> {
         self.active.destination(protocol, to, host_addresses).cloned()
     }
 
@@ -73,7 +73,12 @@ impl External {
     }
 
     /// Installs the table, or removes it from a host that no longer has external ports.
-    pub(super) fn reconcile(&mut self, scope: Scope, host_addresses: &[IpAddr], outcome: &mut Reconciled) {
+    pub(super) fn reconcile(
+        &mut self,
+        scope: ReconcileScope,
+        host_addresses: &[IpAddr],
+        outcome: &mut ReconcileOutcome,
+    ) {
         let name = external_ports::table(&self.config);
         let Some((ports, script)) = &self.desired else {
             if self.table.is_installed() {
@@ -99,7 +104,7 @@ fn forget_stale_flows(before: &ExternalPorts, now: &ExternalPorts, host_addresse
         return;
     }
     // Flows that kube-proxy has translated have neither target, and stay.
-    let is_stale = |flow: &Flow| {
+    let is_stale = |flow: &KernelFlow| {
         let [old, new] =
             [before, now].map(|it| it.target(ServiceProtocol::Udp, flow.to, host_addresses).unwrap_or(flow.to));
         old != new && (flow.answers == old || flow.answers == flow.to && new != flow.to)
@@ -124,7 +129,7 @@ fn forget_early_attempts(before: &ExternalPorts, now: &ExternalPorts) {
     }
 
     let is_early =
-        |flow: &Flow| !flow.has_reply && flow.answers == flow.to && added.contains(&(flow.protocol, flow.to));
+        |flow: &KernelFlow| !flow.has_reply && flow.answers == flow.to && added.contains(&(flow.protocol, flow.to));
     for ipv4 in added.iter().map(|(_, address)| address.is_ipv4()).collect::<BTreeSet<bool>>() {
         if let Err(error) = forget_of_any_protocol(ipv4, is_early) {
             tracing::warn!(cause = %error, "clients that contacted a Service too early get no response until they change their source port");

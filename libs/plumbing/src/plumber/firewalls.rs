@@ -7,33 +7,33 @@ use std::sync::Arc;
 use overlay_control::api::{PortProtocol, Problem};
 use overlay_formats::ruleset;
 
-use super::publish::Publisher;
-use super::shortcut::Shortcut;
-use crate::desired::{Family, uses};
+use super::publish::PortPublisher;
+use super::shortcut::ShortcutReconciler;
+use crate::desired::{IpFamily, uses};
 use crate::firewall::opening;
 use crate::lease::LeaseStore;
 use crate::sysctl::Sysctl;
-use crate::tables::transit::Transit;
+use crate::tables::transit::TransitNetworks;
 use crate::{PlumbingConfig, UnderlayTracking, firewall};
 
 /// The other firewalls, as of the last full reconcile.
 #[derive(Debug)]
-pub(super) struct Firewalls {
+pub(super) struct ForeignFirewalls {
     config: Arc<PlumbingConfig>,
     /// The listing of their tables that may drop packets.
     listing: String,
     /// The features that were in use at the last evaluation, and the problems that it found.
-    evaluated: Option<(InUse, Vec<Problem>)>,
+    evaluated: Option<(FeaturesInUse, Vec<Problem>)>,
     /// Whether they drop traffic that every host needs.
     block_overlay: bool,
     tracking: UnderlayTracking,
     /// The families that the host has forwarded for the overlay alone at some time since the daemon started.
-    first_to_forward: BTreeSet<Family>,
+    first_to_forward: BTreeSet<IpFamily>,
 }
 
 /// The features in use on this host whose traffic a firewall may drop.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct InUse {
+pub(super) struct FeaturesInUse {
     has_containers: bool,
     has_ports: bool,
     /// The DNS servers.
@@ -42,8 +42,8 @@ pub(super) struct InUse {
     bridges: BTreeSet<String>,
 }
 
-impl InUse {
-    pub(super) fn of(leases: &LeaseStore, publisher: &Publisher, sysctl: &Sysctl) -> Self {
+impl FeaturesInUse {
+    pub(super) fn of(leases: &LeaseStore, publisher: &PortPublisher, sysctl: &Sysctl) -> Self {
         let is_on = |name: &&str| sysctl.get(&format!("net/bridge/bridge-nf-call-{name}")).as_deref() == Some("1");
         let mut bridges: BTreeSet<String> = leases.all_live().filter_map(|lease| lease.bridge.clone()).collect();
         bridges.retain(|_| ["iptables", "ip6tables"].iter().any(is_on));
@@ -57,7 +57,7 @@ impl InUse {
     }
 }
 
-impl Firewalls {
+impl ForeignFirewalls {
     pub(super) fn new(config: Arc<PlumbingConfig>) -> Self {
         Self {
             listing: String::new(),
@@ -80,7 +80,7 @@ impl Firewalls {
     }
 
     /// Reads the other firewalls and adapts to them. Returns the problems that remain.
-    pub(super) fn scan(&mut self, shortcut: &mut Shortcut, transit: &Transit) -> Vec<Problem> {
+    pub(super) fn scan(&mut self, shortcut: &mut ShortcutReconciler, transit: &TransitNetworks) -> Vec<Problem> {
         self.first_to_forward.extend(&transit.closed);
         let has_handed_over = self.first_to_forward.len() > transit.closed.len();
         let (ours, tun) = (&self.config.nft_table, &self.config.interface);
@@ -136,7 +136,7 @@ impl Firewalls {
     }
 
     /// Reports which of the features in use the firewalls break.
-    pub(super) fn problems(&mut self, now: InUse) -> Vec<Problem> {
+    pub(super) fn problems(&mut self, now: FeaturesInUse) -> Vec<Problem> {
         let problems = match self.evaluated.take() {
             Some((before, problems)) if before == now => problems,
             _ => self.evaluate(&now),
@@ -145,7 +145,7 @@ impl Firewalls {
         problems
     }
 
-    fn evaluate(&self, in_use: &InUse) -> Vec<Problem> {
+    fn evaluate(&self, in_use: &FeaturesInUse) -> Vec<Problem> {
         let (ours, tun) = (&self.config.nft_table, &self.config.interface);
         let tables = ruleset::tables(&self.listing);
         let mut problems = Vec::new();
@@ -153,7 +153,7 @@ impl Firewalls {
             problems.extend(firewall::forward::port_problem(&tables, ours, tun));
         }
         if in_use.has_containers {
-            let carries = |ipv4| uses(&self.config, if ipv4 { Family::V4 } else { Family::V6 });
+            let carries = |ipv4| uses(&self.config, if ipv4 { IpFamily::V4 } else { IpFamily::V6 });
             problems.extend(firewall::sources::problems(&tables, ours, tun, carries));
             problems.extend(in_use.servers.iter().flat_map(|to| firewall::input::server_problems(&tables, ours, *to)));
         }

@@ -11,9 +11,9 @@ use rtnetlink::packet_route::link::InfoKind;
 use serde::{Deserialize, Serialize};
 
 use super::links::host_length;
-use crate::desired::Family;
+use crate::desired::IpFamily;
 use crate::lease::write_durably;
-use crate::netlink::{Kernel, Link};
+use crate::netlink::{HostLink, RouteNetlink};
 use crate::sysctl::Sysctl;
 use crate::tables::{external_ports, host_policy, shortcut};
 use crate::{PlumbingConfig, PlumbingError, TeardownErrors, nft, ports};
@@ -64,7 +64,7 @@ impl Footprint {
 
     /// Removes all of it and continues after failures. Containers' links are set down, and the guards stay unless that worked for
     /// every link. The links in `leased` count as containers' links whatever their group is.
-    pub(crate) async fn remove(&self, kernel: &Kernel, leased: &BTreeSet<String>) -> Vec<PlumbingError> {
+    pub(crate) async fn remove(&self, kernel: &RouteNetlink, leased: &BTreeSet<String>) -> Vec<PlumbingError> {
         let mut errors = self.set_links_down(kernel, leased).await;
         let are_links_down = errors.is_empty();
         errors.extend(self.remove_routing(kernel, |_, _| true).await);
@@ -82,7 +82,7 @@ impl Footprint {
     }
 
     /// Removes what `now` does not use. The plumbing of `now` must be active.
-    async fn remove_unused(&self, kernel: &Kernel, now: &Footprint) -> Vec<PlumbingError> {
+    async fn remove_unused(&self, kernel: &RouteNetlink, now: &Footprint) -> Vec<PlumbingError> {
         let is_stale = |protocol: u8, table: u32| protocol != now.route_protocol || !now.tables.contains(&table);
         let mut errors = self.remove_routing(kernel, is_stale).await;
         if self.interface != now.interface {
@@ -99,7 +99,7 @@ impl Footprint {
     }
 
     /// Sets the links of containers down, so that nothing is reachable unfiltered.
-    async fn set_links_down(&self, kernel: &Kernel, leased: &BTreeSet<String>) -> Vec<PlumbingError> {
+    async fn set_links_down(&self, kernel: &RouteNetlink, leased: &BTreeSet<String>) -> Vec<PlumbingError> {
         let links = match kernel.links().await {
             Ok(links) => links,
             Err(error) => return vec![error],
@@ -111,18 +111,18 @@ impl Footprint {
         errors
     }
 
-    fn is_of_container(&self, link: &Link) -> bool {
+    fn is_of_container(&self, link: &HostLink) -> bool {
         let is_named = link.name.strip_prefix("ov").is_some_and(|rest| rest.len() == 10);
         is_named && link.group == self.group && link.kind == Some(InfoKind::Veth)
     }
 
     /// Removes our rules, then our routes, for the protocols and tables that match.
-    async fn remove_routing(&self, kernel: &Kernel, matches: impl Fn(u8, u32) -> bool) -> Vec<PlumbingError> {
+    async fn remove_routing(&self, kernel: &RouteNetlink, matches: impl Fn(u8, u32) -> bool) -> Vec<PlumbingError> {
         let mut errors = Vec::new();
         let is_ours = |protocol: u8, table: u32| {
             protocol == self.route_protocol && self.tables.contains(&table) && matches(protocol, table)
         };
-        for family in Family::ALL {
+        for family in IpFamily::ALL {
             match kernel.rules(family).await {
                 Ok(rules) => {
                     for rule in rules.iter().filter(|rule| is_ours(rule.protocol, rule.table)) {
@@ -132,7 +132,7 @@ impl Footprint {
                 Err(error) => errors.push(error),
             }
         }
-        for family in Family::ALL {
+        for family in IpFamily::ALL {
             for table in self.tables {
                 match kernel.routes(family, table).await {
                     Ok(routes) => {
@@ -148,8 +148,8 @@ impl Footprint {
     }
 
     /// Removes the TUN device, unless a process has it open.
-    async fn remove_device(&self, kernel: &Kernel) -> Result<(), PlumbingError> {
-        let is_left = |link: &Link| link.kind == Some(InfoKind::Tun) && !link.carrier;
+    async fn remove_device(&self, kernel: &RouteNetlink) -> Result<(), PlumbingError> {
+        let is_left = |link: &HostLink| link.kind == Some(InfoKind::Tun) && !link.carrier;
         match kernel.link(&self.interface).await? {
             Some(link) if is_left(&link) => kernel.delete_link(&link.name).await,
             _ => Ok(()),
@@ -157,7 +157,7 @@ impl Footprint {
     }
 }
 
-async fn remove_addresses(kernel: &Kernel, device: &Link, addresses: &[IpAddr]) -> Vec<PlumbingError> {
+async fn remove_addresses(kernel: &RouteNetlink, device: &HostLink, addresses: &[IpAddr]) -> Vec<PlumbingError> {
     let mut errors = Vec::new();
     for address in addresses {
         errors.extend(kernel.delete_address(device.index, *address, host_length(*address)).await.err());
@@ -191,8 +191,8 @@ fn remove_tables<'a>(tables: impl Iterator<Item = &'a (String, String)>) -> Resu
 
 /// Removes what earlier runs have left. Returns whether there was anything. If no footprint is saved, that of `otherwise` is used.
 pub(super) async fn clear(state_dir: &Path, otherwise: Option<&PlumbingConfig>) -> Result<bool, TeardownErrors> {
-    let mut footprints = Footprints::open(state_dir);
-    let kernel = Kernel::open().map_err(|error| TeardownErrors(vec![error]))?;
+    let mut footprints = FootprintStore::open(state_dir);
+    let kernel = RouteNetlink::open().map_err(|error| TeardownErrors(vec![error]))?;
     if footprints.all.is_empty()
         && let Some(config) = otherwise
         && kernel.link(&config.interface).await.is_ok_and(|link| link.is_some())
@@ -209,25 +209,25 @@ pub(super) async fn clear(state_dir: &Path, otherwise: Option<&PlumbingConfig>) 
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct File {
+struct FootprintFile {
     version: u32,
     footprints: Vec<Footprint>,
 }
 
 /// The footprints of all configurations that may have plumbing on the host.
 #[derive(Debug)]
-pub(super) struct Footprints {
+pub(super) struct FootprintStore {
     path: PathBuf,
     now: Option<Footprint>,
     all: Vec<Footprint>,
 }
 
-impl Footprints {
+impl FootprintStore {
     /// Loads the footprints of earlier runs. If the file is unreadable, leftovers under other names stay on the host.
     pub(super) fn open(state_dir: &Path) -> Self {
         let path = state_dir.join("plumbing.json");
         let all = match std::fs::read(&path) {
-            Ok(bytes) => serde_json::from_slice::<File>(&bytes).map(|file| file.footprints).unwrap_or_else(|error| {
+            Ok(bytes) => serde_json::from_slice::<FootprintFile>(&bytes).map(|file| file.footprints).unwrap_or_else(|error| {
                 tracing::warn!(file = %path.display(), cause = %error, "what an earlier run left on the host is not known");
                 Vec::new()
             }),
@@ -261,7 +261,7 @@ impl Footprints {
     }
 
     /// Removes what other configurations have left; what fails is tried again at the next call.
-    pub(super) async fn remove_former(&mut self, kernel: &Kernel) -> Vec<PlumbingError> {
+    pub(super) async fn remove_former(&mut self, kernel: &RouteNetlink) -> Vec<PlumbingError> {
         let Some(now) = &self.now else { return Vec::new() };
         let (mut errors, mut left) = (Vec::new(), vec![now.clone()]);
         for former in self.all.iter().filter(|former| *former != now) {
@@ -277,7 +277,7 @@ impl Footprints {
     }
 
     /// Removes everything. A footprint whose removal fails stays saved for the next start.
-    pub(super) async fn remove_all(&mut self, kernel: &Kernel, leased: &BTreeSet<String>) -> Vec<PlumbingError> {
+    pub(super) async fn remove_all(&mut self, kernel: &RouteNetlink, leased: &BTreeSet<String>) -> Vec<PlumbingError> {
         let mut errors = Vec::new();
         let mut left = Vec::new();
         for footprint in std::mem::take(&mut self.all) {
@@ -304,7 +304,7 @@ impl Footprints {
                 _ => Ok(()),
             }
         } else {
-            let file = File { version: VERSION, footprints: self.all.clone() };
+            let file = FootprintFile { version: VERSION, footprints: self.all.clone() };
             write_durably(&self.path, &serde_json::to_vec_pretty(&file).expect("names and numbers serialise"))
         };
         if let Err(error) = result {

@@ -10,37 +10,37 @@ use overlay_dataplane::policy::GuardedPorts;
 use overlay_dataplane::policy::pod_policy::KernelPath;
 use overlay_wire::Prefix;
 
-use super::outcome::{Reconciled, Scope};
-use crate::desired::Attachment;
+use super::outcome::{ReconcileOutcome, ReconcileScope};
+use crate::desired::VethAttachment;
 use crate::lease::Lease;
-use crate::nft::script::Script;
-use crate::nft::{Installation, Verification};
-use crate::tables::host_policy::{Callers, Diverted};
-use crate::tables::transit::Transit;
+use crate::nft::script::NftScript;
+use crate::nft::{NftTableSet, TableVerification};
+use crate::tables::host_policy::{DiversionHistory, PublishedPortCallers};
+use crate::tables::transit::TransitNetworks;
 use crate::tables::{bridge_guard, guard, guarded, host_policy};
 use crate::unchecked::UncheckedCalls;
 use crate::{LearnedRoutes, PlumbingConfig, PlumbingError, UnderlayTracking};
 
 /// The guard, the bridge guard and the host policy.
 #[derive(Debug)]
-pub(super) struct Guards {
+pub(super) struct GuardReconciler {
     config: Arc<PlumbingConfig>,
     /// The tables that bind containers and mark their packets.
-    guard: Installation,
+    guard: NftTableSet,
     /// The table that binds containers on bridges.
-    bridge_guard: Installation,
+    bridge_guard: NftTableSet,
     /// The table with the policy between containers and this host.
-    host_policy: Installation,
+    host_policy: NftTableSet,
     policy: HostPolicy,
     host_script: String,
     /// `None` until the host publishes a port.
-    callers: Option<Callers>,
+    callers: Option<PublishedPortCallers>,
     names_host_addresses: bool,
     /// The ports that neighbours on a bridge must not reach.
     guarded: Vec<GuardedPorts>,
     /// The ports that the host must reach through the daemon.
     guarded_for_host: Vec<GuardedPorts>,
-    diverted: Diverted,
+    diverted: DiversionHistory,
     unchecked_calls: UncheckedCalls,
 }
 
@@ -50,21 +50,21 @@ pub(super) struct GuardInputs<'a> {
     pub(super) learned: &'a LearnedRoutes,
     /// All ranges of virtual addresses.
     pub(super) virtuals: &'a [Prefix],
-    pub(super) attachments: &'a Arc<[Attachment]>,
+    pub(super) attachments: &'a Arc<[VethAttachment]>,
     /// The bridges whose DNS queries are not answered.
     pub(super) dns_blocked: &'a BTreeSet<String>,
-    pub(super) transit: &'a Transit,
+    pub(super) transit: &'a TransitNetworks,
     /// Replaces the configured value, because another firewall may need tracking.
     pub(super) tracking: UnderlayTracking,
 }
 
-impl Guards {
+impl GuardReconciler {
     pub(super) fn new(config: Arc<PlumbingConfig>) -> Self {
         let table = |family| (family, config.nft_table.clone());
         Self {
-            guard: Installation::new(overlay_control::INSTALL_TABLES, vec![table("inet"), table("arp")]),
-            bridge_guard: Installation::new("bind containers on bridges", vec![table("bridge")]),
-            host_policy: Installation::new(
+            guard: NftTableSet::new(overlay_control::INSTALL_TABLES, vec![table("inet"), table("arp")]),
+            bridge_guard: NftTableSet::new("bind containers on bridges", vec![table("bridge")]),
+            host_policy: NftTableSet::new(
                 "install the policy between containers and this host",
                 vec![("inet", host_policy::table(&config))],
             )
@@ -75,7 +75,7 @@ impl Guards {
             names_host_addresses: false,
             guarded: Vec::new(),
             guarded_for_host: Vec::new(),
-            diverted: Diverted::Never,
+            diverted: DiversionHistory::Never,
             unchecked_calls: UncheckedCalls::default(),
             config,
         }
@@ -87,7 +87,7 @@ impl Guards {
     }
 
     /// Sets what the rules on published ports need, for the next reconcile. Returns whether the table will change.
-    pub(super) fn set_callers(&mut self, callers: Callers) -> bool {
+    pub(super) fn set_callers(&mut self, callers: PublishedPortCallers) -> bool {
         if self.callers.as_ref() == Some(&callers) {
             return false;
         }
@@ -108,7 +108,7 @@ impl Guards {
 
         self.guarded_for_host = guarded::for_host(&self.config, policy);
         if !self.guarded_for_host.is_empty() {
-            self.diverted = Diverted::Earlier;
+            self.diverted = DiversionHistory::Earlier;
         }
     }
 
@@ -125,7 +125,7 @@ impl Guards {
     /// Applies a host policy now. If the kernel refuses it, nothing changes.
     pub(super) fn apply_host_policy(&mut self, policy: &HostPolicy) -> Result<(), PlumbingError> {
         let script = host_policy::script_after(&self.config, policy, self.diverted, self.callers.as_ref());
-        self.host_policy.ensure(&script, Verification::Skip)?;
+        self.host_policy.ensure(&script, TableVerification::Skip)?;
         self.keep(policy, script);
         self.unchecked_calls.close_idle(&self.config, &self.guarded_for_host);
         Ok(())
@@ -148,7 +148,7 @@ impl Guards {
 
     /// Says whether a table has been installed but not listed yet.
     pub(super) fn needs_listing(&self) -> bool {
-        [&self.guard, &self.bridge_guard, &self.host_policy].into_iter().any(Installation::needs_listing)
+        [&self.guard, &self.bridge_guard, &self.host_policy].into_iter().any(NftTableSet::needs_listing)
     }
 
     /// Lists newly installed tables, for later comparison.
@@ -162,9 +162,9 @@ impl Guards {
     /// Binds containers on bridges to their addresses. The table exists only while there are such containers.
     pub(super) fn reconcile_bridge_guard(
         &mut self,
-        scope: Scope,
-        attachments: &[Attachment],
-        outcome: &mut Reconciled,
+        scope: ReconcileScope,
+        attachments: &[VethAttachment],
+        outcome: &mut ReconcileOutcome,
     ) {
         let name = &self.config.nft_table;
         if attachments.iter().any(|attachment| attachment.bridge.is_some()) {
@@ -174,14 +174,14 @@ impl Guards {
         }
         // Only a full reconcile finds a table that an earlier run left.
         let exists = self.bridge_guard.is_installed()
-            || (scope == Scope::Everything && self.bridge_guard.list().is_ok_and(|listing| listing.is_some()));
+            || (scope == ReconcileScope::Everything && self.bridge_guard.list().is_ok_and(|listing| listing.is_some()));
         if exists {
             outcome.note(self.bridge_guard.remove(), || format!("removed the nft table bridge {name}"));
         }
     }
 
     /// Installs the host policy. If that fails, the previous one stays; if there is none, all traffic is blocked.
-    pub(super) fn reconcile_host_policy(&mut self, scope: Scope, outcome: &mut Reconciled) {
+    pub(super) fn reconcile_host_policy(&mut self, scope: ReconcileScope, outcome: &mut ReconcileOutcome) {
         let result = self.host_policy.ensure(&self.host_script, scope.verification());
         let has_failed = result.is_err();
         outcome.note_if_changed(result, || {
@@ -191,19 +191,25 @@ impl Guards {
             self.unchecked_calls.close_idle(&self.config, &self.guarded_for_host);
         } else if self.host_policy.list().is_ok_and(|listing| listing.is_none()) {
             let closed = host_policy::script(&self.config, &HostPolicy::closed());
-            let result = self.host_policy.ensure(&closed, Verification::Skip).map(drop);
+            let result = self.host_policy.ensure(&closed, TableVerification::Skip).map(drop);
             outcome.note(result, || "blocked traffic between containers and this host".to_owned());
         }
     }
 
-    pub(super) fn reconcile_guard(&mut self, scope: Scope, inputs: GuardInputs<'_>, outcome: &mut Reconciled) {
+    pub(super) fn reconcile_guard(
+        &mut self,
+        scope: ReconcileScope,
+        inputs: GuardInputs<'_>,
+        outcome: &mut ReconcileOutcome,
+    ) {
         let config = PlumbingConfig { underlay_tracking: inputs.tracking, ..PlumbingConfig::clone(&self.config) };
         let (learned, virtuals, blocked) =
             (inputs.learned.clone(), inputs.virtuals.to_vec(), inputs.dns_blocked.clone());
         let transit = inputs.transit.clone();
-        let write =
-            move |links: &[Attachment]| guard::script_beside(&config, &learned, &virtuals, links, &blocked, &transit);
-        let result = self.guard.ensure(Script::per_link(inputs.attachments, write), scope.verification());
+        let write = move |links: &[VethAttachment]| {
+            guard::script_beside(&config, &learned, &virtuals, links, &blocked, &transit)
+        };
+        let result = self.guard.ensure(NftScript::per_link(inputs.attachments, write), scope.verification());
         outcome.note_if_changed(result, || format!("installed the nft tables {}", self.config.nft_table));
     }
 }

@@ -10,36 +10,36 @@ use std::sync::Arc;
 
 use rtnetlink::packet_route::link::{InfoKind, LinkAttribute};
 
-use super::guards::Guards;
-use super::outcome::Reconciled;
-use super::settings::Settings;
+use super::guards::GuardReconciler;
+use super::outcome::ReconcileOutcome;
+use super::settings::KernelSettings;
 use crate::endpoint::GATEWAY_V6;
 use crate::lease::{Lease, LeaseStore};
-use crate::netlink::{Kernel, Link};
+use crate::netlink::{HostLink, RouteNetlink};
 use crate::{PlumbingConfig, PlumbingError};
 
 /// Configures our links.
 #[derive(Debug)]
-pub(super) struct Links {
+pub(super) struct LinkReconciler {
     config: Arc<PlumbingConfig>,
-    kernel: Kernel,
+    kernel: RouteNetlink,
     /// How many veths stay down because their tables are not active.
     unguarded: usize,
 }
 
 /// The desired state of the host end of one veth.
 #[derive(Debug)]
-pub(super) struct Veth<'a> {
+pub(super) struct VethSpec<'a> {
     lease: &'a Lease,
     is_guarded: bool,
     /// The gateway addresses, with prefix lengths, that belong on the veth or on its bridge.
     gateways: Vec<(IpAddr, u8)>,
 }
 
-impl<'a> Veth<'a> {
+impl<'a> VethSpec<'a> {
     /// `arp_ignore` is the host's setting. Unless it is 0, the host answers only for addresses of the link itself, and with 2 only to
     /// senders in their subnet. A length of 0 covers every sender, and makes no route.
-    pub(super) fn of(lease: &'a Lease, settings: &Settings, guards: &Guards, arp_ignore: u8) -> Self {
+    pub(super) fn of(lease: &'a Lease, settings: &KernelSettings, guards: &GuardReconciler, arp_ignore: u8) -> Self {
         let mut gateways: Vec<_> =
             lease.link_gateways.iter().map(|address| (*address, host_length(*address))).collect();
         if arp_ignore != 0 {
@@ -53,8 +53,8 @@ impl<'a> Veth<'a> {
     }
 }
 
-impl Links {
-    pub(super) fn new(config: Arc<PlumbingConfig>, kernel: Kernel) -> Self {
+impl LinkReconciler {
+    pub(super) fn new(config: Arc<PlumbingConfig>, kernel: RouteNetlink) -> Self {
         Self { config, kernel, unguarded: 0 }
     }
 
@@ -66,9 +66,9 @@ impl Links {
     /// Asks by name for each of our links that a listing lacks, because a link that seems gone loses its lease and its routes.
     pub(super) async fn complete(
         &self,
-        listed: Result<Vec<Link>, PlumbingError>,
+        listed: Result<Vec<HostLink>, PlumbingError>,
         leases: &LeaseStore,
-    ) -> Result<Vec<Link>, PlumbingError> {
+    ) -> Result<Vec<HostLink>, PlumbingError> {
         let leased = leases.all_live().flat_map(|lease| lease.bridge.iter().chain([&lease.host_ifname]));
         self.kernel.complete(listed?, leased.chain([&self.config.interface]).map(String::as_str).collect()).await
     }
@@ -76,10 +76,10 @@ impl Links {
     /// Makes the bridges that endpoints need and removes the others. Returns the links as they are afterwards.
     pub(super) async fn reconcile_bridges(
         &self,
-        links: Vec<Link>,
+        links: Vec<HostLink>,
         leases: &LeaseStore,
-        outcome: &mut Reconciled,
-    ) -> Vec<Link> {
+        outcome: &mut ReconcileOutcome,
+    ) -> Vec<HostLink> {
         let desired: BTreeSet<&String> = leases.all_live().filter_map(|lease| lease.bridge.as_ref()).collect();
         let present = |name: &str| links.iter().find(|link| link.name == name);
         let mut changed = false;
@@ -114,7 +114,12 @@ impl Links {
     }
 
     /// Sets the TUN device up and gives it the host's addresses.
-    pub(super) async fn reconcile_tun(&self, tun: &Link, settings: &Settings, outcome: &mut Reconciled) {
+    pub(super) async fn reconcile_tun(
+        &self,
+        tun: &HostLink,
+        settings: &KernelSettings,
+        outcome: &mut ReconcileOutcome,
+    ) {
         let name = &self.config.interface;
         if !tun.up || tun.mtu != self.config.mtu || tun.txqueuelen != self.config.txqueuelen {
             let changes = vec![LinkAttribute::Mtu(self.config.mtu), LinkAttribute::TxQueueLen(self.config.txqueuelen)];
@@ -159,10 +164,10 @@ impl Links {
     /// Configures the host end of every veth. One that is down stays down until its tables are active.
     pub(super) async fn reconcile_veths(
         &mut self,
-        veths: &[Veth<'_>],
-        links: &[Link],
-        settings: &Settings,
-        outcome: &mut Reconciled,
+        veths: &[VethSpec<'_>],
+        links: &[HostLink],
+        settings: &KernelSettings,
+        outcome: &mut ReconcileOutcome,
     ) {
         let mut unguarded = 0;
         for veth in veths {
@@ -193,7 +198,13 @@ impl Links {
         }
     }
 
-    async fn reconcile_veth(&self, veth: &Veth<'_>, link: &Link, links: &[Link], outcome: &mut Reconciled) {
+    async fn reconcile_veth(
+        &self,
+        veth: &VethSpec<'_>,
+        link: &HostLink,
+        links: &[HostLink],
+        outcome: &mut ReconcileOutcome,
+    ) {
         let lease = veth.lease;
         if let Some(bridge) = links.iter().find(|bridge| lease.bridge.as_ref() == Some(&bridge.name)) {
             if link.controller != Some(bridge.index) {
@@ -211,7 +222,7 @@ impl Links {
         }
     }
 
-    async fn add_gateways(&self, link: &Link, gateways: &[(IpAddr, u8)], outcome: &mut Reconciled) {
+    async fn add_gateways(&self, link: &HostLink, gateways: &[(IpAddr, u8)], outcome: &mut ReconcileOutcome) {
         if gateways.is_empty() {
             return;
         }
@@ -231,10 +242,10 @@ impl Links {
     pub(super) async fn ensure_ready(
         &self,
         lease: &Lease,
-        guards: &Guards,
-        outcome: &Reconciled,
+        guards: &GuardReconciler,
+        outcome: &ReconcileOutcome,
     ) -> Result<(), PlumbingError> {
-        let is_bound = |link: &Link| (lease.bridge.is_none() || link.controller.is_some()) && guards.cover(lease);
+        let is_bound = |link: &HostLink| (lease.bridge.is_none() || link.controller.is_some()) && guards.cover(lease);
         match self.kernel.link(&lease.host_ifname).await? {
             Some(link) if link.up && is_bound(&link) => Ok(()),
             Some(_) => Err(outcome.problems.first().map_or_else(
@@ -246,7 +257,7 @@ impl Links {
     }
 
     /// Says whether [`Self::reconcile_bridges`] made a link.
-    fn is_our_bridge(&self, link: &Link) -> bool {
+    fn is_our_bridge(&self, link: &HostLink) -> bool {
         let named = link.name.strip_prefix("ob").is_some_and(|rest| rest.len() == 10);
         named && link.group == self.config.group && link.kind == Some(InfoKind::Bridge)
     }

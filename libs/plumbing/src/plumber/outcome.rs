@@ -3,11 +3,11 @@
 use overlay_control::api::Problem;
 
 use crate::PlumbingError;
-use crate::nft::Verification;
+use crate::nft::TableVerification;
 
 /// How much of the host a reconcile covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Scope {
+pub enum ReconcileScope {
     /// Only the daemon's own changes. The rest of the host is taken to be as it was last seen, so the cost hardly grows with it.
     Changes,
     /// Also links, addresses, routes and rules, as netlink lists them.
@@ -16,19 +16,19 @@ pub enum Scope {
     Everything,
 }
 
-impl Scope {
+impl ReconcileScope {
     /// Says whether installed nft tables are compared with the kernel's in this scope.
-    pub(super) fn verification(self) -> Verification {
+    pub(super) fn verification(self) -> TableVerification {
         match self {
-            Self::Changes | Self::Routing => Verification::Skip,
-            Self::Everything => Verification::Compare,
+            Self::Changes | Self::Routing => TableVerification::Skip,
+            Self::Everything => TableVerification::Compare,
         }
     }
 }
 
 /// The outcome of a reconcile.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Reconciled {
+pub struct ReconcileOutcome {
     /// The changes, one short phrase each.
     pub changes: Vec<String>,
     /// The faults that could not be repaired.
@@ -37,7 +37,7 @@ pub struct Reconciled {
     pub(super) has_failed: bool,
 }
 
-impl Reconciled {
+impl ReconcileOutcome {
     /// Adds the result of a repair: the change if it worked, a problem if it failed.
     pub(super) fn note(&mut self, result: Result<(), PlumbingError>, change: impl FnOnce() -> String) {
         self.note_if_changed(result.map(|()| true), change);

@@ -15,27 +15,29 @@ use overlay_dataplane::PublishedPortTable;
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::ServiceProtocol;
 
-use super::outcome::{Reconciled, Scope};
-use crate::desired::{self, Attachment};
+use super::outcome::{ReconcileOutcome, ReconcileScope};
+use crate::desired::{self, VethAttachment};
 use crate::endpoint::check_owner;
 use crate::error::problem;
 use crate::lease::{Lease, LeaseState, LeaseStore};
 use crate::names::GivenNames;
-use crate::netlink::{Kernel, KernelAddress, Link};
-use crate::nft::{Installation, Verification};
-use crate::ports::listeners::{Listener, conflicting, find, listeners};
+use crate::netlink::{HostLink, KernelAddress, RouteNetlink};
+use crate::nft::{NftTableSet, TableVerification};
+use crate::ports::listeners::{ListeningSocket, conflicting, find, listeners};
 use crate::ports::table::OwnServer;
-use crate::ports::{Ended, Flow, Ports, Publication, forget, forget_of_any_protocol, host_address, own, table};
+use crate::ports::{
+    EndedPort, KernelFlow, PortPublication, PortStore, forget, forget_of_any_protocol, host_address, own, table,
+};
 use crate::sysctl::Sysctl;
 use crate::{LearnedRoutes, PlumbingConfig, PlumbingError};
 
 /// The published ports and their nft table.
 #[derive(Debug)]
-pub(super) struct Publisher {
+pub(super) struct PortPublisher {
     config: Arc<PlumbingConfig>,
-    kernel: Kernel,
-    ports: Ports,
-    nat: Installation,
+    kernel: RouteNetlink,
+    ports: PortStore,
+    nat: NftTableSet,
     own_servers: Vec<OwnServer>,
     /// Whether those have been set.
     knows_servers: bool,
@@ -45,7 +47,7 @@ pub(super) struct Publisher {
 
 /// The possible targets of a port: local containers, and the overlay's destinations.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Targets<'a> {
+pub(super) struct PublishTargets<'a> {
     pub(super) leases: &'a LeaseStore,
     pub(super) names: &'a GivenNames,
     pub(super) learned: &'a LearnedRoutes,
@@ -53,7 +55,7 @@ pub(super) struct Targets<'a> {
 
 /// The sources that the table restricts.
 #[derive(Debug)]
-pub(super) struct Restrictions {
+pub(super) struct SourceRestrictions {
     /// The prefixes of local containers that are confined to the overlay.
     pub(super) internal: Vec<Prefix>,
     /// The bridges whose DNS queries are not answered.
@@ -68,15 +70,15 @@ pub(super) struct Restrictions {
 #[derive(Debug, Clone, Copy)]
 struct HostSockets<'a> {
     own: &'a [KernelAddress],
-    listening: &'a [Listener],
+    listening: &'a [ListeningSocket],
 }
 
-impl Publisher {
+impl PortPublisher {
     /// Loads the published ports.
-    pub(super) fn open(config: Arc<PlumbingConfig>, kernel: Kernel) -> Result<Self, PlumbingError> {
+    pub(super) fn open(config: Arc<PlumbingConfig>, kernel: RouteNetlink) -> Result<Self, PlumbingError> {
         Ok(Self {
-            ports: Ports::open(&config.state_dir)?,
-            nat: Installation::new("install published ports", vec![("inet", table::table(&config))]),
+            ports: PortStore::open(&config.state_dir)?,
+            nat: NftTableSet::new("install published ports", vec![("inet", table::table(&config))]),
             own_servers: Vec::new(),
             knows_servers: false,
             are_servers_unguarded: false,
@@ -98,7 +100,7 @@ impl Publisher {
     /// from one source port would never reach the new ones.
     pub(super) fn forget_earlier_servers(&self) {
         let servers = &self.own_servers;
-        let is_stale = |flow: &Flow| {
+        let is_stale = |flow: &KernelFlow| {
             servers.iter().any(|server| flow.to == (server.address.ip(), server.asked).into())
                 && servers.iter().all(|server| flow.answers != server.address)
         };
@@ -134,8 +136,8 @@ impl Publisher {
         &mut self,
         requests: &[PublishRequest],
         beside: &[u64],
-        targets: Targets<'_>,
-        restrictions: &Restrictions,
+        targets: PublishTargets<'_>,
+        restrictions: &SourceRestrictions,
     ) -> Result<Vec<(PublishedPort, bool)>, PlumbingError> {
         let own = self.kernel.all_addresses().await?;
         let (mut all, mut listening) = (self.ports.clone(), BTreeMap::new());
@@ -144,7 +146,7 @@ impl Publisher {
         let mut ports = Vec::with_capacity(requests.len());
         for request in requests {
             // Looked up once for each protocol.
-            let listening: &Vec<Listener> =
+            let listening: &Vec<ListeningSocket> =
                 listening.entry(request.protocol).or_insert_with(|| others(request.protocol));
             ports.push(self.add_port(request, &mut all, HostSockets { own: &own, listening }, targets)?);
         }
@@ -153,7 +155,7 @@ impl Publisher {
         }
         let before = self.ports.clone();
         self.ports.adopt(all)?;
-        if let Err(error) = self.install(Verification::Skip, restrictions) {
+        if let Err(error) = self.install(TableVerification::Skip, restrictions) {
             // The previous table is still active.
             self.ports.adopt(before)?;
             return Err(error);
@@ -169,14 +171,14 @@ impl Publisher {
     pub(super) fn unpublish(
         &mut self,
         selector: &PortSelector,
-        restrictions: &Restrictions,
+        restrictions: &SourceRestrictions,
     ) -> Result<Vec<PublishedPort>, PlumbingError> {
         if selector.is_empty() {
             return Err(PlumbingError::NoSelector);
         }
         let gone = self.ports.remove(selector)?;
         if !gone.is_empty() {
-            self.install(Verification::Skip, restrictions)?;
+            self.install(TableVerification::Skip, restrictions)?;
             forget_translated(&gone);
         }
         Ok(gone)
@@ -185,10 +187,10 @@ impl Publisher {
     /// Removes the ports whose container is gone, and installs the table.
     pub(super) fn reconcile(
         &mut self,
-        scope: Scope,
+        scope: ReconcileScope,
         leases: &LeaseStore,
-        restrictions: &Restrictions,
-        outcome: &mut Reconciled,
+        restrictions: &SourceRestrictions,
+        outcome: &mut ReconcileOutcome,
     ) {
         let live: BTreeSet<u64> = leases.all_live().map(|lease| lease.id).collect();
         let gone = self.ports.retain(|one| one.lease.is_none_or(|lease| live.contains(&lease)));
@@ -215,10 +217,10 @@ impl Publisher {
     /// all other packets for such an address.
     pub(super) async fn reconcile_loopback(
         &self,
-        links: &[Link],
-        attachments: &[Attachment],
+        links: &[HostLink],
+        attachments: &[VethAttachment],
         sysctl: &Sysctl,
-        outcome: &mut Reconciled,
+        outcome: &mut ReconcileOutcome,
     ) {
         for name in self.ports.loopback_interfaces(&self.config, attachments) {
             let Some(link) = links.iter().find(|link| link.name == name) else { continue };
@@ -234,9 +236,9 @@ impl Publisher {
     fn add_port(
         &self,
         request: &PublishRequest,
-        all: &mut Ports,
+        all: &mut PortStore,
         HostSockets { own, listening }: HostSockets<'_>,
-        targets: Targets<'_>,
+        targets: PublishTargets<'_>,
     ) -> Result<(PublishedPort, bool), PlumbingError> {
         check_owner(&request.owner)?;
         if request.target.port() == 0 {
@@ -276,7 +278,7 @@ impl Publisher {
         }
         // podman with CNI opens a socket on each port once it is published, to keep others away.
         let container = endpoint.as_deref().and_then(|name| container_of(targets.leases.live(name)?));
-        let is_excused = |socket: &Listener| {
+        let is_excused = |socket: &ListeningSocket| {
             let mut had = self.ports.recent.at(Instant::now()).filter(|ended| is_this(&ended.port));
             had.any(|ended| Some(&ended.container) == container.as_ref() && ended.sockets.contains(socket))
         };
@@ -292,12 +294,16 @@ impl Publisher {
             target: request.target,
             endpoint,
         };
-        all.add(Publication { port: port.clone(), lease })?;
+        all.add(PortPublication { port: port.clone(), lease })?;
         Ok((port, true))
     }
 
     /// Returns the endpoint and lease that a request leads to; `None` if the target is on another host.
-    fn target(&self, request: &PublishRequest, targets: Targets<'_>) -> Result<Option<(String, u64)>, PlumbingError> {
+    fn target(
+        &self,
+        request: &PublishRequest,
+        targets: PublishTargets<'_>,
+    ) -> Result<Option<(String, u64)>, PlumbingError> {
         let ip = request.target.ip();
         let refuse = |why| PlumbingError::PortTarget { target: request.target, why };
         if let Some(lease) = targets.leases.all_live().find(|lease| lease.addresses.contains(&ip)) {
@@ -310,9 +316,13 @@ impl Publisher {
         if known.any(|prefix| prefix.contains(ip)) { Ok(None) } else { Err(refuse("it is not on the overlay")) }
     }
 
-    fn install(&mut self, verification: Verification, restrictions: &Restrictions) -> Result<bool, PlumbingError> {
+    fn install(
+        &mut self,
+        verification: TableVerification,
+        restrictions: &SourceRestrictions,
+    ) -> Result<bool, PlumbingError> {
         let ports = self.ports.iter().map(|one| &one.port);
-        let Restrictions { internal, dns_blocked, taken, .. } = restrictions;
+        let SourceRestrictions { internal, dns_blocked, taken, .. } = restrictions;
         let script = table::script_beside(taken, &self.config, &self.own_servers, internal, dns_blocked, ports);
         let script = own::merged(&self.config, &script, &own::spokes_script(&self.config, &restrictions.spokes));
         let named: Vec<_> =
@@ -321,7 +331,7 @@ impl Publisher {
             let starting = own::merged(&self.config, &script, &own::starting_script(&self.config));
             return self.nat.ensure(&starting, verification);
         }
-        if named.is_empty() || self.are_servers_unguarded && verification == Verification::Skip {
+        if named.is_empty() || self.are_servers_unguarded && verification == TableVerification::Skip {
             return self.nat.ensure(&script, verification);
         }
         let guarded = own::merged(&self.config, &script, &own::script(&self.config, &named));
@@ -343,7 +353,7 @@ impl Publisher {
             let Some(container) = lease.and_then(container_of) else { continue };
             let all = listening.entry(port.protocol).or_insert_with(|| listeners(port.protocol));
             let sockets = conflicting(all, port.host_ip, port.target.is_ipv4(), port.host_port).cloned().collect();
-            self.ports.recent.insert(Ended { port: port.clone(), container, sockets }, Instant::now());
+            self.ports.recent.insert(EndedPort { port: port.clone(), container, sockets }, Instant::now());
         }
     }
 }
@@ -365,14 +375,17 @@ fn forget_translated(ports: &[PublishedPort]) {
 
 /// Makes the kernel forget flows to ports, with one request per family and protocol. If that fails, the flows time out
 /// by themselves.
-fn forget_flows<'a>(all: impl Iterator<Item = &'a PublishedPort>, is_selected: impl Fn(&PublishedPort, &Flow) -> bool) {
+fn forget_flows<'a>(
+    all: impl Iterator<Item = &'a PublishedPort>,
+    is_selected: impl Fn(&PublishedPort, &KernelFlow) -> bool,
+) {
     let mut kinds: BTreeMap<(bool, PortProtocol), BTreeMap<u16, Vec<&PublishedPort>>> = BTreeMap::new();
     for port in all {
         let numbers = kinds.entry((port.target.is_ipv4(), port.protocol)).or_default();
         numbers.entry(port.host_port).or_default().push(port);
     }
     for ((ipv4, protocol), numbers) in kinds {
-        let is_one = |flow: &Flow| {
+        let is_one = |flow: &KernelFlow| {
             let ports = numbers.get(&flow.to.port());
             ports.is_some_and(|ports| ports.iter().any(|port| is_selected(port, flow)))
         };

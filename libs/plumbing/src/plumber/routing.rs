@@ -13,11 +13,11 @@ use overlay_control::api::Problem;
 use overlay_dataplane::policy::GuardedPorts;
 use overlay_wire::Prefix;
 
-use super::outcome::{Reconciled, Scope};
-use crate::desired::{self, Attachment, Family, RouteKey, RouteSpec, RuleSpec, Target};
+use super::outcome::{ReconcileOutcome, ReconcileScope};
+use crate::desired::{self, IpFamily, IpRouteSpec, IpRouteTarget, IpRuleSpec, RouteKey, VethAttachment};
 use crate::error::problem;
 use crate::host_networks::HostNetworks;
-use crate::netlink::Kernel;
+use crate::netlink::RouteNetlink;
 use crate::protected::ProtectedNetworks;
 use crate::{LearnedRoutes, PlumbingConfig};
 
@@ -31,9 +31,9 @@ const ROUTES_AT_ONCE: usize = 64;
 
 /// The routing tables and rules of the overlay.
 #[derive(Debug)]
-pub(super) struct Routing {
+pub(super) struct RouteReconciler {
     config: Arc<PlumbingConfig>,
-    kernel: Kernel,
+    kernel: RouteNetlink,
     /// The overlay's destinations, without the ranges of virtual addresses that overlap a network of the host.
     learned: LearnedRoutes,
     /// All ranges of virtual addresses.
@@ -41,13 +41,13 @@ pub(super) struct Routing {
     host_networks: HostNetworks,
     protected: ProtectedNetworks,
     /// The routes that our tables were last given.
-    installed: BTreeMap<RouteKey, RouteSpec>,
+    installed: BTreeMap<RouteKey, IpRouteSpec>,
     /// The rules for guarded ports that the kernel was last given.
-    guarding: BTreeSet<RuleSpec>,
+    guarding: BTreeSet<IpRuleSpec>,
 }
 
-impl Routing {
-    pub(super) fn new(config: Arc<PlumbingConfig>, kernel: Kernel) -> Self {
+impl RouteReconciler {
+    pub(super) fn new(config: Arc<PlumbingConfig>, kernel: RouteNetlink) -> Self {
         Self {
             config,
             kernel,
@@ -88,11 +88,11 @@ impl Routing {
     pub(super) async fn adopt(&mut self) {
         let Ok(links) = self.kernel.links().await else { return };
         let Some(tun) = links.into_iter().find(|link| link.name == self.config.interface) else { return };
-        for family in Family::ALL {
+        for family in IpFamily::ALL {
             // Routes that cannot be read now are added again once they are learned.
             let left = self.kernel.routes(family, self.config.tables.overlay).await.unwrap_or_default();
             let ours = left.into_iter().filter(|route| route.protocol == self.config.route_protocol);
-            let into_overlay = |spec: &RouteSpec| spec.target == Target::Interface(tun.index);
+            let into_overlay = |spec: &IpRouteSpec| spec.target == IpRouteTarget::Interface(tun.index);
             let into_overlay = ours.filter(|route| route.spec.as_ref().is_some_and(into_overlay));
             self.learned.remote.extend(into_overlay.map(|route| route.key.destination));
         }
@@ -112,7 +112,7 @@ impl Routing {
     }
 
     /// Reads which networks the host has now.
-    pub(super) async fn scan_host_networks(&mut self, outcome: &mut Reconciled) {
+    pub(super) async fn scan_host_networks(&mut self, outcome: &mut ReconcileOutcome) {
         let (tun, ours) = (&self.config.interface, Some(self.config.route_protocol));
         match HostNetworks::read(&self.kernel, tun, self.config.group, ours).await {
             Ok(found) => self.host_networks = found,
@@ -124,10 +124,10 @@ impl Routing {
     /// Computes the routes that our tables should hold. `can_carry` says whether the TUN device supports the family of an address.
     pub(super) fn desired_routes(
         &self,
-        attachments: &[Attachment],
+        attachments: &[VethAttachment],
         tun: u32,
         can_carry: impl Fn(IpAddr) -> bool,
-    ) -> BTreeMap<RouteKey, RouteSpec> {
+    ) -> BTreeMap<RouteKey, IpRouteSpec> {
         let mut routes = desired::routes(&self.config, &self.learned, attachments, tun);
         routes.retain(|key, _| can_carry(key.destination.addr()));
         desired::exclude_host_networks(&mut routes, &self.config, &self.learned, &self.protected);
@@ -137,15 +137,15 @@ impl Routing {
     /// Makes our tables hold exactly the desired routes.
     pub(super) async fn reconcile_routes(
         &mut self,
-        scope: Scope,
-        desired: BTreeMap<RouteKey, RouteSpec>,
-        outcome: &mut Reconciled,
+        scope: ReconcileScope,
+        desired: BTreeMap<RouteKey, IpRouteSpec>,
+        outcome: &mut ReconcileOutcome,
     ) {
         let before = std::mem::replace(&mut self.installed, desired);
         let desired = &self.installed;
         let mut kept = before.iter().peekable();
         let added: Vec<_> = desired.iter().filter(|route| kept.next_if_eq(route).is_none()).collect();
-        let missing = if scope == Scope::Changes && kept.next().is_none() {
+        let missing = if scope == ReconcileScope::Changes && kept.next().is_none() {
             added.into_iter().map(|(key, spec)| (*key, spec.clone())).collect()
         } else {
             self.remove_other_routes(desired.clone(), outcome).await
@@ -156,12 +156,12 @@ impl Routing {
     /// Removes the routes outside the desired state. Returns the desired ones that the kernel lacks.
     async fn remove_other_routes(
         &self,
-        desired: BTreeMap<RouteKey, RouteSpec>,
-        outcome: &mut Reconciled,
-    ) -> BTreeMap<RouteKey, RouteSpec> {
+        desired: BTreeMap<RouteKey, IpRouteSpec>,
+        outcome: &mut ReconcileOutcome,
+    ) -> BTreeMap<RouteKey, IpRouteSpec> {
         let mut missing = desired;
         let tables = self.config.tables;
-        for family in Family::ALL {
+        for family in IpFamily::ALL {
             for table in [tables.local, tables.overlay, tables.egress] {
                 let present = match self.kernel.routes(family, table).await {
                     Ok(present) => present,
@@ -183,10 +183,10 @@ impl Routing {
         missing
     }
 
-    async fn add_routes(&self, missing: BTreeMap<RouteKey, RouteSpec>, outcome: &mut Reconciled) {
+    async fn add_routes(&self, missing: BTreeMap<RouteKey, IpRouteSpec>, outcome: &mut ReconcileOutcome) {
         // The host's own networks come first, so that a prefix around them never takes them over, even for a moment.
         let mut missing: Vec<_> = missing.into_iter().collect();
-        missing.sort_by_key(|(_, spec)| spec.target != Target::Elsewhere);
+        missing.sort_by_key(|(_, spec)| spec.target != IpRouteTarget::Elsewhere);
         let put = async |(key, spec)| (key, self.kernel.put_route(key, &spec, self.config.route_protocol).await);
         let mut puts = stream::iter(missing).map(put).buffered(ROUTES_AT_ONCE);
         while let Some((key, result)) = puts.next().await {
@@ -195,16 +195,21 @@ impl Routing {
     }
 
     /// Adds our missing policy rules and removes stale ones.
-    pub(super) async fn reconcile_rules(&mut self, scope: Scope, guarded: &[GuardedPorts], outcome: &mut Reconciled) {
+    pub(super) async fn reconcile_rules(
+        &mut self,
+        scope: ReconcileScope,
+        guarded: &[GuardedPorts],
+        outcome: &mut ReconcileOutcome,
+    ) {
         let guarding = desired::guarding_rules(&self.config, guarded);
-        if scope == Scope::Changes && guarding == self.guarding {
+        if scope == ReconcileScope::Changes && guarding == self.guarding {
             return;
         }
         self.guarding = guarding;
 
         let mut missing = &desired::rules(&self.config) | &self.guarding;
         let mut stale = Vec::new();
-        for family in Family::ALL {
+        for family in IpFamily::ALL {
             let present = match self.kernel.rules(family).await {
                 Ok(present) => present,
                 Err(error) => {

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use overlay_control::api::Problem;
 
-use super::outcome::Reconciled;
-use crate::desired::{self, Family};
+use super::outcome::ReconcileOutcome;
+use crate::desired::{self, IpFamily};
 use crate::error::problem;
 use crate::lease::{Lease, LeaseStore};
 use crate::sysctl::Sysctl;
@@ -18,14 +18,14 @@ use crate::{PlumbingConfig, PlumbingError};
 
 /// The kernel settings that the overlay needs.
 #[derive(Debug)]
-pub(super) struct Settings {
+pub(super) struct KernelSettings {
     config: Arc<PlumbingConfig>,
     sysctl: Sysctl,
     /// Our interfaces on which IPv6 is off and cannot be switched on.
     without_ipv6: BTreeSet<String>,
 }
 
-impl Settings {
+impl KernelSettings {
     /// Loads the values that earlier runs replaced.
     pub(super) fn open(config: Arc<PlumbingConfig>) -> Result<Self, PlumbingError> {
         Ok(Self { sysctl: Sysctl::open(&config.state_dir)?, without_ipv6: BTreeSet::new(), config })
@@ -50,8 +50,13 @@ impl Settings {
     }
 
     /// Switches IPv6 on where our interfaces need it, and notes where that fails. It looks at the `unchecked` ones and at earlier failures.
-    pub(super) fn reconcile_ipv6(&mut self, leases: &LeaseStore, unchecked: &BTreeSet<&str>, outcome: &mut Reconciled) {
-        if !desired::uses(&self.config, Family::V6) {
+    pub(super) fn reconcile_ipv6(
+        &mut self,
+        leases: &LeaseStore,
+        unchecked: &BTreeSet<&str>,
+        outcome: &mut ReconcileOutcome,
+    ) {
+        if !desired::uses(&self.config, IpFamily::V6) {
             return;
         }
         let failed = std::mem::take(&mut self.without_ipv6);

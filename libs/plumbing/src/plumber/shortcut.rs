@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 use overlay_control::api::Problem;
 use overlay_formats::ruleset::tables;
 
-use super::outcome::Scope;
-use crate::desired::Attachment;
+use super::outcome::ReconcileScope;
+use crate::desired::VethAttachment;
 use crate::error::problem;
 use crate::lease::LeaseStore;
-use crate::netlink::Kernel;
-use crate::nft::script::Script;
-use crate::nft::{Installation, Verification};
+use crate::netlink::RouteNetlink;
+use crate::nft::script::NftScript;
+use crate::nft::{NftTableSet, TableVerification};
 use crate::tables::shortcut;
 use crate::{LearnedRoutes, PlumbingConfig, PlumbingError, firewall};
 
@@ -31,12 +31,12 @@ const SAVED: &str = "on this kernel, nftables.service could not load a ruleset s
 
 /// The devices that a table forwards to, by interface index.
 #[derive(Debug, Clone, Default)]
-struct Targets {
+struct ShortcutTargets {
     tun: Option<u32>,
     links: BTreeMap<IpAddr, u32>,
 }
 
-impl Targets {
+impl ShortcutTargets {
     /// Whether a destination that both have lies behind different devices.
     fn contradict(&self, other: &Self) -> bool {
         self.tun.zip(other.tun).is_some_and(|(one, other)| one != other)
@@ -46,23 +46,23 @@ impl Targets {
 
 /// The shortcut table and its desired state.
 #[derive(Debug)]
-pub(super) struct Shortcut {
+pub(super) struct ShortcutReconciler {
     config: Arc<PlumbingConfig>,
-    kernel: Kernel,
-    table: Installation,
+    kernel: RouteNetlink,
+    table: NftTableSet,
     /// Whether the kernel may have the table; an earlier run may have left one.
     may_exist: bool,
     /// Whether a table that is found belongs to the last run of this boot, and stays until it is replaced.
     is_adopted: bool,
     /// The deadline for keeping such a table, and the containers' links when it was found.
-    kept: Option<(Instant, Option<Vec<Attachment>>)>,
-    desired: Option<Script>,
-    desired_targets: Targets,
-    installed_targets: Targets,
+    kept: Option<(Instant, Option<Vec<VethAttachment>>)>,
+    desired: Option<NftScript>,
+    desired_targets: ShortcutTargets,
+    installed_targets: ShortcutTargets,
     /// The addresses of this host when they were last listed.
     addresses: BTreeSet<IpAddr>,
     /// How the table is applied next; `None` once that has been tried.
-    due: Option<Verification>,
+    due: Option<TableVerification>,
     /// Why another firewall of this host rules the table out, if one does.
     blocked: Option<&'static str>,
     /// Whether another program has changed nft since the firewalls were last read.
@@ -71,10 +71,10 @@ pub(super) struct Shortcut {
     failure: Option<String>,
 }
 
-impl Shortcut {
-    pub(super) fn new(config: Arc<PlumbingConfig>, kernel: Kernel) -> Self {
+impl ShortcutReconciler {
+    pub(super) fn new(config: Arc<PlumbingConfig>, kernel: RouteNetlink) -> Self {
         let tables = vec![("netdev", shortcut::table(&config))];
-        let table = Installation::new("install the shortcut", tables).changing_parts();
+        let table = NftTableSet::new("install the shortcut", tables).changing_parts();
         Self {
             config,
             kernel,
@@ -83,10 +83,10 @@ impl Shortcut {
             is_adopted: false,
             kept: None,
             desired: None,
-            desired_targets: Targets::default(),
-            installed_targets: Targets::default(),
+            desired_targets: ShortcutTargets::default(),
+            installed_targets: ShortcutTargets::default(),
             addresses: BTreeSet::new(),
-            due: Some(Verification::Skip),
+            due: Some(TableVerification::Skip),
             blocked: None,
             firewalls_changed: false,
             failure: None,
@@ -120,7 +120,7 @@ impl Shortcut {
             .or_else(|| firewall::legacy::may_have_filter().then_some(LEGACY))
             .or_else(|| firewall::saved::forbids_netdev().then_some(SAVED));
         if self.blocked.is_some() {
-            self.install(Verification::Skip);
+            self.install(TableVerification::Skip);
         }
     }
 
@@ -141,9 +141,9 @@ impl Shortcut {
     }
 
     /// Stops keeping the last run's table once the containers have changed. `tun` is the index of the TUN device.
-    pub(super) fn note_devices(&mut self, attachments: &[Attachment], tun: Option<u32>) {
+    pub(super) fn note_devices(&mut self, attachments: &[VethAttachment], tun: Option<u32>) {
         let links = attachments.iter().flat_map(|link| link.addresses.iter().filter_map(|ip| Some((*ip, link.index?))));
-        self.desired_targets = Targets { tun, links: links.collect() };
+        self.desired_targets = ShortcutTargets { tun, links: links.collect() };
         self.kept.take_if(|(_, found)| found.get_or_insert_with(|| attachments.to_vec()) != attachments);
     }
 
@@ -167,31 +167,31 @@ impl Shortcut {
     /// Builds the script of the table; `None` if there should be no table. `tun` is the index of the TUN device.
     pub(super) async fn script(
         &mut self,
-        scope: Scope,
+        scope: ReconcileScope,
         learned: &LearnedRoutes,
-        attachments: &Arc<[Attachment]>,
+        attachments: &Arc<[VethAttachment]>,
         leases: &LeaseStore,
         tun: Option<u32>,
-    ) -> Result<Option<Script>, PlumbingError> {
+    ) -> Result<Option<NftScript>, PlumbingError> {
         let Some(tun_index) = tun.filter(|_| self.config.shortcut) else { return Ok(None) };
-        if scope != Scope::Changes {
+        if scope != ReconcileScope::Changes {
             self.addresses = self.kernel.all_addresses().await?.iter().map(|address| address.ip).collect();
         }
         let gateways = leases.all_live().flat_map(|lease| &lease.link_gateways);
         let addresses = self.addresses.iter().chain(gateways).copied().collect();
         let mtu = leases.all_live().map(|lease| lease.mtu).min().unwrap_or(self.config.mtu);
         let (config, learned) = (Arc::clone(&self.config), learned.clone());
-        let host = shortcut::Host { addresses, mtu, tun_index };
-        let script = Script::per_link(attachments, move |links| shortcut::script(&config, &learned, links, &host));
+        let host = shortcut::ShortcutInputs { addresses, mtu, tun_index };
+        let script = NftScript::per_link(attachments, move |links| shortcut::script(&config, &learned, links, &host));
         Ok(attachments.iter().any(|link| link.index.is_some()).then_some(script))
     }
 
     /// Sets the script that the next [`Self::apply`] installs.
-    pub(super) fn set(&mut self, script: Option<Script>, scope: Scope) {
-        if scope == Scope::Everything && (script.is_some() || self.failure.is_some()) {
-            self.due = Some(Verification::Compare);
+    pub(super) fn set(&mut self, script: Option<NftScript>, scope: ReconcileScope) {
+        if scope == ReconcileScope::Everything && (script.is_some() || self.failure.is_some()) {
+            self.due = Some(TableVerification::Compare);
         } else if script != self.desired {
-            self.due = self.due.or(Some(Verification::Skip));
+            self.due = self.due.or(Some(TableVerification::Skip));
         }
         self.desired = script;
     }
@@ -200,7 +200,7 @@ impl Shortcut {
     pub(super) fn apply(&mut self) {
         let Some(verification) = self.due.take() else { return };
         (self.is_adopted, self.kept) = (false, None);
-        let is_update = self.table.is_installed() && verification == Verification::Skip;
+        let is_update = self.table.is_installed() && verification == TableVerification::Skip;
         if self.desired.is_some() && self.blocked.is_none() && (self.firewalls_changed || !is_update) {
             self.firewalls_changed = false;
             // A firewall may have appeared since the last full reconcile. If that cannot be determined, assume so.
@@ -212,7 +212,7 @@ impl Shortcut {
         self.install(verification);
     }
 
-    fn install(&mut self, verification: Verification) {
+    fn install(&mut self, verification: TableVerification) {
         self.installed_targets = self.desired_targets.clone();
         let mut result = match self.desired.as_ref().filter(|_| self.blocked.is_none()) {
             Some(script) => {
@@ -232,8 +232,12 @@ impl Shortcut {
         self.failure = failure;
     }
 
-    fn ensure(table: &mut Installation, script: &Script, verification: Verification) -> Result<(), PlumbingError> {
-        if verification == Verification::Compare {
+    fn ensure(
+        table: &mut NftTableSet,
+        script: &NftScript,
+        verification: TableVerification,
+    ) -> Result<(), PlumbingError> {
+        if verification == TableVerification::Compare {
             table.cache_listing()?;
         }
         table.ensure(script.clone(), verification)?;

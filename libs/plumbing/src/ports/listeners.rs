@@ -8,6 +8,9 @@ use std::path::Path;
 
 use overlay_control::api::PortProtocol;
 
+#[doc(hidden)]
+pub use crate::former_names::ports_listeners::*;
+
 /// The most processes searched for a socket's owner.
 const MAX_PROCESSES: usize = 65_536;
 
@@ -17,7 +20,7 @@ const UNCONNECTED: u8 = 7;
 
 /// A listening socket.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Listener {
+pub struct ListeningSocket {
     address: IpAddr,
     port: u16,
     uid: u32,
@@ -27,7 +30,7 @@ pub struct Listener {
 
 /// The listening sockets of a protocol in this thread's network namespace.
 #[must_use]
-pub fn listeners(protocol: PortProtocol) -> Vec<Listener> {
+pub fn listeners(protocol: PortProtocol) -> Vec<ListeningSocket> {
     let (files, state) = match protocol {
         PortProtocol::Tcp => (["tcp", "tcp6"], LISTENS),
         PortProtocol::Udp => (["udp", "udp6"], UNCONNECTED),
@@ -40,17 +43,17 @@ pub fn listeners(protocol: PortProtocol) -> Vec<Listener> {
 /// The first of these that would lose packets to a published port: `host_ip` is the address published on, `None` for all of
 /// the family.
 #[must_use]
-pub fn find(listeners: &[Listener], host_ip: Option<IpAddr>, ipv4: bool, port: u16) -> Option<&Listener> {
+pub fn find(listeners: &[ListeningSocket], host_ip: Option<IpAddr>, ipv4: bool, port: u16) -> Option<&ListeningSocket> {
     conflicting(listeners, host_ip, ipv4, port).next()
 }
 
 /// All that [`find`] would choose from.
 pub fn conflicting(
-    listeners: &[Listener],
+    listeners: &[ListeningSocket],
     host_ip: Option<IpAddr>,
     ipv4: bool,
     port: u16,
-) -> impl Iterator<Item = &Listener> {
+) -> impl Iterator<Item = &ListeningSocket> {
     listeners.iter().filter(move |one| {
         one.port == port
             && match host_ip {
@@ -64,7 +67,7 @@ fn covers(address: IpAddr, ipv4: bool) -> bool {
     address.is_ipv4() == ipv4 || (ipv4 && address.is_unspecified())
 }
 
-impl Listener {
+impl ListeningSocket {
     /// Describes the socket's owner, as far as this process may see it.
     #[must_use]
     pub fn describe(&self) -> String {
@@ -76,7 +79,7 @@ impl Listener {
 }
 
 /// Parses one line of `/proc/net/tcp` or a similar file.
-fn parse(line: &str, expected: u8) -> Option<Listener> {
+fn parse(line: &str, expected: u8) -> Option<ListeningSocket> {
     let mut fields = line.split_ascii_whitespace().skip(1);
     let (address, port) = fields.next()?.split_once(':')?;
     let state = u8::from_str_radix(fields.nth(1)?, 16).ok()?;
@@ -85,7 +88,7 @@ fn parse(line: &str, expected: u8) -> Option<Listener> {
     }
     let uid = fields.nth(3)?.parse().ok()?;
     let inode = fields.nth(1)?.parse().ok()?;
-    Some(Listener { address: parse_address(address)?, port: u16::from_str_radix(port, 16).ok()?, uid, inode })
+    Some(ListeningSocket { address: parse_address(address)?, port: u16::from_str_radix(port, 16).ok()?, uid, inode })
 }
 
 /// An address as the kernel prints it: words of 32 bits in the machine's byte order.
@@ -142,7 +145,7 @@ mod tests {
     fn lines_of_the_kernel_are_read() {
         let found = parse(LINE, LISTENS).unwrap();
         let (address, port) = ("127.0.0.1".parse().unwrap(), 631);
-        assert_eq!(found, Listener { address, port, uid: 106, inode: 9021 });
+        assert_eq!(found, ListeningSocket { address, port, uid: 106, inode: 9021 });
         assert_eq!(parse(LINE, UNCONNECTED), None);
         assert_eq!(parse_address("0000000000000000FFFF00000100007F"), Some(address));
         assert_eq!(parse_address("00000000000000000000000001000000"), Some("::1".parse().unwrap()));
@@ -153,7 +156,7 @@ mod tests {
 
     #[test]
     fn listener_is_in_the_way_where_addresses_overlap() {
-        let at = |address: &str, port| Listener { address: address.parse().unwrap(), port, uid: 0, inode: 0 };
+        let at = |address: &str, port| ListeningSocket { address: address.parse().unwrap(), port, uid: 0, inode: 0 };
         let all = [at("127.0.0.1", 631), at("::", 80), at("0.0.0.0", 25), at("192.0.2.1", 443)];
         let ip = |text: &str| Some(text.parse().unwrap());
         for (host_ip, ipv4, port, held) in [

@@ -10,29 +10,29 @@ use std::time::{Duration, Instant};
 use overlay_control::api::PublishedPort;
 
 use super::MAX_PORTS;
-use super::listeners::Listener;
+use super::listeners::ListeningSocket;
 
 /// How long a port is remembered: enough to type `podman network connect` after `disconnect`.
 const REMEMBERED: Duration = Duration::from_secs(600);
 
 /// A port that ended with its link.
 #[derive(Debug, Clone)]
-pub struct Ended {
+pub struct EndedPort {
     /// The port as it was published.
     pub port: PublishedPort,
     /// The container's id and the path of its namespace. A path alone may be used again for another container.
     pub container: (String, String),
     /// The sockets that were listening on the port when it ended.
-    pub sockets: Vec<Listener>,
+    pub sockets: Vec<ListeningSocket>,
 }
 
 /// The latest [`MAX_PORTS`] ports that ended, oldest first.
 #[derive(Debug, Clone, Default)]
-pub struct Recent(VecDeque<(Instant, Ended)>);
+pub struct RecentPorts(VecDeque<(Instant, EndedPort)>);
 
-impl Recent {
+impl RecentPorts {
     /// Remembers that a port has ended.
-    pub fn insert(&mut self, ended: Ended, now: Instant) {
+    pub fn insert(&mut self, ended: EndedPort, now: Instant) {
         while self.0.len() >= MAX_PORTS || self.0.front().is_some_and(|(since, _)| now - *since >= REMEMBERED) {
             self.0.pop_front();
         }
@@ -40,7 +40,7 @@ impl Recent {
     }
 
     /// The ports that ended a moment ago.
-    pub fn at(&self, now: Instant) -> impl Iterator<Item = &Ended> {
+    pub fn at(&self, now: Instant) -> impl Iterator<Item = &EndedPort> {
         self.0.iter().filter(move |(since, _)| now - *since < REMEMBERED).map(|(_, ended)| ended)
     }
 }
@@ -52,9 +52,9 @@ mod tests {
 
     #[test]
     fn ports_are_remembered_for_a_while_and_in_bounded_number() {
-        let (mut recent, now) = (Recent::default(), Instant::now());
+        let (mut recent, now) = (RecentPorts::default(), Instant::now());
         let port = publication(None, 8080, "10.42.1.4:80", Some("web")).port;
-        let ended = Ended { port, container: ("c0ffee".into(), "web".into()), sockets: Vec::new() };
+        let ended = EndedPort { port, container: ("c0ffee".into(), "web".into()), sockets: Vec::new() };
         (0..=MAX_PORTS).for_each(|_| recent.insert(ended.clone(), now));
         assert_eq!((recent.at(now).count(), recent.at(now + REMEMBERED).count()), (MAX_PORTS, 0));
         recent.insert(ended, now + REMEMBERED);

@@ -37,12 +37,12 @@ const NESTED: u16 = 0x8000;
 ///
 /// # Errors
 /// When the kernel cannot be asked, or refuses.
-pub fn forget(ipv4: bool, protocol: PortProtocol, is_selected: impl Fn(&Flow) -> bool) -> io::Result<usize> {
+pub fn forget(ipv4: bool, protocol: PortProtocol, is_selected: impl Fn(&KernelFlow) -> bool) -> io::Result<usize> {
     forget_of_any_protocol(ipv4, |flow| flow.protocol == protocol.number() && is_selected(flow))
 }
 
 /// The same for all protocols.
-pub(crate) fn forget_of_any_protocol(ipv4: bool, is_selected: impl Fn(&Flow) -> bool) -> io::Result<usize> {
+pub(crate) fn forget_of_any_protocol(ipv4: bool, is_selected: impl Fn(&KernelFlow) -> bool) -> io::Result<usize> {
     let mut keys = Vec::new();
     visit_flows(ipv4, |flow| {
         if is_selected(&flow) {
@@ -64,9 +64,10 @@ pub(crate) fn forget_of_any_protocol(ipv4: bool, is_selected: impl Fn(&Flow) -> 
 ///
 /// # Errors
 /// When the kernel cannot be asked, or refuses.
-pub fn visit_flows(ipv4: bool, mut visit: impl FnMut(Flow)) -> io::Result<()> {
+pub fn visit_flows(ipv4: bool, mut visit: impl FnMut(KernelFlow)) -> io::Result<()> {
     let request = request(GET, libc::NLM_F_DUMP, family(ipv4), &[]);
-    connect()?.visit(&request, &mut |entry| Flow::parse(attributes(entry.body)).into_iter().for_each(&mut visit))?;
+    connect()?
+        .visit(&request, &mut |entry| KernelFlow::parse(attributes(entry.body)).into_iter().for_each(&mut visit))?;
     Ok(())
 }
 
@@ -76,7 +77,7 @@ fn family(ipv4: bool) -> u8 {
 
 /// One tracked flow.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Flow {
+pub struct KernelFlow {
     /// The original source.
     pub from: IpAddr,
     /// The destination of replies. It differs from `from` after SNAT.
@@ -96,12 +97,12 @@ pub struct Flow {
 }
 
 #[derive(Debug, Clone, Copy)]
-enum End {
+enum TupleEnd {
     Source = 0,
     Destination = 1,
 }
 
-fn end(tuple: &[u8], end: End) -> Option<SocketAddr> {
+fn end(tuple: &[u8], end: TupleEnd) -> Option<SocketAddr> {
     let (ip, protocol) = (attribute(tuple, TUPLE_IP)?, attribute(tuple, TUPLE_PROTOCOL)?);
     let end = end as u16;
     let ip = match (attribute(ip, IP_V4_SOURCE + end), attribute(ip, IP_V6_SOURCE + end)) {
@@ -114,7 +115,7 @@ fn end(tuple: &[u8], end: End) -> Option<SocketAddr> {
     Some(SocketAddr::new(ip, port))
 }
 
-impl Flow {
+impl KernelFlow {
     fn parse(entry: &[u8]) -> Option<Self> {
         let (tuple, reply) = (attribute(entry, TUPLE_ORIGINAL)?, attribute(entry, TUPLE_REPLY)?);
         let mut key = Vec::new();
@@ -125,13 +126,13 @@ impl Flow {
         let number =
             |kind| attribute(entry, kind).and_then(<[u8]>::first_chunk).map_or(0, |it| u32::from_be_bytes(*it));
         Some(Self {
-            from: end(tuple, End::Source)?.ip(),
-            from_port: end(tuple, End::Source)?.port(),
+            from: end(tuple, TupleEnd::Source)?.ip(),
+            from_port: end(tuple, TupleEnd::Source)?.port(),
             mark: number(MARK),
             has_reply: number(STATUS) & SEEN_REPLY != 0,
-            seen_as: end(reply, End::Destination)?.ip(),
-            to: end(tuple, End::Destination)?,
-            answers: end(reply, End::Source)?,
+            seen_as: end(reply, TupleEnd::Destination)?.ip(),
+            to: end(tuple, TupleEnd::Destination)?,
+            answers: end(reply, TupleEnd::Source)?,
             protocol: *attribute(attribute(tuple, TUPLE_PROTOCOL)?, PROTOCOL_NUMBER)?.first()?,
             key,
         })
@@ -169,7 +170,7 @@ mod tests {
     fn entry_is_read_and_its_key_keeps_tuple_and_zone() {
         for zone in [false, true] {
             let whole = entry(zone);
-            let flow = Flow::parse(&whole).unwrap();
+            let flow = KernelFlow::parse(&whole).unwrap();
             assert_eq!((flow.protocol, flow.to), (17, "192.0.2.1:8080".parse().unwrap()));
             assert_eq!(flow.answers, "10.42.1.4:80".parse().unwrap());
             assert_eq!(attribute(&flow.key, ZONE).is_some(), zone);
@@ -181,7 +182,7 @@ mod tests {
     fn cut_messages_end_without_a_flow() {
         let whole = entry(false);
         for length in 0..whole.len() {
-            assert_eq!(Flow::parse(&whole[..length]), None, "{length}");
+            assert_eq!(KernelFlow::parse(&whole[..length]), None, "{length}");
         }
     }
 }

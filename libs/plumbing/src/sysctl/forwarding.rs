@@ -9,7 +9,7 @@ use std::{fs, io};
 
 use super::Sysctl;
 use crate::PlumbingConfig;
-use crate::desired::{Family, uses};
+use crate::desired::{IpFamily, uses};
 
 /// The value with which the host forwards only the overlay's packets.
 pub const FOR_OVERLAY: &str = "2";
@@ -22,23 +22,23 @@ const PODMAN_BRIDGE: &str = "podman";
 const ACCEPT_REDIRECTS: &str = "net/ipv4/conf/all/accept_redirects";
 
 /// The key of forwarding on an interface, or on `all` of them.
-pub(super) fn key(family: Family, interface: &str) -> String {
+pub(super) fn key(family: IpFamily, interface: &str) -> String {
     format!("{}/{interface}/forwarding", directory(family))
 }
 
-fn directory(family: Family) -> &'static str {
-    if family == Family::V4 { "net/ipv4/conf" } else { "net/ipv6/conf" }
+fn directory(family: IpFamily) -> &'static str {
+    if family == IpFamily::V4 { "net/ipv4/conf" } else { "net/ipv6/conf" }
 }
 
 impl Sysctl {
     /// The names of the interfaces that have settings, with `all` and `default`.
-    pub(super) fn interfaces(&self, family: Family) -> BTreeSet<String> {
+    pub(super) fn interfaces(&self, family: IpFamily) -> BTreeSet<String> {
         let entries = fs::read_dir(self.root.join(directory(family))).into_iter().flatten().flatten();
         entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
     }
 
     /// Says whether forwarding is on for the overlay alone, or is about to be.
-    pub(crate) fn forwards_for_overlay(&self, config: &PlumbingConfig, family: Family) -> bool {
+    pub(crate) fn forwards_for_overlay(&self, config: &PlumbingConfig, family: IpFamily) -> bool {
         match self.get(&key(family, "all")).as_deref() {
             Some(FOR_OVERLAY) => !config.is_node,
             Some(OFF) => !config.is_node && uses(config, family),
@@ -48,18 +48,18 @@ impl Sysctl {
 
     /// The interfaces on which somebody else has turned IPv4 forwarding on. IPv6 has only the global switch.
     pub(crate) fn routing_interfaces(&self) -> BTreeSet<String> {
-        let is_routing = |name: &String| self.get(&key(Family::V4, name)).as_deref() == Some(FOR_ALL);
-        self.interfaces(Family::V4).into_iter().filter(is_routing).collect()
+        let is_routing = |name: &String| self.get(&key(IpFamily::V4, name)).as_deref() == Some(FOR_ALL);
+        self.interfaces(IpFamily::V4).into_iter().filter(is_routing).collect()
     }
 
     /// Writes the global switch. The kernel copies it to every interface, so the choices of others are written back.
-    pub(super) fn switch_forwarding(&self, family: Family, value: &str) -> io::Result<()> {
+    pub(super) fn switch_forwarding(&self, family: IpFamily, value: &str) -> io::Result<()> {
         let mut kept = Vec::new();
         for name in self.interfaces(family) {
             let key = key(family, &name);
             match self.get(&key).as_deref() {
                 Some(OFF) if name.starts_with(PODMAN_BRIDGE) => kept.push((key, OFF.to_owned())),
-                Some(FOR_ALL) if family == Family::V4 => kept.push((key, FOR_ALL.to_owned())),
+                Some(FOR_ALL) if family == IpFamily::V4 => kept.push((key, FOR_ALL.to_owned())),
                 _ => {}
             }
         }

@@ -11,13 +11,13 @@ use std::net::IpAddr;
 
 use overlay_wire::Prefix;
 
-use crate::desired::{Family, Mark, gateway_address};
+use crate::desired::{IpFamily, PacketMark, gateway_address};
 use crate::nft::prefix_set;
 use crate::{LearnedRoutes, PlumbingConfig};
 
 /// The `nft` names of each family and its address type, and the suffix of our sets for it.
-const FAMILIES: [(Family, &str, &str, u8); 2] =
-    [(Family::V4, "ip", "ipv4_addr", 4), (Family::V6, "ip6", "ipv6_addr", 6)];
+const FAMILIES: [(IpFamily, &str, &str, u8); 2] =
+    [(IpFamily::V4, "ip", "ipv4_addr", 4), (IpFamily::V6, "ip6", "ipv6_addr", 6)];
 /// How many ports of pods may have such connections, and how long after the node's last packet a pod can still reply.
 const MASKED: &str = "size 65535; flags dynamic,timeout; timeout 1h;";
 
@@ -92,8 +92,8 @@ impl BorderRules {
         checks.extend(trusted.iter().map(|from| format!("  {from} accept")));
         for (family, ip, _, n) in FAMILIES {
             let error = match family {
-                Family::V4 => "icmp type { destination-unreachable, time-exceeded }",
-                Family::V6 => "icmpv6 type { destination-unreachable, packet-too-big, time-exceeded }",
+                IpFamily::V4 => "icmp type { destination-unreachable, time-exceeded }",
+                IpFamily::V6 => "icmpv6 type { destination-unreachable, packet-too-big, time-exceeded }",
             };
             let inward = format!("{ip} saddr @unmasked{n} {ip} saddr != @overlay{n} {ip} daddr @own{n}");
             // Errors come from the routers on the way. The filter drops those that are about no flow.
@@ -126,7 +126,7 @@ impl BorderRules {
     /// Packets from the TUN are always for this host's prefixes, so a connection from such a range to another address came from outside.
     fn answer_clients_in(&mut self, config: &PlumbingConfig, virtuals: &[Prefix]) {
         prefix_set(&mut self.sets, "virtual", virtuals.iter().copied());
-        let Mark { value, mask } = Mark::of_bit(config.mark_socket);
+        let PacketMark { value, mask } = PacketMark::of_bit(config.mark_socket);
         let rules = FAMILIES.map(|(_, ip, _, n)| {
             format!(
                 "  ct direction reply ct original {ip} saddr @virtual{n} ct original {ip} daddr != @own{n} \

@@ -10,14 +10,14 @@ use std::net::IpAddr;
 use overlay_dataplane::policy::GuardedPorts;
 
 use crate::PlumbingConfig;
-use crate::desired::Attachment;
+use crate::desired::VethAttachment;
 use crate::nft::{line, sources};
 
 /// The script that installs the table.
 #[must_use]
-pub fn script(config: &PlumbingConfig, attachments: &[Attachment], guarded: &[GuardedPorts]) -> String {
+pub fn script(config: &PlumbingConfig, attachments: &[VethAttachment], guarded: &[GuardedPorts]) -> String {
     let (name, group) = (&config.nft_table, config.group);
-    let ports: Vec<&Attachment> = attachments.iter().filter(|attachment| attachment.bridge.is_some()).collect();
+    let ports: Vec<&VethAttachment> = attachments.iter().filter(|attachment| attachment.bridge.is_some()).collect();
     let mut text = String::with_capacity(2048);
     line(&mut text, 0, format_args!("table bridge {name}"));
     line(&mut text, 0, format_args!("delete table bridge {name}"));
@@ -77,7 +77,7 @@ mod tests {
 
     #[test]
     fn container_on_a_bridge_may_speak_from_its_addresses_of_other_networks() {
-        let attachment = Attachment {
+        let attachment = VethAttachment {
             host_ifname: "ov1".into(),
             bridge: Some("ob1".into()),
             index: Some(7),

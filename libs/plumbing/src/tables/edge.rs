@@ -16,9 +16,12 @@ use crate::PlumbingConfig;
 use crate::nft::{line, list_of, prefix_set};
 use crate::ports::visit_flows;
 
+#[doc(hidden)]
+pub use crate::former_names::tables_edge::*;
+
 /// The containers that leave with one egress address.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Translation {
+pub struct EgressSnat {
     /// The address.
     pub address: IpAddr,
     /// The destinations for which they get it.
@@ -37,7 +40,7 @@ pub struct EdgeRules {
     /// How often another host turned out to have announced an address beside this one.
     pub rivals: BTreeMap<IpAddr, u32>,
     /// The translations; the first match applies.
-    pub translations: Vec<Translation>,
+    pub translations: Vec<EgressSnat>,
     /// The destinations that are exempt from all translations.
     pub direct: Vec<Prefix>,
 }
@@ -91,7 +94,7 @@ pub fn script(config: &PlumbingConfig, rules: &EdgeRules, bridges: &BTreeSet<Mac
     // With br_netfilter the hook also sees frames that only cross a bridge. It rewrites their `pkttype`.
     let mut unused = vec!["  meta iifkind \"bridge\" ether daddr != @bridges accept".to_owned()];
     let (mut untracked, mut sources) = (Vec::new(), Vec::new());
-    for (number, Translation { address, exit, sources: chosen }) in rules.translations.iter().enumerate() {
+    for (number, EgressSnat { address, exit, sources: chosen }) in rules.translations.iter().enumerate() {
         let (ip, kind, n) = if address.is_ipv4() { ("ip", "ipv4_addr", 4) } else { ("ip6", "ipv6_addr", 6) };
         let elements: Vec<String> = chosen.iter().map(ToString::to_string).collect();
         line(&mut text, 1, format_args!("set chosen{number} {{ type {kind};{} }}", list_of(&elements)));
@@ -144,7 +147,7 @@ mod tests {
         let ranges = |all: &[&str]| all.iter().map(|it| it.parse().unwrap()).collect();
         let (to, except) = (ranges(&["198.51.100.0/24", "198.51.100.7/32"]), ranges(&["198.51.100.128/25"]));
         let exit = Arc::new(Exit { to, except, ..Exit::default() });
-        let translation = |address: &str, sources: &[&str]| Translation {
+        let translation = |address: &str, sources: &[&str]| EgressSnat {
             address: address.parse().unwrap(),
             exit: Arc::clone(&exit),
             sources: sources.iter().map(|it| it.parse().unwrap()).collect(),

@@ -24,7 +24,7 @@ use overlay_wire::Prefix;
 use overlay_wire::kubernetes::ServiceProtocol;
 
 use crate::PlumbingConfig;
-use crate::desired::{Family, gateway_address, source_for};
+use crate::desired::{IpFamily, gateway_address, source_for};
 use crate::nft::{FROM_OTHERS, dns_bridge_sets, line, list_of, prefix_set};
 
 #[doc(hidden)]
@@ -37,14 +37,14 @@ const KUBE_PROXY_MARK: u32 = 0x4000;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ExternalPort {
     /// A port at the node's addresses of a family.
-    NodePort(Family, u16),
+    NodePort(IpFamily, u16),
     /// An external address or that of a load balancer.
     Address(SocketAddr),
 }
 
 /// The target of an external port.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Destination {
+pub struct ExternalPortTarget {
     /// A ClusterIP, or a program on this node.
     pub address: SocketAddr,
     /// The clients that may use an [`ExternalPort::Address`]; `None` if all may.
@@ -61,7 +61,7 @@ pub struct ExternalPorts {
     /// NodePorts are served at the node's addresses in these ranges.
     pub node_port_ranges: Vec<Prefix>,
     /// Every external port.
-    pub entrances: BTreeMap<(ServiceProtocol, ExternalPort), Destination>,
+    pub entrances: BTreeMap<(ServiceProtocol, ExternalPort), ExternalPortTarget>,
 }
 
 impl ExternalPorts {
@@ -92,10 +92,10 @@ impl ExternalPorts {
         protocol: ServiceProtocol,
         to: SocketAddr,
         host_addresses: &[IpAddr],
-    ) -> Option<&Destination> {
+    ) -> Option<&ExternalPortTarget> {
         let is_node = host_addresses.contains(&to.ip()) && self.node_port_ranges.iter().any(|it| it.contains(to.ip()));
-        let node_port =
-            (is_node || to.ip() == Ipv4Addr::LOCALHOST).then(|| ExternalPort::NodePort(Family::of(to.ip()), to.port()));
+        let node_port = (is_node || to.ip() == Ipv4Addr::LOCALHOST)
+            .then(|| ExternalPort::NodePort(IpFamily::of(to.ip()), to.port()));
         let mut external_ports = [Some(ExternalPort::Address(to)), node_port].into_iter().flatten();
         external_ports.find_map(|external_port| self.entrances.get(&(protocol, external_port)))
     }
@@ -121,7 +121,7 @@ pub fn script(config: &PlumbingConfig, ports: &ExternalPorts, outward: &BTreeSet
     prefix_set(&mut text, "cluster_ips", ports.service_ranges.iter().copied());
     prefix_set(&mut text, "node", ports.node_port_ranges.iter().copied());
     dns_bridge_sets(&mut text, outward);
-    for family in Family::ALL {
+    for family in IpFamily::ALL {
         node_port_map(&mut text, family, ports);
         for protocol in ServiceProtocol::ALL {
             address_map(&mut text, family, protocol, ports);
@@ -137,16 +137,16 @@ pub fn script(config: &PlumbingConfig, ports: &ExternalPorts, outward: &BTreeSet
 }
 
 /// The `nft` names of a family and its address type, and the suffix of our sets for it.
-fn family_names(family: Family) -> (&'static str, &'static str, u8) {
+fn family_names(family: IpFamily) -> (&'static str, &'static str, u8) {
     match family {
-        Family::V4 => ("ip", "ipv4_addr", 4),
-        Family::V6 => ("ip6", "ipv6_addr", 6),
+        IpFamily::V4 => ("ip", "ipv4_addr", 4),
+        IpFamily::V6 => ("ip6", "ipv6_addr", 6),
     }
 }
 
-fn node_port_map(text: &mut String, family: Family, ports: &ExternalPorts) {
+fn node_port_map(text: &mut String, family: IpFamily, ports: &ExternalPorts) {
     let mut elements = Vec::new();
-    for ((protocol, external_port), Destination { address: to, .. }) in &ports.entrances {
+    for ((protocol, external_port), ExternalPortTarget { address: to, .. }) in &ports.entrances {
         if let ExternalPort::NodePort(of, port) = *external_port
             && of == family
         {
@@ -160,12 +160,12 @@ fn node_port_map(text: &mut String, family: Family, ports: &ExternalPorts) {
 }
 
 /// The targets of external addresses. Each protocol has its own map, because `nft` 0.9.8 refuses a key with more parts than the value.
-fn address_map(text: &mut String, family: Family, protocol: ServiceProtocol, ports: &ExternalPorts) {
+fn address_map(text: &mut String, family: IpFamily, protocol: ServiceProtocol, ports: &ExternalPorts) {
     let mut elements = Vec::new();
-    for ((of, external_port), Destination { address: to, .. }) in &ports.entrances {
+    for ((of, external_port), ExternalPortTarget { address: to, .. }) in &ports.entrances {
         if let ExternalPort::Address(at) = external_port
             && *of == protocol
-            && Family::of(at.ip()) == family
+            && IpFamily::of(at.ip()) == family
         {
             elements.push(format!("{} . {} : {} . {}", at.ip(), at.port(), to.ip(), to.port()));
         }
@@ -179,11 +179,11 @@ fn address_map(text: &mut String, family: Family, protocol: ServiceProtocol, por
 
 /// The addresses that only some clients may use, and those clients. Each protocol has its own sets, because the kernel refuses what
 /// `nft` 1.0.6 makes of a protocol in a set with ranges.
-fn source_sets(text: &mut String, family: Family, protocol: ServiceProtocol, ports: &ExternalPorts) {
+fn source_sets(text: &mut String, family: IpFamily, protocol: ServiceProtocol, ports: &ExternalPorts) {
     let (mut restricted, mut allowed) = (Vec::new(), Vec::new());
     for (key, destination) in &ports.entrances {
         let ((of, ExternalPort::Address(at)), Some(sources)) = (key, &destination.sources) else { continue };
-        if *of == protocol && Family::of(at.ip()) == family {
+        if *of == protocol && IpFamily::of(at.ip()) == family {
             let key = format!("{} . {}", at.ip(), at.port());
             allowed.extend(widest(sources, family).into_iter().map(|range| format!("{key} . {range}")));
             restricted.push(key);
@@ -200,8 +200,8 @@ fn source_sets(text: &mut String, family: Family, protocol: ServiceProtocol, por
 }
 
 /// The ranges of a family that lie in no other one. The kernel refuses elements that overlap.
-fn widest(ranges: &[Prefix], family: Family) -> Vec<Prefix> {
-    let mut widest: Vec<Prefix> = ranges.iter().filter(|it| Family::of(it.addr()) == family).copied().collect();
+fn widest(ranges: &[Prefix], family: IpFamily) -> Vec<Prefix> {
+    let mut widest: Vec<Prefix> = ranges.iter().filter(|it| IpFamily::of(it.addr()) == family).copied().collect();
     widest.sort_unstable_by_key(|range| (range.addr(), range.len()));
     widest.dedup_by(|range, earlier| earlier.covers(range));
     widest
@@ -213,7 +213,7 @@ fn destinations(config: &PlumbingConfig) -> Vec<String> {
         "  ip daddr 127.0.0.0/8 return".to_owned(),
         "  ip6 daddr ::1 return".to_owned(),
     ];
-    for family in Family::ALL {
+    for family in IpFamily::ALL {
         let (ip, _, n) = family_names(family);
         for name in ServiceProtocol::ALL.map(ServiceProtocol::name) {
             let key = format!("{ip} daddr . {name} dport");
@@ -250,7 +250,7 @@ fn sources(config: &PlumbingConfig, ports: &ExternalPorts) -> Vec<String> {
         // After published ports, and before the gateway's chain and kube-proxy's.
         "  type nat hook postrouting priority srcnat - 2; policy accept;".to_owned(),
     ];
-    for family in Family::ALL {
+    for family in IpFamily::ALL {
         let (Some(host), Some(gateway)) = (source_for(config, family), gateway_address(config, family)) else {
             continue;
         };
@@ -300,13 +300,13 @@ mod tests {
 
     /// `node_ports` NodePorts from 30000 on, and a load balancer's address of each family.
     fn ports(node_ports: u16) -> ExternalPorts {
-        let open = |address| Destination { address: at(address), sources: None };
+        let open = |address| ExternalPortTarget { address: at(address), sources: None };
         let node_port =
-            |port| ((ServiceProtocol::Udp, ExternalPort::NodePort(Family::V4, 30_000 + port)), open("10.96.0.7:80"));
+            |port| ((ServiceProtocol::Udp, ExternalPort::NodePort(IpFamily::V4, 30_000 + port)), open("10.96.0.7:80"));
         let mut entrances: BTreeMap<_, _> = (0..node_ports).map(node_port).collect();
         let sources = Some(prefixes(&["198.51.100.7/32", "198.51.100.0/24", "198.51.100.0/24", "2001:db8:7::/48"]));
         for (from, to) in [("203.0.113.1:443", "10.96.0.8:443"), ("[2001:db8:1::1]:443", "[fd00:96::8]:443")] {
-            let destination = Destination { sources: sources.clone(), ..open(to) };
+            let destination = ExternalPortTarget { sources: sources.clone(), ..open(to) };
             entrances.insert((ServiceProtocol::Tcp, ExternalPort::Address(at(from))), destination);
         }
         let (service_ranges, node_port_ranges) = (prefixes(&["10.96.0.0/12"]), prefixes(&["192.0.2.0/24"]));

@@ -12,12 +12,12 @@ use overlay_wire::Prefix;
 
 use super::border::BorderRules;
 use super::external_ports::ExternalPort;
-use super::transit::Transit;
-use crate::desired::{Attachment, Family, Mark, gateway_address, service_addresses};
-use crate::flannel::GuardRules;
+use super::transit::TransitNetworks;
+use crate::desired::{IpFamily, PacketMark, VethAttachment, gateway_address, service_addresses};
+use crate::flannel::FlannelRules;
 use crate::nft::{FROM_OTHERS, bindings, dns_bridge_sets, line, list_of, prefix_set};
 use crate::ports::table::NAMES_PORT;
-use crate::{LearnedRoutes, Masquerade, PlumbingConfig, UnderlayTracking, other_bridges};
+use crate::{LearnedRoutes, MasqueradeMode, PlumbingConfig, UnderlayTracking, other_bridges};
 
 /// The whole script that installs both tables. `virtuals` are all ranges of virtual addresses, including those that yield to a network of
 /// the host. DNS queries from the bridges in `dns_blocked` are not answered.
@@ -26,10 +26,10 @@ pub fn script(
     config: &PlumbingConfig,
     learned: &LearnedRoutes,
     virtuals: &[Prefix],
-    attachments: &[Attachment],
+    attachments: &[VethAttachment],
     dns_blocked: &BTreeSet<String>,
 ) -> String {
-    script_beside(config, learned, virtuals, attachments, dns_blocked, &Transit::default())
+    script_beside(config, learned, virtuals, attachments, dns_blocked, &TransitNetworks::default())
 }
 
 /// The same on a host with other networks.
@@ -37,9 +37,9 @@ pub(crate) fn script_beside(
     config: &PlumbingConfig,
     learned: &LearnedRoutes,
     virtuals: &[Prefix],
-    attachments: &[Attachment],
+    attachments: &[VethAttachment],
     dns_blocked: &BTreeSet<String>,
-    transit: &Transit,
+    transit: &TransitNetworks,
 ) -> String {
     let name = &config.nft_table;
     let mut text = String::with_capacity(4096);
@@ -52,8 +52,8 @@ pub(crate) fn script_beside(
     sets(&mut text, config, learned, attachments);
     dns_bridge_sets(&mut text, dns_blocked);
     let yielded: Vec<Prefix> = virtuals.iter().filter(|range| !learned.virtuals.contains(range)).copied().collect();
-    let flannel = GuardRules::new(learned.unmoved.as_deref().unwrap_or_default());
-    let bridges = other_bridges::GuardRules::new(config);
+    let flannel = FlannelRules::new(learned.unmoved.as_deref().unwrap_or_default());
+    let bridges = other_bridges::OtherBridgeRules::new(config);
     let border = BorderRules::new(config, learned);
     text.push_str(&border.sets);
     let kept: Vec<String> =
@@ -72,7 +72,7 @@ pub(crate) fn script_beside(
     text
 }
 
-fn sets(text: &mut String, config: &PlumbingConfig, learned: &LearnedRoutes, attachments: &[Attachment]) {
+fn sets(text: &mut String, config: &PlumbingConfig, learned: &LearnedRoutes, attachments: &[VethAttachment]) {
     prefix_set(text, "overlay", config.pool.iter().chain(&config.own_prefixes).chain(&learned.virtuals).copied());
     prefix_set(text, "own", config.own_prefixes.iter().copied());
     prefix_set(text, "behind", learned.announced.iter().copied());
@@ -104,7 +104,7 @@ fn to_own_proxy(config: &PlumbingConfig, learned: &LearnedRoutes) -> Vec<String>
 
 /// Answers to the host itself are tracked, because some of them were translated on their way out.
 fn tracked_answers(config: &PlumbingConfig) -> Vec<String> {
-    let gateway = Family::ALL.into_iter().filter_map(|family| gateway_address(config, family));
+    let gateway = IpFamily::ALL.into_iter().filter_map(|family| gateway_address(config, family));
     let own: Vec<IpAddr> =
         config.host_addresses.iter().copied().chain(service_addresses(config)).chain(gateway).collect();
     let rule = |(ipv4, family)| {
@@ -176,7 +176,7 @@ fn raw_chains(text: &mut String, config: &PlumbingConfig, yielded: &[Prefix], ad
     for content in lines.into_iter().chain(admitted.iter().cloned()).chain(foreign_dns_queries(config)).chain(last) {
         line(text, 1, format_args!("{content}"));
     }
-    let Mark { value, mask } = Mark::of_containers(config);
+    let PacketMark { value, mask } = PacketMark::of_containers(config);
     let first = [
         "}".to_owned(),
         "chain from_container {".to_owned(),
@@ -225,9 +225,9 @@ fn returning(config: &PlumbingConfig, translated: &[Prefix]) -> Vec<String> {
 fn forward_chain(
     text: &mut String,
     config: &PlumbingConfig,
-    attachments: &[Attachment],
+    attachments: &[VethAttachment],
     exceptions: &[String],
-    transit: &Transit,
+    transit: &TransitNetworks,
 ) {
     let (tun, group) = (&config.interface, config.group);
     let bridges: BTreeSet<&String> = attachments.iter().filter_map(|attachment| attachment.bridge.as_ref()).collect();
@@ -268,7 +268,7 @@ fn gateway_chains(text: &mut String, config: &PlumbingConfig, translated: &[Pref
     line(text, 1, format_args!("chain gateway {{"));
     line(text, 2, format_args!("type nat hook postrouting priority srcnat - 1; policy accept;"));
     for range in translated {
-        let Some(own) = gateway_address(config, Family::of(range.addr())) else { continue };
+        let Some(own) = gateway_address(config, IpFamily::of(range.addr())) else { continue };
         let family = family_of(range);
         line(
             text,
@@ -291,7 +291,7 @@ fn gateway_chains(text: &mut String, config: &PlumbingConfig, translated: &[Pref
 /// Another program may divert a container's connection to this host, after the daemon has passed it. The replies would go straight to the
 /// container, and the daemon would drop the rest of a connection whose handshake it has not seen. So they return through the TUN.
 fn diverted_chains(text: &mut String, config: &PlumbingConfig) {
-    let Mark { value, mask } = Mark::of_guarded(config);
+    let PacketMark { value, mask } = PacketMark::of_guarded(config);
     let tun = &config.interface;
     let remember = format!("ct mark set ct mark & 0x{:x} | 0x{value:x}", !mask);
     let lines = [
@@ -313,16 +313,16 @@ fn diverted_chains(text: &mut String, config: &PlumbingConfig) {
 
 /// The match for this host's replies on a connection that was diverted to it.
 pub(super) fn diverted_reply(config: &PlumbingConfig) -> String {
-    let Mark { value, mask } = Mark::of_guarded(config);
+    let PacketMark { value, mask } = PacketMark::of_guarded(config);
     format!("ct mark & 0x{mask:x} == 0x{value:x} ct direction reply")
 }
 
 fn nat_chain(text: &mut String, config: &PlumbingConfig, exceptions: &[String]) {
     let sources = match config.masquerade {
         // Machines in a network that this host announces know no route back to other hosts' containers either.
-        Masquerade::On => "overlay",
-        Masquerade::OwnOnly => "own",
-        Masquerade::Off => return,
+        MasqueradeMode::On => "overlay",
+        MasqueradeMode::OwnOnly => "own",
+        MasqueradeMode::Off => return,
     };
     let lines = [
         "chain nat {".to_owned(),
@@ -331,7 +331,7 @@ fn nat_chain(text: &mut String, config: &PlumbingConfig, exceptions: &[String]) 
         format!("  oifgroup {} accept", config.group),
     ];
     let mut last = vec![format!("  ip saddr @{sources}4 masquerade"), format!("  ip6 saddr @{sources}6 masquerade")];
-    if config.masquerade == Masquerade::On {
+    if config.masquerade == MasqueradeMode::On {
         // Nor do they know the route to networks behind other hosts, or to foreign peers.
         let behind = |(ip, n)| format!("  iifname \"{}\" {ip} daddr @behind{n} masquerade", config.interface);
         last.extend([("ip", 4), ("ip6", 6)].map(behind));
@@ -342,7 +342,7 @@ fn nat_chain(text: &mut String, config: &PlumbingConfig, exceptions: &[String]) 
     }
 }
 
-fn arp_table(text: &mut String, config: &PlumbingConfig, attachments: &[Attachment]) {
+fn arp_table(text: &mut String, config: &PlumbingConfig, attachments: &[VethAttachment]) {
     let bound = list_of(&bindings(attachments, IpAddr::is_ipv4));
     line(text, 0, format_args!("table arp {} {{", config.nft_table));
     line(text, 1, format_args!("set bound {{ typeof iifname . arp saddr ip;{bound} }}"));

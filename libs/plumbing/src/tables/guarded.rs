@@ -15,7 +15,7 @@ use overlay_dataplane::policy::{GuardedPorts, HostPolicy};
 use overlay_wire::Prefix;
 
 use crate::PlumbingConfig;
-use crate::desired::{Mark, may_be_host};
+use crate::desired::{PacketMark, may_be_host};
 use crate::nft::line;
 
 /// The lengths of a TCP header, in words of four bytes.
@@ -60,7 +60,7 @@ fn matches<'a>(guarded: impl Iterator<Item = &'a GuardedPorts>) -> Vec<String> {
 ///
 /// Health checks carry the daemon's mark, and go straight to the instance.
 pub(super) fn host_chains(text: &mut String, config: &PlumbingConfig, guarded: &[GuardedPorts]) {
-    let Mark { value, mask } = Mark::of_guarded(config);
+    let PacketMark { value, mask } = PacketMark::of_guarded(config);
     let divert = format!("meta mark set meta mark & 0x{:x} | 0x{value:x} accept", !mask);
     enforced_chain(text, config, &divert);
 
@@ -82,7 +82,7 @@ pub(super) fn host_chains(text: &mut String, config: &PlumbingConfig, guarded: &
 
 /// Writes the chain that marks a connection when the daemon answers it in the name of a container of this host.
 fn replies_chain(text: &mut String, config: &PlumbingConfig) {
-    let Mark { value, mask } = Mark::of_guarded(config);
+    let PacketMark { value, mask } = PacketMark::of_guarded(config);
 
     line(text, 1, format_args!("chain guarded_replies {{"));
     line(text, 2, format_args!("type filter hook input priority filter; policy accept;"));

@@ -28,7 +28,7 @@ use overlay_dataplane::{AddressSet, HostDirection, HostPolicy, HostRule};
 use overlay_wire::Prefix;
 use overlay_wire::policy::{Action, PortRange, Protocol};
 
-pub(crate) use self::senders::Callers;
+pub(crate) use self::senders::PublishedPortCallers;
 use super::{guard, guarded};
 use crate::desired::may_be_host;
 use crate::nft::line;
@@ -109,7 +109,7 @@ pub fn table(config: &PlumbingConfig) -> String {
 
 /// Whether earlier rules about requests have led connections of the host through the daemon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Diverted {
+pub(crate) enum DiversionHistory {
     Never,
     /// Some may still be open.
     Earlier,
@@ -118,18 +118,18 @@ pub(crate) enum Diverted {
 /// The whole script that installs the table.
 #[must_use]
 pub fn script(config: &PlumbingConfig, policy: &HostPolicy) -> String {
-    script_after(config, policy, Diverted::Never, Some(&Callers::default()))
+    script_after(config, policy, DiversionHistory::Never, Some(&PublishedPortCallers::default()))
 }
 
 /// The same for a policy that replaces others. `callers` is `None` on a host that publishes no port.
 pub(crate) fn script_after(
     config: &PlumbingConfig,
     policy: &HostPolicy,
-    diverted: Diverted,
-    callers: Option<&Callers>,
+    diverted: DiversionHistory,
+    callers: Option<&PublishedPortCallers>,
 ) -> String {
     let name = table(config);
-    let mut sets = Sets::default();
+    let mut sets = NamedSets::default();
     let mut chains = String::new();
     pod_policy::write(&mut chains, &mut sets, config, policy);
     for host_direction in HostDirection::ALL {
@@ -164,7 +164,7 @@ pub(crate) fn script_after(
     text.push_str(&chains);
     base_chains(&mut text, config, policy, to_api);
     let guarded = guarded::for_host(config, policy);
-    if !guarded.is_empty() || diverted == Diverted::Earlier {
+    if !guarded.is_empty() || diverted == DiversionHistory::Earlier {
         guarded::host_chains(&mut text, config, &guarded);
     }
     line(&mut text, 0, format_args!("}}"));
@@ -312,7 +312,7 @@ fn verdict_cache(text: &mut String, host_direction: HostDirection, stamp: u64) {
 }
 
 /// The rules and the default verdict for flows of one direction.
-fn policy_chain(text: &mut String, sets: &mut Sets, policy: &HostPolicy, host_direction: HostDirection) {
+fn policy_chain(text: &mut String, sets: &mut NamedSets, policy: &HostPolicy, host_direction: HostDirection) {
     let chain = chain_of(host_direction);
     let rules = policy.rules(host_direction);
     let (written, openings) = rules.split_at(policy.written_rules(host_direction).len().min(rules.len()));
@@ -341,7 +341,7 @@ fn policy_chain(text: &mut String, sets: &mut Sets, policy: &HostPolicy, host_di
 }
 
 /// The rules for a pod's packets to its node that have no flow. Each is judged as if it opened one.
-fn untracked_chain(text: &mut String, sets: &mut Sets, policy: &HostPolicy) {
+fn untracked_chain(text: &mut String, sets: &mut NamedSets, policy: &HostPolicy) {
     let (chain, host_direction) = ("untracked_to_host", HostDirection::ToHost);
     let rules = policy.rules(host_direction);
     let (written, openings) = rules.split_at(policy.written_rules(host_direction).len().min(rules.len()));
@@ -380,7 +380,7 @@ fn rule_chains(
 
 /// The rules for ports of this host that lead to another engine's container ([`other_bridges`]). They look at the address and port that
 /// were asked for.
-fn bridge_chains(text: &mut String, sets: &mut Sets, config: &PlumbingConfig, policy: &HostPolicy) {
+fn bridge_chains(text: &mut String, sets: &mut NamedSets, config: &PlumbingConfig, policy: &HostPolicy) {
     let overlay: Vec<Prefix> = config.pool.iter().chain(&config.own_prefixes).copied().collect();
     let names_host = |rule: &&HostRule| may_be_host(config, &rule.to);
     let rules: Vec<&HostRule> = policy.written_rules(HostDirection::ToHost).iter().filter(names_host).collect();
@@ -421,7 +421,7 @@ fn verdict(action: Action, chain: &str) -> String {
 
 /// One rule: a line for each family it matches, or one for both, each after a line that logs if the rule asks for it.
 /// The most selective match comes first.
-fn rule_lines(text: &mut String, sets: &mut Sets, rule: &HostRule, verdict: &str, destination: FlowFields) {
+fn rule_lines(text: &mut String, sets: &mut NamedSets, rule: &HostRule, verdict: &str, destination: FlowFields) {
     let number = rule.number + 1;
     sets.rule = number;
     let traffic = traffic(sets, rule, destination);
@@ -447,7 +447,7 @@ fn rule_lines(text: &mut String, sets: &mut Sets, rule: &HostRule, verdict: &str
 }
 
 /// The match for a rule's protocol and ports; ends with a space unless empty.
-fn traffic(sets: &mut Sets, rule: &HostRule, FlowFields { port, .. }: FlowFields) -> String {
+fn traffic(sets: &mut NamedSets, rule: &HostRule, FlowFields { port, .. }: FlowFields) -> String {
     let Protocol::Number(number) = rule.protocol else { return String::new() };
     match rule.ports.as_slice() {
         [] => format!("meta l4proto {number} "),
@@ -457,7 +457,7 @@ fn traffic(sets: &mut Sets, rule: &HostRule, FlowFields { port, .. }: FlowFields
 }
 
 /// The matches for a rule's two addresses, one per family unless any address matches; each ends with a space unless empty.
-fn ends(sets: &mut Sets, rule: &HostRule, destination: FlowFields) -> Vec<String> {
+fn ends(sets: &mut NamedSets, rule: &HostRule, destination: FlowFields) -> Vec<String> {
     if rule.from == AddressSet::Any && rule.to == AddressSet::Any {
         return vec![String::new()];
     }
@@ -472,7 +472,12 @@ fn ends(sets: &mut Sets, rule: &HostRule, destination: FlowFields) -> Vec<String
     found
 }
 
-fn address_match(sets: &mut Sets, addresses: &AddressSet, CtAddress { tuple, field }: CtAddress, ipv4: bool) -> String {
+fn address_match(
+    sets: &mut NamedSets,
+    addresses: &AddressSet,
+    CtAddress { tuple, field }: CtAddress,
+    ipv4: bool,
+) -> String {
     let AddressSet::Prefixes(prefixes) = addresses else { return String::new() };
     let of_family: Vec<Prefix> = prefixes.iter().copied().filter(|prefix| prefix.is_ipv4() == ipv4).collect();
     let family = if ipv4 { "ip" } else { "ip6" };
@@ -487,7 +492,7 @@ fn address_match(sets: &mut Sets, addresses: &AddressSet, CtAddress { tuple, fie
 
 /// The named sets, one for each content.
 #[derive(Debug, Default)]
-struct Sets {
+struct NamedSets {
     /// Their definitions.
     text: String,
     /// The number of the rule that is being written; 0 for the pod policies.
@@ -498,7 +503,7 @@ struct Sets {
     stems: HashMap<String, u32>,
 }
 
-impl Sets {
+impl NamedSets {
     fn prefixes(&mut self, prefixes: &[Prefix], ipv4: bool, field: &str) -> String {
         if let Some(name) = self.by_prefixes.get(prefixes) {
             return name.clone();

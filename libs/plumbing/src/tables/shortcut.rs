@@ -18,9 +18,12 @@ use std::net::IpAddr;
 
 use overlay_wire::packet::protocol::{ICMP, TCP, UDP};
 
-use crate::desired::{Attachment, Family};
+use crate::desired::{IpFamily, VethAttachment};
 use crate::nft::{bindings, line, list_of, prefix_set, sources};
 use crate::{LearnedRoutes, PlumbingConfig};
+
+#[doc(hidden)]
+pub use crate::former_names::tables_shortcut::*;
 
 // Fields of the IPv4 header (RFC 791, section 3.1), by offset and length in bits.
 const FLAGS_AND_OFFSET: &str = "@nh,48,16";
@@ -51,7 +54,7 @@ const MAX_CONTAINER_ADDRESSES: u32 = 16_384;
 
 /// The information about the host that the script needs.
 #[derive(Debug)]
-pub struct Host {
+pub struct ShortcutInputs {
     /// Its own addresses.
     pub addresses: BTreeSet<IpAddr>,
     /// The least MTU of any container's link, in bytes.
@@ -73,21 +76,27 @@ fn device(index: u32) -> String {
 
 /// The script that installs the table.
 #[must_use]
-pub fn script(config: &PlumbingConfig, learned: &LearnedRoutes, attachments: &[Attachment], host: &Host) -> String {
+pub fn script(
+    config: &PlumbingConfig,
+    learned: &LearnedRoutes,
+    attachments: &[VethAttachment],
+    host: &ShortcutInputs,
+) -> String {
     let name = table(config);
     let overlay = || config.pool.iter().chain(&config.own_prefixes).chain(&learned.virtuals);
     // Addresses outside the overlay never match here, and some of them change often.
     let here: Vec<IpAddr> =
         host.addresses.iter().copied().filter(|ip| overlay().any(|prefix| prefix.contains(*ip))).collect();
     // The ports of a bridge share its index, so one of them stands for all.
-    let links: BTreeMap<u32, &Attachment> = attachments.iter().filter_map(|link| Some((link.index?, link))).collect();
+    let links: BTreeMap<u32, &VethAttachment> =
+        attachments.iter().filter_map(|link| Some((link.index?, link))).collect();
 
     let mut text = String::with_capacity(4096);
     line(&mut text, 0, format_args!("table netdev {name}"));
     line(&mut text, 0, format_args!("delete table netdev {name}"));
     line(&mut text, 0, format_args!("table netdev {name} {{"));
     prefix_set(&mut text, "overlay", overlay().copied());
-    for family in Family::ALL {
+    for family in IpFamily::ALL {
         sets(&mut text, family, attachments, &here);
     }
 
@@ -104,17 +113,17 @@ pub fn script(config: &PlumbingConfig, learned: &LearnedRoutes, attachments: &[A
 }
 
 /// Writes the host's addresses, the sources that are bound to bridges, and the link of each container.
-fn sets(text: &mut String, family: Family, attachments: &[Attachment], here: &[IpAddr]) {
+fn sets(text: &mut String, family: IpFamily, attachments: &[VethAttachment], here: &[IpAddr]) {
     let (version, header) = match family {
-        Family::V4 => (4, "ip"),
-        Family::V6 => (6, "ip6"),
+        IpFamily::V4 => (4, "ip"),
+        IpFamily::V6 => (6, "ip6"),
     };
-    let is_of_family = |ip: &IpAddr| Family::of(*ip) == family;
+    let is_of_family = |ip: &IpAddr| IpFamily::of(*ip) == family;
 
     let own: Vec<String> = here.iter().copied().filter(is_of_family).map(|ip| ip.to_string()).collect();
     line(text, 1, format_args!("set here{version} {{ type ipv{version}_addr;{} }}", list_of(&own)));
 
-    let bridged: Vec<Attachment> =
+    let bridged: Vec<VethAttachment> =
         attachments.iter().filter(|link| link.bridge.is_some() && link.index.is_some()).cloned().collect();
     let bound = list_of(&bindings(&bridged, is_of_family));
     line(text, 1, format_args!("set bound{version} {{ typeof iifname . {header} saddr;{bound} }}"));
@@ -147,7 +156,7 @@ fn to_stack(condition: &str, reason: &str) -> String {
 }
 
 /// The rules that pass on the packets whose source is bound to a link.
-fn from_link(link: &Attachment) -> Vec<String> {
+fn from_link(link: &VethAttachment) -> Vec<String> {
     let mut rules = vec![ingress_hook(link.interface())];
     if link.bridge.is_some() {
         rules.push(format!("{UNTAGGED_IPV4} iifname . ip saddr @bound4 goto outbound4"));
@@ -174,7 +183,7 @@ fn fragments_and_expired() -> [String; 2] {
     ]
 }
 
-fn outbound_ipv4(config: &PlumbingConfig, host: &Host, here: &[IpAddr]) -> Vec<String> {
+fn outbound_ipv4(config: &PlumbingConfig, host: &ShortcutInputs, here: &[IpAddr]) -> Vec<String> {
     let mut rules = vec![
         to_stack(FOR_NEIGHBOUR, "not for this host"),
         to_stack(NOT_PLAIN_IPV4, "options"),
@@ -215,7 +224,7 @@ fn to_this_host(here: &[IpAddr]) -> Vec<String> {
     rules
 }
 
-fn outbound_ipv6(config: &PlumbingConfig, host: &Host) -> Vec<String> {
+fn outbound_ipv6(config: &PlumbingConfig, host: &ShortcutInputs) -> Vec<String> {
     let forward = format!(
         "ip6 hoplimit > 1 th dport != {} ip6 daddr @overlay6 ip6 daddr != @here6 fwd ip6 to :: {}",
         config.listen_port,
@@ -232,7 +241,7 @@ fn other_next_header() -> String {
 ///
 /// The stack answers packets that are too long for a link. TCP that exceeds the overlay's MTU was joined from segments, whose size
 /// the container itself asked for.
-fn inbound(config: &PlumbingConfig, host: &Host) -> Vec<String> {
+fn inbound(config: &PlumbingConfig, host: &ShortcutInputs) -> Vec<String> {
     let mut rules = vec![ingress_hook(&config.interface), format!("{NOT_PLAIN_IPV4} goto inbound6")];
     rules.extend(fragments_and_expired());
 
@@ -246,7 +255,7 @@ fn inbound(config: &PlumbingConfig, host: &Host) -> Vec<String> {
 }
 
 /// The same for IPv6, whose length field leaves out the header.
-fn inbound_ipv6(config: &PlumbingConfig, host: &Host) -> Vec<String> {
+fn inbound_ipv6(config: &PlumbingConfig, host: &ShortcutInputs) -> Vec<String> {
     let link_payload = host.mtu.saturating_sub(IPV6_HEADER_BYTES);
     let overlay_payload = config.mtu.saturating_sub(IPV6_HEADER_BYTES);
     let mut rules = vec![other_next_header()];
@@ -265,8 +274,8 @@ mod tests {
     use super::*;
     use crate::tests::config;
 
-    fn attachment(number: u16) -> Attachment {
-        Attachment {
+    fn attachment(number: u16) -> VethAttachment {
+        VethAttachment {
             host_ifname: format!("ov{number}"),
             bridge: None,
             index: (number < 500).then_some(u32::from(number) + 10),
@@ -276,19 +285,19 @@ mod tests {
         }
     }
 
-    fn text(attachments: &[Attachment]) -> String {
+    fn text(attachments: &[VethAttachment]) -> String {
         let config = config(std::path::Path::new("/nowhere"));
         script(
             &config,
             &LearnedRoutes::default(),
             attachments,
-            &Host { addresses: BTreeSet::new(), mtu: 1420, tun_index: 7 },
+            &ShortcutInputs { addresses: BTreeSet::new(), mtu: 1420, tun_index: 7 },
         )
     }
 
     #[test]
     fn frames_of_containers_with_a_vlan_tag_go_the_long_way() {
-        let bridged = Attachment { bridge: Some("ob1".to_owned()), ..attachment(2) };
+        let bridged = VethAttachment { bridge: Some("ob1".to_owned()), ..attachment(2) };
         let whole = text(&[attachment(1), bridged]);
 
         let outbound: Vec<&str> = whole.lines().filter(|rule| rule.contains("goto outbound")).collect();
@@ -298,7 +307,7 @@ mod tests {
 
     #[test]
     fn one_more_link_changes_as_much_beside_many_as_beside_few() {
-        let attachments: Vec<Attachment> = (0..600).map(attachment).collect();
+        let attachments: Vec<VethAttachment> = (0..600).map(attachment).collect();
         let changes = |beside: usize| {
             let [before, after] = [beside, beside + 1].map(|count| text(&attachments[..count]));
             crate::nft::parts::difference(&before, &after).unwrap().lines().count()

@@ -7,16 +7,16 @@
 use std::collections::BTreeSet;
 
 use crate::PlumbingConfig;
-use crate::desired::Family;
+use crate::desired::IpFamily;
 use crate::nft::{is_quotable, line, list_of, prefix_set};
 
 /// The host's other networks, as far as these rules depend on them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Transit {
+pub(crate) struct TransitNetworks {
     /// The bridges of LANs and virtual machines, which containers reach like any network outside.
     pub(crate) lans: BTreeSet<String>,
     /// The families that the host forwards for nobody else.
-    pub(crate) closed: Vec<Family>,
+    pub(crate) closed: Vec<IpFamily>,
     /// The interfaces whose IPv4 packets the host forwards all the same.
     pub(crate) routing: BTreeSet<String>,
     /// The names of the other programs' bridges.
@@ -25,14 +25,14 @@ pub(crate) struct Transit {
     pub(crate) hardware: BTreeSet<[u8; 6]>,
 }
 
-impl Transit {
+impl TransitNetworks {
     /// The last rules of the chain `forward`.
     pub(super) fn rules(&self, config: &PlumbingConfig) -> Vec<String> {
         let tun = &config.interface;
         let mut rules =
             vec![format!("iifname \"{tun}\" meta oifkind \"bridge\" oifgroup != {} jump to_bridge", config.group)];
         for family in &self.closed {
-            let name = if *family == Family::V4 { "ipv4 iifname != @routing" } else { "ipv6" };
+            let name = if *family == IpFamily::V4 { "ipv4 iifname != @routing" } else { "ipv6" };
             rules.push(format!("iifname != \"{tun}\" oifname != \"{tun}\" meta nfproto {name} jump transit"));
         }
         rules

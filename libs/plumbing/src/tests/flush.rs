@@ -5,7 +5,7 @@ use overlay_dataplane::HostPolicy;
 use super::host::{on_host, sh};
 use super::namespaces::{Namespace, attach};
 use crate::Plumber;
-use crate::plumber::Scope;
+use crate::plumber::ReconcileScope;
 
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
@@ -15,7 +15,7 @@ fn refused_calls_to_a_guarded_port_lead_into_the_daemon_and_allowed_ones_do_not(
         let policy = HostPolicy::new(&rules, &|_: &str| None, &config.own_prefixes);
         let mut plumber = Plumber::open(config).unwrap();
         plumber.set_host_policy(&policy);
-        assert_eq!(plumber.reconcile(Scope::Everything).await.problems, []);
+        assert_eq!(plumber.reconcile(ReconcileScope::Everything).await.problems, []);
         let server = Namespace::new("server");
         let lease = attach(&mut plumber, &server, "server").await;
 

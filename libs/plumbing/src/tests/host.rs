@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use overlay_plumbing::{Masquerade, PlumbingConfig, Tables, UnderlayTracking};
+use overlay_plumbing::{MasqueradeMode, PlumbingConfig, RoutingTables, UnderlayTracking};
 
 /// A configuration with both families, as the tests of this module use it.
 pub(crate) fn config(state_dir: &Path) -> PlumbingConfig {
@@ -17,14 +17,14 @@ pub(crate) fn config(state_dir: &Path) -> PlumbingConfig {
         host_addresses: vec!["10.42.1.1".parse().unwrap(), "fd42:0:0:1::1".parse().unwrap()],
         own_prefixes: vec!["10.42.1.0/24".parse().unwrap(), "fd42:0:0:1::/64".parse().unwrap()],
         pool: vec!["10.42.0.0/16".parse().unwrap(), "fd42::/48".parse().unwrap()],
-        tables: Tables { local: 1001, overlay: 1002, egress: 1003 },
+        tables: RoutingTables { local: 1001, overlay: 1002, egress: 1003 },
         rule_priority: 100,
         route_protocol: 99,
         mark_container: 0x100,
         mark_socket: 0x200,
         group: 42,
         nft_table: "overlay".into(),
-        masquerade: Masquerade::On,
+        masquerade: MasqueradeMode::On,
         border: Default::default(),
         is_node: false,
         opens_forward_chain: false,

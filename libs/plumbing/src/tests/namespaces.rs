@@ -15,8 +15,8 @@ use overlay_netns_harness::timing::within;
 use super::host::{on_host, run, sh};
 use super::*;
 use crate::lease::Lease;
-use crate::netlink::Kernel;
-use crate::plumber::Scope;
+use crate::netlink::RouteNetlink;
+use crate::plumber::ReconcileScope;
 use crate::plumber::footprint::Footprint;
 use crate::ports::own;
 use crate::ports::table::OwnServer;
@@ -155,7 +155,7 @@ fn reconcile_installs_everything_once_and_removal_leaves_nothing() {
         let before: Vec<String> =
             snapshot().lines().filter(|line| !line.contains("overlay0")).map(str::to_owned).collect();
         let mut plumber = Plumber::open(config.clone()).unwrap();
-        let first = plumber.reconcile(Scope::Everything).await;
+        let first = plumber.reconcile(ReconcileScope::Everything).await;
         assert_eq!(first.problems, [], "{}", snapshot());
         assert!(!first.changes.is_empty());
         let installed = snapshot();
@@ -173,11 +173,11 @@ fn reconcile_installs_everything_once_and_removal_leaves_nothing() {
         ] {
             assert!(installed.contains(expected), "{expected} is missing in {installed}");
         }
-        let second = plumber.reconcile(Scope::Everything).await;
+        let second = plumber.reconcile(ReconcileScope::Everything).await;
         assert_eq!(second.changes, Vec::<String>::new());
         // A crash: another daemon adopts what is there.
         let mut adopted = Plumber::open(config).unwrap();
-        let third = adopted.reconcile(Scope::Everything).await;
+        let third = adopted.reconcile(ReconcileScope::Everything).await;
         let installed_again = [
             "installed the policy between containers and this host in overlay-host",
             "installed published ports in overlay-nat",
@@ -195,7 +195,7 @@ fn reconcile_installs_everything_once_and_removal_leaves_nothing() {
 fn attachments_replace_no_table_and_leave_nothing_for_a_full_reconcile() {
     on_host(|config| async move {
         let mut plumber = Plumber::open(config).unwrap();
-        assert_eq!(plumber.reconcile(Scope::Everything).await.problems, []);
+        assert_eq!(plumber.reconcile(ReconcileScope::Everything).await.problems, []);
         let namespaces = ["one", "two", "three"].map(Namespace::new);
         let mut handles = BTreeSet::new();
         for (namespace, name) in namespaces.iter().zip(["one", "two", "three"]) {
@@ -208,7 +208,7 @@ fn attachments_replace_no_table_and_leave_nothing_for_a_full_reconcile() {
         }
         assert_eq!(handles.len(), 1, "{handles:?}");
         plumber.cache_table_listings();
-        assert_eq!(plumber.reconcile(Scope::Everything).await.changes, Vec::<String>::new());
+        assert_eq!(plumber.reconcile(ReconcileScope::Everything).await.changes, Vec::<String>::new());
     });
 }
 
@@ -217,18 +217,18 @@ fn attachments_replace_no_table_and_leave_nothing_for_a_full_reconcile() {
 fn links_that_are_missing_from_one_listing_keep_their_leases_and_routes() {
     on_host(|config| async move {
         let mut plumber = Plumber::open(config).unwrap();
-        assert_eq!(plumber.reconcile(Scope::Everything).await.problems, []);
+        assert_eq!(plumber.reconcile(ReconcileScope::Everything).await.problems, []);
         let one = Namespace::new("one");
         let lease = attach(&mut plumber, &one, "one").await;
-        plumber.reconcile(Scope::Routing).await;
-        let mut listed = Kernel::open().unwrap().links().await.unwrap();
+        plumber.reconcile(ReconcileScope::Routing).await;
+        let mut listed = RouteNetlink::open().unwrap().links().await.unwrap();
         listed.retain(|link| link.name == "lo");
-        let outcome = plumber.reconcile_listed(Scope::Routing, Ok(listed.clone())).await;
+        let outcome = plumber.reconcile_listed(ReconcileScope::Routing, Ok(listed.clone())).await;
         assert_eq!((outcome.changes, outcome.problems), (Vec::new(), Vec::new()));
         assert!(one.succeeds("ip link show eth0"));
         // The control: a link that is really gone ends its lease.
         sh(&format!("ip link del {}", lease.host_ifname));
-        plumber.reconcile_listed(Scope::Routing, Ok(listed)).await;
+        plumber.reconcile_listed(ReconcileScope::Routing, Ok(listed)).await;
         assert_eq!(plumber.endpoints(), []);
     });
 }
@@ -238,13 +238,13 @@ fn links_that_are_missing_from_one_listing_keep_their_leases_and_routes() {
 fn removal_that_cannot_see_the_links_keeps_the_tables_that_filter_them() {
     on_host(|config| async move {
         let mut plumber = Plumber::open(config.clone()).unwrap();
-        assert_eq!(plumber.reconcile(Scope::Everything).await.problems, []);
+        assert_eq!(plumber.reconcile(ReconcileScope::Everything).await.problems, []);
         let one = Namespace::new("one");
         attach(&mut plumber, &one, "one").await;
         // Its connection ends with the runtime that served it.
         let deaf = std::thread::spawn(|| {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-            runtime.block_on(async { Kernel::open().unwrap() })
+            runtime.block_on(async { RouteNetlink::open().unwrap() })
         });
         let deaf = deaf.join().unwrap();
         let guards = || sh("nft list tables");
@@ -269,12 +269,12 @@ fn what_another_configuration_has_left_goes_with_the_next_start() {
             host_addresses: vec!["10.77.1.1".parse().unwrap()],
             own_prefixes: vec!["10.77.1.0/24".parse().unwrap()],
             pool: vec!["10.77.0.0/16".parse().unwrap()],
-            tables: Tables { local: 2001, overlay: 2002, egress: 2003 },
+            tables: RoutingTables { local: 2001, overlay: 2002, egress: 2003 },
             route_protocol: 98,
             nft_table: "former".into(),
             ..config.clone()
         };
-        assert_eq!(Plumber::open(former.clone()).unwrap().reconcile(Scope::Everything).await.problems, []);
+        assert_eq!(Plumber::open(former.clone()).unwrap().reconcile(ReconcileScope::Everything).await.problems, []);
         let of_former = ["overlay7", "10.77.", "lookup 2001", "former"];
         let there = snapshot();
         assert!(of_former.iter().all(|trace| there.contains(trace)), "{there}");
@@ -285,16 +285,16 @@ fn what_another_configuration_has_left_goes_with_the_next_start() {
             pool: vec!["10.78.0.0/16".parse().unwrap()],
             ..former
         };
-        assert_eq!(Plumber::open(moved).unwrap().reconcile(Scope::Everything).await.problems, []);
+        assert_eq!(Plumber::open(moved).unwrap().reconcile(ReconcileScope::Everything).await.problems, []);
         assert!(!snapshot().contains("10.77."), "{}", snapshot());
         sh("ip tuntap add overlay0 mode tun");
         let mut plumber = Plumber::open(config.clone()).unwrap();
-        assert_eq!(plumber.reconcile(Scope::Everything).await.problems, []);
+        assert_eq!(plumber.reconcile(ReconcileScope::Everything).await.problems, []);
         let there = snapshot();
         for trace in of_former.into_iter().chain(["10.78."]) {
             assert!(!there.contains(trace), "{trace} is left: {there}");
         }
-        assert_eq!(plumber.reconcile(Scope::Everything).await.changes, Vec::<String>::new());
+        assert_eq!(plumber.reconcile(ReconcileScope::Everything).await.changes, Vec::<String>::new());
         // A host that is not a member any more has no configuration that says what there is.
         assert!(Plumber::clear(&config.state_dir, None).await.unwrap());
         let left = snapshot();
@@ -313,7 +313,7 @@ fn every_kind_of_damage_is_repaired_and_foreign_state_is_left_alone() {
         sh("ip rule add pref 99 fwmark 7 lookup 55; ip rule add pref 100 fwmark 8 lookup 1001 proto 4");
         sh("ip route add 198.51.100.0/24 dev foreign table 1002 proto 4; nft add table inet theirs");
         let mut plumber = Plumber::open(config).unwrap();
-        assert_eq!(plumber.reconcile(Scope::Everything).await.problems, []);
+        assert_eq!(plumber.reconcile(ReconcileScope::Everything).await.problems, []);
         let whole = snapshot();
         for damage in [
             "ip rule del pref 120",
@@ -340,7 +340,7 @@ fn every_kind_of_damage_is_repaired_and_foreign_state_is_left_alone() {
         ] {
             sh(damage);
             assert_ne!(snapshot(), whole, "`{damage}` does no damage");
-            let repaired = plumber.reconcile(Scope::Everything).await;
+            let repaired = plumber.reconcile(ReconcileScope::Everything).await;
             assert_eq!(repaired.problems, [], "after `{damage}`");
             assert_eq!(difference(&snapshot(), &whole), Vec::<String>::new(), "after `{damage}`");
         }
@@ -363,7 +363,7 @@ fn every_kind_of_damage_is_repaired_and_foreign_state_is_left_alone() {
 fn flushed_nft_table_is_back_within_seconds() {
     on_host(|config| async move {
         let deadline = Instant::now() + REPAIR;
-        let (handle, first, thread) = start(config, crate::Beginning::Reconcile(Box::default())).await.unwrap();
+        let (handle, first, thread) = start(config, crate::PlumbingStartMode::Reconcile(Box::default())).await.unwrap();
         assert_eq!(first.problems, []);
         sh("nft flush ruleset");
         let damaged = Instant::now();
@@ -395,7 +395,7 @@ fn container_packets_cross_the_tun_and_host_packets_do_not() {
         outside.sh("sh -c 'ip link set lo up; ip addr add 192.0.2.9/24 dev wan; ip -6 addr add 2001:db8::9/64 dev wan nodad; ip link set wan up'");
         let mut plumber = Plumber::open(config).unwrap();
         let bounce = Bounce::start();
-        assert_eq!(plumber.reconcile(Scope::Everything).await.problems, []);
+        assert_eq!(plumber.reconcile(ReconcileScope::Everything).await.problems, []);
         let (one, two) = (Namespace::new("one"), Namespace::new("two"));
         let first = attach(&mut plumber, &one, "one").await;
         let second = attach(&mut plumber, &two, "two").await;
@@ -422,7 +422,7 @@ fn containers_packets_skip_the_stack_where_they_need_nothing_of_it() {
     on_host(|config| async move {
         let mut plumber = Plumber::open(config).unwrap();
         let bounce = Bounce::start();
-        assert_eq!(plumber.reconcile(Scope::Everything).await.problems, []);
+        assert_eq!(plumber.reconcile(ReconcileScope::Everything).await.problems, []);
         let (one, two) = (Namespace::new("one"), Namespace::new("two"));
         attach(&mut plumber, &one, "one").await;
         attach(&mut plumber, &two, "two").await;
@@ -463,10 +463,10 @@ fn containers_packets_skip_the_stack_where_they_need_nothing_of_it() {
         one.sh("ip neigh del 10.42.1.1 dev eth0");
         // Another firewall sees all packets as soon as it appears.
         sh("nft 'add table inet wall; add chain inet wall f { type filter hook forward priority 0; policy drop; }'");
-        assert_eq!(plumber.reconcile(Scope::Everything).await.problems.len(), 1);
+        assert_eq!(plumber.reconcile(ReconcileScope::Everything).await.problems.len(), 1);
         assert!(!outcome("-W 1").0);
         sh("nft delete table inet wall");
-        assert_eq!(plumber.reconcile(Scope::Everything).await.problems, []);
+        assert_eq!(plumber.reconcile(ReconcileScope::Everything).await.problems, []);
         plumber.do_idle_work();
         assert_eq!(outcome(""), (true, 0, 2));
         // A container may come before the full reconcile that a new firewall causes.
@@ -487,7 +487,7 @@ fn container_cannot_spoof_encapsulate_advertise_or_reach_host_ports() {
     on_host(|config| async move {
         let mut plumber = Plumber::open(config).unwrap();
         let _bounce = Bounce::start();
-        assert_eq!(plumber.reconcile(Scope::Everything).await.problems, []);
+        assert_eq!(plumber.reconcile(ReconcileScope::Everything).await.problems, []);
         let (one, two) = (Namespace::new("one"), Namespace::new("two"));
         attach(&mut plumber, &one, "one").await;
         attach(&mut plumber, &two, "two").await;
@@ -521,12 +521,12 @@ fn container_cannot_spoof_encapsulate_advertise_or_reach_host_ports() {
         assert!(!connect("10.42.1.1"));
         let opened = "allow tcp from 10.42.1.4 to any".parse().unwrap();
         plumber.set_host_policy(&HostPolicy::new(&opened, &|_: &str| None, &plumber.config().own_prefixes.clone()));
-        assert_eq!(plumber.reconcile(Scope::Routing).await.problems, []);
+        assert_eq!(plumber.reconcile(ReconcileScope::Routing).await.problems, []);
         assert!(connect("10.42.1.1"), "the positive control failed");
         // The kernel remembers the flow, and that is not damage to the table.
         let known = sh("nft list table inet overlay-host");
         assert!(known.contains("10.42.1.4 . 10.42.1.1 . tcp"), "{known}");
-        assert_eq!(plumber.reconcile(Scope::Everything).await.changes, Vec::<String>::new());
+        assert_eq!(plumber.reconcile(ReconcileScope::Everything).await.changes, Vec::<String>::new());
     });
 }
 
@@ -539,7 +539,7 @@ fn overlay_address_from_the_nic_is_dropped_unless_an_announced_network_sent_it()
         sh("ip addr add 192.0.2.1/24 dev nic; ip link set nic up");
         outside.sh("sh -c 'ip link set lo up; ip addr add 192.0.2.9/24 dev wan; ip link set wan up; ip route add 10.42.0.0/16 via 192.0.2.1'");
         let mut plumber = Plumber::open(config).unwrap();
-        assert_eq!(plumber.reconcile(Scope::Everything).await.problems, []);
+        assert_eq!(plumber.reconcile(ReconcileScope::Everything).await.problems, []);
         assert!(outside.succeeds("ping -c 1 -W 30 192.0.2.1"));
         assert!(!outside.succeeds("ping -c 1 -W 1 10.42.1.1"));
         // Outside packets with a container's source are dropped too.
@@ -551,7 +551,7 @@ fn overlay_address_from_the_nic_is_dropped_unless_an_announced_network_sent_it()
         assert!(!dropped.contains("packets 0 "), "{rules}");
         plumber
             .set_routes(LearnedRoutes { announced: vec!["192.0.2.0/24".parse().unwrap()], ..LearnedRoutes::default() });
-        plumber.reconcile(Scope::Everything).await;
+        plumber.reconcile(ReconcileScope::Everything).await;
         assert!(outside.succeeds("ping -c 1 -W 30 10.42.1.1"), "the positive control failed");
     });
 }
@@ -575,7 +575,7 @@ fn containers_on_other_bridges_ask_for_names_and_a_bridged_network_does_not() {
         }
         sh("ip route add default via 192.0.2.9");
         let mut plumber = Plumber::open(config).unwrap();
-        assert_eq!(plumber.reconcile(Scope::Everything).await.problems, []);
+        assert_eq!(plumber.reconcile(ReconcileScope::Everything).await.problems, []);
         let server = std::net::UdpSocket::bind("10.42.1.1:0").unwrap();
         let address = server.local_addr().unwrap();
         own::mark(&server, address.ip()).unwrap();
@@ -597,16 +597,16 @@ fn containers_on_other_bridges_ask_for_names_and_a_bridged_network_does_not() {
         assert!(!asks(&container, address.port()), "names are all it may ask for");
         assert!(!asks(&lan, 53), "the host's way out is there");
         sh("ip route del default");
-        plumber.reconcile(Scope::Everything).await;
+        plumber.reconcile(ReconcileScope::Everything).await;
         assert!(asks(&lan, 53), "the positive control failed");
         sh("ip tuntap add nic mode tap && ip link set nic master br0");
-        plumber.reconcile(Scope::Routing).await;
+        plumber.reconcile(ReconcileScope::Routing).await;
         assert!(!asks(&lan, 53), "a port of it is not a container's");
         assert!(asks(&container, 53));
         // As Docker does for its internal networks.
         sh("nft add table ip filter; nft add chain ip filter ISOLATION");
         sh("nft add rule ip filter ISOLATION iifname docker0 ip daddr != 172.17.0.0/24 counter drop");
-        plumber.reconcile(Scope::Everything).await;
+        plumber.reconcile(ReconcileScope::Everything).await;
         assert!(!asks(&container, 53), "names would be its way to the outside");
     });
 }
@@ -616,7 +616,7 @@ fn containers_on_other_bridges_ask_for_names_and_a_bridged_network_does_not() {
 fn lease_whose_container_is_gone_is_ended_and_its_address_cools_down() {
     on_host(|config| async move {
         let mut plumber = Plumber::open(config.clone()).unwrap();
-        assert_eq!(plumber.reconcile(Scope::Everything).await.problems, []);
+        assert_eq!(plumber.reconcile(ReconcileScope::Everything).await.problems, []);
         let one = Namespace::new("one");
         let lease = attach(&mut plumber, &one, "one").await;
         let again = plumber.prepare(&request("one")).await;
@@ -624,7 +624,7 @@ fn lease_whose_container_is_gone_is_ended_and_its_address_cools_down() {
         sh(&format!("ip link del {}", lease.host_ifname));
         // The daemon was away meanwhile.
         let mut plumber = Plumber::open(config).unwrap();
-        plumber.reconcile(Scope::Everything).await;
+        plumber.reconcile(ReconcileScope::Everything).await;
         assert_eq!(plumber.endpoints(), []);
         let two = Namespace::new("two");
         let next = attach(&mut plumber, &two, "two").await;
@@ -642,20 +642,20 @@ fn link_of_a_container_comes_up_only_behind_its_tables() {
         // No table can have such a name, so `nft` refuses all of them.
         let without_tables = PlumbingConfig { nft_table: "no name".into(), ..config.clone() };
         let mut plumber = Plumber::open(config.clone()).unwrap();
-        assert_eq!(plumber.reconcile(Scope::Everything).await.problems, []);
+        assert_eq!(plumber.reconcile(ReconcileScope::Everything).await.problems, []);
         let one = Namespace::new("one");
         let lease = attach(&mut plumber, &one, "one").await;
         let is_up = || run(&format!("ip link show {} | grep -q '[<,]UP[,>]'", lease.host_ifname)).0;
         assert!(is_up());
         plumber.remove_all().await.unwrap();
         sh("ip tuntap add overlay0 mode tun");
-        let outcome = Plumber::open(without_tables.clone()).unwrap().reconcile(Scope::Everything).await;
+        let outcome = Plumber::open(without_tables.clone()).unwrap().reconcile(ReconcileScope::Everything).await;
         assert!(outcome.problems.iter().any(|problem| problem.what.contains("1 container link(s) stay down")));
         assert!(!is_up(), "{outcome:?}");
-        assert_eq!(Plumber::open(config).unwrap().reconcile(Scope::Everything).await.problems, []);
+        assert_eq!(Plumber::open(config).unwrap().reconcile(ReconcileScope::Everything).await.problems, []);
         assert!(is_up());
         // After a crash the kernel has the tables still: nothing is interrupted.
-        Plumber::open(without_tables).unwrap().reconcile(Scope::Everything).await;
+        Plumber::open(without_tables).unwrap().reconcile(ReconcileScope::Everything).await;
         assert!(is_up());
     });
 }
@@ -665,7 +665,7 @@ fn link_of_a_container_comes_up_only_behind_its_tables() {
 fn link_of_a_container_comes_up_soon_after_its_tables_can_be_made() {
     on_host(|config| async move {
         let mut plumber = Plumber::open(config.clone()).unwrap();
-        assert_eq!(plumber.reconcile(Scope::Everything).await.problems, []);
+        assert_eq!(plumber.reconcile(ReconcileScope::Everything).await.problems, []);
         let one = Namespace::new("one");
         let lease = attach(&mut plumber, &one, "one").await;
         plumber.remove_all().await.unwrap();
@@ -678,7 +678,7 @@ fn link_of_a_container_comes_up_soon_after_its_tables_can_be_made() {
             assert!(Instant::now() < deadline, "nobody has the table");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        let (handle, first, thread) = start(config, crate::Beginning::Reconcile(Box::default())).await.unwrap();
+        let (handle, first, thread) = start(config, crate::PlumbingStartMode::Reconcile(Box::default())).await.unwrap();
         assert!(
             first.problems.iter().any(|problem| problem.what.contains("1 container link(s) stay down")),
             "{first:?}"
@@ -702,7 +702,7 @@ fn link_of_a_container_comes_up_soon_after_its_tables_can_be_made() {
 fn aborted_endpoint_leaves_nothing_and_frees_its_address() {
     on_host(|config| async move {
         let mut plumber = Plumber::open(config).unwrap();
-        assert_eq!(plumber.reconcile(Scope::Everything).await.problems, []);
+        assert_eq!(plumber.reconcile(ReconcileScope::Everything).await.problems, []);
         let before = snapshot();
         let lease = plumber.prepare(&request("one")).await.unwrap();
         assert_ne!(snapshot(), before);
@@ -718,7 +718,7 @@ fn aborted_endpoint_leaves_nothing_and_frees_its_address() {
 fn ports_of_one_request_are_published_together_or_not_at_all() {
     on_host(|config| async move {
         let mut plumber = Plumber::open(config).unwrap();
-        assert_eq!(plumber.reconcile(Scope::Everything).await.problems, []);
+        assert_eq!(plumber.reconcile(ReconcileScope::Everything).await.problems, []);
         let container = plumber.prepare(&request("one")).await.unwrap().addresses[0];
         let port = |number: u16| PublishRequest {
             owner: "cli".into(),
@@ -748,11 +748,11 @@ fn missing_tun_is_a_problem_that_ends_when_it_is_back() {
     on_host(|config| async move {
         let mut plumber = Plumber::open(config).unwrap();
         sh("ip link del overlay0");
-        let outcome = plumber.reconcile(Scope::Everything).await;
+        let outcome = plumber.reconcile(ReconcileScope::Everything).await;
         assert_eq!(outcome.problems.len(), 1, "{outcome:?}");
         assert!(outcome.problems[0].what.contains("overlay0 does not exist"));
         sh("ip tuntap add overlay0 mode tun");
-        assert_eq!(plumber.reconcile(Scope::Routing).await.problems, []);
+        assert_eq!(plumber.reconcile(ReconcileScope::Routing).await.problems, []);
         assert!(run("ip route show table 1002").1.contains("10.42.0.0/16"));
     });
 }
@@ -765,11 +765,11 @@ fn network_of_the_host_in_a_range_is_reported_and_virtual_addresses_give_way_to_
         let virtuals = vec!["10.96.0.0/16".parse().unwrap()];
         plumber.set_routes(LearnedRoutes { virtuals, ..LearnedRoutes::default() });
         let are_led = || run("ip route show table 1002").1.contains("10.96.0.0/16");
-        assert_eq!(plumber.reconcile(Scope::Everything).await.problems, []);
+        assert_eq!(plumber.reconcile(ReconcileScope::Everything).await.problems, []);
         assert!(are_led());
         sh("ip link add nic type veth peer name wan; ip link set nic up");
         sh("ip addr add 10.42.9.5/24 dev nic; ip addr add 10.96.3.7/24 dev nic");
-        let problems = plumber.reconcile(Scope::Everything).await.problems;
+        let problems = plumber.reconcile(ReconcileScope::Everything).await.problems;
         let reported: Vec<&str> = problems.iter().map(|problem| problem.what.as_str()).collect();
         let expected = [
             "the pool 10.42.0.0/16 overlaps 10.42.9.5 on nic",
@@ -778,7 +778,7 @@ fn network_of_the_host_in_a_range_is_reported_and_virtual_addresses_give_way_to_
         assert_eq!(reported, expected);
         assert!(!are_led());
         sh("ip link del nic");
-        assert_eq!(plumber.reconcile(Scope::Everything).await.problems, []);
+        assert_eq!(plumber.reconcile(ReconcileScope::Everything).await.problems, []);
         assert!(are_led());
     });
 }

@@ -15,7 +15,7 @@ fn firewall_that_loses_our_rules_is_reported_before_the_periodic_check() {
         sh("nft add rule inet theirs forward iifname overlay0 accept");
         sh("nft add rule inet theirs forward oifname overlay0 accept");
         let deadline = Instant::now() + REPAIR;
-        let (handle, first, thread) = start(config, crate::Beginning::Reconcile(Box::default())).await.unwrap();
+        let (handle, first, thread) = start(config, crate::PlumbingStartMode::Reconcile(Box::default())).await.unwrap();
         assert_eq!(first.problems, []);
 
         sh("nft flush chain inet theirs forward");

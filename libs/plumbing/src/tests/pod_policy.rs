@@ -20,11 +20,11 @@ use overlay_wire::kubernetes::policy::{
 use super::host::{on_host, sh};
 use super::namespaces::{Bounce, Namespace, attach};
 use super::*;
-use crate::desired::Family;
-use crate::plumber::Scope;
+use crate::desired::IpFamily;
+use crate::plumber::ReconcileScope;
 use crate::ports::own;
 use crate::ports::table::OwnServer;
-use crate::tables::external_ports::{Destination, ExternalPort, ExternalPorts};
+use crate::tables::external_ports::{ExternalPort, ExternalPortTarget, ExternalPorts};
 
 const NODE: [&str; 2] = ["192.0.2.1", "2001:db8::1"];
 const HOST: [&str; 2] = ["10.42.1.1", "fd42:0:0:1::1"];
@@ -161,7 +161,7 @@ impl Node {
         let mut plumber = Plumber::open(config).unwrap();
         let external_ports = Some(Arc::default());
         plumber.set_routes(LearnedRoutes { external_ports, ..LearnedRoutes::default() });
-        assert_eq!(plumber.reconcile(Scope::Everything).await.problems, []);
+        assert_eq!(plumber.reconcile(ReconcileScope::Everything).await.problems, []);
         let pods = ["client", "server", "other"].map(Namespace::new);
         for (number, pod) in pods.iter().enumerate() {
             attach(&mut plumber, pod, &format!("pod{number}")).await;
@@ -345,14 +345,14 @@ fn external_address_of_the_node_wins_over_its_host_port() {
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
 fn node_port_wins_over_a_host_port() {
-    assert_service_sees_client(at(NODE[0], HOST_PORT), |public| ExternalPort::NodePort(Family::V4, public.port()));
+    assert_service_sees_client(at(NODE[0], HOST_PORT), |public| ExternalPort::NodePort(IpFamily::V4, public.port()));
 }
 
 fn assert_service_sees_client(public: SocketAddr, external_port: fn(SocketAddr) -> ExternalPort) {
     on_host(move |config| async move {
         let mut node = Node::new(config).await;
         let range = vec!["10.96.0.0/16".parse().unwrap()];
-        let destination = Destination { address: at("10.96.0.7", 80), sources: None };
+        let destination = ExternalPortTarget { address: at("10.96.0.7", 80), sources: None };
         let ports = ExternalPorts {
             service_ranges: range.clone(),
             node_port_ranges: vec!["0.0.0.0/0".parse().unwrap()],
@@ -362,7 +362,7 @@ fn assert_service_sees_client(public: SocketAddr, external_port: fn(SocketAddr) 
         let external_ports = Some(Arc::new(ports));
         node.plumber.set_routes(LearnedRoutes { virtuals: range, external_ports, ..LearnedRoutes::default() });
         let _bounce = Bounce::start();
-        assert_eq!(node.plumber.reconcile(Scope::Routing).await.problems, []);
+        assert_eq!(node.plumber.reconcile(ReconcileScope::Routing).await.problems, []);
 
         let nowhere = socket(at("::", 0));
         Flow::new(inside(&node.outside, || socket(at("0.0.0.0", 4000))), public, &nowhere).passes();
@@ -384,11 +384,11 @@ fn table_with_gates_is_stable_loads_from_a_saved_ruleset_and_follows_new_address
         ];
         node.apply("deny udp/1-5 from any to any\nallow tcp/22 from any to 10.42.0.0/16", policies);
         sh("ip addr add 192.0.2.77/32 dev nic");
-        node.plumber.reconcile(Scope::Routing).await;
+        node.plumber.reconcile(ReconcileScope::Routing).await;
         assert!(node.plumber.underlay_addresses().contains(&at("192.0.2.77", 0).ip()));
-        node.plumber.reconcile(Scope::Everything).await;
+        node.plumber.reconcile(ReconcileScope::Everything).await;
         node.plumber.do_idle_work();
-        assert_eq!(node.plumber.reconcile(Scope::Everything).await.changes, Vec::<String>::new());
+        assert_eq!(node.plumber.reconcile(ReconcileScope::Everything).await.changes, Vec::<String>::new());
         sh("{ nft list table inet overlay-host; nft list table inet overlay-nat; } | unshare -n nft -f -");
     });
 }

@@ -7,7 +7,7 @@ use overlay_control::api::{AddressHold, EndpointRequest, PROXY_NAME};
 use overlay_wire::gossip::NetworkOptions;
 
 use super::host::on_host;
-use crate::plumber::Scope;
+use crate::plumber::ReconcileScope;
 use crate::{Plumber, PlumbingConfig};
 
 fn request(name: &str) -> EndpointRequest {
@@ -35,7 +35,7 @@ async fn much_later(config: &PlumbingConfig, without: &[&str]) -> Plumber {
 
 async fn start(config: &PlumbingConfig) -> Plumber {
     let mut plumber = Plumber::open(config.clone()).unwrap();
-    assert_eq!(plumber.reconcile(Scope::Everything).await.problems, []);
+    assert_eq!(plumber.reconcile(ReconcileScope::Everything).await.problems, []);
     plumber
 }
 

@@ -6,7 +6,7 @@ use overlay_wire::packet::protocol::{GRE, TCP, UDP};
 use tun_tap::{Iface, Mode};
 
 use super::host::{on_host, sh};
-use crate::desired::Attachment;
+use crate::desired::VethAttachment;
 use crate::tables::shortcut;
 use crate::{LearnedRoutes, PlumbingConfig, nft};
 
@@ -187,7 +187,7 @@ fn check_table(config: &PlumbingConfig, bridge: Option<&str>, host_addresses: &[
     let link = Device::open(bridge.unwrap_or("ov1"), Mode::Tap);
     sh(&format!("ip link set {} address 02:00:00:00:00:01", link.0.name()));
 
-    let attachment = Attachment {
+    let attachment = VethAttachment {
         host_ifname: "ov1".to_owned(),
         bridge: bridge.map(str::to_owned),
         index: Some(link.index()),
@@ -198,7 +198,7 @@ fn check_table(config: &PlumbingConfig, bridge: Option<&str>, host_addresses: &[
     let virtuals = vec!["10.96.0.0/16".parse().unwrap(), "fd96::/64".parse().unwrap()];
     let learned = LearnedRoutes { virtuals, ..LearnedRoutes::default() };
     let addresses = host_addresses.iter().copied().map(ip).collect();
-    let host = shortcut::Host { addresses, mtu: LINK_MTU.into(), tun_index: tun.index() };
+    let host = shortcut::ShortcutInputs { addresses, mtu: LINK_MTU.into(), tun_index: tun.index() };
     let check = || {
         for addresses in [IPV4, IPV6] {
             check_outbound(config, &link, &addresses);

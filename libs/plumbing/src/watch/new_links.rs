@@ -8,7 +8,7 @@ use rtnetlink::packet_route::link::{InfoKind, LinkMessage};
 use rtnetlink::packet_route::route::RouteAttribute;
 
 use crate::endpoint::is_peer_name;
-use crate::netlink::{Link, parse_link};
+use crate::netlink::{HostLink, parse_link};
 
 /// Tracks the host ends of new veths for as long as they stay unchanged.
 #[derive(Debug)]
@@ -16,7 +16,7 @@ pub(crate) struct NewLinks {
     /// The interface group of our links.
     group: u32,
     /// The last reported state, by index.
-    links: BTreeMap<u32, Link>,
+    links: BTreeMap<u32, HostLink>,
 }
 
 impl NewLinks {
@@ -48,7 +48,7 @@ impl NewLinks {
     fn explain_link(&mut self, message: &LinkMessage) -> bool {
         let link = parse_link(message);
         let is_expected = match self.links.remove(&link.index) {
-            Some(was) => link == Link { up: was.up || link.up, carrier: link.carrier, ..was },
+            Some(was) => link == HostLink { up: was.up || link.up, carrier: link.carrier, ..was },
             None if is_peer(&link) => return true,
             // The kernel calls all flags of a new link changed.
             None => {
@@ -63,7 +63,7 @@ impl NewLinks {
     }
 }
 
-fn is_peer(link: &Link) -> bool {
+fn is_peer(link: &HostLink) -> bool {
     link.kind == Some(InfoKind::Veth) && link.controller.is_none() && is_peer_name(&link.name)
 }
 

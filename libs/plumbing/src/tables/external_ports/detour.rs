@@ -9,13 +9,13 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use super::{ExternalPort, ExternalPorts, family_names};
 use crate::PlumbingConfig;
-use crate::desired::Family;
+use crate::desired::IpFamily;
 use crate::nft::list_of;
 
 /// The sets and chains.
 pub(super) fn lines(config: &PlumbingConfig, ports: &ExternalPorts) -> Vec<String> {
     let (mut lines, mut before, mut after) = (Vec::new(), Vec::new(), Vec::new());
-    for family in Family::ALL {
+    for family in IpFamily::ALL {
         lines.extend(sets(config, ports, family));
 
         let (ip, _, n) = family_names(family);
@@ -38,12 +38,12 @@ fn chain(name: &str, hook: &str, exempt: &str, rules: Vec<String>) -> Vec<String
     [head, rules, vec!["}".to_owned()]].concat()
 }
 
-fn sets(config: &PlumbingConfig, ports: &ExternalPorts, family: Family) -> [String; 3] {
+fn sets(config: &PlumbingConfig, ports: &ExternalPorts, family: IpFamily) -> [String; 3] {
     let (mut keys, mut addresses) = (Vec::new(), BTreeSet::new());
     for ((protocol, external_port), target) in &ports.entrances {
         // The host's proxy gets its clients from the kernel.
         if let ExternalPort::Address(at) = external_port
-            && Family::of(at.ip()) == family
+            && IpFamily::of(at.ip()) == family
             && !config.host_addresses.contains(&target.address.ip())
         {
             keys.push(format!("{} . {} . {}", at.ip(), protocol.number(), at.port()));
@@ -66,10 +66,10 @@ fn sets(config: &PlumbingConfig, ports: &ExternalPorts, family: Family) -> [Stri
 }
 
 /// An address that no machine has: from the end of the reserved 240.0.0.0/4, or from the discard prefix (RFC 6666).
-fn alias(family: Family, number: u16) -> IpAddr {
+fn alias(family: IpFamily, number: u16) -> IpAddr {
     let [high, low] = number.to_be_bytes();
     match family {
-        Family::V4 => Ipv4Addr::new(255, 254, high, low).into(),
-        Family::V6 => Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 1, number).into(),
+        IpFamily::V4 => Ipv4Addr::new(255, 254, high, low).into(),
+        IpFamily::V6 => Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 1, number).into(),
     }
 }

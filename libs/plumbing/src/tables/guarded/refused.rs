@@ -19,7 +19,8 @@ use crate::PlumbingConfig;
 /// A port is left out for a whole range of addresses if the host may call it at any of them.
 pub(super) fn ports(config: &PlumbingConfig, policy: &HostPolicy) -> Vec<GuardedPorts> {
     let enforced = policy.guarded().iter().filter(|rule| !rule.is_audited);
-    let targets: BTreeSet<Target> = enforced.flat_map(|rule| Target::product(&rule.to, &rule.ports)).collect();
+    let targets: BTreeSet<TargetRange> =
+        enforced.flat_map(|rule| TargetRange::product(&rule.to, &rule.ports)).collect();
     let default = policy.default_action(HostDirection::ToContainer, protocol::TCP);
 
     let mut refused = BTreeSet::new();
@@ -47,12 +48,12 @@ fn matches_tcp_from(rule: &HostRule, source: IpAddr) -> bool {
 
 /// A range of ports at a range of addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Target {
+struct TargetRange {
     to: Prefix,
     ports: PortRange,
 }
 
-impl Target {
+impl TargetRange {
     fn product(prefixes: &[Prefix], ranges: &[PortRange]) -> impl Iterator<Item = Self> {
         prefixes.iter().flat_map(move |&to| ranges.iter().map(move |&ports| Self { to, ports }))
     }

@@ -12,8 +12,8 @@ use overlay_wire::kubernetes::policy::PolicyProtocol;
 use overlay_wire::policy::Action;
 
 use super::{
-    ASKED_FOR, CtAddress, DELIVERED_TO, ERRORS, FlowFields, LOG_RATE, SOURCE, Sets, UNTRACKED, address_match, ends,
-    lines, traffic,
+    ASKED_FOR, CtAddress, DELIVERED_TO, ERRORS, FlowFields, LOG_RATE, NamedSets, SOURCE, UNTRACKED, address_match,
+    ends, lines, traffic,
 };
 use crate::PlumbingConfig;
 use crate::desired::service_addresses;
@@ -24,7 +24,7 @@ const FAMILIES: [(bool, &str, &str, u8); 2] = [(true, "ip", "ipv4_addr", 4), (fa
 const TRANSLATED: &str = "ct status & dnat == dnat";
 
 /// The conntrack fields that describe a flow on one crossing.
-struct Layout {
+struct CrossingLayout {
     name: &'static str,
     pod: CtAddress,
     other: CtAddress,
@@ -33,7 +33,7 @@ struct Layout {
     host_direction: HostDirection,
 }
 
-impl Layout {
+impl CrossingLayout {
     /// The path to the node for packets without a conntrack entry.
     const UNTRACKED: Self = Self {
         name: "untracked",
@@ -72,12 +72,12 @@ impl Layout {
 
 /// The lines that send a flow through the policy of its pod; none if no pod has one.
 pub(super) fn lookups(policy: &HostPolicy, crossing: KernelPath) -> Vec<String> {
-    if policy.groups(crossing).is_empty() { Vec::new() } else { Layout::of(crossing).lookups() }
+    if policy.groups(crossing).is_empty() { Vec::new() } else { CrossingLayout::of(crossing).lookups() }
 }
 
 /// The same for a pod's untracked packets to its node.
 pub(super) fn untracked_lookups(policy: &HostPolicy) -> Vec<String> {
-    if policy.groups(KernelPath::ToNode).is_empty() { Vec::new() } else { Layout::UNTRACKED.lookups() }
+    if policy.groups(KernelPath::ToNode).is_empty() { Vec::new() } else { CrossingLayout::UNTRACKED.lookups() }
 }
 
 /// The verdict for a pod's queries to the daemon's own servers, which no hand-written rule can forbid.
@@ -86,7 +86,7 @@ pub(super) fn query_verdict(policy: &HostPolicy) -> &'static str {
 }
 
 /// Writes the chains and maps of all pod policies, and the chains at the hooks for translated flows.
-pub(super) fn write(text: &mut String, sets: &mut Sets, config: &PlumbingConfig, policy: &HostPolicy) {
+pub(super) fn write(text: &mut String, sets: &mut NamedSets, config: &PlumbingConfig, policy: &HostPolicy) {
     let crossings: Vec<KernelPath> = KernelPath::ALL.into_iter().filter(|it| !policy.groups(*it).is_empty()).collect();
     if crossings.is_empty() {
         return;
@@ -99,8 +99,9 @@ pub(super) fn write(text: &mut String, sets: &mut Sets, config: &PlumbingConfig,
     ];
     for crossing in crossings {
         let groups = policy.groups(crossing);
-        for layout in
-            [Layout::of(crossing)].iter().chain((crossing == KernelPath::ToNode).then_some(&Layout::UNTRACKED))
+        for layout in [CrossingLayout::of(crossing)]
+            .iter()
+            .chain((crossing == KernelPath::ToNode).then_some(&CrossingLayout::UNTRACKED))
         {
             for (number, group) in groups.iter().enumerate() {
                 contents.push(format!("chain {}_{number} {{", layout.name));
@@ -115,7 +116,11 @@ pub(super) fn write(text: &mut String, sets: &mut Sets, config: &PlumbingConfig,
     lines(text, &contents);
 }
 
-fn permit_lines(sets: &mut Sets, layout: &Layout, PodPermit { traffic, others }: &PodPermit) -> Vec<String> {
+fn permit_lines(
+    sets: &mut NamedSets,
+    layout: &CrossingLayout,
+    PodPermit { traffic, others }: &PodPermit,
+) -> Vec<String> {
     let what = match (traffic.protocol.map(PolicyProtocol::number), traffic.ports.as_slice()) {
         (None, _) => format!("meta l4proto != @{}", sets.name("inet_proto", "6, 17, 132".to_owned())),
         (Some(number), [(0, u16::MAX)]) => format!("meta l4proto {number}"),
@@ -134,7 +139,7 @@ fn permit_lines(sets: &mut Sets, layout: &Layout, PodPermit { traffic, others }:
 }
 
 /// A match for each family that has any of the addresses; each ends with a space.
-fn matches(sets: &mut Sets, addresses: &[IpAddr], end: CtAddress) -> Vec<String> {
+fn matches(sets: &mut NamedSets, addresses: &[IpAddr], end: CtAddress) -> Vec<String> {
     let addresses = AddressSet::Prefixes(addresses.iter().copied().map(Prefix::host).collect());
     let families = [true, false].into_iter().filter(|ipv4| addresses.has_family(*ipv4));
     families.map(|ipv4| address_match(sets, &addresses, end, ipv4)).collect()
@@ -154,8 +159,8 @@ fn maps(name: &str, crossing: KernelPath, groups: &[PodGroup]) -> [String; 2] {
 
 /// The chain for flows that the kernel has translated. A hand-written rule that allows one exempts it from the pod policy. One that denies it
 /// leaves it to the pod policy, because it is not the kernel that enforces such rules on these paths.
-fn translated_chains(sets: &mut Sets, policy: &HostPolicy, crossing: KernelPath) -> Vec<String> {
-    let Layout { name, pod, destination, host_direction, .. } = Layout::of(crossing);
+fn translated_chains(sets: &mut NamedSets, policy: &HostPolicy, crossing: KernelPath) -> Vec<String> {
+    let CrossingLayout { name, pod, destination, host_direction, .. } = CrossingLayout::of(crossing);
     let rules = policy.written_rules(host_direction);
     let (mut contents, mut exemptions) = (Vec::new(), Vec::new());
     if let Some(last) = rules.iter().rposition(|rule| rule.action == Action::Allow) {

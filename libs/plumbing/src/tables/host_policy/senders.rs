@@ -10,7 +10,7 @@ use overlay_dataplane::{HostDirection, HostPolicy, HostRule};
 use overlay_wire::policy::{Action, Protocol};
 
 use super::translated::family;
-use super::{ASKED_FOR, DELIVERED_TO, Sets, pod_policy, rule_chains, rule_lines, uncached};
+use super::{ASKED_FOR, DELIVERED_TO, NamedSets, pod_policy, rule_chains, rule_lines, uncached};
 use crate::PlumbingConfig;
 use crate::desired::may_be_host;
 use crate::nft::{is_quotable, line};
@@ -20,7 +20,7 @@ const TO_API: &str = "container_to_api";
 
 /// The information that tells calls to published ports from other translated flows.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Callers {
+pub(crate) struct PublishedPortCallers {
     /// The bridges whose machines are not masked, so that the packet path judges them.
     pub(crate) unmasked: BTreeSet<String>,
     /// The protocols and ports of services' public addresses.
@@ -32,10 +32,10 @@ pub(crate) struct Callers {
 /// Writes the chains for published ports.
 pub(super) fn published_chains(
     text: &mut String,
-    sets: &mut Sets,
+    sets: &mut NamedSets,
     config: &PlumbingConfig,
     policy: &HostPolicy,
-    callers: &Callers,
+    callers: &PublishedPortCallers,
 ) {
     let near = policy.near_senders();
     let far = policy.far_senders();
@@ -86,7 +86,7 @@ pub(super) fn published_chains(
     line(text, 1, format_args!("}}"));
 }
 
-fn sender_chain(text: &mut String, sets: &mut Sets, config: &PlumbingConfig, chain: &str, senders: &SenderRules) {
+fn sender_chain(text: &mut String, sets: &mut NamedSets, config: &PlumbingConfig, chain: &str, senders: &SenderRules) {
     let can_match = |it: &&SenderRule| it.destination == CallDestination::Target || may_be_host(config, &it.rule.to);
     let kept: Vec<&SenderRule> = senders.rules.iter().filter(can_match).collect();
     let mut destinations = kept.iter().map(|it| it.destination);
@@ -118,7 +118,7 @@ fn api_rules<'p>(config: &PlumbingConfig, policy: &'p HostPolicy) -> Vec<&'p Hos
 /// Writes the chain for calls to the API. Returns the lines that lead them there.
 pub(super) fn api_chain(
     text: &mut String,
-    sets: &mut Sets,
+    sets: &mut NamedSets,
     config: &PlumbingConfig,
     policy: &HostPolicy,
 ) -> Vec<String> {

@@ -6,7 +6,7 @@ use overlay_dataplane::{AddressSet, HostDirection, HostPolicy, HostRule};
 use overlay_wire::Prefix;
 use overlay_wire::policy::Action;
 
-use super::{ASKED_FOR, DELIVERED_TO, Sets, rule_chains, rule_lines, uncached};
+use super::{ASKED_FOR, DELIVERED_TO, NamedSets, rule_chains, rule_lines, uncached};
 use crate::PlumbingConfig;
 use crate::nft::line;
 
@@ -29,7 +29,7 @@ pub(super) fn to_public(policy: &HostPolicy, direction: &str) -> Vec<String> {
 }
 
 /// Writes the chain for those flows.
-pub(super) fn public_chain(text: &mut String, sets: &mut Sets, policy: &HostPolicy) {
+pub(super) fn public_chain(text: &mut String, sets: &mut NamedSets, policy: &HostPolicy) {
     if policy.public_ports().is_empty() {
         return;
     }
@@ -50,7 +50,7 @@ pub(super) fn public_chain(text: &mut String, sets: &mut Sets, policy: &HostPoli
 
 /// Writes the chains for the host's flows to its own published ports, which are open unless a rule refuses. The output hook still
 /// names the interface from before the translation, so the other chains do not see them.
-pub(super) fn published_chains(text: &mut String, sets: &mut Sets, config: &PlumbingConfig, policy: &HostPolicy) {
+pub(super) fn published_chains(text: &mut String, sets: &mut NamedSets, config: &PlumbingConfig, policy: &HostPolicy) {
     let rules = policy.rules(HostDirection::ToContainer);
     let Some(last_refusal) = rules.iter().rposition(|rule| rule.action != Action::Allow) else { return };
     let rules: Vec<&HostRule> = rules[..=last_refusal].iter().collect();
