@@ -9,7 +9,7 @@ const MAX_SERVERS: usize = 3;
 
 /// The contents of `/etc/resolv.conf`.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Settings {
+pub(crate) struct ResolverSettings {
     /// Never empty.
     pub(crate) servers: Vec<SocketAddr>,
     /// The domains that are appended to a name.
@@ -22,7 +22,7 @@ pub(crate) struct Settings {
     pub(crate) attempts: usize,
 }
 
-impl Settings {
+impl ResolverSettings {
     /// Reads the file's text. Without a search list, the domain in `own_name` is searched.
     pub(crate) fn parse(text: &str, own_name: &str) -> Self {
         let search = own_name.split_once('.').map(|(_, domain)| domain.to_owned()).into_iter().collect();

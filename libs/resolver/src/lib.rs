@@ -16,7 +16,7 @@ mod tests;
 use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 
-use crate::files::Settings;
+use crate::files::ResolverSettings;
 
 /// Why a name has no address.
 #[derive(Debug, thiserror::Error)]
@@ -53,7 +53,7 @@ pub fn lookup(host: &str, port: u16) -> Result<Vec<SocketAddr>, LookupError> {
     if let Some(address) = files::literal(host, port) {
         return Ok(vec![address]);
     }
-    let settings = Settings::parse(&read("/etc/resolv.conf"), read("/proc/sys/kernel/hostname").trim());
+    let settings = ResolverSettings::parse(&read("/etc/resolv.conf"), read("/proc/sys/kernel/hostname").trim());
     let found = stub::addresses(host, &read("/etc/hosts"), &settings)?;
     Ok(found.into_iter().map(|address| SocketAddr::new(address, port)).collect())
 }

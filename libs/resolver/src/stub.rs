@@ -8,10 +8,10 @@ use domain::base::iana::Rtype;
 
 use crate::LookupError;
 use crate::exchange;
-use crate::files::{self, Settings};
+use crate::files::{self, ResolverSettings};
 
 /// The addresses of a name, from the text of `/etc/hosts` or else from the DNS.
-pub(crate) fn addresses(name: &str, hosts: &str, settings: &Settings) -> Result<Vec<IpAddr>, LookupError> {
+pub(crate) fn addresses(name: &str, hosts: &str, settings: &ResolverSettings) -> Result<Vec<IpAddr>, LookupError> {
     let plain = name.strip_suffix('.').unwrap_or(name);
     let listed = files::in_hosts(hosts, plain);
     if !listed.is_empty() {
@@ -47,7 +47,7 @@ fn is_refusal(error: &LookupError) -> bool {
 }
 
 /// IPv4 addresses, then IPv6 addresses. One family is enough, because some servers fail on the other (RFC 4074).
-fn of_both_families(name: &Name<Vec<u8>>, settings: &Settings) -> Result<Vec<IpAddr>, LookupError> {
+fn of_both_families(name: &Name<Vec<u8>>, settings: &ResolverSettings) -> Result<Vec<IpAddr>, LookupError> {
     let ask = || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let both = async { tokio::join!(of_type(name, Rtype::A, settings), of_type(name, Rtype::AAAA, settings)) };
@@ -68,7 +68,7 @@ fn of_both_families(name: &Name<Vec<u8>>, settings: &Settings) -> Result<Vec<IpA
 }
 
 /// Asks the servers in turn. Only silence is a reason to ask them again.
-async fn of_type(name: &Name<Vec<u8>>, kind: Rtype, settings: &Settings) -> Result<Vec<IpAddr>, LookupError> {
+async fn of_type(name: &Name<Vec<u8>>, kind: Rtype, settings: &ResolverSettings) -> Result<Vec<IpAddr>, LookupError> {
     let Some(last) = settings.servers.last() else { return Err(LookupError::Unknown) };
     let mut attempts = 1;
     loop {

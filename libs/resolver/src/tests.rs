@@ -52,11 +52,14 @@ fn serve_on(socket: UdpSocket, answers: impl Fn(&[u8]) -> Vec<Vec<u8>> + Send + 
     address
 }
 
-fn with(servers: &[SocketAddr]) -> Settings {
-    Settings { servers: servers.to_vec(), ..Settings::parse("search a.test b.test\noptions timeout:30", "") }
+fn with(servers: &[SocketAddr]) -> ResolverSettings {
+    ResolverSettings {
+        servers: servers.to_vec(),
+        ..ResolverSettings::parse("search a.test b.test\noptions timeout:30", "")
+    }
 }
 
-fn found(name: &str, settings: &Settings) -> Vec<String> {
+fn found(name: &str, settings: &ResolverSettings) -> Vec<String> {
     stub::addresses(name, "", settings).expect("addresses").iter().map(IpAddr::to_string).collect()
 }
 
@@ -64,14 +67,14 @@ fn found(name: &str, settings: &Settings) -> Vec<String> {
 fn resolv_conf_is_read_with_its_defaults_and_limits() {
     let text = "# nameserver 192.0.2.9\nnameserver bad\nnameserver 192.0.2.1 ; first\nnameserver fe80::1%lo\n\
                 nameserver ::1\nnameserver 192.0.2.4\ndomain x\nsearch a b.\noptions ndots:2 timeout:99 attempts:0 edns0";
-    let settings = Settings::parse(text, "h1.own");
+    let settings = ResolverSettings::parse(text, "h1.own");
     let servers: Vec<String> = settings.servers.iter().map(SocketAddr::to_string).collect();
     assert_eq!(servers, ["192.0.2.1:53", "[fe80::1%1]:53", "[::1]:53"]);
     assert_eq!((settings.timeout.as_secs(), settings.attempts), (30, 1));
     assert_eq!(settings.candidates("h.x"), ["h.x.a", "h.x.b", "h.x"]);
     assert_eq!(settings.candidates("h.x.y"), ["h.x.y", "h.x.y.a", "h.x.y.b"]);
     assert_eq!(settings.candidates("h."), ["h"]);
-    let empty = Settings::parse("", "h1.own");
+    let empty = ResolverSettings::parse("", "h1.own");
     assert_eq!(empty.servers, [SocketAddr::from(([127, 0, 0, 1], 53))]);
     assert_eq!(empty.candidates("h2"), ["h2.own", "h2"]);
 }
@@ -136,7 +139,7 @@ fn failing_server_is_passed_over_and_named_when_it_is_the_only_one() {
     assert_eq!(found("h2.test", &with(&[failing, cut, serve(knowing("h2.test", 2))])), ["127.0.0.2"]);
     let error = stub::addresses("h2.test", "", &with(&[failing])).expect_err("no address").to_string();
     assert!(error.contains("127.0.0.1") && error.contains("SERVFAIL"), "{error}");
-    let silent = Settings { timeout: Duration::from_millis(20), ..with(&[serve(|_| Vec::new())]) };
+    let silent = ResolverSettings { timeout: Duration::from_millis(20), ..with(&[serve(|_| Vec::new())]) };
     let error = stub::addresses("h2.test", "", &silent).expect_err("no address").to_string();
     assert!(error.contains("timed out"), "{error}");
 }
