@@ -13,7 +13,7 @@ use overlay_director::{
 use overlay_plumbing::{DesiredState, PlumbingHandle};
 use overlay_routing::gossip::GossipEvent;
 use overlay_routing::policy::PolicyRefusal;
-use overlay_services::Part;
+use overlay_services::WatchScope;
 use overlay_wire::gossip::RecordKind;
 
 use super::{Driver, instances, membership};
@@ -172,7 +172,7 @@ impl Driver {
             state.registry.set_definitions(definitions, copies);
         }
         if let Some(catalogue) = out.catalogue.take() {
-            state.registry.note_index(catalogue.index(&Part::All));
+            state.registry.note_index(catalogue.index(&WatchScope::All));
             state.catalogue.store(catalogue);
         }
         if let Some(zone) = out.zone.take() {

@@ -18,8 +18,8 @@ use overlay_forwarder::underlay::route::{UnderlayRoute, interface_to, route_to};
 use overlay_forwarder::wireguard::WireguardTunnel;
 use overlay_plumbing::PlumbingHandle;
 use overlay_services::Catalogue;
-use overlay_services::edge::Book;
-use overlay_services::kubernetes::Receiver;
+use overlay_services::edge::LegacyEdgeStore;
+use overlay_services::kubernetes::TableReceiver;
 use overlay_wire::gossip::services::TimedDefinition;
 use overlay_wire::service::Instance;
 use parking_lot::Mutex;
@@ -92,11 +92,11 @@ impl DirectorHost for DriverParts {
         &self.peer_table
     }
 
-    fn kubernetes(&self) -> &Mutex<Receiver> {
+    fn kubernetes(&self) -> &Mutex<TableReceiver> {
         &self.kubernetes.receiver
     }
 
-    fn edge_book(&self) -> &Mutex<Book> {
+    fn edge_book(&self) -> &Mutex<LegacyEdgeStore> {
         &self.edge.legacy_store
     }
 

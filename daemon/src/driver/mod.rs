@@ -31,7 +31,7 @@ use overlay_director::{
 };
 use overlay_forwarder::shared::{ReceivedDatagram, WorkerEvent};
 use overlay_routing::gossip::Gossip;
-use overlay_services::Watched;
+use overlay_services::IndexedCatalogue;
 use tokio::sync::{mpsc, oneshot, watch};
 
 pub(crate) use self::configured::{announcements, expired_members, foreign_prefixes, own_host, static_members};
@@ -114,7 +114,7 @@ impl Driver {
             mtu: parts.host_info.mtu,
             has_kernel_tunnels: !parts.host_info.kernel_tunnels.is_empty(),
             policy: PolicyState::clone(&parts.policy_state.state.load()),
-            catalogue: Watched::clone(&parts.service_state.catalogue.load()),
+            catalogue: IndexedCatalogue::clone(&parts.service_state.catalogue.load()),
             learned_names: Some(parts.packet_path.shared.learned.clone()),
         };
         let mut director = match saved {

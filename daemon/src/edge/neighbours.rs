@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use overlay_director::elections::{ElectionOrders, ElectionOutcome, ElectionOutcomes};
 use overlay_forwarder::neighbours::{NeighbourSocket, wait};
-use overlay_services::edge::{Announcer, AnnouncerStatus, Candidacy};
+use overlay_services::edge::{AddressCandidacy, AnnouncerStatus, EdgeAnnouncer};
 use overlay_wire::HostId;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -80,7 +80,7 @@ impl ElectionThreads {
         let (first, second) = (Arc::clone(&shared), Arc::clone(&shared));
         let scanner = std::thread::Builder::new().name("edge-links".into()).spawn(move || scan(&first, mark))?;
         let mut neighbours = Self { shared, elections: None, scanner };
-        let announcer = Announcer::new(host, Instant::now());
+        let announcer = EdgeAnnouncer::new(host, Instant::now());
         let elections =
             ElectionLoop { announcer, sockets: BTreeMap::new(), fixed: BTreeMap::new(), inherited: Some(inherited) };
         let run = move || elections.run(&second, &woken, &outcomes);
@@ -146,7 +146,7 @@ fn scan(shared: &ElectionShared, mark: u32) {
 }
 
 struct ElectionLoop {
-    announcer: Announcer,
+    announcer: EdgeAnnouncer,
     /// Sockets by interface index and whether they are IPv4.
     sockets: BTreeMap<(u32, bool), NeighbourSocket>,
     /// The outcomes, apart from the roles in them.
@@ -205,8 +205,10 @@ impl ElectionLoop {
                     };
                     match opened {
                         Ok(()) => {
-                            candidacies
-                                .insert(*address, Candidacy { link: key.0, mac: interface.mac, turn: order.turn });
+                            candidacies.insert(
+                                *address,
+                                AddressCandidacy { link: key.0, mac: interface.mac, turn: order.turn },
+                            );
                             listening.entry(key).or_default().push(*address);
                             ElectionOutcome::OnLink(interface.name.clone(), AnnouncerStatus::Standby)
                         }

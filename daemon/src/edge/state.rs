@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use arc_swap::ArcSwap;
 use overlay_control::api::EdgeReport;
 use overlay_director::edge_imports;
-use overlay_services::edge::Book;
+use overlay_services::edge::LegacyEdgeStore;
 use overlay_wire::definition::Author;
 use parking_lot::Mutex;
 
@@ -19,7 +19,7 @@ const VERSION: u16 = 1;
 #[derive(Debug)]
 pub(crate) struct EdgeState {
     /// The director's copy of the active definitions. It is saved for releases up to 0.3.0.
-    pub(crate) legacy_store: Mutex<Book>,
+    pub(crate) legacy_store: Mutex<LegacyEdgeStore>,
     /// Whether the legacy store has changed since it was saved.
     pub(crate) is_unsaved: AtomicBool,
     /// The director's last report.
@@ -46,7 +46,7 @@ impl EdgeState {
             tracing::error!(cause = %error, "the saved edge addresses cannot be read; members will resend them");
             Vec::new()
         });
-        let legacy_store = Book::load(saved);
+        let legacy_store = LegacyEdgeStore::load(saved);
         definitions.import(edge_imports(&legacy_store, host));
 
         Ok(Self {
@@ -76,7 +76,7 @@ impl EdgeState {
     }
 }
 
-fn store(file: Option<&mut TwoSlotFile>, legacy_store: &Book) -> Result<(), StateFileError> {
+fn store(file: Option<&mut TwoSlotFile>, legacy_store: &LegacyEdgeStore) -> Result<(), StateFileError> {
     let payload = serde_json::to_vec(&legacy_store.saved()).expect("definitions have only string keys");
     file.map_or(Ok(()), |file| file.store(&payload))
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use axum::extract::FromRequestParts;
 use axum::http::StatusCode;
 use axum::http::request::Parts;
-use overlay_services::consul::{Filter, duration};
+use overlay_services::consul::{ConsulFilter, duration};
 use rand_core::RngCore as _;
 
 use super::HttpState;
@@ -60,7 +60,7 @@ impl<S: Sync> FromRequestParts<S> for QueryParams {
 pub(super) struct ConsulQuery {
     pub(super) path: String,
     pub(super) pairs: QueryParams,
-    pub(super) filter: Filter,
+    pub(super) filter: ConsulFilter,
     /// The index that the client knows. The query blocks until it changes.
     pub(super) index: Option<u64>,
     /// The longest time to block.
@@ -90,7 +90,7 @@ impl ConsulQuery {
         // Jitter keeps clients that started together from returning together.
         let jitter = (wait / 16).mul_f64(f64::from(rand_core::OsRng.next_u32()) / f64::from(u32::MAX));
         let meta = pairs.all("node-meta").into_iter();
-        let filter = Filter {
+        let filter = ConsulFilter {
             tags: pairs.all("tag").into_iter().filter(|tag| !tag.is_empty()).collect(),
             node_meta: meta.map(|pair| pair.split_once(':').map_or((pair.clone(), String::new()), owned)).collect(),
             passing: pairs.is_set("passing"),

@@ -9,9 +9,9 @@ use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, put};
 use axum::{Router, middleware};
-use overlay_services::consul::Filter;
-use overlay_services::eureka::{self, Found, Vip};
-use overlay_services::{Catalogue, Part};
+use overlay_services::consul::ConsulFilter;
+use overlay_services::eureka::{self, EurekaInstance, VipKind};
+use overlay_services::{Catalogue, WatchScope};
 use overlay_wire::service::Health;
 use serde_json::Value;
 
@@ -51,8 +51,8 @@ async fn without_text(response: Response) -> Response {
 /// The XML and JSON renderers for a list of instances.
 #[derive(Clone, Copy)]
 struct ListRenderers {
-    xml: fn(&[Found<'_>]) -> String,
-    json: fn(&[Found<'_>]) -> Value,
+    xml: fn(&[EurekaInstance<'_>]) -> String,
+    json: fn(&[EurekaInstance<'_>]) -> Value,
 }
 
 const APPS: ListRenderers = ListRenderers { xml: eureka::apps_xml, json: eureka::apps_json };
@@ -72,14 +72,14 @@ async fn list(
     uri: &Uri,
     headers: &HeaderMap,
     forms: ListRenderers,
-    find: impl FnOnce(&Catalogue) -> Option<Vec<Found<'_>>>,
+    find: impl FnOnce(&Catalogue) -> Option<Vec<EurekaInstance<'_>>>,
 ) -> EurekaResult {
     http.warmed_up().await;
     let watched = http.parts.service_state.catalogue.load();
     let found = find(&watched.catalogue).ok_or_else(missing)?;
     let kind = if wants_json(headers) { "application/json" } else { "application/xml" };
     let path = format!("{kind} {}", uri.path());
-    let key = ResponseKey { path, filter: Filter::default(), index: watched.index(&Part::All) };
+    let key = ResponseKey { path, filter: ConsulFilter::default(), index: watched.index(&WatchScope::All) };
     let body = http.response_cache.get(key, || match kind {
         "application/json" => text(&(forms.json)(&found)),
         _ => (forms.xml)(&found).into_bytes(),
@@ -107,7 +107,7 @@ async fn vip(
     uri: Uri,
     headers: HeaderMap,
 ) -> EurekaResult {
-    list(&http, &uri, &headers, APPS, |all| Some(eureka::at_vip(all, Vip::Plain, &vip))).await
+    list(&http, &uri, &headers, APPS, |all| Some(eureka::at_vip(all, VipKind::Plain, &vip))).await
 }
 
 async fn secure_vip(
@@ -116,14 +116,14 @@ async fn secure_vip(
     uri: Uri,
     headers: HeaderMap,
 ) -> EurekaResult {
-    list(&http, &uri, &headers, APPS, |all| Some(eureka::at_vip(all, Vip::Secure, &vip))).await
+    list(&http, &uri, &headers, APPS, |all| Some(eureka::at_vip(all, VipKind::Secure, &vip))).await
 }
 
 async fn one(http: &HttpState, headers: &HeaderMap, app: Option<&str>, id: &str) -> EurekaResult {
     http.warmed_up().await;
     let watched = http.parts.service_state.catalogue.load();
     let all = eureka::instances(&watched.catalogue, app);
-    let found: &Found<'_> = all.iter().find(|it| it.id() == id).ok_or_else(missing)?;
+    let found: &EurekaInstance<'_> = all.iter().find(|it| it.id() == id).ok_or_else(missing)?;
     if wants_json(headers) {
         return Ok(answer(StatusCode::OK, &eureka::instance_json(found)));
     }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
 use overlay_forwarder::netlink;
-use overlay_services::registrant::{Machine, Registrant};
+use overlay_services::registrant::{LocalMachine, Registrant};
 use overlay_wire::service::{Registration, SpecError};
 use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteType};
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
@@ -42,7 +42,7 @@ impl ThisHost {
     }
 }
 
-impl Machine for ThisHost {
+impl LocalMachine for ThisHost {
     fn overlay(&self) -> &[IpAddr] {
         &self.addresses
     }

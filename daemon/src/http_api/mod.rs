@@ -42,7 +42,7 @@ use overlay_control::ProblemCode;
 use overlay_control::api::{PortProtocol, Problem};
 use overlay_plumbing::PlumbingHandle;
 use overlay_plumbing::ports::table::{OwnServer, SERVICES_PORT};
-use overlay_services::{Part, Watched};
+use overlay_services::{IndexedCatalogue, WatchScope};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use crate::changes::director_handle::DirectorHandle;
@@ -152,7 +152,12 @@ impl HttpState {
     }
 
     /// The catalogue, once the index of `part` differs from `known` or `wait` has passed.
-    async fn after(&self, part: &Part, known: Option<u64>, wait: Duration) -> Result<Arc<Watched>, HttpError> {
+    async fn after(
+        &self,
+        part: &WatchScope,
+        known: Option<u64>,
+        wait: Duration,
+    ) -> Result<Arc<IndexedCatalogue>, HttpError> {
         let view = &self.parts.service_state.catalogue;
         let now = view.load();
         let Some(known) = known.filter(|known| now.index(part) == *known) else { return Ok(now) };

@@ -14,7 +14,7 @@ use overlay_control::api::{
     Event, FlowSelector, MeshRequest, Request, Response as ControlResponse, ServiceRequest, ServiceResponse,
     WAIT_BOUNDS_MS,
 };
-use overlay_services::catalogue::Presence;
+use overlay_services::catalogue::HostPresence;
 use overlay_wire::service::{Definition, Registration};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -106,11 +106,11 @@ async fn status(State(http): State<Arc<HttpState>>) -> NativeResult {
 
 async fn nodes(State(http): State<Arc<HttpState>>) -> Response {
     let watched = http.parts.service_state.catalogue.load();
-    let one = |node: &Arc<overlay_services::catalogue::Node>| {
+    let one = |node: &Arc<overlay_services::catalogue::CatalogueNode>| {
         let state = match node.presence {
-            Presence::Here => "up",
-            Presence::Doubted => "doubted",
-            Presence::Gone => "down",
+            HostPresence::Here => "up",
+            HostPresence::Doubted => "doubted",
+            HostPresence::Gone => "down",
         };
         json!({
             "name": &*node.name,

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use axum::body::Bytes;
-use overlay_services::consul::Filter;
+use overlay_services::consul::ConsulFilter;
 use parking_lot::Mutex;
 
 /// Limits of the cache.
@@ -14,7 +14,7 @@ const MAX_BYTES: usize = 16 * 1024 * 1024;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct ResponseKey {
     pub(super) path: String,
-    pub(super) filter: Filter,
+    pub(super) filter: ConsulFilter,
     pub(super) index: u64,
 }
 
@@ -48,7 +48,7 @@ mod tests {
     fn answer_is_made_once_for_each_number_and_what_is_kept_is_bounded() {
         let (response_cache, mut made) = (RenderCache::default(), 0);
         let mut ask = |path: &str, index, bytes| {
-            let key = ResponseKey { path: path.to_owned(), filter: Filter::default(), index };
+            let key = ResponseKey { path: path.to_owned(), filter: ConsulFilter::default(), index };
             response_cache.get(key, || {
                 made += 1;
                 vec![0; bytes]
@@ -62,7 +62,7 @@ mod tests {
         assert_eq!(ask("/large", 1, MAX_BYTES + 1), 4);
         assert!(response_cache.0.lock().is_empty());
         let mut ask = |number: usize| {
-            let key = ResponseKey { path: number.to_string(), filter: Filter::default(), index: 1 };
+            let key = ResponseKey { path: number.to_string(), filter: ConsulFilter::default(), index: 1 };
             response_cache.get(key, Vec::new);
         };
         (0..2 * MAX_ANSWERS).for_each(&mut ask);

@@ -9,8 +9,8 @@ use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use overlay_control::api::{Request, Response as Answer};
-use overlay_services::Part;
-use overlay_services::consul::Filter;
+use overlay_services::WatchScope;
+use overlay_services::consul::ConsulFilter;
 use overlay_services::prometheus::{TargetFilter, targets};
 use serde_json::json;
 
@@ -38,7 +38,8 @@ async fn discover(State(http): State<Arc<HttpState>>, uri: Uri, pairs: QueryPara
     let selection =
         TargetFilter { services: pairs.all("service"), tags: pairs.all("tag"), passing: pairs.is_set("passing") };
     let watched = http.parts.service_state.catalogue.load();
-    let key = ResponseKey { path: uri.to_string(), filter: Filter::default(), index: watched.index(&Part::All) };
+    let key =
+        ResponseKey { path: uri.to_string(), filter: ConsulFilter::default(), index: watched.index(&WatchScope::All) };
     let body = http.response_cache.get(key, || text(&targets(&watched.catalogue, &selection)));
     ([(header::CONTENT_TYPE, "application/json")], body).into_response()
 }

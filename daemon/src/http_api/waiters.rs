@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use overlay_services::{Part, Watched};
+use overlay_services::{IndexedCatalogue, WatchScope};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
@@ -13,13 +13,13 @@ use crate::discovery::services::CatalogueView;
 /// The watched parts, each with the last index sent to its waiters.
 #[derive(Debug, Default)]
 pub(super) struct BlockingQueries {
-    parts: Mutex<BTreeMap<Part, watch::Sender<u64>>>,
+    parts: Mutex<BTreeMap<WatchScope, watch::Sender<u64>>>,
 }
 
 /// One blocking query. The last waiter of a part removes its entry.
 struct BlockingQuery<'a> {
     waiters: &'a BlockingQueries,
-    part: &'a Part,
+    part: &'a WatchScope,
     changes: watch::Receiver<u64>,
 }
 
@@ -35,7 +35,7 @@ impl Drop for BlockingQuery<'_> {
 
 impl BlockingQueries {
     /// Waits until the index of `part` differs from `known`, or `wait` has passed.
-    pub(super) async fn wait(&self, view: &CatalogueView, part: &Part, known: u64, wait: Duration) {
+    pub(super) async fn wait(&self, view: &CatalogueView, part: &WatchScope, known: u64, wait: Duration) {
         let deadline = Instant::now() + wait;
         let changes = {
             let mut parts = self.parts.lock();
@@ -60,7 +60,7 @@ impl BlockingQueries {
         }
     }
 
-    fn notify(&self, watched: &Watched) {
+    fn notify(&self, watched: &IndexedCatalogue) {
         for (part, sender) in self.parts.lock().iter() {
             let now = watched.index(part);
             sender.send_if_modified(|index| std::mem::replace(index, now) != now);
@@ -72,7 +72,7 @@ impl BlockingQueries {
 mod tests {
     use super::*;
     use overlay_services::Catalogue;
-    use overlay_services::catalogue::{HostReport, Presence};
+    use overlay_services::catalogue::{HostPresence, HostPublication};
     use overlay_wire::service::{Health, Registration};
     use std::sync::Arc;
 
@@ -81,11 +81,11 @@ mod tests {
             let registration = Registration::new(name, [10, 42, 1, 4].into(), *port).complete().unwrap();
             registration.instance(|_| Health::Passing)
         };
-        let voice = HostReport {
+        let voice = HostPublication {
             name: "h1".into(),
             id: "id".into(),
             addresses: Vec::new(),
-            presence: Presence::Here,
+            presence: HostPresence::Here,
             place: Default::default(),
             instances: services.iter().map(instance).collect(),
             definitions: BTreeMap::new(),
@@ -98,11 +98,11 @@ mod tests {
 
     #[tokio::test]
     async fn change_wakes_those_who_watch_it_and_nobody_else() {
-        let (view, waiters) = (CatalogueView::new(Watched::new(1, 1)), BlockingQueries::default());
+        let (view, waiters) = (CatalogueView::new(IndexedCatalogue::new(1, 1)), BlockingQueries::default());
         says(&view, &[("web", 80), ("db", 80)]);
-        let part = |name: &str| Part::Service(name.to_owned());
+        let part = |name: &str| WatchScope::Service(name.to_owned());
         let (web, db) = (part("web"), part("db"));
-        let known = |part: &Part| view.load().index(part);
+        let known = |part: &WatchScope| view.load().index(part);
         // No wait here runs out, so one that ends was woken.
         let (never, timeout) = (Duration::from_secs(3600), Duration::from_secs(30));
         let change = async {
@@ -110,7 +110,7 @@ mod tests {
             tokio::task::yield_now().await;
             says(&view, &[("web", 81), ("db", 80)]);
         };
-        let wait = async |part: &Part| waiters.wait(&view, part, known(part), never).await;
+        let wait = async |part: &WatchScope| waiters.wait(&view, part, known(part), never).await;
         let work = async { tokio::join!(wait(&web), wait(&web), change) };
         tokio::select! {
             biased;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::io::{BufWriter, Write as _};
 use std::sync::Arc;
 
-use overlay_services::kubernetes::Tables;
+use overlay_services::kubernetes::KubernetesTables;
 use overlay_wire::HostId;
 use overlay_wire::kubernetes::policy::{ObjectLabels, Pod, Policy, PolicyTables, SelectableNode};
 use overlay_wire::kubernetes::{Cluster, EndpointSlice, MeshRoutes, Service, TableChanges};
@@ -36,7 +36,7 @@ struct TableFileContents<T> {
 /// The tables saved by the last run.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct RestoredTables {
-    pub(crate) tables: Tables,
+    pub(crate) tables: KubernetesTables,
     /// Whether the agent had said that this node is not to enforce network policies.
     pub(crate) is_policy_off: bool,
     /// Whether the file came from a release without network policies. False for a missing or damaged file.
@@ -115,7 +115,7 @@ impl TableFile {
     }
 
     /// Replaces the file with tables that the agent has sent.
-    pub(crate) fn save(&self, tables: &Tables) -> Result<(), StateFileError> {
+    pub(crate) fn save(&self, tables: &KubernetesTables) -> Result<(), StateFileError> {
         let (services, slices) = (tables.all_services().collect(), tables.all_slices().collect());
         let policy = tables.policy().map(BorrowedPolicy::of);
         let is_policy_off = policy.is_none();
@@ -167,7 +167,7 @@ mod tests {
         let directory = Arc::new(StateDir::open(place.path()).unwrap());
         let [file, other] = [1, 2].map(|number| TableFile::new(&directory, HostId([number; 16])));
         assert_eq!(file.load().unwrap(), RestoredTables::default());
-        let mut tables = Tables::default();
+        let mut tables = KubernetesTables::default();
         tables.apply(TableChanges {
             services: [("a/b".to_owned(), Some(Service::default()))].into(),
             slices: [("a/b-1".to_owned(), Some(EndpointSlice::default()))].into(),

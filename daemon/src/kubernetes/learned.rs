@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use overlay_dataplane::learned::{LearnedAddress, LearnedStats, LearnedTable, LocalPod, NameRenewal, TrustedDns};
 use overlay_plumbing::lease::OwnLabels;
-use overlay_services::kubernetes::Tables;
+use overlay_services::kubernetes::KubernetesTables;
 use overlay_wire::HostId;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -46,7 +46,7 @@ const RENEW_EVERY: Duration = Duration::from_secs(60);
 const PAUSE_FACTOR: u32 = 50;
 
 /// The endpoints behind port 53 of the DNS Service. Those that are not ready count too, because they may still have a query to answer.
-pub(crate) fn trusted_dns(tables: &Tables) -> TrustedDns {
+pub(crate) fn trusted_dns(tables: &KubernetesTables) -> TrustedDns {
     let mut dns = TrustedDns { service_ranges: tables.service_ranges().to_vec(), ..TrustedDns::default() };
     let ports = tables.service(DNS_SERVICE).into_iter().flat_map(|service| &service.ports);
     for port in ports.filter(|port| port.port == DNS_PORT) {
@@ -295,7 +295,7 @@ mod tests {
             "services": { DNS_SERVICE: service, "shop/kube-dns": service },
             "slices": { "kube-system/a": slice(DNS_SERVICE, "10.42.1.4"), "shop/a": slice("shop/kube-dns", "10.42.1.5") },
         });
-        let mut tables = Tables::default();
+        let mut tables = KubernetesTables::default();
         tables.apply(serde_json::from_value(changes).unwrap());
         let server = "10.42.1.4:1053".parse().unwrap();
         assert_eq!(trusted_dns(&tables).servers, [(6, server), (17, server)].into());

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant, SystemTime};
 use overlay_control::ProblemCode;
 use overlay_control::api::{KubeProxyMode, NetworkPolicyStatus, Problem, ServiceTraffic};
 use overlay_director::{NodePolicies, PodStats};
-use overlay_services::kubernetes::{Receiver, Tables};
+use overlay_services::kubernetes::{KubernetesTables, TableReceiver};
 use overlay_wire::kubernetes::policy::PolicyTables;
 use overlay_wire::kubernetes::policy::{Policy, Tier};
 use parking_lot::Mutex;
@@ -27,7 +27,7 @@ const MAX_PROBLEMS: usize = 64;
 #[derive(Debug)]
 pub(crate) struct KubernetesState {
     /// The tables. Requests change them, and the director applies the changes.
-    pub(crate) receiver: Mutex<Receiver>,
+    pub(crate) receiver: Mutex<TableReceiver>,
     /// The compiled network policies. They lag the tables by the compile time.
     pub(crate) policies: watch::Sender<NodePolicies>,
     /// Held while `policies` is brought up to date, so that an older state never replaces a newer one.
@@ -64,7 +64,7 @@ impl KubernetesState {
             saving: Mutex::new(()),
             written: Mutex::new(tables.shared_policy()),
             pod_stats: Mutex::default(),
-            receiver: Mutex::new(Receiver::restored(tables)),
+            receiver: Mutex::new(TableReceiver::restored(tables)),
             changed: watch::Sender::new(None),
             traffic: Mutex::new(None),
             metrics: Mutex::default(),
@@ -84,7 +84,7 @@ impl KubernetesState {
         file.save(&self.tables_to_write())
     }
 
-    fn tables_to_write(&self) -> Tables {
+    fn tables_to_write(&self) -> KubernetesTables {
         let receiver = self.receiver.lock();
         *self.written.lock() = receiver.tables().shared_policy();
         receiver.tables().clone()

@@ -11,7 +11,7 @@ use overlay_control::api::{
 use overlay_director::HostKind;
 use overlay_plumbing::PlumbingHandle;
 use overlay_routing::gossip::{MemberState, MemberView};
-use overlay_services::{Catalogue, Zone};
+use overlay_services::{Catalogue, DnsZone};
 use overlay_wire::gossip::body::FEATURE_DOCUMENTS;
 use overlay_wire::service::claim::SiteClaim;
 use overlay_wire::service::{Health, Instance};
@@ -167,7 +167,7 @@ impl<'a> ContainerRoles<'a> {
         &self,
         host: &str,
         ListedContainer { name, names, addresses }: ListedContainer,
-        zone: &Zone,
+        zone: &DnsZone,
     ) -> ContainerInfo {
         let instances: Vec<&Instance> =
             addresses.iter().filter_map(|address| self.instances.get(address)).flatten().copied().collect();

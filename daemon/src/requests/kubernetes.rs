@@ -9,7 +9,7 @@ use std::time::{Duration, Instant, SystemTime};
 use overlay_control::api::{KubernetesRequest, KubernetesStatus, Problem, Response};
 use overlay_control::{ApiError, Code, ProblemCode};
 use overlay_director::HostKind;
-use overlay_services::kubernetes::{ReceiveError, Receiver};
+use overlay_services::kubernetes::{ReceiveError, TableReceiver};
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::TableChanges;
 
@@ -86,7 +86,7 @@ impl KubernetesRequests {
     /// Changes the tables and waits until the packet path and the kernel have them.
     async fn apply(
         &self,
-        change: impl FnOnce(&mut Receiver) -> Result<(), ReceiveError>,
+        change: impl FnOnce(&mut TableReceiver) -> Result<(), ReceiveError>,
     ) -> Result<Response, ApiError> {
         let underlay = self.state.underlay();
         change(&mut self.state.receiver.lock()).map_err(refused)?;

@@ -16,7 +16,7 @@ use overlay_control::api::{
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::service::{Frontend, ServiceTable};
 use overlay_plumbing::PlumbingHandle;
-use overlay_services::catalogue::{Author, Member, Presence, Service};
+use overlay_services::catalogue::{CatalogueService, HostPresence, ServiceAuthor, ServiceMember};
 use overlay_wire::edge::{EdgeDefinition, Purpose};
 use overlay_wire::service::Registration;
 
@@ -202,26 +202,27 @@ impl ServiceRequests {
         Ok(())
     }
 
-    fn service_info(&self, service: &Arc<Service>) -> ServiceInfo {
+    fn service_info(&self, service: &Arc<CatalogueService>) -> ServiceInfo {
         let shared = &self.packet_path.shared;
         let (table, now_ms) = (shared.services.load(), shared.translator.now_ms(std::time::Instant::now()));
         let frontends: Vec<_> = table.all_frontends().filter(|it| it.service == service.name).collect();
         // All ports of a service share its cumulative counters.
         let counts = frontends.first().map(|frontend| Arc::clone(&frontend.state.counts)).unwrap_or_default();
-        let instance = |member: &Member| {
+        let instance = |member: &ServiceMember| {
             let id = format!("{}/{}", member.node, member.instance.id);
             let found = frontends.iter().flat_map(|frontend| frontend.backends()).find(|backend| *backend.id == *id);
             let state = found.map(|backend| &backend.state);
             InstanceInfo {
                 host: member.node.to_string(),
                 instance: member.instance.clone(),
-                reachable: member.presence == Presence::Here,
+                reachable: member.presence == HostPresence::Here,
                 picked: state.map_or(0, |state| state.picked.load(Relaxed)),
                 active: state.map_or(0, |state| state.active.load(Relaxed).into()),
                 ejected: state.is_some_and(|state| state.is_ejected(now_ms)),
             }
         };
-        let to_author = |author: &Author| DefinitionAuthor { host: author.node.to_string(), at_ms: author.at_ms };
+        let to_author =
+            |author: &ServiceAuthor| DefinitionAuthor { host: author.node.to_string(), at_ms: author.at_ms };
         let public = match self.edge_requests.state.legacy_store.lock().get(Purpose::Public, &service.name) {
             Some(EdgeDefinition::Public(public)) => Some(public.clone()),
             _ => None,
@@ -274,7 +275,7 @@ impl ServiceRequests {
 }
 
 /// The frontends of a service, by address.
-fn frontends(table: &ServiceTable, service: &Service) -> Vec<Arc<Frontend>> {
+fn frontends(table: &ServiceTable, service: &CatalogueService) -> Vec<Arc<Frontend>> {
     let is_its = |it: &&Arc<Frontend>| it.service == service.name && table.is_virtual(it.vip.ip());
     let mut found: Vec<Arc<Frontend>> = table.frontends().filter(is_its).cloned().collect();
     found.sort_by_key(|frontend| (frontend.vip, frontend.protocol));

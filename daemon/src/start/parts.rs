@@ -12,7 +12,7 @@ use overlay_director::{PolicyState, host_addresses};
 use overlay_forwarder::wireguard::WireguardKeyPair;
 use overlay_plumbing::PlumbingHandle;
 use overlay_routing::identity::IdentityPublic;
-use overlay_services::{Watched, Zone};
+use overlay_services::{DnsZone, IndexedCatalogue};
 use overlay_wire::Mtu;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
@@ -94,7 +94,7 @@ pub(super) fn assemble(process: &ProcessState, config: Config, inputs: PartInput
         kubernetes,
     } = inputs;
     let addresses = host_addresses(&config.node.prefixes);
-    let zone = Zone::new(&config.dns.domain, &[], &[], 1).expect("the configured domain was checked");
+    let zone = DnsZone::new(&config.dns.domain, &[], &[], 1).expect("the configured domain was checked");
     let upstreams = DnsUpstreams::new(config.dns.forward.clone(), &addresses);
     MemberParts {
         kubernetes: Arc::new(kubernetes),
@@ -143,7 +143,7 @@ pub(super) fn assemble(process: &ProcessState, config: Config, inputs: PartInput
             names: Arc::new(rule_names),
         }),
         service_state: Arc::new(ServiceState {
-            catalogue: services::CatalogueView::new(Watched::new(registry.index(), unix_now())),
+            catalogue: services::CatalogueView::new(IndexedCatalogue::new(registry.index(), unix_now())),
             registry,
             may_define: AtomicBool::new(true),
             grant: Default::default(),

@@ -9,8 +9,8 @@ use std::net::SocketAddr;
 use overlay_control::api::{FormerInstance, PoolInstance};
 use overlay_routes::backend_url::is_url;
 use overlay_services::Catalogue;
-use overlay_services::catalogue::Presence;
-use overlay_services::lifecycle::{Phase, phases};
+use overlay_services::catalogue::HostPresence;
+use overlay_services::lifecycle::{InstancePhase, phases};
 use overlay_wire::service::Instance;
 
 /// How long the end of an instance stays in the tables at least. A busy proxy skips revisions.
@@ -66,14 +66,14 @@ impl FormerInstances {
 /// The instances that have not ended, by host and id.
 fn live_instances(catalogue: &Catalogue) -> HashMap<(&str, &str), &Instance> {
     let all = catalogue.services.values().flat_map(|service| phases(service, catalogue));
-    let live = all.filter(|(_, phase)| *phase != Phase::Ended);
+    let live = all.filter(|(_, phase)| *phase != InstancePhase::Ended);
     live.map(|(member, _)| ((&*member.node, member.instance.id.as_str()), &member.instance)).collect()
 }
 
 /// The hosts that have stopped answering. Their instances send nothing more, and close no connection either.
 fn gone_hosts(catalogue: &Catalogue) -> HashSet<&str> {
     let members = catalogue.services.values().flat_map(|service| &service.members);
-    members.filter(|member| member.presence == Presence::Gone).map(|member| &*member.node).collect()
+    members.filter(|member| member.presence == HostPresence::Gone).map(|member| &*member.node).collect()
 }
 
 /// An instance without a port of its own has all those of its service.

@@ -19,9 +19,9 @@ use overlay_plumbing::HostBoundary;
 use overlay_plumbing::lease::OwnLabels;
 use overlay_plumbing::tables::edge::EdgeRules;
 use overlay_routing::policy::PolicyRefusal;
-use overlay_services::edge::Book;
-use overlay_services::kubernetes::Receiver;
-use overlay_services::{Catalogue, Watched};
+use overlay_services::edge::LegacyEdgeStore;
+use overlay_services::kubernetes::TableReceiver;
+use overlay_services::{Catalogue, IndexedCatalogue};
 use overlay_wire::gossip::services::TimedDefinition;
 use overlay_wire::service::Instance;
 use overlay_wire::{HostId, Mtu, Prefix};
@@ -57,7 +57,7 @@ pub struct StartState {
     /// The cluster's policy, as it was saved.
     pub policy: PolicyState,
     /// The catalogue, with the index that watchers last saw.
-    pub catalogue: Watched,
+    pub catalogue: IndexedCatalogue,
     /// The table in which pod policies look up domain names.
     pub learned_names: Option<Arc<dyn LearnedNames>>,
 }
@@ -114,9 +114,9 @@ pub trait DirectorHost {
     /// The peers, whose tunnels the director opens and closes.
     fn peers(&self) -> &PeerTable;
     /// The Kubernetes tables.
-    fn kubernetes(&self) -> &Mutex<Receiver>;
+    fn kubernetes(&self) -> &Mutex<TableReceiver>;
     /// A copy of the definitions of edge addresses, which the director keeps up to date.
-    fn edge_book(&self) -> &Mutex<Book>;
+    fn edge_book(&self) -> &Mutex<LegacyEdgeStore>;
     /// The instances to publish, by id.
     fn instances(&self) -> BTreeMap<String, Instance>;
     /// The service definitions in the registry's file, and which of them were written on other hosts.

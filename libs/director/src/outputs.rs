@@ -13,7 +13,7 @@ use overlay_plumbing::DesiredState;
 use overlay_routing::gossip::GossipEvent;
 use overlay_routing::peering::Gateway;
 use overlay_routing::policy::{PolicyTracker, Rules};
-use overlay_services::{Watched, Zone};
+use overlay_services::{DnsZone, IndexedCatalogue};
 use overlay_wire::HostId;
 use overlay_wire::gossip::services::TimedDefinition;
 use overlay_wire::membership::PolicyStatus;
@@ -49,13 +49,13 @@ pub struct DirectorOutputs {
     /// The state of gossip that goes with the snapshot.
     pub view: Option<Arc<ClusterView>>,
     /// The catalogue.
-    pub catalogue: Option<Watched>,
+    pub catalogue: Option<IndexedCatalogue>,
     /// The next answer to [`DirectorHost::definitions`](crate::DirectorHost::definitions). It has to be saved.
     pub service_definitions: Option<(BTreeMap<String, TimedDefinition>, BTreeSet<String>)>,
     /// The problems of services.
     pub service_problems: Option<Vec<Problem>>,
     /// The DNS zone.
-    pub zone: Option<Zone>,
+    pub zone: Option<DnsZone>,
     /// The gateway, if any, whose certificate names the DNS server of Kubernetes.
     pub dns_gateway: Option<Option<Gateway>>,
     /// The pods that the pod policies know.

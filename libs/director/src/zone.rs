@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use overlay_routing::gossip::GossipEvent;
-use overlay_services::Zone;
+use overlay_services::DnsZone;
 use overlay_wire::gossip::RecordKind;
 use serde::{Deserialize, Serialize};
 
@@ -47,7 +47,7 @@ impl ZoneBuilder {
         let prefixes: Vec<_> = prefixes.copied().collect();
         self.count = self.count.wrapping_add(1);
         let serial = self.count.wrapping_add(1);
-        let Ok(mut zone) = Zone::new(&config.dns.domain, &prefixes, &context.host_info.addresses, serial) else {
+        let Ok(mut zone) = DnsZone::new(&config.dns.domain, &prefixes, &context.host_info.addresses, serial) else {
             // The configuration was checked.
             return;
         };

@@ -4,12 +4,12 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// The addresses behind a name.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Addresses {
+pub struct NameAddresses {
     pub(crate) v4: Vec<Ipv4Addr>,
     pub(crate) v6: Vec<Ipv6Addr>,
 }
 
-impl Addresses {
+impl NameAddresses {
     /// Sorts the addresses by family and removes duplicates.
     pub(crate) fn of(list: &[IpAddr]) -> Self {
         let mut addresses = Self::default();

@@ -13,9 +13,9 @@ use domain::base::{CharStr, Message, MessageBuilder, Question, Serial, ToName, T
 use domain::rdata::{A, Aaaa, Hinfo, Ns, Ptr, Soa, Srv};
 use overlay_wire::dns_relay::{OPTION_CODE, RelayedLink};
 
-use crate::addresses::Addresses;
-use crate::service_names::{Record, Target};
-use crate::zone::{Found, Wire, Zone, below};
+use crate::addresses::NameAddresses;
+use crate::service_names::{ServiceDnsData, SrvTarget};
+use crate::zone::{DnsZone, WireName, ZoneLookup, below};
 
 /// The largest answer over TCP, in bytes.
 pub const MAX_TCP_BYTES: usize = 65_535;
@@ -33,7 +33,7 @@ const NEGATIVE_TTL: Ttl = Ttl::from_secs(1);
 
 /// The transport of a query.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Transport {
+pub enum DnsTransport {
     /// In a datagram; the answer has at most this many bytes.
     Udp {
         /// The ceiling.
@@ -49,12 +49,12 @@ pub struct QueryClient {
     /// The address that the query comes from: names of containers are looked for in its networks first.
     pub address: IpAddr,
     /// The query's transport.
-    pub transport: Transport,
+    pub transport: DnsTransport,
 }
 
 /// The outcome of a query.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Answered {
+pub enum QueryOutcome {
     /// Send these bytes to the client.
     Reply(Vec<u8>),
     /// A negative answer. Send it once this host has heard from all others, because one of them may have the name.
@@ -65,7 +65,7 @@ pub enum Answered {
     Nothing,
 }
 
-impl Answered {
+impl QueryOutcome {
     /// Marks a reply as a denial that records from other hosts may still overturn.
     fn into_denial(self) -> Self {
         match self {
@@ -76,7 +76,7 @@ impl Answered {
 }
 
 /// The sections of an answer before they are written.
-struct Draft<'a> {
+struct ResponseDraft<'a> {
     message: &'a Message<[u8]>,
     rcode: OptRcode,
     is_ours: bool,
@@ -88,29 +88,29 @@ struct Draft<'a> {
 
 /// Answers one query. `rotation` rotates the order of addresses.
 #[must_use]
-pub fn answer(zone: &Zone, query: &[u8], client: QueryClient, rotation: usize) -> Answered {
+pub fn answer(zone: &DnsZone, query: &[u8], client: QueryClient, rotation: usize) -> QueryOutcome {
     answer_within(zone, query, client, rotation, None)
 }
 
 /// Answers a query for which [`answer`] has no container, from those of other networks that the client may reach.
 #[must_use]
 pub fn answer_from_other_networks(
-    zone: &Zone,
+    zone: &DnsZone,
     query: &[u8],
     client: QueryClient,
     rotation: usize,
     may_reach: &dyn Fn(IpAddr, IpAddr) -> bool,
-) -> Answered {
+) -> QueryOutcome {
     answer_within(zone, query, client, rotation, Some(may_reach))
 }
 
 /// Returns the container on whose behalf this host asks, by the address of its best link.
 #[must_use]
-pub fn relayed_for(zone: &Zone, query: &[u8], client: IpAddr) -> Option<IpAddr> {
+pub fn relayed_for(zone: &DnsZone, query: &[u8], client: IpAddr) -> Option<IpAddr> {
     Some(relayed_links(zone, Message::from_slice(query).ok()?, client)?.first()?.address)
 }
 
-fn relayed_links<'a>(zone: &Zone, message: &'a Message<[u8]>, client: IpAddr) -> Option<Vec<RelayedLink<'a>>> {
+fn relayed_links<'a>(zone: &DnsZone, message: &'a Message<[u8]>, client: IpAddr) -> Option<Vec<RelayedLink<'a>>> {
     let opt = zone.may_relay(client).then(|| message.opt())??;
     let option = opt
         .opt()
@@ -127,26 +127,27 @@ fn relayed_links<'a>(zone: &Zone, message: &'a Message<[u8]>, client: IpAddr) ->
 type OtherNetworks<'a> = Option<&'a dyn Fn(IpAddr, IpAddr) -> bool>;
 
 fn answer_within(
-    zone: &Zone,
+    zone: &DnsZone,
     query: &[u8],
     client: QueryClient,
     rotation: usize,
     others: OtherNetworks<'_>,
-) -> Answered {
-    let Ok(message) = Message::from_slice(query) else { return Answered::Nothing };
+) -> QueryOutcome {
+    let Ok(message) = Message::from_slice(query) else { return QueryOutcome::Nothing };
     let header = message.header();
     if header.qr() {
-        return Answered::Nothing;
+        return QueryOutcome::Nothing;
     }
     let opt = message.opt();
     let asked = opt.as_ref().map_or(PLAIN_BYTES, |opt| opt.udp_payload_size().max(PLAIN_BYTES));
     let limit = match client.transport {
-        Transport::Udp { ceiling } => usize::from(asked.min(ceiling.max(PLAIN_BYTES))),
-        Transport::Tcp => MAX_TCP_BYTES,
+        DnsTransport::Udp { ceiling } => usize::from(asked.min(ceiling.max(PLAIN_BYTES))),
+        DnsTransport::Tcp => MAX_TCP_BYTES,
     };
-    let is_tcp = client.transport == Transport::Tcp;
-    let mut draft = Draft { message, rcode: OptRcode::NOERROR, is_ours: false, edns: opt.is_some(), limit, is_tcp };
-    let refuse = |draft: &mut Draft<'_>, rcode: OptRcode| {
+    let is_tcp = client.transport == DnsTransport::Tcp;
+    let mut draft =
+        ResponseDraft { message, rcode: OptRcode::NOERROR, is_ours: false, edns: opt.is_some(), limit, is_tcp };
+    let refuse = |draft: &mut ResponseDraft<'_>, rcode: OptRcode| {
         draft.rcode = rcode;
         draft.write(|_| true, |_| true)
     };
@@ -170,12 +171,12 @@ pub fn failure(query: &[u8], rcode: u8) -> Option<Vec<u8>> {
     let message = Message::from_slice(query).ok().filter(|message| !message.header().qr())?;
     let (edns, limit) = (message.opt().is_some(), usize::from(PLAIN_BYTES));
     let rcode = OptRcode::from_rcode(Rcode::masked_from_int(rcode));
-    let draft = Draft { message, rcode, is_ours: false, edns, limit, is_tcp: false };
-    let Answered::Reply(bytes) = draft.write(|_| true, |_| true) else { return None };
+    let draft = ResponseDraft { message, rcode, is_ours: false, edns, limit, is_tcp: false };
+    let QueryOutcome::Reply(bytes) = draft.write(|_| true, |_| true) else { return None };
     Some(bytes)
 }
 
-impl Addresses {
+impl NameAddresses {
     /// Whether there are addresses of the queried type.
     fn has(&self, kind: Rtype) -> bool {
         match kind {
@@ -186,19 +187,19 @@ impl Addresses {
     }
 }
 
-type Answers = domain::base::message_builder::AnswerBuilder<StaticCompressor<Vec<u8>>>;
-type Additionals = domain::base::message_builder::AdditionalBuilder<StaticCompressor<Vec<u8>>>;
-type Authorities = domain::base::message_builder::AuthorityBuilder<StaticCompressor<Vec<u8>>>;
+type AnswerSection = domain::base::message_builder::AnswerBuilder<StaticCompressor<Vec<u8>>>;
+type AdditionalSection = domain::base::message_builder::AdditionalBuilder<StaticCompressor<Vec<u8>>>;
+type AuthoritySection = domain::base::message_builder::AuthorityBuilder<StaticCompressor<Vec<u8>>>;
 
-impl Draft<'_> {
+impl ResponseDraft<'_> {
     fn found(
         mut self,
-        zone: &Zone,
+        zone: &DnsZone,
         question: &Question<ParsedName<&[u8]>>,
         client: IpAddr,
         rotation: usize,
         others: OtherNetworks<'_>,
-    ) -> Answered {
+    ) -> QueryOutcome {
         let mut labels: [&[u8]; 128] = [&[]; 128];
         let mut count = 0;
         for label in question.qname().iter_labels().filter(|label| !label.is_root()) {
@@ -219,56 +220,56 @@ impl Draft<'_> {
         }
 
         let found = zone.find(labels, client);
-        if kind == Rtype::ANY && !matches!(found, Found::Empty | Found::Nothing | Found::Elsewhere) {
+        if kind == Rtype::ANY && !matches!(found, ZoneLookup::Empty | ZoneLookup::Nothing | ZoneLookup::Elsewhere) {
             return self.write(|answers| push_any(answers, name), |_| true);
         }
         match found {
             // Only the server of a podman bridge knows these. A refusal makes the resolver try it next; a negative
             // answer from outside would not.
-            Found::Elsewhere if below(labels, &["dns", "podman"]).is_some() => {
+            ZoneLookup::Elsewhere if below(labels, &["dns", "podman"]).is_some() => {
                 (self.rcode, self.is_ours) = (OptRcode::REFUSED, false);
                 self.write(|_| true, |_| true)
             }
             // Other types belong to the outside, where an alias such as `example.com` has them. Docker's resolver does the same.
-            Found::Elsewhere if matches!(kind, Rtype::A | Rtype::AAAA | Rtype::MX) => {
+            ZoneLookup::Elsewhere if matches!(kind, Rtype::A | Rtype::AAAA | Rtype::MX) => {
                 let short = match others {
                     Some(may_reach) => zone.find_reachable(labels, client, may_reach),
                     None if links.is_empty() => zone.find_short(labels, client),
                     None => zone.find_relayed(labels, &links),
                 };
-                let Some(addresses) = short else { return Answered::Elsewhere };
+                let Some(addresses) = short else { return QueryOutcome::Elsewhere };
                 self.is_ours = false;
                 self.write(
                     |answers| !addresses.has(kind) || push(answers, name, kind, MOVING_TTL, &addresses, rotation),
                     |_| true,
                 )
             }
-            Found::Elsewhere => Answered::Elsewhere,
-            Found::Addresses(addresses) if addresses.has(kind) => {
+            ZoneLookup::Elsewhere => QueryOutcome::Elsewhere,
+            ZoneLookup::Addresses(addresses) if addresses.has(kind) => {
                 self.write(|answers| push(answers, name, kind, TTL, &addresses, rotation), |_| true)
             }
             // A container in one of the client's networks may start, or become known, at any moment.
-            Found::Far(addresses) if addresses.has(kind) => {
+            ZoneLookup::Far(addresses) if addresses.has(kind) => {
                 self.write(|answers| push(answers, name, kind, MOVING_TTL, addresses, rotation), |_| true).into_denial()
             }
-            Found::Far(_) if matches!(kind, Rtype::A | Rtype::AAAA) => self.nothing(zone, labels).into_denial(),
-            Found::Address(IpAddr::V4(v4)) if kind == Rtype::A => {
+            ZoneLookup::Far(_) if matches!(kind, Rtype::A | Rtype::AAAA) => self.nothing(zone, labels).into_denial(),
+            ZoneLookup::Address(IpAddr::V4(v4)) if kind == Rtype::A => {
                 self.write(|answers| answers.push((name, Class::IN, TTL, A::new(v4))).is_ok(), |_| true)
             }
-            Found::Address(IpAddr::V6(v6)) if kind == Rtype::AAAA => {
+            ZoneLookup::Address(IpAddr::V6(v6)) if kind == Rtype::AAAA => {
                 self.write(|answers| answers.push((name, Class::IN, TTL, Aaaa::new(v6))).is_ok(), |_| true)
             }
-            Found::Service(record) => self.service(zone, labels, name, kind, &record, rotation),
-            Found::Pointer(target) if kind == Rtype::PTR => {
+            ZoneLookup::Service(record) => self.service(zone, labels, name, kind, &record, rotation),
+            ZoneLookup::Pointer(target) if kind == Rtype::PTR => {
                 self.write(|answers| answers.push((name, Class::IN, TTL, Ptr::new(&target))).is_ok(), |_| true)
             }
-            Found::Apex if kind == Rtype::SOA => {
+            ZoneLookup::Apex if kind == Rtype::SOA => {
                 self.write(|answers| answers.push((name, Class::IN, TTL, soa(zone))).is_ok(), |_| true)
             }
-            Found::Apex if kind == Rtype::NS => {
+            ZoneLookup::Apex if kind == Rtype::NS => {
                 self.write(|answers| answers.push((name, Class::IN, TTL, Ns::new(&zone.server))).is_ok(), |_| true)
             }
-            Found::Nothing => {
+            ZoneLookup::Nothing => {
                 self.rcode = OptRcode::NXDOMAIN;
                 self.nothing(zone, labels).into_denial()
             }
@@ -277,7 +278,7 @@ impl Draft<'_> {
     }
 
     /// A negative answer, with how long it may be cached.
-    fn nothing(&self, zone: &Zone, labels: &[&[u8]]) -> Answered {
+    fn nothing(&self, zone: &DnsZone, labels: &[&[u8]]) -> QueryOutcome {
         let apex = zone.zone_of(labels);
         self.write(|_| true, |authority| authority.push((apex, Class::IN, NEGATIVE_TTL, soa(zone))).is_ok())
     }
@@ -285,13 +286,13 @@ impl Draft<'_> {
     /// Answers for a service's name. Addresses of instances are kept for a second only.
     fn service(
         &self,
-        zone: &Zone,
+        zone: &DnsZone,
         labels: &[&[u8]],
         name: &ParsedName<&[u8]>,
         kind: Rtype,
-        record: &Record,
+        record: &ServiceDnsData,
         rotation: usize,
-    ) -> Answered {
+    ) -> QueryOutcome {
         let ttl = if record.is_moving { MOVING_TTL } else { TTL };
         let (v4, v6) = (&record.addresses.v4, &record.addresses.v6);
         match kind {
@@ -307,15 +308,22 @@ impl Draft<'_> {
     }
 
     /// Instances with their ports, plus their addresses if everything fits.
-    fn targets(&self, zone: &Zone, labels: &[&[u8]], name: &ParsedName<&[u8]>, targets: &[Target]) -> Answered {
-        let hosts: Vec<Wire> = targets.iter().filter_map(|target| zone.address_name(target.address, labels)).collect();
-        let push = |answers: &mut Answers| {
+    fn targets(
+        &self,
+        zone: &DnsZone,
+        labels: &[&[u8]],
+        name: &ParsedName<&[u8]>,
+        targets: &[SrvTarget],
+    ) -> QueryOutcome {
+        let hosts: Vec<WireName> =
+            targets.iter().filter_map(|target| zone.address_name(target.address, labels)).collect();
+        let push = |answers: &mut AnswerSection| {
             targets.iter().zip(&hosts).all(|(target, host)| {
                 let srv = Srv::new(target.priority, target.weight, target.port, host);
                 answers.push((name, Class::IN, MOVING_TTL, srv)).is_ok()
             })
         };
-        let beside = |additional: &mut Additionals| {
+        let beside = |additional: &mut AdditionalSection| {
             targets.iter().zip(&hosts).all(|(target, host)| match target.address {
                 IpAddr::V4(ip) => additional.push((host, Class::IN, MOVING_TTL, A::new(ip))).is_ok(),
                 IpAddr::V6(ip) => additional.push((host, Class::IN, MOVING_TTL, Aaaa::new(ip))).is_ok(),
@@ -330,19 +338,19 @@ impl Draft<'_> {
 
     fn write(
         &self,
-        answers: impl FnOnce(&mut Answers) -> bool,
-        authorities: impl FnOnce(&mut Authorities) -> bool,
-    ) -> Answered {
+        answers: impl FnOnce(&mut AnswerSection) -> bool,
+        authorities: impl FnOnce(&mut AuthoritySection) -> bool,
+    ) -> QueryOutcome {
         self.write_all(answers, authorities, |_| true).0
     }
 
     /// Writes the answer, with as many whole records as fit, and reports whether all did.
     fn write_all(
         &self,
-        answers: impl FnOnce(&mut Answers) -> bool,
-        authorities: impl FnOnce(&mut Authorities) -> bool,
-        additionals: impl FnOnce(&mut Additionals) -> bool,
-    ) -> (Answered, bool) {
+        answers: impl FnOnce(&mut AnswerSection) -> bool,
+        authorities: impl FnOnce(&mut AuthoritySection) -> bool,
+        additionals: impl FnOnce(&mut AdditionalSection) -> bool,
+    ) -> (QueryOutcome, bool) {
         let target = StaticCompressor::new(Vec::with_capacity(PLAIN_BYTES.into()));
         let Ok(mut builder) = MessageBuilder::from_target(target);
         let opt = if self.edns { OPT_BYTES } else { 0 };
@@ -380,14 +388,14 @@ impl Draft<'_> {
                 Ok(())
             });
             if written.is_err() {
-                return (Answered::Nothing, false);
+                return (QueryOutcome::Nothing, false);
             }
         }
-        (Answered::Reply(additional.finish().into_target()), is_whole && fits)
+        (QueryOutcome::Reply(additional.finish().into_target()), is_whole && fits)
     }
 }
 
-fn soa(zone: &Zone) -> Soa<&crate::zone::Wire> {
+fn soa(zone: &DnsZone) -> Soa<&crate::zone::WireName> {
     let second = Ttl::from_secs(1);
     Soa::new(&zone.server, &zone.mailbox, Serial(zone.serial), Ttl::from_secs(30), second, Ttl::from_secs(60), second)
 }
@@ -399,11 +407,11 @@ fn rotated<T: Copy>(list: &[T], rotation: usize) -> impl Iterator<Item = T> + '_
 
 /// Appends the addresses of the queried family.
 fn push(
-    answers: &mut Answers,
+    answers: &mut AnswerSection,
     name: &impl ToName,
     kind: Rtype,
     ttl: Ttl,
-    addresses: &Addresses,
+    addresses: &NameAddresses,
     rotation: usize,
 ) -> bool {
     match kind {
@@ -412,7 +420,7 @@ fn push(
     }
 }
 
-fn push_any(answers: &mut Answers, name: &impl ToName) -> bool {
+fn push_any(answers: &mut AnswerSection, name: &impl ToName) -> bool {
     let text = |text: &'static [u8]| CharStr::from_octets(text);
     match (text(b"RFC8482"), text(b"")) {
         (Ok(cpu), Ok(os)) => answers.push((name, Class::IN, TTL, Hinfo::new(cpu, os))).is_ok(),

@@ -11,11 +11,11 @@ use crate::catalogue::tests::{instance, report};
 use crate::zone::tests::zone;
 use crate::{is_answer, question, with_id};
 
-const UDP: QueryClient = over(Transport::Udp { ceiling: 1232 });
-const TCP: QueryClient = over(Transport::Tcp);
+const UDP: QueryClient = over(DnsTransport::Udp { ceiling: 1232 });
+const TCP: QueryClient = over(DnsTransport::Tcp);
 
 /// A container asks.
-const fn over(transport: Transport) -> QueryClient {
+const fn over(transport: DnsTransport) -> QueryClient {
     QueryClient { address: std::net::IpAddr::V4(std::net::Ipv4Addr::new(10, 42, 1, 4)), transport }
 }
 
@@ -38,7 +38,7 @@ fn query(name: &str, kind: Rtype, size: Option<u16>) -> Vec<u8> {
 
 fn reply(query: &[u8], query_client: QueryClient) -> Message<Vec<u8>> {
     match answer(&zone(), query, query_client, 0) {
-        Answered::Reply(bytes) | Answered::Denial(bytes) => Message::from_octets(bytes).unwrap(),
+        QueryOutcome::Reply(bytes) | QueryOutcome::Denial(bytes) => Message::from_octets(bytes).unwrap(),
         other => panic!("{other:?}"),
     }
 }
@@ -74,7 +74,7 @@ fn each_question_has_its_code_and_sections() {
         assert!(!message.header().tc(), "{name} {kind}");
     }
     for elsewhere in ["example.org.", "1.2.0.192.in-addr.arpa.", "."] {
-        assert_eq!(answer(&zone(), &query(elsewhere, Rtype::A, None), UDP, 0), Answered::Elsewhere);
+        assert_eq!(answer(&zone(), &query(elsewhere, Rtype::A, None), UDP, 0), QueryOutcome::Elsewhere);
     }
 }
 
@@ -86,7 +86,7 @@ fn targets_of_a_service_can_be_asked_for_below_the_same_domain() {
     let mut zone = zone();
     zone.set_services(Arc::new(catalogue), "h1", Some("dc1".to_owned()));
     let ask = |name: &str, kind: Rtype| match answer(&zone, &query(name, kind, None), UDP, 0) {
-        Answered::Reply(bytes) => Message::from_octets(bytes).unwrap(),
+        QueryOutcome::Reply(bytes) => Message::from_octets(bytes).unwrap(),
         other => panic!("{name}: {other:?}"),
     };
     for (name, below) in [
@@ -126,7 +126,7 @@ fn denials_are_what_another_host_may_know_better() {
         ("web.svc.overlay.internal.", Rtype::A, false),
     ] {
         let answered = answer(&zone, &query(name, kind, None), UDP, 0);
-        assert_eq!(matches!(answered, Answered::Denial(_)), is_denial, "{name} {kind}: {answered:?}");
+        assert_eq!(matches!(answered, QueryOutcome::Denial(_)), is_denial, "{name} {kind}: {answered:?}");
     }
 }
 
@@ -157,8 +157,8 @@ fn wrong_messages_have_their_codes_or_no_answer() {
     let good = query("web.ctr.overlay.internal.", Rtype::A, None);
     let mut response = good.clone();
     response[2] |= 0x80;
-    assert_eq!(answer(&zone(), &response, UDP, 0), Answered::Nothing);
-    assert_eq!(answer(&zone(), &good[..11], UDP, 0), Answered::Nothing);
+    assert_eq!(answer(&zone(), &response, UDP, 0), QueryOutcome::Nothing);
+    assert_eq!(answer(&zone(), &good[..11], UDP, 0), QueryOutcome::Nothing);
     let mut status = good.clone();
     status[2] |= 2 << 3;
     assert_eq!(reply(&status, UDP).header().rcode(), Rcode::NOTIMP);
@@ -185,10 +185,10 @@ fn answer_that_does_not_fit_is_cut_at_whole_records_and_says_so() {
     for (size, transport, records, truncated) in [
         (None, UDP, (512 - 43) / 16, true),
         (Some(4096), UDP, (1232 - 43 - 11) / 16, true),
-        (Some(4096), over(Transport::Udp { ceiling: 4096 }), 200, false),
+        (Some(4096), over(DnsTransport::Udp { ceiling: 4096 }), 200, false),
         (None, TCP, 200, false),
     ] {
-        let Answered::Reply(bytes) = answer(&zone, &query(name, Rtype::A, size), transport, 5) else { panic!() };
+        let QueryOutcome::Reply(bytes) = answer(&zone, &query(name, Rtype::A, size), transport, 5) else { panic!() };
         let message = Message::from_octets(bytes).unwrap();
         assert_eq!(usize::from(counts(&message).0), records, "{size:?} {transport:?}");
         assert_eq!(message.header().tc(), truncated);
@@ -225,7 +225,7 @@ proptest! {
         bytes.truncate(cut);
         bytes.extend(head);
         for transport in [UDP, TCP] {
-            if let Answered::Reply(reply) | Answered::Denial(reply) = answer(&zone(), &bytes, transport, 3) {
+            if let QueryOutcome::Reply(reply) | QueryOutcome::Denial(reply) = answer(&zone(), &bytes, transport, 3) {
                 let most = if transport == UDP { 1232 } else { MAX_TCP_BYTES };
                 prop_assert!(reply.len() <= most && reply.len() >= 12 && reply[2] & 0x80 != 0);
             }
@@ -244,7 +244,7 @@ fn question_that_points_into_the_header_is_not_passed_on() {
 }
 
 /// The network `Shop` has the addresses from `.64` on two hosts, and each runs a `db`.
-fn shop() -> Zone {
+fn shop() -> DnsZone {
     let mut zone = zone();
     for block in ["10.42.1.64/27", "10.42.2.64/27"] {
         zone.add_block(&"Shop".into(), block.parse().unwrap());
@@ -259,7 +259,7 @@ fn shop() -> Zone {
 /// The addresses in the shop's answer; `None` if the query is for another server.
 fn addresses(query: &[u8], client: &str) -> Option<String> {
     let query_client = QueryClient { address: client.parse().unwrap(), ..UDP };
-    let (Answered::Reply(bytes) | Answered::Denial(bytes)) = answer(&shop(), query, query_client, 0) else {
+    let (QueryOutcome::Reply(bytes) | QueryOutcome::Denial(bytes)) = answer(&shop(), query, query_client, 0) else {
         return None;
     };
     let message = Message::from_octets(bytes).unwrap();
@@ -302,8 +302,8 @@ fn private_site_hides_only_the_addresses_of_its_own_name() {
     let mut zone = zone();
     zone.add_private_site("*.example.com", Some(&["10.42.1.2".parse().unwrap()]));
     zone.add_private_site("www.example.com", None);
-    let answers = |zone: &Zone, name: &str, kind| match answer(zone, &query(name, kind, None), UDP, 0) {
-        Answered::Reply(bytes) => Some(Message::from_octets(bytes).unwrap().header_counts().ancount()),
+    let answers = |zone: &DnsZone, name: &str, kind| match answer(zone, &query(name, kind, None), UDP, 0) {
+        QueryOutcome::Reply(bytes) => Some(Message::from_octets(bytes).unwrap().header_counts().ancount()),
         _ => None,
     };
 

@@ -13,8 +13,11 @@ use overlay_wire::gossip::services::{HostZone, MAX_SKEW, TimedDefinition, takes_
 use overlay_wire::service::Instance;
 use serde::{Deserialize, Serialize};
 
-use crate::catalogue::{Catalogue, Cooldown, HostReport, Presence, StoredService};
-use crate::guard::{Guard, SavedGuard};
+use crate::catalogue::{Catalogue, HostPresence, HostPublication, StoredService, VipCooldown};
+use crate::guard::{IsolationGuard, SavedIsolationGuard};
+
+#[doc(hidden)]
+pub use crate::former_names::assembly::*;
 
 /// One host's records about services.
 #[derive(Clone, Debug, Default)]
@@ -50,7 +53,7 @@ pub struct MemberServices {
 
 /// Everything that a catalogue is made from.
 #[derive(Debug)]
-pub struct Input<'a> {
+pub struct CatalogueInput<'a> {
     /// This host.
     pub own: HostServices,
     /// Every other member.
@@ -67,21 +70,21 @@ pub struct Input<'a> {
 
 /// Builds each catalogue from the one before and from what the hosts publish now.
 #[derive(Debug, Default)]
-pub struct Assembler {
-    guard: Guard,
-    cooldown: Cooldown,
+pub struct CatalogueAssembler {
+    guard: IsolationGuard,
+    cooldown: VipCooldown,
     /// When to check again on definitions that are dated in the future.
     early_deadline: Option<Instant>,
 }
 
-/// The state of an [`Assembler`], with times that count from the moment of saving.
+/// The state of an [`CatalogueAssembler`], with times that count from the moment of saving.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SavedAssembler {
-    guard: SavedGuard,
+    guard: SavedIsolationGuard,
     cooldown: Vec<(String, Vec<IpAddr>, Duration)>,
 }
 
-impl Assembler {
+impl CatalogueAssembler {
     /// The state for a successor.
     #[must_use]
     pub fn save(&self, now: Instant) -> SavedAssembler {
@@ -92,15 +95,15 @@ impl Assembler {
     #[must_use]
     pub fn load(saved: SavedAssembler, now: Instant) -> Self {
         Self {
-            guard: Guard::load(saved.guard, now),
-            cooldown: Cooldown::load(saved.cooldown, now),
+            guard: IsolationGuard::load(saved.guard, now),
+            cooldown: VipCooldown::load(saved.cooldown, now),
             early_deadline: None,
         }
     }
 
     /// Builds the catalogue. Call it whenever the input changes, and at [`Self::poll_timeout`].
-    pub fn handle_input(&mut self, input: Input<'_>, now: Instant) -> Catalogue {
-        let Input { mut own, members, ranges, previous, stored, unix_ms } = input;
+    pub fn handle_input(&mut self, input: CatalogueInput<'_>, now: Instant) -> Catalogue {
+        let CatalogueInput { mut own, members, ranges, previous, stored, unix_ms } = input;
         if !own.may_define {
             own.definitions.clear();
             own.copies.clear();
@@ -110,12 +113,12 @@ impl Assembler {
         members.iter().filter(|member| member.has_left).for_each(|member| self.guard.handle_left(&member.host.name));
         let doubted = self.guard.handle_present(present.clone(), now);
         self.early_deadline = None;
-        let mut reports = vec![own.into_report(Presence::Here)];
+        let mut reports = vec![own.into_report(HostPresence::Here)];
         for MemberServices { mut host, .. } in members {
             let presence = match &*host.name {
-                name if present.contains(name) => Presence::Here,
-                name if doubted.contains(name) => Presence::Doubted,
-                _ => Presence::Gone,
+                name if present.contains(name) => HostPresence::Here,
+                name if doubted.contains(name) => HostPresence::Doubted,
+                _ => HostPresence::Gone,
             };
             self.remove_early(&mut host.definitions, unix_ms, now);
             reports.push(host.into_report(presence));
@@ -144,9 +147,9 @@ impl Assembler {
 }
 
 impl HostServices {
-    fn into_report(self, presence: Presence) -> HostReport {
+    fn into_report(self, presence: HostPresence) -> HostPublication {
         let Self { name, id, addresses, place, instances, definitions, copies, may_define: _ } = self;
-        HostReport { name, id, addresses, presence, place, instances, definitions, copies }
+        HostPublication { name, id, addresses, presence, place, instances, definitions, copies }
     }
 }
 
@@ -157,7 +160,7 @@ mod tests {
     use overlay_wire::service::Definition;
 
     use super::*;
-    use crate::catalogue::Author;
+    use crate::catalogue::ServiceAuthor;
 
     const NOW_MS: u64 = 1_000_000;
 
@@ -174,15 +177,16 @@ mod tests {
         MemberServices { host, is_reachable: true, has_left: false }
     }
 
-    fn input(own: HostServices, members: Vec<MemberServices>, previous: &Catalogue) -> Input<'_> {
-        Input { own, members, ranges: &[], previous, stored: BTreeMap::new(), unix_ms: NOW_MS }
+    fn input(own: HostServices, members: Vec<MemberServices>, previous: &Catalogue) -> CatalogueInput<'_> {
+        CatalogueInput { own, members, ranges: &[], previous, stored: BTreeMap::new(), unix_ms: NOW_MS }
     }
 
     #[test]
     fn definition_from_the_future_counts_when_its_time_has_come() {
-        let (mut assembler, empty, now) = (Assembler::default(), Catalogue::default(), Instant::now());
+        let (mut assembler, empty, now) = (CatalogueAssembler::default(), Catalogue::default(), Instant::now());
         let mut assemble = |unix_ms| {
-            let input = Input { unix_ms, ..input(host("a"), vec![up(defining("b", NOW_MS + 200_000))], &empty) };
+            let input =
+                CatalogueInput { unix_ms, ..input(host("a"), vec![up(defining("b", NOW_MS + 200_000))], &empty) };
             let count = assembler.handle_input(input, now).services.len();
             (count, assembler.poll_timeout().map(|deadline| (deadline - now).as_secs()))
         };
@@ -195,14 +199,14 @@ mod tests {
     fn own_definition_counts_at_once_but_only_with_the_right() {
         for (may_define, count) in [(true, 1), (false, 0)] {
             let (own, empty) = (HostServices { may_define, ..defining("a", NOW_MS + 200_000) }, Catalogue::default());
-            let catalogue = Assembler::default().handle_input(input(own, Vec::new(), &empty), Instant::now());
+            let catalogue = CatalogueAssembler::default().handle_input(input(own, Vec::new(), &empty), Instant::now());
             assert_eq!(catalogue.services.len(), count);
         }
     }
 
     #[test]
     fn members_that_vanish_together_are_doubted_for_a_minute_unless_they_left() {
-        let (mut assembler, empty, start) = (Assembler::default(), Catalogue::default(), Instant::now());
+        let (mut assembler, empty, start) = (CatalogueAssembler::default(), Catalogue::default(), Instant::now());
         let mut presence = |is_reachable: bool, now| {
             let member =
                 |name| MemberServices { host: host(name), is_reachable, has_left: !is_reachable && name == "f" };
@@ -211,23 +215,26 @@ mod tests {
             (["a", "b", "f"].map(|name| catalogue.nodes[name].presence), assembler.poll_timeout())
         };
         let end = start + Duration::from_secs(60);
-        assert_eq!(presence(true, start), ([Presence::Here; 3], None));
-        assert_eq!(presence(false, start), ([Presence::Here, Presence::Doubted, Presence::Gone], Some(end)));
-        assert_eq!(presence(false, end), ([Presence::Here, Presence::Gone, Presence::Gone], None));
+        assert_eq!(presence(true, start), ([HostPresence::Here; 3], None));
+        assert_eq!(
+            presence(false, start),
+            ([HostPresence::Here, HostPresence::Doubted, HostPresence::Gone], Some(end))
+        );
+        assert_eq!(presence(false, end), ([HostPresence::Here, HostPresence::Gone, HostPresence::Gone], None));
     }
 
     #[test]
     fn stored_definition_is_in_force_and_a_differing_report_is_its_rival() {
         let definition = Definition { connect_retries: 7, ..Definition::default() };
-        let author = Author { node: "gone".into(), at_ms: NOW_MS };
+        let author = ServiceAuthor { node: "gone".into(), at_ms: NOW_MS };
         let stored = StoredService { definition: Some(definition.clone()), author: author.clone(), rivals: Vec::new() };
         let empty = Catalogue::default();
         let mut input = input(host("a"), vec![up(defining("b", 5))], &empty);
         input.stored.insert("web".to_owned(), stored);
 
-        let web = &Assembler::default().handle_input(input, Instant::now()).services["web"];
+        let web = &CatalogueAssembler::default().handle_input(input, Instant::now()).services["web"];
         assert_eq!(web.definition, definition);
         assert_eq!(web.author, Some(author));
-        assert_eq!(web.rivals, [Author { node: "b".into(), at_ms: 5 }]);
+        assert_eq!(web.rivals, [ServiceAuthor { node: "b".into(), at_ms: 5 }]);
     }
 }

@@ -16,14 +16,17 @@ mod distance;
 mod versions;
 mod vip;
 
-pub use distance::Distance;
+pub use distance::HostDistance;
 pub use versions::StoredService;
-pub(crate) use vip::Cooldown;
+pub(crate) use vip::VipCooldown;
 pub use vip::virtual_addresses;
+
+#[doc(hidden)]
+pub use crate::former_names::catalogue::*;
 
 /// Whether a host is reachable, as this host sees it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum Presence {
+pub enum HostPresence {
     /// It answers.
     Here,
     /// It does not answer, but so many others vanished with it that this host may be the one that is cut off.
@@ -34,7 +37,7 @@ pub enum Presence {
 
 /// The data that one host publishes.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct HostReport {
+pub struct HostPublication {
     /// The host's name.
     pub name: Arc<str>,
     /// Its identity, as text.
@@ -42,7 +45,7 @@ pub struct HostReport {
     /// Its own addresses in the overlay.
     pub addresses: Vec<IpAddr>,
     /// Whether it is reachable.
-    pub presence: Presence,
+    pub presence: HostPresence,
     /// Its location.
     pub place: HostZone,
     /// Its instances, limited to addresses that it has permission to publish.
@@ -55,7 +58,7 @@ pub struct HostReport {
 
 /// A host.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Node {
+pub struct CatalogueNode {
     /// Its name.
     pub name: Arc<str>,
     /// Its identity, as text.
@@ -63,7 +66,7 @@ pub struct Node {
     /// Its own addresses in the overlay.
     pub addresses: Vec<IpAddr>,
     /// Whether it is reachable.
-    pub presence: Presence,
+    pub presence: HostPresence,
     /// Its location.
     pub place: HostZone,
 }
@@ -73,20 +76,20 @@ pub const CAUSE_CHECK: &str = "_service_cause:";
 
 /// An instance and its host.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Member {
+pub struct ServiceMember {
     /// The host's name.
     pub node: Arc<str>,
     /// The instance as its host publishes it.
     pub instance: Instance,
     /// Whether its host is reachable.
-    pub presence: Presence,
+    pub presence: HostPresence,
 }
 
-impl Member {
+impl ServiceMember {
     /// Its health, as this host sees it.
     #[must_use]
     pub fn health(&self) -> Health {
-        if self.presence == Presence::Gone { Health::Critical } else { self.instance.health }
+        if self.presence == HostPresence::Gone { Health::Critical } else { self.instance.health }
     }
 
     /// Whether it may get new connections.
@@ -99,7 +102,7 @@ impl Member {
     #[must_use]
     pub fn cause(&self) -> Option<&str> {
         let check = self.instance.checks.iter().find(|check| check.id.starts_with(CAUSE_CHECK))?;
-        (self.presence != Presence::Gone).then_some(check.name.as_str())
+        (self.presence != HostPresence::Gone).then_some(check.name.as_str())
     }
 
     /// Whether it has not been taken out of service, regardless of its health.
@@ -110,7 +113,7 @@ impl Member {
 
 /// The author of a service's definition.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Author {
+pub struct ServiceAuthor {
     /// The host's name.
     pub node: Arc<str>,
     /// When, Unix time in milliseconds.
@@ -119,24 +122,24 @@ pub struct Author {
 
 /// A service.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Service {
+pub struct CatalogueService {
     /// Its name.
     pub name: Arc<str>,
     /// The newest definition, or one derived from its instances.
     pub definition: Definition,
     /// The author of its definition; `None` if it has only instances.
-    pub author: Option<Author>,
+    pub author: Option<ServiceAuthor>,
     /// Hosts with a conflicting definition that lost, newest first.
-    pub rivals: Vec<Author>,
+    pub rivals: Vec<ServiceAuthor>,
     /// Its own addresses, at most one of each family.
     pub vips: Vec<IpAddr>,
     /// Its ports.
     pub ports: Vec<ServicePort>,
     /// Its instances, by host and id.
-    pub members: Vec<Member>,
+    pub members: Vec<ServiceMember>,
 }
 
-impl Service {
+impl CatalogueService {
     /// The port of an instance that one of the service's ports maps to.
     #[must_use]
     pub fn target(&self, port: &ServicePort, instance: &Instance) -> Option<u16> {
@@ -151,12 +154,12 @@ impl Service {
 
     /// Instances that may get new connections. If too few are healthy, this is every instance that a host still answers
     /// for, except those taken out of service.
-    pub fn usable(&self) -> impl Iterator<Item = &Member> {
+    pub fn usable(&self) -> impl Iterator<Item = &ServiceMember> {
         let offered = self.members.iter().filter(|member| member.is_offered());
         let healthy = offered.clone().filter(|member| member.is_usable()).count();
         let threshold = usize::from(self.definition.panic_threshold);
         let panics = healthy * 100 < offered.clone().count() * threshold;
-        offered.filter(move |member| member.is_usable() || panics && member.presence != Presence::Gone)
+        offered.filter(move |member| member.is_usable() || panics && member.presence != HostPresence::Gone)
     }
 }
 
@@ -164,14 +167,14 @@ impl Service {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Catalogue {
     /// Hosts by name.
-    pub nodes: BTreeMap<Arc<str>, Arc<Node>>,
+    pub nodes: BTreeMap<Arc<str>, Arc<CatalogueNode>>,
     /// Services by name.
-    pub services: BTreeMap<Arc<str>, Arc<Service>>,
+    pub services: BTreeMap<Arc<str>, Arc<CatalogueService>>,
     /// When each service was removed, Unix time in milliseconds; only for removals that are active.
     pub removed: BTreeMap<Arc<str>, u64>,
     /// How far each host is by measurement, while a service prefers near instances.
-    pub distances: BTreeMap<Arc<str>, Distance>,
-    /// The instances whose [timers](crate::lifecycle::Timers) have run out, by host and id.
+    pub distances: BTreeMap<Arc<str>, HostDistance>,
+    /// The instances whose [timers](crate::lifecycle::InstanceTimers) have run out, by host and id.
     pub expired: BTreeSet<(Arc<str>, String)>,
     /// On a Kubernetes node, the prefixes of the members that are down or have no data path.
     pub down_prefixes: Vec<Prefix>,
@@ -181,7 +184,7 @@ impl Catalogue {
     /// Merges what the hosts publish. Virtual addresses come from `ranges`; anything unchanged since `before` is
     /// shared.
     #[must_use]
-    pub fn new(reports: &[HostReport], ranges: &[Prefix], before: &Self) -> Self {
+    pub fn new(reports: &[HostPublication], ranges: &[Prefix], before: &Self) -> Self {
         Self::merge(reports, BTreeMap::new(), ranges, before, |_| BTreeSet::new())
     }
 
@@ -189,11 +192,11 @@ impl Catalogue {
     /// cooldown.
     #[must_use]
     pub(crate) fn following(
-        reports: &[HostReport],
+        reports: &[HostPublication],
         stored: BTreeMap<String, StoredService>,
         ranges: &[Prefix],
         before: &Self,
-        cooldown: &mut Cooldown,
+        cooldown: &mut VipCooldown,
         now: Instant,
     ) -> Self {
         Self::merge(reports, stored, ranges, before, |services| {
@@ -202,35 +205,39 @@ impl Catalogue {
     }
 
     fn merge(
-        reports: &[HostReport],
+        reports: &[HostPublication],
         stored: BTreeMap<String, StoredService>,
         ranges: &[Prefix],
         before: &Self,
-        cooldown: impl FnOnce(&BTreeMap<Arc<str>, Service>) -> BTreeSet<IpAddr>,
+        cooldown: impl FnOnce(&BTreeMap<Arc<str>, CatalogueService>) -> BTreeSet<IpAddr>,
     ) -> Self {
         let mut nodes = BTreeMap::new();
-        let mut members: BTreeMap<&str, Vec<Member>> = BTreeMap::new();
+        let mut members: BTreeMap<&str, Vec<ServiceMember>> = BTreeMap::new();
         for report in reports {
-            let HostReport { name, id, addresses, presence, place, .. } = report.clone();
-            let node = Node { name, id, addresses, presence, place };
+            let HostPublication { name, id, addresses, presence, place, .. } = report.clone();
+            let node = CatalogueNode { name, id, addresses, presence, place };
             nodes.insert(Arc::clone(&report.name), shared(before.nodes.get(&report.name), node));
             for said in &report.instances {
                 let (node, instance) = (Arc::clone(&report.name), said.clone());
-                members.entry(&said.service).or_default().push(Member { node, instance, presence: report.presence });
+                members.entry(&said.service).or_default().push(ServiceMember {
+                    node,
+                    instance,
+                    presence: report.presence,
+                });
             }
         }
-        let mut services: BTreeMap<Arc<str>, Service> = BTreeMap::new();
+        let mut services: BTreeMap<Arc<str>, CatalogueService> = BTreeMap::new();
         let mut removed = BTreeMap::new();
         for (name, StoredService { definition, author, rivals }) in versions::with_reported(stored, reports) {
             let Some(definition) = definition else {
                 removed.insert(name.into(), author.at_ms);
                 continue;
             };
-            let service = Service::new(&name, definition, Some(author), rivals, members.remove(name.as_str()));
+            let service = CatalogueService::new(&name, definition, Some(author), rivals, members.remove(name.as_str()));
             services.insert(Arc::clone(&service.name), service);
         }
         for (name, members) in members {
-            let service = Service::new(name, Definition::default(), None, Vec::new(), Some(members));
+            let service = CatalogueService::new(name, Definition::default(), None, Vec::new(), Some(members));
             services.insert(Arc::clone(&service.name), service);
         }
         let cooldown = cooldown(&services);
@@ -251,7 +258,7 @@ impl Catalogue {
 
     /// The instances that listen at an address.
     #[must_use]
-    pub fn members_at(&self, address: IpAddr) -> Vec<(&Arc<Service>, &Member)> {
+    pub fn members_at(&self, address: IpAddr) -> Vec<(&Arc<CatalogueService>, &ServiceMember)> {
         let all =
             self.services.values().flat_map(|service| service.members.iter().map(move |member| (service, member)));
         all.filter(|(_, member)| member.instance.address == address).collect()
@@ -264,19 +271,19 @@ fn shared<T: PartialEq>(before: Option<&Arc<T>>, now: T) -> Arc<T> {
 }
 
 /// The ports of these instances, each with whether it is UDP.
-fn instance_ports(members: &[Member]) -> BTreeSet<(u16, bool)> {
+fn instance_ports(members: &[ServiceMember]) -> BTreeSet<(u16, bool)> {
     let is_udp = |instance: &Instance| instance.meta.get(UDP_META.0).is_some_and(|value| value == UDP_META.1);
     let all = members.iter().map(|member| (member.instance.port, is_udp(&member.instance)));
     all.filter(|(port, _)| *port != 0).collect()
 }
 
-impl Service {
+impl CatalogueService {
     fn new(
         name: &str,
         definition: Definition,
-        author: Option<Author>,
-        rivals: Vec<Author>,
-        members: Option<Vec<Member>>,
+        author: Option<ServiceAuthor>,
+        rivals: Vec<ServiceAuthor>,
+        members: Option<Vec<ServiceMember>>,
     ) -> Self {
         let mut members = members.unwrap_or_default();
         members.sort_by(|a, b| (&a.node, &a.instance.id).cmp(&(&b.node, &b.instance.id)));
@@ -326,12 +333,12 @@ pub(crate) mod tests {
         Instance { health, id: format!("{service}-{address}"), ..registration.complete().unwrap().instance(|_| health) }
     }
 
-    pub(crate) fn report(name: &str, instances: Vec<Instance>) -> HostReport {
-        HostReport {
+    pub(crate) fn report(name: &str, instances: Vec<Instance>) -> HostPublication {
+        HostPublication {
             name: name.into(),
             id: format!("id-{name}").into(),
             addresses: Vec::new(),
-            presence: Presence::Here,
+            presence: HostPresence::Here,
             place: HostZone::default(),
             instances,
             definitions: BTreeMap::new(),
@@ -339,7 +346,7 @@ pub(crate) mod tests {
         }
     }
 
-    fn with_definition(mut report: HostReport, at_ms: u64, service: &str, ports: &[&str]) -> HostReport {
+    fn with_definition(mut report: HostPublication, at_ms: u64, service: &str, ports: &[&str]) -> HostPublication {
         let ports = ports.iter().map(|port| port.parse().unwrap()).collect();
         let definition = Some(Definition { ports, ..Definition::default() });
         report.definitions.insert(service.to_owned(), TimedDefinition { at_ms, definition });
@@ -393,15 +400,15 @@ pub(crate) mod tests {
     fn failed_host_hides_its_instances_and_keeps_them() {
         let up = report("a", vec![instance("web", "10.42.1.4", 80, Health::Passing)]);
         let mut down = report("b", vec![instance("web", "10.42.2.4", 80, Health::Passing)]);
-        let usable = |reports: &[HostReport]| {
+        let usable = |reports: &[HostPublication]| {
             let catalogue = Catalogue::new(reports, &ranges(), &Catalogue::default());
             let web = &catalogue.services["web"];
             (web.members.len(), web.usable().count())
         };
         assert_eq!(usable(&[up.clone(), down.clone()]), (2, 2));
-        down.presence = Presence::Doubted;
+        down.presence = HostPresence::Doubted;
         assert_eq!(usable(&[up.clone(), down.clone()]), (2, 2));
-        down.presence = Presence::Gone;
+        down.presence = HostPresence::Gone;
         assert_eq!(usable(&[up, down]), (2, 1));
     }
 
@@ -411,7 +418,7 @@ pub(crate) mod tests {
         a.instances.push(instance("web", "10.42.1.5", 80, Health::Passing));
         a.instances.push(instance("web", "10.42.1.6", 80, Health::Critical));
         let mut b = report("b", vec![instance("web", "10.42.2.4", 80, Health::Passing)]);
-        b.presence = Presence::Gone;
+        b.presence = HostPresence::Gone;
         for (panic_threshold, usable) in [(0, 1), (25, 1), (26, 3)] {
             let definition = Some(Definition { panic_threshold, ..Definition::default() });
             a.definitions.insert("web".into(), TimedDefinition { at_ms: 1, definition });
@@ -451,7 +458,7 @@ pub(crate) mod tests {
         let mut a = report("a", vec![instance("web", "10.42.1.4", 8080, Health::Passing)]);
         a.instances.push(instance("web", "10.42.1.5", 0, Health::Passing));
         a.instances.push(instance("web", "10.42.1.6", 9090, Health::Passing));
-        let targets = |report: &HostReport, port: usize| {
+        let targets = |report: &HostPublication, port: usize| {
             let catalogue = Catalogue::new(std::slice::from_ref(report), &ranges(), &Catalogue::default());
             let web = &catalogue.services["web"];
             web.members.iter().map(|member| web.target(&web.ports[port], &member.instance)).collect::<Vec<_>>()

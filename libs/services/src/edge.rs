@@ -7,9 +7,9 @@ mod announcer;
 mod legacy_store;
 mod plan;
 
-pub use announcer::{Announcer, AnnouncerStatus, Candidacy};
-pub use legacy_store::{Book, DefinitionKey};
-pub use plan::{Candidate, Placement, plan};
+pub use announcer::{AddressCandidacy, AnnouncerStatus, EdgeAnnouncer};
+pub use legacy_store::{DefinitionKey, LegacyEdgeStore};
+pub use plan::{EdgeCandidate, EdgePlacement, plan};
 
 #[doc(hidden)]
 pub use crate::former_names::edge::*;

@@ -13,10 +13,13 @@ use std::collections::BTreeMap;
 use overlay_wire::service::{CheckSpec, Health, Instance, Probe, Registration, Span, SpecError, is_service_name};
 use serde_json::{Value, json};
 
-use crate::catalogue::{Catalogue, Member, Service};
+use crate::catalogue::{Catalogue, CatalogueService, ServiceMember};
 use crate::registrant::Registrant;
 
 pub use details::secure_port;
+
+#[doc(hidden)]
+pub use crate::former_names::eureka::*;
 
 /// The default time allowed between heartbeats.
 const LEASE: Span = Span::from_secs(90);
@@ -25,14 +28,14 @@ const MIN_DEREGISTER_AFTER: Span = Span::from_secs(60);
 
 /// One instance of one application.
 #[derive(Clone, Copy, Debug)]
-pub struct Found<'a> {
-    service: &'a Service,
-    member: &'a Member,
+pub struct EurekaInstance<'a> {
+    service: &'a CatalogueService,
+    member: &'a ServiceMember,
 }
 
 /// Which of an instance's virtual host names is asked for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Vip {
+pub enum VipKind {
     /// `vipAddress`.
     Plain,
     /// `secureVipAddress`.
@@ -53,18 +56,18 @@ pub fn service_name(app: &str) -> String {
 
 /// Every instance with a port, of one application or of all.
 #[must_use]
-pub fn instances<'a>(catalogue: &'a Catalogue, app: Option<&str>) -> Vec<Found<'a>> {
+pub fn instances<'a>(catalogue: &'a Catalogue, app: Option<&str>) -> Vec<EurekaInstance<'a>> {
     let name = app.map(service_name);
     let services = catalogue.services.values();
     let services = services.filter(|service| name.as_deref().is_none_or(|name| *service.name == *name));
-    services.flat_map(|service| service.members.iter().map(move |member| Found { service, member })).collect()
+    services.flat_map(|service| service.members.iter().map(move |member| EurekaInstance { service, member })).collect()
 }
 
 /// Every instance with a virtual host name. An instance may have several, separated by commas.
 #[must_use]
-pub fn at_vip<'a>(catalogue: &'a Catalogue, kind: Vip, name: &str) -> Vec<Found<'a>> {
+pub fn at_vip<'a>(catalogue: &'a Catalogue, kind: VipKind, name: &str) -> Vec<EurekaInstance<'a>> {
     let [plain, secure] = details::VIPS;
-    let field = if kind == Vip::Plain { plain } else { secure };
+    let field = if kind == VipKind::Plain { plain } else { secure };
     let mut all = instances(catalogue, None);
     all.retain(|it| {
         details::vip(&it.member.instance, field).split(',').any(|vip| vip.trim().eq_ignore_ascii_case(name))
@@ -78,7 +81,7 @@ pub fn is_metadata_key(key: &str) -> bool {
     !key.starts_with('@') && !details::is_detail(key)
 }
 
-impl Found<'_> {
+impl EurekaInstance<'_> {
     /// Its id.
     #[must_use]
     pub fn id(&self) -> &str {
@@ -104,7 +107,7 @@ impl Found<'_> {
 }
 
 /// How many instances are in each status, as clients count them.
-fn sum(found: &[Found<'_>]) -> String {
+fn sum(found: &[EurekaInstance<'_>]) -> String {
     let mut counts = BTreeMap::new();
     for it in found {
         *counts.entry(it.status()).or_insert(0) += 1;
@@ -114,7 +117,7 @@ fn sum(found: &[Found<'_>]) -> String {
 
 /// Applications as XML.
 #[must_use]
-pub fn apps_xml(found: &[Found<'_>]) -> String {
+pub fn apps_xml(found: &[EurekaInstance<'_>]) -> String {
     let sum = sum(found);
     let mut text = format!("<applications><versions__delta>1</versions__delta><apps__hashcode>{sum}</apps__hashcode>");
     for app in found.chunk_by(|a, b| a.service.name == b.service.name) {
@@ -125,7 +128,7 @@ pub fn apps_xml(found: &[Found<'_>]) -> String {
 
 /// One application as XML.
 #[must_use]
-pub fn app_xml(found: &[Found<'_>]) -> String {
+pub fn app_xml(found: &[EurekaInstance<'_>]) -> String {
     let name = found.first().map(|it| it.service.name.to_ascii_uppercase()).unwrap_or_default();
     let all: String = found.iter().map(instance_xml).collect();
     format!("<application><name>{name}</name>{all}</application>")
@@ -133,7 +136,7 @@ pub fn app_xml(found: &[Found<'_>]) -> String {
 
 /// One instance as XML.
 #[must_use]
-pub fn instance_xml(found: &Found<'_>) -> String {
+pub fn instance_xml(found: &EurekaInstance<'_>) -> String {
     let instance @ Instance { id, address, .. } = &found.member.instance;
     let (app, status) = (&found.service.name, found.status());
     let [(port, is_plain), (secure_port, is_secure)] = details::ports(instance, found.port());
@@ -176,7 +179,7 @@ fn escaped(text: &str) -> String {
 
 /// Applications as JSON.
 #[must_use]
-pub fn apps_json(found: &[Found<'_>]) -> Value {
+pub fn apps_json(found: &[EurekaInstance<'_>]) -> Value {
     let apps: Vec<Value> = found
         .chunk_by(|a, b| a.service.name == b.service.name)
         .map(|app| app_json(app)["application"].take())
@@ -186,7 +189,7 @@ pub fn apps_json(found: &[Found<'_>]) -> Value {
 
 /// One application as JSON.
 #[must_use]
-pub fn app_json(found: &[Found<'_>]) -> Value {
+pub fn app_json(found: &[EurekaInstance<'_>]) -> Value {
     let name = found.first().map(|it| it.service.name.to_ascii_uppercase()).unwrap_or_default();
     let all: Vec<Value> = found.iter().map(|it| instance_json(it)["instance"].take()).collect();
     json!({ "application": { "name": name, "instance": all } })
@@ -194,7 +197,7 @@ pub fn app_json(found: &[Found<'_>]) -> Value {
 
 /// One instance as JSON.
 #[must_use]
-pub fn instance_json(found: &Found<'_>) -> Value {
+pub fn instance_json(found: &EurekaInstance<'_>) -> Value {
     let instance @ Instance { id, address, .. } = &found.member.instance;
     let [port, secure_port] = details::ports(instance, found.port())
         .map(|(port, is_enabled)| json!({ "$": port, "@enabled": is_enabled.to_string() }));

@@ -5,9 +5,9 @@ use domain::base::name::ToLabelIter as _;
 
 /// A question as it is compared: name in lower case, type and class, in wire form.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct Question(Vec<u8>);
+pub struct DnsQuestion(Vec<u8>);
 
-impl Question {
+impl DnsQuestion {
     /// Whether the name is a single label.
     #[must_use]
     pub fn is_bare(&self) -> bool {
@@ -84,7 +84,7 @@ const POINTER: u8 = 0xc0;
 /// The id and the question of a query or answer with exactly one question. The name must be uncompressed: a pointer
 /// could only refer to the header, which changes in transit.
 #[must_use]
-pub fn question(bytes: &[u8]) -> Option<(u16, Question)> {
+pub fn question(bytes: &[u8]) -> Option<(u16, DnsQuestion)> {
     if !is_spelled_out(bytes.get(HEADER_BYTES..)?) {
         return None;
     }
@@ -97,7 +97,7 @@ pub fn question(bytes: &[u8]) -> Option<(u16, Question)> {
     }
     text.extend(question.qtype().to_int().to_be_bytes());
     text.extend(question.qclass().to_int().to_be_bytes());
-    Some((message.header().id(), Question(text)))
+    Some((message.header().id(), DnsQuestion(text)))
 }
 
 /// Whether a name that begins here has no pointer.
@@ -114,7 +114,7 @@ fn is_spelled_out(mut rest: &[u8]) -> bool {
 
 /// Whether these bytes answer a question that was asked under an id.
 #[must_use]
-pub fn is_answer(bytes: &[u8], id: u16, asked: &Question) -> bool {
+pub fn is_answer(bytes: &[u8], id: u16, asked: &DnsQuestion) -> bool {
     let is_response = Message::from_slice(bytes).is_ok_and(|message| message.header().qr());
     is_response && question(bytes).is_some_and(|(found, question)| found == id && question == *asked)
 }

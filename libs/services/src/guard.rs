@@ -13,7 +13,7 @@ const DOUBT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Remembers which peers were reachable.
 #[derive(Debug, Default)]
-pub(crate) struct Guard {
+pub(crate) struct IsolationGuard {
     here: BTreeSet<String>,
     /// Peers that vanished recently, and when.
     lost: Vec<(String, Instant)>,
@@ -22,16 +22,16 @@ pub(crate) struct Guard {
 }
 
 /// The peers that have vanished with the time since, and those in doubt with the time that is left.
-pub(crate) type SavedGuard = [Vec<(String, Duration)>; 2];
+pub(crate) type SavedIsolationGuard = [Vec<(String, Duration)>; 2];
 
-impl Guard {
-    pub(crate) fn save(&self, now: Instant) -> SavedGuard {
+impl IsolationGuard {
+    pub(crate) fn save(&self, now: Instant) -> SavedIsolationGuard {
         let lost = self.lost.iter().map(|(name, at)| (name.clone(), now.saturating_duration_since(*at)));
         let doubted = self.doubted.iter().map(|(name, until)| (name.clone(), until.saturating_duration_since(now)));
         [lost.collect(), doubted.collect()]
     }
 
-    pub(crate) fn load([lost, doubted]: SavedGuard, now: Instant) -> Self {
+    pub(crate) fn load([lost, doubted]: SavedIsolationGuard, now: Instant) -> Self {
         let lost = lost.into_iter().filter_map(|(name, age)| Some((name, now.checked_sub(age)?))).collect();
         let doubted = doubted.into_iter().map(|(name, left)| (name, now + left.min(DOUBT_TIMEOUT))).collect();
         Self { here: BTreeSet::new(), lost, doubted }
@@ -80,7 +80,7 @@ mod tests {
     fn most_at_once_are_doubted_for_a_minute_and_one_alone_is_not() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
-        let mut guard = Guard::default();
+        let mut guard = IsolationGuard::default();
         assert!(guard.handle_present(names(0..5), start).is_empty());
         assert!(guard.handle_present(names(0..4), at(1)).is_empty());
         assert!(guard.handle_present(names(0..3), at(2)).is_empty());
@@ -96,7 +96,7 @@ mod tests {
     fn one_that_goes_after_all_came_back_is_not_doubted() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
-        let mut guard = Guard::default();
+        let mut guard = IsolationGuard::default();
         guard.handle_present(names(0..5), start);
         assert_eq!(guard.handle_present(names(0..0), at(1)), names(0..5));
         assert!(guard.handle_present(names(0..5), at(3)).is_empty());
@@ -108,7 +108,7 @@ mod tests {
     fn second_isolation_has_a_minute_of_its_own_and_one_that_stays_away_has_not() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
-        let mut guard = Guard::default();
+        let mut guard = IsolationGuard::default();
         guard.handle_present(names(0..6), start);
         assert_eq!(guard.handle_present(names(0..0), at(1)), names(0..6));
         // One stays away, and another leaves alone.
@@ -125,7 +125,7 @@ mod tests {
     #[test]
     fn who_said_that_it_leaves_is_not_doubted() {
         let start = Instant::now();
-        let mut guard = Guard::default();
+        let mut guard = IsolationGuard::default();
         guard.handle_present(names(0..5), start);
         guard.handle_left("h4");
         assert_eq!(guard.handle_present(names(0..0), start), names(0..4));
@@ -136,7 +136,7 @@ mod tests {
     #[test]
     fn few_peers_tell_nothing() {
         let start = Instant::now();
-        let mut guard = Guard::default();
+        let mut guard = IsolationGuard::default();
         guard.handle_present(names(0..3), start);
         assert!(guard.handle_present(names(0..0), start).is_empty());
     }

@@ -5,6 +5,9 @@ use std::time::{Duration, Instant};
 
 use overlay_wire::service::{CheckSpec, Health, Probe};
 
+#[doc(hidden)]
+pub use crate::former_names::health::*;
+
 /// The most status changes within [`FLAP_WINDOW`] before a check is held critical.
 const MAX_CHANGES: usize = 6;
 /// The time in which changes are counted.
@@ -18,7 +21,7 @@ pub const MAX_OUTPUT_BYTES: usize = 4096;
 
 /// The effect of a result.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Change {
+pub enum HealthChange {
     /// Nothing that others need to know.
     None,
     /// The status changed.
@@ -113,7 +116,7 @@ impl CheckState {
     }
 
     /// Handles the result of a run, or a reported status.
-    pub fn handle_result(&mut self, result: Health, mut output: String, now: Instant) -> Change {
+    pub fn handle_result(&mut self, result: Health, mut output: String, now: Instant) -> HealthChange {
         let end = (0..=MAX_OUTPUT_BYTES.min(output.len())).rev().find(|end| output.is_char_boundary(*end));
         output.truncate(end.unwrap_or(0));
         self.output = output;
@@ -130,17 +133,17 @@ impl CheckState {
         self.has_result = true;
         if result == self.health {
             self.streak = 0;
-            return Change::None;
+            return HealthChange::None;
         }
         self.streak = self.streak.saturating_add(1);
         if self.streak < needed {
-            return Change::None;
+            return HealthChange::None;
         }
         self.transition(result, now)
     }
 
     /// Handles an expired TTL, or the end of the time for which a flapping check is held critical.
-    pub fn handle_timeout(&mut self, now: Instant) -> Change {
+    pub fn handle_timeout(&mut self, now: Instant) -> HealthChange {
         if self.damped_until.is_some_and(|until| until <= now) {
             self.forget_old_changes(now);
             if self.changes.len() > MAX_CHANGES {
@@ -149,7 +152,7 @@ impl CheckState {
             self.damped_until = None;
             self.damping = FIRST_DAMPING;
             if self.health != Health::Critical {
-                return Change::Turned(self.health);
+                return HealthChange::Turned(self.health);
             }
         }
         if self.expires.is_some_and(|expires| expires <= now) && self.health != Health::Critical {
@@ -157,7 +160,7 @@ impl CheckState {
             "no heartbeat before the TTL expired".clone_into(&mut self.output);
             return self.transition(Health::Critical, now);
         }
-        Change::None
+        HealthChange::None
     }
 
     /// When [`Self::handle_timeout`] has something to do.
@@ -167,23 +170,23 @@ impl CheckState {
         expires.into_iter().chain(self.damped_until).min()
     }
 
-    fn transition(&mut self, to: Health, now: Instant) -> Change {
+    fn transition(&mut self, to: Health, now: Instant) -> HealthChange {
         (self.health, self.streak) = (to, 0);
         self.critical_since = if to == Health::Critical { self.critical_since.or(Some(now)) } else { None };
         self.forget_old_changes(now);
         self.changes.push_back(now);
         if self.damped_until.is_some() {
-            return Change::None;
+            return HealthChange::None;
         }
-        if self.changes.len() > MAX_CHANGES { self.damp(now) } else { Change::Turned(to) }
+        if self.changes.len() > MAX_CHANGES { self.damp(now) } else { HealthChange::Turned(to) }
     }
 
     /// Holds the check critical, doubling the time for as long as it keeps flapping.
-    fn damp(&mut self, now: Instant) -> Change {
+    fn damp(&mut self, now: Instant) -> HealthChange {
         let damping = self.damping;
         self.damping = (damping * 2).min(MAX_DAMPING);
         self.damped_until = Some(now + damping);
-        Change::Flapping(damping)
+        HealthChange::Flapping(damping)
     }
 
     fn forget_old_changes(&mut self, now: Instant) {
@@ -235,7 +238,8 @@ mod tests {
             let now = start + SECOND * second;
             state.handle_timeout(now);
             let result = if second % 2 == 0 { Health::Passing } else { Health::Critical };
-            flapped += usize::from(matches!(state.handle_result(result, String::new(), now), Change::Flapping(_)));
+            flapped +=
+                usize::from(matches!(state.handle_result(result, String::new(), now), HealthChange::Flapping(_)));
             seen += usize::from(state.health() != before);
             before = state.health();
         }
@@ -253,14 +257,14 @@ mod tests {
         let spec = CheckSpec::new(Probe::Ttl(Span::from_secs(10)));
         let start = Instant::now();
         let mut state = CheckState::new(&spec, start);
-        assert_eq!(state.handle_result(Health::Passing, "ok".into(), start), Change::Turned(Health::Passing));
+        assert_eq!(state.handle_result(Health::Passing, "ok".into(), start), HealthChange::Turned(Health::Passing));
         let later = start + SECOND * 6;
-        assert_eq!(state.handle_timeout(later), Change::None);
+        assert_eq!(state.handle_timeout(later), HealthChange::None);
         let mut again = CheckState::new(&spec, later);
         again.resume(state.health(), state.output().to_owned(), state.left(later), later);
         assert_eq!((again.health(), again.left(later)), (Health::Passing, SECOND * 4));
         assert_eq!(again.poll_timeout(), Some(start + SECOND * 10));
-        assert_eq!(again.handle_timeout(start + SECOND * 10), Change::Turned(Health::Critical));
+        assert_eq!(again.handle_timeout(start + SECOND * 10), HealthChange::Turned(Health::Critical));
         assert_eq!(again.critical_for(start + SECOND * 12), Some(SECOND * 2));
     }
 

@@ -8,6 +8,9 @@ mod targets;
 #[cfg(test)]
 mod tests;
 
-pub use receiver::{ReceiveError, Receiver};
-pub use tables::{MAX_ENTRIES, Tables};
-pub use targets::{Share, Target};
+pub use receiver::{ReceiveError, TableReceiver};
+pub use tables::{KubernetesTables, MAX_ENTRIES};
+pub use targets::{FlowEligibility, PortTarget};
+
+#[doc(hidden)]
+pub use crate::former_names::kubernetes::*;

@@ -7,8 +7,11 @@ use overlay_wire::gossip::services::{Timed, next_definition_time, takes_effect_i
 use overlay_wire::gossip::sites::{EntryKey, MAX_TEXT_BYTES, Subject, Version};
 use serde::{Deserialize, Serialize};
 
+#[doc(hidden)]
+pub use crate::former_names::legacy_store::*;
+
 /// A kind of definition with keys of type `K`.
-pub trait Definable<K>: Ord + Clone {
+pub trait LegacyDefinition<K>: Ord + Clone {
     /// The most definitions and removals together.
     const MAX_ENTRIES: usize;
 
@@ -16,7 +19,7 @@ pub trait Definable<K>: Ord + Clone {
     fn is_valid(key: &K, timed: &Timed<Self>) -> bool;
 }
 
-impl Definable<EntryKey> for Version {
+impl LegacyDefinition<EntryKey> for Version {
     const MAX_ENTRIES: usize = 16_384;
 
     fn is_valid((subject, name): &EntryKey, timed: &Timed<Self>) -> bool {
@@ -27,7 +30,7 @@ impl Definable<EntryKey> for Version {
 
 /// An entry as it is saved.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Saved<K, V> {
+pub struct LegacyEntry<K, V> {
     key: K,
     timed: Timed<V>,
     /// Whether it was written on this host.
@@ -36,18 +39,18 @@ pub struct Saved<K, V> {
 
 /// Definitions and removals.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Book<K, V>(BTreeMap<K, Saved<K, V>>);
+pub struct LegacyStore<K, V>(BTreeMap<K, LegacyEntry<K, V>>);
 
-impl<K, V> Default for Book<K, V> {
+impl<K, V> Default for LegacyStore<K, V> {
     fn default() -> Self {
         Self(BTreeMap::new())
     }
 }
 
-impl<K: Ord + Clone, V: Definable<K>> Book<K, V> {
+impl<K: Ord + Clone, V: LegacyDefinition<K>> LegacyStore<K, V> {
     /// The store with these entries; invalid ones are left out.
     #[must_use]
-    pub fn load(saved: Vec<Saved<K, V>>) -> Self {
+    pub fn load(saved: Vec<LegacyEntry<K, V>>) -> Self {
         let valid = saved.into_iter().filter(|entry| V::is_valid(&entry.key, &entry.timed));
         Self(valid.take(V::MAX_ENTRIES).map(|entry| (entry.key.clone(), entry)).collect())
     }
@@ -55,14 +58,14 @@ impl<K: Ord + Clone, V: Definable<K>> Book<K, V> {
     /// Returns the store with these versions. If they are too many, the oldest removals are left out.
     pub fn from_versions(versions: BTreeMap<K, Timed<V>>, is_own: impl Fn(&K) -> bool) -> Self {
         let mut saved: Vec<_> =
-            versions.into_iter().map(|(key, timed)| Saved { is_own: is_own(&key), key, timed }).collect();
+            versions.into_iter().map(|(key, timed)| LegacyEntry { is_own: is_own(&key), key, timed }).collect();
         saved.sort_by_key(|entry| (entry.timed.definition.is_none(), Reverse(entry.timed.at_ms)));
         Self::load(saved)
     }
 
     /// Its entries, to be saved.
     #[must_use]
-    pub fn saved(&self) -> Vec<Saved<K, V>> {
+    pub fn saved(&self) -> Vec<LegacyEntry<K, V>> {
         self.0.values().cloned().collect()
     }
 
@@ -86,7 +89,7 @@ impl<K: Ord + Clone, V: Definable<K>> Book<K, V> {
     /// Writes a definition or a removal that is newer than what is known. Returns false if the store is full.
     pub fn write(&mut self, key: K, definition: Option<V>, now_ms: u64) -> bool {
         let at_ms = next_definition_time(self.0.get(&key).map_or(0, |known| known.timed.at_ms), now_ms);
-        self.insert(Saved { key, timed: Timed { at_ms, definition }, is_own: true })
+        self.insert(LegacyEntry { key, timed: Timed { at_ms, definition }, is_own: true })
     }
 
     /// Merges the definitions of an authorised member, and returns whether anything changed.
@@ -98,7 +101,7 @@ impl<K: Ord + Clone, V: Definable<K>> Book<K, V> {
                 None => !timed.is_expired(now_ms),
             };
             if is_newer && takes_effect_in(timed.at_ms, now_ms).is_zero() && V::is_valid(key, timed) {
-                has_changed |= self.insert(Saved { key: key.clone(), timed: timed.clone(), is_own: false });
+                has_changed |= self.insert(LegacyEntry { key: key.clone(), timed: timed.clone(), is_own: false });
             }
         }
         has_changed
@@ -122,7 +125,7 @@ impl<K: Ord + Clone, V: Definable<K>> Book<K, V> {
     }
 
     /// In a full store a new entry takes the place of the oldest removal, if that is older.
-    fn insert(&mut self, entry: Saved<K, V>) -> bool {
+    fn insert(&mut self, entry: LegacyEntry<K, V>) -> bool {
         if self.0.len() >= V::MAX_ENTRIES && !self.0.contains_key(&entry.key) {
             let removals = self.0.values().filter(|it| it.timed.definition.is_none() && it.timed < entry.timed);
             let Some(oldest) = removals.min_by_key(|it| it.timed.at_ms).map(|it| it.key.clone()) else { return false };

@@ -1,7 +1,7 @@
 //! Services and names: the catalogue of the cluster, health checks, the answers of the domain name system, and what
 //! clients of Consul and Prometheus send and expect.
 //!
-//! The crate is pure. The daemon builds a [`Zone`] and passes in the bytes of a query; it gets back bytes to send, or
+//! The crate is pure. The daemon builds a [`DnsZone`] and passes in the bytes of a query; it gets back bytes to send, or
 //! learns that the query is for another server. The `domain` crate parses and emits messages. No query makes this crate
 //! panic, and no answer is larger than the client accepts.
 
@@ -31,18 +31,18 @@ mod service_names;
 mod watch;
 mod zone;
 
-pub use addresses::Addresses;
+pub use addresses::NameAddresses;
 pub use answer::{
-    Answered, MAX_TCP_BYTES, QueryClient, Transport, answer, answer_from_other_networks, failure, relayed_for,
+    DnsTransport, MAX_TCP_BYTES, QueryClient, QueryOutcome, answer, answer_from_other_networks, failure, relayed_for,
 };
 pub use catalogue::Catalogue;
 pub use forward::{
-    NAME_BITS_BYTES, Question, address_query, as_asked, is_answer, is_spelled_alike, query_key, question, with_case,
+    DnsQuestion, NAME_BITS_BYTES, address_query, as_asked, is_answer, is_spelled_alike, query_key, question, with_case,
     with_id,
 };
-pub use service_names::{Record, Target};
-pub use watch::{Part, Watched};
-pub use zone::{Found, MoveKind, NameMove, NameWatch, NamedContainer, Zone, ZoneError};
+pub use service_names::{ServiceDnsData, SrvTarget};
+pub use watch::{IndexedCatalogue, WatchScope};
+pub use zone::{DnsZone, MoveKind, NameMove, NameWatch, NamedContainer, ZoneError, ZoneLookup};
 
 #[doc(hidden)]
 pub use crate::former_names::root::*;

@@ -5,32 +5,32 @@ use std::sync::Arc;
 use overlay_wire::gossip::services::HostZone;
 use overlay_wire::service::{Health, LocalityMode, Nearness};
 
-use crate::catalogue::{Catalogue, Distance, Member, Service};
+use crate::catalogue::{Catalogue, CatalogueService, HostDistance, ServiceMember};
 
 /// The largest share.
 const SCALE: f64 = 4096.0;
 
 /// The instances eligible for a host's new connections, each with a share of at least 1.
 #[must_use]
-pub fn shares<'a>(service: &'a Service, catalogue: &Catalogue, own: &str) -> Vec<(&'a Member, u16)> {
+pub fn shares<'a>(service: &'a CatalogueService, catalogue: &Catalogue, own: &str) -> Vec<(&'a ServiceMember, u16)> {
     shares_among(service, catalogue, own, |_| true)
 }
 
 /// Like [`shares`], for a client that may use only some of the instances. The others count as if they did not exist.
 #[must_use]
 pub fn shares_among<'a>(
-    service: &'a Service,
+    service: &'a CatalogueService,
     catalogue: &Catalogue,
     own: &str,
-    is_eligible: impl Fn(&Member) -> bool,
-) -> Vec<(&'a Member, u16)> {
+    is_eligible: impl Fn(&ServiceMember) -> bool,
+) -> Vec<(&'a ServiceMember, u16)> {
     // Weights are doubled so that they stay whole numbers when a warning halves them.
-    let weight = |member: &Member| {
+    let weight = |member: &ServiceMember| {
         let weight = u32::from(member.instance.weight.max(1));
         if member.health() == Health::Warning { weight } else { weight * 2 }
     };
-    let usable: Vec<&Member> = service.usable().filter(|member| is_eligible(member)).collect();
-    let even = |members: &[&'a Member]| members.iter().map(|member| (*member, weight(member) as u16)).collect();
+    let usable: Vec<&ServiceMember> = service.usable().filter(|member| is_eligible(member)).collect();
+    let even = |members: &[&'a ServiceMember]| members.iter().map(|member| (*member, weight(member) as u16)).collect();
     let locality = &service.definition.locality;
     if locality.mode == LocalityMode::Off || usable.is_empty() {
         return even(&usable);
@@ -41,16 +41,17 @@ pub fn shares_among<'a>(
     let level_at = |distance: Option<Nearness>| {
         locality.prefer.iter().position(|near| distance.is_some_and(|distance| distance <= *near)).unwrap_or(furthest)
     };
-    let declared = |member: &Member| level_at(distance(own, &here, &member.node, &place(&member.node)));
+    let declared = |member: &ServiceMember| level_at(distance(own, &here, &member.node, &place(&member.node)));
     // Round trips replace zones only on a host that has none.
-    let level = |member: &Member| match catalogue.distances.get(&member.node).filter(|_| here == HostZone::default()) {
-        Some(Distance::Zone) => level_at(Some(Nearness::Zone)),
-        Some(Distance::Region) => level_at(Some(Nearness::Region)),
-        Some(Distance::Relayed) => furthest + 1,
-        Some(Distance::Far) | None => declared(member),
-    };
+    let level =
+        |member: &ServiceMember| match catalogue.distances.get(&member.node).filter(|_| here == HostZone::default()) {
+            Some(HostDistance::Zone) => level_at(Some(Nearness::Zone)),
+            Some(HostDistance::Region) => level_at(Some(Nearness::Region)),
+            Some(HostDistance::Relayed) => furthest + 1,
+            Some(HostDistance::Far) | None => declared(member),
+        };
     if locality.mode == LocalityMode::Strict {
-        let within = |level: &dyn Fn(&Member) -> usize| -> Vec<&'a Member> {
+        let within = |level: &dyn Fn(&ServiceMember) -> usize| -> Vec<&'a ServiceMember> {
             usable.iter().copied().filter(|member| level(member) < furthest).collect()
         };
         return even(&Some(within(&declared)).filter(|near| !near.is_empty()).unwrap_or_else(|| within(&level)));
@@ -71,10 +72,10 @@ pub fn shares_among<'a>(
         |at: usize| usable.iter().filter(|member| level(member) == at).map(|member| weight(member)).sum::<u32>();
     let all: [u32; 5] = std::array::from_fn(weights);
     if loads.iter().filter(|load| **load > 0.0).count() == 1 {
-        let near: Vec<&Member> = usable.into_iter().filter(|member| loads[level(member)] > 0.0).collect();
+        let near: Vec<&ServiceMember> = usable.into_iter().filter(|member| loads[level(member)] > 0.0).collect();
         return even(&near);
     }
-    let share = |member: &Member| {
+    let share = |member: &ServiceMember| {
         let at = level(member);
         loads[at] / sum * f64::from(weight(member)) / f64::from(all[at].max(1))
     };
@@ -97,13 +98,13 @@ pub(crate) fn distance(own: &str, here: &HostZone, node: &str, there: &HostZone)
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalogue::HostReport;
+    use crate::catalogue::HostPublication;
     use crate::catalogue::tests::{instance, report};
     use overlay_wire::gossip::services::TimedDefinition;
     use overlay_wire::service::{Definition, Locality};
 
     /// A host in a zone of region `r` with the given numbers of healthy and sick instances.
-    fn host(name: &str, zone: &str, healthy: u8, sick: u8) -> HostReport {
+    fn host(name: &str, zone: &str, healthy: u8, sick: u8) -> HostPublication {
         let health = |n: u8| if n < healthy { Health::Passing } else { Health::Critical };
         let address = |n: u8| format!("10.42.{}.{}", name.as_bytes()[0], n + 4);
         let instances = (0..healthy + sick).map(|n| instance("web", &address(n), 80, health(n)));
@@ -112,7 +113,7 @@ mod tests {
         report
     }
 
-    fn spread(mode: LocalityMode, mut reports: Vec<HostReport>) -> Vec<(String, f64)> {
+    fn spread(mode: LocalityMode, mut reports: Vec<HostPublication>) -> Vec<(String, f64)> {
         let prefer = vec![Nearness::Node, Nearness::Zone];
         let locality = Locality { mode, prefer, ..Locality::default() };
         let definition = Some(Definition { locality, ..Definition::default() });
@@ -154,7 +155,7 @@ mod tests {
                 Some(Definition { locality: Locality { mode, ..Locality::default() }, ..Definition::default() });
             reports[0].definitions.insert("web".to_owned(), TimedDefinition { at_ms: 1, definition });
             let mut catalogue = Catalogue::new(&reports, &[], &Catalogue::default());
-            catalogue.distances = [("b".into(), Distance::Relayed), ("c".into(), Distance::Region)].into();
+            catalogue.distances = [("b".into(), HostDistance::Relayed), ("c".into(), HostDistance::Region)].into();
             let all = shares(&catalogue.services["web"], &catalogue, "a");
             all.iter().map(|(member, _)| &*member.node).collect::<String>()
         };

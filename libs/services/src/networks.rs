@@ -7,11 +7,11 @@ use std::sync::Arc;
 use overlay_wire::Prefix;
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 
-use crate::addresses::Addresses;
+use crate::addresses::NameAddresses;
 
 /// An index from container addresses to networks.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Networks {
+pub(crate) struct ClientNetworks {
     /// The blocks of all networks but the default one, by their first address. Blocks do not overlap.
     blocks: BTreeMap<IpAddr, (Prefix, Arc<str>)>,
     /// The addresses of containers that have several links, by each of them.
@@ -20,7 +20,7 @@ pub(crate) struct Networks {
     devices: BTreeMap<IpAddr, BTreeSet<String>>,
 }
 
-impl Networks {
+impl ClientNetworks {
     pub(crate) fn add_block(&mut self, network: &Arc<str>, block: Prefix) {
         self.blocks.insert(block.addr(), (block, Arc::clone(network)));
     }
@@ -57,7 +57,7 @@ impl Networks {
     }
 
     /// The addresses that share a network with the container that sent the query; `None` if there are none.
-    pub(crate) fn near(&self, client: IpAddr, addresses: &Addresses) -> Option<Addresses> {
+    pub(crate) fn near(&self, client: IpAddr, addresses: &NameAddresses) -> Option<NameAddresses> {
         let own: BTreeSet<&str> = self.of_client(&client).collect();
         Some(addresses.only(|ip| own.contains(self.of(ip)))).filter(|near| !near.is_empty())
     }

@@ -5,14 +5,14 @@ use std::net::SocketAddr;
 
 use serde::Serialize;
 
-use crate::catalogue::{Catalogue, Member, Service};
+use crate::catalogue::{Catalogue, CatalogueService, ServiceMember};
 
 #[doc(hidden)]
 pub use crate::former_names::prometheus::*;
 
 /// One instance.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-pub struct Group {
+pub struct TargetGroup {
     targets: [String; 1],
     labels: BTreeMap<String, String>,
 }
@@ -30,19 +30,19 @@ pub struct TargetFilter {
 
 /// Every instance asked for, at each of its ports.
 #[must_use]
-pub fn targets(catalogue: &Catalogue, filter: &TargetFilter) -> Vec<Group> {
+pub fn targets(catalogue: &Catalogue, filter: &TargetFilter) -> Vec<TargetGroup> {
     let services = catalogue
         .services
         .values()
         .filter(|service| filter.services.is_empty() || filter.services.iter().any(|name| **name == *service.name));
-    let has_tags = |member: &&Member| filter.tags.iter().all(|tag| member.instance.tags.contains(tag));
-    let fits = |member: &&Member| has_tags(member) && (!filter.passing || member.is_usable());
+    let has_tags = |member: &&ServiceMember| filter.tags.iter().all(|tag| member.instance.tags.contains(tag));
+    let fits = |member: &&ServiceMember| has_tags(member) && (!filter.passing || member.is_usable());
     services
         .flat_map(|service| service.members.iter().filter(fits).flat_map(move |member| groups(service, member)))
         .collect()
 }
 
-fn groups(service: &Service, member: &Member) -> Vec<Group> {
+fn groups(service: &CatalogueService, member: &ServiceMember) -> Vec<TargetGroup> {
     let instance = &member.instance;
     let mut ports: Vec<(String, u16)> = if instance.port == 0 {
         service.ports.iter().map(|port| (port.name.clone(), port.target())).collect()
@@ -67,7 +67,7 @@ fn groups(service: &Service, member: &Member) -> Vec<Group> {
             let key: String = key.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '_' }).collect();
             put(&format!("meta_{key}"), value);
         }
-        Group { targets: [SocketAddr::new(instance.address, *port).to_string()], labels }
+        TargetGroup { targets: [SocketAddr::new(instance.address, *port).to_string()], labels }
     };
     ports.iter().map(group).collect()
 }

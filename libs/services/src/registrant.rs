@@ -6,11 +6,14 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+#[doc(hidden)]
+pub use crate::former_names::registrant::*;
+
 /// The longest host name (RFC 1035 section 2.3.4).
 const MAX_NAME_BYTES: usize = 253;
 
 /// The host's own identity, and its name lookups.
-pub trait Machine {
+pub trait LocalMachine {
     /// Its own addresses on the overlay.
     fn overlay(&self) -> &[IpAddr];
     /// Its own names.
@@ -25,7 +28,7 @@ pub trait Machine {
 #[derive(Clone, Copy)]
 pub enum Registrant<'a> {
     /// A program of the host.
-    Host(&'a dyn Machine),
+    Host(&'a dyn LocalMachine),
     /// The container at this address. It registers only itself, so no name is looked up for it.
     Container(IpAddr),
 }
@@ -147,7 +150,7 @@ fn literal(text: &str) -> Result<Option<IpAddr>, String> {
 }
 
 /// Resolves a name, preferring this host's addresses. `None` if it names this host but resolves to none of them.
-fn look_up(machine: &dyn Machine, name: &str) -> Result<Option<IpAddr>, String> {
+fn look_up(machine: &dyn LocalMachine, name: &str) -> Result<Option<IpAddr>, String> {
     if name.eq_ignore_ascii_case("localhost") {
         return Ok(None);
     }
@@ -170,12 +173,12 @@ fn look_up(machine: &dyn Machine, name: &str) -> Result<Option<IpAddr>, String> 
 }
 
 /// Whether a name is one of the host's.
-fn is_own(machine: &dyn Machine, name: &str) -> bool {
+fn is_own(machine: &dyn LocalMachine, name: &str) -> bool {
     machine.names().iter().any(|own| own.eq_ignore_ascii_case(name.trim_end_matches('.')))
 }
 
 /// Whether a name begins with the same label as one of the host's.
-fn is_like_own(machine: &dyn Machine, name: &str) -> bool {
+fn is_like_own(machine: &dyn LocalMachine, name: &str) -> bool {
     let first = |name: &str| name.split('.').next().unwrap_or_default().to_ascii_lowercase();
     machine.names().iter().any(|own| first(own) == first(name))
 }
@@ -198,7 +201,7 @@ pub(crate) mod tests {
         }
     }
 
-    impl Machine for H1 {
+    impl LocalMachine for H1 {
         fn overlay(&self) -> &[IpAddr] {
             &self.0
         }

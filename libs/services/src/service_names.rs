@@ -15,13 +15,13 @@ use std::sync::Arc;
 
 use overlay_wire::service::{Instance, PortProtocol, ServicePort};
 
-use crate::addresses::Addresses;
-use crate::catalogue::{Catalogue, Service};
+use crate::addresses::NameAddresses;
+use crate::catalogue::{Catalogue, CatalogueService};
 use crate::locality::shares;
 
 /// One instance as an SRV record describes it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Target {
+pub struct SrvTarget {
     /// Lower for nearer instances.
     pub(crate) priority: u16,
     /// Its share of connections.
@@ -33,17 +33,17 @@ pub struct Target {
 
 /// The DNS data of a service's name.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Record {
-    pub(crate) addresses: Addresses,
-    pub(crate) targets: Vec<Target>,
+pub struct ServiceDnsData {
+    pub(crate) addresses: NameAddresses,
+    pub(crate) targets: Vec<SrvTarget>,
     /// Whether the addresses are those of instances, which come and go.
     pub(crate) is_moving: bool,
 }
 
 /// The result of looking up a name.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Lookup {
-    Service(Record),
+pub(crate) enum ServiceLookup {
+    Service(ServiceDnsData),
     /// A host, by its name.
     Node(Vec<u8>),
     /// An address, by its digits.
@@ -95,17 +95,19 @@ fn texts(labels: &[&[u8]]) -> Option<Vec<String>> {
 
 impl ServiceNames {
     /// A name below `svc`.
-    pub(crate) fn under_svc(&self, labels: &[&[u8]]) -> Lookup {
-        let Some(labels) = texts(labels) else { return Lookup::Nothing };
+    pub(crate) fn under_svc(&self, labels: &[&[u8]]) -> ServiceLookup {
+        let Some(labels) = texts(labels) else { return ServiceLookup::Nothing };
         let all = InstanceFilter::default();
         match &labels.iter().map(String::as_str).collect::<Vec<_>>()[..] {
-            [] => Lookup::Empty,
-            [name] if protocol(name).is_some() => Lookup::Empty,
-            [name] => self.service(name).map_or(Lookup::Nothing, |service| Lookup::Service(self.whole(service))),
+            [] => ServiceLookup::Empty,
+            [name] if protocol(name).is_some() => ServiceLookup::Empty,
+            [name] => {
+                self.service(name).map_or(ServiceLookup::Nothing, |service| ServiceLookup::Service(self.whole(service)))
+            }
             [first, second] => match (first.strip_prefix('_'), protocol(second), protocol(first)) {
                 (Some(name), protocol @ Some(_), _) => self.instances(name, &InstanceFilter { protocol, ..all }),
                 // Names of ports are below.
-                (_, _, Some(_)) => self.service(second).map_or(Lookup::Nothing, |_| Lookup::Empty),
+                (_, _, Some(_)) => self.service(second).map_or(ServiceLookup::Nothing, |_| ServiceLookup::Empty),
                 _ => self.tagged(second, &[first], all),
             },
             [port, by, name] => match (port.strip_prefix('_'), protocol(by)) {
@@ -117,20 +119,20 @@ impl ServiceNames {
     }
 
     /// A name below `ep`.
-    pub(crate) fn under_ep(&self, labels: &[&[u8]]) -> Lookup {
-        let Some(labels) = texts(labels) else { return Lookup::Nothing };
+    pub(crate) fn under_ep(&self, labels: &[&[u8]]) -> ServiceLookup {
+        let Some(labels) = texts(labels) else { return ServiceLookup::Nothing };
         match &labels.iter().map(String::as_str).collect::<Vec<_>>()[..] {
-            [] => Lookup::Empty,
+            [] => ServiceLookup::Empty,
             [name] => self.instances(name, &InstanceFilter::default()),
             [id, name] => self.instances(name, &InstanceFilter { id: Some(id), ..InstanceFilter::default() }),
-            _ => Lookup::Nothing,
+            _ => ServiceLookup::Nothing,
         }
     }
 
     /// A name below `consul`; `None` if we do not answer for such names.
-    pub(crate) fn under_consul(&self, labels: &[&[u8]]) -> Option<Lookup> {
+    pub(crate) fn under_consul(&self, labels: &[&[u8]]) -> Option<ServiceLookup> {
         let datacenter = self.datacenter.as_ref()?;
-        let Some(labels) = texts(labels) else { return Some(Lookup::Nothing) };
+        let Some(labels) = texts(labels) else { return Some(ServiceLookup::Nothing) };
         let labels: Vec<&str> = labels.iter().map(String::as_str).collect();
         // The last label that gives the kind of lookup; an RFC 2782 name gives it by its underscore.
         let is_kind = |label: &&str| ["service", "virtual", "node", "addr"].contains(label) || label.starts_with('_');
@@ -138,12 +140,12 @@ impl ServiceNames {
         if !is_here(place, datacenter) {
             let is_above =
                 asked.is_empty() && matches!(place, ["dc" | "ns" | "ap", rest @ ..] if is_here(rest, datacenter));
-            return Some(if is_above { Lookup::Empty } else { Lookup::Nothing });
+            return Some(if is_above { ServiceLookup::Empty } else { ServiceLookup::Nothing });
         }
         let all = InstanceFilter { no_port: Some(0), ..InstanceFilter::default() };
         let found = match asked {
-            [] | ["service" | "virtual" | "node" | "addr"] => Lookup::Empty,
-            [tag] | [tag, "service"] if tag.starts_with('_') => Lookup::Empty,
+            [] | ["service" | "virtual" | "node" | "addr"] => ServiceLookup::Empty,
+            [tag] | [tag, "service"] if tag.starts_with('_') => ServiceLookup::Empty,
             [name, "service"] => self.instances(name, &all),
             // `_NAME._TAG`, where a protocol is not a tag (RFC 2782 names, as Consul takes them).
             [name, tag] | [name, tag, "service"] if name.starts_with('_') && tag.starts_with('_') => {
@@ -152,23 +154,26 @@ impl ServiceNames {
             }
             [tag @ .., name, "service"] => self.tagged(name, tag, all),
             [name, "virtual"] => match self.service(name).filter(|service| !service.vips.is_empty()) {
-                Some(service) => Lookup::Service(Record { addresses: own_addresses(service), ..Record::default() }),
-                None => Lookup::Nothing,
+                Some(service) => ServiceLookup::Service(ServiceDnsData {
+                    addresses: own_addresses(service),
+                    ..ServiceDnsData::default()
+                }),
+                None => ServiceLookup::Nothing,
             },
-            [node, "node"] => Lookup::Node(node.as_bytes().to_vec()),
-            [digits, "addr"] => Lookup::Address(digits.as_bytes().to_vec()),
-            _ => Lookup::Nothing,
+            [node, "node"] => ServiceLookup::Node(node.as_bytes().to_vec()),
+            [digits, "addr"] => ServiceLookup::Address(digits.as_bytes().to_vec()),
+            _ => ServiceLookup::Nothing,
         };
         // Consul answers that a name does not exist if it has no passing instances.
-        let is_bare = matches!(&found, Lookup::Service(record) if record.is_moving && record.targets.is_empty());
-        Some(if is_bare { Lookup::Nothing } else { found })
+        let is_bare = matches!(&found, ServiceLookup::Service(record) if record.is_moving && record.targets.is_empty());
+        Some(if is_bare { ServiceLookup::Nothing } else { found })
     }
 
-    fn service(&self, name: &str) -> Option<&Arc<Service>> {
+    fn service(&self, name: &str) -> Option<&Arc<CatalogueService>> {
         self.catalogue.services.get(name)
     }
 
-    fn whole(&self, service: &Service) -> Record {
+    fn whole(&self, service: &CatalogueService) -> ServiceDnsData {
         let mut record = self.record(service, &InstanceFilter::default());
         if !service.vips.is_empty() {
             (record.addresses, record.is_moving) = (own_addresses(service), false);
@@ -176,27 +181,31 @@ impl ServiceNames {
         record
     }
 
-    fn instances(&self, name: &str, filter: &InstanceFilter<'_>) -> Lookup {
-        let Some(service) = self.service(name) else { return Lookup::Nothing };
+    fn instances(&self, name: &str, filter: &InstanceFilter<'_>) -> ServiceLookup {
+        let Some(service) = self.service(name) else { return ServiceLookup::Nothing };
         let is_known = |tag: &str| service.members.iter().any(|it| has_tag(&it.instance, tag));
         let has_id = |id: &str| service.members.iter().any(|it| it.instance.id.eq_ignore_ascii_case(id));
         let has_port = |name: &str| service.ports.iter().any(|port| port.name == name);
         let exists =
             filter.tag.is_none_or(is_known) && filter.id.is_none_or(has_id) && filter.port.is_none_or(has_port);
-        if exists { Lookup::Service(self.record(service, filter)) } else { Lookup::Nothing }
+        if exists { ServiceLookup::Service(self.record(service, filter)) } else { ServiceLookup::Nothing }
     }
 
     /// The instances with the tag that these labels spell. A suffix of a dotted tag is an empty non-terminal (RFC 8020).
-    fn tagged(&self, name: &str, labels: &[&str], filter: InstanceFilter<'_>) -> Lookup {
+    fn tagged(&self, name: &str, labels: &[&str], filter: InstanceFilter<'_>) -> ServiceLookup {
         let tag = labels.join(".");
         let found = self.instances(name, &InstanceFilter { tag: Some(&tag), ..filter });
         let end = format!(".{tag}");
         let is_above =
-            |service: &Arc<Service>| service.tags().iter().any(|tag| tag.to_ascii_lowercase().ends_with(&end));
-        if found == Lookup::Nothing && self.service(name).is_some_and(is_above) { Lookup::Empty } else { found }
+            |service: &Arc<CatalogueService>| service.tags().iter().any(|tag| tag.to_ascii_lowercase().ends_with(&end));
+        if found == ServiceLookup::Nothing && self.service(name).is_some_and(is_above) {
+            ServiceLookup::Empty
+        } else {
+            found
+        }
     }
 
-    fn record(&self, service: &Service, filter: &InstanceFilter<'_>) -> Record {
+    fn record(&self, service: &CatalogueService, filter: &InstanceFilter<'_>) -> ServiceDnsData {
         let fits = |port: &&ServicePort| {
             filter.protocol.is_none_or(|protocol| port.protocol == protocol)
                 && filter.port.is_none_or(|name| port.name == name)
@@ -210,11 +219,11 @@ impl ServiceNames {
         });
         let mut addresses: Vec<IpAddr> = found.iter().map(|(member, _)| member.instance.address).collect();
         addresses.dedup();
-        let target = |(member, _): &(&crate::catalogue::Member, u16)| {
+        let target = |(member, _): &(&crate::catalogue::ServiceMember, u16)| {
             let instance = &member.instance;
             let port =
                 port.and_then(|port| service.target(port, instance)).or(Some(instance.port).filter(|it| *it != 0));
-            Some(Target {
+            Some(SrvTarget {
                 priority: 1,
                 weight: instance.weight.saturating_mul(256).max(1),
                 port: port.or(filter.no_port)?,
@@ -223,16 +232,16 @@ impl ServiceNames {
         };
         let has_port = port.is_some() || filter.port.is_none() && filter.protocol != Some(PortProtocol::Udp);
         let targets = if has_port { found.iter().filter_map(target).collect() } else { Vec::new() };
-        Record { addresses: Addresses::of(&addresses), targets, is_moving: true }
+        ServiceDnsData { addresses: NameAddresses::of(&addresses), targets, is_moving: true }
     }
 }
 
 /// The usable addresses of a service: those of a family in which it has instances, healthy or not. A service without
 /// instances has all of its addresses.
-fn own_addresses(service: &Service) -> Addresses {
+fn own_addresses(service: &CatalogueService) -> NameAddresses {
     let has = |ipv4: bool| service.members.iter().any(|member| member.instance.address.is_ipv4() == ipv4);
     let leading = service.vips.iter().copied().filter(|vip| service.members.is_empty() || has(vip.is_ipv4()));
-    Addresses::of(&leading.collect::<Vec<_>>())
+    NameAddresses::of(&leading.collect::<Vec<_>>())
 }
 
 fn has_tag(instance: &Instance, tag: &str) -> bool {
@@ -266,9 +275,9 @@ mod tests {
         ServiceNames { catalogue, own: "h1".into(), datacenter: Some("overlay".into()) }
     }
 
-    fn shown(lookup: &Lookup) -> String {
+    fn shown(lookup: &ServiceLookup) -> String {
         match lookup {
-            Lookup::Service(record) => {
+            ServiceLookup::Service(record) => {
                 let kind = if record.is_moving { "instances" } else { "address" };
                 format!(
                     "{kind} {}+{} srv {}",
@@ -277,10 +286,10 @@ mod tests {
                     record.targets.len()
                 )
             }
-            Lookup::Node(name) => format!("node {}", String::from_utf8_lossy(name)),
-            Lookup::Address(digits) => format!("address {}", String::from_utf8_lossy(digits)),
-            Lookup::Empty => "empty".into(),
-            Lookup::Nothing => "nothing".into(),
+            ServiceLookup::Node(name) => format!("node {}", String::from_utf8_lossy(name)),
+            ServiceLookup::Address(digits) => format!("address {}", String::from_utf8_lossy(digits)),
+            ServiceLookup::Empty => "empty".into(),
+            ServiceLookup::Nothing => "nothing".into(),
         }
     }
 
@@ -353,7 +362,7 @@ mod tests {
 
     #[test]
     fn targets_have_the_port_of_their_instance() {
-        let Lookup::Service(record) = names().under_svc(&[b"_web", b"_tcp"]) else { panic!("no service") };
+        let ServiceLookup::Service(record) = names().under_svc(&[b"_web", b"_tcp"]) else { panic!("no service") };
         assert_eq!(record.targets.iter().map(|target| target.port).collect::<Vec<_>>(), [8080, 8081]);
     }
 }

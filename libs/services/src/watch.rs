@@ -4,11 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::catalogue::{Catalogue, Service};
+use crate::catalogue::{Catalogue, CatalogueService};
 
 /// A part of the catalogue that can be watched.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum Part {
+pub enum WatchScope {
     /// Anything.
     All,
     /// The hosts and their health.
@@ -21,7 +21,7 @@ pub enum Part {
 
 /// A catalogue with the indexes of its parts.
 #[derive(Clone, Debug, Default)]
-pub struct Watched {
+pub struct IndexedCatalogue {
     /// The catalogue.
     pub catalogue: Arc<Catalogue>,
     index: u64,
@@ -32,7 +32,7 @@ pub struct Watched {
     ended: u64,
 }
 
-impl Watched {
+impl IndexedCatalogue {
     /// Starts above every index that an earlier run could have returned: `floor`, and the time in Unix seconds times
     /// 2^20.
     #[must_use]
@@ -50,7 +50,7 @@ impl Watched {
         let same_node = |name, node| before.nodes.get(name).is_some_and(|old| Arc::ptr_eq(old, node));
         let other_nodes: BTreeSet<&Arc<str>> =
             now.nodes.iter().filter(|(name, node)| !same_node(*name, *node)).map(|(name, _)| name).collect();
-        let is_same = |name: &Arc<str>, service: &Arc<Service>| {
+        let is_same = |name: &Arc<str>, service: &Arc<CatalogueService>| {
             before.services.get(name).is_some_and(|old| Arc::ptr_eq(old, service))
                 && (other_nodes.is_empty() || !service.members.iter().any(|it| other_nodes.contains(&it.node)))
         };
@@ -86,12 +86,12 @@ impl Watched {
 
     /// The index of a part.
     #[must_use]
-    pub fn index(&self, part: &Part) -> u64 {
+    pub fn index(&self, part: &WatchScope) -> u64 {
         match part {
-            Part::All => self.index,
-            Part::Nodes => self.nodes,
-            Part::Services => self.list,
-            Part::Service(name) => self.services.get(name.as_str()).copied().unwrap_or(self.ended),
+            WatchScope::All => self.index,
+            WatchScope::Nodes => self.nodes,
+            WatchScope::Services => self.list,
+            WatchScope::Service(name) => self.services.get(name.as_str()).copied().unwrap_or(self.ended),
         }
     }
 }
@@ -99,20 +99,20 @@ impl Watched {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalogue::HostReport;
+    use crate::catalogue::HostPublication;
     use crate::catalogue::tests::{instance, report};
     use overlay_wire::service::Health;
 
-    fn step(watched: &Watched, reports: &[HostReport]) -> Option<Watched> {
+    fn step(watched: &IndexedCatalogue, reports: &[HostPublication]) -> Option<IndexedCatalogue> {
         watched.next(Arc::new(Catalogue::new(reports, &[], &watched.catalogue)))
     }
 
     #[test]
     fn service_has_another_number_when_the_host_of_an_instance_is_another() {
-        let service = |name: &str| Part::Service(name.to_owned());
+        let service = |name: &str| WatchScope::Service(name.to_owned());
         let mut a = report("a", vec![instance("web", "10.42.1.4", 80, Health::Passing)]);
         let b = report("b", vec![instance("db", "10.42.2.4", 80, Health::Passing)]);
-        let first = step(&Watched::new(5, 1000), &[a.clone(), b.clone()]).unwrap();
+        let first = step(&IndexedCatalogue::new(5, 1000), &[a.clone(), b.clone()]).unwrap();
         a.addresses.push("10.42.1.1".parse().unwrap());
         let second = step(&first, &[a, b]).unwrap();
         assert!(second.index(&service("web")) > first.index(&service("web")));
@@ -121,24 +121,24 @@ mod tests {
 
     #[test]
     fn numbers_move_with_their_part_only_and_never_back() {
-        let service = |name: &str| Part::Service(name.to_owned());
+        let service = |name: &str| WatchScope::Service(name.to_owned());
         let mut a = report("a", vec![instance("web", "10.42.1.4", 80, Health::Passing)]);
         a.instances.push(instance("db", "10.42.1.5", 80, Health::Passing));
-        let first = step(&Watched::new(5, 1000), &[a.clone()]).unwrap();
-        assert!(first.index(&Part::All) > 1000 << 20);
+        let first = step(&IndexedCatalogue::new(5, 1000), &[a.clone()]).unwrap();
+        assert!(first.index(&WatchScope::All) > 1000 << 20);
         assert!(step(&first, &[a.clone()]).is_none());
         a.instances[0].health = Health::Critical;
         let second = step(&first, &[a.clone()]).unwrap();
         assert!(second.index(&service("web")) > first.index(&service("web")));
-        for part in [service("db"), Part::Services, Part::Nodes, service("none")] {
+        for part in [service("db"), WatchScope::Services, WatchScope::Nodes, service("none")] {
             assert_eq!(second.index(&part), first.index(&part), "{part:?}");
         }
         a.instances.remove(0);
         let third = step(&second, &[a]).unwrap();
         assert!(third.index(&service("web")) > second.index(&service("web")));
-        assert!(third.index(&Part::Services) > second.index(&Part::Services));
+        assert!(third.index(&WatchScope::Services) > second.index(&WatchScope::Services));
         assert_eq!(third.index(&service("db")), first.index(&service("db")));
-        let later = Watched::new(third.index(&Part::All), 0);
-        assert!(later.index(&Part::All) > third.index(&Part::All));
+        let later = IndexedCatalogue::new(third.index(&WatchScope::All), 0);
+        assert!(later.index(&WatchScope::All) > third.index(&WatchScope::All));
     }
 }

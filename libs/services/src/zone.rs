@@ -32,16 +32,16 @@ use overlay_wire::gossip::names::{ContainerNames, is_domain_name, is_label};
 pub use self::by_host::NamedContainer;
 use self::hidden_sites::HiddenSite;
 pub use self::moves::{MoveKind, NameMove, NameWatch};
-use crate::addresses::Addresses;
+use crate::addresses::NameAddresses;
 use crate::catalogue::Catalogue;
-use crate::networks::Networks;
+use crate::networks::ClientNetworks;
 use crate::reverse;
-use crate::service_names::{Lookup, Record, ServiceNames};
+use crate::service_names::{ServiceDnsData, ServiceLookup, ServiceNames};
 
 /// A name in wire form.
-pub(crate) type Wire = Name<Vec<u8>>;
+pub(crate) type WireName = Name<Vec<u8>>;
 
-type Label = Arc<[u8]>;
+type DnsLabel = Arc<[u8]>;
 
 /// The length to which engines shorten the id of a container.
 const SHORT_ID_DIGITS: usize = 12;
@@ -56,29 +56,29 @@ pub enum ZoneError {
 
 /// Everything that this host answers for itself.
 #[derive(Clone, Debug)]
-pub struct Zone {
+pub struct DnsZone {
     /// The labels of the domain, the leftmost first, in lower case.
     labels: Vec<Vec<u8>>,
-    pub(crate) apex: Wire,
-    pub(crate) server: Wire,
-    pub(crate) mailbox: Wire,
+    pub(crate) apex: WireName,
+    pub(crate) server: WireName,
+    pub(crate) mailbox: WireName,
     /// Changes whenever the content does.
     pub(crate) serial: u32,
-    hosts: BTreeMap<Label, Addresses>,
-    containers: BTreeMap<Label, Addresses>,
+    hosts: BTreeMap<DnsLabel, NameAddresses>,
+    containers: BTreeMap<DnsLabel, NameAddresses>,
     /// Those of the containers that run on this host.
-    local: BTreeMap<Label, Addresses>,
+    local: BTreeMap<DnsLabel, NameAddresses>,
     /// The names that each host has published, by its name in lower case.
     by_host: BTreeMap<String, ContainerNames>,
     /// Addresses inside the overlay whose short names are those of the host.
     outsiders: Vec<IpAddr>,
-    sites: BTreeMap<Label, Addresses>,
+    sites: BTreeMap<DnsLabel, NameAddresses>,
     /// The sites that have other addresses in the overlay than outside, by full name.
     private_sites: BTreeMap<Vec<u8>, HiddenSite>,
-    networks: Networks,
-    own: Addresses,
+    networks: ClientNetworks,
+    own: NameAddresses,
     names: BTreeMap<IpAddr, PtrOwner>,
-    prefixes: Vec<(Prefix, Wire)>,
+    prefixes: Vec<(Prefix, WireName)>,
     /// Addresses of instances outside the overlay.
     outside: BTreeSet<IpAddr>,
     services: ServiceNames,
@@ -88,21 +88,21 @@ pub struct Zone {
 #[derive(Clone, Debug)]
 struct PtrOwner {
     /// The first label of its reverse name.
-    label: Label,
+    label: DnsLabel,
     /// The second.
     kind: &'static str,
     /// The name to show to people.
-    shown: Label,
+    shown: DnsLabel,
 }
 
 impl PtrOwner {
-    fn new(label: Label, kind: &'static str) -> Self {
+    fn new(label: DnsLabel, kind: &'static str) -> Self {
         Self { shown: Arc::clone(&label), label, kind }
     }
 
     /// Gossip does not say which name is a container's own. An id is the last choice. Otherwise the longest name wins, because
     /// Compose builds a container's name from the alias that its replicas share.
-    fn offer(&mut self, label: &Label) {
+    fn offer(&mut self, label: &DnsLabel) {
         let rank = |name: &[u8]| (!is_id(name), name.len());
         if rank(label) > rank(&self.shown) {
             self.shown = Arc::clone(label);
@@ -116,13 +116,13 @@ impl PtrOwner {
 
 /// The result of looking up a name.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Found<'a> {
+pub enum ZoneLookup<'a> {
     /// Addresses.
-    Addresses(Cow<'a, Addresses>),
+    Addresses(Cow<'a, NameAddresses>),
     /// Addresses of containers, none of which shares a network with the client.
-    Far(&'a Addresses),
+    Far(&'a NameAddresses),
     /// A service, or instances of one.
-    Service(Record),
+    Service(ServiceDnsData),
     /// One address, named by its digits.
     Address(IpAddr),
     /// The name of an address.
@@ -137,7 +137,7 @@ pub enum Found<'a> {
     Elsewhere,
 }
 
-impl Zone {
+impl DnsZone {
     /// An empty zone: `domain` is the domain, `prefixes` those of the overlay, `own` the addresses of this host.
     ///
     /// # Errors
@@ -148,7 +148,7 @@ impl Zone {
         if trimmed.is_empty() || !trimmed.split('.').all(is_label) {
             return Err(refuse());
         }
-        let name = |text: String| Wire::from_str(&text).map_err(|_| refuse());
+        let name = |text: String| WireName::from_str(&text).map_err(|_| refuse());
         let mut zone = Self {
             labels: trimmed.split('.').map(|label| label.as_bytes().to_vec()).collect(),
             apex: name(format!("{trimmed}."))?,
@@ -162,8 +162,8 @@ impl Zone {
             outsiders: Vec::new(),
             sites: BTreeMap::new(),
             private_sites: BTreeMap::new(),
-            networks: Networks::default(),
-            own: Addresses::default(),
+            networks: ClientNetworks::default(),
+            own: NameAddresses::default(),
             names: BTreeMap::new(),
             prefixes: Vec::new(),
             outside: BTreeSet::new(),
@@ -172,7 +172,7 @@ impl Zone {
         own.iter().for_each(|ip| zone.own.add(*ip));
         for prefix in prefixes {
             // Whole labels always make a name.
-            if let Ok(wire) = Wire::from_str(&reverse::zone_name(prefix)) {
+            if let Ok(wire) = WireName::from_str(&reverse::zone_name(prefix)) {
                 zone.prefixes.push((*prefix, wire));
             }
         }
@@ -221,7 +221,7 @@ impl Zone {
     }
 
     fn add(
-        to: &mut BTreeMap<Label, Addresses>,
+        to: &mut BTreeMap<DnsLabel, NameAddresses>,
         names: &mut BTreeMap<IpAddr, PtrOwner>,
         kind: &'static str,
         name: &str,
@@ -232,7 +232,7 @@ impl Zone {
         if !is_domain_name(&label) || has_dots && kind != "ctr" {
             return;
         }
-        let label = Label::from(label.as_bytes());
+        let label = DnsLabel::from(label.as_bytes());
         // A name with dots has no full name that a reverse name could point to.
         for ip in addresses.iter().filter(|_| !has_dots) {
             names.entry(*ip).or_insert_with(|| PtrOwner::new(Arc::clone(&label), kind)).offer(&label);
@@ -272,13 +272,13 @@ impl Zone {
         let name = name.strip_suffix('.').unwrap_or(name);
         let labels: Vec<&[u8]> = name.split('.').map(str::as_bytes).collect();
         let found = match self.find(&labels, IpAddr::V4(Ipv4Addr::UNSPECIFIED)) {
-            found if labels.len() > 1 && found != Found::Elsewhere => found,
-            _ => self.containers.get(name.to_ascii_lowercase().as_bytes()).map_or(Found::Nothing, whole),
+            found if labels.len() > 1 && found != ZoneLookup::Elsewhere => found,
+            _ => self.containers.get(name.to_ascii_lowercase().as_bytes()).map_or(ZoneLookup::Nothing, whole),
         };
         match found {
-            Found::Addresses(addresses) => listed(&addresses),
-            Found::Far(addresses) => listed(addresses),
-            Found::Address(address) => vec![address],
+            ZoneLookup::Addresses(addresses) => listed(&addresses),
+            ZoneLookup::Far(addresses) => listed(addresses),
+            ZoneLookup::Address(address) => vec![address],
             _ => Vec::new(),
         }
     }
@@ -314,7 +314,7 @@ impl Zone {
 
     /// Looks up a name for a client. The labels come leftmost first, without the root.
     #[must_use]
-    pub fn find(&self, labels: &[&[u8]], client: IpAddr) -> Found<'_> {
+    pub fn find(&self, labels: &[&[u8]], client: IpAddr) -> ZoneLookup<'_> {
         if let Some(rest) = below(labels, &self.labels) {
             return self.find_own(rest, client);
         }
@@ -324,82 +324,84 @@ impl Zone {
             }
         }
         let consul = below(labels, &[b"consul"]).and_then(|rest| self.services.under_consul(rest));
-        consul.map_or(Found::Elsewhere, |lookup| self.found(lookup))
+        consul.map_or(ZoneLookup::Elsewhere, |lookup| self.found(lookup))
     }
 
-    fn found(&self, lookup: Lookup) -> Found<'_> {
+    fn found(&self, lookup: ServiceLookup) -> ZoneLookup<'_> {
         match lookup {
-            Lookup::Service(record) => Found::Service(record),
-            Lookup::Node(name) => self.hosts.get(&*name).map_or(Found::Nothing, whole),
-            Lookup::Address(digits) => self.find_address(&digits).map_or(Found::Nothing, Found::Address),
-            Lookup::Empty => Found::Empty,
-            Lookup::Nothing => Found::Nothing,
+            ServiceLookup::Service(record) => ZoneLookup::Service(record),
+            ServiceLookup::Node(name) => self.hosts.get(&*name).map_or(ZoneLookup::Nothing, whole),
+            ServiceLookup::Address(digits) => {
+                self.find_address(&digits).map_or(ZoneLookup::Nothing, ZoneLookup::Address)
+            }
+            ServiceLookup::Empty => ZoneLookup::Empty,
+            ServiceLookup::Nothing => ZoneLookup::Nothing,
         }
     }
 
-    fn find_own(&self, rest: &[&[u8]], client: IpAddr) -> Found<'_> {
-        let Some((kind, rest)) = rest.split_last() else { return Found::Apex };
-        let kind = Kind::ALL.into_iter().find(|(name, _)| kind.eq_ignore_ascii_case(name)).map(|(_, kind)| kind);
+    fn find_own(&self, rest: &[&[u8]], client: IpAddr) -> ZoneLookup<'_> {
+        let Some((kind, rest)) = rest.split_last() else { return ZoneLookup::Apex };
+        let kind = Subdomain::ALL.into_iter().find(|(name, _)| kind.eq_ignore_ascii_case(name)).map(|(_, kind)| kind);
         match kind {
-            Some(Kind::Service) => return self.found(self.services.under_svc(rest)),
-            Some(Kind::Instance) => return self.found(self.services.under_ep(rest)),
-            Some(Kind::Network) => return self.find_in_network(rest),
-            Some(Kind::Near) if !rest.is_empty() => {
-                return self.find_short(rest, client).map_or(Found::Nothing, moving);
+            Some(Subdomain::Service) => return self.found(self.services.under_svc(rest)),
+            Some(Subdomain::Instance) => return self.found(self.services.under_ep(rest)),
+            Some(Subdomain::Network) => return self.find_in_network(rest),
+            Some(Subdomain::Near) if !rest.is_empty() => {
+                return self.find_short(rest, client).map_or(ZoneLookup::Nothing, moving);
             }
             _ => {}
         }
         let (kind, label) = match (kind, rest) {
-            (None, _) => return Found::Nothing,
-            (Some(_), []) => return Found::Empty,
+            (None, _) => return ZoneLookup::Nothing,
+            (Some(_), []) => return ZoneLookup::Empty,
             (Some(kind), [label]) => (kind, label.to_ascii_lowercase()),
-            (Some(Kind::Node), [name @ .., host]) => return self.find_on_host(name, host, client),
-            (Some(_), _) => return Found::Nothing,
+            (Some(Subdomain::Node), [name @ .., host]) => return self.find_on_host(name, host, client),
+            (Some(_), _) => return ZoneLookup::Nothing,
         };
         let found = match kind {
-            Kind::Node => self.hosts.get(&*label).map(whole),
-            Kind::Container => self.containers.get(&*label).map(|all| self.find_container(all, client)),
-            Kind::Site => self.sites.get(&*label).map(whole),
-            Kind::Server => (label == b"ns").then(|| whole(&self.own)),
+            Subdomain::Node => self.hosts.get(&*label).map(whole),
+            Subdomain::Container => self.containers.get(&*label).map(|all| self.find_container(all, client)),
+            Subdomain::Site => self.sites.get(&*label).map(whole),
+            Subdomain::Server => (label == b"ns").then(|| whole(&self.own)),
             // Dealt with above.
-            Kind::Service | Kind::Instance | Kind::Network | Kind::Near => None,
-            Kind::Address => self.find_address(&label).map(Found::Address),
+            Subdomain::Service | Subdomain::Instance | Subdomain::Network | Subdomain::Near => None,
+            Subdomain::Address => self.find_address(&label).map(ZoneLookup::Address),
         };
-        found.unwrap_or(Found::Nothing)
+        found.unwrap_or(ZoneLookup::Nothing)
     }
 
     /// Selects the containers of one name that a client means. The host, and any other client outside all networks,
     /// means all of them.
-    fn find_container<'a>(&self, all: &'a Addresses, client: IpAddr) -> Found<'a> {
+    fn find_container<'a>(&self, all: &'a NameAddresses, client: IpAddr) -> ZoneLookup<'a> {
         match self.networks.near(client, all) {
             _ if !self.is_container(client) => whole(all),
-            Some(near) => Found::Addresses(Cow::Owned(near)),
-            None => Found::Far(all),
+            Some(near) => ZoneLookup::Addresses(Cow::Owned(near)),
+            None => ZoneLookup::Far(all),
         }
     }
 
     /// A name below `net`: a container, then its network, whose name may have dots.
-    fn find_in_network(&self, rest: &[&[u8]]) -> Found<'_> {
-        let [label, network @ ..] = rest else { return Found::Empty };
+    fn find_in_network(&self, rest: &[&[u8]]) -> ZoneLookup<'_> {
+        let [label, network @ ..] = rest else { return ZoneLookup::Empty };
         let network = network.join(&b'.').to_ascii_lowercase();
         let all = self.containers.get(&*label.to_ascii_lowercase()).filter(|_| !network.is_empty());
         let of = all.map(|all| all.only(|ip| self.networks.of(ip).as_bytes().eq_ignore_ascii_case(&network)));
-        of.filter(|of| !of.is_empty()).map_or(Found::Nothing, |of| Found::Addresses(Cow::Owned(of)))
+        of.filter(|of| !of.is_empty()).map_or(ZoneLookup::Nothing, |of| ZoneLookup::Addresses(Cow::Owned(of)))
     }
 
-    fn find_reverse(&self, rest: &[&[u8]], ipv4: bool) -> Found<'_> {
+    fn find_reverse(&self, rest: &[&[u8]], ipv4: bool) -> ZoneLookup<'_> {
         let Some(asked) = reverse::parse(rest, ipv4) else {
-            return Found::Elsewhere;
+            return ZoneLookup::Elsewhere;
         };
         if !self.prefixes.iter().any(|(prefix, _)| prefix.covers(&asked)) {
-            return Found::Elsewhere;
+            return ZoneLookup::Elsewhere;
         }
         if usize::from(asked.len()) < if ipv4 { 32 } else { 128 } {
-            return Found::Empty;
+            return ZoneLookup::Empty;
         }
-        let Some(PtrOwner { label, kind, .. }) = self.names.get(&asked.addr()) else { return Found::Nothing };
+        let Some(PtrOwner { label, kind, .. }) = self.names.get(&asked.addr()) else { return ZoneLookup::Nothing };
         let name = format!("{}.{kind}.{}.", String::from_utf8_lossy(label), self.apex);
-        Wire::from_str(&name).map_or(Found::Nothing, Found::Pointer)
+        WireName::from_str(&name).map_or(ZoneLookup::Nothing, ZoneLookup::Pointer)
     }
 
     /// The address that the digits spell, if we answer for it.
@@ -409,7 +411,7 @@ impl Zone {
 
     /// The name that spells an address in digits. It is below `consul` if the query was, because such a client may send
     /// us no other names.
-    pub(crate) fn address_name(&self, address: IpAddr, asked: &[&[u8]]) -> Option<Wire> {
+    pub(crate) fn address_name(&self, address: IpAddr, asked: &[&[u8]]) -> Option<WireName> {
         let digits = match address {
             IpAddr::V4(v4) => format!("{:08x}", u32::from(v4)),
             IpAddr::V6(v6) => format!("{:032x}", u128::from(v6)),
@@ -419,7 +421,7 @@ impl Zone {
             Some(datacenter) if !is_ours => format!("{digits}.addr.{datacenter}.consul."),
             _ => format!("{digits}.addr.{}.", self.apex),
         };
-        Wire::from_str(&text).ok()
+        WireName::from_str(&text).ok()
     }
 
     fn is_container(&self, client: IpAddr) -> bool {
@@ -431,8 +433,8 @@ impl Zone {
     }
 
     /// The name of the zone that a name of ours lies in.
-    pub(crate) fn zone_of(&self, labels: &[&[u8]]) -> &Wire {
-        let mut fitting: Option<&Wire> = None;
+    pub(crate) fn zone_of(&self, labels: &[&[u8]]) -> &WireName {
+        let mut fitting: Option<&WireName> = None;
         for (suffix, ipv4) in [([&b"in-addr"[..], b"arpa"], true), ([b"ip6", b"arpa"], false)] {
             let Some(asked) = below(labels, &suffix).and_then(|rest| reverse::parse(rest, ipv4)) else { continue };
             fitting = self.prefixes.iter().find(|(prefix, _)| prefix.covers(&asked)).map(|(_, wire)| wire);
@@ -443,7 +445,7 @@ impl Zone {
 
 /// The second level of names.
 #[derive(Clone, Copy)]
-enum Kind {
+enum Subdomain {
     Node,
     Container,
     Address,
@@ -455,7 +457,7 @@ enum Kind {
     Site,
 }
 
-impl Kind {
+impl Subdomain {
     const ALL: [(&'static [u8], Self); 9] = [
         (b"node", Self::Node),
         (b"ctr", Self::Container),
@@ -474,17 +476,17 @@ fn is_id(name: &[u8]) -> bool {
     name.len() >= SHORT_ID_DIGITS && name.iter().all(u8::is_ascii_hexdigit)
 }
 
-fn listed(addresses: &Addresses) -> Vec<IpAddr> {
+fn listed(addresses: &NameAddresses) -> Vec<IpAddr> {
     addresses.v4.iter().copied().map(IpAddr::V4).chain(addresses.v6.iter().copied().map(IpAddr::V6)).collect()
 }
 
 /// Addresses that clients should not keep, because a container gets another at each start.
-fn moving(addresses: Addresses) -> Found<'static> {
-    Found::Service(Record { addresses, is_moving: true, targets: Vec::new() })
+fn moving(addresses: NameAddresses) -> ZoneLookup<'static> {
+    ZoneLookup::Service(ServiceDnsData { addresses, is_moving: true, targets: Vec::new() })
 }
 
-fn whole(addresses: &Addresses) -> Found<'_> {
-    Found::Addresses(Cow::Borrowed(addresses))
+fn whole(addresses: &NameAddresses) -> ZoneLookup<'_> {
+    ZoneLookup::Addresses(Cow::Borrowed(addresses))
 }
 
 /// The labels in front of a suffix, if the name ends with it.
@@ -507,10 +509,10 @@ fn digits(label: &[u8]) -> Option<IpAddr> {
 pub(crate) mod tests {
     use super::*;
 
-    pub(crate) fn zone() -> Zone {
+    pub(crate) fn zone() -> DnsZone {
         let prefixes = ["10.42.0.0/16".parse().unwrap(), "fd42::/48".parse().unwrap()];
         let own = ["10.42.1.1".parse().unwrap(), "fd42:0:0:1::1".parse().unwrap()];
-        let mut zone = Zone::new("Overlay.Internal.", &prefixes, &own, 7).unwrap();
+        let mut zone = DnsZone::new("Overlay.Internal.", &prefixes, &own, 7).unwrap();
         zone.add_host("H1", &own);
         zone.add_host("not a label", &own);
         zone.add_container("web", &["10.42.1.4".parse().unwrap(), "fd42:0:0:1::4".parse().unwrap()]);
@@ -519,7 +521,7 @@ pub(crate) mod tests {
         zone
     }
 
-    fn find(zone: &Zone, name: &str) -> String {
+    fn find(zone: &DnsZone, name: &str) -> String {
         let labels: Vec<&[u8]> = name.split('.').filter(|label| !label.is_empty()).map(str::as_bytes).collect();
         format!("{:?}", zone.find(&labels, "10.42.1.4".parse().unwrap())).split(['(', ' ']).next().unwrap().to_owned()
     }
@@ -572,13 +574,13 @@ pub(crate) mod tests {
         zone.add_linked(&[ip("10.42.1.80"), ip("10.42.2.80")]);
         let ask = |name: &str, client: &str| {
             let labels: Vec<&[u8]> = name.split('.').map(str::as_bytes).collect();
-            let shown = |all: &Addresses| {
+            let shown = |all: &NameAddresses| {
                 let v4 = all.v4.iter().map(ToString::to_string);
                 v4.chain(all.v6.iter().map(ToString::to_string)).collect::<Vec<_>>().join(" ")
             };
             match zone.find(&labels, ip(client)) {
-                Found::Addresses(all) => shown(&all),
-                Found::Far(all) => format!("far {}", shown(all)),
+                ZoneLookup::Addresses(all) => shown(&all),
+                ZoneLookup::Far(all) => format!("far {}", shown(all)),
                 other => format!("{other:?}"),
             }
         };
@@ -608,8 +610,8 @@ pub(crate) mod tests {
     #[test]
     fn domain_that_is_no_name_is_refused() {
         for bad in ["", ".", "a..b", "-a.b", "a b", &"x".repeat(64)] {
-            assert!(Zone::new(bad, &[], &[], 1).is_err(), "{bad:?}");
+            assert!(DnsZone::new(bad, &[], &[], 1).is_err(), "{bad:?}");
         }
-        assert!(Zone::new("internal", &[], &[], 1).is_ok());
+        assert!(DnsZone::new("internal", &[], &[], 1).is_ok());
     }
 }

@@ -26,9 +26,9 @@ use overlay_plumbing::tables::edge::EdgeRules;
 use overlay_routing::definitions::{Definitions, Edit};
 use overlay_routing::gossip::Gossip;
 use overlay_routing::peering::WireguardKey;
-use overlay_services::edge::{Announcer, Book, Candidacy};
-use overlay_services::kubernetes::{Receiver, Tables};
-use overlay_services::{Catalogue, Watched};
+use overlay_services::edge::{AddressCandidacy, EdgeAnnouncer, LegacyEdgeStore};
+use overlay_services::kubernetes::{KubernetesTables, TableReceiver};
+use overlay_services::{Catalogue, IndexedCatalogue};
 use overlay_wire::definition::{Content, Key};
 use overlay_wire::gossip::body::{FEATURE_DEFINITIONS, FEATURE_EDGE, FEATURE_TRIALS};
 use overlay_wire::gossip::networks::NetworkEntry;
@@ -69,7 +69,7 @@ pub(crate) struct HostConfig {
     /// The changes that it is about to write to the cluster's store.
     pub(crate) writes: BTreeMap<Key, Content>,
     /// The director's copy of the edge definitions in effect.
-    pub(crate) edge_book: Mutex<Book>,
+    pub(crate) edge_book: Mutex<LegacyEdgeStore>,
     pub(crate) containers: OwnLabels,
     /// The addresses that it has reserved for devices.
     pub(crate) openings: HostBoundary,
@@ -77,7 +77,7 @@ pub(crate) struct HostConfig {
     pub(crate) policy: Arc<PolicySet>,
     pub(crate) policies: NodePolicies,
     /// The Kubernetes Services that it finds at a start.
-    pub(crate) services: Tables,
+    pub(crate) services: KubernetesTables,
     /// The state files of the cluster's definitions, once there are any.
     pub(crate) definition_files: Option<DefinitionFiles>,
     /// Whether writes of those files fail.
@@ -117,7 +117,7 @@ impl HostConfig {
             openings: HostBoundary::default(),
             policy: Arc::default(),
             policies: NodePolicies::default(),
-            services: Tables::default(),
+            services: KubernetesTables::default(),
             definition_files: None,
             is_disk_full: false,
         }
@@ -161,7 +161,7 @@ impl HostConfig {
 
     fn start(&self, at: Instant) -> StartState {
         let (config, mtu) = (self.file(), cast::own_host(self.index).mtu);
-        let (policy, catalogue) = (PolicyState::default(), Watched::default());
+        let (policy, catalogue) = (PolicyState::default(), IndexedCatalogue::default());
         StartState { at, config, mtu, has_kernel_tunnels: false, policy, catalogue, learned_names: None }
     }
 }
@@ -170,7 +170,7 @@ impl HostConfig {
 #[derive(Debug)]
 pub(crate) struct Machine {
     pub(crate) director: Director,
-    pub(crate) announcer: Announcer,
+    pub(crate) announcer: EdgeAnnouncer,
     memory: Memory,
     outcomes: ElectionOutcomes,
     /// The generation of the definitions on disk; `None` until they are loaded.
@@ -194,7 +194,7 @@ pub(crate) struct Machine {
 struct Memory {
     started: Instant,
     peers: PeerTable,
-    kubernetes: Mutex<Receiver>,
+    kubernetes: Mutex<TableReceiver>,
     rng: Mutex<ChaCha8Rng>,
 }
 
@@ -203,11 +203,11 @@ impl Machine {
         let rng = Mutex::new(ChaCha8Rng::seed_from_u64(config.index as u64));
         Self {
             director: Director::new(config.start(now)),
-            announcer: Announcer::new(cast::identity(config.index).host_id(), now),
+            announcer: EdgeAnnouncer::new(cast::identity(config.index).host_id(), now),
             memory: Memory {
                 started: now,
                 peers: PeerTable::default(),
-                kubernetes: Mutex::new(Receiver::restored(config.services.clone())),
+                kubernetes: Mutex::new(TableReceiver::restored(config.services.clone())),
                 rng,
             },
             outcomes: ElectionOutcomes::new(),
@@ -330,8 +330,10 @@ impl Machine {
         }
         if let Some(orders) = out.elections.take() {
             let mac = cast::mac(config.index);
-            let wanted =
-                orders.addresses.iter().map(|(address, it)| (*address, Candidacy { link: LAN, mac, turn: it.turn }));
+            let wanted = orders
+                .addresses
+                .iter()
+                .map(|(address, it)| (*address, AddressCandidacy { link: LAN, mac, turn: it.turn }));
             self.announcer.set_candidacies(&wanted.collect(), orders.reach, now);
         }
     }
@@ -367,11 +369,11 @@ impl DirectorHost for Answers<'_> {
         &self.1.peers
     }
 
-    fn kubernetes(&self) -> &Mutex<Receiver> {
+    fn kubernetes(&self) -> &Mutex<TableReceiver> {
         &self.1.kubernetes
     }
 
-    fn edge_book(&self) -> &Mutex<Book> {
+    fn edge_book(&self) -> &Mutex<LegacyEdgeStore> {
         &self.0.edge_book
     }
 

@@ -7,7 +7,7 @@ use std::time::Instant;
 use overlay_dataplane::CompiledPolicy;
 use overlay_dataplane::policy::{LookupVerdict, NameQuery, QueryVerdict, UNNAMED};
 use overlay_services::{
-    Answered, QueryClient, Question, Transport, answer_from_other_networks, failure, question, relayed_for,
+    DnsQuestion, DnsTransport, QueryClient, QueryOutcome, answer_from_other_networks, failure, question, relayed_for,
 };
 use overlay_wire::dns_relay::{Handling, PlainQuery};
 
@@ -20,7 +20,7 @@ const ADDRESS_TYPES: [u16; 4] = [1, 28, 64, 65];
 /// A query, with all that is read of it.
 pub(super) struct ExternalQuery<'a> {
     bytes: &'a [u8],
-    pub(super) question: Question,
+    pub(super) question: DnsQuestion,
     requester: QueryClient,
     /// The container or other client that wants the answer.
     pub(super) client: IpAddr,
@@ -118,7 +118,7 @@ impl ExternalResolver {
     }
 
     async fn forward(&self, query: &ExternalQuery<'_>, addresses: &[IpAddr], noted: LookupEvent) -> Option<Vec<u8>> {
-        let transport = if query.requester.transport == Transport::Tcp {
+        let transport = if query.requester.transport == DnsTransport::Tcp {
             ClientTransport::Connection
         } else {
             ClientTransport::Datagram
@@ -189,8 +189,8 @@ impl ExternalResolver {
         let snapshot = self.parts.internal_clients.shared().snapshot.load();
         let may_reach = |from, to| snapshot.tables.policy.has_rule_allowing(from, to);
         match answer_from_other_networks(&zone, query.bytes, query.requester, rotation, &may_reach) {
-            Answered::Reply(response) => Some(response),
-            Answered::Denial(_) | Answered::Elsewhere | Answered::Nothing => None,
+            QueryOutcome::Reply(response) => Some(response),
+            QueryOutcome::Denial(_) | QueryOutcome::Elsewhere | QueryOutcome::Nothing => None,
         }
     }
 }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use overlay_resolver::client::{self, NEXT_SERVER_AFTER, SERVER_TIMEOUT};
 use overlay_services::{
-    NAME_BITS_BYTES, Question, as_asked, is_answer, is_spelled_alike, query_key, question, with_case, with_id,
+    DnsQuestion, NAME_BITS_BYTES, as_asked, is_answer, is_spelled_alike, query_key, question, with_case, with_id,
 };
 use overlay_wire::codec::put_ip;
 use rand_core::{OsRng, RngCore as _};
@@ -84,7 +84,7 @@ pub(super) enum ForwardError {
 /// Forwards a query for `asked`, or waits for an identical one in flight, and returns the response.
 pub(super) async fn ask(
     state: &DnsForwarder,
-    asked: &Question,
+    asked: &DnsQuestion,
     query: &[u8],
     client: IpAddr,
     transport: ClientTransport,
@@ -118,7 +118,7 @@ pub(super) async fn ask(
 }
 
 /// Whether the upstream servers know a single label, in one of the host's search domains or by itself.
-pub(super) async fn exists_outside(state: &DnsForwarder, asked: &Question, client: IpAddr) -> bool {
+pub(super) async fn exists_outside(state: &DnsForwarder, asked: &DnsQuestion, client: IpAddr) -> bool {
     let search = async {
         let domains = state.parts.upstreams.search_domains();
         for query in domains.iter().map(String::as_str).chain([""]).filter_map(|domain| asked.searched_in(domain)) {
@@ -149,7 +149,7 @@ pub(super) fn has_records(response: &[u8]) -> bool {
 async fn ask_one(
     state: &DnsForwarder,
     to: SocketAddr,
-    asked: &Question,
+    asked: &DnsQuestion,
     query: &[u8],
     transport: ClientTransport,
 ) -> io::Result<Vec<u8>> {

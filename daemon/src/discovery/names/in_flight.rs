@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 use std::rc::Rc;
 
-use overlay_services::Question;
+use overlay_services::DnsQuestion;
 use tokio::sync::{Mutex, OnceCell};
 
 /// Concurrent queries per client and question: the usual one, and one with other flags or options.
@@ -18,7 +18,7 @@ pub(super) type SharedResponse = Rc<OnceCell<Option<Vec<u8>>>>;
 
 /// The queries in flight, by question.
 #[derive(Debug, Default)]
-pub(super) struct InFlightQueries(RefCell<HashMap<Question, InFlightQuery>>);
+pub(super) struct InFlightQueries(RefCell<HashMap<DnsQuestion, InFlightQuery>>);
 
 #[derive(Debug, Default)]
 struct InFlightQuery {
@@ -37,7 +37,7 @@ struct QueryVariant {
 /// One client's wait for a response.
 pub(super) struct QueryWaiter<'a> {
     flights: &'a InFlightQueries,
-    question: Question,
+    question: DnsQuestion,
     cache_key: Vec<u8>,
     /// Whether no identical query is in flight.
     pub(super) is_first: bool,
@@ -48,7 +48,7 @@ pub(super) struct QueryWaiter<'a> {
 
 impl InFlightQueries {
     /// Joins or starts the flight for a query; `None` if the client has started too many for this question.
-    pub(super) fn join(&self, question: Question, cache_key: Vec<u8>, client: IpAddr) -> Option<QueryWaiter<'_>> {
+    pub(super) fn join(&self, question: DnsQuestion, cache_key: Vec<u8>, client: IpAddr) -> Option<QueryWaiter<'_>> {
         let mut flights = self.0.borrow_mut();
         let in_flight = flights.entry(question.clone()).or_default();
         let is_first = !in_flight.variants.contains_key(&cache_key);
@@ -92,7 +92,7 @@ impl Drop for QueryWaiter<'_> {
 mod tests {
     use super::*;
 
-    fn asked() -> Question {
+    fn asked() -> DnsQuestion {
         let query = b"\x12\x34\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00\x03www\x03org\x00\x00\x01\x00\x01";
         overlay_services::question(query).unwrap().1
     }

@@ -1,7 +1,7 @@
 //! The DNS server. It has its own thread, so a flood of queries costs at most one processor.
 //!
 //! It listens on high ports of the host's overlay addresses, and the plumbing redirects queries from containers and
-//! from the host there. The overlay's names are answered from [`Zone`], which the director replaces atomically; all
+//! from the host there. The overlay's names are answered from [`DnsZone`], which the director replaces atomically; all
 //! other queries are forwarded.
 
 mod external;
@@ -25,7 +25,7 @@ use std::thread::JoinHandle;
 
 use arc_swap::ArcSwap;
 use overlay_config::Config;
-use overlay_services::Zone;
+use overlay_services::DnsZone;
 use tokio::sync::watch;
 
 use crate::discovery::consul_agent::leave_to_agent;
@@ -60,7 +60,7 @@ pub struct NameCounters {
 /// The shared state that the server uses.
 #[derive(Debug, Clone)]
 pub(crate) struct NameParts {
-    pub(crate) zone: Arc<ArcSwap<Zone>>,
+    pub(crate) zone: Arc<ArcSwap<DnsZone>>,
     pub(crate) counters: Arc<NameCounters>,
     pub(crate) upstreams: Arc<DnsUpstreams>,
     pub(crate) lookups: Arc<LookupQueue>,

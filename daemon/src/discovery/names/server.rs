@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use overlay_services::{Answered, QueryClient, Transport, answer, relayed_for};
+use overlay_services::{DnsTransport, QueryClient, QueryOutcome, answer, relayed_for};
 use overlay_wire::dns_relay::{Handling, parse_report};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
@@ -118,11 +118,11 @@ impl DnsServerState {
         client.is_loopback() || self.parts.addresses.contains(&client)
     }
 
-    fn classify(&self, query: &[u8], client: IpAddr, transport: Transport) -> QueryAction {
+    fn classify(&self, query: &[u8], client: IpAddr, transport: DnsTransport) -> QueryAction {
         let counters = &self.parts.counters;
         match answer(&self.parts.zone.load(), query, QueryClient { address: client, transport }, self.rotation.draw()) {
-            Answered::Denial(_) if !self.warm_up.is_over() => QueryAction::Later,
-            Answered::Reply(mut bytes) | Answered::Denial(mut bytes) => {
+            QueryOutcome::Denial(_) if !self.warm_up.is_over() => QueryAction::Later,
+            QueryOutcome::Reply(mut bytes) | QueryOutcome::Denial(mut bytes) => {
                 count(&counters.answered);
                 // After a refusal, as of another class, the plugin would have Docker's resolver send the name out.
                 if bytes.get(3).is_some_and(|flags| flags & 15 == REFUSED)
@@ -133,14 +133,14 @@ impl DnsServerState {
                 }
                 QueryAction::Reply(bytes)
             }
-            Answered::Nothing => {
+            QueryOutcome::Nothing => {
                 match parse_report(query).filter(|_| self.parts.addresses.contains(&client)) {
                     Some((response, container)) => self.external.handle_report(response, container),
                     None => count(&counters.malformed),
                 }
                 QueryAction::Nothing
             }
-            Answered::Elsewhere => QueryAction::External,
+            QueryOutcome::Elsewhere => QueryAction::External,
         }
     }
 
@@ -150,7 +150,7 @@ impl DnsServerState {
         mut disposition: QueryAction,
         query: &[u8],
         client: IpAddr,
-        transport: Transport,
+        transport: DnsTransport,
     ) -> Option<Vec<u8>> {
         match disposition {
             QueryAction::Reply(bytes) => return Some(bytes),
@@ -210,7 +210,7 @@ async fn datagrams(state: Rc<DnsServerState>, socket: Rc<UdpSocket>) {
             // Nothing more to read for now.
             let Ok((length, client)) = socket.try_recv_from(&mut buffer) else { break };
             let ceiling = if state.is_own(client.ip()) { MAX_OWN_UDP_BYTES } else { MAX_UDP_BYTES };
-            let transport = Transport::Udp { ceiling };
+            let transport = DnsTransport::Udp { ceiling };
             match state.classify(&buffer[..length], client.ip(), transport) {
                 // A client whose buffer is full asks again.
                 QueryAction::Reply(bytes) => drop(socket.try_send_to(&bytes, client)),
@@ -259,8 +259,8 @@ async fn serve_connection(state: &DnsServerState, mut stream: TcpStream, client:
         if !read? {
             return Ok(());
         }
-        let disposition = state.classify(&query, client, Transport::Tcp);
-        let Some(reply) = state.finish(disposition, &query, client, Transport::Tcp).await else { return Ok(()) };
+        let disposition = state.classify(&query, client, DnsTransport::Tcp);
+        let Some(reply) = state.finish(disposition, &query, client, DnsTransport::Tcp).await else { return Ok(()) };
         let Ok(length) = u16::try_from(reply.len()) else { return Ok(()) };
         let message = [&length.to_be_bytes()[..], &reply].concat();
         match timeout(PARTIAL, stream.write_all(&message)).await {

@@ -4,14 +4,14 @@ use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
-use overlay_services::Zone;
+use overlay_services::DnsZone;
 
 use crate::discovery::names::{DnsUpstreams, LookupQueue, NameCounters};
 
 /// The DNS server's zone, counters and upstream servers.
 #[derive(Debug)]
 pub struct NameState {
-    pub(crate) zone: Arc<ArcSwap<Zone>>,
+    pub(crate) zone: Arc<ArcSwap<DnsZone>>,
     pub(crate) counters: Arc<NameCounters>,
     pub(crate) upstreams: Arc<DnsUpstreams>,
     pub(crate) lookups: Arc<LookupQueue>,

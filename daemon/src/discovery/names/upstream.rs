@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
 use arc_swap::ArcSwapOption;
-use overlay_services::Question;
+use overlay_services::DnsQuestion;
 use parking_lot::Mutex;
 
 /// Servers used at most, as by the C library.
@@ -62,7 +62,7 @@ impl DnsUpstreams {
 
     /// The servers for one question. Names of a Kubernetes cluster go to its DNS and nowhere else.
     /// `chosen` are the servers that the client's engine has named for it, if any.
-    pub(crate) fn servers_for(&self, question: &Question, chosen: &[IpAddr]) -> Vec<SocketAddr> {
+    pub(crate) fn servers_for(&self, question: &DnsQuestion, chosen: &[IpAddr]) -> Vec<SocketAddr> {
         match self.cluster_server(question) {
             // Twice: an answer may be lost while a gateway or a pod is replaced.
             Some(server) => vec![SocketAddr::new(server, PORT); 2],
@@ -72,7 +72,7 @@ impl DnsUpstreams {
     }
 
     /// The DNS of the Kubernetes cluster, if the question is for one of its names.
-    pub(super) fn cluster_server(&self, question: &Question) -> Option<IpAddr> {
+    pub(super) fn cluster_server(&self, question: &DnsQuestion) -> Option<IpAddr> {
         self.cluster.load().as_ref().filter(|cluster| question.is_within(&cluster.domain)).map(|cluster| cluster.server)
     }
 

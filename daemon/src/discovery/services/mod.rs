@@ -16,7 +16,7 @@ mod state;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use overlay_services::Watched;
+use overlay_services::IndexedCatalogue;
 use tokio::sync::watch;
 
 pub use entry::{OwningEndpoint, RegistrationSource};
@@ -31,25 +31,25 @@ pub use crate::former_names::discovery_services::*;
 /// The catalogue as it is now, and a way to wait for the next one.
 #[derive(Debug)]
 pub struct CatalogueView {
-    latest: ArcSwap<Watched>,
+    latest: ArcSwap<IndexedCatalogue>,
     changed: watch::Sender<u64>,
 }
 
 impl CatalogueView {
     /// Starts with the catalogue `first`.
     #[must_use]
-    pub fn new(first: Watched) -> Self {
+    pub fn new(first: IndexedCatalogue) -> Self {
         Self { latest: ArcSwap::from_pointee(first), changed: watch::Sender::new(0) }
     }
 
     /// The current catalogue.
     #[must_use]
-    pub fn load(&self) -> Arc<Watched> {
+    pub fn load(&self) -> Arc<IndexedCatalogue> {
         self.latest.load_full()
     }
 
     /// Replaces the catalogue and notifies subscribers.
-    pub(crate) fn store(&self, next: Watched) {
+    pub(crate) fn store(&self, next: IndexedCatalogue) {
         self.latest.store(Arc::new(next));
         self.changed.send_modify(|count| *count += 1);
     }

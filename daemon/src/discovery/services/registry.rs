@@ -20,7 +20,7 @@ use overlay_config::ServicesConfig;
 use overlay_control::api::CheckInfo;
 use overlay_services::Catalogue;
 use overlay_services::consul::NODE_MAINTENANCE;
-use overlay_services::health::Change;
+use overlay_services::health::HealthChange;
 use overlay_wire::gossip::services::{TimedDefinition, next_definition_time};
 use overlay_wire::service::{CheckSpec, Health, Instance, Probe, Registration, SpecError};
 use parking_lot::Mutex;
@@ -522,7 +522,7 @@ impl ServiceRegistry {
         // Save the renewed TTL, so that it survives a restart.
         self.is_unsaved.store(true, Relaxed);
         self.note(id, change);
-        Ok(change != Change::None)
+        Ok(change != HealthChange::None)
     }
 }
 

@@ -11,9 +11,9 @@ use axum::response::{IntoResponse, Response};
 use overlay_control::ApiError;
 use overlay_control::api::CheckInfo;
 use overlay_routing::gossip::DownReason;
-use overlay_services::catalogue::Presence;
-use overlay_services::consul::{self, Check, HOST_CHECK, Reader, check_of, host_check, service_of};
-use overlay_services::{Catalogue, Part};
+use overlay_services::catalogue::HostPresence;
+use overlay_services::consul::{self, ConsulCheck, ConsulView, HOST_CHECK, check_of, host_check, service_of};
+use overlay_services::{Catalogue, WatchScope};
 use overlay_wire::service::{Health, Instance, Probe};
 use serde_json::{Value, json};
 
@@ -33,7 +33,7 @@ pub(super) async fn own(State(http): State<Arc<HttpState>>, query: ConsulQuery) 
     let parts = &http.parts;
     let config = parts.settings.config.load_full();
     let (name, id, dns) = (&config.node.name, parts.host_info.id.to_string(), config.services.consul_dns);
-    let render = |reader: &Reader<'_>| {
+    let render = |reader: &ConsulView<'_>| {
         let address = parts.host_info.addresses.first().map(IpAddr::to_string).unwrap_or_default();
         let body = json!({
             "Config": {
@@ -58,7 +58,7 @@ pub(super) async fn own(State(http): State<Arc<HttpState>>, query: ConsulQuery) 
         });
         answer(StatusCode::OK, &body)
     };
-    http.read_own(&query, Part::Nodes, render).await
+    http.read_own(&query, WatchScope::Nodes, render).await
 }
 
 fn member(name: &str, address: &str, id: &str, datacenter: &str, status: u8) -> Value {
@@ -83,19 +83,19 @@ pub(super) async fn members(State(http): State<Arc<HttpState>>, query: ConsulQue
         let member = view.members.iter().find(|member| member.name == name);
         member.is_some_and(|member| member.down_reason == Some(DownReason::Left))
     };
-    let render = |reader: &Reader<'_>| {
-        let one = |node: &Arc<overlay_services::catalogue::Node>| {
+    let render = |reader: &ConsulView<'_>| {
+        let one = |node: &Arc<overlay_services::catalogue::CatalogueNode>| {
             let status = match node.presence {
-                Presence::Gone if has_left(&node.name) => 3,
-                Presence::Gone => 4,
-                Presence::Here | Presence::Doubted => 1,
+                HostPresence::Gone if has_left(&node.name) => 3,
+                HostPresence::Gone => 4,
+                HostPresence::Here | HostPresence::Doubted => 1,
             };
             let address = node.addresses.first().map(IpAddr::to_string).unwrap_or_default();
             member(&node.name, &address, &node.id, reader.datacenter, status)
         };
         answer(StatusCode::OK, &reader.catalogue.nodes.values().map(one).collect::<Vec<_>>())
     };
-    http.read_own(&query, Part::Nodes, render).await
+    http.read_own(&query, WatchScope::Nodes, render).await
 }
 
 /// The port of an instance, as the rest of the cluster sees it.
@@ -105,13 +105,13 @@ fn port(catalogue: &Catalogue, instance: &Instance) -> u16 {
 }
 
 pub(super) async fn services(State(http): State<Arc<HttpState>>, query: ConsulQuery) -> ConsulResult {
-    let render = |reader: &Reader<'_>| {
+    let render = |reader: &ConsulView<'_>| {
         let own = http.parts.service_state.registry.instances();
         let one = |instance| service_of(instance, port(reader.catalogue, instance), reader.datacenter, reader.index);
-        let all: BTreeMap<&String, consul::Service<'_>> = own.iter().map(|(id, it)| (id, one(it))).collect();
+        let all: BTreeMap<&String, consul::ConsulService<'_>> = own.iter().map(|(id, it)| (id, one(it))).collect();
         answer(StatusCode::OK, &all)
     };
-    http.read_own(&query, Part::All, render).await
+    http.read_own(&query, WatchScope::All, render).await
 }
 
 pub(super) async fn service(
@@ -119,14 +119,14 @@ pub(super) async fn service(
     Path(id): Path<String>,
     query: ConsulQuery,
 ) -> ConsulResult {
-    let render = |reader: &Reader<'_>| match http.parts.service_state.registry.instances().get(&id) {
+    let render = |reader: &ConsulView<'_>| match http.parts.service_state.registry.instances().get(&id) {
         Some(own) => {
             let port = port(reader.catalogue, own);
             answer(StatusCode::OK, &service_of(own, port, reader.datacenter, reader.index))
         }
         None => unknown_service(&id).into_response(),
     };
-    http.read_own(&query, Part::All, render).await
+    http.read_own(&query, WatchScope::All, render).await
 }
 
 /// Details of local checks that gossip does not carry, limited to those that the caller may see.
@@ -143,7 +143,7 @@ impl LocalChecks {
         Self { checks, reasons: registry.reasons_for(by.actor()) }
     }
 
-    fn add_to<'a>(&self, check: Check<'a>) -> Check<'a> {
+    fn add_to<'a>(&self, check: ConsulCheck<'a>) -> ConsulCheck<'a> {
         let Some(info) = self.checks.get(check.id()) else {
             let reason = self.reasons.get(check.id()).cloned().unwrap_or_default();
             return check.with("maintenance", String::new(), reason);
@@ -156,14 +156,14 @@ impl LocalChecks {
         check.with(kind, info.output.clone(), info.spec.notes.clone())
     }
 
-    fn checks_of<'a>(&self, node: &'a str, instance: &'a Instance, index: u64) -> Vec<Check<'a>> {
+    fn checks_of<'a>(&self, node: &'a str, instance: &'a Instance, index: u64) -> Vec<ConsulCheck<'a>> {
         instance.checks.iter().map(|check| self.add_to(check_of(node, instance, check, index))).collect()
     }
 }
 
 pub(super) async fn checks(State(http): State<Arc<HttpState>>, by: RequestClient, query: ConsulQuery) -> ConsulResult {
     let node = http.parts.settings.config.load().node.name.clone();
-    let render = |reader: &Reader<'_>| {
+    let render = |reader: &ConsulView<'_>| {
         let registry = &http.parts.service_state.registry;
         let (own, of_host, known) = (registry.instances(), registry.host_checks(), LocalChecks::new(&http, &by));
         // The host has its checks even without an instance.
@@ -174,7 +174,7 @@ pub(super) async fn checks(State(http): State<Arc<HttpState>>, by: RequestClient
         let all = own.values().flat_map(|instance| known.checks_of(&node, instance, reader.index)).chain(of_host);
         answer(StatusCode::OK, &all.map(|check| (check.id().to_owned(), check)).collect::<BTreeMap<_, _>>())
     };
-    http.read_own(&query, Part::All, render).await
+    http.read_own(&query, WatchScope::All, render).await
 }
 
 pub(super) async fn health_by_name(
@@ -204,7 +204,7 @@ async fn health_of(
     as_list: bool,
 ) -> ConsulResult {
     let node = http.parts.settings.config.load().node.name.clone();
-    let render = |reader: &Reader<'_>| {
+    let render = |reader: &ConsulView<'_>| {
         let (own, known) = (http.parts.service_state.registry.instances(), LocalChecks::new(http, by));
         let asked: Vec<&Instance> = own.values().filter(|instance| is_asked(instance)).collect();
         let worst = asked.iter().map(|instance| instance.health).max();
@@ -229,7 +229,7 @@ async fn health_of(
         let mut all: Vec<Value> = asked.iter().map(one).collect();
         if as_list { answer(status, &all) } else { answer(status, &all.pop()) }
     };
-    http.read_own(query, Part::All, render).await
+    http.read_own(query, WatchScope::All, render).await
 }
 
 pub(super) async fn register(

@@ -8,7 +8,7 @@ use axum::body::Bytes;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use overlay_services::{Part, consul};
+use overlay_services::{WatchScope, consul};
 use overlay_wire::service::Health;
 use serde_json::json;
 
@@ -26,16 +26,16 @@ type ConsulResult = Result<Response, HttpError>;
 
 pub(super) async fn datacenters(State(http): State<Arc<HttpState>>, query: ConsulQuery) -> ConsulResult {
     let query = ConsulQuery { index: None, ..query };
-    http.read(&query, Part::Nodes, |reader| text(&[reader.datacenter])).await
+    http.read(&query, WatchScope::Nodes, |reader| text(&[reader.datacenter])).await
 }
 
 pub(super) async fn nodes(State(http): State<Arc<HttpState>>, query: ConsulQuery) -> ConsulResult {
-    http.read(&query, Part::Nodes, |reader| text(&reader.nodes())).await
+    http.read(&query, WatchScope::Nodes, |reader| text(&reader.nodes())).await
 }
 
 pub(super) async fn services(State(http): State<Arc<HttpState>>, query: ConsulQuery) -> ConsulResult {
     // Filtered by host, the list also changes when instances do.
-    let part = if query.filter.node_meta.is_empty() { Part::Services } else { Part::All };
+    let part = if query.filter.node_meta.is_empty() { WatchScope::Services } else { WatchScope::All };
     http.read(&query, part, |reader| text(&reader.services())).await
 }
 
@@ -44,7 +44,7 @@ pub(super) async fn service(
     Path(name): Path<String>,
     query: ConsulQuery,
 ) -> ConsulResult {
-    http.read(&query, Part::Service(name.clone()), |reader| text(&reader.catalog(&name))).await
+    http.read(&query, WatchScope::Service(name.clone()), |reader| text(&reader.catalog(&name))).await
 }
 
 pub(super) async fn health(
@@ -52,7 +52,7 @@ pub(super) async fn health(
     Path(name): Path<String>,
     query: ConsulQuery,
 ) -> ConsulResult {
-    http.read(&query, Part::Service(name.clone()), |reader| text(&reader.health(&name))).await
+    http.read(&query, WatchScope::Service(name.clone()), |reader| text(&reader.health(&name))).await
 }
 
 pub(super) async fn checks(
@@ -60,7 +60,7 @@ pub(super) async fn checks(
     Path(name): Path<String>,
     query: ConsulQuery,
 ) -> ConsulResult {
-    http.read(&query, Part::Service(name.clone()), |reader| text(&reader.checks(&name))).await
+    http.read(&query, WatchScope::Service(name.clone()), |reader| text(&reader.checks(&name))).await
 }
 
 /// A host with a map of its instances; `null` when there is none, as Consul has it.
@@ -69,15 +69,15 @@ pub(super) async fn node(
     Path(name): Path<String>,
     query: ConsulQuery,
 ) -> ConsulResult {
-    let render = |reader: &consul::Reader<'_>| {
+    let render = |reader: &consul::ConsulView<'_>| {
         let found = reader.node(&name).map(|(node, services)| {
-            let services: BTreeMap<String, consul::Service<'_>> =
+            let services: BTreeMap<String, consul::ConsulService<'_>> =
                 services.into_iter().map(|service| (service.id().to_owned(), service)).collect();
             json!({ "Node": node, "Services": services })
         });
         text(&found)
     };
-    http.read(&query, Part::All, render).await
+    http.read(&query, WatchScope::All, render).await
 }
 
 /// The same with a list.
@@ -86,11 +86,11 @@ pub(super) async fn node_services(
     Path(name): Path<String>,
     query: ConsulQuery,
 ) -> ConsulResult {
-    let render = |reader: &consul::Reader<'_>| {
+    let render = |reader: &consul::ConsulView<'_>| {
         let found = reader.node(&name).map(|(node, services)| json!({ "Node": node, "Services": services }));
         text(&found)
     };
-    http.read(&query, Part::All, render).await
+    http.read(&query, WatchScope::All, render).await
 }
 
 pub(super) async fn node_health(
@@ -98,8 +98,8 @@ pub(super) async fn node_health(
     Path(name): Path<String>,
     query: ConsulQuery,
 ) -> ConsulResult {
-    let render = |reader: &consul::Reader<'_>| text(&reader.node_health(&name).unwrap_or_default());
-    http.read(&query, Part::All, render).await
+    let render = |reader: &consul::ConsulView<'_>| text(&reader.node_health(&name).unwrap_or_default());
+    http.read(&query, WatchScope::All, render).await
 }
 
 pub(super) async fn state(
@@ -114,7 +114,7 @@ pub(super) async fn state(
         "critical" => Some(Health::Critical),
         _ => return Err(HttpError::field("state", "the state is any, passing, warning or critical")),
     };
-    http.read(&query, Part::All, |reader| text(&reader.state(health))).await
+    http.read(&query, WatchScope::All, |reader| text(&reader.state(health))).await
 }
 
 /// There is no leader: each host answers for itself.

@@ -13,8 +13,8 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, get, put};
-use overlay_services::Part;
-use overlay_services::consul::Reader;
+use overlay_services::WatchScope;
+use overlay_services::consul::ConsulView;
 
 use super::HttpState;
 use super::caller::may_change;
@@ -83,12 +83,12 @@ impl HttpState {
     async fn read(
         &self,
         query: &ConsulQuery,
-        part: Part,
-        answer: impl FnOnce(&Reader<'_>) -> Vec<u8>,
+        part: WatchScope,
+        answer: impl FnOnce(&ConsulView<'_>) -> Vec<u8>,
     ) -> Result<Response, HttpError> {
         self.warmed_up().await;
         let (path, filter) = (query.path.clone(), query.filter.clone());
-        let render = |reader: &Reader<'_>| {
+        let render = |reader: &ConsulView<'_>| {
             let body = self.response_cache.get(ResponseKey { path, filter, index: reader.index }, || answer(reader));
             ([(header::CONTENT_TYPE, "application/json")], body).into_response()
         };
@@ -99,13 +99,13 @@ impl HttpState {
     async fn read_own(
         &self,
         query: &ConsulQuery,
-        part: Part,
-        answer: impl FnOnce(&Reader<'_>) -> Response,
+        part: WatchScope,
+        answer: impl FnOnce(&ConsulView<'_>) -> Response,
     ) -> Result<Response, HttpError> {
         let watched = self.after(&part, query.index, query.wait).await?;
         let config = self.parts.settings.config.load();
         let (index, datacenter) = (watched.index(&part), config.services.datacenter.as_str());
-        let reader = Reader { catalogue: &watched.catalogue, datacenter, index, filter: &query.filter };
+        let reader = ConsulView { catalogue: &watched.catalogue, datacenter, index, filter: &query.filter };
         Ok(with_index(answer(&reader), index))
     }
 }

@@ -10,7 +10,7 @@ use overlay_control::api::{ContainerEnds, ContainerMatch, EndpointInfo, Kubernet
 use overlay_dataplane::FlowTuple;
 use overlay_plumbing::lease::Lease;
 use overlay_plumbing::{PlumbingError, PlumbingHandle};
-use overlay_services::Zone;
+use overlay_services::DnsZone;
 
 use crate::discovery::names::NameState;
 use crate::state::settings::DaemonSettings;
@@ -26,7 +26,7 @@ pub(crate) struct ContainerLookup {
 /// The name to show for each address of a container.
 #[derive(Debug)]
 pub(crate) struct ContainerIndex {
-    zone: Arc<Zone>,
+    zone: Arc<DnsZone>,
     /// The containers of this host, whose own names are known.
     names: HashMap<IpAddr, String>,
 }
@@ -113,7 +113,7 @@ mod tests {
     #[test]
     fn container_of_another_host_is_shown_by_its_name_and_not_its_alias_or_id() {
         let (one, two) = (IpAddr::from([10, 42, 2, 2]), IpAddr::from([10, 42, 2, 3]));
-        let mut zone = Zone::new("overlay.internal", &[], &[], 1).unwrap();
+        let mut zone = DnsZone::new("overlay.internal", &[], &[], 1).unwrap();
         zone.add_container("0123456789ab", &[one]);
         zone.add_container("shop-db-1", &[one]);
         zone.add_container("db", &[one, two]);

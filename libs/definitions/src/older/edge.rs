@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use overlay_routing::definitions::Import;
 use overlay_routing::gossip::{MemberView, Mirror};
-use overlay_services::edge::{Book, DefinitionKey};
+use overlay_services::edge::{DefinitionKey, LegacyEdgeStore};
 use overlay_wire::definition::{Author, Kind};
 use overlay_wire::edge::{EdgeDefinition, Purpose};
 use overlay_wire::gossip::edge::{EdgeDefinitions, TimedEdgeDefinition};
@@ -15,7 +15,7 @@ use crate::stored::{ParsedDefinitions, edge_key};
 
 /// Returns the imports for the state file of the host `owner`.
 #[must_use]
-pub fn edge_imports(legacy: &Book, owner: &Author) -> Vec<Import> {
+pub fn edge_imports(legacy: &LegacyEdgeStore, owner: &Author) -> Vec<Import> {
     let versions = legacy.all().into_iter();
     versions.map(|((purpose, name), version)| import_of(edge_key(purpose, &name), &version, owner.clone())).collect()
 }
@@ -48,14 +48,14 @@ pub fn import(
 }
 
 /// Publishes the active definitions in the older formats, and returns the contents of the state file.
-pub fn export(here: &mut ExchangeContext<'_>, known: &ParsedDefinitions<EdgeDefinition>) -> Book {
+pub fn export(here: &mut ExchangeContext<'_>, known: &ParsedDefinitions<EdgeDefinition>) -> LegacyEdgeStore {
     let mut versions = BTreeMap::new();
     for version in plain_versions(known, here.unix_ms) {
         let key = version.entry.key();
         let purpose = if key.kind == Kind::EGRESS { Purpose::Egress } else { Purpose::Public };
         versions.insert((purpose, key.name.clone()), version.timed.clone());
     }
-    let legacy = Book::from_versions(versions, |(purpose, name)| {
+    let legacy = LegacyEdgeStore::from_versions(versions, |(purpose, name)| {
         known.versions[&edge_key(*purpose, name)].entry.version().author.host == here.gossip.host_id()
     });
 

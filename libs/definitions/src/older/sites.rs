@@ -9,7 +9,7 @@ use overlay_control::api::{ProxyTables, SiteText};
 use overlay_routes::closed::is_closed;
 use overlay_routing::definitions::{Definitions, Entry, Import};
 use overlay_routing::gossip::Mirror;
-use overlay_services::legacy_store::{Book, Definable};
+use overlay_services::legacy_store::{LegacyDefinition, LegacyStore};
 use overlay_wire::HostId;
 use overlay_wire::definition::{Author, Content, Key};
 use overlay_wire::gossip::services::Timed;
@@ -25,7 +25,7 @@ pub use crate::former_names::older_sites::*;
 /// How often versions that cannot be imported yet are looked at.
 const RETRY_MS: u64 = 5000;
 /// The definitions of sites, proxies and delegations, as 0.3.0 keeps them.
-pub type LegacySiteStore = Book<EntryKey, Content>;
+pub type LegacySiteStore = LegacyStore<EntryKey, Content>;
 
 /// The file does not say which other host wrote a version.
 const UNKNOWN_HOST: HostId = HostId([0; 16]);

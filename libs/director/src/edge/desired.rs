@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
-use overlay_services::kubernetes::Tables;
+use overlay_services::kubernetes::KubernetesTables;
 use overlay_wire::Prefix;
 use overlay_wire::edge::{EdgeDefinition, MAX_ADDRESSES, Purpose, TrafficPolicy, is_announceable};
 use overlay_wire::kubernetes::EndpointState;
@@ -90,7 +90,11 @@ pub(crate) struct DesiredAddresses {
 
 impl DesiredAddresses {
     /// Those of Kubernetes come first, and then the definitions in their order.
-    pub(crate) fn new(tables: &Tables, definitions: &[(String, EdgeDefinition)], here: EdgeContext<'_>) -> Self {
+    pub(crate) fn new(
+        tables: &KubernetesTables,
+        definitions: &[(String, EdgeDefinition)],
+        here: EdgeContext<'_>,
+    ) -> Self {
         let mut all = Self::default();
         for (name, egress) in tables.cluster().egress.iter().filter(|(_, it)| it.exit.check().is_ok()) {
             for address in &egress.exit.addresses {
@@ -135,7 +139,7 @@ impl DesiredAddresses {
         }
     }
 
-    fn insert_balancers(&mut self, tables: &Tables, here: EdgeContext<'_>) {
+    fn insert_balancers(&mut self, tables: &KubernetesTables, here: EdgeContext<'_>) {
         let cluster = tables.cluster();
         if cluster.balancer_ranges.is_empty() {
             return;
@@ -201,7 +205,7 @@ mod tests {
     use super::*;
 
     fn desired(tables: &str, definitions: &[(&str, &str)]) -> DesiredAddresses {
-        let mut all = Tables::default();
+        let mut all = KubernetesTables::default();
         all.apply(serde_json::from_str(tables).unwrap());
         let definition = |(name, address): &(&str, &str)| {
             let public = Public { addresses: vec![address.parse().unwrap()], ..Public::default() };

@@ -18,7 +18,7 @@ use overlay_dataplane::egress::{EgressGateway, EgressTable};
 use overlay_plumbing::tables::edge::EdgeRules;
 use overlay_routing::gossip::{Gossip, GossipEvent, MemberView, Mirror};
 use overlay_routing::ownership::Owner;
-use overlay_services::edge::{AnnouncerStatus, Candidate, DefinitionKey, Placement, plan};
+use overlay_services::edge::{AnnouncerStatus, DefinitionKey, EdgeCandidate, EdgePlacement, plan};
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::edge::{EdgeDefinition, EdgeRole, Exit, Purpose};
 use overlay_wire::gossip::body::FEATURE_NAT;
@@ -65,7 +65,7 @@ struct EdgePlan {
     desired: DesiredAddresses,
     rules: Vec<ActiveEgressRule>,
     roles: BTreeMap<IpAddr, EdgeRole>,
-    placements: BTreeMap<IpAddr, Placement>,
+    placements: BTreeMap<IpAddr, EdgePlacement>,
     selection: EgressSelection,
     direct: BTreeSet<IpAddr>,
 }
@@ -403,12 +403,12 @@ impl EdgeManager {
         desired: &DesiredAddresses,
         stances: &BTreeMap<IpAddr, EdgeRole>,
         members: &[MemberView],
-    ) -> BTreeMap<IpAddr, Placement> {
-        let mut candidates = vec![Candidate { host, name, is_reachable: true, stances }];
+    ) -> BTreeMap<IpAddr, EdgePlacement> {
+        let mut candidates = vec![EdgeCandidate { host, name, is_reachable: true, stances }];
         for member in members {
             let (host, name, is_reachable) = (member.host, member.name.as_str(), member.state.is_reachable());
             let records = self.members.get(&host);
-            candidates.extend(records.map(|it| Candidate { host, name, is_reachable, stances: &it.stances }));
+            candidates.extend(records.map(|it| EdgeCandidate { host, name, is_reachable, stances: &it.stances }));
         }
         let addresses: Vec<_> = desired.usable.iter().map(|(address, it)| (*address, it.hosts.as_slice())).collect();
         plan(&addresses, &candidates)
@@ -488,7 +488,7 @@ impl EdgeManager {
 impl EdgePlan {
     fn orders(&self, own: HostId, reach: usize) -> ElectionOrders {
         let byte = |count: usize| u8::try_from(count).unwrap_or(u8::MAX);
-        let order = |(address, placement): (&IpAddr, &Placement)| {
+        let order = |(address, placement): (&IpAddr, &EdgePlacement)| {
             let desired = self.desired.usable.get(address).filter(|desired| desired.blocker.is_none())?;
             let is_announcer = placement.announcer == Some(own);
             let ahead = placement.standbys.iter().take_while(|host| **host != own && !is_announcer).count();

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use overlay_control::ProblemCode;
 use overlay_control::api::{EdgeAddress, LocalEdgeRole, Problem};
 use overlay_routing::gossip::MemberView;
-use overlay_services::edge::{AnnouncerStatus, Placement};
+use overlay_services::edge::{AnnouncerStatus, EdgePlacement};
 use overlay_wire::HostId;
 use overlay_wire::edge::Purpose;
 use overlay_wire::gossip::body::FEATURE_EDGE;
@@ -99,7 +99,7 @@ fn own_part(desired: &DesiredAddress, outcome: Option<&ElectionOutcome>) -> (Loc
 }
 
 /// Why nobody announces an address. `note` is about this host.
-fn unannounced_problem(address: IpAddr, desired: &DesiredAddress, placement: &Placement, note: &str) -> Problem {
+fn unannounced_problem(address: IpAddr, desired: &DesiredAddress, placement: &EdgePlacement, note: &str) -> Problem {
     let hosts = &desired.hosts;
     let effect = if desired.has(Purpose::Egress) { ", so its containers do not reach the outside" } else { "" };
     let what = format!("no host announces {address}, {}{effect}", desired.describe());

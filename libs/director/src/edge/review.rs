@@ -8,7 +8,7 @@ use overlay_control::api::{ChangeSource, EdgeAddress};
 use overlay_control::{ApiError, Code};
 use overlay_routing::gossip::MemberView;
 use overlay_services::Catalogue;
-use overlay_services::legacy_store::Definable as _;
+use overlay_services::legacy_store::LegacyDefinition as _;
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::edge::{EdgeDefinition, MAX_ADDRESSES, Purpose};
 use overlay_wire::gossip::body::FEATURE_SHARING;

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use overlay_control::api::{EdgeReport, EntryPoint, ExposureReport, INGRESSES_ELSEWHERE};
 use overlay_control::first_names;
 use overlay_routing::definitions::Definitions;
-use overlay_services::Zone;
+use overlay_services::DnsZone;
 use overlay_wire::policy::PolicySet;
 
 pub use self::change::{ReviewedChange, assess};
@@ -41,7 +41,7 @@ pub struct ExposureContext {
     /// The host, its filter, the members and the services.
     pub host: HostState,
     /// The names of containers.
-    pub zone: Arc<Zone>,
+    pub zone: Arc<DnsZone>,
     /// The sites.
     pub plan: Arc<SitesPlan>,
     /// The definitions.

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use overlay_plumbing::desired::IpFamily;
 use overlay_plumbing::protected::ProtectedNetworks;
 use overlay_plumbing::tables::external_ports::{ExternalPort, ExternalPortTarget};
-use overlay_services::kubernetes::{Share, Target};
+use overlay_services::kubernetes::{FlowEligibility, PortTarget};
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::{External, Port, ServiceProtocol};
 
@@ -70,8 +70,8 @@ pub(super) fn external_ports<'a>(
 
 /// The endpoint to which the kernel sends outside clients itself, given the endpoints on this node: one with `hostNetwork`, unless a pod
 /// serves too. Its answers do not pass the daemon, which would therefore have to mask the client.
-pub(super) fn direct_target(local: &[Target<'_>], node: ThisNode<'_>) -> Option<SocketAddr> {
-    let serving = || local.iter().filter(|it| it.share == Share::New).map(|it| it.address);
+pub(super) fn direct_target(local: &[PortTarget<'_>], node: ThisNode<'_>) -> Option<SocketAddr> {
+    let serving = || local.iter().filter(|it| it.share == FlowEligibility::New).map(|it| it.address);
     serving().next().filter(|_| !serving().any(|it| node.is_pod(it.ip())))
 }
 

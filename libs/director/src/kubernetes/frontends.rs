@@ -11,7 +11,7 @@ use overlay_dataplane::service::{
     UnlistedAction,
 };
 use overlay_plumbing::tables::external_ports::{ExternalPort, ExternalPortTarget, ExternalPorts};
-use overlay_services::kubernetes::{Share, Tables, Target};
+use overlay_services::kubernetes::{FlowEligibility, KubernetesTables, PortTarget};
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::{Port, Service, ServiceProtocol, TrafficPolicy};
 
@@ -45,7 +45,12 @@ impl KubernetesFrontends {
     }
 
     /// Builds the Services with these keys again, and returns whether anything is different.
-    pub(crate) fn update(&mut self, tables: &Tables, mut changed: BTreeSet<String>, node: ThisNode<'_>) -> bool {
+    pub(crate) fn update(
+        &mut self,
+        tables: &KubernetesTables,
+        mut changed: BTreeSet<String>,
+        node: ThisNode<'_>,
+    ) -> bool {
         let have_ranges_moved = self.ranges() != tables.service_ranges();
         if have_ranges_moved {
             let is_external = |key: &&str| tables.service(key).is_some_and(|service| service.external.is_some());
@@ -79,7 +84,7 @@ impl KubernetesFrontends {
 }
 
 fn build(
-    tables: &Tables,
+    tables: &KubernetesTables,
     key: &str,
     before: &[Arc<Frontend>],
     node: ThisNode<'_>,
@@ -106,7 +111,7 @@ fn build(
 
 /// Builds one Service.
 struct FrontendBuilder<'a> {
-    tables: &'a Tables,
+    tables: &'a KubernetesTables,
     node: ThisNode<'a>,
     service: &'a Service,
     key: Arc<str>,
@@ -158,7 +163,7 @@ impl FrontendBuilder<'_> {
         }
     }
 
-    fn add(&mut self, vip: SocketAddr, port: &Port, clients: FrontendClients, targets: &[Target<'_>]) {
+    fn add(&mut self, vip: SocketAddr, port: &Port, clients: FrontendClients, targets: &[PortTarget<'_>]) {
         self.insert(self.frontend(vip, port, clients, targets));
     }
 
@@ -168,7 +173,7 @@ impl FrontendBuilder<'_> {
         self.frontends.push(before.filter(|it| it.is_alike(&next)).map_or_else(|| Arc::new(next), Arc::clone));
     }
 
-    fn frontend(&self, vip: SocketAddr, port: &Port, clients: FrontendClients, targets: &[Target<'_>]) -> Frontend {
+    fn frontend(&self, vip: SocketAddr, port: &Port, clients: FrontendClients, targets: &[PortTarget<'_>]) -> Frontend {
         let namespace = self.key.split_once('/').map_or(&*self.key, |(namespace, _)| namespace);
         let protocol = port.protocol.number();
         let before = self.before.get(&(vip, protocol, clients)).copied();
@@ -194,12 +199,12 @@ fn options(service: &Service, backends: usize) -> FrontendOptions {
     }
 }
 
-fn backends(namespace: &str, targets: &[Target<'_>], before: Option<&Frontend>) -> Vec<Backend> {
-    let backend = |target: &Target<'_>| Backend {
+fn backends(namespace: &str, targets: &[PortTarget<'_>], before: Option<&Frontend>) -> Vec<Backend> {
+    let backend = |target: &PortTarget<'_>| Backend {
         id: target.pod.map_or_else(|| target.address.ip().to_string(), |pod| format!("{namespace}/{pod}")).into(),
         address: target.address,
         weight: 1,
-        draining: target.share == Share::Existing,
+        draining: target.share == FlowEligibility::Existing,
         drained_at: 0,
         bridged: None,
         host: None,
@@ -217,7 +222,7 @@ mod tests {
 
     #[derive(Default)]
     struct Node {
-        tables: Tables,
+        tables: KubernetesTables,
         frontends: KubernetesFrontends,
         underlay_port: u16,
     }
@@ -300,7 +305,7 @@ mod tests {
             ports,
             endpoints: endpoints.iter().map(endpoint).collect(),
         };
-        let (mut tables, mut frontends) = (Tables::default(), KubernetesFrontends::default());
+        let (mut tables, mut frontends) = (KubernetesTables::default(), KubernetesFrontends::default());
         let changed = tables.apply(TableChanges {
             cluster: Some(Cluster { service_ranges: vec![prefix("10.96.0.0/12")], ..Cluster::default() }),
             services: [("shop/web".to_owned(), Some(service))].into(),

@@ -14,7 +14,7 @@ use overlay_routing::gossip::{Authority, DownReason, MemberState, MemberView};
 use overlay_routing::ownership::Owner;
 use overlay_routing::peering::Gateway;
 use overlay_services::Catalogue;
-use overlay_services::kubernetes::Tables;
+use overlay_services::kubernetes::KubernetesTables;
 use overlay_wire::{HostId, Prefix};
 use serde::{Deserialize, Serialize};
 
@@ -188,7 +188,7 @@ impl KubernetesManager {
 }
 
 /// The prefixes whose endpoints get new connections only if there are no others.
-pub(crate) fn avoided_prefixes(down: &[Prefix], tables: &Tables) -> ProtectedNetworks {
+pub(crate) fn avoided_prefixes(down: &[Prefix], tables: &KubernetesTables) -> ProtectedNetworks {
     // A node that has gone back to flannel is not a member any more, and its pods still answer.
     let on_flannel = tables.unmoved().unwrap_or_default();
     down.iter().filter(|prefix| !on_flannel.contains(prefix)).copied().collect()

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use overlay_services::Catalogue;
-use overlay_services::kubernetes::Receiver;
+use overlay_services::kubernetes::TableReceiver;
 use parking_lot::Mutex;
 
 use super::{MeshPlan, MeshPlanner, MeshedPorts};
@@ -31,7 +31,7 @@ pub struct PlannedMesh {
 impl MeshPlanJob {
     /// Makes the plan. The Kubernetes tables are locked only while they are read.
     #[must_use]
-    pub fn run(self, kubernetes: &Mutex<Receiver>, now_ms: u64) -> PlannedMesh {
+    pub fn run(self, kubernetes: &Mutex<TableReceiver>, now_ms: u64) -> PlannedMesh {
         let Self { mut planner, definitions, catalogue, host } = self;
         let mut switched = MeshedPorts { host, ..MeshedPorts::default() };
         switched.add_own(&definitions, &catalogue);

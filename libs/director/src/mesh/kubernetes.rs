@@ -2,7 +2,7 @@
 
 use overlay_control::api::{MeshRules, MeshService, MeshServiceInfo, PoolInstance};
 use overlay_plumbing::protected::ProtectedNetworks;
-use overlay_services::kubernetes::{Share, Tables, Target};
+use overlay_services::kubernetes::{FlowEligibility, KubernetesTables, PortTarget};
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::ServiceProtocol;
 
@@ -11,12 +11,12 @@ use crate::kubernetes::avoided_prefixes;
 
 impl MeshedPorts {
     /// Adds the Services that are the parents of routes. It looks at no others but their backends.
-    pub fn add_kubernetes(&mut self, tables: &Tables) {
+    pub fn add_kubernetes(&mut self, tables: &KubernetesTables) {
         self.add_kubernetes_avoiding(tables, &[]);
     }
 
     /// The same, while the members with these prefixes are down.
-    pub(super) fn add_kubernetes_avoiding(&mut self, tables: &Tables, down: &[Prefix]) {
+    pub(super) fn add_kubernetes_avoiding(&mut self, tables: &KubernetesTables, down: &[Prefix]) {
         let avoided = avoided_prefixes(down, tables);
 
         for (key, routes) in tables.all_mesh_routes() {
@@ -40,17 +40,17 @@ impl MeshedPorts {
 
 /// The endpoints that a connection from this node to a Service's port could get. Those that get no new ones stay without weight, so that
 /// their requests under way are finished.
-fn instances(tables: &Tables, key: &str, port_name: &str, avoided: &ProtectedNetworks) -> Vec<PoolInstance> {
+fn instances(tables: &KubernetesTables, key: &str, port_name: &str, avoided: &ProtectedNetworks) -> Vec<PoolInstance> {
     let Some(service) = tables.service(key) else { return Vec::new() };
     let port = service.ports.iter().find(|it| it.name == port_name && it.protocol == ServiceProtocol::Tcp);
     let Some(port) = port else { return Vec::new() };
     let is_down = |address| avoided.covers(&Prefix::host(address));
     let targets =
         service.addresses.iter().flat_map(|at| tables.targets(key, (*at, port), service.internal_traffic, is_down));
-    let instance = |Target { address, pod, share }: Target<'_>| {
+    let instance = |PortTarget { address, pod, share }: PortTarget<'_>| {
         let host = address.ip().to_string();
         let id = pod.map_or_else(|| host.clone(), str::to_owned);
-        PoolInstance { address, host, id, weight: (share == Share::New).into() }
+        PoolInstance { address, host, id, weight: (share == FlowEligibility::New).into() }
     };
     targets.map(instance).collect()
 }
@@ -79,7 +79,7 @@ mod tests {
             "slices": { "a/next-1": { "service": "a/next", "ports": port("web", 8080), "endpoints": endpoints } },
             "mesh": { "a/api": { "ports": [routed(80), routed(90)] }, "a/gone": { "ports": [routed(80)] } },
         });
-        let (mut tables, mut switched) = (Tables::default(), MeshedPorts::default());
+        let (mut tables, mut switched) = (KubernetesTables::default(), MeshedPorts::default());
         tables.apply(serde_json::from_value(changes).unwrap());
         switched.add_kubernetes(&tables);
         let ports: Vec<_> = switched.ports.iter().map(|(it, _)| (it.name.as_str(), it.port)).collect();

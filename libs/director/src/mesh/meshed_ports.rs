@@ -8,7 +8,7 @@ use overlay_control::api::{
 };
 use overlay_routes::values::RuleTarget;
 use overlay_services::Catalogue;
-use overlay_services::catalogue::Service;
+use overlay_services::catalogue::CatalogueService;
 use overlay_wire::service::{MESH_META, PortProtocol};
 
 use crate::sites::{MeshDefinitions, ServiceOutline, pool_of};
@@ -58,7 +58,7 @@ impl MeshedPorts {
 
     fn add_port(
         &mut self,
-        (service, port): (&Service, u16),
+        (service, port): (&CatalogueService, u16),
         (outline, source): (&ServiceOutline, &str),
         catalogue: &Catalogue,
     ) {
@@ -85,7 +85,7 @@ impl MeshedPorts {
 }
 
 /// Whether all instances declare HTTP. One alone must not decide for the others, whose ports may speak something else.
-fn is_labelled(service: &Service) -> bool {
+fn is_labelled(service: &CatalogueService) -> bool {
     let mut declared = service.members.iter().map(|it| it.instance.meta.get(MESH_META.0));
     !service.members.is_empty() && declared.all(|it| it.is_some_and(|it| it == MESH_META.1))
 }

@@ -17,9 +17,9 @@ use overlay_dataplane::service::ServiceTable;
 use overlay_forwarder::probe::DataPathState;
 use overlay_routing::definitions::Entry;
 use overlay_routing::gossip::{DownReason, GossipEvent, IndirectPath, MemberView, ungranted_name};
-use overlay_services::assembly::{Assembler, HostServices, Input, MemberServices, SavedAssembler};
-use overlay_services::catalogue::{Author, Distance, StoredService};
-use overlay_services::{Catalogue, Watched};
+use overlay_services::assembly::{CatalogueAssembler, CatalogueInput, HostServices, MemberServices, SavedAssembler};
+use overlay_services::catalogue::{HostDistance, ServiceAuthor, StoredService};
+use overlay_services::{Catalogue, IndexedCatalogue};
 use overlay_wire::gossip::services::HostZone;
 use overlay_wire::gossip::{NetworkMode, RecordKind};
 use overlay_wire::policy::{PolicySet, Selector};
@@ -43,10 +43,10 @@ const RESTART_TIME: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Default)]
 pub(crate) struct CatalogueManager {
-    assembler: Assembler,
+    assembler: CatalogueAssembler,
     pub(crate) definitions: ParsedDefinitions<Definition>,
     mirror: ServiceMirror,
-    pub(crate) watched: Watched,
+    pub(crate) watched: IndexedCatalogue,
     /// The ports at which programs of the host itself serve instances.
     pub(crate) served: BTreeSet<SocketAddr>,
     /// The blocks of this host whose containers are neighbours on a bridge.
@@ -58,7 +58,7 @@ pub(crate) struct CatalogueManager {
     restarting: BTreeSet<String>,
     /// The members whose data path is lost.
     pub(crate) lost: BTreeSet<HostId>,
-    distances: BTreeMap<HostId, Distance>,
+    distances: BTreeMap<HostId, HostDistance>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -69,7 +69,7 @@ pub(crate) struct SavedServices {
 }
 
 impl CatalogueManager {
-    pub(crate) fn new(watched: Watched) -> Self {
+    pub(crate) fn new(watched: IndexedCatalogue) -> Self {
         Self { watched, ..Self::default() }
     }
 
@@ -85,7 +85,7 @@ impl CatalogueManager {
 
     /// Notes a member's round trip. Returns whether the catalogue depends on the change.
     pub(crate) fn measure(&mut self, host: HostId, round_trip: Duration) -> bool {
-        let distance = Distance::measured(round_trip, self.distances.get(&host).copied());
+        let distance = HostDistance::measured(round_trip, self.distances.get(&host).copied());
         self.distances.insert(host, distance) != Some(distance) && prefers_near(&self.watched.catalogue)
     }
 
@@ -107,7 +107,7 @@ impl CatalogueManager {
         let (ranges, has_heard_members) = (kubernetes.free_ranges(config), context.has_heard_members());
 
         let own_versions = self.refresh_definitions(context, &members);
-        let input = Input {
+        let input = CatalogueInput {
             own: own_services(context, own_versions),
             members: member_services(context, &members),
             ranges: &ranges,
@@ -118,7 +118,7 @@ impl CatalogueManager {
         let mut catalogue = self.assembler.handle_input(input, now);
         if prefers_near(&catalogue) {
             let distance = |member: &MemberView| match member.bypass {
-                Some(IndirectPath::Relay(_)) => Some(Distance::Relayed),
+                Some(IndirectPath::Relay(_)) => Some(HostDistance::Relayed),
                 _ => self.distances.get(&member.host).copied(),
             };
             catalogue.distances =
@@ -179,7 +179,7 @@ impl CatalogueManager {
     }
 
     fn stored_services(&self, context: &StepContext<'_>) -> BTreeMap<String, StoredService> {
-        let author = |entry: &Arc<Entry>| Author {
+        let author = |entry: &Arc<Entry>| ServiceAuthor {
             node: entry.version().author.name.as_str().into(),
             at_ms: entry.plain_timestamp(context.unix_ms),
         };
@@ -224,7 +224,7 @@ impl CatalogueManager {
     }
 
     pub(crate) fn load(&mut self, saved: SavedServices, host: &dyn DirectorHost, now: Instant) {
-        self.assembler = Assembler::load(saved.assembler, now);
+        self.assembler = CatalogueAssembler::load(saved.assembler, now);
         self.tables = TableBuilder::load(saved.backends, host.balancer_ms(now));
         self.lost = saved.lost.into_iter().map(HostId).collect();
     }

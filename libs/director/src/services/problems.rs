@@ -6,7 +6,7 @@ use overlay_control::{ProblemCode, first_names};
 use overlay_dataplane::service::MAX_BACKENDS;
 use overlay_routing::gossip::{DEFINING_RIGHT, ungranted_name};
 use overlay_services::Catalogue;
-use overlay_services::catalogue::Service;
+use overlay_services::catalogue::CatalogueService;
 use overlay_wire::service::{Definition, MAX_PORTS};
 
 use crate::kubernetes::KubernetesManager;
@@ -57,7 +57,7 @@ fn refused(services: &ServicesConfig, catalogue: &Catalogue, has_right: bool, gr
 
 /// Services with more instances than the packet path balances.
 fn too_large(catalogue: &Catalogue) -> Option<Problem> {
-    let is_over = |service: &Service, ipv4| {
+    let is_over = |service: &CatalogueService, ipv4| {
         service.members.iter().filter(|it| it.instance.address.is_ipv4() == ipv4).nth(MAX_BACKENDS).is_some()
     };
     let large =
@@ -87,7 +87,7 @@ fn ports_left_out(catalogue: &Catalogue) -> Option<Problem> {
 mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
-    use overlay_services::catalogue::{HostReport, Presence};
+    use overlay_services::catalogue::{HostPresence, HostPublication};
     use overlay_wire::gossip::services::{HostZone, TimedDefinition};
     use overlay_wire::service::Registration;
 
@@ -110,11 +110,11 @@ mod tests {
         assert!(codes(&nothing, true, None).is_empty());
         // A host that may define it says the same.
         let definition = Some(Definition::default());
-        let voice = HostReport {
+        let voice = HostPublication {
             name: "h1".into(),
             id: "1".into(),
             addresses: Vec::new(),
-            presence: Presence::Here,
+            presence: HostPresence::Here,
             place: HostZone::default(),
             instances: Vec::new(),
             definitions: BTreeMap::from([("web".to_owned(), TimedDefinition { at_ms: 1, definition })]),

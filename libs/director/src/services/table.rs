@@ -11,8 +11,8 @@ use overlay_dataplane::service::{
     Backend, BackendState, Frontend, FrontendOptions, FrontendState, OutlierSettings, ServiceCounts, ServiceTable,
 };
 use overlay_services::Catalogue;
-use overlay_services::catalogue::{Member, Presence, Service};
-use overlay_services::lifecycle::{Timers, keeps_flows};
+use overlay_services::catalogue::{CatalogueService, HostPresence, ServiceMember};
+use overlay_services::lifecycle::{InstanceTimers, keeps_flows};
 use overlay_services::locality::shares;
 use overlay_wire::Prefix;
 use overlay_wire::packet::protocol;
@@ -49,7 +49,7 @@ pub(crate) struct TableInput<'a> {
 #[derive(Debug)]
 struct TrackedBackend {
     state: Arc<BackendState>,
-    timers: Timers,
+    timers: InstanceTimers,
     /// When its connections are reset.
     deadline_ms: Option<u64>,
 }
@@ -83,7 +83,7 @@ impl TableBuilder {
             let [usable, draining, away] = ages.map(|age| Some(now_ms.saturating_sub(age?)));
             let state = Arc::new(BackendState::default());
             state.since_ms.store(usable.unwrap_or(now_ms), Relaxed);
-            let timers = Timers { draining_since_ms: draining, away_since_ms: away };
+            let timers = InstanceTimers { draining_since_ms: draining, away_since_ms: away };
             ((service.into(), host.into(), id), TrackedBackend { state, timers, deadline_ms: None })
         };
         Self { backends: saved.into_iter().map(load).collect(), ..Self::default() }
@@ -124,13 +124,13 @@ impl TableBuilder {
                     Some((*member, *share, target))
                 });
                 // Those that finish what they have keep their place, and those that the nearer ones make unneeded.
-                let chosen = |member: &Member| chosen.iter().any(|(other, _)| std::ptr::eq(*other, member));
+                let chosen = |member: &ServiceMember| chosen.iter().any(|(other, _)| std::ptr::eq(*other, member));
                 let staying = service
                     .members
                     .iter()
                     .filter(|member| keeps_flows(service, member, port.protocol) && !chosen(member));
                 let staying = staying.filter_map(|member| Some((member, 0, service.target(port, &member.instance)?)));
-                let members: Vec<(&Member, u16, u16)> = members.chain(staying).collect();
+                let members: Vec<(&ServiceMember, u16, u16)> = members.chain(staying).collect();
                 for vip in &service.vips {
                     let key = (SocketAddr::new(*vip, port.port), port.protocol.number());
                     let frontend = self.frontend(service, key, &members, &backends, &counted, input);
@@ -156,13 +156,13 @@ impl TableBuilder {
     }
 
     /// Carries over what is known of a service's backends.
-    fn keep(&mut self, service: &Service, now_ms: u64, to: &mut HashMap<BackendKey, TrackedBackend>) {
+    fn keep(&mut self, service: &CatalogueService, now_ms: u64, to: &mut HashMap<BackendKey, TrackedBackend>) {
         for member in &service.members {
             let key = (Arc::clone(&service.name), Arc::clone(&member.node), member.instance.id.clone());
             let mut tracked = self.backends.remove(&key).unwrap_or_else(|| {
                 let state = BackendState::default();
                 state.since_ms.store(now_ms, Relaxed);
-                TrackedBackend { state: Arc::new(state), timers: Timers::default(), deadline_ms: None }
+                TrackedBackend { state: Arc::new(state), timers: InstanceTimers::default(), deadline_ms: None }
             });
             if !member.is_usable() {
                 // Its slow start begins again when it is back.
@@ -176,16 +176,16 @@ impl TableBuilder {
 
     fn frontend(
         &self,
-        service: &Service,
+        service: &CatalogueService,
         key: FrontendAddress,
-        members: &[(&Member, u16, u16)],
+        members: &[(&ServiceMember, u16, u16)],
         known: &HashMap<BackendKey, TrackedBackend>,
         counts: &Arc<ServiceCounts>,
         input: &TableInput<'_>,
     ) -> Arc<Frontend> {
         let definition = &service.definition;
         // Datagrams have no connection that is worth waiting for.
-        let is_lost = |member: &Member| member.presence == Presence::Gone && key.1 != protocol::TCP;
+        let is_lost = |member: &ServiceMember| member.presence == HostPresence::Gone && key.1 != protocol::TCP;
         let backends = members
             .iter()
             .filter(|(member, ..)| member.instance.address.is_ipv4() == key.0.is_ipv4() && !is_lost(member));
@@ -243,15 +243,15 @@ impl TableBuilder {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use overlay_services::catalogue::HostReport;
-    use overlay_services::lifecycle::{AWAY_MS, Phase, phases};
+    use overlay_services::catalogue::HostPublication;
+    use overlay_services::lifecycle::{AWAY_MS, InstancePhase, phases};
     use overlay_wire::service::{Health, OnFail, PortProtocol, Registration};
 
     /// A service with one instance on a host that is there or not; none without.
-    fn catalogue(presence: Option<Presence>) -> Catalogue {
+    fn catalogue(presence: Option<HostPresence>) -> Catalogue {
         let voice = |presence| {
             let registration = Registration::new("web", [10, 42, 2, 4].into(), 80).complete().expect("a registration");
-            HostReport {
+            HostPublication {
                 name: "h2".into(),
                 id: "h2".into(),
                 addresses: Vec::new(),
@@ -262,7 +262,7 @@ mod tests {
                 copies: Default::default(),
             }
         };
-        let voices: Vec<HostReport> = presence.into_iter().map(voice).collect();
+        let voices: Vec<HostPublication> = presence.into_iter().map(voice).collect();
         Catalogue::new(&voices, &["10.96.0.0/16".parse().expect("a prefix")], &Catalogue::default())
     }
 
@@ -289,7 +289,7 @@ mod tests {
 
     #[test]
     fn connections_to_a_host_that_restarts_are_kept_for_a_while() {
-        let (mut builder, here) = (TableBuilder::default(), catalogue(Some(Presence::Here)));
+        let (mut builder, here) = (TableBuilder::default(), catalogue(Some(HostPresence::Here)));
         let vip = SocketAddr::new(here.services["web"].vips[0], 80);
         let backend = |table: &ServiceTable| {
             let frontend = table.find(vip, 6).expect("the service");
@@ -297,7 +297,7 @@ mod tests {
         };
         let settled = (true, false);
         assert_eq!(backend(&table(&mut builder, &here, 1000, settled)), Some((true, 0)));
-        let gone = catalogue(Some(Presence::Gone));
+        let gone = catalogue(Some(HostPresence::Gone));
         assert_eq!(backend(&table(&mut builder, &gone, 2000, settled)), Some((false, 2000 + AWAY_MS)));
         // Its timer does not restart with each table.
         assert_eq!(backend(&table(&mut builder, &gone, 5000, settled)), Some((false, 2000 + AWAY_MS)));
@@ -307,7 +307,7 @@ mod tests {
     #[test]
     fn failed_instance_keeps_its_connections_where_its_service_says_so_but_no_datagrams() {
         let is_retained = |on_fail, protocol: PortProtocol| {
-            let mut failed = catalogue(Some(Presence::Here));
+            let mut failed = catalogue(Some(HostPresence::Here));
             let web = Arc::make_mut(failed.services.get_mut("web").expect("the service"));
             web.members[0].instance.health = Health::Critical;
             (web.definition.on_fail, web.ports[0].protocol) = (on_fail, protocol);
@@ -323,7 +323,7 @@ mod tests {
 
     #[test]
     fn counts_of_a_port_that_is_no_more_stay_with_its_service() {
-        let (mut builder, mut here) = (TableBuilder::default(), catalogue(Some(Presence::Here)));
+        let (mut builder, mut here) = (TableBuilder::default(), catalogue(Some(HostPresence::Here)));
         let opened = |table: &ServiceTable| -> Vec<u64> {
             table.frontends().map(|it| it.state.counts.opened.load(Relaxed)).collect()
         };
@@ -350,15 +350,15 @@ mod tests {
 
     /// The service in every combination of its host's presence, its instance's state and `on_fail`.
     fn all_states() -> Vec<Catalogue> {
-        let changes: [fn(&mut Service); 5] = [
-            |web| web.members[0].presence = Presence::Gone,
+        let changes: [fn(&mut CatalogueService); 5] = [
+            |web| web.members[0].presence = HostPresence::Gone,
             |web| web.members[0].instance.health = Health::Critical,
             |web| web.members[0].instance.draining = true,
             |web| web.members[0].instance.weight = 0,
             |web| web.definition.on_fail = OnFail::Keep,
         ];
 
-        let mut states = vec![catalogue(Some(Presence::Here))];
+        let mut states = vec![catalogue(Some(HostPresence::Here))];
         for change in changes {
             for mut state in states.clone() {
                 change(Arc::make_mut(state.services.get_mut("web").unwrap()));
@@ -379,8 +379,8 @@ mod tests {
 
                 catalogue.expired = builder.expired(now_ms);
                 let (member, phase) = phases(&catalogue.services["web"], &catalogue).next().unwrap();
-                assert_eq!(phase == Phase::Ended, is_reset, "{member:?} at {now_ms}");
-                assert_eq!(phase == Phase::Serving, backend.is_some_and(|backend| backend.weight > 0));
+                assert_eq!(phase == InstancePhase::Ended, is_reset, "{member:?} at {now_ms}");
+                assert_eq!(phase == InstancePhase::Serving, backend.is_some_and(|backend| backend.weight > 0));
             }
         }
     }

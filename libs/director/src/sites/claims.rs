@@ -8,7 +8,7 @@ use overlay_control::api::Problem;
 use overlay_routes::names::{HostNameMap, is_host_name};
 use overlay_routes::site::ALL_HOSTS;
 use overlay_services::Catalogue;
-use overlay_services::catalogue::Member;
+use overlay_services::catalogue::ServiceMember;
 use overlay_wire::service::HOSTS_META;
 use overlay_wire::service::claim::{ClaimOptions, SITE_META, SiteClaim};
 
@@ -64,7 +64,7 @@ pub fn has_claims(catalogue: &Catalogue) -> bool {
 }
 
 /// The names that an instance claims.
-pub(super) fn names_of(member: &Member) -> impl Iterator<Item = &str> {
+pub(super) fn names_of(member: &ServiceMember) -> impl Iterator<Item = &str> {
     let meta = &member.instance.meta;
     let claims = meta.get(SITE_META).into_iter().flat_map(|claim| claim.split_whitespace());
     let lists = claims.filter_map(|word| word.strip_prefix("host=")).chain(meta.get(HOSTS_META).map(String::as_str));

@@ -8,7 +8,7 @@ use overlay_routes::compose::{ClaimedPart, SiteRecipe};
 use overlay_routes::names::is_below;
 use overlay_routes::site;
 use overlay_routes::values::RuleTarget;
-use overlay_services::catalogue::Member;
+use overlay_services::catalogue::ServiceMember;
 use overlay_wire::service::claim::{ClaimOptions, SITE_META};
 
 use super::SiteContext;
@@ -102,8 +102,8 @@ pub(super) fn pool(
     let any_name = TrustScope { claim: None, ..scope };
     let of_sets: Vec<TrustScope<'_>> =
         outline.sets_naming(target).map(|(_, set)| TrustScope { hosts: set.hosts(), ..any_name }).collect();
-    let among = |target: &RuleTarget, scope, is_selected: &dyn Fn(&Member) -> bool| {
-        let is_trusted = |member: &Member| of_sets.iter().skip(1).all(|other| other.trusts(&member.node));
+    let among = |target: &RuleTarget, scope, is_selected: &dyn Fn(&ServiceMember) -> bool| {
+        let is_trusted = |member: &ServiceMember| of_sets.iter().skip(1).all(|other| other.trusts(&member.node));
         let scope = of_sets.first().copied().unwrap_or(scope);
         SitePool::among(here.catalogue, target, scope, &here.config.node.name, |member| {
             is_selected(member) && is_trusted(member)
@@ -122,7 +122,7 @@ pub(super) fn pool(
     }
 
     // A rule of the delegation must not lead to an instance whose own settings were refused with its claim.
-    let has_path = |member: &Member| paths.iter().any(|claimed| claimed.is_served_by(member));
+    let has_path = |member: &ServiceMember| paths.iter().any(|claimed| claimed.is_served_by(member));
     let claiming = among(target, scope, &|member| has_path(member) || !member.instance.meta.contains_key(SITE_META));
     if !claiming.has_trusted && outline.login_services.contains(&target.service) {
         return among(target, any_name, &|_| true);

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use overlay_control::api::ProxyRunState;
-use overlay_services::catalogue::Member;
+use overlay_services::catalogue::ServiceMember;
 use overlay_wire::service::HTTP2_META;
 use overlay_wire::service::claim::{ClaimOptions, SiteClaim};
 use serde::{Deserialize, Serialize};
@@ -23,7 +23,7 @@ pub(super) const MAX_CLAIMED: usize = 8192;
 
 /// An instance with its claim.
 pub(super) struct ClaimingInstance<'a> {
-    pub(super) member: &'a Member,
+    pub(super) member: &'a ServiceMember,
     pub(super) claim: SiteClaim,
 }
 

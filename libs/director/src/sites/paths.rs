@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use overlay_services::catalogue::Member;
+use overlay_services::catalogue::ServiceMember;
 use overlay_wire::service::claim::ClaimOptions;
 
 use super::SiteContext;
@@ -149,7 +149,7 @@ impl<'a> NameClaims<'a> {
 }
 
 impl ClaimedPath {
-    pub(super) fn is_served_by(&self, member: &Member) -> bool {
+    pub(super) fn is_served_by(&self, member: &ServiceMember) -> bool {
         self.instances.get(&member.node).is_some_and(|ids| ids.contains(&member.instance.id))
     }
 

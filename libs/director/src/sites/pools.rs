@@ -11,8 +11,8 @@ use std::sync::Arc;
 use overlay_control::api::{PoolInstance, PoolShares};
 use overlay_routes::values::RuleTarget;
 use overlay_services::Catalogue;
-use overlay_services::catalogue::{Member, Service};
-use overlay_services::lifecycle::{Phase, phases};
+use overlay_services::catalogue::{CatalogueService, ServiceMember};
+use overlay_services::lifecycle::{InstancePhase, phases};
 use overlay_services::locality::shares_among;
 use overlay_wire::service::{Health, LocalityMode, PortProtocol, ServicePort, UDP_META};
 
@@ -72,8 +72,8 @@ pub(crate) struct SitePool {
 
 /// A trusted instance that has the requested port.
 struct PoolCandidate<'a> {
-    member: &'a Member,
-    phase: Phase,
+    member: &'a ServiceMember,
+    phase: InstancePhase,
     address: SocketAddr,
 }
 
@@ -89,7 +89,7 @@ impl SitePool {
         target: &RuleTarget,
         scope: TrustScope<'_>,
         own: &str,
-        is_selected: impl Fn(&Member) -> bool,
+        is_selected: impl Fn(&ServiceMember) -> bool,
     ) -> Self {
         let Some(service) = catalogue.services.get(target.service.as_str()) else {
             let mut fault = format!("there is no service {}", target.service);
@@ -98,7 +98,8 @@ impl SitePool {
             }
             return Self { fault: Some(fault), ..Self::default() };
         };
-        let claims = |member: &Member| scope.claim.is_none_or(|claim| names_of(member).any(|name| name == claim));
+        let claims =
+            |member: &ServiceMember| scope.claim.is_none_or(|claim| names_of(member).any(|name| name == claim));
 
         let mut pool = Self::default();
         let mut candidates = Vec::new();
@@ -125,13 +126,13 @@ impl SitePool {
             }
         }
 
-        let is_served = candidates.iter().any(|candidate| candidate.phase == Phase::Serving);
+        let is_served = candidates.iter().any(|candidate| candidate.phase == InstancePhase::Serving);
         if is_served {
-            pool.add_instances(&candidates, Phase::Serving);
+            pool.add_instances(&candidates, InstancePhase::Serving);
             pool.add_shares(&candidates, service, catalogue, own);
         } else {
             // Requests wait for a host that may be restarting.
-            pool.add_instances(&candidates, Phase::Away);
+            pool.add_instances(&candidates, InstancePhase::Away);
         }
 
         if pool.ignored.iter().any(|host| !scope.hosts.iter().any(|listed| **listed == **host)) {
@@ -169,9 +170,9 @@ impl SitePool {
     }
 
     /// Adds the candidates that have not ended. Only those in the `chosen` phase get new requests.
-    fn add_instances(&mut self, candidates: &[PoolCandidate<'_>], chosen: Phase) {
+    fn add_instances(&mut self, candidates: &[PoolCandidate<'_>], chosen: InstancePhase) {
         for PoolCandidate { member, phase, address } in
-            candidates.iter().filter(|candidate| candidate.phase != Phase::Ended)
+            candidates.iter().filter(|candidate| candidate.phase != InstancePhase::Ended)
         {
             self.instances.push(PoolInstance {
                 address: *address,
@@ -183,13 +184,19 @@ impl SitePool {
     }
 
     /// Divides requests as the packet path divides connections.
-    fn add_shares(&mut self, candidates: &[PoolCandidate<'_>], service: &Service, catalogue: &Catalogue, own: &str) {
+    fn add_shares(
+        &mut self,
+        candidates: &[PoolCandidate<'_>],
+        service: &CatalogueService,
+        catalogue: &Catalogue,
+        own: &str,
+    ) {
         let has_warning = candidates.iter().any(|candidate| candidate.member.health() == Health::Warning);
         if service.definition.locality.mode == LocalityMode::Off && !has_warning {
             return;
         }
 
-        let addresses: BTreeMap<*const Member, SocketAddr> =
+        let addresses: BTreeMap<*const ServiceMember, SocketAddr> =
             candidates.iter().map(|candidate| (from_ref(candidate.member), candidate.address)).collect();
         let chosen = shares_among(service, catalogue, own, |member| addresses.contains_key(&from_ref(member)));
         if chosen.is_empty() {
@@ -227,7 +234,7 @@ pub(crate) fn pool_of(catalogue: &Catalogue, target: &RuleTarget, own: &str) -> 
 }
 
 /// The port of an instance. Without a wish it is the service's port `http`, or else 80, or else its first.
-fn port_of(service: &Service, requested: Option<&str>, member: &Member) -> Option<u16> {
+fn port_of(service: &CatalogueService, requested: Option<&str>, member: &ServiceMember) -> Option<u16> {
     // Such a service lists only the lowest ports of all members' instances, which an untrusted one could fill.
     if service.definition.ports.is_empty() {
         let (instance, is_selected) =

@@ -15,7 +15,7 @@ use overlay_control::ApiError;
 use overlay_control::api::{ChangeSet, SiteDefinition};
 use overlay_routing::definitions::{Definitions, Edit, Import};
 use overlay_routing::gossip::Mirror;
-use overlay_services::catalogue::{CAUSE_CHECK, HostReport, Presence};
+use overlay_services::catalogue::{CAUSE_CHECK, HostPresence, HostPublication};
 use overlay_wire::definition::Author;
 use overlay_wire::gossip::services::TimedDefinition;
 use overlay_wire::gossip::sites::{self, Subject};
@@ -78,7 +78,7 @@ impl Cluster {
     }
 
     fn inputs(&self) -> SiteInputs {
-        let mut reports: BTreeMap<&str, HostReport> = BTreeMap::new();
+        let mut reports: BTreeMap<&str, HostPublication> = BTreeMap::new();
         for ((host, service, name), last) in self.instances.iter().zip(4..) {
             let key = |claim: &str| if claim.contains('=') { SITE_META } else { HOSTS_META };
             let meta =
@@ -102,11 +102,11 @@ impl Cluster {
                 meta,
                 checks,
             };
-            let report = || HostReport {
+            let report = || HostPublication {
                 name: (*host).into(),
                 id: (*host).into(),
                 addresses: Vec::new(),
-                presence: if self.gone.contains(host) { Presence::Gone } else { Presence::Here },
+                presence: if self.gone.contains(host) { HostPresence::Gone } else { HostPresence::Here },
                 place: Default::default(),
                 instances: Vec::new(),
                 definitions: self.services.clone(),

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 /// The round trips below which a host counts as in the zone, and in the region: a building or campus, and some 1,500 km of fibre.
-const LIMITS: [(Distance, Duration); 2] =
-    [(Distance::Zone, Duration::from_millis(2)), (Distance::Region, Duration::from_millis(20))];
+const LIMITS: [(HostDistance, Duration); 2] =
+    [(HostDistance::Zone, Duration::from_millis(2)), (HostDistance::Region, Duration::from_millis(20))];
 
 /// How far a host is.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Distance {
+pub enum HostDistance {
     /// Under 2 ms.
     Zone,
     /// Under 20 ms.
@@ -19,7 +19,7 @@ pub enum Distance {
     Relayed,
 }
 
-impl Distance {
+impl HostDistance {
     /// The distance at this round trip. A host that was nearer before stays so until it is a quarter beyond that limit.
     #[must_use]
     pub fn measured(round_trip: Duration, before: Option<Self>) -> Self {
@@ -32,13 +32,14 @@ impl Distance {
 
 #[cfg(test)]
 mod tests {
-    use super::Distance::{Far, Region, Zone};
+    use super::HostDistance::{Far, Region, Zone};
     use super::*;
 
     #[test]
     fn round_trip_near_a_limit_changes_the_distance_once() {
-        let next =
-            |before: &mut Option<_>, us| Some(*before.insert(Distance::measured(Duration::from_micros(us), *before)));
+        let next = |before: &mut Option<_>, us| {
+            Some(*before.insert(HostDistance::measured(Duration::from_micros(us), *before)))
+        };
         let all: Vec<_> =
             [2100, 1900, 2100, 2400, 2600, 24_000, 30_000, 21_000, 19_000].into_iter().scan(None, next).collect();
         assert_eq!(all, [Region, Zone, Zone, Zone, Region, Region, Far, Far, Region]);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use overlay_wire::service::Definition;
 
-use super::{Author, HostReport};
+use super::{HostPublication, ServiceAuthor};
 
 /// A service as the cluster's store has it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -14,15 +14,15 @@ pub struct StoredService {
     /// The definition in effect; `None` for a removal.
     pub definition: Option<Definition>,
     /// Its author.
-    pub author: Author,
+    pub author: ServiceAuthor,
     /// The authors of versions that it has overwritten, newest first.
-    pub rivals: Vec<Author>,
+    pub rivals: Vec<ServiceAuthor>,
 }
 
 /// Adds the hosts that report another definition as rivals. The newest report stands in for a service that is not stored yet.
 pub(super) fn with_reported(
     mut services: BTreeMap<String, StoredService>,
-    reports: &[HostReport],
+    reports: &[HostPublication],
 ) -> BTreeMap<String, StoredService> {
     let mut versions = Vec::new();
     for report in reports {
@@ -33,7 +33,7 @@ pub(super) fn with_reported(
     });
 
     for (name, version, report) in versions {
-        let author = Author { node: Arc::clone(&report.name), at_ms: version.at_ms };
+        let author = ServiceAuthor { node: Arc::clone(&report.name), at_ms: version.at_ms };
         let Some(service) = services.get_mut(name) else {
             services.insert(
                 name.clone(),

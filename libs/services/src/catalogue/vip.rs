@@ -11,7 +11,7 @@ use overlay_wire::Prefix;
 use overlay_wire::service::Definition;
 use siphasher::sip::SipHasher13;
 
-use super::{Author, Catalogue, Service};
+use super::{Catalogue, CatalogueService, ServiceAuthor};
 
 /// Addresses at the start of a range that no service gets: the network's own, and some for later.
 const RESERVED: u128 = 4;
@@ -28,9 +28,9 @@ const MAX_IN_COOLDOWN: usize = 4096;
 /// the cooldown ends it may have a different address for a service whose name hashes to the same one. That service then
 /// moves; otherwise the hosts would disagree for good.
 #[derive(Debug, Default)]
-pub(crate) struct Cooldown(BTreeMap<Arc<str>, (Vec<IpAddr>, Instant)>);
+pub(crate) struct VipCooldown(BTreeMap<Arc<str>, (Vec<IpAddr>, Instant)>);
 
-impl Cooldown {
+impl VipCooldown {
     /// Each service with its addresses and the time that is left.
     pub(crate) fn save(&self, now: Instant) -> Vec<(String, Vec<IpAddr>, Duration)> {
         self.0.iter().map(|(name, it)| (name.to_string(), it.0.clone(), it.1.saturating_duration_since(now))).collect()
@@ -43,8 +43,8 @@ impl Cooldown {
     /// Compares the previous services with the current ones, and returns the addresses now in cooldown.
     pub(crate) fn handle_services(
         &mut self,
-        before: &BTreeMap<Arc<str>, Arc<Service>>,
-        services: &BTreeMap<Arc<str>, Service>,
+        before: &BTreeMap<Arc<str>, Arc<CatalogueService>>,
+        services: &BTreeMap<Arc<str>, CatalogueService>,
         now: Instant,
     ) -> BTreeSet<IpAddr> {
         let has_ended = |name: &Arc<str>| services.get(name).is_none_or(|service| !service.has_vip());
@@ -67,7 +67,11 @@ impl Cooldown {
 /// the one defined earlier gets it, and services without a definition come last. A requested address outside the ranges
 /// leads nowhere; it dates from before the ranges changed. An address in cooldown is assigned only on request, or when
 /// no other is left.
-pub(crate) fn assign(services: &mut BTreeMap<Arc<str>, Service>, ranges: &[Prefix], cooldown: &BTreeSet<IpAddr>) {
+pub(crate) fn assign(
+    services: &mut BTreeMap<Arc<str>, CatalogueService>,
+    ranges: &[Prefix],
+    cooldown: &BTreeSet<IpAddr>,
+) {
     let is_inside = |ip: &IpAddr| ranges.iter().any(|range| range.contains(*ip));
     let mut order: Vec<(bool, u64, Arc<str>)> = services
         .values()
@@ -97,8 +101,8 @@ pub fn virtual_addresses<'a>(
 ) -> BTreeMap<Arc<str>, Vec<IpAddr>> {
     let mut services = BTreeMap::new();
     for (name, definition, at_ms) in definitions {
-        let author = Author { node: Arc::default(), at_ms };
-        services.insert(name.into(), Service::new(name, definition.clone(), Some(author), Vec::new(), None));
+        let author = ServiceAuthor { node: Arc::default(), at_ms };
+        services.insert(name.into(), CatalogueService::new(name, definition.clone(), Some(author), Vec::new(), None));
     }
 
     assign(&mut services, ranges, &BTreeSet::new());
@@ -112,10 +116,10 @@ impl Catalogue {
     pub fn with_stable_vips(&self, name: &str, definition: Definition, ranges: &[Prefix]) -> Definition {
         let Some(known) = self.services.get(name).filter(|_| definition.vip.is_empty()) else { return definition };
         let if_said_at = |at_ms| {
-            let all = self.services.iter().map(|(name, service)| (Arc::clone(name), Service::clone(service)));
-            let mut all: BTreeMap<Arc<str>, Service> = all.collect();
-            let author = Some(Author { node: Arc::clone(&known.name), at_ms });
-            let service = Service { definition: definition.clone(), author, ..Service::clone(known) };
+            let all = self.services.iter().map(|(name, service)| (Arc::clone(name), CatalogueService::clone(service)));
+            let mut all: BTreeMap<Arc<str>, CatalogueService> = all.collect();
+            let author = Some(ServiceAuthor { node: Arc::clone(&known.name), at_ms });
+            let service = CatalogueService { definition: definition.clone(), author, ..CatalogueService::clone(known) };
             all.insert(Arc::clone(&known.name), service);
             assign(&mut all, ranges, &BTreeSet::new());
             all.remove(name).map(|service| service.vips)
@@ -148,9 +152,9 @@ fn free(name: &str, range: &Prefix, taken: &mut BTreeSet<IpAddr>, cooldown: &BTr
 mod tests {
     use std::collections::BTreeMap;
 
-    use super::Cooldown;
+    use super::VipCooldown;
     use crate::catalogue::tests::{instance, report};
-    use crate::catalogue::{Catalogue, HostReport};
+    use crate::catalogue::{Catalogue, HostPublication};
     use overlay_wire::Prefix;
     use overlay_wire::gossip::services::TimedDefinition;
     use overlay_wire::service::{Definition, Health};
@@ -158,7 +162,7 @@ mod tests {
     use std::net::IpAddr;
     use std::time::{Duration, Instant};
 
-    fn catalogue(reports: &[HostReport], ranges: &[&str]) -> Catalogue {
+    fn catalogue(reports: &[HostPublication], ranges: &[&str]) -> Catalogue {
         let ranges: Vec<Prefix> = ranges.iter().map(|range| range.parse().unwrap()).collect();
         Catalogue::new(reports, &ranges, &Catalogue::default())
     }
@@ -195,7 +199,7 @@ mod tests {
     #[test]
     fn address_of_a_service_that_has_ended_rests_before_another_has_it() {
         let ranges: [Prefix; 1] = ["10.96.0.0/28".parse().unwrap()];
-        let (mut cooldown, start) = (Cooldown::default(), Instant::now());
+        let (mut cooldown, start) = (VipCooldown::default(), Instant::now());
         let mut last = Catalogue::default();
         let mut vips = |names: &[&str], seconds: u64| {
             let instances = names.iter().map(|name| instance(name, "10.42.1.4", 80, Health::Passing)).collect();
@@ -223,7 +227,7 @@ mod tests {
     #[test]
     fn addresses_that_rest_are_given_before_there_is_none() {
         let ranges: [Prefix; 1] = ["10.96.0.0/29".parse().unwrap()];
-        let (mut cooldown, now) = (Cooldown::default(), Instant::now());
+        let (mut cooldown, now) = (VipCooldown::default(), Instant::now());
         let mut last = Catalogue::default();
         for round in 0..3 {
             let instances = (0..3).map(|n| instance(&format!("r{round}-{n}"), "10.42.1.4", 80, Health::Passing));

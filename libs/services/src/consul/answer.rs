@@ -8,8 +8,8 @@ use std::net::IpAddr;
 use overlay_wire::service::{CheckStatus, Health, Instance, Nearness};
 use serde::Serialize;
 
-use super::ports::{self, NamedPort};
-use crate::catalogue::{self, Catalogue, Member, Presence};
+use super::ports::{self, ConsulPort};
+use crate::catalogue::{self, Catalogue, HostPresence, ServiceMember};
 use crate::locality::distance;
 
 /// The check that stands for the host itself.
@@ -21,7 +21,7 @@ pub const HOST_CHECK: &str = "_node:";
 
 /// A query's filter on instances and hosts.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Filter {
+pub struct ConsulFilter {
     /// Required tags, compared case-insensitively.
     pub tags: Vec<String>,
     /// Required pairs of host metadata.
@@ -35,7 +35,7 @@ pub struct Filter {
 /// A host.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Node<'a> {
+pub struct ConsulNode<'a> {
     #[serde(rename = "ID")]
     id: &'a str,
     node: &'a str,
@@ -50,7 +50,7 @@ pub struct Node<'a> {
 /// The shares of new connections.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Weights {
+pub struct ConsulWeights {
     /// The weight while the instance is passing.
     pub passing: u16,
     /// The weight while it has a warning.
@@ -60,18 +60,18 @@ pub struct Weights {
 /// An instance.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Service<'a> {
+pub struct ConsulService<'a> {
     #[serde(rename = "ID")]
     id: &'a str,
     service: &'a str,
     tags: &'a [String],
     address: IpAddr,
-    tagged_addresses: BTreeMap<&'static str, Tagged>,
+    tagged_addresses: BTreeMap<&'static str, TaggedAddress>,
     meta: &'a BTreeMap<String, String>,
     port: u16,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    ports: Vec<NamedPort>,
-    weights: Weights,
+    ports: Vec<ConsulPort>,
+    weights: ConsulWeights,
     enable_tag_override: bool,
     datacenter: &'a str,
     create_index: u64,
@@ -80,7 +80,7 @@ pub struct Service<'a> {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Tagged {
+struct TaggedAddress {
     address: IpAddr,
     port: u16,
 }
@@ -88,7 +88,7 @@ struct Tagged {
 /// A check.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Check<'a> {
+pub struct ConsulCheck<'a> {
     node: &'a str,
     #[serde(rename = "CheckID")]
     id: String,
@@ -110,15 +110,15 @@ pub struct Check<'a> {
 #[derive(Clone, PartialEq, Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ServiceEntry<'a> {
-    node: Node<'a>,
-    service: Service<'a>,
-    checks: Vec<Check<'a>>,
+    node: ConsulNode<'a>,
+    service: ConsulService<'a>,
+    checks: Vec<ConsulCheck<'a>>,
 }
 
 /// An instance and its host as one flat object.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct CatalogService<'a> {
+pub struct ConsulCatalogService<'a> {
     #[serde(rename = "ID")]
     id: &'a str,
     node: &'a str,
@@ -132,12 +132,12 @@ pub struct CatalogService<'a> {
     service_name: &'a str,
     service_tags: &'a [String],
     service_address: IpAddr,
-    service_tagged_addresses: BTreeMap<&'static str, Tagged>,
-    service_weights: Weights,
+    service_tagged_addresses: BTreeMap<&'static str, TaggedAddress>,
+    service_weights: ConsulWeights,
     service_meta: &'a BTreeMap<String, String>,
     service_port: u16,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    service_ports: Vec<NamedPort>,
+    service_ports: Vec<ConsulPort>,
     service_enable_tag_override: bool,
     create_index: u64,
     modify_index: u64,
@@ -145,18 +145,18 @@ pub struct CatalogService<'a> {
 
 /// An instance in Consul's format.
 #[must_use]
-pub fn service_of<'a>(instance: &'a Instance, port: u16, datacenter: &'a str, index: u64) -> Service<'a> {
+pub fn service_of<'a>(instance: &'a Instance, port: u16, datacenter: &'a str, index: u64) -> ConsulService<'a> {
     let tag = if instance.address.is_ipv4() { "lan_ipv4" } else { "lan_ipv6" };
-    Service {
+    ConsulService {
         id: &instance.id,
         service: &instance.service,
         tags: &instance.tags,
         address: instance.address,
-        tagged_addresses: [(tag, Tagged { address: instance.address, port })].into(),
+        tagged_addresses: [(tag, TaggedAddress { address: instance.address, port })].into(),
         meta: &instance.meta,
         port,
         ports: ports::read(&instance.meta, port),
-        weights: Weights { passing: instance.weight, warning: instance.weight.div_ceil(2) },
+        weights: ConsulWeights { passing: instance.weight, warning: instance.weight.div_ceil(2) },
         enable_tag_override: false,
         datacenter,
         create_index: index,
@@ -166,7 +166,7 @@ pub fn service_of<'a>(instance: &'a Instance, port: u16, datacenter: &'a str, in
 
 /// An instance's check in Consul's format.
 #[must_use]
-pub fn check_of<'a>(node: &'a str, instance: &'a Instance, check: &'a CheckStatus, index: u64) -> Check<'a> {
+pub fn check_of<'a>(node: &'a str, instance: &'a Instance, check: &'a CheckStatus, index: u64) -> ConsulCheck<'a> {
     let of_host = check.id.strip_prefix(HOST_CHECK).or((check.id == NODE_MAINTENANCE).then_some(NODE_MAINTENANCE));
     let shown = host_check(node, of_host.unwrap_or(&check.id).to_owned(), &check.name, check.health, index);
     if of_host.is_some() { shown } else { shown.of(instance) }
@@ -174,8 +174,8 @@ pub fn check_of<'a>(node: &'a str, instance: &'a Instance, check: &'a CheckStatu
 
 /// A host's check in Consul's format.
 #[must_use]
-pub fn host_check<'a>(node: &'a str, id: String, name: &'a str, health: Health, index: u64) -> Check<'a> {
-    Check {
+pub fn host_check<'a>(node: &'a str, id: String, name: &'a str, health: Health, index: u64) -> ConsulCheck<'a> {
+    ConsulCheck {
         node,
         id,
         name,
@@ -192,7 +192,7 @@ pub fn host_check<'a>(node: &'a str, id: String, name: &'a str, health: Health, 
     }
 }
 
-impl Service<'_> {
+impl ConsulService<'_> {
     /// Its id.
     #[must_use]
     pub fn id(&self) -> &str {
@@ -200,7 +200,7 @@ impl Service<'_> {
     }
 }
 
-impl<'a> Check<'a> {
+impl<'a> ConsulCheck<'a> {
     /// Its id.
     #[must_use]
     pub fn id(&self) -> &str {
@@ -225,7 +225,7 @@ impl<'a> Check<'a> {
 
 /// Answers from one state of the catalogue.
 #[derive(Clone, Copy, Debug)]
-pub struct Reader<'a> {
+pub struct ConsulView<'a> {
     /// The catalogue.
     pub catalogue: &'a Catalogue,
     /// The name of the one datacenter.
@@ -233,20 +233,20 @@ pub struct Reader<'a> {
     /// The index that is returned with the answer.
     pub index: u64,
     /// The query's filter.
-    pub filter: &'a Filter,
+    pub filter: &'a ConsulFilter,
 }
 
-impl<'a> Reader<'a> {
+impl<'a> ConsulView<'a> {
     /// Every host.
     #[must_use]
-    pub fn nodes(&self) -> Vec<Node<'a>> {
+    pub fn nodes(&self) -> Vec<ConsulNode<'a>> {
         self.hosts().map(|node| self.node_of(node)).collect()
     }
 
     /// The names of all services with the tags of their instances.
     #[must_use]
     pub fn services(&self) -> BTreeMap<&'a str, BTreeSet<&'a str>> {
-        let has_members = |service: &catalogue::Service| self.members(service).next().is_some();
+        let has_members = |service: &catalogue::CatalogueService| self.members(service).next().is_some();
         let all = self.catalogue.services.iter();
         let asked = all.filter(|(_, service)| self.filter.node_meta.is_empty() || has_members(service));
         asked.map(|(name, service)| (&**name, service.tags())).collect()
@@ -254,11 +254,11 @@ impl<'a> Reader<'a> {
 
     /// The instances of a service with their hosts.
     #[must_use]
-    pub fn catalog(&self, name: &str) -> Vec<CatalogService<'a>> {
+    pub fn catalog(&self, name: &str) -> Vec<ConsulCatalogService<'a>> {
         let Some(service) = self.catalogue.services.get(name) else { return Vec::new() };
-        let entry = |(member, node): (&'a Member, &'a catalogue::Node)| {
+        let entry = |(member, node): (&'a ServiceMember, &'a catalogue::CatalogueNode)| {
             let (node, own) = (self.node_of(node), self.service(service, member));
-            CatalogService {
+            ConsulCatalogService {
                 id: node.id,
                 node: node.node,
                 address: node.address,
@@ -287,18 +287,18 @@ impl<'a> Reader<'a> {
     #[must_use]
     pub fn health(&self, name: &str) -> Vec<ServiceEntry<'a>> {
         let Some(service) = self.catalogue.services.get(name) else { return Vec::new() };
-        let entry = |(member, node): (&'a Member, &'a catalogue::Node)| ServiceEntry {
+        let entry = |(member, node): (&'a ServiceMember, &'a catalogue::CatalogueNode)| ServiceEntry {
             node: self.node_of(node),
             service: self.service(service, member),
             checks: std::iter::once(self.serf(node)).chain(self.checks_of(member)).collect(),
         };
         let all = self.members(service).map(entry);
-        all.filter(|entry| !self.filter.passing || entry.checks.iter().all(Check::is_passing)).collect()
+        all.filter(|entry| !self.filter.passing || entry.checks.iter().all(ConsulCheck::is_passing)).collect()
     }
 
     /// The checks of a service's instances.
     #[must_use]
-    pub fn checks(&self, name: &str) -> Vec<Check<'a>> {
+    pub fn checks(&self, name: &str) -> Vec<ConsulCheck<'a>> {
         let Some(service) = self.catalogue.services.get(name) else { return Vec::new() };
         let all = self.members(service).flat_map(|(member, _)| self.checks_of(member));
         all.filter(|check| !check.service_id.is_empty()).collect()
@@ -306,26 +306,26 @@ impl<'a> Reader<'a> {
 
     /// Every check in this state; `None` selects all.
     #[must_use]
-    pub fn state(&self, health: Option<Health>) -> Vec<Check<'a>> {
+    pub fn state(&self, health: Option<Health>) -> Vec<ConsulCheck<'a>> {
         let all = self.hosts().flat_map(|node| self.node_checks(node));
         all.filter(|check| health.is_none_or(|health| check.status == health.name())).collect()
     }
 
     /// The checks of a host and of its instances; `None`: there is no such host.
     #[must_use]
-    pub fn node_health(&self, name: &str) -> Option<Vec<Check<'a>>> {
+    pub fn node_health(&self, name: &str) -> Option<Vec<ConsulCheck<'a>>> {
         self.catalogue.nodes.get(name).map(|node| self.node_checks(node))
     }
 
     /// A host with its instances; `None`: there is no such host.
     #[must_use]
-    pub fn node(&self, name: &str) -> Option<(Node<'a>, Vec<Service<'a>>)> {
+    pub fn node(&self, name: &str) -> Option<(ConsulNode<'a>, Vec<ConsulService<'a>>)> {
         let node = self.catalogue.nodes.get(name)?;
         let on_it = self.on(node).map(|(service, member)| self.service(service, member)).collect();
         Some((self.node_of(node), on_it))
     }
 
-    fn node_checks(&self, node: &'a catalogue::Node) -> Vec<Check<'a>> {
+    fn node_checks(&self, node: &'a catalogue::CatalogueNode) -> Vec<ConsulCheck<'a>> {
         let mut checks = vec![self.serf(node)];
         for check in self.on(node).flat_map(|(_, member)| self.checks_of(member)) {
             let is_known = check.service_id.is_empty() && checks.iter().any(|known| known.id == check.id);
@@ -337,7 +337,10 @@ impl<'a> Reader<'a> {
     }
 
     /// The instances on a host.
-    fn on(&self, node: &'a catalogue::Node) -> impl Iterator<Item = (&'a catalogue::Service, &'a Member)> {
+    fn on(
+        &self,
+        node: &'a catalogue::CatalogueNode,
+    ) -> impl Iterator<Item = (&'a catalogue::CatalogueService, &'a ServiceMember)> {
         let services = self.catalogue.services.values();
         services.flat_map(|service| {
             service.members.iter().filter(|member| member.node == node.name).map(move |member| (&**service, member))
@@ -347,13 +350,13 @@ impl<'a> Reader<'a> {
     /// The instances asked for, with their hosts.
     fn members(
         &self,
-        service: &'a catalogue::Service,
-    ) -> impl Iterator<Item = (&'a Member, &'a catalogue::Node)> + use<'a, '_> {
-        let fits_tags = |member: &&Member| {
+        service: &'a catalogue::CatalogueService,
+    ) -> impl Iterator<Item = (&'a ServiceMember, &'a catalogue::CatalogueNode)> + use<'a, '_> {
+        let fits_tags = |member: &&ServiceMember| {
             let tags = &member.instance.tags;
             self.filter.tags.iter().all(|asked| tags.iter().any(|tag| tag.eq_ignore_ascii_case(asked)))
         };
-        let with_node = |member: &'a Member| Some((member, &**self.catalogue.nodes.get(&member.node)?));
+        let with_node = |member: &'a ServiceMember| Some((member, &**self.catalogue.nodes.get(&member.node)?));
         let all = service.members.iter().filter(fits_tags).filter_map(with_node);
         let mut all: Vec<_> = all.filter(|(_, node)| self.fits_node(node)).collect();
         all.sort_by_key(|(_, node)| self.distance_rank(node));
@@ -361,7 +364,7 @@ impl<'a> Reader<'a> {
     }
 
     /// The hosts asked for.
-    fn hosts(&self) -> impl Iterator<Item = &'a catalogue::Node> {
+    fn hosts(&self) -> impl Iterator<Item = &'a catalogue::CatalogueNode> {
         let mut all: Vec<_> =
             self.catalogue.nodes.values().map(|node| &**node).filter(|node| self.fits_node(node)).collect();
         all.sort_by_key(|node| self.distance_rank(node));
@@ -369,25 +372,25 @@ impl<'a> Reader<'a> {
     }
 
     /// The sort key of hosts: the one that `near` names, its zone, its region, the rest. An unknown name changes nothing.
-    fn distance_rank(&self, node: &catalogue::Node) -> (bool, Option<Nearness>) {
+    fn distance_rank(&self, node: &catalogue::CatalogueNode) -> (bool, Option<Nearness>) {
         let from = self.filter.near.as_deref().and_then(|name| self.catalogue.nodes.get(name));
         let nearness = from.and_then(|from| distance(&from.name, &from.place, &node.name, &node.place));
         (nearness.is_none(), nearness)
     }
 
-    fn fits_node(&self, node: &catalogue::Node) -> bool {
+    fn fits_node(&self, node: &catalogue::CatalogueNode) -> bool {
         let meta = meta(node);
         self.filter.node_meta.iter().all(|(key, value)| meta.get(key.as_str()) == Some(&value.as_str()))
     }
 
-    fn node_of(&self, node: &'a catalogue::Node) -> Node<'a> {
+    fn node_of(&self, node: &'a catalogue::CatalogueNode) -> ConsulNode<'a> {
         let mut tagged = BTreeMap::new();
         for address in &node.addresses {
             for tag in ["lan", "wan", if address.is_ipv4() { "lan_ipv4" } else { "lan_ipv6" }] {
                 tagged.entry(tag).or_insert(*address);
             }
         }
-        Node {
+        ConsulNode {
             id: &node.id,
             node: &node.name,
             address: node.addresses.first().map(IpAddr::to_string).unwrap_or_default(),
@@ -399,36 +402,36 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn service(&self, service: &'a catalogue::Service, member: &'a Member) -> Service<'a> {
+    fn service(&self, service: &'a catalogue::CatalogueService, member: &'a ServiceMember) -> ConsulService<'a> {
         let own = Some(member.instance.port).filter(|port| *port != 0);
         let port = own.or_else(|| Some(service.ports.first()?.target())).unwrap_or(0);
         service_of(&member.instance, port, self.datacenter, self.index)
     }
 
     /// The host's presence, as a check.
-    fn serf(&self, node: &'a catalogue::Node) -> Check<'a> {
+    fn serf(&self, node: &'a catalogue::CatalogueNode) -> ConsulCheck<'a> {
         let (health, output) = match node.presence {
-            Presence::Gone => (Health::Critical, "the host does not answer"),
-            Presence::Here | Presence::Doubted => (Health::Passing, "the host answers"),
+            HostPresence::Gone => (Health::Critical, "the host does not answer"),
+            HostPresence::Here | HostPresence::Doubted => (Health::Passing, "the host answers"),
         };
         let check = host_check(&node.name, SERF.to_owned(), "Serf Health Status", health, self.index);
-        Check { output: output.to_owned(), ..check }
+        ConsulCheck { output: output.to_owned(), ..check }
     }
 
-    fn checks_of(&self, member: &'a Member) -> Vec<Check<'a>> {
-        let Member { node, instance, .. } = member;
+    fn checks_of(&self, member: &'a ServiceMember) -> Vec<ConsulCheck<'a>> {
+        let ServiceMember { node, instance, .. } = member;
         let mut checks: Vec<_> =
             instance.checks.iter().map(|check| check_of(node, instance, check, self.index)).collect();
         let synthetic_check = |kind: &str, name, health, output: &str| {
             let check = host_check(node, format!("_service_{kind}:{}", instance.id), name, health, self.index);
-            Check { output: output.to_owned(), ..check.of(instance) }
+            ConsulCheck { output: output.to_owned(), ..check.of(instance) }
         };
         // A record may have had no space for the check that fails.
         if instance.health > instance.checks.iter().map(|check| check.health).max().unwrap_or(Health::Passing) {
             checks.push(synthetic_check("health", "Other Checks", instance.health, "its host knows the reason"));
         }
         // Consul has no draining state, but a client that asks for healthy instances must not get this one.
-        if instance.draining && checks.iter().all(Check::is_passing) {
+        if instance.draining && checks.iter().all(ConsulCheck::is_passing) {
             checks.push(synthetic_check(
                 "draining",
                 "Draining",
@@ -442,7 +445,7 @@ impl<'a> Reader<'a> {
 
 /// A host's metadata.
 #[must_use]
-pub fn meta(node: &catalogue::Node) -> BTreeMap<&'static str, &str> {
+pub fn meta(node: &catalogue::CatalogueNode) -> BTreeMap<&'static str, &str> {
     let all = [("region", node.place.region.as_str()), ("zone", node.place.zone.as_str())];
     all.into_iter().filter(|(_, value)| !value.is_empty()).collect()
 }
@@ -450,7 +453,7 @@ pub fn meta(node: &catalogue::Node) -> BTreeMap<&'static str, &str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalogue::HostReport;
+    use crate::catalogue::HostPublication;
     use crate::catalogue::tests::{instance, report};
 
     fn catalogue() -> Catalogue {
@@ -461,17 +464,17 @@ mod tests {
         let mut b = report("b", vec![instance("web", "10.42.2.4", 8080, Health::Passing)]);
         b.instances[0].tags.push("V2".to_owned());
         let mut c = report("c", vec![instance("web", "10.42.3.4", 8080, Health::Passing)]);
-        c.presence = Presence::Gone;
-        let reports: [HostReport; 3] = [a, b, c];
+        c.presence = HostPresence::Gone;
+        let reports: [HostPublication; 3] = [a, b, c];
         Catalogue::new(&reports, &[], &Catalogue::default())
     }
 
-    fn count(filter: &Filter) -> [usize; 2] {
+    fn count(filter: &ConsulFilter) -> [usize; 2] {
         let catalogue = catalogue();
-        let reader = Reader { catalogue: &catalogue, datacenter: "overlay", index: 7, filter };
+        let reader = ConsulView { catalogue: &catalogue, datacenter: "overlay", index: 7, filter };
         let (plain, health) = (reader.catalog("web"), reader.health("web"));
         if !filter.passing {
-            let ids = |entry: &CatalogService<'_>| (entry.node.to_owned(), entry.service_id.to_owned());
+            let ids = |entry: &ConsulCatalogService<'_>| (entry.node.to_owned(), entry.service_id.to_owned());
             let same: Vec<_> =
                 health.iter().map(|entry| (entry.node.node.to_owned(), entry.service.id.to_owned())).collect();
             assert_eq!(plain.iter().map(ids).collect::<Vec<_>>(), same, "both lists have one order");
@@ -481,17 +484,23 @@ mod tests {
 
     #[test]
     fn only_instances_that_take_connections_pass() {
-        assert_eq!(count(&Filter::default()), [4, 4]);
-        assert_eq!(count(&Filter { passing: true, ..Filter::default() })[1], 2);
-        assert_eq!(count(&Filter { tags: vec!["v2".into()], ..Filter::default() }), [1, 1]);
-        assert_eq!(count(&Filter { node_meta: vec![("zone".into(), "z1".into())], ..Filter::default() }), [2, 2]);
-        assert_eq!(count(&Filter { node_meta: vec![("zone".into(), "z2".into())], ..Filter::default() }), [0, 0]);
+        assert_eq!(count(&ConsulFilter::default()), [4, 4]);
+        assert_eq!(count(&ConsulFilter { passing: true, ..ConsulFilter::default() })[1], 2);
+        assert_eq!(count(&ConsulFilter { tags: vec!["v2".into()], ..ConsulFilter::default() }), [1, 1]);
+        assert_eq!(
+            count(&ConsulFilter { node_meta: vec![("zone".into(), "z1".into())], ..ConsulFilter::default() }),
+            [2, 2]
+        );
+        assert_eq!(
+            count(&ConsulFilter { node_meta: vec![("zone".into(), "z2".into())], ..ConsulFilter::default() }),
+            [0, 0]
+        );
     }
 
     #[test]
     fn answers_have_the_fields_that_clients_read() {
-        let (catalogue, filter) = (catalogue(), Filter::default());
-        let reader = Reader { catalogue: &catalogue, datacenter: "overlay", index: 7, filter: &filter };
+        let (catalogue, filter) = (catalogue(), ConsulFilter::default());
+        let reader = ConsulView { catalogue: &catalogue, datacenter: "overlay", index: 7, filter: &filter };
         let health = serde_json::to_value(reader.health("web")).unwrap();
         let first = &health[0];
         assert_eq!(first["Node"]["Address"], "10.42.1.1");
@@ -522,8 +531,8 @@ mod tests {
         let reports = [("a", "", "far"), ("b", "y", "r"), ("c", "x", "r"), ("d", "x", "r")].map(host);
         let catalogue = Catalogue::new(&reports, &[], &Catalogue::default());
         for (near, expected) in [("d", "dcba"), ("b", "bcda"), ("nobody", "abcd")] {
-            let filter = Filter { near: Some(near.to_owned()), ..Filter::default() };
-            let reader = Reader { catalogue: &catalogue, datacenter: "overlay", index: 7, filter: &filter };
+            let filter = ConsulFilter { near: Some(near.to_owned()), ..ConsulFilter::default() };
+            let reader = ConsulView { catalogue: &catalogue, datacenter: "overlay", index: 7, filter: &filter };
             assert_eq!(reader.health("web").iter().map(|entry| entry.node.node).collect::<String>(), expected);
             assert_eq!(reader.nodes().iter().map(|node| node.node).collect::<String>(), expected);
         }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use overlay_wire::service::{CheckSpec, Health, MAX_CHECKS, Probe, Registration, Span, SpecError, is_service_name};
 use serde_json::Value;
 
-use super::ports::{self, NamedPort};
+use super::ports::{self, ConsulPort};
 use super::time;
 use crate::registrant::{Registrant, shown};
 
@@ -32,7 +32,7 @@ pub struct CheckUpdate {
 /// # Errors
 /// Names the first invalid field, as Consul spells it.
 pub fn service(bytes: &[u8], by: Registrant<'_>) -> Result<Registration, SpecError> {
-    read_service(Fields::parse(bytes)?, "Name", by, "")
+    read_service(JsonFields::parse(bytes)?, "Name", by, "")
 }
 
 /// Reads the body of a registration in the catalogue: the node it is for, and the service if it has one.
@@ -40,7 +40,7 @@ pub fn service(bytes: &[u8], by: Registrant<'_>) -> Result<Registration, SpecErr
 /// # Errors
 /// As [`service`].
 pub fn catalog(bytes: &[u8], by: Registrant<'_>) -> Result<(String, Option<Registration>), SpecError> {
-    let mut fields = Fields::parse(bytes)?;
+    let mut fields = JsonFields::parse(bytes)?;
     let node = fields.text("Node")?;
     for field in ["Check", "Checks"] {
         fields.refuse(field, "checks are registered with their instance, at /v1/agent/service/register")?;
@@ -58,7 +58,7 @@ pub fn catalog(bytes: &[u8], by: Registrant<'_>) -> Result<(String, Option<Regis
 /// # Errors
 /// As [`service`].
 pub fn catalog_end(bytes: &[u8]) -> Result<(String, String), SpecError> {
-    let mut fields = Fields::parse(bytes)?;
+    let mut fields = JsonFields::parse(bytes)?;
     let (node, id) = (fields.text("Node")?, fields.text("ServiceID")?);
     if id.is_empty() {
         Err(refused("ServiceID", "only instances can be taken out of rotation: name one"))
@@ -72,7 +72,7 @@ pub fn catalog_end(bytes: &[u8]) -> Result<(String, String), SpecError> {
 /// # Errors
 /// As [`service`].
 pub fn check(bytes: &[u8], by: Registrant<'_>) -> Result<(Option<String>, CheckSpec), SpecError> {
-    let mut fields = Fields::parse(bytes)?;
+    let mut fields = JsonFields::parse(bytes)?;
     let instance = Some(fields.text("ServiceID")?).filter(|id| !id.is_empty());
     let mut spec =
         read_check(fields, by, "")?.ok_or_else(|| refused("TTL", "a check needs exactly one of HTTP, TCP and TTL"))?;
@@ -91,7 +91,7 @@ pub fn check(bytes: &[u8], by: Registrant<'_>) -> Result<(Option<String>, CheckS
 /// # Errors
 /// As [`service`].
 pub fn check_update(bytes: &[u8]) -> Result<CheckUpdate, SpecError> {
-    let mut fields = Fields::parse(bytes)?;
+    let mut fields = JsonFields::parse(bytes)?;
     let health =
         fields.health("Status")?.ok_or_else(|| refused("Status", "it must be passing, warning or critical"))?;
     Ok(CheckUpdate { health, output: fields.text("Output")? })
@@ -99,7 +99,7 @@ pub fn check_update(bytes: &[u8]) -> Result<CheckUpdate, SpecError> {
 
 /// Reads an instance. Its address defaults to that of its node.
 fn read_service(
-    mut fields: Fields,
+    mut fields: JsonFields,
     name_field: &'static str,
     by: Registrant<'_>,
     node_address: &str,
@@ -135,7 +135,7 @@ fn read_service(
         registration.weight = u16::try_from(weight)
             .map_err(|_| refused("Weights", format!("{weight} is not a valid weight: it must be from 0 to 256")))?;
     }
-    let mut checks: Vec<Fields> = fields.object("Check")?.into_iter().collect();
+    let mut checks: Vec<JsonFields> = fields.object("Check")?.into_iter().collect();
     checks.extend(fields.objects("Checks")?);
     if checks.len() > MAX_CHECKS {
         return Err(refused("Checks", format!("an instance has at most {MAX_CHECKS} checks")));
@@ -146,13 +146,13 @@ fn read_service(
     registration.complete()
 }
 
-fn read_port(mut fields: Fields) -> Result<NamedPort, SpecError> {
+fn read_port(mut fields: JsonFields) -> Result<ConsulPort, SpecError> {
     let default = fields.take("Default") == Some(Value::Bool(true));
-    Ok(NamedPort { name: fields.text("Name")?, port: fields.port()?, default })
+    Ok(ConsulPort { name: fields.text("Name")?, port: fields.port()?, default })
 }
 
 /// Reads one check, or none if it is empty. `instance` is the address of its instance as it was written.
-fn read_check(mut fields: Fields, by: Registrant<'_>, instance: &str) -> Result<Option<CheckSpec>, SpecError> {
+fn read_check(mut fields: JsonFields, by: Registrant<'_>, instance: &str) -> Result<Option<CheckSpec>, SpecError> {
     for field in ["Script", "Args", "ScriptArgs", "DockerContainerID", "Shell"] {
         fields.refuse(field, "script checks are not supported: use HTTP, TCP or TTL")?;
     }
@@ -207,9 +207,9 @@ fn folded(key: &str) -> String {
 }
 
 /// An object, by folded keys.
-struct Fields(BTreeMap<String, Value>);
+struct JsonFields(BTreeMap<String, Value>);
 
-impl Fields {
+impl JsonFields {
     fn parse(bytes: &[u8]) -> Result<Self, SpecError> {
         match serde_json::from_slice(bytes) {
             Ok(value) => Self::of("body", value),

@@ -1,6 +1,6 @@
 //! Consul's requests and responses, as far as a cluster without Consul can provide them.
 //!
-//! [`service`] and [`check`] parse their registrations; [`Reader`] answers their queries. An answer is a function of
+//! [`service`] and [`check`] parse their registrations; [`ConsulView`] answers their queries. An answer is a function of
 //! the catalogue and of the index returned with it, so one index never stands for two different answers.
 
 mod answer;
@@ -9,9 +9,12 @@ mod ports;
 mod time;
 
 pub use answer::{
-    CatalogService, Check, Filter, HOST_CHECK, NODE_MAINTENANCE, Node, Reader, Service, ServiceEntry, Weights,
-    check_of, host_check, meta, service_of,
+    ConsulCatalogService, ConsulCheck, ConsulFilter, ConsulNode, ConsulService, ConsulView, ConsulWeights, HOST_CHECK,
+    NODE_MAINTENANCE, ServiceEntry, check_of, host_check, meta, service_of,
 };
 pub use body::{CheckUpdate, catalog, catalog_end, check, check_update, service};
 pub use ports::named_ports;
 pub use time::{duration, span};
+
+#[doc(hidden)]
+pub use crate::former_names::consul::*;

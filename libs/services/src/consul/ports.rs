@@ -12,7 +12,7 @@ const KEY: &str = "consul.ports";
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct NamedPort {
+pub(super) struct ConsulPort {
     pub(super) name: String,
     pub(super) port: u16,
     pub(super) default: bool,
@@ -25,7 +25,7 @@ pub fn named_ports(meta: &BTreeMap<String, String>) -> Vec<u16> {
 }
 
 /// Gives an instance its ports. Where none is marked as the default, the first one is.
-pub(super) fn keep(ports: &[NamedPort], registration: &mut Registration) -> Result<(), String> {
+pub(super) fn keep(ports: &[ConsulPort], registration: &mut Registration) -> Result<(), String> {
     let Some(default) = ports.iter().find(|port| port.default).or(ports.first()) else { return Ok(()) };
     let is_name = |name: &&str| {
         (1..=63).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
@@ -46,11 +46,11 @@ pub(super) fn keep(ports: &[NamedPort], registration: &mut Registration) -> Resu
 }
 
 /// The named ports of an instance whose own port is `default`.
-pub(super) fn read(meta: &BTreeMap<String, String>, default: u16) -> Vec<NamedPort> {
+pub(super) fn read(meta: &BTreeMap<String, String>, default: u16) -> Vec<ConsulPort> {
     let one = |text: &str| {
         let (name, port) = text.split_once('=')?;
         let port = port.parse().ok()?;
-        Some(NamedPort { name: name.to_owned(), port, default: port == default })
+        Some(ConsulPort { name: name.to_owned(), port, default: port == default })
     };
     meta.get(KEY).into_iter().flat_map(|list| list.split(',')).filter_map(one).take(MAX_PORTS).collect()
 }

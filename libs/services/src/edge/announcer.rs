@@ -44,7 +44,7 @@ const ALONE_FOR: Duration = Duration::from_secs(3);
 
 /// An address that this host could announce.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Candidacy {
+pub struct AddressCandidacy {
     /// The number of the interface that is in the address's network.
     pub link: u32,
     /// That interface's hardware address.
@@ -78,14 +78,14 @@ enum ObservedOwner {
 }
 
 #[derive(Debug, Clone, Copy)]
-enum State {
+enum ElectionState {
     Standby { owner: ObservedOwner, heard: Instant },
     Claiming { probes_left: u8 },
-    Announcing(Tenure),
+    Announcing(AnnouncingState),
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Tenure {
+struct AnnouncingState {
     since: Instant,
     /// How many announcements were sent, and when the next is due.
     announced: usize,
@@ -100,7 +100,7 @@ struct Tenure {
     alone_since: Option<Instant>,
 }
 
-impl Tenure {
+impl AnnouncingState {
     fn new(now: Instant) -> Self {
         Self {
             since: now,
@@ -117,16 +117,16 @@ impl Tenure {
 
 /// One address.
 #[derive(Debug)]
-struct Election {
+struct AddressElection {
     address: IpAddr,
-    candidacy: Candidacy,
-    state: State,
+    candidacy: AddressCandidacy,
+    state: ElectionState,
     probe_at: Instant,
 }
 
 /// The state shared by all elections.
 #[derive(Debug)]
-struct Voice {
+struct FrameSender {
     host: [u8; 8],
     reach: u8,
     /// When the announcer was last called.
@@ -136,31 +136,31 @@ struct Voice {
 
 /// The elections of all addresses that this host could announce.
 #[derive(Debug)]
-pub struct Announcer {
-    elections: BTreeMap<IpAddr, Election>,
-    sender: Voice,
+pub struct EdgeAnnouncer {
+    elections: BTreeMap<IpAddr, AddressElection>,
+    sender: FrameSender,
     /// When this host last probed for all its addresses at once.
     swept_at: Option<Instant>,
 }
 
-impl Announcer {
+impl EdgeAnnouncer {
     /// An announcer without addresses.
     #[must_use]
     pub fn new(host: HostId, now: Instant) -> Self {
         let host = host.0.first_chunk().copied().unwrap_or_default();
         Self {
             elections: BTreeMap::new(),
-            sender: Voice { host, reach: 0, now, outbox: VecDeque::new() },
+            sender: FrameSender { host, reach: 0, now, outbox: VecDeque::new() },
             swept_at: None,
         }
     }
 
     /// Replaces the addresses, and says how many other members this host reaches. Addresses that are left out are released.
-    pub fn set_candidacies(&mut self, desired: &BTreeMap<IpAddr, Candidacy>, reach: u8, now: Instant) {
+    pub fn set_candidacies(&mut self, desired: &BTreeMap<IpAddr, AddressCandidacy>, reach: u8, now: Instant) {
         self.notice_stall(now);
         self.sender.reach = reach;
         self.elections.retain(|address, election| {
-            let Candidacy { link, mac, .. } = election.candidacy;
+            let AddressCandidacy { link, mac, .. } = election.candidacy;
             let stays = desired.get(address).is_some_and(|next| (next.link, next.mac) == (link, mac));
             if !stays {
                 election.release(&mut self.sender, now);
@@ -168,15 +168,15 @@ impl Announcer {
             stays
         });
         for (&address, &candidacy) in desired {
-            let state = State::Standby { owner: ObservedOwner::Unknown, heard: now };
+            let state = ElectionState::Standby { owner: ObservedOwner::Unknown, heard: now };
             let election =
-                self.elections.entry(address).or_insert(Election { address, candidacy, state, probe_at: now });
+                self.elections.entry(address).or_insert(AddressElection { address, candidacy, state, probe_at: now });
             let has_crossed = (election.candidacy.turn < WATCHERS) != (candidacy.turn < WATCHERS);
-            if has_crossed && matches!(election.state, State::Standby { .. }) {
+            if has_crossed && matches!(election.state, ElectionState::Standby { .. }) {
                 election.state = state;
             }
             election.candidacy = candidacy;
-            if let State::Announcing(announcing) = &mut election.state {
+            if let ElectionState::Announcing(announcing) = &mut election.state {
                 announcing.alone_since.take_if(|_| reach > 0);
             }
         }
@@ -185,14 +185,17 @@ impl Announcer {
     /// Goes on announcing an address that a predecessor on this host has announced `since` then. Call it after [`Self::set_candidacies`].
     pub fn resume(&mut self, address: IpAddr, since: Instant, rivals: u32, now: Instant) {
         if let Some(election) = self.elections.get_mut(&address) {
-            let announcing = Tenure { since, announced: ANNOUNCE_PAUSES.len(), rivals, ..Tenure::new(now) };
-            election.state = State::Announcing(announcing);
+            let announcing =
+                AnnouncingState { since, announced: ANNOUNCE_PAUSES.len(), rivals, ..AnnouncingState::new(now) };
+            election.state = ElectionState::Announcing(announcing);
         }
     }
 
     /// The addresses that this host announces, each with the time when it began.
     pub fn tenures(&self) -> impl Iterator<Item = (IpAddr, Instant)> {
-        let since = |state| if let State::Announcing(Tenure { since, .. }) = state { Some(since) } else { None };
+        let since = |state| {
+            if let ElectionState::Announcing(AnnouncingState { since, .. }) = state { Some(since) } else { None }
+        };
         self.elections.values().filter_map(move |election| Some((election.address, since(election.state)?)))
     }
 
@@ -216,10 +219,10 @@ impl Announcer {
     /// Runs the timers that have expired.
     pub fn handle_timeout(&mut self, now: Instant) {
         self.notice_stall(now);
-        let count = self.elections.values().filter(|it| matches!(it.state, State::Announcing(_))).count();
+        let count = self.elections.values().filter(|it| matches!(it.state, ElectionState::Announcing(_))).count();
         let check_every = CHECK_EVERY.max(CHECK_PAUSE * count as u32);
         // With many addresses, the probes take turns, so that a second announcer of them is soon found.
-        let newest = self.elections.values().filter_map(Election::probed_at).max();
+        let newest = self.elections.values().filter_map(AddressElection::probed_at).max();
         if check_every > CHECK_EVERY && newest.is_some_and(|at| at + WATCH_EVERY <= now) {
             let announced = self.elections.values_mut().filter(|it| it.probed_at().is_some());
             announced.min_by_key(|it| it.probed_at()).into_iter().for_each(|oldest| oldest.probe_at = now);
@@ -230,7 +233,7 @@ impl Announcer {
     /// When [`Self::handle_timeout`] is due.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
-        let due = self.elections.values().filter_map(Election::poll_timeout).min()?;
+        let due = self.elections.values().filter_map(AddressElection::poll_timeout).min()?;
         Some(due.min(self.sender.now + WATCH_EVERY))
     }
 
@@ -242,14 +245,18 @@ impl Announcer {
     /// This host's part in each address.
     pub fn standings(&self) -> impl Iterator<Item = (IpAddr, AnnouncerStatus)> {
         self.elections.iter().map(|(address, election)| match election.state {
-            State::Announcing(Tenure { rivals, .. }) => (*address, AnnouncerStatus::Announcing { rivals }),
-            State::Standby { owner: ObservedOwner::NonMember(mac), .. } => (*address, AnnouncerStatus::Blocked(mac)),
-            State::Standby { .. } | State::Claiming { .. } => (*address, AnnouncerStatus::Standby),
+            ElectionState::Announcing(AnnouncingState { rivals, .. }) => {
+                (*address, AnnouncerStatus::Announcing { rivals })
+            }
+            ElectionState::Standby { owner: ObservedOwner::NonMember(mac), .. } => {
+                (*address, AnnouncerStatus::Blocked(mac))
+            }
+            ElectionState::Standby { .. } | ElectionState::Claiming { .. } => (*address, AnnouncerStatus::Standby),
         })
     }
 
     fn dispatch(&mut self, link: u32, frame: &Frame, now: Instant) {
-        let is_meant = |it: &&mut Election| it.candidacy.link == link && it.candidacy.mac != frame.from;
+        let is_meant = |it: &&mut AddressElection| it.candidacy.link == link && it.candidacy.mac != frame.from;
         let Some(election) = self.elections.get_mut(&frame.address).filter(is_meant) else { return };
         let has_conflict = election.probed_at().is_some() && frame.tag.is_some_and(|tag| tag.role == Role::Announcing);
         election.handle_frame(&mut self.sender, frame, now);
@@ -267,30 +274,30 @@ impl Announcer {
         }
         for election in self.elections.values_mut() {
             match &mut election.state {
-                State::Standby { heard, .. } => *heard = now,
-                State::Claiming { .. } | State::Announcing(_) => election.claim(now),
+                ElectionState::Standby { heard, .. } => *heard = now,
+                ElectionState::Claiming { .. } | ElectionState::Announcing(_) => election.claim(now),
             }
         }
     }
 }
 
-impl Election {
+impl AddressElection {
     /// When this host last probed for the address; `None` unless it announces it.
     fn probed_at(&self) -> Option<Instant> {
-        if let State::Announcing(announcing) = self.state { Some(announcing.probed_at) } else { None }
+        if let ElectionState::Announcing(announcing) = self.state { Some(announcing.probed_at) } else { None }
     }
 
     fn poll_timeout(&self) -> Option<Instant> {
         match self.state {
-            State::Standby { .. } => self.claim_at().map(|at| at.min(self.probe_at)),
-            State::Claiming { .. } => Some(self.probe_at),
-            State::Announcing(announcing) => Some(announcing.announce_at.min(self.probe_at)),
+            ElectionState::Standby { .. } => self.claim_at().map(|at| at.min(self.probe_at)),
+            ElectionState::Claiming { .. } => Some(self.probe_at),
+            ElectionState::Announcing(announcing) => Some(announcing.announce_at.min(self.probe_at)),
         }
     }
 
     /// When a standby claims the address unless it hears from its owner; `None` if it is too far behind to watch.
     fn claim_at(&self) -> Option<Instant> {
-        let State::Standby { owner, heard } = self.state else { return None };
+        let ElectionState::Standby { owner, heard } = self.state else { return None };
         let rank = u32::from(Some(self.candidacy.turn).filter(|rank| *rank < WATCHERS)?);
         Some(match owner {
             ObservedOwner::Nobody => heard + CLAIM_PAUSE * rank,
@@ -299,14 +306,14 @@ impl Election {
         })
     }
 
-    fn handle_timeout(&mut self, sender: &mut Voice, check_every: Duration, now: Instant) {
+    fn handle_timeout(&mut self, sender: &mut FrameSender, check_every: Duration, now: Instant) {
         if self.claim_at().is_some_and(|at| at <= now) {
             self.claim(now);
         }
         if self.probe_at <= now {
             match self.state {
-                State::Standby { .. } if self.claim_at().is_none() => {}
-                State::Standby { owner, .. } => {
+                ElectionState::Standby { .. } if self.claim_at().is_none() => {}
+                ElectionState::Standby { owner, .. } => {
                     let (to, pause) = match owner {
                         ObservedOwner::Member(mac) => (Some(mac), WATCH_EVERY),
                         ObservedOwner::NonMember(mac) => (Some(mac), WATCH_NON_MEMBER_EVERY),
@@ -314,20 +321,21 @@ impl Election {
                     };
                     self.probe(sender, Role::Watching, to, now + pause);
                 }
-                State::Claiming { probes_left: 0 } => {
-                    (self.state, self.probe_at) = (State::Announcing(Tenure::new(now)), now + CHECK_EVERY);
+                ElectionState::Claiming { probes_left: 0 } => {
+                    (self.state, self.probe_at) =
+                        (ElectionState::Announcing(AnnouncingState::new(now)), now + CHECK_EVERY);
                 }
-                State::Claiming { probes_left } => {
-                    self.state = State::Claiming { probes_left: probes_left - 1 };
+                ElectionState::Claiming { probes_left } => {
+                    self.state = ElectionState::Claiming { probes_left: probes_left - 1 };
                     self.probe(sender, Role::Claiming, None, now + CLAIM_PAUSE);
                 }
-                State::Announcing(announcing) => {
-                    self.state = State::Announcing(Tenure { probed_at: now, ..announcing });
+                ElectionState::Announcing(announcing) => {
+                    self.state = ElectionState::Announcing(AnnouncingState { probed_at: now, ..announcing });
                     self.probe(sender, Role::Announcing, None, now + check_every);
                 }
             }
         }
-        if let State::Announcing(announcing) = &mut self.state
+        if let ElectionState::Announcing(announcing) = &mut self.state
             && announcing.announce_at <= now
         {
             announcing.announce_at = now + ANNOUNCE_PAUSES[announcing.announced.min(ANNOUNCE_PAUSES.len() - 1)];
@@ -336,7 +344,7 @@ impl Election {
         }
     }
 
-    fn handle_frame(&mut self, sender: &mut Voice, frame: &Frame, now: Instant) {
+    fn handle_frame(&mut self, sender: &mut FrameSender, frame: &Frame, now: Instant) {
         let role = frame.tag.map(|tag| tag.role);
         let claimant = match (frame.kind, role) {
             (_, Some(Role::Announcing)) => Some(ObservedOwner::Member(frame.from)),
@@ -345,27 +353,31 @@ impl Election {
         };
         let is_ahead = |tag: Tag| (tag.turn, tag.host) < (self.candidacy.turn, sender.host);
         let owner = match (self.state, claimant, role) {
-            (State::Announcing(announcing), ..) => return self.defend(sender, announcing, frame, claimant, now),
-            (State::Standby { .. }, ..) if self.claim_at().is_none() => return,
+            (ElectionState::Announcing(announcing), ..) => {
+                return self.defend(sender, announcing, frame, claimant, now);
+            }
+            (ElectionState::Standby { .. }, ..) if self.claim_at().is_none() => return,
             (_, Some(owner), _) => owner,
-            (State::Claiming { .. }, _, Some(Role::Claiming)) if frame.tag.is_some_and(is_ahead) => {
+            (ElectionState::Claiming { .. }, _, Some(Role::Claiming)) if frame.tag.is_some_and(is_ahead) => {
                 ObservedOwner::Unknown
             }
-            (State::Standby { owner: ObservedOwner::NonMember(_), .. }, ..) => return,
-            (State::Standby { .. }, _, Some(Role::Claiming)) => ObservedOwner::Unknown,
-            (State::Standby { owner, .. }, _, Some(Role::Releasing)) if owner == ObservedOwner::Member(frame.from) => {
+            (ElectionState::Standby { owner: ObservedOwner::NonMember(_), .. }, ..) => return,
+            (ElectionState::Standby { .. }, _, Some(Role::Claiming)) => ObservedOwner::Unknown,
+            (ElectionState::Standby { owner, .. }, _, Some(Role::Releasing))
+                if owner == ObservedOwner::Member(frame.from) =>
+            {
                 ObservedOwner::Nobody
             }
             _ => return,
         };
-        self.state = State::Standby { owner, heard: now };
+        self.state = ElectionState::Standby { owner, heard: now };
     }
 
     /// Handles a frame about an address that this host announces.
     fn defend(
         &mut self,
-        sender: &mut Voice,
-        mut announcing: Tenure,
+        sender: &mut FrameSender,
+        mut announcing: AnnouncingState,
         frame: &Frame,
         claimant: Option<ObservedOwner>,
         now: Instant,
@@ -386,7 +398,7 @@ impl Election {
         };
         if is_beaten {
             self.release(sender, now);
-            self.state = State::Standby { owner: claimant.unwrap_or(ObservedOwner::Unknown), heard: now };
+            self.state = ElectionState::Standby { owner: claimant.unwrap_or(ObservedOwner::Unknown), heard: now };
             return;
         }
         let is_other_announcer = frame.tag.is_some_and(|tag| matches!(tag.role, Role::Announcing | Role::Releasing));
@@ -411,29 +423,32 @@ impl Election {
         if claimant.is_some() || frame.tag.is_none() && frame.to.is_none() {
             self.probe_at = self.probe_at.min(announcing.probed_at + CLAIM_PAUSE);
         }
-        self.state = State::Announcing(announcing);
+        self.state = ElectionState::Announcing(announcing);
     }
 
     fn claim(&mut self, now: Instant) {
-        (self.state, self.probe_at) = (State::Claiming { probes_left: CLAIM_PROBES }, now);
+        (self.state, self.probe_at) = (ElectionState::Claiming { probes_left: CLAIM_PROBES }, now);
     }
 
-    fn release(&mut self, sender: &mut Voice, now: Instant) {
-        if matches!(self.state, State::Announcing(_)) {
-            self.state = State::Standby { owner: ObservedOwner::Unknown, heard: now };
+    fn release(&mut self, sender: &mut FrameSender, now: Instant) {
+        if matches!(self.state, ElectionState::Announcing(_)) {
+            self.state = ElectionState::Standby { owner: ObservedOwner::Unknown, heard: now };
             self.probe(sender, Role::Releasing, None, now + WATCH_EVERY);
         }
     }
 
-    fn probe(&mut self, sender: &mut Voice, role: Role, to: Option<Mac>, next: Instant) {
+    fn probe(&mut self, sender: &mut FrameSender, role: Role, to: Option<Mac>, next: Instant) {
         self.probe_at = next;
         self.send(sender, Kind::Request { source: None }, role, to);
     }
 
-    fn send(&self, sender: &mut Voice, kind: Kind, role: Role, to: Option<Mac>) {
-        let Candidacy { link, mac, turn } = self.candidacy;
-        let turn =
-            if let State::Announcing(announcing) = self.state { seniority(announcing.since, sender.now) } else { turn };
+    fn send(&self, sender: &mut FrameSender, kind: Kind, role: Role, to: Option<Mac>) {
+        let AddressCandidacy { link, mac, turn } = self.candidacy;
+        let turn = if let ElectionState::Announcing(announcing) = self.state {
+            seniority(announcing.since, sender.now)
+        } else {
+            turn
+        };
         let tag = Some(Tag { role, reach: sender.reach, turn, host: sender.host });
         sender.outbox.push_back((link, Frame { kind, address: self.address, from: mac, to, tag }));
     }

@@ -3,14 +3,14 @@
 use overlay_wire::edge::{EdgeDefinition, MAX_ADDRESSES, Purpose};
 use overlay_wire::gossip::edge::{EdgeDefinitions, Table as _, TimedEdgeDefinition};
 
-use crate::legacy_store::Definable;
+use crate::legacy_store::LegacyDefinition;
 
 /// A definition's purpose and name.
 pub type DefinitionKey = (Purpose, String);
 /// Definitions and removals.
-pub type Book = crate::legacy_store::Book<DefinitionKey, EdgeDefinition>;
+pub type LegacyEdgeStore = crate::legacy_store::LegacyStore<DefinitionKey, EdgeDefinition>;
 
-impl Definable<DefinitionKey> for EdgeDefinition {
+impl LegacyDefinition<DefinitionKey> for EdgeDefinition {
     const MAX_ENTRIES: usize = 4 * MAX_ADDRESSES;
 
     fn is_valid(key: &DefinitionKey, timed: &TimedEdgeDefinition) -> bool {
@@ -18,7 +18,7 @@ impl Definable<DefinitionKey> for EdgeDefinition {
     }
 }
 
-impl Book {
+impl LegacyEdgeStore {
     /// The definition in effect under a name.
     #[must_use]
     pub fn get(&self, purpose: Purpose, name: &str) -> Option<&EdgeDefinition> {
@@ -48,10 +48,12 @@ mod tests {
         };
         let removals = (10..2000).map(|at_ms| version(&format!("job-{at_ms}"), at_ms, None));
         let legacy_store =
-            Book::from_versions(removals.chain([version("web", 5, Some(public.clone()))]).collect(), |_| true);
+            LegacyEdgeStore::from_versions(removals.chain([version("web", 5, Some(public.clone()))]).collect(), |_| {
+                true
+            });
         assert_eq!(legacy_store.get(Purpose::Public, "web"), Some(&public));
 
         let text = serde_json::to_string(&legacy_store.saved()).unwrap();
-        assert_eq!(Book::load(serde_json::from_str(&text).unwrap()), legacy_store);
+        assert_eq!(LegacyEdgeStore::load(serde_json::from_str(&text).unwrap()), legacy_store);
     }
 }

@@ -13,7 +13,7 @@ use overlay_wire::prefix::to_bits;
 
 /// A host, with what it has published about edge addresses.
 #[derive(Debug, Clone, Copy)]
-pub struct Candidate<'a> {
+pub struct EdgeCandidate<'a> {
     /// Its id.
     pub host: HostId,
     /// Its name.
@@ -26,7 +26,7 @@ pub struct Candidate<'a> {
 
 /// The announcer and standbys of an address.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Placement {
+pub struct EdgePlacement {
     /// The reachable host that has announced it last.
     pub announcer: Option<HostId>,
     /// Another reachable host that announces it too.
@@ -43,8 +43,8 @@ pub struct Placement {
 
 /// Places addresses. Each comes with the names of the hosts that may announce it; without any, all may.
 #[must_use]
-pub fn plan(addresses: &[(IpAddr, &[String])], candidates: &[Candidate<'_>]) -> BTreeMap<IpAddr, Placement> {
-    let mut placements: BTreeMap<IpAddr, Placement> =
+pub fn plan(addresses: &[(IpAddr, &[String])], candidates: &[EdgeCandidate<'_>]) -> BTreeMap<IpAddr, EdgePlacement> {
+    let mut placements: BTreeMap<IpAddr, EdgePlacement> =
         addresses.iter().map(|(address, allowed)| (*address, gather(*address, allowed, candidates))).collect();
     let mut loads: BTreeMap<HostId, usize> = BTreeMap::new();
     for announcer in placements.values().filter_map(|placement| placement.announcer) {
@@ -65,8 +65,8 @@ pub fn plan(addresses: &[(IpAddr, &[String])], candidates: &[Candidate<'_>]) -> 
     placements
 }
 
-fn gather(address: IpAddr, allowed: &[String], candidates: &[Candidate<'_>]) -> Placement {
-    let (mut placement, mut newest) = (Placement::default(), None);
+fn gather(address: IpAddr, allowed: &[String], candidates: &[EdgeCandidate<'_>]) -> EdgePlacement {
+    let (mut placement, mut newest) = (EdgePlacement::default(), None);
     for candidate in candidates.iter().filter(|it| allowed.is_empty() || allowed.iter().any(|name| name == it.name)) {
         let Some(role) = candidate.stances.get(&address) else { continue };
         if let EdgeRole::Announcing { term } = role {
@@ -88,7 +88,7 @@ fn gather(address: IpAddr, allowed: &[String], candidates: &[Candidate<'_>]) -> 
             }
         }
     }
-    Placement { announcer: newest.map(|(_, Reverse(host))| host), ..placement }
+    EdgePlacement { announcer: newest.map(|(_, Reverse(host))| host), ..placement }
 }
 
 /// Mixes an address with a host, so that hosts with equal loads come in another order for each address.
@@ -110,9 +110,9 @@ mod tests {
     }
 
     /// Three hosts and six addresses.
-    fn placed(role: impl Fn(u8, u8) -> EdgeRole, down: Option<u8>, allowed: &[String]) -> Vec<Placement> {
+    fn placed(role: impl Fn(u8, u8) -> EdgeRole, down: Option<u8>, allowed: &[String]) -> Vec<EdgePlacement> {
         let roles = [0, 1, 2].map(|host| (0..6).map(|n| (address(n), role(host, n))).collect());
-        let candidate = |host: u8| Candidate {
+        let candidate = |host: u8| EdgeCandidate {
             host: HostId([host; 16]),
             name: NAMES[usize::from(host)],
             is_reachable: down != Some(host),
@@ -122,7 +122,7 @@ mod tests {
         plan(&addresses, &[2, 0, 1].map(candidate)).into_values().collect()
     }
 
-    fn firsts(placements: &[Placement]) -> [usize; 3] {
+    fn firsts(placements: &[EdgePlacement]) -> [usize; 3] {
         [0, 1, 2].map(|host| placements.iter().filter(|it| it.standbys[0] == HostId([host; 16])).count())
     }
 

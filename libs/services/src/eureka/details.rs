@@ -24,7 +24,7 @@ const PAGES: [&str; 4] = ["healthCheckUrl", "secureHealthCheckUrl", "statusPageU
 const USUAL_SECURE_PORT: u16 = 443;
 
 /// A port, and whether it is enabled.
-pub(super) type Port = (u16, bool);
+pub(super) type EurekaPort = (u16, bool);
 
 /// The secure port of an instance with this metadata, if it is enabled.
 #[must_use]
@@ -39,7 +39,7 @@ pub(super) fn is_detail(key: &str) -> bool {
 }
 
 /// The plain and the secure port of an instance that listens at `port`.
-pub(super) fn ports(instance: &Instance, port: u16) -> [Port; 2] {
+pub(super) fn ports(instance: &Instance, port: u16) -> [EurekaPort; 2] {
     let disabled = get(&instance.meta, DISABLED_PORT).and_then(|port| port.parse().ok());
     let secure = secure_port(&instance.meta);
     [(disabled.unwrap_or(port), disabled.is_none()), (secure.unwrap_or(USUAL_SECURE_PORT), secure.is_some())]

@@ -10,29 +10,29 @@ use overlay_wire::kubernetes::policy::{
 
 /// How many entries some changes add and remove.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Growth {
+pub(super) struct EntryDelta {
     added: usize,
     removed: usize,
 }
 
-impl Growth {
+impl EntryDelta {
     /// The number of entries afterwards.
     pub(super) fn applied_to(self, entries: usize) -> usize {
         entries + self.added - self.removed
     }
 
-    fn count<T>(&mut self, table: &Table<T>, changes: &Changes<T>, entries: fn(&T) -> usize) {
+    fn count<T>(&mut self, table: &SharedEntries<T>, changes: &EntryChanges<T>, entries: fn(&T) -> usize) {
         self.added += changes.values().flatten().map(entries).sum::<usize>();
         self.removed += changes.keys().filter_map(|key| table.get(key)).map(|old| entries(old)).sum::<usize>();
     }
 }
 
-type Table<T> = BTreeMap<String, Arc<T>>;
-type Changes<T> = BTreeMap<String, Option<T>>;
+type SharedEntries<T> = BTreeMap<String, Arc<T>>;
+type EntryChanges<T> = BTreeMap<String, Option<T>>;
 
 /// Counts what `changes` would add to the tables and remove from them.
-pub(super) fn growth(tables: Option<&PolicyTables>, changes: &PolicyChanges) -> Growth {
-    let (empty, mut growth) = (PolicyTables::default(), Growth::default());
+pub(super) fn growth(tables: Option<&PolicyTables>, changes: &PolicyChanges) -> EntryDelta {
+    let (empty, mut growth) = (PolicyTables::default(), EntryDelta::default());
     let tables = tables.unwrap_or(&empty);
     growth.count(&tables.policies, &changes.policies, policy_entries);
     growth.count(&tables.namespaces, &changes.namespaces, |labels: &ObjectLabels| 1 + labels.len());
@@ -51,7 +51,7 @@ pub(super) fn apply(tables: &mut PolicyTables, changes: PolicyChanges, other: Op
 
 /// The changes that turn empty tables into these.
 pub(super) fn to_changes(tables: &PolicyTables) -> PolicyChanges {
-    fn all<T: Clone>(table: &Table<T>) -> Changes<T> {
+    fn all<T: Clone>(table: &SharedEntries<T>) -> EntryChanges<T> {
         table.iter().map(|(key, entry)| (key.clone(), Some(T::clone(entry)))).collect()
     }
     PolicyChanges {
@@ -67,7 +67,11 @@ pub(super) fn shared<T: Clone + PartialEq>(entry: &T, known: Option<&Arc<T>>) ->
     known.filter(|known| ***known == *entry).map_or_else(|| Arc::new(entry.clone()), Arc::clone)
 }
 
-fn apply_one<T: Clone + PartialEq>(table: &mut Table<T>, changes: Changes<T>, other: Option<&Table<T>>) {
+fn apply_one<T: Clone + PartialEq>(
+    table: &mut SharedEntries<T>,
+    changes: EntryChanges<T>,
+    other: Option<&SharedEntries<T>>,
+) {
     for (key, entry) in changes {
         let old = table.remove(&key);
         if let Some(entry) = entry {
@@ -111,7 +115,7 @@ mod tests {
     use overlay_wire::kubernetes::{Position, TableChanges};
 
     use super::super::tables::MAX_ENTRIES;
-    use super::super::{ReceiveError, Receiver};
+    use super::super::{ReceiveError, TableReceiver};
     use super::*;
 
     fn at(session: u64, number: u64) -> Position {
@@ -131,7 +135,7 @@ mod tests {
 
     #[test]
     fn whole_tables_alone_decide_whether_policies_are_enforced() {
-        let mut receiver = Receiver::default();
+        let mut receiver = TableReceiver::default();
         receiver.handle_last_piece(at(1, 0), TableChanges::default()).unwrap();
         receiver.handle_difference(at(1, 1), policy("a/b", Some(1))).unwrap();
         assert_eq!(receiver.tables().policy(), None);
@@ -146,7 +150,7 @@ mod tests {
 
     #[test]
     fn policy_that_is_sent_again_keeps_its_allocation() {
-        let mut receiver = Receiver::default();
+        let mut receiver = TableReceiver::default();
         receiver.handle_last_piece(at(1, 0), policy("a/b", Some(1))).unwrap();
         let first = receiver.tables().shared_policy().unwrap();
         receiver.handle_difference(at(1, 1), policy("a/b", Some(1))).unwrap();
@@ -158,7 +162,7 @@ mod tests {
 
     #[test]
     fn policies_beyond_the_limit_are_refused_until_others_go() {
-        let (mut receiver, half) = (Receiver::default(), Some(MAX_ENTRIES / 2));
+        let (mut receiver, half) = (TableReceiver::default(), Some(MAX_ENTRIES / 2));
         receiver.handle_last_piece(at(1, 0), policy("a/b", half)).unwrap();
         receiver.handle_difference(at(1, 1), policy("a/b", half)).unwrap();
         assert_eq!(receiver.handle_difference(at(1, 2), policy("a/c", half)), Err(ReceiveError::TooLarge));

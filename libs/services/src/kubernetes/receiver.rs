@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use overlay_wire::kubernetes::policy::PolicyChanges;
 use overlay_wire::kubernetes::{Position, TableChanges};
 
-use super::tables::{MAX_ENTRIES, Tables};
+use super::tables::{KubernetesTables, MAX_ENTRIES};
 
 /// Why a message is refused. The active tables have not changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -21,24 +21,24 @@ pub enum ReceiveError {
 
 /// The active tables, and those that are arriving.
 #[derive(Debug, Default)]
-pub struct Receiver {
-    tables: Tables,
+pub struct TableReceiver {
+    tables: KubernetesTables,
     position: Option<Position>,
-    arriving: Option<(Position, Tables)>,
+    arriving: Option<(Position, KubernetesTables)>,
     /// The keys of the Services that have changed since [`Self::poll_changed`].
     changed: BTreeSet<String>,
 }
 
-impl Receiver {
+impl TableReceiver {
     /// Starts with the tables of an earlier run. They may be stale, so differences are refused.
     #[must_use]
-    pub fn restored(tables: Tables) -> Self {
+    pub fn restored(tables: KubernetesTables) -> Self {
         Self { changed: tables.keys().map(str::to_owned).collect(), tables, ..Self::default() }
     }
 
     /// The active tables.
     #[must_use]
-    pub fn tables(&self) -> &Tables {
+    pub fn tables(&self) -> &KubernetesTables {
         &self.tables
     }
 
@@ -91,9 +91,9 @@ impl Receiver {
         std::mem::take(&mut self.changed)
     }
 
-    fn collect(&mut self, position: Position, changes: TableChanges) -> Result<Tables, ReceiveError> {
+    fn collect(&mut self, position: Position, changes: TableChanges) -> Result<KubernetesTables, ReceiveError> {
         let mut tables = match self.arriving.take() {
-            _ if position.number == 0 => Tables::default(),
+            _ if position.number == 0 => KubernetesTables::default(),
             Some((last, tables)) if follows(last, position) => tables,
             _ => return Err(ReceiveError::OutOfSequence(position)),
         };

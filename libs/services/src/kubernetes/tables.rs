@@ -18,7 +18,7 @@ const ENTRY_BYTES: usize = 256;
 
 /// Everything that a node knows of the cluster's Services and network policies.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Tables {
+pub struct KubernetesTables {
     cluster: Cluster,
     services: BTreeMap<String, Arc<Service>>,
     slices: BTreeMap<String, Arc<EndpointSlice>>,
@@ -29,7 +29,7 @@ pub struct Tables {
     entries: usize,
 }
 
-impl Tables {
+impl KubernetesTables {
     /// The ranges that ClusterIPs come from.
     #[must_use]
     pub fn service_ranges(&self) -> &[Prefix] {

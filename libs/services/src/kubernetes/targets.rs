@@ -5,11 +5,11 @@ use std::net::{IpAddr, SocketAddr};
 
 use overlay_wire::kubernetes::{Endpoint, EndpointState, Hint, Hints, Port, ServiceProtocol, TrafficPolicy};
 
-use super::tables::Tables;
+use super::tables::KubernetesTables;
 
 /// Which flows an endpoint gets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Share {
+pub enum FlowEligibility {
     /// New and existing flows.
     New,
     /// Existing flows only.
@@ -18,16 +18,16 @@ pub enum Share {
 
 /// An endpoint behind one port of a Service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Target<'a> {
+pub struct PortTarget<'a> {
     /// Where it listens.
     pub address: SocketAddr,
     /// The name of its pod.
     pub pod: Option<&'a str>,
     /// Which flows it gets.
-    pub share: Share,
+    pub share: FlowEligibility,
 }
 
-impl Tables {
+impl KubernetesTables {
     /// The endpoints behind a port at one of a Service's addresses, sorted by address.
     ///
     /// Ready endpoints get new flows, and terminating ones only while none is ready. Every endpoint keeps its connections. UDP
@@ -41,7 +41,7 @@ impl Tables {
         (address, port): (IpAddr, &Port),
         policy: TrafficPolicy,
         is_down: impl Fn(IpAddr) -> bool,
-    ) -> Vec<Target<'_>> {
+    ) -> Vec<PortTarget<'_>> {
         let mut endpoints: Vec<(SocketAddr, &Endpoint)> = Vec::new();
         for slice in self.slices(key) {
             let is_meant = |it: &&Port| it.name == port.name && it.protocol == port.protocol;
@@ -64,8 +64,8 @@ impl Tables {
         listed
             .map(|(address, it)| {
                 let is_chosen = serves(it) && Some(it.state) == best && is_preferred(it);
-                let share = if is_chosen { Share::New } else { Share::Existing };
-                Target { address, pod: it.pod.as_deref(), share }
+                let share = if is_chosen { FlowEligibility::New } else { FlowEligibility::Existing };
+                PortTarget { address, pod: it.pod.as_deref(), share }
             })
             .collect()
     }

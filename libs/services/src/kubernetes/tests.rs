@@ -44,7 +44,7 @@ fn changes(policy: TrafficPolicy, slices: Vec<EndpointSlice>) -> TableChanges {
 
 /// The targets as text; those that only keep their flows are in brackets.
 fn targets(policy: TrafficPolicy, slices: Vec<EndpointSlice>, protocol: ServiceProtocol) -> String {
-    let mut tables = Tables::default();
+    let mut tables = KubernetesTables::default();
     tables.apply(changes(policy, slices));
     let shown = tables
         .targets(
@@ -56,7 +56,7 @@ fn targets(policy: TrafficPolicy, slices: Vec<EndpointSlice>, protocol: ServiceP
         .into_iter()
         .map(|target| {
             let address = target.address.to_string().replace("10.42.0.", "");
-            if target.share == Share::New { address } else { format!("({address})") }
+            if target.share == FlowEligibility::New { address } else { format!("({address})") }
         });
     shown.collect::<Vec<_>>().join(" ")
 }
@@ -140,9 +140,9 @@ fn endpoints_that_cannot_serve_the_port_are_left_out() {
 
 #[test]
 fn tables_in_force_stay_until_the_last_piece() {
-    let mut before = Tables::default();
+    let mut before = KubernetesTables::default();
     before.apply(changes(TrafficPolicy::Cluster, Vec::new()));
-    let mut receiver = Receiver::restored(before.clone());
+    let mut receiver = TableReceiver::restored(before.clone());
     assert_eq!(receiver.poll_changed(), [WEB.to_owned()].into());
     let db = TableChanges { services: [("shop/db".to_owned(), Some(Service::default()))].into(), ..Default::default() };
     receiver.handle_piece(at(1, 0), db).unwrap();
@@ -154,7 +154,7 @@ fn tables_in_force_stay_until_the_last_piece() {
 
 #[test]
 fn tables_that_arrive_again_take_no_memory_for_what_is_in_force() {
-    let mut receiver = Receiver::default();
+    let mut receiver = TableReceiver::default();
     let mut receive = |session, state| {
         let whole = changes(TrafficPolicy::Cluster, vec![slice(WEB, &[(1, state)])]);
         receiver.handle_last_piece(at(session, 0), whole).unwrap();
@@ -162,13 +162,13 @@ fn tables_that_arrive_again_take_no_memory_for_what_is_in_force() {
     };
     let [first, same, other] = [receive(1, Ready), receive(2, Ready), receive(3, NotReady)];
     let is_shared =
-        |tables: &Tables| std::ptr::eq(first.slices(WEB).next().unwrap(), tables.slices(WEB).next().unwrap());
+        |tables: &KubernetesTables| std::ptr::eq(first.slices(WEB).next().unwrap(), tables.slices(WEB).next().unwrap());
     assert!(is_shared(&same) && !is_shared(&other));
 }
 
 #[test]
 fn message_out_of_sequence_is_refused() {
-    let (mut receiver, none) = (Receiver::default(), TableChanges::default);
+    let (mut receiver, none) = (TableReceiver::default(), TableChanges::default);
     assert!(receiver.handle_difference(at(1, 0), none()).is_err(), "nothing came whole yet");
     receiver.handle_piece(at(1, 0), none()).unwrap();
     assert!(receiver.handle_last_piece(at(1, 2), none()).is_err(), "a piece is missing");
@@ -181,7 +181,7 @@ fn message_out_of_sequence_is_refused() {
 
 #[test]
 fn difference_that_is_too_large_changes_nothing() {
-    let mut receiver = Receiver::default();
+    let mut receiver = TableReceiver::default();
     receiver.handle_last_piece(at(1, 0), changes(TrafficPolicy::Cluster, Vec::new())).unwrap();
     let before = receiver.tables().clone();
     let wide = Service {
@@ -197,7 +197,7 @@ fn difference_that_is_too_large_changes_nothing() {
 proptest! {
     #[test]
     fn differences_lead_to_the_tables_that_a_whole_transfer_gives(steps in prop::collection::vec((0..4u8, prop::option::of(0..3u8)), 0..40)) {
-        let mut tables = Tables::default();
+        let mut tables = KubernetesTables::default();
         for (key, owner) in steps {
             let key = format!("shop/slice-{key}");
             let former = tables.to_changes().slices.remove(&key).flatten().map(|slice| slice.service);
@@ -205,7 +205,7 @@ proptest! {
             let expected = former.into_iter().chain(slice.iter().map(|slice| slice.service.clone())).collect();
             prop_assert_eq!(tables.apply(TableChanges { slices: [(key, slice)].into(), ..Default::default() }), expected);
         }
-        let mut whole = Tables::default();
+        let mut whole = KubernetesTables::default();
         whole.apply(tables.to_changes());
         prop_assert_eq!(whole, tables);
     }

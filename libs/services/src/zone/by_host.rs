@@ -7,8 +7,8 @@ use std::net::IpAddr;
 
 use overlay_wire::gossip::names::ContainerNames;
 
-use super::{Found, Zone, is_id};
-use crate::addresses::Addresses;
+use super::{DnsZone, ZoneLookup, is_id};
+use crate::addresses::NameAddresses;
 
 /// A container, as far as its names show it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,7 +21,7 @@ pub struct NamedContainer<'a> {
     pub addresses: Vec<IpAddr>,
 }
 
-impl Zone {
+impl DnsZone {
     /// Adds the names that a host has published, whether or not it answers.
     pub fn add_names_of_host(&mut self, host: &str, mut names: ContainerNames) {
         let known = self.by_host.entry(host.to_ascii_lowercase()).or_default();
@@ -75,13 +75,13 @@ impl Zone {
     }
 
     /// Looks up `CONTAINER.HOST`, where the container's name may have dots.
-    pub(super) fn find_on_host(&self, name: &[&[u8]], host: &[u8], client: IpAddr) -> Found<'_> {
+    pub(super) fn find_on_host(&self, name: &[&[u8]], host: &[u8], client: IpAddr) -> ZoneLookup<'_> {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).to_ascii_lowercase();
         let published = self.by_host.get(&text(host)).and_then(|names| names.get(&text(&name.join(&b'.'))));
-        let Some(all) = published.map(|addresses| Addresses::of(addresses)) else { return Found::Nothing };
+        let Some(all) = published.map(|addresses| NameAddresses::of(addresses)) else { return ZoneLookup::Nothing };
 
         let near = self.networks.near(client, &all).filter(|_| self.is_container(client));
-        Found::Addresses(std::borrow::Cow::Owned(near.unwrap_or(all)))
+        ZoneLookup::Addresses(std::borrow::Cow::Owned(near.unwrap_or(all)))
     }
 }
 
@@ -90,9 +90,9 @@ pub(super) mod tests {
     use super::*;
 
     /// A zone of h1 with lines of a host, an address and its names. Addresses that end in 64 to 95 are in the network `back`.
-    pub(in crate::zone) fn zone(lines: &[&str]) -> Zone {
+    pub(in crate::zone) fn zone(lines: &[&str]) -> DnsZone {
         let prefixes = ["10.42.0.0/16".parse().unwrap(), "fd42::/48".parse().unwrap()];
-        let mut zone = Zone::new("overlay.internal", &prefixes, &["10.42.1.1".parse().unwrap()], 1).unwrap();
+        let mut zone = DnsZone::new("overlay.internal", &prefixes, &["10.42.1.1".parse().unwrap()], 1).unwrap();
         for block in ["10.42.1.64/27", "10.42.2.64/27", "10.42.3.64/27"] {
             zone.add_block(&"back".into(), block.parse().unwrap());
         }
@@ -104,7 +104,7 @@ pub(super) mod tests {
         zone
     }
 
-    fn listed(zone: &Zone, host: &str) -> Vec<String> {
+    fn listed(zone: &DnsZone, host: &str) -> Vec<String> {
         let line = |container: NamedContainer<'_>| format!("{} {:?}", container.name, container.addresses);
         let mut lines: Vec<String> = zone.containers_on(host).into_iter().map(line).collect();
         lines.sort();
@@ -137,7 +137,7 @@ pub(super) mod tests {
         let ask = |name: &str, client: &str| {
             let name = format!("{name}.node.overlay.internal");
             match zone.find(&name.split('.').map(str::as_bytes).collect::<Vec<_>>(), client.parse().unwrap()) {
-                Found::Addresses(addresses) => format!("{:?}", addresses.v4),
+                ZoneLookup::Addresses(addresses) => format!("{:?}", addresses.v4),
                 other => format!("{other:?}"),
             }
         };

@@ -2,28 +2,28 @@
 
 use std::net::IpAddr;
 
-use super::Zone;
-use crate::addresses::Addresses;
+use super::DnsZone;
+use crate::addresses::NameAddresses;
 
 #[derive(Clone, Debug)]
 pub(super) enum HiddenSite {
     /// A public site below a hidden wildcard.
     Public,
-    Private(Addresses),
+    Private(NameAddresses),
     Listed {
         devices: Vec<IpAddr>,
-        for_devices: Addresses,
-        for_containers: Option<Addresses>,
+        for_devices: NameAddresses,
+        for_containers: Option<NameAddresses>,
     },
 }
 
-fn collect(all: &[IpAddr]) -> Addresses {
-    let mut addresses = Addresses::default();
+fn collect(all: &[IpAddr]) -> NameAddresses {
+    let mut addresses = NameAddresses::default();
     all.iter().for_each(|ip| addresses.add(*ip));
     addresses
 }
 
-impl Zone {
+impl DnsZone {
     /// Adds a private site with the addresses of its proxies, or a public one that a private wildcard must not hide.
     pub fn add_private_site(&mut self, name: &str, proxies: Option<&[IpAddr]>) {
         self.private_sites.insert(name.into(), proxies.map(collect).map_or(HiddenSite::Public, HiddenSite::Private));
@@ -44,7 +44,7 @@ impl Zone {
     }
 
     /// Finds the proxies of a hidden site. A proxy gets none, because its server often has the site's own name.
-    pub(crate) fn find_private_site(&self, labels: &[&[u8]], client: IpAddr) -> Option<&Addresses> {
+    pub(crate) fn find_private_site(&self, labels: &[&[u8]], client: IpAddr) -> Option<&NameAddresses> {
         if self.private_sites.is_empty() || self.outsiders.contains(&client) {
             return None;
         }
@@ -73,7 +73,7 @@ mod tests {
         let [phone, laptop, container, proxy, frontend, lan]: [IpAddr; 6] =
             ["10.42.1.7", "10.42.1.8", "10.42.1.9", "10.42.2.4", "10.42.2.1", "192.168.1.9"]
                 .map(|it| it.parse().unwrap());
-        let mut zone = Zone::new("overlay.internal", &["10.42.0.0/16".parse().unwrap()], &[], 1).unwrap();
+        let mut zone = DnsZone::new("overlay.internal", &["10.42.0.0/16".parse().unwrap()], &[], 1).unwrap();
         zone.add_device(&[phone, laptop], &Default::default());
         zone.add_listed_site("a.test", vec![phone], &[proxy], Some(&[frontend]));
 

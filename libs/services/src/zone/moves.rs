@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use super::{Zone, is_id};
+use super::{DnsZone, is_id};
 
 /// How long a container may be missing, or overlap with its successor, and still count as restarted.
 const RESTART_TIME: Duration = Duration::from_secs(15);
@@ -15,7 +15,7 @@ const MEMORY: Duration = Duration::from_secs(3600);
 const MAX_REMEMBERED: usize = 16_384;
 
 /// The number of a name's containers, by host.
-type Placement = BTreeMap<String, usize>;
+type CountsByHost = BTreeMap<String, usize>;
 
 /// A name that has started to lead somewhere else.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,12 +51,12 @@ pub enum MoveKind {
 #[derive(Debug, Default)]
 pub struct NameWatch {
     /// By name and network.
-    names: BTreeMap<(String, String), Watched>,
+    names: BTreeMap<(String, String), WatchedName>,
 }
 
 #[derive(Debug, Default)]
-struct Watched {
-    settled: Placement,
+struct WatchedName {
+    settled: CountsByHost,
     /// The time since which it has had other containers than the settled ones.
     differs_since: Option<Instant>,
     /// The time since which it has had none.
@@ -66,13 +66,13 @@ struct Watched {
 impl NameWatch {
     /// Starts from a zone, whose names count as being where they belong.
     #[must_use]
-    pub fn new(zone: &Zone) -> Self {
-        let watched = |(key, settled)| (key, Watched { settled, ..Watched::default() });
+    pub fn new(zone: &DnsZone) -> Self {
+        let watched = |(key, settled)| (key, WatchedName { settled, ..WatchedName::default() });
         Self { names: placements(zone).into_iter().map(watched).collect() }
     }
 
     /// Returns the moves as the host `own` sees them. Call it when the zone changes, and at [`Self::poll_timeout`].
-    pub fn handle_zone(&mut self, zone: &Zone, own: &str, now: Instant) -> Vec<NameMove> {
+    pub fn handle_zone(&mut self, zone: &DnsZone, own: &str, now: Instant) -> Vec<NameMove> {
         let placements = placements(zone);
         let own = own.to_ascii_lowercase();
 
@@ -113,9 +113,9 @@ impl NameWatch {
     }
 }
 
-impl Watched {
+impl WatchedName {
     /// Takes a placement that differs from the settled one.
-    fn update(&mut self, placement: &Placement, own: &str, now: Instant) -> Option<MoveKind> {
+    fn update(&mut self, placement: &CountsByHost, own: &str, now: Instant) -> Option<MoveKind> {
         if placement.keys().all(|host| !self.settled.contains_key(host)) {
             let is_new = self.settle(placement).is_empty();
             return if is_new {
@@ -148,14 +148,14 @@ impl Watched {
     }
 
     /// Returns the placement that was settled before.
-    fn settle(&mut self, placement: &Placement) -> Placement {
+    fn settle(&mut self, placement: &CountsByHost) -> CountsByHost {
         self.differs_since = None;
         std::mem::replace(&mut self.settled, placement.clone())
     }
 }
 
-fn placements(zone: &Zone) -> BTreeMap<(String, String), Placement> {
-    let mut all: BTreeMap<(String, String), Placement> = BTreeMap::new();
+fn placements(zone: &DnsZone) -> BTreeMap<(String, String), CountsByHost> {
+    let mut all: BTreeMap<(String, String), CountsByHost> = BTreeMap::new();
     for (host, names) in &zone.by_host {
         for (name, addresses) in names.iter().filter(|(name, _)| !is_id(name.as_bytes())) {
             // A container has one address of each family in a network.

@@ -7,10 +7,10 @@ use std::net::IpAddr;
 
 use overlay_wire::dns_relay::RelayedLink;
 
-use super::{Label, Zone, listed};
-use crate::addresses::Addresses;
+use super::{DnsLabel, DnsZone, listed};
+use crate::addresses::NameAddresses;
 
-impl Zone {
+impl DnsZone {
     /// Whether a client gets short names: it is a container of the overlay.
     #[must_use]
     pub fn has_short_names(&self, client: IpAddr) -> bool {
@@ -23,7 +23,7 @@ impl Zone {
     }
 
     /// Finds all containers of a name in a client's networks.
-    pub(crate) fn find_short(&self, labels: &[&[u8]], client: IpAddr) -> Option<Addresses> {
+    pub(crate) fn find_short(&self, labels: &[&[u8]], client: IpAddr) -> Option<NameAddresses> {
         if !self.has_short_names(client) {
             return None;
         }
@@ -37,7 +37,7 @@ impl Zone {
     }
 
     /// Finds containers as Docker's resolver does: those of this host come first, and the first network that has the name decides.
-    pub(crate) fn find_relayed(&self, labels: &[&[u8]], links: &[RelayedLink<'_>]) -> Option<Addresses> {
+    pub(crate) fn find_relayed(&self, labels: &[&[u8]], links: &[RelayedLink<'_>]) -> Option<NameAddresses> {
         let name = joined(labels)?;
         [&self.local, &self.containers].into_iter().find_map(|containers| {
             let plain = links.iter().map(|link| (&name[..], link));
@@ -52,7 +52,7 @@ impl Zone {
         labels: &[&[u8]],
         client: IpAddr,
         may_reach: &dyn Fn(IpAddr, IpAddr) -> bool,
-    ) -> Option<Addresses> {
+    ) -> Option<NameAddresses> {
         let all = self.containers.get(&*joined(labels)?)?;
         let links = self.networks.links_of(&client);
         Some(all.only(|address| links.iter().any(|link| may_reach(*link, address)))).filter(|found| !found.is_empty())
@@ -75,11 +75,21 @@ impl Zone {
     }
 
     /// The containers of a name in the network of a link.
-    fn beside(&self, containers: &BTreeMap<Label, Addresses>, name: &[u8], link: IpAddr) -> Option<Addresses> {
+    fn beside(
+        &self,
+        containers: &BTreeMap<DnsLabel, NameAddresses>,
+        name: &[u8],
+        link: IpAddr,
+    ) -> Option<NameAddresses> {
         self.in_network(containers, name, self.networks.of(link))
     }
 
-    fn in_network(&self, containers: &BTreeMap<Label, Addresses>, name: &[u8], network: &str) -> Option<Addresses> {
+    fn in_network(
+        &self,
+        containers: &BTreeMap<DnsLabel, NameAddresses>,
+        name: &[u8],
+        network: &str,
+    ) -> Option<NameAddresses> {
         Some(containers.get(name)?.only(|address| self.networks.of(address) == network))
             .filter(|found| !found.is_empty())
     }

@@ -17,7 +17,7 @@ use overlay_director::{ClockReading, Director, DirectorInput, DirectorOutputs};
 use overlay_routing::definitions::Definitions;
 use overlay_routing::gossip::{Gossip, GossipEvent};
 use overlay_routing::networks::Networks;
-use overlay_services::Zone;
+use overlay_services::DnsZone;
 use overlay_wire::gossip::RecordKind;
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -60,7 +60,7 @@ pub(super) struct Daemon {
     /// The networks that the host knew when its newest plan of sites began.
     pub(super) planned_networks: Arc<Networks>,
     pub(super) plan: Arc<SitesPlan>,
-    zone: Option<Arc<Zone>>,
+    zone: Option<Arc<DnsZone>>,
     pub(super) site_table: Table,
     pub(super) mesh_table: Table,
     pub(super) site_problems: Vec<Problem>,

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use overlay_services::registrant::{Machine, Registrant};
+use overlay_services::registrant::{LocalMachine, Registrant};
 use overlay_services::{consul, eureka};
 use overlay_wire::service::{Registration, SpecError};
 
@@ -13,7 +13,7 @@ const MAX_REFUSAL_BYTES: usize = 1024;
 /// A host that knows the names of three letters, and times out on those of four.
 struct Host(Vec<String>);
 
-impl Machine for Host {
+impl LocalMachine for Host {
     fn overlay(&self) -> &[IpAddr] {
         &[HERE]
     }

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use overlay_routing::gossip::ungranted_name;
 use overlay_services::Catalogue;
-use overlay_services::catalogue::{HostReport, Presence};
+use overlay_services::catalogue::{HostPresence, HostPublication};
 use overlay_services::consul::{HOST_CHECK, NODE_MAINTENANCE, named_ports};
 use overlay_services::eureka::secure_port;
 use overlay_services::registrant::{split_url, url_host};
@@ -97,11 +97,11 @@ impl ServiceRegistry {
         let mut instances = self.published();
         let state = self.state.lock();
         instances.retain(|_, instance| ungranted_name(granted, &instance.service, &instance.meta).is_none());
-        let voice = HostReport {
+        let voice = HostPublication {
             name: own.into(),
             id: own.into(),
             addresses: state.addresses.clone(),
-            presence: Presence::Here,
+            presence: HostPresence::Here,
             place: HostZone::default(),
             instances: instances.into_values().collect(),
             definitions: BTreeMap::new(),

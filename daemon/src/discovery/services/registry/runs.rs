@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use overlay_services::eureka;
-use overlay_services::health::Change;
+use overlay_services::health::HealthChange;
 use overlay_wire::service::{Health, Probe};
 use tokio::sync::watch;
 
@@ -41,11 +41,11 @@ impl ServiceRegistry {
         self.note(&run.check, change);
     }
 
-    pub(super) fn note(&self, id: &str, change: Change) {
+    pub(super) fn note(&self, id: &str, change: HealthChange) {
         match change {
-            Change::None => return,
-            Change::Turned(health) => self.events.info("check", Some(id), format!("it is {}", health.name())),
-            Change::Flapping(hold) => {
+            HealthChange::None => return,
+            HealthChange::Turned(health) => self.events.info("check", Some(id), format!("it is {}", health.name())),
+            HealthChange::Flapping(hold) => {
                 let message = format!("it is flapping and counts as critical for {} s", hold.as_secs());
                 self.events.warn("check-flapping", Some(id), message);
             }
@@ -65,7 +65,7 @@ impl ServiceRegistry {
             }
             for (id, check) in &mut entry.checks {
                 let change = check.state.handle_timeout(now);
-                if change != Change::None {
+                if change != HealthChange::None {
                     changes.push((id.clone(), change));
                 }
                 let timeout = check.spec.deregister_after;

@@ -7,7 +7,7 @@ use overlay_control::api::{EntryPointKind, PublishedPort};
 use overlay_dataplane::OpenPort;
 use overlay_definitions::stored::StoredText;
 use overlay_routing::ownership::Owner;
-use overlay_services::catalogue::Service;
+use overlay_services::catalogue::CatalogueService;
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::edge::{EdgeDefinition, Public, TrafficPolicy};
 use overlay_wire::service::{Definition, ServicePort};
@@ -103,9 +103,9 @@ fn public_ports(cluster: &ClusterModel<'_>, name: &str, public: &Public) -> Vec<
 }
 
 /// A service with the definition that it has in this state.
-fn service_in(cluster: &ClusterModel<'_>, name: &str) -> Service {
-    let known = cluster.context.host.catalogue.services.get(name).map(|service| Service::clone(service));
-    let mut service = known.unwrap_or_else(|| Service {
+fn service_in(cluster: &ClusterModel<'_>, name: &str) -> CatalogueService {
+    let known = cluster.context.host.catalogue.services.get(name).map(|service| CatalogueService::clone(service));
+    let mut service = known.unwrap_or_else(|| CatalogueService {
         name: name.into(),
         definition: Definition::default(),
         author: None,

@@ -1,7 +1,7 @@
 //! Tests of files and commands that change services, in a range so small that names collide.
 
 use overlay_routing::definitions::{Definitions, Edit, Import};
-use overlay_services::catalogue::{HostReport, Presence};
+use overlay_services::catalogue::{HostPresence, HostPublication};
 use overlay_wire::HostId;
 use overlay_wire::definition::{Author, Content};
 use overlay_wire::gossip::services::{HostZone, TimedDefinition};
@@ -39,11 +39,11 @@ impl Cluster {
             let definition = Definition::in_force(&self.store, entry.key(), self.now_ms);
             (entry.key().name.clone(), TimedDefinition { at_ms: entry.version().at_ms, definition })
         });
-        let report = HostReport {
+        let report = HostPublication {
             name: "h1".into(),
             id: "1".into(),
             addresses: Vec::new(),
-            presence: Presence::Here,
+            presence: HostPresence::Here,
             place: HostZone::default(),
             instances: Vec::new(),
             definitions: versions.collect(),

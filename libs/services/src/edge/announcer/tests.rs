@@ -7,7 +7,7 @@ const CLIENT: Mac = Mac([2, 0, 0, 0, 0, 200]);
 const NON_MEMBER: Mac = Mac([2, 0, 0, 0, 0, 201]);
 
 struct Host {
-    announcer: Announcer,
+    announcer: EdgeAnnouncer,
     /// Frames pass between hosts on the same side. The client and the non-member are on side 0.
     side: u8,
     is_running: bool,
@@ -34,7 +34,8 @@ impl Link {
     /// Hosts that claim addresses in the order of their numbers.
     fn new(count: usize, address: &str) -> Self {
         let now = Instant::now();
-        let host = |n: usize| Host { announcer: Announcer::new(HostId([n as u8; 16]), now), side: 0, is_running: true };
+        let host =
+            |n: usize| Host { announcer: EdgeAnnouncer::new(HostId([n as u8; 16]), now), side: 0, is_running: true };
         let (address, hosts) = (address.parse().unwrap(), (0..count).map(host).collect());
         let loses_every = usize::MAX;
         let mut link = Self {
@@ -60,7 +61,7 @@ impl Link {
     }
 
     fn tell(&mut self, host: usize, turn: u8, reach: u8) {
-        let desired = [(self.address, Candidacy { link: 1, mac: mac(host), turn })].into();
+        let desired = [(self.address, AddressCandidacy { link: 1, mac: mac(host), turn })].into();
         self.hosts[host].announcer.set_candidacies(&desired, reach, self.now);
     }
 
@@ -275,7 +276,7 @@ fn many_hosts_send_no_more_than_a_few() {
 fn two_announcers_of_many_addresses_part_within_a_second() {
     let mut link = Link::new(2, "192.0.2.0");
     for (n, host) in link.hosts.iter_mut().enumerate() {
-        let candidacy = |last| (IpAddr::from([192, 0, 2, last]), Candidacy { link: 1, mac: mac(n), turn: 0 });
+        let candidacy = |last| (IpAddr::from([192, 0, 2, last]), AddressCandidacy { link: 1, mac: mac(n), turn: 0 });
         host.announcer.set_candidacies(&(0..100).map(candidacy).collect(), 1, link.now);
         host.side = n as u8;
     }
