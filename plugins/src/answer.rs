@@ -5,14 +5,14 @@ use std::process::ExitCode;
 
 /// The text for standard output, and whether the call failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Answer {
+pub struct PluginOutput {
     /// JSON, or nothing where the engine wants nothing.
     pub text: String,
     /// The exit code is not zero.
     pub failed: bool,
 }
 
-impl Answer {
+impl PluginOutput {
     /// Writes the answer to standard output and returns the program's exit code.
     #[must_use]
     pub fn print(&self) -> ExitCode {

@@ -19,10 +19,13 @@ use overlay_control::codes::Code;
 use overlay_wire::gossip::Labels;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-use crate::netlink::{Change, Kernel, Route, Selector, everything};
+use crate::netlink::{IpRuleSelector, NamespaceChange, NamespaceRoute, RtnetlinkClient, everything};
 pub use lock::NamespaceLock;
 pub(crate) use sharing::OtherDefaultRoutes;
-pub use sharing::{RouteQuery, Sharing};
+pub use sharing::{RoutePlan, RouteQuery};
+
+#[doc(hidden)]
+pub use crate::former_names::attach::*;
 
 /// The priority of routing rules inside containers. Any value ahead of the main table's rule would do.
 const RULE_PRIORITY: u32 = 4242;
@@ -96,8 +99,8 @@ impl Namespace {
     }
 
     /// Opens a connection to the kernel that acts inside the namespace.
-    pub(crate) fn kernel(&self) -> io::Result<Kernel> {
-        self.enter(Kernel::open).flatten()
+    pub(crate) fn kernel(&self) -> io::Result<RtnetlinkClient> {
+        self.enter(RtnetlinkClient::open).flatten()
     }
 
     /// Checks that the namespace's file exists, so that a mistyped name fails before any work starts.
@@ -147,11 +150,11 @@ pub fn configure(
     namespace: &Namespace,
     lease: &EndpointLease,
     mac: Option<&str>,
-    sharing: &Sharing,
+    sharing: &RoutePlan,
 ) -> Result<(), ApiError> {
     let path = namespace.0.display().to_string();
     let (peer, name) = (lease.peer_interface.as_str(), lease.interface.as_str());
-    let moved = File::open(&namespace.0).and_then(|file| Kernel::open()?.move_link(peer, file.as_fd(), name));
+    let moved = File::open(&namespace.0).and_then(|file| RtnetlinkClient::open()?.move_link(peer, file.as_fd(), name));
     moved.map_err(|error| match error.kind() {
         io::ErrorKind::AlreadyExists => name_taken(namespace, name),
         _ => failure(&format!("ip link set dev {peer} netns {path} name {name}"), error.to_string()),
@@ -174,7 +177,7 @@ pub fn configure(
             // The container works without it, except for one UDP socket in about 28,000.
             let _ = reserve_port(Path::new(RESERVED_PORTS), port);
         }
-        let kernel = Kernel::open().map_err(|error| failure("socket(AF_NETLINK)", error.to_string()))?;
+        let kernel = RtnetlinkClient::open().map_err(|error| failure("socket(AF_NETLINK)", error.to_string()))?;
         let apply = |change| kernel.apply(&change).map_err(|error| failure(&format!("ip {change}"), error.to_string()));
         changes(lease, mac, sharing).into_iter().try_for_each(apply)
     });
@@ -204,23 +207,24 @@ fn name_taken(namespace: &Namespace, name: &str) -> ApiError {
 
 /// Removes the veth pair through its host end, for when the daemon could not be asked to. A missing link is fine.
 pub fn remove_link(lease: &EndpointLease) {
-    let _ = Kernel::open().and_then(|kernel| kernel.remove_link(&lease.host_interface));
+    let _ = RtnetlinkClient::open().and_then(|kernel| kernel.remove_link(&lease.host_interface));
 }
 
 /// The changes to make inside the namespace, in order.
-fn changes(lease: &EndpointLease, mac: Option<&str>, sharing: &Sharing) -> Vec<Change> {
+fn changes(lease: &EndpointLease, mac: Option<&str>, sharing: &RoutePlan) -> Vec<NamespaceChange> {
     let link = || lease.interface.clone();
     let mut changes = Vec::new();
-    changes.extend(mac.map(|mac| Change::SetMac { link: link(), mac: mac.to_owned() }));
-    changes.push(Change::SetUp { link: "lo".to_owned(), mtu: None });
-    changes.extend(lease.addresses.iter().map(|&address| Change::ReplaceAddress { link: link(), address }));
-    changes.push(Change::SetUp { link: link(), mtu: Some(lease.mtu.into()) });
+    changes.extend(mac.map(|mac| NamespaceChange::SetMac { link: link(), mac: mac.to_owned() }));
+    changes.push(NamespaceChange::SetUp { link: "lo".to_owned(), mtu: None });
+    changes.extend(lease.addresses.iter().map(|&address| NamespaceChange::ReplaceAddress { link: link(), address }));
+    changes.push(NamespaceChange::SetUp { link: link(), mtu: Some(lease.mtu.into()) });
     changes.extend(sharing.changes.iter().cloned());
-    changes.extend(lease.on_link.iter().map(|&near| Change::ReplaceRoute(Route::direct(near, link()))));
+    changes
+        .extend(lease.on_link.iter().map(|&near| NamespaceChange::ReplaceRoute(NamespaceRoute::direct(near, link()))));
     // Packets from each link's addresses use that link's own table. An earlier link of the same endpoint may have left rules.
     for &(from, table) in &sharing.sources {
-        changes.push(Change::RemoveRules { family_of: from, table });
-        changes.push(Change::AddRule { selector: Selector::From(from), table, priority: RULE_PRIORITY });
+        changes.push(NamespaceChange::RemoveRules { family_of: from, table });
+        changes.push(NamespaceChange::AddRule { selector: IpRuleSelector::From(from), table, priority: RULE_PRIORITY });
     }
     changes
 }
@@ -240,7 +244,7 @@ pub fn clean(endpoint: &EndpointInfo, known: &[EndpointInfo]) {
     let Ok(kernel) = namespace.kernel() else { return };
     let families = [true, false].map(|is_ipv4| everything(is_ipv4).addr());
     let table = own_table(&endpoint.host_interface);
-    let mut changes = families.map(|family_of| Change::RemoveRules { family_of, table }).to_vec();
+    let mut changes = families.map(|family_of| NamespaceChange::RemoveRules { family_of, table }).to_vec();
     let may_be_alone =
         |one: &&EndpointInfo| OtherDefaultRoutes::of(one.owner.as_deref()) == OtherDefaultRoutes::AsFound;
     let left =
@@ -250,8 +254,8 @@ pub fn clean(endpoint: &EndpointInfo, known: &[EndpointInfo]) {
             for link in left.iter().filter(|link| Some(&link.interface) == interface.as_ref()) {
                 let table = own_table(&link.host_interface);
                 let routes = kernel.routes(table).unwrap_or_default().into_iter();
-                changes.push(Change::RemoveRules { family_of, table });
-                changes.extend(routes.filter(|route| route.is_of_family(family_of)).map(Change::RemoveRoute));
+                changes.push(NamespaceChange::RemoveRules { family_of, table });
+                changes.extend(routes.filter(|route| route.is_of_family(family_of)).map(NamespaceChange::RemoveRoute));
             }
         }
     }
@@ -293,7 +297,7 @@ mod tests {
     #[test]
     fn lease_becomes_changes_in_working_order() {
         let lease = lease(&["10.42.1.1", "fe80::1"]);
-        let changes = changes(&lease, Some("02:00:00:00:00:01"), &Sharing::alone(&lease));
+        let changes = changes(&lease, Some("02:00:00:00:00:01"), &RoutePlan::alone(&lease));
         let expected = [
             "link set dev eth0 address 02:00:00:00:00:01",
             "link set dev lo up",
@@ -304,7 +308,7 @@ mod tests {
             "route replace 0.0.0.0/0 via 10.42.1.1 dev eth0",
             "route replace ::/0 via fe80::1 dev eth0",
         ];
-        assert_eq!(changes.iter().map(Change::to_string).collect::<Vec<_>>(), expected);
+        assert_eq!(changes.iter().map(NamespaceChange::to_string).collect::<Vec<_>>(), expected);
     }
 
     #[test]

@@ -14,9 +14,9 @@ use overlay_control::api::{
 use overlay_control::{Call, Code, ControlClient, ControlError};
 use overlay_wire::gossip::Labels;
 
-use crate::attach::{Namespace, RouteQuery, Sharing};
+use crate::attach::{Namespace, RoutePlan, RouteQuery};
 use crate::dns_names;
-use timeouts::{POLL_INTERVAL, Timeouts};
+use timeouts::{DaemonTimeouts, POLL_INTERVAL};
 
 /// The control socket unless a network names another.
 pub(crate) const SOCKET: &str = "/run/overlay/overlayd.sock";
@@ -27,21 +27,21 @@ pub(crate) const BUDGET: Duration = Duration::from_millis(2500);
 const MAX_SINGLE_PORTS: usize = 4;
 
 /// A connection with time limits.
-pub(crate) struct Daemon {
+pub(crate) struct DaemonSession {
     client: ControlClient,
     socket: PathBuf,
-    timeouts: Timeouts,
+    timeouts: DaemonTimeouts,
     /// The sockets that the engine has opened on the ports that it asks for.
     engine_sockets: Vec<u64>,
 }
 
-impl Daemon {
+impl DaemonSession {
     pub(crate) fn connect(socket: &Path) -> Result<Self, ControlError> {
-        Self::connect_with(socket, Timeouts::new(BUDGET))
+        Self::connect_with(socket, DaemonTimeouts::new(BUDGET))
     }
 
     /// Connects. All calls on the connection share the time limits.
-    pub(crate) fn connect_with(socket: &Path, timeouts: Timeouts) -> Result<Self, ControlError> {
+    pub(crate) fn connect_with(socket: &Path, timeouts: DaemonTimeouts) -> Result<Self, ControlError> {
         let mut client = ControlClient::connect(socket)?;
         client.set_timeout(BUDGET)?;
         Ok(Self { client, socket: socket.to_owned(), timeouts, engine_sockets: Vec::new() })
@@ -132,8 +132,8 @@ impl Daemon {
         route_query: RouteQuery,
         namespace: &Namespace,
         lease: &EndpointLease,
-    ) -> Result<Sharing, ControlError> {
-        Sharing::find(route_query, namespace, lease, |request| self.call(request))
+    ) -> Result<RoutePlan, ControlError> {
+        RoutePlan::find(route_query, namespace, lease, |request| self.call(request))
     }
 
     /// Publishes all of the ports or none, and returns them in order. They are removed with the endpoint.

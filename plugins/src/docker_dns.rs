@@ -20,6 +20,9 @@ use serde_json::{Map, Value, json};
 use crate::dockerd_process;
 use crate::service_manager::ServiceManager;
 
+#[doc(hidden)]
+pub use crate::former_names::docker_dns::*;
+
 /// Where dockerd reads its configuration by default.
 pub const DAEMON_JSON: &str = "/etc/docker/daemon.json";
 /// The same for Docker from the snap.
@@ -36,14 +39,14 @@ const BACKUP_MODE: u32 = 0o600;
 
 /// The DNS settings for dockerd.
 #[derive(Debug, Clone)]
-pub struct Names {
+pub struct DnsSettings {
     /// This host's DNS servers.
     pub servers: Vec<IpAddr>,
     /// The domains that are searched.
     pub search: Vec<String>,
 }
 
-impl Names {
+impl DnsSettings {
     /// Combines the servers, our domain, and the search domains in the host's resolv.conf, which Docker uses when it is
     /// given none.
     #[must_use]
@@ -57,7 +60,7 @@ impl Names {
 
 /// The backup kept next to the file.
 #[derive(Debug, Serialize, Deserialize)]
-struct Backup {
+struct ConfigBackup {
     /// The original content; absent if the file did not exist.
     before: Option<String>,
     /// The added settings.
@@ -112,7 +115,7 @@ impl DockerDns {
     ///
     /// # Errors
     /// When the file is not a JSON object, names other servers, or cannot be written. Nothing is changed in that case.
-    pub fn install(&self, names: &Names) -> Result<Vec<String>, ApiError> {
+    pub fn install(&self, names: &DnsSettings) -> Result<Vec<String>, ApiError> {
         let current = self.read()?;
         let mut object = self.parse(current.as_deref().unwrap_or_default())?;
         let backup = self.read_backup()?;
@@ -144,8 +147,10 @@ impl DockerDns {
         }
         let shown = difference(current.as_deref().unwrap_or_default(), &text(&object));
         let backup = match backup {
-            Some(backup) => Backup { put, ..backup },
-            None => Backup { before: current, put, made: self.file.parent().is_some_and(|parent| !parent.exists()) },
+            Some(backup) => ConfigBackup { put, ..backup },
+            None => {
+                ConfigBackup { before: current, put, made: self.file.parent().is_some_and(|parent| !parent.exists()) }
+            }
         };
         if let Some(directory) = self.file.parent() {
             fs::create_dir_all(directory).map_err(|error| failed(directory, &error))?;
@@ -263,7 +268,7 @@ impl DockerDns {
         }
     }
 
-    fn read_backup(&self) -> Result<Option<Backup>, ApiError> {
+    fn read_backup(&self) -> Result<Option<ConfigBackup>, ApiError> {
         let path = self.backup();
         let Some(text) = read(&path)? else { return Ok(None) };
         // Earlier releases left it readable by all.
@@ -352,8 +357,8 @@ mod tests {
         DockerDns { file: directory.join("docker/daemon.json") }
     }
 
-    fn names(server: &str) -> Names {
-        Names::new(vec![server.parse().unwrap()], "ctr.overlay.internal".into(), "")
+    fn names(server: &str) -> DnsSettings {
+        DnsSettings::new(vec![server.parse().unwrap()], "ctr.overlay.internal".into(), "")
     }
 
     fn write(plan: &DockerDns, text: &str) {
@@ -433,7 +438,7 @@ mod tests {
 
     #[test]
     fn domains_of_the_host_are_searched_as_before() {
-        let search = |resolv_conf: &str| Names::new(Vec::new(), "ctr.x".into(), resolv_conf).search;
+        let search = |resolv_conf: &str| DnsSettings::new(Vec::new(), "ctr.x".into(), resolv_conf).search;
         assert_eq!(
             search("search old\nnameserver 192.0.2.1\n search\tone.example ctr.x two.example\n"),
             ["ctr.x", "one.example", "two.example"]

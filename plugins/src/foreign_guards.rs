@@ -41,7 +41,7 @@ const CADDY_GUARDS: [&str; 9] = [
 const MAX_SHOWN: usize = 100;
 
 #[derive(Default)]
-struct Found<'a> {
+struct FoundGuards<'a> {
     guards: BTreeSet<&'a str>,
     limits: BTreeSet<&'a str>,
 }
@@ -51,7 +51,7 @@ pub(crate) fn summary(labels: &BTreeMap<String, String>) -> Option<(String, Stri
     let lower = labels.iter().map(|(key, value)| (key.to_ascii_lowercase(), value.to_ascii_lowercase()));
     let labels: BTreeMap<String, String> = lower.collect();
 
-    let mut found = Found::default();
+    let mut found = FoundGuards::default();
     found.add_traefik(&labels);
     found.add_caddy(&labels);
 
@@ -61,7 +61,7 @@ pub(crate) fn summary(labels: &BTreeMap<String, String>) -> Option<(String, Stri
     Some((key.to_owned(), shown))
 }
 
-impl<'a> Found<'a> {
+impl<'a> FoundGuards<'a> {
     fn add_traefik(&mut self, labels: &'a BTreeMap<String, String>) {
         let mut used = Vec::new();
         let mut defined = BTreeMap::new();

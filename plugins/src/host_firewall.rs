@@ -32,7 +32,7 @@ struct DnsQuery {
 
 /// The clients whose queries a chain drops.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Closed {
+enum BlockedClients {
     /// Some clients; a rule may admit others.
     ToSome,
     /// All clients.
@@ -54,7 +54,7 @@ pub fn check(server: IpAddr) -> Result<Option<String>, ApiError> {
     let ruleset = output_of("nft", &["-s", "list", "ruleset"]);
     let Some((closed, chain)) = closed_chain(&ruleset, &query) else { return Ok(None) };
     let remedy = format!("`ufw allow to {server}`, or an equivalent rule in whatever manages the chain");
-    if closed == Closed::ToSome {
+    if closed == BlockedClients::ToSome {
         let warning = format!(
             "next: if a container cannot resolve names, chain {chain} of the host's firewall drops its queries: {remedy}"
         );
@@ -85,7 +85,7 @@ fn port_range(setting: &str) -> Option<RangeInclusive<u16>> {
 }
 
 /// The input chain that drops the most queries. firewalld is skipped, because it has a zone for Docker's interfaces.
-fn closed_chain(ruleset: &str, query: &DnsQuery) -> Option<(Closed, String)> {
+fn closed_chain(ruleset: &str, query: &DnsQuery) -> Option<(BlockedClients, String)> {
     let packet = PacketPattern {
         input: PacketInterface::StartingWith(&DOCKER_BRIDGES),
         output: PacketInterface::Other,
@@ -94,12 +94,12 @@ fn closed_chain(ruleset: &str, query: &DnsQuery) -> Option<(Closed, String)> {
         ports: query.ports.clone(),
         tracking: ConntrackState::Translated,
     };
-    let mut found: Option<(Closed, String)> = None;
+    let mut found: Option<(BlockedClients, String)> = None;
     for table in tables(ruleset).iter().filter(|table| table.name != "firewalld") {
         for (chain, _) in table.chains_at("input") {
             let verdicts = table.fates(chain, &packet);
             if !verdicts.accepted || verdicts.dropped {
-                let closed = if verdicts.accepted { Closed::ToSome } else { Closed::ToAll };
+                let closed = if verdicts.accepted { BlockedClients::ToSome } else { BlockedClients::ToAll };
                 found = found.max(Some((closed, format!("{} {} {chain}", table.family, table.name))));
             }
         }
@@ -166,36 +166,36 @@ mod tests {
         DnsQuery { server: server.parse().unwrap(), ports: EPHEMERAL_PORTS, clients: clients(interfaces) }
     }
 
-    fn closed(ruleset: &str) -> Option<Closed> {
+    fn closed(ruleset: &str) -> Option<BlockedClients> {
         closed_chain(ruleset, &query("10.42.1.1")).map(|(closed, _)| closed)
     }
 
     #[test]
     fn chain_is_closed_until_a_rule_lets_questions_in() {
         for (rule, expected) in [
-            ("tcp dport 53 counter accept", Some(Closed::ToAll)),
-            ("ip daddr 10.42.1.2 counter accept", Some(Closed::ToAll)),
-            ("ip daddr != { 10.42.1.1, 10.42.1.2 } accept", Some(Closed::ToAll)),
-            ("ct state vmap { invalid : drop, established : accept }", Some(Closed::ToAll)),
-            ("iifname \"docker0\" counter accept", Some(Closed::ToSome)),
-            ("iifname { \"lo\", \"docker0\" } accept", Some(Closed::ToSome)),
-            ("ip saddr @known accept", Some(Closed::ToSome)),
-            ("meta protocol vmap { ip : jump a, ip6 : jump b }", Some(Closed::ToSome)),
+            ("tcp dport 53 counter accept", Some(BlockedClients::ToAll)),
+            ("ip daddr 10.42.1.2 counter accept", Some(BlockedClients::ToAll)),
+            ("ip daddr != { 10.42.1.1, 10.42.1.2 } accept", Some(BlockedClients::ToAll)),
+            ("ct state vmap { invalid : drop, established : accept }", Some(BlockedClients::ToAll)),
+            ("iifname \"docker0\" counter accept", Some(BlockedClients::ToSome)),
+            ("iifname { \"lo\", \"docker0\" } accept", Some(BlockedClients::ToSome)),
+            ("ip saddr @known accept", Some(BlockedClients::ToSome)),
+            ("meta protocol vmap { ip : jump a, ip6 : jump b }", Some(BlockedClients::ToSome)),
             ("ip daddr 10.42.1.1 counter accept", None),
             ("ip daddr { 10.42.0.0/16, 10.43.0.1 } accept", None),
             ("meta l4proto { tcp, udp } th dport 1024-65535 accept comment \"no drop\"", None),
             // The rules see another port than 53.
-            ("udp dport 53 counter accept", Some(Closed::ToAll)),
-            ("udp dport 41233 counter accept", Some(Closed::ToSome)),
+            ("udp dport 53 counter accept", Some(BlockedClients::ToAll)),
+            ("udp dport 41233 counter accept", Some(BlockedClients::ToSome)),
             ("udp dport { 67, 1024-65535} counter accept", None),
             ("ct status dnat counter accept", None),
             // Docker's containers come from elsewhere.
-            ("iifname \"tailscale0\" accept", Some(Closed::ToAll)),
-            ("iifname \"br-*\" accept", Some(Closed::ToSome)),
+            ("iifname \"tailscale0\" accept", Some(BlockedClients::ToAll)),
+            ("iifname \"br-*\" accept", Some(BlockedClients::ToSome)),
             ("iifname != \"eth0\" accept", None),
-            ("ip saddr { 192.0.2.0/24, 10.98.0.7 } accept", Some(Closed::ToAll)),
-            ("ip saddr 172.17.0.0/16 accept", Some(Closed::ToSome)),
-            ("ip saddr 10.99.0.0/16 accept", Some(Closed::ToSome)),
+            ("ip saddr { 192.0.2.0/24, 10.98.0.7 } accept", Some(BlockedClients::ToAll)),
+            ("ip saddr 172.17.0.0/16 accept", Some(BlockedClients::ToSome)),
+            ("ip saddr 10.99.0.0/16 accept", Some(BlockedClients::ToSome)),
         ] {
             assert_eq!(closed(&UFW.replace("RULE", rule)), expected, "{rule}");
         }
@@ -203,7 +203,10 @@ mod tests {
 
     #[test]
     fn chain_that_rejects_the_rest_is_named() {
-        assert_eq!(closed_chain(REJECTING, &query("10.42.1.1")), Some((Closed::ToAll, "ip filter INPUT".to_owned())));
+        assert_eq!(
+            closed_chain(REJECTING, &query("10.42.1.1")),
+            Some((BlockedClients::ToAll, "ip filter INPUT".to_owned()))
+        );
         assert_eq!(closed_chain(REJECTING, &query("fd42:0:0:1::1")), None, "it is asked about IPv4 alone");
         for header in ["inet firewalld {", "inet firewalld { # progname firewalld"] {
             let other = "table ip other {\n}\n".to_owned();
@@ -212,6 +215,6 @@ mod tests {
         assert_eq!(closed(&REJECTING.replace("counter reject", "ip saddr 192.0.2.1 counter reject")), None);
         // One table's rule opens no other.
         let open = UFW.replace("RULE", "ip daddr 10.42.1.1 accept");
-        assert_eq!(closed(&(open + REJECTING)), Some(Closed::ToAll));
+        assert_eq!(closed(&(open + REJECTING)), Some(BlockedClients::ToAll));
     }
 }

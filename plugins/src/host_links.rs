@@ -3,14 +3,14 @@
 use std::io;
 use std::net::IpAddr;
 
-use crate::netlink::Kernel;
+use crate::netlink::RtnetlinkClient;
 
 /// Every address of this host, with the MTU of its interface.
 ///
 /// # Errors
 /// When the kernel cannot be asked.
 pub fn address_mtus() -> io::Result<Vec<(IpAddr, u32)>> {
-    let kernel = Kernel::open()?;
+    let kernel = RtnetlinkClient::open()?;
     let links = kernel.links()?;
     let mtu = |index: u32| links.iter().find(|link| link.index == index).map(|link| link.mtu);
     Ok(kernel.addresses()?.iter().filter_map(|address| Some((address.local, mtu(address.link_index)?))).collect())
@@ -21,7 +21,7 @@ pub fn address_mtus() -> io::Result<Vec<(IpAddr, u32)>> {
 /// # Errors
 /// When the kernel refuses. The other links are removed all the same.
 pub fn remove_container_links(group: u32) -> io::Result<usize> {
-    let kernel = Kernel::open()?;
+    let kernel = RtnetlinkClient::open()?;
     let mut links = kernel.links()?;
     links.retain(|link| link.group == group && is_named_by_overlayd(&link.name));
     let outcomes: Vec<io::Result<()>> = links.iter().map(|link| kernel.remove_link(&link.name)).collect();

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::implied_service::Origin;
+use crate::implied_service::ContainerOrigin;
 
 /// The label that podman puts on everything it creates for a systemd unit.
 pub(crate) const PODMAN_UNIT: &str = "PODMAN_SYSTEMD_UNIT";
@@ -16,12 +16,12 @@ const MAX_PART: usize = 200;
 
 /// The identity of a container that is created again and again, from its name and all its labels.
 pub(crate) fn of_recreated(name: &str, labels: &BTreeMap<String, String>) -> Option<String> {
-    let parts = match Origin::of(name, labels) {
-        Origin::Compose { project, service } => {
+    let parts = match ContainerOrigin::of(name, labels) {
+        ContainerOrigin::Compose { project, service } => {
             vec!["compose".to_owned(), project, service, labels.get(REPLICA)?.clone()]
         }
-        Origin::OneOff => return None,
-        Origin::Plain => vec!["unit".to_owned(), labels.get(PODMAN_UNIT)?.clone(), name.to_owned()],
+        ContainerOrigin::OneOff => return None,
+        ContainerOrigin::Plain => vec!["unit".to_owned(), labels.get(PODMAN_UNIT)?.clone(), name.to_owned()],
     };
     parts.iter().all(|part| part.len() <= MAX_PART).then(|| parts.join("/"))
 }

@@ -22,7 +22,7 @@ const MAX_PORTS_SHOWN: usize = 8;
 /// The properties of a container that supply defaults for missing labels.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ServiceDefaults {
-    pub(crate) origin: Origin,
+    pub(crate) origin: ContainerOrigin,
     /// Its exposed and published TCP ports.
     pub(crate) ports: BTreeSet<u16>,
     /// In a pod, the ports of the container that declared a service, by the service's number.
@@ -31,7 +31,7 @@ pub(crate) struct ServiceDefaults {
 
 /// How a container was made.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) enum Origin {
+pub(crate) enum ContainerOrigin {
     /// Without compose.
     #[default]
     Plain,
@@ -48,12 +48,14 @@ impl ServiceDefaults {
         let mut refused = Vec::new();
         for (number, hosts) in unnamed_sites(labels) {
             let name = match &self.origin {
-                Origin::Plain => match labels.get(&key_of(number, "path")).map(|path| path.trim_end_matches('/')) {
-                    None | Some("") => name_after_site(&hosts),
-                    Some(path) => altered(&format!("{}{path}", name_after_site(&hosts))),
-                },
-                Origin::Compose { project, service } => name_after_compose(project, service, number),
-                Origin::OneOff => {
+                ContainerOrigin::Plain => {
+                    match labels.get(&key_of(number, "path")).map(|path| path.trim_end_matches('/')) {
+                        None | Some("") => name_after_site(&hosts),
+                        Some(path) => altered(&format!("{}{path}", name_after_site(&hosts))),
+                    }
+                }
+                ContainerOrigin::Compose { project, service } => name_after_compose(project, service, number),
+                ContainerOrigin::OneOff => {
                     remove_service(labels, number);
                     continue;
                 }
@@ -80,7 +82,7 @@ impl ServiceDefaults {
     }
 }
 
-impl Origin {
+impl ContainerOrigin {
     /// Reads a container's name and all its labels, including those of its image.
     pub(crate) fn of(name: &str, labels: &BTreeMap<String, String>) -> Self {
         let label = |word: &str| labels.get(&format!("{COMPOSE}{word}"));
@@ -185,13 +187,13 @@ mod tests {
         pairs.map(|(key, value)| (format!("{prefix}{key}"), value.to_owned())).collect()
     }
 
-    fn blog() -> Origin {
-        Origin::Compose { project: "blog".to_owned(), service: "web".to_owned() }
+    fn blog() -> ContainerOrigin {
+        ContainerOrigin::Compose { project: "blog".to_owned(), service: "web".to_owned() }
     }
 
     /// Returns the refusals.
     #[track_caller]
-    fn assert_completed(origin: Origin, exposed: &str, given: &str, expected: &str) -> Vec<String> {
+    fn assert_completed(origin: ContainerOrigin, exposed: &str, given: &str, expected: &str) -> Vec<String> {
         let exposed: Vec<String> = exposed.split_whitespace().map(str::to_owned).collect();
         let defaults = ServiceDefaults { origin, ports: tcp_ports(&exposed), ..ServiceDefaults::default() };
         let mut given = labels(PREFIX, given);
@@ -207,7 +209,7 @@ mod tests {
             (blog(), "80 80/tcp 443/udp 9/sctp", "host=a.test", "name=blog-web port=80"),
             (blog(), "80 443", "host=a.test port=81", "name=blog-web"),
             (blog(), "80", "name=own 2.host=a.test", "2.name=blog-web-2 2.port=80"),
-            (Origin::Plain, "80", "host=A.test.,b.test", "name=a-test port=80"),
+            (ContainerOrigin::Plain, "80", "host=A.test.,b.test", "name=a-test port=80"),
         ] {
             assert!(assert_completed(origin, exposed, given, &format!("{given} {implied}")).is_empty());
         }
@@ -216,7 +218,7 @@ mod tests {
     #[test]
     fn service_with_a_name_or_without_a_site_is_unchanged() {
         for given in ["name=own host=a.test", "name=own", "port=80", "01.name=own 1.host=a.test", ""] {
-            for origin in [blog(), Origin::Plain, Origin::OneOff] {
+            for origin in [blog(), ContainerOrigin::Plain, ContainerOrigin::OneOff] {
                 assert!(assert_completed(origin, "80", given, given).is_empty());
             }
         }
@@ -233,12 +235,13 @@ mod tests {
 
     #[test]
     fn one_off_serves_no_site_and_a_built_image_is_no_project() {
-        let origin = |name, more| Origin::of(name, &labels(COMPOSE, &format!("project=blog service=web {more}")));
+        let origin =
+            |name, more| ContainerOrigin::of(name, &labels(COMPOSE, &format!("project=blog service=web {more}")));
         assert_eq!(origin("blog-web-2", "container-number=2 oneoff=False"), blog());
-        assert_eq!(origin("blog-web-run-1f", "oneoff=True"), Origin::OneOff);
-        assert_eq!(origin("blog_web_tmp4711", "container-number=1"), Origin::OneOff);
-        assert_eq!(origin("mine", ""), Origin::Plain);
-        assert!(assert_completed(Origin::OneOff, "", "host=a.test", "").is_empty());
+        assert_eq!(origin("blog-web-run-1f", "oneoff=True"), ContainerOrigin::OneOff);
+        assert_eq!(origin("blog_web_tmp4711", "container-number=1"), ContainerOrigin::OneOff);
+        assert_eq!(origin("mine", ""), ContainerOrigin::Plain);
+        assert!(assert_completed(ContainerOrigin::OneOff, "", "host=a.test", "").is_empty());
     }
 
     #[test]

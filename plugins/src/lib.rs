@@ -21,6 +21,7 @@ mod dockerd_process;
 #[cfg(test)]
 mod fake_daemon;
 mod foreign_guards;
+mod former_names;
 pub mod host_firewall;
 pub mod host_links;
 mod identity;
@@ -32,4 +33,7 @@ mod primary;
 mod service_labels;
 pub mod service_manager;
 
-pub use answer::Answer;
+pub use answer::PluginOutput;
+
+#[doc(hidden)]
+pub use crate::former_names::root::*;

@@ -19,14 +19,14 @@ use overlay_control::api::{
 };
 use overlay_control::{Code, ControlError};
 
-pub(crate) use error::{Cause, LinkError};
+pub(crate) use error::{LinkError, LinkErrorKind};
 
-use crate::attach::{self, Namespace, NamespaceLock, OtherDefaultRoutes, RouteQuery, Sharing};
-use crate::daemon::timeouts::Timeouts;
-use crate::daemon::{BUDGET, Daemon};
-use claims::{ClaimFiles, Claims};
+use crate::attach::{self, Namespace, NamespaceLock, OtherDefaultRoutes, RoutePlan, RouteQuery};
+use crate::daemon::timeouts::DaemonTimeouts;
+use crate::daemon::{BUDGET, DaemonSession};
+use claims::{ClaimFiles, LinkClaims};
 use handover::ArrivalError;
-use inspect::Interface;
+use inspect::InterfaceDetails;
 
 /// How long a removal waits for other calls about the same container before it goes ahead.
 const REMOVAL_LOCK_TIMEOUT: Duration = Duration::from_secs(3);
@@ -38,7 +38,7 @@ pub(crate) struct LinkSpec {
     /// The container's [identity](crate::identity), if it outlives the container's id.
     pub(crate) identity: Option<String>,
     /// Its ports and services.
-    pub(crate) claims: Claims,
+    pub(crate) claims: LinkClaims,
     /// The hardware address of the container's end.
     pub(crate) mac: Option<String>,
     /// Its names in DNS.
@@ -54,16 +54,16 @@ pub(crate) struct LinkSpec {
 pub(crate) struct AttachedLink {
     pub(crate) lease: EndpointLease,
     /// The host's end.
-    pub(crate) host: Interface,
+    pub(crate) host: InterfaceDetails,
     /// The container's end.
-    pub(crate) inside: Interface,
+    pub(crate) inside: InterfaceDetails,
     /// The server that knows the container's names.
     pub(crate) dns: DnsStatus,
 }
 
 /// How a plugin reaches the daemon.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Control<'a> {
+pub(crate) struct DaemonAccess<'a> {
     /// The daemon's control socket.
     pub(crate) socket: &'a Path,
     /// The inodes of the sockets that the engine uses to reserve the container's ports.
@@ -72,22 +72,24 @@ pub(crate) struct Control<'a> {
     pub(crate) budget: Duration,
 }
 
-impl<'a> Control<'a> {
+impl<'a> DaemonAccess<'a> {
     /// Uses the default time limit, for an engine that opens no sockets beforehand.
     pub(crate) fn at(socket: &'a Path) -> Self {
         Self { socket, engine_sockets: &[], budget: BUDGET }
     }
 
-    fn connect(self) -> Result<Daemon, ControlError> {
-        Ok(Daemon::connect_with(self.socket, Timeouts::new(self.budget))?.with_engine_sockets(self.engine_sockets))
+    fn connect(self) -> Result<DaemonSession, ControlError> {
+        Ok(DaemonSession::connect_with(self.socket, DaemonTimeouts::new(self.budget))?
+            .with_engine_sockets(self.engine_sockets))
     }
 }
 
 /// Creates a link with its ports, services and names. On failure, nothing is left behind.
-pub(crate) fn make(control: Control<'_>, spec: &LinkSpec) -> Result<AttachedLink, LinkError> {
+pub(crate) fn make(control: DaemonAccess<'_>, spec: &LinkSpec) -> Result<AttachedLink, LinkError> {
     let LinkSpec { request, identity, claims, mac, names, labels_left_out, limits } = spec;
     let namespace = Namespace::named(&request.netns);
-    let _lock = NamespaceLock::take(&namespace).map_err(|error| LinkError::from_api(Cause::Temporary, &error))?;
+    let _lock =
+        NamespaceLock::take(&namespace).map_err(|error| LinkError::from_api(LinkErrorKind::Temporary, &error))?;
     let mut daemon = control.connect()?;
     let known = daemon.endpoints()?;
     ClaimFiles::default().prune(&known);
@@ -123,10 +125,11 @@ pub(crate) fn make(control: Control<'_>, spec: &LinkSpec) -> Result<AttachedLink
 
 /// Gives the labels and services of `spec` to a link that was created with its labels pending. A missing link is
 /// fine. Invalid services are reported as an event, because the container is already running.
-pub(crate) fn supply(control: Control<'_>, spec: &LinkSpec) -> Result<(), LinkError> {
+pub(crate) fn supply(control: DaemonAccess<'_>, spec: &LinkSpec) -> Result<(), LinkError> {
     let LinkSpec { request, claims, .. } = spec;
     let namespace = Namespace::named(&request.netns);
-    let _lock = NamespaceLock::take(&namespace).map_err(|error| LinkError::from_api(Cause::Temporary, &error))?;
+    let _lock =
+        NamespaceLock::take(&namespace).map_err(|error| LinkError::from_api(LinkErrorKind::Temporary, &error))?;
     let mut daemon = control.connect()?;
     let known = daemon.endpoints()?;
     let Some(link) = known.iter().find(|one| one.name == request.name && one.netns == request.netns) else {
@@ -145,14 +148,14 @@ pub(crate) fn supply(control: Control<'_>, spec: &LinkSpec) -> Result<(), LinkEr
         })?);
     }
     // Its ports stay as they were granted.
-    let claims = Claims { ports: ClaimFiles::default().read(&link.name).ports, ..claims.clone() };
+    let claims = LinkClaims { ports: ClaimFiles::default().read(&link.name).ports, ..claims.clone() };
     claim(&mut daemon, link.clone(), &claims, &known)
 }
 
 /// Detaches the container in every case. If the daemon is unreachable, the link is removed here, and the daemon
 /// releases the addresses once it notices.
 pub(crate) fn remove(
-    control: Control<'_>,
+    control: DaemonAccess<'_>,
     endpoint: &str,
     interface: &str,
     namespace: Option<&Namespace>,
@@ -180,7 +183,11 @@ pub(crate) fn remove(
 }
 
 /// Removes an endpoint, and lets the container's other links take over.
-pub(crate) fn detach(daemon: &mut Daemon, link: &EndpointInfo, known: &[EndpointInfo]) -> Result<(), ControlError> {
+pub(crate) fn detach(
+    daemon: &mut DaemonSession,
+    link: &EndpointInfo,
+    known: &[EndpointInfo],
+) -> Result<(), ControlError> {
     handover::leave(daemon, &ClaimFiles::default(), &link.name, |daemon| daemon.remove(&link.name))?;
     clean(link, known);
     Ok(())
@@ -196,7 +203,7 @@ fn clean(link: &EndpointInfo, known: &[EndpointInfo]) {
 /// Prepares an endpoint. Anything left by an earlier call for the same attachment is replaced, unless a container is
 /// using it.
 fn prepare(
-    daemon: &mut Daemon,
+    daemon: &mut DaemonSession,
     request: &EndpointRequest,
     identity: Option<&str>,
     known: &[EndpointInfo],
@@ -205,10 +212,10 @@ fn prepare(
         let there = Namespace::named(&known.netns);
         let used = known.state == EndpointState::Attached
             && there.check().is_ok()
-            && Interface::of(Some(&there), &known.interface)?.is_some();
+            && InterfaceDetails::of(Some(&there), &known.interface)?.is_some();
         if used {
             let why = format!("it has {} in {}; the engine must detach it first", list(&known.addresses), known.netns);
-            return Err(LinkError::new(Cause::Refused, "the container is attached already", why));
+            return Err(LinkError::new(LinkErrorKind::Refused, "the container is attached already", why));
         }
         daemon.remove(&request.name)?;
     }
@@ -220,26 +227,33 @@ fn configure(
     namespace: &Namespace,
     lease: &EndpointLease,
     mac: Option<&str>,
-    sharing: &Sharing,
-) -> Result<(Interface, Interface), LinkError> {
-    attach::configure(namespace, lease, mac, sharing).map_err(|error| LinkError::from_api(Cause::Namespace, &error))?;
-    let gone =
-        |name: &str| LinkError::new(Cause::Namespace, format!("{name} is gone again"), "somebody else removed it");
-    let host = Interface::of(None, &lease.host_interface)?.ok_or_else(|| gone(&lease.host_interface))?;
-    let inside = Interface::of(Some(namespace), &lease.interface)?.ok_or_else(|| gone(&lease.interface))?;
+    sharing: &RoutePlan,
+) -> Result<(InterfaceDetails, InterfaceDetails), LinkError> {
+    attach::configure(namespace, lease, mac, sharing)
+        .map_err(|error| LinkError::from_api(LinkErrorKind::Namespace, &error))?;
+    let gone = |name: &str| {
+        LinkError::new(LinkErrorKind::Namespace, format!("{name} is gone again"), "somebody else removed it")
+    };
+    let host = InterfaceDetails::of(None, &lease.host_interface)?.ok_or_else(|| gone(&lease.host_interface))?;
+    let inside = InterfaceDetails::of(Some(namespace), &lease.interface)?.ok_or_else(|| gone(&lease.interface))?;
     Ok((host, inside))
 }
 
 /// Checks what a new link claims, and gives it its share.
-fn claim(daemon: &mut Daemon, link: EndpointInfo, claims: &Claims, known: &[EndpointInfo]) -> Result<(), LinkError> {
+fn claim(
+    daemon: &mut DaemonSession,
+    link: EndpointInfo,
+    claims: &LinkClaims,
+    known: &[EndpointInfo],
+) -> Result<(), LinkError> {
     if let Some(why) = claims.instances(&link.addresses).refused.first() {
-        return Err(LinkError::new(Cause::Request, "the service cannot be registered", why.clone()));
+        return Err(LinkError::new(LinkErrorKind::Request, "the service cannot be registered", why.clone()));
     }
     handover::arrive(daemon, link, claims, known).map_err(|error| match error {
         ArrivalError::Daemon(error) => error.into(),
         ArrivalError::Record(error) => {
             let why = format!("{error}; the plugin must be able to write there");
-            LinkError::new(Cause::Io, "the container's ports and services cannot be recorded", why)
+            LinkError::new(LinkErrorKind::Io, "the container's ports and services cannot be recorded", why)
         }
     })
 }

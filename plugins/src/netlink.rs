@@ -12,7 +12,7 @@ use std::os::fd::{AsRawFd as _, BorrowedFd};
 use overlay_netlink::{NetlinkClient, NetlinkRequest, attribute, number, text};
 use overlay_wire::Prefix;
 
-pub(crate) use change::{Change, DEFAULT_METRIC, MAIN_TABLE, Route, Selector, everything};
+pub(crate) use change::{DEFAULT_METRIC, IpRuleSelector, MAIN_TABLE, NamespaceChange, NamespaceRoute, everything};
 
 /// The lengths of `ifinfomsg`, `ifaddrmsg` and `rtmsg`. A rule's header has the shape of a route's.
 const LINK_HEADER: usize = 16;
@@ -30,7 +30,7 @@ const RTNH_F_ONLINK: u32 = 4;
 
 /// A network interface.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Link {
+pub(crate) struct NetlinkLink {
     pub(crate) index: u32,
     pub(crate) name: String,
     /// The hardware address, as `02:00:00:00:00:01`.
@@ -43,7 +43,7 @@ pub(crate) struct Link {
 
 /// An address of an interface.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Address {
+pub(crate) struct NetlinkAddress {
     pub(crate) link_index: u32,
     pub(crate) local: IpAddr,
     pub(crate) length: u8,
@@ -51,15 +51,15 @@ pub(crate) struct Address {
 
 /// A connection to the kernel. It stays in the namespace of the thread that opened it.
 #[derive(Debug)]
-pub(crate) struct Kernel(NetlinkClient);
+pub(crate) struct RtnetlinkClient(NetlinkClient);
 
-impl Kernel {
+impl RtnetlinkClient {
     pub(crate) fn open() -> io::Result<Self> {
         Ok(Self(NetlinkClient::open(libc::NETLINK_ROUTE)?.with_explanations()))
     }
 
     /// The link with this name, if there is one.
-    pub(crate) fn link(&self, name: &str) -> io::Result<Option<Link>> {
+    pub(crate) fn link(&self, name: &str) -> io::Result<Option<NetlinkLink>> {
         let request = NetlinkRequest::new(libc::RTM_GETLINK, 0, &[0; LINK_HEADER]).text(libc::IFLA_IFNAME, name);
         match self.0.ask(&request) {
             Ok(reply) => Ok(reply.first().and_then(|message| parse_link(&message.body))),
@@ -68,16 +68,16 @@ impl Kernel {
         }
     }
 
-    pub(crate) fn links(&self) -> io::Result<Vec<Link>> {
+    pub(crate) fn links(&self) -> io::Result<Vec<NetlinkLink>> {
         Ok(self.list(libc::RTM_GETLINK, LINK_HEADER)?.iter().filter_map(|body| parse_link(body)).collect())
     }
 
-    pub(crate) fn addresses(&self) -> io::Result<Vec<Address>> {
+    pub(crate) fn addresses(&self) -> io::Result<Vec<NetlinkAddress>> {
         Ok(self.list(libc::RTM_GETADDR, ADDRESS_HEADER)?.iter().filter_map(|body| parse_address(body)).collect())
     }
 
     /// The routes of both families in a table. A route without a single interface has an empty name there.
-    pub(crate) fn routes(&self, table: u32) -> io::Result<Vec<Route>> {
+    pub(crate) fn routes(&self, table: u32) -> io::Result<Vec<NamespaceRoute>> {
         let links = self.links()?;
         let listed = self.list(libc::RTM_GETROUTE, ROUTE_HEADER)?;
         Ok(listed.iter().filter_map(|body| parse_route(body, &links)).filter(|route| route.table == table).collect())
@@ -111,49 +111,49 @@ impl Kernel {
         }
     }
 
-    pub(crate) fn apply(&self, change: &Change) -> io::Result<()> {
+    pub(crate) fn apply(&self, change: &NamespaceChange) -> io::Result<()> {
         let replace = libc::NLM_F_CREATE | libc::NLM_F_REPLACE;
         let request = match change {
-            Change::SetMac { link, mac } => {
+            NamespaceChange::SetMac { link, mac } => {
                 let octets: Result<Vec<u8>, _> = mac.split(':').map(|octet| u8::from_str_radix(octet, 16)).collect();
                 self.link_request(link, 0)?.put(libc::IFLA_ADDRESS, &octets.map_err(io::Error::other)?)
             }
-            Change::SetUp { link, mtu } => {
+            NamespaceChange::SetUp { link, mtu } => {
                 let request = self.link_request(link, libc::IFF_UP.cast_unsigned())?;
                 mtu.iter().fold(request, |request, mtu| request.number(libc::IFLA_MTU, *mtu))
             }
-            Change::ReplaceAddress { link, address } => {
+            NamespaceChange::ReplaceAddress { link, address } => {
                 let flags = if address.is_ipv6() { libc::IFA_F_NODAD as u8 } else { 0 };
                 let start = [family(*address), Prefix::host(*address).len(), flags, libc::RT_SCOPE_UNIVERSE];
                 let request =
                     NetlinkRequest::new(libc::RTM_NEWADDR, replace, &[start, self.index(link)?.to_ne_bytes()].concat());
                 request.address(libc::IFA_LOCAL, *address).address(libc::IFA_ADDRESS, *address)
             }
-            Change::ReplaceRoute(route) => {
+            NamespaceChange::ReplaceRoute(route) => {
                 let scope = if route.gateway.is_some() { libc::RT_SCOPE_UNIVERSE } else { libc::RT_SCOPE_LINK };
                 let flags = if route.is_on_link() { RTNH_F_ONLINK } else { 0 };
                 let header = route_header(route.to, [libc::RTPROT_BOOT, scope, libc::RTN_UNICAST], flags);
                 let request = self.route_request(NetlinkRequest::new(libc::RTM_NEWROUTE, replace, &header), route)?;
                 route.gateway.into_iter().fold(request, |request, gateway| request.address(libc::RTA_GATEWAY, gateway))
             }
-            Change::RemoveRoute(route) => {
+            NamespaceChange::RemoveRoute(route) => {
                 let header = route_header(route.to, [0, libc::RT_SCOPE_NOWHERE, 0], 0);
                 self.route_request(NetlinkRequest::new(libc::RTM_DELROUTE, 0, &header), route)?
             }
-            Change::AddRule { selector, table, priority } => {
+            NamespaceChange::AddRule { selector, table, priority } => {
                 let rule = |to_len, from_len| {
                     let header =
                         [family(selector.family_of()), to_len, from_len, 0, 0, 0, 0, FR_ACT_TO_TBL, 0, 0, 0, 0];
                     NetlinkRequest::new(libc::RTM_NEWRULE, libc::NLM_F_CREATE | libc::NLM_F_EXCL, &header)
                 };
                 let request = match *selector {
-                    Selector::From(from) => rule(0, Prefix::host(from).len()).address(FRA_SRC, from),
-                    Selector::To(to) => rule(to.len(), 0).address(FRA_DST, to.addr()),
-                    Selector::Specific(_) => rule(0, 0).number(FRA_SUPPRESS_PREFIXLEN, 0),
+                    IpRuleSelector::From(from) => rule(0, Prefix::host(from).len()).address(FRA_SRC, from),
+                    IpRuleSelector::To(to) => rule(to.len(), 0).address(FRA_DST, to.addr()),
+                    IpRuleSelector::Specific(_) => rule(0, 0).number(FRA_SUPPRESS_PREFIXLEN, 0),
                 };
                 request.number(FRA_TABLE, *table).number(FRA_PRIORITY, *priority)
             }
-            Change::RemoveRules { family_of, table } => {
+            NamespaceChange::RemoveRules { family_of, table } => {
                 let mut header = [0; ROUTE_HEADER];
                 header[0] = family(*family_of);
                 let request = NetlinkRequest::new(libc::RTM_DELRULE, 0, &header).number(FRA_TABLE, *table);
@@ -176,7 +176,7 @@ impl Kernel {
     }
 
     /// Adds what identifies a route.
-    fn route_request(&self, request: NetlinkRequest, route: &Route) -> io::Result<NetlinkRequest> {
+    fn route_request(&self, request: NetlinkRequest, route: &NamespaceRoute) -> io::Result<NetlinkRequest> {
         let request = request.address(libc::RTA_DST, route.to.addr()).number(libc::RTA_TABLE, route.table);
         Ok(request.number(libc::RTA_OIF, self.index(&route.interface)?).number(libc::RTA_PRIORITY, route.metric))
     }
@@ -202,10 +202,10 @@ fn route_header(to: Prefix, [protocol, scope, kind]: [u8; 3], flags: u32) -> Vec
     [[family(to.addr()), to.len(), 0, 0], [0, protocol, scope, kind], flags.to_ne_bytes()].concat()
 }
 
-fn parse_link(body: &[u8]) -> Option<Link> {
+fn parse_link(body: &[u8]) -> Option<NetlinkLink> {
     let attributes = body.get(LINK_HEADER..)?;
     let octets = attribute(attributes, libc::IFLA_ADDRESS).unwrap_or_default();
-    Some(Link {
+    Some(NetlinkLink {
         index: number(body.get(4..)?)?,
         name: text(attribute(attributes, libc::IFLA_IFNAME)?),
         mac: octets.iter().map(|octet| format!("{octet:02x}")).collect::<Vec<_>>().join(":"),
@@ -216,14 +216,14 @@ fn parse_link(body: &[u8]) -> Option<Link> {
     })
 }
 
-fn parse_address(body: &[u8]) -> Option<Address> {
+fn parse_address(body: &[u8]) -> Option<NetlinkAddress> {
     let attributes = body.get(ADDRESS_HEADER..)?;
     // If both are present, `IFA_ADDRESS` is the peer of a point-to-point link.
     let local = attribute(attributes, libc::IFA_LOCAL).or_else(|| attribute(attributes, libc::IFA_ADDRESS))?;
-    Some(Address { link_index: number(body.get(4..)?)?, local: ip_address(local)?, length: *body.get(1)? })
+    Some(NetlinkAddress { link_index: number(body.get(4..)?)?, local: ip_address(local)?, length: *body.get(1)? })
 }
 
-fn parse_route(body: &[u8], links: &[Link]) -> Option<Route> {
+fn parse_route(body: &[u8], links: &[NetlinkLink]) -> Option<NamespaceRoute> {
     let (header, attributes) = body.split_first_chunk::<ROUTE_HEADER>()?;
     let any = [true, false].map(everything).into_iter().find(|any| family(any.addr()) == header[0])?;
     let destination = attribute(attributes, libc::RTA_DST).and_then(ip_address).unwrap_or(any.addr());
@@ -232,7 +232,7 @@ fn parse_route(body: &[u8], links: &[Link]) -> Option<Route> {
         return None;
     }
     let index = attribute(attributes, libc::RTA_OIF).and_then(number);
-    Some(Route {
+    Some(NamespaceRoute {
         to: Prefix::truncating(destination, header[1]).ok()?,
         gateway: attribute(attributes, libc::RTA_GATEWAY).and_then(ip_address),
         interface: links
@@ -251,7 +251,7 @@ mod tests {
 
     #[test]
     fn loopback_device_is_found_and_a_missing_link_is_none() {
-        let kernel = Kernel::open().unwrap();
+        let kernel = RtnetlinkClient::open().unwrap();
         let lo = kernel.link("lo").unwrap().unwrap();
         assert_eq!((lo.index, lo.mac.as_str()), (1, "00:00:00:00:00:00"));
         assert!(kernel.links().unwrap().contains(&lo));

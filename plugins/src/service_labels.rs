@@ -14,7 +14,7 @@ use overlay_wire::service::claim::FOREIGN_GUARDS_META;
 use overlay_wire::service::claim::SiteClaim;
 use overlay_wire::service::{CheckSpec, HTTP2_META, MESH_META, Probe, Registration, Span, UDP_META};
 
-use self::sites::{Service, SiteFields};
+use self::sites::{SiteFields, ValidService};
 use crate::foreign_guards;
 
 /// The prefix of the keys.
@@ -109,7 +109,7 @@ pub(crate) fn read<'w>(
             let tail = number.map_or_else(String::new, |number| format!("-{number}"));
             instance.id = format!("{}-{container}{tail}", instance.service);
             instance.clone().complete().map_err(|error| error.to_string())?;
-            Ok(Service { number, instance, site: SiteFields::parse(&fields)? })
+            Ok(ValidService { number, instance, site: SiteFields::parse(&fields)? })
         });
         match parsed {
             Ok(service) => valid.push(service),

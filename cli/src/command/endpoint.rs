@@ -6,7 +6,7 @@ use overlay_control::api::{
     ApiError, Done, EndpointInfo, EndpointLease, EndpointRequest, EndpointState, LabelChange, call,
 };
 use overlay_control::codes::{Code, exit};
-use overlay_plugins::attach::{self as netns_attach, Namespace, NamespaceLock, RouteQuery, Sharing};
+use overlay_plugins::attach::{self as netns_attach, Namespace, NamespaceLock, RoutePlan, RouteQuery};
 use overlay_wire::gossip::Labels;
 use overlay_wire::gossip::names::is_label;
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
@@ -184,7 +184,7 @@ pub(super) fn link(
     let _lock = NamespaceLock::take(namespace)?;
     let route_query = RouteQuery::run(namespace);
     let lease = context.call(call::EndpointPrepare(request))?;
-    let shared = Sharing::find(route_query, namespace, &lease, |request| context.call(request));
+    let shared = RoutePlan::find(route_query, namespace, &lease, |request| context.call(request));
     let configured =
         shared.and_then(|sharing| netns_attach::configure(namespace, &lease, None, &sharing).map_err(Into::into));
     if let Err(error) = configured {

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use overlay_control::api::{ApiError, call};
 use overlay_control::codes::{Code, exit};
 use overlay_plugins::cni_install::{self, CniInstall, PLUGIN};
-use overlay_plugins::docker_dns::{DAEMON_JSON, DockerDns, Names};
+use overlay_plugins::docker_dns::{DAEMON_JSON, DnsSettings, DockerDns};
 use overlay_plugins::docker_install::{DockerInstall, PROGRAM};
 use overlay_plugins::podman::{self, PodmanInstall};
 use overlay_plugins::{docker, host_firewall};
@@ -139,7 +139,7 @@ fn docker_remove(parts: DockerArgs) -> Result<Vec<String>, CliError> {
 
 /// Returns the settings for the daemon's DNS server, which all of dockerd's containers will use, and a warning if some
 /// may be unable to reach it.
-fn names_for_docker(context: &mut Context<'_>) -> Result<(Names, Option<String>), CliError> {
+fn names_for_docker(context: &mut Context<'_>) -> Result<(DnsSettings, Option<String>), CliError> {
     let status = context.call(call::dns::Status)?;
     let Some(first) = status.servers.first() else {
         let why = "this host does not answer DNS queries";
@@ -150,7 +150,7 @@ fn names_for_docker(context: &mut Context<'_>) -> Result<(Names, Option<String>)
     };
     let warning = host_firewall::check(*first)?;
     // Addresses of the host; dockerd takes either family. Without a search list of its own it passes on the host's.
-    Ok((Names { servers: status.servers, search: Vec::new() }, warning))
+    Ok((DnsSettings { servers: status.servers, search: Vec::new() }, warning))
 }
 
 fn docker_settings(parts: &DockerArgs) -> DockerDns {
@@ -189,7 +189,7 @@ mod tests {
     fn removal_that_changes_dockers_file_asks_for_a_restart() {
         let directory = tempfile::tempdir().expect("a directory");
         let file = directory.path().join("daemon.json");
-        let names = Names::new(vec![[10, 42, 1, 1].into()], "ctr.overlay.internal".to_owned(), "");
+        let names = DnsSettings::new(vec![[10, 42, 1, 1].into()], "ctr.overlay.internal".to_owned(), "");
         DockerDns { file: file.clone() }.install(&names).expect("installed");
         let remove = || docker_remove(DockerArgs { file: Some(file.clone()), no_dns: false, no_units: true });
         assert_eq!(remove().expect("removed").last(), Some(&restart_advice(UNTIL_RESTART_AFTER_REMOVAL)));

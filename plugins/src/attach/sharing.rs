@@ -17,7 +17,7 @@ use overlay_control::api::{
 use overlay_wire::Prefix;
 
 use super::{Namespace, endpoint_of, own_table};
-use crate::netlink::{Change, DEFAULT_METRIC, MAIN_TABLE, Route, everything};
+use crate::netlink::{DEFAULT_METRIC, MAIN_TABLE, NamespaceChange, NamespaceRoute, everything};
 use crate::primary;
 
 /// The metric for the link at a given position in the order. The first link gets the kernel's default metric.
@@ -49,7 +49,7 @@ impl OtherDefaultRoutes {
 
 /// The routes that a namespace had when it was asked.
 #[derive(Debug)]
-pub struct RouteQuery(Vec<Route>, OtherDefaultRoutes);
+pub struct RouteQuery(Vec<NamespaceRoute>, OtherDefaultRoutes);
 
 impl RouteQuery {
     /// Reads the main table. If that fails, configuring the namespace will fail too and report the reason.
@@ -77,7 +77,7 @@ impl RouteQuery {
 #[derive(Debug, Default)]
 struct ExistingState {
     other_defaults: OtherDefaultRoutes,
-    routes: Vec<Route>,
+    routes: Vec<NamespaceRoute>,
     /// Our other links in the container.
     others: Vec<EndpointInfo>,
     networks: Vec<NetworkInfo>,
@@ -95,25 +95,25 @@ struct LinkPath<'a> {
 }
 
 impl LinkPath<'_> {
-    fn direct(&self, to: Prefix, metric: u32) -> Route {
-        Route { metric, ..Route::direct(to, self.link.interface.clone()) }
+    fn direct(&self, to: Prefix, metric: u32) -> NamespaceRoute {
+        NamespaceRoute { metric, ..NamespaceRoute::direct(to, self.link.interface.clone()) }
     }
 
-    fn by_gateway(&self, to: Prefix, metric: u32) -> Route {
-        Route { gateway: Some(self.gateway), ..self.direct(to, metric) }
+    fn by_gateway(&self, to: Prefix, metric: u32) -> NamespaceRoute {
+        NamespaceRoute { gateway: Some(self.gateway), ..self.direct(to, metric) }
     }
 }
 
 /// The routes and rules that a container should have once a new link is added.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Sharing {
+pub struct RoutePlan {
     /// The changes to make once the link is up.
-    pub(super) changes: Vec<Change>,
+    pub(super) changes: Vec<NamespaceChange>,
     /// Source addresses that have their own routing table, each with that table.
     pub(super) sources: Vec<(IpAddr, u32)>,
 }
 
-impl Sharing {
+impl RoutePlan {
     /// Plans the routes. The daemon is only asked if the namespace already has a default route.
     ///
     /// # Errors
@@ -126,7 +126,7 @@ impl Sharing {
     ) -> Result<Self, E> {
         let mut found =
             ExistingState { other_defaults: route_query.1, routes: route_query.0, ..ExistingState::default() };
-        if found.other_defaults == OtherDefaultRoutes::Expected || found.routes.iter().any(Route::is_default) {
+        if found.other_defaults == OtherDefaultRoutes::Expected || found.routes.iter().any(NamespaceRoute::is_default) {
             if let Response::Endpoints(all) = ask(Request::EndpointList)? {
                 found.others = namespace.links(all);
                 found.others.retain(|one| one.name != lease.name);
@@ -162,7 +162,7 @@ impl Sharing {
                 desired.extend(found.block_routes(&paths));
             }
             // Add the new routes first, so that no packet is left without one.
-            sharing.changes.extend(desired.into_iter().map(Change::ReplaceRoute).chain(stale));
+            sharing.changes.extend(desired.into_iter().map(NamespaceChange::ReplaceRoute).chain(stale));
             if paths.len() > 1 || foreign.is_some() {
                 paths.iter().for_each(|link_path| sharing.answer_by(link_path));
             }
@@ -176,14 +176,14 @@ impl Sharing {
         let (table, metric) = (own_table(&link.host_interface), metric_at(0, *gateway));
         let default = link_path.by_gateway(everything(gateway.is_ipv4()), metric);
         let routes = [default].into_iter().chain(on_link.iter().map(|near| link_path.direct(*near, metric)));
-        self.changes.extend(routes.map(|route| Change::ReplaceRoute(Route { table, ..route })));
+        self.changes.extend(routes.map(|route| NamespaceChange::ReplaceRoute(NamespaceRoute { table, ..route })));
         let addresses = link.addresses.iter().filter(|address| address.is_ipv4() == gateway.is_ipv4());
         self.sources.extend(addresses.map(|address| (*address, table)));
     }
 }
 
 impl ExistingState {
-    fn is_ours(&self, route: &Route) -> bool {
+    fn is_ours(&self, route: &NamespaceRoute) -> bool {
         self.others.iter().any(|link| link.interface == route.interface)
     }
 
@@ -216,7 +216,7 @@ impl ExistingState {
 
     /// The routes that every link has, at the metric of its position: one to the gateway and a default route through
     /// it.
-    fn ranked_routes(&self, paths: &[LinkPath<'_>], foreign: Option<u32>) -> Vec<Route> {
+    fn ranked_routes(&self, paths: &[LinkPath<'_>], foreign: Option<u32>) -> Vec<NamespaceRoute> {
         let (mut direct, mut onward) = (Vec::new(), Vec::new());
         for (link_path, place) in paths.iter().zip(0u32..) {
             let (metric, is_ipv4) = (metric_at(place, link_path.gateway), link_path.gateway.is_ipv4());
@@ -233,17 +233,17 @@ impl ExistingState {
 
     /// The changes that remove routes at positions that no link occupies now. Routes at a reused position are
     /// replaced.
-    fn stale(&self, desired: &[Route]) -> Vec<Change> {
-        let is_stale = |route: &&Route| {
+    fn stale(&self, desired: &[NamespaceRoute]) -> Vec<NamespaceChange> {
+        let is_stale = |route: &&NamespaceRoute| {
             let rivals = || desired.iter().filter(|rival| rival.to == route.to);
             rivals().any(|rival| rival.interface == route.interface)
                 && rivals().all(|rival| rival.metric != route.metric)
         };
-        self.routes.iter().filter(is_stale).cloned().map(Change::RemoveRoute).collect()
+        self.routes.iter().filter(is_stale).cloned().map(NamespaceChange::RemoveRoute).collect()
     }
 
     /// The routes to the blocks of each link's network. Neighbours on a bridge keep their better metric.
-    fn block_routes(&self, paths: &[LinkPath<'_>]) -> Vec<Route> {
+    fn block_routes(&self, paths: &[LinkPath<'_>]) -> Vec<NamespaceRoute> {
         let mut routes = Vec::new();
         for (at, link_path) in paths.iter().enumerate() {
             let before = paths[..at].iter().filter(|other| other.link.network == link_path.link.network);

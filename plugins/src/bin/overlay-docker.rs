@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use overlay_plugins::docker::{self, Paths};
+use overlay_plugins::docker::{self, PluginPaths};
 
 const HELP: &str = "\
 overlay-docker: network and IPAM driver `overlayd` for Docker
@@ -19,7 +19,7 @@ Started by systemd (overlay-docker.socket); see `overlayctl plugin docker instal
 ";
 
 fn main() -> ExitCode {
-    let mut paths = Paths {
+    let mut paths = PluginPaths {
         listen: docker::PLUGIN_SOCKET.into(),
         control: "/run/overlay/overlayd.sock".into(),
         docker: docker::DOCKER_SOCKET.into(),

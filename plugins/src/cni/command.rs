@@ -10,16 +10,16 @@ use overlay_wire::kubernetes::{POD_NAME_LABEL, POD_NAMESPACE_LABEL};
 use serde_json::{Value, json};
 
 use super::config::{NetworkConfig, SUPPORTED};
-use super::environment::Environment;
+use super::environment::CniEnvironment;
 use super::error::{self, CniError};
 use super::{labels, names, result, services};
 use crate::attach::{Namespace, NamespaceLock};
-use crate::daemon::Daemon;
+use crate::daemon::DaemonSession;
 use crate::identity;
-use crate::link::claims::{Claims, Mapping};
+use crate::link::claims::{HostPortMapping, LinkClaims};
 use crate::link::handover::others;
-use crate::link::inspect::{self, Interface};
-use crate::link::{self, AttachedLink, Control, LinkSpec, naming};
+use crate::link::inspect::{self, InterfaceDetails};
+use crate::link::{self, AttachedLink, DaemonAccess, LinkSpec, naming};
 
 /// How long all calls to the daemon may take for a pod. A kubelet starts dozens of pods at once on a busy node, and after
 /// a failure it makes the whole sandbox again, which adds to the load.
@@ -31,7 +31,7 @@ pub(super) fn version(asked: &str) -> String {
 }
 
 /// Runs one command and returns the text for standard output.
-pub(super) fn run(verb: &str, config: &NetworkConfig, environment: &Environment) -> Result<String, CniError> {
+pub(super) fn run(verb: &str, config: &NetworkConfig, environment: &CniEnvironment) -> Result<String, CniError> {
     let since = |version: &str| {
         if config.is_at_least(version) {
             return Ok(());
@@ -49,7 +49,7 @@ pub(super) fn run(verb: &str, config: &NetworkConfig, environment: &Environment)
     }
 }
 
-fn add(config: &NetworkConfig, environment: &Environment) -> Result<Value, CniError> {
+fn add(config: &NetworkConfig, environment: &CniEnvironment) -> Result<Value, CniError> {
     let (container, interface) = environment.attachment()?;
     let netns = environment.namespace()?;
     let namespace = Namespace::named(netns);
@@ -78,7 +78,7 @@ fn add(config: &NetworkConfig, environment: &Environment) -> Result<Value, CniEr
         // Half of the budget is left for attaching.
         pod_wait_ms: u64::try_from(control.budget.as_millis() / 2).ok(),
     };
-    let claims = Claims {
+    let claims = LinkClaims {
         netns: netns.to_owned(),
         container: services::short_id(container),
         ports: config.mappings()?.into_iter().collect(),
@@ -96,16 +96,16 @@ fn add(config: &NetworkConfig, environment: &Environment) -> Result<Value, CniEr
     Ok(result::added(config, &lease, netns, &host, &inside, names::dns(config, &dns)))
 }
 
-fn delete(config: &NetworkConfig, environment: &Environment) -> Result<(), CniError> {
+fn delete(config: &NetworkConfig, environment: &CniEnvironment) -> Result<(), CniError> {
     let (container, interface) = environment.attachment()?;
     let name = naming::endpoint(&config.name, container, interface);
     let namespace = environment.namespace().ok().map(Namespace::named);
     Ok(link::remove(control(config, &config.socket()), &name, interface, namespace.as_ref())?)
 }
 
-fn control<'a>(config: &NetworkConfig, socket: &'a Path) -> Control<'a> {
-    let usual = Control::at(socket);
-    if config.kubernetes { Control { budget: POD_BUDGET, ..usual } } else { usual }
+fn control<'a>(config: &NetworkConfig, socket: &'a Path) -> DaemonAccess<'a> {
+    let usual = DaemonAccess::at(socket);
+    if config.kubernetes { DaemonAccess { budget: POD_BUDGET, ..usual } } else { usual }
 }
 
 /// The owner recorded on all of a network's endpoints. GC considers only these.
@@ -113,7 +113,7 @@ fn owner(network: &str) -> String {
     format!("{CNI_OWNER}{network}")
 }
 
-fn check(config: &NetworkConfig, environment: &Environment) -> Result<(), CniError> {
+fn check(config: &NetworkConfig, environment: &CniEnvironment) -> Result<(), CniError> {
     let (container, interface) = environment.attachment()?;
     let namespace = Namespace::named(environment.namespace()?);
     let changed = |what: String, why: &str| Err(CniError::new(error::CHANGED, what, why));
@@ -122,7 +122,7 @@ fn check(config: &NetworkConfig, environment: &Environment) -> Result<(), CniErr
         return Err(CniError::new(error::CONFIG, "prevResult is missing", why));
     };
     let name = naming::endpoint(&config.name, container, interface);
-    let mut daemon = Daemon::connect(&config.socket()).map_err(down)?;
+    let mut daemon = DaemonSession::connect(&config.socket()).map_err(down)?;
     let endpoints = daemon.endpoints().map_err(down)?;
     let Some(known) = endpoints.iter().find(|one| one.name == name && one.state == EndpointState::Attached) else {
         return changed(
@@ -132,7 +132,7 @@ fn check(config: &NetworkConfig, environment: &Environment) -> Result<(), CniErr
     };
     check_ports(config, &mut daemon, known, &others(&known.netns, &name, &endpoints))?;
     namespace.check().map_err(|error| CniError::from_api(&error, error::CHANGED))?;
-    let Some(inside) = Interface::of(Some(&namespace), interface)? else {
+    let Some(inside) = InterfaceDetails::of(Some(&namespace), interface)? else {
         return changed(format!("{interface} is gone"), "somebody removed it inside the container");
     };
     let at = previous["interfaces"].as_array().into_iter().flatten().position(|shown| {
@@ -168,7 +168,7 @@ fn check(config: &NetworkConfig, environment: &Environment) -> Result<(), CniErr
 /// address whose family the link lacks.
 fn check_ports(
     config: &NetworkConfig,
-    daemon: &mut Daemon,
+    daemon: &mut DaemonSession,
     known: &EndpointInfo,
     others: &[EndpointInfo],
 ) -> Result<(), CniError> {
@@ -179,7 +179,7 @@ fn check_ports(
     }
     let mut published = daemon.published().map_err(down)?;
     published.retain(|port| others.iter().chain([known]).any(|link| port.endpoint.as_ref() == Some(&link.name)));
-    let is_missing = |mapping: &&Mapping| !published.iter().any(|port| mapping.is(port));
+    let is_missing = |mapping: &&HostPortMapping| !published.iter().any(|port| mapping.is(port));
     match requested.iter().find(is_missing) {
         None => Ok(()),
         Some(mapping) => {
@@ -196,7 +196,7 @@ fn collect(config: &NetworkConfig) -> Result<(), CniError> {
     let keep: BTreeSet<String> =
         valid.iter().map(|one| naming::endpoint(&config.name, &one.container, &one.interface)).collect();
     let owner = owner(&config.name);
-    let mut daemon = Daemon::connect(&config.socket()).map_err(down)?;
+    let mut daemon = DaemonSession::connect(&config.socket()).map_err(down)?;
     let endpoints = daemon.endpoints().map_err(down)?;
     let mut failed = Vec::new();
     for stale in endpoints.iter().filter(|one| one.owner.as_ref() == Some(&owner) && !keep.contains(&one.name)) {
@@ -214,7 +214,7 @@ fn collect(config: &NetworkConfig) -> Result<(), CniError> {
 fn status(config: &NetworkConfig) -> Result<(), CniError> {
     // A daemon that does not run forwards nothing either.
     let cut_off = |error: ControlError| CniError::from_control(error, error::UNAVAILABLE_AND_CUT_OFF);
-    let mut daemon = Daemon::connect(&config.socket()).map_err(cut_off)?;
+    let mut daemon = DaemonSession::connect(&config.socket()).map_err(cut_off)?;
     match daemon.endpoints() {
         Ok(_) => Ok(()),
         Err(error @ ControlError::Api(_)) => {

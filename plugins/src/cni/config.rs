@@ -7,10 +7,10 @@ use overlay_control::api::LimitRate;
 use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value};
 
-use super::environment::Environment;
+use super::environment::CniEnvironment;
 use super::error::{self, CniError};
 use super::ports;
-use crate::link::claims::Mapping;
+use crate::link::claims::HostPortMapping;
 use crate::link::naming::{check_id, mac};
 
 /// Versions of the specification, oldest first.
@@ -128,7 +128,7 @@ impl NetworkConfig {
 
     /// The requested addresses, taken from the capability, `args` or `CNI_ARGS`, in that order. A prefix length is
     /// optional.
-    pub(super) fn addresses(&self, environment: &Environment) -> Result<Vec<IpAddr>, CniError> {
+    pub(super) fn addresses(&self, environment: &CniEnvironment) -> Result<Vec<IpAddr>, CniError> {
         let list = |key: &str, value: Option<&Value>| match value {
             None | Some(Value::Null) => Ok(Vec::new()),
             Some(value) => serde_json::from_value::<Vec<String>>(value.clone()).map_err(|error| {
@@ -178,12 +178,12 @@ impl NetworkConfig {
     }
 
     /// The ports asked for by capability.
-    pub(super) fn mappings(&self) -> Result<Vec<Mapping>, CniError> {
+    pub(super) fn mappings(&self) -> Result<Vec<HostPortMapping>, CniError> {
         ports::parse(self.runtime("portMappings"))
     }
 
     /// The hardware address asked for by capability or argument, in lower case.
-    pub(super) fn mac(&self, environment: &Environment) -> Result<Option<String>, CniError> {
+    pub(super) fn mac(&self, environment: &CniEnvironment) -> Result<Option<String>, CniError> {
         let text = match self.runtime("mac") {
             Some(Value::String(text)) if !text.is_empty() => Some(text.as_str()),
             None | Some(Value::Null | Value::String(_)) => environment.argument("MAC").filter(|text| !text.is_empty()),
@@ -217,7 +217,7 @@ mod tests {
             let config = config(&format!(
                 r#"{{"cniVersion":"1.0.0","name":"n","runtimeConfig":{{"{key}":["10.42.1.9/24","fd42::9"],"Mac":"02-AA-00-00-00-01"}}}}"#
             ));
-            let environment = Environment::default();
+            let environment = CniEnvironment::default();
             assert_eq!(config.addresses(&environment).unwrap().len(), 2);
             assert_eq!(config.mac(&environment).unwrap().as_deref(), Some("02:aa:00:00:00:01"));
         }
@@ -255,9 +255,9 @@ mod tests {
 
     #[test]
     fn capability_goes_before_the_argument() {
-        let environment = Environment {
+        let environment = CniEnvironment {
             arguments: vec![("IP".into(), "10.42.1.8".into()), ("MAC".into(), "02:00:00:00:00:08".into())],
-            ..Environment::default()
+            ..CniEnvironment::default()
         };
         let both = config(r#"{"cniVersion":"1.0.0","name":"n","runtimeConfig":{"ips":["10.42.1.9"]}}"#);
         assert_eq!(both.addresses(&environment).unwrap(), ["10.42.1.9".parse::<IpAddr>().unwrap()]);
@@ -268,7 +268,8 @@ mod tests {
 
     #[test]
     fn addresses_in_args_come_between_capability_and_argument() {
-        let environment = Environment { arguments: vec![("IP".into(), "10.42.1.8".into())], ..Environment::default() };
+        let environment =
+            CniEnvironment { arguments: vec![("IP".into(), "10.42.1.8".into())], ..CniEnvironment::default() };
         let of = |keys: &str| config(&format!(r#"{{"cniVersion":"1.0.0","name":"n",{keys}}}"#)).addresses(&environment);
         let args = r#""args":{"cni":{"ips":["10.42.1.7/24"]}}"#;
         assert_eq!(of(args).unwrap(), [IpAddr::from([10, 42, 1, 7])]);
@@ -293,7 +294,7 @@ mod tests {
 
     #[test]
     fn wrong_addresses_are_refused_with_the_word() {
-        let none = Environment::default();
+        let none = CniEnvironment::default();
         let bad = config(
             r#"{"cniVersion":"1.0.0","name":"n","runtimeConfig":{"ips":["10.42.1"],"mac":"01:00:00:00:00:00"}}"#,
         );

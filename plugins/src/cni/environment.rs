@@ -5,7 +5,7 @@ use crate::link::{LinkError, naming};
 
 /// The environment of one call.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct Environment {
+pub(super) struct CniEnvironment {
     /// The container's id, validated unless it is empty.
     pub(super) container: String,
     /// The path of the namespace; empty if the engine no longer has one.
@@ -16,7 +16,7 @@ pub(super) struct Environment {
     pub(super) arguments: Vec<(String, String)>,
 }
 
-impl Environment {
+impl CniEnvironment {
     pub(super) fn read(variable: &dyn Fn(&str) -> Option<String>) -> Result<Self, CniError> {
         let value = |name: &str| variable(name).unwrap_or_default();
         let container = value("CNI_CONTAINERID");
@@ -77,9 +77,9 @@ fn arguments(text: &str) -> Result<Vec<(String, String)>, CniError> {
 mod tests {
     use super::*;
 
-    fn read(pairs: &[(&str, &str)]) -> Result<Environment, CniError> {
+    fn read(pairs: &[(&str, &str)]) -> Result<CniEnvironment, CniError> {
         let pairs: Vec<(String, String)> = pairs.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect();
-        Environment::read(&|name| pairs.iter().find(|(key, _)| key == name).map(|(_, value)| value.clone()))
+        CniEnvironment::read(&|name| pairs.iter().find(|(key, _)| key == name).map(|(_, value)| value.clone()))
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use overlay_control::{ApiError, Code, ControlError};
 use serde_json::json;
 
-use crate::link::{Cause, LinkError};
+use crate::link::{LinkError, LinkErrorKind};
 
 /// The version of the configuration is not supported.
 pub(super) const VERSION: u32 = 1;
@@ -48,12 +48,12 @@ impl CniError {
     /// Converts a control error; `down` is the code for a daemon that does not answer.
     pub(super) fn from_control(error: ControlError, down: u32) -> Self {
         let error = LinkError::from(error);
-        if error.cause == Cause::Temporary { Self { code: down, ..error.into() } } else { error.into() }
+        if error.cause == LinkErrorKind::Temporary { Self { code: down, ..error.into() } } else { error.into() }
     }
 
     /// Converts an `ApiError`, with the given code.
     pub(super) fn from_api(api: &ApiError, code: u32) -> Self {
-        Self { code, ..LinkError::from_api(Cause::Refused, api).into() }
+        Self { code, ..LinkError::from_api(LinkErrorKind::Refused, api).into() }
     }
 
     /// Adapts the advice to a Kubernetes node, where overlayd runs in a pod and joins by itself.
@@ -87,11 +87,11 @@ pub(super) fn unknown_command(verb: &str) -> CniError {
 impl From<LinkError> for CniError {
     fn from(error: LinkError) -> Self {
         let code = match error.cause {
-            Cause::Temporary => TRY_AGAIN,
-            Cause::Refused => REFUSED,
-            Cause::Request => CONFIG,
-            Cause::Io => IO,
-            Cause::Namespace => NAMESPACE,
+            LinkErrorKind::Temporary => TRY_AGAIN,
+            LinkErrorKind::Refused => REFUSED,
+            LinkErrorKind::Request => CONFIG,
+            LinkErrorKind::Io => IO,
+            LinkErrorKind::Namespace => NAMESPACE,
         };
         Self::new(code, error.what, error.why)
     }

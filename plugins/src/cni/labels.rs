@@ -13,7 +13,7 @@ use overlay_wire::policy::is_label;
 use serde_json::{Map, Value};
 
 use super::config::NetworkConfig;
-use super::environment::Environment;
+use super::environment::CniEnvironment;
 use super::error::{self, CniError};
 use crate::service_labels::PREFIX;
 
@@ -28,7 +28,7 @@ const ENGINE: &str = "K8S_";
 const ANNOTATION: &str = "overlay/labels";
 
 /// The labels of a container, and the reasons why some of the engine's are not among them.
-pub(super) fn of(config: &NetworkConfig, environment: &Environment) -> Result<(Labels, Vec<String>), CniError> {
+pub(super) fn of(config: &NetworkConfig, environment: &CniEnvironment) -> Result<(Labels, Vec<String>), CniError> {
     let (mut labels, mut left_out) = (Labels::new(), Vec::new());
     for (key, value) in config.labels.iter().flatten() {
         labels.insert(key.clone(), label_value("labels", key, value)?);
@@ -134,7 +134,7 @@ mod tests {
 
     fn read(text: &str, arguments: &[(&str, &str)]) -> Result<String, CniError> {
         let arguments = arguments.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
-        let (labels, _) = of(&config(text), &Environment { arguments, ..Environment::default() })?;
+        let (labels, _) = of(&config(text), &CniEnvironment { arguments, ..CniEnvironment::default() })?;
         Ok(labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(" "))
     }
 
@@ -164,7 +164,7 @@ mod tests {
     fn what_an_engine_chose_is_left_out_and_what_a_person_wrote_is_refused() {
         assert_eq!(read("", &[("K8S_POD_NAME", "a b"), ("", "x"), ("ok", "yes")]).unwrap(), "ok=yes");
         let arguments = (0..=MAX_LABELS).map(|n| (format!("k{n:03}"), "v".to_owned())).collect();
-        let (kept, left_out) = of(&config(""), &Environment { arguments, ..Environment::default() }).unwrap();
+        let (kept, left_out) = of(&config(""), &CniEnvironment { arguments, ..CniEnvironment::default() }).unwrap();
         assert_eq!((kept.len(), left_out.len()), (MAX_LABELS, 1));
         for bad in [
             r#","labels":{"role":"we b"}"#,

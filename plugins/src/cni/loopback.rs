@@ -3,17 +3,17 @@
 use serde_json::json;
 
 use super::config::NetworkConfig;
-use super::environment::Environment;
+use super::environment::CniEnvironment;
 use super::error::{self, CniError};
 use crate::attach::Namespace;
-use crate::netlink::Change;
+use crate::netlink::NamespaceChange;
 
 /// The `type` of the configurations that are meant for that plugin.
 pub(super) const TYPE: &str = "loopback";
 const DEVICE: &str = "lo";
 
 /// Runs one command and returns the text for standard output.
-pub(super) fn run(verb: &str, config: &NetworkConfig, environment: &Environment) -> Result<String, CniError> {
+pub(super) fn run(verb: &str, config: &NetworkConfig, environment: &CniEnvironment) -> Result<String, CniError> {
     // The device ends with its namespace, so there is nothing to remove or collect.
     if matches!(verb, "DEL" | "GC" | "STATUS") {
         return Ok(String::new());
@@ -24,7 +24,7 @@ pub(super) fn run(verb: &str, config: &NetworkConfig, environment: &Environment)
     };
     let kernel = Namespace::named(netns).kernel().map_err(failed)?;
     match verb {
-        "ADD" => kernel.apply(&Change::SetUp { link: DEVICE.to_owned(), mtu: None }).map_err(failed)?,
+        "ADD" => kernel.apply(&NamespaceChange::SetUp { link: DEVICE.to_owned(), mtu: None }).map_err(failed)?,
         "CHECK" if kernel.link(DEVICE).map_err(failed)?.is_some_and(|link| link.is_up) => return Ok(String::new()),
         "CHECK" => return Err(CniError::new(error::CHANGED, "lo is down", "somebody changed it inside the container")),
         _ => return Err(super::error::unknown_command(verb)),

@@ -21,9 +21,9 @@ use std::process::ExitCode;
 pub use config::SUPPORTED;
 pub use error::CniError;
 
-use crate::Answer;
+use crate::PluginOutput;
 use config::NetworkConfig;
-use environment::Environment;
+use environment::CniEnvironment;
 
 /// The longest network configuration read, in bytes.
 const MAX_INPUT_BYTES: u64 = 1 << 20;
@@ -39,7 +39,7 @@ pub fn main() -> ExitCode {
 }
 
 /// Carries out one call. `variable` looks up the environment.
-pub fn answer(variable: &dyn Fn(&str) -> Option<String>, input: &mut dyn Read) -> Answer {
+pub fn answer(variable: &dyn Fn(&str) -> Option<String>, input: &mut dyn Read) -> PluginOutput {
     let mut bytes = Vec::new();
     let read = input.take(MAX_INPUT_BYTES + 1).read_to_end(&mut bytes);
     let version = config::version_of(&bytes);
@@ -55,7 +55,7 @@ pub fn answer(variable: &dyn Fn(&str) -> Option<String>, input: &mut dyn Read) -
             return Err(CniError::new(error::DECODE, "the network configuration is too long", why));
         }
         let config = NetworkConfig::parse(&bytes)?;
-        let environment = Environment::read(variable)?;
+        let environment = CniEnvironment::read(variable)?;
         if config.plugin.as_deref() == Some(loopback::TYPE) {
             return loopback::run(&verb, &config, &environment);
         }
@@ -63,8 +63,8 @@ pub fn answer(variable: &dyn Fn(&str) -> Option<String>, input: &mut dyn Read) -
             .map_err(|error| if config.kubernetes { error.on_node() } else { error })
     })();
     match result {
-        Ok(text) => Answer { text, failed: false },
-        Err(error) => Answer { text: error.to_json(&version), failed: true },
+        Ok(text) => PluginOutput { text, failed: false },
+        Err(error) => PluginOutput { text: error.to_json(&version), failed: true },
     }
 }
 

@@ -7,7 +7,7 @@ use overlay_wire::kubernetes::{POD_NAME_LABEL, POD_NAMESPACE_LABEL};
 use serde_json::{Map, Value, json};
 
 use super::config::NetworkConfig;
-use super::environment::Environment;
+use super::environment::CniEnvironment;
 use crate::dns_names;
 
 /// The length of a short container id, as engines show it. The short id also serves as a name.
@@ -26,7 +26,7 @@ pub(super) fn random_id(container: &str) -> Option<&str> {
 ///
 /// In a Kubernetes cluster a pod's name is `NAME_NAMESPACE`. Its name alone would answer for the pods of other namespaces too,
 /// and for containers outside the cluster.
-pub(super) fn of(config: &NetworkConfig, environment: &Environment) -> Vec<String> {
+pub(super) fn of(config: &NetworkConfig, environment: &CniEnvironment) -> Vec<String> {
     let namespace = environment.argument(POD_NAMESPACE_LABEL).filter(|_| config.kubernetes);
     let pod = environment.argument(POD_NAME_LABEL).map(|name| match namespace {
         Some(namespace) => format!("{name}_{namespace}"),
@@ -71,10 +71,10 @@ mod tests {
 
     #[test]
     fn names_are_pod_aliases_and_short_id() {
-        let environment = Environment {
+        let environment = CniEnvironment {
             container: "0123456789abcdef".into(),
             arguments: vec![("K8S_POD_NAME".into(), "Web-1".into())],
-            ..Environment::default()
+            ..CniEnvironment::default()
         };
         let config = config(r#","runtimeConfig":{"aliases":{"overlay":["db","not a label",7],"other":["x"]}}"#);
         assert_eq!(of(&config, &environment), ["0123456789ab", "db", "not a label", "web-1"]);
@@ -85,7 +85,7 @@ mod tests {
     fn pod_of_a_cluster_is_named_with_its_namespace_or_by_its_id_alone() {
         let names = |keys: &str, name: &str| {
             let arguments = vec![("K8S_POD_NAME".into(), name.into()), ("K8S_POD_NAMESPACE".into(), "shop".into())];
-            of(&config(keys), &Environment { container: "c1".into(), arguments, ..Environment::default() })
+            of(&config(keys), &CniEnvironment { container: "c1".into(), arguments, ..CniEnvironment::default() })
         };
         assert_eq!(names(r#","kubernetes":true"#, "db"), ["c1", "db_shop"]);
         assert_eq!(names(r#","kubernetes":true"#, &"x".repeat(253)), ["c1"]);
@@ -94,25 +94,25 @@ mod tests {
 
     #[test]
     fn aliases_may_be_a_plain_list() {
-        let environment = Environment { container: "c1".into(), ..Environment::default() };
+        let environment = CniEnvironment { container: "c1".into(), ..CniEnvironment::default() };
         assert_eq!(of(&config(r#","runtimeConfig":{"aliases":["db","Main"]}"#), &environment), ["c1", "db", "main"]);
     }
 
     #[test]
     fn container_of_nerdctl_has_its_short_id_and_host_name() {
-        let environment = Environment {
+        let environment = CniEnvironment {
             container: format!("my-space-{}", "0123456789abcdef".repeat(4)),
             arguments: vec![("NERDCTL_CNI_DHCP_HOSTNAME".into(), "web".into())],
-            ..Environment::default()
+            ..CniEnvironment::default()
         };
         assert_eq!(of(&config(""), &environment), ["0123456789ab", "web"]);
     }
 
     #[test]
     fn id_that_somebody_chose_is_a_name_in_full() {
-        let environment = Environment { container: "default-webserver".into(), ..Environment::default() };
+        let environment = CniEnvironment { container: "default-webserver".into(), ..CniEnvironment::default() };
         assert_eq!(of(&config(""), &environment), ["default-webserver"]);
-        let long = Environment { container: "x".repeat(64), ..Environment::default() };
+        let long = CniEnvironment { container: "x".repeat(64), ..CniEnvironment::default() };
         assert_eq!(of(&config(""), &long), [long.container.as_str()], "so that it is reported as left out");
     }
 

@@ -4,10 +4,10 @@ use overlay_control::api::PortProtocol;
 use serde_json::{Map, Value};
 
 use super::error::{self, CniError};
-use crate::link::claims::Mapping;
+use crate::link::claims::HostPortMapping;
 
 /// Parses the capability's value. Engines differ in the case of keys. Entries with only a container port are skipped.
-pub(super) fn parse(value: Option<&Value>) -> Result<Vec<Mapping>, CniError> {
+pub(super) fn parse(value: Option<&Value>) -> Result<Vec<HostPortMapping>, CniError> {
     let list = match value {
         None | Some(Value::Null) => return Ok(Vec::new()),
         Some(Value::Array(list)) => list,
@@ -21,7 +21,7 @@ pub(super) fn parse(value: Option<&Value>) -> Result<Vec<Mapping>, CniError> {
     Ok(found)
 }
 
-fn mapping(entry: &Map<String, Value>) -> Result<Option<Mapping>, CniError> {
+fn mapping(entry: &Map<String, Value>) -> Result<Option<HostPortMapping>, CniError> {
     let field = |key: &str| entry.iter().find(|(name, _)| name.eq_ignore_ascii_case(key)).map(|(_, value)| value);
     let text = |key: &str| match field(key) {
         None | Some(Value::Null) => Ok(""),
@@ -53,7 +53,7 @@ fn mapping(entry: &Map<String, Value>) -> Result<Option<Mapping>, CniError> {
         "" => None,
         text => Some(text.parse().map_err(|_| wrong(&format!("hostIP {} is not an address", shown(text))))?),
     };
-    Ok(Some(Mapping { host_ip, host_port, container_port, protocol }))
+    Ok(Some(HostPortMapping { host_ip, host_port, container_port, protocol }))
 }
 
 fn shown(text: &str) -> String {
@@ -79,7 +79,10 @@ mod tests {
         let found = parse(Some(&podman)).unwrap();
         assert_eq!(found, parse(Some(&cri)).unwrap());
         let (udp, loopback) = (PortProtocol::Udp, Some("127.0.0.1".parse().unwrap()));
-        assert_eq!(found[0], Mapping { host_ip: loopback, host_port: 18091, container_port: 53, protocol: udp });
+        assert_eq!(
+            found[0],
+            HostPortMapping { host_ip: loopback, host_port: 18091, container_port: 53, protocol: udp }
+        );
         assert_eq!((found[1].host_ip, found[1].protocol), (None, PortProtocol::Tcp));
         assert_eq!(parse(None).unwrap(), parse(Some(&Value::Null)).unwrap());
     }

@@ -6,7 +6,7 @@ use overlay_control::api::EndpointLease;
 use serde_json::{Map, Value, json};
 
 use super::config::NetworkConfig;
-use crate::link::inspect::Interface;
+use crate::link::inspect::InterfaceDetails;
 
 /// The index of the container's interface in `interfaces`.
 const CONTAINER_INTERFACE: usize = 1;
@@ -15,8 +15,8 @@ pub(super) fn added(
     config: &NetworkConfig,
     lease: &EndpointLease,
     netns: &str,
-    host: &Interface,
-    inside: &Interface,
+    host: &InterfaceDetails,
+    inside: &InterfaceDetails,
     dns: Map<String, Value>,
 ) -> Value {
     let mut interfaces = vec![
@@ -83,7 +83,7 @@ mod tests {
             reserved_port: None,
             expires_ms: 1,
         };
-        let link = |name: &str| Interface {
+        let link = |name: &str| InterfaceDetails {
             name: name.into(),
             mac: "02:00:00:00:00:01".into(),
             mtu: 1420,

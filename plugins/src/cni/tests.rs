@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use super::{Answer, MAX_INPUT_BYTES, SUPPORTED, answer};
+use super::{MAX_INPUT_BYTES, PluginOutput, SUPPORTED, answer};
 use crate::daemon::BUDGET;
 
-fn call(verb: &str, extra: &[(&str, &str)], body: &str) -> Answer {
+fn call(verb: &str, extra: &[(&str, &str)], body: &str) -> PluginOutput {
     let mut variables = BTreeMap::from([
         ("CNI_COMMAND", verb),
         ("CNI_CONTAINERID", "c1"),
@@ -27,7 +27,7 @@ fn config(version: &str, socket: &Path) -> String {
     json!({ "cniVersion": version, "name": "overlay", "type": "overlay-cni", "socket": socket }).to_string()
 }
 
-fn code(answer: &Answer) -> u64 {
+fn code(answer: &PluginOutput) -> u64 {
     assert!(answer.failed, "{answer:?}");
     let shown: Value = serde_json::from_str(&answer.text).unwrap();
     assert!(!shown["msg"].as_str().unwrap().is_empty() && shown["details"].is_string(), "{shown}");
@@ -60,7 +60,7 @@ fn daemon_that_is_down_is_named_with_the_code_of_the_command() {
     // The namespace is gone, and the link with it: nothing is left to do.
     for netns in ["", "/run/netns/no-such-namespace"] {
         let gone = call("DEL", &[("CNI_NETNS", netns)], &body);
-        assert_eq!(gone, Answer { text: String::new(), failed: false }, "{netns:?}");
+        assert_eq!(gone, PluginOutput { text: String::new(), failed: false }, "{netns:?}");
     }
 }
 

@@ -15,19 +15,19 @@ pub(crate) const LONGEST_WAIT: Duration = Duration::from_secs(60);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Decides whether to keep waiting for a silent daemon.
-pub(crate) type Reprieve = Arc<dyn Fn() -> bool + Send + Sync>;
+pub(crate) type KeepWaiting = Arc<dyn Fn() -> bool + Send + Sync>;
 
 /// The time limits of one operation. Clones share the last sign of life, so all its connections count together.
 #[derive(Clone)]
-pub(crate) struct Timeouts {
+pub(crate) struct DaemonTimeouts {
     /// How long the daemon may give no sign of life.
     silence: Duration,
     heard: Arc<Mutex<Instant>>,
     end: Instant,
-    keep_waiting: Option<Reprieve>,
+    keep_waiting: Option<KeepWaiting>,
 }
 
-impl Timeouts {
+impl DaemonTimeouts {
     /// Starts the clock.
     pub(crate) fn new(silence: Duration) -> Self {
         let now = Instant::now();
@@ -35,7 +35,7 @@ impl Timeouts {
     }
 
     /// Asks `keep_waiting` before giving up.
-    pub(crate) fn with_keep_waiting(self, keep_waiting: Reprieve) -> Self {
+    pub(crate) fn with_keep_waiting(self, keep_waiting: KeepWaiting) -> Self {
         Self { keep_waiting: Some(keep_waiting), ..self }
     }
 
@@ -104,7 +104,7 @@ mod tests {
     use overlay_control::frame::{self, ControlReply, MAX_REPLY_BYTES, PROTOCOL_VERSION, ReplyFrame, RequestFrame};
 
     use super::*;
-    use crate::daemon::Daemon;
+    use crate::daemon::DaemonSession;
 
     const SILENCE: Duration = Duration::from_secs(1);
 
@@ -126,7 +126,7 @@ mod tests {
                 });
             }
         });
-        Daemon::connect_with(&socket, Timeouts::new(SILENCE)).unwrap().commit(1).unwrap();
+        DaemonSession::connect_with(&socket, DaemonTimeouts::new(SILENCE)).unwrap().commit(1).unwrap();
     }
 
     #[test]
@@ -137,8 +137,8 @@ mod tests {
         let asked = Arc::new(AtomicU32::new(0));
         let counted = Arc::clone(&asked);
         let timeouts =
-            Timeouts::new(SILENCE / 10).with_keep_waiting(Arc::new(move || counted.fetch_add(1, Relaxed) < 2));
-        let error = Daemon::connect_with(&socket, timeouts).unwrap().commit(1).unwrap_err();
+            DaemonTimeouts::new(SILENCE / 10).with_keep_waiting(Arc::new(move || counted.fetch_add(1, Relaxed) < 2));
+        let error = DaemonSession::connect_with(&socket, timeouts).unwrap().commit(1).unwrap_err();
         assert!(matches!(error, ControlError::Timeout(_)), "{error}");
         assert_eq!(asked.load(Relaxed), 3);
     }

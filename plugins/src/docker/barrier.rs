@@ -24,7 +24,7 @@ use parking_lot::{Condvar, Mutex};
 use serde::{Deserialize, Serialize};
 
 use super::dockerd::Dockerd;
-use queue::{ANY_NETWORK, Queue, includes};
+use queue::{ANY_NETWORK, BarrierQueue, includes};
 
 /// The longest wait for a container that has passed the barrier, while dockerd makes no call.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -45,25 +45,25 @@ pub(super) enum BarrierFile {
 
 /// A stopped container.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Watched {
+pub(super) struct WatchedContainer {
     pub(super) file: BarrierFile,
     pub(super) networks: BTreeSet<String>,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Turnstile {
+pub(super) struct ContainerBarrier {
     /// Absent until the plugin serves, and if the kernel refuses it.
     group: OnceLock<Fanotify>,
-    inner: Mutex<Inner>,
+    inner: Mutex<BarrierState>,
     has_waiting: Condvar,
 }
 
 #[derive(Debug, Default)]
-struct Inner {
+struct BarrierState {
     /// The containers whose barrier file has a mark, by id.
-    watched: BTreeMap<String, Watched>,
-    queue: Queue<FanotifyEvent>,
-    phase: Phase,
+    watched: BTreeMap<String, WatchedContainer>,
+    queue: BarrierQueue<FanotifyEvent>,
+    phase: DockerdPhase,
     /// The number of dockerd's calls that are being answered.
     calls: usize,
     /// Since when there has been one.
@@ -72,7 +72,7 @@ struct Inner {
 
 /// The state of dockerd.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum Phase {
+pub(super) enum DockerdPhase {
     /// It starts no containers, but may be cleaning up after an earlier run.
     #[default]
     Away,
@@ -82,7 +82,7 @@ pub(super) enum Phase {
     Running,
 }
 
-impl Watched {
+impl WatchedContainer {
     fn is_new(&self) -> bool {
         self.networks.contains(ANY_NETWORK)
     }
@@ -104,7 +104,7 @@ impl BarrierFile {
     }
 }
 
-impl Turnstile {
+impl ContainerBarrier {
     /// Asks the kernel for the right to delay `open`. Without it, nothing is watched.
     pub(super) fn open(&self) -> io::Result<()> {
         let flags = InitFlags::FAN_CLASS_CONTENT | InitFlags::FAN_CLOEXEC;
@@ -114,12 +114,12 @@ impl Turnstile {
     }
 
     /// Replaces the watched containers, except the new ones. One whose barrier file cannot be marked is left out.
-    pub(super) fn watch(&self, mut desired: BTreeMap<String, Watched>) {
+    pub(super) fn watch(&self, mut desired: BTreeMap<String, WatchedContainer>) {
         let Some(group) = self.group.get() else { return };
         let watched = &mut self.inner.lock().watched;
         desired.extend(watched.iter().filter(|(_, one)| one.is_new()).map(|(id, one)| (id.clone(), one.clone())));
 
-        let has_same_file = |all: &BTreeMap<String, Watched>, id: &str, one: &Watched| {
+        let has_same_file = |all: &BTreeMap<String, WatchedContainer>, id: &str, one: &WatchedContainer| {
             all.get(id).is_some_and(|other| other.file == one.file)
         };
         for (_, ended) in watched.iter().filter(|(id, one)| !has_same_file(&desired, id, one)) {
@@ -136,7 +136,7 @@ impl Turnstile {
         let mut inner = self.inner.lock();
         if self.group.get().is_some_and(|group| file.mark(group, MarkFlags::FAN_MARK_ADD).is_ok()) {
             let networks = BTreeSet::from([ANY_NETWORK.to_owned()]);
-            inner.watched.insert(container.to_owned(), Watched { file, networks });
+            inner.watched.insert(container.to_owned(), WatchedContainer { file, networks });
         }
     }
 
@@ -154,7 +154,7 @@ impl Turnstile {
     pub(super) fn holds_back(&self, container: &str, network: &str) -> bool {
         let inner = self.inner.lock();
         let is_watched = inner.watched.get(container).is_some_and(|watched| includes(&watched.networks, network));
-        is_watched && inner.phase != Phase::Away && !inner.queue.has_passed(container, network)
+        is_watched && inner.phase != DockerdPhase::Away && !inner.queue.has_passed(container, network)
     }
 
     /// Notes that a container has its endpoint in a network, and lets the next one through.
@@ -186,28 +186,28 @@ impl Turnstile {
         answered
     }
 
-    pub(super) fn phase(&self) -> Phase {
+    pub(super) fn phase(&self) -> DockerdPhase {
         self.inner.lock().phase
     }
 
     /// Notes dockerd's first call. It comes before any container starts, or else whenever the plugin is first needed.
     pub(super) fn note_first_call(&self) {
         let mut inner = self.inner.lock();
-        if inner.phase != Phase::Running {
-            inner.phase = Phase::Starting;
+        if inner.phase != DockerdPhase::Running {
+            inner.phase = DockerdPhase::Starting;
             inner.queue.end_where(|_| true);
         }
     }
 
     pub(super) fn note_running(&self) {
-        self.inner.lock().phase = Phase::Running;
+        self.inner.lock().phase = DockerdPhase::Running;
     }
 
     /// Notes that the stream of events has ended, and lets everybody go. A starting dockerd has no such stream yet.
     pub(super) fn note_silence(&self) {
         let mut inner = self.inner.lock();
-        if inner.phase == Phase::Running {
-            inner.phase = Phase::Away;
+        if inner.phase == DockerdPhase::Running {
+            inner.phase = DockerdPhase::Away;
             inner.queue.clear().iter().for_each(|event| self.allow(event));
         }
     }
@@ -229,7 +229,7 @@ impl Turnstile {
     fn handle(&self, event: FanotifyEvent) {
         let path = event.fd().and_then(|file| std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd())).ok());
         let mut inner = self.inner.lock();
-        match path.filter(|_| inner.phase != Phase::Away).and_then(|path| inner.container_of_file(&path)) {
+        match path.filter(|_| inner.phase != DockerdPhase::Away).and_then(|path| inner.container_of_file(&path)) {
             Some((container, networks)) => {
                 inner.queue.arrive(container, networks, event, Instant::now());
                 self.admit(&mut inner);
@@ -258,7 +258,7 @@ impl Turnstile {
                     probe.map(|probe| probe.is_answered_within(PROBE_TIMEOUT.saturating_sub(began.elapsed())));
                 let mut inner = self.inner.lock();
                 // A dockerd that cannot be asked is starting or stopping. If it is stopping, it starts no containers.
-                if is_free.unwrap_or(inner.phase != Phase::Starting) {
+                if is_free.unwrap_or(inner.phase != DockerdPhase::Starting) {
                     inner.queue.end(container, *permit);
                     self.admit(&mut inner);
                     has_ended = true;
@@ -270,7 +270,7 @@ impl Turnstile {
         }
     }
 
-    fn admit(&self, inner: &mut Inner) {
+    fn admit(&self, inner: &mut BarrierState) {
         inner.renew_permits();
         inner.queue.admit(Instant::now()).iter().for_each(|event| self.allow(event));
         if inner.queue.has_waiting() {
@@ -286,7 +286,7 @@ impl Turnstile {
     }
 }
 
-impl Inner {
+impl BarrierState {
     fn renew_permits(&mut self) {
         if let Some(since) = self.busy_since {
             self.queue.renew(since, Instant::now());

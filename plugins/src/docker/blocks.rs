@@ -9,22 +9,22 @@ use overlay_control::api::{AddressInventory, EndpointRequest};
 use overlay_wire::Prefix;
 
 use super::dockerd::DockerContainer;
-use super::driver::Driver;
+use super::driver::DockerDriver;
 use super::message::EndpointCall;
 use super::primary::elsewhere;
-use super::state::{Endpoint, State};
-use crate::daemon::Daemon;
+use super::state::{EndpointRecord, PluginState};
+use crate::daemon::DaemonSession;
 
 /// The maximum number of routes to a network's blocks that a container gets. Its own host's come first. Towards further and newer
 /// blocks, the daemon corrects the source address.
 const MAX_BLOCK_ROUTES: usize = 256;
 
-impl Driver {
+impl DockerDriver {
     /// The routes through a joining endpoint's link that apply whatever the container's default route is. They cover its network's
     /// blocks, and all other hosts if the endpoint has `splits`.
     pub(super) fn routes_at_join(
         &self,
-        daemon: &mut Daemon,
+        daemon: &mut DaemonSession,
         call: &EndpointCall,
         request: &EndpointRequest,
         book: &AddressInventory,
@@ -57,7 +57,7 @@ impl Driver {
     }
 }
 
-impl State {
+impl PluginState {
     /// Whether a joining endpoint's container may have overlay networks that it has yet to join.
     pub(super) fn expects_more_links(&self, call: &EndpointCall, container: Option<&DockerContainer>) -> bool {
         // The inventory would not do, because dockerd has no event for connecting a stopped container.
@@ -69,7 +69,7 @@ impl State {
     /// The other Docker networks that the container has joined, each with its name in the cluster.
     fn sibling_networks(&self, call: &EndpointCall) -> Vec<(String, String)> {
         let named =
-            |one: &Endpoint| Some((one.network.clone(), self.network(&one.network)?.cluster.name()?.to_owned()));
+            |one: &EndpointRecord| Some((one.network.clone(), self.network(&one.network)?.cluster.name()?.to_owned()));
         self.siblings(&call.endpoint, &call.sandbox_key).filter_map(|(_, one)| named(one)).collect()
     }
 }

@@ -2,12 +2,12 @@
 
 use serde::de::DeserializeOwned;
 
-use super::message::{AddressRequest, EndpointCall, NetworkRequest, PoolRequest};
-use super::refusal::Refusal;
+use super::message::{AddressRequest, DockerNetworkRequest, EndpointCall, PoolRequest};
+use super::refusal::CallRefusal;
 
 /// Every call that the plugin handles.
 #[derive(Debug)]
-pub(super) enum Call {
+pub(super) enum DockerCall {
     Activate,
     NetworkCapabilities,
     AddressCapabilities,
@@ -16,8 +16,8 @@ pub(super) enum Call {
     ReleasePool(AddressRequest),
     RequestAddress(AddressRequest),
     ReleaseAddress(AddressRequest),
-    CreateNetwork(NetworkRequest),
-    DeleteNetwork(NetworkRequest),
+    CreateNetwork(DockerNetworkRequest),
+    DeleteNetwork(DockerNetworkRequest),
     CreateEndpoint(EndpointCall),
     DeleteEndpoint(EndpointCall),
     Join(EndpointCall),
@@ -30,9 +30,9 @@ pub(super) enum Call {
     Discover,
 }
 
-impl Call {
+impl DockerCall {
     /// Parses a call. The body is ignored for calls that carry no data.
-    pub(super) fn read(path: &str, body: &[u8]) -> Result<Self, Refusal> {
+    pub(super) fn read(path: &str, body: &[u8]) -> Result<Self, CallRefusal> {
         Ok(match path {
             "/Plugin.Activate" => Self::Activate,
             "/NetworkDriver.GetCapabilities" => Self::NetworkCapabilities,
@@ -54,12 +54,12 @@ impl Call {
             "/NetworkDriver.DiscoverNew" | "/NetworkDriver.DiscoverDelete" => Self::Discover,
             _ => {
                 let shown: String = path.chars().take(64).collect();
-                return Err(Refusal::unreadable(format_args!("there is no call {shown:?}")));
+                return Err(CallRefusal::unreadable(format_args!("there is no call {shown:?}")));
             }
         })
     }
 }
 
-fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, Refusal> {
-    serde_json::from_slice(body).map_err(Refusal::unreadable)
+fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, CallRefusal> {
+    serde_json::from_slice(body).map_err(CallRefusal::unreadable)
 }

@@ -12,17 +12,17 @@ use overlay_control::api::{AddressHold, NetworkCreate};
 use overlay_control::{Code, ControlError};
 use overlay_wire::gossip::networks::{DEFAULT_NETWORK, is_network_name};
 
-use super::driver::{Deadline, Driver};
-use super::refusal::Refusal;
-use super::state::{Cluster, Network};
-use crate::daemon::Daemon;
+use super::driver::{CallDeadline, DockerDriver};
+use super::refusal::CallRefusal;
+use super::state::{ClusterMapping, NetworkRecord};
+use crate::daemon::DaemonSession;
 
 /// The option that names the network of the cluster, for the address driver and the network driver alike.
 pub(super) const NETWORK_OPTION: &str = "network";
 /// How long dockerd may take to report a name.
 const NAME_TIMEOUT: Duration = Duration::from_millis(800);
 
-impl Cluster {
+impl ClusterMapping {
     /// Interprets the option. Without one, the Docker network's name is used.
     pub(super) fn of(option: Option<&str>) -> Self {
         match option {
@@ -42,10 +42,10 @@ impl Cluster {
 }
 
 /// The network of the cluster that IPAM options name.
-pub(super) fn of_options(options: &BTreeMap<String, String>) -> Result<Option<String>, Refusal> {
+pub(super) fn of_options(options: &BTreeMap<String, String>) -> Result<Option<String>, CallRefusal> {
     if let Some(key) = options.keys().find(|key| *key != NETWORK_OPTION && !key.starts_with("com.docker.")) {
         let shown: String = key.chars().take(64).collect();
-        return Err(Refusal::new(format!(
+        return Err(CallRefusal::new(format!(
             "overlayd: IPAM option {shown:?} is unknown; there is `--ipam-opt {NETWORK_OPTION}=NAME`"
         )));
     }
@@ -54,27 +54,27 @@ pub(super) fn of_options(options: &BTreeMap<String, String>) -> Result<Option<St
 }
 
 /// Checks that a name is valid for a cluster network.
-pub(super) fn checked(name: &str) -> Result<String, Refusal> {
+pub(super) fn checked(name: &str) -> Result<String, CallRefusal> {
     if is_network_name(name) {
         return Ok(name.to_owned());
     }
     let shown: String = name.chars().take(64).collect();
-    Err(Refusal::new(format!(
+    Err(CallRefusal::new(format!(
         "overlayd: no network of the cluster can be called {shown:?}: use letters, digits, dot, dash and underscore, first a \
          letter or digit, at most 63; or name another with `--ipam-opt {NETWORK_OPTION}=NAME`"
     )))
 }
 
-impl Driver {
+impl DockerDriver {
     /// Joins and returns the cluster network for a Docker network; `None` means the default one.
-    pub(super) fn bind(&self, network: &str, deadline: &Deadline) -> Result<Option<String>, Refusal> {
+    pub(super) fn bind(&self, network: &str, deadline: &CallDeadline) -> Result<Option<String>, CallRefusal> {
         let unknown =
-            || Refusal::new("overlayd: this network is not known; remove the Docker network and create it again");
+            || CallRefusal::new("overlayd: this network is not known; remove the Docker network and create it again");
         let current = || self.state.lock().network(network).cloned().ok_or_else(unknown);
         match current()?.cluster {
-            Cluster::Default => return Ok(None),
-            Cluster::Named(name) => return Ok(Some(name)),
-            Cluster::OfItsName => {}
+            ClusterMapping::Default => return Ok(None),
+            ClusterMapping::Named(name) => return Ok(Some(name)),
+            ClusterMapping::OfItsName => {}
         }
         let name = checked(&self.docker_name(network)?)?;
         // The lock keeps the network from being removed meanwhile.
@@ -82,15 +82,15 @@ impl Driver {
         let known = current()?;
         let joined = join(&mut self.daemon(deadline)?, &name, known.internal)?;
         self.state.lock().networks.change(network, |network| {
-            network.cluster = Cluster::Named(name.clone());
+            network.cluster = ClusterMapping::Named(name.clone());
             network.joined |= joined;
         })?;
         Ok(Some(name))
     }
 
-    fn docker_name(&self, network: &str) -> Result<String, Refusal> {
+    fn docker_name(&self, network: &str) -> Result<String, CallRefusal> {
         let failed = |why: String| {
-            Refusal::new(format!(
+            CallRefusal::new(format!(
                 "overlayd: dockerd did not report the name of this network, by which the cluster knows it: {why}; try again, or \
                  create the network with `--ipam-opt {NETWORK_OPTION}=NAME`"
             ))
@@ -106,7 +106,7 @@ impl Driver {
     }
 
     /// Joins the cluster network that `CreateNetwork` names. Returns whether it is new to this host.
-    pub(super) fn join_named(&self, network: &Network, deadline: &Deadline) -> Result<bool, Refusal> {
+    pub(super) fn join_named(&self, network: &NetworkRecord, deadline: &CallDeadline) -> Result<bool, CallRefusal> {
         match network.cluster.name() {
             None => Ok(false),
             Some(name) => join(&mut self.daemon(deadline)?, name, network.internal),
@@ -119,8 +119,8 @@ impl Driver {
         network: &str,
         mut hold: AddressHold,
         identity: Option<&str>,
-        deadline: &Deadline,
-    ) -> Result<IpAddr, Refusal> {
+        deadline: &CallDeadline,
+    ) -> Result<IpAddr, CallRefusal> {
         let name = self.bind(network, deadline)?;
         hold.network = Some(name.clone().unwrap_or_else(|| DEFAULT_NETWORK.to_owned()));
         let mut daemon = self.daemon(deadline)?;
@@ -138,26 +138,27 @@ impl Driver {
 
     /// Asks for the network names that are still unknown. Returns whether all are now known.
     pub(super) fn bind_all(&self) -> bool {
-        let is_unknown = |one: &Network| !one.deleted && (one.cluster == Cluster::OfItsName || one.name.is_none());
-        let unknown: Vec<(String, Cluster)> = {
+        let is_unknown =
+            |one: &NetworkRecord| !one.deleted && (one.cluster == ClusterMapping::OfItsName || one.name.is_none());
+        let unknown: Vec<(String, ClusterMapping)> = {
             let state = self.state.lock();
             let unknown = state.networks.iter().filter(|(_, one)| is_unknown(one));
             unknown.map(|(id, one)| (id.clone(), one.cluster.clone())).collect()
         };
         // A refusal is reported to whoever starts the first container.
         let failed = unknown.iter().filter(|(network, cluster)| match cluster {
-            Cluster::OfItsName => self.bind(network, &Deadline::for_attempt()).is_err(),
-            Cluster::Default | Cluster::Named(_) => self.docker_name(network).is_err(),
+            ClusterMapping::OfItsName => self.bind(network, &CallDeadline::for_attempt()).is_err(),
+            ClusterMapping::Default | ClusterMapping::Named(_) => self.docker_name(network).is_err(),
         });
         failed.count() == 0
     }
 
     /// Forgets a network that dockerd removed. If it was the last with that name, this host leaves the cluster network.
-    pub(super) fn leave_cluster(&self, daemon: &mut Daemon, network: &str) -> Result<(), Refusal> {
+    pub(super) fn leave_cluster(&self, daemon: &mut DaemonSession, network: &str) -> Result<(), CallRefusal> {
         let (name, joined, heir) = {
             let state = self.state.lock();
             let Some(gone) = state.networks.get(network).filter(|one| one.deleted) else { return Ok(()) };
-            let is_heir = |one: &Network| !one.deleted && one.cluster == gone.cluster;
+            let is_heir = |one: &NetworkRecord| !one.deleted && one.cluster == gone.cluster;
             let heir = state.networks.iter().find(|(_, one)| is_heir(one)).map(|(id, _)| id.clone());
             (gone.cluster.name().map(str::to_owned), gone.joined, heir)
         };
@@ -173,7 +174,7 @@ impl Driver {
     }
 }
 
-fn join(daemon: &mut Daemon, name: &str, internal: bool) -> Result<bool, Refusal> {
+fn join(daemon: &mut DaemonSession, name: &str, internal: bool) -> Result<bool, CallRefusal> {
     let create = NetworkCreate { name: name.to_owned(), internal, ..NetworkCreate::default() };
     Ok(daemon.create_network(create)?)
 }
@@ -193,8 +194,8 @@ mod tests {
         for (key, value) in [("network", "../x"), ("network", "a b"), ("colour", "red")] {
             assert!(options(key, value).unwrap_err().to_string().contains("network=NAME"), "{key}={value}");
         }
-        assert_eq!(Cluster::of(Some("default")), Cluster::Default);
-        assert_eq!(Cluster::of(None), Cluster::OfItsName);
-        assert_eq!(Cluster::of(Some("web")).name(), Some("web"));
+        assert_eq!(ClusterMapping::of(Some("default")), ClusterMapping::Default);
+        assert_eq!(ClusterMapping::of(None), ClusterMapping::OfItsName);
+        assert_eq!(ClusterMapping::of(Some("web")).name(), Some("web"));
     }
 }

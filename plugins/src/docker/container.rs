@@ -9,10 +9,10 @@ use overlay_wire::gossip::Labels;
 use serde_json::Value;
 
 use super::dockerd::{DockerContainer, MAX_LABELS_READ, bad, pairs, read};
-use super::driver::Driver;
+use super::driver::DockerDriver;
 use super::images::read_image;
 use super::inventory_entry::identity_of;
-use super::state::Network;
+use super::state::NetworkRecord;
 use super::store::is_id;
 use crate::container_labels::{counts, for_rules, leave_out_image, of_project};
 use crate::service_labels;
@@ -20,7 +20,7 @@ use crate::service_labels;
 /// The shortest prefix of a network's id that is accepted in its place.
 const SHORT_ID: usize = 12;
 
-impl Driver {
+impl DockerDriver {
     /// Looks up a container by name; `None` if dockerd has none. This works even while the container is starting.
     pub(super) fn container(&self, name: &str, timeout: Duration) -> io::Result<Option<DockerContainer>> {
         let end = Instant::now() + timeout;
@@ -46,7 +46,7 @@ impl Driver {
 
 impl DockerContainer {
     /// Its `gw-priority` in a network; `None` where it is not in that one.
-    pub(super) fn priority_in(&self, id: &str, network: &Network) -> Option<i64> {
+    pub(super) fn priority_in(&self, id: &str, network: &NetworkRecord) -> Option<i64> {
         self.networks.iter().find(|(key, _)| refers_to(key, id, network)).map(|(_, priority)| *priority)
     }
 
@@ -60,7 +60,7 @@ impl DockerContainer {
 }
 
 /// Whether a key among a container's networks means this network. It is the name or the id that the user gave.
-pub(super) fn refers_to(key: &str, id: &str, network: &Network) -> bool {
+pub(super) fn refers_to(key: &str, id: &str, network: &NetworkRecord) -> bool {
     // The present engine may have a network of the same name as an absent one's.
     (network.name.as_deref() == Some(key) && network.dormant_since.is_none())
         || (key.len() >= SHORT_ID && id.starts_with(key))
@@ -126,7 +126,7 @@ mod tests {
 [{"Id":"c1","Names":["/web"],"NetworkSettings":{"Networks":{"front":{"GwPriority":-3},"0123456789ab":{}}}}]"#;
         let list = String::from_utf8_lossy(list).replace('\n', "\r\n");
         let (container, _) = read_list(list.as_bytes(), "web").unwrap().unwrap();
-        let named = |name: &str| Network { name: Some(name.to_owned()), ..Network::default() };
+        let named = |name: &str| NetworkRecord { name: Some(name.to_owned()), ..NetworkRecord::default() };
         assert_eq!(container.priority_in("ffff", &named("front")), Some(-3));
         assert_eq!(container.priority_in("0123456789abcdef", &named("back")), Some(0));
         assert_eq!(container.priority_in("ffff", &named("back")), None);

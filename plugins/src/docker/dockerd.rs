@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::DOCKER_SOCKET;
 use crate::docker_dns::DockerDns;
-use crate::implied_service::{Origin, ServiceDefaults, tcp_ports};
+use crate::implied_service::{ContainerOrigin, ServiceDefaults, tcp_ports};
 
 /// Signals that images name, with their numbers.
 const SIGNAL_NAMES: [(&str, u8); 8] =
@@ -41,13 +41,13 @@ pub struct Dockerd {
     socket: PathBuf,
     /// Whether a connection would start dockerd, and when that was checked.
     asleep: Mutex<Option<(bool, Instant)>>,
-    layout: Mutex<Option<Layout>>,
+    layout: Mutex<Option<StorageLayout>>,
     settings: Mutex<Option<DockerDns>>,
 }
 
 /// The settings that decide where dockerd keeps a container's files.
 #[derive(Debug, Clone)]
-pub(super) struct Layout {
+pub(super) struct StorageLayout {
     pub(super) root: PathBuf,
     pub(super) storage_driver: String,
     /// Its major version.
@@ -56,9 +56,9 @@ pub(super) struct Layout {
 
 /// A query about a container, which dockerd answers as soon as nothing has the container locked.
 #[derive(Debug)]
-pub(super) struct Probe(UnixStream);
+pub(super) struct LockProbe(UnixStream);
 
-impl Probe {
+impl LockProbe {
     /// Whether an answer arrives in this time. The end of the connection counts as one.
     pub(super) fn is_answered_within(&self, timeout: Duration) -> bool {
         let limited = match timeout {
@@ -103,7 +103,7 @@ pub(super) type ImageLabels = BTreeMap<String, String>;
 
 /// A running container as dockerd reports it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Running {
+pub(super) struct RunningContainer {
     /// The aliases of one of its endpoints, and its host name.
     pub(super) aliases: Vec<String>,
     /// The number of its stop signal, if it has a custom one.
@@ -140,7 +140,12 @@ impl Dockerd {
 
     /// A container with its endpoint's aliases; `None` if dockerd has no such container or endpoint. dockerd does not
     /// answer while the container is starting.
-    pub(super) fn running(&self, container: &str, endpoint: &str, timeout: Duration) -> io::Result<Option<Running>> {
+    pub(super) fn running(
+        &self,
+        container: &str,
+        endpoint: &str,
+        timeout: Duration,
+    ) -> io::Result<Option<RunningContainer>> {
         if !super::store::is_id(container) {
             return Err(bad("an invalid container id"));
         }
@@ -148,12 +153,12 @@ impl Dockerd {
     }
 
     /// Asks for a container's processes. Unlike an inspection, that opens none of its files.
-    pub(super) fn probe(&self, container: &str) -> io::Result<Probe> {
-        self.ask(&format!("/containers/{container}/top")).map(Probe)
+    pub(super) fn probe(&self, container: &str) -> io::Result<LockProbe> {
+        self.ask(&format!("/containers/{container}/top")).map(LockProbe)
     }
 
     /// Asking is slow, so the answer is kept until [`Self::forget_layout`].
-    pub(super) fn layout(&self) -> io::Result<Layout> {
+    pub(super) fn layout(&self) -> io::Result<StorageLayout> {
         let mut known = self.layout.lock();
         if let Some(layout) = &*known {
             return Ok(layout.clone());
@@ -161,7 +166,8 @@ impl Dockerd {
         let info = read(&self.get("/info", BACKGROUND_TIMEOUT)?)?.unwrap_or_default();
         let text = |key: &str| info[key].as_str().unwrap_or_default();
         let release = text("ServerVersion").split('.').next().and_then(|major| major.parse().ok()).unwrap_or_default();
-        let layout = Layout { root: text("DockerRootDir").into(), storage_driver: text("Driver").to_owned(), release };
+        let layout =
+            StorageLayout { root: text("DockerRootDir").into(), storage_driver: text("Driver").to_owned(), release };
         Ok(known.insert(layout).clone())
     }
 
@@ -277,7 +283,7 @@ pub(super) fn read_network(answer: &[u8]) -> io::Result<Option<DockerNetwork>> {
     Ok(Some(DockerNetwork { name: body["Name"].as_str().unwrap_or_default().to_owned(), endpoints }))
 }
 
-pub(super) fn read_running(answer: &[u8], endpoint: &str) -> io::Result<Option<Running>> {
+pub(super) fn read_running(answer: &[u8], endpoint: &str) -> io::Result<Option<RunningContainer>> {
     let Some(body) = read(answer)? else { return Ok(None) };
     let networks = body["NetworkSettings"]["Networks"].as_object().ok_or_else(|| bad("no networks"))?;
     let Some(place) = networks.values().find(|place| place["EndpointID"] == endpoint) else { return Ok(None) };
@@ -288,12 +294,12 @@ pub(super) fn read_running(answer: &[u8], endpoint: &str) -> io::Result<Option<R
         (_, is_unhealthy) => is_unhealthy.then_some("unhealthy"),
     };
     let stop_signal = body["Config"]["StopSignal"].as_str().and_then(signal_number);
-    Ok(Some(Running { aliases, fault, stop_signal, defaults: service_defaults(&body) }))
+    Ok(Some(RunningContainer { aliases, fault, stop_signal, defaults: service_defaults(&body) }))
 }
 
 fn service_defaults(container: &Value) -> ServiceDefaults {
     let name = container["Name"].as_str().unwrap_or_default().trim_start_matches('/');
-    let origin = Origin::of(name, &pairs(&container["Config"]["Labels"]));
+    let origin = ContainerOrigin::of(name, &pairs(&container["Config"]["Labels"]));
     // Published ports are among these.
     let exposed = container["Config"]["ExposedPorts"].as_object().into_iter().flat_map(|ports| ports.keys());
     ServiceDefaults { origin, ports: tcp_ports(exposed), ..ServiceDefaults::default() }
@@ -353,7 +359,7 @@ mod tests {
         );
         let running = |aliases: &[&str]| {
             let aliases = aliases.iter().map(|&alias| alias.to_owned()).collect();
-            Some(Running { aliases, stop_signal: Some("3".to_owned()), ..Running::default() })
+            Some(RunningContainer { aliases, stop_signal: Some("3".to_owned()), ..RunningContainer::default() })
         };
         assert_eq!(read_running(&both, "e1").unwrap(), running(&["web", "c0ffee"]));
         assert_eq!(read_running(&both, "e2").unwrap(), running(&[]));

@@ -11,15 +11,15 @@ use overlay_control::ControlError;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use serde_json::{Value, json};
 
-use super::barrier::{Phase, Turnstile};
-use super::call::Call;
+use super::barrier::{ContainerBarrier, DockerdPhase};
+use super::call::DockerCall;
 use super::dockerd::Dockerd;
-use super::inventory_entry::Stale;
-use super::refusal::Refusal;
-use super::sandboxes::Sandboxes;
-use super::state::State;
-use crate::daemon::timeouts::Timeouts;
-use crate::daemon::{BUDGET, Daemon};
+use super::inventory_entry::StalePart;
+use super::refusal::CallRefusal;
+use super::sandboxes::SandboxTable;
+use super::state::PluginState;
+use crate::daemon::timeouts::DaemonTimeouts;
+use crate::daemon::{BUDGET, DaemonSession};
 
 /// The prefix of the owner of everything created for Docker.
 pub(super) const OWNER: &str = "docker/";
@@ -34,15 +34,15 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// When a call must be answered.
 #[derive(Clone)]
-pub(super) struct Deadline {
+pub(super) struct CallDeadline {
     startup_end: Instant,
-    timeouts: Timeouts,
+    timeouts: DaemonTimeouts,
 }
 
-impl Deadline {
+impl CallDeadline {
     /// A deadline for work that can be done later: half the usual silence, and no waiting for an absent daemon.
     pub(super) fn for_attempt() -> Self {
-        Self { startup_end: Instant::now(), timeouts: Timeouts::new(BUDGET / 2) }
+        Self { startup_end: Instant::now(), timeouts: DaemonTimeouts::new(BUDGET / 2) }
     }
 
     /// A deadline for the first part of a call, which leaves the same amount of time for the rest.
@@ -53,15 +53,15 @@ impl Deadline {
 
 /// The plugin's state and its access to the daemon.
 #[derive(Debug)]
-pub struct Driver {
+pub struct DockerDriver {
     socket: PathBuf,
-    pub(super) state: Mutex<State>,
+    pub(super) state: Mutex<PluginState>,
     /// Held while releases from dockerd are passed to the daemon, so that nothing is released twice.
     pub(super) flushing: Mutex<()>,
     pub(super) dockerd: Arc<Dockerd>,
-    pub(super) sandboxes: Sandboxes,
+    pub(super) sandboxes: SandboxTable,
     /// It may be used while `state` is locked.
-    pub(super) barrier: Turnstile,
+    pub(super) barrier: ContainerBarrier,
     /// Whether a container has started or ended since their labels were last inspected.
     pub(super) has_other_containers: AtomicBool,
     /// The time at which calls of a starting dockerd began to wait for a silent daemon.
@@ -74,13 +74,13 @@ pub struct Driver {
     pub(super) unnamed: Mutex<bool>,
     pub(super) name_soon: Condvar,
     /// The containers to read again; `refresh_soon` signals a new one.
-    pub(super) stale_inventory: Mutex<BTreeSet<Stale>>,
+    pub(super) stale_inventory: Mutex<BTreeSet<StalePart>>,
     pub(super) refresh_soon: Condvar,
     /// The time until which dockerd is not queried while it is itself waiting for an answer.
     pub(super) silent_until: Mutex<Option<Instant>>,
 }
 
-impl Driver {
+impl DockerDriver {
     /// Opens the state directory.
     ///
     /// # Errors
@@ -88,11 +88,11 @@ impl Driver {
     pub fn open(state_dir: &Path, socket: &Path, dockerd: Dockerd) -> io::Result<Self> {
         Ok(Self {
             socket: socket.to_owned(),
-            state: Mutex::new(State::open(state_dir)?),
+            state: Mutex::new(PluginState::open(state_dir)?),
             flushing: Mutex::new(()),
             dockerd: Arc::new(dockerd),
-            sandboxes: Sandboxes::default(),
-            barrier: Turnstile::default(),
+            sandboxes: SandboxTable::default(),
+            barrier: ContainerBarrier::default(),
             has_other_containers: AtomicBool::new(true),
             boot_wait_began: Arc::default(),
             stale_fitness: Mutex::default(),
@@ -106,9 +106,9 @@ impl Driver {
     }
 
     /// Connects to the daemon, waiting briefly if it is not running yet or not yet a member.
-    pub(super) fn daemon(&self, deadline: &Deadline) -> Result<Daemon, ControlError> {
+    pub(super) fn daemon(&self, deadline: &CallDeadline) -> Result<DaemonSession, ControlError> {
         loop {
-            match Daemon::connect_with(&self.socket, deadline.timeouts.clone()) {
+            match DaemonSession::connect_with(&self.socket, deadline.timeouts.clone()) {
                 Err(ControlError::NotRunning { .. }) if Instant::now() < deadline.startup_end => {
                     std::thread::sleep(RETRY_INTERVAL);
                 }
@@ -118,7 +118,7 @@ impl Driver {
     }
 
     /// The lock for flushing pending releases; `None` if the deadline passes first.
-    pub(super) fn lock_pending(&self, deadline: &Deadline) -> Option<MutexGuard<'_, ()>> {
+    pub(super) fn lock_pending(&self, deadline: &CallDeadline) -> Option<MutexGuard<'_, ()>> {
         loop {
             if let Some(guard) = self.flushing.try_lock_for(RETRY_INTERVAL) {
                 return Some(guard);
@@ -128,7 +128,7 @@ impl Driver {
     }
 
     /// The deadline of a call. dockerd never repeats the starts that fail while it is starting, so those wait much longer.
-    fn deadline(&self) -> Deadline {
+    fn deadline(&self) -> CallDeadline {
         let (dockerd, began) = (Arc::clone(&self.dockerd), Arc::clone(&self.boot_wait_began));
         let keep_waiting = move || {
             let is_starting = dockerd.is_starting();
@@ -136,47 +136,49 @@ impl Driver {
             began.take_if(|began| !is_starting || began.elapsed() > BOOT_WAIT * 5);
             is_starting && began.get_or_insert_with(Instant::now).elapsed() < BOOT_WAIT
         };
-        let timeouts = Timeouts::new(BUDGET).with_keep_waiting(Arc::new(keep_waiting));
-        Deadline { startup_end: Instant::now() + STARTUP_TIMEOUT, timeouts }
+        let timeouts = DaemonTimeouts::new(BUDGET).with_keep_waiting(Arc::new(keep_waiting));
+        CallDeadline { startup_end: Instant::now() + STARTUP_TIMEOUT, timeouts }
     }
 
     /// Answers one call.
-    pub(super) fn answer(&self, path: &str, body: &[u8]) -> Result<Value, Refusal> {
-        let call = Call::read(path, body)?;
+    pub(super) fn answer(&self, path: &str, body: &[u8]) -> Result<Value, CallRefusal> {
+        let call = DockerCall::read(path, body)?;
         self.barrier
             .during(|| self.dispatch(call, &self.deadline()))
             .inspect_err(|_| self.has_refused.store(true, Relaxed))
     }
 
-    fn dispatch(&self, call: Call, deadline: &Deadline) -> Result<Value, Refusal> {
+    fn dispatch(&self, call: DockerCall, deadline: &CallDeadline) -> Result<Value, CallRefusal> {
         match call {
-            Call::Activate => {
+            DockerCall::Activate => {
                 self.barrier.note_first_call();
-                if self.barrier.phase() == Phase::Starting {
+                if self.barrier.phase() == DockerdPhase::Starting {
                     self.finish_releases();
                 }
                 Ok(json!({ "Implements": ["NetworkDriver", "IpamDriver"] }))
             }
             // Swarm does not take plugins of this kind, so the scope is the host's; containers reach other hosts all the same.
-            Call::NetworkCapabilities => Ok(json!({ "Scope": "local", "ConnectivityScope": "global" })),
-            Call::AddressCapabilities => Ok(json!({ "RequiresMACAddress": false, "RequiresRequestReplay": false })),
-            Call::AddressSpaces => {
+            DockerCall::NetworkCapabilities => Ok(json!({ "Scope": "local", "ConnectivityScope": "global" })),
+            DockerCall::AddressCapabilities => {
+                Ok(json!({ "RequiresMACAddress": false, "RequiresRequestReplay": false }))
+            }
+            DockerCall::AddressSpaces => {
                 Ok(json!({ "LocalDefaultAddressSpace": SPACE, "GlobalDefaultAddressSpace": "overlayd-global" }))
             }
-            Call::RequestPool(request) => self.request_pool(&request, deadline),
-            Call::ReleasePool(request) => self.release_pool(&request),
-            Call::RequestAddress(request) => self.request_address(&request, deadline),
-            Call::ReleaseAddress(request) => self.release_address(&request),
-            Call::CreateNetwork(request) => self.create_network(&request, deadline),
-            Call::DeleteNetwork(request) => self.delete_network(&request),
-            Call::CreateEndpoint(call) => self.create_endpoint(&call),
-            Call::DeleteEndpoint(call) => self.delete_endpoint(&call),
-            Call::Join(call) => self.join(&call, deadline),
-            Call::Leave(call) => self.leave(&call),
-            Call::Publish(call) => self.publish(&call, deadline),
-            Call::Unpublish(call) => self.unpublish(&call),
-            Call::OperInfo => Ok(json!({ "Value": {} })),
-            Call::Discover => Ok(json!({})),
+            DockerCall::RequestPool(request) => self.request_pool(&request, deadline),
+            DockerCall::ReleasePool(request) => self.release_pool(&request),
+            DockerCall::RequestAddress(request) => self.request_address(&request, deadline),
+            DockerCall::ReleaseAddress(request) => self.release_address(&request),
+            DockerCall::CreateNetwork(request) => self.create_network(&request, deadline),
+            DockerCall::DeleteNetwork(request) => self.delete_network(&request),
+            DockerCall::CreateEndpoint(call) => self.create_endpoint(&call),
+            DockerCall::DeleteEndpoint(call) => self.delete_endpoint(&call),
+            DockerCall::Join(call) => self.join(&call, deadline),
+            DockerCall::Leave(call) => self.leave(&call),
+            DockerCall::Publish(call) => self.publish(&call, deadline),
+            DockerCall::Unpublish(call) => self.unpublish(&call),
+            DockerCall::OperInfo => Ok(json!({ "Value": {} })),
+            DockerCall::Discover => Ok(json!({})),
         }
     }
 }

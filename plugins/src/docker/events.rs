@@ -8,8 +8,8 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::dockerd::{Dockerd, bad};
-use super::driver::{Deadline, Driver, endpoint_name};
-use super::inventory_entry::Stale;
+use super::driver::{CallDeadline, DockerDriver, endpoint_name};
+use super::inventory_entry::StalePart;
 use super::store::is_id;
 
 /// `SIGTERM`, the stop signal of a container that has no custom one.
@@ -29,7 +29,7 @@ const EVENTS_PATH: &str = "/events?filters=%7B%22type%22%3A%5B%22container%22%2C
     %22pause%22%2C%22unpause%22%2C%22health_status%22%5D%7D";
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Event {
+pub(super) enum DockerEvent {
     /// The stream has begun, and earlier events are lost.
     Connected,
     Created(String),
@@ -45,7 +45,7 @@ pub(super) enum Event {
 
 impl Dockerd {
     /// Calls `on_event` with each event, until dockerd goes away.
-    fn follow(&self, mut on_event: impl FnMut(Event)) -> io::Result<()> {
+    fn follow(&self, mut on_event: impl FnMut(DockerEvent)) -> io::Result<()> {
         let mut reader = BufReader::new(self.ask(EVENTS_PATH)?);
         let mut line = Vec::new();
         let mut is_head = true;
@@ -60,7 +60,7 @@ impl Dockerd {
             if is_head {
                 is_head = line != b"\r\n";
                 if !is_head {
-                    on_event(Event::Connected);
+                    on_event(DockerEvent::Connected);
                 }
             } else if let Some(event) = parse(&line) {
                 on_event(event);
@@ -70,18 +70,18 @@ impl Dockerd {
 }
 
 /// Reads one event.
-pub(super) fn parse(event: &[u8]) -> Option<Event> {
+pub(super) fn parse(event: &[u8]) -> Option<DockerEvent> {
     let event: Value = serde_json::from_slice(event).ok()?;
     let actor = &event["Actor"];
     let container = if event["Type"] == "network" { &actor["Attributes"]["container"] } else { &actor["ID"] };
     let container = container.as_str().filter(|id| is_id(id))?.to_owned();
     match event["Action"].as_str()?.split(':').next()? {
-        "create" => Some(Event::Created(container)),
-        "destroy" | "connect" | "disconnect" => Some(Event::Changed(container)),
-        "start" | "die" => Some(Event::StartedOrEnded),
-        "rename" => Some(Event::Renamed(container)),
-        "kill" => Some(Event::Signalled(container, event["Actor"]["Attributes"]["signal"].as_str()?.to_owned())),
-        "pause" | "unpause" | "health_status" => Some(Event::Fitness(container)),
+        "create" => Some(DockerEvent::Created(container)),
+        "destroy" | "connect" | "disconnect" => Some(DockerEvent::Changed(container)),
+        "start" | "die" => Some(DockerEvent::StartedOrEnded),
+        "rename" => Some(DockerEvent::Renamed(container)),
+        "kill" => Some(DockerEvent::Signalled(container, event["Actor"]["Attributes"]["signal"].as_str()?.to_owned())),
+        "pause" | "unpause" | "health_status" => Some(DockerEvent::Fitness(container)),
         _ => None,
     }
 }
@@ -91,7 +91,7 @@ fn ends(signal: &str, own: Option<&str>) -> bool {
     TERMINATING_SIGNALS.contains(&signal) || own == Some(signal)
 }
 
-impl Driver {
+impl DockerDriver {
     /// Acts on dockerd's events. Runs forever.
     pub(super) fn follow_events(&self) {
         loop {
@@ -106,10 +106,10 @@ impl Driver {
         }
     }
 
-    fn act_on(&self, event: Event) -> io::Result<()> {
+    fn act_on(&self, event: DockerEvent) -> io::Result<()> {
         match event {
-            Event::StartedOrEnded => self.has_other_containers.store(true, Relaxed),
-            Event::Renamed(container) => {
+            DockerEvent::StartedOrEnded => self.has_other_containers.store(true, Relaxed),
+            DockerEvent::Renamed(container) => {
                 let mut state = self.state.lock();
                 let its =
                     state.endpoints.iter().filter(|(_, endpoint)| endpoint.container.as_ref() == Some(&container));
@@ -118,21 +118,21 @@ impl Driver {
                 }
                 drop(state);
                 self.request_name_lookup();
-                self.request_inventory_refresh(Stale::One(container));
+                self.request_inventory_refresh(StalePart::One(container));
             }
-            Event::Changed(container) => self.request_inventory_refresh(Stale::One(container)),
-            Event::Connected => {
+            DockerEvent::Changed(container) => self.request_inventory_refresh(StalePart::One(container)),
+            DockerEvent::Connected => {
                 *self.silent_until.lock() = None;
                 self.barrier.note_running();
                 self.dockerd.forget_layout();
-                self.request_inventory_refresh(Stale::All);
+                self.request_inventory_refresh(StalePart::All);
                 self.has_other_containers.store(true, Relaxed);
                 self.refresh_fitness(|_| true);
                 self.remember_images()?;
             }
-            Event::Created(container) => self.expect(container)?,
-            Event::Signalled(container, signal) => self.drain(&container, &signal),
-            Event::Fitness(container) => self.refresh_fitness(|id| id == container),
+            DockerEvent::Created(container) => self.expect(container)?,
+            DockerEvent::Signalled(container, signal) => self.drain(&container, &signal),
+            DockerEvent::Fitness(container) => self.refresh_fitness(|id| id == container),
         }
         Ok(())
     }
@@ -156,8 +156,9 @@ impl Driver {
             ending.map(|(id, _)| id.clone()).collect()
         };
         for endpoint in serving {
-            let drained =
-                self.daemon(&Deadline::for_attempt()).and_then(|mut daemon| daemon.drain(&endpoint_name(&endpoint)));
+            let drained = self
+                .daemon(&CallDeadline::for_attempt())
+                .and_then(|mut daemon| daemon.drain(&endpoint_name(&endpoint)));
             if let Err(error) = drained {
                 eprintln!("the services of endpoint {endpoint} end without notice: {error}");
             }
@@ -177,8 +178,14 @@ mod tests {
                 r#"{{"Type":"container","Action":"{action}","Actor":{{"ID":"c1","Attributes":{{"signal":"{signal}"}}}}}}"#
             )
         };
-        assert_eq!(parse(event("kill", "15").as_bytes()), Some(Event::Signalled("c1".to_owned(), "15".to_owned())));
-        assert_eq!(parse(event("health_status: unhealthy", "").as_bytes()), Some(Event::Fitness("c1".to_owned())));
+        assert_eq!(
+            parse(event("kill", "15").as_bytes()),
+            Some(DockerEvent::Signalled("c1".to_owned(), "15".to_owned()))
+        );
+        assert_eq!(
+            parse(event("health_status: unhealthy", "").as_bytes()),
+            Some(DockerEvent::Fitness("c1".to_owned()))
+        );
         for other in [event("attach", "15"), "{}".to_owned(), "x".to_owned()] {
             assert_eq!(parse(other.as_bytes()), None, "{other}");
         }

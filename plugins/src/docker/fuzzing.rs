@@ -1,11 +1,11 @@
 //! Entry points for tests that feed in arbitrary bytes: the stateless first checks on every call and answer that comes
 //! from outside.
 
-use super::call::Call;
+use super::call::DockerCall;
 use super::dockerd;
 use super::message::EndpointCall;
 use super::network::{address, check_ids, options, ports};
-use super::refusal::Refusal;
+use super::refusal::CallRefusal;
 use super::{cluster, container, events, ipam};
 
 /// Parses a call as the plugin does before it consults its state.
@@ -16,31 +16,33 @@ pub fn check_call(path: &str, body: &[u8]) -> Result<(), String> {
     validate_call(path, body).map_err(|refusal| refusal.to_string())
 }
 
-fn validate_call(path: &str, body: &[u8]) -> Result<(), Refusal> {
-    match Call::read(path, body)? {
-        Call::RequestPool(request) => {
+fn validate_call(path: &str, body: &[u8]) -> Result<(), CallRefusal> {
+    match DockerCall::read(path, body)? {
+        DockerCall::RequestPool(request) => {
             cluster::of_options(&request.options)?;
             ipam::parse(&request.pool, "subnet")?;
             ipam::parse(&request.sub_pool, "range").map(drop)
         }
-        Call::RequestAddress(request) | Call::ReleaseAddress(request) => address(&request.address).map(drop),
-        Call::CreateNetwork(request) => {
+        DockerCall::RequestAddress(request) | DockerCall::ReleaseAddress(request) => {
+            address(&request.address).map(drop)
+        }
+        DockerCall::CreateNetwork(request) => {
             check_ids(&[&request.network])?;
             request.v4.iter().chain(&request.v6).try_for_each(|data| address(&data.gateway).map(drop))?;
             options(&request.options).map(drop)
         }
-        Call::DeleteNetwork(request) => check_ids(&[&request.network]),
-        Call::CreateEndpoint(call)
-        | Call::DeleteEndpoint(call)
-        | Call::Join(call)
-        | Call::Leave(call)
-        | Call::Publish(call)
-        | Call::Unpublish(call) => check_endpoint(&call),
+        DockerCall::DeleteNetwork(request) => check_ids(&[&request.network]),
+        DockerCall::CreateEndpoint(call)
+        | DockerCall::DeleteEndpoint(call)
+        | DockerCall::Join(call)
+        | DockerCall::Leave(call)
+        | DockerCall::Publish(call)
+        | DockerCall::Unpublish(call) => check_endpoint(&call),
         _ => Ok(()),
     }
 }
 
-fn check_endpoint(call: &EndpointCall) -> Result<(), Refusal> {
+fn check_endpoint(call: &EndpointCall) -> Result<(), CallRefusal> {
     check_ids(&[&call.network, &call.endpoint])?;
     address(&call.interface.address)?;
     address(&call.interface.address_v6)?;

@@ -10,10 +10,10 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::dockerd::{BACKGROUND_TIMEOUT, ImageLabels, bad, pairs, read};
-use super::driver::Driver;
+use super::driver::DockerDriver;
 use super::store::is_id;
 
-impl Driver {
+impl DockerDriver {
     /// The labels of an image, by its id; `None` if it was gone before the plugin saw it.
     pub(super) fn image_labels(&self, image: &str, timeout: Duration) -> io::Result<Option<ImageLabels>> {
         let Some(key) = key(image) else { return Ok(None) };

@@ -12,15 +12,15 @@ use overlay_control::{ControlError, ProblemCode, first_names};
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 use serde_json::Value;
 
-use super::dns::Server;
+use super::dns::DaemonDns;
 use overlay_wire::policy::project;
 
 use super::dockerd::{BACKGROUND_TIMEOUT, bad, pairs, read};
-use super::driver::{Deadline, Driver, endpoint_name};
+use super::driver::{CallDeadline, DockerDriver, endpoint_name};
 use super::firewall;
-use super::inventory_entry::Member;
-use super::refusal::Refusal;
-use super::state::Network;
+use super::inventory_entry::InventoryEntry;
+use super::refusal::CallRefusal;
+use super::state::NetworkRecord;
 use crate::container_labels::{leave_out_image, of_project};
 
 const INTERVAL: Duration = Duration::from_secs(3);
@@ -35,7 +35,7 @@ const OWN_NETWORKS_PATH: &str = "/networks?filters=%7B%22driver%22%3A%5B%22overl
 const CREATE_AGAIN: &str =
     "remove the network and create it again; for a compose project, run `docker compose down` and then `up`";
 
-impl Driver {
+impl DockerDriver {
     /// Keeps the daemon informed, and learns the address of its DNS server. Runs forever.
     pub(super) fn run_inspections(&self) {
         let mut ignored = Vec::new();
@@ -57,7 +57,7 @@ impl Driver {
 
     /// Tells the daemon the projects of containers that an earlier release has attached. Returns `None` if it must be tried again.
     fn add_projects(&self) -> Option<()> {
-        let attached = self.daemon(&Deadline::for_attempt()).ok()?.endpoints().ok()?;
+        let attached = self.daemon(&CallDeadline::for_attempt()).ok()?.endpoints().ok()?;
         let lacks_project =
             |name: &str| attached.iter().any(|it| it.name == name && !it.labels.contains_key(project::KEY));
         let running = self
@@ -76,7 +76,7 @@ impl Driver {
             let container = self.container(&known.name, BACKGROUND_TIMEOUT).ok()?;
             let labels = of_project(&container.and_then(|it| it.labels).unwrap_or_default());
             if !labels.is_empty() {
-                self.daemon(&Deadline::for_attempt()).ok()?.label(&endpoint_name(&id), labels).ok()?;
+                self.daemon(&CallDeadline::for_attempt()).ok()?.label(&endpoint_name(&id), labels).ok()?;
             }
         }
         Some(())
@@ -85,27 +85,27 @@ impl Driver {
     /// Asks for the daemon's DNS server, unless the known one fits this membership.
     pub(super) fn ensure_dns_server(&self, book: &AddressInventory) {
         let known = *self.sandboxes.overlay.server.lock();
-        if !matches!(known, Server::At(server) if book.own.iter().any(|own| own.contains(server))) {
+        if !matches!(known, DaemonDns::At(server) if book.own.iter().any(|own| own.contains(server))) {
             // The next inspection asks again.
             let _ = self.learn_dns_server();
         }
     }
 
     /// The refusal of a container, if its network is from an earlier membership.
-    pub(super) fn refusal_as_stale(&self, network: &str, deadline: &Deadline) -> Option<Refusal> {
+    pub(super) fn refusal_as_stale(&self, network: &str, deadline: &CallDeadline) -> Option<CallRefusal> {
         let book = self.daemon(deadline).ok()?.addresses().ok()?;
         let why = staleness(self.state.lock().network(network)?, &book)?;
-        Some(Refusal::new(format!("overlayd: this network is from an earlier membership: {why}; {CREATE_AGAIN}")))
+        Some(CallRefusal::new(format!("overlayd: this network is from an earlier membership: {why}; {CREATE_AGAIN}")))
     }
 
     fn learn_dns_server(&self) -> Result<DnsStatus, ControlError> {
-        let status = self.daemon(&Deadline::for_attempt())?.relay_status();
+        let status = self.daemon(&CallDeadline::for_attempt())?.relay_status();
         if let Ok(status) = &status {
             *self.sandboxes.overlay.unjudged.lock() = status.has_domain_rules.then(|| status.unjudged.clone());
         }
         *self.sandboxes.overlay.server.lock() = match &status {
-            Ok(status) => status.servers.first().copied().map_or(Server::Off, Server::At),
-            Err(ControlError::Api(_)) => Server::Off,
+            Ok(status) => status.servers.first().copied().map_or(DaemonDns::Off, DaemonDns::At),
+            Err(ControlError::Api(_)) => DaemonDns::Off,
             Err(_) => return status,
         };
         status
@@ -125,7 +125,7 @@ impl Driver {
             }
         }
 
-        let mut daemon = self.daemon(&Deadline::for_attempt())?;
+        let mut daemon = self.daemon(&CallDeadline::for_attempt())?;
         let settings = self.dockerd.settings();
         let mut problems = Vec::from_iter(settings.problem(&dns));
         let book = daemon.addresses()?;
@@ -229,7 +229,7 @@ impl Driver {
 
     /// The running containers that were not recognised when they started, and whose former address still waits for them.
     fn changed_addresses(&self) -> Option<Problem> {
-        let unrecognised: Vec<(Member, String)> = {
+        let unrecognised: Vec<(InventoryEntry, String)> = {
             let state = self.state.lock();
             let running =
                 state.endpoints.iter().filter(|(_, one)| one.named && !one.deleted && one.requester.is_none());
@@ -243,7 +243,7 @@ impl Driver {
             return None;
         }
 
-        let remembered = self.daemon(&Deadline::for_attempt()).and_then(|mut daemon| daemon.remembered()).ok()?;
+        let remembered = self.daemon(&CallDeadline::for_attempt()).and_then(|mut daemon| daemon.remembered()).ok()?;
         let changed = unrecognised.iter().filter_map(|(entry, network)| {
             let own = remembered.iter().filter(|known| known.identity == entry.identity && known.network == *network);
             let former = own.min_by_key(|known| known.age_s)?;
@@ -302,7 +302,7 @@ impl Driver {
 }
 
 /// Why a network does not fit this host's subnets, if it does not.
-fn staleness(network: &Network, book: &AddressInventory) -> Option<String> {
+fn staleness(network: &NetworkRecord, book: &AddressInventory) -> Option<String> {
     let (pool, _) = network.gateways.iter().find(|(pool, _)| !book.own.iter().any(|own| own.covers(pool)))?;
     Some(format!(
         "its addresses are in {pool}, and this host now has {}",

@@ -10,12 +10,12 @@ use std::io::{
 
 use serde_json::Value;
 
-use super::barrier::{BarrierFile, Watched};
+use super::barrier::{BarrierFile, WatchedContainer};
 use super::container::refers_to;
-use super::dockerd::{BACKGROUND_TIMEOUT, Layout, bad, read};
-use super::driver::Driver;
-use super::inventory_entry::{Member, Stale, identity_of};
-use super::state::{Network, State};
+use super::dockerd::{BACKGROUND_TIMEOUT, StorageLayout, bad, read};
+use super::driver::DockerDriver;
+use super::inventory_entry::{InventoryEntry, StalePart, identity_of};
+use super::state::{NetworkRecord, PluginState};
 use super::store::is_id;
 
 /// The release of Docker that asks for a container's addresses only after it has created its task.
@@ -23,8 +23,8 @@ const RELEASE_WITH_LATE_NETWORKING: u32 = 28;
 /// The first release whose requests for addresses name the container.
 const RELEASE_WITH_NAMES: u32 = 29;
 
-impl Driver {
-    pub(super) fn request_inventory_refresh(&self, stale: Stale) {
+impl DockerDriver {
+    pub(super) fn request_inventory_refresh(&self, stale: StalePart) {
         self.stale_inventory.lock().insert(stale);
         self.refresh_soon.notify_one();
     }
@@ -43,9 +43,9 @@ impl Driver {
             drop(pending);
 
             let refreshed = match &stale {
-                Stale::All => self.record_all(),
-                Stale::New(id) => self.record_new(id),
-                Stale::One(id) => self.refresh_entry(id),
+                StalePart::All => self.record_all(),
+                StalePart::New(id) => self.record_new(id),
+                StalePart::One(id) => self.refresh_entry(id),
             };
             match refreshed {
                 Err(error) if matches!(error.kind(), TimedOut | WouldBlock) => {
@@ -65,7 +65,7 @@ impl Driver {
         if let Some(barrier_file) = layout.as_ref().ok().and_then(|layout| barrier_file_of(&id, layout)) {
             self.barrier.expect(&id, barrier_file);
         }
-        self.request_inventory_refresh(Stale::New(id));
+        self.request_inventory_refresh(StalePart::New(id));
         layout.map(drop)
     }
 
@@ -87,7 +87,7 @@ impl Driver {
     fn record_all(&self) -> io::Result<()> {
         let known: BTreeSet<String> = self.state.lock().inventory.iter().map(|(id, _)| id.clone()).collect();
         let listed = self.record_listed("/containers/json?all=1")?;
-        self.stale_inventory.lock().extend(known.difference(&listed).cloned().map(Stale::One));
+        self.stale_inventory.lock().extend(known.difference(&listed).cloned().map(StalePart::One));
         Ok(())
     }
 
@@ -95,7 +95,7 @@ impl Driver {
     fn record_listed(&self, path: &str) -> io::Result<BTreeSet<String>> {
         let list = read(&self.dockerd.get(path, BACKGROUND_TIMEOUT)?)?;
         let list = list.as_ref().and_then(Value::as_array).ok_or_else(|| bad("no list"))?;
-        let reported: Vec<Reported<'_>> = list.iter().filter_map(Reported::in_list).collect();
+        let reported: Vec<ReportedContainer<'_>> = list.iter().filter_map(ReportedContainer::in_list).collect();
         self.record(&reported)?;
         Ok(reported.iter().map(|one| one.id.to_owned()).collect())
     }
@@ -122,10 +122,15 @@ impl Driver {
         self.sandboxes.refresh_routes(|path| settings["SandboxKey"] == path);
 
         let name = &container["Name"];
-        self.record(&[Reported { id, name, labels: &container["Config"]["Labels"], networks: &settings["Networks"] }])
+        self.record(&[ReportedContainer {
+            id,
+            name,
+            labels: &container["Config"]["Labels"],
+            networks: &settings["Networks"],
+        }])
     }
 
-    fn record(&self, reported: &[Reported<'_>]) -> io::Result<()> {
+    fn record(&self, reported: &[ReportedContainer<'_>]) -> io::Result<()> {
         let layout = self.dockerd.layout()?;
         let mut state = self.state.lock();
         let entries = reported.iter().map(|one| (one.id, state.entry(one, &layout)));
@@ -136,7 +141,7 @@ impl Driver {
         let attached = state.attached(None);
         for (id, entry) in changed.iter().filter(|(id, _)| !attached.contains(id)) {
             watched.remove(*id);
-            watched.extend(entry.as_ref().and_then(Member::watched).map(|one| ((*id).to_owned(), one)));
+            watched.extend(entry.as_ref().and_then(InventoryEntry::watched).map(|one| ((*id).to_owned(), one)));
         }
         self.barrier.watch(watched);
 
@@ -148,14 +153,14 @@ impl Driver {
 }
 
 /// The parts of dockerd's description of a container that the inventory needs.
-struct Reported<'a> {
+struct ReportedContainer<'a> {
     id: &'a str,
     name: &'a Value,
     labels: &'a Value,
     networks: &'a Value,
 }
 
-impl<'a> Reported<'a> {
+impl<'a> ReportedContainer<'a> {
     fn in_list(one: &'a Value) -> Option<Self> {
         let id = one["Id"].as_str().filter(|id| is_id(id))?;
         // Legacy links add names such as `/other/alias`.
@@ -165,9 +170,9 @@ impl<'a> Reported<'a> {
     }
 }
 
-impl State {
+impl PluginState {
     /// A container's entry; `None` if it has never been in an overlay network.
-    fn entry(&self, reported: &Reported<'_>, layout: &Layout) -> Option<Member> {
+    fn entry(&self, reported: &ReportedContainer<'_>, layout: &StorageLayout) -> Option<InventoryEntry> {
         let keys = || reported.networks.as_object().into_iter().flat_map(|all| all.keys());
         let own = self.networks.iter().filter(|(id, one)| !one.deleted && keys().any(|key| refers_to(key, id, one)));
         let networks: BTreeSet<String> = own.map(|(id, _)| id.clone()).collect();
@@ -176,7 +181,7 @@ impl State {
         let earlier = known.iter().flat_map(|known| known.networks.union(&known.former_networks));
         let is_former = |network: &&String| !networks.contains(*network) && self.network(network).is_some();
         let former_networks: BTreeSet<String> = earlier.filter(is_former).cloned().collect();
-        (!networks.is_empty() || !former_networks.is_empty()).then(|| Member {
+        (!networks.is_empty() || !former_networks.is_empty()).then(|| InventoryEntry {
             name: reported.name.as_str().unwrap_or_default().trim_start_matches('/').to_owned(),
             identity: identity_of(reported.id, reported.name, reported.labels),
             gate: barrier_file_of(reported.id, layout),
@@ -186,12 +191,12 @@ impl State {
     }
 
     /// Whether a container has networks, and all of them are of one kind.
-    pub(super) fn is_only_in(&self, entry: &Member, is_of_kind: impl Fn(&Network) -> bool) -> bool {
+    pub(super) fn is_only_in(&self, entry: &InventoryEntry, is_of_kind: impl Fn(&NetworkRecord) -> bool) -> bool {
         !entry.networks.is_empty() && entry.networks.iter().all(|id| self.network(id).is_some_and(&is_of_kind))
     }
 
     /// The containers that would ask for addresses if they were started.
-    pub(super) fn to_watch(&self) -> BTreeMap<String, Watched> {
+    pub(super) fn to_watch(&self) -> BTreeMap<String, WatchedContainer> {
         let attached = self.attached(None);
         let stopped = self.inventory.iter().filter(|(id, _)| !attached.contains(id.as_str()));
         stopped.filter_map(|(id, entry)| entry.watched().map(|watched| (id.clone(), watched))).collect()
@@ -205,7 +210,7 @@ impl State {
 }
 
 /// The barrier file of a container, if it needs one and its storage driver has one.
-fn barrier_file_of(id: &str, Layout { root, storage_driver, release }: &Layout) -> Option<BarrierFile> {
+fn barrier_file_of(id: &str, StorageLayout { root, storage_driver, release }: &StorageLayout) -> Option<BarrierFile> {
     match *release {
         RELEASE_WITH_NAMES.. => None,
         RELEASE_WITH_LATE_NETWORKING => Some(BarrierFile::Hosts(root.join("containers").join(id))),

@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::barrier::{BarrierFile, Watched};
+use super::barrier::{BarrierFile, WatchedContainer};
 use super::dockerd::pairs;
 use crate::identity;
 
 /// One container.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Member {
+pub(super) struct InventoryEntry {
     pub(super) name: String,
     /// See [`crate::identity`].
     pub(super) identity: String,
@@ -26,7 +26,7 @@ pub(super) struct Member {
 
 /// The part of the inventory that has to be read again, the most urgent first.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Stale {
+pub(super) enum StalePart {
     /// After a gap in dockerd's events.
     All,
     /// A container that was just created.
@@ -34,10 +34,10 @@ pub(super) enum Stale {
     One(String),
 }
 
-impl Member {
-    pub(super) fn watched(&self) -> Option<Watched> {
+impl InventoryEntry {
+    pub(super) fn watched(&self) -> Option<WatchedContainer> {
         let file = self.gate.clone().filter(|_| !self.networks.is_empty())?;
-        Some(Watched { file, networks: self.networks.clone() })
+        Some(WatchedContainer { file, networks: self.networks.clone() })
     }
 }
 

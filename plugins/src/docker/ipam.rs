@@ -13,11 +13,11 @@ use overlay_control::api::AddressHold;
 use overlay_wire::Prefix;
 use serde_json::{Value, json};
 
-use super::driver::{Deadline, Driver, OWNER};
+use super::driver::{CallDeadline, DockerDriver, OWNER};
 use super::message::{AddressRequest, PoolRequest};
 use super::primary::halves;
-use super::refusal::Refusal;
-use super::state::{Given, Pool, State, now_unix};
+use super::refusal::CallRefusal;
+use super::state::{AllocatedAddress, PluginState, PoolRecord, now_unix};
 
 /// The limit on pools that are requested but not yet used. dockerd keeps asking when it rejects a pool.
 const MAX_UNUSED_POOLS: usize = 8;
@@ -37,15 +37,15 @@ fn as_host_prefix(address: IpAddr) -> String {
     Prefix::host(address).to_string()
 }
 
-impl Driver {
-    pub(super) fn request_pool(&self, request: &PoolRequest, deadline: &Deadline) -> Result<Value, Refusal> {
+impl DockerDriver {
+    pub(super) fn request_pool(&self, request: &PoolRequest, deadline: &CallDeadline) -> Result<Value, CallRefusal> {
         let cluster = super::cluster::of_options(&request.options)?;
         let book = self.daemon(deadline)?.addresses()?;
         let own: Vec<Prefix> = book.own.into_iter().filter(|prefix| prefix.is_ipv4() != request.v6).collect();
         let family = if request.v6 { "IPv6" } else { "IPv4" };
         let first = own.first().ok_or_else(|| {
             let option = if request.v6 { "leave out `--ipv6` or `enable_ipv6`" } else { "add `--ipv4=false`" };
-            Refusal::new(format!(
+            CallRefusal::new(format!(
                 "overlayd: this host has no {family} prefix, and the cluster's pool cannot be changed after its creation; {option}"
             ))
         })?;
@@ -59,23 +59,24 @@ impl Driver {
         };
         if !own.iter().any(|own| own.covers(&prefix)) {
             let list = own.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-            return Err(Refusal::new(format!(
+            return Err(CallRefusal::new(format!(
                 "overlayd: subnet {prefix} does not belong to this host: its containers get addresses from {list}; leave out \
                  --subnet, or name a part of that"
             )));
         }
         let range = parse(&request.sub_pool, "range")?;
         if let Some(range) = range.filter(|range| !prefix.covers(range)) {
-            return Err(Refusal::new(format!("overlayd: range {range} is not a part of subnet {prefix}")));
+            return Err(CallRefusal::new(format!("overlayd: range {range} is not a part of subnet {prefix}")));
         }
         if let Some(named) = named {
             self.forget_dormant_in(named, deadline)?;
         }
         let mut state = self.state.lock();
         refuse_overlap(&state, named)?;
-        let idle = |pool: &&Pool| !pool.named && !pool.released && pool.addresses.is_empty() && pool.network.is_none();
+        let idle =
+            |pool: &&PoolRecord| !pool.named && !pool.released && pool.addresses.is_empty() && pool.network.is_none();
         if named.is_none() && state.pools.iter().filter(|(_, pool)| idle(pool)).count() >= MAX_UNUSED_POOLS {
-            return Err(Refusal::new(format!(
+            return Err(CallRefusal::new(format!(
                 "overlayd: dockerd does not use {prefix}: a route in the host's main table or one of its name servers \
                  lies in it; remove it, or name the pool with --subnet {prefix}"
             )));
@@ -83,7 +84,7 @@ impl Driver {
         let id = new_id(&state, request.v6);
         state.pools.put(
             &id,
-            Pool {
+            PoolRecord {
                 prefix,
                 range,
                 named: named.is_some(),
@@ -99,25 +100,30 @@ impl Driver {
         Ok(json!({ "PoolID": id, "Pool": shown, "Data": {} }))
     }
 
-    pub(super) fn request_address(&self, request: &AddressRequest, deadline: &Deadline) -> Result<Value, Refusal> {
+    pub(super) fn request_address(
+        &self,
+        request: &AddressRequest,
+        deadline: &CallDeadline,
+    ) -> Result<Value, CallRefusal> {
         let requested = match request.address.as_str() {
             "" => None,
             text => Some(
-                text.parse::<IpAddr>().map_err(|_| Refusal::unreadable(format_args!("{text:?} is not an address")))?,
+                text.parse::<IpAddr>()
+                    .map_err(|_| CallRefusal::unreadable(format_args!("{text:?} is not an address")))?,
             ),
         };
         let (hold, network) = {
             let mut state = self.state.lock();
             let unknown =
-                || Refusal::new("overlayd: this pool is not known; remove the Docker network and create it again");
+                || CallRefusal::new("overlayd: this pool is not known; remove the Docker network and create it again");
             let pool = state.pools.get(&request.pool).filter(|pool| !pool.released).ok_or_else(unknown)?;
             let within = if requested.is_some() { pool.prefix } else { pool.range.unwrap_or(pool.prefix) };
             let allocated = requested.and_then(|requested| pool.addresses.get(&requested).cloned());
             if let (Some(requested), Some(allocated)) = (requested, allocated) {
                 // dockerd is repeating a call that got no answer, and the address is unused.
                 if !allocated.fixed && state.endpoint_of(requested).is_none() {
-                    let again = |pool: &mut Pool| {
-                        pool.addresses.insert(requested, Given { since: now_unix(), fixed: false });
+                    let again = |pool: &mut PoolRecord| {
+                        pool.addresses.insert(requested, AllocatedAddress { since: now_unix(), fixed: false });
                     };
                     state.pools.change(&request.pool, again)?;
                     return Ok(json!({ "Address": as_host_prefix(requested), "Data": {} }));
@@ -140,7 +146,7 @@ impl Driver {
                 .reserve_for_container(&network, hold, identity, deadline)
                 .map_err(|refusal| self.refusal_as_stale(&network, deadline).unwrap_or(refusal))?,
         };
-        let allocated = Given { since: now_unix(), fixed: false };
+        let allocated = AllocatedAddress { since: now_unix(), fixed: false };
         let written = self.state.lock().pools.change(&request.pool, |pool| {
             pool.addresses.insert(held, allocated);
             pool.users.remove(&held);
@@ -155,7 +161,7 @@ impl Driver {
         Ok(json!({ "Address": as_host_prefix(held), "Data": {} }))
     }
 
-    pub(super) fn release_address(&self, request: &AddressRequest) -> Result<Value, Refusal> {
+    pub(super) fn release_address(&self, request: &AddressRequest) -> Result<Value, CallRefusal> {
         let text = request.address.split('/').next().unwrap_or_default();
         if let Ok(address) = text.parse::<IpAddr>() {
             self.state.lock().pools.change_anyway(&request.pool, |pool| {
@@ -168,15 +174,15 @@ impl Driver {
         Ok(json!({}))
     }
 
-    pub(super) fn release_pool(&self, request: &AddressRequest) -> Result<Value, Refusal> {
-        self.state.lock().pools.change_anyway(&request.pool, Pool::release_all);
+    pub(super) fn release_pool(&self, request: &AddressRequest) -> Result<Value, CallRefusal> {
+        self.state.lock().pools.change_anyway(&request.pool, PoolRecord::release_all);
         self.flush_soon(&request.pool);
         Ok(json!({}))
     }
 
     /// Makes one attempt; anything that fails is retried later.
     fn flush_soon(&self, pool: &str) {
-        if let Err(error) = self.flush_pool(pool, &Deadline::for_attempt()) {
+        if let Err(error) = self.flush_pool(pool, &CallDeadline::for_attempt()) {
             eprintln!("addresses of pool {pool} will be released later: {error}");
         }
     }
@@ -195,16 +201,18 @@ fn around_name_servers(own: Prefix, resolv_conf: &str) -> (Prefix, String) {
     }
 }
 
-pub(super) fn parse(text: &str, what: &str) -> Result<Option<Prefix>, Refusal> {
+pub(super) fn parse(text: &str, what: &str) -> Result<Option<Prefix>, CallRefusal> {
     if text.is_empty() {
         return Ok(None);
     }
-    text.parse().map(Some).map_err(|error| Refusal::new(format!("overlayd: {what} {text:?} is not a prefix: {error}")))
+    text.parse()
+        .map(Some)
+        .map_err(|error| CallRefusal::new(format!("overlayd: {what} {text:?} is not a prefix: {error}")))
 }
 
-fn refuse_overlap(state: &State, named: Option<Prefix>) -> Result<(), Refusal> {
+fn refuse_overlap(state: &PluginState, named: Option<Prefix>) -> Result<(), CallRefusal> {
     let Some(named) = named else { return Ok(()) };
-    let overlaps = |pool: &Pool| pool.prefix.covers(&named) || named.covers(&pool.prefix);
+    let overlaps = |pool: &PoolRecord| pool.prefix.covers(&named) || named.covers(&pool.prefix);
     let other = state.pools.iter().find(|(_, pool)| pool.named && !pool.released && overlaps(pool));
     match other {
         None => Ok(()),
@@ -213,13 +221,13 @@ fn refuse_overlap(state: &State, named: Option<Prefix>) -> Result<(), Refusal> {
                 || "another network".to_owned(),
                 |id| format!("Docker network {}", id.chars().take(12).collect::<String>()),
             );
-            Err(Refusal::new(format!("overlayd: subnet {named} overlaps {} of {who}", pool.prefix)))
+            Err(CallRefusal::new(format!("overlayd: subnet {named} overlaps {} of {who}", pool.prefix)))
         }
     }
 }
 
 /// Generates an id that no pool has ever had, based on the current time.
-fn new_id(state: &State, v6: bool) -> String {
+fn new_id(state: &PluginState, v6: bool) -> String {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
     let family = if v6 { 6 } else { 4 };
     let mut number = since.as_nanos();

@@ -51,7 +51,7 @@ pub(super) struct PoolData {
 /// `NetworkDriver.CreateNetwork` and `DeleteNetwork`.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(super) struct NetworkRequest {
+pub(super) struct DockerNetworkRequest {
     #[serde(rename = "NetworkID")]
     pub(super) network: String,
     #[serde(deserialize_with = "or_default")]
@@ -122,7 +122,7 @@ pub(super) struct StaticRoute {
 /// The answer to `NetworkDriver.Join`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct JoinAnswer {
+pub(super) struct JoinResponse {
     pub(super) interface_name: InterfaceName,
     pub(super) gateway: String,
     #[serde(rename = "GatewayIPv6")]

@@ -45,9 +45,12 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 pub use dns::lacks_owned_tables;
 pub use dockerd::Dockerd;
-pub use driver::Driver;
+pub use driver::DockerDriver;
 pub use fuzzing::{check_answer, check_call};
 pub use state::damaged_file;
+
+#[doc(hidden)]
+pub use crate::former_names::docker::*;
 
 /// Where dockerd looks for the plugin.
 pub const PLUGIN_SOCKET: &str = "/run/docker/plugins/overlayd.sock";
@@ -60,7 +63,7 @@ const WATCHDOG_INTERVAL: std::time::Duration = std::time::Duration::from_secs(10
 
 /// The paths that the plugin uses.
 #[derive(Debug, Clone)]
-pub struct Paths {
+pub struct PluginPaths {
     /// The socket to create if systemd passed none.
     pub listen: PathBuf,
     /// The control socket of the daemon.
@@ -75,18 +78,18 @@ pub struct Paths {
 ///
 /// # Errors
 /// When the state cannot be loaded or the socket cannot be obtained.
-pub fn serve(paths: &Paths) -> io::Result<std::convert::Infallible> {
+pub fn serve(paths: &PluginPaths) -> io::Result<std::convert::Infallible> {
     // Each container needs seven descriptors. The unit sets the limit itself, and forbids this call.
     let most = getrlimit(Resource::Nofile).maximum;
     let _ = setrlimit(Resource::Nofile, Rlimit { current: most, maximum: most });
     let mut passed = ListenFd::from_env();
     let listener = listener(&mut passed, &paths.listen).map_err(|error| at(&paths.listen, &error))?;
-    let driver = Driver::open(&paths.state, &paths.control, Dockerd::at(&paths.docker));
+    let driver = DockerDriver::open(&paths.state, &paths.control, Dockerd::at(&paths.docker));
     let driver = Arc::new(driver.map_err(|error| at(&paths.state, &error))?);
 
     // A flood of queries must not delay dockerd's calls.
     let relays = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    driver.sandboxes.start(relays.handle().clone(), &driver.state, dns::Listeners::stored(&mut passed));
+    driver.sandboxes.start(relays.handle().clone(), &driver.state, dns::DnsListeners::stored(&mut passed));
     std::thread::Builder::new().name("dns".into()).spawn(move || relays.block_on(feed_watchdog()))?;
 
     match driver.barrier.open() {
@@ -94,17 +97,17 @@ pub fn serve(paths: &Paths) -> io::Result<std::convert::Infallible> {
         Err(error) => eprintln!("containers that start together may get new addresses; fanotify is refused: {error}"),
     }
 
-    let spawn = |name: &str, work: fn(&Driver)| {
+    let spawn = |name: &str, work: fn(&DockerDriver)| {
         let driver = Arc::clone(&driver);
         std::thread::Builder::new().name(name.into()).spawn(move || work(&driver))
     };
-    spawn("reconcile", Driver::run_reconciler)?;
-    spawn("names", Driver::run_name_lookups)?;
-    spawn("events", Driver::follow_events)?;
-    spawn("roster", Driver::run_inventory)?;
+    spawn("reconcile", DockerDriver::run_reconciler)?;
+    spawn("names", DockerDriver::run_name_lookups)?;
+    spawn("events", DockerDriver::follow_events)?;
+    spawn("roster", DockerDriver::run_inventory)?;
     spawn("turnstile", |driver| driver.barrier.run())?;
     spawn("probes", |driver| driver.barrier.run_probes(&driver.dockerd))?;
-    spawn("inspection", Driver::run_inspections)?;
+    spawn("inspection", DockerDriver::run_inspections)?;
     spawn("sandboxes", |driver| driver.sandboxes.run(&driver.state))?;
     std::thread::Builder::new().name("firewall".into()).spawn(firewall::start_rule_checks)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;

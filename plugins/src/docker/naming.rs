@@ -12,12 +12,12 @@ use overlay_wire::gossip::Labels;
 use overlay_wire::gossip::names::is_domain_name;
 
 use super::dockerd::{DockerContainer, DockerNetwork};
-use super::driver::{Deadline, Driver, endpoint_name};
+use super::driver::{CallDeadline, DockerDriver, endpoint_name};
 use super::events::DEFAULT_STOP_SIGNAL;
-use super::refusal::Refusal;
-use super::state::{Endpoint, State};
+use super::refusal::CallRefusal;
+use super::state::{EndpointRecord, PluginState};
 use crate::container_labels::{for_rules, unnameable};
-use crate::daemon::Daemon;
+use crate::daemon::DaemonSession;
 use crate::dns_names::partition;
 use crate::implied_service::ServiceDefaults;
 use crate::service_labels;
@@ -37,7 +37,7 @@ const SLOW_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// The number of failed attempts before slowing down.
 const MAX_FAST_RETRIES: u32 = 50;
 
-impl Driver {
+impl DockerDriver {
     /// Keeps asking for the names of networks and containers that are still unknown. Runs forever.
     pub(super) fn run_name_lookups(&self) {
         let mut failures = 0;
@@ -69,10 +69,11 @@ impl Driver {
     }
 
     /// Whether every container has all its names.
-    fn name_all(&self) -> Result<bool, Refusal> {
-        let unnamed: Vec<(String, Endpoint)> = {
+    fn name_all(&self) -> Result<bool, CallRefusal> {
+        let unnamed: Vec<(String, EndpointRecord)> = {
             let state = self.state.lock();
-            let takes_over = |id: &str, one: &Endpoint| !one.services.is_empty() && !one.serves && state.is_primary(id);
+            let takes_over =
+                |id: &str, one: &EndpointRecord| !one.services.is_empty() && !one.serves && state.is_primary(id);
             state
                 .endpoints
                 .iter()
@@ -85,15 +86,16 @@ impl Driver {
         let mut all = Ok(true);
         for (id, endpoint) in unnamed {
             let named = self.name(&id, &endpoint);
-            let failed = |error| Refusal::new(format!("the names of endpoint {id} will be reported later: {error}"));
+            let failed =
+                |error| CallRefusal::new(format!("the names of endpoint {id} will be reported later: {error}"));
             all = all.and_then(|all| Ok(all & named.map_err(failed)?));
         }
         all
     }
 
     /// Gives an endpoint the names that dockerd has reported so far. Returns whether they are complete.
-    fn name(&self, id: &str, endpoint: &Endpoint) -> Result<bool, Refusal> {
-        let unanswered = |error: io::Error| Refusal::new(format!("cannot query dockerd: {error}"));
+    fn name(&self, id: &str, endpoint: &EndpointRecord) -> Result<bool, CallRefusal> {
+        let unanswered = |error: io::Error| CallRefusal::new(format!("cannot query dockerd: {error}"));
         let network = self.dockerd.network(&endpoint.network, QUERY_TIMEOUT).map_err(unanswered)?;
         let Some(known) = network.and_then(|mut network| network.endpoints.remove(id)) else { return Ok(false) };
         let Some(endpoint) = self.label(id, endpoint, &known.name)? else { return Ok(false) };
@@ -161,13 +163,13 @@ impl Driver {
 
     /// Sends the labels of an endpoint's container to the daemon. Returns the updated endpoint, unless dockerd has no
     /// container yet.
-    fn label(&self, id: &str, endpoint: &Endpoint, name: &str) -> Result<Option<Endpoint>, Refusal> {
+    fn label(&self, id: &str, endpoint: &EndpointRecord, name: &str) -> Result<Option<EndpointRecord>, CallRefusal> {
         if endpoint.container.is_some() {
             return Ok(Some(endpoint.clone()));
         }
-        let unanswered = |error: io::Error| Refusal::new(format!("cannot query dockerd: {error}"));
+        let unanswered = |error: io::Error| CallRefusal::new(format!("cannot query dockerd: {error}"));
         let Some(container) = self.container(name, QUERY_TIMEOUT).map_err(unanswered)? else { return Ok(None) };
-        let (mut daemon, labels) = (self.daemon(&Deadline::for_attempt())?, RuleLabels::of(endpoint, &container));
+        let (mut daemon, labels) = (self.daemon(&CallDeadline::for_attempt())?, RuleLabels::of(endpoint, &container));
         if labels.omission != OmittedPart::UnknownLabels {
             daemon.label(&endpoint_name(id), labels.labels.clone())?;
         }
@@ -178,7 +180,7 @@ impl Driver {
 
     /// Registers the services that a container's labels ask for, if this endpoint is primary. Their ids are the same at every endpoint of
     /// the container, so they move here from another one.
-    fn serve(&self, id: &str, endpoint: &Endpoint, defaults: &ServiceDefaults) -> Result<(), Refusal> {
+    fn serve(&self, id: &str, endpoint: &EndpointRecord, defaults: &ServiceDefaults) -> Result<(), CallRefusal> {
         let address = endpoint.addresses.iter().min_by_key(|address| address.is_ipv6());
         let (Some(address), Some(container), Some(sandbox)) = (address, &endpoint.container, &endpoint.sandbox) else {
             return Ok(());
@@ -203,12 +205,12 @@ impl Driver {
             instances: asked.instances,
             refused: [incomplete, asked.refused].concat(),
         };
-        self.daemon(&Deadline::for_attempt())?.serve(services)?;
+        self.daemon(&CallDeadline::for_attempt())?.serve(services)?;
         Ok(self.state.lock().endpoints.change(id, |endpoint| endpoint.serves = true)?)
     }
 
     /// Rereads the containers whose fitness may have changed. One that fails stays on the list.
-    fn send_stale_fitness(&self) -> Result<(), Refusal> {
+    fn send_stale_fitness(&self) -> Result<(), CallRefusal> {
         loop {
             let Some(id) = self.stale_fitness.lock().pop_first() else { return Ok(()) };
             let known = self.state.lock().endpoints.get(&id).filter(|one| !one.deleted).cloned();
@@ -216,7 +218,7 @@ impl Driver {
                 continue;
             };
             let running = self.dockerd.running(&container, &id, QUERY_TIMEOUT);
-            let running = running.map_err(|error| Refusal::new(format!("cannot query dockerd: {error}")));
+            let running = running.map_err(|error| CallRefusal::new(format!("cannot query dockerd: {error}")));
             let sent = running.and_then(|it| it.map_or(Ok(()), |it| self.send_fitness(&id, &endpoint, it.fault)));
             if sent.is_err() {
                 self.stale_fitness.lock().insert(id);
@@ -226,28 +228,28 @@ impl Driver {
     }
 
     /// Tells the daemon whether a container's services should get new connections, unless it asks for no checks.
-    fn send_fitness(&self, id: &str, endpoint: &Endpoint, fault: Option<&str>) -> Result<(), Refusal> {
+    fn send_fitness(&self, id: &str, endpoint: &EndpointRecord, fault: Option<&str>) -> Result<(), CallRefusal> {
         let is_unchecked =
             endpoint.services.get(&format!("{}check", service_labels::PREFIX)).is_some_and(|it| it == "none");
         if endpoint.services.is_empty() || is_unchecked {
             return Ok(());
         }
-        Ok(self.daemon(&Deadline::for_attempt())?.set_fitness(&endpoint_name(id), fault)?)
+        Ok(self.daemon(&CallDeadline::for_attempt())?.set_fitness(&endpoint_name(id), fault)?)
     }
 
-    fn send_names(&self, id: &str, desired: &[String]) -> Result<(), Refusal> {
-        let names = self.daemon(&Deadline::for_attempt())?.name(&endpoint_name(id), desired)?;
+    fn send_names(&self, id: &str, desired: &[String]) -> Result<(), CallRefusal> {
+        let names = self.daemon(&CallDeadline::for_attempt())?.name(&endpoint_name(id), desired)?;
         self.state.lock().endpoints.change(id, |endpoint| endpoint.names = names)?;
         Ok(())
     }
 }
 
-impl State {
+impl PluginState {
     /// Marks endpoints to be named again if their container was renamed.
     pub(super) fn name_renamed(&mut self, network: &DockerNetwork) -> io::Result<()> {
         for (id, known) in &network.endpoints {
             let name = known.name.to_ascii_lowercase();
-            let is_other = |one: &Endpoint| one.named && is_domain_name(&name) && !one.names.contains(&name);
+            let is_other = |one: &EndpointRecord| one.named && is_domain_name(&name) && !one.names.contains(&name);
             if self.endpoints.get(id).is_some_and(is_other) {
                 self.endpoints.change(id, |endpoint| endpoint.named = false)?;
             }
@@ -265,7 +267,7 @@ pub(super) struct RuleLabels {
 }
 
 impl RuleLabels {
-    pub(super) fn of(endpoint: &Endpoint, container: &DockerContainer) -> Self {
+    pub(super) fn of(endpoint: &EndpointRecord, container: &DockerContainer) -> Self {
         let Some(own) = &container.labels else {
             let why =
                 "its image was replaced before the plugin saw it, so its own labels cannot be told from the image's";
@@ -280,7 +282,7 @@ impl RuleLabels {
     }
 
     /// Reports the missing labels for `status`.
-    pub(super) fn report(&self, daemon: &mut Daemon, id: &str) -> Result<(), ControlError> {
+    pub(super) fn report(&self, daemon: &mut DaemonSession, id: &str) -> Result<(), ControlError> {
         daemon.omit(&endpoint_name(id), self.omission, &self.reasons)
     }
 }

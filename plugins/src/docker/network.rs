@@ -16,15 +16,17 @@ use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 use serde_json::{Map, Value, json};
 
 use super::cluster::{NETWORK_OPTION, checked};
-use super::driver::{Deadline, Driver, OWNER, SPACE, endpoint_name};
+use super::driver::{CallDeadline, DockerDriver, OWNER, SPACE, endpoint_name};
 use super::firewall;
-use super::message::{EndpointCall, InterfaceName, JoinAnswer, NetworkRequest, PoolData, PortBinding, StaticRoute};
+use super::message::{
+    DockerNetworkRequest, EndpointCall, InterfaceName, JoinResponse, PoolData, PortBinding, StaticRoute,
+};
 use super::naming::RuleLabels;
-use super::refusal::Refusal;
-use super::state::{Cluster, Endpoint, Network, State, now_unix};
+use super::refusal::CallRefusal;
+use super::state::{ClusterMapping, EndpointRecord, NetworkRecord, PluginState, now_unix};
 use super::store::is_id;
 use crate::container_labels;
-use crate::daemon::Daemon;
+use crate::daemon::DaemonSession;
 
 /// The daemon's name for the interface until dockerd numbers it.
 const INTERFACE: &str = "eth";
@@ -36,22 +38,22 @@ const PORTS: &str = "com.docker.network.portmap";
 /// The maximum number of ports per container.
 const MAX_PORTS: usize = 4096;
 
-pub(super) fn check_ids(ids: &[&str]) -> Result<(), Refusal> {
+pub(super) fn check_ids(ids: &[&str]) -> Result<(), CallRefusal> {
     match ids.iter().find(|id| !is_id(id)) {
         None => Ok(()),
         Some(id) => {
-            Err(Refusal::unreadable(format_args!("{:?} is not an id", id.chars().take(64).collect::<String>())))
+            Err(CallRefusal::unreadable(format_args!("{:?} is not an id", id.chars().take(64).collect::<String>())))
         }
     }
 }
 
 /// Parses an address with an optional prefix length.
-pub(super) fn address(text: &str) -> Result<Option<IpAddr>, Refusal> {
+pub(super) fn address(text: &str) -> Result<Option<IpAddr>, CallRefusal> {
     let alone = text.split('/').next().unwrap_or_default();
     if alone.is_empty() {
         return Ok(None);
     }
-    alone.parse().map(Some).map_err(|_| Refusal::unreadable(format_args!("{alone:?} is not an address")))
+    alone.parse().map(Some).map_err(|_| CallRefusal::unreadable(format_args!("{alone:?} is not an address")))
 }
 
 /// Derives a unique, locally administered hardware address from the endpoint's id.
@@ -65,23 +67,23 @@ fn hardware_address(endpoint: &str) -> String {
 }
 
 /// Parses the `-o` options and flags of `docker network create`.
-pub(super) fn options(all: &Map<String, Value>) -> Result<Network, Refusal> {
+pub(super) fn options(all: &Map<String, Value>) -> Result<NetworkRecord, CallRefusal> {
     let internal = all.get(INTERNAL).and_then(Value::as_bool).unwrap_or(false);
-    let mut network = Network { internal, cluster: Cluster::OfItsName, ..Network::default() };
+    let mut network = NetworkRecord { internal, cluster: ClusterMapping::OfItsName, ..NetworkRecord::default() };
     for (key, value) in all.get(GENERIC).and_then(Value::as_object).into_iter().flatten() {
         let text = value.as_str().unwrap_or_default();
         match key.as_str() {
             MTU => {
                 let mtu = text.parse::<u16>().ok().filter(|mtu| *mtu >= 1280);
-                let bad = || Refusal::new(format!("overlayd: MTU {text:?} is invalid; use 1280 to 65535"));
+                let bad = || CallRefusal::new(format!("overlayd: MTU {text:?} is invalid; use 1280 to 65535"));
                 network.mtu = Some(mtu.ok_or_else(bad)?);
             }
-            NETWORK_OPTION if text == DEFAULT_NETWORK => network.cluster = Cluster::Default,
-            NETWORK_OPTION => network.cluster = Cluster::Named(checked(text)?),
+            NETWORK_OPTION if text == DEFAULT_NETWORK => network.cluster = ClusterMapping::Default,
+            NETWORK_OPTION => network.cluster = ClusterMapping::Named(checked(text)?),
             _ if key.starts_with("com.docker.") => {}
             _ => {
                 let shown: String = key.chars().take(64).collect();
-                return Err(Refusal::new(format!(
+                return Err(CallRefusal::new(format!(
                     "overlayd: option {shown:?} is unknown; there are `-o {MTU}=N` and `-o {NETWORK_OPTION}=NAME`"
                 )));
             }
@@ -90,26 +92,30 @@ pub(super) fn options(all: &Map<String, Value>) -> Result<Network, Refusal> {
     Ok(network)
 }
 
-pub(super) fn ports(options: &Map<String, Value>) -> Result<Option<Vec<PortBinding>>, Refusal> {
+pub(super) fn ports(options: &Map<String, Value>) -> Result<Option<Vec<PortBinding>>, CallRefusal> {
     let Some(value) = options.get(PORTS).filter(|value| !value.is_null()) else { return Ok(None) };
-    let ports: Vec<PortBinding> = serde_json::from_value(value.clone()).map_err(Refusal::unreadable)?;
+    let ports: Vec<PortBinding> = serde_json::from_value(value.clone()).map_err(CallRefusal::unreadable)?;
     if ports.len() > MAX_PORTS {
-        return Err(Refusal::new(format!("overlayd: more than {MAX_PORTS} published ports")));
+        return Err(CallRefusal::new(format!("overlayd: more than {MAX_PORTS} published ports")));
     }
     Ok(Some(ports))
 }
 
 /// The labels that an endpoint's options give it.
-fn labels(options: &Map<String, Value>) -> Result<Labels, Refusal> {
+fn labels(options: &Map<String, Value>) -> Result<Labels, CallRefusal> {
     let given = options.iter().filter_map(|(key, value)| Some((key.strip_prefix(container_labels::OPTION)?, value)));
     let labels: Labels =
         given.map(|(key, value)| (key.to_owned(), value.as_str().unwrap_or_default().to_owned())).collect();
-    check_labels(&labels).map_err(|why| Refusal::new(format!("overlayd: {why}")))?;
+    check_labels(&labels).map_err(|why| CallRefusal::new(format!("overlayd: {why}")))?;
     Ok(labels)
 }
 
-impl Driver {
-    pub(super) fn create_network(&self, request: &NetworkRequest, deadline: &Deadline) -> Result<Value, Refusal> {
+impl DockerDriver {
+    pub(super) fn create_network(
+        &self,
+        request: &DockerNetworkRequest,
+        deadline: &CallDeadline,
+    ) -> Result<Value, CallRefusal> {
         check_ids(&[&request.network])?;
         let mut network = options(&request.options)?;
         let mut pools = Vec::new();
@@ -119,9 +125,9 @@ impl Driver {
                 let (pool, gateway) = pool_of(&state, data)?;
                 let known = state.pools.get(&pool);
                 if let Some(name) = known.and_then(|pool| pool.cluster.as_deref()) {
-                    let named = Cluster::of(Some(name));
-                    if network.cluster != Cluster::OfItsName && network.cluster != named {
-                        return Err(Refusal::new(format!(
+                    let named = ClusterMapping::of(Some(name));
+                    if network.cluster != ClusterMapping::OfItsName && network.cluster != named {
+                        return Err(CallRefusal::new(format!(
                             "overlayd: `--ipam-opt {NETWORK_OPTION}={name}` and `-o {NETWORK_OPTION}` name different \
                              networks; leave one of them out"
                         )));
@@ -133,7 +139,7 @@ impl Driver {
             }
         }
         if pools.is_empty() {
-            return Err(Refusal::new("overlayd: a network needs addresses; add --ipam-driver overlayd"));
+            return Err(CallRefusal::new("overlayd: a network needs addresses; add --ipam-driver overlayd"));
         }
         network.joined = self.join_named(&network, deadline)?;
         network.created = Some(std::time::Instant::now());
@@ -151,7 +157,7 @@ impl Driver {
         Ok(json!({}))
     }
 
-    pub(super) fn delete_network(&self, request: &NetworkRequest) -> Result<Value, Refusal> {
+    pub(super) fn delete_network(&self, request: &DockerNetworkRequest) -> Result<Value, CallRefusal> {
         check_ids(&[&request.network])?;
         self.forget_network(&request.network);
         self.try_flush_pending();
@@ -171,35 +177,35 @@ impl Driver {
         let pools: Vec<String> =
             state.pools.iter().filter(|(_, pool)| is_its(&pool.network)).map(|(id, _)| id.clone()).collect();
         for id in pools {
-            state.pools.change_anyway(&id, super::state::Pool::release_all);
+            state.pools.change_anyway(&id, super::state::PoolRecord::release_all);
         }
         state.networks.change_anyway(network, |network| network.deleted = true);
     }
 
-    pub(super) fn create_endpoint(&self, call: &EndpointCall) -> Result<Value, Refusal> {
+    pub(super) fn create_endpoint(&self, call: &EndpointCall) -> Result<Value, CallRefusal> {
         check_ids(&[&call.network, &call.endpoint])?;
         let given = [address(&call.interface.address)?, address(&call.interface.address_v6)?];
         let addresses: Vec<IpAddr> = given.into_iter().flatten().collect();
         let mut state = self.state.lock();
         if state.network(&call.network).is_none() {
-            return Err(Refusal::new(
+            return Err(CallRefusal::new(
                 "overlayd: this network is not known; remove the Docker network and create it again",
             ));
         }
         if addresses.is_empty() {
-            return Err(Refusal::new("overlayd: the container has no address; add --ipam-driver overlayd"));
+            return Err(CallRefusal::new("overlayd: the container has no address; add --ipam-driver overlayd"));
         }
         for one in &addresses {
             if state.pool_of(*one).is_none() {
-                return Err(Refusal::new(format!("overlayd: {one} was not assigned by this plugin")));
+                return Err(CallRefusal::new(format!("overlayd: {one} was not assigned by this plugin")));
             }
             if let Some(other) = state.endpoint_of(*one).filter(|other| **other != call.endpoint) {
                 let short: String = other.chars().take(12).collect();
-                return Err(Refusal::new(format!("overlayd: {one} is taken: endpoint {short} has it")));
+                return Err(CallRefusal::new(format!("overlayd: {one} is taken: endpoint {short} has it")));
             }
         }
         let requester = addresses.iter().find_map(|one| state.owner_of(*one)).map(|owner| owner.container.clone());
-        let endpoint = Endpoint {
+        let endpoint = EndpointRecord {
             network: call.network.clone(),
             requester: requester.clone(),
             addresses,
@@ -234,7 +240,7 @@ impl Driver {
         Ok(answer)
     }
 
-    pub(super) fn join(&self, call: &EndpointCall, deadline: &Deadline) -> Result<Value, Refusal> {
+    pub(super) fn join(&self, call: &EndpointCall, deadline: &CallDeadline) -> Result<Value, CallRefusal> {
         check_ids(&[&call.network, &call.endpoint])?;
         let (endpoint, network) = self.known(call)?;
         self.flush_pending_first(deadline);
@@ -244,14 +250,14 @@ impl Driver {
         if let (Some(container), Some(requester)) = (&reported, &endpoint.requester)
             && container.id != *requester
         {
-            return Err(Refusal::new(
+            return Err(CallRefusal::new(
                 "overlayd: this container was given the address of another one that was starting at the same time; try again",
             ));
         }
         let (splits, expects_more) = {
             let mut state = self.state.lock();
             if let Some(name) = &cluster {
-                let siblings: Vec<&Endpoint> =
+                let siblings: Vec<&EndpointRecord> =
                     state.siblings(&call.endpoint, &call.sandbox_key).map(|(_, one)| one).collect();
                 refuse_twice(&state, &siblings, name)?;
             }
@@ -300,10 +306,10 @@ impl Driver {
         self.ensure_dns_server(&book);
         self.sandboxes.sync(&self.state);
         self.request_name_lookup();
-        serde_json::to_value(answer).map_err(Refusal::unreadable)
+        serde_json::to_value(answer).map_err(CallRefusal::unreadable)
     }
 
-    pub(super) fn leave(&self, call: &EndpointCall) -> Result<Value, Refusal> {
+    pub(super) fn leave(&self, call: &EndpointCall) -> Result<Value, CallRefusal> {
         check_ids(&[&call.network, &call.endpoint])?;
         // dockerd takes the interface out of the container after this; the link goes with the endpoint.
         self.state.lock().endpoints.change_anyway(&call.endpoint, |endpoint| {
@@ -316,7 +322,7 @@ impl Driver {
         Ok(json!({}))
     }
 
-    pub(super) fn delete_endpoint(&self, call: &EndpointCall) -> Result<Value, Refusal> {
+    pub(super) fn delete_endpoint(&self, call: &EndpointCall) -> Result<Value, CallRefusal> {
         check_ids(&[&call.network, &call.endpoint])?;
         self.forget_endpoint(&mut self.state.lock(), &call.endpoint);
         self.try_flush_pending();
@@ -324,24 +330,24 @@ impl Driver {
     }
 
     /// Marks an endpoint as deleted, and begins to wait for its container's return.
-    pub(super) fn forget_endpoint(&self, state: &mut State, id: &str) {
+    pub(super) fn forget_endpoint(&self, state: &mut PluginState, id: &str) {
         state.note_owner(id);
         state.endpoints.change_anyway(id, |endpoint| endpoint.deleted = true);
         self.barrier.watch(state.to_watch());
     }
 
-    pub(super) fn known(&self, call: &EndpointCall) -> Result<(Endpoint, Network), Refusal> {
+    pub(super) fn known(&self, call: &EndpointCall) -> Result<(EndpointRecord, NetworkRecord), CallRefusal> {
         let state = self.state.lock();
         let endpoint = state.endpoints.get(&call.endpoint).filter(|endpoint| !endpoint.deleted);
         match (endpoint, state.network(&call.network)) {
             (Some(endpoint), Some(network)) => Ok((endpoint.clone(), network.clone())),
-            _ => Err(Refusal::new("overlayd: this endpoint is not known; start the container again")),
+            _ => Err(CallRefusal::new("overlayd: this endpoint is not known; start the container again")),
         }
     }
 }
 
 /// Prepares an endpoint, replacing anything left by an earlier call for it.
-fn prepare(daemon: &mut Daemon, request: &EndpointRequest) -> Result<EndpointLease, ControlError> {
+fn prepare(daemon: &mut DaemonSession, request: &EndpointRequest) -> Result<EndpointLease, ControlError> {
     match daemon.prepare(request.clone(), None) {
         Err(ControlError::Api(conflict)) if conflict.code == Code::Conflict.name() => {
             let was_left_over = daemon.remove(&request.name)?;
@@ -356,19 +362,19 @@ fn prepare(daemon: &mut Daemon, request: &EndpointRequest) -> Result<EndpointLea
 
 /// Refuses a second link into the same cluster network. It would need the same routes, which dockerd rejects with an
 /// error of its own.
-fn refuse_twice(state: &State, siblings: &[&Endpoint], name: &str) -> Result<(), Refusal> {
+fn refuse_twice(state: &PluginState, siblings: &[&EndpointRecord], name: &str) -> Result<(), CallRefusal> {
     let is_same =
-        |one: &&Endpoint| state.network(&one.network).is_some_and(|network| network.cluster.name() == Some(name));
+        |one: &&EndpointRecord| state.network(&one.network).is_some_and(|network| network.cluster.name() == Some(name));
     match siblings.iter().copied().find(|one| is_same(one)) {
         None => Ok(()),
-        Some(one) => Err(Refusal::new(format!(
+        Some(one) => Err(CallRefusal::new(format!(
             "overlayd: the container is in network {name} of the cluster already, by Docker network {}",
             one.network.chars().take(12).collect::<String>()
         ))),
     }
 }
 
-fn join_answer(lease: &EndpointLease, gateways: &[IpAddr], overlay: &[Prefix]) -> JoinAnswer {
+fn join_answer(lease: &EndpointLease, gateways: &[IpAddr], overlay: &[Prefix]) -> JoinResponse {
     let text = |v6: bool| {
         let gateway = gateways.iter().find(|gateway| gateway.is_ipv6() == v6);
         gateway.map(ToString::to_string).unwrap_or_default()
@@ -388,7 +394,7 @@ fn join_answer(lease: &EndpointLease, gateways: &[IpAddr], overlay: &[Prefix]) -
         let gateway = gateways.iter().find(|gateway| gateway.is_ipv4() == prefix.is_ipv4())?;
         Some(StaticRoute { destination: prefix.to_string(), route_type: 0, next_hop: gateway.to_string() })
     });
-    JoinAnswer {
+    JoinResponse {
         interface_name: InterfaceName { src_name: lease.peer_interface.clone(), dst_prefix: INTERFACE },
         gateway: text(false),
         gateway_v6: text(true),
@@ -398,16 +404,18 @@ fn join_answer(lease: &EndpointLease, gateways: &[IpAddr], overlay: &[Prefix]) -
 }
 
 /// The pool of a network's data, and the gateway in it.
-fn pool_of(state: &State, data: &PoolData) -> Result<(String, IpAddr), Refusal> {
+fn pool_of(state: &PluginState, data: &PoolData) -> Result<(String, IpAddr), CallRefusal> {
     if data.address_space != SPACE {
-        return Err(Refusal::new(format!(
+        return Err(CallRefusal::new(format!(
             "overlayd: {} is not an address pool of the overlay; add --ipam-driver overlayd",
             data.pool.chars().take(64).collect::<String>()
         )));
     }
     let gateway = address(&data.gateway)?;
     let known = gateway.and_then(|gateway| Some((state.pool_of(gateway)?.clone(), gateway)));
-    known.ok_or_else(|| Refusal::new("overlayd: the gateway was not assigned by this plugin; create the network again"))
+    known.ok_or_else(|| {
+        CallRefusal::new("overlayd: the gateway was not assigned by this plugin; create the network again")
+    })
 }
 
 #[cfg(test)]
@@ -459,9 +467,9 @@ mod tests {
         let network = read(json!({ INTERNAL: true, GENERIC: { MTU: "1300", "com.docker.x": "y" } })).unwrap();
         assert_eq!((network.internal, network.mtu), (true, Some(1300)));
         assert!(read(json!({ GENERIC: null })).is_ok());
-        assert_eq!(network.cluster, Cluster::OfItsName);
+        assert_eq!(network.cluster, ClusterMapping::OfItsName);
         assert_eq!(read(json!({ GENERIC: { "network": "web" } })).unwrap().cluster.name(), Some("web"));
-        assert_eq!(read(json!({ GENERIC: { "network": "default" } })).unwrap().cluster, Cluster::Default);
+        assert_eq!(read(json!({ GENERIC: { "network": "default" } })).unwrap().cluster, ClusterMapping::Default);
         for bad in
             [json!({ "colour": "red" }), json!({ "network": "a/b" }), json!({ MTU: "12" }), json!({ MTU: "many" })]
         {

@@ -6,20 +6,20 @@ use overlay_control::api::{PortProtocol, PublishRequest};
 use overlay_control::{Code, ControlError};
 use serde_json::{Value, json};
 
-use super::driver::{Deadline, Driver, OWNER};
+use super::driver::{CallDeadline, DockerDriver, OWNER};
 use super::message::{EndpointCall, PortBinding};
 use super::network::{check_ids, ports};
-use super::refusal::Refusal;
-use super::state::Endpoint;
-use crate::daemon::Daemon;
+use super::refusal::CallRefusal;
+use super::state::EndpointRecord;
+use crate::daemon::DaemonSession;
 
 /// The owner of an endpoint's ports.
 pub(super) fn owner(endpoint: &str) -> String {
     format!("{OWNER}{endpoint}")
 }
 
-impl Driver {
-    pub(super) fn publish(&self, call: &EndpointCall, deadline: &Deadline) -> Result<Value, Refusal> {
+impl DockerDriver {
+    pub(super) fn publish(&self, call: &EndpointCall, deadline: &CallDeadline) -> Result<Value, CallRefusal> {
         check_ids(&[&call.network, &call.endpoint])?;
         let (mut endpoint, network) = self.known(call)?;
         if let Some(ports) = ports(&call.options)? {
@@ -43,7 +43,7 @@ impl Driver {
         Ok(json!({}))
     }
 
-    pub(super) fn unpublish(&self, call: &EndpointCall) -> Result<Value, Refusal> {
+    pub(super) fn unpublish(&self, call: &EndpointCall) -> Result<Value, CallRefusal> {
         check_ids(&[&call.network, &call.endpoint])?;
         self.state
             .lock()
@@ -67,7 +67,7 @@ struct PortRequest {
 }
 
 impl PortRequest {
-    fn read(binding: &PortBinding) -> Result<Self, Refusal> {
+    fn read(binding: &PortBinding) -> Result<Self, CallRefusal> {
         Ok(Self {
             host_ip: host_ip(&binding.host_ip)?,
             protocol: protocol(binding.proto)?,
@@ -99,7 +99,7 @@ impl PortRequest {
 
 /// Publishes an endpoint's ports on each of its addresses that matches the host address. They go in one request, except
 /// those that choose from a range.
-fn publish(daemon: &mut Daemon, owner: &str, endpoint: &Endpoint) -> Result<(), Refusal> {
+fn publish(daemon: &mut DaemonSession, owner: &str, endpoint: &EndpointRecord) -> Result<(), CallRefusal> {
     let mut requested = Vec::with_capacity(endpoint.ports.len());
     for binding in &endpoint.ports {
         let one = PortRequest::read(binding)?;
@@ -110,7 +110,7 @@ fn publish(daemon: &mut Daemon, owner: &str, endpoint: &Endpoint) -> Result<(), 
             );
             // Compose files often name both families, and a network that is joined next may have the other one.
             if !endpoint.accompanied && !one.host_ip.is_some_and(|ip| ip.is_unspecified()) {
-                return Err(Refusal::new(text));
+                return Err(CallRefusal::new(text));
             }
             eprintln!("{text}");
         }
@@ -134,7 +134,12 @@ fn publish(daemon: &mut Daemon, owner: &str, endpoint: &Endpoint) -> Result<(), 
 }
 
 /// Publishes on the first free port of a range, and returns that port.
-fn first_free(daemon: &mut Daemon, requested: &PortRequest, owner: &str, address: IpAddr) -> Result<u16, Refusal> {
+fn first_free(
+    daemon: &mut DaemonSession,
+    requested: &PortRequest,
+    owner: &str,
+    address: IpAddr,
+) -> Result<u16, CallRefusal> {
     let mut number = requested.first;
     loop {
         match daemon.publish(vec![requested.request(owner, address, number)]) {
@@ -147,17 +152,17 @@ fn first_free(daemon: &mut Daemon, requested: &PortRequest, owner: &str, address
     }
 }
 
-fn protocol(number: u8) -> Result<PortProtocol, Refusal> {
+fn protocol(number: u8) -> Result<PortProtocol, CallRefusal> {
     let all = [PortProtocol::Tcp, PortProtocol::Udp];
     let found = all.into_iter().find(|protocol| protocol.number() == number);
-    found.ok_or_else(|| Refusal::new("overlayd: only tcp and udp ports can be published"))
+    found.ok_or_else(|| CallRefusal::new("overlayd: only tcp and udp ports can be published"))
 }
 
 /// Parses the host address. An empty one means all addresses of both families; `0.0.0.0` and `::` each mean one family.
-fn host_ip(text: &str) -> Result<Option<IpAddr>, Refusal> {
+fn host_ip(text: &str) -> Result<Option<IpAddr>, CallRefusal> {
     match text {
         "" => Ok(None),
-        _ => text.parse().map(Some).map_err(|_| Refusal::unreadable(format_args!("{text:?} is not an address"))),
+        _ => text.parse().map(Some).map_err(|_| CallRefusal::unreadable(format_args!("{text:?} is not an address"))),
     }
 }
 
@@ -189,8 +194,8 @@ mod tests {
         // One with a choice.
         ports.push(binding(9000, 9002));
         let endpoint = json!({ "network": "n", "addresses": ["10.42.1.9", "fd42::9"], "since": 0, "ports": ports });
-        let endpoint: Endpoint = serde_json::from_value(endpoint).unwrap();
-        publish(&mut Daemon::connect(&socket).unwrap(), "docker/e", &endpoint).unwrap();
+        let endpoint: EndpointRecord = serde_json::from_value(endpoint).unwrap();
+        publish(&mut DaemonSession::connect(&socket).unwrap(), "docker/e", &endpoint).unwrap();
         let count = |request: Request| match request {
             Request::Nat(NatRequest::PublishAll(all)) => all.len(),
             _ => 1,

@@ -8,19 +8,19 @@
 use overlay_wire::Prefix;
 
 use super::dockerd::DockerContainer;
-use super::state::{Cluster, Endpoint, Network, State};
+use super::state::{ClusterMapping, EndpointRecord, NetworkRecord, PluginState};
 use crate::primary::LinkRank;
 
 /// The maximum number of times routes are halved. A block is an eighth of a host's prefix, and routes to blocks must
 /// remain the longest.
 const MAX_SPLITS: u8 = 2;
 
-impl Network {
+impl NetworkRecord {
     fn rank(&self, priority: i64) -> LinkRank {
         LinkRank {
             priority,
             internal: self.internal,
-            default: self.cluster == Cluster::Default,
+            default: self.cluster == ClusterMapping::Default,
             families: [true, false]
                 .into_iter()
                 .filter(|ipv4| self.gateways.iter().any(|(pool, _)| pool.is_ipv4() == *ipv4))
@@ -36,18 +36,18 @@ impl Network {
 
     /// Its rank for the routes to other hosts. Without those routes, a link into `default` could not reach other hosts.
     fn place_for_routes(&self, priority: i64) -> impl Ord + use<> {
-        (self.cluster != Cluster::Default, self.sort_key(priority))
+        (self.cluster != ClusterMapping::Default, self.sort_key(priority))
     }
 }
 
-impl State {
+impl PluginState {
     /// The other endpoints in a sandbox.
     pub(super) fn siblings<'a>(
         &'a self,
         id: &'a str,
         sandbox: &'a str,
-    ) -> impl Iterator<Item = (&'a String, &'a Endpoint)> {
-        let is_beside = move |one: &Endpoint| !sandbox.is_empty() && one.sandbox.as_deref() == Some(sandbox);
+    ) -> impl Iterator<Item = (&'a String, &'a EndpointRecord)> {
+        let is_beside = move |one: &EndpointRecord| !sandbox.is_empty() && one.sandbox.as_deref() == Some(sandbox);
         self.endpoints.iter().filter(move |(other, one)| *other != id && !one.deleted && is_beside(one))
     }
 
@@ -76,8 +76,9 @@ impl State {
         };
         let own = place_of(network)?;
         let is_better = |network: &str| place_of(network).is_some_and(|other| other < own);
-        let is_planned =
-            |id: &str, known: &Network| container.is_some_and(|container| container.priority_in(id, known).is_some());
+        let is_planned = |id: &str, known: &NetworkRecord| {
+            container.is_some_and(|container| container.priority_in(id, known).is_some())
+        };
         let planned = self.networks.iter().filter(|(id, one)| *id != network && !one.deleted && is_planned(id, one));
         let (better, lesser): (Vec<_>, Vec<_>) = planned.partition(|(id, _)| is_better(id));
         let routed = self.siblings(id, sandbox).filter(|(_, one)| one.leads);
@@ -155,10 +156,10 @@ mod tests {
     /// Joins these networks in this order, for a container of which dockerd tells so much. The splits by name, and the primary.
     fn joined(order: &[&str], reported: Option<&DockerContainer>) -> (Vec<Option<u8>>, String) {
         let directory = tempfile::tempdir().unwrap();
-        let mut state = State::open(directory.path()).unwrap();
+        let mut state = PluginState::open(directory.path()).unwrap();
         for name in order {
-            let cluster = Cluster::of(Some(if *name == "plain" { "default" } else { name }));
-            let network = Network { name: Some((*name).to_owned()), cluster, ..Network::default() };
+            let cluster = ClusterMapping::of(Some(if *name == "plain" { "default" } else { name }));
+            let network = NetworkRecord { name: Some((*name).to_owned()), cluster, ..NetworkRecord::default() };
             state.networks.put(&format!("id{name}"), network).unwrap();
         }
         for name in order {
@@ -202,14 +203,18 @@ mod tests {
     #[test]
     fn link_that_an_earlier_release_chose_leads_until_it_leaves_or_a_better_one_is_connected() {
         let directory = tempfile::tempdir().unwrap();
-        let mut state = State::open(directory.path()).unwrap();
-        let primary =
-            |state: &State| ["a", "b", "c", "d"].into_iter().filter(|id| state.is_primary(id)).collect::<String>();
+        let mut state = PluginState::open(directory.path()).unwrap();
+        let primary = |state: &PluginState| {
+            ["a", "b", "c", "d"].into_iter().filter(|id| state.is_primary(id)).collect::<String>()
+        };
         for (name, ranked, preferred) in [("c", false, "c"), ("b", false, "c"), ("d", true, "c"), ("a", true, "a")] {
-            state.networks.put(name, Network { name: Some(name.to_owned()), ..Network::default() }).unwrap();
+            state
+                .networks
+                .put(name, NetworkRecord { name: Some(name.to_owned()), ..NetworkRecord::default() })
+                .unwrap();
             let stored =
                 json!({ "network": name, "addresses": [], "since": 0, "sandbox": "box", "leads": name != "b" });
-            let mut endpoint: Endpoint = serde_json::from_value(stored).unwrap();
+            let mut endpoint: EndpointRecord = serde_json::from_value(stored).unwrap();
             endpoint.ranked |= ranked;
             state.endpoints.put(name, endpoint).unwrap();
             assert_eq!(primary(&state), preferred, "with {name}");

@@ -15,14 +15,14 @@ use overlay_wire::Prefix;
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 
 use super::dockerd::BACKGROUND_TIMEOUT;
-use super::driver::{Deadline, Driver, OWNER, endpoint_name};
+use super::driver::{CallDeadline, DockerDriver, OWNER, endpoint_name};
 use super::firewall;
-use super::inventory_entry::Stale;
+use super::inventory_entry::StalePart;
 use super::ipam::owner;
 use super::ports;
-use super::refusal::Refusal;
-use super::state::{Given, Network, Pool, State, now_unix};
-use crate::daemon::Daemon;
+use super::refusal::CallRefusal;
+use super::state::{AllocatedAddress, NetworkRecord, PluginState, PoolRecord, now_unix};
+use crate::daemon::DaemonSession;
 
 /// The interval between retries of pending work.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -39,7 +39,7 @@ const UNUSED_POOL_TIMEOUT_S: u64 = 120;
 /// How long the networks of an absent engine wait for its return, in seconds.
 const DORMANT_TIMEOUT_S: u64 = 30 * 24 * 3600;
 
-impl Driver {
+impl DockerDriver {
     /// Keeps sending pending updates to the daemon and comparing state. Runs forever.
     pub(super) fn run_reconciler(&self) {
         let (mut tick, mut asked, mut is_due) = (0, false, false);
@@ -73,21 +73,21 @@ impl Driver {
 
     /// One attempt at everything pending.
     pub(super) fn try_flush_pending(&self) {
-        if let Err(error) = self.flush_pending(&Deadline::for_attempt()) {
+        if let Err(error) = self.flush_pending(&CallDeadline::for_attempt()) {
             eprintln!("the daemon will be notified later: {error}");
         }
     }
 
     /// Sends pending updates to the daemon before any new request, because a restarted container needs its previous
     /// address and ports.
-    pub(super) fn flush_pending_first(&self, deadline: &Deadline) {
+    pub(super) fn flush_pending_first(&self, deadline: &CallDeadline) {
         let is_pending = self.state.lock().is_pending();
         if is_pending && let Err(error) = self.flush_pending(&deadline.half()) {
             eprintln!("the daemon will be notified later: {error}");
         }
     }
 
-    pub(super) fn flush_pending(&self, deadline: &Deadline) -> Result<(), Refusal> {
+    pub(super) fn flush_pending(&self, deadline: &CallDeadline) -> Result<(), CallRefusal> {
         let Some(_guard) = self.lock_pending(deadline) else { return Ok(()) };
         let (unpublishing, deleted, pools, networks): (Vec<String>, Vec<String>, Vec<String>, Vec<String>) = {
             let state = self.state.lock();
@@ -120,13 +120,13 @@ impl Driver {
     }
 
     /// Releases the addresses in one pool that dockerd has released.
-    pub(super) fn flush_pool(&self, pool: &str, deadline: &Deadline) -> Result<(), Refusal> {
+    pub(super) fn flush_pool(&self, pool: &str, deadline: &CallDeadline) -> Result<(), CallRefusal> {
         let Some(_guard) = self.lock_pending(deadline) else { return Ok(()) };
         let mut daemon = self.daemon(deadline)?;
         self.release_of_pool(&mut daemon, pool)
     }
 
-    fn release_of_pool(&self, daemon: &mut Daemon, pool: &str) -> Result<(), Refusal> {
+    fn release_of_pool(&self, daemon: &mut DaemonSession, pool: &str) -> Result<(), CallRefusal> {
         let known = self.state.lock().pools.get(pool).cloned();
         for address in known.iter().flat_map(|known| &known.releasing).copied() {
             let container = known.as_ref().and_then(|known| known.users.get(&address));
@@ -144,12 +144,12 @@ impl Driver {
     }
 
     /// Makes daemon and plugin agree.
-    fn compare_with_daemon(&self) -> Result<(), Refusal> {
+    fn compare_with_daemon(&self) -> Result<(), CallRefusal> {
         if self.state.lock().is_pending() {
             // A comparison now would report work that is still in progress.
             return Ok(());
         }
-        let mut daemon = match self.daemon(&Deadline::for_attempt()) {
+        let mut daemon = match self.daemon(&CallDeadline::for_attempt()) {
             Err(ControlError::NotRunning { .. }) => return Ok(()),
             other => other?,
         };
@@ -186,7 +186,11 @@ impl Driver {
     }
 
     /// Reserves again the addresses that dockerd uses but the daemon has lost, so that no one else gets them.
-    fn restore_reservations(&self, daemon: &mut Daemon, is_held: impl Fn(&str, IpAddr) -> bool) -> Result<(), Refusal> {
+    fn restore_reservations(
+        &self,
+        daemon: &mut DaemonSession,
+        is_held: impl Fn(&str, IpAddr) -> bool,
+    ) -> Result<(), CallRefusal> {
         let missing: Vec<(String, AddressHold)> = {
             let state = self.state.lock();
             let all = state.pools.iter().flat_map(|(id, pool)| pool.addresses.iter().map(move |one| (id, pool, one)));
@@ -210,16 +214,16 @@ impl Driver {
 
     /// Releases pools that never got a network and addresses that never got a container, because the next call was
     /// lost.
-    fn release_unused(&self) -> Result<(), Refusal> {
+    fn release_unused(&self) -> Result<(), CallRefusal> {
         let mut state = self.state.lock();
-        let is_forgotten = |pool: &Pool| {
+        let is_forgotten = |pool: &PoolRecord| {
             pool.network.is_none() && !pool.released && now_unix().saturating_sub(pool.since) >= UNUSED_POOL_TIMEOUT_S
         };
         let forgotten: Vec<String> =
             state.pools.iter().filter(|(_, pool)| is_forgotten(pool)).map(|(id, _)| id.clone()).collect();
         for id in forgotten {
             eprintln!("pool {id} was asked for and never used; released");
-            state.pools.change(&id, Pool::release_all)?;
+            state.pools.change(&id, PoolRecord::release_all)?;
         }
         state.release_addresses_without_endpoint(is_old);
         Ok(())
@@ -242,7 +246,7 @@ impl Driver {
         let networks: Vec<String> = {
             let state = self.state.lock();
             // dockerd lists a network only some time after the plugin has created it.
-            let is_new = |network: &Network| {
+            let is_new = |network: &NetworkRecord| {
                 network.name.is_none() && network.created.is_some_and(|at| at.elapsed().as_secs() < GRACE_PERIOD_S)
             };
             state
@@ -291,14 +295,14 @@ impl Driver {
         }
         if dormant() != dormant_before {
             // Containers name their networks, so they may have been enrolled in another engine's.
-            self.request_inventory_refresh(Stale::All);
+            self.request_inventory_refresh(StalePart::All);
         }
         self.request_name_lookup();
         true
     }
 
     /// Forgets the networks of an absent engine whose subnet the present one asks for.
-    pub(super) fn forget_dormant_in(&self, subnet: Prefix, deadline: &Deadline) -> Result<(), Refusal> {
+    pub(super) fn forget_dormant_in(&self, subnet: Prefix, deadline: &CallDeadline) -> Result<(), CallRefusal> {
         let overlapping: Vec<String> = {
             let state = self.state.lock();
             let pools = state.pools.iter().filter(|(_, pool)| pool.named && pool.prefix.overlaps(&subnet));
@@ -313,7 +317,7 @@ impl Driver {
     }
 }
 
-impl State {
+impl PluginState {
     /// Notes the engine that has a network.
     fn note_engine(&mut self, id: &str, engine: Option<&str>) {
         if self.network(id).is_some_and(|known| known.engine.as_deref() != engine || known.dormant_since.is_some()) {
@@ -338,8 +342,8 @@ impl State {
     }
 }
 
-impl State {
-    fn release_addresses_without_endpoint(&mut self, is_overdue: impl Fn(&Given) -> bool) {
+impl PluginState {
+    fn release_addresses_without_endpoint(&mut self, is_overdue: impl Fn(&AllocatedAddress) -> bool) {
         let all = self.pools.iter().flat_map(|(id, pool)| pool.addresses.iter().map(move |one| (id, pool, one)));
         let unused: Vec<(String, IpAddr)> = all
             .filter(|(_, pool, (address, allocated))| {
@@ -360,7 +364,7 @@ impl State {
     }
 }
 
-fn is_old(allocated: &Given) -> bool {
+fn is_old(allocated: &AllocatedAddress) -> bool {
     now_unix().saturating_sub(allocated.since) >= GRACE_PERIOD_S
 }
 
@@ -390,14 +394,15 @@ mod tests {
                 write!(stream, "HTTP/1.0 {status}\r\n\r\n{{\"Id\":\"present\"}}").unwrap();
             }
         });
-        let driver = Driver::open(directory.path(), &directory.path().join("nobody"), Dockerd::at(&socket)).unwrap();
-        let of = |engine: &str| Network { engine: Some(engine.to_owned()), ..Network::default() };
+        let driver =
+            DockerDriver::open(directory.path(), &directory.path().join("nobody"), Dockerd::at(&socket)).unwrap();
+        let of = |engine: &str| NetworkRecord { engine: Some(engine.to_owned()), ..NetworkRecord::default() };
         let networks = [
-            ("new", Network { created: Some(Instant::now()), ..Network::default() }, true),
-            ("unseen", Network::default(), false),
+            ("new", NetworkRecord { created: Some(Instant::now()), ..NetworkRecord::default() }, true),
+            ("unseen", NetworkRecord::default(), false),
             ("removed", of("present"), false),
             ("unmounted", of("absent"), true),
-            ("erased", Network { dormant_since: Some(1), ..of("absent") }, false),
+            ("erased", NetworkRecord { dormant_since: Some(1), ..of("absent") }, false),
         ];
         for (id, network, _) in &networks {
             driver.state.lock().networks.put(id, network.clone()).unwrap();
@@ -412,7 +417,7 @@ mod tests {
     fn new_dockerd_finds_the_addresses_free_that_the_former_one_did_not_release() {
         let directory = tempfile::tempdir().unwrap();
         let nobody = directory.path().join("nobody");
-        let driver = Driver::open(directory.path(), &nobody, Dockerd::at(&nobody)).unwrap();
+        let driver = DockerDriver::open(directory.path(), &nobody, Dockerd::at(&nobody)).unwrap();
         let (gateway, running, left, dropped) = ("10.42.1.1", "10.42.1.2", "10.42.1.3", "10.42.1.4");
         {
             let mut state = driver.state.lock();
@@ -441,10 +446,11 @@ mod tests {
     fn daemon_hears_of_the_former_container_before_the_next_is_joined() {
         let directory = tempfile::tempdir().unwrap();
         let socket = directory.path().join("control");
-        let driver = Driver::open(directory.path(), &socket, Dockerd::at(&directory.path().join("nobody"))).unwrap();
+        let driver =
+            DockerDriver::open(directory.path(), &socket, Dockerd::at(&directory.path().join("nobody"))).unwrap();
         {
             let mut state = driver.state.lock();
-            state.networks.put("net", Network::default()).unwrap();
+            state.networks.put("net", NetworkRecord::default()).unwrap();
             for (id, deleted) in [("former", true), ("next", false)] {
                 let endpoint = json!({ "network": "net", "addresses": ["10.42.1.9"], "since": 0, "deleted": deleted });
                 state.endpoints.put(id, serde_json::from_value(endpoint).unwrap()).unwrap();
@@ -456,7 +462,7 @@ mod tests {
         };
         let asked = fake_daemon::daemon(&socket, removed);
         let call = EndpointCall { network: "net".into(), endpoint: "next".into(), ..EndpointCall::default() };
-        assert!(driver.join(&call, &Deadline::for_attempt()).is_err(), "the daemon refuses all else");
+        assert!(driver.join(&call, &CallDeadline::for_attempt()).is_err(), "the daemon refuses all else");
         assert_eq!(asked.try_iter().next(), Some(Request::EndpointRemove { name: endpoint_name("former") }));
         assert!(driver.state.lock().endpoints.get("former").is_none());
     }

@@ -7,13 +7,13 @@ use overlay_control::{ApiError, ControlError};
 /// A refused call. dockerd shows the text after `remote:`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]
-pub(super) struct Refusal {
+pub(super) struct CallRefusal {
     text: String,
     /// Whether the request itself could not be read.
     pub(super) unreadable: bool,
 }
 
-impl Refusal {
+impl CallRefusal {
     pub(super) fn new(text: impl Into<String>) -> Self {
         Self { text: text.into(), unreadable: false }
     }
@@ -23,19 +23,19 @@ impl Refusal {
     }
 }
 
-impl From<&ApiError> for Refusal {
+impl From<&ApiError> for CallRefusal {
     fn from(error: &ApiError) -> Self {
         Self::new(format!("overlayd: {}: {}; {} ({})", error.what, error.why, error.next, error.code))
     }
 }
 
-impl From<ControlError> for Refusal {
+impl From<ControlError> for CallRefusal {
     fn from(error: ControlError) -> Self {
         Self::from(&error.to_api())
     }
 }
 
-impl From<io::Error> for Refusal {
+impl From<io::Error> for CallRefusal {
     fn from(error: io::Error) -> Self {
         Self::new(format!("overlayd: the state of the Docker plugin cannot be written: {error}; check its disk"))
     }

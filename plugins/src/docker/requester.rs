@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use super::barrier::Phase;
-use super::dockerd::{BACKGROUND_TIMEOUT, Probe, bad, read};
-use super::driver::Driver;
+use super::barrier::DockerdPhase;
+use super::dockerd::{BACKGROUND_TIMEOUT, LockProbe, bad, read};
+use super::driver::DockerDriver;
 use super::inventory_entry::identity_of;
 use super::message::AddressRequest;
-use super::state::{State, User};
+use super::state::{OwningContainer, PluginState};
 use super::store::is_id;
 
 /// The option in which Docker 29 passes the container's name.
@@ -29,15 +29,17 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// The most containers asked about for one request.
 const MAX_PROBES: usize = 256;
 
-impl Driver {
+impl DockerDriver {
     /// The container behind a request for an address in a network, if that can be told.
-    pub(super) fn requester(&self, network: &str, request: &AddressRequest) -> Option<User> {
+    pub(super) fn requester(&self, network: &str, request: &AddressRequest) -> Option<OwningContainer> {
         if let Some(owner) = self.state.lock().owner_awaiting_ipv6(network, &request.pool) {
             return Some(owner);
         }
         if let Some(name) = request.options.get(NAME_OPTION) {
             return match self.ask_unless_starting(|timeout| self.container(name, timeout)) {
-                Some(found) => found.ok()?.map(|found| User { container: found.id, identity: found.identity }),
+                Some(found) => {
+                    found.ok()?.map(|found| OwningContainer { container: found.id, identity: found.identity })
+                }
                 None => self.requester_from_inventory(network, Some(name)),
             };
         }
@@ -63,12 +65,12 @@ impl Driver {
             locked = self.locked(&held_back, silence, |_| false)?;
         }
         let container = only(locked)?;
-        Some(User { identity: candidates.remove(&container)?, container })
+        Some(OwningContainer { identity: candidates.remove(&container)?, container })
     }
 
     /// Asks dockerd; `None` if it is starting. One that sends events is at worst slow, and may be starting a container that is new.
     fn ask_unless_starting<T>(&self, ask: impl FnOnce(Duration) -> io::Result<T>) -> Option<io::Result<T>> {
-        if self.barrier.phase() == Phase::Running {
+        if self.barrier.phase() == DockerdPhase::Running {
             Some(ask(BACKGROUND_TIMEOUT))
         } else {
             self.ask_briefly(ask).map(Ok)
@@ -76,7 +78,7 @@ impl Driver {
     }
 
     /// The requester while dockerd is starting, when it starts only containers that are in the inventory.
-    fn requester_from_inventory(&self, network: &str, name: Option<&str>) -> Option<User> {
+    fn requester_from_inventory(&self, network: &str, name: Option<&str>) -> Option<OwningContainer> {
         let state = self.state.lock();
         let attached = state.attached(Some(network));
         let possible = state.inventory.iter().filter(|(id, entry)| match name {
@@ -91,7 +93,7 @@ impl Driver {
             }
         });
         let (id, entry) = only(possible.collect())?;
-        Some(User { container: id.clone(), identity: entry.identity.clone() })
+        Some(OwningContainer { container: id.clone(), identity: entry.identity.clone() })
     }
 
     /// The identities of the containers that are in a network or will join it when they start, by their ids.
@@ -124,7 +126,7 @@ impl Driver {
             return None;
         }
         let probe = |id: &&String| Some(((*id).clone(), self.dockerd.probe(id).ok()?));
-        let mut open: Vec<(String, Probe)> = containers.iter().map(probe).collect::<Option<_>>()?;
+        let mut open: Vec<(String, LockProbe)> = containers.iter().map(probe).collect::<Option<_>>()?;
         let began = Instant::now();
         loop {
             open.retain(|(id, probe)| !is_ruled_out(id) && !probe.is_answered_within(Duration::ZERO));
@@ -137,7 +139,7 @@ impl Driver {
     }
 }
 
-impl State {
+impl PluginState {
     /// The identities of the containers in the inventory that are or were in a network, by their ids.
     fn candidates(&self, network: &str) -> BTreeMap<String, String> {
         let known = self.inventory.iter();
@@ -147,7 +149,7 @@ impl State {
 
     /// The container that has just got its IPv4 address, if `pool` is the network's IPv6 pool. dockerd serves one container of a
     /// network at a time.
-    fn owner_awaiting_ipv6(&self, network: &str, pool: &str) -> Option<User> {
+    fn owner_awaiting_ipv6(&self, network: &str, pool: &str) -> Option<OwningContainer> {
         self.pools.get(pool).filter(|pool| !pool.prefix.is_ipv4())?;
         let pools =
             self.pools.iter().filter(|(_, pool)| pool.prefix.is_ipv4() && pool.network.as_deref() == Some(network));
@@ -179,8 +181,8 @@ mod tests {
     use std::os::unix::net::UnixListener;
 
     use super::super::dockerd::Dockerd;
-    use super::super::inventory_entry::Member;
-    use super::super::state::Network;
+    use super::super::inventory_entry::InventoryEntry;
+    use super::super::state::NetworkRecord;
     use super::*;
 
     #[test]
@@ -205,9 +207,10 @@ mod tests {
                 write!(stream, "HTTP/1.0 200 OK\r\n\r\n{body}").unwrap();
             }
         });
-        let driver = Driver::open(directory.path(), &directory.path().join("nobody"), Dockerd::at(&socket)).unwrap();
+        let driver =
+            DockerDriver::open(directory.path(), &directory.path().join("nobody"), Dockerd::at(&socket)).unwrap();
         driver.barrier.note_running();
-        driver.state.lock().networks.put("n1", Network::default()).unwrap();
+        driver.state.lock().networks.put("n1", NetworkRecord::default()).unwrap();
 
         let owner = driver.requester("n1", &AddressRequest::default());
         assert_eq!(owner.map(|owner| owner.container).as_deref(), Some("c1"));
@@ -217,10 +220,15 @@ mod tests {
     fn silent_dockerd_leaves_the_name_or_the_only_member_and_no_guess() {
         let directory = tempfile::tempdir().unwrap();
         let nobody = directory.path().join("nobody");
-        let driver = Driver::open(directory.path(), &nobody, Dockerd::at(&nobody)).unwrap();
+        let driver = DockerDriver::open(directory.path(), &nobody, Dockerd::at(&nobody)).unwrap();
         for (name, network) in [("web", "front"), ("api", "front"), ("db", "back")] {
             let networks = BTreeSet::from([network.to_owned()]);
-            let entry = Member { name: name.into(), identity: format!("docker/{name}"), networks, ..Member::default() };
+            let entry = InventoryEntry {
+                name: name.into(),
+                identity: format!("docker/{name}"),
+                networks,
+                ..InventoryEntry::default()
+            };
             driver.state.lock().inventory.put(name, entry).unwrap();
         }
         let identity = |network: &str, name: Option<&str>| {

@@ -15,12 +15,12 @@ use parking_lot::{Condvar, Mutex};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
-use super::dns::{self, ClientContainer, Listeners, Overlay, StoredListeners};
-use super::policy_routing::{Installed, LinkAddress};
-use super::state::State;
+use super::dns::{self, ClientContainer, DnsListeners, OverlayResolver, StoredListeners};
+use super::policy_routing::{InstalledRoutes, LinkAddress};
+use super::state::PluginState;
 use crate::attach::Namespace;
 use crate::dockerd_process;
-use crate::netlink::{Change, Kernel, MAIN_TABLE, Route};
+use crate::netlink::{MAIN_TABLE, NamespaceChange, NamespaceRoute, RtnetlinkClient};
 
 /// Before Docker 28, the namespace appears after the join. dockerd then needs tens of milliseconds more to start the container.
 const APPEARANCE_POLL: Duration = Duration::from_millis(3);
@@ -34,7 +34,7 @@ const LATE_METRIC: u32 = 2048;
 
 /// One overlay link of a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Link {
+struct SandboxLink {
     /// The id and the name of its Docker network.
     network: String,
     network_name: String,
@@ -48,24 +48,24 @@ struct Link {
 #[derive(Debug)]
 struct Sandbox {
     /// Its links, best first.
-    links: Vec<Link>,
+    links: Vec<SandboxLink>,
     since: Instant,
-    entered: io::Result<Entered>,
+    entered: io::Result<EnteredSandbox>,
 }
 
 #[derive(Debug)]
-struct Entered {
+struct EnteredSandbox {
     container: Arc<ClientContainer>,
-    routes: Installed,
+    routes: InstalledRoutes,
     /// Whether `routes` fits the links, and dockerd had set all of them up.
     is_routed: bool,
     _relay: JoinSet<()>,
-    _listeners: Listeners,
+    _listeners: DnsListeners,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Sandboxes {
-    pub(super) overlay: Arc<Overlay>,
+pub(super) struct SandboxTable {
+    pub(super) overlay: Arc<OverlayResolver>,
     /// The runtime of the relays, once the plugin serves.
     runtime: OnceLock<Handle>,
     /// The pool and the ranges of services.
@@ -76,15 +76,15 @@ pub(super) struct Sandboxes {
     changed: Condvar,
 }
 
-impl Sandboxes {
+impl SandboxTable {
     /// Enters the containers that run already.
-    pub(super) fn start(&self, runtime: Handle, state: &Mutex<State>, stored: StoredListeners) {
+    pub(super) fn start(&self, runtime: Handle, state: &Mutex<PluginState>, stored: StoredListeners) {
         self.runtime.get_or_init(|| runtime);
         self.sync_with(state, stored);
     }
 
     /// Follows the plugin's state, and repeats what has failed. Runs forever.
-    pub(super) fn run(&self, state: &Mutex<State>) {
+    pub(super) fn run(&self, state: &Mutex<PluginState>) {
         loop {
             let mut all = self.by_path.lock();
             let is_awaited = |sandbox: &Sandbox| {
@@ -104,12 +104,12 @@ impl Sandboxes {
     }
 
     /// Enters the containers that have joined, and leaves those that have ended.
-    pub(super) fn sync(&self, state: &Mutex<State>) {
+    pub(super) fn sync(&self, state: &Mutex<PluginState>) {
         self.sync_with(state, StoredListeners::new());
         self.changed.notify_one();
     }
 
-    fn sync_with(&self, state: &Mutex<State>, mut stored: StoredListeners) {
+    fn sync_with(&self, state: &Mutex<PluginState>, mut stored: StoredListeners) {
         let Some(runtime) = self.runtime.get() else { return };
         let mut all = self.by_path.lock();
         let desired = links_by_sandbox(&state.lock());
@@ -141,12 +141,18 @@ impl Sandboxes {
         }
     }
 
-    fn enter(&self, runtime: &Handle, path: &str, links: &[Link], stored: Option<Listeners>) -> io::Result<Entered> {
+    fn enter(
+        &self,
+        runtime: &Handle,
+        path: &str,
+        links: &[SandboxLink],
+        stored: Option<DnsListeners>,
+    ) -> io::Result<EnteredSandbox> {
         let namespace = Namespace::named(&dockerd_process::mounted_namespace(path).to_string_lossy());
         let entered = namespace.enter(|| {
             let _context = runtime.enter();
-            let listeners = stored.map_or_else(|| Listeners::open(path), Ok)?;
-            let kernel = Mutex::new(Kernel::open()?);
+            let listeners = stored.map_or_else(|| DnsListeners::open(path), Ok)?;
+            let kernel = Mutex::new(RtnetlinkClient::open()?);
             let container = Arc::new(ClientContainer {
                 namespace: namespace.clone(),
                 kernel,
@@ -156,9 +162,9 @@ impl Sandboxes {
             describe(&container, links);
             let relay = dns::start(&listeners, Arc::clone(&container), Arc::clone(&self.overlay))?;
             listeners.store();
-            Ok(Entered {
+            Ok(EnteredSandbox {
                 container,
-                routes: Installed::default(),
+                routes: InstalledRoutes::default(),
                 is_routed: false,
                 _relay: relay,
                 _listeners: listeners,
@@ -199,7 +205,7 @@ impl Sandboxes {
     /// The namespaces of the running containers that lack the route to a gateway of theirs.
     pub(super) fn without_routes(&self) -> Vec<String> {
         let is_cut_off = |sandbox: &Sandbox| {
-            let Ok(Entered { container, is_routed: true, .. }) = &sandbox.entered else { return false };
+            let Ok(EnteredSandbox { container, is_routed: true, .. }) = &sandbox.entered else { return false };
             let Ok(routes) = container.kernel.lock().routes(MAIN_TABLE) else { return false };
             let mut gateways = sandbox.links.iter().filter(|link| link.is_named).flat_map(|link| link.gateways.first());
             gateways.any(|(_, gateway)| {
@@ -214,7 +220,7 @@ impl Sandboxes {
     pub(super) fn route_blocks(&self, network: &str, blocks: Vec<Prefix>) {
         let all = self.by_path.lock();
         for sandbox in all.values() {
-            if let Ok(Entered { container, .. }) = &sandbox.entered
+            if let Ok(EnteredSandbox { container, .. }) = &sandbox.entered
                 && let Some(link) = sandbox.links.iter().find(|link| link.network == network)
                 && (sandbox.links.len() > 1 || !container.other_subnets().is_empty())
             {
@@ -233,7 +239,7 @@ impl Sandboxes {
     pub(super) fn remove_conflicting_routes(&self, path: &str, addresses: &[IpAddr], blocks: &[Prefix]) {
         let all = self.by_path.lock();
         let Some(Sandbox { entered: Ok(entered), links, .. }) = all.get(path) else { return };
-        let conflicts = |route: &Route| {
+        let conflicts = |route: &NamespaceRoute| {
             let is_ours =
                 links.iter().flat_map(|link| &link.gateways).any(|(_, gateway)| route.gateway == Some(*gateway));
             let is_outdated = blocks.contains(&route.to) || addresses.iter().any(|address| route.to.contains(*address));
@@ -243,7 +249,7 @@ impl Sandboxes {
         let kernel = entered.container.kernel.lock();
         for route in kernel.routes(MAIN_TABLE).unwrap_or_default().into_iter().filter(conflicts) {
             // If it stays, dockerd names it in its error.
-            let _ = kernel.apply(&Change::RemoveRoute(route));
+            let _ = kernel.apply(&NamespaceChange::RemoveRoute(route));
         }
     }
 }
@@ -251,7 +257,7 @@ impl Sandboxes {
 impl Sandbox {
     /// Gives the container [its rules](super::policy_routing), and its [routes to blocks](super::blocks), unless they are up to date.
     fn route(&mut self, ranges: &[Prefix], blocks: &BTreeMap<String, Vec<Prefix>>) {
-        let Ok(entered @ Entered { is_routed: false, .. }) = &mut self.entered else { return };
+        let Ok(entered @ EnteredSandbox { is_routed: false, .. }) = &mut self.entered else { return };
         let mut link_addresses = Vec::new();
         for link in &self.links {
             let link_address = |&address: &IpAddr| {
@@ -277,16 +283,16 @@ impl Sandbox {
     }
 }
 
-fn links_by_sandbox(state: &State) -> BTreeMap<String, Vec<Link>> {
+fn links_by_sandbox(state: &PluginState) -> BTreeMap<String, Vec<SandboxLink>> {
     let joined = state.endpoints.iter().filter(|(_, endpoint)| !endpoint.deleted);
     let mut joined: Vec<_> =
         joined.filter_map(|(_, endpoint)| Some((endpoint, state.network(&endpoint.network)?))).collect();
     joined.sort_by_cached_key(|(endpoint, network)| network.sort_key(endpoint.priority));
 
-    let mut links: BTreeMap<String, Vec<Link>> = BTreeMap::new();
+    let mut links: BTreeMap<String, Vec<SandboxLink>> = BTreeMap::new();
     for (endpoint, network) in joined {
         let Some(sandbox) = endpoint.sandbox.clone().filter(|path| !path.is_empty()) else { continue };
-        links.entry(sandbox).or_default().push(Link {
+        links.entry(sandbox).or_default().push(SandboxLink {
             network: endpoint.network.clone(),
             network_name: network.name.clone().unwrap_or_default(),
             addresses: endpoint.addresses.clone(),
@@ -298,7 +304,7 @@ fn links_by_sandbox(state: &State) -> BTreeMap<String, Vec<Link>> {
 }
 
 /// Applies a container's links.
-fn describe(container: &ClientContainer, links: &[Link]) {
+fn describe(container: &ClientContainer, links: &[SandboxLink]) {
     let mut option = Vec::new();
     for link in links {
         if let Some(&address) = link.addresses.first() {
@@ -321,25 +327,25 @@ fn describe(container: &ClientContainer, links: &[Link]) {
     }
 }
 
-fn route_link(container: &ClientContainer, link: &Link, blocks: &[Prefix]) {
+fn route_link(container: &ClientContainer, link: &SandboxLink, blocks: &[Prefix]) {
     if let Err(error) = add_routes(&container.kernel.lock(), link, blocks) {
         eprintln!("{:?} lacks routes to new containers of this host: {error}", link.addresses);
     }
 }
 
-fn add_routes(kernel: &Kernel, link: &Link, blocks: &[Prefix]) -> io::Result<()> {
+fn add_routes(kernel: &RtnetlinkClient, link: &SandboxLink, blocks: &[Prefix]) -> io::Result<()> {
     let routes = kernel.routes(MAIN_TABLE)?;
     for (_, gateway) in &link.gateways {
         let Some(to_gateway) = routes.iter().find(|route| route.to == Prefix::host(*gateway)) else { continue };
         let is_missing =
             |block: &&Prefix| block.is_ipv4() == gateway.is_ipv4() && routes.iter().all(|route| route.to != **block);
         for block in blocks.iter().filter(is_missing) {
-            let route = Route {
+            let route = NamespaceRoute {
                 gateway: Some(*gateway),
                 metric: LATE_METRIC,
-                ..Route::direct(*block, to_gateway.interface.clone())
+                ..NamespaceRoute::direct(*block, to_gateway.interface.clone())
             };
-            kernel.apply(&Change::ReplaceRoute(route))?;
+            kernel.apply(&NamespaceChange::ReplaceRoute(route))?;
         }
     }
     Ok(())

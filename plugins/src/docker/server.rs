@@ -20,9 +20,9 @@ use serde_json::{Value, json};
 use tokio::net::UnixListener;
 use tokio::sync::Semaphore;
 
-use super::driver::{BOOT_WAIT, Driver};
+use super::driver::{BOOT_WAIT, DockerDriver};
 use super::firewall;
-use super::refusal::Refusal;
+use super::refusal::CallRefusal;
 use crate::daemon::timeouts::LONGEST_WAIT;
 
 /// The media type of dockerd's plugin protocol.
@@ -42,7 +42,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 ///
 /// # Errors
 /// When the socket cannot be used.
-pub(super) async fn run(listener: StdListener, driver: Arc<Driver>) -> io::Result<Infallible> {
+pub(super) async fn run(listener: StdListener, driver: Arc<DockerDriver>) -> io::Result<Infallible> {
     listener.set_nonblocking(true)?;
     let listener = UnixListener::from_std(listener)?;
     let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
@@ -68,10 +68,12 @@ pub(super) async fn run(listener: StdListener, driver: Arc<Driver>) -> io::Resul
     }
 }
 
-async fn answer(request: Request<Incoming>, driver: Arc<Driver>) -> Result<Response<Full<Bytes>>, Infallible> {
+async fn answer(request: Request<Incoming>, driver: Arc<DockerDriver>) -> Result<Response<Full<Bytes>>, Infallible> {
     let answered = tokio::time::timeout(ANSWER_TIMEOUT, take(request, driver)).await;
     let result = answered.unwrap_or_else(|_| {
-        Err(Refusal::new("overlayd: no answer in time; the daemon or the disk hangs: see `systemctl status overlayd`"))
+        Err(CallRefusal::new(
+            "overlayd: no answer in time; the daemon or the disk hangs: see `systemctl status overlayd`",
+        ))
     });
     let (status, value) = match result {
         Ok(value) => (StatusCode::OK, value),
@@ -87,14 +89,14 @@ async fn answer(request: Request<Incoming>, driver: Arc<Driver>) -> Result<Respo
     Ok(response)
 }
 
-async fn take(request: Request<Incoming>, driver: Arc<Driver>) -> Result<Value, Refusal> {
+async fn take(request: Request<Incoming>, driver: Arc<DockerDriver>) -> Result<Value, CallRefusal> {
     if request.method() != Method::POST {
-        return Err(Refusal::unreadable("calls are POST requests"));
+        return Err(CallRefusal::unreadable("calls are POST requests"));
     }
     let path = request.uri().path().to_owned();
     let arriving = Limited::new(request.into_body(), MAX_CALL_BYTES).collect();
-    let body = tokio::time::timeout(READ_TIMEOUT, arriving).await.map_err(Refusal::unreadable)?;
-    let body = body.map_err(Refusal::unreadable)?.to_bytes();
+    let body = tokio::time::timeout(READ_TIMEOUT, arriving).await.map_err(CallRefusal::unreadable)?;
+    let body = body.map_err(CallRefusal::unreadable)?.to_bytes();
     let work = tokio::task::spawn_blocking(move || {
         let result = driver.answer(&path, &body);
         match &result {
@@ -105,5 +107,5 @@ async fn take(request: Request<Incoming>, driver: Arc<Driver>) -> Result<Value, 
         }
         result
     });
-    work.await.map_err(|error| Refusal::new(format!("overlayd: the plugin failed: {error}")))?
+    work.await.map_err(|error| CallRefusal::new(format!("overlayd: the plugin failed: {error}")))?
 }

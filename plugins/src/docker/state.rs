@@ -11,9 +11,9 @@ use overlay_wire::gossip::Labels;
 use serde::{Deserialize, Serialize};
 
 use super::dockerd::{DockerContainer, ImageLabels};
-use super::inventory_entry::Member;
+use super::inventory_entry::InventoryEntry;
 use super::message::PortBinding;
-use super::store::Store;
+use super::store::ObjectStore;
 use crate::service_labels;
 
 /// Seconds since 1970.
@@ -23,7 +23,7 @@ pub(super) fn now_unix() -> u64 {
 
 /// An address allocated to dockerd.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Given {
+pub(super) struct AllocatedAddress {
     /// When it was asked for, seconds since 1970.
     pub(super) since: u64,
     /// Whether it belongs to the network itself: a gateway or an auxiliary address.
@@ -32,7 +32,7 @@ pub(super) struct Given {
 
 /// The container that has an address.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct User {
+pub(super) struct OwningContainer {
     /// Its id.
     pub(super) container: String,
     /// See [`crate::identity`].
@@ -41,7 +41,7 @@ pub(super) struct User {
 
 /// A pool allocated by `RequestPool`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct Pool {
+pub(super) struct PoolRecord {
     /// The prefix dockerd knows.
     pub(super) prefix: Prefix,
     /// The range for automatically allocated addresses (`--ip-range`).
@@ -61,19 +61,19 @@ pub(super) struct Pool {
     pub(super) network: Option<String>,
     /// Addresses that dockerd has.
     #[serde(default)]
-    pub(super) addresses: BTreeMap<IpAddr, Given>,
+    pub(super) addresses: BTreeMap<IpAddr, AllocatedAddress>,
     /// Addresses that dockerd released but the daemon has not released yet.
     #[serde(default)]
     pub(super) releasing: BTreeSet<IpAddr>,
     /// The containers of both kinds of address, as far as they are known.
     #[serde(default)]
-    pub(super) users: BTreeMap<IpAddr, User>,
+    pub(super) users: BTreeMap<IpAddr, OwningContainer>,
     /// Whether dockerd released the pool.
     #[serde(default)]
     pub(super) released: bool,
 }
 
-impl Pool {
+impl PoolRecord {
     /// Releases every address.
     pub(super) fn release_all(&mut self) {
         self.released = true;
@@ -84,7 +84,7 @@ impl Pool {
 /// The cluster network that a Docker network maps to.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Cluster {
+pub(super) enum ClusterMapping {
     /// The default network, either by request or because an older release supported no other.
     #[default]
     Default,
@@ -96,7 +96,7 @@ pub(super) enum Cluster {
 
 /// A network, as described by `CreateNetwork`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(super) struct Network {
+pub(super) struct NetworkRecord {
     /// Its name in Docker, once dockerd has reported it.
     #[serde(default)]
     pub(super) name: Option<String>,
@@ -109,7 +109,7 @@ pub(super) struct Network {
     pub(super) mtu: Option<u16>,
     /// The network of the cluster that its containers are in.
     #[serde(default)]
-    pub(super) cluster: Cluster,
+    pub(super) cluster: ClusterMapping,
     /// Whether this host joined the cluster network for this network, and so leaves when it is removed.
     #[serde(default)]
     pub(super) joined: bool,
@@ -127,7 +127,7 @@ pub(super) struct Network {
     pub(super) created: Option<std::time::Instant>,
 }
 
-impl Network {
+impl NetworkRecord {
     /// Whether it is known to belong to another engine than this one.
     pub(super) fn is_of_another(&self, engine: Option<&str>) -> bool {
         self.engine.as_deref().is_some_and(|own| Some(own) != engine)
@@ -141,7 +141,7 @@ impl Network {
 
 /// An endpoint, as described by `CreateEndpoint` and `Join`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct Endpoint {
+pub(super) struct EndpointRecord {
     pub(super) network: String,
     /// At most one address per family.
     pub(super) addresses: Vec<IpAddr>,
@@ -201,7 +201,7 @@ pub(super) struct Endpoint {
     pub(super) named: bool,
 }
 
-impl Endpoint {
+impl EndpointRecord {
     /// Whether everything that dockerd reports about its container is known, and its services are registered.
     pub(super) fn is_complete(&self) -> bool {
         self.named && self.container.is_some() && self.stop_signal.is_some()
@@ -210,36 +210,36 @@ impl Endpoint {
 
 /// All of the plugin's state, backed by disk.
 #[derive(Debug)]
-pub(super) struct State {
-    pub(super) pools: Store<Pool>,
-    pub(super) networks: Store<Network>,
-    pub(super) endpoints: Store<Endpoint>,
-    pub(super) images: Store<ImageLabels>,
-    pub(super) inventory: Store<Member>,
+pub(super) struct PluginState {
+    pub(super) pools: ObjectStore<PoolRecord>,
+    pub(super) networks: ObjectStore<NetworkRecord>,
+    pub(super) endpoints: ObjectStore<EndpointRecord>,
+    pub(super) images: ObjectStore<ImageLabels>,
+    pub(super) inventory: ObjectStore<InventoryEntry>,
 }
 
 /// A file in a state directory that keeps the plugin from starting.
 #[must_use]
 pub fn damaged_file(directory: &Path) -> Option<PathBuf> {
-    Store::<Pool>::damaged_file(&directory.join("pools"))
-        .or_else(|| Store::<Network>::damaged_file(&directory.join("networks")))
-        .or_else(|| Store::<Endpoint>::damaged_file(&directory.join("endpoints")))
-        .or_else(|| Store::<ImageLabels>::damaged_file(&directory.join("images")))
+    ObjectStore::<PoolRecord>::damaged_file(&directory.join("pools"))
+        .or_else(|| ObjectStore::<NetworkRecord>::damaged_file(&directory.join("networks")))
+        .or_else(|| ObjectStore::<EndpointRecord>::damaged_file(&directory.join("endpoints")))
+        .or_else(|| ObjectStore::<ImageLabels>::damaged_file(&directory.join("images")))
 }
 
-impl State {
+impl PluginState {
     pub(super) fn open(directory: &Path) -> io::Result<Self> {
         Ok(Self {
-            pools: Store::open(directory.join("pools"))?,
-            networks: Store::open(directory.join("networks"))?,
-            endpoints: Store::open(directory.join("endpoints"))?,
-            images: Store::open(directory.join("images"))?,
-            inventory: Store::open_cache(directory.join("containers"))?,
+            pools: ObjectStore::open(directory.join("pools"))?,
+            networks: ObjectStore::open(directory.join("networks"))?,
+            endpoints: ObjectStore::open(directory.join("endpoints"))?,
+            images: ObjectStore::open(directory.join("images"))?,
+            inventory: ObjectStore::open_cache(directory.join("containers"))?,
         })
     }
 
     /// A network that dockerd has.
-    pub(super) fn network(&self, id: &str) -> Option<&Network> {
+    pub(super) fn network(&self, id: &str) -> Option<&NetworkRecord> {
         self.networks.get(id).filter(|network| !network.deleted)
     }
 
@@ -257,11 +257,11 @@ impl State {
 
     /// Records the container of an endpoint's addresses, if that was not known when dockerd asked for them.
     pub(super) fn note_owner(&mut self, id: &str) {
-        let Some(Endpoint { container: Some(container), addresses, .. }) = self.endpoints.get(id).cloned() else {
+        let Some(EndpointRecord { container: Some(container), addresses, .. }) = self.endpoints.get(id).cloned() else {
             return;
         };
         let Some(identity) = self.inventory.get(&container).map(|entry| entry.identity.clone()) else { return };
-        let owner = User { container, identity };
+        let owner = OwningContainer { container, identity };
         for address in addresses {
             if let Some(pool) = self.pool_of(address).cloned().filter(|_| self.owner_of(address) != Some(&owner)) {
                 self.pools.change_anyway(&pool, |pool| _ = pool.users.insert(address, owner.clone()));
@@ -277,7 +277,7 @@ impl State {
     }
 
     /// The container that has an address, if it is known.
-    pub(super) fn owner_of(&self, address: IpAddr) -> Option<&User> {
+    pub(super) fn owner_of(&self, address: IpAddr) -> Option<&OwningContainer> {
         self.pools.get(self.pool_of(address)?)?.users.get(&address)
     }
 
@@ -314,7 +314,7 @@ mod tests {
 
     #[test]
     fn endpoint_of_a_release_that_knew_no_stop_signals_is_asked_for_again() {
-        let read = |more: &str| -> Endpoint {
+        let read = |more: &str| -> EndpointRecord {
             let text = format!(r#"{{"network":"n","addresses":[],"since":0,"container":"c","named":true{more}}}"#);
             serde_json::from_str(&text).expect("an endpoint")
         };

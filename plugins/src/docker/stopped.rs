@@ -8,8 +8,8 @@ use overlay_control::api::{EngineReport, StoppedContainer};
 use serde_json::Value;
 
 use super::dockerd::{BACKGROUND_TIMEOUT, bad, read};
-use super::driver::{Deadline, Driver};
-use super::refusal::Refusal;
+use super::driver::{CallDeadline, DockerDriver};
+use super::refusal::CallRefusal;
 use super::store::is_id;
 
 /// {"status":["exited"]}. A container that never ran was started by somebody who saw the error.
@@ -17,12 +17,12 @@ const EXITED_PATH: &str = "/containers/json?all=1&filters=%7B%22status%22%3A%5B%
 /// The start of every refusal of the plugin.
 const REFUSAL: &str = "overlayd: ";
 
-impl Driver {
+impl DockerDriver {
     /// Reports the containers that stay down. Returns whether there are any.
-    pub(super) fn report_stopped(&self) -> Result<bool, Refusal> {
-        let stopped = self.stopped().map_err(|error| Refusal::new(format!("cannot query dockerd: {error}")))?;
+    pub(super) fn report_stopped(&self) -> Result<bool, CallRefusal> {
+        let stopped = self.stopped().map_err(|error| CallRefusal::new(format!("cannot query dockerd: {error}")))?;
         let has_any = !stopped.is_empty();
-        self.daemon(&Deadline::for_attempt())?.report(EngineReport::Stopped(stopped))?;
+        self.daemon(&CallDeadline::for_attempt())?.report(EngineReport::Stopped(stopped))?;
         Ok(has_any)
     }
 

@@ -25,14 +25,14 @@ pub(super) fn is_id(text: &str) -> bool {
 
 /// All objects of one kind, by id.
 #[derive(Debug)]
-pub(super) struct Store<T> {
+pub(super) struct ObjectStore<T> {
     directory: PathBuf,
     objects: BTreeMap<String, T>,
     /// The ids of the objects whose files are outdated.
     unsaved: BTreeSet<String>,
 }
 
-impl<T: Serialize + DeserializeOwned + Clone> Store<T> {
+impl<T: Serialize + DeserializeOwned + Clone> ObjectStore<T> {
     /// Loads the stored objects. Files from unfinished writes are removed, and an unreadable file is an error.
     pub(super) fn open(directory: PathBuf) -> io::Result<Self> {
         Self::load(directory, |path, error| {
@@ -65,7 +65,7 @@ impl<T: Serialize + DeserializeOwned + Clone> Store<T> {
         Ok(Self { directory, objects, unsaved: BTreeSet::new() })
     }
 
-    /// A file that [`Store::open`] would refuse. It changes nothing, so another process may call it.
+    /// A file that [`ObjectStore::open`] would refuse. It changes nothing, so another process may call it.
     pub(super) fn damaged_file(directory: &Path) -> Option<PathBuf> {
         let is_damaged = |path: &Path| fs::read(path).is_ok_and(|bytes| serde_json::from_slice::<T>(&bytes).is_err());
         let mut paths = fs::read_dir(directory).ok()?.flatten().map(|entry| entry.path());
@@ -151,7 +151,7 @@ mod tests {
     #[test]
     fn objects_outlive_a_restart_and_torn_files_do_not() {
         let directory = tempfile::tempdir().unwrap();
-        let open = || Store::<u32>::open(directory.path().join("kind"));
+        let open = || ObjectStore::<u32>::open(directory.path().join("kind"));
         let mut store = open().unwrap();
         store.put("abc", 1).unwrap();
         store.put("def", 2).unwrap();
@@ -163,13 +163,13 @@ mod tests {
         let again = open().unwrap();
         assert_eq!(again.iter().map(|(id, value)| (id.as_str(), *value)).collect::<Vec<_>>(), [("abc", 7)]);
         assert!(!directory.path().join("kind/torn.new").exists());
-        let damaged = || Store::<u32>::damaged_file(&directory.path().join("kind"));
+        let damaged = || ObjectStore::<u32>::damaged_file(&directory.path().join("kind"));
         assert_eq!(damaged(), None);
         fs::write(directory.path().join("kind/bad.json"), "{").unwrap();
         assert_eq!(open().unwrap_err().kind(), ErrorKind::InvalidData);
         assert_eq!(damaged(), Some(directory.path().join("kind/bad.json")));
 
-        let cache = Store::<u32>::open_cache(directory.path().join("kind")).unwrap();
+        let cache = ObjectStore::<u32>::open_cache(directory.path().join("kind")).unwrap();
         assert_eq!(cache.iter().map(|(id, _)| id.as_str()).collect::<Vec<_>>(), ["abc"]);
         assert!(!directory.path().join("kind/bad.json").exists());
     }
@@ -177,7 +177,7 @@ mod tests {
     #[test]
     fn change_that_the_disk_refuses_holds_and_is_saved_later() {
         let directory = tempfile::tempdir().unwrap();
-        let open = || Store::<u32>::open(directory.path().join("kind")).unwrap();
+        let open = || ObjectStore::<u32>::open(directory.path().join("kind")).unwrap();
         let mut store = open();
         store.put("abc", 1).unwrap();
         // Not even root can write a file over a directory.
@@ -195,7 +195,7 @@ mod tests {
     #[test]
     fn ids_never_leave_the_directory() {
         let directory = tempfile::tempdir().unwrap();
-        let mut store = Store::<u32>::open(directory.path().join("kind")).unwrap();
+        let mut store = ObjectStore::<u32>::open(directory.path().join("kind")).unwrap();
         for id in ["", "..", "../x", "a/b", ".x", "-x", "a b", "a\0b", "ü", &"a".repeat(129)] {
             assert!(store.put(id, 1).is_err(), "{id:?}");
         }

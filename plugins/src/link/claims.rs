@@ -21,12 +21,12 @@ use overlay_wire::service::Registration;
 use serde::{Deserialize, Serialize};
 
 use crate::attach::{Namespace, RUN_DIRECTORY};
-use crate::daemon::Daemon;
+use crate::daemon::DaemonSession;
 use crate::service_labels::{self, DeclaredServices};
 
 /// A host port to publish for the container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct Mapping {
+pub(crate) struct HostPortMapping {
     /// The host's address; absent: every address of both families.
     pub(crate) host_ip: Option<IpAddr>,
     pub(crate) host_port: u16,
@@ -34,7 +34,7 @@ pub(crate) struct Mapping {
     pub(crate) protocol: PortProtocol,
 }
 
-impl Mapping {
+impl HostPortMapping {
     /// Whether the host's address can lead to this address of the container.
     pub(crate) fn fits(&self, address: IpAddr) -> bool {
         self.host_ip.is_none_or(|host| host.is_ipv4() == address.is_ipv4())
@@ -53,7 +53,7 @@ impl Mapping {
     }
 }
 
-impl fmt::Display for Mapping {
+impl fmt::Display for HostPortMapping {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.host_port, self.protocol)
     }
@@ -61,12 +61,12 @@ impl fmt::Display for Mapping {
 
 /// The ports and services that the engine asked for with one link.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Claims {
+pub(crate) struct LinkClaims {
     /// The container's namespace.
     pub(crate) netns: String,
     /// The name that makes the ids of the container's instances unique on the host.
     pub(crate) container: String,
-    pub(crate) ports: BTreeSet<Mapping>,
+    pub(crate) ports: BTreeSet<HostPortMapping>,
     /// The keys and values that declare services.
     pub(crate) services: BTreeMap<String, String>,
     /// Instances read back from the daemon, because their declarations were not recorded.
@@ -77,7 +77,7 @@ pub(crate) struct Claims {
     pub(crate) refused: Vec<String>,
 }
 
-impl Claims {
+impl LinkClaims {
     /// Whether nothing is claimed.
     pub(crate) fn is_empty(&self) -> bool {
         self.ports.is_empty() && self.services.is_empty() && self.recovered.is_empty()
@@ -106,13 +106,13 @@ impl Default for ClaimFiles {
 
 impl ClaimFiles {
     /// Loads a link's claims, which are empty if it has no file.
-    pub(crate) fn read(&self, endpoint: &str) -> Claims {
+    pub(crate) fn read(&self, endpoint: &str) -> LinkClaims {
         let bytes = fs::read(self.0.join(endpoint)).unwrap_or_default();
         serde_json::from_slice(&bytes).unwrap_or_default()
     }
 
     /// Saves a link's claims, replacing those of any earlier link with that name.
-    pub(crate) fn write(&self, endpoint: &str, claims: &Claims) -> io::Result<()> {
+    pub(crate) fn write(&self, endpoint: &str, claims: &LinkClaims) -> io::Result<()> {
         if claims.is_empty() {
             self.remove(endpoint);
             return Ok(());
@@ -148,20 +148,20 @@ impl ClaimFiles {
 
 /// The links of one container with their claims, the primary one first.
 #[derive(Debug)]
-pub(crate) struct Claimants(Vec<(EndpointInfo, Claims)>);
+pub(crate) struct ContainerClaims(Vec<(EndpointInfo, LinkClaims)>);
 
 /// One link's share of the claims.
 #[derive(Debug)]
-struct Share<'a> {
+struct LinkShare<'a> {
     link: &'a EndpointInfo,
-    ports: Vec<(Mapping, IpAddr)>,
+    ports: Vec<(HostPortMapping, IpAddr)>,
     services: DeclaredServices,
 }
 
-impl Claimants {
+impl ContainerClaims {
     /// Puts the links in order. The daemon is asked only if there are several.
     pub(crate) fn new(
-        daemon: &mut Daemon,
+        daemon: &mut DaemonSession,
         mut links: Vec<EndpointInfo>,
         files: &ClaimFiles,
     ) -> Result<Self, ControlError> {
@@ -176,14 +176,14 @@ impl Claimants {
     }
 
     /// Gives a new link whatever it claims that no better link does. The daemon moves these over from any worse link.
-    pub(crate) fn grant_to(&self, daemon: &mut Daemon, endpoint: &str) -> Result<(), ControlError> {
+    pub(crate) fn grant_to(&self, daemon: &mut DaemonSession, endpoint: &str) -> Result<(), ControlError> {
         self.shares().into_iter().filter(|share| share.link.name == endpoint).try_for_each(|share| share.grant(daemon))
     }
 
     /// Passes a departing link's claims to the remaining links. Continues after a failure.
-    pub(crate) fn reassign(&self, daemon: &mut Daemon, gone: &Claims) -> Result<(), ControlError> {
+    pub(crate) fn reassign(&self, daemon: &mut DaemonSession, gone: &LinkClaims) -> Result<(), ControlError> {
         let mut outcome = Ok(());
-        let freed_ports: BTreeSet<Mapping> = gone.ports.iter().map(|mapping| mapping.in_family()).collect();
+        let freed_ports: BTreeSet<HostPortMapping> = gone.ports.iter().map(|mapping| mapping.in_family()).collect();
         for mut share in self.shares() {
             share.ports.retain(|(mapping, _)| freed_ports.contains(&mapping.in_family()));
             let freed = gone.instances(&share.link.addresses).instances;
@@ -196,7 +196,7 @@ impl Claimants {
     }
 
     /// Ports are shared out by family, so that a link without IPv6 leaves that family to the next one.
-    fn shares(&self) -> Vec<Share<'_>> {
+    fn shares(&self) -> Vec<LinkShare<'_>> {
         let (mut given_ports, mut given_ids) = (BTreeSet::new(), BTreeSet::new());
         let mut shares = Vec::with_capacity(self.0.len());
         for (link, claims) in &self.0 {
@@ -206,16 +206,16 @@ impl Claimants {
             let ports = ports.collect();
             let mut services = claims.instances(&link.addresses);
             services.instances.retain(|instance| given_ids.insert(instance.id.clone()));
-            shares.push(Share { link, ports, services });
+            shares.push(LinkShare { link, ports, services });
         }
         shares
     }
 }
 
-impl Share<'_> {
+impl LinkShare<'_> {
     /// Services are registered even if a port is refused.
-    fn grant(self, daemon: &mut Daemon) -> Result<(), ControlError> {
-        let request = |(mapping, address): (Mapping, IpAddr)| PublishRequest {
+    fn grant(self, daemon: &mut DaemonSession) -> Result<(), ControlError> {
+        let request = |(mapping, address): (HostPortMapping, IpAddr)| PublishRequest {
             owner: self.link.owner.clone().unwrap_or_default(),
             host_ip: mapping.host_ip,
             host_port: mapping.host_port,
@@ -250,14 +250,14 @@ pub(super) mod tests {
         serde_json::from_value(link).unwrap()
     }
 
-    pub(crate) fn claims(ports: &[(Option<&str>, u16)], service: &str) -> Claims {
-        let mapping = |&(host_ip, host_port): &(Option<&str>, u16)| Mapping {
+    pub(crate) fn claims(ports: &[(Option<&str>, u16)], service: &str) -> LinkClaims {
+        let mapping = |&(host_ip, host_port): &(Option<&str>, u16)| HostPortMapping {
             host_ip: host_ip.map(|ip| ip.parse().unwrap()),
             host_port,
             container_port: 80,
             protocol: PortProtocol::Tcp,
         };
-        Claims {
+        LinkClaims {
             netns: "/proc/self/ns/net".into(),
             container: "c0ffee".into(),
             ports: ports.iter().map(mapping).collect(),
@@ -270,13 +270,13 @@ pub(super) mod tests {
     #[test]
     fn each_port_and_instance_goes_to_the_best_link_that_claims_it_and_has_the_family() {
         let both = [(None, 8080), (Some("::"), 8081)];
-        let all = Claimants(vec![
-            (link("silent", &["10.42.1.4"]), Claims::default()),
+        let all = ContainerClaims(vec![
+            (link("silent", &["10.42.1.4"]), LinkClaims::default()),
             (link("four", &["10.42.1.5"]), claims(&both, "web")),
             (link("dual", &["10.42.1.6", "fd42::6"]), claims(&both, "web")),
             (link("last", &["10.42.1.7", "fd42::7"]), claims(&[(None, 8080), (Some("0.0.0.0"), 8082)], "admin")),
         ]);
-        let shown = |share: &Share<'_>| {
+        let shown = |share: &LinkShare<'_>| {
             let ports = share.ports.iter().map(|(mapping, address)| format!("{mapping} {address}"));
             ports.chain(share.services.instances.iter().map(|one| one.id.clone())).collect::<Vec<_>>().join(", ")
         };
@@ -294,14 +294,14 @@ pub(super) mod tests {
         let directory = tempfile::tempdir().unwrap();
         let files = ClaimFiles(directory.path().join("claims"));
         let living = claims(&[(None, 8080)], "web");
-        let ended = Claims { netns: "/run/netns/no-such-namespace".into(), ..living.clone() };
+        let ended = LinkClaims { netns: "/run/netns/no-such-namespace".into(), ..living.clone() };
         for (name, claims) in [("under-way", &living), ("known", &ended), ("ended", &ended)] {
             files.write(name, claims).unwrap();
         }
         files.prune(&[link("known", &[])]);
         assert_eq!([files.read("under-way"), files.read("known")], [living, ended]);
         assert!(!files.0.join("ended").exists());
-        files.write("known", &Claims::default()).unwrap();
+        files.write("known", &LinkClaims::default()).unwrap();
         assert!(!files.0.join("known").exists());
         fs::write(files.0.join("damaged"), "{\"ports\":").unwrap();
         assert!(files.read("damaged").is_empty());

@@ -5,10 +5,10 @@ use std::io;
 use overlay_control::ControlError;
 use overlay_control::api::{EndpointInfo, EndpointState};
 
-use super::claims::{ClaimFiles, Claimants, Claims};
+use super::claims::{ClaimFiles, ContainerClaims, LinkClaims};
 use super::recover;
 use crate::attach::Namespace;
-use crate::daemon::Daemon;
+use crate::daemon::DaemonSession;
 
 /// Why a new link did not get its ports and services.
 #[derive(Debug, thiserror::Error)]
@@ -29,9 +29,9 @@ pub(crate) fn others(netns: &str, endpoint: &str, known: &[EndpointInfo]) -> Vec
 
 /// Records what a new link claims, and gives it the ports and services that no better link of its container claims.
 pub(crate) fn arrive(
-    daemon: &mut Daemon,
+    daemon: &mut DaemonSession,
     link: EndpointInfo,
-    claims: &Claims,
+    claims: &LinkClaims,
     known: &[EndpointInfo],
 ) -> Result<(), ArrivalError> {
     let (files, name) = (ClaimFiles::default(), link.name.clone());
@@ -45,22 +45,22 @@ pub(crate) fn arrive(
         files.write(&other.name, &recover::claims(daemon, other)?)?;
     }
     links.push(link);
-    Ok(Claimants::new(daemon, links, &files)?.grant_to(daemon, &name)?)
+    Ok(ContainerClaims::new(daemon, links, &files)?.grant_to(daemon, &name)?)
 }
 
 /// Moves a link's ports and services to the container's other links and then calls `remove`, so that the ports never
 /// close. A failed move does not block the removal and is retried afterwards, because an older daemon publishes a port
 /// only once it is free.
 pub(crate) fn leave<T>(
-    daemon: &mut Daemon,
+    daemon: &mut DaemonSession,
     files: &ClaimFiles,
     endpoint: &str,
-    remove: impl FnOnce(&mut Daemon) -> T,
+    remove: impl FnOnce(&mut DaemonSession) -> T,
 ) -> T {
     let gone = files.read(endpoint);
-    let hand_over = |daemon: &mut Daemon| {
+    let hand_over = |daemon: &mut DaemonSession| {
         let left = others(&gone.netns, endpoint, &daemon.endpoints()?);
-        Claimants::new(daemon, left, files)?.reassign(daemon, &gone)
+        ContainerClaims::new(daemon, left, files)?.reassign(daemon, &gone)
     };
     let is_done = gone.is_empty() || hand_over(daemon).is_ok();
     let removed = remove(daemon);
@@ -98,7 +98,7 @@ mod tests {
         for name in ["goes", "stays"] {
             files.write(name, &claims(&[(None, 8080)], "web")).unwrap();
         }
-        leave(&mut Daemon::connect(&socket).unwrap(), &files, "goes", |daemon| daemon.remove("goes")).unwrap();
+        leave(&mut DaemonSession::connect(&socket).unwrap(), &files, "goes", |daemon| daemon.remove("goes")).unwrap();
         let step = |request| match request {
             Request::Nat(_) => Some("publish"),
             Request::Service(_) => Some("serve"),

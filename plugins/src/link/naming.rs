@@ -4,7 +4,7 @@ use std::hash::Hasher as _;
 
 use siphasher::sip128::{Hasher128 as _, SipHasher13};
 
-use super::{Cause, LinkError};
+use super::{LinkError, LinkErrorKind};
 
 /// How much of a container id a person sees in `endpoint list`.
 const SHOWN_ID_CHARS: usize = 24;
@@ -39,7 +39,7 @@ pub(crate) fn check_id(what: &str, id: &str) -> Result<(), LinkError> {
         "it must start with a letter or digit, contain only letters, digits, `_`, `.` and `-`, and have at most {ID_MAX} bytes"
     );
     let shown: String = id.chars().take(64).collect();
-    Err(LinkError::new(Cause::Request, format!("{what} {shown:?} is invalid"), why))
+    Err(LinkError::new(LinkErrorKind::Request, format!("{what} {shown:?} is invalid"), why))
 }
 
 /// Refuses what cannot name an interface, or could be misread in a command.
@@ -55,7 +55,7 @@ pub(crate) fn check_interface(what: &str, name: &str) -> Result<(), LinkError> {
         _ => return Ok(()),
     };
     let shown: String = name.chars().take(64).collect();
-    Err(LinkError::new(Cause::Request, format!("{what} {shown:?} is invalid"), wrong))
+    Err(LinkError::new(LinkErrorKind::Request, format!("{what} {shown:?} is invalid"), wrong))
 }
 
 /// Parses a unicast hardware address and returns it in lower case.
@@ -75,7 +75,7 @@ pub(crate) fn mac(text: &str) -> Result<String, LinkError> {
         _ => "it must be written as 02:00:00:00:00:01",
     };
     let shown: String = text.chars().take(64).collect();
-    Err(LinkError::new(Cause::Request, format!("{shown:?} is not a hardware address"), why))
+    Err(LinkError::new(LinkErrorKind::Request, format!("{shown:?} is not a hardware address"), why))
 }
 
 #[cfg(test)]

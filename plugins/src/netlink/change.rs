@@ -18,7 +18,7 @@ pub(crate) fn everything(is_ipv4: bool) -> Prefix {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Route {
+pub(crate) struct NamespaceRoute {
     pub(crate) to: Prefix,
     pub(crate) gateway: Option<IpAddr>,
     pub(crate) interface: String,
@@ -26,7 +26,7 @@ pub(crate) struct Route {
     pub(crate) table: u32,
 }
 
-impl Route {
+impl NamespaceRoute {
     /// A route of the main table to neighbours, with the kernel's default metric.
     pub(crate) fn direct(to: Prefix, interface: String) -> Self {
         Self { to, gateway: None, interface, metric: if to.is_ipv4() { 0 } else { DEFAULT_METRIC }, table: MAIN_TABLE }
@@ -48,14 +48,14 @@ impl Route {
 
 /// The packets that a rule applies to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Selector {
+pub(crate) enum IpRuleSelector {
     From(IpAddr),
     To(Prefix),
     /// Those in the family of an address for which the table has a better route than its default one.
     Specific(IpAddr),
 }
 
-impl Selector {
+impl IpRuleSelector {
     /// An address of its family.
     pub(crate) fn family_of(self) -> IpAddr {
         match self {
@@ -67,7 +67,7 @@ impl Selector {
 
 /// One change to a namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Change {
+pub(crate) enum NamespaceChange {
     /// Sets a link's hardware address, written as `02:00:00:00:00:01`.
     SetMac { link: String, mac: String },
     /// Sets a link up, and its MTU if one is given.
@@ -75,16 +75,16 @@ pub(crate) enum Change {
     /// Gives a link a host address, which is usable at once.
     ReplaceAddress { link: String, address: IpAddr },
     /// Adds a route, or replaces the one with its destination, metric and table.
-    ReplaceRoute(Route),
+    ReplaceRoute(NamespaceRoute),
     /// Removes a route, whatever its gateway.
-    RemoveRoute(Route),
+    RemoveRoute(NamespaceRoute),
     /// Routes some packets by a table.
-    AddRule { selector: Selector, table: u32, priority: u32 },
+    AddRule { selector: IpRuleSelector, table: u32, priority: u32 },
     /// Removes all rules that lead to a table, in the family of an address.
     RemoveRules { family_of: IpAddr, table: u32 },
 }
 
-impl fmt::Display for Change {
+impl fmt::Display for NamespaceChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let family = |address: &IpAddr| if address.is_ipv4() { "-4" } else { "-6" };
         let table = |table: u32| if table == MAIN_TABLE { String::new() } else { format!(" table {table}") };
@@ -95,7 +95,7 @@ impl fmt::Display for Change {
             Self::ReplaceAddress { link, address: IpAddr::V4(v4) } => write!(f, "address replace {v4}/32 dev {link}"),
             Self::ReplaceAddress { link, address } => write!(f, "address replace {address}/128 dev {link} nodad"),
             Self::ReplaceRoute(route) => {
-                let Route { to, interface, metric, .. } = route;
+                let NamespaceRoute { to, interface, metric, .. } = route;
                 match route.gateway {
                     Some(gateway) => write!(f, "route replace {to} via {gateway} dev {interface}")?,
                     None => write!(f, "route replace {to} dev {interface} scope link")?,
@@ -118,9 +118,9 @@ impl fmt::Display for Change {
             Self::AddRule { selector, table, priority } => {
                 write!(f, "{} rule add ", family(&selector.family_of()))?;
                 match selector {
-                    Selector::From(address) => write!(f, "from {address}")?,
-                    Selector::To(prefix) => write!(f, "to {prefix}")?,
-                    Selector::Specific(_) => f.write_str("suppress_prefixlength 0")?,
+                    IpRuleSelector::From(address) => write!(f, "from {address}")?,
+                    IpRuleSelector::To(prefix) => write!(f, "to {prefix}")?,
+                    IpRuleSelector::Specific(_) => f.write_str("suppress_prefixlength 0")?,
                 }
                 write!(f, " table {table} priority {priority}")
             }

@@ -36,7 +36,7 @@ const STORAGE_OPTIONS: [&str; 15] = [
 
 /// The calling podman.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(super) struct Caller {
+pub(super) struct PodmanProcess {
     /// Its process id; absent if the caller is another program, such as buildah.
     pub(super) process: Option<u32>,
     /// Its program, unless an upgrade has replaced that.
@@ -45,7 +45,7 @@ pub(super) struct Caller {
     options: Vec<String>,
 }
 
-impl Caller {
+impl PodmanProcess {
     /// Checks this process's parent or, if that is netavark, its grandparent.
     pub(super) fn find() -> Self {
         let ancestors = std::iter::successors(Some(std::os::unix::process::parent_id()), |process| parent(*process));
@@ -164,7 +164,7 @@ mod tests {
         let line = "--log-level debug --root /a --syslog --out=/b --transient-store --runroot=/c run box app --root /d";
         let options = of(line);
         assert_eq!(options, ["--root=/a", "--transient-store=true", "--runroot=/c"]);
-        let caller = Caller { options, ..Caller::default() };
+        let caller = PodmanProcess { options, ..PodmanProcess::default() };
         assert_eq!([caller.option("--runroot"), caller.option("--run")], [Some("/c"), None]);
         assert!(of("run --root /a").is_empty());
     }

@@ -11,12 +11,12 @@ use std::time::Duration;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 
-use super::caller::Caller;
+use super::caller::PodmanProcess;
 use super::message::or_default;
 use crate::container_labels::leave_out_image;
 use crate::identity::{self, PODMAN_UNIT};
-use crate::implied_service::{Origin, ServiceDefaults, has_tcp, tcp_ports};
-use crate::link::{Cause, LinkError};
+use crate::implied_service::{ContainerOrigin, ServiceDefaults, has_tcp, tcp_ports};
+use crate::link::{LinkError, LinkErrorKind};
 
 /// Labels with this prefix belong to podman or podman-compose.
 const RESERVED: &str = "io.podman.";
@@ -27,7 +27,7 @@ const ID_DIGITS: usize = 64;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a start may take, which includes running a pod's init containers to completion.
 const START_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
-/// Makes `podman container inspect` print the fields of [`Container`] that labels depend on.
+/// Makes `podman container inspect` print the fields of [`PodmanContainer`] that labels depend on.
 const INSPECTED: &str = concat!(
     r#"--format={"labels":{{json .Config.Labels}},"image":{{json .Image}},"#,
     // Naming `ExposedPorts` would fail with a podman that lacks the field.
@@ -38,7 +38,7 @@ const INSPECTED: &str = concat!(
 /// A container, or the one that holds the namespaces of a pod.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Container {
+pub(super) struct PodmanContainer {
     /// The labels it was run with.
     #[serde(deserialize_with = "or_default")]
     pub(super) labels: BTreeMap<String, String>,
@@ -109,7 +109,7 @@ pub(super) struct PodMembers {
 
 impl PodMembers {
     /// Asks podman, which answers once no container of the pod is starting.
-    pub(super) fn of(caller: &Caller, pod: &str) -> Result<Self, LinkError> {
+    pub(super) fn of(caller: &PodmanProcess, pod: &str) -> Result<Self, LinkError> {
         let format = r#"--format={"infra":{{json .InfraContainerID}},"containers":{{json .Containers}}}"#;
         ask(caller, &["pod", "inspect", format, "--", pod], START_TIMEOUT).map_err(|error| unanswered(&error))
     }
@@ -119,10 +119,10 @@ impl PodMembers {
     }
 }
 
-impl Container {
+impl PodmanContainer {
     /// Asks podman during the start. If podman does not know the container, it must not start: a rule that denies by label would
     /// miss it.
-    pub(super) fn of(caller: &Caller, id: &str, name: &str) -> Result<Self, LinkError> {
+    pub(super) fn of(caller: &PodmanProcess, id: &str, name: &str) -> Result<Self, LinkError> {
         // The steps of `podman build` run in containers that podman keeps no record of.
         if !is_id(id) {
             return Ok(Self::default());
@@ -151,7 +151,7 @@ impl Container {
     }
 
     /// Waits until the start has finished, then fetches only the labels.
-    pub(super) fn after_start(caller: &Caller, source: &LateSource) -> Result<Self, LinkError> {
+    pub(super) fn after_start(caller: &PodmanProcess, source: &LateSource) -> Result<Self, LinkError> {
         let args = match source {
             LateSource::Container(id) => ["container", "inspect", INSPECTED, "--", id],
             LateSource::Pod(id) => ["pod", "inspect", r#"--format={"labels":{{json .Labels}}}"#, "--", id],
@@ -189,12 +189,12 @@ impl Container {
             let first = published.container_port;
             ports.extend([first, first.saturating_add(published.range.saturating_sub(1))]);
         }
-        ServiceDefaults { origin: Origin::of(&self.name, &self.labels), ports, ..ServiceDefaults::default() }
+        ServiceDefaults { origin: ContainerOrigin::of(&self.name, &self.labels), ports, ..ServiceDefaults::default() }
     }
 
     /// Leaves out podman's labels and the image's. One that the command line names counts even if the image has it too, or an image
     /// could cancel a label that is meant to restrict it.
-    fn keep_own_labels(&mut self, caller: &Caller) -> Result<(), LinkError> {
+    fn keep_own_labels(&mut self, caller: &PodmanProcess) -> Result<(), LinkError> {
         self.labels.retain(|key, _| !key.starts_with(RESERVED));
         if self.labels.is_empty() || self.image.is_empty() {
             return Ok(());
@@ -222,21 +222,21 @@ impl Container {
 
 /// Reads bytes as podman's answer.
 pub(super) fn check_parsing(bytes: &[u8]) {
-    let _ =
-        serde_json::from_slice(bytes).map(|one: Container| one.was_made_with("--dns") || one.was_given_label("a=b"));
+    let _ = serde_json::from_slice(bytes)
+        .map(|one: PodmanContainer| one.was_made_with("--dns") || one.was_given_label("a=b"));
 }
 
 fn is_id(id: &str) -> bool {
     id.len() == ID_DIGITS && id.bytes().all(|digit| digit.is_ascii_hexdigit())
 }
 
-fn ask<T: DeserializeOwned>(caller: &Caller, args: &[&str], timeout: Duration) -> io::Result<T> {
+fn ask<T: DeserializeOwned>(caller: &PodmanProcess, args: &[&str], timeout: Duration) -> io::Result<T> {
     Ok(serde_json::from_slice(&caller.ask(args, timeout)?)?)
 }
 
 fn unanswered(error: &io::Error) -> LinkError {
     let why = format!("{error}; the policy needs them. Options such as --root must come before podman's command");
-    LinkError::new(Cause::Io, "podman did not report the container's labels", why)
+    LinkError::new(LinkErrorKind::Io, "podman did not report the container's labels", why)
 }
 
 #[cfg(test)]
@@ -245,7 +245,7 @@ mod tests {
 
     #[test]
     fn specification_gives_labels_networks_and_options() {
-        let container: Container =
+        let container: PodmanContainer =
             serde_json::from_str(include_str!("../../../tools/fuzz/corpus/podman/spec")).unwrap();
         assert_eq!(container.labels["a"], "b");
         assert!(container.may_have_several_networks() && is_id(&container.image));
@@ -257,7 +257,7 @@ mod tests {
     fn arguments_of_the_containers_program_are_no_options_of_podman() {
         let args = |line: &str| line.split(' ').map(str::to_owned).collect();
         let (made_by, command) = (args("podman run --dns-search=a box server --dns"), args("server --dns"));
-        let container = Container { made_by, command, ..Container::default() };
+        let container = PodmanContainer { made_by, command, ..PodmanContainer::default() };
         assert!(container.was_made_with("--dns-search") && !container.was_made_with("--dns"));
     }
 }

@@ -15,7 +15,7 @@ use super::{DRIVER, settings};
 /// An entry of `podman ps`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct Listed {
+struct PsEntry {
     names: Vec<String>,
     labels: Option<BTreeMap<String, String>>,
     networks: Option<Vec<String>>,
@@ -46,10 +46,10 @@ pub fn check_labels() -> Option<Finding> {
 }
 
 fn labelled_outside() -> io::Result<Vec<String>> {
-    let containers: Vec<Listed> = serde_json::from_str(&podman(&["ps", "--format", "json"])?)?;
+    let containers: Vec<PsEntry> = serde_json::from_str(&podman(&["ps", "--format", "json"])?)?;
     let networks = podman(&["network", "ls", "--quiet", "--filter", &format!("driver={DRIVER}")])?;
     let is_attached =
-        |container: &Listed| container.networks.iter().flatten().any(|name| networks.lines().any(|ours| ours == name));
+        |container: &PsEntry| container.networks.iter().flatten().any(|name| networks.lines().any(|ours| ours == name));
     let is_pod_attached =
         |pod: &str| !pod.is_empty() && containers.iter().any(|other| other.pod == pod && is_attached(other));
 

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use overlay_control::{ApiError, Code};
 
-use super::membership::Memberships;
+use super::membership::NetworkMemberships;
 use super::{DRIVER, settings};
 use crate::cni_install::{check_program, failed, read_if_there, replace};
 
@@ -112,7 +112,8 @@ impl PodmanInstall {
     /// Returns a line of advice for each podman network that needs the plugin.
     #[must_use]
     pub fn networks_left() -> Vec<String> {
-        let mut names: Vec<String> = Memberships::default().of_podman().into_iter().map(|one| one.name).collect();
+        let mut names: Vec<String> =
+            NetworkMemberships::default().of_podman().into_iter().map(|one| one.name).collect();
         names.sort_unstable();
         let describe = |name| {
             format!("no container can start in podman's network {name} now; to remove it: podman network rm {name}")
@@ -126,7 +127,7 @@ impl PodmanInstall {
         if settings::plugin_path().iter().any(|directory| directory.join(DRIVER).exists()) {
             return Vec::new();
         }
-        Memberships::default().of_podman().into_iter().map(|network| network.name).collect()
+        NetworkMemberships::default().of_podman().into_iter().map(|network| network.name).collect()
     }
 
     fn drop_ins(&self) -> [PathBuf; 4] {

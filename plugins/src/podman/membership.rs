@@ -14,42 +14,47 @@ use overlay_control::ControlError;
 use overlay_control::api::{NetworkCreate, NetworkInfo};
 use serde_json::Value;
 
-use super::caller::Caller;
-use super::message::{Network, cluster_name};
+use super::caller::PodmanProcess;
+use super::message::{PodmanNetwork, cluster_name};
 use super::{DRIVER, settings};
-use crate::daemon::Daemon;
-use crate::link::{Cause, LinkError};
+use crate::daemon::DaemonSession;
+use crate::link::{LinkError, LinkErrorKind};
 
 /// Holds an empty file for each network.
 const DIRECTORY: &str = "/var/lib/overlay-podman";
 
 /// The record, and where podman keeps its own networks.
 #[derive(Debug)]
-pub(super) struct Memberships {
+pub(super) struct NetworkMemberships {
     directory: PathBuf,
     networks: PathBuf,
 }
 
-impl Default for Memberships {
+impl Default for NetworkMemberships {
     fn default() -> Self {
-        let networks = Caller::find().option("--network-config-dir").map_or_else(settings::networks, PathBuf::from);
+        let networks =
+            PodmanProcess::find().option("--network-config-dir").map_or_else(settings::networks, PathBuf::from);
         Self { directory: DIRECTORY.into(), networks }
     }
 }
 
-impl Memberships {
+impl NetworkMemberships {
     /// Joins a cluster network. `known` is what the daemon knew about it beforehand.
     pub(super) fn join(
         &self,
-        daemon: &mut Daemon,
+        daemon: &mut DaemonSession,
         name: &str,
-        network: &Network,
+        network: &PodmanNetwork,
         known: Option<&NetworkInfo>,
     ) -> Result<(), LinkError> {
         if !known.is_some_and(|known| known.here) {
             let made = DirBuilder::new().recursive(true).mode(0o700).create(&self.directory);
             made.and_then(|()| fs::write(self.directory.join(name), "")).map_err(|error| {
-                LinkError::new(Cause::Io, format!("{} cannot be written", self.directory.display()), error.to_string())
+                LinkError::new(
+                    LinkErrorKind::Io,
+                    format!("{} cannot be written", self.directory.display()),
+                    error.to_string(),
+                )
             })?;
         }
         let create = NetworkCreate { name: name.to_owned(), internal: network.internal, ..NetworkCreate::default() };
@@ -61,7 +66,7 @@ impl Memberships {
     }
 
     /// Leaves the networks that podman has removed, and returns their names.
-    pub(super) fn leave_unused(&self, daemon: &mut Daemon) -> Result<Vec<String>, ControlError> {
+    pub(super) fn leave_unused(&self, daemon: &mut DaemonSession) -> Result<Vec<String>, ControlError> {
         let mut left = Vec::new();
         for name in self.unused() {
             // If others on this host now use the network, it stays for them.
@@ -75,7 +80,7 @@ impl Memberships {
     }
 
     /// podman's networks with our driver.
-    pub(super) fn of_podman(&self) -> Vec<Network> {
+    pub(super) fn of_podman(&self) -> Vec<PodmanNetwork> {
         let read = |path: &Path| {
             let network: Value = serde_json::from_slice(&fs::read(path).ok()?).ok()?;
             (network["driver"] == DRIVER).then(|| serde_json::from_value(network).ok()).flatten()
@@ -104,6 +109,7 @@ impl Memberships {
 /// line per change. Does nothing if the daemon is not running.
 #[must_use]
 pub fn leave_unused(socket: &Path) -> Vec<String> {
-    let left = Daemon::connect(socket).and_then(|mut daemon| Memberships::default().leave_unused(&mut daemon));
+    let left =
+        DaemonSession::connect(socket).and_then(|mut daemon| NetworkMemberships::default().leave_unused(&mut daemon));
     left.unwrap_or_default().into_iter().map(|name| format!("this host has left the network {name}")).collect()
 }

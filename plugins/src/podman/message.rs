@@ -7,15 +7,15 @@ use overlay_control::api::PortProtocol;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Deserializer};
 
-use crate::link::claims::Mapping;
-use crate::link::{Cause, LinkError};
+use crate::link::claims::HostPortMapping;
+use crate::link::{LinkError, LinkErrorKind};
 
 /// The maximum number of ports per container, which is also the most that a host can publish.
 const MAX_PORTS: usize = 4096;
 
 /// A network of podman.
 #[derive(Debug, Default, Deserialize)]
-pub(super) struct Network {
+pub(super) struct PodmanNetwork {
     pub(super) name: String,
     #[serde(default)]
     pub(super) internal: bool,
@@ -40,14 +40,14 @@ pub(super) struct Network {
 
 /// The input of `setup` and `teardown`.
 #[derive(Debug, Deserialize)]
-pub(super) struct Call {
+pub(super) struct NetavarkCall {
     pub(super) container_id: String,
     /// In a pod, the pod's name.
     #[serde(default)]
     pub(super) container_name: String,
     #[serde(default, deserialize_with = "or_default")]
-    port_mappings: Vec<PortRange>,
-    pub(super) network: Network,
+    port_mappings: Vec<MappedPortRange>,
+    pub(super) network: PodmanNetwork,
     #[serde(rename = "network_options")]
     pub(super) link: LinkOptions,
 }
@@ -69,7 +69,7 @@ pub(super) struct LinkOptions {
 
 /// A range of host ports mapped to an equally long range of container ports.
 #[derive(Debug, Deserialize)]
-struct PortRange {
+struct MappedPortRange {
     #[serde(default)]
     host_ip: String,
     host_port: u16,
@@ -84,7 +84,7 @@ struct PortRange {
 /// Reads one of the inputs.
 pub(super) fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, LinkError> {
     serde_json::from_slice(bytes)
-        .map_err(|error| LinkError::new(Cause::Request, "what podman sent cannot be read", error.to_string()))
+        .map_err(|error| LinkError::new(LinkErrorKind::Request, "what podman sent cannot be read", error.to_string()))
 }
 
 /// `null` counts as absent.
@@ -92,7 +92,7 @@ pub(super) fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Defaul
     Ok(Option::deserialize(from)?.unwrap_or_default())
 }
 
-impl Call {
+impl NetavarkCall {
     /// The addresses asked for. `podman network reload` names those of `--ip` twice.
     pub(super) fn addresses(&self) -> Vec<IpAddr> {
         let addresses: BTreeSet<IpAddr> = self.link.static_ips.iter().map(IpAddr::to_canonical).collect();
@@ -100,11 +100,11 @@ impl Call {
     }
 
     /// The ports asked for, one by one.
-    pub(super) fn ports(&self) -> Result<BTreeSet<Mapping>, LinkError> {
+    pub(super) fn ports(&self) -> Result<BTreeSet<HostPortMapping>, LinkError> {
         let mut ports = BTreeSet::new();
         for range in &self.port_mappings {
             let refused = |why: &str| {
-                LinkError::new(Cause::Request, format!("port {} cannot be published", range.host_port), why)
+                LinkError::new(LinkErrorKind::Request, format!("port {} cannot be published", range.host_port), why)
             };
             let host_ip = Some(range.host_ip.as_str()).filter(|text| !text.is_empty()).map(str::parse);
             let host_ip: Option<IpAddr> =
@@ -118,7 +118,7 @@ impl Call {
                 for step in 0..range.range.max(1) {
                     let pair = range.host_port.checked_add(step).zip(range.container_port.checked_add(step));
                     let (host_port, container_port) = pair.ok_or_else(|| refused("its range goes beyond 65535"))?;
-                    ports.insert(Mapping { host_ip, host_port, container_port, protocol });
+                    ports.insert(HostPortMapping { host_ip, host_port, container_port, protocol });
                     if ports.len() > MAX_PORTS {
                         return Err(refused(&format!("a host publishes at most {MAX_PORTS} ports")));
                     }
@@ -130,7 +130,7 @@ impl Call {
 }
 
 /// The name of the cluster network that a podman network maps to.
-pub(super) fn cluster_name(network: &Network) -> &str {
+pub(super) fn cluster_name(network: &PodmanNetwork) -> &str {
     network.options.get("network").unwrap_or(&network.name)
 }
 
@@ -141,7 +141,7 @@ pub(super) mod tests {
     use super::*;
 
     /// A call as netavark 1.14 writes it, with some fields replaced.
-    pub(in super::super) fn call(changes: &[(&str, Value)]) -> Call {
+    pub(in super::super) fn call(changes: &[(&str, Value)]) -> NetavarkCall {
         let mut call: Value = serde_json::from_str(include_str!("../../../tools/fuzz/corpus/podman/setup")).unwrap();
         for (place, value) in changes {
             *call.pointer_mut(place).unwrap() = value.clone();
@@ -151,7 +151,7 @@ pub(super) mod tests {
 
     fn ports(host_ip: &str, host_port: u16, range: u16, protocol: &str) -> Result<Vec<String>, String> {
         let one = json!([{ "host_ip": host_ip, "host_port": host_port, "container_port": 80, "range": range, "protocol": protocol }]);
-        let shown = |one: Mapping| format!("{:?} {one} {}", one.host_ip, one.container_port);
+        let shown = |one: HostPortMapping| format!("{:?} {one} {}", one.host_ip, one.container_port);
         Ok(call(&[("/port_mappings", one)]).ports().map_err(|error| error.why)?.into_iter().map(shown).collect())
     }
 

@@ -29,9 +29,9 @@ pub use ignored_labels::check_labels;
 pub use install::{PROGRAM, PodmanInstall};
 pub use membership::leave_unused;
 
-use crate::Answer;
-use crate::link::{Cause, LinkError};
-use message::Call;
+use crate::PluginOutput;
+use crate::link::{LinkError, LinkErrorKind};
+use message::NetavarkCall;
 
 /// The name of the driver, and of the plugin's file where netavark looks for it.
 const DRIVER: &str = "overlayd";
@@ -41,10 +41,10 @@ const MAX_INPUT_BYTES: u64 = 4 << 20;
 const MAX_ERROR_CHARS: usize = 1000;
 
 /// Carries out one call; `args` are the program's arguments.
-pub fn answer(args: &[&str], input: &mut dyn Read) -> Answer {
+pub fn answer(args: &[&str], input: &mut dyn Read) -> PluginOutput {
     match run(args, input) {
-        Ok(text) => Answer { text, failed: false },
-        Err(error) => Answer { text: json!({ "error": error_text(&error) }).to_string(), failed: true },
+        Ok(text) => PluginOutput { text, failed: false },
+        Err(error) => PluginOutput { text: json!({ "error": error_text(&error) }).to_string(), failed: true },
     }
 }
 
@@ -53,10 +53,10 @@ pub fn answer(args: &[&str], input: &mut dyn Read) -> Answer {
 /// # Errors
 /// The error that podman would receive if they were the input of `setup`.
 pub fn check_input(bytes: &[u8]) -> Result<(), String> {
-    let _ = message::parse(bytes).and_then(|network| network::Options::of(&network));
+    let _ = message::parse(bytes).and_then(|network| network::DriverOptions::of(&network));
     container::check_parsing(bytes);
     resolv_conf::check_parsing(bytes);
-    let spec = message::parse(bytes).and_then(|call: Call| setup::check_parsing(&call));
+    let spec = message::parse(bytes).and_then(|call: NetavarkCall| setup::check_parsing(&call));
     spec.map_err(|error| error_text(&error))
 }
 
@@ -75,7 +75,7 @@ fn run(args: &[&str], input: &mut dyn Read) -> Result<String, LinkError> {
         [resolv_conf::VERB, task] => resolv_conf::watch(task).map(nothing),
         _ => {
             let why = "podman calls it with create, setup NETNS, teardown NETNS or info; see `overlayctl plugin podman install`";
-            Err(LinkError::new(Cause::Request, format!("{PROGRAM} is a plugin of podman"), why))
+            Err(LinkError::new(LinkErrorKind::Request, format!("{PROGRAM} is a plugin of podman"), why))
         }
     }
 }
@@ -83,10 +83,10 @@ fn run(args: &[&str], input: &mut dyn Read) -> Result<String, LinkError> {
 fn read(input: &mut dyn Read) -> Result<Vec<u8>, LinkError> {
     let mut bytes = Vec::new();
     let read = input.take(MAX_INPUT_BYTES + 1).read_to_end(&mut bytes);
-    read.map_err(|error| LinkError::new(Cause::Io, "standard input could not be read", error.to_string()))?;
+    read.map_err(|error| LinkError::new(LinkErrorKind::Io, "standard input could not be read", error.to_string()))?;
     if bytes.len() as u64 > MAX_INPUT_BYTES {
         return Err(LinkError::new(
-            Cause::Request,
+            LinkErrorKind::Request,
             "the input is too long",
             format!("it has over {MAX_INPUT_BYTES} bytes"),
         ));
@@ -102,7 +102,7 @@ fn check_root() -> Result<(), LinkError> {
     }
     let why = "an overlay network needs a link between the container and the host's own network, and only root may make one; \
                run podman as root, with `--userns=auto` if the container itself must not be root";
-    Err(LinkError::new(Cause::Refused, "rootless podman is not supported", why))
+    Err(LinkError::new(LinkErrorKind::Refused, "rootless podman is not supported", why))
 }
 
 /// Runs this program again, for a task that outlasts the call. It gets no output stream, because netavark and podman

@@ -11,11 +11,11 @@ use overlay_wire::gossip::identities::check_labels;
 use overlay_wire::gossip::networks::{DEFAULT_NETWORK, is_network_name};
 use serde_json::Value;
 
-use super::membership::Memberships;
-use super::message::{self, Network, cluster_name};
-use crate::daemon::timeouts::Timeouts;
-use crate::daemon::{self, Daemon};
-use crate::link::{Cause, LinkError};
+use super::membership::NetworkMemberships;
+use super::message::{self, PodmanNetwork, cluster_name};
+use crate::daemon::timeouts::DaemonTimeouts;
+use crate::daemon::{self, DaemonSession};
+use crate::link::{LinkError, LinkErrorKind};
 use crate::{container_labels, service_labels};
 
 /// The longest silence before the daemon's first answer, chosen so that podman reports a hang within 3 s.
@@ -25,7 +25,7 @@ const MIN_MTU: u16 = 1280;
 
 /// The parsed options of a network.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Options {
+pub(super) struct DriverOptions {
     /// The network of the cluster.
     pub(super) cluster: String,
     /// The daemon's control socket.
@@ -62,9 +62,9 @@ impl DeclaredOptions {
     }
 }
 
-impl Options {
+impl DriverOptions {
     /// Parses the options, and rejects any other request that an overlay network cannot meet.
-    pub(super) fn of(network: &Network) -> Result<Self, LinkError> {
+    pub(super) fn of(network: &PodmanNetwork) -> Result<Self, LinkError> {
         check_flags(network)?;
         let mut options = network.options.clone();
         let cluster = cluster_name(network).to_owned();
@@ -86,23 +86,24 @@ impl Options {
     /// Looks up the cluster network at the daemon. Every call starts with this read-only request, because a hung daemon
     /// would apply a change later, when it is no longer needed.
     pub(super) fn look_up(&self) -> Result<Option<NetworkInfo>, LinkError> {
-        Ok(Daemon::connect_with(&self.socket, Timeouts::new(FIRST_ANSWER_TIMEOUT))?.show_network(&self.cluster)?)
+        Ok(DaemonSession::connect_with(&self.socket, DaemonTimeouts::new(FIRST_ANSWER_TIMEOUT))?
+            .show_network(&self.cluster)?)
     }
 }
 
 /// The control socket of a network's daemon.
-pub(super) fn socket(network: &Network) -> PathBuf {
+pub(super) fn socket(network: &PodmanNetwork) -> PathBuf {
     network.options.get("socket").map_or(daemon::SOCKET, String::as_str).into()
 }
 
 /// Joins the cluster network, and returns the network definition for podman to store.
 pub(super) fn create(input: &[u8]) -> Result<String, LinkError> {
-    let (network, mut kept): (Network, serde_json::Map<String, Value>) =
+    let (network, mut kept): (PodmanNetwork, serde_json::Map<String, Value>) =
         (message::parse(input)?, message::parse(input)?);
-    let options = Options::of(&network)?;
+    let options = DriverOptions::of(&network)?;
     options.look_up()?;
-    let mut daemon = Daemon::connect(&options.socket)?;
-    let memberships = Memberships::default();
+    let mut daemon = DaemonSession::connect(&options.socket)?;
+    let memberships = NetworkMemberships::default();
     // Do this first, so that a network can be removed and then recreated with different settings.
     memberships.leave_unused(&mut daemon)?;
     let known = daemon.show_network(&options.cluster)?;
@@ -126,7 +127,7 @@ pub(super) fn create(input: &[u8]) -> Result<String, LinkError> {
     Ok(Value::Object(kept).to_string())
 }
 
-fn check_flags(network: &Network) -> Result<(), LinkError> {
+fn check_flags(network: &PodmanNetwork) -> Result<(), LinkError> {
     let addresses = "the overlay gives each host's containers addresses of that host's prefix, and `podman run --ip` needs no \
                      subnet; to confine them, run `overlayctl network add NAME --pool PREFIX` first";
     let has_ipam = network.ipam_options.iter().any(|(key, value)| key != "driver" || value == "dhcp");
@@ -141,23 +142,23 @@ fn check_flags(network: &Network) -> Result<(), LinkError> {
 }
 
 fn refused(what: impl Into<String>, why: impl Into<String>) -> LinkError {
-    LinkError::new(Cause::Request, what, why)
+    LinkError::new(LinkErrorKind::Request, what, why)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn options(fields: &str) -> Result<Options, String> {
+    fn options(fields: &str) -> Result<DriverOptions, String> {
         let network = message::parse(format!(r#"{{"name":"front"{fields}}}"#).as_bytes()).unwrap();
-        Options::of(&network).map_err(|error| error.to_string())
+        DriverOptions::of(&network).map_err(|error| error.to_string())
     }
 
     #[test]
     fn network_is_the_clusters_of_its_name_unless_an_option_names_another() {
         assert_eq!(options(r#","options":null,"ipam_options":{"driver":"host-local"}"#).unwrap().cluster, "front");
         let given = r#","options":{"network":"web","mtu":"1300","overlay.label.a":"b","overlay.service.name":"c"}"#;
-        let Options { cluster, mtu, declared, .. } = options(given).unwrap();
+        let DriverOptions { cluster, mtu, declared, .. } = options(given).unwrap();
         assert_eq!((cluster.as_str(), mtu, declared.labels["a"].as_str()), ("web", Some(1300), "b"));
         assert_eq!(declared.services["overlay.service.name"], "c");
     }

@@ -8,9 +8,9 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
-use super::caller::Caller;
-use super::container::{Container, LateSource, PodMembers};
-use super::message::Call;
+use super::caller::PodmanProcess;
+use super::container::{LateSource, PodMembers, PodmanContainer};
+use super::message::NetavarkCall;
 use super::{settings, setup};
 use crate::attach::Namespace;
 use crate::link::LinkError;
@@ -24,10 +24,10 @@ const SETTLING_POLLS: u32 = 8;
 /// Follows a pod until its namespace ends. `own` is the container that holds the namespace, with the pod's labels.
 pub(super) fn follow(
     pod: &str,
-    mut own: Container,
+    mut own: PodmanContainer,
     netns: &str,
-    call: &Call,
-    caller: &Caller,
+    call: &NetavarkCall,
+    caller: &PodmanProcess,
 ) -> Result<(), LinkError> {
     let (mut merged, mut seen, mut polls) = (Vec::new(), Vec::new(), 0_u32);
     while Namespace::named(netns).check().is_ok() {
@@ -44,7 +44,7 @@ pub(super) fn follow(
             for id in members.ids().filter(|id| *id != members.infra) {
                 // A container may be gone again already.
                 if !merged.iter().any(|known| known == id)
-                    && let Ok(member) = Container::after_start(caller, &LateSource::Container(id.to_owned()))
+                    && let Ok(member) = PodmanContainer::after_start(caller, &LateSource::Container(id.to_owned()))
                 {
                     merged.push(id.to_owned());
                     add_member(&mut own, member);
@@ -60,7 +60,7 @@ pub(super) fn follow(
 }
 
 /// When the directories that hold this container's run directory last changed.
-fn change_times(caller: &Caller, container: &str) -> Vec<SystemTime> {
+fn change_times(caller: &PodmanProcess, container: &str) -> Vec<SystemTime> {
     let run_root = caller.option("--runroot").map_or_else(settings::run_root, PathBuf::from);
     let stores = fs::read_dir(run_root).into_iter().flatten().flatten().map(|entry| entry.path());
     stores
@@ -70,7 +70,7 @@ fn change_times(caller: &Caller, container: &str) -> Vec<SystemTime> {
 }
 
 /// Adds a container to its pod. The services that it brings have its own ports to choose from.
-fn add_member(pod: &mut Container, member: Container) {
+fn add_member(pod: &mut PodmanContainer, member: PodmanContainer) {
     let before = service_numbers(&pod.labels);
     pod.conflicts.extend(merge(&mut pod.labels, member.labels));
     for number in service_numbers(&pod.labels).difference(&before) {

@@ -18,9 +18,9 @@ use std::time::{Duration, Instant};
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use serde::{Deserialize, Serialize};
 
-use super::caller::{self, Caller};
+use super::caller::{self, PodmanProcess};
 use super::{background_command, message, settings};
-use crate::link::{Cause, LinkError};
+use crate::link::{LinkError, LinkErrorKind};
 
 /// The verb by which the plugin calls itself.
 pub(super) const VERB: &str = "watch-resolv-conf";
@@ -52,7 +52,7 @@ pub(super) struct RequiredEntries {
 
 /// The watcher's input.
 #[derive(Debug, Serialize, Deserialize)]
-struct Task {
+struct RepairTask {
     file: ResolvConf,
     wanted: RequiredEntries,
     podman: Option<u32>,
@@ -60,7 +60,7 @@ struct Task {
 
 impl ResolvConf {
     /// Where podman has the file of a container, or will write it.
-    pub(super) fn of(caller: &Caller, container: &str) -> Option<Self> {
+    pub(super) fn of(caller: &PodmanProcess, container: &str) -> Option<Self> {
         let run_root = caller.option("--runroot").map_or_else(settings::run_root, PathBuf::from);
         // One for each storage driver: `overlay-containers`.
         let stores = fs::read_dir(run_root).ok()?.flatten().map(|entry| entry.path());
@@ -81,16 +81,16 @@ impl ResolvConf {
 
     /// Repairs the file, now and after podman's next write. A failure affects only DNS, and is reported to podman's
     /// user.
-    pub(super) fn keep(self, wanted: RequiredEntries, caller: &Caller) {
+    pub(super) fn keep(self, wanted: RequiredEntries, caller: &PodmanProcess) {
         let path = self.0.clone();
-        let task = Task { file: self, wanted, podman: caller.process };
+        let task = RepairTask { file: self, wanted, podman: caller.process };
         if let Err(error) = task.repair().and_then(|_| task.start_watcher()) {
             eprintln!("warning: the container may be unable to resolve overlay names: {}: {error}", path.display());
         }
     }
 }
 
-impl Task {
+impl RepairTask {
     /// The watch is set here and handed over, so that the watcher misses nothing while it starts.
     fn start_watcher(&self) -> io::Result<()> {
         let changes = inotify::init(CreateFlags::CLOEXEC)?;
@@ -120,7 +120,7 @@ impl Task {
 
 /// Runs the watcher. Writes in the file's directory are reported on standard input.
 pub(super) fn watch(task: &str) -> Result<(), LinkError> {
-    let task: Arc<Task> = Arc::new(message::parse(task.as_bytes())?);
+    let task: Arc<RepairTask> = Arc::new(message::parse(task.as_bytes())?);
     let followed = Arc::clone(&task);
     let (podman, end) = (task.podman, Instant::now() + WRITE_TIMEOUT);
     let (done, is_done) = std::sync::mpsc::channel();
@@ -136,7 +136,7 @@ pub(super) fn watch(task: &str) -> Result<(), LinkError> {
         let _ = done.send(());
     };
     let started = std::thread::Builder::new().spawn(follow);
-    started.map_err(|error| LinkError::new(Cause::Io, "no thread could be started", error.to_string()))?;
+    started.map_err(|error| LinkError::new(LinkErrorKind::Io, "no thread could be started", error.to_string()))?;
     while is_done.recv_timeout(POLL_INTERVAL).is_err() {
         if Instant::now() >= end || podman.is_some_and(|process| !caller::file(process, "exe").exists()) {
             // On a busy host, the other thread may not have seen podman's last write yet. Nobody is left to tell of an error.
@@ -217,8 +217,8 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let after = |text: &str, link| {
             fs::write(&file, text).unwrap();
-            let _ =
-                Task { file: ResolvConf(file.path().to_owned()), wanted: required(None, link), podman: None }.repair();
+            let _ = RepairTask { file: ResolvConf(file.path().to_owned()), wanted: required(None, link), podman: None }
+                .repair();
             fs::read_to_string(&file).unwrap()
         };
         assert_eq!(after("nameserver 10.42.0.1\nnameserver 10.42.0.1\n", "lo"), "nameserver 10.42.0.1\n");

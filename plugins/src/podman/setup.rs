@@ -9,19 +9,19 @@ use overlay_wire::Prefix;
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 use serde_json::{Value, json};
 
-use super::caller::Caller;
-use super::container::Container;
+use super::caller::PodmanProcess;
+use super::container::PodmanContainer;
 use super::label_task;
-use super::membership::Memberships;
-use super::message::{self, Call};
-use super::network::{self, DeclaredOptions, Options};
+use super::membership::NetworkMemberships;
+use super::message::{self, NetavarkCall};
+use super::network::{self, DeclaredOptions, DriverOptions};
 use super::resolv_conf::{self, ResolvConf};
 use crate::attach::Namespace;
 use crate::container_labels::{for_rules, unnameable};
-use crate::daemon::{self, Daemon};
-use crate::docker_dns::Names;
-use crate::link::claims::Claims;
-use crate::link::{self, AttachedLink, Cause, Control, LinkError, LinkSpec, inspect, naming};
+use crate::daemon::{self, DaemonSession};
+use crate::docker_dns::DnsSettings;
+use crate::link::claims::LinkClaims;
+use crate::link::{self, AttachedLink, DaemonAccess, LinkError, LinkErrorKind, LinkSpec, inspect, naming};
 use crate::service_labels;
 
 /// How many characters of a container's id are used to make its instance ids unique.
@@ -34,33 +34,36 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Attaches the container and returns the status that netavark expects.
 pub(super) fn setup(netns: &str, input: &[u8]) -> Result<String, LinkError> {
-    let call: &Call = &message::parse(input)?;
-    let options = Options::of(&call.network)?;
+    let call: &NetavarkCall = &message::parse(input)?;
+    let options = DriverOptions::of(&call.network)?;
     // Validate the call itself before making any query.
-    spec(netns, call, &options, &Container::default())?;
+    spec(netns, call, &options, &PodmanContainer::default())?;
     Namespace::named(netns).check().map_err(|error| {
         let why = format!("{}; the container has probably ended, start it again", error.why);
-        LinkError::new(Cause::Namespace, error.what, why)
+        LinkError::new(LinkErrorKind::Namespace, error.what, why)
     })?;
     let known = options.look_up()?;
-    let caller = Caller::find();
-    let container = Container::of(&caller, &call.container_id, &call.container_name)?;
+    let caller = PodmanProcess::find();
+    let container = PodmanContainer::of(&caller, &call.container_id, &call.container_name)?;
     let mut spec = spec(netns, call, &options, &container)?;
     if options.cluster != DEFAULT_NETWORK && !known.as_ref().is_some_and(|known| known.here) {
         // Someone has taken the host out of the network, or the host has rejoined the cluster.
-        let mut daemon = Daemon::connect(&options.socket)?;
-        Memberships::default().join(&mut daemon, &options.cluster, &call.network, known.as_ref())?;
+        let mut daemon = DaemonSession::connect(&options.socket)?;
+        NetworkMemberships::default().join(&mut daemon, &options.cluster, &call.network, known.as_ref())?;
     }
     if call.network.internal || known.is_some_and(|known| known.internal) {
         spec.claims.ports.clear();
     }
-    let made = link::make(Control { engine_sockets: &sockets(&caller, call), ..Control::at(&options.socket) }, &spec)?;
+    let made = link::make(
+        DaemonAccess { engine_sockets: &sockets(&caller, call), ..DaemonAccess::at(&options.socket) },
+        &spec,
+    )?;
     if container.late.is_some() || !container.pod.is_empty() {
         let (source, pod) = (container.late.clone(), container.pod.clone());
-        let task = label_task::Task { source, pod, netns: netns.to_owned(), caller: caller.clone() };
+        let task = label_task::LabelTask { source, pod, netns: netns.to_owned(), caller: caller.clone() };
         if let Err(error) = task.start(input) {
             teardown(netns, call)?;
-            return Err(LinkError::new(Cause::Io, "nobody can wait for the labels", error.to_string()));
+            return Err(LinkError::new(LinkErrorKind::Io, "nobody can wait for the labels", error.to_string()));
         }
     }
     if let Some(keys) = unnameable(&container.labels) {
@@ -79,15 +82,24 @@ pub(super) fn setup(netns: &str, input: &[u8]) -> Result<String, LinkError> {
 }
 
 /// Gives a link the labels and services that were not known when it was made.
-pub(super) fn supply_labels(netns: &str, call: &Call, container: &Container, caller: &Caller) -> Result<(), LinkError> {
-    let options = Options::of(&call.network)?;
+pub(super) fn supply_labels(
+    netns: &str,
+    call: &NetavarkCall,
+    container: &PodmanContainer,
+    caller: &PodmanProcess,
+) -> Result<(), LinkError> {
+    let options = DriverOptions::of(&call.network)?;
     let spec = spec(netns, call, &options, container)?;
-    let supply =
-        || link::supply(Control { engine_sockets: &sockets(caller, call), ..Control::at(&options.socket) }, &spec);
+    let supply = || {
+        link::supply(
+            DaemonAccess { engine_sockets: &sockets(caller, call), ..DaemonAccess::at(&options.socket) },
+            &spec,
+        )
+    };
     // The daemon may be restarting just now.
     for _ in 0..MAX_ATTEMPTS {
         match supply() {
-            Err(error) if error.cause == Cause::Temporary => std::thread::sleep(RETRY_INTERVAL),
+            Err(error) if error.cause == LinkErrorKind::Temporary => std::thread::sleep(RETRY_INTERVAL),
             outcome => return outcome,
         }
     }
@@ -95,15 +107,16 @@ pub(super) fn supply_labels(netns: &str, call: &Call, container: &Container, cal
 }
 
 /// Detaches the container, regardless of its state, its network's options or the daemon's state.
-pub(super) fn teardown(netns: &str, call: &Call) -> Result<(), LinkError> {
-    let (endpoint, caller) = (endpoint(call)?, Caller::find());
+pub(super) fn teardown(netns: &str, call: &NetavarkCall) -> Result<(), LinkError> {
+    let (endpoint, caller) = (endpoint(call)?, PodmanProcess::find());
     let (own, others): (Vec<_>, Vec<_>) = inspect::links_of(&naming::start(&call.container_id))?
         .into_iter()
         .partition(|link| link.alias == link_alias(&endpoint, &call.link.interface_name));
     // podman also tears down after a setup that failed, and must not wait for a hung daemon a second time. A daemon that is merely
     // slow notices by itself that a link is gone.
     let budget = if own.is_empty() { NO_LINK_TIMEOUT } else { daemon::BUDGET };
-    let control = Control { socket: &network::socket(&call.network), engine_sockets: &sockets(&caller, call), budget };
+    let control =
+        DaemonAccess { socket: &network::socket(&call.network), engine_sockets: &sockets(&caller, call), budget };
     link::remove(control, &endpoint, &call.link.interface_name, Some(&Namespace::named(netns)))?;
 
     let links: Vec<String> = others.into_iter().map(|link| link.name).collect();
@@ -118,11 +131,11 @@ pub(super) fn teardown(netns: &str, call: &Call) -> Result<(), LinkError> {
 }
 
 /// Validates a call as `setup` does before it makes any query.
-pub(super) fn check_parsing(call: &Call) -> Result<(), LinkError> {
-    spec("", call, &Options::of(&call.network)?, &Container::default()).map(drop)
+pub(super) fn check_parsing(call: &NetavarkCall) -> Result<(), LinkError> {
+    spec("", call, &DriverOptions::of(&call.network)?, &PodmanContainer::default()).map(drop)
 }
 
-fn endpoint(call: &Call) -> Result<String, LinkError> {
+fn endpoint(call: &NetavarkCall) -> Result<String, LinkError> {
     naming::check_id("the container's id", &call.container_id)?;
     naming::check_id("the network's name", &call.network.name)?;
     naming::check_interface("the interface name", &call.link.interface_name)?;
@@ -131,7 +144,12 @@ fn endpoint(call: &Call) -> Result<String, LinkError> {
 
 /// Returns the requested link. Options for this container in this
 /// network override the container's labels, which override the network's options.
-fn spec(netns: &str, call: &Call, options: &Options, container: &Container) -> Result<LinkSpec, LinkError> {
+fn spec(
+    netns: &str,
+    call: &NetavarkCall,
+    options: &DriverOptions,
+    container: &PodmanContainer,
+) -> Result<LinkSpec, LinkError> {
     let own = DeclaredOptions::of(&call.link.options, "alias, interface_name, ip, ip6, mac")?;
     let mut given = options.declared.labels.clone();
     given.retain(|key, _| !container.labels.contains_key(key));
@@ -161,7 +179,7 @@ fn spec(netns: &str, call: &Call, options: &Options, container: &Container) -> R
     let short_id: String = call.container_id.chars().take(SHORT_ID).collect();
     // podman has the short id and the host name among the aliases.
     let names = [&call.container_name].into_iter().chain(&call.link.aliases).cloned().collect();
-    let claims = Claims {
+    let claims = LinkClaims {
         netns: netns.to_owned(),
         container: short_id,
         ports: call.ports()?,
@@ -173,14 +191,19 @@ fn spec(netns: &str, call: &Call, options: &Options, container: &Container) -> R
     Ok(LinkSpec { request, identity: container.identity.clone(), claims, mac, names, labels_left_out, limits: None })
 }
 
-fn sockets(caller: &Caller, call: &Call) -> Vec<u64> {
+fn sockets(caller: &PodmanProcess, call: &NetavarkCall) -> Vec<u64> {
     let has_ports = call.ports().is_ok_and(|ports| !ports.is_empty());
     if has_ports { caller.sockets(&call.container_id) } else { Vec::new() }
 }
 
 /// The container's DNS settings. As on podman's own bridge, the servers of `--dns` get only the queries for outside names.
-fn names(call: &Call, container: &Container, made: &AttachedLink, options: &Options) -> Names {
-    let only = |servers| Names { servers, search: Vec::new() };
+fn names(
+    call: &NetavarkCall,
+    container: &PodmanContainer,
+    made: &AttachedLink,
+    options: &DriverOptions,
+) -> DnsSettings {
+    let only = |servers| DnsSettings { servers, search: Vec::new() };
     if !call.network.dns_enabled {
         return only(Vec::new());
     }
@@ -204,13 +227,13 @@ fn names(call: &Call, container: &Container, made: &AttachedLink, options: &Opti
         return without_overlay;
     }
     let of_host = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
-    Names::new(vec![server], made.dns.search_domain(), &of_host)
+    DnsSettings::new(vec![server], made.dns.search_domain(), &of_host)
 }
 
 /// Has the daemon forward a link's queries to these servers. Returns false if one of them is the container itself or inside the overlay,
 /// where the host cannot ask in its place.
-fn forward_to(servers: &[IpAddr], made: &AttachedLink, options: &Options) -> Result<bool, ControlError> {
-    let mut daemon = Daemon::connect(&options.socket)?;
+fn forward_to(servers: &[IpAddr], made: &AttachedLink, options: &DriverOptions) -> Result<bool, ControlError> {
+    let mut daemon = DaemonSession::connect(&options.socket)?;
     let book = daemon.addresses()?;
     let is_inside = |server: &IpAddr| {
         server.is_loopback() || book.pool.iter().chain(&book.services).any(|range| range.contains(*server))
@@ -221,7 +244,7 @@ fn forward_to(servers: &[IpAddr], made: &AttachedLink, options: &Options) -> Res
     daemon.set_dns_servers(&made.lease.name, servers.to_vec()).map(|()| true)
 }
 
-fn status(made: &AttachedLink, names: &Names) -> Value {
+fn status(made: &AttachedLink, names: &DnsSettings) -> Value {
     let subnet = |address: &IpAddr| {
         let gateway = made.lease.gateways.iter().find(|gateway| gateway.is_ipv4() == address.is_ipv4());
         json!({ "ipnet": format!("{address}/{}", Prefix::host(*address).len()), "gateway": gateway })
@@ -246,7 +269,7 @@ mod tests {
         let call = call(&[("/network/options", general), ("/network_options/options", particular)]);
         let labels = json!({ "b": "run", "c": "run", "note": "a b", "overlay.service.name": "run" });
         let container = serde_json::from_value(json!({ "labels": labels })).unwrap();
-        let spec = spec("", &call, &Options::of(&call.network).unwrap(), &container).unwrap();
+        let spec = spec("", &call, &DriverOptions::of(&call.network).unwrap(), &container).unwrap();
         assert_eq!(json!(spec.request.labels), json!({ "a": "net", "b": "run", "c": "link" }));
         assert_eq!(
             json!(spec.claims.services),
@@ -265,7 +288,7 @@ mod tests {
             ("/network_options/static_mac", json!("01:00:00:00:00:01")),
             ("/network_options/options", json!({ "ipp": "10.42.0.9" })),
         ] {
-            assert_eq!(check_parsing(&call(&[(place, value)])).unwrap_err().cause, Cause::Request, "{place}");
+            assert_eq!(check_parsing(&call(&[(place, value)])).unwrap_err().cause, LinkErrorKind::Request, "{place}");
         }
     }
 }

@@ -10,7 +10,7 @@ use overlay_wire::service::claim::{FOREIGN_GUARDS_META, FOREIGN_LIMITS_META, Sit
 use super::{DOUBT_KEY, DeclaredServices, bad, key_of};
 
 /// A service whose labels are valid.
-pub(super) struct Service {
+pub(super) struct ValidService {
     pub(super) number: Option<u16>,
     pub(super) instance: Registration,
     pub(super) site: SiteFields,
@@ -44,7 +44,7 @@ impl SiteFields {
 
 /// Adds the services with their claims. `refused` has the fields of the container's invalid ones, and `notes` its other keys.
 pub(super) fn declare(
-    services: &[Service],
+    services: &[ValidService],
     refused: &[BTreeMap<&str, &str>],
     notes: &BTreeMap<&str, &str>,
     declared: &mut DeclaredServices,
@@ -63,8 +63,8 @@ pub(super) fn declare(
         }
 
         // The other proxy's guard may be that of another service of the container.
-        let has_settings = |service: &Service| !service.site.claim.options.settings.is_empty();
-        let shares_name = |other: &&Service| other.site.claim.names.iter().any(|name| claim.names.contains(name));
+        let has_settings = |service: &ValidService| !service.site.claim.options.settings.is_empty();
+        let shares_name = |other: &&ValidService| other.site.claim.names.iter().any(|name| claim.names.contains(name));
         if !service.site.is_unguarded
             && (has_settings(service) || !services.iter().filter(shares_name).any(has_settings))
         {
@@ -81,7 +81,7 @@ pub(super) fn declare(
 }
 
 /// The services of a container share their names, and keep out of each other's paths even while only one is known.
-fn with_siblings(service: &Service, all: &[Service]) -> SiteClaim {
+fn with_siblings(service: &ValidService, all: &[ValidService]) -> SiteClaim {
     let own = &service.site.claim;
 
     let mut claim = own.clone();

@@ -37,16 +37,16 @@ fn network(name: &str, internal: bool, blocks: &[&str]) -> NetworkInfo {
     }
 }
 
-fn direct(to: &str, interface: &str) -> Route {
-    Route::direct(to.parse().unwrap(), interface.to_owned())
+fn direct(to: &str, interface: &str) -> NamespaceRoute {
+    NamespaceRoute::direct(to.parse().unwrap(), interface.to_owned())
 }
 
-fn default_route(interface: &str, metric: u32) -> Route {
-    Route { gateway: "10.42.1.1".parse().ok(), metric, ..direct("0.0.0.0/0", interface) }
+fn default_route(interface: &str, metric: u32) -> NamespaceRoute {
+    NamespaceRoute { gateway: "10.42.1.1".parse().ok(), metric, ..direct("0.0.0.0/0", interface) }
 }
 
 /// The plan for a new link beside others of ours, with these routes of IPv4.
-fn plan(new: &str, others: &[&str], routes: &[Route]) -> Sharing {
+fn plan(new: &str, others: &[&str], routes: &[NamespaceRoute]) -> RoutePlan {
     let found = ExistingState {
         other_defaults: OtherDefaultRoutes::AsFound,
         routes: routes.to_vec(),
@@ -58,11 +58,11 @@ fn plan(new: &str, others: &[&str], routes: &[Route]) -> Sharing {
         ],
         overlay: ["10.42.0.0/16", "fd42::/48", "10.96.0.0/16"].map(|text| text.parse().unwrap()).into(),
     };
-    Sharing::among(&lease(new), &found)
+    RoutePlan::among(&lease(new), &found)
 }
 
-fn main_table(sharing: &Sharing) -> Vec<String> {
-    sharing.changes.iter().map(Change::to_string).filter(|command| !command.contains(" table ")).collect()
+fn main_table(sharing: &RoutePlan) -> Vec<String> {
+    sharing.changes.iter().map(NamespaceChange::to_string).filter(|command| !command.contains(" table ")).collect()
 }
 
 #[test]
@@ -103,7 +103,7 @@ fn route_at_a_place_that_nobody_has_any_more_is_removed() {
 #[test]
 fn default_route_of_somebody_else_stays_and_the_overlay_is_reached_beside_it() {
     let into_tunnel = direct("0.0.0.0/0", "tun0");
-    let by_gateway = Route { gateway: "172.17.0.1".parse().ok(), ..direct("0.0.0.0/0", "eth9") };
+    let by_gateway = NamespaceRoute { gateway: "172.17.0.1".parse().ok(), ..direct("0.0.0.0/0", "eth9") };
     for foreign in [by_gateway, into_tunnel] {
         let alone = plan("web", &[], std::slice::from_ref(&foreign));
         let expected = [
@@ -133,7 +133,7 @@ fn neighbours_on_a_bridge_are_answered_without_the_gateway() {
     let direct = sharing
         .changes
         .iter()
-        .map(Change::to_string)
+        .map(NamespaceChange::to_string)
         .filter(|line| line.contains(" table ") && !line.contains(" via "));
     assert_eq!(direct.collect::<Vec<_>>(), ["route replace 10.42.1.160/27 dev db scope link table 268435458"]);
 }

@@ -15,14 +15,14 @@ pub(super) fn includes(networks: &BTreeSet<String>, network: &str) -> bool {
 
 /// The containers that wait at the barrier, each with its delayed call `T`, and those that have passed.
 #[derive(Debug)]
-pub(super) struct Queue<T> {
-    waiting: Vec<Waiting<T>>,
-    permits: BTreeMap<String, Pass>,
+pub(super) struct BarrierQueue<T> {
+    waiting: Vec<WaitingContainer<T>>,
+    permits: BTreeMap<String, StartPermit>,
     last_number: u64,
 }
 
 #[derive(Debug)]
-struct Waiting<T> {
+struct WaitingContainer<T> {
     container: String,
     networks: BTreeSet<String>,
     call: T,
@@ -30,7 +30,7 @@ struct Waiting<T> {
 }
 
 #[derive(Debug)]
-struct Pass {
+struct StartPermit {
     /// Tells this permit from a later one of the same container.
     number: u64,
     /// The networks in which the container has yet to be served.
@@ -40,24 +40,24 @@ struct Pass {
     granted: Instant,
 }
 
-impl<T> Default for Queue<T> {
+impl<T> Default for BarrierQueue<T> {
     fn default() -> Self {
         Self { waiting: Vec::new(), permits: BTreeMap::new(), last_number: 0 }
     }
 }
 
-impl<T> Queue<T> {
+impl<T> BarrierQueue<T> {
     /// Adds a container that has reached the barrier. dockerd does one thing at a time with it, so an earlier permit is over.
     pub(super) fn arrive(&mut self, container: String, networks: BTreeSet<String>, call: T, now: Instant) {
         self.permits.remove(&container);
-        self.waiting.push(Waiting { container, networks, call, since: now });
+        self.waiting.push(WaitingContainer { container, networks, call, since: now });
     }
 
     /// Gives a permit to each container that may go on, and returns their calls.
     pub(super) fn admit(&mut self, now: Instant) -> Vec<T> {
         let mut calls = Vec::new();
         for waiting in std::mem::take(&mut self.waiting) {
-            let blocks = |permit: &Pass| permit.holds_up(&waiting.networks, now);
+            let blocks = |permit: &StartPermit| permit.holds_up(&waiting.networks, now);
             if self.permits.values().any(blocks) {
                 self.waiting.push(waiting);
                 continue;
@@ -66,7 +66,7 @@ impl<T> Queue<T> {
             // Whoever has waited in vain is overdue at once, or a row of such waits would add up.
             let awaited = self.permits.values().find(|permit| permit.holds_up(&waiting.networks, waiting.since));
             let since = awaited.map_or(now, |overdue| overdue.since);
-            let permit = Pass { number: self.last_number, networks: waiting.networks, since, granted: since };
+            let permit = StartPermit { number: self.last_number, networks: waiting.networks, since, granted: since };
             self.permits.insert(waiting.container, permit);
             calls.push(waiting.call);
         }
@@ -75,8 +75,9 @@ impl<T> Queue<T> {
 
     /// Starts the timeouts of the permits again, except for those that had run out by `busy_since`.
     pub(super) fn renew(&mut self, busy_since: Instant, now: Instant) {
-        let is_valid =
-            |permit: &&mut Pass| busy_since < permit.since + PERMIT_TIMEOUT && now < permit.granted + LONGEST_PERMIT;
+        let is_valid = |permit: &&mut StartPermit| {
+            busy_since < permit.since + PERMIT_TIMEOUT && now < permit.granted + LONGEST_PERMIT
+        };
         self.permits.values_mut().filter(is_valid).for_each(|permit| permit.since = now);
     }
 
@@ -86,7 +87,8 @@ impl<T> Queue<T> {
 
     /// The containers that others wait for, each with the number of its permit.
     pub(super) fn obstacles(&self, now: Instant) -> Vec<(String, u64)> {
-        let is_awaited = |permit: &Pass| self.waiting.iter().any(|waiting| permit.holds_up(&waiting.networks, now));
+        let is_awaited =
+            |permit: &StartPermit| self.waiting.iter().any(|waiting| permit.holds_up(&waiting.networks, now));
         self.permits
             .iter()
             .filter(|(_, permit)| is_awaited(permit))
@@ -134,7 +136,7 @@ impl<T> Queue<T> {
     }
 }
 
-impl Pass {
+impl StartPermit {
     fn holds_up(&self, networks: &BTreeSet<String>, now: Instant) -> bool {
         let is_rival = networks.iter().any(|network| network == ANY_NETWORK || includes(&self.networks, network));
         is_rival && !self.networks.is_empty() && now < self.since + PERMIT_TIMEOUT
@@ -145,8 +147,8 @@ impl Pass {
 mod tests {
     use super::*;
 
-    fn queue(now: Instant, arrivals: &[(&'static str, &[&str])]) -> Queue<&'static str> {
-        let mut queue = Queue::default();
+    fn queue(now: Instant, arrivals: &[(&'static str, &[&str])]) -> BarrierQueue<&'static str> {
+        let mut queue = BarrierQueue::default();
         for (container, networks) in arrivals {
             queue.arrive(
                 (*container).to_owned(),

@@ -15,23 +15,23 @@ use tokio::task::JoinSet;
 const MAX_PENDING: usize = 1 << 15;
 
 /// The queries in flight, by the id that they were sent with.
-type Pending = Mutex<HashMap<[u8; 2], Option<oneshot::Sender<Vec<u8>>>>>;
+type PendingQueries = Mutex<HashMap<[u8; 2], Option<oneshot::Sender<Vec<u8>>>>>;
 
 /// A connected UDP socket that many queries share.
 #[derive(Debug)]
 pub(super) struct DatagramClient {
     socket: Arc<UdpSocket>,
-    pending: Arc<Pending>,
+    pending: Arc<PendingQueries>,
     _reader: JoinSet<()>,
 }
 
 /// Frees a query's id, also if its caller stops waiting.
-struct InFlight<'a> {
-    pending: &'a Pending,
+struct QueryIdGuard<'a> {
+    pending: &'a PendingQueries,
     id: [u8; 2],
 }
 
-impl Drop for InFlight<'_> {
+impl Drop for QueryIdGuard<'_> {
     fn drop(&mut self) {
         self.pending.lock().remove(&self.id);
     }
@@ -64,16 +64,16 @@ impl DatagramClient {
     }
 
     /// Takes a free id. It is random, because Docker's resolver passes it on to outside servers.
-    fn register(&self, sender: oneshot::Sender<Vec<u8>>) -> Option<InFlight<'_>> {
+    fn register(&self, sender: oneshot::Sender<Vec<u8>>) -> Option<QueryIdGuard<'_>> {
         let mut pending = Some(self.pending.lock()).filter(|pending| pending.len() < MAX_PENDING)?;
         let mut ids = std::iter::repeat_with(|| (RandomState::new().hash_one(()) as u16).to_be_bytes());
         let id = ids.find(|id| !pending.contains_key(id))?;
         pending.insert(id, Some(sender));
-        Some(InFlight { pending: &self.pending, id })
+        Some(QueryIdGuard { pending: &self.pending, id })
     }
 }
 
-async fn read_responses(socket: Arc<UdpSocket>, pending: Arc<Pending>) {
+async fn read_responses(socket: Arc<UdpSocket>, pending: Arc<PendingQueries>) {
     let mut buffer = Vec::with_capacity(u16::MAX.into());
     loop {
         buffer.clear();

@@ -13,7 +13,7 @@ use sd_notify::NotifyState;
 use super::redirect::{self, RESOLVER};
 
 #[derive(Debug)]
-pub(in crate::docker) struct Listeners {
+pub(in crate::docker) struct DnsListeners {
     pub(super) udp: UdpSocket,
     pub(super) tcp: TcpListener,
     /// The owner of the table that redirects queries here.
@@ -23,9 +23,9 @@ pub(in crate::docker) struct Listeners {
 }
 
 /// The listeners of the previous run, by the path of their namespace.
-pub(in crate::docker) type StoredListeners = BTreeMap<String, Listeners>;
+pub(in crate::docker) type StoredListeners = BTreeMap<String, DnsListeners>;
 
-impl Listeners {
+impl DnsListeners {
     /// Opens them in this thread's network namespace.
     pub(in crate::docker) fn open(sandbox: &str) -> io::Result<Self> {
         let udp = UdpSocket::bind((*RESOLVER.ip(), 0))?;
@@ -59,7 +59,7 @@ impl Listeners {
     }
 }
 
-impl Drop for Listeners {
+impl Drop for DnsListeners {
     fn drop(&mut self) {
         let _ = sd_notify::notify(&[NotifyState::FdStoreRemove, NotifyState::FdName(&self.sandbox)]);
     }

@@ -9,6 +9,6 @@ mod recent;
 mod redirect;
 mod relay;
 
-pub(super) use listeners::{Listeners, StoredListeners};
+pub(super) use listeners::{DnsListeners, StoredListeners};
 pub use redirect::lacks_owned_tables;
-pub(super) use relay::{ClientContainer, Overlay, Server, start};
+pub(super) use relay::{ClientContainer, DaemonDns, OverlayResolver, start};

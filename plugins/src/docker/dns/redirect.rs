@@ -29,18 +29,18 @@ const REGISTER: [u8; 4] = libc::NFT_REG_1.to_be_bytes();
 
 /// The place of a field in a packet.
 #[derive(Clone, Copy)]
-struct Field {
+struct PacketField {
     header: i32,
     offset: i32,
 }
 
-const PROTOCOL: Field = Field { header: libc::NFT_PAYLOAD_NETWORK_HEADER, offset: 9 };
-const SOURCE: Field = Field { offset: 12, ..PROTOCOL };
-const DESTINATION: Field = Field { offset: 16, ..PROTOCOL };
-const SOURCE_PORT: Field = Field { header: libc::NFT_PAYLOAD_TRANSPORT_HEADER, offset: 0 };
-const DESTINATION_PORT: Field = Field { offset: 2, ..SOURCE_PORT };
-const UDP_CHECKSUM: Field = Field { offset: 6, ..SOURCE_PORT };
-const TCP_CHECKSUM: Field = Field { offset: 16, ..SOURCE_PORT };
+const PROTOCOL: PacketField = PacketField { header: libc::NFT_PAYLOAD_NETWORK_HEADER, offset: 9 };
+const SOURCE: PacketField = PacketField { offset: 12, ..PROTOCOL };
+const DESTINATION: PacketField = PacketField { offset: 16, ..PROTOCOL };
+const SOURCE_PORT: PacketField = PacketField { header: libc::NFT_PAYLOAD_TRANSPORT_HEADER, offset: 0 };
+const DESTINATION_PORT: PacketField = PacketField { offset: 2, ..SOURCE_PORT };
+const UDP_CHECKSUM: PacketField = PacketField { offset: 6, ..SOURCE_PORT };
+const TCP_CHECKSUM: PacketField = PacketField { offset: 16, ..SOURCE_PORT };
 
 /// Installs the table in this thread's network namespace, and returns the socket that owns it.
 pub(super) fn install(udp_port: u16, tcp_port: u16) -> io::Result<OwnedFd> {
@@ -158,7 +158,7 @@ fn expression(name: &std::ffi::CStr, attributes: &[&[u8]]) -> Vec<u8> {
     numbered(&[&numbered(&[name.to_bytes_with_nul(), &numbered(attributes)])])
 }
 
-fn compare(field: Field, operator: i32, value: &[u8]) -> Vec<u8> {
+fn compare(field: PacketField, operator: i32, value: &[u8]) -> Vec<u8> {
     let [header, offset, length] = [field.header, field.offset, value.len() as i32].map(i32::to_be_bytes);
     [
         expression(c"payload", &[&REGISTER, &header, &offset, &length]),
@@ -168,7 +168,7 @@ fn compare(field: Field, operator: i32, value: &[u8]) -> Vec<u8> {
 }
 
 /// Replaces a port if it is `old`, and keeps the packet from Docker's own translation.
-fn replace_port(field: Field, old: u16, new: u16, checksum: Field) -> Vec<u8> {
+fn replace_port(field: PacketField, old: u16, new: u16, checksum: PacketField) -> Vec<u8> {
     let [header, offset, length] = [field.header, field.offset, 2].map(i32::to_be_bytes);
     let [sum_kind, sum_offset] = [libc::NFT_PAYLOAD_CSUM_INET, checksum.offset].map(i32::to_be_bytes);
     [

@@ -23,11 +23,11 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::exchange::DatagramClient;
-use super::listeners::Listeners;
+use super::listeners::DnsListeners;
 use super::recent::{FRESH, RecentAnswers};
 use super::redirect::{self, EXEMPT, RESOLVER};
 use crate::attach::Namespace;
-use crate::netlink::Kernel;
+use crate::netlink::RtnetlinkClient;
 
 /// Concurrent queries and connections of one container. Further ones wait in its own sockets.
 const MAX_QUERIES: usize = MAX_AT_DOCKER + 256;
@@ -59,7 +59,7 @@ const PTR: u16 = 12;
 
 /// The daemon's DNS server.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(in crate::docker) enum Server {
+pub(in crate::docker) enum DaemonDns {
     /// The daemon has not answered since the plugin started.
     #[default]
     Unknown,
@@ -70,8 +70,8 @@ pub(in crate::docker) enum Server {
 
 /// The connection to the daemon, which all containers share.
 #[derive(Debug, Default)]
-pub(in crate::docker) struct Overlay {
-    pub(in crate::docker) server: Mutex<Server>,
+pub(in crate::docker) struct OverlayResolver {
+    pub(in crate::docker) server: Mutex<DaemonDns>,
     /// The time until which Docker may know local names that the daemon does not.
     pub(in crate::docker) lags_until: Mutex<Option<Instant>>,
     /// If the policy judges queries, the addresses of the containers whose queries it does not.
@@ -84,7 +84,7 @@ pub(in crate::docker) struct Overlay {
 #[derive(Debug)]
 pub(in crate::docker) struct ClientContainer {
     pub(in crate::docker) namespace: Namespace,
-    pub(in crate::docker) kernel: Mutex<Kernel>,
+    pub(in crate::docker) kernel: Mutex<RtnetlinkClient>,
     /// Its links, as the data of the EDNS option.
     pub(in crate::docker) links: Mutex<Vec<u8>>,
     /// The pools of its overlay networks on this host.
@@ -105,14 +105,14 @@ impl ClientContainer {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Transport {
+enum QueryTransport {
     Udp,
     Tcp,
 }
 
-struct Relay {
+struct DnsRelay {
     container: Arc<ClientContainer>,
-    overlay: Arc<Overlay>,
+    overlay: Arc<OverlayResolver>,
     docker: DatagramClient,
     docker_permits: Semaphore,
     udp: UdpSocket,
@@ -123,9 +123,9 @@ struct Relay {
 
 /// Serves a container until the returned tasks are dropped. The calling thread must be in its network namespace, and in a runtime.
 pub(in crate::docker) fn start(
-    listeners: &Listeners,
+    listeners: &DnsListeners,
     container: Arc<ClientContainer>,
-    overlay: Arc<Overlay>,
+    overlay: Arc<OverlayResolver>,
 ) -> io::Result<JoinSet<()>> {
     let docker = std::net::UdpSocket::bind((EXEMPT, 0))?;
     redirect::mark(&docker)?;
@@ -133,7 +133,7 @@ pub(in crate::docker) fn start(
     listeners.udp.set_nonblocking(true)?;
     listeners.tcp.set_nonblocking(true)?;
     let udp = UdpSocket::from_std(listeners.udp.try_clone()?)?;
-    let relay = Arc::new(Relay {
+    let relay = Arc::new(DnsRelay {
         container,
         overlay,
         docker: DatagramClient::new(docker)?,
@@ -149,7 +149,7 @@ pub(in crate::docker) fn start(
     Ok(tasks)
 }
 
-impl Relay {
+impl DnsRelay {
     async fn serve_datagrams(self: Arc<Self>) {
         let permits = Arc::new(Semaphore::new(MAX_QUERIES));
         let mut buffer = vec![0; MAX_QUERY_BYTES];
@@ -163,7 +163,7 @@ impl Relay {
             let query = buffer[..length].to_vec();
             let relay = Arc::clone(&self);
             tokio::spawn(async move {
-                if let Some(response) = relay.resolve(&query, Transport::Udp).await {
+                if let Some(response) = relay.resolve(&query, QueryTransport::Udp).await {
                     let _ = relay.udp.send_to(&response, client).await;
                 }
                 drop(permit);
@@ -188,12 +188,12 @@ impl Relay {
         stream.set_nodelay(true).ok()?;
         loop {
             let query = timeout(DOCKER_TIMEOUT, read_message(&mut stream)).await.ok()?.ok()?;
-            let response = self.resolve(&query, Transport::Tcp).await?;
+            let response = self.resolve(&query, QueryTransport::Tcp).await?;
             timeout(DOCKER_TIMEOUT, write_message(&mut stream, &response)).await.ok()?.ok()?;
         }
     }
 
-    async fn resolve(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
+    async fn resolve(&self, query: &[u8], transport: QueryTransport) -> Option<Vec<u8>> {
         let of_docker = OnceCell::new();
         let docker = || async { of_docker.get_or_init(|| self.ask_docker(query, transport)).await.clone() };
         let is_guarded = self.is_guarded();
@@ -236,7 +236,7 @@ impl Relay {
         } else {
             plain.adapt_response(&mut response);
         }
-        if is_short_name && transport == Transport::Udp {
+        if is_short_name && transport == QueryTransport::Udp {
             self.recent.lock().insert(query, &response, Instant::now());
         }
         Some(response)
@@ -284,10 +284,10 @@ impl Relay {
         address.is_some_and(|address| subnets.iter().any(|subnet| subnet.contains(address)))
     }
 
-    async fn ask_docker(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
+    async fn ask_docker(&self, query: &[u8], transport: QueryTransport) -> Option<Vec<u8>> {
         let _permit = self.docker_permits.try_acquire().ok()?;
         let exchange = async {
-            if transport == Transport::Udp {
+            if transport == QueryTransport::Udp {
                 return self.docker.ask(query).await;
             }
             let socket = self.container.namespace.enter(TcpSocket::new_v4).flatten().ok()?;
@@ -299,13 +299,13 @@ impl Relay {
     }
 }
 
-impl Overlay {
+impl OverlayResolver {
     fn lags(&self) -> bool {
         self.lags_until.lock().is_some_and(|until| Instant::now() < until)
     }
 
     /// Asks until the daemon is sure. `delayed` is notified if that takes a while.
-    async fn ask(&self, query: &[u8], transport: Transport, delayed: &Notify) -> (Handling, Vec<u8>) {
+    async fn ask(&self, query: &[u8], transport: QueryTransport, delayed: &Notify) -> (Handling, Vec<u8>) {
         if self.is_silent.load(Relaxed) {
             delayed.notify_one();
         }
@@ -314,9 +314,9 @@ impl Overlay {
         loop {
             let server = *self.server.lock();
             match server {
-                Server::Off => return (Handling::AskEngine, Vec::new()),
-                Server::Unknown => {}
-                Server::At(address) => {
+                DaemonDns::Off => return (Handling::AskEngine, Vec::new()),
+                DaemonDns::Unknown => {}
+                DaemonDns::At(address) => {
                     attempts.push(self.ask_once((address, RESOLVER.port()).into(), query, transport))
                 }
             }
@@ -340,9 +340,9 @@ impl Overlay {
         }
     }
 
-    async fn ask_once(&self, server: SocketAddr, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
+    async fn ask_once(&self, server: SocketAddr, query: &[u8], transport: QueryTransport) -> Option<Vec<u8>> {
         let response = self.client(server).ok()?.ask(query).await?;
-        if transport == Transport::Udp || !is_truncated(&response) {
+        if transport == QueryTransport::Udp || !is_truncated(&response) {
             return Some(response);
         }
         over_stream(TcpStream::connect(server).await.ok()?, query, |_| true).await.ok()
